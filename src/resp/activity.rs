@@ -41,6 +41,8 @@ pub(super) struct ClientActivity {
     pub(super) slow_micros: AtomicI64,
     /// `slowlog-max-len`
     pub(super) slow_entries: AtomicI64,
+    /// The values that the process had freed in the background at the last reset.
+    pub(super) earlier_frees: AtomicU64,
     /// Allocated by the first `MONITOR`.
     monitors: OnceLock<broadcast::Sender<Arc<str>>>,
 }
@@ -73,6 +75,7 @@ impl ClientActivity {
             slow_count: 0.into(),
             slow_micros: 10_000.into(),
             slow_entries: 128.into(),
+            earlier_frees: 0.into(),
             monitors: OnceLock::new(),
         }
     }
@@ -97,8 +100,8 @@ impl ClientActivity {
             error.inspect(|_| _ = counts.failures.fetch_add(1, Relaxed));
         }
         if let Some(code) = error.and_then(|text| text.split(' ').next()) {
-            let is_plain =
-                code.len() <= 32 && code.bytes().all(|byte| byte.is_ascii_alphanumeric());
+            let is_plain = code.len() <= 32
+                && code.bytes().all(|byte| byte.is_ascii_alphanumeric() || byte == b'_');
             let mut errors = self.errors.lock();
             let has_space = errors.len() < ERROR_CODES_MAX || errors.contains_key(code);
             *errors.entry(if is_plain && has_space { code } else { "ERR" }.into()).or_default() +=
@@ -138,6 +141,8 @@ impl ClientActivity {
         let counters = self.commands.values().flat_map(|it| [&it.calls, &it.micros, &it.failures]);
         counters.for_each(|counter| counter.store(0, Relaxed));
         self.errors.lock().clear();
+        let [_, frees] = keyspace::lazy_frees();
+        self.earlier_frees.store(frees, Relaxed);
     }
 
     /// Adds a command to the slow log if it has taken long enough.

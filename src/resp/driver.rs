@@ -22,7 +22,7 @@ use tokio_util::sync::CancellationToken;
 use crate::backend::{Permit, RECEIVED, RedisKv};
 use crate::executor::read::without_state;
 use crate::limits::{REQUEST_TIMEOUT_DEFAULT, REQUEST_TIMEOUT_MAX};
-use crate::protocol::redis::{Argv, UnitResult};
+use crate::protocol::redis::UnitResult;
 use crate::resp::commands::{Barriers, Boundary, Client, DELIVERED_AFTER, Elapsed, Feeds};
 use crate::resp::connection::{CommandBatch, RespSocket};
 use crate::resp::session::{
@@ -210,7 +210,7 @@ impl<K: RedisKv, S: AsyncRead + AsyncWrite + Unpin> Driver<K, S> {
         self.barriers = Barriers::default();
         let input = match batch {
             CommandBatch::Commands(commands) => {
-                self.client.begin_batch(commands.last().and_then(Argv::command), self.now);
+                self.client.begin_batch(commands.last(), self.now);
                 self.link.socket.replies.reserve(commands.len());
                 Input::Commands(commands)
             }

@@ -23,7 +23,7 @@ use crate::limits::REQUEST_TIMEOUT_DEFAULT;
 use crate::metrics::resident_memory;
 use crate::program;
 use crate::resp::RespServer;
-use crate::resp::call::LocalCall;
+use crate::resp::call::{LocalCall, map};
 use crate::resp::discovery::ClientEndpoint;
 use crate::rpc::distance;
 use crate::scripts::REDIS_VERSION;
@@ -109,7 +109,7 @@ impl<K: RedisKv> RespServer<K> {
         groups: Option<&[GroupStatistics]>,
     ) -> String {
         let may_list = user.is_none_or(User::reads_all_keys);
-        let sections: [(&str, &dyn Fn() -> Option<InfoFields>); 10] = [
+        let sections: [(&str, &dyn Fn() -> Option<InfoFields>); 11] = [
             ("Server", &|| Some(self.server_fields(endpoint))),
             ("Clients", &|| Some(self.client_fields())),
             ("Memory", &|| Some(self.memory_fields())),
@@ -126,6 +126,7 @@ impl<K: RedisKv> RespServer<K> {
                     ),
                 )
             }),
+            ("CPU", &cpu_fields),
             ("Commandstats", &|| Some(self.activity.command_fields().into_iter().collect())),
             ("Errorstats", &|| Some(self.activity.error_fields().into_iter().collect())),
             ("Cluster", &|| Some(self.cluster_fields(endpoint))),
@@ -140,6 +141,24 @@ impl<K: RedisKv> RespServer<K> {
                 .expect("a String accepts any text");
         }
         text
+    }
+
+    /// `MEMORY STATS`
+    pub(super) async fn memory_stats(
+        &self,
+        user: Option<&User>,
+        endpoint: &ClientEndpoint,
+    ) -> Reply {
+        let groups = self.statistics_if_quick(endpoint).await;
+        let groups = groups.filter(|_| user.is_none_or(User::reads_all_keys));
+        let keys = |group: &GroupStatistics| sum(group.databases.iter().map(|counts| counts.keys));
+        let fields = [
+            ("total.allocated", Some(used_memory())),
+            ("keys.count", groups.map(|groups| sum(groups.iter().map(keys)))),
+            ("dataset.bytes", Some(footprint::total())),
+            ("allocator.resident", resident_memory()),
+        ];
+        map(fields.into_iter().filter_map(|(name, value)| Some((name, Reply::count(value?)))))
     }
 
     /// `ROLE`
@@ -255,6 +274,8 @@ impl<K: RedisKv> RespServer<K> {
         let uptime = self.node.started.elapsed().as_secs();
         fields![
             "redis_version": REDIS_VERSION,
+            // Parsers expect it. As in a release of Redis, it is not known.
+            "redis_git_sha1": "00000000",
             "server_name": "sagedb",
             "sagedb_version": program::version(),
             "redis_mode": endpoint.map_or("standalone", ClientEndpoint::mode),
@@ -292,17 +313,23 @@ impl<K: RedisKv> RespServer<K> {
 
     fn memory_fields(&self) -> InfoFields {
         let max = self.kv.memory(None).max;
+        let [pending_frees, frees] = keyspace::lazy_frees();
         let policy = self.kv.settings().memory_policy();
         let mut fields = Vec::new();
         for (name, bytes) in [
-            ("used_memory", Some(heap::bytes_in_use().max(footprint::total()))),
+            ("used_memory", Some(used_memory())),
             ("used_memory_rss", resident_memory()),
             ("maxmemory", Some(max)),
         ] {
             fields.extend(bytes.map(|bytes| (name.to_owned(), bytes.to_string())));
             fields.extend(bytes.map(|bytes| (format!("{name}_human"), human(bytes))));
         }
-        fields.extend(fields!["maxmemory_policy": policy.name(), "number_of_cached_scripts": self.node.scripts.lock().count()]);
+        fields.extend(fields![
+            "maxmemory_policy": policy.name(),
+            "number_of_cached_scripts": self.node.scripts.lock().count(),
+            "lazyfree_pending_objects": pending_frees,
+            "lazyfreed_objects": frees.saturating_sub(self.activity.earlier_frees.load(Relaxed)),
+        ]);
         fields
     }
 
@@ -350,11 +377,24 @@ impl<K: RedisKv> RespServer<K> {
     }
 }
 
+/// The CPU time of this process, in seconds. Linux counts hundredths; see `proc_pid_stat(5)`.
+fn cpu_fields() -> Option<InfoFields> {
+    let stat = std::fs::read_to_string("/proc/self/stat").ok()?;
+    let mut ticks = stat.rsplit(')').next()?.split_whitespace().skip(11);
+    let mut seconds = || Some(Duration::from_millis(ticks.next()?.parse::<u64>().ok()? * 10));
+    let [user, system] = [seconds()?, seconds()?].map(|time| format!("{:.6}", time.as_secs_f64()));
+    Some(fields!["used_cpu_sys": system, "used_cpu_user": user])
+}
+
 fn is_wanted(call: &LocalCall<'_>, section: &str) -> bool {
     let is_given = |name| (1..call.args.len()).any(|at| call.is(at, name));
     let wants_default = call.args.len() == 1 || is_given("default");
     [section, "all", "everything"].into_iter().any(is_given)
         || wants_default && !LONG_SECTIONS.contains(&section)
+}
+
+fn used_memory() -> u64 {
+    heap::bytes_in_use().max(footprint::total())
 }
 
 fn sum(numbers: impl Iterator<Item = u64>) -> u64 {

@@ -61,7 +61,17 @@ const UNSUPPORTED: &[(&[&str], &str)] = &[
     (&["module load", "module loadex", "module unload"], "it has no modules"),
     (&["config rewrite"], "CONFIG SET stores cluster settings at once, and the rest are flags"),
     (
-        &["latency", "commandlog", "debug", "pfdebug", "pfselftest", "lolwut", "script debug"],
+        &[
+            "latency",
+            "commandlog",
+            "debug",
+            "pfdebug",
+            "pfselftest",
+            "lolwut",
+            "script debug",
+            "memory doctor",
+            "memory malloc-stats",
+        ],
         "use SLOWLOG, `GET /metrics` or the log",
     ),
     (&["swapdb"], "the database is a part of each key"),

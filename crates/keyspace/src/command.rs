@@ -55,6 +55,8 @@ pub enum Flag {
     WhileSubscribed,
     /// Outside of transactions and scripts, the node goes through all keys page by page.
     AllKeys,
+    /// Outside of transactions and scripts, the node answers the subcommands without arguments.
+    Describes,
     /// It takes elements from a list, and returns them last in its reply.
     Pops,
 }

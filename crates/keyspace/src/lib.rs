@@ -39,6 +39,7 @@ pub use crate::keyspace::{
     Base, Context, Function, KeptPop, Keyspace, Lookups, Permission, Savepoint, WriteSet,
     merge_keys,
 };
+pub use free::lazy_frees;
 
 /// Milliseconds since the Unix epoch.
 pub type TimestampMs = u64;

@@ -19,6 +19,7 @@ use crate::resp::pubsub::{Invalidations, Subscriber};
 use crate::resp::session::Change;
 use crate::types::host;
 use crate::users::{DEFAULT_USER, Login};
+use keyspace::encoding::number::integer;
 use keyspace::redis::error::CommandError;
 use keyspace::redis::reply::{Protocol, Reply};
 
@@ -149,21 +150,9 @@ impl<K: RedisKv> Client<K> {
         }
     }
 
-    /// `CLIENT LIST [ID id... | TYPE type]`
+    /// `CLIENT LIST [filter value]...`
     fn list_clients(&self, call: &LocalCall<'_>) -> Result<Reply, CommandError> {
-        let filter = match call.args.len() {
-            2 => None,
-            3.. if call.is(2, "id") => {
-                let ids = (3..call.args.len()).map(|at| call.integer(at));
-                let ids = ids.collect::<Result<Vec<i64>, _>>()?;
-                // No client has a negative number.
-                let ids = ids.into_iter().filter_map(|id| id.try_into().ok());
-                Some(ClientFilter::Ids(ids.collect()))
-            }
-            4 if call.is(2, "type") => Some(ClientFilter::new(call, 2)?),
-            _ => return Err(CommandError::syntax()),
-        };
-        let shown = self.others(filter.as_slice());
+        let shown = self.others(&ClientFilter::parse(call, self.about.id, false)?);
         Ok(Reply::bulk(shown.iter().map(ToString::to_string).collect::<String>()))
     }
 
@@ -206,28 +195,11 @@ impl<K: RedisKv> Client<K> {
 
     /// `CLIENT KILL address`, or with filters.
     fn kill(&mut self, call: &LocalCall<'_>) -> Result<Reply, CommandError> {
-        let mut filters = Vec::new();
-        let mut skips_own = true;
-        match call.args.len() {
-            2 => return Err(CommandError::arity("client|kill")),
-            3 => {
-                (filters, skips_own) = (vec![ClientFilter::Address(call.arg(2)?.clone())], false);
-            }
-            count => {
-                for at in (2..count).step_by(2) {
-                    if call.is(at, "skipme") {
-                        skips_own = call.is(at + 1, "yes");
-                        if !skips_own && !call.is(at + 1, "no") {
-                            return Err(CommandError::syntax());
-                        }
-                    } else {
-                        filters.push(ClientFilter::new(call, at)?);
-                    }
-                }
-            }
-        }
-        let mut killed = self.others(&filters);
-        killed.retain(|client| !skips_own || client.id != self.about.id);
+        let killed = self.others(&match call.args {
+            [_, _] => return Err(CommandError::arity("client|kill")),
+            [_, _, address] => vec![ClientFilter::Address(address.clone())],
+            _ => ClientFilter::parse(call, self.about.id, true)?,
+        });
         for client in &killed {
             if client.id == self.about.id {
                 self.changes.push(Change::Quit);
@@ -246,8 +218,11 @@ impl<K: RedisKv> Client<K> {
 /// A filter of `CLIENT LIST` or `CLIENT KILL`.
 enum ClientFilter {
     Ids(Vec<u64>),
+    OtherThan(u64),
     Address(Bytes),
+    LocalAddress(Bytes),
     User(Bytes),
+    Name(Bytes),
     /// With or without subscriptions.
     Subscribed(bool),
     /// Connected for at least this time, in seconds.
@@ -257,39 +232,65 @@ enum ClientFilter {
 }
 
 impl ClientFilter {
-    /// Parses the filter that starts at argument `at`.
-    fn new(call: &LocalCall<'_>, at: usize) -> Result<Self, CommandError> {
-        let value = call.arg(at + 1)?;
-        let positive = |at, name: &str| {
-            let number = call.integer(at).ok().and_then(|number| u64::try_from(number).ok());
+    /// Parses the arguments after the subcommand. `skips_own` is the default of `SKIPME`.
+    fn parse(
+        call: &LocalCall<'_>,
+        own: u64,
+        mut skips_own: bool,
+    ) -> Result<Vec<Self>, CommandError> {
+        let mut args = call.options(2);
+        let mut filters = Vec::new();
+        let positive = |value: &Bytes, name: &str| {
+            let number = integer(value).and_then(|number| u64::try_from(number).ok());
             let number = number.filter(|number| *number > 0);
             number.ok_or_else(|| CommandError::error(format!("{name} should be greater than 0")))
         };
-        Ok(match () {
-            () if call.is(at, "id") => Self::Ids(vec![positive(at + 1, "client-id")?]),
-            () if call.is(at, "addr") => Self::Address(value.clone()),
-            () if call.is(at, "user") => Self::User(value.clone()),
-            () if call.is(at, "maxage") => {
-                call.integer(at + 1)?;
-                Self::Age(positive(at + 1, "maxage")?)
-            }
-            () if !call.is(at, "type") => return Err(CommandError::syntax()),
-            () if call.is(at + 1, "normal") => Self::Subscribed(false),
-            () if call.is(at + 1, "pubsub") => Self::Subscribed(true),
-            () if ["master", "replica", "slave"].iter().any(|it| call.is(at + 1, it)) => {
-                Self::NoClients
-            }
-            () => {
-                let kind = value.escape_ascii();
-                return Err(CommandError::error(format!("Unknown client type '{kind}'")));
-            }
-        })
+        while !args.is_empty() {
+            let [filter, value] = [args.bytes()?, args.bytes()?];
+            filters.push(
+                match (&filter.to_ascii_lowercase()[..], &value.to_ascii_lowercase()[..]) {
+                    (b"skipme", choice @ (b"yes" | b"no")) => {
+                        skips_own = choice == b"yes";
+                        continue;
+                    }
+                    (b"id", _) => {
+                        let more =
+                            args.rest().iter().take_while(|id| integer(id).is_some()).count();
+                        let ids = [value].into_iter().chain(args.take(more)?);
+                        Self::Ids(
+                            ids.map(|id| positive(id, "client-id")).collect::<Result<_, _>>()?,
+                        )
+                    }
+                    (b"addr", _) => Self::Address(value.clone()),
+                    (b"laddr", _) => Self::LocalAddress(value.clone()),
+                    (b"user", _) => Self::User(value.clone()),
+                    (b"name", _) => Self::Name(value.clone()),
+                    (b"maxage", _) => {
+                        integer(value).ok_or_else(CommandError::not_an_integer)?;
+                        Self::Age(positive(value, "maxage")?)
+                    }
+                    (b"type", b"normal") => Self::Subscribed(false),
+                    (b"type", b"pubsub") => Self::Subscribed(true),
+                    (b"type", b"master" | b"primary" | b"replica" | b"slave") => Self::NoClients,
+                    (b"type", _) => {
+                        let kind = LocalCall::show(value);
+                        return Err(CommandError::error(format!("Unknown client type '{kind}'")));
+                    }
+                    _ => return Err(CommandError::syntax()),
+                },
+            );
+        }
+        filters.extend(skips_own.then_some(Self::OtherThan(own)));
+        Ok(filters)
     }
 
     fn includes(&self, client: &ClientInfo) -> bool {
         match self {
             Self::Ids(ids) => ids.contains(&client.id),
+            Self::OtherThan(id) => client.id != *id,
             Self::Address(address) => client.endpoint.remote.to_string().as_bytes() == address,
+            Self::LocalAddress(address) => client.endpoint.local.to_string().as_bytes() == address,
+            Self::Name(name) => client.name == name,
             Self::User(name) => client.user_name().as_bytes() == name,
             Self::Subscribed(is_subscribed) => client.is_subscribed == *is_subscribed,
             Self::Age(seconds) => client.connected.elapsed().as_secs() >= *seconds,

@@ -72,6 +72,10 @@ impl<K: RedisKv> Client<K> {
                     "wrong number of arguments for 'function|{name}' command"
                 )))
             }
+            (b"restore" | b"flush", _) => Err(CommandError::error(format!(
+                "unknown subcommand or wrong number of arguments for '{}'. Try FUNCTION HELP.",
+                LocalCall::show(&call.args[1])
+            ))),
             _ => Err(call.unknown_subcommand()),
         }
     }

@@ -25,7 +25,7 @@ use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::time::Instant;
 
 use bytes::Bytes;
-use keyspace::command::Command;
+use keyspace::command::{Command, Run};
 use keyspace::effect::Predecessors;
 use keyspace::redis::error::CommandError;
 use keyspace::redis::reply::{Protocol, Reply};
@@ -33,7 +33,7 @@ use parking_lot::Mutex;
 
 use crate::backend::{LocalShard, RedisKv};
 use crate::limits::REQUEST_TIMEOUT_DEFAULT;
-use crate::protocol::redis::UnitResult;
+use crate::protocol::redis::{Argv, UnitResult};
 use crate::resp::call::LocalCall;
 use crate::resp::discovery::ClientEndpoint;
 use crate::resp::pubsub::Subscriber;
@@ -42,6 +42,7 @@ use crate::resp::{RespServer, reference, unsupported};
 use crate::types::deadline::Deadline;
 use crate::types::key::Key;
 use crate::users::User;
+use crate::users::commands::AclCommand;
 
 pub(super) use self::blocking::wait_queue::WaitQueue;
 use self::caching::Caching;
@@ -110,13 +111,19 @@ impl<K: RedisKv> Client<K> {
     }
 
     /// Starts a batch of commands, and publishes the last one for `CLIENT LIST`.
-    pub(super) fn begin_batch(&mut self, last: Option<&Command>, now: Instant) {
+    pub(super) fn begin_batch(&mut self, last: Option<&Argv>, now: Instant) {
         self.shard = self.local_shard();
-        let Some(command) = last else { return };
-        (self.about.command, self.about.active) = (command.name, now);
+        let Some((args, Some(command))) = last.map(|args| (args, args.command())) else { return };
+        let name = match command.run {
+            Run::Session => {
+                AclCommand::of(command, args).map_or(command.name, |called| called.name)
+            }
+            Run::Function(_) | Run::Script => command.name,
+        };
+        (self.about.command, self.about.active) = (name, now);
         let mut clients = self.server.clients.lock();
         let shown = clients.entry(self.about.id).or_insert_with(|| self.about());
-        (shown.command, shown.active) = (command.name, now);
+        (shown.command, shown.active) = (name, now);
     }
 
     /// Tells the session about the node, for this batch.
@@ -241,6 +248,13 @@ impl<K: RedisKv> Client<K> {
             "hello" => self.hello(&call).await,
             "info" => Ok(Reply::bulk(server.info(&call, self.user(), &self.about.endpoint).await)),
             "keys" => self.keys(call.arg(1)?).await,
+            "memory" if call.is(1, "stats") => {
+                Ok(server.memory_stats(self.user(), &self.about.endpoint).await)
+            }
+            // The allocator returns free memory by itself.
+            "memory" if call.is(1, "purge") => Ok(Reply::OK),
+            "memory" if call.is(1, "usage") => Err(CommandError::arity("memory|usage")),
+            "memory" => Err(call.unknown_subcommand()),
             "module" if call.is(1, "list") => Ok(Reply::Array(Vec::new())),
             "module" => Err(call.unknown_subcommand()),
             "monitor" => {

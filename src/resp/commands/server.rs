@@ -44,10 +44,12 @@ const TUNING: &[&[u8]] = &[
     b"*-max-ziplist-*",
     b"*-max-intset-*",
     b"busy-reply-threshold",
+    b"hz",
     b"lazyfree-*",
     b"list-compress-depth",
     b"lua-time-limit",
     b"stream-node-max-*",
+    b"tracking-table-max-keys",
 ];
 /// The constant parameters that programs read at their start, and their values.
 const PARAMETERS: &[(&str, &str)] = &[

@@ -238,7 +238,8 @@ impl Session {
         if let Some(timeout) = command.timeout.and_then(|parse| parse(&mut call.cursor()).ok()?) {
             return Ok((Source::request(Request::Blocking(call, timeout)), None));
         }
-        if matches!(command.run, Run::Session) || command.has(Flag::AllKeys) {
+        let describes_node = command.has(Flag::Describes) && args.len() == 2;
+        if matches!(command.run, Run::Session) || command.has(Flag::AllKeys) || describes_node {
             return Ok((Source::Local(command), None));
         }
         if command.keys == Keys::NONE && command.access == Access::Read {

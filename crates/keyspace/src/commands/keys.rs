@@ -133,7 +133,10 @@ fn copy(db: &mut Keyspace<'_>, args: &mut Args<'_>) -> Result<Reply> {
 /// `OBJECT ENCODING | REFCOUNT key`
 fn object(db: &mut Keyspace<'_>, args: &mut Args<'_>) -> Result<Reply> {
     let Some(subcommand) = ["encoding", "refcount"].into_iter().find(|it| args.option(it)) else {
-        return Err(CommandError::error("only OBJECT ENCODING and OBJECT REFCOUNT are supported"));
+        return Err(CommandError::error(
+            "only OBJECT ENCODING and REFCOUNT are supported: reads are not replicated, so no node \
+             knows when or how often a key was used",
+        ));
     };
     if args.rest().len() != 1 {
         return Err(CommandError::arity(&format!("object|{subcommand}")));

@@ -6,7 +6,7 @@ use std::time::Duration;
 use bytes::Bytes;
 
 use crate::Keyspace;
-use crate::command::{Command, Keys};
+use crate::command::{Command, Flag, Keys};
 use crate::effect::Message;
 use crate::redis::args::Args;
 use crate::redis::error::{CommandError, Result};
@@ -20,7 +20,7 @@ pub(super) const COMMANDS: &[Command] = &[
     Command::read("echo", 2, Keys::NONE, |db, args| db.budget.bulk(args.bytes()?)),
     // Every acknowledged write is durable.
     Command::read("lastsave", 1, Keys::NONE, |db, _| Ok(Reply::count(db.now() / 1000))),
-    Command::read("memory", -2, Keys(2, 2, 1), memory),
+    Command::read("memory", -2, Keys(2, 2, 1), memory).flagged(&[Flag::Describes]),
     Command::write("publish", 3, Keys::NONE, |db, args| publish(db, args, false)),
     Command::write("spublish", 3, Keys::NONE, |db, args| publish(db, args, true)),
     Command::read("time", 1, Keys::NONE, |db, _| {
@@ -44,7 +44,9 @@ pub fn wait_timeout(args: &mut Args<'_>) -> Result<Option<Duration>> {
 /// `MEMORY USAGE key [SAMPLES count]`
 fn memory(db: &mut Keyspace<'_>, args: &mut Args<'_>) -> Result<Reply> {
     if !args.option("usage") {
-        return Err(CommandError::error("only MEMORY USAGE is supported; see GET /metrics"));
+        return Err(CommandError::error(
+            "only MEMORY USAGE is supported, and outside of transactions STATS and PURGE",
+        ));
     }
     if args.is_empty() {
         return Err(CommandError::arity("memory|usage"));

@@ -37,7 +37,8 @@ pub(super) fn all() -> Vec<Syntax> {
         let (names, arguments) = line.split_once(' ').unwrap_or((line, ""));
         let separate = |text: String, sign: &&str| text.replace(sign, &format!(" {sign} "));
         let arguments = ["[", "]", "<", ">", "..."].iter().fold(arguments.to_owned(), separate);
-        for name in names.split(',') {
+        // The session executes these, although `MEMORY USAGE` is a function.
+        for name in names.split(',').filter(|it| !["memory|purge", "memory|stats"].contains(it)) {
             let parent = name.split_once('|').map_or(name, |(parent, _)| parent);
             all.retain(|container: &Syntax| container.name != parent);
             if let Some(command) = commands::find(parent.as_bytes()).filter(is_function) {
