@@ -82,7 +82,9 @@ impl RingSnapshot {
         for group in &topology.groups {
             // The view of a group has its leader, and the session for writes.
             let view = previous.and_then(|ring| ring.group(group.id)).map(Arc::clone);
-            groups.push(view.unwrap_or_else(|| Arc::new(GroupView::new(group))));
+            let view = view.unwrap_or_else(|| Arc::new(GroupView::new(group)));
+            view.raise_level(reports.get(&group.id).map_or(0, |report| report.level));
+            groups.push(view);
             let reported = reports.get(&group.id).and_then(|it| Owned::reported(it, &topology));
             let known = previous.and_then(|ring| ring.last_report(group.id, topology.epoch));
             owned.push([reported, known].into_iter().flatten().max_by_key(Owned::age));

@@ -245,6 +245,7 @@ impl<P: Peers> RingDiscovery<P> {
                 group.forget_leader();
                 continue;
             };
+            group.raise_level(report.level);
             if report.members.iter().all(|member| asked.contains(&member.url)) {
                 let mut report = report.clone();
                 report.leader.take_if(|leader| self.is_silent(&leader.url));

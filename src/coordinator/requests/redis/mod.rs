@@ -166,6 +166,16 @@ impl<P: Peers> Router<P> {
         }
     }
 
+    /// Waits until a group has reported its level. A pop before that would not be kept.
+    async fn until_level_is_known(&self, group: GroupId, deadline: Deadline) -> Result<(), Error> {
+        let mut ring = self.dispatcher.ring.active()?;
+        while ring.group(group).is_some_and(|group| group.level() == 0) {
+            ring =
+                Box::pin(self.dispatcher.ring.refreshed(&ring, ROUTE_PAUSE_MAX, deadline)).await?;
+        }
+        Ok(())
+    }
+
     /// Lets the leader keep the elements of a pop, if its group can do that.
     fn mark_pop(&self, client: &RedisClient, group: GroupId, unit: &mut Unit) {
         let level = || Some(self.dispatcher.ring.active().ok()?.group(group)?.level());
@@ -268,6 +278,11 @@ impl<P: Peers> Router<P> {
         only_reads: bool,
     ) -> Replies {
         let Origin { client, deadline, .. } = origin;
+        if units.iter().copied().any(is_pop)
+            && let Err(error) = self.until_level_is_known(group, deadline).await
+        {
+            return vec![Some(Err(error.into())); units.len()];
+        }
         let bare = || units.iter().map(|unit| without_scripts(origin, unit)).collect();
         let mut sent: Vec<Unit> = bare();
         let mut may_share = true;
