@@ -21,6 +21,7 @@ use crate::sim::redis::request::{Method, SimOutcome, SimRequest, numbers};
 
 /// The timeouts of clients. Some time out before the server does, and some wait for its verdict.
 const TIMEOUTS_MS: Range<usize> = 1000..7000;
+const FINAL_TIMEOUT: Duration = Duration::from_secs(12);
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 /// The pause before a request is repeated.
 const RETRY_PAUSE: Duration = Duration::from_millis(25);
@@ -78,6 +79,12 @@ impl<'a> SimClient<'a> {
     pub(super) fn new(shared: &'a ClientContext) -> Self {
         let timeout = Duration::from_millis(one_of(&TIMEOUTS_MS) as u64);
         Self { shared, stream: None, node: 0, connection: 0, timeout, read_delay: Duration::ZERO }
+    }
+
+    /// A client for the final checks. Between distant groups, a request takes longer than the
+    /// timeouts of other clients.
+    pub(super) fn patient(shared: &'a ClientContext) -> Self {
+        Self { timeout: FINAL_TIMEOUT, ..Self::new(shared) }
     }
 
     /// A request with a new id.
@@ -179,8 +186,6 @@ impl<'a> SimClient<'a> {
 
     /// Repeats commands until they succeed, and returns their replies.
     pub(super) async fn insist(&mut self, method: Method, commands: &[String]) -> Vec<Reply> {
-        // Between distant groups, each attempt takes longer than the shortest timeouts.
-        self.timeout = self.timeout.max(Duration::from_millis(TIMEOUTS_MS.end as u64));
         loop {
             let request = self.request(method, commands.to_vec());
             if let SimOutcome::Done(replies) = self.send_one(request).await {

@@ -59,8 +59,8 @@ impl Messages {
 
     /// Checks that a subscriber that stays connected gets all messages.
     pub(super) async fn check_delivery(&self, shared: &ClientContext) {
-        let mut subscriber = SimClient::new(shared);
-        let mut publisher = SimClient::new(shared);
+        let mut subscriber = SimClient::patient(shared);
+        let mut publisher = SimClient::patient(shared);
         while !subscriber.subscribe(&NAMES).await {
             sleep(PAUSE).await;
         }

@@ -111,7 +111,7 @@ impl RedisClients {
             let redelivers = !only_units && !self.shared.config.has(Limit::Steps);
             let workers = redelivers.then(|| self.redelivery.run(&self.shared, &self.is_ending));
             tokio::join!(biased; clients, messages, self.read_slowly(), OptionFuture::from(workers));
-            let mut client = SimClient::new(&self.shared);
+            let mut client = SimClient::patient(&self.shared);
             if has_backlog {
                 self.backlog.read_all(&mut client).await;
             }

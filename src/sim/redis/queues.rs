@@ -199,7 +199,7 @@ fn name(queue: usize) -> String {
 /// Checks that a push wakes a blocked client.
 pub(super) async fn check_wake_up(shared: &ClientContext) {
     let mut waiter = SimClient::new(shared);
-    let mut pusher = SimClient::new(shared);
+    let mut pusher = SimClient::patient(shared);
     waiter.timeout = 3 * WAKE_UP_MAX;
     let key = format!("wake-{}", shared.next_id());
     let seconds = (2 * WAKE_UP_MAX).as_secs();
