@@ -37,10 +37,13 @@ pub(super) fn library(lua: &Lua) -> Result<Table> {
     Ok(bit)
 }
 
-/// The last 32 bits of a number.
-#[expect(clippy::cast_possible_truncation, clippy::cast_sign_loss, reason = "it is in range")]
+/// A number as 32 bits, by the trick of Redis's library: the sum has the rounded number in the last
+/// bits of its mantissa. From 2^51 on, those are not the last bits of the number, but hash
+/// functions such as FNV depend on them.
+#[expect(clippy::cast_possible_truncation, reason = "it takes the last bits")]
 fn bits(number: f64) -> i32 {
-    (number.round_ties_even().rem_euclid(4_294_967_296.0) as u32).cast_signed()
+    const SHIFT: f64 = 6_755_399_441_055_744.0;
+    ((number + SHIFT).to_bits() as u32).cast_signed()
 }
 
 /// The last digits of a number; in capital letters if their number is negative.

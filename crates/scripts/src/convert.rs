@@ -81,9 +81,9 @@ impl ReplyBuilder<'_> {
             Value::String(text) => Reply::Bulk(self.bytes(text)?),
             Value::Boolean(is_true) if self.protocol == Protocol::Resp3 => Reply::Boolean(*is_true),
             Value::Boolean(true) => Reply::Integer(1),
-            Value::Integer(number) => Reply::Integer(*number),
-            #[expect(clippy::cast_possible_truncation, reason = "as in Redis")]
-            Value::Number(number) => Reply::Integer(*number as i64),
+            #[expect(clippy::cast_precision_loss, reason = "Lua has made it from a float")]
+            Value::Integer(number) => Reply::Integer(to_long(*number as f64)),
+            Value::Number(number) => Reply::Integer(to_long(*number)),
             Value::Table(_) if depth == DEPTH_MAX => {
                 Reply::Error("ERR reached lua stack limit".into())
             }
@@ -154,6 +154,12 @@ impl ReplyBuilder<'_> {
     }
 }
 
+/// C's conversion of a number to `long` on x86-64: NaN and all that doesn't fit become the least.
+#[expect(clippy::cast_possible_truncation, reason = "as in C")]
+pub(super) fn to_long(number: f64) -> i64 {
+    if number.abs() < 2_f64.powi(63) { number as i64 } else { i64::MIN }
+}
+
 /// Frees the spare capacity, which [`ReplyBuilder::add`] doesn't count.
 fn compact<T>(mut items: Vec<T>) -> Vec<T> {
     items.shrink_to_fit();
@@ -187,7 +193,11 @@ pub(super) fn to_arguments(values: MultiValue) -> std::result::Result<Argv, Comm
     }
     let args = values.into_iter().map(|value| match value {
         Value::String(text) => Some(Bytes::copy_from_slice(&text.as_bytes())),
-        Value::Integer(number) => Some(number.to_string().into()),
+        Value::Integer(number) if number.unsigned_abs() <= 1 << 62 => {
+            Some(number.to_string().into())
+        }
+        #[expect(clippy::cast_precision_loss, reason = "Lua has made it from a float")]
+        Value::Integer(number) => Some(show_double(number as f64).into()),
         // The sum turns -0 into 0.
         Value::Number(number) => Some(show_double(number + 0.0).into()),
         _ => None,

@@ -44,6 +44,8 @@ fn pack(buffer: &mut Buffer<'_>, value: &Value, depth: usize) -> Result<()> {
     let length = |length: u64| u32::try_from(length).map_err(Error::runtime);
     match value {
         Value::Boolean(value) => write_bool(out, *value).map_err(Error::runtime)?,
+        // Lua has made that from 2^63.
+        Value::Integer(i64::MAX) => write_f32(out, 2_f32.powi(63)).map_err(Error::runtime)?,
         Value::Integer(number) => drop(write_sint(out, *number).map_err(Error::runtime)?),
         // Also -0.
         Value::Number(0.0) => drop(write_sint(out, 0).map_err(Error::runtime)?),
@@ -136,6 +138,10 @@ fn value(lua: &Lua, data: &mut &[u8], depth: usize) -> Result<Value> {
     let length = match marker {
         Marker::F32 => {
             return Ok(Value::Number(read_f32(data).map_err(|_| missing())?.into()));
+        }
+        // Redis takes it for signed.
+        Marker::U64 => {
+            return Ok(Value::Integer(read_int::<u64, _>(data).map_err(bad)?.cast_signed()));
         }
         Marker::F64 => return Ok(Value::Number(read_f64(data).map_err(|_| missing())?)),
         Marker::FixStr(_) | Marker::Str8 | Marker::Str16 | Marker::Str32 => read_str_len(data),

@@ -16,14 +16,13 @@ local function pick(library, names)
 end
 
 local globals = pick(_G, [[
-    assert error getmetatable ipairs next pairs rawequal rawget rawset select setmetatable
-    type unpack]])
+    assert error getmetatable ipairs next pairs rawequal rawget rawset select type gcinfo]])
 globals._G, globals._VERSION = globals, "Lua 5.1"
 globals.math = pick(math, [[
-    abs acos asin atan atan2 ceil cos cosh deg exp floor fmod frexp huge ldexp log10 max min modf
+    abs acos asin atan atan2 ceil cos cosh deg exp floor fmod frexp huge log10 max min modf
     pi pow rad sin sinh sqrt tan tanh]])
-globals.string = pick(string, "char len lower rep reverse upper")
-globals.table = pick(table, "getn maxn remove")
+globals.string = pick(string, "char len lower reverse upper")
+globals.table = pick(table, "getn maxn")
 globals.os = pick(os, "clock")
 for name, value in pairs(pick(host, "bit cjson cmsgpack redis struct")) do
     globals[name] = value
@@ -34,6 +33,23 @@ globals.math.mod = math.fmod
 function globals.tostring(...)
     -- Luau would write up to 17 digits.
     return if type((...)) == "number" then format("%.14g", ...) else tostring(...)
+end
+
+-- The collector needs no tuning here, so those options only return what they do in Redis.
+local COLLECTOR_RESULTS = { collect = 0, step = true, stop = 0, restart = 0, setpause = 200, setstepmul = 200 }
+function globals.collectgarbage(option)
+    option = option or "collect"
+    if option == "collect" or option == "step" then
+        host.collect()
+    end
+    return if option == "count" then gcinfo() else assert(COLLECTOR_RESULTS[option], "invalid option")
+end
+
+function globals.setmetatable(value, ...)
+    if type((...)) == "table" and (rawget((...), "__len") or rawget((...), "__iter")) then
+        error("Redis ignores __len and __iter, but SageDB would call them; remove them", 2)
+    end
+    return setmetatable(value, ...)
 end
 
 ---- Arguments that Luau reads differently
@@ -55,10 +71,35 @@ function globals.tonumber(...)
     return tonumber(as_text(value), base)
 end
 
--- Luau's positions in strings have 32 bits.
+-- Luau's positions in strings have 32 bits. In Redis, those beyond 64 bits become the least.
 local function position(value)
     local number = tonumber(value)
-    return if number then math.clamp(number, -2 ^ 30, 2 ^ 30) else value
+    return if not number then value elseif number < 2 ^ 63 then math.clamp(number, -2 ^ 30, 2 ^ 30) else -2 ^ 30
+end
+
+-- Other counts and indexes have 32 bits, and the two would overflow differently.
+local function int(value)
+    local number = value and tonumber(value)
+    if number and not (number < 2 ^ 31 and number > -2 ^ 31) then
+        error("number has no 32-bit representation", 3)
+    end
+    return value
+end
+
+function globals.unpack(values, first, last)
+    return unpack(values, first and int(first), last and int(last))
+end
+
+function globals.math.ldexp(number, exponent)
+    return math.ldexp(number, int(exponent))
+end
+
+function globals.string.rep(text, count)
+    return string.rep(as_text(text), int(count))
+end
+
+function globals.table.remove(values, index)
+    return table.remove(values, index and int(index))
 end
 
 -- For dialect.rs.
@@ -70,17 +111,29 @@ function globals.__reverse(count, ...)
     end
     return unpack(values, 1, count)
 end
+function globals.__key(items, key)
+    if type(key) == "number" and key % 1 == 0 and key >= 1 and key <= items then
+        error("a table constructor sets an index twice", 2)
+    end
+    return key
+end
 function globals.__text(value)
     return if has_other_text(value) then as_text(value) else value
 end
 
 for library, name in string.gmatch([[
-    string.len string.lower string.rep string.reverse string.upper cjson.decode redis.sha1hex
-]], "(%w+)%.(%w+)") do
+    string.len string.lower string.reverse string.upper cjson.decode cmsgpack.unpack cmsgpack.unpack_one
+    cmsgpack.unpack_limit
+]], "(%w+)%.(%S+)") do
     local call = globals[library][name]
     globals[library][name] = function(text, ...)
         return call(as_text(text), ...)
     end
+end
+
+local sha1hex = globals.redis.sha1hex
+function globals.redis.sha1hex(...)
+    return if select("#", ...) == 1 then sha1hex(as_text(...)) else sha1hex(...)
 end
 
 function globals.string.sub(text, first, last)
@@ -109,7 +162,33 @@ local function formatting(call, fields, texts)
         return call(as_text(layout), unpack(values, 1, values.n))
     end
 end
-globals.string.format = formatting(format, "%%[-+ #%d.]*(.?)", "[sq]")
+
+-- Lua 5.1 treats some strings as C does: they end at a zero byte.
+local function until_zero(text)
+    local zero = find(text, "\0", 1, true)
+    return if zero then string.sub(text, 1, zero - 1) else text
+end
+
+local function format_as_c(layout, ...)
+    local text = format(layout, ...)
+    if not find(text, "\0", 1, true) then
+        return text
+    end
+    local values, at = { ... }, 0
+    return (gsub(layout, "(%%[-+ #%d.]*(.?))", function(field, letter)
+        if letter == "%" then
+            return "%"
+        end
+        at += 1
+        local value = values[at]
+        if letter == "s" and type(value) == "string" then
+            local is_copied = #value >= 100 and not find(field, ".", 1, true)
+            return if is_copied then value else format(field, until_zero(value))
+        end
+        return until_zero(format(field, value))
+    end))
+end
+globals.string.format = formatting(format_as_c, "%%[-+ #%d.]*(.?)", "[sq]")
 globals.struct.pack = formatting(globals.struct.pack, "[^x%A]", "[sc]")
 
 local unpack_struct = globals.struct.unpack
@@ -119,7 +198,7 @@ end
 
 function globals.table.concat(values, separator, first, last)
     -- This also checks the arguments.
-    local text = table.concat(values, as_text(separator), first, last)
+    local text = table.concat(values, as_text(separator), int(first), int(last))
     first, last = math.modf(first or 1), (math.modf(last or rawlen(values)))
     for index = first, last do
         if has_other_text(rawget(values, index)) then
@@ -134,7 +213,7 @@ function globals.table.concat(values, separator, first, last)
 end
 
 function globals.table.insert(values, ...)
-    if select("#", ...) == 2 and (tonumber((...)) or 1) < 1 then
+    if select("#", ...) == 2 and (tonumber(int((...))) or 1) < 1 then
         -- Lua 5.1 moves the elements up even then.
         for index = rawlen(values), math.modf((...)), -1 do
             rawset(values, index + 1, rawget(values, index))
@@ -180,10 +259,57 @@ local function is_less(a, b)
     return a < b
 end
 
+-- The quicksort of Lua 5.1 (Sedgewick's, with the median of three), so that equal elements get the same
+-- order.
+local function sort(values, low, high, is_before)
+    local function order(first, second)
+        local is_wrong = is_before(values[second], values[first])
+        if is_wrong then
+            values[first], values[second] = values[second], values[first]
+        end
+        return is_wrong
+    end
+    while low < high do
+        order(low, high)
+        local middle = (low + high) // 2
+        if high - low > 1 and not order(low, middle) then
+            order(middle, high)
+        end
+        if high - low < 3 then
+            return
+        end
+        local pivot, up, down = values[middle], low, high - 1
+        values[middle], values[down] = values[down], pivot
+        repeat
+            up += 1
+            while is_before(values[up], pivot) do
+                assert(up <= high, "invalid order function for sorting")
+                up += 1
+            end
+            down -= 1
+            while is_before(pivot, values[down]) do
+                assert(down >= low, "invalid order function for sorting")
+                down -= 1
+            end
+            if up <= down then
+                values[up], values[down] = values[down], values[up]
+            end
+        until down < up
+        values[high - 1], values[up] = values[up], values[high - 1]
+        -- The smaller part first, which bounds the recursion.
+        if up - low < high - up then
+            sort(values, low, up - 1, is_before)
+            low = up + 1
+        else
+            sort(values, up + 1, high, is_before)
+            high = up - 1
+        end
+    end
+end
+
 function globals.table.sort(values, compare)
-    table.sort(values, if compare == nil then is_less else function(a, b)
-        return compare(a, b)
-    end)
+    assert(compare == nil or type(compare) == "function", "bad argument #2 to 'sort' (function expected)")
+    sort(values, 1, table.getn(values), compare or is_less)
 end
 
 function globals.table.foreach(values, call)
@@ -228,7 +354,7 @@ end
 -- Lua 5.1 has no class `%g`.
 local NO_CLASSES = { ["%g"] = "g", ["%G"] = "G" }
 local function as_pattern(pattern)
-    pattern = as_text(pattern)
+    pattern = until_zero(as_text(pattern))
     return if find(pattern, "%%[gG]") then (gsub(pattern, "%%.", NO_CLASSES)) else pattern
 end
 
@@ -236,7 +362,7 @@ end
 function globals.string.find(text, pattern, first, is_plain)
     text, pattern = as_text(text), as_text(pattern)
     first = start(text, first)
-    if is_plain or is_long(text, pattern) and not find(pattern, "[%^%$%*%+%?%.%(%[%%%-]") then
+    if is_plain or not find(until_zero(pattern), "[%^%$%*%+%?%.%(%[%%%-]") then
         return (if is_long(text, pattern) then host.find else find)(text, pattern, first, true)
     end
     check_sets(text, pattern)
@@ -268,7 +394,7 @@ function globals.string.gsub(text, pattern, replacement, most)
             return as_text(if type(given) == "table" then given[...] else given(...))
         end
     end
-    return gsub(as_text(text), as_pattern(pattern), as_text(replacement), most)
+    return gsub(as_text(text), as_pattern(pattern), as_text(replacement), int(most))
 end
 
 ---- Errors. `host.caught` raises its own if the script has exceeded a limit.
@@ -358,8 +484,11 @@ function redis.error_reply(text)
     if type(text) ~= "string" then
         return { err = "ERR wrong number or type of arguments" }
     end
-    text = gsub(text, "^%-", "")
-    return { err = find(text, " ", 1, true) and text or text == "" and "ERR" or "ERR " .. text }
+    text = gsub(until_zero(text), "^%-", "")
+    local code, message = string.match(text, "^([^ ]*) (.*)")
+    message = string.match(message or text, "[^\r\n].*") or ""
+    message = string.match(message, ".*[^\r\n]") or ""
+    return { err = if text == "" then "ERR" else (code or "ERR") .. " " .. message }
 end
 
 function redis.status_reply(text)

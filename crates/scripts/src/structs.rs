@@ -2,6 +2,7 @@
 
 use mlua::{Error, Lua, LuaString, MultiValue, Result, Table, Value};
 
+use crate::convert::to_long;
 use crate::limits::{Buffer, Limits, MEMORY_MAX, push_result};
 
 /// The longest integer, in bytes, as in Redis.
@@ -68,7 +69,8 @@ impl<'a> StructFormat<'a> {
                 return Err(Error::runtime(text));
             }
             let align = if *letter == b'c' { 0 } else { size.min(self.align) };
-            let gap = if align == 0 { 0 } else { at.next_multiple_of(align) - at };
+            // As in Redis, also for sizes that are no power of 2.
+            let gap = if align == 0 { 0 } else { (align - (at & (align - 1))) & (align - 1) };
             let is_big_endian = self.is_big_endian;
             return Ok(Some((gap, StructField { letter: *letter, size, is_big_endian })));
         }
@@ -140,8 +142,10 @@ fn pack(lua: &Lua, (format, values): (LuaString, MultiValue)) -> Result<LuaStrin
             }
             b'd' => out.extend(field.order(lua.convert::<f64>(value)?.to_le_bytes())),
             _ => {
-                #[expect(clippy::cast_possible_truncation, reason = "as in Redis")]
-                let number = lua.convert::<f64>(value)? as i64;
+                // C's conversion to `unsigned long`, or to `long` for a negative number.
+                let number: f64 = lua.convert(value)?;
+                let high = number - 2_f64.powi(63);
+                let number = if high >= 0.0 { to_long(high) ^ i64::MIN } else { to_long(number) };
                 let mut bytes = [0; INTEGER_BYTES_MAX];
                 bytes[..8].copy_from_slice(&number.to_le_bytes());
                 let bytes = &mut bytes[..field.size];

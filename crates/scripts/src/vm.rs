@@ -15,15 +15,13 @@ use mlua::{
     StdLib, Table, Thread, Value, Variadic,
 };
 use parking_lot::Mutex;
-use rand::rngs::SmallRng;
-use rand::{RngExt, SeedableRng};
 use sagedb_common::users::User;
 use sagedb_common::users::commands::AclCommand;
 use watchdog::Watchdog;
 
 use crate::REDIS_VERSION;
 use crate::compiler::compile;
-use crate::convert::{reserve_arguments, to_arguments};
+use crate::convert::{reserve_arguments, to_arguments, to_long};
 use crate::limits::{Limits, MEMORY_MAX, VALUES_MAX};
 use crate::script::sha1;
 use crate::{bits, json, msgpack, structs};
@@ -81,7 +79,7 @@ impl Vm {
         let idle = IDLE.lock().pop();
         let vm = idle.map_or_else(Self::new, Ok)?;
         vm.lua.set_app_data(Limits::new(deadline));
-        vm.lua.set_app_data(SmallRng::seed_from_u64(seed));
+        vm.lua.set_app_data(Rand48(seed));
         vm.lua.set_app_data(json::JsonSettings::default());
         vm.lua.set_app_data(Protocol::Resp2);
         vm.lua.set_app_data(user);
@@ -196,12 +194,13 @@ fn host(lua: &Lua) -> Result<Table> {
         ("acl_check_cmd", lua.create_function(check_acl)?),
         ("log", lua.create_function(log)?),
         ("setresp", lua.create_function(|lua, version| set_protocol(lua, &version))?),
-        ("sha1hex", lua.create_function(sha1_hex)?),
+        ("sha1hex", lua.create_function(|_, values: Variadic<Value>| sha1_hex(&values))?),
     ])?;
     redis.raw_set("REDIS_VERSION", REDIS_VERSION)?;
     redis.raw_set("REDIS_VERSION_NUM", 0x0007_0400)?;
     let host = lua.create_table_from([
         ("caught", lua.create_function(caught)?),
+        ("collect", lua.create_function(|lua, ()| lua.gc_collect())?),
         ("find", lua.create_function(|_, (text, pattern, at)| Ok(find(&text, &pattern, at)))?),
         ("loadstring", lua.create_function(load_string)?),
         (
@@ -286,25 +285,45 @@ fn load_string(
     }
 }
 
-/// `math.random`. Luau's own generator would let one script choose the numbers of the next.
+/// The generator of `lrand48(3)`, as in Redis, so a seed gives the same numbers. Luau's own would
+/// let one script choose the numbers of the next.
+struct Rand48(u64);
+
+impl Rand48 {
+    /// A number from 0 up to 1.
+    fn next(&mut self) -> f64 {
+        self.0 = self.0.wrapping_mul(0x0005_DEEC_E66D).wrapping_add(11) & ((1 << 48) - 1);
+        let number = i32::try_from(self.0 >> 17).expect("it has 31 bits");
+        f64::from(number % i32::MAX) / f64::from(i32::MAX)
+    }
+}
+
+/// An argument that Lua 5.1 converts to C's `int`.
+#[expect(clippy::cast_possible_truncation, reason = "as in C")]
+fn to_int(number: f64) -> i32 {
+    to_long(number) as i32
+}
+
+/// `math.random`
 fn random(lua: &Lua, (first, last): (Option<f64>, Option<f64>)) -> Result<f64> {
-    let number = lua.app_data_mut::<SmallRng>().map_or(0.0, |mut rng| rng.random());
-    let (first, last) = match (first, last) {
+    let number = lua.app_data_mut::<Rand48>().map_or(0.0, |mut generator| generator.next());
+    let (first, last) = match (first.map(to_int), last.map(to_int)) {
         (None, _) => return Ok(number),
-        (Some(last), None) => (1.0, last.trunc()),
-        (Some(first), Some(last)) => (first.trunc(), last.trunc()),
+        (Some(last), None) => (1, last),
+        (Some(first), Some(last)) => (first, last),
     };
     if first > last {
         return Err(Error::runtime("bad argument to 'random' (interval is empty)"));
     }
-    Ok((number * (last - first + 1.0)).floor() + first)
+    let count = last.wrapping_sub(first).wrapping_add(1);
+    Ok((number * f64::from(count)).floor() + f64::from(first))
 }
 
 /// `math.randomseed`
 #[expect(clippy::unnecessary_wraps, reason = "mlua calls it")]
 fn seed(lua: &Lua, seed: f64) -> Result<()> {
-    if let Some(mut rng) = lua.app_data_mut() {
-        *rng = SmallRng::seed_from_u64(seed.to_bits());
+    if let Some(mut generator) = lua.app_data_mut() {
+        *generator = Rand48(u64::from(to_int(seed).cast_unsigned()) << 16 | 0x330E);
     }
     Ok(())
 }
@@ -337,10 +356,11 @@ fn check_acl(lua: &Lua, values: MultiValue) -> Result<bool> {
     Ok(user.as_ref().is_none_or(|user| user.check_call(command, &args).is_ok()))
 }
 
-/// `redis.sha1hex`
-fn sha1_hex(_: &Lua, text: Option<LuaString>) -> Result<String> {
-    let text = text.ok_or_else(|| Error::runtime("wrong number of arguments"))?;
-    Ok(sha1(&text.as_bytes()))
+/// `redis.sha1hex`. As in Redis, what is no text counts as empty, such as the `false` of a missing
+/// key.
+fn sha1_hex(values: &[Value]) -> Result<String> {
+    let [text] = values else { return Err(Error::runtime("wrong number of arguments")) };
+    Ok(text.as_string().map_or_else(|| sha1(b""), |text| sha1(&text.as_bytes())))
 }
 
 /// `redis.log`

@@ -61,10 +61,6 @@ pub(crate) fn excluded(command: &Command) -> bool {
         "INCRBYFLOAT" | "HINCRBYFLOAT" => has("1E400"),
         // A change of a consumer group counts as a change of its stream.
         "WATCH" => args[1..].iter().any(|key| key.starts_with('X') || key == "AUTO"),
-        // Redis's conversion of 2^63 to an integer is undefined, and depends on the processor.
-        "EVAL" | "EVAL_RO" if arg(1).contains("TONUMBER") => {
-            args.iter().any(|arg| arg.parse().is_ok_and(|number: f64| number >= 2_f64.powi(63)))
-        }
         // Redis emits `expire` before `set` here, unlike for `SET`.
         "MSETEX" => has("EXAT") || has("PXAT"),
         // An idempotent id must not expire during the episode. That of an old entry does at once.

@@ -62,7 +62,7 @@ fn main() -> Result<ExitCode> {
     let mut pair =
         Pair { oracle: Server::start(redis)?, subject, compare_events: !options.no_events };
     let (calls, differences) =
-        libraries::compare(&mut pair.oracle.inspector, &mut pair.subject.inspector)?;
+        libraries::compare(&mut pair.oracle.inspector, &mut pair.subject.inspector, seed)?;
     println!("{calls} calls of Lua's libraries, {} functions differ", differences.len());
     for difference in &differences {
         println!("{difference}");

@@ -6,6 +6,7 @@
 //! | `function(...) f(arg)` | `function(...) local arg = __pack(...); f(arg)` | Luau has no `arg` |
 //! | `'\x41'` | `'x41'` | `\x`, `\u` and `\z` are no escape sequences |
 //! | `a[i], a[j] = 1, 2` | `a[j], a[i] = __reverse(2, 1, 2)` | the last is stored first |
+//! | `{a, [k] = b}` | `{a, [__key(1, k)] = b}` | `a` would win if `k` is 1; that now fails |
 //!
 //! This needs no syntax tree, and so no recursion. An *operand* of `..` is a run of values, their
 //! suffixes, and the operators that bind more tightly. Invalid code gives invalid code, or some
@@ -68,12 +69,23 @@ struct OpenFunction {
     open_blocks: usize,
 }
 
+/// A table constructor whose `}` has not come yet.
+struct OpenTable {
+    /// The number of levels around its fields.
+    depth: usize,
+    /// Its fields without a key so far.
+    items: usize,
+    /// Whether a call of `__key` is open.
+    checks_key: bool,
+}
+
 struct Rewriter<'a> {
     code: &'a [u8],
     tokens: Vec<Range<usize>>,
     level: Level,
     outer: Vec<Level>,
     functions: Vec<OpenFunction>,
+    tables: Vec<OpenTable>,
     args: usize,
     /// The last token that has begun a function, or the arguments of a call.
     last_call: Option<usize>,
@@ -91,6 +103,7 @@ pub(super) fn rewrite(code: &[u8], mut tokens: Vec<Range<usize>>) -> Vec<u8> {
         level: Level::default(),
         outer: Vec::new(),
         functions: Vec::new(),
+        tables: Vec::new(),
         args: 0,
         last_call: None,
         edits: Vec::new(),
@@ -125,6 +138,7 @@ impl<'a> Rewriter<'a> {
     fn visit(&mut self, at: usize) {
         let text = self.text(at);
         let ends_function = self.track_functions(at);
+        self.track_tables(at);
         let is_argument = matches!(text, [b'(' | b'{' | b'"' | b'\'', ..] | [b'[', _, ..]);
         if text == b"function" || is_argument && self.level.last == LastToken::Prefix {
             self.last_call = Some(at);
@@ -246,6 +260,32 @@ impl<'a> Rewriter<'a> {
         self.edits.extend(moved);
     }
 
+    fn track_tables(&mut self, at: usize) {
+        let [before, text, next, second] =
+            [at.wrapping_sub(1), at, at + 1, at + 2].map(|at| self.text(at));
+        let depth = self.outer.len();
+        if let Some(table) = self.tables.last_mut() {
+            let begins_field = depth == table.depth && matches!(before, b"{" | b"," | b";");
+            let items = table.items;
+            match text {
+                b"}" if depth == table.depth => _ = self.tables.pop(),
+                b"[" if begins_field && items > 0 => {
+                    table.checks_key = true;
+                    self.insert(self.tokens[at].end, &format!("__key({items},"));
+                }
+                b"]" if depth == table.depth + 1 && table.checks_key => {
+                    table.checks_key = false;
+                    self.insert(self.tokens[at].start, ")");
+                }
+                b"[" => {}
+                _ => table.items += usize::from(begins_field && (next != b"=" || second == b"=")),
+            }
+        }
+        if text == b"{" {
+            self.tables.push(OpenTable { depth: depth + 1, items: 0, checks_key: false });
+        }
+    }
+
     /// Returns whether the token ends a function.
     fn track_functions(&mut self, at: usize) -> bool {
         let text = self.text(at);
@@ -286,6 +326,9 @@ impl<'a> Rewriter<'a> {
             return;
         }
         let mut bytes = self.tokens[at].clone();
+        // Luau would take a zero byte for the end of the code.
+        let zeros = bytes.clone().filter(|at| self.code[*at] == 0 && self.code[at - 1] != b'\\');
+        self.edits.extend(zeros.map(|at| (at..at + 1, br"\000".into())));
         while let Some(backslash) = bytes.find(|at| self.code[*at] == b'\\') {
             if bytes.next().is_some_and(|next| b"xuz".contains(&self.code[next])) {
                 self.edits.push((backslash..backslash + 1, Vec::new()));
