@@ -2,7 +2,6 @@
 //! feed.
 
 use std::collections::BTreeMap;
-use std::fmt::Write;
 use std::net::SocketAddr;
 use std::sync::atomic::{AtomicI64, AtomicU64, Ordering::Relaxed};
 use std::sync::{Arc, OnceLock};
@@ -199,8 +198,16 @@ impl ClientActivity {
                 line.push_str(" \"...\"");
                 break;
             };
-            let shown = arg[..arg.len().min(left)].escape_ascii().to_string().replace("\\'", "'");
-            write!(line, " \"{shown}\"").expect("a String accepts any text");
+            line.push_str(" \"");
+            for byte in &arg[..arg.len().min(left)] {
+                match byte {
+                    b'\'' => line.push('\''),
+                    0x07 => line.push_str("\\a"),
+                    0x08 => line.push_str("\\b"),
+                    _ => line.extend(byte.escape_ascii().map(char::from)),
+                }
+            }
+            line.push('"');
         }
         monitors.send(line.into()).ok();
     }

@@ -224,7 +224,7 @@ fn describe_as(command: &'static Command, name: &'static str) -> Reply {
         Some(if access > Access::Read { "write" } else { "readonly" }),
         (access == Access::Grow).then_some("denyoom"),
         command.timeout.map(|_| "blocking"),
-        (step < 0 || command.has_store_option()).then_some("movablekeys"),
+        (step < 0 || command.has_store_option() || name == "sort_ro").then_some("movablekeys"),
     ];
     let tips = TIPS.iter().filter(|(_, _, names)| names.split(' ').any(|other| other == name));
     let tips = tips.flat_map(|(request, response, _)| {

@@ -247,7 +247,8 @@ impl Command {
         let numbered = |at: usize| {
             let count = args.get(at).and_then(|arg| usize::try_from(integer(arg)?).ok());
             let start = at + 1;
-            start..count.unwrap_or(0).saturating_add(start).min(args.len().max(start))
+            // With a wrong number, the command fails.
+            start..start + count.filter(|count| *count <= args.len() - start).unwrap_or(0)
         };
         let (other, range) = match self.keys {
             Keys::COUNTED => (None, numbered(2)),

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::fmt;
+use std::mem::discriminant;
 use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, Weak};
 use std::time::Instant;
@@ -142,6 +143,9 @@ impl<K: RedisKv> Client<K> {
             () if call.is(1, "list") => self.list_clients(call),
             () if call.is(1, "kill") => self.kill(call),
             () if call.is(1, "unblock") => self.unblock(call),
+            () if call.is(1, "caching") && call.args.len() != 3 => {
+                Err(CommandError::arity("client|caching"))
+            }
             () if call.is(1, "caching") => self.set_caching(call),
             () if call.is(1, "getredir") => Ok(self.redirection()),
             () if call.is(1, "trackinginfo") => Ok(self.tracking_info()),
@@ -223,12 +227,10 @@ enum ClientFilter {
     LocalAddress(Bytes),
     User(Bytes),
     Name(Bytes),
-    /// With or without subscriptions.
-    Subscribed(bool),
+    /// With or without subscriptions. `None` for replicas: to a client, SageDB has none.
+    Subscribed(Option<bool>),
     /// Connected for at least this time, in seconds.
     Age(u64),
-    /// For replicas: to a client, SageDB has none.
-    NoClients,
 }
 
 impl ClientFilter {
@@ -246,39 +248,38 @@ impl ClientFilter {
             number.ok_or_else(|| CommandError::error(format!("{name} should be greater than 0")))
         };
         while !args.is_empty() {
-            let [filter, value] = [args.bytes()?, args.bytes()?];
-            filters.push(
-                match (&filter.to_ascii_lowercase()[..], &value.to_ascii_lowercase()[..]) {
-                    (b"skipme", choice @ (b"yes" | b"no")) => {
-                        skips_own = choice == b"yes";
-                        continue;
-                    }
-                    (b"id", _) => {
-                        let more =
-                            args.rest().iter().take_while(|id| integer(id).is_some()).count();
-                        let ids = [value].into_iter().chain(args.take(more)?);
-                        Self::Ids(
-                            ids.map(|id| positive(id, "client-id")).collect::<Result<_, _>>()?,
-                        )
-                    }
-                    (b"addr", _) => Self::Address(value.clone()),
-                    (b"laddr", _) => Self::LocalAddress(value.clone()),
-                    (b"user", _) => Self::User(value.clone()),
-                    (b"name", _) => Self::Name(value.clone()),
-                    (b"maxage", _) => {
-                        integer(value).ok_or_else(CommandError::not_an_integer)?;
-                        Self::Age(positive(value, "maxage")?)
-                    }
-                    (b"type", b"normal") => Self::Subscribed(false),
-                    (b"type", b"pubsub") => Self::Subscribed(true),
-                    (b"type", b"master" | b"primary" | b"replica" | b"slave") => Self::NoClients,
-                    (b"type", _) => {
-                        let kind = LocalCall::show(value);
-                        return Err(CommandError::error(format!("Unknown client type '{kind}'")));
-                    }
-                    _ => return Err(CommandError::syntax()),
-                },
-            );
+            let [name, value] = [args.bytes()?, args.bytes()?];
+            let lower = [name, value].map(|arg| arg.to_ascii_lowercase());
+            let filter = match (&lower[0][..], &lower[1][..]) {
+                (b"skipme", choice @ (b"yes" | b"no")) => {
+                    skips_own = choice == b"yes";
+                    continue;
+                }
+                (b"id", _) => {
+                    let more = args.rest().iter().take_while(|id| integer(id).is_some()).count();
+                    let ids = [value].into_iter().chain(args.take(more)?);
+                    Self::Ids(ids.map(|id| positive(id, "client-id")).collect::<Result<_, _>>()?)
+                }
+                (b"addr", _) => Self::Address(value.clone()),
+                (b"laddr", _) => Self::LocalAddress(value.clone()),
+                (b"user", _) => Self::User(value.clone()),
+                (b"name", _) => Self::Name(value.clone()),
+                (b"maxage", _) => {
+                    integer(value).ok_or_else(CommandError::not_an_integer)?;
+                    Self::Age(positive(value, "maxage")?)
+                }
+                (b"type", b"normal") => Self::Subscribed(Some(false)),
+                (b"type", b"pubsub") => Self::Subscribed(Some(true)),
+                (b"type", b"master" | b"primary" | b"replica" | b"slave") => Self::Subscribed(None),
+                (b"type", _) => {
+                    let kind = LocalCall::show(value);
+                    return Err(CommandError::error(format!("Unknown client type '{kind}'")));
+                }
+                _ => return Err(CommandError::syntax()),
+            };
+            // As in Redis, the last one of a kind counts.
+            filters.retain(|earlier| discriminant(earlier) != discriminant(&filter));
+            filters.push(filter);
         }
         filters.extend(skips_own.then_some(Self::OtherThan(own)));
         Ok(filters)
@@ -292,9 +293,8 @@ impl ClientFilter {
             Self::LocalAddress(address) => client.endpoint.local.to_string().as_bytes() == address,
             Self::Name(name) => client.name == name,
             Self::User(name) => client.user_name().as_bytes() == name,
-            Self::Subscribed(is_subscribed) => client.is_subscribed == *is_subscribed,
+            Self::Subscribed(is_subscribed) => Some(client.is_subscribed) == *is_subscribed,
             Self::Age(seconds) => client.connected.elapsed().as_secs() >= *seconds,
-            Self::NoClients => false,
         }
     }
 }

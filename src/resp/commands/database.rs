@@ -136,6 +136,8 @@ impl<K: RedisKv> Client<K> {
             };
             deleted.map_err(partly)?;
         }
+        // As in Redis. The caches of other ports learn of each key.
+        self.server.broker.tracking.flush(false);
         Ok(Reply::OK)
     }
 
