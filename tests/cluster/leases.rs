@@ -77,7 +77,7 @@ async fn commands_without_effects_are_logged_only_without_a_lease() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_follower_reads_locally_after_readonly_while_it_is_in_contact() {
     let mut world = World::new();
-    let mut nodes = leader_first(&mut world, &["--zone", "east"]).await;
+    let mut nodes = leader_first(&mut world, &["--zone", "east", "--redis-replica-role"]).await;
     let url = nodes[1].url.clone();
     let info: String = cmd("INFO").query(&mut redis(&url)).expect("a reply");
     assert!(info.contains("availability_zone:east\r\n"), "{info}");

@@ -106,11 +106,14 @@ async fn until_logged(launch: &Launch, text: &str) {
     .await;
 }
 
-async fn finish((launch, mut process): (Launch, Process)) {
+/// Returns what the migration has printed.
+async fn finish((launch, mut process): (Launch, Process)) -> String {
     until_logged(&launch, "safe to switch").await;
     process.signal(Signal::TERM);
     let status = until("it ends", async || process.ended().ok_or_else(String::new)).await;
-    assert!(status.success(), "{:?}", fs::read_to_string(launch.log()));
+    let log = fs::read_to_string(launch.log()).expect("a log");
+    assert!(status.success(), "{log}");
+    log
 }
 
 async fn assert_equal(world: &World, from: &str, to: &str) {

@@ -21,7 +21,7 @@ async fn until_reply(url: &str, line: &str, expected: &str) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn sentinel_and_cluster_clients_are_pointed_at_the_leader() {
+async fn sentinel_clients_are_pointed_at_the_leader() {
     let mut world = World::new();
     let dev = world.start_dev(1).await;
     let mut subscriber = connect(&dev.url);
@@ -32,17 +32,10 @@ async fn sentinel_and_cluster_clients_are_pointed_at_the_leader() {
         let address = format!("127.0.0.1 {}", port_of(&leader));
         for url in [0, 1, 2].map(|number| node(&dev.url, number)) {
             until_reply(&url, "SENTINEL get-master-addr-by-name shop", &address).await;
-            until_reply(
-                &url,
-                "CLUSTER SLOTS",
-                &format!(":0 :16383 [127.0.0.1 :{}", port_of(&leader)),
-            )
-            .await;
         }
     }
     let end = format!(" 127.0.0.1 {}]", port_of(&dev.url) + 2);
     while !Some(subscriber.next()).is_some_and(|it| it.contains(" shop ") && it.ends_with(&end)) {}
-    assert_eq!(connect(&dev.url).call("CLUSTER KEYSLOT {foo}.bar"), ":12182");
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -92,6 +85,25 @@ async fn a_function_is_replaced_at_all_nodes_at_once() {
     assert_eq!(client.call("FCALL_RO add 1 n"), "ERR");
     cmd("FUNCTION").arg(("DELETE", "lib")).exec(&mut admin).expect("deleted");
     assert_eq!(client.call("FCALL add 1 n"), "ERR");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_cache_may_have_many_prefixes_and_learns_that_its_redirection_is_broken() {
+    let mut world = World::new();
+    let dev = world.start_dev(1).await;
+    let [mut cache, mut target, mut writer] = [(); 3].map(|()| connect(&dev.url));
+    cache.call("HELLO 3");
+    target.call("HELLO 3");
+    let id = target.call("CLIENT ID");
+    let tracking = format!("CLIENT TRACKING ON BCAST REDIRECT {}", &id[1..]);
+    let prefixes: Vec<String> = (0..1000).map(|number| format!("PREFIX {number}:")).collect();
+    assert_eq!(cache.call(&format!("{tracking} {}", prefixes.join(" "))), "OK");
+    assert_eq!(cache.call(&format!("{tracking} PREFIX 77:a")), "ERR", "it overlaps");
+    writer.call("MSET 1000:a 1 77 1 77:a 1");
+    assert_eq!(target.next(), "invalidate [77:a]");
+    assert_eq!([target.call("QUIT"), target.next()], ["OK", "closed"]);
+    writer.call("DEL 77:a");
+    assert_eq!(cache.next(), format!("tracking-redir-broken {id}"));
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -11,7 +11,7 @@ const STABLE: [&str; 4] = ["--election-timeout-min", "15s", "--election-timeout-
 
 /// Three nodes with three groups. Node `n` leads group `n`, and has the cluster ports `ports[n]`.
 /// The keys `b`, `c` and `a` belong to the groups 0, 1 and 2.
-async fn start(world: &mut World, flags: &[&str]) -> (Vec<Node>, [[u16; 3]; 3]) {
+pub(super) async fn start(world: &mut World, flags: &[&str]) -> (Vec<Node>, [[u16; 3]; 3]) {
     let urls = [(); 3].map(|()| url_of(world.port()));
     let ports = [(); 3].map(|()| [(); 3].map(|()| world.port()));
     let join = urls.join(",");
@@ -41,16 +41,16 @@ async fn start(world: &mut World, flags: &[&str]) -> (Vec<Node>, [[u16; 3]; 3]) 
         Ok(())
     })
     .await;
-    for url in &urls {
+    for [port, ..] in ports {
         for (group, slots) in [":0 :5461", ":5462 :10922", ":10923 :16383"].iter().enumerate() {
             let primary = format!("{slots} [127.0.0.1 :{}", ports[group][group]);
-            until_reply(port_of(url), "CLUSTER SLOTS", &primary).await;
+            until_reply(port, "CLUSTER SLOTS", &primary).await;
         }
     }
     (nodes, ports)
 }
 
-async fn until_reply(port: u16, command: &str, expected: &str) {
+pub(super) async fn until_reply(port: u16, command: &str, expected: &str) {
     until(expected, async || {
         let reply = connect(&url_of(port)).call(command);
         if reply.contains(expected) { Ok(()) } else { Err(reply) }
@@ -86,6 +86,8 @@ async fn a_cluster_port_looks_like_an_instance_of_redis_cluster() {
     let mut main = connect(&nodes[1].url);
     assert_eq!([main.call("GET b"), main.call("DBSIZE")], ["2", ":3"]);
     assert!(main.call("INFO").contains("role:master"));
+    assert_eq!(client.call("CLUSTER KEYSLOT {foo}.bar"), ":12182");
+    assert_eq!(client.call("SENTINEL MASTERS"), "ERR");
 
     let mut raw = redirected(follower, leader).await;
     raw.send("MSET b 0 c 0\r\n");

@@ -3,6 +3,7 @@
 mod cluster_ports;
 mod colocation;
 mod messages;
+mod port_kinds;
 pub(crate) mod slow_shard;
 
 use serde_json::Value as Json;

@@ -206,7 +206,9 @@ async fn what_the_source_denies_is_named_and_is_no_success() {
     for line in ["FUNCTION FLUSH", "ACL SETUSER scan +@all -psync -function"] {
         call(&mut source, line);
     }
-    assert!(world.sage(&new.url, &["migrate", &url]).await.exited(0).contains("same 3 keys"));
+    let said = world.sage(&new.url, &["migrate", &url]).await.exited(0);
+    assert!(said.contains("same 3 keys"), "{said}");
+    assert!(said.trim_end().ends_with(&format!("redis://127.0.0.1:{}", port_of(&new.url))), "{said}");
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -250,7 +252,8 @@ async fn a_migration_follows_the_successor_of_a_frozen_primary() {
     until_reply_has(replica, "INFO replication", "master_link_status:up").await;
     call(&mut first, "INCR counter");
     until_reply_has(primary, "CLUSTER SLOTS", &format!("({})", port_of(&replica.url))).await;
-    let new = start_node(&mut world, &[]).await;
+    let cluster_port = world.port().to_string();
+    let new = start_node(&mut world, &["--redis-cluster-port", &cluster_port]).await;
     let migration = migrate(&world, "migrate", &primary.url, &new.url);
     until_logged(&migration.0, "no more writes").await;
 
@@ -263,7 +266,8 @@ async fn a_migration_follows_the_successor_of_a_frozen_primary() {
         other => Err(format!("{other:?}")),
     })
     .await;
-    finish(migration).await;
+    let said = finish(migration).await;
+    assert!(said.contains(&format!("cluster ports redis://127.0.0.1:{cluster_port}")), "{said}");
 }
 
 #[tokio::test(flavor = "multi_thread")]
