@@ -164,7 +164,7 @@ impl<K: RedisKv, S: AsyncRead + AsyncWrite + Unpin> Driver<K, S> {
             if self.link.close_by.is_some_and(|close_by| host::now() >= close_by) {
                 return Ok(Disconnect::Close(None));
             }
-            self.refresh_users();
+            self.client.describe_users(&mut self.node);
             let limits = self.link.server.parser_limits(self.session.is_known(&self.node));
             let Some(batch) = self.link.socket.next_batch(limits, self.link.user.as_deref()) else {
                 let is_ending = self.link.close_by.is_some()
@@ -230,7 +230,7 @@ impl<K: RedisKv, S: AsyncRead + AsyncWrite + Unpin> Driver<K, S> {
         }
         self.session.handle(input, &self.node);
         loop {
-            self.refresh_users();
+            self.client.describe_users(&mut self.node);
             let outcome = match self.session.poll(&self.node) {
                 Some(Action::Reply(answer)) => {
                     self.reply(answer).await?;
@@ -241,12 +241,12 @@ impl<K: RedisKv, S: AsyncRead + AsyncWrite + Unpin> Driver<K, S> {
                     continue;
                 }
                 Some(Action::Execute) => self.execute().await?,
-                Some(Action::Check(check)) => Box::pin(self.check(check)).await,
+                Some(Action::Check(check)) => Box::pin(self.check(check)).await?,
                 Some(Action::Run(request)) => Box::pin(self.request(request)).await?,
                 Some(Action::Close(disconnect)) => return Ok(Some(disconnect)),
                 None => break,
             };
-            self.refresh_users();
+            self.client.describe_users(&mut self.node);
             self.session.handle(outcome, &self.node);
         }
         self.release_memory();
@@ -266,17 +266,6 @@ impl<K: RedisKv, S: AsyncRead + AsyncWrite + Unpin> Driver<K, S> {
     fn release_memory(&mut self) {
         if self.memory.is_some() {
             RECEIVED.hold(&mut self.memory, None, self.session.held_bytes()).ok();
-        }
-    }
-
-    fn refresh_users(&mut self) {
-        let users = &self.link.server.options.users;
-        self.node.has_loaded_users = users.is_loaded();
-        let version = users.version();
-        if version != self.node.users_version {
-            self.node.users_version = version;
-            self.node.users = users.table();
-            self.node.is_revoked = self.link.server.is_revoked(self.client.about.id);
         }
     }
 
@@ -311,11 +300,17 @@ impl<K: RedisKv, S: AsyncRead + AsyncWrite + Unpin> Driver<K, S> {
         Ok(Input::Executed(results))
     }
 
-    async fn check(&mut self, check: Check) -> Input {
+    async fn check(&mut self, check: Check) -> io::Result<Input> {
         let begun = self.begin_request();
         let client = &self.client;
         let outcome = match check {
             Check::LoadUsers => client.load_users().await.map(|()| None),
+            Check::Pause(mode) => {
+                self.flush().await?;
+                let signals = [(); 2].map(|()| CancellationToken::new());
+                let paused = pin!(self.client.sit_out(mode, &signals[0]));
+                self.link.while_blocked(paused, signals.each_ref()).await?.map(|_| None)
+            }
             Check::Redirect { slot, was_redirected } => {
                 client.redirect(slot, was_redirected).await.map(|()| None)
             }
@@ -326,10 +321,11 @@ impl<K: RedisKv, S: AsyncRead + AsyncWrite + Unpin> Driver<K, S> {
             Check::Script(command, args) => client.script_call(command, &args).await.map(Some),
             Check::Compile(text) => client.compile(&text).await.map(|_| None).or(Ok(None)),
         };
+        self.client.describe_node(&mut self.node);
         if let Err(error) = &outcome {
             self.end_request(begun, 1, Some(error));
         }
-        Input::Checked(outcome)
+        Ok(Input::Checked(outcome))
     }
 
     async fn request(&mut self, request: Request) -> io::Result<Input> {
@@ -366,9 +362,6 @@ impl<K: RedisKv, S: AsyncRead + AsyncWrite + Unpin> Driver<K, S> {
                 let running = self.client.run(command, &args, position);
                 let result = self.link.with_messages(pin!(running), sends_messages).await?;
                 self.link.feeds.follow(&self.client);
-                self.node.is_subscribed = self.client.is_subscribed();
-                self.node.is_tracking = self.client.is_tracking();
-                self.node.has_monitors = self.link.server.activity.has_monitors();
                 result
             }
             Request::Blocking(call, timeout) => {
@@ -383,6 +376,7 @@ impl<K: RedisKv, S: AsyncRead + AsyncWrite + Unpin> Driver<K, S> {
                 result
             }
         };
+        self.client.describe_node(&mut self.node);
         self.end_request(begun, 1, result.as_ref().err());
         Ok(Input::Done(result, std::mem::take(&mut self.client.changes)))
     }

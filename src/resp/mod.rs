@@ -47,7 +47,7 @@ use tokio_util::sync::CancellationToken;
 use crate::backend::{Options, RedisKv};
 use crate::protocol::redis::Awaited;
 use crate::resp::activity::ClientActivity;
-use crate::resp::commands::{Client, ClientTable, Deliveries, WaitQueue};
+use crate::resp::commands::{Client, ClientTable, Deliveries, Pause, WaitQueue};
 use crate::resp::connection::parser::ParserLimits;
 use crate::resp::discovery::ClientDiscovery;
 use crate::resp::driver::Driver;
@@ -75,6 +75,7 @@ pub(crate) struct RespServer<K> {
     /// A main port has the servers of the node's cluster ports, by the URLs of their replicas.
     cluster_ports: BTreeMap<Arc<str>, Arc<Self>>,
     clients: ClientTable,
+    pause: Pause,
     /// The number of clients so far.
     last_client: AtomicU64,
     /// Random, so that the id of a client at another port names no client here. Ids stay below
@@ -120,6 +121,7 @@ impl<K: RedisKv> RespServer<K> {
             node: Arc::clone(&node),
             cluster_ports: BTreeMap::new(),
             clients: ClientTable::default(),
+            pause: Pause::default(),
             last_client: AtomicU64::new(0),
             client_id_base: host::random() >> 16,
             forwarded: AtomicU64::new(0),

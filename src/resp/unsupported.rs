@@ -17,8 +17,6 @@ const UNSUPPORTED: &[(&[&str], &str)] = &[
         &[
             "failover",
             "shutdown",
-            "client pause",
-            "client unpause",
             "sentinel failover",
             "sentinel monitor",
             "sentinel remove",

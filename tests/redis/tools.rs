@@ -70,6 +70,26 @@ async fn info_counts_the_keys_and_hits_of_all_groups_and_agrees_with_wait() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_pause_delays_the_writes_of_its_port_and_drops_those_of_clients_that_leave() {
+    let mut world = World::new();
+    let dev = world.start_dev(1).await;
+    let [mut admin, mut patient, mut impatient] = [(); 3].map(|()| connect(&dev.url));
+    assert_eq!([patient.call("MULTI"), patient.call("INCR n")], ["OK", "QUEUED"]);
+    assert_eq!(admin.call("CLIENT PAUSE 600000 WRITE"), "OK");
+    patient.send("EXEC");
+    impatient.send("INCRBY n 100");
+    until_reply(&dev.url, "INFO clients", "blocked_clients:2").await;
+    assert_eq!(
+        [connect(&node(&dev.url, 1)).call("INCRBY n 10"), admin.call("GET n")],
+        [":10", "10"]
+    );
+    drop(impatient);
+    until_reply(&dev.url, "INFO clients", "blocked_clients:1").await;
+    assert_eq!(admin.call("CLIENT UNPAUSE"), "OK");
+    assert_eq!([patient.next(), admin.call("GET n")], ["[:11]", "11"]);
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn a_function_is_replaced_at_all_nodes_at_once() {
     let mut world = World::new();
     let dev = world.start_dev(3).await;

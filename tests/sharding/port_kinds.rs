@@ -17,7 +17,8 @@ async fn a_main_port_refuses_the_probes_of_cluster_clients_and_names_their_port_
     let mut world = World::new();
     let (nodes, ports) = start(&mut world, &[]).await;
     let mut client = Raw::connect(&nodes[0].url).expect("a connection");
-    for probe in ["CLUSTER INFO", "CLUSTER SLOTS", "CLUSTER SHARDS", "CLUSTER KEYSLOT a", "ASKING"] {
+    for probe in ["CLUSTER INFO", "CLUSTER SLOTS", "CLUSTER SHARDS", "CLUSTER KEYSLOT a", "ASKING"]
+    {
         client.send(format!("{probe}\r\n"));
         assert_eq!(client.line(), "-ERR This instance has cluster support disabled", "{probe}");
     }
@@ -28,7 +29,10 @@ async fn a_main_port_refuses_the_probes_of_cluster_clients_and_names_their_port_
         Some(hints.map(str::to_owned).collect::<Vec<_>>()).filter(|it| !it.is_empty()).ok_or(log)
     })
     .await;
-    assert!(matches!(&hints[..], [hint] if hint.contains(&format!("={}", ports[0][0]))), "{hints:?}");
+    assert!(
+        matches!(&hints[..], [hint] if hint.contains(&format!("={}", ports[0][0]))),
+        "{hints:?}"
+    );
 }
 
 /// redis-rs sends `READONLY` to every node, and keeps its connections through a handover.

@@ -147,9 +147,15 @@ impl<K: RedisKv> Client<K> {
                 Err(CommandError::arity("client|caching"))
             }
             () if call.is(1, "caching") => self.set_caching(call),
+            () if call.is(1, "pause") => self.server.pause.begin(call),
+            () if call.is(1, "unpause") => Ok(self.server.pause.end()),
             () if call.is(1, "getredir") => Ok(self.redirection()),
             () if call.is(1, "trackinginfo") => Ok(self.tracking_info()),
-            () if ["capa", "no-evict", "no-touch"].iter().any(|it| call.is(1, it)) => Ok(Reply::OK),
+            () if call.is(1, "capa") => Ok(Reply::OK),
+            () if call.is(1, "no-evict") || call.is(1, "no-touch") => {
+                let is_valid = call.is(2, "on") || call.is(2, "off");
+                if is_valid { Ok(Reply::OK) } else { Err(CommandError::syntax()) }
+            }
             () => Err(call.unknown_subcommand()),
         }
     }

@@ -44,6 +44,7 @@ use crate::types::key::Key;
 use crate::users::User;
 use crate::users::commands::AclCommand;
 
+pub(super) use self::blocking::pause::Pause;
 pub(super) use self::blocking::wait_queue::WaitQueue;
 use self::caching::Caching;
 use self::clients::ClientInfo;
@@ -126,16 +127,31 @@ impl<K: RedisKv> Client<K> {
         (shown.command, shown.active) = (name, now);
     }
 
-    /// Tells the session about the node, for this batch.
+    /// Tells the session about the node and the client.
     pub(super) fn describe_node(&self, node: &mut NodeView) {
         let server = &self.server;
         node.is_isolated = server.is_isolated();
         node.has_monitors = server.activity.has_monitors();
+        node.pause = server.pause.current().map(|(mode, _)| mode);
+        node.is_subscribed = self.is_subscribed();
+        node.is_tracking = self.is_tracking();
         node.shard.clone_from(&self.shard);
         node.is_replica = match self.about.endpoint.replica {
             Some(_) => self.shard.as_ref().is_some_and(|shard| !shard.leads),
             None => server.node.discovery.is_replica(&*server.kv),
         };
+    }
+
+    /// Tells the session about the users, if they have changed.
+    pub(super) fn describe_users(&self, node: &mut NodeView) {
+        let users = &self.server.options.users;
+        node.has_loaded_users = users.is_loaded();
+        let version = users.version();
+        if version != node.users_version {
+            node.users_version = version;
+            node.users = users.table();
+            node.is_revoked = self.server.is_revoked(self.about.id);
+        }
     }
 
     fn local_shard(&self) -> Option<LocalShard> {

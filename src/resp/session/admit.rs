@@ -7,8 +7,10 @@ use keyspace::redis::reply::Protocol;
 
 use crate::protocol::redis::{Argv, Invocation, Unit};
 use crate::resp::session::refuse::{Cause, Refusal};
+use crate::resp::session::transaction::Queue;
 use crate::resp::session::{
-    Action, Check, Disconnect, NodeView, Notice, Phase, Request, Session, Source, Verdict,
+    Action, Check, Disconnect, NodeView, Notice, PauseMode, Phase, Request, Session, Source,
+    Verdict,
 };
 use crate::resp::{errors, reference, unsupported};
 use crate::types::error::Error;
@@ -28,6 +30,7 @@ pub(super) struct Admission {
 enum Stage {
     Users,
     Rights,
+    Pause,
     Slot,
     Memory,
     Script,
@@ -43,7 +46,8 @@ impl Admission {
     fn pass(&mut self) {
         self.stage = match self.stage {
             Stage::Users => Stage::Rights,
-            Stage::Rights => Stage::Slot,
+            Stage::Rights => Stage::Pause,
+            Stage::Pause => Stage::Slot,
             Stage::Slot => Stage::Memory,
             Stage::Memory => Stage::Script,
             Stage::Script | Stage::Passed => Stage::Passed,
@@ -104,6 +108,7 @@ impl Session {
             let verdict = match stage {
                 Stage::Users => Ok(needs_users(command, args, node).then_some(Check::LoadUsers)),
                 Stage::Rights => self.check_rights(command, args, node),
+                Stage::Pause => Ok(self.check_pause(command, args, node)),
                 Stage::Slot => self.check_slot(command, args, node),
                 Stage::Memory => self.check_memory(command, args),
                 Stage::Script => Ok(self.check_script(command, args)),
@@ -189,6 +194,15 @@ impl Session {
             self.notify(Notice::Denied { denial: denial.clone(), is_in_transaction });
         }
         Err(denial.into())
+    }
+
+    fn check_pause(&self, command: &Command, args: &Argv, node: &NodeView) -> Option<Check> {
+        let pause = node.pause?;
+        let writes = command.access_of(args) > Access::Read
+            || AclCommand::of(command, args).is_some_and(|it| it.categories.contains(&"write"))
+            || command.name == "exec" && self.queue.as_ref().is_some_and(Queue::may_write);
+        let mode = if writes { PauseMode::Write } else { PauseMode::All };
+        (pause >= mode).then_some(Check::Pause(mode))
     }
 
     fn check_script(&self, command: &'static Command, args: &Argv) -> Option<Check> {

@@ -143,12 +143,20 @@ pub(super) struct NodeView {
     pub(super) shard: Option<LocalShard>,
     /// Whether the port, of either kind, calls itself a replica.
     pub(super) is_replica: bool,
+    pub(super) pause: Option<PauseMode>,
     /// Whether any client has sent `MONITOR`.
     pub(super) has_monitors: bool,
     /// Whether this client has subscriptions.
     pub(super) is_subscribed: bool,
     /// Whether this client has enabled tracking.
     pub(super) is_tracking: bool,
+}
+
+/// The commands that `CLIENT PAUSE` delays.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum PauseMode {
+    Write,
+    All,
 }
 
 /// An event for a session. Commands may follow only after [`Session::poll`] has returned `None`.
@@ -216,6 +224,8 @@ pub(super) struct Execution<'a> {
 pub(super) enum Check {
     /// Read the users of the cluster.
     LoadUsers,
+    /// Wait while there is a pause of this mode, or of a stricter one.
+    Pause(PauseMode),
     /// Fail with `-MOVED` if another replica leads the slot.
     Redirect { slot: u16, was_redirected: bool },
     /// Hold this many bytes for the transaction and the watched keys.

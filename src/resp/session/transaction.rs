@@ -24,6 +24,7 @@ use crate::resp::session::{
 };
 use crate::types::key::Key;
 use crate::users::User;
+use keyspace::command::Access;
 
 /// The memory charged for a watched key besides its name, in bytes.
 const WATCHED_OVERHEAD_BYTES: usize = 128;
@@ -45,6 +46,13 @@ pub(super) struct Queue {
     pub(super) sets_context: bool,
     /// Why a command was refused, so that `EXEC` must fail.
     pub(super) failure: Option<Cause>,
+}
+
+impl Queue {
+    pub(super) fn may_write(&self) -> bool {
+        let access = |call: &Invocation| Some(call.args.command()?.access_of(&call.args));
+        self.calls.iter().any(|call| access(call) > Some(Access::Read))
+    }
 }
 
 /// Where the reply to a queued command comes from.

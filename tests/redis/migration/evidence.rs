@@ -208,7 +208,10 @@ async fn what_the_source_denies_is_named_and_is_no_success() {
     }
     let said = world.sage(&new.url, &["migrate", &url]).await.exited(0);
     assert!(said.contains("same 3 keys"), "{said}");
-    assert!(said.trim_end().ends_with(&format!("redis://127.0.0.1:{}", port_of(&new.url))), "{said}");
+    assert!(
+        said.trim_end().ends_with(&format!("redis://127.0.0.1:{}", port_of(&new.url))),
+        "{said}"
+    );
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -3,6 +3,7 @@
 //! The first attempt is an ordinary request. If it finds nothing, the command is parked at its
 //! leader, where the next push serves it. If that is not possible, it is [repeated](polling).
 
+pub(in crate::resp) mod pause;
 mod polling;
 mod replicas;
 pub(in crate::resp) mod wait_queue;

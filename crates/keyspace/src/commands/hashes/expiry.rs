@@ -271,8 +271,13 @@ mod tests {
     #[test]
     fn nx_and_xx_concern_the_key_and_not_its_fields() {
         let mut db = TestDb::new();
-        for (options, field, sets) in [("xx", 'a', 0), ("nx", 'a', 1), ("nx", 'b', 0), ("xx fnx", 'c', 1)] {
-            assert_eq!(db.run(&format!("hsetex h {options} fields 1 {field} 1")), Reply::Integer(sets));
+        for (options, field, sets) in
+            [("xx", 'a', 0), ("nx", 'a', 1), ("nx", 'b', 0), ("xx fnx", 'c', 1)]
+        {
+            assert_eq!(
+                db.run(&format!("hsetex h {options} fields 1 {field} 1")),
+                Reply::Integer(sets)
+            );
         }
         assert_eq!(db.run("hlen h"), Reply::Integer(2));
     }
