@@ -171,13 +171,16 @@ fn keys(args: &[Bytes]) -> Result<Vec<[Reply; 2]>, CommandError> {
     let overwrites = command.has_store_option()
         || command.name.ends_with("store")
         || ["set", "setex", "psetex", "mset", "msetex", "copy", "bitop"].contains(&command.name);
+    let moves_elements = ["push", "pop", "move"].iter().any(|verb| command.name.contains(verb));
     let keys = AclCommand::of(command, args).into_iter().flat_map(|acl| acl.keys(command, args));
     let keys = keys.map(|(key, right)| {
         let flags = match right {
             Right::Any => "RO",
             Right::Read => "RO access",
             Right::Write if overwrites => "OW update",
+            Right::Write if moves_elements => "RW insert",
             Right::Write => "RW update",
+            Right::ReadWrite if moves_elements => "RW access delete",
             Right::ReadWrite => "RW access update",
         };
         [Reply::Bulk(key.clone()), statuses(flags.split(' '))]
@@ -220,8 +223,11 @@ fn describe_as(command: &'static Command, name: &'static str) -> Reply {
         }
         _ => command.keys,
     };
+    let is_in = |category| categories_of(name).contains(&category);
     let flags = [
-        Some(if access > Access::Read { "write" } else { "readonly" }),
+        is_in("write").then_some("write"),
+        (is_in("read") || name.ends_with("_ro")).then_some("readonly"),
+        is_in("pubsub").then_some("pubsub"),
         (access == Access::Grow).then_some("denyoom"),
         command.timeout.map(|_| "blocking"),
         (step < 0 || command.has_store_option() || name == "sort_ro").then_some("movablekeys"),
