@@ -133,10 +133,9 @@ fn parse_header(code: &[u8]) -> Result<String, CommandError> {
     let end = line.iter().position(|byte| *byte == b'\n');
     let line = &line[..end.ok_or_else(|| CommandError::error("Invalid library metadata"))?];
     let line = String::from_utf8_lossy(line);
-    let mut tokens = line.split_ascii_whitespace();
+    let (engine, rest) = line.split_once([' ', '\t', '\r']).unwrap_or((&line, ""));
     let mut name = None;
-    let engine = tokens.next().unwrap_or_default();
-    for word in tokens {
+    for word in rest.split_ascii_whitespace() {
         let invalid = || CommandError::error(format!("Invalid metadata value given: {word:.128}"));
         let given = word
             .split_once('=')

@@ -80,7 +80,7 @@ end
 -- Other counts and indexes have 32 bits, and the two would overflow differently.
 local function int(value)
     local number = value and tonumber(value)
-    if number and not (number < 2 ^ 31 and number > -2 ^ 31) then
+    if number and not (number < 2 ^ 31 and number >= -2 ^ 31) then
         error("number has no 32-bit representation", 3)
     end
     return value

@@ -38,6 +38,7 @@ const EVENTS: &str = "notify-keyspace-events";
 const DENIAL_ENTRIES: &str = "acllog-max-len";
 const SLOW_MICROS: &str = "slowlog-log-slower-than";
 const SLOW_ENTRIES: &str = "slowlog-max-len";
+const TRACKED_KEYS: &str = "tracking-table-max-keys";
 /// Parameters that have no effect here. For example, scripts don't block other clients.
 const TUNING: &[&[u8]] = &[
     b"*-max-listpack-*",
@@ -49,7 +50,6 @@ const TUNING: &[&[u8]] = &[
     b"list-compress-depth",
     b"lua-time-limit",
     b"stream-node-max-*",
-    b"tracking-table-max-keys",
 ];
 /// The constant parameters that programs read at their start, and their values.
 const PARAMETERS: &[(&str, &str)] = &[
@@ -139,6 +139,7 @@ impl<K: RedisKv> Client<K> {
             (SLOW_MICROS, server.activity.slow_micros.load(Relaxed).to_string()),
             (SLOW_ENTRIES, server.activity.slow_entries.load(Relaxed).to_string()),
             (DENIAL_ENTRIES, denials::LOG_ENTRIES.load(Relaxed).to_string()),
+            (TRACKED_KEYS, server.broker.tracking.keys_max.load(Relaxed).to_string()),
             ("availability-zone", server.node.discovery.options.zone.clone().unwrap_or_default()),
             (
                 "cluster-enabled",
@@ -156,20 +157,23 @@ impl<K: RedisKv> Client<K> {
         let server = Arc::clone(&self.server);
         let current = self.parameters();
         let mut changes = ConfigChanges::default();
+        let failed = |name, reason: &str| {
+            let name = LocalCall::show(name);
+            CommandError::error(format!(
+                "CONFIG SET failed (possibly related to argument '{name}') - {reason}"
+            ))
+        };
         let mut names = BTreeSet::new();
+        if let Some([name, _]) =
+            pairs.iter().find(|[name, _]| !names.insert(name.to_ascii_lowercase()))
+        {
+            return Err(failed(name, "duplicate parameter"));
+        }
         for [name, value] in pairs {
             let lower = String::from_utf8_lossy(name).to_lowercase();
-            let added = if names.insert(lower.clone()) {
-                changes.add(&server, &current, &lower, value)
-            } else {
-                Err("duplicate parameter".into())
-            };
-            added.map_err(|reason| {
-                CommandError::error(format!(
-                    "CONFIG SET failed (possibly related to argument '{}') - {reason}",
-                    LocalCall::show(name)
-                ))
-            })?;
+            changes
+                .add(&server, &current, &lower, value)
+                .map_err(|reason| failed(name, &reason))?;
         }
         if changes.password.is_some() {
             self.check_admin()?;
@@ -184,6 +188,7 @@ impl<K: RedisKv> Client<K> {
         for (parameter, number) in changes.numbers {
             parameter.store(number, Relaxed);
         }
+        server.broker.tracking.shrink();
         Ok(())
     }
 
@@ -234,6 +239,7 @@ impl<'a> ConfigChanges<'a> {
             DENIAL_ENTRIES => add_number(&denials::LOG_ENTRIES, 0, SLOW_ENTRIES_MAX)?,
             SLOW_MICROS => add_number(&server.activity.slow_micros, -1, i64::MAX)?,
             SLOW_ENTRIES => add_number(&server.activity.slow_entries, 0, SLOW_ENTRIES_MAX)?,
+            TRACKED_KEYS => add_number(&server.broker.tracking.keys_max, 0, i64::MAX)?,
             EVENTS => {
                 check_event_classes(text()?)?;
                 self.events = Some(text()?);

@@ -2,13 +2,14 @@
 //!
 //! A key is tracked *before* its read executes, so no later change is missed. Its invalidation is
 //! sent only between the replies of the client's batches, so it follows the reply that it concerns.
-//! A spurious invalidation is harmless. So whenever one may have been lost, or a limit is reached,
-//! clients are told to drop their whole caches.
+//! A spurious invalidation is harmless. So whenever one may have been lost, clients are told to
+//! drop their whole caches.
 
-use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::collections::{BTreeMap, BTreeSet};
 use std::mem;
+use std::ops::Bound::{Excluded, Unbounded};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
+use std::sync::atomic::{AtomicBool, AtomicI64, Ordering::Relaxed};
 
 use bytes::Bytes;
 use keyspace::redis::names;
@@ -18,7 +19,8 @@ use tokio::sync::Notify;
 use crate::types::key::Key;
 use crate::users::{Right, User};
 
-/// The most memory of the table of keys, in bytes. Then all clients start with empty caches.
+/// The most memory of the table of keys, in bytes. Beyond it, keys are invalidated although they are
+/// unchanged.
 const TABLE_BYTES_MAX: usize = 64 * 1024 * 1024;
 /// The most memory of the invalidations that wait for one client, in bytes.
 const PENDING_BYTES_MAX: usize = 1024 * 1024;
@@ -64,7 +66,11 @@ pub(in crate::resp) struct Tracker {
 
 /// The trackers of a port.
 #[derive(Debug, Default)]
-pub(in crate::resp) struct Tracking(Mutex<TrackingTable>);
+pub(in crate::resp) struct Tracking {
+    table: Mutex<TrackingTable>,
+    /// `tracking-table-max-keys`; 0 if only the memory is limited.
+    pub(in crate::resp) keys_max: AtomicI64,
+}
 
 #[derive(Debug, Default)]
 struct TrackingTable {
@@ -74,7 +80,9 @@ struct TrackingTable {
     broadcasts: BTreeSet<u64>,
     /// The clients that have read each key since its last change. As in Redis, databases are
     /// ignored.
-    readers: HashMap<Bytes, BTreeSet<u64>>,
+    readers: BTreeMap<Bytes, BTreeSet<u64>>,
+    /// The last key that was invalidated for a limit.
+    evicted: Bytes,
     /// The size of all those sets.
     reads: usize,
     /// The memory of the keys, in bytes.
@@ -148,7 +156,7 @@ impl Tracker {
 impl Tracking {
     /// Replaces or removes the tracker of a client.
     pub(in crate::resp) fn set(&self, client: u64, tracker: Option<Tracker>) {
-        let table = &mut *self.0.lock();
+        let table = &mut *self.table.lock();
         table.broadcasts.remove(&client);
         table.trackers.remove(&client);
         if let Some(tracker) = tracker {
@@ -162,52 +170,64 @@ impl Tracking {
 
     /// Records that a client is about to read these keys.
     pub(in crate::resp) fn track<'a>(&self, client: u64, names: impl Iterator<Item = &'a Bytes>) {
-        let table = &mut *self.0.lock();
         for name in names {
-            if table.bytes + table.reads * READER_BYTES > TABLE_BYTES_MAX {
-                table.flush(false);
-            }
+            let table = &mut *self.table.lock();
             let readers = table.readers.entry(name.clone()).or_default();
             table.bytes += if readers.is_empty() { name.len() + KEY_OVERHEAD_BYTES } else { 0 };
             table.reads += usize::from(readers.insert(client));
+        }
+        self.shrink();
+    }
+
+    /// Invalidates keys until the table is within its limits.
+    pub(in crate::resp) fn shrink(&self) {
+        let keys_max = usize::try_from(self.keys_max.load(Relaxed)).ok().filter(|max| *max > 0);
+        let table = &mut *self.table.lock();
+        while table.bytes + table.reads * READER_BYTES > TABLE_BYTES_MAX
+            || keys_max.is_some_and(|max| table.readers.len() > max)
+        {
+            // In rotation, so that no key is the victim each time.
+            let after = table.readers.range::<Bytes, _>((Excluded(&table.evicted), Unbounded));
+            let Some((name, _)) = after.chain(&table.readers).next() else { return };
+            let name = name.clone();
+            for id in table.take_readers(&name) {
+                table.trackers.get(&id).inspect(|it| it.push(Some((None, &name)), false));
+            }
+            table.evicted = name;
         }
     }
 
     /// The numbers of tracked keys, of their readers, and of prefixes.
     pub(in crate::resp) fn counts(&self) -> [usize; 3] {
-        let table = self.0.lock();
+        let table = self.table.lock();
         let prefixes = table.trackers.values().map(|tracker| tracker.prefixes.len());
         [table.readers.len(), table.reads, prefixes.sum()]
     }
 
     pub(in crate::resp) fn is_used(&self) -> bool {
-        !self.0.lock().trackers.is_empty()
+        !self.table.lock().trackers.is_empty()
     }
 
     /// Invalidates one client's whole cache, if it has one.
     pub(in crate::resp) fn flush_client(&self, client: u64) {
-        if let Some(tracker) = self.0.lock().trackers.get(&client) {
+        if let Some(tracker) = self.table.lock().trackers.get(&client) {
             tracker.push(None, false);
         }
     }
 
     /// Invalidates all clients' caches. If tracking has ended, also disconnects the clients.
     pub(in crate::resp) fn flush(&self, has_ended: bool) {
-        self.0.lock().flush(has_ended);
+        self.table.lock().flush(has_ended);
     }
 
     /// Sends an invalidation to the clients that may have cached a key and may read it.
     pub(super) fn invalidate(&self, key: &Key) {
-        let table = &mut *self.0.lock();
+        let table = &mut *self.table.lock();
         if table.trackers.is_empty() {
             return;
         }
         let name = names::name(key).1;
-        let readers = table.readers.remove(&name).unwrap_or_default();
-        if !readers.is_empty() {
-            table.bytes -= name.len() + KEY_OVERHEAD_BYTES;
-            table.reads -= readers.len();
-        }
+        let readers = table.take_readers(&name);
         for id in readers.union(&table.broadcasts) {
             let Some(tracker) = table.trackers.get(id) else { continue };
             let prefix = tracker.prefix_of(&name);
@@ -223,6 +243,13 @@ impl Tracking {
 }
 
 impl TrackingTable {
+    fn take_readers(&mut self, name: &Bytes) -> BTreeSet<u64> {
+        let Some(readers) = self.readers.remove(name) else { return BTreeSet::new() };
+        self.bytes -= name.len() + KEY_OVERHEAD_BYTES;
+        self.reads -= readers.len();
+        readers
+    }
+
     fn flush(&mut self, has_ended: bool) {
         (self.readers, self.reads, self.bytes) = Default::default();
         self.trackers.values().for_each(|tracker| tracker.push(None, has_ended));
@@ -234,7 +261,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_full_table_or_queue_flushes_the_cache() {
+    fn a_full_table_invalidates_keys_and_a_full_queue_flushes_the_cache() {
         let tracking = Tracking::default();
         let target = Arc::new(Invalidations::default());
         let tracker = |prefixes| {
@@ -242,11 +269,11 @@ mod tests {
         };
         let name = |number: usize| format!("{number:04096}");
         tracking.set(1, tracker(Vec::new()));
-        let names: Vec<Bytes> = (0..=TABLE_BYTES_MAX / 4096).map(|it| name(it).into()).collect();
+        let fitting = TABLE_BYTES_MAX / (4096 + KEY_OVERHEAD_BYTES + READER_BYTES);
+        let names: Vec<Bytes> = (0..fitting + 3).map(|it| name(it).into()).collect();
         tracking.track(1, names.iter());
-        assert!(
-            target.take().is_some_and(|pending| pending.is_flush) && tracking.counts()[0] < 1000
-        );
+        assert_eq!(target.take().map(|pending| pending.names.len()), Some(3));
+        assert_eq!(tracking.counts()[0], fitting);
 
         tracking.set(1, tracker(vec![Bytes::new()]));
         (0..1000).for_each(|number| tracking.invalidate(&Key::new(name(number)).expect("a key")));
