@@ -40,14 +40,16 @@ def free_ports():
 
 
 class Node:
-    def __init__(self, port, flags):
+    def __init__(self, port, flags, program=SAGE, has_cluster_ports=True):
         self.port, self.cluster_port, self.flags = port, port + 1, flags
+        self.program, self.has_cluster_ports = program, has_cluster_ports
         self.url = f"http://127.0.0.1:{port}"
         self.start()
 
     def start(self):
-        own = ["--advertise", self.url, "--data", self.port, "--redis-cluster-port", self.cluster_port]
-        self.process = spawn(SAGE, "node", *own, *self.flags, stderr=open(WORK / f"{self.port}.log", "a"))
+        own = ["--advertise", self.url, "--data", self.port]
+        own += ["--redis-cluster-port", self.cluster_port] * self.has_cluster_ports
+        self.process = spawn(self.program, "node", *own, *self.flags, stderr=open(WORK / f"{self.port}.log", "a"))
 
     def kill(self):
         self.process.kill()
@@ -67,7 +69,7 @@ class Node:
         until(f"a ring of {groups} groups", lambda: is_done(self.get("/ring")), seconds)
 
 
-def three_nodes(*flags):
+def three_nodes(*flags, **options):
     ports = sorted(free_ports() for _ in range(3))
     join = ",".join(f"127.0.0.1:{port}" for port in ports)
-    return [Node(port, ["--join", join, *flags]) for port in ports]
+    return [Node(port, ["--join", join, *flags], **options) for port in ports]

@@ -192,7 +192,7 @@ impl RunningServer {
                 let mut used = slots.iter().filter(|(url, _)| is_used(url));
                 used.find_map(|(url, slot)| incomplete(url, slot))
             });
-            site.add_redis(resp::RespServer::new(Arc::clone(&coordinator), api.clone(), discovery));
+            site.add_redis(resp::RespServer::new(&coordinator, &api, discovery));
             site.mount("", coordinator_router(Arc::clone(&coordinator), api));
             tracing::info!(port = options.port, "coordinator serves");
             coordinator

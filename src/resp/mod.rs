@@ -105,7 +105,7 @@ struct NodeState {
 
 impl<K: RedisKv> RespServer<K> {
     /// The server of a main port.
-    pub(crate) fn new(kv: Arc<K>, options: Options, discovery: DiscoveryOptions) -> Arc<Self> {
+    pub(crate) fn new(kv: &Arc<K>, options: &Options, discovery: DiscoveryOptions) -> Arc<Self> {
         let node = Arc::new(NodeState {
             started: host::now(),
             waiting: WaitQueue::default(),
@@ -116,7 +116,7 @@ impl<K: RedisKv> RespServer<K> {
             discovery: ClientDiscovery::new(discovery),
         });
         let port = |cluster_port, broker| Self {
-            kv: Arc::clone(&kv),
+            kv: Arc::clone(kv),
             options: options.clone(),
             node: Arc::clone(&node),
             cluster_ports: BTreeMap::new(),

@@ -172,8 +172,8 @@ pub(in crate::sim) async fn coordinator(
     let coordinator =
         Arc::new(Coordinator::start(options, dialer, BTreeMap::new(), stopping.clone()));
     let redis = resp::RespServer::new(
-        Arc::clone(&coordinator),
-        Options { unsent: OutputBuffers::within(max_memory), ..Options::default() },
+        &coordinator,
+        &Options { unsent: OutputBuffers::within(max_memory), ..Options::default() },
         resp::DiscoveryOptions::default(),
     );
     let front = Arc::new(Front(coordinator));

@@ -270,9 +270,8 @@ impl<K: RedisKv> Client<K> {
             // The allocator returns free memory by itself.
             "memory" if call.is(1, "purge") => Ok(Reply::OK),
             "memory" if call.is(1, "usage") => Err(CommandError::arity("memory|usage")),
-            "memory" => Err(call.unknown_subcommand()),
             "module" if call.is(1, "list") => Ok(Reply::Array(Vec::new())),
-            "module" => Err(call.unknown_subcommand()),
+            "memory" | "module" => Err(call.unknown_subcommand()),
             "monitor" => {
                 self.about.is_monitor = true;
                 Ok(Reply::OK)
