@@ -123,10 +123,19 @@ impl<P: Peers> Shards for Coordinator<P> {
     }
 
     fn local_shard(&self, replica: &str) -> Option<LocalShard> {
-        let replica = self.dispatcher.peers.replica_at(replica)?;
+        let local = self.dispatcher.peers.replica_at(replica)?;
         let (group, claim) =
-            replica.state.read(|it| Some((it.group.as_ref()?.0, it.claim.clone()?)))?;
-        Some(LocalShard { group, leads: replica.group.leads(), claim })
+            local.state.read(|it| Some((it.group.as_ref()?.0, it.claim.clone()?)))?;
+        let may_be_listed_as_master = || {
+            let ring = self.dispatcher.ring.active().ok()?;
+            let view = ring.group(group)?;
+            let url = self.advertised_leader(view)?;
+            let leader = view.shard_members().into_iter().find(|member| member.url == url)?;
+            Some(*url == *replica || leader.cluster_port.is_none())
+        };
+        let leads = local.group.leads();
+        let is_replica = !leads && may_be_listed_as_master() != Some(true);
+        Some(LocalShard { group, leads, is_replica, claim })
     }
 
     async fn slot_leader(&self, slot: u16) -> Option<ShardMember> {

@@ -137,7 +137,7 @@ impl<K: RedisKv> Client<K> {
         node.is_tracking = self.is_tracking();
         node.shard.clone_from(&self.shard);
         node.is_replica = match self.about.endpoint.replica {
-            Some(_) => self.shard.as_ref().is_some_and(|shard| !shard.leads),
+            Some(_) => self.shard.as_ref().is_some_and(|shard| shard.is_replica),
             None => server.node.discovery.is_replica(&*server.kv),
         };
     }

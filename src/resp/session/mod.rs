@@ -311,6 +311,7 @@ impl Session {
         if matches!(input, Input::Commands(_) | Input::Skipped(..) | Input::Shed(..)) {
             assert!(self.is_idle(), "commands have arrived while others have no reply");
         }
+        self.has_used_master |= !node.is_replica;
         match input {
             Input::Silence(silence) if self.queue.is_none() => {
                 self.pipelining.end_burst(silence);
@@ -319,7 +320,6 @@ impl Session {
             Input::Silence(_) => {}
             Input::Commands(commands) => {
                 self.redirects.begin_batch(self.queue.is_some() || !self.watch.is_empty());
-                self.has_used_master |= !node.is_replica;
                 self.replies.reserve(commands.len());
                 self.received = commands.into();
             }
