@@ -31,9 +31,13 @@ const LEASE: Duration = Duration::from_millis(50);
 /// The most code of all libraries together, in bytes.
 const CODE_BYTES_MAX: usize = 4 * 1024 * 1024;
 
-/// Libraries by their names. No two have a function with the same name.
 #[derive(Clone, Default)]
-pub(super) struct Catalog(pub(super) BTreeMap<String, Arc<Library>>);
+pub(super) struct Catalog {
+    /// By their names. No two have a function with the same name.
+    pub(super) libraries: BTreeMap<String, Arc<Library>>,
+    /// Stored code that this version can't load. Another version may, so only a flush deletes it.
+    invalid: Vec<Bytes>,
+}
 
 /// A node's cached copy of the libraries.
 #[derive(Default)]
@@ -52,12 +56,14 @@ impl Catalog {
     /// The function with a name in any case, and its library.
     pub(super) fn find(&self, name: &[u8]) -> Option<(&Library, &LibraryFunction)> {
         let name = str::from_utf8(name).ok()?.to_ascii_lowercase();
-        self.0.values().find_map(|library| Some((&**library, library.functions.get(&name)?)))
+        self.libraries
+            .values()
+            .find_map(|library| Some((&**library, library.functions.get(&name)?)))
     }
 
     /// Whether it has a library with the same code.
     pub(super) fn has(&self, library: &Library) -> bool {
-        self.0.get(&library.name).is_some_and(|own| own.code == library.code)
+        self.libraries.get(&library.name).is_some_and(|own| own.code == library.code)
     }
 
     pub(super) fn add(
@@ -65,7 +71,7 @@ impl Catalog {
         library: &Arc<Library>,
         replaces: bool,
     ) -> Result<(), CommandError> {
-        if self.0.remove(&library.name).is_some() && !replaces {
+        if self.libraries.remove(&library.name).is_some() && !replaces {
             return Err(CommandError::error(format!("Library '{}' already exists", library.name)));
         }
         if let Some((_, taken)) =
@@ -73,13 +79,13 @@ impl Catalog {
         {
             return Err(CommandError::error(format!("Function {} already exists", taken.name)));
         }
-        self.0.insert(library.name.clone(), Arc::clone(library));
+        self.libraries.insert(library.name.clone(), Arc::clone(library));
         Ok(())
     }
 
     /// The payload of `FUNCTION DUMP`.
     pub(super) fn dump(&self) -> Bytes {
-        rdb::dump_libraries(self.0.values().map(|library| &library.code[..])).into()
+        rdb::dump_libraries(self.libraries.values().map(|library| &library.code[..])).into()
     }
 
     /// Loads libraries, except for those that this catalog has already.
@@ -88,7 +94,7 @@ impl Catalog {
         check_size(codes.iter().map(Bytes::len).sum())?;
         let mut libraries = Vec::new();
         for code in codes {
-            if let Some(known) = self.0.values().find(|known| known.code == code) {
+            if let Some(known) = self.libraries.values().find(|known| known.code == code) {
                 libraries.push(Arc::clone(known));
                 continue;
             }
@@ -123,15 +129,17 @@ impl Libraries {
                 self.read(kv, Some(host::now()), deadline).await?;
             let mut new = Catalog::clone(&old);
             change(&mut new)?;
-            check_size(new.0.values().map(|library| library.code.len()).sum())?;
-            if new.0.is_empty() && version.is_none() {
+            let codes = new.libraries.values().map(|library| &library.code).chain(&new.invalid);
+            let codes: Vec<&[u8]> = codes.map(|code| &code[..]).collect();
+            check_size(codes.iter().map(|code| code.len()).sum())?;
+            if codes.is_empty() && version.is_none() {
                 return Ok(());
             }
             let key = names::functions();
-            let write = if new.0.is_empty() {
+            let write = if codes.is_empty() {
                 KeyWrite::delete(key)
             } else {
-                KeyWrite::put(key, Value::bytes(new.dump()))
+                KeyWrite::put(key, Value::bytes(rdb::dump_libraries(codes)))
             };
             let condition =
                 Some(version.map_or(Condition::Absent, |it| Condition::Version(vec![it])));
@@ -139,9 +147,10 @@ impl Libraries {
                 Err(Error::Declined { why: Decline::VersionMismatch { .. }, .. }) => continue,
                 written => written?,
             };
-            let stays =
-                |old: &Arc<Library>| new.0.get(&old.name).is_some_and(|new| new.code == old.code);
-            if !old.0.values().all(stays) {
+            let stays = |old: &Arc<Library>| {
+                new.libraries.get(&old.name).is_some_and(|new| new.code == old.code)
+            };
+            if !old.libraries.values().all(stays) {
                 // The margin allows for clock drift.
                 sleep(LEASE + LEASE / 10).await;
             }
@@ -174,7 +183,7 @@ impl Libraries {
             for code in codes.unwrap_or_default() {
                 match cached
                     .catalog
-                    .load(vec![code])
+                    .load(vec![code.clone()])
                     .await
                     .and_then(|it| catalog.add(&it[0], false))
                 {
@@ -182,6 +191,7 @@ impl Libraries {
                     Err(error) if error == Library::timeout() => return Err(error),
                     Err(error) => {
                         tracing::warn!(?error, "a stored library of functions is invalid");
+                        catalog.invalid.push(code);
                     }
                 }
             }

@@ -1,7 +1,11 @@
 //! What tools and client libraries need besides data: discovery, statistics, functions, and
 //! invalidations for their caches.
 
+use keyspace::rdb;
+use keyspace::redis::names;
 use redis::{Commands, cmd};
+use sagedb::client::Client;
+use sagedb::types::value::Value;
 
 use crate::common::resp::connect;
 use crate::common::until::until;
@@ -105,6 +109,23 @@ async fn a_function_is_replaced_at_all_nodes_at_once() {
     assert_eq!(client.call("FCALL_RO add 1 n"), "ERR");
     cmd("FUNCTION").arg(("DELETE", "lib")).exec(&mut admin).expect("deleted");
     assert_eq!(client.call("FCALL add 1 n"), "ERR");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_library_that_only_another_version_loads_outlasts_changes_of_others() {
+    let mut world = World::new();
+    let dev = world.start_dev(1).await;
+    let (http, mut admin) = (Client::new([&dev.url]).expect("a URL"), redis(&dev.url));
+    let key = String::from_utf8(names::functions().as_bytes().to_vec()).expect("text");
+    let old = "#! lua name=old\nredis.register_function('old', function() return 1 end)";
+    let stored = Value::bytes(rdb::dump_libraries([old.as_bytes()]));
+    http.put(&key, stored.clone()).await.expect("written");
+    let new = "#!lua name=new\nredis.register_function('new', function() return 2 end)";
+    cmd("FUNCTION").arg(("LOAD", new)).exec(&mut admin).expect("loaded");
+    cmd("FUNCTION").arg(("DELETE", "new")).exec(&mut admin).expect("deleted");
+    assert_eq!(http.get(&key).await.expect("read").map(|item| item.value), Some(stored));
+    cmd("FUNCTION").arg("FLUSH").exec(&mut admin).expect("flushed");
+    assert_eq!(http.get(&key).await, Ok(None));
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -40,16 +40,18 @@ impl<K: RedisKv> Client<K> {
             (b"delete", [name]) => {
                 let name = String::from_utf8_lossy(name);
                 let missing = || CommandError::error("Library not found");
-                let remove =
-                    |catalog: &mut Catalog| catalog.0.remove(&*name).map(drop).ok_or_else(missing);
-                self.update_once(call, |catalog| !catalog.0.contains_key(&*name), remove).await
+                let remove = |catalog: &mut Catalog| {
+                    catalog.libraries.remove(&*name).map(drop).ok_or_else(missing)
+                };
+                self.update_once(call, |catalog| !catalog.libraries.contains_key(&*name), remove)
+                    .await
             }
             (b"flush", [_]) if !call.is(2, "sync") && !call.is(2, "async") => {
                 Err(CommandError::error("FUNCTION FLUSH only supports SYNC|ASYNC option"))
             }
             (b"flush", [] | [_]) => {
                 self.update(|catalog| {
-                    catalog.0.clear();
+                    *catalog = Catalog::default();
                     Ok(())
                 })
                 .await
@@ -58,7 +60,7 @@ impl<K: RedisKv> Client<K> {
             (b"list", _) => list(&*self.catalog().await?, call),
             (b"kill", []) => Self::kill_scripts(),
             (b"stats", []) => {
-                let Catalog(libraries) = &*self.catalog().await?;
+                let libraries = &self.catalog().await?.libraries;
                 let functions: usize = libraries.values().map(|it| it.functions.len()).sum();
                 let lua = map([
                     ("libraries_count", Reply::count(libraries.len())),
@@ -133,7 +135,10 @@ impl<K: RedisKv> Client<K> {
             let is_replaced = |name: &String| {
                 call.is(3, "replace") && libraries.iter().any(|it| it.name == *name)
             };
-            catalog.0.retain(|name, _| !call.is(3, "flush") && !is_replaced(name));
+            if call.is(3, "flush") {
+                *catalog = Catalog::default();
+            }
+            catalog.libraries.retain(|name, _| !is_replaced(name));
             libraries.iter().try_for_each(|library| catalog.add(library, false))
         })
         .await
@@ -198,7 +203,7 @@ fn list(catalog: &Catalog, call: &LocalCall<'_>) -> Result<Reply, CommandError> 
     let pattern =
         Pattern::new(&pattern.map_or(b"*".into(), |it| it.to_ascii_lowercase()), &mut steps)?;
     let shown = catalog
-        .0
+        .libraries
         .values()
         .filter(|it| pattern.matches(it.name.to_lowercase().as_bytes(), &mut steps));
     Ok(Reply::Array(shown.map(|library| describe(library, with_code)).collect()))
