@@ -1,5 +1,6 @@
 //! Tests of the executor together with `store::apply`: the helpers.
 
+mod blocked;
 mod commands;
 mod histories;
 mod replication;

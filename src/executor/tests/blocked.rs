@@ -1,0 +1,52 @@
+//! Blocking pops whose messages arrive in any order.
+
+use keyspace::redis::reply::Reply;
+
+use crate::executor::tests::{Leader, pipeline, redis, write_id};
+use crate::executor::{Executed, Job};
+use crate::protocol::blocking::{Cancel, Park, PollerId};
+use crate::protocol::command::{ClientWrite, Outcome};
+use crate::protocol::output::Output;
+
+#[derive(Clone, Copy, PartialEq, Debug)]
+enum Event {
+    Attempt,
+    Cancel,
+    Push,
+    Failover,
+}
+
+/// The number of elements in the reply to a cancellation.
+fn delivered(executed: &Executed) -> usize {
+    let (Executed::Logged(_, outcome) | Executed::Unlogged(_, outcome)) = executed else {
+        panic!("{executed:?}")
+    };
+    let Outcome::Applied(applied) = outcome else { panic!("{outcome:?}") };
+    let Ok(Output::Replies(replies)) = &applied.result else { panic!("{applied:?}") };
+    usize::from(matches!(replies[0], Reply::Array(_)))
+}
+
+#[test]
+fn a_cancelled_pop_takes_only_the_element_in_its_reply() {
+    let ClientWrite::Redis(pipeline) = pipeline(&["BLPOP queue 0"]) else { unreachable!() };
+    let park = Job::Park(Park { pipeline, id: write_id(0), poller: PollerId(1) });
+    let kinds = [Event::Attempt, Event::Cancel, Event::Push, Event::Failover];
+    for number in 0..4_usize.pow(5) {
+        let events = [0, 1, 2, 3, 4].map(|digit| kinds[number / 4_usize.pow(digit) % 4]);
+        let count = |kind| events.iter().filter(|event| **event == kind).count();
+        let cancel = Cancel { id: write_id(0), was_sent_once: count(Event::Attempt) == 1 };
+        let (mut leader, mut reply) = (Leader::new(), None);
+        for event in events.into_iter().chain([Event::Cancel]) {
+            match event {
+                Event::Attempt => drop(leader.run(&park)),
+                Event::Cancel => {
+                    reply.get_or_insert(delivered(&leader.run(&Job::Cancel(cancel))));
+                }
+                Event::Push => drop(leader.run(&redis("RPUSH queue element"))),
+                Event::Failover => leader = leader.successor(),
+            }
+        }
+        let left = Reply::count(count(Event::Push) - reply.expect("the last event"));
+        assert_eq!(leader.read("LLEN queue"), Ok(left), "an element is lost: {events:?}");
+    }
+}
