@@ -198,6 +198,9 @@ pub(super) fn to_arguments(values: MultiValue) -> std::result::Result<Argv, Comm
         }
         #[expect(clippy::cast_precision_loss, reason = "Lua has made it from a float")]
         Value::Integer(number) => Some(show_double(number as f64).into()),
+        Value::Number(number) if number.is_nan() && number.is_sign_negative() => {
+            Some("-nan".into())
+        }
         // The sum turns -0 into 0.
         Value::Number(number) => Some(show_double(number + 0.0).into()),
         _ => None,
