@@ -247,7 +247,7 @@ impl ClientFilter {
         mut skips_own: bool,
     ) -> Result<Vec<Self>, CommandError> {
         let mut args = call.options(2);
-        let mut filters = Vec::new();
+        let (mut filters, is_kill) = (Vec::new(), call.is(1, "kill"));
         let positive = |value: &Bytes, name: &str| {
             let number = integer(value).and_then(|number| u64::try_from(number).ok());
             let number = number.filter(|number| *number > 0);
@@ -264,6 +264,8 @@ impl ClientFilter {
                 (b"id", _) => {
                     let more = args.rest().iter().take_while(|id| integer(id).is_some()).count();
                     let ids = [value].into_iter().chain(args.take(more)?);
+                    // As in Redis, only `KILL` refuses an id that no client can have.
+                    let ids = ids.filter(|id| is_kill || integer(id).is_none_or(|id| id > 0));
                     Self::Ids(ids.map(|id| positive(id, "client-id")).collect::<Result<_, _>>()?)
                 }
                 (b"addr", _) => Self::Address(value.clone()),
