@@ -321,7 +321,7 @@ impl<K: RedisKv, S: AsyncRead + AsyncWrite + Unpin> Driver<K, S> {
             Check::Script(command, args) => client.script_call(command, &args).await.map(Some),
             Check::Compile(text) => client.compile(&text).await.map(|_| None).or(Ok(None)),
         };
-        self.client.describe_node(&mut self.node);
+        self.client.describe_pause(&mut self.node);
         if let Err(error) = &outcome {
             self.end_request(begun, 1, Some(error));
         }
@@ -362,6 +362,7 @@ impl<K: RedisKv, S: AsyncRead + AsyncWrite + Unpin> Driver<K, S> {
                 let running = self.client.run(command, &args, position);
                 let result = self.link.with_messages(pin!(running), sends_messages).await?;
                 self.link.feeds.follow(&self.client);
+                self.client.describe_node(&mut self.node);
                 result
             }
             Request::Blocking(call, timeout) => {
@@ -376,7 +377,7 @@ impl<K: RedisKv, S: AsyncRead + AsyncWrite + Unpin> Driver<K, S> {
                 result
             }
         };
-        self.client.describe_node(&mut self.node);
+        self.client.describe_pause(&mut self.node);
         self.end_request(begun, 1, result.as_ref().err());
         Ok(Input::Done(result, std::mem::take(&mut self.client.changes)))
     }

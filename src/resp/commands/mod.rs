@@ -132,7 +132,7 @@ impl<K: RedisKv> Client<K> {
         let server = &self.server;
         node.is_isolated = server.is_isolated();
         node.has_monitors = server.activity.has_monitors();
-        node.pause = server.pause.current().map(|(mode, _)| mode);
+        self.describe_pause(node);
         node.is_subscribed = self.is_subscribed();
         node.is_tracking = self.is_tracking();
         node.shard.clone_from(&self.shard);
@@ -140,6 +140,11 @@ impl<K: RedisKv> Client<K> {
             Some(_) => self.shard.as_ref().is_some_and(|shard| shard.is_replica),
             None => server.node.discovery.is_replica(&*server.kv),
         };
+    }
+
+    /// Tells the session about `CLIENT PAUSE`, which may have begun while a command waited.
+    pub(super) fn describe_pause(&self, node: &mut NodeView) {
+        node.pause = self.server.pause.current().map(|(mode, _)| mode);
     }
 
     /// Tells the session about the users, if they have changed.
