@@ -28,6 +28,7 @@ fn delivered(executed: &Executed) -> usize {
 
 #[test]
 fn a_cancelled_pop_takes_only_the_element_in_its_reply() {
+    crate::planted::plant().expect("SAGE_BUG names a planted bug");
     let ClientWrite::Redis(pipeline) = pipeline(&["BLPOP queue 0"]) else { unreachable!() };
     let park = Job::Park(Park { pipeline, id: write_id(0), poller: PollerId(1) });
     let kinds = [Event::Attempt, Event::Cancel, Event::Push, Event::Failover];
