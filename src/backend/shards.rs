@@ -74,7 +74,8 @@ pub struct LocalShard {
     pub group: GroupId,
     /// Whether it takes itself for the leader.
     pub leads: bool,
-    /// Whether slot maps list it as a replica. A follower stands in for a leader without a cluster port.
+    /// Whether slot maps list it as a replica. A follower stands in for a leader without a
+    /// cluster port.
     pub is_replica: bool,
     /// The claim that it has applied.
     pub claim: Arc<Claim>,

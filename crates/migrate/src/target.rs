@@ -84,8 +84,8 @@ impl MigrationTarget {
         Ok(str::from_utf8(&limit)?.parse()?)
     }
 
-    /// The URLs for the clients of a standalone Redis, or of a Redis Cluster. The latter are missing
-    /// for nodes that have no cluster ports, or don't respond.
+    /// The URLs for the clients of a standalone Redis, or of a Redis Cluster. The latter are
+    /// missing for nodes that have no cluster ports, or don't respond.
     pub(super) async fn urls(&self, for_cluster: bool) -> Vec<String> {
         let mut urls = Vec::new();
         for endpoint in &self.endpoints {

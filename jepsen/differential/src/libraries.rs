@@ -1,5 +1,5 @@
-//! Compares each function of Lua's libraries, and the compiler, on edge cases and on random numbers,
-//! bytes and types. `libraries.lua` has the calls.
+//! Compares each function of Lua's libraries, and the compiler, on edge cases and on random
+//! numbers, bytes and types. `libraries.lua` has the calls.
 
 use anyhow::{Result, ensure};
 

@@ -32,8 +32,8 @@ impl<K: RedisKv> Client<K> {
     /// Must be called before such a command executes, with the number of `changes` that it would
     /// make now. Returns the number that it would make if this port had a state of its own.
     ///
-    /// Concurrent copies that saw the same `version` of the state share a receipt. Without a version,
-    /// the last one replaces it, and only its port is sure to refuse a repetition.
+    /// Concurrent copies that saw the same `version` of the state share a receipt. Without a
+    /// version, the last one replaces it, and only its port is sure to refuse a repetition.
     pub(super) async fn changes_at_port(
         &self,
         args: &[Bytes],

@@ -19,8 +19,8 @@ use tokio::sync::Notify;
 use crate::types::key::Key;
 use crate::users::{Right, User};
 
-/// The most memory of the table of keys, in bytes. Beyond it, keys are invalidated although they are
-/// unchanged.
+/// The most memory of the table of keys, in bytes. Beyond it, keys are invalidated although they
+/// are unchanged.
 const TABLE_BYTES_MAX: usize = 64 * 1024 * 1024;
 /// The most memory of the invalidations that wait for one client, in bytes.
 const PENDING_BYTES_MAX: usize = 1024 * 1024;
