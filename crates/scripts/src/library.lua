@@ -27,10 +27,17 @@ function api.register_function(name, body, ...)
     end
 end
 
-library(api, api)
 if not wanted then
+    -- As in Redis, only the functions of a library may use these.
+    for name in string.gmatch("call pcall setresp set_repl acl_check_cmd", "%S+") do
+        api[name] = function()
+            error("Script attempted to access nonexistent global variable '" .. name .. "'", 2)
+        end
+    end
+    library(api, api)
     return listed
 end
+library(api, api)
 function api.register_function()
     error("redis.register_function can only be called on FUNCTION LOAD command", 2)
 end

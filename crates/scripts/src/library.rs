@@ -196,7 +196,8 @@ mod tests {
         for (body, error) in [
             ("", "No functions registered"),
             ("\nlocal", "Error compiling function: user_function:"),
-            ("redis.call('get', 'k')", "can't call commands"),
+            ("redis.setresp(3)", "nonexistent global variable 'setresp'"),
+            ("_G.redis.call('get', 'k')", "can't call commands"),
             ("while true do end", "FUNCTION LOAD timeout"),
             ("redis.register_function('a b', error)", "Function names can only"),
             ("redis.register_function('a', 1)", "must be a function"),
