@@ -143,6 +143,7 @@ impl<K: RedisKv, S: AsyncRead + AsyncWrite + Unpin> Driver<K, S> {
                 last_reply
             }
         };
+        self.client.close_invalidations();
         self.link.socket.replies.extend(last_reply);
         self.flush().await?;
         self.client.leave();

@@ -182,9 +182,14 @@ impl<K: RedisKv> Client<K> {
         }
     }
 
+    /// From now on, a cache that redirects its invalidations here is told that they are lost.
+    pub(super) fn close_invalidations(&self) {
+        self.about.invalidations.close();
+    }
+
     /// Frees all that the client holds, while its connection is being closed.
     pub(super) fn leave(&mut self) {
-        self.about.invalidations.close();
+        self.close_invalidations();
         self.stop_listening();
         self.server.clients.lock().remove(&self.about.id);
     }
