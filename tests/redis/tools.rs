@@ -10,6 +10,7 @@ use sagedb::types::value::Value;
 use crate::common::resp::connect;
 use crate::common::until::until;
 use crate::common::world::{World, port_of, redis};
+use crate::redis::connections::Raw;
 
 /// The URL of another node of `sage dev`.
 fn node(first: &str, number: u16) -> String {
@@ -91,6 +92,16 @@ async fn a_pause_delays_the_writes_of_its_port_and_drops_those_of_clients_that_l
     until_reply(&dev.url, "INFO clients", "blocked_clients:1").await;
     assert_eq!(admin.call("CLIENT UNPAUSE"), "OK");
     assert_eq!([patient.next(), admin.call("GET n")], ["[:11]", "11"]);
+
+    // A pause that begins while a command blocks applies to the rest of its pipeline.
+    let mut worker = Raw::sending(&dev.url, "BLMOVE jobs taken LEFT LEFT 0\r\nINCR n\r\n");
+    until_reply(&dev.url, "INFO clients", "blocked_clients:1").await;
+    assert_eq!(admin.call("CLIENT PAUSE 600000 WRITE"), "OK");
+    assert_eq!(connect(&node(&dev.url, 1)).call("RPUSH jobs x"), ":1");
+    assert_eq!([worker.line(), worker.line()], ["$1", "x"]);
+    until_reply(&dev.url, "INFO clients", "blocked_clients:1").await;
+    assert_eq!([admin.call("GET n"), admin.call("CLIENT UNPAUSE")], ["11", "OK"]);
+    assert_eq!(worker.line(), ":12");
 }
 
 #[tokio::test(flavor = "multi_thread")]

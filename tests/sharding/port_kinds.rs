@@ -75,6 +75,36 @@ async fn a_client_of_a_master_reads_its_writes_also_after_readonly_and_a_handove
     }
 }
 
+/// While cluster ports are added node by node, a leader may have none.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_follower_that_stands_in_for_its_master_serves_no_stale_reads() {
+    let mut world = World::new();
+    let (mut nodes, ports) = start(&mut world, &[]).await;
+    nodes[0].kill();
+    let args = &mut nodes[0].launch.args;
+    let flag = args.iter().position(|it| it == "--redis-cluster-port").expect("the flag");
+    args.drain(flag..flag + 2);
+    nodes[0].start().expect("started");
+    let leader = format!("{}/shards/shard-1", nodes[0].url);
+    let master = until("a follower is listed as the master", async || {
+        world.sage(&nodes[1].url, &["member", "lead", &leader]).await;
+        let cluster = world.http.json(&format!("{}/cluster", nodes[1].url)).await;
+        let lists_itself = |port: &u16| {
+            let slots = connect(&url_of(*port)).call("CLUSTER SLOTS");
+            slots.contains(&format!(":0 :5461 [127.0.0.1 :{port}"))
+        };
+        let master = [ports[1][0], ports[2][0]].into_iter().find(lists_itself);
+        master.filter(|_| cluster["groups"][0]["leader"] == *leader).ok_or(cluster.to_string())
+    })
+    .await;
+    let [mut writer, mut reader] = [&nodes[0].url, &url_of(master)].map(|url| connect(url));
+    assert_eq!(reader.call("READONLY"), "OK");
+    for _ in 0..ROUNDS {
+        let written = writer.call("INCR b");
+        assert_eq!(reader.call("GET b"), written[1..]);
+    }
+}
+
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_replicas_that_wait_counts_serve_the_write() {
     let mut world = World::new();
@@ -90,6 +120,15 @@ async fn the_replicas_that_wait_counts_serve_the_write() {
             assert_eq!(writer.call("WAIT 2 0"), ":2");
             assert_eq!(replicas.each_mut().map(|it| it.call("GET b")), [&written[1..]; 2]);
         }
+    }
+
+    // The key of `STORE` belongs to another shard than the port.
+    let mut writer = connect(&url_of(ports[2][2]));
+    for _ in 0..ROUNDS {
+        writer.call("RPUSH a 1");
+        let stored = writer.call("SORT a STORE b");
+        assert_eq!(writer.call("WAIT 2 0"), ":2");
+        assert_eq!(replicas.each_mut().map(|it| it.call("LLEN b")), [&*stored; 2]);
     }
 }
 
