@@ -1,10 +1,11 @@
 """Starts `sage node` processes for the scripts of this directory, and ends them at exit."""
 
-import atexit, json, os, pathlib, random, shutil, socket, subprocess, tempfile, time, urllib.request
+import atexit, json, os, pathlib, random, shutil, signal, socket, subprocess, sys, tempfile, time, urllib.request
 
 SAGE = os.environ.get("SAGE_BIN", pathlib.Path(__file__).resolve().parent.parent / "target/release/sage")
 WORK = pathlib.Path(tempfile.mkdtemp(prefix="sage-nodes-"))
 atexit.register(shutil.rmtree, WORK)
+signal.signal(signal.SIGTERM, lambda *_: sys.exit("terminated"))
 # Below the ports of outgoing connections, so that a killed node finds its own free again.
 BLOCKS = random.sample(range(20000, 32000, 10), 1200)
 
