@@ -1,25 +1,24 @@
 //! Replies as values of Lua, and values of Lua as replies and arguments.
 
 use bytes::Bytes;
-use mlua::{Lua, LuaString, MultiValue, Result, Table, Value};
+use mlua::{Error, Lua, LuaString, Result, Table, Value};
 use sagedb_common::protocol::redis::Argv;
+use watchdog::arguments::Argument;
 
-use crate::limits::{DEPTH_MAX, Limits, MEMORY_MAX};
+use crate::limits::{DEPTH_MAX, Limits, MEMORY_MAX, VALUES_MAX};
 use keyspace::redis::error::{Abort, CommandError};
 use keyspace::redis::reply::{Protocol, Reply, show_double};
 
 /// What a command returns to a script that has chosen this version of the protocol.
 pub(super) fn to_lua(lua: &Lua, reply: &Reply, protocol: Protocol) -> Result<Value> {
     // A reply may contain the same long string many times.
-    Limits::of(lua).check()?;
+    let part = |part: &Reply| Limits::of(lua).check().and_then(|()| to_lua(lua, part, protocol));
     let is_3 = protocol == Protocol::Resp3;
     let string = |data: &[u8]| Ok(Value::String(lua.create_string(data)?));
     let list = |items: &[Reply]| {
         let list = lua.create_table_with_capacity(items.len(), 0)?;
         // A nil keeps its index.
-        (1..)
-            .zip(items)
-            .try_for_each(|(at, item)| list.raw_set(at, to_lua(lua, item, protocol)?))?;
+        (1..).zip(items).try_for_each(|(at, item)| list.raw_set(at, part(item)?))?;
         Ok(Value::Table(list))
     };
     let named =
@@ -35,7 +34,7 @@ pub(super) fn to_lua(lua: &Lua, reply: &Reply, protocol: Protocol) -> Result<Val
         Reply::Boolean(is_true) => Ok(Value::Integer((*is_true).into())),
         Reply::Set(items) if is_3 => {
             let set = lua.create_table()?;
-            items.iter().try_for_each(|item| set.raw_set(to_lua(lua, item, protocol)?, true))?;
+            items.iter().try_for_each(|item| set.raw_set(part(item)?, true))?;
             named("set", Value::Table(set))
         }
         Reply::Array(items) | Reply::Push(items) | Reply::Set(items) | Reply::Several(items) => {
@@ -44,7 +43,7 @@ pub(super) fn to_lua(lua: &Lua, reply: &Reply, protocol: Protocol) -> Result<Val
         Reply::Map(pairs) | Reply::Named(pairs) if is_3 => {
             let map = lua.create_table()?;
             for (name, value) in pairs {
-                map.raw_set(to_lua(lua, name, protocol)?, to_lua(lua, value, protocol)?)?;
+                map.raw_set(part(name)?, part(value)?)?;
             }
             named("map", Value::Table(map))
         }
@@ -178,33 +177,37 @@ pub(super) fn array_length(table: &Table) -> Result<Option<(u64, u64)>> {
     Ok(Some((length, items)))
 }
 
-/// Charges a script for the arguments of a command. They are copied by [`to_arguments`], and again
-/// into the effects.
-pub(super) fn reserve_arguments(lua: &Lua, values: &MultiValue) -> Result<()> {
-    let length = |value: &Value| value.as_string().map_or(0, |text| text.as_bytes().len());
-    Limits::of(lua).reserve(lua, 2 * values.iter().map(length).sum::<usize>())
+/// The arguments of a command, of which there is at least one, or the error reply for them.
+pub(super) type CallArguments = std::result::Result<Argv, CommandError>;
+
+/// Copies the arguments of `redis.pcall`.
+///
+/// # Errors
+/// If they are too many, or the script lacks the memory to copy them twice: also into the effects.
+pub(super) fn to_arguments(lua: &Lua, values: &[Argument<'_>]) -> Result<CallArguments> {
+    if values.len() > VALUES_MAX {
+        return Err(Error::runtime("too many arguments"));
+    }
+    let length = |value| if let &Argument::String(text) = value { text.len() } else { 0 };
+    Limits::of(lua).reserve(lua, 2 * values.iter().map(length).sum::<usize>())?;
+    let text = if values.is_empty() {
+        "Please specify at least one argument for this redis.call() call"
+    } else if values.contains(&Argument::Other) {
+        "Lua redis lib command arguments must be strings or integers"
+    } else {
+        return Ok(Ok(values.iter().map(to_argument).collect()));
+    };
+    Ok(Err(CommandError::error(text)))
 }
 
-/// The arguments of a command, of which there is at least one.
-pub(super) fn to_arguments(values: MultiValue) -> std::result::Result<Argv, CommandError> {
-    if values.is_empty() {
-        let text = "Please specify at least one argument for this redis.call() call";
-        return Err(CommandError::error(text));
+fn to_argument(value: &Argument<'_>) -> Bytes {
+    match *value {
+        Argument::String(text) => Bytes::copy_from_slice(text),
+        Argument::Number(number) if number.fract() == 0.0 && number.abs() <= 2_f64.powi(62) => {
+            to_long(number).to_string().into()
+        }
+        Argument::Number(number) if number.is_nan() && number.is_sign_negative() => "-nan".into(),
+        Argument::Number(number) => show_double(number).into(),
+        Argument::Other => Bytes::new(),
     }
-    let args = values.into_iter().map(|value| match value {
-        Value::String(text) => Some(Bytes::copy_from_slice(&text.as_bytes())),
-        Value::Integer(number) if number.unsigned_abs() <= 1 << 62 => {
-            Some(number.to_string().into())
-        }
-        #[expect(clippy::cast_precision_loss, reason = "Lua has made it from a float")]
-        Value::Integer(number) => Some(show_double(number as f64).into()),
-        Value::Number(number) if number.is_nan() && number.is_sign_negative() => {
-            Some("-nan".into())
-        }
-        // The sum turns -0 into 0.
-        Value::Number(number) => Some(show_double(number + 0.0).into()),
-        _ => None,
-    });
-    let text = "Lua redis lib command arguments must be strings or integers";
-    args.collect::<Option<_>>().ok_or_else(|| CommandError::error(text))
 }

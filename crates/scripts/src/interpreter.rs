@@ -9,11 +9,11 @@ use keyspace::effect::Message;
 use keyspace::redis::error::{Abort, CommandError};
 use keyspace::redis::names;
 use keyspace::redis::reply::Reply;
-use mlua::{Function, Lua, MultiValue, Value};
-use sagedb_common::protocol::redis::Invocation;
+use mlua::{Function, Lua, Value};
+use sagedb_common::protocol::redis::{Argv, Invocation};
 use sagedb_common::users::User;
 
-use crate::convert::{reserve_arguments, to_arguments, to_lua, to_reply};
+use crate::convert::{CallArguments, to_lua, to_reply};
 use crate::limits::{Limits, Running};
 use crate::node;
 use crate::script::Script;
@@ -50,8 +50,8 @@ pub fn run(
             Ok(started) => started,
             Err(error) => return error.into_reply(),
         };
-    let outcome = vm.run(&function, |lua: &Lua, values| {
-        let reply = match commands.prepare(lua, values, environment.user.map(Arc::as_ref))? {
+    let outcome = vm.run(&function, &mut |lua, args| {
+        let reply = match commands.prepare(lua, args, environment.user.map(Arc::as_ref))? {
             PreparedCall::Reply(reply) => reply,
             PreparedCall::Call(command, call) => {
                 // The script can't catch an abort.
@@ -104,8 +104,8 @@ pub(super) fn end(
     let reply = outcome.and_then(|outcome| reply(&vm.lua, &outcome, script));
     let reply = reply.map_err(|error| aborted(&vm, &error));
     let reply = Limits::of(&vm.lua).aborted().map_or(reply, Err);
-    // These aborts are routine, and come from a command, so the VM has unwound in order.
-    if let Ok(_) | Err(Abort::Locked(_) | Abort::Foreign(_) | Abort::ForeignSpan(_)) = reply {
+    // Other aborts are routine, such as a timeout on a busy machine. They unwind as any error does.
+    if !matches!(reply, Err(Abort::Failed(_))) {
         vm.release();
     }
     reply
@@ -165,14 +165,12 @@ impl Commands {
     pub(super) fn prepare(
         &mut self,
         lua: &Lua,
-        values: MultiValue,
+        args: CallArguments,
         user: Option<&User>,
     ) -> mlua::Result<PreparedCall> {
-        let limits = Limits::of(lua);
-        reserve_arguments(lua, &values)?;
-        self.parse(values, user, limits.deadline())
+        args.and_then(|args| self.parse(lua, args, user))
             .or_else(|error| error.into_reply().map(PreparedCall::Reply))
-            .map_err(|abort| limits.abort(abort))
+            .map_err(|abort| Limits::of(lua).abort(abort))
     }
 
     /// The reply to the last command on keys, as the script sees it.
@@ -188,11 +186,10 @@ impl Commands {
 
     fn parse(
         &mut self,
-        values: MultiValue,
+        lua: &Lua,
+        args: Argv,
         user: Option<&User>,
-        deadline: Option<Instant>,
     ) -> Result<PreparedCall, CommandError> {
-        let args = to_arguments(values)?;
         let name = &args[0];
         let command = args.command().ok_or_else(|| {
             let name = name[..name.len().min(128)].escape_ascii();
@@ -209,6 +206,7 @@ impl Commands {
             return Err(CommandError::error(format!("ACL failure in script: {}", denial.brief())));
         }
         if !matches!(command.run, Run::Function(_)) {
+            let deadline = Limits::of(lua).deadline();
             return self.execute_here(command, &args, user, deadline).map(PreparedCall::Reply);
         }
         let access = command.access_of(&args);

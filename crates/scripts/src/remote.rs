@@ -136,8 +136,8 @@ impl Coroutine {
         let mut reply = reply.map(|reply| self.commands.finish(reply));
         let outcome = loop {
             let prepared = match self.advance(&started, reply.as_ref()) {
-                Ok(Resumed::Called(values)) => {
-                    self.commands.prepare(&started.vm.lua, values, self.client.user.as_deref())
+                Ok(Resumed::Called(args)) => {
+                    self.commands.prepare(&started.vm.lua, args, self.client.user.as_deref())
                 }
                 Ok(Resumed::Ended(outcome)) => break Ok(outcome),
                 Err(error) => Err(error),

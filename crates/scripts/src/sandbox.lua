@@ -4,6 +4,8 @@
 -- The watchdog interrupts Lua code and pattern matching, but no other library function. So every
 -- function here must return after a few passes over the script's memory at most. Those that could
 -- take longer are wrapped below, and Luau's additions to Lua 5.1 are left out.
+--
+-- The compiler inlines small local functions, so the level 2 of their errors is the script.
 local host = ...
 local find, format, gsub = string.find, string.format, string.gsub
 
@@ -81,7 +83,7 @@ end
 local function int(value)
     local number = value and tonumber(value)
     if number and not (number < 2 ^ 31 and number >= -2 ^ 31) then
-        error("number has no 32-bit representation", 3)
+        error("number has no 32-bit representation", 2)
     end
     return value
 end
@@ -137,11 +139,11 @@ function globals.redis.sha1hex(...)
 end
 
 function globals.string.sub(text, first, last)
-    return string.sub(as_text(text), position(first), position(last))
+    return string.sub(as_text(text), position(first), last and position(last))
 end
 
 function globals.string.byte(text, first, last)
-    return string.byte(as_text(text), position(first), position(last))
+    return string.byte(as_text(text), first and position(first), last and position(last))
 end
 
 -- Wraps a function whose format has `fields`, of which those that match `texts` take a string.
@@ -249,7 +251,7 @@ end
 
 for library, name in string.gmatch([[
     math.max math.min string.char string.format bit.band bit.bor bit.bxor cmsgpack.pack struct.pack
-    redis.acl_check_cmd redis.log]], "(%w+)%.(%S+)") do
+    redis.log]], "(%w+)%.(%S+)") do
     globals[library][name] = bounded(globals[library][name])
 end
 
@@ -341,7 +343,7 @@ end
 -- The first loop repeats a set, such as `[a-z]*`.
 local function check_sets(text, pattern)
     if is_long(text, pattern) and #text * #pattern > SEARCH_STEPS_MAX and find(pattern, "[", 1, true) then
-        error("pattern too complex", 3)
+        error("pattern too complex", 2)
     end
 end
 
@@ -457,7 +459,8 @@ local function suspend(...)
     if not coroutine.isyieldable() then
         host.needs_thread()
     end
-    return coroutine.yield(...)
+    host.execute(...)
+    return coroutine.yield()
 end
 
 function globals.loadstring(...)
@@ -468,17 +471,17 @@ function globals.loadstring(...)
     return host.loadstring(...)
 end
 
-redis.pcall = bounded(function(...)
+function redis.pcall(...)
     return execute(...)
-end)
+end
 
-redis.call = bounded(function(...)
+function redis.call(...)
     local reply = execute(...)
     if type(reply) == "table" and reply.err then
         error(reply)
     end
     return reply
-end)
+end
 
 function redis.error_reply(text)
     if type(text) ~= "string" then
@@ -527,7 +530,7 @@ getmetatable("").__index = globals.string
 freeze(getmetatable(""))
 freeze(globals)
 
-return globals, function(script, commands)
-    execute = commands or suspend
+return globals, function(script, has_thread)
+    execute = if has_thread then host.execute else suspend
     return xpcall(script, locate)
 end

@@ -3,6 +3,8 @@
 //! A script leaves nothing to the next one: all tables that it didn't create are read-only
 //! (`sandbox.lua`), and [`Vm::start`] resets the state of the libraries.
 
+#![expect(redundant_lifetimes, reason = "in `scoped_thread_local`")]
+
 use std::collections::HashMap;
 use std::sync::{Arc, LazyLock};
 use std::time::Instant;
@@ -11,17 +13,19 @@ use bytes::Bytes;
 use memchr::memmem;
 use mlua::chunk::{ChunkMode, Compiler};
 use mlua::{
-    Error, FromLuaMulti, Function, IntoLuaMulti, Lua, LuaOptions, LuaString, MultiValue, Result,
-    StdLib, Table, Thread, Value, Variadic,
+    Error, Function, IntoLuaMulti, Lua, LuaOptions, LuaString, Result, StdLib, Table, Thread,
+    Value, Variadic,
 };
 use parking_lot::Mutex;
 use sagedb_common::users::User;
 use sagedb_common::users::commands::AclCommand;
+use scoped_tls_hkt::scoped_thread_local;
 use watchdog::Watchdog;
+use watchdog::arguments::{self, Argument};
 
 use crate::REDIS_VERSION;
 use crate::compiler::compile;
-use crate::convert::{reserve_arguments, to_arguments, to_long};
+use crate::convert::{CallArguments, to_arguments, to_long};
 use crate::limits::{Limits, MEMORY_MAX, VALUES_MAX};
 use crate::script::sha1;
 use crate::{bits, json, msgpack, structs};
@@ -39,16 +43,23 @@ const CHUNK_NAME_BYTES_MAX: usize = 60;
 
 static IDLE: Mutex<Vec<Vm>> = Mutex::new(Vec::new());
 
+/// Executes `redis.pcall`.
+type Execute<'a> = dyn FnMut(&Lua, CallArguments) -> Result<Value> + 'a;
+
+scoped_thread_local!(
+    /// For the script that this thread is running.
+    static mut EXECUTE: for<'a> &'a mut Execute<'a>
+);
+
 /// The bytecode of `sandbox.lua`. It has no line numbers, so that errors name none of its lines.
 static SANDBOX: LazyLock<Vec<u8>> = LazyLock::new(|| {
-    let bytecode = Compiler::new().set_debug_level(0).compile(include_str!("sandbox.lua"));
-    bytecode.expect("the sandbox is valid")
+    let compiler = Compiler::new().set_debug_level(0).set_optimization_level(2);
+    compiler.compile(include_str!("sandbox.lua")).expect("the sandbox is valid")
 });
 
 pub(super) struct Vm {
     pub(super) lua: Lua,
     watchdog: Watchdog,
-    globals: Table,
     /// The function of `sandbox.lua` that runs a script.
     run: Function,
     /// The scripts that this VM has loaded, by their hashes.
@@ -64,8 +75,8 @@ pub(super) enum ScriptOutcome {
 
 /// Why a script's coroutine has yielded or returned.
 pub(super) enum Resumed {
-    /// It has called `redis.pcall` with these arguments.
-    Called(MultiValue),
+    /// It has called `redis.pcall`.
+    Called(CallArguments),
     Ended(ScriptOutcome),
 }
 
@@ -90,12 +101,15 @@ impl Vm {
         let libraries = StdLib::MATH | StdLib::OS | StdLib::STRING | StdLib::TABLE;
         let libraries = libraries | StdLib::COROUTINE | StdLib::DEBUG;
         let lua = Lua::new_with(libraries, LuaOptions::default())?;
+        tracing::debug!("building a VM for scripts");
+        // The sandbox never changes Luau's own globals, so it may call built-ins directly.
+        lua.globals().set_safeenv(true);
         let sandbox = lua.load(&SANDBOX[..]).set_name("=sandbox").set_mode(ChunkMode::Binary);
         let (globals, run): (Table, Function) = sandbox.call(host(&lua)?)?;
-        lua.set_globals(globals.clone())?;
+        lua.set_globals(globals)?;
         lua.set_memory_limit(MEMORY_MAX)?;
         let watchdog = Watchdog::new(&lua, |lua| Limits::of(lua).check())?;
-        Ok(Self { lua, watchdog, globals, run, scripts: HashMap::new() })
+        Ok(Self { lua, watchdog, run, scripts: HashMap::new() })
     }
 
     /// The function of a script. Its bytecode must come from [`compile`].
@@ -110,13 +124,8 @@ impl Vm {
     }
 
     /// Sets `KEYS` and `ARGV`.
-    pub(super) fn pass(&self, [keys, arguments]: [&[Bytes]; 2]) -> Result<()> {
-        let list = |items: &[Bytes]| {
-            let list = self.lua.create_table_with_capacity(items.len(), 0)?;
-            items.iter().try_for_each(|item| list.raw_push(self.lua.create_string(item)?))?;
-            Ok::<_, Error>(Some(list))
-        };
-        self.set_arguments(list(keys)?, list(arguments)?)
+    pub(super) fn pass(&self, [keys, values]: [&[Bytes]; 2]) -> Result<()> {
+        arguments::set_lists(&self.lua, [(c"KEYS", keys), (c"ARGV", values)])
     }
 
     /// Runs a script. `execute` is its `redis.pcall`.
@@ -126,12 +135,10 @@ impl Vm {
     pub(super) fn run(
         &self,
         script: &Function,
-        execute: impl FnMut(&Lua, MultiValue) -> Result<Value>,
+        execute: &mut Execute<'_>,
     ) -> Result<ScriptOutcome> {
         let _watching = self.watchdog.watch();
-        let ended =
-            self.lua.scope(|scope| self.run.call((script, scope.create_function_mut(execute)?)));
-        self.outcome(ended?)
+        self.outcome(EXECUTE.set(execute, || self.run.call((script, true)))?)
     }
 
     /// A coroutine for [`Vm::resume`].
@@ -146,11 +153,16 @@ impl Vm {
     /// If the script was aborted: with [`Abort::Timeout`] also if it can't be suspended.
     pub(super) fn resume(&self, coroutine: &Thread, input: impl IntoLuaMulti) -> Result<Resumed> {
         let _watching = self.watchdog.watch();
-        let values: MultiValue = coroutine.resume(input)?;
-        if coroutine.is_resumable() {
-            return Ok(Resumed::Called(values));
+        let mut called = None;
+        let mut remember = |_: &Lua, args| {
+            called = Some(args);
+            Ok(Value::Nil)
+        };
+        let ended = EXECUTE.set(&mut remember, || coroutine.resume(input))?;
+        match called {
+            Some(args) if coroutine.is_resumable() => Ok(Resumed::Called(args)),
+            _ => self.outcome(ended).map(Resumed::Ended),
         }
-        self.outcome(FromLuaMulti::from_lua_multi(values, &self.lua)?).map(Resumed::Ended)
     }
 
     fn outcome(&self, ended: (bool, Value)) -> Result<ScriptOutcome> {
@@ -162,20 +174,13 @@ impl Vm {
         }
     }
 
-    fn set_arguments(&self, keys: Option<Table>, arguments: Option<Table>) -> Result<()> {
-        self.globals.set_readonly(false);
-        let set = self.globals.raw_set("KEYS", keys).and(self.globals.raw_set("ARGV", arguments));
-        self.globals.set_readonly(true);
-        set
-    }
-
     /// Keeps the VM for a later script, unless it holds too much memory. That also bounds the
     /// scripts that it has loaded.
     pub(super) fn release(self) {
         let is_small = |max| self.lua.used_memory() <= max;
-        let is_reusable = self.set_arguments(None, None).is_ok()
-            && (is_small(IDLE_BYTES_MAX)
-                || self.lua.gc_collect().is_ok() && is_small(IDLE_BYTES_MAX * 3 / 4));
+        let collect = || self.pass([&[], &[]]).and_then(|()| self.lua.gc_collect());
+        let is_reusable =
+            is_small(IDLE_BYTES_MAX) || collect().is_ok() && is_small(IDLE_BYTES_MAX * 3 / 4);
         let mut idle = IDLE.lock();
         if is_reusable && idle.len() < IDLE_MAX {
             idle.push(self);
@@ -191,7 +196,7 @@ pub(super) fn protocol(lua: &Lua) -> Protocol {
 /// The argument of `sandbox.lua`: all functions that are written in Rust.
 fn host(lua: &Lua) -> Result<Table> {
     let redis = lua.create_table_from([
-        ("acl_check_cmd", lua.create_function(check_acl)?),
+        ("acl_check_cmd", arguments::create_function(lua, check_acl)?),
         ("log", lua.create_function(log)?),
         ("setresp", lua.create_function(|lua, version| set_protocol(lua, &version))?),
         ("sha1hex", lua.create_function(|_, values: Variadic<Value>| sha1_hex(&values))?),
@@ -201,6 +206,7 @@ fn host(lua: &Lua) -> Result<Table> {
     let host = lua.create_table_from([
         ("caught", lua.create_function(caught)?),
         ("collect", lua.create_function(|lua, ()| lua.gc_collect())?),
+        ("execute", arguments::create_function(lua, execute)?),
         ("find", lua.create_function(|_, (text, pattern, at)| Ok(find(&text, &pattern, at)))?),
         ("loadstring", lua.create_function(load_string)?),
         (
@@ -218,6 +224,11 @@ fn host(lua: &Lua) -> Result<Table> {
     host.raw_set("cmsgpack", msgpack::library(lua)?)?;
     host.raw_set("struct", structs::library(lua)?)?;
     Ok(host)
+}
+
+fn execute(lua: &Lua, values: &[Argument<'_>]) -> Result<Value> {
+    let args = to_arguments(lua, values)?;
+    EXECUTE.with(|execute| execute(lua, args))
 }
 
 /// An error as a script sees it. Fails if the script may not catch it.
@@ -342,10 +353,9 @@ fn set_protocol(lua: &Lua, version: &Value) -> Result<()> {
 }
 
 /// `redis.acl_check_cmd`
-fn check_acl(lua: &Lua, values: MultiValue) -> Result<bool> {
-    reserve_arguments(lua, &values)?;
+fn check_acl(lua: &Lua, values: &[Argument<'_>]) -> Result<bool> {
     let invalid = || Error::runtime("Invalid command passed to redis.acl_check_cmd()");
-    let args = to_arguments(values).map_err(|_| invalid())?;
+    let args = to_arguments(lua, values)?.map_err(|_| invalid())?;
     let command = args.command().ok_or_else(invalid)?;
     if AclCommand::is_unknown_subcommand(command, &args) {
         return Err(invalid());

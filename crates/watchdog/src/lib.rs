@@ -5,8 +5,10 @@
 //! the VM runs in single-step mode, normally without a step hook. On each tick, one thread installs
 //! a hook that raises the interrupt at the next instruction.
 //!
-//! This is a crate of its own because mlua has no safe interface for single steps, and the rest of
-//! the workspace forbids `unsafe`.
+//! This is a crate of its own because mlua has no safe interface for single steps, or for
+//! [`arguments`], and the rest of the workspace forbids `unsafe`.
+
+pub mod arguments;
 
 use std::ffi::c_int;
 use std::sync::atomic::{AtomicPtr, Ordering::Relaxed};

@@ -206,6 +206,23 @@ fn a_script_can_not_catch_the_end_of_its_time_or_memory() {
     }
 }
 
+#[test]
+fn a_timeout_keeps_the_vm_and_leaves_nothing_in_it() {
+    let code = "cjson.encode_number_precision(1) ARGV[1] = 7 while true do pcall(string.rep) end";
+    let allocated = (0..20).map(|_| {
+        let timeout = || assert_eq!(try_run(code, Duration::from_millis(2)), Err(Abort::Timeout));
+        let quiet = || assert!(try_run("while true do end", Duration::ZERO).is_err());
+        timeout();
+        let next = try_run("return cjson.encode(tonumber(ARGV[1]))", HANG);
+        assert_eq!(next, Ok(Reply::bulk("1.5")));
+        quiet();
+        allocation_counter::measure(quiet).bytes_total
+    });
+    // Other tests take idle VMs, too. A new one allocates about 1 MB.
+    let least = allocated.min();
+    assert!(least < Some(100_000), "{least:?}");
+}
+
 /// Runs the scripts of these seeds for at most `time`. Returns how many returned a value, raised an
 /// error, and were aborted.
 fn run_generated(seeds: Range<u64>, time: Duration) -> [u32; 3] {

@@ -192,6 +192,14 @@ fn errors_name_the_line() {
             "return a",
             "ERR user_script:1: Script attempted to access nonexistent global variable 'a' script: SHA, on @user_script:1.",
         ),
+        (
+            "unpack({}, 1, 2 ^ 40)",
+            "ERR user_script:1: number has no 32-bit representation script: SHA, on @user_script:1.",
+        ),
+        (
+            "string.match(('x'):rep(2e6), ('[a]'):rep(200))",
+            "ERR user_script:1: pattern too complex script: SHA, on @user_script:1.",
+        ),
         ("error({err = 'MY error'})", "MY error script: SHA, on @user_script:1."),
         (
             "cjson.decode('[')",
