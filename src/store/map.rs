@@ -12,7 +12,7 @@ use imbl::OrdMap;
 use imbl::ordmap::DiffItem;
 use keyspace::redis::names;
 use keyspace::redis::names::DATABASES;
-use keyspace::tree::{Diff, Record, Tree};
+use keyspace::tree::{APPENDED_RUN, Diff, Record, Tree};
 
 use crate::store::digest::{HashSum, item_hash};
 use crate::types::clock::TimestampMs;
@@ -211,14 +211,19 @@ impl Map {
         let record = packed.as_deref().unwrap_or_default();
         self.records.replace(key.as_bytes(), record, |old| replaced = Some(small_header(old)));
         let old = replaced.and_then(|small| small.or_else(|| self.remove_large(key)));
+        self.add(key, old, item, packed.is_none());
+        old
+    }
+
+    /// Does all that a new item needs besides its record.
+    fn add(&mut self, key: &Key, old: Option<ItemHeader>, item: Item, is_large: bool) {
         self.account(key, old, Some(item.header()));
-        if packed.is_none() {
+        if is_large {
             self.large_hash.add(item_hash(key, &item));
             self.large_memory += large_memory(key, &item);
             reindex(&mut self.field_expiries, key, None, first_field_expiry(key, &item));
             self.large.insert(key.clone(), item);
         }
-        old
     }
 
     /// Changes an item, except for the time at which it expires. A large collection changes in
@@ -287,6 +292,37 @@ impl Map {
         let large = packed.is_empty().then(|| &self.large[name]);
         let header = large.map_or_else(|| ItemHeader::unpack(packed), Item::header);
         Stored { key: key_of(name), header, packed, large }
+    }
+}
+
+/// Builds a map from ascending keys, a whole leaf at a time.
+#[derive(Default)]
+pub(in crate::store) struct MapBuilder {
+    map: Map,
+    /// The records that the map lacks.
+    run: Vec<(Key, Vec<u8>)>,
+}
+
+impl MapBuilder {
+    /// Adds an item. Its key must be above all earlier ones.
+    pub(in crate::store) fn push(&mut self, key: Key, item: Item) {
+        let packed = item.pack();
+        self.map.add(&key, None, item, packed.is_none());
+        self.run.push((key, packed.unwrap_or_default()));
+        if self.run.len() == APPENDED_RUN {
+            self.append_run();
+        }
+    }
+
+    pub(in crate::store) fn finish(mut self) -> Map {
+        self.append_run();
+        self.map
+    }
+
+    fn append_run(&mut self) {
+        let records = self.run.iter().map(|(key, value)| Record { name: key.as_bytes(), value });
+        self.map.records.append(&records.collect::<Vec<_>>());
+        self.run.clear();
     }
 }
 
@@ -400,5 +436,19 @@ mod tests {
                 prop_assert!(changed.into_iter().eq((map != before).then_some(key)));
             }
         }
+    }
+
+    #[test]
+    fn a_built_map_equals_one_of_single_inserts() {
+        let items = (0..3 * APPENDED_RUN + 7).map(|at| {
+            let value = Value::bytes(vec![1; [5, 5, 90, 90, 90, 1000, 2000][at % 7]]);
+            let expires = (at % 3 == 0).then_some(at as u64 % 100).into();
+            (Key::new(format!("{at:05}")).unwrap(), Item { value, ts: 1, version: 1, expires })
+        });
+        let mut builder = MapBuilder::default();
+        items.clone().for_each(|(key, item)| builder.push(key, item));
+        let built = builder.finish();
+        assert!(items.clone().all(|(key, item)| built.get(&key) == Some(item)));
+        assert!(built == items.collect());
     }
 }

@@ -9,6 +9,7 @@ use serde::de::DeserializeOwned;
 
 use crate::limits::{SNAPSHOT_BLOCK_BYTES_MAX, VERSION_MAX};
 use crate::store::dedup::Remembered;
+use crate::store::map::MapBuilder;
 use crate::store::open_txns::OpenTxn;
 use crate::store::snapshot::codec::unpack;
 use crate::store::snapshot::format::{
@@ -27,12 +28,13 @@ pub(crate) fn read_header(file: impl Read, len: u64) -> Result<Header, ReadError
 /// Reads the whole state in a file of `len` bytes.
 pub(crate) fn read_state(file: impl Read, len: u64) -> Result<State, ReadError> {
     let mut state = State::default();
+    let mut map = MapBuilder::default();
     let mut refused = Ok(());
     let mut incomplete = None;
     visit(file, len, |part| match part {
         SnapshotElement::Header(header) => state = header.to_state(),
         SnapshotElement::Chunk(key, chunk) => match chunk.apply(incomplete.take()) {
-            Ok(Some(item)) if chunk.is_last() => drop(state.map.insert(&key, item)),
+            Ok(Some(item)) if chunk.is_last() => map.push(key, item),
             Ok(item) => incomplete = item,
             Err(_) => refused = Err("the chunks of a collection don't add up"),
         },
@@ -46,7 +48,7 @@ pub(crate) fn read_state(file: impl Read, len: u64) -> Result<State, ReadError> 
         }
     })?;
     refused.map_err(|reason| ReadError::Corrupt(reason.into()))?;
-    Ok(state)
+    Ok(State { map: map.finish(), ..state })
 }
 
 /// An element of a snapshot.

@@ -40,7 +40,7 @@ pub use self::sweep::Sweep;
 pub(crate) const VISITS_PER_REMOVAL: usize = 32;
 
 /// Callers of [`Tree::append`] buffer at most this many records.
-pub(crate) const APPENDED_RUN: usize = 1024;
+pub const APPENDED_RUN: usize = 1024;
 
 /// Records in an order.
 #[derive(Clone, Default)]
