@@ -33,6 +33,8 @@ pub enum DecodeError {
 
 /// The initial capacity for an encoded value, in bytes. Most values fit.
 const ENCODED_BYTES: usize = 256;
+/// Copying a string of this many bytes takes longer than encoding what surrounds it.
+const LONG_BYTES_MIN: usize = 8 * 1024;
 
 /// Encodes a value.
 ///
@@ -49,33 +51,53 @@ pub fn encode<T: Serialize + ?Sized>(value: &T) -> Vec<u8> {
 /// # Panics
 /// As [`encode`].
 pub fn encode_into<T: Serialize + ?Sized>(value: &T, buffer: &mut Vec<u8>) {
-    postcard::serialize_with_flavor(value, BufferFlavor(buffer))
-        .expect("our own types have an encoding");
+    let start = buffer.len();
+    // Growing the buffer would copy long strings again. So if one doesn't fit, this pass only
+    // measures, and the next one has the space.
+    loop {
+        let skipped = postcard::serialize_with_flavor(value, BufferFlavor { buffer, skipped: 0 });
+        let skipped: usize = skipped.expect("our own types have an encoding");
+        if skipped == 0 {
+            return;
+        }
+        let bytes = buffer.len() - start + skipped;
+        buffer.truncate(start);
+        buffer.reserve(bytes);
+    }
 }
 
 /// Like `postcard::to_extend`, but without a call for each byte. Most fields have only one.
-struct BufferFlavor<'a>(&'a mut Vec<u8>);
+struct BufferFlavor<'a> {
+    buffer: &'a mut Vec<u8>,
+    /// The length of the long strings that were left out.
+    skipped: usize,
+}
 
 impl postcard::ser_flavors::Flavor for BufferFlavor<'_> {
-    type Output = ();
+    type Output = usize;
 
     #[inline]
     fn try_push(&mut self, byte: u8) -> postcard::Result<()> {
-        self.0.push(byte);
+        self.buffer.push(byte);
         Ok(())
     }
 
     #[inline]
     fn try_extend(&mut self, bytes: &[u8]) -> postcard::Result<()> {
         match bytes {
-            [byte] => self.0.push(*byte),
-            _ => self.0.extend_from_slice(bytes),
+            [byte] => self.buffer.push(*byte),
+            _ if bytes.len() >= LONG_BYTES_MIN
+                && (self.skipped > 0 || bytes.len() > self.buffer.spare_capacity_mut().len()) =>
+            {
+                self.skipped += bytes.len();
+            }
+            _ => self.buffer.extend_from_slice(bytes),
         }
         Ok(())
     }
 
-    fn finalize(self) -> postcard::Result<()> {
-        Ok(())
+    fn finalize(self) -> postcard::Result<usize> {
+        Ok(self.skipped)
     }
 }
 
@@ -100,5 +122,21 @@ impl From<postcard::Error> for DecodeError {
             postcard::Error::SerdeDeCustom => Self::Refused,
             other => Self::Malformed(other),
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use bytes::Bytes;
+
+    use super::*;
+
+    #[test]
+    fn long_strings_get_a_buffer_of_the_right_size() {
+        let strings = [3, 100_000, 5, LONG_BYTES_MIN, 1].map(|len| Bytes::from(vec![7; len]));
+        let mut buffer = vec![9];
+        encode_into(&strings, &mut buffer);
+        assert_eq!(buffer, postcard::to_extend(&strings, vec![9]).expect("encoded"));
+        assert_eq!(buffer.capacity(), buffer.len());
     }
 }
