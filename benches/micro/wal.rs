@@ -46,7 +46,7 @@ pub(crate) fn benches(criterion: &mut Criterion) {
         group.bench_function(BenchmarkId::new("bare_sync", count), |bencher| {
             let bare = &*bare;
             let mut batch = BatchBuilder::default();
-            let bytes = encode(&data::puts(1, count), &mut batch);
+            let bytes = &encode(&data::puts(1, count), &mut batch).concat();
             bencher.iter_custom(|rounds| bare.sync(bytes, rounds));
         });
         group.bench_function(BenchmarkId::new("append", count), |bencher| {
@@ -69,12 +69,11 @@ pub(crate) fn benches(criterion: &mut Criterion) {
 }
 
 /// Encodes entries as the log does.
-fn encode<'a>(entries: &[Entry], batch: &'a mut BatchBuilder) -> &'a [u8] {
-    let mut records = Vec::new();
+fn encode<'a>(entries: &[Entry], batch: &'a mut BatchBuilder) -> Vec<&'a [u8]> {
     for entry in entries {
-        let start = records.len();
-        WalRecord::Entry(entry).encode(&mut records);
-        batch.push(&records[start..]);
+        let mut record = Vec::new();
+        WalRecord::Entry(entry).encode(&mut record);
+        batch.push(record.into());
     }
     batch.seal(1, 1)
 }

@@ -79,8 +79,8 @@ fn segment(number: u64, first: u64, batches: &[&[WalRecord<&Entry>]]) -> Vec<u8>
         for record in *records {
             record.encode(&mut encoded);
         }
-        batch.push(&encoded);
-        segment.extend_from_slice(batch.seal(sequence, header.identity));
+        batch.push(encoded.into());
+        segment.extend(batch.seal(sequence, header.identity).concat());
     }
     let len = u32::try_from(segment.len()).expect("a small segment");
     [&len.to_le_bytes()[..], &segment].concat()

@@ -12,6 +12,8 @@ use std::sync::Arc;
 use std::sync::mpsc::Receiver;
 use std::thread;
 
+use bytes::Bytes;
+
 use crate::limits::WAL_BATCH_BYTES;
 use crate::planted::{self, Bug};
 use crate::store::blocking::start;
@@ -25,6 +27,10 @@ use crate::store::wal::shared_state::{IndexChange, SharedWal, StoredSegment, Wal
 use crate::store::wal::sync_latency::SyncLatency;
 use crate::store::wal::{Done, WalOptions};
 use crate::types::host;
+
+/// From this mean size of a batch on, filling a segment with zeros costs more than it saves in the
+/// syncs. In bytes.
+const LARGE_BATCH_BYTES: usize = 256 * 1024;
 
 /// Writes batches.
 pub(super) struct WalWriter {
@@ -40,6 +46,8 @@ pub(super) struct WalWriter {
     len: u64,
     /// The offset of the next batch.
     offset: u64,
+    /// The moving average of the size of batches, in bytes.
+    mean_batch_bytes: usize,
     sequence: u64,
     batch: BatchBuilder,
     /// What the records in `batch` change.
@@ -68,6 +76,7 @@ impl WalWriter {
             next: None,
             removal: None,
             offset: end.position.offset,
+            mean_batch_bytes: 0,
             sequence: end.sequence,
             batch: BatchBuilder::default(),
             changes: Vec::new(),
@@ -112,7 +121,7 @@ impl WalWriter {
         for WalRequest { records, change, done } in requests {
             // After an error, the remaining callers only wait for the failure of the log.
             if result.is_ok() {
-                result = self.add(&records, change);
+                result = self.add(records.into(), change);
             }
             self.waiting.extend(done);
             self.requests += 1;
@@ -120,27 +129,24 @@ impl WalWriter {
         result.and_then(|()| self.write_and_sync())
     }
 
-    fn add(&mut self, records: &[u8], change: IndexChange) -> io::Result<()> {
+    fn add(&mut self, mut records: Bytes, change: IndexChange) -> io::Result<()> {
         let IndexChange::Append(entries) = change else {
             self.push(records)?;
             self.changes.push(change);
             return Ok(());
         };
-        let mut rest = records;
         for index in entries {
-            let (record, after) = rest.split_at(encoded_len(rest));
-            self.push(record)?;
+            self.push(records.split_to(encoded_len(&records)))?;
             match self.changes.last_mut() {
                 Some(IndexChange::Append(range)) if range.end == index => range.end += 1,
                 Some(_) | None => self.changes.push(IndexChange::Append(index..index + 1)),
             }
-            rest = after;
         }
         Ok(())
     }
 
     /// Adds records that belong together to the batch, or to the next one if they don't fit.
-    fn push(&mut self, records: &[u8]) -> io::Result<()> {
+    fn push(&mut self, records: Bytes) -> io::Result<()> {
         let len = self.batch.records_len() + records.len();
         if self.batch.records_len() > 0 && (len > WAL_BATCH_BYTES || !self.fits(len)) {
             self.write_and_sync()?;
@@ -180,12 +186,16 @@ impl WalWriter {
     fn write_and_sync(&mut self) -> io::Result<()> {
         let mut freed = Vec::new();
         if self.batch.records_len() > 0 {
-            let bytes = self.batch.seal(self.sequence, self.segment.identity);
+            let parts = self.batch.seal(self.sequence, self.segment.identity);
             self.shared.latency(SyncLatency::begin);
             if planted::bug(Bug::SlowDisk) {
                 planted::slow_disk();
             }
-            self.segment.file.write_at(bytes, self.offset)?;
+            let mut bytes = 0;
+            for part in parts {
+                self.segment.file.write_at(part, self.offset + bytes as u64)?;
+                bytes += part.len();
+            }
             if planted::bug(Bug::HangingDisk) {
                 planted::hanging_disk(self.requests);
             }
@@ -194,10 +204,11 @@ impl WalWriter {
             }
             self.segment.file.sync()?;
             let took = self.shared.latency(SyncLatency::end);
-            self.shared.metrics.note_batch(bytes.len(), took);
+            self.shared.metrics.note_batch(bytes, took);
             self.marker.set(self.sequence)?;
             let position = BatchPosition { segment: self.segment.number, offset: self.offset };
-            self.offset += bytes.len() as u64;
+            self.offset += bytes as u64;
+            self.mean_batch_bytes = (7 * self.mean_batch_bytes + bytes) / 8;
             self.sequence += 1;
             self.batch.clear();
             let stored = StoredSegment { segment: Arc::clone(&self.segment), end: self.offset };
@@ -219,7 +230,9 @@ impl WalWriter {
         if self.next.is_none() && self.offset - START >= (self.len - START) / 2 {
             let options = self.options.clone();
             let number = self.segment.number + 1;
-            self.next = Some(start(move || Segment::create(&options, number, Fill::Zeros)));
+            let is_large = self.mean_batch_bytes >= LARGE_BATCH_BYTES;
+            let fill = if is_large { Fill::Reserve } else { Fill::Zeros };
+            self.next = Some(start(move || Segment::create(&options, number, fill)));
         }
     }
 

@@ -5,7 +5,10 @@
 //! `docs/formats.md` draws the format byte by byte.
 
 use std::collections::BTreeMap;
+use std::iter;
+use std::mem::replace;
 
+use bytes::Bytes;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
@@ -32,6 +35,8 @@ pub(crate) const BATCH_ALIGN: usize = 8;
 const RECORD_HEADER_BYTES: usize = 5;
 /// The most bytes of records in a batch.
 const RECORDS_BYTES_MAX: usize = RECORD_HEADER_BYTES + WAL_RECORD_BYTES_MAX;
+/// Longer records are not copied into their batch, but get a write of their own. In bytes.
+const COPIED_BYTES_MAX: usize = 64 * 1024;
 const _: () = assert!(WAL_BATCH_BYTES <= RECORDS_BYTES_MAX, "one record may fill a batch");
 
 /// The header of a segment.
@@ -197,48 +202,68 @@ pub(crate) fn entries(records: WalRecords<'_>) -> Result<BTreeMap<Index, (Entry,
     Ok(entries)
 }
 
-/// A batch that is being filled: space for its header, then records.
+/// A batch that is being filled.
 #[derive(Debug)]
-pub struct BatchBuilder(Vec<u8>);
+pub struct BatchBuilder {
+    /// Space for its header, and copies of the short records.
+    copied: Vec<u8>,
+    /// The long records, each with the offset in `copied` at which it belongs.
+    long: Vec<(usize, Bytes)>,
+}
 
 impl Default for BatchBuilder {
     fn default() -> Self {
-        Self(vec![0; BATCH_HEADER_BYTES])
+        Self { copied: vec![0; BATCH_HEADER_BYTES], long: Vec::new() }
     }
 }
 
 impl BatchBuilder {
     /// The length of its records, in bytes.
     pub(crate) fn records_len(&self) -> usize {
-        self.0.len() - BATCH_HEADER_BYTES
+        let long: usize = self.long.iter().map(|(_, records)| records.len()).sum();
+        self.copied.len() - BATCH_HEADER_BYTES + long
     }
 
     /// Adds encoded records.
-    pub fn push(&mut self, records: &[u8]) {
-        self.0.extend_from_slice(records);
+    pub fn push(&mut self, records: Bytes) {
+        if records.len() <= COPIED_BYTES_MAX {
+            self.copied.extend_from_slice(&records);
+        } else {
+            self.long.push((self.copied.len(), records));
+        }
     }
 
-    /// Completes the batch and returns its bytes.
+    /// Completes the batch, and returns its bytes in consecutive parts.
     ///
     /// # Panics
     /// If it is longer than a reader accepts.
-    pub fn seal(&mut self, sequence: u64, identity: u64) -> &[u8] {
+    pub fn seal(&mut self, sequence: u64, identity: u64) -> Vec<&[u8]> {
         let records = self.records_len();
         assert!(records <= RECORDS_BYTES_MAX, "batch {sequence} has {records} bytes of records");
         let field = u32::try_from(records).expect("checked above");
-        self.0.resize(batch_len(records), 0);
-        self.0[4..8].copy_from_slice(&field.to_le_bytes());
-        self.0[8..16].copy_from_slice(&sequence.to_le_bytes());
-        self.0[IDENTITY_AT..BATCH_HEADER_BYTES].copy_from_slice(&identity.to_le_bytes());
-        let crc = crc32c::crc32c(&self.0[4..]);
-        self.0[0..4].copy_from_slice(&crc.to_le_bytes());
-        &self.0
+        let padding = batch_len(records) - BATCH_HEADER_BYTES - records;
+        self.copied.extend(iter::repeat_n(0, padding));
+        self.copied[4..8].copy_from_slice(&field.to_le_bytes());
+        self.copied[8..16].copy_from_slice(&sequence.to_le_bytes());
+        self.copied[IDENTITY_AT..BATCH_HEADER_BYTES].copy_from_slice(&identity.to_le_bytes());
+        let crc = self.parts(4).fold(0, crc32c::crc32c_append);
+        self.copied[0..4].copy_from_slice(&crc.to_le_bytes());
+        self.parts(0).collect()
     }
 
-    /// Empties the batch. Frees the memory that only an unusually large batch needed.
+    /// Its bytes from an offset in the header on.
+    fn parts(&self, mut from: usize) -> impl Iterator<Item = &[u8]> {
+        let long = self.long.iter().map(|(at, records)| (*at, &records[..]));
+        let pairs = long.chain([(self.copied.len(), &[][..])]);
+        let parts =
+            pairs.flat_map(move |(at, long)| [&self.copied[replace(&mut from, at)..at], long]);
+        parts.filter(|part| !part.is_empty())
+    }
+
+    /// Empties the batch.
     pub fn clear(&mut self) {
-        self.0.truncate(BATCH_HEADER_BYTES);
-        self.0.shrink_to(2 * WAL_BATCH_BYTES);
+        self.copied.truncate(BATCH_HEADER_BYTES);
+        self.long.clear();
     }
 }
 
@@ -321,8 +346,8 @@ mod tests {
         for record in records {
             record.encode(&mut encoded);
         }
-        batch.push(&encoded);
-        batch.seal(sequence, identity).to_vec()
+        batch.push(encoded.into());
+        batch.seal(sequence, identity).concat()
     }
 
     #[test]

@@ -135,8 +135,8 @@ fn numbers_that_no_log_reaches_are_corruption_and_never_overflow() {
         let mut records = Vec::new();
         let mut batch = BatchBuilder::default();
         WalRecord::Entry(&entry(1, index, 3)).encode(&mut records);
-        batch.push(&records);
-        let file = [&header.encode()[..], batch.seal(sequence, 9)].concat();
+        batch.push(records.into());
+        let file = [header.encode(), batch.seal(sequence, 9).concat()].concat();
         let mut recovery = Recovery::new(Path::new(""));
         recovery.segment(number, &file)?;
         recovery.finish(None)
