@@ -15,7 +15,7 @@ use std::collections::VecDeque;
 use std::future::poll_fn;
 use std::io;
 use std::mem::{self, MaybeUninit};
-use std::pin::Pin;
+use std::pin::{Pin, pin};
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
@@ -71,6 +71,8 @@ pub(super) struct RespSocket<S> {
     /// See [`RespSocket::take_silence`].
     silence: Option<Duration>,
     read_at: Instant,
+    /// The bytes that were read without waiting for the client in between.
+    burst_bytes: usize,
     /// Replies that were not sent yet, and the memory of those from [`RespSocket::push`].
     pub(super) replies: Vec<Reply>,
     pushed_bytes: usize,
@@ -121,6 +123,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> RespSocket<S> {
             memory: InputMemory::default(),
             silence: None,
             read_at: Instant::now(),
+            burst_bytes: 0,
             replies: Vec::new(),
             pushed_bytes: 0,
             reserved: Reservation::default(),
@@ -183,7 +186,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> RespSocket<S> {
                             self.parser.skip(|| error.into());
                         }
                     }
-                    if !self.feed_parser() {
+                    if !self.feed_parser() && !self.read_ahead(user) {
                         break;
                     }
                 }
@@ -222,22 +225,17 @@ impl<S: AsyncRead + AsyncWrite + Unpin> RespSocket<S> {
     }
 
     /// Waits for more bytes. Returns whether any arrived. Cancel-safe.
-    pub(super) async fn read(&mut self, user: Option<&User>) -> io::Result<bool> {
+    pub(super) async fn read(&mut self) -> io::Result<bool> {
+        // Otherwise a fast sender keeps this thread parsing for 128 reads, Tokio's whole budget.
+        if mem::take(&mut self.burst_bytes) >= READ_AHEAD_BYTES {
+            yield_now().await;
+        }
         let complete_by = self.memory.complete_by;
         let read = poll_fn(|cx| self.poll_read(cx));
         let bytes = match complete_by {
             Some(complete_by) => timeout_at(complete_by, read).await??,
             None => read.await?,
         };
-        while bytes >= READ_BYTES
-            && self.backlog_bytes() < READ_AHEAD_BYTES
-            && self.has_capacity(user)
-            && self.try_read()
-        {}
-        // Otherwise a fast sender keeps this thread parsing for 128 reads, Tokio's whole budget.
-        if self.backlog_bytes() >= READ_AHEAD_BYTES {
-            yield_now().await;
-        }
         Ok(bytes > 0)
     }
 
@@ -258,13 +256,38 @@ impl<S: AsyncRead + AsyncWrite + Unpin> RespSocket<S> {
         read.ok().map(|read| read.unwrap_or(0))
     }
 
+    /// Continues a burst, if the socket probably has more. Returns whether there were bytes.
+    fn read_ahead(&mut self, user: Option<&User>) -> bool {
+        (READ_BYTES..READ_AHEAD_BYTES).contains(&self.burst_bytes)
+            && self.has_capacity(user)
+            && self.try_read()
+    }
+
     /// Reads without waiting. Returns whether there were bytes. After an error, the next read or
     /// write fails, too.
     fn try_read(&mut self) -> bool {
-        matches!(poll_fn(|cx| self.poll_read(cx)).now_or_never(), Some(Ok(1..)))
+        let has_read = matches!(poll_fn(|cx| self.poll_read(cx)).now_or_never(), Some(Ok(1..)));
+        if !has_read {
+            self.burst_bytes = 0;
+        }
+        has_read
     }
 
     fn poll_read(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<usize>> {
+        let socket = &mut self.socket;
+        let direct = self.backlog.is_empty().then(|| {
+            self.parser.read_argument(|argument| pin!(socket.read_buf(argument)).poll(cx))
+        });
+        let bytes = ready!(direct.flatten().unwrap_or_else(|| self.poll_read_chunk(cx)))?;
+        self.burst_bytes = self.burst_bytes.saturating_add(bytes);
+        self.read_at = Instant::now();
+        if let Activity::Idle { since } = mem::replace(&mut self.activity, Activity::Busy) {
+            self.silence = self.silence.max(Some(self.read_at - since));
+        }
+        Poll::Ready(Ok(bytes))
+    }
+
+    fn poll_read_chunk(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<usize>> {
         // On the stack, so that a connection needs no buffer while it waits.
         let mut space = [const { MaybeUninit::uninit() }; READ_BYTES];
         let used = self.backlog.back().map_or(0, |chunk| chunk.len() % READ_BYTES);
@@ -275,10 +298,6 @@ impl<S: AsyncRead + AsyncWrite + Unpin> RespSocket<S> {
         }
         let buffer = self.backlog.back_mut().unwrap_or(&mut self.parser.received);
         buffer.extend_from_slice(read.filled());
-        self.read_at = Instant::now();
-        if let Activity::Idle { since } = mem::replace(&mut self.activity, Activity::Busy) {
-            self.silence = self.silence.max(Some(self.read_at - since));
-        }
         Poll::Ready(Ok(read.filled().len()))
     }
 

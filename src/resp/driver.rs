@@ -489,7 +489,7 @@ impl<K: RedisKv, S: AsyncRead + AsyncWrite + Unpin> Link<K, S> {
         let user = self.user.as_deref();
         tokio::select! {
             biased;
-            is_open = self.socket.read(user) => return is_open,
+            is_open = self.socket.read() => return is_open,
             messages = self.feeds.next(self.protocol, user) => {
                 self.add(messages?)?;
                 self.flush().await?;

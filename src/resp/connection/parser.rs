@@ -7,7 +7,8 @@
 
 use std::slice::Iter;
 
-use bytes::{Buf, Bytes, BytesMut};
+use bytes::buf::Limit;
+use bytes::{Buf, BufMut, Bytes, BytesMut};
 use keyspace::command::Command;
 use keyspace::commands;
 use keyspace::encoding::number::integer;
@@ -28,6 +29,11 @@ const UNAUTHENTICATED_BYTES_MAX: usize = 16 * 1024;
 /// The memory charged for an argument besides its bytes: its slot in the vector, its allocation,
 /// and what a command derives from it, such as an operation on a key.
 const ARGUMENT_OVERHEAD_BYTES: usize = 512;
+
+/// The factor by which the buffer of an argument grows.
+const GROWTH: usize = 8;
+/// A shorter rest of an argument is read together with what follows it. In bytes.
+const DIRECT_BYTES_MIN: usize = 16 * 1024;
 
 /// The capacity for arguments that a parser keeps between commands.
 const ARGUMENTS_KEPT: usize = 16;
@@ -146,9 +152,11 @@ impl Parser {
         let Some((missing, argument)) = &mut self.next else { return Ok(false) };
         let arrived = self.received.len().min(*missing);
         if self.skipping.is_none() {
-            if argument.capacity() < argument.len() + arrived {
-                // The memory doubles as the bytes arrive, but never exceeds the length.
-                argument.reserve_exact(arrived.max(argument.len()).min(*missing));
+            let arrived_in_all = argument.len() + arrived;
+            if argument.capacity() <= arrived_in_all {
+                argument.reserve_exact(
+                    capacity(arrived_in_all, argument.len() + *missing) - argument.len(),
+                );
             }
             argument.extend_from_slice(&self.received[..arrived]);
         }
@@ -167,6 +175,20 @@ impl Parser {
         }
         self.next = None;
         Ok(true)
+    }
+
+    /// Lets `read` append to the unused capacity of a long argument, instead of to `received`.
+    /// Returns `None` if the next bytes don't belong there.
+    pub(super) fn read_argument<T>(
+        &mut self,
+        read: impl FnOnce(&mut Limit<&mut Vec<u8>>) -> T,
+    ) -> Option<T> {
+        let (missing, argument) = self.next.as_mut().filter(|_| self.received.is_empty())?;
+        let before = argument.len();
+        let space = (argument.capacity() - before).min(*missing);
+        let result = (space >= DIRECT_BYTES_MIN).then(|| read(&mut argument.limit(space)));
+        *missing -= argument.len() - before;
+        result
     }
 
     /// Reads the length of a bulk string, if it has arrived.
@@ -261,6 +283,16 @@ impl Parser {
             end => Ok(end),
         }
     }
+}
+
+/// The capacity for an argument of `length` bytes. It is at most [`GROWTH`] times what has
+/// `arrived`, and the last step is the largest, so that few bytes are moved.
+fn capacity(arrived: usize, length: usize) -> usize {
+    let mut capacity = length;
+    while capacity / GROWTH > arrived {
+        capacity /= GROWTH;
+    }
+    capacity
 }
 
 const HTTP: ParseError = ParseError::Foreign("an HTTP request on a connection that began as Redis");

@@ -57,6 +57,31 @@ proptest! {
 }
 
 #[test]
+fn most_of_a_long_argument_is_read_into_its_own_buffer() {
+    let value: Bytes = (0..500_000_u32).map(|at| at.to_le_bytes()[1]).collect();
+    let commands = [["set".into(), "k".into(), value], ["get", "k", "x"].map(Bytes::from)];
+    let commands = commands.map(Argv::from_iter);
+    let limits = ParserLimits { argument_bytes: 1 << 20, bytes: 1 << 20, ..LIMITS };
+    let sent = encode(&commands);
+    let mut rest = &sent[..];
+    let mut parser = Parser::default();
+    let mut arrived = Vec::new();
+    let mut copied = 0;
+    while !rest.is_empty() {
+        let direct = parser.read_argument(|own| own.put((&mut rest).take(own.remaining_mut())));
+        if direct.is_none() {
+            let chunk = rest.split_off(..rest.len().min(1000)).expect("it is long enough");
+            parser.received.extend_from_slice(chunk);
+            copied += chunk.len();
+        }
+        arrived.extend(std::iter::from_fn(|| parser.next(limits).expect("valid")));
+        assert!(parser.held_bytes() <= (GROWTH + 1) * (sent.len() - rest.len()));
+    }
+    assert_eq!(arrived, commands);
+    assert!(copied < 10_000, "{copied}");
+}
+
+#[test]
 fn mistakes_are_named() {
     for (sent, error) in [
         ("*3000000000\r\n", "invalid multibulk length"),
