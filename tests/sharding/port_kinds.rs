@@ -86,22 +86,28 @@ async fn a_follower_that_stands_in_for_its_master_serves_no_stale_reads() {
     args.drain(flag..flag + 2);
     nodes[0].start().expect("started");
     let leader = format!("{}/shards/shard-1", nodes[0].url);
-    let master = until("a follower is listed as the master", async || {
+    let followers = [ports[1][0], ports[2][0]];
+    until("the followers list one of them as the master", async || {
         world.sage(&nodes[1].url, &["member", "lead", &leader]).await;
         let cluster = world.http.json(&format!("{}/cluster", nodes[1].url)).await;
-        let lists_itself = |port: &u16| {
-            let slots = connect(&url_of(*port)).call("CLUSTER SLOTS");
-            slots.contains(&format!(":0 :5461 [127.0.0.1 :{port}"))
-        };
-        let master = [ports[1][0], ports[2][0]].into_iter().find(lists_itself);
-        master.filter(|_| cluster["groups"][0]["leader"] == *leader).ok_or(cluster.to_string())
+        let maps = followers.map(|port| connect(&url_of(port)).call("CLUSTER SLOTS"));
+        let masters = followers.map(|port| format!(":0 :5461 [127.0.0.1 :{port}"));
+        let are_listed = maps.iter().all(|map| masters.iter().any(|it| map.contains(it)));
+        if are_listed && cluster["groups"][0]["leader"] == *leader {
+            Ok(())
+        } else {
+            Err(maps.concat())
+        }
     })
     .await;
-    let [mut writer, mut reader] = [&nodes[0].url, &url_of(master)].map(|url| connect(url));
-    assert_eq!(reader.call("READONLY"), "OK");
-    for _ in 0..ROUNDS {
-        let written = writer.call("INCR b");
-        assert_eq!(reader.call("GET b"), written[1..]);
+    let mut writer = connect(&nodes[0].url);
+    for port in followers {
+        let mut reader = connect(&url_of(port));
+        assert_eq!(reader.call("READONLY"), "OK");
+        for _ in 0..ROUNDS {
+            let written = writer.call("INCR b");
+            assert_eq!(reader.call("GET b"), written[1..]);
+        }
     }
 }
 
