@@ -196,14 +196,23 @@ async fn jobs_are_delivered_late_when_all_disks_stall() {
     fs::remove_file(stall).expect("removed");
 
     let mut jobs = BTreeSet::new();
+    let mut refused = 0;
     for worker in &mut workers {
-        for line in ["*2", "$4", "jobs", "$"] {
+        // A pop that the leader had not begun when it lost its quorum may time out.
+        let first = worker.line();
+        if first.starts_with("-UNAVAILABLE command not executed") {
+            refused += 1;
+            continue;
+        }
+        assert_eq!(first, "*2");
+        for line in ["$4", "jobs", "$"] {
             worker.expect(line);
         }
         jobs.insert(worker.line());
         worker.expect(":");
     }
-    assert_eq!(jobs.len(), JOBS);
+    assert!(refused < JOBS, "no job was delivered late");
+    assert_eq!((jobs.len() + refused, redis(&nodes[0].url).llen("jobs")), (JOBS, Ok(refused)));
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
