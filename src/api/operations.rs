@@ -340,7 +340,7 @@ pub(super) const DOCS: ApiOperation = ApiOperation {
     path: PATH_DOCS,
     id: "docs",
     summary: "This document as a web page that can send requests",
-    responses: &[(200, "Swagger UI", Content::Text(CONTENT_HTML), &["Content-Security-Policy"])],
+    responses: &[(200, "the page", Content::Text(CONTENT_HTML), &["Content-Security-Policy"])],
     ..PROCESS
 };
 

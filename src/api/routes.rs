@@ -217,11 +217,7 @@ impl Routes {
     fn document(self, base: &str) -> Self {
         let own = [&op::OPENAPI, &op::DOCS];
         let document = Arc::new(openapi::document(&[&self.served[..], &own].concat(), base));
-        self.add(&op::OPENAPI, &document, openapi::json).add(
-            &op::DOCS,
-            &Arc::new(()),
-            openapi::page,
-        )
+        self.add(&op::OPENAPI, &document, openapi::json).add(&op::DOCS, &document, openapi::page)
     }
 
     /// Answers unknown paths and methods in JSON, too.

@@ -282,12 +282,19 @@ async fn the_page_of_the_api_sends_requests() {
     let ([_group], coordinator) = world.cluster([1]).await;
     put(&world, &coordinator.url, "key=greeting", "text/plain", "hello").await;
     browser.open(&format!("{}/docs", coordinator.url)).await;
-    let operation = "#operations-one_key-getValue";
-    browser.click(&format!("{operation} .opblock-summary-control")).await;
-    browser.click(&format!("{operation} .try-out__btn")).await;
-    browser.enter(&format!("{operation} tr[data-param-name=key] input"), "greeting").await;
-    browser.click(&format!("{operation} .execute")).await;
-    browser.until_shows(&format!("{operation} .live-responses-table"), "hello").await;
+    browser.click("#getValue summary").await;
+    browser.enter("#getValue input[name=key]", "greeting").await;
+    browser.click("#getValue button").await;
+    browser.until_shows("#getValue output", "hello").await;
+    browser.click("#putValue summary").await;
+    browser.enter("#putValue input[name=key]", "greeting").await;
+    browser.enter("#putValue input[name=If-None-Match]", "*").await;
+    browser.enter("#putValue textarea", "17").await;
+    browser.click("#putValue button").await;
+    browser.until_shows("#putValue output", "412 Precondition Failed").await;
+    browser.click("#getValue a[href='#GetBody']").await;
+    browser.until_shows("#GetBody", "found").await;
+    browser.screenshot("docs").await;
 }
 
 /// Writes a key of each type to a database. The list needs several pages of the server.

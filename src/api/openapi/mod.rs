@@ -5,7 +5,7 @@
 //! operations   the table of operations (in `api`)
 //! parameters   schemas and descriptions of query parameters and headers
 //! document     both, and the types of request and response bodies, as OpenAPI 3.1
-//! page         Swagger UI, which shows the document
+//! page         the document as a web page
 //! ```
 
 mod document;
@@ -19,7 +19,6 @@ use axum::http::header::{CONTENT_SECURITY_POLICY, X_CONTENT_TYPE_OPTIONS};
 use axum::http::{HeaderValue, StatusCode};
 use axum::response::Response;
 
-use crate::api::openapi::page::PAGE;
 use crate::api::operations::ApiOperation;
 use crate::api::query::ApiCall;
 use crate::api::response::{plain, set};
@@ -35,10 +34,11 @@ pub(super) async fn json(document: Arc<Bytes>, _: ApiCall) -> Result<Response, E
     Ok(plain(StatusCode::OK, CONTENT_JSON, (*document).clone()))
 }
 
-pub(super) async fn page(_: Arc<()>, _: ApiCall) -> Result<Response, Error> {
-    let mut response = plain(StatusCode::OK, CONTENT_HTML, PAGE.html.clone());
+pub(super) async fn page(document: Arc<Bytes>, _: ApiCall) -> Result<Response, Error> {
+    let document = serde_json::from_slice(&document).expect("the document is JSON");
+    let mut response = plain(StatusCode::OK, CONTENT_HTML, page::render(&document));
     let headers = response.headers_mut();
-    set(headers, &CONTENT_SECURITY_POLICY, PAGE.policy.clone());
+    set(headers, &CONTENT_SECURITY_POLICY, page::policy());
     headers.insert(X_CONTENT_TYPE_OPTIONS, HeaderValue::from_static("nosniff"));
     Ok(response)
 }

@@ -1,39 +1,29 @@
-//! `GET /docs`: Swagger UI, which shows the `OpenAPI` document and sends requests to this server.
+//! `GET /docs`: the `OpenAPI` document as a web page, which also sends requests to this server.
 //!
-//! All of it is sent as one page, so it works offline. As for the console, the page's policy allows
-//! only these scripts and styles, by their hashes, and only connections to this server.
-
-use std::sync::{Arc, LazyLock};
+//! It needs no other file, so it works offline. As for the console, the page's policy allows only
+//! its own script and style, by their hashes, and only connections to this server.
 
 use axum::body::Bytes;
-use maud::{DOCTYPE, PreEscaped, html};
-use utoipa_swagger_ui::{Config, serve};
+use maud::{DOCTYPE, Markup, PreEscaped, html};
+use serde_json::Value as Json;
 
 use crate::types::ring::hash::sha256_base64;
 
-/// Shows the document of the server that sent the page, which may be below another path.
-const START: &str = "SwaggerUIBundle({url: 'openapi.json', dom_id: '#docs', deepLinking: true, \
-    validatorUrl: null})";
+const STYLE: &str = include_str!("page.css");
+const SCRIPT: &str = include_str!("page.js");
 
-/// The page and its `Content-Security-Policy`.
-pub(super) struct DocsPage {
-    pub(super) html: Bytes,
-    pub(super) policy: String,
+/// The page's `Content-Security-Policy`.
+pub(super) fn policy() -> String {
+    format!(
+        "default-src 'none'; script-src 'sha256-{}'; style-src 'sha256-{}'; connect-src 'self'; \
+         base-uri 'none'; form-action 'none'; frame-ancestors 'none'",
+        sha256_base64(SCRIPT.as_bytes()),
+        sha256_base64(STYLE.as_bytes())
+    )
 }
 
-/// The same for all servers of a process.
-pub(super) static PAGE: LazyLock<DocsPage> = LazyLock::new(|| {
-    let style = file("swagger-ui.css");
-    let library = file("swagger-ui-bundle.js");
-    let hash = |text: &str| sha256_base64(text.as_bytes());
-    let policy = format!(
-        "default-src 'none'; script-src 'sha256-{}' 'sha256-{}'; style-src 'sha256-{}'; \
-         img-src data:; connect-src 'self'; base-uri 'none'; form-action 'none'; \
-         frame-ancestors 'none'",
-        hash(&library),
-        hash(START),
-        hash(&style)
-    );
+/// The page that shows `document`.
+pub(super) fn render(document: &Json) -> Bytes {
     let html = html! {
         (DOCTYPE)
         html lang="en" {
@@ -41,20 +31,135 @@ pub(super) static PAGE: LazyLock<DocsPage> = LazyLock::new(|| {
                 meta charset="utf-8";
                 meta name="viewport" content="width=device-width, initial-scale=1";
                 title { "SageDB API" }
-                style { (PreEscaped(&style)) }
+                style { (PreEscaped(STYLE)) }
             }
             body {
-                div id="docs" {}
-                script { (PreEscaped(&library)) }
-                script { (PreEscaped(START)) }
+                h1 { "SageDB API " small { (prose(&document["info"]["version"])) } }
+                p { (prose(&document["info"]["description"])) }
+                p { "For programs: " a href="openapi.json" { "openapi.json" } }
+                @for tag in items(&document["tags"]) {
+                    h2 { (prose(&tag["name"])) }
+                    @for (path, methods) in fields(&document["paths"]) {
+                        @for (method, described) in fields(methods) {
+                            @if described["tags"][0] == tag["name"] {
+                                (operation(method, path, described))
+                            }
+                        }
+                    }
+                }
+                h2 { "bodies" }
+                @for (name, schema) in fields(&document["components"]["schemas"]) {
+                    details id=(name) { summary { code { (name) } } (properties(schema)) }
+                }
+                script { (PreEscaped(SCRIPT)) }
             }
         }
     };
-    DocsPage { html: html.into_string().into(), policy }
-});
+    html.into_string().into()
+}
 
-/// A file of Swagger UI.
-fn file(name: &str) -> String {
-    let file = serve(name, Arc::new(Config::default())).expect("it needs no configuration");
-    String::from_utf8(file.expect("the library has it").bytes.into_owned()).expect("it is text")
+fn operation(method: &str, path: &str, described: &Json) -> Markup {
+    let method = method.to_uppercase();
+    let body = &described["requestBody"]["content"];
+    html! {
+        details id=[described["operationId"].as_str()] {
+            summary { code { b { (method) } " " (path) } " " (prose(&described["summary"])) }
+            p { (prose(&described["description"])) }
+            form data-method=(method) data-path=(path) {
+                table { @for described in items(&described["parameters"]) { (parameter(described)) } }
+                @if body.is_object() {
+                    p {
+                        select aria-label="Content-Type" {
+                            @for (name, _) in fields(body) { option { (name) } }
+                        }
+                        " " (schemas(body))
+                    }
+                    textarea rows="4" aria-label="Body" {}
+                }
+                button { "Send" }
+                output {}
+            }
+            table {
+                @for (status, response) in fields(&described["responses"]) {
+                    tr {
+                        th { (status) }
+                        td { (prose(&response["description"])) }
+                        td { (schemas(&response["content"])) }
+                    }
+                }
+            }
+        }
+    }
+}
+
+fn parameter(described: &Json) -> Markup {
+    let name = described["name"].as_str();
+    let is_required = described["required"] == true;
+    html! {
+        tr {
+            th { code { (prose(&described["name"])) } }
+            td {
+                input name=[name] aria-label=[name] data-in=[described["in"].as_str()]
+                    required[is_required];
+            }
+            td { (prose(&described["description"])) " " small { (kind(&described["schema"])) } }
+        }
+    }
+}
+
+/// The fields of an object, or else its type.
+fn properties(schema: &Json) -> Markup {
+    html! {
+        p { (prose(&schema["description"])) " " small { (kind(schema)) } }
+        table {
+            @for (name, field) in fields(&schema["properties"]) {
+                tr {
+                    th { code { (name) } }
+                    td { (kind(field)) }
+                    td { (prose(&field["description"])) }
+                }
+            }
+        }
+    }
+}
+
+/// The type of a schema in a few words, with links to the schemas that it names.
+fn kind(schema: &Json) -> Markup {
+    let types = items(&schema["type"]).chain([&schema["type"]]).filter_map(Json::as_str);
+    let named = schema["$ref"].as_str().and_then(|path| path.rsplit('/').next());
+    html! {
+        (types.collect::<Vec<_>>().join(" or "))
+        @if let Some(name) = named { a href={ "#" (name) } { (name) } }
+        @if schema["items"].is_object() { " of " (kind(&schema["items"])) }
+        @for (at, choice) in items(&schema["oneOf"]).enumerate() {
+            @if at > 0 { " or " }
+            (kind(choice))
+        }
+        @for rule in ["enum", "default", "minimum", "maximum", "maxLength", "maxItems"] {
+            @if let Some(value) = schema.get(rule) { ", " (rule) " " (value.to_string()) }
+        }
+    }
+}
+
+/// Links to the schemas of the content types of a body.
+fn schemas(content: &Json) -> Markup {
+    let schemas = fields(content).map(|(_, described)| &described["schema"]);
+    html! { @for schema in schemas.filter(|schema| schema.get("$ref").is_some()) { (kind(schema)) } }
+}
+
+/// A description, with its `code` marked.
+fn prose(text: &Json) -> Markup {
+    html! {
+        @for (at, part) in text.as_str().unwrap_or_default().split('`').enumerate() {
+            @if at % 2 == 0 { (part) } @else { code { (part) } }
+        }
+    }
+}
+
+fn fields(object: &Json) -> impl Iterator<Item = (&String, &Json)> {
+    object.as_object().into_iter().flatten()
+}
+
+fn items(array: &Json) -> impl Iterator<Item = &Json> {
+    array.as_array().into_iter().flatten()
 }
