@@ -1,8 +1,9 @@
-//! The version of this program.
+//! What holds for this whole process: its version, its start, and whether a test runs it.
 
-use std::sync::OnceLock;
 #[cfg(feature = "planted-bugs")]
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{LazyLock, OnceLock};
+use std::time::SystemTime;
 
 #[cfg(feature = "planted-bugs")]
 use serde::{Deserialize, Deserializer};
@@ -22,8 +23,10 @@ pub fn next<'de, T: Deserialize<'de>, D: Deserializer<'de>>(from: D) -> Result<B
 
 static VERSION: OnceLock<String> = OnceLock::new();
 
-/// Adds the commit that this program was built from to its version. Does nothing if it is empty.
-pub fn set_commit(commit: &str) {
+/// Records that the process starts now, and adds the commit that it was built from to its version,
+/// unless that is empty.
+pub fn start(commit: &str) {
+    started();
     if !commit.is_empty() {
         VERSION.get_or_init(|| format!("{} ({commit})", env!("CARGO_PKG_VERSION")));
     }
@@ -32,4 +35,10 @@ pub fn set_commit(commit: &str) {
 /// The version, such as `1.2.0 (8c4215d)`, or `1.2.0` if the commit is not known.
 pub fn version() -> &'static str {
     VERSION.get().map_or(env!("CARGO_PKG_VERSION"), String::as_str)
+}
+
+/// When the process has started.
+pub fn started() -> SystemTime {
+    static STARTED: LazyLock<SystemTime> = LazyLock::new(SystemTime::now);
+    *STARTED
 }
