@@ -13,7 +13,7 @@ const SKIPPED: [&str; 4] = [
     // For three machines.
     "sage node --join m1:4000",
     "cargo build --release && export PATH=",
-    "cargo test --workspace",
+    "cargo test --release --workspace",
     "cargo run --release -p jepsen -- test",
 ];
 

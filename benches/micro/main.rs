@@ -4,8 +4,8 @@
 //! file for each module that a request passes. They call the functions of the server and use its
 //! allocator. The header of each file lists what is not measured.
 //!
-//! `cargo bench --bench micro` takes about two minutes, and `cargo bench --bench micro -- rpc` runs
-//! one file. `docs/decisions/measurements.md` says what was learnt from them.
+//! `cargo bench --features criterion --bench micro` takes about two minutes, and with `-- rpc` it
+//! runs one file. `docs/decisions/measurements.md` says what was learnt from them.
 
 mod apply;
 mod data;

@@ -1,13 +1,14 @@
 //! Asserts the executor's safety rules, before effects reach a batch.
 //!
-//! A violation is a bug of ours. A debug build panics, so that tests and simulations fail. A
-//! release refuses the request instead: its retries would crash one leader after the other.
+//! A violation is a bug of ours. Under test it panics, so that tests and simulations fail. In
+//! production the request is refused: its retries would crash one leader after the other.
 
 use keyspace::Effect;
 
 use crate::executor::Executor;
 use crate::executor::subtxns::SubtxnState;
 use crate::planted::{self, Bug};
+use crate::program;
 use crate::protocol::cross_shard::{StepReply, WorkResult};
 use crate::protocol::output::Output;
 use crate::types::error::{Decline, Error};
@@ -72,6 +73,6 @@ fn changed(effects: &[Effect]) -> impl Iterator<Item = &Key> {
 #[cold]
 fn violated(rule: &str) -> Error {
     tracing::error!(rule, "request refused because of a bug in the executor");
-    debug_assert!(false, "{rule}");
+    assert!(!cfg!(test) && !program::is_verifying(), "{rule}");
     Error::BadRequest("internal error; see the server's log".into())
 }

@@ -40,6 +40,7 @@ impl Launch {
                 command.env_remove(&name);
             }
         }
+        command.env("SAGE_VERIFY", "1");
         command.envs(self.env.iter().map(|(name, value)| (name, value)));
         command.args(&self.args).current_dir(&self.directory).stdin(Stdio::null());
         command

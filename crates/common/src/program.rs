@@ -38,7 +38,15 @@ pub fn version() -> &'static str {
 }
 
 /// When the process has started.
+#[expect(clippy::disallowed_methods, reason = "only for metrics")]
 pub fn started() -> SystemTime {
     static STARTED: LazyLock<SystemTime> = LazyLock::new(SystemTime::now);
     *STARTED
+}
+
+/// Whether this process checks what is too slow or too drastic to check in production. Tests run
+/// the same program as users do, and ask for that with the environment variable `SAGE_VERIFY`.
+pub fn is_verifying() -> bool {
+    static IS_SET: LazyLock<bool> = LazyLock::new(|| std::env::var_os("SAGE_VERIFY").is_some());
+    *IS_SET || sagedb_types::host::is_simulated()
 }

@@ -28,7 +28,6 @@ mod connection;
 mod dial;
 pub mod distance;
 mod frame;
-#[cfg(any(test, feature = "fuzzing"))]
 pub mod fuzz;
 mod handshake;
 mod names;

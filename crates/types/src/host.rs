@@ -1,16 +1,14 @@
 //! The program's only source of monotonic time and randomness.
 //!
-//! In production they come from the operating system, and [`is_simulated`] is `false` at compile
-//! time. With the feature `simulation`, a test can replace them for a thread while it runs a
-//! simulated process: time is virtual, all randomness comes from one seed, and no work moves to
-//! another thread.
+//! In production they come from the operating system. A test can replace them for a thread while it
+//! runs a simulated process: time is virtual, all randomness comes from one seed, and no work moves
+//! to another thread. That is no cargo feature, so that the tests don't build the program again.
 
 use std::ops::Deref;
 use std::sync::OnceLock;
 use std::time::Instant;
 
 /// The machine of a simulated process.
-#[cfg(feature = "simulation")]
 pub trait Host {
     /// The monotonic clock.
     fn now(&self) -> Instant;
@@ -51,42 +49,29 @@ impl<T: Send + Sync> ProcessLocal<T> {
     #[inline]
     pub fn get(&'static self) -> impl Deref<Target = T> + Send + Sync {
         let real = || self.real.get_or_init(self.init);
-        #[cfg(feature = "simulation")]
-        return simulated::with(|host| Some(host.locals()?.instance(self)))
+        simulated::with(|host| Some(host.locals()?.instance(self)))
             .flatten()
-            .unwrap_or_else(|| simulated::Instance::Real(real()));
-        #[cfg(not(feature = "simulation"))]
-        real()
+            .unwrap_or_else(|| simulated::Instance::Real(real()))
     }
 }
 
 /// The heap of a simulated process, in bytes; `None` in a real one.
 #[inline]
 pub fn memory_in_use() -> Option<u64> {
-    #[cfg(feature = "simulation")]
-    return simulated::with(|host| host.memory_in_use());
-    #[cfg(not(feature = "simulation"))]
-    None
+    simulated::with(|host| host.memory_in_use())
 }
 
 /// How many steps the next request of a simulated process can execute within its time limit;
 /// `None` in a real process. Virtual time stands still during execution, so it can't be the limit.
 #[inline]
 pub fn step_budget() -> Option<usize> {
-    #[cfg(feature = "simulation")]
-    return simulated::with(|host| host.step_budget());
-    #[cfg(not(feature = "simulation"))]
-    None
+    simulated::with(|host| host.step_budget())
 }
 
 /// The monotonic clock, for deadlines and ages.
 #[inline]
 pub fn now() -> Instant {
-    #[cfg(feature = "simulation")]
-    if let Some(now) = simulated::with(|host| host.now()) {
-        return now;
-    }
-    Instant::now()
+    simulated::with(|host| host.now()).unwrap_or_else(Instant::now)
 }
 
 /// 64 random bits from the operating system, for identities, which must never occur twice.
@@ -94,7 +79,6 @@ pub fn now() -> Instant {
 /// # Panics
 /// If the operating system has no randomness.
 pub fn random() -> u64 {
-    #[cfg(feature = "simulation")]
     if let Some(bits) = simulated::with(|host| host.random()) {
         return bits;
     }
@@ -108,7 +92,6 @@ pub fn seed() -> u64 {
 
 /// A random number from 0 to 1, for events that should not happen everywhere at the same time.
 pub fn jitter() -> f64 {
-    #[cfg(feature = "simulation")]
     if let Some(bits) = simulated::with(|host| host.random()) {
         let bits = u32::try_from(bits >> 32).unwrap_or(u32::MAX);
         return f64::from(bits) / (f64::from(u32::MAX) + 1.0);
@@ -116,17 +99,8 @@ pub fn jitter() -> f64 {
     rand::random()
 }
 
-/// Whether this thread runs a simulated process, which has no other threads.
-#[cfg(not(feature = "simulation"))]
-#[inline]
-pub const fn is_simulated() -> bool {
-    false
-}
-
-#[cfg(feature = "simulation")]
 pub use simulated::{Entered, ProcessLocals, disk_lag, enter, is_simulated};
 
-#[cfg(feature = "simulation")]
 mod simulated {
     use std::any::Any;
     use std::cell::RefCell;
@@ -176,14 +150,17 @@ mod simulated {
         static HOST: RefCell<Option<Rc<dyn Host>>> = const { RefCell::new(None) };
     }
 
+    #[inline]
     pub(super) fn with<T>(ask: impl FnOnce(&dyn Host) -> T) -> Option<T> {
-        let host = HOST.with_borrow(Option::clone);
+        // Destructors may ask while their thread ends.
+        let host = HOST.try_with(|host| host.borrow().clone()).ok()?;
         host.map(|host| ask(&*host))
     }
 
     /// Whether this thread runs a simulated process, which has no other threads.
+    #[inline]
     pub fn is_simulated() -> bool {
-        HOST.with_borrow(Option::is_some)
+        with(|_| ()).is_some()
     }
 
     /// The time that the simulated disk takes for the next batch of the log.

@@ -110,7 +110,10 @@ impl Run {
         }
         let replica_hosts = layout.replica_hosts();
         let environment = |at: usize, name: &str| -> Result<Vec<(String, String)>> {
-            let mut environment = vec![("SAGE_PROXY".to_string(), net.proxy_url(at))];
+            let mut environment = vec![
+                ("SAGE_PROXY".to_string(), net.proxy_url(at)),
+                ("SAGE_VERIFY".to_string(), "1".to_string()),
+            ];
             if let Some(bug) = setup.bug.clone().filter(|_| name.ends_with(&setup.bug_on)) {
                 environment.push(("SAGE_BUG".to_string(), bug));
             }

@@ -66,13 +66,14 @@ pub fn check_level(level: u8) -> Result<(), String> {
 
 /// Checks that programs of this version can decode a request, or a piece of a log entry.
 ///
-/// In a release, this has a cost only during an upgrade. A debug build always looks, so that tests
+/// In production, this has a cost only during an upgrade. Under test it always looks, so that tests
 /// fail if a variant was added without a new version.
 ///
 /// # Errors
 /// The first variant, at any depth, that needs a newer version.
 pub fn check_variants(version: u8, value: &(impl Serialize + ?Sized)) -> Result<(), NewVariant> {
-    let may_have_new = cfg!(any(debug_assertions, feature = "planted-bugs")) || NEWEST > OLDEST;
+    let may_have_new =
+        NEWEST > OLDEST || cfg!(feature = "planted-bugs") || crate::program::is_verifying();
     if version <= OLDEST && may_have_new { variants::check(value) } else { Ok(()) }
 }
 
