@@ -8,8 +8,7 @@
 
 use std::alloc::{GlobalAlloc, Layout};
 use std::cell::Cell;
-use std::ffi::{c_int, c_long};
-use std::mem;
+use std::ffi::{c_int, c_long, c_void};
 use std::sync::atomic::{AtomicI64, AtomicUsize, Ordering::Relaxed};
 
 use mimalloc::MiMalloc;
@@ -22,7 +21,7 @@ pub struct Counting;
 /// such a thread has not reported when it ends is lost, so later threads report at once.
 const BUFFERING_THREADS_MAX: usize = 128;
 /// A thread reports to [`TOTAL`] once it has counted this many bytes.
-const BUFFERED_BYTES_MAX: i64 = 16 * 1024;
+const BUFFERED_BYTES_MAX: u64 = 16 * 1024;
 
 /// `mi_option_page_max_reclaim`, and our value for it.
 const PAGE_MAX_RECLAIM: c_int = 41;
@@ -34,7 +33,7 @@ static THREADS: AtomicUsize = AtomicUsize::new(0);
 thread_local! {
     /// The bytes that were not reported, and their limit once it is decided. Without a destructor,
     /// this can be used in an allocator.
-    static BUFFER: Cell<(i64, Option<i64>)> = const { Cell::new((0, None)) };
+    static BUFFER: Cell<(i64, Option<u64>)> = const { Cell::new((0, None)) };
 }
 
 /// The bytes in use, give or take 2 MiB; 0 if this is not the allocator of the program.
@@ -59,49 +58,65 @@ pub fn purge() {
 // SAFETY: as declared in `mimalloc.h`. They take no pointers, and check their arguments.
 unsafe extern "C" {
     safe fn mi_collect(force: bool);
+    safe fn mi_malloc(size: usize) -> *mut c_void;
     safe fn mi_option_set(option: c_int, value: c_long);
 }
 
+#[inline]
 fn count(bytes: i64) {
-    BUFFER.with(|buffer| {
-        let (buffered, limit) = buffer.get();
-        let limit = limit.unwrap_or_else(|| {
-            let buffers = THREADS.fetch_add(1, Relaxed) < BUFFERING_THREADS_MAX;
-            if buffers { BUFFERED_BYTES_MAX } else { 0 }
-        });
-        let mut buffered = buffered.saturating_add(bytes);
-        if !(-limit..=limit).contains(&buffered) {
-            TOTAL.fetch_add(mem::take(&mut buffered), Relaxed);
-        }
-        buffer.set((buffered, Some(limit)));
+    let (buffered, limit) = BUFFER.get();
+    let buffered = buffered.wrapping_add(bytes);
+    if limit.is_some_and(|limit| buffered.unsigned_abs() <= limit) {
+        BUFFER.set((buffered, limit));
+    } else {
+        report(buffered, limit);
+    }
+}
+
+#[cold]
+fn report(buffered: i64, limit: Option<u64>) {
+    let limit = limit.unwrap_or_else(|| {
+        let buffers = THREADS.fetch_add(1, Relaxed) < BUFFERING_THREADS_MAX;
+        if buffers { BUFFERED_BYTES_MAX } else { 0 }
     });
+    TOTAL.fetch_add(buffered, Relaxed);
+    BUFFER.set((0, Some(limit)));
 }
 
 /// The size of the block that an allocation gets. mimalloc has four sizes of blocks between two
 /// powers of two.
+#[inline]
 fn block(bytes: usize) -> i64 {
     let step = (bytes.next_power_of_two() / 8).clamp(16, 64 * 1024);
     // `next_multiple_of` would divide. A layout has at most `isize::MAX` bytes.
     ((bytes + step - 1) & !(step - 1)).try_into().unwrap_or(i64::MAX)
 }
 
-// SAFETY: every call is passed on unchanged. Counting neither allocates nor panics.
+// SAFETY: every call is passed on to mimalloc. Counting neither allocates nor panics.
 unsafe impl GlobalAlloc for Counting {
+    #[inline]
     unsafe fn alloc(&self, layout: Layout) -> *mut u8 {
         count(block(layout.size()));
+        // Every block is aligned to a word, and this way is shorter.
+        if layout.align() <= align_of::<usize>() {
+            return mi_malloc(layout.size()).cast();
+        }
         unsafe { MiMalloc.alloc(layout) }
     }
 
+    #[inline]
     unsafe fn alloc_zeroed(&self, layout: Layout) -> *mut u8 {
         count(block(layout.size()));
         unsafe { MiMalloc.alloc_zeroed(layout) }
     }
 
+    #[inline]
     unsafe fn dealloc(&self, place: *mut u8, layout: Layout) {
         count(-block(layout.size()));
         unsafe { MiMalloc.dealloc(place, layout) }
     }
 
+    #[inline]
     unsafe fn realloc(&self, place: *mut u8, layout: Layout, new_size: usize) -> *mut u8 {
         count(block(new_size) - block(layout.size()));
         unsafe { MiMalloc.realloc(place, layout, new_size) }
