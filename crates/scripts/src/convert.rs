@@ -3,11 +3,28 @@
 use bytes::Bytes;
 use mlua::{Error, Lua, LuaString, Result, Table, Value};
 use sagedb_common::protocol::redis::Argv;
-use watchdog::arguments::Argument;
+use watchdog::arguments::{Argument, Returned};
 
 use crate::limits::{DEPTH_MAX, Limits, MEMORY_MAX, VALUES_MAX};
 use keyspace::redis::error::{Abort, CommandError};
 use keyspace::redis::reply::{Protocol, Reply, show_double};
+
+/// The copies of shorter arguments don't count as memory of the script. In bytes.
+const UNCOUNTED_BYTES_MAX: usize = 4096;
+
+/// The version of the protocol that the current script has chosen with `redis.setresp`.
+pub(super) fn protocol(lua: &Lua) -> Protocol {
+    lua.app_data_ref().map(|protocol| *protocol).unwrap_or_default()
+}
+
+/// What a command returns to the current script.
+pub(super) fn to_returned(lua: &Lua, reply: Reply) -> Result<Returned<Bytes>> {
+    Ok(match reply {
+        Reply::Bulk(data) => Returned::String(data),
+        Reply::Integer(number) => Returned::Value(Value::Integer(number)),
+        reply => Returned::Value(to_lua(lua, &reply, protocol(lua))?),
+    })
+}
 
 /// What a command returns to a script that has chosen this version of the protocol.
 pub(super) fn to_lua(lua: &Lua, reply: &Reply, protocol: Protocol) -> Result<Value> {
@@ -189,10 +206,13 @@ pub(super) fn to_arguments(lua: &Lua, values: &[Argument<'_>]) -> Result<CallArg
         return Err(Error::runtime("too many arguments"));
     }
     let length = |value| if let &Argument::String(text) = value { text.len() } else { 0 };
-    Limits::of(lua).reserve(lua, 2 * values.iter().map(length).sum::<usize>())?;
+    let bytes: usize = values.iter().map(length).sum();
+    if bytes > UNCOUNTED_BYTES_MAX {
+        Limits::of(lua).reserve(lua, 2 * bytes)?;
+    }
     let text = if values.is_empty() {
         "Please specify at least one argument for this redis.call() call"
-    } else if values.contains(&Argument::Other) {
+    } else if values.iter().any(|value| matches!(value, Argument::Other)) {
         "Lua redis lib command arguments must be strings or integers"
     } else {
         return Ok(Ok(values.iter().map(to_argument).collect()));

@@ -13,11 +13,11 @@ use mlua::{Function, Lua, Value};
 use sagedb_common::protocol::redis::{Argv, Invocation};
 use sagedb_common::users::User;
 
-use crate::convert::{CallArguments, to_lua, to_reply};
+use crate::convert::{CallArguments, protocol, to_reply, to_returned};
 use crate::limits::{Limits, Running};
 use crate::node;
 use crate::script::Script;
-use crate::vm::{ScriptOutcome, Vm, error_text, protocol};
+use crate::vm::{ScriptOutcome, Vm, error_text};
 
 /// The inputs of a script besides its arguments.
 pub struct ScriptContext<'a> {
@@ -59,7 +59,7 @@ pub fn run(
                 commands.finish(reply.map_err(|abort| Limits::of(lua).abort(abort))?)
             }
         };
-        to_lua(lua, &reply, protocol(lua))
+        to_returned(lua, reply)
     });
     end(vm, outcome, script)
 }
@@ -101,7 +101,10 @@ pub(super) fn end(
     outcome: mlua::Result<ScriptOutcome>,
     script: &Script,
 ) -> Result<Reply, Abort> {
-    let reply = outcome.and_then(|outcome| reply(&vm.lua, &outcome, script));
+    let reply = outcome.and_then(|outcome| {
+        let _watching = vm.watchdog.watch();
+        reply(&vm.lua, &outcome, script)
+    });
     let reply = reply.map_err(|error| aborted(&vm, &error));
     let reply = Limits::of(&vm.lua).aborted().map_or(reply, Err);
     // Other aborts are routine, such as a timeout on a busy machine. They unwind as any error does.

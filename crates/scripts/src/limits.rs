@@ -1,6 +1,6 @@
 //! The time and memory of one script. Exceeding either aborts it, whatever errors it catches.
 
-use std::cell::OnceCell;
+use std::cell::{Cell, OnceCell};
 use std::sync::atomic::AtomicU64;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Instant;
@@ -12,6 +12,7 @@ use keyspace::redis::error::Abort;
 /// The most memory of a script, in bytes: its Lua values, and the buffers of the library function
 /// that it is calling. Its reply may have the same size.
 pub(super) const MEMORY_MAX: usize = 64 * 1024 * 1024;
+const _: () = assert!(MEMORY_MAX >= 4 * watchdog::arguments::UNPROTECTED_BYTES_MAX);
 /// The deepest nesting of tables in what a script returns, encodes or decodes.
 pub(super) const DEPTH_MAX: usize = 100;
 /// The most arguments or results of one call of a library function.
@@ -53,6 +54,8 @@ pub(super) struct Limits {
     /// [`KILLS`] when the script began.
     kills: u64,
     deadline: Option<Instant>,
+    /// The watchdog's tick in which the deadline was last found to be in the future.
+    checked: Cell<Option<u64>>,
     /// Why the script was aborted.
     abort: OnceCell<Abort>,
 }
@@ -60,7 +63,12 @@ pub(super) struct Limits {
 impl Limits {
     /// Limits for a script that starts now.
     pub(super) fn new(deadline: Option<Instant>) -> Self {
-        Self { kills: KILLS.load(Relaxed), deadline, abort: OnceCell::new() }
+        Self {
+            kills: KILLS.load(Relaxed),
+            deadline,
+            checked: Cell::new(None),
+            abort: OnceCell::new(),
+        }
     }
 
     /// The limits of the script that a VM is running.
@@ -72,6 +80,7 @@ impl Limits {
     pub(super) fn set_deadline(lua: &Lua, deadline: Option<Instant>) {
         if let Some(mut limits) = lua.app_data_mut::<Self>() {
             limits.deadline = deadline;
+            limits.checked.set(None);
         }
     }
 
@@ -97,14 +106,18 @@ impl Limits {
     }
 
     /// Fails if the script was aborted or has no time left. The watchdog can't interrupt a Rust
-    /// function, so each one that walks over values calls this for every value.
+    /// function, so each one that walks over values calls this for every value. The VM must be
+    /// watched meanwhile, because this reads the clock only once in each tick.
     pub(super) fn check(&self) -> Result<()> {
         if KILLS.load(Relaxed) != self.kills {
             return Err(
                 self.abort(Abort::Failed("ERR Script killed by user with SCRIPT KILL...".into()))
             );
         }
-        if self.abort.get().is_none() && self.deadline.is_none_or(|at| Instant::now() < at) {
+        let tick = Some(watchdog::ticks());
+        let has_time = || self.deadline.is_none_or(|at| Instant::now() < at);
+        if self.abort.get().is_none() && (self.checked.get() == tick || has_time()) {
+            self.checked.set(tick);
             return Ok(());
         }
         Err(self.abort(Abort::Timeout))

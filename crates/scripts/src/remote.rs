@@ -17,11 +17,11 @@ use sagedb_common::protocol::redis::{Invocation, RedisClient};
 use sagedb_types::host;
 use tokio::sync::{Semaphore, SemaphorePermit, mpsc};
 
-use crate::convert::to_lua;
+use crate::convert::{protocol, to_lua};
 use crate::interpreter::{Commands, PreparedCall, ScriptContext, Started, end, run, start};
 use crate::limits::Limits;
 use crate::script::Script;
-use crate::vm::{Resumed, protocol};
+use crate::vm::Resumed;
 
 /// Bounds the memory of such scripts, and their threads.
 static RUNNING: Semaphore = Semaphore::const_new(32);
@@ -165,7 +165,10 @@ impl Coroutine {
         let vm = &started.vm;
         let lua = &started.vm.lua;
         let (thread, input) = match (&self.thread, reply) {
-            (Some(thread), Some(reply)) => (thread, to_lua(lua, reply, protocol(lua))?),
+            (Some(thread), Some(reply)) => {
+                let _watching = vm.watchdog.watch();
+                (thread, to_lua(lua, reply, protocol(lua))?)
+            }
             _ => (&*self.thread.insert(vm.coroutine()?), Value::Function(started.function.clone())),
         };
         vm.resume(thread, input)

@@ -21,7 +21,7 @@ use sagedb_common::users::User;
 use sagedb_common::users::commands::AclCommand;
 use scoped_tls_hkt::scoped_thread_local;
 use watchdog::Watchdog;
-use watchdog::arguments::{self, Argument};
+use watchdog::arguments::{self, Argument, Returned};
 
 use crate::REDIS_VERSION;
 use crate::compiler::compile;
@@ -44,7 +44,7 @@ const CHUNK_NAME_BYTES_MAX: usize = 60;
 static IDLE: Mutex<Vec<Vm>> = Mutex::new(Vec::new());
 
 /// Executes `redis.pcall`.
-type Execute<'a> = dyn FnMut(&Lua, CallArguments) -> Result<Value> + 'a;
+type Execute<'a> = dyn FnMut(&Lua, CallArguments) -> Result<Returned<Bytes>> + 'a;
 
 scoped_thread_local!(
     /// For the script that this thread is running.
@@ -59,7 +59,7 @@ static SANDBOX: LazyLock<Vec<u8>> = LazyLock::new(|| {
 
 pub(super) struct Vm {
     pub(super) lua: Lua,
-    watchdog: Watchdog,
+    pub(super) watchdog: Watchdog,
     /// The function of `sandbox.lua` that runs a script.
     run: Function,
     /// The scripts that this VM has loaded, by their hashes.
@@ -156,7 +156,7 @@ impl Vm {
         let mut called = None;
         let mut remember = |_: &Lua, args| {
             called = Some(args);
-            Ok(Value::Nil)
+            Ok(Returned::Value(Value::Nil))
         };
         let ended = EXECUTE.set(&mut remember, || coroutine.resume(input))?;
         match called {
@@ -186,11 +186,6 @@ impl Vm {
             idle.push(self);
         }
     }
-}
-
-/// The version of the protocol that the current script has chosen with `redis.setresp`.
-pub(super) fn protocol(lua: &Lua) -> Protocol {
-    lua.app_data_ref().map(|protocol| *protocol).unwrap_or_default()
 }
 
 /// The argument of `sandbox.lua`: all functions that are written in Rust.
@@ -226,7 +221,7 @@ fn host(lua: &Lua) -> Result<Table> {
     Ok(host)
 }
 
-fn execute(lua: &Lua, values: &[Argument<'_>]) -> Result<Value> {
+fn execute(lua: &Lua, values: &[Argument<'_>]) -> Result<Returned<Bytes>> {
     let args = to_arguments(lua, values)?;
     EXECUTE.with(|execute| execute(lua, args))
 }

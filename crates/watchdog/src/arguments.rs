@@ -4,8 +4,15 @@
 use std::ffi::{CStr, c_int};
 use std::slice;
 
+use bstr::BStr;
 use mlua::state::RawLua;
-use mlua::{Error, FromLuaMulti, Function, IntoLuaMulti, Lua, MultiValue, Result, ffi};
+use mlua::{
+    Error, FromLuaMulti, Function, IntoLua, IntoLuaMulti, Lua, MultiValue, Result, Value, ffi,
+};
+use smallvec::SmallVec;
+
+/// A VM that returns [`Returned`] must allow four times this much memory, in bytes.
+pub const UNPROTECTED_BYTES_MAX: usize = 8 * 1024 * 1024;
 
 /// An argument of a function.
 #[derive(Clone, Copy, PartialEq, Debug)]
@@ -16,6 +23,40 @@ pub enum Argument<'a> {
     Number(f64),
     /// A value of any other type.
     Other,
+}
+
+/// The result of a function.
+pub enum Returned<T> {
+    /// A string that the VM doesn't have yet.
+    String(T),
+    /// Any value.
+    Value(Value),
+}
+
+impl<T: AsRef<[u8]>> IntoLua for Returned<T> {
+    fn into_lua(self, lua: &Lua) -> Result<Value> {
+        match self {
+            Self::String(text) => lua.create_string(text.as_ref()).map(Value::String),
+            Self::Value(value) => Ok(value),
+        }
+    }
+
+    unsafe fn push_into_stack(self, lua: &RawLua) -> Result<()> {
+        let state = lua.state();
+        // SAFETY: the caller has made space on the stack. Besides the string, Luau may allocate a
+        // table of strings of twice the size. Both fit into its limit, so it raises no error.
+        unsafe {
+            let text = match &self {
+                Self::String(text) => text.as_ref(),
+                Self::Value(value) => return lua.push_value(value),
+            };
+            if ffi::lua_totalbytes(state, -1) + text.len() > UNPROTECTED_BYTES_MAX {
+                return lua.push(BStr::new(text));
+            }
+            ffi::lua_pushlstring_(state, text.as_ptr().cast(), text.len());
+            Ok(())
+        }
+    }
 }
 
 /// Creates a function that passes its arguments to `call`.
@@ -53,7 +94,7 @@ pub fn set_lists<T: AsRef<[u8]>>(lua: &Lua, lists: [(&CStr, &[T]); 2]) -> Result
 }
 
 /// Its strings are valid only until the function returns.
-struct Stack(Vec<Argument<'static>>);
+struct Stack(SmallVec<[Argument<'static>; 8]>);
 
 impl FromLuaMulti for Stack {
     fn from_lua_multi(_: MultiValue, _: &Lua) -> Result<Self> {
@@ -82,6 +123,17 @@ impl FromLuaMulti for Stack {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn returned_strings_stay_within_the_memory_limit() {
+        let lua = Lua::new();
+        lua.set_memory_limit(4 * UNPROTECTED_BYTES_MAX).expect("a limit");
+        let function = create_function(&lua, |_, it| Ok(Returned::String(format!("{it:?}"))));
+        let code =
+            lua.load("local all = table.create(1e6) for at = 1, 1e6 do all[at] = (...)(at) end");
+        let error = code.call::<()>(function.expect("memory")).expect_err("they don't fit");
+        assert!(error.to_string().contains("not enough memory"), "{error}");
+    }
 
     #[test]
     fn arguments_survive_a_garbage_collection() {

@@ -11,7 +11,7 @@
 pub mod arguments;
 
 use std::ffi::c_int;
-use std::sync::atomic::{AtomicPtr, Ordering::Relaxed};
+use std::sync::atomic::{AtomicPtr, AtomicU64, Ordering::Relaxed};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 use std::{ptr, thread};
@@ -30,6 +30,14 @@ static DISPATCH: OnceLock<Option<Interrupt>> = OnceLock::new();
 static WATCHED: Mutex<Vec<Arc<Hooks>>> = Mutex::new(Vec::new());
 /// Wakes the ticker, which sleeps while [`WATCHED`] is empty.
 static STARTED: Condvar = Condvar::new();
+
+static TICKS: AtomicU64 = AtomicU64::new(0);
+
+/// The number of ticks so far. It rises while any VM is watched, and is cheaper than a clock.
+#[inline]
+pub fn ticks() -> u64 {
+    TICKS.load(Relaxed)
+}
 
 /// The watchdog of one VM.
 pub struct Watchdog(Arc<Hooks>);
@@ -118,6 +126,7 @@ fn tick() {
         STARTED.wait_while(&mut WATCHED.lock(), |watched| watched.is_empty());
         #[expect(clippy::disallowed_methods, reason = "a ticker waits for time")]
         thread::sleep(TICK);
+        TICKS.fetch_add(1, Relaxed);
         WATCHED.lock().iter().for_each(|hooks| hooks.arm());
     }
 }
