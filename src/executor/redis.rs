@@ -10,6 +10,7 @@ use keyspace::redis::error::{Abort, CommandError};
 use keyspace::redis::glob::Pattern;
 use keyspace::redis::reply::Reply;
 use keyspace::redis::shared::SHARED_BYTES_MIN;
+use keyspace::tree::PREFETCHED_MAX;
 use keyspace::{Effect, Keyspace};
 
 use crate::executor::{Inputs, lookups};
@@ -50,7 +51,12 @@ impl UnitRunner<'_> {
         let units = &units[replies.len()..];
         replies.reserve_exact(units.len());
         let mut bytes = replies.iter().map(Reply::held_bytes).sum();
-        for unit in units {
+        for (at, unit) in units.iter().enumerate() {
+            if at % PREFETCHED_MAX == 0 {
+                let calls =
+                    units[at..].iter().take(PREFETCHED_MAX).flat_map(|unit| unit.borrow().calls());
+                db.prefetch(calls.filter_map(Invocation::first_key));
+            }
             let earlier = db.writes().effects().len();
             let savepoint = db.savepoint();
             db.budget.set_reserved(bytes);

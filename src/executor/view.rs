@@ -219,6 +219,10 @@ impl Base for View<'_> {
         item.inspect(|_| recency::touch(key, self.now_us / 1000))
     }
 
+    fn prefetch(&self, keys: &mut dyn Iterator<Item = Key>) {
+        self.state.map.prefetch(keys);
+    }
+
     fn keys(&self, span: Span, now: TimestampMs) -> Box<dyn Iterator<Item = (Key, bool)> + '_> {
         let now = self.listing_time(now);
         let stored =

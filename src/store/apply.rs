@@ -19,6 +19,7 @@ use std::sync::Arc;
 
 use keyspace::collections::{CollectionType, List};
 use keyspace::effect::EffectOp;
+use keyspace::tree::PREFETCHED_MAX;
 use keyspace::{Effect, KeptPop};
 use serde::{Deserialize, Serialize};
 
@@ -142,8 +143,11 @@ fn apply_commit(state: &mut State, commit: &Commit, ts: TimestampMs) {
     let effects = &commit.effects;
     let is_torn =
         planted::bug(Bug::TornTxn) && effects.len() > 1 && planted::tears(state.next_index());
-    for effect in &effects[..effects.len() - usize::from(is_torn)] {
-        effects::apply(state, effect, ts);
+    for some in effects[..effects.len() - usize::from(is_torn)].chunks(PREFETCHED_MAX) {
+        state.map.prefetch(some.iter().map(|effect| effect.key.as_bytes()));
+        for effect in some {
+            effects::apply(state, effect, ts);
+        }
     }
     apply_records(state, commit);
 }

@@ -5,6 +5,7 @@
 
 pub(crate) mod reallocation;
 
+use std::borrow::Borrow;
 use std::ops::Range;
 use std::sync::Arc;
 
@@ -103,7 +104,12 @@ impl Map {
         }
     }
 
-    /// The same without the value.
+    /// Prepares for the use of these keys: see [`Tree::prefetch`].
+    pub(crate) fn prefetch(&self, keys: impl Iterator<Item = impl Borrow<[u8]>>) {
+        self.records.prefetch(keys);
+    }
+
+    /// The header of a key's item.
     pub fn header(&self, key: &Key) -> Option<ItemHeader> {
         match self.records.get(key.as_bytes())? {
             [] => self.large.get(key).map(Item::header),

@@ -63,6 +63,9 @@ pub trait Base {
     /// The item of a key, also if it has expired.
     fn item(&self, key: &Key) -> Option<Item>;
 
+    /// A hint that the items of these keys are needed next.
+    fn prefetch(&self, _keys: &mut dyn Iterator<Item = Key>) {}
+
     /// The keys of a span in order, with whether each has expired by `now`.
     fn keys(&self, span: Span, now: TimestampMs) -> Box<dyn Iterator<Item = (Key, bool)> + '_>;
 
@@ -266,6 +269,11 @@ impl<'a> Keyspace<'a> {
     /// The [staging key](crate::redis::names::staging) with this id, in the group of `key`.
     pub fn staging_key(&self, key: &Key, id: u128) -> Key {
         names::staging(self.base.token_of(key), id)
+    }
+
+    /// A hint that these keys are used next.
+    pub fn prefetch(&self, mut keys: impl Iterator<Item = Key>) {
+        self.base.prefetch(&mut keys);
     }
 
     /// The lookups of the last command.

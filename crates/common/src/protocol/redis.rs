@@ -266,6 +266,11 @@ impl Invocation {
         })
     }
 
+    /// The first declared key, if it is valid.
+    pub fn first_key(&self) -> Option<Key> {
+        names::key(self.database, self.command().ok()?.keys_of(&self.args).next()?).ok()
+    }
+
     /// Adds the declared keys. Invalid ones are left out: the command will fail on them.
     pub fn add_keys(&self, keys: &mut Vec<Key>) {
         let Ok(command) = self.command() else { return };

@@ -33,6 +33,12 @@ impl<const N: usize> Heads<N> {
         Self { prefix: first[..common].into(), words, len }
     }
 
+    /// Reads a word of each cache line.
+    #[inline]
+    pub(super) fn touch(&self) -> usize {
+        (self.words[0] ^ self.words[N / 2] ^ self.words[N - 1]) as usize ^ self.len
+    }
+
     /// The separators that must be compared with a name. Those before them are below the name, and
     /// those after them above it.
     #[inline]

@@ -179,7 +179,8 @@ impl Leaf {
 
     /// The index of the record with this name, or else the index that it would get.
     pub(super) fn search(&self, name: &[u8]) -> Result<usize, usize> {
-        prefetch(&self.0[..self.0.len().min(LEAF_BYTES_MAX)]);
+        // The misses of a binary search would not overlap.
+        std::hint::black_box(self.touch());
         let RecordRun { records, starts } = self.run(0..self.len());
         let mut low = 0;
         let mut high = starts.len();
@@ -193,6 +194,19 @@ impl Leaf {
             }
         }
         Err(low)
+    }
+
+    /// Reads a byte of each cache line, so that their misses overlap. The result has no meaning.
+    #[inline]
+    pub(super) fn touch(&self) -> u8 {
+        let bytes = &self.0[..self.0.len().min(LEAF_BYTES_MAX)];
+        let mut at = 0;
+        let mut sum = 0;
+        while at < bytes.len() {
+            sum ^= bytes[at];
+            at += CACHE_LINE_BYTES;
+        }
+        sum
     }
 
     /// Whether the leaf stays within its limit if `record` replaces these records.
@@ -363,17 +377,6 @@ fn tail(bytes: &[u8]) -> u64 {
         }
         (.., []) => 0,
     }
-}
-
-/// Reads each cache line, so that their misses overlap. Those of a binary search would not.
-#[inline]
-fn prefetch(bytes: &[u8]) {
-    let mut at = 0;
-    let mut sum = 0;
-    while at < bytes.len() {
-        (at, sum) = (at + CACHE_LINE_BYTES, sum ^ bytes[at]);
-    }
-    std::hint::black_box(sum);
 }
 
 #[inline]

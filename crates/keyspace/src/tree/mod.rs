@@ -26,7 +26,9 @@ mod sweep;
 #[cfg(test)]
 mod tests;
 
+use std::borrow::Borrow;
 use std::fmt;
+use std::hint::black_box;
 use std::ops::Range;
 
 pub use self::diff::{Changes, Diff};
@@ -38,6 +40,11 @@ pub use self::sweep::Sweep;
 
 /// [`Tree::retain`] visits about this many records in the time of one [`Tree::remove`].
 pub(crate) const VISITS_PER_REMOVAL: usize = 32;
+
+/// [`Tree::prefetch`] looks up at most this many names.
+pub const PREFETCHED_MAX: usize = 16;
+/// A smaller tree is likely to be in the processor's cache, in bytes.
+const PREFETCHED_BYTES_MIN: usize = 32 * 1024 * 1024;
 
 /// Callers of [`Tree::append`] buffer at most this many records.
 pub const APPENDED_RUN: usize = 1024;
@@ -71,6 +78,24 @@ impl Tree {
     pub fn get(&self, name: &[u8]) -> Option<&[u8]> {
         let leaf = self.0.as_ref()?.leaf_of(name, |_| {});
         leaf.search(name).ok().map(|index| leaf.record(index).value)
+    }
+
+    /// Loads the paths to the first [`PREFETCHED_MAX`] names into the processor's cache.
+    ///
+    /// A lookup waits for one cache miss after the other. These go down together, a level at a
+    /// time, so that their misses overlap (Chen et al., "Improving hash join performance through
+    /// prefetching", ICDE 2004).
+    pub fn prefetch<N: Borrow<[u8]>>(&self, names: impl Iterator<Item = N>) {
+        let Some(root) = self.0.as_ref().filter(|_| self.memory() >= PREFETCHED_BYTES_MIN) else {
+            return;
+        };
+        let mut paths: Vec<_> = names.take(PREFETCHED_MAX).map(|name| (name, root)).collect();
+        while let [(_, Node::Branch(_)), _, ..] = paths[..] {
+            for (name, node) in &mut paths {
+                *node = node.child_of((*name).borrow());
+            }
+            black_box(paths.iter().fold(0, |sum, (_, node)| sum ^ node.touch()));
+        }
     }
 
     /// The rank of the record with this name, or else the rank that it would get.

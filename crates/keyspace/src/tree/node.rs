@@ -109,6 +109,21 @@ impl Node {
         }
     }
 
+    /// The child that a name belongs to. For a leaf, the leaf itself.
+    pub(super) fn child_of(&self, name: &[u8]) -> &Self {
+        let Self::Branch(branch) = self else { return self };
+        &branch.children[branch.child_of(name)].node
+    }
+
+    /// Reads a word of each cache line that a search begins with. The result has no meaning.
+    #[inline]
+    pub(super) fn touch(&self) -> usize {
+        match self {
+            Self::Leaf(leaf) => leaf.touch().into(),
+            Self::Branch(branch) => branch.children.len() ^ branch.memory ^ branch.heads.touch(),
+        }
+    }
+
     /// The leaf with an existing rank, and the rank of its first record.
     pub(super) fn leaf_at(&self, rank: usize) -> (usize, &Leaf) {
         match self {
