@@ -13,7 +13,7 @@ use percent_encoding::percent_decode_str;
 use crate::cli::memory;
 use crate::cli::output::Format;
 use crate::client::Client;
-use crate::limits::{REQUEST_TIMEOUT_MAX, VALUE_BYTES_MAX};
+use crate::limits::{REQUEST_TIMEOUT_MAX, VALUE_BYTES_DEFAULT, VALUE_BYTES_MAX};
 use crate::migrate::{Endpoint, MigrationTarget};
 use crate::settings;
 use crate::tls;
@@ -301,8 +301,16 @@ pub(super) fn proxy(given: Option<&str>) -> anyhow::Result<Option<String>> {
     Ok(proxy)
 }
 
-/// The size of the largest value, in bytes.
-pub(super) fn max_value_bytes(given: u64) -> anyhow::Result<usize> {
+/// The size of the largest value, in bytes. By default, a sixteenth of the memory limit: its copies
+/// on the way to the log and the followers must fit into the margin, which is a quarter.
+pub(super) fn max_value_bytes(
+    given: Option<u64>,
+    max_memory: Option<u64>,
+) -> anyhow::Result<usize> {
+    let Some(given) = given else {
+        let share = max_memory.and_then(|max| usize::try_from(max / 16).ok());
+        return Ok(share.unwrap_or(usize::MAX).clamp(VALUE_BYTES_DEFAULT, VALUE_BYTES_MAX));
+    };
     let bytes = usize::try_from(given).unwrap_or(usize::MAX);
     ensure!(
         (1..=VALUE_BYTES_MAX).contains(&bytes),
@@ -375,8 +383,13 @@ mod tests {
 
     #[test]
     fn sizes_and_names_have_bounds() {
-        assert_eq!(max_value_bytes(8 << 20).expect("valid"), 8 << 20);
-        assert!(max_value_bytes(0).is_err() && max_value_bytes(65 << 20).is_err());
+        assert_eq!(max_value_bytes(Some(9), None).expect("valid"), 9);
+        assert!([0, 65 << 20].iter().all(|given| max_value_bytes(Some(*given), None).is_err()));
+        for (memory, mib) in
+            [(Some(64 << 20), 8), (Some(512 << 20), 32), (Some(1 << 40), 64), (None, 64)]
+        {
+            assert_eq!(max_value_bytes(None, memory).expect("valid"), mib << 20);
+        }
         assert_eq!(name("eu-1_a.b").expect("valid"), "eu-1_a.b");
         for invalid in ["", "a b", "a:1", "a\n", "\u{e9}", &"x".repeat(129)] {
             assert!(name(invalid).is_err(), "{invalid:?}");

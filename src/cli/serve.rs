@@ -82,6 +82,8 @@ impl DevArgs {
         };
         let max_memory = args::max_memory(max_memory)?;
         let memory_policy = policy.with(max_memory)?;
+        let max_value_bytes =
+            args::max_value_bytes(None, max_memory.map(|max| max / u64::from(nodes)))?;
         let defaults = ReplicaOptions::sharing(max_memory, shards * u32::from(nodes));
         let url = |port| format!("http://127.0.0.1:{port}");
         let first_port = sharding.first_port(shards * u32::from(nodes))?;
@@ -101,6 +103,7 @@ impl DevArgs {
             };
             let server = ServerOptions {
                 port: own,
+                max_value_bytes,
                 discovery: sharding.discovery(&discovery),
                 ..ServerOptions::default()
             };
@@ -185,7 +188,11 @@ impl CoordinatorArgs {
         ensure!(!shards.is_empty(), "--shards must name a replica of at least one shard");
         let most = GROUPS_MAX * MEMBERS_MAX;
         ensure!(shards.len() <= most, "--shards lists more than {most} URLs");
-        let server = self.server.options(self.port, &shards.iter().collect::<Vec<_>>())?;
+        let server = self.server.options(
+            self.port,
+            &shards.iter().collect::<Vec<_>>(),
+            args::max_memory(None)?,
+        )?;
         let coordinator = Some(CoordinatorOptions {
             shards,
             partitioner: self.vnodes.map(|vnodes| Partitioner::Sha256 { vnodes }),
@@ -242,7 +249,7 @@ impl ShardArgs {
         let replicas = args::urls("--replicas", &self.replicas)?;
         let replica = self.replica.options("--replicas", advertise, replicas, 1)?;
         let urls = replica.peers.iter().chain([&replica.url]).collect::<Vec<_>>();
-        let server = self.server.options(self.port, &urls)?;
+        let server = self.server.options(self.port, &urls, replica.max_memory)?;
         let replica = ReplicaOptions {
             name: self.id,
             zone: self.server.zone,
@@ -319,7 +326,7 @@ mod tests {
     #[test]
     fn a_replica_alone_needs_no_flags() {
         let options = shard("").expect("valid flags");
-        assert_eq!((options.port, options.max_value_bytes), (4101, 8 << 20));
+        assert_eq!(options.port, 4101);
         let [replica] = &options.replicas[..] else { panic!("{options:?}") };
         assert_eq!((&replica.data, replica.quorum), (&PathBuf::from("./data"), 1));
         assert!(replica.peers.is_empty(), "{replica:?}");

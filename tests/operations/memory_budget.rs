@@ -139,13 +139,40 @@ async fn resident_memory_stays_within_its_margin_when_larger_values_replace_scat
     run(125, "if n % 5 > 0 then redis.call('del', n) redis.call('hdel', 'h', n) end").await;
     run(80, "redis.call('set', 'large' .. n, string.rep('v', 20000))").await;
 
-    let pid = group.nodes[0].process.as_ref().expect("it runs").child.id();
-    let status = std::fs::read_to_string(format!("/proc/{pid}/status")).expect("a status");
-    let mib = |name| {
-        let kib = status.lines().find_map(|line| line.strip_prefix(name)?.strip_suffix("kB"));
-        kib.and_then(|kib| kib.trim().parse::<usize>().ok()).unwrap_or(0) / 1024
-    };
+    let mib = |name| status_mib(&group.nodes[0], name);
     // A quarter of the margin is for the binary, which is larger in a debug build.
     let peak = mib("VmHWM:") - mib("RssFile:").saturating_sub(MARGIN_MIB / 4);
     assert!((LIMIT_MIB / 2..=LIMIT_MIB + MARGIN_MIB).contains(&peak), "{peak} MiB");
+}
+
+#[cfg(target_os = "linux")]
+#[tokio::test(flavor = "multi_thread")]
+async fn values_of_the_largest_default_size_cause_no_election_and_stay_within_the_margin() {
+    const LIMIT_MIB: usize = 1024;
+    let mut world = World::new();
+    let group = world.start_group("group", 3, &["--max-memory", &format!("{LIMIT_MIB}MiB")]).await;
+    let leader = group.leader().await;
+    let term = group.status(leader).await.expect("a status").term;
+    let value = "v".repeat((LIMIT_MIB / 16) << 20);
+    let refusal = world.http.put(group.url(leader), "k", &format!("{value}v")).await.expect(413);
+    assert!(refusal.json()["error"].to_string().contains("--max-value-size"), "{refusal:?}");
+    let mut written = 0;
+    while world.http.put(group.url(leader), &format!("k{written}"), &value).await.status == 200 {
+        written += 1;
+    }
+    assert!((8..=16).contains(&written), "{written} values");
+    for (at, node) in group.nodes.iter().enumerate() {
+        assert_eq!(group.status(at).await.expect("a status").term, term);
+        let peak = status_mib(node, "VmHWM:");
+        assert!(peak <= LIMIT_MIB + LIMIT_MIB / 4, "{peak} MiB at {at}; {leader} leads");
+    }
+}
+
+/// A size in `/proc/PID/status`.
+#[cfg(target_os = "linux")]
+fn status_mib(node: &crate::common::node::Node, name: &str) -> usize {
+    let pid = node.process.as_ref().expect("it runs").child.id();
+    let status = std::fs::read_to_string(format!("/proc/{pid}/status")).expect("a status");
+    let kib = status.lines().find_map(|line| line.strip_prefix(name)?.strip_suffix("kB"));
+    kib.and_then(|kib| kib.trim().parse::<usize>().ok()).unwrap_or(0) / 1024
 }

@@ -11,7 +11,7 @@ pub use sagedb_types::limits::*;
 pub const VERSION_MAX: u64 = (1 << 53) - 1;
 /// A restored key gets no higher version than this, so that enough are left for later writes.
 pub const RESTORED_VERSION_MAX: u64 = VERSION_MAX / 2;
-/// The default of `--max-value-size`, in bytes.
+/// The least default of `--max-value-size`, in bytes.
 pub const VALUE_BYTES_DEFAULT: usize = 8 * 1024 * 1024;
 /// The longest group name (`--id`), in bytes.
 pub const GROUP_NAME_BYTES_MAX: usize = 128;

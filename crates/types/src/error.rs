@@ -157,7 +157,7 @@ pub enum Error {
         bytes: u64,
     },
     /// `413`: the value is too long.
-    #[error("value too large: at most {max} bytes are accepted")]
+    #[error("value too large: at most {max} bytes are accepted (--max-value-size)")]
     ValueTooLarge {
         /// The greatest length allowed, in bytes.
         max: u64,

@@ -45,7 +45,7 @@ pub(crate) fn excluded(command: &Command) -> bool {
             after("CLAIM").any(|ms| within(ms, 0, 100_000))
                 || after("BLOCK").any(|ms| ms != "1" && within(ms, 0, i64::MAX))
         }
-        // Values are limited to 8 MiB, and Redis would allocate up to 512 MiB.
+        // Values are limited to 64 MiB, and Redis would allocate up to 512 MiB.
         "SETRANGE" | "SETBIT" => large(arg(2)),
         // Valkey has these forms, and Redis refuses them.
         "BITCOUNT" => args.len() == 3,

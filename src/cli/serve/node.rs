@@ -87,7 +87,7 @@ impl NodeArgs {
         node.zone.clone_from(&self.server.zone);
         let into = self.into.as_ref().map(|into| args::url("--into", &place(into))).transpose()?;
         let urls = node.peers.iter().chain([&node.url]).chain(&into).collect::<Vec<_>>();
-        let server = self.server.options(self.port.unwrap_or(port), &urls)?;
+        let server = self.server.options(self.port.unwrap_or(port), &urls, node.max_memory)?;
         let server =
             ServerOptions { discovery: self.sharding.discovery(&self.discovery), ..server };
         let server = with_node(server, &node, self.shards, into.as_ref(), self.sharding.colocate);

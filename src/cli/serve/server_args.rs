@@ -80,9 +80,10 @@ pub(crate) struct ServerArgs {
     /// Connect to other servers through this HTTP proxy, even on the same machine
     #[arg(long, env = "SAGE_PROXY", value_name = "URL")]
     pub(crate) proxy: Option<String>,
-    /// The largest value that is accepted
-    #[arg(long, env = "SAGE_MAX_VALUE_SIZE", value_name = "SIZE", default_value = "8MiB", value_parser = parse_bytes)]
-    pub(crate) max_value_size: u64,
+    /// The largest string, element or message. By default a sixteenth of --max-memory, from 8 to 64
+    /// MiB. For a coordinator, half of its memory counts as that limit
+    #[arg(long, env = "SAGE_MAX_VALUE_SIZE", value_name = "SIZE", value_parser = parse_bytes)]
+    pub(crate) max_value_size: Option<u64>,
     /// The number of worker threads. By default half the number of CPUs, but at least one
     #[arg(long, env = "SAGE_THREADS", value_name = "N", value_parser = value_parser!(u16).range(1..=THREADS_MAX))]
     pub(crate) threads: Option<u16>,
@@ -119,7 +120,12 @@ pub(crate) struct ServerArgs {
 impl ServerArgs {
     /// The settings of a server that connects to servers at these URLs, or has one of them. It
     /// serves nothing yet.
-    pub(crate) fn options(&self, port: u16, urls: &[&String]) -> anyhow::Result<ServerOptions> {
+    pub(crate) fn options(
+        &self,
+        port: u16,
+        urls: &[&String],
+        max_memory: Option<u64>,
+    ) -> anyhow::Result<ServerOptions> {
         Ok(ServerOptions {
             port,
             listen: self.listen(),
@@ -128,7 +134,7 @@ impl ServerArgs {
             users: self.users()?,
             reseeds_users: self.reseed_users,
             any_host: self.insecure,
-            max_value_bytes: args::max_value_bytes(self.max_value_size)?,
+            max_value_bytes: args::max_value_bytes(self.max_value_size, max_memory)?,
             ..ServerOptions::default()
         })
     }

@@ -210,7 +210,7 @@ impl Parser {
         if length > argument_bytes {
             self.skip(|| {
                 CommandError::error(format!(
-                    "value too large: at most {argument_bytes} bytes are accepted"
+                    "value too large: at most {argument_bytes} bytes are accepted (--max-value-size)"
                 ))
             });
         } else if bytes > bytes_max {
