@@ -9,9 +9,6 @@ use crate::limits::{DEPTH_MAX, Limits, MEMORY_MAX, VALUES_MAX};
 use keyspace::redis::error::{Abort, CommandError};
 use keyspace::redis::reply::{Protocol, Reply, show_double};
 
-/// The copies of shorter arguments don't count as memory of the script. In bytes.
-const UNCOUNTED_BYTES_MAX: usize = 4096;
-
 /// The version of the protocol that the current script has chosen with `redis.setresp`.
 pub(super) fn protocol(lua: &Lua) -> Protocol {
     lua.app_data_ref().map(|protocol| *protocol).unwrap_or_default()
@@ -206,10 +203,7 @@ pub(super) fn to_arguments(lua: &Lua, values: &[Argument<'_>]) -> Result<CallArg
         return Err(Error::runtime("too many arguments"));
     }
     let length = |value| if let &Argument::String(text) = value { text.len() } else { 0 };
-    let bytes: usize = values.iter().map(length).sum();
-    if bytes > UNCOUNTED_BYTES_MAX {
-        Limits::of(lua).reserve(lua, 2 * bytes)?;
-    }
+    Limits::of(lua).reserve(lua, 2 * values.iter().map(length).sum::<usize>())?;
     let text = if values.is_empty() {
         "Please specify at least one argument for this redis.call() call"
     } else if values.iter().any(|value| matches!(value, Argument::Other)) {

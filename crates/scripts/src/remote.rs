@@ -134,6 +134,7 @@ impl Coroutine {
         let slice_end = self.deadline.map(|at| at.min(Instant::now() + INLINE_TIME_MAX));
         Limits::set_deadline(&started.vm.lua, slice_end);
         let mut reply = reply.map(|reply| self.commands.finish(reply));
+        let watching = started.vm.watchdog.watch();
         let outcome = loop {
             let prepared = match self.advance(&started, reply.as_ref()) {
                 Ok(Resumed::Called(args)) => {
@@ -148,12 +149,14 @@ impl Coroutine {
                     return Some(ScriptEvent::NeedsThread);
                 }
                 Ok(PreparedCall::Call(_, call)) => {
+                    drop(watching);
                     self.started = Some(started);
                     return Some(ScriptEvent::Call(call, self.commands.allows_oom));
                 }
                 Err(error) => break Err(error),
             }
         };
+        drop(watching);
         self.thread = None;
         Some(match end(started.vm, outcome, &self.script) {
             Err(Abort::Timeout) if slice_end < self.deadline => ScriptEvent::NeedsThread,
@@ -165,10 +168,7 @@ impl Coroutine {
         let vm = &started.vm;
         let lua = &started.vm.lua;
         let (thread, input) = match (&self.thread, reply) {
-            (Some(thread), Some(reply)) => {
-                let _watching = vm.watchdog.watch();
-                (thread, to_lua(lua, reply, protocol(lua))?)
-            }
+            (Some(thread), Some(reply)) => (thread, to_lua(lua, reply, protocol(lua))?),
             _ => (&*self.thread.insert(vm.coroutine()?), Value::Function(started.function.clone())),
         };
         vm.resume(thread, input)

@@ -147,12 +147,11 @@ impl Vm {
     }
 
     /// Runs a script until its next command. The first `input` is the script, and each later one is
-    /// the reply to a command.
+    /// the reply to a command. The caller must watch the VM.
     ///
     /// # Errors
     /// If the script was aborted: with [`Abort::Timeout`] also if it can't be suspended.
     pub(super) fn resume(&self, coroutine: &Thread, input: impl IntoLuaMulti) -> Result<Resumed> {
-        let _watching = self.watchdog.watch();
         let mut called = None;
         let mut remember = |_: &Lua, args| {
             called = Some(args);

@@ -85,7 +85,7 @@ impl Watchdog {
         Ok(Self(Arc::new(Hooks { callbacks, _lua: lua.clone() })))
     }
 
-    /// Starts to interrupt the VM, every 5 ms.
+    /// Starts to interrupt the VM, every 5 ms. The guards of one VM must not overlap.
     pub fn watch(&self) -> Watching<'_> {
         WATCHED.lock().push(Arc::clone(&self.0));
         STARTED.notify_one();
