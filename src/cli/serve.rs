@@ -188,11 +188,8 @@ impl CoordinatorArgs {
         ensure!(!shards.is_empty(), "--shards must name a replica of at least one shard");
         let most = GROUPS_MAX * MEMBERS_MAX;
         ensure!(shards.len() <= most, "--shards lists more than {most} URLs");
-        let server = self.server.options(
-            self.port,
-            &shards.iter().collect::<Vec<_>>(),
-            args::max_memory(None)?,
-        )?;
+        // It doesn't know the memory of its shards.
+        let server = self.server.options(self.port, &shards.iter().collect::<Vec<_>>(), Some(0))?;
         let coordinator = Some(CoordinatorOptions {
             shards,
             partitioner: self.vnodes.map(|vnodes| Partitioner::Sha256 { vnodes }),

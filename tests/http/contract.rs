@@ -25,7 +25,7 @@ fn subject(url: &str, face: Face, max_value_bytes: usize) -> Subject {
 #[tokio::test]
 async fn a_leader_keeps_the_contract() {
     let mut world = World::new();
-    let group = world.start_group("group", 1, &[]).await;
+    let group = world.start_group("group", 1, &["--max-value-size", "8MiB"]).await;
     every_promise(&subject(group.url(0), Face::Shard, 8 * MIB)).await;
 }
 

@@ -99,7 +99,7 @@ async fn a_large_command_is_executed_or_refused_but_keeps_its_connection() {
     assert_eq!(client.exists(&keys), Ok(2));
     assert_eq!(client.del(&keys), Ok(2));
 
-    let long = cmd("SET").arg("k").arg(vec![b'x'; 65 << 20]).get_packed_command();
+    let long = cmd("SET").arg("k").arg(vec![b'x'; 9 << 20]).get_packed_command();
     let many = cmd("DEL").arg(vec!["k"; 2_000_000]).get_packed_command();
     let sent = [b"INCR n\r\n", &*long, &many, b"MULTI\r\nINCR n\r\n", &long, b"EXEC\r\nINCR n\r\n"];
     let mut client = Raw::sending(&coordinator.url, sent.concat());

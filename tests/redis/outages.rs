@@ -32,7 +32,7 @@ async fn a_transaction_is_discarded_if_its_watch_has_failed() {
     };
 
     // The first is too long for a key, the second for any argument.
-    for bytes in [5000, 9 << 20] {
+    for bytes in [5000, 65 << 20] {
         let key = "k".repeat(bytes);
         let mut client = Raw::sending(url, format!("*2\r\n$5\r\nWATCH\r\n${bytes}\r\n{key}\r\n"));
         client.expect("-ERR ");

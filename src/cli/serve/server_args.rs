@@ -81,7 +81,7 @@ pub(crate) struct ServerArgs {
     #[arg(long, env = "SAGE_PROXY", value_name = "URL")]
     pub(crate) proxy: Option<String>,
     /// The largest string, element or message. By default a sixteenth of --max-memory, from 8 to 64
-    /// MiB. For a coordinator, half of its memory counts as that limit
+    /// MiB; 8 MiB for a coordinator
     #[arg(long, env = "SAGE_MAX_VALUE_SIZE", value_name = "SIZE", value_parser = parse_bytes)]
     pub(crate) max_value_size: Option<u64>,
     /// The number of worker threads. By default half the number of CPUs, but at least one
