@@ -148,7 +148,11 @@ impl ChangeHistory {
     /// The same for a fraction of the limit.
     pub(crate) fn shrink(&mut self, divisor: usize) {
         let bytes_max = self.bytes_max / divisor;
-        while self.bytes + self.payloads.bytes() > bytes_max {
+        // One payload that can't fit doesn't count. It would displace all others, and then itself.
+        let fitting_max = if divisor == 1 { bytes_max - bytes_max / 3 } else { usize::MAX };
+        while self.bytes + self.payloads.bytes() - self.payloads.largest_above(fitting_max)
+            > bytes_max
+        {
             if self.bytes <= bytes_max / 3 {
                 self.payloads.drop_one(bytes_max / 2);
                 continue;
@@ -402,6 +406,20 @@ mod tests {
             history.trim();
         }
         assert!(history.oldest() < 500);
+    }
+
+    #[test]
+    fn a_value_beyond_the_window_displaces_only_its_like() {
+        let mut history = ChangeHistory::new(1 << 20, 0);
+        let mut record = |index, bytes| {
+            let change = Change::Put { value: Value::bytes(vec![0; bytes]), expires: None };
+            history.record(index, [HistoryEvent::Change(Event { change, ..event("a", index) })]);
+            history.trim();
+            (history.oldest(), history.payloads.bytes())
+        };
+        record(0, 2000);
+        assert_eq!(record(1, 3_000_000), (0, 3_002_000));
+        assert_eq!(record(2, 3_000_001), (2, 3_002_001));
     }
 
     #[test]

@@ -71,6 +71,12 @@ impl Payloads {
         self.queues.values().map(|queue| queue.bytes).sum()
     }
 
+    /// The size of the newest payload of the largest class, if it exceeds `bytes`; otherwise 0.
+    pub(super) fn largest_above(&self, bytes: usize) -> usize {
+        let newest = self.queues.values().filter_map(|queue| queue.changes.back());
+        newest.map(|held| held.change.payload_bytes()).filter(|own| *own > bytes).max().unwrap_or(0)
+    }
+
     pub(super) fn complete_from(&self) -> Index {
         self.complete_from
     }
