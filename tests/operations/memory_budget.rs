@@ -140,7 +140,7 @@ async fn resident_memory_stays_within_its_margin_when_larger_values_replace_scat
     run(80, "redis.call('set', 'large' .. n, string.rep('v', 20000))").await;
 
     let mib = |name| status_mib(&group.nodes[0], name);
-    // A quarter of the margin is for the binary, which is larger in a debug build.
+    // A quarter of the margin is for the binary, which is larger without `--release`.
     let peak = mib("VmHWM:") - mib("RssFile:").saturating_sub(MARGIN_MIB / 4);
     assert!((LIMIT_MIB / 2..=LIMIT_MIB + MARGIN_MIB).contains(&peak), "{peak} MiB");
 }
