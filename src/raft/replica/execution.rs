@@ -44,6 +44,9 @@ use crate::types::key::Key;
 
 /// The longest pause. The process that requested one may have died.
 const PAUSE_MAX: Duration = Duration::from_millis(250);
+/// After this much execution, a batch has amortized its fixed cost. It is proposed then, so that
+/// followers and clients work on it while the next jobs execute.
+const BATCH_TIME_MAX: Duration = Duration::from_millis(2);
 /// The interval at which timeouts are checked, while there are any.
 const TICK: Duration = Duration::from_millis(20);
 
@@ -231,7 +234,7 @@ impl Task {
 
     /// Interrupts a round that has run for long since `started`, or has changed much.
     async fn pace(&mut self, started: &mut Instant) -> Option<()> {
-        if self.executor.must_rebase() || host::now() - *started > INLINE_TIME_MAX {
+        if self.executor.must_rebase() || host::now() - *started > BATCH_TIME_MAX {
             self.submit().await?;
             self.executor.suspend();
             yield_now().await;

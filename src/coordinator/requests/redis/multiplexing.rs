@@ -7,6 +7,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use keyspace::command::Run;
 use keyspace::effect::LogPosition;
 use parking_lot::Mutex;
 use tokio::sync::oneshot;
@@ -27,6 +28,8 @@ use crate::types::ids::GroupId;
 /// The limits of a shared request, in units and in bytes.
 const UNITS_MAX: usize = 256;
 const BYTES_MAX: usize = 64 * 1024;
+/// More scripts than this cost more than a request, so sharing one would only delay their replies.
+const SCRIPTS_MAX: usize = 4;
 
 /// A leader's reply and, unless the request only reads, its entry.
 type LoggedReply = (PipelineReply, Option<LogPosition>);
@@ -69,7 +72,13 @@ impl<P: Peers> Multiplexer<P> {
         let bytes = pipeline.units.iter().map(Unit::bytes).sum();
         // A client with little time left would make the others time out, too.
         let is_late = deadline.left() < REQUEST_TIMEOUT_DEFAULT * 9 / 10;
-        let is_large = pipeline.units.len() > UNITS_MAX / 2 || bytes > BYTES_MAX / 2;
+        let calls = pipeline.units.iter().flat_map(Unit::calls);
+        let scripts = calls
+            .filter_map(|call| call.args.command())
+            .filter(|command| matches!(command.run, Run::Script));
+        let is_large = pipeline.units.len() > UNITS_MAX / 2
+            || bytes > BYTES_MAX / 2
+            || scripts.count() > SCRIPTS_MAX;
         if Arc::strong_count(&busy) == 2 || is_late || is_large {
             // Boxed, so that the future of each shared request stays small.
             return Some(Box::pin(alone(&self.dispatcher, pipeline, deadline)).await);
