@@ -305,16 +305,18 @@ impl Map {
 #[derive(Default)]
 pub(in crate::store) struct MapBuilder {
     map: Map,
-    /// The records that the map lacks.
-    run: Vec<(Key, Vec<u8>)>,
+    /// The records that the map lacks, each with its range of `packed`.
+    run: Vec<(Key, Range<usize>)>,
+    packed: Vec<u8>,
 }
 
 impl MapBuilder {
     /// Adds an item. Its key must be above all earlier ones.
     pub(in crate::store) fn push(&mut self, key: Key, item: Item) {
-        let packed = item.pack();
-        self.map.add(&key, None, item, packed.is_none());
-        self.run.push((key, packed.unwrap_or_default()));
+        let start = self.packed.len();
+        let is_large = item.pack_into(&mut self.packed).is_none();
+        self.map.add(&key, None, item, is_large);
+        self.run.push((key, start..self.packed.len()));
         if self.run.len() == APPENDED_RUN {
             self.append_run();
         }
@@ -326,9 +328,13 @@ impl MapBuilder {
     }
 
     fn append_run(&mut self) {
-        let records = self.run.iter().map(|(key, value)| Record { name: key.as_bytes(), value });
+        let records = self.run.iter().map(|(key, range)| Record {
+            name: key.as_bytes(),
+            value: &self.packed[range.clone()],
+        });
         self.map.records.append(&records.collect::<Vec<_>>());
         self.run.clear();
+        self.packed.clear();
     }
 }
 

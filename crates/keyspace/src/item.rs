@@ -81,6 +81,12 @@ impl Item {
 
     /// The packed item, if it is small. It is never empty. Equal content gives equal bytes.
     pub fn pack(&self) -> Option<Vec<u8>> {
+        let mut packed = Vec::new();
+        self.pack_into(&mut packed).map(|()| packed)
+    }
+
+    /// Appends the [packed](Item::pack) item. Returns `None`, and appends nothing, if it is large.
+    pub fn pack_into(&self, packed: &mut Vec<u8>) -> Option<()> {
         let bytes = Some(self.value.data.len()).filter(|bytes| *bytes <= PACKED_BYTES_MAX)?;
         let (number, tree) = match self.value.as_collection() {
             None => (STRING_TYPES.iter().position(|kind| *kind == self.value.kind)?, None),
@@ -89,15 +95,15 @@ impl Item {
                 (STRING_TYPES.len() + number, Some(it.only_tree()?))
             }
         };
-        let mut packed = Vec::with_capacity(bytes + 48);
+        packed.reserve(bytes + 48);
         for field in [number as u64, self.ts, self.version, self.expires.0.wrapping_add(1)] {
             packed.extend_from_slice(&Varint::new(field));
         }
         match tree {
-            Some(tree) => tree.pack(&mut packed),
-            None => packed.extend_from_slice(&self.value.data.bytes()),
+            Some(tree) => tree.pack(packed),
+            None => packed.extend_from_slice(&self.value.as_string()?.contiguous()),
         }
-        Some(packed)
+        Some(())
     }
 
     /// Reverts [`Item::pack`]. The bytes are not checked, so they must not have left the process.

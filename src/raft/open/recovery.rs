@@ -118,7 +118,7 @@ fn open(path: &Path, files: ReplicaFiles) -> Result<Recovered, OpenError> {
     let time = TimeFile::new(Arc::clone(&disk), path);
     // Reading the log takes memory for a while, which the map can use afterwards. The log is opened
     // for writing last, so that any other problem leaves it unchanged.
-    let log = ReadLog::new(Arc::clone(&disk), &path.join("wal"))?;
+    let log = ReadLog::for_replay(Arc::clone(&disk), &path.join("wal"))?;
     let snapshots = Snapshots::open(disk, &path.join("snapshot"))?;
     let newest = snapshots.newest();
     let state = newest.as_ref().map(|newest| snapshots.read(newest)).transpose()?;

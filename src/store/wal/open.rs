@@ -53,6 +53,22 @@ impl ReadLog {
         dir: &Path,
         cache_bytes_max: usize,
     ) -> Result<Self, WalError> {
+        Self::read(disk, dir, cache_bytes_max, usize::MAX)
+    }
+
+    /// As [`ReadLog::new`], for a replica that decodes the entries anyway when it applies them. All
+    /// checksums are verified, but commands are decoded only at the end of the log, where those of
+    /// a newer version would be. The last segment may be a spare one.
+    pub fn for_replay(disk: Arc<dyn Disk>, dir: &Path) -> Result<Self, WalError> {
+        Self::read(disk, dir, 0, 2)
+    }
+
+    fn read(
+        disk: Arc<dyn Disk>,
+        dir: &Path,
+        cache_bytes_max: usize,
+        decoded_segments: usize,
+    ) -> Result<Self, WalError> {
         let mut log = Self {
             disk,
             dir: dir.to_owned(),
@@ -64,7 +80,10 @@ impl ReadLog {
         };
         log.recovery.view.set_cache_limit(cache_bytes_max);
         let mut bytes = Vec::new();
-        for (number, path) in segments::list(&*log.disk, dir)? {
+        let files = segments::list(&*log.disk, dir)?;
+        let skimmed = files.len().saturating_sub(decoded_segments);
+        for (number, path) in files {
+            log.recovery.skims = log.segments < skimmed;
             read_file(&*log.disk, &path, &mut bytes)?;
             log.segments += 1;
             log.bytes += bytes.len() as u64;

@@ -127,6 +127,8 @@ pub(super) struct RecoveredSegment {
 #[derive(Debug, Default)]
 pub(super) struct Recovery {
     dir: PathBuf,
+    /// Whether to [skim](WalRecords::next_record) the next segments.
+    pub(super) skims: bool,
     /// The node that wrote the log.
     pub(super) node: Option<NodeId>,
     pub(super) view: LogView,
@@ -271,7 +273,8 @@ impl Recovery {
         if batch.sequence > COUNTER_MAX {
             return Err(format!("batch {} can't exist", batch.sequence));
         }
-        for record in WalRecords(batch.records) {
+        let mut records = WalRecords(batch.records);
+        while let Some(record) = records.next_record(self.skims) {
             let (record, bytes) = record?;
             match record {
                 WalRecord::Entry(entry) => self.append(entry, bytes, position)?,

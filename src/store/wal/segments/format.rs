@@ -13,7 +13,7 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 use crate::limits::{COUNTER_MAX, WAL_BATCH_BYTES, WAL_RECORD_BYTES_MAX};
-use crate::protocol::log::Entry;
+use crate::protocol::log::{Entry, Payload};
 use crate::types::codec;
 use crate::types::ids::{Index, LogId, NodeId, Vote};
 
@@ -112,6 +112,11 @@ pub enum WalRecord<E = Entry> {
     Purge(LogId),
 }
 
+/// The encoding of the variant [`Payload::Batch`].
+const BATCH_VARIANT: u32 = 1;
+/// The batch that founds a group is shorter than this, in bytes.
+const SKIMMED_BYTES_MIN: usize = 512;
+
 const KIND_ENTRY: u8 = 1;
 const KIND_VOTE: u8 = 2;
 const KIND_COMMITTED: u8 = 3;
@@ -158,7 +163,15 @@ pub(crate) fn encoded_len(bytes: &[u8]) -> usize {
 pub(crate) struct WalRecords<'a>(pub(crate) &'a [u8]);
 
 impl WalRecords<'_> {
-    fn take(&mut self) -> Result<(WalRecord, usize), String> {
+    /// The next record. With `skims`, a long batch is not decoded, and becomes a blank entry.
+    pub(crate) fn next_record(
+        &mut self,
+        skims: bool,
+    ) -> Option<Result<(WalRecord, usize), String>> {
+        (!self.0.is_empty()).then(|| self.take(skims))
+    }
+
+    fn take(&mut self, skims: bool) -> Result<(WalRecord, usize), String> {
         fn decode<T: DeserializeOwned>(body: &[u8]) -> Result<T, String> {
             codec::decode(body, WAL_RECORD_BYTES_MAX)
                 .map_err(|error| format!("a record can't be decoded: {error}"))
@@ -170,7 +183,12 @@ impl WalRecords<'_> {
         let end = RECORD_HEADER_BYTES.saturating_add(len);
         let body = rest.get(RECORD_HEADER_BYTES..end).ok_or_else(cut_short)?;
         let record = match kind {
-            KIND_ENTRY => WalRecord::Entry(decode(body)?),
+            KIND_ENTRY => WalRecord::Entry(match codec::decode_first(body) {
+                Ok((id, BATCH_VARIANT)) if skims && len >= SKIMMED_BYTES_MIN => {
+                    Entry { id, payload: Payload::Blank }
+                }
+                _ => decode(body)?,
+            }),
             KIND_VOTE => WalRecord::Vote(decode(body)?),
             KIND_COMMITTED => WalRecord::Committed(decode(body)?),
             KIND_TRUNCATE => WalRecord::Truncate(decode(body)?),
@@ -186,7 +204,7 @@ impl Iterator for WalRecords<'_> {
     type Item = Result<(WalRecord, usize), String>;
 
     fn next(&mut self) -> Option<Self::Item> {
-        (!self.0.is_empty()).then(|| self.take())
+        self.next_record(false)
     }
 }
 
