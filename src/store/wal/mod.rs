@@ -110,7 +110,7 @@ impl Wal {
     /// If the segment size is out of its bounds.
     pub fn open(options: WalOptions) -> Result<Self, WalError> {
         let WalOptions { disk, dir, node, segment_bytes } = options;
-        ReadLog::new(disk, &dir)?.open(node, segment_bytes)
+        ReadLog::for_replay(disk, &dir)?.open(node, segment_bytes)
     }
 
     fn new(shared: Arc<SharedWal>) -> Self {

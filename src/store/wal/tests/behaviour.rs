@@ -215,3 +215,17 @@ async fn the_log_of_another_node_is_refused() {
     let error = log.open(NodeId(0xb), SEGMENT_BYTES).unwrap_err();
     assert!(matches!(error, WalError::OtherNode { found: NODE, .. }), "{error}");
 }
+
+#[tokio::test]
+async fn a_log_that_is_read_for_a_replay_has_all_its_entries() {
+    let (dir, wal) = new_log();
+    for index in 0..40 {
+        append(&wal, 1, index..index + 1, 1000).await;
+    }
+    wal.close().await.unwrap();
+    let log = ReadLog::for_replay(Arc::new(Real), &dir.path().join("wal")).unwrap();
+    assert!(log.segments > 4);
+    let wal = log.open(NODE, SEGMENT_BYTES).unwrap();
+    let expected: Vec<_> = (0..40).map(|index| entry(1, index, 1000)).collect();
+    assert_eq!(wal.entries(0..Index::MAX, usize::MAX).await.unwrap(), expected);
+}
