@@ -281,7 +281,7 @@ fn unknown_variables(command: &Command) -> BTreeSet<String> {
     let flags = commands.flat_map(Command::get_arguments).filter_map(Arg::get_long);
     let known: BTreeSet<String> = flags
         .map(variable_of)
-        .chain([planted::VARIABLE, TOKEN, LOCK_VERSION].map(Into::into))
+        .chain([planted::VARIABLE, "SAGE_VERIFY", TOKEN, LOCK_VERSION].map(Into::into))
         .collect();
     // Kubernetes describes each service in variables: SAGE_SERVICE_HOST, SAGE_PORT_4000_TCP_ADDR.
     let is_service = |name: &str| {
