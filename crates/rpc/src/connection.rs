@@ -24,6 +24,8 @@ impl<T: AsyncRead + AsyncWrite + Send + Unpin + 'static> Transport for T {}
 
 /// The least free space in the buffer for each read, in bytes.
 const READ_BYTES: usize = 64 * 1024;
+/// After a longer frame, the buffer is freed instead of being reused. In bytes.
+const KEPT_BYTES_MAX: usize = 4 * 1024 * 1024;
 /// Shorter payloads are copied into one buffer with other frames. Longer ones are written directly.
 /// In bytes.
 const COPY_BYTES_MAX: usize = 16 * 1024;
@@ -78,8 +80,12 @@ impl FrameReader {
 
     /// The next frame, if all of it has arrived.
     pub(super) fn buffered(&mut self) -> io::Result<Option<Frame>> {
-        frame::decode(&mut self.buffer)
-            .map_err(|error| io::Error::new(io::ErrorKind::InvalidData, error))
+        let frame = frame::decode(&mut self.buffer)
+            .map_err(|error| io::Error::new(io::ErrorKind::InvalidData, error))?;
+        if frame.as_ref().is_some_and(|frame| frame.payload.len() > KEPT_BYTES_MAX) {
+            self.buffer = BytesMut::from(&self.buffer[..]);
+        }
+        Ok(frame)
     }
 
     /// Waits for more bytes; 0 at the end of the connection. Cancel-safe.

@@ -56,29 +56,31 @@ impl<W: Write> SectionWriter<W> {
         let start = self.block.len();
         codec::encode_into(record, &mut self.block);
         if start > 0 && self.block.len() > SNAPSHOT_BLOCK_BYTES {
-            let record = self.block.split_off(start);
-            self.end_block()?;
-            self.block.extend_from_slice(&record);
+            self.end_block(start)?;
+        }
+        // Now, so that two long records are never in memory together.
+        if self.block.len() > SNAPSHOT_BLOCK_BYTES {
+            self.end_block(self.block.len())?;
         }
         Ok(())
     }
 
-    fn end_block(&mut self) -> io::Result<()> {
-        let raw = self.block.len();
+    /// Writes the first `raw` bytes as a block.
+    fn end_block(&mut self, raw: usize) -> io::Result<()> {
         assert!(raw <= SNAPSHOT_BLOCK_BYTES_MAX, "block of {raw} bytes");
         let mut packed = std::mem::take(&mut self.packed);
-        pack(&self.block, &mut packed);
+        pack(&self.block[..raw], &mut packed);
         let len = |len| u32::try_from(len).expect("the bound is far below").to_le_bytes();
         self.section(&[&len(raw), &len(packed.len()), &packed])?;
         self.packed = packed;
-        self.block.clear();
+        self.block.drain(..raw);
         Ok(())
     }
 
     /// Writes the last block and the end mark.
     pub(super) fn finish(mut self) -> io::Result<()> {
         if !self.block.is_empty() {
-            self.end_block()?;
+            self.end_block(self.block.len())?;
         }
         self.section(&[&[0; BLOCK_HEAD_BYTES]])?;
         self.out.flush()
