@@ -157,7 +157,8 @@ async fn values_of_the_largest_default_size_cause_no_election_and_stay_within_th
     let refusal = world.http.put(group.url(leader), "k", &format!("{value}v")).await.expect(413);
     assert!(refusal.json()["error"].to_string().contains("--max-value-size"), "{refusal:?}");
     for key in 0..8 {
-        world.http.put(group.url(leader), &format!("k{key}"), &value).await.expect(200);
+        let url = format!("{}/kv?key=k{key}&timeout=30s", group.url(leader));
+        world.http.call("PUT", &url, value.clone()).await.expect(200);
     }
     for (at, node) in group.nodes.iter().enumerate() {
         assert_eq!(group.status(at).await.expect("a status").term, term);
