@@ -341,7 +341,7 @@ pub(crate) fn split(line: &[u8]) -> Option<Vec<Bytes>> {
                 word.get_or_insert_default();
             }
             (None, byte) if byte.is_ascii_whitespace() => {
-                args.extend(word.take().map(Bytes::from));
+                args.extend(word.take().map(|word| Bytes::from(word.into_boxed_slice())));
             }
             (Some(end), byte) if end == byte => {
                 if next.is_some_and(|next| !next.is_ascii_whitespace()) {
@@ -356,7 +356,7 @@ pub(crate) fn split(line: &[u8]) -> Option<Vec<Bytes>> {
             (_, byte) => word.get_or_insert_default().push(byte),
         }
     }
-    args.extend(word.map(Bytes::from));
+    args.extend(word.map(|word| Bytes::from(word.into_boxed_slice())));
     quote.is_none().then_some(args)
 }
 

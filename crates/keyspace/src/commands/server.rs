@@ -64,7 +64,7 @@ fn memory(db: &mut Keyspace<'_>, args: &mut Args<'_>) -> Result<Reply> {
 
 /// The server replaces the reply with the number of receivers.
 fn publish(db: &mut Keyspace<'_>, args: &mut Args<'_>, is_sharded: bool) -> Result<Reply> {
-    let [channel, data] = [args.bytes()?, args.bytes()?].map(|arg| Bytes::copy_from_slice(arg));
+    let [channel, data] = [args.bytes()?, args.bytes()?].map(Bytes::clone);
     db.publish(Message { channel, data, is_sharded })?;
     Ok(Reply::Integer(0))
 }

@@ -160,13 +160,13 @@ fn get(db: &Keyspace<'_>, key: &Key) -> Result<Reply> {
     bulk(db, db.string(key)?)
 }
 
-fn put(db: &mut Keyspace<'_>, key: &Key, value: &[u8], expires: Expiry) -> Result<()> {
+fn put(db: &mut Keyspace<'_>, key: &Key, value: &Bytes, expires: Expiry) -> Result<()> {
     db.check_length(value.len())?;
-    db.put(key, Value::string(Bytes::copy_from_slice(value)), expires, KeyEvent::Set).map(drop)
+    db.put(key, Value::string(value.clone()), expires, KeyEvent::Set).map(drop)
 }
 
 /// A time in the past deletes the key.
-fn put_until(db: &mut Keyspace<'_>, key: &Key, value: &[u8], at: TimestampMs) -> Result<()> {
+fn put_until(db: &mut Keyspace<'_>, key: &Key, value: &Bytes, at: TimestampMs) -> Result<()> {
     if db.has_passed(at) {
         return db.delete(key, KeyEvent::Del).map(drop);
     }
@@ -237,7 +237,7 @@ fn msetex(db: &mut Keyspace<'_>, args: &mut Args<'_>) -> Result<Reply> {
 fn put_with(
     db: &mut Keyspace<'_>,
     key: &Key,
-    value: &[u8],
+    value: &Bytes,
     expiry: (Option<TimestampMs>, Option<ExpiryOption<'_>>),
 ) -> Result<()> {
     match expiry {

@@ -13,7 +13,8 @@ use crate::redis::names;
 /// syntax error if none is left.
 #[derive(Clone, Copy, Debug)]
 pub struct Args<'a> {
-    /// All arguments, with the command's name at index 0.
+    /// All arguments, with the command's name at index 0. A command may store one without a copy,
+    /// so none should be a slice of a larger buffer.
     pub all: &'a [Bytes],
     /// The database that the client has selected.
     pub database: u8,
@@ -56,7 +57,7 @@ impl<'a> Args<'a> {
         Ok(taken)
     }
 
-    /// The next argument. It may be a slice of a large buffer, so copy what is stored.
+    /// The next argument.
     pub fn bytes(&mut self) -> Result<&'a Bytes> {
         Ok(&self.take(1)?[0])
     }
