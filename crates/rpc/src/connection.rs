@@ -5,12 +5,12 @@
 //! fails.
 
 use std::fmt;
-use std::io;
+use std::io::{self, IoSlice};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::time::Duration;
 
-use bytes::{Buf, Bytes, BytesMut};
+use bytes::{Bytes, BytesMut};
 use sagedb_common::limits::{KEEP_ALIVE_INTERVAL, STALL_TIMEOUT};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::time::{Instant, MissedTickBehavior};
@@ -138,13 +138,21 @@ pub(super) struct FrameWriter {
 impl FrameWriter {
     /// Adds a frame to the next write.
     pub(super) fn push(&mut self, kind: FrameKind, id: u64, payload: Bytes) {
-        let header = frame::header(kind, id, &payload);
-        self.bytes += header.len() + payload.len();
+        self.push_parts(kind, id, &[payload]);
+    }
+
+    /// The same for a payload in consecutive parts.
+    pub(super) fn push_parts(&mut self, kind: FrameKind, id: u64, parts: &[Bytes]) {
+        let header = frame::header(kind, id, parts);
+        self.bytes += header.len();
         self.buffer.extend_from_slice(&header);
-        if payload.len() < COPY_BYTES_MAX {
-            self.buffer.extend_from_slice(&payload);
-        } else {
-            self.full.extend([self.buffer.split().freeze(), payload]);
+        for part in parts {
+            self.bytes += part.len();
+            if part.len() < COPY_BYTES_MAX {
+                self.buffer.extend_from_slice(part);
+            } else {
+                self.full.extend([self.buffer.split().freeze(), part.clone()]);
+            }
         }
     }
 
@@ -156,13 +164,16 @@ impl FrameWriter {
     /// Writes all added frames. After a cancelled write the connection can't be used any more.
     pub(super) async fn flush(&mut self) -> io::Result<()> {
         self.full.push(self.buffer.split().freeze());
-        for mut piece in self.full.drain(..) {
-            while piece.has_remaining() {
-                if progress(self.timeout, self.io.write_buf(&mut piece)).await? == 0 {
-                    return Err(io::ErrorKind::WriteZero.into());
-                }
+        let pieces = self.full.iter().filter(|piece| !piece.is_empty());
+        let mut slices: Vec<_> = pieces.map(|piece| IoSlice::new(piece)).collect();
+        let mut rest = &mut slices[..];
+        while !rest.is_empty() {
+            match progress(self.timeout, self.io.write_vectored(rest)).await? {
+                0 => return Err(io::ErrorKind::WriteZero.into()),
+                written => IoSlice::advance_slices(&mut rest, written),
             }
         }
+        self.full.clear();
         self.bytes = 0;
         progress(self.timeout, self.io.flush()).await
     }

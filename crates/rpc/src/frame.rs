@@ -98,19 +98,21 @@ pub(super) enum FrameError {
     Checksum,
 }
 
-/// The header of a frame with this payload.
+/// The header of a frame whose payload consists of these parts.
 ///
 /// # Panics
 /// If the payload is longer than its kind allows. Callers check this before.
-pub(super) fn header(kind: FrameKind, id: u64, payload: &[u8]) -> [u8; HEADER_BYTES] {
+pub(super) fn header(kind: FrameKind, id: u64, parts: &[impl AsRef<[u8]>]) -> [u8; HEADER_BYTES] {
+    let parts = parts.iter().map(AsRef::as_ref);
+    let len: usize = parts.clone().map(<[u8]>::len).sum();
     let max = kind.payload_max();
-    assert!(payload.len() <= max, "{kind:?} frame of {} bytes, at most {max}", payload.len());
-    let length = u32::try_from(payload.len()).expect("frames are bounded below 4 GiB");
+    assert!(len <= max, "{kind:?} frame of {len} bytes, at most {max}");
+    let length = u32::try_from(len).expect("frames are bounded below 4 GiB");
     let mut header = [0; HEADER_BYTES];
     header[..4].copy_from_slice(&length.to_le_bytes());
     header[4] = kind as u8;
     header[5..13].copy_from_slice(&id.to_le_bytes());
-    let crc = crc32c::crc32c_append(crc32c::crc32c(&header[..13]), payload);
+    let crc = parts.fold(crc32c::crc32c(&header[..13]), crc32c::crc32c_append);
     header[13..].copy_from_slice(&crc.to_le_bytes());
     header
 }
@@ -151,7 +153,7 @@ mod tests {
     use super::*;
 
     fn wire(kind: FrameKind, id: u64, payload: &[u8]) -> Vec<u8> {
-        [&header(kind, id, payload)[..], payload].concat()
+        [&header(kind, id, &[payload])[..], payload].concat()
     }
 
     #[test]
@@ -173,7 +175,7 @@ mod tests {
             (FrameKind::Hello, HANDSHAKE_BYTES_MAX),
             (FrameKind::KeepAlive, 0),
         ] {
-            let mut bytes = header(kind, 1, b"");
+            let mut bytes = header(kind, 1, &[b""]);
             bytes[..4].copy_from_slice(&u32::try_from(max + 1).unwrap().to_le_bytes());
             let refused = FrameError::TooLong { kind, len: max + 1, max };
             assert_eq!(decode(&mut BytesMut::from(&bytes[..])), Err(refused));

@@ -25,7 +25,7 @@ pub fn frame(bytes: &[u8], watch: AllocationGuard<'_>) -> Option<Decoded> {
 
 fn encode(frames: &[Frame]) -> Vec<u8> {
     let frame =
-        |it: &Frame| [&frame::header(it.kind, it.id, &it.payload)[..], &it.payload].concat();
+        |it: &Frame| [&frame::header(it.kind, it.id, &[&it.payload])[..], &it.payload].concat();
     frames.iter().flat_map(frame).collect()
 }
 

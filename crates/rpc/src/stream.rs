@@ -66,7 +66,7 @@ fn copy(error: &io::Error) -> io::Error {
 }
 
 enum QueuedFrame {
-    Frame(Bytes, OwnedSemaphorePermit),
+    Frame(Vec<Bytes>, OwnedSemaphorePermit),
     End(oneshot::Sender<()>),
 }
 
@@ -87,17 +87,20 @@ impl FrameSender {
     /// # Errors
     /// The stream is broken, or the message is too long for a frame.
     pub async fn send(&mut self, frame: Bytes) -> io::Result<()> {
-        if frame.len() > PAYLOAD_BYTES_MAX {
-            let text = format!(
-                "message of {} bytes, at most {PAYLOAD_BYTES_MAX} are possible",
-                frame.len()
-            );
+        self.send_parts(vec![frame]).await
+    }
+
+    /// As [`send`](Self::send), for a message in consecutive parts. Long parts are not copied.
+    pub async fn send_parts(&mut self, parts: Vec<Bytes>) -> io::Result<()> {
+        let len: usize = parts.iter().map(Bytes::len).sum();
+        if len > PAYLOAD_BYTES_MAX {
+            let text = format!("message of {len} bytes, at most {PAYLOAD_BYTES_MAX} are possible");
             return Err(io::Error::new(io::ErrorKind::InvalidInput, text));
         }
-        let bytes = u32::try_from(frame.len().min(STREAM_QUEUE_BYTES_MAX)).unwrap_or(u32::MAX);
+        let bytes = u32::try_from(len.min(STREAM_QUEUE_BYTES_MAX)).unwrap_or(u32::MAX);
         let permit = Arc::clone(&self.capacity).acquire_many_owned(bytes).await;
         let permit = permit.map_err(|_closed| self.why())?;
-        self.queue.send(QueuedFrame::Frame(frame, permit)).await.map_err(|_closed| self.why())
+        self.queue.send(QueuedFrame::Frame(parts, permit)).await.map_err(|_closed| self.why())
     }
 
     /// Ends the stream. Returns when everything has been written to the socket.
@@ -172,8 +175,8 @@ impl StreamWriter {
             let mut end = None;
             while let Some(item) = next.take() {
                 match item {
-                    QueuedFrame::Frame(frame, permit) => {
-                        self.writer.push(FrameKind::Data, sent, frame);
+                    QueuedFrame::Frame(parts, permit) => {
+                        self.writer.push_parts(FrameKind::Data, sent, &parts);
                         sent += 1;
                         permits.push(permit);
                     }

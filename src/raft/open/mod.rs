@@ -89,6 +89,7 @@ impl Replica {
                 lease: Arc::clone(&lease),
                 archive: Arc::clone(&archive),
                 stalls: Arc::clone(&stalls),
+                wal: wal.clone(),
             },
             appended: log.last_appended(),
             awaited: machine.changes().awaited().subscribe(),

@@ -11,6 +11,7 @@ use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
+use bytes::Bytes;
 use futures::{Stream, StreamExt, stream};
 use openraft::errors::{NetworkError, RPCError};
 use openraft::raft::{AppendEntriesRequest, AppendEntriesResponse, StreamAppendResult};
@@ -32,6 +33,7 @@ use crate::raft::replication::stalls::Stalls;
 use crate::raft::shared::group_time::GroupTime;
 use crate::raft::shared::lease::{self, LeaderLease, SendStamp};
 use crate::rpc::{FrameReceiver, FrameSender, from_frame, to_frame};
+use crate::store::wal::Wal;
 use crate::types::ids::Vote;
 
 /// The slowest link over which replication makes progress, in bytes per second. One message may
@@ -60,6 +62,8 @@ pub(crate) struct Extras {
     pub(crate) lease: Arc<LeaderLease>,
     pub(crate) archive: Arc<ArchiveProgress>,
     pub(crate) stalls: Arc<Stalls>,
+    /// Has encoded the newest entries already.
+    pub(crate) wal: Wal,
 }
 
 impl Extras {
@@ -210,10 +214,10 @@ impl<S: Stream<Item = AppendEntriesRequest<TypeConfig>> + Unpin> AppendPipeline<
         if self.sent.is_empty() {
             self.awaits_reply_since = Instant::now();
         }
-        let frame = to_frame(&append);
-        let timeout = transfer_timeout(self.stall, frame.len());
+        let parts = append.encode_parts(|id| self.extras.wal.encoding_of(id));
+        let timeout = transfer_timeout(self.stall, parts.iter().map(Bytes::len).sum());
         self.sent.push_back(Sent { prev, last: last.or(prev), timeout, stamp });
-        tokio::time::timeout(timeout, self.sender.send(frame)).await?
+        tokio::time::timeout(timeout, self.sender.send_parts(parts)).await?
     }
 
     /// The reply to the oldest message in flight, if openraft may count it.
@@ -292,6 +296,7 @@ fn network(error: &(impl std::error::Error + 'static)) -> RPCError<TypeConfig> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::protocol::log::{Entry, Payload};
     use crate::types::ids::{Index, LogId, NodeId};
 
     fn sent(last: Option<Index>) -> Sent {
@@ -299,6 +304,25 @@ mod tests {
         let vote = Vote { term: 1, node: leader, committed: true };
         let last = last.map(|index| convert::raft_log_id(&LogId { term: 1, leader, index }));
         Sent { prev: None, last, timeout: Duration::ZERO, stamp: SendStamp { vote, sent_ms: 0 } }
+    }
+
+    #[test]
+    fn the_parts_of_a_message_are_its_encoding() {
+        let id = |index| LogId { term: 300, leader: NodeId(1), index };
+        let entry = |index| Entry { id: id(index), payload: Payload::Blank };
+        let append = Append {
+            vote: sent(None).stamp.vote,
+            prev: Some(id(0)),
+            entries: (1..200).map(entry).collect(),
+            committed: Some(id(7)),
+            as_of: Some((6, 1234)),
+            group_ms: 5678,
+            archived: None,
+        };
+        let shared = to_frame(&entry(9));
+        let parts = append.encode_parts(|id| (id.index == 9).then(|| shared.clone()));
+        assert_eq!(parts.concat(), to_frame(&append));
+        assert!(parts.iter().any(|part| part.as_ptr() == shared.as_ptr()), "it was copied");
     }
 
     #[test]

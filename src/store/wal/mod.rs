@@ -37,6 +37,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
+use bytes::Bytes;
 use tokio::sync::oneshot;
 
 use crate::limits::WAL_RECORD_BYTES_MAX;
@@ -44,6 +45,7 @@ use crate::metrics::Measured;
 use crate::planted::{self, Bug};
 use crate::protocol::log::Entry;
 use crate::store::disk::Disk;
+use crate::store::wal::segments::format::RECORD_HEADER_BYTES;
 use crate::store::wal::shared_state::{IndexChange, LogState, SharedWal, WalRequest};
 use crate::store::wal::view::index_after;
 use crate::types::ids::{Index, LogId, NodeId, Vote};
@@ -60,6 +62,8 @@ pub use crate::store::wal::view::LogView;
 /// The bytes of written entries that stay in memory for replication. Followers that lag further
 /// behind are served from disk.
 pub const WAL_CACHE_BYTES_MAX: usize = 16 * 1024 * 1024;
+/// The initial capacity for the record of an entry, in bytes. A single small write fits.
+const RECORD_BYTES: usize = 256;
 
 /// How a log is opened.
 #[derive(Clone, Debug)]
@@ -158,18 +162,18 @@ impl Wal {
     pub async fn append(&self, entries: Vec<Entry>, done: Done) -> io::Result<()> {
         let early = planted::bug(Bug::AckBeforeSync);
         let (done, acknowledge) = if early { (None, Some(done)) } else { (Some(done), None) };
-        let mut records = Vec::new();
-        let mut sizes = Vec::with_capacity(entries.len());
+        let mut records = Vec::with_capacity(entries.len());
         for entry in &entries {
-            let bytes = WalRecord::Entry(entry).encode(&mut records);
+            let mut record = Vec::with_capacity(RECORD_BYTES);
+            let bytes = WalRecord::Entry(entry).encode(&mut record);
             if bytes > WAL_RECORD_BYTES_MAX {
                 let what =
                     format!("an entry has {bytes} bytes, but at most {WAL_RECORD_BYTES_MAX} fit");
                 return Err(io::Error::new(io::ErrorKind::InvalidInput, what));
             }
-            sizes.push(bytes);
+            records.push(Bytes::from(record));
         }
-        let bytes = records.len();
+        let bytes = records.iter().map(Bytes::len).sum();
         let make = move |state: &mut LogState| {
             let start = entries.first().map_or(0, |first| first.id.index);
             if let (Some(first), Some(next)) = (entries.first(), state.view.next()) {
@@ -178,8 +182,8 @@ impl Wal {
             }
             let request = state.next_request();
             let change = IndexChange::Append(start..start + entries.len() as u64);
-            for (entry, bytes) in entries.into_iter().zip(sizes) {
-                state.view.append(entry, bytes, request);
+            for (entry, record) in entries.into_iter().zip(&records) {
+                state.view.append_encoded(entry, record.slice(RECORD_HEADER_BYTES..), request);
             }
             Some(WalRequest { records, change, done })
         };
@@ -209,7 +213,7 @@ impl Wal {
     /// Saves the commit position. It is written with the next request, or when the log is closed.
     pub async fn save_committed(&self, committed: Option<LogId>) -> io::Result<()> {
         let make = |state: &mut LogState| {
-            state.view.committed = committed;
+            state.view.commit(committed);
             None
         };
         self.shared().submit(0, make).await
@@ -259,6 +263,11 @@ impl Wal {
     /// entry, when the next entry would bring their encoded size over `bytes_max`.
     pub async fn entries(&self, range: Range<Index>, bytes_max: usize) -> io::Result<Vec<Entry>> {
         reader::read(self.shared(), range, bytes_max).await
+    }
+
+    /// The encoding of an entry, if the log still has it in memory: until the entry is committed.
+    pub fn encoding_of(&self, id: &LogId) -> Option<Bytes> {
+        self.shared().lock().view.encoding_of(id)
     }
 
     /// The size of the log on disk, in bytes, excluding unused preallocated space.
@@ -351,7 +360,7 @@ impl Wal {
             };
             // The caller may have stopped waiting.
             let done: Done = Box::new(move |result| drop(sender.send(result)));
-            Some(WalRequest { records, change, done: Some(done) })
+            Some(WalRequest { records: vec![records.into()], change, done: Some(done) })
         };
         self.shared().submit(0, queue).await?;
         match written.await {

@@ -10,6 +10,7 @@ use std::ops::Range;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
+use bytes::Bytes;
 use tokio::sync::{Notify, Semaphore, watch};
 
 use crate::limits::WAL_QUEUE_BYTES_MAX;
@@ -45,8 +46,9 @@ pub(super) enum IndexChange {
 
 /// Records that wait for the writer.
 pub(super) struct WalRequest {
-    /// The encoded records. Those of an append may end up in several batches.
-    pub(super) records: Vec<u8>,
+    /// The encoded records. Each element goes into one batch. An append has one for each entry, and
+    /// every other request only one.
+    pub(super) records: Vec<Bytes>,
     pub(super) change: IndexChange,
     /// Called when the records are on disk.
     pub(super) done: Option<Done>,
@@ -105,13 +107,14 @@ impl LogState {
             self.committed_queued = self.view.committed;
             let mut records = Vec::new();
             WalRecord::Committed(self.view.committed).encode(&mut records);
+            let records = vec![records.into()];
             self.push(WalRequest { records, change: IndexChange::None, done: None });
         }
     }
 
     fn push(&mut self, request: WalRequest) {
         self.requests += 1;
-        self.bytes_appended += request.records.len() as u64;
+        self.bytes_appended += request.records.iter().map(Bytes::len).sum::<usize>() as u64;
         self.queue.push(request);
     }
 

@@ -7,6 +7,8 @@
 use std::collections::VecDeque;
 use std::ops::Range;
 
+use bytes::Bytes;
+
 use crate::protocol::log::Entry;
 use crate::types::ids::{Index, LogId, Vote};
 
@@ -16,6 +18,9 @@ struct CachedEntry {
     entry: Entry,
     /// The length of its encoding.
     bytes: usize,
+    /// That encoding, until the entry is committed. The writer and the streams to followers share
+    /// it, so it does not count toward the limit of the cache.
+    encoding: Option<Bytes>,
     /// The request that appended it.
     request: u64,
 }
@@ -94,6 +99,16 @@ impl LogView {
     /// # Panics
     /// If it leaves a hole after the existing entries.
     pub(super) fn append(&mut self, entry: Entry, bytes: usize, request: u64) {
+        self.push(CachedEntry { entry, bytes, encoding: None, request });
+    }
+
+    /// As [`append`](Self::append), but keeps the encoding.
+    pub(super) fn append_encoded(&mut self, entry: Entry, encoding: Bytes, request: u64) {
+        self.push(CachedEntry { entry, bytes: encoding.len(), encoding: Some(encoding), request });
+    }
+
+    fn push(&mut self, cached: CachedEntry) {
+        let entry = &cached.entry;
         let index = entry.id.index;
         if self.span.is_empty() {
             self.span = index..index;
@@ -101,10 +116,31 @@ impl LogView {
         assert!(index == self.span.end, "hole in log: {:?} then {}", self.last(), entry.id);
         self.span.end = index + 1;
         self.last = Some(entry.id);
-        let cached = CachedEntry { entry, bytes, request };
         self.bytes += cached.memory();
         self.cached.push_back(cached);
         self.evict();
+    }
+
+    /// Sets the commit position, and frees the encodings of the entries up to it.
+    pub(super) fn commit(&mut self, committed: Option<LogId>) {
+        self.committed = committed;
+        let end = self.offset_of(index_after(committed)).unwrap_or(0).min(self.cached.len());
+        for cached in self.cached.range_mut(..end).rev() {
+            if cached.encoding.take().is_none() {
+                break;
+            }
+        }
+    }
+
+    /// The encoding of an entry, if it is kept.
+    pub(super) fn encoding_of(&self, id: &LogId) -> Option<Bytes> {
+        let cached = self.cached.get(self.offset_of(id.index)?)?;
+        cached.encoding.clone().filter(|_| cached.entry.id == *id)
+    }
+
+    /// The distance of an index from the first entry in memory.
+    fn offset_of(&self, index: Index) -> Option<usize> {
+        index.checked_sub(self.cached_from())?.try_into().ok()
     }
 
     /// Whether there is an entry after `last`.
@@ -201,6 +237,20 @@ mod tests {
         assert_eq!((view.last(), view.next()), (Some(id(1, 2)), Some(3)));
         view.purge(id(2, 20));
         assert_eq!((view.last(), view.next()), (Some(id(2, 20)), Some(21)));
+    }
+
+    #[test]
+    fn an_encoding_is_kept_until_its_entry_is_committed() {
+        let mut view = filled(0..2);
+        for index in 2..6 {
+            view.append_encoded(entry(1, index, 0), Bytes::from(index.to_string()), 0);
+        }
+        view.commit(Some(id(1, 3)));
+        let kept: Vec<_> = (0..9).filter_map(|index| view.encoding_of(&id(1, index))).collect();
+        assert_eq!(kept, ["4", "5"]);
+        assert_eq!(view.encoding_of(&id(2, 4)), None, "another entry with the same index");
+        view.commit(Some(id(1, 8)));
+        assert_eq!(view.encoding_of(&id(1, 5)), None);
     }
 
     #[test]

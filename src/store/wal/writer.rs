@@ -20,7 +20,7 @@ use crate::store::blocking::start;
 use crate::store::disk;
 use crate::store::wal::batch_index::BatchPosition;
 use crate::store::wal::recovery::WalEnd;
-use crate::store::wal::segments::format::{BatchBuilder, batch_len, encoded_len};
+use crate::store::wal::segments::format::{BatchBuilder, batch_len};
 use crate::store::wal::segments::sync_marker::SyncMarker;
 use crate::store::wal::segments::{Fill, START, Segment};
 use crate::store::wal::shared_state::{IndexChange, SharedWal, StoredSegment, WalRequest};
@@ -121,7 +121,7 @@ impl WalWriter {
         for WalRequest { records, change, done } in requests {
             // After an error, the remaining callers only wait for the failure of the log.
             if result.is_ok() {
-                result = self.add(records.into(), change);
+                result = self.add(records, change);
             }
             self.waiting.extend(done);
             self.requests += 1;
@@ -129,14 +129,14 @@ impl WalWriter {
         result.and_then(|()| self.write_and_sync())
     }
 
-    fn add(&mut self, mut records: Bytes, change: IndexChange) -> io::Result<()> {
+    fn add(&mut self, records: Vec<Bytes>, change: IndexChange) -> io::Result<()> {
         let IndexChange::Append(entries) = change else {
-            self.push(records)?;
+            records.into_iter().try_for_each(|records| self.push(records))?;
             self.changes.push(change);
             return Ok(());
         };
-        for index in entries {
-            self.push(records.split_to(encoded_len(&records)))?;
+        for (index, record) in entries.zip(records) {
+            self.push(record)?;
             match self.changes.last_mut() {
                 Some(IndexChange::Append(range)) if range.end == index => range.end += 1,
                 Some(_) | None => self.changes.push(IndexChange::Append(index..index + 1)),

@@ -8,7 +8,9 @@ mod as_json;
 
 use std::sync::Arc;
 
+use bytes::Bytes;
 use sagedb_types::clock::TimestampMs;
+use sagedb_types::codec;
 use sagedb_types::error::Error;
 use sagedb_types::http::ReplicaStatus;
 use sagedb_types::http::members::MemberChange;
@@ -387,6 +389,21 @@ pub struct Append {
     pub group_ms: TimestampMs,
     /// How far the group is archived, if the leader knows.
     pub archived: Option<Archived>,
+}
+
+impl Append {
+    /// The encoding of the message, in consecutive parts. It shares the encodings of the entries
+    /// that `encoding_of` has.
+    pub fn encode_parts(&self, encoding_of: impl Fn(&LogId) -> Option<Bytes>) -> Vec<Bytes> {
+        let Self { vote, prev, entries, committed, as_of, group_ms, archived } = self;
+        let mut parts = Vec::with_capacity(entries.len() + 2);
+        parts.push(codec::encode(&(vote, prev, entries.len())).into());
+        for entry in entries {
+            parts.push(encoding_of(&entry.id).unwrap_or_else(|| codec::encode(entry).into()));
+        }
+        parts.push(codec::encode(&(committed, as_of, group_ms, archived)).into());
+        parts
+    }
 }
 
 /// The progress of a group's archive.

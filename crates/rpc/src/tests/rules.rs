@@ -17,7 +17,7 @@ use crate::frame::{self, FrameKind, PAYLOAD_BYTES_MAX};
 use crate::{connection, handshake, serve};
 
 fn wire(kind: FrameKind, id: u64, payload: &[u8]) -> Vec<u8> {
-    [&frame::header(kind, id, payload)[..], payload].concat()
+    [&frame::header(kind, id, &[payload])[..], payload].concat()
 }
 
 /// Sends `bytes` after the handshake. Returns whether the server ended the connection.

@@ -147,7 +147,7 @@ async fn receiving_is_cancel_safe() {
     let frames: Vec<u8> = (0..3_u8)
         .flat_map(|id| {
             let payload = vec![id; 10];
-            [&frame::header(FrameKind::Data, u64::from(id), &payload)[..], &payload].concat()
+            [&frame::header(FrameKind::Data, u64::from(id), &[&payload])[..], &payload].concat()
         })
         .collect();
     let mut messages = Vec::new();
@@ -169,7 +169,7 @@ async fn a_missing_or_unexpected_frame_breaks_the_stream() {
     {
         let ((reader, writer), mut there) = pipe(1024);
         let (_sender, mut receiver, _writing) = start(reader, writer, None);
-        there.write_all(&frame::header(kind, id, b"")).await.unwrap();
+        there.write_all(&frame::header(kind, id, &[b""])).await.unwrap();
         assert_eq!(receiver.next().await.unwrap_err().kind(), ErrorKind::InvalidData);
     }
 }

@@ -32,7 +32,7 @@ const IDENTITY_AT: usize = 16;
 /// Batches start at multiples of this, in bytes.
 pub(crate) const BATCH_ALIGN: usize = 8;
 /// The length and the kind of a record, in bytes.
-const RECORD_HEADER_BYTES: usize = 5;
+pub(crate) const RECORD_HEADER_BYTES: usize = 5;
 /// The most bytes of records in a batch.
 const RECORDS_BYTES_MAX: usize = RECORD_HEADER_BYTES + WAL_RECORD_BYTES_MAX;
 /// Longer records are not copied into their batch, but get a write of their own. In bytes.
@@ -148,14 +148,6 @@ impl WalRecord<&Entry> {
 fn encode_body<T: Serialize>(kind: u8, body: &T, buffer: &mut Vec<u8>) -> u8 {
     codec::encode_into(body, buffer);
     kind
-}
-
-/// The length of the encoded record at the start of `bytes`, including its header.
-///
-/// # Panics
-/// If `bytes` do not start with a whole record from [`WalRecord::encode`].
-pub(crate) fn encoded_len(bytes: &[u8]) -> usize {
-    RECORD_HEADER_BYTES + as_usize(u32_at(bytes, 0).expect("a whole record"))
 }
 
 /// Decodes the records of a batch. Each comes with the length of its body.
