@@ -7,6 +7,9 @@ use tokio::sync::oneshot;
 
 use crate::types::host;
 
+/// Boxed, so that the code for threads and tasks is compiled only once.
+type Work = Box<dyn FnOnce() + Send>;
+
 /// Runs `work` on a thread that may block. Fails only if `work` panics or the runtime ends.
 pub(crate) async fn blocking<T: Send + 'static>(
     work: impl FnOnce() -> T + Send + 'static,
@@ -14,6 +17,12 @@ pub(crate) async fn blocking<T: Send + 'static>(
     if host::is_simulated() {
         return Ok(work());
     }
+    let (done, result) = oneshot::channel();
+    run_blocking(Box::new(move || drop(done.send(work())))).await?;
+    result.await.map_err(io::Error::other)
+}
+
+async fn run_blocking(work: Work) -> io::Result<()> {
     tokio::task::spawn_blocking(work).await.map_err(io::Error::other)
 }
 
@@ -24,7 +33,7 @@ pub(crate) fn start<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static
     let run = move || drop(done.send(work()));
     if host::is_simulated() {
         run();
-    } else if let Err(run) = on_thread(|| {}, run) {
+    } else if let Err(run) = on_thread(|| {}, Box::new(run)) {
         run();
     }
     result
@@ -40,15 +49,15 @@ pub(crate) async fn in_background<T: Send + 'static>(
     }
     let (done, result) = oneshot::channel();
     let run = move || drop(done.send(work()));
-    if let Err(run) = on_thread(lower_priority, run) {
-        blocking(run).await?;
+    if let Err(run) = on_thread(lower_priority, Box::new(run)) {
+        run_blocking(run).await?;
     }
     result.await.map_err(io::Error::other)
 }
 
 /// Runs `prepare` and `work` on a new thread. Returns `work` if no thread can be started.
-fn on_thread<F: FnOnce() + Send + 'static>(prepare: fn(), work: F) -> Result<(), F> {
-    let (hand_over, handed_over) = mpsc::sync_channel::<F>(1);
+fn on_thread(prepare: fn(), work: Work) -> Result<(), Work> {
+    let (hand_over, handed_over) = mpsc::sync_channel::<Work>(1);
     let run = move || {
         prepare();
         if let Ok(work) = handed_over.recv() {

@@ -11,6 +11,7 @@ use crate::handshake::{hello_in, welcome_in};
 ///
 /// # Panics
 /// If the decoder breaks a rule.
+#[inline]
 pub fn frame(bytes: &[u8], watch: AllocationGuard<'_>) -> Option<Decoded> {
     let decode = |bytes: &[u8]| {
         let mut buffer = BytesMut::from(bytes);
@@ -33,6 +34,7 @@ fn encode(frames: &[Frame]) -> Vec<u8> {
 ///
 /// # Panics
 /// If the decoder breaks a rule.
+#[inline]
 pub fn handshake(bytes: &[u8], watch: AllocationGuard<'_>) -> Option<Decoded> {
     let (selector, payload) = bytes.split_first()?;
     let frame = |kind, payload: &[u8]| Frame { kind, id: 0, payload: payload.to_vec().into() };
@@ -48,6 +50,7 @@ pub fn handshake(bytes: &[u8], watch: AllocationGuard<'_>) -> Option<Decoded> {
 }
 
 /// Valid frames, as a seed corpus.
+#[inline]
 pub fn frame_seeds() -> Vec<Vec<u8>> {
     let frame = |(kind, id, payload): (FrameKind, u64, &'static [u8])| Frame {
         kind,

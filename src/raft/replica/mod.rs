@@ -25,6 +25,7 @@ use std::io;
 use std::ops::Deref;
 use std::sync::Arc;
 
+use futures::future::BoxFuture;
 use openraft::async_runtime::watch::WatchReceiver;
 use tokio::sync::{RwLock, Semaphore, mpsc};
 use tokio_util::sync::CancellationToken;
@@ -154,6 +155,11 @@ impl Replica {
 
     /// Runs `task` until the replica stops.
     pub(crate) fn spawn(&self, task: impl Future<Output = ()> + Send + 'static) {
+        self.spawn_boxed(Box::pin(task));
+    }
+
+    /// Not generic, because tokio's code for a task is compiled again for each type of future.
+    fn spawn_boxed(&self, task: BoxFuture<'static, ()>) {
         let stopping = self.stopping.clone();
         self.tasks.spawn(async move {
             tokio::select! {

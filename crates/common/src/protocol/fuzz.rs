@@ -1,5 +1,7 @@
 //! The property that every fuzz target checks, and the targets for messages, log entries,
 //! cursors and RDB files.
+//!
+//! The targets are `#[inline]`, so that only the programs that call them compile their decoders.
 
 use std::cell::Cell;
 use std::fmt::Debug;
@@ -73,6 +75,7 @@ pub fn allowed(len: usize) -> usize {
 }
 
 /// An RDB file. Its checksum is replaced by 0, which stands for none.
+#[inline]
 pub fn rdb(bytes: &[u8], watch: AllocationGuard<'_>) -> Option<Decoded> {
     /// LZF expands a byte to at most 88, and a listpack needs two bytes for an element.
     const BYTES_PER_BYTE: usize = 8192;
@@ -107,6 +110,7 @@ where
 ///
 /// # Panics
 /// If the decoder breaks a rule.
+#[inline]
 pub fn peer(bytes: &[u8], watch: AllocationGuard<'_>) -> Option<Decoded> {
     let (selector, bytes) = bytes.split_first()?;
     let decode: FuzzTarget = match selector % 14 {
@@ -132,6 +136,7 @@ pub fn peer(bytes: &[u8], watch: AllocationGuard<'_>) -> Option<Decoded> {
 ///
 /// # Panics
 /// If the decoder breaks a rule.
+#[inline]
 pub fn command(bytes: &[u8], watch: AllocationGuard<'_>) -> Option<Decoded> {
     let (selector, bytes) = bytes.split_first()?;
     let decode: FuzzTarget = match selector % 6 {
@@ -149,6 +154,7 @@ pub fn command(bytes: &[u8], watch: AllocationGuard<'_>) -> Option<Decoded> {
 ///
 /// # Panics
 /// If the decoder breaks a rule.
+#[inline]
 pub fn cursor(bytes: &[u8], watch: AllocationGuard<'_>) -> Option<Decoded> {
     const QUERY: u64 = 7;
     let decode =
