@@ -19,6 +19,9 @@ pub trait Shards {
     /// Asks the groups for their leaders soon, because a client looks for them.
     fn refresh(&self);
 
+    /// The host and the main port at which Redis clients reach a node, or the node of a replica.
+    fn client_address(&self, url: &str) -> (String, u16);
+
     /// The state of a replica; `None` until it is open and its group is in a ring.
     fn local_shard(&self, replica: &str) -> Option<LocalShard>;
 

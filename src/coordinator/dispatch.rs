@@ -16,6 +16,7 @@
 //! If `user:1` has moved to south meanwhile, north answers `WrongShard` in step 3 and names south.
 //! Then step 2 follows again, with south.
 
+use std::collections::BTreeMap;
 use std::future::{Future, pending};
 use std::pin::{Pin, pin};
 use std::sync::Arc;
@@ -60,6 +61,8 @@ pub(super) struct Dispatcher<P> {
     /// The number of retried requests.
     pub(super) retries: Counter,
     pub(super) requests: RequestCounts,
+    /// By the URL of a node, the URL that it announces to Redis clients instead.
+    pub(super) announced: Mutex<BTreeMap<String, String>>,
     /// See [`Dispatcher::next_tick`].
     tick: Mutex<Option<Instant>>,
 }
@@ -78,6 +81,7 @@ impl<P: Peers> Dispatcher<P> {
             ring: PublishedRing::default(),
             retries: Counter::default(),
             requests: RequestCounts::default(),
+            announced: Mutex::default(),
             tick: Mutex::default(),
         }
     }

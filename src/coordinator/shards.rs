@@ -21,7 +21,7 @@ use crate::types::error::Error;
 use crate::types::http::ring::RingChange;
 use crate::types::kv::scan::{Found, Scan, Span};
 use crate::types::ring::hash::Token;
-use crate::types::url::node_of;
+use crate::types::url::{host_and_port, node_of};
 
 /// For how long a leader's report justifies redirections to it.
 const CONFIRMATION_VALID: Duration = Duration::from_millis(50);
@@ -120,6 +120,12 @@ impl<P: Peers> Shards for Coordinator<P> {
 
     fn refresh(&self) {
         self.dispatcher.ring.refresh_for_client();
+    }
+
+    fn client_address(&self, url: &str) -> (String, u16) {
+        let announced = self.dispatcher.announced.lock();
+        let (host, port) = host_and_port(announced.get(node_of(url)).map_or(url, String::as_str));
+        (host.to_owned(), port)
     }
 
     fn local_shard(&self, replica: &str) -> Option<LocalShard> {

@@ -28,7 +28,7 @@ use crate::resp::call::{LocalCall, map};
 use crate::resp::pubsub::{Broker, ChannelKind, SWITCH_MASTER};
 use crate::scripts::sha1;
 use crate::types::ids::GroupId;
-use crate::types::url::{host_and_port, node_of};
+use crate::types::url::node_of;
 
 const CHECK_INTERVAL: Duration = Duration::from_millis(50);
 /// The most master names that a node learns from its clients, and their maximum length in bytes.
@@ -108,7 +108,7 @@ impl ClientDiscovery {
                 kv.refresh();
             }
             let Some(new) = kv.primary().filter(|url| node_of(url) != &**url) else { continue };
-            let (host, port) = host_and_port(&new);
+            let (host, port) = kv.client_address(&new);
             let new = format!("{host} {port}");
             if let Some(old) = primary.replace(new.clone()).filter(|old| *old != new) {
                 for name in self.names.lock().iter() {
@@ -122,9 +122,9 @@ impl ClientDiscovery {
     /// known yet.
     fn topology(&self, kv: &impl RedisKv, local: SocketAddr) -> Option<AdvertisedShard> {
         let node = |url: &str, is_up| {
-            let (host, port) = host_and_port(url);
+            let (host, port) = kv.client_address(url);
             let is_own = self.options.url.as_deref() == Some(url);
-            AdvertisedNode { host: host.into(), port, is_up: is_up || is_own, is_own }
+            AdvertisedNode { host, port, is_up: is_up || is_own, is_own }
         };
         let (id, slots) = Default::default();
         let Some(own) = &self.options.url else {

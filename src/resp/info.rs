@@ -19,6 +19,7 @@ use tokio::task::yield_now;
 use tokio::time::sleep;
 
 use crate::backend::RedisKv;
+use crate::backend::Shard;
 use crate::limits::REQUEST_TIMEOUT_DEFAULT;
 use crate::metrics::resident_memory;
 use crate::program;
@@ -245,22 +246,28 @@ impl<K: RedisKv> RespServer<K> {
         let deadline = Deadline::after(distance::timeout(STATISTICS_TIMEOUT));
         let found = self.kv.scan_shard(replica, statistics_scan(), deadline).await;
         let Ok(Found::Statistics(mut groups)) = found else { return None };
-        let shards = self.kv.shards();
-        for Follower { url, .. } in groups.iter_mut().flat_map(|group| &mut group.followers) {
-            let member = shards.iter().flat_map(|shard| &shard.members).find(|it| *it.url == **url);
-            if let Some(port) = member.and_then(|member| member.cluster_port) {
-                *url =
-                    url.replacen(&format!(":{}/", host_and_port(url).1), &format!(":{port}/"), 1);
-            }
-        }
+        self.announce_followers(&mut groups, &self.kv.shards());
         Some(groups.into())
     }
 
+    /// Replaces the URLs of followers by the addresses for clients: the cluster ports among
+    /// `shards`, or else main ports.
+    fn announce_followers(&self, groups: &mut [GroupStatistics], shards: &[Shard]) {
+        for Follower { url, .. } in groups.iter_mut().flat_map(|group| &mut group.followers) {
+            let mut members = shards.iter().flat_map(|shard| &shard.members);
+            let member = members.find(|member| *member.url == **url);
+            let (host, main_port) = self.kv.client_address(url);
+            let port = member.and_then(|member| member.cluster_port).unwrap_or(main_port);
+            *url = format!("{host}:{port}");
+        }
+    }
+
     async fn statistics(&self, deadline: Deadline) -> Result<Arc<[GroupStatistics]>, Error> {
-        let Found::Statistics(groups) = self.kv.scan(statistics_scan(), deadline).await?.found
+        let Found::Statistics(mut groups) = self.kv.scan(statistics_scan(), deadline).await?.found
         else {
             return Err(Error::unavailable("the reply does not match the request"));
         };
+        self.announce_followers(&mut groups, &[]);
         Ok(Arc::clone(&self.samples.groups.lock().insert((host::now(), groups.into())).1))
     }
 

@@ -5,6 +5,7 @@ use std::net::Ipv4Addr;
 use serde_json::json;
 use tokio::net::TcpStream;
 
+use crate::cluster::nodes::node;
 use crate::common::resp::connect;
 use crate::common::until::until;
 use crate::common::world::{World, port_of};
@@ -120,4 +121,49 @@ async fn a_coordinator_starts_from_any_members_while_others_are_down() {
         let members = |at: usize| cluster["groups"][at]["members"].as_array().map(Vec::len);
         assert_eq!((members(0), members(1)), (Some(1), Some(3)), "{cluster}");
     }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn redis_clients_are_told_only_the_announced_addresses() {
+    let mut world = World::new();
+    let port = world.port();
+    let cluster_port = world.port().to_string();
+    let join = [1, 2, 3].map(|host| format!("127.0.0.{host}:{port}")).join(",");
+    let mut nodes = [1, 2, 3].map(|host| {
+        let announced = format!("m{host}.test:6379");
+        let flags = ["--redis-announce", &announced, "--redis-cluster-port", &cluster_port];
+        node(&world, host, port, &join, &flags)
+    });
+    for node in &mut nodes {
+        node.start().expect("the node can be started");
+    }
+    for node in &nodes {
+        world.until_ready(&node.url).await;
+    }
+    until("all replies name the announced addresses", async || {
+        let mut redirects = 0;
+        for node in &nodes {
+            let mut main = connect(&node.url);
+            let mut cluster = connect(&node.url.replace(&port.to_string(), &cluster_port));
+            let mut replies = vec![
+                (main.call("SENTINEL GET-MASTER-ADDR-BY-NAME mymaster"), "6379"),
+                (main.call("SENTINEL REPLICAS mymaster"), "6379"),
+                (main.call("INFO replication"), "6379"),
+                (cluster.call("CLUSTER NODES"), &cluster_port),
+                (cluster.call("ROLE"), &cluster_port),
+            ];
+            let written = cluster.call("SET k v");
+            if written.contains("MOVED") {
+                redirects += 1;
+                replies.push((written, &cluster_port));
+            }
+            for (reply, port) in replies {
+                if !reply.contains(".test") || !reply.contains(port) || reply.contains("127.0.0.") {
+                    return Err(reply);
+                }
+            }
+        }
+        if redirects == 2 { Ok(()) } else { Err(format!("{redirects} redirections")) }
+    })
+    .await;
 }

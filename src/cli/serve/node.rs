@@ -40,6 +40,10 @@ pub(crate) struct NodeArgs {
     /// belongs to this machine
     #[arg(long, env = "SAGE_ADVERTISE", value_name = "URL")]
     advertise: Option<String>,
+    /// The address that clients of Sentinel and Redis Cluster are told, if they can't reach that of
+    /// --advertise. Cluster ports keep their numbers
+    #[arg(long, env = "SAGE_REDIS_ANNOUNCE", value_name = "HOST:PORT")]
+    redis_announce: Option<String>,
     /// The port to listen on. By default the one in --advertise
     #[arg(long, env = "SAGE_PORT", value_parser = value_parser!(u16).range(1..))]
     port: Option<u16>,
@@ -84,6 +88,11 @@ impl NodeArgs {
         self.server.listen.get_or_insert(listen);
         let mut node = self.replica.options("--join", own, join, self.shards)?;
         node.cluster_port = self.sharding.first_port(self.shards)?;
+        if let Some(given) = self.redis_announce.as_ref().filter(|given| !given.is_empty()) {
+            let url = args::url("--redis-announce", &place(given))?;
+            ensure!(path_of(&url).is_empty(), "--redis-announce has a path; expected HOST:PORT");
+            node.announced = Some(url);
+        }
         node.zone.clone_from(&self.server.zone);
         let into = self.into.as_ref().map(|into| args::url("--into", &place(into))).transpose()?;
         let urls = node.peers.iter().chain([&node.url]).chain(&into).collect::<Vec<_>>();
@@ -221,6 +230,7 @@ mod tests {
             ("--join 127.0.0.1:4000,127.0.0.2:4000", "say which one this is"),
             ("--join 198.51.100.1:4000,198.51.100.2:4000", "no address of this machine"),
             ("--join m1", "no port"),
+            ("--redis-announce m1", "--redis-announce"),
             ("--join m1:4000 --advertise m1:4000", "--users"),
             ("--join m1:4000,m2:4000 --advertise m1:4000 --quorum 3", "with --join it has 2"),
         ] {

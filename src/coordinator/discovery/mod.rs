@@ -164,6 +164,8 @@ impl<P: Peers> RingDiscovery<P> {
         self.ask(&new).await;
         asked.extend(new);
         self.view.answers.retain(|url, _| known.contains(url));
+        let nodes: BTreeSet<&str> = known.iter().map(|url| node_of(url)).collect();
+        self.dispatcher.announced.lock().retain(|node, _| nodes.contains(node.as_str()));
         known.retain(|url| remote.get(&**url) != Some(&false));
         self.close_other_connections(known, active.as_deref());
         asked
@@ -216,6 +218,14 @@ impl<P: Peers> RingDiscovery<P> {
         let deadline = Deadline::after(ASK_TIMEOUT);
         let ask = async |url: &String| (url.clone(), self.dispatcher.identify(url, deadline).await);
         let answers = join_all(urls.iter().map(ask)).await;
+        let mut announced = self.dispatcher.announced.lock();
+        for identity in answers.iter().filter_map(|(_, answer)| answer.as_ref().ok()) {
+            let node = node_of(&identity.member.url);
+            match &identity.announced {
+                Some(url) => announced.insert(node.to_owned(), url.clone()),
+                None => announced.remove(node),
+            };
+        }
         self.view.answers.extend(answers);
     }
 

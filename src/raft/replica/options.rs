@@ -27,6 +27,8 @@ pub(crate) struct ReplicaOptions {
     pub(crate) peers: Vec<String>,
     /// Its port for clients of Redis Cluster.
     pub(crate) cluster_port: Option<u16>,
+    /// The URL at which Redis clients reach its node, unless that is the node's own.
+    pub(crate) announced: Option<String>,
     /// The zone of the machine.
     pub(crate) zone: Option<String>,
     /// The zones in which leaders should be; empty for no preference.
@@ -90,6 +92,7 @@ impl Default for ReplicaOptions {
             moved: false,
             peers: Vec::new(),
             cluster_port: None,
+            announced: None,
             zone: None,
             leader_zones: Vec::new(),
             name: None,

@@ -53,6 +53,7 @@ impl Replica {
             protocol: versions::versions().newest,
             level: state.level,
             cluster_port: self.options.cluster_port,
+            announced: self.options.announced.clone(),
             users_version: state.users.version,
             settings: self.settings(),
             advice: self.workload.advice(&state),

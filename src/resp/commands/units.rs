@@ -17,7 +17,6 @@ use crate::types::deadline::Deadline;
 use crate::types::error::Error;
 use crate::types::key::Key;
 use crate::types::kv::consistency::Consistency;
-use crate::types::url::host_and_port;
 
 impl<K: RedisKv> Client<K> {
     /// Executes the first unit, and perhaps others. Returns their results, and the memory that is
@@ -107,7 +106,7 @@ impl<K: RedisKv> Client<K> {
             {
                 // A leader without a cluster port is reachable only through other replicas.
                 let Some(port) = cluster_port else { break };
-                let (host, _) = host_and_port(&url);
+                let (host, _) = self.server.kv.client_address(&url);
                 return Err(CommandError::Refused(format!("MOVED {slot} {host}:{port}")));
             }
             let leads_now = self.local_shard().is_some_and(|shard| shard.leads && shard.owns(slot));

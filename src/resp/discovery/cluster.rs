@@ -13,7 +13,6 @@ use crate::resp::call::{LocalCall, map};
 use crate::resp::discovery::{AdvertisedNode, AdvertisedShard, ClientDiscovery, ClientEndpoint};
 use crate::scripts::sha1;
 use crate::types::ids::Index;
-use crate::types::url::host_and_port;
 
 impl ClientDiscovery {
     /// `CLUSTER`
@@ -82,9 +81,9 @@ impl ClientDiscovery {
 /// The groups by their cluster ports, as the port of the replica `own` shows them.
 pub(super) fn shards(kv: &impl RedisKv, own: &str) -> Vec<AdvertisedShard> {
     let node = |member: &ShardMember| {
-        let (host, main_port) = host_and_port(&member.url);
+        let (host, main_port) = kv.client_address(&member.url);
         let port = member.cluster_port.unwrap_or(main_port);
-        AdvertisedNode { host: host.into(), port, is_up: member.is_up, is_own: *member.url == *own }
+        AdvertisedNode { host, port, is_up: member.is_up, is_own: *member.url == *own }
     };
     let shards = kv.shards().into_iter().filter_map(|shard| {
         // While no member has a cluster port, a main port keeps the map free of gaps.

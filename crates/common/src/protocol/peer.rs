@@ -317,6 +317,9 @@ pub struct Identity {
     /// Its port for clients of Redis Cluster, on the host of its URL.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub cluster_port: Option<u16>,
+    /// The URL at which Redis clients reach its node, unless that is the node's own.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub announced: Option<String>,
     /// Its recent writes, if its group is the only one of the ring.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub advice: Option<ShardingAdvice>,
