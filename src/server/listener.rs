@@ -13,7 +13,7 @@ use tokio::net::{TcpListener, TcpSocket};
 
 use crate::rpc::Dialer;
 use crate::server::{ServerOptions, open_files};
-use crate::tls::Tls;
+use crate::tls::{Tls, TlsFiles};
 
 /// The length of the accept queue: enough for all clients at once. Linux caps it at
 /// `net.core.somaxconn`. A client that finds it full retries after a second.
@@ -33,7 +33,7 @@ impl BoundPort {
     pub(super) fn bind(options: &ServerOptions) -> anyhow::Result<Self> {
         open_files::raise_limit();
         let tls = options.tls.as_ref().map(Tls::load).transpose()?;
-        let secrets = options.tls.iter().map(|files| &files.key).chain(&options.users);
+        let secrets = options.tls.iter().flat_map(TlsFiles::keys).chain(&options.users);
         secrets.for_each(|path| warn_of_exposure(path));
         let is_local = options.users.is_none() && tls.is_none() && !options.any_host;
         let socket = listen(SocketAddr::new(options.listen, options.port))?;

@@ -100,6 +100,55 @@ async fn a_cluster_speaks_tls_with_its_clients_and_among_itself() {
     until_ready(&world, &coordinator).await;
 }
 
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn clients_get_the_public_certificate_and_its_authority_admits_no_peer() {
+    let mut world = World::new();
+    certificates(&world, "certs", "internal").await;
+    certificates(&world, "company", "redis").await;
+    let public =
+        ["--tls-public-cert", "company/redis.pem", "--tls-public-key", "company/redis.key"];
+    let mut group = world.group("red", 3, &public);
+    for node in &mut group.nodes {
+        node.secure("certs", "internal", None);
+    }
+    group.start_all();
+
+    // Both certificates are valid for 127.0.0.1. The shard forms only if peers get their own.
+    let url = group.url(0);
+    let get = async |authority: &str, name: &str| {
+        let client = http(Some(&world.directory().join(authority).join("ca.pem")));
+        let address = SocketAddr::from(([127, 0, 0, 1], port_of(url)));
+        let client = client.expect("an authority").resolve(name, address).build();
+        let url = format!("{}/count", url.replace("127.0.0.1", name));
+        let response = client.expect("a client").get(url).send().await;
+        response.and_then(reqwest::Response::error_for_status).map_err(|error| format!("{error:?}"))
+    };
+    until("the shard serves", async || get("company", "127.0.0.1").await).await;
+    get("company", "redis").await.expect("the public name");
+    get("certs", "internal").await.expect("the internal name");
+    let refused = get("certs", "127.0.0.1").await.expect_err("the public certificate");
+    assert!(refused.contains("InvalidCertificate"), "{refused}");
+
+    // A process with a certificate of the company trusts the shard, but the shard refuses it.
+    world.shell("", "cp -r company both && cat certs/ca.pem >> both/ca.pem").await.exited(0);
+    let mut outsider = world.coordinator(group.urls());
+    outsider.secure("both", "redis", None);
+    outsider.start().expect("the coordinator can be started");
+    until("the outsider is refused", async || {
+        let args = ["count", "--url", &outsider.url, "--tls-ca", "company/ca.pem", "--timeout=1s"];
+        let ended = run(&world.launch("command", sage(), &args)).await;
+        let said = format!("{ended:?}");
+        assert_ne!(ended.code, Some(0), "{said}");
+        if said.contains("certificate") { Ok(()) } else { Err(said) }
+    })
+    .await;
+
+    // It is renewed without a restart.
+    certificates(&world, "renewed", "redis").await;
+    world.shell("", "cp renewed/redis.* company").await.exited(0);
+    get("renewed", "redis").await.expect("the new certificate");
+}
+
 #[tokio::test]
 async fn a_server_warns_before_its_certificate_expires_and_if_others_can_read_its_key() {
     let mut world = World::new();

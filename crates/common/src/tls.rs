@@ -4,8 +4,11 @@
 //! presents its certificate to clients, and to the processes that it connects to (mutual TLS).
 //! Clients need none, but without one they can't use the protocol between processes.
 //!
-//! A process reloads its certificate, its key and its authorities when their files change, without
-//! closing connections. It uses new files only if all three fit together. It warns before any
+//! A process may have a *public* certificate of another authority, which only clients get. Peers
+//! identify themselves in the handshake by ALPN (RFC 7301). That authority is never trusted.
+//!
+//! A process reloads its certificates, keys and authorities when their files change, without
+//! closing connections. It uses new files only if all of them fit together. It warns before any
 //! certificate of its chain expires.
 
 use std::fmt;
@@ -20,8 +23,11 @@ use rustls::client::{ResolvesClientCert, WebPkiServerVerifier, verify_server_nam
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName, UnixTime};
 use rustls::server::danger::ClientCertVerifier;
-use rustls::server::{NoServerSessionStorage, ParsedCertificate, WebPkiClientVerifier};
-use rustls::sign::{CertifiedKey, SingleCertAndKey};
+use rustls::server::{
+    ClientHello, NoServerSessionStorage, ParsedCertificate, ResolvesServerCert,
+    WebPkiClientVerifier,
+};
+use rustls::sign::CertifiedKey;
 use rustls::{
     CertificateError, DigitallySignedStruct, RootCertStore, ServerConfig, SignatureScheme,
 };
@@ -41,6 +47,8 @@ pub fn install_provider() {
     drop(Arc::unwrap_or_clone(provider()).install_default());
 }
 
+/// The protocol that peers offer. No server selects it, so it changes nothing else.
+const PEER_ALPN: &[u8] = b"sagedb-peer";
 const DAY: Duration = Duration::from_secs(24 * 60 * 60);
 
 /// Whether a client that connects to `host` accepts the names in this certificate.
@@ -59,6 +67,15 @@ pub struct TlsFiles {
     pub key: PathBuf,
     /// The certificates of the authorities to trust.
     pub authority: PathBuf,
+    /// The certificate for clients and its key, if they get another one than peers.
+    pub public: Option<(PathBuf, PathBuf)>,
+}
+
+impl TlsFiles {
+    /// The files with private keys.
+    pub fn keys(&self) -> impl Iterator<Item = &PathBuf> {
+        [&self.key].into_iter().chain(self.public.as_ref().map(|(_, key)| key))
+    }
 }
 
 /// The TLS of one process.
@@ -73,13 +90,14 @@ impl Tls {
     /// has expired or is of another authority.
     pub fn load(files: &TlsFiles) -> Result<Self, TlsError> {
         let watched = Arc::new(WatchedFiles::load(files.clone())?);
-        let client = ClientConfig::builder_with_provider(provider())
+        let mut client = ClientConfig::builder_with_provider(provider())
             .with_safe_default_protocol_versions()
             .map_err(|error| TlsError::new(&files.cert, error))?
             // The verifier is the standard one, with the current authorities.
             .dangerous()
             .with_custom_certificate_verifier(Arc::clone(&watched) as _)
             .with_client_cert_resolver(Arc::clone(&watched) as _);
+        client.alpn_protocols = vec![b"http/1.1".into(), PEER_ALPN.into()];
         Ok(Self { client: without_resumption(client), files: watched })
     }
 
@@ -159,7 +177,7 @@ struct Current {
 }
 
 /// The modification time and the length of each file.
-type Changed = [Option<(SystemTime, u64)>; 3];
+type Changed = [Option<(SystemTime, u64)>; 5];
 
 impl WatchedFiles {
     fn load(files: TlsFiles) -> Result<Self, TlsError> {
@@ -203,9 +221,10 @@ impl WatchedFiles {
         let Some(expiry) = credentials.expiry().filter(CertificateStatus::needs_renewal) else {
             return;
         };
-        let file = match expiry.kind {
-            CertificateKind::Server | CertificateKind::Intermediate => &self.files.cert,
-            CertificateKind::Authority => &self.files.authority,
+        let file = match (expiry.kind, &self.files.public) {
+            (CertificateKind::Public, Some((cert, _))) => cert,
+            (CertificateKind::Authority, _) => &self.files.authority,
+            _ => &self.files.cert,
         };
         let state = if expiry.days_left < 0 { "has expired" } else { "expires soon" };
         tracing::warn!(
@@ -219,8 +238,11 @@ impl WatchedFiles {
 }
 
 fn changed(files: &TlsFiles) -> Changed {
-    [&files.cert, &files.key, &files.authority].map(|path| {
-        let file = fs::metadata(path).ok()?;
+    let (public_cert, public_key) = files.public.as_ref().map(|(cert, key)| (cert, key)).unzip();
+    let all =
+        [Some(&files.cert), Some(&files.key), Some(&files.authority), public_cert, public_key];
+    all.map(|path| {
+        let file = fs::metadata(path?).ok()?;
         Some((file.modified().ok()?, file.len()))
     })
 }
@@ -309,14 +331,20 @@ impl Credentials {
         // Other processes check the certificate in the same way.
         let now = UnixTime::now();
         client_verifier.verify_client_cert(&chain[0], &chain[1..], now).map_err(failed)?;
-        let first_to_expire = first_to_expire(&chain, &trusted, &*client_verifier, now);
+        let own_expiry = first_to_expire(&chain, &trusted, &*client_verifier, now);
         let key = Arc::new(CertifiedKey::from_der(chain, key, &provider()).map_err(failed)?);
+        let public = files.public.as_ref().map(|(cert, key)| read_public(cert, key)).transpose()?;
+        let public_expiry = public.as_ref().and_then(|public| {
+            Some((CertificateKind::Public, not_after(public.cert.first()?, &*client_verifier)?))
+        });
+        let expiries = own_expiry.into_iter().chain(public_expiry);
+        let first_to_expire = expiries.min_by_key(|(_, expires)| *expires);
 
         let mut server = ServerConfig::builder_with_provider(provider())
             .with_safe_default_protocol_versions()
             .map_err(failed)?
             .with_client_cert_verifier(client_verifier)
-            .with_cert_resolver(Arc::new(SingleCertAndKey::from(Arc::clone(&key))));
+            .with_cert_resolver(Arc::new(ServerCertificates { own: Arc::clone(&key), public }));
         // A resumed session would outlive its certificate. Clients keep their connections, so
         // handshakes are rare anyway.
         server.session_storage = Arc::new(NoServerSessionStorage {});
@@ -330,6 +358,33 @@ impl Credentials {
         let seconds_left = expires.cast_signed() - UnixTime::now().as_secs().cast_signed();
         let days_left = seconds_left.div_euclid(DAY.as_secs().cast_signed());
         Some(CertificateStatus { kind, expires, days_left })
+    }
+}
+
+fn read_public(cert: &Path, key: &Path) -> Result<Arc<CertifiedKey>, TlsError> {
+    let private = PrivateKeyDer::from_pem_file(key).map_err(|error| TlsError::new(key, error))?;
+    let public = CertifiedKey::from_der(certificates(cert)?, private, &provider());
+    public.map(Arc::new).map_err(|error| TlsError::new(cert, error))
+}
+
+/// Chooses the certificate for a connection.
+#[derive(Debug)]
+struct ServerCertificates {
+    own: Arc<CertifiedKey>,
+    public: Option<Arc<CertifiedKey>>,
+}
+
+impl ResolvesServerCert for ServerCertificates {
+    fn resolve(&self, hello: ClientHello<'_>) -> Option<Arc<CertifiedKey>> {
+        let Some(public) = &self.public else { return Some(Arc::clone(&self.own)) };
+        let is_peer = hello.alpn().into_iter().flatten().any(|protocol| protocol == PEER_ALPN);
+        let has_name = |key: &CertifiedKey| {
+            let named = key.cert.first().zip(hello.server_name());
+            named.is_some_and(|(certificate, name)| is_valid_for(certificate, name))
+        };
+        // Tools inside the cluster use its internal names, and trust its authority.
+        let is_internal = has_name(&self.own) && !has_name(public);
+        Some(Arc::clone(if is_peer || is_internal { &self.own } else { public }))
     }
 }
 

@@ -82,7 +82,12 @@ impl CertArgs {
             let pair = new_key()?;
             let signed = server_params(host, &also)?.signed_by(&pair, &issuer)?;
             let file = |kind| dir.join(format!("{host}.{kind}"));
-            let files = TlsFiles { cert: file("pem"), key: file("key"), authority: cert.clone() };
+            let files = TlsFiles {
+                cert: file("pem"),
+                key: file("key"),
+                authority: cert.clone(),
+                public: None,
+            };
             create(&files.key, &pair.serialize_pem(), OWNER)?;
             create(&files.cert, &signed.pem(), EVERYBODY)?;
             Tls::load(&files).context("the authority was not made by `sage cert`")?;

@@ -97,6 +97,13 @@ pub(crate) struct ServerArgs {
     /// has no effect
     #[arg(long, env = "SAGE_TLS_CA", value_name = "FILE")]
     tls_ca: Option<PathBuf>,
+    /// Another certificate for clients, such as one of a public authority, in PEM. Peers still get
+    /// --tls-cert, and so do clients that ask for a name which only --tls-cert has
+    #[arg(long, env = "SAGE_TLS_PUBLIC_CERT", value_name = "FILE", requires_all = ["tls_cert", "tls_public_key"])]
+    tls_public_cert: Option<PathBuf>,
+    /// The private key of that certificate, in PEM
+    #[arg(long, env = "SAGE_TLS_PUBLIC_KEY", value_name = "FILE", requires = "tls_public_cert")]
+    tls_public_key: Option<PathBuf>,
     /// The first users of the cluster: a file of `sage user --users`, or an ACL file of Redis.
     /// Needs TLS. Without users, everybody may do everything
     #[arg(long, env = "SAGE_USERS", value_name = "FILE")]
@@ -153,7 +160,8 @@ impl ServerArgs {
         };
         let plain = urls.iter().find(|url| url.starts_with("http:"));
         ensure!(plain.is_none(), "with --tls-cert, {} must be https", plain.map_or("", |url| url));
-        Ok(Some(TlsFiles { cert, key, authority }))
+        let public = self.tls_public_cert.clone().zip(self.tls_public_key.clone());
+        Ok(Some(TlsFiles { cert, key, authority, public }))
     }
 
     /// The file of users. Only this machine may reach a server without one.

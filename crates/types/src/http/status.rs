@@ -203,6 +203,8 @@ pub enum CertificateKind {
     Intermediate,
     /// One in `--tls-ca`.
     Authority,
+    /// The first one in `--tls-public-cert`.
+    Public,
 }
 
 impl CertificateStatus {
@@ -222,6 +224,7 @@ impl CertificateKind {
             Self::Server => "server",
             Self::Intermediate => "intermediate",
             Self::Authority => "authority",
+            Self::Public => "public",
         }
     }
 }
