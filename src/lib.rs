@@ -45,6 +45,7 @@ mod server;
 #[cfg(test)]
 mod sim;
 pub mod store;
+mod timeline;
 pub mod watch;
 
 pub use sagedb_bench as bench;

@@ -13,6 +13,7 @@ mod open_files;
 mod opening;
 mod peer_router;
 mod refusal;
+mod sampler;
 mod site;
 mod traffic;
 mod unsent;
@@ -23,7 +24,7 @@ use std::net::{IpAddr, Ipv4Addr};
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, LazyLock};
 
-use futures::future::{OptionFuture, join_all, select_all};
+use futures::future::{join_all, select_all};
 use parking_lot::Mutex;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::AbortOnDropHandle;
@@ -32,6 +33,7 @@ use crate::api::{Rpc, coordinator_router, peers_router, refusing_router};
 use crate::backend;
 use crate::coordinator::{Coordinator, LocalReplica};
 use crate::limits::VALUE_BYTES_DEFAULT;
+use crate::program;
 use crate::raft::{PATH_PEERS, Replica, Siblings};
 use crate::resp;
 use crate::rpc::Dialer;
@@ -42,7 +44,9 @@ use crate::server::listener::BoundPort;
 use crate::server::peer_router::PeerRouter;
 use crate::server::site::Site;
 use crate::server::traffic::Traffic;
+use crate::timeline::Timeline;
 use crate::tls::TlsFiles;
+use crate::types::http::timeline::ClusterEventKind;
 use crate::types::url::path_of;
 use crate::users::{UserTable, Users, seed};
 
@@ -174,10 +178,17 @@ impl RunningServer {
         });
         let peers = port.rpc(Arc::new(PeerRouter(port.siblings.clone())), port.stopping().clone());
         site.mount(PATH_PEERS, peers_router(peers));
+        let first_replica = options.replicas.first().map(|replica| replica.url.clone());
+        let timeline = start_timeline(options.discovery.url.clone().or(first_replica));
         let coordinator = options.coordinator.map(|it| {
             let discovery = DiscoveryOptions { zone: it.zone.clone(), ..options.discovery };
-            let coordinator =
-                Coordinator::start(it, port.dialer.clone(), slots.clone(), stopping.clone());
+            let coordinator = Coordinator::start(
+                it,
+                port.dialer.clone(),
+                slots.clone(),
+                timeline.clone(),
+                stopping.clone(),
+            );
             let coordinator = Arc::new(coordinator);
             users.set_store(Arc::<Coordinator>::downgrade(&coordinator));
             // `/ready` waits for the replicas of this process. Otherwise, a rolling restart could
@@ -199,7 +210,8 @@ impl RunningServer {
         });
         let start = |replica: ReplicaOptions| {
             let slot = Arc::clone(&slots[&replica.url]);
-            let replica = ReplicaOptions { tls: listener.tls.clone(), ..replica };
+            let replica =
+                ReplicaOptions { tls: listener.tls.clone(), timeline: timeline.clone(), ..replica };
             Hosted::start(replica, slot, Arc::clone(&port))
         };
         let replicas = options.replicas.into_iter().map(start).collect();
@@ -208,10 +220,16 @@ impl RunningServer {
         for (listener, site) in cluster_ports {
             http.add_port(listener, site);
         }
-        let can_seed = coordinator.is_some();
+        let own = coordinator.clone();
+        let counters = port.api.counters.clone();
         tokio::spawn(stopping.clone().run_until_cancelled_owned(async move {
-            let seeding = can_seed.then(|| users.store_seed(options.reseeds_users));
-            tokio::join!(users.poll(), OptionFuture::from(seeding));
+            let Some(coordinator) = own else { return users.poll().await };
+            tokio::join!(
+                users.poll(),
+                users.store_seed(options.reseeds_users),
+                sampler::run(&counters, &timeline),
+                coordinator.monitor(),
+            );
         }));
         Ok(Self { http, replicas, coordinator, needs_slots, stopping })
     }
@@ -262,6 +280,15 @@ impl RunningServer {
         self.stopping.cancel();
         join_all(replicas.iter().map(Replica::shutdown)).await;
     }
+}
+
+/// The timeline of the process at `url`, which begins with its start.
+fn start_timeline(url: Option<String>) -> Timeline {
+    let process = url.as_deref().unwrap_or("This coordinator");
+    let text = format!("{process} has started, with version {}.", program::version());
+    let timeline = Timeline::new(url);
+    timeline.record(ClusterEventKind::Start, text);
+    timeline
 }
 
 fn read_seed(path: &Path) -> anyhow::Result<UserTable> {

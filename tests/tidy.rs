@@ -20,6 +20,7 @@ const LAYERS: &[&str] = &[
     "users",
     "protocol",
     "rpc",
+    "timeline",
     "store",
     "recovery",
     "archive",

@@ -8,6 +8,7 @@ mod keys;
 use crate::types::code::Code;
 use crate::types::http::settings::PATH_SETTINGS;
 use crate::types::http::slowlog::PATH_SLOWLOG;
+use crate::types::http::timeline::PATH_TIMELINE;
 use crate::types::http::users::PATH_USERS;
 use crate::types::http::{
     CONTENT_HTML, CONTENT_METRICS, PATH_CLUSTER, PATH_DOCS, PATH_HEALTH, PATH_INDEX, PATH_MEMBERS,
@@ -157,6 +158,17 @@ pub(super) const CLUSTER: ApiOperation = ApiOperation {
     id: "cluster",
     summary: "Show the topology and the status of every replica",
     responses: &[(200, "the cluster", Content::Json("ClusterBody"), &[])],
+    more_errors: SERVING,
+    ..PROCESS
+};
+
+pub(super) const TIMELINE: ApiOperation = ApiOperation {
+    path: PATH_TIMELINE,
+    id: "timeline",
+    summary: "Show the load of all nodes in the last hour, and the newest events",
+    description: "Nodes keep both in memory. Only users who may read settings see their changes.",
+    query: &["last", "timeout"],
+    responses: &[(200, "the timeline", Content::Json("TimelineBody"), &[])],
     more_errors: SERVING,
     ..PROCESS
 };

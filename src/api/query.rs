@@ -92,6 +92,11 @@ impl QueryParams {
         }
     }
 
+    /// The `last` period.
+    pub(super) fn last(&self) -> Result<Option<Duration>, Error> {
+        self.duration("last", TTL_MAX)
+    }
+
     fn duration(&self, name: &str, max: Duration) -> Result<Option<Duration>, Error> {
         let Some(text) = self.text(name) else { return Ok(None) };
         let duration = parse_duration(text).map_err(|error| invalid(name, error.to_string()))?;

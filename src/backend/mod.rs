@@ -23,6 +23,7 @@ mod slow_log;
 use std::future::Future;
 use std::pin::Pin;
 use std::sync::Arc;
+use std::time::Duration;
 
 use keyspace::effect::Predecessors;
 use parking_lot::Mutex;
@@ -38,6 +39,7 @@ use crate::types::error::Error;
 use crate::types::http::members::{GroupChange, MemberBody, MemberChange};
 use crate::types::http::ring::{RingBody, RingChange};
 use crate::types::http::settings::SettingChanges;
+use crate::types::http::timeline::TimelineBody;
 use crate::types::http::{ClusterBody, ReadyBody, ReplicaStatus, RouteBody};
 use crate::types::ids::GroupId;
 use crate::types::key::Key;
@@ -269,4 +271,12 @@ pub trait CoordinatorApi: Kv {
         &self,
         deadline: Deadline,
     ) -> impl Future<Output = Result<ClusterBody, Error>> + Send;
+
+    /// The load and the events of the `last` period or of all time, from every node that answers
+    /// before `deadline`.
+    fn timeline(
+        &self,
+        last: Option<Duration>,
+        deadline: Deadline,
+    ) -> impl Future<Output = TimelineBody> + Send;
 }

@@ -46,6 +46,7 @@ mod tests;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use std::time::Duration;
 
 use futures::future::BoxFuture;
 use tokio::sync::watch::Sender;
@@ -57,7 +58,7 @@ use crate::backend::{ParkOutcome, Parking};
 use crate::coordinator::discovery::RingDiscovery;
 use crate::coordinator::dispatch::{Dispatcher, RequestCounts};
 use crate::coordinator::operations::settings::ClusterSettings;
-use crate::coordinator::operations::{changing, cluster_status, documents, members};
+use crate::coordinator::operations::{changing, cluster_status, documents, members, timeline};
 use crate::coordinator::peers::PeerConnections;
 use crate::coordinator::requests::redis::Router;
 use crate::coordinator::requests::{backup, batch, scan, transact, watch, write_all};
@@ -71,11 +72,13 @@ use crate::protocol::redis::{Unit, UnitResult};
 use crate::retry::call::ReadDocument;
 use crate::rpc::Dialer;
 use crate::settings::Settings;
+use crate::timeline::Timeline;
 use crate::types::deadline::Deadline;
 use crate::types::error::Error;
 use crate::types::http::members::{GroupChange, MemberBody, MemberChange};
 use crate::types::http::ring::{RingBody, RingChange};
 use crate::types::http::settings::SettingChanges;
+use crate::types::http::timeline::TimelineBody;
 use crate::types::http::{ClusterBody, ReadyBody, RouteBody};
 use crate::types::ids::GroupId;
 use crate::types::key::Key;
@@ -116,6 +119,7 @@ pub(crate) struct Coordinator<P = PeerConnections> {
     router: Router<P>,
     settings: ClusterSettings<P>,
     watchers: Arc<Hub>,
+    timeline: Timeline,
     _tasks: [AbortOnDropHandle<()>; 2],
 }
 
@@ -129,9 +133,15 @@ impl Coordinator {
         options: CoordinatorOptions,
         dialer: Dialer,
         local: BTreeMap<String, LocalReplica>,
+        timeline: Timeline,
         shutdown: CancellationToken,
     ) -> Self {
-        Self::over(PeerConnections::new(dialer, local), options, shutdown)
+        Self { timeline, ..Self::over(PeerConnections::new(dialer, local), options, shutdown) }
+    }
+
+    /// Copies the events of other nodes to the timeline, and records problems. Never returns.
+    pub(crate) async fn monitor(&self) {
+        timeline::monitor(&self.dispatcher, &self.timeline).await;
     }
 }
 
@@ -148,6 +158,7 @@ impl<P: Peers> Coordinator<P> {
             settings: ClusterSettings::new(&dispatcher),
             dispatcher,
             watchers,
+            timeline: Timeline::default(),
             _tasks: tasks.map(AbortOnDropHandle::new),
         }
     }
@@ -378,6 +389,10 @@ impl<P: Peers> CoordinatorApi for Coordinator<P> {
 
     async fn cluster(&self, deadline: Deadline) -> Result<ClusterBody, Error> {
         cluster_status::cluster(&self.dispatcher, deadline).await
+    }
+
+    async fn timeline(&self, last: Option<Duration>, deadline: Deadline) -> TimelineBody {
+        timeline::gather(&self.dispatcher, &self.timeline, last, true, deadline).await
     }
 }
 

@@ -3,8 +3,10 @@
 use std::sync::Arc;
 
 use rustix::process::Signal;
+use sagedb::types::clock::{Clock, SystemClock};
 use serde_json::{Value as Json, json};
 
+use crate::cluster::nodes::nodes;
 use crate::common::browser::Browser;
 use crate::common::http::Response;
 use crate::common::resp::connect;
@@ -45,7 +47,6 @@ async fn keys_are_found_and_edited_and_only_what_was_edited_changes() {
 
     browser.open(url).await;
     browser.until_shows("#health", "All is well").await;
-    // Only if `/metrics` has the histogram.
     browser.until_shows("#charts", "Requests per second").await;
     browser.click("#to-data").await;
     browser.until_shows("#keys", "other").await;
@@ -218,8 +219,65 @@ async fn the_page_shows_killed_servers_and_misses_no_change() {
     browser.until_shows("#health", "All is well").await;
 }
 
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn after_a_failover_every_node_shows_what_has_happened() {
+    let mut world = World::new();
+    let Some(browser) = Browser::start(&mut world).await else { return };
+    let mut nodes = nodes(&mut world, 3, &["--zone", "north"]).await;
+    let route = world.http.json(&format!("{}/route?key=k", nodes[0].url)).await;
+    let leader = route["url"].as_str().expect("a leader");
+    let old = nodes.iter().position(|node| leader.starts_with(&node.url)).expect("a node");
+    let other = nodes[(old + 1) % 3].url.clone();
+    assert_eq!(connect(&other).call("CONFIG SET redeliver-keys jobs"), "OK");
+    let until_copied = async |url: &str, text: &str| {
+        // Each node of the home group copies the events of the others before its next check.
+        let count = async || {
+            let timeline = world.http.json(&format!("{url}/timeline")).await;
+            let nodes = timeline["nodes"].as_array().expect("nodes").clone();
+            let samples = nodes.iter().filter_map(|node| node["samples"].as_array());
+            (samples.map(Vec::len).max(), timeline["events"].to_string())
+        };
+        let (before, events) = count().await;
+        assert!(events.contains(text), "{events}");
+        until("two intervals have passed", async || match count().await {
+            (now, _) if now >= before.map(|before| before + 3) => Ok(()),
+            (now, _) => Err(format!("{now:?} samples")),
+        })
+        .await;
+    };
+    browser.open(&other).await;
+    browser.until_shows("#events", "redeliver-keys has changed").await;
+    until_copied(&other, "redeliver-keys").await;
+
+    let killed_at = SystemClock.now_ms();
+    nodes[old].kill();
+    browser.until_shows("#nodes", "no response").await;
+    browser.until_shows("#events .warning", "Shard shard-1 has lost redundancy").await;
+    world.start(&mut nodes[old]).await;
+    browser.until_shows("#events .resolved", "Shard shard-1 has lost redundancy").await;
+
+    // The page is new, and the killed node remembers nothing.
+    let reason = format!("after {}: the previous leader refuses connections", nodes[old].url);
+    for node in &nodes {
+        browser.open(&node.url).await;
+        let events = browser.until_shows("#events", &reason).await;
+        for text in ["Resolved", "redeliver-keys", &format!("{} has started", nodes[old].url)] {
+            assert!(events.contains(text), "{text} is not in {events}");
+        }
+        let time = "return events.findLast(({ text }) => text.includes(arguments[0])).ts";
+        let ts = browser.run(time, json!([reason])).await.as_u64().expect("a time");
+        assert!((killed_at..SystemClock.now_ms()).contains(&ts), "{ts}");
+        for other in &nodes {
+            browser.until_shows("#legend", &other.url.replace("http://", "")).await;
+        }
+        let table = browser.until_shows("#nodes", "north").await;
+        assert!(table.contains(" µs") || table.contains(" ms"), "no distances: {table}");
+    }
+    browser.screenshot("failover").await;
+}
+
 #[tokio::test]
-async fn json_text_and_metrics_are_read_without_a_loss() {
+async fn json_text_is_read_without_a_loss() {
     let mut world = World::new();
     let Some(browser) = Browser::start(&mut world).await else { return };
     let ([_group], coordinator) = world.cluster([1]).await;
@@ -244,35 +302,6 @@ async fn json_text_and_metrics_are_read_without_a_loss() {
     let nested = r#"{"a": [1,{"b":"}"}], "c" : 2.0}"#;
     let expected = json!([r#""a""#, r#"[1,{"b":"}"}]"#, r#""c""#, "2.0"]);
     assert_eq!(browser.run(parts, json!([nested])).await, expected);
-
-    // 100 reads and 100 failed writes in two seconds; the console's own requests don't count.
-    let metrics = |reads: u64, writes: u64| {
-        let sample = |operation: &str, status: u16, bound: &str, count: u64| {
-            format!(
-                "sage_request_duration_seconds_bucket{{operation=\"{operation}\",\
-                 status=\"{status}\",le=\"{bound}\"}} {count} # {{}} 1\n"
-            )
-        };
-        [
-            "# TYPE sage_request_duration_seconds histogram\n".into(),
-            sample("getValue", 200, "0.001", reads),
-            sample("getValue", 200, "0.1", reads),
-            sample("getValue", 200, "+Inf", reads),
-            sample("putValue", 503, "0.001", 0),
-            sample("putValue", 503, "0.1", writes),
-            sample("putValue", 503, "+Inf", writes),
-            sample("cluster", 200, "+Inf", reads * 7),
-        ]
-        .concat()
-    };
-    let compare = "return compareDurations(...arguments[0].map(readDurations), 2)";
-    let seen = browser.run(compare, json!([[metrics(50, 0), metrics(150, 100)]])).await;
-    assert_eq!((&seen["rate"], &seen["failures"]), (&json!(100), &json!(50)), "{seen}");
-    assert_eq!(seen["p50"], json!(0.001), "{seen}");
-    assert_eq!(seen["p99"].as_f64().map(|p99| (p99 * 1e5).round()), Some(9802.0), "{seen}");
-    let restarted = browser.run(compare, json!([[metrics(150, 100), metrics(1, 1)]])).await;
-    assert_eq!(restarted, Json::Null);
-    assert_eq!(browser.run("return readDurations('a 1')", json!([])).await, Json::Null);
 }
 
 #[tokio::test]
@@ -334,8 +363,10 @@ async fn the_console_shows_the_load_and_the_data_of_redis_clients() {
     browser.open(&dev.url).await;
     browser.until_shows("#busiest", "HGET").await;
     browser.until_shows("#slow", "HGET user:0 name").await;
-    let sample = browser.run("return samples.at(-1)", json!([])).await;
-    for field in ["rate", "memory", "clients"] {
+    let sample = browser
+        .run("return samplesOf.get(location.host).findLast(({ requests }) => requests)", json!([]))
+        .await;
+    for field in ["requests", "p99_us", "memory", "clients"] {
         assert!(sample[field].as_f64() > Some(0.0), "{sample}");
     }
     browser.screenshot("cluster").await;

@@ -2,6 +2,7 @@
 
 use std::future::pending;
 use std::sync::Arc;
+use std::time::Duration;
 
 use sagedb::api::{Rpc, coordinator_router, replica_router};
 use sagedb::backend::{CoordinatorApi, GroupBackup, Kv, Options, ReplicaApi};
@@ -17,6 +18,7 @@ use sagedb::types::error::Error;
 use sagedb::types::http::members::{GroupChange, MemberBody, MemberChange};
 use sagedb::types::http::ring::{RingBody, RingChange};
 use sagedb::types::http::settings::SettingChanges;
+use sagedb::types::http::timeline::TimelineBody;
 use sagedb::types::http::{ClusterBody, ReadyBody, ReplicaStatus, RouteBody};
 use sagedb::types::ids::NodeId;
 use sagedb::types::key::Key;
@@ -136,6 +138,10 @@ impl CoordinatorApi for Fake {
 
     async fn cluster(&self, _deadline: Deadline) -> Result<ClusterBody, Error> {
         self.fail().await
+    }
+
+    async fn timeline(&self, _last: Option<Duration>, _deadline: Deadline) -> TimelineBody {
+        TimelineBody::default()
     }
 
     async fn ring(&self, _deadline: Deadline) -> Result<RingBody, Error> {

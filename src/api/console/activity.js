@@ -1,19 +1,18 @@
 "use strict";
 
-// The busiest commands of this node, and its slow log.
+// The busiest commands of the cluster, and the slow log of this node.
 
 const ACTIVITY_ROWS = 5;
-/** The rates of commands are the means of this many samples. */
-const RATE_SAMPLES = 5;
 
 /** False once the server has refused the slow log to this user. */
 let maySeeSlowLog = true;
 
-function showBusiest(samples) {
-  const recent = samples.slice(-RATE_SAMPLES);
+function showBusiest(nodes) {
   const rates = new Map();
-  for (const [name, rate] of recent.flatMap(({ commands }) => commands)) {
-    if (rate > 0) rates.set(name, (rates.get(name) ?? 0) + rate / recent.length);
+  for (const { commands, samples } of nodes) {
+    for (const [name, calls] of Object.entries(commands)) {
+      rates.set(name, (rates.get(name) ?? 0) + (calls * 1000) / samples.at(-1).ms);
+    }
   }
   const busiest = [...rates].sort((a, b) => b[1] - a[1]).slice(0, ACTIVITY_ROWS);
   const rows = busiest.map(([name, rate]) => [name, SHORT.format(rate)]);

@@ -1,19 +1,12 @@
 "use strict";
 
-// The Cluster view: what is wrong, charts of the last minutes, and the groups with their replicas.
+// The present in the Cluster view: what is wrong, the groups with their replicas, and the nodes.
 
-/** The time that the charts show, in milliseconds. */
-const WINDOW_MS = 120_000;
-/** Readings that are further apart leave a gap. */
-const GAP_MS = 5_000;
 /** A cluster with more groups gets a table instead of cards, and shows only the worst problems. */
 const CARDS_MAX = 6;
 const PROBLEMS_MAX = 3;
-const [WIDTH, HEIGHT] = [480, 96];
-
-/** The newest reading of /metrics, and what happened between earlier ones. */
-let reading = null;
-let samples = [];
+/** The most nodes whose distances are all shown. */
+const DISTANCES_MAX = 5;
 
 /** Shows the body of `GET /cluster`. */
 function showCluster({ groups, problems, archive }) {
@@ -27,6 +20,7 @@ function showCluster({ groups, problems, archive }) {
   const isLarge = groups.length > CARDS_MAX;
   show(byId("problems"), (isLarge ? problems.slice(0, PROBLEMS_MAX) : problems).map(problemItem));
   show(byId("groups"), isLarge ? groupTable(groups) : groups.map(groupCard));
+  show(byId("nodes"), nodeTable(groups));
   document.title = problems.length ? `${plural(problems.length, "problem")} – SageDB` : "SageDB";
 }
 
@@ -43,6 +37,7 @@ function showNoCluster(error) {
   show(byId("health"), "The cluster is not ready");
   show(byId("problems"), problemItem(problem));
   show(byId("groups"));
+  show(byId("nodes"));
 }
 
 function problemItem({ severity, text, cure }) {
@@ -51,7 +46,7 @@ function problemItem({ severity, text, cure }) {
 
 /** One row for each group. Hot groups come first. */
 function groupTable(groups) {
-  const columns = ["Shard", "Leader", "Replicas up", "Keys", "Memory", "Load"];
+  const columns = ["Shard", "Leader", "Replicas up", "Keys", "Data", "Load"];
   const head = columns.map((name) => element("th", { scope: "col" }, name));
   const rows = groups.toSorted((a, b) => b.hot - a.hot).map(groupRow);
   return element(
@@ -68,7 +63,7 @@ function groupRow(group) {
     group.leader ? hostOf(group.leader) : "no leader",
     `${group.replicas.length} of ${group.members.length}${silent && `, not ${silent}`}`,
     figure(leader?.keys, EXACT.format),
-    figure(leader?.memory, formatBytes),
+    figure(leader?.bytes, formatBytes),
     group.hot ? element("strong", {}, groupLoad(group)) : groupLoad(group),
   ];
   return element(
@@ -100,10 +95,10 @@ function groupCard(group) {
   );
 }
 
-function groupFacts(group, { keys, memory, max_memory: limit, term }) {
-  const used = limit ? `${formatBytes(memory)} of ${formatBytes(limit)}` : formatBytes(memory);
+function groupFacts(group, { keys, bytes, term }) {
+  const data = `${formatBytes(bytes)} of data`;
   const share = `${(group.share * 100).toFixed(0)}% of the ring`;
-  return [plural(keys, "key"), used, share, `term ${term}`, groupLoad(group)].join(" · ");
+  return [plural(keys, "key"), data, share, `term ${term}`, groupLoad(group)].join(" · ");
 }
 
 function replicaRow({ url, role, zone, lag_ms: lag }, leads) {
@@ -132,99 +127,36 @@ function missingRow(url, member) {
 /** `host:port`; the rest of a URL is the same for all members of a group. */
 const hostOf = (url) => new URL(url).host;
 
-/** Takes in the text of `GET /metrics`, or null if it could not be read, and draws the charts. */
-function showMetrics(metrics) {
-  const now = Date.now();
-  const durations = metrics === null ? null : readDurations(metrics);
-  if (durations && reading && now - reading.at < GAP_MS) {
-    const sample = compareDurations(reading.durations, durations, (now - reading.at) / 1000);
-    if (sample) samples.push({ at: now, ...sample, ...readGauges(metrics) });
-  }
-  if (durations) reading = { at: now, durations };
-  samples = samples.filter(({ at }) => now - at < WINDOW_MS);
-  if (metrics !== null && !durations) {
-    show(
-      byId("charts"),
-      element("p", { class: "quiet" }, "No figures: this server does not measure requests."),
-    );
-    return;
-  }
-  const hasFailures = samples.some(({ failures }) => failures > 0);
-  const counts = { rate: "", ...(hasFailures && { failures: "failed" }) };
-  show(
-    byId("charts"),
-    chart("Requests per second", counts, fromZero, SHORT.format, now),
-    chart("Latency", { p50: "p50", p99: "p99" }, byPowers, formatLatency, now),
-    chart("Resident memory", { memory: "" }, inBytes, formatBytes, now),
-    chart("Redis clients", { clients: "" }, fromZero, EXACT.format, now),
-  );
-  showBusiest(samples);
-}
-
-/** A chart of some fields of the samples. `names` has their names in the legend. */
-function chart(title, names, scaleOf, format, now) {
-  const fields = Object.keys(names);
-  const values = samples.flatMap((sample) => fields.map((field) => sample[field]));
-  const scale = scaleOf(values.filter((value) => value !== null));
-  const current = samples.at(-1) ?? {};
-  const legend = fields.map((field) =>
-    element(
-      "span",
-      { class: field },
-      `${names[field]} `,
-      element("strong", {}, figure(current[field], format)),
-    ),
-  );
-  const lines = fields.map((field) =>
-    graphic("path", { class: field, d: linePath(field, scale, now) }),
-  );
-  const grid = graphic("path", { class: "grid", d: `M0 .5H${WIDTH}M0 ${HEIGHT / 2}H${WIDTH}` });
-  const size = { viewBox: `0 0 ${WIDTH} ${HEIGHT}`, preserveAspectRatio: "none" };
-  return element(
-    "figure",
-    {},
-    element("figcaption", {}, element("span", {}, title), legend),
-    element("p", { class: "top" }, format(scale.top)),
-    graphic("svg", { ...size, "aria-hidden": "true" }, grid, lines),
-    element("p", { class: "bottom" }, format(scale.bottom)),
-    element("p", { class: "axis" }, element("span", {}, "2 min ago"), element("span", {}, "now")),
-  );
-}
-
 const figure = (value, format) => (value === null || value === undefined ? "–" : format(value));
 
-/** The path of one field, with gaps where there are no values. */
-function linePath(field, scale, now) {
-  let path = "";
-  let last = -Infinity;
-  for (const sample of samples) {
-    if (sample[field] === null) continue;
-    const x = WIDTH * (1 - (now - sample.at) / WINDOW_MS);
-    const y = 1 + (1 - scale.height(sample[field])) * (HEIGHT - 2);
-    path += `${sample.at - last < GAP_MS ? "L" : "M"}${x.toFixed(1)} ${y.toFixed(1)}`;
-    last = sample.at;
+/** One row for each process: its zone, its memory, and its distance to the others. */
+function nodeTable(groups) {
+  const replicasOf = new Map();
+  for (const { members, replicas } of groups) {
+    for (const url of members) replicasOf.set(hostOf(url), replicasOf.get(hostOf(url)) ?? []);
+    for (const replica of replicas) replicasOf.get(hostOf(replica.url))?.push(replica);
   }
-  return path;
+  const hosts = [...replicasOf.keys()].sort();
+  // A large cluster shows only the longest distance of each node.
+  const others = hosts.length <= DISTANCES_MAX ? hosts : [null];
+  const distances = others.map((host) => (host ? `RTT to ${host}` : "Longest RTT"));
+  const columns = ["Node", "Zone", "Leads", "Data", "Process memory", ...distances];
+  return table(columns, hosts.map((host) => [host, ...nodeCells(replicasOf.get(host), others)]));
 }
 
-/** A scale from 0 to 1, 2 or 5 times a power of ten. */
-function fromZero(values) {
-  const most = Math.max(...values, 1);
-  const power = 10 ** Math.floor(Math.log10(most));
-  const top = power * [1, 2, 5, 10].find((step) => step * power >= most);
-  return { top, bottom: 0, height: (value) => value / top };
-}
-
-/** A scale from 0 to a power of two. */
-function inBytes(values) {
-  const top = 2 ** Math.ceil(Math.log2(Math.max(...values, 1)));
-  return { top, bottom: 0, height: (value) => value / top };
-}
-
-/** A logarithmic scale between powers of ten, so that one slow second does not flatten the rest. */
-function byPowers(values) {
-  const bottom = Math.floor(Math.log10(Math.min(...values, 0.001)));
-  const top = Math.ceil(Math.log10(Math.max(...values, 0.01)));
-  const height = (value) => (Math.log10(value) - bottom) / (top - bottom);
-  return { top: 10 ** top, bottom: 10 ** bottom, height };
+function nodeCells(replicas, others) {
+  if (!replicas.length) return [element("span", { class: "missing" }, "no response")];
+  const { zone, memory, max_memory: limit } = replicas[0];
+  const measured = replicas.flatMap(({ members }) => members).filter((member) => member.round_trip_us);
+  const distance = (host) => {
+    const to = measured.filter(({ url }) => host === null || hostOf(url) === host);
+    return to.length ? formatLatency(Math.max(...to.map((member) => member.round_trip_us)) / 1e6) : "–";
+  };
+  return [
+    zone ?? "–",
+    plural(replicas.filter(({ role }) => role === "leader").length, "shard"),
+    formatBytes(replicas.reduce((sum, { bytes }) => sum + bytes, 0)),
+    limit ? `${formatBytes(memory)} of ${formatBytes(limit)}` : formatBytes(memory),
+    ...others.map(distance),
+  ];
 }

@@ -57,12 +57,11 @@ async function poll() {
 /** Shows the current state, and returns the number of groups. */
 async function pollOnce() {
   const options = { signal: AbortSignal.timeout(POLL_TIMEOUT_MS) };
-  const [cluster, metrics] = await Promise.allSettled([
+  const [cluster] = await Promise.allSettled([
     send("GET", "cluster", { timeout: "2s" }, options).then((response) => response.json()),
-    send("GET", "metrics", {}, options).then((response) => response.text()),
+    pollTimeline(options),
     pollSlowLog(options),
   ]);
-  showMetrics(metrics.value ?? null);
   const isOffline = cluster.reason?.status === 0;
   showOffline(isOffline);
   if (cluster.value) showCluster(cluster.value);

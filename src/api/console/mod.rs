@@ -8,8 +8,8 @@
 //! names.js     keys as Redis clients see them
 //! json.js      splits and indents JSON without changing a number or the order of keys
 //! api.js       requests to this server
-//! metrics.js   rates and percentiles from /metrics
-//! cluster.js   the Cluster view: problems, charts, groups
+//! cluster.js   the Cluster view: problems, groups, nodes
+//! timeline.js  the charts and the events in that view
 //! activity.js  the busiest commands and the slow log in that view
 //! elements.js  a collection as a table with pages
 //! data.js      the Data view: the list of keys
@@ -46,8 +46,8 @@ const SCRIPTS: [(&str, &str); 13] = [
     ("names.js", include_str!("names.js")),
     ("json.js", include_str!("json.js")),
     ("api.js", include_str!("api.js")),
-    ("metrics.js", include_str!("metrics.js")),
     ("cluster.js", include_str!("cluster.js")),
+    ("timeline.js", include_str!("timeline.js")),
     ("activity.js", include_str!("activity.js")),
     ("elements.js", include_str!("elements.js")),
     ("data.js", include_str!("data.js")),

@@ -1,5 +1,5 @@
-//! `/`, `/health`, `/ready`, `/status`, `/stats`, `/route` and `/cluster`: the state of the process
-//! and its cluster.
+//! `/`, `/health`, `/ready`, `/status`, `/stats`, `/route`, `/cluster` and `/timeline`: the state
+//! of the process and its cluster.
 
 use std::sync::Arc;
 
@@ -14,6 +14,7 @@ use crate::backend::{CoordinatorApi, Kv, ReplicaApi};
 use crate::program;
 use crate::types::error::Error;
 use crate::types::http::slowlog::{SlowEntryBody, SlowLogBody};
+use crate::types::http::timeline::ClusterEventKind;
 use crate::types::http::{HealthBody, IndexBody, PATH_DOCS, PATH_METRICS, PATH_OPENAPI, ReadyBody};
 
 /// `/` of a replica.
@@ -68,6 +69,19 @@ pub(crate) async fn cluster<C: CoordinatorApi>(
     let _permit = acquire(&api.requests, 1)?;
     let kv = api.allow(|_any| Ok(()))?;
     Ok(json(StatusCode::OK, &ask(call.query.deadline, |deadline| kv.cluster(deadline)).await?))
+}
+
+pub(crate) async fn timeline<C: CoordinatorApi>(
+    api: Arc<Api<C>>,
+    call: ApiCall,
+) -> Result<Response, Error> {
+    let _permit = acquire(&api.requests, 1)?;
+    let last = call.query.last()?;
+    let mut body = api.allow(|_any| Ok(()))?.timeline(last, call.query.deadline).await;
+    if current_user().is_some_and(|user| user.check_command("config|get").is_err()) {
+        body.events.retain(|event| event.kind != ClusterEventKind::Settings);
+    }
+    Ok(json(StatusCode::OK, &body))
 }
 
 pub(crate) async fn slow_log<K: Kv>(api: Arc<Api<K>>, _: ApiCall) -> Result<Response, Error> {

@@ -16,6 +16,7 @@ use crate::types::http::members::{ChangeBody, MembersBody};
 use crate::types::http::ring::RingBody;
 use crate::types::http::settings::{SettingChanges, SettingsBody};
 use crate::types::http::slowlog::SlowLogBody;
+use crate::types::http::timeline::TimelineBody;
 use crate::types::http::txn::{BatchBody, TxnBody};
 use crate::types::http::users::{UserChangesBody, UsersBody};
 use crate::types::http::{
@@ -177,6 +178,7 @@ fn response(description: &str, content: Option<Json>, headers: &[&str]) -> Json 
     ReplicaStatus,
     TargetsBody,
     SlowLogBody,
+    TimelineBody,
     UsersBody,
     UserChangesBody,
     SettingsBody,

@@ -56,6 +56,7 @@ static QUERY: LazyLock<Json> = LazyLock::new(|| {
         PATH_TOUCH: {
             "ttl": [text(&format!("({DURATION}|none)")), format!("{ttl}; forever with `none`.")],
         },
+        "last": [text(DURATION), "Only what is at most this old; everything by default."],
         "consistency": [one_of(&["linearizable", "stale"]), "How fresh the read must be."],
         "merge": [one_of(&["cluster", "file", "newest"]),
             "Which value counts: the cluster's, the body's, or the one written last."],

@@ -38,36 +38,42 @@ pub(crate) fn problems(groups: &[GroupBody], unused: &[(String, String)]) -> Vec
     let replicas = groups.iter().flat_map(|group| &group.replicas);
     let highest_level = replicas.map(|replica| replica.level).max().unwrap_or_default();
     let of_group = |group: &GroupBody| {
-        let name = group.name.clone();
-        let problem =
-            move |(severity, text, cure)| Problem { severity, group: name.clone(), text, cure };
-        let replicas = group.replicas.iter().flat_map(|replica| {
-            let name = &group.name;
-            [
-                differs(name, replica),
-                disk(name, replica),
-                deposed(group, replica).or_else(|| lag(group, replica)),
-                clock(name, replica),
-                certificate(replica),
-            ]
-        });
-        let findings = [
-            redundancy(group)
-                .map(|(severity, text, cure)| (severity, text, renewal(group).unwrap_or(cure))),
-            leadership(group),
-            stuck_writes(group),
-            stalled_leader(group),
-            leader_zones(group),
-            fewer_replicas(group, most),
-            memory(group),
-            upgrade(group).or_else(|| outdated(group, highest_level)),
-            archive(group, is_archived),
-        ];
-        let flags = group.replicas.iter().flat_map(overridden_flags);
-        findings.into_iter().chain(replicas).flatten().chain(flags).map(problem).collect::<Vec<_>>()
+        let name = &group.name;
+        let mut found = Vec::new();
+        let mut add = |kind: &str, subject: &str, finding: Option<Finding>| {
+            let Some((severity, text, cure)) = finding else { return };
+            let id = format!("{kind} {subject}");
+            found.push(Problem { id, severity, group: name.clone(), text, cure });
+        };
+        let lost = redundancy(group)
+            .map(|(severity, text, cure)| (severity, text, renewal(group).unwrap_or(cure)));
+        add("redundancy", name, lost);
+        add("leadership", name, leadership(group));
+        add("stuck-writes", name, stuck_writes(group));
+        add("stalled-leader", name, stalled_leader(group));
+        add("leader-zones", name, leader_zones(group));
+        add("fewer-replicas", name, fewer_replicas(group, most));
+        add("memory", name, memory(group));
+        add("upgrade", name, upgrade(group).or_else(|| outdated(group, highest_level)));
+        add("archive", name, archive(group, is_archived));
+        for replica in &group.replicas {
+            let url = &replica.url;
+            add("differs", url, differs(name, replica));
+            add("disk", url, disk(name, replica));
+            add("lag", url, deposed(group, replica).or_else(|| lag(group, replica)));
+            add("clock", url, clock(name, replica));
+            add("certificate", node_of(url), certificate(replica));
+        }
+        for replica in &group.replicas {
+            for (setting, flag) in replica.overridden_flags.keys().zip(overridden_flags(replica)) {
+                add(setting, node_of(&replica.url), Some(flag));
+            }
+        }
+        found
     };
     let mut problems: Vec<Problem> = groups.iter().flat_map(of_group).collect();
     problems.extend(unused.iter().map(|(name, url)| Problem {
+        id: format!("unused {name}"),
         severity: Severity::Warning,
         group: name.clone(),
         text: format!("Shard {name} is not part of the ring."),

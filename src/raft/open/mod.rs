@@ -195,10 +195,10 @@ impl Replica {
         self.spawn(comparison::run(group(), comparison, storage()));
         self.spawn(defragmentation::run(self.clone()));
         self.spawn(disk_space::run(storage()));
-        self.spawn(elections::run(group(), Arc::clone(&counters)));
+        self.spawn(elections::run(self.clone()));
         self.spawn(eviction::run(self.clone()));
         self.spawn(expiry::run(self.clone()));
-        self.spawn(self.clone().warn_of_overridden_flags());
+        self.spawn(self.clone().report_settings());
         self.spawn(redelivery::run(self.clone()));
         self.spawn(shedding::run(self.clone()));
         self.spawn(formation::found(self.clone()));

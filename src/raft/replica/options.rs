@@ -7,6 +7,7 @@ use crate::archive::progress::ArchiveOptions;
 use crate::limits::{MIN_FREE_DISK_DEFAULT, SCRUB_INTERVAL_DEFAULT, WATCH_HISTORY_BYTES_DEFAULT};
 use crate::raft::adapter::config::Timing;
 use crate::store::wal::WAL_CACHE_BYTES_MAX;
+use crate::timeline::Timeline;
 use crate::tls::Tls;
 use crate::types::kv::eviction::MemoryPolicy;
 
@@ -19,6 +20,8 @@ pub(crate) struct ReplicaOptions {
     pub(crate) marker: Option<PathBuf>,
     /// The TLS of the process, whose expiry the status shows.
     pub(crate) tls: Option<Tls>,
+    /// The timeline of the process, which gets the group's events while this replica leads.
+    pub(crate) timeline: Timeline,
     /// The URL at which others reach the replica.
     pub(crate) url: String,
     /// Whether the operator confirms that the replica has moved here from another URL.
@@ -88,6 +91,7 @@ impl Default for ReplicaOptions {
             data: PathBuf::new(),
             marker: None,
             tls: None,
+            timeline: Timeline::default(),
             url: String::new(),
             moved: false,
             peers: Vec::new(),

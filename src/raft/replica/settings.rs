@@ -3,9 +3,10 @@
 use tokio::time::timeout_at;
 
 use crate::raft::replica::Replica;
-use crate::settings::{LEADER_ZONES, MAXMEMORY_POLICY, Settings};
+use crate::settings::{LEADER_ZONES, MAXMEMORY_POLICY, Settings, names};
 use crate::types::deadline::Deadline;
 use crate::types::error::Error;
+use crate::types::http::timeline::ClusterEventKind;
 use crate::types::kv::eviction::MemoryPolicy;
 
 impl Replica {
@@ -39,8 +40,8 @@ impl Replica {
         timeout_at(deadline.instant().into(), applies).await.map(drop).map_err(late)
     }
 
-    /// Warns of flags that the settings override, at the start and after each change.
-    pub(crate) async fn warn_of_overridden_flags(self) {
+    /// Reports each change of the settings, and warns of flags that they override.
+    pub(crate) async fn report_settings(self) {
         let mut changes = self.state.settings_changes();
         loop {
             let settings = self.settings();
@@ -52,6 +53,23 @@ impl Replica {
                 return;
             }
             tracing::info!(stored = %self.settings().document.text, "the settings have changed");
+            self.record_settings(&settings);
+        }
+    }
+
+    /// The leader of the home group records how the settings differ from the `old` ones.
+    fn record_settings(&self, old: &Settings) {
+        let home = self.state.read(|state| Some(state.claim.as_ref()?.topology.home));
+        if !self.group.leads() || home != self.group.id() {
+            return;
+        }
+        let new = self.settings();
+        for name in names() {
+            let [old, new] = [old, &new].map(|settings| settings.get(name));
+            if old != new {
+                let text = format!("The setting {name} has changed from {old:?} to {new:?}.");
+                self.options.timeline.record(ClusterEventKind::Settings, text);
+            }
         }
     }
 }

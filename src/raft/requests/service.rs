@@ -166,6 +166,9 @@ impl Replica {
             Request::Identify => Response::Identity(Box::new(self.identity())),
             Request::Status => Response::Status(Box::new(self.status())),
             Request::Ping => Response::Pong(self.pong()),
+            Request::Timeline { last_ms, with_samples } => {
+                Response::Timeline(Box::new(self.options.timeline.read(*last_ms, *with_samples)))
+            }
             Request::Routed { .. } => Response::NotReady("only a node routes calls".into()),
             Request::Adopt { group } => Response::Accepted(self.handle_adopt(*group)),
             Request::Join { member, moved } => Response::Accepted(self.add_replica(member, *moved)),

@@ -15,6 +15,7 @@ use sagedb_types::error::Error;
 use sagedb_types::http::ReplicaStatus;
 use sagedb_types::http::members::MemberChange;
 use sagedb_types::http::ring::ShardingAdvice;
+use sagedb_types::http::timeline::TimelineBody;
 use sagedb_types::ids::{ClusterId, GroupId, Index, LogId, NodeId, RequestId, StateHash, Vote};
 use sagedb_types::kv::consistency::Consistency;
 use sagedb_types::kv::eviction::MemoryReport;
@@ -208,6 +209,13 @@ pub enum Request {
         /// The remaining time, in milliseconds.
         timeout_ms: u32,
     },
+    /// Asks for the timeline of the replica's process. Since version 3.
+    Timeline {
+        /// Only this many milliseconds of it.
+        last_ms: Option<u64>,
+        /// Whether to include the load, besides the events.
+        with_samples: bool,
+    },
     /// For `Bug::NextVersion`: another request, as a later version might encode it.
     #[cfg(feature = "planted-bugs")]
     Next(#[serde(deserialize_with = "crate::program::next")] Box<Request>),
@@ -252,6 +260,8 @@ pub enum Response {
     Pong(#[serde(with = "as_json")] Pong),
     /// To `Blocking`.
     Blocking(Result<BlockingReply, Error>),
+    /// To `Timeline`.
+    Timeline(#[serde(with = "as_json")] Box<TimelineBody>),
 }
 
 /// The health of a replica. It must stay far smaller than a network packet.

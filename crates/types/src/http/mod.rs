@@ -7,6 +7,7 @@ pub mod ring;
 pub mod settings;
 pub mod slowlog;
 pub mod status;
+pub mod timeline;
 pub mod txn;
 pub mod users;
 

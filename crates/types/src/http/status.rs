@@ -308,6 +308,9 @@ pub enum Severity {
 /// Something that is wrong with a shard.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize, ToSchema)]
 pub struct Problem {
+    /// Stays the same while the problem lasts, although its text may change.
+    #[serde(default)]
+    pub id: String,
     /// How bad it is.
     pub severity: Severity,
     /// The shard's name.
