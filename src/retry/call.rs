@@ -10,7 +10,7 @@ use crate::protocol::blocking::{
 };
 use crate::protocol::command::{Action, Outcome};
 use crate::protocol::cross_shard::{StepReply, TxnMessage, TxnOperation};
-use crate::protocol::kv::{Get, GetAll, KvReply, KvRequest, Read, ReadAll, WriteRequest, Written};
+use crate::protocol::kv::{Get, KvReply, KvRequest, Read, WriteRequest, Written};
 use crate::protocol::output::PipelineReply;
 use crate::protocol::peer::{Request, Response};
 use crate::protocol::redis::Query;
@@ -93,25 +93,6 @@ impl Call for Get {
     fn reply(response: Response) -> Option<Result<Read, Error>> {
         match response {
             Response::Kv(Ok(KvReply::Read(reply))) => Some(Ok(reply)),
-            other => kv_error(other),
-        }
-    }
-}
-
-impl Call for GetAll {
-    type Reply = ReadAll;
-
-    fn kind(&self) -> RequestKind {
-        RequestKind::LeaderRead
-    }
-
-    fn request(&self, attempt: Attempt) -> Request {
-        attempt.of(KvRequest::GetAll(self.clone()))
-    }
-
-    fn reply(response: Response) -> Option<Result<ReadAll, Error>> {
-        match response {
-            Response::Kv(Ok(KvReply::ReadAll(reply))) => Some(Ok(reply)),
             other => kv_error(other),
         }
     }

@@ -85,7 +85,8 @@ pub struct State {
 
 impl State {
     /// A state that has only these items and belongs to no group.
-    pub fn of_items(items: impl IntoIterator<Item = (Key, Item)>) -> Self {
+    #[cfg(test)]
+    pub(crate) fn of_items(items: impl IntoIterator<Item = (Key, Item)>) -> Self {
         Self { map: items.into_iter().collect(), ..Self::default() }
     }
 

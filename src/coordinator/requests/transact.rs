@@ -5,7 +5,6 @@ use std::sync::Arc;
 
 use crate::coordinator::dispatch::Dispatcher;
 use crate::coordinator::peers::Peers;
-use crate::coordinator::requests::read_txn::read_txn;
 use crate::coordinator::requests::transaction::{GroupStep, TxnAttempt, TxnRetries, TxnStop};
 use crate::limits::TXN_READ_BYTES_MAX;
 use crate::protocol::command::ClientWrite;
@@ -28,11 +27,6 @@ pub(crate) async fn transact<P: Peers>(
     deadline: Deadline,
 ) -> Result<Written, Error> {
     let Txn::Atomic { compare, then, otherwise } = txn else { return Err(Error::CrossShard) };
-    if txn.only_reads()
-        && let Some(reply) = read_txn(dispatcher, txn, deadline).await?
-    {
-        return Ok(reply);
-    }
     let key = match write_id {
         // The results of read-only transactions are not kept for deduplication.
         Some(WriteId::Key(key)) if !txn.only_reads() => {
