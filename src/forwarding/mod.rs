@@ -5,7 +5,6 @@ mod watches;
 
 use std::collections::HashMap;
 use std::sync::Arc;
-use std::time::Duration;
 
 use futures::future::BoxFuture;
 use parking_lot::Mutex;
@@ -20,19 +19,18 @@ use crate::metrics::{Counter, Measured, MetricsReport};
 use crate::protocol::command::ClientWrite;
 use crate::protocol::kv::{Batched, BatchedOp, Get, Read, WriteRequest, Written};
 use crate::protocol::output::SpanProgress;
-use crate::protocol::peer::{Lane, Request, Response};
+use crate::protocol::peer::Lane;
 use crate::protocol::watch::Scope;
 use crate::raft::Replica;
 use crate::retry::call::ReadDocument;
 use crate::retry::call::{Attempt, Call};
 use crate::retry::{Candidates, Contact, ask_group, matching};
-use crate::rpc::{Caller, Dialer, RpcTarget, Service, distance};
+use crate::rpc::{Caller, Dialer, RpcTarget, Service};
 use crate::settings::Settings;
 use crate::types::deadline::{Deadline, whole_ms};
 use crate::types::error::Error;
 use crate::types::http::members::{GroupChange, MemberBody, MemberChange};
 use crate::types::http::{ReadyBody, ReplicaStatus, Role};
-use crate::types::ids::Index;
 use crate::types::kv::consistency::Consistency;
 use crate::types::kv::scan::{Deleted, Scan, Scanned, Span};
 use crate::types::kv::txn::{Op, Txn};
@@ -40,9 +38,6 @@ use crate::types::kv::write_id::WriteId;
 use crate::types::ring::topology::Member;
 use crate::users::UserStore;
 use crate::watch::{Followed, Hub, Watch, Watcher};
-
-/// How long a follower waits for the entries that a read needs before the leader serves the read.
-const FOLLOWER_READ_TIMEOUT: Duration = Duration::from_millis(100);
 
 pub(crate) struct ForwardingReplica {
     group: Arc<GroupClient>,
@@ -134,27 +129,6 @@ impl GroupClient {
         }
         callers.entry(leader.clone()).or_insert_with_key(open).clone()
     }
-
-    /// The last entry that the leader had applied at some moment after this call began.
-    async fn read_index(&self, leader: Member, deadline: Deadline) -> Result<Index, Error> {
-        let request = Request::ReadIndex { timeout_ms: deadline.left_ms() };
-        match self.caller(&leader.into()).call(&request, deadline).await {
-            Ok(Response::ReadIndex(index)) => index,
-            Ok(other) => Err(Error::unavailable(format!("unexpected reply {other:?}"))),
-            Err(error) => Err(Error::unavailable(error.to_string())),
-        }
-    }
-
-    /// Serves a linearizable follower read: the leader only provides the read index, the entry that
-    /// this replica must have applied.
-    async fn read_here(&self, get: &Get, deadline: Deadline) -> Option<Read> {
-        let leader = self.other_leader()?;
-        let deadline =
-            deadline.at_most(distance::timeout(FOLLOWER_READ_TIMEOUT).min(deadline.left() / 2));
-        let index = self.read_index(leader, deadline).await.ok()?;
-        self.replica.wait_applied(index, deadline).await.ok()?;
-        self.replica.read(get, deadline).await.ok()
-    }
 }
 
 impl Measured for ForwardingReplica {
@@ -167,13 +141,7 @@ impl Measured for ForwardingReplica {
 
 impl Kv for ForwardingReplica {
     async fn get(&self, get: &Get, deadline: Deadline) -> Result<Read, Error> {
-        let deadline = deadline.earlier_by(ROUTE_MARGIN);
-        if get.consistency == Consistency::Linearizable
-            && let Some(read) = self.group.read_here(get, deadline).await
-        {
-            return Ok(read);
-        }
-        self.group.ask(get, deadline).await
+        self.group.ask(get, deadline.earlier_by(ROUTE_MARGIN)).await
     }
 
     async fn write(&self, request: &WriteRequest, deadline: Deadline) -> Result<Written, Error> {

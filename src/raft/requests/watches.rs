@@ -41,8 +41,7 @@ impl Replica {
         }
         let mut batch = self.watch_here(request, deadline).await?;
         if batch.is_empty() && request.served_by != ServedBy::Anyone {
-            let fresh = self.confirm_read(deadline);
-            batch = self.confirm_watch(request, &batch, fresh, deadline).await?;
+            batch = self.confirm_watch(request, &batch, deadline).await?;
         }
         if !batch.is_empty() && request.served_by == ServedBy::OwnFollower {
             self.changes.awaited().send_replace(());
@@ -51,19 +50,17 @@ impl Replica {
         Ok(batch)
     }
 
-    /// Confirms an answer without changes. `fresh` waits until this replica has applied all that
-    /// was committed when it began. The search goes on meanwhile, or the window could pass it.
-    pub(crate) async fn confirm_watch(
+    /// Confirms an answer without changes. The search goes on meanwhile, or the window could pass it.
+    async fn confirm_watch(
         &self,
         request: &WatchRequest,
         nothing: &WatchBatch,
-        fresh: impl Future<Output = Result<(), Error>>,
         deadline: Deadline,
     ) -> Result<WatchBatch, Error> {
         let mut rest = WatchRequest { from: request.from.max(nothing.next), ..request.clone() };
         tokio::select! {
             biased;
-            fresh = fresh => fresh?,
+            confirmed = self.confirm_read(deadline) => confirmed?,
             batch = self.changes.next(&mut rest) => return self.check_batch(batch),
         }
         self.confirmed_changes(&rest, deadline).await
@@ -84,7 +81,7 @@ impl Replica {
 
     /// Returns the changes that `request` asks for. Waits for some, but does not confirm that there
     /// are none.
-    pub(crate) async fn watch_here(
+    async fn watch_here(
         &self,
         request: &WatchRequest,
         deadline: Deadline,
