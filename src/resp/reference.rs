@@ -186,7 +186,7 @@ fn keys(args: &[Bytes]) -> Result<Vec<[Reply; 2]>, CommandError> {
         [Reply::Bulk(key.clone()), statuses(flags.split(' '))]
     });
     let keys: Vec<_> = keys.collect();
-    if keys.is_empty() && command.keys.2 >= 0 {
+    if keys.is_empty() && !command.keys.are_movable() {
         return Err(CommandError::error("The command has no key arguments"));
     }
     Ok(keys)
@@ -215,13 +215,18 @@ fn describe_as(command: &'static Command, name: &'static str) -> Reply {
         (None, None) => (command.arity, command.access),
     };
     // Cluster clients route by these positions. A sharded channel has a slot, too.
-    let Keys(first, last, step) = match name {
-        "spublish" => Keys(1, 1, 1),
+    let keys = match name {
+        "spublish" => Keys::FIRST,
         "ssubscribe" | "sunsubscribe" => Keys::ALL,
         _ if subcommand.is_some() && entry(name).is_some_and(|it| it.syntax.is_empty()) => {
-            Keys::NONE
+            Keys::None
         }
         _ => command.keys,
+    };
+    let (first, last, step) = match keys {
+        Keys::Range { first, last, step } => (first, last, step),
+        Keys::Stored => (1, 1, 1),
+        Keys::None | Keys::Counted { .. } | Keys::Streams => (0, 0, 0),
     };
     let is_in = |category| categories_of(name).contains(&category);
     let flags = [
@@ -230,7 +235,8 @@ fn describe_as(command: &'static Command, name: &'static str) -> Reply {
         is_in("pubsub").then_some("pubsub"),
         (access == Access::Grow).then_some("denyoom"),
         command.timeout.map(|_| "blocking"),
-        (step < 0 || command.has_store_option() || name == "sort_ro").then_some("movablekeys"),
+        (keys.are_movable() || command.has_store_option() || name == "sort_ro")
+            .then_some("movablekeys"),
     ];
     let tips = TIPS.iter().filter(|(_, _, names)| names.split(' ').any(|other| other == name));
     let tips = tips.flat_map(|(request, response, _)| {
@@ -241,9 +247,9 @@ fn describe_as(command: &'static Command, name: &'static str) -> Reply {
         Reply::bulk(name),
         Reply::Integer(arity),
         statuses(flags.into_iter().flatten()),
-        Reply::Integer(first),
-        Reply::Integer(last),
-        Reply::Integer(if step < 0 { first } else { step }),
+        Reply::Integer(first.into()),
+        Reply::Integer(last.into()),
+        Reply::Integer(step.into()),
         statuses(categories_of(name).iter().map(|category| format!("@{category}"))),
         Reply::Set(tips.map(Reply::bulk).collect()),
         Reply::Set(Vec::new()),

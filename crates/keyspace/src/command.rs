@@ -86,32 +86,59 @@ pub enum Run {
     Session,
 }
 
-/// Which arguments are keys: the first, the last, and the distance between two. A negative last one
-/// counts from the end. All are 0 if no argument is a key.
+/// Which arguments are keys. The command's name has the index 0.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct Keys(pub i64, pub i64, pub i64);
+pub enum Keys {
+    /// None.
+    None,
+    /// Those at fixed positions.
+    Range {
+        /// The index of the first key.
+        first: u8,
+        /// The index of the last one; -1 is the last argument.
+        last: i8,
+        /// The distance between two.
+        step: u8,
+    },
+    /// One argument is the number of keys, which follow it.
+    Counted {
+        /// Its index.
+        at: u8,
+        /// The distance between two keys.
+        step: u8,
+    },
+    /// The first argument is a key, the second one the number of other keys, which follow it.
+    Stored,
+    /// The first half of the arguments after `STREAMS`.
+    Streams,
+}
 
 impl Keys {
-    /// No keys.
-    pub const NONE: Self = Self(0, 0, 0);
     /// The first argument.
-    pub const FIRST: Self = Self(1, 1, 1);
+    pub const FIRST: Self = Self::Range { first: 1, last: 1, step: 1 };
+    /// The second argument.
+    pub const SECOND: Self = Self::Range { first: 2, last: 2, step: 1 };
     /// The first two arguments.
-    pub const TWO: Self = Self(1, 2, 1);
+    pub const TWO: Self = Self::Range { first: 1, last: 2, step: 1 };
     /// All arguments.
-    pub const ALL: Self = Self(1, -1, 1);
+    pub const ALL: Self = Self::Range { first: 1, last: -1, step: 1 };
+    /// All but the first argument.
+    pub const ALL_BUT_FIRST: Self = Self::Range { first: 2, last: -1, step: 1 };
+    /// All but the last argument.
+    pub const ALL_BUT_LAST: Self = Self::Range { first: 1, last: -2, step: 1 };
     /// Each key is followed by its value.
-    pub const PAIRS: Self = Self(1, -1, 2);
-    /// The second argument is the number of keys, which follow it.
-    pub const COUNTED: Self = Self(0, 0, -1);
-    /// The first argument is the number of keys, which follow it.
-    pub const NUMBERED: Self = Self(0, 0, -2);
+    pub const PAIRS: Self = Self::Range { first: 1, last: -1, step: 2 };
+    /// The second argument is the number of keys.
+    pub const COUNTED: Self = Self::Counted { at: 2, step: 1 };
+    /// The first argument is the number of keys.
+    pub const NUMBERED: Self = Self::Counted { at: 1, step: 1 };
     /// The same, and each key is followed by its value.
-    pub const NUMBERED_PAIRS: Self = Self(0, 0, -5);
-    /// The first half of the arguments after `STREAMS`.
-    pub const STREAMS: Self = Self(0, 0, -4);
-    /// The first argument is a key, the second one the number of other keys, which follow it.
-    pub const STORED: Self = Self(1, 1, -3);
+    pub const NUMBERED_PAIRS: Self = Self::Counted { at: 1, step: 2 };
+
+    /// Whether the positions depend on the arguments (Redis's flag `movablekeys`).
+    pub fn are_movable(self) -> bool {
+        matches!(self, Self::Counted { .. } | Self::Stored | Self::Streams)
+    }
 }
 
 impl Command {
@@ -189,7 +216,7 @@ impl Command {
     pub(crate) const fn session(name: &'static str, arity: i64, flags: &'static [Flag]) -> Self {
         Self {
             arity,
-            keys: Keys::NONE,
+            keys: Keys::None,
             run: Run::Session,
             flags,
             ..Self::script(name, Access::Read)
@@ -238,11 +265,6 @@ impl Command {
 
     /// The keys among the arguments of a call, without those of options.
     pub fn keys_of<'a>(&self, args: &'a [Bytes]) -> impl Iterator<Item = &'a Bytes> + use<'a> {
-        let Keys(first, last, step) = self.keys;
-        let end =
-            if last < 0 { i64::try_from(args.len()).unwrap_or(i64::MAX) + last } else { last };
-        let [first, end, mut step] =
-            [first, end, step.max(1)].map(|it| usize::try_from(it).unwrap_or(0));
         // The keys whose number is at this index.
         let numbered = |at: usize| {
             let count = args.get(at).and_then(|arg| usize::try_from(integer(arg)?).ok());
@@ -250,15 +272,20 @@ impl Command {
             // With a wrong number, the command fails.
             start..start + count.filter(|count| *count <= args.len() - start).unwrap_or(0)
         };
-        let (other, range) = match self.keys {
-            Keys::COUNTED => (None, numbered(2)),
-            Keys::NUMBERED => (None, numbered(1)),
-            Keys::NUMBERED_PAIRS => {
-                step = 2;
-                (None, 2..2 + 2 * numbered(1).len())
+        let (other, range, step) = match self.keys {
+            Keys::None => (None, 0..0, 1),
+            Keys::Range { first, last, step } => {
+                let distance = usize::from(last.unsigned_abs());
+                let last = if last < 0 { args.len().saturating_sub(distance) } else { distance };
+                (None, first.into()..last + 1, step.into())
             }
-            Keys::STORED => (Some(1), numbered(2)),
-            Keys::STREAMS => {
+            Keys::Counted { at, step } => {
+                let keys = numbered(at.into());
+                let step = usize::from(step);
+                (None, keys.start..keys.start + step * keys.len(), step)
+            }
+            Keys::Stored => (Some(1), numbered(2), 1),
+            Keys::Streams => {
                 let mut at = 1;
                 while let Some(option) = args.get(at).map(|arg| arg.to_ascii_lowercase()) {
                     at += match &option[..] {
@@ -269,10 +296,8 @@ impl Command {
                     };
                 }
                 let start = (at + 1).min(args.len());
-                (None, start..start + (args.len() - start) / 2)
+                (None, start..start + (args.len() - start) / 2, 1)
             }
-            _ if first == 0 => (None, 0..0),
-            _ => (None, first..end + 1),
         };
         other.into_iter().chain(range.step_by(step)).filter_map(|at| args.get(at))
     }

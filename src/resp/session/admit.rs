@@ -256,7 +256,7 @@ impl Session {
         if matches!(command.run, Run::Session) || command.has(Flag::AllKeys) || describes_node {
             return Ok((Source::Local(command), None));
         }
-        if command.keys == Keys::NONE && command.access == Access::Read {
+        if command.keys == Keys::None && command.access == Access::Read {
             return Ok((Source::request(Request::Function(call)), None));
         }
         Ok((Source::Unit, Some(Unit::Call(call))))

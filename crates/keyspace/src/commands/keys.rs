@@ -18,18 +18,18 @@ const EMBEDDED_BYTES_MAX: usize = 44;
 
 pub(super) const COMMANDS: &[Command] = &[
     Command::grow("copy", -3, Keys::TWO, copy),
-    Command::read("dbsize", 1, Keys::NONE, dbsize).flagged(&[Flag::AllKeys]),
+    Command::read("dbsize", 1, Keys::None, dbsize).flagged(&[Flag::AllKeys]),
     Command::write("del", -2, Keys::ALL, del),
     Command::read("exists", -2, Keys::ALL, exists),
-    Command::write("flushall", -1, Keys::NONE, flush).flagged(&[Flag::AllKeys]),
-    Command::write("flushdb", -1, Keys::NONE, flush).flagged(&[Flag::AllKeys]),
-    Command::read("keys", 2, Keys::NONE, keys).flagged(&[Flag::AllKeys]),
+    Command::write("flushall", -1, Keys::None, flush).flagged(&[Flag::AllKeys]),
+    Command::write("flushdb", -1, Keys::None, flush).flagged(&[Flag::AllKeys]),
+    Command::read("keys", 2, Keys::None, keys).flagged(&[Flag::AllKeys]),
     Command::write("move", 3, Keys::FIRST, move_key),
-    Command::read("object", -2, Keys(2, 2, 1), object),
-    Command::read("randomkey", 1, Keys::NONE, randomkey).flagged(&[Flag::AllKeys]),
+    Command::read("object", -2, Keys::SECOND, object),
+    Command::read("randomkey", 1, Keys::None, randomkey).flagged(&[Flag::AllKeys]),
     Command::write("rename", 3, Keys::TWO, rename),
     Command::write("renamenx", 3, Keys::TWO, renamenx),
-    Command::read("scan", -2, Keys::NONE, scan).flagged(&[Flag::AllKeys]),
+    Command::read("scan", -2, Keys::None, scan).flagged(&[Flag::AllKeys]),
     Command::read("touch", -2, Keys::ALL, exists),
     Command::read("type", 2, Keys::FIRST, |db, args| {
         Ok(Reply::Status(type_name(db, &args.key()?)?.into()))

@@ -31,10 +31,10 @@ pub(super) const COMMANDS: &[Command] = &[
     })
     .blocking(blmpop_timeout)
     .flagged(&[Flag::Pops]),
-    Command::write("blpop", -3, Keys(1, -2, 1), |db, args| blocking_pop(db, args, End::Left))
+    Command::write("blpop", -3, Keys::ALL_BUT_LAST, |db, args| blocking_pop(db, args, End::Left))
         .blocking(last_timeout)
         .flagged(&[Flag::Pops]),
-    Command::write("brpop", -3, Keys(1, -2, 1), |db, args| blocking_pop(db, args, End::Right))
+    Command::write("brpop", -3, Keys::ALL_BUT_LAST, |db, args| blocking_pop(db, args, End::Right))
         .blocking(last_timeout)
         .flagged(&[Flag::Pops]),
     Command::grow("brpoplpush", 4, Keys::TWO, |db, args| {

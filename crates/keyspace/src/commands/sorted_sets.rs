@@ -28,9 +28,9 @@ pub(super) const COMMANDS: &[Command] = &[
         MultiPop::parse_blocking(args)?.0.run(db, args)
     })
     .blocking(|args| Ok(Some(MultiPop::parse_blocking(args)?.1))),
-    Command::write("bzpopmax", -3, Keys(1, -2, 1), |db, args| bzpop(db, args, ScoreEnd::Max))
+    Command::write("bzpopmax", -3, Keys::ALL_BUT_LAST, |db, args| bzpop(db, args, ScoreEnd::Max))
         .blocking(last_timeout),
-    Command::write("bzpopmin", -3, Keys(1, -2, 1), |db, args| bzpop(db, args, ScoreEnd::Min))
+    Command::write("bzpopmin", -3, Keys::ALL_BUT_LAST, |db, args| bzpop(db, args, ScoreEnd::Min))
         .blocking(last_timeout),
     Command::grow("zadd", -4, Keys::FIRST, |db, args| zadd(db, args, false)),
     Command::read("zcard", 2, Keys::FIRST, |db, args| {
@@ -38,13 +38,13 @@ pub(super) const COMMANDS: &[Command] = &[
     }),
     Command::read("zcount", 4, Keys::FIRST, |db, args| ranges::count(db, args, By::Score)),
     Command::read("zdiff", -3, Keys::NUMBERED, |db, args| algebra::read(db, args, ZsetOp::Diff)),
-    Command::grow("zdiffstore", -4, Keys::STORED, |db, args| {
+    Command::grow("zdiffstore", -4, Keys::Stored, |db, args| {
         algebra::store(db, args, ZsetOp::Diff)
     }),
     Command::grow("zincrby", 4, Keys::FIRST, |db, args| zadd(db, args, true)),
     Command::read("zinter", -3, Keys::NUMBERED, |db, args| algebra::read(db, args, ZsetOp::Inter)),
     Command::read("zintercard", -3, Keys::NUMBERED, algebra::zintercard),
-    Command::grow("zinterstore", -4, Keys::STORED, |db, args| {
+    Command::grow("zinterstore", -4, Keys::Stored, |db, args| {
         algebra::store(db, args, ZsetOp::Inter)
     }),
     Command::read("zlexcount", 4, Keys::FIRST, |db, args| ranges::count(db, args, By::Lex)),
@@ -89,7 +89,7 @@ pub(super) const COMMANDS: &[Command] = &[
         score(db, db.get(&args.key()?)?, args.bytes()?)
     }),
     Command::read("zunion", -3, Keys::NUMBERED, |db, args| algebra::read(db, args, ZsetOp::Union)),
-    Command::grow("zunionstore", -4, Keys::STORED, |db, args| {
+    Command::grow("zunionstore", -4, Keys::Stored, |db, args| {
         algebra::store(db, args, ZsetOp::Union)
     }),
 ];

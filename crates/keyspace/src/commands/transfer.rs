@@ -20,7 +20,7 @@ pub(super) const COMMANDS: &[Command] = &[
     Command::read("dump", 2, Keys::FIRST, dump),
     Command::grow("restore", -4, Keys::FIRST, restore),
     Command::grow("restore-asking", -4, Keys::FIRST, restore),
-    Command::grow("sage.checkpoint", 4, Keys::NONE, checkpoint),
+    Command::grow("sage.checkpoint", 4, Keys::None, checkpoint),
 ];
 
 fn dump(db: &mut Keyspace<'_>, args: &mut Args<'_>) -> Result<Reply> {

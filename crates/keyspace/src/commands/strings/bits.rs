@@ -20,7 +20,7 @@ pub(crate) const COMMANDS: &[Command] = &[
     Command::read("bitcount", -2, Keys::FIRST, bitcount),
     Command::grow("bitfield", -2, Keys::FIRST, |db, args| bitfield(db, args, Access::Grow)),
     Command::read("bitfield_ro", -2, Keys::FIRST, |db, args| bitfield(db, args, Access::Read)),
-    Command::grow("bitop", -4, Keys(2, -1, 1), bitop),
+    Command::grow("bitop", -4, Keys::ALL_BUT_FIRST, bitop),
     Command::read("bitpos", -3, Keys::FIRST, bitpos),
     Command::read("getbit", 3, Keys::FIRST, |db, args| {
         let key = args.key()?;
