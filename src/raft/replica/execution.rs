@@ -7,8 +7,20 @@
 //!
 //! Most jobs take microseconds, and run in this task. One that takes longer is rolled back, and
 //! runs again on another thread, so that reads and connections need not wait for it.
+//!
+//! Between rounds, the task is in one [`Phase`]:
+//!
+//! ```text
+//!             a job               the CPU is saturated
+//!   Idle ─────────────▶ Active ────────────────────────▶ Batching
+//!     ▲                  │   ▲                              │
+//!     └──────────────────┘   └──────────────────────────────┘
+//!     no job is parked, and    the window ends, and the
+//!     no batch is in flight    batch is proposed
+//! ```
 
 use std::collections::{BTreeSet, VecDeque};
+use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 use std::{iter, mem};
@@ -22,14 +34,16 @@ use tokio::sync::{mpsc, oneshot};
 use tokio::task::yield_now;
 use tokio::time::{MissedTickBehavior, interval, sleep_until, timeout};
 
-use crate::executor::{Executed, Executor, Inputs, Job, TimeLimit, Woken};
-use crate::limits::{BATCH_COMMANDS_MAX, EXECUTION_TIME_MAX, INLINE_TIME_MAX, REQUEST_TIMEOUT_MAX};
+use crate::executor::{Executed, Executor, Job, Woken};
+use crate::limits::{BATCH_COMMANDS_MAX, REQUEST_TIMEOUT_MAX};
 use crate::planted::{self, Bug};
 use crate::protocol::command::{Action, Batch, Outcome};
 use crate::raft::adapter::type_config::{ResultSender, TypeConfig};
 use crate::raft::replica::Replica;
 use crate::raft::replica::chain::{Chain, ChainState};
-use crate::raft::replica::proposals::{JobAnswer, JobQueues, QueuedJob};
+use crate::raft::replica::proposals::{
+    JobAnswer, JobQueues, QueuedJob, blocking_limit, inline_limit,
+};
 use crate::raft::shared::batch_window::BatchWindow;
 use crate::raft::shared::cpu_pressure;
 use crate::raft::shared::mailboxes::Letter;
@@ -37,7 +51,7 @@ use crate::rpc::Gatherer;
 use crate::store::apply::ApplyVerdict;
 use crate::store::blocking::blocking;
 use crate::types::deadline::Deadline;
-use crate::types::error::{Error, Space};
+use crate::types::error::Error;
 use crate::types::host;
 use crate::types::ids::Index;
 use crate::types::key::Key;
@@ -63,7 +77,11 @@ struct BatchWaiter {
 
 type AnswerSender = oneshot::Sender<Result<JobAnswer, Error>>;
 
-struct Task {
+/// Raft has stopped, and so the task ends.
+struct Stopped;
+
+struct ExecutionTask {
+    phase: Phase,
     replica: Replica,
     executor: Executor,
     window: BatchWindow,
@@ -99,8 +117,8 @@ enum Phase {
 
 /// Executes jobs until the replica stops.
 pub(crate) async fn run(replica: Replica, queues: JobQueues<mpsc::Receiver<QueuedJob>>) {
-    let JobQueues { mut urgent, mut normal } = queues;
-    let mut task = Task {
+    let mut task = ExecutionTask {
+        phase: Phase::Idle,
         executor: Executor::new(host::random(), Some(replica.changes.history())),
         window: BatchWindow::new(Arc::clone(&replica.counters.proposals)),
         chain: new_chain(),
@@ -108,55 +126,23 @@ pub(crate) async fn run(replica: Replica, queues: JobQueues<mpsc::Receiver<Queue
         parked: ParkedJobs::default(),
         replica,
     };
-    let mut is_saturated = cpu_pressure::detector();
-    let mut ticks = interval(TICK);
-    ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
-    let mut phase = Phase::Idle;
-    let mut round = Vec::new();
-    let mut gatherer = Gatherer::default();
-    loop {
-        let open_until = if let Phase::Batching { until } = phase { Some(until) } else { None };
-        tokio::select! {
-            biased;
-            _ = ticks.tick(), if phase != Phase::Idle => task.expire(),
-            first = async { tokio::select! { biased; it = urgent.recv() => it, it = normal.recv() => it } } => {
-                let Some(first) = first else { return };
-                // The reply to a step waits for no batch.
-                if !matches!(*first.job, Job::Step(_)) {
-                    gatherer.gather(|| urgent.len() + normal.len()).await;
-                }
-                round.push(first);
-            }
-            Some(()) = OptionFuture::from(open_until.map(sleep_until)) => {}
-        }
-        round.extend(queued(&mut urgent).chain(queued(&mut normal)));
-        let has_work = !round.is_empty() || !task.parked.jobs.is_empty();
-        if has_work && task.round(&mut round, &mut urgent).await.is_none() {
-            return;
-        }
-        // Parked jobs may be waiting for a transaction in the batch.
-        let may_wait = || task.parked.jobs.is_empty() && is_saturated();
-        let size = task.waiters.iter().map(|waiter| waiter.clients).sum();
-        let is_open = size > 0 || open_until.is_some();
-        if is_open && let Some(until) = task.window.wait_until(size, may_wait) {
-            phase = Phase::Batching { until };
-            continue;
-        }
-        if task.submit().await.is_none() {
-            return;
-        }
-        let has_batches = task.chain.borrow_watched().is_busy() && task.replica.group.leads();
-        phase = if has_work || has_batches { Phase::Active } else { Phase::Idle };
-        if phase == Phase::Idle {
-            // The tip would keep replaced values alive.
-            task.executor.release_tip();
-            task.chain = new_chain();
-        }
-    }
+    let Err(Stopped) = task.serve(queues).await;
 }
 
 fn new_chain() -> WatchSenderOf<TypeConfig, Chain> {
     TypeConfig::watch_channel(Chain::default()).0
+}
+
+/// Waits for a job, and prefers an urgent one.
+async fn next_job(
+    urgent: &mut mpsc::Receiver<QueuedJob>,
+    normal: &mut mpsc::Receiver<QueuedJob>,
+) -> Result<QueuedJob, Stopped> {
+    tokio::select! {
+        biased;
+        job = urgent.recv() => job.ok_or(Stopped),
+        job = normal.recv() => job.ok_or(Stopped),
+    }
 }
 
 /// The jobs that a queue has now.
@@ -175,13 +161,74 @@ fn holds_locks(proposal: &QueuedJob) -> bool {
     )
 }
 
-impl Task {
-    /// Executes new jobs, and parked ones whose keys are free. Returns `None` if Raft has stopped.
+impl ExecutionTask {
+    /// Waits for what the phase needs, executes a round, and enters the next phase.
+    async fn serve(
+        &mut self,
+        JobQueues { mut urgent, mut normal }: JobQueues<mpsc::Receiver<QueuedJob>>,
+    ) -> Result<Infallible, Stopped> {
+        let mut is_saturated = cpu_pressure::detector();
+        let mut ticks = interval(TICK);
+        ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        let mut round = Vec::new();
+        let mut gatherer = Gatherer::default();
+        loop {
+            let open_until = match self.phase {
+                Phase::Batching { until } => Some(until),
+                Phase::Idle | Phase::Active => None,
+            };
+            tokio::select! {
+                biased;
+                _ = ticks.tick(), if self.phase != Phase::Idle => self.expire(),
+                first = next_job(&mut urgent, &mut normal) => {
+                    let first = first?;
+                    // The reply to a step waits for no batch.
+                    if !matches!(*first.job, Job::Step(_)) {
+                        gatherer.gather(|| urgent.len() + normal.len()).await;
+                    }
+                    round.push(first);
+                }
+                Some(()) = OptionFuture::from(open_until.map(sleep_until)) => {}
+            }
+            round.extend(queued(&mut urgent).chain(queued(&mut normal)));
+            let has_work = !round.is_empty() || !self.parked.jobs.is_empty();
+            if has_work {
+                self.round(&mut round, &mut urgent).await?;
+            }
+            self.phase = self.end_round(has_work, &mut is_saturated).await?;
+        }
+    }
+
+    /// Proposes the batch, unless it should wait for more jobs. Returns the next phase.
+    async fn end_round(
+        &mut self,
+        had_work: bool,
+        mut is_saturated: impl FnMut() -> bool,
+    ) -> Result<Phase, Stopped> {
+        // Parked jobs may be waiting for a transaction in the batch.
+        let may_wait = || self.parked.jobs.is_empty() && is_saturated();
+        let size = self.waiters.iter().map(|waiter| waiter.clients).sum();
+        let is_open = size > 0 || matches!(self.phase, Phase::Batching { .. });
+        if is_open && let Some(until) = self.window.wait_until(size, may_wait) {
+            return Ok(Phase::Batching { until });
+        }
+        self.submit().await?;
+        let has_batches = self.chain.borrow_watched().is_busy() && self.replica.group.leads();
+        if had_work || has_batches {
+            return Ok(Phase::Active);
+        }
+        // The tip would keep replaced values alive.
+        self.executor.release_tip();
+        self.chain = new_chain();
+        Ok(Phase::Idle)
+    }
+
+    /// Executes new jobs, and parked ones whose keys are free.
     async fn round(
         &mut self,
         proposals: &mut Vec<QueuedJob>,
         urgent: &mut mpsc::Receiver<QueuedJob>,
-    ) -> Option<()> {
+    ) -> Result<(), Stopped> {
         self.rebase().await?;
         let may_unlock =
             mem::take(&mut self.parked.may_be_free) || proposals.iter().any(holds_locks);
@@ -203,15 +250,15 @@ impl Task {
             self.run_parked(&mut started).await?;
         }
         self.executor.suspend();
-        Some(())
+        Ok(())
     }
 
-    async fn run_parked(&mut self, started: &mut Instant) -> Option<()> {
+    async fn run_parked(&mut self, started: &mut Instant) -> Result<(), Stopped> {
         self.parked.wanted.clear();
         for (proposal, keys) in mem::take(&mut self.parked.jobs) {
             self.run(proposal, keys, started).await?;
         }
-        Some(())
+        Ok(())
     }
 
     /// Executes a job that has waited for `keys`, and then the jobs that writes owe.
@@ -220,7 +267,7 @@ impl Task {
         proposal: QueuedJob,
         keys: BTreeSet<Key>,
         started: &mut Instant,
-    ) -> Option<()> {
+    ) -> Result<(), Stopped> {
         self.pace(started).await?;
         self.execute(proposal, keys).await?;
         while let Some(job) = self.executor.owed_job() {
@@ -229,11 +276,11 @@ impl Task {
                 self.execute_now(&Arc::new(job)).await?;
             }
         }
-        Some(())
+        Ok(())
     }
 
     /// Interrupts a round that has run for long since `started`, or has changed much.
-    async fn pace(&mut self, started: &mut Instant) -> Option<()> {
+    async fn pace(&mut self, started: &mut Instant) -> Result<(), Stopped> {
         if self.executor.must_rebase() || host::now() - *started > BATCH_TIME_MAX {
             self.submit().await?;
             self.executor.suspend();
@@ -241,12 +288,12 @@ impl Task {
             self.rebase().await?;
             *started = host::now();
         }
-        Some(())
+        Ok(())
     }
 
     /// Starts a new chain on the applied state if that is possible or necessary, and otherwise
-    /// continues the current one. Returns `None` if Raft has stopped.
-    async fn rebase(&mut self) -> Option<()> {
+    /// continues the current one.
+    async fn rebase(&mut self) -> Result<(), Stopped> {
         let has_batches = match self.chain.borrow_watched().state() {
             ChainState::Pipelining if !planted::bug(Bug::LoseJobs) => true,
             ChainState::Pipelining | ChainState::Applied => !self.waiters.is_empty(),
@@ -254,7 +301,7 @@ impl Task {
         };
         if has_batches && !self.executor.must_rebase() {
             self.replica.state.read(|applied| self.executor.resume(applied));
-            return Some(());
+            return Ok(());
         }
         self.submit().await?;
         let mut chain = self.chain.subscribe();
@@ -270,13 +317,17 @@ impl Task {
             self.chain = new_chain();
         }
         self.executor.rebase(self.replica.state.frozen());
-        Some(())
+        Ok(())
     }
 
     /// Executes a job, or parks it. It has waited for `keys` before.
-    async fn execute(&mut self, mut proposal: QueuedJob, mut keys: BTreeSet<Key>) -> Option<()> {
+    async fn execute(
+        &mut self,
+        mut proposal: QueuedJob,
+        mut keys: BTreeSet<Key>,
+    ) -> Result<(), Stopped> {
         if proposal.sender.is_closed() || proposal.claim.take().is_some_and(|it| !it.take()) {
-            return Some(());
+            return Ok(());
         }
         let group = &self.replica.group;
         let executed = if !group.leads() {
@@ -299,11 +350,11 @@ impl Task {
                 keys.extend(more);
                 self.parked.wanted.extend(keys.iter().cloned());
                 self.parked.jobs.push_back((proposal, keys));
-                return Some(());
+                return Ok(());
             }
             Executed::Logged(index, outcome) if reads_tip(&proposal.job) => {
                 proposal.sender.send(Ok(JobAnswer::Applied(index, outcome, None))).ok();
-                return Some(());
+                return Ok(());
             }
             _ => proposal,
         };
@@ -313,7 +364,7 @@ impl Task {
             self.submit().await?;
             timeout(PAUSE_MAX, pause).await.ok();
         }
-        Some(())
+        Ok(())
     }
 
     /// Answers a job, now or when its batch is applied.
@@ -400,21 +451,22 @@ impl Task {
         });
     }
 
-    async fn execute_now(&mut self, job: &Arc<Job>) -> Option<Executed> {
+    async fn execute_now(&mut self, job: &Arc<Job>) -> Result<Executed, Stopped> {
         let executed = self.executor.execute(job, &self.replica.inputs(inline_limit()));
         self.answer_woken();
         if !matches!(executed, Executed::Slow) {
-            return Some(executed);
+            return Ok(executed);
         }
         self.submit().await?;
         let mut executor = mem::take(&mut self.executor);
         let job = Arc::clone(job);
         let inputs = self.replica.inputs(blocking_limit());
-        let (executed, executor) =
-            blocking(move || (executor.execute(&job, &inputs), executor)).await.ok()?;
+        let (executed, executor) = blocking(move || (executor.execute(&job, &inputs), executor))
+            .await
+            .map_err(|_| Stopped)?;
         self.executor = executor;
         self.answer_woken();
-        Some(executed)
+        Ok(executed)
     }
 
     /// Ends the subtransactions that block parked jobs for too long, and the jobs whose deadline
@@ -435,8 +487,8 @@ impl Task {
         }
     }
 
-    /// Proposes all batches to Raft. Returns `None` if Raft has stopped.
-    async fn submit(&mut self) -> Option<()> {
+    /// Proposes all batches to Raft.
+    async fn submit(&mut self) -> Result<(), Stopped> {
         for batch in self.executor.take_batches() {
             let count =
                 self.waiters.iter().take_while(|waiter| waiter.index == batch.index).count();
@@ -456,9 +508,15 @@ impl Task {
                 chain.proposed();
                 true
             });
-            self.replica.group.raft.client_write_ff(batch, Some(sender)).await.ok()?;
+            self.replica
+                .group
+                .raft
+                .client_write_ff(batch, Some(sender))
+                .await
+                .map_err(|_| Stopped)?;
             let replica = self.replica.clone();
             let chain = self.chain.clone();
+            // A task of its own, because this one may wait for the chain, or for a slow job.
             self.replica.spawn(async move {
                 let Ok((result, progress)) = result.await else { return };
                 let verdict =
@@ -484,7 +542,7 @@ impl Task {
                 }
             });
         }
-        Some(())
+        Ok(())
     }
 }
 
@@ -501,35 +559,7 @@ fn has_no_effects(batch: &Batch) -> bool {
         .all(|it| matches!(&it.action, Action::Commit(it) if it.effects.is_empty()))
 }
 
-/// The time limit of work that starts now on a thread of the runtime.
-pub(crate) fn inline_limit() -> TimeLimit {
-    TimeLimit::Inline(Instant::now() + INLINE_TIME_MAX)
-}
-
-/// The time limit of work that starts now on a thread of its own.
-pub(crate) fn blocking_limit() -> TimeLimit {
-    TimeLimit::Blocking(Instant::now() + EXECUTION_TIME_MAX)
-}
-
 impl Replica {
-    /// The inputs of a request that executes now.
-    pub(crate) fn inputs(&self, limit: TimeLimit) -> Inputs {
-        let full = match self.memory_budget.check() {
-            _ if self.storage.reserve.refuses_puts() => Some(Space::Disk),
-            Err(Error::NoCapacity(space)) => Some(space),
-            _ => None,
-        };
-        let now = self.time.now();
-        Inputs {
-            wall_ms: now.wall_ms,
-            group_ms: now.group_ms(),
-            seed: host::seed(),
-            full,
-            headroom: self.memory_budget.headroom(),
-            limit,
-        }
-    }
-
     fn write_failed(&self, error: ClientWriteError<TypeConfig>) -> Error {
         match error {
             ClientWriteError::ForwardToLeader(forward) => self.group.not_leader(&forward),

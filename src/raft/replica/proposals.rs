@@ -1,12 +1,15 @@
-//! Submits jobs to the executor's task, and waits until their batches are applied.
+//! Submits jobs to the executor's task, and waits until their batches are applied. Also
+//! provides the inputs of their execution.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
+use std::time::Instant;
 
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::timeout_at;
 
-use crate::executor::Job;
+use crate::executor::{Inputs, Job, TimeLimit};
+use crate::limits::{EXECUTION_TIME_MAX, INLINE_TIME_MAX};
 use crate::logs::SlowLines;
 use crate::protocol::command::{Action, Outcome};
 use crate::protocol::cross_shard::StepReply;
@@ -14,7 +17,7 @@ use crate::protocol::versions;
 use crate::raft::adapter::type_config::CommitTimes;
 use crate::raft::replica::Replica;
 use crate::types::deadline::Deadline;
-use crate::types::error::Error;
+use crate::types::error::{Error, Space};
 use crate::types::host;
 use crate::types::ids::Index;
 
@@ -196,5 +199,35 @@ impl Replica {
             }
         };
         answer.map_err(|_| Error::outcome_unknown("the replica has stopped"))?
+    }
+}
+
+/// The time limit of work that starts now on a thread of the runtime.
+pub(crate) fn inline_limit() -> TimeLimit {
+    TimeLimit::Inline(Instant::now() + INLINE_TIME_MAX)
+}
+
+/// The time limit of work that starts now on a thread of its own.
+pub(crate) fn blocking_limit() -> TimeLimit {
+    TimeLimit::Blocking(Instant::now() + EXECUTION_TIME_MAX)
+}
+
+impl Replica {
+    /// The inputs of a request that executes now.
+    pub(crate) fn inputs(&self, limit: TimeLimit) -> Inputs {
+        let full = match self.memory_budget.check() {
+            _ if self.storage.reserve.refuses_puts() => Some(Space::Disk),
+            Err(Error::NoCapacity(space)) => Some(space),
+            _ => None,
+        };
+        let now = self.time.now();
+        Inputs {
+            wall_ms: now.wall_ms,
+            group_ms: now.group_ms(),
+            seed: host::seed(),
+            full,
+            headroom: self.memory_budget.headroom(),
+            limit,
+        }
     }
 }

@@ -19,7 +19,7 @@ use crate::protocol::kv::{Acks, Written};
 use crate::protocol::output::{Output, PipelineReply};
 use crate::protocol::redis::{Pipeline, Query, RedisClient, Unit};
 use crate::raft::replica::Replica;
-use crate::raft::replica::execution::{blocking_limit, inline_limit};
+use crate::raft::replica::proposals::{blocking_limit, inline_limit};
 use crate::raft::requests::reads::position;
 use crate::raft::requests::writes::applied;
 use crate::store::blocking::blocking;
