@@ -54,6 +54,6 @@ pub use sagedb_common::{limits, planted, program, protocol, settings, tls};
 pub use sagedb_rpc as rpc;
 pub use sagedb_types as types;
 
-use sagedb_common::{documents, logs, panics, runtime, users};
+use sagedb_common::{documents, invariant, logs, panics, runtime, users};
 use sagedb_migrate as migrate;
 use sagedb_scripts as scripts;

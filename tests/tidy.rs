@@ -14,6 +14,7 @@ const LAYERS: &[&str] = &[
     "logs",
     "metrics",
     "planted",
+    "invariants",
     "tls",
     "documents",
     "settings",

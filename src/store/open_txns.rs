@@ -9,6 +9,7 @@ use std::sync::Arc;
 use imbl::OrdMap;
 use serde::{Deserialize, Serialize};
 
+use crate::invariant;
 use crate::limits::{OLD_TXNS_MAX, OPEN_TXNS_MAX};
 use crate::protocol::backup::FrozenTxns;
 use crate::protocol::cross_shard::{Decided, OldTxns, Prepared, TxnId};
@@ -133,6 +134,11 @@ impl OpenTxns {
 
     /// Records a prepared transaction and locks its keys.
     pub(in crate::store) fn prepare(&mut self, txn: TxnId, prepared: Arc<Prepared>) {
+        invariant!(!self.has_prepared(&txn), "transaction {txn:?} is prepared twice");
+        invariant!(
+            !self.conflicts_with(&prepared),
+            "transaction {txn:?} takes the lock of another"
+        );
         for key in prepared.written() {
             self.locks.insert(key.clone(), Lock::Write(txn));
         }
@@ -144,10 +150,21 @@ impl OpenTxns {
         self.prepared.insert(txn, prepared);
     }
 
+    /// Whether another transaction has a lock that this one needs.
+    fn conflicts_with(&self, prepared: &Prepared) -> bool {
+        prepared.written().any(|key| self.locks(key))
+            || prepared.read.iter().any(|key| self.may_write(key))
+    }
+
     /// Releases the locks of a transaction and returns what it prepared; `None` if it has already
     /// finished.
     pub(in crate::store) fn finish(&mut self, txn: TxnId) -> Option<Arc<Prepared>> {
         let prepared = self.prepared.remove(&txn)?;
+        invariant!(
+            prepared.written().all(|key| self.locks.get(key) == Some(&Lock::Write(txn)))
+                && prepared.read.iter().all(|key| self.locks(key)),
+            "transaction {txn:?} has lost a lock before its end"
+        );
         for key in prepared.written() {
             self.locks.remove(key);
         }
@@ -157,12 +174,14 @@ impl OpenTxns {
                 _ => drop(self.locks.remove(key)),
             }
         }
+        invariant!(!self.prepared.is_empty() || self.locks.is_empty(), "{txn:?} leaves a lock");
         Some(prepared)
     }
 
     /// Records a decision.
     pub(in crate::store) fn decide(&mut self, write: SessionWriteId, decided: Decided) {
-        self.decided.insert(write, decided);
+        let earlier = self.decided.insert(write, decided);
+        invariant!(earlier.is_none(), "the transaction of write {write:?} is decided twice");
     }
 
     /// The decision recorded under this write id.
@@ -195,12 +214,13 @@ impl OpenTxns {
         }
         match record {
             OpenTxn::Prepared(txn, prepared) => {
-                let conflicts = prepared.written().any(|key| self.locks(key))
-                    || prepared.read.iter().any(|key| self.may_write(key));
-                if conflicts || self.prepared.contains_key(&txn) {
+                if self.conflicts_with(&prepared) || self.prepared.contains_key(&txn) {
                     return Err("two transactions have locked a key");
                 }
                 self.prepare(txn, prepared);
+            }
+            OpenTxn::Decided(write, _) if self.decided.contains_key(&write) => {
+                return Err("a transaction has two decisions");
             }
             OpenTxn::Decided(write, decided) => self.decide(write, decided),
         }

@@ -2,6 +2,7 @@
 //! processes. `docs/architecture.md` lists the layers.
 
 pub mod documents;
+pub mod invariants;
 pub mod limits;
 pub mod logs;
 pub mod panics;

@@ -214,6 +214,11 @@ pub const fn bug(_: Bug) -> bool {
     false
 }
 
+/// Whether a bug that breaks a promise is switched on.
+pub fn is_broken() -> bool {
+    Bug::ALL.iter().any(|planted| *planted != Bug::NextVersion && bug(*planted))
+}
+
 /// Does nothing without the feature `planted-bugs`.
 #[cfg(not(feature = "planted-bugs"))]
 pub const fn plant() -> Result<(), String> {

@@ -341,6 +341,10 @@ impl<P: Peers> TxnAttempt<P> {
         positions: Predecessors,
         result: &Result<Output, Decline>,
     ) -> Result<Written, Error> {
+        let votes = positions.0.len();
+        let others = prepared.len();
+        assert!(votes == others, "a decision after {votes} of {others} participants have prepared");
+        assert!(self.declared.is_empty(), "a decision before {:?} are locked", self.declared);
         let keyed = self.key.clone().map(|key| (key, result.clone()));
         let reply =
             self.end_subtxn(&self.deciding, Phase::Decide { prepared: positions, keyed }).await;

@@ -24,6 +24,7 @@ use std::time::Duration;
 
 use parking_lot::RwLock;
 
+use crate::invariant;
 use crate::planted::{self, Bug};
 use crate::protocol::log::Payload;
 use crate::protocol::peer::{Append, AppendReply};
@@ -81,7 +82,9 @@ impl LeaderLease {
     /// Records a new vote of this replica, before anything depends on it. `last` ends its log.
     pub(crate) fn voting(&self, vote: Vote, last: Option<LogId>) {
         let mut state = self.state.write();
-        state.leadership = None;
+        if let Some(Leadership { vote: old, .. }) = state.leadership.take() {
+            invariant!(vote.term >= old.term, "a leader with {old:?} goes back to {vote:?}");
+        }
         state.voted_ms =
             (!vote.committed && vote.node != self.node).then(|| self.clock.steady_ms());
         if !vote.committed || vote.node != self.node {
@@ -126,6 +129,7 @@ impl LeaderLease {
             AppendReply::Success | AppendReply::Partial { .. } => {}
             AppendReply::Conflict | AppendReply::HigherVote(_) => return,
         }
+        invariant!(follower != self.node, "leader {follower} counts its own reply");
         let mut state = self.state.write();
         if let Some(leadership) = state.leadership.as_mut().filter(|it| it.vote == stamp.vote) {
             let newest = leadership.acknowledged_ms.entry(follower).or_default();
@@ -165,6 +169,11 @@ impl LeaderLease {
         let is_voter = voters.iter().any(|set| set.contains(&self.node));
         let is_valid =
             is_voter && last.index >= leadership.sent_membership && voters.iter().all(is_quorum);
+        invariant!(
+            !is_valid || now_ms >= state.commit_from_ms || voters.iter().all(|set| set.len() == 1),
+            "entry {last} is committed at {now_ms} ms, before older leases end at {} ms",
+            state.commit_from_ms
+        );
         is_valid.then_some(last.index.max(state.sent_commit))
     }
 }
@@ -230,10 +239,11 @@ mod tests {
         (LeaderLease::new(OWN.node, Arc::<ManualClock>::clone(&clock)), clock)
     }
 
-    /// Node 1, elected and acknowledged by node 2 at the time 0.
+    /// Node 1, elected after a handover, and acknowledged by node 2 at the time 0.
     fn leader() -> (LeaderLease, Arc<ManualClock>) {
         let (lease, clock) = follower();
-        lease.voting(OWN, None);
+        lease.released_by(EARLIER);
+        lease.voting(OWN, Some(id(EARLIER, 8)));
         lease.answered(NodeId(2), lease.sending(&heartbeat(OWN)), &AppendReply::Success);
         (lease, clock)
     }
@@ -284,7 +294,8 @@ mod tests {
 
     #[test]
     fn a_release_is_final_and_counts_only_after_the_leaders_own_wait() {
-        let (lease, clock) = leader();
+        let (lease, clock) = follower();
+        lease.voting(OWN, None);
         assert!(!lease.release(OWN));
         lease.answered(NodeId(2), lease.sending(&heartbeat(OWN)), &AppendReply::Success);
         assert_eq!(lease.read_index(&state(id(OWN, 9), THREE)), None);

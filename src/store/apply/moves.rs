@@ -6,6 +6,7 @@ use std::sync::Arc;
 use keyspace::chunk::CorruptChunks;
 use keyspace::effect::Predecessors;
 
+use crate::invariant;
 use crate::limits::{DELETED_KEYS_MAX, GROUPS_MAX, LOOKED_KEYS_MAX};
 use crate::planted::{self, Bug};
 use crate::protocol::command::Refusal;
@@ -60,8 +61,24 @@ pub(super) fn step(state: &mut State, step: &MoveStep) -> Result<(), Refusal> {
         }
     };
     stepped.ok_or(Refusal::NotNow)?;
+    assert_disjoint(state, &moves);
     keep(state, moves);
     Ok(())
+}
+
+/// A range is served, arrives, is handed over, or is deleted; never two of these. Otherwise it would
+/// have two owners, or lose its keys.
+fn assert_disjoint(state: &State, moves: &Moves) {
+    let incoming = moves.incoming.iter().map(|incoming| ("incoming", &incoming.ranges));
+    let handed_over = moves.handed_over.iter().map(|handed| ("handed over", &handed.ranges));
+    let mut others = owned(state).to_vec();
+    for (role, ranges) in incoming.chain(handed_over).chain([("deleted", &moves.to_delete)]) {
+        if !ranges.0.is_empty() {
+            let both = intersection(&others, &ranges.0);
+            invariant!(both.is_empty(), "the ranges {both:?} are {role}, but still in use");
+            others = union(&others, &ranges.0);
+        }
+    }
 }
 
 /// The entry of another group without which a step would give a range two owners, or none.
@@ -286,6 +303,8 @@ pub(super) fn delete_some(state: &mut State) {
         moves.to_delete = Ranges::default();
     }
     for key in &away {
+        invariant!(!contains(owned(state), state.token(key)), "a move deletes the owned key {key}");
+        invariant!(!state.open_txns.locks(key), "a move deletes the locked key {key}");
         state.map.remove(key);
     }
     keep(state, moves);

@@ -11,6 +11,7 @@ use imbl::{OrdMap, OrdSet};
 use xxhash_rust::xxh3::xxh3_64;
 
 use super::Remembered;
+use crate::invariant;
 use crate::limits::{
     IDEMPOTENCY_KEPT, IDEMPOTENCY_KEPT_MIN, IDEMPOTENCY_KEYS_MAX, IDEMPOTENCY_KEYS_SPARED,
     MOVED_ITEMS_MAX, TXN_KEYS_MAX,
@@ -90,6 +91,9 @@ impl IdempotencyKeys {
         self.bytes += kept.bytes();
         self.by_age.insert((kept.since, kept.named.key.clone()));
         self.kept.insert(kept.named.key.clone(), kept);
+        let kept = self.kept.len();
+        let indexed = self.by_age.len();
+        invariant!(kept == indexed, "{kept} idempotency keys, but {indexed} in the index by age");
     }
 
     /// Forgets the tokens of all records, which then follow every range that moves.

@@ -14,6 +14,7 @@ mod tests;
 use imbl::OrdMap;
 use serde::{Deserialize, Serialize};
 
+use crate::invariant;
 use crate::limits::{
     KEY_ANSWER_BYTES_MAX, REMEMBERED_OVERHEAD_BYTES, SESSION_ANSWER_BYTES_MAX,
     TXN_ANSWERS_BYTES_MAX,
@@ -104,6 +105,8 @@ impl Dedup {
         applied: Applied,
         now: TimestampMs,
     ) {
+        let is_duplicate = matches!(self.keys.look_up(&named, now), Some(Outcome::Applied(_)));
+        invariant!(!is_duplicate, "the write with the key {:?} takes effect twice", named.key);
         self.keys.purge(now);
         self.keys.add(KeyedWrite { named, since: now, applied });
     }

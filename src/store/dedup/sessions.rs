@@ -11,6 +11,7 @@
 use imbl::OrdMap;
 
 use super::Remembered;
+use crate::invariant;
 use crate::limits::{SESSION_IDLE_MAX, SESSION_SLOTS_MAX, SESSIONS_MAX};
 use crate::protocol::command::Outcome;
 use crate::protocol::output::Applied;
@@ -100,6 +101,7 @@ impl Sessions {
         now: TimestampMs,
     ) {
         let session = self.open.get_mut(&write.session).filter(|_| write.slot < SESSION_SLOTS_MAX);
+        invariant!(session.is_some(), "write {write:?} takes effect without an open session");
         let Some(session) = session else { return };
         let now_min = now / MINUTE_MS;
         if session.used_min < now_min {
@@ -111,7 +113,10 @@ impl Sessions {
         self.hash.add(slot.hash);
         self.bytes += slot.applied.bytes();
         match session.slots.insert(write.slot, slot) {
-            Some(old) => self.forget(&old),
+            Some(old) => {
+                invariant!(old.seq < write.seq, "write {write:?} takes effect after {}", old.seq);
+                self.forget(&old);
+            }
             None => self.results += 1,
         }
     }
@@ -198,6 +203,12 @@ impl Sessions {
         for (_, slot) in session.slots {
             self.forget(&slot);
         }
+        invariant!(
+            !self.open.is_empty() || (self.results == 0 && self.bytes == 0),
+            "{} results of {} bytes have no session",
+            self.results,
+            self.bytes
+        );
     }
 
     fn forget(&mut self, slot: &Slot) {

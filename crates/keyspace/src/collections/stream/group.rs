@@ -273,8 +273,23 @@ impl ConsumerGroup {
                 }
             }
             GroupMutation::Acknowledge(ids) => ids.iter().for_each(|id| self.acknowledge(*id)),
-            GroupMutation::Release(entries) => entries.iter().for_each(|it| self.release(*it)),
+            GroupMutation::Release(entries) => {
+                entries.iter().for_each(|entry| self.release(*entry))
+            }
         }
+        self.assert_indexes();
+    }
+
+    /// No mutation can break these rules, whatever it contains.
+    fn assert_indexes(&self) {
+        let pending = self.pending.len();
+        assert_eq!(self.queue.len(), pending, "the queue has each pending entry once");
+        assert_eq!(self.summary.len, self.consumers.len() + pending, "the summary counts all");
+        assert!(
+            self.released_count <= pending,
+            "{} of {pending} are released",
+            self.released_count
+        );
     }
 
     /// Creates or updates a consumer, and makes it the owner of some entries.
@@ -318,10 +333,12 @@ impl ConsumerGroup {
     fn acknowledge(&mut self, id: EntryId) {
         let Some(entry) = self.pending.remove(&id) else { return };
         self.summary -= entry.summary(id);
-        self.queue.remove(&(entry.priority(), id));
+        let queued = self.queue.remove(&(entry.priority(), id));
+        assert!(queued.is_some(), "pending entry {id:?} is not in the queue");
         self.released_count -= usize::from(entry.consumer().is_none());
         if let Some(consumer) = entry.consumer().and_then(|name| self.consumers.get_mut(name)) {
-            consumer.pending.remove(&id);
+            let owned = consumer.pending.remove(&id);
+            assert!(owned.is_some(), "pending entry {id:?} is not in the index of its consumer");
         }
     }
 }
