@@ -11,8 +11,8 @@
 #[cfg(test)]
 mod tests;
 
-pub use crate::protocol::fuzz::{AllocationGuard, Decoded, FuzzTarget, command, cursor, peer, rdb};
 pub use crate::resp::fuzz::redis;
-pub use crate::rpc::fuzz::{frame, handshake};
 pub use crate::store::snapshot::fuzz::snapshot;
 pub use crate::store::wal::fuzz::wal;
+pub use sagedb_protocol::fuzz::{AllocationGuard, Decoded, FuzzTarget, command, cursor, peer, rdb};
+pub use sagedb_rpc::fuzz::{frame, handshake};

@@ -2,26 +2,25 @@
 //!
 //! Each shard is a Raft group. Its log is the write-ahead log, and its state machine is an ordered
 //! map in memory with snapshots. Stateless coordinators hash keys to groups. `docs/architecture.md`
-//! is the guide to the design. This is the path of one `PUT /kv?key=user:1`:
+//! is the guide to the design. This is the path of one `SET user:1 Ann`:
 //!
-//! 1. [`api`] parses it into a [`protocol::kv::WriteRequest`] and passes it to a store, which
-//!    is a coordinator or a replica.
+//! 1. `resp` parses it, and passes it to the coordinator. HTTP enters through [`api`] instead.
 //! 2. [`coordinator`] hashes the key to a group and sends the request to the group's leader.
-//!    [`retry`] decides when it is sent again, and where.
-//! 3. [`rpc`] carries it to the replica, on one connection for all requests.
-//! 4. The leader's `executor` runs the write as a function on the key space ([`keyspace`]), and
+//!    `retry` decides when it is sent again, and where.
+//! 3. If the leader is in another process, [`sagedb_rpc`] carries it there.
+//! 4. The leader's `executor` runs the command as a function on the key space ([`keyspace`]), and
 //!    proposes its effects to Raft, in a batch with those of other writes.
 //! 5. `raft::replication` sends the entry to the followers, and [`store::wal`] writes it to disk,
 //!    on the leader and on each follower.
 //! 6. When a majority has the entry on disk, [`store::apply`] applies the effects to the map, and
 //!    the leader replies.
 //!
-//! A `GET` takes steps 1 to 3. Then the leader confirms that it still leads (`ReadIndex`) and reads
-//! its map. Nothing is logged. Commands of Redis clients enter through `resp` instead of [`api`].
+//! A `GET` takes steps 1 to 3. Then the leader checks its lease, and reads its map. Nothing is
+//! logged. Only a leader without a lease asks its followers first (`ReadIndex`).
 //!
-//! `docs/architecture.md` lists the layers of modules, and `tests/tidy.rs` checks them. [`planted`]
-//! contains bugs that can be switched on to test the tests, and `sim` runs whole clusters in one
-//! thread on virtual time.
+//! `docs/architecture.md` lists the layers of modules, and `tests/tidy.rs` checks them.
+//! [`sagedb_base::planted`] contains bugs that can be switched on to test the tests, and `sim` runs
+//! whole clusters in one thread on virtual time.
 
 // Proving `Send` for a future that holds nested persistent maps takes more than the default.
 #![recursion_limit = "256"]
@@ -47,13 +46,3 @@ mod sim;
 pub mod store;
 mod timeline;
 pub mod watch;
-
-pub use sagedb_bench as bench;
-pub use sagedb_client as client;
-pub use sagedb_common::{limits, planted, program, protocol, settings, tls};
-pub use sagedb_rpc as rpc;
-pub use sagedb_types as types;
-
-use sagedb_common::{documents, invariant, logs, panics, runtime, users};
-use sagedb_migrate as migrate;
-use sagedb_scripts as scripts;

@@ -11,7 +11,7 @@ fn main() -> ExitCode {
     heap::share_pages();
     // Here and not in the library, which would be built again after each commit. Without
     // `--dirty`, which rewrites Git's index, so that the next `cargo run` would link again.
-    sagedb::program::start(git_version!(
+    sagedb_base::program::start(git_version!(
         args = ["--always", "--abbrev=7", "--exclude=*"],
         fallback = ""
     ));

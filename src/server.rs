@@ -26,17 +26,21 @@ use std::sync::{Arc, LazyLock};
 
 use futures::future::{join_all, select_all};
 use parking_lot::Mutex;
+use sagedb_base::limits::VALUE_BYTES_DEFAULT;
+use sagedb_base::program;
+use sagedb_base::tls::TlsFiles;
+use sagedb_rpc::Dialer;
+use sagedb_types::http::timeline::ClusterEventKind;
+use sagedb_types::url::path_of;
+use sagedb_users::{UserTable, Users, seed};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::AbortOnDropHandle;
 
 use crate::api::{Rpc, coordinator_router, peers_router, refusing_router};
 use crate::backend;
 use crate::coordinator::{Coordinator, LocalReplica};
-use crate::limits::VALUE_BYTES_DEFAULT;
-use crate::program;
 use crate::raft::{PATH_PEERS, Replica, Siblings};
 use crate::resp;
-use crate::rpc::Dialer;
 use crate::server::connections::ConnectionLimiter;
 use crate::server::hosted::{Hosted, OPENING};
 use crate::server::http::HttpServer;
@@ -45,10 +49,6 @@ use crate::server::peer_router::PeerRouter;
 use crate::server::site::Site;
 use crate::server::traffic::Traffic;
 use crate::timeline::Timeline;
-use crate::tls::TlsFiles;
-use crate::types::http::timeline::ClusterEventKind;
-use crate::types::url::path_of;
-use crate::users::{UserTable, Users, seed};
 
 pub(crate) use self::node::with_node;
 pub(crate) use crate::coordinator::CoordinatorOptions;

@@ -9,10 +9,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use parking_lot::Mutex;
-
-use crate::types::clock::{Clock, SystemClock, TimestampMs};
-use crate::types::http::Problem;
-use crate::types::http::timeline::{
+use sagedb_types::clock::{Clock, SystemClock, TimestampMs};
+use sagedb_types::http::Problem;
+use sagedb_types::http::timeline::{
     ClusterEvent, ClusterEventKind, LoadSample, NodeLoad, ProblemKey, TimelineBody,
 };
 
@@ -139,8 +138,9 @@ fn problem_events(
 
 #[cfg(test)]
 mod tests {
+    use sagedb_types::http::Severity;
+
     use super::*;
-    use crate::types::http::Severity;
 
     fn problem(id: usize, text: &str) -> Problem {
         let severity = Severity::Warning;

@@ -8,7 +8,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use sagedb::client::Client;
+use sagedb_client::Client;
 use serde_json::json;
 use tokio::net::TcpStream;
 

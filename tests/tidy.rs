@@ -4,8 +4,8 @@ use std::collections::{BTreeMap, BTreeSet, HashSet};
 use std::fs;
 use std::path::{Path, PathBuf};
 
-/// The modules of `src/` and `crates/common`, and the crates that `src/lib.rs` imports. Each
-/// imports only from those before it.
+/// The modules of `crates/base` and `src/`, and the other crates without their prefix. Each imports
+/// only from those before it.
 const LAYERS: &[&str] = &[
     "limits",
     "program",
@@ -17,7 +17,6 @@ const LAYERS: &[&str] = &[
     "invariants",
     "tls",
     "documents",
-    "settings",
     "users",
     "protocol",
     "rpc",
@@ -55,7 +54,7 @@ const HOMES: &[(&str, &[&str])] = &[
     ("clap", &["cli"]),
     ("rcgen", &["cli"]),
     ("rustls", &["tls"]),
-    ("utoipa", &["protocol", "api"]),
+    ("utoipa", &["api"]),
 ];
 
 /// The modules of the library that other programs may use.
@@ -143,7 +142,7 @@ fn files_that_break_a_rule_are_found() {
         ("src/protocol/log.rs", &long, "longer than"),
         ("src/protocol/log.rs", &wide, "wider than"),
         ("src/attic/mod.rs", "//! H.", "not in LAYERS"),
-        ("src/protocol/log.rs", "//! H.\nuse crate::rpc::frame;", "imports `rpc`"),
+        ("src/protocol/log.rs", "//! H.\nuse sagedb_rpc::frame;", "imports `rpc`"),
         ("src/resp/info.rs", "//! H.\nuse crate::api::Rpc;", "its sibling"),
         ("src/resp/session/mod.rs", "//! H.\nasync fn poll() {}", "free of I/O"),
         ("src/resp/info.rs", "//! H.\nfn show(socket: RespSocket) {}", "has `RespSocket`"),
@@ -153,7 +152,7 @@ fn files_that_break_a_rule_are_found() {
         let found = faults(Path::new(path), text);
         assert!(found.iter().any(|line| line.contains(fault)), "{path}: {fault}: {found:?}");
     }
-    let valid = "//! H.\n// use crate::rpc::x;\nuse crate::types::key::Key;\nlet x = unsled::y;";
+    let valid = "//! H.\n// use crate::rpc::x;\nuse sagedb_types::key::Key;\nlet x = unsled::y;";
     assert_eq!(faults(Path::new("src/rpc/frame.rs"), valid), Vec::<String>::new());
 }
 
@@ -174,14 +173,14 @@ fn faults(path: &Path, text: &str) -> Vec<String> {
     }
     let code = code(text);
     if let Some(layer) =
-        path.strip_prefix("src").or(path.strip_prefix("crates/common/src")).ok().and_then(layer_of)
+        path.strip_prefix("src").or(path.strip_prefix("crates/base/src")).ok().and_then(layer_of)
     {
         let below = LAYERS.iter().position(|name| *name == layer);
         if below.is_none() {
             faults.push(format!("`{layer}` is not in LAYERS"));
         }
         for above in LAYERS.iter().skip(below.map_or(0, |at| at + 1)) {
-            if uses(&code, &format!("crate::{above}")) {
+            if uses(&code, &format!("crate::{above}")) || uses(&code, &format!("sagedb_{above}")) {
                 faults.push(format!("imports `{above}`, which is above `{layer}`"));
             }
         }
@@ -240,8 +239,8 @@ fn uses(code: &str, path: &str) -> bool {
 fn modules_do_not_import_each_other_in_circles() {
     let tools =
         ["jepsen/src", "jepsen/checker/src", "jepsen/differential/src", "benches/compare/src"];
-    let crates = ["bench", "client", "common", "keyspace", "migrate", "rpc", "scripts", "types"]
-        .map(|name| format!("crates/{name}/src"));
+    let crates = "base bench client keyspace migrate protocol rpc scripts types users";
+    let crates: Vec<_> = crates.split(' ').map(|name| format!("crates/{name}/src")).collect();
     for root in crates.iter().map(String::as_str).chain(["src"]).chain(tools) {
         let files = sources(root).into_iter().map(|path| {
             let module = path.strip_prefix(root).expect("in the root").with_extension("");

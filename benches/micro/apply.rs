@@ -10,15 +10,15 @@ use std::time::{Duration, Instant};
 use criterion::{BenchmarkId, Criterion, Throughput};
 use rand::rngs::SmallRng;
 use rand::{RngExt, SeedableRng};
-use sagedb::protocol::command::Action;
-use sagedb::protocol::log::Entry;
-use sagedb::protocol::output::{Applied, Output};
 use sagedb::store::apply::apply;
 use sagedb::store::state::State;
-use sagedb::types::ids::SessionId;
-use sagedb::types::key::Key;
-use sagedb::types::kv::write::KeyWritten;
-use sagedb::types::kv::write_id::SessionWriteId;
+use sagedb_protocol::command::Action;
+use sagedb_protocol::log::Entry;
+use sagedb_protocol::output::{Applied, Output};
+use sagedb_types::ids::SessionId;
+use sagedb_types::key::Key;
+use sagedb_types::kv::write::KeyWritten;
+use sagedb_types::kv::write_id::SessionWriteId;
 
 use crate::data;
 

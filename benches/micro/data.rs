@@ -11,17 +11,17 @@ use rand::SeedableRng;
 use rand::rngs::SmallRng;
 use rand::seq::SliceRandom;
 use sagedb::coordinator::ring::Ring;
-use sagedb::limits::VNODES_DEFAULT;
-use sagedb::protocol::command::{Action, Batch, Commit, RaftCommand};
-use sagedb::protocol::log::{Entry, Membership, Payload, StoredMembership};
 use sagedb::store::apply::apply;
 use sagedb::store::state::State;
-use sagedb::types::ids::{ClusterId, GroupId, Index, LogId, NodeId};
-use sagedb::types::item::{Expiry, Version};
-use sagedb::types::key::Key;
-use sagedb::types::ring::partitioner::Partitioner;
-use sagedb::types::ring::topology::{Claim, Group, Topology};
-use sagedb::types::value::{Value, ValueKind};
+use sagedb_base::limits::VNODES_DEFAULT;
+use sagedb_protocol::command::{Action, Batch, Commit, RaftCommand};
+use sagedb_protocol::log::{Entry, Membership, Payload, StoredMembership};
+use sagedb_types::ids::{ClusterId, GroupId, Index, LogId, NodeId};
+use sagedb_types::item::{Expiry, Version};
+use sagedb_types::key::Key;
+use sagedb_types::ring::partitioner::Partitioner;
+use sagedb_types::ring::topology::{Claim, Group, Topology};
+use sagedb_types::value::{Value, ValueKind};
 use tempfile::TempDir;
 
 /// The size of a value.

@@ -9,7 +9,7 @@ use axum::extract::Request;
 use axum::http::header::CONTENT_TYPE;
 use criterion::Criterion;
 use http_body_util::BodyExt;
-use sagedb::types::http::CONTENT_TEXT;
+use sagedb_types::http::CONTENT_TEXT;
 use tokio::runtime::Builder;
 use tower_service::Service;
 

@@ -4,9 +4,9 @@ use std::hint::black_box;
 
 use criterion::{BenchmarkId, Criterion};
 use sagedb::coordinator::ring::Ring;
-use sagedb::limits::VNODES_DEFAULT;
-use sagedb::types::key::Key;
-use sagedb::types::ring::hash::Token;
+use sagedb_base::limits::VNODES_DEFAULT;
+use sagedb_types::key::Key;
+use sagedb_types::ring::hash::Token;
 
 use crate::data;
 

@@ -9,12 +9,12 @@ use std::time::{Duration, Instant};
 
 use axum::serve::ListenerExt;
 use criterion::{BenchmarkId, Criterion, Throughput};
-use sagedb::limits::REQUEST_TIMEOUT_DEFAULT;
-use sagedb::protocol::kv::KvRequest;
-use sagedb::protocol::peer::{Request, Response};
-use sagedb::rpc::{Caller, Dialer, RpcTarget};
-use sagedb::types::deadline::Deadline;
-use sagedb::types::kv::write::KeyWrite;
+use sagedb_base::limits::REQUEST_TIMEOUT_DEFAULT;
+use sagedb_protocol::kv::KvRequest;
+use sagedb_protocol::peer::{Request, Response};
+use sagedb_rpc::{Caller, Dialer, RpcTarget};
+use sagedb_types::deadline::Deadline;
+use sagedb_types::kv::write::KeyWrite;
 use tokio::net::TcpListener;
 use tokio::runtime::Runtime;
 use tokio::task::JoinSet;

@@ -13,11 +13,11 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use criterion::{BenchmarkId, Criterion, SamplingMode, Throughput};
-use sagedb::limits::WAL_SEGMENT_BYTES_DEFAULT;
-use sagedb::protocol::log::Entry;
 use sagedb::store::disk::Real;
 use sagedb::store::wal::{BatchBuilder, Wal, WalOptions, WalRecord};
-use sagedb::types::ids::{Index, NodeId};
+use sagedb_base::limits::WAL_SEGMENT_BYTES_DEFAULT;
+use sagedb_protocol::log::Entry;
+use sagedb_types::ids::{Index, NodeId};
 use tempfile::TempDir;
 use tokio::runtime::{Builder, Runtime};
 use tokio::sync::oneshot;

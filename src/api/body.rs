@@ -15,15 +15,15 @@ use axum::body::{Body, Bytes};
 use axum::extract::Request;
 use axum::http::header::EXPECT;
 use hyper::body::{Body as HttpBody, Frame, SizeHint};
+use sagedb_base::limits::BODY_LINGER_BYTES_MAX;
+use sagedb_base::panics::contained;
+use sagedb_types::deadline::Deadline;
+use sagedb_types::error::Error;
 use tokio::runtime::Handle;
 use tokio::time::{timeout, timeout_at};
 
 use crate::api::sender::acquire;
 use crate::backend::{Permit, Pool};
-use crate::limits::BODY_LINGER_BYTES_MAX;
-use crate::panics::contained;
-use crate::types::deadline::Deadline;
-use crate::types::error::Error;
 
 /// How long the server reads and discards a refused body.
 const BODY_LINGER: Duration = Duration::from_secs(2);

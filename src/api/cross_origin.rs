@@ -12,13 +12,13 @@
 use axum::http::header::{HOST, ORIGIN};
 use axum::http::{HeaderMap, Method, Request, StatusCode, Uri};
 use axum::response::Response;
+use sagedb_types::code::Code;
+use sagedb_types::error::WriteOutcome;
+use sagedb_types::http::{PATH_HEALTH, PATH_READY};
 
 use crate::api::error::{RequestAccess, error_body, refuse};
 use crate::api::headers::single;
 use crate::api::response::json;
-use crate::types::code::Code;
-use crate::types::error::WriteOutcome;
-use crate::types::http::{PATH_HEALTH, PATH_READY};
 
 /// The refusal of a request that comes from a page of another site, or may come from one, or names
 /// two hosts. With `is_local`, the request must name an IP address or `localhost`. Servers call

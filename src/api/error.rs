@@ -4,11 +4,11 @@
 use axum::http::header::WWW_AUTHENTICATE;
 use axum::http::{HeaderValue, Method, StatusCode};
 use axum::response::Response;
+use sagedb_types::code::Code;
+use sagedb_types::error::{Decline, Error, WriteOutcome};
+use sagedb_types::http::ErrorBody;
 
 use crate::api::response::{json, set_index};
-use crate::types::code::Code;
-use crate::types::error::{Decline, Error, WriteOutcome};
-use crate::types::http::ErrorBody;
 
 /// The longest parameter name that an error repeats, in characters.
 const NAME_CHARS_MAX: usize = 64;

@@ -7,20 +7,20 @@ use axum::http::header::{
 };
 use axum::http::{HeaderMap, HeaderName, HeaderValue, Method};
 use hyper::body::Body as _;
-
-use crate::api::error::invalid;
-use crate::api::operations::{ApiOperation, Content};
-use crate::limits::{CONDITION_VERSIONS_MAX, MIN_INDEXES_MAX};
-use crate::types::error::Error;
-use crate::types::http::{
+use sagedb_base::limits::{CONDITION_VERSIONS_MAX, MIN_INDEXES_MAX};
+use sagedb_types::error::Error;
+use sagedb_types::http::{
     CONTENT_BYTES, CONTENT_JSON, HEADER_IDEMPOTENCY_KEY, HEADER_MIN_INDEX, HEADER_REQUEST_ID,
     HEADER_TRACEPARENT, version_of_tag,
 };
-use crate::types::ids::RequestId;
-use crate::types::item::Version;
-use crate::types::kv::consistency::GroupIndex;
-use crate::types::kv::write::Condition;
-use crate::types::value::ValueKind;
+use sagedb_types::ids::RequestId;
+use sagedb_types::item::Version;
+use sagedb_types::kv::consistency::GroupIndex;
+use sagedb_types::kv::write::Condition;
+use sagedb_types::value::ValueKind;
+
+use crate::api::error::invalid;
+use crate::api::operations::{ApiOperation, Content};
 
 /// Headers that change what a request means.
 static CONDITIONS: [&HeaderName; 6] = [

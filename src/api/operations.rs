@@ -5,12 +5,12 @@
 
 mod keys;
 
-use crate::types::code::Code;
-use crate::types::http::settings::PATH_SETTINGS;
-use crate::types::http::slowlog::PATH_SLOWLOG;
-use crate::types::http::timeline::PATH_TIMELINE;
-use crate::types::http::users::PATH_USERS;
-use crate::types::http::{
+use sagedb_types::code::Code;
+use sagedb_types::http::settings::PATH_SETTINGS;
+use sagedb_types::http::slowlog::PATH_SLOWLOG;
+use sagedb_types::http::timeline::PATH_TIMELINE;
+use sagedb_types::http::users::PATH_USERS;
+use sagedb_types::http::{
     CONTENT_HTML, CONTENT_METRICS, PATH_CLUSTER, PATH_DOCS, PATH_HEALTH, PATH_INDEX, PATH_MEMBERS,
     PATH_METRICS, PATH_OPENAPI, PATH_READY, PATH_RING, PATH_ROUTE, PATH_RPC, PATH_STATS,
     PATH_STATUS, PATH_TARGETS,

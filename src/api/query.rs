@@ -9,19 +9,21 @@ use std::str::FromStr;
 use std::time::Duration;
 
 use axum::extract::Request;
+use sagedb_base::limits::{
+    REQUEST_TIMEOUT_DEFAULT, REQUEST_TIMEOUT_MAX, TTL_MAX, WATCH_FILTERS_MAX,
+};
+use sagedb_protocol::watch::Filter;
+use sagedb_types::deadline::Deadline;
+use sagedb_types::error::Error;
+use sagedb_types::key::Key;
+use sagedb_types::kv::consistency::Consistency;
+use sagedb_types::kv::scan::Cursor;
+use sagedb_types::kv::write::Merge;
+use sagedb_types::units::parse_duration;
 
 use crate::api::error::invalid;
 use crate::api::headers::refuse_unsupported;
 use crate::api::operations::ApiOperation;
-use crate::limits::{REQUEST_TIMEOUT_DEFAULT, REQUEST_TIMEOUT_MAX, TTL_MAX, WATCH_FILTERS_MAX};
-use crate::protocol::watch::Filter;
-use crate::types::deadline::Deadline;
-use crate::types::error::Error;
-use crate::types::key::Key;
-use crate::types::kv::consistency::Consistency;
-use crate::types::kv::scan::Cursor;
-use crate::types::kv::write::Merge;
-use crate::types::units::parse_duration;
 
 /// A request that its operation accepts.
 #[derive(Debug)]

@@ -8,14 +8,13 @@ use axum::http::header::{CACHE_CONTROL, CONTENT_TYPE, ETAG, RETRY_AFTER};
 use axum::http::{HeaderMap, HeaderName, HeaderValue, StatusCode};
 use axum::response::Response;
 use futures::stream;
+use sagedb_protocol::kv::Acks;
+use sagedb_types::clock::TimestampMs;
+use sagedb_types::http::{CONTENT_JSON, HEADER_INDEX, HEADER_LAG, WriteBody};
+use sagedb_types::item::Version;
+use sagedb_types::kv::consistency::{Consistency, GroupIndex};
+use sagedb_types::kv::write::KeyWritten;
 use serde::Serialize;
-
-use crate::protocol::kv::Acks;
-use crate::types::clock::TimestampMs;
-use crate::types::http::{CONTENT_JSON, HEADER_INDEX, HEADER_LAG, WriteBody};
-use crate::types::item::Version;
-use crate::types::kv::consistency::{Consistency, GroupIndex};
-use crate::types::kv::write::KeyWritten;
 
 /// The longest `X-Sage-Index`, in bytes. Clients refuse responses with long headers.
 const INDEX_HEADER_BYTES_MAX: usize = 4 * 1024;

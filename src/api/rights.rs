@@ -1,13 +1,12 @@
 //! Authorization: each HTTP operation needs the rights of the Redis commands that do the same.
 
 use keyspace::redis::names;
-
-use crate::types::key::Key;
-use crate::types::kv::scan::Span;
-use crate::types::kv::txn::Op;
-use crate::types::kv::write::Write;
-use crate::users::user::ADMIN_COMMAND;
-use crate::users::{Denial, Right, User};
+use sagedb_types::key::Key;
+use sagedb_types::kv::scan::Span;
+use sagedb_types::kv::txn::Op;
+use sagedb_types::kv::write::Write;
+use sagedb_users::user::ADMIN_COMMAND;
+use sagedb_users::{Denial, Right, User};
 
 /// The commands that an operation stands for, and the right that it needs on its keys.
 #[derive(Clone, Copy)]

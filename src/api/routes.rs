@@ -12,6 +12,11 @@ use axum::response::Response;
 use axum::routing::{delete, get, post, put};
 use futures::future::BoxFuture;
 use parking_lot::Mutex;
+use sagedb_base::logs::{self, Limit, SlowLines};
+use sagedb_types::error::{Error, NotAllowed};
+use sagedb_types::host;
+use sagedb_types::http::PATH_STATUS;
+use sagedb_users::Users;
 use tracing::field::display;
 
 use crate::api::console::{self, Console};
@@ -30,12 +35,6 @@ use crate::api::state::Api;
 use crate::backend::Options;
 use crate::backend::RouterCounters;
 use crate::backend::{CoordinatorApi, Kv, ReplicaApi};
-use crate::logs::{self, Limit, SlowLines};
-use crate::rpc;
-use crate::types::error::{Error, NotAllowed};
-use crate::types::host;
-use crate::types::http::PATH_STATUS;
-use crate::users::Users;
 
 /// At most five refused requests are logged in this window.
 const REFUSALS_WINDOW: Duration = Duration::from_secs(1);
@@ -43,7 +42,7 @@ const REFUSALS_WINDOW: Duration = Duration::from_secs(1);
 const URI_CHARS_MAX: usize = 512;
 
 /// The HTTP API of a replica, with the RPC endpoint for other processes of the cluster.
-pub fn replica_router<S: ReplicaApi, R: rpc::Service>(
+pub fn replica_router<S: ReplicaApi, R: sagedb_rpc::Service>(
     shard: Arc<S>,
     options: Options,
     rpc: Rpc<R>,
@@ -88,7 +87,7 @@ pub fn coordinator_router<C: CoordinatorApi>(coordinator: Arc<C>, options: Optio
 }
 
 /// The RPC endpoint that the replicas of a node share.
-pub(crate) fn peers_router<R: rpc::Service>(rpc: Rpc<R>) -> Router {
+pub(crate) fn peers_router<R: sagedb_rpc::Service>(rpc: Rpc<R>) -> Router {
     Routes::default().add(&op::RPC, &Arc::new(rpc), upgrade::upgrade).finish()
 }
 

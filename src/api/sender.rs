@@ -12,16 +12,16 @@ use axum::http::header::AUTHORIZATION;
 use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
 use parking_lot::Mutex;
+use sagedb_types::error::{Error, NotAllowed};
+use sagedb_types::host;
+use sagedb_types::http::HEADER_IDEMPOTENCY_KEY;
+use sagedb_types::kv::write_id::{IdempotencyKey, WriteId};
+use sagedb_users::denials::DenialReason;
+use sagedb_users::{DEFAULT_USER, Denial, Login, User, Users};
 
 use crate::api::error::invalid;
 use crate::api::headers::single;
 use crate::backend::{Permit, Pool};
-use crate::types::error::{Error, NotAllowed};
-use crate::types::host;
-use crate::types::http::HEADER_IDEMPOTENCY_KEY;
-use crate::types::kv::write_id::{IdempotencyKey, WriteId};
-use crate::users::denials::DenialReason;
-use crate::users::{DEFAULT_USER, Denial, Login, User, Users};
 
 /// The requests with a wrong token that one address may send in [`FAILURES_WINDOW`].
 const FAILURES_MAX: u32 = 10;

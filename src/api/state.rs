@@ -5,18 +5,18 @@ use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
+use sagedb_base::limits::REQUESTS_IN_FLIGHT_MAX;
+use sagedb_types::deadline::Deadline;
+use sagedb_types::error::{Error, NotAllowed};
+use sagedb_types::http::ReadyBody;
+use sagedb_users::{Denial, User};
 use tokio::time::timeout_at;
 
 use crate::api::sender::{current_login, log_denial};
 use crate::backend::Kv;
 use crate::backend::Options;
 use crate::backend::Pool;
-use crate::limits::REQUESTS_IN_FLIGHT_MAX;
 use crate::metrics::{Measured, MetricsReport};
-use crate::types::deadline::Deadline;
-use crate::types::error::{Error, NotAllowed};
-use crate::types::http::ReadyBody;
-use crate::users::{Denial, User};
 
 /// The HTTP server's deadline for a store is this much earlier than the client's, so that the
 /// store's own error, which says more, arrives in time.

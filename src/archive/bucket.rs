@@ -16,13 +16,13 @@ use object_store::local::LocalFileSystem;
 use object_store::path::Path;
 use object_store::prefix::PrefixStore;
 use object_store::{BackoffConfig, ObjectMeta, ObjectStore, ObjectStoreExt, PutMode, RetryConfig};
+use sagedb_base::tls;
+use sagedb_types::ids::{ClusterId, GroupId};
 
 use crate::archive::envelope::{self, ArchiveKey, OBJECT_BYTES_MAX};
 use crate::archive::names::{ArchiveObject, ObjectName};
 use crate::recovery::history::BadObject;
 use crate::store::blocking::blocking;
-use crate::tls;
-use crate::types::ids::{ClusterId, GroupId};
 
 /// The longest pause between two attempts of a request, and the time for all of them.
 const BACKOFF_MAX: Duration = Duration::from_secs(2);

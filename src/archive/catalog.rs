@@ -6,15 +6,16 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::RangeInclusive;
 
+use sagedb_types::clock::TimestampMs;
+use sagedb_types::codec;
+use sagedb_types::ids::{GroupId, Index};
+use sagedb_types::ring::topology::Topology;
+
 use crate::archive::bucket::ClusterArchive;
 use crate::archive::deletions::{self, Deletion, MASS_KEYS_MIN};
 use crate::archive::envelope::OBJECT_BYTES_MAX;
 use crate::archive::names::{ArchiveObject, ObjectName, SegmentName, SnapshotName};
 use crate::recovery::history::BadObject;
-use crate::types::clock::TimestampMs;
-use crate::types::codec;
-use crate::types::ids::{GroupId, Index};
-use crate::types::ring::topology::Topology;
 
 /// A range of restorable times.
 pub(crate) type Period = RangeInclusive<TimestampMs>;

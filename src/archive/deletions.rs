@@ -6,10 +6,9 @@
 use keyspace::effect::EffectOp;
 use keyspace::event::KeyEvent;
 use keyspace::redis::names;
-
-use crate::protocol::command::Action;
-use crate::protocol::log::Entry;
-use crate::types::clock::TimestampMs;
+use sagedb_protocol::command::Action;
+use sagedb_protocol::log::Entry;
+use sagedb_types::clock::TimestampMs;
 
 /// A request with this many deletions always counts.
 const BULK_KEYS_MIN: u64 = 100;

@@ -7,9 +7,9 @@ use std::path::Path;
 use anyhow::{Context, anyhow, bail, ensure};
 use ring::aead::{AES_256_GCM, Aad, LessSafeKey, NONCE_LEN, Nonce};
 use ring::hkdf::{HKDF_SHA256, Salt};
+use sagedb_base::limits::WAL_RECORD_BYTES_MAX;
 use xxhash_rust::xxh3::xxh3_64;
 
-use crate::limits::WAL_RECORD_BYTES_MAX;
 use crate::recovery::history::BadObject;
 
 /// An object takes no more content once it has this many bytes.

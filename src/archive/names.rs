@@ -10,10 +10,11 @@
 
 use std::fmt;
 
+use sagedb_types::clock::TimestampMs;
+use sagedb_types::ids::{GroupId, Index};
+use sagedb_types::ring::topology::Epoch;
+
 use crate::archive::deletions::{Deletion, Deletions};
-use crate::types::clock::TimestampMs;
-use crate::types::ids::{GroupId, Index};
-use crate::types::ring::topology::Epoch;
 
 /// The folder of [`ObjectName::Ring`].
 pub(crate) const RINGS: &str = "rings";

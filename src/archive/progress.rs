@@ -3,15 +3,15 @@
 use std::time::Duration;
 
 use parking_lot::Mutex;
+use sagedb_protocol::peer::Archived;
+use sagedb_types::clock::TimestampMs;
+use sagedb_types::http::ArchiveStatus;
+use sagedb_types::ids::ClusterId;
 use tokio::time::Instant;
 use xxhash_rust::xxh3::xxh3_64;
 
 use crate::archive::bucket::Bucket;
 use crate::archive::read_back::Audit;
-use crate::protocol::peer::Archived;
-use crate::types::clock::TimestampMs;
-use crate::types::http::ArchiveStatus;
-use crate::types::ids::ClusterId;
 
 #[derive(Clone, Debug)]
 pub(crate) struct ArchiveOptions {

@@ -17,6 +17,9 @@ use std::collections::BTreeMap;
 
 use anyhow::{Context, anyhow, bail, ensure};
 use futures::future::join_all;
+use sagedb_types::clock::TimestampMs;
+use sagedb_types::ids::{GroupId, Index};
+use sagedb_types::ring::topology::{Epoch, Topology};
 
 use crate::archive::bucket::{ClusterArchive, fingerprint};
 use crate::archive::catalog::{Catalog, Chain, chains};
@@ -25,9 +28,6 @@ use crate::archive::envelope::OBJECT_BYTES_MIN;
 use crate::archive::names::{ArchiveObject, ObjectName, RINGS, SegmentName, SnapshotName};
 use crate::archive::restore::{self, show_time};
 use crate::recovery::history::BadObject;
-use crate::types::clock::TimestampMs;
-use crate::types::ids::{GroupId, Index};
-use crate::types::ring::topology::{Epoch, Topology};
 
 /// A group whose archive ends earlier than this is not being archived here, in milliseconds. It is
 /// twice the time between the watermarks of an idle group.

@@ -8,6 +8,9 @@ use std::iter;
 use anyhow::{anyhow, ensure};
 use chrono::{DateTime, SecondsFormat};
 use futures::{StreamExt, stream};
+use sagedb_types::clock::TimestampMs;
+use sagedb_types::codec;
+use sagedb_types::ids::GroupId;
 use tokio::runtime::Handle;
 use tokio_util::task::AbortOnDropHandle;
 
@@ -18,9 +21,6 @@ use crate::recovery::history::{BadObject, GroupHistory, LogChunk, Progress, repl
 use crate::recovery::{RecoveredCluster, RecoveryOptions, SnapshotTooNew, recover};
 use crate::store::snapshot::{read_header, read_state};
 use crate::store::state::State;
-use crate::types::clock::TimestampMs;
-use crate::types::codec;
-use crate::types::ids::GroupId;
 
 /// The number of concurrent downloads.
 const DOWNLOADS: usize = 16;

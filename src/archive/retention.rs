@@ -4,9 +4,10 @@
 
 use std::collections::BTreeSet;
 
+use sagedb_types::clock::TimestampMs;
+
 use crate::archive::catalog::chains;
 use crate::archive::names::{ArchiveObject, ObjectName};
-use crate::types::clock::TimestampMs;
 
 /// The obsolete ones among the sorted objects of a group; snapshots before their parts. A group
 /// that `is_in_ring` keeps its newest restore point, however old.

@@ -1,17 +1,17 @@
 //! The content of a log object: entries, then a [`SegmentFooter`], then the footer's length.
 
+use sagedb_protocol::command::BatchId;
+use sagedb_protocol::log::{Entry, Payload};
+use sagedb_types::clock::TimestampMs;
+use sagedb_types::codec;
+use sagedb_types::ids::{Index, LogId, StateHash};
 use serde::{Deserialize, Serialize};
 
 use crate::archive::deletions::DeletionCounter;
 use crate::archive::envelope::OBJECT_BYTES;
 use crate::archive::names::{SegmentName, Timeline};
-use crate::protocol::command::BatchId;
-use crate::protocol::log::{Entry, Payload};
 use crate::recovery::history::{BadObject, LogChunk};
 use crate::store::digest;
-use crate::types::clock::TimestampMs;
-use crate::types::codec;
-use crate::types::ids::{Index, LogId, StateHash};
 
 /// Identifies the last entry before a position. After a repair, another entry can have the same
 /// log id, but not the same batch id.

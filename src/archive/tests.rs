@@ -3,6 +3,7 @@
 use proptest::collection::vec;
 use proptest::prelude::*;
 use proptest::sample::Index as Sample;
+use sagedb_types::ids::GroupId;
 
 use super::bucket::redact;
 use super::catalog::chains;
@@ -11,7 +12,6 @@ use super::envelope::{ArchiveKey, open, seal};
 use super::names::{ArchiveObject, ObjectName, SegmentName, SnapshotName, Timeline};
 use super::retention::obsolete;
 use super::segment;
-use crate::types::ids::GroupId;
 
 /// An archive with one step per unit of time: segments, watermarks, snapshots, new timelines,
 /// holes, and snapshots that lack their part.

@@ -5,20 +5,20 @@ use std::io;
 use std::sync::Arc;
 
 use futures::future::try_join_all;
+use sagedb_protocol::backup::{BackupRequest, BackupStart, Decisions, FrozenTxns};
+use sagedb_protocol::cross_shard::TxnId;
+use sagedb_rpc::{CallError, FrameReceiver, FrameSender, exchange};
+use sagedb_types::deadline::Deadline;
+use sagedb_types::error::Error;
+use sagedb_types::kv::scan::Span;
+#[cfg(test)]
+use sagedb_types::{item::Item, key::Key};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use tokio::time::sleep;
 
 use crate::metrics::Counter;
-use crate::protocol::backup::{BackupRequest, BackupStart, Decisions, FrozenTxns};
-use crate::protocol::cross_shard::TxnId;
 use crate::retry::{Candidates, Contact, RequestKind, ask_group};
-use crate::rpc::{CallError, FrameReceiver, FrameSender, exchange};
-use crate::types::deadline::Deadline;
-use crate::types::error::Error;
-use crate::types::kv::scan::Span;
-#[cfg(test)]
-use crate::types::{item::Item, key::Key};
 
 /// The keys of one group, from one state.
 pub struct GroupBackup {
@@ -110,7 +110,7 @@ impl GroupBackup {
         }
         for line in lines.split(|byte| *byte == b'\n').filter(|line| !line.is_empty()) {
             let (key, saved) =
-                crate::protocol::backup::parse_line(line, line.len()).map_err(io::Error::other)?;
+                sagedb_protocol::backup::parse_line(line, line.len()).map_err(io::Error::other)?;
             let ts = saved.ts.unwrap_or(0);
             let version = saved.version.unwrap_or(0);
             let item = Item { value: saved.value, ts, version, expires: saved.expires.into() };

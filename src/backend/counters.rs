@@ -1,7 +1,8 @@
 //! The counters of a router and of the Redis clients on its port, for `GET /metrics`.
 
+use sagedb_types::code::Code;
+
 use crate::metrics::{Counter, Family, Measured, MetricsReport, RequestDurations};
-use crate::types::code::Code;
 
 /// Requests and errors. Clones share the values.
 #[derive(Clone, Debug)]

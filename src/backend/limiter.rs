@@ -5,12 +5,11 @@ use std::collections::HashMap;
 use std::sync::Arc;
 
 use parking_lot::Mutex;
+use sagedb_types::deadline::Deadline;
+use sagedb_types::error::Error;
+use sagedb_users::User;
 use tokio::sync::Semaphore;
 use tokio::time::timeout_at;
-
-use crate::types::deadline::Deadline;
-use crate::types::error::Error;
-use crate::users::User;
 
 /// Limits how many requests of one kind run at a time.
 #[derive(Debug)]

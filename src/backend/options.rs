@@ -2,6 +2,8 @@
 
 use std::sync::Arc;
 
+use sagedb_base::limits::{SCANS_IN_FLIGHT_MAX, VALUE_BYTES_DEFAULT};
+use sagedb_users::Users;
 use tokio_util::sync::CancellationToken;
 
 use crate::backend::counters::RouterCounters;
@@ -9,9 +11,7 @@ use crate::backend::limiter::ConcurrencyLimit;
 use crate::backend::output::OutputBuffers;
 use crate::backend::pool::Pool;
 use crate::backend::slow_log::SlowLog;
-use crate::limits::{SCANS_IN_FLIGHT_MAX, VALUE_BYTES_DEFAULT};
 use crate::metrics::Measured;
-use crate::users::Users;
 
 /// The settings of a router.
 #[derive(Clone)]

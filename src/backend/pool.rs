@@ -5,9 +5,8 @@ use std::collections::HashMap;
 use std::sync::{Arc, LazyLock};
 
 use parking_lot::Mutex;
-
-use crate::types::error::Error;
-use crate::users::User;
+use sagedb_types::error::Error;
+use sagedb_users::User;
 
 /// Requests and responses below this size are not counted.
 pub(crate) const COUNTED_BYTES_MIN: usize = 64 * 1024;

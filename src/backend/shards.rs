@@ -4,12 +4,12 @@ use std::future::Future;
 use std::ops::RangeInclusive;
 use std::sync::Arc;
 
-use crate::types::deadline::Deadline;
-use crate::types::error::Error;
-use crate::types::ids::GroupId;
-use crate::types::kv::scan::{Found, Scan, Span};
-use crate::types::ring::hash::Token;
-use crate::types::ring::topology::Claim;
+use sagedb_types::deadline::Deadline;
+use sagedb_types::error::Error;
+use sagedb_types::ids::GroupId;
+use sagedb_types::kv::scan::{Found, Scan, Span};
+use sagedb_types::ring::hash::Token;
+use sagedb_types::ring::topology::Claim;
 
 /// What cluster ports need of a store. `replica` is the URL of a replica in this process.
 pub trait Shards {

@@ -8,9 +8,8 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use parking_lot::Mutex;
-
-use crate::types::clock::TimestampMs;
-use crate::users::User;
+use sagedb_types::clock::TimestampMs;
+use sagedb_users::User;
 
 /// The log of one port. Clones share it.
 #[derive(Clone, Default)]

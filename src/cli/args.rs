@@ -9,21 +9,21 @@ use clap::builder::{PossibleValue, PossibleValuesParser, TypedValueParser};
 use clap::{Args, value_parser};
 use keyspace::redis::names;
 use percent_encoding::percent_decode_str;
+use sagedb_base::limits::{REQUEST_TIMEOUT_MAX, VALUE_BYTES_DEFAULT, VALUE_BYTES_MAX};
+use sagedb_base::tls;
+use sagedb_client::Client;
+use sagedb_migrate::{Endpoint, MigrationTarget};
+use sagedb_protocol::settings;
+use sagedb_types::kv::consistency::Consistency;
+use sagedb_types::kv::eviction::MemoryPolicy;
+use sagedb_types::kv::write_id::IdempotencyKey;
+use sagedb_types::units::parse_duration;
+use sagedb_types::url::host_and_port;
+use sagedb_types::url::{base_url, is_loopback, path_of};
+use sagedb_users::DEFAULT_USER;
 
 use crate::cli::memory;
 use crate::cli::output::Format;
-use crate::client::Client;
-use crate::limits::{REQUEST_TIMEOUT_MAX, VALUE_BYTES_DEFAULT, VALUE_BYTES_MAX};
-use crate::migrate::{Endpoint, MigrationTarget};
-use crate::settings;
-use crate::tls;
-use crate::types::kv::consistency::Consistency;
-use crate::types::kv::eviction::MemoryPolicy;
-use crate::types::kv::write_id::IdempotencyKey;
-use crate::types::units::parse_duration;
-use crate::types::url::host_and_port;
-use crate::types::url::{base_url, is_loopback, path_of};
-use crate::users::DEFAULT_USER;
 
 /// The environment variable with the token of a user.
 pub(super) const TOKEN: &str = "SAGE_TOKEN";

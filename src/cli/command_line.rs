@@ -16,12 +16,12 @@ use std::ffi::{OsStr, OsString};
 use clap::builder::Resettable;
 use clap::error::ErrorKind;
 use clap::{Arg, Command, CommandFactory, FromArgMatches};
+use sagedb_base::planted;
 
 use crate::cli::Cli;
 use crate::cli::args::TOKEN;
 use crate::cli::data::lock::LOCK_VERSION;
 use crate::cli::output::Format;
-use crate::planted;
 
 /// Flags that replace a key or value. `--file=x` could also be data from a variable, so these flags
 /// must be written as two arguments.

@@ -21,8 +21,14 @@ use std::process::ExitCode;
 use std::sync::LazyLock;
 
 use anyhow::Context;
+use args::one_of;
 use clap::error::ErrorKind;
 use clap::{Parser, Subcommand};
+use command_line::CommandLine;
+use output::{Format, complain, usage_line};
+use sagedb_base::logs;
+use sagedb_base::planted;
+use sagedb_base::{panics, program};
 use tokio::signal::unix::{SignalKind, signal};
 use tracing_subscriber::Layer as _;
 use tracing_subscriber::filter::Targets;
@@ -32,12 +38,6 @@ use tracing_subscriber::util::SubscriberInitExt as _;
 use crate::cli::admin::{cert, check, config, dump, member, ring, status, user};
 use crate::cli::data::{backup, bench, inspect, lock, migrate, read, restore, write};
 use crate::cli::serve::node;
-use crate::logs;
-use crate::planted;
-use crate::{panics, program};
-use args::one_of;
-use command_line::CommandLine;
-use output::{Format, complain, usage_line};
 
 /// An in-memory database that speaks Redis and HTTP, and never loses an acknowledged write
 #[derive(Parser, Debug)]
@@ -216,9 +216,9 @@ fn start(cli: Cli, line: &CommandLine) -> anyhow::Result<ExitCode> {
         runtime.worker_threads(threads);
     }
     let _raft = match &cli.command {
-        CliCommand::Node(_) | CliCommand::Shard(_) | CliCommand::Dev(_) => {
-            Some(crate::runtime::start(threads.unwrap_or(1)).context("can't start the runtime")?)
-        }
+        CliCommand::Node(_) | CliCommand::Shard(_) | CliCommand::Dev(_) => Some(
+            sagedb_base::runtime::start(threads.unwrap_or(1)).context("can't start the runtime")?,
+        ),
         _ => None,
     };
     let runtime = runtime.enable_all().build().context("can't start the runtime")?;

@@ -7,12 +7,11 @@ use std::sync::LazyLock;
 use std::time::Duration;
 
 use clap::ValueEnum;
+use sagedb_base::logs;
+use sagedb_client::ClientError;
+use sagedb_types::code::Code;
 use serde::Serialize;
 use tracing::Level;
-
-use crate::client::ClientError;
-use crate::logs;
-use crate::types::code::Code;
 
 /// The error code of failures that no server reported.
 const CODE_FAILED: &str = "failed";

@@ -9,6 +9,10 @@ use std::process::ExitCode;
 
 use anyhow::{bail, ensure};
 use clap::{Args, value_parser};
+use sagedb_base::limits::{GROUPS_MAX, MEMBERS_MAX, VNODES_MAX};
+use sagedb_base::logs;
+use sagedb_types::ring::partitioner::Partitioner;
+use sagedb_types::units::parse_bytes;
 
 use crate::cli::args;
 use crate::cli::data::archive::ArchivingArgs;
@@ -16,12 +20,8 @@ use crate::cli::output::print_line;
 use crate::cli::serve::node::{check_data, check_lost};
 use crate::cli::serve::replica_args::ReplicaArgs;
 use crate::cli::serve::server_args::{DiscoveryArgs, ServerArgs, ShardingArgs, SlowRequestArgs};
-use crate::limits::{GROUPS_MAX, MEMBERS_MAX, VNODES_MAX};
-use crate::logs;
 use crate::server::{self, CoordinatorOptions, ReplicaOptions, ServerOptions, with_node};
 use crate::store::datadir::marker;
-use crate::types::ring::partitioner::Partitioner;
-use crate::types::units::parse_bytes;
 
 /// Run a whole cluster in one process, with durable data
 #[derive(Args, Debug)]

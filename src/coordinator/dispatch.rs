@@ -24,6 +24,19 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
 use parking_lot::Mutex;
+use sagedb_base::limits::{ANSWER_TIMEOUT, IN_DOUBT_OUTAGE_MAX, ROUTE_PAUSE_MAX};
+use sagedb_base::logs;
+use sagedb_base::planted::{self, Bug};
+use sagedb_protocol::command::{Action, ClientWrite, Outcome};
+use sagedb_protocol::kv::{WriteRequest, Written};
+use sagedb_protocol::peer::{Identity, Request, Response};
+use sagedb_rpc::{CallError, RpcTarget, distance};
+use sagedb_types::deadline::{Deadline, whole_ms};
+use sagedb_types::error::Error;
+use sagedb_types::host;
+use sagedb_types::ids::{Index, SessionId};
+use sagedb_types::key::Key;
+use sagedb_types::kv::write_id::WriteId;
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 
 use crate::coordinator::group_view::GroupView;
@@ -31,22 +44,9 @@ use crate::coordinator::peers::Peers;
 use crate::coordinator::published_ring::PublishedRing;
 use crate::coordinator::ring_snapshot::RingSnapshot;
 use crate::coordinator::session::{NoSlot, WriteSlot};
-use crate::limits::{ANSWER_TIMEOUT, IN_DOUBT_OUTAGE_MAX, ROUTE_PAUSE_MAX};
-use crate::logs;
 use crate::metrics::Counter;
-use crate::planted::{self, Bug};
-use crate::protocol::command::{Action, ClientWrite, Outcome};
-use crate::protocol::kv::{WriteRequest, Written};
-use crate::protocol::peer::{Identity, Request, Response};
 use crate::retry::call::{Attempt, Call, Propose};
 use crate::retry::{AttemptResult, Contact, RequestKind, ask_group, matching};
-use crate::rpc::{CallError, RpcTarget, distance};
-use crate::types::deadline::{Deadline, whole_ms};
-use crate::types::error::Error;
-use crate::types::host;
-use crate::types::ids::{Index, SessionId};
-use crate::types::key::Key;
-use crate::types::kv::write_id::WriteId;
 
 /// The initial backoff of a request that waits for a newer ring because its key has no owner.
 const RING_PAUSE_MIN: Duration = Duration::from_millis(10);

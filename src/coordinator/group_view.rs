@@ -8,20 +8,20 @@ use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::Duration;
 
 use parking_lot::Mutex;
+use sagedb_base::documents::DocumentKind;
+use sagedb_protocol::peer::Identity;
+use sagedb_protocol::settings::Settings;
+use sagedb_rpc::{CallError, RpcTarget};
+use sagedb_types::error::Error;
+use sagedb_types::ids::GroupId;
+use sagedb_types::kv::eviction::MemoryReport;
+use sagedb_types::ring::topology::Group;
 use tokio::sync::Notify;
 use tokio::time::Instant;
 
 use crate::backend::ShardMember;
 use crate::coordinator::session::GroupSession;
-use crate::documents::DocumentKind;
-use crate::protocol::peer::Identity;
 use crate::retry::{AttemptResult, Candidates, Contact, RequestKind};
-use crate::rpc::{CallError, RpcTarget};
-use crate::settings::Settings;
-use crate::types::error::Error;
-use crate::types::ids::GroupId;
-use crate::types::kv::eviction::MemoryReport;
-use crate::types::ring::topology::Group;
 
 #[derive(Debug)]
 pub(super) struct GroupView {

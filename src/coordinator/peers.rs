@@ -6,14 +6,14 @@ use std::future::Future;
 use std::sync::Arc;
 
 use parking_lot::Mutex;
+use sagedb_base::limits::{GROUPS_MAX, MEMBERS_MAX};
+use sagedb_protocol::peer::{Lane, Request, Response};
+use sagedb_rpc::{CallError, Caller, Dialer, FrameReceiver, FrameSender, RpcTarget, Service};
+use sagedb_types::deadline::Deadline;
+use sagedb_types::ids::GroupId;
 use tokio::time::timeout_at;
 
-use crate::limits::{GROUPS_MAX, MEMBERS_MAX};
-use crate::protocol::peer::{Lane, Request, Response};
 use crate::raft::Replica;
-use crate::rpc::{CallError, Caller, Dialer, FrameReceiver, FrameSender, RpcTarget, Service};
-use crate::types::deadline::Deadline;
-use crate::types::ids::GroupId;
 
 /// The maximum number of connections. Each member has one for requests, one for proposals, and one
 /// for discovery.

@@ -4,12 +4,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use parking_lot::{Mutex, RwLock};
+use sagedb_types::deadline::Deadline;
+use sagedb_types::error::Error;
 use tokio::sync::Notify;
 use tokio::time::{Instant, timeout, timeout_at};
 
 use crate::coordinator::ring_snapshot::RingSnapshot;
-use crate::types::deadline::Deadline;
-use crate::types::error::Error;
 
 /// These bound the polls that clients cause by asking for leaders.
 const CLIENT_REFRESH_PAUSE_MIN: Duration = Duration::from_millis(500);

@@ -5,12 +5,12 @@
 
 use std::collections::BTreeMap;
 
-use crate::limits::MEMBERS_MAX;
-use crate::protocol::peer::Identity;
-use crate::types::ids::GroupId;
-use crate::types::ring::hash::HashRange;
-use crate::types::ring::ranges::union;
-use crate::types::ring::topology::{Claim, Member};
+use sagedb_base::limits::MEMBERS_MAX;
+use sagedb_protocol::peer::Identity;
+use sagedb_types::ids::GroupId;
+use sagedb_types::ring::hash::HashRange;
+use sagedb_types::ring::ranges::union;
+use sagedb_types::ring::topology::{Claim, Member};
 
 /// The state of each group, as its best-informed member describes it.
 pub(crate) type Reports = BTreeMap<GroupId, Identity>;

@@ -10,10 +10,9 @@
 use std::ops::RangeInclusive;
 
 use keyspace::slot::SLOTS;
-
-use crate::types::ring::hash::{HashRange, Token};
-use crate::types::ring::partitioner::Partitioner;
-use crate::types::ring::topology::Topology;
+use sagedb_types::ring::hash::{HashRange, Token};
+use sagedb_types::ring::partitioner::Partitioner;
+use sagedb_types::ring::topology::Topology;
 
 /// The owner of every point. Groups are numbered in the order of their names as given.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -161,12 +160,12 @@ mod tests {
     use std::collections::BTreeMap;
 
     use proptest::prelude::*;
+    use sagedb_types::ids::{ClusterId, GroupId};
+    use sagedb_types::key::Key;
+    use sagedb_types::ring::ranges::{contains, difference, intersection};
+    use sagedb_types::ring::topology::Claim;
 
     use super::*;
-    use crate::types::ids::{ClusterId, GroupId};
-    use crate::types::key::Key;
-    use crate::types::ring::ranges::{contains, difference, intersection};
-    use crate::types::ring::topology::Claim;
 
     fn names(upto: u32) -> Vec<String> {
         (1..=upto).map(|n| format!("shard-{}", 4100 + n)).collect()

@@ -5,20 +5,20 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use keyspace::redis::names;
+use sagedb_protocol::peer::Identity;
+use sagedb_types::ids::{GroupId, Index};
+use sagedb_types::key::Key;
+use sagedb_types::kv::scan::Span;
+use sagedb_types::kv::statistics::ClusterNode;
+use sagedb_types::ring::hash::{HashRange, Token};
+use sagedb_types::ring::ranges;
+use sagedb_types::ring::topology::{Epoch, Topology};
+use sagedb_types::url::node_of;
 use tokio::time::Instant;
 
 use crate::coordinator::group_view::GroupView;
 use crate::coordinator::reports::Reports;
 use crate::coordinator::ring::Ring;
-use crate::protocol::peer::Identity;
-use crate::types::ids::{GroupId, Index};
-use crate::types::key::Key;
-use crate::types::kv::scan::Span;
-use crate::types::kv::statistics::ClusterNode;
-use crate::types::ring::hash::{HashRange, Token};
-use crate::types::ring::ranges;
-use crate::types::ring::topology::{Epoch, Topology};
-use crate::types::url::node_of;
 
 #[derive(Debug)]
 pub(super) struct RingSnapshot {

@@ -12,10 +12,9 @@ use std::collections::BinaryHeap;
 use std::sync::Arc;
 
 use parking_lot::Mutex;
-
-use crate::limits::SESSION_SLOTS_MAX;
-use crate::types::ids::SessionId;
-use crate::types::kv::write_id::SessionWriteId;
+use sagedb_base::limits::SESSION_SLOTS_MAX;
+use sagedb_types::ids::SessionId;
+use sagedb_types::kv::write_id::SessionWriteId;
 
 /// The session with one group, if one is open.
 #[derive(Debug, Default)]

@@ -4,6 +4,16 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
+use sagedb_base::limits::{REQUEST_TIMEOUT_DEFAULT, ROUTE_PAUSE_MAX};
+use sagedb_protocol::command::ClientWrite;
+use sagedb_protocol::peer::Identity;
+use sagedb_rpc::distance;
+use sagedb_types::deadline::Deadline;
+use sagedb_types::error::Error;
+use sagedb_types::http::ring::RingChange;
+use sagedb_types::kv::scan::{Found, Scan, Span};
+use sagedb_types::ring::hash::Token;
+use sagedb_types::url::{host_and_port, node_of};
 use tokio::time::{Instant, sleep};
 
 use crate::backend::{LocalShard, Shard, ShardMember, Shards};
@@ -12,16 +22,6 @@ use crate::coordinator::group_view::GroupView;
 use crate::coordinator::operations::changing;
 use crate::coordinator::peers::Peers;
 use crate::coordinator::requests::write_all::write_in;
-use crate::limits::{REQUEST_TIMEOUT_DEFAULT, ROUTE_PAUSE_MAX};
-use crate::protocol::command::ClientWrite;
-use crate::protocol::peer::Identity;
-use crate::rpc::distance;
-use crate::types::deadline::Deadline;
-use crate::types::error::Error;
-use crate::types::http::ring::RingChange;
-use crate::types::kv::scan::{Found, Scan, Span};
-use crate::types::ring::hash::Token;
-use crate::types::url::{host_and_port, node_of};
 
 /// For how long a leader's report justifies redirections to it.
 const CONFIRMATION_VALID: Duration = Duration::from_millis(50);

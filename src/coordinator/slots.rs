@@ -5,9 +5,8 @@ use std::cmp::Reverse;
 use std::iter::repeat_n;
 
 use keyspace::slot::SLOTS;
-
-use crate::types::ring::partitioner::SlotTable;
-use crate::types::ring::topology::Group;
+use sagedb_types::ring::partitioner::SlotTable;
+use sagedb_types::ring::topology::Group;
 
 /// The table for `groups`, after a valid or empty table for `old_groups`.
 pub(super) fn allocate(old: &SlotTable, old_groups: &[Group], groups: &[Group]) -> SlotTable {
@@ -62,9 +61,9 @@ pub(super) fn check(table: &SlotTable, groups: &[Group]) -> Result<(), String> {
 mod tests {
     use proptest::collection::{btree_set, vec};
     use proptest::prelude::*;
+    use sagedb_types::ids::GroupId;
 
     use super::*;
-    use crate::types::ids::GroupId;
 
     proptest! {
         #![proptest_config(ProptestConfig::with_cases(24))]

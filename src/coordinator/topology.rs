@@ -3,13 +3,14 @@
 //! A valid topology has unique names and ids, in the order of the names. Two groups with one name
 //! would have the same tokens.
 
+use sagedb_base::limits::{GROUP_NAME_BYTES_MAX, GROUPS_MAX, RANGES_MAX, VNODES_MAX};
+use sagedb_types::ids::{ClusterId, GroupId};
+use sagedb_types::ring::colocation::{ColocationRule, RULES_MAX};
+use sagedb_types::ring::partitioner::Partitioner;
+use sagedb_types::ring::topology::{Claim, Epoch, Group, Topology};
+
 use crate::coordinator::ring::Ring;
 use crate::coordinator::slots;
-use crate::limits::{GROUP_NAME_BYTES_MAX, GROUPS_MAX, RANGES_MAX, VNODES_MAX};
-use crate::types::ids::{ClusterId, GroupId};
-use crate::types::ring::colocation::{ColocationRule, RULES_MAX};
-use crate::types::ring::partitioner::Partitioner;
-use crate::types::ring::topology::{Claim, Epoch, Group, Topology};
 
 /// The epoch of a ring's first topology.
 const FIRST_EPOCH: Epoch = 1;
@@ -132,8 +133,9 @@ pub(super) fn claims(topology: &Topology) -> impl Iterator<Item = (&Group, Claim
 
 #[cfg(test)]
 mod tests {
+    use sagedb_types::ring::hash::HashRange;
+
     use super::*;
-    use crate::types::ring::hash::HashRange;
 
     fn group(id: u64, name: &str) -> Group {
         Group {

@@ -3,17 +3,17 @@
 use std::collections::BTreeSet;
 
 use keyspace::Effect;
+use sagedb_base::limits::BATCH_COMMANDS_MAX;
+use sagedb_protocol::command::{Action, Batch, BatchId, Outcome, RaftCommand};
+use sagedb_protocol::output::Applied;
+use sagedb_types::ids::Index;
+use sagedb_types::item::Item;
+use sagedb_types::key::Key;
 
 use crate::executor::expiry::ExpiryDebt;
 use crate::executor::tip::Tip;
-use crate::limits::BATCH_COMMANDS_MAX;
-use crate::protocol::command::{Action, Batch, BatchId, Outcome, RaftCommand};
-use crate::protocol::output::Applied;
 use crate::store::history::SharedHistory;
 use crate::store::state::State;
-use crate::types::ids::Index;
-use crate::types::item::Item;
-use crate::types::key::Key;
 
 /// The size limit for the commands of one batch, in bytes.
 const BATCH_BYTES_MAX: usize = 256 * 1024;

@@ -9,13 +9,13 @@
 use keyspace::Effect;
 use keyspace::collections::{HashMutation, Mutation};
 use keyspace::effect::EffectOp;
+use sagedb_base::limits::EXPIRIES_MAX;
+use sagedb_protocol::command::Action;
+use sagedb_types::clock::TimestampMs;
+use sagedb_types::item::Expiry;
+use sagedb_types::value::Value;
 
 use crate::executor::tip::Tip;
-use crate::limits::EXPIRIES_MAX;
-use crate::protocol::command::Action;
-use crate::types::clock::TimestampMs;
-use crate::types::item::Expiry;
-use crate::types::value::Value;
 
 /// More than one, so that a backlog shrinks under load.
 const REMOVALS_PER_DEADLINE: usize = 2;

@@ -8,10 +8,9 @@
 use std::collections::{BTreeMap, VecDeque};
 
 use keyspace::redis::error::Abort;
-
-use crate::protocol::cross_shard::TxnId;
-use crate::types::error::{Error, Space};
-use crate::types::ids::Index;
+use sagedb_protocol::cross_shard::TxnId;
+use sagedb_types::error::{Error, Space};
+use sagedb_types::ids::Index;
 
 /// What may exceed the limit, in bytes. As in Redis, a script that has begun to write can finish
 /// its small writes when memory is full.

@@ -6,17 +6,17 @@ use keyspace::Keyspace;
 use keyspace::collections::{Element, Score, SortedSet, SortedSetMutation};
 use keyspace::event::KeyEvent;
 use keyspace::redis::error::{Abort, CommandError};
-
-use self::restore::restore;
-use crate::limits::TXN_READ_BYTES_MAX;
-use crate::types::error::Decline;
-use crate::types::item::{Expiry, Item, Version};
-use crate::types::key::Key;
-use crate::types::kv::txn::{
+use sagedb_base::limits::TXN_READ_BYTES_MAX;
+use sagedb_types::error::Decline;
+use sagedb_types::item::{Expiry, Item, Version};
+use sagedb_types::key::Key;
+use sagedb_types::kv::txn::{
     Compare, Failure, Op, OpError, OpResult, Predicate, Txn, TxnOutcome, TxnPosition,
 };
-use crate::types::kv::write::{KeyWrite, KeyWritten, Lifetime, Write};
-use crate::types::value::{Value, ValueKind};
+use sagedb_types::kv::write::{KeyWrite, KeyWritten, Lifetime, Write};
+use sagedb_types::value::{Value, ValueKind};
+
+use self::restore::restore;
 
 /// Why an operation ends early.
 enum EarlyExit {

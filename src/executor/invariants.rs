@@ -4,16 +4,16 @@
 //! production the request is refused: its retries would crash one leader after the other.
 
 use keyspace::Effect;
+use sagedb_base::planted::{self, Bug};
+use sagedb_base::program;
+use sagedb_protocol::cross_shard::{StepReply, WorkResult};
+use sagedb_protocol::output::Output;
+use sagedb_types::error::{Decline, Error};
+use sagedb_types::key::Key;
+use sagedb_types::kv::write_id::SessionWriteId;
 
 use crate::executor::Executor;
 use crate::executor::subtxns::SubtxnState;
-use crate::planted::{self, Bug};
-use crate::program;
-use crate::protocol::cross_shard::{StepReply, WorkResult};
-use crate::protocol::output::Output;
-use crate::types::error::{Decline, Error};
-use crate::types::key::Key;
-use crate::types::kv::write_id::SessionWriteId;
 
 /// Returns the error for a violation, unless the condition holds.
 macro_rules! invariant {

@@ -4,8 +4,7 @@ use std::sync::LazyLock;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 
 use keyspace::Lookups;
-
-use crate::types::kv::statistics::ProcessLookups;
+use sagedb_types::kv::statistics::ProcessLookups;
 
 static HITS: AtomicU64 = AtomicU64::new(0);
 static MISSES: AtomicU64 = AtomicU64::new(0);

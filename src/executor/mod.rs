@@ -54,6 +54,18 @@ use std::time::Instant;
 
 use keyspace::effect::Predecessors;
 use keyspace::redis::budget::Budget;
+use sagedb_base::planted::{self, Bug};
+use sagedb_protocol::blocking::{Cancel, Park, PollerId};
+use sagedb_protocol::command::{Action, Batch, ClientWrite, Outcome, RaftCommand};
+use sagedb_protocol::cross_shard::{StepReply, TxnMessage, TxnOperation, TxnStep};
+use sagedb_protocol::redis::Pipeline;
+use sagedb_types::clock::TimestampMs;
+use sagedb_types::error::{Error, Space};
+use sagedb_types::host;
+use sagedb_types::ids::Index;
+use sagedb_types::item::Version;
+use sagedb_types::key::Key;
+use sagedb_types::kv::write_id::{SessionWriteId, WriteId};
 
 use crate::executor::batches::Batches;
 use crate::executor::headroom::{Headroom, Reservations};
@@ -61,22 +73,10 @@ use crate::executor::redis::redelivery::RedeliveredKeys;
 use crate::executor::subtxns::Subtxns;
 use crate::executor::writes::Logging;
 use crate::executor::writes::blocked::Blocked;
-use crate::planted::{self, Bug};
-use crate::protocol::blocking::{Cancel, Park, PollerId};
-use crate::protocol::command::{Action, Batch, ClientWrite, Outcome, RaftCommand};
-use crate::protocol::cross_shard::{StepReply, TxnMessage, TxnOperation, TxnStep};
-use crate::protocol::redis::Pipeline;
 use crate::store::apply::moves;
 use crate::store::apply::work::{self, INLINE_WORK_MAX};
 use crate::store::history::SharedHistory;
 use crate::store::state::State;
-use crate::types::clock::TimestampMs;
-use crate::types::error::{Error, Space};
-use crate::types::host;
-use crate::types::ids::Index;
-use crate::types::item::Version;
-use crate::types::key::Key;
-use crate::types::kv::write_id::{SessionWriteId, WriteId};
 
 pub(crate) use self::writes::blocked::Woken;
 

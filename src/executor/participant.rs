@@ -1,4 +1,4 @@
-//! A group's side of a cross-shard transaction; see [`crate::protocol::cross_shard`].
+//! A group's side of a cross-shard transaction; see [`sagedb_protocol::cross_shard`].
 
 use std::collections::BTreeSet;
 use std::mem;
@@ -6,6 +6,21 @@ use std::sync::Arc;
 
 use keyspace::redis::error::{Abort, CommandError};
 use keyspace::{Keyspace, WriteSet};
+use sagedb_base::limits::{EFFECTS_MAX, WRITE_BYTES_MAX};
+use sagedb_base::planted::{self, Bug};
+use sagedb_protocol::command::{Action, Commit, Outcome};
+use sagedb_protocol::cross_shard::{
+    Decided, Phase, Prepared, Provisional, RedisWork, StepReply, Subtxn, TxnId, TxnKey, TxnMessage,
+    TxnOperation, Work, WorkResult,
+};
+use sagedb_protocol::moves::KeyedWriteId;
+use sagedb_protocol::output::{Applied, Output};
+use sagedb_protocol::redis::{Invocation, Unit};
+use sagedb_types::clock::TimestampMs;
+use sagedb_types::error::{Decline, Error};
+use sagedb_types::ids::GroupId;
+use sagedb_types::key::Key;
+use sagedb_types::ring::topology::WrongShard;
 
 use crate::executor::redis::UnitRunner;
 use crate::executor::subtxns::SubtxnState;
@@ -13,23 +28,8 @@ use crate::executor::subtxns::expiring_fields::ExpiringFields;
 use crate::executor::view::{View, ViewRole};
 use crate::executor::writes::Ids;
 use crate::executor::{Executed, Executor, Inputs, http};
-use crate::limits::{EFFECTS_MAX, WRITE_BYTES_MAX};
-use crate::planted::{self, Bug};
-use crate::protocol::command::{Action, Commit, Outcome};
-use crate::protocol::cross_shard::{
-    Decided, Phase, Prepared, Provisional, RedisWork, StepReply, Subtxn, TxnId, TxnKey, TxnMessage,
-    TxnOperation, Work, WorkResult,
-};
-use crate::protocol::moves::KeyedWriteId;
-use crate::protocol::output::{Applied, Output};
-use crate::protocol::redis::{Invocation, Unit};
 use crate::store::apply::work::INLINE_WORK_MAX;
 use crate::store::state::State;
-use crate::types::clock::TimestampMs;
-use crate::types::error::{Decline, Error};
-use crate::types::ids::GroupId;
-use crate::types::key::Key;
-use crate::types::ring::topology::WrongShard;
 
 /// The bytes of locked keys that a prepared transaction may have on top of the largest write.
 const LOCKED_BYTES_EXTRA: usize = 256 * 1024;

@@ -6,14 +6,14 @@ use keyspace::command::{Access, Run};
 use keyspace::redis::error::Abort;
 use keyspace::redis::reply::Reply;
 use keyspace::{Keyspace, WriteSet};
+use sagedb_protocol::redis::{Invocation, RedisClient, Unit};
+use sagedb_types::error::Decline;
+use sagedb_types::kv::txn::{Txn, TxnOutcome};
 
 use crate::executor::redis::UnitRunner;
 use crate::executor::view::{View, ViewRole};
 use crate::executor::{Inputs, http};
-use crate::protocol::redis::{Invocation, RedisClient, Unit};
 use crate::store::state::State;
-use crate::types::error::Decline;
-use crate::types::kv::txn::{Txn, TxnOutcome};
 
 pub(crate) use crate::executor::view::check_rights;
 

@@ -7,11 +7,10 @@
 use std::sync::OnceLock;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 
+use sagedb_types::clock::TimestampMs;
+use sagedb_types::host::ProcessLocal;
+use sagedb_types::key::Key;
 use xxhash_rust::xxh3::xxh3_64;
-
-use crate::types::clock::TimestampMs;
-use crate::types::host::ProcessLocal;
-use crate::types::key::Key;
 
 /// The bits of an entry that hold the time. The others are a tag from the key's hash.
 const TIME: u64 = (1 << 44) - 1;

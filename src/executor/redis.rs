@@ -12,13 +12,13 @@ use keyspace::redis::reply::Reply;
 use keyspace::redis::shared::SHARED_BYTES_MIN;
 use keyspace::tree::PREFETCHED_MAX;
 use keyspace::{Effect, Keyspace};
+use sagedb_base::limits::SESSION_ANSWER_BYTES_MAX;
+use sagedb_base::planted::{self, Bug};
+use sagedb_protocol::redis::{Exec, Invocation, RedisClient, Unit};
+use sagedb_scripts::ScriptContext;
+use sagedb_types::error::Error;
 
 use crate::executor::{Inputs, lookups};
-use crate::limits::SESSION_ANSWER_BYTES_MAX;
-use crate::planted::{self, Bug};
-use crate::protocol::redis::{Exec, Invocation, RedisClient, Unit};
-use crate::scripts::{self, ScriptContext};
-use crate::types::error::Error;
 
 /// A read-only pipeline ends once its replies have this many bytes.
 const READ_REPLY_BYTES: usize = 1024 * 1024;
@@ -144,7 +144,7 @@ impl UnitRunner<'_> {
     }
 
     fn script(&self, db: &mut Keyspace<'_>, call: &Invocation) -> Result<Reply, Abort> {
-        let script = match scripts::find(call) {
+        let script = match sagedb_scripts::find(call) {
             Ok(script) => script,
             Err(error) => return error.into_reply(),
         };
@@ -158,7 +158,7 @@ impl UnitRunner<'_> {
             deadline: db.budget.deadline(),
         };
         let reserved = db.budget.reserved();
-        scripts::run(&script, call, &environment, &mut |command, call, allows_oom| {
+        sagedb_scripts::run(&script, call, &environment, &mut |command, call, allows_oom| {
             // The interpreter limits the memory of the replies that the script keeps.
             db.budget.set_reserved(reserved);
             let full = self.inputs.full.filter(|_| !allows_oom);

@@ -1,19 +1,19 @@
 //! The locks and write sets of cross-shard transactions that have not prepared yet. They are only
-//! in the leader's memory; see [`crate::protocol::cross_shard`].
+//! in the leader's memory; see [`sagedb_protocol::cross_shard`].
 
 pub(super) mod expiring_fields;
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use keyspace::WriteSet;
+use sagedb_base::limits::{OPEN_TXNS_MAX, REQUEST_TIMEOUT_MAX};
+use sagedb_protocol::cross_shard::{StepReply, Subtxn, TxnId};
+use sagedb_types::clock::TimestampMs;
+use sagedb_types::ids::Index;
+use sagedb_types::item::Item;
+use sagedb_types::key::Key;
 
 use crate::executor::subtxns::expiring_fields::ExpiringFields;
-use crate::limits::{OPEN_TXNS_MAX, REQUEST_TIMEOUT_MAX};
-use crate::protocol::cross_shard::{StepReply, Subtxn, TxnId};
-use crate::types::clock::TimestampMs;
-use crate::types::ids::Index;
-use crate::types::item::Item;
-use crate::types::key::Key;
 
 /// The leader's state for one transaction.
 #[derive(Debug)]

@@ -9,15 +9,16 @@
 use std::collections::BTreeMap;
 use std::mem;
 
-use crate::protocol::command::{Action, BatchId, Outcome, RaftCommand};
-use crate::protocol::cross_shard::{Decision, Prepared, TxnStep};
+use sagedb_protocol::command::{Action, BatchId, Outcome, RaftCommand};
+use sagedb_protocol::cross_shard::{Decision, Prepared, TxnStep};
+use sagedb_types::ids::{Index, LogId, NodeId};
+use sagedb_types::item::Item;
+use sagedb_types::key::Key;
+
 use crate::store::apply::{apply_command, apply_without_items, set_item, work};
 use crate::store::history::SharedHistory;
 use crate::store::map::Map;
 use crate::store::state::State;
-use crate::types::ids::{Index, LogId, NodeId};
-use crate::types::item::Item;
-use crate::types::key::Key;
 
 /// The newest item of some keys, and the batch that has written it. `None` is a deletion.
 pub(super) type Overlay = BTreeMap<Key, (Index, Option<Item>)>;

@@ -9,21 +9,21 @@ use keyspace::effect::LogPosition;
 use keyspace::redis::error::{Abort, CommandError};
 use keyspace::redis::names;
 use keyspace::{Base, Context, Keyspace, Permission, WriteSet, merge_keys};
+use sagedb_base::limits::{PIPELINE_UNITS_MAX, VALUE_BYTES_MAX};
+use sagedb_base::panics;
+use sagedb_base::planted::{self, Bug};
+use sagedb_protocol::redis::RedisClient;
+use sagedb_protocol::versions::check_loggable;
+use sagedb_types::clock::TimestampMs;
+use sagedb_types::item::{Item, Version};
+use sagedb_types::key::Key;
+use sagedb_types::kv::scan::Span;
+use sagedb_users::{Right, User, channels};
 
 use crate::executor::subtxns::Subtxns;
 use crate::executor::tip::{Overlay, Tip};
 use crate::executor::{Inputs, recency};
-use crate::limits::{PIPELINE_UNITS_MAX, VALUE_BYTES_MAX};
-use crate::panics;
-use crate::planted::{self, Bug};
-use crate::protocol::redis::RedisClient;
-use crate::protocol::versions::check_loggable;
 use crate::store::state::State;
-use crate::types::clock::TimestampMs;
-use crate::types::item::{Item, Version};
-use crate::types::key::Key;
-use crate::types::kv::scan::Span;
-use crate::users::{Right, User, channels};
 
 /// How far the time can advance during a request: by a microsecond with each unit.
 const PIPELINE_MS_MAX: u64 = PIPELINE_UNITS_MAX.div_ceil(1000) as u64;

@@ -2,11 +2,12 @@
 
 use std::sync::Arc;
 
+use sagedb_protocol::watch::{WatchRequest, WatchedGroup};
+use sagedb_types::deadline::Deadline;
+use sagedb_types::ids::GroupId;
+use sagedb_types::ring::topology::Epoch;
+
 use crate::forwarding::GroupClient;
-use crate::protocol::watch::{WatchRequest, WatchedGroup};
-use crate::types::deadline::Deadline;
-use crate::types::ids::GroupId;
-use crate::types::ring::topology::Epoch;
 use crate::watch::{ChangeSource, ChangesFuture};
 
 /// The changes of one group.

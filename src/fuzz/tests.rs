@@ -10,31 +10,31 @@ use base64::prelude::BASE64_STANDARD;
 use proptest::collection::vec;
 use proptest::prelude::*;
 use proptest::sample::Index;
-use serde::Serialize;
-
-use super::*;
-use crate::limits::{
+use sagedb_base::limits::{
     APPEND_ENTRIES_MAX, CHECKPOINTS_MAX, CONDITION_VERSIONS_MAX, FRAME_BYTES_MAX, GROUPS_MAX,
     MEMBERS_MAX, NODES_MAX, RANGES_MAX, SCAN_PART_KEYS_MAX, VOTER_SETS_MAX,
 };
-use crate::protocol::command::Action;
-use crate::protocol::kv::KvRequest;
-use crate::protocol::log::{Entry, Membership, Payload};
-use crate::protocol::peer::{Append, Checkpoint, Checkpoints, Request, Response};
+use sagedb_protocol::command::Action;
+use sagedb_protocol::kv::KvRequest;
+use sagedb_protocol::log::{Entry, Membership, Payload};
+use sagedb_protocol::peer::{Append, Checkpoint, Checkpoints, Request, Response};
+use sagedb_rpc::fuzz::frame_seeds;
+use sagedb_types::codec;
+use sagedb_types::ids::{ClusterId, GroupId, LogId, NodeId, StateHash, Vote};
+use sagedb_types::key::Key;
+use sagedb_types::kv::consistency::GroupIndex;
+use sagedb_types::kv::scan::{Cursor, Found, GroupScan, Listed};
+use sagedb_types::kv::write::{Condition, KeyWrite, Write};
+use sagedb_types::ring::hash::{HashRange, Token};
+use sagedb_types::ring::partitioner::Partitioner;
+use sagedb_types::ring::topology::{Claim, Group, Topology};
+use serde::Serialize;
+
+use super::*;
 use crate::resp::fuzz::redis_seeds;
-use crate::rpc::fuzz::frame_seeds;
 use crate::store::snapshot::fuzz::snapshot_seeds;
 use crate::store::testing::entry;
 use crate::store::wal::fuzz::wal_seeds;
-use crate::types::codec;
-use crate::types::ids::{ClusterId, GroupId, LogId, NodeId, StateHash, Vote};
-use crate::types::key::Key;
-use crate::types::kv::consistency::GroupIndex;
-use crate::types::kv::scan::{Cursor, Found, GroupScan, Listed};
-use crate::types::kv::write::{Condition, KeyWrite, Write};
-use crate::types::ring::hash::{HashRange, Token};
-use crate::types::ring::partitioner::Partitioner;
-use crate::types::ring::topology::{Claim, Group, Topology};
 
 /// Messages and log entries, one on each line: the name of the target, the bytes in base64, and the
 /// value. Lines are only added: processes of two versions work together, and a log may have entries

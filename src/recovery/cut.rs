@@ -14,13 +14,13 @@
 use std::collections::BTreeMap;
 
 use keyspace::effect::LogPosition;
+use sagedb_protocol::command::Action;
+use sagedb_protocol::log::Payload;
+use sagedb_types::clock::TimestampMs;
+use sagedb_types::ids::{GroupId, Index};
+use sagedb_types::ring::topology::Topology;
 
-use crate::protocol::command::Action;
-use crate::protocol::log::Payload;
 use crate::recovery::history::{GroupHistory, Progress};
-use crate::types::clock::TimestampMs;
-use crate::types::ids::{GroupId, Index};
-use crate::types::ring::topology::Topology;
 
 /// A prefix of one group's log.
 #[derive(Debug, Default)]

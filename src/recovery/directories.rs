@@ -8,13 +8,13 @@ use std::iter;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, ensure};
+use sagedb_types::ids::{GroupId, LogId};
 
 use crate::recovery::history::{GroupHistory, LogChunk, Progress};
 use crate::store::datadir::check::{CheckReport, check};
 use crate::store::datadir::{self, repair};
 use crate::store::snapshot::read_header;
 use crate::store::state::State;
-use crate::types::ids::{GroupId, LogId};
 
 /// The intact data of a replica.
 pub(crate) struct StoppedReplica {

@@ -2,11 +2,12 @@
 
 use std::fmt::Display;
 
-use crate::protocol::log::Entry;
-use crate::protocol::versions::check_level;
+use sagedb_protocol::log::Entry;
+use sagedb_protocol::versions::check_level;
+use sagedb_types::ids::{Index, LogId, StateHash};
+
 use crate::store::apply::apply;
 use crate::store::state::State;
-use crate::types::ids::{Index, LogId, StateHash};
 
 /// Gets a line about the current step, many times a second.
 pub(crate) type Progress<'a> = &'a dyn Fn(std::fmt::Arguments<'_>);

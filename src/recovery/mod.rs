@@ -22,19 +22,19 @@ use std::fs::File;
 use std::io::{BufReader, BufWriter, Seek};
 
 use anyhow::{Context, bail};
+use sagedb_base::documents::Document;
+use sagedb_protocol::backup::{BACKUP_FORMAT, BackupHeader};
+use sagedb_protocol::settings::Settings;
+use sagedb_types::clock::TimestampMs;
+use sagedb_types::ids::GroupId;
+use sagedb_types::kv::scan::Span;
+use sagedb_types::ring::topology::Topology;
 
-use crate::documents::Document;
-use crate::protocol::backup::{BACKUP_FORMAT, BackupHeader};
 use crate::recovery::cut::{GroupCut, LeftOut, move_back};
 use crate::recovery::history::{GroupHistory, Progress, replay};
 use crate::recovery::resolve::Resolution;
-use crate::settings::Settings;
 use crate::store::snapshot::{read_state, write_state};
 use crate::store::state::State;
-use crate::types::clock::TimestampMs;
-use crate::types::ids::GroupId;
-use crate::types::kv::scan::Span;
-use crate::types::ring::topology::Topology;
 
 /// The first level of the protocol at which logs record their dependencies.
 const DEPENDENCIES_LEVEL: u8 = 2;

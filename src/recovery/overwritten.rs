@@ -13,12 +13,12 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use keyspace::effect::LogPosition;
+use sagedb_protocol::command::Action;
+use sagedb_protocol::cross_shard::{Decision, TxnId, TxnStep};
+use sagedb_protocol::log::Payload;
+use sagedb_types::ids::{GroupId, Index};
 
-use crate::protocol::command::Action;
-use crate::protocol::cross_shard::{Decision, TxnId, TxnStep};
-use crate::protocol::log::Payload;
 use crate::recovery::history::{GroupHistory, Progress};
-use crate::types::ids::{GroupId, Index};
 
 /// A step of two-phase commit on which a step of another group depends.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]

@@ -7,15 +7,15 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use anyhow::ensure;
+use sagedb_protocol::command::{Action, RaftCommand};
+use sagedb_protocol::cross_shard::{Decision, TxnId};
+use sagedb_protocol::moves::{HandedOver, MoveStep, Moves};
+use sagedb_types::ids::GroupId;
+use sagedb_types::ring::ranges::{intersection, union};
+use sagedb_types::ring::topology::Claim;
 
-use crate::protocol::command::{Action, RaftCommand};
-use crate::protocol::cross_shard::{Decision, TxnId};
-use crate::protocol::moves::{HandedOver, MoveStep, Moves};
 use crate::store::apply::{apply_command, finish, return_kept};
 use crate::store::state::State;
-use crate::types::ids::GroupId;
-use crate::types::ring::ranges::{intersection, union};
-use crate::types::ring::topology::Claim;
 
 /// What the groups need to know of each other.
 #[derive(Default)]

@@ -4,21 +4,21 @@ use std::sync::Arc;
 
 use keyspace::chunk::Chunk;
 use keyspace::effect::{EffectOp, Predecessors};
+use sagedb_protocol::command::{Action, Commit};
+use sagedb_protocol::cross_shard::{Decided, Decision, Prepared, TxnId, TxnStep};
+use sagedb_protocol::log::Entry;
+use sagedb_protocol::moves::{Copied, LastPart, MoveStep, Ranges};
+use sagedb_protocol::output::{Applied, Output};
+use sagedb_types::ids::{Index, LogId, NodeId, SessionId};
+use sagedb_types::key::Key;
+use sagedb_types::kv::write_id::SessionWriteId;
+use sagedb_types::ring::topology::Group;
+use sagedb_types::value::Value;
 
 use super::*;
-use crate::protocol::command::{Action, Commit};
-use crate::protocol::cross_shard::{Decided, Decision, Prepared, TxnId, TxnStep};
-use crate::protocol::log::Entry;
-use crate::protocol::moves::{Copied, LastPart, MoveStep, Ranges};
-use crate::protocol::output::{Applied, Output};
 use crate::recovery::history::LogChunk;
 use crate::store::apply::{apply, moves};
 use crate::store::testing::{claim, commit, entry, next_effect, put};
-use crate::types::ids::{Index, LogId, NodeId, SessionId};
-use crate::types::key::Key;
-use crate::types::kv::write_id::SessionWriteId;
-use crate::types::ring::topology::Group;
-use crate::types::value::Value;
 
 const NORTH: GroupId = GroupId(1);
 const SOUTH: GroupId = GroupId(2);

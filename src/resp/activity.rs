@@ -11,11 +11,11 @@ use bytes::Bytes;
 use keyspace::commands;
 use parking_lot::Mutex;
 use rustc_hash::FxHashMap;
+use sagedb_types::clock::SystemClock;
 use tokio::sync::broadcast;
 
 use crate::backend::{SlowCommand, SlowLog};
 use crate::metrics::{Histogram, OperationLabel, RequestDurations};
-use crate::types::clock::SystemClock;
 
 /// The most distinct error codes that are counted. Scripts can invent any number of them.
 const ERROR_CODES_MAX: usize = 128;

@@ -21,18 +21,18 @@ use std::time::Duration;
 
 use bytes::BytesMut;
 use futures::FutureExt;
+use keyspace::command::Command;
+use keyspace::redis::error::CommandError;
+use keyspace::redis::reply::Reply;
+use sagedb_base::limits::{BODY_LINGER_BYTES_MAX, LINGER_MAX, REQUEST_TIMEOUT_MAX};
+use sagedb_types::error::Error;
+use sagedb_users::User;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, ReadBuf, copy, sink};
 use tokio::task::yield_now;
 use tokio::time::{Instant, timeout_at};
 
 use crate::backend::{COUNTED_BYTES_MIN, OutputBuffers, Permit, RECEIVED, Reservation};
-use crate::limits::{BODY_LINGER_BYTES_MAX, LINGER_MAX, REQUEST_TIMEOUT_MAX};
 use crate::resp::connection::parser::{Argv, ParseError, Parser, ParserLimits, held_bytes};
-use crate::types::error::Error;
-use crate::users::User;
-use keyspace::command::Command;
-use keyspace::redis::error::CommandError;
-use keyspace::redis::reply::Reply;
 
 /// A client that has sent nothing for this long is not in the middle of a pipeline.
 pub(super) const PAUSE: Duration = Duration::from_secs(1);

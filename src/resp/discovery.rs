@@ -21,14 +21,14 @@ use bytes::Bytes;
 use keyspace::redis::error::CommandError;
 use keyspace::redis::reply::Reply;
 use parking_lot::Mutex;
+use sagedb_scripts::sha1;
+use sagedb_types::ids::GroupId;
+use sagedb_types::url::node_of;
 use tokio::time::sleep;
 
 use crate::backend::RedisKv;
 use crate::resp::call::{LocalCall, map};
 use crate::resp::pubsub::{Broker, ChannelKind, SWITCH_MASTER};
-use crate::scripts::sha1;
-use crate::types::ids::GroupId;
-use crate::types::url::node_of;
 
 const CHECK_INTERVAL: Duration = Duration::from_millis(50);
 /// The most master names that a node learns from its clients, and their maximum length in bytes.

@@ -12,6 +12,13 @@ use std::time::{Duration, Instant};
 use futures::poll;
 use keyspace::redis::error::CommandError;
 use keyspace::redis::reply::{Protocol, Reply};
+use sagedb_base::limits::{REQUEST_TIMEOUT_DEFAULT, REQUEST_TIMEOUT_MAX};
+use sagedb_base::runtime::when_woken;
+use sagedb_protocol::redis::UnitResult;
+use sagedb_types::clock::SystemClock;
+use sagedb_types::deadline::Deadline;
+use sagedb_types::host;
+use sagedb_users::{Login, User};
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::sync::Notify;
 use tokio::task::coop::consume_budget;
@@ -21,19 +28,12 @@ use tokio_util::sync::CancellationToken;
 
 use crate::backend::{Permit, RECEIVED, RedisKv};
 use crate::executor::read::without_state;
-use crate::limits::{REQUEST_TIMEOUT_DEFAULT, REQUEST_TIMEOUT_MAX};
-use crate::protocol::redis::UnitResult;
 use crate::resp::commands::{Barriers, Boundary, Client, DELIVERED_AFTER, Elapsed, Feeds};
 use crate::resp::connection::{CommandBatch, RespSocket};
 use crate::resp::session::{
     Action, Answer, Check, Disconnect, Input, NodeView, Notice, Position, Request, Session,
 };
 use crate::resp::{RespServer, errors};
-use crate::runtime::when_woken;
-use crate::types::clock::SystemClock;
-use crate::types::deadline::Deadline;
-use crate::types::host;
-use crate::users::{Login, User};
 
 /// After this time, a connection lets other tasks run before it executes more commands.
 const TIME_SLICE: Duration = Duration::from_millis(10);

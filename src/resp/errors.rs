@@ -2,9 +2,8 @@
 
 use keyspace::redis::error::{Abort, CommandError};
 use keyspace::redis::reply::Reply;
-
-use crate::protocol::redis::UnitResult;
-use crate::types::code::Code;
+use sagedb_protocol::redis::UnitResult;
+use sagedb_types::code::Code;
 
 /// For `-UNAVAILABLE`, the same error as `-LOADING`. On that, clients resend their whole pipeline;
 /// see [`pipelining`](super::session::pipelining).

@@ -1,6 +1,7 @@
 //! The fuzz target for commands of Redis clients.
 
-use crate::protocol::fuzz::{AllocationGuard, Decoded, allowed, round_trip};
+use sagedb_protocol::fuzz::{AllocationGuard, Decoded, allowed, round_trip};
+
 use crate::resp::connection::parser::{Argv, ParseError, Parser, ParserLimits};
 
 /// Large enough for any short input.

@@ -12,20 +12,20 @@ use bytes::Bytes;
 use keyspace::rdb;
 use keyspace::redis::error::CommandError;
 use keyspace::redis::names;
+use sagedb_protocol::kv::Get;
+use sagedb_scripts::{Library, LibraryFunction};
+use sagedb_types::deadline::Deadline;
+use sagedb_types::error::{Decline, Error};
+use sagedb_types::host;
+use sagedb_types::item::Version;
+use sagedb_types::kv::consistency::Consistency;
+use sagedb_types::kv::write::{Condition, KeyWrite};
+use sagedb_types::value::Value;
 use tokio::sync::{Mutex, Semaphore};
 use tokio::time::{sleep, timeout_at};
 
 use crate::backend::Kv;
-use crate::protocol::kv::Get;
-use crate::scripts::{Library, LibraryFunction};
 use crate::store::blocking::blocking;
-use crate::types::deadline::Deadline;
-use crate::types::error::{Decline, Error};
-use crate::types::host;
-use crate::types::item::Version;
-use crate::types::kv::consistency::Consistency;
-use crate::types::kv::write::{Condition, KeyWrite};
-use crate::types::value::Value;
 
 const LEASE: Duration = Duration::from_millis(50);
 /// The most code of all libraries together, in bytes.

@@ -41,11 +41,14 @@ use std::time::Instant;
 
 use futures::future::join_all;
 use parking_lot::Mutex;
+use sagedb_protocol::redis::Awaited;
+use sagedb_scripts::ScriptCache;
+use sagedb_types::host;
+use sagedb_types::key::Key;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio_util::sync::CancellationToken;
 
 use crate::backend::{Options, RedisKv};
-use crate::protocol::redis::Awaited;
 use crate::resp::activity::ClientActivity;
 use crate::resp::commands::{Client, ClientTable, Deliveries, Pause, WaitQueue};
 use crate::resp::connection::parser::ParserLimits;
@@ -56,9 +59,6 @@ use crate::resp::isolation::Isolation;
 use crate::resp::libraries::Libraries;
 use crate::resp::pubsub::Broker;
 use crate::resp::session::COMMAND_BYTES_MAX;
-use crate::scripts::{self, ScriptCache};
-use crate::types::host;
-use crate::types::key::Key;
 
 pub(crate) use self::connection::parser::{INLINE_BYTES_MAX, is_http_request};
 pub(crate) use self::discovery::{ClientEndpoint, DiscoveryOptions};
@@ -131,7 +131,7 @@ impl<K: RedisKv> RespServer<K> {
             ),
             broker: Arc::new(broker),
             samples: Samples::default(),
-            run_id: scripts::sha1(&host::random().to_le_bytes()),
+            run_id: sagedb_scripts::sha1(&host::random().to_le_bytes()),
         };
         let mut main = port(None, Broker::default());
         for (number, replica) in &node.discovery.options.cluster_ports {
@@ -139,7 +139,7 @@ impl<K: RedisKv> RespServer<K> {
             main.cluster_ports.insert(Arc::clone(replica), Arc::new(server));
         }
         let main = Arc::new(main);
-        scripts::register(Arc::<Self>::downgrade(&main));
+        sagedb_scripts::register(Arc::<Self>::downgrade(&main));
         main
     }
 

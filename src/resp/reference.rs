@@ -12,10 +12,10 @@ use keyspace::commands;
 use keyspace::redis::error::CommandError;
 use keyspace::redis::glob::{Pattern, Steps};
 use keyspace::redis::reply::Reply;
+use sagedb_users::Right;
+use sagedb_users::commands::{AclCommand, CATEGORIES};
 
 use crate::resp::call::{LocalCall, map};
-use crate::users::Right;
-use crate::users::commands::{AclCommand, CATEGORIES};
 
 /// Where cluster clients send a command, and how they combine the replies. These are the tips of
 /// Redis, so clients treat cluster ports as they treat its instances.

@@ -4,22 +4,22 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering::Relaxed};
 
-use crate::documents::{Document, DocumentKind};
-use crate::protocol::blocking::{
+use sagedb_base::documents::{Document, DocumentKind};
+use sagedb_protocol::blocking::{
     BlockingReply, BlockingRequest, Cancel, Park, Parked, Poll, Polled,
 };
-use crate::protocol::command::{Action, Outcome};
-use crate::protocol::cross_shard::{StepReply, TxnMessage, TxnOperation};
-use crate::protocol::kv::{Get, KvReply, KvRequest, Read, WriteRequest, Written};
-use crate::protocol::output::PipelineReply;
-use crate::protocol::peer::{Request, Response};
-use crate::protocol::redis::Query;
-use crate::protocol::watch::{ServedBy, WatchBatch, WatchRequest};
-use crate::types::error::Error;
-use crate::types::http::members::MemberChange;
-use crate::types::ids::{Index, RequestId};
-use crate::types::kv::consistency::Consistency;
-use crate::types::kv::scan::{Found, GroupScan, Scan};
+use sagedb_protocol::command::{Action, Outcome};
+use sagedb_protocol::cross_shard::{StepReply, TxnMessage, TxnOperation};
+use sagedb_protocol::kv::{Get, KvReply, KvRequest, Read, WriteRequest, Written};
+use sagedb_protocol::output::PipelineReply;
+use sagedb_protocol::peer::{Request, Response};
+use sagedb_protocol::redis::Query;
+use sagedb_protocol::watch::{ServedBy, WatchBatch, WatchRequest};
+use sagedb_types::error::Error;
+use sagedb_types::http::members::MemberChange;
+use sagedb_types::ids::{Index, RequestId};
+use sagedb_types::kv::consistency::Consistency;
+use sagedb_types::kv::scan::{Found, GroupScan, Scan};
 
 /// A request to a group.
 pub(crate) trait Call: Sync {

@@ -33,15 +33,18 @@ pub(crate) mod call;
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::limits::{IN_DOUBT_OUTAGE_MAX, READ_ATTEMPT_MIN, REQUEST_TIMEOUT_MAX, ROUTE_PAUSE_MAX};
+use sagedb_base::limits::{
+    IN_DOUBT_OUTAGE_MAX, READ_ATTEMPT_MIN, REQUEST_TIMEOUT_MAX, ROUTE_PAUSE_MAX,
+};
+use sagedb_base::planted::{self, Bug};
+
 use crate::metrics::Counter;
-use crate::planted::{self, Bug};
 pub(crate) use crate::retry::call::RequestKind;
-use crate::rpc::CallError;
-use crate::types::deadline::{Deadline, SOFT_EXTENSION};
-use crate::types::error::Error;
-use crate::types::ids::NodeId;
-use crate::types::ring::topology::Member;
+use sagedb_rpc::CallError;
+use sagedb_types::deadline::{Deadline, SOFT_EXTENSION};
+use sagedb_types::error::Error;
+use sagedb_types::ids::NodeId;
+use sagedb_types::ring::topology::Member;
 
 /// The first pause before a request is sent to the members of a group again. It doubles.
 const ROUTE_PAUSE_MIN: Duration = Duration::from_millis(10);

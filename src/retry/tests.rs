@@ -1,11 +1,12 @@
 //! Routing as scripts. Each line has the result of the last attempt and the next step.
 #![expect(clippy::unnecessary_wraps, reason = "all of them are results of an attempt")]
 
+use sagedb_base::limits::REQUEST_TIMEOUT_DEFAULT;
+use sagedb_types::error::{Decline, Space};
+use sagedb_types::kv::consistency::GroupIndex;
+use sagedb_types::ring::topology::WrongShard;
+
 use super::*;
-use crate::limits::REQUEST_TIMEOUT_DEFAULT;
-use crate::types::error::{Decline, Space};
-use crate::types::kv::consistency::GroupIndex;
-use crate::types::ring::topology::WrongShard;
 
 /// A request to a group of `a`, `b` and `c`. Time passes only in pauses.
 struct Script {

@@ -6,21 +6,21 @@ use std::mem;
 use std::sync::Arc;
 
 use anyhow::{anyhow, bail};
+use sagedb_base::limits::{REJOIN_WINDOW, REJOINS_MAX};
+use sagedb_types::clock::{Clock, SystemClock};
+use sagedb_types::http::DATA_CORRUPT;
+use sagedb_types::url::path_of;
 use tokio::task::{JoinHandle, spawn_blocking};
 
 use crate::api::replica_router;
 use crate::backend;
 use crate::coordinator::LocalReplica;
 use crate::forwarding::ForwardingReplica;
-use crate::limits::{REJOIN_WINDOW, REJOINS_MAX};
 use crate::raft::{self, OpenError, Replica, ReplicaEnv, ReplicaOptions};
 use crate::server::Port;
 use crate::store::datadir::check::check;
 use crate::store::datadir::meta::Meta;
 use crate::store::datadir::{marker, rejoins, set_aside};
-use crate::types::clock::{Clock, SystemClock};
-use crate::types::http::DATA_CORRUPT;
-use crate::types::url::path_of;
 
 /// The error of requests to a replica that has not read its data yet.
 pub(super) const OPENING: &str = "the replica is opening its data";

@@ -22,6 +22,15 @@ use hyper::server::conn::http1;
 use hyper::service::service_fn;
 use hyper_util::rt::TokioIo;
 use rustix::net::sockopt;
+use sagedb_base::limits::DRAIN_TIMEOUT;
+use sagedb_base::panics::contained;
+use sagedb_base::runtime::when_woken;
+use sagedb_base::tls::Tls;
+use sagedb_rpc::{Transport, is_upgrade};
+use sagedb_types::http::{
+    PATH_DOCS, PATH_HEALTH, PATH_METRICS, PATH_OPENAPI, PATH_READY, PATH_RPC, PATH_STATS,
+    PATH_STATUS, PATH_TARGETS,
+};
 use tokio::net::TcpStream;
 use tokio::time::{sleep, timeout};
 use tokio_util::sync::CancellationToken;
@@ -31,11 +40,7 @@ use tower_service::Service;
 use crate::api::{
     ClientAddress, drain_unread_body, refuse_connection, refuse_page, refuse_unauthenticated,
 };
-use crate::limits::DRAIN_TIMEOUT;
-use crate::panics::contained;
 use crate::resp::ClientEndpoint;
-use crate::rpc::{Transport, is_upgrade};
-use crate::runtime::when_woken;
 use crate::server::connections::{ConnectionLimiter, ConnectionState, SILENCE_MAX};
 use crate::server::listener::BoundPort;
 use crate::server::opening::{OpenedSocket, WireProtocol, open};
@@ -43,11 +48,6 @@ use crate::server::refusal::{PortRefusal, Schedule};
 use crate::server::site::{Redis, Site};
 use crate::server::traffic::{Tracked, Traffic};
 use crate::server::unsent;
-use crate::tls::Tls;
-use crate::types::http::{
-    PATH_DOCS, PATH_HEALTH, PATH_METRICS, PATH_OPENAPI, PATH_READY, PATH_RPC, PATH_STATS,
-    PATH_STATUS, PATH_TARGETS,
-};
 
 /// After this much silence on a connection, and between two probes, the kernel sends a TCP
 /// keep-alive probe.
@@ -366,13 +366,13 @@ mod tests {
     use axum::body::Bytes;
     use axum::routing::any;
     use futures::future::join_all;
+    use sagedb_base::limits::SLOW_READER_MAX;
     use tokio::io::{AsyncReadExt, AsyncWriteExt};
     use tokio::net::TcpListener;
     use tokio::time::Instant;
     use tokio_util::task::AbortOnDropHandle;
 
     use super::*;
-    use crate::limits::SLOW_READER_MAX;
     use crate::server::ServerOptions;
 
     const HEAD: &[u8] = b"GET / HTTP/1.1\r\nhost: a\r\n";

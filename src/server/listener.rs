@@ -9,11 +9,11 @@ use std::path::Path;
 use anyhow::Context;
 use rustix::net::sockopt::set_ipv6_v6only;
 use rustix::process::geteuid;
+use sagedb_base::tls::{Tls, TlsFiles};
+use sagedb_rpc::Dialer;
 use tokio::net::{TcpListener, TcpSocket};
 
-use crate::rpc::Dialer;
 use crate::server::{ServerOptions, open_files};
-use crate::tls::{Tls, TlsFiles};
 
 /// The length of the accept queue: enough for all clients at once. Linux caps it at
 /// `net.core.somaxconn`. A client that finds it full retries after a second.

@@ -4,12 +4,13 @@
 use std::fs;
 use std::path::Path;
 
+use sagedb_types::ring::colocation::ColocationRule;
+use sagedb_types::ring::partitioner::Partitioner;
+
 use crate::coordinator::CoordinatorOptions;
 use crate::raft::ReplicaOptions;
 use crate::server::{DiscoveryOptions, ServerOptions};
 use crate::store::datadir::marker;
-use crate::types::ring::colocation::ColocationRule;
-use crate::types::ring::partitioner::Partitioner;
 
 /// Adds the replicas and the coordinator of a node to its server. `node` has the settings of all
 /// replicas, but its URL, the URLs of its peers and its directory are those of whole nodes.

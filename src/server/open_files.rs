@@ -4,8 +4,7 @@
 //! never get all of them, because a log that can't open its next segment ends the replica.
 
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
-
-use crate::limits::CLIENT_CONNECTIONS_MAX;
+use sagedb_base::limits::CLIENT_CONNECTIONS_MAX;
 
 /// The most connections of peers and coordinators to one process.
 const PEER_CONNECTIONS_MAX: usize = 1024;

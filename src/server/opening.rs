@@ -3,15 +3,15 @@
 use std::io;
 
 use bytes::{Bytes, BytesMut};
+use sagedb_base::limits::SLOW_READER_MAX;
+use sagedb_base::runtime::MovableSocket;
+use sagedb_base::tls::Tls;
+use sagedb_rpc::Transport;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio_io_timeout::TimeoutStream;
 
-use crate::limits::SLOW_READER_MAX;
 use crate::resp::{INLINE_BYTES_MAX, is_http_request};
-use crate::rpc::Transport;
-use crate::runtime::MovableSocket;
-use crate::tls::Tls;
 
 /// The head of the response to a client that speaks HTTP to a port with TLS.
 const PLAIN_REFUSAL: &str =

@@ -1,13 +1,14 @@
 //! Serves the connection that all replicas of another node share, and passes each call to the
 //! replica that it names.
 
-use crate::limits::HANDSHAKE_BYTES_MAX;
-use crate::protocol::peer::{Hello, Lane, Request, Response};
-use crate::protocol::versions::versions;
+use sagedb_base::limits::HANDSHAKE_BYTES_MAX;
+use sagedb_protocol::peer::{Hello, Lane, Request, Response};
+use sagedb_protocol::versions::versions;
+use sagedb_rpc::{FrameReceiver, FrameSender, Service};
+use sagedb_types::codec;
+use sagedb_types::ids::NodeId;
+
 use crate::raft::Siblings;
-use crate::rpc::{FrameReceiver, FrameSender, Service};
-use crate::types::codec;
-use crate::types::ids::NodeId;
 
 /// The replicas of a node. They get calls until they are shut down, because a handover needs them.
 pub(super) struct PeerRouter(pub(super) Siblings);

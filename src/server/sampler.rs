@@ -5,15 +5,15 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use sagedb_types::clock::{Clock, SystemClock};
+use sagedb_types::deadline::whole_ms;
+use sagedb_types::http::timeline::LoadSample;
 use tokio::time::{Instant, sleep};
 
 use crate::backend::RouterCounters;
 use crate::metrics::{Measured, MetricsReport, resident_memory};
 use crate::server::connections::ConnectionLimiter;
 use crate::timeline::{TIMELINE_INTERVAL, Timeline};
-use crate::types::clock::{Clock, SystemClock};
-use crate::types::deadline::whole_ms;
-use crate::types::http::timeline::LoadSample;
 
 /// The HTTP operations on keys. Requests for the state of the cluster are no load of clients.
 const DATA_OPERATIONS: &str = "getValue putValue deleteValue touchValue addToCounter transact \

@@ -6,6 +6,7 @@ use std::sync::Weak;
 use std::task::{Context, Poll, ready};
 
 use bytes::Bytes;
+use sagedb_base::tls::Tls;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
@@ -14,7 +15,6 @@ use crate::backend::OutputBuffers;
 use crate::metrics::{Counter, Measured, MetricsReport};
 use crate::server::connections::{ConnectionLimiter, ConnectionState};
 use crate::server::refusal::PortRefusal;
-use crate::tls::Tls;
 
 /// The traffic of one server. Clones share it.
 #[derive(Clone, Debug, Default)]

@@ -13,24 +13,24 @@ use checker::event::{Action, Event, Stage};
 use checker::value::Value as Seen;
 use futures::future::{Either, join_all};
 use parking_lot::{Mutex, MutexGuard};
+use sagedb_protocol::kv::{Get, KvReply, KvRequest, WriteRequest, Written};
+use sagedb_protocol::output::Output;
+use sagedb_protocol::peer::{Request, Response};
+use sagedb_rpc::{CallError, Caller, Dialer, RpcTarget};
+use sagedb_types::deadline::Deadline;
+use sagedb_types::error::{Error, WriteOutcome};
+use sagedb_types::host;
+use sagedb_types::item::Item;
+use sagedb_types::key::Key;
+use sagedb_types::kv::consistency::Consistency;
+use sagedb_types::kv::txn::{Compare, Op, OpResult, Predicate, Txn};
+use sagedb_types::kv::write::{Condition, KeyWrite, Lifetime, Write};
+use sagedb_types::kv::write_id::{IdempotencyKey, WriteId};
+use sagedb_types::value::Value;
 
-use crate::protocol::kv::{Get, KvReply, KvRequest, WriteRequest, Written};
-use crate::protocol::output::Output;
-use crate::protocol::peer::{Request, Response};
-use crate::rpc::{CallError, Caller, Dialer, RpcTarget};
 use crate::sim::history::{self, KvHistory, KvOpKind};
 use crate::sim::net::{self, HostAddr, Net};
 use crate::sim::random::{below, one_of};
-use crate::types::deadline::Deadline;
-use crate::types::error::{Error, WriteOutcome};
-use crate::types::host;
-use crate::types::item::Item;
-use crate::types::key::Key;
-use crate::types::kv::consistency::Consistency;
-use crate::types::kv::txn::{Compare, Op, OpResult, Predicate, Txn};
-use crate::types::kv::write::{Condition, KeyWrite, Lifetime, Write};
-use crate::types::kv::write_id::{IdempotencyKey, WriteId};
-use crate::types::value::Value;
 
 /// The number of clients.
 const CLIENTS: usize = 6;

@@ -9,10 +9,10 @@ use std::collections::BTreeMap;
 use keyspace::redis::error::Abort;
 use rand::RngExt;
 use rand::rngs::StdRng;
+use sagedb_types::key::Key;
+use sagedb_types::kv::eviction::MemoryPolicy;
 
 use crate::sim::net::ZONES;
-use crate::types::key::Key;
-use crate::types::kv::eviction::MemoryPolicy;
 
 const KIB: usize = 1024;
 const MEMORY_POLICIES: [MemoryPolicy; 6] = [

@@ -11,9 +11,9 @@ use std::sync::Arc;
 use checker::Workload;
 use checker::event::{Action, Event, NS_PER_MS, Stage};
 use checker::value::Value;
+use sagedb_types::item::Version;
 
 use crate::sim::config::Evictions;
-use crate::types::item::Version;
 
 /// A key may expire this much too early, in milliseconds. Each new leader's time may be half a
 /// second ahead of the last one's.

@@ -18,17 +18,17 @@ use std::hash::{DefaultHasher, Hasher};
 use std::sync::Arc;
 
 use keyspace::event::KeyEvent;
+use sagedb_protocol::command::Action;
+use sagedb_protocol::log::{Entry, Payload};
+use sagedb_types::codec;
+use sagedb_types::ids::{Index, LogId, NodeId, StateHash, Term, Vote};
+use sagedb_types::key::Key;
+use sagedb_types::ring::ranges::intersection;
+use sagedb_types::ring::topology::{Claim, Epoch, Topology};
 
-use crate::protocol::command::Action;
-use crate::protocol::log::{Entry, Payload};
 use crate::raft::Inspection;
 use crate::sim::net::HostAddr;
 use crate::sim::node::SimNode;
-use crate::types::codec;
-use crate::types::ids::{Index, LogId, NodeId, StateHash, Term, Vote};
-use crate::types::key::Key;
-use crate::types::ring::ranges::intersection;
-use crate::types::ring::topology::{Claim, Epoch, Topology};
 
 /// The last observation of a replica.
 struct Seen {

@@ -4,10 +4,10 @@ use std::fmt;
 
 use rand::RngExt;
 use rand::rngs::StdRng;
+use sagedb_types::ring::partitioner::Partitioner;
 
 use crate::sim::net::{self, HostAddr};
 use crate::sim::node::NodeRole;
-use crate::types::ring::partitioner::Partitioner;
 
 /// The number of coordinators. A third of the runs have none, and so no Redis clients.
 const COORDINATORS: [usize; 6] = [0, 0, 1, 1, 2, 2];

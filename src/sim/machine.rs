@@ -8,11 +8,10 @@ use std::time::Duration;
 
 use rand::rngs::StdRng;
 use rand::{Rng, RngExt, SeedableRng};
+use sagedb_types::clock::{Clock, TimestampMs};
+use sagedb_types::host::{self, Host, ProcessLocals};
 use tokio::runtime::{Builder, Runtime};
 use tokio::time::Instant;
-
-use crate::types::clock::{Clock, TimestampMs};
-use crate::types::host::{self, Host, ProcessLocals};
 
 /// The wall-clock time at the start of a run.
 const EPOCH_MS: i64 = 1_700_000_000_000;

@@ -45,6 +45,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
+use sagedb_types::ids::LogId;
 
 use crate::sim::clients::KvClients;
 use crate::sim::config::{Evictions, Limit, SimConfig};
@@ -57,7 +58,6 @@ use crate::sim::node::{CrashKind, SimNode};
 use crate::sim::operator::SimOperator;
 use crate::sim::process::ProcessExit;
 use crate::sim::redis::RedisClients;
-use crate::types::ids::LogId;
 
 /// After the last fault, the cluster must recover within this time, in milliseconds.
 const HEALING_MS_MAX: u64 = 60_000;

@@ -26,8 +26,8 @@ use std::time::Duration;
 use parking_lot::{Mutex, MutexGuard};
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
+use sagedb_rpc::Transport;
 
-use crate::rpc::Transport;
 use crate::sim::net::conn::{Conn, Packet, Way};
 use crate::sim::net::end::SimSocket;
 use crate::sim::net::trace::Trace;

@@ -15,12 +15,16 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use parking_lot::Mutex;
+use sagedb_protocol::log::Entry;
+use sagedb_rpc::Dialer;
+use sagedb_types::clock::Clock;
+use sagedb_types::host::{self, Host};
+use sagedb_types::ring::partitioner::Partitioner;
+use sagedb_types::ring::topology::Topology;
 use tokio_util::sync::CancellationToken;
 
 use crate::coordinator::CoordinatorOptions;
-use crate::protocol::log::Entry;
 use crate::raft::{Inspection, Replica, ReplicaEnv, ReplicaFiles, ReplicaOptions, Siblings};
-use crate::rpc::Dialer;
 use crate::sim::config::SimConfig;
 use crate::sim::machine::{Machine, SteppedRuntime, Wall};
 use crate::sim::net::{self, HostAddr, Net};
@@ -29,10 +33,6 @@ use crate::store::datadir::meta::Meta;
 use crate::store::disk::media::{CrashLoss, Media};
 use crate::store::disk::simulated::Simulated;
 use crate::store::disk::{Disk, OpenMode};
-use crate::types::clock::Clock;
-use crate::types::host::{self, Host};
-use crate::types::ring::partitioner::Partitioner;
-use crate::types::ring::topology::Topology;
 
 /// The data directory of a replica.
 const DATA: &str = "/data";

@@ -8,18 +8,18 @@ use std::time::Duration;
 
 use futures::future::join_all;
 use parking_lot::Mutex;
+use sagedb_protocol::command::Action;
+use sagedb_protocol::peer::{Identity, Request, Response};
+use sagedb_rpc::{Caller, Dialer, RpcTarget};
+use sagedb_types::deadline::Deadline;
+use sagedb_types::error::Error;
+use sagedb_types::host;
+use sagedb_types::http::members::MemberChange;
+use sagedb_types::ring::topology::Group;
 use tokio::time::{sleep, timeout};
 
 use crate::coordinator::next_topology;
-use crate::protocol::command::Action;
-use crate::protocol::peer::{Identity, Request, Response};
-use crate::rpc::{Caller, Dialer, RpcTarget};
 use crate::sim::net::{self, HostAddr, Net};
-use crate::types::deadline::Deadline;
-use crate::types::error::Error;
-use crate::types::host;
-use crate::types::http::members::MemberChange;
-use crate::types::ring::topology::Group;
 
 /// The longest pause between two changes, in milliseconds.
 const PAUSE_MS_MAX: u64 = 6000;

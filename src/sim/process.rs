@@ -11,6 +11,21 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use parking_lot::{Mutex, MutexGuard};
+use sagedb_base::limits::DRAIN_TIMEOUT;
+use sagedb_protocol::blocking::BlockingRequest;
+use sagedb_protocol::command::{Action, ClientWrite};
+use sagedb_protocol::kv::{Acks, KvReply, KvRequest, WriteRequest, Written};
+use sagedb_protocol::output::Output;
+use sagedb_protocol::peer::{Hello, Request, Response};
+use sagedb_rpc::{Dialer, FrameReceiver, FrameSender, Service, Transport};
+use sagedb_types::deadline::Deadline;
+use sagedb_types::error::Error;
+use sagedb_types::host;
+use sagedb_types::ids::NodeId;
+use sagedb_types::kv::consistency::GroupIndex;
+use sagedb_types::kv::scan::Span;
+use sagedb_types::kv::txn::{Op, OpResult, Txn, TxnOutcome};
+use sagedb_types::kv::write_id::SessionWriteId;
 use tokio::io::{AsyncBufReadExt, BufReader};
 use tokio::time::{sleep, timeout_at};
 use tokio_util::sync::CancellationToken;
@@ -18,24 +33,9 @@ use tokio_util::task::TaskTracker;
 
 use crate::backend::{Kv, Options, OutputBuffers};
 use crate::coordinator::{Coordinator, CoordinatorOptions};
-use crate::limits::DRAIN_TIMEOUT;
-use crate::protocol::blocking::BlockingRequest;
-use crate::protocol::command::{Action, ClientWrite};
-use crate::protocol::kv::{Acks, KvReply, KvRequest, WriteRequest, Written};
-use crate::protocol::output::Output;
-use crate::protocol::peer::{Hello, Request, Response};
 use crate::raft::{OpenError, Replica, ReplicaEnv, ReplicaOptions, wait_until_replaceable};
 use crate::resp;
-use crate::rpc::{self, Dialer, FrameReceiver, FrameSender, Service, Transport};
 use crate::sim::net::{HostAddr, Net};
-use crate::types::deadline::Deadline;
-use crate::types::error::Error;
-use crate::types::host;
-use crate::types::ids::NodeId;
-use crate::types::kv::consistency::GroupIndex;
-use crate::types::kv::scan::Span;
-use crate::types::kv::txn::{Op, OpResult, Txn, TxnOutcome};
-use crate::types::kv::write_id::SessionWriteId;
 
 /// The reply to a request may be delayed by up to this time, until its duplicate arrives.
 const REPLY_DELAY_MAX: Duration = Duration::from_millis(70);
@@ -209,7 +209,7 @@ async fn serve_client(
 }
 
 async fn serve<S: Service>(io: Box<dyn Transport>, service: Arc<S>, closing: CancellationToken) {
-    let _ended = rpc::serve(io, service, closing).await;
+    let _ended = sagedb_rpc::serve(io, service, closing).await;
 }
 
 /// A replica that gets some requests again after it has answered them. That happens if a first

@@ -2,7 +2,7 @@
 
 use std::ops::Range;
 
-use crate::types::host;
+use sagedb_types::host;
 
 /// A number below `bound`, or 0.
 pub(in crate::sim) fn below(bound: usize) -> usize {

@@ -6,18 +6,18 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use parking_lot::Mutex;
+use sagedb_protocol::log::{Entry, Membership, Payload};
+use sagedb_protocol::peer::{Append, AppendReply, Hello, Identity, Request, Response};
+use sagedb_rpc::{Caller, Dialer, FrameReceiver, FrameSender, RpcTarget, Service};
+use sagedb_types::deadline::Deadline;
+use sagedb_types::ids::{GroupId, Index, LogId, NodeId, Term, Vote};
+use sagedb_types::ring::topology::Member;
 use tokio_util::sync::CancellationToken;
 
-use crate::protocol::log::{Entry, Membership, Payload};
-use crate::protocol::peer::{Append, AppendReply, Hello, Identity, Request, Response};
-use crate::rpc::{self, Caller, Dialer, FrameReceiver, FrameSender, RpcTarget, Service};
 use crate::sim::config::SimConfig;
 use crate::sim::machine::{Machine, SteppedRuntime};
 use crate::sim::net::{self, HostAddr, Net};
 use crate::sim::node::{NodeRole, SimNode};
-use crate::types::deadline::Deadline;
-use crate::types::ids::{GroupId, Index, LogId, NodeId, Term, Vote};
-use crate::types::ring::topology::Member;
 
 const NEWCOMER: HostAddr = 0;
 const LEADER: HostAddr = 1;
@@ -86,7 +86,7 @@ impl World {
         steps.spawn(async move {
             loop {
                 let io = ears.accept(LEADER).await;
-                tokio::spawn(rpc::serve(io, Arc::clone(&service), CancellationToken::new()));
+                tokio::spawn(sagedb_rpc::serve(io, Arc::clone(&service), CancellationToken::new()));
             }
         });
         Self { now: 0, net, node, steps, leader }

@@ -2,8 +2,9 @@
 
 use std::collections::BTreeMap;
 
+use sagedb_base::planted;
+
 use super::*;
-use crate::planted;
 
 const FAULTS_MS: u64 = 5_000;
 /// This many seeds must reach every limit.

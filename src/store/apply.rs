@@ -21,17 +21,17 @@ use keyspace::collections::{CollectionType, List};
 use keyspace::effect::EffectOp;
 use keyspace::tree::PREFETCHED_MAX;
 use keyspace::{Effect, KeptPop};
+use sagedb_base::documents::Document;
+use sagedb_base::planted::{self, Bug};
+use sagedb_protocol::command::{Action, Commit, Outcome, RaftCommand, Refusal};
+use sagedb_protocol::cross_shard::{Decision, TxnId, TxnStep};
+use sagedb_protocol::log::{Entry, Payload, StoredMembership};
+use sagedb_types::clock::TimestampMs;
+use sagedb_types::item::Item;
+use sagedb_types::key::Key;
 use serde::{Deserialize, Serialize};
 
-use crate::documents::Document;
-use crate::planted::{self, Bug};
-use crate::protocol::command::{Action, Commit, Outcome, RaftCommand, Refusal};
-use crate::protocol::cross_shard::{Decision, TxnId, TxnStep};
-use crate::protocol::log::{Entry, Payload, StoredMembership};
 use crate::store::state::State;
-use crate::types::clock::TimestampMs;
-use crate::types::item::Item;
-use crate::types::key::Key;
 
 mod effects;
 pub mod moves;

@@ -3,9 +3,8 @@
 use std::sync::mpsc::{self, Receiver, SendError};
 use std::{io, thread};
 
+use sagedb_types::host;
 use tokio::sync::oneshot;
-
-use crate::types::host;
 
 /// Boxed, so that the code for threads and tasks is compiled only once.
 type Work = Box<dyn FnOnce() + Send>;

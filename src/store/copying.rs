@@ -12,16 +12,18 @@ use std::ops::Bound;
 
 use imbl::ordmap::DiffItem;
 use keyspace::chunk::{Chunk, Chunks};
+use sagedb_base::limits::{
+    FIRST_PASS_ITEMS_MIN, LOOKED_KEYS_MAX, MOVED_BYTES_MAX, MOVED_ITEMS_MAX,
+};
+use sagedb_base::planted::{self, Bug};
+use sagedb_protocol::moves::{Copied, KeyedWrite, LastPart, Ranges};
+use sagedb_types::clock::TimestampMs;
+use sagedb_types::ids::Index;
+use sagedb_types::item::Item;
+use sagedb_types::key::Key;
+use sagedb_types::ring::ranges::contains;
 
-use crate::limits::{FIRST_PASS_ITEMS_MIN, LOOKED_KEYS_MAX, MOVED_BYTES_MAX, MOVED_ITEMS_MAX};
-use crate::planted::{self, Bug};
-use crate::protocol::moves::{Copied, KeyedWrite, LastPart, Ranges};
 use crate::store::state::State;
-use crate::types::clock::TimestampMs;
-use crate::types::ids::Index;
-use crate::types::item::Item;
-use crate::types::key::Key;
-use crate::types::ring::ranges::contains;
 
 /// Reads the keys of some ranges from successive states of a group.
 #[derive(Clone, Debug)]
@@ -214,10 +216,10 @@ mod tests {
     use keyspace::effect::EffectOp;
     use proptest::collection::vec;
     use proptest::prelude::*;
+    use sagedb_types::ring::hash::{HashRange, Token};
 
     use super::*;
     use crate::store::testing::{apply_action, commit, next_effect, write};
-    use crate::types::ring::hash::{HashRange, Token};
 
     fn begin(state: &State) -> Copying {
         let everything = HashRange { after: Token(0), upto: Token(0) };

@@ -10,13 +10,12 @@
 //! hashes add up to any value. No file contains them, so the hashes may change with any version of
 //! the program, and [`VERSION`] with them. Replicas compare only hashes of the same version.
 
+use sagedb_types::codec;
+use sagedb_types::item::Item;
+use sagedb_types::key::Key;
+use sagedb_types::value::{Data, ValueKind};
 use serde::Serialize;
 use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
-
-use crate::types::codec;
-use crate::types::item::Item;
-use crate::types::key::Key;
-use crate::types::value::{Data, ValueKind};
 
 /// The version of the state hash, including the encoding of everything that it covers.
 pub(crate) const VERSION: u32 = 9;
@@ -79,15 +78,16 @@ pub(crate) fn item_hash(key: &Key, item: &Item) -> u64 {
 mod tests {
     use std::sync::Arc;
 
+    use sagedb_protocol::log::{Membership, StoredMembership};
+    use sagedb_types::ids::{ClusterId, GroupId, LogId, NodeId};
+    use sagedb_types::item::Expiry;
+    use sagedb_types::ring::hash::{HashRange, Token};
+    use sagedb_types::ring::partitioner::Partitioner;
+    use sagedb_types::ring::topology::{Claim, Group, Topology};
+    use sagedb_types::value::Value;
+
     use super::*;
-    use crate::protocol::log::{Membership, StoredMembership};
     use crate::store::state::State;
-    use crate::types::ids::{ClusterId, GroupId, LogId, NodeId};
-    use crate::types::item::Expiry;
-    use crate::types::ring::hash::{HashRange, Token};
-    use crate::types::ring::partitioner::Partitioner;
-    use crate::types::ring::topology::{Claim, Group, Topology};
-    use crate::types::value::Value;
 
     fn key(text: &str) -> Key {
         Key::new(text).unwrap()

@@ -2,11 +2,10 @@
 
 use std::sync::Arc;
 
+use sagedb_types::item::Version;
+use sagedb_types::key::Key;
 use serde::{Deserialize, Serialize};
 use xxhash_rust::xxh3::xxh3_64;
-
-use crate::types::item::Version;
-use crate::types::key::Key;
 
 /// The number of hash buckets that the keys are divided into.
 const BUCKETS: usize = 1024;

@@ -18,15 +18,15 @@ use std::sync::Arc;
 
 use memchr::memmem;
 use parking_lot::Mutex;
+use sagedb_base::limits::{WATCH_BATCH_BYTES_MAX, WATCH_BATCH_EVENTS_MAX, WATCH_LOOK_EVENTS};
+use sagedb_protocol::selection::Selection;
+use sagedb_protocol::watch::{Change, ChangePosition, Event, HistoryEvent, WatchBatch};
+use sagedb_types::codec;
+use sagedb_types::ids::Index;
+use sagedb_types::key::Key;
 use serde::{Deserialize, Serialize};
 
-use crate::limits::{WATCH_BATCH_BYTES_MAX, WATCH_BATCH_EVENTS_MAX, WATCH_LOOK_EVENTS};
-use crate::protocol::selection::Selection;
-use crate::protocol::watch::{Change, ChangePosition, Event, HistoryEvent, WatchBatch};
 use crate::store::history::payloads::{PayloadClass, Payloads};
-use crate::types::codec;
-use crate::types::ids::Index;
-use crate::types::key::Key;
 
 /// The size of a block, as [`HistoryEvent::bytes`] counts it, unless the window is small.
 const BLOCK_BYTES: usize = 64 * 1024;
@@ -299,12 +299,12 @@ impl ChangeHistory {
 mod tests {
     use proptest::collection::vec;
     use proptest::prelude::*;
+    use sagedb_protocol::selection::{NameFilter, NameHash};
+    use sagedb_protocol::watch::EVENT_OVERHEAD_BYTES;
+    use sagedb_types::key::Key;
+    use sagedb_types::value::Value;
 
     use super::*;
-    use crate::protocol::selection::{NameFilter, NameHash};
-    use crate::protocol::watch::EVENT_OVERHEAD_BYTES;
-    use crate::types::key::Key;
-    use crate::types::value::Value;
 
     fn event(key: &str, version: u64) -> Event {
         let value = Value::text("v");

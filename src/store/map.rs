@@ -14,12 +14,12 @@ use imbl::ordmap::DiffItem;
 use keyspace::redis::names;
 use keyspace::redis::names::DATABASES;
 use keyspace::tree::{APPENDED_RUN, Diff, Record, Tree};
+use sagedb_types::clock::TimestampMs;
+use sagedb_types::item::{Item, ItemHeader};
+use sagedb_types::key::Key;
+use sagedb_types::kv::scan::Span;
 
 use crate::store::digest::{HashSum, item_hash};
-use crate::types::clock::TimestampMs;
-use crate::types::item::{Item, ItemHeader};
-use crate::types::key::Key;
-use crate::types::kv::scan::Span;
 
 /// The memory of a large item besides its key and value, in bytes.
 const LARGE_OVERHEAD_BYTES: usize = 192;
@@ -406,9 +406,9 @@ mod tests {
     use keyspace::effect::{Effect, EffectOp};
     use proptest::collection::vec;
     use proptest::prelude::*;
+    use sagedb_types::value::Value;
 
     use super::*;
-    use crate::types::value::Value;
 
     /// Strings and lists on both sides of the size that is packed.
     fn op() -> impl Strategy<Value = EffectOp> {

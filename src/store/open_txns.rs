@@ -1,24 +1,24 @@
 //! A participant's two-phase commit state: open cross-shard transactions and their key locks.
 //!
-//! A group locks keys from `Prepare` to `Finish`: see [`crate::protocol::cross_shard`]. Any lock
+//! A group locks keys from `Prepare` to `Finish`: see [`sagedb_protocol::cross_shard`]. Any lock
 //! blocks other writers, and a write lock also blocks readers.
 
 use std::ops::Bound;
 use std::sync::Arc;
 
 use imbl::OrdMap;
+use sagedb_base::invariant;
+use sagedb_base::limits::{OLD_TXNS_MAX, OPEN_TXNS_MAX};
+use sagedb_protocol::backup::FrozenTxns;
+use sagedb_protocol::cross_shard::{Decided, OldTxns, Prepared, TxnId};
+use sagedb_types::clock::TimestampMs;
+use sagedb_types::ids::GroupId;
+use sagedb_types::key::Key;
+use sagedb_types::kv::scan::Span;
+use sagedb_types::kv::write_id::SessionWriteId;
 use serde::{Deserialize, Serialize};
 
-use crate::invariant;
-use crate::limits::{OLD_TXNS_MAX, OPEN_TXNS_MAX};
-use crate::protocol::backup::FrozenTxns;
-use crate::protocol::cross_shard::{Decided, OldTxns, Prepared, TxnId};
 use crate::store::digest::hash_of;
-use crate::types::clock::TimestampMs;
-use crate::types::ids::GroupId;
-use crate::types::key::Key;
-use crate::types::kv::scan::Span;
-use crate::types::kv::write_id::SessionWriteId;
 
 /// The most old transactions that a group reports of one deciding group.
 const OLD_TXNS_OF_GROUP_MAX: usize = 16;

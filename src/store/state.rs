@@ -10,31 +10,31 @@ use std::sync::Arc;
 
 use keyspace::effect::Predecessors;
 use keyspace::redis::names;
+use sagedb_base::documents::Document;
+use sagedb_base::limits::VNODES_DEFAULT;
+use sagedb_base::planted::{self, Bug};
+use sagedb_protocol::backup::GroupState;
+use sagedb_protocol::command::BatchId;
+use sagedb_protocol::cross_shard::TxnId;
+use sagedb_protocol::log::StoredMembership;
+use sagedb_protocol::moves::Moves;
+use sagedb_protocol::watch::{Event, HistoryEvent, KeysMoved};
+use sagedb_types::clock::TimestampMs;
+use sagedb_types::ids::{GroupId, Index, LogId, StateHash};
+use sagedb_types::item::{Item, Version};
+use sagedb_types::key::Key;
+use sagedb_types::kv::scan::Span;
+use sagedb_types::ring::hash::Token;
+use sagedb_types::ring::partitioner::Partitioner;
+use sagedb_types::ring::ranges;
+use sagedb_types::ring::topology::{Claim, WrongShard};
 
-use crate::documents::Document;
-use crate::limits::VNODES_DEFAULT;
-use crate::planted::{self, Bug};
-use crate::protocol::backup::GroupState;
-use crate::protocol::command::BatchId;
-use crate::protocol::cross_shard::TxnId;
-use crate::protocol::log::StoredMembership;
-use crate::protocol::moves::Moves;
-use crate::protocol::watch::{Event, HistoryEvent, KeysMoved};
 use crate::store::dedup::Dedup;
 use crate::store::digest::hash_with_seed;
 use crate::store::floors::Floors;
 use crate::store::history::EntryChanges;
 use crate::store::map::{Map, Stored};
 use crate::store::open_txns::OpenTxns;
-use crate::types::clock::TimestampMs;
-use crate::types::ids::{GroupId, Index, LogId, StateHash};
-use crate::types::item::{Item, Version};
-use crate::types::key::Key;
-use crate::types::kv::scan::Span;
-use crate::types::ring::hash::Token;
-use crate::types::ring::partitioner::Partitioner;
-use crate::types::ring::ranges;
-use crate::types::ring::topology::{Claim, WrongShard};
 
 /// The most that an item takes in a snapshot besides its key and value, in bytes.
 const RECORD_OVERHEAD_BYTES: u64 = 48;
@@ -363,10 +363,10 @@ impl State {
 mod tests {
     use proptest::collection::btree_set;
     use proptest::prelude::*;
+    use sagedb_types::item::Expiry;
+    use sagedb_types::value::Value;
 
     use super::*;
-    use crate::types::item::Expiry;
-    use crate::types::value::Value;
 
     proptest! {
         #[test]

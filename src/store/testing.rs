@@ -4,19 +4,19 @@ use std::sync::Arc;
 
 use keyspace::Effect;
 use keyspace::effect::EffectOp;
+use sagedb_protocol::command::{Action, Batch, Commit, Outcome, RaftCommand};
+use sagedb_protocol::log::{Entry, Payload};
+use sagedb_types::clock::TimestampMs;
+use sagedb_types::ids::{ClusterId, GroupId, LogId, NodeId};
+use sagedb_types::item::{Expiry, Version};
+use sagedb_types::key::Key;
+use sagedb_types::ring::hash::{HashRange, Token};
+use sagedb_types::ring::partitioner::Partitioner;
+use sagedb_types::ring::topology::{Claim, Topology};
+use sagedb_types::value::Value;
 
-use crate::protocol::command::{Action, Batch, Commit, Outcome, RaftCommand};
-use crate::protocol::log::{Entry, Payload};
 use crate::store::apply::apply_command;
 use crate::store::state::State;
-use crate::types::clock::TimestampMs;
-use crate::types::ids::{ClusterId, GroupId, LogId, NodeId};
-use crate::types::item::{Expiry, Version};
-use crate::types::key::Key;
-use crate::types::ring::hash::{HashRange, Token};
-use crate::types::ring::partitioner::Partitioner;
-use crate::types::ring::topology::{Claim, Topology};
-use crate::types::value::Value;
 
 /// An entry with one command. Its batch applies to any state whose head is still the default.
 pub(crate) fn entry(id: LogId, ts: TimestampMs, action: Action) -> Entry {

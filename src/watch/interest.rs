@@ -12,11 +12,10 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use parking_lot::Mutex;
+use sagedb_protocol::selection::{NameFilter, NameHash, Selection};
+use sagedb_protocol::watch::{ChangePosition, Filter};
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
-
-use crate::protocol::selection::{NameFilter, NameHash, Selection};
-use crate::protocol::watch::{ChangePosition, Filter};
 
 /// How often unused names are removed. Until then, a client that blocks again adds no new name.
 const SWEEP_INTERVAL: Duration = Duration::from_secs(1);

@@ -20,21 +20,21 @@ use std::time::Duration;
 
 use futures::future::try_join_all;
 use parking_lot::Mutex;
+use sagedb_base::limits::{REQUEST_TIMEOUT_DEFAULT, WATCH_PAUSE, WATCH_SILENCE_MAX, WATCH_WAIT};
+use sagedb_base::planted::{self, Bug};
+use sagedb_protocol::watch::{Change, ChangePosition, Event, KeysMoved, WatchBatch, WatchRequest};
+use sagedb_rpc::distance;
+use sagedb_types::clock::TimestampMs;
+use sagedb_types::deadline::{Deadline, whole_ms};
+use sagedb_types::error::Error;
+use sagedb_types::host;
+use sagedb_types::ids::{GroupId, Index};
+use sagedb_types::kv::consistency::GroupIndex;
 use tokio::sync::Notify;
 use tokio::task::yield_now;
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 use tokio_util::sync::{CancellationToken, DropGuard};
 
-use crate::limits::{REQUEST_TIMEOUT_DEFAULT, WATCH_PAUSE, WATCH_SILENCE_MAX, WATCH_WAIT};
-use crate::planted::{self, Bug};
-use crate::protocol::watch::{Change, ChangePosition, Event, KeysMoved, WatchBatch, WatchRequest};
-use crate::rpc::distance;
-use crate::types::clock::TimestampMs;
-use crate::types::deadline::{Deadline, whole_ms};
-use crate::types::error::Error;
-use crate::types::host;
-use crate::types::ids::{GroupId, Index};
-use crate::types::kv::consistency::GroupIndex;
 use crate::watch::{Channels, Hub, at_end};
 
 /// A barrier doesn't wait for a group that has been silent for this long, while others answer.

@@ -23,7 +23,7 @@
 //! from an absence of changes.
 //!
 //! **Keys that move** to another group take their watchers along, because the logs of both groups
-//! record the move (see [`KeysMoved`](crate::protocol::watch::KeysMoved)):
+//! record the move (see [`KeysMoved`](sagedb_protocol::watch::KeysMoved)):
 //!
 //! - A watcher of one key follows one group. When the key departs, the watcher continues in the log
 //!   of the target.
@@ -50,24 +50,24 @@ use std::sync::Arc;
 use bytes::Bytes;
 use futures::future::try_join_all;
 use parking_lot::Mutex;
-use tokio::sync::Semaphore;
-use tokio_util::sync::CancellationToken;
-
-use crate::limits::{
+use sagedb_base::limits::{
     WATCH_BATCH_BYTES_MAX, WATCH_CATCH_UP_BYTES_MAX, WATCH_CATCH_UPS_MAX, WATCH_SILENCE_MAX,
     WATCH_STEP_BYTES,
 };
-use crate::protocol::selection::Selection;
-use crate::protocol::watch::{
+use sagedb_protocol::selection::Selection;
+use sagedb_protocol::watch::{
     Change, ChangePosition, Filter, Resume, Scope, ServedBy, Since, WatchBatch, WatchRequest,
     WatchedGroup,
 };
-use crate::types::deadline::Deadline;
-use crate::types::error::Error;
-use crate::types::ids::{GroupId, Index};
-use crate::types::kv::consistency::GroupIndex;
-use crate::types::kv::scan::Span;
-use crate::types::ring::topology::{Epoch, WrongShard};
+use sagedb_types::deadline::Deadline;
+use sagedb_types::error::Error;
+use sagedb_types::ids::{GroupId, Index};
+use sagedb_types::kv::consistency::GroupIndex;
+use sagedb_types::kv::scan::Span;
+use sagedb_types::ring::topology::{Epoch, WrongShard};
+use tokio::sync::Semaphore;
+use tokio_util::sync::CancellationToken;
+
 use crate::watch::tail::{Tail, matches};
 
 pub use crate::watch::interest::{Channels, Interest};

@@ -12,18 +12,18 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use parking_lot::Mutex;
-use tokio::sync::Notify;
-use tokio::time::Instant;
-
-use crate::limits::{
+use sagedb_base::limits::{
     WATCH_LINGER, WATCH_LOOK_EVENTS, WATCH_PAUSE, WATCH_SILENCE_MAX, WATCH_STEP_BYTES,
     WATCH_TAIL_BYTES_MAX, WATCH_WAIT,
 };
-use crate::protocol::watch::{ChangePosition, Event, Filter, KeysMoved, WatchBatch, WatchRequest};
-use crate::types::deadline::Deadline;
-use crate::types::error::Error;
-use crate::types::host;
-use crate::types::key::Key;
+use sagedb_protocol::watch::{ChangePosition, Event, Filter, KeysMoved, WatchBatch, WatchRequest};
+use sagedb_types::deadline::Deadline;
+use sagedb_types::error::Error;
+use sagedb_types::host;
+use sagedb_types::key::Key;
+use tokio::sync::Notify;
+use tokio::time::Instant;
+
 use crate::watch::interest::{Growth, Interests};
 use crate::watch::{GroupFeed, Hub, Watch, at_end};
 

@@ -23,19 +23,19 @@ use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
 
+use sagedb_base::limits::{
+    WATCH_CATCH_UP_BYTES_MAX, WATCH_PAUSE, WATCH_PROGRESS_INTERVAL, WATCH_SILENCE_MAX,
+};
+use sagedb_protocol::watch::{
+    Change, ChangePosition, Filter, KeysMoved, Resume, Scope, WatchBatch,
+};
+use sagedb_types::deadline::Deadline;
+use sagedb_types::error::Error;
+use sagedb_types::ids::{GroupId, Index};
+use sagedb_types::kv::consistency::GroupIndex;
 use tokio::sync::{Notify, OwnedSemaphorePermit};
 use tokio::time::{Instant, sleep, timeout_at};
 
-use crate::limits::{
-    WATCH_CATCH_UP_BYTES_MAX, WATCH_PAUSE, WATCH_PROGRESS_INTERVAL, WATCH_SILENCE_MAX,
-};
-use crate::protocol::watch::{
-    Change, ChangePosition, Filter, KeysMoved, Resume, Scope, WatchBatch,
-};
-use crate::types::deadline::Deadline;
-use crate::types::error::Error;
-use crate::types::ids::{GroupId, Index};
-use crate::types::kv::consistency::GroupIndex;
 use crate::watch::tail::{SharedEvent, TailRead, WatcherEntry};
 use crate::watch::{GroupFeed, GroupPosition, Hub, Interest, Watch, index};
 

@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use chrono::DateTime;
-use sagedb::types::clock::{Clock, SystemClock};
+use sagedb_types::clock::{Clock, SystemClock};
 use serde_json::Value as Json;
 
 use crate::common::node::Node;

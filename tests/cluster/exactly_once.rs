@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 
 use rustix::process::Signal;
-use sagedb::types::http::Role;
+use sagedb_types::http::Role;
 
 use crate::common::http::{Http, Response, fetch};
 use crate::common::load::Workers;

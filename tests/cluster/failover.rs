@@ -5,7 +5,7 @@ use std::fs;
 use std::time::{Duration, Instant};
 
 use rustix::process::Signal;
-use sagedb::types::http::Role;
+use sagedb_types::http::Role;
 use tokio::net::TcpListener;
 use tokio::time::sleep;
 

@@ -3,10 +3,10 @@
 
 use std::time::Duration;
 
-use sagedb::client::Client;
-use sagedb::types::key::Key;
-use sagedb::types::kv::write_id::IdempotencyKey;
-use sagedb::types::value::Value;
+use sagedb_client::Client;
+use sagedb_types::key::Key;
+use sagedb_types::kv::write_id::IdempotencyKey;
+use sagedb_types::value::Value;
 use serde_json::json;
 
 use crate::common::until::until;

@@ -2,8 +2,8 @@
 
 use std::time::{Duration, Instant};
 
-use sagedb::types::http::Role;
-use sagedb::types::ids::GroupId;
+use sagedb_types::http::Role;
+use sagedb_types::ids::GroupId;
 
 use crate::common::group::Group;
 use crate::common::until::until;

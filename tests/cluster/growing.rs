@@ -6,7 +6,7 @@ use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use futures::StreamExt;
-use sagedb::client::{Client, EventKind, ScanOptions, WatchOptions, WatchStream, Watched};
+use sagedb_client::{Client, EventKind, ScanOptions, WatchOptions, WatchStream, Watched};
 use serde_json::{Value as Json, json};
 use tokio::task::JoinSet;
 use tokio::time::sleep;

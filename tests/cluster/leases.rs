@@ -4,7 +4,7 @@
 
 use redis::{Commands, cmd};
 use rustix::process::Signal;
-use sagedb::types::http::{ReplicaStatus, Role};
+use sagedb_types::http::{ReplicaStatus, Role};
 
 use crate::cluster::nodes::nodes;
 use crate::common::metrics::Metrics;

@@ -1,7 +1,7 @@
 //! A copy of a data directory never replaces the original, and a moved replica keeps its
 //! membership.
 
-use sagedb::types::http::{ReplicaStatus, Role};
+use sagedb_types::http::{ReplicaStatus, Role};
 use serde_json::Value as Json;
 
 use crate::common::command::exit_code;

@@ -3,7 +3,7 @@
 mod placement;
 
 use redis::cmd;
-use sagedb::types::http::Role;
+use sagedb_types::http::Role;
 use tokio::io::AsyncWriteExt;
 use tokio::net::{TcpListener, TcpStream};
 

@@ -1,4 +1,4 @@
-//! Each bug of `crates/common/src/planted.rs` can be switched on and has the documented effect.
+//! Each bug of `crates/base/src/planted.rs` can be switched on and has the documented effect.
 //!
 //! Most tests need the feature: `cargo test --features planted-bugs --test promises planted`.
 
@@ -18,7 +18,7 @@ async fn without_the_feature_the_variable_has_no_effect() {
 #[cfg(feature = "planted-bugs")]
 mod on {
     use rustix::process::Signal;
-    use sagedb::client::{Client, WatchOptions, Watched};
+    use sagedb_client::{Client, WatchOptions, Watched};
     use serde_json::{Value, json};
     use tokio::task::{JoinHandle, JoinSet};
 
@@ -303,7 +303,7 @@ mod on {
         writer.spawn(async move {
             loop {
                 client
-                    .put("key", sagedb::types::value::Value::text("value"))
+                    .put("key", sagedb_types::value::Value::text("value"))
                     .await
                     .expect("a write");
             }

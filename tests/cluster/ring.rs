@@ -3,8 +3,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use futures::{StreamExt, stream};
-use sagedb::types::key::Key;
-use sagedb::types::ring::hash::Token;
+use sagedb_types::key::Key;
+use sagedb_types::ring::hash::Token;
 use serde_json::json;
 
 use crate::common::http::Http;

@@ -6,9 +6,9 @@
 use std::sync::{Arc, Mutex};
 
 use rustix::process::Signal;
-use sagedb::client::Client;
-use sagedb::protocol::versions::NEWEST;
-use sagedb::types::value::Value;
+use sagedb_client::Client;
+use sagedb_protocol::versions::NEWEST;
+use sagedb_types::value::Value;
 
 use crate::cluster::nodes::nodes;
 use crate::common::command::exit_code;

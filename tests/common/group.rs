@@ -4,8 +4,8 @@ use std::collections::BTreeSet;
 use std::path::PathBuf;
 
 use rustix::process::Signal;
-use sagedb::types::http::{ReplicaStatus, Role};
-use sagedb::types::ids::NodeId;
+use sagedb_types::http::{ReplicaStatus, Role};
+use sagedb_types::ids::NodeId;
 
 use super::http::Http;
 use super::node::{Node, status};

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use reqwest::header::HeaderMap;
 use reqwest::{Body, Client, Method, RequestBuilder};
-use sagedb::client::http;
+use sagedb_client::http;
 use serde_json::Value as Json;
 
 /// Longer than every timeout of the servers: a request that takes longer hangs.

@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use redis::{Parser, Value};
 use rustls::{ClientConnection, StreamOwned};
-use sagedb::tls::trusting;
+use sagedb_base::tls::trusting;
 
 use super::until::{TIMEOUT, until};
 use super::world::{World, port_of};

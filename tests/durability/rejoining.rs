@@ -1,7 +1,7 @@
 //! Replicas that lost their disk, or that come back under another URL.
 
 use rand::distr::{Alphanumeric, SampleString};
-use sagedb::types::http::Role;
+use sagedb_types::http::Role;
 use serde_json::json;
 
 use crate::common::group::Group;

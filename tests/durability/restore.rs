@@ -7,11 +7,11 @@ use rand::rngs::SmallRng;
 use rand::seq::IndexedRandom;
 use rand::{RngExt, SeedableRng};
 use redis::{Commands, cmd};
-use sagedb::limits::FRAME_BYTES_MAX;
-use sagedb::protocol::backup::parse_line;
-use sagedb::types::codec;
-use sagedb::types::kv::write::Restored;
-use sagedb::types::ring::hash::Checksum;
+use sagedb_base::limits::FRAME_BYTES_MAX;
+use sagedb_protocol::backup::parse_line;
+use sagedb_types::codec;
+use sagedb_types::kv::write::Restored;
+use sagedb_types::ring::hash::Checksum;
 use serde_json::{Value as Json, json};
 
 use crate::archive::{start_node, until_archived};

@@ -1,7 +1,7 @@
 //! Scrubbing: a running replica finds corruption in files that are not otherwise read, and repairs
 //! it from memory.
 
-use sagedb::types::http::ReplicaStatus;
+use sagedb_types::http::ReplicaStatus;
 
 use crate::common::group::Group;
 use crate::common::until::until;

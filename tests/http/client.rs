@@ -5,16 +5,16 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
 use futures::TryStreamExt;
-use sagedb::client::{Client, ClientError, OpAnswer, ReadOptions, ScanOptions, WriteOptions};
-use sagedb::types::error::{Error, WriteOutcome};
-use sagedb::types::http::Role;
-use sagedb::types::key::Key;
-use sagedb::types::kv::consistency::Consistency;
-use sagedb::types::kv::scan::Listed;
-use sagedb::types::kv::txn::{Compare, Op, Predicate};
-use sagedb::types::kv::write::{Condition, Lifetime, Write};
-use sagedb::types::kv::write_id::IdempotencyKey;
-use sagedb::types::value::{Value, ValueKind};
+use sagedb_client::{Client, ClientError, OpAnswer, ReadOptions, ScanOptions, WriteOptions};
+use sagedb_types::error::{Error, WriteOutcome};
+use sagedb_types::http::Role;
+use sagedb_types::key::Key;
+use sagedb_types::kv::consistency::Consistency;
+use sagedb_types::kv::scan::Listed;
+use sagedb_types::kv::txn::{Compare, Op, Predicate};
+use sagedb_types::kv::write::{Condition, Lifetime, Write};
+use sagedb_types::kv::write_id::IdempotencyKey;
+use sagedb_types::value::{Value, ValueKind};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpListener;
 

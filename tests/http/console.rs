@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use rustix::process::Signal;
-use sagedb::types::clock::{Clock, SystemClock};
+use sagedb_types::clock::{Clock, SystemClock};
 use serde_json::{Value as Json, json};
 
 use crate::cluster::nodes::nodes;

@@ -2,11 +2,11 @@
 
 use std::time::{Duration, Instant};
 
-use sagedb::types::error::{Decline, Error, Space};
-use sagedb::types::ids::NodeId;
-use sagedb::types::kv::consistency::GroupIndex;
-use sagedb::types::kv::txn::OpError;
-use sagedb::types::ring::topology::{Member, WrongShard};
+use sagedb_types::error::{Decline, Error, Space};
+use sagedb_types::ids::NodeId;
+use sagedb_types::kv::consistency::GroupIndex;
+use sagedb_types::kv::txn::OpError;
+use sagedb_types::ring::topology::{Member, WrongShard};
 use serde_json::{Value as Json, json};
 
 use super::fake_kv::{Fake, Server};

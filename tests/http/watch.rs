@@ -4,8 +4,8 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use rustix::process::Signal;
-use sagedb::client::{Client, ClientError, EventKind, WatchOptions, WatchStream, Watched};
-use sagedb::types::value::Value;
+use sagedb_client::{Client, ClientError, EventKind, WatchOptions, WatchStream, Watched};
+use sagedb_types::value::Value;
 
 use crate::common::command::stop;
 use crate::common::until::{in_time, until};

@@ -1,7 +1,7 @@
 //! The command line: what commands print, how they exit, and what they refuse.
 
 use rustix::process::Signal;
-use sagedb::types::error::Error;
+use sagedb_types::error::Error;
 use serde_json::{Value as Json, json};
 
 use crate::common::command::stop;

@@ -2,10 +2,10 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use sagedb::types::clock::{Clock, SystemClock};
-use sagedb::types::http::{ReplicaStatus, Role};
-use sagedb::types::key::Key;
-use sagedb::types::ring::hash::Token;
+use sagedb_types::clock::{Clock, SystemClock};
+use sagedb_types::http::{ReplicaStatus, Role};
+use sagedb_types::key::Key;
+use sagedb_types::ring::hash::Token;
 use serde_json::{Value as Json, json};
 
 use crate::common::group::Group;

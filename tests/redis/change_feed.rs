@@ -5,7 +5,7 @@ use std::net::TcpStream;
 
 use redis::{Commands, cmd, pipe};
 use rustix::process::Signal;
-use sagedb::client::{WatchOptions, WatchStream, Watched};
+use sagedb_client::{WatchOptions, WatchStream, Watched};
 
 use crate::cluster::nodes::nodes;
 use crate::common::metrics::Metrics;
@@ -51,7 +51,7 @@ impl Bystanders {
 
 async fn watch(url: &str, key: &str) -> WatchStream {
     let options = WatchOptions { keys: vec![Watched::Key(key.into())], since: None };
-    sagedb::client::Client::new([url]).expect("a client").watch(options).await.expect("a watch")
+    sagedb_client::Client::new([url]).expect("a client").watch(options).await.expect("a watch")
 }
 
 fn wake(url: &str) {

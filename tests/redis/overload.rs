@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use futures::future::join_all;
 use redis::{Commands, cmd, pipe};
-use sagedb::limits::REQUEST_TIMEOUT_DEFAULT;
+use sagedb_base::limits::REQUEST_TIMEOUT_DEFAULT;
 
 use crate::cluster::nodes::nodes;
 use crate::common::metrics::Metrics;

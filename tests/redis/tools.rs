@@ -4,8 +4,8 @@
 use keyspace::rdb;
 use keyspace::redis::names;
 use redis::{Commands, cmd};
-use sagedb::client::Client;
-use sagedb::types::value::Value;
+use sagedb_client::Client;
+use sagedb_types::value::Value;
 
 use crate::common::resp::connect;
 use crate::common::until::until;

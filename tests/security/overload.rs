@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use sagedb::types::http::ClusterBody;
+use sagedb_types::http::ClusterBody;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio::task::JoinSet;

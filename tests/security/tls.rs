@@ -9,9 +9,9 @@ use std::time::Duration;
 use rustls::ServerConfig;
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
-use sagedb::client::http;
-use sagedb::tls::trusting;
-use sagedb::types::clock::{Clock, SystemClock};
+use sagedb_base::tls::trusting;
+use sagedb_client::http;
+use sagedb_types::clock::{Clock, SystemClock};
 use tokio::net::TcpListener;
 use tokio_rustls::TlsAcceptor;
 

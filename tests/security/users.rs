@@ -4,8 +4,8 @@ use std::net::TcpStream;
 use std::os::unix::fs::PermissionsExt;
 
 use reqwest::header::{CONNECTION, UPGRADE};
-use sagedb::client::http;
-use sagedb::types::http::{PATH_RPC, UPGRADE_PROTOCOL};
+use sagedb_client::http;
+use sagedb_types::http::{PATH_RPC, UPGRADE_PROTOCOL};
 
 use crate::common::command::Ended;
 use crate::common::node::Node;

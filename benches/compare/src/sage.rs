@@ -2,8 +2,8 @@
 
 use anyhow::Result;
 use bytes::Bytes;
+use sagedb_base::limits::REQUEST_TIMEOUT_DEFAULT;
 use sagedb_bench::{BenchFailure, HttpConnect, HttpConnection};
-use sagedb_common::limits::REQUEST_TIMEOUT_DEFAULT;
 use sagedb_types::http::PATH_TXN;
 use sagedb_types::kv::consistency::Consistency;
 use serde_json::json;

@@ -7,7 +7,7 @@ use std::time::Duration;
 use futures::future::try_join_all;
 use rand::SeedableRng;
 use rand::rngs::SmallRng;
-use sagedb_common::limits::{BENCH_PAUSE_MAX, BENCH_PAUSE_MIN, TXN_OPS_MAX};
+use sagedb_base::limits::{BENCH_PAUSE_MAX, BENCH_PAUSE_MIN, TXN_OPS_MAX};
 use tokio::time::{Instant, timeout};
 use tokio_util::sync::CancellationToken;
 

@@ -12,7 +12,7 @@ use std::sync::mpsc::sync_channel;
 use std::time::Duration;
 
 use futures::future::try_join_all;
-use sagedb_common::limits::{BENCH_PAUSE_MAX, BENCH_PAUSE_MIN};
+use sagedb_base::limits::{BENCH_PAUSE_MAX, BENCH_PAUSE_MIN};
 use tokio::runtime::Builder;
 use tokio::task::{JoinSet, LocalSet, spawn_blocking};
 use tokio::time::{Instant, sleep_until, timeout};

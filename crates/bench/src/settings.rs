@@ -5,7 +5,7 @@ use std::ops::RangeInclusive;
 use std::str::FromStr;
 use std::time::Duration;
 
-use sagedb_common::limits::{
+use sagedb_base::limits::{
     BENCH_CLIENTS_MAX, BENCH_THREADS_MAX, KEY_BYTES_MAX, REQUEST_TIMEOUT_MAX, VALUE_BYTES_MAX,
 };
 use serde::Serialize;

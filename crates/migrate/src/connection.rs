@@ -11,7 +11,7 @@ use bytes::Bytes;
 use keyspace::encoding::number::integer;
 use keyspace::redis::reply::Reply;
 use percent_encoding::percent_decode_str;
-use sagedb_common::tls::{self, ClientConfig};
+use sagedb_base::tls::{self, ClientConfig};
 use tokio::io::{
     AsyncBufReadExt, AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, BufReader, ReadHalf,
     WriteHalf,

@@ -12,10 +12,10 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures::future::{BoxFuture, FutureExt, Shared};
 use parking_lot::Mutex;
-use sagedb_common::limits::{DIAL_TIMEOUT, DIAL_WAIT};
-use sagedb_common::protocol::peer::{Lane, Request, Response};
-use sagedb_common::protocol::versions;
-use sagedb_common::runtime::on_raft_threads;
+use sagedb_base::limits::{DIAL_TIMEOUT, DIAL_WAIT};
+use sagedb_base::runtime::on_raft_threads;
+use sagedb_protocol::peer::{Lane, Request, Response};
+use sagedb_protocol::versions;
 use sagedb_types::deadline::Deadline;
 use sagedb_types::{codec, host};
 use tokio::time::{Instant, timeout_at};
@@ -92,7 +92,7 @@ impl Caller {
     }
 }
 
-/// For [`Bug::NextVersion`](sagedb_common::planted::Bug::NextVersion): its encoding of the request.
+/// For [`Bug::NextVersion`](sagedb_base::planted::Bug::NextVersion): its encoding of the request.
 #[cfg(feature = "planted-bugs")]
 fn planted_next(request: &Request, version: u8) -> Request {
     let request = request.clone();

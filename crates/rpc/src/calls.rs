@@ -9,8 +9,8 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 
 use bytes::Bytes;
-use sagedb_common::limits::{KEEP_ALIVE_INTERVAL, SILENCE_MAX, WRITE_BATCH_BYTES};
-use sagedb_common::protocol::peer::Response;
+use sagedb_base::limits::{KEEP_ALIVE_INTERVAL, SILENCE_MAX, WRITE_BATCH_BYTES};
+use sagedb_protocol::peer::Response;
 use sagedb_types::codec;
 use sagedb_types::deadline::Deadline;
 use tokio::sync::Notify;

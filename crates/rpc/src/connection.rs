@@ -11,7 +11,7 @@ use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
-use sagedb_common::limits::{KEEP_ALIVE_INTERVAL, STALL_TIMEOUT};
+use sagedb_base::limits::{KEEP_ALIVE_INTERVAL, STALL_TIMEOUT};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::time::{Instant, MissedTickBehavior};
 

@@ -13,10 +13,10 @@ use std::sync::Arc;
 
 use hyper::header::{CONNECTION, HeaderMap, UPGRADE};
 use reqwest::{Client, Proxy, Response, StatusCode, redirect};
-use sagedb_common::limits::{DIAL_TIMEOUT, DIAL_WAIT, HANDSHAKE_BYTES_MAX};
-use sagedb_common::protocol::peer::{Hello, Lane};
-use sagedb_common::protocol::versions;
-use sagedb_common::tls::{ClientConfig, trusting};
+use sagedb_base::limits::{DIAL_TIMEOUT, DIAL_WAIT, HANDSHAKE_BYTES_MAX};
+use sagedb_base::tls::{ClientConfig, trusting};
+use sagedb_protocol::peer::{Hello, Lane};
+use sagedb_protocol::versions;
 use sagedb_types::deadline::Deadline;
 use sagedb_types::http::members::NO_REPLICA;
 use sagedb_types::http::{ErrorBody, PATH_RPC, UPGRADE_PROTOCOL};

@@ -12,7 +12,7 @@
 //! an error, the rest of the connection can't be decoded.
 
 use bytes::{Buf, Bytes, BytesMut};
-use sagedb_common::limits::{FRAME_BYTES_MAX, HANDSHAKE_BYTES_MAX};
+use sagedb_base::limits::{FRAME_BYTES_MAX, HANDSHAKE_BYTES_MAX};
 
 /// The length of a header, in bytes.
 pub(super) const HEADER_BYTES: usize = 17;
@@ -139,7 +139,7 @@ pub(super) fn decode(buffer: &mut BytesMut) -> Result<Option<Frame>, FrameError>
     }
     buffer.advance(HEADER_BYTES);
     let payload = buffer.split_to(len).freeze();
-    if sagedb_common::protocol::is_intact(crc, crc32c::crc32c_append(checked, &payload)) {
+    if sagedb_protocol::is_intact(crc, crc32c::crc32c_append(checked, &payload)) {
         Ok(Some(Frame { kind, id, payload }))
     } else {
         Err(FrameError::Checksum)

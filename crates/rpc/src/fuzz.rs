@@ -1,7 +1,7 @@
 //! Fuzz targets for frames and for the handshake.
 
 use bytes::BytesMut;
-use sagedb_common::protocol::fuzz::{AllocationGuard, Decoded, allowed, round_trip};
+use sagedb_protocol::fuzz::{AllocationGuard, Decoded, allowed, round_trip};
 use sagedb_types::codec;
 
 use crate::frame::{self, Frame, FrameKind};

@@ -9,10 +9,10 @@ use std::io;
 use std::time::Duration;
 
 use parking_lot::Mutex;
-use sagedb_common::limits::HANDSHAKE_BYTES_MAX;
-use sagedb_common::logs::Limit;
-use sagedb_common::protocol::peer::{Hello, Versions, Welcome};
-use sagedb_common::protocol::versions;
+use sagedb_base::limits::HANDSHAKE_BYTES_MAX;
+use sagedb_base::logs::Limit;
+use sagedb_protocol::peer::{Hello, Versions, Welcome};
+use sagedb_protocol::versions;
 use sagedb_types::{codec, host};
 
 use crate::connection::{FrameReader, FrameWriter};

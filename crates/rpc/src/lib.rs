@@ -47,7 +47,7 @@ pub use self::dial::{Connecting, Connector, Dialer, is_upgrade};
 pub use self::serve::serve;
 pub use self::stream::{FrameReceiver, FrameSender, exchange, from_frame, to_frame};
 
-use sagedb_common::protocol::peer::{Hello, Request, Response};
+use sagedb_protocol::peer::{Hello, Request, Response};
 use sagedb_types::ids::{GroupId, NodeId};
 
 /// The replica that a connection is for.
@@ -90,7 +90,7 @@ pub trait Service: Send + Sync + 'static {
     -> impl Future<Output = Response> + Send;
 
     /// Serves one stream. When the process stops, the receiver returns an error. If the future has
-    /// not ended [`DRAIN_TIMEOUT`](sagedb_common::limits::DRAIN_TIMEOUT) later, it is dropped.
+    /// not ended [`DRAIN_TIMEOUT`](sagedb_base::limits::DRAIN_TIMEOUT) later, it is dropped.
     fn stream(
         &self,
         hello: Hello,

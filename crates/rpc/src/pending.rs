@@ -11,7 +11,7 @@ use std::collections::{BTreeMap, VecDeque};
 
 use bytes::Bytes;
 use parking_lot::Mutex;
-use sagedb_common::limits::{CALLS_IN_FLIGHT_MAX, WRITE_BATCH_BYTES};
+use sagedb_base::limits::{CALLS_IN_FLIGHT_MAX, WRITE_BATCH_BYTES};
 use tokio::sync::oneshot;
 use tokio::time::Instant;
 

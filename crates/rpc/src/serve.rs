@@ -14,14 +14,14 @@ use std::io;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use sagedb_common::limits::{
+use sagedb_base::limits::{
     BACKUP_TIMEOUT, CALL_BYTES_IN_FLIGHT_MAX, CALLS_IN_FLIGHT_MAX, CONNECT_TIMEOUT, DRAIN_TIMEOUT,
     LINGER_MAX, WRITE_BATCH_BYTES,
 };
-use sagedb_common::panics::contained;
-use sagedb_common::protocol::kv::{KvReply, KvRequest};
-use sagedb_common::protocol::peer::{Hello, Lane, Request, Response};
-use sagedb_common::runtime::on_raft_threads;
+use sagedb_base::panics::contained;
+use sagedb_base::runtime::on_raft_threads;
+use sagedb_protocol::kv::{KvReply, KvRequest};
+use sagedb_protocol::peer::{Hello, Lane, Request, Response};
 use sagedb_types::codec;
 use sagedb_types::ids::NodeId;
 use tokio::io::{AsyncRead, AsyncWrite};

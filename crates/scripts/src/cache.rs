@@ -9,7 +9,7 @@ use std::time::Instant;
 use keyspace::redis::error::{Abort, CommandError};
 use lru::LruCache;
 use parking_lot::Mutex;
-use sagedb_common::protocol::redis::Invocation;
+use sagedb_protocol::redis::Invocation;
 use sagedb_types::host::ProcessLocal;
 
 use crate::script::Script;

@@ -1,13 +1,13 @@
 //! Replies as values of Lua, and values of Lua as replies and arguments.
 
 use bytes::Bytes;
+use keyspace::redis::error::{Abort, CommandError};
+use keyspace::redis::reply::{Protocol, Reply, show_double};
 use mlua::{Error, Lua, LuaString, Result, Table, Value};
-use sagedb_common::protocol::redis::Argv;
+use sagedb_protocol::redis::Argv;
 use watchdog::arguments::{Argument, Returned};
 
 use crate::limits::{DEPTH_MAX, Limits, MEMORY_MAX, VALUES_MAX};
-use keyspace::redis::error::{Abort, CommandError};
-use keyspace::redis::reply::{Protocol, Reply, show_double};
 
 /// The version of the protocol that the current script has chosen with `redis.setresp`.
 pub(super) fn protocol(lua: &Lua) -> Protocol {

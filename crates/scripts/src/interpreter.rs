@@ -10,8 +10,8 @@ use keyspace::redis::error::{Abort, CommandError};
 use keyspace::redis::names;
 use keyspace::redis::reply::Reply;
 use mlua::{Function, Lua, Value};
-use sagedb_common::protocol::redis::{Argv, Invocation};
-use sagedb_common::users::User;
+use sagedb_protocol::redis::{Argv, Invocation};
+use sagedb_users::User;
 
 use crate::convert::{CallArguments, protocol, to_reply, to_returned};
 use crate::limits::{Limits, Running};

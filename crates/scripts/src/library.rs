@@ -11,7 +11,7 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use keyspace::redis::error::{Abort, CommandError};
 use keyspace::redis::reply::Reply;
-use sagedb_common::protocol::redis::Invocation;
+use sagedb_protocol::redis::Invocation;
 
 use crate::interpreter::{ScriptContext, run};
 use crate::script::Script;

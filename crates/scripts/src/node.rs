@@ -9,8 +9,8 @@ use keyspace::effect::Message;
 use keyspace::redis::error::CommandError;
 use keyspace::redis::reply::Reply;
 use parking_lot::RwLock;
-use sagedb_common::users::User;
 use sagedb_types::host;
+use sagedb_users::User;
 
 static NODE: RwLock<Option<Weak<dyn ScriptHost>>> = RwLock::new(None);
 

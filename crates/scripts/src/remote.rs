@@ -11,9 +11,9 @@ use std::time::Instant;
 use keyspace::redis::error::{Abort, CommandError};
 use keyspace::redis::reply::Reply;
 use mlua::{Thread, Value};
-use sagedb_common::limits::INLINE_TIME_MAX;
-use sagedb_common::panics;
-use sagedb_common::protocol::redis::{Invocation, RedisClient};
+use sagedb_base::limits::INLINE_TIME_MAX;
+use sagedb_base::panics;
+use sagedb_protocol::redis::{Invocation, RedisClient};
 use sagedb_types::host;
 use tokio::sync::{Semaphore, SemaphorePermit, mpsc};
 

@@ -10,6 +10,8 @@ use std::sync::{Arc, LazyLock};
 use std::time::Instant;
 
 use bytes::Bytes;
+use keyspace::redis::error::Abort;
+use keyspace::redis::reply::Protocol;
 use memchr::memmem;
 use mlua::chunk::{ChunkMode, Compiler};
 use mlua::{
@@ -17,8 +19,8 @@ use mlua::{
     Value, Variadic,
 };
 use parking_lot::Mutex;
-use sagedb_common::users::User;
-use sagedb_common::users::commands::AclCommand;
+use sagedb_users::User;
+use sagedb_users::commands::AclCommand;
 use scoped_tls_hkt::scoped_thread_local;
 use watchdog::Watchdog;
 use watchdog::arguments::{self, Argument, Returned};
@@ -29,8 +31,6 @@ use crate::convert::{CallArguments, to_arguments, to_long};
 use crate::limits::{Limits, MEMORY_MAX, VALUES_MAX};
 use crate::script::sha1;
 use crate::{bits, json, msgpack, structs};
-use keyspace::redis::error::Abort;
-use keyspace::redis::reply::Protocol;
 
 /// The most VMs that are kept for later scripts, and the most memory of each, in bytes.
 const IDLE_MAX: usize = 64;

@@ -3,7 +3,7 @@
 //!
 //! Each bug has the options that expose it soonest. It counts as found only through a guarantee
 //! that it violates: a crash or a group that does not recover would prove nothing. What each bug
-//! breaks, and how, is described in `crates/common/src/planted.rs`.
+//! breaks, and how, is described in `crates/base/src/planted.rs`.
 
 use std::collections::BTreeSet;
 use std::path::PathBuf;

@@ -28,14 +28,14 @@ use axum::body::Bytes;
 use axum::http::header::{CONTENT_SECURITY_POLICY, X_CONTENT_TYPE_OPTIONS};
 use axum::http::{HeaderValue, StatusCode};
 use axum::response::Response;
+use sagedb_types::error::Error;
+use sagedb_types::http::{CONTENT_HTML, IndexBody, PATH_CLUSTER};
+use sagedb_types::ring::hash::sha256_base64;
 
 use crate::api::handlers::status::index_body;
 use crate::api::headers::prefers_page;
 use crate::api::query::ApiCall;
 use crate::api::response::{json, plain, set};
-use crate::types::error::Error;
-use crate::types::http::{CONTENT_HTML, IndexBody, PATH_CLUSTER};
-use crate::types::ring::hash::sha256_base64;
 
 const PAGE: &str = include_str!("index.html");
 const STYLE: (&str, &str) = ("console.css", include_str!("console.css"));

@@ -13,6 +13,25 @@ use axum::response::Response;
 use futures::StreamExt;
 use futures::stream::try_unfold;
 use keyspace::collections::PageBounds;
+use sagedb_base::limits::{
+    PAGE_BYTES_MAX, RESTORED_VERSION_MAX, ROUTE_PAUSE_MAX, STALL_TIMEOUT, TXN_BODY_BYTES_MAX,
+    TXN_OPS_MAX,
+};
+use sagedb_protocol::backup::{
+    BACKUP_FORMAT, BackupFooter, BackupHeader, GroupState, parse_line, parse_position,
+};
+use sagedb_protocol::command::ClientWrite;
+use sagedb_protocol::settings::SettingValues;
+use sagedb_types::clock::{Clock, SystemClock};
+use sagedb_types::deadline::Deadline;
+use sagedb_types::error::{Error, WriteOutcome};
+use sagedb_types::http::{CONTENT_LINES, RestoredBody};
+use sagedb_types::item::Version;
+use sagedb_types::kv::consistency::GroupIndex;
+use sagedb_types::kv::scan::Span;
+use sagedb_types::kv::txn::{Op, OpError, OpResult};
+use sagedb_types::kv::write::{Merge, Write};
+use sagedb_types::ring::hash::Checksum;
 use serde::Serialize;
 use tokio::task::yield_now;
 use tokio::time::{sleep, timeout};
@@ -26,25 +45,6 @@ use crate::api::sender::{acquire, current_login, current_user, log_change};
 use crate::api::state::{Api, ask};
 use crate::backend::{GroupBackup, Kv};
 use crate::backend::{Permit, Pool, RECEIVED};
-use crate::limits::{
-    PAGE_BYTES_MAX, RESTORED_VERSION_MAX, ROUTE_PAUSE_MAX, STALL_TIMEOUT, TXN_BODY_BYTES_MAX,
-    TXN_OPS_MAX,
-};
-use crate::protocol::backup::{
-    BACKUP_FORMAT, BackupFooter, BackupHeader, GroupState, parse_line, parse_position,
-};
-use crate::protocol::command::ClientWrite;
-use crate::settings::SettingValues;
-use crate::types::clock::{Clock, SystemClock};
-use crate::types::deadline::Deadline;
-use crate::types::error::{Error, WriteOutcome};
-use crate::types::http::{CONTENT_LINES, RestoredBody};
-use crate::types::item::Version;
-use crate::types::kv::consistency::GroupIndex;
-use crate::types::kv::scan::Span;
-use crate::types::kv::txn::{Op, OpError, OpResult};
-use crate::types::kv::write::{Merge, Write};
-use crate::types::ring::hash::Checksum;
 
 /// The most backups that this process sends at a time. Further ones get `503`.
 const BACKUPS_MAX: usize = 4;

@@ -11,6 +11,11 @@ use keyspace::encoding::escaped;
 use keyspace::redis::glob::Steps;
 use keyspace::redis::names;
 use keyspace::redis::scan::KeyPattern;
+use sagedb_base::limits::{SCAN_LIMIT_DEFAULT, SCAN_LIMIT_MAX, SCAN_PAGE_BYTES_MAX};
+use sagedb_protocol::command::ClientWrite;
+use sagedb_types::error::Error;
+use sagedb_types::http::{CONTENT_JSON, CountBody, DeletedBody, PageBody};
+use sagedb_types::kv::scan::{Cursor, Found, Scan, Scanned, Span, Want, query_hash};
 
 use crate::api::error::invalid;
 use crate::api::query::{ApiCall, QueryParams};
@@ -19,11 +24,6 @@ use crate::api::rights;
 use crate::api::sender::{current_user, log_change};
 use crate::api::state::{Api, ask};
 use crate::backend::Kv;
-use crate::limits::{SCAN_LIMIT_DEFAULT, SCAN_LIMIT_MAX, SCAN_PAGE_BYTES_MAX};
-use crate::protocol::command::ClientWrite;
-use crate::types::error::Error;
-use crate::types::http::{CONTENT_JSON, CountBody, DeletedBody, PageBody};
-use crate::types::kv::scan::{Cursor, Found, Scan, Scanned, Span, Want, query_hash};
 
 pub(crate) async fn list<K: Kv>(api: Arc<Api<K>>, call: ApiCall) -> Result<Response, Error> {
     let query = &call.query;

@@ -6,6 +6,25 @@ use std::sync::Arc;
 use axum::http::header::X_CONTENT_TYPE_OPTIONS;
 use axum::http::{HeaderValue, StatusCode};
 use axum::response::Response;
+use keyspace::collections::{PageBounds, Score};
+use sagedb_base::limits::SCAN_LIMIT_MAX;
+use sagedb_protocol::command::ClientWrite;
+use sagedb_protocol::kv::{Get, Read, WriteRequest, Written};
+use sagedb_types::deadline::Deadline;
+use sagedb_types::error::{Decline, Error};
+use sagedb_types::escaped;
+use sagedb_types::http::{
+    CONTENT_BYTES, CONTENT_JSON, CONTENT_TEXT, GetBody, HEADER_EXPIRES, HEADER_PAGE, HEADER_TS,
+    HEADER_TYPE, WriteBody,
+};
+use sagedb_types::item::Item;
+use sagedb_types::key::Key;
+use sagedb_types::kv::consistency::GroupIndex;
+use sagedb_types::kv::txn::TxnOutcome;
+use sagedb_types::kv::txn::{Op, OpResult, Txn};
+use sagedb_types::kv::write::{Condition, KeyWrite, Write};
+use sagedb_types::kv::write_id::WriteId;
+use sagedb_types::value::{Value, ValueKind};
 use tokio::time::timeout;
 
 use crate::api::body;
@@ -17,25 +36,6 @@ use crate::api::sender::{acquire, idempotency_key};
 use crate::api::state::{Api, ask};
 use crate::backend::Kv;
 use crate::backend::{Permit, RECEIVED, Reservation};
-use crate::limits::SCAN_LIMIT_MAX;
-use crate::protocol::command::ClientWrite;
-use crate::protocol::kv::{Get, Read, WriteRequest, Written};
-use crate::types::deadline::Deadline;
-use crate::types::error::{Decline, Error};
-use crate::types::escaped;
-use crate::types::http::{
-    CONTENT_BYTES, CONTENT_JSON, CONTENT_TEXT, GetBody, HEADER_EXPIRES, HEADER_PAGE, HEADER_TS,
-    HEADER_TYPE, WriteBody,
-};
-use crate::types::item::Item;
-use crate::types::key::Key;
-use crate::types::kv::consistency::GroupIndex;
-use crate::types::kv::txn::TxnOutcome;
-use crate::types::kv::txn::{Op, OpResult, Txn};
-use crate::types::kv::write::{Condition, KeyWrite, Write};
-use crate::types::kv::write_id::WriteId;
-use crate::types::value::{Value, ValueKind};
-use keyspace::collections::{PageBounds, Score};
 
 /// A write of one key, without the change itself.
 struct KeyWriteRequest<'a, K> {

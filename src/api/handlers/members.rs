@@ -4,6 +4,9 @@ use std::sync::Arc;
 
 use axum::http::StatusCode;
 use axum::response::Response;
+use sagedb_types::error::Error;
+use sagedb_types::http::members::{ChangeBody, MemberChange, MembersBody};
+use sagedb_types::url::base_url;
 
 use crate::api::error::invalid;
 use crate::api::query::{ApiCall, QueryParams};
@@ -12,9 +15,6 @@ use crate::api::rights;
 use crate::api::sender::{acquire, log_change};
 use crate::api::state::{Api, ask};
 use crate::backend::Kv;
-use crate::types::error::Error;
-use crate::types::http::members::{ChangeBody, MemberChange, MembersBody};
-use crate::types::url::base_url;
 
 pub(crate) async fn list<K: Kv>(api: Arc<Api<K>>, call: ApiCall) -> Result<Response, Error> {
     let _permit = acquire(&api.requests, 1)?;

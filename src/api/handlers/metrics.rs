@@ -6,15 +6,15 @@ use std::sync::Arc;
 
 use axum::http::StatusCode;
 use axum::response::Response;
+use sagedb_types::error::Error;
+use sagedb_types::http::{CONTENT_METRICS, PATH_METRICS, Target, TargetLabels, TargetsBody};
+use sagedb_types::url::{node_of, path_of};
 
 use crate::api::query::ApiCall;
 use crate::api::response::{json, plain};
 use crate::api::state::Api;
 use crate::backend::{CoordinatorApi, Kv};
 use crate::metrics::{Measured, MetricsReport};
-use crate::types::error::Error;
-use crate::types::http::{CONTENT_METRICS, PATH_METRICS, Target, TargetLabels, TargetsBody};
-use crate::types::url::{node_of, path_of};
 
 pub(crate) async fn metrics<K: Kv>(api: Arc<Api<K>>, _: ApiCall) -> Result<Response, Error> {
     let kv = api.allow(|_any| Ok(()))?;

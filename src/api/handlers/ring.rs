@@ -4,6 +4,9 @@ use std::sync::Arc;
 
 use axum::http::StatusCode;
 use axum::response::Response;
+use sagedb_types::error::Error;
+use sagedb_types::http::ring::RingChange;
+use sagedb_types::url::base_url;
 
 use crate::api::error::invalid;
 use crate::api::query::ApiCall;
@@ -12,9 +15,6 @@ use crate::api::rights;
 use crate::api::sender::{acquire, current_user, log_change};
 use crate::api::state::{Api, ask};
 use crate::backend::CoordinatorApi;
-use crate::types::error::Error;
-use crate::types::http::ring::RingChange;
-use crate::types::url::base_url;
 
 pub(crate) async fn show<C: CoordinatorApi>(
     api: Arc<Api<C>>,

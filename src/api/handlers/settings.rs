@@ -4,6 +4,8 @@ use std::sync::Arc;
 
 use axum::http::StatusCode;
 use axum::response::Response;
+use sagedb_types::error::Error;
+use sagedb_types::http::settings::SettingChanges;
 
 use crate::api::query::ApiCall;
 use crate::api::response::json;
@@ -11,8 +13,6 @@ use crate::api::sender::{acquire, current_login, log_change};
 use crate::api::state::{Api, ask};
 use crate::api::{body, rights};
 use crate::backend::{CoordinatorApi, Kv, RECEIVED};
-use crate::types::error::Error;
-use crate::types::http::settings::SettingChanges;
 
 /// The largest request, in bytes.
 const CHANGES_BYTES_MAX: usize = 64 * 1024;

@@ -5,17 +5,17 @@ use std::sync::Arc;
 
 use axum::http::StatusCode;
 use axum::response::Response;
+use sagedb_base::program;
+use sagedb_types::error::Error;
+use sagedb_types::http::slowlog::{SlowEntryBody, SlowLogBody};
+use sagedb_types::http::timeline::ClusterEventKind;
+use sagedb_types::http::{HealthBody, IndexBody, PATH_DOCS, PATH_METRICS, PATH_OPENAPI, ReadyBody};
 
 use crate::api::query::ApiCall;
 use crate::api::response::json;
 use crate::api::sender::{acquire, current_user};
 use crate::api::state::{Api, ask};
 use crate::backend::{CoordinatorApi, Kv, ReplicaApi};
-use crate::program;
-use crate::types::error::Error;
-use crate::types::http::slowlog::{SlowEntryBody, SlowLogBody};
-use crate::types::http::timeline::ClusterEventKind;
-use crate::types::http::{HealthBody, IndexBody, PATH_DOCS, PATH_METRICS, PATH_OPENAPI, ReadyBody};
 
 /// `/` of a replica.
 pub(crate) async fn index(body: Arc<IndexBody>, _: ApiCall) -> Result<Response, Error> {

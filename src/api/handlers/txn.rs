@@ -7,6 +7,18 @@ use std::sync::Arc;
 
 use axum::http::StatusCode;
 use axum::response::Response;
+use sagedb_base::limits::TXN_BODY_BYTES_MAX;
+use sagedb_protocol::command::ClientWrite;
+use sagedb_protocol::kv::{BatchedOp, WriteRequest, Written};
+use sagedb_types::deadline::Deadline;
+use sagedb_types::error::{Decline, Error};
+use sagedb_types::http::txn::{BatchBody, Object, TxnBody};
+use sagedb_types::http::{CONTENT_JSON, GetBody};
+use sagedb_types::kv::consistency::GroupIndex;
+use sagedb_types::kv::txn::TxnOutcome;
+use sagedb_types::kv::txn::{Op, OpResult, Txn};
+use sagedb_types::kv::write::Write;
+use sagedb_types::kv::write_id::WriteId;
 use serde::de::DeserializeOwned;
 
 use crate::api::body;
@@ -18,18 +30,6 @@ use crate::api::sender::{acquire, idempotency_key};
 use crate::api::state::{Api, ask};
 use crate::backend::Kv;
 use crate::backend::{Permit, RECEIVED};
-use crate::limits::TXN_BODY_BYTES_MAX;
-use crate::protocol::command::ClientWrite;
-use crate::protocol::kv::{BatchedOp, WriteRequest, Written};
-use crate::types::deadline::Deadline;
-use crate::types::error::{Decline, Error};
-use crate::types::http::txn::{BatchBody, Object, TxnBody};
-use crate::types::http::{CONTENT_JSON, GetBody};
-use crate::types::kv::consistency::GroupIndex;
-use crate::types::kv::txn::TxnOutcome;
-use crate::types::kv::txn::{Op, OpResult, Txn};
-use crate::types::kv::write::Write;
-use crate::types::kv::write_id::WriteId;
 
 /// A request with operations in its body.
 struct OpsRequest<T> {

@@ -9,6 +9,12 @@ use axum::http::{HeaderValue, Method, StatusCode};
 use axum::response::Response;
 use hyper::upgrade::OnUpgrade;
 use hyper_util::rt::TokioIo;
+use sagedb_base::limits::CONNECT_TIMEOUT;
+use sagedb_base::panics::contained;
+use sagedb_rpc::is_upgrade;
+use sagedb_types::code::Code;
+use sagedb_types::error::Error;
+use sagedb_types::http::UPGRADE_PROTOCOL;
 use tokio::sync::Semaphore;
 use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
@@ -17,12 +23,6 @@ use tokio_util::task::TaskTracker;
 use crate::api::error::error_body;
 use crate::api::query::ApiCall;
 use crate::api::response::{empty, json};
-use crate::limits::CONNECT_TIMEOUT;
-use crate::panics::contained;
-use crate::rpc::{self, is_upgrade};
-use crate::types::code::Code;
-use crate::types::error::Error;
-use crate::types::http::UPGRADE_PROTOCOL;
 
 /// Serves upgraded connections.
 pub struct Rpc<R> {
@@ -36,7 +36,7 @@ pub struct Rpc<R> {
     pub permits: Arc<Semaphore>,
 }
 
-pub(crate) async fn upgrade<R: rpc::Service>(
+pub(crate) async fn upgrade<R: sagedb_rpc::Service>(
     rpc: Arc<Rpc<R>>,
     call: ApiCall,
 ) -> Result<Response, Error> {
@@ -68,12 +68,12 @@ pub(crate) async fn upgrade<R: rpc::Service>(
     Ok(response)
 }
 
-async fn serve<R: rpc::Service>(upgrade: OnUpgrade, rpc: &Rpc<R>) {
+async fn serve<R: sagedb_rpc::Service>(upgrade: OnUpgrade, rpc: &Rpc<R>) {
     // Resolves once the other side has the response, and never if the connection breaks first.
     match timeout(CONNECT_TIMEOUT, upgrade).await {
         Ok(Ok(io)) => {
             let service = Arc::clone(&rpc.service);
-            rpc::serve(TokioIo::new(io), service, rpc.shutdown.clone()).await;
+            sagedb_rpc::serve(TokioIo::new(io), service, rpc.shutdown.clone()).await;
         }
         Ok(Err(error)) => tracing::debug!(%error, "the connection broke during its upgrade"),
         Err(_) => tracing::debug!("the upgrade of a connection timed out"),

@@ -4,6 +4,10 @@ use std::sync::Arc;
 
 use axum::http::StatusCode;
 use axum::response::Response;
+use sagedb_types::error::Error;
+use sagedb_types::http::users::{UserChangesBody, UsersBody};
+use sagedb_types::kv::consistency::Consistency;
+use sagedb_users::UserTable;
 
 use crate::api::query::ApiCall;
 use crate::api::response::json;
@@ -11,10 +15,6 @@ use crate::api::sender::{acquire, current_login, log_change};
 use crate::api::state::Api;
 use crate::api::{body, rights};
 use crate::backend::{Kv, RECEIVED};
-use crate::types::error::Error;
-use crate::types::http::users::{UserChangesBody, UsersBody};
-use crate::types::kv::consistency::Consistency;
-use crate::users::UserTable;
 
 /// The largest request, in bytes.
 const CHANGES_BYTES_MAX: usize = 2 * 1024 * 1024;

@@ -17,6 +17,11 @@ use bytes::Bytes;
 use futures::future::BoxFuture;
 use futures::{StreamExt, stream};
 use keyspace::redis::names;
+use sagedb_base::limits::GROUPS_MAX;
+use sagedb_protocol::watch::{Change, Event, Filter, Resume, Since};
+use sagedb_types::error::Error;
+use sagedb_types::http::{CONTENT_EVENTS, HEADER_LAST_EVENT_ID, ItemBody};
+use sagedb_types::kv::scan::Listed;
 use tokio_util::sync::CancellationToken;
 
 use crate::api::error::invalid;
@@ -28,11 +33,6 @@ use crate::api::sender::{acquire, current_login};
 use crate::api::state::{Api, ask};
 use crate::backend::Kv;
 use crate::backend::Permit;
-use crate::limits::GROUPS_MAX;
-use crate::protocol::watch::{Change, Event, Filter, Resume, Since};
-use crate::types::error::Error;
-use crate::types::http::{CONTENT_EVENTS, HEADER_LAST_EVENT_ID, ItemBody};
-use crate::types::kv::scan::Listed;
 use crate::watch::{Interest, Notification, Watch, Watcher};
 
 const STOPPING: &str = "the server is stopping";

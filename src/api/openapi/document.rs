@@ -5,25 +5,25 @@
 
 use std::collections::BTreeMap;
 
+use sagedb_base::limits::VERSION_MAX;
+use sagedb_types::code::Code;
+use sagedb_types::http::members::{ChangeBody, MembersBody};
+use sagedb_types::http::ring::RingBody;
+use sagedb_types::http::settings::{SettingChanges, SettingsBody};
+use sagedb_types::http::slowlog::SlowLogBody;
+use sagedb_types::http::timeline::TimelineBody;
+use sagedb_types::http::txn::{BatchBody, TxnBody};
+use sagedb_types::http::users::{UserChangesBody, UsersBody};
+use sagedb_types::http::{
+    CONTENT_BYTES, CONTENT_HTML, CONTENT_JSON, CONTENT_TEXT, ClusterBody, CountBody, DeletedBody,
+    ErrorBody, GetBody, HealthBody, IndexBody, PATH_CLUSTER, PageBody, ReadyBody, ReplicaStatus,
+    RestoredBody, RouteBody, TargetsBody, WriteBody,
+};
 use serde_json::{Value as Json, json};
 use utoipa::OpenApi;
 
 use crate::api::openapi::parameters;
 use crate::api::operations::{ApiOperation, Content};
-use crate::limits::VERSION_MAX;
-use crate::types::code::Code;
-use crate::types::http::members::{ChangeBody, MembersBody};
-use crate::types::http::ring::RingBody;
-use crate::types::http::settings::{SettingChanges, SettingsBody};
-use crate::types::http::slowlog::SlowLogBody;
-use crate::types::http::timeline::TimelineBody;
-use crate::types::http::txn::{BatchBody, TxnBody};
-use crate::types::http::users::{UserChangesBody, UsersBody};
-use crate::types::http::{
-    CONTENT_BYTES, CONTENT_HTML, CONTENT_JSON, CONTENT_TEXT, ClusterBody, CountBody, DeletedBody,
-    ErrorBody, GetBody, HealthBody, IndexBody, PATH_CLUSTER, PageBody, ReadyBody, ReplicaStatus,
-    RestoredBody, RouteBody, TargetsBody, WriteBody,
-};
 
 const DESCRIPTION: &str = "A sharded, Raft-replicated key-value store. Paths with `GET` also have \
     `HEAD`. Unknown parameters, and headers that an operation does not support, are refused with \
@@ -229,9 +229,10 @@ fn reference(schema: &str) -> Json {
 mod tests {
     use std::collections::BTreeSet;
 
+    use sagedb_base::limits::{KEY_BYTES_MAX, TXN_OPS_MAX};
+
     use super::*;
     use crate::api::operations as op;
-    use crate::limits::{KEY_BYTES_MAX, TXN_OPS_MAX};
 
     #[test]
     fn every_code_of_the_code_is_in_the_document_and_no_other() {

@@ -18,12 +18,12 @@ use axum::body::Bytes;
 use axum::http::header::{CONTENT_SECURITY_POLICY, X_CONTENT_TYPE_OPTIONS};
 use axum::http::{HeaderValue, StatusCode};
 use axum::response::Response;
+use sagedb_types::error::Error;
+use sagedb_types::http::{CONTENT_HTML, CONTENT_JSON};
 
 use crate::api::operations::ApiOperation;
 use crate::api::query::ApiCall;
 use crate::api::response::{plain, set};
-use crate::types::error::Error;
-use crate::types::http::{CONTENT_HTML, CONTENT_JSON};
 
 /// The document that describes `served`, whose paths are below `base`.
 pub(super) fn document(served: &[&ApiOperation], base: &str) -> Bytes {

@@ -5,9 +5,8 @@
 
 use axum::body::Bytes;
 use maud::{DOCTYPE, Markup, PreEscaped, html};
+use sagedb_types::ring::hash::sha256_base64;
 use serde_json::Value as Json;
-
-use crate::types::ring::hash::sha256_base64;
 
 const STYLE: &str = include_str!("page.css");
 const SCRIPT: &str = include_str!("page.js");

@@ -2,14 +2,13 @@
 
 use std::sync::LazyLock;
 
-use serde_json::{Value as Json, json};
-
-use crate::limits::{
+use sagedb_base::limits::{
     CONDITION_VERSIONS_MAX, CURSOR_BYTES_MAX, IDEMPOTENCY_KEPT, IDEMPOTENCY_KEY_BYTES_MAX,
     KEY_BYTES_MAX, MIN_INDEXES_MAX, REQUEST_TIMEOUT_DEFAULT, REQUEST_TIMEOUT_MAX,
     SCAN_LIMIT_DEFAULT, SCAN_LIMIT_MAX, TTL_MAX, VERSION_MAX, WATCH_FILTERS_MAX,
 };
-use crate::types::http::{PATH_RING, PATH_TOUCH, PATH_WATCH};
+use sagedb_types::http::{PATH_RING, PATH_TOUCH, PATH_WATCH};
+use serde_json::{Value as Json, json};
 
 const DURATION: &str = "0*[1-9][0-9]*(ms|s|m|h|d)";
 const URL: &str =

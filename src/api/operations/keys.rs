@@ -1,11 +1,12 @@
 //! The operations on keys.
 
-use crate::api::operations::{ApiOperation, Content, PROCESS};
-use crate::types::code::Code;
-use crate::types::http::{
+use sagedb_types::code::Code;
+use sagedb_types::http::{
     CONTENT_EVENTS, CONTENT_LINES, PATH_BACKUP, PATH_BATCH, PATH_COUNT, PATH_INCR, PATH_KEYS,
     PATH_KV, PATH_RESTORE, PATH_TOUCH, PATH_TXN, PATH_WATCH,
 };
+
+use crate::api::operations::{ApiOperation, Content, PROCESS};
 
 const ONE_KEY: ApiOperation = ApiOperation { tag: "one key", ..PROCESS };
 const MANY_KEYS: ApiOperation = ApiOperation { tag: "many keys", ..PROCESS };

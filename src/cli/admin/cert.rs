@@ -14,11 +14,11 @@ use rcgen::{
     BasicConstraints, CertificateParams, DnType, ExtendedKeyUsagePurpose, IsCa, Issuer, KeyPair,
     KeyUsagePurpose, PKCS_ECDSA_P256_SHA256,
 };
+use sagedb_base::tls::{self, Tls, TlsFiles};
+use sagedb_types::clock::{Clock, SystemClock};
+use sagedb_types::ring::hash::sha256;
 
 use crate::cli::output::print_line;
-use crate::tls::{self, Tls, TlsFiles};
-use crate::types::clock::{Clock, SystemClock};
-use crate::types::ring::hash::sha256;
 
 const DAY: Duration = Duration::from_secs(24 * 60 * 60);
 /// How long the authority is valid, in days.

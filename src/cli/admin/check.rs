@@ -4,12 +4,12 @@ use std::path::PathBuf;
 use std::process::ExitCode;
 
 use clap::Args;
+use sagedb_types::ids::{Index, LogId};
 
 use crate::cli::args::FormArgs;
 use crate::cli::output::{or_dash, print_line, show_bytes, table};
 use crate::store::datadir::check::{CheckReport, check};
 use crate::store::datadir::repair::repair;
-use crate::types::ids::{Index, LogId};
 
 /// Verify the data directory of a stopped replica
 ///

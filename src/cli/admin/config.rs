@@ -4,10 +4,10 @@ use std::process::ExitCode;
 
 use anyhow::Context;
 use clap::{Args, Subcommand};
+use sagedb_types::http::settings::{SettingBody, SettingChanges, SettingsBody};
 
 use crate::cli::args::RemoteArgs;
 use crate::cli::output::table;
-use crate::types::http::settings::{SettingBody, SettingChanges, SettingsBody};
 
 /// Show and change the settings of all nodes, as Redis's CONFIG command does
 ///

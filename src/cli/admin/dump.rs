@@ -6,14 +6,14 @@ use std::process::ExitCode;
 use anyhow::Context;
 use clap::{Args, ValueEnum};
 use keyspace::chunk::Chunk;
+use sagedb_base::limits::WAL_SEGMENT_BYTES_MAX;
+use sagedb_protocol::command::{Action, RaftCommand};
+use sagedb_protocol::log::Payload;
 use serde::Serialize;
 use serde_json::json;
 
 use crate::cli::args::FormArgs;
 use crate::cli::output::{Format, escaped, print_json, print_line, show_bytes};
-use crate::limits::WAL_SEGMENT_BYTES_MAX;
-use crate::protocol::command::{Action, RaftCommand};
-use crate::protocol::log::Payload;
 use crate::store::disk::Real;
 use crate::store::snapshot::{self, SnapshotElement};
 use crate::store::wal::{SegmentPiece, SegmentPieces, WalRecord};

@@ -7,17 +7,17 @@ use std::time::Duration;
 use anyhow::bail;
 use clap::{Args, Subcommand};
 use futures::future::join_all;
+use sagedb_client::Client;
+use sagedb_types::error::WriteOutcome;
+use sagedb_types::http::ReplicaStatus;
+use sagedb_types::http::members::{ChangeBody, MemberBody, MemberChange, SILENT};
+use sagedb_types::url::node_of;
 use tokio::time::{Instant, sleep};
 
 use crate::cli::admin::status::role;
 use crate::cli::args::RemoteArgs;
 use crate::cli::output::{Format, complain, end_progress, or_dash, show_progress, table};
-use crate::client::Client;
 use crate::raft::Layout;
-use crate::types::error::WriteOutcome;
-use crate::types::http::ReplicaStatus;
-use crate::types::http::members::{ChangeBody, MemberBody, MemberChange, SILENT};
-use crate::types::url::node_of;
 
 /// The pause between two steps of a change.
 const PAUSE: Duration = Duration::from_millis(200);
@@ -370,7 +370,7 @@ mod tests {
             group: group.into(),
             url: format!("{node}/shards/{group}"),
             node: None,
-            role: Some(crate::types::http::Role::Follower),
+            role: Some(sagedb_types::http::Role::Follower),
             zone: Some(zone.into()).filter(|zone: &String| !zone.is_empty()),
             version: None,
             lag_ms: None,

@@ -6,15 +6,15 @@ use std::time::Duration;
 
 use anyhow::Context;
 use clap::{Args, Subcommand};
+use sagedb_client::{Client, ClientError};
+use sagedb_types::error::WriteOutcome;
+use sagedb_types::http::ring::{RingBody, RingChange, RingMove, ShardingAdvice};
+use sagedb_types::ring::colocation::ColocationRule;
 use tokio::time::{Instant, sleep};
 
 use crate::cli::admin::status::watch;
 use crate::cli::args::RemoteArgs;
 use crate::cli::output::{Format, complain, end_progress, print_line, show_progress, table};
-use crate::client::{Client, ClientError};
-use crate::types::error::WriteOutcome;
-use crate::types::http::ring::{RingBody, RingChange, RingMove, ShardingAdvice};
-use crate::types::ring::colocation::ColocationRule;
 
 /// The most colocation rules that are suggested.
 const SUGGESTIONS_MAX: usize = 5;

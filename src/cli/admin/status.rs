@@ -5,15 +5,15 @@ use std::slice::from_ref;
 use std::time::Duration;
 
 use clap::Args;
+use sagedb_client::{Client, ClientError};
+use sagedb_types::http::{
+    ClusterBody, GroupBody, Problem, ReplicaStatus, Role, RouteBody, Severity, Transactions,
+};
+use sagedb_types::url::node_of;
 use tokio::time::interval;
 
 use crate::cli::args::RemoteArgs;
 use crate::cli::output::{Format, complain, or_dash, print_line, redraw, show_bytes, table};
-use crate::client::{Client, ClientError};
-use crate::types::http::{
-    ClusterBody, GroupBody, Problem, ReplicaStatus, Role, RouteBody, Severity, Transactions,
-};
-use crate::types::url::node_of;
 
 /// The pause between two states that `--watch` shows.
 const WATCH_INTERVAL: Duration = Duration::from_secs(1);

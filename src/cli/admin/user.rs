@@ -8,16 +8,16 @@ use anyhow::{Context, ensure};
 use base64::Engine;
 use base64::prelude::BASE64_URL_SAFE_NO_PAD;
 use clap::{Args, Subcommand};
+use sagedb_client::ClientError;
+use sagedb_types::host;
+use sagedb_types::http::users::{UserChange, UsersBody};
+use sagedb_users::UserTable;
+use sagedb_users::seed::{self, Grant, UserRole};
+use sagedb_users::user::sha256;
 use serde_json::json;
 
 use crate::cli::args::RemoteArgs;
 use crate::cli::output::remark;
-use crate::client::ClientError;
-use crate::types::host;
-use crate::types::http::users::{UserChange, UsersBody};
-use crate::users::UserTable;
-use crate::users::seed::{self, Grant, UserRole};
-use crate::users::user::sha256;
 
 /// Manage users and their rights, as Redis's ACL command does
 #[derive(Args, Debug)]

@@ -7,14 +7,14 @@ use std::time::Duration;
 use anyhow::{Context, ensure};
 use chrono::DateTime;
 use clap::Args;
+use sagedb_types::clock::{Clock, SystemClock, TimestampMs};
+use sagedb_types::ids::ClusterId;
+use sagedb_types::units::parse_duration;
 
 use crate::archive::bucket::Bucket;
 use crate::archive::catalog::Catalog;
 use crate::archive::envelope::ArchiveKey;
 use crate::archive::progress::ArchiveOptions;
-use crate::types::clock::{Clock, SystemClock, TimestampMs};
-use crate::types::ids::ClusterId;
-use crate::types::units::parse_duration;
 
 const RETENTION_MIN: Duration = Duration::from_secs(4);
 

@@ -9,21 +9,20 @@ use std::time::UNIX_EPOCH;
 use anyhow::{Context, bail, ensure};
 use keyspace::collections::PageBounds;
 use keyspace::rdb::FileReader;
-use tempfile::NamedTempFile;
-
-use crate::limits::{BACKUP_LINE_BYTES_MAX, VALUE_BYTES_MAX};
-use crate::migrate::{self, Exporter};
-use crate::protocol::backup::{
+use sagedb_base::limits::{BACKUP_LINE_BYTES_MAX, VALUE_BYTES_MAX};
+use sagedb_migrate::Exporter;
+use sagedb_protocol::backup::{
     BACKUP_FORMAT, BackupFooter, BackupHeader, is_continuation, pages, parse_line, parse_position,
     render_line,
 };
-use crate::settings::SettingValues;
-use crate::types::clock::{Clock, SystemClock};
-use crate::types::item::{Item, Version};
-use crate::types::key::Key;
-use crate::types::kv::scan::Span;
-use crate::types::kv::write::Restored;
-use crate::types::ring::hash::Checksum;
+use sagedb_protocol::settings::SettingValues;
+use sagedb_types::clock::{Clock, SystemClock};
+use sagedb_types::item::{Item, Version};
+use sagedb_types::key::Key;
+use sagedb_types::kv::scan::Span;
+use sagedb_types::kv::write::Restored;
+use sagedb_types::ring::hash::Checksum;
+use tempfile::NamedTempFile;
 
 /// A request with lines takes no further ones once it has this many bytes.
 pub(super) const RESTORE_CHUNK_BYTES: usize = 1024 * 1024;
@@ -306,7 +305,7 @@ impl BackupInput {
         };
         let mut lines =
             Renderer::new(&header, |line| copy.write_all(line).context("a temporary file"))?;
-        migrate::import(self.open()?, ts, |key, item| {
+        sagedb_migrate::import(self.open()?, ts, |key, item| {
             progress(lines.keys);
             lines.add(key, item)
         })?;

@@ -10,20 +10,20 @@ use std::time::Duration;
 
 use anyhow::{Context, anyhow, bail, ensure};
 use clap::Args;
+use sagedb_base::limits::{BENCH_THREADS_MAX, REQUEST_TIMEOUT_MAX};
+use sagedb_bench::{
+    Distribution, HttpConnect, LiveCounters, RunReport, Settings, Workload, load, measure, probe,
+};
+use sagedb_types::units::{parse_bytes, parse_duration};
 use serde::Serialize;
 use tokio::time::{Instant, MissedTickBehavior, interval_at};
 use tokio_util::sync::CancellationToken;
 
-use crate::bench::{
-    Distribution, HttpConnect, LiveCounters, RunReport, Settings, Workload, load, measure, probe,
-};
 use crate::cli::args::{ConsistencyArgs, RemoteArgs, cpus, one_of};
 use crate::cli::interrupted;
 use crate::cli::output::{
     Format, end_progress, print_json, print_line, progress_interval, show_progress, table,
 };
-use crate::limits::{BENCH_THREADS_MAX, REQUEST_TIMEOUT_MAX};
-use crate::types::units::{parse_bytes, parse_duration};
 
 /// Measure throughput and latency
 ///

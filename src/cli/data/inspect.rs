@@ -3,6 +3,8 @@
 use std::process::ExitCode;
 
 use clap::{Args, Subcommand};
+use sagedb_types::ids::ClusterId;
+use sagedb_types::kv::scan::Span;
 use serde::Serialize;
 use tokio::task::block_in_place;
 
@@ -16,8 +18,6 @@ use crate::cli::data::backup::CheckedSource;
 use crate::cli::data::progress::ProgressPrinter;
 use crate::cli::data::recovered::Selection;
 use crate::cli::output::{end_progress, key_count, show_bytes, table};
-use crate::types::ids::ClusterId;
-use crate::types::kv::scan::Span;
 
 /// The text shows this many of the newest deletions.
 const DELETIONS_SHOWN: usize = 20;

@@ -15,6 +15,15 @@ use bytes::Bytes;
 use clap::Args;
 use futures::FutureExt;
 use rustix::process::{Pid, Signal, kill_process};
+use sagedb_client::{
+    Client, ClientError, EventKind, WatchOptions, WatchStream, Watched, WriteOptions,
+};
+use sagedb_types::error::WriteOutcome;
+use sagedb_types::item::Version;
+use sagedb_types::kv::write::Condition;
+use sagedb_types::kv::write_id::IdempotencyKey;
+use sagedb_types::units::parse_duration;
+use sagedb_types::value::Value;
 use tokio::process::{Child, Command};
 use tokio::signal::unix::{self, SignalKind, signal};
 use tokio::time::{Instant, sleep, timeout_at};
@@ -22,15 +31,6 @@ use tokio::time::{Instant, sleep, timeout_at};
 use crate::cli::args::RemoteArgs;
 use crate::cli::is_ignored;
 use crate::cli::output::{complain, end_progress, escaped, show_progress};
-use crate::client::{
-    Client, ClientError, EventKind, WatchOptions, WatchStream, Watched, WriteOptions,
-};
-use crate::types::error::WriteOutcome;
-use crate::types::item::Version;
-use crate::types::kv::write::Condition;
-use crate::types::kv::write_id::IdempotencyKey;
-use crate::types::units::parse_duration;
-use crate::types::value::Value;
 
 /// The environment variable with the fencing token, for the command.
 pub(crate) const LOCK_VERSION: &str = "SAGE_LOCK_VERSION";

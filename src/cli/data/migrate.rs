@@ -8,6 +8,8 @@ use std::process::ExitCode;
 
 use anyhow::{Context, ensure};
 use clap::Args;
+use sagedb_base::tls;
+use sagedb_migrate::{DataComparison, Endpoint, Migrated, Migration, Status};
 use tokio::time::Instant;
 
 use crate::cli::args::RemoteArgs;
@@ -15,8 +17,6 @@ use crate::cli::data::backup::save;
 use crate::cli::data::progress::progress_line;
 use crate::cli::interrupted;
 use crate::cli::output::{end_progress, progress_interval, remark, show_bytes, show_progress};
-use crate::migrate::{self, DataComparison, Endpoint, Migrated, Migration, Status};
-use crate::tls;
 
 /// Copy a running Redis, Valkey or Redis Cluster, and follow its writes
 ///
@@ -90,7 +90,7 @@ impl MigrateArgs {
         // Fails before Redis makes a snapshot, if the cluster is unreachable.
         self.remote.client()?.count("").await?;
         remark("reading both sides");
-        let comparison = migrate::compare(source, self.export()).await?;
+        let comparison = sagedb_migrate::compare(source, self.export()).await?;
         self.remote.form.output.print(
             &comparison,
             |DataComparison { equal, different, examples }| {

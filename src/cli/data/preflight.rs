@@ -9,16 +9,16 @@ use std::io::Write;
 use anyhow::{Context, bail};
 use bytes::Bytes;
 use keyspace::redis::names;
+use sagedb_base::limits::TXN_OPS_MAX;
+use sagedb_client::{Client, ClientError};
+use sagedb_types::http::{ReplicaStatus, Role};
+use sagedb_types::key::Key;
+use sagedb_types::kv::write::Merge;
 use serde_json::json;
 
 use crate::cli::data::backup_file::{BackupInput, BackupSummary, Lines, RESTORE_CHUNK_BYTES};
 use crate::cli::data::upload::{is_forbidden, send};
 use crate::cli::output::{remark, show_bytes};
-use crate::client::{Client, ClientError};
-use crate::limits::TXN_OPS_MAX;
-use crate::types::http::{ReplicaStatus, Role};
-use crate::types::key::Key;
-use crate::types::kv::write::Merge;
 
 /// A restore needs at least this percentage of [`BackupSummary::memory`], which is an estimate.
 const CERTAIN_MEMORY_PERCENT: u64 = 90;

@@ -6,17 +6,17 @@ use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
 use clap::Args;
 use keyspace::redis::names;
+use sagedb_base::limits::SCAN_LIMIT_MAX;
+use sagedb_client::{ReadOptions, ScanOptions, WatchEvent, WatchOptions, Watched};
+use sagedb_types::http::{CountBody, GetBody, ItemBody};
+use sagedb_types::kv::consistency::GroupIndex;
+use sagedb_types::kv::scan::Listed;
+use sagedb_types::value::ValueKind;
 use serde::Serialize;
 use serde_json::value::RawValue;
 
 use crate::cli::args::{ConsistencyArgs, DatabaseArgs, RemoteArgs};
 use crate::cli::output::{Format, complain, print, print_line, visible};
-use crate::client::{ReadOptions, ScanOptions, WatchEvent, WatchOptions, Watched};
-use crate::limits::SCAN_LIMIT_MAX;
-use crate::types::http::{CountBody, GetBody, ItemBody};
-use crate::types::kv::consistency::GroupIndex;
-use crate::types::kv::scan::Listed;
-use crate::types::value::ValueKind;
 
 /// Print the value of a key
 ///

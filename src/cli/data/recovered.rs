@@ -7,6 +7,11 @@ use anyhow::ensure;
 use keyspace::collections::HashMutation;
 use keyspace::redis::names;
 use keyspace::value::Data;
+use sagedb_base::limits::VERSION_MAX;
+use sagedb_types::clock::{Clock, SystemClock, TimestampMs};
+use sagedb_types::item::Item;
+use sagedb_types::kv::scan::Span;
+use sagedb_types::units::show_duration;
 
 use crate::archive::catalog::Catalog;
 use crate::archive::restore::{restore, show_time};
@@ -14,14 +19,9 @@ use crate::cli::data::backup_file::Renderer;
 use crate::cli::data::progress::ProgressPrinter;
 use crate::cli::memory;
 use crate::cli::output::{end_progress, remark};
-use crate::limits::VERSION_MAX;
 use crate::recovery::cut::LeftOut;
 use crate::recovery::history::Progress;
 use crate::recovery::{RecoveredCluster, RecoveredGroup, RecoveryOptions, directories, recover};
-use crate::types::clock::{Clock, SystemClock, TimestampMs};
-use crate::types::item::Item;
-use crate::types::kv::scan::Span;
-use crate::types::units::show_duration;
 
 /// The keys of a recovered cluster that the user wants.
 pub(super) struct Selection {

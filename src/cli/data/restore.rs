@@ -6,6 +6,17 @@ use std::time::Duration;
 
 use anyhow::{Context, bail, ensure};
 use clap::Args;
+use sagedb_client::{Client, ClientError};
+use sagedb_protocol::backup::BackupHeader;
+use sagedb_types::clock::{Clock, SystemClock, TimestampMs};
+use sagedb_types::error::WriteOutcome;
+use sagedb_types::http::RestoredBody;
+use sagedb_types::http::ring::RingChange;
+use sagedb_types::http::settings::SettingChanges;
+use sagedb_types::http::users::UserChange;
+use sagedb_types::kv::scan::Span;
+use sagedb_types::kv::write::Merge;
+use sagedb_users::{DEFAULT_USER, UserTable};
 use tokio::task::block_in_place;
 
 use crate::archive::restore::show_time;
@@ -18,17 +29,6 @@ use crate::cli::data::recovered::Selection;
 use crate::cli::data::upload::Upload;
 use crate::cli::interrupted;
 use crate::cli::output::{end_progress, key_count, remark};
-use crate::client::{Client, ClientError};
-use crate::protocol::backup::BackupHeader;
-use crate::types::clock::{Clock, SystemClock, TimestampMs};
-use crate::types::error::WriteOutcome;
-use crate::types::http::RestoredBody;
-use crate::types::http::ring::RingChange;
-use crate::types::http::settings::SettingChanges;
-use crate::types::http::users::UserChange;
-use crate::types::kv::scan::Span;
-use crate::types::kv::write::Merge;
-use crate::users::{DEFAULT_USER, UserTable};
 
 /// The least timeout of a request with lines. Several share the link, and one may be very large.
 const LINES_TIMEOUT_MIN: Duration = Duration::from_secs(30);

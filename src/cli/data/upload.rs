@@ -9,20 +9,20 @@ use futures::StreamExt;
 use futures::stream::FuturesUnordered;
 use keyspace::collections::PageBounds;
 use keyspace::redis::names;
+use sagedb_base::limits::{REQUEST_TIMEOUT_DEFAULT, TXN_OPS_MAX};
+use sagedb_client::{Client, ClientError};
+use sagedb_protocol::backup::is_internal;
+use sagedb_types::code::Code;
+use sagedb_types::error::WriteOutcome;
+use sagedb_types::http::RestoredBody;
+use sagedb_types::key::Key;
+use sagedb_types::kv::write::Merge;
 use serde_json::json;
 use tokio::time::{Instant, sleep};
 
 use crate::cli::data::backup_file::{BackupInput, BackupSummary, Line, Lines, RESTORE_CHUNK_BYTES};
 use crate::cli::data::progress::ProgressPrinter;
 use crate::cli::output::{escaped, remark};
-use crate::client::{Client, ClientError};
-use crate::limits::{REQUEST_TIMEOUT_DEFAULT, TXN_OPS_MAX};
-use crate::protocol::backup::is_internal;
-use crate::types::code::Code;
-use crate::types::error::WriteOutcome;
-use crate::types::http::RestoredBody;
-use crate::types::key::Key;
-use crate::types::kv::write::Merge;
 
 /// The requests with lines that are in flight.
 const RESTORES_IN_FLIGHT: usize = 8;

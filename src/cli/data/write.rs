@@ -8,18 +8,18 @@ use std::time::Duration;
 
 use anyhow::{Context, ensure};
 use clap::Args;
+use sagedb_base::limits::{TXN_BODY_BYTES_MAX, VALUE_BYTES_MAX};
+use sagedb_client::{Client, ClientError, WriteOptions};
+use sagedb_types::code::Code;
+use sagedb_types::http::{DeletedBody, PATH_BATCH, PATH_TXN, WriteBody};
+use sagedb_types::item::Version;
+use sagedb_types::kv::write::Condition;
+use sagedb_types::units::{UnitError, parse_duration};
+use sagedb_types::value::{Value, ValueError, ValueKind};
 use serde::Deserialize;
 
 use crate::cli::args::{DatabaseArgs, OnceArgs, RemoteArgs};
 use crate::cli::output::{Format, complain, print_json, print_line};
-use crate::client::{Client, ClientError, WriteOptions};
-use crate::limits::{TXN_BODY_BYTES_MAX, VALUE_BYTES_MAX};
-use crate::types::code::Code;
-use crate::types::http::{DeletedBody, PATH_BATCH, PATH_TXN, WriteBody};
-use crate::types::item::Version;
-use crate::types::kv::write::Condition;
-use crate::types::units::{UnitError, parse_duration};
-use crate::types::value::{Value, ValueError, ValueKind};
 
 /// Why a command failed that can't print its result.
 const NOT_SHOWN: &str = "the request was executed, but its result can't be shown";

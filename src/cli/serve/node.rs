@@ -6,16 +6,16 @@ use std::process::ExitCode;
 
 use anyhow::{bail, ensure};
 use clap::{Args, value_parser};
+use sagedb_base::limits::GROUPS_MAX;
+use sagedb_base::logs;
+use sagedb_types::url::{host_and_port, path_of};
 
 use crate::cli::args;
 use crate::cli::serve::replica_args::ReplicaArgs;
 use crate::cli::serve::server_args::{DiscoveryArgs, ServerArgs, ShardingArgs};
-use crate::limits::GROUPS_MAX;
-use crate::logs;
 use crate::server::{self, ReplicaOptions, ServerOptions, with_node};
 use crate::store::datadir::check::check;
 use crate::store::datadir::marker;
-use crate::types::url::{host_and_port, path_of};
 
 /// Run a node of a cluster: a coordinator, and a replica of each shard
 ///

@@ -5,12 +5,12 @@ use std::time::Duration;
 
 use anyhow::ensure;
 use clap::Args;
+use sagedb_base::limits::MEMBERS_MAX;
+use sagedb_types::units::{parse_bytes, parse_duration};
 
 use crate::cli::args;
 use crate::cli::data::archive::ArchivingArgs;
-use crate::limits::MEMBERS_MAX;
 use crate::server::{ReplicaOptions, Timing};
-use crate::types::units::{parse_bytes, parse_duration};
 
 /// The shortest `--heartbeat`. With a shorter one, a busy machine misses its own heartbeats.
 const HEARTBEAT_MIN: Duration = Duration::from_millis(10);

@@ -6,12 +6,12 @@ use std::time::Duration;
 
 use anyhow::ensure;
 use clap::{Args, value_parser};
+use sagedb_base::tls::TlsFiles;
+use sagedb_types::ring::colocation::{ColocationRule, RULES_MAX};
+use sagedb_types::units::{parse_bytes, parse_duration};
 
 use crate::cli::args::{self, THREADS_MAX};
 use crate::server::{DiscoveryOptions, ServerOptions};
-use crate::tls::TlsFiles;
-use crate::types::ring::colocation::{ColocationRule, RULES_MAX};
-use crate::types::units::{parse_bytes, parse_duration};
 
 /// Which requests a server logs.
 #[derive(Args, Debug)]

@@ -29,6 +29,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::future::join_all;
+use sagedb_base::documents::DocumentKind;
+use sagedb_base::limits::ASK_TIMEOUT;
+use sagedb_rpc::RpcTarget;
+use sagedb_types::deadline::Deadline;
+use sagedb_types::url::node_of;
 use tokio::time::{sleep, timeout};
 use tokio_util::sync::CancellationToken;
 
@@ -44,11 +49,6 @@ use crate::coordinator::operations::documents::DocumentRepair;
 use crate::coordinator::peers::Peers;
 use crate::coordinator::reports::Reports;
 use crate::coordinator::ring_snapshot::RingSnapshot;
-use crate::documents::DocumentKind;
-use crate::limits::ASK_TIMEOUT;
-use crate::rpc::RpcTarget;
-use crate::types::deadline::Deadline;
-use crate::types::url::node_of;
 
 /// The pause between two rounds of a coordinator that has no ring yet, or no leader of a group.
 const ASK_PAUSE_SEEKING: Duration = Duration::from_millis(250);

@@ -3,6 +3,8 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use sagedb_protocol::cross_shard::TxnId;
+use sagedb_types::ids::Index;
 use tokio_util::task::AbortOnDropHandle;
 
 use crate::coordinator::dispatch::Dispatcher;
@@ -11,8 +13,6 @@ use crate::coordinator::peers::Peers;
 use crate::coordinator::reports::Reports;
 use crate::coordinator::requests::two_phase::{abort, end_txn};
 use crate::coordinator::ring_snapshot::RingSnapshot;
-use crate::protocol::cross_shard::TxnId;
-use crate::types::ids::Index;
 
 /// The transactions that this coordinator is resolving.
 #[derive(Default)]

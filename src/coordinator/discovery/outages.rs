@@ -2,11 +2,11 @@
 
 use std::collections::BTreeMap;
 
+use sagedb_base::logs::outage::{Notice, Outage};
+use sagedb_types::ids::GroupId;
 use tokio::time::Instant;
 
 use crate::coordinator::ring_snapshot::RingSnapshot;
-use crate::logs::outage::{Notice, Outage};
-use crate::types::ids::GroupId;
 
 #[derive(Default)]
 pub(crate) struct Outages(BTreeMap<GroupId, Outage>);

@@ -2,10 +2,11 @@
 
 use std::collections::BTreeSet;
 
+use sagedb_types::ids::GroupId;
+use sagedb_types::ring::topology::{Member, Topology};
+
 use crate::coordinator::discovery::claiming::ClaimView;
 use crate::coordinator::reports::Reports;
-use crate::types::ids::GroupId;
-use crate::types::ring::topology::{Member, Topology};
 
 pub(crate) struct UnusedGroups {
     /// Replicas of groups that are about to join the ring, by URL.

@@ -5,6 +5,20 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::future::join_all;
+use sagedb_base::limits::{
+    ASK_TIMEOUT, REQUEST_TIMEOUT_DEFAULT, ROUTE_PAUSE_MAX, memory_for_moves,
+};
+use sagedb_base::logs::Waiting;
+use sagedb_protocol::command::{Action, Outcome, Refusal};
+use sagedb_protocol::peer::Identity;
+use sagedb_rpc::distance;
+use sagedb_types::deadline::Deadline;
+use sagedb_types::error::Error;
+use sagedb_types::host;
+use sagedb_types::http::ring::{RingBody, RingChange, RingGroup, RingMove};
+use sagedb_types::ids::GroupId;
+use sagedb_types::ring::ranges::are_same;
+use sagedb_types::ring::topology::{Claim, Group, Topology};
 use tokio::time::sleep;
 
 use crate::coordinator::dispatch::Dispatcher;
@@ -15,19 +29,7 @@ use crate::coordinator::reports::{Reports, combine, ranges_with_keys};
 use crate::coordinator::ring::{Ring, share, width};
 use crate::coordinator::ring_snapshot::RingSnapshot;
 use crate::coordinator::topology::{next_topology, with_slots};
-use crate::limits::{ASK_TIMEOUT, REQUEST_TIMEOUT_DEFAULT, ROUTE_PAUSE_MAX, memory_for_moves};
-use crate::logs::Waiting;
-use crate::protocol::command::{Action, Outcome, Refusal};
-use crate::protocol::peer::Identity;
 use crate::retry::RequestKind;
-use crate::rpc::distance;
-use crate::types::deadline::Deadline;
-use crate::types::error::Error;
-use crate::types::host;
-use crate::types::http::ring::{RingBody, RingChange, RingGroup, RingMove};
-use crate::types::ids::GroupId;
-use crate::types::ring::ranges::are_same;
-use crate::types::ring::topology::{Claim, Group, Topology};
 
 /// The pause before new groups try again to join the ring.
 const JOIN_PAUSE: Duration = Duration::from_secs(1);
@@ -351,13 +353,13 @@ fn body(topology: &Topology, reports: &Reports, full: &[String]) -> RingBody {
 
 #[cfg(test)]
 mod tests {
-    use crate::protocol::moves::{HandedOver, Incoming, Moves, Ranges};
-    use crate::types::ids::ClusterId;
-    use crate::types::ring::hash::{HashRange, Token};
-    use crate::types::ring::topology::Member;
+    use sagedb_protocol::moves::{HandedOver, Incoming, Moves, Ranges};
+    use sagedb_types::ids::ClusterId;
+    use sagedb_types::ring::hash::{HashRange, Token};
+    use sagedb_types::ring::partitioner::Partitioner;
+    use sagedb_types::ring::topology::Member;
 
     use super::*;
-    use crate::types::ring::partitioner::Partitioner;
 
     const EVERYTHING: HashRange = HashRange { after: Token(0), upto: Token(0) };
 

@@ -4,18 +4,18 @@
 use std::time::Duration;
 
 use futures::future::join_all;
+use sagedb_protocol::peer::{Request, Response};
+use sagedb_types::deadline::Deadline;
+use sagedb_types::error::Error;
+use sagedb_types::http::{
+    ArchiveStatus, ClusterBody, GroupBody, ReplicaStatus, Role, Transactions, Unreachable,
+};
 
 use crate::coordinator::dispatch::Dispatcher;
 use crate::coordinator::group_view::GroupView;
 use crate::coordinator::operations::problems::{has_archive, problems};
 use crate::coordinator::peers::Peers;
-use crate::protocol::peer::{Request, Response};
 use crate::retry::Contact;
-use crate::types::deadline::Deadline;
-use crate::types::error::Error;
-use crate::types::http::{
-    ArchiveStatus, ClusterBody, GroupBody, ReplicaStatus, Role, Transactions, Unreachable,
-};
 
 /// The least time for the replicas. With less, healthy ones might seem to be down.
 const STATUS_TIME_MIN: Duration = Duration::from_millis(100);
@@ -136,8 +136,9 @@ fn settle_leader(replicas: &mut [ReplicaStatus]) -> Option<String> {
 
 #[cfg(test)]
 mod tests {
+    use sagedb_types::ids::NodeId;
+
     use super::*;
-    use crate::types::ids::NodeId;
 
     #[test]
     fn only_the_latest_leadership_counts() {

@@ -1,24 +1,24 @@
-//! Reads and changes the documents in the groups. [`crate::documents`] has the design.
+//! Reads and changes the documents in the groups. [`sagedb_base::documents`] has the design.
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use futures::future::join_all;
+use sagedb_base::documents::{Document, DocumentKind};
+use sagedb_base::limits::ROUTE_PAUSE_MAX;
+use sagedb_protocol::command::{Action, Outcome, Refusal};
+use sagedb_rpc::distance;
+use sagedb_types::deadline::Deadline;
+use sagedb_types::error::Error;
+use sagedb_types::kv::consistency::Consistency;
 use tokio_util::task::AbortOnDropHandle;
 
 use crate::coordinator::dispatch::Dispatcher;
 use crate::coordinator::group_view::GroupView;
 use crate::coordinator::peers::Peers;
 use crate::coordinator::ring_snapshot::RingSnapshot;
-use crate::documents::{Document, DocumentKind};
-use crate::limits::ROUTE_PAUSE_MAX;
-use crate::protocol::command::{Action, Outcome, Refusal};
 use crate::retry::RequestKind;
 use crate::retry::call::ReadDocument;
-use crate::rpc::distance;
-use crate::types::deadline::Deadline;
-use crate::types::error::Error;
-use crate::types::kv::consistency::Consistency;
 
 /// How long a change of the users, or a repair, waits for the other groups.
 const COPY_TIMEOUT: Duration = Duration::from_millis(500);

@@ -5,6 +5,13 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use futures::future::join_all;
+use sagedb_base::limits::ASK_TIMEOUT;
+use sagedb_rpc::distance;
+use sagedb_types::deadline::Deadline;
+use sagedb_types::error::Error;
+use sagedb_types::http::GroupBody;
+use sagedb_types::http::members::{GroupChange, MemberBody, MemberChange, NO_REPLICA};
+use sagedb_types::url::node_of;
 
 use crate::coordinator::dispatch::Dispatcher;
 use crate::coordinator::group_view::GroupView;
@@ -12,13 +19,6 @@ use crate::coordinator::operations::changing::ask_leaders;
 use crate::coordinator::operations::cluster_status::cluster;
 use crate::coordinator::peers::Peers;
 use crate::coordinator::ring_snapshot::RingSnapshot;
-use crate::limits::ASK_TIMEOUT;
-use crate::rpc::distance;
-use crate::types::deadline::Deadline;
-use crate::types::error::Error;
-use crate::types::http::GroupBody;
-use crate::types::http::members::{GroupChange, MemberBody, MemberChange, NO_REPLICA};
-use crate::types::url::node_of;
 
 pub(crate) async fn list<P: Peers>(
     dispatcher: &Dispatcher<P>,

@@ -5,12 +5,12 @@
 
 use std::collections::BTreeSet;
 
-use crate::types::http::{
+use sagedb_types::http::{
     CertificateStatus, DATA_CORRUPT, DISK_REPLACED, GroupBody, Problem, ReplicaStatus, Role,
     Severity, Unreachable, is_in_zones,
 };
-use crate::types::units::show_duration;
-use crate::types::url::node_of;
+use sagedb_types::units::show_duration;
+use sagedb_types::url::node_of;
 
 /// The longest lag of a follower that is normal, in milliseconds.
 const LAG_MS_MAX: u64 = 5_000;

@@ -1,21 +1,21 @@
-//! Reads and changes the cluster settings. [`crate::settings`] has the design.
+//! Reads and changes the cluster settings. [`sagedb_protocol::settings`] has the design.
 
 use std::sync::Arc;
 
 use futures::future::join_all;
 use parking_lot::Mutex;
+use sagedb_base::documents::{Document, DocumentKind};
+use sagedb_protocol::settings::{MAXMEMORY_POLICY, SETTINGS_LEVEL, Settings};
+use sagedb_types::deadline::Deadline;
+use sagedb_types::error::Error;
+use sagedb_types::http::settings::SettingChanges;
+use sagedb_types::kv::consistency::Consistency;
 
 use crate::coordinator::dispatch::Dispatcher;
 use crate::coordinator::group_view::GroupView;
 use crate::coordinator::operations::documents;
 use crate::coordinator::peers::Peers;
-use crate::documents::{Document, DocumentKind};
 use crate::retry::call::ReadDocument;
-use crate::settings::{MAXMEMORY_POLICY, SETTINGS_LEVEL, Settings};
-use crate::types::deadline::Deadline;
-use crate::types::error::Error;
-use crate::types::http::settings::SettingChanges;
-use crate::types::kv::consistency::Consistency;
 
 const KIND: DocumentKind = DocumentKind::Settings;
 

@@ -5,16 +5,16 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use futures::future::join_all;
+use sagedb_protocol::peer::{Request, Response};
+use sagedb_types::deadline::Deadline;
+use sagedb_types::http::timeline::TimelineBody;
+use sagedb_types::url::node_of;
 use tokio::time::{Instant, sleep};
 
 use crate::coordinator::dispatch::Dispatcher;
 use crate::coordinator::operations::cluster_status::cluster;
 use crate::coordinator::peers::Peers;
-use crate::protocol::peer::{Request, Response};
 use crate::timeline::{TIMELINE_INTERVAL, Timeline};
-use crate::types::deadline::Deadline;
-use crate::types::http::timeline::TimelineBody;
-use crate::types::url::node_of;
 
 /// The interval of the task grows with each this many groups.
 const GROUPS_PER_INTERVAL: usize = 50;

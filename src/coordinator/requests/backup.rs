@@ -12,16 +12,16 @@
 //! 3, each group learns the others' decisions, and applies them to its frozen copy.
 
 use futures::future::try_join_all;
+use sagedb_protocol::peer::Lane;
+use sagedb_types::deadline::Deadline;
+use sagedb_types::error::Error;
+use sagedb_types::ids::Index;
+use sagedb_types::kv::scan::Span;
 
 use crate::backend::GroupBackup;
 use crate::coordinator::dispatch::Dispatcher;
 use crate::coordinator::peers::Peers;
-use crate::protocol::peer::Lane;
 use crate::retry::RequestKind;
-use crate::types::deadline::Deadline;
-use crate::types::error::Error;
-use crate::types::ids::Index;
-use crate::types::kv::scan::Span;
 
 pub(crate) async fn backup<P: Peers>(
     dispatcher: &Dispatcher<P>,

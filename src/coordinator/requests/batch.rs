@@ -5,19 +5,19 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use futures::future::join_all;
+use sagedb_base::limits::TXN_READ_BYTES_MAX;
+use sagedb_protocol::command::ClientWrite;
+use sagedb_protocol::kv::{Batched, BatchedOp, WriteRequest, Written};
+use sagedb_types::deadline::Deadline;
+use sagedb_types::error::Error;
+use sagedb_types::ids::{GroupId, Index};
+use sagedb_types::kv::consistency::GroupIndex;
+use sagedb_types::kv::txn::{Op, OpError, OpResult, Txn};
+use sagedb_types::kv::write_id::WriteId;
 
 use crate::backend::Kv;
 use crate::coordinator::Coordinator;
 use crate::coordinator::peers::Peers;
-use crate::limits::TXN_READ_BYTES_MAX;
-use crate::protocol::command::ClientWrite;
-use crate::protocol::kv::{Batched, BatchedOp, WriteRequest, Written};
-use crate::types::deadline::Deadline;
-use crate::types::error::Error;
-use crate::types::ids::{GroupId, Index};
-use crate::types::kv::consistency::GroupIndex;
-use crate::types::kv::txn::{Op, OpError, OpResult, Txn};
-use crate::types::kv::write_id::WriteId;
 
 /// Sends each group a request with its operations.
 pub(crate) async fn batch<P: Peers>(

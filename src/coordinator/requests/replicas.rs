@@ -12,20 +12,20 @@ use futures::future::join_all;
 use futures::stream::FuturesUnordered;
 use futures::{FutureExt, StreamExt};
 use parking_lot::Mutex;
+use sagedb_base::limits::{REQUEST_TIMEOUT_DEFAULT, ROUTE_PAUSE_MAX};
+use sagedb_protocol::kv::Get;
+use sagedb_types::deadline::Deadline;
+use sagedb_types::ids::{GroupId, Index};
+use sagedb_types::kv::consistency::{Consistency, GroupIndex};
+use sagedb_types::url::node_of;
 use tokio::sync::watch;
 use tokio::time::sleep;
 
 use crate::coordinator::dispatch::Dispatcher;
 use crate::coordinator::group_view::GroupView;
 use crate::coordinator::peers::Peers;
-use crate::limits::{REQUEST_TIMEOUT_DEFAULT, ROUTE_PAUSE_MAX};
-use crate::protocol::kv::Get;
 use crate::retry::Contact;
 use crate::retry::call::ReadIndex;
-use crate::types::deadline::Deadline;
-use crate::types::ids::{GroupId, Index};
-use crate::types::kv::consistency::{Consistency, GroupIndex};
-use crate::types::url::node_of;
 
 /// The pause before a silent member is asked again, or new members are looked for.
 const MEMBER_PAUSE: Duration = Duration::from_millis(500);

@@ -8,14 +8,14 @@
 //! coordinator queries all groups again.
 
 use futures::future::try_join_all;
+use sagedb_base::limits::ROUTE_PAUSE_MAX;
+use sagedb_types::deadline::Deadline;
+use sagedb_types::error::Error;
+use sagedb_types::ids::Index;
+use sagedb_types::kv::scan::{Found, GroupScan, Listed, Scan, Scanned, Want};
 
 use crate::coordinator::dispatch::Dispatcher;
 use crate::coordinator::peers::Peers;
-use crate::limits::ROUTE_PAUSE_MAX;
-use crate::types::deadline::Deadline;
-use crate::types::error::Error;
-use crate::types::ids::Index;
-use crate::types::kv::scan::{Found, GroupScan, Listed, Scan, Scanned, Want};
 
 /// The least share of a page that each group may fill, in bytes. So a page of more than 64 groups
 /// may be larger than [`SCAN_PAGE_BYTES_MAX`].
@@ -123,10 +123,10 @@ mod tests {
 
     use proptest::collection::{btree_set, vec};
     use proptest::prelude::*;
+    use sagedb_types::key::Key;
+    use sagedb_types::kv::scan::Span;
 
     use super::*;
-    use crate::types::key::Key;
-    use crate::types::kv::scan::Span;
 
     fn page(keys: &BTreeSet<Key>, span: &Span, want: Want) -> (Vec<Listed>, bool) {
         let Want::Page { limit, bytes, reverse, .. } = want else { panic!("not a page: {want:?}") };

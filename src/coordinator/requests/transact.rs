@@ -3,21 +3,22 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use sagedb_base::limits::TXN_READ_BYTES_MAX;
+use sagedb_protocol::command::ClientWrite;
+use sagedb_protocol::cross_shard::{TxnKey, Work, WorkResult};
+use sagedb_protocol::kv::Written;
+use sagedb_protocol::output::Output;
+use sagedb_types::deadline::Deadline;
+use sagedb_types::error::{Decline, Error};
+use sagedb_types::ids::GroupId;
+use sagedb_types::key::Key;
+use sagedb_types::kv::txn::{Compare, Failure, Op, OpError, Txn, TxnOutcome, TxnPosition};
+use sagedb_types::kv::write_id::WriteId;
+
 use crate::coordinator::dispatch::Dispatcher;
 use crate::coordinator::peers::Peers;
 use crate::coordinator::requests::transaction::{GroupStep, TxnAttempt, TxnRetries, TxnStop};
-use crate::limits::TXN_READ_BYTES_MAX;
-use crate::protocol::command::ClientWrite;
-use crate::protocol::cross_shard::{TxnKey, Work, WorkResult};
-use crate::protocol::kv::Written;
-use crate::protocol::output::Output;
 use crate::store::dedup::hash_of_write;
-use crate::types::deadline::Deadline;
-use crate::types::error::{Decline, Error};
-use crate::types::ids::GroupId;
-use crate::types::key::Key;
-use crate::types::kv::txn::{Compare, Failure, Op, OpError, Txn, TxnOutcome, TxnPosition};
-use crate::types::kv::write_id::WriteId;
 
 /// Executes a transaction whose keys may belong to several groups.
 pub(crate) async fn transact<P: Peers>(

@@ -1,4 +1,4 @@
-//! The coordinator's side of a cross-shard transaction; [`crate::protocol::cross_shard`] has the
+//! The coordinator's side of a cross-shard transaction; [`sagedb_protocol::cross_shard`] has the
 //! protocol.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -9,6 +9,19 @@ use futures::future::join_all;
 use keyspace::effect::{LogPosition, Predecessors};
 use keyspace::redis::error::Abort;
 use keyspace::redis::names;
+use sagedb_base::limits::ROUTE_PAUSE_MAX;
+use sagedb_base::planted::{self, Bug};
+use sagedb_protocol::cross_shard::{
+    Phase, StepReply, Subtxn, TxnId, TxnKey, TxnMessage, TxnOperation, Work, WorkResult,
+};
+use sagedb_protocol::kv::Written;
+use sagedb_protocol::output::Output;
+use sagedb_types::clock::TimestampMs;
+use sagedb_types::deadline::Deadline;
+use sagedb_types::error::{Decline, Error};
+use sagedb_types::ids::GroupId;
+use sagedb_types::key::Key;
+use sagedb_types::kv::consistency::GroupIndex;
 use tokio::time::timeout_at;
 
 use crate::coordinator::dispatch::Dispatcher;
@@ -17,19 +30,6 @@ use crate::coordinator::peers::Peers;
 use crate::coordinator::requests::two_phase::{abort, end_txn};
 use crate::coordinator::ring_snapshot::RingSnapshot;
 use crate::coordinator::session::WriteSlot;
-use crate::limits::ROUTE_PAUSE_MAX;
-use crate::planted::{self, Bug};
-use crate::protocol::cross_shard::{
-    Phase, StepReply, Subtxn, TxnId, TxnKey, TxnMessage, TxnOperation, Work, WorkResult,
-};
-use crate::protocol::kv::Written;
-use crate::protocol::output::Output;
-use crate::types::clock::TimestampMs;
-use crate::types::deadline::Deadline;
-use crate::types::error::{Decline, Error};
-use crate::types::ids::GroupId;
-use crate::types::key::Key;
-use crate::types::kv::consistency::GroupIndex;
 
 /// After this time without a message, others may end a transaction, because its coordinator may
 /// have died. The time doubles with each attempt.

@@ -8,18 +8,18 @@ use std::time::Duration;
 
 use futures::future::join_all;
 use keyspace::effect::{LogPosition, Predecessors};
+use sagedb_base::planted::{self, Bug};
+use sagedb_protocol::command::{Action, Outcome};
+use sagedb_protocol::cross_shard::{Decided, Decision, TxnId, TxnStep};
+use sagedb_types::deadline::Deadline;
+use sagedb_types::error::Error;
+use sagedb_types::ids::Index;
 use tokio::time::sleep_until;
 
 use crate::coordinator::dispatch::Dispatcher;
 use crate::coordinator::group_view::GroupView;
 use crate::coordinator::peers::Peers;
-use crate::planted::{self, Bug};
-use crate::protocol::command::{Action, Outcome};
-use crate::protocol::cross_shard::{Decided, Decision, TxnId, TxnStep};
 use crate::retry::RequestKind;
-use crate::types::deadline::Deadline;
-use crate::types::error::Error;
-use crate::types::ids::Index;
 
 /// The timeout of each step. Discovery retries a step that fails.
 const END_TIMEOUT: Duration = Duration::from_secs(5);

@@ -6,22 +6,22 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use parking_lot::Mutex;
+use sagedb_base::limits::{READ_ATTEMPT_MIN, ROUTE_PAUSE_MAX};
+use sagedb_protocol::watch::{
+    ChangePosition, Filter, Scope, ServedBy, WatchBatch, WatchRequest, WatchedGroup,
+};
+use sagedb_rpc::distance;
+use sagedb_types::deadline::Deadline;
+use sagedb_types::error::Error;
+use sagedb_types::ids::GroupId;
+use sagedb_types::ring::hash::Token;
+use sagedb_types::ring::topology::Epoch;
 
 use crate::coordinator::dispatch::Dispatcher;
 use crate::coordinator::group_view::GroupView;
 use crate::coordinator::peers::Peers;
 use crate::coordinator::ring_snapshot::RingSnapshot;
-use crate::limits::{READ_ATTEMPT_MIN, ROUTE_PAUSE_MAX};
-use crate::protocol::watch::{
-    ChangePosition, Filter, Scope, ServedBy, WatchBatch, WatchRequest, WatchedGroup,
-};
 use crate::retry::RequestKind;
-use crate::rpc::distance;
-use crate::types::deadline::Deadline;
-use crate::types::error::Error;
-use crate::types::ids::GroupId;
-use crate::types::ring::hash::Token;
-use crate::types::ring::topology::Epoch;
 use crate::watch::{ChangeSource, ChangesFuture, Followed, Hub, Watch, Watcher};
 
 /// How long the follower in this process may take to apply changes that the leader has. Then the

@@ -7,20 +7,20 @@
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use futures::future::join_all;
+use sagedb_base::limits::ROUTE_PAUSE_MAX;
+use sagedb_protocol::command::ClientWrite;
+use sagedb_protocol::kv::{WriteRequest, Written};
+use sagedb_protocol::output::SpanProgress;
+use sagedb_types::deadline::Deadline;
+use sagedb_types::error::{Error, WriteOutcome};
+use sagedb_types::kv::consistency::GroupIndex;
+use sagedb_types::kv::scan::Deleted;
+use sagedb_types::ring::topology::WrongShard;
 
 use crate::coordinator::dispatch::Dispatcher;
 use crate::coordinator::group_view::GroupView;
 use crate::coordinator::peers::Peers;
 use crate::coordinator::ring_snapshot::RingSnapshot;
-use crate::limits::ROUTE_PAUSE_MAX;
-use crate::protocol::command::ClientWrite;
-use crate::protocol::kv::{WriteRequest, Written};
-use crate::protocol::output::SpanProgress;
-use crate::types::deadline::Deadline;
-use crate::types::error::{Error, WriteOutcome};
-use crate::types::kv::consistency::GroupIndex;
-use crate::types::kv::scan::Deleted;
-use crate::types::ring::topology::WrongShard;
 
 pub(crate) async fn write_all<P: Peers>(
     dispatcher: &Dispatcher<P>,

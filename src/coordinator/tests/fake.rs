@@ -4,25 +4,25 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use parking_lot::{Mutex, MutexGuard};
+use sagedb_protocol::command::{Action, ClientWrite, Outcome};
+use sagedb_protocol::kv::{Acks, Get, KvReply, KvRequest, Read, WriteRequest, Written};
+use sagedb_protocol::output::Applied;
+use sagedb_protocol::peer::{Identity, Lane, Request, Response};
+use sagedb_rpc::{CallError, FrameReceiver, FrameSender, RpcTarget};
+use sagedb_types::deadline::Deadline;
+use sagedb_types::error::Error;
+use sagedb_types::http::ReplicaStatus;
+use sagedb_types::ids::{GroupId, Index, NodeId};
+use sagedb_types::key::Key;
+use sagedb_types::kv::consistency::{Consistency, GroupIndex};
+use sagedb_types::kv::scan::{Found, GroupScan, Span};
+use sagedb_types::kv::write_id::WriteId;
+use sagedb_types::ring::topology::Member;
 
 use crate::coordinator::peers::Peers;
 use crate::executor::tests::submit;
 use crate::executor::{Inputs, Job};
-use crate::protocol::command::{Action, ClientWrite, Outcome};
-use crate::protocol::kv::{Acks, Get, KvReply, KvRequest, Read, WriteRequest, Written};
-use crate::protocol::output::Applied;
-use crate::protocol::peer::{Identity, Lane, Request, Response};
-use crate::rpc::{CallError, FrameReceiver, FrameSender, RpcTarget};
 use crate::store::state::State;
-use crate::types::deadline::Deadline;
-use crate::types::error::Error;
-use crate::types::http::ReplicaStatus;
-use crate::types::ids::{GroupId, Index, NodeId};
-use crate::types::key::Key;
-use crate::types::kv::consistency::{Consistency, GroupIndex};
-use crate::types::kv::scan::{Found, GroupScan, Span};
-use crate::types::kv::write_id::WriteId;
-use crate::types::ring::topology::Member;
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub(super) enum Behavior {

@@ -7,21 +7,21 @@ mod starting;
 use std::rc::Rc;
 use std::time::{Duration, Instant};
 
+use sagedb_protocol::kv::{Get, Read, Written};
+use sagedb_types::deadline::Deadline;
+use sagedb_types::error::{Error, WriteOutcome};
+use sagedb_types::host::{self, Entered, Host};
+use sagedb_types::ids::{GroupId, NodeId};
+use sagedb_types::key::Key;
+use sagedb_types::kv::consistency::Consistency;
+use sagedb_types::kv::write::KeyWrite;
+use sagedb_types::ring::topology::{Group, Member, Topology};
+use sagedb_types::value::Value;
 use tokio_util::sync::CancellationToken;
 
 use self::fake::{Behavior, Net};
 use crate::backend::{CoordinatorApi, Kv};
 use crate::coordinator::{Coordinator, CoordinatorOptions};
-use crate::protocol::kv::{Get, Read, Written};
-use crate::types::deadline::Deadline;
-use crate::types::error::{Error, WriteOutcome};
-use crate::types::host::{self, Entered, Host};
-use crate::types::ids::{GroupId, NodeId};
-use crate::types::key::Key;
-use crate::types::kv::consistency::Consistency;
-use crate::types::kv::write::KeyWrite;
-use crate::types::ring::topology::{Group, Member, Topology};
-use crate::types::value::Value;
 
 /// A clock that advances as soon as nothing else can happen, so that no test is late because its
 /// machine is busy.

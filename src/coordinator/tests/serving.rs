@@ -3,16 +3,16 @@
 use std::sync::Arc;
 
 use futures::future::join_all;
+use sagedb_protocol::command::ClientWrite;
+use sagedb_protocol::output::Output;
+use sagedb_types::kv::scan::{Found, Scan, Span, Want};
+use sagedb_types::ring::ranges::union;
+use sagedb_types::ring::topology::Claim;
 
 use super::*;
 use crate::coordinator::ring::Ring;
-use crate::protocol::command::ClientWrite;
-use crate::protocol::output::Output;
 use crate::store::dedup::Dedup;
 use crate::store::state::State;
-use crate::types::kv::scan::{Found, Scan, Span, Want};
-use crate::types::ring::ranges::union;
-use crate::types::ring::topology::Claim;
 
 /// The number of times that a key was written.
 fn writes(net: &Net, key: &Key) -> u64 {

@@ -1,7 +1,8 @@
 //! From URLs to a ring.
 
+use sagedb_types::kv::scan::{Scan, Span, Want};
+
 use super::*;
-use crate::types::kv::scan::{Scan, Span, Want};
 
 /// The ring of all groups, once every claim is confirmed.
 fn only_ring(net: &Net) -> Option<Topology> {

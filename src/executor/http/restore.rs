@@ -19,18 +19,18 @@ use std::sync::Arc;
 use keyspace::Keyspace;
 use keyspace::collections::{Collection, Hash, HashMutation, PageBounds};
 use keyspace::redis::error::CommandError;
+use sagedb_protocol::backup::CollectionId;
+use sagedb_types::clock::TimestampMs;
+use sagedb_types::codec;
+use sagedb_types::item::{Expiry, Item, Version};
+use sagedb_types::key::Key;
+use sagedb_types::kv::txn::OpError;
+use sagedb_types::kv::write::{KeyWritten, Merge, Restored};
+use sagedb_types::ring::hash::sha256;
+use sagedb_types::value::{Data, Value};
 use serde::{Deserialize, Serialize};
 
 use crate::executor::recency;
-use crate::protocol::backup::CollectionId;
-use crate::types::clock::TimestampMs;
-use crate::types::codec;
-use crate::types::item::{Expiry, Item, Version};
-use crate::types::key::Key;
-use crate::types::kv::txn::OpError;
-use crate::types::kv::write::{KeyWritten, Merge, Restored};
-use crate::types::ring::hash::sha256;
-use crate::types::value::{Data, Value};
 
 /// The pages of a restore are deleted if no further one arrives for this long, in milliseconds.
 const STAGING_TTL_MS: u64 = 10 * 60 * 1000;

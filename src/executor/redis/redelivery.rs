@@ -11,11 +11,10 @@ use keyspace::redis::glob::{Pattern, Steps};
 use keyspace::redis::names;
 use keyspace::redis::reply::Reply;
 use keyspace::{Effect, KeptPop, Keyspace};
-
-use crate::documents::Document;
-use crate::limits::WRITE_BYTES_MAX;
-use crate::settings::Settings;
-use crate::types::key::Key;
+use sagedb_base::documents::Document;
+use sagedb_base::limits::WRITE_BYTES_MAX;
+use sagedb_protocol::settings::Settings;
+use sagedb_types::key::Key;
 
 /// The setting `redeliver-keys`, compiled.
 #[derive(Clone, Debug, Default)]

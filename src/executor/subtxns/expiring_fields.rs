@@ -17,13 +17,12 @@ use std::collections::BTreeMap;
 
 use keyspace::collections::Hash;
 use keyspace::effect::EffectOp;
-
-use crate::protocol::cross_shard::{RedisWork, Work};
-use crate::protocol::redis::{Invocation, Unit};
-use crate::types::clock::TimestampMs;
-use crate::types::item::{Item, Version};
-use crate::types::key::Key;
-use crate::types::value::Value;
+use sagedb_protocol::cross_shard::{RedisWork, Work};
+use sagedb_protocol::redis::{Invocation, Unit};
+use sagedb_types::clock::TimestampMs;
+use sagedb_types::item::{Item, Version};
+use sagedb_types::key::Key;
+use sagedb_types::value::Value;
 
 /// The commands that read fields which their arguments don't name.
 const READING_ALL_FIELDS: &[&str] = &[

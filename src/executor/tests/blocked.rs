@@ -1,12 +1,12 @@
 //! Blocking pops whose messages arrive in any order.
 
 use keyspace::redis::reply::Reply;
+use sagedb_protocol::blocking::{Cancel, Park, PollerId};
+use sagedb_protocol::command::{ClientWrite, Outcome};
+use sagedb_protocol::output::Output;
 
 use crate::executor::tests::{Leader, pipeline, redis, write_id};
 use crate::executor::{Executed, Job};
-use crate::protocol::blocking::{Cancel, Park, PollerId};
-use crate::protocol::command::{ClientWrite, Outcome};
-use crate::protocol::output::Output;
 
 #[derive(Clone, Copy, PartialEq, Debug)]
 enum Event {
@@ -28,7 +28,7 @@ fn delivered(executed: &Executed) -> usize {
 
 #[test]
 fn a_cancelled_pop_takes_only_the_element_in_its_reply() {
-    crate::planted::plant().expect("SAGE_BUG names a planted bug");
+    sagedb_base::planted::plant().expect("SAGE_BUG names a planted bug");
     let ClientWrite::Redis(pipeline) = pipeline(&["BLPOP queue 0"]) else { unreachable!() };
     let park = Job::Park(Park { pipeline, id: write_id(0), poller: PollerId(1) });
     let kinds = [Event::Attempt, Event::Cancel, Event::Push, Event::Failover];

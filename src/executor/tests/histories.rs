@@ -5,21 +5,21 @@ use std::collections::BTreeMap;
 
 use proptest::collection::vec;
 use proptest::prelude::*;
+use sagedb_protocol::log::Membership;
+use sagedb_protocol::output::Applied;
+use sagedb_protocol::watch::{Change, Event, HistoryEvent};
+use sagedb_types::clock::TimestampMs;
+use sagedb_types::ids::ClusterId;
+use sagedb_types::item::Version;
+use sagedb_types::kv::scan::Span;
+use sagedb_types::kv::txn::{Op, OpError, Txn};
+use sagedb_types::kv::write::{KeyWrite, KeyWritten, Lifetime, Merge, Restored, Write};
+use sagedb_types::value::Value;
 
 use super::strategies::{condition, key, write};
 use super::*;
-use crate::protocol::log::Membership;
-use crate::protocol::output::Applied;
-use crate::protocol::watch::{Change, Event, HistoryEvent};
 use crate::store::history::EntryChanges;
 use crate::store::testing::claim;
-use crate::types::clock::TimestampMs;
-use crate::types::ids::ClusterId;
-use crate::types::item::Version;
-use crate::types::kv::scan::Span;
-use crate::types::kv::txn::{Op, OpError, Txn};
-use crate::types::kv::write::{KeyWrite, KeyWritten, Lifetime, Merge, Restored, Write};
-use crate::types::value::Value;
 
 /// What makes one entry of the log.
 #[derive(Clone, Debug)]

@@ -15,25 +15,25 @@ use std::sync::Arc;
 use bytes::Bytes;
 use keyspace::redis::error::Abort;
 use keyspace::redis::reply::Reply;
-
-use crate::executor::read;
-use crate::executor::{Executed, Executor, Inputs, Job};
-use crate::limits::VALUE_BYTES_MAX;
-use crate::protocol::command::{Action, Batch, ClientWrite, Outcome};
-use crate::protocol::cross_shard::{
+use sagedb_base::limits::VALUE_BYTES_MAX;
+use sagedb_protocol::command::{Action, Batch, ClientWrite, Outcome};
+use sagedb_protocol::cross_shard::{
     Phase, Provisional, RedisWork, StepReply, Subtxn, TxnId, TxnMessage, TxnOperation, Work,
     WorkResult,
 };
-use crate::protocol::log::{Entry, Payload};
-use crate::protocol::output::Output;
-use crate::protocol::redis::{Exec, Invocation, Pipeline, RedisClient, Unit};
-use crate::scripts::sha1;
+use sagedb_protocol::log::{Entry, Payload};
+use sagedb_protocol::output::Output;
+use sagedb_protocol::redis::{Exec, Invocation, Pipeline, RedisClient, Unit};
+use sagedb_scripts::sha1;
+use sagedb_types::error::Decline;
+use sagedb_types::ids::{GroupId, Index, LogId, NodeId, SessionId};
+use sagedb_types::key::Key;
+use sagedb_types::kv::write_id::{IdempotencyKey, SessionWriteId, WriteId};
+
+use crate::executor::read;
+use crate::executor::{Executed, Executor, Inputs, Job};
 use crate::store::apply::{ApplyVerdict, apply};
 use crate::store::state::State;
-use crate::types::error::Decline;
-use crate::types::ids::{GroupId, Index, LogId, NodeId, SessionId};
-use crate::types::key::Key;
-use crate::types::kv::write_id::{IdempotencyKey, SessionWriteId, WriteId};
 
 /// The session of [`write_id`], which is open in the group of a [`Leader`].
 const SESSION: SessionId = SessionId(1);

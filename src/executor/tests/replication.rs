@@ -3,10 +3,10 @@
 use proptest::collection::vec;
 use proptest::prelude::*;
 use proptest::sample::select;
+use sagedb_protocol::cross_shard::{Decision, TxnStep};
+use sagedb_types::codec;
 
 use super::*;
-use crate::protocol::cross_shard::{Decision, TxnStep};
-use crate::types::codec;
 
 const KEYS: [&str; 3] = ["a", "b", "c"];
 

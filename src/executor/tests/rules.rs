@@ -4,12 +4,12 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use keyspace::redis::error::Abort;
+use sagedb_base::limits::BATCH_COMMANDS_MAX;
+use sagedb_types::kv::write::KeyWrite;
+use sagedb_types::value::Value;
 
 use super::*;
 use crate::executor::TimeLimit;
-use crate::limits::BATCH_COMMANDS_MAX;
-use crate::types::kv::write::KeyWrite;
-use crate::types::value::Value;
 
 fn put(name: &str) -> Job {
     Job::Write(ClientWrite::Key(KeyWrite::put(key(name), Value::text("v"))), None)

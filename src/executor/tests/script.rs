@@ -34,17 +34,18 @@ use std::fmt::Write as _;
 use std::fs;
 use std::path::Path;
 
+use sagedb_protocol::log::Membership;
+use sagedb_protocol::output::Applied;
+use sagedb_types::ids::ClusterId;
+use sagedb_types::item::Item;
+use sagedb_types::kv::scan::Span;
+use sagedb_types::kv::txn::{Compare, Op, OpResult, Predicate, Txn, TxnOutcome};
+use sagedb_types::kv::write::{Condition, KeyWrite, KeyWritten, Merge, Restored, Write};
+use sagedb_types::ring::topology::Topology;
+use sagedb_types::value::{Value, ValueKind};
+
 use super::*;
-use crate::protocol::log::Membership;
-use crate::protocol::output::Applied;
 use crate::store::testing::claim;
-use crate::types::ids::ClusterId;
-use crate::types::item::Item;
-use crate::types::kv::scan::Span;
-use crate::types::kv::txn::{Compare, Op, OpResult, Predicate, Txn, TxnOutcome};
-use crate::types::kv::write::{Condition, KeyWrite, KeyWritten, Merge, Restored, Write};
-use crate::types::ring::topology::Topology;
-use crate::types::value::{Value, ValueKind};
 
 fn key_write(args: &[&str]) -> KeyWrite {
     let (condition, write) = match *args {

@@ -3,10 +3,9 @@
 use keyspace::collections::{Collection, Element, Mutation, SetMutation};
 use proptest::collection::vec;
 use proptest::prelude::*;
-
-use crate::types::key::Key;
-use crate::types::kv::write::{Condition, Lifetime, Merge, Restored, Write};
-use crate::types::value::{Value, ValueKind};
+use sagedb_types::key::Key;
+use sagedb_types::kv::write::{Condition, Lifetime, Merge, Restored, Write};
+use sagedb_types::value::{Value, ValueKind};
 
 pub(super) fn key() -> impl Strategy<Value = Key> {
     // Few keys, so that they collide; some share a hash tag.

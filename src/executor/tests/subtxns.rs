@@ -2,9 +2,9 @@
 
 use keyspace::effect::Predecessors;
 use keyspace::redis::error::Abort;
+use sagedb_protocol::cross_shard::{Decision, TxnStep};
 
 use super::*;
-use crate::protocol::cross_shard::{Decision, TxnStep};
 
 const ABANDONED: Result<Output, Decline> = Err(Decline::Abandoned);
 const LOST: Executed = Executed::Provisional(StepReply::Lost);

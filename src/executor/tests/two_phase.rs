@@ -7,13 +7,14 @@
 use std::collections::{BTreeMap, BTreeSet, HashSet};
 use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher, Hash};
 
-use super::*;
-use crate::planted;
-use crate::protocol::cross_shard::{Decision, TxnKey, TxnStep};
-use crate::store::apply::finish;
-use crate::types::kv::txn::{Compare, Op, Predicate, Txn};
-use crate::types::kv::write::Write;
 use keyspace::effect::{LogPosition, Predecessors};
+use sagedb_base::planted;
+use sagedb_protocol::cross_shard::{Decision, TxnKey, TxnStep};
+use sagedb_types::kv::txn::{Compare, Op, Predicate, Txn};
+use sagedb_types::kv::write::Write;
+
+use super::*;
+use crate::store::apply::finish;
 
 fn counter(at: usize) -> Key {
     key(&format!("key-{at}"))

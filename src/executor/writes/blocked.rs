@@ -20,19 +20,19 @@ use keyspace::collections::{Collection, Kind, Mutation};
 use keyspace::effect::EffectOp;
 use keyspace::event::KeyEvent;
 use keyspace::redis::reply::Reply;
+use sagedb_base::planted::{self, Bug};
+use sagedb_protocol::blocking::{Cancel, Park, PollerId};
+use sagedb_protocol::command::{ClientWrite, Outcome};
+use sagedb_protocol::output::{Applied, Output};
+use sagedb_protocol::redis::{Awaited, Invocation};
+use sagedb_types::clock::TimestampMs;
+use sagedb_types::error::Error;
+use sagedb_types::ids::SessionId;
+use sagedb_types::key::Key;
+use sagedb_types::kv::write_id::{SessionWriteId, WriteId};
 
 use crate::executor::writes::{Ids, Logging};
 use crate::executor::{Executed, Executor, Inputs, TimeLimit};
-use crate::planted::{self, Bug};
-use crate::protocol::blocking::{Cancel, Park, PollerId};
-use crate::protocol::command::{ClientWrite, Outcome};
-use crate::protocol::output::{Applied, Output};
-use crate::protocol::redis::{Awaited, Invocation};
-use crate::types::clock::TimestampMs;
-use crate::types::error::Error;
-use crate::types::ids::SessionId;
-use crate::types::key::Key;
-use crate::types::kv::write_id::{SessionWriteId, WriteId};
 
 /// After this much silence of their node, commands go last, take nothing, and are dropped.
 const LATE_MS: u64 = 1000;

@@ -4,8 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use openraft::{Config, ConfigError, SnapshotPolicy};
-
-use crate::limits::{APPEND_ENTRIES_MAX, REQUESTS_IN_FLIGHT_MAX};
+use sagedb_base::limits::{APPEND_ENTRIES_MAX, REQUESTS_IN_FLIGHT_MAX};
 
 /// Heartbeats and elections of a group.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]

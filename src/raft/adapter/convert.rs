@@ -10,16 +10,16 @@ use openraft::raft::{
 };
 use openraft::vote::RaftLeaderId;
 use openraft::{EntryPayload, Membership as RaftMembership};
+use sagedb_base::planted::{self, Bug};
+use sagedb_protocol::log::{Entry, Membership, Payload, StoredMembership};
+use sagedb_protocol::peer;
+use sagedb_types::clock::TimestampMs;
+use sagedb_types::ids::{Index, LogId, Vote};
 
-use crate::planted::{self, Bug};
-use crate::protocol::log::{Entry, Membership, Payload, StoredMembership};
-use crate::protocol::peer;
 use crate::raft::adapter::type_config::{
     EntryOf, LogIdOf, MembershipOf, SnapshotMetaOf, StoredMembershipOf, TypeConfig, VoteOf,
 };
 use crate::store::state::State;
-use crate::types::clock::TimestampMs;
-use crate::types::ids::{Index, LogId, Vote};
 
 type LeaderId = openraft::alias::LeaderIdOf<TypeConfig>;
 

@@ -12,13 +12,13 @@ use openraft::async_runtime::watch::WatchSender;
 use openraft::storage::{IOFlushed, LogState, RaftLogStorage};
 use openraft::type_config::TypeConfigExt;
 use openraft::{OptionalSend, RaftLogReader};
+use sagedb_base::limits::APPEND_BYTES_MAX;
+use sagedb_types::ids::Index;
 
-use crate::limits::APPEND_BYTES_MAX;
 use crate::raft::adapter::convert;
 use crate::raft::adapter::type_config::{EntryOf, LogIdOf, TypeConfig, VoteOf};
 use crate::raft::shared::lease::LeaderLease;
 use crate::store::wal::Wal;
-use crate::types::ids::Index;
 
 /// Watches the index of the entry that was appended last. The entry may have been truncated since.
 pub(crate) type LastAppended = WatchReceiverOf<TypeConfig, Option<Index>>;
@@ -171,6 +171,8 @@ mod tests {
     use openraft::async_runtime::watch::WatchReceiver;
     use openraft::entry::RaftEntry;
     use openraft::testing::log::{StoreBuilder, Suite};
+    use sagedb_types::clock::SystemClock;
+    use sagedb_types::ids::{LogId, NodeId};
     use tempfile::TempDir;
 
     use super::*;
@@ -179,8 +181,6 @@ mod tests {
     use crate::store::snapshot::Snapshots;
     use crate::store::state::State;
     use crate::store::wal::WalOptions;
-    use crate::types::clock::SystemClock;
-    use crate::types::ids::{LogId, NodeId};
 
     /// Opens the log in `dir`.
     fn open(dir: &TempDir) -> LogStore {

@@ -14,9 +14,8 @@ use openraft::impls::TokioRuntime;
 use openraft::{AsyncRuntime, OptionalSend};
 use rand::SeedableRng;
 use rand::rngs::StdRng;
+use sagedb_types::host;
 use tokio::sync::{Notify, watch as tokio_watch};
-
-use crate::types::host;
 
 /// tokio with a seeded random generator and [`FifoWatch`].
 #[derive(Debug)]

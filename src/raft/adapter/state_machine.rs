@@ -14,9 +14,11 @@ use openraft::storage::{
 };
 use openraft::{EntryPayload, OptionalSend, RaftSnapshotBuilder};
 use parking_lot::Mutex;
+use sagedb_protocol::versions;
+#[cfg(test)]
+use sagedb_types::ids::LogId;
 use tokio::time::sleep;
 
-use crate::protocol::versions;
 use crate::raft::adapter::convert;
 use crate::raft::adapter::type_config::{LogIdOf, SnapshotMetaOf, StoredMembershipOf, TypeConfig};
 use crate::raft::shared::change_feed::ChangeFeed;
@@ -30,8 +32,6 @@ use crate::store::disk::{self, OpenFile};
 use crate::store::history::EntryChanges;
 use crate::store::snapshot::{ReceivedSnapshot, SnapshotError, SnapshotFile, Snapshots};
 use crate::store::state::State;
-#[cfg(test)]
-use crate::types::ids::LogId;
 
 /// openraft with the types of this crate.
 pub(crate) type Raft = openraft::Raft<TypeConfig, StateMachine>;
@@ -330,12 +330,13 @@ pub(crate) async fn on_disk<T: Send + 'static>(
 mod tests {
     use std::sync::Arc;
 
+    use sagedb_protocol::command::Action;
+    use sagedb_protocol::log::Entry;
+    use sagedb_types::ids::NodeId;
+
     use super::*;
-    use crate::protocol::command::Action;
-    use crate::protocol::log::Entry;
     use crate::store::disk::Real;
     use crate::store::testing;
-    use crate::types::ids::NodeId;
 
     fn entry(index: u64, action: Action) -> Entry {
         testing::entry(LogId { term: 1, leader: NodeId(1), index }, 1, action)

@@ -11,13 +11,13 @@ use openraft::impls::leader_id_adv::LeaderId;
 use openraft::impls::{BasicNode, BoxedErrorSource, Entry, EntryPayload, InlineBatch, Vote};
 use openraft::raft::responder::Responder;
 use openraft::vote::RaftLeaderId;
+use sagedb_base::logs;
+use sagedb_protocol::command::Batch;
+use sagedb_types::host;
+use sagedb_types::ids::NodeId;
 use tokio::sync::oneshot;
 
-use crate::logs;
-use crate::protocol::command::Batch;
 use crate::store::apply::ApplyVerdict;
-use crate::types::host;
-use crate::types::ids::NodeId;
 
 /// openraft's type configuration. openraft's macro for it does not accept a responder.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Default)]

@@ -11,12 +11,18 @@ use std::time::Duration;
 
 use futures::future::join_all;
 use openraft::async_runtime::watch::WatchReceiver;
+use sagedb_base::limits::{ASK_TIMEOUT, DIAL_TIMEOUT};
+use sagedb_protocol::command::Action;
+use sagedb_protocol::peer::{Identity, Request, Response};
+use sagedb_protocol::versions;
+use sagedb_rpc::distance;
+use sagedb_types::deadline::Deadline;
+use sagedb_types::error::Error;
+use sagedb_types::http::members::{MemberChange, SILENT};
+use sagedb_types::ids::NodeId;
+use sagedb_types::ring::topology::Member;
 use tokio::time::{Instant, sleep};
 
-use crate::limits::{ASK_TIMEOUT, DIAL_TIMEOUT};
-use crate::protocol::command::Action;
-use crate::protocol::peer::{Identity, Request, Response};
-use crate::protocol::versions;
 use crate::raft::adapter::convert;
 use crate::raft::membership::formation::{accepted, caller, identify};
 use crate::raft::membership::joining::{IN_DOUBT, MembershipChange};
@@ -24,12 +30,6 @@ use crate::raft::membership::member_step::{MemberStep, MembershipView};
 use crate::raft::replica::Replica;
 use crate::raft::replica::group::RaftGroup;
 use crate::raft::replica::succession::LAG_MAX;
-use crate::rpc::distance;
-use crate::types::deadline::Deadline;
-use crate::types::error::Error;
-use crate::types::http::members::{MemberChange, SILENT};
-use crate::types::ids::NodeId;
-use crate::types::ring::topology::Member;
 
 /// The pause before a leader checks again which members respond.
 const LOOK_PAUSE: Duration = Duration::from_millis(20);

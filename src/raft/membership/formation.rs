@@ -13,20 +13,20 @@ use std::time::Duration;
 
 use openraft::async_runtime::watch::WatchReceiver;
 use openraft::impls::BasicNode;
+use sagedb_base::limits::DIAL_TIMEOUT;
+use sagedb_base::logs::Waiting;
+use sagedb_protocol::command::Action;
+use sagedb_protocol::peer::{Identity, Request, Response};
+use sagedb_protocol::versions;
+use sagedb_rpc::{CallError, Caller, Dialer, RpcTarget};
+use sagedb_types::deadline::Deadline;
+use sagedb_types::host;
+use sagedb_types::ids::GroupId;
+use sagedb_types::ring::topology::Member;
 use tokio::time::MissedTickBehavior;
 
-use crate::limits::DIAL_TIMEOUT;
-use crate::logs::Waiting;
-use crate::protocol::command::Action;
-use crate::protocol::peer::{Identity, Request, Response};
-use crate::protocol::versions;
 use crate::raft::membership::formation_step::{self, FormationStep, FormationView, Me, Standing};
 use crate::raft::replica::Replica;
-use crate::rpc::{CallError, Caller, Dialer, RpcTarget};
-use crate::types::deadline::Deadline;
-use crate::types::host;
-use crate::types::ids::GroupId;
-use crate::types::ring::topology::Member;
 
 /// How often a replica polls the others while the group forms.
 const ASK_INTERVAL: Duration = Duration::from_millis(100);

@@ -16,11 +16,11 @@
 
 use std::collections::BTreeMap;
 
-use crate::protocol::peer::Identity;
-use crate::protocol::versions;
-use crate::types::http::members::NO_REPLICA;
-use crate::types::ids::{GroupId, NodeId};
-use crate::types::ring::topology::Member;
+use sagedb_protocol::peer::Identity;
+use sagedb_protocol::versions;
+use sagedb_types::http::members::NO_REPLICA;
+use sagedb_types::ids::{GroupId, NodeId};
+use sagedb_types::ring::topology::Member;
 
 /// Why a node may look for groups that other nodes don't have: it has lost the names with its data.
 const OTHER_NAMES: &str =

@@ -18,12 +18,12 @@ use openraft::ChangeMembers;
 use openraft::Instant as _;
 use openraft::async_runtime::watch::WatchReceiver;
 use openraft::impls::BasicNode;
+use sagedb_types::ids::NodeId;
+use sagedb_types::ring::topology::Member;
 use tokio::time::Instant;
 
 use crate::raft::replica::Replica;
 use crate::raft::replica::group::RaftGroup;
-use crate::types::ids::NodeId;
-use crate::types::ring::topology::Member;
 
 /// How long a new learner may take to catch up. After that it has to ask again.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(600);
@@ -86,7 +86,7 @@ pub(crate) fn decide_change(
 
 /// Learners that will never become voters: `joiner` has their URL, or no voter has it. Removing
 /// them leaves at most one learner for each voter, so that a configuration never has more than
-/// [`NODES_MAX`](crate::limits::NODES_MAX) nodes.
+/// [`NODES_MAX`](sagedb_base::limits::NODES_MAX) nodes.
 fn abandoned_learners(joiner: &Member, members: &[Member], voters: &[NodeId]) -> BTreeSet<NodeId> {
     let (voting, learners): (Vec<&Member>, Vec<&Member>) =
         members.iter().partition(|member| voters.contains(&member.node));
@@ -255,8 +255,9 @@ impl RaftGroup {
 
 #[cfg(test)]
 mod tests {
+    use sagedb_base::limits::{MEMBERS_MAX, NODES_MAX};
+
     use super::*;
-    use crate::limits::{MEMBERS_MAX, NODES_MAX};
 
     #[test]
     fn a_replica_can_only_replace_a_voter_with_its_url() {

@@ -2,10 +2,10 @@
 
 use std::collections::BTreeSet;
 
-use crate::limits::{MEMBERS_MAX, NODES_MAX};
-use crate::types::http::members::MemberChange;
-use crate::types::ids::NodeId;
-use crate::types::ring::topology::Member;
+use sagedb_base::limits::{MEMBERS_MAX, NODES_MAX};
+use sagedb_types::http::members::MemberChange;
+use sagedb_types::ids::NodeId;
+use sagedb_types::ring::topology::Member;
 
 /// What the leader knows about its group.
 #[derive(Clone, PartialEq, Eq, Debug)]

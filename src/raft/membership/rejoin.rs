@@ -12,17 +12,17 @@
 
 use std::time::Duration;
 
+use sagedb_base::limits::DIAL_TIMEOUT;
+use sagedb_base::logs::Waiting;
+use sagedb_protocol::peer::{Request, Response};
+use sagedb_rpc::{Caller, Dialer, RpcTarget};
+use sagedb_types::deadline::Deadline;
+use sagedb_types::host;
+use sagedb_types::http::{ReplicaStatus, Role};
+use sagedb_types::ids::GroupId;
 use tokio::time::Instant;
 
-use crate::limits::DIAL_TIMEOUT;
-use crate::logs::Waiting;
-use crate::protocol::peer::{Request, Response};
 use crate::raft::adapter::config::Timing;
-use crate::rpc::{Caller, Dialer, RpcTarget};
-use crate::types::deadline::Deadline;
-use crate::types::host;
-use crate::types::http::{ReplicaStatus, Role};
-use crate::types::ids::GroupId;
 
 /// The interval at which a replica with corrupt data checks whether its group can do without it.
 const REJOIN_CHECK_INTERVAL: Duration = Duration::from_millis(200);
@@ -104,9 +104,10 @@ fn can_rejoin(
 
 #[cfg(test)]
 mod tests {
+    use sagedb_types::http::MemberStatus;
+    use sagedb_types::ids::NodeId;
+
     use super::*;
-    use crate::types::http::MemberStatus;
-    use crate::types::ids::NodeId;
 
     const URL: &str = "http://c";
     const GROUP: GroupId = GroupId(7);

@@ -7,16 +7,17 @@
 use std::collections::BTreeMap;
 use std::io;
 
-use crate::limits::{APPEND_BYTES_MAX, DIAL_TIMEOUT};
-use crate::protocol::log::{Membership, Payload};
+use sagedb_base::limits::{APPEND_BYTES_MAX, DIAL_TIMEOUT};
+use sagedb_protocol::log::{Membership, Payload};
+use sagedb_rpc::Dialer;
+use sagedb_types::ids::{Index, NodeId};
+
 use crate::raft::membership::formation::{caller, identify};
 use crate::raft::open::recovery::OpenError;
 use crate::raft::replica::options::ReplicaOptions;
 use crate::raft::replication::addresses::Addresses;
 use crate::raft::shared::shared_state::SharedState;
-use crate::rpc::Dialer;
 use crate::store::wal::Wal;
-use crate::types::ids::{Index, NodeId};
 
 /// Checks that the replica `node` may start at its URL. If it has moved, it ignores the URLs in its
 /// log until it has found the other members ([`Addresses`]).

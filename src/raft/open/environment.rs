@@ -2,12 +2,13 @@
 
 use std::sync::Arc;
 
-use crate::limits::WAL_SEGMENT_BYTES_DEFAULT;
+use sagedb_base::limits::WAL_SEGMENT_BYTES_DEFAULT;
+use sagedb_rpc::Dialer;
+use sagedb_types::clock::Clock;
+
 use crate::raft::replica::siblings::Siblings;
-use crate::rpc::Dialer;
 use crate::store::datadir::meta::Meta;
 use crate::store::disk::{Disk, Real};
-use crate::types::clock::Clock;
 
 /// The clock, the network and the files of a replica.
 pub(crate) struct ReplicaEnv {

@@ -9,13 +9,15 @@ pub(crate) mod replay;
 use std::sync::Arc;
 
 use parking_lot::Mutex;
+use sagedb_base::limits::{BACKUPS_IN_FLIGHT_MAX, REQUESTS_IN_FLIGHT_MAX};
+use sagedb_base::runtime::on_raft_threads;
+use sagedb_types::ring::topology::Member;
 use tokio::runtime::Handle;
 use tokio::sync::{Notify, RwLock, Semaphore, mpsc};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
 use crate::archive::progress::ArchiveProgress;
-use crate::limits::{BACKUPS_IN_FLIGHT_MAX, REQUESTS_IN_FLIGHT_MAX};
 use crate::raft::adapter::config::config;
 use crate::raft::adapter::log_store::LogStore;
 use crate::raft::adapter::state_machine::{Raft, StateMachine};
@@ -53,8 +55,6 @@ use crate::raft::tasks::{
     archiving, compaction, comparison, defragmentation, disk_space, elections, eviction, expiry,
     heartbeats, leader_disk, leader_failure, outage, placement, shedding,
 };
-use crate::runtime::on_raft_threads;
-use crate::types::ring::topology::Member;
 
 impl Replica {
     /// Opens the data directory and starts Raft. The replica serves nothing until its group has

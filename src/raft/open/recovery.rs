@@ -7,6 +7,9 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use sagedb_types::host;
+use sagedb_types::ids::NodeId;
+
 use crate::raft::open::environment::ReplicaFiles;
 use crate::store::blocking::blocking;
 use crate::store::datadir::meta::Meta;
@@ -17,8 +20,6 @@ use crate::store::disk::Disk;
 use crate::store::snapshot::{SnapshotError, Snapshots};
 use crate::store::state::State;
 use crate::store::wal::{ReadLog, Wal, WalError, Why};
-use crate::types::host;
-use crate::types::ids::NodeId;
 
 /// Why a replica can't be opened.
 #[derive(Debug, thiserror::Error)]
@@ -149,10 +150,11 @@ fn open(path: &Path, files: ReplicaFiles) -> Result<Recovered, OpenError> {
 
 #[cfg(test)]
 mod tests {
+    use sagedb_protocol::log::{Entry, Payload};
+    use sagedb_types::ids::{GroupId, LogId, Vote};
+
     use super::*;
-    use crate::protocol::log::{Entry, Payload};
     use crate::store::datadir::check::check;
-    use crate::types::ids::{GroupId, LogId, Vote};
 
     #[tokio::test]
     async fn a_corrupt_snapshot_is_reported_first_and_leaves_the_log_unchanged() {

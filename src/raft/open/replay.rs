@@ -6,10 +6,10 @@ use std::pin::pin;
 use futures::TryStreamExt;
 use openraft::RaftLogReader;
 use openraft::storage::RaftStateMachine;
+use sagedb_types::ids::LogId;
 
 use crate::raft::adapter::log_store::LogStore;
 use crate::raft::adapter::state_machine::StateMachine;
-use crate::types::ids::LogId;
 
 /// Applies all entries up to `last`.
 pub(crate) async fn replay(

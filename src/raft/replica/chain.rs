@@ -1,9 +1,10 @@
 //! The executor's batches in flight. Each is computed on the result of the previous one, so a batch
 //! that fails takes all later ones with it.
 
+use sagedb_types::error::Error;
+use sagedb_types::ids::Index;
+
 use crate::store::apply::ApplyVerdict;
-use crate::types::error::Error;
-use crate::types::ids::Index;
 
 /// The batches since the executor last started from an applied state.
 #[derive(Clone, Copy, Default)]

@@ -30,14 +30,20 @@ use openraft::alias::WatchSenderOf;
 use openraft::async_runtime::watch::{WatchReceiver, WatchSender};
 use openraft::errors::ClientWriteError;
 use openraft::type_config::TypeConfigExt;
+use sagedb_base::limits::{BATCH_COMMANDS_MAX, REQUEST_TIMEOUT_MAX};
+use sagedb_base::planted::{self, Bug};
+use sagedb_protocol::command::{Action, Batch, Outcome};
+use sagedb_rpc::Gatherer;
+use sagedb_types::deadline::Deadline;
+use sagedb_types::error::Error;
+use sagedb_types::host;
+use sagedb_types::ids::Index;
+use sagedb_types::key::Key;
 use tokio::sync::{mpsc, oneshot};
 use tokio::task::yield_now;
 use tokio::time::{MissedTickBehavior, interval, sleep_until, timeout};
 
 use crate::executor::{Executed, Executor, Job, Woken};
-use crate::limits::{BATCH_COMMANDS_MAX, REQUEST_TIMEOUT_MAX};
-use crate::planted::{self, Bug};
-use crate::protocol::command::{Action, Batch, Outcome};
 use crate::raft::adapter::type_config::{ResultSender, TypeConfig};
 use crate::raft::replica::Replica;
 use crate::raft::replica::chain::{Chain, ChainState};
@@ -47,14 +53,8 @@ use crate::raft::replica::proposals::{
 use crate::raft::shared::batch_window::BatchWindow;
 use crate::raft::shared::cpu_pressure;
 use crate::raft::shared::mailboxes::Letter;
-use crate::rpc::Gatherer;
 use crate::store::apply::ApplyVerdict;
 use crate::store::blocking::blocking;
-use crate::types::deadline::Deadline;
-use crate::types::error::Error;
-use crate::types::host;
-use crate::types::ids::Index;
-use crate::types::key::Key;
 
 /// The longest pause. The process that requested one may have died.
 const PAUSE_MAX: Duration = Duration::from_millis(250);

@@ -10,9 +10,15 @@ use openraft::Instant as _;
 use openraft::async_runtime::watch::WatchReceiver;
 use openraft::errors::ForwardToLeader;
 use parking_lot::Mutex;
+use sagedb_protocol::peer::{Pong, Request, Response};
+use sagedb_rpc::{Caller, Dialer, RpcTarget};
+use sagedb_types::deadline::Deadline;
+use sagedb_types::error::Error;
+use sagedb_types::http::ReplicaStatus;
+use sagedb_types::ids::{GroupId, NodeId, Term};
+use sagedb_types::ring::topology::Member;
 use tokio::sync::Notify;
 
-use crate::protocol::peer::{Pong, Request, Response};
 use crate::raft::adapter::config::Timing;
 use crate::raft::adapter::convert;
 use crate::raft::adapter::state_machine::Raft;
@@ -25,13 +31,7 @@ use crate::raft::replication::leader_staleness::LeaderStaleness;
 use crate::raft::replication::peers::Peers;
 use crate::raft::replication::stalls::Stalls;
 use crate::raft::shared::lease::LeaderLease;
-use crate::rpc::{Caller, Dialer, RpcTarget};
 use crate::store::datadir::meta::Meta;
-use crate::types::deadline::Deadline;
-use crate::types::error::Error;
-use crate::types::http::ReplicaStatus;
-use crate::types::ids::{GroupId, NodeId, Term};
-use crate::types::ring::topology::Member;
 
 /// The longest wait for the status of a voter, however long the election timeout is. A graceful
 /// stop waits for it.

@@ -3,10 +3,11 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
+use sagedb_types::http::{MemberStatus, ReplicaStatus, Role};
+
 use crate::metrics::{Counter, Family, Measured, MetricsReport, RequestDurations};
 use crate::raft::replica::Replica;
 use crate::store::state::State;
-use crate::types::http::{MemberStatus, ReplicaStatus, Role};
 
 /// What the services and tasks of a replica count.
 #[derive(Debug)]

@@ -27,12 +27,14 @@ use std::sync::Arc;
 
 use futures::future::BoxFuture;
 use openraft::async_runtime::watch::WatchReceiver;
+use sagedb_base::limits::DRAIN_TIMEOUT;
+use sagedb_types::error::Error;
+use sagedb_types::ids::GroupId;
 use tokio::sync::{RwLock, Semaphore, mpsc};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
 use crate::archive::progress::ArchiveProgress;
-use crate::limits::DRAIN_TIMEOUT;
 use crate::raft::replica::group::RaftGroup;
 use crate::raft::replica::metrics::ReplicaCounters;
 use crate::raft::replica::options::ReplicaOptions;
@@ -49,8 +51,6 @@ use crate::raft::shared::mailboxes::Mailboxes;
 use crate::raft::shared::memory_budget::MemoryBudget;
 use crate::raft::shared::shared_state::SharedState;
 use crate::raft::shared::storage::ReplicaStorage;
-use crate::types::error::Error;
-use crate::types::ids::GroupId;
 
 /// One member of one group. Clones share it.
 #[derive(Clone)]

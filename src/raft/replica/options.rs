@@ -3,13 +3,16 @@
 use std::path::PathBuf;
 use std::time::Duration;
 
+use sagedb_base::limits::{
+    MIN_FREE_DISK_DEFAULT, SCRUB_INTERVAL_DEFAULT, WATCH_HISTORY_BYTES_DEFAULT,
+};
+use sagedb_base::tls::Tls;
+use sagedb_types::kv::eviction::MemoryPolicy;
+
 use crate::archive::progress::ArchiveOptions;
-use crate::limits::{MIN_FREE_DISK_DEFAULT, SCRUB_INTERVAL_DEFAULT, WATCH_HISTORY_BYTES_DEFAULT};
 use crate::raft::adapter::config::Timing;
 use crate::store::wal::WAL_CACHE_BYTES_MAX;
 use crate::timeline::Timeline;
-use crate::tls::Tls;
-use crate::types::kv::eviction::MemoryPolicy;
 
 /// The settings of a replica.
 #[derive(Clone, Debug)]

@@ -5,21 +5,21 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::time::Instant;
 
+use sagedb_base::limits::{EXECUTION_TIME_MAX, INLINE_TIME_MAX};
+use sagedb_base::logs::SlowLines;
+use sagedb_protocol::command::{Action, Outcome};
+use sagedb_protocol::cross_shard::StepReply;
+use sagedb_protocol::versions;
+use sagedb_types::deadline::Deadline;
+use sagedb_types::error::{Error, Space};
+use sagedb_types::host;
+use sagedb_types::ids::Index;
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::timeout_at;
 
 use crate::executor::{Inputs, Job, TimeLimit};
-use crate::limits::{EXECUTION_TIME_MAX, INLINE_TIME_MAX};
-use crate::logs::SlowLines;
-use crate::protocol::command::{Action, Outcome};
-use crate::protocol::cross_shard::StepReply;
-use crate::protocol::versions;
 use crate::raft::adapter::type_config::CommitTimes;
 use crate::raft::replica::Replica;
-use crate::types::deadline::Deadline;
-use crate::types::error::{Error, Space};
-use crate::types::host;
-use crate::types::ids::Index;
 
 /// The capacity of the queue to the executor. Callers wait while it is full (backpressure).
 const PROPOSALS_MAX: usize = 1024;
@@ -157,8 +157,8 @@ impl Replica {
     #[cfg(feature = "planted-bugs")]
     pub(super) fn planted_next(
         &self,
-        mut batch: crate::protocol::command::Batch,
-    ) -> crate::protocol::command::Batch {
+        mut batch: sagedb_protocol::command::Batch,
+    ) -> sagedb_protocol::command::Batch {
         if self.state.read(|state| state.level) > versions::NEWEST {
             for command in &mut batch.commands {
                 command.action = Action::Next(Box::new(command.action.clone()));

@@ -7,13 +7,13 @@
 use std::collections::BTreeMap;
 
 use openraft::async_runtime::watch::WatchReceiver;
+use sagedb_protocol::kv::Acks;
+use sagedb_types::deadline::Deadline;
+use sagedb_types::error::Error;
+use sagedb_types::ids::{Index, NodeId};
 
-use crate::protocol::kv::Acks;
 use crate::raft::adapter::type_config::LogIdOf;
 use crate::raft::replica::Replica;
-use crate::types::deadline::Deadline;
-use crate::types::error::Error;
-use crate::types::ids::{Index, NodeId};
 
 impl Replica {
     /// The number of voters that must have a write on disk before it is acknowledged.

@@ -9,16 +9,16 @@ use std::time::Duration;
 
 use openraft::ReadPolicy;
 use openraft::errors::{LinearizableReadError, RaftError};
+use sagedb_base::limits::REQUESTS_IN_FLIGHT_MAX;
+use sagedb_base::planted::{self, Bug};
+use sagedb_protocol::command::Action;
+use sagedb_types::deadline::Deadline;
+use sagedb_types::error::Error;
+use sagedb_types::ids::Index;
 use tokio::sync::{mpsc, oneshot};
 
-use crate::limits::REQUESTS_IN_FLIGHT_MAX;
-use crate::planted::{self, Bug};
-use crate::protocol::command::Action;
 use crate::raft::adapter::type_config::TypeConfig;
 use crate::raft::replica::Replica;
-use crate::types::deadline::Deadline;
-use crate::types::error::Error;
-use crate::types::ids::Index;
 
 /// Normally the leader's expiry task removes keys within milliseconds. Reads trigger the expiry
 /// only for keys that are overdue by this much.

@@ -1,13 +1,13 @@
 //! The cluster settings at one replica: those in its state, and else its flags.
 
+use sagedb_protocol::settings::{LEADER_ZONES, MAXMEMORY_POLICY, Settings, names};
+use sagedb_types::deadline::Deadline;
+use sagedb_types::error::Error;
+use sagedb_types::http::timeline::ClusterEventKind;
+use sagedb_types::kv::eviction::MemoryPolicy;
 use tokio::time::timeout_at;
 
 use crate::raft::replica::Replica;
-use crate::settings::{LEADER_ZONES, MAXMEMORY_POLICY, Settings, names};
-use crate::types::deadline::Deadline;
-use crate::types::error::Error;
-use crate::types::http::timeline::ClusterEventKind;
-use crate::types::kv::eviction::MemoryPolicy;
 
 impl Replica {
     /// The settings, as far as this replica has applied its log.

@@ -3,9 +3,9 @@
 use std::sync::{Arc, Weak};
 
 use parking_lot::Mutex;
+use sagedb_types::ids::NodeId;
 
 use crate::raft::replica::{Replica, ReplicaInner};
-use crate::types::ids::NodeId;
 
 /// The replicas of one node, in the order in which they were opened. Clones share them.
 #[derive(Clone, Default)]

@@ -4,13 +4,13 @@ use std::sync::Arc;
 
 use openraft::ServerState;
 use openraft::async_runtime::watch::WatchReceiver;
+use sagedb_protocol::log::Entry;
+use sagedb_types::ids::{Index, LogId, NodeId, StateHash, Vote};
+use sagedb_types::ring::topology::Claim;
 
-use crate::protocol::log::Entry;
 use crate::raft::adapter::convert;
 use crate::raft::replica::Replica;
 use crate::store::state::State;
-use crate::types::ids::{Index, LogId, NodeId, StateHash, Vote};
-use crate::types::ring::topology::Claim;
 
 /// The internal state of a replica.
 #[derive(Clone, Debug)]

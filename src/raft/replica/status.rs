@@ -5,23 +5,23 @@ use std::time::Duration;
 
 use openraft::async_runtime::watch::WatchReceiver;
 use openraft::{Instant as _, ServerState};
+use sagedb_base::documents::Document;
+use sagedb_base::program;
+use sagedb_base::tls::Tls;
+use sagedb_protocol::peer::{Identity, Pong};
+use sagedb_protocol::versions;
+use sagedb_rpc::distance;
+use sagedb_types::error::Error;
+use sagedb_types::host::{self, ProcessLocal};
+use sagedb_types::http::{MemberStatus, ReadyBody, ReplicaStatus, Role};
+use sagedb_types::ids::{LogId, NodeId, Vote};
+use sagedb_types::kv::eviction::MemoryReport;
+use sagedb_types::kv::statistics::Follower;
+use sagedb_types::ring::topology::Member;
 
-use crate::documents::Document;
-use crate::program;
-use crate::protocol::peer::{Identity, Pong};
-use crate::protocol::versions;
 use crate::raft::adapter::convert;
 use crate::raft::replica::Replica;
 use crate::raft::shared::memory_budget::MemoryBudget;
-use crate::rpc::distance;
-use crate::tls::Tls;
-use crate::types::error::Error;
-use crate::types::host::{self, ProcessLocal};
-use crate::types::http::{MemberStatus, ReadyBody, ReplicaStatus, Role};
-use crate::types::ids::{LogId, NodeId, Vote};
-use crate::types::kv::eviction::MemoryReport;
-use crate::types::kv::statistics::Follower;
-use crate::types::ring::topology::Member;
 
 /// A replica that makes no progress for this long is not ready. One that is busy lags by less, and
 /// an election takes less.

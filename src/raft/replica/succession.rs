@@ -9,11 +9,11 @@ use std::time::Duration;
 
 use openraft::async_runtime::watch::WatchReceiver;
 use parking_lot::Mutex;
+use sagedb_types::http::{PlacementStatus, ReplicaStatus, is_in_zones};
+use sagedb_types::ids::{Index, Term};
 use tokio::time::Instant;
 
 use crate::raft::replica::Replica;
-use crate::types::http::{PlacementStatus, ReplicaStatus, is_in_zones};
-use crate::types::ids::{Index, Term};
 
 /// How long a replica must have been healthy before it is fit to lead.
 const PROBATION: Duration = Duration::from_secs(10);

@@ -7,16 +7,16 @@ use keyspace::command::Access;
 use keyspace::redis::names;
 use keyspace::slot::hash_part;
 use parking_lot::Mutex;
+use sagedb_protocol::command::ClientWrite;
+use sagedb_types::host;
+use sagedb_types::http::ring::ShardingAdvice;
+use sagedb_types::key::Key;
+use sagedb_types::kv::txn::Txn;
+use sagedb_types::ring::colocation::ColocationRule;
+use sagedb_types::ring::topology::Epoch;
 
-use crate::protocol::command::ClientWrite;
 use crate::raft::shared::shared_state::SharedState;
 use crate::store::state::State;
-use crate::types::host;
-use crate::types::http::ring::ShardingAdvice;
-use crate::types::key::Key;
-use crate::types::kv::txn::Txn;
-use crate::types::ring::colocation::ColocationRule;
-use crate::types::ring::topology::Epoch;
 
 /// The rate of operations is measured over at least this time.
 const RATE_WINDOW: Duration = Duration::from_secs(1);

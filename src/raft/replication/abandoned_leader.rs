@@ -7,9 +7,8 @@
 use std::time::Duration;
 
 use parking_lot::Mutex;
+use sagedb_types::ids::Vote;
 use tokio::time::Instant;
-
-use crate::types::ids::Vote;
 
 #[derive(Debug)]
 struct Abandoned {
@@ -68,10 +67,10 @@ impl AbandonedLeader {
 
 #[cfg(test)]
 mod tests {
+    use sagedb_types::ids::NodeId;
     use tokio::time::advance;
 
     use super::*;
-    use crate::types::ids::NodeId;
 
     #[tokio::test(start_paused = true)]
     async fn an_abandoned_leader_is_back_after_a_new_message() {

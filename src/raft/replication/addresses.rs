@@ -5,10 +5,10 @@ use std::sync::{Arc, OnceLock};
 
 use openraft::async_runtime::watch::WatchReceiver;
 use parking_lot::Mutex;
+use sagedb_types::ids::NodeId;
 
 use crate::raft::adapter::state_machine::Raft;
 use crate::raft::adapter::type_config::TypeConfig;
-use crate::types::ids::NodeId;
 
 type ServerMetrics =
     openraft::alias::WatchReceiverOf<TypeConfig, openraft::metrics::RaftServerMetrics<TypeConfig>>;

@@ -15,12 +15,14 @@ use bytes::Bytes;
 use futures::{Stream, StreamExt, stream};
 use openraft::errors::{NetworkError, RPCError};
 use openraft::raft::{AppendEntriesRequest, AppendEntriesResponse, StreamAppendResult};
+use sagedb_base::limits::APPEND_ENTRIES_MAX;
+use sagedb_protocol::peer::{Append, AppendReply};
+use sagedb_rpc::{FrameReceiver, FrameSender, from_frame, to_frame};
+use sagedb_types::ids::Vote;
 use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep, sleep_until};
 
 use crate::archive::progress::ArchiveProgress;
-use crate::limits::APPEND_ENTRIES_MAX;
-use crate::protocol::peer::{Append, AppendReply};
 use crate::raft::adapter::convert;
 use crate::raft::adapter::state_machine::Raft;
 use crate::raft::adapter::type_config::{LogIdOf, TypeConfig};
@@ -32,9 +34,7 @@ use crate::raft::replication::peers::{OpenStream, Peer};
 use crate::raft::replication::stalls::Stalls;
 use crate::raft::shared::group_time::GroupTime;
 use crate::raft::shared::lease::{self, LeaderLease, SendStamp};
-use crate::rpc::{FrameReceiver, FrameSender, from_frame, to_frame};
 use crate::store::wal::Wal;
-use crate::types::ids::Vote;
 
 /// The slowest link over which replication makes progress, in bytes per second. One message may
 /// contain one largest value.
@@ -295,9 +295,10 @@ fn network(error: &(impl std::error::Error + 'static)) -> RPCError<TypeConfig> {
 
 #[cfg(test)]
 mod tests {
+    use sagedb_protocol::log::{Entry, Payload};
+    use sagedb_types::ids::{Index, LogId, NodeId};
+
     use super::*;
-    use crate::protocol::log::{Entry, Payload};
-    use crate::types::ids::{Index, LogId, NodeId};
 
     fn sent(last: Option<Index>) -> Sent {
         let leader = NodeId(1);

@@ -11,11 +11,11 @@ use std::pin::Pin;
 use std::time::Duration;
 
 use openraft::async_runtime::watch::WatchReceiver;
+use sagedb_types::ids::Index;
 use tokio::sync::watch;
 use tokio::time::{Instant, Sleep, sleep};
 
 use crate::raft::adapter::log_store::LastAppended;
-use crate::types::ids::Index;
 
 /// How long after the last entries, or the reply to them, a commit is announced in a message of its
 /// own.

@@ -12,12 +12,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use parking_lot::Mutex;
+use sagedb_protocol::peer::Append;
+use sagedb_types::clock::{Clock, TimestampMs};
+use sagedb_types::ids::Index;
 use tokio::time::Instant;
 
-use crate::protocol::peer::Append;
 use crate::raft::shared::shared_state::SharedState;
-use crate::types::clock::{Clock, TimestampMs};
-use crate::types::ids::Index;
 
 /// The most messages that wait for their commit index to be applied.
 const MARKS_MAX: usize = 64;

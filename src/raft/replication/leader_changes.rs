@@ -4,11 +4,10 @@ use std::fmt;
 use std::time::Duration;
 
 use parking_lot::Mutex;
+use sagedb_types::ids::NodeId;
+use sagedb_types::ring::topology::Member;
 use tokio::sync::Notify;
 use tokio::time::Instant;
-
-use crate::types::ids::NodeId;
-use crate::types::ring::topology::Member;
 
 /// How a leadership has ended.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]

@@ -14,12 +14,12 @@ use std::time::Duration;
 use openraft::Instant as _;
 use openraft::ServerState;
 use openraft::async_runtime::watch::WatchReceiver;
+use sagedb_types::clock::{Clock, TimestampMs};
+use sagedb_types::ids::Index;
 
 use crate::raft::adapter::convert;
 use crate::raft::adapter::state_machine::Raft;
 use crate::raft::adapter::type_config::TypeConfig;
-use crate::types::clock::{Clock, TimestampMs};
-use crate::types::ids::Index;
 
 type Metrics =
     openraft::alias::WatchReceiverOf<TypeConfig, openraft::metrics::RaftMetrics<TypeConfig>>;

@@ -21,9 +21,12 @@ use openraft::raft::{
     TransferLeaderRequest, TransferLeaderResponse, VoteRequest, VoteResponse,
 };
 use openraft::{OptionalSend, RaftTypeConfig};
+use sagedb_protocol::peer::{AppendReply, Lane, Request, Response, TransferLeader};
+use sagedb_rpc::CallError;
+use sagedb_types::deadline::Deadline;
+use sagedb_types::ids::NodeId;
 use tokio::sync::watch;
 
-use crate::protocol::peer::{AppendReply, Lane, Request, Response, TransferLeader};
 use crate::raft::adapter::convert;
 use crate::raft::adapter::log_store::LastAppended;
 use crate::raft::adapter::state_machine::{SnapshotData, SnapshotOf};
@@ -32,9 +35,6 @@ use crate::raft::replication::append_stream::{self, Extras};
 use crate::raft::replication::commit_delay::CommitDelay;
 use crate::raft::replication::peers::{Peer, Peers};
 use crate::raft::replication::snapshot_stream::{self, SnapshotSends};
-use crate::rpc::CallError;
-use crate::types::deadline::Deadline;
-use crate::types::ids::NodeId;
 
 type RpcResult<T> = Result<T, RPCError<TypeConfig>>;
 

@@ -16,20 +16,20 @@ use std::time::Duration;
 
 use futures::FutureExt;
 use parking_lot::Mutex;
+use sagedb_base::limits::{DIAL_TIMEOUT, KEEP_ALIVE_INTERVAL, SILENCE_MAX};
+use sagedb_protocol::peer::{Lane, Pong, Request, Response};
+use sagedb_rpc::{CallError, Caller, Dialer, FrameReceiver, FrameSender, RpcTarget, distance};
+use sagedb_types::codec;
+use sagedb_types::deadline::Deadline;
+use sagedb_types::host::ProcessLocal;
+use sagedb_types::ids::{Index, NodeId, Term};
+use sagedb_types::url::node_of;
 use tokio::sync::Notify;
 use tokio::time::Instant;
 
-use crate::limits::{DIAL_TIMEOUT, KEEP_ALIVE_INTERVAL, SILENCE_MAX};
-use crate::protocol::peer::{Lane, Pong, Request, Response};
 use crate::raft::replication::addresses::Addresses;
 use crate::raft::shared::shared_state::SharedState;
-use crate::rpc::{CallError, Caller, Dialer, FrameReceiver, FrameSender, RpcTarget, distance};
 use crate::store::datadir::meta::Meta;
-use crate::types::codec;
-use crate::types::deadline::Deadline;
-use crate::types::host::ProcessLocal;
-use crate::types::ids::{Index, NodeId, Term};
-use crate::types::url::node_of;
 
 /// The path below which a node accepts the connection that its replicas share.
 pub(crate) const PATH_PEERS: &str = "/peers";

@@ -12,20 +12,20 @@ use std::time::Duration;
 use bytes::Bytes;
 use openraft::storage::Snapshot as RaftSnapshot;
 use parking_lot::Mutex;
+use sagedb_base::limits::{APPEND_ENTRIES_MAX, SNAPSHOT_CHUNK_BYTES, WRITE_BATCH_BYTES};
+use sagedb_protocol::log::StoredMembership;
+use sagedb_protocol::peer::{SnapshotHeader, SnapshotReply};
+use sagedb_rpc::{FrameReceiver, FrameSender, from_frame, to_frame};
+use sagedb_types::ids::{Index, NodeId, Vote};
 use tokio::sync::mpsc;
 
-use crate::limits::{APPEND_ENTRIES_MAX, SNAPSHOT_CHUNK_BYTES, WRITE_BATCH_BYTES};
 use crate::metrics::Counter;
-use crate::protocol::log::StoredMembership;
-use crate::protocol::peer::{SnapshotHeader, SnapshotReply};
 use crate::raft::adapter::convert;
 use crate::raft::adapter::state_machine::{Raft, SnapshotData, on_disk};
 use crate::raft::replication::append_stream::transfer_timeout;
-use crate::rpc::{FrameReceiver, FrameSender, from_frame, to_frame};
 use crate::store::blocking::blocking;
 use crate::store::disk::OpenFile;
 use crate::store::snapshot::{ReceivedSnapshot, SnapshotFile, Snapshots};
-use crate::types::ids::{Index, NodeId, Vote};
 
 /// The slowest speed at which a follower reads and applies a received snapshot, in bytes per
 /// second.

@@ -19,11 +19,11 @@ use std::collections::VecDeque;
 use std::time::Duration;
 
 use parking_lot::Mutex;
+use sagedb_base::limits::STALL_TIMEOUT;
+use sagedb_types::ids::{Index, Vote};
 use tokio::time::Instant;
 
-use crate::limits::STALL_TIMEOUT;
 use crate::raft::adapter::config::Timing;
-use crate::types::ids::{Index, Vote};
 
 /// The first and the longest penalty. It starts over after a time twice as long without one.
 const PENALTY_MIN: Duration = Duration::from_secs(60);
@@ -133,11 +133,11 @@ pub(crate) fn is_stalled(others: &[Voter]) -> bool {
 
 #[cfg(test)]
 mod tests {
+    use sagedb_types::ids::NodeId;
     use tokio::time::advance;
 
     use super::Voter::{Progressing, Starving, Unreachable};
     use super::*;
-    use crate::types::ids::NodeId;
 
     const SECOND: Duration = Duration::from_secs(1);
 

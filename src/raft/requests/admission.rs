@@ -1,9 +1,10 @@
 //! Admission control: refuses writes that don't fit into memory or on the disk, before they enter
 //! the log.
 
-use crate::protocol::moves::Copied;
+use sagedb_protocol::moves::Copied;
+use sagedb_types::error::{Error, Space};
+
 use crate::raft::replica::Replica;
-use crate::types::error::{Error, Space};
 
 impl Replica {
     /// Checks that the disk has space for any entry. The executor refuses writes that add data much

@@ -7,31 +7,31 @@ use std::time::Duration;
 use std::{io, iter};
 
 use bytes::Bytes;
+use sagedb_base::limits::{BACKUP_CHUNK_BYTES, CONNECT_TIMEOUT, REQUEST_TIMEOUT_MAX};
+use sagedb_base::planted::{self, Bug};
+use sagedb_protocol::backup::{
+    BackupReply, BackupRequest, BackupStart, Decisions, pages, render_line,
+};
+use sagedb_protocol::command::Action;
+use sagedb_protocol::cross_shard::Decision;
+use sagedb_rpc::{FrameReceiver, FrameSender, exchange, from_frame, to_frame};
+use sagedb_types::deadline::Deadline;
+use sagedb_types::error::Error;
+use sagedb_types::host;
+use sagedb_types::kv::consistency::Consistency;
+use sagedb_types::kv::scan::Span;
 use tokio::sync::mpsc::error::TrySendError;
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::timeout;
 
 use crate::executor::Job;
-use crate::limits::{BACKUP_CHUNK_BYTES, CONNECT_TIMEOUT, REQUEST_TIMEOUT_MAX};
-use crate::planted::{self, Bug};
-use crate::protocol::backup::{
-    BackupReply, BackupRequest, BackupStart, Decisions, pages, render_line,
-};
-use crate::protocol::command::Action;
-use crate::protocol::cross_shard::Decision;
 use crate::raft::replica::Replica;
 use crate::raft::requests::reads::position;
 use crate::raft::requests::scans::count;
 use crate::raft::shared::memory_budget::MemoryBudget;
-use crate::rpc::{FrameReceiver, FrameSender, exchange, from_frame, to_frame};
 use crate::store::apply::{finish, return_kept};
 use crate::store::blocking::in_background;
 use crate::store::state::State;
-use crate::types::deadline::Deadline;
-use crate::types::error::Error;
-use crate::types::host;
-use crate::types::kv::consistency::Consistency;
-use crate::types::kv::scan::Span;
 
 /// The most messages that wait to be sent.
 const CHUNKS_READY_MAX: usize = 16;

@@ -1,20 +1,20 @@
 //! Requests about blocking commands that wait in the executor; see
-//! [`protocol::blocking`](crate::protocol::blocking).
+//! [`protocol::blocking`](sagedb_protocol::blocking).
 
 use std::pin::pin;
 use std::time::Duration;
 
+use sagedb_base::limits::REQUEST_TIMEOUT_DEFAULT;
+use sagedb_protocol::blocking::{
+    BlockingReply, BlockingRequest, Park, Parked, Poll, Polled, PollerId,
+};
+use sagedb_types::deadline::Deadline;
+use sagedb_types::error::Error;
 use tokio::time::timeout;
 
 use crate::executor::Job;
-use crate::limits::REQUEST_TIMEOUT_DEFAULT;
-use crate::protocol::blocking::{
-    BlockingReply, BlockingRequest, Park, Parked, Poll, Polled, PollerId,
-};
 use crate::raft::replica::Replica;
 use crate::raft::replica::proposals::JobAnswer;
-use crate::types::deadline::Deadline;
-use crate::types::error::Error;
 
 /// How long a poll waits. A coordinator takes a leader for slow soon afterwards.
 const POLL_TIME: Duration = Duration::from_millis(400);

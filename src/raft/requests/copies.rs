@@ -1,4 +1,4 @@
-//! Streams the keys that move to another group (see [`crate::protocol::moves`]).
+//! Streams the keys that move to another group (see [`sagedb_protocol::moves`]).
 //!
 //! The coordinator that executes the move pulls one chunk after the other. When little has changed
 //! since the last chunk, this replica stops serving the ranges (`HandOver`), and only the last
@@ -9,21 +9,21 @@ use std::pin::pin;
 use std::time::Duration;
 use std::{io, mem};
 
+use sagedb_base::limits::CONNECT_TIMEOUT;
+use sagedb_protocol::command::Outcome;
+use sagedb_protocol::moves::{Copied, CopyReply, CopyRequest, MoveStep, Ranges};
+use sagedb_rpc::{FrameReceiver, FrameSender, from_frame, to_frame};
+use sagedb_types::deadline::Deadline;
+use sagedb_types::error::Error;
+use sagedb_types::ids::Index;
 use tokio::time::{Instant, sleep, timeout};
 
-use crate::limits::CONNECT_TIMEOUT;
-use crate::protocol::command::Outcome;
-use crate::protocol::moves::{Copied, CopyReply, CopyRequest, MoveStep, Ranges};
 use crate::raft::replica::Replica;
 use crate::raft::shared::memory_budget::MemoryBudget;
 use crate::raft::shared::pause::pause_after;
-use crate::rpc::{FrameReceiver, FrameSender, from_frame, to_frame};
 use crate::store::blocking::{blocking, in_background};
 use crate::store::copying::Copying;
 use crate::store::state::State;
-use crate::types::deadline::Deadline;
-use crate::types::error::Error;
-use crate::types::ids::Index;
 
 /// How long the group may take to hand over. If it takes longer, the coordinator starts a new copy.
 const HAND_OVER_TIMEOUT: Duration = Duration::from_secs(5);

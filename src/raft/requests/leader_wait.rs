@@ -1,12 +1,13 @@
 //! Queues requests that arrive while the group has no leader. A failover takes less time than
 //! another round trip from the coordinator.
 
-use openraft::async_runtime::watch::WatchReceiver;
 use std::time::Duration;
 
+use openraft::async_runtime::watch::WatchReceiver;
+use sagedb_types::deadline::Deadline;
+use sagedb_types::error::Error;
+
 use crate::raft::replica::Replica;
-use crate::types::deadline::Deadline;
-use crate::types::error::Error;
 
 /// How long a replica queues a request while its group has no leader. Shorter than
 /// [`READ_ATTEMPT_MIN`].

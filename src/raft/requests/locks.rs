@@ -7,20 +7,20 @@
 
 use std::time::Duration;
 
+use sagedb_protocol::command::{Action, Outcome};
+use sagedb_protocol::cross_shard::TxnId;
+use sagedb_protocol::moves::MoveStep;
+use sagedb_rpc::distance;
+use sagedb_types::deadline::Deadline;
+use sagedb_types::error::Error;
+use sagedb_types::ids::Index;
+use sagedb_types::key::Key;
+use sagedb_types::ring::hash::HashRange;
 use tokio::time::{timeout, timeout_at};
 
-use crate::protocol::command::{Action, Outcome};
-use crate::protocol::cross_shard::TxnId;
-use crate::protocol::moves::MoveStep;
 use crate::raft::replica::Replica;
-use crate::rpc::distance;
 use crate::store::apply::moves;
 use crate::store::state::State;
-use crate::types::deadline::Deadline;
-use crate::types::error::Error;
-use crate::types::ids::Index;
-use crate::types::key::Key;
-use crate::types::ring::hash::HashRange;
 
 /// How long a move may keep new transactions waiting.
 const LOCK_TIMEOUT: Duration = Duration::from_millis(300);

@@ -13,14 +13,14 @@ pub(crate) mod service;
 pub(crate) mod watches;
 pub(crate) mod writes;
 
+use sagedb_protocol::command::ClientWrite;
+use sagedb_protocol::kv::{KvReply, KvRequest, WriteRequest};
+use sagedb_types::deadline::Deadline;
+use sagedb_types::error::Error;
+use sagedb_types::kv::scan::{GroupScan, Scan};
 use tokio::sync::SemaphorePermit;
 
-use crate::protocol::command::ClientWrite;
-use crate::protocol::kv::{KvReply, KvRequest, WriteRequest};
 use crate::raft::replica::Replica;
-use crate::types::deadline::Deadline;
-use crate::types::error::Error;
-use crate::types::kv::scan::{GroupScan, Scan};
 
 impl Replica {
     /// Answers a client's request, if this replica can.

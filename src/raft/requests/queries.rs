@@ -8,27 +8,27 @@ use std::time::Duration;
 
 use keyspace::redis::error::{Abort, CommandError};
 use keyspace::redis::reply::Reply;
+use sagedb_base::planted::{self, Bug};
+use sagedb_protocol::command::ClientWrite;
+use sagedb_protocol::kv::{Acks, Written};
+use sagedb_protocol::output::{Output, PipelineReply};
+use sagedb_protocol::redis::{Pipeline, Query, RedisClient, Unit};
+use sagedb_types::deadline::Deadline;
+use sagedb_types::error::{Decline, Error};
+use sagedb_types::host::{self, ProcessLocal};
+use sagedb_types::kv::consistency::{Consistency, GroupIndex};
+use sagedb_types::kv::txn::Txn;
 use tokio::sync::Semaphore;
 use tokio::task::yield_now;
 use tokio::time::timeout_at;
 
 use crate::executor::{Inputs, Job, TimeLimit, read};
-use crate::planted::{self, Bug};
-use crate::protocol::command::ClientWrite;
-use crate::protocol::kv::{Acks, Written};
-use crate::protocol::output::{Output, PipelineReply};
-use crate::protocol::redis::{Pipeline, Query, RedisClient, Unit};
 use crate::raft::replica::Replica;
 use crate::raft::replica::proposals::{blocking_limit, inline_limit};
 use crate::raft::requests::reads::position;
 use crate::raft::requests::writes::applied;
 use crate::store::blocking::blocking;
 use crate::store::state::State;
-use crate::types::deadline::Deadline;
-use crate::types::error::{Decline, Error};
-use crate::types::host::{self, ProcessLocal};
-use crate::types::kv::consistency::{Consistency, GroupIndex};
-use crate::types::kv::txn::Txn;
 
 /// After a longer read, the runtime polls its sockets and timers before the next read begins.
 const SHORT_READ_MAX: Duration = Duration::from_millis(1);

@@ -9,20 +9,21 @@ use std::iter;
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::documents::{Document, DocumentKind};
+use sagedb_base::documents::{Document, DocumentKind};
+use sagedb_base::limits::TXN_READ_BYTES_MAX;
+use sagedb_protocol::kv::{Get, Read, ReadAll};
+use sagedb_types::deadline::Deadline;
+use sagedb_types::error::{Decline, Error};
+use sagedb_types::host;
+use sagedb_types::ids::Index;
+use sagedb_types::item::Version;
+use sagedb_types::key::Key;
+use sagedb_types::kv::consistency::{Consistency, GroupIndex};
+use sagedb_types::kv::txn::OpError;
+
 use crate::executor::recency;
-use crate::limits::TXN_READ_BYTES_MAX;
-use crate::protocol::kv::{Get, Read, ReadAll};
 use crate::raft::replica::Replica;
 use crate::store::state::State;
-use crate::types::deadline::Deadline;
-use crate::types::error::{Decline, Error};
-use crate::types::host;
-use crate::types::ids::Index;
-use crate::types::item::Version;
-use crate::types::key::Key;
-use crate::types::kv::consistency::{Consistency, GroupIndex};
-use crate::types::kv::txn::OpError;
 
 /// How long a stale read waits until the replica has reached the positions it requires.
 const MIN_INDEX_TIMEOUT: Duration = Duration::from_secs(1);

@@ -7,20 +7,20 @@
 use keyspace::redis::names;
 use keyspace::redis::names::DATABASES;
 use keyspace::redis::scan::{share_cursor, use_cursor};
+use sagedb_base::limits::{SCAN_PAGE_BYTES_MAX, SCAN_PART_KEYS_MAX};
+use sagedb_types::deadline::Deadline;
+use sagedb_types::error::Error;
+use sagedb_types::host;
+use sagedb_types::key::Key;
+use sagedb_types::kv::consistency::Consistency;
+use sagedb_types::kv::scan::{Found, GroupScan, Listed, Scan, Span, Want};
+use sagedb_types::kv::statistics::{GroupStatistics, KeyCounts};
 
 use crate::executor::lookups;
-use crate::limits::{SCAN_PAGE_BYTES_MAX, SCAN_PART_KEYS_MAX};
 use crate::raft::replica::Replica;
 use crate::raft::requests::reads::position;
 use crate::store::map::Stored;
 use crate::store::state::State;
-use crate::types::deadline::Deadline;
-use crate::types::error::Error;
-use crate::types::host;
-use crate::types::key::Key;
-use crate::types::kv::consistency::Consistency;
-use crate::types::kv::scan::{Found, GroupScan, Listed, Scan, Span, Want};
-use crate::types::kv::statistics::{GroupStatistics, KeyCounts};
 
 /// A count yields to other tasks after this many keys.
 const COUNT_STEP_KEYS: usize = 4096;

@@ -8,24 +8,25 @@ use std::io;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use crate::documents::DocumentKind;
-use crate::limits::REQUEST_TIMEOUT_MAX;
-use crate::logs::{self, SlowLines};
-use crate::protocol::command::{Action, Outcome};
-use crate::protocol::moves::MoveStep;
-use crate::protocol::peer::{Append, Hello, Lane, Request, Response, TransferLeader, VoteRequest};
+use sagedb_base::documents::DocumentKind;
+use sagedb_base::limits::REQUEST_TIMEOUT_MAX;
+use sagedb_base::logs::{self, SlowLines};
+use sagedb_protocol::command::{Action, Outcome};
+use sagedb_protocol::moves::MoveStep;
+use sagedb_protocol::peer::{Append, Hello, Lane, Request, Response, TransferLeader, VoteRequest};
+use sagedb_rpc::{FrameReceiver, FrameSender, Service};
+use sagedb_types::deadline::Deadline;
+use sagedb_types::error::Error;
+use sagedb_types::host;
+use sagedb_types::http::DISK_REPLACED;
+use sagedb_types::ids::{GroupId, Index, NodeId};
+use sagedb_types::kv::scan::Want;
+
 use crate::raft::adapter::convert;
 use crate::raft::replica::Replica;
 use crate::raft::replication::append_stream;
 use crate::raft::replication::follower_staleness::Mark;
 use crate::raft::replication::leader_changes::LeaderEnd;
-use crate::rpc::{FrameReceiver, FrameSender, Service};
-use crate::types::deadline::Deadline;
-use crate::types::error::Error;
-use crate::types::host;
-use crate::types::http::DISK_REPLACED;
-use crate::types::ids::{GroupId, Index, NodeId};
-use crate::types::kv::scan::Want;
 
 impl Service for Replica {
     fn welcome(&self, hello: &Hello) -> Result<(), String> {

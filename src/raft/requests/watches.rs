@@ -7,18 +7,18 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use tokio::time::Instant;
-
-use crate::limits::WATCH_WAIT;
-use crate::protocol::watch::{
+use sagedb_base::limits::WATCH_WAIT;
+use sagedb_protocol::watch::{
     ChangePosition, Filter, ServedBy, WatchBatch, WatchRequest, WatchedGroup,
 };
+use sagedb_types::deadline::Deadline;
+use sagedb_types::error::Error;
+use sagedb_types::kv::consistency::GroupIndex;
+use tokio::time::Instant;
+
 use crate::raft::replica::Replica;
 use crate::raft::requests::reads::position;
 use crate::store::history::Compacted;
-use crate::types::deadline::Deadline;
-use crate::types::error::Error;
-use crate::types::kv::consistency::GroupIndex;
 
 /// A follower that is staler than this leaves the watchers of its process to the leader.
 const FOLLOWER_LAG_MS_MAX: u64 = 1000;

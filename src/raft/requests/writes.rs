@@ -3,23 +3,23 @@
 use std::sync::Arc;
 
 use keyspace::redis::reply::Reply;
+use sagedb_protocol::command::ClientWrite;
+use sagedb_protocol::command::Outcome;
+use sagedb_protocol::cross_shard::{StepReply, TxnMessage, TxnOperation};
+use sagedb_protocol::kv::{WriteRequest, Written};
+use sagedb_protocol::output::{Applied, Output};
+use sagedb_protocol::redis::Unit;
+use sagedb_types::deadline::Deadline;
+use sagedb_types::error::Error;
+use sagedb_types::host;
+use sagedb_types::ids::Index;
+use sagedb_types::kv::consistency::GroupIndex;
+use sagedb_types::kv::write_id::WriteId;
 
 use crate::executor::Job;
-use crate::protocol::command::ClientWrite;
-use crate::protocol::command::Outcome;
-use crate::protocol::cross_shard::{StepReply, TxnMessage, TxnOperation};
-use crate::protocol::kv::{WriteRequest, Written};
-use crate::protocol::output::{Applied, Output};
-use crate::protocol::redis::Unit;
 use crate::raft::replica::Replica;
 use crate::raft::replica::proposals::JobAnswer;
 use crate::raft::requests::locks::until;
-use crate::types::deadline::Deadline;
-use crate::types::error::Error;
-use crate::types::host;
-use crate::types::ids::Index;
-use crate::types::kv::consistency::GroupIndex;
-use crate::types::kv::write_id::WriteId;
 
 impl Replica {
     /// Executes a client's write. When this returns, `max(majority, --quorum)` voters have it on

@@ -6,13 +6,13 @@ use std::sync::Arc;
 use futures::future::OptionFuture;
 use keyspace::event::KeyEvent;
 use parking_lot::Mutex;
+use sagedb_protocol::watch::{Change, ChangePosition, HistoryEvent, WatchBatch, WatchRequest};
+use sagedb_types::ids::Index;
 use tokio::sync::{Notify, watch};
 use tokio::time::{Instant, sleep_until};
 
 use crate::metrics::Counter;
-use crate::protocol::watch::{Change, ChangePosition, HistoryEvent, WatchBatch, WatchRequest};
 use crate::store::history::{ChangeHistory, Compacted, SharedHistory};
-use crate::types::ids::Index;
 
 /// The newest changes. Clones share them.
 #[derive(Clone, Debug)]

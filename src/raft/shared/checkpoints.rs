@@ -13,12 +13,12 @@ use std::fmt;
 use std::sync::Arc;
 
 use parking_lot::Mutex;
+use sagedb_base::limits::{CHECKPOINT_ENTRIES, CHECKPOINTS_MAX};
+use sagedb_protocol::peer::{Checkpoint, Checkpoints};
+use sagedb_types::ids::{Index, NodeId};
 
-use crate::limits::{CHECKPOINT_ENTRIES, CHECKPOINTS_MAX};
-use crate::protocol::peer::{Checkpoint, Checkpoints};
 use crate::store::digest;
 use crate::store::state::State;
-use crate::types::ids::{Index, NodeId};
 
 /// The newest checkpoints of this replica. Clones share them.
 #[derive(Clone, Debug, Default)]

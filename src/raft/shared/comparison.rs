@@ -4,12 +4,12 @@ use std::collections::BTreeMap;
 use std::sync::OnceLock;
 
 use parking_lot::Mutex;
+use sagedb_protocol::peer::Checkpoints;
+use sagedb_types::ids::{Index, NodeId};
+use sagedb_types::ring::topology::Member;
 use tokio_util::sync::CancellationToken;
 
-use crate::protocol::peer::Checkpoints;
 use crate::raft::shared::checkpoints::{Compared, Difference, RecentCheckpoints, compare};
-use crate::types::ids::{Index, NodeId};
-use crate::types::ring::topology::Member;
 
 /// The results of comparisons so far.
 #[derive(Debug, Default)]
@@ -93,9 +93,10 @@ impl DivergenceCheck {
 
 #[cfg(test)]
 mod tests {
+    use sagedb_protocol::peer::Checkpoint;
+    use sagedb_types::ids::{LogId, StateHash};
+
     use super::*;
-    use crate::protocol::peer::Checkpoint;
-    use crate::types::ids::{LogId, StateHash};
 
     #[test]
     fn a_difference_is_reported_until_it_is_gone_or_the_node_is() {

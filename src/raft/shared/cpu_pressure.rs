@@ -5,7 +5,7 @@ use std::io::{self, Read};
 use std::thread::{self, ThreadId};
 use std::time::{Duration, Instant};
 
-use crate::types::host;
+use sagedb_types::host;
 
 /// How often the waiting time of the thread is read.
 const SAMPLE_INTERVAL: Duration = Duration::from_millis(5);

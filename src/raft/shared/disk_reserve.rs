@@ -11,9 +11,8 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use parking_lot::Mutex;
-
-use crate::limits::WAL_SEGMENT_BYTES_DEFAULT;
-use crate::types::host::ProcessLocal;
+use sagedb_base::limits::WAL_SEGMENT_BYTES_DEFAULT;
+use sagedb_types::host::ProcessLocal;
 
 /// Deletes of single keys are refused while less than this is free: two log segments.
 const DELETE_SPACE_MIN: u64 = 2 * WAL_SEGMENT_BYTES_DEFAULT;

@@ -23,10 +23,10 @@
 use std::sync::Arc;
 
 use parking_lot::Mutex;
+use sagedb_types::clock::{Clock, TimestampMs};
 
 use crate::store::blocking::blocking;
 use crate::store::datadir::time_file::{Relation, TimeFile};
-use crate::types::clock::{Clock, TimestampMs};
 
 /// Two clocks that differ by less agree. The difference is drift, or the time that a message took.
 const STEP_MS: u64 = 500;

@@ -23,14 +23,14 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use parking_lot::RwLock;
+use sagedb_base::invariant;
+use sagedb_base::planted::{self, Bug};
+use sagedb_protocol::log::Payload;
+use sagedb_protocol::peer::{Append, AppendReply};
+use sagedb_types::clock::Clock;
+use sagedb_types::ids::{Index, LogId, NodeId, Vote};
 
-use crate::invariant;
-use crate::planted::{self, Bug};
-use crate::protocol::log::Payload;
-use crate::protocol::peer::{Append, AppendReply};
 use crate::store::state::State;
-use crate::types::clock::Clock;
-use crate::types::ids::{Index, LogId, NodeId, Vote};
 
 /// The duration of a lease. It is part of the protocol: all members must agree on it.
 const LEASE_MS: u64 = 250;
@@ -187,8 +187,9 @@ pub(crate) fn is_of(entry: LogId, vote: Vote) -> bool {
 mod tests {
     use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 
+    use sagedb_protocol::log::{Entry, Membership, StoredMembership};
+
     use super::*;
-    use crate::protocol::log::{Entry, Membership, StoredMembership};
 
     #[derive(Default)]
     struct ManualClock(AtomicU64);

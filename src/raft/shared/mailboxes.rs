@@ -5,14 +5,13 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
+use sagedb_base::limits::PIPELINE_UNITS_MAX;
+use sagedb_protocol::blocking::{MailboxId, Poll, Polled, PollerId};
+use sagedb_protocol::kv::Written;
+use sagedb_types::error::Error;
+use sagedb_types::host;
+use sagedb_types::kv::write_id::SessionWriteId;
 use tokio::sync::Notify;
-
-use crate::limits::PIPELINE_UNITS_MAX;
-use crate::protocol::blocking::{MailboxId, Poll, Polled, PollerId};
-use crate::protocol::kv::Written;
-use crate::types::error::Error;
-use crate::types::host;
-use crate::types::kv::write_id::SessionWriteId;
 
 /// A mailbox is dropped after this long without a request of its poller.
 const IDLE_MAX: Duration = Duration::from_secs(60);

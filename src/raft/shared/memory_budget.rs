@@ -18,15 +18,15 @@ use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
+use sagedb_base::limits::memory_for_moves;
+use sagedb_types::error::{Error, Space};
+use sagedb_types::host::{self, ProcessLocal};
+use sagedb_types::kv::eviction::MemoryPolicy;
 use tokio::sync::{Notify, watch};
 
 use crate::executor::headroom::Headroom;
-use crate::limits::memory_for_moves;
 use crate::raft::shared::fragmentation;
 use crate::store::footprint;
-use crate::types::error::{Error, Space};
-use crate::types::host::{self, ProcessLocal};
-use crate::types::kv::eviction::MemoryPolicy;
 
 /// The percentage of the limit that must be free before the log reports that memory is available
 /// again (hysteresis). So a server that stays full is reported once.

@@ -8,11 +8,11 @@
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock, RwLock};
 
+use sagedb_types::ids::Index;
 use tokio::sync::{Notify, watch};
 
 use crate::store::footprint::Footprint;
 use crate::store::state::State;
-use crate::types::ids::Index;
 
 /// A change that panicked has left the state half changed. The process must end.
 const HALF_CHANGED: &str = "no panic while the state was changed";

@@ -3,13 +3,13 @@
 use std::path::PathBuf;
 
 use parking_lot::Mutex;
+use sagedb_types::ids::Index;
 
 use crate::raft::shared::disk_reserve::DiskReserve;
 use crate::store::blocking::blocking;
 use crate::store::datadir::DataDir;
 use crate::store::snapshot::Snapshots;
 use crate::store::wal::Wal;
-use crate::types::ids::Index;
 
 /// The files of one replica.
 pub(crate) struct ReplicaStorage {

@@ -19,17 +19,17 @@
 use std::time::Duration;
 
 use openraft::async_runtime::watch::WatchReceiver;
+use sagedb_base::limits::WAL_SEGMENT_BYTES_DEFAULT;
+use sagedb_types::host;
+use sagedb_types::ids::{Index, NodeId};
 use tokio::time::{Instant, MissedTickBehavior};
 
-use crate::limits::WAL_SEGMENT_BYTES_DEFAULT;
 use crate::raft::adapter::state_machine::Raft;
 use crate::raft::replica::group::RaftGroup;
 use crate::raft::replica::{Replica, ReplicaInner};
 use crate::raft::shared::disk_reserve::DiskReserve;
 use crate::raft::shared::storage::ReplicaStorage;
 use crate::store::state::State;
-use crate::types::host;
-use crate::types::ids::{Index, NodeId};
 
 /// The most log that a leader keeps beyond its limit for a follower that receives a snapshot, in
 /// bytes. A restart reads all of it.

@@ -17,19 +17,19 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use sagedb_protocol::peer::{Checkpoint, Checkpoints, Request, Response};
+use sagedb_rpc::{Caller, RpcTarget};
+use sagedb_types::deadline::Deadline;
+use sagedb_types::ids::NodeId;
+use sagedb_types::ring::topology::Member;
 use tokio::time::MissedTickBehavior;
 
-use crate::protocol::peer::{Checkpoint, Checkpoints, Request, Response};
 use crate::raft::replica::group::RaftGroup;
 use crate::raft::shared::checkpoints::{Difference, judge_replica};
 use crate::raft::shared::comparison::DivergenceCheck;
 use crate::raft::shared::storage::ReplicaStorage;
-use crate::rpc::{Caller, RpcTarget};
 use crate::store::blocking::blocking;
 use crate::store::datadir;
-use crate::types::deadline::Deadline;
-use crate::types::ids::NodeId;
-use crate::types::ring::topology::Member;
 
 /// The interval at which a replica compares new checkpoints with the other replicas.
 const COMPARE_INTERVAL: Duration = Duration::from_secs(1);

@@ -14,6 +14,8 @@
 
 use std::time::Duration;
 
+use sagedb_types::host;
+use sagedb_types::kv::eviction::MemoryPolicy;
 use tokio::task::yield_now;
 use tokio::time::{Instant, sleep};
 
@@ -24,8 +26,6 @@ use crate::raft::shared::memory_budget::{cache_ceiling, resident_margin};
 use crate::raft::shared::pause::pause_after;
 use crate::raft::shared::shared_state::SharedState;
 use crate::store::map::reallocation::Reallocation;
-use crate::types::host;
-use crate::types::kv::eviction::MemoryPolicy;
 
 /// The parts of the margin beyond which entries are delayed, and puts are refused.
 const DELAY_EIGHTHS: u64 = 3;

@@ -4,13 +4,13 @@ use std::collections::BTreeMap;
 
 use openraft::ServerState;
 use openraft::async_runtime::watch::WatchReceiver;
+use sagedb_types::http::timeline::ClusterEventKind;
+use sagedb_types::ids::{NodeId, Term};
+use sagedb_types::ring::topology::Member;
+use sagedb_types::url::node_of;
 
 use crate::raft::replica::Replica;
 use crate::raft::replication::leader_changes::LeaderEnd;
-use crate::types::http::timeline::ClusterEventKind;
-use crate::types::ids::{NodeId, Term};
-use crate::types::ring::topology::Member;
-use crate::types::url::node_of;
 
 /// The members of a group, each with its URL and whether it votes.
 type Members = BTreeMap<NodeId, (String, bool)>;

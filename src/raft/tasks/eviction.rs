@@ -12,6 +12,13 @@ use std::time::Duration;
 use futures::future::try_join_all;
 use keyspace::redis::names;
 use parking_lot::Mutex;
+use sagedb_types::clock::TimestampMs;
+use sagedb_types::deadline::Deadline;
+use sagedb_types::host::{self, ProcessLocal};
+use sagedb_types::ids::NodeId;
+use sagedb_types::item::Version;
+use sagedb_types::key::Key;
+use sagedb_types::kv::eviction::MemoryPolicy;
 use tokio::time::{Instant, sleep};
 
 use crate::executor::{Job, recency};
@@ -20,13 +27,6 @@ use crate::raft::shared::memory_budget::{Eviction, MemoryBudget, RESTORES};
 use crate::store::blocking::blocking;
 use crate::store::map::{Map, Stored};
 use crate::store::state::State;
-use crate::types::clock::TimestampMs;
-use crate::types::deadline::Deadline;
-use crate::types::host::{self, ProcessLocal};
-use crate::types::ids::NodeId;
-use crate::types::item::Version;
-use crate::types::key::Key;
-use crate::types::kv::eviction::MemoryPolicy;
 
 const CHECK_INTERVAL: Duration = Duration::from_millis(20);
 const EVICTION_TIMEOUT: Duration = Duration::from_secs(2);

@@ -8,13 +8,13 @@
 
 use std::time::Duration;
 
+use sagedb_base::limits::EXPIRY_LOOK_INTERVAL;
+use sagedb_protocol::command::Action;
+use sagedb_types::deadline::Deadline;
 use tokio::time::{Instant, sleep};
 
-use crate::limits::EXPIRY_LOOK_INTERVAL;
-use crate::protocol::command::Action;
 use crate::raft::replica::Replica;
 use crate::raft::shared::pause::pause_after;
-use crate::types::deadline::Deadline;
 
 /// How long the leader waits for the entry that removes expired values before it checks whether it
 /// still leads.

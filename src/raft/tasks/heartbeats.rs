@@ -5,6 +5,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use openraft::async_runtime::watch::WatchReceiver;
+use sagedb_types::ids::Index;
+use sagedb_types::ring::topology::Member;
 use tokio::time::{MissedTickBehavior, interval, timeout};
 use tokio_util::task::AbortOnDropHandle;
 
@@ -12,8 +14,6 @@ use crate::raft::adapter::convert;
 use crate::raft::replica::group::RaftGroup;
 use crate::raft::replication::leader_changes::LeaderEnd;
 use crate::raft::replication::stalls::{self, Voter};
-use crate::types::ids::Index;
-use crate::types::ring::topology::Member;
 
 /// The pause between two pings of one member.
 const PING_PAUSE: Duration = Duration::from_secs(1);

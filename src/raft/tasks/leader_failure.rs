@@ -27,17 +27,17 @@ use std::time::Duration;
 
 use openraft::async_runtime::watch::WatchReceiver;
 use openraft::raft::TransferLeaderRequest;
+use sagedb_base::limits::DIAL_WAIT;
+use sagedb_rpc::CallError;
+use sagedb_types::deadline::Deadline;
+use sagedb_types::host;
+use sagedb_types::ids::NodeId;
 use tokio::time::{Instant, sleep};
 
-use crate::limits::DIAL_WAIT;
 use crate::raft::adapter::convert;
 use crate::raft::adapter::type_config::VoteOf;
 use crate::raft::replica::group::RaftGroup;
 use crate::raft::replication::leader_changes::LeaderEnd;
-use crate::rpc::CallError;
-use crate::types::deadline::Deadline;
-use crate::types::host;
-use crate::types::ids::NodeId;
 
 /// The pause before a second probe confirms that a leader's process has exited.
 const PROBE_PAUSE: Duration = Duration::from_millis(5);

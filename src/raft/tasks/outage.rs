@@ -6,9 +6,9 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+use sagedb_base::logs::outage::{Notice, Outage};
 use tokio::time::Instant;
 
-use crate::logs::outage::{Notice, Outage};
 use crate::raft::replica::group::RaftGroup;
 
 /// The interval at which a replica checks whether its group has a leader.

@@ -5,16 +5,16 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use keyspace::redis::names;
+use sagedb_base::limits::{REQUEST_TIMEOUT_DEFAULT, VALUE_BYTES_MAX};
+use sagedb_protocol::command::ClientWrite;
+use sagedb_protocol::kv::WriteRequest;
+use sagedb_protocol::redis::{Pipeline, RedisClient, Unit};
+use sagedb_types::deadline::Deadline;
+use sagedb_types::host;
+use sagedb_types::key::Key;
 use tokio::time::sleep;
 
-use crate::limits::{REQUEST_TIMEOUT_DEFAULT, VALUE_BYTES_MAX};
-use crate::protocol::command::ClientWrite;
-use crate::protocol::kv::WriteRequest;
-use crate::protocol::redis::{Pipeline, RedisClient, Unit};
 use crate::raft::replica::Replica;
-use crate::types::deadline::Deadline;
-use crate::types::host;
-use crate::types::key::Key;
 
 /// How long a leader waits for a confirmation, from the pop or from its own election.
 const CONFIRM_TIMEOUT: Duration = Duration::from_secs(5);

@@ -15,6 +15,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use openraft::async_runtime::watch::WatchReceiver;
+use sagedb_types::ids::Index;
 use tokio::runtime::Handle;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
@@ -26,7 +27,6 @@ use crate::raft::shared::storage::ReplicaStorage;
 use crate::raft::tasks::compaction;
 use crate::store::snapshot::{SnapshotError, SnapshotFile};
 use crate::store::wal::Scrubbed;
-use crate::types::ids::Index;
 
 /// The speed at which a replica reads its own files to find corruption, in bytes per second.
 const SCRUB_BYTES_PER_SECOND: u64 = 8 * 1024 * 1024;

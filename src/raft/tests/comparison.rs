@@ -3,22 +3,23 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use sagedb_base::limits::CHECKPOINT_ENTRIES;
+use sagedb_protocol::kv::KvRequest;
+use sagedb_protocol::peer::Checkpoint;
+use sagedb_types::clock::SystemClock;
+use sagedb_types::deadline::Deadline;
+use sagedb_types::error::Error;
+use sagedb_types::ids::StateHash;
+use sagedb_types::key::Key;
+use sagedb_types::kv::write::KeyWrite;
+use sagedb_types::value::Value;
+
 use super::{alone, machine, open};
-use crate::limits::CHECKPOINT_ENTRIES;
-use crate::protocol::kv::KvRequest;
-use crate::protocol::peer::Checkpoint;
 use crate::raft::Replica;
 use crate::raft::shared::checkpoints::Difference;
 use crate::raft::tasks::comparison::quarantine;
 use crate::store::apply::apply;
 use crate::store::state::State;
-use crate::types::clock::SystemClock;
-use crate::types::deadline::Deadline;
-use crate::types::error::Error;
-use crate::types::ids::StateHash;
-use crate::types::key::Key;
-use crate::types::kv::write::KeyWrite;
-use crate::types::value::Value;
 
 const WRITES: u64 = 2 * CHECKPOINT_ENTRIES + 100;
 

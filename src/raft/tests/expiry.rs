@@ -5,17 +5,18 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
+use sagedb_base::limits::EXPIRY_LOOK_INTERVAL;
+use sagedb_protocol::kv::{Get, KvReply, KvRequest, Written};
+use sagedb_protocol::output::Output;
+use sagedb_types::clock::{Clock, TimestampMs};
+use sagedb_types::deadline::Deadline;
+use sagedb_types::key::Key;
+use sagedb_types::kv::consistency::Consistency;
+use sagedb_types::kv::write::{KeyWrite, Lifetime, Write};
+use sagedb_types::value::Value;
+
 use super::{alone, machine};
-use crate::limits::EXPIRY_LOOK_INTERVAL;
-use crate::protocol::kv::{Get, KvReply, KvRequest, Written};
-use crate::protocol::output::Output;
 use crate::raft::Replica;
-use crate::types::clock::{Clock, TimestampMs};
-use crate::types::deadline::Deadline;
-use crate::types::key::Key;
-use crate::types::kv::consistency::Consistency;
-use crate::types::kv::write::{KeyWrite, Lifetime, Write};
-use crate::types::value::Value;
 
 const HOUR: u64 = 3_600_000;
 const DAY: i64 = 24 * 3_600_000;

@@ -9,9 +9,10 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
+use sagedb_rpc::Dialer;
+use sagedb_types::clock::{Clock, SystemClock};
+
 use crate::raft::{Replica, ReplicaEnv, ReplicaOptions};
-use crate::rpc::Dialer;
-use crate::types::clock::{Clock, SystemClock};
 
 /// This machine with another clock.
 fn machine(clock: Arc<dyn Clock>) -> ReplicaEnv {

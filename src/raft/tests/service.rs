@@ -6,12 +6,12 @@ use std::time::Duration;
 use openraft::EntryPayload;
 use openraft::async_runtime::watch::WatchReceiver;
 use openraft::impls::BasicNode;
+use sagedb_protocol::peer::{Request, Response, VoteRequest};
+use sagedb_rpc::Service;
+use sagedb_types::deadline::Deadline;
+use sagedb_types::ids::{LogId, NodeId, Vote};
 
 use super::{alone, open};
-use crate::protocol::peer::{Request, Response, VoteRequest};
-use crate::rpc::Service;
-use crate::types::deadline::Deadline;
-use crate::types::ids::{LogId, NodeId, Vote};
 
 /// The size of the future of each call, in bytes.
 const CALL_BYTES: usize = 3168;

@@ -3,23 +3,24 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::{alone, open};
-use crate::protocol::command::Action;
-use crate::protocol::cross_shard::{
+use sagedb_protocol::command::Action;
+use sagedb_protocol::cross_shard::{
     Decision, Phase, StepReply, TxnId, TxnMessage, TxnOperation, TxnStep, Work,
 };
-use crate::protocol::kv::{Get, GetAll, KvReply, KvRequest, Written};
+use sagedb_protocol::kv::{Get, GetAll, KvReply, KvRequest, Written};
+use sagedb_types::deadline::Deadline;
+use sagedb_types::error::Error;
+use sagedb_types::ids::{GroupId, SessionId};
+use sagedb_types::item::Item;
+use sagedb_types::key::Key;
+use sagedb_types::kv::consistency::Consistency;
+use sagedb_types::kv::txn::{Op, Txn};
+use sagedb_types::kv::write::{Lifetime, Write};
+use sagedb_types::kv::write_id::SessionWriteId;
+use sagedb_types::value::Value;
+
+use super::{alone, open};
 use crate::raft::Replica;
-use crate::types::deadline::Deadline;
-use crate::types::error::Error;
-use crate::types::ids::{GroupId, SessionId};
-use crate::types::item::Item;
-use crate::types::key::Key;
-use crate::types::kv::consistency::Consistency;
-use crate::types::kv::txn::{Op, Txn};
-use crate::types::kv::write::{Lifetime, Write};
-use crate::types::kv::write_id::SessionWriteId;
-use crate::types::value::Value;
 
 /// The value that a request finds within a moment.
 async fn find(replica: &Replica, request: &KvRequest) -> Result<Option<Item>, Error> {

@@ -1,4 +1,4 @@
-//! `ACL`. [`crate::users`] has the rules, and replicates the users.
+//! `ACL`. [`sagedb_users`] has the rules, and replicates the users.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -7,21 +7,21 @@ use bytes::Bytes;
 use keyspace::commands;
 use keyspace::redis::error::CommandError;
 use keyspace::redis::reply::Reply;
+use sagedb_types::clock::{Clock, SystemClock};
+use sagedb_types::error::Error;
+use sagedb_types::host;
+use sagedb_types::kv::consistency::Consistency;
+use sagedb_types::ring::hash::hex;
+use sagedb_users::commands::CATEGORIES;
+use sagedb_users::denials::{DenialEntry, LOG};
+use sagedb_users::user::ADMIN_COMMAND;
+use sagedb_users::{Account, DEFAULT_USER, Selector, User, UserTable};
 
 use crate::backend::RedisKv;
 use crate::resp::call::{LocalCall, map};
 use crate::resp::commands::Client;
 use crate::resp::commands::database::check_spans;
 use crate::resp::reference;
-use crate::types::clock::{Clock, SystemClock};
-use crate::types::error::Error;
-use crate::types::host;
-use crate::types::kv::consistency::Consistency;
-use crate::types::ring::hash::hex;
-use crate::users::commands::CATEGORIES;
-use crate::users::denials::{DenialEntry, LOG};
-use crate::users::user::ADMIN_COMMAND;
-use crate::users::{Account, DEFAULT_USER, Selector, User, UserTable};
 
 impl<K: RedisKv> Client<K> {
     /// `ACL`

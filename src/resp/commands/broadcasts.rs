@@ -12,16 +12,16 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use keyspace::redis::names;
+use sagedb_protocol::kv::Get;
+use sagedb_rpc::distance;
+use sagedb_scripts::sha1;
+use sagedb_types::error::{Decline, Error};
+use sagedb_types::kv::consistency::Consistency;
+use sagedb_types::kv::write::{Condition, KeyWrite, Lifetime, Write};
+use sagedb_types::value::Value;
 
 use crate::backend::RedisKv;
-use crate::protocol::kv::Get;
 use crate::resp::commands::Client;
-use crate::rpc::distance;
-use crate::scripts::sha1;
-use crate::types::error::{Decline, Error};
-use crate::types::kv::consistency::Consistency;
-use crate::types::kv::write::{Condition, KeyWrite, Lifetime, Write};
-use crate::types::value::Value;
 
 /// Longer than a client needs to reach all ports, one after another.
 const RECEIPT_LIFETIME: Lifetime = Lifetime::Ms(60_000);

@@ -6,9 +6,9 @@ use bytes::Bytes;
 use keyspace::command::{Access, Run};
 use keyspace::redis::error::CommandError;
 use keyspace::redis::reply::Reply;
+use sagedb_protocol::redis::{Argv, Unit};
 
 use crate::backend::RedisKv;
-use crate::protocol::redis::{Argv, Unit};
 use crate::resp::call::{LocalCall, map};
 use crate::resp::commands::Client;
 use crate::resp::pubsub::{RelaySource, Tracker};

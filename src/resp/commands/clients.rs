@@ -8,7 +8,12 @@ use std::sync::{Arc, Weak};
 use std::time::Instant;
 
 use bytes::Bytes;
+use keyspace::encoding::number::integer;
+use keyspace::redis::error::CommandError;
+use keyspace::redis::reply::{Protocol, Reply};
 use parking_lot::Mutex;
+use sagedb_types::host;
+use sagedb_users::{DEFAULT_USER, Login};
 use tokio::sync::mpsc;
 use tokio_util::sync::CancellationToken;
 
@@ -18,11 +23,6 @@ use crate::resp::commands::Client;
 use crate::resp::discovery::ClientEndpoint;
 use crate::resp::pubsub::{Invalidations, Subscriber};
 use crate::resp::session::Change;
-use crate::types::host;
-use crate::users::{DEFAULT_USER, Login};
-use keyspace::encoding::number::integer;
-use keyspace::redis::error::CommandError;
-use keyspace::redis::reply::{Protocol, Reply};
 
 /// The longest name of a client, in bytes.
 const NAME_BYTES_MAX: usize = 256;

@@ -10,19 +10,19 @@ use keyspace::redis::names;
 use keyspace::redis::reply::Reply;
 use keyspace::redis::scan;
 use keyspace::redis::scan::{KeyPattern, ScanArgs};
+use sagedb_base::limits::{REPLY_BYTES_MAX, REQUEST_TIMEOUT_MAX, SCAN_LIMIT_MAX};
+use sagedb_protocol::command::ClientWrite;
+use sagedb_protocol::redis::{Invocation, Unit};
+use sagedb_types::deadline::Deadline;
+use sagedb_types::error::Error;
+use sagedb_types::key::Key;
+use sagedb_types::kv::consistency::Consistency;
+use sagedb_types::kv::scan::{Found, Scan, Span, Want};
+use sagedb_users::{Denial, Right, User};
 
 use crate::backend::RedisKv;
-use crate::limits::{REPLY_BYTES_MAX, REQUEST_TIMEOUT_MAX, SCAN_LIMIT_MAX};
-use crate::protocol::command::ClientWrite;
-use crate::protocol::redis::{Invocation, Unit};
 use crate::resp::commands::Client;
 use crate::resp::pace::pace;
-use crate::types::deadline::Deadline;
-use crate::types::error::Error;
-use crate::types::key::Key;
-use crate::types::kv::consistency::Consistency;
-use crate::types::kv::scan::{Found, Scan, Span, Want};
-use crate::users::{Denial, Right, User};
 
 /// For `ACL DRYRUN`: checks the rights on the keys that a command here would list or delete.
 pub(super) fn check_spans(user: &User, command: &str, args: &[Bytes]) -> Result<(), Denial> {

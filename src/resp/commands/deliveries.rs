@@ -14,18 +14,18 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use keyspace::redis::reply::{Reply, show_double};
 use parking_lot::Mutex;
+use sagedb_base::limits::{REQUEST_TIMEOUT_DEFAULT, VALUE_BYTES_MAX};
+use sagedb_base::planted::{self, Bug};
+use sagedb_protocol::redis::{Invocation, RedisClient, Unit};
+use sagedb_types::deadline::Deadline;
+use sagedb_types::host;
+use sagedb_types::key::Key;
+use sagedb_types::kv::consistency::Consistency;
 use tokio::sync::Notify;
 use tokio::time::sleep;
 
 use crate::backend::{Origin, RedisKv};
-use crate::limits::{REQUEST_TIMEOUT_DEFAULT, VALUE_BYTES_MAX};
-use crate::planted::{self, Bug};
-use crate::protocol::redis::{Invocation, RedisClient, Unit};
 use crate::resp::commands::Client;
-use crate::types::deadline::Deadline;
-use crate::types::host;
-use crate::types::key::Key;
-use crate::types::kv::consistency::Consistency;
 
 pub(in crate::resp) const DELIVERED_AFTER: Duration = Duration::from_secs(1);
 /// The confirmations of this interval share a request. Each of them is a duplicate if the node dies

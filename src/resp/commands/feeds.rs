@@ -4,11 +4,11 @@ use std::io;
 use std::sync::Arc;
 
 use keyspace::redis::reply::{Protocol, Reply};
+use sagedb_users::User;
 use tokio::sync::broadcast;
 
 use crate::resp::commands::Client;
 use crate::resp::pubsub::{INVALIDATIONS, Invalidations, PendingInvalidations, Subscriber};
-use crate::users::User;
 
 /// The most lines that a monitor gets at a time.
 const MONITOR_BATCH_MAX: usize = 1024;

@@ -8,14 +8,14 @@ use keyspace::rdb::{self, RdbProblem};
 use keyspace::redis::error::CommandError;
 use keyspace::redis::glob::{Pattern, Steps};
 use keyspace::redis::reply::Reply;
+use sagedb_protocol::redis::Invocation;
+use sagedb_scripts::Library;
+use sagedb_types::host;
 
 use crate::backend::RedisKv;
-use crate::protocol::redis::Invocation;
 use crate::resp::call::{LocalCall, map};
 use crate::resp::commands::Client;
 use crate::resp::libraries::Catalog;
-use crate::scripts::Library;
-use crate::types::host;
 
 impl<K: RedisKv> Client<K> {
     /// `FUNCTION`

@@ -3,6 +3,13 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
+use keyspace::redis::error::CommandError;
+use keyspace::redis::reply::{Protocol, Reply};
+use sagedb_scripts::REDIS_VERSION;
+use sagedb_types::error::{Error, NotAllowed};
+use sagedb_types::kv::consistency::Consistency;
+use sagedb_users::denials::DenialReason;
+use sagedb_users::{DEFAULT_USER, Denial, Login, UserTable};
 
 use crate::backend::RedisKv;
 use crate::resp::RespServer;
@@ -11,13 +18,6 @@ use crate::resp::commands::Client;
 use crate::resp::commands::clients::{ClientInfo, plain};
 use crate::resp::pubsub::{ChannelKind, RelaySource, Subscriber, may_subscribe};
 use crate::resp::session::Change;
-use crate::scripts::REDIS_VERSION;
-use crate::types::error::{Error, NotAllowed};
-use crate::types::kv::consistency::Consistency;
-use crate::users::denials::DenialReason;
-use crate::users::{DEFAULT_USER, Denial, Login, UserTable};
-use keyspace::redis::error::CommandError;
-use keyspace::redis::reply::{Protocol, Reply};
 
 impl<K: RedisKv> Client<K> {
     /// `AUTH [name] token`

@@ -30,19 +30,19 @@ use keyspace::effect::Predecessors;
 use keyspace::redis::error::CommandError;
 use keyspace::redis::reply::{Protocol, Reply};
 use parking_lot::Mutex;
+use sagedb_base::limits::REQUEST_TIMEOUT_DEFAULT;
+use sagedb_protocol::redis::{Argv, UnitResult};
+use sagedb_types::deadline::Deadline;
+use sagedb_types::key::Key;
+use sagedb_users::User;
+use sagedb_users::commands::AclCommand;
 
 use crate::backend::{LocalShard, RedisKv};
-use crate::limits::REQUEST_TIMEOUT_DEFAULT;
-use crate::protocol::redis::{Argv, UnitResult};
 use crate::resp::call::LocalCall;
 use crate::resp::discovery::ClientEndpoint;
 use crate::resp::pubsub::Subscriber;
 use crate::resp::session::{Change, Context, NodeView, Notice, Position};
 use crate::resp::{RespServer, reference, unsupported};
-use crate::types::deadline::Deadline;
-use crate::types::key::Key;
-use crate::users::User;
-use crate::users::commands::AclCommand;
 
 pub(super) use self::blocking::pause::Pause;
 pub(super) use self::blocking::wait_queue::WaitQueue;

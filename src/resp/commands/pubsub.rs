@@ -5,19 +5,19 @@ use std::io;
 use std::time::Duration;
 
 use bytes::Bytes;
+use keyspace::redis::error::CommandError;
+use keyspace::redis::glob::{Pattern, Steps};
+use keyspace::redis::reply::Reply;
+use sagedb_base::limits::REQUEST_TIMEOUT_DEFAULT;
+use sagedb_types::deadline::Deadline;
+use sagedb_users::User;
 use tokio::task::coop::consume_budget;
 
 use crate::backend::RedisKv;
-use crate::limits::REQUEST_TIMEOUT_DEFAULT;
 use crate::resp::call::LocalCall;
 use crate::resp::commands::Client;
 use crate::resp::pace::pace;
 use crate::resp::pubsub::{Broker, ChannelKind, RelaySource, check_length, is_visible};
-use crate::types::deadline::Deadline;
-use crate::users::User;
-use keyspace::redis::error::CommandError;
-use keyspace::redis::glob::{Pattern, Steps};
-use keyspace::redis::reply::Reply;
 
 /// How long the `PING` of a subscriber waits for earlier messages. Health checks must not fail
 /// while a leader is replaced.

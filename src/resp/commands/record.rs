@@ -2,19 +2,19 @@
 
 use std::time::Duration;
 
+use keyspace::redis::reply::Reply;
 use parking_lot::Mutex;
+use sagedb_base::logs::{Limit, REQUESTS, SlowLines};
+use sagedb_protocol::redis::Argv;
+use sagedb_types::code::Code;
+use sagedb_types::host;
 use tracing::field::display;
 
 use crate::backend::RedisKv;
-use crate::logs::{Limit, REQUESTS, SlowLines};
 use crate::metrics::OperationLabel;
-use crate::protocol::redis::Argv;
 use crate::resp::activity::CommandSender;
 use crate::resp::commands::Client;
 use crate::resp::commands::clients::ClientInfo;
-use crate::types::code::Code;
-use crate::types::host;
-use keyspace::redis::reply::Reply;
 
 /// At most five refused commands are logged in this window.
 const REFUSALS_WINDOW: Duration = Duration::from_secs(1);

@@ -8,29 +8,29 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-
-use crate::backend::RedisKv;
-use crate::protocol::command::ClientWrite;
-use crate::protocol::kv::Get;
-use crate::protocol::redis::{Argv, Invocation};
-use crate::resp::call::LocalCall;
-use crate::resp::commands::Client;
-use crate::rpc::distance;
-use crate::scripts::{self, Origin, Script, ScriptCache};
-use crate::store::blocking::blocking;
-use crate::types::deadline::Deadline;
-use crate::types::error::Error;
-use crate::types::host;
-use crate::types::kv::consistency::Consistency;
-use crate::types::kv::write::{KeyWrite, KeyWritten, Lifetime, Write};
-use crate::types::value::Value;
-use crate::users::User;
 use keyspace::command::Command;
 use keyspace::redis::error::CommandError;
 use keyspace::redis::names;
 use keyspace::redis::reply::Reply;
+use sagedb_protocol::command::ClientWrite;
+use sagedb_protocol::kv::Get;
+use sagedb_protocol::redis::{Argv, Invocation};
+use sagedb_rpc::distance;
+use sagedb_scripts::{Origin, Script, ScriptCache};
+use sagedb_types::deadline::Deadline;
+use sagedb_types::error::Error;
+use sagedb_types::host;
+use sagedb_types::kv::consistency::Consistency;
+use sagedb_types::kv::write::{KeyWrite, KeyWritten, Lifetime, Write};
+use sagedb_types::value::Value;
+use sagedb_users::User;
 use tokio::sync::Semaphore;
 use tokio::time::timeout_at;
+
+use crate::backend::RedisKv;
+use crate::resp::call::LocalCall;
+use crate::resp::commands::Client;
+use crate::store::blocking::blocking;
 
 /// The length of a hash.
 const SHA_BYTES: usize = 40;
@@ -58,7 +58,7 @@ impl<K: RedisKv> Client<K> {
                 Ok(Reply::Array(replies))
             }
             (b"show", [sha]) => {
-                let script = self.find_script(sha).await?.ok_or_else(scripts::no_script)?;
+                let script = self.find_script(sha).await?.ok_or_else(sagedb_scripts::no_script)?;
                 Ok(Reply::Bulk(script.text.clone()))
             }
             (b"flush", [_]) if !call.is(2, "sync") && !call.is(2, "async") => {
@@ -82,10 +82,10 @@ impl<K: RedisKv> Client<K> {
 
     /// `SCRIPT KILL`
     pub(super) fn kill_scripts() -> Result<Reply, CommandError> {
-        if !scripts::is_running() {
+        if !sagedb_scripts::is_running() {
             return Err(CommandError::Refused("NOTBUSY No scripts in execution right now.".into()));
         }
-        scripts::kill();
+        sagedb_scripts::kill();
         Ok(Reply::OK)
     }
 
@@ -101,13 +101,13 @@ impl<K: RedisKv> Client<K> {
         let mut call = Invocation::new(self.context.database, args.clone());
         let has_hash = command.name.starts_with("evalsha");
         if has_hash && args[1].len() != SHA_BYTES {
-            return Err(scripts::no_script());
+            return Err(sagedb_scripts::no_script());
         }
         call.script_arguments()?;
         let script = if has_hash {
-            self.find_script(&args[1]).await?.ok_or_else(scripts::no_script)?
+            self.find_script(&args[1]).await?.ok_or_else(sagedb_scripts::no_script)?
         } else {
-            let known = self.server.node.scripts.lock().find(&scripts::sha1(&args[1]));
+            let known = self.server.node.scripts.lock().find(&sagedb_scripts::sha1(&args[1]));
             match known {
                 Some((script, _)) => script,
                 None => self.compile(&args[1]).await?,
@@ -138,7 +138,7 @@ impl<K: RedisKv> Client<K> {
 
     /// The script with a hash, from the cache or from the cluster.
     async fn find_script(&self, sha: &[u8]) -> Result<Option<Arc<Script>>, CommandError> {
-        let Some(sha) = scripts::parse_sha(sha) else { return Ok(None) };
+        let Some(sha) = sagedb_scripts::parse_sha(sha) else { return Ok(None) };
         let cached = self.server.node.scripts.lock().find(&sha);
         match cached {
             None => {

@@ -14,6 +14,12 @@ use keyspace::encoding::number;
 use keyspace::redis::error::{Abort, CommandError};
 use keyspace::redis::glob::{Pattern, Steps};
 use keyspace::redis::reply::Reply;
+use sagedb_protocol::settings;
+use sagedb_scripts::ScriptHost;
+use sagedb_types::error::Error;
+use sagedb_types::http::settings::SettingChanges;
+use sagedb_users::user::ADMIN_COMMAND;
+use sagedb_users::{User, denials};
 use tokio::task::coop::unconstrained;
 
 use crate::backend::{RedisKv, SlowCommand};
@@ -24,12 +30,6 @@ use crate::resp::commands::Client;
 use crate::resp::commands::pubsub::show_subscriptions;
 use crate::resp::pace::pace;
 use crate::resp::pubsub::check_event_classes;
-use crate::scripts::ScriptHost;
-use crate::settings;
-use crate::types::error::Error;
-use crate::types::http::settings::SettingChanges;
-use crate::users::user::ADMIN_COMMAND;
-use crate::users::{User, denials};
 
 /// How long `CONFIG GET` waits for the newest cluster settings.
 const SETTINGS_TIMEOUT: Duration = Duration::from_secs(2);

@@ -6,17 +6,17 @@ use std::sync::atomic::Ordering::Relaxed;
 use keyspace::command::Access;
 use keyspace::redis::error::CommandError;
 use keyspace::redis::reply::Reply;
+use sagedb_base::limits::{REQUEST_TIMEOUT_DEFAULT, ROUTE_PAUSE_MAX};
+use sagedb_protocol::redis::{RedisClient, Unit, UnitResult};
+use sagedb_types::deadline::Deadline;
+use sagedb_types::error::Error;
+use sagedb_types::key::Key;
+use sagedb_types::kv::consistency::Consistency;
 use tokio::time::sleep;
 
 use crate::backend::{Origin, RedisKv, Reservation, ShardMember};
-use crate::limits::{REQUEST_TIMEOUT_DEFAULT, ROUTE_PAUSE_MAX};
-use crate::protocol::redis::{RedisClient, Unit, UnitResult};
 use crate::resp::commands::Client;
 use crate::resp::session::Execution;
-use crate::types::deadline::Deadline;
-use crate::types::error::Error;
-use crate::types::key::Key;
-use crate::types::kv::consistency::Consistency;
 
 impl<K: RedisKv> Client<K> {
     /// Executes the first unit, and perhaps others. Returns their results, and the memory that is

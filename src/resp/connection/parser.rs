@@ -14,7 +14,7 @@ use keyspace::commands;
 use keyspace::encoding::number::integer;
 use keyspace::redis::error::CommandError;
 
-pub(crate) use crate::protocol::redis::Argv;
+pub(crate) use sagedb_protocol::redis::Argv;
 
 /// The longest line before a string: `*` or `$`, and a number.
 const LINE_BYTES_MAX: usize = 32;

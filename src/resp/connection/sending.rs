@@ -7,15 +7,15 @@ use std::sync::Arc;
 use std::task::{Context, Poll};
 use std::time::Duration;
 
+use keyspace::redis::encoded::Encoded;
+use keyspace::redis::reply::{Protocol, Reply};
+use sagedb_base::limits::SLOW_READER_MAX;
+use sagedb_users::User;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::time::{Instant, timeout, timeout_at};
 
 use crate::backend::ReplyReader;
-use crate::limits::SLOW_READER_MAX;
 use crate::resp::connection::RespSocket;
-use crate::users::User;
-use keyspace::redis::encoded::Encoded;
-use keyspace::redis::reply::{Protocol, Reply};
 
 /// Replies are sent once they have this many bytes.
 const SEND_BYTES: usize = 64 * 1024;

@@ -7,12 +7,12 @@ use std::sync::atomic::Ordering::Relaxed;
 use keyspace::redis::error::CommandError;
 use keyspace::redis::reply::Reply;
 use keyspace::slot::{SLOTS, slot_of};
+use sagedb_scripts::sha1;
+use sagedb_types::ids::Index;
 
 use crate::backend::{RedisKv, ShardMember};
 use crate::resp::call::{LocalCall, map};
 use crate::resp::discovery::{AdvertisedNode, AdvertisedShard, ClientDiscovery, ClientEndpoint};
-use crate::scripts::sha1;
-use crate::types::ids::Index;
 
 impl ClientDiscovery {
     /// `CLUSTER`

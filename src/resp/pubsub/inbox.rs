@@ -6,12 +6,12 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicUsize;
 use std::sync::atomic::Ordering::{AcqRel, Relaxed};
 
+use keyspace::effect::Message;
 use parking_lot::Mutex;
+use sagedb_types::key::Key;
 use tokio::sync::Notify;
 
 use crate::resp::pubsub::EVENTS;
-use crate::types::key::Key;
-use keyspace::effect::Message;
 
 /// The memory for all subscriptions and waiting messages of a process, in bytes.
 pub(super) const BYTES_MAX: usize = 256 * 1024 * 1024;

@@ -6,17 +6,17 @@ use std::ops::Bound;
 use std::sync::Arc;
 
 use bytes::Bytes;
-
-use crate::backend::{Permit, Pool};
-use crate::protocol::selection::NameHash;
-use crate::resp::pubsub::inbox::{Inbox, LocalMessage, MessageSeq};
-use crate::resp::pubsub::{ChannelKind, EVENTS};
-use crate::users::User;
-use crate::users::channels::CHANNEL_BYTES_MAX;
-use crate::watch::Channels;
 use keyspace::effect::Message;
 use keyspace::redis::error::CommandError;
 use keyspace::redis::glob::Pattern;
+use sagedb_protocol::selection::NameHash;
+use sagedb_users::User;
+use sagedb_users::channels::CHANNEL_BYTES_MAX;
+
+use crate::backend::{Permit, Pool};
+use crate::resp::pubsub::inbox::{Inbox, LocalMessage, MessageSeq};
+use crate::resp::pubsub::{ChannelKind, EVENTS};
+use crate::watch::Channels;
 
 /// The most steps that all distinct patterns of a port take together on the longest channel.
 /// `PUBLISH` matches them to count the receivers. One user gets half.

@@ -33,13 +33,13 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicUsize;
 
 use bytes::Bytes;
+use keyspace::effect::Message;
+use keyspace::redis::glob::Steps;
 use parking_lot::Mutex;
+use sagedb_users::channels::EVENTS;
 
 use crate::resp::pubsub::index::SubscriptionIndex;
 use crate::resp::pubsub::relay::Relay;
-use crate::users::channels::EVENTS;
-use keyspace::effect::Message;
-use keyspace::redis::glob::Steps;
 
 pub(super) use self::relay::{RelaySource, check_event_classes};
 pub(super) use self::rights::{check_length, is_visible, may_subscribe};

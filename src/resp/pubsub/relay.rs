@@ -5,24 +5,24 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use keyspace::effect::Message;
+use keyspace::redis::error::CommandError;
+use keyspace::redis::{glob, names};
+use sagedb_base::limits::REQUEST_TIMEOUT_DEFAULT;
+use sagedb_protocol::watch::{Change, Event, Filter, Since};
+use sagedb_rpc::distance;
+use sagedb_types::deadline::Deadline;
+use sagedb_types::error::Error;
+use sagedb_types::ids::GroupId;
 use tokio::sync::{Mutex, mpsc, oneshot};
 use tokio::task::coop::consume_budget;
 use tokio::time::{sleep, timeout, timeout_at};
 
 use crate::backend::{Kv, RedisKv};
-use crate::limits::REQUEST_TIMEOUT_DEFAULT;
-use crate::protocol::watch::{Change, Event, Filter, Since};
 use crate::resp::pubsub::inbox::{Inbox, LocalMessage};
 use crate::resp::pubsub::index::SubscriptionIndex;
 use crate::resp::pubsub::{Broker, ChannelKind, EVENTS};
-use crate::rpc::distance;
-use crate::types::deadline::Deadline;
-use crate::types::error::Error;
-use crate::types::ids::GroupId;
 use crate::watch::{Interest, MessageFeed, Notification, Watch, Watcher};
-use keyspace::effect::Message;
-use keyspace::redis::error::CommandError;
-use keyspace::redis::{glob, names};
 
 /// The classes of keyspace events in Redis. `A` stands for the first ones.
 const CLASSES: [&str; 2] = ["g$lshzxetd", "KEmn"];

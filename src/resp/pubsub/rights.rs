@@ -1,13 +1,13 @@
 //! What a user sees of subscriptions and messages. A subscription to keyspace events gets only
-//! those of the keys that its user may read: see [`channels`](crate::users::channels).
+//! those of the keys that its user may read: see [`channels`](sagedb_users::channels).
 
 use keyspace::redis::error::CommandError;
 use keyspace::redis::glob;
+use sagedb_users::channels::{check_channel, check_message};
+use sagedb_users::{Right, User};
 
 use crate::resp::pubsub::inbox::LocalMessage;
 use crate::resp::pubsub::{ChannelKind, EVENTS};
-use crate::users::channels::{check_channel, check_message};
-use crate::users::{Right, User};
 
 /// Whether the user may have a subscription.
 pub(in crate::resp) fn may_subscribe(user: &User, kind: ChannelKind, name: &[u8]) -> bool {

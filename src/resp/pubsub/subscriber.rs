@@ -9,17 +9,17 @@ use std::sync::atomic::AtomicBool;
 use std::sync::atomic::Ordering::Relaxed;
 
 use bytes::Bytes;
+use keyspace::redis::error::CommandError;
+use keyspace::redis::glob::{Pattern, Steps};
+use keyspace::redis::reply::Reply;
 use parking_lot::Mutex;
+use sagedb_users::User;
 use tokio::task::yield_now;
 
 use crate::backend::{Permit, Pool};
 use crate::resp::pubsub::inbox::{Inbox, LocalMessage, MessageSeq, OVERHEAD_BYTES};
 use crate::resp::pubsub::rights::may_receive;
 use crate::resp::pubsub::{Broker, ChannelKind, EVENTS, RelaySource};
-use crate::users::User;
-use keyspace::redis::error::CommandError;
-use keyspace::redis::glob::{Pattern, Steps};
-use keyspace::redis::reply::Reply;
 
 /// The memory that a pattern with a prefix of its own takes in the index, in bytes.
 const PATTERN_INDEX_BYTES: usize = 1856;

@@ -3,17 +3,17 @@
 use std::sync::atomic::Ordering::Relaxed;
 
 use futures::FutureExt;
+use keyspace::redis::error::CommandError;
+use keyspace::redis::glob::Pattern;
+use keyspace::redis::reply::Reply;
 use proptest::collection::{btree_set, vec};
 use proptest::prelude::*;
+use sagedb_users::channels::check_publish;
+use sagedb_users::{Right, User, UserTable};
 
 use super::inbox::{BYTES_MAX, LocalMessage};
 use super::*;
 use crate::backend::Pool;
-use crate::users::channels::check_publish;
-use crate::users::{Right, User, UserTable};
-use keyspace::redis::error::CommandError;
-use keyspace::redis::glob::Pattern;
-use keyspace::redis::reply::Reply;
 
 fn message(channel: &str, data: &str) -> Message {
     Message { channel: channel.to_owned().into(), data: data.to_owned().into(), is_sharded: false }

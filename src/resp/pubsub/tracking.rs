@@ -14,10 +14,9 @@ use std::sync::atomic::{AtomicBool, AtomicI64, Ordering::Relaxed};
 use bytes::Bytes;
 use keyspace::redis::names;
 use parking_lot::Mutex;
+use sagedb_types::key::Key;
+use sagedb_users::{Right, User};
 use tokio::sync::Notify;
-
-use crate::types::key::Key;
-use crate::users::{Right, User};
 
 /// The most memory of the table of keys, in bytes. Beyond it, keys are invalidated although they
 /// are unchanged.

@@ -4,8 +4,10 @@ use bytes::Bytes;
 use keyspace::command::{Access, Command, Flag, Keys, Run};
 use keyspace::redis::error::CommandError;
 use keyspace::redis::reply::Protocol;
+use sagedb_protocol::redis::{Argv, Invocation, Unit};
+use sagedb_types::error::Error;
+use sagedb_users::commands::AclCommand;
 
-use crate::protocol::redis::{Argv, Invocation, Unit};
 use crate::resp::session::refuse::{Cause, Refusal};
 use crate::resp::session::transaction::Queue;
 use crate::resp::session::{
@@ -13,8 +15,6 @@ use crate::resp::session::{
     Verdict,
 };
 use crate::resp::{errors, reference, unsupported};
-use crate::types::error::Error;
-use crate::users::commands::AclCommand;
 
 /// A valid command during its checks.
 pub(super) struct Admission {

@@ -40,12 +40,10 @@ use bytes::Bytes;
 use keyspace::command::Command;
 use keyspace::redis::error::CommandError;
 use keyspace::redis::reply::{Protocol, Reply};
-
-use crate::backend::LocalShard;
-use crate::protocol::redis::{Argv, Invocation, Unit, UnitResult};
-use crate::types::key::Key;
-use crate::types::kv::consistency::Consistency;
-use crate::users::{Denial, Login, User, UserTable};
+use sagedb_protocol::redis::{Argv, Invocation, Unit, UnitResult};
+use sagedb_types::key::Key;
+use sagedb_types::kv::consistency::Consistency;
+use sagedb_users::{Denial, Login, User, UserTable};
 
 use self::admit::Admission;
 use self::pipelining::Pipelining;
@@ -53,6 +51,7 @@ use self::redirects::Redirects;
 use self::refuse::{Cause, Refusal};
 use self::replies::Replies;
 use self::transaction::{Committing, Queue, Watch};
+use crate::backend::LocalShard;
 
 /// The most memory of a command or transaction, in bytes: half of the budget for all clients.
 pub(super) const COMMAND_BYTES_MAX: usize = 256 * 1024 * 1024;
@@ -122,7 +121,7 @@ pub(super) struct Context {
     pub(super) protocol: Protocol,
     /// Stale after `READONLY`, which only a replica follows.
     pub(super) consistency: Consistency,
-    /// See [`RedisClient::is_importing`](crate::protocol::redis::RedisClient::is_importing).
+    /// See [`RedisClient::is_importing`](sagedb_protocol::redis::RedisClient::is_importing).
     pub(super) is_importing: bool,
 }
 

@@ -19,12 +19,12 @@ use bytes::Bytes;
 use keyspace::command::{Access, Command, Run};
 use keyspace::redis::error::CommandError;
 use keyspace::slot::slot_of;
+use sagedb_base::planted::{self, Bug};
+use sagedb_types::kv::consistency::Consistency;
 
 use crate::backend::LocalShard;
-use crate::planted::{self, Bug};
 use crate::resp::session::refuse::{Cause, Refusal};
 use crate::resp::session::{Check, NodeView, Notice, Session, Verdict};
-use crate::types::kv::consistency::Consistency;
 
 /// The redirections of one connection.
 #[derive(Default)]

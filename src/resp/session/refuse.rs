@@ -3,10 +3,10 @@
 use bytes::Bytes;
 use keyspace::command::{Command, Flag};
 use keyspace::redis::error::CommandError;
+use sagedb_base::planted::{self, Bug};
+use sagedb_types::error::Error;
 
-use crate::planted::{self, Bug};
 use crate::resp::session::{Disconnect, Phase, Session};
-use crate::types::error::Error;
 
 /// Why a command is not executed.
 pub(super) struct Refusal {

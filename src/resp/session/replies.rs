@@ -7,12 +7,12 @@ use keyspace::command::{Access, Command};
 use keyspace::redis::error::CommandError;
 use keyspace::redis::names;
 use keyspace::redis::reply::Reply;
+use sagedb_protocol::redis::{Argv, Unit, UnitResult};
+use sagedb_types::kv::consistency::Consistency;
 
-use crate::protocol::redis::{Argv, Unit, UnitResult};
 use crate::resp::session::{
     Action, Answer, Execution, NodeView, Position, Request, Session, Source,
 };
-use crate::types::kv::consistency::Consistency;
 
 /// The commands that are admitted, and have no reply yet.
 #[derive(Default)]

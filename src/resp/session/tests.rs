@@ -319,7 +319,7 @@ fn unavailable() -> CommandError {
 /// `SAGE_BUG` can plant the bugs that connections have had.
 #[test]
 fn no_sequence_of_commands_and_refusals_executes_a_write_without_its_context() {
-    crate::planted::plant().expect("SAGE_BUG names a planted bug");
+    sagedb_base::planted::plant().expect("SAGE_BUG names a planted bug");
     let alphabet = COMMANDS.map(argv);
     // Each write has its position as its value.
     let tail = ["set k 4", "exec"].map(argv);

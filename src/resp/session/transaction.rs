@@ -8,23 +8,23 @@ use std::sync::Arc;
 use std::{mem, vec};
 
 use bytes::Bytes;
+use keyspace::command::Access;
 use keyspace::command::{Command, Flag, Run};
 use keyspace::redis::args::Args;
 use keyspace::redis::error::{Abort, CommandError};
 use keyspace::redis::names;
 use keyspace::redis::reply::Reply;
+use sagedb_base::limits::REPLY_BYTES_MAX;
+use sagedb_protocol::redis::{Argv, Exec, Invocation, Unit, UnitResult};
+use sagedb_types::key::Key;
+use sagedb_users::User;
 
 use crate::backend::COUNTED_BYTES_MIN;
-use crate::limits::REPLY_BYTES_MAX;
-use crate::protocol::redis::{Argv, Exec, Invocation, Unit, UnitResult};
 use crate::resp::connection::parser::held_bytes;
 use crate::resp::session::refuse::{Cause, Refusal};
 use crate::resp::session::{
     Action, COMMAND_BYTES_MAX, Check, Position, Request, Session, Source, Verdict,
 };
-use crate::types::key::Key;
-use crate::users::User;
-use keyspace::command::Access;
 
 /// The memory charged for a watched key besides its name, in bytes.
 const WATCHED_OVERHEAD_BYTES: usize = 128;

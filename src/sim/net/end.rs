@@ -5,9 +5,9 @@ use std::io;
 use std::pin::Pin;
 use std::task::{Context, Poll};
 
+use sagedb_rpc::{Connecting, Connector, Transport};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
-use crate::rpc::{Connecting, Connector, Transport};
 use crate::sim::net::conn::Packet;
 use crate::sim::net::{Dial, HostAddr, Net, OPENING_ROUND_TRIPS, addr_of};
 

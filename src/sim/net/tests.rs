@@ -2,10 +2,10 @@
 
 use std::sync::Arc;
 
+use sagedb_rpc::Connector;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
 use super::*;
-use crate::rpc::Connector;
 
 /// A connection from host 0 to host 1.
 async fn connected(net: &Net) -> (Box<dyn Transport>, impl Transport + use<>) {

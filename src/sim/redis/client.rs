@@ -10,10 +10,10 @@ use std::time::Duration;
 use futures::future::BoxFuture;
 use keyspace::redis::reply::Reply;
 use parking_lot::Mutex;
+use sagedb_rpc::{Connector, Transport};
 use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 
-use crate::rpc::{Connector, Transport};
 use crate::sim::config::{Limit, SimConfig};
 use crate::sim::net::{self, HostAddr, Net};
 use crate::sim::random::{one_of, percent};

@@ -29,6 +29,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use futures::future::{OptionFuture, join_all};
+use sagedb_types::kv::eviction::MemoryPolicy;
 use tokio::time::{Instant, sleep};
 
 use crate::sim::config::{Evictions, Limit, SimConfig};
@@ -43,7 +44,6 @@ use crate::sim::redis::redelivery::Redelivery;
 use crate::sim::redis::request::{Method, SimOutcome};
 use crate::sim::redis::time::Times;
 use crate::sim::redis::units::Units;
-use crate::types::kv::eviction::MemoryPolicy;
 
 /// The number of clients.
 const CLIENTS: usize = 5;

@@ -359,9 +359,10 @@ impl UnitHistory {
 
 #[cfg(test)]
 mod tests {
+    use sagedb_types::key::Key;
+    use sagedb_types::kv::eviction::MemoryPolicy;
+
     use super::*;
-    use crate::types::key::Key;
-    use crate::types::kv::eviction::MemoryPolicy;
 
     /// The verdict on a unit that removes one string and adds another, which a leader then evicts.
     fn verdict(outcome: SimOutcome, counts: [u64; 2], policy: MemoryPolicy) -> String {

@@ -7,14 +7,14 @@ use keyspace::collections::HashMutation;
 use keyspace::effect::EffectOp;
 use keyspace::event::KeyEvent;
 use keyspace::redis::names;
+use sagedb_base::limits::EXPIRIES_MAX;
+use sagedb_base::planted::{self, Bug};
+use sagedb_protocol::watch::{Change, Event};
+use sagedb_types::clock::{Clock, SystemClock, TimestampMs};
+use sagedb_types::item::Item;
+use sagedb_types::key::Key;
 
-use crate::limits::EXPIRIES_MAX;
-use crate::planted::{self, Bug};
-use crate::protocol::watch::{Change, Event};
 use crate::store::state::State;
-use crate::types::clock::{Clock, SystemClock, TimestampMs};
-use crate::types::item::Item;
-use crate::types::key::Key;
 
 /// Applies one effect of a request at time `ts`.
 pub(super) fn apply(state: &mut State, effect: &Effect, ts: TimestampMs) {

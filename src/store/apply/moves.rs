@@ -1,24 +1,24 @@
-//! Applies the steps of range moves: see [`crate::protocol::moves`].
+//! Applies the steps of range moves: see [`sagedb_protocol::moves`].
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use keyspace::chunk::CorruptChunks;
 use keyspace::effect::Predecessors;
+use sagedb_base::invariant;
+use sagedb_base::limits::{DELETED_KEYS_MAX, GROUPS_MAX, LOOKED_KEYS_MAX};
+use sagedb_base::planted::{self, Bug};
+use sagedb_protocol::command::Refusal;
+use sagedb_protocol::moves::{Copied, HandedOver, Incoming, MoveStep, Moves, Ranges, Taken};
+use sagedb_protocol::watch::KeysMoved;
+use sagedb_types::ids::{GroupId, Index};
+use sagedb_types::item::Item;
+use sagedb_types::key::Key;
+use sagedb_types::ring::hash::HashRange;
+use sagedb_types::ring::ranges::{contains, difference, intersection, union};
 
-use crate::invariant;
-use crate::limits::{DELETED_KEYS_MAX, GROUPS_MAX, LOOKED_KEYS_MAX};
-use crate::planted::{self, Bug};
-use crate::protocol::command::Refusal;
-use crate::protocol::moves::{Copied, HandedOver, Incoming, MoveStep, Moves, Ranges, Taken};
-use crate::protocol::watch::KeysMoved;
 use crate::store::map::Stored;
 use crate::store::state::State;
-use crate::types::ids::{GroupId, Index};
-use crate::types::item::Item;
-use crate::types::key::Key;
-use crate::types::ring::hash::HashRange;
-use crate::types::ring::ranges::{contains, difference, intersection, union};
 
 /// Applies one step, or refuses it and changes nothing.
 pub(super) fn step(state: &mut State, step: &MoveStep) -> Result<(), Refusal> {

@@ -2,11 +2,12 @@
 
 use std::sync::Arc;
 
-use crate::protocol::command::Refusal;
+use sagedb_protocol::command::Refusal;
+use sagedb_types::ids::{ClusterId, GroupId};
+use sagedb_types::ring::partitioner::Partitioner;
+use sagedb_types::ring::topology::{Claim, Topology};
+
 use crate::store::state::State;
-use crate::types::ids::{ClusterId, GroupId};
-use crate::types::ring::partitioner::Partitioner;
-use crate::types::ring::topology::{Claim, Topology};
 
 /// Sets the group's identity and name. Idempotent; a different identity is refused.
 pub(super) fn create_group(state: &mut State, group: GroupId, name: &str) -> Result<(), Refusal> {

@@ -5,14 +5,14 @@ use keyspace::Effect;
 use keyspace::chunk::Chunk;
 use keyspace::effect::EffectOp;
 use keyspace::value::Rope;
+use sagedb_base::limits::EXPIRIES_MAX;
+use sagedb_protocol::command::{Action, Batch};
+use sagedb_protocol::cross_shard::TxnStep;
+use sagedb_protocol::moves::MoveStep;
+use sagedb_types::item::Item;
+use sagedb_types::value::Value;
 
-use crate::limits::EXPIRIES_MAX;
-use crate::protocol::command::{Action, Batch};
-use crate::protocol::cross_shard::TxnStep;
-use crate::protocol::moves::MoveStep;
 use crate::store::state::State;
-use crate::types::item::Item;
-use crate::types::value::Value;
 
 /// More work than this moves to another thread, so that it delays neither readers nor heartbeats.
 pub(crate) const INLINE_WORK_MAX: usize = 16 * 1024;
@@ -85,9 +85,10 @@ fn of_effects(state: &State, effects: &[Effect]) -> usize {
 
 #[cfg(test)]
 mod tests {
+    use sagedb_types::key::Key;
+
     use super::*;
     use crate::store::testing::put;
-    use crate::types::key::Key;
 
     #[test]
     fn few_short_splices_of_a_long_string_are_little_work() {

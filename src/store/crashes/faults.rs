@@ -6,13 +6,14 @@
 use std::io::ErrorKind;
 use std::path::Path;
 
+use sagedb_types::ids::{Index, Term, Vote};
+
 use crate::store::crashes::history::{NODE, SNAPSHOTS, Store, entry, try_open};
 use crate::store::crashes::on_one_thread;
 use crate::store::disk::Disk as _;
 use crate::store::disk::media::{CrashLoss, DiskStep, Media};
 use crate::store::disk::simulated::{Fault, Simulated};
 use crate::store::state::State;
-use crate::types::ids::{Index, Term, Vote};
 
 /// Enough for three segments.
 const ENTRIES: Index = 24;

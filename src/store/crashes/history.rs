@@ -5,9 +5,12 @@ use std::path::Path;
 use std::sync::{Arc, Mutex};
 
 use proptest::prelude::*;
+use sagedb_protocol::log::Entry;
+use sagedb_types::ids::{Index, LogId, NodeId, Term, Vote};
+use sagedb_types::key::Key;
+use sagedb_types::value::Value;
 use tokio::sync::oneshot;
 
-use crate::protocol::log::Entry;
 use crate::store::apply::apply;
 use crate::store::disk::Disk;
 use crate::store::disk::media::{DiskStep, Media};
@@ -16,9 +19,6 @@ use crate::store::snapshot::Snapshots;
 use crate::store::state::State;
 use crate::store::testing::{self, commit, put};
 use crate::store::wal::{Wal, WalOptions};
-use crate::types::ids::{Index, LogId, NodeId, Term, Vote};
-use crate::types::key::Key;
-use crate::types::value::Value;
 
 pub(super) const NODE: NodeId = NodeId(0xa);
 pub(super) const SNAPSHOTS: &str = "/snapshot";

@@ -22,13 +22,13 @@ use std::rc::Rc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Instant;
 
+use sagedb_types::host::{self, Host};
+use sagedb_types::ids::Index;
 use tokio::runtime::Builder;
 
 use crate::store::crashes::history::{CrashHistory, Promise, StoreOp, StoreRun, try_open};
 use crate::store::disk::media::{CrashLoss, Media};
 use crate::store::disk::simulated::Simulated;
-use crate::types::host::{self, Host};
-use crate::types::ids::Index;
 
 /// All kinds of losses, with this many random ones.
 pub(in crate::store) fn losses(random: u64) -> Vec<CrashLoss> {

@@ -8,6 +8,7 @@ use std::ops::Range;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use sagedb_types::ids::{GroupId, Index, LogId, NodeId, Vote};
 use serde::Serialize;
 
 use crate::store::datadir::meta::{Meta, StoredIdentity};
@@ -16,7 +17,6 @@ use crate::store::datadir::{self, DataDirError, new_data};
 use crate::store::disk::Real;
 use crate::store::snapshot::{self, Inspected, SnapshotError};
 use crate::store::wal::{ReadLog, WalError};
-use crate::types::ids::{GroupId, Index, LogId, NodeId, Vote};
 
 /// Why a data directory can't be checked.
 #[derive(Debug, thiserror::Error)]

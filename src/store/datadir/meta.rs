@@ -11,12 +11,13 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::thread;
 
-use crate::limits::META_CORRUPT_MAX;
-use crate::panics::contain;
+use sagedb_base::limits::META_CORRUPT_MAX;
+use sagedb_base::panics::contain;
+use sagedb_types::ids::{GroupId, NodeId};
+
 use crate::store::datadir;
 use crate::store::disk::{Disk as _, Real, at};
 use crate::store::small_file::{seal, unseal};
-use crate::types::ids::{GroupId, NodeId};
 
 /// The cache of a replica's metadata, in bytes.
 const META_CACHE_BYTES: u64 = 1024 * 1024;

@@ -17,11 +17,12 @@ use std::fs::{self, File, OpenOptions, TryLockError};
 use std::io::{self, Write};
 use std::path::{Path, PathBuf};
 
-use crate::limits::{DATA_CORRUPT_MAX, META_CORRUPT_MAX};
+use sagedb_base::limits::{DATA_CORRUPT_MAX, META_CORRUPT_MAX};
+use sagedb_types::clock::TimestampMs;
+
 use crate::store::datadir::held::LockedDisk;
 use crate::store::disk::{self, Disk as _, Real, at};
 use crate::store::small_file;
-use crate::types::clock::TimestampMs;
 
 /// The longest reason for a quarantine that is read from disk, in bytes.
 const QUARANTINED_NOTE_BYTES_MAX: u64 = 4 * 1024;

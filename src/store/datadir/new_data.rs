@@ -9,7 +9,9 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use crate::limits::WAL_SEGMENT_BYTES_DEFAULT;
+use sagedb_base::limits::WAL_SEGMENT_BYTES_DEFAULT;
+use sagedb_types::ids::{GroupId, NodeId, Vote};
+
 use crate::store::blocking::blocking;
 use crate::store::datadir::DataDirError;
 use crate::store::datadir::meta::Meta;
@@ -17,7 +19,6 @@ use crate::store::disk::{self, Real, at};
 use crate::store::snapshot::Snapshots;
 use crate::store::state::State;
 use crate::store::wal::{Wal, WalOptions};
-use crate::types::ids::{GroupId, NodeId, Vote};
 
 const UNFINISHED: &str = "new-data.tmp";
 const COMPLETE: &str = "new-data";

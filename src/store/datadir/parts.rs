@@ -1,9 +1,10 @@
 //! Decides whether the parts of a data directory are complete and belong to one replica. A start
 //! and `sage check` use the same rules.
 
+use sagedb_types::ids::{GroupId, Index, LogId, NodeId};
+
 use crate::store::datadir::meta::StoredIdentity;
 use crate::store::wal::ReadLog;
-use crate::types::ids::{GroupId, Index, LogId, NodeId};
 
 /// Why a replica can't start, although each part can be read.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]

@@ -7,11 +7,12 @@
 
 use std::path::{Path, PathBuf};
 
-use crate::limits::{REJOIN_WINDOW, REJOINS_MAX};
+use sagedb_base::limits::{REJOIN_WINDOW, REJOINS_MAX};
+use sagedb_types::clock::TimestampMs;
+
 use crate::store::datadir::DataDirError;
 use crate::store::disk::Real;
 use crate::store::small_file;
-use crate::types::clock::TimestampMs;
 
 /// The longest file of rejoin times that is read, in bytes.
 const REJOINED_BYTES_MAX: u64 = 4 * 1024;

@@ -10,6 +10,8 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use sagedb_types::ids::{Index, NodeId};
+
 use crate::store::apply::apply;
 use crate::store::datadir::check::{CheckError, CheckReport, LogReport, check};
 use crate::store::datadir::{DataDir, DataDirError, new_data};
@@ -17,7 +19,6 @@ use crate::store::disk::Real;
 use crate::store::snapshot::Snapshots;
 use crate::store::state::State;
 use crate::store::wal::ReadLog;
-use crate::types::ids::{Index, NodeId};
 
 /// Why a data directory was not repaired.
 #[derive(Debug, thiserror::Error)]

@@ -8,21 +8,21 @@
 use std::time::Duration;
 
 use imbl::{OrdMap, OrdSet};
-use xxhash_rust::xxh3::xxh3_64;
-
-use super::Remembered;
-use crate::invariant;
-use crate::limits::{
+use sagedb_base::invariant;
+use sagedb_base::limits::{
     IDEMPOTENCY_KEPT, IDEMPOTENCY_KEPT_MIN, IDEMPOTENCY_KEYS_MAX, IDEMPOTENCY_KEYS_SPARED,
     MOVED_ITEMS_MAX, TXN_KEYS_MAX,
 };
-use crate::protocol::command::{ClientWrite, Outcome};
-use crate::protocol::moves::{KeyedWrite, KeyedWriteId};
+use sagedb_protocol::command::{ClientWrite, Outcome};
+use sagedb_protocol::moves::{KeyedWrite, KeyedWriteId};
+use sagedb_types::clock::TimestampMs;
+use sagedb_types::codec;
+use sagedb_types::error::Decline;
+use sagedb_types::kv::write_id::IdempotencyKey;
+use xxhash_rust::xxh3::xxh3_64;
+
+use super::Remembered;
 use crate::store::digest::{HashSum, hash_of};
-use crate::types::clock::TimestampMs;
-use crate::types::codec;
-use crate::types::error::Decline;
-use crate::types::kv::write_id::IdempotencyKey;
 
 /// The most expired idempotency keys that one write removes. It is more than one, so that their
 /// number shrinks.

@@ -12,25 +12,26 @@ pub(in crate::store) mod sessions;
 mod tests;
 
 use imbl::OrdMap;
-use serde::{Deserialize, Serialize};
-
-use crate::invariant;
-use crate::limits::{
+use sagedb_base::invariant;
+use sagedb_base::limits::{
     KEY_ANSWER_BYTES_MAX, REMEMBERED_OVERHEAD_BYTES, SESSION_ANSWER_BYTES_MAX,
     TXN_ANSWERS_BYTES_MAX,
 };
-use crate::planted::{self, Bug};
-use crate::protocol::command::{ClientWrite, Outcome};
-use crate::protocol::moves::{KeyedWrite, KeyedWriteId};
-use crate::protocol::output::{Applied, Output};
+use sagedb_base::planted::{self, Bug};
+use sagedb_protocol::command::{ClientWrite, Outcome};
+use sagedb_protocol::moves::{KeyedWrite, KeyedWriteId};
+use sagedb_protocol::output::{Applied, Output};
+use serde::{Deserialize, Serialize};
+
 use crate::store::dedup::keys::IdempotencyKeys;
 pub(crate) use crate::store::dedup::keys::hash_of_write;
+use sagedb_types::clock::TimestampMs;
+use sagedb_types::error::Decline;
+use sagedb_types::ids::{Index, SessionId};
+use sagedb_types::kv::write_id::{IdempotencyKey, SessionWriteId};
+use sagedb_types::ring::partitioner::Partitioner;
+
 use crate::store::dedup::sessions::Sessions;
-use crate::types::clock::TimestampMs;
-use crate::types::error::Decline;
-use crate::types::ids::{Index, SessionId};
-use crate::types::kv::write_id::{IdempotencyKey, SessionWriteId};
-use crate::types::ring::partitioner::Partitioner;
 
 /// The results that a group remembers.
 #[derive(Clone, PartialEq, Debug, Default)]

@@ -9,17 +9,17 @@
 //! the write's outcome as unknown and moved on, so the write must no longer take effect.
 
 use imbl::OrdMap;
+use sagedb_base::invariant;
+use sagedb_base::limits::{SESSION_IDLE_MAX, SESSION_SLOTS_MAX, SESSIONS_MAX};
+use sagedb_protocol::command::Outcome;
+use sagedb_protocol::output::Applied;
+use sagedb_types::clock::TimestampMs;
+use sagedb_types::error::Decline;
+use sagedb_types::ids::{Index, SessionId};
+use sagedb_types::kv::write_id::SessionWriteId;
 
 use super::Remembered;
-use crate::invariant;
-use crate::limits::{SESSION_IDLE_MAX, SESSION_SLOTS_MAX, SESSIONS_MAX};
-use crate::protocol::command::Outcome;
-use crate::protocol::output::Applied;
 use crate::store::digest::{HashSum, hash_of};
-use crate::types::clock::TimestampMs;
-use crate::types::error::Decline;
-use crate::types::ids::{Index, SessionId};
-use crate::types::kv::write_id::SessionWriteId;
 
 const MINUTE_MS: u64 = 60_000;
 

@@ -1,16 +1,17 @@
 //! The number of results that a group remembers is bounded.
 
-use super::*;
-use crate::limits::{
+use sagedb_base::limits::{
     IDEMPOTENCY_KEPT, IDEMPOTENCY_KEPT_MIN, IDEMPOTENCY_KEYS_MAX, IDEMPOTENCY_KEYS_SPARED,
     MOVED_ITEMS_MAX, SESSION_IDLE_MAX, SESSION_SLOTS_MAX, SESSIONS_MAX,
 };
-use crate::protocol::output::Output;
-use crate::types::error::Decline;
-use crate::types::key::Key;
-use crate::types::kv::write::{Condition, KeyWrite, KeyWritten, Lifetime, Write};
-use crate::types::ring::hash::Token;
-use crate::types::value::Value;
+use sagedb_protocol::output::Output;
+use sagedb_types::error::Decline;
+use sagedb_types::key::Key;
+use sagedb_types::kv::write::{Condition, KeyWrite, KeyWritten, Lifetime, Write};
+use sagedb_types::ring::hash::Token;
+use sagedb_types::value::Value;
+
+use super::*;
 
 fn applied(index: u64) -> Applied {
     let written =

@@ -8,10 +8,9 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::mem;
 
+use sagedb_protocol::watch::{Change, ChangePosition};
+use sagedb_types::ids::Index;
 use serde::{Deserialize, Serialize};
-
-use crate::protocol::watch::{Change, ChangePosition};
-use crate::types::ids::Index;
 
 /// A larger value or message is kept apart from its event, in bytes.
 const INLINE_BYTES_MAX: usize = 256;

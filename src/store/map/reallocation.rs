@@ -5,9 +5,9 @@ use std::ops::Bound::{self, Excluded, Unbounded};
 use std::sync::{Arc, Weak};
 
 use keyspace::tree::Sweep;
+use sagedb_types::key::Key;
 
 use super::{Map, key_of};
-use crate::types::key::Key;
 
 /// One pass over a map: first its trees, then its large items.
 #[derive(Debug, Default)]
@@ -56,10 +56,10 @@ impl Reallocation {
 #[cfg(test)]
 mod tests {
     use keyspace::collections::{Collection, Kind};
+    use sagedb_types::item::Item;
+    use sagedb_types::value::Value;
 
     use super::*;
-    use crate::types::item::Item;
-    use crate::types::value::Value;
 
     fn addresses(map: &Map) -> Vec<*const u8> {
         let mut addresses: Vec<_> = map.records.iter().map(|it| it.name.as_ptr()).collect();

@@ -8,21 +8,21 @@ use std::io;
 use std::sync::Arc;
 
 use keyspace::effect::Predecessors;
+use sagedb_base::documents::Document;
+use sagedb_base::limits::{SNAPSHOT_HEADER_BYTES_MAX, VERSION_MAX};
+use sagedb_protocol::command::BatchId;
+use sagedb_protocol::log::StoredMembership;
+use sagedb_protocol::moves::Moves;
+use sagedb_protocol::versions;
+use sagedb_types::clock::TimestampMs;
+use sagedb_types::codec;
+use sagedb_types::ids::{GroupId, LogId};
+use sagedb_types::item::Version;
+use sagedb_types::ring::topology::Claim;
 use serde::{Deserialize, Serialize};
 
-use crate::documents::Document;
-use crate::limits::{SNAPSHOT_HEADER_BYTES_MAX, VERSION_MAX};
-use crate::protocol::command::BatchId;
-use crate::protocol::log::StoredMembership;
-use crate::protocol::moves::Moves;
-use crate::protocol::versions;
 use crate::store::floors::Floors;
 use crate::store::state::State;
-use crate::types::clock::TimestampMs;
-use crate::types::codec;
-use crate::types::ids::{GroupId, LogId};
-use crate::types::item::Version;
-use crate::types::ring::topology::Claim;
 
 const MAGIC: [u8; 8] = *b"SAGESNAP";
 const FORMAT_VERSION: u16 = 3;
@@ -68,7 +68,7 @@ impl RunningChecksum {
     }
 
     pub(super) fn matches(self, stored: [u8; CHECKSUM_BYTES]) -> bool {
-        crate::protocol::is_intact(u32::from_le_bytes(stored), self.0)
+        sagedb_protocol::is_intact(u32::from_le_bytes(stored), self.0)
     }
 }
 

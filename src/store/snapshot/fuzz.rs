@@ -1,6 +1,7 @@
 //! The fuzz target for snapshot files.
 
-use crate::protocol::fuzz::{AllocationGuard, Decoded, allowed, round_trip};
+use sagedb_protocol::fuzz::{AllocationGuard, Decoded, allowed, round_trip};
+
 use crate::store::snapshot::{read, write};
 use crate::store::state::State;
 
@@ -28,8 +29,7 @@ fn encode(state: &State) -> Vec<u8> {
 #[cfg(test)]
 pub(crate) fn snapshot_seeds() -> Vec<Vec<u8>> {
     use proptest::strategy::{Strategy, ValueTree};
-
-    use crate::protocol::moves::Moves;
+    use sagedb_protocol::moves::Moves;
 
     let mut runner = proptest::test_runner::TestRunner::deterministic();
     let mut states: Vec<State> = (0..4)

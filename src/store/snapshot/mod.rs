@@ -27,14 +27,15 @@ use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock, RwLockReadGuard};
 
+use sagedb_protocol::log::StoredMembership;
+use sagedb_types::host;
+use sagedb_types::ids::{Index, LogId, Term};
+
 use crate::metrics::{Histogram, durations};
-use crate::protocol::log::StoredMembership;
 use crate::store::disk::{self, Disk, FileStream, OpenFile, OpenMode};
 use crate::store::snapshot::format::ReadError;
 use crate::store::snapshot::temp_file::TempFile;
 use crate::store::state::State;
-use crate::types::host;
-use crate::types::ids::{Index, LogId, Term};
 
 pub use crate::store::snapshot::format::Header;
 pub use crate::store::snapshot::inspect::{Inspected, inspect, show};

@@ -5,9 +5,12 @@
 use std::io::Read;
 
 use keyspace::chunk::Chunk;
+use sagedb_base::limits::{SNAPSHOT_BLOCK_BYTES_MAX, VERSION_MAX};
+use sagedb_types::codec::DecodeError;
+use sagedb_types::item::ItemHeader;
+use sagedb_types::key::Key;
 use serde::de::DeserializeOwned;
 
-use crate::limits::{SNAPSHOT_BLOCK_BYTES_MAX, VERSION_MAX};
 use crate::store::dedup::Remembered;
 use crate::store::map::MapBuilder;
 use crate::store::open_txns::OpenTxn;
@@ -16,9 +19,6 @@ use crate::store::snapshot::format::{
     BLOCK_HEAD_BYTES, CHECKSUM_BYTES, Header, PREFIX_BYTES, ReadError, RunningChecksum,
 };
 use crate::store::state::State;
-use crate::types::codec::DecodeError;
-use crate::types::item::ItemHeader;
-use crate::types::key::Key;
 
 /// Reads the header of a file of `len` bytes. The rest of the file remains unchecked.
 pub(crate) fn read_header(file: impl Read, len: u64) -> Result<Header, ReadError> {

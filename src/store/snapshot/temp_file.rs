@@ -8,9 +8,10 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 
+use sagedb_types::host;
+
 use crate::store::disk::{self, FileStream, OpenFile, OpenMode};
 use crate::store::snapshot::SnapshotDir;
-use crate::types::host;
 
 /// A snapshot file is synced after each this many bytes, so that the log's syncs never wait behind
 /// a whole snapshot.

@@ -3,13 +3,13 @@
 use std::io::{self, Write};
 
 use keyspace::chunk::Chunks;
+use sagedb_base::limits::{SNAPSHOT_BLOCK_BYTES, SNAPSHOT_BLOCK_BYTES_MAX};
+use sagedb_types::codec;
 use serde::Serialize;
 
-use crate::limits::{SNAPSHOT_BLOCK_BYTES, SNAPSHOT_BLOCK_BYTES_MAX};
 use crate::store::snapshot::codec::pack;
 use crate::store::snapshot::format::{BLOCK_HEAD_BYTES, Header, RunningChecksum};
 use crate::store::state::State;
-use crate::types::codec;
 
 /// Writes all of `state` to `out`. The caller syncs.
 pub(crate) fn write_state(state: &State, out: impl Write) -> io::Result<()> {

@@ -5,7 +5,7 @@
 
 use std::collections::VecDeque;
 
-use crate::types::ids::Index;
+use sagedb_types::ids::Index;
 
 /// The position of a batch.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]

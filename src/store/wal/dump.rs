@@ -1,11 +1,11 @@
 //! Shows the content of one segment file, even if it is corrupt.
 
+use sagedb_types::ids::NodeId;
 use serde::Serialize;
 
 use crate::store::wal::segments::format::{
     HeaderError, SEGMENT_START, SegmentHeader, WalRecord, WalRecords, batch_at, find_batches,
 };
-use crate::types::ids::NodeId;
 
 /// A part of a segment file.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize)]

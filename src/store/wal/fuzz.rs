@@ -2,13 +2,14 @@
 
 use std::path::Path;
 
-use crate::protocol::fuzz::{AllocationGuard, Decoded, allowed, round_trip};
-use crate::protocol::log::Entry;
+use sagedb_protocol::fuzz::{AllocationGuard, Decoded, allowed, round_trip};
+use sagedb_protocol::log::Entry;
+use sagedb_types::ids::{LogId, NodeId, Vote};
+
 use crate::store::wal::recovery::Recovery;
 use crate::store::wal::segments::format::{
     BatchBuilder, HEADER_BYTES, SEGMENT_START, SegmentHeader, WalRecord,
 };
-use crate::types::ids::{LogId, NodeId, Vote};
 
 #[derive(PartialEq, Debug, Default)]
 struct DecodedLog {

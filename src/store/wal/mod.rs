@@ -38,17 +38,17 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use sagedb_base::limits::WAL_RECORD_BYTES_MAX;
+use sagedb_base::planted::{self, Bug};
+use sagedb_protocol::log::Entry;
+use sagedb_types::ids::{Index, LogId, NodeId, Vote};
 use tokio::sync::oneshot;
 
-use crate::limits::WAL_RECORD_BYTES_MAX;
 use crate::metrics::Measured;
-use crate::planted::{self, Bug};
-use crate::protocol::log::Entry;
 use crate::store::disk::Disk;
 use crate::store::wal::segments::format::RECORD_HEADER_BYTES;
 use crate::store::wal::shared_state::{IndexChange, LogState, SharedWal, WalRequest};
 use crate::store::wal::view::index_after;
-use crate::types::ids::{Index, LogId, NodeId, Vote};
 
 pub use crate::store::wal::dump::{SegmentPiece, SegmentPieces};
 pub use crate::store::wal::open::ReadLog;
@@ -75,7 +75,7 @@ pub struct WalOptions {
     /// The node that writes the log. A log of another node is refused.
     pub node: NodeId,
     /// The size of a segment, in bytes; usually
-    /// [`crate::limits::WAL_SEGMENT_BYTES_DEFAULT`].
+    /// [`sagedb_base::limits::WAL_SEGMENT_BYTES_DEFAULT`].
     pub segment_bytes: u64,
 }
 

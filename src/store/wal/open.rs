@@ -8,10 +8,11 @@ use std::ops::Range;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use sagedb_base::limits::WAL_SEGMENT_BYTES_MAX;
+use sagedb_protocol::log::StoredMembership;
+use sagedb_types::ids::{GroupId, Index, NodeId, Vote};
 use tracing::{info, warn};
 
-use crate::limits::WAL_SEGMENT_BYTES_MAX;
-use crate::protocol::log::StoredMembership;
 use crate::store::disk::{self, Disk, FileStream, OpenMode};
 use crate::store::wal::batch_index::BatchPosition;
 use crate::store::wal::dump::{SegmentPiece, SegmentPieces};
@@ -23,7 +24,6 @@ use crate::store::wal::shared_state::{SharedWal, StoredSegment};
 use crate::store::wal::view::LogView;
 use crate::store::wal::writer::WalWriter;
 use crate::store::wal::{WAL_CACHE_BYTES_MAX, Wal, WalOptions};
-use crate::types::ids::{GroupId, Index, NodeId, Vote};
 
 /// The content of a log on disk, up to the corruption if there is any.
 #[derive(Debug)]

@@ -7,13 +7,14 @@ use std::io;
 use std::ops::Range;
 use std::sync::Arc;
 
-use crate::protocol::log::Entry;
+use sagedb_protocol::log::Entry;
+use sagedb_types::ids::Index;
+
 use crate::store::blocking::blocking;
 use crate::store::wal::batch_index::BatchPosition;
 use crate::store::wal::segments::format::{SegmentHeader, WalRecords, batch_at, entries};
 use crate::store::wal::segments::{START, Segment};
 use crate::store::wal::shared_state::{SharedWal, StoredSegment};
-use crate::types::ids::Index;
 
 /// The most batches that one lookup in the log's index returns.
 const WAL_LOOKUP_BATCHES_MAX: usize = 1024;

@@ -12,9 +12,11 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use crate::limits::COUNTER_MAX;
-use crate::protocol::command::{Action, RaftCommand};
-use crate::protocol::log::{Entry, Payload, StoredMembership};
+use sagedb_base::limits::COUNTER_MAX;
+use sagedb_protocol::command::{Action, RaftCommand};
+use sagedb_protocol::log::{Entry, Payload, StoredMembership};
+use sagedb_types::ids::{GroupId, LogId, NodeId};
+
 use crate::store::wal::batch_index::{BatchIndex, BatchPosition};
 use crate::store::wal::segments;
 use crate::store::wal::segments::format::{
@@ -22,7 +24,6 @@ use crate::store::wal::segments::format::{
     batch_at, find_batches,
 };
 use crate::store::wal::view::{LogView, index_after};
-use crate::types::ids::{GroupId, LogId, NodeId};
 
 /// Why a log can't be opened.
 #[derive(Debug, thiserror::Error)]

@@ -11,10 +11,12 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
+use sagedb_base::limits::WAL_QUEUE_BYTES_MAX;
+use sagedb_base::planted::{self, Bug};
+use sagedb_types::host;
+use sagedb_types::ids::{Index, LogId};
 use tokio::sync::{Notify, Semaphore, watch};
 
-use crate::limits::WAL_QUEUE_BYTES_MAX;
-use crate::planted::{self, Bug};
 use crate::store::wal::Done;
 use crate::store::wal::batch_index::{BatchIndex, BatchPosition};
 use crate::store::wal::metrics::WalMetrics;
@@ -22,8 +24,6 @@ use crate::store::wal::segments::Segment;
 use crate::store::wal::segments::format::WalRecord;
 use crate::store::wal::sync_latency::SyncLatency;
 use crate::store::wal::view::LogView;
-use crate::types::host;
-use crate::types::ids::{Index, LogId};
 
 /// The most requests that wait to be written.
 const WAL_QUEUE_REQUESTS_MAX: usize = 4096;

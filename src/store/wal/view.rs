@@ -8,9 +8,8 @@ use std::collections::VecDeque;
 use std::ops::Range;
 
 use bytes::Bytes;
-
-use crate::protocol::log::Entry;
-use crate::types::ids::{Index, LogId, Vote};
+use sagedb_protocol::log::Entry;
+use sagedb_types::ids::{Index, LogId, Vote};
 
 /// An entry in memory.
 #[derive(Debug)]

@@ -13,9 +13,10 @@ use std::sync::mpsc::Receiver;
 use std::thread;
 
 use bytes::Bytes;
+use sagedb_base::limits::WAL_BATCH_BYTES;
+use sagedb_base::planted::{self, Bug};
+use sagedb_types::host;
 
-use crate::limits::WAL_BATCH_BYTES;
-use crate::planted::{self, Bug};
 use crate::store::blocking::start;
 use crate::store::disk;
 use crate::store::wal::batch_index::BatchPosition;
@@ -26,7 +27,6 @@ use crate::store::wal::segments::{Fill, START, Segment};
 use crate::store::wal::shared_state::{IndexChange, SharedWal, StoredSegment, WalRequest};
 use crate::store::wal::sync_latency::SyncLatency;
 use crate::store::wal::{Done, WalOptions};
-use crate::types::host;
 
 /// From this mean size of a batch on, filling a segment with zeros costs more than it saves in the
 /// syncs. In bytes.

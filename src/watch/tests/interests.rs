@@ -2,9 +2,9 @@
 
 use keyspace::effect::Message;
 use keyspace::redis::names;
+use sagedb_protocol::selection::NameHash;
 
 use super::*;
-use crate::protocol::selection::NameHash;
 use crate::store::history::ChangeHistory;
 
 /// The time that a request or a reply takes.

@@ -7,17 +7,17 @@ use std::time::Duration;
 
 use proptest::collection::vec;
 use proptest::prelude::*;
+use sagedb_base::limits::{WATCH_LINGER, WATCH_TAIL_BYTES_MAX};
+use sagedb_protocol::moves::Ranges;
+use sagedb_protocol::watch::{Change, Event, Filter, HistoryEvent, KeysMoved};
+use sagedb_types::ids::Index;
+use sagedb_types::key::Key;
+use sagedb_types::ring::hash::{HashRange, Token};
+use sagedb_types::ring::partitioner::Partitioner;
+use sagedb_types::value::Value;
 use tokio::time::{Instant, sleep};
 
 use super::*;
-use crate::limits::{WATCH_LINGER, WATCH_TAIL_BYTES_MAX};
-use crate::protocol::moves::Ranges;
-use crate::protocol::watch::{Change, Event, Filter, HistoryEvent, KeysMoved};
-use crate::types::ids::Index;
-use crate::types::key::Key;
-use crate::types::ring::hash::{HashRange, Token};
-use crate::types::ring::partitioner::Partitioner;
-use crate::types::value::Value;
 use crate::watch::tail::matches;
 
 /// The versions of group 1 start here, so that a version identifies its change.

@@ -1,7 +1,7 @@
 //! Leaders stay where they are, unless zones or balance move them. Clients switch once per failure.
 
 use rustix::process::Signal;
-use sagedb::types::http::{ClusterBody, GroupBody, Role};
+use sagedb_types::http::{ClusterBody, GroupBody, Role};
 
 use crate::cluster::nodes::{node, nodes};
 use crate::common::command::stop;

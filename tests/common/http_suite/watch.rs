@@ -1,11 +1,10 @@
 //! `GET /watch`: changes as server-sent events.
 
-use sagedb::client::http;
+use sagedb_client::http;
 use serde_json::{Value as Json, json};
 
-use crate::common::until::in_time;
-
 use super::{BYTES, JSON, Subject, assert_refused};
+use crate::common::until::in_time;
 
 pub(super) async fn check(subject: &Subject) {
     a_watch_streams_changes(subject).await;

@@ -12,7 +12,7 @@ use rand::RngExt;
 use rand::rngs::SmallRng;
 use rand::seq::IndexedRandom;
 use redis::{Connection, Value, cmd, pipe};
-use sagedb::types::clock::{Clock, SystemClock};
+use sagedb_types::clock::{Clock, SystemClock};
 
 use super::syntax::{self, Syntax, Term};
 

@@ -14,7 +14,7 @@ use futures::future::join_all;
 use rand::rngs::SmallRng;
 use rand::{RngExt, SeedableRng};
 use redis::cmd;
-use sagedb::types::clock::{Clock, SystemClock};
+use sagedb_types::clock::{Clock, SystemClock};
 use tokio::process::Command;
 
 use self::history::{Family, pick};

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use keyspace::redis::names::DATABASES;
 use redis::{Commands, Connection, FromRedisValue, Value, cmd};
-use sagedb::types::clock::{Clock, SystemClock};
+use sagedb_types::clock::{Clock, SystemClock};
 
 use crate::common::world::redis;
 

@@ -15,8 +15,6 @@ mod trimming;
 pub use self::reading::claimed_after_ms;
 use crate::command::{Command, Keys};
 
-/// The key follows a subcommand.
-
 pub(super) const COMMANDS: &[Command] = &[
     Command::write("xack", -4, Keys::FIRST, groups::xack),
     Command::write("xackdel", -6, Keys::FIRST, deleting::xackdel),

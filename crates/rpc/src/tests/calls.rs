@@ -5,10 +5,10 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures::StreamExt;
-use sagedb_common::limits::{
+use sagedb_base::limits::{
     CALL_BYTES_IN_FLIGHT_MAX, CALLS_IN_FLIGHT_MAX, DRAIN_TIMEOUT, LINGER_MAX, SILENCE_MAX,
 };
-use sagedb_common::protocol::peer::{Lane, Response};
+use sagedb_protocol::peer::{Lane, Response};
 use sagedb_types::codec;
 use tokio::net::{TcpListener, TcpStream};
 use tokio::runtime::Handle;

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
-use sagedb_common::protocol::peer::{Lane, Response};
+use sagedb_protocol::peer::{Lane, Response};
 use sagedb_types::codec;
 use tokio::io::DuplexStream;
 use tokio::time::timeout;

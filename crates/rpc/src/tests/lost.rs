@@ -6,8 +6,8 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use sagedb_common::limits::{CONNECT_TIMEOUT, KEEP_ALIVE_INTERVAL, SILENCE_MAX, STALL_TIMEOUT};
-use sagedb_common::protocol::peer::Lane;
+use sagedb_base::limits::{CONNECT_TIMEOUT, KEEP_ALIVE_INTERVAL, SILENCE_MAX, STALL_TIMEOUT};
+use sagedb_protocol::peer::Lane;
 use sagedb_types::codec;
 use sagedb_types::deadline::Deadline;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};

@@ -4,9 +4,9 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use proptest::prelude::*;
-use sagedb_common::limits::CONNECT_TIMEOUT;
-use sagedb_common::protocol::peer::{Hello, Lane, Versions, Welcome};
-use sagedb_common::protocol::versions;
+use sagedb_base::limits::CONNECT_TIMEOUT;
+use sagedb_protocol::peer::{Hello, Lane, Versions, Welcome};
+use sagedb_protocol::versions;
 use sagedb_types::codec;
 use tokio::io::AsyncWriteExt;
 use tokio::time::timeout;

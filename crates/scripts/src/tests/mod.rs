@@ -11,7 +11,7 @@ use keyspace::redis::budget::Budget;
 use keyspace::redis::error::{Abort, CommandError};
 use keyspace::redis::reply::{Protocol, Reply};
 use keyspace::{Base, Context, Keyspace, Permission, TimestampMs, WriteSet};
-use sagedb_common::protocol::redis::Invocation;
+use sagedb_protocol::redis::Invocation;
 use sagedb_types::item::{Expiry, Item, Version};
 use sagedb_types::key::Key;
 use sagedb_types::kv::scan::Span;

@@ -3,6 +3,13 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use sagedb_base::limits::REQUEST_TIMEOUT_DEFAULT;
+use sagedb_base::logs::Waiting;
+use sagedb_types::deadline::Deadline;
+use sagedb_types::host;
+use sagedb_types::ids::ClusterId;
+use sagedb_types::ring::partitioner::Partitioner;
+use sagedb_types::ring::topology::Topology;
 use tokio::time::Instant;
 
 use crate::coordinator::discovery::claiming::decide::{
@@ -14,14 +21,7 @@ use crate::coordinator::group_view::GroupView;
 use crate::coordinator::peers::Peers;
 use crate::coordinator::reports::Reports;
 use crate::coordinator::ring_snapshot::RingSnapshot;
-use crate::limits::REQUEST_TIMEOUT_DEFAULT;
-use crate::logs::Waiting;
 use crate::retry::RequestKind;
-use crate::types::deadline::Deadline;
-use crate::types::host;
-use crate::types::ids::ClusterId;
-use crate::types::ring::partitioner::Partitioner;
-use crate::types::ring::topology::Topology;
 
 /// The pause before a coordinator claims a group again that has refused its claim.
 const CLAIM_RETRY_PAUSE: Duration = Duration::from_secs(5);

@@ -2,15 +2,16 @@
 
 use std::collections::BTreeMap;
 
+use sagedb_base::limits::VNODES_DEFAULT;
+use sagedb_protocol::command::{Action, Outcome, Refusal};
+use sagedb_protocol::peer::Identity;
+use sagedb_types::ids::ClusterId;
+use sagedb_types::ring::partitioner::Partitioner;
+use sagedb_types::ring::topology::{Group, Topology};
+
 use crate::coordinator::discovery::claiming::view::ClaimView;
 use crate::coordinator::reports::Reports;
 use crate::coordinator::topology;
-use crate::limits::VNODES_DEFAULT;
-use crate::protocol::command::{Action, Outcome, Refusal};
-use crate::protocol::peer::Identity;
-use crate::types::ids::ClusterId;
-use crate::types::ring::partitioner::Partitioner;
-use crate::types::ring::topology::{Group, Topology};
 
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) enum ClaimStep {

@@ -2,11 +2,12 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use sagedb_protocol::peer::Identity;
+use sagedb_types::ids::ClusterId;
+use sagedb_types::ring::partitioner::Partitioner;
+use sagedb_types::ring::topology::Topology;
+
 use crate::coordinator::reports::{Reports, combine};
-use crate::protocol::peer::Identity;
-use crate::types::ids::ClusterId;
-use crate::types::ring::partitioner::Partitioner;
-use crate::types::ring::topology::Topology;
 
 #[derive(Clone, Debug, Default)]
 pub(crate) struct ClaimView {

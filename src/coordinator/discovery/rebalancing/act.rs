@@ -5,6 +5,12 @@ use std::collections::btree_map::Entry;
 use std::sync::Arc;
 use std::time::Duration;
 
+use sagedb_base::limits::ASK_TIMEOUT;
+use sagedb_protocol::command::Action;
+use sagedb_protocol::moves::{Incoming, Ranges};
+use sagedb_rpc::distance;
+use sagedb_types::deadline::Deadline;
+use sagedb_types::ids::GroupId;
 use tokio::time::Instant;
 use tokio_util::task::AbortOnDropHandle;
 
@@ -17,13 +23,7 @@ use crate::coordinator::group_view::GroupView;
 use crate::coordinator::peers::Peers;
 use crate::coordinator::reports::Reports;
 use crate::coordinator::ring_snapshot::RingSnapshot;
-use crate::limits::ASK_TIMEOUT;
-use crate::protocol::command::Action;
-use crate::protocol::moves::{Incoming, Ranges};
 use crate::retry::RequestKind;
-use crate::rpc::distance;
-use crate::types::deadline::Deadline;
-use crate::types::ids::GroupId;
 
 /// The steps that this coordinator is taking, and the progress of all copies.
 pub(crate) struct Rebalancing<P> {

@@ -3,17 +3,18 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+use sagedb_protocol::command::Action;
+use sagedb_protocol::moves::{HandedOver, Incoming, MoveStep, Ranges};
+use sagedb_protocol::peer::Identity;
+use sagedb_rpc::distance;
+use sagedb_types::ids::GroupId;
+use sagedb_types::ring::hash::HashRange;
+use sagedb_types::ring::ranges::{difference, intersection, union};
+use sagedb_types::ring::topology::{Claim, Group, Topology};
+
 use crate::coordinator::reports::{Reports, ranges_with_keys};
 use crate::coordinator::ring::{Ring, width};
 use crate::coordinator::topology::next_topology;
-use crate::protocol::command::Action;
-use crate::protocol::moves::{HandedOver, Incoming, MoveStep, Ranges};
-use crate::protocol::peer::Identity;
-use crate::rpc::distance;
-use crate::types::ids::GroupId;
-use crate::types::ring::hash::HashRange;
-use crate::types::ring::ranges::{difference, intersection, union};
-use crate::types::ring::topology::{Claim, Group, Topology};
 
 /// After this time without progress, a copy of another coordinator counts as abandoned.
 const COPY_STALLED_AFTER: Duration = Duration::from_secs(3);
@@ -192,12 +193,13 @@ fn ring_without_empty_groups(view: &GrowthView<'_>) -> Option<RebalanceStep> {
 
 #[cfg(test)]
 mod tests {
+    use sagedb_protocol::moves::{Moves, Taken};
+    use sagedb_types::ids::ClusterId;
+    use sagedb_types::key::Key;
+    use sagedb_types::ring::hash::Token;
+    use sagedb_types::ring::partitioner::Partitioner;
+
     use super::*;
-    use crate::protocol::moves::{Moves, Taken};
-    use crate::types::ids::ClusterId;
-    use crate::types::key::Key;
-    use crate::types::ring::hash::Token;
-    use crate::types::ring::partitioner::Partitioner;
 
     const NAMES: [&str; 4] = ["east", "north", "south", "west"];
     const EAST: GroupId = GroupId(0);

@@ -2,7 +2,7 @@
 //!
 //! The topology says which ranges a group *should* own, and each group reports which ranges it
 //! owns. Where the two differ, ranges move together with their keys (see
-//! [`crate::protocol::moves`]).
+//! [`sagedb_protocol::moves`]).
 //!
 //! # Example
 //!

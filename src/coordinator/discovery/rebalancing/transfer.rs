@@ -5,20 +5,20 @@ use std::io;
 use std::time::Duration;
 
 use bytes::Bytes;
+use sagedb_base::limits::{DIAL_TIMEOUT, STALL_TIMEOUT};
+use sagedb_protocol::command::{Action, Outcome};
+use sagedb_protocol::moves::{Copied, CopyReply, CopyRequest, MoveStep, Ranges};
+use sagedb_protocol::peer::Lane;
+use sagedb_rpc::{FrameReceiver, FrameSender, from_frame, to_frame};
+use sagedb_types::deadline::Deadline;
+use sagedb_types::error::Error;
+use sagedb_types::ids::Index;
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::coordinator::dispatch::Dispatcher;
 use crate::coordinator::group_view::GroupView;
 use crate::coordinator::peers::Peers;
-use crate::limits::{DIAL_TIMEOUT, STALL_TIMEOUT};
-use crate::protocol::command::{Action, Outcome};
-use crate::protocol::moves::{Copied, CopyReply, CopyRequest, MoveStep, Ranges};
-use crate::protocol::peer::Lane;
 use crate::retry::RequestKind;
-use crate::rpc::{FrameReceiver, FrameSender, from_frame, to_frame};
-use crate::types::deadline::Deadline;
-use crate::types::error::Error;
-use crate::types::ids::Index;
 
 /// How long a target may take to accept a chunk. After that, the move is abandoned.
 const STEP_TIMEOUT: Duration = Duration::from_secs(30);

@@ -1,7 +1,7 @@
 //! The sentences for each kind of problem.
 
-use crate::types::http::{ArchiveStatus, MemberStatus, PlacementStatus};
-use crate::types::ids::{GroupId, NodeId};
+use sagedb_types::http::{ArchiveStatus, MemberStatus, PlacementStatus};
+use sagedb_types::ids::{GroupId, NodeId};
 
 use super::*;
 

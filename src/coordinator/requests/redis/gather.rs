@@ -12,14 +12,14 @@ use keyspace::redis::budget::Budget;
 use keyspace::redis::error::{Abort, CommandError};
 use keyspace::redis::reply::Reply;
 use keyspace::{Base, Context, Effect, Keyspace, Permission, WriteSet};
+use sagedb_base::limits::VALUE_BYTES_MAX;
+use sagedb_protocol::redis::{Invocation, RedisClient};
+use sagedb_types::clock::TimestampMs;
+use sagedb_types::item::{Item, Version};
+use sagedb_types::key::Key;
+use sagedb_types::kv::scan::Span;
 
 use crate::executor::read::check_rights;
-use crate::limits::VALUE_BYTES_MAX;
-use crate::protocol::redis::{Invocation, RedisClient};
-use crate::types::clock::TimestampMs;
-use crate::types::item::{Item, Version};
-use crate::types::key::Key;
-use crate::types::kv::scan::Span;
 
 /// The most keys that one command can fetch.
 const KEYS_MAX: usize = 256 * 1024;

@@ -11,6 +11,12 @@ use std::sync::Arc;
 use keyspace::effect::LogPosition;
 use keyspace::redis::error::Abort;
 use parking_lot::Mutex;
+use sagedb_base::limits::{EXECUTION_TIME_MAX, WRITE_BYTES_MAX};
+use sagedb_protocol::output::Output;
+use sagedb_protocol::redis::{RedisClient, Unit, UnitResult};
+use sagedb_types::deadline::Deadline;
+use sagedb_types::error::Error;
+use sagedb_types::key::Key;
 use tokio::sync::oneshot;
 use tokio::time::timeout_at;
 
@@ -19,12 +25,6 @@ use crate::coordinator::peers::Peers;
 use crate::coordinator::requests::redis::failure;
 use crate::coordinator::requests::redis::program::Program;
 use crate::coordinator::requests::transaction::{TxnRetries, TxnStop};
-use crate::limits::{EXECUTION_TIME_MAX, WRITE_BYTES_MAX};
-use crate::protocol::output::Output;
-use crate::protocol::redis::{RedisClient, Unit, UnitResult};
-use crate::types::deadline::Deadline;
-use crate::types::error::Error;
-use crate::types::key::Key;
 
 /// A transaction takes no further units once it has this many.
 pub(super) const UNITS_MAX: usize = 64;

@@ -34,6 +34,18 @@ use keyspace::redis::error::{Abort, CommandError};
 use keyspace::redis::names;
 use keyspace::redis::reply::Reply;
 use parking_lot::Mutex;
+use sagedb_base::limits::{
+    PIPELINE_UNITS_MAX, REQUEST_TIMEOUT_DEFAULT, ROUTE_PAUSE_MAX, WATCH_SILENCE_MAX,
+    WRITE_BYTES_MAX,
+};
+use sagedb_protocol::output::PipelineReply;
+use sagedb_protocol::redis::{Invocation, Pipeline, RedisClient, Unit, UnitResult};
+use sagedb_protocol::versions::QUEUES_LEVEL;
+use sagedb_types::deadline::Deadline;
+use sagedb_types::error::Error;
+use sagedb_types::host;
+use sagedb_types::ids::GroupId;
+use sagedb_types::key::Key;
 
 use crate::backend::{Origin, ParkOutcome, Parking};
 use crate::coordinator::dispatch::Dispatcher;
@@ -44,18 +56,6 @@ use crate::coordinator::requests::redis::parking::Parker;
 use crate::coordinator::requests::redis::split::{ReplyMerge, Split};
 use crate::coordinator::requests::transaction::not_applied;
 use crate::coordinator::ring_snapshot::RingSnapshot;
-use crate::limits::{
-    PIPELINE_UNITS_MAX, REQUEST_TIMEOUT_DEFAULT, ROUTE_PAUSE_MAX, WATCH_SILENCE_MAX,
-    WRITE_BYTES_MAX,
-};
-use crate::protocol::output::PipelineReply;
-use crate::protocol::redis::{Invocation, Pipeline, RedisClient, Unit, UnitResult};
-use crate::protocol::versions::QUEUES_LEVEL;
-use crate::types::deadline::Deadline;
-use crate::types::error::Error;
-use crate::types::host;
-use crate::types::ids::GroupId;
-use crate::types::key::Key;
 
 /// The size limit for the units of one request, in bytes.
 const REQUEST_BYTES: usize = 1024 * 1024;

@@ -10,20 +10,20 @@ use std::sync::Arc;
 use keyspace::command::Run;
 use keyspace::effect::LogPosition;
 use parking_lot::Mutex;
+use sagedb_base::limits::REQUEST_TIMEOUT_DEFAULT;
+use sagedb_protocol::command::ClientWrite;
+use sagedb_protocol::kv::WriteRequest;
+use sagedb_protocol::output::PipelineReply;
+use sagedb_protocol::redis::{Pipeline, Query, Unit};
+use sagedb_rpc::gather;
+use sagedb_types::deadline::Deadline;
+use sagedb_types::error::Error;
+use sagedb_types::ids::GroupId;
 use tokio::sync::oneshot;
 
 use crate::coordinator::dispatch::Dispatcher;
 use crate::coordinator::group_view::GroupView;
 use crate::coordinator::peers::Peers;
-use crate::limits::REQUEST_TIMEOUT_DEFAULT;
-use crate::protocol::command::ClientWrite;
-use crate::protocol::kv::WriteRequest;
-use crate::protocol::output::PipelineReply;
-use crate::protocol::redis::{Pipeline, Query, Unit};
-use crate::rpc::gather;
-use crate::types::deadline::Deadline;
-use crate::types::error::Error;
-use crate::types::ids::GroupId;
 
 /// The limits of a shared request, in units and in bytes.
 const UNITS_MAX: usize = 256;

@@ -1,5 +1,5 @@
 //! Parks blocking commands at their leaders, and collects their results; see
-//! [`protocol::blocking`](crate::protocol::blocking).
+//! [`protocol::blocking`](sagedb_protocol::blocking).
 //!
 //! While a group has parked commands of this coordinator, a [`Poller`] keeps two calls in flight to
 //! it, however many commands there are.
@@ -10,28 +10,27 @@ use std::sync::atomic::{AtomicU32, Ordering::Relaxed};
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
+use sagedb_base::limits::{
+    REQUEST_TIMEOUT_DEFAULT, ROUTE_PAUSE_MAX, SESSION_IDLE_MAX, SESSION_SLOTS_MAX,
+};
+use sagedb_protocol::blocking::{Cancel, MailboxId, Park, Parked, Poll, Polled, PollerId};
+use sagedb_protocol::kv::Written;
+use sagedb_protocol::output::PipelineReply;
+use sagedb_protocol::redis::Pipeline;
+use sagedb_types::deadline::Deadline;
+use sagedb_types::error::Error;
+use sagedb_types::host;
+use sagedb_types::ids::GroupId;
+use sagedb_types::kv::write_id::SessionWriteId;
 use tokio::sync::mpsc;
 use tokio::time::{sleep, timeout};
 
+use super::reply_lost;
 use crate::backend::{ParkOutcome, Parking};
 use crate::coordinator::dispatch::Dispatcher;
 use crate::coordinator::group_view::GroupView;
 use crate::coordinator::peers::Peers;
-use crate::limits::{
-    REQUEST_TIMEOUT_DEFAULT, ROUTE_PAUSE_MAX, SESSION_IDLE_MAX, SESSION_SLOTS_MAX,
-};
-use crate::protocol::blocking::{Cancel, MailboxId, Park, Parked, Poll, Polled, PollerId};
-use crate::protocol::kv::Written;
-use crate::protocol::output::PipelineReply;
-use crate::protocol::redis::Pipeline;
 use crate::retry::call::Counted;
-use crate::types::deadline::Deadline;
-use crate::types::error::Error;
-use crate::types::host;
-use crate::types::ids::GroupId;
-use crate::types::kv::write_id::SessionWriteId;
-
-use super::reply_lost;
 
 /// The most parked commands in one group. Each holds a slot, and writes need the others.
 const PARKED_MAX: usize = SESSION_SLOTS_MAX as usize / 2;

@@ -10,21 +10,21 @@ use keyspace::Effect;
 use keyspace::command::{Access, Run};
 use keyspace::redis::error::{Abort, CommandError};
 use keyspace::redis::reply::Reply;
+use sagedb_base::limits::{EXECUTION_TIME_MAX, INLINE_TIME_MAX, REPLY_BYTES_MAX};
+use sagedb_protocol::cross_shard::{RedisWork, Work, WorkResult};
+use sagedb_protocol::redis::{Exec, Invocation, RedisClient, Unit};
+use sagedb_scripts::{AsyncScript, ScriptEvent};
+use sagedb_types::host;
+use sagedb_types::ids::GroupId;
+use sagedb_types::key::Key;
+use sagedb_types::kv::scan::Span;
 use tokio::task::yield_now;
 
 use crate::coordinator::peers::Peers;
 use crate::coordinator::requests::redis::gather::{self, Gathered, Try, has_hidden_keys};
 use crate::coordinator::requests::redis::split::{self, ReplyMerge, Split};
 use crate::coordinator::requests::transaction::{GroupStep, TxnAttempt, TxnStop};
-use crate::limits::{EXECUTION_TIME_MAX, INLINE_TIME_MAX, REPLY_BYTES_MAX};
-use crate::protocol::cross_shard::{RedisWork, Work, WorkResult};
-use crate::protocol::redis::{Exec, Invocation, RedisClient, Unit};
-use crate::scripts::{self, AsyncScript, ScriptEvent};
 use crate::store::blocking::blocking;
-use crate::types::host;
-use crate::types::ids::GroupId;
-use crate::types::key::Key;
-use crate::types::kv::scan::Span;
 
 /// A longer step is assumed to be waiting for a lock, a leader or the network.
 const STEP_TIME_MAX: Duration = Duration::from_millis(100);
@@ -164,7 +164,7 @@ impl<'a, P: Peers> Program<'a, P> {
 
     /// Runs a script here, and executes its commands one by one.
     async fn script(&mut self, call: &Invocation) -> Result<Reply, TxnStop> {
-        let script = match scripts::find(call) {
+        let script = match sagedb_scripts::find(call) {
             Ok(script) => script,
             Err(error) => return error.into_reply().map_err(TxnStop::Aborted),
         };

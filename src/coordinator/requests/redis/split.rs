@@ -5,9 +5,9 @@ use bytes::Bytes;
 use keyspace::command::Access;
 use keyspace::redis::error::CommandError;
 use keyspace::redis::reply::Reply;
+use sagedb_protocol::redis::{Invocation, UnitResult};
 
 use crate::coordinator::requests::redis::gather;
-use crate::protocol::redis::{Invocation, UnitResult};
 
 /// The single-key commands that replace one multi-key command.
 pub(super) struct Split {

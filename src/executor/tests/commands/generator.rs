@@ -5,10 +5,10 @@ use keyspace::rdb;
 use rand::RngExt;
 use rand::rngs::SmallRng;
 use rand::seq::IndexedRandom;
+use sagedb_protocol::redis::Invocation;
+use sagedb_types::value::Value;
 
 use super::syntax::{Syntax, Term};
-use crate::protocol::redis::Invocation;
-use crate::types::value::Value;
 
 /// The element with this number, padded to `width` bytes.
 pub(super) fn element(number: usize, width: usize) -> String {

@@ -12,14 +12,14 @@ use keyspace::command::Access;
 use rand::rngs::SmallRng;
 use rand::seq::IndexedRandom;
 use rand::{RngExt, SeedableRng};
+use sagedb_types::codec;
+use sagedb_types::error::Space;
 
 use self::generator::{Generator, element};
 use self::syntax::Syntax;
 use super::*;
 use crate::executor::headroom::Headroom;
 use crate::store::snapshot::tests::{decoded, encoded};
-use crate::types::codec;
-use crate::types::error::Space;
 
 const KIB: usize = 1024;
 /// The groups of commands that have a type of their own. The other groups are tried on each type.

@@ -2,9 +2,9 @@
 
 use proptest::collection::{btree_map, vec};
 use proptest::prelude::*;
+use sagedb_types::ids::{LogId, StateHash};
 
 use super::*;
-use crate::types::ids::{LogId, StateHash};
 
 fn checkpoint(index: Index, hash: u64) -> Checkpoint {
     Checkpoint { id: LogId { term: 1, leader: NodeId(1), index }, hash: StateHash(hash) }

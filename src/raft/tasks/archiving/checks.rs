@@ -6,6 +6,8 @@
 use std::pin::pin;
 use std::time::Duration;
 
+use sagedb_types::ids::GroupId;
+use sagedb_types::ring::topology::{Epoch, Topology};
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::archive::progress::{ArchiveOptions, report};
@@ -13,8 +15,6 @@ use crate::archive::read_back::{Evidence, ReadBack, Viewpoint};
 use crate::raft::replica::Replica;
 use crate::store::blocking::blocking;
 use crate::store::datadir::marker;
-use crate::types::ids::GroupId;
-use crate::types::ring::topology::{Epoch, Topology};
 
 /// The time between the beginnings of two checks.
 const CHECK_INTERVAL: Duration = Duration::from_secs(20);

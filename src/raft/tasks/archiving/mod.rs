@@ -16,6 +16,12 @@ use std::time::Duration;
 
 use anyhow::{Context, ensure};
 use parking_lot::Mutex;
+use sagedb_base::limits::REQUEST_TIMEOUT_DEFAULT;
+use sagedb_types::clock::TimestampMs;
+use sagedb_types::codec;
+use sagedb_types::deadline::Deadline;
+use sagedb_types::ids::Index;
+use sagedb_types::ring::topology::Epoch;
 use tokio::time::{MissedTickBehavior, interval, sleep, timeout};
 
 use crate::archive::bucket::ClusterArchive;
@@ -23,17 +29,11 @@ use crate::archive::names::{ArchiveObject, ObjectName, RINGS, SnapshotName, Time
 use crate::archive::progress::{self, ArchiveOptions};
 use crate::archive::read_back::stored_ring;
 use crate::archive::segment::{self, Anchor, AppliedPosition, SegmentBuilder};
-use crate::limits::REQUEST_TIMEOUT_DEFAULT;
 use crate::raft::replica::Replica;
 use crate::raft::tasks::archiving::upkeep::LocalSnapshot;
 use crate::recovery::history::BadObject;
 use crate::store::blocking::blocking;
 use crate::store::datadir::marker;
-use crate::types::clock::TimestampMs;
-use crate::types::codec;
-use crate::types::deadline::Deadline;
-use crate::types::ids::Index;
-use crate::types::ring::topology::Epoch;
 
 /// The time between two segments, and between two attempts.
 const UPLOAD_INTERVAL: Duration = Duration::from_secs(1);

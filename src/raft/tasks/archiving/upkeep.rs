@@ -8,22 +8,22 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context, anyhow, ensure};
+use sagedb_protocol::log::Entry;
+use sagedb_types::clock::TimestampMs;
+use sagedb_types::codec;
+use sagedb_types::ids::LogId;
 use tokio::time::{Instant, sleep};
 
 use crate::archive::envelope::OBJECT_BYTES;
 use crate::archive::names::{ObjectName, SnapshotName};
 use crate::archive::read_back::Audit;
 use crate::archive::retention::obsolete;
-use crate::protocol::log::Entry;
 use crate::raft::adapter::state_machine::on_disk;
 use crate::raft::tasks::archiving::{Archiver, READ_BYTES, ROLE_INTERVAL, UPLOAD_INTERVAL, report};
 use crate::store::blocking::{blocking, in_background};
 use crate::store::disk::{FileStream, OpenFile};
 use crate::store::snapshot::visit;
 use crate::store::state::State;
-use crate::types::clock::TimestampMs;
-use crate::types::codec;
-use crate::types::ids::LogId;
 
 /// A snapshot is due after this many bytes of segments, or twice its own size if that is more.
 const LOG_BYTES_MIN: u64 = 64 * 1024 * 1024;

@@ -13,15 +13,15 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use futures::future::join_all;
+use sagedb_types::http::is_in_zones;
+use sagedb_types::ids::{NodeId, Term};
+use sagedb_types::url::node_of;
 use tokio::time::{Instant, sleep};
 
 use crate::raft::replica::Replica;
 use crate::raft::replica::siblings::Siblings;
 use crate::raft::replica::succession::SAMPLE_INTERVAL;
 use crate::raft::tasks::placement::rule::{IMBALANCE_MIN, Layout, Move};
-use crate::types::http::is_in_zones;
-use crate::types::ids::{NodeId, Term};
-use crate::types::url::node_of;
 
 /// How long a node that has taken over a group hands over none. This bounds the rate of changes,
 /// and lets `sage member` complete a change that moves leaders.

@@ -14,10 +14,11 @@
 use std::collections::BTreeMap;
 use std::fmt;
 
+use sagedb_types::http::{ReplicaStatus, Role, is_in_zones};
+use sagedb_types::ring::topology::Member;
+use sagedb_types::url::node_of;
+
 use crate::raft::replica::succession::LAG_MAX;
-use crate::types::http::{ReplicaStatus, Role, is_in_zones};
-use crate::types::ring::topology::Member;
-use crate::types::url::node_of;
 
 /// A node gives a group to one that leads at least this many fewer. With one fewer, the two would
 /// only swap their numbers.

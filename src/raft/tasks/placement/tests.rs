@@ -4,10 +4,10 @@ use std::collections::BTreeSet;
 
 use proptest::prelude::*;
 use proptest::sample::{Index, subsequence};
+use sagedb_types::http::{MemberStatus, PlacementStatus, ReplicaStatus, Role};
+use sagedb_types::ids::{ClusterId, NodeId};
 
 use crate::raft::tasks::placement::rule::{Layout, Move};
-use crate::types::http::{MemberStatus, PlacementStatus, ReplicaStatus, Role};
-use crate::types::ids::{ClusterId, NodeId};
 
 /// Each node is a letter, and is alone in the zone of that name. Each group is the letters of its
 /// voters, with the leader first. Group 0 is the home group.

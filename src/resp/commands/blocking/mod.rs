@@ -17,18 +17,18 @@ use keyspace::command::{Keys, Run};
 use keyspace::commands::claimed_after_ms;
 use keyspace::redis::error::CommandError;
 use keyspace::redis::reply::Reply;
+use sagedb_base::limits::{REQUEST_TIMEOUT_DEFAULT, WATCH_FILTERS_MAX};
+use sagedb_protocol::redis::{Awaited, Invocation, Unit, UnitResult};
+use sagedb_types::deadline::Deadline;
+use sagedb_types::key::Key;
+use sagedb_users::Login;
 use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep, sleep_until};
 use tokio_util::sync::CancellationToken;
 
 use crate::backend::{ParkOutcome, Parking, RedisKv};
-use crate::limits::{REQUEST_TIMEOUT_DEFAULT, WATCH_FILTERS_MAX};
-use crate::protocol::redis::{Awaited, Invocation, Unit, UnitResult};
 use crate::resp::RespServer;
 use crate::resp::commands::Client;
-use crate::types::deadline::Deadline;
-use crate::types::key::Key;
-use crate::users::Login;
 
 /// Longer timeouts are clamped to this.
 const TIMEOUT_MAX: Duration = Duration::from_secs(100 * 365 * 24 * 60 * 60);

@@ -6,12 +6,12 @@ use keyspace::commands::wait_timeout;
 use keyspace::redis::args::Args;
 use keyspace::redis::error::CommandError;
 use keyspace::redis::reply::Reply;
+use sagedb_protocol::redis::UnitResult;
 use tokio::sync::{mpsc, watch};
 use tokio::time::{Instant, sleep_until};
 use tokio_util::sync::CancellationToken;
 
 use crate::backend::RedisKv;
-use crate::protocol::redis::UnitResult;
 use crate::resp::call::LocalCall;
 use crate::resp::commands::Client;
 use crate::resp::commands::blocking::TIMEOUT_MAX;

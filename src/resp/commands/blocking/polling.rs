@@ -12,17 +12,17 @@ use keyspace::event::KeyEvent::{Lpop, Lrem, Rpop, Zpopmax, Zpopmin, Zrem};
 use keyspace::redis::error::CommandError;
 use keyspace::redis::names;
 use keyspace::redis::reply::Reply;
+use sagedb_protocol::redis::{Awaited, Invocation, Unit, UnitResult};
+use sagedb_protocol::watch::{Change, Filter};
+use sagedb_types::deadline::Deadline;
+use sagedb_types::key::Key;
+use sagedb_users::User;
 use tokio::time::{Instant, sleep};
 
 use crate::backend::{Permit, RedisKv};
-use crate::protocol::redis::{Awaited, Invocation, Unit, UnitResult};
-use crate::protocol::watch::{Change, Filter};
 use crate::resp::RespServer;
 use crate::resp::commands::Client;
 use crate::resp::commands::blocking::{BlockedCommand, Interrupt};
-use crate::types::deadline::Deadline;
-use crate::types::key::Key;
-use crate::users::User;
 use crate::watch::{Interest, Notification, Watch, Watcher};
 
 /// The most changes that one attempt covers.

@@ -9,15 +9,15 @@ use bytes::Bytes;
 use keyspace::redis::args::Args;
 use keyspace::redis::error::CommandError;
 use keyspace::redis::reply::Reply;
+use sagedb_protocol::redis::UnitResult;
+use sagedb_rpc::distance;
 use tokio::sync::{mpsc, watch};
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
 use crate::backend::RedisKv;
-use crate::protocol::redis::UnitResult;
 use crate::resp::commands::Client;
 use crate::resp::commands::blocking::{Interrupt, Interrupts};
-use crate::rpc::distance;
 
 /// In a transaction, the commands don't block. They count the replicas that answer within this
 /// time.

@@ -85,10 +85,10 @@ impl<T: Ord> Drop for WaitGuard<'_, T> {
 mod tests {
     use std::time::Duration;
 
+    use sagedb_types::key::Key;
     use tokio::time::timeout;
 
     use super::*;
-    use crate::types::key::Key;
 
     #[tokio::test(start_paused = true)]
     async fn the_next_client_of_a_key_learns_that_it_is_the_first() {

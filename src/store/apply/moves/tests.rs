@@ -9,19 +9,19 @@ use std::collections::{BTreeSet, HashMap};
 use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
 
 use keyspace::effect::EffectOp;
+use sagedb_base::limits::EXPIRIES_MAX;
+use sagedb_protocol::command::{Action, Outcome};
+use sagedb_types::codec;
+use sagedb_types::ids::{ClusterId, LogId, NodeId};
+use sagedb_types::item::{Expiry, Version};
+use sagedb_types::ring::hash::Token;
+use sagedb_types::ring::partitioner::Partitioner;
+use sagedb_types::ring::topology::{Claim, Group, Topology};
+use sagedb_types::value::Value;
 
 use super::*;
-use crate::limits::EXPIRIES_MAX;
-use crate::protocol::command::{Action, Outcome};
 use crate::store::copying::Copying;
 use crate::store::testing::{apply_action, commit, next_effect};
-use crate::types::codec;
-use crate::types::ids::{ClusterId, LogId, NodeId};
-use crate::types::item::{Expiry, Version};
-use crate::types::ring::hash::Token;
-use crate::types::ring::partitioner::Partitioner;
-use crate::types::ring::topology::{Claim, Group, Topology};
-use crate::types::value::Value;
 
 fn everything() -> Ranges {
     Ranges(vec![HashRange { after: Token(u64::MAX), upto: Token(u64::MAX) }])
@@ -318,7 +318,7 @@ fn explore(depth: usize, writes: u32, reassigns: u32) -> usize {
 fn the_example_in_the_documentation_is_true() {
     let mut world = World::new(2, 0);
     let mut steps = 0;
-    for line in include_str!("../../../../crates/common/src/protocol/moves.rs").lines() {
+    for line in include_str!("../../../../crates/protocol/src/moves.rs").lines() {
         let fields: Vec<&str> = line.split_whitespace().collect();
         let ["//!", name, index, step, ..] = fields[..] else { continue };
         let at = ["north", "south", "east"].iter().position(|group| *group == name);

@@ -2,10 +2,10 @@
 
 use keyspace::chunk::{Chunk, Chunks};
 use keyspace::collections::{List, ListMutation, Mutation};
+use sagedb_base::limits::{COUNTER_MAX, SNAPSHOT_BLOCK_BYTES, VERSION_MAX};
 
 use super::write::SectionWriter;
 use super::*;
-use crate::limits::{COUNTER_MAX, SNAPSHOT_BLOCK_BYTES, VERSION_MAX};
 
 proptest! {
     #[test]

@@ -9,13 +9,14 @@ use proptest::prelude::*;
 
 use self::states::small;
 pub(super) use self::states::states;
+use sagedb_protocol::log::{Entry, Payload};
+use sagedb_types::ids::NodeId;
+use sagedb_types::item::{Expiry, Item};
+use sagedb_types::key::Key;
+use sagedb_types::value::Value;
+
 use super::*;
-use crate::protocol::log::{Entry, Payload};
 use crate::store::apply::apply;
-use crate::types::ids::NodeId;
-use crate::types::item::{Expiry, Item};
-use crate::types::key::Key;
-use crate::types::value::Value;
 
 fn log_id(term: Term, index: Index) -> LogId {
     LogId { term, leader: NodeId(9), index }

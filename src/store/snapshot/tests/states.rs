@@ -7,23 +7,23 @@ use keyspace::effect::EffectOp;
 use keyspace::redis::reply::Reply;
 use proptest::collection::vec;
 use proptest::prelude::*;
+use sagedb_base::documents::Document;
+use sagedb_protocol::command::{Action, BatchId, Commit};
+use sagedb_protocol::cross_shard::{Decided, Prepared, TxnId};
+use sagedb_protocol::log::{Entry, Membership, Payload};
+use sagedb_protocol::moves::KeyedWriteId;
+use sagedb_protocol::output::{Applied, Output};
+use sagedb_types::error::Decline;
+use sagedb_types::ids::{ClusterId, GroupId, LogId, NodeId, SessionId};
+use sagedb_types::item::Expiry;
+use sagedb_types::key::Key;
+use sagedb_types::kv::write_id::{IdempotencyKey, SessionWriteId};
+use sagedb_types::ring::hash::Token;
+use sagedb_types::value::{Value, ValueKind};
 
-use crate::documents::Document;
-use crate::protocol::command::{Action, BatchId, Commit};
-use crate::protocol::cross_shard::{Decided, Prepared, TxnId};
-use crate::protocol::log::{Entry, Membership, Payload};
-use crate::protocol::moves::KeyedWriteId;
-use crate::protocol::output::{Applied, Output};
 use crate::store::apply::apply;
 use crate::store::state::State;
 use crate::store::testing::{apply_action, claim, commit, next_effect, write};
-use crate::types::error::Decline;
-use crate::types::ids::{ClusterId, GroupId, LogId, NodeId, SessionId};
-use crate::types::item::Expiry;
-use crate::types::key::Key;
-use crate::types::kv::write_id::{IdempotencyKey, SessionWriteId};
-use crate::types::ring::hash::Token;
-use crate::types::value::{Value, ValueKind};
 
 /// A small state with something in every field.
 pub(super) fn small() -> State {

@@ -9,13 +9,12 @@ use std::iter;
 use std::mem::replace;
 
 use bytes::Bytes;
+use sagedb_base::limits::{COUNTER_MAX, WAL_BATCH_BYTES, WAL_RECORD_BYTES_MAX};
+use sagedb_protocol::log::{Entry, Payload};
+use sagedb_types::codec;
+use sagedb_types::ids::{Index, LogId, NodeId, Vote};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
-
-use crate::limits::{COUNTER_MAX, WAL_BATCH_BYTES, WAL_RECORD_BYTES_MAX};
-use crate::protocol::log::{Entry, Payload};
-use crate::types::codec;
-use crate::types::ids::{Index, LogId, NodeId, Vote};
 
 /// The version of this format.
 pub(crate) const FORMAT_VERSION: u32 = 1;
@@ -77,7 +76,7 @@ impl SegmentHeader {
         let header = bytes.get(..HEADER_BYTES).ok_or(HeaderError::Corrupt)?;
         let crc = crc32c::crc32c(&header[..HEADER_BYTES - 4]);
         let is_intact =
-            u32_at(header, HEADER_BYTES - 4).is_some_and(|it| crate::protocol::is_intact(it, crc));
+            u32_at(header, HEADER_BYTES - 4).is_some_and(|it| sagedb_protocol::is_intact(it, crc));
         if !is_intact || header[..8] != MAGIC {
             return Err(HeaderError::Corrupt);
         }
@@ -320,7 +319,7 @@ pub(crate) fn find_batches(bytes: &[u8], start: usize, identity: u64) -> Vec<usi
 pub(crate) fn batch_at(bytes: &[u8], offset: usize, identity: u64) -> Option<BatchRef<'_>> {
     let rest = bytes.get(offset..)?;
     let batch = rest.get(..claimed_len(rest, identity)?)?;
-    if !crate::protocol::is_intact(u32_at(batch, 0)?, crc32c::crc32c(&batch[4..])) {
+    if !sagedb_protocol::is_intact(u32_at(batch, 0)?, crc32c::crc32c(&batch[4..])) {
         return None;
     }
     let len = as_usize(u32_at(batch, 4)?);

@@ -10,10 +10,11 @@ pub(in crate::store::wal) mod sync_marker;
 use std::io::{self, ErrorKind};
 use std::path::{Path, PathBuf};
 
+use sagedb_types::host;
+
 use crate::store::disk::{self, Disk, OpenFile, OpenMode};
 use crate::store::wal::WalOptions;
 use crate::store::wal::segments::format::{BATCH_HEADER_BYTES, SEGMENT_START, SegmentHeader};
-use crate::types::host;
 
 /// A new segment is filled with zeros in steps of this many bytes, each followed by a sync, so that
 /// the writer's own syncs never wait behind more.

@@ -1,9 +1,9 @@
 //! What a log does while its files are intact, and when the disk fails.
 
+use sagedb_base::limits::WAL_QUEUE_BYTES_MAX;
 use tokio::task::JoinSet;
 
 use super::*;
-use crate::limits::WAL_QUEUE_BYTES_MAX;
 
 #[tokio::test]
 async fn everything_is_there_after_a_restart() {

@@ -8,19 +8,19 @@ use std::ops::Range;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use sagedb_base::limits::COUNTER_MAX;
+use sagedb_protocol::log::Entry;
+use sagedb_types::ids::{Index, LogId, NodeId, Term, Vote};
+use sagedb_types::key::Key;
+use sagedb_types::value::Value;
 use tempfile::TempDir;
 use tokio::sync::oneshot;
 
 use super::segments::format::{SEGMENT_START, SegmentHeader, batch_at};
 use super::segments::{self, sync_marker};
 use super::{ReadLog, Wal, WalError};
-use crate::limits::COUNTER_MAX;
-use crate::protocol::log::Entry;
 use crate::store::disk::Real;
 use crate::store::testing::{self, commit, put};
-use crate::types::ids::{Index, LogId, NodeId, Term, Vote};
-use crate::types::key::Key;
-use crate::types::value::Value;
 
 /// Small, so that tests fill many segments.
 const SEGMENT_BYTES: u64 = 3 * 4096;

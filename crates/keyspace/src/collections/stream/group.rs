@@ -274,7 +274,9 @@ impl ConsumerGroup {
             }
             GroupMutation::Acknowledge(ids) => ids.iter().for_each(|id| self.acknowledge(*id)),
             GroupMutation::Release(entries) => {
-                entries.iter().for_each(|entry| self.release(*entry))
+                for entry in entries {
+                    self.release(*entry);
+                }
             }
         }
         self.assert_indexes();

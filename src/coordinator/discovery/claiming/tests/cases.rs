@@ -1,13 +1,14 @@
 //! Single decisions.
 
+use sagedb_protocol::command::Action;
+use sagedb_protocol::peer::Identity;
+use sagedb_types::ids::{ClusterId, GroupId, NodeId};
+use sagedb_types::ring::partitioner::Partitioner;
+use sagedb_types::ring::topology::{Epoch, Group, Member, Topology};
+
 use crate::coordinator::discovery::claiming::decide::{ClaimProposal, ClaimStep, next_claim_step};
 use crate::coordinator::discovery::claiming::view::ClaimView;
 use crate::coordinator::topology;
-use crate::protocol::command::Action;
-use crate::protocol::peer::Identity;
-use crate::types::ids::{ClusterId, GroupId, NodeId};
-use crate::types::ring::partitioner::Partitioner;
-use crate::types::ring::topology::{Epoch, Group, Member, Topology};
 
 fn member(group: u64, replica: u64) -> Member {
     Member { node: NodeId(10 * group + replica), url: format!("http://g{group}r{replica}") }

@@ -10,17 +10,18 @@
 use std::collections::{BTreeMap, HashSet};
 use std::sync::Arc;
 
+use sagedb_protocol::command::{Action, Outcome};
+use sagedb_protocol::peer::Identity;
+use sagedb_types::ids::{ClusterId, GroupId, NodeId};
+use sagedb_types::ring::partitioner::Partitioner;
+use sagedb_types::ring::topology::{Claim, Group, Member, Topology};
+
 use crate::coordinator::discovery::claiming::decide::{
     ClaimProposal, ClaimStep, ClaimVerdict, judge_claim, next_claim_step,
 };
 use crate::coordinator::discovery::claiming::view::{ClaimView, Refused};
-use crate::protocol::command::{Action, Outcome};
-use crate::protocol::peer::Identity;
 use crate::store::state::State;
 use crate::store::testing::{apply_action, write};
-use crate::types::ids::{ClusterId, GroupId, NodeId};
-use crate::types::ring::partitioner::Partitioner;
-use crate::types::ring::topology::{Claim, Group, Member, Topology};
 
 #[derive(Clone, PartialEq, Eq, Hash, Debug, Default)]
 struct GroupState {

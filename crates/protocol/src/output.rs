@@ -7,14 +7,13 @@ use std::sync::Arc;
 use keyspace::encoding::bounded::bounded;
 use keyspace::redis::error::Abort;
 use keyspace::redis::reply::Reply;
+use sagedb_base::limits::{PIPELINE_UNITS_MAX, RESULT_OVERHEAD_BYTES};
 use sagedb_types::clock::TimestampMs;
 use sagedb_types::error::Decline;
 use sagedb_types::ids::Index;
 use sagedb_types::kv::txn::{OpResult, TxnOutcome};
 use sagedb_types::kv::write::KeyWritten;
 use serde::{Deserialize, Serialize};
-
-use crate::limits::{PIPELINE_UNITS_MAX, RESULT_OVERHEAD_BYTES};
 
 /// A client's write that a group has executed or declined. The group remembers the result for
 /// writes that may be sent again.

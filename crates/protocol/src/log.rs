@@ -4,13 +4,13 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use keyspace::encoding::bounded::bounded;
+use sagedb_base::limits::{NODES_MAX, VOTER_SETS_MAX};
 use sagedb_types::clock::TimestampMs;
 use sagedb_types::ids::{LogId, NodeId};
 use serde::{Deserialize, Deserializer, Serialize};
 
-use crate::limits::{NODES_MAX, VOTER_SETS_MAX};
-use crate::protocol::command::{Batch, RaftCommand};
-use keyspace::encoding::bounded::bounded;
+use crate::command::{Batch, RaftCommand};
 
 /// One entry of the log.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]

@@ -9,6 +9,9 @@ mod as_json;
 use std::sync::Arc;
 
 use bytes::Bytes;
+use keyspace::encoding::bounded::bounded;
+use sagedb_base::documents::Document;
+use sagedb_base::limits::{APPEND_ENTRIES_MAX, CHECKPOINTS_MAX, MEMBERS_MAX, NODES_MAX};
 use sagedb_types::clock::TimestampMs;
 use sagedb_types::codec;
 use sagedb_types::error::Error;
@@ -23,17 +26,14 @@ use sagedb_types::kv::scan::{GroupScan, Scan};
 use sagedb_types::ring::topology::{Claim, Member};
 use serde::{Deserialize, Serialize};
 
-use crate::documents::Document;
-use crate::limits::{APPEND_ENTRIES_MAX, CHECKPOINTS_MAX, MEMBERS_MAX, NODES_MAX};
-use crate::protocol::blocking::{BlockingReply, BlockingRequest};
-use crate::protocol::command::{Action, Outcome};
-use crate::protocol::cross_shard::{OldTxns, StepReply, TxnOperation};
-use crate::protocol::kv::{KvReply, KvRequest};
-use crate::protocol::log::{Entry, StoredMembership};
-use crate::protocol::moves::Moves;
-use crate::protocol::watch::{WatchBatch, WatchRequest};
+use crate::blocking::{BlockingReply, BlockingRequest};
+use crate::command::{Action, Outcome};
+use crate::cross_shard::{OldTxns, StepReply, TxnOperation};
+use crate::kv::{KvReply, KvRequest};
+use crate::log::{Entry, StoredMembership};
+use crate::moves::Moves;
 use crate::settings::Settings;
-use keyspace::encoding::bounded::bounded;
+use crate::watch::{WatchBatch, WatchRequest};
 
 /// The versions of the protocol that a process supports.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
@@ -65,8 +65,8 @@ pub enum Lane {
     Backup,
     /// One [`CopyRequest`], then an empty message for each [`CopyReply`].
     ///
-    /// [`CopyRequest`]: crate::protocol::moves::CopyRequest
-    /// [`CopyReply`]: crate::protocol::moves::CopyReply
+    /// [`CopyRequest`]: crate::moves::CopyRequest
+    /// [`CopyReply`]: crate::moves::CopyReply
     Copy,
 }
 
@@ -218,7 +218,7 @@ pub enum Request {
     },
     /// For `Bug::NextVersion`: another request, as a later version might encode it.
     #[cfg(feature = "planted-bugs")]
-    Next(#[serde(deserialize_with = "crate::program::next")] Box<Request>),
+    Next(#[serde(deserialize_with = "sagedb_base::program::next")] Box<Request>),
 }
 
 /// The reply to a [`Request`].

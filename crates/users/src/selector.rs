@@ -7,7 +7,7 @@ use keyspace::redis::glob::{Pattern, Steps};
 use keyspace::redis::names;
 use sagedb_types::kv::scan::Span;
 
-use crate::users::commands::{AclCommand, CATEGORIES, Right};
+use crate::commands::{AclCommand, CATEGORIES, Right};
 
 pub(super) const SYNTAX: &str = "Syntax error";
 const UNKNOWN: &str = "Unknown command or category name in ACL";

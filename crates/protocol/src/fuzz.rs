@@ -11,6 +11,7 @@ use std::iter;
 use base64::Engine;
 use base64::prelude::BASE64_URL_SAFE_NO_PAD;
 use keyspace::rdb::{FileReader, FileWriter};
+use sagedb_base::limits::{DECODED_BYTES_MAX, DECODED_BYTES_PER_BYTE, FRAME_BYTES_MAX};
 use sagedb_types::codec;
 use sagedb_types::ids::{LogId, Vote};
 use sagedb_types::key::Key;
@@ -18,12 +19,11 @@ use sagedb_types::kv::scan::Cursor;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-use crate::limits::{DECODED_BYTES_MAX, DECODED_BYTES_PER_BYTE, FRAME_BYTES_MAX};
-use crate::protocol::backup::{BackupReply, BackupRequest, Decisions, FrozenTxns};
-use crate::protocol::command::{Outcome, RaftCommand};
-use crate::protocol::log::{Entry, StoredMembership};
-use crate::protocol::moves::{CopyReply, CopyRequest};
-use crate::protocol::peer::{
+use crate::backup::{BackupReply, BackupRequest, Decisions, FrozenTxns};
+use crate::command::{Outcome, RaftCommand};
+use crate::log::{Entry, StoredMembership};
+use crate::moves::{CopyReply, CopyRequest};
+use crate::peer::{
     Append, AppendReply, Hello, Request, Response, SnapshotHeader, SnapshotReply, Welcome,
 };
 

@@ -15,13 +15,13 @@
 use std::sync::Arc;
 
 use keyspace::encoding::bounded::bounded;
+use sagedb_base::limits::PIPELINE_UNITS_MAX;
 use sagedb_types::error::Error;
 use sagedb_types::kv::write_id::SessionWriteId;
 use serde::{Deserialize, Serialize};
 
-use crate::limits::PIPELINE_UNITS_MAX;
-use crate::protocol::kv::Written;
-use crate::protocol::redis::Pipeline;
+use crate::kv::Written;
+use crate::redis::Pipeline;
 
 /// Identifies the polls of one coordinator to one group. A coordinator that has lost track of a
 /// parked command ends these polls, and draws a new id.

@@ -11,6 +11,10 @@ use std::sync::Arc;
 use base64::Engine;
 use base64::prelude::BASE64_URL_SAFE_NO_PAD;
 use bytes::Bytes;
+use keyspace::effect::{Message, Predecessors};
+use keyspace::encoding::bounded::bounded;
+use keyspace::event::KeyEvent;
+use sagedb_base::limits::{GROUPS_MAX, RESUME_BYTES_MAX, WATCH_BATCH_EVENTS_MAX};
 use sagedb_types::clock::TimestampMs;
 use sagedb_types::codec;
 use sagedb_types::ids::{GroupId, Index};
@@ -25,12 +29,8 @@ use sagedb_types::ring::topology::Epoch;
 use sagedb_types::value::Value;
 use serde::{Deserialize, Serialize};
 
-use crate::limits::{GROUPS_MAX, RESUME_BYTES_MAX, WATCH_BATCH_EVENTS_MAX};
-use crate::protocol::moves::Ranges;
-use crate::protocol::selection::{NameHash, Selection};
-use keyspace::effect::{Message, Predecessors};
-use keyspace::encoding::bounded::bounded;
-use keyspace::event::KeyEvent;
+use crate::moves::Ranges;
+use crate::selection::{NameHash, Selection};
 
 /// The memory that a change counts for besides its key and value, in bytes.
 pub const EVENT_OVERHEAD_BYTES: usize = 192;

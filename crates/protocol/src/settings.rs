@@ -1,6 +1,6 @@
 //! Cluster settings: a few named values that are the same for all nodes.
 //!
-//! The stored values are one [document](crate::documents). A setting that is not stored has the
+//! The stored values are one [document](sagedb_base::documents). A setting that is not stored has the
 //! value of its flag, or else its default. Stored names that this version doesn't know are kept.
 //! `docs/decisions/settings.md` has the reasons.
 //!
@@ -9,13 +9,12 @@
 use std::collections::BTreeMap;
 
 use keyspace::redis::glob::{self, Pattern, Steps};
+use sagedb_base::documents::Document;
+use sagedb_base::limits::GROUP_NAME_BYTES_MAX;
 use sagedb_types::error::Error;
 use sagedb_types::http::settings::{SettingBody, SettingChanges, SettingsBody};
 use sagedb_types::kv::eviction::MemoryPolicy;
 use serde::{Deserialize, Serialize};
-
-use crate::documents::Document;
-use crate::limits::GROUP_NAME_BYTES_MAX;
 
 /// The first level of the protocol at which groups store settings.
 pub const SETTINGS_LEVEL: u8 = 3;

@@ -11,11 +11,11 @@
 use keyspace::effect::Message;
 use keyspace::redis::error::CommandError;
 use keyspace::redis::names;
+use sagedb_base::limits::KEY_BYTES_MAX;
 use sagedb_types::kv::scan::Span;
 
-use crate::limits::KEY_BYTES_MAX;
-use crate::users::commands::Right;
-use crate::users::user::User;
+use crate::commands::Right;
+use crate::user::User;
 
 /// The channels of keyspace events begin with this.
 pub const EVENTS: &[u8] = b"__key";

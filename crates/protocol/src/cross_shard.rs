@@ -33,6 +33,7 @@ use keyspace::effect::Predecessors;
 use keyspace::encoding::bounded::bounded;
 use keyspace::redis::error::Abort;
 use keyspace::redis::reply::Reply;
+use sagedb_base::limits::{EFFECTS_MAX, GROUPS_MAX, OLD_TXNS_MAX};
 use sagedb_types::clock::TimestampMs;
 use sagedb_types::error::{Decline, Space};
 use sagedb_types::ids::GroupId;
@@ -44,9 +45,8 @@ use sagedb_types::kv::txn::{Failure, Txn, TxnOutcome};
 use sagedb_types::kv::write_id::{IdempotencyKey, SessionWriteId};
 use serde::{Deserialize, Serialize};
 
-use crate::limits::{EFFECTS_MAX, GROUPS_MAX, OLD_TXNS_MAX};
-use crate::protocol::output::{Acks, Output};
-use crate::protocol::redis::{RedisClient, Unit};
+use crate::output::{Acks, Output};
+use crate::redis::{RedisClient, Unit};
 
 /// Identifies a transaction.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Serialize, Deserialize)]

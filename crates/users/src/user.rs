@@ -12,9 +12,9 @@ use sagedb_types::kv::write_id::IdempotencyKey;
 use sagedb_types::ring::hash::Checksum;
 use serde::{Deserialize, Deserializer, Serialize, Serializer, de};
 
-use crate::users::commands::{AclCommand, Right};
-use crate::users::denials::{Denial, DenialReason};
-use crate::users::selector::Selector;
+use crate::commands::{AclCommand, Right};
+use crate::denials::{Denial, DenialReason};
+use crate::selector::Selector;
 
 /// The longest text of one user's rules, in bytes.
 pub(super) const RULES_BYTES_MAX: usize = 16 * 1024;

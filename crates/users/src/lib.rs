@@ -1,6 +1,6 @@
 //! Users, with the ACL rules of Redis.
 //!
-//! All users are one [document](crate::documents), an ACL file. Each process polls one group, and
+//! All users are one [document](sagedb_base::documents), an ACL file. Each process polls one group, and
 //! authenticates from its own copy. Until it has read the users once, it serves no keys: it can't
 //! know whether clients need a password. `docs/decisions/users.md` has the reasons.
 
@@ -21,15 +21,14 @@ use std::time::Duration;
 
 use futures::future::BoxFuture;
 use parking_lot::Mutex;
+use sagedb_base::documents::Document;
+use sagedb_base::limits::REQUEST_TIMEOUT_DEFAULT;
 use sagedb_types::deadline::Deadline;
 use sagedb_types::error::Error;
 use sagedb_types::kv::consistency::Consistency;
 use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 use tokio_util::sync::CancellationToken;
-
-use crate::documents::Document;
-use crate::limits::REQUEST_TIMEOUT_DEFAULT;
 
 pub use self::account::{Account, DEFAULT_USER, Login};
 pub use self::commands::Right;

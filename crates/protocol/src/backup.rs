@@ -18,7 +18,9 @@ use std::iter;
 use std::ops::RangeInclusive;
 
 use keyspace::collections::{Collection, Kind, PageBounds};
+use keyspace::encoding::bounded::bounded;
 use keyspace::redis::names;
+use sagedb_base::limits::{OPEN_TXNS_MAX, RESTORED_VERSION_MAX, VALUE_BYTES_MAX, VERSION_MAX};
 use sagedb_types::clock::TimestampMs;
 use sagedb_types::error::Error;
 use sagedb_types::http::txn::{TypeName, render_value, ttl_ms, value_of};
@@ -34,10 +36,8 @@ use serde::{Deserialize, Serialize};
 use serde_json::value::RawValue;
 use utoipa::ToSchema;
 
-use crate::limits::{OPEN_TXNS_MAX, RESTORED_VERSION_MAX, VALUE_BYTES_MAX, VERSION_MAX};
-use crate::protocol::cross_shard::TxnId;
+use crate::cross_shard::TxnId;
 use crate::settings::SettingValues;
-use keyspace::encoding::bounded::bounded;
 
 /// The format of backups.
 pub const BACKUP_FORMAT: &str = "sage-backup/1";
@@ -298,10 +298,10 @@ fn invalid(name: &str, reason: impl Display) -> Error {
 #[cfg(test)]
 mod tests {
     use proptest::prelude::*;
-
-    use super::*;
     use sagedb_types::item::Expiry;
     use sagedb_types::value::{Value, ValueKind};
+
+    use super::*;
 
     fn value() -> impl Strategy<Value = Value> {
         let json = prop::sample::select(vec![

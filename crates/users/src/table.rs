@@ -6,8 +6,8 @@ use std::sync::Arc;
 
 use sagedb_types::http::users::UserChange;
 
-use crate::users::account::{Account, DEFAULT_USER, Login};
-use crate::users::user::{ADMIN_COMMAND, sha256};
+use crate::account::{Account, DEFAULT_USER, Login};
+use crate::user::{ADMIN_COMMAND, sha256};
 
 /// A password of this many bytes is a *token*: it identifies its user without a name.
 const TOKEN_BYTES_MIN: usize = 32;

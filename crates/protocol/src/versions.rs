@@ -29,12 +29,12 @@
 
 mod variants;
 
+use sagedb_base::planted::{self, Bug};
 use sagedb_types::error::Error;
 use serde::Serialize;
 
-use crate::planted::{self, Bug};
-use crate::protocol::peer::Versions;
-use crate::protocol::versions::variants::NewVariant;
+use crate::peer::Versions;
+use crate::versions::variants::NewVariant;
 
 /// The oldest version that this program supports.
 pub const OLDEST: u8 = 2;
@@ -73,7 +73,7 @@ pub fn check_level(level: u8) -> Result<(), String> {
 /// The first variant, at any depth, that needs a newer version.
 pub fn check_variants(version: u8, value: &(impl Serialize + ?Sized)) -> Result<(), NewVariant> {
     let may_have_new =
-        NEWEST > OLDEST || cfg!(feature = "planted-bugs") || crate::program::is_verifying();
+        NEWEST > OLDEST || cfg!(feature = "planted-bugs") || sagedb_base::program::is_verifying();
     if version <= OLDEST && may_have_new { variants::check(value) } else { Ok(()) }
 }
 

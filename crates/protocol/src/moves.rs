@@ -34,6 +34,9 @@
 
 use std::collections::BTreeSet;
 
+use keyspace::chunk::Chunk;
+use keyspace::encoding::bounded::bounded;
+use sagedb_base::limits::{GROUPS_MAX, MOVED_ITEMS_MAX, RANGES_MAX, TXN_KEYS_MAX};
 use sagedb_types::clock::TimestampMs;
 use sagedb_types::error::Error;
 use sagedb_types::ids::{GroupId, Index};
@@ -44,10 +47,7 @@ use sagedb_types::ring::hash::{HashRange, Token};
 use sagedb_types::ring::ranges;
 use serde::{Deserialize, Serialize};
 
-use crate::limits::{GROUPS_MAX, MOVED_ITEMS_MAX, RANGES_MAX, TXN_KEYS_MAX};
-use crate::protocol::output::Applied;
-use keyspace::chunk::Chunk;
-use keyspace::encoding::bounded::bounded;
+use crate::output::Applied;
 
 /// A set of hash ranges: see [`ranges`].
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]

@@ -2,6 +2,9 @@
 
 use std::sync::Arc;
 
+use keyspace::collections::PageBounds;
+use keyspace::encoding::bounded::bounded;
+use sagedb_base::limits::{MIN_INDEXES_MAX, TXN_KEYS_MAX};
 use sagedb_types::clock::TimestampMs;
 use sagedb_types::error::Error;
 use sagedb_types::item::{Item, Version};
@@ -12,15 +15,12 @@ use sagedb_types::kv::write::{KeyWrite, Write};
 use sagedb_types::kv::write_id::WriteId;
 use serde::{Deserialize, Serialize};
 
-use crate::limits::{MIN_INDEXES_MAX, TXN_KEYS_MAX};
-use crate::protocol::command::ClientWrite;
-use crate::protocol::cross_shard::TxnMessage;
-use crate::protocol::output::{FromOutput, Output, PipelineReply};
-use crate::protocol::redis::Query;
-use keyspace::collections::PageBounds;
-use keyspace::encoding::bounded::bounded;
+use crate::command::ClientWrite;
+use crate::cross_shard::TxnMessage;
+use crate::output::{FromOutput, Output, PipelineReply};
+use crate::redis::Query;
 
-pub use crate::protocol::output::Acks;
+pub use crate::output::Acks;
 
 /// Reads one key. The reply is a [`Read`].
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]

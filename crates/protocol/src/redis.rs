@@ -13,11 +13,10 @@ use keyspace::redis::args::Args;
 use keyspace::redis::error::CommandError;
 use keyspace::redis::names;
 use keyspace::redis::reply::Reply;
+use sagedb_base::limits::{EFFECTS_MAX, PIPELINE_UNITS_MAX};
 use sagedb_types::key::Key;
+use sagedb_users::{Right, User};
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
-
-use crate::limits::{EFFECTS_MAX, PIPELINE_UNITS_MAX};
-use crate::users::{Right, User};
 
 /// The reply that the execution of a unit has produced, or why there is none.
 pub type UnitResult = Result<Reply, CommandError>;

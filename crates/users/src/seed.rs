@@ -8,7 +8,7 @@ use std::path::Path;
 use serde::Deserialize;
 use tempfile::NamedTempFile;
 
-use crate::users::table::UserTable;
+use crate::table::UserTable;
 
 /// The commands of an application: none that manages the server or other clients' scripts, but
 /// those that client libraries send to inspect it.

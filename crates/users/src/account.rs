@@ -5,8 +5,8 @@ use std::sync::Arc;
 
 use subtle::ConstantTimeEq;
 
-use crate::users::selector::{SYNTAX, Selector};
-use crate::users::user::{RULES_BYTES_MAX, User, sha256};
+use crate::selector::{SYNTAX, Selector};
+use crate::user::{RULES_BYTES_MAX, User, sha256};
 
 /// The user of clients that don't log in.
 pub const DEFAULT_USER: &str = "default";

@@ -11,6 +11,8 @@ use std::sync::Arc;
 use keyspace::Effect;
 use keyspace::effect::{LogPosition, Predecessors};
 use keyspace::encoding::bounded::bounded;
+use sagedb_base::documents::Document;
+use sagedb_base::limits::{BATCH_COMMANDS_MAX, EFFECTS_MAX, SPAN_DELETES_MAX};
 use sagedb_types::clock::TimestampMs;
 use sagedb_types::error::Decline;
 use sagedb_types::ids::{ClusterId, GroupId, Index, SessionId};
@@ -23,12 +25,10 @@ use sagedb_types::kv::write_id::SessionWriteId;
 use sagedb_types::ring::topology::{Claim, Epoch, Topology};
 use serde::{Deserialize, Serialize};
 
-use crate::documents::Document;
-use crate::limits::{BATCH_COMMANDS_MAX, EFFECTS_MAX, SPAN_DELETES_MAX};
-use crate::protocol::cross_shard::{Decided, Prepared, TxnId, TxnStep};
-use crate::protocol::moves::{KeyedWriteId, MoveStep};
-use crate::protocol::output::Applied;
-use crate::protocol::redis::Pipeline;
+use crate::cross_shard::{Decided, Prepared, TxnId, TxnStep};
+use crate::moves::{KeyedWriteId, MoveStep};
+use crate::output::Applied;
+use crate::redis::Pipeline;
 
 /// Identifies a batch. An executor counts up from a random number, so no two batches share one.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
@@ -143,7 +143,7 @@ pub enum Action {
     CopySettings(Document),
     /// For `Bug::NextVersion`: another action, as a later version might encode it.
     #[cfg(feature = "planted-bugs")]
-    Next(#[serde(deserialize_with = "crate::program::next")] Box<Action>),
+    Next(#[serde(deserialize_with = "sagedb_base::program::next")] Box<Action>),
 }
 
 impl Action {

@@ -1,0 +1,12 @@
+//! What every part of a SageDB server may use: its limits, logs, threads and TLS, and the hooks for
+//! tests. `docs/architecture.md` lists the layers.
+
+pub mod documents;
+pub mod invariants;
+pub mod limits;
+pub mod logs;
+pub mod panics;
+pub mod planted;
+pub mod program;
+pub mod runtime;
+pub mod tls;
