@@ -64,7 +64,8 @@ struct MemberState {
 impl RoutingState {
     /// Updates and returns [`GroupView::outage`].
     fn outage(&mut self) -> Option<Duration> {
-        if self.leader.is_some() || self.members.iter().all(|it| it.silent_since.is_none()) {
+        if self.leader.is_some() || self.members.iter().all(|member| member.silent_since.is_none())
+        {
             self.unreachable_since = None;
             return None;
         }
@@ -248,11 +249,11 @@ impl GroupView {
     pub(super) fn learn(&self, report: &Identity) {
         let mut state = self.state.lock();
         let members = report.members.iter().cloned();
-        let members = members.map(|it| MemberState {
-            silent_since: state.silent_since(&it.url),
-            is_near: state.member(&it.url).is_some_and(|known| known.is_near),
-            cluster_port: state.member(&it.url).and_then(|known| known.cluster_port),
-            contact: it.into(),
+        let members = members.map(|member| MemberState {
+            silent_since: state.silent_since(&member.url),
+            is_near: state.member(&member.url).is_some_and(|known| known.is_near),
+            cluster_port: state.member(&member.url).and_then(|known| known.cluster_port),
+            contact: member.into(),
         });
         let members = members.collect();
         state.members = members;

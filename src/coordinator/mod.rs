@@ -174,7 +174,7 @@ impl<P: Peers> Coordinator<P> {
         self.dispatcher
             .ring
             .active()
-            .is_ok_and(|it| it.groups.iter().any(|group| *group.name == *name))
+            .is_ok_and(|ring| ring.groups.iter().any(|group| *group.name == *name))
     }
 
     /// Waits until requests for every key can succeed.

@@ -141,7 +141,7 @@ impl Peers for PeerConnections {
 
     fn replica(&self, group: GroupId) -> Option<Replica> {
         self.local.values().find_map(|local| {
-            local.lock().as_ref().ok().filter(|it| it.group.id() == Some(group)).cloned()
+            local.lock().as_ref().ok().filter(|replica| replica.group.id() == Some(group)).cloned()
         })
     }
 }

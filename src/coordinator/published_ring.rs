@@ -128,7 +128,8 @@ impl PublishedRing {
     /// Publishes why there is no ring.
     pub(super) fn explain(&self, reason: &str, needs_operator: bool) {
         self.change(|state| {
-            (state.reason, state.needs_operator) = (reason.to_owned(), needs_operator);
+            state.reason = reason.to_owned();
+            state.needs_operator = needs_operator;
         });
     }
 

@@ -56,7 +56,7 @@ fn combine_group(reports: &[&Identity]) -> Identity {
 
 /// The ranges whose keys a group stores, although it may have handed some of them over.
 pub(crate) fn ranges_with_keys(report: &Identity, claim: &Claim) -> Vec<HashRange> {
-    let handed_over = report.moves.handed_over.iter().map(|it| &it.ranges.0);
+    let handed_over = report.moves.handed_over.iter().map(|handed| &handed.ranges.0);
     let not_served = handed_over.chain([&report.moves.to_delete.0]);
     not_served.fold(claim.owned.clone(), |all, ranges| union(&all, ranges))
 }

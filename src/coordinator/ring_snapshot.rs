@@ -85,17 +85,20 @@ impl RingSnapshot {
             let view = view.unwrap_or_else(|| Arc::new(GroupView::new(group)));
             view.raise_level(reports.get(&group.id).map_or(0, |report| report.level));
             groups.push(view);
-            let reported = reports.get(&group.id).and_then(|it| Owned::reported(it, &topology));
+            let reported =
+                reports.get(&group.id).and_then(|report| Owned::reported(report, &topology));
             let known = previous.and_then(|ring| ring.last_report(group.id, topology.epoch));
             owned.push([reported, known].into_iter().flatten().max_by_key(Owned::age));
         }
-        let ranges = owned.iter().map(|it| it.as_ref().map_or(&[][..], |owned| &owned.ranges));
+        let ranges =
+            owned.iter().map(|owned| owned.as_ref().map_or(&[][..], |owned| &owned.ranges));
         let ranges: Vec<&[HashRange]> = ranges.collect();
         let planned = Ring::of(&topology);
         let (owners, is_whole) = planned.owned(&ranges);
         let is_settled = owned.iter().enumerate().all(|(number, owned)| {
-            let owned =
-                owned.as_ref().filter(|it| it.last_ended_move.is_some() && !it.ranges.is_empty());
+            let owned = owned
+                .as_ref()
+                .filter(|owned| owned.last_ended_move.is_some() && !owned.ranges.is_empty());
             owned.is_some_and(|owned| ranges::are_same(&owned.ranges, &planned.ranges_of(number)))
         });
         Self {
@@ -112,7 +115,7 @@ impl RingSnapshot {
 
     /// What a group has reported, for a ring of `epoch`.
     fn last_report(&self, group: GroupId, epoch: Epoch) -> Option<Owned> {
-        let number = self.groups.iter().position(|it| it.id == group)?;
+        let number = self.groups.iter().position(|view| view.id == group)?;
         let mut owned = self.owned[number].clone()?;
         if epoch != self.topology.epoch {
             // Moves may have ended since, before the new epoch began.
@@ -125,7 +128,7 @@ impl RingSnapshot {
     pub(super) fn is_outdated(&self, reports: &Reports) -> bool {
         self.topology.groups.iter().zip(&self.owned).any(|(group, known)| {
             let reported =
-                reports.get(&group.id).and_then(|it| Owned::reported(it, &self.topology));
+                reports.get(&group.id).and_then(|report| Owned::reported(report, &self.topology));
             reported.as_ref().map(Owned::age) > known.as_ref().map(Owned::age)
         })
     }
@@ -151,8 +154,8 @@ impl RingSnapshot {
 
     /// The entry with which a group's ranges last changed, if no keys are to move to or from it.
     pub(super) fn settled_since(&self, group: GroupId) -> Option<Index> {
-        let number = self.groups.iter().position(|it| it.id == group)?;
-        let owned = self.owned[number].as_ref().filter(|it| it.last_ended_move.is_some())?;
+        let number = self.groups.iter().position(|view| view.id == group)?;
+        let owned = self.owned[number].as_ref().filter(|owned| owned.last_ended_move.is_some())?;
         ranges::are_same(&owned.ranges, &self.planned.ranges_of(number))
             .then_some(owned.owner_since)
     }
@@ -186,7 +189,7 @@ impl RingSnapshot {
 
     /// A key that routes a request to a group, unless that owns nothing.
     pub(super) fn key_in(&self, group: GroupId) -> Option<Key> {
-        let number = self.groups.iter().position(|it| it.id == group)?;
+        let number = self.groups.iter().position(|view| view.id == group)?;
         self.owned[number].as_ref()?.route.clone()
     }
 
@@ -208,7 +211,9 @@ impl RingSnapshot {
         let mut nodes = BTreeMap::<String, bool>::new();
         for group in &self.groups {
             let silent = group.unreachable();
-            for member in group.members().iter().filter(|it| node_of(&it.url) != &*it.url) {
+            for member in
+                group.members().iter().filter(|member| node_of(&member.url) != &*member.url)
+            {
                 let is_up = !silent.iter().any(|url| **url == *member.url);
                 *nodes.entry(node_of(&member.url).to_owned()).or_insert(true) &= is_up;
             }

@@ -64,14 +64,15 @@ impl<P: Peers> Coordinator<P> {
             .dispatcher
             .identify(&url, Deadline::after(distance::timeout(CONFIRMATION_TIMEOUT)))
             .await;
-        report
-            .ok()
-            .filter(|it| it.group == Some(group.id) && it.leader.as_ref() == Some(&it.member))
+        report.ok().filter(|report| {
+            report.group == Some(group.id) && report.leader.as_ref() == Some(&report.member)
+        })
     }
 
     /// A replica in this process learns of an election before discovery does.
     fn leader_of(&self, group: &GroupView) -> Option<Arc<str>> {
-        let local = self.dispatcher.peers.replica(group.id).and_then(|it| it.group.leader());
+        let local =
+            self.dispatcher.peers.replica(group.id).and_then(|replica| replica.group.leader());
         local.map(|leader| leader.url.into()).or_else(|| Some(group.leader()?.url))
     }
 
@@ -131,7 +132,7 @@ impl<P: Peers> Shards for Coordinator<P> {
     fn local_shard(&self, replica: &str) -> Option<LocalShard> {
         let local = self.dispatcher.peers.replica_at(replica)?;
         let (group, claim) =
-            local.state.read(|it| Some((it.group.as_ref()?.0, it.claim.clone()?)))?;
+            local.state.read(|state| Some((state.group.as_ref()?.0, state.claim.clone()?)))?;
         let may_be_listed_as_master = || {
             let ring = self.dispatcher.ring.active().ok()?;
             let view = ring.group(group)?;
@@ -158,7 +159,8 @@ impl<P: Peers> Shards for Coordinator<P> {
             *last = Some((Instant::now() + CONFIRMATION_VALID + backoff, report));
         }
         let report = last.as_ref().and_then(|(_, report)| report.as_ref());
-        let Some(report) = report.filter(|it| it.claim.as_ref().is_some_and(|it| it.owns(token)))
+        let Some(report) =
+            report.filter(|report| report.claim.as_ref().is_some_and(|claim| claim.owns(token)))
         else {
             group.doubt();
             self.dispatcher.ring.refresh.notify_one();

@@ -39,7 +39,8 @@ pub(super) fn allocate(old: &SlotTable, old_groups: &[Group], groups: &[Group]) 
 fn shares(owners: &[Option<usize>], groups: &[Group]) -> Vec<usize> {
     let mut owned = vec![0; groups.len()];
     owners.iter().flatten().for_each(|group| owned[*group] += 1);
-    let mut staying: Vec<usize> = (0..groups.len()).filter(|it| !groups[*it].leaving).collect();
+    let mut staying: Vec<usize> =
+        (0..groups.len()).filter(|number| !groups[*number].leaving).collect();
     staying.sort_by_key(|group| Reverse(owned[*group]));
     let mut shares = vec![0; groups.len()];
     for (rank, group) in staying.iter().enumerate() {
@@ -88,9 +89,10 @@ mod tests {
                     let share = owners.iter().filter(|owner| *owner == id).count();
                     prop_assert!(share - owners.len() / ids.len() <= 1);
                     let moved = || before.iter().zip(&owners).filter(|(from, to)| from != to);
-                    prop_assert!(!(moved().any(|it| it.0 == id) && moved().any(|it| it.1 == id)));
+                    prop_assert!(!(moved().any(|owners| owners.0 == id) && moved().any(|owners| owners.1 == id)));
                 }
-                (old_groups, before) = (groups, owners);
+                old_groups = groups;
+                before = owners;
             }
         }
     }

@@ -64,8 +64,9 @@ pub(super) struct Reservations {
 impl Reservations {
     /// What is left for a job, which may continue the transaction `own`.
     pub(super) fn deduct(&self, from: Headroom, groups: usize, own: Option<TxnId>) -> Headroom {
-        let others = self.txns.iter().filter(|(txn, _)| Some(**txn) != own).map(|it| *it.1);
-        let reserved: usize = others.chain(self.batches.iter().map(|it| it.1)).sum();
+        let others =
+            self.txns.iter().filter(|(txn, _)| Some(**txn) != own).map(|(_, bytes)| *bytes);
+        let reserved: usize = others.chain(self.batches.iter().map(|(_, bytes)| *bytes)).sum();
         let groups = groups.max(1) as u64;
         // The other groups may have reserved as much.
         let bytes = from.bytes.saturating_sub(groups.saturating_mul(reserved as u64));
@@ -88,7 +89,8 @@ impl Reservations {
 
     /// Moves the bytes of transactions that have ended to the newest batch.
     pub(super) fn end_txns(&mut self, newest: Index, is_open: impl Fn(&TxnId) -> bool) {
-        let ended = self.txns.iter().filter(|(txn, _)| !is_open(txn)).map(|it| *it.1).sum();
+        let ended =
+            self.txns.iter().filter(|(txn, _)| !is_open(txn)).map(|(_, bytes)| *bytes).sum();
         if ended > 0 {
             self.txns.retain(|txn, _| is_open(txn));
             self.add_to_batch(newest, ended);

@@ -44,7 +44,9 @@ impl Executor {
         let lost = Executed::Provisional(StepReply::Lost);
         let done = step.subtxn.map_or(0, |subtxn| subtxn.steps);
         match self.subtxns.get(&txn) {
-            Some(held) if step.subtxn.is_some_and(|it| it.id != held.subtxn.id) => return lost,
+            Some(held) if step.subtxn.is_some_and(|subtxn| subtxn.id != held.subtxn.id) => {
+                return lost;
+            }
             Some(held) if held.subtxn.steps.checked_sub(1) == Some(done) => {
                 return held.last_reply.clone().map_or(lost, Executed::Provisional);
             }
@@ -65,7 +67,8 @@ impl Executor {
         if self.subtxns.bytes() > SUBTXNS_BYTES_MAX {
             return Executed::Refused(too_many());
         }
-        if let Some(held) = self.subtxns.get_mut(&txn).filter(|it| it.instant.0 != step.instant) {
+        if let Some(held) = self.subtxns.get_mut(&txn).filter(|held| held.instant.0 != step.instant)
+        {
             held.instant = (step.instant, self.now_us);
         }
         if let Err(executed) = self.lock(step, inputs) {
@@ -97,7 +100,8 @@ impl Executor {
             held.acknowledged_effects = writes.effects().len();
         }
         let has_effects = !writes.effects().is_empty();
-        (held.writes, held.renewed) = (writes, now);
+        held.writes = writes;
+        held.renewed = now;
         let subtxn = Subtxn { steps: done.saturating_add(1), ..held.subtxn };
         let reply = match result {
             Err(Abort::Timeout) if inputs.limit.is_inline() => return Executed::Slow,
@@ -110,7 +114,8 @@ impl Executor {
                 result,
             })),
         };
-        (held.subtxn, held.last_reply) = (subtxn, Some(reply.clone()));
+        held.subtxn = subtxn;
+        held.last_reply = Some(reply.clone());
         Executed::Provisional(reply)
     }
 

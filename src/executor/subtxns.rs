@@ -77,8 +77,10 @@ impl Subtxns {
     /// coordinator can still be using.
     pub(super) fn open(&mut self, txn: TxnId, held: SubtxnState) -> bool {
         let idle_max = u64::try_from(REQUEST_TIMEOUT_MAX.as_millis()).unwrap_or(u64::MAX);
-        let idle =
-            self.held.iter().filter(|(_, it)| it.renewed.saturating_add(idle_max) < held.renewed);
+        let idle = self
+            .held
+            .iter()
+            .filter(|(_, other)| other.renewed.saturating_add(idle_max) < held.renewed);
         for idle in idle.map(|(txn, _)| *txn).collect::<Vec<_>>() {
             self.remove(&idle);
         }
@@ -113,7 +115,7 @@ impl Subtxns {
             let Some(txn) = self.holder(key).copied() else { continue };
             if self
                 .get(&txn)
-                .is_some_and(|it| it.renewed.saturating_add(it.timeout_ms.into()) < now)
+                .is_some_and(|held| held.renewed.saturating_add(held.timeout_ms.into()) < now)
             {
                 self.remove(&txn);
             }

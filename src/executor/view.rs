@@ -147,13 +147,14 @@ impl View<'_> {
             self.overlay().range::<[u8], _>((Bound::Included(&span.from[..]), Bound::Unbounded));
         let written = written.take_while(move |(key, _)| span.holds(key));
         let visible = written.filter(|(key, _)| names::staging_token(key).is_none());
-        visible
-            .map(move |(key, (_, item))| (key, item.as_ref().is_some_and(|it| !it.is_expired(now))))
+        visible.map(move |(key, (_, item))| {
+            (key, item.as_ref().is_some_and(|item| !item.is_expired(now)))
+        })
     }
 
     fn check_span(&self, span: &Span) -> Result<(), Abort> {
         let is_only_group =
-            self.state.claim.as_ref().is_none_or(|it| it.topology.groups.len() == 1);
+            self.state.claim.as_ref().is_none_or(|claim| claim.topology.groups.len() == 1);
         let owns_all = is_only_group && !self.state.owns_nothing()
             || span.tag().is_some_and(|key| self.state.check_owned(&key).is_ok());
         match self.role {
@@ -225,8 +226,10 @@ impl Base for View<'_> {
 
     fn keys(&self, span: Span, now: TimestampMs) -> Box<dyn Iterator<Item = (Key, bool)> + '_> {
         let now = self.listing_time(now);
-        let stored =
-            self.state.range(&span).map(move |it| (it.key, it.header.expires.has_passed(now)));
+        let stored = self
+            .state
+            .range(&span)
+            .map(move |stored| (stored.key, stored.header.expires.has_passed(now)));
         let written = self.written(span, now).map(|(key, exists)| (key.clone(), !exists));
         Box::new(merge_keys(written, stored))
     }
@@ -234,7 +237,7 @@ impl Base for View<'_> {
     fn count(&self, span: &Span, now: TimestampMs) -> Option<usize> {
         let now = self.listing_time(now);
         let existed =
-            |key| self.state.map.header(key).is_some_and(|it| !it.expires.has_passed(now));
+            |key| self.state.map.header(key).is_some_and(|header| !header.expires.has_passed(now));
         let update = |count, (key, exists)| count + usize::from(exists) - usize::from(existed(key));
         Some(self.written(span.clone(), now).fold(self.state.count(span, now)?, update))
     }

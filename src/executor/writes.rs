@@ -136,7 +136,7 @@ impl Executor {
             ids = Ids::default();
         }
         let version_floor =
-            if let ClientWrite::RaiseVersions(it) = write { Some(*it) } else { None };
+            if let ClientWrite::RaiseVersions(floor) = write { Some(*floor) } else { None };
         let session = ids.session;
         let may_continue = ids.keyed.is_none();
         let unallocated = writes.unallocated_bytes();

@@ -117,7 +117,7 @@ impl ClientActivity {
     /// The fields of `INFO commandstats`.
     pub(super) fn command_fields(&self) -> BTreeMap<String, String> {
         let fields = self.commands.iter().filter_map(|(name, counts)| {
-            let [calls, micros, failures] = [&counts.calls, &counts.micros, &counts.failures].map(|it| it.load(Relaxed));
+            let [calls, micros, failures] = [&counts.calls, &counts.micros, &counts.failures].map(|counter| counter.load(Relaxed));
             let hundredths = micros.saturating_mul(100).checked_div(calls)?;
             let mean = format!("{}.{:02}", hundredths / 100, hundredths % 100);
             let value = format!("calls={calls},usec={micros},usec_per_call={mean},rejected_calls=0,failed_calls={failures}");
@@ -137,7 +137,10 @@ impl ClientActivity {
 
     /// `CONFIG RESETSTAT`
     pub(super) fn reset(&self) {
-        let counters = self.commands.values().flat_map(|it| [&it.calls, &it.micros, &it.failures]);
+        let counters = self
+            .commands
+            .values()
+            .flat_map(|counts| [&counts.calls, &counts.micros, &counts.failures]);
         counters.for_each(|counter| counter.store(0, Relaxed));
         self.errors.lock().clear();
         let [_, frees] = keyspace::lazy_frees();
@@ -228,7 +231,7 @@ const SECRET_PARAMETERS: &[&str] = &[
 fn redacted(args: &[Bytes]) -> impl Iterator<Item = &[u8]> {
     let secret = [("auth", 1), ("hello", 2), ("acl", 2), ("migrate", 1)].into_iter();
     let mut secret = secret.filter(|(name, _)| {
-        args.first().is_some_and(|it| it.eq_ignore_ascii_case(name.as_bytes()))
+        args.first().is_some_and(|arg| arg.eq_ignore_ascii_case(name.as_bytes()))
     });
     let after_parameter = || {
         args.first().filter(|name| is_any(name, &["config", "sentinel"]))?;

@@ -138,7 +138,8 @@ impl<S: AsyncRead + AsyncWrite + Unpin> RespSocket<S> {
         limits: ParserLimits,
         user: Option<&User>,
     ) -> Option<CommandBatch> {
-        (self.limits, self.memory.batch_bytes) = (limits, 0);
+        self.limits = limits;
+        self.memory.batch_bytes = 0;
         let batch = self.parse(user);
         if batch.is_some() {
             self.memory.complete_by = None;

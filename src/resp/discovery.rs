@@ -137,7 +137,10 @@ impl ClientDiscovery {
         let primary = if node_of(&leader) == &*leader { own.as_str() } else { node_of(&leader) };
         let all = kv.nodes();
         let is_up = all.iter().all(|node| node.is_up || node.url != primary);
-        let others = all.iter().filter(|it| it.url != primary).map(|it| node(&it.url, it.is_up));
+        let others = all
+            .iter()
+            .filter(|other| other.url != primary)
+            .map(|other| node(&other.url, other.is_up));
         let primary = node(primary, is_up);
         Some(AdvertisedShard { id, slots, primary, replicas: others.collect() })
     }
@@ -180,12 +183,17 @@ impl ClientDiscovery {
                     ("master-port", primary.port.to_string()),
                 ];
                 Reply::Array(
-                    replicas.iter().map(|it| it.describe(&it.address(), "slave", &link)).collect(),
+                    replicas
+                        .iter()
+                        .map(|node| node.describe(&node.address(), "slave", &link))
+                        .collect(),
                 )
             }
             (b"sentinels", [_]) => {
                 let others = known()?.all().filter(|node| !node.is_own);
-                Reply::Array(others.map(|it| it.describe(&it.id(), "sentinel", &[])).collect())
+                Reply::Array(
+                    others.map(|node| node.describe(&node.id(), "sentinel", &[])).collect(),
+                )
             }
             (b"myid", []) => Reply::bulk(known()?.own().id()),
             (b"ckquorum", [_]) if kv.ready().ready => {
@@ -207,7 +215,7 @@ impl ClientDiscovery {
             if shards.is_empty() {
                 None
             } else {
-                Some(shards.into_iter().find(|shard| shard.all().any(|it| it.is_own))?)
+                Some(shards.into_iter().find(|shard| shard.all().any(|node| node.is_own))?)
             }
         } else {
             self.options.reports_replicas.then(|| self.topology(kv, endpoint.local))?

@@ -49,6 +49,6 @@ pub(crate) fn redis_seeds() -> Vec<Vec<u8>> {
     let login = ["HELLO 3 AUTH ann token", "CLIENT SETINFO LIB-NAME redis-py"];
     let writes = ["SET key value EX 10", "MULTI", "INCR counter", "EXEC", "GET "];
     [&login[..], &writes]
-        .map(|commands| encode(&commands.iter().map(|it| command(it)).collect::<Vec<_>>()))
+        .map(|commands| encode(&commands.iter().map(|line| command(line)).collect::<Vec<_>>()))
         .into()
 }

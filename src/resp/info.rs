@@ -119,13 +119,12 @@ impl<K: RedisKv> RespServer<K> {
             }),
             ("Stats", &|| Some(self.stats_fields(endpoint, groups))),
             ("Replication", &|| {
-                let primary = endpoint.and_then(|it| self.node.discovery.primary_of(&*self.kv, it));
-                Some(
-                    primary.map_or_else(
-                        || replication_fields(groups),
-                        |it| replica_fields(&it, groups),
-                    ),
-                )
+                let primary = endpoint
+                    .and_then(|endpoint| self.node.discovery.primary_of(&*self.kv, endpoint));
+                Some(primary.map_or_else(
+                    || replication_fields(groups),
+                    |primary| replica_fields(&primary, groups),
+                ))
             }),
             ("CPU", &cpu_fields),
             ("Commandstats", &|| Some(self.activity.command_fields().into_iter().collect())),
@@ -166,7 +165,7 @@ impl<K: RedisKv> RespServer<K> {
     pub(super) async fn role(&self, endpoint: &ClientEndpoint) -> Reply {
         let groups = self.statistics_if_quick(endpoint).await;
         let weakest = groups.as_deref().and_then(weakest);
-        let offset = Reply::count(weakest.map_or(0, |it| it.applied));
+        let offset = Reply::count(weakest.map_or(0, |group| group.applied));
         if let Some((host, port)) = self.node.discovery.primary_of(&*self.kv, endpoint) {
             let link = Reply::bulk(if groups.is_some() { "connected" } else { "connecting" });
             return Reply::Array(vec![
@@ -192,7 +191,7 @@ impl<K: RedisKv> RespServer<K> {
     /// acknowledged before this call, in every group. Never returns.
     pub(super) async fn count_disks(&self, copies: &watch::Sender<usize>) {
         let guaranteed =
-            |groups: &[GroupStatistics]| groups.iter().map(|it| it.copies).min().unwrap_or(0);
+            |groups: &[GroupStatistics]| groups.iter().map(|group| group.copies).min().unwrap_or(0);
         if let Some(groups) = self.last_statistics() {
             copies.send_replace(guaranteed(&groups));
             // That is enough for most callers.
@@ -205,7 +204,10 @@ impl<K: RedisKv> RespServer<K> {
                 first.take_if(|first| first.len() != groups.len());
                 let first = first.get_or_insert_with(|| Arc::clone(&groups));
                 let counts = groups.iter().zip(&**first).map(|(now, before)| {
-                    now.followers.iter().filter(|it| it.matched >= before.applied).count()
+                    now.followers
+                        .iter()
+                        .filter(|follower| follower.matched >= before.applied)
+                        .count()
                 });
                 copies.send_replace(counts.min().unwrap_or(0).max(guaranteed(&groups)));
             }
@@ -312,9 +314,9 @@ impl<K: RedisKv> RespServer<K> {
         let clients = self.clients.lock();
         fields![
             "connected_clients": clients.len(),
-            "blocked_clients": clients.values().filter(|it| it.unblock.is_some()).count(),
-            "pubsub_clients": clients.values().filter(|it| it.is_subscribed).count(),
-            "tracking_clients": clients.values().filter(|it| it.is_tracking).count(),
+            "blocked_clients": clients.values().filter(|client| client.unblock.is_some()).count(),
+            "pubsub_clients": clients.values().filter(|client| client.is_subscribed).count(),
+            "tracking_clients": clients.values().filter(|client| client.is_tracking).count(),
         ]
     }
 
@@ -373,11 +375,11 @@ impl<K: RedisKv> RespServer<K> {
         ];
         if let Some(groups) = groups {
             let processes: BTreeMap<_, _> =
-                groups.iter().map(|it| (it.lookups.process, it.lookups)).collect();
+                groups.iter().map(|group| (group.lookups.process, group.lookups)).collect();
             fields.extend(fields![
-                "expired_keys": sum(groups.iter().map(|it| it.expired_keys)),
-                "keyspace_hits": sum(processes.values().map(|it| it.hits)),
-                "keyspace_misses": sum(processes.values().map(|it| it.misses)),
+                "expired_keys": sum(groups.iter().map(|group| group.expired_keys)),
+                "keyspace_hits": sum(processes.values().map(|lookups| lookups.hits)),
+                "keyspace_misses": sum(processes.values().map(|lookups| lookups.misses)),
             ]);
         }
         fields
@@ -445,8 +447,8 @@ fn replication_fields(groups: Option<&[GroupStatistics]>) -> InfoFields {
 fn keyspace_fields(groups: &[GroupStatistics]) -> InfoFields {
     let fields = (0..usize::from(DATABASES)).filter_map(|database| {
         let counts = || groups.iter().map(|group| group.databases[database]);
-        let keys = sum(counts().map(|it| it.keys));
-        let expiring = sum(counts().map(|it| it.expiring));
+        let keys = sum(counts().map(|count| count.keys));
+        let expiring = sum(counts().map(|count| count.expiring));
         let value = format!("keys={keys},expires={},avg_ttl=0", expiring.min(keys));
         (keys > 0).then(|| (format!("db{database}"), value))
     });

@@ -141,8 +141,9 @@ impl Libraries {
             } else {
                 KeyWrite::put(key, Value::bytes(rdb::dump_libraries(codes)))
             };
-            let condition =
-                Some(version.map_or(Condition::Absent, |it| Condition::Version(vec![it])));
+            let condition = Some(
+                version.map_or(Condition::Absent, |version| Condition::Version(vec![version])),
+            );
             match kv.write(&KeyWrite { condition, ..write }.into(), deadline).await {
                 Err(Error::Declined { why: Decline::VersionMismatch { .. }, .. }) => continue,
                 written => written?,
@@ -185,7 +186,7 @@ impl Libraries {
                     .catalog
                     .load(vec![code.clone()])
                     .await
-                    .and_then(|it| catalog.add(&it[0], false))
+                    .and_then(|codes| catalog.add(&codes[0], false))
                 {
                     Ok(()) => {}
                     Err(error) if error == Library::timeout() => return Err(error),
@@ -195,7 +196,8 @@ impl Libraries {
                     }
                 }
             }
-            (cached.catalog, cached.version) = (Arc::new(catalog), version);
+            cached.catalog = Arc::new(catalog);
+            cached.version = version;
         }
         cached.read_at = Some(read_at);
         Ok(cached.clone())

@@ -78,7 +78,9 @@ fn entry(name: &str) -> Option<&'static CommandDoc> {
 }
 
 fn subcommands(name: &str) -> impl Iterator<Item = &'static CommandDoc> {
-    ENTRIES.iter().filter(move |it| it.name.split_once('|').is_some_and(|(first, _)| first == name))
+    ENTRIES
+        .iter()
+        .filter(move |entry| entry.name.split_once('|').is_some_and(|(first, _)| first == name))
 }
 
 /// The reply to `HELP`, if the command has subcommands.
@@ -122,15 +124,17 @@ pub(super) fn command(call: &LocalCall<'_>) -> Result<Reply, CommandError> {
         (b"info", _) if names.len() <= 4 * ENTRIES.len() => Reply::Array(
             names.iter().map(|name| describe_named(name).unwrap_or(Reply::NilArray)).collect(),
         ),
-        (b"docs", []) => {
-            map(commands::all().filter_map(|it| entry(it.name)).map(|it| (it.name, docs(it))))
-        }
+        (b"docs", []) => map(commands::all()
+            .filter_map(|command| entry(command.name))
+            .map(|entry| (entry.name, docs(entry)))),
         (b"docs", _) => {
             let found = names
                 .iter()
                 .filter_map(|name| commands::find(name))
-                .filter(|it| known.insert(it.name));
-            map(found.filter_map(|it| entry(it.name)).map(|it| (it.name, docs(it))))
+                .filter(|command| known.insert(command.name));
+            map(found
+                .filter_map(|command| entry(command.name))
+                .map(|entry| (entry.name, docs(entry))))
         }
         (b"getkeys", [_, ..]) => {
             Reply::Array(keys(names)?.into_iter().map(|[key, _]| key).collect())
@@ -218,7 +222,7 @@ fn describe_as(command: &'static Command, name: &'static str) -> Reply {
     let keys = match name {
         "spublish" => Keys::FIRST,
         "ssubscribe" | "sunsubscribe" => Keys::ALL,
-        _ if subcommand.is_some() && entry(name).is_some_and(|it| it.syntax.is_empty()) => {
+        _ if subcommand.is_some() && entry(name).is_some_and(|entry| entry.syntax.is_empty()) => {
             Keys::None
         }
         _ => command.keys,
@@ -253,19 +257,23 @@ fn describe_as(command: &'static Command, name: &'static str) -> Reply {
         statuses(categories_of(name).iter().map(|category| format!("@{category}"))),
         Reply::Set(tips.map(Reply::bulk).collect()),
         Reply::Set(Vec::new()),
-        Reply::Array(subcommands(name).map(|it| describe_as(command, it.name)).collect()),
+        Reply::Array(subcommands(name).map(|entry| describe_as(command, entry.name)).collect()),
     ])
 }
 
 /// A command as `COMMAND DOCS` shows it. `redis-cli` builds its help and hints from this.
 fn docs(entry: &CommandDoc) -> Reply {
     let spaced = entry.syntax.replace("...", " ... ");
-    let spaced: String = spaced
-        .chars()
-        .map(|it| if "[]<>".contains(it) { format!(" {it} ") } else { it.into() })
-        .collect();
+    let spaced: String =
+        spaced
+            .chars()
+            .map(|character| {
+                if "[]<>".contains(character) { format!(" {character} ") } else { character.into() }
+            })
+            .collect();
     let arguments = sequence(&mut spaced.split_whitespace().peekable());
-    let nested: Vec<_> = subcommands(entry.name).map(|it| (it.name, docs(it))).collect();
+    let nested: Vec<_> =
+        subcommands(entry.name).map(|subcommand| (subcommand.name, docs(subcommand))).collect();
     let fields = [
         Some(("summary", Reply::bulk(format!("{}.", entry.summary)))),
         Some(("since", Reply::bulk("0.1.0"))),
@@ -353,7 +361,7 @@ mod tests {
     #[test]
     fn the_reference_has_exactly_the_commands_of_the_table() {
         let listed: BTreeSet<_> =
-            ENTRIES.iter().map(|it| it.name).filter(|it| !it.contains('|')).collect();
+            ENTRIES.iter().map(|entry| entry.name).filter(|name| !name.contains('|')).collect();
         let all: BTreeSet<_> = commands::all().map(|command| command.name).collect();
         assert_eq!(listed.symmetric_difference(&all).collect::<Vec<_>>(), Vec::<&&str>::new());
         for CommandDoc { name, syntax, .. } in &*ENTRIES {

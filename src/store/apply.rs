@@ -157,7 +157,8 @@ fn apply_commit(state: &mut State, commit: &Commit, ts: TimestampMs) {
 pub(crate) fn apply_without_items(state: &mut State, command: &RaftCommand) {
     advance_clocks(state, command);
     if let Action::Commit(commit) = &command.action {
-        for deletion in commit.effects.iter().filter(|it| matches!(it.op, EffectOp::Delete)) {
+        for deletion in commit.effects.iter().filter(|effect| matches!(effect.op, EffectOp::Delete))
+        {
             effects::raise_floor(state, deletion);
         }
         apply_records(state, commit);

@@ -96,7 +96,9 @@ impl Copying {
         for (key, item) in items {
             let returned = match self.changed.remove(&key) {
                 Some(earlier) => earlier.returned,
-                None => self.state.map.get_large(&key).filter(|it| Chunks::can_patch(it)).cloned(),
+                None => {
+                    self.state.map.get_large(&key).filter(|item| Chunks::can_patch(item)).cloned()
+                }
             };
             let chunks = Chunks::new(returned.as_ref(), item);
             self.changed.insert(key, ChangedKey { returned, chunks });
@@ -108,7 +110,8 @@ impl Copying {
             DiffItem::Remove(..) => None,
         });
         self.named.extend(named.filter(|named| named.concerns(&self.ranges)).cloned());
-        (self.state, self.handed_over) = (state, handed_over);
+        self.state = state;
+        self.handed_over = handed_over;
     }
 
     /// Whether the ranges were handed over. Then no newer state may follow.

@@ -61,7 +61,9 @@ pub(crate) fn item_hash(key: &Key, item: &Item) -> u64 {
         ValueKind::Text => 0,
         ValueKind::Json => 1,
         ValueKind::Bytes => 2,
-        ValueKind::Collection => 3 + item.value.as_collection().map_or(0, |it| it.kind() as u8),
+        ValueKind::Collection => {
+            3 + item.value.as_collection().map_or(0, |collection| collection.kind() as u8)
+        }
     };
     head[17] = u8::from(item.expires.at().is_some());
     head[18..].copy_from_slice(&item.expires.at().unwrap_or_default().to_le_bytes());

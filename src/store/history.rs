@@ -188,7 +188,7 @@ impl ChangeHistory {
     fn end_block(&mut self, last: ChangePosition) {
         let encoded = codec::encode(&self.newest).as_slice().into();
         let has_only_keys = self.newest.drain(..).all(|recorded| {
-            matches!(recorded.event, HistoryEvent::Change(it) if it.change.channel().is_none())
+            matches!(recorded.event, HistoryEvent::Change(event) if event.change.channel().is_none())
         });
         let bytes = mem::take(&mut self.newest_bytes);
         self.blocks.push_back(Block { last, bytes, has_only_keys, encoded });
@@ -278,7 +278,8 @@ impl ChangeHistory {
         position: ChangePosition,
         payload: Option<PayloadClass>,
     ) -> Option<Event> {
-        let whole = || payload.map_or(Some(&event.change), |it| self.payloads.get(it, position));
+        let whole =
+            || payload.map_or(Some(&event.change), |payload| self.payloads.get(payload, position));
         let change = match event.change.channel() {
             Some(channel) if selection.channels.may_match(channel) => {
                 whole().unwrap_or(&event.change).clone()

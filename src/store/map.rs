@@ -205,7 +205,9 @@ impl Map {
         let mut keys: Vec<Key> = large.cloned().collect();
         let mut diff = Diff::new(&old.records, &self.records);
         while let Some(changes) = diff.next_changes(usize::MAX) {
-            keys.extend(changes.removed.iter().chain(&changes.written).map(|it| key_of(it.name)));
+            keys.extend(
+                changes.removed.iter().chain(&changes.written).map(|record| key_of(record.name)),
+            );
         }
         keys
     }
@@ -281,8 +283,9 @@ impl Map {
 
     /// Updates the size and the index of expiries.
     fn account(&mut self, key: &Key, old: Option<ItemHeader>, new: Option<ItemHeader>) {
-        let bytes =
-            |header: Option<ItemHeader>| header.map_or(0, |it| key.as_bytes().len() + it.bytes);
+        let bytes = |header: Option<ItemHeader>| {
+            header.map_or(0, |header| key.as_bytes().len() + header.bytes)
+        };
         self.bytes = self.bytes + bytes(new) as u64 - bytes(old) as u64;
         let [old, new] = [old, new].map(|header| header?.expires.at());
         reindex(&mut self.expiries, key, old, new);

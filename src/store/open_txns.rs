@@ -99,7 +99,10 @@ impl OpenTxns {
         let decided = self.decided.iter().filter(|(_, decided)| decided.timeout_at < now);
         let mut old = OldTxns {
             prepared: Vec::new(),
-            decided: decided.map(|(id, it)| (*id, it.clone())).take(OLD_TXNS_MAX).collect(),
+            decided: decided
+                .map(|(id, decided)| (*id, decided.clone()))
+                .take(OLD_TXNS_MAX)
+                .collect(),
         };
         // A limit per deciding group, so that an unresponsive one does not starve the others.
         for (txn, _) in prepared {
@@ -196,9 +199,12 @@ impl OpenTxns {
 
     /// All records.
     pub(in crate::store) fn records(&self) -> impl Iterator<Item = OpenTxn> + '_ {
-        let prepared =
-            self.prepared.iter().map(|(txn, it)| OpenTxn::Prepared(*txn, Arc::clone(it)));
-        let decided = self.decided.iter().map(|(write, it)| OpenTxn::Decided(*write, it.clone()));
+        let prepared = self
+            .prepared
+            .iter()
+            .map(|(txn, prepared)| OpenTxn::Prepared(*txn, Arc::clone(prepared)));
+        let decided =
+            self.decided.iter().map(|(write, decided)| OpenTxn::Decided(*write, decided.clone()));
         prepared.chain(decided)
     }
 

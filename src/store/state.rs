@@ -141,7 +141,9 @@ impl State {
     /// Whether an import has asked the group to [keep expired values](names::retention).
     pub(crate) fn retains_expired(&self) -> bool {
         let span = Span::of_prefix(names::retention("").as_bytes());
-        self.map.range(self.map.ranks(&span)).any(|it| !it.header.expires.has_passed(self.clock))
+        self.map
+            .range(self.map.ranks(&span))
+            .any(|stored| !stored.header.expires.has_passed(self.clock))
     }
 
     /// Whether the value of a key depends on an open transaction: one that may write the key, or
@@ -171,7 +173,7 @@ impl State {
     /// Whether the group copies `key` from another group.
     pub fn is_copying(&self, key: &Key) -> bool {
         let incoming = self.moves.as_ref().and_then(|moves| moves.incoming.as_ref());
-        incoming.is_some_and(|it| ranges::contains(&it.ranges.0, self.token(key)))
+        incoming.is_some_and(|incoming| ranges::contains(&incoming.ranges.0, self.token(key)))
     }
 
     /// Whether the group may have keys that it does not serve, because they move to another group
@@ -245,7 +247,9 @@ impl State {
 
     /// Checks that the group owns `key`. A group without a claim owns every key.
     pub fn check_owned(&self, key: &Key) -> Result<(), WrongShard> {
-        let Some(claim) = self.claim.as_ref().filter(|it| !it.owns_all()) else { return Ok(()) };
+        let Some(claim) = self.claim.as_ref().filter(|claim| !claim.owns_all()) else {
+            return Ok(());
+        };
         let token = self.token(key);
         if claim.owns(token) || planted::bug(Bug::IgnoreOwnership) {
             return Ok(());
@@ -266,7 +270,8 @@ impl State {
     /// this group has not ended.
     pub fn last_ended_move(&self) -> Option<Index> {
         let moves = self.moves.as_deref();
-        let last = moves.map_or(Some(0), |it| (!it.is_pending()).then_some(it.last_ended_move))?;
+        let last = moves
+            .map_or(Some(0), |moves| (!moves.is_pending()).then_some(moves.last_ended_move))?;
         Some(last.max(self.owner_since()))
     }
 
@@ -383,11 +388,11 @@ mod tests {
             let span = Span::new(&start, &end);
             let inside = |key: &&String| **key >= start && (end.is_empty() || **key < end);
             let mut expected: Vec<&String> = keys.iter().filter(inside).collect();
-            let found: Vec<String> = state.span(&span).map(|it| it.key.to_string()).collect();
+            let found: Vec<String> = state.span(&span).map(|stored| stored.key.to_string()).collect();
             prop_assert_eq!(found.iter().collect::<Vec<_>>(), expected.clone());
             prop_assert!(found.is_empty() || !span.is_empty());
             expected.reverse();
-            let found: Vec<String> = state.span(&span).rev().map(|it| it.key.to_string()).collect();
+            let found: Vec<String> = state.span(&span).rev().map(|stored| stored.key.to_string()).collect();
             prop_assert_eq!(found.iter().collect::<Vec<_>>(), expected);
         }
     }

@@ -142,7 +142,9 @@ impl<P: Peers> RingDiscovery<P> {
             ClaimStep::Suspect(_) | ClaimStep::Propose(..) => ASK_PAUSE_MIN,
             ClaimStep::Serve(_) => Duration::ZERO,
             ClaimStep::Idle => match self.dispatcher.ring.active() {
-                Ok(ring) if ring.groups.iter().any(|it| it.is_doubtful()) => ASK_PAUSE_SEEKING,
+                Ok(ring) if ring.groups.iter().any(|group| group.is_doubtful()) => {
+                    ASK_PAUSE_SEEKING
+                }
                 _ => ASK_PAUSE_SERVING,
             },
         }
@@ -175,7 +177,7 @@ impl<P: Peers> RingDiscovery<P> {
     /// views know their URLs.
     fn urls(&self, active: Option<&RingSnapshot>) -> BTreeSet<String> {
         let members =
-            active.into_iter().flat_map(|active| &active.groups).flat_map(|it| it.members());
+            active.into_iter().flat_map(|active| &active.groups).flat_map(|group| group.members());
         let mut urls = self.view.urls();
         urls.extend(members.map(|member| member.url.to_string()));
         urls
@@ -184,7 +186,7 @@ impl<P: Peers> RingDiscovery<P> {
     /// The members of the groups that are polled seldom, with whether this round polls each.
     fn remote_members(&self, ring: &RingSnapshot) -> BTreeMap<Arc<str>, bool> {
         let mut own =
-            ring.groups.iter().filter(|it| self.dispatcher.peers.replica(it.id).is_some());
+            ring.groups.iter().filter(|group| self.dispatcher.peers.replica(group.id).is_some());
         // If its own groups are in doubt, this node may be cut off from all.
         let is_idle = ring.is_settled && own.any(|group| !group.is_doubtful());
         let mut remote = BTreeMap::new();
@@ -269,7 +271,7 @@ impl<P: Peers> RingDiscovery<P> {
         for member in group.members().iter().filter(|member| asked.contains(&*member.url)) {
             let answer = self.view.answers.get(&*member.url);
             // A replica that has lost its disk answers at the same URL, but is not the member.
-            let is_replaced = matches!(answer, Some(Ok(it)) if it.group != Some(group.id));
+            let is_replaced = matches!(answer, Some(Ok(report)) if report.group != Some(group.id));
             let is_silent = is_replaced || self.is_silent(&member.url);
             group.set_silent(&member.url, is_silent);
             // Any member may lead next. A node of a large cluster prepares only for its own groups.

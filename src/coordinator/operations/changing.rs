@@ -53,7 +53,8 @@ async fn show_since<P: Peers>(
 ) -> RingBody {
     let reports = ask_leaders(dispatcher, active, deadline).await;
     let newer = reports.values().filter_map(|report| Some(&report.claim.as_ref()?.topology));
-    let newer = newer.filter(|it| it.cluster == known.cluster && it.epoch > known.epoch);
+    let newer =
+        newer.filter(|topology| topology.cluster == known.cluster && topology.epoch > known.epoch);
     let newest = newer.max_by_key(|topology| topology.epoch).unwrap_or(known);
     let full = full_targets(dispatcher, active, &reports, deadline).await;
     body(newest, &reports, &full)
@@ -70,7 +71,8 @@ pub(crate) async fn change<P: Peers>(
     if let Some(leader) = active.group(active.topology.home).and_then(|home| home.leader())
         && let Ok(home) =
             dispatcher.identify(&leader.url, deadline.at_most(distance::timeout(ASK_TIMEOUT))).await
-        && let Some(claim) = home.claim.filter(|it| it.topology.cluster == active.topology.cluster)
+        && let Some(claim) =
+            home.claim.filter(|claim| claim.topology.cluster == active.topology.cluster)
     {
         while active.topology.epoch < claim.topology.epoch {
             active = dispatcher.ring.refreshed(&active, ROUTE_PAUSE_MAX, deadline).await?;
@@ -143,7 +145,7 @@ async fn changed<P: Peers>(
         }
         RingChange::Uncolocate(rule) => {
             if let Some(rules) = &mut rules {
-                rules.retain(|it| it != rule);
+                rules.retain(|other| other != rule);
             }
         }
     }
@@ -281,7 +283,8 @@ async fn full_targets<P: Peers>(
     reports: &Reports,
     deadline: Deadline,
 ) -> Vec<String> {
-    let copies = |group: &GroupId| reports.get(group).is_some_and(|it| it.moves.incoming.is_some());
+    let copies =
+        |group: &GroupId| reports.get(group).is_some_and(|report| report.moves.incoming.is_some());
     let targets = active.groups.iter().filter(|group| copies(&group.id)).map(async |group| {
         let status = status(dispatcher, group, group.leader()?, deadline).await.ok()?;
         let has_no_memory = |max| !status.evicts && status.memory > memory_for_moves(max);
@@ -309,7 +312,8 @@ fn body(topology: &Topology, reports: &Reports, full: &[String]) -> RingBody {
         let incoming = target.moves.incoming.as_ref()?;
         // Keys are spread evenly over the ranges that their group holds.
         let source = reports.get(&incoming.source);
-        let ranges = source.and_then(|it| Some(ranges_with_keys(it, it.claim.as_ref()?)));
+        let ranges =
+            source.and_then(|report| Some(ranges_with_keys(report, report.claim.as_ref()?)));
         let with_keys = width(&ranges.unwrap_or_default()) >> 32;
         let keys = source.map_or(0, |source| u128::from(source.keys));
         let total = keys * (width(&incoming.ranges.0) >> 32) / with_keys.max(1);
@@ -380,7 +384,8 @@ mod tests {
 
     #[test]
     fn only_a_group_that_gave_its_keys_to_this_ring_can_join_with_keys() {
-        let joins = |claim| new_group(&ring(1), "http://b", outsider(claim)).map(|it| it.name);
+        let joins =
+            |claim| new_group(&ring(1), "http://b", outsider(claim)).map(|group| group.name);
         let claim = |cluster, owned| Some(Claim { topology: ring(cluster), owned, owner_since: 0 });
         assert_eq!(joins(claim(1, Vec::new())), Ok("blue".into()));
         for (claim, reason) in [
@@ -406,8 +411,8 @@ mod tests {
         let claim = Some(Claim { topology: ring(1), owned: Vec::new(), owner_since: 0 });
         let report = |moves, keys| Identity { moves, keys, ..outsider(claim.clone()) };
         let reports = Reports::from([(source, report(gives, 40)), (target, report(takes, 37))]);
-        let [it] = &body(&ring(1), &reports, &[]).moves[..] else { panic!("one move") };
-        assert_eq!((it.keys, it.total), (37, 40));
+        let [moving] = &body(&ring(1), &reports, &[]).moves[..] else { panic!("one move") };
+        assert_eq!((moving.keys, moving.total), (37, 40));
     }
 
     #[test]

@@ -110,7 +110,10 @@ fn body(
         id: group.id,
         name: group.name.to_string(),
         share,
-        ops_per_sec: replicas.iter().map(|it| it.ops_per_sec).fold(0, u64::saturating_add),
+        ops_per_sec: replicas
+            .iter()
+            .map(|replica| replica.ops_per_sec)
+            .fold(0, u64::saturating_add),
         hot: false,
         leader: leader.or_else(|| group.leader().map(|leader| leader.url.to_string())),
         members: group.members().iter().map(|member| member.url.to_string()).collect(),

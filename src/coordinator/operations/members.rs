@@ -96,8 +96,9 @@ pub(crate) async fn change<P: Peers>(
 /// Leaves out groups whose nodes have nothing to do with this change: a new node has no replica of
 /// them, and shares no group with their nodes.
 fn leave_out_others(steps: &mut Vec<GroupChange>, active: &RingSnapshot) {
-    let lacks =
-        |step: &GroupChange| step.waiting.as_ref().is_some_and(|it| it.contains(NO_REPLICA));
+    let lacks = |step: &GroupChange| {
+        step.waiting.as_ref().is_some_and(|reason| reason.contains(NO_REPLICA))
+    };
     let nodes = |step: &GroupChange| -> BTreeSet<String> {
         let group = active.groups.iter().find(|group| *group.name == *step.group);
         let members = group.into_iter().flat_map(|group| group.members());
@@ -138,7 +139,8 @@ fn in_groups<'a>(
     group: Option<&str>,
 ) -> Result<Vec<(&'a GroupView, MemberChange)>, Error> {
     let groups = || active.groups.iter().map(|group| &**group);
-    let is_in = |group: &GroupView, url: &str| group.members().iter().any(|it| *it.url == *url);
+    let is_in =
+        |group: &GroupView, url: &str| group.members().iter().any(|member| *member.url == *url);
     // The URL of a replica means its group, also when it has left.
     let group_of = |url| match groups().find(|group| is_in(group, url)) {
         Some(group) => Some(&*group.name),

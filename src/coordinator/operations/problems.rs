@@ -108,7 +108,8 @@ fn redundancy(group: &GroupBody) -> Option<Finding> {
     let name = &group.name;
     let voters = voters(group);
     let missing = group.unreachable.iter().filter(|member| voters.contains(&*member.url));
-    let count = |reason: &str| missing.clone().filter(|it| it.reason.contains(reason)).count();
+    let count =
+        |reason: &str| missing.clone().filter(|member| member.reason.contains(reason)).count();
     let replaced = count(DISK_REPLACED);
     let corrupt = count(DATA_CORRUPT);
     let missing: Vec<String> = missing.map(show_missing).collect();
@@ -185,7 +186,8 @@ fn leadership(group: &GroupBody) -> Option<Finding> {
             let reasons = from.members.iter().filter_map(|member| member.unreachable.as_ref());
             reasons.map(|reason| format!(" At {}: {reason}.", node_of(&from.url)))
         });
-        let (name, why) = (&group.name, links.next().unwrap_or_default());
+        let name = &group.name;
+        let why = links.next().unwrap_or_default();
         (
             Severity::Critical,
             format!("Shard {name} has no leader, although {up} of {all} replicas respond.{why}"),
@@ -261,7 +263,8 @@ fn memory(group: &GroupBody) -> Option<Finding> {
     let used = |replica: &ReplicaStatus| {
         Some((replica.memory_percent()?, node_of(&replica.url).to_owned()))
     };
-    let (percent, server) = group.replicas.iter().filter(|it| !it.evicts).filter_map(used).max()?;
+    let (percent, server) =
+        group.replicas.iter().filter(|replica| !replica.evicts).filter_map(used).max()?;
     (percent >= MEMORY_PERCENT_MAX).then(|| {
         (
             Severity::Warning,
@@ -373,7 +376,8 @@ fn deposed(group: &GroupBody, replica: &ReplicaStatus) -> Option<Finding> {
 }
 
 fn lag(group: &GroupBody, replica: &ReplicaStatus) -> Option<Finding> {
-    let committed = group.replicas.iter().filter_map(|it| it.committed).max().unwrap_or_default();
+    let committed =
+        group.replicas.iter().filter_map(|replica| replica.committed).max().unwrap_or_default();
     let missing = committed.saturating_sub(replica.applied.map_or(0, |id| id.index));
     let behind = match replica.lag_ms {
         _ if replica.role != Role::Follower || group.leader.is_none() => return None,

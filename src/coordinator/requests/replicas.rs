@@ -49,7 +49,7 @@ pub(crate) async fn count<P: Peers>(
     let applied = Mutex::new(BTreeSet::new());
     let on_member = |url: Arc<str>| {
         let urls = |group: &&Arc<GroupView>| {
-            group.members().iter().map(|it| Arc::clone(&it.url)).collect()
+            group.members().iter().map(|member| Arc::clone(&member.url)).collect()
         };
         let members: Vec<_> = groups.iter().map(urls).collect();
         let mut applied = applied.lock();

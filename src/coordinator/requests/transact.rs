@@ -73,11 +73,18 @@ async fn execute<P: Peers>(
     [then, otherwise]: [&[Op]; 2],
 ) -> Result<Result<TxnOutcome, Failure>, TxnStop> {
     let conditions = |compare| Txn::Atomic { compare, then: Vec::new(), otherwise: Vec::new() };
-    let succeeded =
-        match scatter(transaction, compare, |it| &it.key, conditions, TxnPosition::If).await? {
-            Ok(outcomes) => outcomes.iter().all(|(_, outcome)| outcome.succeeded),
-            Err(failure) => return Ok(Err(failure)),
-        };
+    let succeeded = match scatter(
+        transaction,
+        compare,
+        |condition| &condition.key,
+        conditions,
+        TxnPosition::If,
+    )
+    .await?
+    {
+        Ok(outcomes) => outcomes.iter().all(|(_, outcome)| outcome.succeeded),
+        Err(failure) => return Ok(Err(failure)),
+    };
     let (ops, position): (_, fn(u16) -> TxnPosition) =
         if succeeded { (then, TxnPosition::Then) } else { (otherwise, TxnPosition::Else) };
     let operations = |then| Txn::Atomic { compare: Vec::new(), then, otherwise: Vec::new() };
@@ -85,8 +92,9 @@ async fn execute<P: Peers>(
         Ok(outcomes) => outcomes,
         Err(failure) => return Ok(Err(failure)),
     };
-    let numbered =
-        outcomes.into_iter().flat_map(|(numbers, it)| numbers.into_iter().zip(it.results));
+    let numbered = outcomes
+        .into_iter()
+        .flat_map(|(numbers, outcome)| numbers.into_iter().zip(outcome.results));
     let mut results = Vec::new();
     let mut bytes = 0;
     for (number, result) in numbered.collect::<BTreeMap<_, _>>() {

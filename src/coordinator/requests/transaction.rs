@@ -264,7 +264,8 @@ impl<P: Peers> TxnAttempt<P> {
         };
         self.subtxns.insert(group, Some(done.subtxn));
         self.ts.get_or_insert(done.ts);
-        (self.has_effects, self.now_us) = (self.has_effects || done.has_effects, done.now_us);
+        self.has_effects = self.has_effects || done.has_effects;
+        self.now_us = done.now_us;
         match done.result {
             WorkResult::Full(space) => Err(Error::NoCapacity(space).into()),
             result => Ok(result),
@@ -309,8 +310,8 @@ impl<P: Peers> TxnAttempt<P> {
         let ended =
             join_all(others.iter().map(|group| self.end_subtxn(group, phase.clone()))).await;
         let positions = others.iter().zip(ended.iter().flatten()).filter(|_| writes);
-        let positions =
-            positions.map(|(group, it)| LogPosition { group: group.id.0, index: it.at.index });
+        let positions = positions
+            .map(|(group, written)| LogPosition { group: group.id.0, index: written.at.index });
         let positions = Predecessors(positions.collect());
         let elsewhere = ended.into_iter().map(|reply| Ok(reply.map_err(not_applied)?.at));
         let result = match elsewhere.collect() {
@@ -352,7 +353,8 @@ impl<P: Peers> TxnAttempt<P> {
             self.deciding.session.ended(&self.slot);
         }
         // With an idempotency key, this may be the reply to an earlier attempt.
-        let committed_by = reply.as_ref().ok().filter(|_| self.key.is_none()).map(|it| it.at.index);
+        let committed_by =
+            reply.as_ref().ok().filter(|_| self.key.is_none()).map(|written| written.at.index);
         let dispatcher = Arc::clone(&self.dispatcher);
         let deciding = Arc::clone(&self.deciding);
         let txn = self.id;

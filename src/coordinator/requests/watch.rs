@@ -105,8 +105,8 @@ impl<P: Peers> Groups<P> {
         deadline: Deadline,
     ) -> Result<WatchBatch, Error> {
         let follower = self.dispatcher.peers.replica(group.id);
-        let follower =
-            follower.filter(|it| request.from != ChangePosition::END && it.follows_closely());
+        let follower = follower
+            .filter(|replica| request.from != ChangePosition::END && replica.follows_closely());
         let Some(follower) = follower else {
             return self.read_leader(group, request, deadline).await;
         };

@@ -165,13 +165,14 @@ async fn another_group_at_a_known_url_is_never_written_to() {
     let at = key_of(&coordinator, "shard-1");
     {
         let foreign = &mut net.lock()[0];
-        (foreign.id, foreign.state) = (GroupId(77), State::default());
+        foreign.id = GroupId(77);
+        foreign.state = State::default();
     }
     let error = put(&coordinator, &at, 300).await.expect_err("not the shard");
     assert_eq!(error.outcome(), WriteOutcome::NotApplied, "{error}");
     assert!(net.lock()[0].state.map.is_empty());
     let problems = coordinator.cluster(timeout(1000)).await.expect("a ring").problems;
-    assert!(problems.iter().all(|it| !it.cure.contains("sage ring add")), "{problems:?}");
+    assert!(problems.iter().all(|problem| !problem.cure.contains("sage ring add")), "{problems:?}");
 }
 
 #[tokio::test(start_paused = true)]
@@ -292,7 +293,8 @@ fn add_the_third(net: &Net) {
     let ring = Ring::of(&topology);
     for (at, group) in groups.iter_mut().enumerate() {
         let claim = Claim { topology: topology.clone(), owned: ring.ranges_of(at), owner_since: 9 };
-        (group.state.claim, group.state.confirmed) = (Some(Arc::new(claim)), true);
+        group.state.claim = Some(Arc::new(claim));
+        group.state.confirmed = true;
     }
 }
 

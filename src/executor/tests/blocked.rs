@@ -36,7 +36,8 @@ fn a_cancelled_pop_takes_only_the_element_in_its_reply() {
         let events = [0, 1, 2, 3, 4].map(|digit| kinds[number / 4_usize.pow(digit) % 4]);
         let count = |kind| events.iter().filter(|event| **event == kind).count();
         let cancel = Cancel { id: write_id(0), was_sent_once: count(Event::Attempt) == 1 };
-        let (mut leader, mut reply) = (Leader::new(), None);
+        let mut leader = Leader::new();
+        let mut reply = None;
         for event in events.into_iter().chain([Event::Cancel]) {
             match event {
                 Event::Attempt => drop(leader.run(&park)),

@@ -302,7 +302,7 @@ proptest! {
             model.at(state.clock); // a new lifetime may have ended already
             let held: BTreeMap<_, _> = state
                 .span(&Span::default())
-                .map(|it| (it.key.clone(), (it.item().value, it.header.ts, it.header.expires.at())))
+                .map(|stored| (stored.key.clone(), (stored.item().value, stored.header.ts, stored.header.expires.at())))
                 .collect();
             prop_assert!(state.count(&Span::default(), state.clock).is_none_or(|keys| keys == held.len()));
             prop_assert_eq!(&held, &model.values);

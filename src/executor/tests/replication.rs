@@ -86,7 +86,7 @@ proptest! {
         let mut in_flight = Vec::new();
         for (commands, pause_ms, choice) in transactions {
             leader.inputs.group_ms += pause_ms;
-            let unit = exec(commands.iter().map(|it| call(it)).chain(reads()).collect());
+            let unit = exec(commands.iter().map(|command| call(command)).chain(reads()).collect());
             let replied = if choice < 2 {
                 participate(&mut leader, unit)
             } else {

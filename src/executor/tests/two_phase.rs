@@ -134,7 +134,8 @@ impl World {
         let executed = executor.execute(job, inputs);
         inputs.seed += u64::from(executor.subtxns.locked().count() > locks);
         apply_all(state, executor.take_batches());
-        (state.applied, state.head) = (applied, head);
+        state.applied = applied;
+        state.head = head;
         executor.batches.rebase(state.clone());
         executed
     }
@@ -154,7 +155,7 @@ impl World {
                 let WorkResult::Txn(Ok(outcome)) = &done.result else { panic!("{done:?}") };
                 if attempt.subtxns[at].replace(done.subtxn).is_none() {
                     let item = outcome.results[0].item();
-                    attempt.read.insert(item.and_then(|it| it.value.as_integer()).unwrap_or(0));
+                    attempt.read.insert(item.and_then(|item| item.value.as_integer()).unwrap_or(0));
                 }
             }
             Executed::Logged(_, Outcome::Applied(applied)) if is_decision => {
@@ -226,7 +227,9 @@ impl World {
                 next.push(world);
             }
         };
-        for (number, attempt) in self.attempts.iter().enumerate().filter(|(_, it)| !it.is_over) {
+        for (number, attempt) in
+            self.attempts.iter().enumerate().filter(|(_, attempt)| !attempt.is_over)
+        {
             add(0, &|world| world.drive(number));
             add(1, &|world| {
                 world.send(attempt.next());
@@ -265,7 +268,8 @@ impl World {
 
     /// Ends all transactions.
     fn settle(mut self) {
-        let is_open = |it: &Self| it.groups.iter().any(|leader| !leader.state.open_txns.is_empty());
+        let is_open =
+            |world: &Self| world.groups.iter().any(|leader| !leader.state.open_txns.is_empty());
         for round in 0.. {
             if !is_open(&self) {
                 break;
@@ -284,7 +288,7 @@ impl World {
     fn check(&self, groups: &[State]) {
         let values = groups.iter().enumerate().map(|(at, state)| value(state, &counter(at)));
         let values: Vec<i64> = values.collect();
-        assert!(values.iter().all(|it| *it == values[0]), "only in some shards: {values:?}");
+        assert!(values.iter().all(|value| *value == values[0]), "only in some shards: {values:?}");
         assert!(values[0] >= self.seen, "the value {} is lost", self.seen);
         let clients: BTreeSet<u64> = self.attempts.iter().map(|attempt| attempt.client).collect();
         assert!(values[0] <= i64::try_from(clients.len()).expect("few"), "it took effect twice");
@@ -292,8 +296,10 @@ impl World {
 
     /// A hash that distinguishes states.
     fn fingerprint(&self) -> u64 {
-        let group = |it: &Leader| (it.state.hash(), format!("{:?}", it.executor.subtxns));
-        let groups: Vec<_> = self.groups.iter().map(|it| (group(it), it.inputs.seed)).collect();
+        let group =
+            |leader: &Leader| (leader.state.hash(), format!("{:?}", leader.executor.subtxns));
+        let groups: Vec<_> =
+            self.groups.iter().map(|leader| (group(leader), leader.inputs.seed)).collect();
         let sent: Vec<_> = self.sent.keys().collect();
         hash((groups, format!("{:?}", self.attempts), sent, self.faults, self.seen))
     }

@@ -77,7 +77,8 @@ impl Replica {
         }
         {
             let mut progress = self.group.formation.lock();
-            (progress.waiting, progress.is_voter) = (None, true);
+            progress.waiting = None;
+            progress.is_voter = true;
         }
         if self.group.voters() == [self.group.me.node] {
             // There is no other candidate, so there is no need to wait for an election timeout.

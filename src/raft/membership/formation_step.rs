@@ -136,8 +136,9 @@ pub(crate) fn next_formation_step(view: &FormationView) -> (FormationStep, Vec<S
     // answer, too: the right one has this name, and a member with this URL.
     let fresh = me.standing == Standing::Fresh;
     let formed = answered.iter().filter(|peer| !peer.fresh);
-    let formed = formed
-        .max_by_key(|it| (check_match(me, it).is_ok(), it.has_member(&me.member.url), it.applied));
+    let formed = formed.max_by_key(|report| {
+        (check_match(me, report).is_ok(), report.has_member(&me.member.url), report.applied)
+    });
     if let Some(formed) = formed {
         if let Err(reason) = check_match(me, formed) {
             return (FormationStep::Wait(reason), seeds);

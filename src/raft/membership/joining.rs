@@ -208,7 +208,8 @@ impl RaftGroup {
         // entry that takes its vote away. One whose URL belongs to another replica by now can't be
         // running.
         let members = self.configured_members();
-        let url = members.iter().find(|member| Some(member.node) == former).map(|it| &it.url);
+        let url =
+            members.iter().find(|member| Some(member.node) == former).map(|member| &member.url);
         let is_alone = members.iter().filter(|member| Some(&member.url) == url).count() == 1;
         let notified = former.filter(|former| is_alone && self.responding().contains(former));
         self.change_members(ChangeMembers::ReplaceAllVoters(voters), notified.is_some()).await?;

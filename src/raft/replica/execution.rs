@@ -326,7 +326,7 @@ impl ExecutionTask {
         mut proposal: QueuedJob,
         mut keys: BTreeSet<Key>,
     ) -> Result<(), Stopped> {
-        if proposal.sender.is_closed() || proposal.claim.take().is_some_and(|it| !it.take()) {
+        if proposal.sender.is_closed() || proposal.claim.take().is_some_and(|claim| !claim.take()) {
             return Ok(());
         }
         let group = &self.replica.group;
@@ -408,8 +408,11 @@ impl ExecutionTask {
             self.replica.spawn(async move {
                 let (result, bytes) = match answer.await {
                     Ok(Ok(JobAnswer::Applied(index, outcome, _))) if !replica.is_quarantined() => {
-                        let bytes =
-                            if let Outcome::Applied(it) = &outcome { it.bytes() } else { 0 };
+                        let bytes = if let Outcome::Applied(applied) = &outcome {
+                            applied.bytes()
+                        } else {
+                            0
+                        };
                         let deadline = Deadline::after(REQUEST_TIMEOUT_MAX);
                         (replica.written(index, outcome, deadline).await, bytes)
                     }
@@ -553,10 +556,9 @@ fn reads_tip(job: &Job) -> bool {
 
 /// For [`Bug::EarlyReply`].
 fn has_no_effects(batch: &Batch) -> bool {
-    batch
-        .commands
-        .iter()
-        .all(|it| matches!(&it.action, Action::Commit(it) if it.effects.is_empty()))
+    batch.commands.iter().all(
+        |command| matches!(&command.action, Action::Commit(commit) if commit.effects.is_empty()),
+    )
 }
 
 impl Replica {

@@ -104,7 +104,8 @@ impl PeerClient {
         &mut self,
         request: AppendEntriesRequest<TypeConfig>,
     ) -> RpcResult<StreamAppendResult<TypeConfig>> {
-        let (vote, prev) = (convert::vote(&request.vote), request.prev_log_id);
+        let vote = convert::vote(&request.vote);
+        let prev = request.prev_log_id;
         let prefix = *self.peer().map_err(|error| rpc_error(&error))?.prefix.lock();
         if let Some(((term, last), known)) = prefix.zip(prev)
             && term == vote.term

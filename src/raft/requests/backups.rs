@@ -158,7 +158,9 @@ impl Replica {
 /// other requests.
 fn render(state: &State, span: &Span, chunks: &mpsc::Sender<Bytes>) {
     let mut lines = Vec::new();
-    let items = state.span(span).flat_map(|it| iter::repeat(it.key.clone()).zip(pages(it.item())));
+    let items = state
+        .span(span)
+        .flat_map(|stored| iter::repeat(stored.key.clone()).zip(pages(stored.item())));
     let mut items = items.peekable();
     while let Some((key, page)) = items.next() {
         render_line(&key, page, &mut lines);

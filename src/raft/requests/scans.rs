@@ -102,9 +102,9 @@ fn page<'a>(
     bytes: u32,
     keys_only: bool,
 ) -> Found {
-    let listed = items.map(|it| {
-        let value = (!keys_only).then(|| it.item().value);
-        Listed::of(it.key, it.header, value)
+    let listed = items.map(|stored| {
+        let value = (!keys_only).then(|| stored.item().value);
+        Listed::of(stored.key, stored.header, value)
     });
     let limit = (limit as usize).clamp(1, SCAN_PART_KEYS_MAX);
     Found::page(listed, limit, (bytes as usize).min(SCAN_PAGE_BYTES_MAX))
@@ -115,9 +115,10 @@ fn random_key(state: &State, span: &Span) -> Found {
     let ranks = state.map.ranks(span);
     let offset = usize::try_from(host::random()).unwrap_or(0) % ranks.len().max(1);
     let chosen = state.map.range(ranks.start + offset..ranks.end).next();
-    let rest = chosen.map(|it| Span { from: Span::of_key(&it.key).from, to: span.to.clone() });
+    let rest =
+        chosen.map(|stored| Span { from: Span::of_key(&stored.key).from, to: span.to.clone() });
     let found = rest.and_then(|rest| state.span(&rest).chain(state.span(span)).next());
-    sample(found.map(|it| it.key), ranks.len())
+    sample(found.map(|stored| stored.key), ranks.len())
 }
 
 fn sample(key: Option<Key>, keys: usize) -> Found {

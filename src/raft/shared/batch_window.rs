@@ -88,9 +88,11 @@ impl BatchWindow {
             if now < *self.end.get_or_insert(now + timeout) {
                 return self.end;
             }
-            (self.concurrent, self.backoff) = (size, BACKOFF_BATCHES + 1);
+            self.concurrent = size;
+            self.backoff = BACKOFF_BATCHES + 1;
         }
-        (self.end, self.backoff) = (None, self.backoff.saturating_sub(1));
+        self.end = None;
+        self.backoff = self.backoff.saturating_sub(1);
         self.concurrent -= self.concurrent / 8;
         None
     }

@@ -54,8 +54,10 @@ impl ChangeFeed {
             any |= !events.is_empty();
             for event in &events {
                 match event {
-                    HistoryEvent::Change(it) if it.change == Change::Expire => self.0.expired.inc(),
-                    HistoryEvent::Change(it) if it.notice == Some(KeyEvent::Evicted) => {
+                    HistoryEvent::Change(event) if event.change == Change::Expire => {
+                        self.0.expired.inc()
+                    }
+                    HistoryEvent::Change(event) if event.notice == Some(KeyEvent::Evicted) => {
                         self.0.evicted.inc()
                     }
                     HistoryEvent::Change(_) | HistoryEvent::Moved(_) => continue,

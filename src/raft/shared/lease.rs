@@ -116,7 +116,7 @@ impl LeaderLease {
         state.sent_commit = state.sent_commit.max(append.committed.map_or(0, |id| id.index));
         if let Some(leadership) = &mut state.leadership
             && let Some(entry) =
-                append.entries.iter().rfind(|it| matches!(it.payload, Payload::Membership(_)))
+                append.entries.iter().rfind(|entry| matches!(entry.payload, Payload::Membership(_)))
         {
             leadership.sent_membership = leadership.sent_membership.max(entry.id.index);
         }
@@ -131,7 +131,7 @@ impl LeaderLease {
         }
         invariant!(follower != self.node, "leader {follower} counts its own reply");
         let mut state = self.state.write();
-        if let Some(leadership) = state.leadership.as_mut().filter(|it| it.vote == stamp.vote) {
+        if let Some(leadership) = state.leadership.as_mut().filter(|own| own.vote == stamp.vote) {
             let newest = leadership.acknowledged_ms.entry(follower).or_default();
             *newest = stamp.sent_ms.max(*newest);
         }
@@ -141,7 +141,7 @@ impl LeaderLease {
     /// are over, too.
     pub(crate) fn release(&self, vote: Vote) -> bool {
         if !planted::bug(Bug::KeepLease) {
-            self.state.write().leadership.take_if(|it| it.vote == vote);
+            self.state.write().leadership.take_if(|own| own.vote == vote);
         }
         self.commit_wait().is_zero()
     }

@@ -112,7 +112,7 @@ async fn enforce(replica: &Replica, policy: MemoryPolicy, max: u64) {
         } else if policy != MemoryPolicy::VolatileTtl {
             recency::enable(max / 32);
         }
-        let overhead = overhead.with(used.saturating_sub(all.iter().map(|it| it.bytes).sum()));
+        let overhead = overhead.with(used.saturating_sub(all.iter().map(|map| map.bytes).sum()));
         // A little stays free, so that a group with nothing to evict can still write.
         let budget = max - max / 64 - overhead.min(max / 2);
         let budget = budget.saturating_add(RESTORES.get().allowance(max));
@@ -141,10 +141,12 @@ impl Replica {
         let victims = blocking(move || victims(&state, policy, excess, leads_since))
             .await
             .unwrap_or_default();
-        self.memory_budget.set_eviction(match () {
-            () if victims.is_empty() => Eviction::Impossible,
-            () if excess > EXCESS_BYTES_MAX => Eviction::Behind,
-            () => Eviction::Possible,
+        self.memory_budget.set_eviction(if victims.is_empty() {
+            Eviction::Impossible
+        } else if excess > EXCESS_BYTES_MAX {
+            Eviction::Behind
+        } else {
+            Eviction::Possible
         });
         let deadline = Deadline::after(EVICTION_TIMEOUT);
         let submit = |victims: &[_]| self.submit(Job::Evict(victims.to_vec()), deadline);
@@ -156,7 +158,8 @@ impl Replica {
 /// The most bytes that a map may take so that all fit into `budget` (max-min fairness).
 fn fair_share(maps: &[Usage], budget: u64) -> u64 {
     let fixed: u64 = maps.iter().filter(|map| !map.can_shrink).map(|map| map.bytes).sum();
-    let mut sizes: Vec<u64> = maps.iter().filter(|map| map.can_shrink).map(|it| it.bytes).collect();
+    let mut sizes: Vec<u64> =
+        maps.iter().filter(|map| map.can_shrink).map(|map| map.bytes).collect();
     sizes.sort_unstable();
     let mut left = budget.saturating_sub(fixed);
     for (smaller, size) in sizes.iter().enumerate() {
@@ -259,7 +262,7 @@ mod tests {
             let maps = maps.into_iter().map(|(bytes, can_shrink)| Usage { bytes, can_shrink });
             let maps: Vec<Usage> = maps.collect();
             let total = |share: u64| -> u64 {
-                maps.iter().map(|it| if it.can_shrink { it.bytes.min(share) } else { it.bytes }).sum()
+                maps.iter().map(|map| if map.can_shrink { map.bytes.min(share) } else { map.bytes }).sum()
             };
             let share = fair_share(&maps, budget);
             prop_assert!(total(share) <= budget.max(total(0)));

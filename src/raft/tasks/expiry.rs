@@ -38,7 +38,7 @@ impl Replica {
         }
         let (clock, next, has_keys_to_delete, is_hiding) = self.state.read(|state| {
             let has_keys_to_delete =
-                state.moves.as_ref().is_some_and(|it| !it.to_delete.0.is_empty());
+                state.moves.as_ref().is_some_and(|moves| !moves.to_delete.0.is_empty());
             let next = if has_keys_to_delete { Some(0) } else { state.next_expiry() };
             (state.clock, next, has_keys_to_delete, state.is_hiding())
         });

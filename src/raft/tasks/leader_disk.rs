@@ -50,7 +50,8 @@ pub(crate) async fn run(replica: Replica) {
         let is_healthy = !is_poor && !storage.reserve.refuses_puts();
         if !group.leads() {
             storage.reserve.set_group_full(false);
-            (asked, short_of_space) = (None, None);
+            asked = None;
+            short_of_space = None;
             continue;
         }
         let interval = if is_healthy { ASK_INTERVAL } else { ASK_INTERVAL_SHORT };

@@ -31,8 +31,12 @@ impl<K: RedisKv> Client<K> {
         Ok(match (&call.arg(1)?.to_ascii_lowercase()[..], &call.args[2..]) {
             (b"whoami", []) => Reply::bulk(self.about().user_name()),
             (b"users", []) => list(table.accounts().map(|account| &account.user.name)),
-            (b"list", []) => list(table.accounts().map(|it| self.visible(it).to_string())),
-            (b"getuser", [name]) => find(name).map_or(Reply::Nil, |it| describe(&self.visible(it))),
+            (b"list", []) => {
+                list(table.accounts().map(|account| self.visible(account).to_string()))
+            }
+            (b"getuser", [name]) => {
+                find(name).map_or(Reply::Nil, |account| describe(&self.visible(account)))
+            }
             (b"setuser", [name, rules @ ..]) => {
                 let name = str::from_utf8(name)
                     .map_err(|_| CommandError::error("Usernames must be UTF-8"))?;
@@ -114,7 +118,10 @@ impl<K: RedisKv> Client<K> {
         let changed = server.options.users.change(self.deadline, |table| {
             // Another node may just have revoked this administrator.
             table.check_unchanged(Some(&login))?;
-            Ok((edit(table)?, table.get(&login.account.user.name).map(|it| login.with(it))))
+            Ok((
+                edit(table)?,
+                table.get(&login.account.user.name).map(|account| login.with(account)),
+            ))
         });
         let (output, new) = changed.await.map_err(|error| match error {
             Error::BadRequest(reason) => CommandError::error(reason),
@@ -183,7 +190,7 @@ fn dry_run(user: &User, args: &[Bytes]) -> Result<Reply, CommandError> {
     command.check_arity(args)?;
     let checked =
         user.check_call(command, args).and_then(|()| check_spans(user, command.name, args));
-    Ok(checked.map_or_else(|it| Reply::bulk(it.explain()), |()| Reply::OK))
+    Ok(checked.map_or_else(|denial| Reply::bulk(denial.explain()), |()| Reply::OK))
 }
 
 /// `ACL GENPASS [bits]`

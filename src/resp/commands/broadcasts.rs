@@ -58,7 +58,7 @@ impl<K: RedisKv> Client<K> {
         let head = format!("{changes} {}\n", version.unwrap_or_default());
         loop {
             let read = kv.get(&Get::new(key.clone(), Consistency::Linearizable), deadline).await?;
-            let old = read.item.as_ref().map(|it| it.value.data.bytes()).unwrap_or_default();
+            let old = read.item.as_ref().map(|item| item.value.data.bytes()).unwrap_or_default();
             let old = String::from_utf8_lossy(&old);
             if changes == 0 && (old.is_empty() || old.lines().any(|line| line == port)) {
                 return Ok(0);
@@ -69,13 +69,13 @@ impl<K: RedisKv> Client<K> {
             let condition = read
                 .item
                 .as_ref()
-                .map_or(Condition::Absent, |it| Condition::Version(vec![it.version]));
+                .map_or(Condition::Absent, |item| Condition::Version(vec![item.version]));
             let write = Write::Put { value, lifetime: RECEIPT_LIFETIME };
             let write = KeyWrite { key: key.clone(), condition: Some(condition), write };
             match kv.write(&write.into(), deadline).await {
                 Err(Error::Declined { why: Decline::VersionMismatch { .. }, .. }) => {}
                 written => {
-                    let first = text.split(' ').next().and_then(|it| it.parse().ok());
+                    let first = text.split(' ').next().and_then(|number| number.parse().ok());
                     return written.map(|_| first.unwrap_or(changes));
                 }
             }

@@ -64,23 +64,22 @@ impl Caching {
         let switch = "before disabling tracking for this client, and then re-enabling it with a different mode.";
         let prefixes = self.prefixes.iter().chain(old.iter().flat_map(|old| &old.prefixes));
         let bytes: usize = prefixes.clone().map(|prefix| size_of::<Bytes>() + prefix.len()).sum();
-        Err(CommandError::error(match () {
-            () if !self.has("bcast") && !self.prefixes.is_empty() => {
-                "PREFIX option requires BCAST mode to be enabled".into()
-            }
-            () if is_switched("bcast") => format!("You can't switch BCAST mode on/off {switch}"),
-            () if self.has("bcast") && (opts_in || opts_out) => {
-                "OPTIN and OPTOUT are not compatible with BCAST".into()
-            }
-            () if opts_in && opts_out => "You can't use both OPTIN and OPTOUT".into(),
-            () if is_switched("optin") && is_switched("optout") => {
-                format!("You can't switch OPTIN/OPTOUT mode {switch}")
-            }
-            () if bytes > PREFIXES_BYTES_MAX => {
-                format!("the prefixes of a client can have at most {PREFIXES_BYTES_MAX} bytes")
-            }
-            () => return check_overlaps(prefixes, self.prefixes.len()),
-        }))
+        let refusal = if !self.has("bcast") && !self.prefixes.is_empty() {
+            "PREFIX option requires BCAST mode to be enabled".into()
+        } else if is_switched("bcast") {
+            format!("You can't switch BCAST mode on/off {switch}")
+        } else if self.has("bcast") && (opts_in || opts_out) {
+            "OPTIN and OPTOUT are not compatible with BCAST".into()
+        } else if opts_in && opts_out {
+            "You can't use both OPTIN and OPTOUT".into()
+        } else if is_switched("optin") && is_switched("optout") {
+            format!("You can't switch OPTIN/OPTOUT mode {switch}")
+        } else if bytes > PREFIXES_BYTES_MAX {
+            format!("the prefixes of a client can have at most {PREFIXES_BYTES_MAX} bytes")
+        } else {
+            return check_overlaps(prefixes, self.prefixes.len());
+        };
+        Err(CommandError::error(refusal))
     }
 }
 
@@ -145,7 +144,8 @@ impl<K: RedisKv> Client<K> {
             let text = "CLIENT CACHING can be called only when the client is in tracking mode with OPTIN or OPTOUT mode enabled";
             return Err(CommandError::error(text));
         };
-        let choice = [("YES", "optin"), ("NO", "optout")].into_iter().find(|it| call.is(2, it.0));
+        let choice =
+            [("YES", "optin"), ("NO", "optout")].into_iter().find(|(answer, _)| call.is(2, answer));
         let (choice, mode) = choice.ok_or_else(CommandError::syntax)?;
         if !caching.has(mode) {
             let mode = mode.to_uppercase();
@@ -161,7 +161,7 @@ impl<K: RedisKv> Client<K> {
     pub(super) fn redirection(&self) -> Reply {
         self.caching
             .as_ref()
-            .map_or(Reply::Integer(-1), |it| Reply::count(it.redirect.unwrap_or(0)))
+            .map_or(Reply::Integer(-1), |tracking| Reply::count(tracking.redirect.unwrap_or(0)))
     }
 
     /// `CLIENT TRACKINGINFO`
@@ -194,7 +194,7 @@ impl<K: RedisKv> Client<K> {
         // Commands without a unit, such as `FLUSHDB` and `BLPOP`, can write too.
         let command = args.command();
         caching.has_written |=
-            !is_in_transaction && command.is_some_and(|it| it.access > Access::Read);
+            !is_in_transaction && command.is_some_and(|command| command.access > Access::Read);
         // `CLIENT CACHING` counts for a whole transaction.
         let is_exception = caching.is_exception;
         caching.is_exception &= is_in_transaction;

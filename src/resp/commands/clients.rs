@@ -94,14 +94,17 @@ impl fmt::Display for ClientInfo {
         let Self { id, name, library, database, command, .. } = self;
         let ClientEndpoint { remote: address, local, .. } = self.endpoint;
         let [age, idle] = [self.connected, self.active].map(|since| since.elapsed().as_secs());
-        let flags = match () {
-            () if self.unblock.is_some() => 'b',
-            () if self.is_subscribed => 'P',
-            () if self.is_tracking => 't',
-            () => 'N',
+        let flags = if self.unblock.is_some() {
+            'b'
+        } else if self.is_subscribed {
+            'P'
+        } else if self.is_tracking {
+            't'
+        } else {
+            'N'
         };
         let [name, library, version] =
-            [name, &library[0], &library[1]].map(|it| String::from_utf8_lossy(it));
+            [name, &library[0], &library[1]].map(|text| String::from_utf8_lossy(text));
         let user = self.user_name();
         let resp = if self.protocol == Protocol::Resp3 { 3 } else { 2 };
         writeln!(
@@ -114,24 +117,24 @@ impl fmt::Display for ClientInfo {
 impl<K: RedisKv> Client<K> {
     /// `CLIENT`
     pub(super) fn client(&mut self, call: &LocalCall<'_>) -> Result<Reply, CommandError> {
-        match () {
-            () if call.is(1, "id") => Ok(Reply::count(self.about.id)),
-            () if call.is(1, "getname") => {
+        let lowercase =
+            |at: usize| call.args.get(at).map(|arg| arg.to_ascii_lowercase()).unwrap_or_default();
+        match &lowercase(1)[..] {
+            b"id" => Ok(Reply::count(self.about.id)),
+            b"getname" => {
                 let name = self.about.name.clone();
                 Ok(if name.is_empty() { Reply::Nil } else { Reply::Bulk(name) })
             }
-            () if call.is(1, "setname") => {
+            b"setname" => {
                 self.about.name = plain(call.arg(2)?, "Client names")?;
                 Ok(Reply::OK)
             }
-            () if call.is(1, "setinfo") && call.args.len() != 4 => {
-                Err(CommandError::arity("client|setinfo"))
-            }
-            () if call.is(1, "setinfo") => {
-                let field = match () {
-                    () if call.is(2, "lib-name") => 0,
-                    () if call.is(2, "lib-ver") => 1,
-                    () => {
+            b"setinfo" if call.args.len() != 4 => Err(CommandError::arity("client|setinfo")),
+            b"setinfo" => {
+                let field = match &lowercase(2)[..] {
+                    b"lib-name" => 0,
+                    b"lib-ver" => 1,
+                    _ => {
                         let option = call.arg(2)?.escape_ascii();
                         return Err(CommandError::error(format!("Unrecognized option '{option}'")));
                     }
@@ -139,24 +142,22 @@ impl<K: RedisKv> Client<K> {
                 self.about.library[field] = plain(call.arg(3)?, "lib-name")?;
                 Ok(Reply::OK)
             }
-            () if call.is(1, "info") => Ok(Reply::bulk(self.about().to_string())),
-            () if call.is(1, "list") => self.list_clients(call),
-            () if call.is(1, "kill") => self.kill(call),
-            () if call.is(1, "unblock") => self.unblock(call),
-            () if call.is(1, "caching") && call.args.len() != 3 => {
-                Err(CommandError::arity("client|caching"))
-            }
-            () if call.is(1, "caching") => self.set_caching(call),
-            () if call.is(1, "pause") => self.server.pause.begin(call),
-            () if call.is(1, "unpause") => Ok(self.server.pause.end()),
-            () if call.is(1, "getredir") => Ok(self.redirection()),
-            () if call.is(1, "trackinginfo") => Ok(self.tracking_info()),
-            () if call.is(1, "capa") => Ok(Reply::OK),
-            () if call.is(1, "no-evict") || call.is(1, "no-touch") => {
+            b"info" => Ok(Reply::bulk(self.about().to_string())),
+            b"list" => self.list_clients(call),
+            b"kill" => self.kill(call),
+            b"unblock" => self.unblock(call),
+            b"caching" if call.args.len() != 3 => Err(CommandError::arity("client|caching")),
+            b"caching" => self.set_caching(call),
+            b"pause" => self.server.pause.begin(call),
+            b"unpause" => Ok(self.server.pause.end()),
+            b"getredir" => Ok(self.redirection()),
+            b"trackinginfo" => Ok(self.tracking_info()),
+            b"capa" => Ok(Reply::OK),
+            b"no-evict" | b"no-touch" => {
                 let is_valid = call.is(2, "on") || call.is(2, "off");
                 if is_valid { Ok(Reply::OK) } else { Err(CommandError::syntax()) }
             }
-            () => Err(call.unknown_subcommand()),
+            _ => Err(call.unknown_subcommand()),
         }
     }
 
@@ -182,7 +183,7 @@ impl<K: RedisKv> Client<K> {
             _ => return Err(CommandError::arity("client|unblock")),
         };
         let unblock =
-            self.visible_client(call.integer(2)?.cast_unsigned()).and_then(|it| it.unblock);
+            self.visible_client(call.integer(2)?.cast_unsigned()).and_then(|client| client.unblock);
         Ok(Reply::count(unblock.is_some_and(|unblock| unblock.try_send(reply).is_ok())))
     }
 
@@ -247,7 +248,8 @@ impl ClientFilter {
         mut skips_own: bool,
     ) -> Result<Vec<Self>, CommandError> {
         let mut args = call.options(2);
-        let (mut filters, is_kill) = (Vec::new(), call.is(1, "kill"));
+        let mut filters = Vec::new();
+        let is_kill = call.is(1, "kill");
         let positive = |value: &Bytes, name: &str| {
             let number = integer(value).and_then(|number| u64::try_from(number).ok());
             let number = number.filter(|number| *number > 0);

@@ -99,7 +99,7 @@ impl<K: RedisKv> Client<K> {
             };
             let mut types =
                 self.execute_all(&names.iter().map(look).collect::<Vec<_>>()).await?.into_iter();
-            names.retain(|_| matches!(types.next(), Some(Reply::Status(it)) if it.as_bytes() == kind && it != "none"));
+            names.retain(|_| matches!(types.next(), Some(Reply::Status(found)) if found.as_bytes() == kind && found != "none"));
         }
         let names = names.into_iter().map(Reply::Bulk).collect();
         Ok(Reply::Array(vec![Reply::bulk(cursor.to_string()), Reply::Array(names)]))

@@ -24,7 +24,7 @@ impl<K: RedisKv> Client<K> {
         match (&subcommand[..], &call.args[2..]) {
             (b"load", [options @ .., code]) => {
                 if let Some(unknown) =
-                    options.iter().find(|it| !it.eq_ignore_ascii_case(b"replace"))
+                    options.iter().find(|option| !option.eq_ignore_ascii_case(b"replace"))
                 {
                     return Err(CommandError::error(format!(
                         "Unknown option given: {}",
@@ -61,7 +61,8 @@ impl<K: RedisKv> Client<K> {
             (b"kill", []) => Self::kill_scripts(),
             (b"stats", []) => {
                 let libraries = &self.catalog().await?.libraries;
-                let functions: usize = libraries.values().map(|it| it.functions.len()).sum();
+                let functions: usize =
+                    libraries.values().map(|library| library.functions.len()).sum();
                 let lua = map([
                     ("libraries_count", Reply::count(libraries.len())),
                     ("functions_count", Reply::count(functions)),
@@ -116,7 +117,9 @@ impl<K: RedisKv> Client<K> {
 
     /// `FUNCTION RESTORE payload [FLUSH | APPEND | REPLACE]`
     async fn restore_libraries(&self, call: &LocalCall<'_>) -> Result<Reply, CommandError> {
-        if call.args.len() > 3 && !["flush", "append", "replace"].iter().any(|it| call.is(3, it)) {
+        if call.args.len() > 3
+            && !["flush", "append", "replace"].iter().any(|policy| call.is(3, policy))
+        {
             return Err(CommandError::error(
                 "Wrong restore policy given, value should be either FLUSH, APPEND or REPLACE.",
             ));
@@ -133,7 +136,7 @@ impl<K: RedisKv> Client<K> {
         };
         self.update_once(call, is_done, |catalog| {
             let is_replaced = |name: &String| {
-                call.is(3, "replace") && libraries.iter().any(|it| it.name == *name)
+                call.is(3, "replace") && libraries.iter().any(|library| library.name == *name)
             };
             if call.is(3, "flush") {
                 *catalog = Catalog::default();
@@ -200,12 +203,14 @@ fn list(catalog: &Catalog, call: &LocalCall<'_>) -> Result<Reply, CommandError> 
         }
     }
     let mut steps = Steps::default();
-    let pattern =
-        Pattern::new(&pattern.map_or(b"*".into(), |it| it.to_ascii_lowercase()), &mut steps)?;
+    let pattern = Pattern::new(
+        &pattern.map_or(b"*".into(), |pattern| pattern.to_ascii_lowercase()),
+        &mut steps,
+    )?;
     let shown = catalog
         .libraries
         .values()
-        .filter(|it| pattern.matches(it.name.to_lowercase().as_bytes(), &mut steps));
+        .filter(|library| pattern.matches(library.name.to_lowercase().as_bytes(), &mut steps));
     Ok(Reply::Array(shown.map(|library| describe(library, with_code)).collect()))
 }
 

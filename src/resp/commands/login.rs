@@ -158,7 +158,7 @@ impl ClientInfo {
         let keeps = |subscriber: Arc<Subscriber>| {
             let kinds = [ChannelKind::Channel, ChannelKind::Pattern, ChannelKind::Sharded];
             let keeps =
-                |kind| subscriber.names(kind).iter().all(|it| may_subscribe(user, kind, it));
+                |kind| subscriber.names(kind).iter().all(|name| may_subscribe(user, kind, name));
             !subscriber.needs(RelaySource::Keys) && kinds.into_iter().all(keeps)
         };
         // Monitors, invalidations and keyspace events depend on the rights that they began with.

@@ -121,10 +121,12 @@ impl<K: RedisKv> Client<K> {
             }
             Run::Function(_) | Run::Script => command.name,
         };
-        (self.about.command, self.about.active) = (name, now);
+        self.about.command = name;
+        self.about.active = now;
         let mut clients = self.server.clients.lock();
         let shown = clients.entry(self.about.id).or_insert_with(|| self.about());
-        (shown.command, shown.active) = (name, now);
+        shown.command = name;
+        shown.active = now;
     }
 
     /// Tells the session about the node and the client.

@@ -73,7 +73,7 @@ impl<K: RedisKv> Client<K> {
     /// `SLOWLOG`
     pub(super) fn slowlog(&self, call: &LocalCall<'_>) -> Result<Reply, CommandError> {
         let log = &self.server.activity.slow;
-        let count = call.args.get(2).map_or(Some(10), |it| number::integer(it));
+        let count = call.args.get(2).map_or(Some(10), |count| number::integer(count));
         match (&call.arg(1)?.to_ascii_lowercase()[..], &call.args[2..], count) {
             (b"get", [] | [_], Some(count @ -1..)) => {
                 let newest = log
@@ -303,6 +303,6 @@ fn slow_entry(command: &SlowCommand) -> Reply {
 fn is_tuning(name: &[u8]) -> bool {
     let mut steps = Steps::default();
     TUNING.iter().any(|pattern| {
-        Pattern::new(pattern, &mut steps).is_ok_and(|it| it.matches(name, &mut steps))
+        Pattern::new(pattern, &mut steps).is_ok_and(|pattern| pattern.matches(name, &mut steps))
     })
 }

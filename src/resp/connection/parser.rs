@@ -231,7 +231,8 @@ impl Parser {
             if let Some(name) = self.args.first() {
                 self.skipped = commands::find(name);
             }
-            (self.args, self.bytes) = (Vec::new(), 0);
+            self.args = Vec::new();
+            self.bytes = 0;
             self.next = self.next.take().map(|(missing, _)| (missing, Vec::new()));
         }
     }

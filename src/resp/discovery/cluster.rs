@@ -39,20 +39,22 @@ impl ClientDiscovery {
                 Reply::Array(shards.iter().map(|shard| shard.describe(is_secure)).collect())
             }
             (b"nodes", []) => {
-                let lines = shards.iter().flat_map(|it| it.all().map(|node| it.line(node) + "\n"));
+                let lines =
+                    shards.iter().flat_map(|shard| shard.all().map(|node| shard.line(node) + "\n"));
                 Reply::bulk(lines.collect::<String>())
             }
             (b"replicas" | b"slaves", [id]) => {
                 let unknown =
                     || CommandError::error(format!("Unknown node {}", LocalCall::show(id)));
-                let shard = shards.iter().find(|it| it.primary.id() == *id).ok_or_else(unknown)?;
+                let shard =
+                    shards.iter().find(|shard| shard.primary.id() == *id).ok_or_else(unknown)?;
                 Reply::Array(
                     shard.replicas.iter().map(|node| Reply::bulk(shard.line(node))).collect(),
                 )
             }
             (b"myid", []) => Reply::bulk(own.map_or_else(unlisted, |shard| shard.own().id())),
             (b"myshardid", []) => {
-                Reply::bulk(own.map_or_else(unlisted, |it| sha1(&it.id.0.to_le_bytes())))
+                Reply::bulk(own.map_or_else(unlisted, |shard| sha1(&shard.id.0.to_le_bytes())))
             }
             (b"info", []) => {
                 // valkey-glide scans a shard again if its epoch has changed meanwhile.
@@ -87,7 +89,8 @@ pub(super) fn shards(kv: &impl RedisKv, own: &str) -> Vec<AdvertisedShard> {
     };
     let shards = kv.shards().into_iter().filter_map(|shard| {
         // While no member has a cluster port, a main port keeps the map free of gaps.
-        let mut nodes = shard.members.iter().filter(|it| it.cluster_port.is_some()).map(node);
+        let mut nodes =
+            shard.members.iter().filter(|member| member.cluster_port.is_some()).map(node);
         let primary = nodes.next().or_else(|| shard.members.first().map(node))?;
         Some(AdvertisedShard {
             id: shard.id,
@@ -148,7 +151,9 @@ fn slots(shards: &[AdvertisedShard]) -> Reply {
             Reply::Array(vec![host, Reply::count(node.port), id, map([])])
         });
         let nodes: Vec<Reply> = nodes.collect();
-        ranges.extend(shard.slots.iter().map(|it| (it.start(), [&ends(it)[..], &nodes].concat())));
+        ranges.extend(
+            shard.slots.iter().map(|range| (range.start(), [&ends(range)[..], &nodes].concat())),
+        );
     }
     ranges.sort_by_key(|(first, _)| *first);
     Reply::Array(ranges.into_iter().map(|(_, range)| Reply::Array(range)).collect())

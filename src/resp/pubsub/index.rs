@@ -99,23 +99,24 @@ impl SubscriptionIndex {
         inbox: &Arc<Inbox>,
     ) -> Result<Arc<Pattern>, CommandError> {
         let bucket = self.prefixes.get_mut(&indexed_prefix(&pattern));
-        let pattern =
-            if let Some(shared) = bucket.and_then(|it| it.patterns.get_mut(pattern.source())) {
-                shared.subscribers += 1;
-                Arc::clone(&shared.pattern)
-            } else {
-                let steps = self.pattern_steps.take_for(user, pattern.steps_max(CHANNEL_BYTES_MAX));
-                let steps = steps.map_err(|_| {
-                    CommandError::error(
-                        "too many patterns at this node; use fewer, or only one * in each",
-                    )
-                })?;
-                let pattern = Arc::new(pattern);
-                let shared =
-                    SharedPattern { pattern: Arc::clone(&pattern), subscribers: 1, _steps: steps };
-                self.bucket(&pattern).patterns.insert(pattern.source().clone(), shared);
-                pattern
-            };
+        let pattern = if let Some(shared) =
+            bucket.and_then(|bucket| bucket.patterns.get_mut(pattern.source()))
+        {
+            shared.subscribers += 1;
+            Arc::clone(&shared.pattern)
+        } else {
+            let steps = self.pattern_steps.take_for(user, pattern.steps_max(CHANNEL_BYTES_MAX));
+            let steps = steps.map_err(|_| {
+                CommandError::error(
+                    "too many patterns at this node; use fewer, or only one * in each",
+                )
+            })?;
+            let pattern = Arc::new(pattern);
+            let shared =
+                SharedPattern { pattern: Arc::clone(&pattern), subscribers: 1, _steps: steps };
+            self.bucket(&pattern).patterns.insert(pattern.source().clone(), shared);
+            pattern
+        };
         self.bucket(&pattern).inboxes.insert(inbox);
         self.selected.add(NameHash::prefix(pattern.prefix()));
         Ok(pattern)
@@ -147,7 +148,12 @@ impl SubscriptionIndex {
     /// The channels or patterns with subscribers.
     pub(super) fn names(&self, kind: ChannelKind) -> Vec<Bytes> {
         if kind == ChannelKind::Pattern {
-            return self.prefixes.values().flat_map(|it| it.patterns.keys()).cloned().collect();
+            return self
+                .prefixes
+                .values()
+                .flat_map(|bucket| bucket.patterns.keys())
+                .cloned()
+                .collect();
         }
         let channels = self.channels.keys().filter(|(other, _)| *other == kind);
         channels.map(|(_, channel)| channel.clone()).collect()
@@ -177,7 +183,10 @@ impl SubscriptionIndex {
         let message = &delivery.message;
         let channel = self.channels.get(&(ChannelKind::of(message), message.channel.clone()));
         let buckets = self.buckets(&message.channel).filter(|(prefix, _)| delivery.is_for(prefix));
-        channel.into_iter().chain(buckets.map(|(_, it)| &it.inboxes)).flat_map(Inboxes::iter)
+        channel
+            .into_iter()
+            .chain(buckets.map(|(_, bucket)| &bucket.inboxes))
+            .flat_map(Inboxes::iter)
     }
 
     /// The inboxes of all clients, with repetitions.

@@ -379,7 +379,8 @@ impl Broker {
         deadline: Deadline,
     ) -> Result<(), CommandError> {
         let [all, others] = CLASSES;
-        let chosen = |from: &str| -> String { from.matches(|it| classes.contains(it)).collect() };
+        let chosen =
+            |from: &str| -> String { from.matches(|class| classes.contains(class)).collect() };
         let has_all = classes.contains('A') || chosen(all) == all;
         // Earlier changes get the earlier setting.
         self.barrier(RelaySource::Keys, deadline).await?;

@@ -152,7 +152,7 @@ proptest! {
         let common = "a".repeat(common);
         let message = message(&(common.clone() + &channel), "text");
         let subscribe = |patterns: &std::collections::BTreeSet<String>| {
-            let patterns: Vec<_> = patterns.iter().map(|it| common.clone() + it).collect();
+            let patterns: Vec<_> = patterns.iter().map(|pattern| common.clone() + pattern).collect();
             (subscriber(&broker, ChannelKind::Pattern, &patterns), patterns)
         };
         let clients: Vec<_> = clients.iter().map(subscribe).collect();

@@ -190,7 +190,7 @@ impl Tracking {
             let Some((name, _)) = after.chain(&table.readers).next() else { return };
             let name = name.clone();
             for id in table.take_readers(&name) {
-                table.trackers.get(&id).inspect(|it| it.push(Some((None, &name)), false));
+                table.trackers.get(&id).inspect(|tracker| tracker.push(Some((None, &name)), false));
             }
             table.evicted = name;
         }
@@ -269,7 +269,7 @@ mod tests {
         let name = |number: usize| format!("{number:04096}");
         tracking.set(1, tracker(Vec::new()));
         let fitting = TABLE_BYTES_MAX / (4096 + KEY_OVERHEAD_BYTES + READER_BYTES);
-        let names: Vec<Bytes> = (0..fitting + 3).map(|it| name(it).into()).collect();
+        let names: Vec<Bytes> = (0..fitting + 3).map(|number| name(number).into()).collect();
         tracking.track(1, names.iter());
         assert_eq!(target.take().map(|pending| pending.names.len()), Some(3));
         assert_eq!(tracking.counts()[0], fitting);

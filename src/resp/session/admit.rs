@@ -199,7 +199,8 @@ impl Session {
     fn check_pause(&self, command: &Command, args: &Argv, node: &NodeView) -> Option<Check> {
         let pause = node.pause?;
         let writes = command.access_of(args) > Access::Read
-            || AclCommand::of(command, args).is_some_and(|it| it.categories.contains(&"write"))
+            || AclCommand::of(command, args)
+                .is_some_and(|command| command.categories.contains(&"write"))
             || command.name == "exec" && self.queue.as_ref().is_some_and(Queue::may_write);
         let mode = if writes { PauseMode::Write } else { PauseMode::All };
         (pause >= mode).then_some(Check::Pause(mode))

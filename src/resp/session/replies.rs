@@ -237,7 +237,7 @@ impl Session {
         let is_muted = self.replies.is_muted() && !matches!(result, Ok(Reply::Several(_)));
         // A client may resend on another connection, which lacks the watch.
         let is_watched =
-            !self.watch.is_empty() && args.command().is_some_and(|it| it.name == "exec");
+            !self.watch.is_empty() && args.command().is_some_and(|command| command.name == "exec");
         let is_alone = self.is_idle() && self.pipelining.is_alone() && !is_watched;
         Action::Reply(Answer { args, result, was_executed, is_muted, is_alone })
     }

@@ -119,7 +119,7 @@ fn remove_expired_fields(state: &mut State) {
     let is_served =
         |key: &Key| state.moves.as_ref().is_none_or(|moves| !moves.hide(state.token(key)));
     for key in due.map(|(_, key)| key).filter(is_served).collect::<Vec<_>>() {
-        let Some(item) = state.map.get_large(&key).filter(|it| !it.is_expired(now)) else {
+        let Some(item) = state.map.get_large(&key).filter(|item| !item.is_expired(now)) else {
             continue;
         };
         let Some(hash) = item.value.as_hash().filter(|_| left > 0) else { break };

@@ -101,7 +101,7 @@ fn keep(state: &mut State, moves: Moves) {
 
 /// Ends a move from this group, and returns its ranges.
 fn end(moves: &mut Moves, target: GroupId, started: Index) -> Option<Ranges> {
-    let is_meant = |it: &&mut HandedOver| (it.target, it.started) == (target, started);
+    let is_meant = |handed: &&mut HandedOver| (handed.target, handed.started) == (target, started);
     let handed_over = moves.handed_over.iter_mut().find(is_meant)?;
     Some(std::mem::take(&mut handed_over.ranges)).filter(|ranges| !ranges.0.is_empty())
 }
@@ -123,7 +123,8 @@ fn own(state: &mut State, owned: Vec<HashRange>) {
     let current = current(state);
     if let Some(claim) = &mut state.claim {
         let claim = Arc::make_mut(claim);
-        (claim.owned, claim.owner_since) = (owned, current);
+        claim.owned = owned;
+        claim.owner_since = current;
     }
 }
 
@@ -250,11 +251,10 @@ fn hand_over(
     if let Some(at) = known {
         moves.handed_over[at] = handed;
     } else {
-        let is_pending = |it: &HandedOver| !it.ranges.0.is_empty();
-        evict_oldest(
-            &mut moves.handed_over,
-            |it| if is_pending(it) { Index::MAX } else { it.started },
-        );
+        let is_pending = |handed: &HandedOver| !handed.ranges.0.is_empty();
+        evict_oldest(&mut moves.handed_over, |handed| {
+            if is_pending(handed) { Index::MAX } else { handed.started }
+        });
         moves.handed_over.push(handed);
     }
     Some(())

@@ -31,7 +31,8 @@ pub(crate) fn of_action(state: &State, action: &Action) -> usize {
         Action::EndTxn(TxnStep::Finish { txn, .. })
         | Action::EndTxnAfter(TxnStep::Finish { txn, .. }, _) => {
             let prepared = state.open_txns.prepared(txn);
-            prepared.map_or(1, |it| it.read.len() + of_effects(state, &it.effects))
+            prepared
+                .map_or(1, |prepared| prepared.read.len() + of_effects(state, &prepared.effects))
         }
         Action::Expire => 2 * EXPIRIES_MAX,
         Action::Move(MoveStep::Copy { copied, .. }) => {
@@ -49,7 +50,9 @@ pub(crate) fn of_item(item: &Item) -> usize {
 fn of_chunk(chunk: &Chunk) -> usize {
     match chunk {
         Chunk::Put(item) => of_item(item),
-        Chunk::Mutate(mutations) => 1 + mutations.iter().map(|it| 1 + it.work(None)).sum::<usize>(),
+        Chunk::Mutate(mutations) => {
+            1 + mutations.iter().map(|mutation| 1 + mutation.work(None)).sum::<usize>()
+        }
         Chunk::Delete | Chunk::Begin(_) | Chunk::End { .. } => 1,
     }
 }
@@ -71,7 +74,7 @@ fn of_effects(state: &State, effects: &[Effect]) -> usize {
             EffectOp::Put { .. } | EffectOp::Restore(_) => effect.bytes(),
             EffectOp::Splice { data, .. } => {
                 let string = held().and_then(Value::as_string);
-                string.map_or(data.len(), |it| it.splice_work(data.len())).max(copied)
+                string.map_or(data.len(), |string| string.splice_work(data.len())).max(copied)
             }
             EffectOp::CopyFrom(_) | EffectOp::RestoreFrom { .. } => {
                 copied = held().and_then(Value::as_string).map_or(0, Rope::len).max(copied);

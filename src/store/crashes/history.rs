@@ -323,7 +323,9 @@ impl StoreRun {
         let (done, written) = oneshot::channel();
         let callback = move |result: std::io::Result<()>| {
             result.expect("a good disk");
-            promise(&promises, &disk, |it| it.acknowledged = it.acknowledged.max(upto));
+            promise(&promises, &disk, |promised| {
+                promised.acknowledged = promised.acknowledged.max(upto)
+            });
             done.send(()).ok(); // A queued append has no waiter.
         };
         self.store.0.append(entries, Box::new(callback)).await.expect("a good disk");
@@ -358,7 +360,10 @@ impl StoreRun {
             file.read_exact_at(&mut bytes, 0).expect("a good disk");
             let mut incoming = snapshots.receive(sent.bytes).expect("a good disk");
             bytes.chunks(1000).for_each(|chunk| incoming.write(chunk).expect("a good disk"));
-            incoming.finish().and_then(|it| it.install(snapshots)).expect("a newer snapshot");
+            incoming
+                .finish()
+                .and_then(|received| received.install(snapshots))
+                .expect("a newer snapshot");
         } else {
             snapshots.write(&self.state).expect("a good disk");
         }

@@ -162,8 +162,8 @@ pub(crate) fn check(dir: &Path) -> Result<CheckReport, CheckError> {
     notes.extend(set_aside(dir).map(|name| format!("{name} holds corrupt data")));
 
     let in_snapshot = header.map(|header| &*header.membership);
-    let newest = in_snapshot.into_iter().chain(log.membership()).max_by_key(|it| it.id);
-    let members = newest.map(|it| it.membership.urls.values().cloned().collect());
+    let newest = in_snapshot.into_iter().chain(log.membership()).max_by_key(|stored| stored.id);
+    let members = newest.map(|stored| stored.membership.urls.values().cloned().collect());
     let name = header.and_then(|header| header.group.as_ref()).or(log.group());
     Ok(CheckReport {
         ok: problems.is_empty(),

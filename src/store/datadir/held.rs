@@ -93,7 +93,8 @@ mod tests {
         let delete: DirChange = |root| fs::remove_dir_all(root.join("disk")).unwrap();
         for change in [link_anew, replace, delete] {
             let root = tempfile::tempdir().unwrap();
-            let (root, path) = (root.path(), root.path().join("data/file"));
+            let path = root.path().join("data/file");
+            let root = root.path();
             for name in ["disk", "other"] {
                 fs::create_dir(root.join(name)).unwrap();
                 fs::write(root.join(name).join(LOCK_FILE), "").unwrap();

@@ -62,7 +62,8 @@ impl DataDir {
     /// The lock (`flock`) ends with the process. The file that remains has no meaning.
     pub(crate) fn open(path: &Path) -> Result<Self, DataDirError> {
         if let Some(link) = path.ancestors().find(|dir| dir.is_symlink() && !dir.exists()) {
-            let (link, to) = (link.display(), at(link, fs::read_link(link))?);
+            let to = at(link, fs::read_link(link))?;
+            let link = link.display();
             let what = format!(
                 "{link} is a symbolic link to {}, which does not exist; is its disk mounted?",
                 to.display()

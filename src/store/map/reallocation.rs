@@ -62,7 +62,7 @@ mod tests {
     use super::*;
 
     fn addresses(map: &Map) -> Vec<*const u8> {
-        let mut addresses: Vec<_> = map.records.iter().map(|it| it.name.as_ptr()).collect();
+        let mut addresses: Vec<_> = map.records.iter().map(|record| record.name.as_ptr()).collect();
         for (key, item) in &map.large {
             addresses.push(key.as_bytes().as_ptr());
             match item.value.as_collection() {

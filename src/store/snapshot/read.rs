@@ -114,7 +114,8 @@ pub(crate) fn visit(
                     .saturating_add(bytes)
                     .saturating_add(key.as_bytes().len() as u64);
             }
-            (last, is_open) = (Some(key.clone()), !chunk.is_last());
+            last = Some(key.clone());
+            is_open = !chunk.is_last();
             visitor(SnapshotElement::Chunk(key, chunk));
         }
     }

@@ -63,7 +63,8 @@ impl<'a> SegmentPieces<'a> {
         self.offset = None;
         let why = match SegmentHeader::decode(self.bytes) {
             Ok(header) => {
-                (self.header, self.offset) = (Some(header), Some(SEGMENT_START));
+                self.header = Some(header);
+                self.offset = Some(SEGMENT_START);
                 let SegmentHeader { number, node, identity } = header;
                 return SegmentPiece::Header { number, node, identity: format!("{identity:016x}") };
             }
@@ -81,7 +82,8 @@ impl<'a> SegmentPieces<'a> {
         if let Some(batch) = batch(offset) {
             let bytes = (batch.end - offset) as u64;
             let sequence = batch.sequence;
-            (self.offset, self.sequence) = (Some(batch.end), sequence);
+            self.offset = Some(batch.end);
+            self.sequence = sequence;
             let records = WalRecords(batch.records).map(|record| record.map(|(record, _)| record));
             let offset = offset as u64;
             let end = batch.end as u64;

@@ -140,8 +140,9 @@ impl<P: Peers> Claimer<P> {
 /// Flags shape only a new ring.
 fn warn_of_ignored_flags(given: &Partitioner, existing: &Partitioner) {
     if let Some(given) = given.vnodes().filter(|given| existing.vnodes() != Some(*given)) {
-        let tokens =
-            existing.vnodes().map_or("slots".into(), |it| format!("{it} virtual nodes per shard"));
+        let tokens = existing
+            .vnodes()
+            .map_or("slots".into(), |vnodes| format!("{vnodes} virtual nodes per shard"));
         tracing::warn!(
             "--vnodes {given} is ignored: the ring exists with {tokens}, which can't change; remove \
              the flag, or restore a backup into a new cluster"

@@ -102,7 +102,7 @@ fn adopt(
 ) -> Option<ClaimStep> {
     let mut rings: Vec<&Topology> = active.values().copied().collect();
     if let Some(served) = &view.served {
-        rings.retain(|it| it.cluster == served.cluster && it.epoch > served.epoch);
+        rings.retain(|ring| ring.cluster == served.cluster && ring.epoch > served.epoch);
     } else if !rings.is_empty() {
         rings = view.candidates(&rings, reports);
         if rings.is_empty() {
@@ -126,10 +126,10 @@ fn adopt(
 /// Whether a group of the adopted ring can get its claim now. Others have no leader, belong to
 /// another active ring, or have had keys before they were claimed.
 fn can_join(group: &Group, served: &Topology, reports: &Reports) -> bool {
-    reports.get(&group.id).is_some_and(|it| {
-        it.leader.is_some()
-            && (!it.confirmed || it.cluster() == Some(served.cluster))
-            && (it.claim.is_some() || it.keys == 0)
+    reports.get(&group.id).is_some_and(|report| {
+        report.leader.is_some()
+            && (!report.confirmed || report.cluster() == Some(served.cluster))
+            && (report.claim.is_some() || report.keys == 0)
     })
 }
 
@@ -146,7 +146,7 @@ fn is_dead(view: &ClaimView, topology: &Topology, reports: &Reports) -> bool {
                 && (group.confirmed || home_holds(other) == Some(true))
         })
     };
-    let refused = view.refused.as_ref().is_some_and(|it| it.cluster == topology.cluster);
+    let refused = view.refused.as_ref().is_some_and(|refused| refused.cluster == topology.cluster);
     let mut members = topology.groups.iter().filter_map(|group| reports.get(&group.id));
     match home_holds(topology) {
         None => false,
@@ -181,7 +181,7 @@ fn claim(topology: &Topology, reports: &Reports, is_open: impl Fn(&Group) -> boo
         let claim = reports.get(&group.id).and_then(|group| group.claim.as_ref());
         claim
             .map(|claim| &claim.topology)
-            .is_some_and(|it| it.cluster == cluster && it.epoch >= topology.epoch)
+            .is_some_and(|known| known.cluster == cluster && known.epoch >= topology.epoch)
     };
     let is_confirmed = |group: &Group| {
         has_claim(group) && reports.get(&group.id).is_some_and(|group| group.confirmed)
@@ -204,7 +204,8 @@ fn claim(topology: &Topology, reports: &Reports, is_open: impl Fn(&Group) -> boo
 fn resume<'a>(rings: impl Iterator<Item = &'a &'a Topology>, reports: &Reports) -> ClaimStep {
     let mut waiting = ClaimStep::Idle;
     for topology in rings {
-        let Some(missing) = topology.groups.iter().find(|it| !reports.contains_key(&it.id)) else {
+        let Some(missing) = topology.groups.iter().find(|group| !reports.contains_key(&group.id))
+        else {
             return claim(topology, reports, |_| true);
         };
         waiting = ClaimStep::Wait(format!(

@@ -103,7 +103,7 @@ impl ClaimView {
     pub(crate) fn is_given(&self, group: &Identity) -> bool {
         self.given.iter().any(|url| {
             let answer = self.answers.get(url).and_then(|answer| answer.as_ref().ok());
-            answer.is_some_and(|it| it.group == group.group) || group.has_member(url)
+            answer.is_some_and(|report| report.group == group.group) || group.has_member(url)
         })
     }
 

@@ -46,7 +46,9 @@ impl<P: Peers> Rebalancing<P> {
     pub(crate) fn advance(&mut self, active: &RingSnapshot, reports: &Reports) {
         let RingSnapshot { topology, planned, .. } = active;
         // If a move is no longer planned, its copy stalls, and is abandoned soon.
-        self.moves.retain(|_, (it, task)| !task.is_finished() && it.is_planned(topology, planned));
+        self.moves.retain(|_, (transfer, task)| {
+            !task.is_finished() && transfer.is_planned(topology, planned)
+        });
         self.proposals.retain(|_, task| !task.is_finished());
         let idle_copies = self.idle_copies(reports);
         for target in self.copies.keys() {
@@ -69,12 +71,14 @@ impl<P: Peers> Rebalancing<P> {
                         task.insert(AbortOnDropHandle::new(proposing));
                     }
                 }
-                RebalanceStep::Move(it) => {
-                    if let (Some(source), Some(target), Entry::Vacant(task)) =
-                        (view_of(it.source), view_of(it.target), self.moves.entry(it.target))
-                    {
-                        let moving = execute(dispatcher, source, target, it.ranges.clone());
-                        task.insert((it, AbortOnDropHandle::new(tokio::spawn(moving))));
+                RebalanceStep::Move(transfer) => {
+                    if let (Some(source), Some(target), Entry::Vacant(task)) = (
+                        view_of(transfer.source),
+                        view_of(transfer.target),
+                        self.moves.entry(transfer.target),
+                    ) {
+                        let moving = execute(dispatcher, source, target, transfer.ranges.clone());
+                        task.insert((transfer, AbortOnDropHandle::new(tokio::spawn(moving))));
                     }
                 }
             }

@@ -51,7 +51,8 @@ impl Move {
     /// and a target might wait for capacity that it does not need.
     pub(crate) fn is_planned(&self, topology: &Topology, planned: &Ring) -> bool {
         let number = topology.groups.iter().position(|group| group.id == self.target);
-        number.is_some_and(|it| difference(&self.ranges.0, &planned.ranges_of(it)).is_empty())
+        number
+            .is_some_and(|number| difference(&self.ranges.0, &planned.ranges_of(number)).is_empty())
     }
 }
 
@@ -68,7 +69,7 @@ impl GrowthView<'_> {
         let Some(idle) = self.idle_copies.get(&target) else { return false };
         let is_handed_over = self.reports.get(&copy.source).is_some_and(|source| {
             let mut handed_over = source.moves.handed_over.iter();
-            handed_over.any(|it| (it.target, it.started) == (target, copy.started))
+            handed_over.any(|handed| (handed.target, handed.started) == (target, copy.started))
         });
         *idle
             >= distance::timeout(if is_handed_over {
@@ -94,7 +95,9 @@ fn steps_that_end_moves(view: &GrowthView<'_>) -> Vec<RebalanceStep> {
     for (&group, report) in view.reports {
         let mut propose = |step| steps.push(RebalanceStep::Propose(group, Action::Move(step)));
         let handed_over = report.moves.handed_over.iter();
-        handed_over.filter_map(|it| end_of_move(it, group, view.reports)).for_each(&mut propose);
+        handed_over
+            .filter_map(|handed| end_of_move(handed, group, view.reports))
+            .for_each(&mut propose);
         if let Some(copy) = &report.moves.incoming
             && view.is_stalled(group, copy)
         {
@@ -113,10 +116,10 @@ fn end_of_move(handed_over: &HandedOver, source: GroupId, reports: &Reports) -> 
     }
     let Identity { moves, applied, .. } = reports.get(&target)?;
     let is_meant = |group, entry| (group, entry) == (source, started);
-    if let Some(taken) = moves.taken.iter().find(|it| is_meant(it.source, it.started)) {
+    if let Some(taken) = moves.taken.iter().find(|taken| is_meant(taken.source, taken.started)) {
         return Some(MoveStep::Forget { target, taken: *taken });
     }
-    let is_copying = moves.incoming.as_ref().is_some_and(|it| it.started == started);
+    let is_copying = moves.incoming.as_ref().is_some_and(|incoming| incoming.started == started);
     // An older report says nothing about this move.
     let is_abandoned = *applied >= Some(started) && !is_copying;
     is_abandoned.then_some(MoveStep::TakeBack { target, started })
@@ -160,7 +163,7 @@ fn largest_move(
         (is_possible && is_useful).then_some(Move { source: source.id, target, ranges })
     };
     let moves = view.topology.groups.iter().filter_map(move_from);
-    moves.max_by_key(|it| width(&it.ranges.0))
+    moves.max_by_key(|candidate| width(&candidate.ranges.0))
 }
 
 /// Removes leaving groups from the ring once they own nothing.
@@ -210,7 +213,7 @@ mod tests {
     fn ring(epoch: u64, groups: &str) -> Topology {
         let group = |text: &str| {
             let name = text.trim_start_matches('-').to_owned();
-            let id = NAMES.iter().position(|it| *it == name).expect("a name") as u64;
+            let id = NAMES.iter().position(|known| *known == name).expect("a name") as u64;
             Group { id: GroupId(id), leaving: text.starts_with('-'), name, urls: Vec::new() }
         };
         let groups = groups.split(' ').map(group).collect();
@@ -247,16 +250,16 @@ mod tests {
     /// The only step, which must be a move.
     fn only_move(before: &Topology, after: &Topology) -> Move {
         let steps = steps(after, &reports(after, before));
-        let [RebalanceStep::Move(it)] = &steps[..] else { panic!("{steps:?}") };
-        it.clone()
+        let [RebalanceStep::Move(transfer)] = &steps[..] else { panic!("{steps:?}") };
+        transfer.clone()
     }
 
     #[test]
     fn a_new_group_gets_its_ranges_from_the_others_and_nothing_else_moves() {
-        let it = only_move(&ring(1, "east north"), &ring(2, "east north south"));
+        let transfer = only_move(&ring(1, "east north"), &ring(2, "east north south"));
         let [after, upto] = ["north", "south"].map(|name| Token::of_vnode(name, 0));
         let ranges = Ranges(vec![HashRange { after, upto }]);
-        assert_eq!(it, Move { source: EAST, target: SOUTH, ranges });
+        assert_eq!(transfer, Move { source: EAST, target: SOUTH, ranges });
     }
 
     #[test]
@@ -264,15 +267,15 @@ mod tests {
         // The example in `mod.rs`.
         let before = ring(1, "east north south");
         let leaving = ring(2, "east -north south");
-        let it = only_move(&before, &leaving);
+        let transfer = only_move(&before, &leaving);
         let [after, upto] = ["east", "north"].map(|name| Token::of_vnode(name, 0));
         let range = HashRange { after, upto };
-        assert_eq!(it, Move { source: NORTH, target: SOUTH, ranges: Ranges(vec![range]) });
+        assert_eq!(transfer, Move { source: NORTH, target: SOUTH, ranges: Ranges(vec![range]) });
         let key = Token::sha256(Key::new("user:1").expect("a key").hash_part());
         assert!(range.contains(key));
         assert_eq!([after, key, upto].map(|token| token.0 >> 56), [0x4a, 0xab, 0xc8]);
 
-        let is_planned = |topology: &Topology| it.is_planned(topology, &Ring::of(topology));
+        let is_planned = |topology: &Topology| transfer.is_planned(topology, &Ring::of(topology));
         assert!(is_planned(&leaving) && is_planned(&ring(3, "east south")));
         assert!(!is_planned(&ring(3, "east north south")), "north stays after all");
         assert!(!is_planned(&ring(3, "east -north south west")), "west gets a part");
@@ -291,7 +294,8 @@ mod tests {
         let step_for = |moves, applied| {
             let mut all = all.clone();
             let report = all.get_mut(&target).expect("a shard");
-            (report.moves, report.applied) = (moves, Some(applied));
+            report.moves = moves;
+            report.applied = Some(applied);
             steps(&topology, &all)
         };
         let expected = |step| vec![RebalanceStep::Propose(source, Action::Move(step))];

@@ -53,7 +53,10 @@ fn changed(change: impl FnOnce(&mut ReplicaStatus)) -> GroupBody {
 
 fn sentences(group: GroupBody) -> Vec<String> {
     let problems = problems(&[group], &[]);
-    problems.into_iter().map(|it| format!("{:?}: {} {}", it.severity, it.text, it.cure)).collect()
+    problems
+        .into_iter()
+        .map(|problem| format!("{:?}: {} {}", problem.severity, problem.text, problem.cure))
+        .collect()
 }
 
 #[test]
@@ -176,41 +179,43 @@ fn each_problem_has_a_sentence_with_its_figures() {
             "Warning: Shard red uses version 2 of the protocol, although all replicas support 3.",
         ),
         (
-            changed(|it| it.overridden_flags = [("leader-zones".into(), "a".into())].into()),
+            changed(|replica| {
+                replica.overridden_flags = [("leader-zones".into(), "a".into())].into()
+            }),
             "Warning: The cluster setting leader-zones overrides the flag of http://b, which is a.",
         ),
         (leaderless, "Critical: Shard red has no leader, although 3 of 3 replicas respond."),
         (
-            changed(|it| it.differs = Some(512)),
+            changed(|replica| replica.differs = Some(512)),
             "Critical: The state of http://b differs from that of another replica of shard \
                  red at log index 512.",
         ),
         (
-            changed(|it| (it.disk_full, it.role) = (true, Role::Leader)),
+            changed(|replica| (replica.disk_full, replica.role) = (true, Role::Leader)),
             "Critical: The disk of http://b is nearly full, so shard red refuses new values.",
         ),
         (
-            changed(|it| it.disk_full = true),
+            changed(|replica| replica.disk_full = true),
             "Warning: The disk of http://b, a replica of shard red, is nearly full.",
         ),
         (
-            changed(|it| (it.memory, it.max_memory) = (93, Some(100))),
+            changed(|replica| (replica.memory, replica.max_memory) = (93, Some(100))),
             "Warning: http://b uses 93% of its memory limit",
         ),
         (
-            changed(|it| it.lag_ms = Some(12_000)),
+            changed(|replica| replica.lag_ms = Some(12_000)),
             "Warning: http://b is 12 s behind the leader of shard red.",
         ),
         (
-            changed(|it| (it.lag_ms, it.committed) = (None, Some(2_000))),
+            changed(|replica| (replica.lag_ms, replica.committed) = (None, Some(2_000))),
             "Warning: http://b is 2000 log entries behind the leader of shard red.",
         ),
         (
-            changed(|it| it.clock_offset_ms = -7_200_000),
+            changed(|replica| replica.clock_offset_ms = -7_200_000),
             "Warning: The clock of http://b is 2 h ahead of the time of shard red.",
         ),
         (
-            changed(|it| it.clock_offset_ms = 3_000),
+            changed(|replica| replica.clock_offset_ms = 3_000),
             "Warning: The clock of http://b is 3 s behind the time of shard red.",
         ),
     ];
@@ -230,7 +235,7 @@ fn a_group_should_survive_as_many_failures_as_the_others() {
 
 #[test]
 fn the_worst_problem_comes_first() {
-    let lagging = changed(|it| it.lag_ms = Some(60_000));
+    let lagging = changed(|replica| replica.lag_ms = Some(60_000));
     let found = problems(&[lagging, group(3, 2)], &[]);
     let severities: Vec<Severity> = found.iter().map(|problem| problem.severity).collect();
     assert_eq!(severities, [Severity::Critical, Severity::Warning]);

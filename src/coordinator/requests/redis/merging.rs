@@ -66,7 +66,7 @@ impl MergeQueue {
             }
             let taken = || waiter.keys.iter().filter(|key| self.busy.contains(*key));
             let accepts = |(others, keys): &Merged| {
-                let units = || others.iter().chain([&waiter]).flat_map(|it| &it.units);
+                let units = || others.iter().chain([&waiter]).flat_map(|queued| &queued.units);
                 taken().all(|key| keys.contains(key))
                     && others[0].client == waiter.client
                     && units().count() <= UNITS_MAX
@@ -201,7 +201,7 @@ impl<P: Peers> Merger<P> {
         merged: &mut Merged,
         take_more: impl Fn(&mut Merged),
     ) -> Result<TxnReplies, TxnStop> {
-        let Some(first) = merged.0.iter().min_by_key(|it| it.deadline) else {
+        let Some(first) = merged.0.iter().min_by_key(|queued| queued.deadline) else {
             return Ok((Vec::new(), None));
         };
         let client = Arc::clone(&first.client);
@@ -220,7 +220,8 @@ impl<P: Peers> Merger<P> {
                 let mut replies = Vec::new();
                 let mut done = 0;
                 while done < merged.0.len() {
-                    let units: Vec<_> = merged.0[done..].iter().flat_map(|it| &it.units).collect();
+                    let units: Vec<_> =
+                        merged.0[done..].iter().flat_map(|queued| &queued.units).collect();
                     replies.append(&mut program.units(&units).await?);
                     done = merged.0.len();
                     if is_open {

@@ -292,7 +292,7 @@ impl<P: Peers> Router<P> {
             for unit in &mut sent {
                 self.mark_pop(client, group, unit);
             }
-            let has_texts = sent.first().is_some_and(|it| scripts(it).next().is_some());
+            let has_texts = sent.first().is_some_and(|unit| scripts(unit).next().is_some());
             let pipeline = Pipeline {
                 client: Arc::clone(client),
                 route: route.clone(),
@@ -325,7 +325,7 @@ impl<P: Peers> Router<P> {
                 Err(error) => {
                     return units[..count]
                         .iter()
-                        .map(|it| Some(failure(it, error.clone())))
+                        .map(|unit| Some(failure(unit, error.clone())))
                         .collect();
                 }
             };
@@ -394,7 +394,7 @@ impl<P: Peers> Router<P> {
         let mut next = 0;
         while next < units.len() {
             let missing =
-                replies[next..].iter().take(PIPELINE_UNITS_MAX).take_while(|it| it.is_none());
+                replies[next..].iter().take(PIPELINE_UNITS_MAX).take_while(|reply| reply.is_none());
             let end = next + if merge == ReplyMerge::First { 1 } else { missing.count() };
             let executed = Box::pin(self.execute(origin, &units[next..end])).await;
             bytes += executed.iter().flatten().flatten().map(Reply::held_bytes).sum::<usize>();
@@ -403,7 +403,9 @@ impl<P: Peers> Router<P> {
             }
             replies.splice(next..next + executed.len(), executed);
             if merge == ReplyMerge::First
-                && replies[next].as_ref().is_some_and(|it| !it.as_ref().is_ok_and(Reply::is_nil))
+                && replies[next]
+                    .as_ref()
+                    .is_some_and(|result| !result.as_ref().is_ok_and(Reply::is_nil))
             {
                 break;
             }

@@ -119,7 +119,8 @@ impl<P: Peers> Multiplexer<P> {
 
     /// Sends the open requests of a group, once no other client is about to add to them.
     async fn flush(self: Arc<Self>, group: GroupId) {
-        let clients = |open: &Vec<OpenRequest>| open.iter().map(|it| it.senders.len()).sum();
+        let clients =
+            |open: &Vec<OpenRequest>| open.iter().map(|request| request.senders.len()).sum();
         gather(|| self.open.lock().get(&group).map_or(0, clients)).await;
         for OpenRequest { pipeline, deadline, senders, .. } in
             self.open.lock().remove(&group).into_iter().flatten()

@@ -104,7 +104,12 @@ impl<P: Peers> Parker<P> {
         pipeline: Pipeline,
         Parking { stop, on_parked }: Parking<'_>,
     ) -> Result<ParkOutcome, Error> {
-        if self.pollers.lock().get(&group.id).is_some_and(|it| it.waiters.len() >= PARKED_MAX) {
+        if self
+            .pollers
+            .lock()
+            .get(&group.id)
+            .is_some_and(|poller| poller.waiters.len() >= PARKED_MAX)
+        {
             return Ok(ParkOutcome::NotParked);
         }
         let slot = self.dispatcher.slot(group, deadline()).await?;
@@ -205,9 +210,10 @@ impl<P: Peers> Parker<P> {
                 self.poll(&group, Poll { poller, collects: false, received: None }).await;
                 // The commands of a group that has left the ring must find their keys again.
                 let has_left =
-                    self.dispatcher.ring.active().is_ok_and(|it| it.group(group.id).is_none());
+                    self.dispatcher.ring.active().is_ok_and(|ring| ring.group(group.id).is_none());
                 let mut pollers = self.pollers.lock();
-                let Some(current) = pollers.get(&group.id).filter(|it| it.id == poller) else {
+                let Some(current) = pollers.get(&group.id).filter(|current| current.id == poller)
+                else {
                     return;
                 };
                 if current.waiters.is_empty() || has_left {
@@ -238,7 +244,8 @@ impl<P: Peers> Parker<P> {
         }
         let Ok(slot) = group.session.slot() else { return };
         renewed.insert(group.id, now);
-        let (dispatcher, group) = (Arc::clone(&self.dispatcher), Arc::clone(group));
+        let dispatcher = Arc::clone(&self.dispatcher);
+        let group = Arc::clone(group);
         tokio::spawn(async move {
             let nothing = Cancel { id: slot.write, was_sent_once: false };
             dispatcher.send(&group, &nothing, deadline()).await.ok();

@@ -204,8 +204,10 @@ impl<'a, P: Peers> Program<'a, P> {
     }
 
     async fn split(&mut self, Split { calls, merge, .. }: Split) -> Result<Reply, TxnStop> {
-        let access =
-            calls.first().and_then(|it| it.command().ok()).map_or(Access::Read, |it| it.access);
+        let access = calls
+            .first()
+            .and_then(|call| call.command().ok())
+            .map_or(Access::Read, |command| command.access);
         if merge == ReplyMerge::First {
             for call in calls {
                 if let [reply] = &self.each([call]).await?[..]
@@ -231,7 +233,8 @@ impl<'a, P: Peers> Program<'a, P> {
     async fn first_error(&mut self, calls: &[Invocation]) -> Result<Option<Reply>, TxnStop> {
         let reads = calls.iter().filter(|call| call.args[0].eq_ignore_ascii_case(b"xreadgroup"));
         let probes = reads.map(|call| {
-            let group = call.args.iter().skip_while(|it| !it.eq_ignore_ascii_case(b"group")).nth(1);
+            let group =
+                call.args.iter().skip_while(|arg| !arg.eq_ignore_ascii_case(b"group")).nth(1);
             let key = &call.args[call.args.len() - 2];
             let group = group.unwrap_or(&call.args[0]);
             like(call, "xpending", &[key, group, &"-".into(), &"+".into(), &"0".into()])

@@ -93,7 +93,7 @@ impl ReplyMerge {
             }
         }
         // "Not executed" must hold for all keys.
-        match errors.into_iter().min_by_key(|it| matches!(it, CommandError::Unavailable(_))) {
+        match errors.into_iter().min_by_key(|error| matches!(error, CommandError::Unavailable(_))) {
             Some(error) if access > Access::Read && replies.contains(&Reply::Integer(1)) => Err(
                 CommandError::error(format!("command partially applied: {}", error.into_text())),
             ),
@@ -105,7 +105,7 @@ impl ReplyMerge {
     fn merge(self, mut replies: Vec<Reply>) -> Reply {
         match self {
             Self::Sum => {
-                Reply::count(replies.iter().filter(|it| **it == Reply::Integer(1)).count())
+                Reply::count(replies.iter().filter(|reply| **reply == Reply::Integer(1)).count())
             }
             Self::First => replies.pop().unwrap_or(Reply::NilArray),
             Self::Ok => Reply::OK,

@@ -34,7 +34,9 @@ fn fixture(kind: &str, len: usize, width: usize) -> Leader {
     let mut leader = Leader::new();
     for (key, len) in [("a", len), ("b", 2)] {
         let all = |before: &str, after: &str| {
-            (0..len).map(|it| [before, &element(it, width), after].concat()).collect::<String>()
+            (0..len)
+                .map(|number| [before, &element(number, width), after].concat())
+                .collect::<String>()
         };
         let commands = match kind {
             "string" | "bitmap" if key == "b" => vec!["SET b 1 EX 9000".into()],
@@ -57,7 +59,7 @@ fn fixture(kind: &str, len: usize, width: usize) -> Leader {
                 ])
                 .collect(),
         };
-        run(&mut leader, vec![exec(commands.iter().map(|it| call(it)).collect())]);
+        run(&mut leader, vec![exec(commands.iter().map(|command| call(command)).collect())]);
     }
     assert_eq!(leader.state.keys(), 2, "{kind}");
     leader
@@ -138,11 +140,12 @@ fn every_command_has_generated_calls_that_work() {
     let mut missing = syntax::all();
     for kind in TYPES {
         let leader = fixture(kind, 8, 8);
-        missing.retain(|it| {
-            !is_for(it, kind) || working_calls(&leader, it, generator(8, &[1, 2]), 1).is_empty()
+        missing.retain(|syntax| {
+            !is_for(syntax, kind)
+                || working_calls(&leader, syntax, generator(8, &[1, 2]), 1).is_empty()
         });
     }
-    let missing: Vec<_> = missing.iter().map(|it| it.name).collect();
+    let missing: Vec<_> = missing.iter().map(|syntax| syntax.name).collect();
     assert!(missing.is_empty(), "`Generator::argument` lacks arguments for {missing:?}");
 }
 
@@ -155,7 +158,9 @@ fn a_refused_request_changes_nothing() {
         let mut before = fixture(kind, 8, 8);
         // A target of another type.
         before.run(&redis(if kind == "set" { "SET new 1" } else { "SADD new 1" }));
-        for (syntax, round) in all.iter().flat_map(|it| (0..6).map(move |round| (it, round))) {
+        for (syntax, round) in
+            all.iter().flat_map(|syntax| (0..6).map(move |round| (syntax, round)))
+        {
             before.inputs.full = (round == 0).then_some(Space::Memory { max: 1 });
             let call = generator.call(syntax);
             let mut alone = before.clone();
@@ -178,13 +183,13 @@ fn a_refused_request_changes_nothing() {
 #[test]
 fn snapshots_and_moves_restore_the_same_state() {
     let mut all = syntax::all();
-    all.retain(|it| it.command.access != Access::Read);
+    all.retain(|syntax| syntax.command.access != Access::Read);
     let shapes = [(4, 256), (4, 16 * KIB), (128, 8), (128, 64), (512, 128), (512, 256)];
-    for (kind, (len, width)) in TYPES.iter().flat_map(|kind| shapes.map(|it| (*kind, it))) {
+    for (kind, (len, width)) in TYPES.iter().flat_map(|kind| shapes.map(|shape| (*kind, shape))) {
         let len = len + len / 64;
         let start = fixture(kind, len, width);
-        let own: Vec<_> = all.iter().filter(|it| it.group == kind).collect();
-        let any: Vec<_> = all.iter().filter(|it| is_for(it, kind)).collect();
+        let own: Vec<_> = all.iter().filter(|syntax| syntax.group == kind).collect();
+        let any: Vec<_> = all.iter().filter(|syntax| is_for(syntax, kind)).collect();
         let step = |(leader, history): &mut (Leader, Vec<String>), call: &Invocation| {
             let old = leader.state.clone();
             leader.inputs.group_ms += 1;
@@ -218,7 +223,8 @@ fn snapshots_and_moves_restore_the_same_state() {
 
 /// Calls on some or all elements of `a`: one for each size that they give it, in steps of 3 %.
 fn resizing_calls(start: &Leader, all: &[&Syntax], len: usize, width: usize) -> Vec<Invocation> {
-    let size = |leader: &Leader| leader.state.map.header(&key("a")).map_or(0, |it| it.bytes);
+    let size =
+        |leader: &Leader| leader.state.map.header(&key("a")).map_or(0, |header| header.bytes);
     let mut calls = BTreeMap::new();
     let mut generator = generator(width, &[len / 16 + 1, len]);
     for syntax in all.iter().flat_map(|syntax| [syntax; 8]) {
@@ -257,10 +263,12 @@ fn what_was_accepted_loads_within_the_memory_limit() {
     for kind in TYPES {
         let mut start = fixture(kind, 64, 4 * KIB);
         start.inputs.headroom = Headroom::new(LIMIT, LIMIT - start.state.map.memory());
-        for syntax in all.iter().filter(|it| is_for(it, kind) && it.command.access != Access::Read)
+        for syntax in all
+            .iter()
+            .filter(|syntax| is_for(syntax, kind) && syntax.command.access != Access::Read)
         {
             let calls = working_calls(&start, syntax, generator(4 * KIB, &[1, 2]), 24);
-            for call in calls.iter().filter(|it| it.args.contains(&"new".into())).take(4) {
+            for call in calls.iter().filter(|call| call.args.contains(&"new".into())).take(4) {
                 let with_another_key = |number| {
                     let rename = |arg: &Bytes| {
                         if arg == "new" { format!("new{number}").into() } else { arg.clone() }
@@ -285,7 +293,7 @@ fn copies_in_flight_count_against_the_memory_limit() {
     let mut leader = fixture("list", 4, 256 * KIB);
     leader.inputs.headroom = Headroom::new(1, 2 << 20);
     let mut copy = |target| result(leader.execute(&redis(&format!("COPY a {target}"))));
-    let is_refused = ["c", "d", "e"].map(|it| matches!(copy(it), Ok(Output::Aborted(_))));
+    let is_refused = ["c", "d", "e"].map(|target| matches!(copy(target), Ok(Output::Aborted(_))));
     assert_eq!(is_refused, [false, false, true]);
     assert_eq!(reply(leader.run(&redis("RENAME a f"))), Reply::OK);
     assert_eq!(reply(leader.run(&redis("COPY f e"))), Reply::Integer(1), "still reserved");
@@ -297,25 +305,26 @@ fn a_command_allocates_in_proportion_to_its_change_and_its_reply() {
     const FIXED_BYTES: usize = 128 * KIB;
     let mut all = syntax::all();
     let mut faults = Vec::new();
-    all.retain(|it| !AGGREGATES.iter().any(|prefix| it.name.starts_with(prefix)));
+    all.retain(|syntax| !AGGREGATES.iter().any(|prefix| syntax.name.starts_with(prefix)));
     for kind in TYPES {
         let small = fixture(kind, 8, 128);
         let large = [fixture(kind, 8 * KIB, 128), fixture(kind, 2, 512 * KIB)];
-        for syntax in all.iter().filter(|it| is_for(it, kind)) {
+        for syntax in all.iter().filter(|syntax| is_for(syntax, kind)) {
             let calls = working_calls(&small, syntax, generator(128, &[1, 2]), 8);
-            let fault = calls.iter().flat_map(|it| large.iter().zip([it; 2])).find_map(|it| {
-                let (before, call) = it;
-                let mut leader = before.clone();
-                let mut bytes = 0;
-                let memory = measure(|| {
-                    let observed = run(&mut leader, vec![Unit::Call(call.clone())]);
-                    bytes = observed.effect_bytes + observed.reply.held_bytes();
-                });
-                let removed = before.state.map.bytes().saturating_sub(leader.state.map.bytes());
-                let allowed = FIXED_BYTES as u64 + 64 * (bytes as u64 + removed);
-                let total = memory.bytes_total;
-                (total > allowed).then(|| format!("{} on a {kind}: {total} bytes", show(call)))
-            });
+            let fault = calls.iter().flat_map(|call| large.iter().zip([call; 2])).find_map(
+                |(before, call)| {
+                    let mut leader = before.clone();
+                    let mut bytes = 0;
+                    let memory = measure(|| {
+                        let observed = run(&mut leader, vec![Unit::Call(call.clone())]);
+                        bytes = observed.effect_bytes + observed.reply.held_bytes();
+                    });
+                    let removed = before.state.map.bytes().saturating_sub(leader.state.map.bytes());
+                    let allowed = FIXED_BYTES as u64 + 64 * (bytes as u64 + removed);
+                    let total = memory.bytes_total;
+                    (total > allowed).then(|| format!("{} on a {kind}: {total} bytes", show(call)))
+                },
+            );
             faults.extend(fault);
         }
     }

@@ -38,7 +38,8 @@ pub(super) fn all() -> Vec<Syntax> {
         let separate = |text: String, sign: &&str| text.replace(sign, &format!(" {sign} "));
         let arguments = ["[", "]", "<", ">", "..."].iter().fold(arguments.to_owned(), separate);
         // The session executes these, although `MEMORY USAGE` is a function.
-        for name in names.split(',').filter(|it| !["memory|purge", "memory|stats"].contains(it)) {
+        for name in names.split(',').filter(|name| !["memory|purge", "memory|stats"].contains(name))
+        {
             let parent = name.split_once('|').map_or(name, |(parent, _)| parent);
             all.retain(|container: &Syntax| container.name != parent);
             if let Some(command) = commands::find(parent.as_bytes()).filter(is_function) {
@@ -48,7 +49,7 @@ pub(super) fn all() -> Vec<Syntax> {
         }
     }
     for Command { name, .. } in commands::all().filter(is_function) {
-        assert!(all.iter().any(|it| it.command.name == *name), "{name} has no syntax");
+        assert!(all.iter().any(|syntax| syntax.command.name == *name), "{name} has no syntax");
     }
     all
 }

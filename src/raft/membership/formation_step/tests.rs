@@ -139,7 +139,8 @@ fn a_voter_is_done_unless_its_url_has_changed() {
 #[test]
 fn a_moved_replica_never_uses_an_old_url_that_is_not_listed() {
     let mut moved = view(1, Vec::new());
-    (moved.me.standing, moved.me.group) = (Standing::Voter, Some(GroupId(7)));
+    moved.me.standing = Standing::Voter;
+    moved.me.group = Some(GroupId(7));
     moved.me.member.url = "http://new-a".into();
     moved.me.members = vec![member(1), member(2), member(3)];
     let new_b = Member { node: NodeId(2), url: "http://new-b".into() };
@@ -191,7 +192,8 @@ fn a_voter_starts_whatever_answers_at_the_url_of_another_member() {
     }
     // The third member with a disk from the time when it was the only one.
     let mut voter = view(1, vec![Ok(formed(3, &[3]))]);
-    (voter.me.standing, voter.me.group) = (Standing::Voter, Some(GroupId(7)));
+    voter.me.standing = Standing::Voter;
+    voter.me.group = Some(GroupId(7));
     waits(&voter, "its data is outdated");
     voter.me.standing = Standing::Led;
     assert_eq!(step(&voter), FormationStep::Done, "the others know better");
@@ -217,6 +219,7 @@ fn a_new_replica_waits_while_another_one_does_not_fit() {
     let mut elsewhere = view(1, vec![Ok(formed(2, &[2, 3]))]);
     elsewhere.me.member.url = "http://moved".into();
     elsewhere.me.members = vec![member(1)];
-    (elsewhere.me.standing, elsewhere.me.group) = (Standing::Voter, Some(GroupId(8)));
+    elsewhere.me.standing = Standing::Voter;
+    elsewhere.me.group = Some(GroupId(8));
     waits(&elsewhere, "check --data and --replicas");
 }

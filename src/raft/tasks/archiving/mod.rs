@@ -126,7 +126,7 @@ impl<'a> Archiver<'a> {
     ) -> anyhow::Result<(Self, Option<LocalSnapshot>)> {
         let ids = replica
             .state
-            .read(|it| Some((it.claim.as_ref()?.topology.cluster, it.group.as_ref()?.0)));
+            .read(|state| Some((state.claim.as_ref()?.topology.cluster, state.group.as_ref()?.0)));
         let (cluster, group) = ids.context("the shard is not part of a ring")?;
         let archive = options.bucket.of(cluster);
         // One key must open the objects of all groups.
@@ -142,7 +142,7 @@ impl<'a> Archiver<'a> {
             replica,
             options,
             archive,
-            timeline: newest.map_or(Timeline { group, id: 0 }, |it| it.timeline),
+            timeline: newest.map_or(Timeline { group, id: 0 }, |object| object.timeline),
             end: Mutex::default(),
             inherited: None,
             ring: Mutex::default(),
@@ -184,8 +184,9 @@ impl<'a> Archiver<'a> {
             let listed =
                 self.archive.list(&folder, Some(&self.timeline.segment_prefix(from))).await?;
             let segments = listed.iter().filter_map(ArchiveObject::segment);
-            if let Some(last) =
-                segments.filter(|it| it.timeline == self.timeline).max_by_key(|it| it.next)
+            if let Some(last) = segments
+                .filter(|object| object.timeline == self.timeline)
+                .max_by_key(|object| object.next)
             {
                 return match self.archive.get(ObjectName::Log(last)).await {
                     Err(error) if error.is::<BadObject>() => Ok(None),
@@ -296,7 +297,7 @@ impl<'a> Archiver<'a> {
             let first = segment.end.next();
             let entries = self.replica.storage.wal.entries(first..next, READ_BYTES).await?;
             ensure!(
-                entries.first().is_some_and(|it| it.id.index == first),
+                entries.first().is_some_and(|entry| entry.id.index == first),
                 "entry {first} was purged"
             );
             segment = blocking(move || {

@@ -70,7 +70,7 @@ impl<K: RedisKv> Client<K> {
         let mut lengths = lengths.into_iter().flatten().zip(ahead);
         match lengths.find(|(length, _)| *length != Reply::Integer(0)) {
             Some((Reply::Integer(length), ahead)) => {
-                usize::try_from(length).is_ok_and(|it| it <= ahead)
+                usize::try_from(length).is_ok_and(|length| length <= ahead)
             }
             _ => false,
         }

@@ -50,7 +50,7 @@ proptest! {
         let fits = |args: &Argv| {
             held_bytes(args) <= LIMITS.bytes && args.iter().all(|word| word.len() <= 40)
         };
-        let expected: Vec<_> = commands.into_iter().map(|it| Some(it).filter(fits)).collect();
+        let expected: Vec<_> = commands.into_iter().map(|command| Some(command).filter(fits)).collect();
         prop_assert_eq!(arrived, expected);
         prop_assert!(parser.is_empty());
     }

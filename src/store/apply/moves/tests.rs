@@ -129,7 +129,7 @@ impl World {
             let is_meant = |taken: &&Taken| (taken.source, taken.started) == (group(at), started);
             let step = if let Some(taken) = theirs.taken.iter().find(is_meant) {
                 MoveStep::Forget { target, taken: *taken }
-            } else if theirs.incoming.is_none_or(|it| it.started != started) {
+            } else if theirs.incoming.is_none_or(|incoming| incoming.started != started) {
                 MoveStep::TakeBack { target, started }
             } else {
                 continue;
@@ -188,7 +188,8 @@ impl World {
             Action::Move(MoveStep::HandOver { .. }) if !is_possible => self.drivers[at] = None,
             Action::Move(MoveStep::Copy { .. }) => match &mut self.drivers[at] {
                 Some(driver) if is_possible && !driver.is_final => {
-                    (driver.part, driver.number) = (None, driver.number + 1);
+                    driver.part = None;
+                    driver.number = driver.number + 1;
                 }
                 driver => *driver = None,
             },
@@ -283,7 +284,7 @@ impl World {
             let left = codec::encode(&driver.copying.clone().next_part(1));
             (driver.started, driver.number, driver.is_final, codec::encode(&driver.part), left)
         };
-        let drivers = self.drivers.each_ref().map(|it| it.as_ref().map(driver));
+        let drivers = self.drivers.each_ref().map(|slot| slot.as_ref().map(driver));
         let groups = self.groups.each_ref().map(|state| (state.next_index(), state.hash()));
         let rest = (&self.proposed, self.wanted, self.reassigns, self.last, self.writes);
         BuildHasherDefault::<DefaultHasher>::default().hash_one((groups, drivers, rest))

@@ -134,7 +134,9 @@ fn a_collection_with_a_missing_repeated_or_truncated_chunk_is_refused() {
     let state = State::of_items([(key.clone(), item.clone())]);
     let read = |chunks: &[Chunk]| {
         let mut records = chunks.iter().map(|chunk| (&key, chunk));
-        forged(&Header::of(&state).encode(), |file| records.try_for_each(|it| file.record(&it)))
+        forged(&Header::of(&state).encode(), |file| {
+            records.try_for_each(|record| file.record(&record))
+        })
     };
     let chunks: Vec<_> = Chunks::new(None, Some(item)).collect();
     assert!(chunks.len() > 4 && read(&chunks).unwrap() == state);

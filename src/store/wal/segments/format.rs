@@ -75,8 +75,8 @@ impl SegmentHeader {
     pub(crate) fn decode(bytes: &[u8]) -> Result<Self, HeaderError> {
         let header = bytes.get(..HEADER_BYTES).ok_or(HeaderError::Corrupt)?;
         let crc = crc32c::crc32c(&header[..HEADER_BYTES - 4]);
-        let is_intact =
-            u32_at(header, HEADER_BYTES - 4).is_some_and(|it| sagedb_protocol::is_intact(it, crc));
+        let is_intact = u32_at(header, HEADER_BYTES - 4)
+            .is_some_and(|stored| sagedb_protocol::is_intact(stored, crc));
         if !is_intact || header[..8] != MAGIC {
             return Err(HeaderError::Corrupt);
         }

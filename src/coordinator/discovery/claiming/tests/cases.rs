@@ -41,7 +41,7 @@ fn ring(cluster: u64, epoch: Epoch, groups: &[u64]) -> Topology {
 
 fn claimed(group: u64, topology: &Topology, confirmed: bool) -> Identity {
     let mut claims = topology::claims(topology);
-    let (_, claim) = claims.find(|(it, _)| it.id == GroupId(group)).expect("in the ring");
+    let (_, claim) = claims.find(|(listed, _)| listed.id == GroupId(group)).expect("in the ring");
     Identity { claim: Some(claim.into()), confirmed, ..identity(group, 1) }
 }
 

@@ -329,13 +329,14 @@ impl World {
             }
         }
         self.check()?;
-        let refused = self.coordinators.iter().any(|it| it.refused.is_some());
+        let refused = self.coordinators.iter().any(|coordinator| coordinator.refused.is_some());
         if !self.refusing.is_empty() && refused {
             let released = self.groups.iter().all(|state| state.claim.is_none());
             return if released { Ok(()) } else { Err(format!("a claim is left: {self:?}")) };
         }
         let claim = self.coordinators[0].served;
-        let served = claim.filter(|_| self.coordinators.iter().all(|it| it.served == claim));
+        let served = claim
+            .filter(|_| self.coordinators.iter().all(|coordinator| coordinator.served == claim));
         let cluster = served.ok_or_else(|| format!("no common ring: {self:?}"))?;
         let done = GroupState { claim, confirmed: true };
         let confirmed = self.members(cluster).iter().all(|&at| self.groups[at] == done);
