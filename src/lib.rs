@@ -44,5 +44,5 @@ mod server;
 #[cfg(test)]
 mod sim;
 pub mod store;
-mod timeline;
+mod telemetry;
 pub mod watch;

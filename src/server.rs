@@ -30,7 +30,7 @@ use sagedb_base::limits::VALUE_BYTES_DEFAULT;
 use sagedb_base::program;
 use sagedb_base::tls::TlsFiles;
 use sagedb_rpc::Dialer;
-use sagedb_types::http::timeline::ClusterEventKind;
+use sagedb_types::http::telemetry::ClusterEventKind;
 use sagedb_types::url::path_of;
 use sagedb_users::{UserTable, Users, seed};
 use tokio_util::sync::CancellationToken;
@@ -48,7 +48,7 @@ use crate::server::listener::BoundPort;
 use crate::server::peer_router::PeerRouter;
 use crate::server::site::Site;
 use crate::server::traffic::Traffic;
-use crate::timeline::Timeline;
+use crate::telemetry::Telemetry;
 
 pub(crate) use self::node::with_node;
 pub(crate) use crate::coordinator::CoordinatorOptions;
@@ -179,14 +179,14 @@ impl RunningServer {
         let peers = port.rpc(Arc::new(PeerRouter(port.siblings.clone())), port.stopping().clone());
         site.mount(PATH_PEERS, peers_router(peers));
         let first_replica = options.replicas.first().map(|replica| replica.url.clone());
-        let timeline = start_timeline(options.discovery.url.clone().or(first_replica));
+        let telemetry = start_telemetry(options.discovery.url.clone().or(first_replica));
         let coordinator = options.coordinator.map(|it| {
             let discovery = DiscoveryOptions { zone: it.zone.clone(), ..options.discovery };
             let coordinator = Coordinator::start(
                 it,
                 port.dialer.clone(),
                 slots.clone(),
-                timeline.clone(),
+                telemetry.clone(),
                 stopping.clone(),
             );
             let coordinator = Arc::new(coordinator);
@@ -210,8 +210,11 @@ impl RunningServer {
         });
         let start = |replica: ReplicaOptions| {
             let slot = Arc::clone(&slots[&replica.url]);
-            let replica =
-                ReplicaOptions { tls: listener.tls.clone(), timeline: timeline.clone(), ..replica };
+            let replica = ReplicaOptions {
+                tls: listener.tls.clone(),
+                telemetry: telemetry.clone(),
+                ..replica
+            };
             Hosted::start(replica, slot, Arc::clone(&port))
         };
         let replicas = options.replicas.into_iter().map(start).collect();
@@ -227,7 +230,7 @@ impl RunningServer {
             tokio::join!(
                 users.poll(),
                 users.store_seed(options.reseeds_users),
-                sampler::run(&counters, &timeline),
+                sampler::run(&counters, &telemetry),
                 coordinator.monitor(),
             );
         }));
@@ -282,13 +285,13 @@ impl RunningServer {
     }
 }
 
-/// The timeline of the process at `url`, which begins with its start.
-fn start_timeline(url: Option<String>) -> Timeline {
+/// The telemetry of the process at `url`, which begins with its start.
+fn start_telemetry(url: Option<String>) -> Telemetry {
     let process = url.as_deref().unwrap_or("This coordinator");
     let text = format!("{process} has started, with version {}.", program::version());
-    let timeline = Timeline::new(url);
-    timeline.record(ClusterEventKind::Start, text);
-    timeline
+    let telemetry = Telemetry::new(url);
+    telemetry.record(ClusterEventKind::Start, text);
+    telemetry
 }
 
 fn read_seed(path: &Path) -> anyhow::Result<UserTable> {

@@ -20,7 +20,7 @@ const LAYERS: &[&str] = &[
     "users",
     "protocol",
     "rpc",
-    "timeline",
+    "telemetry",
     "store",
     "recovery",
     "archive",

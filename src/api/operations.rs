@@ -8,7 +8,7 @@ mod keys;
 use sagedb_types::code::Code;
 use sagedb_types::http::settings::PATH_SETTINGS;
 use sagedb_types::http::slowlog::PATH_SLOWLOG;
-use sagedb_types::http::timeline::PATH_TIMELINE;
+use sagedb_types::http::telemetry::PATH_TELEMETRY;
 use sagedb_types::http::users::PATH_USERS;
 use sagedb_types::http::{
     CONTENT_HTML, CONTENT_METRICS, PATH_CLUSTER, PATH_DOCS, PATH_HEALTH, PATH_INDEX, PATH_MEMBERS,
@@ -162,13 +162,13 @@ pub(super) const CLUSTER: ApiOperation = ApiOperation {
     ..PROCESS
 };
 
-pub(super) const TIMELINE: ApiOperation = ApiOperation {
-    path: PATH_TIMELINE,
-    id: "timeline",
+pub(super) const TELEMETRY: ApiOperation = ApiOperation {
+    path: PATH_TELEMETRY,
+    id: "telemetry",
     summary: "Show the load of all nodes in the last hour, and the newest events",
     description: "Nodes keep both in memory. Only users who may read settings see their changes.",
     query: &["last", "timeout"],
-    responses: &[(200, "the timeline", Content::Json("TimelineBody"), &[])],
+    responses: &[(200, "the telemetry", Content::Json("TelemetryBody"), &[])],
     more_errors: SERVING,
     ..PROCESS
 };

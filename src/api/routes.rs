@@ -70,7 +70,7 @@ pub fn coordinator_router<C: CoordinatorApi>(coordinator: Arc<C>, options: Optio
         .add(&op::HEALTH, &Arc::new("coordinator".to_owned()), status::health)
         .add(&op::ROUTE, &api, status::route)
         .add(&op::CLUSTER, &api, status::cluster)
-        .add(&op::TIMELINE, &api, status::timeline)
+        .add(&op::TELEMETRY, &api, status::telemetry)
         .add(&op::LIST_MEMBERS, &api, members::list)
         .add(&op::CHANGE_MEMBERS, &api, members::change)
         .add(&op::LIST_USERS, &api, users::list)

@@ -36,7 +36,7 @@ use sagedb_types::error::Error;
 use sagedb_types::http::members::{GroupChange, MemberBody, MemberChange};
 use sagedb_types::http::ring::{RingBody, RingChange};
 use sagedb_types::http::settings::SettingChanges;
-use sagedb_types::http::timeline::TimelineBody;
+use sagedb_types::http::telemetry::TelemetryBody;
 use sagedb_types::http::{ClusterBody, ReadyBody, ReplicaStatus, RouteBody};
 use sagedb_types::ids::GroupId;
 use sagedb_types::key::Key;
@@ -274,9 +274,9 @@ pub trait CoordinatorApi: Kv {
 
     /// The load and the events of the `last` period or of all time, from every node that answers
     /// before `deadline`.
-    fn timeline(
+    fn telemetry(
         &self,
         last: Option<Duration>,
         deadline: Deadline,
-    ) -> impl Future<Output = TimelineBody> + Send;
+    ) -> impl Future<Output = TelemetryBody> + Send;
 }

@@ -62,7 +62,7 @@ use sagedb_types::error::Error;
 use sagedb_types::http::members::{GroupChange, MemberBody, MemberChange};
 use sagedb_types::http::ring::{RingBody, RingChange};
 use sagedb_types::http::settings::SettingChanges;
-use sagedb_types::http::timeline::TimelineBody;
+use sagedb_types::http::telemetry::TelemetryBody;
 use sagedb_types::http::{ClusterBody, ReadyBody, RouteBody};
 use sagedb_types::ids::GroupId;
 use sagedb_types::key::Key;
@@ -85,13 +85,13 @@ use crate::backend::{ParkOutcome, Parking};
 use crate::coordinator::discovery::RingDiscovery;
 use crate::coordinator::dispatch::{Dispatcher, RequestCounts};
 use crate::coordinator::operations::settings::ClusterSettings;
-use crate::coordinator::operations::{changing, cluster_status, documents, members, timeline};
+use crate::coordinator::operations::{changing, cluster_status, documents, members, telemetry};
 use crate::coordinator::peers::PeerConnections;
 use crate::coordinator::requests::redis::Router;
 use crate::coordinator::requests::{backup, batch, scan, transact, watch, write_all};
 use crate::metrics::{Measured, MetricsReport};
 use crate::retry::call::ReadDocument;
-use crate::timeline::Timeline;
+use crate::telemetry::Telemetry;
 use crate::watch::{Channels, Hub, MessageFeed, MessageSink, Watch, Watcher};
 
 pub(crate) use self::peers::{LocalReplica, Peers};
@@ -119,7 +119,7 @@ pub(crate) struct Coordinator<P = PeerConnections> {
     router: Router<P>,
     settings: ClusterSettings<P>,
     watchers: Arc<Hub>,
-    timeline: Timeline,
+    telemetry: Telemetry,
     _tasks: [AbortOnDropHandle<()>; 2],
 }
 
@@ -133,15 +133,15 @@ impl Coordinator {
         options: CoordinatorOptions,
         dialer: Dialer,
         local: BTreeMap<String, LocalReplica>,
-        timeline: Timeline,
+        telemetry: Telemetry,
         shutdown: CancellationToken,
     ) -> Self {
-        Self { timeline, ..Self::over(PeerConnections::new(dialer, local), options, shutdown) }
+        Self { telemetry, ..Self::over(PeerConnections::new(dialer, local), options, shutdown) }
     }
 
-    /// Copies the events of other nodes to the timeline, and records problems. Never returns.
+    /// Copies the events of other nodes to the telemetry, and records problems. Never returns.
     pub(crate) async fn monitor(&self) {
-        timeline::monitor(&self.dispatcher, &self.timeline).await;
+        telemetry::monitor(&self.dispatcher, &self.telemetry).await;
     }
 }
 
@@ -158,7 +158,7 @@ impl<P: Peers> Coordinator<P> {
             settings: ClusterSettings::new(&dispatcher),
             dispatcher,
             watchers,
-            timeline: Timeline::default(),
+            telemetry: Telemetry::default(),
             _tasks: tasks.map(AbortOnDropHandle::new),
         }
     }
@@ -391,8 +391,8 @@ impl<P: Peers> CoordinatorApi for Coordinator<P> {
         cluster_status::cluster(&self.dispatcher, deadline).await
     }
 
-    async fn timeline(&self, last: Option<Duration>, deadline: Deadline) -> TimelineBody {
-        timeline::gather(&self.dispatcher, &self.timeline, last, true, deadline).await
+    async fn telemetry(&self, last: Option<Duration>, deadline: Deadline) -> TelemetryBody {
+        telemetry::gather(&self.dispatcher, &self.telemetry, last, true, deadline).await
     }
 }
 

@@ -1,4 +1,4 @@
-//! Samples the load of a port for its timeline.
+//! Samples the load of a port for its telemetry.
 //!
 //! It reads the text of the same histograms that Prometheus gets, so requests pay nothing for it.
 
@@ -7,13 +7,13 @@ use std::time::Duration;
 
 use sagedb_types::clock::{Clock, SystemClock};
 use sagedb_types::deadline::whole_ms;
-use sagedb_types::http::timeline::LoadSample;
+use sagedb_types::http::telemetry::LoadSample;
 use tokio::time::{Instant, sleep};
 
 use crate::backend::RouterCounters;
 use crate::metrics::{Measured, MetricsReport, resident_memory};
 use crate::server::connections::ConnectionLimiter;
-use crate::timeline::{TIMELINE_INTERVAL, Timeline};
+use crate::telemetry::{TELEMETRY_INTERVAL, Telemetry};
 
 /// The HTTP operations on keys. Requests for the state of the cluster are no load of clients.
 const DATA_OPERATIONS: &str = "getValue putValue deleteValue touchValue addToCounter transact \
@@ -29,11 +29,11 @@ struct RequestCounts {
 }
 
 /// Adds a sample in each interval. Never returns.
-pub(super) async fn run(counters: &RouterCounters, timeline: &Timeline) {
+pub(super) async fn run(counters: &RouterCounters, telemetry: &Telemetry) {
     let mut before = RequestCounts::default();
     let mut begun = Instant::now();
     loop {
-        sleep(TIMELINE_INTERVAL).await;
+        sleep(TELEMETRY_INTERVAL).await;
         let total = RequestCounts::read(counters);
         let counts = total.clone().since(&before);
         let sample = LoadSample {
@@ -45,7 +45,7 @@ pub(super) async fn run(counters: &RouterCounters, timeline: &Timeline) {
             memory: resident_memory().unwrap_or_default(),
             clients: ConnectionLimiter::of_process().redis_count() as u64,
         };
-        timeline.add_sample(sample, counts.commands);
+        telemetry.add_sample(sample, counts.commands);
         before = total;
         begun = Instant::now();
     }

@@ -232,10 +232,10 @@ async fn after_a_failover_every_node_shows_what_has_happened() {
     let until_copied = async |url: &str, text: &str| {
         // Each node of the home group copies the events of the others before its next check.
         let count = async || {
-            let timeline = world.http.json(&format!("{url}/timeline")).await;
-            let nodes = timeline["nodes"].as_array().expect("nodes").clone();
+            let telemetry = world.http.json(&format!("{url}/telemetry")).await;
+            let nodes = telemetry["nodes"].as_array().expect("nodes").clone();
             let samples = nodes.iter().filter_map(|node| node["samples"].as_array());
-            (samples.map(Vec::len).max(), timeline["events"].to_string())
+            (samples.map(Vec::len).max(), telemetry["events"].to_string())
         };
         let (before, events) = count().await;
         assert!(events.contains(text), "{events}");

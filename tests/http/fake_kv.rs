@@ -19,7 +19,7 @@ use sagedb_types::error::Error;
 use sagedb_types::http::members::{GroupChange, MemberBody, MemberChange};
 use sagedb_types::http::ring::{RingBody, RingChange};
 use sagedb_types::http::settings::SettingChanges;
-use sagedb_types::http::timeline::TimelineBody;
+use sagedb_types::http::telemetry::TelemetryBody;
 use sagedb_types::http::{ClusterBody, ReadyBody, ReplicaStatus, RouteBody};
 use sagedb_types::ids::NodeId;
 use sagedb_types::key::Key;
@@ -140,8 +140,8 @@ impl CoordinatorApi for Fake {
         self.fail().await
     }
 
-    async fn timeline(&self, _last: Option<Duration>, _deadline: Deadline) -> TimelineBody {
-        TimelineBody::default()
+    async fn telemetry(&self, _last: Option<Duration>, _deadline: Deadline) -> TelemetryBody {
+        TelemetryBody::default()
     }
 
     async fn ring(&self, _deadline: Deadline) -> Result<RingBody, Error> {

@@ -18,7 +18,7 @@ use sagedb_types::error::Error;
 use sagedb_types::http::ReplicaStatus;
 use sagedb_types::http::members::MemberChange;
 use sagedb_types::http::ring::ShardingAdvice;
-use sagedb_types::http::timeline::TimelineBody;
+use sagedb_types::http::telemetry::TelemetryBody;
 use sagedb_types::ids::{ClusterId, GroupId, Index, LogId, NodeId, RequestId, StateHash, Vote};
 use sagedb_types::kv::consistency::Consistency;
 use sagedb_types::kv::eviction::MemoryReport;
@@ -209,8 +209,8 @@ pub enum Request {
         /// The remaining time, in milliseconds.
         timeout_ms: u32,
     },
-    /// Asks for the timeline of the replica's process. Since version 3.
-    Timeline {
+    /// Asks for the telemetry of the replica's process. Since version 3.
+    Telemetry {
         /// Only this many milliseconds of it.
         last_ms: Option<u64>,
         /// Whether to include the load, besides the events.
@@ -260,8 +260,8 @@ pub enum Response {
     Pong(#[serde(with = "as_json")] Pong),
     /// To `Blocking`.
     Blocking(Result<BlockingReply, Error>),
-    /// To `Timeline`.
-    Timeline(#[serde(with = "as_json")] Box<TimelineBody>),
+    /// To `Telemetry`.
+    Telemetry(#[serde(with = "as_json")] Box<TelemetryBody>),
 }
 
 /// The health of a replica. It must stay far smaller than a network packet.

@@ -59,7 +59,7 @@ async function pollOnce() {
   const options = { signal: AbortSignal.timeout(POLL_TIMEOUT_MS) };
   const [cluster] = await Promise.allSettled([
     send("GET", "cluster", { timeout: "2s" }, options).then((response) => response.json()),
-    pollTimeline(options),
+    pollTelemetry(options),
     pollSlowLog(options),
   ]);
   const isOffline = cluster.reason?.status === 0;

@@ -9,7 +9,7 @@
 //! json.js      splits and indents JSON without changing a number or the order of keys
 //! api.js       requests to this server
 //! cluster.js   the Cluster view: problems, groups, nodes
-//! timeline.js  the charts and the events in that view
+//! telemetry.js  the charts and the events in that view
 //! activity.js  the busiest commands and the slow log in that view
 //! elements.js  a collection as a table with pages
 //! data.js      the Data view: the list of keys
@@ -47,7 +47,7 @@ const SCRIPTS: [(&str, &str); 13] = [
     ("json.js", include_str!("json.js")),
     ("api.js", include_str!("api.js")),
     ("cluster.js", include_str!("cluster.js")),
-    ("timeline.js", include_str!("timeline.js")),
+    ("telemetry.js", include_str!("telemetry.js")),
     ("activity.js", include_str!("activity.js")),
     ("elements.js", include_str!("elements.js")),
     ("data.js", include_str!("data.js")),

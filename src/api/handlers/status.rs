@@ -1,4 +1,4 @@
-//! `/`, `/health`, `/ready`, `/status`, `/stats`, `/route`, `/cluster` and `/timeline`: the state
+//! `/`, `/health`, `/ready`, `/status`, `/stats`, `/route`, `/cluster` and `/telemetry`: the state
 //! of the process and its cluster.
 
 use std::sync::Arc;
@@ -8,7 +8,7 @@ use axum::response::Response;
 use sagedb_base::program;
 use sagedb_types::error::Error;
 use sagedb_types::http::slowlog::{SlowEntryBody, SlowLogBody};
-use sagedb_types::http::timeline::ClusterEventKind;
+use sagedb_types::http::telemetry::ClusterEventKind;
 use sagedb_types::http::{HealthBody, IndexBody, PATH_DOCS, PATH_METRICS, PATH_OPENAPI, ReadyBody};
 
 use crate::api::query::ApiCall;
@@ -71,13 +71,13 @@ pub(crate) async fn cluster<C: CoordinatorApi>(
     Ok(json(StatusCode::OK, &ask(call.query.deadline, |deadline| kv.cluster(deadline)).await?))
 }
 
-pub(crate) async fn timeline<C: CoordinatorApi>(
+pub(crate) async fn telemetry<C: CoordinatorApi>(
     api: Arc<Api<C>>,
     call: ApiCall,
 ) -> Result<Response, Error> {
     let _permit = acquire(&api.requests, 1)?;
     let last = call.query.last()?;
-    let mut body = api.allow(|_any| Ok(()))?.timeline(last, call.query.deadline).await;
+    let mut body = api.allow(|_any| Ok(()))?.telemetry(last, call.query.deadline).await;
     if current_user().is_some_and(|user| user.check_command("config|get").is_err()) {
         body.events.retain(|event| event.kind != ClusterEventKind::Settings);
     }

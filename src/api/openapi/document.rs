@@ -11,7 +11,7 @@ use sagedb_types::http::members::{ChangeBody, MembersBody};
 use sagedb_types::http::ring::RingBody;
 use sagedb_types::http::settings::{SettingChanges, SettingsBody};
 use sagedb_types::http::slowlog::SlowLogBody;
-use sagedb_types::http::timeline::TimelineBody;
+use sagedb_types::http::telemetry::TelemetryBody;
 use sagedb_types::http::txn::{BatchBody, TxnBody};
 use sagedb_types::http::users::{UserChangesBody, UsersBody};
 use sagedb_types::http::{
@@ -178,7 +178,7 @@ fn response(description: &str, content: Option<Json>, headers: &[&str]) -> Json 
     ReplicaStatus,
     TargetsBody,
     SlowLogBody,
-    TimelineBody,
+    TelemetryBody,
     UsersBody,
     UserChangesBody,
     SettingsBody,

@@ -6,4 +6,4 @@ pub(crate) mod documents;
 pub(crate) mod members;
 mod problems;
 pub(crate) mod settings;
-pub(crate) mod timeline;
+pub(crate) mod telemetry;

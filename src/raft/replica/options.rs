@@ -12,7 +12,7 @@ use sagedb_types::kv::eviction::MemoryPolicy;
 use crate::archive::progress::ArchiveOptions;
 use crate::raft::adapter::config::Timing;
 use crate::store::wal::WAL_CACHE_BYTES_MAX;
-use crate::timeline::Timeline;
+use crate::telemetry::Telemetry;
 
 /// The settings of a replica.
 #[derive(Clone, Debug)]
@@ -23,8 +23,8 @@ pub(crate) struct ReplicaOptions {
     pub(crate) marker: Option<PathBuf>,
     /// The TLS of the process, whose expiry the status shows.
     pub(crate) tls: Option<Tls>,
-    /// The timeline of the process, which gets the group's events while this replica leads.
-    pub(crate) timeline: Timeline,
+    /// The telemetry of the process, which gets the group's events while this replica leads.
+    pub(crate) telemetry: Telemetry,
     /// The URL at which others reach the replica.
     pub(crate) url: String,
     /// Whether the operator confirms that the replica has moved here from another URL.
@@ -94,7 +94,7 @@ impl Default for ReplicaOptions {
             data: PathBuf::new(),
             marker: None,
             tls: None,
-            timeline: Timeline::default(),
+            telemetry: Telemetry::default(),
             url: String::new(),
             moved: false,
             peers: Vec::new(),

@@ -3,7 +3,7 @@
 use sagedb_protocol::settings::{LEADER_ZONES, MAXMEMORY_POLICY, Settings, names};
 use sagedb_types::deadline::Deadline;
 use sagedb_types::error::Error;
-use sagedb_types::http::timeline::ClusterEventKind;
+use sagedb_types::http::telemetry::ClusterEventKind;
 use sagedb_types::kv::eviction::MemoryPolicy;
 use tokio::time::timeout_at;
 
@@ -68,7 +68,7 @@ impl Replica {
             let [old, new] = [old, &new].map(|settings| settings.get(name));
             if old != new {
                 let text = format!("The setting {name} has changed from {old:?} to {new:?}.");
-                self.options.timeline.record(ClusterEventKind::Settings, text);
+                self.options.telemetry.record(ClusterEventKind::Settings, text);
             }
         }
     }

@@ -167,8 +167,8 @@ impl Replica {
             Request::Identify => Response::Identity(Box::new(self.identity())),
             Request::Status => Response::Status(Box::new(self.status())),
             Request::Ping => Response::Pong(self.pong()),
-            Request::Timeline { last_ms, with_samples } => {
-                Response::Timeline(Box::new(self.options.timeline.read(*last_ms, *with_samples)))
+            Request::Telemetry { last_ms, with_samples } => {
+                Response::Telemetry(Box::new(self.options.telemetry.read(*last_ms, *with_samples)))
             }
             Request::Routed { .. } => Response::NotReady("only a node routes calls".into()),
             Request::Adopt { group } => Response::Accepted(self.handle_adopt(*group)),

@@ -1,10 +1,10 @@
-//! Reports changes of leader and of members: in the log, the metrics and the timeline.
+//! Reports changes of leader and of members: in the log, the metrics and the telemetry.
 
 use std::collections::BTreeMap;
 
 use openraft::ServerState;
 use openraft::async_runtime::watch::WatchReceiver;
-use sagedb_types::http::timeline::ClusterEventKind;
+use sagedb_types::http::telemetry::ClusterEventKind;
 use sagedb_types::ids::{NodeId, Term};
 use sagedb_types::ring::topology::Member;
 use sagedb_types::url::node_of;
@@ -62,7 +62,7 @@ fn record_leader(replica: &Replica, term: Term, new: &Member) {
         let leader = node_of(leader);
         let previous = node_of(&previous);
         let text = format!("{leader} leads shard {name}, after {previous}: {reason}.");
-        replica.options.timeline.record(ClusterEventKind::Leader, text);
+        replica.options.telemetry.record(ClusterEventKind::Leader, text);
     }
 }
 
@@ -76,7 +76,7 @@ fn record_members(replica: &Replica, old: &Members) -> Members {
     if let Some(name) = replica.group_name().filter(|_| !old.is_empty() && replica.group.leads()) {
         let record = |url: &str, change: &str| {
             let text = format!("{} {change} shard {name}.", node_of(url));
-            replica.options.timeline.record(ClusterEventKind::Members, text);
+            replica.options.telemetry.record(ClusterEventKind::Members, text);
         };
         for (node, member @ (url, is_voter)) in &new {
             if old.get(node) != Some(member) {

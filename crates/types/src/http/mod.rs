@@ -7,7 +7,7 @@ pub mod ring;
 pub mod settings;
 pub mod slowlog;
 pub mod status;
-pub mod timeline;
+pub mod telemetry;
 pub mod txn;
 pub mod users;
 

@@ -1,7 +1,7 @@
 //! What a process remembers of the recent past, for the console: its load, and the cluster's events.
 //!
 //! Only one process records each event: the leader for its group, and one node for problems. The
-//! nodes of the home group copy the events of all others (`coordinator::operations::timeline`), so
+//! nodes of the home group copy the events of all others (`coordinator::operations::telemetry`), so
 //! events outlive the process that has recorded them. Nothing is written to disk.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -11,12 +11,12 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use sagedb_types::clock::{Clock, SystemClock, TimestampMs};
 use sagedb_types::http::Problem;
-use sagedb_types::http::timeline::{
-    ClusterEvent, ClusterEventKind, LoadSample, NodeLoad, ProblemKey, TimelineBody,
+use sagedb_types::http::telemetry::{
+    ClusterEvent, ClusterEventKind, LoadSample, NodeLoad, ProblemKey, TelemetryBody,
 };
 
 /// The interval between two samples, and between two checks for problems.
-pub(crate) const TIMELINE_INTERVAL: Duration = Duration::from_secs(5);
+pub(crate) const TELEMETRY_INTERVAL: Duration = Duration::from_secs(5);
 /// One hour of samples.
 const SAMPLES_MAX: usize = 720;
 /// The most events. They are kept at any age.
@@ -24,9 +24,9 @@ const EVENTS_MAX: usize = 1000;
 /// The most unresolved problems that have events. More would displace each other's events.
 const OPEN_PROBLEMS_MAX: usize = EVENTS_MAX / 10;
 
-/// The timeline of one process. Clones share it.
+/// The telemetry of one process. Clones share it.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Timeline {
+pub(crate) struct Telemetry {
     /// See [`NodeLoad::url`].
     url: Option<String>,
     state: Arc<Mutex<Recorded>>,
@@ -39,7 +39,7 @@ struct Recorded {
     events: BTreeSet<ClusterEvent>,
 }
 
-impl Timeline {
+impl Telemetry {
     pub(crate) fn new(url: Option<String>) -> Self {
         Self { url, state: Arc::default() }
     }
@@ -85,7 +85,7 @@ impl Timeline {
     }
 
     /// What this process remembers of the last `last_ms`, or of all time.
-    pub(crate) fn read(&self, last_ms: Option<u64>, with_samples: bool) -> TimelineBody {
+    pub(crate) fn read(&self, last_ms: Option<u64>, with_samples: bool) -> TelemetryBody {
         let since = last_ms.map_or(0, |ms| SystemClock.now_ms().saturating_sub(ms));
         let state = self.state.lock();
         let node = with_samples.then(|| NodeLoad {
@@ -94,7 +94,7 @@ impl Timeline {
             commands: state.commands.clone(),
         });
         let events = state.events.iter().filter(|event| event.ts >= since).cloned().collect();
-        TimelineBody { nodes: node.into_iter().collect(), unreachable: Vec::new(), events }
+        TelemetryBody { nodes: node.into_iter().collect(), unreachable: Vec::new(), events }
     }
 }
 
@@ -172,17 +172,17 @@ mod tests {
     }
 
     #[test]
-    fn a_timeline_is_bounded() {
-        let timeline = Timeline::default();
+    fn telemetry_is_bounded() {
+        let telemetry = Telemetry::default();
         let problems: Vec<_> = (0..2 * EVENTS_MAX).map(|id| problem(id, "")).collect();
-        timeline.record_problems(&problems);
-        timeline.record_problems(&problems);
-        assert_eq!(timeline.read(None, false).events.len(), OPEN_PROBLEMS_MAX);
+        telemetry.record_problems(&problems);
+        telemetry.record_problems(&problems);
+        assert_eq!(telemetry.read(None, false).events.len(), OPEN_PROBLEMS_MAX);
         for number in 0..2 * EVENTS_MAX {
-            timeline.record(ClusterEventKind::Start, number.to_string());
-            timeline.add_sample(LoadSample::default(), BTreeMap::new());
+            telemetry.record(ClusterEventKind::Start, number.to_string());
+            telemetry.add_sample(LoadSample::default(), BTreeMap::new());
         }
-        let body = timeline.read(None, true);
+        let body = telemetry.read(None, true);
         assert_eq!((body.events.len(), body.nodes[0].samples.len()), (EVENTS_MAX, SAMPLES_MAX));
     }
 }

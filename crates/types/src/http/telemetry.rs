@@ -7,12 +7,12 @@ use utoipa::ToSchema;
 
 use crate::http::Severity;
 
-/// The path of the timeline.
-pub const PATH_TIMELINE: &str = "/timeline";
+/// The path of the telemetry.
+pub const PATH_TELEMETRY: &str = "/telemetry";
 
-/// Body of `GET /timeline`.
+/// Body of `GET /telemetry`.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize, ToSchema)]
-pub struct TimelineBody {
+pub struct TelemetryBody {
     /// The nodes that have responded.
     pub nodes: Vec<NodeLoad>,
     /// The URLs of those that have not.

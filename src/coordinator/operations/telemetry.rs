@@ -1,4 +1,4 @@
-//! `GET /timeline`, which merges the [timelines](crate::timeline) of all nodes; and the task that
+//! `GET /telemetry`, which merges the [telemetry](crate::telemetry) of all nodes; and the task that
 //! copies their events, and records problems.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -7,26 +7,26 @@ use std::time::Duration;
 use futures::future::join_all;
 use sagedb_protocol::peer::{Request, Response};
 use sagedb_types::deadline::Deadline;
-use sagedb_types::http::timeline::TimelineBody;
+use sagedb_types::http::telemetry::TelemetryBody;
 use sagedb_types::url::node_of;
 use tokio::time::{Instant, sleep};
 
 use crate::coordinator::dispatch::Dispatcher;
 use crate::coordinator::operations::cluster_status::cluster;
 use crate::coordinator::peers::Peers;
-use crate::timeline::{TIMELINE_INTERVAL, Timeline};
+use crate::telemetry::{TELEMETRY_INTERVAL, Telemetry};
 
 /// The interval of the task grows with each this many groups.
 const GROUPS_PER_INTERVAL: usize = 50;
 
-/// The timelines of this process and of all others that have a replica, as far as they respond.
+/// The telemetry of this process and of all others that have a replica, as far as they respond.
 pub(crate) async fn gather<P: Peers>(
     dispatcher: &Dispatcher<P>,
-    own: &Timeline,
+    own: &Telemetry,
     last: Option<Duration>,
     with_samples: bool,
     deadline: Deadline,
-) -> TimelineBody {
+) -> TelemetryBody {
     let last_ms = last.map(|last| last.as_millis().try_into().unwrap_or(u64::MAX));
     let mut body = own.read(last_ms, with_samples);
     let Ok(ring) = dispatcher.ring.active() else { return body };
@@ -38,13 +38,13 @@ pub(crate) async fn gather<P: Peers>(
             targets.entry(node_of(&member.url).to_owned()).or_insert_with(|| group.target(member));
         }
     }
-    let request = Request::Timeline { last_ms, with_samples };
+    let request = Request::Telemetry { last_ms, with_samples };
     let deadline = Deadline::after(deadline.left() / 2);
     let calls = targets.values().map(|target| dispatcher.peers.call(target, &request, deadline));
     let replies = join_all(calls).await;
     let mut events = BTreeSet::new();
     for (node, reply) in targets.into_keys().zip(replies) {
-        if let Ok(Response::Timeline(other)) = reply {
+        if let Ok(Response::Telemetry(other)) = reply {
             body.nodes.extend(other.nodes);
             events.extend(other.events);
         } else {
@@ -52,19 +52,19 @@ pub(crate) async fn gather<P: Peers>(
         }
     }
     events.extend(body.events);
-    TimelineBody { events: events.into_iter().collect(), ..body }
+    TelemetryBody { events: events.into_iter().collect(), ..body }
 }
 
 /// Runs for as long as the coordinator does. Only the nodes of the home group do this work, so that
 /// it doesn't grow with the square of the cluster. The first that responds records problems. If that
 /// group has only separate replicas, each coordinator records problems for itself.
-pub(crate) async fn monitor<P: Peers>(dispatcher: &Dispatcher<P>, own: &Timeline) {
+pub(crate) async fn monitor<P: Peers>(dispatcher: &Dispatcher<P>, own: &Telemetry) {
     // When all nodes have last responded.
     let mut complete_at: Option<Instant> = None;
     loop {
         let groups = dispatcher.ring.active().map_or(0, |ring| ring.groups.len());
         for _ in 0..=groups / GROUPS_PER_INTERVAL {
-            sleep(TIMELINE_INTERVAL).await;
+            sleep(TELEMETRY_INTERVAL).await;
         }
         let Ok(ring) = dispatcher.ring.active() else { continue };
         let Some(home) = ring.group(ring.topology.home) else { continue };
@@ -74,8 +74,8 @@ pub(crate) async fn monitor<P: Peers>(dispatcher: &Dispatcher<P>, own: &Timeline
             continue;
         }
         let asked_at = Instant::now();
-        let last = complete_at.map(|at| at.elapsed() + TIMELINE_INTERVAL);
-        let all = gather(dispatcher, own, last, false, Deadline::after(TIMELINE_INTERVAL)).await;
+        let last = complete_at.map(|at| at.elapsed() + TELEMETRY_INTERVAL);
+        let all = gather(dispatcher, own, last, false, Deadline::after(TELEMETRY_INTERVAL)).await;
         if all.unreachable.is_empty() {
             complete_at = Some(asked_at);
         }
@@ -83,7 +83,7 @@ pub(crate) async fn monitor<P: Peers>(dispatcher: &Dispatcher<P>, own: &Timeline
         nodes.retain(|member| !all.unreachable.iter().any(|node| node == node_of(&member.url)));
         let first = nodes.iter().map(|member| &member.url).min();
         if first.is_none_or(|url| dispatcher.peers.is_here(url))
-            && let Ok(cluster) = cluster(dispatcher, Deadline::after(TIMELINE_INTERVAL)).await
+            && let Ok(cluster) = cluster(dispatcher, Deadline::after(TELEMETRY_INTERVAL)).await
         {
             own.record_problems(&cluster.problems);
         }

@@ -23,14 +23,14 @@ const EVENT_LABELS = {
 /** The samples of each node, by its name. They stay when the node stops responding. */
 const samplesOf = new Map();
 let events = [];
-/** When the timeline was last asked for, and which nodes did not respond then. */
+/** When the telemetry was last asked for, and which nodes did not respond then. */
 let asked = null;
 
-/** Fetches what is new in the timeline, and shows it. */
-async function pollTimeline(options) {
+/** Fetches what is new in the telemetry, and shows it. */
+async function pollTelemetry(options) {
   const at = Date.now();
   const last = asked && { last: `${Math.max(0, Math.ceil((at - asked.at) / 1000)) + OVERLAP_S}s` };
-  const body = await (await send("GET", "timeline", { timeout: "2s", ...last }, options)).json();
+  const body = await (await send("GET", "telemetry", { timeout: "2s", ...last }, options)).json();
   // A node that responds again may know more of the past.
   const isBack = asked?.unreachable.some((url) => !body.unreachable.includes(url));
   asked = isBack ? null : { at, unreachable: body.unreachable };
