@@ -128,7 +128,7 @@ impl PublishedRing {
     /// Publishes why there is no ring.
     pub(super) fn explain(&self, reason: &str, needs_operator: bool) {
         self.change(|state| {
-            state.reason = reason.to_owned();
+            reason.clone_into(&mut state.reason);
             state.needs_operator = needs_operator;
         });
     }

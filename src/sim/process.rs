@@ -36,6 +36,7 @@ use crate::coordinator::{Coordinator, CoordinatorOptions};
 use crate::raft::{OpenError, Replica, ReplicaEnv, ReplicaOptions, wait_until_replaceable};
 use crate::resp;
 use crate::sim::net::{HostAddr, Net};
+use crate::telemetry::Telemetry;
 
 /// The reply to a request may be delayed by up to this time, until its duplicate arrives.
 const REPLY_DELAY_MAX: Duration = Duration::from_millis(70);
@@ -169,8 +170,13 @@ pub(in crate::sim) async fn coordinator(
     outside: Outside,
 ) {
     let stopping = CancellationToken::new();
-    let coordinator =
-        Arc::new(Coordinator::start(options, dialer, BTreeMap::new(), stopping.clone()));
+    let coordinator = Arc::new(Coordinator::start(
+        options,
+        dialer,
+        BTreeMap::new(),
+        Telemetry::default(),
+        stopping.clone(),
+    ));
     let redis = resp::RespServer::new(
         &coordinator,
         &Options { unsent: OutputBuffers::within(max_memory), ..Options::default() },

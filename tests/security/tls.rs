@@ -112,6 +112,7 @@ async fn clients_get_the_public_certificate_and_its_authority_admits_no_peer() {
         node.secure("certs", "internal", None);
     }
     group.start_all();
+    let mut outsider = world.coordinator(group.urls());
 
     // Both certificates are valid for 127.0.0.1. The shard forms only if peers get their own.
     let url = group.url(0);
@@ -131,7 +132,6 @@ async fn clients_get_the_public_certificate_and_its_authority_admits_no_peer() {
 
     // A process with a certificate of the company trusts the shard, but the shard refuses it.
     world.shell("", "cp -r company both && cat certs/ca.pem >> both/ca.pem").await.exited(0);
-    let mut outsider = world.coordinator(group.urls());
     outsider.secure("both", "redis", None);
     outsider.start().expect("the coordinator can be started");
     until("the outsider is refused", async || {

@@ -324,7 +324,7 @@ impl StoreRun {
         let callback = move |result: std::io::Result<()>| {
             result.expect("a good disk");
             promise(&promises, &disk, |promised| {
-                promised.acknowledged = promised.acknowledged.max(upto)
+                promised.acknowledged = promised.acknowledged.max(upto);
             });
             done.send(()).ok(); // A queued append has no waiter.
         };

@@ -180,7 +180,7 @@ fn each_problem_has_a_sentence_with_its_figures() {
         ),
         (
             changed(|replica| {
-                replica.overridden_flags = [("leader-zones".into(), "a".into())].into()
+                replica.overridden_flags = [("leader-zones".into(), "a".into())].into();
             }),
             "Warning: The cluster setting leader-zones overrides the flag of http://b, which is a.",
         ),

@@ -189,7 +189,7 @@ impl World {
             Action::Move(MoveStep::Copy { .. }) => match &mut self.drivers[at] {
                 Some(driver) if is_possible && !driver.is_final => {
                     driver.part = None;
-                    driver.number = driver.number + 1;
+                    driver.number += 1;
                 }
                 driver => *driver = None,
             },
