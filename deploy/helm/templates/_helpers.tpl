@@ -1,6 +1,6 @@
-{{/* Always contains "sage", which the alert rules look for in the name of the job. */}}
 {{- define "sagedb.name" -}}
-{{ .Release.Name }}{{ if not (contains "sage" .Release.Name) }}-sage{{ end }}
+{{- $suffix := .Values.nameOverride | default "sage" -}}
+{{ .Values.fullnameOverride | default (ternary .Release.Name (print .Release.Name "-" $suffix) (contains $suffix .Release.Name)) }}
 {{- end }}
 
 {{/* The DNS domain of the pods. */}}
@@ -21,14 +21,37 @@
 {{- end }}
 
 {{- define "sagedb.selector" -}}
-app.kubernetes.io/name: {{ .Chart.Name }}
+app.kubernetes.io/name: {{ .Values.nameOverride | default .Chart.Name }}
 app.kubernetes.io/instance: {{ .Release.Name | quote }}
 {{- end }}
 
-{{/* Ends with the labels, so that a caller can append more. */}}
+{{/* Takes the context, and more labels. No value can replace those of the selector. */}}
+{{- define "sagedb.labels" -}}
+{{- $ := first . }}
+{{- $own := include "sagedb.selector" $ | fromYaml }}
+{{- merge $own (last . | default dict) $.Values.commonLabels | toJson }}
+{{- end }}
+
+{{/* Takes the context, and more labels. */}}
 {{- define "sagedb.metadata" -}}
-namespace: {{ .Release.Namespace | quote }}
-labels:
-  {{- include "sagedb.selector" . | nindent 2 }}
-  app.kubernetes.io/managed-by: {{ .Release.Service }}
+{{- $labels := merge (dict "app.kubernetes.io/managed-by" (first .).Release.Service) (last . | default dict) -}}
+namespace: {{ (first .).Release.Namespace | quote }}
+labels: {{ include "sagedb.labels" (list (first .) $labels) }}
+{{- end }}
+
+{{/* A map as JSON without its nulls, which Helm leaves in the values of a subchart. */}}
+{{- define "sagedb.withoutNulls" -}}
+{{- $kept := dict }}
+{{- range $key, $value := . }}
+  {{- if not (kindIs "invalid" $value) }}{{ $_ := set $kept $key $value }}{{ end }}
+{{- end }}
+{{- toJson $kept }}
+{{- end }}
+
+{{/* The fields of a Service of the type LoadBalancer. */}}
+{{- define "sagedb.loadBalancer" -}}
+loadBalancerSourceRanges: {{ toJson .loadBalancerSourceRanges }}
+{{- with .loadBalancerClass }}
+loadBalancerClass: {{ . }}
+{{- end }}
 {{- end }}

@@ -2,7 +2,7 @@ apiVersion: policy/v1
 kind: PodDisruptionBudget
 metadata:
   name: {{ include "sagedb.name" . }}
-  {{- include "sagedb.metadata" . | nindent 2 }}
+  {{- include "sagedb.metadata" (list $ dict) | nindent 2 }}
 spec:
   maxUnavailable: 1
   selector:

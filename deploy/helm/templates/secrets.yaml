@@ -6,7 +6,7 @@ apiVersion: v1
 kind: Secret
 metadata:
   name: {{ $secret }}
-  {{- include "sagedb.metadata" . | nindent 2 }}
+  {{- include "sagedb.metadata" (list $ dict) | nindent 2 }}
   annotations: { helm.sh/resource-policy: keep }
 type: kubernetes.io/tls
 data:
@@ -18,6 +18,9 @@ data:
   {{- $hosts := list "localhost" $name $service }}
   {{- range list (print $service ".svc") (print "*." (include "sagedb.domain" .)) }}
     {{- $hosts = concat $hosts (list . (print . "." $.Values.clusterDomain)) }}
+  {{- end }}
+  {{- with .Values.external.domain }}
+    {{- $hosts = append $hosts (print "*." .) }}
   {{- end }}
   {{- $days := 3650 }}
   {{- $ca := genCA (print $name " CA") $days }}
@@ -39,7 +42,7 @@ apiVersion: v1
 kind: Secret
 metadata:
   name: {{ $secret }}
-  {{- include "sagedb.metadata" . | nindent 2 }}
+  {{- include "sagedb.metadata" (list $ dict) | nindent 2 }}
   annotations: { helm.sh/resource-policy: keep }
 data:
   admin-password: {{ b64enc $admin }}

@@ -9,10 +9,7 @@ apiVersion: monitoring.coreos.com/v1
 kind: ServiceMonitor
 metadata:
   name: {{ $name }}
-  {{- include "sagedb.metadata" . | nindent 2 }}
-    {{- with .Values.serviceMonitor.labels }}
-    {{- toYaml . | nindent 4 }}
-    {{- end }}
+  {{- include "sagedb.metadata" (list $ .Values.serviceMonitor.labels) | nindent 2 }}
 spec:
   selector:
     matchLabels:
@@ -28,13 +25,13 @@ spec:
       authorization:
         credentials: { name: {{ include "sagedb.usersSecret" $ }}, key: metrics-password }
       tlsConfig:
-        serverName: {{ $name }}.{{ $.Release.Namespace }}.svc
+        serverName: {{ $name }}-0.{{ include "sagedb.domain" $ }} # an internal name, so not the public certificate
         ca:
           secret: { name: {{ include "sagedb.tlsSecret" $ }}, key: ca.crt }
       {{- end }}
       relabelings:
         - targetLabel: job
-          replacement: {{ $.Release.Namespace }}/{{ $name }}
+          replacement: {{ $.Release.Namespace }}/{{ $name }}{{ if not (contains "sage" $name) }}-sage{{ end }} # the alerts look for "sage"
         - targetLabel: instance
           sourceLabels: [__meta_kubernetes_pod_name]
           replacement: ${1}.{{ include "sagedb.domain" $ }}:4000{{ . }}

@@ -5,14 +5,30 @@
 {{- $nodes := list }}
 {{- range until (int .Values.replicas) }}
   {{- $nodes = append $nodes (printf "%s-%d.%s:4000" $name . $domain) }}
+{{- end }}
+{{- $pods := dict "matchLabels" (include "sagedb.selector" . | fromYaml) }}
+{{- $affinity := deepCopy .Values.affinity }}
+{{- if and .Values.spread.hosts (not $affinity.podAntiAffinity) }}
+  {{- $hosts := dict "topologyKey" "kubernetes.io/hostname" "labelSelector" $pods }}
+  {{- $_ := set $affinity "podAntiAffinity" (dict "requiredDuringSchedulingIgnoredDuringExecution" (list $hosts)) }}
+{{- end }}
+{{- $constraints := .Values.topologySpreadConstraints }}
+{{- if .Values.spread.zones }}
+  {{- /* DoNotSchedule, because a volume ties its pod to the first zone for good. */}}
+  {{- $zones := dict "topologyKey" "topology.kubernetes.io/zone" "maxSkew" 1 "whenUnsatisfiable" "DoNotSchedule" "labelSelector" $pods }}
+  {{- $constraints = append $constraints $zones }}
+{{- end }}
+{{- $pullSecrets := list }}
+{{- range concat .Values.imagePullSecrets (.Values.image.pullSecrets | default list) ((.Values.global).imagePullSecrets | default list) }}
+  {{- $pullSecrets = append $pullSecrets (ternary (dict "name" .) . (kindIs "string" .)) }}
 {{- end -}}
 apiVersion: apps/v1
 kind: StatefulSet
 metadata:
   name: {{ $name }}
-  {{- include "sagedb.metadata" . | nindent 2 }}
-  annotations:
-    sagedb/shards: {{ quote .Values.shards }} # for validate.yaml
+  {{- include "sagedb.metadata" (list $ dict) | nindent 2 }}
+  {{- /* validate.yaml reads the number of shards. */}}
+  annotations: {{ merge (dict "sagedb/shards" (toString .Values.shards)) .Values.workloadAnnotations | toJson }}
 spec:
   serviceName: {{ $name }}-nodes
   replicas: {{ .Values.replicas }}
@@ -21,42 +37,24 @@ spec:
     matchLabels: {{- include "sagedb.selector" . | nindent 6 }}
   template:
     metadata:
-      labels: {{- include "sagedb.selector" . | nindent 8 }}
+      labels: {{ include "sagedb.labels" (list $ .Values.podLabels) }}
       annotations: {{ toJson .Values.podAnnotations }}
     spec:
       serviceAccountName: {{ .Values.serviceAccountName | default "default" }}
       automountServiceAccountToken: false
       enableServiceLinks: false # keeps SAGE_PORT=tcp://… out of the environment
       terminationGracePeriodSeconds: 40
-      imagePullSecrets: {{ toJson .Values.image.pullSecrets }}
-      securityContext:
-        runAsNonRoot: true
-        runAsUser: 1000
-        runAsGroup: 1000
-        fsGroup: 1000 # a new volume belongs to root
-        fsGroupChangePolicy: OnRootMismatch
-        seccompProfile: { type: RuntimeDefault }
+      imagePullSecrets: {{ toJson $pullSecrets }}
+      priorityClassName: {{ quote .Values.priorityClassName }}
+      securityContext: {{ include "sagedb.withoutNulls" .Values.podSecurityContext }}
       nodeSelector: {{ toJson .Values.nodeSelector }}
       tolerations: {{ toJson .Values.tolerations }}
-      {{- if .Values.spread.hosts }}
-      affinity:
-        podAntiAffinity:
-          requiredDuringSchedulingIgnoredDuringExecution:
-            - topologyKey: kubernetes.io/hostname
-              labelSelector:
-                matchLabels: {{- include "sagedb.selector" . | nindent 18 }}
-      {{- end }}
-      {{- if .Values.spread.zones }}
-      topologySpreadConstraints:
-        - topologyKey: topology.kubernetes.io/zone
-          maxSkew: 1
-          whenUnsatisfiable: DoNotSchedule # a volume ties its pod to the first zone for good
-          labelSelector:
-            matchLabels: {{- include "sagedb.selector" . | nindent 14 }}
-      {{- end }}
+      affinity: {{ toJson $affinity }}
+      topologySpreadConstraints: {{ toJson $constraints }}
       containers:
         - name: sage
           image: {{ .Values.image.repository }}:{{ .Values.image.tag | default .Chart.AppVersion }}
+          imagePullPolicy: {{ .Values.image.pullPolicy }}
           command: [sage, node]
           args:
             - --join={{ join "," $nodes }}
@@ -65,6 +63,13 @@ spec:
             - --shards={{ .Values.shards }}
             {{- with .Values.clusterPort }}
             - --redis-cluster-port={{ . }}
+            {{- end }}
+            {{- with .Values.external.domain }}
+            - --redis-announce=$(POD).{{ . }}:4000
+            {{- end }}
+            {{- if .Values.tls.publicSecret }}
+            - --tls-public-cert=/etc/sage/public/tls.crt
+            - --tls-public-key=/etc/sage/public/tls.key
             {{- end }}
             {{- if .Values.insecure }}
             - --insecure
@@ -100,10 +105,7 @@ spec:
             - secretRef: { name: {{ . }} }
           {{- end }}
           resources: {{ toJson .Values.resources }}
-          securityContext:
-            allowPrivilegeEscalation: false
-            readOnlyRootFilesystem: true
-            capabilities: { drop: [ALL] }
+          securityContext: {{ include "sagedb.withoutNulls" .Values.securityContext }}
           ports:
             - { name: main, containerPort: 4000 }
             {{- if .Values.clusterPort }}
@@ -111,12 +113,14 @@ spec:
             - { name: cluster-{{ add1 . }}, containerPort: {{ add $.Values.clusterPort . }} }
             {{- end }}
             {{- end }}
-          readinessProbe:
-            httpGet: { path: /ready, port: main, scheme: {{ upper $scheme }} }
-            periodSeconds: 2
-          livenessProbe: # not /ready: a node that waits for others must not be restarted
-            httpGet: { path: /health, port: main, scheme: {{ upper $scheme }} }
-            failureThreshold: 6
+          {{- /* Only readiness depends on others: a node that waits for them must not be restarted. */}}
+          {{- range $kind, $path := dict "startupProbe" "/health" "livenessProbe" "/health" "readinessProbe" "/ready" }}
+          {{- $probe := get $.Values $kind }}
+          {{- if $probe.enabled }}
+          {{- $request := dict "httpGet" (dict "path" $path "port" "main" "scheme" (upper $scheme)) }}
+          {{ $kind }}: {{ $probe.customProbe | default (merge $request (omit $probe "enabled" "customProbe")) | toJson }}
+          {{- end }}
+          {{- end }}
           lifecycle:
             preStop: # until the Service stops routing clients here
               exec: { command: [sleep, "5"] }
@@ -133,6 +137,12 @@ spec:
             {{- if $archive.keySecret }}
             - { name: archive-key, mountPath: /etc/sage/archive }
             {{- end }}
+            {{- if .Values.tls.publicSecret }}
+            - { name: public-tls, mountPath: /etc/sage/public }
+            {{- end }}
+            {{- range .Values.extraVolumeMounts }}
+            - {{ toJson . }}
+            {{- end }}
       volumes:
         - { name: tmp, emptyDir: {} }
         {{- if not .Values.insecure }}
@@ -144,6 +154,12 @@ spec:
         {{- end }}
         {{- with $archive.keySecret }}
         - { name: archive-key, secret: { secretName: {{ . }}, defaultMode: 0440 } }
+        {{- end }}
+        {{- with .Values.tls.publicSecret }}
+        - { name: public-tls, secret: { secretName: {{ . }}, defaultMode: 0440 } }
+        {{- end }}
+        {{- range .Values.extraVolumes }}
+        - {{ toJson . }}
         {{- end }}
   volumeClaimTemplates:
     - metadata:

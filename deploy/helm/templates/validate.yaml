@@ -1,12 +1,12 @@
 {{- /* The rules that values.schema.json cannot express or explain. Renders nothing. */}}
 {{- $name := include "sagedb.name" . }}
 {{- if not (regexMatch "^[a-z][a-z0-9-]{0,51}$" $name) }}
-  {{- fail (printf "%s must be a DNS label of at most 52 characters; choose another release name" $name) }}
+  {{- fail (printf "%s must be a DNS label of at most 52 characters; set fullnameOverride" $name) }}
 {{- end }}
 
 {{- with .Values }}
-  {{- if and .insecure (or .tls.existingSecret .users.existingSecret) }}
-    {{- fail "insecure disables TLS and users; unset it or existingSecret" }}
+  {{- if and .insecure (or .tls.existingSecret .tls.publicSecret .users.existingSecret) }}
+    {{- fail "insecure disables TLS and users; unset it or the secrets" }}
   {{- end }}
   {{- if not ((.resources).limits).memory }}
     {{- fail "set resources.limits.memory; otherwise the server takes half of the machine's memory" }}
@@ -16,6 +16,9 @@
   {{- if and $first (or (lt $first 1024) (gt $last 65535) (and (le $first 4000) (ge $last 4000))) }}
     {{- fail (printf "clusterPort takes ports %d to %d; stay within 1024 to 65535, and avoid 4000" $first $last) }}
   {{- end }}
+  {{- if and .service.nodePort (eq .service.type "ClusterIP") }}
+    {{- fail "service.nodePort needs another service.type" }}
+  {{- end }}
   {{- if and .archive.url .archive.existingClaim }}
     {{- fail "set only one of archive.url and archive.existingClaim" }}
   {{- end }}
@@ -23,7 +26,7 @@
     {{- fail "the archive has secrets but no destination; set archive.url or archive.existingClaim" }}
   {{- end }}
   {{- range .extraArgs }}
-    {{- if regexMatch "^--(join|advertise|port|data|shards|redis-cluster-port|insecure|users|tls-[a-z]+|archive[a-z-]*)(=|$)" . }}
+    {{- if regexMatch "^--(join|advertise|port|data|shards|redis-cluster-port|insecure|users|tls-[a-z-]+|archive[a-z-]*)(=|$)" . }}
       {{- fail (printf "the chart manages %s; remove it from extraArgs" .) }}
     {{- end }}
   {{- end }}
