@@ -128,7 +128,9 @@ async fn the_containers_of_the_compose_example_form_a_cluster_and_serve() {
     let lines = example.lines().filter(is_used);
     let argv = lines.flat_map(str::split_whitespace);
     let flags: Vec<&str> = argv.filter_map(|word| word.strip_prefix("--")).collect();
-    let own = |flag: &&str| !flag.starts_with("advertise") && !flag.starts_with("data");
+    let own = |flag: &&str| {
+        !["advertise", "redis-announce", "data"].iter().any(|own| flag.starts_with(own))
+    };
     let mut common: Vec<String> =
         flags.into_iter().filter(own).map(|flag| format!("--{}", local(flag))).collect();
     common.sort_unstable();
