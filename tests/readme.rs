@@ -66,10 +66,6 @@ async fn every_command_of_the_readme_works_after_those_before_it() {
         }
         let is_bench = argv.starts_with(&["sage", "bench"]);
         let short = if is_bench { " --duration 1s --warmup 0s --keys 100" } else { "" };
-        if argv.starts_with(&["sage", "member"]) {
-            // The nodes of the last commands.
-            world.until_ready(&servers[servers.len() - 1].url).await;
-        }
         let printed = world.shell(&url_of(first), &format!("{command}{short}")).await.exited(0);
         assert!(!printed.contains("\"error\""), "{command}: {printed}");
         run += 1;

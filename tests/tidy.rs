@@ -403,3 +403,22 @@ fn tests(code: &str) -> HashSet<&str> {
     }
     tests
 }
+
+/// Each excerpt in the tour begins with the path of its file. `// …` stands for omitted lines.
+#[test]
+fn the_excerpts_of_the_tour_are_in_the_code() {
+    let lines = |text: &str| text.lines().map(str::trim).collect::<Vec<_>>().join("\n");
+    let tour = read("docs/tour.md");
+    let excerpts = tour.split("```rust\n").skip(1).filter_map(|rest| rest.split("```").next());
+    let excerpts: Vec<&str> = excerpts.collect();
+    assert!(excerpts.len() > 5, "only {} excerpts", excerpts.len());
+    for excerpt in excerpts {
+        let (path, excerpt) = excerpt.split_once('\n').expect("a path and code");
+        let code = lines(&read(path.trim_start_matches("// ")));
+        let mut rest = code.as_str();
+        for piece in lines(excerpt).split("\n// …\n") {
+            let found = rest.split_once(piece);
+            (_, rest) = found.unwrap_or_else(|| panic!("{path} no longer has:\n{piece}"));
+        }
+    }
+}
