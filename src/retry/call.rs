@@ -10,7 +10,7 @@ use sagedb_protocol::blocking::{
 };
 use sagedb_protocol::command::{Action, Outcome};
 use sagedb_protocol::cross_shard::{StepReply, TxnMessage, TxnOperation};
-use sagedb_protocol::kv::{Get, KvReply, KvRequest, Read, WriteRequest, Written};
+use sagedb_protocol::kv::{Get, GetAll, KvReply, KvRequest, Read, ReadAll, WriteRequest, Written};
 use sagedb_protocol::output::PipelineReply;
 use sagedb_protocol::peer::{Request, Response};
 use sagedb_protocol::redis::Query;
@@ -93,6 +93,25 @@ impl Call for Get {
     fn reply(response: Response) -> Option<Result<Read, Error>> {
         match response {
             Response::Kv(Ok(KvReply::Read(reply))) => Some(Ok(reply)),
+            other => kv_error(other),
+        }
+    }
+}
+
+impl Call for GetAll {
+    type Reply = ReadAll;
+
+    fn kind(&self) -> RequestKind {
+        RequestKind::LeaderRead
+    }
+
+    fn request(&self, attempt: Attempt) -> Request {
+        attempt.of(KvRequest::GetAll(self.clone()))
+    }
+
+    fn reply(response: Response) -> Option<Result<ReadAll, Error>> {
+        match response {
+            Response::Kv(Ok(KvReply::ReadAll(reply))) => Some(Ok(reply)),
             other => kv_error(other),
         }
     }

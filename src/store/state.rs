@@ -85,8 +85,7 @@ pub struct State {
 
 impl State {
     /// A state that has only these items and belongs to no group.
-    #[cfg(test)]
-    pub(crate) fn of_items(items: impl IntoIterator<Item = (Key, Item)>) -> Self {
+    pub fn of_items(items: impl IntoIterator<Item = (Key, Item)>) -> Self {
         Self { map: items.into_iter().collect(), ..Self::default() }
     }
 

@@ -44,7 +44,7 @@ impl Get {
     }
 }
 
-/// Reads several keys atomically. The reply is a [`ReadAll`]. Only coordinators of 0.2.0 send it.
+/// Reads several keys atomically, for a cross-shard transaction. The reply is a [`ReadAll`].
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct GetAll {
     /// The keys.

@@ -2,6 +2,7 @@
 
 pub(crate) mod backup;
 pub(crate) mod batch;
+mod read_txn;
 pub(crate) mod redis;
 pub(crate) mod replicas;
 pub(crate) mod scan;

@@ -17,6 +17,7 @@ use sagedb_types::kv::write_id::WriteId;
 
 use crate::coordinator::dispatch::Dispatcher;
 use crate::coordinator::peers::Peers;
+use crate::coordinator::requests::read_txn::read_txn;
 use crate::coordinator::requests::transaction::{GroupStep, TxnAttempt, TxnRetries, TxnStop};
 use crate::store::dedup::hash_of_write;
 
@@ -28,6 +29,11 @@ pub(crate) async fn transact<P: Peers>(
     deadline: Deadline,
 ) -> Result<Written, Error> {
     let Txn::Atomic { compare, then, otherwise } = txn else { return Err(Error::CrossShard) };
+    if txn.only_reads()
+        && let Some(reply) = read_txn(dispatcher, txn, deadline).await?
+    {
+        return Ok(reply);
+    }
     let key = match write_id {
         // The results of read-only transactions are not kept for deduplication.
         Some(WriteId::Key(key)) if !txn.only_reads() => {
