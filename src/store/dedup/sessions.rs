@@ -114,7 +114,8 @@ impl Sessions {
         self.bytes += slot.applied.bytes();
         match session.slots.insert(write.slot, slot) {
             Some(old) => {
-                invariant!(old.seq < write.seq, "write {write:?} takes effect after {}", old.seq);
+                // The parts of a pipeline that has woken a blocked client share one id.
+                invariant!(old.seq <= write.seq, "write {write:?} takes effect after {}", old.seq);
                 self.forget(&old);
             }
             None => self.results += 1,
