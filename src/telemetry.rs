@@ -1,4 +1,5 @@
-//! What a process remembers of the recent past, for the console: its load, and the cluster's events.
+//! What a process remembers of the recent past, for the console: its load, and the cluster's
+//! events.
 //!
 //! Only one process records each event: the leader for its group, and one node for problems. The
 //! nodes of the home group copy the events of all others (`coordinator::operations::telemetry`), so

@@ -184,8 +184,8 @@ const ROUTES: &[(&str, &str, &str)] = &[
     ("POST /ring?remove=none", "", "@admin"),
 ];
 /// The paths that every user may read. They show no keys.
-const OPEN_PATHS: &str =
-    "/ /cluster /docs /health /members /metrics /metrics/targets /openapi.json /ready /ring /route";
+const OPEN_PATHS: &str = "/ /cluster /docs /health /members /metrics /metrics/targets /openapi.json \
+                          /ready /ring /route /telemetry";
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn no_http_route_bypasses_a_denied_command_or_key() {

@@ -1,7 +1,8 @@
 //! Cluster settings: a few named values that are the same for all nodes.
 //!
-//! The stored values are one [document](sagedb_base::documents). A setting that is not stored has the
-//! value of its flag, or else its default. Stored names that this version doesn't know are kept.
+//! The stored values are one [document](sagedb_base::documents). A setting that is not stored has
+//! the value of its flag, or else its default. Stored names that this version doesn't know are
+//! kept.
 //! `docs/decisions/settings.md` has the reasons.
 //!
 //! **To add a setting**, add a row to `TABLE`.

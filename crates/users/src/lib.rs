@@ -1,8 +1,8 @@
 //! Users, with the ACL rules of Redis.
 //!
-//! All users are one [document](sagedb_base::documents), an ACL file. Each process polls one group, and
-//! authenticates from its own copy. Until it has read the users once, it serves no keys: it can't
-//! know whether clients need a password. `docs/decisions/users.md` has the reasons.
+//! All users are one [document](sagedb_base::documents), an ACL file. Each process polls one group,
+//! and authenticates from its own copy. Until it has read the users once, it serves no keys: it
+//! can't know whether clients need a password. `docs/decisions/users.md` has the reasons.
 
 mod account;
 pub mod channels;

@@ -98,7 +98,7 @@ pub(crate) struct ServerArgs {
     #[arg(long, env = "SAGE_TLS_CA", value_name = "FILE")]
     tls_ca: Option<PathBuf>,
     /// Another certificate for clients, such as one of a public authority, in PEM. Peers still get
-    /// --tls-cert, and so do clients that ask for a name which only --tls-cert has
+    /// --tls-cert, and so do clients that ask for a DNS name which only --tls-cert has
     #[arg(long, env = "SAGE_TLS_PUBLIC_CERT", value_name = "FILE", requires_all = ["tls_cert", "tls_public_key"])]
     tls_public_cert: Option<PathBuf>,
     /// The private key of that certificate, in PEM

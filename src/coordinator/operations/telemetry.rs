@@ -30,12 +30,15 @@ pub(crate) async fn gather<P: Peers>(
     let last_ms = last.map(|last| last.as_millis().try_into().unwrap_or(u64::MAX));
     let mut body = own.read(last_ms, with_samples);
     let Ok(ring) = dispatcher.ring.active() else { return body };
-    // Any replica answers for its process.
+    // Any replica answers for its process, but some may not be open.
     let mut targets = BTreeMap::new();
     for group in &ring.groups {
-        for member in group.members().iter().filter(|member| !dispatcher.peers.is_here(&member.url))
-        {
-            targets.entry(node_of(&member.url).to_owned()).or_insert_with(|| group.target(member));
+        for member in group.members() {
+            let node = node_of(&member.url);
+            let is_better = !targets.contains_key(node) || group.silence(&member.url).is_none();
+            if is_better && !dispatcher.peers.is_here(&member.url) {
+                targets.insert(node.to_owned(), group.target(&member));
+            }
         }
     }
     let request = Request::Telemetry { last_ms, with_samples };
@@ -56,11 +59,12 @@ pub(crate) async fn gather<P: Peers>(
 }
 
 /// Runs for as long as the coordinator does. Only the nodes of the home group do this work, so that
-/// it doesn't grow with the square of the cluster. The first that responds records problems. If that
-/// group has only separate replicas, each coordinator records problems for itself.
+/// it doesn't grow with the square of the cluster. The first that responds records problems. If
+/// that group has only separate replicas, each coordinator records problems for itself.
 pub(crate) async fn monitor<P: Peers>(dispatcher: &Dispatcher<P>, own: &Telemetry) {
-    // When all nodes have last responded.
-    let mut complete_at: Option<Instant> = None;
+    // Older events are known, except those of the nodes in `unreachable`.
+    let mut copied_at: Option<Instant> = None;
+    let mut unreachable = Vec::new();
     loop {
         let groups = dispatcher.ring.active().map_or(0, |ring| ring.groups.len());
         for _ in 0..=groups / GROUPS_PER_INTERVAL {
@@ -74,13 +78,13 @@ pub(crate) async fn monitor<P: Peers>(dispatcher: &Dispatcher<P>, own: &Telemetr
             continue;
         }
         let asked_at = Instant::now();
-        let last = complete_at.map(|at| at.elapsed() + TELEMETRY_INTERVAL);
+        let last = copied_at.map(|at| at.elapsed() + TELEMETRY_INTERVAL);
         let all = gather(dispatcher, own, last, false, Deadline::after(TELEMETRY_INTERVAL)).await;
-        if all.unreachable.is_empty() {
-            complete_at = Some(asked_at);
-        }
+        let is_back = unreachable.iter().any(|node| !all.unreachable.contains(node));
+        copied_at = (!is_back).then_some(asked_at);
+        unreachable = all.unreachable;
         own.add_events(all.events);
-        nodes.retain(|member| !all.unreachable.iter().any(|node| node == node_of(&member.url)));
+        nodes.retain(|member| !unreachable.iter().any(|node| node == node_of(&member.url)));
         let first = nodes.iter().map(|member| &member.url).min();
         if first.is_none_or(|url| dispatcher.peers.is_here(url))
             && let Ok(cluster) = cluster(dispatcher, Deadline::after(TELEMETRY_INTERVAL)).await

@@ -511,12 +511,8 @@ impl ExecutionTask {
                 chain.proposed();
                 true
             });
-            self.replica
-                .group
-                .raft
-                .client_write_ff(batch, Some(sender))
-                .await
-                .map_err(|_| Stopped)?;
+            let proposed = self.replica.group.raft.client_write_ff(batch, Some(sender));
+            proposed.await.map_err(|_| Stopped)?;
             let replica = self.replica.clone();
             let chain = self.chain.clone();
             // A task of its own, because this one may wait for the chain, or for a slow job.

@@ -50,7 +50,8 @@ impl Replica {
         Ok(batch)
     }
 
-    /// Confirms an answer without changes. The search goes on meanwhile, or the window could pass it.
+    /// Confirms an answer without changes. The search goes on meanwhile, or the window could pass
+    /// it.
     async fn confirm_watch(
         &self,
         request: &WatchRequest,

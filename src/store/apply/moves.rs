@@ -66,8 +66,8 @@ pub(super) fn step(state: &mut State, step: &MoveStep) -> Result<(), Refusal> {
     Ok(())
 }
 
-/// A range is served, arrives, is handed over, or is deleted; never two of these. Otherwise it would
-/// have two owners, or lose its keys.
+/// A range is served, arrives, is handed over, or is deleted; never two of these. Otherwise it
+/// would have two owners, or lose its keys.
 fn assert_disjoint(state: &State, moves: &Moves) {
     let incoming = moves.incoming.iter().map(|incoming| ("incoming", &incoming.ranges));
     let handed_over = moves.handed_over.iter().map(|handed| ("handed over", &handed.ranges));
