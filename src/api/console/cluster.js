@@ -98,17 +98,19 @@ function groupCard(group) {
 function groupFacts(group, { keys, bytes, term }) {
   const data = `${formatBytes(bytes)} of data`;
   const share = `${(group.share * 100).toFixed(0)}% of the ring`;
-  return [plural(keys, "key"), data, share, `term ${term}`, groupLoad(group)].join(" · ");
+  return [plural(keys, "key"), data, share, `term ${term}`, groupLoad(group)]
+    .map((fact) => fact.replaceAll(" ", "\u00a0"))
+    .join(" · ");
 }
 
-function replicaRow({ url, role, zone, lag_ms: lag }, leads) {
+function replicaRow({ url, role, lag_ms: lag }, leads) {
   const behind = leads || lag === null ? "" : `≤ ${EXACT.format(lag)} ms behind`;
   // A leader that has lost its majority does not lead any more.
   const state = role === "leader" && !leads ? "no majority" : role;
   return element(
     "tr",
     { class: leads && "leader" },
-    element("th", { scope: "row" }, zone ? `${hostOf(url)} in ${zone}` : hostOf(url)),
+    element("th", { scope: "row" }, hostOf(url)),
     element("td", {}, element("span", { class: "role" }, state)),
     element("td", { class: "lag" }, behind),
   );

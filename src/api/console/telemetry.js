@@ -58,7 +58,8 @@ function showEvents() {
       { class: kind === "problem" ? problem.severity : kind, title: node ? `Recorded by ${hostOf(node)}` : false },
       element("time", {}, DATE.format(ts)),
       element("strong", {}, EVENT_LABELS[kind] ?? kind),
-      element("span", {}, text),
+      // The further sentences of a problem are warnings for the present.
+      element("span", {}, problem ? text.replace(/(?<=\.) .*/, "") : text),
     );
   show(byId("events"), events.toReversed().map(row));
 }
