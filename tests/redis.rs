@@ -319,7 +319,7 @@ async fn all_scripts_on_hot_keys_take_effect_once_and_in_order() {
         redis.call('lpop', KEYS[2])
         return {number, length}";
     let mut world = World::new();
-    // With replication, a debug build on a busy machine can't serve all clients within a timeout.
+    // With replication, a busy machine can't serve all clients within a timeout.
     let (groups, first) = world.cluster([1, 1, 1]).await;
     let nodes = [first, world.start_coordinator(&groups).await];
     let mut client = redis(&nodes[0].url);

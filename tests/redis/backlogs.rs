@@ -149,7 +149,7 @@ async fn scripts_and_transactions_handle_many_jobs_in_any_groups() {
     let mut world = World::new();
     let (_group, coordinator) = world.cluster([1]).await;
     promote(&mut redis(&coordinator.url), 1_200);
-    // Each call of a cross-shard script takes a round trip, which is slow in a debug build.
+    // Each call of a cross-shard script takes a round trip, which is slow on a busy machine.
     let mut world = World::new();
     let (_groups, coordinator) = world.cluster([1, 1]).await;
     promote(&mut redis(&coordinator.url), 60);

@@ -206,7 +206,7 @@ async fn transactions_and_scripts_can_have_many_commands_and_keys(groups: usize)
     }
     let replies: Vec<usize> = transaction.atomic().query(&mut client).expect("replies");
     assert!(replies.into_iter().eq((0..COMMANDS).map(|number| number / 20 + 1)));
-    // A debug build can't lock all keys in several groups within the time limit of a request.
+    // A busy machine can't lock all keys in several groups within the time limit of a request.
     let keys = if groups == 1 { &keys[..] } else { &keys[..3000] };
     let sum = cmd("EVAL").arg(SCRIPT).arg(keys.len()).arg(keys).query(&mut client);
     assert_eq!(sum, Ok(COMMANDS / 20 + 20));
