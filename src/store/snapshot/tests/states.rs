@@ -51,8 +51,12 @@ pub(super) fn small() -> State {
         Action::Confirm { cluster: ClusterId(5) },
         Action::OpenSession { session: SessionId(9) },
         commit(effects),
-        remembered(3, Ok(Output::Replies(Arc::new(vec![Reply::Integer(1), Reply::Nil])))),
-        remembered(5, Err(Decline::VersionMismatch { version: Some(2) })),
+        remembered(
+            session_write(3),
+            3,
+            Ok(Output::Replies(Arc::new(vec![Reply::Integer(1), Reply::Nil]))),
+        ),
+        remembered(session_write(5), 5, Err(Decline::VersionMismatch { version: Some(2) })),
         Action::Prepare(txn, Arc::new(prepared)),
     ] {
         apply_action(&mut state, 1000, action);
@@ -69,13 +73,13 @@ fn score(member: &[u8]) -> EffectOp {
     EffectOp::Mutate(Mutation::from(SortedSetMutation::Insert(vec![scored])))
 }
 
-/// A decision that the group remembers under a slot of session 9, and under an idempotency key.
-fn remembered(slot: u32, result: Result<Output, Decline>) -> Action {
-    let applied = Applied { index: slot.into(), ts: 7, result };
-    let key = IdempotencyKey::new(&format!("key-{slot}")).unwrap();
+/// A decision that the group remembers under a write id, and under an idempotency key.
+fn remembered(write: SessionWriteId, index: u64, result: Result<Output, Decline>) -> Action {
+    let applied = Applied { index, ts: 7, result };
+    let key = IdempotencyKey::new(&format!("key-{index}")).unwrap();
     let named = KeyedWriteId { key, write: Some(1), tokens: [Token(2)].into(), batch: None };
     Action::Commit(Arc::new(Commit {
-        session: Some((session_write(slot), applied.clone())),
+        session: Some((write, applied.clone())),
         keyed: Some(Box::new((named, applied))),
         decided: Some(Decided { groups: vec![GroupId(8)], timeout_at: 3000 }),
         ..Commit::default()
@@ -102,11 +106,13 @@ pub(in crate::store::snapshot) fn states() -> impl Strategy<Value = State> {
     (any::<bool>(), any::<u64>(), writes).prop_map(|(is_founded, head, writes)| {
         let mut state = if is_founded { small() } else { State::default() };
         state.head = BatchId(head);
-        for (key, op, ts, slot) in writes {
+        for (seq, (key, op, ts, slot)) in (10..).zip(writes) {
             let action = match slot {
                 0 => Action::Expire,
                 39 => Action::CopySettings(Document { version: ts, text: "{}".into() }),
-                1..6 if is_founded => remembered(slot, Ok(Output::Done)),
+                1..6 if is_founded => {
+                    remembered(SessionWriteId { seq, ..session_write(slot) }, seq, Ok(Output::Done))
+                }
                 _ => commit(vec![next_effect(&state, &key, op)]),
             };
             apply_action(&mut state, ts, action);
