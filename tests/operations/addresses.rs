@@ -2,13 +2,14 @@
 
 use std::net::Ipv4Addr;
 
+use redis::RedisError;
 use serde_json::json;
 use tokio::net::TcpStream;
 
 use crate::cluster::nodes::node;
 use crate::common::resp::connect;
 use crate::common::until::until;
-use crate::common::world::{World, port_of};
+use crate::common::world::{World, port_of, redis};
 
 /// Another loopback address, which Linux has.
 const OTHER: Ipv4Addr = Ipv4Addr::new(127, 0, 0, 2);
@@ -144,7 +145,8 @@ async fn redis_clients_are_told_only_the_announced_addresses() {
         let mut redirects = 0;
         for node in &nodes {
             let mut main = connect(&node.url);
-            let mut cluster = connect(&node.url.replace(&port.to_string(), &cluster_port));
+            let cluster_url = node.url.replace(&port.to_string(), &cluster_port);
+            let mut cluster = connect(&cluster_url);
             let mut replies = vec![
                 (main.call("SENTINEL GET-MASTER-ADDR-BY-NAME mymaster"), "6379"),
                 (main.call("SENTINEL REPLICAS mymaster"), "6379"),
@@ -152,10 +154,10 @@ async fn redis_clients_are_told_only_the_announced_addresses() {
                 (cluster.call("CLUSTER NODES"), &cluster_port),
                 (cluster.call("ROLE"), &cluster_port),
             ];
-            let written = cluster.call("SET k v");
-            if written.contains("MOVED") {
+            let written = redis::cmd("SET").arg(&["k", "v"]).exec(&mut redis(&cluster_url));
+            if let Some((address, _)) = written.as_ref().err().and_then(RedisError::redirect_node) {
                 redirects += 1;
-                replies.push((written, &cluster_port));
+                replies.push((address.to_owned(), &cluster_port));
             }
             for (reply, port) in replies {
                 if !reply.contains(".test") || !reply.contains(port) || reply.contains("127.0.0.") {

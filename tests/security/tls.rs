@@ -139,7 +139,7 @@ async fn clients_get_the_public_certificate_and_its_authority_admits_no_peer() {
         let ended = run(&world.launch("command", sage(), &args)).await;
         let said = format!("{ended:?}");
         assert_ne!(ended.code, Some(0), "{said}");
-        if said.contains("certificate") { Ok(()) } else { Err(said) }
+        if said.contains("UnknownCA") { Ok(()) } else { Err(said) }
     })
     .await;
 
