@@ -66,6 +66,23 @@ async fn three_commands_make_a_cluster_that_survives_any_of_them() {
     }
 }
 
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_events_show_how_a_node_without_its_disk_rejoins() {
+    let mut world = World::new();
+    let mut nodes = nodes(&mut world, 3, &[]).await;
+    nodes[2].kill();
+    std::fs::remove_dir_all(world.directory().join("node-3")).expect("the data is deleted");
+    world.start(&mut nodes[2]).await;
+    until("the events have each step", async || {
+        let telemetry = world.http.json(&format!("{}/telemetry?last=1h", nodes[2].url)).await;
+        let events = telemetry["events"].to_string();
+        let has = |step| events.contains(&format!("{} {step} shard shard-1.", nodes[2].url));
+        let steps = ["is a learner of", "is a voter of", "has left"];
+        if steps.into_iter().all(has) { Ok(()) } else { Err(events) }
+    })
+    .await;
+}
+
 /// Restarts servers that still list a node which is dead.
 async fn restart(world: &World, servers: [&mut Node; 2]) {
     for server in servers {

@@ -156,10 +156,17 @@ async fn values_of_the_largest_default_size_cause_no_election_and_stay_within_th
     let value = "v".repeat((LIMIT_MIB / 16) << 20);
     let refusal = world.http.put(group.url(leader), "k", &format!("{value}v")).await.expect(413);
     assert!(refusal.json()["error"].to_string().contains("--max-value-size"), "{refusal:?}");
-    for key in 0..8 {
-        let url = format!("{}/kv?key=k{key}&timeout=30s", group.url(leader));
-        world.http.call("PUT", &url, value.clone()).await.expect(200);
+    let mut stored = 0;
+    loop {
+        let url = format!("{}/kv?key=k{stored}&timeout=30s", group.url(leader));
+        let response = world.http.call("PUT", &url, value.clone()).await;
+        if response.status == 507 {
+            break;
+        }
+        response.expect(200);
+        stored += 1;
     }
+    assert!((8..=16).contains(&stored), "{stored} values fill the memory");
     for (at, node) in group.nodes.iter().enumerate() {
         assert_eq!(group.status(at).await.expect("a status").term, term);
         let peak = status_mib(node, "VmHWM:");
