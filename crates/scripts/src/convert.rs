@@ -1,11 +1,14 @@
 //! Replies as values of Lua, and values of Lua as replies and arguments.
 
+use std::borrow::Cow;
+
 use bytes::Bytes;
 use keyspace::redis::error::{Abort, CommandError};
 use keyspace::redis::reply::{Protocol, Reply, show_double};
 use mlua::{Error, Lua, LuaString, Result, Table, Value};
 use sagedb_protocol::redis::Argv;
 use watchdog::arguments::{Argument, Returned};
+use watchdog::values::{self, Token};
 
 use crate::limits::{DEPTH_MAX, Limits, MEMORY_MAX, VALUES_MAX};
 
@@ -25,63 +28,120 @@ pub(super) fn to_returned(lua: &Lua, reply: Reply) -> Result<Returned<Bytes>> {
 
 /// What a command returns to a script that has chosen this version of the protocol.
 pub(super) fn to_lua(lua: &Lua, reply: &Reply, protocol: Protocol) -> Result<Value> {
-    // A reply may contain the same long string many times.
-    let part = |part: &Reply| Limits::of(lua).check().and_then(|()| to_lua(lua, part, protocol));
-    let is_3 = protocol == Protocol::Resp3;
-    let string = |data: &[u8]| Ok(Value::String(lua.create_string(data)?));
-    let list = |items: &[Reply]| {
-        let list = lua.create_table_with_capacity(items.len(), 0)?;
-        // A nil keeps its index.
-        (1..).zip(items).try_for_each(|(at, item)| list.raw_set(at, part(item)?))?;
-        Ok(Value::Table(list))
-    };
-    let named =
-        |name: &str, value: Value| Ok(Value::Table(lua.create_table_from([(name, value)])?));
-    match reply {
-        Reply::Status(text) => named("ok", string(text.as_bytes())?),
-        Reply::Error(text) => named("err", string(text.as_bytes())?),
-        Reply::Integer(number) => Ok(Value::Integer(*number)),
-        Reply::Bulk(data) => string(data),
-        Reply::Nil | Reply::NilArray if is_3 => Ok(Value::Nil),
-        Reply::Nil | Reply::NilArray => Ok(Value::Boolean(false)),
-        Reply::Boolean(is_true) if is_3 => Ok(Value::Boolean(*is_true)),
-        Reply::Boolean(is_true) => Ok(Value::Integer((*is_true).into())),
-        Reply::Set(items) if is_3 => {
-            let set = lua.create_table()?;
-            items.iter().try_for_each(|item| set.raw_set(part(item)?, true))?;
-            named("set", Value::Table(set))
-        }
-        Reply::Array(items) | Reply::Push(items) | Reply::Set(items) | Reply::Several(items) => {
-            list(items)
-        }
-        Reply::Map(pairs) | Reply::Named(pairs) if is_3 => {
-            let map = lua.create_table()?;
-            for (name, value) in pairs {
-                map.raw_set(part(name)?, part(value)?)?;
+    let mut tokens = Tokens { is_3: protocol == Protocol::Resp3, all: Vec::new() };
+    tokens.add(reply);
+    let mut tokens = tokens.all.iter();
+    let limits = Limits::of(lua);
+    values::build(lua, |_| {
+        // A reply may contain the same long string many times.
+        limits.check()?;
+        Ok(tokens.next().map_or(Token::Nil, Token::borrowed))
+    })
+}
+
+/// A reply in the form that Luau's values are built from.
+struct Tokens<'a> {
+    is_3: bool,
+    all: Vec<Token<Cow<'a, [u8]>>>,
+}
+
+impl<'a> Tokens<'a> {
+    fn add(&mut self, reply: &'a Reply) {
+        let is_3 = self.is_3;
+        match reply {
+            Reply::Status(text) => self.named("ok", Token::String(text.as_bytes().into())),
+            Reply::Error(text) => self.named("err", Token::String(text.as_bytes().into())),
+            #[expect(clippy::cast_precision_loss, reason = "Lua has only floats")]
+            Reply::Integer(number) => self.all.push(Token::Number(*number as f64)),
+            Reply::Bulk(data) => self.all.push(Token::String(data[..].into())),
+            Reply::Nil | Reply::NilArray if is_3 => self.all.push(Token::Nil),
+            Reply::Nil | Reply::NilArray => self.all.push(Token::Boolean(false)),
+            Reply::Boolean(is_true) if is_3 => self.all.push(Token::Boolean(*is_true)),
+            Reply::Boolean(is_true) => self.all.push(Token::Number(u8::from(*is_true).into())),
+            Reply::Set(items) if is_3 => {
+                self.named("set", Token::Map(items.len()));
+                for item in items {
+                    self.add(item);
+                    self.all.push(Token::Boolean(true));
+                }
             }
-            named("map", Value::Table(map))
+            Reply::Array(items)
+            | Reply::Push(items)
+            | Reply::Set(items)
+            | Reply::Several(items) => {
+                self.all.push(Token::List(items.len()));
+                items.iter().for_each(|item| self.add(item));
+            }
+            Reply::Map(pairs) | Reply::Named(pairs) if is_3 => {
+                self.named("map", Token::Map(pairs.len()));
+                pairs.iter().for_each(|pair| self.add_pair(pair));
+            }
+            Reply::Pairs(pairs) | Reply::Named(pairs)
+                if is_3 == matches!(reply, Reply::Pairs(_)) =>
+            {
+                self.all.push(Token::List(pairs.len()));
+                for pair in pairs {
+                    self.all.push(Token::List(2));
+                    self.add_pair(pair);
+                }
+            }
+            Reply::Map(pairs) | Reply::Pairs(pairs) | Reply::Named(pairs) => {
+                self.all.push(Token::List(2 * pairs.len()));
+                pairs.iter().for_each(|pair| self.add_pair(pair));
+            }
+            Reply::Double(number) if is_3 => self.named("double", Token::Number(*number)),
+            Reply::Double(number) => {
+                self.all.push(Token::String(show_double(*number).into_bytes().into()));
+            }
         }
-        Reply::Pairs(pairs) | Reply::Named(pairs) if is_3 == matches!(reply, Reply::Pairs(_)) => {
-            let pair =
-                |(one, other): &(Reply, Reply)| Reply::Array(vec![one.clone(), other.clone()]);
-            list(&pairs.iter().map(pair).collect::<Vec<_>>())
-        }
-        Reply::Map(pairs) | Reply::Pairs(pairs) | Reply::Named(pairs) => {
-            let items = pairs.iter().flat_map(|(name, value)| [name.clone(), value.clone()]);
-            list(&items.collect::<Vec<_>>())
-        }
-        Reply::Double(number) if is_3 => named("double", Value::Number(*number)),
-        Reply::Double(number) => string(show_double(*number).as_bytes()),
+    }
+
+    fn add_pair(&mut self, (first, second): &'a (Reply, Reply)) {
+        self.add(first);
+        self.add(second);
+    }
+
+    /// Begins a table with one field.
+    fn named(&mut self, name: &'static str, value: Token<Cow<'a, [u8]>>) {
+        self.all.extend([Token::Map(1), Token::String(name.as_bytes().into()), value]);
     }
 }
 
 /// The reply of a script that has returned `value`, and has chosen this version of the protocol.
 pub(super) fn to_reply(lua: &Lua, value: &Value, protocol: Protocol) -> Result<Reply> {
-    ReplyBuilder { protocol, limits: &Limits::of(lua), bytes: 0 }.reply(value, 0)
+    let fields = &lua.app_data_ref::<ReplyFields>().expect("set when the VM was built");
+    ReplyBuilder { protocol, fields, limits: &Limits::of(lua), bytes: 0 }.reply(value, 0)
+}
+
+/// The names of the fields that make a table something other than an array. A VM keeps them,
+/// because each table of a reply is searched for all of them.
+pub(super) struct ReplyFields {
+    err: LuaString,
+    ok: LuaString,
+    double: LuaString,
+    big_number: LuaString,
+    verbatim_string: LuaString,
+    map: LuaString,
+    set: LuaString,
+}
+
+impl ReplyFields {
+    pub(super) fn new(lua: &Lua) -> Result<Self> {
+        Ok(Self {
+            err: lua.create_string("err")?,
+            ok: lua.create_string("ok")?,
+            double: lua.create_string("double")?,
+            big_number: lua.create_string("big_number")?,
+            verbatim_string: lua.create_string("verbatim_string")?,
+            map: lua.create_string("map")?,
+            set: lua.create_string("set")?,
+        })
+    }
 }
 
 struct ReplyBuilder<'a> {
     protocol: Protocol,
+    fields: &'a ReplyFields,
     limits: &'a Limits,
     /// The memory of the reply so far, in bytes.
     bytes: usize,
@@ -106,32 +166,32 @@ impl ReplyBuilder<'_> {
     }
 
     fn table(&mut self, table: &Table, depth: usize) -> Result<Reply> {
-        if let Value::String(text) = table.raw_get("err")? {
+        if let Value::String(text) = table.raw_get(&self.fields.err)? {
             return Ok(Reply::Error(self.line(&text)?));
         }
-        if let Value::String(text) = table.raw_get("ok")? {
+        if let Value::String(text) = table.raw_get(&self.fields.ok)? {
             return Ok(Reply::Status(self.line(&text)?.into()));
         }
-        match table.raw_get("double")? {
+        match table.raw_get(&self.fields.double)? {
             Value::Number(number) => return Ok(Reply::Double(number)),
             #[expect(clippy::cast_precision_loss, reason = "Lua has made it from a float")]
             Value::Integer(number) => return Ok(Reply::Double(number as f64)),
             _ => {}
         }
-        if let number @ Value::String(_) = table.raw_get("big_number")? {
+        if let number @ Value::String(_) = table.raw_get(&self.fields.big_number)? {
             return self.reply(&number, depth);
         }
-        if let Value::Table(text) = table.raw_get("verbatim_string")? {
+        if let Value::Table(text) = table.raw_get(&self.fields.verbatim_string)? {
             return self.reply(&text.raw_get("string")?, depth);
         }
-        if let Value::Table(map) = table.raw_get("map")? {
+        if let Value::Table(map) = table.raw_get(&self.fields.map)? {
             let pairs = map.pairs().map(|pair| {
                 let (name, value) = pair?;
                 Ok((self.reply(&name, depth)?, self.reply(&value, depth)?))
             });
             return Ok(Reply::Map(compact(pairs.collect::<Result<_>>()?)));
         }
-        if let Value::Table(set) = table.raw_get("set")? {
+        if let Value::Table(set) = table.raw_get(&self.fields.set)? {
             let items = set.pairs::<Value, Value>().map(|pair| self.reply(&pair?.0, depth));
             return Ok(Reply::Set(compact(items.collect::<Result<_>>()?)));
         }

@@ -9,6 +9,7 @@ use rmp::encode::{
     write_array_len, write_bool, write_f32, write_f64, write_map_len, write_nil, write_sint,
     write_str_len,
 };
+use watchdog::values::{Token, build};
 
 use crate::convert::array_length;
 use crate::limits::{Buffer, DEPTH_MAX, Limits, push_result};
@@ -114,64 +115,47 @@ fn unpack(
 ) -> Result<(usize, MultiValue)> {
     let mut rest = &data[start..];
     let mut values = MultiValue::new();
+    let limits = Limits::of(lua);
     while !rest.is_empty() && limit.is_none_or(|limit| values.len() < limit) {
-        push_result(&mut values, value(lua, &mut rest, 0)?)?;
+        let value = build(lua, |depth| limits.check().and_then(|()| token(&mut rest, depth)))?;
+        push_result(&mut values, value)?;
     }
     Ok((data.len() - rest.len(), values))
 }
 
-fn value(lua: &Lua, data: &mut &[u8], depth: usize) -> Result<Value> {
-    Limits::of(lua).check()?;
+/// Reads the next token, which is inside `depth` tables.
+#[expect(clippy::cast_precision_loss, reason = "Lua has only floats")]
+fn token<'a>(data: &mut &'a [u8], depth: usize) -> Result<Token<&'a [u8]>> {
     let missing = || Error::runtime("Missing bytes in input.");
     let bad = |_| Error::runtime("Bad data format in input.");
     let marker = Marker::from_u8(*data.first().ok_or_else(missing)?);
-    let constant = match marker {
-        Marker::Null => Some(Value::Nil),
-        Marker::True => Some(Value::Boolean(true)),
-        Marker::False => Some(Value::Boolean(false)),
-        _ => None,
-    };
-    if let Some(constant) = constant {
-        data.split_off_first();
-        return Ok(constant);
-    }
-    let length = match marker {
-        Marker::F32 => {
-            return Ok(Value::Number(read_f32(data).map_err(|_| missing())?.into()));
+    let token = match marker {
+        Marker::Null | Marker::True | Marker::False => {
+            data.split_off_first();
+            if marker == Marker::Null { Token::Nil } else { Token::Boolean(marker == Marker::True) }
         }
+        Marker::F32 => Token::Number(read_f32(data).map_err(|_| missing())?.into()),
+        Marker::F64 => Token::Number(read_f64(data).map_err(|_| missing())?),
         // Redis takes it for signed.
-        Marker::U64 => {
-            return Ok(Value::Integer(read_int::<u64, _>(data).map_err(bad)?.cast_signed()));
+        Marker::U64 => Token::Number(read_int::<u64, _>(data).map_err(bad)?.cast_signed() as f64),
+        Marker::FixStr(_) | Marker::Str8 | Marker::Str16 | Marker::Str32 => {
+            let length = read_str_len(data).map_err(|_| missing())?;
+            Token::String(data.split_off(..length as usize).ok_or_else(missing)?)
         }
-        Marker::F64 => return Ok(Value::Number(read_f64(data).map_err(|_| missing())?)),
-        Marker::FixStr(_) | Marker::Str8 | Marker::Str16 | Marker::Str32 => read_str_len(data),
-        Marker::Bin8 | Marker::Bin16 | Marker::Bin32 => read_bin_len(data),
+        Marker::Bin8 | Marker::Bin16 | Marker::Bin32 => {
+            let length = read_bin_len(data).map_err(|_| missing())?;
+            Token::String(data.split_off(..length as usize).ok_or_else(missing)?)
+        }
         Marker::FixArray(_) | Marker::Array16 | Marker::Array32 => {
-            let length = read_array_len(data).map_err(|_| missing())?;
-            return table(lua, data, length, false, depth);
+            Token::GrowingList(read_array_len(data).map_err(|_| missing())? as usize)
         }
         Marker::FixMap(_) | Marker::Map16 | Marker::Map32 => {
-            let length = read_map_len(data).map_err(|_| missing())?;
-            return table(lua, data, length, true, depth);
+            Token::Map(read_map_len(data).map_err(|_| missing())? as usize)
         }
-        _ => return Ok(Value::Number(read_int(data).map_err(bad)?)),
+        _ => Token::Number(read_int(data).map_err(bad)?),
     };
-    let text = data.split_off(..length.map_err(|_| missing())? as usize).ok_or_else(missing)?;
-    Ok(Value::String(lua.create_string(text)?))
-}
-
-fn table(lua: &Lua, data: &mut &[u8], length: u32, is_map: bool, depth: usize) -> Result<Value> {
-    if depth == DEPTH_MAX {
+    if depth == DEPTH_MAX && matches!(token, Token::GrowingList(_) | Token::Map(_)) {
         return Err(Error::runtime("too many tables inside each other"));
     }
-    let table = lua.create_table()?;
-    for at in 1..=length {
-        let name = if is_map { value(lua, data, depth + 1)? } else { Value::Integer(at.into()) };
-        let value = value(lua, data, depth + 1)?;
-        // Lua has no `nil` as a key.
-        if !name.is_nil() {
-            table.raw_set(name, value)?;
-        }
-    }
-    Ok(Value::Table(table))
+    Ok(token)
 }

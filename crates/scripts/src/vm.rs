@@ -27,7 +27,7 @@ use watchdog::arguments::{self, Argument, Returned};
 
 use crate::REDIS_VERSION;
 use crate::compiler::compile;
-use crate::convert::{CallArguments, to_arguments, to_long};
+use crate::convert::{CallArguments, ReplyFields, to_arguments, to_long};
 use crate::limits::{Limits, MEMORY_MAX, VALUES_MAX};
 use crate::script::sha1;
 use crate::{bits, json, msgpack, structs};
@@ -107,6 +107,7 @@ impl Vm {
         let sandbox = lua.load(&SANDBOX[..]).set_name("=sandbox").set_mode(ChunkMode::Binary);
         let (globals, run): (Table, Function) = sandbox.call(host(&lua)?)?;
         lua.set_globals(globals)?;
+        lua.set_app_data(ReplyFields::new(&lua)?);
         lua.set_memory_limit(MEMORY_MAX)?;
         let watchdog = Watchdog::new(&lua, |lua| Limits::of(lua).check())?;
         Ok(Self { lua, watchdog, run, scripts: HashMap::new() })

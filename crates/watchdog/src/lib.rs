@@ -6,9 +6,10 @@
 //! a hook that raises the interrupt at the next instruction.
 //!
 //! This is a crate of its own because mlua has no safe interface for single steps, or for
-//! [`arguments`], and the rest of the workspace forbids `unsafe`.
+//! [`arguments`] and [`values`], and the rest of the workspace forbids `unsafe`.
 
 pub mod arguments;
+pub mod values;
 
 use std::ffi::c_int;
 use std::sync::atomic::{AtomicPtr, AtomicU64, Ordering::Relaxed};
