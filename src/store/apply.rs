@@ -68,6 +68,13 @@ pub fn apply(state: &mut State, entry: &Entry) -> ApplyVerdict {
                 return ApplyVerdict::Rejected;
             }
             state.head = batch.id;
+            if let Some(changes) = &mut state.changes {
+                let effects = |command: &RaftCommand| match &command.action {
+                    Action::Commit(commit) => commit.effects.len(),
+                    _ => 0,
+                };
+                changes.events.reserve(batch.commands.iter().map(effects).sum());
+            }
             for command in &batch.commands {
                 if planted::bug(Bug::ApplyTwice) && planted::one_of(100) {
                     state.version_floor += 1;
