@@ -28,10 +28,10 @@ pub(super) fn to_returned(lua: &Lua, reply: Reply) -> Result<Returned<Bytes>> {
 
 /// What a command returns to a script that has chosen this version of the protocol.
 pub(super) fn to_lua(lua: &Lua, reply: &Reply, protocol: Protocol) -> Result<Value> {
-    let mut tokens = Tokens { is_3: protocol == Protocol::Resp3, all: Vec::new() };
-    tokens.add(reply);
+    let limits = &Limits::of(lua);
+    let mut tokens = Tokens { is_3: protocol == Protocol::Resp3, limits, all: Vec::new() };
+    tokens.add(reply)?;
     let mut tokens = tokens.all.iter();
-    let limits = Limits::of(lua);
     values::build(lua, |_| {
         // A reply may contain the same long string many times.
         limits.check()?;
@@ -42,11 +42,13 @@ pub(super) fn to_lua(lua: &Lua, reply: &Reply, protocol: Protocol) -> Result<Val
 /// A reply in the form that Luau's values are built from.
 struct Tokens<'a> {
     is_3: bool,
+    limits: &'a Limits,
     all: Vec<Token<Cow<'a, [u8]>>>,
 }
 
 impl<'a> Tokens<'a> {
-    fn add(&mut self, reply: &'a Reply) {
+    fn add(&mut self, reply: &'a Reply) -> Result<()> {
+        self.limits.check()?;
         let is_3 = self.is_3;
         match reply {
             Reply::Status(text) => self.named("ok", Token::String(text.as_bytes().into())),
@@ -61,7 +63,7 @@ impl<'a> Tokens<'a> {
             Reply::Set(items) if is_3 => {
                 self.named("set", Token::Map(items.len()));
                 for item in items {
-                    self.add(item);
+                    self.add(item)?;
                     self.all.push(Token::Boolean(true));
                 }
             }
@@ -70,11 +72,11 @@ impl<'a> Tokens<'a> {
             | Reply::Set(items)
             | Reply::Several(items) => {
                 self.all.push(Token::List(items.len()));
-                items.iter().for_each(|item| self.add(item));
+                items.iter().try_for_each(|item| self.add(item))?;
             }
             Reply::Map(pairs) | Reply::Named(pairs) if is_3 => {
                 self.named("map", Token::Map(pairs.len()));
-                pairs.iter().for_each(|pair| self.add_pair(pair));
+                pairs.iter().try_for_each(|pair| self.add_pair(pair))?;
             }
             Reply::Pairs(pairs) | Reply::Named(pairs)
                 if is_3 == matches!(reply, Reply::Pairs(_)) =>
@@ -82,23 +84,24 @@ impl<'a> Tokens<'a> {
                 self.all.push(Token::List(pairs.len()));
                 for pair in pairs {
                     self.all.push(Token::List(2));
-                    self.add_pair(pair);
+                    self.add_pair(pair)?;
                 }
             }
             Reply::Map(pairs) | Reply::Pairs(pairs) | Reply::Named(pairs) => {
                 self.all.push(Token::List(2 * pairs.len()));
-                pairs.iter().for_each(|pair| self.add_pair(pair));
+                pairs.iter().try_for_each(|pair| self.add_pair(pair))?;
             }
             Reply::Double(number) if is_3 => self.named("double", Token::Number(*number)),
             Reply::Double(number) => {
                 self.all.push(Token::String(show_double(*number).into_bytes().into()));
             }
         }
+        Ok(())
     }
 
-    fn add_pair(&mut self, (first, second): &'a (Reply, Reply)) {
-        self.add(first);
-        self.add(second);
+    fn add_pair(&mut self, (first, second): &'a (Reply, Reply)) -> Result<()> {
+        self.add(first)?;
+        self.add(second)
     }
 
     /// Begins a table with one field.

@@ -2,8 +2,9 @@
 //! which takes most of the time of a script that reads hashes or decodes its arguments.
 
 use std::ffi::c_int;
+use std::panic::{self, AssertUnwindSafe};
 
-use mlua::{Error, Lua, Result, Value, ffi};
+use mlua::{Lua, Result, Value, ffi};
 
 /// A piece of a value. A table's token is followed by the tokens of its contents.
 #[derive(Clone, Copy, Debug)]
@@ -54,11 +55,22 @@ pub fn build<'a>(
         Token::Number(number) => return Ok(Value::Number(number)),
         allocated => allocated,
     };
-    let mut failure: Option<Error> = None;
-    let mut next = |depth| next(depth).map_err(|error| failure = Some(error)).ok();
+    let mut failure = None;
+    // A panic must not unwind through Luau.
+    let mut next = |depth| match panic::catch_unwind(AssertUnwindSafe(|| next(depth))) {
+        Ok(Ok(token)) => Some(token),
+        failed => {
+            failure = Some(failed);
+            None
+        }
+    };
     // SAFETY: the call is protected, and its closure owns only references.
     let value = unsafe { lua.exec_raw((), |state| _ = push(state, first, 0, &mut next)) };
-    failure.map_or(value, Err)
+    match failure {
+        Some(Err(payload)) => panic::resume_unwind(payload),
+        Some(Ok(Err(error))) => Err(error),
+        _ => value,
+    }
 }
 
 /// Pushes the value that begins with `token`. If `next` ends early, some values stay on the stack.
@@ -83,16 +95,16 @@ unsafe fn push<'a>(
             Token::List(length) | Token::GrowingList(length) => {
                 let capacity = if matches!(token, Token::List(_)) { count(length) } else { 0 };
                 ffi::lua_createtable(state, capacity, 0);
-                ffi::luaL_checkstack(state, 1, c"a list".as_ptr());
+                ffi::lua_rawcheckstack(state, 1);
                 for index in 1..=count(length) {
                     push(state, next(depth + 1)?, depth + 1, next)?;
                     ffi::lua_rawseti_(state, -2, index);
                 }
             }
             Token::Map(length) => {
-                // The length may be a lie, so a long map grows as its pairs arrive.
-                ffi::lua_createtable(state, 0, count(length.min(64)));
-                ffi::luaL_checkstack(state, 2, c"a map".as_ptr());
+                // It must grow, so that keys that are indexes move to its array, as in Lua 5.1.
+                ffi::lua_createtable(state, 0, 0);
+                ffi::lua_rawcheckstack(state, 2);
                 for _ in 0..length {
                     push(state, next(depth + 1)?, depth + 1, next)?;
                     push(state, next(depth + 1)?, depth + 1, next)?;
@@ -114,7 +126,7 @@ mod tests {
 
     fn built(lua: &Lua, tokens: &[Token<&[u8]>]) -> Result<Value> {
         let mut tokens = tokens.iter().copied();
-        build(lua, |_| tokens.next().ok_or_else(|| Error::runtime("no more tokens")))
+        build(lua, |_| tokens.next().ok_or_else(|| mlua::Error::runtime("no more tokens")))
     }
 
     #[test]
@@ -128,9 +140,11 @@ mod tests {
         assert!(error(&[Map(1), Number(f64::NAN), Nil]).contains("NaN"));
         assert!(error(&[List(usize::MAX)]).contains("overflow"));
         let too_long = [GrowingList(1), String(&long[..])];
-        assert!(matches!(built(&lua, &too_long), Err(Error::MemoryError(_))));
+        assert!(matches!(built(&lua, &too_long), Err(mlua::Error::MemoryError(_))));
+        let panics = || build(&lua, |depth| if depth == 0 { Ok(List(1)) } else { panic!() });
+        assert!(panic::catch_unwind(AssertUnwindSafe(panics)).is_err());
 
-        let mut tokens = vec![List(1); 500];
+        let mut tokens: Vec<Token<&[u8]>> = vec![List(1); 500];
         tokens.extend([Map(2), Nil, Nil, String(b"a"), List(3), Number(1.5), Nil, Boolean(true)]);
         let check = "local value = ... for _ = 1, 500 do value = value[1] end
             return next(value, 'a') == nil and #value.a == 3 and value.a[1] == 1.5 and value.a[3]";

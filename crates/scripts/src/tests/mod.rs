@@ -277,6 +277,7 @@ fn libraries_do_what_they_do_in_redis() {
             "*4 :1 :-5 $1 a *2 :1 *0",
         ),
         ("return {cmsgpack.unpack_limit(cmsgpack.pack(1, 2, 3), 2, 0)}", "*3 :2 :1 :2"),
+        ("return #cmsgpack.unpack(cmsgpack.pack({nil, 1, 1, 1}))", ":4"),
         (
             "return {bit.band(1.5), bit.lshift(1, 33), bit.arshift(-8, 1), bit.tobit(2^33 + 5), bit.bnot(0)}",
             "*5 :2 :2 :-4 :5 :-1",
