@@ -145,7 +145,16 @@ mod tests {
         assert!(panic::catch_unwind(AssertUnwindSafe(panics)).is_err());
 
         let mut tokens: Vec<Token<&[u8]>> = vec![List(1); 500];
-        tokens.extend([Map(2), Nil, Nil, String(b"a"), List(3), Number(1.5), Nil, Boolean(true)]);
+        tokens.extend([
+            Map(2),
+            Nil,
+            Nil,
+            String(&b"a"[..]),
+            List(3),
+            Number(1.5),
+            Nil,
+            Boolean(true),
+        ]);
         let check = "local value = ... for _ = 1, 500 do value = value[1] end
             return next(value, 'a') == nil and #value.a == 3 and value.a[1] == 1.5 and value.a[3]";
         let value = built(&lua, &tokens).expect("it fits");
