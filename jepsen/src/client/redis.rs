@@ -146,14 +146,7 @@ impl RedisClient {
     ) -> Result<Vec<Value>, Outcome> {
         // An earlier transaction may have ended before its `EXEC`.
         let watch = vec![cmd("UNWATCH"), cmd("WATCH").arg(keys).take()];
-        match self.call([watch, reads].concat(), false).await {
-            Ok(mut replies) => Ok(replies.split_off(2)),
-            Err(outcome) => {
-                // Keys that are still watched would abort the next transaction.
-                self.ports[self.current].connection = None;
-                Err(outcome)
-            }
-        }
+        Ok(self.call_in_transaction([watch, reads].concat(), false).await?.split_off(2))
     }
 
     /// Sends commands between `MULTI` and `EXEC`, and returns a reply for each; `None` if the
@@ -165,11 +158,25 @@ impl RedisClient {
     ) -> Result<Option<Vec<Value>>, Outcome> {
         let count = commands.len();
         let all = [vec![cmd("MULTI")], commands, vec![cmd("EXEC")]].concat();
-        match self.call(all, writes).await?.remove(count + 1) {
+        match self.call_in_transaction(all, writes).await?.remove(count + 1) {
             Value::Nil => Ok(None),
             Value::Array(replies) if replies.len() == count => Ok(Some(replies)),
             other => Err(invalid(&other)),
         }
+    }
+
+    /// Like [`Self::call`], but a failure ends the connection. Keys may still be watched then, also
+    /// after `EXEC`, and would abort the next transaction.
+    async fn call_in_transaction(
+        &mut self,
+        commands: Vec<Cmd>,
+        writes: bool,
+    ) -> Result<Vec<Value>, Outcome> {
+        let replies = self.call(commands, writes).await;
+        if replies.is_err() {
+            self.ports[self.current].connection = None;
+        }
+        replies
     }
 
     /// Sends one command, and returns its reply.
