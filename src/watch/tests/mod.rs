@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use proptest::collection::vec;
 use proptest::prelude::*;
-use sagedb_base::limits::{WATCH_LINGER, WATCH_TAIL_BYTES_MAX};
+use sagedb_base::limits::{WATCH_LINGER, WATCH_PROGRESS_INTERVAL, WATCH_TAIL_BYTES_MAX};
 use sagedb_protocol::moves::Ranges;
 use sagedb_protocol::watch::{Change, Event, Filter, HistoryEvent, KeysMoved};
 use sagedb_types::ids::Index;
@@ -187,15 +187,16 @@ async fn watch(hub: &Arc<Hub>, prefixes: &[String], since: Option<Since>) -> Wat
 /// The versions of the next changes, at most `max`, until there are none for a while.
 async fn changes(watcher: &mut Watcher, max: usize) -> Vec<u64> {
     let mut versions = Vec::new();
-    let mut pauses = 0;
-    // The first pause may have begun before.
-    while versions.len() < max && pauses < 2 {
+    let mut quiet_since = Instant::now();
+    while versions.len() < max {
         match watcher.next().await.expect("the watch goes on") {
             Notification::Change { event, .. } => {
                 versions.push(event.version);
-                pauses = 0;
+                quiet_since = Instant::now();
             }
-            Notification::Progress(_) => pauses += 1,
+            Notification::Progress(_) if quiet_since.elapsed() >= WATCH_PROGRESS_INTERVAL => break,
+            // Progress may have been due already, or a group has left the ring.
+            Notification::Progress(_) => {}
         }
     }
     versions
