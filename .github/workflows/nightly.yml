@@ -9,13 +9,24 @@ permissions:
   contents: read
 
 jobs:
+  # Together, the parts of `.ci/long` take longer than one job may.
+  list:
+    runs-on: ubuntu-24.04
+    outputs:
+      scripts: ${{ steps.list.outputs.scripts }}
+    steps:
+      - uses: actions/checkout@v4
+      - id: list
+        run: echo "scripts=$(.ci/long --list | jq -Rnc '["long " + inputs, "advisories"]')" >> "$GITHUB_OUTPUT"
+
   check:
+    needs: list
     strategy:
       fail-fast: false
       matrix:
-        script: [long, advisories]
+        script: ${{ fromJSON(needs.list.outputs.scripts) }}
     runs-on: ubuntu-24.04
-    timeout-minutes: 360
+    timeout-minutes: 90
     container:
       image: rust:1.95-bookworm
       options: --init --privileged
