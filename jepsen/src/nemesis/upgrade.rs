@@ -113,6 +113,10 @@ async fn all_report(cluster: &Cluster, condition: impl Fn(&ReplicaStatus) -> boo
 async fn try_old(context: &Context, at: usize) -> Result<Result<(), String>> {
     let cluster = &context.cluster;
     let _guards = context.lock(&[at]).await;
+    // Processes that another fault has just restarted can't name the members yet.
+    if !until(STEP_MAX, || all_report(cluster, |status| !status.members.is_empty())).await {
+        return Ok(Err("a replica is down before the old version is tried".into()));
+    }
     let groups = join_all((0..cluster.layout.groups()).map(|at| cluster.group_status(at))).await;
     let statuses = groups.iter().flatten().flatten();
     let members: Vec<_> =
