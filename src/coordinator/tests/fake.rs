@@ -53,6 +53,8 @@ pub(super) struct Group {
     pub(super) replicas: Vec<Replica>,
     pub(super) leader: Option<usize>,
     pub(super) state: State,
+    /// The writes that have taken effect.
+    pub(super) written: Vec<ClientWrite>,
 }
 
 #[derive(Clone, Debug)]
@@ -72,7 +74,7 @@ impl Net {
             let mut state = State::default();
             propose(&mut state, Action::CreateGroup { group, name: name.clone() });
             let replicas = (1..=replicas).map(|number| replica(id, number)).collect();
-            Group { id: group, name, replicas, leader: Some(0), state }
+            Group { id: group, name, replicas, leader: Some(0), state, written: Vec::new() }
         };
         Self(Arc::new(Mutex::new((1..=groups).map(group).collect())))
     }
@@ -179,6 +181,7 @@ impl Group {
                 leader,
                 claim: self.state.claim.clone(),
                 confirmed: self.state.confirmed,
+                level: self.state.level,
                 ..Identity::default()
             })),
             Request::Status => Response::Status(Box::new(ReplicaStatus {
@@ -235,7 +238,8 @@ impl Group {
 
     fn write(&mut self, write: ClientWrite, write_id: Option<WriteId>) -> Result<KvReply, Error> {
         let Applied { index, ts, result } =
-            match submit(&mut self.state, &Job::Write(write, write_id), &Inputs::default()) {
+            match submit(&mut self.state, &Job::Write(write.clone(), write_id), &Inputs::default())
+            {
                 (_, Outcome::Applied(applied)) => applied,
                 (_, Outcome::NoSession) => return Err(Error::NoSession),
                 (_, other) => panic!("unexpected outcome {other:?}"),
@@ -243,6 +247,7 @@ impl Group {
         let at = self.at(index);
         let acks = Acks::default();
         let output = result.map_err(|why| why.at(at.clone()))?;
+        self.written.push(write);
         Ok(KvReply::Written(Written { at, ts, output, acks }))
     }
 }

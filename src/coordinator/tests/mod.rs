@@ -1,6 +1,7 @@
 //! A coordinator over groups without a network.
 
 pub(super) mod fake;
+mod pops;
 mod serving;
 mod starting;
 

@@ -152,7 +152,7 @@ impl<P: Peers> Router<P> {
         if group.level() < QUEUES_LEVEL || keys.iter().any(|key| ring.owner(key).id != group.id) {
             return ParkOutcome::NotParked;
         }
-        self.mark_pop(&client, group.id, &mut unit);
+        mark_pop(&client, &mut unit);
         let only_reads = unit.access() == Access::Read;
         let pipeline = Pipeline { client, route, units: vec![unit], only_reads, connections: 1 };
         match self.parker.park(group, pipeline, parking).await {
@@ -166,26 +166,14 @@ impl<P: Peers> Router<P> {
         }
     }
 
-    /// Waits until a group has reported its level. A pop before that would not be kept.
-    async fn until_level_is_known(&self, group: GroupId, deadline: Deadline) -> Result<(), Error> {
+    /// Whether the owner of a key can keep popped elements. Waits until it has reported its level.
+    async fn keeps_pops(&self, key: &Key, deadline: Deadline) -> Result<bool, Error> {
         let mut ring = self.dispatcher.ring.active()?;
-        while ring.group(group).is_some_and(|group| group.level() == 0) {
+        while ring.owner(key).level() == 0 {
             ring =
                 Box::pin(self.dispatcher.ring.refreshed(&ring, ROUTE_PAUSE_MAX, deadline)).await?;
         }
-        Ok(())
-    }
-
-    /// Lets the leader keep the elements of a pop, if its group can do that.
-    fn mark_pop(&self, client: &RedisClient, group: GroupId, unit: &mut Unit) {
-        let level = || Some(self.dispatcher.ring.active().ok()?.group(group)?.level());
-        if is_pop(unit)
-            && let Unit::Call(call) = unit
-            && !client.is_importing
-            && level() >= Some(QUEUES_LEVEL)
-        {
-            *unit = Unit::Pop(call.clone());
-        }
+        Ok(ring.owner(key).level() >= QUEUES_LEVEL)
     }
 
     /// Executes the first units that can go out at once: those of one group, independent ones of
@@ -278,19 +266,22 @@ impl<P: Peers> Router<P> {
         only_reads: bool,
     ) -> Replies {
         let Origin { client, deadline, .. } = origin;
-        if units.iter().copied().any(is_pop)
-            && let Err(error) = self.until_level_is_known(group, deadline).await
-        {
-            return vec![Some(Err(error.into())); units.len()];
-        }
+        // This holds for all attempts: later ones may go to another group, if `group` has left.
+        let keeps_pops = units.iter().copied().any(is_pop)
+            && match self.keeps_pops(&route, deadline).await {
+                Ok(keeps) => keeps,
+                Err(error) => return vec![Some(Err(error.into())); units.len()],
+            };
         let bare = || units.iter().map(|unit| without_scripts(origin, unit)).collect();
         let mut sent: Vec<Unit> = bare();
         let mut may_share = true;
         let mut was_rerouted = false;
         loop {
             let count = sent.len();
-            for unit in &mut sent {
-                self.mark_pop(client, group, unit);
+            if keeps_pops {
+                for unit in &mut sent {
+                    mark_pop(client, unit);
+                }
             }
             let has_texts = sent.first().is_some_and(|unit| scripts(unit).next().is_some());
             let pipeline = Pipeline {
@@ -427,6 +418,16 @@ fn is_pop(unit: &Unit) -> bool {
         Unit::Call(call) => call.args.command().is_some_and(|command| command.has(Flag::Pops)),
         Unit::Pop(_) | Unit::Confirm(_) | Unit::Return(_) => true,
         Unit::Exec(_) | Unit::Stamp(_) | Unit::LastId(_) => false,
+    }
+}
+
+/// Lets the leader keep the elements of a pop. Its group needs [`QUEUES_LEVEL`].
+fn mark_pop(client: &RedisClient, unit: &mut Unit) {
+    if is_pop(unit)
+        && let Unit::Call(call) = unit
+        && !client.is_importing
+    {
+        *unit = Unit::Pop(call.clone());
     }
 }
 
