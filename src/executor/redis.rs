@@ -5,7 +5,7 @@ pub(super) mod redelivery;
 use std::borrow::Borrow;
 
 use keyspace::collections::Stream;
-use keyspace::command::{Access, Command, Run};
+use keyspace::command::{Access, Command, Flag, Run};
 use keyspace::redis::error::{Abort, CommandError};
 use keyspace::redis::glob::Pattern;
 use keyspace::redis::reply::Reply;
@@ -89,7 +89,17 @@ impl UnitRunner<'_> {
 
     pub(super) fn unit(&self, db: &mut Keyspace<'_>, unit: &Unit) -> Result<Reply, Abort> {
         let reply = match unit {
-            Unit::Call(call) => return self.call(db, call, self.inputs),
+            Unit::Call(call) => {
+                let first = db.writes().effects().len();
+                let reply = self.call(db, call, self.inputs)?;
+                if !self.redelivered.is_empty()
+                    && !self.client.is_importing
+                    && call.args.command().is_some_and(|command| command.has(Flag::Pops))
+                {
+                    redelivery::refuse_unkept(db, self.redelivered, first)?;
+                }
+                return Ok(reply);
+            }
             Unit::Pop(call) => {
                 let first = db.writes().effects().len();
                 let reply = self.call(db, call, self.inputs)?;

@@ -4,19 +4,22 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use futures::future::join_all;
+use keyspace::limits::KEY_BYTES_MAX;
+use keyspace::redis::reply::Reply;
 use parking_lot::Mutex;
 use sagedb_base::limits::VALUE_BYTES_MAX;
 use sagedb_protocol::command::ClientWrite;
-use sagedb_protocol::redis::{Invocation, RedisClient, Unit};
+use sagedb_protocol::redis::{Invocation, RedisClient, Unit, UnitResult};
+use sagedb_protocol::settings::Settings;
 use sagedb_protocol::versions::QUEUES_LEVEL;
+use sagedb_types::http::settings::SettingChanges;
 use sagedb_types::ring::topology::Claim;
 
 use super::*;
 use crate::backend::{Origin, RedisKv};
 use crate::coordinator::ring::Ring;
 
-/// Sends `RPOP` until it is executed.
-async fn pop(coordinator: &Coordinator<Net>, list: &Key) {
+async fn execute(coordinator: &Coordinator<Net>, commands: &[&[&[u8]]]) -> Vec<Option<UnitResult>> {
     let client = RedisClient { user: None, value_bytes_max: VALUE_BYTES_MAX, is_importing: false };
     let origin = Origin {
         client: &Arc::new(client),
@@ -26,10 +29,18 @@ async fn pop(coordinator: &Coordinator<Net>, list: &Key) {
         consistency: Consistency::Linearizable,
         deadline: timeout(60_000),
     };
-    let args = ["rpop".into(), Bytes::copy_from_slice(list.as_bytes())];
-    let unit = Unit::Call(Invocation::new(0, args.into_iter().collect()));
-    let results = coordinator.execute(origin, &[unit]).await;
-    assert!(matches!(results[..], [Some(Ok(_))]), "{results:?}");
+    let unit = |args: &&[&[u8]]| {
+        Unit::Call(Invocation::new(0, args.iter().copied().map(Bytes::copy_from_slice).collect()))
+    };
+    coordinator.execute(origin, &commands.iter().map(unit).collect::<Vec<_>>()).await
+}
+
+/// Sends `RPOP` until it is executed.
+async fn pop(coordinator: &Coordinator<Net>, list: &Key) -> Reply {
+    match &execute(coordinator, &[&[b"rpop", list.as_bytes()]]).await[..] {
+        [Some(Ok(reply))] => reply.clone(),
+        other => panic!("{other:?}"),
+    }
 }
 
 /// Moves the ring to its next epoch, in which the first group owns all keys.
@@ -69,4 +80,33 @@ async fn a_pop_is_kept_although_its_group_leaves_the_ring_meanwhile() {
         let ClientWrite::Redis(pipeline) = write else { panic!("{write:?}") };
         assert!(matches!(pipeline.units[..], [Unit::Pop(_)]), "{pipeline:?}");
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_pop_is_kept_before_its_node_has_learned_that_the_upgrade_is_finalized() {
+    let (_time, net) = groups(1, 1);
+    net.lock()[0].state.level = QUEUES_LEVEL - 1;
+    let coordinator = started(&net).await;
+    let list = key(0);
+    execute(&coordinator, &[&[b"rpush", list.as_bytes(), b"job", b"early"]]).await;
+    assert_eq!(pop(&coordinator, &list).await, Reply::bulk("early"));
+
+    // Another node finalizes the upgrade, and changes the setting.
+    let changes = [("redeliver-keys".to_owned(), Some("*".to_owned()))].into();
+    let settings = Settings::default().changed(&SettingChanges { changes }).expect("valid");
+    net.lock()[0].state.level = QUEUES_LEVEL;
+    net.lock()[0].state.settings = settings;
+    let kept = pop(&coordinator, &list).await;
+    assert!(matches!(&kept, Reply::Several(parts) if parts[0] == Reply::bulk("job")), "{kept:?}");
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_pop_across_groups_with_an_invalid_key_starts_no_transaction() {
+    let (_time, net, coordinator) = cluster(2, 1).await;
+    let [first, second] = ["shard-1", "shard-2"].map(|shard| key_of(&coordinator, shard));
+    let long = vec![b'k'; KEY_BYTES_MAX + 1];
+    let pop = [b"lmpop", &b"3"[..], first.as_bytes(), second.as_bytes(), &long, b"left"];
+    let results = execute(&coordinator, &[&pop]).await;
+    assert!(matches!(results[..], [Some(Ok(Reply::Error(_)))]), "{results:?}");
+    assert_eq!(net.asked(), 0);
 }

@@ -6,7 +6,7 @@ use bytes::Bytes;
 use keyspace::collections::list::End;
 use keyspace::collections::{ListMutation, Mutation};
 use keyspace::effect::EffectOp;
-use keyspace::redis::error::CommandError;
+use keyspace::redis::error::{Abort, CommandError};
 use keyspace::redis::glob::{Pattern, Steps};
 use keyspace::redis::names;
 use keyspace::redis::reply::Reply;
@@ -14,6 +14,7 @@ use keyspace::{Effect, KeptPop, Keyspace};
 use sagedb_base::documents::Document;
 use sagedb_base::limits::WRITE_BYTES_MAX;
 use sagedb_protocol::settings::Settings;
+use sagedb_types::error::Error;
 use sagedb_types::key::Key;
 
 /// The setting `redeliver-keys`, compiled.
@@ -33,6 +34,38 @@ impl RedeliveredKeys {
     }
 }
 
+/// The list, the end and the number of elements, if the effects from index `first` on pop from a
+/// list that a pattern matches.
+fn popped(db: &Keyspace<'_>, patterns: &[Pattern], first: usize) -> Option<(Key, End, usize)> {
+    let is_redelivered = |key: &Key| {
+        let matches =
+            |pattern: &Pattern| pattern.matches(&names::split(key).1, &mut Steps::default());
+        patterns.iter().any(matches)
+    };
+    let pop = |effect: &Effect| match effect.op {
+        EffectOp::Mutate(Mutation::List(ListMutation::Trim { left, right }))
+            if is_redelivered(&effect.key) =>
+        {
+            Some((effect.key.clone(), if left > 0 { End::Left } else { End::Right }, left + right))
+        }
+        _ => None,
+    };
+    db.writes().effects()[first..].iter().find_map(pop)
+}
+
+/// Aborts a pop that must be kept, but was sent as an ordinary command. Its coordinator sends it
+/// again, to be kept, unless it is one of 0.2.0.
+pub(super) fn refuse_unkept(
+    db: &Keyspace<'_>,
+    patterns: &[Pattern],
+    first: usize,
+) -> Result<(), Abort> {
+    if popped(db, patterns, first).is_none() {
+        return Ok(());
+    }
+    Err(Error::unavailable("this coordinator is too old for redeliver-keys; upgrade it").into())
+}
+
 /// Keeps what a command has just popped, if a pattern matches its list. The command's effects
 /// begin at index `first`.
 pub(super) fn keep(
@@ -41,20 +74,7 @@ pub(super) fn keep(
     first: usize,
     reply: Reply,
 ) -> Result<Reply, CommandError> {
-    let is_redelivered = |key: &Key| {
-        let matches =
-            |pattern: &Pattern| pattern.matches(&names::split(key).1, &mut Steps::default());
-        patterns.iter().any(matches)
-    };
-    let popped = |effect: &Effect| match effect.op {
-        EffectOp::Mutate(Mutation::List(ListMutation::Trim { left, right }))
-            if is_redelivered(&effect.key) =>
-        {
-            Some((effect.key.clone(), if left > 0 { End::Left } else { End::Right }, left + right))
-        }
-        _ => None,
-    };
-    let Some((key, end, count)) = db.writes().effects()[first..].iter().find_map(popped) else {
+    let Some((key, end, count)) = popped(db, patterns, first) else {
         return Ok(reply);
     };
     let mut elements = strings(&reply);

@@ -30,7 +30,7 @@ use bytes::Bytes;
 use futures::future::join_all;
 use keyspace::command::{Access, Flag};
 use keyspace::effect::LogPosition;
-use keyspace::redis::error::{Abort, CommandError};
+use keyspace::redis::error::{Abort, CommandError, UNAVAILABLE};
 use keyspace::redis::names;
 use keyspace::redis::reply::Reply;
 use parking_lot::Mutex;
@@ -267,7 +267,7 @@ impl<P: Peers> Router<P> {
     ) -> Replies {
         let Origin { client, deadline, .. } = origin;
         // This holds for all attempts: later ones may go to another group, if `group` has left.
-        let keeps_pops = units.iter().copied().any(is_pop)
+        let mut keeps_pops = units.iter().copied().any(is_pop)
             && match self.keeps_pops(&route, deadline).await {
                 Ok(keeps) => keeps,
                 Err(error) => return vec![Some(Err(error.into())); units.len()],
@@ -322,6 +322,13 @@ impl<P: Peers> Router<P> {
             };
             match abort {
                 Abort::UnknownScript if !has_texts => sent = with_scripts(origin, &units),
+                // The group's level has risen, and its leader must keep this pop.
+                Abort::Failed(text)
+                    if !keeps_pops && is_pop(units[0]) && text.starts_with(UNAVAILABLE) =>
+                {
+                    keeps_pops = true;
+                    sent = bare();
+                }
                 // A transaction would not keep what it pops.
                 Abort::Foreign(key)
                     if is_pop(units[0]) && !mem::replace(&mut was_rerouted, true) =>
@@ -363,13 +370,22 @@ impl<P: Peers> Router<P> {
         }
         let atomic = units.iter().take(merging::UNITS_MAX);
         let atomic = atomic.take_while(|unit| {
-            self.route(ring, origin, unit).group.is_none() && loose(unit).is_none()
+            self.route(ring, origin, unit).group.is_none() && loose(unit).is_none() && !is_pop(unit)
         });
         // What is known about a script may have expired meanwhile.
         self.transact(origin, &units[..atomic.count().max(1)]).await
     }
 
     async fn transact(&self, origin: Origin<'_>, units: &[Unit]) -> Replies {
+        // A transaction would not keep what it pops. A valid pop is split, and never needs one.
+        if let [unit @ Unit::Call(call), ..] = units
+            && is_pop(unit)
+        {
+            return vec![Some(match gather::without_keys(call) {
+                error @ Reply::Error(_) => Ok(error),
+                _ => Err(Error::unavailable("the list is moving to another shard").into()),
+            })];
+        }
         let sent = units.iter().map(|unit| with_predecessors(origin, unit)).collect();
         let (replies, at) = self.merger.execute(origin.client, sent, origin.deadline).await;
         record_position(origin, units, at);
