@@ -138,7 +138,7 @@ fn moves_to_start(view: &GrowthView<'_>) -> Vec<Move> {
         // A group can't copy ranges while it still has old copies of their keys.
         let missing = difference(&view.planned.ranges_of(number), &ranges_with_keys(report, claim));
         if !missing.is_empty()
-            && let Some(largest) = largest_move(view, target.id, &missing, &busy)
+            && let Some(largest) = largest_move(view, (target.id, report), &missing, &busy)
         {
             busy.insert(largest.source);
             moves.push(largest);
@@ -150,17 +150,20 @@ fn moves_to_start(view: &GrowthView<'_>) -> Vec<Move> {
 /// The move that brings `target` the most of what it is missing.
 fn largest_move(
     view: &GrowthView<'_>,
-    target: GroupId,
+    (target, of_target): (GroupId, &Identity),
     missing: &[HashRange],
     busy: &BTreeSet<GroupId>,
 ) -> Option<Move> {
     let move_from = |source: &Group| {
-        let (_, claim) = view.member(source.id)?;
+        let (of_source, claim) = view.member(source.id)?;
         let ranges = Ranges(intersection(missing, &claim.owned));
         // A group that does not know the target yet refuses to hand anything over.
         let is_possible = claim.topology.has_place(target) && !busy.contains(&source.id);
+        // The settings, such as `redeliver-keys`, must hold for the keys without a gap.
+        let is_ready = of_target.users_version >= of_source.users_version
+            && of_target.settings.document.version >= of_source.settings.document.version;
         let is_useful = !ranges.0.is_empty();
-        (is_possible && is_useful).then_some(Move { source: source.id, target, ranges })
+        (is_possible && is_ready && is_useful).then_some(Move { source: source.id, target, ranges })
     };
     let moves = view.topology.groups.iter().filter_map(move_from);
     moves.max_by_key(|candidate| width(&candidate.ranges.0))
@@ -260,6 +263,20 @@ mod tests {
         let [after, upto] = ["north", "south"].map(|name| Token::of_vnode(name, 0));
         let ranges = Ranges(vec![HashRange { after, upto }]);
         assert_eq!(transfer, Move { source: EAST, target: SOUTH, ranges });
+    }
+
+    #[test]
+    fn a_new_group_gets_no_keys_before_it_has_the_users_and_the_settings() {
+        let after = ring(2, "east north south");
+        let changes: [fn(&mut Identity); 2] =
+            [|report| report.users_version = 1, |report| report.settings.document.version = 1];
+        for change in changes {
+            let mut all = reports(&after, &ring(1, "east north"));
+            change(all.get_mut(&EAST).expect("a shard"));
+            assert_eq!(steps(&after, &all), []);
+            change(all.get_mut(&SOUTH).expect("a shard"));
+            assert!(matches!(steps(&after, &all)[..], [RebalanceStep::Move(_)]));
+        }
     }
 
     #[test]
