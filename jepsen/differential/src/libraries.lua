@@ -175,7 +175,12 @@ local pools, lines = {}, {}
 local function record(chosen)
     local texts, args = {}, {}
     for at, case in ipairs(chosen) do
-        texts[at], args[at] = case.text, case.make()
+        -- A random table may have NaN as a key, which is an error.
+        local is_made, value = pcall(case.make)
+        if not is_made then
+            return
+        end
+        texts[at], args[at] = case.text, value
     end
     local result = results(pcall(call, unpack(args, 1, #chosen)))
     local changed = result ~= "error" and type(args[1]) == "table" and " " .. show(args[1]) or ""
