@@ -36,7 +36,15 @@ pub(crate) fn find(path: Option<&Path>, name: &str) -> Result<PathBuf> {
 fn build(cargo: &Path, package: &Path, directory: &Path, name: &str) -> Result<()> {
     let target = directory.parent().context("the harness is in no target directory")?;
     let mut command = Command::new(cargo);
-    command.args(["build", "--quiet", "--package", "sagedb", "--bin", name]);
+    command.args(["build", "--package", "sagedb", "--bin", name]);
+    // `cargo run` has set these. The build script of `ring` depends on them, so cargo would build
+    // the server again, and once more for the next command in a shell.
+    for (variable, _) in std::env::vars_os() {
+        let starts_with = |prefix| variable.to_string_lossy().starts_with(prefix);
+        if starts_with("CARGO_MANIFEST_") || starts_with("CARGO_PKG_") {
+            command.env_remove(variable);
+        }
+    }
     if name != SAGE {
         command.args(["--features", "planted-bugs"]);
     }
