@@ -29,13 +29,13 @@ local POOLS = {
 }
 
 -- Random source code for each kind of argument. `$` and a letter stand for another kind, and `#` for a
--- digit. The first alternative ends a recursion.
+-- digit. The first alternative ends a recursion. `N` has no -0, which Lua 5.1 confuses with a constant 0.
 local GRAMMAR = {
     ["*"] = "nil; true; false; $i; '$a$a'; {}; {$i}",
     i = "#; -#; ##; -##; #.#; -#.#; '#'",
     I = "$i; $i; $i; ##########; -##########; 2^5#",
     n = "#####; ##########; -##########; 1######### * 1#######; -1######### * 1########; 2^## + ###; $N",
-    N = [[#; ###.###; -#.#; #.#e#; #.###############e-1#; ####e##; -#e###; ## / #; 2^##; -2^6#; 2^53 + #;
+    N = [[#; ###.###; -#.#1; #.#e#; #.###############e-1#; ####e##; -1#e###; ## / #; 2^##; -2^6#; 2^53 + #;
         0x#a#; 1#############; 1##############; 1################; 0.5 + ##; '##.#'; ' 0x## '; '#e#']],
     s = "'$a'; '$a$a$a'; '$a$a$a$a$a$a$a$a'; $N",
     a = [[a; b; l; A; #; #; \1##; \0##; \20#; \000; %; .; -; \032; \n; \r; \"; \\; (; ); e; x]],
@@ -132,10 +132,10 @@ end
 -- These return functions, addresses or the texts of errors, or aren't functions.
 local call = ({
     concat = function(a, b) return a .. b, a .. -b ^ 2 .. #a end,
-    -- Both sides write enough digits to identify the number, but not always the same last one.
+    -- Both sides write enough digits to identify the number, but with an exponent not always the same.
     echo = function(value)
         local text = redis.call("echo", value)
-        return tonumber(text) == value, #text, (string.gsub(text, "%de", "e"))
+        return tonumber(text) == value, (string.gsub(text, "[%d.]+e", "e"))
     end,
     ipairs = function(...) return collect(ipairs(...)) end,
     loadstring = function(...) return loadstring(...)(1) end,

@@ -18,6 +18,12 @@ const REPLIES: &[&str] = &[
 const KNOWN: &[(&str, &str)] = &[
     // C leaves the conversion undefined.
     ("string.format(", "'inf'"),
+    // And that of integers with more than 8 bytes.
+    ("struct.", "i9"),
+    ("struct.", "I9"),
+    // Redis can't read MessagePack's binary strings.
+    ("cmsgpack.unpack(", "\\196"),
+    ("cmsgpack.unpack(", "\\197"),
     // `string.dump` is missing.
     ("getmetatable(", "'dump'="),
     // Redis 7 has no space after the code.
