@@ -16,8 +16,10 @@
 //!
 //! In a large cluster, that would make the work of each node grow with the cluster. But the groups
 //! of other nodes are looked after by those nodes, and requests find a new leader by themselves. So
-//! while all is well, a node polls only one of those groups in each round.
+//! while all is well, a node polls only one of those groups in each round. Otherwise it polls all,
+//! but less often the slower they respond ([`backoff`]).
 
+mod backoff;
 mod claiming;
 mod old_txns;
 mod outages;
@@ -34,10 +36,11 @@ use sagedb_base::limits::ASK_TIMEOUT;
 use sagedb_rpc::RpcTarget;
 use sagedb_types::deadline::Deadline;
 use sagedb_types::url::node_of;
-use tokio::time::{sleep, timeout};
+use tokio::time::{Instant, sleep, timeout};
 use tokio_util::sync::CancellationToken;
 
 use crate::coordinator::CoordinatorOptions;
+use crate::coordinator::discovery::backoff::ResponseTimes;
 use crate::coordinator::discovery::claiming::{ClaimStep, ClaimView, Claimer};
 use crate::coordinator::discovery::old_txns::OldTxnsTasks;
 use crate::coordinator::discovery::outages::Outages;
@@ -64,6 +67,7 @@ pub(crate) struct RingDiscovery<P> {
     view: ClaimView,
     zone: Option<String>,
     round: usize,
+    response_times: ResponseTimes,
     claimer: Claimer<P>,
     growth: Rebalancing<P>,
     outages: Outages,
@@ -83,6 +87,7 @@ impl<P: Peers> RingDiscovery<P> {
             view: ClaimView { given, own, partitioner, ..ClaimView::default() },
             zone,
             round: 0,
+            response_times: ResponseTimes::default(),
             claimer: Claimer::new(Arc::clone(&dispatcher)),
             growth: Rebalancing::new(Arc::clone(&dispatcher)),
             outages: Outages::default(),
@@ -98,11 +103,14 @@ impl<P: Peers> RingDiscovery<P> {
         let dispatcher = Arc::clone(&self.dispatcher);
         let rounds = async {
             loop {
-                let pause = self.round().await;
+                self.round += 1;
+                let asked = self.ask_members().await;
+                let pause = self.advance(&asked).await;
                 self.describe_members();
                 dispatcher.ring.changed.notify_waiters();
-                sleep(pause.min(ASK_PAUSE_MIN)).await;
-                let rest = pause.saturating_sub(ASK_PAUSE_MIN);
+                let least = pause.min(ASK_PAUSE_MIN).max(self.response_times.backoff(&asked));
+                sleep(least).await;
+                let rest = pause.saturating_sub(least);
                 drop(timeout(rest, dispatcher.ring.refresh.notified()).await);
             }
         };
@@ -113,13 +121,11 @@ impl<P: Peers> RingDiscovery<P> {
         }
     }
 
-    /// Returns the pause before the next round.
-    async fn round(&mut self) -> Duration {
-        self.round += 1;
-        let asked = self.ask_members().await;
+    /// Passes the replies on, after `asked` were polled. Returns the pause before the next round.
+    async fn advance(&mut self, asked: &BTreeSet<String>) -> Duration {
         let reports = self.view.reports();
         if let Ok(mut active) = self.dispatcher.ring.active() {
-            self.update_group_views(&active, &reports, &asked);
+            self.update_group_views(&active, &reports, asked);
             let unused = self.unused.find(&active.topology, &self.view, &reports);
             self.dispatcher.ring.set_unused(unused);
             self.outages.log(&active);
@@ -168,6 +174,7 @@ impl<P: Peers> RingDiscovery<P> {
         self.view.answers.retain(|url, _| known.contains(url));
         let nodes: BTreeSet<&str> = known.iter().map(|url| node_of(url)).collect();
         self.dispatcher.announced.lock().retain(|node, _| nodes.contains(node.as_str()));
+        self.response_times.keep(&nodes);
         known.retain(|url| remote.get(&**url) != Some(&false));
         self.close_other_connections(known, active.as_deref());
         asked
@@ -218,17 +225,22 @@ impl<P: Peers> RingDiscovery<P> {
 
     async fn ask(&mut self, urls: &BTreeSet<String>) {
         let deadline = Deadline::after(ASK_TIMEOUT);
-        let ask = async |url: &String| (url.clone(), self.dispatcher.identify(url, deadline).await);
+        let sent = Instant::now();
+        let ask =
+            async |url: &String| (self.dispatcher.identify(url, deadline).await, sent.elapsed());
         let answers = join_all(urls.iter().map(ask)).await;
         let mut announced = self.dispatcher.announced.lock();
-        for identity in answers.iter().filter_map(|(_, answer)| answer.as_ref().ok()) {
-            let node = node_of(&identity.member.url);
-            match &identity.announced {
-                Some(url) => announced.insert(node.to_owned(), url.clone()),
-                None => announced.remove(node),
-            };
+        for (url, (answer, took)) in urls.iter().zip(answers) {
+            if let Ok(identity) = &answer {
+                let node = node_of(&identity.member.url);
+                match &identity.announced {
+                    Some(url) => announced.insert(node.to_owned(), url.clone()),
+                    None => announced.remove(node),
+                };
+            }
+            self.response_times.record(url, took);
+            self.view.answers.insert(url.clone(), answer);
         }
-        self.view.answers.extend(answers);
     }
 
     fn close_other_connections(&self, urls: BTreeSet<String>, active: Option<&RingSnapshot>) {

@@ -44,6 +44,8 @@ pub(super) struct Replica {
     pub(super) behavior: Behavior,
     /// The number of clients' requests.
     pub(super) asked: u32,
+    /// The number of requests for its identity.
+    pub(super) polled: u32,
 }
 
 #[derive(Clone, Debug)]
@@ -66,7 +68,7 @@ impl Net {
         let replica = |group: u64, number: u64| {
             let url = format!("http://shard-{group}:{number}");
             let member = Member { node: NodeId(100 * group + number), url };
-            Replica { member, behavior: Behavior::Normal, asked: 0 }
+            Replica { member, behavior: Behavior::Normal, asked: 0, polled: 0 }
         };
         let group = |id: u64| {
             let group = GroupId(id);
@@ -166,6 +168,7 @@ impl Group {
             _ => (false, false),
         };
         self.replicas[at].asked += u32::from(of_client);
+        self.replicas[at].polled += u32::from(matches!(request, Request::Identify));
         if behavior == Behavior::Hangs || behavior == Behavior::Overloaded && of_client {
             return Ok(None);
         }

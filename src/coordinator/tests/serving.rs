@@ -346,3 +346,22 @@ async fn a_scan_never_mixes_two_rings() {
     let (counted, ()) = tokio::join!(coordinator.scan(count, timeout(3000)), later);
     assert_eq!(counted.expect("one ring").found, Found::Count(1));
 }
+
+#[tokio::test(start_paused = true)]
+async fn timeouts_in_a_large_cluster_cause_fewer_polls_and_not_more() {
+    const GROUPS: usize = 16;
+    let (_time, net, coordinator) = cluster(GROUPS as u64, 3).await;
+    let polls_in_a_minute = async |behavior| {
+        (0..GROUPS).for_each(|group| net.behave(group, behavior));
+        tokio::time::sleep(Duration::from_secs(60)).await;
+        let mut groups = net.lock();
+        let replicas = groups.iter_mut().flat_map(|group| &mut group.replicas);
+        replicas.map(|replica| std::mem::take(&mut replica.polled)).sum::<u32>()
+    };
+    let healthy = polls_in_a_minute(Behavior::Normal).await;
+    let overloaded = polls_in_a_minute(Behavior::Hangs).await;
+    assert!(overloaded < healthy / 2, "{overloaded} polls, after {healthy}");
+    let recovered = polls_in_a_minute(Behavior::Normal).await;
+    assert!(recovered > healthy / 2, "{recovered} polls, after {healthy}");
+    put(&coordinator, &key(1), 1000).await.expect("it serves again");
+}
