@@ -138,7 +138,7 @@ impl<P: Peers> RingDiscovery<P> {
             let has_users = self.users.advance(&self.dispatcher, &active);
             let has_settings = self.settings.advance(&self.dispatcher, &active);
             if has_users && has_settings {
-                self.growth.advance(&active, &reports);
+                self.growth.advance(&active, &reports, asked);
             }
             self.old_txns.advance(&self.dispatcher, &active, &reports);
         }

@@ -1,7 +1,7 @@
 //! Executes the steps that [`super::decide`] chooses.
 
-use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -32,8 +32,7 @@ pub(crate) struct Rebalancing<P> {
     moves: BTreeMap<GroupId, (Move, AbortOnDropHandle<()>)>,
     /// Its other proposals, by group.
     proposals: BTreeMap<GroupId, AbortOnDropHandle<()>>,
-    /// The copies of all coordinators, by target, and when each made progress.
-    copies: BTreeMap<GroupId, (Incoming, Instant)>,
+    copies: Copies,
 }
 
 impl<P: Peers> Rebalancing<P> {
@@ -42,16 +41,22 @@ impl<P: Peers> Rebalancing<P> {
         Self { dispatcher, moves, proposals, copies }
     }
 
-    /// Starts all steps that are possible now.
-    pub(crate) fn advance(&mut self, active: &RingSnapshot, reports: &Reports) {
+    /// Starts all steps that are possible now, after the members at `asked` were polled.
+    pub(crate) fn advance(
+        &mut self,
+        active: &RingSnapshot,
+        reports: &Reports,
+        asked: &BTreeSet<String>,
+    ) {
         let RingSnapshot { topology, planned, .. } = active;
         // If a move is no longer planned, its copy stalls, and is abandoned soon.
         self.moves.retain(|_, (transfer, task)| {
             !task.is_finished() && transfer.is_planned(topology, planned)
         });
         self.proposals.retain(|_, task| !task.is_finished());
-        let idle_copies = self.idle_copies(reports);
-        for target in self.copies.keys() {
+        let mut idle_copies = self.copies.idle(reports, asked);
+        idle_copies.retain(|target, _| !self.moves.contains_key(target));
+        for target in self.copies.0.keys() {
             // Poll again soon, to notice progress.
             active.group(*target).into_iter().for_each(|group| group.doubt());
         }
@@ -84,19 +89,26 @@ impl<P: Peers> Rebalancing<P> {
             }
         }
     }
+}
 
-    /// Updates the progress of all copies. Returns how long those of other coordinators have been
-    /// idle.
-    fn idle_copies(&mut self, reports: &Reports) -> BTreeMap<GroupId, Duration> {
+/// The copies of all coordinators, by target, and when each made progress.
+#[derive(Default)]
+struct Copies(BTreeMap<GroupId, (Incoming, Instant)>);
+
+impl Copies {
+    /// Updates the progress of all copies. Returns how long those have been idle whose target was
+    /// just polled: an older report can't show progress.
+    fn idle(&mut self, reports: &Reports, asked: &BTreeSet<String>) -> BTreeMap<GroupId, Duration> {
         let progress = reports.iter().filter_map(|(target, report)| {
             let copy = report.moves.incoming.clone()?;
-            let known = self.copies.get(target).filter(|(known, _)| *known == copy);
+            let known = self.0.get(target).filter(|(known, _)| *known == copy);
             let since = known.map_or_else(Instant::now, |(_, since)| *since);
             Some((*target, (copy, since)))
         });
-        self.copies = progress.collect();
-        let others = self.copies.iter().filter(|(target, _)| !self.moves.contains_key(target));
-        others.map(|(target, (_, since))| (*target, since.elapsed())).collect()
+        self.0 = progress.collect();
+        let polled =
+            self.0.iter().filter(|(target, _)| asked.contains(&reports[*target].member.url));
+        polled.map(|(target, (_, since))| (*target, since.elapsed())).collect()
     }
 }
 
@@ -132,4 +144,34 @@ async fn execute<P: Peers>(
     source.doubt();
     target.doubt();
     dispatcher.ring.refresh.notify_one();
+}
+
+#[cfg(test)]
+mod tests {
+    use sagedb_protocol::peer::Identity;
+
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn only_a_new_report_shows_that_a_copy_is_idle() {
+        let target = GroupId(2);
+        let mut report = Identity::default();
+        report.member.url = "http://target".into();
+        report.moves.incoming = Some(Incoming {
+            source: GroupId(1),
+            started: 50,
+            ranges: Ranges::default(),
+            parts: 2,
+            keys: 7,
+            ahead_ms: 0,
+        });
+        let asked = BTreeSet::from([report.member.url.clone()]);
+        let reports = Reports::from([(target, report)]);
+        let mut copies = Copies::default();
+        assert_eq!(copies.idle(&reports, &asked)[&target], Duration::ZERO);
+        let pause = Duration::from_secs(10);
+        tokio::time::advance(pause).await;
+        assert_eq!(copies.idle(&reports, &BTreeSet::new()), BTreeMap::new());
+        assert_eq!(copies.idle(&reports, &asked)[&target], pause);
+    }
 }
