@@ -266,8 +266,7 @@ pub(super) const CHANGE_SETTINGS: ApiOperation = ApiOperation {
     method: "post",
     id: "changeSettings",
     summary: "Set or unset cluster settings",
-    description: "All changes are stored, or none. After `200`, they apply in every shard. During \
-                  an upgrade from 0.2.0, they are refused until it is finalized.",
+    description: "All changes are stored, or none. After `200`, they apply in every shard.",
     body: Content::Json("SettingChanges"),
     more_errors: &[
         Code::ChangeRefused,

@@ -20,10 +20,9 @@
 //!   fields at any time.
 //! - What an existing action does, and what a snapshot contains, may change only from a level on
 //!   (`store::state::State::level`).
-//! - A program whose [`OLDEST`] version has increased must refuse groups with a lower level.
 //!
-//! Version 1 (SageDB 0.1.0) is an exception: its data is read, but its processes are refused.
-//! Version 2 is that of SageDB 0.2.0.
+//! SageDB 0.1.0 has version 1, 0.2.0 has version 2, and 0.3.0 has version 3. Processes below
+//! [`OLDEST`] are refused. Their data is read, and keeps its level until the upgrade is finalized.
 //!
 //! [`ReplicaStatus`]: sagedb_types::http::ReplicaStatus
 
@@ -37,11 +36,13 @@ use crate::peer::Versions;
 use crate::versions::variants::NewVariant;
 
 /// The oldest version that this program supports.
-pub const OLDEST: u8 = 2;
+pub const OLDEST: u8 = 3;
 /// The newest version that this program supports.
-pub const NEWEST: u8 = 3;
+pub const NEWEST: u8 = 4;
 /// The first level at which a group parks blocking commands, and keeps popped elements.
 pub const QUEUES_LEVEL: u8 = 3;
+/// The first level at which nodes tell a group more about the delivery of its replies.
+pub const DELIVERY_LEVEL: u8 = 4;
 
 /// The versions that this program supports.
 pub fn versions() -> Versions {
