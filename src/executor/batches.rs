@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 
 use keyspace::Effect;
+use sagedb_base::knobs;
 use sagedb_base::limits::BATCH_COMMANDS_MAX;
 use sagedb_protocol::command::{Action, Batch, BatchId, Outcome, RaftCommand};
 use sagedb_protocol::output::Applied;
@@ -15,10 +16,6 @@ use crate::executor::tip::Tip;
 use crate::store::history::SharedHistory;
 use crate::store::state::State;
 
-/// The size limit for the commands of one batch, in bytes.
-const BATCH_BYTES_MAX: usize = 256 * 1024;
-/// The most memory that the tip may hold on its own, in bytes.
-const DIVERGENCE_BYTES_MAX: usize = 32 * 1024 * 1024;
 /// The most memory of the nodes that the tip copies to change one key, in bytes.
 const COPIED_BYTES: usize = 2048;
 
@@ -52,7 +49,7 @@ impl Batches {
     }
 
     pub(super) fn has_diverged(&self) -> bool {
-        self.divergence_bytes > DIVERGENCE_BYTES_MAX
+        self.divergence_bytes > knobs::DIVERGENCE_BYTES_MAX.get()
     }
 
     /// The index of the open batch. Opens one if there is none.
@@ -72,7 +69,7 @@ impl Batches {
         let bytes = effects.iter().map(Effect::bytes).sum::<usize>() + more_bytes;
         let is_full = self
             .open_bytes
-            .is_some_and(|held| held > 0 && held + bytes > BATCH_BYTES_MAX)
+            .is_some_and(|held| held > 0 && held + bytes > knobs::BATCH_BYTES_MAX.get())
             || self.untaken.last().is_some_and(|batch| batch.commands.len() == BATCH_COMMANDS_MAX);
         if is_full || effects.iter().any(|effect| self.sealed.contains(&effect.key)) {
             self.close();
@@ -86,7 +83,8 @@ impl Batches {
 
     /// Counts the memory of a reply that is not logged, but waits for the batches in flight.
     pub(super) fn hold_reply(&mut self, reply: &Applied) {
-        self.divergence_bytes += usize::try_from(reply.bytes()).unwrap_or(DIVERGENCE_BYTES_MAX);
+        self.divergence_bytes +=
+            usize::try_from(reply.bytes()).unwrap_or(knobs::DIVERGENCE_BYTES_MAX.get());
     }
 
     /// Applies a command to the tip, and adds it to the batch of [`Batches::reserve`].
@@ -119,7 +117,7 @@ impl Batches {
         if is_alone || !self.sealed.is_empty() {
             self.close();
         }
-        let bytes = if is_alone { BATCH_BYTES_MAX } else { 0 };
+        let bytes = if is_alone { knobs::BATCH_BYTES_MAX.get() } else { 0 };
         let index = self.reserve(&[], bytes);
         let outcome = self.push(command);
         if is_alone {

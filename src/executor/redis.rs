@@ -12,16 +12,13 @@ use keyspace::redis::reply::Reply;
 use keyspace::redis::shared::SHARED_BYTES_MIN;
 use keyspace::tree::PREFETCHED_MAX;
 use keyspace::{Effect, Keyspace};
-use sagedb_base::limits::SESSION_ANSWER_BYTES_MAX;
+use sagedb_base::knobs;
 use sagedb_base::planted::{self, Bug};
 use sagedb_protocol::redis::{Exec, Invocation, RedisClient, Unit};
 use sagedb_scripts::ScriptContext;
 use sagedb_types::error::Error;
 
 use crate::executor::{Inputs, lookups};
-
-/// A read-only pipeline ends once its replies have this many bytes.
-const READ_REPLY_BYTES: usize = 1024 * 1024;
 
 /// Executes the units of one client.
 pub(super) struct UnitRunner<'a> {
@@ -47,7 +44,11 @@ impl UnitRunner<'_> {
     ) -> Result<Vec<Reply>, Abort> {
         let only_reads = access == Access::Read;
         // The group must be able to remember the replies to writes.
-        let remembered_max = usize::try_from(SESSION_ANSWER_BYTES_MAX).unwrap_or(usize::MAX);
+        let bytes_max = if only_reads {
+            knobs::READ_REPLY_BYTES.get()
+        } else {
+            knobs::SESSION_ANSWER_BYTES_MAX.get()
+        };
         let units = &units[replies.len()..];
         replies.reserve_exact(units.len());
         let mut bytes = replies.iter().map(Reply::held_bytes).sum();
@@ -68,7 +69,7 @@ impl UnitRunner<'_> {
             bytes += held;
             match reply {
                 Err(abort) if replies.is_empty() => return Err(abort),
-                Ok(reply) if replies.is_empty() || only_reads || bytes <= remembered_max => {
+                Ok(reply) if replies.is_empty() || only_reads || bytes <= bytes_max => {
                     replies.push(reply);
                 }
                 Ok(_) | Err(_) => {
@@ -76,7 +77,7 @@ impl UnitRunner<'_> {
                     break;
                 }
             }
-            if bytes > if only_reads { READ_REPLY_BYTES } else { remembered_max } {
+            if bytes > bytes_max {
                 break;
             }
             db.context.now_us += 1;

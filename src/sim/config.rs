@@ -5,10 +5,12 @@
 //! hide the code behind the others.
 
 use std::collections::BTreeMap;
+use std::fmt;
 
 use keyspace::redis::error::Abort;
 use rand::RngExt;
 use rand::rngs::StdRng;
+use sagedb_base::knobs;
 use sagedb_types::key::Key;
 use sagedb_types::kv::eviction::MemoryPolicy;
 
@@ -30,6 +32,8 @@ const DISK_RESERVES: [usize; 2] = [32 * KIB, 128 * KIB * KIB];
 /// a run with them has more requests.
 const DISTANCES_MS_MAX: [u64; 6] = [0, 0, 0, 20, 150, 300];
 
+const PLANNED_RUNS_ONE_IN: u32 = 4;
+
 /// The limits of every machine in a run; `None` for no limit.
 #[derive(Clone, Copy, Debug, Default)]
 pub(in crate::sim) struct SimConfig {
@@ -45,6 +49,35 @@ pub(in crate::sim) struct SimConfig {
     pub(in crate::sim) coordinator_memory: Option<u64>,
     /// The round-trip times between the zones, in milliseconds.
     pub(in crate::sim) distances: [u64; ZONES],
+    pub(in crate::sim) knobs: TinyKnobs,
+    /// Whether the run has only planned events: handovers, graceful restarts and moves. Nothing
+    /// then excuses a lost reply or element.
+    pub(in crate::sim) is_planned: bool,
+}
+
+/// For each of [`knobs::ALL`], its value if the run has made it tiny.
+#[derive(Clone, Copy, Default)]
+pub(in crate::sim) struct TinyKnobs([Option<u32>; knobs::ALL.len()]);
+
+impl TinyKnobs {
+    fn draw(rng: &mut StdRng) -> Self {
+        Self(std::array::from_fn(|at| {
+            let value = rng.random_bool(0.5).then(|| log_uniform(rng, knobs::ALL[at].tiny, 3))?;
+            value.try_into().ok()
+        }))
+    }
+
+    pub(in crate::sim) fn value(&self, name: &str) -> Option<usize> {
+        let at = knobs::ALL.iter().position(|knob| knob.name == name)?;
+        self.0[at]?.try_into().ok()
+    }
+}
+
+impl fmt::Debug for TinyKnobs {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let tiny = knobs::ALL.iter().filter_map(|knob| Some((knob.name, self.value(knob.name)?)));
+        f.debug_map().entries(tiny).finish()
+    }
 }
 
 impl SimConfig {
@@ -54,8 +87,16 @@ impl SimConfig {
         let policy = MEMORY_POLICIES[rng.random_range(0..MEMORY_POLICIES.len())];
         let min_free_disk = DISK_RESERVES[rng.random_range(0..DISK_RESERVES.len())];
         let farthest = DISTANCES_MS_MAX[rng.random_range(0..DISTANCES_MS_MAX.len())];
+        let distances = [(); ZONES].map(|()| rng.random_range(farthest / 2..=farthest));
+        let knobs = TinyKnobs::draw(rng);
+        if rng.random_ratio(1, PLANNED_RUNS_ONE_IN) {
+            return Self { min_free_disk, distances, knobs, is_planned: true, ..Self::default() };
+        }
+
         Self {
-            distances: [(); ZONES].map(|()| rng.random_range(farthest / 2..=farthest)),
+            distances,
+            knobs,
+            is_planned: false,
             max_memory,
             memory_policy: max_memory.map_or(MemoryPolicy::Noeviction, |_| policy),
             disk_bytes: rng
@@ -75,6 +116,9 @@ impl SimConfig {
             Limit::DiskReserve | Limit::DiskSpace => self.disk_bytes.is_some(),
             Limit::Steps => self.steps_max.is_some(),
             Limit::Output => self.coordinator_memory.is_some(),
+            Limit::RememberedReply => {
+                !self.is_planned && self.knobs.value(knobs::SESSION_ANSWER_BYTES_MAX.name).is_some()
+            }
         }
     }
 }
@@ -97,16 +141,19 @@ pub(in crate::sim) enum Limit {
     Steps,
     /// A coordinator disconnects a slow reader.
     Output,
+    /// A leader fails with a reply that is too long for its group to remember.
+    RememberedReply,
 }
 
 impl Limit {
-    pub(in crate::sim) const ALL: [Self; 6] = [
+    pub(in crate::sim) const ALL: [Self; 7] = [
         Self::Memory,
         Self::Eviction,
         Self::DiskReserve,
         Self::DiskSpace,
         Self::Steps,
         Self::Output,
+        Self::RememberedReply,
     ];
 
     /// The limit at which a Redis client's request is refused with this error.

@@ -55,6 +55,10 @@ enum FaultKind {
     /// A bit is flipped, or the end of a file is cut off.
     Corruption,
     HealNetwork,
+    /// A graceful shutdown, but only while all processes are ready, as in a rolling restart.
+    PlannedRestart,
+    /// A leader hands over, and nothing goes wrong.
+    PlannedHandOver,
 }
 
 const KINDS: [FaultKind; 24] = [
@@ -136,6 +140,11 @@ impl Faults {
         mix.push(FaultKind::HealNetwork);
         let pause_max = rng.random_range(300..2500);
         Self { rng, mix, next: 1500, pause_max, undo: Vec::new(), count: 0 }
+    }
+
+    /// Only planned events.
+    pub(in crate::sim) fn planned(seed: u64) -> Self {
+        Self { mix: vec![FaultKind::PlannedRestart, FaultKind::PlannedHandOver], ..Self::new(seed) }
     }
 
     /// Ends faults that are due, and starts the next one if it is due. The members of the group
@@ -230,6 +239,12 @@ impl Faults {
             FaultKind::Wipe => self.wipe(at, now, net, nodes),
             FaultKind::Corruption => self.corrupt(at, now, nodes),
             FaultKind::HealNetwork => net.heal(),
+            FaultKind::PlannedRestart => {
+                if nodes.iter().all(SimNode::is_ready) {
+                    nodes[at].stop();
+                }
+            }
+            FaultKind::PlannedHandOver => nodes.iter().for_each(SimNode::hand_over),
         }
     }
 

@@ -13,6 +13,8 @@ use sagedb_types::host::{self, Host, ProcessLocals};
 use tokio::runtime::{Builder, Runtime};
 use tokio::time::Instant;
 
+use crate::sim::config::TinyKnobs;
+
 /// The wall-clock time at the start of a run.
 const EPOCH_MS: i64 = 1_700_000_000_000;
 
@@ -25,6 +27,7 @@ pub(in crate::sim) struct Machine {
     pub(in crate::sim) memory: Cell<u64>,
     /// Each request gets a random step budget up to this one.
     pub(in crate::sim) steps_max: Cell<Option<usize>>,
+    pub(in crate::sim) knobs: Cell<TinyKnobs>,
     pub(in crate::sim) locals: ProcessLocals,
 }
 
@@ -32,8 +35,8 @@ impl Machine {
     /// A machine with a fast disk.
     pub(in crate::sim) fn new(seed: u64) -> Rc<Self> {
         let rng = RefCell::new(StdRng::seed_from_u64(seed));
-        let (lag, memory, steps_max, locals) = Default::default();
-        Rc::new(Self { rng, lag, memory, steps_max, locals })
+        let (lag, memory, steps_max, knobs, locals) = Default::default();
+        Rc::new(Self { rng, lag, memory, steps_max, knobs, locals })
     }
 
     /// Makes each write to the log take up to `lag`.
@@ -57,6 +60,10 @@ impl Host for Machine {
 
     fn step_budget(&self) -> usize {
         self.steps_max.get().map_or(usize::MAX, |max| self.rng.borrow_mut().random_range(0..=max))
+    }
+
+    fn knob(&self, name: &str) -> Option<usize> {
+        self.knobs.get().value(name)
     }
 
     fn locals(&self) -> Option<&ProcessLocals> {
@@ -142,6 +149,13 @@ impl SteppedRuntime {
     pub(in crate::sim) fn spawn(&self, task: impl Future<Output = ()> + Send + 'static) {
         let _entered = host::enter(Rc::clone(&self.machine) as Rc<dyn Host>);
         drop(self.runtime.spawn(task));
+    }
+
+    /// Calls `look` on this machine, with the clock of this runtime.
+    pub(in crate::sim) fn enter<T>(&self, look: impl FnOnce() -> T) -> T {
+        let _entered = host::enter(Rc::clone(&self.machine) as Rc<dyn Host>);
+        let _runtime = self.runtime.enter();
+        look()
     }
 
     /// Runs the tasks for `ms` milliseconds of the runtime's clock.

@@ -4,7 +4,8 @@
 //! ```text
 //! run         steps the cluster by one millisecond at a time
 //! layout      the groups and coordinators of a run
-//! config      the limits of a run: memory, eviction, disks, output buffers, execution, distance
+//! config      the limits of a run: memory, eviction, disks, output buffers, execution, distance,
+//!             and the sizes of pages and queues
 //! node        a machine with its disk and clocks
 //! process     the real replica or coordinator on a machine
 //! net         connections that behave like TCP: delayed, blocked or reset; the trace of a run
@@ -139,8 +140,12 @@ impl SimRun {
         let addr = layout.replicas() + layout.coordinators;
         net.set_distances(config.distances, addr);
         let redis = RedisClients::new(&net, layout.replicas()..addr, config);
-        let operator = SimOperator::new(&net, addr, layout.groups);
-        let faults = Faults::new(rng.next_u64());
+        let operator = SimOperator::new(&net, addr, layout.groups, config);
+        let faults = if config.is_planned {
+            Faults::planned(rng.next_u64())
+        } else {
+            Faults::new(rng.next_u64())
+        };
         net.record(format_args!("{layout}, {config:?}, {faults:?}"));
         let invariants = layout.groups.iter().map(|_| Invariants::default()).collect();
         let (rings, owners, violations) = Default::default();

@@ -109,6 +109,7 @@ impl SimNode {
     ) -> Self {
         let machine = Machine::new(seed);
         machine.steps_max.set(config.steps_max);
+        machine.knobs.set(config.knobs);
         Self {
             addr,
             incarnation: 0,
@@ -139,6 +140,20 @@ impl SimNode {
     /// Whether the machine has a process, which may be paused.
     pub(in crate::sim) fn is_up(&self) -> bool {
         self.process.is_some()
+    }
+
+    /// Whether its process would report that it is ready, and was not asked to stop.
+    pub(in crate::sim) fn is_ready(&self) -> bool {
+        let Some(process) = &self.process else { return false };
+        let has_started = match self.role {
+            NodeRole::Replica { .. } => {
+                let replica = process.handles.lock().replica.clone();
+                replica
+                    .is_some_and(|replica| process.steps.enter(|| replica.incomplete()).is_none())
+            }
+            NodeRole::Coordinator { .. } => self.topology(|_| ()).is_some(),
+        };
+        has_started && !process.stop.is_cancelled()
     }
 
     /// Whether its process is paused.

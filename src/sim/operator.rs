@@ -19,6 +19,7 @@ use sagedb_types::ring::topology::Group;
 use tokio::time::{sleep, timeout};
 
 use crate::coordinator::next_topology;
+use crate::sim::config::SimConfig;
 use crate::sim::net::{self, HostAddr, Net};
 
 /// The longest pause between two changes, in milliseconds.
@@ -34,6 +35,8 @@ pub(in crate::sim) struct SimOperator {
     callers: Vec<Caller>,
     /// The replicas of each group.
     groups: Vec<Range<HostAddr>>,
+    /// Whether replicas leave. They are killed then, which is no planned event.
+    removes_replicas: bool,
     /// A replica that has left and needs an empty disk.
     left: Mutex<Option<HostAddr>>,
     /// The group that the operator changes. No disk of it may be lost meanwhile, because what is
@@ -45,7 +48,12 @@ pub(in crate::sim) struct SimOperator {
 
 impl SimOperator {
     /// An operator at `addr` for groups of these sizes.
-    pub(in crate::sim) fn new(net: &Net, addr: HostAddr, sizes: &[usize]) -> Arc<Self> {
+    pub(in crate::sim) fn new(
+        net: &Net,
+        addr: HostAddr,
+        sizes: &[usize],
+        config: SimConfig,
+    ) -> Arc<Self> {
         let connect = Arc::new(net::From { net: net.clone(), addr });
         let dialer = Dialer::over(connect, None);
         let mut groups = Vec::new();
@@ -59,6 +67,7 @@ impl SimOperator {
         Arc::new(Self {
             callers: callers.collect(),
             groups,
+            removes_replicas: !config.is_planned,
             left: Mutex::default(),
             changes: Mutex::default(),
             is_done: AtomicBool::new(false),
@@ -86,7 +95,7 @@ impl SimOperator {
             let at = usize::try_from(host::random()).unwrap_or_default() % group.len();
             let replica = group.start + at;
             let url = net::url(group.start + at);
-            if group.len() == 1 || host::random().is_multiple_of(3) {
+            if group.len() == 1 || !self.removes_replicas || host::random().is_multiple_of(3) {
                 let lead = MemberChange::Lead(url);
                 drop(timeout(CHANGE_TIMEOUT, self.complete(&group, &lead)).await);
                 continue;

@@ -12,9 +12,8 @@ use std::ops::Bound;
 
 use imbl::ordmap::DiffItem;
 use keyspace::chunk::{Chunk, Chunks};
-use sagedb_base::limits::{
-    FIRST_PASS_ITEMS_MIN, LOOKED_KEYS_MAX, MOVED_BYTES_MAX, MOVED_ITEMS_MAX,
-};
+use sagedb_base::knobs;
+use sagedb_base::limits::{FIRST_PASS_ITEMS_MIN, LOOKED_KEYS_MAX, MOVED_ITEMS_MAX};
 use sagedb_base::planted::{self, Bug};
 use sagedb_protocol::moves::{Copied, KeyedWrite, LastPart, Ranges};
 use sagedb_types::clock::TimestampMs;
@@ -144,11 +143,11 @@ impl Copying {
     pub(crate) fn fits(&self, parts: usize) -> bool {
         let changes = self.changed.values().flat_map(|change| change.chunks.clone());
         // A larger chunk fills a part alone.
-        let chunks = changes.map(|chunk| chunk.bytes().min(MOVED_BYTES_MAX) as u64);
+        let chunks = changes.map(|chunk| chunk.bytes().min(knobs::MOVED_BYTES_MAX.get()) as u64);
         let mut total = 0;
         let is_small = chunks.chain(self.named.iter().map(KeyedWrite::bytes)).all(|bytes| {
             total += bytes;
-            total <= (parts * MOVED_BYTES_MAX) as u64
+            total <= (parts * knobs::MOVED_BYTES_MAX.get()) as u64
         });
         let count = self.changed.len().max(self.named.len());
         self.first_pass.is_none() && count <= parts * MOVED_ITEMS_MAX && is_small
@@ -166,8 +165,8 @@ impl Copying {
         {
             let size = |chunk: &Chunk| (key.as_bytes().len() + chunk.bytes()) as u64;
             while let Some(chunk) = chunks.next_if(|chunk| {
-                let fits =
-                    bytes + size(chunk) <= MOVED_BYTES_MAX as u64 && copied.chunks.len() < most;
+                let fits = bytes + size(chunk) <= knobs::MOVED_BYTES_MAX.get() as u64
+                    && copied.chunks.len() < most;
                 fits || copied.chunks.is_empty()
             }) {
                 bytes += size(&chunk);
@@ -180,7 +179,7 @@ impl Copying {
         }
         // A very large value fills a part alone.
         while copied.named.len() < MOVED_ITEMS_MAX
-            && bytes <= MOVED_BYTES_MAX as u64
+            && bytes <= knobs::MOVED_BYTES_MAX.get() as u64
             && let Some(named) = self.named.pop_front()
         {
             bytes += named.bytes();
@@ -269,7 +268,7 @@ mod tests {
                     1 => write(&mut state, &key, Some("w")),
                     2 => churn(&mut state, &key, pushed, popped),
                     3 => churn(&mut state, "bz", pushed, popped),
-                    _ => prop_assert!(take(&mut copying, &mut target) <= MOVED_BYTES_MAX),
+                    _ => prop_assert!(take(&mut copying, &mut target) <= knobs::MOVED_BYTES_MAX.get()),
                 }
                 if follows {
                     copying.continue_with(state.clone(), None);

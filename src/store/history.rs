@@ -18,7 +18,8 @@ use std::sync::Arc;
 
 use memchr::memmem;
 use parking_lot::Mutex;
-use sagedb_base::limits::{WATCH_BATCH_BYTES_MAX, WATCH_BATCH_EVENTS_MAX, WATCH_LOOK_EVENTS};
+use sagedb_base::knobs;
+use sagedb_base::limits::{WATCH_BATCH_EVENTS_MAX, WATCH_LOOK_EVENTS};
 use sagedb_protocol::selection::Selection;
 use sagedb_protocol::watch::{Change, ChangePosition, Event, HistoryEvent, WatchBatch};
 use sagedb_types::codec;
@@ -204,7 +205,7 @@ impl ChangeHistory {
         from: ChangePosition,
         bytes_max: usize,
     ) -> Result<WatchBatch, Compacted> {
-        let bytes_max = bytes_max.min(WATCH_BATCH_BYTES_MAX);
+        let bytes_max = bytes_max.min(knobs::WATCH_BATCH_BYTES_MAX.get());
         let wants_keys = !selection.keys.is_empty() || !selection.values.is_empty();
         if from.index < if wants_keys { self.from } else { self.messages_from } {
             return Err(Compacted { oldest: self.oldest() });

@@ -50,9 +50,9 @@ use std::sync::Arc;
 use bytes::Bytes;
 use futures::future::try_join_all;
 use parking_lot::Mutex;
+use sagedb_base::knobs;
 use sagedb_base::limits::{
-    WATCH_BATCH_BYTES_MAX, WATCH_CATCH_UP_BYTES_MAX, WATCH_CATCH_UPS_MAX, WATCH_SILENCE_MAX,
-    WATCH_STEP_BYTES,
+    WATCH_CATCH_UP_BYTES_MAX, WATCH_CATCH_UPS_MAX, WATCH_SILENCE_MAX, WATCH_STEP_BYTES,
 };
 use sagedb_protocol::selection::Selection;
 use sagedb_protocol::watch::{
@@ -371,7 +371,7 @@ fn index(group: Arc<str>, position: ChangePosition) -> GroupIndex {
 
 /// A request for the current end of a group's changes.
 fn at_end() -> WatchRequest {
-    let bytes = u32::try_from(WATCH_BATCH_BYTES_MAX).unwrap_or(u32::MAX);
+    let bytes = u32::try_from(knobs::WATCH_BATCH_BYTES_MAX.get()).unwrap_or(u32::MAX);
     let span = no_keys();
     let from = ChangePosition::END;
     let selection = Selection::default();

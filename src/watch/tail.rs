@@ -12,9 +12,9 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use parking_lot::Mutex;
+use sagedb_base::knobs;
 use sagedb_base::limits::{
-    WATCH_LINGER, WATCH_LOOK_EVENTS, WATCH_PAUSE, WATCH_SILENCE_MAX, WATCH_STEP_BYTES,
-    WATCH_TAIL_BYTES_MAX, WATCH_WAIT,
+    WATCH_LINGER, WATCH_LOOK_EVENTS, WATCH_PAUSE, WATCH_SILENCE_MAX, WATCH_STEP_BYTES, WATCH_WAIT,
 };
 use sagedb_protocol::watch::{ChangePosition, Event, Filter, KeysMoved, WatchBatch, WatchRequest};
 use sagedb_types::deadline::Deadline;
@@ -319,7 +319,7 @@ impl TailState {
         self.bytes += reported.bytes();
         self.events.push_back((position, reported));
         // The newest change stays, however large it is.
-        while self.bytes > WATCH_TAIL_BYTES_MAX && self.events.len() > 1 {
+        while self.bytes > knobs::WATCH_TAIL_BYTES_MAX.get() && self.events.len() > 1 {
             let Some((position, oldest)) = self.events.pop_front() else { return };
             self.bytes -= oldest.bytes();
             self.first += 1;

@@ -3,6 +3,7 @@
 
 pub mod documents;
 pub mod invariants;
+pub mod knobs;
 pub mod limits;
 pub mod logs;
 pub mod panics;

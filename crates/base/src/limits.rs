@@ -1,5 +1,5 @@
 //! Every limit of the system, by name and unit. A queue, cache, retry or loop without a limit is a
-//! bug.
+//! bug. The sizes that a simulation varies are in [`knobs`](crate::knobs).
 
 use std::time::Duration;
 
@@ -23,8 +23,6 @@ pub const VNODES_DEFAULT: u32 = 100;
 pub const MOVED_ITEMS_MAX: usize = 1024;
 /// The most items in one entry of the first pass of a copy, while entries take little time.
 pub const FIRST_PASS_ITEMS_MIN: usize = 128;
-/// An entry of a move has no further items once it has this many bytes.
-pub const MOVED_BYTES_MAX: usize = 256 * 1024;
 
 /// The share of a memory limit that incoming keys of a move may fill. Clients need the rest: a move
 /// takes extra memory until its source, perhaps in the same process, has deleted the keys.
@@ -91,15 +89,11 @@ pub const CALLS_IN_FLIGHT_MAX: usize = 4096;
 pub const CALL_BYTES_IN_FLIGHT_MAX: usize = 128 * 1024 * 1024;
 /// The most messages in the buffer of one stream.
 pub const STREAM_QUEUE_FRAMES_MAX: usize = 256;
-/// The most bytes in the buffer of one stream. One larger message may be queued alone.
-pub const STREAM_QUEUE_BYTES_MAX: usize = 8 * 1024 * 1024;
 /// A write to a connection takes no further frames once it has this many bytes.
 pub const WRITE_BATCH_BYTES: usize = 1024 * 1024;
 /// The largest payload of the two frames that open a connection, in bytes. It bounds the memory
 /// that an unknown peer can occupy.
 pub const HANDSHAKE_BYTES_MAX: usize = 16 * 1024;
-/// An append message takes no further entries once it has this many bytes.
-pub const APPEND_BYTES_MAX: usize = 4 * 1024 * 1024;
 /// The interval of the keep-alive frames of a server that works on calls.
 pub const KEEP_ALIVE_INTERVAL: Duration = Duration::from_millis(500);
 /// A connection with open calls is broken after this long without a frame, rounded up to whole
@@ -236,9 +230,8 @@ pub const IDEMPOTENCY_KEPT_MIN: Duration = Duration::from_secs(60);
 pub const IDEMPOTENCY_KEYS_MAX: usize = 256 * 1024;
 /// The newest idempotency keys that a group remembers whatever their age.
 pub const IDEMPOTENCY_KEYS_SPARED: usize = IDEMPOTENCY_KEYS_MAX / 2;
-/// The most memory of one remembered result of a transaction or batch, in bytes, for a coordinator.
-pub const SESSION_ANSWER_BYTES_MAX: u64 = 128 * 1024;
-/// The same for an `Idempotency-Key`, whose results are many and are remembered for ten minutes.
+/// The largest result that a group remembers for an `Idempotency-Key`, in bytes. Such results are
+/// many, and are remembered for ten minutes.
 pub const KEY_ANSWER_BYTES_MAX: u64 = 4 * 1024;
 /// The most memory of all remembered results of transactions and batches, in bytes, for
 /// coordinators, and as much again for idempotency keys. Further results are not remembered.
@@ -257,8 +250,6 @@ pub const WATCH_FILTERS_MAX: usize = 64;
 pub const WATCH_HISTORY_BYTES_DEFAULT: u64 = 32 * 1024 * 1024;
 /// The most changes in one reply of a group to a watching process.
 pub const WATCH_BATCH_EVENTS_MAX: usize = 1024;
-/// The most bytes of changes in such a reply. One larger change may be sent alone.
-pub const WATCH_BATCH_BYTES_MAX: usize = 1024 * 1024;
 /// A search through the history of changes yields to other tasks after this many.
 pub const WATCH_LOOK_EVENTS: usize = 4096;
 /// How long a group waits for a change before it replies that there is none. Shorter than
@@ -270,9 +261,6 @@ pub const WATCH_PAUSE: Duration = Duration::from_millis(100);
 pub const WATCH_SILENCE_MAX: Duration = Duration::from_secs(10);
 /// How long a process follows a group after its last watcher has left.
 pub const WATCH_LINGER: Duration = Duration::from_secs(30);
-/// The newest changes of a group that a process keeps in memory for its watchers, in bytes.
-/// Watchers that lag further behind read from the group.
-pub const WATCH_TAIL_BYTES_MAX: usize = 8 * 1024 * 1024;
 /// The most bytes of changes that are handed to one watcher at a time. One larger change may be
 /// handed over alone.
 pub const WATCH_STEP_BYTES: usize = 32 * 1024;

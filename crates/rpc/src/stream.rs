@@ -12,9 +12,8 @@ use std::sync::atomic::AtomicU64;
 use std::sync::{Arc, OnceLock};
 
 use bytes::Bytes;
-use sagedb_base::limits::{
-    LINGER_MAX, STALL_TIMEOUT, STREAM_QUEUE_BYTES_MAX, STREAM_QUEUE_FRAMES_MAX, WRITE_BATCH_BYTES,
-};
+use sagedb_base::knobs;
+use sagedb_base::limits::{LINGER_MAX, STALL_TIMEOUT, STREAM_QUEUE_FRAMES_MAX, WRITE_BATCH_BYTES};
 use sagedb_types::codec;
 use sagedb_types::deadline::Deadline;
 use serde::Serialize;
@@ -35,7 +34,7 @@ pub(super) fn start(
     stopping: Option<CancellationToken>,
 ) -> (FrameSender, FrameReceiver, impl Future<Output = ()> + Send) {
     let (queue, queued) = mpsc::channel(STREAM_QUEUE_FRAMES_MAX);
-    let capacity = Arc::new(Semaphore::new(STREAM_QUEUE_BYTES_MAX));
+    let capacity = Arc::new(Semaphore::new(knobs::STREAM_QUEUE_BYTES_MAX.get()));
     let broken = Arc::new(OnceLock::new());
     let dropped = CancellationToken::new();
     let (release, released) = oneshot::channel();
@@ -97,7 +96,7 @@ impl FrameSender {
             let text = format!("message of {len} bytes, at most {PAYLOAD_BYTES_MAX} are possible");
             return Err(io::Error::new(io::ErrorKind::InvalidInput, text));
         }
-        let bytes = u32::try_from(len.min(STREAM_QUEUE_BYTES_MAX)).unwrap_or(u32::MAX);
+        let bytes = u32::try_from(len.min(knobs::STREAM_QUEUE_BYTES_MAX.get())).unwrap_or(u32::MAX);
         let permit = Arc::clone(&self.capacity).acquire_many_owned(bytes).await;
         let permit = permit.map_err(|_closed| self.why())?;
         self.queue.send(QueuedFrame::Frame(parts, permit)).await.map_err(|_closed| self.why())

@@ -26,6 +26,10 @@ pub trait Host {
     fn step_budget(&self) -> usize {
         usize::MAX
     }
+    /// See [`knob`].
+    fn knob(&self, _name: &str) -> Option<usize> {
+        None
+    }
     /// The process's own instances of each [`ProcessLocal`]; `None` if it shares the real ones.
     fn locals(&self) -> Option<&ProcessLocals> {
         None
@@ -66,6 +70,12 @@ pub fn memory_in_use() -> Option<u64> {
 #[inline]
 pub fn step_budget() -> Option<usize> {
     simulated::with(|host| host.step_budget())
+}
+
+/// The value that a simulation has chosen for the size with this name; `None` for the real one.
+#[inline]
+pub fn knob(name: &str) -> Option<usize> {
+    simulated::with(|host| host.knob(name)).flatten()
 }
 
 /// The monotonic clock, for deadlines and ages.

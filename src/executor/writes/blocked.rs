@@ -20,6 +20,7 @@ use keyspace::collections::{Collection, Kind, Mutation};
 use keyspace::effect::EffectOp;
 use keyspace::event::KeyEvent;
 use keyspace::redis::reply::Reply;
+use sagedb_base::knobs;
 use sagedb_base::planted::{self, Bug};
 use sagedb_protocol::blocking::{Cancel, Park, PollerId};
 use sagedb_protocol::command::{ClientWrite, Outcome};
@@ -38,8 +39,6 @@ use crate::executor::{Executed, Executor, Inputs, TimeLimit};
 const LATE_MS: u64 = 1000;
 const SILENT_MS: u64 = 3000;
 const GONE_MS: u64 = 60_000;
-/// The most memory of all parked commands of a group, in bytes.
-const PARKED_BYTES_MAX: usize = 64 * 1024 * 1024;
 /// The memory charged for a command and for each of its keys, besides their bytes.
 const OVERHEAD_BYTES: usize = 512;
 
@@ -230,7 +229,7 @@ impl Executor {
         }
         let key_bytes = keys.iter().map(|key| key.as_bytes().len() + OVERHEAD_BYTES);
         let bytes = park.pipeline.units[0].bytes() + OVERHEAD_BYTES + key_bytes.sum::<usize>();
-        if self.blocked.bytes + bytes > PARKED_BYTES_MAX {
+        if self.blocked.bytes + bytes > knobs::PARKED_BYTES_MAX.get() {
             return self.remember(Ids::new(Some(park.id), None), inputs.wall_ms, Ok(nil()));
         }
         self.blocked.last += 1;

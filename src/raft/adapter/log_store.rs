@@ -12,7 +12,7 @@ use openraft::async_runtime::watch::WatchSender;
 use openraft::storage::{IOFlushed, LogState, RaftLogStorage};
 use openraft::type_config::TypeConfigExt;
 use openraft::{OptionalSend, RaftLogReader};
-use sagedb_base::limits::APPEND_BYTES_MAX;
+use sagedb_base::knobs;
 use sagedb_types::ids::Index;
 
 use crate::raft::adapter::convert;
@@ -58,7 +58,7 @@ impl RaftLogReader<TypeConfig> for LogStore {
     }
 
     async fn limited_get_log_entries(&mut self, start: u64, end: u64) -> io::Result<Vec<EntryOf>> {
-        self.read(start..end, APPEND_BYTES_MAX).await
+        self.read(start..end, knobs::APPEND_BYTES_MAX.get()).await
     }
 
     /// Reads the entries to apply in chunks, so that memory never holds a whole log.
@@ -74,7 +74,7 @@ impl RaftLogReader<TypeConfig> for LogStore {
             let store = store.clone();
             async move {
                 let rest = rest.filter(|rest| !rest.is_empty())?;
-                match store.read(rest.clone(), APPEND_BYTES_MAX).await {
+                match store.read(rest.clone(), knobs::APPEND_BYTES_MAX.get()).await {
                     // The end of the log. `apply` checks that no entry is missing.
                     Ok(entries) if entries.is_empty() => None,
                     Ok(entries) => {

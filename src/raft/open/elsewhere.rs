@@ -7,7 +7,8 @@
 use std::collections::BTreeMap;
 use std::io;
 
-use sagedb_base::limits::{APPEND_BYTES_MAX, DIAL_TIMEOUT};
+use sagedb_base::knobs;
+use sagedb_base::limits::DIAL_TIMEOUT;
 use sagedb_protocol::log::{Membership, Payload};
 use sagedb_rpc::Dialer;
 use sagedb_types::ids::{Index, NodeId};
@@ -63,7 +64,7 @@ async fn logged_urls(node: NodeId, state: &SharedState, wal: &Wal) -> io::Result
     let mut urls: Vec<String> = url(&state.frozen().membership.membership).into_iter().collect();
     let mut next = state.next_index();
     loop {
-        let entries = wal.entries(next..Index::MAX, APPEND_BYTES_MAX).await?;
+        let entries = wal.entries(next..Index::MAX, knobs::APPEND_BYTES_MAX.get()).await?;
         let Some(last) = entries.last() else { return Ok(urls) };
         next = last.id.index + 1;
         urls.extend(entries.iter().filter_map(|entry| match &entry.payload {

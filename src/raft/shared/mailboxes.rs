@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
+use sagedb_base::knobs;
 use sagedb_base::limits::PIPELINE_UNITS_MAX;
 use sagedb_protocol::blocking::{MailboxId, Poll, Polled, PollerId};
 use sagedb_protocol::kv::Written;
@@ -15,8 +16,6 @@ use tokio::sync::Notify;
 
 /// A mailbox is dropped after this long without a request of its poller.
 const IDLE_MAX: Duration = Duration::from_secs(60);
-/// A poll takes no further results once it has this many bytes.
-const POLL_BYTES: u64 = 1024 * 1024;
 
 /// One mailbox for each poller.
 #[derive(Debug, Default)]
@@ -85,7 +84,7 @@ impl Mailboxes {
         let fits = |letter: &&Letter| {
             let is_first = bytes == 0;
             bytes += letter.bytes.max(1);
-            poll.collects && (is_first || bytes <= POLL_BYTES)
+            poll.collects && (is_first || bytes <= knobs::POLL_BYTES.get() as u64)
         };
         let letters = mailbox.results.iter().take(PIPELINE_UNITS_MAX).take_while(fits);
         let results = letters.map(|letter| (letter.id, letter.result.clone())).collect();

@@ -17,10 +17,12 @@ use tokio::time::{Instant, sleep, timeout, timeout_at};
 use crate::sim::config::{Limit, SimConfig};
 use crate::sim::net::{self, HostAddr, Net};
 use crate::sim::random::{one_of, percent};
-use crate::sim::redis::request::{Method, SimOutcome, SimRequest, numbers};
+use crate::sim::redis::request::{Method, REPLY_LOST, SimOutcome, SimRequest, UNKNOWN, numbers};
 
 /// The timeouts of clients. Some time out before the server does, and some wait for its verdict.
 const TIMEOUTS_MS: Range<usize> = 1000..7000;
+/// In a run with only planned events, clients wait: one that leaves could lose its own element.
+const PLANNED_TIMEOUT: Duration = Duration::from_secs(30);
 const FINAL_TIMEOUT: Duration = Duration::from_secs(12);
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 /// The pause before a request is repeated.
@@ -55,6 +57,23 @@ impl ClientContext {
         self.requests.fetch_add(1, Ordering::SeqCst) + 1
     }
 
+    /// Reports an error for which this run has no reason.
+    fn check_error(&self, request: &SimRequest, text: &str) {
+        if let Some(limit) = Limit::of_error(text) {
+            self.reached.lock().insert(limit);
+            if !self.config.has(limit) {
+                self.report(format!("bad-answer: {request}: without that limit, {text}"));
+            }
+        }
+
+        let is_lost = text.contains(REPLY_LOST);
+        if is_lost && self.config.has(Limit::RememberedReply) {
+            self.reached.lock().insert(Limit::RememberedReply);
+        } else if is_lost || self.config.is_planned && text.starts_with(UNKNOWN) {
+            self.report(format!("reply-lost: {request}: {text}"));
+        }
+    }
+
     pub(super) fn report(&self, violation: String) {
         self.violations.lock().push(violation);
     }
@@ -77,7 +96,11 @@ pub(super) struct SimClient<'a> {
 
 impl<'a> SimClient<'a> {
     pub(super) fn new(shared: &'a ClientContext) -> Self {
-        let timeout = Duration::from_millis(one_of(&TIMEOUTS_MS) as u64);
+        let timeout = if shared.config.is_planned {
+            PLANNED_TIMEOUT
+        } else {
+            Duration::from_millis(one_of(&TIMEOUTS_MS) as u64)
+        };
         Self { shared, stream: None, node: 0, connection: 0, timeout, read_delay: Duration::ZERO }
     }
 
@@ -209,13 +232,8 @@ impl<'a> SimClient<'a> {
             }
             Some(reply) => net.record(format_args!("r{id} {reply:?}")),
         }
-        if let Some(Reply::Error(text)) = &reply
-            && let Some(limit) = Limit::of_error(text)
-        {
-            self.shared.reached.lock().insert(limit);
-            if !self.shared.config.has(limit) {
-                self.shared.report(format!("bad-answer: {request}: without that limit, {text}"));
-            }
+        if let Some(Reply::Error(text)) = &reply {
+            self.shared.check_error(request, text);
         }
         let outcome = reply.map_or(Ok(SimOutcome::Unknown), |reply| request.outcome(reply));
         answered.fetch_add(matches!(outcome, Ok(SimOutcome::Done(_))).into(), Ordering::SeqCst);

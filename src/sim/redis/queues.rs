@@ -1,7 +1,7 @@
 //! Queues. Clients push their requests' ids, and take them with blocking and other commands.
 //!
 //! - An element is taken at most once, and only if its push may have taken effect.
-//! - An element is lost only to a pop whose outcome is unknown.
+//! - An element is lost only to a pop whose outcome is unknown, and never to a planned event.
 //! - A take returns neither nil nor a later element while an earlier one is in the queue. A
 //!   blocking pop whose client has left may have held that one for a while.
 //!
@@ -25,6 +25,8 @@ const POPPED: Range<usize> = 0..2;
 const MOVED: Range<usize> = 2..4;
 /// The timeouts of blocking commands, in milliseconds.
 const BLOCK_MS: Range<usize> = 10..150;
+/// The same for commands that may time out while their messages are in flight.
+const SHORT_BLOCK_MS: Range<usize> = 1..20;
 /// Without faults, a blocked client must get an element within this time after the push.
 const WAKE_UP_MAX: Duration = Duration::from_secs(8);
 
@@ -59,6 +61,8 @@ struct QueueHistory {
     takes: Vec<Take>,
     /// The elements that are in the queues in the end.
     left: Option<Vec<u64>>,
+    /// Whether the run has had only planned events.
+    is_planned: bool,
 }
 
 /// The workload and its history.
@@ -80,7 +84,8 @@ impl Queues {
             return;
         }
         let source = name(queue);
-        let seconds = format!("0.{:03}", one_of(&BLOCK_MS));
+        let block_ms = if percent(50) { BLOCK_MS } else { SHORT_BLOCK_MS };
+        let seconds = format!("0.{:03}", one_of(&block_ms));
         // With the hash tag of its queue, a target is in the same group.
         let target = format!("{}taken-{id}", if percent(60) { &source } else { "" });
         let mut queues = queue..queue + 1;
@@ -122,6 +127,7 @@ impl Queues {
         let replies = client.insist(Method::Multi, &reads).await;
         let (queues, targets) = replies.split_at(MOVED.end);
         let mut history = self.0.lock();
+        history.is_planned = client.shared.config.is_planned;
         history.left = Some(queues.iter().flat_map(numbers).collect());
         for (take, target) in history.takes.iter_mut().filter(|it| it.target.is_some()).zip(targets)
         {
@@ -184,7 +190,8 @@ impl QueueHistory {
             let lost: Vec<_> = lost.map(|it| it.0).filter(|it| !stayed.contains_key(it)).collect();
             let pops = self.takes.iter().filter(|take| queues.contains(&take.queues.start));
             let unknown = pops.filter(|take| take.taken.is_none()).count();
-            if lost.len() > unknown {
+            let excused = if self.is_planned { 0 } else { unknown };
+            if lost.len() > excused {
                 found.push(format!("{lost:?} are lost, with {unknown} unknown pops"));
             }
         }

@@ -20,6 +20,9 @@ end";
 const SCRIPT_VARIANTS: usize = 32;
 /// The error of [`Method::FailingScript`].
 const PLANNED_ERROR: &str = "planned error";
+/// The errors after which a client doesn't know what its command has done.
+pub(super) const UNKNOWN: &str = "ERR the outcome of the write is unknown";
+pub(super) const REPLY_LOST: &str = "took effect, but its reply was lost";
 
 /// How commands are sent.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -102,7 +105,7 @@ impl SimRequest {
         let is_error = |reply: &Reply| matches!(reply, Reply::Error(_));
         match (self.method, reply) {
             (_, Reply::Error(text)) if is_refusal(&text) => Ok(SimOutcome::Failed),
-            (_, Reply::Error(text)) if text.starts_with("ERR the outcome of the write is unk") => {
+            (_, Reply::Error(text)) if text.starts_with(UNKNOWN) || text.contains(REPLY_LOST) => {
                 Ok(SimOutcome::Unknown)
             }
             (Method::FailingScript(_), Reply::Error(text)) if text.contains(PLANNED_ERROR) => {

@@ -13,10 +13,8 @@ mod tests;
 
 use imbl::OrdMap;
 use sagedb_base::invariant;
-use sagedb_base::limits::{
-    KEY_ANSWER_BYTES_MAX, REMEMBERED_OVERHEAD_BYTES, SESSION_ANSWER_BYTES_MAX,
-    TXN_ANSWERS_BYTES_MAX,
-};
+use sagedb_base::knobs;
+use sagedb_base::limits::{KEY_ANSWER_BYTES_MAX, REMEMBERED_OVERHEAD_BYTES, TXN_ANSWERS_BYTES_MAX};
 use sagedb_base::planted::{self, Bug};
 use sagedb_protocol::command::{ClientWrite, Outcome};
 use sagedb_protocol::moves::{KeyedWrite, KeyedWriteId};
@@ -91,7 +89,7 @@ impl Dedup {
 
     /// What the group can remember of the result of a coordinator's write.
     pub(crate) fn bound(&self, applied: &Applied) -> Applied {
-        bound(applied, SESSION_ANSWER_BYTES_MAX, self.sessions.bytes())
+        bound(applied, knobs::SESSION_ANSWER_BYTES_MAX.get() as u64, self.sessions.bytes())
     }
 
     /// The same for a write with an idempotency key.

@@ -7,7 +7,8 @@ use std::time::Duration;
 
 use proptest::collection::vec;
 use proptest::prelude::*;
-use sagedb_base::limits::{WATCH_LINGER, WATCH_PROGRESS_INTERVAL, WATCH_TAIL_BYTES_MAX};
+use sagedb_base::knobs;
+use sagedb_base::limits::{WATCH_LINGER, WATCH_PROGRESS_INTERVAL};
 use sagedb_protocol::moves::Ranges;
 use sagedb_protocol::watch::{Change, Event, Filter, HistoryEvent, KeysMoved};
 use sagedb_types::ids::Index;
@@ -260,7 +261,7 @@ async fn a_slow_client_catches_up_with_more_than_the_tail_holds() {
     let mut slow = watch(&groups.hub(), &all(), None).await;
     let large = "k".repeat(4000);
     let written: Vec<u64> =
-        (0..WATCH_TAIL_BYTES_MAX / 2000).map(|_| groups.write(0, &[&large])).collect();
+        (0..knobs::WATCH_TAIL_BYTES_MAX.get() / 2000).map(|_| groups.write(0, &[&large])).collect();
     sleep(Duration::from_secs(600)).await;
     assert_eq!(changes(&mut slow, usize::MAX).await, written);
 }

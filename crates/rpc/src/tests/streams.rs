@@ -5,9 +5,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use sagedb_base::limits::{
-    STALL_TIMEOUT, STREAM_QUEUE_BYTES_MAX, STREAM_QUEUE_FRAMES_MAX, WRITE_BATCH_BYTES,
-};
+use sagedb_base::knobs;
+use sagedb_base::limits::{STALL_TIMEOUT, STREAM_QUEUE_FRAMES_MAX, WRITE_BATCH_BYTES};
 use sagedb_protocol::peer::Lane;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::time::timeout;
@@ -118,13 +117,13 @@ async fn a_receiver_that_does_not_read_blocks_the_sender() {
 #[tokio::test(start_paused = true)]
 async fn the_buffer_is_also_limited_in_bytes() {
     let ((mut sender, _r), (_s, _receiver)) = local(1024);
-    let large = Bytes::from(vec![0; STREAM_QUEUE_BYTES_MAX / 8]);
+    let large = Bytes::from(vec![0; knobs::STREAM_QUEUE_BYTES_MAX.get() / 8]);
     let mut sent = 0;
     while timeout(Duration::from_secs(1), sender.send(large.clone())).await.is_ok() {
         sent += 1;
-        assert!(sent * large.len() <= STREAM_QUEUE_BYTES_MAX + WRITE_BATCH_BYTES);
+        assert!(sent * large.len() <= knobs::STREAM_QUEUE_BYTES_MAX.get() + WRITE_BATCH_BYTES);
     }
-    assert!(sent * large.len() >= STREAM_QUEUE_BYTES_MAX);
+    assert!(sent * large.len() >= knobs::STREAM_QUEUE_BYTES_MAX.get());
 }
 
 #[tokio::test(start_paused = true)]
