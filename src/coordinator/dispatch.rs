@@ -160,10 +160,16 @@ impl<P: Peers> Dispatcher<P> {
         }
         loop {
             // Before a member is chosen: this may take long enough for another to lead.
-            let slot = self.slot(group, deadline).await?;
+            let mut slot = self.slot(group, deadline).await?;
             let write_id = Some(WriteId::Session(slot.write));
             let request = WriteRequest { write: request.write.clone(), write_id };
-            match self.send(group, &request, deadline).await {
+
+            // If the caller drops this future, the size of the result stays unknown.
+            slot.must_acknowledge = true;
+            let result = self.send(group, &request, deadline).await;
+            slot.finish(&result);
+
+            match result {
                 // No attempt was lost, so the write can use a new session.
                 Err(Error::NoSession) => group.session.ended(&slot),
                 result => return result,

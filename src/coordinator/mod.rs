@@ -26,6 +26,7 @@
 //! Nothing is kept on disk. Without a ring, requests wait, and fail with the reason that `/ready`
 //! shows.
 
+mod acknowledgements;
 mod discovery;
 mod dispatch;
 mod group_view;
@@ -120,7 +121,7 @@ pub(crate) struct Coordinator<P = PeerConnections> {
     settings: ClusterSettings<P>,
     watchers: Arc<Hub>,
     telemetry: Telemetry,
-    _tasks: [AbortOnDropHandle<()>; 2],
+    _tasks: [AbortOnDropHandle<()>; 3],
 }
 
 impl Coordinator {
@@ -152,7 +153,11 @@ impl<P: Peers> Coordinator<P> {
         let joining = changing::join(Arc::clone(&dispatcher), options.joining.clone());
         let discovery = RingDiscovery::new(Arc::clone(&dispatcher), options);
         let watchers = Hub::new(watch::Groups::new(&dispatcher), shutdown.clone());
-        let tasks = [tokio::spawn(discovery.run(shutdown)), tokio::spawn(joining)];
+        let tasks = [
+            tokio::spawn(discovery.run(shutdown)),
+            tokio::spawn(joining),
+            tokio::spawn(acknowledgements::run(Arc::clone(&dispatcher))),
+        ];
         Self {
             router: Router::new(&dispatcher),
             settings: ClusterSettings::new(&dispatcher),

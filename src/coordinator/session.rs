@@ -6,13 +6,20 @@
 //!
 //! Low slots are reused first, so a group stores only as many results as there were writes in
 //! flight. Nothing is kept on disk: a coordinator that starts opens new sessions.
+//!
+//! After a burst, high slots stay unused. So the session also collects the writes whose results are
+//! not small, and the coordinator [acknowledges](super::acknowledgements) them.
 
 use std::cmp::Reverse;
-use std::collections::BinaryHeap;
+use std::collections::{BTreeMap, BinaryHeap};
+use std::mem;
 use std::sync::Arc;
 
 use parking_lot::Mutex;
+use sagedb_base::knobs;
 use sagedb_base::limits::SESSION_SLOTS_MAX;
+use sagedb_protocol::kv::Written;
+use sagedb_types::error::Error;
 use sagedb_types::ids::SessionId;
 use sagedb_types::kv::write_id::SessionWriteId;
 
@@ -35,6 +42,8 @@ struct SlotState {
     /// The last sequence number of each slot.
     seqs: Vec<u64>,
     free: BinaryHeap<Reverse<u32>>,
+    /// By slot, the sequence number of the last write that is to be acknowledged.
+    unacknowledged: BTreeMap<u32, u64>,
 }
 
 /// Guard for a slot that one write uses. Dropping it frees the slot.
@@ -42,6 +51,8 @@ struct SlotState {
 pub(super) struct WriteSlot {
     slots: Arc<Slots>,
     pub(super) write: SessionWriteId,
+    /// Whether the group may have a result of the write that is worth freeing.
+    pub(super) must_acknowledge: bool,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -54,7 +65,7 @@ impl GroupSession {
     pub(super) fn slot(&self) -> Result<WriteSlot, NoSlot> {
         let slots = self.open.lock().clone().ok_or(NoSlot::NoSession)?;
         let write = slots.take().ok_or(NoSlot::Full)?;
-        Ok(WriteSlot { slots, write })
+        Ok(WriteSlot { slots, write, must_acknowledge: false })
     }
 
     pub(super) fn is_open(&self) -> bool {
@@ -63,6 +74,24 @@ impl GroupSession {
 
     pub(super) fn opened(&self, session: SessionId) {
         *self.open.lock() = Some(Arc::new(Slots { session, state: Mutex::default() }));
+    }
+
+    /// Takes the writes that are to be acknowledged.
+    pub(super) fn take_unacknowledged(&self) -> Vec<SessionWriteId> {
+        let Some(slots) = self.open.lock().clone() else { return Vec::new() };
+        let writes = mem::take(&mut slots.state.lock().unacknowledged);
+        let session = slots.session;
+        writes.into_iter().map(|(slot, seq)| SessionWriteId { session, slot, seq }).collect()
+    }
+
+    /// Puts back writes whose acknowledgement has failed.
+    pub(super) fn restore_unacknowledged(&self, writes: &[SessionWriteId]) {
+        let Some(slots) = self.open.lock().clone() else { return };
+        let mut state = slots.state.lock();
+        for write in writes.iter().filter(|write| write.session == slots.session) {
+            let newest = state.unacknowledged.entry(write.slot).or_default();
+            *newest = write.seq.max(*newest);
+        }
     }
 
     /// The group has ended the session of `slot`.
@@ -86,9 +115,24 @@ impl Slots {
     }
 }
 
+impl WriteSlot {
+    /// Records how the write has ended.
+    pub(super) fn finish(&mut self, result: &Result<Written, Error>) {
+        let small = knobs::SMALL_ANSWER_BYTES_MAX.get().min(knobs::SESSION_ANSWER_BYTES_MAX.get());
+        self.must_acknowledge = match result {
+            Ok(written) => written.output.bytes() > small as u64,
+            Err(error) => matches!(error, Error::OutcomeUnknown { .. }),
+        };
+    }
+}
+
 impl Drop for WriteSlot {
     fn drop(&mut self) {
-        self.slots.state.lock().free.push(Reverse(self.write.slot));
+        let mut state = self.slots.state.lock();
+        state.free.push(Reverse(self.write.slot));
+        if self.must_acknowledge {
+            state.unacknowledged.insert(self.write.slot, self.write.seq);
+        }
     }
 }
 

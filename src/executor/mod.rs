@@ -337,6 +337,13 @@ impl Executor {
             }
             Job::Serve => Executed::Parked,
             Job::Evict(victims) => self.evict(victims, inputs),
+            // It changes no item, so the tip need not merge its overlay.
+            Job::Action(action @ Action::Acknowledge(writes)) => {
+                let index = self.batches.reserve(&[], size_of_val(&writes[..]));
+                let command = self.command(action.clone(), inputs.wall_ms);
+                self.batches.push_commit(command, std::iter::empty());
+                Executed::Logged(index, Outcome::Done)
+            }
             Job::Action(action) if self.is_slow(inputs, work::of_action(self.state(), action)) => {
                 Executed::Slow
             }

@@ -11,6 +11,7 @@ use keyspace::redis::error::{Abort, CommandError};
 use keyspace::redis::names;
 use keyspace::redis::reply::Reply;
 use keyspace::{KeptPop, Keyspace, WriteSet};
+use sagedb_base::knobs;
 use sagedb_base::limits::SPAN_DELETES_MAX;
 use sagedb_base::limits::WRITE_BYTES_MAX;
 use sagedb_base::planted::{self, Bug};
@@ -132,6 +133,14 @@ impl Executor {
             self.batches.hold_reply(&applied);
             return Executed::Unlogged(index, Outcome::Applied(applied));
         }
+        if ids.session.is_some_and(|id| self.is_session_full(id))
+            && let Ok(output) = &result
+            && output.bytes() > knobs::SMALL_ANSWER_BYTES_MAX.get() as u64
+        {
+            let reason = "the node has not acknowledged its earlier replies; if it runs an older \
+                          version, upgrade it";
+            return Executed::Refused(Error::unavailable(reason));
+        }
         if writes.effects().is_empty() && planted::bug(Bug::ForgetNoOp) {
             ids = Ids::default();
         }
@@ -151,6 +160,11 @@ impl Executor {
             return self.continue_pipeline(write, session, executed, inputs);
         }
         executed
+    }
+
+    /// Whether the group has no capacity to remember the result of this write, unless it is small.
+    fn is_session_full(&self, write: SessionWriteId) -> bool {
+        self.state().dedup.is_full(write.session, self.state().level)
     }
 
     /// Goes on with a pipeline that has paused, because a command has changed a key on which others
@@ -366,7 +380,8 @@ impl Executor {
         let result_bytes = usize::try_from(applied.bytes()).unwrap_or(usize::MAX);
         applied.index = self.batches.reserve(&commit.effects, result_bytes);
         let dedup = &self.state().dedup;
-        commit.session = ids.session.map(|write| (write, dedup.bound(&applied)));
+        commit.session =
+            ids.session.map(|write| (write, dedup.bound(&applied, self.state().level)));
         commit.keyed = ids.keyed.map(|named| Box::new((named, dedup.bound_keyed(&applied))));
         self.batches.push_commit(self.command(Action::Commit(Arc::new(commit)), ts), items);
         Executed::Logged(applied.index, Outcome::Applied(applied))

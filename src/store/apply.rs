@@ -29,6 +29,7 @@ use sagedb_protocol::log::{Entry, Payload, StoredMembership};
 use sagedb_types::clock::TimestampMs;
 use sagedb_types::item::Item;
 use sagedb_types::key::Key;
+use sagedb_types::kv::write_id::SessionWriteId;
 use serde::{Deserialize, Serialize};
 
 use crate::store::state::State;
@@ -110,6 +111,7 @@ pub fn apply_command(state: &mut State, command: &RaftCommand) -> Outcome {
         Action::Confirm { cluster } => done = ring::confirm(state, *cluster),
         Action::Release { cluster } => done = ring::release(state, *cluster),
         Action::OpenSession { session } => state.dedup.sessions.open(*session, state.clock),
+        Action::Acknowledge(writes) => acknowledge(state, writes),
         Action::Expire => {
             effects::remove_expired(state);
             moves::delete_some(state);
@@ -137,6 +139,11 @@ fn copy_document(stored: &mut Document, new: &Document) {
     if new.version > stored.version {
         stored.clone_from(new);
     }
+}
+
+fn acknowledge(state: &mut State, writes: &[SessionWriteId]) {
+    let index = state.applied.map_or(0, |id| id.index);
+    state.dedup.sessions.acknowledge(writes, index, state.clock);
 }
 
 fn advance_clocks(state: &mut State, command: &RaftCommand) {
@@ -169,6 +176,8 @@ pub(crate) fn apply_without_items(state: &mut State, command: &RaftCommand) {
             effects::raise_floor(state, deletion);
         }
         apply_records(state, commit);
+    } else if let Action::Acknowledge(writes) = &command.action {
+        acknowledge(state, writes);
     }
 }
 

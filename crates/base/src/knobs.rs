@@ -42,6 +42,10 @@ macro_rules! knobs {
 knobs! {
     /// The largest result that a group remembers for the retry of a coordinator, in bytes.
     SESSION_ANSWER_BYTES_MAX = 128 * KIB, tiny: 24;
+    /// A coordinator acknowledges results of more bytes than this, so that the group frees them.
+    SMALL_ANSWER_BYTES_MAX = KIB, tiny: 48;
+    /// A session with more bytes of such results must acknowledge some before it gets further ones.
+    UNACKNOWLEDGED_BYTES_MAX = 64 * MIB, tiny: 512;
     /// A read-only pipeline ends once its replies have this many bytes.
     READ_REPLY_BYTES = MIB, tiny: 32;
     /// The most memory of all parked commands of a group, in bytes.

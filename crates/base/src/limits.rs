@@ -233,8 +233,8 @@ pub const IDEMPOTENCY_KEYS_SPARED: usize = IDEMPOTENCY_KEYS_MAX / 2;
 /// The largest result that a group remembers for an `Idempotency-Key`, in bytes. Such results are
 /// many, and are remembered for ten minutes.
 pub const KEY_ANSWER_BYTES_MAX: u64 = 4 * 1024;
-/// The most memory of all remembered results of transactions and batches, in bytes, for
-/// coordinators, and as much again for idempotency keys. Further results are not remembered.
+/// The most memory of all results that a group remembers for idempotency keys, in bytes. Further
+/// results are not remembered. Below level 4, the results for coordinators have such a limit, too.
 pub const TXN_ANSWERS_BYTES_MAX: u64 = 64 * 1024 * 1024;
 /// The memory that one operation's result counts for besides its value, in bytes.
 pub const RESULT_OVERHEAD_BYTES: u64 = 96;

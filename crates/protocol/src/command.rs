@@ -12,7 +12,7 @@ use keyspace::Effect;
 use keyspace::effect::{LogPosition, Predecessors};
 use keyspace::encoding::bounded::bounded;
 use sagedb_base::documents::Document;
-use sagedb_base::limits::{BATCH_COMMANDS_MAX, EFFECTS_MAX, SPAN_DELETES_MAX};
+use sagedb_base::limits::{BATCH_COMMANDS_MAX, EFFECTS_MAX, SESSION_SLOTS_MAX, SPAN_DELETES_MAX};
 use sagedb_types::clock::TimestampMs;
 use sagedb_types::error::Decline;
 use sagedb_types::ids::{ClusterId, GroupId, Index, SessionId};
@@ -29,6 +29,9 @@ use crate::cross_shard::{Decided, Prepared, TxnId, TxnStep};
 use crate::moves::{KeyedWriteId, MoveStep};
 use crate::output::Applied;
 use crate::redis::Pipeline;
+
+/// The most writes in one [`Action::Acknowledge`]: one for each slot of a session.
+const ACKNOWLEDGED_MAX: usize = SESSION_SLOTS_MAX as usize;
 
 /// Identifies a batch. An executor counts up from a random number, so no two batches share one.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
@@ -141,6 +144,11 @@ pub enum Action {
     ChangeSettings(Document),
     /// As [`Self::CopyUsers`], for the settings.
     CopySettings(Document),
+    /// Frees the results of writes for which their coordinator no longer waits. No attempt of these
+    /// writes can take effect afterwards. Since version 4.
+    Acknowledge(
+        #[serde(deserialize_with = "bounded::<_, _, ACKNOWLEDGED_MAX>")] Vec<SessionWriteId>,
+    ),
     /// For `Bug::NextVersion`: another action, as a later version might encode it.
     #[cfg(feature = "planted-bugs")]
     Next(#[serde(deserialize_with = "sagedb_base::program::next")] Box<Action>),
@@ -257,8 +265,8 @@ pub enum Outcome {
     Refused(Refusal),
     /// The session is not open, or has ended. Nothing changed.
     NoSession,
-    /// A later write has used the slot, so the coordinator no longer waits for this one. Nothing
-    /// changed now; the outcome of earlier attempts is unknown.
+    /// The coordinator no longer waits for this write: it has acknowledged it, or has used its slot
+    /// again. Nothing changed now; the outcome of earlier attempts is unknown.
     Superseded,
     /// The idempotency key belongs to another write. Nothing changed now.
     Declined(Decline),

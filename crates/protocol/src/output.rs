@@ -49,6 +49,9 @@ pub enum Output {
     Aborted(Box<Abort>),
     /// A message of a cross-shard transaction was executed, and has no result.
     Done,
+    /// Replaces a result that its coordinator has acknowledged. It occurs only in the state, never
+    /// in a reply. Since version 4.
+    Acknowledged,
 }
 
 /// The output of one kind of write.
@@ -129,19 +132,25 @@ pub struct Acks {
 impl Applied {
     /// The memory that remembering this result takes beyond a fixed size, in bytes.
     pub fn bytes(&self) -> u64 {
-        match &self.result {
-            Ok(Output::Txn(outcome)) => {
+        self.result.as_ref().map_or(0, Output::bytes)
+    }
+}
+
+impl Output {
+    /// The memory that it takes beyond a fixed size, in bytes.
+    pub fn bytes(&self) -> u64 {
+        match self {
+            Self::Txn(outcome) => {
                 let positions = outcome.elsewhere.len() as u64 * RESULT_OVERHEAD_BYTES;
                 outcome.results.iter().map(bytes).sum::<u64>() + positions
             }
-            Ok(Output::Replies(replies)) => {
-                replies.iter().map(Reply::held_bytes).sum::<usize>() as u64
-            }
-            Ok(Output::Aborted(abort)) => abort.to_string().len() as u64,
-            Ok(
-                Output::Written(_) | Output::Deleted { .. } | Output::RepliesLost(_) | Output::Done,
-            )
-            | Err(_) => 0,
+            Self::Replies(replies) => replies.iter().map(Reply::held_bytes).sum::<usize>() as u64,
+            Self::Aborted(abort) => abort.to_string().len() as u64,
+            Self::Written(_)
+            | Self::Deleted { .. }
+            | Self::RepliesLost(_)
+            | Self::Done
+            | Self::Acknowledged => 0,
         }
     }
 }

@@ -101,7 +101,9 @@ impl<'a, P: Peers> TxnRetries<'a, P> {
             if groups.clone().all(|group| group.leader().is_some())
                 && let Some(deciding) = groups.next().cloned()
             {
-                let slot = dispatcher.slot(&deciding, deadline).await?;
+                let mut slot = dispatcher.slot(&deciding, deadline).await?;
+                // Only with an idempotency key does the decision contain the result.
+                slot.must_acknowledge = self.key.is_some();
                 return Ok(TxnAttempt {
                     dispatcher: Arc::clone(dispatcher),
                     id: TxnId { decides: deciding.id, write: slot.write },

@@ -230,7 +230,11 @@ fn show_applied(result: &Result<Output, Decline>) -> String {
             let results: Vec<_> = results.iter().map(show_result).collect();
             format!("txn succeeded={succeeded} [{}]", results.join(", "))
         }
-        Output::Replies(_) | Output::RepliesLost(_) | Output::Aborted(_) | Output::Done => {
+        Output::Replies(_)
+        | Output::RepliesLost(_)
+        | Output::Aborted(_)
+        | Output::Done
+        | Output::Acknowledged => {
             format!("{output:?}")
         }
         Output::Deleted { keys, more } => format!("deleted {keys} keys more={more}"),

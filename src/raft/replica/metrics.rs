@@ -99,6 +99,8 @@ impl Replica {
         report.gauge("sage_keys", "Keys", status.keys);
         let help = "Idempotency keys that the shard remembers";
         report.gauge("sage_idempotency_keys", help, self.state.read(State::idempotency_keys));
+        let help = "Memory of the results that the shard remembers for retries";
+        report.gauge("sage_remembered_bytes", help, self.state.read(|state| state.dedup.memory()));
         report.gauge("sage_data_bytes", "Length of all keys and values", status.bytes);
         report.gauge("sage_memory_bytes", "Memory that the process uses", status.memory);
         report.gauge::<u64>("sage_memory_limit_bytes", "Limit of that memory", status.max_memory);

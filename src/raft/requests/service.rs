@@ -275,6 +275,10 @@ impl Replica {
                 }
                 self.propose(action, deadline).await
             }
+            Action::Acknowledge(_) => {
+                self.admit()?;
+                self.propose(action, deadline).await
+            }
             Action::ChangeSettings(_) | Action::CopySettings(_) => {
                 let proposed = self.propose(action, deadline).await?;
                 self.until_settings_apply(deadline).await.map(|()| proposed)

@@ -34,6 +34,7 @@ pub(crate) fn of_action(state: &State, action: &Action) -> usize {
             prepared
                 .map_or(1, |prepared| prepared.read.len() + of_effects(state, &prepared.effects))
         }
+        Action::Acknowledge(writes) => writes.len(),
         Action::Expire => 2 * EXPIRIES_MAX,
         Action::Move(MoveStep::Copy { copied, .. }) => {
             copied.chunks.iter().map(|(_, chunk)| of_chunk(chunk)).sum()

@@ -19,6 +19,7 @@ use sagedb_base::planted::{self, Bug};
 use sagedb_protocol::command::{ClientWrite, Outcome};
 use sagedb_protocol::moves::{KeyedWrite, KeyedWriteId};
 use sagedb_protocol::output::{Applied, Output};
+use sagedb_protocol::versions::DELIVERY_LEVEL;
 use serde::{Deserialize, Serialize};
 
 use crate::store::dedup::keys::IdempotencyKeys;
@@ -87,9 +88,18 @@ impl Dedup {
         self.keys.look_up(named, now)
     }
 
-    /// What the group can remember of the result of a coordinator's write.
-    pub(crate) fn bound(&self, applied: &Applied) -> Applied {
-        bound(applied, knobs::SESSION_ANSWER_BYTES_MAX.get() as u64, self.sessions.bytes())
+    /// Whether a coordinator must acknowledge results before a group at this level executes a write
+    /// whose result is not small.
+    pub(crate) fn is_full(&self, session: SessionId, level: u8) -> bool {
+        let bytes = self.sessions.unacknowledged_bytes(session);
+        level >= DELIVERY_LEVEL && bytes > knobs::UNACKNOWLEDGED_BYTES_MAX.get() as u64
+    }
+
+    /// What a group at this level can remember of the result of a coordinator's write.
+    pub(crate) fn bound(&self, applied: &Applied, level: u8) -> Applied {
+        // Without acknowledgements, only forgetting results can bound their total.
+        let used = if level < DELIVERY_LEVEL { self.sessions.bytes() } else { 0 };
+        bound(applied, knobs::SESSION_ANSWER_BYTES_MAX.get() as u64, used)
     }
 
     /// The same for a write with an idempotency key.

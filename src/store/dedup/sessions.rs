@@ -7,12 +7,16 @@
 //! A write with a higher sequence number than the last one in its slot is new. The same number is a
 //! duplicate, and gets the same result. A lower number is stale: the coordinator may have reported
 //! the write's outcome as unknown and moved on, so the write must no longer take effect.
+//!
+//! A slot may never be used again. So coordinators *acknowledge* all but small results. That frees
+//! the result, and keeps its sequence number.
 
 use imbl::OrdMap;
 use sagedb_base::invariant;
+use sagedb_base::knobs;
 use sagedb_base::limits::{SESSION_IDLE_MAX, SESSION_SLOTS_MAX, SESSIONS_MAX};
 use sagedb_protocol::command::Outcome;
-use sagedb_protocol::output::Applied;
+use sagedb_protocol::output::{Applied, Output};
 use sagedb_types::clock::TimestampMs;
 use sagedb_types::error::Decline;
 use sagedb_types::ids::{Index, SessionId};
@@ -39,6 +43,8 @@ struct SessionSlots {
     /// When the session was last used. Whole minutes, so that the state seldom changes.
     used_min: u64,
     slots: OrdMap<u32, Slot>,
+    /// The memory of the results that the coordinator has yet to acknowledge, in bytes.
+    unacknowledged_bytes: u64,
 }
 
 /// The newest write of a slot.
@@ -48,12 +54,22 @@ struct Slot {
     applied: Applied,
     /// The hash of the record.
     hash: u64,
+    /// See [`Applied::bytes`].
+    bytes: u64,
 }
 
 impl Slot {
     fn new(write: SessionWriteId, applied: Applied) -> Self {
         let hash = hash_of(&Remembered::Slot { write, applied: applied.clone() });
-        Self { seq: write.seq, applied, hash }
+        Self { seq: write.seq, bytes: applied.bytes(), applied, hash }
+    }
+
+    fn is_acknowledged(&self) -> bool {
+        matches!(self.applied.result, Ok(Output::Acknowledged))
+    }
+
+    fn unacknowledged_bytes(&self) -> u64 {
+        if self.bytes > knobs::SMALL_ANSWER_BYTES_MAX.get() as u64 { self.bytes } else { 0 }
     }
 }
 
@@ -61,15 +77,7 @@ impl Sessions {
     /// Opens a session, unless it is open. Ends idle sessions and, if there are too many, the least
     /// recently used one. Takes O(n).
     pub(in crate::store) fn open(&mut self, id: SessionId, now: TimestampMs) {
-        let idle_max_min = SESSION_IDLE_MAX.as_secs() / 60;
-        let now_min = now / MINUTE_MS;
-        let is_idle =
-            |session: &SessionSlots| session.used_min.saturating_add(idle_max_min) < now_min;
-        let idle: Vec<_> =
-            self.open.iter().filter(|(_, session)| is_idle(session)).map(|(id, _)| *id).collect();
-        for id in idle {
-            self.end(id);
-        }
+        self.end_idle(now);
         if self.open.contains_key(&id) {
             return;
         }
@@ -79,7 +87,7 @@ impl Sessions {
                 self.end(oldest);
             }
         }
-        self.insert(id, now_min);
+        self.insert(id, now / MINUTE_MS);
     }
 
     /// The outcome of a write; `None` if it is new.
@@ -87,8 +95,10 @@ impl Sessions {
         let session = self.open.get(&write.session).filter(|_| write.slot < SESSION_SLOTS_MAX);
         let Some(session) = session else { return Some(Outcome::NoSession) };
         match session.slots.get(&write.slot) {
-            Some(slot) if slot.seq == write.seq => Some(Outcome::Applied(slot.applied.clone())),
-            Some(slot) if slot.seq > write.seq => Some(Outcome::Superseded),
+            Some(slot) if slot.seq == write.seq && !slot.is_acknowledged() => {
+                Some(Outcome::Applied(slot.applied.clone()))
+            }
+            Some(slot) if slot.seq >= write.seq => Some(Outcome::Superseded),
             Some(_) | None => None,
         }
     }
@@ -111,11 +121,13 @@ impl Sessions {
         }
         let slot = Slot::new(write, applied);
         self.hash.add(slot.hash);
-        self.bytes += slot.applied.bytes();
+        self.bytes += slot.bytes;
+        session.unacknowledged_bytes += slot.unacknowledged_bytes();
         match session.slots.insert(write.slot, slot) {
             Some(old) => {
                 // The parts of a pipeline that has woken a blocked client share one id.
                 invariant!(old.seq <= write.seq, "write {write:?} takes effect after {}", old.seq);
+                session.unacknowledged_bytes -= old.unacknowledged_bytes();
                 self.forget(&old);
             }
             None => self.results += 1,
@@ -132,6 +144,31 @@ impl Sessions {
         if self.look_up(write).is_none() {
             self.keep(write, Applied { index, ts: now, result: Err(Decline::Abandoned) }, now);
         }
+    }
+
+    /// Frees the results of writes, and consumes the ids of those that have not arrived. Also ends
+    /// idle sessions: a coordinator that has died acknowledges nothing.
+    pub(in crate::store) fn acknowledge(
+        &mut self,
+        writes: &[SessionWriteId],
+        index: Index,
+        now: TimestampMs,
+    ) {
+        for write in writes {
+            if let None | Some(Outcome::Applied(_)) = self.look_up(*write) {
+                self.keep(
+                    *write,
+                    Applied { index, ts: now, result: Ok(Output::Acknowledged) },
+                    now,
+                );
+            }
+        }
+        self.end_idle(now);
+    }
+
+    /// The memory of the results that a coordinator has yet to acknowledge, in bytes.
+    pub(super) fn unacknowledged_bytes(&self, session: SessionId) -> u64 {
+        self.open.get(&session).map_or(0, |session| session.unacknowledged_bytes)
     }
 
     /// The memory that the results take beyond a fixed size, in bytes.
@@ -186,7 +223,8 @@ impl Sessions {
         }
         let slot = Slot::new(write, applied);
         self.hash.add(slot.hash);
-        self.bytes += slot.applied.bytes();
+        self.bytes += slot.bytes;
+        session.unacknowledged_bytes += slot.unacknowledged_bytes();
         self.results += 1;
         session.slots.insert(write.slot, slot);
         Ok(())
@@ -194,7 +232,19 @@ impl Sessions {
 
     fn insert(&mut self, id: SessionId, used_min: u64) {
         self.hash.add(session_hash(id, used_min));
-        self.open.insert(id, SessionSlots { used_min, slots: OrdMap::new() });
+        self.open.insert(id, SessionSlots { used_min, ..SessionSlots::default() });
+    }
+
+    fn end_idle(&mut self, now: TimestampMs) {
+        let idle_max_min = SESSION_IDLE_MAX.as_secs() / 60;
+        let now_min = now / MINUTE_MS;
+        let is_idle =
+            |session: &SessionSlots| session.used_min.saturating_add(idle_max_min) < now_min;
+        let idle: Vec<_> =
+            self.open.iter().filter(|(_, session)| is_idle(session)).map(|(id, _)| *id).collect();
+        for id in idle {
+            self.end(id);
+        }
     }
 
     fn end(&mut self, id: SessionId) {
@@ -214,7 +264,7 @@ impl Sessions {
 
     fn forget(&mut self, slot: &Slot) {
         self.hash.remove(slot.hash);
-        self.bytes -= slot.applied.bytes();
+        self.bytes -= slot.bytes;
     }
 }
 

@@ -112,7 +112,7 @@ impl<P: Peers> Parker<P> {
         {
             return Ok(ParkOutcome::NotParked);
         }
-        let slot = self.dispatcher.slot(group, deadline()).await?;
+        let mut slot = self.dispatcher.slot(group, deadline()).await?;
         let only_reads = pipeline.only_reads;
         let attempts = AtomicU32::new(0);
         let mut ticket = Ticket {
@@ -133,6 +133,7 @@ impl<P: Peers> Parker<P> {
             None if ticket.is_in_doubt => ticket.cancel().await,
             None => return Ok(ParkOutcome::Nothing),
         };
+        slot.finish(&result);
         if let Err(Error::NoSession) = result {
             group.session.ended(&slot);
         }

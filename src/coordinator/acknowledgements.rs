@@ -1,0 +1,47 @@
+//! Tells each group which results this coordinator no longer needs, so that the group frees them;
+//! see `docs/decisions/writes.md`.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use sagedb_base::limits::REQUEST_TIMEOUT_DEFAULT;
+use sagedb_protocol::command::Action;
+use sagedb_protocol::versions::DELIVERY_LEVEL;
+use sagedb_types::deadline::Deadline;
+use sagedb_types::kv::write_id::SessionWriteId;
+use tokio::time::sleep;
+
+use crate::coordinator::dispatch::Dispatcher;
+use crate::coordinator::group_view::GroupView;
+use crate::coordinator::peers::Peers;
+use crate::retry::RequestKind;
+
+/// The acknowledgements of this interval share a command in the log.
+const INTERVAL: Duration = Duration::from_millis(100);
+
+/// Never returns.
+pub(super) async fn run<P: Peers>(dispatcher: Arc<Dispatcher<P>>) {
+    loop {
+        sleep(INTERVAL).await;
+        let Ok(ring) = dispatcher.ring.active() else { continue };
+        for group in ring.groups.iter().filter(|group| group.level() >= DELIVERY_LEVEL) {
+            let writes = group.session.take_unacknowledged();
+            if !writes.is_empty() {
+                // In a task, because a group that is down must not delay the others.
+                tokio::spawn(acknowledge(Arc::clone(&dispatcher), Arc::clone(group), writes));
+            }
+        }
+    }
+}
+
+async fn acknowledge<P: Peers>(
+    dispatcher: Arc<Dispatcher<P>>,
+    group: Arc<GroupView>,
+    writes: Vec<SessionWriteId>,
+) {
+    let action = || Action::Acknowledge(writes.clone());
+    let deadline = Deadline::after(REQUEST_TIMEOUT_DEFAULT);
+    if dispatcher.propose(&group, RequestKind::IdempotentWrite, &action, deadline).await.is_err() {
+        group.session.restore_unacknowledged(&writes);
+    }
+}
