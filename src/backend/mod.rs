@@ -167,6 +167,8 @@ pub struct Parking<'a> {
     pub stop: Pin<&'a mut (dyn Future<Output = ()> + Send)>,
     /// Called once the leader has parked it.
     pub on_parked: &'a (dyn Fn() + Sync),
+    /// The memory for its reply.
+    pub output: &'a OutputBuffers,
 }
 
 /// How a parked command has ended.

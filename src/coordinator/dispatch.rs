@@ -27,6 +27,7 @@ use parking_lot::Mutex;
 use sagedb_base::limits::{ANSWER_TIMEOUT, IN_DOUBT_OUTAGE_MAX, ROUTE_PAUSE_MAX};
 use sagedb_base::logs;
 use sagedb_base::planted::{self, Bug};
+use sagedb_protocol::blocking::BlockingRequest;
 use sagedb_protocol::command::{Action, ClientWrite, Outcome};
 use sagedb_protocol::kv::{WriteRequest, Written};
 use sagedb_protocol::peer::{Identity, Request, Response};
@@ -224,8 +225,8 @@ impl<P: Peers> Dispatcher<P> {
             id: logs::current_request(),
             is_first,
         });
-        let is_proposal = matches!(request, Request::Propose { .. });
-        let target = if is_proposal { group.proposal_target(member) } else { group.target(member) };
+        let target =
+            if is_urgent(&request) { group.proposal_target(member) } else { group.target(member) };
         let reply = pin!(self.peers.call(&target, &request, deadline));
         let reply = match call.kind() {
             // Not sent again to another leader.
@@ -353,6 +354,16 @@ impl<P: Peers> Dispatcher<P> {
                 Err(error) => return Err(error),
             }
         }
+    }
+}
+
+/// Whether a request must not wait behind the requests and replies of clients: a proposal, or the
+/// sign of life for parked commands.
+fn is_urgent(request: &Request) -> bool {
+    match request {
+        Request::Propose { .. } => true,
+        Request::Blocking { request: BlockingRequest::Poll(poll), .. } => !poll.collects,
+        _ => false,
     }
 }
 

@@ -78,7 +78,7 @@ use crate::store::apply::work::{self, INLINE_WORK_MAX};
 use crate::store::history::SharedHistory;
 use crate::store::state::State;
 
-pub(crate) use self::writes::blocked::Woken;
+pub(crate) use self::writes::blocked::{Pollers, Woken};
 
 /// Work for the executor.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -94,9 +94,9 @@ pub(crate) enum Job {
     /// A blocking command, which waits in the executor if it finds nothing.
     Park(Park),
     Cancel(Cancel),
-    /// A sign of life of the node with such commands.
-    Heard(PollerId),
-    /// Its connection has ended.
+    /// Goes on with the parked commands whose nodes were not ready.
+    Resume,
+    /// Drops the parked commands of a node whose mailbox is closed.
     Gone(PollerId),
     /// Goes on with the parked commands that the last job has woken.
     Serve,
@@ -116,7 +116,7 @@ impl Job {
             Self::Step(step) => step.ts.is_some(),
             Self::CrossShard(_)
             | Self::Cancel(_)
-            | Self::Heard(_)
+            | Self::Resume
             | Self::Gone(_)
             | Self::Serve
             | Self::Evict(_)
@@ -130,7 +130,7 @@ impl Job {
             Self::Write(write, _) => write.clients(),
             Self::FirstAttempt(pipeline, _) => pipeline.connections.into(),
             Self::Action(Action::EndTxnAfter(TxnStep::Forget { .. }, _))
-            | Self::Heard(_)
+            | Self::Resume
             | Self::Gone(_)
             | Self::Serve
             | Self::Evict(_) => 0,
@@ -149,7 +149,7 @@ impl Job {
             Self::Step(step) => step.subtxn.is_none(),
             Self::CrossShard(_)
             | Self::Cancel(_)
-            | Self::Heard(_)
+            | Self::Resume
             | Self::Gone(_)
             | Self::Serve
             | Self::Evict(_)
@@ -326,9 +326,8 @@ impl Executor {
             Job::CrossShard(message) => self.end_subtxn(message, inputs),
             Job::Park(park) => self.park(park, inputs),
             Job::Cancel(cancel) => self.cancel(*cancel, inputs),
-            Job::Heard(poller) => {
-                self.blocked.hear(*poller, self.now_ms());
-                self.blocked.release_silent(self.now_ms());
+            Job::Resume => {
+                self.blocked.resume();
                 Executed::Parked
             }
             Job::Gone(gone) => {
@@ -342,6 +341,7 @@ impl Executor {
                 let index = self.batches.reserve(&[], size_of_val(&writes[..]));
                 let command = self.command(action.clone(), inputs.wall_ms);
                 self.batches.push_commit(command, std::iter::empty());
+                self.blocked.resume();
                 Executed::Logged(index, Outcome::Done)
             }
             Job::Action(action) if self.is_slow(inputs, work::of_action(self.state(), action)) => {

@@ -50,6 +50,8 @@ knobs! {
     READ_REPLY_BYTES = MIB, tiny: 32;
     /// The most memory of all parked commands of a group, in bytes.
     PARKED_BYTES_MAX = 64 * MIB, tiny: KIB;
+    /// The parked commands of a node wait while it has this many bytes of results to collect.
+    MAILBOX_BYTES_MAX = 64 * MIB, tiny: 32;
     /// A poll takes no further results of parked commands once it has this many bytes.
     POLL_BYTES = MIB, tiny: 32;
 

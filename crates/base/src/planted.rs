@@ -194,6 +194,12 @@ bugs! {
     /// A cancelled command keeps its write id. A delayed attempt pops an element after its client
     /// has got nil, and the element is lost.
     ForgetCancel = "forget-cancel",
+    /// A blocking pop that finds an element at once has its reply only in the call, which its
+    /// timeout drops. Breaks: a committed reply reaches its client. Visible with short timeouts.
+    DropPark = "drop-park",
+    /// A replica that no longer leads hands out no results. Breaks: a committed reply reaches its
+    /// client. Visible when leaders hand over while blocked clients get long replies.
+    WithholdResults = "withhold-results",
     /// A node confirms a pop before it has sent the reply. If it dies then, the element is lost
     /// although `redeliver-keys` has its list.
     ConfirmEarly = "confirm-early",

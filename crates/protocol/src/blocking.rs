@@ -69,7 +69,7 @@ pub struct Park {
 /// The reply to [`Park`].
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum Parked {
-    /// The command waits, and its result will be in this mailbox.
+    /// The result of the command will be in this mailbox.
     Waiting(MailboxId),
     /// The command has ended. Its reply is nil if the leader can park no more commands.
     Done(Written),

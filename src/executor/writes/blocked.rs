@@ -8,12 +8,15 @@
 //! 1. Parking is not logged, and doesn't consume the write id. Each attempt looks the id up again.
 //! 2. A command that is cancelled consumes its id, unless its only attempt is parked here.
 //!    Otherwise a delayed attempt could pop an element after its client has got nil.
-//! 3. A node can die unnoticed, and its commands would each take an element. So those of a silent
-//!    node go last, and take nothing after [`SILENT_MS`]. They run again when it is heard.
+//! 3. A command takes nothing unless its node is [ready](Pollers::is_ready) for the result: the
+//!    node may have died unnoticed, or may have many results to collect. Meanwhile the command
+//!    keeps its place.
+//! 4. A new result always goes to the node's mailbox, also if the command never had to wait. So
+//!    its memory is counted, and a timeout that drops the call to park loses nothing.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
-use std::mem;
 use std::sync::Arc;
+use std::{fmt, mem};
 
 use keyspace::Effect;
 use keyspace::collections::{Collection, Kind, Mutation};
@@ -26,7 +29,6 @@ use sagedb_protocol::blocking::{Cancel, Park, PollerId};
 use sagedb_protocol::command::{ClientWrite, Outcome};
 use sagedb_protocol::output::{Applied, Output};
 use sagedb_protocol::redis::{Awaited, Invocation};
-use sagedb_types::clock::TimestampMs;
 use sagedb_types::error::Error;
 use sagedb_types::ids::SessionId;
 use sagedb_types::key::Key;
@@ -35,12 +37,18 @@ use sagedb_types::kv::write_id::{SessionWriteId, WriteId};
 use crate::executor::writes::{Ids, Logging};
 use crate::executor::{Executed, Executor, Inputs, TimeLimit};
 
-/// After this much silence of their node, commands go last, take nothing, and are dropped.
-const LATE_MS: u64 = 1000;
-const SILENT_MS: u64 = 3000;
-const GONE_MS: u64 = 60_000;
 /// The memory charged for a command and for each of its keys, besides their bytes.
 const OVERHEAD_BYTES: usize = 512;
+
+/// The nodes that collect the results of parked commands. Their state changes outside of the
+/// executor, so that a long job delays no sign of life.
+pub(crate) trait Pollers: fmt::Debug + Send + Sync {
+    /// Whether a node was heard recently, and there is memory for another result for it.
+    fn is_ready(&self, poller: PollerId) -> bool;
+
+    /// Counts a result of this many bytes until the node has received it.
+    fn reserve(&self, poller: PollerId, bytes: u64);
+}
 
 /// The parked commands of a group.
 #[derive(Clone, Debug, Default)]
@@ -50,12 +58,14 @@ pub(in crate::executor) struct Blocked {
     by_slot: BTreeMap<(SessionId, u32), Arrival>,
     /// For each key, the commands that compete for the same thing.
     queues: BTreeMap<Key, BTreeMap<Awaited, BTreeSet<Arrival>>>,
-    /// When each poller was last heard.
-    heard: BTreeMap<PollerId, TimestampMs>,
+    /// Without them, each node is ready.
+    pollers: Option<Arc<dyn Pollers>>,
     /// Keys whose commands may find something now.
     ready: VecDeque<Key>,
     /// The same for commands that have met a lock.
     deferred: BTreeSet<Key>,
+    /// The same for commands whose nodes were not ready.
+    postponed: BTreeSet<Key>,
     /// Whether `ready` must be served before the next job.
     pub(in crate::executor) is_interrupted: bool,
     woken: Vec<Woken>,
@@ -80,6 +90,17 @@ pub(crate) struct Woken {
     pub(crate) id: SessionWriteId,
     pub(crate) poller: PollerId,
     pub(crate) executed: Executed,
+    /// What is [reserved](Pollers::reserve) for its result.
+    pub(crate) bytes: u64,
+}
+
+/// The commands that one pass over a queue leaves out.
+#[derive(Default)]
+struct Skipped {
+    /// Those that have met a lock.
+    commands: BTreeSet<Arrival>,
+    /// All those of the nodes that are not ready.
+    pollers: BTreeSet<PollerId>,
 }
 
 impl Blocked {
@@ -117,28 +138,19 @@ impl Blocked {
 
     /// Drops the commands that `is_dropped` selects. Their nodes park them again.
     pub(in crate::executor) fn release(&mut self, is_dropped: impl Fn(PollerId) -> bool) {
-        self.heard.retain(|poller, _| !is_dropped(*poller));
         let dropped = self.commands.iter().filter(|(_, command)| is_dropped(command.park.poller));
         for arrival in dropped.map(|(arrival, _)| *arrival).collect::<Vec<_>>() {
             self.wake(arrival, unparked());
         }
     }
 
-    /// Records a sign of life.
-    pub(in crate::executor) fn hear(&mut self, poller: PollerId, now: TimestampMs) {
-        let silence = |heard: TimestampMs| now.saturating_sub(heard);
-        if self.heard.insert(poller, now).is_some_and(|heard| silence(heard) >= SILENT_MS) {
-            self.mark_all();
-        }
+    /// Records that nodes may be ready again.
+    pub(in crate::executor) fn resume(&mut self) {
+        self.ready.extend(mem::take(&mut self.postponed));
     }
 
-    /// Drops the commands of nodes that have been silent for long.
-    pub(in crate::executor) fn release_silent(&mut self, now: TimestampMs) {
-        let gone = self.heard.iter().filter(|(_, heard)| now.saturating_sub(**heard) >= GONE_MS);
-        let gone: BTreeSet<PollerId> = gone.map(|(poller, _)| *poller).collect();
-        if !gone.is_empty() {
-            self.release(|poller| gone.contains(&poller));
-        }
+    fn is_ready(&self, poller: PollerId) -> bool {
+        self.pollers.as_ref().is_none_or(|pollers| pollers.is_ready(poller))
     }
 
     /// The command that is parked in the slot of an id.
@@ -178,29 +190,44 @@ impl Blocked {
     }
 
     fn wake(&mut self, arrival: Arrival, executed: Executed) {
-        let Park { id, poller, .. } = self.remove(arrival);
-        self.woken.push(Woken { id, poller, executed });
+        let park = self.remove(arrival);
+        self.post(&park, executed);
     }
 
-    /// The next command of a queue, apart from those in `skipped` (rule 3).
-    fn next(
-        &self,
-        (key, awaited): (&Key, &Awaited),
-        skipped: &BTreeSet<Arrival>,
-        now: TimestampMs,
-    ) -> Option<Arrival> {
+    /// Sends the result of a command on its way to the mailbox.
+    fn post(&mut self, park: &Park, executed: Executed) {
+        let bytes = match &executed {
+            Executed::Logged(_, Outcome::Applied(applied))
+            | Executed::Unlogged(_, Outcome::Applied(applied)) => applied.bytes(),
+            _ => 0,
+        };
+        if let Some(pollers) = &self.pollers {
+            pollers.reserve(park.poller, bytes);
+        }
+        self.woken.push(Woken { id: park.id, poller: park.poller, executed, bytes });
+    }
+
+    /// The next command of a queue whose node is ready (rule 3).
+    fn next(&self, key: &Key, awaited: &Awaited, skipped: &mut Skipped) -> Option<Arrival> {
         let queue = self.queues.get(key)?.get(awaited)?;
-        [LATE_MS, SILENT_MS].into_iter().find_map(|silence_max| {
-            let is_heard = |arrival: &Arrival| {
-                let heard = self.heard.get(&self.commands[arrival].park.poller);
-                heard.is_some_and(|heard| now.saturating_sub(*heard) < silence_max)
-            };
-            queue.difference(skipped).copied().find(is_heard)
-        })
+        for arrival in queue.difference(&skipped.commands) {
+            let poller = self.commands[arrival].park.poller;
+            if !skipped.pollers.contains(&poller) && self.is_ready(poller) {
+                return Some(*arrival);
+            }
+            skipped.pollers.insert(poller);
+        }
+        None
     }
 }
 
 impl Executor {
+    /// Serves parked commands only while their nodes are ready.
+    pub(crate) fn with_pollers(mut self, pollers: Arc<dyn Pollers>) -> Self {
+        self.blocked.pollers = Some(pollers);
+        self
+    }
+
     /// Executes a blocking command, and parks it if it finds nothing.
     pub(in crate::executor) fn park(&mut self, park: &Park, inputs: &Inputs) -> Executed {
         let Some((keys, awaited)) =
@@ -208,7 +235,7 @@ impl Executor {
         else {
             return Executed::Refused(Error::BadRequest("the command can't be parked".into()));
         };
-        self.blocked.hear(park.poller, self.now_ms());
+
         // A retry keeps its rank. An older command of the slot has no client any more.
         let mut arrival = None;
         if let Some((earlier, id)) = self.blocked.in_slot(park.id) {
@@ -222,11 +249,25 @@ impl Executor {
             self.blocked.wake(earlier, unparked());
             arrival = Some(earlier).filter(|_| id == park.id);
         }
-        match self.attempt(park, inputs) {
-            Executed::Parked => {}
-            Executed::Blocked(_) => self.blocked.deferred.extend(keys.iter().cloned()),
-            executed => return executed,
+        if let Some(recalled) = self.recall(&Ids::new(Some(park.id), None)) {
+            return recalled;
         }
+
+        if self.blocked.is_ready(park.poller) {
+            match self.attempt(park, inputs) {
+                Executed::Parked => {}
+                Executed::Blocked(_) => self.blocked.deferred.extend(keys.iter().cloned()),
+                refused @ Executed::Refused(_) => return refused,
+                executed if planted::bug(Bug::DropPark) => return executed,
+                executed => {
+                    self.blocked.post(park, executed);
+                    return Executed::Parked;
+                }
+            }
+        } else {
+            self.blocked.postponed.extend(keys.iter().cloned());
+        }
+
         let key_bytes = keys.iter().map(|key| key.as_bytes().len() + OVERHEAD_BYTES);
         let bytes = park.pipeline.units[0].bytes() + OVERHEAD_BYTES + key_bytes.sum::<usize>();
         if self.blocked.bytes + bytes > knobs::PARKED_BYTES_MAX.get() {
@@ -294,10 +335,10 @@ impl Executor {
 
     /// Runs the commands of a queue until one finds nothing.
     fn serve_queue(&mut self, key: &Key, awaited: &Awaited, inputs: &Inputs) {
-        let mut skipped = BTreeSet::new();
+        let mut skipped = Skipped::default();
         while !self.must_rebase()
             && self.may_serve(key, awaited)
-            && let Some(arrival) = self.blocked.next((key, awaited), &skipped, self.now_ms())
+            && let Some(arrival) = self.blocked.next(key, awaited, &mut skipped)
         {
             let park = self.blocked.commands[&arrival].park.clone();
             match self.attempt(&park, inputs) {
@@ -308,10 +349,17 @@ impl Executor {
                     if locked.contains(key) {
                         return;
                     }
-                    skipped.insert(arrival);
+                    skipped.commands.insert(arrival);
+                }
+                Executed::Refused(_) if self.is_session_full(park.id) => {
+                    skipped.pollers.insert(park.poller);
                 }
                 executed => self.blocked.wake(arrival, executed),
             }
+        }
+
+        if !skipped.pollers.is_empty() {
+            self.blocked.postponed.insert(key.clone());
         }
     }
 

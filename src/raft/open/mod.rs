@@ -141,7 +141,7 @@ impl Replica {
             siblings,
             health,
             proposals,
-            mailboxes: Mailboxes::default(),
+            mailboxes: Arc::new(Mailboxes::within(options.max_memory)),
             reads,
             permits: Semaphore::new(REQUESTS_IN_FLIGHT_MAX),
             workload: Workload::default(),
@@ -199,6 +199,7 @@ impl Replica {
         self.spawn(eviction::run(self.clone()));
         self.spawn(expiry::run(self.clone()));
         self.spawn(self.clone().report_settings());
+        self.spawn(self.clone().monitor_mailboxes());
         self.spawn(redelivery::run(self.clone()));
         self.spawn(shedding::run(self.clone()));
         self.spawn(formation::found(self.clone()));

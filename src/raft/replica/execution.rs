@@ -52,7 +52,7 @@ use crate::raft::replica::proposals::{
 };
 use crate::raft::shared::batch_window::BatchWindow;
 use crate::raft::shared::cpu_pressure;
-use crate::raft::shared::mailboxes::Letter;
+use crate::raft::shared::mailboxes::{Letter, Mailboxes};
 use crate::store::apply::ApplyVerdict;
 use crate::store::blocking::blocking;
 
@@ -119,7 +119,8 @@ enum Phase {
 pub(crate) async fn run(replica: Replica, queues: JobQueues<mpsc::Receiver<QueuedJob>>) {
     let mut task = ExecutionTask {
         phase: Phase::Idle,
-        executor: Executor::new(host::random(), Some(replica.changes.history())),
+        executor: Executor::new(host::random(), Some(replica.changes.history()))
+            .with_pollers(Arc::<Mailboxes>::clone(&replica.mailboxes)),
         window: BatchWindow::new(Arc::clone(&replica.counters.proposals)),
         chain: new_chain(),
         waiters: VecDeque::new(),
@@ -401,22 +402,17 @@ impl ExecutionTask {
 
     /// Sends the results of parked commands to their mailboxes, once they may be known.
     fn answer_woken(&mut self) {
-        for Woken { id, poller, executed } in self.executor.take_woken() {
+        for Woken { id, poller, executed, bytes } in self.executor.take_woken() {
             let (sender, answer) = oneshot::channel();
             self.answer(executed, 1, sender);
             let replica = self.replica.clone();
             self.replica.spawn(async move {
-                let (result, bytes) = match answer.await {
+                let result = match answer.await {
                     Ok(Ok(JobAnswer::Applied(index, outcome, _))) if !replica.is_quarantined() => {
-                        let bytes = if let Outcome::Applied(applied) = &outcome {
-                            applied.bytes()
-                        } else {
-                            0
-                        };
                         let deadline = Deadline::after(REQUEST_TIMEOUT_MAX);
-                        (replica.written(index, outcome, deadline).await, bytes)
+                        replica.written(index, outcome, deadline).await
                     }
-                    _ => (Err(Error::outcome_unknown("the command is no longer parked")), 0),
+                    _ => Err(Error::outcome_unknown("the command is no longer parked")),
                 };
                 replica.mailboxes.post(poller, Letter { id, result, bytes });
             });

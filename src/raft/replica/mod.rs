@@ -72,7 +72,7 @@ pub(crate) struct ReplicaInner {
     /// The queue of jobs for the executor.
     pub(crate) proposals: JobQueues<mpsc::Sender<QueuedJob>>,
     /// The results of the commands that were parked there.
-    pub(crate) mailboxes: Mailboxes,
+    pub(crate) mailboxes: Arc<Mailboxes>,
     /// Reads that wait for the next `ReadIndex` round.
     pub(crate) reads: mpsc::Sender<ReadWaiter>,
     /// Bounds the number of client requests.

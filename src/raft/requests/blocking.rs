@@ -4,13 +4,14 @@
 use std::pin::pin;
 use std::time::Duration;
 
-use sagedb_base::limits::REQUEST_TIMEOUT_DEFAULT;
+use sagedb_base::limits::{REQUEST_TIMEOUT_DEFAULT, REQUEST_TIMEOUT_MAX};
+use sagedb_base::planted::{self, Bug};
 use sagedb_protocol::blocking::{
     BlockingReply, BlockingRequest, Park, Parked, Poll, Polled, PollerId,
 };
 use sagedb_types::deadline::Deadline;
 use sagedb_types::error::Error;
-use tokio::time::timeout;
+use tokio::time::{sleep, timeout};
 
 use crate::executor::Job;
 use crate::raft::replica::Replica;
@@ -18,6 +19,10 @@ use crate::raft::replica::proposals::JobAnswer;
 
 /// How long a poll waits. A coordinator takes a leader for slow soon afterwards.
 const POLL_TIME: Duration = Duration::from_millis(400);
+/// A leader drops the commands and the results of a node that has been silent for this long.
+const GONE_AFTER: Duration = Duration::from_secs(60);
+/// The same for a replica that doesn't lead. Its pollers have turned to the leader.
+const MOVED_AFTER: Duration = Duration::from_secs(3);
 
 /// Unparks the commands of a poller if it is dropped: a call ends early with its connection.
 struct PollGuard<'a> {
@@ -27,17 +32,42 @@ struct PollGuard<'a> {
 
 impl Drop for PollGuard<'_> {
     fn drop(&mut self) {
-        let Some(poller) = self.poller else { return };
-        self.replica.mailboxes.close(poller);
-        let replica = self.replica.clone();
-        self.replica.spawn(async move {
-            let deadline = Deadline::after(REQUEST_TIMEOUT_DEFAULT);
-            replica.ask_executor(Job::Gone(poller), None, deadline).await.ok();
-        });
+        if let Some(poller) = self.poller {
+            self.replica.close_mailbox(poller);
+        }
     }
 }
 
 impl Replica {
+    /// Resumes the parked commands of nodes that are ready again, and drops those of nodes that are
+    /// gone. Never returns.
+    pub(crate) async fn monitor_mailboxes(self) {
+        loop {
+            // Also without a signal: a command may wait for a lock that ends only by its timeout.
+            timeout(POLL_TIME, self.mailboxes.resumed.notified()).await.ok();
+            if self.mailboxes.are_polled() {
+                let deadline = Deadline::after(REQUEST_TIMEOUT_DEFAULT);
+                self.ask_executor(Job::Resume, None, deadline).await.ok();
+            }
+
+            let silence_max = if self.group.leads() { GONE_AFTER } else { MOVED_AFTER };
+            for poller in self.mailboxes.silent_for(silence_max) {
+                self.close_mailbox(poller);
+            }
+        }
+    }
+
+    /// Drops the results and the parked commands of a poller. If its node lives, the node parks the
+    /// commands again, and gets their results by their write ids.
+    fn close_mailbox(&self, poller: PollerId) {
+        self.mailboxes.close(poller);
+        let replica = self.clone();
+        self.spawn(async move {
+            let deadline = Deadline::after(REQUEST_TIMEOUT_MAX);
+            replica.ask_executor(Job::Gone(poller), None, deadline).await.ok();
+        });
+    }
+
     pub(super) async fn serve_blocking(
         &self,
         request: &BlockingRequest,
@@ -55,7 +85,7 @@ impl Replica {
             }
             BlockingRequest::Poll(poll) => {
                 let mut guard = PollGuard { replica: self, poller: Some(poll.poller) };
-                let polled = self.poll(poll, deadline).await;
+                let polled = self.poll(poll).await;
                 guard.poller = None;
                 polled.map(BlockingReply::Polled)
             }
@@ -75,7 +105,7 @@ impl Replica {
         let _permit = self.permit()?;
         self.admit()?;
         self.check_leads()?;
-        let (mailbox, _) = self.mailboxes.open(park.poller);
+        let (mailbox, _) = self.mailboxes.hear(park.poller);
         match self.ask_executor(Job::Park(park.clone()), None, deadline).await? {
             JobAnswer::Parked => Ok(Parked::Waiting(mailbox)),
             JobAnswer::Applied(index, outcome, _) => {
@@ -87,25 +117,31 @@ impl Replica {
         }
     }
 
-    async fn poll(&self, poll: &Poll, deadline: Deadline) -> Result<Polled, Error> {
-        // At a deposed leader, the job releases all parked commands.
-        if !poll.collects || !self.group.leads() {
-            self.ask_executor(Job::Heard(poll.poller), None, deadline).await?;
-        }
-        self.check_leads()?;
-        let (_, has_results) = self.mailboxes.open(poll.poller);
-        let collect = || {
-            self.mailboxes.collect(poll).ok_or_else(|| Error::unavailable("the poller has left"))
-        };
+    async fn poll(&self, poll: &Poll) -> Result<Polled, Error> {
+        let (_, has_results) = self.mailboxes.hear(poll.poller);
         let mut posted = pin!(has_results.notified());
         posted.as_mut().enable();
-        let polled = collect()?;
+        let polled = self.collect(poll)?;
         if !polled.results.is_empty() {
             return Ok(polled);
         }
-        let wanted =
-            async { if poll.collects { posted.await } else { std::future::pending().await } };
-        timeout(POLL_TIME, wanted).await.ok();
-        collect()
+
+        tokio::select! {
+            biased;
+            () = posted, if poll.collects => {}
+            () = self.group.leadership_changed() => {}
+            () = sleep(POLL_TIME) => {}
+        }
+        self.collect(poll)
+    }
+
+    /// The next results of a poller. They are committed, so handing them out needs no leadership.
+    fn collect(&self, poll: &Poll) -> Result<Polled, Error> {
+        let polled = self.mailboxes.collect(poll);
+        let polled = polled.ok_or_else(|| Error::unavailable("the poller has left"))?;
+        if polled.results.is_empty() || planted::bug(Bug::WithholdResults) {
+            self.check_leads()?;
+        }
+        Ok(polled)
     }
 }

@@ -1,7 +1,6 @@
 //! Blocked clients wait at the leader: the push itself serves them, in their order of arrival.
 
 use redis::cmd;
-use rustix::process::Signal;
 
 use super::dev;
 use crate::common::resp::connect;
@@ -127,17 +126,8 @@ async fn timeouts_are_not_logged_and_no_element_goes_to_a_client_that_is_gone() 
     until_blocked(&coordinator.url, 0).await;
     assert_eq!(["RPUSH jobs 1", "LPOP jobs"].map(|line| client.call(line)), [":1", "1"]);
 
-    // A node that hangs keeps its connections. Its clients go last, and then take nothing.
     let mut silent = world.start_coordinator([&group]).await;
     let mut stalled = connect(&silent.url);
-    stalled.send("BLPOP jobs 0");
-    until_blocked(&silent.url, 1).await;
-    silent.process.as_mut().expect("it runs").signal(Signal::STOP);
-    assert_eq!(client.call("BLPOP time 3.5"), "nil");
-    assert_eq!(["RPUSH jobs 2", "LLEN jobs"].map(|line| client.call(line)), [":1", ":1"]);
-    silent.process.as_mut().expect("it runs").signal(Signal::CONT);
-    assert_eq!(stalled.next(), "[jobs 2]");
-
     stalled.send("BLPOP jobs 0");
     until_blocked(&silent.url, 1).await;
     silent.kill();

@@ -1,8 +1,8 @@
 //! Parks blocking commands at their leaders, and collects their results; see
 //! [`protocol::blocking`](sagedb_protocol::blocking).
 //!
-//! While a group has parked commands of this coordinator, a [`Poller`] keeps two calls in flight to
-//! it, however many commands there are.
+//! While a group has parked commands of this coordinator, a [`Poller`] collects their results with
+//! one call at a time, and sends signs of life, however many commands there are.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -23,10 +23,11 @@ use sagedb_types::host;
 use sagedb_types::ids::GroupId;
 use sagedb_types::kv::write_id::SessionWriteId;
 use tokio::sync::mpsc;
+use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 
 use super::reply_lost;
-use crate::backend::{ParkOutcome, Parking};
+use crate::backend::{OutputBuffers, ParkOutcome, Parking, Reservation};
 use crate::coordinator::dispatch::Dispatcher;
 use crate::coordinator::group_view::GroupView;
 use crate::coordinator::peers::Peers;
@@ -36,6 +37,8 @@ use crate::retry::call::Counted;
 const PARKED_MAX: usize = SESSION_SLOTS_MAX as usize / 2;
 /// How often a session with parked commands logs something, so that the group keeps it.
 const SESSION_RENEWAL: Duration = Duration::from_secs(SESSION_IDLE_MAX.as_secs() / 4);
+/// The interval of the signs of life. A leader serves the commands for a second after the last one.
+const HEARTBEAT_INTERVAL: Duration = Duration::from_millis(200);
 
 /// The parked commands of a coordinator.
 #[derive(Debug)]
@@ -57,9 +60,17 @@ struct Poller {
 #[derive(Debug)]
 struct Waiter {
     /// Gets the result. Closed to make the command park again.
-    result: mpsc::Sender<Result<Written, Error>>,
+    result: mpsc::Sender<Collected>,
     /// Where the leader has promised the result.
     mailbox: Option<MailboxId>,
+}
+
+/// A result on its way from the poller to its connection.
+#[derive(Debug)]
+struct Collected {
+    result: Result<Written, Error>,
+    /// For all results of the same poll.
+    _memory: Arc<Reservation>,
 }
 
 /// A command from its first attempt to its outcome.
@@ -69,7 +80,7 @@ struct Ticket<'a, P> {
     id: SessionWriteId,
     attempts: AtomicU32,
     /// Where the poller puts its result.
-    results: Option<mpsc::Receiver<Result<Written, Error>>>,
+    results: Option<mpsc::Receiver<Collected>>,
     /// Whether an attempt may be parked, or have taken effect.
     is_in_doubt: bool,
 }
@@ -102,7 +113,7 @@ impl<P: Peers> Parker<P> {
         self: &Arc<Self>,
         group: &Arc<GroupView>,
         pipeline: Pipeline,
-        Parking { stop, on_parked }: Parking<'_>,
+        Parking { stop, on_parked, output }: Parking<'_>,
     ) -> Result<ParkOutcome, Error> {
         if self
             .pollers
@@ -126,7 +137,7 @@ impl<P: Peers> Parker<P> {
         let (result, was_stopped) = tokio::select! {
             biased;
             () = stop => (None, true),
-            result = ticket.wait(Arc::new(pipeline), on_parked) => (Some(result), false),
+            result = ticket.wait(Arc::new(pipeline), on_parked, output) => (Some(result), false),
         };
         let result = match result {
             Some(result) => result,
@@ -169,12 +180,13 @@ impl<P: Peers> Parker<P> {
         self: &Arc<Self>,
         group: &Arc<GroupView>,
         id: SessionWriteId,
-    ) -> (PollerId, mpsc::Receiver<Result<Written, Error>>) {
+        output: &OutputBuffers,
+    ) -> (PollerId, mpsc::Receiver<Collected>) {
         let (result, receiver) = mpsc::channel(1);
         let mut pollers = self.pollers.lock();
         let poller = pollers.entry(group.id).or_insert_with(|| {
             let id = PollerId(host::random());
-            tokio::spawn(Arc::clone(self).run_poller(Arc::clone(group), id));
+            tokio::spawn(Arc::clone(self).run_poller(Arc::clone(group), id, output.clone()));
             Poller { id, waiters: BTreeMap::new() }
         });
         poller.waiters.insert(id, Waiter { result, mailbox: None });
@@ -190,50 +202,72 @@ impl<P: Peers> Parker<P> {
         self.pollers.lock().get_mut(&group).filter(|poller| poller.id == id).map(change)
     }
 
-    async fn run_poller(self: Arc<Self>, group: Arc<GroupView>, poller: PollerId) {
-        let name = (group.id, poller);
-        let collecting = async {
-            let mut received = None;
-            loop {
-                let Some(reply) =
-                    self.poll(&group, Poll { poller, collects: true, received }).await
-                else {
-                    continue;
-                };
-                received = Some((reply.mailbox, reply.first + reply.results.len() as u64));
-                if self.with_poller(name, |poller| poller.distribute(reply)).is_none() {
-                    return;
-                }
-            }
-        };
-        let announcing = async {
-            loop {
-                self.poll(&group, Poll { poller, collects: false, received: None }).await;
-                // The commands of a group that has left the ring must find their keys again.
-                let has_left =
-                    self.dispatcher.ring.active().is_ok_and(|ring| ring.group(group.id).is_none());
-                let mut pollers = self.pollers.lock();
-                let Some(current) = pollers.get(&group.id).filter(|current| current.id == poller)
-                else {
-                    return;
-                };
-                if current.waiters.is_empty() || has_left {
-                    pollers.remove(&group.id);
-                    return;
-                }
-                drop(pollers);
-                self.renew_session(&group);
-            }
-        };
-        tokio::select! { biased; () = collecting => {}, () = announcing => {} }
+    async fn run_poller(
+        self: Arc<Self>,
+        group: Arc<GroupView>,
+        poller: PollerId,
+        output: OutputBuffers,
+    ) {
+        tokio::select! {
+            biased;
+            () = self.collect(&group, poller, &output) => {}
+            () = self.send_heartbeats(&group, poller) => {}
+        }
     }
 
-    async fn poll(&self, group: &GroupView, poll: Poll) -> Option<Polled> {
-        let polled = self.dispatcher.send(group, &poll, deadline()).await;
-        if polled.is_err() {
-            sleep(ROUTE_PAUSE_MAX).await;
+    /// Collects results until no command waits any more.
+    async fn collect(&self, group: &GroupView, poller: PollerId, output: &OutputBuffers) {
+        let mut received = None;
+        loop {
+            let poll = Poll { poller, collects: true, received };
+            let mut is_drained = true;
+            if let Ok(polled) = self.dispatcher.send(group, &poll, deadline()).await {
+                received = Some((polled.mailbox, polled.first + polled.results.len() as u64));
+                is_drained = polled.results.is_empty();
+                // While this waits, the mailbox fills, and then the leader stops popping.
+                let memory = Arc::new(reserve(output, &polled).await);
+                self.with_poller((group.id, poller), |poller| poller.distribute(polled, &memory));
+            } else {
+                sleep(ROUTE_PAUSE_MAX).await;
+            }
+
+            // The commands of a group that has left the ring must find their keys again.
+            let has_left =
+                self.dispatcher.ring.active().is_ok_and(|ring| ring.group(group.id).is_none());
+            let mut pollers = self.pollers.lock();
+            let Some(current) = pollers.get(&group.id).filter(|current| current.id == poller)
+            else {
+                return;
+            };
+            if is_drained && (current.waiters.is_empty() || has_left) {
+                pollers.remove(&group.id);
+                return;
+            }
         }
-        polled.ok()
+    }
+
+    /// Sends signs of life while a poller is the current one. None waits for the reply to the last,
+    /// so that they arrive at the same interval over any distance.
+    async fn send_heartbeats(self: &Arc<Self>, group: &Arc<GroupView>, poller: PollerId) {
+        let mut in_flight = JoinSet::new();
+        while self.with_poller((group.id, poller), |_| ()).is_some() {
+            // Without a leader, the call that collects is looking for one.
+            if let Some(leader) = group.leader() {
+                let dispatcher = Arc::clone(&self.dispatcher);
+                let group = Arc::clone(group);
+                in_flight.spawn(async move {
+                    let poll = Poll { poller, collects: false, received: None };
+                    dispatcher
+                        .attempt(&group, &poll, &leader, REQUEST_TIMEOUT_DEFAULT, false)
+                        .await
+                        .ok();
+                });
+            }
+            self.renew_session(group);
+
+            sleep(HEARTBEAT_INTERVAL).await;
+            while in_flight.try_join_next().is_some() {}
+        }
     }
 
     /// Keeps the group from ending the session as idle: parking logs nothing, but needs its ids.
@@ -256,10 +290,10 @@ impl<P: Peers> Parker<P> {
 }
 
 impl Poller {
-    fn distribute(&mut self, Polled { mailbox, results, .. }: Polled) {
+    fn distribute(&mut self, Polled { mailbox, results, .. }: Polled, memory: &Arc<Reservation>) {
         for (id, result) in results {
             if let Some(waiter) = self.waiters.get(&id) {
-                waiter.result.try_send(result).ok();
+                waiter.result.try_send(Collected { result, _memory: Arc::clone(memory) }).ok();
             }
         }
         self.waiters.retain(|_, waiter| waiter.mailbox.is_none_or(|promised| promised == mailbox));
@@ -272,10 +306,11 @@ impl<P: Peers> Ticket<'_, P> {
         &mut self,
         pipeline: Arc<Pipeline>,
         on_parked: &(dyn Fn() + Sync),
+        output: &OutputBuffers,
     ) -> Result<Written, Error> {
         let Self { parker, group, id, .. } = *self;
         loop {
-            let (poller, results) = parker.register(group, id);
+            let (poller, results) = parker.register(group, id, output);
             let results = self.results.insert(results);
             let park =
                 Counted(Park { pipeline: Arc::clone(&pipeline), id, poller }, &self.attempts);
@@ -302,7 +337,9 @@ impl<P: Peers> Ticket<'_, P> {
                 poller.waiters.entry(id).and_modify(|waiter| waiter.mailbox = Some(mailbox));
             });
             on_parked();
-            if let Some(result @ (Ok(_) | Err(Error::WrongShard(_)))) = results.recv().await {
+            if let Some(Collected { result, .. }) = results.recv().await
+                && matches!(result, Ok(_) | Err(Error::WrongShard(_)))
+            {
                 return result;
             }
         }
@@ -313,7 +350,8 @@ impl<P: Peers> Ticket<'_, P> {
     async fn whole_reply(&mut self, written: Written) -> Result<PipelineReply, Error> {
         let reply = written.typed()?.output;
         if let (PipelineReply::RepliesLost(_), Some(results)) = (&reply, &mut self.results)
-            && let Ok(Some(Ok(whole))) = timeout(REQUEST_TIMEOUT_DEFAULT, results.recv()).await
+            && let Ok(Some(Collected { result: Ok(whole), .. })) =
+                timeout(REQUEST_TIMEOUT_DEFAULT, results.recv()).await
         {
             return Ok(whole.typed()?.output);
         }
@@ -323,6 +361,17 @@ impl<P: Peers> Ticket<'_, P> {
     async fn cancel(&self) -> Result<Written, Error> {
         let cancel = Cancel { id: self.id, was_sent_once: self.attempts.load(Relaxed) == 1 };
         self.parker.dispatcher.send(self.group, &cancel, deadline()).await
+    }
+}
+
+/// Waits until the output buffers have memory for the results of a poll.
+async fn reserve(output: &OutputBuffers, polled: &Polled) -> Reservation {
+    let results = polled.results.iter().flat_map(|(_, result)| result);
+    let bytes: u64 = results.map(|written| written.output.bytes()).sum();
+    let bytes = usize::try_from(bytes).unwrap_or(usize::MAX);
+    match output.try_reserve(bytes) {
+        Some(reserved) => reserved,
+        None => output.reserve(bytes).await,
     }
 }
 

@@ -161,13 +161,14 @@ impl<K: RedisKv> Client<K> {
             let login = self.context.login.clone();
             let stop = pin!(async { interrupt = Some(interrupts.next(&self.server, login).await) });
             let on_parked = &|| self.server.show_blocked(self.about.id, unblock);
+            let parking = Parking { stop, on_parked, output: &self.server.options.unsent };
             let overdue = async {
                 cancel.cancelled().await;
                 sleep(CANCEL_TIMEOUT).await;
             };
             tokio::select! {
                 biased;
-                outcome = self.server.kv.park(self.sender(), call, Parking { stop, on_parked }) => outcome,
+                outcome = self.server.kv.park(self.sender(), call, parking) => outcome,
                 () = overdue => ParkOutcome::Unknown,
             }
         };
