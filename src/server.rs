@@ -1,8 +1,8 @@
 //! Starts, serves and stops the replicas and the coordinator of a process, for the command line.
 //!
 //! The port is bound before a data directory is opened, so a port in use changes nothing. A process
-//! stops in this order: it hands leadership over, asks clients to close their connections, finishes
-//! the requests in flight, and closes the logs.
+//! stops in this order: it hands leadership over, delivers the results that it has committed, asks
+//! clients to close their connections, finishes the requests in flight, and closes the logs.
 
 mod connections;
 mod hosted;
@@ -263,19 +263,27 @@ impl RunningServer {
         }
     }
 
-    /// Finishes the requests in flight, and stops. With `hand_over`, leaders hand over first.
-    pub(crate) async fn stop(self, hand_over: bool) {
-        let replicas: Vec<_> = self.replicas.into_iter().filter_map(Hosted::release).collect();
+    /// Delivers what the replicas have committed, and returns them. With `hand_over`, leaders hand
+    /// over first.
+    async fn retire(&mut self, hand_over: bool) -> Vec<Replica> {
+        let replicas: Vec<_> = self.replicas.drain(..).filter_map(Hosted::release).collect();
         join_all(replicas.iter().map(async |replica| {
             replica.health.retire();
             if replica.is_quarantined() {
                 // A quarantined leader would send its wrong state to others.
-                replica.shutdown().await;
-            } else if hand_over {
+                return replica.shutdown().await;
+            }
+            if hand_over {
                 replica.transfer_leadership().await;
             }
+            replica.deliver_results().await;
         }))
         .await;
+        replicas
+    }
+
+    /// Finishes the requests in flight, and stops the port and its retired replicas.
+    async fn stop(self, replicas: Vec<Replica>, hand_over: bool) {
         if hand_over {
             self.http.drain().await;
         }
@@ -304,6 +312,7 @@ fn read_seed(path: &Path) -> anyhow::Result<UserTable> {
 /// Why the replica at `url` is not complete.
 fn incomplete(url: &str, slot: &LocalReplica) -> Option<String> {
     let reason = match &*slot.lock() {
+        Ok(replica) if replica.health.is_retiring() => "the replica is stopping".into(),
         Ok(replica) => replica.incomplete()?,
         Err(reason) => reason.clone(),
     };
@@ -334,7 +343,11 @@ pub(crate) async fn run(
         (error, ..) = failures => Some(error),
         () = stop => None,
     };
-    join_all(servers.into_iter().map(|server| server.stop(hand_over))).await;
+
+    // No server stops before all have delivered their results, which needs a quorum.
+    let retired = join_all(servers.iter_mut().map(|server| server.retire(hand_over))).await;
+    let servers = servers.into_iter().zip(retired);
+    join_all(servers.map(|(server, replicas)| server.stop(replicas, hand_over))).await;
     failure.map_or(Ok(()), Err)
 }
 

@@ -41,6 +41,7 @@ use sagedb_types::kv::write_id::WriteId;
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 
 use crate::coordinator::group_view::GroupView;
+use crate::coordinator::long_results;
 use crate::coordinator::peers::Peers;
 use crate::coordinator::published_ring::PublishedRing;
 use crate::coordinator::ring_snapshot::RingSnapshot;
@@ -167,7 +168,11 @@ impl<P: Peers> Dispatcher<P> {
 
             // If the caller drops this future, the size of the result stays unknown.
             slot.must_acknowledge = true;
-            let result = self.send(group, &request, deadline).await;
+            let mut result = self.send(group, &request, deadline).await;
+            if long_results::missing(&result).is_some() {
+                let whole = long_results::recover(&self.peers, group, slot.write, result, deadline);
+                result = Box::pin(whole).await;
+            }
             slot.finish(&result);
 
             match result {
@@ -274,7 +279,7 @@ impl<P: Peers> Dispatcher<P> {
                     return Err(lost());
                 }
                 () = group.leader_other_than(leader) => {
-                    // After a handover, the reply is on its way. A retry can't recover a long one.
+                    // After a handover, the reply is on its way. A retry would transfer it twice.
                     return timeout(ANSWER_TIMEOUT, reply).await.map_err(|_| lost())?;
                 }
                 () = sleep(ANSWER_TIMEOUT) => {}

@@ -44,6 +44,8 @@ struct RoutingState {
     /// The URL of the last leader that was known. It stays while none is.
     last_leader: Option<Arc<str>>,
     members: Vec<MemberState>,
+    /// The member that was removed last.
+    removed: Option<Contact>,
     memory: MemoryReport,
     users_version: u64,
     settings: Settings,
@@ -107,6 +109,7 @@ impl GroupView {
                 leader: None,
                 last_leader: None,
                 members,
+                removed: None,
                 memory: MemoryReport::default(),
                 users_version: 0,
                 settings: Settings::default(),
@@ -201,6 +204,13 @@ impl GroupView {
         self.state.lock().members.iter().map(|member| member.contact.clone()).collect()
     }
 
+    /// The members, and the one that was removed last: it may have led until then.
+    pub(super) fn recent_members(&self) -> Vec<Contact> {
+        let mut members = self.members();
+        members.extend(self.state.lock().removed.clone());
+        members
+    }
+
     pub(super) fn shard_members(&self) -> Vec<ShardMember> {
         let describe = |member: &MemberState| ShardMember {
             url: Arc::clone(&member.contact.url),
@@ -256,7 +266,11 @@ impl GroupView {
             contact: member.into(),
         });
         let members = members.collect();
-        state.members = members;
+        for old in std::mem::replace(&mut state.members, members) {
+            if old.contact.node.is_some() && state.member(&old.contact.url).is_none() {
+                state.removed = Some(old.contact);
+            }
+        }
         state.memory = report.memory;
         state.users_version = state.users_version.max(report.users_version);
         if report.settings.document.version >= state.settings.document.version {

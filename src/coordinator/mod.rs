@@ -30,6 +30,7 @@ mod acknowledgements;
 mod discovery;
 mod dispatch;
 mod group_view;
+mod long_results;
 mod operations;
 mod peers;
 mod published_ring;

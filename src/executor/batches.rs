@@ -10,6 +10,7 @@ use sagedb_protocol::output::Applied;
 use sagedb_types::ids::Index;
 use sagedb_types::item::Item;
 use sagedb_types::key::Key;
+use sagedb_types::kv::write_id::SessionWriteId;
 
 use crate::executor::expiry::ExpiryDebt;
 use crate::executor::tip::Tip;
@@ -27,6 +28,8 @@ pub(super) struct Batches {
     pub(super) expiry_debt: ExpiryDebt,
     last_id: BatchId,
     untaken: Vec<Batch>,
+    /// The results in those batches that are too long for the group to remember.
+    pub(super) long_results: Vec<(SessionWriteId, Applied)>,
     /// The size of the last batch, if it accepts more commands.
     open_bytes: Option<usize>,
     /// The keys that must not change again in that batch. An HTTP response names its entry, and a

@@ -58,6 +58,7 @@ use sagedb_base::planted::{self, Bug};
 use sagedb_protocol::blocking::{Cancel, Park, PollerId};
 use sagedb_protocol::command::{Action, Batch, ClientWrite, Outcome, RaftCommand};
 use sagedb_protocol::cross_shard::{StepReply, TxnMessage, TxnOperation, TxnStep};
+use sagedb_protocol::output::Applied;
 use sagedb_protocol::redis::Pipeline;
 use sagedb_types::clock::TimestampMs;
 use sagedb_types::error::{Error, Space};
@@ -399,6 +400,12 @@ impl Executor {
     /// Ends the current batch, and returns all that are not taken yet.
     pub(crate) fn take_batches(&mut self) -> Vec<Batch> {
         self.batches.take()
+    }
+
+    /// The results in a batch that are too long for the group to remember.
+    pub(crate) fn take_long_results(&mut self, batch: &Batch) -> Vec<(SessionWriteId, Applied)> {
+        let results = &mut self.batches.long_results;
+        results.extract_if(.., |(_, applied)| applied.index == batch.index).collect()
     }
 
     /// Whether a transaction has locked a key, in memory or in the log.

@@ -383,6 +383,11 @@ impl Executor {
         commit.session =
             ids.session.map(|write| (write, dedup.bound(&applied, self.state().level)));
         commit.keyed = ids.keyed.map(|named| Box::new((named, dedup.bound_keyed(&applied))));
+        if let Some((write, remembered)) = &commit.session
+            && matches!(remembered.result, Ok(Output::RepliesLost(_)) | Err(Decline::AnswerNotKept))
+        {
+            self.batches.long_results.push((*write, applied.clone()));
+        }
         self.batches.push_commit(self.command(Action::Commit(Arc::new(commit)), ts), items);
         Executed::Logged(applied.index, Outcome::Applied(applied))
     }

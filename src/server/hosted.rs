@@ -2,7 +2,6 @@
 //! as a new member if its data is corrupt or quarantined.
 
 use std::future::pending;
-use std::mem;
 use std::sync::Arc;
 
 use anyhow::{anyhow, bail};
@@ -47,10 +46,11 @@ impl Hosted {
         (&mut self.running).await.unwrap_or_else(|error| anyhow!("the replica panicked: {error}"))
     }
 
-    /// Stops the tasks around the replica, and returns it if it is open.
+    /// Stops the tasks around the replica, and returns it if it is open. The coordinator keeps
+    /// it for the last requests, because the port soon accepts no more connections.
     pub(super) fn release(self) -> Option<Replica> {
         self.running.abort();
-        mem::replace(&mut *self.replica.lock(), Err("the replica is stopping".into())).ok()
+        self.replica.lock().clone().ok()
     }
 }
 

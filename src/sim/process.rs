@@ -136,6 +136,7 @@ pub(in crate::sim) async fn shard(
     forming.abort();
     replica.health.retire();
     replica.transfer_leadership().await;
+    replica.deliver_results().await;
     listener.close(&outside).await;
     replica.shutdown().await;
     outside.handles().ended = Some(ProcessExit::Stopped);

@@ -23,13 +23,14 @@ use sagedb_types::ids::{ClusterId, GroupId, Index, LogId, NodeId, RequestId, Sta
 use sagedb_types::kv::consistency::Consistency;
 use sagedb_types::kv::eviction::MemoryReport;
 use sagedb_types::kv::scan::{GroupScan, Scan};
+use sagedb_types::kv::write_id::SessionWriteId;
 use sagedb_types::ring::topology::{Claim, Member};
 use serde::{Deserialize, Serialize};
 
 use crate::blocking::{BlockingReply, BlockingRequest};
 use crate::command::{Action, Outcome};
 use crate::cross_shard::{OldTxns, StepReply, TxnOperation};
-use crate::kv::{KvReply, KvRequest};
+use crate::kv::{KvReply, KvRequest, Written};
 use crate::log::{Entry, StoredMembership};
 use crate::moves::Moves;
 use crate::settings::Settings;
@@ -216,6 +217,14 @@ pub enum Request {
         /// Whether to include the load, besides the events.
         with_samples: bool,
     },
+    /// Asks for a result that was too long for the group to remember. Only the replica that has
+    /// executed the write can have it, whether it still leads or not. Since version 4.
+    LongResult {
+        /// The write.
+        write: SessionWriteId,
+        /// The entry that has committed it.
+        index: Index,
+    },
     /// For `Bug::NextVersion`: another request, as a later version might encode it.
     #[cfg(feature = "planted-bugs")]
     Next(#[serde(deserialize_with = "sagedb_base::program::next")] Box<Request>),
@@ -262,6 +271,9 @@ pub enum Response {
     Blocking(Result<BlockingReply, Error>),
     /// To `Telemetry`.
     Telemetry(#[serde(with = "as_json")] Box<TelemetryBody>),
+    /// To `LongResult`; `None` if this replica doesn't have it. The reply doesn't wait for
+    /// `--quorum`.
+    LongResult(Result<Option<Written>, Error>),
 }
 
 /// The health of a replica. It must stay far smaller than a network packet.

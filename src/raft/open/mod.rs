@@ -46,6 +46,7 @@ use crate::raft::shared::comparison::DivergenceCheck;
 use crate::raft::shared::disk_reserve::snapshot_margin;
 use crate::raft::shared::group_time::GroupTime;
 use crate::raft::shared::lease::LeaderLease;
+use crate::raft::shared::long_results::LongResults;
 use crate::raft::shared::mailboxes::Mailboxes;
 use crate::raft::shared::memory_budget::MemoryBudget;
 use crate::raft::shared::storage::ReplicaStorage;
@@ -142,6 +143,7 @@ impl Replica {
             health,
             proposals,
             mailboxes: Arc::new(Mailboxes::within(options.max_memory)),
+            long_results: LongResults::within(options.max_memory),
             reads,
             permits: Semaphore::new(REQUESTS_IN_FLIGHT_MAX),
             workload: Workload::default(),
@@ -200,6 +202,7 @@ impl Replica {
         self.spawn(expiry::run(self.clone()));
         self.spawn(self.clone().report_settings());
         self.spawn(self.clone().monitor_mailboxes());
+        self.spawn(self.clone().purge_long_results());
         self.spawn(redelivery::run(self.clone()));
         self.spawn(shedding::run(self.clone()));
         self.spawn(formation::found(self.clone()));

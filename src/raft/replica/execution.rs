@@ -502,7 +502,8 @@ impl ExecutionTask {
             }
             #[cfg(feature = "planted-bugs")]
             let batch = self.replica.planted_next(batch);
-            let index = batch.index;
+            let Batch { id, index, .. } = batch;
+            self.replica.long_results.hold(id, self.executor.take_long_results(&batch));
             self.chain.send_if_modified(|chain| {
                 chain.proposed();
                 true
@@ -521,6 +522,7 @@ impl ExecutionTask {
                     chain.ended(index, &verdict);
                     true
                 });
+                replica.long_results.settle(id, verdict.as_ref().ok().copied());
                 drop(in_flight);
                 for BatchWaiter { index, outcome, is_spanning, sender, .. } in waiters {
                     let answer = match &verdict {

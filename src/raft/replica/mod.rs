@@ -47,6 +47,7 @@ use crate::raft::replication::snapshot_stream::{SnapshotReceiver, SnapshotSends}
 use crate::raft::shared::change_feed::ChangeFeed;
 use crate::raft::shared::comparison::DivergenceCheck;
 use crate::raft::shared::group_time::GroupTime;
+use crate::raft::shared::long_results::LongResults;
 use crate::raft::shared::mailboxes::Mailboxes;
 use crate::raft::shared::memory_budget::MemoryBudget;
 use crate::raft::shared::shared_state::SharedState;
@@ -73,6 +74,7 @@ pub(crate) struct ReplicaInner {
     pub(crate) proposals: JobQueues<mpsc::Sender<QueuedJob>>,
     /// The results of the commands that were parked there.
     pub(crate) mailboxes: Arc<Mailboxes>,
+    pub(crate) long_results: LongResults,
     /// Reads that wait for the next `ReadIndex` round.
     pub(crate) reads: mpsc::Sender<ReadWaiter>,
     /// Bounds the number of client requests.

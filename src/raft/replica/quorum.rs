@@ -21,6 +21,19 @@ impl Replica {
         majority(self.group.voters().len()).max(self.options.quorum)
     }
 
+    /// How many voters are known to have the committed entry at `index`.
+    pub(crate) fn acks(&self, index: Index) -> Acks {
+        let voters = self.group.voters();
+        let metrics = self.group.raft.data_metrics();
+        let metrics = metrics.borrow_watched();
+        let known =
+            metrics.replication.as_ref().map_or(0, |matched| count(matched, &voters, index));
+
+        // The entry is committed, so a majority has it, even if the report does not show that yet.
+        let majority = majority(voters.len());
+        Acks { acks: known.max(majority), quorum: majority.max(self.options.quorum) }
+    }
+
     /// Waits until enough voters have the committed entry at `index`.
     pub(crate) async fn wait_acknowledged(
         &self,
@@ -29,20 +42,15 @@ impl Replica {
     ) -> Result<Acks, Error> {
         let mut metrics = self.group.raft.data_metrics();
         loop {
-            // The voters may change during the wait.
-            let voters = self.group.voters();
-            let majority = majority(voters.len());
-            let quorum = majority.max(self.options.quorum);
-            let known = {
-                let metrics = metrics.borrow_and_update();
-                metrics.replication.as_ref().map_or(0, |matched| count(matched, &voters, index))
-            };
-            // The entry is committed, so a majority has it, even if the report does not show that
-            // yet.
-            let acks = known.max(majority);
+            let leads = metrics.borrow_and_update().replication.is_some();
+            let Acks { acks, quorum } = self.acks(index);
             if acks >= quorum {
                 return Ok(Acks { acks, quorum });
             }
+            if !leads {
+                return Err(Error::outcome_unknown("the leader changed during replication"));
+            }
+
             let changed = metrics.changed();
             match tokio::time::timeout_at(deadline.instant().into(), changed).await {
                 Ok(Ok(())) => {}

@@ -8,6 +8,7 @@ pub(crate) mod leader_wait;
 pub(crate) mod locks;
 mod queries;
 pub(crate) mod reads;
+mod results;
 pub(crate) mod scans;
 pub(crate) mod service;
 pub(crate) mod watches;

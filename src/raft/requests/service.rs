@@ -200,6 +200,9 @@ impl Replica {
                 let served = self.with_leader(deadline, || self.serve_blocking(request, deadline));
                 Response::Blocking(Box::pin(served).await)
             }
+            Request::LongResult { write, index } => {
+                Response::LongResult(Box::pin(self.long_result(*write, *index)).await)
+            }
             Request::Propose { action, timeout_ms } => {
                 let proposed = self.handle_propose(action.clone(), deadline(timeout_ms));
                 Response::Proposed(Box::pin(proposed).await)

@@ -9,6 +9,7 @@ pub(crate) mod disk_reserve;
 pub(crate) mod fragmentation;
 pub(crate) mod group_time;
 pub(crate) mod lease;
+pub(crate) mod long_results;
 pub(crate) mod mailboxes;
 pub(crate) mod memory_budget;
 pub(crate) mod pause;

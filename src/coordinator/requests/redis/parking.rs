@@ -5,14 +5,16 @@
 //! one call at a time, and sends signs of life, however many commands there are.
 
 use std::collections::BTreeMap;
+use std::future::pending;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering::Relaxed};
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
 use sagedb_base::limits::{
-    REQUEST_TIMEOUT_DEFAULT, ROUTE_PAUSE_MAX, SESSION_IDLE_MAX, SESSION_SLOTS_MAX,
+    ANSWER_TIMEOUT, REQUEST_TIMEOUT_DEFAULT, ROUTE_PAUSE_MAX, SESSION_IDLE_MAX, SESSION_SLOTS_MAX,
 };
+use sagedb_base::planted::{self, Bug};
 use sagedb_protocol::blocking::{Cancel, MailboxId, Park, Parked, Poll, Polled, PollerId};
 use sagedb_protocol::kv::Written;
 use sagedb_protocol::output::PipelineReply;
@@ -24,12 +26,13 @@ use sagedb_types::ids::GroupId;
 use sagedb_types::kv::write_id::SessionWriteId;
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
-use tokio::time::{sleep, timeout};
+use tokio::time::sleep;
 
 use super::reply_lost;
 use crate::backend::{OutputBuffers, ParkOutcome, Parking, Reservation};
 use crate::coordinator::dispatch::Dispatcher;
 use crate::coordinator::group_view::GroupView;
+use crate::coordinator::long_results;
 use crate::coordinator::peers::Peers;
 use crate::retry::call::Counted;
 
@@ -134,17 +137,27 @@ impl<P: Peers> Parker<P> {
             results: None,
             is_in_doubt: false,
         };
-        let (result, was_stopped) = tokio::select! {
+
+        // If the caller drops this future, the size of the result stays unknown.
+        slot.must_acknowledge = true;
+        let ended = tokio::select! {
             biased;
-            () = stop => (None, true),
-            result = ticket.wait(Arc::new(pipeline), on_parked, output) => (Some(result), false),
+            () = stop => None,
+            result = ticket.wait(Arc::new(pipeline), on_parked, output) => Some(result),
         };
-        let result = match result {
-            Some(result) => result,
+        let was_stopped = ended.is_none();
+        let result = match ended {
+            Some(result) => ticket.complete(result).await,
             None if ticket.is_in_doubt => ticket.cancel().await,
-            None => return Ok(ParkOutcome::Nothing),
+            None => {
+                slot.must_acknowledge = false;
+                return Ok(ParkOutcome::Nothing);
+            }
         };
-        slot.finish(&result);
+        if result.is_ok() || !ticket.is_in_doubt {
+            slot.finish(&result);
+        }
+
         if let Err(Error::NoSession) = result {
             group.session.ended(&slot);
         }
@@ -161,7 +174,7 @@ impl<P: Peers> Parker<P> {
             Err(error) => return Err(error),
         };
         ticket.is_in_doubt = false;
-        Ok(match ticket.whole_reply(written).await {
+        Ok(match written.typed().map(|written| written.output) {
             Ok(PipelineReply::Replies(mut replies)) => match replies.pop() {
                 Some(reply) if !reply.is_nil() => ParkOutcome::Done(Ok(reply)),
                 _ if was_stopped => ParkOutcome::Nothing,
@@ -345,22 +358,40 @@ impl<P: Peers> Ticket<'_, P> {
         }
     }
 
-    /// The reply of the command. The group remembers only short ones for a retry, or for a
-    /// cancellation that has come too late. A long one may be on its way in a poll.
-    async fn whole_reply(&mut self, written: Written) -> Result<PipelineReply, Error> {
-        let reply = written.typed()?.output;
-        if let (PipelineReply::RepliesLost(_), Some(results)) = (&reply, &mut self.results)
-            && let Ok(Some(Collected { result: Ok(whole), .. })) =
-                timeout(REQUEST_TIMEOUT_DEFAULT, results.recv()).await
-        {
-            return Ok(whole.typed()?.output);
+    /// Ends the command. If it has taken effect already, waits for its result.
+    async fn cancel(&mut self) -> Result<Written, Error> {
+        let results = self.results.take();
+        let collected = async {
+            if let Some(mut results) = results
+                && let Some(Collected { result: Ok(written), .. }) = results.recv().await
+            {
+                return written;
+            }
+            pending().await
+        };
+
+        let cancel = Cancel { id: self.id, was_sent_once: self.attempts.load(Relaxed) == 1 };
+        let cancelled = async {
+            let result = self.parker.dispatcher.send(self.group, &cancel, deadline()).await;
+            if long_results::missing(&result).is_some() {
+                // The result is most likely on its way in a poll, and should not be sent twice.
+                sleep(ANSWER_TIMEOUT).await;
+            }
+            if planted::bug(Bug::DropPark) { result } else { self.complete(result).await }
+        };
+
+        tokio::select! {
+            biased;
+            written = collected => self.complete(Ok(written)).await,
+            result = cancelled => result,
         }
-        Ok(reply)
     }
 
-    async fn cancel(&self) -> Result<Written, Error> {
-        let cancel = Cancel { id: self.id, was_sent_once: self.attempts.load(Relaxed) == 1 };
-        self.parker.dispatcher.send(self.group, &cancel, deadline()).await
+    /// The whole result, also if it is too long for the group to remember.
+    async fn complete(&self, result: Result<Written, Error>) -> Result<Written, Error> {
+        let peers = &self.parker.dispatcher.peers;
+        // Boxed, so that a blocked client stays small.
+        Box::pin(long_results::recover(peers, self.group, self.id, result, deadline())).await
     }
 }
 

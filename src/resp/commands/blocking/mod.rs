@@ -17,7 +17,7 @@ use keyspace::command::{Keys, Run};
 use keyspace::commands::claimed_after_ms;
 use keyspace::redis::error::CommandError;
 use keyspace::redis::reply::Reply;
-use sagedb_base::limits::{REQUEST_TIMEOUT_DEFAULT, WATCH_FILTERS_MAX};
+use sagedb_base::limits::{REQUEST_TIMEOUT_DEFAULT, REQUEST_TIMEOUT_MAX, WATCH_FILTERS_MAX};
 use sagedb_protocol::redis::{Awaited, Invocation, Unit, UnitResult};
 use sagedb_types::deadline::Deadline;
 use sagedb_types::key::Key;
@@ -32,7 +32,7 @@ use crate::resp::commands::Client;
 
 /// Longer timeouts are clamped to this.
 const TIMEOUT_MAX: Duration = Duration::from_secs(100 * 365 * 24 * 60 * 60);
-/// How long a connection that ends waits for the leader to unpark its command.
+/// How long a connection that ends waits for the outcome of its command, if its node is isolated.
 const CANCEL_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// A blocking command that has no reply yet.
@@ -164,7 +164,12 @@ impl<K: RedisKv> Client<K> {
             let parking = Parking { stop, on_parked, output: &self.server.options.unsent };
             let overdue = async {
                 cancel.cancelled().await;
+                // While a leader is reachable, the command's element may be on its way.
+                let deadline = Deadline::after(REQUEST_TIMEOUT_MAX);
                 sleep(CANCEL_TIMEOUT).await;
+                while !self.server.is_isolated() && !deadline.has_passed() {
+                    sleep(CANCEL_TIMEOUT).await;
+                }
             };
             tokio::select! {
                 biased;

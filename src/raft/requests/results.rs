@@ -1,0 +1,87 @@
+//! Hands out the [long results](crate::raft::shared::long_results) that this replica has committed
+//! as a leader, also after its leadership has ended and before its process stops.
+
+use std::time::Duration;
+
+use sagedb_base::limits::{DRAIN_TIMEOUT, REQUEST_TIMEOUT_DEFAULT};
+use sagedb_base::planted::{self, Bug};
+use sagedb_protocol::kv::Written;
+use sagedb_protocol::output::Applied;
+use sagedb_types::deadline::Deadline;
+use sagedb_types::error::Error;
+use sagedb_types::host;
+use sagedb_types::ids::Index;
+use sagedb_types::kv::consistency::GroupIndex;
+use sagedb_types::kv::write_id::SessionWriteId;
+use tokio::time::{sleep, timeout};
+
+use crate::raft::replica::Replica;
+
+/// The interval at which acknowledged results are freed.
+const PURGE_INTERVAL: Duration = Duration::from_millis(100);
+/// The interval at which the rare waits of this module check their conditions.
+const CHECK_INTERVAL: Duration = Duration::from_millis(10);
+
+impl Replica {
+    /// The whole result of a write that the entry `index` has committed, if this replica has it.
+    ///
+    /// # Errors
+    /// [`Error::Unavailable`] if this replica doesn't learn in time whether that entry is its own.
+    pub(super) async fn long_result(
+        &self,
+        write: SessionWriteId,
+        index: Index,
+    ) -> Result<Option<Written>, Error> {
+        if planted::bug(Bug::WithholdResults) && !self.group.leads() {
+            return Ok(None);
+        }
+
+        let deadline = Deadline::after(REQUEST_TIMEOUT_DEFAULT);
+        let Applied { ts, result, .. } = loop {
+            match self.long_results.get(write, index) {
+                None => return Ok(None),
+                Some(held) if held.pending.is_none() => break held.applied,
+                Some(_) if deadline.has_passed() => {
+                    return Err(Error::unavailable("this replica has not applied the write yet"));
+                }
+                Some(_) => sleep(CHECK_INTERVAL).await,
+            }
+        };
+
+        self.check_trusted()?;
+        let (Some(group), Ok(output)) = (self.group_name(), result) else { return Ok(None) };
+        Ok(Some(Written { at: GroupIndex { group, index }, ts, output, acks: self.acks(index) }))
+    }
+
+    /// Frees the long results that are no longer needed. Never returns.
+    pub(crate) async fn purge_long_results(self) {
+        loop {
+            sleep(PURGE_INTERVAL).await;
+            if self.long_results.oldest().is_some() {
+                self.long_results.purge(&self.state.read(|state| state.dedup.clone()));
+            }
+        }
+    }
+
+    /// Waits until the nodes have the results that would be lost with this process, for at most
+    /// [`DRAIN_TIMEOUT`]. From now on, parked commands wait for the next leader.
+    ///
+    /// A leader without a successor goes on executing other writes. Their results are in their
+    /// calls, which each connection completes before it closes.
+    pub(crate) async fn deliver_results(&self) {
+        self.mailboxes.drain();
+        let delivered = async {
+            while self.group.leads() && !self.mailboxes.are_drained() {
+                sleep(CHECK_INTERVAL).await;
+            }
+
+            let drained = host::now();
+            while self.long_results.oldest().is_some_and(|since| since <= drained) {
+                sleep(CHECK_INTERVAL).await;
+            }
+        };
+        if timeout(DRAIN_TIMEOUT, delivered).await.is_err() {
+            tracing::warn!("stopping, although a node has not acknowledged all its replies");
+        }
+    }
+}

@@ -1,0 +1,169 @@
+//! The results that are too long for the group to remember, in the memory of the replica that has
+//! executed their writes. See `docs/decisions/writes.md`.
+//!
+//! # Example
+//!
+//! 1. The leader A pops a job of 1 MB. Its log entry says only that the pop has executed.
+//! 2. A hands over to B, or its connection breaks, before the job has reached the worker's node.
+//! 3. The node sends the pop again. B's reply proves that the pop is committed, but has no job.
+//! 4. The node asks all members for the result, and A has it.
+//! 5. The node acknowledges the write. A sees that in its state, and frees the job.
+
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use parking_lot::Mutex;
+use sagedb_protocol::command::{BatchId, Outcome};
+use sagedb_protocol::output::{Applied, Output};
+use sagedb_types::host;
+use sagedb_types::ids::Index;
+use sagedb_types::kv::write_id::SessionWriteId;
+
+use crate::store::apply::ApplyVerdict;
+use crate::store::dedup::Dedup;
+
+/// A result that is not acknowledged is dropped after this time. Its node has probably died.
+const HELD_MAX: Duration = Duration::from_secs(60);
+/// Results that were sent once may take a quarter of `--max-memory`, and at most this many bytes.
+const SENT_BYTES_MAX: u64 = 256 * 1024 * 1024;
+
+/// The long results of one replica.
+#[derive(Debug)]
+pub(crate) struct LongResults {
+    /// The oldest first.
+    held: Mutex<Vec<LongResult>>,
+    sent_bytes_max: u64,
+}
+
+/// The whole result of one write.
+#[derive(Clone, Debug)]
+pub(crate) struct LongResult {
+    write: SessionWriteId,
+    pub(crate) applied: Applied,
+    /// Its batch, until that is applied. Before then, the result must not be handed out: another
+    /// leader may commit the same write at the same index, with another result.
+    pub(crate) pending: Option<BatchId>,
+    bytes: u64,
+    since: Instant,
+}
+
+impl LongResult {
+    /// Whether no call and no mailbox has the result any more. Only then does it cost memory here.
+    fn was_sent(&self) -> bool {
+        match &self.applied.result {
+            Ok(Output::Replies(replies)) => Arc::strong_count(replies) == 1,
+            Ok(Output::Txn(outcome)) => Arc::strong_count(outcome) == 1,
+            _ => true,
+        }
+    }
+}
+
+impl LongResults {
+    /// The results of a replica whose process has this `--max-memory`.
+    pub(crate) fn within(max_memory: Option<u64>) -> Self {
+        let sent_bytes_max = SENT_BYTES_MAX.min(max_memory.unwrap_or(u64::MAX) / 4);
+        Self { held: Mutex::default(), sent_bytes_max }
+    }
+
+    /// Keeps the results of a batch that is about to be proposed. If acknowledgements lag, that
+    /// evicts the oldest results that were sent: they have most likely arrived.
+    pub(crate) fn hold(&self, batch: BatchId, results: Vec<(SessionWriteId, Applied)>) {
+        if results.is_empty() {
+            return;
+        }
+        let mut held = self.held.lock();
+
+        let sent = held.iter().filter(|result| result.was_sent());
+        let mut sent_bytes: u64 = sent.map(|result| result.bytes).sum();
+        held.retain(|result| {
+            let is_evicted = sent_bytes > self.sent_bytes_max && result.was_sent();
+            if is_evicted {
+                sent_bytes = sent_bytes.saturating_sub(result.bytes);
+            }
+            !is_evicted
+        });
+
+        let since = host::now();
+        for (write, applied) in results {
+            let bytes = applied.bytes();
+            held.push(LongResult { write, applied, pending: Some(batch), bytes, since });
+        }
+    }
+
+    /// Records what has become of a batch; `None` if Raft has dropped it.
+    pub(crate) fn settle(&self, batch: BatchId, verdict: Option<ApplyVerdict>) {
+        self.held.lock().retain_mut(|result| {
+            if result.pending != Some(batch) {
+                return true;
+            }
+            result.pending = None;
+            verdict == Some(ApplyVerdict::Applied)
+        });
+    }
+
+    /// The result that a write has in the entry `index`.
+    pub(crate) fn get(&self, write: SessionWriteId, index: Index) -> Option<LongResult> {
+        let held = self.held.lock();
+        held.iter().rfind(|result| result.write == write && result.applied.index == index).cloned()
+    }
+
+    /// Drops the results that are too old, or that no coordinator waits for according to `dedup`.
+    pub(crate) fn purge(&self, dedup: &Dedup) {
+        let now = host::now();
+        self.held.lock().retain(|result| {
+            let is_acknowledged = matches!(dedup.look_up(result.write), Some(Outcome::Superseded));
+            !is_acknowledged && now < result.since + HELD_MAX
+        });
+    }
+
+    /// Since when the oldest result has been held.
+    pub(crate) fn oldest(&self) -> Option<Instant> {
+        self.held.lock().first().map(|result| result.since)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use keyspace::redis::reply::Reply;
+    use sagedb_types::ids::SessionId;
+
+    use super::*;
+
+    fn write(slot: u32) -> SessionWriteId {
+        SessionWriteId { session: SessionId(1), slot, seq: 1 }
+    }
+
+    /// Holds a result of about 1 KB, in a batch of its own. Returns it as a mailbox would have it.
+    fn hold(results: &LongResults, slot: u32) -> Applied {
+        let replies = Arc::new(vec![Reply::bulk("x".repeat(1000))]);
+        let applied = Applied { index: 7, ts: 0, result: Ok(Output::Replies(replies)) };
+        results.hold(BatchId(slot.into()), vec![(write(slot), applied.clone())]);
+        applied
+    }
+
+    #[test]
+    fn only_the_result_of_an_applied_batch_becomes_final() {
+        let results = LongResults::within(None);
+        for slot in 0..4 {
+            hold(&results, slot);
+        }
+        results.settle(BatchId(0), Some(ApplyVerdict::Applied));
+        results.settle(BatchId(1), Some(ApplyVerdict::Rejected));
+        results.settle(BatchId(2), None);
+
+        let is_final = |slot| Some(results.get(write(slot), 7)?.pending.is_none());
+        assert_eq!([0, 1, 2, 3].map(is_final), [Some(true), None, None, Some(false)]);
+        assert!(results.get(write(0), 8).is_none());
+    }
+
+    #[test]
+    fn the_oldest_results_are_evicted_but_none_that_was_never_sent() {
+        let results = LongResults::within(Some(4 * 1500));
+        let _in_a_mailbox = hold(&results, 0);
+        for slot in 1..5 {
+            hold(&results, slot);
+        }
+        let is_held = |slot| results.get(write(slot), 7).is_some();
+        assert_eq!([0, 1, 2, 3, 4].map(is_held), [true, false, false, true, true]);
+    }
+}
