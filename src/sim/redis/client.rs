@@ -66,10 +66,12 @@ impl ClientContext {
             }
         }
 
+        // A change of the settings has a fixed timeout, which a far cluster may exceed.
+        let is_unknown = text.starts_with(UNKNOWN) && !request.commands[0].starts_with("CONFIG");
         let is_lost = text.contains(REPLY_LOST);
         if is_lost && self.config.has(Limit::RememberedReply) {
             self.reached.lock().insert(Limit::RememberedReply);
-        } else if is_lost || self.config.is_planned && text.starts_with(UNKNOWN) {
+        } else if is_lost || self.config.is_planned && is_unknown {
             self.report(format!("reply-lost: {request}: {text}"));
         }
     }

@@ -5,6 +5,7 @@
 //! client    a connection, and the outcomes of requests
 //! lists     appends and reads, which must be strictly serializable
 //! queues    pushes, pops and moves, also blocking ones
+//! jobs      bursts of jobs for a pool of blocked workers
 //! redelivery   pops that no failure of a server may lose
 //! units     random commands that add and remove data, which must take effect atomically
 //! messages  published messages, which keep the order of their connection
@@ -14,6 +15,7 @@
 
 mod backlog;
 mod client;
+mod jobs;
 mod lists;
 mod messages;
 mod queues;
@@ -28,7 +30,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use futures::future::{OptionFuture, join_all};
+use futures::future::{OptionFuture, join, join_all};
 use sagedb_types::kv::eviction::MemoryPolicy;
 use tokio::time::{Instant, sleep};
 
@@ -37,6 +39,7 @@ use crate::sim::net::{HostAddr, Net};
 use crate::sim::random::{below, one_of, percent};
 use crate::sim::redis::backlog::JobBacklog;
 use crate::sim::redis::client::{ClientContext, SimClient};
+use crate::sim::redis::jobs::Jobs;
 use crate::sim::redis::lists::Lists;
 use crate::sim::redis::messages::Messages;
 use crate::sim::redis::queues::Queues;
@@ -63,6 +66,7 @@ const LARGE_REPLY_BYTES: usize = 300_000;
 /// The Redis clients of a run.
 pub(in crate::sim) struct RedisClients {
     shared: ClientContext,
+    jobs: Jobs,
     lists: Lists,
     messages: Messages,
     queues: Queues,
@@ -85,6 +89,7 @@ impl RedisClients {
     ) -> Arc<Self> {
         Arc::new(Self {
             shared: ClientContext::new(net, coordinators, config),
+            jobs: Jobs::default(),
             lists: Lists::default(),
             messages: Messages::default(),
             queues: Queues::default(),
@@ -110,7 +115,10 @@ impl RedisClients {
             // With few steps, a return can fail for ever.
             let redelivers = !only_units && !self.shared.config.has(Limit::Steps);
             let workers = redelivers.then(|| self.redelivery.run(&self.shared, &self.is_ending));
-            tokio::join!(biased; clients, messages, self.read_slowly(), OptionFuture::from(workers));
+            let jobs = (!only_units).then(|| self.jobs.run(&self.shared, &self.is_ending));
+            let queues = join(OptionFuture::from(workers), OptionFuture::from(jobs));
+            tokio::join!(biased; clients, messages, self.read_slowly(), queues);
+
             let mut client = SimClient::patient(&self.shared);
             if has_backlog {
                 self.backlog.read_all(&mut client).await;
@@ -120,6 +128,7 @@ impl RedisClients {
             if !only_units {
                 self.lists.read_all(&mut client).await;
                 self.queues.read_all(&mut client).await;
+                self.jobs.read_all(&mut client).await;
                 queues::check_wake_up(&self.shared).await;
             }
             if redelivers {
