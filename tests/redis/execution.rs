@@ -32,6 +32,7 @@ pub(crate) use with_one_and_three_groups;
 
 mod blocking;
 mod redelivery;
+mod replies;
 mod watching;
 
 with_one_and_three_groups! {
