@@ -109,12 +109,24 @@ impl Browser {
         .await;
     }
 
-    /// Waits until the visible text of an element contains `needle`, and returns all of it.
+    /// Waits until the visible text of any matching element contains `needle`, and returns all of
+    /// that text.
     pub(crate) async fn until_shows(&self, selector: &str, needle: &str) -> String {
         until(&format!("{selector} shows {needle:?}"), async || {
-            let text = self.command(selector, "text", &Json::Null).await?;
-            let text = text.as_str().expect("text");
-            if text.contains(needle) { Ok(text.to_owned()) } else { Err(text.to_owned()) }
+            let wanted = json!({"using": "css selector", "value": selector});
+            let elements = self.call("POST", "/elements", &wanted).await?;
+
+            let mut others = Vec::new();
+            for element in elements.as_array().expect("a list") {
+                let id = element[ELEMENT].as_str().expect("the id of an element");
+                let text = self.call("GET", &format!("/element/{id}/text"), &Json::Null).await?;
+                let text = text.as_str().expect("text").to_owned();
+                if text.contains(needle) {
+                    return Ok(text);
+                }
+                others.push(text);
+            }
+            Err(format!("{others:?}"))
         })
         .await
     }
