@@ -18,8 +18,7 @@ use prometheus_client::metrics::histogram::exponential_buckets;
 use prometheus_client::registry::{Metric, Registry};
 use rustix::process::{Resource, getrlimit};
 use rustix::time::{ClockId, clock_gettime};
-use sagedb_base::logs;
-use sagedb_base::program;
+use sagedb_base::{invariants, logs, program};
 
 pub(crate) use prometheus_client::metrics::counter::Counter;
 pub(crate) use prometheus_client::metrics::family::Family;
@@ -117,6 +116,8 @@ impl MetricsReport {
         self.gauges("sage_build_info", "Always 1", [(labels, 1)]);
         let help = "Log lines that could not be written";
         self.counter("sage_log_lines_lost_total", help, logs::lost_lines());
+        let help = "Violations of invariants, each of which is a bug";
+        self.counter("sage_invariant_violations_total", help, invariants::violations());
         let help = "Processor time of the process";
         let cpu = Duration::try_from(clock_gettime(ClockId::ProcessCPUTime)).ok();
         self.counter::<f64>("process_cpu_seconds_total", help, cpu.map(|cpu| cpu.as_secs_f64()));

@@ -168,6 +168,16 @@ groups:
             If this ends within 20 minutes, the shard has replaced the wrong replica: test the memory of
             its machine. If it does not, stop writing and copy all data directories (see "Replicas differ").
 
+      # Not increase(): a replica that replays its log counts before the first scrape.
+      - alert: SageInvariantViolated
+        expr: sage_invariant_violations_total{instance!~".+/shards/.+"} > 0
+        labels: {severity: critical}
+        annotations:
+          summary: "{{ $labels.instance }} has violated an invariant"
+          description: >-
+            This is a bug, and data may be wrong. Save the log of the process, and report it
+            (see "An invariant is violated").
+
       - alert: SageCorruptionFound
         expr: increase(sage_corruption_found_total[1h]) > 0
         labels: {severity: warning}

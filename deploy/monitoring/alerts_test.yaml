@@ -230,6 +230,19 @@ tests:
           - labels: ALERTS{alertname="SageReplicasDiffer",alertstate="firing",severity="critical",job="sage",group="red"}
             value: 1
 
+  # A violation before the first scrape counts, until a restart.
+  - interval: 1m
+    input_series:
+      - {series: 'sage_invariant_violations_total{job="sage",instance="r1"}', values: 1x4 0x4}
+      - {series: 'sage_invariant_violations_total{job="sage",instance="r1/shards/red"}', values: 1x4 0x4}
+    promql_expr_test:
+      - eval_time: 1m
+        expr: *firing
+        exp_samples:
+          - labels: ALERTS{alertname="SageInvariantViolated",alertstate="firing",severity="critical",job="sage",instance="r1"}
+            value: 1
+      - {eval_time: 6m, expr: *firing}
+
   # A restart sets the counter back.
   - interval: 1m
     input_series:

@@ -160,6 +160,7 @@ impl CliCommand {
 /// Runs the command that the process was started with.
 pub fn run() -> ExitCode {
     exit_on_panic();
+    keyspace::invariants::report_to(sagedb_base::invariants::violated);
     let line = CommandLine::new(std::env::args_os());
     logs::set_json(line.logs_json());
     let cli = match line.parse() {

@@ -5,7 +5,7 @@
 
 use keyspace::Effect;
 use sagedb_base::planted::{self, Bug};
-use sagedb_base::program;
+use sagedb_base::{invariants, program};
 use sagedb_protocol::cross_shard::{StepReply, WorkResult};
 use sagedb_protocol::output::Output;
 use sagedb_types::error::{Decline, Error};
@@ -74,5 +74,6 @@ fn changed(effects: &[Effect]) -> impl Iterator<Item = &Key> {
 fn violated(rule: &str) -> Error {
     tracing::error!(rule, "request refused because of a bug in the executor");
     assert!(!cfg!(test) && !program::is_verifying(), "{rule}");
+    invariants::count_violation();
     Error::BadRequest("internal error; see the server's log".into())
 }

@@ -10,8 +10,8 @@ use keyspace::redis::error::{Abort, CommandError};
 use keyspace::redis::names;
 use keyspace::{Base, Context, Keyspace, Permission, WriteSet, merge_keys};
 use sagedb_base::limits::{PIPELINE_UNITS_MAX, VALUE_BYTES_MAX};
-use sagedb_base::panics;
 use sagedb_base::planted::{self, Bug};
+use sagedb_base::{invariants, panics};
 use sagedb_protocol::redis::RedisClient;
 use sagedb_protocol::versions::check_loggable;
 use sagedb_types::clock::TimestampMs;
@@ -77,6 +77,7 @@ impl View<'_> {
         let earlier = db.writes().effects().len();
         let result = panics::contain(|| panic::catch_unwind(AssertUnwindSafe(|| work(&mut db))));
         let result = result.unwrap_or_else(|_| {
+            invariants::count_violation();
             Err(Abort::Failed("ERR internal error; see the server's log".into()))
         });
         let result = result.and_then(|result| {

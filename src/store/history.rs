@@ -16,6 +16,7 @@ use std::collections::VecDeque;
 use std::mem;
 use std::sync::Arc;
 
+use keyspace::invariants::subtract;
 use memchr::memmem;
 use parking_lot::Mutex;
 use sagedb_base::knobs;
@@ -159,7 +160,7 @@ impl ChangeHistory {
                 continue;
             }
             let Some(block) = self.blocks.pop_front() else { return };
-            self.bytes -= block.bytes;
+            self.bytes = subtract(self.bytes, block.bytes);
             self.payloads.drop_upto(block.last);
             self.from = block.last.index + 1;
             if !block.has_only_keys {

@@ -11,6 +11,7 @@ use std::sync::Arc;
 
 use imbl::OrdMap;
 use imbl::ordmap::DiffItem;
+use keyspace::invariants::subtract;
 use keyspace::redis::names;
 use keyspace::redis::names::DATABASES;
 use keyspace::tree::{APPENDED_RUN, Diff, Record, Tree};
@@ -250,8 +251,8 @@ impl Map {
         }
         let item = self.large.get_mut(key)?;
         self.large_hash.remove(item_hash(key, item));
-        self.large_memory -= large_memory(key, item);
-        self.bytes -= item.value.data.len() as u64;
+        self.large_memory = subtract(self.large_memory, large_memory(key, item));
+        self.bytes = subtract(self.bytes, item.value.data.len() as u64);
         let old_expiry = first_field_expiry(key, item);
         let result = edit(item);
         reindex(&mut self.field_expiries, key, old_expiry, first_field_expiry(key, item));
@@ -276,7 +277,7 @@ impl Map {
     fn remove_large(&mut self, key: &Key) -> Option<ItemHeader> {
         let old = self.large.remove(key)?;
         self.large_hash.remove(item_hash(key, &old));
-        self.large_memory -= large_memory(key, &old);
+        self.large_memory = subtract(self.large_memory, large_memory(key, &old));
         reindex(&mut self.field_expiries, key, first_field_expiry(key, &old), None);
         Some(old.header())
     }

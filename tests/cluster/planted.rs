@@ -28,6 +28,7 @@ mod on {
     use crate::common::group::Group;
     use crate::common::http::Response;
     use crate::common::load::Load;
+    use crate::common::metrics::Metrics;
     use crate::common::node::Node;
     use crate::common::until::until;
     use crate::sharding::slow_shard;
@@ -182,6 +183,34 @@ mod on {
     async fn apply_twice_makes_replicas_differ() {
         let hashes = hashes_after_writes("apply-twice", 500).await;
         assert!(hashes.iter().any(|hash| *hash != hashes[0]), "{hashes:?}");
+    }
+
+    #[tokio::test]
+    async fn a_violated_invariant_is_a_metric_and_a_problem() {
+        let mut world = World::new();
+        let group = broken(&mut world, "apply-twice", 1, &[]).await;
+        let coordinator = world.start_coordinator([&group]).await;
+
+        // A write with an idempotency key must take effect only once.
+        let http = &world.http.client;
+        for number in 0..TRIES {
+            let put = http.put(format!("{}/kv?key=k{number}", coordinator.url)).body("value");
+            put.header("Idempotency-Key", format!("write-{number}"))
+                .send()
+                .await
+                .expect("a response");
+            let metrics = Metrics::of(&world.http, group.url(0)).await;
+            if metrics.value("sage_invariant_violations_total").expect("a metric") > 0.0 {
+                break;
+            }
+        }
+
+        until("the problem is shown", async || {
+            let cluster = world.http.json(&format!("{}/cluster", coordinator.url)).await;
+            let problems = cluster["problems"].to_string();
+            if problems.contains("has violated an invariant") { Ok(()) } else { Err(problems) }
+        })
+        .await;
     }
 
     #[tokio::test]

@@ -91,6 +91,7 @@ async fn assert_metrics(world: &World, group: &Group, coordinator: &Node) {
             ("sage_data_bytes", Some(status.bytes)),
             ("sage_wal_size_bytes", Some(status.wal_bytes)),
             ("sage_clock_steps_total", Some(status.clock_steps)),
+            ("sage_invariant_violations_total", Some(0)),
             ("sage_write_quorum", Some(2)),
         ];
         for (name, value) in expected {

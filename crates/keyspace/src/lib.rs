@@ -21,6 +21,7 @@ mod element;
 pub mod encoding;
 pub mod event;
 mod free;
+pub mod invariants;
 pub mod item;
 pub mod key;
 mod keyspace;

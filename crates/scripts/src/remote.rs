@@ -12,7 +12,7 @@ use keyspace::redis::error::{Abort, CommandError};
 use keyspace::redis::reply::Reply;
 use mlua::{Thread, Value};
 use sagedb_base::limits::INLINE_TIME_MAX;
-use sagedb_base::panics;
+use sagedb_base::{invariants, panics};
 use sagedb_protocol::redis::{Invocation, RedisClient};
 use sagedb_types::host;
 use tokio::sync::{Semaphore, SemaphorePermit, mpsc};
@@ -111,8 +111,12 @@ impl AsyncScript {
             }
             ScriptRunner::Failed(error) => Some(ScriptEvent::Ended(error.clone().into_reply())),
         };
-        let failed = || Abort::Failed("ERR internal error; see the server's log".into());
-        event.unwrap_or_else(|| ScriptEvent::Ended(Err(failed())))
+        event.unwrap_or_else(|| {
+            invariants::count_violation();
+            ScriptEvent::Ended(Err(Abort::Failed(
+                "ERR internal error; see the server's log".into(),
+            )))
+        })
     }
 }
 

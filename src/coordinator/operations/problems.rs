@@ -59,6 +59,7 @@ pub(crate) fn problems(groups: &[GroupBody], unused: &[(String, String)]) -> Vec
         for replica in &group.replicas {
             let url = &replica.url;
             add("differs", url, differs(name, replica));
+            add("invariant", node_of(url), violated_invariant(replica));
             add("disk", url, disk(name, replica));
             add("lag", url, deposed(group, replica).or_else(|| lag(group, replica)));
             add("clock", url, clock(name, replica));
@@ -338,6 +339,17 @@ fn differs(group: &str, replica: &ReplicaStatus) -> Option<Finding> {
                 .into(),
         )
     })
+}
+
+fn violated_invariant(replica: &ReplicaStatus) -> Option<Finding> {
+    replica.invariant_violations?;
+    Some((
+        Severity::Critical,
+        format!("{} has violated an invariant, so data may be wrong.", node_of(&replica.url)),
+        "This is a bug. Save the node's log, and see \"An invariant is violated\" in \
+         docs/operations.md."
+            .into(),
+    ))
 }
 
 fn disk(group: &str, replica: &ReplicaStatus) -> Option<Finding> {

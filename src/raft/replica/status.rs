@@ -6,6 +6,7 @@ use std::time::Duration;
 use openraft::async_runtime::watch::WatchReceiver;
 use openraft::{Instant as _, ServerState};
 use sagedb_base::documents::Document;
+use sagedb_base::invariants;
 use sagedb_base::program;
 use sagedb_base::tls::Tls;
 use sagedb_protocol::peer::{Identity, Pong};
@@ -217,6 +218,7 @@ impl Replica {
             differs: self.comparison.differs(),
             lag_ms,
             clock_offset_ms: time.offset_ms,
+            invariant_violations: Some(invariants::violations()).filter(|count| *count > 0),
             clock_steps: time.steps,
             members,
             quorum,

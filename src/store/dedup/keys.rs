@@ -8,6 +8,7 @@
 use std::time::Duration;
 
 use imbl::{OrdMap, OrdSet};
+use keyspace::invariants::subtract;
 use sagedb_base::invariant;
 use sagedb_base::limits::{
     IDEMPOTENCY_KEPT, IDEMPOTENCY_KEPT_MIN, IDEMPOTENCY_KEYS_MAX, IDEMPOTENCY_KEYS_SPARED,
@@ -167,7 +168,7 @@ impl IdempotencyKeys {
     fn remove(&mut self, key: &IdempotencyKey) {
         let Some(kept) = self.kept.remove(key) else { return };
         self.hash.remove(hash_of(&kept));
-        self.bytes -= kept.bytes();
+        self.bytes = subtract(self.bytes, kept.bytes());
         self.by_age.remove(&(kept.since, kept.named.key));
     }
 }

@@ -8,6 +8,7 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::mem;
 
+use keyspace::invariants::subtract;
 use sagedb_protocol::watch::{Change, ChangePosition};
 use sagedb_types::ids::Index;
 use serde::{Deserialize, Serialize};
@@ -108,7 +109,7 @@ impl Payloads {
 impl PayloadQueue {
     fn pop(&mut self) -> Option<ChangePosition> {
         let HeldChange { position, change, .. } = self.changes.pop_front()?;
-        self.bytes -= change.payload_bytes();
+        self.bytes = subtract(self.bytes, change.payload_bytes());
         Some(position)
     }
 }

@@ -17,6 +17,7 @@ use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 
 use crate::encoding::varint;
 use crate::encoding::varint::Varint;
+use crate::invariants::subtract;
 
 /// The largest leaf with several records, in bytes.
 pub(super) const LEAF_BYTES_MAX: usize = 1024 - 2 * size_of::<usize>();
@@ -93,7 +94,11 @@ impl Sub for Summary {
 
     fn sub(self, other: Self) -> Self {
         let digest = self.digest.wrapping_sub(other.digest);
-        Self { len: self.len - other.len, bytes: self.bytes - other.bytes, digest }
+        Self {
+            len: subtract(self.len, other.len),
+            bytes: subtract(self.bytes, other.bytes),
+            digest,
+        }
     }
 }
 

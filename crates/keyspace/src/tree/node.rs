@@ -11,6 +11,7 @@ use super::heads::{Heads, common_prefix};
 use super::leaf::{LEAF_BYTES_MAX, Leaf, MOVED_BYTES_MAX, Record, Summary, allocated, compare};
 use crate::element::Element;
 use crate::free;
+use crate::invariants::subtract;
 
 /// The most children of a branch.
 const CHILDREN_MAX: usize = if cfg!(test) { 4 } else { 32 };
@@ -452,7 +453,7 @@ impl Branch {
     fn edit<T>(&mut self, index: usize, edit: impl FnOnce(&mut Node) -> T) -> T {
         let child = &mut self.children[index];
         let others = self.summary - child.node.summary();
-        self.memory -= child.node.memory();
+        self.memory = subtract(self.memory, child.node.memory());
         let result = edit(&mut child.node);
         self.memory += child.node.memory();
         let own = child.node.summary();

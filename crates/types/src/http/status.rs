@@ -90,6 +90,9 @@ pub struct ReplicaStatus {
     /// The newest index at which another member's state differed from this replica's; `None` if all
     /// states that can be compared are equal.
     pub differs: Option<Index>,
+    /// How often its process has violated an invariant, which is a bug; absent if it never has.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub invariant_violations: Option<u64>,
     /// The most that its state may lag behind, in milliseconds. For a leader: the time since a
     /// quorum last followed it.
     pub lag_ms: Option<u64>,

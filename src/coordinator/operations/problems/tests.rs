@@ -203,6 +203,10 @@ fn each_problem_has_a_sentence_with_its_figures() {
             "Warning: http://b uses 93% of its memory limit",
         ),
         (
+            changed(|replica| replica.invariant_violations = Some(1)),
+            "Critical: http://b has violated an invariant",
+        ),
+        (
             changed(|replica| replica.lag_ms = Some(12_000)),
             "Warning: http://b is 12 s behind the leader of shard red.",
         ),

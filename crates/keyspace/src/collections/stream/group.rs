@@ -17,6 +17,7 @@ use crate::TimestampMs;
 use crate::collections::{Element, PageSpace};
 use crate::encoding::bounded::bounded;
 use crate::free;
+use crate::invariants::{invariant, subtract};
 use crate::limits::{CHUNK_BYTES, ELEMENTS_MAX, PAGE_BYTES, WRITE_BYTES_MAX};
 use crate::tree::{Summary, Tree};
 
@@ -285,13 +286,15 @@ impl ConsumerGroup {
     /// No mutation can break these rules, whatever it contains.
     fn assert_indexes(&self) {
         let pending = self.pending.len();
-        assert_eq!(self.queue.len(), pending, "the queue has each pending entry once");
-        assert_eq!(self.summary.len, self.consumers.len() + pending, "the summary counts all");
-        assert!(
-            self.released_count <= pending,
-            "{} of {pending} are released",
-            self.released_count
-        );
+        let queued = self.queue.len();
+        invariant!(queued == pending, "the queue has {queued} of {pending} pending entries");
+
+        let records = self.consumers.len() + pending;
+        let counted = self.summary.len;
+        invariant!(counted == records, "the summary counts {counted} of {records} records");
+
+        let released = self.released_count;
+        invariant!(released <= pending, "{released} of {pending} pending entries are released");
     }
 
     /// Creates or updates a consumer, and makes it the owner of some entries.
@@ -336,11 +339,12 @@ impl ConsumerGroup {
         let Some(entry) = self.pending.remove(&id) else { return };
         self.summary -= entry.summary(id);
         let queued = self.queue.remove(&(entry.priority(), id));
-        assert!(queued.is_some(), "pending entry {id:?} is not in the queue");
-        self.released_count -= usize::from(entry.consumer().is_none());
+        invariant!(queued.is_some(), "pending entry {id:?} is not in the queue");
+        self.released_count =
+            subtract(self.released_count, usize::from(entry.consumer().is_none()));
         if let Some(consumer) = entry.consumer().and_then(|name| self.consumers.get_mut(name)) {
             let owned = consumer.pending.remove(&id);
-            assert!(owned.is_some(), "pending entry {id:?} is not in the index of its consumer");
+            invariant!(owned.is_some(), "pending entry {id:?} is not in the index of its consumer");
         }
     }
 }
@@ -379,6 +383,44 @@ impl GroupMutation {
             Self::DeleteConsumer(name) => name.len() + NUMBER_BYTES,
             Self::Acknowledge(ids) => ids.len() * ID_BYTES + NUMBER_BYTES,
             Self::Release(entries) => entries.len() * (ID_BYTES + 2 * NUMBER_BYTES) + NUMBER_BYTES,
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::cell::Cell;
+
+    use super::*;
+    use crate::invariants;
+
+    thread_local! {
+        /// The violations so far; `None` in other tests, which expect none.
+        static VIOLATIONS: Cell<Option<usize>> = const { Cell::new(None) };
+    }
+
+    #[test]
+    fn a_group_with_broken_indexes_reports_them_and_applies_the_mutation() {
+        invariants::report_to(|rule| match VIOLATIONS.get() {
+            Some(count) => VIOLATIONS.set(Some(count + 1)),
+            None => panic!("{rule}"),
+        });
+        let corruptions: [fn(&mut ConsumerGroup); 4] = [
+            |group| group.queue.clear(),
+            |group| group.summary = Summary::default(),
+            |group| group.released_count = 0,
+            |group| group.released_count = 9,
+        ];
+
+        for corrupt in corruptions {
+            let id = EntryId { ms: 1, sequence: 1 };
+            let mut group = ConsumerGroup::default();
+            group.release(ReleasedEntry { id, order: 1, count: 1 });
+            corrupt(&mut group);
+
+            VIOLATIONS.set(Some(0));
+            group.apply(&GroupMutation::Acknowledge(vec![id]), &Tree::default());
+            assert!(VIOLATIONS.take() > Some(0) && group.pending.is_empty());
         }
     }
 }
