@@ -20,6 +20,7 @@ const MEMORY_KB_MAX: u64 = 500_000;
 
 with_one_and_three_groups! {
     a_script_that_exceeds_a_limit_changes_nothing,
+    the_garbage_of_a_script_does_not_count_as_its_memory,
     a_small_change_of_a_long_string_logs_little,
     an_expensive_command_fails_in_time_and_causes_no_election,
     full_memory_refuses_only_what_redis_refuses,
@@ -222,4 +223,20 @@ async fn large_collections_can_be_written_and_renamed(groups: usize) {
     assert_eq!(client.rename(&old, &new), Ok(Value::Okay));
     assert_eq!(client.exists(&old), Ok(false));
     assert!(client.lrange::<_, Vec<Vec<u8>>>(&new, 0, -1).expect("a list") == elements);
+}
+
+async fn the_garbage_of_a_script_does_not_count_as_its_memory(groups: usize) {
+    let mut world = World::new();
+    let dev = dev(&mut world, groups).await;
+    let [one, other] = pair(&world, &dev.url, "key").await;
+    let mut client = connect(&dev.url);
+
+    for (code, expected) in [
+        ("local part = ('x'):rep(4e4) for _ = 1, 100 do s = s .. part end", ":4000000"),
+        ("s = ('x'):rep(2e7) for _ = 1, 5 do s = s .. 'x' end", ":20000005"),
+        ("s = ('x'):rep(7e7)", "ERR"),
+    ] {
+        let script = format!("local s = '' {code} return #s");
+        assert_eq!(client.eval(&script, &[&one, &other]), expected, "{code}");
+    }
 }

@@ -9,8 +9,8 @@ use mlua::{AppDataRef, Error, Lua, LuaString, MultiValue, Result, Value};
 
 use keyspace::redis::error::Abort;
 
-/// The most memory of a script, in bytes: its Lua values, and the buffers of the library function
-/// that it is calling. Its reply may have the same size.
+/// The most memory of a script, in bytes: its live Lua values, and the buffers of the library
+/// function that it is calling. Its reply may have the same size.
 pub(super) const MEMORY_MAX: usize = 64 * 1024 * 1024;
 const _: () = assert!(MEMORY_MAX >= 4 * watchdog::arguments::UNPROTECTED_BYTES_MAX);
 /// The deepest nesting of tables in what a script returns, encodes or decodes.
@@ -56,6 +56,8 @@ pub(super) struct Limits {
     deadline: Option<Instant>,
     /// The watchdog's tick in which the deadline was last found to be in the future.
     checked: Cell<Option<u64>>,
+    /// Garbage is collected when the script would exceed this many bytes.
+    collect_at: Cell<usize>,
     /// Why the script was aborted.
     abort: OnceCell<Abort>,
 }
@@ -67,6 +69,7 @@ impl Limits {
             kills: KILLS.load(Relaxed),
             deadline,
             checked: Cell::new(None),
+            collect_at: Cell::new(MEMORY_MAX),
             abort: OnceCell::new(),
         }
     }
@@ -127,11 +130,19 @@ impl Limits {
     /// calls this before its buffers grow to that size.
     pub(super) fn reserve(&self, lua: &Lua, bytes: usize) -> Result<()> {
         self.check()?;
-        let fits = || lua.used_memory().saturating_add(bytes) <= MEMORY_MAX;
-        if !fits() {
-            lua.gc_collect()?;
+        let needed = || lua.used_memory().saturating_add(bytes);
+        if needed() <= self.collect_at.get() {
+            return Ok(());
         }
-        if fits() { Ok(()) } else { Err(self.out_of_memory()) }
+
+        lua.gc_collect()?;
+        if needed() > MEMORY_MAX {
+            return Err(self.out_of_memory());
+        }
+
+        // A script just below its limit must not spend all its time on collections.
+        self.collect_at.set(MEMORY_MAX.max(lua.used_memory() + MEMORY_MAX / 16));
+        Ok(())
     }
 }
 

@@ -89,6 +89,9 @@ impl Vm {
     ) -> Result<Self> {
         let idle = IDLE.lock().pop();
         let vm = idle.map_or_else(Self::new, Ok)?;
+        // Garbage can be collected only between instructions. Until then, it needs space beside
+        // what one instruction allocates.
+        vm.lua.set_memory_limit(2 * MEMORY_MAX)?;
         vm.lua.set_app_data(Limits::new(deadline));
         vm.lua.set_app_data(Rand48(seed));
         vm.lua.set_app_data(json::JsonSettings::default());
@@ -108,8 +111,7 @@ impl Vm {
         let (globals, run): (Table, Function) = sandbox.call(host(&lua)?)?;
         lua.set_globals(globals)?;
         lua.set_app_data(ReplyFields::new(&lua)?);
-        lua.set_memory_limit(MEMORY_MAX)?;
-        let watchdog = Watchdog::new(&lua, |lua| Limits::of(lua).check())?;
+        let watchdog = Watchdog::new(&lua, |lua| Limits::of(lua).reserve(lua, 0))?;
         Ok(Self { lua, watchdog, run, scripts: HashMap::new() })
     }
 

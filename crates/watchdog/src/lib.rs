@@ -5,13 +5,16 @@
 //! the VM runs in single-step mode, normally without a step hook. On each tick, one thread installs
 //! a hook that raises the interrupt at the next instruction.
 //!
+//! Each MiB by which the heap grows raises an interrupt, too. Luau has no emergency collection, so
+//! its host must collect garbage before an allocation fails.
+//!
 //! This is a crate of its own because mlua has no safe interface for single steps, or for
 //! [`arguments`] and [`values`], and the rest of the workspace forbids `unsafe`.
 
 pub mod arguments;
 pub mod values;
 
-use std::ffi::c_int;
+use std::ffi::{c_int, c_void};
 use std::sync::atomic::{AtomicPtr, AtomicU64, Ordering::Relaxed};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
@@ -22,6 +25,8 @@ use parking_lot::{Condvar, Mutex};
 
 /// The time between two interrupts.
 const TICK: Duration = Duration::from_millis(5);
+/// The VM is interrupted whenever its heap grows beyond a multiple of this many bytes.
+const GROWTH_BYTES: usize = 1024 * 1024;
 
 type Interrupt = unsafe extern "C-unwind" fn(*mut ffi::lua_State, c_int);
 
@@ -76,6 +81,7 @@ impl Watchdog {
                 ffi::lua_singlestep(state, 1);
                 callbacks = ffi::lua_callbacks(state);
                 dispatch = (*callbacks).interrupt.take();
+                (*callbacks).onallocate = Some(allocated);
             })?;
         }
         DISPATCH.get_or_init(|| {
@@ -102,14 +108,38 @@ impl Drop for Watching<'_> {
 }
 
 impl Hooks {
-    /// Installs both hooks. Pattern matching executes no instructions, but calls `interrupt`.
     fn arm(&self) {
-        // SAFETY: `_lua` keeps the callbacks alive. Luau reads both hooks with plain loads, and
-        // lets any thread set `interrupt`. It tests `debugstep` for null and then calls it, which
-        // is as safe, because only the VM's own thread stores null.
-        let [safepoint, instruction] = unsafe { hooks(self.callbacks) };
-        safepoint.store(interrupt as *mut (), Relaxed);
-        instruction.store(step as *mut (), Relaxed);
+        // SAFETY: `_lua` keeps the callbacks alive.
+        unsafe { arm(self.callbacks) }
+    }
+}
+
+/// Installs both hooks. Pattern matching executes no instructions, but calls `interrupt`.
+unsafe fn arm(callbacks: *mut ffi::lua_Callbacks) {
+    // SAFETY: the caller keeps the callbacks alive. Luau reads both hooks with plain loads, and
+    // lets any thread set `interrupt`. It tests `debugstep` for null and then calls it, which is as
+    // safe, because only the VM's own thread stores null.
+    let [safepoint, instruction] = unsafe { hooks(callbacks) };
+    safepoint.store(interrupt as *mut (), Relaxed);
+    instruction.store(step as *mut (), Relaxed);
+}
+
+/// Luau calls this after each allocation, where neither an error nor a collection is allowed.
+unsafe extern "C-unwind" fn allocated(
+    state: *mut ffi::lua_State,
+    _block: *mut c_void,
+    old_bytes: usize,
+    new_bytes: usize,
+    _category: u8,
+    _type: c_int,
+    _tag: c_int,
+) {
+    let growth = new_bytes.saturating_sub(old_bytes);
+    // SAFETY: `state` is valid during the call. Nothing here allocates or uses its stack.
+    unsafe {
+        if ffi::lua_totalbytes(state, -1) % GROWTH_BYTES < growth {
+            arm(ffi::lua_callbacks(state));
+        }
     }
 }
 
