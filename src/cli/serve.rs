@@ -195,6 +195,7 @@ impl CoordinatorArgs {
             partitioner: self.vnodes.map(|vnodes| Partitioner::Sha256 { vnodes }),
             zone: self.server.zone,
             joining: Vec::new(),
+            max_memory: None,
         });
         Ok(ServerOptions { coordinator, discovery: self.discovery.options(), ..server })
     }

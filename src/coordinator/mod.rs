@@ -112,6 +112,8 @@ pub struct CoordinatorOptions {
     /// The URL of a replica of each group that this coordinator adds to the ring, if the group has
     /// never been in one.
     pub joining: Vec<String>,
+    /// The memory limit of its process, in bytes.
+    pub max_memory: Option<u64>,
 }
 
 /// A running coordinator. Dropping it stops it.
@@ -151,6 +153,7 @@ impl<P: Peers> Coordinator<P> {
     /// As [`Coordinator::start`], over any connection to the groups.
     pub(crate) fn over(peers: P, options: CoordinatorOptions, shutdown: CancellationToken) -> Self {
         let dispatcher = Arc::new(Dispatcher::new(peers));
+        let router = Router::new(&dispatcher, options.max_memory);
         let joining = changing::join(Arc::clone(&dispatcher), options.joining.clone());
         let discovery = RingDiscovery::new(Arc::clone(&dispatcher), options);
         let watchers = Hub::new(watch::Groups::new(&dispatcher), shutdown.clone());
@@ -160,7 +163,7 @@ impl<P: Peers> Coordinator<P> {
             tokio::spawn(acknowledgements::run(Arc::clone(&dispatcher))),
         ];
         Self {
-            router: Router::new(&dispatcher),
+            router,
             settings: ClusterSettings::new(&dispatcher),
             dispatcher,
             watchers,

@@ -5,6 +5,7 @@ use std::mem;
 use std::sync::Arc;
 
 use keyspace::redis::error::{Abort, CommandError};
+use keyspace::redis::reply::Reply;
 use keyspace::{Keyspace, WriteSet};
 use sagedb_base::limits::{EFFECTS_MAX, WRITE_BYTES_MAX};
 use sagedb_base::planted::{self, Bug};
@@ -35,6 +36,8 @@ use crate::store::state::State;
 const LOCKED_BYTES_EXTRA: usize = 256 * 1024;
 /// No step is executed while all subtransactions together have more bytes.
 const SUBTXNS_BYTES_MAX: usize = 4 * WRITE_BYTES_MAX;
+/// The largest result of a step that is kept for a retry, in bytes.
+const KEPT_RESULT_BYTES_MAX: usize = 1024 * 1024;
 
 impl Executor {
     /// Locks the keys of a step, and executes its work.
@@ -48,7 +51,12 @@ impl Executor {
                 return lost;
             }
             Some(held) if held.subtxn.steps.checked_sub(1) == Some(done) => {
-                return held.last_reply.clone().map_or(lost, Executed::Provisional);
+                return match &held.last_reply {
+                    Some(StepReply::Executed(kept)) if !step.work.is_answered_by(&kept.result) => {
+                        lost
+                    }
+                    kept => kept.clone().map_or(lost, Executed::Provisional),
+                };
             }
             Some(held) if held.subtxn.steps != done || !self.is_valid(held) => return lost,
             None if step.subtxn.is_some() && !planted::bug(Bug::IgnoreSubtxn) => return lost,
@@ -115,7 +123,7 @@ impl Executor {
             })),
         };
         held.subtxn = subtxn;
-        held.last_reply = Some(reply.clone());
+        held.last_reply = Some(kept_for_retry(&reply));
         Executed::Provisional(reply)
     }
 
@@ -310,6 +318,27 @@ impl Executor {
 fn keyed_id(TxnKey { key, hash }: &TxnKey, keys: &BTreeSet<Key>, state: &State) -> KeyedWriteId {
     let tokens = keys.iter().map(|key| state.token(key)).collect();
     KeyedWriteId { key: key.clone(), write: Some(*hash), tokens, batch: None }
+}
+
+/// A copy of a reply, but without a large result. A retry of such a step restarts the transaction.
+fn kept_for_retry(reply: &StepReply) -> StepReply {
+    match reply {
+        StepReply::Executed(done) if copied_bytes(&done.result) > KEPT_RESULT_BYTES_MAX => {
+            StepReply::Executed(Box::new(Provisional { result: WorkResult::None, ..**done }))
+        }
+        _ => reply.clone(),
+    }
+}
+
+/// The memory of a result, in bytes. Items share theirs with the state.
+fn copied_bytes(result: &WorkResult) -> usize {
+    match result {
+        WorkResult::Replies(replies) => replies.iter().map(Reply::held_bytes).sum(),
+        WorkResult::Keys(keys) => {
+            keys.iter().map(|key| key.as_bytes().len() + size_of::<Key>()).sum()
+        }
+        _ => 0,
+    }
 }
 
 fn too_many() -> Error {

@@ -167,6 +167,7 @@ impl UnitRunner<'_> {
             user: self.client.user.as_ref(),
             seed: db.random(usize::MAX) as u64,
             deadline: db.budget.deadline(),
+            memory_max: sagedb_scripts::MEMORY_MAX,
         };
         let reserved = db.budget.reserved();
         sagedb_scripts::run(&script, call, &environment, &mut |command, call, allows_oom| {

@@ -49,6 +49,7 @@ pub(crate) fn with_node(
         partitioner: Some(Partitioner::slots(rules)),
         zone: node.zone.clone(),
         joining: Vec::new(),
+        max_memory: node.max_memory,
     };
     if let Some(into) = into {
         let is_replica = into.contains("/shards/");

@@ -202,6 +202,7 @@ impl SimNode {
                     partitioner: Some(partitioner),
                     zone: None,
                     joining: Vec::new(),
+                    max_memory: None,
                 };
                 let max_memory = self.config.coordinator_memory;
                 steps.spawn(process::coordinator(options, max_memory, dialer, outside));

@@ -1,8 +1,8 @@
 //! A request is bounded in time, memory and written bytes, and one that exceeds a bound changes
 //! nothing. It has no other limits that Redis lacks. All tests run with one group and with three.
 
-use std::fs;
 use std::time::{Duration, Instant};
+use std::{fs, thread};
 
 use redis::{Commands, Value, cmd, pipe};
 
@@ -175,7 +175,7 @@ async fn scripts_keep_all_their_writes_at_full_memory(groups: usize) {
     dev.launch.env.push(("SAGE_MAX_MEMORY".into(), "1MiB".into()));
     world.start(&mut dev).await;
 
-    std::thread::scope(|scope| {
+    thread::scope(|scope| {
         for worker in 0..WORKERS {
             let mut client = connect(&dev.url);
             scope.spawn(move || {
@@ -239,4 +239,26 @@ async fn the_garbage_of_a_script_does_not_count_as_its_memory(groups: usize) {
         let script = format!("local s = '' {code} return #s");
         assert_eq!(client.eval(&script, &[&one, &other]), expected, "{code}");
     }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn concurrent_cross_shard_scripts_wait_for_their_memory() {
+    const SCRIPT: &str = "
+        local held = string.rep('x', 4e7)
+        for _ = 1, 20 do redis.call('GET', KEYS[1]) end
+        return #held";
+    let mut world = World::new();
+    let mut dev = world.dev(&["--nodes", "1", "--shards", "2", "--max-memory", "256MiB"]);
+    world.start(&mut dev).await;
+    let mut clients = Vec::new();
+    for number in 0..16 {
+        clients.push((connect(&dev.url), pair(&world, &dev.url, &format!("key{number}-")).await));
+    }
+
+    thread::scope(|scope| {
+        for (mut client, [one, other]) in clients {
+            scope.spawn(move || assert_eq!(client.eval(SCRIPT, &[&one, &other]), ":40000000"));
+        }
+    });
+    assert!(memory_kb(&dev) < (256 + 128) * 1024, "{} kB", memory_kb(&dev));
 }

@@ -10,7 +10,7 @@ use sagedb_protocol::redis::Argv;
 use watchdog::arguments::{Argument, Returned};
 use watchdog::values::{self, Token};
 
-use crate::limits::{DEPTH_MAX, Limits, MEMORY_MAX, VALUES_MAX};
+use crate::limits::{DEPTH_MAX, Limits, VALUES_MAX};
 
 /// The version of the protocol that the current script has chosen with `redis.setresp`.
 pub(super) fn protocol(lua: &Lua) -> Protocol {
@@ -223,7 +223,7 @@ impl ReplyBuilder<'_> {
     fn add(&mut self, bytes: usize) -> Result<()> {
         self.limits.check()?;
         self.bytes += bytes;
-        if self.bytes <= MEMORY_MAX {
+        if self.bytes <= self.limits.memory_max {
             return Ok(());
         }
         Err(self.limits.abort(Abort::ReplyLimit))

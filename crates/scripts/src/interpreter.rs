@@ -27,6 +27,8 @@ pub struct ScriptContext<'a> {
     pub seed: u64,
     /// When the script is interrupted.
     pub deadline: Option<Instant>,
+    /// The most memory of the script, and of its reply, in bytes.
+    pub memory_max: usize,
 }
 
 /// Executes a command on keys. The last argument says whether it may add data although memory is
@@ -80,8 +82,8 @@ pub(super) fn start(
     let arguments = call.script_arguments()?;
     let bytecode = script.bytecode()?;
     let running = Running::new();
-    let mut vm = Vm::start(environment.deadline, environment.seed, environment.user.cloned())
-        .map_err(failed)?;
+    let ScriptContext { user, seed, deadline, memory_max } = *environment;
+    let mut vm = Vm::start(deadline, memory_max, seed, user.cloned()).map_err(failed)?;
     let function = vm.pass(arguments).and_then(|()| vm.load(&script.sha, bytecode));
     let function = function.map_err(|error| aborted(&vm, &error))?;
     let is_read_only =

@@ -42,7 +42,7 @@ mod vm;
 pub use self::cache::{Origin, ScriptCache, find};
 pub use self::interpreter::{ScriptContext, run};
 pub use self::library::{Library, LibraryFunction};
-pub use self::limits::{is_running, kill};
+pub use self::limits::{MEMORY_MAX, SMALL_MEMORY_MAX, is_running, kill, out_of_memory};
 pub use self::node::{ScriptHost, register};
 pub use self::remote::{AsyncScript, ScriptEvent};
 pub use self::script::{Script, no_script, parse_sha, sha1};

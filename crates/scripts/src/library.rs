@@ -14,6 +14,7 @@ use keyspace::redis::reply::Reply;
 use sagedb_protocol::redis::Invocation;
 
 use crate::interpreter::{ScriptContext, run};
+use crate::limits::MEMORY_MAX;
 use crate::script::Script;
 
 /// How long the code of a library may run, as in Redis.
@@ -58,16 +59,16 @@ impl Library {
         let refuse = &mut |_, _, _| {
             Err(Abort::Failed("ERR a library can't call commands while it loads".into()))
         };
-        let listed =
-            match run(&script, &call, &ScriptContext { user: None, seed: 0, deadline }, refuse) {
-                Ok(Reply::Array(listed)) if !listed.is_empty() => listed,
-                Ok(error @ Reply::Error(_)) => {
-                    return Err(reword(error, "ERR ", "ERR Error registering functions: "));
-                }
-                Ok(_) => return Err(CommandError::error("No functions registered")),
-                Err(Abort::Timeout) => return Err(Self::timeout()),
-                Err(abort) => return Err(CommandError::Refused(abort.to_string())),
-            };
+        let context = ScriptContext { user: None, seed: 0, deadline, memory_max: MEMORY_MAX };
+        let listed = match run(&script, &call, &context, refuse) {
+            Ok(Reply::Array(listed)) if !listed.is_empty() => listed,
+            Ok(error @ Reply::Error(_)) => {
+                return Err(reword(error, "ERR ", "ERR Error registering functions: "));
+            }
+            Ok(_) => return Err(CommandError::error("No functions registered")),
+            Err(Abort::Timeout) => return Err(Self::timeout()),
+            Err(abort) => return Err(CommandError::Refused(abort.to_string())),
+        };
         let functions = listed
             .iter()
             .map(|it| LibraryFunction::parse(it).map(|it| (it.name.to_lowercase(), it)));

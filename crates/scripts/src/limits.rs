@@ -11,8 +11,10 @@ use keyspace::redis::error::Abort;
 
 /// The most memory of a script, in bytes: its live Lua values, and the buffers of the library
 /// function that it is calling. Its reply may have the same size.
-pub(super) const MEMORY_MAX: usize = 64 * 1024 * 1024;
-const _: () = assert!(MEMORY_MAX >= 4 * watchdog::arguments::UNPROTECTED_BYTES_MAX);
+pub const MEMORY_MAX: usize = 64 * 1024 * 1024;
+/// The lowest limit that a script can get instead, in bytes.
+pub const SMALL_MEMORY_MAX: usize = 4 * 1024 * 1024;
+const _: () = assert!(2 * SMALL_MEMORY_MAX >= 4 * watchdog::arguments::UNPROTECTED_BYTES_MAX);
 /// The deepest nesting of tables in what a script returns, encodes or decodes.
 pub(super) const DEPTH_MAX: usize = 100;
 /// The most arguments or results of one call of a library function.
@@ -56,6 +58,8 @@ pub(super) struct Limits {
     deadline: Option<Instant>,
     /// The watchdog's tick in which the deadline was last found to be in the future.
     checked: Cell<Option<u64>>,
+    /// The most memory of the script, and of its reply, in bytes.
+    pub(super) memory_max: usize,
     /// Garbage is collected when the script would exceed this many bytes.
     collect_at: Cell<usize>,
     /// Why the script was aborted.
@@ -64,12 +68,13 @@ pub(super) struct Limits {
 
 impl Limits {
     /// Limits for a script that starts now.
-    pub(super) fn new(deadline: Option<Instant>) -> Self {
+    pub(super) fn new(deadline: Option<Instant>, memory_max: usize) -> Self {
         Self {
             kills: KILLS.load(Relaxed),
             deadline,
             checked: Cell::new(None),
-            collect_at: Cell::new(MEMORY_MAX),
+            memory_max,
+            collect_at: Cell::new(memory_max),
             abort: OnceCell::new(),
         }
     }
@@ -97,10 +102,9 @@ impl Limits {
         Error::runtime("the script was aborted")
     }
 
-    /// Aborts the script, because it needs more than [`MEMORY_MAX`].
+    /// Aborts the script, because it needs too much memory.
     pub(super) fn out_of_memory(&self) -> Error {
-        let text = format!("ERR the script needs more than {} MiB of memory", MEMORY_MAX >> 20);
-        self.abort(Abort::Failed(text))
+        self.abort(out_of_memory(self.memory_max))
     }
 
     /// Why the script was aborted, if it was.
@@ -136,14 +140,19 @@ impl Limits {
         }
 
         lua.gc_collect()?;
-        if needed() > MEMORY_MAX {
+        if needed() > self.memory_max {
             return Err(self.out_of_memory());
         }
 
         // A script just below its limit must not spend all its time on collections.
-        self.collect_at.set(MEMORY_MAX.max(lua.used_memory() + MEMORY_MAX / 16));
+        self.collect_at.set(self.memory_max.max(lua.used_memory() + self.memory_max / 16));
         Ok(())
     }
+}
+
+/// Why a script is aborted that needs more than `memory_max` bytes.
+pub fn out_of_memory(memory_max: usize) -> Abort {
+    Abort::Failed(format!("ERR the script needs more than {} MiB of memory", memory_max >> 20))
 }
 
 /// A string that a library function builds. It counts against the memory of the script.

@@ -19,15 +19,12 @@ use tokio::sync::{Semaphore, SemaphorePermit, mpsc};
 
 use crate::convert::{protocol, to_lua};
 use crate::interpreter::{Commands, PreparedCall, ScriptContext, Started, end, run, start};
-use crate::limits::Limits;
+use crate::limits::{Limits, SMALL_MEMORY_MAX};
 use crate::script::Script;
 use crate::vm::Resumed;
 
-/// Bounds the memory of such scripts, and their threads.
+/// Bounds the number of such scripts, and so their threads and the memory of the small ones.
 static RUNNING: Semaphore = Semaphore::const_new(32);
-
-/// A script with more memory needs a thread: collecting its garbage can't be interrupted. In bytes.
-const INLINE_BYTES_MAX: usize = 8 * 1024 * 1024;
 
 /// What a script does next.
 pub enum ScriptEvent {
@@ -50,20 +47,26 @@ enum ScriptRunner {
 }
 
 impl AsyncScript {
-    /// Starts a script that must end by `deadline`.
+    /// Starts a script that must end by `deadline`. The caller must have reserved a `memory_max`
+    /// above [`SMALL_MEMORY_MAX`].
     pub async fn start(
         (script, call): (Arc<Script>, &Invocation),
         client: &Arc<RedisClient>,
         deadline: Option<Instant>,
+        memory_max: usize,
         needs_thread: bool,
     ) -> Self {
         let client = Arc::clone(client);
         let seed = host::seed();
         // Simulations share this process, and must not depend on each other.
         let permit = if host::is_simulated() { None } else { RUNNING.acquire().await.ok() };
-        // The compiler can't be interrupted. Simulations have no threads, and no scripts for them.
-        if host::is_simulated() || !needs_thread && script.is_compiled() {
-            let environment = ScriptContext { user: client.user.as_ref(), seed, deadline };
+
+        // Neither the compiler nor a collection of much garbage can be interrupted.
+        let needs_thread = needs_thread || !script.is_compiled() || memory_max > SMALL_MEMORY_MAX;
+        // Simulations have no threads, and no scripts for them.
+        if host::is_simulated() || !needs_thread {
+            let environment =
+                ScriptContext { user: client.user.as_ref(), seed, deadline, memory_max };
             let started = start(&script, call, &environment);
             return Self(started.map_or_else(ScriptRunner::Failed, |(started, commands)| {
                 let started = Some(started);
@@ -84,7 +87,8 @@ impl AsyncScript {
         let (replies, mut receiver) = mpsc::channel(1);
         let call = call.clone();
         tokio::task::spawn_blocking(move || {
-            let environment = ScriptContext { user: client.user.as_ref(), seed, deadline };
+            let environment =
+                ScriptContext { user: client.user.as_ref(), seed, deadline, memory_max };
             let mut execute = |_, call, allows_oom| {
                 sender.blocking_send(ScriptEvent::Call(call, allows_oom)).ok();
                 receiver.blocking_recv().ok_or(Abort::Timeout)
@@ -149,9 +153,6 @@ impl Coroutine {
             };
             match prepared {
                 Ok(PreparedCall::Reply(known)) => reply = Some(known),
-                Ok(PreparedCall::Call(..)) if started.vm.lua.used_memory() > INLINE_BYTES_MAX => {
-                    return Some(ScriptEvent::NeedsThread);
-                }
                 Ok(PreparedCall::Call(_, call)) => {
                     drop(watching);
                     self.started = Some(started);

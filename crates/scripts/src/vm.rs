@@ -84,6 +84,7 @@ impl Vm {
     /// An idle or a new VM for a script that starts now. `seed` seeds its random numbers.
     pub(super) fn start(
         deadline: Option<Instant>,
+        memory_max: usize,
         seed: u64,
         user: Option<Arc<User>>,
     ) -> Result<Self> {
@@ -91,8 +92,8 @@ impl Vm {
         let vm = idle.map_or_else(Self::new, Ok)?;
         // Garbage can be collected only between instructions. Until then, it needs space beside
         // what one instruction allocates.
-        vm.lua.set_memory_limit(2 * MEMORY_MAX)?;
-        vm.lua.set_app_data(Limits::new(deadline));
+        vm.lua.set_memory_limit(2 * memory_max)?;
+        vm.lua.set_app_data(Limits::new(deadline, memory_max));
         vm.lua.set_app_data(Rand48(seed));
         vm.lua.set_app_data(json::JsonSettings::default());
         vm.lua.set_app_data(Protocol::Resp2);

@@ -12,7 +12,7 @@ use mlua::{
 use smallvec::SmallVec;
 
 /// A VM that returns [`Returned`] must allow four times this much memory, in bytes.
-pub const UNPROTECTED_BYTES_MAX: usize = 8 * 1024 * 1024;
+pub const UNPROTECTED_BYTES_MAX: usize = 2 * 1024 * 1024;
 
 /// An argument of a function.
 #[derive(Clone, Copy, PartialEq, Debug)]
@@ -130,7 +130,7 @@ mod tests {
         lua.set_memory_limit(4 * UNPROTECTED_BYTES_MAX).expect("a limit");
         let function = create_function(&lua, |_, it| Ok(Returned::String(format!("{it:?}"))));
         let code =
-            lua.load("local all = table.create(1e6) for at = 1, 1e6 do all[at] = (...)(at) end");
+            lua.load("local all = table.create(25e4) for at = 1, 25e4 do all[at] = (...)(at) end");
         let error = code.call::<()>(function.expect("memory")).expect_err("they don't fit");
         assert!(error.to_string().contains("not enough memory"), "{error}");
     }

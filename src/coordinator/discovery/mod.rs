@@ -79,7 +79,7 @@ pub(crate) struct RingDiscovery<P> {
 
 impl<P: Peers> RingDiscovery<P> {
     pub(crate) fn new(dispatcher: Arc<Dispatcher<P>>, options: CoordinatorOptions) -> Self {
-        let CoordinatorOptions { shards, partitioner, zone, joining } = options;
+        let CoordinatorOptions { shards, partitioner, zone, joining, .. } = options;
         let given: Vec<String> =
             shards.iter().map(|url| url.trim_end_matches('/').to_owned()).collect();
         let own = given.iter().filter(|url| dispatcher.peers.is_here(url)).cloned().collect();

@@ -51,7 +51,13 @@ async fn cluster(count: u64, replicas: u64) -> (Entered, Net, Coordinator<Net>) 
 }
 
 fn start(net: &Net, shards: Vec<String>) -> Coordinator<Net> {
-    let options = CoordinatorOptions { shards, partitioner: None, zone: None, joining: Vec::new() };
+    let options = CoordinatorOptions {
+        shards,
+        partitioner: None,
+        zone: None,
+        joining: Vec::new(),
+        max_memory: None,
+    };
     Coordinator::over(net.clone(), options, CancellationToken::new())
 }
 

@@ -72,7 +72,8 @@ fn try_run(code: &str, time: Duration) -> Result<Reply, Abort> {
         is_importing: false,
     };
     let mut db = Keyspace::new(&items, WriteSet::default(), context, Budget::until(deadline));
-    let environment = ScriptContext { user: None, seed: 0, deadline };
+    let environment =
+        ScriptContext { user: None, seed: 0, deadline, memory_max: crate::MEMORY_MAX };
     run(
         &script,
         &Invocation::new(0, args.into_iter().collect()),

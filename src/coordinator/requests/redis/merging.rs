@@ -23,6 +23,7 @@ use tokio::time::timeout_at;
 use crate::coordinator::dispatch::Dispatcher;
 use crate::coordinator::peers::Peers;
 use crate::coordinator::requests::redis::failure;
+use crate::coordinator::requests::redis::memory::TxnMemoryPool;
 use crate::coordinator::requests::redis::program::Program;
 use crate::coordinator::requests::transaction::{TxnRetries, TxnStop};
 
@@ -96,11 +97,13 @@ impl MergeQueue {
 pub(super) struct Merger<P> {
     dispatcher: Arc<Dispatcher<P>>,
     queue: Mutex<MergeQueue>,
+    memory: TxnMemoryPool,
 }
 
 impl<P: Peers> Merger<P> {
-    pub(super) fn new(dispatcher: &Arc<Dispatcher<P>>) -> Arc<Self> {
-        Arc::new(Self { dispatcher: Arc::clone(dispatcher), queue: Mutex::default() })
+    pub(super) fn new(dispatcher: &Arc<Dispatcher<P>>, max_memory: Option<u64>) -> Arc<Self> {
+        let memory = TxnMemoryPool::within(max_memory);
+        Arc::new(Self { dispatcher: Arc::clone(dispatcher), queue: Mutex::default(), memory })
     }
 
     /// Executes the first units, at least one, in a cross-shard transaction.
@@ -205,17 +208,21 @@ impl<P: Peers> Merger<P> {
             return Ok((Vec::new(), None));
         };
         let client = Arc::clone(&first.client);
+        let deadline = first.deadline;
         let mut needs_threads = false;
+        let mut memory = self.memory.small();
         let keys = merged.0.iter().flat_map(|waiter| waiter.keys.iter().cloned()).collect();
-        let mut attempts = TxnRetries::new(&self.dispatcher, keys, None, first.deadline);
+        let mut attempts = TxnRetries::new(&self.dispatcher, keys, None, deadline);
         let mut is_first = true;
         loop {
+            memory.reserve(deadline).await?;
             let mut transaction = attempts.begin().await?;
             let group = transaction.id.decides.0;
             // A newcomer must not make the others wait for a group that they don't need.
             let is_open = mem::take(&mut is_first)
                 && transaction.ring.groups.iter().all(|group| group.leader().is_some());
-            let mut program = Program::new(&mut transaction, &client, &mut needs_threads);
+            let mut program =
+                Program::new(&mut transaction, &client, &mut needs_threads, &mut memory);
             let executed = async {
                 let mut replies = Vec::new();
                 let mut done = 0;

@@ -7,6 +7,7 @@
 //! ```text
 //! merging    commits transactions that wait for the same keys together
 //! program    sends each command of a transaction to its data, under locks
+//! memory     admits the transactions that need much of it
 //! split      a command with keys in several groups, as several commands with one key
 //! gather     or such a command on copies of its keys
 //! ```
@@ -14,6 +15,7 @@
 //! A blocking command that has found nothing waits at its leader ([`parking`]).
 
 mod gather;
+mod memory;
 mod merging;
 mod multiplexing;
 mod parking;
@@ -89,8 +91,11 @@ struct Route {
 }
 
 impl<P: Peers> Router<P> {
-    pub(in crate::coordinator) fn new(dispatcher: &Arc<Dispatcher<P>>) -> Self {
-        let merger = Merger::new(dispatcher);
+    pub(in crate::coordinator) fn new(
+        dispatcher: &Arc<Dispatcher<P>>,
+        max_memory: Option<u64>,
+    ) -> Self {
+        let merger = Merger::new(dispatcher, max_memory);
         let cross_shard_scripts = Mutex::default();
         Self {
             dispatcher: Arc::clone(dispatcher),

@@ -13,7 +13,7 @@ use keyspace::redis::reply::Reply;
 use sagedb_base::limits::{EXECUTION_TIME_MAX, INLINE_TIME_MAX, REPLY_BYTES_MAX};
 use sagedb_protocol::cross_shard::{RedisWork, Work, WorkResult};
 use sagedb_protocol::redis::{Exec, Invocation, RedisClient, Unit};
-use sagedb_scripts::{AsyncScript, ScriptEvent};
+use sagedb_scripts::{AsyncScript, SMALL_MEMORY_MAX, ScriptEvent, out_of_memory};
 use sagedb_types::host;
 use sagedb_types::ids::GroupId;
 use sagedb_types::key::Key;
@@ -22,6 +22,7 @@ use tokio::task::yield_now;
 
 use crate::coordinator::peers::Peers;
 use crate::coordinator::requests::redis::gather::{self, Gathered, Try, has_hidden_keys};
+use crate::coordinator::requests::redis::memory::TxnMemory;
 use crate::coordinator::requests::redis::split::{self, ReplyMerge, Split};
 use crate::coordinator::requests::transaction::{GroupStep, TxnAttempt, TxnStop};
 use crate::store::blocking::blocking;
@@ -46,6 +47,7 @@ pub(super) struct Program<'a, P> {
     pub(super) stalled: Duration,
     /// Whether scripts run on threads of their own. It lasts from one attempt to the next.
     needs_threads: &'a mut bool,
+    memory: &'a mut TxnMemory,
     /// When scripts last yielded to other tasks.
     yielded: Instant,
     /// The size of all replies so far.
@@ -57,6 +59,7 @@ impl<'a, P: Peers> Program<'a, P> {
         transaction: &'a mut TxnAttempt<P>,
         client: &'a Arc<RedisClient>,
         needs_threads: &'a mut bool,
+        memory: &'a mut TxnMemory,
     ) -> Self {
         let time_limit = (!host::is_simulated()).then(|| Instant::now() + EXECUTION_TIME_MAX);
         Self {
@@ -66,6 +69,7 @@ impl<'a, P: Peers> Program<'a, P> {
             time_limit,
             stalled: Duration::ZERO,
             needs_threads,
+            memory,
             yielded: host::now(),
             reply_bytes: 0,
         }
@@ -131,11 +135,17 @@ impl<'a, P: Peers> Program<'a, P> {
                 _ => self.scatter(local).await?,
             };
             self.reply_bytes += more.iter().map(Reply::held_bytes).sum::<usize>();
-            check_reply(self.reply_bytes).map_err(TxnStop::Aborted)?;
+            self.hold(self.reply_bytes)?;
             calls = &calls[more.len()..];
             replies.append(&mut more);
         }
         Ok(replies)
+    }
+
+    /// Checks that the transaction may keep this many bytes of replies or copies.
+    fn hold(&mut self, bytes: usize) -> Result<(), TxnStop> {
+        check_reply(bytes).map_err(TxnStop::Aborted)?;
+        self.memory.hold(bytes)
     }
 
     /// Whether a command uses the keys of only one group.
@@ -172,8 +182,14 @@ impl<'a, P: Peers> Program<'a, P> {
         // The script must not run before its declared keys are locked, which may take long.
         self.send(BTreeMap::new()).await?;
         let queued = host::now();
-        let remote =
-            AsyncScript::start((script, call), self.client, self.time_limit, *self.needs_threads);
+        let memory_max = self.memory.script_limit();
+        let remote = AsyncScript::start(
+            (script, call),
+            self.client,
+            self.time_limit,
+            memory_max,
+            *self.needs_threads,
+        );
         let mut remote = remote.await;
         let mut reply = None;
         self.stalled += host::now() - queued;
@@ -188,6 +204,12 @@ impl<'a, P: Peers> Program<'a, P> {
                 ScriptEvent::NeedsThread => {
                     *self.needs_threads = true;
                     return Err(TxnStop::Lost);
+                }
+                ScriptEvent::Ended(Err(abort))
+                    if memory_max == SMALL_MEMORY_MAX
+                        && (abort == Abort::ReplyLimit || abort == out_of_memory(memory_max)) =>
+                {
+                    return Err(self.memory.restart_large());
                 }
                 ScriptEvent::Ended(result) => {
                     self.allows_oom = false;
@@ -340,8 +362,7 @@ impl<'a, P: Peers> Program<'a, P> {
                 _ => return Err(TxnStop::unexpected()),
             }
         }
-        check_reply(gathered.items.values().flatten().map(|item| item.value.data.len()).sum())
-            .map_err(TxnStop::Aborted)
+        self.hold(gathered.items.values().flatten().map(|item| item.value.data.len()).sum())
     }
 
     async fn list(&mut self, span: Span, gathered: &mut Gathered) -> Result<(), TxnStop> {
@@ -355,7 +376,8 @@ impl<'a, P: Peers> Program<'a, P> {
             }
         }
         gathered.spans.push(span);
-        Ok(())
+        self.memory
+            .hold(gathered.listed.iter().map(|key| key.as_bytes().len() + size_of::<Key>()).sum())
     }
 
     /// Executes the writes that one command was split into. If one fails, the others can't be
