@@ -28,6 +28,7 @@ use crate::executor::subtxns::SubtxnState;
 use crate::executor::subtxns::expiring_fields::ExpiringFields;
 use crate::executor::view::{View, ViewRole};
 use crate::executor::writes::Ids;
+use crate::executor::writes::blocked::Blocked;
 use crate::executor::{Executed, Executor, Inputs, http};
 use crate::store::apply::work::INLINE_WORK_MAX;
 use crate::store::state::State;
@@ -99,7 +100,7 @@ impl Executor {
         let writes = mem::take(&mut held.writes);
         let locked_bytes = held.locked_bytes;
         let (result, writes, _) = view.run(writes, (held.ts, inputs), |db| {
-            let result = work(db, &step.work, inputs)?;
+            let result = work(db, &step.work, &self.blocked, inputs)?;
             assert!(step.work.is_answered_by(&result), "a step has skipped some of its work");
             let fits = db.writes().bytes() + locked_bytes <= WRITE_BYTES_MAX + LOCKED_BYTES_EXTRA;
             if fits && has_few_locks { Ok(result) } else { Err(Abort::WriteLimit) }
@@ -345,7 +346,12 @@ fn too_many() -> Error {
     Error::Overloaded { queue: "the shard's list of transactions".into() }
 }
 
-fn work(db: &mut Keyspace<'_>, work: &Work, inputs: &Inputs) -> Result<WorkResult, Abort> {
+fn work(
+    db: &mut Keyspace<'_>,
+    work: &Work,
+    blocked: &Blocked,
+    inputs: &Inputs,
+) -> Result<WorkResult, Abort> {
     let (client, allows_oom, work) = match work {
         Work::Lock => return Ok(WorkResult::None),
         Work::Txn(txn) => {
@@ -360,18 +366,19 @@ fn work(db: &mut Keyspace<'_>, work: &Work, inputs: &Inputs) -> Result<WorkResul
     let grows = match work {
         RedisWork::Units(units) => units.iter().flat_map(Unit::calls).any(Invocation::grows),
         RedisWork::Record(_) => true,
-        RedisWork::Fetch(_) | RedisWork::List(_) => false,
+        RedisWork::Fetch(_) | RedisWork::List(_) | RedisWork::Awaited(_) => false,
     };
     if let Some(space) = inputs.full.filter(|_| grows && !allows_oom) {
         return Ok(WorkResult::Full(space));
     }
     let runner = UnitRunner { client, inputs: &Inputs { full: None, ..*inputs }, redelivered: &[] };
-    redis_work(db, work, &runner).map_err(Abort::from)
+    redis_work(db, work, blocked, &runner).map_err(Abort::from)
 }
 
 fn redis_work(
     db: &mut Keyspace<'_>,
     work: &RedisWork,
+    blocked: &Blocked,
     runner: &UnitRunner<'_>,
 ) -> Result<WorkResult, CommandError> {
     Ok(match work {
@@ -394,6 +401,9 @@ fn redis_work(
                 db.budget.reserve(key.as_bytes().len() + size_of::<Key>()).map(|()| key)
             });
             WorkResult::Keys(keys.collect::<Result<_, _>>()?)
+        }
+        RedisWork::Awaited(keys) => {
+            WorkResult::Keys(keys.iter().filter(|key| blocked.is_awaited(key)).cloned().collect())
         }
         RedisWork::Record(effects) => {
             for effect in effects {

@@ -130,6 +130,8 @@ pub enum RedisWork {
     List(Span),
     /// Records the effects of such a command. Their versions are assigned again.
     Record(#[serde(deserialize_with = "bounded::<_, _, EFFECTS_MAX>")] Vec<Effect>),
+    /// Returns those of the keys on which commands are parked. Since version 4.
+    Awaited(#[serde(deserialize_with = "bounded::<_, _, EFFECTS_MAX>")] Vec<Key>),
 }
 
 impl Work {
@@ -144,7 +146,7 @@ impl Work {
                 (RedisWork::Units(units), WorkResult::Replies(all)) => units.len() == all.len(),
                 (RedisWork::Fetch(keys), WorkResult::Items(items)) => keys.len() == items.len(),
                 (RedisWork::Record(sent), WorkResult::Recorded(count)) => sent.len() == *count,
-                (RedisWork::List(_), WorkResult::Keys(_)) => true,
+                (RedisWork::List(_) | RedisWork::Awaited(_), WorkResult::Keys(_)) => true,
                 _ => false,
             },
         }
@@ -203,7 +205,7 @@ pub enum WorkResult {
     Items(#[serde(deserialize_with = "bounded::<_, _, EFFECTS_MAX>")] Vec<Option<Item>>),
     /// Of [`RedisWork::Record`]: the number of effects.
     Recorded(usize),
-    /// Of [`RedisWork::List`].
+    /// Of [`RedisWork::List`] and [`RedisWork::Awaited`].
     Keys(#[serde(deserialize_with = "bounded::<_, _, EFFECTS_MAX>")] Vec<Key>),
 }
 

@@ -74,7 +74,11 @@ impl ExpiringFields {
                 }
             }
             _ if self.hashes.is_empty() => {}
-            Work::Lock | Work::Redis { work: RedisWork::Fetch(_) | RedisWork::List(_), .. } => {}
+            Work::Lock
+            | Work::Redis {
+                work: RedisWork::Fetch(_) | RedisWork::List(_) | RedisWork::Awaited(_),
+                ..
+            } => {}
             Work::Txn(_) => self.read_all(),
             Work::Redis { work: RedisWork::Units(units), .. } => {
                 for unit in units {

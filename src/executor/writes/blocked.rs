@@ -113,6 +113,11 @@ impl Blocked {
                     && !effect.op.is_signal())
     }
 
+    /// Whether a command is parked on a key.
+    pub(in crate::executor) fn is_awaited(&self, key: &Key) -> bool {
+        self.queues.contains_key(key)
+    }
+
     pub(super) fn has_ready(&self) -> bool {
         !self.ready.is_empty()
     }

@@ -2,7 +2,7 @@
 
 use redis::cmd;
 
-use super::dev;
+use super::{dev, pair};
 use crate::common::resp::connect;
 use crate::common::until::until;
 use crate::common::world::{World, port_of, redis};
@@ -49,6 +49,43 @@ async fn a_push_serves_a_blocked_client_before_the_next_command_of_its_pipeline(
     let pushes = "MULTI\r\nRPUSH signal 2\r\nDEL signal\r\nEXEC\r\nRPUSH signal 3\r\nQUIT\r\n";
     Raw::sending(&dev.url, pushes).rest();
     assert_eq!(client.next(), "[signal 3]");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_cross_shard_push_serves_a_blocked_client_before_the_next_transaction() {
+    let mut world = World::new();
+    let dev = dev(&mut world, 3).await;
+    let [key, counter] = pair(&world, &dev.url, "key").await;
+    let [mut worker, mut client] = [connect(&dev.url), connect(&dev.url)];
+
+    for (wait, push, undo, expected) in [
+        ("BLPOP @ 0", "RPUSH @ a", "DEL @", "[@ a]"),
+        ("BLPOP @ 0", "RPUSH @ a", "MOVE @ 1", "[@ a]"),
+        ("BZPOPMIN @ 0", "ZADD @ 2 m", "ZPOPMIN @", "[@ m 2]"),
+        (
+            "BLPOP @ 0",
+            r#"EVAL "redis.call('RPUSH', '@', 'a')" 0"#,
+            r#"EVAL "redis.call('LPOP', '@')" 0"#,
+            "[@ a]",
+        ),
+        (
+            "XREAD BLOCK 0 STREAMS @ $",
+            "XADD @ 1 a b",
+            "XADD @ MAXLEN 1 2 c d",
+            "[[@ [[1-0 [a b]]]]]",
+        ),
+    ] {
+        worker.send(&wait.replace('@', &key));
+        until_blocked(&dev.url, 1).await;
+
+        let transactions = ["EXISTS @", push, undo, "EXISTS @"]
+            .map(|command| format!("MULTI\r\nINCR {counter}\r\n{command}\r\nEXEC\r\n"));
+        let pipeline = format!("{}QUIT\r\n", transactions.concat().replace('@', &key));
+        assert!(!Raw::sending(&dev.url, pipeline).rest().contains("-ERR"));
+
+        assert_eq!(worker.next(), expected.replace('@', &key), "{undo}");
+        assert_eq!(client.call(&format!("GETDEL {counter}")), "4", "each commits once");
+    }
 }
 
 /// The push often reaches the leader before the news that the worker has left.

@@ -2,7 +2,8 @@
 //!
 //! A transaction holds its locks for up to three syncs, which would limit a hot key to a few
 //! hundred transactions per second. So this coordinator runs one transaction per key at a time, and
-//! the next one absorbs all units that queue up behind it until it commits.
+//! the next one absorbs all units that queue up behind it until it commits. It ends earlier if a
+//! blocked client must be served in between ([`pushes`](super::pushes)).
 
 use std::collections::{BTreeSet, VecDeque};
 use std::mem;
@@ -55,6 +56,22 @@ struct MergeQueue {
 type Merged = (Vec<TxnWaiter>, BTreeSet<Key>);
 
 impl MergeQueue {
+    /// Keeps only the first `kept` units of a transaction. Waiters without any of those return to
+    /// the front of the queue. A connection that gets only some replies sends the rest again.
+    fn put_back(&mut self, waiters: &mut Vec<TxnWaiter>, mut kept: usize) {
+        let mut postponed = VecDeque::from(mem::take(waiters));
+        while kept > 0
+            && let Some(mut waiter) = postponed.pop_front()
+        {
+            waiter.units.truncate(kept);
+            kept -= waiter.units.len();
+            waiters.push(waiter);
+        }
+
+        postponed.append(&mut self.waiters);
+        self.waiters = postponed;
+    }
+
     /// Adds waiters to the running transactions in `ready`, and appends those that can start now.
     /// No waiter overtakes one with the same key. Those that have timed out are refused.
     fn take_ready(&mut self, ready: &mut Vec<Merged>) {
@@ -239,7 +256,12 @@ impl<P: Peers> Merger<P> {
                 }
                 Ok(replies)
             };
-            let stop = match executed.await {
+            let executed = executed.await;
+            if let Some(kept) = program.postponed {
+                self.queue.lock().put_back(&mut merged.0, kept);
+            }
+
+            let stop = match executed {
                 Ok(replies) => match transaction.commit(None, |_| Output::Done).await {
                     Ok(decided) => {
                         self.dispatcher.requests.cross_shard.inc_by(replies.len() as u64);

@@ -6,6 +6,7 @@
 //!
 //! ```text
 //! merging    commits transactions that wait for the same keys together
+//! pushes     finds those that must wait until a blocked client is served
 //! program    sends each command of a transaction to its data, under locks
 //! memory     admits the transactions that need much of it
 //! split      a command with keys in several groups, as several commands with one key
@@ -20,6 +21,7 @@ mod merging;
 mod multiplexing;
 mod parking;
 mod program;
+mod pushes;
 mod split;
 
 use std::borrow::Borrow;

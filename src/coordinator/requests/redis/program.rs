@@ -13,6 +13,7 @@ use keyspace::redis::reply::Reply;
 use sagedb_base::limits::{EXECUTION_TIME_MAX, INLINE_TIME_MAX, REPLY_BYTES_MAX};
 use sagedb_protocol::cross_shard::{RedisWork, Work, WorkResult};
 use sagedb_protocol::redis::{Exec, Invocation, RedisClient, Unit};
+use sagedb_protocol::versions::DELIVERY_LEVEL;
 use sagedb_scripts::{AsyncScript, SMALL_MEMORY_MAX, ScriptEvent, out_of_memory};
 use sagedb_types::host;
 use sagedb_types::ids::GroupId;
@@ -23,6 +24,7 @@ use tokio::task::yield_now;
 use crate::coordinator::peers::Peers;
 use crate::coordinator::requests::redis::gather::{self, Gathered, Try, has_hidden_keys};
 use crate::coordinator::requests::redis::memory::TxnMemory;
+use crate::coordinator::requests::redis::pushes::{Pushes, UnitIndex};
 use crate::coordinator::requests::redis::split::{self, ReplyMerge, Split};
 use crate::coordinator::requests::transaction::{GroupStep, TxnAttempt, TxnStop};
 use crate::store::blocking::blocking;
@@ -52,6 +54,13 @@ pub(super) struct Program<'a, P> {
     yielded: Instant,
     /// The size of all replies so far.
     reply_bytes: usize,
+    /// The number of units that earlier calls of [`Program::units`] have executed.
+    executed: usize,
+    /// The unit that is executing.
+    unit: UnitIndex,
+    pushes: Pushes,
+    /// The first unit that must wait for another transaction, if that has ended the attempt.
+    pub(super) postponed: Option<UnitIndex>,
 }
 
 impl<'a, P: Peers> Program<'a, P> {
@@ -72,6 +81,10 @@ impl<'a, P: Peers> Program<'a, P> {
             memory,
             yielded: host::now(),
             reply_bytes: 0,
+            executed: 0,
+            unit: 0,
+            pushes: Pushes::default(),
+            postponed: None,
         }
     }
 
@@ -105,7 +118,10 @@ impl<'a, P: Peers> Program<'a, P> {
             // The commands of the following units share steps, up to the next `WATCH`.
             let is_plain = |unit: &&&Unit| !unit.calls().is_empty() && watched(unit).is_empty();
             let (together, later) = units.split_at(1 + rest.iter().take_while(is_plain).count());
-            let calls: Vec<&Invocation> = together.iter().flat_map(|unit| unit.calls()).collect();
+            let mut calls = Vec::new();
+            for (index, unit) in (self.executed + replies.len()..).zip(together) {
+                calls.extend(unit.calls().iter().map(|call| (index, call)));
+            }
             let mut results = self.calls(&calls).await?.into_iter();
             replies.extend(together.iter().map(|unit| match unit {
                 Unit::Exec(exec) => Reply::Array(results.by_ref().take(exec.calls.len()).collect()),
@@ -113,6 +129,7 @@ impl<'a, P: Peers> Program<'a, P> {
             }));
             units = later;
         }
+        self.executed += replies.len();
         Ok(replies)
     }
 
@@ -124,22 +141,52 @@ impl<'a, P: Peers> Program<'a, P> {
     }
 
     /// Executes commands in order. Consecutive ones with one group each share a step.
-    async fn calls(&mut self, mut calls: &[&Invocation]) -> Result<Vec<Reply>, TxnStop> {
+    async fn calls(
+        &mut self,
+        mut calls: &[(UnitIndex, &Invocation)],
+    ) -> Result<Vec<Reply>, TxnStop> {
         let mut replies = Vec::with_capacity(calls.len());
-        while let Some(first) = calls.first() {
-            let local = calls.iter().take_while(|call| self.is_local(call));
-            let local: Vec<Unit> = local.map(|call| Unit::Call((*call).clone())).collect();
+        while let Some(&(unit, first)) = calls.first() {
+            let mut local = Vec::new();
+            for &(unit, call) in calls {
+                if !self.is_local(call) {
+                    break;
+                }
+                self.pushes.record(unit, call);
+                local.push(Unit::Call(call.clone()));
+            }
+
+            self.unit = unit;
             let mut more = match first.command().map(|command| command.run) {
                 Ok(Run::Script) => vec![self.script(first).await?],
                 _ if local.is_empty() => vec![self.command(first).await?],
                 _ => self.scatter(local).await?,
             };
+
+            self.check_pushes().await?;
             self.reply_bytes += more.iter().map(Reply::held_bytes).sum::<usize>();
             self.hold(self.reply_bytes)?;
             calls = &calls[more.len()..];
             replies.append(&mut more);
         }
         Ok(replies)
+    }
+
+    /// Ends the attempt if a unit has used a key whose blocked clients must be served first.
+    async fn check_pushes(&mut self) -> Result<(), TxnStop> {
+        let mut conflicts = self.pushes.take_conflicts();
+        conflicts.retain(|key, _| self.transaction.ring.owner(key).level() >= DELIVERY_LEVEL);
+
+        let groups = self.by_group(conflicts.keys().cloned(), |key: &Key| vec![key.clone()]);
+        let mut awaited = Vec::new();
+        for result in self.step(groups, RedisWork::Awaited, true).await?.into_values() {
+            if let WorkResult::Keys(keys) = result {
+                awaited.extend(keys);
+            }
+        }
+
+        self.postponed = awaited.iter().filter_map(|key| conflicts.get(key)).copied().min();
+        if self.postponed.is_some() { Err(TxnStop::Lost) } else { Ok(()) }
     }
 
     /// Checks that the transaction may keep this many bytes of replies or copies.
@@ -159,6 +206,7 @@ impl<'a, P: Peers> Program<'a, P> {
 
     /// Executes one command that is not a script.
     async fn command(&mut self, call: &Invocation) -> Result<Reply, TxnStop> {
+        self.pushes.record(self.unit, call);
         if self.is_local(call) {
             return Ok(self.each([call.clone()]).await?.into_iter().next().unwrap_or(Reply::Nil));
         }
@@ -338,6 +386,7 @@ impl<'a, P: Peers> Program<'a, P> {
                 Try::NeedsKeys(keys) => self.fetch(keys, &mut gathered).await?,
                 Try::NeedsSpan(span) => self.list(span, &mut gathered).await?,
                 Try::Done(reply, effects) => {
+                    self.pushes.record_keys(self.unit, call, gathered.items.keys());
                     // A participant assumes that the command uses no fields of a fetched hash.
                     let stamps = gathered.read_hashes(call).map(Unit::Stamp).collect();
                     self.scatter(stamps).await?;
