@@ -4,6 +4,8 @@
 //! they exceed the limit. These have no such bound, and the heap doesn't show them. So their
 //! [unallocated bytes](keyspace::WriteSet::unallocated_bytes) must fit into the free memory, and
 //! stay reserved until the applied state accounts for them.
+//!
+//! A very large request needs free memory, too: for the copies that are made after its admission.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -12,9 +14,14 @@ use sagedb_protocol::cross_shard::TxnId;
 use sagedb_types::error::{Error, Space};
 use sagedb_types::ids::Index;
 
+use crate::store::wal::WAL_CACHE_BYTES_MAX;
+
 /// What may exceed the limit, in bytes. As in Redis, a script that has begun to write can finish
 /// its small writes when memory is full.
 const OVERDRAFT_BYTES: u64 = 1024 * 1024;
+/// The copies of a value that a snapshot holds, encoded and compressed. A read of its log entry
+/// from the disk holds as many.
+const TEMPORARY_COPIES: u64 = 2;
 
 /// The memory that a request may add. The default is no limit.
 #[derive(Clone, Copy, Debug)]
@@ -29,6 +36,14 @@ impl Headroom {
     /// `free` bytes are left of `--max-memory`.
     pub(crate) fn new(max_memory: u64, free: u64) -> Self {
         Self { max_memory, bytes: free.saturating_add(OVERDRAFT_BYTES), groups: 1 }
+    }
+
+    /// What is full for a request of this many bytes, if its temporary copies don't fit. The margin
+    /// of the resident memory covers those of a request that fits into the cache of the log.
+    pub(super) fn full_for(self, request_bytes: usize) -> Option<Space> {
+        let fits = request_bytes <= WAL_CACHE_BYTES_MAX
+            || TEMPORARY_COPIES * request_bytes as u64 <= self.bytes;
+        (!fits).then_some(Space::Memory { max: self.max_memory })
     }
 
     /// Checks a command that has raised the unallocated bytes of its request from `before` to

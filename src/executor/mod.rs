@@ -57,15 +57,16 @@ use keyspace::redis::budget::Budget;
 use sagedb_base::planted::{self, Bug};
 use sagedb_protocol::blocking::{Cancel, Park, PollerId};
 use sagedb_protocol::command::{Action, Batch, ClientWrite, Outcome, RaftCommand};
-use sagedb_protocol::cross_shard::{StepReply, TxnMessage, TxnOperation, TxnStep};
+use sagedb_protocol::cross_shard::{RedisWork, StepReply, TxnMessage, TxnOperation, TxnStep, Work};
 use sagedb_protocol::output::Applied;
-use sagedb_protocol::redis::Pipeline;
+use sagedb_protocol::redis::{Pipeline, Unit};
 use sagedb_types::clock::TimestampMs;
 use sagedb_types::error::{Error, Space};
 use sagedb_types::host;
 use sagedb_types::ids::Index;
 use sagedb_types::item::Version;
 use sagedb_types::key::Key;
+use sagedb_types::kv::txn::Txn;
 use sagedb_types::kv::write_id::{SessionWriteId, WriteId};
 
 use crate::executor::batches::Batches;
@@ -122,6 +123,26 @@ impl Job {
             | Self::Serve
             | Self::Evict(_)
             | Self::Action(_) => true,
+        }
+    }
+
+    /// The size of the values and arguments that a client has sent with it, in bytes.
+    fn data_bytes(&self) -> usize {
+        let of_units = |units: &[Unit]| units.iter().map(Unit::bytes).sum();
+        let of_txn = |txn: &Txn| txn.writes().map(|(_, write)| write.put_bytes()).sum();
+
+        match self {
+            Self::Write(ClientWrite::Key(write), _) => write.write.put_bytes(),
+            Self::Write(ClientWrite::Txn(txn), _) => of_txn(txn),
+            Self::Write(ClientWrite::Redis(pipeline), _) | Self::FirstAttempt(pipeline, _) => {
+                of_units(&pipeline.units)
+            }
+            Self::Step(step) => match &step.work {
+                Work::Txn(txn) => of_txn(txn),
+                Work::Redis { work: RedisWork::Units(units), .. } => of_units(units),
+                Work::Lock | Work::Redis { .. } => 0,
+            },
+            _ => 0,
         }
     }
 
@@ -293,7 +314,8 @@ impl Executor {
         let txn = if let Job::Step(step) = job { Some(step.txn) } else { None };
         let groups = self.state().claim.as_ref().map_or(1, |claim| claim.topology.groups.len());
         let headroom = self.reservations.deduct(inputs.headroom, groups, txn);
-        let inputs = Inputs { headroom, ..*inputs };
+        let full = inputs.full.or_else(|| headroom.full_for(job.data_bytes()));
+        let inputs = Inputs { full, headroom, ..*inputs };
         let executed = self.dispatch(job, &inputs);
         self.serve_after_job(&inputs);
         let subtxns = &self.subtxns;

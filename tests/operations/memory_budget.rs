@@ -174,6 +174,20 @@ async fn values_of_the_largest_default_size_cause_no_election_and_stay_within_th
     }
 }
 
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_large_value_is_refused_unless_its_temporary_copies_fit() {
+    let mut world = World::new();
+    let flags = ["--max-memory", "128MiB", "--max-value-size", "64MiB"];
+    let group = world.start_group("group", 1, &flags).await;
+    let url = format!("{}/kv?key=k&timeout=30s", group.url(0));
+
+    assert_refused(world.http.call("PUT", &url, "v".repeat(44 << 20)).await, "134217728");
+    until("a smaller value fits", async || {
+        world.http.call("PUT", &url, "v".repeat(17 << 20)).await.check(200)
+    })
+    .await;
+}
+
 /// A size in `/proc/PID/status`.
 #[cfg(target_os = "linux")]
 fn status_mib(node: &crate::common::node::Node, name: &str) -> usize {

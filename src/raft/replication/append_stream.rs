@@ -34,7 +34,7 @@ use crate::raft::replication::peers::{OpenStream, Peer};
 use crate::raft::replication::stalls::Stalls;
 use crate::raft::shared::group_time::GroupTime;
 use crate::raft::shared::lease::{self, LeaderLease, SendStamp};
-use crate::store::wal::Wal;
+use crate::store::wal::{WAL_CACHE_BYTES_MAX, Wal};
 
 /// The slowest link over which replication makes progress, in bytes per second. One message may
 /// contain one largest value.
@@ -49,6 +49,8 @@ struct Sent {
     prev: Option<LogIdOf>,
     /// The last entry in the message, or `prev` if it has none.
     last: Option<LogIdOf>,
+    /// The size of the message, in bytes.
+    bytes: usize,
     /// How long the reply may take.
     timeout: Duration,
     stamp: SendStamp,
@@ -174,7 +176,7 @@ impl<S: Stream<Item = AppendEntriesRequest<TypeConfig>> + Unpin> AppendPipeline<
             if !owed && !self.more {
                 return Ok(None);
             }
-            let can_send = self.more && self.sent.len() < APPENDS_IN_FLIGHT_MAX;
+            let can_send = self.more && may_follow(&self.sent);
             let timeout = self.sent.front().map_or(self.stall, |oldest| oldest.timeout);
             let overdue = self.awaits_reply_since + timeout;
             let request = async {
@@ -215,8 +217,12 @@ impl<S: Stream<Item = AppendEntriesRequest<TypeConfig>> + Unpin> AppendPipeline<
             self.awaits_reply_since = Instant::now();
         }
         let parts = append.encode_parts(|id| self.extras.wal.encoding_of(id));
-        let timeout = transfer_timeout(self.stall, parts.iter().map(Bytes::len).sum());
-        self.sent.push_back(Sent { prev, last: last.or(prev), timeout, stamp });
+        // Entries from the disk are copies, and the socket may be busy for long.
+        drop(append);
+
+        let bytes = parts.iter().map(Bytes::len).sum();
+        let timeout = transfer_timeout(self.stall, bytes);
+        self.sent.push_back(Sent { prev, last: last.or(prev), bytes, timeout, stamp });
         tokio::time::timeout(timeout, self.sender.send_parts(parts)).await?
     }
 
@@ -247,6 +253,13 @@ impl<S: Stream<Item = AppendEntriesRequest<TypeConfig>> + Unpin> AppendPipeline<
 pub(crate) fn transfer_timeout(stall: Duration, bytes: usize) -> Duration {
     let bytes = u32::try_from(bytes).unwrap_or(u32::MAX);
     stall + Duration::from_secs(1) * bytes / APPEND_BYTES_PER_SECOND_MIN
+}
+
+/// Whether another message may follow those in flight. Entries that are too large for the cache of
+/// the log are read, decoded and encoded again for a slow follower, so it gets one at a time.
+fn may_follow(sent: &VecDeque<Sent>) -> bool {
+    sent.len() < APPENDS_IN_FLIGHT_MAX
+        && sent.back().is_none_or(|newest| newest.bytes <= WAL_CACHE_BYTES_MAX)
 }
 
 /// Whether openraft would count the reply to this message for a later one, too.
@@ -304,7 +317,13 @@ mod tests {
         let leader = NodeId(1);
         let vote = Vote { term: 1, node: leader, committed: true };
         let last = last.map(|index| convert::raft_log_id(&LogId { term: 1, leader, index }));
-        Sent { prev: None, last, timeout: Duration::ZERO, stamp: SendStamp { vote, sent_ms: 0 } }
+        Sent {
+            prev: None,
+            last,
+            bytes: 0,
+            timeout: Duration::ZERO,
+            stamp: SendStamp { vote, sent_ms: 0 },
+        }
     }
 
     #[test]

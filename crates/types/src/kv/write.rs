@@ -114,6 +114,11 @@ impl From<Option<u64>> for Lifetime {
 }
 
 impl Write {
+    /// The size of the value of a put, in bytes; 0 for other writes.
+    pub fn put_bytes(&self) -> usize {
+        if let Self::Put { value, .. } = self { value.data.len() } else { 0 }
+    }
+
     /// Whether the write can add data, so that it is refused if memory is full.
     pub fn grows(&self) -> bool {
         match self {
