@@ -88,7 +88,10 @@ const PURE: (&str, &[&str]) = (
 
 /// Within `src/resp`, each of these may occur only below these paths.
 const SOCKET: &[(&str, &[&str])] = &[
-    ("RespSocket", &["src/resp/driver.rs", "src/resp/connection.rs", "src/resp/connection"]),
+    (
+        "RespSocket",
+        &["src/resp/driver.rs", "src/resp/driver", "src/resp/connection.rs", "src/resp/connection"],
+    ),
     ("poll_write", &["src/resp/connection/sending.rs"]),
 ];
 

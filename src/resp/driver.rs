@@ -3,46 +3,38 @@
 //! Only this module uses the client's socket. While a request is in flight, it also sends the
 //! client's messages, and notices if the client leaves.
 
+mod link;
+
 use std::io;
-use std::pin::{Pin, pin};
+use std::pin::pin;
 use std::sync::Arc;
 use std::task::Poll;
 use std::time::{Duration, Instant};
 
 use futures::poll;
 use keyspace::redis::error::CommandError;
-use keyspace::redis::reply::{Protocol, Reply};
-use sagedb_base::limits::{REQUEST_TIMEOUT_DEFAULT, REQUEST_TIMEOUT_MAX};
-use sagedb_base::runtime::when_woken;
-use sagedb_protocol::redis::UnitResult;
+use keyspace::redis::reply::Reply;
+use sagedb_base::limits::REQUEST_TIMEOUT_DEFAULT;
 use sagedb_types::clock::SystemClock;
 use sagedb_types::deadline::Deadline;
 use sagedb_types::host;
-use sagedb_users::{Login, User};
 use tokio::io::{AsyncRead, AsyncWrite};
-use tokio::sync::Notify;
 use tokio::task::coop::consume_budget;
 use tokio::task::yield_now;
-use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 
+use self::link::Link;
 use crate::backend::{Permit, RECEIVED, RedisKv};
 use crate::executor::read::without_state;
 use crate::resp::commands::{Barriers, Boundary, Client, DELIVERED_AFTER, Elapsed, Feeds};
 use crate::resp::connection::{CommandBatch, RespSocket};
+use crate::resp::errors;
 use crate::resp::session::{
     Action, Answer, Check, Disconnect, Input, NodeView, Notice, Position, Request, Session,
 };
-use crate::resp::{RespServer, errors};
 
 /// After this time, a connection lets other tasks run before it executes more commands.
 const TIME_SLICE: Duration = Duration::from_millis(10);
-/// How long a pipeline may continue once its connection should be closed. If it is cut off, its
-/// client may resend what was executed.
-const PIPELINE_DRAIN_MAX: Duration = Duration::from_secs(3);
-/// How long messages wait for the reply of a command that doesn't block. As in Redis, a client
-/// then gets the reply to its own `PUBLISH` before the message, unless that is very slow.
-const PUSH_DELAY_MAX: Duration = Duration::from_millis(500);
 
 /// One connection.
 pub(super) struct Driver<K, S> {
@@ -64,27 +56,6 @@ pub(super) struct Driver<K, S> {
     yielded: Instant,
 }
 
-/// The part of a connection that stays in use while a request is in flight.
-struct Link<K, S> {
-    server: Arc<RespServer<K>>,
-    socket: RespSocket<S>,
-    feeds: Feeds,
-    /// Copies from the context.
-    protocol: Protocol,
-    login: Option<Login>,
-    user: Option<Arc<User>>,
-    /// The version of the users that allows what the client listens to.
-    users_version: u64,
-    /// Resolves after `CLIENT KILL`, or if the user is revoked.
-    killed: Signal,
-    /// Resolves when the server stops, or becomes isolated.
-    stopped: Signal,
-    /// Set once the connection should be closed after its current pipeline.
-    close_by: Option<Instant>,
-}
-
-type Signal = Pin<Box<dyn Future<Output = ()> + Send>>;
-
 impl<K: RedisKv, S: AsyncRead + AsyncWrite + Unpin> Driver<K, S> {
     pub(super) fn new(
         client: Client<K>,
@@ -102,18 +73,8 @@ impl<K: RedisKv, S: AsyncRead + AsyncWrite + Unpin> Driver<K, S> {
             ..NodeView::default()
         };
         let limits = server.parser_limits(session.is_known(&node));
-        let link = Link {
-            socket: RespSocket::new(socket, limits, server.options.unsent.clone()),
-            feeds: Feeds::of(&client),
-            protocol: Protocol::default(),
-            login: None,
-            user: None,
-            users_version: node.users_version,
-            killed: Box::pin(when_woken(client.about.closing.clone().cancelled_owned())),
-            stopped: Box::pin(when_woken(stopped)),
-            close_by: None,
-            server,
-        };
+        let socket = RespSocket::new(socket, limits, server.options.unsent.clone());
+        let link = Link::new(&client, socket, node.users_version, stopped);
         let now = host::now();
         Self {
             session,
@@ -129,7 +90,8 @@ impl<K: RedisKv, S: AsyncRead + AsyncWrite + Unpin> Driver<K, S> {
         }
     }
 
-    /// Serves the client until the connection ends; see [`RespServer::serve`].
+    /// Serves the client until the connection ends; see
+    /// [`RespServer::serve`](super::RespServer::serve).
     pub(super) async fn run(
         &mut self,
         admit: impl Future<Output = bool>,
@@ -428,167 +390,4 @@ impl<K: RedisKv, S: AsyncRead + AsyncWrite + Unpin> Driver<K, S> {
         let pushes = self.link.feeds.take_invalidations(self.link.protocol);
         self.link.add(pushes)
     }
-}
-
-impl<K: RedisKv, S: AsyncRead + AsyncWrite + Unpin> Link<K, S> {
-    /// Waits until the client has read the replies so far.
-    async fn flush(&mut self) -> io::Result<()> {
-        self.socket.flush(self.protocol, self.user.as_deref()).await
-    }
-
-    fn log_in(&mut self, login: Option<Login>) {
-        self.user = login.as_ref().and_then(Login::user).cloned();
-        self.login = login;
-    }
-
-    /// Buffers messages.
-    ///
-    /// # Errors
-    /// If the client has lost the right to get them.
-    fn add(&mut self, messages: Vec<Reply>) -> io::Result<()> {
-        let version = self.server.options.users.version();
-        if std::mem::replace(&mut self.users_version, version) != version
-            && let Some(login) = &self.login
-        {
-            // The session learns of that only with the next command.
-            let renewed = self.server.options.users.table().renew(login);
-            let renewed = renewed.filter(|_| !self.server.is_revoked(self.feeds.client));
-            self.log_in(Some(renewed.ok_or_else(|| io::Error::other("the user was revoked"))?));
-        }
-        self.socket.replies.extend(messages);
-        if self.feeds.has_ended {
-            self.close_by = Some(host::now());
-        }
-        Ok(())
-    }
-
-    /// Sends the messages that are in the client's inbox now.
-    async fn send_backlog(&mut self) -> io::Result<()> {
-        let backlog = self.feeds.subscriber.backlog();
-        loop {
-            let messages = self.feeds.subscriber.take(backlog, self.user.as_deref()).await?;
-            if messages.is_empty() {
-                return Ok(());
-            }
-            self.add(messages)?;
-            self.flush().await?;
-            yield_now().await;
-        }
-    }
-
-    /// Checks both signals, without waiting.
-    async fn is_killed(&mut self) -> bool {
-        if self.close_by.is_none() && poll!(&mut self.stopped).is_ready() {
-            self.close_by = Some(host::now() + PIPELINE_DRAIN_MAX);
-        }
-        poll!(&mut self.killed).is_ready()
-    }
-
-    /// Waits for input, messages or a signal. Returns whether the connection is still open.
-    async fn idle(&mut self) -> io::Result<bool> {
-        let user = self.user.as_deref();
-        tokio::select! {
-            biased;
-            is_open = self.socket.read() => return is_open,
-            messages = self.feeds.next(self.protocol, user) => {
-                self.add(messages?)?;
-                self.flush().await?;
-            }
-            () = &mut self.killed => return Ok(false),
-            () = &mut self.stopped => self.close_by = Some(host::now() + PIPELINE_DRAIN_MAX),
-        }
-        Ok(true)
-    }
-
-    /// Waits for a request. A late one is abandoned if its client disconnects. (Not sooner: a
-    /// client may close its side after its last command.)
-    async fn until_done<T>(
-        &mut self,
-        mut request: Pin<&mut impl Future<Output = T>>,
-        sends_messages: bool,
-    ) -> io::Result<T> {
-        if let Poll::Ready(output) = poll!(request.as_mut()) {
-            return Ok(output);
-        }
-        loop {
-            let waited = pin!(timeout(REQUEST_TIMEOUT_MAX, request.as_mut()));
-            match self.with_messages(waited, sends_messages).await? {
-                Ok(output) => return Ok(output),
-                Err(_) if self.socket.has_closed() => {
-                    return Err(io::ErrorKind::ConnectionAborted.into());
-                }
-                Err(_) => {}
-            }
-        }
-    }
-
-    /// Runs a request to its end. If it takes long, a RESP3 subscriber gets its messages meanwhile.
-    /// A slow reader doesn't stall the request, which may hold locks.
-    async fn with_messages<T>(
-        &mut self,
-        request: Pin<&mut impl Future<Output = T>>,
-        sends_messages: bool,
-    ) -> io::Result<T> {
-        if !sends_messages || self.protocol == Protocol::Resp2 {
-            return Ok(request.await);
-        }
-        let done = Notify::new();
-        let sending = Box::pin(async {
-            let mut done = pin!(done.notified());
-            if timeout(PUSH_DELAY_MAX, &mut done).await.is_ok() {
-                return Ok(());
-            }
-            loop {
-                let messages = tokio::select! {
-                    biased;
-                    () = &mut done => return Ok(()),
-                    messages = self.feeds.subscriber.next(self.user.as_deref()) => messages?,
-                };
-                self.add(messages)?;
-                self.flush().await?;
-            }
-        });
-        let (output, sent): (T, io::Result<()>) = tokio::join!(notifying(request, &done), sending);
-        sent.map(|()| output)
-    }
-
-    /// Runs a blocking command, and sends messages meanwhile. Cancels the command if the client
-    /// leaves or must be disconnected. It may still return a reply then.
-    async fn while_blocked(
-        &mut self,
-        command: Pin<&mut impl Future<Output = Option<UnitResult>>>,
-        [cancel, left]: [&CancellationToken; 2],
-    ) -> io::Result<UnitResult> {
-        let done = Notify::new();
-        let attending = async {
-            let _cancels = cancel.drop_guard_ref();
-            let leaves = left.drop_guard_ref();
-            let mut done = pin!(done.notified());
-            while self.close_by.is_none() {
-                let user = self.user.as_deref();
-                tokio::select! {
-                    biased;
-                    () = &mut done => break,
-                    closed = self.socket.until_closed(user) => return closed,
-                    () = &mut self.killed => return Err(io::ErrorKind::ConnectionAborted.into()),
-                    () = &mut self.stopped => self.close_by = Some(host::now() + PIPELINE_DRAIN_MAX),
-                    messages = self.feeds.next(self.protocol, user) => {
-                        self.add(messages?)?;
-                        self.flush().await?;
-                    }
-                }
-            }
-            leaves.disarm();
-            Ok(())
-        };
-        let (attended, result) = tokio::join!(biased; attending, notifying(command, &done));
-        attended?;
-        result.ok_or_else(|| io::ErrorKind::ConnectionAborted.into())
-    }
-}
-
-async fn notifying<T>(future: impl Future<Output = T>, done: &Notify) -> T {
-    let output = future.await;
-    done.notify_one();
-    output
 }

@@ -1,0 +1,236 @@
+//! Attends to a connection while it waits: sends its messages, and notices when it must end.
+
+use std::io;
+use std::pin::{Pin, pin};
+use std::sync::Arc;
+use std::task::Poll;
+use std::time::{Duration, Instant};
+
+use futures::poll;
+use keyspace::redis::reply::{Protocol, Reply};
+use sagedb_base::limits::REQUEST_TIMEOUT_MAX;
+use sagedb_base::runtime::when_woken;
+use sagedb_protocol::redis::UnitResult;
+use sagedb_types::host;
+use sagedb_users::{Login, User};
+use tokio::io::{AsyncRead, AsyncWrite};
+use tokio::sync::Notify;
+use tokio::task::yield_now;
+use tokio::time::timeout;
+use tokio_util::sync::CancellationToken;
+
+use crate::backend::RedisKv;
+use crate::resp::RespServer;
+use crate::resp::commands::{Client, Feeds};
+use crate::resp::connection::RespSocket;
+
+/// How long a pipeline may continue once its connection should be closed. If it is cut off, its
+/// client may resend what was executed.
+const PIPELINE_DRAIN_MAX: Duration = Duration::from_secs(3);
+/// How long messages wait for the reply of a command that doesn't block. As in Redis, a client
+/// then gets the reply to its own `PUBLISH` before the message, unless that is very slow.
+const PUSH_DELAY_MAX: Duration = Duration::from_millis(500);
+
+/// The part of a connection that stays in use while a request is in flight.
+pub(super) struct Link<K, S> {
+    pub(super) server: Arc<RespServer<K>>,
+    pub(super) socket: RespSocket<S>,
+    pub(super) feeds: Feeds,
+    /// Copies from the context.
+    pub(super) protocol: Protocol,
+    login: Option<Login>,
+    pub(super) user: Option<Arc<User>>,
+    /// The version of the users that allows what the client listens to.
+    users_version: u64,
+    /// Resolves after `CLIENT KILL`, or if the user is revoked.
+    killed: Signal,
+    /// Resolves when the server stops, or becomes isolated.
+    stopped: Signal,
+    /// Set once the connection should be closed after its current pipeline.
+    pub(super) close_by: Option<Instant>,
+}
+
+type Signal = Pin<Box<dyn Future<Output = ()> + Send>>;
+
+impl<K: RedisKv, S: AsyncRead + AsyncWrite + Unpin> Link<K, S> {
+    pub(super) fn new(
+        client: &Client<K>,
+        socket: RespSocket<S>,
+        users_version: u64,
+        stopped: impl Future<Output = ()> + Send + 'static,
+    ) -> Self {
+        Self {
+            server: Arc::clone(&client.server),
+            socket,
+            feeds: Feeds::of(client),
+            protocol: Protocol::default(),
+            login: None,
+            user: None,
+            users_version,
+            killed: Box::pin(when_woken(client.about.closing.clone().cancelled_owned())),
+            stopped: Box::pin(when_woken(stopped)),
+            close_by: None,
+        }
+    }
+
+    /// Waits until the client has read the replies so far.
+    pub(super) async fn flush(&mut self) -> io::Result<()> {
+        self.socket.flush(self.protocol, self.user.as_deref()).await
+    }
+
+    pub(super) fn log_in(&mut self, login: Option<Login>) {
+        self.user = login.as_ref().and_then(Login::user).cloned();
+        self.login = login;
+    }
+
+    /// Buffers messages.
+    ///
+    /// # Errors
+    /// If the client has lost the right to get them.
+    pub(super) fn add(&mut self, messages: Vec<Reply>) -> io::Result<()> {
+        let version = self.server.options.users.version();
+        if std::mem::replace(&mut self.users_version, version) != version
+            && let Some(login) = &self.login
+        {
+            // The session learns of that only with the next command.
+            let renewed = self.server.options.users.table().renew(login);
+            let renewed = renewed.filter(|_| !self.server.is_revoked(self.feeds.client));
+            self.log_in(Some(renewed.ok_or_else(|| io::Error::other("the user was revoked"))?));
+        }
+        self.socket.replies.extend(messages);
+        if self.feeds.has_ended {
+            self.close_by = Some(host::now());
+        }
+        Ok(())
+    }
+
+    /// Sends the messages that are in the client's inbox now.
+    pub(super) async fn send_backlog(&mut self) -> io::Result<()> {
+        let backlog = self.feeds.subscriber.backlog();
+        loop {
+            let messages = self.feeds.subscriber.take(backlog, self.user.as_deref()).await?;
+            if messages.is_empty() {
+                return Ok(());
+            }
+            self.add(messages)?;
+            self.flush().await?;
+            yield_now().await;
+        }
+    }
+
+    /// Checks both signals, without waiting.
+    pub(super) async fn is_killed(&mut self) -> bool {
+        if self.close_by.is_none() && poll!(&mut self.stopped).is_ready() {
+            self.close_by = Some(host::now() + PIPELINE_DRAIN_MAX);
+        }
+        poll!(&mut self.killed).is_ready()
+    }
+
+    /// Waits for input, messages or a signal. Returns whether the connection is still open.
+    pub(super) async fn idle(&mut self) -> io::Result<bool> {
+        let user = self.user.as_deref();
+        tokio::select! {
+            biased;
+            is_open = self.socket.read() => return is_open,
+            messages = self.feeds.next(self.protocol, user) => {
+                self.add(messages?)?;
+                self.flush().await?;
+            }
+            () = &mut self.killed => return Ok(false),
+            () = &mut self.stopped => self.close_by = Some(host::now() + PIPELINE_DRAIN_MAX),
+        }
+        Ok(true)
+    }
+
+    /// Waits for a request. A late one is abandoned if its client disconnects. (Not sooner: a
+    /// client may close its side after its last command.)
+    pub(super) async fn until_done<T>(
+        &mut self,
+        mut request: Pin<&mut impl Future<Output = T>>,
+        sends_messages: bool,
+    ) -> io::Result<T> {
+        if let Poll::Ready(output) = poll!(request.as_mut()) {
+            return Ok(output);
+        }
+        loop {
+            let waited = pin!(timeout(REQUEST_TIMEOUT_MAX, request.as_mut()));
+            match self.with_messages(waited, sends_messages).await? {
+                Ok(output) => return Ok(output),
+                Err(_) if self.socket.has_closed() => {
+                    return Err(io::ErrorKind::ConnectionAborted.into());
+                }
+                Err(_) => {}
+            }
+        }
+    }
+
+    /// Runs a request to its end. If it takes long, a RESP3 subscriber gets its messages meanwhile.
+    /// A slow reader doesn't stall the request, which may hold locks.
+    pub(super) async fn with_messages<T>(
+        &mut self,
+        request: Pin<&mut impl Future<Output = T>>,
+        sends_messages: bool,
+    ) -> io::Result<T> {
+        if !sends_messages || self.protocol == Protocol::Resp2 {
+            return Ok(request.await);
+        }
+        let done = Notify::new();
+        let sending = Box::pin(async {
+            let mut done = pin!(done.notified());
+            if timeout(PUSH_DELAY_MAX, &mut done).await.is_ok() {
+                return Ok(());
+            }
+            loop {
+                let messages = tokio::select! {
+                    biased;
+                    () = &mut done => return Ok(()),
+                    messages = self.feeds.subscriber.next(self.user.as_deref()) => messages?,
+                };
+                self.add(messages)?;
+                self.flush().await?;
+            }
+        });
+        let (output, sent): (T, io::Result<()>) = tokio::join!(notifying(request, &done), sending);
+        sent.map(|()| output)
+    }
+
+    /// Runs a blocking command, and sends messages meanwhile. Cancels the command if the client
+    /// leaves or must be disconnected. It may still return a reply then.
+    pub(super) async fn while_blocked(
+        &mut self,
+        command: Pin<&mut impl Future<Output = Option<UnitResult>>>,
+        [cancel, left]: [&CancellationToken; 2],
+    ) -> io::Result<UnitResult> {
+        let done = Notify::new();
+        let attending = async {
+            let _cancels = cancel.drop_guard_ref();
+            let leaves = left.drop_guard_ref();
+            let mut done = pin!(done.notified());
+            while self.close_by.is_none() {
+                let user = self.user.as_deref();
+                tokio::select! {
+                    biased;
+                    () = &mut done => break,
+                    closed = self.socket.until_closed(user) => return closed,
+                    () = &mut self.killed => return Err(io::ErrorKind::ConnectionAborted.into()),
+                    () = &mut self.stopped => self.close_by = Some(host::now() + PIPELINE_DRAIN_MAX),
+                    messages = self.feeds.next(self.protocol, user) => {
+                        self.add(messages?)?;
+                        self.flush().await?;
+                    }
+                }
+            }
+            leaves.disarm();
+            Ok(())
+        };
+        let (attended, result) = tokio::join!(biased; attending, notifying(command, &done));
+        attended?;
+        result.ok_or_else(|| io::ErrorKind::ConnectionAborted.into())
+    }
+}
+
+async fn notifying<T>(future: impl Future<Output = T>, done: &Notify) -> T {
+    let output = future.await;
+    done.notify_one();
+    output
+}
