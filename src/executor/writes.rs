@@ -287,9 +287,11 @@ impl Executor {
             let item = tip.map.get(kept);
             item.as_ref().and_then(KeptPop::of).is_some_and(|pop| span.holds(&pop.key))
         };
-        for staging in pages.chain(tip.kept_pops().filter(is_flushed)).take(SPAN_DELETES_MAX) {
+        let mut staged = pages.chain(tip.kept_pops().filter(is_flushed));
+        for staging in staged.by_ref().take(SPAN_DELETES_MAX) {
             db.unstage(&staging)?;
         }
+
         // A prepared transaction may create this key.
         let mut locked = tip.open_txns.first_locked(span).cloned();
         let mut keys = tip.range(span).map(|stored| stored.key).peekable();
@@ -310,7 +312,7 @@ impl Executor {
             Some(key) if visited == 0 => Err(Abort::Locked(key)),
             _ => Ok(Output::Deleted {
                 keys: deleted,
-                more: locked.is_some() || keys.next().is_some(),
+                more: locked.is_some() || keys.next().is_some() || staged.next().is_some(),
             }),
         }
     }

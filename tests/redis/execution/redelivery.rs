@@ -2,11 +2,14 @@
 
 use std::net::TcpStream;
 
+use sagedb_base::limits::SPAN_DELETES_MAX;
+
 use super::blocking::until_blocked;
 use super::dev;
 use crate::common::resp::{Client, connect};
 use crate::common::until::until;
 use crate::common::world::World;
+use crate::redis::connections::Raw;
 
 with_one_and_three_groups! {
     a_pop_is_undone_if_its_connection_breaks_before_the_delivery,
@@ -123,4 +126,34 @@ async fn the_leader_returns_the_pops_of_a_dead_node_unless_their_list_was_flushe
     let counted =
         |line: &str| line.starts_with("sage_redelivered_elements_total") && line.ends_with(" 3");
     assert!(metrics.lines().any(counted), "{metrics}");
+}
+
+/// A value that fits into no buffer of a socket.
+const LARGE_BYTES: usize = 8_000_000;
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_flush_drops_more_kept_pops_than_fit_into_one_entry() {
+    const WORKERS: usize = 9;
+    const POPS: usize = SPAN_DELETES_MAX / (WORKERS - 1);
+    let mut world = World::new();
+    let dev = dev(&mut world, 1).await;
+    let mut client = connect(&dev.url);
+    assert_eq!(client.call("CONFIG SET redeliver-keys jobs"), "OK");
+    client.call(&format!("RPUSH jobs{}", " x".repeat(WORKERS * POPS)));
+    client.call(&format!("SETRANGE large {LARGE_BYTES} x"));
+
+    // No worker reads its replies, so all pops stay kept.
+    let pipeline = "LPOP jobs\r\n".repeat(POPS) + "GET large\r\n";
+    let _workers = [(); WORKERS].map(|()| {
+        let mut worker = Raw::sending(&dev.url, "PING\r\n");
+        worker.expect("+PONG");
+        worker.send(&pipeline);
+        worker.expect("$1");
+        worker
+    });
+    assert_eq!(client.call("FLUSHALL"), "OK");
+
+    // A backup shows kept pops as returned.
+    let backup = world.shell(&dev.url, "sage backup -").await.exited(0);
+    assert!(!backup.contains(r#""key":"jobs""#), "{backup:.400}");
 }
