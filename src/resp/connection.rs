@@ -25,6 +25,7 @@ use keyspace::command::Command;
 use keyspace::redis::error::CommandError;
 use keyspace::redis::reply::Reply;
 use sagedb_base::limits::{BODY_LINGER_BYTES_MAX, LINGER_MAX, REQUEST_TIMEOUT_MAX};
+use sagedb_base::runtime::SocketProbe;
 use sagedb_types::error::Error;
 use sagedb_users::User;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, ReadBuf, copy, sink};
@@ -67,6 +68,8 @@ pub(super) struct RespSocket<S> {
     parse_error: Option<ParseError>,
     intake: Intake,
     activity: Activity,
+    /// How the input has ended. Only the first read after a reset fails.
+    end: Option<InputEnd>,
     memory: InputMemory,
     /// See [`RespSocket::take_silence`].
     silence: Option<Duration>,
@@ -100,6 +103,25 @@ enum Activity {
     Idle { since: Instant },
 }
 
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum InputEnd {
+    Orderly,
+    /// For example, the client has closed its socket with unread replies in it.
+    Broken,
+}
+
+impl InputEnd {
+    fn after(read: &io::Result<usize>) -> Option<Self> {
+        match read {
+            Ok(0) => Some(Self::Orderly),
+            Ok(_) => None,
+            // A process that exits seldom sends TLS's `close_notify`.
+            Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => Some(Self::Orderly),
+            Err(_) => Some(Self::Broken),
+        }
+    }
+}
+
 /// The share of the buffered commands in the memory budget of all clients.
 #[derive(Default)]
 struct InputMemory {
@@ -120,6 +142,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> RespSocket<S> {
             parse_error: None,
             intake: Intake::Executing,
             activity: Activity::Busy,
+            end: None,
             memory: InputMemory::default(),
             silence: None,
             read_at: Instant::now(),
@@ -279,7 +302,10 @@ impl<S: AsyncRead + AsyncWrite + Unpin> RespSocket<S> {
         let direct = self.backlog.is_empty().then(|| {
             self.parser.read_argument(|argument| pin!(socket.read_buf(argument)).poll(cx))
         });
-        let bytes = ready!(direct.flatten().unwrap_or_else(|| self.poll_read_chunk(cx)))?;
+        let read = ready!(direct.flatten().unwrap_or_else(|| self.poll_read_chunk(cx)));
+        self.end = self.end.or(InputEnd::after(&read));
+
+        let bytes = read?;
         self.burst_bytes = self.burst_bytes.saturating_add(bytes);
         self.read_at = Instant::now();
         if let Activity::Idle { since } = mem::replace(&mut self.activity, Activity::Busy) {
@@ -311,6 +337,11 @@ impl<S: AsyncRead + AsyncWrite + Unpin> RespSocket<S> {
             }
         }
         false
+    }
+
+    /// Whether a read has found an orderly close, and not a reset.
+    pub(super) fn has_ended_orderly(&self) -> bool {
+        self.end == Some(InputEnd::Orderly)
     }
 
     /// Buffers input until the client closes the connection. Cancel-safe.
@@ -411,9 +442,12 @@ impl<S: AsyncRead + AsyncWrite + Unpin> RespSocket<S> {
     }
 
     /// Whether the client sends something, or stays connected until it has been idle for `time`.
-    pub(super) async fn stays(&mut self, time: Duration) -> bool {
+    pub(super) async fn stays(&mut self, time: Duration, probe: &SocketProbe) -> bool {
         let read = timeout_at(self.idle_since() + time, poll_fn(|cx| self.poll_read(cx)));
-        !matches!(read.await, Ok(Ok(0) | Err(_)))
+        match read.await {
+            Ok(read) => read.is_ok_and(|bytes| bytes > 0),
+            Err(_) => probe.is_open(),
+        }
     }
 
     /// Closes the connection. Unless the client has been idle for a while, discards what still

@@ -21,6 +21,7 @@ use bytes::Bytes;
 use keyspace::redis::error::CommandError;
 use keyspace::redis::reply::Reply;
 use parking_lot::Mutex;
+use sagedb_base::runtime::SocketProbe;
 use sagedb_scripts::sha1;
 use sagedb_types::ids::GroupId;
 use sagedb_types::url::node_of;
@@ -57,6 +58,7 @@ pub(crate) struct ClientEndpoint {
     pub(crate) local: SocketAddr,
     /// For a cluster port, the URL of its replica.
     pub(crate) replica: Option<Arc<str>>,
+    pub(crate) probe: SocketProbe,
 }
 
 impl ClientEndpoint {

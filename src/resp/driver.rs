@@ -97,6 +97,18 @@ impl<K: RedisKv, S: AsyncRead + AsyncWrite + Unpin> Driver<K, S> {
         admit: impl Future<Output = bool>,
         refuse: impl Future<Output = ()>,
     ) -> io::Result<()> {
+        let served = self.answer_and_close(admit, refuse).await;
+        if self.link.socket.has_ended_orderly() {
+            self.client.record_orderly_close();
+        }
+        served
+    }
+
+    async fn answer_and_close(
+        &mut self,
+        admit: impl Future<Output = bool>,
+        refuse: impl Future<Output = ()>,
+    ) -> io::Result<()> {
         let last_reply = match self.answer(admit).await? {
             Disconnect::Drop => return Ok(()),
             Disconnect::Close(last_reply) => last_reply,
@@ -110,7 +122,9 @@ impl<K: RedisKv, S: AsyncRead + AsyncWrite + Unpin> Driver<K, S> {
         self.flush().await?;
         self.client.leave();
         self.link.feeds = Feeds::of(&self.client);
-        if self.client.has_sent_pops() && self.link.socket.stays(DELIVERED_AFTER).await {
+
+        let probe = &self.client.about.endpoint.probe;
+        if self.client.has_sent_pops() && self.link.socket.stays(DELIVERED_AFTER, probe).await {
             self.client.record_delivered();
         }
         self.link.socket.close().await;
@@ -221,6 +235,7 @@ impl<K: RedisKv, S: AsyncRead + AsyncWrite + Unpin> Driver<K, S> {
 
     /// Sends the replies to all commands that have executed.
     async fn flush(&mut self) -> io::Result<()> {
+        self.client.return_unsent_if_closed();
         self.link.flush().await?;
         self.client.record_sent();
         Ok(())

@@ -220,7 +220,7 @@ async fn serve(
         () = stopping.cancelled() => return,
         () = silent.as_mut() => return,
     };
-    let OpenedSocket { socket, first, is_member, protocol } = match opened {
+    let OpenedSocket { socket, probe, first, is_member, protocol } = match opened {
         Ok(opened) => opened,
         Err(error) => return tracing::debug!(%error, "could not open a connection"),
     };
@@ -234,7 +234,7 @@ async fn serve(
         && let Some(redis) = site.redis()
     {
         let [remote, local] = addresses;
-        let endpoint = ClientEndpoint { remote, local, replica: site.replica };
+        let endpoint = ClientEndpoint { remote, local, replica: site.replica, probe };
         let serving = serve_redis(redis, socket, endpoint, &connection, &traffic);
         return Box::pin(serving).await;
     }

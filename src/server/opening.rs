@@ -4,7 +4,7 @@ use std::io;
 
 use bytes::{Bytes, BytesMut};
 use sagedb_base::limits::SLOW_READER_MAX;
-use sagedb_base::runtime::MovableSocket;
+use sagedb_base::runtime::{MovableSocket, SocketProbe};
 use sagedb_base::tls::Tls;
 use sagedb_rpc::Transport;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWriteExt};
@@ -24,6 +24,7 @@ const READ_BYTES: usize = 1024;
 /// A connection that has shown its protocol.
 pub(super) struct OpenedSocket {
     pub(super) socket: Box<dyn Transport>,
+    pub(super) probe: SocketProbe,
     /// The bytes that were read from the socket already.
     pub(super) first: Bytes,
     /// Whether a process of the cluster may have opened it: with TLS, these show a certificate.
@@ -72,7 +73,10 @@ async fn detect(socket: &mut (impl AsyncRead + Unpin)) -> io::Result<(WireProtoc
 
 /// Opens TLS if the port has it, and waits until the client has shown its protocol.
 pub(super) async fn open(mut socket: TcpStream, tls: Option<Tls>) -> io::Result<OpenedSocket> {
-    let Some(tls) = tls else { return opened(MovableSocket::new(socket), true).await };
+    let Some(tls) = tls else {
+        let socket = MovableSocket::new(socket);
+        return opened(socket.probe(), socket, true).await;
+    };
     let mut first = [0];
     socket.peek(&mut first).await?;
     if first != [TLS_HANDSHAKE] {
@@ -89,10 +93,14 @@ pub(super) async fn open(mut socket: TcpStream, tls: Option<Tls>) -> io::Result<
     }
     let socket = tls.accept(MovableSocket::new(socket)).await?;
     let is_member = socket.get_ref().1.peer_certificates().is_some();
-    opened(socket, is_member).await
+    opened(socket.get_ref().0.probe(), socket, is_member).await
 }
 
-async fn opened(mut socket: impl Transport, is_member: bool) -> io::Result<OpenedSocket> {
+async fn opened(
+    probe: SocketProbe,
+    mut socket: impl Transport,
+    is_member: bool,
+) -> io::Result<OpenedSocket> {
     let (protocol, first) = detect(&mut socket).await?;
     let socket: Box<dyn Transport> = match protocol {
         WireProtocol::Http => {
@@ -104,7 +112,7 @@ async fn opened(mut socket: impl Transport, is_member: bool) -> io::Result<Opene
         // pipeline.
         WireProtocol::Redis => Box::new(socket),
     };
-    Ok(OpenedSocket { socket, first, is_member, protocol })
+    Ok(OpenedSocket { socket, probe, first, is_member, protocol })
 }
 
 #[cfg(test)]

@@ -12,6 +12,7 @@ use std::time::Duration;
 
 use parking_lot::{Mutex, MutexGuard};
 use sagedb_base::limits::DRAIN_TIMEOUT;
+use sagedb_base::runtime::SocketProbe;
 use sagedb_protocol::blocking::BlockingRequest;
 use sagedb_protocol::command::{Action, ClientWrite};
 use sagedb_protocol::kv::{Acks, KvReply, KvRequest, WriteRequest, Written};
@@ -208,7 +209,12 @@ async fn serve_client(
     if let [b'*', b'0'..=b'9', ..] = first {
         let address = SocketAddr::from((Ipv4Addr::LOCALHOST, 0));
         let port = (ready(true), ready(()));
-        let endpoint = resp::ClientEndpoint { remote: address, local: address, replica: None };
+        let endpoint = resp::ClientEndpoint {
+            remote: address,
+            local: address,
+            replica: None,
+            probe: SocketProbe::SIMULATED,
+        };
         drop(redis.serve(io, endpoint, port, closing, Arc::default()).await);
     } else {
         serve(Box::new(io), front, closing).await;

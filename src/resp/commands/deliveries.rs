@@ -1,14 +1,20 @@
 //! Tells the leaders which kept pops have reached their clients; see `docs/decisions/blocking.md`.
 //!
-//! A reply counts as *delivered* once it is sent, and its client then sends a command or stays
-//! connected for [`DELIVERED_AFTER`]. If the connection breaks before that, the elements return at
-//! once. If this node says nothing, the leader returns them.
+//! A reply counts as *delivered* once its last byte is flushed, and then
+//!
+//! - the client sends a command, or
+//! - a probe finds the connection open after [`DELIVERED_AFTER`], or
+//! - a probe finds it open after [`CLOSE_CONFIRMS_AFTER`], and an orderly close follows.
+//!
+//! Time alone confirms nothing, because this process may have been paused. If the connection ends
+//! in another way, the elements return at once. If this node says nothing, the leader returns them.
 //!
 //! Other pops have no copy. One that has served a client who had already left is undone by a push.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::mem;
 use std::sync::Arc;
+use std::sync::atomic::Ordering::Relaxed;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
@@ -16,6 +22,7 @@ use keyspace::redis::reply::{Reply, show_double};
 use parking_lot::Mutex;
 use sagedb_base::limits::{REQUEST_TIMEOUT_DEFAULT, VALUE_BYTES_MAX};
 use sagedb_base::planted::{self, Bug};
+use sagedb_base::runtime::SocketProbe;
 use sagedb_protocol::redis::{Invocation, RedisClient, Unit};
 use sagedb_types::deadline::Deadline;
 use sagedb_types::host;
@@ -28,6 +35,9 @@ use crate::backend::{Origin, RedisKv};
 use crate::resp::commands::Client;
 
 pub(in crate::resp) const DELIVERED_AFTER: Duration = Duration::from_secs(1);
+/// The close of a client that has given up before its reply arrives within this time, also through
+/// a proxy.
+const CLOSE_CONFIRMS_AFTER: Duration = Duration::from_millis(250);
 /// The confirmations of this interval share a request. Each of them is a duplicate if the node dies
 /// meanwhile.
 const CONFIRM_INTERVAL: Duration = Duration::from_millis(20);
@@ -41,17 +51,32 @@ pub(in crate::resp) struct Deliveries {
 
 #[derive(Default)]
 struct Pops {
-    /// By client, with the times at which their replies were sent.
-    sent: BTreeMap<u64, VecDeque<(Instant, Key)>>,
+    /// By the id of the client.
+    pending: BTreeMap<u64, PendingPops>,
     delivered: Vec<Key>,
     undelivered: Vec<Key>,
+}
+
+/// The pops of one connection whose fate is still open, the oldest first.
+struct PendingPops {
+    probe: SocketProbe,
+    /// When the probe has last found the connection open.
+    open_at: Option<Instant>,
+    unsent: Vec<Pop>,
+    sent: VecDeque<Pop>,
+}
+
+struct Pop {
+    kept: Key,
+    /// When its reply was flushed, or else when it has arrived at this node.
+    since: Instant,
 }
 
 impl Deliveries {
     /// Reports the fate of pops as it becomes known. Never returns.
     pub(in crate::resp) async fn report(&self, kv: &Arc<impl RedisKv>) {
         loop {
-            if self.pops.lock().sent.is_empty() {
+            if self.pops.lock().pending.is_empty() {
                 self.has_pops.notified().await;
             }
             sleep(CONFIRM_INTERVAL).await;
@@ -74,12 +99,13 @@ impl Deliveries {
         let mut pops = self.pops.lock();
         let mut delivered = mem::take(&mut pops.delivered);
         let mut undelivered = mem::take(&mut pops.undelivered);
-        pops.sent.retain(|_, sent| {
-            let due = sent.partition_point(|(at, _)| now >= *at + DELIVERED_AFTER);
-            delivered.extend(sent.drain(..due).map(|(_, kept)| kept));
-            !sent.is_empty()
+        pops.pending.retain(|_, pending| {
+            pending.probe_if_due(now);
+            delivered.extend(pending.take_open_after(DELIVERED_AFTER));
+            !pending.sent.is_empty() || !pending.unsent.is_empty()
         });
         drop(pops);
+
         delivered.sort_unstable();
         undelivered.sort_unstable();
         let returns = Unit::of_same_list(&undelivered).rev().map(Unit::Return);
@@ -92,9 +118,33 @@ impl Deliveries {
     }
 }
 
-impl Pops {
-    fn take_sent(&mut self, client: u64) -> impl Iterator<Item = Key> + use<> {
-        self.sent.remove(&client).into_iter().flatten().map(|(_, kept)| kept)
+impl PendingPops {
+    fn new(probe: SocketProbe) -> Self {
+        Self { probe, open_at: None, unsent: Vec::new(), sent: VecDeque::new() }
+    }
+
+    /// Probes the connection if that can change the fate of a pop. `now` precedes the probe, so a
+    /// pause in between makes the evidence no newer than it is.
+    fn probe_if_due(&mut self, now: Instant) {
+        let is_due = |age| self.count_aged(age, now) > self.count_open_after(age);
+        if (is_due(CLOSE_CONFIRMS_AFTER) || is_due(DELIVERED_AFTER)) && self.probe.is_open() {
+            self.open_at = Some(now);
+        }
+    }
+
+    /// The number of replies that were flushed at least `age` before `time`.
+    fn count_aged(&self, age: Duration, time: Instant) -> usize {
+        self.sent.partition_point(|pop| pop.since + age <= time)
+    }
+
+    /// The number of replies that were flushed at least `age` before the last successful probe.
+    fn count_open_after(&self, age: Duration) -> usize {
+        self.open_at.map_or(0, |open_at| self.count_aged(age, open_at))
+    }
+
+    fn take_open_after(&mut self, age: Duration) -> impl Iterator<Item = Key> {
+        let count = self.count_open_after(age);
+        self.sent.drain(..count).map(|pop| pop.kept)
     }
 }
 
@@ -147,7 +197,7 @@ fn undoing(pop: &Invocation, reply: &Reply) -> Option<Invocation> {
 impl<K: RedisKv> Client<K> {
     /// Puts back what a blocked command has taken, because its reply will never be sent.
     pub(super) async fn undo_pop(&self, pop: &Invocation, reply: &Reply) {
-        let is_kept = !self.unsent_pops.lock().is_empty();
+        let is_kept = self.has_unsent_pops.load(Relaxed);
         if let Some(push) = undoing(pop, reply).filter(|_| !is_kept) {
             Box::pin(settle(Arc::clone(&self.server.kv), vec![Unit::Call(push)])).await;
         }
@@ -164,24 +214,41 @@ impl<K> Client<K> {
             if planted::bug(Bug::ConfirmEarly) {
                 self.server.node.deliveries.update(|pops| pops.delivered.push(kept.clone()));
             }
-            self.unsent_pops.lock().push(kept);
+            self.has_unsent_pops.store(true, Relaxed);
+            self.server.node.deliveries.update(|pops| {
+                let new = || PendingPops::new(self.about.endpoint.probe.clone());
+                let pending = pops.pending.entry(self.about.id).or_insert_with(new);
+                pending.unsent.push(Pop { kept, since: host::now() });
+            });
         }
         *reply = parts.pop().unwrap_or(Reply::Nil);
     }
 
-    /// Records that all replies so far are sent.
-    pub(in crate::resp) fn record_sent(&mut self) {
-        let sent = mem::take(self.unsent_pops.get_mut());
-        if sent.is_empty() {
+    /// Returns the pops of a client that has left before their replies are sent. A last command of
+    /// it, such as `QUIT`, may still be unread, and must not confirm them.
+    pub(in crate::resp) fn return_unsent_if_closed(&mut self) {
+        if !*self.has_unsent_pops.get_mut() || self.about.endpoint.probe.is_open() {
             return;
         }
-        self.has_sent_pops = true;
-        let now = host::now();
+
+        *self.has_unsent_pops.get_mut() = false;
         self.server.node.deliveries.update(|pops| {
-            pops.sent
-                .entry(self.about.id)
-                .or_default()
-                .extend(sent.into_iter().map(|kept| (now, kept)));
+            let Some(pending) = pops.pending.get_mut(&self.about.id) else { return };
+            pops.undelivered.extend(pending.unsent.drain(..).map(|pop| pop.kept));
+        });
+    }
+
+    /// Records that all replies so far are sent.
+    pub(in crate::resp) fn record_sent(&mut self) {
+        if !mem::take(self.has_unsent_pops.get_mut()) {
+            return;
+        }
+
+        self.has_sent_pops = true;
+        let since = host::now();
+        self.server.node.deliveries.update(|pops| {
+            let Some(pending) = pops.pending.get_mut(&self.about.id) else { return };
+            pending.sent.extend(pending.unsent.drain(..).map(|pop| Pop { since, ..pop }));
         });
     }
 
@@ -194,19 +261,29 @@ impl<K> Client<K> {
     pub(in crate::resp) fn record_delivered(&mut self) {
         if mem::take(&mut self.has_sent_pops) {
             self.server.node.deliveries.update(|pops| {
-                let sent = pops.take_sent(self.about.id);
-                pops.delivered.extend(sent);
+                let Some(pending) = pops.pending.get_mut(&self.about.id) else { return };
+                pops.delivered.extend(pending.sent.drain(..).map(|pop| pop.kept));
+            });
+        }
+    }
+
+    /// Records that the client has closed its connection without a reset.
+    pub(in crate::resp) fn record_orderly_close(&self) {
+        if self.has_sent_pops {
+            self.server.node.deliveries.update(|pops| {
+                let Some(pending) = pops.pending.get_mut(&self.about.id) else { return };
+                pops.delivered.extend(pending.take_open_after(CLOSE_CONFIRMS_AFTER));
             });
         }
     }
 
     /// Returns what may not have reached a client whose connection has ended.
     pub(super) fn return_pops(&mut self) {
-        let unsent = mem::take(self.unsent_pops.get_mut());
-        if self.has_sent_pops || !unsent.is_empty() {
+        if self.has_sent_pops || *self.has_unsent_pops.get_mut() {
             self.server.node.deliveries.update(|pops| {
-                let sent = pops.take_sent(self.about.id);
-                pops.undelivered.extend(sent.chain(unsent));
+                let Some(pending) = pops.pending.remove(&self.about.id) else { return };
+                let all = pending.sent.into_iter().chain(pending.unsent);
+                pops.undelivered.extend(all.map(|pop| pop.kept));
             });
         }
     }

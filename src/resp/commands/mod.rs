@@ -33,7 +33,6 @@ use parking_lot::Mutex;
 use sagedb_base::limits::REQUEST_TIMEOUT_DEFAULT;
 use sagedb_protocol::redis::{Argv, UnitResult};
 use sagedb_types::deadline::Deadline;
-use sagedb_types::key::Key;
 use sagedb_users::User;
 use sagedb_users::commands::AclCommand;
 
@@ -65,9 +64,9 @@ pub(super) struct Client<K> {
     subscriber: Arc<Subscriber>,
     /// See [`Origin::published`](crate::backend::Origin::published).
     published: Mutex<Predecessors>,
-    /// The kept pops whose replies are not sent yet.
-    unsent_pops: Mutex<Vec<Key>>,
-    /// Whether [`Deliveries`] may have pops of this client.
+    /// Whether [`Deliveries`] has pops of this client whose replies are not sent yet.
+    has_unsent_pops: AtomicBool,
+    /// Whether it may have some whose replies are sent.
     has_sent_pops: bool,
     /// Set while the client has enabled tracking.
     caching: Option<Caching>,
@@ -102,7 +101,7 @@ impl<K: RedisKv> Client<K> {
             changes: Vec::new(),
             about: ClientInfo::new(id, endpoint, may_be_silent),
             published: Mutex::default(),
-            unsent_pops: Mutex::default(),
+            has_unsent_pops: false.into(),
             has_sent_pops: false,
             caching: None,
             shard: None,

@@ -2,13 +2,17 @@
 
 use std::net::TcpStream;
 
+use rustix::process::Signal;
 use sagedb_base::limits::SPAN_DELETES_MAX;
 
 use super::blocking::until_blocked;
 use super::dev;
+use crate::common::node::url_of;
+use crate::common::process::Process;
 use crate::common::resp::{Client, connect};
+use crate::common::tools::is_installed;
 use crate::common::until::until;
-use crate::common::world::World;
+use crate::common::world::{World, port_of};
 use crate::redis::connections::Raw;
 
 with_one_and_three_groups! {
@@ -69,8 +73,10 @@ async fn a_pop_is_undone_if_its_connection_breaks_before_the_delivery(groups: us
     );
     assert_eq!(client.call("DBSIZE"), ":3");
 
-    // A return is an ordinary push.
-    let worker = popping(url, "LPOP queue:b", "4");
+    // A return is an ordinary push. The worker leaves its reply unread, so its close is a reset.
+    let mut worker = connect(url);
+    worker.send("LPOP queue:b");
+    until_reply(&mut client, "LLEN queue:b", ":0").await;
     client.send("BLPOP queue:b 0");
     until_blocked(url, 1).await;
     drop(worker);
@@ -156,4 +162,85 @@ async fn a_flush_drops_more_kept_pops_than_fit_into_one_entry() {
     // A backup shows kept pops as returned.
     let backup = world.shell(&dev.url, "sage backup -").await.exited(0);
     assert!(!backup.contains(r#""key":"jobs""#), "{backup:.400}");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn an_orderly_close_confirms_a_pop_if_the_worker_has_stayed_for_a_moment() {
+    let mut world = World::new();
+    let dev = dev(&mut world, 1).await;
+    let mut client = connect(&dev.url);
+    assert_eq!(client.call("CONFIG SET redeliver-keys *"), "OK");
+
+    // A busy node may probe too late, and must then repeat the job. So this can take several tries.
+    until("only the job of the crashed worker returns", async || {
+        client.call("FLUSHALL");
+        assert_eq!(client.call("RPUSH jobs finished unread"), ":2");
+        let finished = popping(&dev.url, "LPOP jobs", "finished");
+        let mut crashed = connect(&dev.url);
+        crashed.send("LPOP jobs");
+        assert_eq!(client.call("BLPOP time 0.5"), "nil");
+
+        // With an unread reply, the kernel resets the connection.
+        drop([finished, crashed]);
+        assert_eq!(client.call("BLPOP time 0.5"), "nil");
+        let jobs = client.call("LRANGE jobs 0 -1");
+        if jobs == "[unread]" { Ok(()) } else { Err(jobs) }
+    })
+    .await;
+}
+
+/// Starts a TCP proxy in front of a server, and returns its URL.
+async fn haproxy(world: &mut World, server: &str) -> (Process, String) {
+    let port = world.port();
+    let server = port_of(server);
+    let config = format!(
+        "global\n maxconn 100\nlisten redis\n bind 127.0.0.1:{port}\n server node 127.0.0.1:{server}\n"
+    );
+    std::fs::write(world.directory().join("haproxy.cfg"), config).expect("written");
+
+    let launch = world.launch("haproxy", "haproxy", &["-db", "-f", "haproxy.cfg"]);
+    let process = Process::start(&launch).expect("started");
+    world.until_ready(&url_of(port)).await;
+    (process, url_of(port))
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn workers_that_give_up_on_a_frozen_node_confirm_nothing_also_behind_a_proxy() {
+    if !is_installed("haproxy") {
+        return;
+    }
+    let mut world = World::new();
+    let ([group], healthy) = world.cluster([1]).await;
+    let mut frozen = world.start_coordinator([&group]).await;
+    let (_proxy, proxied) = haproxy(&mut world, &frozen.url).await;
+    let urls = [&frozen.url, &proxied];
+    let process = frozen.process.as_mut().expect("it runs");
+    let mut client = connect(&healthy.url);
+    assert_eq!(client.call("CONFIG SET redeliver-keys *"), "OK");
+    assert_eq!(client.call("RPUSH early x x"), ":2");
+
+    // The node freezes after the replies to some workers, and before those to others.
+    let blocked = urls.map(|url| Raw::sending(url, "BLPOP late 0\r\n"));
+    let mut quitting = urls.map(|url| Raw::sending(url, "BLPOP late 0\r\n"));
+    until_blocked(urls[0], 4).await;
+    let mut served = urls.map(|url| popping(url, "PING", "PONG"));
+    for worker in &mut served {
+        worker.send("LPOP early");
+    }
+    assert_eq!(served.each_mut().map(Client::next), ["x", "x"]);
+    process.signal(Signal::STOP);
+    drop(served);
+    assert_eq!(client.call("RPUSH late x x x x"), ":4");
+
+    // The workers time out, and all timers of the node expire.
+    assert_eq!(client.call("BLPOP time 1.2"), "nil");
+    for worker in &mut quitting {
+        worker.send("QUIT\r\n");
+    }
+    drop([blocked, quitting]);
+    assert_eq!(client.call("BLPOP time 0.3"), "nil");
+    process.signal(Signal::CONT);
+
+    until_reply(&mut client, "LLEN late", ":4").await;
+    until_reply(&mut client, "LLEN early", ":2").await;
 }
