@@ -11,10 +11,12 @@ use std::sync::Arc;
 use std::task::Poll;
 use std::time::{Duration, Instant};
 
-use futures::poll;
+use futures::{FutureExt, poll};
+use keyspace::command::Command;
 use keyspace::redis::error::CommandError;
 use keyspace::redis::reply::Reply;
 use sagedb_base::limits::REQUEST_TIMEOUT_DEFAULT;
+use sagedb_protocol::redis::{Argv, Unit, UnitResult};
 use sagedb_types::clock::SystemClock;
 use sagedb_types::deadline::Deadline;
 use sagedb_types::host;
@@ -26,11 +28,14 @@ use tokio_util::sync::CancellationToken;
 use self::link::Link;
 use crate::backend::{Permit, RECEIVED, RedisKv};
 use crate::executor::read::without_state;
-use crate::resp::commands::{Barriers, Boundary, Client, DELIVERED_AFTER, Elapsed, Feeds};
+use crate::resp::commands::{
+    Barriers, Boundary, Client, DELIVERED_AFTER, Elapsed, Feeds, WritePermit,
+};
 use crate::resp::connection::{CommandBatch, RespSocket};
 use crate::resp::errors;
 use crate::resp::session::{
-    Action, Answer, Check, Disconnect, Input, NodeView, Notice, Position, Request, Session,
+    Action, Answer, Check, Disconnect, Input, NodeView, Notice, PauseMode, Position, Request,
+    Session, call_may_write, command_may_write,
 };
 
 /// After this time, a connection lets other tasks run before it executes more commands.
@@ -267,8 +272,16 @@ impl<K: RedisKv, S: AsyncRead + AsyncWrite + Unpin> Driver<K, S> {
     async fn execute(&mut self) -> io::Result<Input> {
         self.barriers = Barriers::default();
         let begun = self.begin_request();
+        let execution = self.session.execution(&self.node);
+        let may_write = execution.units.iter().flat_map(Unit::calls).any(call_may_write);
+        let Some(permit) = self.link.server.pause.permit(may_write) else {
+            // The session then checks the user's rights, and asks again.
+            Box::pin(self.wait_until_unpaused(PauseMode::Write)).await?;
+            return Ok(Input::Executed(Vec::new()));
+        };
+
         let (results, reserved) = {
-            let executing = pin!(self.client.execute(self.session.execution(&self.node)));
+            let executing = pin!(self.client.execute(execution).inspect(|_| drop(permit)));
             self.link.until_done(executing, self.node.is_subscribed).await?
         };
         self.link.socket.reserved = reserved;
@@ -278,6 +291,28 @@ impl<K: RedisKv, S: AsyncRead + AsyncWrite + Unpin> Driver<K, S> {
         Ok(Input::Executed(results))
     }
 
+    /// Sends the buffered replies, and waits for the end of a pause. Their pops stay unconfirmed,
+    /// because the session may hold the replies to others.
+    async fn wait_until_unpaused(&mut self, mode: PauseMode) -> io::Result<()> {
+        self.link.flush().await?;
+
+        let cancel = CancellationToken::new();
+        let client_left = CancellationToken::new();
+        let paused = pin!(self.client.sit_out(mode, &cancel));
+        self.link.while_blocked(paused, [&cancel, &client_left]).await.map(drop)
+    }
+
+    /// The permit for an admitted command. A pause may have begun since its admission.
+    async fn permit(&mut self, may_write: bool) -> io::Result<WritePermit> {
+        loop {
+            if let Some(permit) = self.link.server.pause.permit(may_write) {
+                return Ok(permit);
+            }
+            self.wait_until_unpaused(PauseMode::Write).await?;
+            self.begin_request();
+        }
+    }
+
     async fn check(&mut self, check: Check) -> io::Result<Input> {
         let begun = self.begin_request();
         let client = &self.client;
@@ -285,9 +320,8 @@ impl<K: RedisKv, S: AsyncRead + AsyncWrite + Unpin> Driver<K, S> {
             Check::LoadUsers => client.load_users().await.map(|()| None),
             Check::Pause(mode) => {
                 self.flush().await?;
-                let signals = [(); 2].map(|()| CancellationToken::new());
-                let paused = pin!(self.client.sit_out(mode, &signals[0]));
-                self.link.while_blocked(paused, signals.each_ref()).await?.map(|_| None)
+                self.wait_until_unpaused(mode).await?;
+                Ok(None)
             }
             Check::Redirect { slot, was_redirected } => {
                 client.redirect(slot, was_redirected).await.map(|()| None)
@@ -337,17 +371,14 @@ impl<K: RedisKv, S: AsyncRead + AsyncWrite + Unpin> Driver<K, S> {
                 self.link.until_done(pin!(self.client.stamps(keys)), sends_messages).await?
             }
             Request::Command(command, args, position) => {
-                let running = self.client.run(command, &args, position);
-                let result = self.link.with_messages(pin!(running), sends_messages).await?;
-                self.link.feeds.follow(&self.client);
-                self.client.describe_node(&mut self.node);
-                result
+                self.run_command(command, &args, position, sends_messages).await?
             }
             Request::Blocking(call, timeout) => {
                 self.flush().await?;
                 self.release_memory();
+                let permit = self.permit(call_may_write(&call)).await?;
                 let signals = [(); 2].map(|()| CancellationToken::new());
-                let blocked = pin!(self.client.block(call, timeout, signals.each_ref()));
+                let blocked = pin!(self.client.block(call, timeout, permit, signals.each_ref()));
                 let result = self.link.while_blocked(blocked, signals.each_ref()).await?;
                 // Time spent blocked doesn't count for the slow log.
                 begun = host::now();
@@ -358,6 +389,29 @@ impl<K: RedisKv, S: AsyncRead + AsyncWrite + Unpin> Driver<K, S> {
         self.client.describe_pause(&mut self.node);
         self.end_request(begun, 1, result.as_ref().err());
         Ok(Input::Done(result, std::mem::take(&mut self.client.changes)))
+    }
+
+    /// Executes a command about the connection, its node, or all keys.
+    async fn run_command(
+        &mut self,
+        command: &Command,
+        args: &Argv,
+        position: Position,
+        sends_messages: bool,
+    ) -> io::Result<UnitResult> {
+        // As in Redis, a pause doesn't hold the rest of the transaction that has begun it.
+        let is_exempt = position != Position::Alone && self.client.has_begun_pause;
+        let may_write = command_may_write(args) && !is_exempt;
+        let permit = self.permit(may_write).await?;
+        if may_write && let Err(denied) = self.client.authorize_again(args) {
+            return Ok(Err(denied));
+        }
+
+        let running = self.client.run(command, args, position).inspect(|_| drop(permit));
+        let result = self.link.with_messages(pin!(running), sends_messages).await?;
+        self.link.feeds.follow(&self.client);
+        self.client.describe_node(&mut self.node);
+        Ok(result)
     }
 
     async fn notify(&mut self, notice: Notice) -> io::Result<()> {

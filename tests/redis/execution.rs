@@ -31,6 +31,7 @@ macro_rules! with_one_and_three_groups {
 pub(crate) use with_one_and_three_groups;
 
 mod blocking;
+mod pause;
 mod redelivery;
 mod replies;
 mod watching;

@@ -16,23 +16,9 @@ pub(super) struct Flags {
     pub(super) allow_oom: bool,
 }
 
-/// A script that is compiled, and ready for any VM.
-#[derive(Debug)]
-pub struct Script {
-    /// The source code.
-    pub text: Bytes,
-    /// The hash of the text, by which clients call the script.
-    pub sha: String,
-    pub(super) flags: Flags,
-    /// The bytecode, or the syntax error.
-    compiled: OnceLock<Result<Vec<u8>, String>>,
-}
-
-impl Script {
-    /// Reads the first line, if it is one such as `#!lua flags=no-writes`.
-    pub fn new(text: &[u8]) -> Result<Self, CommandError> {
-        let sha = sha1(text);
-        let mut declared = Flags::default();
+impl Flags {
+    fn parse(text: &[u8]) -> Result<Self, CommandError> {
+        let mut declared = Self::default();
         if text.starts_with(b"#!") {
             let end = text.iter().position(|byte| *byte == b'\n');
             let end = end.ok_or_else(|| CommandError::error("Invalid script shebang"))?;
@@ -60,9 +46,35 @@ impl Script {
                 }
             }
         }
+        Ok(declared)
+    }
+}
+
+/// A script that is compiled, and ready for any VM.
+#[derive(Debug)]
+pub struct Script {
+    /// The source code.
+    pub text: Bytes,
+    /// The hash of the text, by which clients call the script.
+    pub sha: String,
+    pub(super) flags: Flags,
+    /// The bytecode, or the syntax error.
+    compiled: OnceLock<Result<Vec<u8>, String>>,
+}
+
+impl Script {
+    /// Reads the first line, if it is one such as `#!lua flags=no-writes`.
+    pub fn new(text: &[u8]) -> Result<Self, CommandError> {
+        let sha = sha1(text);
+        let flags = Flags::parse(text)?;
         // A slice of a connection's buffer would keep all of the buffer in the cache.
         let text = Bytes::copy_from_slice(text);
-        Ok(Self { text, sha, flags: declared, compiled: OnceLock::new() })
+        Ok(Self { text, sha, flags, compiled: OnceLock::new() })
+    }
+
+    /// Whether the first line of a text has the flag `no-writes`.
+    pub fn declares_no_writes(text: &[u8]) -> bool {
+        Flags::parse(text).is_ok_and(|flags| flags.no_writes)
     }
 
     /// Compiles the script, the first time. That blocks the thread.

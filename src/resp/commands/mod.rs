@@ -43,7 +43,7 @@ use crate::resp::pubsub::Subscriber;
 use crate::resp::session::{Change, Context, NodeView, Notice, Position};
 use crate::resp::{RespServer, reference, unsupported};
 
-pub(super) use self::blocking::pause::Pause;
+pub(super) use self::blocking::pause::{Pause, WritePermit};
 pub(super) use self::blocking::wait_queue::WaitQueue;
 use self::caching::Caching;
 use self::clients::ClientInfo;
@@ -68,6 +68,8 @@ pub(super) struct Client<K> {
     has_unsent_pops: AtomicBool,
     /// Whether it may have some whose replies are sent.
     has_sent_pops: bool,
+    /// Whether this batch has executed `CLIENT PAUSE`.
+    pub(super) has_begun_pause: bool,
     /// Set while the client has enabled tracking.
     caching: Option<Caching>,
     /// The replica of a cluster port, as of this batch.
@@ -103,6 +105,7 @@ impl<K: RedisKv> Client<K> {
             published: Mutex::default(),
             has_unsent_pops: false.into(),
             has_sent_pops: false,
+            has_begun_pause: false,
             caching: None,
             shard: None,
             has_used_other_shards: false.into(),
@@ -113,6 +116,7 @@ impl<K: RedisKv> Client<K> {
     /// Starts a batch of commands, and publishes the last one for `CLIENT LIST`.
     pub(super) fn begin_batch(&mut self, last: Option<&Argv>, now: Instant) {
         self.shard = self.local_shard();
+        self.has_begun_pause = false;
         let Some((args, Some(command))) = last.map(|args| (args, args.command())) else { return };
         let name = match command.run {
             Run::Session => {
@@ -265,6 +269,7 @@ impl<K: RedisKv> Client<K> {
             "asking" => Err(server.node.discovery.refuse_cluster(&self.about.endpoint)),
             "auth" => self.auth(&call).await,
             "client" if call.is(1, "tracking") => self.set_tracking(&call).await,
+            "client" if call.is(1, "pause") => self.pause(&call).await,
             "client" => self.client(&call),
             "cluster" => server.node.discovery.cluster(&*server.kv, &self.about.endpoint, &call),
             "command" => reference::command(&call),

@@ -10,6 +10,7 @@ use sagedb_users::commands::AclCommand;
 
 use crate::resp::session::refuse::{Cause, Refusal};
 use crate::resp::session::transaction::Queue;
+use crate::resp::session::writes::{call_may_write, command_may_write};
 use crate::resp::session::{
     Action, Check, Disconnect, NodeView, Notice, PauseMode, Phase, Request, Session, Source,
     Verdict,
@@ -30,10 +31,10 @@ pub(super) struct Admission {
 enum Stage {
     Users,
     Rights,
-    Pause,
     Slot,
     Memory,
     Script,
+    Pause,
     Passed,
 }
 
@@ -46,11 +47,11 @@ impl Admission {
     fn pass(&mut self) {
         self.stage = match self.stage {
             Stage::Users => Stage::Rights,
-            Stage::Rights => Stage::Pause,
-            Stage::Pause => Stage::Slot,
+            Stage::Rights => Stage::Slot,
             Stage::Slot => Stage::Memory,
             Stage::Memory => Stage::Script,
-            Stage::Script | Stage::Passed => Stage::Passed,
+            Stage::Script => Stage::Pause,
+            Stage::Pause | Stage::Passed => Stage::Passed,
         };
     }
 }
@@ -108,10 +109,10 @@ impl Session {
             let verdict = match stage {
                 Stage::Users => Ok(needs_users(command, args, node).then_some(Check::LoadUsers)),
                 Stage::Rights => self.check_rights(command, args, node),
-                Stage::Pause => Ok(self.check_pause(command, args, node)),
                 Stage::Slot => self.check_slot(command, args, node),
                 Stage::Memory => self.check_memory(command, args),
                 Stage::Script => Ok(self.check_script(command, args)),
+                Stage::Pause => Ok(self.check_pause(&call, node)),
                 Stage::Passed => break,
             };
             match verdict {
@@ -196,12 +197,24 @@ impl Session {
         Err(denial.into())
     }
 
-    fn check_pause(&self, command: &Command, args: &Argv, node: &NodeView) -> Option<Check> {
+    /// Whether a pause may hold the next command, while earlier ones have no replies yet.
+    pub(super) fn must_answer_before_pause(&self, node: &NodeView) -> bool {
+        let Some(pause) = node.pause else { return false };
+        let may_be_held = |args| pause == PauseMode::All || self.may_write(args);
+        !self.replies.is_empty() && self.received.front().is_some_and(may_be_held)
+    }
+
+    fn may_write(&self, args: &Argv) -> bool {
+        let is_exec = args.command().is_some_and(|command| command.name == "exec");
+        command_may_write(args) || is_exec && self.queue.as_ref().is_some_and(Queue::may_write)
+    }
+
+    fn check_pause(&self, call: &Admission, node: &NodeView) -> Option<Check> {
         let pause = node.pause?;
-        let writes = command.access_of(args) > Access::Read
-            || AclCommand::of(command, args)
-                .is_some_and(|command| command.categories.contains(&"write"))
-            || command.name == "exec" && self.queue.as_ref().is_some_and(Queue::may_write);
+        let writes = match &call.script {
+            Some(Ok(script)) => call_may_write(script),
+            Some(Err(_)) | None => self.may_write(&call.args),
+        };
         let mode = if writes { PauseMode::Write } else { PauseMode::All };
         (pause >= mode).then_some(Check::Pause(mode))
     }

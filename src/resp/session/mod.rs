@@ -30,6 +30,7 @@ mod replies;
 #[cfg(test)]
 mod tests;
 mod transaction;
+mod writes;
 
 use std::collections::VecDeque;
 use std::mem;
@@ -51,6 +52,7 @@ use self::redirects::Redirects;
 use self::refuse::{Cause, Refusal};
 use self::replies::Replies;
 use self::transaction::{Committing, Queue, Watch};
+pub(super) use self::writes::{call_may_write, command_may_write};
 use crate::backend::LocalShard;
 
 /// The most memory of a command or transaction, in bytes: half of the budget for all clients.
@@ -363,6 +365,7 @@ impl Session {
                 Phase::Open | Phase::Refusing(_) => {}
             }
             if !self.replies.has_barrier()
+                && !self.must_answer_before_pause(node)
                 && let Some(args) = self.received.pop_front()
             {
                 self.admit(args, node);

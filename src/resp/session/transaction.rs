@@ -8,7 +8,6 @@ use std::sync::Arc;
 use std::{mem, vec};
 
 use bytes::Bytes;
-use keyspace::command::Access;
 use keyspace::command::{Command, Flag, Run};
 use keyspace::redis::args::Args;
 use keyspace::redis::error::{Abort, CommandError};
@@ -22,6 +21,7 @@ use sagedb_users::User;
 use crate::backend::COUNTED_BYTES_MIN;
 use crate::resp::connection::parser::held_bytes;
 use crate::resp::session::refuse::{Cause, Refusal};
+use crate::resp::session::writes::{call_may_write, command_may_write};
 use crate::resp::session::{
     Action, COMMAND_BYTES_MAX, Check, Position, Request, Session, Source, Verdict,
 };
@@ -50,8 +50,9 @@ pub(super) struct Queue {
 
 impl Queue {
     pub(super) fn may_write(&self) -> bool {
-        let access = |call: &Invocation| Some(call.args.command()?.access_of(&call.args));
-        self.calls.iter().any(|call| access(call) > Some(Access::Read))
+        let mut local =
+            self.commands.iter().filter(|(_, from)| matches!(from, ReplyFrom::Local(_)));
+        self.calls.iter().any(call_may_write) || local.any(|(args, _)| command_may_write(args))
     }
 }
 

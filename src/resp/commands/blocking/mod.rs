@@ -17,8 +17,9 @@ use keyspace::command::{Keys, Run};
 use keyspace::commands::claimed_after_ms;
 use keyspace::redis::error::CommandError;
 use keyspace::redis::reply::Reply;
+use parking_lot::Mutex;
 use sagedb_base::limits::{REQUEST_TIMEOUT_DEFAULT, REQUEST_TIMEOUT_MAX, WATCH_FILTERS_MAX};
-use sagedb_protocol::redis::{Awaited, Invocation, Unit, UnitResult};
+use sagedb_protocol::redis::{Argv, Awaited, Invocation, Unit, UnitResult};
 use sagedb_types::deadline::Deadline;
 use sagedb_types::key::Key;
 use sagedb_users::Login;
@@ -26,9 +27,11 @@ use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep, sleep_until};
 use tokio_util::sync::CancellationToken;
 
+use self::pause::WritePermit;
 use crate::backend::{ParkOutcome, Parking, RedisKv};
 use crate::resp::RespServer;
 use crate::resp::commands::Client;
+use crate::resp::session::{PauseMode, call_may_write};
 
 /// Longer timeouts are clamped to this.
 const TIMEOUT_MAX: Duration = Duration::from_secs(100 * 365 * 24 * 60 * 60);
@@ -87,10 +90,12 @@ impl Interrupts<'_> {
 impl<K: RedisKv> Client<K> {
     /// Executes a blocking command. Returns `None` if the connection must end without a reply:
     /// after `cancel`, or because the outcome is unknown. `left` says that the client is gone.
+    /// The permit is for the first attempt.
     pub(in crate::resp) async fn block(
         &mut self,
         mut call: Invocation,
         timeout: Duration,
+        permit: WritePermit,
         [cancel, left]: [&CancellationToken; 2],
     ) -> Option<UnitResult> {
         let until = Instant::now() + timeout.min(TIMEOUT_MAX);
@@ -100,7 +105,7 @@ impl<K: RedisKv> Client<K> {
             return waited.transpose();
         }
         let Some((keys, awaited)) = call.awaited(self.about.id) else {
-            return self.attempt(&call).await.or(Some(Ok(Reply::NilArray)));
+            return self.attempt(&call, permit).await.or(Some(Ok(Reply::NilArray)));
         };
         if keys.len() > WATCH_FILTERS_MAX {
             let most = format!("a client can wait for at most {WATCH_FILTERS_MAX} keys");
@@ -116,7 +121,7 @@ impl<K: RedisKv> Client<K> {
         let interrupts = Interrupts { until, unblocked, cancel };
         let mut command = BlockedCommand { call, keys, awaited, unblock, interrupts };
         self.yield_to_pollers(&command).await?;
-        if let Some(result) = self.attempt(&command.call).await {
+        if let Some(result) = self.attempt(&command.call, permit).await {
             return Some(result);
         }
         let mut result = self.wait_at_leader(&mut command).await;
@@ -131,7 +136,11 @@ impl<K: RedisKv> Client<K> {
     /// Waits after an attempt that has found nothing.
     async fn wait_at_leader(&mut self, command: &mut BlockedCommand<'_>) -> Option<UnitResult> {
         while !command.claims() {
-            let (outcome, interrupt) = self.park(command).await;
+            let permit = match self.next_permit(command).await {
+                Ok(permit) => permit,
+                Err(reply) => return reply.map(Ok),
+            };
+            let (outcome, interrupt) = self.park(command, permit).await;
             match (outcome, interrupt) {
                 (ParkOutcome::Done(mut result), _) => {
                     if let Ok(reply) = &mut result {
@@ -145,22 +154,62 @@ impl<K: RedisKv> Client<K> {
                 (ParkOutcome::Nothing, _) => {}
             }
             // The keys have moved, or the rights have changed.
-            if let Some(result) = self.attempt(&command.call).await {
+            let permit = match self.next_permit(command).await {
+                Ok(permit) => permit,
+                Err(reply) => return reply.map(Ok),
+            };
+            if let Some(result) = self.attempt(&command.call, permit).await {
                 return Some(result);
             }
         }
         self.poll(command).await
     }
 
+    /// The permit for another request of a blocked command. Waits while writes are paused.
+    ///
+    /// # Errors
+    /// If the command ends meanwhile, with this reply or with its connection.
+    async fn next_permit(
+        &mut self,
+        command: &mut BlockedCommand<'_>,
+    ) -> Result<WritePermit, Option<Reply>> {
+        loop {
+            if let Some(permit) = self.server.pause.permit(call_may_write(&command.call)) {
+                return Ok(permit);
+            }
+
+            self.server.show_blocked(self.about.id, &command.unblock);
+            tokio::select! {
+                biased;
+                interrupt = command.interrupts.next(&self.server, self.context.login.clone()) => {
+                    if let Interrupt::End(reply) = interrupt {
+                        return Err(reply);
+                    }
+                }
+                () = self.server.pause.until_over(PauseMode::Write) => {}
+            }
+            self.authorize_again(&command.call.args).map_err(|denied| Some(denied.into()))?;
+        }
+    }
+
     /// Parks a command until it ends. Also returns what has stopped it.
-    async fn park(&self, command: &mut BlockedCommand<'_>) -> (ParkOutcome, Option<Interrupt>) {
+    async fn park(
+        &self,
+        command: &mut BlockedCommand<'_>,
+        permit: WritePermit,
+    ) -> (ParkOutcome, Option<Interrupt>) {
         let BlockedCommand { call, unblock, interrupts, .. } = command;
         let cancel = interrupts.cancel;
         let mut interrupt = None;
         let outcome = {
             let login = self.context.login.clone();
             let stop = pin!(async { interrupt = Some(interrupts.next(&self.server, login).await) });
-            let on_parked = &|| self.server.show_blocked(self.about.id, unblock);
+            // Until the command is parked, it can find an element by itself.
+            let permit = Mutex::new(Some(permit));
+            let on_parked = &|| {
+                *permit.lock() = None;
+                self.server.show_blocked(self.about.id, unblock);
+            };
             let parking = Parking { stop, on_parked, output: &self.server.options.unsent };
             let overdue = async {
                 cancel.cancelled().await;
@@ -182,12 +231,13 @@ impl<K: RedisKv> Client<K> {
 
     /// Executes the command once; `None` if it has found nothing. The command's timeout must not
     /// interrupt this: an element could be taken without a reply.
-    async fn attempt(&mut self, call: &Invocation) -> Option<UnitResult> {
-        if let Err(denied) = self.authorize_again(call) {
+    async fn attempt(&mut self, call: &Invocation, permit: WritePermit) -> Option<UnitResult> {
+        if let Err(denied) = self.authorize_again(&call.args) {
             return Some(Err(denied));
         }
         self.renew_deadline();
         let replies = self.execute_all(&[Unit::Call(call.clone())]).await;
+        drop(permit);
         replies.map(|mut replies| replies.pop().filter(|reply| !reply.is_nil())).transpose()
     }
 
@@ -213,12 +263,12 @@ impl<K: RedisKv> Client<K> {
     }
 
     /// Checks a call with the current rights, which may have changed while the client was blocked.
-    fn authorize_again(&mut self, call: &Invocation) -> Result<(), CommandError> {
+    pub(in crate::resp) fn authorize_again(&mut self, args: &Argv) -> Result<(), CommandError> {
         let Some(login) = &self.context.login else { return Ok(()) };
         let revoked = || CommandError::Refused("NOAUTH Authentication required.".into());
         self.context.log_in(self.server.options.users.table().renew(login).ok_or_else(revoked)?);
-        let (Some(user), Some(command)) = (self.user(), call.args.command()) else { return Ok(()) };
-        user.check_call(command, &call.args).map_err(|denial| self.deny(denial))
+        let (Some(user), Some(command)) = (self.user(), args.command()) else { return Ok(()) };
+        user.check_call(command, args).map_err(|denial| self.deny(denial))
     }
 }
 

@@ -120,7 +120,12 @@ impl<K: RedisKv> Client<K> {
                     Err(error) => return Some(Err(error)),
                 }
             }
-            match self.attempt(&command.call).await {
+
+            let permit = match self.next_permit(command).await {
+                Ok(permit) => permit,
+                Err(reply) => return reply.map(Ok),
+            };
+            match self.attempt(&command.call, permit).await {
                 Some(Err(error)) if waits_for_type && error == CommandError::wrong_type() => {}
                 Some(result) => return Some(result),
                 None => {}
