@@ -109,6 +109,7 @@ impl UnitRunner<'_> {
             }
             Unit::Confirm(kept) => redelivery::confirm(db, kept),
             Unit::Return(kept) => return Ok(redelivery::give_back(db, kept)?),
+            Unit::Extend(kept) => redelivery::check_owned(db, kept),
             Unit::Exec(exec) => self.exec(db, exec),
             Unit::Stamp(key) => db.stamp(key).map(Reply::Bulk),
             Unit::LastId(key) => db.get::<Stream>(key).map(|stream| {

@@ -81,6 +81,8 @@ pub enum Unit {
     /// Returns their elements to the lists instead, and replies with the number of elements. The
     /// keys are in ascending order. Since version 3.
     Return(#[serde(deserialize_with = "bounded::<_, _, PIPELINE_UNITS_MAX>")] Vec<Key>),
+    /// Restarts the leader's timers for pops whose replies are still being sent. Since version 4.
+    Extend(#[serde(deserialize_with = "bounded::<_, _, PIPELINE_UNITS_MAX>")] Vec<Key>),
 }
 
 /// A transaction.
@@ -287,7 +289,11 @@ impl Unit {
         match self {
             Self::Call(call) | Self::Pop(call) => std::slice::from_ref(call),
             Self::Exec(exec) => &exec.calls,
-            Self::Stamp(_) | Self::LastId(_) | Self::Confirm(_) | Self::Return(_) => &[],
+            Self::Stamp(_)
+            | Self::LastId(_)
+            | Self::Confirm(_)
+            | Self::Return(_)
+            | Self::Extend(_) => &[],
         }
     }
 
@@ -301,7 +307,11 @@ impl Unit {
                 let calls = exec.calls.iter().map(map).collect();
                 Self::Exec(Arc::new(Exec { watched: exec.watched.clone(), calls }))
             }
-            Self::Stamp(_) | Self::LastId(_) | Self::Confirm(_) | Self::Return(_) => self.clone(),
+            Self::Stamp(_)
+            | Self::LastId(_)
+            | Self::Confirm(_)
+            | Self::Return(_)
+            | Self::Extend(_) => self.clone(),
         }
     }
 
@@ -314,7 +324,7 @@ impl Unit {
     pub fn keys(&self) -> Vec<Key> {
         let mut keys = match self {
             Self::Call(_) | Self::Pop(_) => Vec::new(),
-            Self::Confirm(kept) | Self::Return(kept) => kept.clone(),
+            Self::Confirm(kept) | Self::Return(kept) | Self::Extend(kept) => kept.clone(),
             Self::Exec(exec) => exec.watched.iter().map(|(key, _)| key.clone()).collect(),
             Self::Stamp(key) | Self::LastId(key) => vec![key.clone()],
         };
@@ -324,7 +334,7 @@ impl Unit {
 
     /// The most that one of its commands can do.
     pub fn access(&self) -> Access {
-        if let Self::Confirm(_) | Self::Return(_) = self {
+        if let Self::Confirm(_) | Self::Return(_) | Self::Extend(_) = self {
             return Access::Write;
         }
         let commands = self.calls().iter().filter_map(|call| call.command().ok());
@@ -337,14 +347,17 @@ impl Unit {
         let watched = if let Self::Exec(exec) = self { &exec.watched[..] } else { &[] };
         let watched = watched.iter().map(|(key, stamp)| key.as_bytes().len() + stamp.len() + 4);
         let after = self.calls().iter().map(|call| call.after.bytes());
-        let kept =
-            if let Self::Confirm(kept) | Self::Return(kept) = self { &kept[..] } else { &[] };
+        let kept = if let Self::Confirm(kept) | Self::Return(kept) | Self::Extend(kept) = self {
+            &kept[..]
+        } else {
+            &[]
+        };
         let kept = kept.iter().map(|key| key.as_bytes().len() + 2);
         args.map(|arg| arg.len() + 4).chain(watched).chain(after).chain(kept).sum()
     }
 
-    /// Splits the ascending keys of kept pops into those of one [`Unit::Confirm`] or
-    /// [`Unit::Return`] each.
+    /// Splits the ascending keys of kept pops into those of one [`Unit::Confirm`],
+    /// [`Unit::Return`] or [`Unit::Extend`] each.
     pub fn of_same_list(kept: &[Key]) -> impl DoubleEndedIterator<Item = Vec<Key>> {
         let lists =
             kept.chunk_by(|one, next| names::staging_token(one) == names::staging_token(next));

@@ -89,6 +89,12 @@ pub(super) fn confirm(db: &mut Keyspace<'_>, kept: &[Key]) -> Result<Reply, Comm
     Ok(Reply::OK)
 }
 
+/// Aborts if kept pops have moved, so that their extension reaches the leader with their timers.
+pub(super) fn check_owned(db: &mut Keyspace<'_>, kept: &[Key]) -> Result<Reply, CommandError> {
+    kept.iter().try_for_each(|key| db.fetch(key).map(drop))?;
+    Ok(Reply::OK)
+}
+
 /// Undoes kept pops, the last one first. The leader returns later those that don't fit into one
 /// request.
 pub(super) fn give_back(db: &mut Keyspace<'_>, kept: &[Key]) -> Result<Reply, CommandError> {

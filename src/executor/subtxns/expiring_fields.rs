@@ -85,7 +85,7 @@ impl ExpiringFields {
                     match unit {
                         Unit::Call(call) | Unit::Pop(call) => self.call(call),
                         Unit::Exec(_) | Unit::Stamp(_) => self.read_all(),
-                        Unit::LastId(_) | Unit::Confirm(_) | Unit::Return(_) => {}
+                        Unit::LastId(_) | Unit::Confirm(_) | Unit::Return(_) | Unit::Extend(_) => {}
                     }
                 }
             }

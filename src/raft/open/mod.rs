@@ -144,6 +144,7 @@ impl Replica {
             proposals,
             mailboxes: Arc::new(Mailboxes::within(options.max_memory)),
             long_results: LongResults::within(options.max_memory),
+            pop_timers: Mutex::default(),
             reads,
             permits: Semaphore::new(REQUESTS_IN_FLIGHT_MAX),
             workload: Workload::default(),

@@ -21,15 +21,19 @@ pub(crate) mod status;
 pub(crate) mod succession;
 pub(crate) mod workload;
 
+use std::collections::BTreeMap;
 use std::io;
 use std::ops::Deref;
 use std::sync::Arc;
+use std::time::Instant;
 
 use futures::future::BoxFuture;
 use openraft::async_runtime::watch::WatchReceiver;
+use parking_lot::Mutex;
 use sagedb_base::limits::DRAIN_TIMEOUT;
 use sagedb_types::error::Error;
 use sagedb_types::ids::GroupId;
+use sagedb_types::key::Key;
 use tokio::sync::{RwLock, Semaphore, mpsc};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
@@ -75,6 +79,8 @@ pub(crate) struct ReplicaInner {
     /// The results of the commands that were parked there.
     pub(crate) mailboxes: Arc<Mailboxes>,
     pub(crate) long_results: LongResults,
+    /// When this leader first saw each kept pop, or last got an extension for it.
+    pub(crate) pop_timers: Mutex<BTreeMap<Key, Instant>>,
     /// Reads that wait for the next `ReadIndex` round.
     pub(crate) reads: mpsc::Sender<ReadWaiter>,
     /// Bounds the number of client requests.

@@ -32,6 +32,7 @@ impl Replica {
     ) -> Result<Written, Error> {
         self.admit()?;
         self.workload.record(write, &self.state);
+        self.restart_pop_timers(write);
         // A line that expired at time 0 adds nothing, and may free staged pages.
         if write.restored().any(|line| line.expires != Some(0)) {
             self.memory_budget.check_for_restore()?;
@@ -45,6 +46,19 @@ impl Replica {
         let (index, outcome) = self.submit(job, deadline).await?;
         self.count_redeliveries(write, &outcome);
         self.written(index, outcome, deadline).await
+    }
+
+    /// Applies [`Unit::Extend`] on arrival, because the executor's queue may be long.
+    fn restart_pop_timers(&self, write: &ClientWrite) {
+        let ClientWrite::Redis(pipeline) = write else { return };
+        for unit in &pipeline.units {
+            let Unit::Extend(kept) = unit else { continue };
+            let now = host::now();
+            let mut timers = self.pop_timers.lock();
+            for key in kept {
+                timers.entry(key.clone()).and_modify(|since| *since = now);
+            }
+        }
     }
 
     fn count_redeliveries(&self, write: &ClientWrite, outcome: &Outcome) {

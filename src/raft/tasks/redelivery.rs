@@ -16,10 +16,10 @@ use tokio::time::sleep;
 
 use crate::raft::replica::Replica;
 
-/// How long a leader waits for a confirmation, from the pop or from its own election.
+/// How long a leader waits for a confirmation, from the pop, its extension, or its own election.
 const CONFIRM_TIMEOUT: Duration = Duration::from_secs(5);
 /// Pops of the same list that are this old return with it, so that they keep their order. A live
-/// node has confirmed them by now.
+/// node has confirmed or extended them by now.
 const COMPANION_AGE: Duration = Duration::from_secs(2);
 const CHECK_INTERVAL: Duration = Duration::from_millis(500);
 
@@ -28,25 +28,33 @@ pub(crate) async fn run(replica: Replica) {
     while replica.state.read(|state| state.settings.is_initial()) {
         changes.changed().await.ok();
     }
-    // When this leader first saw each kept pop.
-    let mut seen = BTreeMap::new();
+
     loop {
         sleep(CHECK_INTERVAL).await;
         if !replica.group.leads() {
-            seen.clear();
+            replica.pop_timers.lock().clear();
             continue;
         }
-        let now = host::now();
-        let since = |kept: Key| {
-            let since = seen.get(&kept).copied().unwrap_or(now);
-            (kept, since)
-        };
-        seen = replica.state.frozen().kept_pops().map(since).collect();
+
         // The last pop returns first.
-        for kept in Unit::of_same_list(&overdue(&seen, now)).rev() {
+        for kept in Unit::of_same_list(&update_timers(&replica)).rev() {
             give_back(&replica, kept).await;
         }
     }
+}
+
+/// Starts the timers of new pops, and drops those of settled ones. Returns the overdue pops.
+fn update_timers(replica: &Replica) -> Vec<Key> {
+    let now = host::now();
+    let state = replica.state.frozen();
+    let mut timers = replica.pop_timers.lock();
+    let with_timer = |kept: Key| {
+        let since = timers.get(&kept).copied().unwrap_or(now);
+        (kept, since)
+    };
+
+    *timers = state.kept_pops().map(with_timer).collect();
+    overdue(&timers, now)
 }
 
 /// The pops that return now, in ascending order.

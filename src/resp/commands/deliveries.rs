@@ -9,6 +9,9 @@
 //! Time alone confirms nothing, because this process may have been paused. If the connection ends
 //! in another way, the elements return at once. If this node says nothing, the leader returns them.
 //!
+//! Until then, the node extends the leader's timeout. That ends with the connection, which is
+//! closed if its client stops reading (`connection/sending.rs`).
+//!
 //! Other pops have no copy. One that has served a client who had already left is undone by a push.
 
 use std::collections::{BTreeMap, VecDeque};
@@ -41,6 +44,9 @@ const CLOSE_CONFIRMS_AFTER: Duration = Duration::from_millis(250);
 /// The confirmations of this interval share a request. Each of them is a duplicate if the node dies
 /// meanwhile.
 const CONFIRM_INTERVAL: Duration = Duration::from_millis(20);
+/// How often pops that have been pending for [`DELIVERED_AFTER`] are extended. The sum of both is
+/// below the age at which a leader returns a pop together with an overdue one.
+const EXTEND_INTERVAL: Duration = Duration::from_millis(500);
 
 /// The kept pops of this node's clients.
 #[derive(Default)]
@@ -75,15 +81,18 @@ struct Pop {
 impl Deliveries {
     /// Reports the fate of pops as it becomes known. Never returns.
     pub(in crate::resp) async fn report(&self, kv: &Arc<impl RedisKv>) {
+        let mut extended_at = host::now();
         loop {
             if self.pops.lock().pending.is_empty() {
                 self.has_pops.notified().await;
             }
             sleep(CONFIRM_INTERVAL).await;
-            let units = self.take_units();
-            if !units.is_empty() {
-                // In a task, because a group that is down must not delay those of other groups.
-                tokio::spawn(settle(Arc::clone(kv), units));
+
+            let now = host::now();
+            spawn_settling(kv, self.take_units());
+            if now >= extended_at + EXTEND_INTERVAL {
+                extended_at = now;
+                spawn_settling(kv, self.extensions(now));
             }
         }
     }
@@ -110,6 +119,18 @@ impl Deliveries {
         undelivered.sort_unstable();
         let returns = Unit::of_same_list(&undelivered).rev().map(Unit::Return);
         Unit::of_same_list(&delivered).map(Unit::Confirm).chain(returns).collect()
+    }
+
+    fn extensions(&self, now: Instant) -> Vec<Unit> {
+        let mut slow = Vec::new();
+        for pending in self.pops.lock().pending.values() {
+            let all = pending.sent.iter().chain(&pending.unsent);
+            let old = all.filter(|pop| pop.since + DELIVERED_AFTER <= now);
+            slow.extend(old.map(|pop| pop.kept.clone()));
+        }
+
+        slow.sort_unstable();
+        Unit::of_same_list(&slow).map(Unit::Extend).collect()
     }
 
     fn update(&self, change: impl FnOnce(&mut Pops)) {
@@ -145,6 +166,13 @@ impl PendingPops {
     fn take_open_after(&mut self, age: Duration) -> impl Iterator<Item = Key> {
         let count = self.count_open_after(age);
         self.sent.drain(..count).map(|pop| pop.kept)
+    }
+}
+
+/// Settles in a task, because a group that is down must not delay those of other groups.
+fn spawn_settling(kv: &Arc<impl RedisKv>, units: Vec<Unit>) {
+    if !units.is_empty() {
+        tokio::spawn(settle(Arc::clone(kv), units));
     }
 }
 

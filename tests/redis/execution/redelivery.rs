@@ -244,3 +244,26 @@ async fn workers_that_give_up_on_a_frozen_node_confirm_nothing_also_behind_a_pro
     until_reply(&mut client, "LLEN late", ":4").await;
     until_reply(&mut client, "LLEN early", ":2").await;
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_worker_that_reads_slowly_keeps_its_job() {
+    let mut world = World::new();
+    let ([group], healthy) = world.cluster([1]).await;
+    let mut doomed = world.start_coordinator([&group]).await;
+    let mut client = connect(&healthy.url);
+    assert_eq!(client.call("CONFIG SET redeliver-keys *"), "OK");
+    assert_eq!(client.call(&format!("RPUSH jobs {} small", "x".repeat(LARGE_BYTES))), ":2");
+    let mut slow = Raw::sending(&healthy.url, "LPOP jobs\r\n");
+    slow.expect(&format!("${LARGE_BYTES}"));
+
+    // Once the later pop of a dead node has returned, the leader's timeout has passed for both.
+    let _worker = popping(&doomed.url, "LPOP jobs", "small");
+    doomed.kill();
+    until_reply(&mut client, "EXISTS jobs", ":1").await;
+    assert_eq!(client.call("LPOS jobs small"), ":0");
+    assert_eq!(client.call("LLEN jobs"), ":1");
+
+    // The job is still kept.
+    drop(slow);
+    until_reply(&mut client, "LLEN jobs", ":2").await;
+}

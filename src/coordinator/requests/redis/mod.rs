@@ -44,7 +44,7 @@ use sagedb_base::limits::{
 };
 use sagedb_protocol::output::PipelineReply;
 use sagedb_protocol::redis::{Invocation, Pipeline, RedisClient, Unit, UnitResult};
-use sagedb_protocol::versions::QUEUES_LEVEL;
+use sagedb_protocol::versions::{DELIVERY_LEVEL, QUEUES_LEVEL};
 use sagedb_types::deadline::Deadline;
 use sagedb_types::error::Error;
 use sagedb_types::host;
@@ -183,6 +183,11 @@ impl<P: Peers> Router<P> {
         Ok(ring.owner(key).level() >= QUEUES_LEVEL)
     }
 
+    /// Whether the owner of a key knows [`Unit::Extend`].
+    fn extends_pops(&self, key: &Key) -> bool {
+        self.dispatcher.ring.active().is_ok_and(|ring| ring.owner(key).level() >= DELIVERY_LEVEL)
+    }
+
     /// Executes the first units that can go out at once: those of one group, independent ones of
     /// several groups, or cross-shard ones.
     async fn in_ring(&self, ring: &RingSnapshot, origin: Origin<'_>, units: &[Unit]) -> Replies {
@@ -273,6 +278,12 @@ impl<P: Peers> Router<P> {
         only_reads: bool,
     ) -> Replies {
         let Origin { client, deadline, .. } = origin;
+        // Extensions come without other units. An older leader could not decode their request.
+        if matches!(units[0], Unit::Extend(_)) && !self.extends_pops(&route) {
+            let error = Error::unavailable("the upgrade of the shard is not finalized");
+            return vec![Some(Err(error.into())); units.len()];
+        }
+
         // This holds for all attempts: later ones may go to another group, if `group` has left.
         let mut keeps_pops = units.iter().copied().any(is_pop)
             && match self.keeps_pops(&route, deadline).await {
@@ -439,7 +450,7 @@ fn loose(unit: &Unit) -> Option<Split> {
 fn is_pop(unit: &Unit) -> bool {
     match unit {
         Unit::Call(call) => call.args.command().is_some_and(|command| command.has(Flag::Pops)),
-        Unit::Pop(_) | Unit::Confirm(_) | Unit::Return(_) => true,
+        Unit::Pop(_) | Unit::Confirm(_) | Unit::Return(_) | Unit::Extend(_) => true,
         Unit::Exec(_) | Unit::Stamp(_) | Unit::LastId(_) => false,
     }
 }
