@@ -148,6 +148,7 @@ impl<K: RedisKv> Client<K> {
             b"unblock" => self.unblock(call),
             b"caching" if call.args.len() != 3 => Err(CommandError::arity("client|caching")),
             b"caching" => self.set_caching(call),
+            b"unpause" if call.args.len() != 2 => Err(CommandError::arity("client|unpause")),
             b"unpause" => Ok(self.server.pause.end()),
             b"getredir" => Ok(self.redirection()),
             b"trackinginfo" => Ok(self.tracking_info()),

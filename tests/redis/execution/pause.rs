@@ -101,4 +101,8 @@ async fn a_pause_holds_the_same_commands_as_in_redis() {
 
     assert_eq!(admin.call("CLIENT UNPAUSE"), "OK");
     assert_eq!([pipeline.line(), flusher.next()], [":1", "[OK]"]);
+
+    for invalid in ["CLIENT UNPAUSE now", "CLIENT PAUSE 9223372036854775807"] {
+        assert_eq!(admin.call(invalid), "ERR", "{invalid}");
+    }
 }

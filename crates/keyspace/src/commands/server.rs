@@ -33,12 +33,7 @@ pub(super) const COMMANDS: &[Command] = &[
 /// The last argument of `WAIT` or `WAITAOF`, in milliseconds.
 pub fn wait_timeout(args: &mut Args<'_>) -> Result<Option<Duration>> {
     args.take(args.rest().len().saturating_sub(1))?;
-    let invalid = |_| CommandError::error("timeout is not an integer or out of range");
-    match u64::try_from(args.integer().map_err(invalid)?) {
-        Ok(0) => Ok(Some(Duration::MAX)),
-        Ok(millis) => Ok(Some(Duration::from_millis(millis))),
-        Err(_) => Err(CommandError::error("timeout is negative")),
-    }
+    args.timeout_ms().map(Some)
 }
 
 /// `MEMORY USAGE key [SAMPLES count]`

@@ -104,6 +104,18 @@ impl<'a> Args<'a> {
         Ok(if millis == 0.0 { Duration::MAX } else { Duration::from_secs_f64(millis / 1000.0) })
     }
 
+    /// Like [`Args::timeout`], for whole milliseconds.
+    pub fn timeout_ms(&mut self) -> Result<Duration> {
+        const MILLISECONDS_MAX: u64 = 9_223_370_000_000_000_000;
+        let invalid = |_| CommandError::error("timeout is not an integer or out of range");
+        match u64::try_from(self.integer().map_err(invalid)?) {
+            Ok(0) => Ok(Duration::MAX),
+            Ok(millis @ ..=MILLISECONDS_MAX) => Ok(Duration::from_millis(millis)),
+            Ok(_) => Err(CommandError::error("timeout is out of range")),
+            Err(_) => Err(CommandError::error("timeout is negative")),
+        }
+    }
+
     /// Consumes the next argument if it is this option, in any case.
     pub fn option(&mut self, name: &str) -> bool {
         let is_next =

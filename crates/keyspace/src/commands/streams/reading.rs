@@ -23,8 +23,6 @@ const DELIVERED_DEFAULT_MAX: usize = 10_000;
 /// If `CLAIM` has to skip this many pending entries that the stream no longer has, it acknowledges
 /// them, as `XAUTOCLAIM` would. Otherwise each call would visit all of them again.
 const SKIPPED_MAX: usize = 1000;
-/// Redis adds a timeout to the current time, in 63 bits of milliseconds.
-const TIMEOUT_MS_MAX: u64 = 9_223_370_000_000_000_000;
 
 #[derive(Default)]
 struct XreadOptions<'a> {
@@ -50,7 +48,7 @@ impl<'a> XreadOptions<'a> {
         let mut options = Self::default();
         while !common::valued(args, "streams") {
             if common::valued(args, "block") {
-                options.timeout = Some(timeout(args)?);
+                options.timeout = Some(args.timeout_ms()?);
             } else if args.option("count") {
                 options.count = Some(common::count(args)?).filter(|count| *count > 0);
             } else if args.option("group") {
@@ -76,16 +74,6 @@ impl<'a> XreadOptions<'a> {
             )));
         }
         Ok(options)
-    }
-}
-
-fn timeout(args: &mut Args<'_>) -> Result<Duration> {
-    let invalid = |_| CommandError::error("timeout is not an integer or out of range");
-    match u64::try_from(args.integer().map_err(invalid)?) {
-        Ok(0) => Ok(Duration::MAX),
-        Ok(ms @ ..=TIMEOUT_MS_MAX) => Ok(Duration::from_millis(ms)),
-        Ok(_) => Err(CommandError::error("timeout is out of range")),
-        Err(_) => Err(CommandError::error("timeout is negative")),
     }
 }
 
