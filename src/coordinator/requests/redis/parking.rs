@@ -12,7 +12,8 @@ use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
 use sagedb_base::limits::{
-    ANSWER_TIMEOUT, REQUEST_TIMEOUT_DEFAULT, ROUTE_PAUSE_MAX, SESSION_IDLE_MAX, SESSION_SLOTS_MAX,
+    ANSWER_TIMEOUT, IN_DOUBT_OUTAGE_MAX, REQUEST_TIMEOUT_DEFAULT, ROUTE_PAUSE_MAX,
+    SESSION_IDLE_MAX, SESSION_SLOTS_MAX,
 };
 use sagedb_base::planted::{self, Bug};
 use sagedb_protocol::blocking::{Cancel, MailboxId, Park, Parked, Poll, Polled, PollerId};
@@ -146,14 +147,12 @@ impl<P: Peers> Parker<P> {
             result = ticket.wait(Arc::new(pipeline), on_parked, output) => Some(result),
         };
         let was_stopped = ended.is_none();
-        let result = match ended {
-            Some(result) => ticket.complete(result).await,
-            None if ticket.is_in_doubt => ticket.cancel().await,
-            None => {
-                slot.must_acknowledge = false;
-                return Ok(ParkOutcome::Nothing);
-            }
-        };
+        if was_stopped && !ticket.is_in_doubt {
+            slot.must_acknowledge = false;
+            return Ok(ParkOutcome::Nothing);
+        }
+
+        let result = ticket.finish(ended).await;
         if result.is_ok() || !ticket.is_in_doubt {
             slot.finish(&result);
         }
@@ -358,8 +357,9 @@ impl<P: Peers> Ticket<'_, P> {
         }
     }
 
-    /// Ends the command. If it has taken effect already, waits for its result.
-    async fn cancel(&mut self) -> Result<Written, Error> {
+    /// The whole result of a command that has `ended`, or else is cancelled now. Meanwhile, a poll
+    /// may still bring the result.
+    async fn finish(&mut self, ended: Option<Result<Written, Error>>) -> Result<Written, Error> {
         let results = self.results.take();
         let collected = async {
             if let Some(mut results) = results
@@ -370,20 +370,38 @@ impl<P: Peers> Ticket<'_, P> {
             pending().await
         };
 
-        let cancel = Cancel { id: self.id, was_sent_once: self.attempts.load(Relaxed) == 1 };
-        let cancelled = async {
-            let result = self.parker.dispatcher.send(self.group, &cancel, deadline()).await;
-            if long_results::missing(&result).is_some() {
-                // The result is most likely on its way in a poll, and should not be sent twice.
-                sleep(ANSWER_TIMEOUT).await;
+        let requested = async {
+            match ended {
+                Some(result) => self.complete(result).await,
+                None if planted::bug(Bug::DropPark) => self.cancel().await,
+                None => self.complete(self.cancel().await).await,
             }
-            if planted::bug(Bug::DropPark) { result } else { self.complete(result).await }
         };
 
         tokio::select! {
             biased;
             written = collected => self.complete(Ok(written)).await,
-            result = cancelled => result,
+            result = requested => result,
+        }
+    }
+
+    /// Ends the command with nil, unless it has taken effect. A refusal of the cancellation, as
+    /// under overload, says nothing about that, so the cancellation is repeated.
+    async fn cancel(&self) -> Result<Written, Error> {
+        let cancel = Cancel { id: self.id, was_sent_once: self.attempts.load(Relaxed) == 1 };
+        let retry_until = Deadline::after(IN_DOUBT_OUTAGE_MAX);
+        loop {
+            let result = self.parker.dispatcher.send(self.group, &cancel, deadline()).await;
+            if long_results::missing(&result).is_some() {
+                // The result is most likely on its way in a poll, and should not be sent twice.
+                sleep(ANSWER_TIMEOUT).await;
+            }
+
+            let is_final = matches!(result, Ok(_) | Err(Error::WrongShard(_) | Error::NoSession));
+            if is_final || retry_until.has_passed() {
+                return result;
+            }
+            sleep(ROUTE_PAUSE_MAX).await;
         }
     }
 
