@@ -5,16 +5,18 @@
 
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
-use sagedb_base::limits::{REQUEST_TIMEOUT_DEFAULT, REQUEST_TIMEOUT_MAX, ROUTE_PAUSE_MAX};
+use sagedb_base::limits::{
+    ASK_TIMEOUT, IN_DOUBT_OUTAGE_MAX, REQUEST_TIMEOUT_DEFAULT, REQUEST_TIMEOUT_MAX, ROUTE_PAUSE_MAX,
+};
 use sagedb_protocol::kv::Written;
 use sagedb_protocol::output::Output;
 use sagedb_protocol::peer::{Request, Response};
-use sagedb_rpc::RpcTarget;
+use sagedb_rpc::{CallError, RpcTarget};
 use sagedb_types::deadline::Deadline;
 use sagedb_types::error::{Decline, Error};
 use sagedb_types::ids::Index;
 use sagedb_types::kv::write_id::SessionWriteId;
-use tokio::time::sleep;
+use tokio::time::{Instant, sleep};
 
 use crate::coordinator::group_view::GroupView;
 use crate::coordinator::peers::Peers;
@@ -55,20 +57,30 @@ pub(super) async fn recover(
     result
 }
 
-/// Asks one member. The transfer may take until `deadline`, but a member that can't be reached is
-/// given up much sooner: it has probably crashed, and the client should learn of that.
+/// Asks one member, for which a transfer may take until `deadline`.
+///
+/// A member whose calls fail at once has probably exited, and the client should soon learn of that.
+/// One that is silent or busy may still have the result, and gets as long as a write in doubt.
 async fn ask(
     peers: &impl Peers,
     member: RpcTarget,
     request: &Request,
     deadline: Deadline,
 ) -> Option<Written> {
-    let retry_until = deadline.at_most(REQUEST_TIMEOUT_DEFAULT);
+    let mut first_failure = None;
+    let mut retry_for = REQUEST_TIMEOUT_DEFAULT;
     loop {
+        let sent = Instant::now();
         match peers.call(&member, request, deadline).await {
             Ok(Response::LongResult(Ok(found))) => return found,
-            _ if retry_until.left() < ROUTE_PAUSE_MAX => return None,
-            _ => sleep(ROUTE_PAUSE_MAX).await,
+            Err(CallError::NotSent(_) | CallError::Lost(_)) if sent.elapsed() < ASK_TIMEOUT => {}
+            Ok(_) | Err(_) => retry_for = IN_DOUBT_OUTAGE_MAX,
         }
+
+        let failing_for = first_failure.get_or_insert_with(Instant::now).elapsed();
+        if failing_for >= retry_for || deadline.left() < ROUTE_PAUSE_MAX {
+            return None;
+        }
+        sleep(ROUTE_PAUSE_MAX).await;
     }
 }

@@ -18,7 +18,10 @@ use tokio::time::{sleep, timeout};
 use crate::raft::replica::Replica;
 
 /// The interval at which acknowledged results are freed.
-const PURGE_INTERVAL: Duration = Duration::from_millis(100);
+const PURGE_INTERVAL: Duration = Duration::from_millis(50);
+/// The longest delay of a stop, however slowly the results are collected. Service managers
+/// usually kill a process after 30 s.
+const DELIVERY_TIME_MAX: Duration = Duration::from_secs(20);
 /// The interval at which the rare waits of this module check their conditions.
 const CHECK_INTERVAL: Duration = Duration::from_millis(10);
 
@@ -57,31 +60,48 @@ impl Replica {
     pub(crate) async fn purge_long_results(self) {
         loop {
             sleep(PURGE_INTERVAL).await;
-            if self.long_results.oldest().is_some() {
-                self.long_results.purge(&self.state.read(|state| state.dedup.clone()));
+            if self.long_results.bytes_until(host::now()) > 0 {
+                let (dedup, level) = self.state.read(|state| (state.dedup.clone(), state.level));
+                self.long_results.purge(&dedup, level);
             }
         }
     }
 
-    /// Waits until the nodes have the results that would be lost with this process, for at most
-    /// [`DRAIN_TIMEOUT`]. From now on, parked commands wait for the next leader.
+    /// Waits until the nodes have the results that would be lost with this process. From now on,
+    /// parked commands wait for the next leader.
     ///
     /// A leader without a successor goes on executing other writes. Their results are in their
     /// calls, which each connection completes before it closes.
     pub(crate) async fn deliver_results(&self) {
         self.mailboxes.drain();
         let delivered = async {
-            while self.group.leads() && !self.mailboxes.are_drained() {
-                sleep(CHECK_INTERVAL).await;
-            }
-
+            // After a handover, the nodes poll the new leader, and ask here only for long results.
+            until_delivered(|| {
+                if self.group.leads() { self.mailboxes.undelivered_bytes() } else { 0 }
+            })
+            .await;
             let drained = host::now();
-            while self.long_results.oldest().is_some_and(|since| since <= drained) {
-                sleep(CHECK_INTERVAL).await;
-            }
+            until_delivered(|| self.long_results.bytes_until(drained)).await
         };
-        if timeout(DRAIN_TIMEOUT, delivered).await.is_err() {
-            tracing::warn!("stopping, although a node has not acknowledged all its replies");
+        if timeout(DELIVERY_TIME_MAX, delivered).await != Ok(true) {
+            tracing::info!("stopping, although a node has not acknowledged all its replies");
+        }
+    }
+}
+
+/// Waits until no bytes are left. Returns `false` after [`DRAIN_TIMEOUT`] without progress.
+async fn until_delivered(bytes_left: impl Fn() -> u64) -> bool {
+    let mut least = u64::MAX;
+    let mut deadline = Deadline::after(DRAIN_TIMEOUT);
+    loop {
+        match bytes_left() {
+            0 => return true,
+            left if left < least => {
+                least = left;
+                deadline = Deadline::after(DRAIN_TIMEOUT);
+            }
+            _ if deadline.has_passed() => return false,
+            _ => sleep(CHECK_INTERVAL).await,
         }
     }
 }

@@ -15,6 +15,7 @@ use std::time::{Duration, Instant};
 use parking_lot::Mutex;
 use sagedb_protocol::command::{BatchId, Outcome};
 use sagedb_protocol::output::{Applied, Output};
+use sagedb_protocol::versions::DELIVERY_LEVEL;
 use sagedb_types::host;
 use sagedb_types::ids::Index;
 use sagedb_types::kv::write_id::SessionWriteId;
@@ -24,10 +25,11 @@ use crate::store::dedup::Dedup;
 
 /// A result that is not acknowledged is dropped after this time. Its node has probably died.
 const HELD_MAX: Duration = Duration::from_secs(60);
-/// Results that were sent once may take a quarter of `--max-memory`, and at most this many bytes.
-const SENT_BYTES_MAX: u64 = 256 * 1024 * 1024;
+/// Below [`DELIVERY_LEVEL`], no result is acknowledged. Those that were sent once may then take an
+/// eighth of `--max-memory`, and at most this many bytes.
+const SENT_BYTES_MAX: u64 = 128 * 1024 * 1024;
 
-/// The long results of one replica.
+/// The long results of one replica: at most one for each slot of a session, once they are purged.
 #[derive(Debug)]
 pub(crate) struct LongResults {
     /// The oldest first.
@@ -61,32 +63,17 @@ impl LongResult {
 impl LongResults {
     /// The results of a replica whose process has this `--max-memory`.
     pub(crate) fn within(max_memory: Option<u64>) -> Self {
-        let sent_bytes_max = SENT_BYTES_MAX.min(max_memory.unwrap_or(u64::MAX) / 4);
+        let sent_bytes_max = SENT_BYTES_MAX.min(max_memory.unwrap_or(u64::MAX) / 8);
         Self { held: Mutex::default(), sent_bytes_max }
     }
 
-    /// Keeps the results of a batch that is about to be proposed. If acknowledgements lag, that
-    /// evicts the oldest results that were sent: they have most likely arrived.
+    /// Keeps the results of a batch that is about to be proposed.
     pub(crate) fn hold(&self, batch: BatchId, results: Vec<(SessionWriteId, Applied)>) {
-        if results.is_empty() {
-            return;
-        }
-        let mut held = self.held.lock();
-
-        let sent = held.iter().filter(|result| result.was_sent());
-        let mut sent_bytes: u64 = sent.map(|result| result.bytes).sum();
-        held.retain(|result| {
-            let is_evicted = sent_bytes > self.sent_bytes_max && result.was_sent();
-            if is_evicted {
-                sent_bytes = sent_bytes.saturating_sub(result.bytes);
-            }
-            !is_evicted
-        });
-
-        let since = host::now();
         for (write, applied) in results {
             let bytes = applied.bytes();
-            held.push(LongResult { write, applied, pending: Some(batch), bytes, since });
+            let result =
+                LongResult { write, applied, pending: Some(batch), bytes, since: host::now() };
+            self.held.lock().push(result);
         }
     }
 
@@ -107,18 +94,36 @@ impl LongResults {
         held.iter().rfind(|result| result.write == write && result.applied.index == index).cloned()
     }
 
-    /// Drops the results that are too old, or that no coordinator waits for according to `dedup`.
-    pub(crate) fn purge(&self, dedup: &Dedup) {
+    /// Drops the results that no coordinator waits for according to `dedup`, and those that were
+    /// sent long ago.
+    pub(crate) fn purge(&self, dedup: &Dedup, level: u8) {
         let now = host::now();
-        self.held.lock().retain(|result| {
+        let mut held = self.held.lock();
+        held.retain(|result| {
             let is_acknowledged = matches!(dedup.look_up(result.write), Some(Outcome::Superseded));
-            !is_acknowledged && now < result.since + HELD_MAX
+            let is_abandoned = result.was_sent() && now >= result.since + HELD_MAX;
+            !is_acknowledged && !is_abandoned
+        });
+        if level >= DELIVERY_LEVEL {
+            return;
+        }
+
+        // The oldest results have most likely arrived.
+        let sent = held.iter().filter(|result| result.was_sent());
+        let mut sent_bytes: u64 = sent.map(|result| result.bytes).sum();
+        held.retain(|result| {
+            let is_evicted = sent_bytes > self.sent_bytes_max && result.was_sent();
+            if is_evicted {
+                sent_bytes = sent_bytes.saturating_sub(result.bytes);
+            }
+            !is_evicted
         });
     }
 
-    /// Since when the oldest result has been held.
-    pub(crate) fn oldest(&self) -> Option<Instant> {
-        self.held.lock().first().map(|result| result.since)
+    /// The memory of the results that were executed by `time`, in bytes.
+    pub(crate) fn bytes_until(&self, time: Instant) -> u64 {
+        let held = self.held.lock();
+        held.iter().filter(|result| result.since <= time).map(|result| result.bytes).sum()
     }
 }
 
@@ -157,13 +162,17 @@ mod tests {
     }
 
     #[test]
-    fn the_oldest_results_are_evicted_but_none_that_was_never_sent() {
-        let results = LongResults::within(Some(4 * 1500));
+    fn results_are_evicted_only_if_they_were_sent_and_cannot_be_acknowledged() {
+        let results = LongResults::within(Some(8 * 2500));
         let _in_a_mailbox = hold(&results, 0);
         for slot in 1..5 {
             hold(&results, slot);
         }
         let is_held = |slot| results.get(write(slot), 7).is_some();
+
+        results.purge(&Dedup::default(), DELIVERY_LEVEL);
+        assert_eq!([0, 1, 2, 3, 4].map(is_held), [true; 5]);
+        results.purge(&Dedup::default(), DELIVERY_LEVEL - 1);
         assert_eq!([0, 1, 2, 3, 4].map(is_held), [true, false, false, true, true]);
     }
 }

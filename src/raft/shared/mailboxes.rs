@@ -162,9 +162,10 @@ impl Mailboxes {
         self.is_draining.store(true, Relaxed);
     }
 
-    /// Whether the nodes that are polling have received all their results.
-    pub(crate) fn are_drained(&self) -> bool {
-        self.open.lock().values().all(|mailbox| mailbox.bytes == 0 || mailbox.is_silent())
+    /// The memory of the results that polling nodes have yet to receive, in bytes.
+    pub(crate) fn undelivered_bytes(&self) -> u64 {
+        let open = self.open.lock();
+        open.values().filter(|mailbox| !mailbox.is_silent()).map(|mailbox| mailbox.bytes).sum()
     }
 }
 
