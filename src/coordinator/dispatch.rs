@@ -27,7 +27,7 @@ use parking_lot::Mutex;
 use sagedb_base::limits::{ANSWER_TIMEOUT, IN_DOUBT_OUTAGE_MAX, ROUTE_PAUSE_MAX};
 use sagedb_base::logs;
 use sagedb_base::planted::{self, Bug};
-use sagedb_protocol::blocking::BlockingRequest;
+use sagedb_protocol::blocking::{BlockingReply, BlockingRequest};
 use sagedb_protocol::command::{Action, ClientWrite, Outcome};
 use sagedb_protocol::kv::{WriteRequest, Written};
 use sagedb_protocol::peer::{Identity, Request, Response};
@@ -240,8 +240,18 @@ impl<P: Peers> Dispatcher<P> {
                 self.while_leading(group, member, reply).await
             }
         };
+
+        // A former leader hands out results, too. So they don't show who leads.
+        let kind = match &reply {
+            Ok(Response::Blocking(Ok(BlockingReply::Polled(polled))))
+                if !polled.results.is_empty() =>
+            {
+                RequestKind::AnyRead
+            }
+            _ => call.kind(),
+        };
         let result = matching(reply.map(C::reply));
-        if group.observe(call.kind(), member, &result) {
+        if group.observe(kind, member, &result) {
             self.ring.refresh.notify_one();
         }
         result
