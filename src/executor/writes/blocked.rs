@@ -264,6 +264,11 @@ impl Executor {
                 Executed::Blocked(_) => self.blocked.deferred.extend(keys.iter().cloned()),
                 refused @ Executed::Refused(_) => return refused,
                 executed if planted::bug(Bug::DropPark) => return executed,
+                // The call waits for the commit, so that `CLIENT PAUSE` can wait for the call.
+                logged @ Executed::Logged(index, _) => {
+                    self.blocked.post(park, logged);
+                    return Executed::Logged(index, Outcome::Done);
+                }
                 executed => {
                     self.blocked.post(park, executed);
                     return Executed::Parked;

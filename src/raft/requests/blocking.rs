@@ -9,6 +9,7 @@ use sagedb_base::planted::{self, Bug};
 use sagedb_protocol::blocking::{
     BlockingReply, BlockingRequest, Park, Parked, Poll, Polled, PollerId,
 };
+use sagedb_protocol::command::Outcome;
 use sagedb_types::deadline::Deadline;
 use sagedb_types::error::Error;
 use tokio::time::{sleep, timeout};
@@ -107,7 +108,9 @@ impl Replica {
         self.check_leads()?;
         let (mailbox, _) = self.mailboxes.hear(park.poller);
         match self.ask_executor(Job::Park(park.clone()), None, deadline).await? {
-            JobAnswer::Parked => Ok(Parked::Waiting(mailbox)),
+            JobAnswer::Parked | JobAnswer::Applied(_, Outcome::Done, _) => {
+                Ok(Parked::Waiting(mailbox))
+            }
             JobAnswer::Applied(index, outcome, _) => {
                 self.written(index, outcome, deadline).await.map(Parked::Done)
             }
