@@ -14,6 +14,7 @@ use sagedb_base::knobs;
 use sagedb_base::limits::PIPELINE_UNITS_MAX;
 use sagedb_protocol::blocking::{MailboxId, Poll, Polled, PollerId};
 use sagedb_protocol::kv::Written;
+use sagedb_protocol::output::Output;
 use sagedb_types::error::Error;
 use sagedb_types::host;
 use sagedb_types::kv::write_id::SessionWriteId;
@@ -155,6 +156,16 @@ impl Mailboxes {
             results.push((letter.id, letter.result.clone()));
         }
         Some(Polled { mailbox: mailbox.id, first: mailbox.first, results })
+    }
+
+    /// The outputs that wait for nodes which are polling.
+    pub(crate) fn undelivered(&self) -> Vec<Output> {
+        let mut outputs = Vec::new();
+        for mailbox in self.open.lock().values().filter(|mailbox| !mailbox.is_silent()) {
+            let results = mailbox.results.iter().flat_map(|letter| &letter.result);
+            outputs.extend(results.map(|written| written.output.clone()));
+        }
+        outputs
     }
 
     /// Lets no parked command take anything from now on, because the process is about to stop.

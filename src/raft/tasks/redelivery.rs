@@ -5,9 +5,11 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use keyspace::redis::names;
+use keyspace::redis::reply::Reply;
 use sagedb_base::limits::{REQUEST_TIMEOUT_DEFAULT, VALUE_BYTES_MAX};
 use sagedb_protocol::command::ClientWrite;
 use sagedb_protocol::kv::WriteRequest;
+use sagedb_protocol::output::Output;
 use sagedb_protocol::redis::{Pipeline, RedisClient, Unit};
 use sagedb_types::deadline::Deadline;
 use sagedb_types::host;
@@ -48,6 +50,12 @@ fn update_timers(replica: &Replica) -> Vec<Key> {
     let now = host::now();
     let state = replica.state.frozen();
     let mut timers = replica.pop_timers.lock();
+
+    // A node can't extend the time for a pop that it has yet to collect.
+    for kept in replica.mailboxes.undelivered().iter().filter_map(kept_key) {
+        timers.insert(kept, now);
+    }
+
     let with_timer = |kept: Key| {
         let since = timers.get(&kept).copied().unwrap_or(now);
         (kept, since)
@@ -55,6 +63,14 @@ fn update_timers(replica: &Replica) -> Vec<Key> {
 
     *timers = state.kept_pops().map(with_timer).collect();
     overdue(&timers, now)
+}
+
+/// The key of the copy, if this is the output of a kept pop; see [`Unit::Pop`].
+fn kept_key(output: &Output) -> Option<Key> {
+    let Output::Replies(replies) = output else { return None };
+    let [Reply::Several(parts)] = &replies[..] else { return None };
+    let Reply::Bulk(kept) = parts.last()? else { return None };
+    Key::new(&kept[..]).ok()
 }
 
 /// The pops that return now, in ascending order.

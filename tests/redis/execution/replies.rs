@@ -350,3 +350,24 @@ async fn one_entry_for_many_blocked_readers_takes_bounded_memory() {
     let peak_kb = memory_kb(&group.nodes[0]);
     assert!(peak_kb < 256 * 1024, "{peak_kb} kB");
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 4)]
+async fn kept_jobs_do_not_return_while_their_node_collects_them() {
+    let mut world = World::new();
+    let mut group = world.group("red", 1, &[]);
+    let _link = world.link(&mut group, 0, Some(1_000_000)).await;
+    group.start_all();
+    let coordinator = world.start_coordinator([&group]).await;
+    let mut client = connect(&coordinator.url);
+    assert_eq!(client.call("CONFIG SET redeliver-keys jobs"), "OK");
+    let mut workers = Workers::default();
+    workers.add(&coordinator.url, 14, 0.0);
+    until_blocked(&coordinator.url, 14).await;
+
+    // The link needs longer for these jobs than a leader waits for a confirmation.
+    let script = "for job = 0, 13 do redis.call('lpush', KEYS[1], job .. ('x'):rep(6e5)) end";
+    assert_eq!(client.eval(script, &["jobs"]), "nil");
+    workers.until_received(14).await;
+    let metrics = Metrics::of(&world.http, group.url(0)).await;
+    assert_eq!(metrics.value("sage_redelivered_elements_total"), Some(0.0));
+}
