@@ -14,13 +14,13 @@ use sagedb_protocol::redis::Invocation;
 use sagedb_types::key::Key;
 
 /// The commands that only add to their key.
-const PUSHES: &[&str] = &["geoadd", "lpush", "rpush", "zadd", "zincrby"];
+const PUSHES: &[&str] = &["geoadd", "lpush", "rpush", "zadd"];
 /// The other commands that can serve a blocked client.
 #[rustfmt::skip]
 const MAY_SERVE: &[&str] = &[
     "blmove", "brpoplpush", "copy", "georadius", "georadiusbymember", "geosearchstore", "lmove",
     "move", "rename", "renamenx", "restore", "rpoplpush", "sort", "xadd", "xgroup", "xsetid",
-    "zdiffstore", "zinterstore", "zrangestore", "zunionstore",
+    "zdiffstore", "zincrby", "zinterstore", "zrangestore", "zunionstore",
 ];
 
 /// The position of a unit in its transaction.
