@@ -12,6 +12,7 @@
 //! the result, and keeps its sequence number.
 
 use imbl::OrdMap;
+use keyspace::invariants::subtract;
 use sagedb_base::invariant;
 use sagedb_base::knobs;
 use sagedb_base::limits::{SESSION_IDLE_MAX, SESSION_SLOTS_MAX, SESSIONS_MAX};
@@ -127,7 +128,8 @@ impl Sessions {
             Some(old) => {
                 // The parts of a pipeline that has woken a blocked client share one id.
                 invariant!(old.seq <= write.seq, "write {write:?} takes effect after {}", old.seq);
-                session.unacknowledged_bytes -= old.unacknowledged_bytes();
+                session.unacknowledged_bytes =
+                    subtract(session.unacknowledged_bytes, old.unacknowledged_bytes());
                 self.forget(&old);
             }
             None => self.results += 1,
@@ -250,7 +252,7 @@ impl Sessions {
     fn end(&mut self, id: SessionId) {
         let Some(session) = self.open.remove(&id) else { return };
         self.hash.remove(session_hash(id, session.used_min));
-        self.results -= session.slots.len() as u64;
+        self.results = subtract(self.results, session.slots.len() as u64);
         for (_, slot) in session.slots {
             self.forget(&slot);
         }
@@ -264,7 +266,7 @@ impl Sessions {
 
     fn forget(&mut self, slot: &Slot) {
         self.hash.remove(slot.hash);
-        self.bytes -= slot.bytes;
+        self.bytes = subtract(self.bytes, slot.bytes);
     }
 }
 
