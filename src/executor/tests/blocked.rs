@@ -1,9 +1,12 @@
 //! Blocking pops whose messages arrive in any order.
 
 use keyspace::redis::reply::Reply;
+use sagedb_base::knobs;
 use sagedb_protocol::blocking::{Cancel, Park, PollerId};
-use sagedb_protocol::command::{ClientWrite, Outcome};
+use sagedb_protocol::command::{Action, ClientWrite, Outcome};
 use sagedb_protocol::output::Output;
+use sagedb_protocol::versions::DELIVERY_LEVEL;
+use sagedb_types::kv::write_id::WriteId;
 
 use crate::executor::tests::{Leader, pipeline, redis, write_id};
 use crate::executor::{Executed, Job};
@@ -51,4 +54,31 @@ fn a_cancelled_pop_takes_only_the_element_in_its_reply() {
         let left = Reply::count(count(Event::Push) - reply.expect("the last event"));
         assert_eq!(leader.read("LLEN queue"), Ok(left), "an element is lost: {events:?}");
     }
+}
+
+#[test]
+fn a_full_session_pops_nothing_until_it_acknowledges_and_no_acknowledged_pop_repeats() {
+    const JOB_BYTES: usize = 127 * 1024;
+    let mut leader = Leader::new();
+    leader.run(&Job::Action(Action::RaiseLevel(DELIVERY_LEVEL)));
+    let push = redis(&format!("RPUSH queue {}", "x".repeat(JOB_BYTES)));
+    let pop = |slot| Job::Write(pipeline(&["LPOP queue"]), Some(WriteId::Session(write_id(slot))));
+
+    let full = u32::try_from(knobs::UNACKNOWLEDGED_BYTES_MAX.get() / JOB_BYTES + 2).unwrap();
+    let refused = (0..full).find(|slot| {
+        leader.run(&push);
+        matches!(leader.run(&pop(*slot)), Executed::Refused(_))
+    });
+    let refused = refused.expect("the session is full");
+    assert_eq!(leader.read("LLEN queue"), Ok(Reply::count(1)));
+
+    // The pop in the slot `full` is acknowledged before it arrives.
+    leader.run(&Job::Action(Action::Acknowledge(vec![write_id(0), write_id(full)])));
+    for slot in [0, full] {
+        assert!(matches!(leader.run(&pop(slot)), Executed::Logged(_, Outcome::Superseded)));
+    }
+    assert_eq!(leader.read("LLEN queue"), Ok(Reply::count(1)));
+
+    leader.run(&pop(refused));
+    assert_eq!(leader.read("LLEN queue"), Ok(Reply::count(0)));
 }
