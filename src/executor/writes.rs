@@ -12,7 +12,6 @@ use keyspace::redis::names;
 use keyspace::redis::reply::Reply;
 use keyspace::{KeptPop, Keyspace, WriteSet};
 use sagedb_base::knobs;
-use sagedb_base::limits::SPAN_DELETES_MAX;
 use sagedb_base::limits::WRITE_BYTES_MAX;
 use sagedb_base::planted::{self, Bug};
 use sagedb_protocol::command::{Action, ClientWrite, Commit, Outcome};
@@ -288,7 +287,7 @@ impl Executor {
             item.as_ref().and_then(KeptPop::of).is_some_and(|pop| span.holds(&pop.key))
         };
         let mut staged = pages.chain(tip.kept_pops().filter(is_flushed));
-        for staging in staged.by_ref().take(SPAN_DELETES_MAX) {
+        for staging in staged.by_ref().take(knobs::SPAN_DELETES_MAX.get()) {
             db.unstage(&staging)?;
         }
 
@@ -297,7 +296,7 @@ impl Executor {
         let mut keys = tip.range(span).map(|stored| stored.key).peekable();
         let mut visited = 0;
         let mut deleted = 0;
-        while visited < (limit as usize).min(SPAN_DELETES_MAX)
+        while visited < (limit as usize).min(knobs::SPAN_DELETES_MAX.get())
             && db.writes().bytes() < WRITE_BYTES_MAX / 2
             && let Some(key) = keys.next_if(|key| locked.as_ref().is_none_or(|locked| key < locked))
         {

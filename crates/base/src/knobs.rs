@@ -64,6 +64,8 @@ knobs! {
     /// The most bytes in the buffer of one stream. One larger message may be queued alone.
     STREAM_QUEUE_BYTES_MAX = 8 * MIB, tiny: 256;
 
+    /// The most keys of a span that one entry deletes. No other write is applied meanwhile.
+    SPAN_DELETES_MAX = 4096, tiny: 1;
     /// An entry of a move has no further items once it has this many bytes.
     MOVED_BYTES_MAX = 256 * KIB, tiny: 2 * KIB;
     /// The most bytes of changes in one reply of a group to a watching process. One larger change

@@ -170,8 +170,6 @@ pub const CLIENT_CONNECTIONS_MAX: usize = 16 * 1024;
 pub const SCANS_IN_FLIGHT_MAX: usize = 64;
 /// The most bytes of keys and values in one page. One larger item may be returned alone.
 pub const SCAN_PAGE_BYTES_MAX: usize = 1024 * 1024;
-/// The most keys of a span that one entry deletes. No other write is applied meanwhile.
-pub const SPAN_DELETES_MAX: usize = 4096;
 
 // Backups.
 

@@ -12,7 +12,8 @@ use keyspace::Effect;
 use keyspace::effect::{LogPosition, Predecessors};
 use keyspace::encoding::bounded::bounded;
 use sagedb_base::documents::Document;
-use sagedb_base::limits::{BATCH_COMMANDS_MAX, EFFECTS_MAX, SESSION_SLOTS_MAX, SPAN_DELETES_MAX};
+use sagedb_base::knobs;
+use sagedb_base::limits::{BATCH_COMMANDS_MAX, EFFECTS_MAX, SESSION_SLOTS_MAX};
 use sagedb_types::clock::TimestampMs;
 use sagedb_types::error::Decline;
 use sagedb_types::ids::{ClusterId, GroupId, Index, SessionId};
@@ -194,7 +195,7 @@ pub enum ClientWrite {
         /// The span. Keys in it that belong to other groups stay.
         span: Span,
         /// The most keys to delete; never more than
-        /// [`SPAN_DELETES_MAX`].
+        /// [`knobs::SPAN_DELETES_MAX`].
         limit: u32,
         /// Refuse this unless the group has owned the same ranges since this entry.
         owner_since: Option<Index>,
@@ -223,7 +224,7 @@ impl ClientWrite {
 
     /// Deletes as many keys of a span as one entry may.
     pub fn delete(span: Span) -> Self {
-        let limit = u32::try_from(SPAN_DELETES_MAX).unwrap_or(u32::MAX);
+        let limit = u32::try_from(knobs::SPAN_DELETES_MAX.get()).unwrap_or(u32::MAX);
         Self::DeleteSpan { span, limit, owner_since: None }
     }
 

@@ -133,6 +133,7 @@ impl RedisClients {
             }
             if redelivers {
                 self.redelivery.check_returns(&mut client).await;
+                redelivery::check_flush(&self.shared).await;
             }
         }
         self.has_ended.store(true, Ordering::SeqCst);

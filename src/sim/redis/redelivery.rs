@@ -126,6 +126,31 @@ impl Redelivery {
     }
 }
 
+/// Checks that a flush leaves nothing in its database, also no pops that return later.
+pub(super) async fn check_flush(shared: &ClientContext) {
+    // Each pipeline has a connection of its own, which closes without confirming its pops.
+    let send = async |commands: Vec<&str>| {
+        let mut client = SimClient::patient(shared);
+        let mut requests = vec![client.request(Method::Alone, vec!["SELECT 1".into()])];
+        for command in commands {
+            requests.push(client.request(Method::Alone, vec![command.into()]));
+        }
+        client.send(&requests).await.pop()
+    };
+
+    let mut commands = vec!["RPUSH kept-c 1 2 3 4 5 6 7"];
+    commands.extend(["LPOP kept-c"; 6]);
+    commands.push("FLUSHDB");
+    let Some(SimOutcome::Done(_)) = send(commands).await else { return };
+
+    sleep(Duration::from_millis(300)).await;
+    if let Some(SimOutcome::Done(left)) = send(vec!["LLEN kept-c"]).await
+        && numbers(&left[0]) != [0]
+    {
+        shared.report(format!("queue-broken: {left:?} elements have survived a flush"));
+    }
+}
+
 fn millis(range: &Range<usize>) -> Duration {
     Duration::from_millis(one_of(range) as u64)
 }

@@ -3,7 +3,7 @@
 use std::net::TcpStream;
 
 use rustix::process::Signal;
-use sagedb_base::limits::SPAN_DELETES_MAX;
+use sagedb_base::knobs;
 
 use super::blocking::until_blocked;
 use super::dev;
@@ -140,16 +140,16 @@ const LARGE_BYTES: usize = 8_000_000;
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_flush_drops_more_kept_pops_than_fit_into_one_entry() {
     const WORKERS: usize = 9;
-    const POPS: usize = SPAN_DELETES_MAX / (WORKERS - 1);
+    let pops = knobs::SPAN_DELETES_MAX.get() / (WORKERS - 1);
     let mut world = World::new();
     let dev = dev(&mut world, 1).await;
     let mut client = connect(&dev.url);
     assert_eq!(client.call("CONFIG SET redeliver-keys jobs"), "OK");
-    client.call(&format!("RPUSH jobs{}", " x".repeat(WORKERS * POPS)));
+    client.call(&format!("RPUSH jobs{}", " x".repeat(WORKERS * pops)));
     client.call(&format!("SETRANGE large {LARGE_BYTES} x"));
 
     // No worker reads its replies, so all pops stay kept.
-    let pipeline = "LPOP jobs\r\n".repeat(POPS) + "GET large\r\n";
+    let pipeline = "LPOP jobs\r\n".repeat(pops) + "GET large\r\n";
     let _workers = [(); WORKERS].map(|()| {
         let mut worker = Raw::sending(&dev.url, "PING\r\n");
         worker.expect("+PONG");
