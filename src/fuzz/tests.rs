@@ -308,6 +308,8 @@ fn write_the_corpora() {
         bytes[0] = u8::from(bytes[0] == 9);
         bytes
     });
+    // The hellos of old versions are refused.
+    let handshakes = handshakes.filter(|bytes| handshake(bytes, &counting).is_some());
     for (target, seeds) in [
         ("wal", wal_seeds()),
         ("snapshot", snapshot_seeds()),
