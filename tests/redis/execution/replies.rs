@@ -371,3 +371,21 @@ async fn kept_jobs_do_not_return_while_their_node_collects_them() {
     let metrics = Metrics::of(&world.http, group.url(0)).await;
     assert_eq!(metrics.value("sage_redelivered_elements_total"), Some(0.0));
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_reader_that_was_skipped_gets_its_entry_at_its_timeout() {
+    let mut world = World::new();
+    let ([group], producer) = world.cluster([1]).await;
+    let mut frozen = world.start_coordinator([&group]).await;
+    let mut readers = blocked(&frozen.url, 10, "XREAD BLOCK 5000 STREAMS log $").await;
+
+    signal(&mut frozen, Signal::STOP);
+    let mut client = connect(&producer.url);
+    let commands = ["BLPOP time 1.5", "XADD log 1-1 a b", "BLPOP time 3.5"];
+    assert_eq!(commands.map(|line| client.call(line)), ["nil", "1-1", "nil"]);
+
+    signal(&mut frozen, Signal::CONT);
+    for reader in &mut readers {
+        assert_eq!(reader.next(), "[[log [[1-1 [a b]]]]]");
+    }
+}

@@ -83,6 +83,7 @@ struct Ticket<'a, P> {
     group: &'a Arc<GroupView>,
     id: SessionWriteId,
     attempts: AtomicU32,
+    only_reads: bool,
     /// Where the poller puts its result.
     results: Option<mpsc::Receiver<Collected>>,
     /// Whether an attempt may be parked, or have taken effect.
@@ -135,6 +136,7 @@ impl<P: Peers> Parker<P> {
             group,
             id: slot.write,
             attempts,
+            only_reads,
             results: None,
             is_in_doubt: false,
         };
@@ -398,7 +400,7 @@ impl<P: Peers> Ticket<'_, P> {
             }
 
             let is_final = matches!(result, Ok(_) | Err(Error::WrongShard(_) | Error::NoSession));
-            if is_final || retry_until.has_passed() {
+            if is_final || self.only_reads || retry_until.has_passed() {
                 return result;
             }
             sleep(ROUTE_PAUSE_MAX).await;

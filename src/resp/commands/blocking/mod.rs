@@ -69,6 +69,11 @@ impl BlockedCommand<'_> {
         self.awaited.is_group() && claimed_after_ms(&self.call.args).is_some()
     }
 
+    /// Whether it is an `XREAD` whose timeout has passed.
+    fn is_timed_out_reader(&self) -> bool {
+        matches!(self.awaited, Awaited::Entries { .. }) && Instant::now() >= self.interrupts.until
+    }
+
     fn moves(&self) -> bool {
         self.call.args.command().is_some_and(|command| command.keys == Keys::TWO)
     }
@@ -149,6 +154,12 @@ impl<K: RedisKv> Client<K> {
                     return Some(result);
                 }
                 (ParkOutcome::Unknown, _) => return None,
+                (_, Some(Interrupt::End(Some(reply)))) if command.is_timed_out_reader() => {
+                    // The leader may have skipped it. After a nil, its next `$` would miss entries.
+                    let permit = self.server.pause.permit(false)?;
+                    let entries = self.attempt(&command.call, permit).await.and_then(Result::ok);
+                    return Some(Ok(entries.unwrap_or(reply)));
+                }
                 (_, Some(Interrupt::End(reply))) => return reply.map(Ok),
                 (ParkOutcome::NotParked, _) => break,
                 (ParkOutcome::Nothing, _) => {}
