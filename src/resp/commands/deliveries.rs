@@ -38,7 +38,7 @@ use crate::backend::{Origin, RedisKv};
 use crate::resp::commands::Client;
 
 pub(in crate::resp) const DELIVERED_AFTER: Duration = Duration::from_secs(1);
-/// The close of a client that has given up before its reply arrives within this time, also through
+/// The close of a client that has left before its reply arrives within this time, also through
 /// a proxy.
 const CLOSE_CONFIRMS_AFTER: Duration = Duration::from_millis(250);
 /// The confirmations of this interval share a request. Each of them is a duplicate if the node dies
