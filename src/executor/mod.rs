@@ -273,8 +273,11 @@ impl Executor {
             // Subtransactions have read another history, and its leader may have used any
             // microsecond.
             self.subtxns = Subtxns::default();
-            self.blocked.mark_all();
             self.now_us = self.now_us.max(applied.clock.saturating_mul(1000).saturating_add(999));
+
+            // That leader may also have served commands that are still parked here.
+            self.blocked.release(|park| applied.dedup.look_up(park.id).is_some());
+            self.blocked.mark_all();
         }
         self.reservations.release_before(Index::MAX);
         self.batches.rebase(applied);
@@ -354,7 +357,7 @@ impl Executor {
                 Executed::Parked
             }
             Job::Gone(gone) => {
-                self.blocked.release(|poller| poller == *gone);
+                self.blocked.release(|park| park.poller == *gone);
                 Executed::Parked
             }
             Job::Serve => Executed::Parked,

@@ -82,3 +82,20 @@ fn a_full_session_pops_nothing_until_it_acknowledges_and_no_acknowledged_pop_rep
     leader.run(&pop(refused));
     assert_eq!(leader.read("LLEN queue"), Ok(Reply::count(0)));
 }
+
+#[test]
+fn a_leader_that_returns_has_the_result_of_a_pop_that_another_one_has_served() {
+    let ClientWrite::Redis(pipeline) = pipeline(&["BLPOP queue 0"]) else { unreachable!() };
+    let park = Job::Park(Park { pipeline, id: write_id(0), poller: PollerId(1) });
+    let mut first = Leader::new();
+    assert_eq!(first.run(&park), Executed::Parked);
+
+    let mut second = first.successor();
+    second.run(&park);
+    second.run(&redis("RPUSH queue element"));
+
+    // The first leader has got no job meanwhile, so it has not resigned.
+    first.state = second.state;
+    first.executor.rebase(first.state.clone());
+    assert_eq!(delivered(&first.run(&park)), 1);
+}

@@ -142,8 +142,8 @@ impl Blocked {
     }
 
     /// Drops the commands that `is_dropped` selects. Their nodes park them again.
-    pub(in crate::executor) fn release(&mut self, is_dropped: impl Fn(PollerId) -> bool) {
-        let dropped = self.commands.iter().filter(|(_, command)| is_dropped(command.park.poller));
+    pub(in crate::executor) fn release(&mut self, is_dropped: impl Fn(&Park) -> bool) {
+        let dropped = self.commands.iter().filter(|(_, command)| is_dropped(&command.park));
         for arrival in dropped.map(|(arrival, _)| *arrival).collect::<Vec<_>>() {
             self.wake(arrival, unparked());
         }
