@@ -340,15 +340,14 @@ fn paths(code: &str, module: &Module) -> Vec<Module> {
     paths
 }
 
-/// `crates/base2histogram` replaces the crate of the same name, and no feature that reads the
-/// histograms is on.
+/// A database should not rest on a pre-release, or on its own copy of a library.
 #[test]
-fn the_histograms_of_openraft_are_replaced() {
+fn openraft_is_a_stable_release_and_no_dependency_is_patched() {
     let lock = read("Cargo.lock");
-    let packages = lock.split("\n\n").filter(|text| text.contains("name = \"base2histogram\""));
-    let packages: Vec<&str> = packages.collect();
-    assert!(matches!(packages[..], [one] if !one.contains("source =")), "{packages:?}");
-    assert!(!read("Cargo.toml").contains("runtime-stats"));
+    let (_, rest) = lock.split_once("name = \"openraft\"\n").expect("openraft is a dependency");
+    let version = rest.lines().next().expect("its version");
+    assert!(!version.contains('-'), "{version}");
+    assert!(!read("Cargo.toml").contains("[patch"));
 }
 
 /// Every promise in the tables of `docs/contract.md` names at least one test that exists.

@@ -45,10 +45,7 @@ pub(crate) fn config(
     let election_timeout_max = ms(timing.election_timeout_max);
     let config = Config {
         cluster_name: "sage".into(),
-        // openraft uses this as the timeout of a heartbeat, so no follower could be farther away.
-        // `raft::tasks::heartbeats` triggers them instead.
-        heartbeat_interval: ms(timing.election_timeout_min).saturating_sub(1),
-        enable_heartbeat: false,
+        heartbeat_interval: ms(timing.heartbeat),
         election_timeout_min: ms(timing.election_timeout_min),
         election_timeout_max,
         enable_pre_vote: Some(true),
@@ -64,7 +61,7 @@ pub(crate) fn config(
         replication_lag_threshold: keep_log_entries.max(1),
         purge_batch_size: 1000.min(keep_log_entries.max(1)),
         api_channel_size: Some(REQUESTS_IN_FLIGHT_MAX as u64),
-        backoff: "20ms 50ms 100ms ...1s".into(),
+        backoff: Some("20ms 50ms 100ms ...1s".into()),
         ..Config::default()
     };
     Ok(Arc::new(config.validate()?))

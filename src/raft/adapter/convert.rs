@@ -1,12 +1,13 @@
 //! Conversions between `types` and openraft's types.
 //!
-//! Files and messages use `types`, because openraft's types change between its alpha versions.
+//! Files and messages use `types`, because openraft's types change between its versions.
 
 use std::collections::BTreeMap;
 
 use openraft::impls::BasicNode;
 use openraft::raft::{
-    AppendEntriesRequest, AppendEntriesResponse, TransferLeaderRequest, VoteRequest, VoteResponse,
+    AppendEntriesRequest, AppendError, AppendResult, TransferLeaderRequest, VoteRequest,
+    VoteResponse,
 };
 use openraft::vote::RaftLeaderId;
 use openraft::{EntryPayload, Membership as RaftMembership};
@@ -111,46 +112,62 @@ pub(crate) fn raft_append(ours: peer::Append) -> std::io::Result<AppendEntriesRe
     })
 }
 
-pub(crate) fn append_reply(theirs: &AppendEntriesResponse<TypeConfig>) -> peer::AppendReply {
+pub(crate) fn append_reply(theirs: &AppendResult<TypeConfig>) -> peer::AppendReply {
     match theirs {
-        AppendEntriesResponse::Success => peer::AppendReply::Success,
-        AppendEntriesResponse::PartialSuccess(upto) => {
-            peer::AppendReply::Partial { upto: upto.as_ref().map(log_id) }
-        }
-        AppendEntriesResponse::Conflict => peer::AppendReply::Conflict,
-        AppendEntriesResponse::HigherVote(_) if planted::bug(Bug::SkipTermCheck) => {
+        Ok(_) => peer::AppendReply::Success,
+        Err(AppendError::Conflict { .. }) => peer::AppendReply::Conflict,
+        Err(AppendError::HigherVote(_)) if planted::bug(Bug::SkipTermCheck) => {
             peer::AppendReply::Success
         }
-        AppendEntriesResponse::HigherVote(higher) => peer::AppendReply::HigherVote(vote(higher)),
+        Err(AppendError::HigherVote(higher)) => peer::AppendReply::HigherVote(vote(higher)),
     }
 }
 
-pub(crate) fn raft_append_reply(ours: &peer::AppendReply) -> AppendEntriesResponse<TypeConfig> {
-    match ours {
-        peer::AppendReply::Success => AppendEntriesResponse::Success,
+/// The reply to a message with the entries after `prev`, up to `last`.
+///
+/// # Errors
+/// If no correct follower gives this reply to that message.
+pub(crate) fn raft_append_reply(
+    ours: &peer::AppendReply,
+    prev: Option<LogIdOf>,
+    last: Option<LogIdOf>,
+) -> std::io::Result<AppendResult<TypeConfig>> {
+    let result = match ours {
+        peer::AppendReply::Success => Some(Ok(last)),
         peer::AppendReply::Partial { upto } => {
-            AppendEntriesResponse::PartialSuccess(upto.as_ref().map(raft_log_id))
+            let upto = upto.as_ref().map(raft_log_id);
+            (prev..=last).contains(&upto).then_some(Ok(upto))
         }
-        peer::AppendReply::Conflict => AppendEntriesResponse::Conflict,
+        peer::AppendReply::Conflict => {
+            prev.map(|log_id| Err(AppendError::Conflict { log_id, hint: None }))
+        }
         peer::AppendReply::HigherVote(higher) => {
-            AppendEntriesResponse::HigherVote(raft_vote(higher))
+            Some(Err(AppendError::HigherVote(raft_vote(higher))))
         }
-    }
+    };
+    result.ok_or_else(|| std::io::Error::other(format!("{ours:?} does not match the message")))
 }
 
 pub(crate) fn vote_request(theirs: &VoteRequest<TypeConfig>) -> peer::VoteRequest {
     peer::VoteRequest {
         vote: vote(&theirs.vote),
         last: theirs.last_log_id.as_ref().map(log_id),
-        leadership_transfer: theirs.leadership_transfer,
+        leadership_transfer: theirs.leadership_transfer_from.is_some(),
     }
 }
 
-pub(crate) fn raft_vote_request(ours: &peer::VoteRequest) -> VoteRequest<TypeConfig> {
+/// The request as a replica with the vote `own` sees it. A transfer overrides only the leader of
+/// the term before the candidate's, so a delayed one can't depose a later leader.
+pub(crate) fn raft_vote_request(
+    ours: &peer::VoteRequest,
+    own: Option<Vote>,
+) -> VoteRequest<TypeConfig> {
+    let predecessor = own
+        .filter(|own| ours.leadership_transfer && own.term.checked_add(1) == Some(ours.vote.term));
     VoteRequest {
         vote: raft_vote(&ours.vote),
         last_log_id: ours.last.as_ref().map(raft_log_id),
-        leadership_transfer: ours.leadership_transfer,
+        leadership_transfer_from: predecessor.as_ref().map(raft_vote),
     }
 }
 

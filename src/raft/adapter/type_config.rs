@@ -8,7 +8,9 @@ use std::time::{Duration, Instant};
 use openraft::OptionalSend;
 use openraft::RaftTypeConfig;
 use openraft::impls::leader_id_adv::LeaderId;
-use openraft::impls::{BasicNode, BoxedErrorSource, Entry, EntryPayload, InlineBatch, Vote};
+use openraft::impls::{
+    BasicNode, BoxedErrorSource, ChangeMembers, Entry, EntryPayload, InlineBatch, Vote,
+};
 use openraft::raft::responder::Responder;
 use openraft::vote::RaftLeaderId;
 use sagedb_base::logs;
@@ -31,7 +33,9 @@ impl RaftTypeConfig for TypeConfig {
     type Term = u64;
     type LeaderId = LeaderId<u64, NodeId>;
     type Vote = Vote<Self::LeaderId>;
-    type Payload = EntryPayload<Batch, NodeId, BasicNode>;
+    type Membership = MembershipOf;
+    type MembershipEdit = ChangeMembers<NodeId, BasicNode>;
+    type Payload = EntryPayload<Batch, MembershipOf>;
     type Entry = Entry<<Self::LeaderId as RaftLeaderId>::Committed, Self::Payload>;
     #[cfg(not(test))]
     type AsyncRuntime = openraft::impls::TokioRuntime;

@@ -281,7 +281,7 @@ pub(crate) async fn found(replica: Replica) {
 /// Makes a replica that is no longer a voter join again. The entry that made it a voter may have
 /// been lost with a leader that had not committed it.
 pub(crate) async fn stay_voter(replica: Replica) {
-    let mut metrics = replica.group.raft.server_metrics();
+    let mut metrics = replica.group.changes.clone();
     loop {
         metrics.borrow_and_update();
         let voter = replica.group.voters().contains(&replica.group.me.node);

@@ -99,7 +99,7 @@ fn abandoned_learners(joiner: &Member, members: &[Member], voters: &[NodeId]) ->
 
 /// Completes joint changes that a previous leader has left, for as long as the replica runs.
 pub(crate) async fn complete_changes(group: Arc<RaftGroup>) {
-    let mut metrics = group.raft.server_metrics();
+    let mut metrics = group.changes.clone();
     loop {
         let joint = metrics.borrow_and_update().membership_config.get_joint_config().len() > 1;
         if joint && group.leads() && !group.changes_members.swap(true, Ordering::AcqRel) {

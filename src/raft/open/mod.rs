@@ -20,6 +20,7 @@ use tokio_util::task::TaskTracker;
 use crate::archive::progress::ArchiveProgress;
 use crate::raft::adapter::config::config;
 use crate::raft::adapter::log_store::LogStore;
+use crate::raft::adapter::server_changes;
 use crate::raft::adapter::state_machine::{Raft, StateMachine};
 use crate::raft::membership::{formation, joining};
 use crate::raft::open::environment::ReplicaEnv;
@@ -110,6 +111,7 @@ impl Replica {
         let group = RaftGroup {
             me: Member { node, url: options.url.clone() },
             meta,
+            changes: server_changes::watch(&raft),
             raft,
             timing,
             dialer,

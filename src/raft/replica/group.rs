@@ -21,6 +21,7 @@ use tokio::sync::Notify;
 
 use crate::raft::adapter::config::Timing;
 use crate::raft::adapter::convert;
+use crate::raft::adapter::server_changes::ServerChanges;
 use crate::raft::adapter::state_machine::Raft;
 use crate::raft::adapter::type_config::TypeConfig;
 use crate::raft::replication::abandoned_leader::AbandonedLeader;
@@ -44,6 +45,8 @@ pub(crate) struct RaftGroup {
     /// Records which group the replica belongs to.
     pub(crate) meta: Meta,
     pub(crate) raft: Raft,
+    /// Clone this to wait for another vote, leader or membership.
+    pub(crate) changes: ServerChanges,
     pub(crate) timing: Timing,
     pub(crate) dialer: Dialer,
     pub(crate) addresses: Addresses,
@@ -149,7 +152,7 @@ impl RaftGroup {
         if self.raft.trigger().transfer_leader(successor).await.is_err() {
             return;
         }
-        let mut metrics = self.raft.server_metrics();
+        let mut metrics = self.changes.clone();
         let handed_over = async {
             // Until it knows the next leader, this replica can't forward requests.
             let own = self.me.node;
@@ -224,7 +227,7 @@ impl RaftGroup {
 
     /// Waits until the leader or the membership changes. Never returns once Raft has stopped.
     pub(crate) async fn leadership_changed(&self) {
-        let mut metrics = self.raft.server_metrics();
+        let mut metrics = self.changes.clone();
         // A new receiver reports the current value as a change.
         metrics.borrow_and_update();
         if metrics.changed().await.is_err() {

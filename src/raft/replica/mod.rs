@@ -125,7 +125,7 @@ impl Replica {
 
     async fn raft_ended(&self) {
         // These metrics change seldom; others change with each write. All end with Raft.
-        let mut metrics = self.group.raft.server_metrics();
+        let mut metrics = self.group.changes.clone();
         while metrics.changed().await.is_ok() {}
     }
 

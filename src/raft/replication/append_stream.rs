@@ -14,7 +14,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures::{Stream, StreamExt, stream};
 use openraft::errors::{NetworkError, RPCError};
-use openraft::raft::{AppendEntriesRequest, AppendEntriesResponse, StreamAppendResult};
+use openraft::raft::{AppendEntriesRequest, AppendResult};
 use sagedb_base::limits::APPEND_ENTRIES_MAX;
 use sagedb_protocol::peer::{Append, AppendReply};
 use sagedb_rpc::{FrameReceiver, FrameSender, from_frame, to_frame};
@@ -103,7 +103,7 @@ impl Extras {
     }
 }
 
-type AppendResult = Result<StreamAppendResult<TypeConfig>, RPCError<TypeConfig>>;
+type Reply = Result<AppendResult<TypeConfig>, RPCError<TypeConfig>>;
 
 /// The leader's end of a stream.
 struct AppendPipeline<S> {
@@ -123,13 +123,6 @@ struct AppendPipeline<S> {
 }
 
 /// Sends each request and yields the replies in order.
-///
-/// openraft matches replies to requests by their last entry. For example, the leader sends entry 7,
-/// and then an empty request that announces a commit and also ends at 7. For openraft, the reply to
-/// the first request would confirm both. If the leader was paused between them, that could confirm
-/// a read although the leader has been replaced. So this stream holds the first reply back until
-/// the second one is there. And it takes requests only while openraft waits for a reply, so that
-/// nothing is sent between the two checks of what is in flight.
 pub(crate) fn pipeline(
     follower: Arc<Peer>,
     requests: impl Stream<Item = AppendEntriesRequest<TypeConfig>> + Send + Unpin + 'static,
@@ -137,7 +130,7 @@ pub(crate) fn pipeline(
     extras: Extras,
     commits: CommitDelay,
     stall: Duration,
-) -> impl Stream<Item = AppendResult> + Send {
+) -> impl Stream<Item = Reply> + Send {
     let sent = VecDeque::new();
     let awaits_reply_since = Instant::now();
     let more = true;
@@ -168,9 +161,8 @@ pub(crate) fn pipeline(
 }
 
 impl<S: Stream<Item = AppendEntriesRequest<TypeConfig>> + Unpin> AppendPipeline<S> {
-    /// The next reply that openraft may count; `None` when there are no more requests and nothing
-    /// is in flight.
-    async fn next(&mut self) -> io::Result<Option<StreamAppendResult<TypeConfig>>> {
+    /// The next reply; `None` when there are no more requests and nothing is in flight.
+    async fn next(&mut self) -> io::Result<Option<AppendResult<TypeConfig>>> {
         loop {
             let owed = !self.sent.is_empty();
             if !owed && !self.more {
@@ -190,10 +182,7 @@ impl<S: Stream<Item = AppendEntriesRequest<TypeConfig>> + Unpin> AppendPipeline<
                     let Some(frame) = frame? else {
                         return Err(io::ErrorKind::UnexpectedEof.into());
                     };
-                    let reply = self.reply(&from_frame::<AppendReply>(&frame)?).await?;
-                    if reply.is_some() {
-                        return Ok(reply);
-                    }
+                    return self.reply(&from_frame::<AppendReply>(&frame)?).await.map(Some);
                 }
                 request = request, if can_send => match request {
                     Some(request) => self.send(request).await?,
@@ -226,11 +215,8 @@ impl<S: Stream<Item = AppendEntriesRequest<TypeConfig>> + Unpin> AppendPipeline<
         tokio::time::timeout(timeout, self.sender.send_parts(parts)).await?
     }
 
-    /// The reply to the oldest message in flight, if openraft may count it.
-    async fn reply(
-        &mut self,
-        reply: &AppendReply,
-    ) -> io::Result<Option<StreamAppendResult<TypeConfig>>> {
+    /// The reply to the oldest message in flight.
+    async fn reply(&mut self, reply: &AppendReply) -> io::Result<AppendResult<TypeConfig>> {
         let about = self.sent.pop_front().expect("a reply is read only when one is owed");
         self.awaits_reply_since = Instant::now();
         if about.last != about.prev {
@@ -238,13 +224,7 @@ impl<S: Stream<Item = AppendEntriesRequest<TypeConfig>> + Unpin> AppendPipeline<
         }
         self.extras.lease.answered(self.follower.node, about.stamp, reply);
         self.extras.wait_to_commit(about.last, about.stamp.vote).await;
-        let reply = convert::raft_append_reply(reply);
-        if reply == AppendEntriesResponse::Conflict && about.prev.is_none() {
-            return Err(io::Error::other("the follower has a conflict at the start of its log"));
-        }
-        let result = reply.into_stream_result(about.prev, about.last);
-        let held_back = result.is_ok() && covers_later(&about, &self.sent);
-        Ok(if held_back { None } else { Some(result) })
+        convert::raft_append_reply(reply, about.prev, about.last)
     }
 }
 
@@ -260,11 +240,6 @@ pub(crate) fn transfer_timeout(stall: Duration, bytes: usize) -> Duration {
 fn may_follow(sent: &VecDeque<Sent>) -> bool {
     sent.len() < APPENDS_IN_FLIGHT_MAX
         && sent.back().is_none_or(|newest| newest.bytes <= WAL_CACHE_BYTES_MAX)
-}
-
-/// Whether openraft would count the reply to this message for a later one, too.
-fn covers_later(answered: &Sent, later: &VecDeque<Sent>) -> bool {
-    later.front().is_some_and(|next| next.last == answered.last)
 }
 
 /// Serves a leader's stream: passes the messages to Raft and sends the replies in order.
@@ -289,15 +264,12 @@ pub(crate) async fn serve(
     let mut results = std::pin::pin!(raft.stream_append(requests));
     while let Some(result) = results.next().await {
         let Some((mark, vote)) = pending.recv().await else { break };
-        let reply = match result.map_err(io::Error::other)? {
-            Ok(upto) => {
-                staleness.accepted(mark);
-                abandoned.heard(&vote, mark.received);
-                AppendReply::Partial { upto: upto.as_ref().map(convert::log_id) }
-            }
-            Err(refusal) => convert::append_reply(&AppendEntriesResponse::from(Err(refusal))),
-        };
-        sender.send(to_frame(&reply)).await?;
+        let result = result.map_err(io::Error::other)?;
+        if result.is_ok() {
+            staleness.accepted(mark);
+            abandoned.heard(&vote, mark.received);
+        }
+        sender.send(to_frame(&convert::append_reply(&result))).await?;
     }
     sender.finish().await
 }
@@ -309,29 +281,16 @@ fn network(error: &(impl std::error::Error + 'static)) -> RPCError<TypeConfig> {
 #[cfg(test)]
 mod tests {
     use sagedb_protocol::log::{Entry, Payload};
-    use sagedb_types::ids::{Index, LogId, NodeId};
+    use sagedb_types::ids::{LogId, NodeId};
 
     use super::*;
-
-    fn sent(last: Option<Index>) -> Sent {
-        let leader = NodeId(1);
-        let vote = Vote { term: 1, node: leader, committed: true };
-        let last = last.map(|index| convert::raft_log_id(&LogId { term: 1, leader, index }));
-        Sent {
-            prev: None,
-            last,
-            bytes: 0,
-            timeout: Duration::ZERO,
-            stamp: SendStamp { vote, sent_ms: 0 },
-        }
-    }
 
     #[test]
     fn the_parts_of_a_message_are_its_encoding() {
         let id = |index| LogId { term: 300, leader: NodeId(1), index };
         let entry = |index| Entry { id: id(index), payload: Payload::Blank };
         let append = Append {
-            vote: sent(None).stamp.vote,
+            vote: Vote { term: 300, node: NodeId(1), committed: true },
             prev: Some(id(0)),
             entries: (1..200).map(entry).collect(),
             committed: Some(id(7)),
@@ -354,17 +313,5 @@ mod tests {
             transfer_timeout(stall, usize::MAX) < Duration::from_secs(36_000),
             "but never for ever"
         );
-    }
-
-    /// A leader that was paused may find an old reply just after it has sent an empty request with
-    /// the same last entry. It must not confirm a read by that reply.
-    #[test]
-    fn a_reply_never_counts_for_a_later_request() {
-        let later = |lasts: &[u64]| lasts.iter().map(|last| sent(Some(*last))).collect();
-        assert!(covers_later(&sent(Some(7)), &later(&[7])));
-        assert!(covers_later(&sent(Some(7)), &later(&[7, 9])));
-        assert!(covers_later(&sent(None), &VecDeque::from([sent(None)])));
-        assert!(!covers_later(&sent(Some(7)), &later(&[])));
-        assert!(!covers_later(&sent(Some(7)), &later(&[8, 9])));
     }
 }

@@ -17,11 +17,11 @@ use openraft::impls::BasicNode;
 use openraft::network::v2::RaftNetworkV2;
 use openraft::network::{RPCOption, RaftNetworkFactory, stream_append_sequential};
 use openraft::raft::{
-    AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse, StreamAppendResult,
+    AppendEntriesRequest, AppendError, AppendResult, ConflictHint, SnapshotResponse,
     TransferLeaderRequest, TransferLeaderResponse, VoteRequest, VoteResponse,
 };
 use openraft::{OptionalSend, RaftTypeConfig};
-use sagedb_protocol::peer::{AppendReply, Lane, Request, Response, TransferLeader};
+use sagedb_protocol::peer::{Lane, Request, Response, TransferLeader};
 use sagedb_rpc::CallError;
 use sagedb_types::deadline::Deadline;
 use sagedb_types::ids::NodeId;
@@ -94,29 +94,36 @@ impl PeerClient {
         }
     }
 
-    /// Finds out whether the follower has the entry before those of `request`, which are not sent.
+    /// The end of the follower's log when it voted for the leader with this vote, if its log was a
+    /// prefix of the leader's.
+    fn prefix(&self, vote: &VoteOf) -> Option<LogIdOf> {
+        let (term, last) = (*self.peer().ok()?.prefix.lock())?;
+        (term == vote.leader_id.term).then(|| convert::raft_log_id(&last))
+    }
+
+    /// Whether the follower might reject the entries of `request`.
+    fn needs_probe(&self, request: &AppendEntriesRequest<TypeConfig>) -> bool {
+        let known = self.matched.max(self.prefix(&request.vote));
+        request.prev_log_id > known && !request.entries.is_empty()
+    }
+
+    /// Finds out whether the follower has the entry before those of `request`.
     ///
-    /// A new leader's openraft looks for the end of each follower's log by a binary search, with a
-    /// round trip for each step. But a follower that has voted for it has told it that end, so most
-    /// steps need no message. Such a result acknowledges no entry of the request, so openraft does
-    /// not count it as a confirmation of the leader.
+    /// The entries are not sent: they may be large, and a rejection would end the stream. If the
+    /// follower's vote has told where its log ends, the hint saves openraft a binary search.
     async fn probe(
         &mut self,
         request: AppendEntriesRequest<TypeConfig>,
-    ) -> RpcResult<StreamAppendResult<TypeConfig>> {
-        let vote = convert::vote(&request.vote);
-        let prev = request.prev_log_id;
-        let prefix = *self.peer().map_err(|error| rpc_error(&error))?.prefix.lock();
-        if let Some(((term, last), known)) = prefix.zip(prev)
-            && term == vote.term
-            && known.index <= last
-        {
-            return Ok(Ok(prev));
-        }
+    ) -> RpcResult<AppendResult<TypeConfig>> {
+        let AppendEntriesRequest { vote, prev_log_id, .. } = request;
         let request = AppendEntriesRequest { entries: Vec::new(), ..request };
-        let reply = self.append_entries(request, RPCOption::new(self.shared.stall)).await?;
-        self.shared.extras.wait_to_commit(prev, vote).await;
-        Ok(reply.into_stream_result(prev, prev))
+        let mut result = self.append_entries(request, RPCOption::new(self.shared.stall)).await?;
+        self.shared.extras.wait_to_commit(prev_log_id, convert::vote(&vote)).await;
+
+        if let Err(AppendError::Conflict { hint, .. }) = &mut result {
+            *hint = self.prefix(&vote).map(|last| ConflictHint::new(vec![last]));
+        }
+        Ok(result)
     }
 
     /// Sends `first` and the further `requests` through a stream, and yields the replies.
@@ -124,7 +131,7 @@ impl PeerClient {
         &self,
         first: AppendEntriesRequest<TypeConfig>,
         requests: impl Stream<Item = AppendEntriesRequest<TypeConfig>> + Send + Unpin + 'static,
-    ) -> Result<BoxStream<'static, RpcResult<StreamAppendResult<TypeConfig>>>, CallError> {
+    ) -> Result<BoxStream<'static, RpcResult<AppendResult<TypeConfig>>>, CallError> {
         let Network { extras, appended, awaited, stall, .. } = self.shared.clone();
         let peer = self.peer()?;
         let open = peer.open(Lane::Append, Deadline::after(stall)).await?;
@@ -140,19 +147,18 @@ impl RaftNetworkV2<TypeConfig> for PeerClient {
     async fn append_entries(
         &mut self,
         rpc: AppendEntriesRequest<TypeConfig>,
-        option: RPCOption,
-    ) -> RpcResult<AppendEntriesResponse<TypeConfig>> {
-        let first = rpc.prev_log_id.is_none();
+        _option: RPCOption,
+    ) -> RpcResult<AppendResult<TypeConfig>> {
+        let prev = rpc.prev_log_id;
+        let last = rpc.entries.last().map(|entry| entry.log_id).or(prev);
         let message = self.shared.extras.message(rpc);
         let (append, stamp) = message.map_err(|error| unreachable(error.to_string()))?;
-        match self.call(Request::Append(append), &option).await? {
-            // openraft can't represent this reply, and no correct peer sends it.
-            Response::Append(AppendReply::Conflict) if first => {
-                Err(unexpected("conflict at the start"))
-            }
+
+        // openraft's timeout is the heartbeat interval, and a follower may be farther away.
+        match self.call(Request::Append(append), &RPCOption::new(self.shared.stall)).await? {
             Response::Append(reply) => {
                 self.shared.extras.lease.answered(self.follower, stamp, &reply);
-                Ok(convert::raft_append_reply(&reply))
+                convert::raft_append_reply(&reply, prev, last).map_err(unexpected)
             }
             other => Err(unexpected(&other)),
         }
@@ -162,7 +168,7 @@ impl RaftNetworkV2<TypeConfig> for PeerClient {
         &'s mut self,
         mut input: S,
         option: RPCOption,
-    ) -> BoxFuture<'s, RpcResult<BoxStream<'s, RpcResult<StreamAppendResult<TypeConfig>>>>>
+    ) -> BoxFuture<'s, RpcResult<BoxStream<'s, RpcResult<AppendResult<TypeConfig>>>>>
     where
         S: Stream<Item = AppendEntriesRequest<TypeConfig>> + OptionalSend + Unpin + 'static,
     {
@@ -173,7 +179,7 @@ impl RaftNetworkV2<TypeConfig> for PeerClient {
             // openraft's backoff delays the first request, and so the attempt to connect.
             let replies: BoxStream<'static, _> = match input.next().await {
                 None => Box::pin(stream::empty()),
-                Some(first) if first.prev_log_id > self.matched && !first.entries.is_empty() => {
+                Some(first) if self.needs_probe(&first) => {
                     Box::pin(stream::iter([self.probe(first).await]))
                 }
                 Some(first) => {
@@ -206,7 +212,7 @@ impl RaftNetworkV2<TypeConfig> for PeerClient {
                     if let Ok(peer) = self.peer()
                         && own == Some((last.term, last.leader))
                     {
-                        *peer.prefix.lock() = Some((request.vote.term, last.index));
+                        *peer.prefix.lock() = Some((request.vote.term, last));
                     }
                 }
                 Ok(convert::raft_vote_reply(&reply))

@@ -22,7 +22,7 @@ use sagedb_rpc::{CallError, Caller, Dialer, FrameReceiver, FrameSender, RpcTarge
 use sagedb_types::codec;
 use sagedb_types::deadline::Deadline;
 use sagedb_types::host::ProcessLocal;
-use sagedb_types::ids::{Index, NodeId, Term};
+use sagedb_types::ids::{LogId, NodeId, Term};
 use sagedb_types::url::node_of;
 use tokio::sync::Notify;
 use tokio::time::Instant;
@@ -160,7 +160,7 @@ pub(crate) struct Peer {
     pub(crate) has_returned: Notify,
     /// The term in which it has voted for this replica, and its last entry then, if its log was a
     /// prefix of this replica's.
-    pub(crate) prefix: Mutex<Option<(Term, Index)>>,
+    pub(crate) prefix: Mutex<Option<(Term, LogId)>>,
 }
 
 impl Peer {

@@ -52,7 +52,7 @@ impl Replica {
     /// Waits until there is a leader. Takes at least [`LEADER_RECHECK`], so that callers can retry
     /// in a loop.
     async fn leader_known(&self) {
-        let mut server = self.group.raft.server_metrics();
+        let mut server = self.group.changes.clone();
         let mut data = self.group.raft.data_metrics();
         loop {
             server.borrow_and_update();

@@ -300,7 +300,8 @@ impl Replica {
         {
             self.group.leader_changes.suspect(old.node, LeaderEnd::HandedOver);
         }
-        let vote = self.group.raft.vote(convert::raft_vote_request(request)).await;
+        let request = convert::raft_vote_request(request, self.storage.wal.vote());
+        let vote = self.group.raft.vote(request).await;
         reply(
             vote.map(|vote| Response::Vote(convert::vote_reply(&vote, self.time.now().group_ms()))),
         )
@@ -314,7 +315,8 @@ impl Replica {
             return Response::NotReady("it follows a leader".into());
         }
         self.group.pre_vote_requested();
-        let vote = self.group.raft.pre_vote(convert::raft_vote_request(request)).await;
+        let request = convert::raft_vote_request(request, self.storage.wal.vote());
+        let vote = self.group.raft.pre_vote(request).await;
         reply(
             vote.map(|vote| Response::Vote(convert::vote_reply(&vote, self.time.now().group_ms()))),
         )
@@ -329,7 +331,7 @@ impl Replica {
         let archived = append.archived;
         let request = convert::raft_append(append)?;
         let response = self.group.raft.append_entries(request).await.map_err(io::Error::other)?;
-        if response.is_success() {
+        if response.is_ok() {
             self.group.follower_staleness.accepted(mark);
             self.group.abandoned_leader.heard(&vote, mark.received);
             if archived.is_some() {

@@ -18,7 +18,7 @@ type Members = BTreeMap<NodeId, (String, bool)>;
 /// Runs for as long as the replica does.
 pub(crate) async fn run(replica: Replica) {
     let group = &replica.group;
-    let mut metrics = group.raft.server_metrics();
+    let mut metrics = group.changes.clone();
     let mut members = Members::new();
     let mut stood = false;
     let mut logged = None;

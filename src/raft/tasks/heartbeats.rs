@@ -1,4 +1,4 @@
-//! A leader's heartbeats, and the pings between all members.
+//! Detects that a leader stalls, and pings all members.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -20,11 +20,11 @@ const PING_PAUSE: Duration = Duration::from_secs(1);
 
 /// Runs for as long as the replica does.
 pub(crate) async fn run(group: Arc<RaftGroup>) {
-    tokio::join!(send_heartbeats(&group), ping_members(&group));
+    tokio::join!(detect_stalls(&group), ping_members(&group));
 }
 
-async fn send_heartbeats(group: &RaftGroup) {
-    let mut server = group.raft.server_metrics();
+async fn detect_stalls(group: &RaftGroup) {
+    let mut server = group.changes.clone();
     let data = group.raft.data_metrics();
     let mut ticks = interval(group.timing.heartbeat);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
@@ -37,9 +37,6 @@ async fn send_heartbeats(group: &RaftGroup) {
             if server.changed().await.is_err() {
                 return;
             }
-        }
-        if group.raft.trigger().heartbeat().await.is_err() {
-            return;
         }
         let (last, applied) = {
             let data = data.borrow_watched();

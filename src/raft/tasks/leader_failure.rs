@@ -192,7 +192,7 @@ impl RaftGroup {
         let round_trip = self.peers.distance();
         let election = timing.election_timeout_min / 2 + round_trip * 2;
         let head_start = if end == LeaderEnd::HandedOver { election } else { Duration::ZERO };
-        let mut metrics = self.raft.server_metrics();
+        let mut metrics = self.changes.clone();
         if end != LeaderEnd::Silent {
             self.abandoned_leader.abandon(vote);
         }

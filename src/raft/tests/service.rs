@@ -84,7 +84,7 @@ async fn a_leader_completes_the_joint_change_of_its_predecessor() {
     let appended = replica.group.raft.append_membership(joint, EntryPayload::Blank, []).await;
     appended.expect("openraft accepts it");
     let completed = async {
-        let mut metrics = replica.group.raft.server_metrics();
+        let mut metrics = replica.group.changes.clone();
         while metrics.borrow_and_update().membership_config.get_joint_config().len() > 1 {
             metrics.changed().await.expect("raft runs");
         }
