@@ -133,7 +133,9 @@ pub const WAL_SEGMENT_BYTES_MAX: u64 = 1024 * 1024 * 1024;
 pub const WAL_RECORD_BYTES_MAX: usize = FRAME_BYTES_MAX;
 /// A batch takes no further records once it has this many bytes.
 pub const WAL_BATCH_BYTES: usize = 4 * 1024 * 1024;
-/// The most encoded bytes that wait to be written. One larger request may wait alone.
+/// A disk is slow if its syncs take this long.
+pub const SLOW_SYNC: Duration = Duration::from_millis(250);
+/// While this many encoded bytes wait to be written, a replica takes no further entries.
 pub const WAL_QUEUE_BYTES_MAX: usize = 16 * 1024 * 1024;
 
 // Disks, corruption and metadata.

@@ -200,6 +200,7 @@ impl Replica {
         self.spawn(comparison::run(group(), comparison, storage()));
         self.spawn(defragmentation::run(self.clone()));
         self.spawn(disk_space::run(storage()));
+        self.spawn(disk_space::probe_syncs(storage()));
         self.spawn(elections::run(self.clone()));
         self.spawn(eviction::run(self.clone()));
         self.spawn(expiry::run(self.clone()));

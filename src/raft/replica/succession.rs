@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use openraft::async_runtime::watch::WatchReceiver;
 use parking_lot::Mutex;
+use sagedb_base::limits::SLOW_SYNC;
 use sagedb_types::http::{PlacementStatus, ReplicaStatus, is_in_zones};
 use sagedb_types::ids::{Index, Term};
 use tokio::time::Instant;
@@ -99,7 +100,7 @@ impl Replica {
             && !self.health.is_retiring()
             && !self.group.stalls.has_penalty()
             && !self.storage.reserve.is_full()
-            && self.storage.wal.slow_for() < SLOW_DISK_TIMEOUT
+            && self.storage.wal.sync_time() < SLOW_SYNC
             && self.incomplete().is_none();
         let mut streak = self.health.streak.lock();
         let now = Instant::now();

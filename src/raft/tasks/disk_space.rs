@@ -1,5 +1,5 @@
-//! Checks regularly how much space is free on the replica's disk, and whether its data directory is
-//! still there.
+//! Checks regularly how much space is free on the replica's disk, whether its data directory is
+//! still there, and whether a slow disk has recovered.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -15,6 +15,19 @@ const DISK_LOOK_INTERVAL: Duration = Duration::from_millis(500);
 /// two checks, they must not use up the reserve: then not even deletes would be accepted.
 const SCARCE_LOOK_INTERVAL: Duration = Duration::from_millis(50);
 const SCARCE_BYTES: u64 = 1024 * 1024 * 1024;
+/// The pause between two probes of a slow disk. It doubles, because each takes space in the log.
+const PROBE_PAUSE_MIN: Duration = Duration::from_secs(1);
+const PROBE_PAUSE_MAX: Duration = Duration::from_secs(30);
+
+/// Keeps the sync time of an idle log current, for as long as the replica runs.
+pub(crate) async fn probe_syncs(storage: Arc<ReplicaStorage>) {
+    let mut pause = PROBE_PAUSE_MIN;
+    loop {
+        sleep(pause).await;
+        let has_probed = !storage.reserve.is_used_up() && storage.wal.probe().await;
+        pause = if has_probed { PROBE_PAUSE_MAX.min(2 * pause) } else { PROBE_PAUSE_MIN };
+    }
+}
 
 /// Updates the disk reserve for as long as the replica runs.
 pub(crate) async fn run(storage: Arc<ReplicaStorage>) {

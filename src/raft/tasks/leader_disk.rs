@@ -15,6 +15,7 @@
 
 use std::time::Duration;
 
+use sagedb_base::limits::SLOW_SYNC;
 use tokio::time::{Instant, MissedTickBehavior};
 
 use crate::raft::replica::Replica;
@@ -42,9 +43,13 @@ pub(crate) async fn run(replica: Replica) {
     let mut asked: Option<Instant> = None;
     // When the checks began to find too few voters with space.
     let mut short_of_space: Option<Instant> = None;
+    let mut last_quick = Instant::now();
     loop {
         ticks.tick().await;
-        let slow = storage.wal.slow_for();
+        if storage.wal.sync_time() < SLOW_SYNC {
+            last_quick = Instant::now();
+        }
+        let slow = last_quick.elapsed();
         let full = storage.reserve.is_full();
         let is_poor = slow >= SLOW_DISK_TIMEOUT || full;
         let is_healthy = !is_poor && !storage.reserve.refuses_puts();

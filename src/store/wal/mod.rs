@@ -296,9 +296,17 @@ impl Wal {
         self.shared().metrics.total()
     }
 
-    /// How long the disk has been slow: the time spent in slow syncs since the last quick one.
-    pub fn slow_for(&self) -> Duration {
-        self.shared().slow_for()
+    /// How long a sync takes at present. It grows while the disk hangs.
+    pub fn sync_time(&self) -> Duration {
+        self.shared().latency(|latency, now| latency.sync_time(now))
+    }
+
+    /// Measures another sync if the log is idle after a slow one. Returns whether it has.
+    pub async fn probe(&self) -> bool {
+        if !self.shared().latency(|latency, _| latency.needs_probe()) {
+            return false;
+        }
+        self.write(|state| Some((state.repeat_vote(), IndexChange::None))).await.is_ok()
     }
 
     /// How long the writer has been blocked on one disk operation, if that is long.

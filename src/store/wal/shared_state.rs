@@ -184,11 +184,6 @@ impl SharedWal {
         measure(&mut self.latency.lock().unwrap_or_else(PoisonError::into_inner), host::now())
     }
 
-    /// How long the disk has been slow.
-    pub(super) fn slow_for(&self) -> Duration {
-        self.latency(|latency, now| latency.slow_for(now))
-    }
-
     /// For how long the writer has been at one step, if that is long.
     pub(super) fn hangs_for(&self) -> Option<Duration> {
         self.latency(|latency, now| latency.in_progress(now))

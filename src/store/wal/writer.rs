@@ -98,8 +98,8 @@ impl WalWriter {
         self.prepare_next();
         while let Some(requests) = self.shared.next_requests().await {
             let is_awaited = requests.iter().any(|request| request.done.is_some());
-            delay(is_awaited).await;
             self.shared.latency(SyncLatency::begin);
+            delay(is_awaited).await;
             if let Err(error) = self.write(requests) {
                 self.shared.fail(&error);
             }
@@ -187,7 +187,6 @@ impl WalWriter {
         let mut freed = Vec::new();
         if self.batch.records_len() > 0 {
             let parts = self.batch.seal(self.sequence, self.segment.identity);
-            self.shared.latency(SyncLatency::begin);
             if planted::bug(Bug::SlowDisk) {
                 planted::slow_disk();
             }
