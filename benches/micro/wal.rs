@@ -180,7 +180,8 @@ async fn append(wal: &Wal, entries: Vec<Entry>) -> Duration {
     let (sender, written) = oneshot::channel();
     let start = Instant::now();
     let done = Box::new(|result| drop(sender.send(result)));
-    wal.append(entries, done).await.expect("the log is open");
+    wal.until_capacity().await;
+    wal.append(entries, done).expect("the log is open");
     written.await.expect("the writer answers").expect("the disk works");
     start.elapsed()
 }

@@ -1,4 +1,8 @@
 //! openraft's log storage on top of `store::wal`.
+//!
+//! While one of these calls waits for the disk, openraft neither sends nor answers heartbeats. So
+//! only a new vote and a truncation wait. The log keeps all requests in order, and its failure ends
+//! the process.
 
 use std::fmt::Debug;
 use std::io;
@@ -13,7 +17,7 @@ use openraft::storage::{IOFlushed, LogState, RaftLogStorage};
 use openraft::type_config::TypeConfigExt;
 use openraft::{OptionalSend, RaftLogReader};
 use sagedb_base::knobs;
-use sagedb_types::ids::Index;
+use sagedb_types::ids::{Index, Vote};
 
 use crate::raft::adapter::convert;
 use crate::raft::adapter::type_config::{EntryOf, LogIdOf, TypeConfig, VoteOf};
@@ -113,11 +117,15 @@ impl RaftLogStorage<TypeConfig> for LogStore {
     async fn save_vote(&mut self, vote: &VoteOf) -> io::Result<()> {
         let vote = convert::vote(vote);
         self.lease.voting(vote, self.wal.last());
-        self.wal.save_vote(vote).await
+
+        // That the candidate of a durable vote has won promises nothing new.
+        let is_durable = self.wal.vote() == Some(Vote { committed: false, ..vote });
+        let saved = self.wal.save_vote(vote);
+        if is_durable { Ok(()) } else { saved.await }
     }
 
     async fn save_committed(&mut self, committed: Option<LogIdOf>) -> io::Result<()> {
-        self.wal.save_committed(committed.as_ref().map(convert::log_id)).await
+        self.wal.save_committed(committed.as_ref().map(convert::log_id))
     }
 
     async fn read_committed(&mut self) -> io::Result<Option<LogIdOf>> {
@@ -131,7 +139,7 @@ impl RaftLogStorage<TypeConfig> for LogStore {
     {
         let entries: Vec<_> = entries.into_iter().map(convert::entry).collect();
         let last = entries.last().map(|last| last.id.index);
-        self.wal.append(entries, Box::new(|result| callback.io_completed(result))).await?;
+        self.wal.append(entries, Box::new(|result| callback.io_completed(result)))?;
         // The newest index, not the highest: after a truncation the log grows again from there.
         self.appended.send_if_modified(|appended| {
             let changed = last.is_some();
@@ -146,7 +154,9 @@ impl RaftLogStorage<TypeConfig> for LogStore {
     }
 
     async fn purge(&mut self, upto: LogIdOf) -> io::Result<()> {
-        self.wal.purge(convert::log_id(&upto)).await
+        // After a crash, the snapshot supersedes these entries again.
+        drop(self.wal.purge(convert::log_id(&upto)));
+        Ok(())
     }
 }
 

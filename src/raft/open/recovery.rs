@@ -212,9 +212,9 @@ mod tests {
         let id = |index| LogId { term: 1, leader: recovered.node, index };
         for index in 0..6 {
             let entry = Entry { id: id(index), payload: Payload::Blank };
-            recovered.wal.append(vec![entry], Box::new(drop)).await.expect("the log takes it");
+            recovered.wal.append(vec![entry], Box::new(drop)).expect("the log takes it");
             // One batch each.
-            recovered.wal.save_committed(Some(id(index))).await.expect("the log takes it");
+            recovered.wal.save_committed(Some(id(index))).expect("the log takes it");
             let vote = Vote { term: 1, node: recovered.node, committed: true };
             recovered.wal.save_vote(vote).await.expect("the log takes it");
         }

@@ -309,8 +309,7 @@ impl ExecutionTask {
         while chain.borrow_and_update().is_busy() && !planted::bug(Bug::LoseJobs) {
             // Without a quorum, Raft refuses the next batch, so that its clients need not wait.
             let is_stalled = timeout(TICK, chain.changed()).await.is_err();
-            let group = &self.replica.group;
-            if is_stalled && group.leader().is_none_or(|leader| leader.node != group.me.node) {
+            if is_stalled && !self.has_quorum() {
                 break;
             }
         }
@@ -486,9 +485,21 @@ impl ExecutionTask {
         }
     }
 
+    fn has_quorum(&self) -> bool {
+        let group = &self.replica.group;
+        group.leader().is_some_and(|leader| leader.node == group.me.node)
+    }
+
+    /// Without a quorum, Raft refuses the next batch, which then needs no capacity.
+    async fn until_log_has_capacity(&mut self) {
+        let wal = &self.replica.storage.wal;
+        while timeout(TICK, wal.until_capacity()).await.is_err() && self.has_quorum() {}
+    }
+
     /// Proposes all batches to Raft.
     async fn submit(&mut self) -> Result<(), Stopped> {
         for batch in self.executor.take_batches() {
+            self.until_log_has_capacity().await;
             let count =
                 self.waiters.iter().take_while(|waiter| waiter.index == batch.index).count();
             let mut waiters: Vec<BatchWaiter> = self.waiters.drain(..count).collect();

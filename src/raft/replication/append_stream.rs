@@ -245,6 +245,7 @@ fn may_follow(sent: &VecDeque<Sent>) -> bool {
 /// Serves a leader's stream: passes the messages to Raft and sends the replies in order.
 pub(crate) async fn serve(
     raft: &Raft,
+    wal: Wal,
     (staleness, abandoned): (&FollowerStaleness, &AbandonedLeader),
     (mut sender, receiver): (FrameSender, FrameReceiver),
 ) -> io::Result<()> {
@@ -260,6 +261,13 @@ pub(crate) async fn serve(
         queue.send((Mark::new(&append), append.vote)).await.ok()?;
         let request = convert::raft_append(append).ok()?;
         Some((request, (receiver, queue)))
+    });
+    let requests = requests.then(move |request| {
+        let wal = wal.clone();
+        async move {
+            wal.until_capacity().await;
+            request
+        }
     });
     let mut results = std::pin::pin!(raft.stream_append(requests));
     while let Some(result) = results.next().await {

@@ -69,7 +69,13 @@ impl FollowerStaleness {
     /// Records a message that Raft has accepted.
     pub(crate) fn accepted(&self, mark: Mark) {
         let mut marks = self.marks.lock();
-        let heard = marks.last_heard.replace(mark.received);
+        let heard = marks.last_heard;
+        // Entries are accepted after their sync, so later heartbeats overtake them.
+        if heard > Some(mark.received) {
+            return;
+        }
+
+        marks.last_heard = Some(mark.received);
         if heard.is_some_and(|heard| mark.received - heard > SILENCE_MAX) {
             marks.caught_up = false;
         }

@@ -21,11 +21,12 @@ use openraft::raft::{
     TransferLeaderRequest, TransferLeaderResponse, VoteRequest, VoteResponse,
 };
 use openraft::{OptionalSend, RaftTypeConfig};
-use sagedb_protocol::peer::{Lane, Request, Response, TransferLeader};
+use sagedb_protocol::peer::{self, Lane, Request, Response, TransferLeader};
 use sagedb_rpc::CallError;
 use sagedb_types::deadline::Deadline;
 use sagedb_types::ids::NodeId;
 use tokio::sync::watch;
+use tokio::time::Instant;
 
 use crate::raft::adapter::convert;
 use crate::raft::adapter::log_store::LastAppended;
@@ -35,6 +36,10 @@ use crate::raft::replication::append_stream::{self, Extras};
 use crate::raft::replication::commit_delay::CommitDelay;
 use crate::raft::replication::peers::{Peer, Peers};
 use crate::raft::replication::snapshot_stream::{self, SnapshotSends};
+
+/// The timeout of a call whose reply may wait for the peer's disk. openraft counts late replies,
+/// and the connection detects a dead peer long before this.
+const DISK_WAIT_MAX: Duration = Duration::from_secs(60);
 
 type RpcResult<T> = Result<T, RPCError<TypeConfig>>;
 
@@ -85,12 +90,34 @@ impl PeerClient {
         self.shared.peers.get(self.follower, &self.url)
     }
 
-    async fn call(&self, request: Request, option: &RPCOption) -> RpcResult<Response> {
+    async fn call(&self, request: Request, timeout: Duration) -> RpcResult<Response> {
         let peer = self.peer().map_err(|error| rpc_error(&error))?;
-        match peer.call(&request, Deadline::after(option.hard_ttl())).await {
+        match peer.call(&request, Deadline::after(timeout)).await {
             Ok(Response::NotReady(reason)) => Err(unreachable(reason)),
             Ok(reply) => Ok(reply),
             Err(error) => Err(rpc_error(&error)),
+        }
+    }
+
+    /// Learns the group's time and the end of the voter's log from a grant, which has arrived
+    /// `delay` after the request.
+    fn record_grant(&self, request: &peer::VoteRequest, grant: &peer::VoteReply, delay: Duration) {
+        // Without a log, the voter has never heard of the group's time.
+        let Some(last) = grant.last else { return };
+
+        // The voter's time has advanced by at most the delay. A leader's time never goes back.
+        let Extras { time, wal, .. } = &self.shared.extras;
+        if wal.vote() == Some(request.vote) {
+            let delay_ms = delay.as_millis().try_into().unwrap_or(u64::MAX);
+            time.at_most(grant.group_ms.saturating_add(delay_ms));
+        }
+
+        // Its log is not longer. If one leader has made both last entries, it is a prefix.
+        let own = request.last.map(|own| (own.term, own.leader));
+        if let Ok(peer) = self.peer()
+            && own == Some((last.term, last.leader))
+        {
+            *peer.prefix.lock() = Some((request.vote.term, last));
         }
     }
 
@@ -154,8 +181,7 @@ impl RaftNetworkV2<TypeConfig> for PeerClient {
         let message = self.shared.extras.message(rpc);
         let (append, stamp) = message.map_err(|error| unreachable(error.to_string()))?;
 
-        // openraft's timeout is the heartbeat interval, and a follower may be farther away.
-        match self.call(Request::Append(append), &RPCOption::new(self.shared.stall)).await? {
+        match self.call(Request::Append(append), DISK_WAIT_MAX).await? {
             Response::Append(reply) => {
                 self.shared.extras.lease.answered(self.follower, stamp, &reply);
                 convert::raft_append_reply(&reply, prev, last).map_err(unexpected)
@@ -198,22 +224,14 @@ impl RaftNetworkV2<TypeConfig> for PeerClient {
     async fn vote(
         &mut self,
         rpc: VoteRequest<TypeConfig>,
-        option: RPCOption,
+        _option: RPCOption,
     ) -> RpcResult<VoteResponse<TypeConfig>> {
         let request = convert::vote_request(&rpc);
-        match self.call(Request::Vote(request.clone()), &option).await? {
+        let sent = Instant::now();
+        match self.call(Request::Vote(request.clone()), DISK_WAIT_MAX).await? {
             Response::Vote(reply) => {
-                // Without a log, it has never heard of the group's time.
-                if let Some(last) = reply.last.filter(|_| reply.granted) {
-                    self.shared.extras.time.at_most(reply.group_ms);
-                    // Its log is not longer. If one leader has made both last entries, it is a
-                    // prefix.
-                    let own = request.last.map(|own| (own.term, own.leader));
-                    if let Ok(peer) = self.peer()
-                        && own == Some((last.term, last.leader))
-                    {
-                        *peer.prefix.lock() = Some((request.vote.term, last));
-                    }
+                if reply.granted {
+                    self.record_grant(&request, &reply, sent.elapsed());
                 }
                 Ok(convert::raft_vote_reply(&reply))
             }
@@ -224,7 +242,7 @@ impl RaftNetworkV2<TypeConfig> for PeerClient {
     async fn pre_vote(
         &mut self,
         rpc: VoteRequest<TypeConfig>,
-        option: RPCOption,
+        _option: RPCOption,
     ) -> RpcResult<VoteResponse<TypeConfig>> {
         // The trigger of a pre-vote may have been overtaken by a vote. The candidate would grant
         // it, and be deposed by a replica that can't win.
@@ -234,7 +252,7 @@ impl RaftNetworkV2<TypeConfig> for PeerClient {
         if !self.shared.extras.stalls.may_stand() {
             return Err(unreachable("this replica has stalled as the leader".into()));
         }
-        match self.call(Request::PreVote(convert::vote_request(&rpc)), &option).await? {
+        match self.call(Request::PreVote(convert::vote_request(&rpc)), self.shared.stall).await? {
             Response::Vote(reply) => Ok(convert::raft_vote_reply(&reply)),
             other => Err(unexpected(&other)),
         }
@@ -275,11 +293,11 @@ impl RaftNetworkV2<TypeConfig> for PeerClient {
     async fn transfer_leader(
         &mut self,
         rpc: TransferLeaderRequest<TypeConfig>,
-        option: RPCOption,
+        _option: RPCOption,
     ) -> RpcResult<TransferLeaderResponse<TypeConfig>> {
         let is_released = self.shared.extras.lease.release(convert::vote(rpc.from_leader()));
         let transfer = TransferLeader { is_released, ..convert::transfer(&rpc) };
-        match self.call(Request::TransferLeader(transfer), &option).await? {
+        match self.call(Request::TransferLeader(transfer), self.shared.stall).await? {
             Response::TransferLeader(Ok(())) => Ok(Ok(())),
             Response::TransferLeader(Err(reason)) => Err(unreachable(reason)),
             other => Err(unexpected(&other)),

@@ -78,7 +78,13 @@ impl Service for Replica {
         let ended: io::Result<()> = match hello.lane {
             Lane::Append => {
                 let heard = (&group.follower_staleness, &group.abandoned_leader);
-                let ended = append_stream::serve(&group.raft, heard, (sender, receiver)).await;
+                let ended = append_stream::serve(
+                    &group.raft,
+                    self.storage.wal.clone(),
+                    heard,
+                    (sender, receiver),
+                )
+                .await;
                 group.stream_ended(hello.from);
                 ended
             }

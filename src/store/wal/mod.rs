@@ -153,13 +153,18 @@ impl Wal {
         self.shared().lock().view.last()
     }
 
+    /// Waits while too much waits to be written. Producers of entries call this before they pass
+    /// them to Raft: Raft itself must not wait for the disk, or its heartbeats would stop.
+    pub async fn until_capacity(&self) {
+        self.shared().until_capacity().await;
+    }
+
     /// Appends entries. They can be read when this returns, and are on disk when `done` is called.
-    /// An error means that nothing was appended, and `done` is dropped. If the future is dropped
-    /// early, all entries are appended or none.
+    /// An error means that nothing was appended, and `done` is dropped.
     ///
     /// # Panics
     /// If the entries leave a hole in the log. A log without history may start anywhere.
-    pub async fn append(&self, entries: Vec<Entry>, done: Done) -> io::Result<()> {
+    pub fn append(&self, entries: Vec<Entry>, done: Done) -> io::Result<()> {
         let early = planted::bug(Bug::AckBeforeSync);
         let (done, acknowledge) = if early { (None, Some(done)) } else { (Some(done), None) };
         let mut records = Vec::with_capacity(entries.len());
@@ -173,7 +178,6 @@ impl Wal {
             }
             records.push(Bytes::from(record));
         }
-        let bytes = records.iter().map(Bytes::len).sum();
         let make = move |state: &mut LogState| {
             let start = entries.first().map_or(0, |first| first.id.index);
             if let (Some(first), Some(next)) = (entries.first(), state.view.next()) {
@@ -187,19 +191,19 @@ impl Wal {
             }
             Some(WalRequest { records, change, done })
         };
-        self.shared().submit(bytes, make).await?;
+        self.shared().submit(make)?;
         if let Some(done) = acknowledge {
             done(Ok(()));
         }
         Ok(())
     }
 
-    /// Saves a vote. It is on disk when this returns.
+    /// Queues a vote. It is on disk when the future completes.
     ///
     /// # Panics
     /// If the last vote has a later term.
-    pub async fn save_vote(&self, vote: Vote) -> io::Result<()> {
-        self.write(|state| {
+    pub fn save_vote(&self, vote: Vote) -> impl Future<Output = io::Result<()>> {
+        self.write(move |state| {
             let before = state.view.vote.map_or(0, |before| before.term);
             assert!(vote.term >= before, "vote goes back from term {before} to {vote:?}");
             state.view.vote = Some(vote);
@@ -207,16 +211,15 @@ impl Wal {
             WalRecord::Vote(vote).encode(&mut records);
             (!planted::bug(Bug::ForgetVote)).then_some((records, IndexChange::None))
         })
-        .await
     }
 
     /// Saves the commit position. It is written with the next request, or when the log is closed.
-    pub async fn save_committed(&self, committed: Option<LogId>) -> io::Result<()> {
+    pub fn save_committed(&self, committed: Option<LogId>) -> io::Result<()> {
         let make = |state: &mut LogState| {
             state.view.commit(committed);
             None
         };
-        self.shared().submit(0, make).await
+        self.shared().submit(make)
     }
 
     /// Removes every entry after `last`, or all entries for `None`. They are gone from the disk
@@ -235,13 +238,14 @@ impl Wal {
         .await
     }
 
-    /// Removes every entry up to and including `upto`, durably, and frees whole segments. After a
-    /// snapshot from the leader, `upto` may be beyond the last entry; the log is empty then.
+    /// Removes every entry up to and including `upto`, and frees whole segments. That is durable
+    /// when the future completes. After a snapshot from the leader, `upto` may be beyond the last
+    /// entry; the log is empty then.
     ///
     /// # Panics
     /// If it leaves a hole between `upto` and the first entry.
-    pub async fn purge(&self, upto: LogId) -> io::Result<()> {
-        self.write(|state| {
+    pub fn purge(&self, upto: LogId) -> impl Future<Output = io::Result<()>> {
+        self.write(move |state| {
             if state.view.purged().is_some_and(|purged| upto.index <= purged.index) {
                 return None;
             }
@@ -256,7 +260,6 @@ impl Wal {
             WalRecord::Purge(upto).encode(&mut records);
             Some((records, IndexChange::Purge(start)))
         })
-        .await
     }
 
     /// Returns the entries of `range` that exist, in order. Stops early, but after at least one
@@ -355,11 +358,12 @@ impl Wal {
         &self.handle.shared
     }
 
-    /// Changes the state, queues the records that `make` returns, and waits until they are on disk.
-    async fn write(
+    /// Changes the state and queues the records that `make` returns, both at once. The future only
+    /// waits until they are on disk.
+    fn write(
         &self,
         make: impl FnOnce(&mut LogState) -> Option<(Vec<u8>, IndexChange)>,
-    ) -> io::Result<()> {
+    ) -> impl Future<Output = io::Result<()>> {
         let (sender, written) = oneshot::channel();
         let queue = |state: &mut LogState| {
             let Some((records, change)) = make(state) else {
@@ -370,11 +374,15 @@ impl Wal {
             let done: Done = Box::new(move |result| drop(sender.send(result)));
             Some(WalRequest { records: vec![records.into()], change, done: Some(done) })
         };
-        self.shared().submit(0, queue).await?;
-        match written.await {
-            Ok(result) => result,
-            // The writer has panicked, and the log has failed with it.
-            Err(_) => Err(self.failed().await),
+        let queued = self.shared().submit(queue);
+
+        async move {
+            queued?;
+            match written.await {
+                Ok(result) => result,
+                // The writer has panicked, and the log has failed with it.
+                Err(_) => Err(self.failed().await),
+            }
         }
     }
 }

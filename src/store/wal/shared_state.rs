@@ -1,8 +1,9 @@
 //! The state of an open log, shared by its handles and its writer.
 //!
 //! A request changes the view and joins the queue atomically, so requests are on disk in the order
-//! in which callers see their effects. The queue is bounded: when it is full, callers wait in FIFO
-//! order (backpressure). The first failure ends the log, and every later call returns it.
+//! in which callers see their effects. The queue never blocks: producers of entries wait for
+//! capacity beforehand (backpressure). The first failure ends the log, and every later call returns
+//! it.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -15,7 +16,7 @@ use sagedb_base::limits::WAL_QUEUE_BYTES_MAX;
 use sagedb_base::planted::{self, Bug};
 use sagedb_types::host;
 use sagedb_types::ids::{Index, LogId};
-use tokio::sync::{Notify, Semaphore, watch};
+use tokio::sync::{Notify, watch};
 
 use crate::store::wal::Done;
 use crate::store::wal::batch_index::{BatchIndex, BatchPosition};
@@ -75,8 +76,8 @@ pub(super) struct LogState {
     /// The size of all records queued since the log was opened, in bytes.
     pub(super) bytes_appended: u64,
     queue: Vec<WalRequest>,
-    /// The permits of the requests in the queue.
-    queue_capacity: usize,
+    /// The capacity that the requests in the queue take, in bytes.
+    queue_bytes: usize,
     /// The number of requests queued since the log was opened.
     requests: u64,
     /// The last commit position that was written or queued.
@@ -114,7 +115,9 @@ impl LogState {
 
     fn push(&mut self, request: WalRequest) {
         self.requests += 1;
-        self.bytes_appended += request.records.iter().map(Bytes::len).sum::<usize>() as u64;
+        let bytes: usize = request.records.iter().map(Bytes::len).sum();
+        self.bytes_appended += bytes as u64;
+        self.queue_bytes += bytes.max(REQUEST_BYTES_MIN);
         self.queue.push(request);
     }
 
@@ -136,8 +139,8 @@ pub(super) struct SharedWal {
     state: Mutex<LogState>,
     /// Wakes the writer.
     queued: Notify,
-    /// The free capacity of the queue, in bytes.
-    capacity: Semaphore,
+    /// Wakes the producers that wait for capacity.
+    emptied: Notify,
     /// `None` while the log is open.
     ended: watch::Sender<Option<WalExit>>,
     latency: Mutex<SyncLatency>,
@@ -159,7 +162,7 @@ impl SharedWal {
             cuts: 0,
             bytes_appended: 0,
             queue: Vec::new(),
-            queue_capacity: 0,
+            queue_bytes: 0,
             requests: 0,
             committed_queued,
             closing: false,
@@ -167,7 +170,7 @@ impl SharedWal {
         Self {
             state: Mutex::new(state),
             queued: Notify::new(),
-            capacity: Semaphore::new(WAL_QUEUE_BYTES_MAX),
+            emptied: Notify::new(),
             ended: watch::Sender::new(None),
             latency: Mutex::default(),
             metrics: WalMetrics::default(),
@@ -194,17 +197,28 @@ impl SharedWal {
         self.ended.borrow().as_ref().map_or(Ok(()), repeat)
     }
 
-    /// Waits for `bytes` of queue capacity, then lets `make` change the state and queues its
-    /// request.
-    pub(super) async fn submit(
+    /// Waits while the queue is full.
+    pub(super) async fn until_capacity(&self) {
+        loop {
+            let emptied = self.emptied.notified();
+            if self.lock().queue_bytes < WAL_QUEUE_BYTES_MAX {
+                return;
+            }
+            emptied.await;
+        }
+    }
+
+    fn take_queue(&self, state: &mut LogState) -> Vec<WalRequest> {
+        state.queue_bytes = 0;
+        self.emptied.notify_waiters();
+        std::mem::take(&mut state.queue)
+    }
+
+    /// Lets `make` change the state, and queues its request.
+    pub(super) fn submit(
         &self,
-        bytes: usize,
         make: impl FnOnce(&mut LogState) -> Option<WalRequest>,
     ) -> io::Result<()> {
-        let cost = bytes.clamp(REQUEST_BYTES_MIN, WAL_QUEUE_BYTES_MAX);
-        let permits = u32::try_from(cost).expect("the queue is far smaller than 4 GiB");
-        // An error means that the log has ended; the checks below return the reason.
-        let permits = self.capacity.acquire_many(permits).await;
         let mut state = self.lock();
         self.check()?;
         if state.closing {
@@ -212,10 +226,6 @@ impl SharedWal {
         }
         if let Some(request) = make(&mut state) {
             state.push(request);
-            if let Ok(permits) = permits {
-                state.queue_capacity += cost;
-                permits.forget();
-            }
             self.queued.notify_one();
         }
         Ok(())
@@ -233,8 +243,7 @@ impl SharedWal {
                     state.push_committed();
                 }
                 if !state.queue.is_empty() {
-                    self.capacity.add_permits(std::mem::take(&mut state.queue_capacity));
-                    return Some(std::mem::take(&mut state.queue));
+                    return Some(self.take_queue(&mut state));
                 }
                 if state.closing {
                     return None;
@@ -284,9 +293,8 @@ impl SharedWal {
             return;
         }
         tracing::error!(%error, "the log has failed");
-        let queue = std::mem::take(&mut state.queue);
+        let queue = self.take_queue(&mut state);
         drop(state);
-        self.capacity.close();
         self.queued.notify_one();
         for done in queue.into_iter().filter_map(|request| request.done) {
             done(repeat(&Err(Arc::clone(&failure))));
@@ -296,7 +304,6 @@ impl SharedWal {
     /// Lets the writer end after it has written everything.
     pub(super) fn close(&self) {
         self.lock().closing = true;
-        self.capacity.close();
         self.queued.notify_one();
     }
 

@@ -14,7 +14,7 @@ async fn everything_is_there_after_a_restart() {
     append(&wal, 2, 5..9, 100).await;
     wal.truncate_after(Some(id(2, 6))).await.unwrap();
     append(&wal, 3, 7..10, 100).await;
-    wal.save_committed(Some(id(2, 6))).await.unwrap();
+    wal.save_committed(Some(id(2, 6))).unwrap();
     wal.purge(id(1, 1)).await.unwrap();
 
     let wal = reopen(wal, &dir).await;
@@ -80,11 +80,11 @@ async fn the_commit_position_is_written_with_other_records() {
     let (dir, wal) = new_log();
     append(&wal, 1, 1..9, 10).await;
     for index in 1..5 {
-        wal.save_committed(Some(id(1, index))).await.unwrap();
+        wal.save_committed(Some(id(1, index))).unwrap();
     }
     append(&wal, 1, 9..10, 10).await;
     assert_eq!(batches(dir.path()).len(), 2, "it has no batch of its own");
-    wal.save_committed(Some(id(1, 8))).await.unwrap();
+    wal.save_committed(Some(id(1, 8))).unwrap();
     let wal = reopen(wal, &dir).await;
     assert_eq!(batches(dir.path()).len(), 3, "except at the end");
     assert_eq!(wal.committed(), Some(id(1, 8)));
@@ -133,7 +133,7 @@ async fn a_purge_frees_whole_segments_and_keeps_the_vote() {
     for index in 1..100 {
         append(&wal, 3, index..index + 1, 1000).await;
     }
-    wal.save_committed(Some(id(3, 99))).await.unwrap();
+    wal.save_committed(Some(id(3, 99))).unwrap();
     let before = wal.bytes();
     wal.purge(id(3, 90)).await.unwrap();
     assert!(wal.bytes() < before / 5, "{} of {before} bytes are left", wal.bytes());
@@ -166,9 +166,9 @@ async fn a_failed_disk_ends_the_log_for_every_caller() {
     assert_eq!(error.to_string(), first);
     let done = Box::new(|result| panic!("called with {result:?}"));
     let later = [
-        wal.append(vec![entry(1, 30, 10)], done).await,
+        wal.append(vec![entry(1, 30, 10)], done),
         wal.save_vote(vote(9)).await,
-        wal.save_committed(None).await,
+        wal.save_committed(None),
         wal.truncate_after(None).await,
         wal.purge(id(1, 1)).await,
         wal.entries(1..2, 1).await.map(drop),

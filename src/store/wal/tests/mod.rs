@@ -59,8 +59,9 @@ async fn reopen(wal: Wal, dir: &TempDir) -> Wal {
 
 /// Queues an append. The receiver gets its result.
 async fn queue(wal: &Wal, entries: Vec<Entry>) -> oneshot::Receiver<std::io::Result<()>> {
+    wal.until_capacity().await;
     let (done, written) = oneshot::channel();
-    wal.append(entries, Box::new(|result| drop(done.send(result)))).await.unwrap();
+    wal.append(entries, Box::new(|result| drop(done.send(result)))).unwrap();
     written
 }
 
