@@ -24,7 +24,7 @@ type LogSummary = (Index, Option<Term>);
 async fn append(store: &Store, index: Index) -> std::io::Result<()> {
     let (done, written) = tokio::sync::oneshot::channel();
     let done = Box::new(move |result| drop(done.send(result)));
-    store.0.append(vec![entry(1, index, 1500)], done).await?;
+    store.0.append(vec![entry(1, index, 1500)], done)?;
     written.await.expect("the log calls back")
 }
 

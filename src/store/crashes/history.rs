@@ -275,7 +275,7 @@ impl StoreRun {
             }
             StoreOp::Commit => {
                 self.history.committed.extend(self.log.last());
-                self.store.0.save_committed(self.log.last()).await.expect("a good disk");
+                self.store.0.save_committed(self.log.last()).expect("a good disk");
             }
             StoreOp::Truncate(entries) => self.truncate(entries).await,
             StoreOp::Snapshot => {
@@ -328,7 +328,7 @@ impl StoreRun {
             });
             done.send(()).ok(); // A queued append has no waiter.
         };
-        self.store.0.append(entries, Box::new(callback)).await.expect("a good disk");
+        self.store.0.append(entries, Box::new(callback)).expect("a good disk");
         written
     }
 
