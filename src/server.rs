@@ -268,7 +268,7 @@ impl RunningServer {
     async fn retire(&mut self, hand_over: bool) -> Vec<Replica> {
         let replicas: Vec<_> = self.replicas.drain(..).filter_map(Hosted::release).collect();
         join_all(replicas.iter().map(async |replica| {
-            replica.health.retire();
+            replica.group.leadership.retire();
             if replica.is_quarantined() {
                 // A quarantined leader would send its wrong state to others.
                 return replica.shutdown().await;
@@ -312,7 +312,7 @@ fn read_seed(path: &Path) -> anyhow::Result<UserTable> {
 /// Why the replica at `url` is not complete.
 fn incomplete(url: &str, slot: &LocalReplica) -> Option<String> {
     let reason = match &*slot.lock() {
-        Ok(replica) if replica.health.is_retiring() => "the replica is stopping".into(),
+        Ok(replica) if replica.group.leadership.is_retiring() => "the replica is stopping".into(),
         Ok(replica) => replica.incomplete()?,
         Err(reason) => reason.clone(),
     };

@@ -64,9 +64,10 @@ const OUTSIDE: &[(&str, &[&str])] = &[("jepsen", &[]), ("examples", &[]), ("fuzz
 /// The two client protocols. Neither imports the other.
 const SIBLINGS: [&str; 2] = ["api", "resp"];
 
-/// The state machine of a Redis connection, and what it must not contain: I/O, locks and clocks.
-const PURE: (&str, &[&str]) = (
-    "src/resp/session",
+/// The state machines of a Redis connection and of leadership, and what they must not contain: I/O,
+/// locks and clocks.
+const PURE: (&[&str], &[&str]) = (
+    &["src/resp/session", "src/raft/leadership"],
     &[
         "async ",
         ".await",
@@ -83,8 +84,17 @@ const PURE: (&str, &[&str]) = (
         "RespServer",
         "std::io",
         "std::net",
+        "SystemTime",
+        "openraft",
+        "sagedb_rpc",
+        "rand::rng(",
+        "rand::random",
     ],
 );
+
+/// The driver of leadership, and the calls of openraft that only it may make.
+const LEADERSHIP_DRIVER: (&str, &[&str]) =
+    ("src/raft/tasks/leadership/mod.rs", &[".elect(", ".transfer_leader(", ".runtime_config("]);
 
 /// Within `src/resp`, each of these may occur only below these paths.
 const SOCKET: &[(&str, &[&str])] = &[
@@ -149,6 +159,8 @@ fn files_that_break_a_rule_are_found() {
         ("src/protocol/log.rs", "//! H.\nuse sagedb_rpc::frame;", "imports `rpc`"),
         ("src/resp/info.rs", "//! H.\nuse crate::api::Rpc;", "its sibling"),
         ("src/resp/session/mod.rs", "//! H.\nasync fn poll() {}", "free of I/O"),
+        ("src/raft/leadership/mod.rs", "//! H.\nlet now = Instant::now();", "free of I/O"),
+        ("src/raft/tasks/scrub.rs", "//! H.\nraft.trigger().elect(true);", "calls `.elect(`"),
         ("src/resp/info.rs", "//! H.\nfn show(socket: RespSocket) {}", "has `RespSocket`"),
         ("src/store/wal/mod.rs", "//! H.\nuse openraft::Vote;", "uses `openraft`"),
         ("jepsen/src/run.rs", "//! H.\nuse sagedb::raft::Replica;", "uses `raft`"),
@@ -197,7 +209,14 @@ fn faults(path: &Path, text: &str) -> Vec<String> {
             }
         }
     }
-    for word in PURE.1.iter().filter(|word| path.starts_with(PURE.0) && code.contains(*word)) {
+    let (driver, triggers) = LEADERSHIP_DRIVER;
+    for call in triggers.iter().filter(|call| path.starts_with("src") && code.contains(*call)) {
+        if path != Path::new(driver) {
+            faults.push(format!("calls `{call}`, which only {driver} may"));
+        }
+    }
+    let is_pure = PURE.0.iter().any(|folder| path.starts_with(folder));
+    for word in PURE.1.iter().filter(|word| is_pure && code.contains(*word)) {
         faults.push(format!("has `{word}`, but must be free of I/O, locks and clocks"));
     }
     for (word, homes) in SOCKET.iter().filter(|_| path.starts_with("src/resp")) {

@@ -276,7 +276,7 @@ impl<P: Peers> Dispatcher<P> {
         // Boxed, because few requests get here.
         let mut replaced = Box::pin(async {
             let Some(replica) = self.peers.replica(group.id) else { return pending().await };
-            replica.group.leader_changes.replaced(&leader.url).await
+            replica.group.leadership.replaced(&leader.url).await
         });
         loop {
             group.doubt();

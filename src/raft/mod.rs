@@ -5,15 +5,17 @@
 //! ```text
 //! open         start of a replica: recovery, replay, tasks
 //! requests     answers to clients, coordinators and peers: writes, reads, scans, watches
-//! tasks        background work: compaction, expiry, scrub, leader failure, …
+//! tasks        background work: compaction, expiry, scrub, the driver of leadership, …
 //! membership   forming a group, joining it, rejoining it without data
 //! replica      the components of a replica, its group, and the queues into Raft
 //! replication  from the leader to its followers: entries and snapshots
 //! adapter      openraft's traits on top of `store`
 //! shared       the state, the files, the group's time, the limits
+//! leadership   when to stand for election, and when to yield: a state machine without I/O
 //! ```
 
 mod adapter;
+mod leadership;
 mod membership;
 mod open;
 mod replica;
@@ -24,7 +26,8 @@ mod tasks;
 #[cfg(test)]
 mod tests;
 
-pub(crate) use adapter::config::Timing;
+pub(crate) use leadership::placement::Layout;
+pub(crate) use leadership::timing::Timing;
 pub(crate) use membership::rejoin::wait_until_replaceable;
 pub(crate) use open::environment::ReplicaEnv;
 #[cfg(test)]
@@ -36,4 +39,3 @@ pub(crate) use replica::siblings::Siblings;
 #[cfg(test)]
 pub(crate) use replica::simulation::Inspection;
 pub(crate) use replication::peers::PATH_PEERS;
-pub(crate) use tasks::placement::rule::Layout;

@@ -135,7 +135,7 @@ pub(in crate::sim) async fn shard(
         return;
     }
     forming.abort();
-    replica.health.retire();
+    replica.group.leadership.retire();
     replica.transfer_leadership().await;
     replica.deliver_results().await;
     listener.close(&outside).await;

@@ -1,11 +1,15 @@
-// For LD_PRELOAD: syncs hang while the working directory has a file named "stall".
+// For LD_PRELOAD: syncs hang while the working directory has a file named "stall". If it has one
+// named "slow", each sync takes a millisecond longer for each byte of that file.
 // With the environment variable SLOW_DISK, each takes 20 ms longer.
 #include <stdlib.h>
+#include <sys/stat.h>
 #include <sys/syscall.h>
 #include <unistd.h>
 
 static int stalled(long call, int file) {
+    struct stat slow;
     while (access("stall", F_OK) == 0) usleep(10000);
+    if (stat("slow", &slow) == 0) usleep(slow.st_size * 1000);
     if (getenv("SLOW_DISK")) usleep(20000);
     return syscall(call, file);
 }

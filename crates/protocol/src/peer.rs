@@ -6,6 +6,8 @@
 
 mod as_json;
 
+mod pong;
+
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -35,6 +37,8 @@ use crate::log::{Entry, StoredMembership};
 use crate::moves::Moves;
 use crate::settings::Settings;
 use crate::watch::{WatchBatch, WatchRequest};
+
+pub use crate::peer::pong::Pong;
 
 /// The versions of the protocol that a process supports.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
@@ -274,25 +278,6 @@ pub enum Response {
     /// To `LongResult`; `None` if this replica doesn't have it. The reply doesn't wait for
     /// `--quorum`.
     LongResult(Result<Option<Written>, Error>),
-}
-
-/// The health of a replica. It must stay far smaller than a network packet.
-#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
-#[serde(default)]
-pub struct Pong {
-    /// The leader that it has voted for or heard from last. A leader names itself.
-    pub leader: Option<NodeId>,
-    /// Whether that leader has recently been heard, or has recently heard a majority.
-    pub has_leader: bool,
-    /// The bytes of entries and snapshots that it has received since it started.
-    pub received: u64,
-    /// Whether it would acknowledge entries now. It doesn't while it waits for its disk or receives
-    /// a snapshot.
-    pub is_idle: bool,
-    /// Whether it has recently stepped down because its entries reached no majority.
-    pub stalled: bool,
-    /// If it leads, the age of the oldest entry that it has not applied, in milliseconds.
-    pub pending_write_ms: u64,
 }
 
 /// The identity of a replica.

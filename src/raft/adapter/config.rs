@@ -6,33 +6,7 @@ use std::time::Duration;
 use openraft::{Config, ConfigError, SnapshotPolicy};
 use sagedb_base::limits::{APPEND_ENTRIES_MAX, REQUESTS_IN_FLIGHT_MAX};
 
-/// Heartbeats and elections of a group.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) struct Timing {
-    /// The interval between a leader's heartbeats.
-    pub(crate) heartbeat: Duration,
-    /// The minimum election timeout.
-    pub(crate) election_timeout_min: Duration,
-    /// The maximum election timeout.
-    pub(crate) election_timeout_max: Duration,
-}
-
-impl Timing {
-    /// How long a peer may take to answer a message on a stream.
-    pub(crate) fn stall(&self) -> Duration {
-        (self.election_timeout_max * 2).max(Duration::from_secs(1))
-    }
-}
-
-impl Default for Timing {
-    fn default() -> Self {
-        Self {
-            heartbeat: Duration::from_millis(100),
-            election_timeout_min: Duration::from_millis(500),
-            election_timeout_max: Duration::from_secs(1),
-        }
-    }
-}
+use crate::raft::leadership::timing::Timing;
 
 /// The settings for openraft. It keeps `keep_log_entries` behind each snapshot for followers that
 /// lag a little. If the log `is_archived`, only `raft::tasks::compaction` purges it.
@@ -42,16 +16,16 @@ pub(crate) fn config(
     is_archived: bool,
 ) -> Result<Arc<Config>, ConfigError> {
     let ms = |duration: Duration| u64::try_from(duration.as_millis()).unwrap_or(u64::MAX);
-    let election_timeout_max = ms(timing.election_timeout_max);
     let config = Config {
         cluster_name: "sage".into(),
         heartbeat_interval: ms(timing.heartbeat),
         election_timeout_min: ms(timing.election_timeout_min),
-        election_timeout_max,
+        election_timeout_max: ms(timing.election_timeout_max),
         enable_pre_vote: Some(true),
-        // Enabled once `Replica::form` has queried the other members.
+        // `raft::leadership` decides when a replica stands, and when a leader falls silent.
+        // openraft's fixed timeouts for both are too short for slow disks.
         enable_elect: false,
-        quorum_loss_probe_interval: Some((3 * election_timeout_max).max(3000)),
+        quorum_loss_probe_interval: None,
         // A restarted leader may have lost its last commit index, and would serve stale state.
         enable_leader_restore: Some(false),
         max_payload_entries: APPEND_ENTRIES_MAX as u64,

@@ -5,7 +5,6 @@
 //!
 //! [`member_step`]: super::member_step
 
-use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
@@ -24,12 +23,13 @@ use sagedb_types::ring::topology::Member;
 use tokio::time::{Instant, sleep};
 
 use crate::raft::adapter::convert;
+use crate::raft::leadership::events::{Event, Reason};
+use crate::raft::leadership::health::LAG_MAX;
 use crate::raft::membership::formation::{accepted, caller, identify};
 use crate::raft::membership::joining::{IN_DOUBT, MembershipChange};
 use crate::raft::membership::member_step::{MemberStep, MembershipView};
 use crate::raft::replica::Replica;
 use crate::raft::replica::group::RaftGroup;
-use crate::raft::replica::succession::LAG_MAX;
 
 /// The pause before a leader checks again which members respond.
 const LOOK_PAUSE: Duration = Duration::from_millis(20);
@@ -63,11 +63,10 @@ impl Replica {
             }
             MemberStep::Wait(reason) => return Ok(Some(reason)),
             MemberStep::Finalize => return self.finalize().await,
-            MemberStep::TransferLeadership(node) => {
-                let waiting = format!("{} takes over leadership", url_of(&group, node));
-                let group = Arc::clone(&self.group);
-                self.spawn(async move { group.transfer_leadership_to(node).await });
-                return Ok(Some(waiting));
+            MemberStep::TransferLeadership(to) => {
+                self.group.leadership.notify(Event::HandOver { to, reason: Reason::Requested });
+                let successor = to.map_or("another replica", |node| url_of(&group, node));
+                return Ok(Some(format!("{successor} takes over leadership")));
             }
             MemberStep::Find(url) => return Ok(Some(format!("{url} joins"))),
             MemberStep::Promote(joiner, leaving) => match self.has_data(&group, &joiner).await {
@@ -165,7 +164,7 @@ impl Replica {
             }
         }
         if self.state.read(|state| state.level) < newest {
-            let deadline = Deadline::after(self.group.timing.election_timeout_max);
+            let deadline = Deadline::after(distance::timeout(ASK_TIMEOUT));
             self.propose(Action::RaiseLevel(newest), deadline).await?;
             tracing::info!(level = newest, "finalized the upgrade");
         }
@@ -184,7 +183,7 @@ impl Replica {
         // A member that has answered a heartbeat may have failed since, and the group may depend on
         // it after the change.
         let heard = self.group.responding();
-        let responding = self.group.ping_members(|node| heard.contains(&node)).await.into_keys();
+        let responding = self.group.ping_members(|node| heard.contains(&node)).await.into_iter();
         let members = self.group.configured_members();
         let voters = self.group.voters();
         let metrics = self.group.raft.data_metrics();

@@ -13,7 +13,7 @@ use std::time::Duration;
 
 use openraft::async_runtime::watch::WatchReceiver;
 use openraft::impls::BasicNode;
-use sagedb_base::limits::DIAL_TIMEOUT;
+use sagedb_base::limits::{DIAL_TIMEOUT, REQUEST_TIMEOUT_MAX};
 use sagedb_base::logs::Waiting;
 use sagedb_protocol::command::Action;
 use sagedb_protocol::peer::{Identity, Request, Response};
@@ -25,6 +25,7 @@ use sagedb_types::ids::GroupId;
 use sagedb_types::ring::topology::Member;
 use tokio::time::MissedTickBehavior;
 
+use crate::raft::leadership::events::Event;
 use crate::raft::membership::formation_step::{self, FormationStep, FormationView, Me, Standing};
 use crate::raft::replica::Replica;
 
@@ -55,7 +56,7 @@ impl Replica {
             self.record(&view, seeds);
             if !matches!(step, FormationStep::Refuse(_) | FormationStep::Outdated(_)) {
                 self.group.formation.lock().has_asked = true;
-                self.group.raft.runtime_config().elect(true);
+                self.group.leadership.notify(Event::Tick);
             }
             let waiting = match step {
                 FormationStep::Done => break,
@@ -79,10 +80,6 @@ impl Replica {
             let mut progress = self.group.formation.lock();
             progress.waiting = None;
             progress.is_voter = true;
-        }
-        if self.group.voters() == [self.group.me.node] {
-            // There is no other candidate, so there is no need to wait for an election timeout.
-            self.group.raft.trigger().elect(true).await.map_err(|error| error.to_string())?;
         }
         self.warn_of_other_members();
         self.check_name().await
@@ -217,7 +214,6 @@ impl Replica {
             .map(|member| (member.node, BasicNode::new(member.url.clone())))
             .collect();
         self.group.raft.initialize(nodes).await.map_err(|error| error.to_string())?;
-        self.group.raft.trigger().elect(true).await.map_err(|error| error.to_string())?;
         tracing::info!(%group, members = members.len(), "founded the shard");
         Ok(())
     }
@@ -261,7 +257,7 @@ pub(crate) async fn found(replica: Replica) {
             };
             let name = named.unwrap_or_else(|| options.default_name.clone());
             let level = protocol.unwrap_or(versions::OLDEST);
-            let deadline = Deadline::after(options.timing.election_timeout_max);
+            let deadline = Deadline::after(REQUEST_TIMEOUT_MAX);
             let founded = async {
                 replica.propose(Action::RaiseLevel(level), deadline).await?;
                 replica.propose(Action::CreateGroup { group, name }, deadline).await

@@ -43,7 +43,8 @@ pub(crate) enum MemberStep {
     /// Remove a member.
     Remove(NodeId),
     /// Transfer leadership to this voter.
-    TransferLeadership(NodeId),
+    /// Without a node, the best voter takes over.
+    TransferLeadership(Option<NodeId>),
     /// Use the version of the protocol that all members support.
     Finalize,
 }
@@ -104,7 +105,7 @@ impl MembershipView {
         } else if !self.up_to_date.contains(node) {
             MemberStep::Wait(format!("{url} catches up"))
         } else {
-            MemberStep::TransferLeadership(*node)
+            MemberStep::TransferLeadership(Some(*node))
         }
     }
 
@@ -143,11 +144,11 @@ impl MembershipView {
             }
             if leaving == self.me {
                 let mut successors = voters.intersection(&self.up_to_date);
-                let successor = successors.find(|node| self.voters.contains(node));
-                return successor.map_or_else(
-                    || MemberStep::Wait("another replica catches up, to take the lead".into()),
-                    |successor| MemberStep::TransferLeadership(*successor),
-                );
+                return if successors.any(|node| self.voters.contains(node)) {
+                    MemberStep::TransferLeadership(None)
+                } else {
+                    MemberStep::Wait("another replica catches up, to take the lead".into())
+                };
             }
         }
         match (joiner, leaving) {
@@ -209,14 +210,17 @@ mod tests {
             (voters(None, Some(5)), MemberStep::Done),
             (voters(None, Some(3)), MemberStep::Remove(NodeId(3))),
             (voters(None, Some(9)), MemberStep::Remove(NodeId(9))),
-            (voters(None, Some(1)), MemberStep::TransferLeadership(NodeId(2))),
+            (voters(None, Some(1)), MemberStep::TransferLeadership(None)),
             (voters(Some(5), Some(3)), MemberStep::Find("http://5".into())),
             (voters(Some(9), Some(3)), MemberStep::Promote(member(9), Some(NodeId(3)))),
-            (voters(Some(9), Some(1)), MemberStep::TransferLeadership(NodeId(2))),
+            (voters(Some(9), Some(1)), MemberStep::TransferLeadership(None)),
             (voters(Some(2), Some(3)), MemberStep::Remove(NodeId(3))),
             (voters(Some(2), Some(5)), MemberStep::Done),
             (MemberChange::Lead("http://1".into()), MemberStep::Done),
-            (MemberChange::Lead("http://2".into()), MemberStep::TransferLeadership(NodeId(2))),
+            (
+                MemberChange::Lead("http://2".into()),
+                MemberStep::TransferLeadership(Some(NodeId(2))),
+            ),
         ] {
             assert_eq!(group.next_step(&change), step, "{change:?}");
         }
@@ -279,10 +283,7 @@ mod tests {
         let mut lagging = group(4, &[]);
         lagging.up_to_date.remove(&NodeId(2));
         assert!(matches!(lead(&lagging, 2), MemberStep::Wait(_)));
-        assert_eq!(
-            lagging.next_step(&voters(None, Some(1))),
-            MemberStep::TransferLeadership(NodeId(3))
-        );
+        assert_eq!(lagging.next_step(&voters(None, Some(1))), MemberStep::TransferLeadership(None));
     }
 
     #[test]

@@ -22,7 +22,7 @@ use sagedb_types::http::{ReplicaStatus, Role};
 use sagedb_types::ids::GroupId;
 use tokio::time::Instant;
 
-use crate::raft::adapter::config::Timing;
+use crate::raft::leadership::timing::Timing;
 
 /// The interval at which a replica with corrupt data checks whether its group can do without it.
 const REJOIN_CHECK_INTERVAL: Duration = Duration::from_millis(200);

@@ -6,14 +6,14 @@ pub(crate) mod environment;
 pub(crate) mod recovery;
 pub(crate) mod replay;
 
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 
 use parking_lot::Mutex;
 use sagedb_base::limits::{BACKUPS_IN_FLIGHT_MAX, REQUESTS_IN_FLIGHT_MAX};
 use sagedb_base::runtime::on_raft_threads;
 use sagedb_types::ring::topology::Member;
 use tokio::runtime::Handle;
-use tokio::sync::{Notify, RwLock, Semaphore, mpsc};
+use tokio::sync::{RwLock, Semaphore, mpsc};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
@@ -30,19 +30,16 @@ use crate::raft::replica::group::RaftGroup;
 use crate::raft::replica::options::ReplicaOptions;
 use crate::raft::replica::proposals::{self, JobQueues, QueuedJob};
 use crate::raft::replica::read_index::{self, ReadWaiter};
-use crate::raft::replica::succession::Health;
 use crate::raft::replica::workload::Workload;
 use crate::raft::replica::{Replica, ReplicaInner, execution};
-use crate::raft::replication::abandoned_leader::AbandonedLeader;
 use crate::raft::replication::addresses::Addresses;
 use crate::raft::replication::append_stream::Extras;
 use crate::raft::replication::follower_staleness::FollowerStaleness;
-use crate::raft::replication::leader_changes::LeaderChanges;
 use crate::raft::replication::leader_staleness::LeaderStaleness;
+use crate::raft::replication::leadership_handle::LeadershipHandle;
 use crate::raft::replication::network::Network;
 use crate::raft::replication::peers::Peers;
 use crate::raft::replication::snapshot_stream::{SnapshotReceiver, SnapshotSends};
-use crate::raft::replication::stalls::Stalls;
 use crate::raft::shared::comparison::DivergenceCheck;
 use crate::raft::shared::disk_reserve::snapshot_margin;
 use crate::raft::shared::group_time::GroupTime;
@@ -54,8 +51,8 @@ use crate::raft::shared::storage::ReplicaStorage;
 use crate::raft::tasks::redelivery;
 use crate::raft::tasks::scrub::{self, Scrub};
 use crate::raft::tasks::{
-    archiving, compaction, comparison, defragmentation, disk_space, elections, eviction, expiry,
-    heartbeats, leader_disk, leader_failure, outage, placement, shedding,
+    archiving, compaction, comparison, defragmentation, disk_space, eviction, expiry, leadership,
+    shedding,
 };
 
 impl Replica {
@@ -68,7 +65,7 @@ impl Replica {
         let Recovered { directory, meta, node, wal, snapshots, state, time } =
             recover(options.data.clone(), files).await?;
         wal.set_cache_limit(options.log_cache);
-        let health = Health::new(wal.last().is_none());
+        let first_term = wal.last().is_none().then(OnceLock::new);
         let timing = options.timing;
         let time = Arc::new(GroupTime::new(Arc::clone(&clock), time));
         let archive = Arc::new(ArchiveProgress::new(time.now().group_ms()));
@@ -80,7 +77,8 @@ impl Replica {
         let mut log = LogStore::new(wal.clone(), Arc::clone(&lease));
         let mut machine = StateMachine::new(state, &snapshots, options.watch_history);
         machine.snapshot_margin = snapshot_margin(options.min_free_disk);
-        let stalls = Arc::new(Stalls::new(timing));
+        let (leadership, events) = LeadershipHandle::new(timing);
+        let leadership = Arc::new(leadership);
         let state = machine.state().clone();
         let peers = Arc::new(Peers::new(node, &dialer, &meta, &addresses, &state));
         let net = Network {
@@ -90,7 +88,7 @@ impl Replica {
                 time: Arc::clone(&time),
                 lease: Arc::clone(&lease),
                 archive: Arc::clone(&archive),
-                stalls: Arc::clone(&stalls),
+                leadership: Arc::clone(&leadership),
                 wal: wal.clone(),
             },
             appended: log.last_appended(),
@@ -117,18 +115,13 @@ impl Replica {
             dialer,
             addresses,
             peers,
-            status_callers: Mutex::default(),
             formation: Mutex::default(),
             changes_members: false.into(),
             lease,
             leader_staleness,
             follower_staleness: FollowerStaleness::new(clock, state.clone()),
-            abandoned_leader: AbandonedLeader::new(timing.election_timeout_min),
-            stalls,
-            leader_changes: LeaderChanges::new(timing.election_timeout_max),
+            leadership,
             received: Arc::default(),
-            leader_suspected: Notify::new(),
-            is_cut_off: false.into(),
         };
         let storage = ReplicaStorage::new(directory, wal, snapshots.clone(), options.min_free_disk);
         let (proposals, commands) = proposals::queue();
@@ -142,7 +135,7 @@ impl Replica {
             time,
             archive,
             siblings,
-            health,
+            first_term,
             proposals,
             mailboxes: Arc::new(Mailboxes::within(options.max_memory)),
             long_results: LongResults::within(options.max_memory),
@@ -162,6 +155,7 @@ impl Replica {
             options,
         }));
         replica.siblings.add(&replica);
+        replica.spawn(on_raft_threads(leadership::run(replica.clone(), events)));
         replica.start(commands, waiters);
         Ok(replica)
     }
@@ -201,7 +195,6 @@ impl Replica {
         self.spawn(defragmentation::run(self.clone()));
         self.spawn(disk_space::run(storage()));
         self.spawn(disk_space::probe_syncs(storage()));
-        self.spawn(elections::run(self.clone()));
         self.spawn(eviction::run(self.clone()));
         self.spawn(expiry::run(self.clone()));
         self.spawn(self.clone().report_settings());
@@ -212,11 +205,6 @@ impl Replica {
         self.spawn(formation::found(self.clone()));
         self.spawn(formation::stay_voter(self.clone()));
         self.spawn(joining::complete_changes(group()));
-        self.spawn(on_raft_threads(heartbeats::run(group())));
-        self.spawn(leader_disk::run(self.clone()));
-        self.spawn(on_raft_threads(leader_failure::run(group())));
-        self.spawn(outage::run(group()));
-        self.spawn(placement::run(self.clone()));
         let raft = self.group.raft.clone();
         let stopping = stopping.clone();
         let scrub = Scrub { storage: storage(), state: state(), raft, counters, stopping };

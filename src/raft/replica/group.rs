@@ -1,6 +1,6 @@
 //! The group as one of its replicas sees it: its members, its leader, and how to reach them.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64};
 use std::time::Duration;
@@ -10,31 +10,25 @@ use openraft::Instant as _;
 use openraft::async_runtime::watch::WatchReceiver;
 use openraft::errors::ForwardToLeader;
 use parking_lot::Mutex;
-use sagedb_protocol::peer::{Pong, Request, Response};
-use sagedb_rpc::{Caller, Dialer, RpcTarget};
-use sagedb_types::deadline::Deadline;
+use sagedb_rpc::Dialer;
 use sagedb_types::error::Error;
-use sagedb_types::http::ReplicaStatus;
 use sagedb_types::ids::{GroupId, NodeId, Term};
 use sagedb_types::ring::topology::Member;
-use tokio::sync::Notify;
 
-use crate::raft::adapter::config::Timing;
 use crate::raft::adapter::convert;
 use crate::raft::adapter::server_changes::ServerChanges;
 use crate::raft::adapter::state_machine::Raft;
 use crate::raft::adapter::type_config::TypeConfig;
-use crate::raft::replication::abandoned_leader::AbandonedLeader;
+use crate::raft::leadership::timing::Timing;
 use crate::raft::replication::addresses::Addresses;
 use crate::raft::replication::follower_staleness::FollowerStaleness;
-use crate::raft::replication::leader_changes::{LeaderChanges, LeaderEnd};
 use crate::raft::replication::leader_staleness::LeaderStaleness;
+use crate::raft::replication::leadership_handle::LeadershipHandle;
 use crate::raft::replication::peers::Peers;
-use crate::raft::replication::stalls::Stalls;
 use crate::raft::shared::lease::LeaderLease;
 use crate::store::datadir::meta::Meta;
 
-/// The longest wait for the status of a voter, however long the election timeout is. A graceful
+/// The longest wait for the health of a voter, however long the election timeout is. A graceful
 /// stop waits for it.
 const POLL_TIMEOUT_MAX: Duration = Duration::from_secs(2);
 
@@ -51,8 +45,6 @@ pub(crate) struct RaftGroup {
     pub(crate) dialer: Dialer,
     pub(crate) addresses: Addresses,
     pub(crate) peers: Arc<Peers>,
-    /// The connections of [`Self::poll_voters`].
-    pub(crate) status_callers: Mutex<BTreeMap<Member, Caller>>,
     pub(crate) formation: Mutex<FormationProgress>,
     /// Set while the leader changes the membership: one change at a time.
     pub(crate) changes_members: AtomicBool,
@@ -60,15 +52,9 @@ pub(crate) struct RaftGroup {
     pub(crate) lease: Arc<LeaderLease>,
     pub(crate) leader_staleness: Arc<LeaderStaleness>,
     pub(crate) follower_staleness: FollowerStaleness,
-    pub(crate) abandoned_leader: AbandonedLeader,
-    pub(crate) stalls: Arc<Stalls>,
-    pub(crate) leader_changes: LeaderChanges,
+    pub(crate) leadership: Arc<LeadershipHandle>,
     /// The bytes of entries and snapshots that have arrived.
     pub(crate) received: Arc<AtomicU64>,
-    /// Wakes the task that checks whether the leader's process has ended.
-    pub(crate) leader_suspected: Notify,
-    /// Whether this replica is partitioned from a leader that other members follow.
-    pub(crate) is_cut_off: AtomicBool,
 }
 
 /// What this replica knows about the formation of its group.
@@ -97,42 +83,15 @@ impl RaftGroup {
         self.meta.identity().group
     }
 
-    /// The statuses of the other voters that respond in time. The connections stay open, because a
-    /// new one takes several round trips.
-    pub(crate) async fn poll_voters(&self) -> Vec<ReplicaStatus> {
-        let voters = self.voters();
-        let mut others = self.members();
-        others.retain(|member| member.node != self.me.node && voters.contains(&member.node));
-        let callers: Vec<Caller> = {
-            let mut open = self.status_callers.lock();
-            open.retain(|member, _| others.contains(member));
-            for member in others {
-                let url = member.url.clone();
-                let target = RpcTarget { url, node: Some(member.node), group: self.id() };
-                open.entry(member).or_insert_with(|| Caller::new(self.dialer.clone(), target));
-            }
-            open.values().cloned().collect()
-        };
-        let deadline = Deadline::after(self.timing.election_timeout_min.min(POLL_TIMEOUT_MAX));
-        let asked = callers.iter().map(async |caller| {
-            let answer = caller.call(&Request::Status, deadline).await;
-            let Ok(Response::Status(status)) = answer else { return None };
-            Some(*status)
-        });
-        join_all(asked).await.into_iter().flatten().collect()
-    }
-
-    /// Pings some of the other members now, and returns those that reply in time.
-    pub(crate) async fn ping_members(
-        &self,
-        which: impl Fn(NodeId) -> bool,
-    ) -> BTreeMap<NodeId, Pong> {
-        let deadline = Deadline::after(self.timing.election_timeout_min.min(POLL_TIMEOUT_MAX));
+    /// Refreshes the health of some of the other members, and returns those that reply in time.
+    pub(crate) async fn ping_members(&self, which: impl Fn(NodeId) -> bool) -> BTreeSet<NodeId> {
+        let timeout = self.timing.election_timeout_min.min(POLL_TIMEOUT_MAX);
         let mut members = self.members();
         members.retain(|member| member.node != self.me.node && which(member.node));
         let asked = members.into_iter().map(async |Member { node, url }| {
             let peer = self.peers.get(node, &url).ok()?;
-            Some((node, peer.ping(deadline).await.ok()?))
+            let responds = tokio::time::timeout(timeout, peer.refresh()).await.ok()?;
+            responds.then_some(node)
         });
         join_all(asked).await.into_iter().flatten().collect()
     }
@@ -144,28 +103,11 @@ impl RaftGroup {
         reasons.collect::<Vec<_>>().join("; ")
     }
 
-    /// Transfers leadership to a voter, and waits briefly for it to take over.
-    pub(crate) async fn transfer_leadership_to(&self, successor: NodeId) {
-        let url = self.addresses.url(successor).unwrap_or_default();
-        tracing::info!(successor = %url, "handing over leadership");
-        self.leader_changes.suspect(self.me.node, LeaderEnd::HandedOver);
-        if self.raft.trigger().transfer_leader(successor).await.is_err() {
-            return;
-        }
-        let mut metrics = self.changes.clone();
-        let handed_over = async {
-            // Until it knows the next leader, this replica can't forward requests.
-            let own = self.me.node;
-            while metrics.borrow_and_update().current_leader.is_none_or(|leader| leader == own) {
-                if metrics.changed().await.is_err() {
-                    break;
-                }
-            }
-        };
-        let timeout = self.timing.election_timeout_max;
-        if tokio::time::timeout(timeout, handed_over).await.is_err() {
-            tracing::warn!(successor = %url, "no other replica took over leadership in time");
-        }
+    /// Whether another member is in contact with a leader other than this replica.
+    pub(crate) fn has_leader_elsewhere(&self) -> bool {
+        let members = self.members().into_iter();
+        let mut pongs = members.filter_map(|member| self.peers.health(member.node)?.ok());
+        pongs.any(|pong| pong.has_leader && pong.leader != Some(self.me.node))
     }
 
     /// Whether this replica leads its group, as far as it knows.
@@ -202,7 +144,7 @@ impl RaftGroup {
             let metrics = metrics.borrow_watched();
             (convert::vote(&metrics.vote), metrics.current_leader)
         };
-        let node = leader.filter(|_| !self.abandoned_leader.is_gone(&vote))?;
+        let node = leader.filter(|_| !self.leadership.stance_for(Some(vote)).is_leader_gone)?;
         Some(Member { node, url: self.addresses.url(node)? })
     }
 

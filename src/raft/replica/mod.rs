@@ -8,6 +8,7 @@
 mod chain;
 pub(crate) mod execution;
 pub(crate) mod group;
+mod health;
 pub(crate) mod metrics;
 pub(crate) mod options;
 pub(crate) mod proposals;
@@ -18,13 +19,12 @@ pub(crate) mod siblings;
 #[cfg(test)]
 pub(crate) mod simulation;
 pub(crate) mod status;
-pub(crate) mod succession;
 pub(crate) mod workload;
 
 use std::collections::BTreeMap;
 use std::io;
 use std::ops::Deref;
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 use std::time::Instant;
 
 use futures::future::BoxFuture;
@@ -32,7 +32,7 @@ use openraft::async_runtime::watch::WatchReceiver;
 use parking_lot::Mutex;
 use sagedb_base::limits::DRAIN_TIMEOUT;
 use sagedb_types::error::Error;
-use sagedb_types::ids::GroupId;
+use sagedb_types::ids::{GroupId, Term};
 use sagedb_types::key::Key;
 use tokio::sync::{RwLock, Semaphore, mpsc};
 use tokio_util::sync::CancellationToken;
@@ -45,7 +45,6 @@ use crate::raft::replica::options::ReplicaOptions;
 use crate::raft::replica::proposals::{JobQueues, QueuedJob};
 use crate::raft::replica::read_index::ReadWaiter;
 use crate::raft::replica::siblings::Siblings;
-use crate::raft::replica::succession::Health;
 use crate::raft::replica::workload::Workload;
 use crate::raft::replication::snapshot_stream::{SnapshotReceiver, SnapshotSends};
 use crate::raft::shared::change_feed::ChangeFeed;
@@ -72,7 +71,8 @@ pub(crate) struct ReplicaInner {
     pub(crate) time: Arc<GroupTime>,
     pub(crate) archive: Arc<ArchiveProgress>,
     pub(crate) siblings: Siblings,
-    pub(crate) health: Health,
+    /// The term in which it saw its group founded; `None` if it was opened with data.
+    pub(crate) first_term: Option<OnceLock<Term>>,
 
     /// The queue of jobs for the executor.
     pub(crate) proposals: JobQueues<mpsc::Sender<QueuedJob>>,

@@ -10,7 +10,7 @@ use sagedb_base::tls::Tls;
 use sagedb_types::kv::eviction::MemoryPolicy;
 
 use crate::archive::progress::ArchiveOptions;
-use crate::raft::adapter::config::Timing;
+use crate::raft::leadership::timing::Timing;
 use crate::store::wal::WAL_CACHE_BYTES_MAX;
 use crate::telemetry::Telemetry;
 

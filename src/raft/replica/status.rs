@@ -1,6 +1,5 @@
 //! What a replica reports about itself to peers, coordinators and users.
 
-use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use openraft::async_runtime::watch::WatchReceiver;
@@ -9,7 +8,7 @@ use sagedb_base::documents::Document;
 use sagedb_base::invariants;
 use sagedb_base::program;
 use sagedb_base::tls::Tls;
-use sagedb_protocol::peer::{Identity, Pong};
+use sagedb_protocol::peer::Identity;
 use sagedb_protocol::versions;
 use sagedb_rpc::distance;
 use sagedb_types::error::Error;
@@ -66,21 +65,8 @@ impl Replica {
         }
     }
 
-    /// This replica's health, for the other members.
-    pub(crate) fn pong(&self) -> Pong {
-        let leader = self.group.raft.server_metrics().borrow_watched().current_leader;
-        Pong {
-            leader,
-            has_leader: self.group.leader().is_some(),
-            received: self.group.received.load(Ordering::Relaxed),
-            is_idle: self.storage.wal.hangs_for().is_none() && !self.snapshot_receiver.is_busy(),
-            stalled: self.group.stalls.has_penalty(),
-            pending_write_ms: self.own_pending_write_ms(),
-        }
-    }
-
-    fn own_pending_write_ms(&self) -> u64 {
-        let age = self.group.stalls.oldest_pending().map_or(0, |(_, age)| age.as_millis());
+    pub(super) fn own_pending_write_ms(&self) -> u64 {
+        let age = self.group.leadership.pending_for().as_millis();
         age.try_into().unwrap_or(u64::MAX)
     }
 
@@ -138,7 +124,7 @@ impl Replica {
         let leads = self.group.leads();
         let has_leader = match self.group.leader() {
             Some(_) => !leads,
-            None => self.group.is_cut_off.load(Ordering::Relaxed),
+            None => self.group.has_leader_elsewhere(),
         };
         let age = if leads {
             self.group.leader_staleness.quorum_age()
@@ -177,8 +163,8 @@ impl Replica {
         let leader = self.group.leader();
         let reported =
             leader.as_ref().and_then(|leader| self.group.peers.health(leader.node)?.ok());
-        let pending_write_ms = reported
-            .map_or_else(|| self.own_pending_write_ms(), |leader| leader.pong.pending_write_ms);
+        let pending_write_ms =
+            reported.map_or_else(|| self.own_pending_write_ms(), |leader| leader.pending_write_ms);
         let members = self.member_status();
         let placement = Some(self.placement_status());
         let snapshot = self.storage.snapshots.newest();
@@ -296,9 +282,10 @@ impl Replica {
             .into_iter()
             .map(|Member { node, url }| {
                 let health = self.group.peers.health(node);
-                let pong = health.as_ref().and_then(|health| Some(&health.as_ref().ok()?.pong));
+                let pong = health.as_ref().and_then(|health| health.as_ref().ok());
                 let round_trip = pong.and_then(|_| distance::to(&url)?.as_micros().try_into().ok());
-                let has_own_penalty = node == self.group.me.node && self.group.stalls.has_penalty();
+                let has_own_penalty =
+                    node == self.group.me.node && self.group.leadership.stance().has_stalled;
                 MemberStatus {
                     voter: voters.contains(&node),
                     matched: matched(node),

@@ -26,12 +26,11 @@ use crate::archive::progress::ArchiveProgress;
 use crate::raft::adapter::convert;
 use crate::raft::adapter::state_machine::Raft;
 use crate::raft::adapter::type_config::{LogIdOf, TypeConfig};
-use crate::raft::replication::abandoned_leader::AbandonedLeader;
 use crate::raft::replication::commit_delay::CommitDelay;
 use crate::raft::replication::follower_staleness::{FollowerStaleness, Mark};
 use crate::raft::replication::leader_staleness::LeaderStaleness;
+use crate::raft::replication::leadership_handle::LeadershipHandle;
 use crate::raft::replication::peers::{OpenStream, Peer};
-use crate::raft::replication::stalls::Stalls;
 use crate::raft::shared::group_time::GroupTime;
 use crate::raft::shared::lease::{self, LeaderLease, SendStamp};
 use crate::store::wal::{WAL_CACHE_BYTES_MAX, Wal};
@@ -63,7 +62,7 @@ pub(crate) struct Extras {
     pub(crate) time: Arc<GroupTime>,
     pub(crate) lease: Arc<LeaderLease>,
     pub(crate) archive: Arc<ArchiveProgress>,
-    pub(crate) stalls: Arc<Stalls>,
+    pub(crate) leadership: Arc<LeadershipHandle>,
     /// Has encoded the newest entries already.
     pub(crate) wal: Wal,
 }
@@ -72,13 +71,13 @@ impl Extras {
     /// The message that goes to the follower, and the stamp for its reply.
     ///
     /// # Errors
-    /// If the leader has stalled, and must be silent.
+    /// If the leader must be silent.
     pub(crate) fn message(
         &self,
         request: AppendEntriesRequest<TypeConfig>,
     ) -> io::Result<(Append, SendStamp)> {
-        if self.stalls.is_muted(convert::vote(&request.vote)) {
-            return Err(io::Error::other("this leader has stalled"));
+        if self.leadership.stance_for(Some(convert::vote(&request.vote))).is_muted {
+            return Err(io::Error::other("this leader reaches no majority"));
         }
         let entries = request.entries.len();
         assert!(entries <= APPEND_ENTRIES_MAX, "{entries} entries: no follower would accept them");
@@ -246,11 +245,11 @@ fn may_follow(sent: &VecDeque<Sent>) -> bool {
 pub(crate) async fn serve(
     raft: &Raft,
     wal: Wal,
-    (staleness, abandoned): (&FollowerStaleness, &AbandonedLeader),
+    staleness: &FollowerStaleness,
     (mut sender, receiver): (FrameSender, FrameReceiver),
 ) -> io::Result<()> {
     // What the reply needs to know about each message, while Raft works on it.
-    let (queue, mut pending) = mpsc::channel::<(Mark, Vote)>(APPENDS_IN_FLIGHT_MAX * 2);
+    let (queue, mut pending) = mpsc::channel::<Mark>(APPENDS_IN_FLIGHT_MAX * 2);
     let requests = stream::unfold((receiver, queue), |(mut receiver, queue)| async move {
         // A broken stream ends like a closed one: earlier messages still get their replies.
         let frame = receiver.next().await.ok().flatten()?;
@@ -258,7 +257,7 @@ pub(crate) async fn serve(
         let append =
             append.inspect_err(|error| tracing::warn!(%error, "invalid message from a leader"));
         let append = append.ok()?;
-        queue.send((Mark::new(&append), append.vote)).await.ok()?;
+        queue.send(Mark::new(&append)).await.ok()?;
         let request = convert::raft_append(append).ok()?;
         Some((request, (receiver, queue)))
     });
@@ -271,11 +270,10 @@ pub(crate) async fn serve(
     });
     let mut results = std::pin::pin!(raft.stream_append(requests));
     while let Some(result) = results.next().await {
-        let Some((mark, vote)) = pending.recv().await else { break };
+        let Some(mark) = pending.recv().await else { break };
         let result = result.map_err(io::Error::other)?;
         if result.is_ok() {
             staleness.accepted(mark);
-            abandoned.heard(&vote, mark.received);
         }
         sender.send(to_frame(&convert::append_reply(&result))).await?;
     }

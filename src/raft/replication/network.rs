@@ -246,12 +246,12 @@ impl RaftNetworkV2<TypeConfig> for PeerClient {
     ) -> RpcResult<VoteResponse<TypeConfig>> {
         // The trigger of a pre-vote may have been overtaken by a vote. The candidate would grant
         // it, and be deposed by a replica that can't win.
-        if self.shared.extras.lease.has_just_voted(self.shared.stall / 8) {
-            return Err(unreachable("this replica has just voted for another one".into()));
+        let Extras { leadership, wal, .. } = &self.shared.extras;
+        let stance = leadership.stance_for(wal.vote());
+        if !stance.stands && !stance.resigns {
+            return Err(unreachable("this replica no longer stands for election".into()));
         }
-        if !self.shared.extras.stalls.may_stand() {
-            return Err(unreachable("this replica has stalled as the leader".into()));
-        }
+
         match self.call(Request::PreVote(convert::vote_request(&rpc)), self.shared.stall).await? {
             Response::Vote(reply) => Ok(convert::raft_vote_reply(&reply)),
             other => Err(unexpected(&other)),

@@ -8,7 +8,7 @@
 //!   ([`Request::Routed`]). Until an upgrade from 0.2.0 is finalized, each has its own.
 //! - **A spare stream** for entries, which it needs as soon as it leads.
 //!
-//! `raft::tasks::heartbeats` checks each member regularly ([`Peer::check`]).
+//! `raft::tasks::leadership` checks each member regularly ([`Peer::check`]).
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Weak};
@@ -37,8 +37,6 @@ pub(crate) const PATH_PEERS: &str = "/peers";
 const PING_LEVEL: u8 = 3;
 /// The timeout of a regular ping. It outlasts [`SILENCE_MAX`], so that a dead connection ends.
 const CHECK_TIMEOUT: Duration = SILENCE_MAX.saturating_add(KEEP_ALIVE_INTERVAL.saturating_mul(2));
-/// Fewer bytes are no progress: each attempt to send a large message gets its header through.
-const PROGRESS_BYTES: u64 = 4096;
 
 /// The shared connections of this process, by the URL of the other node.
 static SHARED: ProcessLocal<Mutex<BTreeMap<String, Weak<Caller>>>> =
@@ -115,7 +113,7 @@ impl Peers {
     }
 
     /// The result of the last check of a member.
-    pub(crate) fn health(&self, node: NodeId) -> Option<Result<Report, String>> {
+    pub(crate) fn health(&self, node: NodeId) -> Option<Result<Pong, String>> {
         self.known.lock().get(&node)?.health.lock().clone()
     }
 
@@ -128,21 +126,11 @@ impl Peers {
     /// Records a call from a member. If it was unreachable, it has probably just started.
     pub(crate) fn heard_from(&self, node: NodeId) {
         let peer = self.known.lock().get(&node).cloned();
-        if let Some(peer) = peer.filter(|peer| matches!(*peer.health.lock(), Some(Err(_)))) {
+        if let Some(peer) = peer.filter(|peer| peer.has_failed()) {
             peer.retry_now();
             peer.has_returned.notify_one();
         }
     }
-}
-
-/// What a member that responds has last reported.
-#[derive(Clone, Debug)]
-pub(crate) struct Report {
-    pub(crate) pong: Pong,
-    /// Since when it has been idle, and has received next to nothing.
-    pub(crate) starved_since: Instant,
-    /// What it had received by then, in bytes.
-    received_before: u64,
 }
 
 /// Another member.
@@ -155,7 +143,7 @@ pub(crate) struct Peer {
     /// A connection to the replica itself. Calls use it while it exists.
     direct: Mutex<Option<Caller>>,
     spare: Mutex<Option<OpenStream>>,
-    health: Mutex<Option<Result<Report, String>>>,
+    health: Mutex<Option<Result<Pong, String>>>,
     /// Notified if it calls although it was unreachable.
     pub(crate) has_returned: Notify,
     /// The term in which it has voted for this replica, and its last entry then, if its log was a
@@ -214,12 +202,7 @@ impl Peer {
         let sent = Instant::now();
         let pong = match self.call(&request, deadline).await? {
             Response::Pong(pong) => pong,
-            Response::Status(status) => Pong {
-                leader: status.leader,
-                has_leader: status.leader_url.is_some(),
-                pending_write_ms: status.pending_write_ms,
-                ..Pong::default()
-            },
+            Response::Status(status) => Pong::from(&*status),
             Response::NotReady(reason) => {
                 return Err(CallError::NotSent(format!("{}: {reason}", self.target.url)));
             }
@@ -239,9 +222,8 @@ impl Peer {
     /// again after it was unreachable.
     pub(crate) async fn check(&self) -> bool {
         self.choose_connection().await;
-        let pong = self.ping(Deadline::after(CHECK_TIMEOUT)).await;
-        let responds = pong.is_ok();
-        let before = self.record(pong);
+        let had_failed = self.has_failed();
+        let responds = self.refresh().await;
         if !responds {
             self.spare.lock().take();
         } else if let Some(spare) = self.take_spare() {
@@ -249,15 +231,14 @@ impl Peer {
         } else if let Ok(spare) = self.open(Lane::Append, Deadline::after(DIAL_TIMEOUT)).await {
             self.keep_stream(spare);
         }
-        responds && matches!(before, Some(Err(_)))
+        responds && had_failed
     }
 
     /// Changes to the shared connection once it works. Changes back while it does not: it may lead
     /// to an old address of the node, or through a proxy that knows only the paths of replicas.
     async fn choose_connection(&self) {
         let is_routed = self.direct.lock().is_none();
-        let has_failed = matches!(*self.health.lock(), Some(Err(_)));
-        if !self.local.knows_pings() || is_routed && !has_failed {
+        if !self.local.knows_pings() || is_routed && !self.has_failed() {
             return;
         }
         match self.call_routed(&Request::Ping, Deadline::after(CHECK_TIMEOUT)).await {
@@ -270,21 +251,24 @@ impl Peer {
         }
     }
 
-    /// Records the result of a check, and returns the one before.
-    fn record(&self, pong: Result<Pong, CallError>) -> Option<Result<Report, String>> {
-        let mut health = self.health.lock();
-        let result = pong.map_err(|error| error.to_string()).map(|pong| {
-            let received = pong.received;
-            match &*health {
-                Some(Ok(last))
-                    if pong.is_idle && received.abs_diff(last.received_before) < PROGRESS_BYTES =>
-                {
-                    Report { pong, ..last.clone() }
-                }
-                _ => Report { pong, starved_since: Instant::now(), received_before: received },
-            }
-        });
-        health.replace(result)
+    /// Pings the member, and records its health. Returns whether it responds.
+    pub(crate) async fn refresh(&self) -> bool {
+        let deadline = Deadline::after(CHECK_TIMEOUT);
+        let mut health = self.ping(deadline).await.map_err(|error| error.to_string());
+
+        // SageDB 0.3.0 reports its disk and its placement only in its status.
+        if let Ok(pong @ Pong { sync_ms: None, .. }) = &mut health
+            && let Ok(Response::Status(status)) = self.call(&Request::Status, deadline).await
+        {
+            let Pong { received, is_idle, stalled, .. } = *pong;
+            *pong = Pong { received, is_idle, stalled, ..Pong::from(&*status) };
+        }
+
+        self.health.lock().insert(health).is_ok()
+    }
+
+    fn has_failed(&self) -> bool {
+        matches!(*self.health.lock(), Some(Err(_)))
     }
 
     /// Opens a stream. One for entries is usually open already.

@@ -23,10 +23,10 @@ use sagedb_types::ids::{GroupId, Index, NodeId};
 use sagedb_types::kv::scan::Want;
 
 use crate::raft::adapter::convert;
+use crate::raft::leadership::events::Event;
 use crate::raft::replica::Replica;
 use crate::raft::replication::append_stream;
 use crate::raft::replication::follower_staleness::Mark;
-use crate::raft::replication::leader_changes::LeaderEnd;
 
 impl Service for Replica {
     fn welcome(&self, hello: &Hello) -> Result<(), String> {
@@ -77,7 +77,7 @@ impl Service for Replica {
         }
         let ended: io::Result<()> = match hello.lane {
             Lane::Append => {
-                let heard = (&group.follower_staleness, &group.abandoned_leader);
+                let heard = &group.follower_staleness;
                 let ended = append_stream::serve(
                     &group.raft,
                     self.storage.wal.clone(),
@@ -85,7 +85,9 @@ impl Service for Replica {
                     (sender, receiver),
                 )
                 .await;
-                group.stream_ended(hello.from);
+                if hello.from == group.leader_id() {
+                    group.leadership.notify(Event::LeaderSuspected);
+                }
                 ended
             }
             Lane::Snapshot => self.snapshot_receiver.receive(&group.raft, sender, receiver).await,
@@ -252,7 +254,7 @@ impl Replica {
     }
 
     async fn handle_transfer(&self, transfer: &TransferLeader) -> Response {
-        self.group.leader_changes.suspect(transfer.from.node, LeaderEnd::HandedOver);
+        self.group.leadership.notify(Event::HandoverBegun { term: transfer.from.term });
         if transfer.is_released {
             self.group.lease.released_by(transfer.from);
         }
@@ -301,10 +303,9 @@ impl Replica {
             return Response::NotReady(NOT_ASKED.into());
         }
         // The request of the successor may overtake the transfer.
-        if let Some(old) =
-            self.group.leader_changes.leader().filter(|_| request.leadership_transfer)
-        {
-            self.group.leader_changes.suspect(old.node, LeaderEnd::HandedOver);
+        if request.leadership_transfer {
+            let term = request.vote.term.saturating_sub(1);
+            self.group.leadership.notify(Event::HandoverBegun { term });
         }
         let request = convert::raft_vote_request(request, self.storage.wal.vote());
         let vote = self.group.raft.vote(request).await;
@@ -317,10 +318,12 @@ impl Replica {
         if !self.group.formation.lock().has_asked {
             return Response::NotReady(NOT_ASKED.into());
         }
-        if self.group.is_leader_back() {
+        if self.group.leadership.stance_for(self.storage.wal.vote()).refuses_pre_votes {
             return Response::NotReady("it follows a leader".into());
         }
-        self.group.pre_vote_requested();
+
+        // The other replica may know that the leader has exited.
+        self.group.leadership.notify(Event::LeaderSuspected);
         let request = convert::raft_vote_request(request, self.storage.wal.vote());
         let vote = self.group.raft.pre_vote(request).await;
         reply(
@@ -332,14 +335,12 @@ impl Replica {
     /// learn the group's time only here.
     async fn handle_append(&self, append: Append) -> io::Result<Response> {
         let mark = Mark::new(&append);
-        let vote = append.vote;
         let group_ms = append.group_ms;
         let archived = append.archived;
         let request = convert::raft_append(append)?;
         let response = self.group.raft.append_entries(request).await.map_err(io::Error::other)?;
         if response.is_ok() {
             self.group.follower_staleness.accepted(mark);
-            self.group.abandoned_leader.heard(&vote, mark.received);
             if archived.is_some() {
                 *self.archive.archived.lock() = archived;
             }

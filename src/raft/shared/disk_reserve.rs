@@ -4,7 +4,7 @@
 //! space beside the previous one. So a leader refuses puts while less than a reserve plus the size
 //! of another snapshot is free. Reads, deletes, votes and the group's own entries continue and use
 //! the reserve. When it is nearly used up, deletes are refused, too. A follower whose disk fills up
-//! stops, and `raft::tasks::leader_disk` makes sure that the group does not need it.
+//! stops, and `raft::leadership` makes sure that the group does not need it.
 //! `raft::tasks::compaction` turns deleted keys into free space.
 
 use std::sync::Arc;

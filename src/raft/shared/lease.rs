@@ -54,8 +54,6 @@ struct LeaseState {
     sent_commit: Index,
     /// The last leader that has handed over without leaving a lease behind.
     released_by: Option<Vote>,
-    /// When this replica has voted for another candidate, if that is its last vote.
-    voted_ms: Option<u64>,
 }
 
 struct Leadership {
@@ -85,8 +83,6 @@ impl LeaderLease {
         if let Some(Leadership { vote: old, .. }) = state.leadership.take() {
             invariant!(vote.term >= old.term, "a leader with {old:?} goes back to {vote:?}");
         }
-        state.voted_ms =
-            (!vote.committed && vote.node != self.node).then(|| self.clock.steady_ms());
         if !vote.committed || vote.node != self.node {
             return;
         }
@@ -96,12 +92,6 @@ impl LeaderLease {
         if !is_released && !planted::bug(Bug::SkipCommitWait) {
             state.commit_from_ms = self.clock.steady_ms() + COMMIT_WAIT_MS;
         }
-    }
-
-    /// Whether this replica has voted for another candidate within `period`.
-    pub(crate) fn has_just_voted(&self, period: Duration) -> bool {
-        let elapsed = |ms| Duration::from_millis(self.clock.steady_ms().saturating_sub(ms));
-        self.state.read().voted_ms.is_some_and(|ms| elapsed(ms) < period)
     }
 
     /// For how long a leader must still not commit.

@@ -7,7 +7,7 @@ use proptest::sample::{Index, subsequence};
 use sagedb_types::http::{MemberStatus, PlacementStatus, ReplicaStatus, Role};
 use sagedb_types::ids::{ClusterId, NodeId};
 
-use crate::raft::tasks::placement::rule::{Layout, Move};
+use crate::raft::leadership::placement::{Layout, Move};
 
 /// Each node is a letter, and is alone in the zone of that name. Each group is the letters of its
 /// voters, with the leader first. Group 0 is the home group.
@@ -129,10 +129,9 @@ fn a_leader_moves_only_for_its_zone_or_for_balance() {
 #[test]
 fn a_leader_stays_unless_its_successor_is_known_to_be_ready() {
     type Change = fn(&mut Vec<ReplicaStatus>);
-    let changes: [(&str, Change); 7] = [
+    let changes: [(&str, Change); 6] = [
         ("is silent", |group| group.truncate(1)),
         ("is a learner", |group| group[0].members[1].voter = false),
-        ("lags", |group| group[0].members[1].matched = Some(10)),
         ("runs 0.2.0", |group| group[1].placement = None),
         ("follows a leader that runs 0.2.0", |group| group[0].placement = None),
         ("is in a later term", |group| group[1].term += 1),
@@ -149,11 +148,11 @@ fn a_leader_stays_unless_its_successor_is_known_to_be_ready() {
 }
 
 #[test]
-fn a_handover_in_progress_makes_the_layout_incomplete() {
-    let mut statuses = Cluster::new("abc abc", "", "").statuses();
-    assert!(layout(&statuses).is_complete);
+fn a_handover_in_progress_delays_other_moves() {
+    let mut statuses = Cluster::new("abc abc abc", "", "").statuses();
+    assert!(layout(&statuses).next_move().is_some());
     statuses[1][2].term += 1;
-    assert!(!layout(&statuses).is_complete);
+    assert_eq!(layout(&statuses).next_move(), None);
 }
 
 #[test]

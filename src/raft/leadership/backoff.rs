@@ -1,0 +1,38 @@
+//! A period that doubles each time it is started (exponential backoff).
+
+use std::time::Duration;
+
+use crate::raft::leadership::timing::Time;
+
+/// A penalty or a pause. It starts over once it was not needed for its longest period.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Backoff {
+    min: Duration,
+    max: Duration,
+    /// The length and the end of the last period.
+    period: Duration,
+    until: Time,
+}
+
+impl Backoff {
+    pub(super) const fn from_secs(min: u64, max: u64) -> Self {
+        let min = Duration::from_secs(min);
+        let max = Duration::from_secs(max);
+        Self { min, max, period: Duration::ZERO, until: Time::ZERO }
+    }
+
+    /// Starts the next period, and returns its length.
+    pub(super) fn start(&mut self, now: Time) -> Duration {
+        if now > self.until + self.max {
+            self.period = Duration::ZERO;
+        }
+
+        self.period = (2 * self.period).clamp(self.min, self.max);
+        self.until = now + self.period;
+        self.period
+    }
+
+    pub(super) fn is_running(&self, now: Time) -> bool {
+        now < self.until
+    }
+}

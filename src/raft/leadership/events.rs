@@ -1,0 +1,130 @@
+//! The inputs and outputs of the state machine.
+
+use std::fmt;
+use std::time::Duration;
+
+use sagedb_types::ids::{NodeId, Term, Vote};
+
+use crate::raft::leadership::timing::Time;
+
+/// Why the state machine takes a step.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) enum Event {
+    /// Time has passed, or the health has changed.
+    Tick,
+    /// The stream from the leader has ended, or another replica asks for a pre-vote.
+    LeaderSuspected,
+    /// An [`Action::Probe`] has found that this leadership is over.
+    LeaderEnded { leader: Vote, end: LeaderEnd },
+    /// The leader of this term has named a successor.
+    HandoverBegun { term: Term },
+    /// If this replica leads, it should hand over: to this voter, or else to the best one.
+    HandOver { to: Option<NodeId>, reason: Reason },
+}
+
+/// What the driver does after a step.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) enum Action {
+    /// Finds out whether the leader's process has exited, or no longer leads.
+    Probe { leader: Vote },
+    /// Ends openraft's lease for the leader, during which this replica would grant no vote.
+    EndLease { leader: Vote },
+    /// Asks for pre-votes (Raft thesis §9.6). If a majority agrees, an election follows.
+    Stand,
+    /// Transfers leadership. From then on, this leader takes no writes and sends no heartbeats.
+    Transfer { successor: NodeId },
+    /// Reports a new leader, and how the previous leadership has ended.
+    Announce { leader: Vote, end: LeaderEnd },
+    /// Logs the start of a handover.
+    ReportHandover { successor: NodeId, reason: Reason },
+    /// Logs that the successor has not taken over.
+    ReportFailedHandover { successor: NodeId },
+    /// Logs that this leader has stalled.
+    ReportStall { penalty: Duration },
+}
+
+/// How a replica behaves between two steps.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+pub(crate) struct Stance {
+    /// The replica's vote at the step.
+    pub(crate) vote: Option<Vote>,
+    /// When the next step is due.
+    pub(crate) next_step: Time,
+
+    /// It may ask for pre-votes.
+    pub(crate) stands: bool,
+    /// Its leader has exited or stepped down, although openraft still names it.
+    pub(crate) is_leader_gone: bool,
+    /// It has ended the lease of a leader that is alive after all, and keeps that leader.
+    pub(crate) refuses_pre_votes: bool,
+
+    /// It leads, but sends nothing, so that its followers elect another leader.
+    pub(crate) is_muted: bool,
+    /// It waits for its successor.
+    pub(crate) is_handing_over: bool,
+    /// Its handover has failed, and only a new term lets it take writes again.
+    pub(crate) resigns: bool,
+    /// Its group depends on a disk that is full.
+    pub(crate) refuses_puts: bool,
+    /// Since when its oldest entry waits to be applied.
+    pub(crate) pending_since: Option<Time>,
+
+    /// It leads, and another voter is better placed.
+    pub(crate) is_misplaced: bool,
+    /// Its node keeps its leaders for now, wherever they belong.
+    pub(crate) holds_placement: bool,
+    /// It has been healthy for long enough to take over.
+    pub(crate) is_fit: bool,
+    /// It has recently had to yield, because it stalled or its disk was slow.
+    pub(crate) has_penalty: bool,
+    /// That penalty is for a stall.
+    pub(crate) has_stalled: bool,
+}
+
+/// Why a leader hands over, from the least urgent reason to the most urgent.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+pub(crate) enum Reason {
+    Balance,
+    Zone,
+    SlowDisk,
+    FullDisk,
+    Requested,
+    Stopping,
+}
+
+impl fmt::Display for Reason {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        formatter.write_str(match self {
+            Self::Balance => "its node leads at least two more shards than another",
+            Self::Zone => "it is outside the leader zones",
+            Self::SlowDisk => "its disk is slow",
+            Self::FullDisk => "its disk is full",
+            Self::Requested => "an operator has asked for it",
+            Self::Stopping => "its process is stopping",
+        })
+    }
+}
+
+/// How a leadership has ended.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) enum LeaderEnd {
+    /// The process refuses or closes connections.
+    Exited,
+    /// It answers, but no longer leads.
+    HandedOver,
+    /// No message has arrived for an election timeout.
+    Silent,
+    /// Its entries reached no majority.
+    Stalled,
+}
+
+impl fmt::Display for LeaderEnd {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        formatter.write_str(match self {
+            Self::Exited => "the previous leader refuses connections",
+            Self::HandedOver => "the previous leader has handed over",
+            Self::Silent => "the previous leader was silent for an election timeout",
+            Self::Stalled => "the entries of the previous leader reached no majority",
+        })
+    }
+}

@@ -1,0 +1,174 @@
+//! The health of each voter, as one replica knows it. Every decision is made from this table.
+
+use std::collections::BTreeSet;
+use std::iter;
+use std::time::Duration;
+
+use sagedb_base::limits::SLOW_SYNC;
+use sagedb_protocol::peer::Pong;
+use sagedb_types::ids::{Index, NodeId, Vote};
+use sagedb_types::ring::topology::Member;
+
+/// A member that lags by at most this many entries is up to date. Under load, each lags by a few.
+pub(crate) const LAG_MAX: Index = 1000;
+/// A disk whose sync takes this long is not slow, but hangs. No timeout waits for it.
+const HUNG_SYNC: Duration = Duration::from_secs(5);
+
+/// A group at one moment.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Health {
+    pub(crate) raft: RaftState,
+    pub(crate) me: MemberHealth,
+    /// The other voters.
+    pub(crate) others: Vec<MemberHealth>,
+    /// One set of voters, or the old and the new one during a joint change.
+    pub(crate) voters: Vec<BTreeSet<NodeId>>,
+}
+
+/// The Raft of this replica.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct RaftState {
+    /// The newest vote, even if it is not on disk yet.
+    pub(crate) vote: Option<Vote>,
+    pub(crate) role: Role,
+    /// The time since the last message from a leader.
+    pub(crate) silence: Option<Duration>,
+    pub(crate) last: Option<Index>,
+    pub(crate) applied: Option<Index>,
+    /// Whether it is a voter in contact with the leader, and has applied what is committed.
+    pub(crate) is_caught_up: bool,
+    /// Whether the group has its first members and its first leader, and this replica has run since
+    /// the group was founded.
+    pub(crate) is_new_group: bool,
+    /// Whether the leader may move for balance: the group is in the ring, and not its home group.
+    pub(crate) is_balanced: bool,
+}
+
+/// What a replica does with its vote.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+pub(crate) enum Role {
+    /// It may not vote yet, or its vote is on the way to the disk.
+    #[default]
+    Waiting,
+    /// It knows no leader. It may be a candidate, or have voted for one.
+    Electing,
+    Follower,
+    Leader,
+}
+
+/// One row of the table.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct MemberHealth {
+    pub(crate) member: Member,
+    pub(crate) contact: Contact,
+    /// What it has reported about itself, if it responds.
+    pub(crate) pong: Pong,
+    /// The round-trip time to it.
+    pub(crate) distance: Duration,
+    /// The number of entries that it lacks. Only a leader knows.
+    pub(crate) lag: Option<Index>,
+}
+
+/// How well a member can be reached, from worst to best.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Default)]
+pub(crate) enum Contact {
+    /// The last ping has failed.
+    Unreachable,
+    /// No ping has ended yet.
+    #[default]
+    Unknown,
+    /// It has answered the last ping.
+    Responds,
+    /// It also answers the heartbeats of this leader.
+    Follows,
+}
+
+impl RaftState {
+    /// The vote of the leader, which may be this replica.
+    pub(super) fn leader(&self) -> Option<Vote> {
+        self.vote.filter(|_| matches!(self.role, Role::Follower | Role::Leader))
+    }
+}
+
+impl MemberHealth {
+    pub(crate) fn responds(&self) -> bool {
+        self.contact >= Contact::Responds
+    }
+
+    pub(super) fn is_up_to_date(&self) -> bool {
+        self.lag.is_some_and(|lag| lag <= LAG_MAX)
+    }
+
+    pub(super) fn sync_time(&self) -> Duration {
+        Duration::from_millis(self.pong.sync_ms.unwrap_or_default().into())
+    }
+
+    pub(super) fn has_slow_disk(&self) -> bool {
+        self.sync_time() >= SLOW_SYNC
+    }
+
+    pub(super) fn has_hung_disk(&self) -> bool {
+        self.sync_time() >= HUNG_SYNC
+    }
+
+    /// Whether it would rather not lead.
+    pub(super) fn is_impaired(&self) -> bool {
+        self.has_slow_disk() || self.pong.disk_full || self.pong.stopping
+    }
+}
+
+impl Health {
+    /// This replica and the other voters.
+    pub(crate) fn all(&self) -> impl Iterator<Item = &MemberHealth> {
+        iter::once(&self.me).chain(&self.others)
+    }
+
+    pub(crate) fn of(&self, node: NodeId) -> Option<&MemberHealth> {
+        self.all().find(|voter| voter.member.node == node)
+    }
+
+    pub(super) fn is_me(&self, voter: &MemberHealth) -> bool {
+        voter.member.node == self.me.member.node
+    }
+
+    /// The other voters that are not leaving the group.
+    pub(super) fn staying(&self) -> impl Iterator<Item = &MemberHealth> {
+        let newest = self.voters.last();
+        self.others
+            .iter()
+            .filter(move |voter| newest.is_some_and(|newest| newest.contains(&voter.member.node)))
+    }
+
+    /// Whether `holds` is true for a majority of each set of voters.
+    pub(super) fn majority(&self, holds: impl Fn(&MemberHealth) -> bool) -> bool {
+        let counts = |node: &&NodeId| self.of(**node).is_some_and(&holds);
+        !self.voters.is_empty()
+            && self.voters.iter().all(|set| 2 * set.iter().filter(counts).count() > set.len())
+    }
+
+    /// The greatest round-trip time to a voter.
+    pub(super) fn round_trip(&self) -> Duration {
+        self.others.iter().map(|voter| voter.distance).max().unwrap_or_default()
+    }
+
+    /// The time within which a majority completes a sync. Without a majority that responds, it is
+    /// the time of this replica.
+    pub(crate) fn sync_time(&self) -> Duration {
+        let suffices =
+            |time: &Duration| self.majority(|voter| voter.responds() && voter.sync_time() <= *time);
+        let time = self.all().map(MemberHealth::sync_time).filter(suffices).min();
+        time.unwrap_or(self.me.sync_time()).min(HUNG_SYNC)
+    }
+
+    /// The time that an election spends on the network and on disks: the candidate syncs its vote,
+    /// and then its voters do.
+    pub(super) fn election_time(&self) -> Duration {
+        2 * self.round_trip() + 2 * self.sync_time()
+    }
+
+    /// The same for a handover. Before the election, the successor completes its sync in progress,
+    /// and then syncs the last entries.
+    pub(super) fn handover_time(&self) -> Duration {
+        self.election_time() + 2 * self.sync_time()
+    }
+}

@@ -1,0 +1,307 @@
+//! Who leads: the state machine that decides when a replica stands for election, and when a leader
+//! yields. It has no I/O, no locks and no clock. `raft::tasks::leadership` drives it, and openraft
+//! runs the elections. Safety depends on none of this.
+//!
+//! ```text
+//!   Event ──┐                        ┌──▶ Actions: what the driver does now
+//!   Health ─┼──▶ Leadership::step ───┤
+//!   now ────┘                        └──▶ Stance: how the replica behaves until the next step
+//! ```
+//!
+//! # Rules
+//!
+//! 1. **One table** has the [`health`] of each voter, and one function picks a [`successor`].
+//! 2. **A remedy must be able to help.** A [`leader`] yields only if a majority is better off
+//!    without it. A replica that had to yield gets a penalty, and a failed handover is followed by
+//!    a pause. Both double each time.
+//! 3. **An election that fails gets more time.** A [`follower`] allows for the distance and for the
+//!    syncs of a majority, and doubles its timeout with each term that has found no leader.
+//!
+//! Example: A leads, and the syncs of A, B and C take 600 ms. No disk is better, so A stays. When
+//! the disks of B and C recover, A hands over to B. If leading makes the disk of B slow again and
+//! that of A fast, B hands over to C, because A has a penalty.
+//!
+//! `docs/decisions/failover.md` has the reasons.
+
+mod backoff;
+pub(crate) mod events;
+mod follower;
+pub(crate) mod health;
+mod leader;
+pub(crate) mod placement;
+mod stall;
+mod successor;
+#[cfg(test)]
+mod tests;
+pub(crate) mod timing;
+
+use std::time::Duration;
+
+use rand::rngs::StdRng;
+use rand::{RngExt, SeedableRng};
+use sagedb_types::ids::{NodeId, Vote};
+
+use crate::raft::leadership::backoff::Backoff;
+use crate::raft::leadership::events::{Action, Event, LeaderEnd, Reason, Stance};
+use crate::raft::leadership::follower::Follower;
+use crate::raft::leadership::health::{Health, Role};
+use crate::raft::leadership::leader::Leader;
+use crate::raft::leadership::timing::{Time, Timing};
+
+/// The longest time between two steps.
+pub(crate) const TICK: Duration = Duration::from_millis(250);
+/// How long a replica must have been healthy before it is fit to lead.
+const PROBATION: Duration = Duration::from_secs(10);
+/// The first and the longest penalty of a leader that has stalled.
+const STALL_PENALTY: Backoff = Backoff::from_secs(60, 3600);
+/// The same for a leader that has yielded because its disk was slow.
+const DISK_PENALTY: Backoff = Backoff::from_secs(30, 3600);
+/// The pause after a failed handover. Each attempt costs the group an election.
+const FAILURE_PAUSE: Backoff = Backoff::from_secs(10, 600);
+
+/// The leadership of a group, as one replica takes part in it.
+pub(crate) struct Leadership {
+    timing: Timing,
+    random: StdRng,
+    /// The vote and the role at the last step. Each change starts a new `state`.
+    seen: Option<(Option<Vote>, Role)>,
+    state: State,
+    /// It outlasts the state of the leader that has begun it.
+    handover: Option<Handover>,
+
+    /// The last known leader, and the first evidence of how its leadership ends.
+    last_leader: Option<Vote>,
+    end: Option<LeaderEnd>,
+    /// The terms that have begun since a leader was last in contact.
+    leaderless_terms: u32,
+
+    healthy_since: Option<Time>,
+    stall_penalty: Backoff,
+    disk_penalty: Backoff,
+    failure_pause: Backoff,
+    stance: Stance,
+}
+
+enum State {
+    /// The replica can't act yet.
+    Waiting,
+    Follower(Follower),
+    Leader(Leader),
+}
+
+/// A leadership transfer in progress (Raft thesis §3.10).
+struct Handover {
+    successor: NodeId,
+    repeat_at: Time,
+    deadline: Time,
+}
+
+/// The inputs and outputs of one step.
+struct Step<'a> {
+    health: &'a Health,
+    timing: Timing,
+    now: Time,
+    /// By how much the step is overdue. A paused process has not read its sockets for so long.
+    late: Duration,
+    /// A random number from 0 to 1.
+    jitter: f64,
+    actions: Vec<Action>,
+    stance: Stance,
+}
+
+impl Step<'_> {
+    /// Whether `time` has come. If not, there will be a step then.
+    fn is_due(&mut self, time: Time) -> bool {
+        self.wake_at(time);
+        time <= self.now
+    }
+
+    fn wake_at(&mut self, time: Time) {
+        if time > self.now {
+            self.stance.next_step = self.stance.next_step.min(time);
+        }
+    }
+
+    fn was_paused(&self) -> bool {
+        self.late > self.timing.election_timeout_max
+    }
+}
+
+impl Leadership {
+    /// The state at the start of a replica. `seed` decides the jitter of its timeouts.
+    pub(crate) fn new(timing: Timing, seed: u64) -> Self {
+        Self {
+            timing,
+            random: StdRng::seed_from_u64(seed),
+            seen: None,
+            state: State::Waiting,
+            handover: None,
+            last_leader: None,
+            end: None,
+            leaderless_terms: 0,
+            healthy_since: None,
+            stall_penalty: STALL_PENALTY,
+            disk_penalty: DISK_PENALTY,
+            failure_pause: FAILURE_PAUSE,
+            stance: Stance::default(),
+        }
+    }
+
+    /// How the replica behaves until the next step.
+    pub(crate) fn stance(&self) -> Stance {
+        self.stance
+    }
+
+    /// Handles an event. Call it whenever the vote changes, and at [`Stance::next_step`].
+    pub(crate) fn step(&mut self, event: Event, health: &Health, now: Time) -> Vec<Action> {
+        let mut step = Step {
+            health,
+            timing: self.timing,
+            now,
+            late: now.saturating_sub(self.stance.next_step),
+            jitter: self.random.random(),
+            actions: Vec::new(),
+            stance: Stance { vote: health.raft.vote, next_step: now + TICK, ..Stance::default() },
+        };
+
+        self.record_evidence(event);
+        self.follow_raft(&mut step);
+        self.announce_leader(&mut step);
+        self.act(event, &mut step);
+        self.continue_handover(&mut step);
+        self.judge_fitness(&mut step);
+
+        self.stance = step.stance;
+        step.actions
+    }
+
+    /// Remembers how the last leadership ends. Each end leads to the others, so the first counts.
+    fn record_evidence(&mut self, event: Event) {
+        let (term, end) = match event {
+            Event::LeaderEnded { leader, end } => (leader.term, end),
+            Event::HandoverBegun { term } => (term, LeaderEnd::HandedOver),
+            Event::Tick | Event::LeaderSuspected | Event::HandOver { .. } => return,
+        };
+        if self.last_leader.is_some_and(|last| last.term == term) {
+            self.end.get_or_insert(end);
+        }
+    }
+
+    /// Enters a new state if Raft's vote or role has changed.
+    fn follow_raft(&mut self, step: &mut Step<'_>) {
+        let raft = &step.health.raft;
+        let before = self.seen.replace((raft.vote, raft.role));
+        let term = |vote: Option<Vote>| vote.map(|vote| vote.term);
+        if step.health.me.pong.has_leader {
+            self.leaderless_terms = 0;
+        } else if before.is_some_and(|(vote, _)| term(vote) < term(raft.vote)) {
+            self.leaderless_terms = self.leaderless_terms.saturating_add(1);
+        }
+        if before == self.seen {
+            return;
+        }
+
+        self.state = match raft.role {
+            Role::Waiting => State::Waiting,
+            Role::Leader => State::Leader(Leader::new(step.now)),
+            Role::Follower | Role::Electing => {
+                let failures = self.leaderless_terms.saturating_sub(1);
+                State::Follower(Follower::new(step, failures))
+            }
+        };
+    }
+
+    fn announce_leader(&mut self, step: &mut Step<'_>) {
+        // A new replica hears from its leader before it learns the members.
+        let Some(leader) = step.health.raft.leader() else { return };
+        if Some(leader) == self.last_leader || step.health.of(leader.node).is_none() {
+            return;
+        }
+
+        let previous = self.last_leader.replace(leader);
+        let previous = previous.and_then(|previous| step.health.of(previous.node));
+        let end = match self.end.take() {
+            Some(end) => end,
+            None if previous.is_some_and(|previous| previous.pong.stalled) => LeaderEnd::Stalled,
+            None => LeaderEnd::Silent,
+        };
+        step.actions.push(Action::Announce { leader, end });
+    }
+
+    fn act(&mut self, event: Event, step: &mut Step<'_>) {
+        match &mut self.state {
+            State::Waiting => {}
+            State::Follower(follower) => {
+                follower.step(event, step);
+                if step.stance.refuses_pre_votes {
+                    self.end = None;
+                }
+            }
+            State::Leader(leader) => {
+                if leader.detect_stall(step) {
+                    let penalty = self.stall_penalty.start(step.now);
+                    step.actions.push(Action::ReportStall { penalty });
+                }
+
+                let is_paused = self.failure_pause.is_running(step.now);
+                if let Some((successor, reason)) = leader.step(event, is_paused, step) {
+                    self.begin_handover(successor, reason, step);
+                }
+            }
+        }
+    }
+
+    fn begin_handover(&mut self, successor: NodeId, reason: Reason, step: &mut Step<'_>) {
+        if reason == Reason::SlowDisk {
+            self.disk_penalty.start(step.now);
+        }
+
+        let deadline = step.now + self.timing.election_timeout_max + step.health.handover_time();
+        self.handover = Some(Handover { successor, repeat_at: step.now, deadline });
+        self.end = Some(LeaderEnd::HandedOver);
+        step.actions.push(Action::ReportHandover { successor, reason });
+    }
+
+    fn continue_handover(&mut self, step: &mut Step<'_>) {
+        let Some(handover) = &mut self.handover else { return };
+        let raft = &step.health.raft;
+        let successor = handover.successor;
+
+        // Until it follows the next leader, this replica can't forward requests.
+        if raft.role == Role::Follower || step.is_due(handover.deadline) {
+            self.handover = None;
+            if raft.vote.is_none_or(|vote| vote.node != successor) {
+                self.failure_pause.start(step.now);
+                step.actions.push(Action::ReportFailedHandover { successor });
+            }
+            return;
+        }
+
+        // The successor drops the request if it hasn't synced the log within this time.
+        let has_yielded = matches!(&self.state, State::Leader(leader) if leader.has_yielded());
+        if has_yielded && step.is_due(handover.repeat_at) {
+            handover.repeat_at = step.now + self.timing.election_timeout_min;
+            step.actions.push(Action::Transfer { successor });
+        }
+        step.stance.is_handing_over = true;
+        step.stance.resigns = false;
+    }
+
+    /// A replica is fit once it has been healthy for [`PROBATION`]. In a new group it need not
+    /// wait, so that a new cluster spreads its leaders before clients arrive.
+    fn judge_fitness(&mut self, step: &mut Step<'_>) {
+        let Step { health, now, .. } = *step;
+        step.stance.has_stalled = self.stall_penalty.is_running(now);
+        step.stance.has_penalty = step.stance.has_stalled || self.disk_penalty.is_running(now);
+        step.stance.holds_placement |= self.failure_pause.is_running(now);
+
+        let is_healthy = health.raft.is_caught_up && !health.me.is_impaired();
+        if !is_healthy || step.stance.has_penalty || step.was_paused() {
+            self.healthy_since = None;
+            return;
+        }
+
+        let since = *self.healthy_since.get_or_insert(now);
+        step.stance.is_fit = health.raft.is_new_group || now >= since + PROBATION;
+    }
+}

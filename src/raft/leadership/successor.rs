@@ -1,0 +1,29 @@
+//! Picks the next leader, whatever the reason of the handover.
+
+use std::cmp::Reverse;
+
+use sagedb_types::http::is_in_zones;
+
+use crate::raft::leadership::health::MemberHealth;
+
+/// The best of the candidates to take over from `leader`. One that does not respond, or is
+/// stopping, is never picked.
+pub(super) fn pick<'a>(
+    leader: &MemberHealth,
+    candidates: impl Iterator<Item = &'a MemberHealth>,
+) -> Option<&'a MemberHealth> {
+    let available = candidates.filter(|voter| voter.responds() && !voter.pong.stopping);
+    available.max_by_key(|voter| {
+        let pong = &voter.pong;
+        let can_win = (voter.contact, !voter.has_hung_disk());
+        let can_serve = (!pong.disk_full, !pong.stalled, voter.is_up_to_date());
+        let will_stay = (!voter.has_slow_disk(), pong.fit, is_preferred(voter, leader));
+        let cost = (voter.lag.unwrap_or(u64::MAX), pong.node_leads, voter.distance);
+        (can_win, can_serve, will_stay, Reverse(cost), &voter.member.url)
+    })
+}
+
+/// Whether `voter` is in one of the leader zones of `by`.
+pub(super) fn is_preferred(voter: &MemberHealth, by: &MemberHealth) -> bool {
+    is_in_zones(voter.pong.zone.as_deref(), &by.pong.leader_zones)
+}

@@ -1,0 +1,162 @@
+//! Collects the [`Health`] of the group: what this replica reports to its peers, and what they have
+//! reported to it.
+
+use std::collections::BTreeSet;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use openraft::ServerState;
+use openraft::async_runtime::watch::WatchReceiver;
+use sagedb_protocol::peer::Pong;
+use sagedb_rpc::distance;
+use sagedb_types::http::PlacementStatus;
+use sagedb_types::ids::{Index, NodeId, Vote};
+use sagedb_types::ring::topology::Member;
+
+use crate::raft::adapter::convert;
+use crate::raft::leadership::events::Reason;
+use crate::raft::leadership::health::{Contact, Health, MemberHealth, RaftState, Role};
+use crate::raft::replica::Replica;
+
+impl Replica {
+    /// The health of all voters, from their last replies. Sends nothing.
+    pub(crate) fn health(&self) -> Health {
+        let me = MemberHealth {
+            member: self.group.me.clone(),
+            contact: Contact::Follows,
+            pong: self.pong(),
+            distance: Duration::ZERO,
+            lag: Some(0),
+        };
+
+        let voters = self.group.voter_sets();
+        let mut others: BTreeSet<NodeId> = voters.iter().flatten().copied().collect();
+        others.remove(&me.member.node);
+        let following = self.group.responding();
+        let others = others.into_iter().map(|node| self.health_of(node, &following)).collect();
+
+        Health { raft: self.raft_state(), me, others, voters }
+    }
+
+    /// This replica's own health.
+    pub(crate) fn pong(&self) -> Pong {
+        let leadership = &self.group.leadership;
+        let stance = leadership.stance();
+        let wal = &self.storage.wal;
+        let PlacementStatus { fit, leader_zones, node_leads, .. } = self.placement_status();
+        Pong {
+            leader: self.group.leader_id(),
+            has_leader: self.group.leader().is_some(),
+            received: self.group.received.load(Ordering::Relaxed),
+            is_idle: wal.hangs_for().is_none() && !self.snapshot_receiver.is_busy(),
+            stalled: stance.has_stalled,
+            pending_write_ms: self.own_pending_write_ms(),
+            sync_ms: Some(wal.sync_time().as_millis().try_into().unwrap_or(u32::MAX)),
+            disk_full: self.storage.reserve.is_full(),
+            stopping: leadership.is_retiring(),
+            penalty: stance.has_penalty,
+            fit,
+            zone: self.options.zone.clone(),
+            leader_zones,
+            node_leads,
+        }
+    }
+
+    /// What decides whether this replica should lead.
+    pub(crate) fn placement_status(&self) -> PlacementStatus {
+        PlacementStatus {
+            fit: self.group.leadership.is_fit() && self.storage.wal.hangs_for().is_none(),
+            leader_zones: self.leader_zones(),
+            node_leads: self.siblings.leads(),
+            home: self.is_home() == Some(true),
+        }
+    }
+
+    /// If this replica leads, hands over to the best other voter, because its process stops.
+    pub(crate) async fn transfer_leadership(&self) {
+        if self.group.leads() {
+            // Others may have stopped since their last reply.
+            let voters = self.group.voters();
+            self.group.ping_members(|node| voters.contains(&node)).await;
+            self.group.leadership.hand_over(None, Reason::Stopping).await;
+        }
+    }
+
+    /// Whether the group is the home group; `None` if it is not in a ring.
+    pub(crate) fn is_home(&self) -> Option<bool> {
+        let home = self.state.read(|state| Some(state.claim.as_ref()?.topology.home))?;
+        Some(self.group.id() == Some(home))
+    }
+
+    fn health_of(&self, node: NodeId, following: &[NodeId]) -> MemberHealth {
+        let (contact, pong) = match self.group.peers.health(node) {
+            Some(Ok(pong)) if following.contains(&node) => (Contact::Follows, pong),
+            Some(Ok(pong)) => (Contact::Responds, pong),
+            Some(Err(_)) => (Contact::Unreachable, Pong::default()),
+            None => (Contact::Unknown, Pong::default()),
+        };
+        let url = self.group.addresses.url(node).unwrap_or_default();
+        let distance = distance::to(&url).unwrap_or_default();
+        MemberHealth {
+            member: Member { node, url },
+            contact,
+            pong,
+            distance,
+            lag: self.lag_of(node),
+        }
+    }
+
+    fn lag_of(&self, node: NodeId) -> Option<Index> {
+        let metrics = self.group.raft.data_metrics();
+        let metrics = metrics.borrow_watched();
+        let matched = (*metrics.replication.as_ref()?.get(&node)?)?;
+        Some(metrics.last_log?.index.saturating_sub(matched.index))
+    }
+
+    fn raft_state(&self) -> RaftState {
+        let group = &self.group;
+        let is_in_contact = if group.leads() {
+            group.leader().is_some()
+        } else {
+            let age = group.follower_staleness.age();
+            age.is_some_and(|age| age <= group.timing.election_timeout_max)
+        };
+
+        let vote = self.storage.wal.vote();
+        RaftState {
+            vote,
+            role: self.role(vote),
+            silence: group.follower_staleness.silence(),
+            last: self.storage.wal.last().map(|id| id.index),
+            applied: self.state.applied_index(),
+            is_caught_up: is_in_contact && self.incomplete().is_none(),
+            is_new_group: self.is_in_new_group(),
+            is_balanced: self.is_home() == Some(false),
+        }
+    }
+
+    /// The role with `vote`, the newest vote in the log. openraft reports it only after its sync.
+    fn role(&self, vote: Option<Vote>) -> Role {
+        let may_vote = self.group.formation.lock().has_asked;
+        let metrics = self.group.raft.server_metrics();
+        let metrics = metrics.borrow_watched();
+        match vote {
+            Some(vote) if vote != convert::vote(&metrics.vote) => Role::Waiting,
+            _ if metrics.state == ServerState::Leader => Role::Leader,
+            _ if !may_vote => Role::Waiting,
+            Some(vote) if vote.committed && vote.node != self.group.me.node => Role::Follower,
+            _ => Role::Electing,
+        }
+    }
+
+    fn is_in_new_group(&self) -> bool {
+        let Some(first_term) = &self.first_term else { return false };
+
+        // The first membership is logged before any election.
+        let has_first_members = self.state.read(|state| {
+            state.group.is_some() && state.membership.id.is_some_and(|id| id.term == 0)
+        });
+        let term = self.group.term();
+        has_first_members && term == *first_term.get_or_init(|| term)
+    }
+}

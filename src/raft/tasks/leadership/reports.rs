@@ -1,0 +1,150 @@
+//! Reports changes of leader and of members, and outages: in the log, the metrics and the
+//! telemetry.
+
+use std::collections::BTreeMap;
+
+use sagedb_base::logs::outage::{Notice, Outage};
+use sagedb_types::host;
+use sagedb_types::http::telemetry::ClusterEventKind;
+use sagedb_types::ids::{NodeId, Term, Vote};
+use sagedb_types::ring::topology::Member;
+use sagedb_types::url::node_of;
+
+use crate::raft::leadership::events::{LeaderEnd, Reason};
+use crate::raft::leadership::health::Health;
+use crate::raft::replica::Replica;
+use crate::raft::replication::leadership_handle::Failover;
+
+/// What one replica has reported last.
+pub(super) struct Reports {
+    replica: Replica,
+    leader: Option<Member>,
+    /// The last term in which it has stood for election, or else its term at the start.
+    stood_in: Term,
+    /// Each member's URL, and whether it votes.
+    members: BTreeMap<NodeId, (String, bool)>,
+    outage: Outage,
+}
+
+impl Reports {
+    pub(super) fn new(replica: Replica) -> Self {
+        let stood_in = replica.storage.wal.vote().map_or(0, |vote| vote.term);
+        Self {
+            replica,
+            leader: None,
+            stood_in,
+            members: BTreeMap::new(),
+            outage: Outage::default(),
+        }
+    }
+
+    /// Reports a new leader. `reason` is how the previous leadership has ended.
+    pub(super) fn new_leader(&mut self, Vote { term, node, .. }: Vote, reason: LeaderEnd) {
+        let replica = &self.replica;
+        let leader = self.url(node);
+        let new = Member { node, url: leader.clone() };
+        let old = self.leader.replace(new.clone());
+        if old.as_ref().is_none_or(|old| old.node != node) {
+            replica.counters.leader_changes.inc();
+        }
+        let Some(Member { url: previous, .. }) = old else {
+            return tracing::info!(term, %leader, "the last known leader of the shard");
+        };
+
+        let leadership = &replica.group.leadership;
+        let is_failover = reason != LeaderEnd::HandedOver && previous != leader;
+        let failover = Failover { at: leadership.now(), old_url: previous.clone(), new };
+        leadership.leader_changed(is_failover.then_some(failover));
+
+        tracing::info!(term, %leader, %previous, %reason, "the shard has a new leader");
+        if let Some(name) = replica.group_name().filter(|_| node == replica.group.me.node) {
+            let leader = node_of(&leader);
+            let previous = node_of(&previous);
+            let text = format!("{leader} leads shard {name}, after {previous}: {reason}.");
+            replica.options.telemetry.record(ClusterEventKind::Leader, text);
+        }
+    }
+
+    pub(super) fn handover(&self, successor: NodeId, reason: Reason) {
+        let successor = self.url(successor);
+        if matches!(reason, Reason::SlowDisk | Reason::FullDisk) {
+            let sync = self.replica.storage.wal.sync_time();
+            tracing::warn!(%successor, %reason, ?sync, "the disk is slow or full: handing over leadership");
+        } else {
+            tracing::info!(%successor, %reason, "handing over leadership");
+        }
+    }
+
+    pub(super) fn failed_handover(&self, successor: NodeId) {
+        let successor = self.url(successor);
+        tracing::warn!(%successor, "the successor did not take over leadership");
+    }
+
+    /// Reports what has changed since the last step.
+    pub(super) fn observe(&mut self, health: &Health) {
+        if let Some(Vote { term, node, .. }) = health.raft.vote
+            && node == health.me.member.node
+            && term > self.stood_in
+        {
+            self.stood_in = term;
+            self.replica.counters.elections.inc();
+        }
+        self.observe_members();
+
+        // A group that is still forming logs its own progress.
+        if self.replica.group.formation.lock().is_voter && !health.me.pong.stopping {
+            self.observe_outage(health);
+        }
+    }
+
+    fn observe_members(&mut self) {
+        let replica = &self.replica;
+        let voters = replica.group.voters();
+        let old = std::mem::take(&mut self.members);
+        for Member { node, url } in replica.group.members() {
+            self.members.insert(node, (url, voters.contains(&node)));
+        }
+
+        // One report for the group is enough.
+        let reports = !old.is_empty() && replica.group.leads();
+        let Some(name) = replica.group_name().filter(|_| reports) else { return };
+        let record = |url: &str, change: &str| {
+            let text = format!("{} {change} shard {name}.", node_of(url));
+            replica.options.telemetry.record(ClusterEventKind::Members, text);
+        };
+        for (node, member @ (url, is_voter)) in &self.members {
+            if old.get(node) != Some(member) {
+                record(url, if *is_voter { "is a voter of" } else { "is a learner of" });
+            }
+        }
+        for (_, (url, _)) in old.iter().filter(|(node, _)| !self.members.contains_key(node)) {
+            record(url, "has left");
+        }
+    }
+
+    fn observe_outage(&mut self, health: &Health) {
+        let group = &self.replica.group;
+        let silent = health.others.iter().filter(|voter| !voter.responds());
+        let silent: Vec<String> = silent.map(|voter| voter.member.url.clone()).collect();
+
+        match self.outage.observe(host::now(), health.me.pong.has_leader, &silent) {
+            Some(Notice::Lost { lasts, unreachable }) => {
+                let problem = if group.has_leader_elsewhere() {
+                    "this replica does not follow the shard's leader"
+                } else {
+                    "the shard has no leader"
+                };
+                tracing::warn!(?lasts, unreachable, why = group.unreachable(), "{problem}");
+            }
+            Some(Notice::Over { lasted }) => {
+                tracing::info!(?lasted, "the shard has a leader again");
+            }
+            None => {}
+        }
+    }
+
+    /// The URL of a member, or else its id.
+    fn url(&self, node: NodeId) -> String {
+        self.replica.group.addresses.url(node).unwrap_or_else(|| node.to_string())
+    }
+}
