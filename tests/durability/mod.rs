@@ -14,3 +14,4 @@ pub(crate) mod rejoining;
 mod restore;
 mod round_trips;
 pub(crate) mod scrub;
+mod slow_disks;

@@ -200,12 +200,13 @@ impl Replica {
 
     async fn found_new_group(&self, members: &[Member]) -> Result<(), String> {
         let group = GroupId(host::random().max(1));
-        self.adopt(group).map_err(|error| error.to_string())?;
+        self.adopt(group).await?;
         for member in members.iter().filter(|member| member.node != self.group.me.node) {
             let target =
                 RpcTarget { url: member.url.clone(), node: Some(member.node), group: None };
             let call = Caller::new(self.group.dialer.of(None), target);
-            let deadline = Deadline::after(DIAL_TIMEOUT);
+            // The reply waits for the member's disk.
+            let deadline = Deadline::after(REQUEST_TIMEOUT_MAX);
             accepted(call.call(&Request::Adopt { group }, deadline).await)
                 .map_err(|reason| format!("{}: {reason}", member.url))?;
         }
@@ -226,7 +227,7 @@ impl Replica {
         let identity = identify(&caller(&self.group.dialer, url), DIAL_TIMEOUT).await?;
         let group = identity.group.ok_or_else(|| format!("{url} has no shard"))?;
         if self.is_fresh() {
-            self.adopt(group).map_err(|error| error.to_string())?;
+            self.adopt(group).await?;
         } else if self.group.id() != Some(group) {
             return Err(format!("{url} is not of this shard"));
         }

@@ -22,7 +22,6 @@ pub(crate) mod status;
 pub(crate) mod workload;
 
 use std::collections::BTreeMap;
-use std::io;
 use std::ops::Deref;
 use std::sync::{Arc, OnceLock};
 use std::time::Instant;
@@ -55,6 +54,7 @@ use crate::raft::shared::mailboxes::Mailboxes;
 use crate::raft::shared::memory_budget::MemoryBudget;
 use crate::raft::shared::shared_state::SharedState;
 use crate::raft::shared::storage::ReplicaStorage;
+use crate::store::blocking::blocking;
 
 /// One member of one group. Clones share it.
 #[derive(Clone)]
@@ -183,9 +183,11 @@ impl Replica {
         self.state.group_name().cloned()
     }
 
-    /// Makes this replica a member of `group` for as long as its data directory exists.
-    pub(crate) fn adopt(&self, group: GroupId) -> io::Result<()> {
-        if self.group.id() == Some(group) { Ok(()) } else { self.group.meta.set_group(group) }
+    /// Makes this replica a member of `group` at once. That is durable when the future completes.
+    pub(crate) fn adopt(&self, group: GroupId) -> impl Future<Output = Result<(), String>> {
+        let meta = self.group.meta.clone();
+        meta.assign_group(group);
+        async { blocking(move || meta.save()).await.flatten().map_err(|error| error.to_string()) }
     }
 
     /// Whether this replica has no entries, no state and no vote, so that it has promised nothing.

@@ -179,7 +179,9 @@ impl Replica {
                 Response::Telemetry(Box::new(self.options.telemetry.read(*last_ms, *with_samples)))
             }
             Request::Routed { .. } => Response::NotReady("only a node routes calls".into()),
-            Request::Adopt { group } => Response::Accepted(self.handle_adopt(*group)),
+            Request::Adopt { group } => {
+                Response::Accepted(Box::pin(self.handle_adopt(*group)).await)
+            }
             Request::Join { member, moved } => Response::Accepted(self.add_replica(member, *moved)),
             Request::Kv { request, timeout_ms, is_first_attempt, .. } => {
                 let deadline = deadline(timeout_ms);
@@ -350,16 +352,17 @@ impl Replica {
         Ok(Response::Append(convert::append_reply(&response)))
     }
 
-    fn handle_adopt(&self, group: GroupId) -> Result<(), String> {
-        if self.group.id() == Some(group) {
-            return Ok(());
-        }
-        // Locked, so that two groups can't adopt this replica at the same time.
-        let formation = self.group.formation.lock();
-        if formation.creates_group || !self.is_fresh() {
-            return Err("this replica already has a shard".into());
-        }
-        self.adopt(group).map_err(|error| error.to_string())
+    async fn handle_adopt(&self, group: GroupId) -> Result<(), String> {
+        let saved = {
+            // Locked, so that two groups can't adopt this replica at the same time.
+            let formation = self.group.formation.lock();
+            let is_taken = formation.creates_group || !self.is_fresh();
+            if is_taken && self.group.id() != Some(group) {
+                return Err("this replica already has a shard".into());
+            }
+            self.adopt(group)
+        };
+        saved.await
     }
 }
 

@@ -41,13 +41,16 @@ pub(crate) struct Meta {
     /// `None` in a simulation, which keeps a clone when the process ends.
     dir: Option<PathBuf>,
     identity: Arc<Mutex<StoredIdentity>>,
+    /// The identity on disk. It is locked during a write, for which readers must not wait.
+    saved: Arc<Mutex<StoredIdentity>>,
 }
 
 impl Meta {
     /// Opens the metadata in `dir`. Moves corrupt metadata aside.
     pub(crate) fn open(dir: &Path) -> io::Result<Self> {
         let identity = access_or_replace(dir, None)?;
-        Ok(Self { dir: Some(dir.to_path_buf()), identity: Arc::new(Mutex::new(identity)) })
+        let saved = Arc::new(Mutex::new(identity));
+        Ok(Self { dir: Some(dir.to_path_buf()), identity: Arc::new(Mutex::new(identity)), saved })
     }
 
     /// Reads the metadata in `dir` without changing it. `sled` writes when it opens a database, so
@@ -63,7 +66,7 @@ impl Meta {
     /// Metadata in memory, for simulations.
     #[cfg(test)]
     pub(crate) fn in_memory() -> Self {
-        Self { dir: None, identity: Arc::default() }
+        Self { dir: None, identity: Arc::default(), saved: Arc::default() }
     }
 
     /// The stored identity.
@@ -73,19 +76,26 @@ impl Meta {
 
     /// Saves the identity of the data directory.
     pub(crate) fn set_node(&self, node: NodeId) -> io::Result<()> {
-        self.save(|identity| identity.node = Some(node))
+        self.identity.lock().unwrap_or_else(PoisonError::into_inner).node = Some(node);
+        self.save()
     }
 
     /// Saves the group that the replica belongs to.
     pub(crate) fn set_group(&self, group: GroupId) -> io::Result<()> {
-        self.save(|identity| identity.group = Some(group))
+        self.assign_group(group);
+        self.save()
     }
 
-    fn save(&self, change: impl FnOnce(&mut StoredIdentity)) -> io::Result<()> {
-        let mut saved = self.identity.lock().unwrap_or_else(PoisonError::into_inner);
-        let mut identity = *saved;
-        change(&mut identity);
-        if let Some(dir) = &self.dir {
+    /// Changes the group, but only in memory until the next [`Meta::save`].
+    pub(crate) fn assign_group(&self, group: GroupId) {
+        self.identity.lock().unwrap_or_else(PoisonError::into_inner).group = Some(group);
+    }
+
+    /// Writes the identity if it has changed. Blocks for several syncs.
+    pub(crate) fn save(&self) -> io::Result<()> {
+        let mut saved = self.saved.lock().unwrap_or_else(PoisonError::into_inner);
+        let identity = self.identity();
+        if let Some(dir) = self.dir.as_ref().filter(|_| identity != *saved) {
             access_or_replace(dir, Some(identity))?;
         }
         *saved = identity;

@@ -1,0 +1,151 @@
+//! A slow disk makes writes slow. It leaves no shard without a leader, and stops no reads.
+
+use std::fs;
+use std::time::{Duration, Instant};
+
+use sagedb_types::ids::Term;
+
+use crate::common::group::Group;
+use crate::common::load::Load;
+use crate::common::until::until;
+use crate::common::world::World;
+use crate::redis::overload::build_disk_faults;
+
+/// A group of three whose syncs take this many milliseconds from the start.
+async fn start(world: &mut World, sync_ms: usize) -> Group {
+    build_disk_faults(world).await;
+    let mut group = world.group("red", 3, &[]);
+    for (at, node) in group.nodes.iter_mut().enumerate() {
+        node.launch.directory = world.directory().join(format!("home-{at}"));
+        fs::create_dir(&node.launch.directory).expect("a directory");
+        node.launch.env.push(("LD_PRELOAD".into(), "../stall.so".into()));
+    }
+
+    slow_down(&group, 0..3, sync_ms);
+    group.start_all();
+    group.until_all_vote().await;
+    group
+}
+
+fn slow_down(group: &Group, replicas: impl IntoIterator<Item = usize>, sync_ms: usize) {
+    for at in replicas {
+        let file = group.nodes[at].launch.directory.join("slow");
+        fs::write(file, vec![0; sync_ms]).expect("a file");
+    }
+}
+
+async fn leadership(group: &Group) -> (usize, Term) {
+    let leader = group.leader().await;
+    (leader, group.status(leader).await.expect("a status").term)
+}
+
+async fn until_written(group: &Group, at: usize) {
+    until("a write succeeds", async || group.http.put(group.url(at), "k", "v").await.check(200))
+        .await;
+}
+
+/// Slows all disks down, checks that the leader stays for `period`, and then kills it. Returns the
+/// time until the next write.
+async fn outlast(sync_ms: usize, period: Duration) -> Duration {
+    let mut world = World::new();
+    let mut group = start(&mut world, 0).await;
+    until_written(&group, 0).await;
+    let (leader, term) = leadership(&group).await;
+    let follower = group.others(leader)[0];
+
+    slow_down(&group, 0..3, sync_ms);
+    let load = Load::start("w", group.urls(), 3);
+    let began = Instant::now();
+    while began.elapsed() < period {
+        load.until_more(1).await;
+        world.http.get(group.url(follower), "k").await.expect(200);
+        assert_eq!(leadership(&group).await, (leader, term));
+    }
+
+    group.kill(leader);
+    let killed = Instant::now();
+    until_written(&group, follower).await;
+    let gap = killed.elapsed();
+
+    load.stop().await.verify(&world.http, group.url(follower)).await;
+    gap
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn if_all_disks_are_slow_the_leader_stays_and_can_be_replaced() {
+    outlast(600, Duration::from_secs(8)).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "takes over two minutes"]
+async fn with_syncs_of_up_to_a_second_the_leader_stays_for_two_minutes() {
+    let period = Duration::from_secs(120);
+    let gaps = tokio::join!(outlast(600, period), outlast(1000, period));
+    assert!(gaps.0.max(gaps.1) < Duration::from_secs(15), "{gaps:?}");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_slow_follower_that_lacks_the_last_write_helps_to_elect_a_leader() {
+    let mut world = World::new();
+    let mut group = start(&mut world, 0).await;
+    let leader = group.leader().await;
+    let [slow, fast] = group.others(leader)[..] else { panic!("two followers") };
+
+    group.kill(slow);
+    until_written(&group, leader).await;
+    group.kill(leader);
+    slow_down(&group, [slow], 600);
+    group.start(slow);
+
+    until_written(&group, fast).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_leader_yields_if_only_its_own_disk_is_slow() {
+    let mut world = World::new();
+    let group = start(&mut world, 0).await;
+    let slow = group.leader().await;
+
+    slow_down(&group, [slow], 600);
+    let load = Load::start("w", group.urls(), 3);
+    until("another replica leads", async || {
+        if group.leader().await == slow { Err("the slow one".into()) } else { Ok(()) }
+    })
+    .await;
+
+    let log = group.log(slow);
+    assert!(log.contains("the disk is slow or full: handing over leadership"), "{log}");
+    load.stop().await.verify(&world.http, group.url(slow)).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn heartbeats_and_reads_go_on_while_the_queue_of_the_log_is_full() {
+    let mut world = World::new();
+    let group = start(&mut world, 0).await;
+    until_written(&group, 0).await;
+    let (leader, term) = leadership(&group).await;
+    let url = group.url(leader);
+
+    for node in &group.nodes {
+        fs::write(node.launch.directory.join("stall"), "").expect("a file");
+    }
+    let value = "v".repeat(6 << 20);
+    for _ in 0..7 {
+        let put = world.http.put(url, "large&timeout=700ms", &value).await;
+        assert_ne!(put.status, 200, "no disk has the value");
+        world.http.get(url, "k").await.expect(200);
+    }
+
+    for node in &group.nodes {
+        fs::remove_file(node.launch.directory.join("stall")).expect("removed");
+    }
+    until_written(&group, leader).await;
+    assert_eq!(leadership(&group).await, (leader, term));
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_shard_forms_on_slow_disks() {
+    let mut world = World::new();
+    let group = start(&mut world, 400).await;
+    until_written(&group, 0).await;
+}
