@@ -4,6 +4,7 @@
 //! group, which must refuse keys of other groups. They do so only after a coordinator has served a
 //! request, because a group without a claim accepts every key, and then it could not be claimed.
 
+use std::fmt::Write as _;
 use std::ops::Range;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -11,7 +12,7 @@ use std::time::Duration;
 
 use checker::event::{Action, Event, Stage};
 use checker::value::Value as Seen;
-use futures::future::{Either, join_all};
+use futures::future::{Either, join, join_all};
 use parking_lot::{Mutex, MutexGuard};
 use sagedb_protocol::kv::{Get, KvReply, KvRequest, WriteRequest, Written};
 use sagedb_protocol::output::Output;
@@ -30,7 +31,8 @@ use sagedb_types::value::Value;
 
 use crate::sim::history::{self, KvHistory, KvOpKind};
 use crate::sim::net::{self, HostAddr, Net};
-use crate::sim::random::{below, one_of};
+use crate::sim::random::{below, one_of, percent};
+use crate::sim::slowness::conditions::Conditions;
 
 /// The number of clients.
 const CLIENTS: usize = 6;
@@ -38,7 +40,12 @@ const CLIENTS: usize = 6;
 pub(in crate::sim) const KEYS: usize = 6;
 /// The number of keys with a time to live, after the faults.
 const SHORT_LIVED: usize = 4;
-/// The timeout of a request.
+/// The key of the large value, in runs with thin links.
+const LARGE_KEY: usize = KEYS + SHORT_LIVED;
+/// The least duration of [`KvClients::work_steadily`], and the longest pause for each key.
+const STEADY_TIME: Duration = Duration::from_secs(8);
+const STEADY_PAUSE_MS_MAX: u64 = 1000;
+/// The timeout of a request, on fast disks and links.
 const TIMEOUT: Duration = Duration::from_millis(1500);
 /// The longest pause of a client, in milliseconds.
 const PAUSE_MS_MAX: u64 = 25;
@@ -56,11 +63,12 @@ const DIRECT_PERCENT: usize = 18;
 /// The percentage of requests that go to another process than the last one.
 const WANDER_PERCENT: usize = 5;
 /// The most padding of a value, in bytes.
-const PADDING_MAX: u64 = 300;
+const PADDING_MAX: usize = 300;
 
 /// The state that all clients share.
 pub(in crate::sim) struct KvClients {
     net: Net,
+    conditions: Conditions,
     callers: Vec<Caller>,
     replicas: Range<HostAddr>,
     coordinators: Range<HostAddr>,
@@ -84,7 +92,12 @@ enum Next {
 impl KvClients {
     /// Clients of a cluster. The addresses of coordinators follow those of replicas, and the
     /// clients' own address follows these.
-    pub(in crate::sim) fn new(net: &Net, replicas: usize, coordinators: usize) -> Arc<Self> {
+    pub(in crate::sim) fn new(
+        net: &Net,
+        replicas: usize,
+        coordinators: usize,
+        conditions: &Conditions,
+    ) -> Arc<Self> {
         let addr = replicas + coordinators;
         let connect = Arc::new(net::From { net: net.clone(), addr });
         let dialer = Dialer::over(connect, None);
@@ -92,6 +105,7 @@ impl KvClients {
         let callers = (0..addr).map(|node| Caller::new(dialer.clone(), target(node))).collect();
         Arc::new(Self {
             net: net.clone(),
+            conditions: conditions.clone(),
             callers,
             replicas: 0..replicas,
             coordinators: replicas..addr,
@@ -191,7 +205,7 @@ impl KvClients {
         self.net.record(format_args!("{id} {ops:?} at {node}, repeats {repeats}"));
         let mut is_lost = false;
         let (stage, next) = loop {
-            let (result, next) = self.attempt(id, node, &request).await;
+            let (result, next) = self.attempt(id, node, &request, self.timeout(ops)).await;
             let stage = match result {
                 // A condition of the transaction failed.
                 Ok(results) if results.is_empty() => Stage::Fail,
@@ -226,14 +240,22 @@ impl KvClients {
         next
     }
 
+    /// A timeout that allows for a two-phase commit, and for each hop of a large value.
+    fn timeout(&self, ops: &[(usize, KvOpKind)]) -> Duration {
+        let is_large = ops.iter().any(|(key, _)| *key == LARGE_KEY);
+        let transfers_ms = if is_large { 4 * self.conditions.transfer_ms() } else { 0 };
+        TIMEOUT + Duration::from_millis(4 * self.conditions.commit_ms() + transfers_ms)
+    }
+
     /// Sends a request once. If its outcome is known, the next request goes to the same process.
     async fn attempt(
         &self,
         id: u32,
         node: HostAddr,
         request: &KvRequest,
+        timeout: Duration,
     ) -> (Result<Vec<OpResult>, WriteOutcome>, Next) {
-        let deadline = Deadline::after(TIMEOUT);
+        let deadline = Deadline::after(timeout);
         let request = request.clone();
         let request = Request::Kv {
             request,
@@ -275,7 +297,7 @@ impl KvClients {
         for way in ways {
             for key in 0..KEYS {
                 for kind in [KvOpKind::Read, KvOpKind::Put, KvOpKind::Read] {
-                    self.retry(way, key, kind).await;
+                    self.retry(way, &[(key, kind)]).await;
                 }
             }
         }
@@ -288,23 +310,79 @@ impl KvClients {
         let way = if self.coordinators.is_empty() { 0 } else { self.coordinators.start };
         let keys = KEYS..KEYS + SHORT_LIVED;
         for key in keys.clone() {
-            self.retry(way, key, KvOpKind::PutFor(TTL_MS.start)).await;
+            self.retry(way, &[(key, KvOpKind::PutFor(TTL_MS.start))]).await;
         }
         for key in keys {
             while !self.history().last(key).is_some_and(|event| event.value == Seen::Number(0)) {
-                self.retry(way, key, KvOpKind::Read).await;
+                self.retry(way, &[(key, KvOpKind::Read)]).await;
                 tokio::time::sleep(Duration::from_millis(PAUSE_MS_MAX)).await;
             }
         }
         done.store(true, Ordering::SeqCst);
     }
 
+    /// Repeats a write until it succeeds.
+    pub(in crate::sim) async fn write_once(self: Arc<Self>) {
+        self.retry(self.any_way(), &[(0, KvOpKind::Put)]).await;
+    }
+
+    /// Repeats a transaction that writes all keys until it succeeds.
+    pub(in crate::sim) async fn write_all(self: Arc<Self>) {
+        let puts: Vec<_> = (0..KEYS).map(|key| (key, KvOpKind::Put)).collect();
+        self.retry(self.any_way(), &puts).await;
+    }
+
+    /// Writes the large value in half of the runs that have one, for snapshots and moves to carry.
+    pub(in crate::sim) async fn maybe_write_large(self: Arc<Self>) {
+        if let Some(bytes) = self.conditions.large_value_bytes
+            && percent(50)
+        {
+            let mut node = self.any_way();
+            while let Next::Leader(leader) =
+                self.request(node, &[(LARGE_KEY, KvOpKind::PutLarge(bytes))]).await
+            {
+                node = leader;
+                tokio::time::sleep(TIMEOUT).await;
+            }
+        }
+    }
+
+    /// Writes and reads every key for [`STEADY_TIME`], and beside them the large value once.
+    pub(in crate::sim) async fn work_steadily(self: Arc<Self>) {
+        let write_and_read = async |key, put| {
+            tokio::time::sleep(Duration::from_millis(host::random() % STEADY_PAUSE_MS_MAX)).await;
+            self.retry(self.any_way(), &[(key, put)]).await;
+            self.retry(self.any_way(), &[(key, KvOpKind::Read)]).await;
+        };
+
+        let is_transferred = AtomicBool::new(false);
+        let large = async {
+            if let Some(bytes) = self.conditions.large_value_bytes {
+                write_and_read(LARGE_KEY, KvOpKind::PutLarge(bytes)).await;
+            }
+            is_transferred.store(true, Ordering::SeqCst);
+        };
+
+        let until = host::now() + STEADY_TIME;
+        let small = (0..KEYS).map(async |key| {
+            while host::now() < until || !is_transferred.load(Ordering::SeqCst) {
+                write_and_read(key, KvOpKind::Put).await;
+            }
+        });
+        join(large, join_all(small)).await;
+    }
+
+    /// A random coordinator, or a replica if there is none.
+    fn any_way(&self) -> HostAddr {
+        one_of(if self.coordinators.is_empty() { &self.replicas } else { &self.coordinators })
+    }
+
     /// Repeats a request until it succeeds: at the coordinator `way`, or at any replica if there
     /// are no coordinators.
-    async fn retry(&self, way: HostAddr, key: usize, kind: KvOpKind) {
+    async fn retry(&self, way: HostAddr, ops: &[(usize, KvOpKind)]) {
         let mut node = way;
         loop {
-            match self.request(node, &[(key, kind)]).await {
+            match self.request(node, ops).await {
                 Next::Same => return,
                 Next::Leader(leader) => node = leader,
                 Next::Another if self.coordinators.is_empty() => node = one_of(&self.replicas),
@@ -331,6 +409,9 @@ fn request(id: u32, ops: &[(usize, KvOpKind)]) -> KvRequest {
         let write = match kind {
             KvOpKind::Read => None,
             KvOpKind::Put => Some(put(None)),
+            KvOpKind::PutLarge(bytes) => {
+                Some(Write::Put { value: large_value(id, *bytes), lifetime: Lifetime::from(None) })
+            }
             KvOpKind::PutFor(ttl_ms) => Some(put(Some(*ttl_ms))),
             KvOpKind::PutIf { version, .. } => {
                 compare.push(Compare { key: key.clone(), predicate: Predicate::Version(*version) });
@@ -387,8 +468,16 @@ fn complete_event(event: &mut Event, result: OpResult) {
 }
 
 fn value(id: u32) -> Value {
-    let padding = usize::try_from(host::random() % PADDING_MAX).unwrap_or_default();
-    Value::text(format!("{id} {}", "x".repeat(padding)))
+    Value::text(format!("{id} {}", "x".repeat(below(PADDING_MAX))))
+}
+
+/// Its padding is random, because snapshots are compressed.
+fn large_value(id: u32, bytes: usize) -> Value {
+    let mut text = format!("{id} ");
+    while text.len() < bytes {
+        write!(text, "{:x}", host::random()).ok();
+    }
+    Value::text(text)
 }
 
 /// The number of the write that an item comes from.

@@ -108,6 +108,11 @@ impl SimConfig {
         }
     }
 
+    /// The same without the limits that a large value would exceed on its own.
+    pub(in crate::sim) fn for_large_values(self) -> Self {
+        Self { max_memory: None, memory_policy: MemoryPolicy::Noeviction, disk_bytes: None, ..self }
+    }
+
     /// Whether the run can reach this limit.
     pub(in crate::sim) fn has(&self, limit: Limit) -> bool {
         match limit {

@@ -25,6 +25,8 @@ const EXPIRY: u32 = 0;
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(in crate::sim) enum KvOpKind {
     Put,
+    /// With a value of this many bytes.
+    PutLarge(usize),
     /// With a time to live, in milliseconds.
     PutFor(u64),
     /// Only if the key has this version, which is that of the write with the number `from`.
@@ -59,7 +61,9 @@ impl KvHistory {
     fn begin_one(&mut self, key: usize, kind: KvOpKind) -> Event {
         let to = u64::from(self.requests);
         let (action, value) = match kind {
-            KvOpKind::Put | KvOpKind::PutFor(_) => (Action::Write, Value::Number(to)),
+            KvOpKind::Put | KvOpKind::PutLarge(_) | KvOpKind::PutFor(_) => {
+                (Action::Write, Value::Number(to))
+            }
             KvOpKind::PutIf { from, .. } => (Action::Cas, Value::Cas { from, to }),
             KvOpKind::Delete => (Action::Delete, Value::Number(0)),
             KvOpKind::Read => (Action::Read, Value::None),

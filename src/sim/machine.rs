@@ -21,7 +21,9 @@ const EPOCH_MS: i64 = 1_700_000_000_000;
 /// The machine of a simulated process.
 pub(in crate::sim) struct Machine {
     rng: RefCell<StdRng>,
-    /// The longest duration of a write to the log.
+    /// The least duration of a write to the log.
+    pub(in crate::sim) sync_time: Cell<Duration>,
+    /// The most that a fault adds to it.
     lag: Cell<Duration>,
     /// The heap of its process, in bytes.
     pub(in crate::sim) memory: Cell<u64>,
@@ -35,11 +37,11 @@ impl Machine {
     /// A machine with a fast disk.
     pub(in crate::sim) fn new(seed: u64) -> Rc<Self> {
         let rng = RefCell::new(StdRng::seed_from_u64(seed));
-        let (lag, memory, steps_max, knobs, locals) = Default::default();
-        Rc::new(Self { rng, lag, memory, steps_max, knobs, locals })
+        let (sync_time, lag, memory, steps_max, knobs, locals) = Default::default();
+        Rc::new(Self { rng, sync_time, lag, memory, steps_max, knobs, locals })
     }
 
-    /// Makes each write to the log take up to `lag`.
+    /// Makes each write to the log take up to `lag` longer.
     pub(in crate::sim) fn slow_disk(&self, lag: Duration) {
         self.lag.set(lag);
     }
@@ -72,7 +74,10 @@ impl Host for Machine {
 
     fn disk_lag(&self) -> Duration {
         let lag = self.lag.get();
-        if lag.is_zero() { lag } else { self.rng.borrow_mut().random_range(Duration::ZERO..lag) }
+        if lag.is_zero() {
+            return self.sync_time.get();
+        }
+        self.sync_time.get() + self.rng.borrow_mut().random_range(Duration::ZERO..lag)
     }
 }
 

@@ -10,6 +10,7 @@
 //! process     the real replica or coordinator on a machine
 //! net         connections that behave like TCP: delayed, blocked or reset; the trace of a run
 //! faults      what goes wrong, and when
+//! slowness    slow disks and thin links that last, and liveness under them
 //! clients     requests                   history    their results, for the harness's checker
 //! redis       Redis clients, and the checks of their replies
 //! operator    changes the members of groups
@@ -38,6 +39,7 @@ mod process;
 mod random;
 mod redis;
 mod seat;
+mod slowness;
 mod tests;
 
 use std::collections::BTreeSet;
@@ -59,11 +61,14 @@ use crate::sim::node::{CrashKind, SimNode};
 use crate::sim::operator::SimOperator;
 use crate::sim::process::ProcessExit;
 use crate::sim::redis::RedisClients;
+use crate::sim::slowness::conditions::Conditions;
 
 /// After the last fault, the cluster must recover within this time, in milliseconds.
 const HEALING_MS_MAX: u64 = 60_000;
 /// A connected majority must commit within this time after its leader has gone silent.
 const FAILOVER_MS_MAX: u64 = 5_000;
+/// Slow disks add this many syncs to it: an election takes several, and may have to be repeated.
+const FAILOVER_SYNCS_MAX: u64 = 15;
 /// Keys with a time to live of two seconds are written and gone after this time.
 const EXPIRY_MS_MAX: u64 = 20_000;
 /// When clients and coordinators have stopped, new coordinators end all open transactions within
@@ -98,6 +103,7 @@ struct SimRun {
     redis: Arc<RedisClients>,
     operator: Arc<SimOperator>,
     faults: Faults,
+    conditions: Conditions,
     /// One for each group.
     invariants: Vec<Invariants>,
     rings: Rings,
@@ -110,43 +116,58 @@ struct SimRun {
 /// Runs one seed, with faults for `faults_ms` of virtual time.
 fn run(seed: u64, faults_ms: u64) -> SimReport {
     let mut run = SimRun::new(seed);
-    for task in run.clients.tasks() {
-        run.steps.spawn(task);
+    if run.conditions.is_slow() {
+        // The checks of liveness take the other half of the CPU time.
+        let checked = run.run_slowly(faults_ms / 2);
+        run.violations.extend(checked.err());
+        if run.violations.is_empty() {
+            run.net.record(format_args!("disks and links are fast for the final reads"));
+            Conditions::default().impose(&run.net, &run.nodes);
+            run.heal();
+        }
+    } else {
+        run.run_faults(faults_ms);
+        run.heal();
     }
-    run.steps.spawn(Arc::clone(&run.redis).run());
-    run.steps.spawn(Arc::clone(&run.operator).work());
-    while run.now < faults_ms && run.violations.len() < VIOLATIONS_MAX {
-        run.advance(true);
-    }
-    run.heal();
     run.unlock();
     run.report()
+}
+
+/// Draws what stays the same during a run.
+fn draw(rng: &mut StdRng) -> (ClusterLayout, SimConfig, Conditions) {
+    let layout = ClusterLayout::draw(rng);
+    let mut config = SimConfig::draw(rng);
+    let conditions = Conditions::draw(rng, &layout, &config);
+    if conditions.large_value_bytes.is_some() {
+        config = config.for_large_values();
+    }
+    (layout, config, conditions)
 }
 
 impl SimRun {
     fn new(seed: u64) -> Self {
         let mut rng = StdRng::seed_from_u64(seed);
-        let layout = ClusterLayout::draw(&mut rng);
-        let config = SimConfig::draw(&mut rng);
+        let (layout, config, conditions) = draw(&mut rng);
         let net = Net::new(rng.next_u64());
         let roles = layout.roles(&mut rng).into_iter().enumerate();
         let mut nodes: Vec<SimNode> = roles
             .map(|(addr, role)| SimNode::new(&net, addr, role, config, rng.next_u64()))
             .collect();
+        conditions.impose(&net, &nodes);
         nodes.iter_mut().for_each(SimNode::start);
-        let clients = KvClients::new(&net, layout.replicas(), layout.coordinators);
+        let clients = KvClients::new(&net, layout.replicas(), layout.coordinators, &conditions);
         let steps = SteppedRuntime::new(&Machine::new(rng.next_u64()));
         // The clients and the operator share an address in the network.
         let addr = layout.replicas() + layout.coordinators;
         net.set_distances(config.distances, addr);
         let redis = RedisClients::new(&net, layout.replicas()..addr, config);
-        let operator = SimOperator::new(&net, addr, layout.groups, config);
+        let operator = SimOperator::new(&net, addr, layout.groups, config, &conditions);
         let faults = if config.is_planned {
             Faults::planned(rng.next_u64())
         } else {
             Faults::new(rng.next_u64())
         };
-        net.record(format_args!("{layout}, {config:?}, {faults:?}"));
+        net.record(format_args!("{layout}, {config:?}, {conditions:?}, {faults:?}"));
         let invariants = layout.groups.iter().map(|_| Invariants::default()).collect();
         let (rings, owners, violations) = Default::default();
         Self {
@@ -158,6 +179,7 @@ impl SimRun {
             redis,
             operator,
             faults,
+            conditions,
             invariants,
             rings,
             owners,
@@ -165,6 +187,28 @@ impl SimRun {
             reached: BTreeSet::new(),
             violations,
         }
+    }
+
+    /// Starts the clients and the operator, and injects faults for `faults_ms`.
+    fn run_faults(&mut self, faults_ms: u64) {
+        for task in self.clients.tasks() {
+            self.steps.spawn(task);
+        }
+        self.steps.spawn(Arc::clone(&self.redis).run());
+        self.steps.spawn(Arc::clone(&self.operator).work());
+
+        let until = self.now + faults_ms;
+        while self.now < until && self.violations.len() < VIOLATIONS_MAX {
+            self.advance(true);
+        }
+    }
+
+    /// Ends all faults. The operator and the Redis clients finish what they have begun.
+    fn end_faults(&mut self) {
+        self.net.record(format_args!("all faults end"));
+        self.operator.is_done.store(true, Ordering::SeqCst);
+        self.redis.is_ending.store(true, Ordering::SeqCst);
+        self.faults.stop(&self.net, &mut self.nodes);
     }
 
     /// Advances the cluster by one millisecond.
@@ -243,10 +287,8 @@ impl SimRun {
     /// Ends all faults, and checks that the cluster serves all keys again and that all replicas are
     /// back.
     fn heal(&mut self) {
-        self.net.record(format_args!("all faults end"));
-        self.operator.is_done.store(true, Ordering::SeqCst);
-        self.redis.is_ending.store(true, Ordering::SeqCst);
-        self.faults.stop(&self.net, &mut self.nodes);
+        self.end_faults();
+        self.redis.may_read_all.store(true, Ordering::SeqCst);
         let until = self.now + HEALING_MS_MAX;
         let served = Arc::new(AtomicBool::new(false));
         self.steps.spawn(Arc::clone(&self.clients).read_all(Arc::clone(&served)));
@@ -257,6 +299,9 @@ impl SimRun {
             let back = back && self.operator.changes.lock().is_none();
             let served = [&*served, &self.redis.has_ended].map(|it| it.load(Ordering::SeqCst));
             if served == [true; 2] && back {
+                if self.conditions.is_slow() {
+                    return; // Its liveness is checked already.
+                }
                 self.check_failover();
                 // No far group commits between the kills of that check.
                 self.net.set_distances([0; ZONES], self.nodes.len());
@@ -282,6 +327,7 @@ impl SimRun {
     /// Checks liveness: cuts off the leader of each group that can spare one, without a reset of
     /// any connection. Another leader must commit an entry in time.
     fn check_failover(&mut self) {
+        let bound_ms = FAILOVER_MS_MAX + FAILOVER_SYNCS_MAX * self.conditions.slowest_sync_ms();
         for group in 0..self.invariants.len() {
             let members = |run: &Self| {
                 let members = run.nodes.iter().filter(|node| node.group() == Some(group));
@@ -296,11 +342,11 @@ impl SimRun {
                 self.net.block(*leader, other, true);
                 self.net.block(other, *leader, true);
             }
-            let until = self.now + FAILOVER_MS_MAX;
+            let until = self.now + bound_ms;
             let is_new = |id: LogId| id.term >= old.vote.term && id.leader != old.node;
             while !members(self).iter().any(|(_, seen)| seen.committed.is_some_and(is_new)) {
                 if self.now >= until {
-                    let what = format!("liveness: no commit {FAILOVER_MS_MAX} ms after a failure");
+                    let what = format!("liveness: no commit {bound_ms} ms after a failure");
                     return self.violations.push(what);
                 }
                 self.advance(false);
@@ -374,11 +420,16 @@ impl SimRun {
         })
     }
 
+    /// The number of leaders so far, in all groups.
+    fn elected(&self) -> u64 {
+        self.invariants.iter().map(|group| group.elected).sum()
+    }
+
     fn report(self) -> SimReport {
         let history = self.clients.history();
         let answered = history.answered();
         let (redis_answered, redis_requests) = self.redis.counts();
-        let elected: u64 = self.invariants.iter().map(|group| group.elected).sum();
+        let elected = self.elected();
         let compared: u64 = self.invariants.iter().map(|group| group.compared).sum();
         self.net.record(format_args!(
             "{answered} of {} requests and {redis_answered} of {redis_requests} Redis requests \

@@ -6,7 +6,7 @@
 //! because no process listens. Each direction has a window, and writers wait while it is full.
 //!
 //! Hosts are in three zones, which may be far apart. A new connection takes as many round trips as
-//! with TLS.
+//! with TLS. A link may have little bandwidth, which its connections share.
 //!
 //! When a process is killed, its host resets its connections. When a machine loses its power, it
 //! sends nothing more. After it has booted, it resets the connections that it does not know.
@@ -14,6 +14,7 @@
 mod conn;
 mod end;
 mod tests;
+mod thin;
 mod trace;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -30,6 +31,7 @@ use sagedb_rpc::Transport;
 
 use crate::sim::net::conn::{Conn, Packet, Way};
 use crate::sim::net::end::SimSocket;
+use crate::sim::net::thin::{SEGMENT_BYTES, ThinLink};
 use crate::sim::net::trace::Trace;
 
 pub(in crate::sim) use crate::sim::net::end::From;
@@ -72,6 +74,7 @@ struct NetState {
     /// Links on which a firewall refuses new connections.
     refused: BTreeSet<(HostAddr, HostAddr)>,
     slow: BTreeMap<(HostAddr, HostAddr), Delay>,
+    thin: BTreeMap<(HostAddr, HostAddr), ThinLink>,
     /// How often the link between each host and the clients has had a fault.
     client_faults: BTreeMap<HostAddr, u64>,
     /// The round-trip time between the two zones other than each, in milliseconds.
@@ -141,7 +144,14 @@ impl NetState {
         if let Some(conn) = self.conns.get_mut(&conn) {
             let way = &mut conn.ways[side];
             let due = way.flight.back().map_or(due, |(last, _)| due.max(*last));
-            way.flight.push_back((due, packet));
+            match packet {
+                Packet::Bytes(bytes) if self.thin.contains_key(&(from, to)) => {
+                    for segment in bytes.chunks(SEGMENT_BYTES) {
+                        way.flight.push_back((due, Packet::Bytes(segment.to_vec())));
+                    }
+                }
+                packet => way.flight.push_back((due, packet)),
+            }
         }
     }
 }
@@ -160,6 +170,7 @@ impl Net {
             blocked: BTreeSet::new(),
             refused: BTreeSet::new(),
             slow: BTreeMap::new(),
+            thin: BTreeMap::new(),
             client_faults: BTreeMap::new(),
             distances: [0; ZONES],
             clients: 0,
@@ -278,6 +289,15 @@ impl Net {
         (state.distances, state.clients) = (distances, clients);
     }
 
+    /// Limits the bandwidth of these links, and of no others.
+    pub(in crate::sim) fn set_bandwidths(
+        &self,
+        bytes_per_ms: &BTreeMap<(HostAddr, HostAddr), usize>,
+    ) {
+        let links = bytes_per_ms.iter().map(|(link, bandwidth)| (*link, ThinLink::new(*bandwidth)));
+        self.lock().thin = links.collect();
+    }
+
     /// Makes this percentage of requests arrive again.
     pub(in crate::sim) fn duplicate(&self, percent: u32) {
         self.lock().duplicates_percent = percent;
@@ -314,17 +334,24 @@ impl Net {
         let mut state = self.lock();
         state.now = now;
         state.answer_dials();
-        let NetState { conns, blocked, hosts, trace, .. } = &mut *state;
+        let NetState { conns, blocked, hosts, thin, trace, .. } = &mut *state;
         let off =
             |addr: &HostAddr| hosts.get(addr).is_some_and(|host| host.off.load(Ordering::SeqCst));
         for (id, conn) in conns.iter_mut() {
             let [a, b] = conn.ends;
             for (side, (from, to)) in [(a, b), (b, a)].into_iter().enumerate() {
-                if blocked.contains(&(from, to)) || off(&to) {
+                if !conn.ways[side].is_due(now) || blocked.contains(&(from, to)) || off(&to) {
                     continue;
                 }
-                conn.deliver(*id, side, now, trace);
+                if let Some(link) = thin.get_mut(&(from, to)) {
+                    link.waiting.insert(*id, side);
+                } else {
+                    conn.deliver(*id, side, now, usize::MAX, trace);
+                }
             }
+        }
+        for link in thin.values_mut() {
+            link.deliver(conns, now, trace);
         }
         conns.retain(|_, conn| !conn.has_ended());
     }

@@ -269,6 +269,11 @@ impl SimNode {
         }
     }
 
+    /// Undoes [`SimNode::end_after`].
+    pub(in crate::sim) fn cancel_power_loss(&self) {
+        self.end_after(usize::MAX / 2);
+    }
+
     /// Replaces the disk by an empty one.
     pub(in crate::sim) fn wipe(&mut self) {
         assert!(self.process.is_none(), "the machine has no process");
@@ -329,7 +334,12 @@ impl SimNode {
         }
     }
 
-    /// Makes each write to the log take up to `lag`.
+    /// Sets how long each write to the log takes without a fault.
+    pub(in crate::sim) fn set_sync_time(&self, time: Duration) {
+        self.machine.sync_time.set(time);
+    }
+
+    /// Makes each write to the log take up to `lag` longer.
     pub(in crate::sim) fn slow_disk(&self, lag: Duration) {
         self.machine.slow_disk(lag);
     }

@@ -21,10 +21,11 @@ use tokio::time::{sleep, timeout};
 use crate::coordinator::next_topology;
 use crate::sim::config::SimConfig;
 use crate::sim::net::{self, HostAddr, Net};
+use crate::sim::slowness::conditions::Conditions;
 
 /// The longest pause between two changes, in milliseconds.
 const PAUSE_MS_MAX: u64 = 6000;
-/// How long the operator waits for a replica to leave or to lead.
+/// How long the operator waits for a replica to leave or to lead, on fast disks and links.
 const CHANGE_TIMEOUT: Duration = Duration::from_secs(8);
 const TIMEOUT: Duration = Duration::from_secs(1);
 /// The pause between two requests for the same change.
@@ -44,6 +45,10 @@ pub(in crate::sim) struct SimOperator {
     pub(in crate::sim) changes: Mutex<Option<usize>>,
     /// Whether the operator starts no further changes.
     pub(in crate::sim) is_done: AtomicBool,
+    /// Whether its last change is complete, and all replicas are members again.
+    pub(in crate::sim) has_ended: AtomicBool,
+    timeout: Duration,
+    change_timeout: Duration,
 }
 
 impl SimOperator {
@@ -53,6 +58,7 @@ impl SimOperator {
         addr: HostAddr,
         sizes: &[usize],
         config: SimConfig,
+        conditions: &Conditions,
     ) -> Arc<Self> {
         let connect = Arc::new(net::From { net: net.clone(), addr });
         let dialer = Dialer::over(connect, None);
@@ -64,6 +70,8 @@ impl SimOperator {
         let replicas = groups.last().map_or(0, |last| last.end);
         let target = |addr| RpcTarget { url: net::url(addr), node: None, group: None };
         let callers = (0..replicas).map(|addr| Caller::new(dialer.clone(), target(addr)));
+        let commit = Duration::from_millis(conditions.commit_ms());
+        let transfer = Duration::from_millis(conditions.transfer_ms());
         Arc::new(Self {
             callers: callers.collect(),
             groups,
@@ -71,6 +79,9 @@ impl SimOperator {
             left: Mutex::default(),
             changes: Mutex::default(),
             is_done: AtomicBool::new(false),
+            has_ended: AtomicBool::new(false),
+            timeout: TIMEOUT + 3 * commit,
+            change_timeout: CHANGE_TIMEOUT + 8 * commit + 2 * transfer,
         })
     }
 
@@ -84,7 +95,8 @@ impl SimOperator {
         loop {
             sleep(Duration::from_millis(500 + host::random() % PAUSE_MS_MAX)).await;
             if self.is_done.load(Ordering::SeqCst) {
-                return self.look_again().await;
+                self.look_again().await;
+                return self.has_ended.store(true, Ordering::SeqCst);
             }
             let number = usize::try_from(host::random()).unwrap_or_default() % self.groups.len();
             let group = self.groups[number].clone();
@@ -97,14 +109,15 @@ impl SimOperator {
             let url = net::url(group.start + at);
             if group.len() == 1 || !self.removes_replicas || host::random().is_multiple_of(3) {
                 let lead = MemberChange::Lead(url);
-                drop(timeout(CHANGE_TIMEOUT, self.complete(&group, &lead)).await);
+                drop(timeout(self.change_timeout, self.complete(&group, &lead)).await);
                 continue;
             }
             *self.changes.lock() = Some(number);
             let voters = |add, remove| MemberChange::Voters { add, remove, force: true };
             let leave = voters(None, Some(url.clone()));
             let join = voters(Some(url), None);
-            let mut left = timeout(CHANGE_TIMEOUT, self.complete(&group, &leave)).await == Ok(true);
+            let mut left =
+                timeout(self.change_timeout, self.complete(&group, &leave)).await == Ok(true);
             loop {
                 if left {
                     *self.left.lock() = Some(replica);
@@ -112,13 +125,14 @@ impl SimOperator {
                         sleep(AGAIN).await;
                     }
                 }
-                left = match timeout(2 * CHANGE_TIMEOUT, self.complete(&group, &join)).await {
+                left = match timeout(2 * self.change_timeout, self.complete(&group, &join)).await {
                     Ok(true) => break,
                     // It has left after all.
                     Ok(false) => true,
                     // A replica with corrupt data waits for its operator if it has left.
                     Err(_) => {
-                        timeout(CHANGE_TIMEOUT, self.complete(&group, &leave)).await == Ok(true)
+                        timeout(self.change_timeout, self.complete(&group, &leave)).await
+                            == Ok(true)
                     }
                 };
             }
@@ -147,7 +161,7 @@ impl SimOperator {
     /// Lets a group leave the ring, or come back. Does nothing if a replica does not answer.
     async fn change_ring(&self, group: &Range<HostAddr>) {
         let asked = self.callers.iter().map(async |caller| {
-            match caller.call(&Request::Identify, Deadline::after(TIMEOUT)).await {
+            match caller.call(&Request::Identify, Deadline::after(self.timeout)).await {
                 Ok(Response::Identity(identity)) => Some(*identity),
                 _ => None,
             }
@@ -172,7 +186,7 @@ impl SimOperator {
         for (caller, answer) in self.callers.iter().zip(&answers) {
             if answer.as_ref().is_some_and(|it| it.group == Some(topology.home)) {
                 let request = Request::Propose { action: action.clone(), timeout_ms: 500 };
-                drop(caller.call(&request, Deadline::after(TIMEOUT)).await);
+                drop(caller.call(&request, Deadline::after(self.timeout)).await);
             }
         }
     }
@@ -182,7 +196,8 @@ impl SimOperator {
         let mut ask = group.start;
         loop {
             let request = Request::ChangeMembers(change.clone());
-            let leader = match self.callers[ask].call(&request, Deadline::after(TIMEOUT)).await {
+            let leader = match self.callers[ask].call(&request, Deadline::after(self.timeout)).await
+            {
                 Ok(Response::MembersChanged(Ok(None))) => return true,
                 Ok(Response::MembersChanged(Ok(Some(_waiting)))) => Some(ask),
                 Ok(Response::MembersChanged(Err(Error::ChangeRefused { reason })))

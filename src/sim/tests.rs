@@ -12,11 +12,14 @@ const COVERING_SEEDS: u64 = 200;
 
 #[test]
 fn the_same_seed_gives_the_same_run() {
-    for (groups, coordinators) in [(&[3][..], 0), (&[3], 1), (&[1, 3, 1], 2)] {
-        let layout = ClusterLayout { groups, coordinators };
-        let has_layout =
-            |seed: &u64| ClusterLayout::draw(&mut StdRng::seed_from_u64(*seed)) == layout;
-        let seed = (1..1000).find(has_layout).expect("a seed has this layout");
+    let cases = [(&[3][..], 0, true), (&[3], 1, false), (&[1, 3, 1], 2, false)];
+    for (groups, coordinators, is_slow) in cases {
+        let fits = |seed: &u64| {
+            let (layout, _, conditions) = draw(&mut StdRng::seed_from_u64(*seed));
+            let slowness = [conditions.slowest_sync_ms() > 0, conditions.transfer_ms() > 0];
+            layout == ClusterLayout { groups, coordinators } && slowness == [is_slow; 2]
+        };
+        let seed = (1..1000).find(fits).expect("a seed has this layout and these conditions");
         let one = run(seed, FAULTS_MS);
         let other = run(seed, FAULTS_MS);
         let differs = one.trace.iter().zip(&other.trace).position(|(one, other)| one != other);

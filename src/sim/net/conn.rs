@@ -37,6 +37,11 @@ pub(in crate::sim::net) struct Way {
 }
 
 impl Way {
+    /// Whether the delay of the next packet has passed.
+    pub(in crate::sim::net) fn is_due(&self, now: u64) -> bool {
+        self.flight.front().is_some_and(|(due, _)| *due <= now)
+    }
+
     /// Wakes the reader and the writer.
     pub(in crate::sim::net) fn wake(&mut self) {
         for waker in [self.reader.take(), self.writer.take()].into_iter().flatten() {
@@ -60,25 +65,27 @@ impl Conn {
         self.ways.iter().all(|way| way.closed && (way.broken || way.flight.is_empty()))
     }
 
-    /// Delivers the data of one direction that is due.
+    /// Delivers the data of one direction that is due, until it has delivered `quota` bytes.
+    /// Returns the number of bytes.
     pub(in crate::sim::net) fn deliver(
         &mut self,
         id: u64,
         side: usize,
         now: u64,
+        quota: usize,
         trace: &mut Trace,
-    ) {
+    ) -> usize {
+        let mut delivered = 0;
         let gone = self.ways[1 - side].closed;
         let mut reset = false;
         let way = &mut self.ways[side];
-        while let Some((due, _)) = way.flight.front()
-            && *due <= now
-        {
+        while delivered < quota && way.is_due(now) {
             match way.flight.pop_front() {
                 // A closed end resets the connection when more data arrives.
                 Some((_, Packet::Bytes(_))) if gone => reset = true,
                 Some((_, Packet::Bytes(bytes))) => {
                     trace.bytes(now, id, side, &bytes);
+                    delivered += bytes.len();
                     way.arrived.extend(bytes);
                 }
                 Some((_, Packet::End)) => {
@@ -96,5 +103,6 @@ impl Conn {
             trace.bytes(now, id, side, b"reset");
             self.reset();
         }
+        delivered
     }
 }

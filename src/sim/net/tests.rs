@@ -15,7 +15,8 @@ async fn connected(net: &Net) -> (Box<dyn Transport>, impl Transport + use<>) {
     let end = {
         let accepting = net.accept(1);
         tokio::pin!(accepting);
-        for now in 1..20 {
+        let start = net.lock().now;
+        for now in start + 1..start + 20 {
             tokio::task::yield_now().await;
             net.advance(now);
         }
@@ -73,4 +74,21 @@ async fn a_killed_process_resets_its_connections_and_a_machine_without_power_is_
     net.power_on(1);
     net.advance(200);
     assert!(one.read(&mut [0; 8]).await.is_err(), "the host does not know the connection");
+}
+
+#[tokio::test]
+async fn connections_share_the_bandwidth_of_a_thin_link() {
+    let net = Net::new(4);
+    net.set_bandwidths(&BTreeMap::from([((0, 1), 100)]));
+    let mut connections = [connected(&net).await, connected(&net).await];
+    let mut bytes = vec![0; 200_000];
+    for (sender, _) in &mut connections {
+        sender.write_all(&bytes).await.expect("the window is open");
+    }
+
+    (100..1100).for_each(|now| net.advance(now));
+    for (_, receiver) in &mut connections {
+        let arrived = receiver.read(&mut bytes).await.expect("the connection is open");
+        assert!(arrived.abs_diff(50_000) <= SEGMENT_BYTES, "{arrived} bytes in a second");
+    }
 }

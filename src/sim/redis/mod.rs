@@ -76,6 +76,8 @@ pub(in crate::sim) struct RedisClients {
     backlog: JobBacklog,
     /// Whether the clients send no further requests but their final reads.
     pub(in crate::sim) is_ending: AtomicBool,
+    /// Whether the final reads may begin. Their timeouts assume fast disks and links.
+    pub(in crate::sim) may_read_all: AtomicBool,
     /// Whether they have read the final state.
     pub(in crate::sim) has_ended: AtomicBool,
 }
@@ -98,6 +100,7 @@ impl RedisClients {
             units: Units::default(),
             backlog: JobBacklog::default(),
             is_ending: AtomicBool::new(false),
+            may_read_all: AtomicBool::new(false),
             has_ended: AtomicBool::new(false),
         })
     }
@@ -119,6 +122,9 @@ impl RedisClients {
             let queues = join(OptionFuture::from(workers), OptionFuture::from(jobs));
             tokio::join!(biased; clients, messages, self.read_slowly(), queues);
 
+            while !self.may_read_all.load(Ordering::SeqCst) {
+                sleep(Duration::from_millis(PAUSE_MS_MAX as u64)).await;
+            }
             let mut client = SimClient::patient(&self.shared);
             if has_backlog {
                 self.backlog.read_all(&mut client).await;
