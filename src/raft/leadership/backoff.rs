@@ -32,6 +32,11 @@ impl Backoff {
         self.period
     }
 
+    /// Whether it would be running if its period were at most `limit`.
+    pub(super) fn is_running_within(&self, limit: Duration, now: Time) -> bool {
+        now + self.period.saturating_sub(limit) < self.until
+    }
+
     pub(super) fn is_running(&self, now: Time) -> bool {
         now < self.until
     }

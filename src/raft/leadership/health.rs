@@ -74,13 +74,18 @@ pub(crate) struct MemberHealth {
 pub(crate) enum Contact {
     /// The last ping has failed.
     Unreachable,
-    /// No ping has ended yet.
+    /// No ping has ended yet, or heartbeats show that a failed one is outdated.
     #[default]
     Unknown,
     /// It has answered the last ping.
     Responds,
     /// It also answers the heartbeats of this leader.
     Follows,
+}
+
+/// Whether a member's disk hangs. It still answers heartbeats, but counts for no commit.
+pub(crate) fn has_hung_disk(pong: &Pong) -> bool {
+    pong.sync_ms.is_some_and(|ms| Duration::from_millis(ms.into()) >= HUNG_SYNC)
 }
 
 impl RaftState {
@@ -108,7 +113,7 @@ impl MemberHealth {
     }
 
     pub(super) fn has_hung_disk(&self) -> bool {
-        self.sync_time() >= HUNG_SYNC
+        has_hung_disk(&self.pong)
     }
 
     /// Whether it would rather not lead.

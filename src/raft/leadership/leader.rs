@@ -7,7 +7,7 @@
 //! | has a slow disk | a majority is clearly faster | a handover |
 //! | is [misplaced](super::placement) | a fit voter is better placed | a handover |
 //! | has [stalled](super::stall) | a majority without it responds | silence |
-//! | reaches no majority | always | silence |
+//! | reaches no majority of working disks | the others might | silence |
 //!
 //! With less than a majority of better disks, the next leader would wait for this disk, too.
 
@@ -34,7 +34,8 @@ const TENURE_MIN: Duration = Duration::from_secs(10);
 
 /// One leadership of this replica.
 pub(super) struct Leader {
-    since: Time,
+    elected_at: Time,
+    tenure_from: Time,
     stall: StallDetector,
     /// Since when a majority has had faster disks.
     slower_since: Option<Time>,
@@ -44,9 +45,16 @@ pub(super) struct Leader {
 }
 
 impl Leader {
-    pub(super) fn new(since: Time) -> Self {
+    pub(super) fn new(now: Time) -> Self {
         let stall = StallDetector::default();
-        Self { since, stall, slower_since: None, short_since: None, has_yielded: false }
+        Self {
+            elected_at: now,
+            tenure_from: now,
+            stall,
+            slower_since: None,
+            short_since: None,
+            has_yielded: false,
+        }
     }
 
     /// Whether it has begun a handover. openraft can't take that back.
@@ -68,7 +76,10 @@ impl Leader {
         step: &mut Step<'_>,
     ) -> Option<(NodeId, Reason)> {
         let health = step.health;
-        step.stance.is_muted |= has_lost_quorum(health);
+
+        // A new leader's pings may be older than its votes.
+        let grace = step.timing.election_timeout_max + health.election_time();
+        step.stance.is_muted |= step.now >= self.elected_at + grace && has_lost_quorum(health);
         step.stance.refuses_puts = self.must_refuse_puts(health, step.now);
         self.judge_placement(step);
         if self.has_yielded {
@@ -94,9 +105,9 @@ impl Leader {
 
         // The founder of a group has not taken it over.
         if raft.is_new_group {
-            self.since = step.now;
+            self.tenure_from = step.now;
         } else {
-            step.stance.holds_placement = step.now < self.since + TENURE_MIN;
+            step.stance.holds_placement = step.now < self.tenure_from + TENURE_MIN;
         }
     }
 
@@ -142,13 +153,13 @@ impl Leader {
     }
 }
 
-/// Whether neither heartbeats nor pings reach a majority (Raft thesis §6.2). The followers that
-/// still hear this leader would refuse to vote for a replica that does reach one.
+/// Whether this leader can't commit, but another one might (Raft thesis §6.2). The followers that
+/// still hear this leader would refuse to vote for it.
 fn has_lost_quorum(health: &Health) -> bool {
-    let may_answer = |voter: &MemberHealth| {
-        health.is_me(voter) || voter.contact != Contact::Unreachable && !voter.has_hung_disk()
-    };
-    !health.me.pong.has_leader && !health.majority(may_answer)
+    let can_commit =
+        health.majority(|voter| voter.contact != Contact::Unreachable && !voter.has_hung_disk());
+    let others_might = health.majority(|voter| !health.is_me(voter) && !voter.has_hung_disk());
+    !can_commit && others_might
 }
 
 fn requested_successor(

@@ -58,6 +58,8 @@ const STALL_PENALTY: Backoff = Backoff::from_secs(60, 3600);
 const DISK_PENALTY: Backoff = Backoff::from_secs(30, 3600);
 /// The pause after a failed handover. Each attempt costs the group an election.
 const FAILURE_PAUSE: Backoff = Backoff::from_secs(10, 600);
+/// The longest such pause for a leader whose disk takes no writes.
+const URGENT_PAUSE_MAX: Duration = Duration::from_secs(30);
 
 /// The leadership of a group, as one replica takes part in it.
 pub(crate) struct Leadership {
@@ -243,7 +245,10 @@ impl Leadership {
                     step.actions.push(Action::ReportStall { penalty });
                 }
 
-                let is_paused = self.failure_pause.is_running(step.now);
+                let me = &step.health.me;
+                let is_urgent = me.pong.disk_full || me.has_hung_disk();
+                let limit = if is_urgent { URGENT_PAUSE_MAX } else { Duration::MAX };
+                let is_paused = self.failure_pause.is_running_within(limit, step.now);
                 if let Some((successor, reason)) = leader.step(event, is_paused, step) {
                     self.begin_handover(successor, reason, step);
                 }

@@ -100,13 +100,22 @@ impl Replica {
         let refused = |reason| Error::ChangeRefused { reason };
         // A new leader has not heard from all members yet, and a busy replica may answer late.
         let timing = self.group.timing;
-        let deadline = Instant::now() + timing.election_timeout_min + timing.heartbeat;
+        let deadline = Instant::now()
+            + timing.election_timeout_min
+            + timing.heartbeat
+            + 2 * self.health().sync_time();
         loop {
             self.check_formed()?;
             let mut group = self.look_at_group().await;
             if !self.group.leads() {
                 return Err(Error::NotLeader { leader: self.group.leader() });
             }
+            // Meanwhile this leader sends no heartbeats, so all members would seem silent.
+            let stance = self.group.leadership.stance();
+            if stance.is_handing_over || stance.resigns {
+                return Ok(Err("a handover is in progress".into()));
+            }
+
             let is_silent = |member: &Member| !group.responding.contains(&member.node);
             let may_change = group.members.iter().any(is_silent) && Instant::now() < deadline;
             let mut step = group.next_step(change);

@@ -19,6 +19,7 @@ use crate::raft::adapter::convert;
 use crate::raft::adapter::server_changes::ServerChanges;
 use crate::raft::adapter::state_machine::Raft;
 use crate::raft::adapter::type_config::TypeConfig;
+use crate::raft::leadership::health::has_hung_disk;
 use crate::raft::leadership::timing::Timing;
 use crate::raft::replication::addresses::Addresses;
 use crate::raft::replication::follower_staleness::FollowerStaleness;
@@ -148,7 +149,8 @@ impl RaftGroup {
         Some(Member { node, url: self.addresses.url(node)? })
     }
 
-    /// The other members that have answered this leader within an election timeout.
+    /// The other members that have answered this leader within an election timeout, unless their
+    /// disks hang.
     pub(crate) fn responding(&self) -> Vec<NodeId> {
         // The time is that of the sending, and the next heartbeat waits for the reply.
         let timeout = self.timing.election_timeout_min + self.peers.distance() * 2;
@@ -158,7 +160,13 @@ impl RaftGroup {
             let heard = heard.as_ref().is_some_and(|heard| heard.elapsed() < timeout);
             **node != self.me.node && heard
         });
-        heard.map(|(node, _)| *node).collect()
+        let mut responding: Vec<NodeId> = heard.map(|(node, _)| *node).collect();
+        drop(metrics);
+
+        let hangs =
+            |node| matches!(self.peers.health(node), Some(Ok(pong)) if has_hung_disk(&pong));
+        responding.retain(|node| !hangs(*node));
+        responding
     }
 
     /// The number of other voters that have answered this leader within an election timeout.

@@ -7,11 +7,13 @@ use std::time::Duration;
 
 use openraft::ServerState;
 use openraft::async_runtime::watch::WatchReceiver;
+use sagedb_base::limits::DRAIN_TIMEOUT;
 use sagedb_protocol::peer::Pong;
 use sagedb_rpc::distance;
 use sagedb_types::http::PlacementStatus;
 use sagedb_types::ids::{Index, NodeId, Vote};
 use sagedb_types::ring::topology::Member;
+use tokio::time::timeout;
 
 use crate::raft::adapter::convert;
 use crate::raft::leadership::events::Reason;
@@ -78,7 +80,9 @@ impl Replica {
             // Others may have stopped since their last reply.
             let voters = self.group.voters();
             self.group.ping_members(|node| voters.contains(&node)).await;
-            self.group.leadership.hand_over(None, Reason::Stopping).await;
+
+            let handover = self.group.leadership.hand_over(None, Reason::Stopping);
+            timeout(self.group.timing.election_timeout_max + DRAIN_TIMEOUT, handover).await.ok();
         }
     }
 
@@ -92,8 +96,8 @@ impl Replica {
         let (contact, pong) = match self.group.peers.health(node) {
             Some(Ok(pong)) if following.contains(&node) => (Contact::Follows, pong),
             Some(Ok(pong)) => (Contact::Responds, pong),
-            Some(Err(_)) => (Contact::Unreachable, Pong::default()),
-            None => (Contact::Unknown, Pong::default()),
+            Some(Err(_)) if !following.contains(&node) => (Contact::Unreachable, Pong::default()),
+            Some(Err(_)) | None => (Contact::Unknown, Pong::default()),
         };
         let url = self.group.addresses.url(node).unwrap_or_default();
         let distance = distance::to(&url).unwrap_or_default();

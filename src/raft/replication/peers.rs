@@ -11,7 +11,7 @@
 //! `raft::tasks::leadership` checks each member regularly ([`Peer::check`]).
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Weak};
+use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
 
 use futures::FutureExt;
@@ -142,6 +142,8 @@ pub(crate) struct Peer {
     shared: Option<Arc<Caller>>,
     /// A connection to the replica itself. Calls use it while it exists.
     direct: Mutex<Option<Caller>>,
+    /// A connection for statuses, which are too large for that of the heartbeats.
+    statuses: OnceLock<Caller>,
     spare: Mutex<Option<OpenStream>>,
     health: Mutex<Option<Result<Pong, String>>>,
     /// Notified if it calls although it was unreachable.
@@ -163,6 +165,7 @@ impl Peer {
             target,
             shared,
             direct: Mutex::new(direct),
+            statuses: OnceLock::new(),
             spare: Mutex::default(),
             health: Mutex::default(),
             has_returned: Notify::new(),
@@ -258,13 +261,18 @@ impl Peer {
 
         // SageDB 0.3.0 reports its disk and its placement only in its status.
         if let Ok(pong @ Pong { sync_ms: None, .. }) = &mut health
-            && let Ok(Response::Status(status)) = self.call(&Request::Status, deadline).await
+            && let Ok(Response::Status(status)) =
+                self.status_caller().call(&Request::Status, deadline).await
         {
             let Pong { received, is_idle, stalled, .. } = *pong;
             *pong = Pong { received, is_idle, stalled, ..Pong::from(&*status) };
         }
 
         self.health.lock().insert(health).is_ok()
+    }
+
+    fn status_caller(&self) -> &Caller {
+        self.statuses.get_or_init(|| Caller::new(self.local.dialer.clone(), self.target.clone()))
     }
 
     fn has_failed(&self) -> bool {

@@ -171,14 +171,23 @@ fn a_follower_returns_to_an_abandoned_leader_that_is_alive() {
 }
 
 #[test]
-fn a_leader_is_silent_only_while_it_reaches_no_majority() {
+fn a_leader_falls_silent_only_if_the_others_might_commit_without_it() {
     let mut leader = Single::new(0);
-    leader.health.me.pong.has_leader = false;
-    leader.health.others[0].contact = Contact::Unreachable;
-    for (contact, is_muted) in [(Contact::Unreachable, true), (Contact::Responds, false)] {
-        leader.health.others[1].contact = contact;
+    while leader.now < 20 * SECOND {
         leader.tick();
-        assert_eq!(leader.machine.stance().is_muted, is_muted);
+    }
+
+    // The leader and its followers: `.` is healthy, `h` has a hung disk, and `u` is unreachable.
+    for (voters, is_muted) in
+        [(".uu", true), ("..u", false), ("h.u", true), (".hu", false), (".hh", false)]
+    {
+        let Health { me, others, .. } = &mut leader.health;
+        for (voter, state) in [me].into_iter().chain(others).zip(voters.chars()) {
+            voter.contact = if state == 'u' { Contact::Unreachable } else { Contact::Follows };
+            voter.pong.sync_ms = Some(if state == 'h' { 60_000 } else { 1 });
+        }
+        leader.tick();
+        assert_eq!(leader.machine.stance().is_muted, is_muted, "{voters}");
     }
 }
 
