@@ -280,8 +280,8 @@ groups:
         annotations:
           summary: "The clock of {{ $labels.instance }} is {{ $value | humanizeDuration }} off"
           description: >-
-            The timestamps of values are wrong by as much; times to live are not affected. Make sure that NTP
-            runs. If the clock is right now, do nothing: the offset shrinks by itself (see "Clocks").
+            Make sure that NTP runs. If the clock is right, the shard's time is off, and keys with an absolute
+            expiry (EXAT, EXPIREAT) expire early or late by as much. `sage status` says what to do (see "Clocks").
 
       - alert: SageLogLinesLost
         expr: increase(sage_log_lines_lost_total{instance!~".+/shards/.+"}[1h]) > 0

@@ -1,5 +1,6 @@
 //! `sage node`: one process for each machine, and any of them may fail.
 
+mod clocks;
 mod placement;
 
 use redis::cmd;

@@ -336,6 +336,9 @@ pub struct Identity {
     /// Its settings.
     #[serde(default)]
     pub settings: Settings,
+    /// Its wall clock, until it has entries of its group's first leader.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub founding_ms: Option<TimestampMs>,
 }
 
 impl Identity {

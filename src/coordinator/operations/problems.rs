@@ -54,6 +54,7 @@ pub(crate) fn problems(groups: &[GroupBody], unused: &[(String, String)]) -> Vec
         add("leader-zones", name, leader_zones(group));
         add("fewer-replicas", name, fewer_replicas(group, most));
         add("memory", name, memory(group));
+        add("shard-time", name, shard_time(group));
         add("upgrade", name, upgrade(group).or_else(|| outdated(group, highest_level)));
         add("archive", name, archive(group, is_archived));
         for replica in &group.replicas {
@@ -62,7 +63,7 @@ pub(crate) fn problems(groups: &[GroupBody], unused: &[(String, String)]) -> Vec
             add("invariant", node_of(url), violated_invariant(replica));
             add("disk", url, disk(name, replica));
             add("lag", url, deposed(group, replica).or_else(|| lag(group, replica)));
-            add("clock", url, clock(name, replica));
+            add("clock", url, clock(group, replica));
             add("certificate", node_of(url), certificate(replica));
         }
         for replica in &group.replicas {
@@ -407,23 +408,53 @@ fn lag(group: &GroupBody, replica: &ReplicaStatus) -> Option<Finding> {
     ))
 }
 
-fn clock(group: &str, replica: &ReplicaStatus) -> Option<Finding> {
-    let offset = replica.clock_offset_ms;
-    // The offset is the group's time minus this clock.
-    let direction = if offset > 0 { "behind" } else { "ahead of" };
-    let amount = offset.unsigned_abs();
-    (amount > CLOCK_OFFSET_MS_MAX).then(|| {
-        (
-            Severity::Warning,
-            format!(
-                "The clock of {} is {} {direction} the time of shard {group}.",
-                replica.url,
-                show_duration(amount)
-            ),
-            "If this clock is wrong, correct it and run NTP. If it was just corrected, do nothing."
-                .into(),
-        )
+/// The group's time minus the clocks of a majority of its members, if that is more than normal.
+fn majority_offset_ms(group: &GroupBody) -> Option<i64> {
+    let offsets = || group.replicas.iter().map(|replica| replica.clock_offset_ms);
+    let abnormal = || offsets().filter(|offset| offset.unsigned_abs() > CLOCK_OFFSET_MS_MAX);
+    abnormal().find(|offset| {
+        let agreeing = abnormal().filter(|other| other.abs_diff(*offset) <= CLOCK_OFFSET_MS_MAX);
+        agreeing.count() > group.members.len() / 2
     })
+}
+
+fn shard_time(group: &GroupBody) -> Option<Finding> {
+    let offset = majority_offset_ms(group)?;
+    let amount = show_duration(offset.unsigned_abs());
+    let (direction, effect) =
+        if offset > 0 { ("ahead of", "early, or at once") } else { ("behind", "late") };
+    Some((
+        Severity::Warning,
+        format!(
+            "The time of shard {} is {amount} {direction} the clocks of its machines, so keys with \
+             an absolute expiry (EXAT, EXPIREAT) expire {amount} {effect}.",
+            group.name
+        ),
+        "If the clocks are wrong, correct them. Otherwise the offset shrinks by 43 s a day; if that \
+         is too slow, restore a backup into a new cluster (see \"Clocks\" in the manual)."
+            .into(),
+    ))
+}
+
+fn clock(group: &GroupBody, replica: &ReplicaStatus) -> Option<Finding> {
+    // The offset is the group's time minus this clock.
+    let offset = replica.clock_offset_ms;
+    let is_near = |other: i64| offset.abs_diff(other) <= CLOCK_OFFSET_MS_MAX;
+    if is_near(0) || majority_offset_ms(group).is_some_and(is_near) {
+        return None;
+    }
+
+    let direction = if offset > 0 { "behind" } else { "ahead of" };
+    Some((
+        Severity::Warning,
+        format!(
+            "The clock of {} is {} {direction} the time of shard {}.",
+            replica.url,
+            show_duration(offset.unsigned_abs()),
+            group.name
+        ),
+        "Check the clocks of the shard's machines, and run NTP.".into(),
+    ))
 }
 
 fn certificate(replica: &ReplicaStatus) -> Option<Finding> {

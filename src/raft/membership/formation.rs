@@ -9,7 +9,7 @@
 //! ([`found`]), which are part of the replicated state.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use openraft::async_runtime::watch::WatchReceiver;
 use openraft::impls::BasicNode;
@@ -31,6 +31,12 @@ use crate::raft::replica::Replica;
 
 /// How often a replica polls the others while the group forms.
 const ASK_INTERVAL: Duration = Duration::from_millis(100);
+
+/// What a listed member has answered, and when.
+struct TimedAnswer {
+    identity: Result<Identity, String>,
+    received: Instant,
+}
 
 impl Replica {
     /// Finds or founds this replica's group. Returns when the replica is a voter. Logs what it
@@ -136,21 +142,48 @@ impl Replica {
 
     /// Polls all listed members. Stops waiting for answers once this replica follows a leader.
     async fn look(&self, callers: &[Caller]) -> FormationView {
-        let asked = callers
-            .iter()
-            .zip(&self.options.peers)
-            .map(async |(caller, url)| (url.clone(), identify(caller, DIAL_TIMEOUT).await));
+        let sent = host::now();
+        let asked = callers.iter().map(async |caller| {
+            let identity = identify(caller, DIAL_TIMEOUT).await;
+            TimedAnswer { identity, received: host::now() }
+        });
         let led = async {
             while self.standing() != Standing::Led {
                 tokio::time::sleep(ASK_INTERVAL).await;
             }
         };
-        let peers = tokio::select! {
+        let answers = tokio::select! {
             biased;
-            peers = futures::future::join_all(asked) => peers,
-            () = led => Vec::new(),
+            answers = futures::future::join_all(asked) => answers,
+            () = led => return FormationView { me: self.me(), peers: Vec::new() },
         };
+
+        if self.awaits_first_leader() {
+            self.agree_on_time(sent, &answers);
+        }
+        let identities = answers.into_iter().map(|answer| answer.identity);
+        let peers = self.options.peers.iter().cloned().zip(identities).collect();
         FormationView { me: self.me(), peers }
+    }
+
+    /// Sets the time of a new group, if all founders have reported their clocks since `sent`.
+    ///
+    /// A group is founded only after each founder has had answers from all others. So any of them
+    /// can be the first leader.
+    fn agree_on_time(&self, sent: Instant, answers: &[TimedAnswer]) {
+        let now = host::now();
+        let ms_since = |then: Instant| u64::try_from((now - then).as_millis()).unwrap_or(u64::MAX);
+
+        let mut clocks = BTreeMap::new();
+        for TimedAnswer { identity, received } in answers {
+            let Ok(Identity { member, founding_ms: Some(wall_ms), .. }) = identity else { return };
+            let earliest = wall_ms.saturating_add(ms_since(*received));
+            let latest = wall_ms.saturating_add(ms_since(sent));
+            clocks.insert(member.node, earliest..=latest);
+        }
+
+        clocks.remove(&self.group.me.node);
+        self.time.begin(&clocks.into_values().collect::<Vec<_>>());
     }
 
     fn me(&self) -> Me {

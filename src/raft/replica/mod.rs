@@ -197,6 +197,12 @@ impl Replica {
         wal.last().is_none() && !voted && self.state.applied_index().is_none()
     }
 
+    /// Whether this replica has at most the entry with the founders, and so no timestamp.
+    pub(crate) fn awaits_first_leader(&self) -> bool {
+        self.storage.wal.last().is_none_or(|last| last.index == 0)
+            && self.state.applied_index().is_none()
+    }
+
     /// Whether a majority has found this replica's state to be wrong. It serves nothing any more.
     pub(crate) fn is_quarantined(&self) -> bool {
         self.comparison.quarantined_for.get().is_some()

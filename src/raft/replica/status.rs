@@ -56,6 +56,7 @@ impl Replica {
             announced: self.options.announced.clone(),
             users_version: state.users.version,
             settings: self.settings(),
+            founding_ms: self.awaits_first_leader().then(|| self.time.now().wall_ms),
             advice: self.workload.advice(&state),
             memory: MemoryReport {
                 max: self.options.max_memory.unwrap_or(0),

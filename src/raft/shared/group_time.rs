@@ -5,6 +5,8 @@
 //! clock. If the wall clock is stepped, the group's time continues by the steady clock, and slews
 //! towards the wall clock too slowly to change a time to live by much.
 //!
+//! A new group begins with the median of its founders' wall clocks ([`GroupTime::begin`]).
+//!
 //! Example: A leads, and B and C follow. All wall clocks show 12:00. A key expires at 13:30.
 //!
 //! 1. An operator sets the wall clock of A to 15:00. The group's time continues from 12:00, so the
@@ -20,6 +22,7 @@
 //! one of its voters has heard them, because two majorities share a member. So a candidate sets its
 //! time back to the earliest of its voters.
 
+use std::ops::RangeInclusive;
 use std::sync::Arc;
 
 use parking_lot::Mutex;
@@ -125,6 +128,20 @@ fn is_outdated(written: Relation, now: Relation) -> bool {
         || written.over_wall_ms.abs_diff(now.over_wall_ms) > STEP_MS
 }
 
+/// The median of the founders' clocks. Of two in the middle it is the earlier one, because logged
+/// time never goes back.
+///
+/// Messages take time, so each other clock is only known to be in a range. The value that is
+/// nearest to `own_ms` counts. Then a slow reply doesn't look like a wrong clock.
+fn median(own_ms: TimestampMs, others: &[RangeInclusive<TimestampMs>]) -> TimestampMs {
+    let mut clocks = vec![own_ms];
+    for clock in others {
+        clocks.push(own_ms.max(*clock.start()).min(*clock.end()));
+    }
+    clocks.sort_unstable();
+    clocks[others.len() / 2]
+}
+
 /// The group's time of one replica.
 pub(crate) struct GroupTime {
     clock: Arc<dyn Clock>,
@@ -144,6 +161,11 @@ impl GroupTime {
     /// Reads the clocks.
     pub(crate) fn now(&self) -> ClockReading {
         self.correct(|group_ms| group_ms)
+    }
+
+    /// Sets the time of a group without timestamps, given the wall clocks of its other founders.
+    pub(crate) fn begin(&self, others: &[RangeInclusive<TimestampMs>]) {
+        self.correct(|_| median(self.clock.now_ms(), others));
     }
 
     /// Continues `group_ms`, the time in the leader's heartbeat.
@@ -203,6 +225,22 @@ mod tests {
 
     fn start() -> ClockReading {
         ClockReading::first(NOW, 0, Some(1), None)
+    }
+
+    #[test]
+    fn a_new_group_takes_the_median_clock_and_of_two_the_earlier() {
+        let at = |ms| ms..=ms;
+        for (own, others) in [
+            (NOW, vec![]),
+            (NOW, vec![at(NOW + HOUR)]),
+            (NOW + HOUR, vec![at(NOW)]),
+            (NOW + HOUR, vec![at(NOW), at(0)]),
+            (NOW - HOUR, vec![at(u64::MAX), at(NOW)]),
+            (NOW + HOUR, vec![at(NOW + HOUR), at(NOW), at(NOW)]),
+            (NOW, vec![NOW - 900..=NOW + 1, NOW - 800..=NOW]),
+        ] {
+            assert_eq!(median(own, &others), NOW, "{own} {others:?}");
+        }
     }
 
     #[test]
