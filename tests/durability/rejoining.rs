@@ -5,8 +5,10 @@ use sagedb_types::http::Role;
 use serde_json::json;
 
 use crate::common::group::Group;
+use crate::common::link::Link;
 use crate::common::load::Load;
 use crate::common::node::{Node, url_of};
+use crate::common::process::Process;
 use crate::common::until::until;
 use crate::common::world::{World, sage};
 
@@ -140,22 +142,67 @@ async fn a_follower_that_moves_to_another_port_stays_a_member() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_replica_that_advertises_the_url_of_a_member_changes_nothing() {
+    let mut world = World::new();
+    let group = world.start_group("group", 3, &[]).await;
+    let flags = ["--advertise".to_owned(), group.url(2).to_owned()];
+    let port = world.port();
+    let peers = &group.urls()[..2];
+    let mut impostor = Node::shard(&sage(), world.directory(), "impostor", port, peers, &flags);
+    impostor.start().expect("the replica can be started");
+    until("the impostor is told why it can't join", async || {
+        assert_eq!(group.status(0).await?.members.len(), 3);
+        match world.http.ready(&impostor.url).await {
+            Err(reason) if reason.contains("another replica runs at") => Ok(()),
+            other => Err(format!("{other:?}")),
+        }
+    })
+    .await;
+    let coordinator = world.start_coordinator([&group]).await;
+    world.sage(&coordinator.url, &["cluster", "finalize"]).await.exited(0);
+}
+
+/// A group whose last replica is down. Another one had its URL, but has ended as a learner.
+async fn group_with_a_dead_learner(world: &mut World) -> (Group, Link) {
+    let mut group = world.group("group", 3, &["--quorum", "2"]);
+    let link = world.link(&mut group, 2, Some(200_000)).await;
+    group.start_all();
+    group.until_ready().await;
+    group.kill(2);
+
+    // The learner needs seconds for these.
+    for key in 0..30 {
+        until("a write succeeds", async || {
+            world.http.put(group.url(0), &format!("k{key}"), &"v".repeat(20_000)).await.check(200)
+        })
+        .await;
+    }
+
+    let mut launch = group.nodes[2].launch.clone();
+    let at = launch.args.iter().position(|arg| arg == "--data").expect("a directory");
+    launch.args[at + 1] = "learner".into();
+    let _learner = Process::start(&launch).expect("the replica can be started");
+    until_members(&group, 0, 4).await;
+    (group, link)
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_learner_is_removed_if_the_member_returns_to_its_url() {
+    let mut world = World::new();
+    let (mut group, _link) = group_with_a_dead_learner(&mut world).await;
+    group.start(2);
+    until_members(&group, 0, 3).await;
+    let coordinator = world.start_coordinator([&group]).await;
+    world.sage(&coordinator.url, &["cluster", "finalize"]).await.exited(0);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_new_member_that_never_responds_does_not_block_the_next() {
     let mut world = World::new();
-    let mut group = world.start_group("group", 3, &["--quorum", "2"]).await;
-    let leader = group.leader().await;
-    let victim = group.follower().await;
-    let peers: Vec<String> =
-        group.others(victim).into_iter().map(|at| group.url(at).to_owned()).collect();
-    let flags = ["--advertise".to_owned(), group.url(victim).to_owned()];
-    let port = world.port();
-    let mut impostor = Node::shard(&sage(), world.directory(), "impostor", port, &peers, &flags);
-    impostor.start().expect("the replica can be started");
-    until_members(&group, leader, 4).await;
-    impostor.kill();
-    group.wipe(victim);
+    let (mut group, _link) = group_with_a_dead_learner(&mut world).await;
+    group.wipe(2);
     group.until_all_vote().await;
-    until_members(&group, leader, 3).await;
+    until_members(&group, 0, 3).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -33,6 +33,7 @@ use std::time::Duration;
 use futures::future::join_all;
 use sagedb_base::documents::DocumentKind;
 use sagedb_base::limits::ASK_TIMEOUT;
+use sagedb_protocol::peer::Identity;
 use sagedb_rpc::RpcTarget;
 use sagedb_types::deadline::Deadline;
 use sagedb_types::url::node_of;
@@ -231,8 +232,8 @@ impl<P: Peers> RingDiscovery<P> {
         let answers = join_all(urls.iter().map(ask)).await;
         let mut announced = self.dispatcher.announced.lock();
         for (url, (answer, took)) in urls.iter().zip(answers) {
-            if let Ok(identity) = &answer {
-                let node = node_of(&identity.member.url);
+            if let Some(identity) = owner_of(url, &answer) {
+                let node = node_of(url);
                 match &identity.announced {
                     Some(url) => announced.insert(node.to_owned(), url.clone()),
                     None => announced.remove(node),
@@ -298,7 +299,7 @@ impl<P: Peers> RingDiscovery<P> {
     /// Copies what members have said about themselves into the views of their groups.
     fn describe_members(&self) {
         let Ok(active) = self.dispatcher.ring.active() else { return };
-        for identity in self.view.answers.values().flatten() {
+        for identity in self.view.answers.iter().filter_map(|(url, answer)| owner_of(url, answer)) {
             if let Some(group) = identity.group.and_then(|id| active.group(id)) {
                 let is_near = self.zone.is_some() && identity.zone == self.zone;
                 group.describe(&identity.member.url, is_near, identity.cluster_port);
@@ -309,4 +310,10 @@ impl<P: Peers> RingDiscovery<P> {
     fn is_silent(&self, url: &str) -> bool {
         matches!(self.view.answers.get(url), Some(Err(_)))
     }
+}
+
+/// The replica that has answered at `url`, if it advertises that URL. Any process can claim a URL,
+/// so only this one may describe it.
+fn owner_of<'a>(url: &str, answer: &'a Result<Identity, String>) -> Option<&'a Identity> {
+    answer.as_ref().ok().filter(|identity| identity.member.url == url)
 }

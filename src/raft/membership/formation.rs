@@ -255,7 +255,7 @@ impl Replica {
     async fn join(&self, url: &str) -> Result<(), String> {
         let moved = self.group.addresses.are_replaced();
         if self.group.leads() {
-            return self.add_replica(&self.group.me, moved);
+            return self.add_replica(&self.group.me, moved).await;
         }
         let identity = identify(&caller(&self.group.dialer, url), DIAL_TIMEOUT).await?;
         let group = identity.group.ok_or_else(|| format!("{url} has no shard"))?;
@@ -269,7 +269,8 @@ impl Replica {
         }
         let leader = identity.leader.ok_or_else(|| format!("{url} knows no leader"))?;
         let request = Request::Join { member: self.group.me.clone(), moved };
-        let deadline = Deadline::after(DIAL_TIMEOUT);
+        // The leader calls back before it replies.
+        let deadline = Deadline::after(2 * DIAL_TIMEOUT);
         accepted(caller(&self.group.dialer, &leader.url).call(&request, deadline).await)
     }
 }

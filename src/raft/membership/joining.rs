@@ -6,6 +6,8 @@
 //! learner, one joint-consensus change (Raft thesis §4.3) replaces the old member with the new one.
 //! A member whose URL has changed is updated in the same way.
 //!
+//! Any process can claim a URL, so the leader first checks that the URL leads to the joiner.
+//!
 //! If a leader fails during a joint change, the group is left in the joint configuration and needs
 //! a quorum of each voter set. The next leader completes the change ([`complete_changes`]).
 
@@ -18,10 +20,12 @@ use openraft::ChangeMembers;
 use openraft::Instant as _;
 use openraft::async_runtime::watch::WatchReceiver;
 use openraft::impls::BasicNode;
+use sagedb_base::limits::DIAL_TIMEOUT;
 use sagedb_types::ids::NodeId;
 use sagedb_types::ring::topology::Member;
 use tokio::time::Instant;
 
+use crate::raft::membership::formation::{caller, identify};
 use crate::raft::replica::Replica;
 use crate::raft::replica::group::RaftGroup;
 
@@ -35,7 +39,7 @@ const FAREWELL: Duration = Duration::from_secs(1);
 /// Why no replica is added while states diverge: it could receive the wrong state.
 pub(crate) const IN_DOUBT: &str =
     "the replicas differ, and no majority says which ones are right: adding none";
-/// The pause between two attempts to complete a joint change.
+/// The pause between two attempts to complete a change.
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
 /// A change of the membership.
@@ -97,23 +101,36 @@ fn abandoned_learners(joiner: &Member, members: &[Member], voters: &[NodeId]) ->
     former.map(|learner| learner.node).collect()
 }
 
-/// Completes joint changes that a previous leader has left, for as long as the replica runs.
+/// Learners that were to replace a voter, although that voter is back at their URL.
+fn displaced_learners(
+    members: &[Member],
+    voters: &[NodeId],
+    responding: &[NodeId],
+) -> BTreeSet<NodeId> {
+    let (voting, learners): (Vec<&Member>, Vec<&Member>) =
+        members.iter().partition(|member| voters.contains(&member.node));
+    let responds = |member: &Member| responding.contains(&member.node);
+    let displaced = learners.into_iter().filter(|learner| {
+        !responds(learner) && voting.iter().any(|voter| voter.url == learner.url && responds(voter))
+    });
+    displaced.map(|learner| learner.node).collect()
+}
+
+/// Ends the changes that were left halfway, for as long as the replica runs.
 pub(crate) async fn complete_changes(group: Arc<RaftGroup>) {
     let mut metrics = group.changes.clone();
     loop {
         let joint = metrics.borrow_and_update().membership_config.get_joint_config().len() > 1;
-        if joint && group.leads() && !group.changes_members.swap(true, Ordering::AcqRel) {
-            let voters = group.voters().into_iter().collect();
-            match group.change_members(ChangeMembers::ReplaceAllVoters(voters), false).await {
-                Ok(()) => tracing::info!("completed a change of the members"),
-                Err(reason) => {
-                    tracing::debug!(%reason, "could not complete a change of the members yet");
-                }
+        let is_halfway = joint || group.configured_members().len() > group.voters().len();
+        if is_halfway && group.leads() && !group.changes_members.swap(true, Ordering::AcqRel) {
+            if let Err(reason) = group.complete_change().await {
+                tracing::debug!(%reason, "could not complete a change of the members yet");
             }
             group.changes_members.store(false, Ordering::Release);
         }
+
         let changed = metrics.changed();
-        let changed = if joint {
+        let changed = if is_halfway {
             tokio::time::timeout(RETRY_INTERVAL, changed).await.unwrap_or(Ok(()))
         } else {
             changed.await
@@ -125,18 +142,25 @@ pub(crate) async fn complete_changes(group: Arc<RaftGroup>) {
 }
 
 impl Replica {
-    /// Starts to add `joiner`, or to record its new URL if it has `moved`, and returns at once. The
-    /// joiner asks again until that is done.
-    pub(crate) fn add_replica(&self, joiner: &Member, moved: bool) -> Result<(), String> {
+    /// Starts to add `joiner`, or to record its new URL if it has `moved`. The joiner asks again
+    /// until that is done.
+    pub(crate) async fn add_replica(&self, joiner: &Member, moved: bool) -> Result<(), String> {
         if !self.group.leads() {
             return Err("not the leader".into());
         }
         if self.comparison.is_in_doubt() {
             return Err(IN_DOUBT.into());
         }
-        if let Some(change) =
-            decide_change(joiner, moved, &self.group.configured_members(), &self.group.voters())?
-        {
+
+        let group = &self.group;
+        let decide = || decide_change(joiner, moved, &group.configured_members(), &group.voters());
+        if decide()?.is_none() || group.changes_members.load(Ordering::Acquire) {
+            return Ok(());
+        }
+        group.check_url(joiner).await?;
+
+        // The members may have changed meanwhile.
+        if let Some(change) = decide()? {
             self.start_change(change);
         }
         Ok(())
@@ -159,6 +183,39 @@ impl Replica {
 }
 
 impl RaftGroup {
+    /// Checks that a replica runs at the URL that it advertises.
+    async fn check_url(&self, Member { node, url }: &Member) -> Result<(), String> {
+        match identify(&caller(&self.dialer, url), DIAL_TIMEOUT).await {
+            Ok(found) if found.member.node == *node => Ok(()),
+            Ok(_) => Err(format!("another replica runs at {url}; check --advertise")),
+            // Behind NAT, a machine may not reach its own address.
+            Err(_) if *node == self.me.node => Ok(()),
+            Err(reason) => {
+                Err(format!("the leader can't reach {url}: {reason}; check --advertise"))
+            }
+        }
+    }
+
+    /// Leaves a joint configuration, or else removes the [displaced learners](displaced_learners).
+    async fn complete_change(&self) -> Result<(), String> {
+        let voters = self.voters();
+        if self.voter_sets().len() > 1 {
+            let voters = voters.into_iter().collect();
+            self.change_members(ChangeMembers::ReplaceAllVoters(voters), false).await?;
+            tracing::info!("completed a change of the members");
+            return Ok(());
+        }
+
+        let mut responding = self.responding();
+        responding.push(self.me.node);
+        let learners = displaced_learners(&self.configured_members(), &voters, &responding);
+        if !learners.is_empty() {
+            self.change_members(ChangeMembers::RemoveNodes(learners.clone()), true).await?;
+            tracing::info!(?learners, "removed learners whose URLs belong to voters");
+        }
+        Ok(())
+    }
+
     async fn execute(&self, change: &MembershipChange) -> Result<(), String> {
         let node = |member: &Member| (member.node, BasicNode::new(member.url.clone()));
         match change {

@@ -182,7 +182,9 @@ impl Replica {
             Request::Adopt { group } => {
                 Response::Accepted(Box::pin(self.handle_adopt(*group)).await)
             }
-            Request::Join { member, moved } => Response::Accepted(self.add_replica(member, *moved)),
+            Request::Join { member, moved } => {
+                Response::Accepted(Box::pin(self.add_replica(member, *moved)).await)
+            }
             Request::Kv { request, timeout_ms, is_first_attempt, .. } => {
                 let deadline = deadline(timeout_ms);
                 Response::Kv(
