@@ -84,9 +84,3 @@ pub(crate) fn refuse_unauthenticated() -> Response {
     let body = error_body(Code::CertificateRequired.as_str(), error, None);
     json(StatusCode::FORBIDDEN, &body)
 }
-
-/// The response to a client when no connection slot is free.
-pub(crate) fn refuse_connection(method: &Method) -> Response {
-    let error = Error::Overloaded { queue: "the list of client connections".into() };
-    refuse(error, RequestAccess::of(method))
-}

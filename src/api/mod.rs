@@ -33,8 +33,8 @@ mod state;
 
 pub(crate) use body::drain_unread_body;
 pub(crate) use cross_origin::refuse_page;
-pub(crate) use error::{refuse_connection, refuse_unauthenticated};
+pub(crate) use error::refuse_unauthenticated;
 pub use handlers::upgrade::Rpc;
 pub use routes::{coordinator_router, replica_router};
 pub(crate) use routes::{peers_router, refusing_router};
-pub(crate) use sender::ClientAddress;
+pub(crate) use sender::{AdmitClient, ClientAddress};

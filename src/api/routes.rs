@@ -30,7 +30,7 @@ use crate::api::headers::request_id;
 use crate::api::openapi;
 use crate::api::operations::{self as op, ApiOperation};
 use crate::api::query::ApiCall;
-use crate::api::sender::{LoginFailures, RequestSender};
+use crate::api::sender::{AdmitClient, LoginFailures, RequestSender};
 use crate::api::state::Api;
 use crate::backend::Options;
 use crate::backend::RouterCounters;
@@ -175,13 +175,17 @@ impl Routes {
                 let begun = Instant::now();
                 let mut sender = RequestSender::of(&request);
                 let result = async {
-                    let call = ApiCall::of(request, operation)?;
+                    let mut call = ApiCall::of(request, operation)?;
                     let Some(users) = &users else { return handler(call).await };
                     if !operation.only_inspects() && !users.is_loaded() {
                         users.load(call.query.consistency()?, call.query.deadline).await?;
                     }
                     let login =
                         sender.authenticate(users, &failures, call.request.headers()).await?;
+                    // Provisional users may admit a client that the cluster would refuse.
+                    if users.is_loaded() || !operation.only_inspects() {
+                        AdmitClient::check(&mut call.request).await?;
+                    }
                     sender.answer(login, handler(call)).await
                 };
                 let result = result.await;

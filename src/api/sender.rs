@@ -11,6 +11,7 @@ use axum::http::HeaderMap;
 use axum::http::header::AUTHORIZATION;
 use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
+use futures::future::BoxFuture;
 use parking_lot::Mutex;
 use sagedb_types::error::{Error, NotAllowed};
 use sagedb_types::host;
@@ -36,6 +37,22 @@ tokio::task_local! {
 /// The address of a client, in the extensions of its requests.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct ClientAddress(pub(crate) IpAddr);
+
+/// Acquires a client slot, and returns whether the request may be served. It is in the extensions
+/// of a request whose connection has no slot yet.
+#[derive(Clone)]
+pub(crate) struct AdmitClient(pub(crate) Arc<dyn Fn() -> BoxFuture<'static, bool> + Send + Sync>);
+
+impl AdmitClient {
+    /// Admits the connection of an authenticated request.
+    pub(crate) async fn check(request: &mut Request) -> Result<(), Error> {
+        let Some(Self(admit)) = request.extensions_mut().remove() else { return Ok(()) };
+        if admit().await {
+            return Ok(());
+        }
+        Err(Error::Overloaded { queue: "the list of client connections".into() })
+    }
+}
 
 /// The sender of a request, for the log. Empty if authentication is off.
 #[derive(Debug)]

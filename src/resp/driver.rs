@@ -160,14 +160,8 @@ impl<K: RedisKv, S: AsyncRead + AsyncWrite + Unpin> Driver<K, S> {
                 }
                 continue;
             };
-            if let Some(admit) = admit.take()
-                && !admit.await
-            {
-                let full = CommandError::error("max number of clients reached");
-                return Ok(Disconnect::Close(Some(full.into())));
-            }
             // Boxed, so that an idle connection stays small.
-            let mut executing = Box::pin(self.execute_batch(batch));
+            let mut executing = Box::pin(self.execute_batch(batch, &mut admit));
             let disconnect = if let Poll::Ready(executed) = poll!(&mut executing) {
                 drop(executing);
                 // Other ready connections execute first, as in the event loop of Redis. So none of
@@ -185,7 +179,11 @@ impl<K: RedisKv, S: AsyncRead + AsyncWrite + Unpin> Driver<K, S> {
     }
 
     /// Executes commands that have arrived together. The last replies stay in the buffer.
-    async fn execute_batch(&mut self, batch: CommandBatch) -> io::Result<Option<Disconnect>> {
+    async fn execute_batch(
+        &mut self,
+        batch: CommandBatch,
+        admit: &mut Option<impl Future<Output = bool>>,
+    ) -> io::Result<Option<Disconnect>> {
         self.now = host::now();
         self.yielded = self.now;
         self.is_late = false;
@@ -219,6 +217,14 @@ impl<K: RedisKv, S: AsyncRead + AsyncWrite + Unpin> Driver<K, S> {
                     continue;
                 }
                 Some(Action::Notify(notice)) => {
+                    // The first login takes a connection slot, before any command with its rights.
+                    if matches!(&notice, Notice::Context(context) if context.login.is_some())
+                        && let Some(admit) = admit.take()
+                        && !Box::pin(admit).await
+                    {
+                        let full = CommandError::error("max number of clients reached");
+                        return Ok(Some(Disconnect::Close(Some(full.into()))));
+                    }
                     Box::pin(self.notify(notice)).await?;
                     continue;
                 }

@@ -182,9 +182,8 @@ impl<K: RedisKv> RespServer<K> {
     /// Serves one client until it leaves. If `stopping` is cancelled or this node becomes isolated,
     /// the connection is closed once it has no pipeline in flight.
     ///
-    /// After the first command, `admit` says whether a connection slot is free. `refuse` waits
-    /// until the port refuses connections. `may_be_silent` exempts the client from the idle
-    /// timeout.
+    /// `admit` acquires a connection slot, once the client is authenticated. `refuse` waits until
+    /// the port refuses connections. `may_be_silent` exempts the client from the idle timeout.
     pub(crate) async fn serve(
         self: Arc<Self>,
         socket: impl AsyncRead + AsyncWrite + Unpin,

@@ -1,16 +1,17 @@
 //! Admission control for connections, because each takes a file descriptor.
 //!
 //! An example: a process may open 1,024 files, and reserves 512 of them for its log and its own
-//! connections. It has slots for 320 clients, for 64 connections that have sent no request yet, and
-//! for 128 peers of each replica.
+//! connections. It has slots for 320 clients, for 64 *new* connections, and for 128 peers of each
+//! replica. A connection is new until it has sent an authenticated request. If the cluster needs no
+//! password, that is any request but a health check.
 //!
 //! - **400 clients** send a request each. 320 of them get a slot. The others get `503`, until a
 //!   client disconnects or is idle for five seconds. While slots are free, a client may be idle for
 //!   11 minutes.
-//! - **10,000 unauthenticated clients** connect and send nothing. Once 384 connections are open,
-//!   each new one evicts one that has sent no request for 100 ms. A peer sends its request at once.
-//!   Then its connection leaves HTTP and takes one of the 128 slots, which clients can't exhaust.
-//!   So clients can't prevent an election.
+//! - **10,000 unauthenticated clients** connect. Whatever they send, they neither take the slot of
+//!   a client nor evict one. Once 384 connections are open, each further one evicts one that has
+//!   been new for 100 ms. A peer sends its request at once. Then its connection leaves HTTP and
+//!   takes one of the 128 slots, which clients can't exhaust. So clients can't prevent an election.
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
 use std::sync::{Arc, LazyLock, OnceLock};
@@ -29,9 +30,9 @@ pub(super) const SILENCE_MAX: Duration = Duration::from_secs(11 * 60);
 /// The idle timeout of clients while another client needs a slot. Watches and slow requests are
 /// idle for less than this.
 const CLIENT_SILENCE_MIN: Duration = Duration::from_secs(5);
-/// How often a new connection checks whether its first request has arrived.
+/// How often a new connection checks whether it has become a client.
 const FIRST_REQUEST_POLL: Duration = Duration::from_secs(1);
-/// The timeout for the first request while another connection needs a slot.
+/// The timeout for the first authenticated request while another connection needs a slot.
 const FIRST_REQUEST_MIN: Duration = Duration::from_millis(100);
 /// How long a connection waits for an idle one to be evicted. This is short, because waiting
 /// clients occupy the slots that peers need for their first request.
@@ -40,10 +41,10 @@ const SLOT_TIMEOUT: Duration = Duration::from_millis(10);
 /// All HTTP connections of a process, on all its ports.
 #[derive(Debug)]
 pub(super) struct ConnectionLimiter {
-    /// For clients, and for connections that have sent no request yet.
+    /// For clients, and for new connections.
     http: SlotPool,
     clients: SlotPool,
-    /// Has a clone for each connection that speaks the protocol of Redis.
+    /// Has a clone for each client that speaks the protocol of Redis.
     redis: Arc<()>,
     /// The most peers of one replica.
     peers_max: usize,
@@ -103,13 +104,13 @@ impl ConnectionLimiter {
         self.clients.max
     }
 
-    /// The number of clients, and of connections that have sent no request yet.
+    /// The number of clients, and of new connections.
     pub(super) fn count(&self) -> (usize, usize) {
         let clients = self.clients.taken();
         (clients, self.http.taken().saturating_sub(clients))
     }
 
-    /// The number of connections that speak the protocol of Redis.
+    /// The number of clients that speak the protocol of Redis.
     pub(super) fn redis_count(&self) -> usize {
         Arc::strong_count(&self.redis) - 1
     }
@@ -131,6 +132,7 @@ impl ConnectionLimiter {
                     may_be_silent: Arc::default(),
                     reader: Arc::default(),
                     client: OnceLock::new(),
+                    redis: OnceLock::new(),
                     _slot: slot,
                 });
             }
@@ -151,6 +153,8 @@ pub(super) struct ConnectionState {
     pub(super) reader: Arc<ReplyReader>,
     /// The client slot, once the connection has one.
     client: OnceLock<OwnedSemaphorePermit>,
+    /// Counts a client that speaks the protocol of Redis.
+    redis: OnceLock<Arc<()>>,
     _slot: OwnedSemaphorePermit,
 }
 
@@ -164,9 +168,15 @@ impl ConnectionState {
         self.has_request.load(Relaxed)
     }
 
-    /// Counts the connection as one that speaks the protocol of Redis, until this is dropped.
-    pub(super) fn counted_as_redis(&self) -> Arc<()> {
-        Arc::clone(&self.all.redis)
+    /// Whether the connection has no client slot, and none is free.
+    pub(super) fn lacks_slot(&self) -> bool {
+        !self.is_client() && self.all.clients.free.available_permits() == 0
+    }
+
+    /// As [`Self::become_client`], for a client that speaks the protocol of Redis.
+    pub(super) async fn become_redis_client(&self) -> bool {
+        self.request();
+        self.become_client().await && self.redis.set(Arc::clone(&self.all.redis)).is_ok()
     }
 
     /// Acquires a client slot, evicting an idle client if necessary. Returns `false` if there is
@@ -192,38 +202,48 @@ impl ConnectionState {
         self.last_active_ms.store(elapsed, Relaxed);
     }
 
-    /// How long a client has been idle. Any other connection counts as idle since it was opened.
+    /// How long the connection has been idle.
     fn silence(&self) -> Duration {
         if self.may_be_silent.load(Relaxed) {
             return Duration::ZERO;
         }
-        let last_active_ms = if self.is_client() { self.last_active_ms.load(Relaxed) } else { 0 };
-        self.opened.elapsed().saturating_sub(Duration::from_millis(last_active_ms))
+        let last_active = Duration::from_millis(self.last_active_ms.load(Relaxed));
+        self.opened.elapsed().saturating_sub(last_active)
+    }
+
+    /// The time until the connection may be evicted. Activity protects only a client.
+    fn grace_period(&self) -> Duration {
+        if self.is_client() {
+            CLIENT_SILENCE_MIN.saturating_sub(self.silence())
+        } else {
+            FIRST_REQUEST_MIN.saturating_sub(self.opened.elapsed())
+        }
     }
 
     /// Returns when the connection has been idle for `silence_max`, or sooner if others need its
     /// slot. (Hyper's own timeout would set a timer for each request, and can't evict on demand.)
     pub(super) async fn silent_too_long(&self, silence_max: Duration) {
         loop {
-            let is_client = self.is_client();
-            let (slots, silence_min, look) = if is_client {
-                (&self.all.clients, CLIENT_SILENCE_MIN, SILENCE_MAX)
-            } else {
-                (&self.all.http, FIRST_REQUEST_MIN, FIRST_REQUEST_POLL)
-            };
-            let silence = self.silence();
-            if silence < silence_min {
-                sleep(silence_min.saturating_sub(silence)).await;
+            let grace_period = self.grace_period();
+            if !grace_period.is_zero() {
+                sleep(grace_period).await;
                 continue;
             }
-            let left = silence_max.saturating_sub(silence).min(look);
-            let needed = timeout(left, slots.needed.acquire()).await;
-            let silence = self.silence();
-            match needed {
-                Ok(Ok(needed)) if self.is_client() == is_client && silence >= silence_min => {
+
+            let is_client = self.is_client();
+            let (slots, look) = if is_client {
+                (&self.all.clients, SILENCE_MAX)
+            } else {
+                (&self.all.http, FIRST_REQUEST_POLL)
+            };
+            let left = silence_max.saturating_sub(self.silence()).min(look);
+            match timeout(left, slots.needed.acquire()).await {
+                Ok(Ok(needed))
+                    if self.is_client() == is_client && self.grace_period().is_zero() =>
+                {
                     return needed.forget();
                 }
-                Err(_) if silence >= silence_max => return,
+                Err(_) if self.silence() >= silence_max => return,
                 // If there is a permit, it passes to the next idle connection.
                 Ok(_) | Err(_) => {}
             }

@@ -38,7 +38,7 @@ use tokio_util::task::TaskTracker;
 use tower_service::Service;
 
 use crate::api::{
-    ClientAddress, drain_unread_body, refuse_connection, refuse_page, refuse_unauthenticated,
+    AdmitClient, ClientAddress, drain_unread_body, refuse_page, refuse_unauthenticated,
 };
 use crate::resp::ClientEndpoint;
 use crate::server::connections::{ConnectionLimiter, ConnectionState, SILENCE_MAX};
@@ -267,11 +267,11 @@ async fn serve(
             }
             // Hyper closes the connection now, or after the response to a request in flight.
             http.as_mut().graceful_shutdown();
-            if connection.is_client() {
-                http.await
-            } else {
+            match timeout(OBSERVER_TIMEOUT, http.as_mut()).await {
+                Ok(ended) => ended,
+                Err(_) if connection.is_client() || stopping.is_cancelled() => http.await,
                 // A slow reader without a client slot must not block new connections.
-                timeout(OBSERVER_TIMEOUT, http).await.unwrap_or(Ok(()))
+                Err(_) => Ok(()),
             }
         }
     };
@@ -288,11 +288,7 @@ async fn serve_redis(
     connection: &ConnectionState,
     traffic: &Traffic,
 ) {
-    let admit = async {
-        connection.request();
-        connection.become_client_if_free() || connection.become_client().await
-    };
-    let _counted = connection.counted_as_redis();
+    let admit = connection.become_redis_client();
     let idle = traffic.draining.child_token();
     let refuse = async {
         traffic.draining.run_until_cancelled(traffic.refusal.request()).await;
@@ -306,6 +302,9 @@ async fn serve_redis(
         // Redis keeps idle connections, and programs rely on that. The kernel finds hosts that are
         // gone. If another client needs the slot, a command in flight still ends.
         () = when_woken(connection.silent_too_long(Duration::MAX)) => {
+            if !connection.is_client() {
+                return tracing::debug!("closed an unauthenticated connection");
+            }
             idle.cancel();
             serving.await
         }
@@ -327,35 +326,42 @@ fn prepare(socket: &TcpStream) -> io::Result<()> {
 
 async fn respond(
     site: &Site,
-    connection: &ConnectionState,
+    connection: &Arc<ConnectionState>,
     remote: RemoteKind,
     traffic: &Traffic,
     mut request: Request<Incoming>,
 ) -> Result<Response, Infallible> {
     connection.request();
     let mut router = site.route(&mut request);
-    let request = drain_unread_body(request);
+    let mut request = drain_unread_body(request);
     let path = request.uri().path();
     let is_peer = path == PATH_RPC && is_upgrade(request.headers());
-    let is_observer = OBSERVED.contains(&path);
-    let has_slot = connection.is_client()
-        || is_peer
-        || connection.become_client_if_free()
-        // Boxed, because it happens once for each connection.
-        || !is_observer && Box::pin(connection.become_client()).await;
-    let mut response = if !has_slot && !is_observer {
-        refuse_connection(request.method())
-    } else if is_peer && remote == RemoteKind::Client {
+    if !connection.is_client() && !is_peer {
+        let admit = admit_client(Arc::clone(connection), OBSERVED.contains(&path));
+        request.extensions_mut().insert(admit);
+    }
+
+    let mut response = if is_peer && remote == RemoteKind::Client {
         refuse_unauthenticated()
     } else if let Some(refusal) = refuse_page(&request, remote == RemoteKind::Local && !is_peer) {
         refusal
     } else {
         Service::call(&mut router, request).await?
     };
-    if !has_slot || traffic.draining.is_cancelled() {
+    if !is_peer && connection.lacks_slot() || traffic.draining.is_cancelled() {
         response.headers_mut().insert(CONNECTION, HeaderValue::from_static("close"));
     }
     Ok(unsent::count(response, &traffic.unsent, &connection.reader).await)
+}
+
+/// An observer evicts no client, and is served even without a slot.
+fn admit_client(connection: Arc<ConnectionState>, is_observer: bool) -> AdmitClient {
+    AdmitClient(Arc::new(move || {
+        let connection = Arc::clone(&connection);
+        Box::pin(async move {
+            connection.become_client_if_free() || is_observer || connection.become_client().await
+        })
+    }))
 }
 
 #[cfg(test)]
@@ -363,7 +369,7 @@ mod tests {
     use std::time::Duration;
 
     use axum::Router;
-    use axum::body::Bytes;
+    use axum::body::to_bytes;
     use axum::routing::any;
     use futures::future::join_all;
     use sagedb_base::limits::SLOW_READER_MAX;
@@ -381,7 +387,9 @@ mod tests {
     async fn connect(pause: Duration, response: usize) -> (HttpServer, TcpStream) {
         let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port");
         let address = listener.local_addr().expect("an address");
-        let respond = async move |_: Bytes| {
+        let respond = async move |mut request: Request| {
+            AdmitClient::check(&mut request).await.expect("a free slot");
+            to_bytes(request.into_body(), usize::MAX).await.expect("a body");
             sleep(pause).await;
             vec![0_u8; response]
         };

@@ -8,7 +8,7 @@ use sagedb_base::limits::CLIENT_CONNECTIONS_MAX;
 
 /// The most connections of peers and coordinators to one process.
 const PEER_CONNECTIONS_MAX: usize = 1024;
-/// The most connections on top of [`CLIENT_CONNECTIONS_MAX`] that have not sent a request yet. Any
+/// The most connections on top of [`CLIENT_CONNECTIONS_MAX`] that are not authenticated yet. Any
 /// of them may turn out to be a peer's.
 const NEW_CONNECTIONS_MAX: usize = 256;
 /// Where the limit of open files is low, peers and coordinators get one in this many connections.

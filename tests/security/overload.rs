@@ -9,7 +9,9 @@ use tokio::net::TcpStream;
 use tokio::task::JoinSet;
 
 use crate::common::group::Group;
-use crate::common::http::Http;
+use crate::common::http::{Http, fetch};
+use crate::common::node::url_of;
+use crate::common::resp::connect;
 use crate::common::until::{in_time, until};
 use crate::common::world::World;
 
@@ -152,4 +154,50 @@ async fn watchers_leave_connections_for_other_clients() {
         Http::new().put(group.url(0), "k", "v").await.check(200)
     })
     .await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn clients_without_a_password_neither_evict_nor_shut_out_authenticated_ones() {
+    /// After this time, an authenticated client may evict an idle one.
+    const IDLE: Duration = Duration::from_millis(5200);
+
+    let mut world = World::new();
+    let [port, cluster_port] = [world.port(), world.port()];
+    let args = format!("node --join 127.0.0.1:{port} --data d --redis-cluster-port {cluster_port}");
+    let node = world.server(port, &args.split(' ').collect::<Vec<_>>());
+    let mut group = Group { nodes: vec![node], http: world.http.clone() };
+    group.limit_files(FILES);
+    group.start_all();
+    group.until_ready().await;
+
+    let urls = [port, cluster_port].map(url_of);
+    assert_eq!(connect(&urls[0]).call("ACL SETUSER default >secret"), "OK");
+    let log_in = |url: &String| {
+        let mut client = connect(url);
+        let reply = client.call("AUTH secret");
+        if reply == "OK" { Ok(client) } else { Err(reply) }
+    };
+    let clients: Result<Vec<_>, _> = urls.iter().cycle().take(20).map(log_in).collect();
+    let mut clients = clients.expect("slots are free");
+    tokio::time::sleep(IDLE).await;
+
+    for sent in ["PING\r\n", "AUTH wrong\r\n", WATCH] {
+        let _crowd = crowd(&urls, sent, None).await;
+        for url in &urls {
+            until("a new client logs in", async || log_in(url)).await;
+        }
+        until("a new HTTP client is served", async || {
+            let request = Http::new().client.get(format!("{}/count", urls[0]));
+            let response = fetch(request.bearer_auth("secret")).await;
+            response.map_err(|error| error.to_string())?.check(200)
+        })
+        .await;
+    }
+    for client in &mut clients {
+        assert_eq!(client.call("PING"), "PONG");
+    }
+
+    // The limit still holds for authenticated clients.
+    let too_many: Result<Vec<_>, _> = urls.iter().cycle().take(CROWD).map(log_in).collect();
+    assert_eq!(too_many.err().as_deref(), Some("ERR"));
 }
