@@ -62,6 +62,11 @@ impl Stored<'_> {
 }
 
 impl Map {
+    /// Whether a recent clone of the map exists, which keeps its content in memory.
+    pub(crate) fn has_clones(&self) -> bool {
+        Arc::strong_count(&self.generation) > 1
+    }
+
     /// The number of keys.
     pub fn len(&self) -> usize {
         self.records.len()

@@ -20,6 +20,7 @@ use sagedb_protocol::log::StoredMembership;
 use sagedb_protocol::moves::Moves;
 use sagedb_protocol::watch::{Event, HistoryEvent, KeysMoved};
 use sagedb_types::clock::TimestampMs;
+use sagedb_types::error::Error;
 use sagedb_types::ids::{GroupId, Index, LogId, StateHash};
 use sagedb_types::item::{Item, Version};
 use sagedb_types::key::Key;
@@ -81,12 +82,35 @@ pub struct State {
     /// The changes not yet taken for watchers, in order. `None` if changes are not collected.
     /// Snapshots and hashes exclude them.
     pub changes: Option<EntryChanges>,
+    /// If the state has dropped its keys to load a snapshot, the hash that it had with them.
+    pub unloaded: Option<StateHash>,
 }
 
 impl State {
     /// A state that has only these items and belongs to no group.
     pub fn of_items(items: impl IntoIterator<Item = (Key, Item)>) -> Self {
         Self { map: items.into_iter().collect(), ..Self::default() }
+    }
+
+    /// What a replica keeps of this state while it loads a newer one: the position and the
+    /// metadata, with the users and the settings.
+    pub(crate) fn unload(&self) -> Self {
+        Self {
+            unloaded: Some(self.hash()),
+            // The executor must not take it for the state that it has worked on.
+            head: BatchId::default(),
+            map: Map::default(),
+            dedup: Dedup::default(),
+            ..self.clone()
+        }
+    }
+
+    /// Fails if the state is [unloaded](Self::unload). Check it before any answer about keys.
+    pub(crate) fn check_loaded(&self) -> Result<(), Error> {
+        match self.unloaded {
+            None => Ok(()),
+            Some(_) => Err(Error::unavailable("this replica is loading a snapshot")),
+        }
     }
 
     /// Takes the changes since the last call, for watchers. Call it after each entry.
@@ -345,7 +369,12 @@ impl State {
             open_txns,
             map,
             changes: _,
+            unloaded,
         } = self;
+        if let Some(hash) = unloaded {
+            return *hash;
+        }
+
         let claim = (claim, moves);
         let version_floor = (version_floor, floors);
         let records = (dedup.hash(), open_txns.hash(), dependencies, users);

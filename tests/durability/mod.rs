@@ -15,3 +15,4 @@ mod restore;
 mod round_trips;
 pub(crate) mod scrub;
 mod slow_disks;
+mod snapshots;

@@ -15,6 +15,7 @@ use openraft::storage::{
 use openraft::{EntryPayload, OptionalSend, RaftSnapshotBuilder};
 use parking_lot::Mutex;
 use sagedb_protocol::versions;
+use sagedb_types::deadline::Deadline;
 #[cfg(test)]
 use sagedb_types::ids::LogId;
 use tokio::time::sleep;
@@ -46,12 +47,14 @@ const KEYS_PER_LOCK: usize = 128;
 /// The retry interval for a snapshot that did not fit on the disk, if no space is freed.
 const FULL_DISK_PAUSE_SECS: u64 = 60;
 
+/// How long a snapshot waits until the readers of the old state have ended. After that, it is
+/// loaded beside that state.
+const OLD_READERS_TIMEOUT: Duration = Duration::from_secs(5);
+const OLD_READERS_POLL: Duration = Duration::from_millis(10);
+
 /// Held while a snapshot is written. All replicas of a process may be on one disk, which may have
 /// space for one more snapshot but not for one of each.
 static WRITING: Mutex<()> = Mutex::new(());
-/// Held while a snapshot is read. The old state is still in memory then, and a process may have
-/// memory for only one such group at a time.
-static READING: Mutex<()> = Mutex::new(());
 
 /// A snapshot as passed through openraft.
 #[derive(Debug)]
@@ -146,6 +149,30 @@ impl StateMachine {
         Ok(())
     }
 
+    /// Replaces the state by that of the newest snapshot. The old keys are freed first, because the
+    /// memory may not suffice for both. So an error must end the replica.
+    async fn load(&self, snapshot: SnapshotFile) -> io::Result<()> {
+        self.checkpoints.clear();
+        let old = self.state.change(|state| mem::replace(state, state.unload()));
+        self.changes.restart(snapshot.last.map_or(0, |last| last.index + 1));
+        tracing::info!(last = ?snapshot.last, "loading a snapshot");
+
+        let deadline = Deadline::after(OLD_READERS_TIMEOUT);
+        while old.map.has_clones() && !deadline.has_passed() {
+            sleep(OLD_READERS_POLL).await;
+        }
+
+        let snapshots = self.snapshots.clone();
+        let new = on_disk(move || {
+            drop(old);
+            heap::purge();
+            snapshots.read(&snapshot)
+        })
+        .await?;
+        self.state.change(|state| *state = State { changes: Some(EntryChanges::default()), ..new });
+        Ok(())
+    }
+
     fn apply_to(&self, state: &mut State, entries: &mut EntriesToApply) -> (ApplyResults, usize) {
         let mut results = Vec::new();
         let mut changes = Vec::new();
@@ -230,31 +257,15 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
         snapshot: SnapshotData,
     ) -> io::Result<()> {
         let snapshots = self.snapshots.clone();
-        self.checkpoints.clear();
-        let state = on_disk(move || {
-            let _others_wait = READING.lock();
-            match snapshot {
-                SnapshotData::Received(received) => {
-                    received.install(&snapshots).map(|(_, state)| state)
-                }
-                SnapshotData::Local(snapshot, _) | SnapshotData::Built(snapshot) => {
-                    let state = snapshots.read(&snapshot)?;
-                    // Only openraft's test suite installs a file of another replica directly.
-                    if snapshots.newest().as_ref() != Some(&snapshot) {
-                        snapshots.write(&state)?;
-                    }
-                    Ok(state)
-                }
+        let newest = on_disk(move || match snapshot {
+            SnapshotData::Received(received) => received.install(&snapshots),
+            // Only openraft's test suite installs a file of another replica directly.
+            SnapshotData::Local(snapshot, _) | SnapshotData::Built(snapshot) => {
+                snapshots.write(&snapshots.read(&snapshot)?)
             }
         })
         .await?;
-        let state = State { changes: Some(EntryChanges::default()), ..state };
-        // The feed first: a reader that has seen the new state must not get older changes.
-        self.changes.restart(state.next_index());
-        let old = self.state.change(|now| mem::replace(now, state));
-        // Dropping a large state takes long.
-        drop(tokio::spawn(in_background(move || drop(old))));
-        Ok(())
+        self.load(newest).await
     }
 
     async fn get_current_snapshot(&mut self) -> io::Result<Option<SnapshotOf>> {

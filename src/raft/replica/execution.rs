@@ -90,6 +90,8 @@ struct ExecutionTask {
     /// The jobs of the batches that are not proposed to Raft yet.
     waiters: VecDeque<BatchWaiter>,
     parked: ParkedJobs,
+    /// Whether the tip has the keys. A replica can be elected while it loads a snapshot.
+    is_loaded: bool,
 }
 
 /// The jobs that wait for locked keys.
@@ -125,6 +127,7 @@ pub(crate) async fn run(replica: Replica, queues: JobQueues<mpsc::Receiver<Queue
         chain: new_chain(),
         waiters: VecDeque::new(),
         parked: ParkedJobs::default(),
+        is_loaded: true,
         replica,
     };
     let Err(Stopped) = task.serve(queues).await;
@@ -273,7 +276,7 @@ impl ExecutionTask {
         self.execute(proposal, keys).await?;
         while let Some(job) = self.executor.owed_job() {
             self.pace(started).await?;
-            if self.replica.group.leads() {
+            if self.replica.group.leads() && self.is_loaded {
                 self.execute_now(&Arc::new(job)).await?;
             }
         }
@@ -300,8 +303,11 @@ impl ExecutionTask {
             ChainState::Pipelining | ChainState::Applied => !self.waiters.is_empty(),
             ChainState::Draining | ChainState::Broken => false,
         };
-        if has_batches && !self.executor.must_rebase() {
-            self.replica.state.read(|applied| self.executor.resume(applied));
+        if has_batches && self.is_loaded && !self.executor.must_rebase() {
+            self.replica.state.read(|applied| {
+                self.is_loaded = applied.unloaded.is_none();
+                self.executor.resume(applied);
+            });
             return Ok(());
         }
         self.submit().await?;
@@ -316,7 +322,9 @@ impl ExecutionTask {
         if chain.borrow_watched().state() != ChainState::Applied {
             self.chain = new_chain();
         }
-        self.executor.rebase(self.replica.state.frozen());
+        let applied = self.replica.state.frozen();
+        self.is_loaded = applied.unloaded.is_none();
+        self.executor.rebase(applied);
         Ok(())
     }
 
@@ -330,8 +338,8 @@ impl ExecutionTask {
             return Ok(());
         }
         let group = &self.replica.group;
-        let executed = if !group.leads() {
-            let leader = group.leader();
+        let executed = if !group.leads() || !self.is_loaded {
+            let leader = group.leader().filter(|leader| leader.node != group.me.node);
             self.executor.resign();
             self.answer_woken();
             Executed::Refused(Error::NotLeader { leader })

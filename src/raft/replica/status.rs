@@ -141,6 +141,10 @@ impl Replica {
     /// Why this replica may lack committed entries, after a start or an outage. Until it has them,
     /// another replica must not stop.
     fn catching_up(&self) -> Option<String> {
+        if self.state.read(|state| state.unloaded.is_some()) {
+            return Some("loading a snapshot".into());
+        }
+
         let metrics = self.group.raft.data_metrics();
         let metrics = metrics.borrow_watched();
         // After a restart, only a leader knows which entries are committed.

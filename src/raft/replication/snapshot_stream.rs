@@ -188,8 +188,7 @@ impl SnapshotReceiver {
         }
         drop(chunks);
         let file = writing.await.map_err(io::Error::other)??;
-        let state = &file.state;
-        if state.applied != header.last || *state.membership != header.membership {
+        if file.header.last != header.last || *file.header.membership != header.membership {
             return Err(io::Error::other("the snapshot is not the one that was announced"));
         }
         Ok(file)

@@ -127,7 +127,7 @@ impl Replica {
         let (end_pause, pause) = oneshot::channel::<()>();
         let pause = (!is_unpaused).then_some(pause);
         self.ask_executor(Job::Action(Action::Expire), pause, deadline).await?;
-        let mut state = State { changes: None, ..self.state.frozen() };
+        let mut state = State { changes: None, ..self.state.loaded()? };
         position(&state)?;
         let open = state.open_txns.frozen(self.group.id().unwrap_or_default());
         let decisions = exchange(stream, &Ok::<_, Error>(open), deadline).await;

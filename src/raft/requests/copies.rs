@@ -57,7 +57,7 @@ impl Replica {
             sender.send(to_frame(&CopyReply::Err(Error::Overloaded { queue }))).await?;
             return sender.finish().await;
         };
-        let state = self.state.frozen();
+        let state = self.state.loaded().map_err(io::Error::other)?;
         let ranges = request.ranges.clone();
         let mut copying = blocking(move || Copying::new(state, ranges)).await?;
         let served = self.send_parts(&request, &mut copying, sender, receiver).await;
@@ -167,7 +167,7 @@ impl Replica {
         copying: &mut Copying,
         handed_over: Option<Index>,
     ) -> Result<(), Error> {
-        let state = self.state.frozen();
+        let state = self.state.loaded()?;
         let mut next = mem::replace(copying, Copying::new(State::default(), Ranges::default()));
         let followed = blocking(move || {
             next.continue_with(state, handed_over);

@@ -144,7 +144,11 @@ impl Replica {
         }
         self.workload.count(operations, started);
         // Not under the state's lock, for which Raft's threads would have to wait.
-        let result = read(&self.state.frozen(), &self.read_inputs(inline_limit()));
+        let result = {
+            let state = self.state.frozen();
+            state.check_loaded()?;
+            read(&state, &self.read_inputs(inline_limit()))
+        };
         if host::now() - started > SHORT_READ_MAX {
             yield_now().await;
         }
@@ -160,7 +164,7 @@ impl Replica {
         let permit = Arc::clone(&LONG_READS.get()).acquire_owned();
         let permit = timeout_at(deadline.instant().into(), permit).await.map_err(busy)?;
         // Only now, because a frozen state keeps replaced values alive.
-        let state = self.state.frozen();
+        let state = self.state.loaded()?;
         let inputs = self.read_inputs(blocking_limit());
         let ended = blocking(move || (read(&state, &inputs), permit)).await;
         let (result, _permit) = ended.map_err(|error| Error::unavailable(error.to_string()))?;

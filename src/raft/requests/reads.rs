@@ -57,7 +57,7 @@ impl Replica {
     ) -> Result<ReadAll, Error> {
         self.make_fresh(Consistency::Linearizable, deadline).await?;
         self.wait_for_txns(keys, deadline).await?;
-        let state = self.state.frozen();
+        let state = self.state.loaded()?;
         let at = position(&state)?;
         // New transactions could starve this read, so the coordinator locks the keys instead.
         if keys.iter().any(|key| state.is_undecided(key, state.clock)) {
@@ -144,6 +144,7 @@ impl Replica {
         // Before the state is read, so that the state is never older than reported.
         let lag_ms = if consistency == Consistency::Stale { self.lag_ms() } else { None };
         let (item, at) = self.state.read(|state| {
+            state.check_loaded()?;
             let item = state.read(key)?;
             Ok::<_, Error>((item, position(state)?))
         })?;

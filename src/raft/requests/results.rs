@@ -16,6 +16,7 @@ use sagedb_types::kv::write_id::SessionWriteId;
 use tokio::time::{sleep, timeout};
 
 use crate::raft::replica::Replica;
+use crate::store::state::State;
 
 /// The interval at which acknowledged results are freed.
 const PURGE_INTERVAL: Duration = Duration::from_millis(50);
@@ -60,8 +61,9 @@ impl Replica {
     pub(crate) async fn purge_long_results(self) {
         loop {
             sleep(PURGE_INTERVAL).await;
-            if self.long_results.bytes_until(host::now()) > 0 {
-                let (dedup, level) = self.state.read(|state| (state.dedup.clone(), state.level));
+            if self.long_results.bytes_until(host::now()) > 0
+                && let Ok(State { dedup, level, .. }) = self.state.loaded()
+            {
                 self.long_results.purge(&dedup, level);
             }
         }

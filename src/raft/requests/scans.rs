@@ -34,13 +34,13 @@ impl Replica {
     ) -> Result<GroupScan, Error> {
         self.make_fresh(scan.consistency, deadline).await?;
         if scan.consistency != Consistency::Stale && scan.want != Want::Statistics {
-            let state = self.state.frozen();
+            let state = self.state.loaded()?;
             let locked = state.open_txns.locked().filter(|key| scan.span.holds(key));
             self.wait_for_txns(locked, deadline).await?;
         }
         // Before the state is read, so that the state is never older than reported.
         let lag_ms = if scan.consistency == Consistency::Stale { self.lag_ms() } else { None };
-        let state = self.state.frozen();
+        let state = self.state.loaded()?;
         let at = position(&state)?;
         let found = match scan.want {
             Want::Count => Found::Count(count(&state, &scan.span, deadline).await?),

@@ -141,7 +141,7 @@ impl Replica {
     fn check_batch(&self, batch: Result<WatchBatch, Compacted>) -> Result<WatchBatch, Error> {
         let (at, owner_since, settled) = self.state.read(|state| {
             (
-                position(state),
+                state.check_loaded().and_then(|()| position(state)),
                 state.owner_since(),
                 state.last_ended_move().filter(|_| state.owns_nothing()),
             )

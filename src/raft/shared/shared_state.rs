@@ -8,6 +8,7 @@
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock, RwLock};
 
+use sagedb_types::error::Error;
 use sagedb_types::ids::Index;
 use tokio::sync::{Notify, watch};
 
@@ -52,6 +53,14 @@ impl SharedState {
     /// If a change panicked.
     pub(crate) fn frozen(&self) -> State {
         self.read(State::clone)
+    }
+
+    /// As [`Self::frozen`], for a reader of keys.
+    ///
+    /// # Errors
+    /// While the replica loads a snapshot.
+    pub(crate) fn loaded(&self) -> Result<State, Error> {
+        self.read(|state| state.check_loaded().map(|()| state.clone()))
     }
 
     /// The index of the entry to apply next. Later reads see this state or a newer one.
@@ -105,7 +114,10 @@ impl SharedState {
         if state.settings.version != settings_version {
             self.0.settings_changed.send_replace(());
         }
-        self.0.footprint.update(&state.map);
+        // Other groups must not fill the memory that a snapshot is about to need.
+        if state.unloaded.is_none() {
+            self.0.footprint.update(&state.map);
+        }
         self.0.has_open_txns.store(!state.open_txns.is_empty(), Ordering::Release);
         if had_open_txns {
             self.0.finished_txn.notify_waiters();

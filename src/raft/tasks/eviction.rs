@@ -100,10 +100,18 @@ async fn enforce(replica: &Replica, policy: MemoryPolicy, max: u64) {
         let since = leads_since.unwrap_or_else(|| replica.time.now().wall_ms);
         leads_since = replica.group.leads().then_some(since);
         let is_migrating = replica.state.read(State::retains_expired);
-        let own = replica.state.read(|state| Usage {
-            bytes: state.map.memory(),
-            can_shrink: policy == MemoryPolicy::AllkeysLru || state.map.next_expiry(0).is_some(),
+        let own = replica.state.read(|state| {
+            state.check_loaded().map(|()| Usage {
+                bytes: state.map.memory(),
+                can_shrink: policy == MemoryPolicy::AllkeysLru
+                    || state.map.next_expiry(0).is_some(),
+            })
         });
+        let Ok(own) = own else {
+            // A replica that loads a snapshot keeps its share of the memory.
+            sleep(CHECK_INTERVAL).await;
+            continue;
+        };
         let all = registration.update(own);
         let used = MemoryBudget::used();
         if used < max / 2 {

@@ -3,6 +3,7 @@
 mod comparison;
 mod expiry;
 mod service;
+mod snapshots;
 mod txns;
 
 use std::path::Path;

@@ -129,6 +129,12 @@ struct SnapshotDir {
 }
 
 impl SnapshotDir {
+    /// The newest snapshot, if it goes beyond the entry `last`.
+    fn newer_than(&self, last: Option<LogId>) -> Option<SnapshotFile> {
+        let index = |last: Option<LogId>| last.map(|last| last.index);
+        lock(&self.newest).clone().filter(|newest| index(newest.last) > index(last))
+    }
+
     /// Begins a step that changes the disk, unless the snapshots are closed.
     fn enter(&self) -> io::Result<RwLockReadGuard<'_, bool>> {
         let closed = self.closed.read().unwrap_or_else(PoisonError::into_inner);
@@ -199,7 +205,7 @@ impl Snapshots {
 
     /// Writes `state` to a new file, which is durable and the newest snapshot when this returns.
     ///
-    /// If a newer snapshot was installed meanwhile, returns that one.
+    /// If a newer snapshot was installed meanwhile, stops early and returns that one.
     pub fn write(&self, state: &State) -> Result<SnapshotFile, SnapshotError> {
         self.write_leaving(state, 0)
     }
@@ -207,16 +213,21 @@ impl Snapshots {
     /// As [`Snapshots::write`], but fails as on a full disk once less than `margin` bytes are free.
     /// A smaller file only has to leave its own size free.
     pub fn write_leaving(&self, state: &State, margin: u64) -> Result<SnapshotFile, SnapshotError> {
+        let written = self.write_file(state, margin);
+        written.or_else(|error| self.shared.newer_than(state.applied).ok_or(error))
+    }
+
+    fn write_file(&self, state: &State, margin: u64) -> Result<SnapshotFile, SnapshotError> {
+        state.check_loaded().map_err(io::Error::other)?;
+
         let begun = host::now();
         let mut file = TempFile::create(&self.shared)?;
         file.margin = margin;
+        file.last = state.applied;
         write_state(state, BufWriter::new(&mut file))?;
         file.sync()?;
         self.shared.write_seconds.observe((host::now() - begun).as_secs_f64());
-        match self.publish(file, state) {
-            Err(error @ SnapshotError::Outdated { .. }) => self.newest().ok_or(error),
-            published => published,
-        }
+        self.publish(file, &Header::of(state))
     }
 
     /// Reads a snapshot and checks every byte.
@@ -239,21 +250,18 @@ impl Snapshots {
         *self.shared.closed.write().unwrap_or_else(PoisonError::into_inner) = true;
     }
 
-    /// Makes a complete, synced file with `state` the newest snapshot, and removes the others.
-    fn publish(&self, file: TempFile, state: &State) -> Result<SnapshotFile, SnapshotError> {
+    /// Makes a complete, synced file the newest snapshot, and removes the others.
+    fn publish(&self, file: TempFile, header: &Header) -> Result<SnapshotFile, SnapshotError> {
         let _changing = lock(&self.shared.changing);
-        let last = state.applied;
-        let index = |last: Option<LogId>| last.map(|last| last.index);
-        if let Some(newest) = self.newest()
-            && index(newest.last) > index(last)
-        {
+        let last = header.last;
+        if let Some(newest) = self.shared.newer_than(last) {
             return Err(SnapshotError::Outdated { last, newest: newest.last });
         }
         let path = self.shared.dir.join(file_name(last));
         let bytes = file.file().size()?;
         file.persist(&path)?;
         let snapshot =
-            SnapshotFile { path, last, membership: Arc::clone(&state.membership), bytes };
+            SnapshotFile { path, last, membership: Arc::clone(&header.membership), bytes };
         *lock(&self.shared.newest) = Some(snapshot.clone());
         self.remove_all_but(&snapshot.path);
         Ok(snapshot)

@@ -4,9 +4,9 @@ use std::io::{BufReader, Write};
 use std::sync::Arc;
 
 use crate::store::disk::FileStream;
+use crate::store::snapshot::format::Header;
 use crate::store::snapshot::temp_file::TempFile;
 use crate::store::snapshot::{SnapshotError, SnapshotFile, Snapshots, read};
-use crate::store::state::State;
 
 /// A snapshot file that is being received. If it is dropped, nothing remains of it.
 #[derive(Debug)]
@@ -29,7 +29,7 @@ impl IncomingSnapshot {
         Ok(self.file.write_all(chunk)?)
     }
 
-    /// Syncs and checks the whole file.
+    /// Syncs and checks the whole file, with one block in memory.
     pub fn finish(mut self) -> Result<ReceivedSnapshot, SnapshotError> {
         if self.missing > 0 {
             let missing = format!("{} of {} bytes are missing", self.missing, self.bytes);
@@ -37,9 +37,9 @@ impl IncomingSnapshot {
         }
         self.file.sync()?;
         let content = BufReader::new(FileStream::new(Arc::clone(self.file.file())));
-        let state = read::read_state(content, self.bytes)
+        let header = read::visit(content, self.bytes, |_| {})
             .map_err(|error| SnapshotError::read(self.file.path(), error))?;
-        Ok(ReceivedSnapshot { state, file: self.file })
+        Ok(ReceivedSnapshot { header, file: self.file })
     }
 
     fn corrupt(&self, reason: &str) -> SnapshotError {
@@ -50,8 +50,8 @@ impl IncomingSnapshot {
 /// A received, valid and durable file that is not a snapshot of this replica yet.
 #[derive(Debug)]
 pub struct ReceivedSnapshot {
-    /// Its content.
-    pub state: State,
+    /// Its header.
+    pub header: Header,
     file: TempFile,
 }
 
@@ -60,8 +60,7 @@ impl ReceivedSnapshot {
     ///
     /// Fails with [`SnapshotError::Outdated`] if a newer one exists, because the log that it covers
     /// may be purged. A snapshot of the same entry is replaced.
-    pub fn install(self, snapshots: &Snapshots) -> Result<(SnapshotFile, State), SnapshotError> {
-        let snapshot = snapshots.publish(self.file, &self.state)?;
-        Ok((snapshot, self.state))
+    pub fn install(self, snapshots: &Snapshots) -> Result<SnapshotFile, SnapshotError> {
+        snapshots.publish(self.file, &self.header)
     }
 }

@@ -9,6 +9,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 
 use sagedb_types::host;
+use sagedb_types::ids::LogId;
 
 use crate::store::disk::{self, FileStream, OpenFile, OpenMode};
 use crate::store::snapshot::SnapshotDir;
@@ -31,6 +32,8 @@ pub(super) struct TempFile {
     written: Written,
     /// Writing fails as on a full disk if less is free than this, and than the file has. In bytes.
     pub(super) margin: u64,
+    /// Writing fails once a snapshot goes beyond this entry, so that the writer frees its state.
+    pub(super) last: Option<LogId>,
 }
 
 /// The share of one file in [`SnapshotDir::temp_bytes`].
@@ -53,7 +56,15 @@ impl TempFile {
         let file = shared.enter().and_then(|_open| shared.disk.open(&path, OpenMode::New))?;
         let file = FileStream::new(file);
         let written = Written { shared: Arc::clone(shared), bytes: 0 };
-        Ok(Self { shared: Arc::clone(shared), path, file, unsynced: 0, written, margin: 0 })
+        Ok(Self {
+            shared: Arc::clone(shared),
+            path,
+            file,
+            unsynced: 0,
+            written,
+            margin: 0,
+            last: None,
+        })
     }
 
     pub(super) fn path(&self) -> &Path {
@@ -80,6 +91,10 @@ impl TempFile {
 
 impl Write for TempFile {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        if self.last.is_some() && self.shared.newer_than(self.last).is_some() {
+            return Err(io::Error::other("a newer snapshot exists"));
+        }
+
         let written = self.shared.enter().and_then(|_open| self.file.write(bytes))?;
         self.unsynced += written as u64;
         self.written.bytes += written as u64;

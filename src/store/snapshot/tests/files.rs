@@ -115,11 +115,11 @@ fn a_received_snapshot_counts_only_once_it_is_installed() {
     let bytes = encoded(&state);
     let (dir, to) = opened();
     let received = send(&to, &bytes).unwrap();
-    assert_eq!(received.state, state);
+    assert_eq!(received.header.last, state.applied);
     assert_eq!(to.newest(), None);
 
-    let (snapshot, installed) = received.install(&to).unwrap();
-    assert_eq!((&installed, snapshot.last), (&state, state.applied));
+    let snapshot = received.install(&to).unwrap();
+    assert_eq!(snapshot.last, state.applied);
     assert_eq!(to.newest(), Some(snapshot.clone()));
     assert_eq!(fs::read(&snapshot.path).unwrap(), bytes);
     assert_eq!(names(&dir), ["00000000000000000020-1.snap"]);
@@ -155,7 +155,7 @@ fn an_older_snapshot_never_replaces_a_newer_one() {
     // As if the newer one had been installed while this one was written.
     assert_eq!(snapshots.write(&state_at(8, 1, 1)).unwrap(), newest);
     let same = send(&snapshots, &fs::read(&newest.path).unwrap()).unwrap();
-    assert_eq!(same.install(&snapshots).unwrap().0, newest);
+    assert_eq!(same.install(&snapshots).unwrap(), newest);
 
     thread::scope(|scope| {
         for index in 11..18 {
