@@ -128,6 +128,7 @@ impl ConnectionLimiter {
                     all: Arc::clone(self),
                     opened: Instant::now(),
                     has_request: AtomicBool::new(false),
+                    is_authenticated: AtomicBool::new(false),
                     last_active_ms: AtomicU64::new(0),
                     may_be_silent: Arc::default(),
                     reader: Arc::default(),
@@ -146,6 +147,7 @@ pub(super) struct ConnectionState {
     all: Arc<ConnectionLimiter>,
     opened: Instant,
     has_request: AtomicBool,
+    is_authenticated: AtomicBool,
     /// When the last request came or a part of a response was sent, in milliseconds after `opened`.
     last_active_ms: AtomicU64,
     /// Whether the client is subscribed or blocked, and so exempt from the idle timeout.
@@ -166,6 +168,15 @@ impl ConnectionState {
     /// Whether the connection has sent a whole request.
     pub(super) fn has_request(&self) -> bool {
         self.has_request.load(Relaxed)
+    }
+
+    /// Whether an HTTP request has passed authentication, with or without a client slot.
+    pub(super) fn is_authenticated(&self) -> bool {
+        self.is_authenticated.load(Relaxed)
+    }
+
+    pub(super) fn record_authentication(&self) {
+        self.is_authenticated.store(true, Relaxed);
     }
 
     /// Whether the connection has no client slot, and none is free.

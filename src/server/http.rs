@@ -265,6 +265,10 @@ async fn serve(
             if !connection.has_request() {
                 return tracing::debug!("closed a connection without a request");
             }
+            // Its request may wait for the users, and those for a peer that needs this slot.
+            if !connection.is_authenticated() && !stopping.is_cancelled() {
+                return tracing::debug!("closed an unauthenticated connection");
+            }
             // Hyper closes the connection now, or after the response to a request in flight.
             http.as_mut().graceful_shutdown();
             match timeout(OBSERVER_TIMEOUT, http.as_mut()).await {
@@ -357,6 +361,7 @@ async fn respond(
 /// An observer evicts no client, and is served even without a slot.
 fn admit_client(connection: Arc<ConnectionState>, is_observer: bool) -> AdmitClient {
     AdmitClient(Arc::new(move || {
+        connection.record_authentication();
         let connection = Arc::clone(&connection);
         Box::pin(async move {
             connection.become_client_if_free() || is_observer || connection.become_client().await
