@@ -46,8 +46,8 @@ fn main() -> ExitCode {
 }
 
 fn execute(arguments: Arguments) -> Result<Verdict> {
-    if arguments.command.breaks_dns() {
-        net::dns::isolate()?;
+    if arguments.command.needs_namespaces() {
+        net::namespace::isolate()?;
     }
     let runtime = tokio::runtime::Runtime::new()?;
     let verdict = runtime.block_on(async {

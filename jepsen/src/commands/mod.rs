@@ -42,9 +42,12 @@ pub(crate) enum Command {
 }
 
 impl Command {
-    pub(crate) fn breaks_dns(&self) -> bool {
+    pub(crate) fn needs_namespaces(&self) -> bool {
         match self {
-            Self::Test(options) => options.setup.nemeses().contains(&Nemesis::Dns),
+            Self::Test(options) => {
+                let nemeses = options.setup.nemeses();
+                nemeses.contains(&Nemesis::Dns) || nemeses.contains(&Nemesis::ThinLinks)
+            }
             Self::All(_) => true,
             Self::Planted(_) | Self::Check { .. } => false,
         }

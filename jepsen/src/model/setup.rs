@@ -50,6 +50,10 @@ pub(crate) enum Nemesis {
     Dns,
     /// Drop the packets above 1,400 bytes from a leader, as with a wrong MTU.
     LargePackets,
+    /// Delay each sync of one, several or all processes by up to 1 s (needs `cc`).
+    SlowDisks,
+    /// Limit one, several or all processes to a few Mbit/s (needs `unshare`, `ip` and `tc`).
+    ThinLinks,
     /// Break nothing.
     None,
 }

@@ -16,6 +16,7 @@ use crate::cluster::{Cluster, Leader};
 use crate::model::fault::{Effect, Fault};
 use crate::model::setup::{Nemesis, Target};
 use crate::nemesis::faketime::Clocks;
+use crate::nemesis::slow_sync::SyncDelays;
 use crate::net::Net;
 use crate::recorder::Recorder;
 
@@ -34,6 +35,8 @@ pub(crate) struct Context {
     pub(crate) target: Target,
     /// Missing if clocks can't be set.
     pub(crate) clocks: Option<Clocks>,
+    /// Missing unless a nemesis slows disks.
+    pub(crate) sync_delays: Option<SyncDelays>,
     /// True once the attack has ended.
     pub(crate) stop: watch::Receiver<bool>,
     /// Held while a group is out of the ring, and while a node is out of its groups.

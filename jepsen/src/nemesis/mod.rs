@@ -16,6 +16,8 @@ mod limits;
 mod links;
 mod members;
 mod process;
+mod slow_sync;
+mod slowness;
 mod upgrade;
 
 use std::ops::Range;
@@ -31,9 +33,18 @@ use tokio::task::JoinSet;
 use crate::model::setup::{Nemesis, Setup};
 pub(crate) use crate::nemesis::context::Context;
 pub(crate) use crate::nemesis::faketime::Clocks;
+pub(crate) use crate::nemesis::slow_sync::SyncDelays;
 
 /// The pause between two faults.
 const PAUSE: Range<Duration> = Duration::from_millis(300)..Duration::from_secs(2);
+/// The nemeses that limit a resource. One is active at a time, so that a reaction has one cause.
+const LIMITS: [Nemesis; 5] = [
+    Nemesis::FullMemory,
+    Nemesis::FullDisk,
+    Nemesis::SlowReaders,
+    Nemesis::SlowDisks,
+    Nemesis::ThinLinks,
+];
 
 /// Injects faults until the attack ends.
 pub(crate) async fn run(context: Context, setup: Setup) -> Result<()> {
@@ -41,9 +52,8 @@ pub(crate) async fn run(context: Context, setup: Setup) -> Result<()> {
     let mut nemeses = setup.nemeses();
     let upgrades = nemeses.remove(&Nemesis::Upgrade);
     let context = Arc::new(context);
-    let (limits, nemeses): (Vec<_>, Vec<_>) = nemeses.into_iter().partition(|nemesis| {
-        matches!(nemesis, Nemesis::FullMemory | Nemesis::FullDisk | Nemesis::SlowReaders)
-    });
+    let (limits, nemeses): (Vec<_>, Vec<_>) =
+        nemeses.into_iter().partition(|nemesis| LIMITS.contains(nemesis));
     let (conditions, nemeses): (Vec<_>, Vec<_>) =
         nemeses.into_iter().partition(|nemesis| nemesis.is_condition());
     let nemeses: Arc<[Nemesis]> = nemeses.into();
@@ -130,6 +140,8 @@ async fn strike(context: &Context, nemesis: Nemesis, rng: StdRng) -> Result<()> 
         Nemesis::Distance => conditions::distance(context, rng).await,
         Nemesis::Dns => conditions::dns(context, rng).await,
         Nemesis::LargePackets => conditions::large_packets(context, rng).await,
+        Nemesis::SlowDisks => slowness::slow_disks(context, rng).await,
+        Nemesis::ThinLinks => slowness::thin_links(context, rng).await,
         Nemesis::Upgrade => unreachable!("an upgrade has a task of its own"),
         Nemesis::Mix | Nemesis::None => unreachable!("the setup spells {nemesis:?} out"),
     }

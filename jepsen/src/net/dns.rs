@@ -4,21 +4,19 @@
 //! restarts itself in a mount namespace and a network namespace of its own. A server with a proxy
 //! resolves only the name of the proxy, but it does so wherever it would resolve that of a peer.
 
-use std::os::unix::process::CommandExt;
 use std::path::Path;
-use std::process::Command;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use anyhow::{Context, Result, ensure};
+use anyhow::{Context, Result};
 use tokio::net::UdpSocket;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 
+use crate::net::namespace::{is_isolated, run};
+
 /// The name of the proxies. The server answers every name with 127.0.0.1.
 pub(super) const HOST: &str = "proxy.sage.test";
-/// Set in the harness that [`isolate`] has started.
-const ISOLATED: &str = "JEPSEN_ISOLATED";
 const FILES: [(&str, &str); 2] =
     [("resolv.conf", "nameserver 127.0.0.53\n"), ("nsswitch.conf", "hosts: files dns\n")];
 const HEADER_BYTES: usize = 12;
@@ -40,25 +38,12 @@ pub(crate) struct Dns {
     _task: Arc<JoinSet<()>>,
 }
 
-/// Restarts the harness in namespaces of its own. Returns if it runs in them already, or if the
-/// system allows none.
-pub(crate) fn isolate() -> Result<()> {
-    let is_allowed = || run("unshare", &["-rmn", "ip", "link", "set", "lo", "up"]).is_ok();
-    if std::env::var_os(ISOLATED).is_some() || !is_allowed() {
-        return Ok(());
-    }
-    let mut command = Command::new("unshare");
-    command.arg("-rmn").arg(std::env::current_exe()?).args(std::env::args_os().skip(1));
-    Err(command.env(ISOLATED, "1").exec()).context("unshare")
-}
-
 impl Dns {
-    /// Starts the server, with the resolver's files in `directory`; `None` without [`isolate`].
+    /// Starts the server, with the resolver's files in `directory`; `None` without namespaces.
     pub(crate) async fn start(directory: &Path) -> Result<Option<Self>> {
-        if std::env::var_os(ISOLATED).is_none() {
+        if !is_isolated() {
             return Ok(None);
         }
-        run("ip", &["link", "set", "lo", "up"])?;
         for (name, text) in FILES {
             let file = directory.join(name);
             std::fs::write(&file, text)?;
@@ -114,10 +99,4 @@ fn answer(query: &[u8], health: Health) -> Option<Vec<u8>> {
     let flags_and_counts = [0x85, 0x80 | code, 0, 1, 0, u8::from(has_record), 0, 0, 0, 0];
     let record: &[u8] = if has_record { &RECORD } else { &[] };
     Some([&header[..2], &flags_and_counts, question, record].concat())
-}
-
-fn run(program: &str, args: &[&str]) -> Result<()> {
-    let output = Command::new(program).args(args).output().context(program.to_owned())?;
-    ensure!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr).trim());
-    Ok(())
 }

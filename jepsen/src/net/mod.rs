@@ -17,23 +17,27 @@
 
 pub(crate) mod dns;
 mod link;
+pub(crate) mod namespace;
 pub(crate) mod partitions;
 mod pipe;
+mod shaping;
 #[cfg(test)]
 mod tests;
 
 use std::io;
+use std::net::Ipv4Addr;
 use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
-use tokio::net::{TcpListener, TcpStream};
+use tokio::net::{TcpListener, TcpSocket, TcpStream};
 use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 
 use crate::net::dns::Dns;
 pub(crate) use crate::net::link::{Cut, Link, LinkFault};
 use crate::net::link::{Wire, Wires};
+use crate::net::shaping::{PROXY_SOURCE, Shaping};
 
 const HEAD_BYTES_MAX: usize = 16 * 1024;
 const HEAD_TIMEOUT: Duration = Duration::from_secs(10);
@@ -76,6 +80,19 @@ impl Net {
         LinkFault::new(&self.wires, links, link)
     }
 
+    /// Limits what each of these processes sends to other servers, and what it receives from them.
+    pub(crate) fn shape(
+        &self,
+        processes: &[usize],
+        mbit_per_second: usize,
+    ) -> anyhow::Result<Shaping> {
+        let mut shaping = Shaping::new()?;
+        for at in processes {
+            shaping.limit(self.wires.ports[*at], self.proxies[*at], mbit_per_second)?;
+        }
+        Ok(shaping)
+    }
+
     /// Ends all faults of links.
     pub(crate) fn heal(&self) {
         self.wires.heal();
@@ -114,7 +131,7 @@ async fn serve(mut client: TcpStream, from: usize, wires: &Wires) {
     if !round_trip.is_zero() {
         sleep(round_trip).await;
     }
-    let Ok(target) = TcpStream::connect(("127.0.0.1", wires.ports[to])).await else {
+    let Ok(target) = connect(wires.ports[to]).await else {
         return reset(&client);
     };
     target.set_nodelay(true).ok();
@@ -134,6 +151,14 @@ async fn serve(mut client: TcpStream, from: usize, wires: &Wires) {
     }
     reset(&client);
     reset(&target);
+}
+
+async fn connect(port: u16) -> io::Result<TcpStream> {
+    let socket = TcpSocket::new_v4()?;
+    if namespace::is_isolated() {
+        socket.bind((PROXY_SOURCE, 0).into())?;
+    }
+    socket.connect((Ipv4Addr::LOCALHOST, port).into()).await
 }
 
 /// Waits while a link is cut silently; false if the client disconnects or a link resets

@@ -24,7 +24,7 @@ use crate::judge::judge;
 use crate::model::recording::{Evidence, Recording};
 use crate::model::results::Results;
 use crate::model::setup::{Nemesis, Setup};
-use crate::nemesis::{self, Clocks, Context};
+use crate::nemesis::{self, Clocks, Context, SyncDelays};
 use crate::net::Net;
 use crate::net::dns::Dns;
 use crate::page;
@@ -89,6 +89,7 @@ struct Run {
     cluster: Arc<Cluster>,
     net: Net,
     clocks: Option<Clocks>,
+    sync_delays: Option<SyncDelays>,
     recorder: Arc<Recorder>,
 }
 
@@ -108,6 +109,8 @@ impl Run {
         if sets_clocks && clocks.is_none() {
             say("libfaketime is not installed: clocks are left alone");
         }
+        let slows_disks = setup.nemeses().contains(&Nemesis::SlowDisks);
+        let sync_delays = slows_disks.then(|| SyncDelays::build(&servers)).transpose()?;
         let replica_hosts = layout.replica_hosts();
         let environment = |at: usize, name: &str| -> Result<Vec<(String, String)>> {
             let mut environment = vec![
@@ -119,6 +122,9 @@ impl Run {
             }
             if let Some(clocks) = clocks.as_ref().filter(|_| replica_hosts.contains(&at)) {
                 environment.extend(clocks.environment(at, name)?);
+            }
+            if let Some(delays) = &sync_delays {
+                delays.preload(name, &mut environment);
             }
             Ok(environment)
         };
@@ -132,7 +138,7 @@ impl Run {
         let setup = setup.clone();
         let cluster = cluster.into();
         let recorder = recorder.into();
-        Ok(Self { setup, cluster, net, clocks, recorder })
+        Ok(Self { setup, cluster, net, clocks, sync_delays, recorder })
     }
 
     /// Attacks the cluster for as long as the setup says, heals it, and checks it.
@@ -148,6 +154,7 @@ impl Run {
             recorder: Arc::clone(recorder),
             target: setup.target,
             clocks: self.clocks.clone(),
+            sync_delays: self.sync_delays.clone(),
             stop: stopped,
             ring: Mutex::default(),
             injecting: RwLock::default(),
@@ -156,7 +163,8 @@ impl Run {
         tasks.spawn(nemesis::run(context, setup.clone()));
         let watchers = Watchers::start(setup, &servers, recorder)?;
         let (stop_monitor, monitor_stopped) = watch::channel(false);
-        let monitor = monitor::run(Arc::clone(cluster), Arc::clone(recorder), monitor_stopped);
+        let monitor =
+            monitor::run(setup.clone(), Arc::clone(cluster), Arc::clone(recorder), monitor_stopped);
         let mut monitor = JoinSet::from_iter([monitor]);
 
         self.show_progress(&mut tasks, fail_fast).await?;

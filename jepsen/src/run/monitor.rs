@@ -14,6 +14,7 @@ use sagedb_client::types::ids::{Index, LogId, NodeId, StateHash, Term};
 use tokio::sync::watch;
 
 use crate::cluster::Cluster;
+use crate::model::setup::{Nemesis, Setup};
 use crate::recorder::Recorder;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
@@ -22,6 +23,9 @@ const STATES_MAX: usize = 100_000;
 
 #[derive(Debug, Default)]
 struct Monitor {
+    /// A replica reports a new term while it still syncs its vote. On a slow disk, a kill often
+    /// loses that vote, so only the term of an applied entry is known to be durable.
+    has_slow_disks: bool,
     terms: HashMap<NodeId, Term>,
     /// The state of each group after an entry, and the replica that reported it first.
     states: HashMap<(String, LogId), (StateHash, String)>,
@@ -46,7 +50,9 @@ impl Monitor {
         let Report { replica, node, term, differs, state, hash } = report;
         let mut anomalies = Vec::new();
         let mut report = |kind, detail| anomalies.push(Anomaly::new(kind, replica, detail, []));
-        if let Some(before) = self.terms.insert(node, term).filter(|before| *before > term) {
+        let applied_term = state.as_ref().map_or(0, |(_, applied)| applied.term);
+        let durable = if self.has_slow_disks { applied_term } else { term };
+        if let Some(before) = self.terms.insert(node, durable).filter(|before| *before > term) {
             report(Kind::TermWentBack, format!("from term {before} to {term}"));
         }
         if let Some(index) = differs
@@ -73,11 +79,13 @@ impl Monitor {
 
 /// Polls all replicas until it is told to stop.
 pub(super) async fn run(
+    setup: Setup,
     cluster: Arc<Cluster>,
     recorder: Arc<Recorder>,
     stop: watch::Receiver<bool>,
 ) {
-    let mut monitor = Monitor::default();
+    let has_slow_disks = setup.nemeses().contains(&Nemesis::SlowDisks);
+    let mut monitor = Monitor { has_slow_disks, ..Monitor::default() };
     while !*stop.borrow() {
         for group in 0..cluster.layout.groups() {
             let statuses = cluster.group_status(group).await;
