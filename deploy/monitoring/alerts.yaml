@@ -131,7 +131,7 @@ groups:
             `curl --cacert ca.pem https://{{ $labels.instance }}/ready` (see "When something is wrong").
 
       - alert: SageTargetDown
-        expr: up{job=~".*sage.*"} == 0
+        expr: up{job=~".*sage.*",instance!~".+/shards/.+"} == 0
         for: 5m # a replica with much data answers only after it has loaded it
         labels: {severity: warning}
         annotations:
@@ -219,7 +219,20 @@ groups:
           summary: "Syncs of the log on {{ $labels.instance }} take {{ $value | humanizeDuration }} (99th percentile)"
           description: >-
             Each write waits for the syncs of a majority. Look for other programs that use this disk, or use
-            a faster one. A leader whose disk is slower than 250 ms hands over to another replica.
+            a faster one.
+
+      # The histogram above lacks a sync that never ends. One alert covers all replicas of a node.
+      - alert: SageDiskStalls
+        expr: >-
+          max by (job, instance)
+          (label_replace(sage_disk_sync_seconds, "instance", "$1", "instance", "(.+)/shards/.+")) > 0.25
+        for: 1m
+        labels: {severity: warning}
+        annotations:
+          summary: "The disk of {{ $labels.instance }} is slow: a sync takes {{ $value | humanizeDuration }}"
+          description: >-
+            Writes are slow if a majority has such disks. Check whether the disk has used up its burst credit,
+            or is failing (see "Disk").
 
       - alert: SageCertificateExpires
         expr: sage_certificate_expires_seconds{instance!~".+/shards/.+"} - time() < 14 * 24 * 3600

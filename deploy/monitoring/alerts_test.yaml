@@ -185,6 +185,7 @@ tests:
   - interval: 1m
     input_series:
       - {series: 'up{job="sage",instance="r1"}', values: 1 0x3 1 0x9}
+      - {series: 'up{job="sage",instance="r1/shards/red"}', values: 1 0x3 1 0x9}
       - {series: 'up{job="sage",instance="r2"}', values: 1x20}
       - {series: 'up{job="other",instance="o"}', values: 0x20}
     promql_expr_test:
@@ -296,6 +297,20 @@ tests:
           - labels: ALERTS{alertname="SageSlowDisk",alertstate="firing",severity="warning",job="sage",group="red",instance="r1"}
             value: 1
       - {eval_time: 40m, expr: *firing}
+
+  # One slow moment, and later a slow disk under both replicas of a node.
+  - interval: 1m
+    input_series:
+      - {series: 'sage_disk_sync_seconds{job="sage",group="red",instance="m2/shards/red"}', values: 0.01 0.6 0.25x2 0.6x9}
+      - {series: 'sage_disk_sync_seconds{job="sage",group="blue",instance="m2/shards/blue"}', values: 0.01x4 0.5x9}
+    promql_expr_test:
+      - {eval_time: 2m, expr: *firing}
+      - {eval_time: 5m, expr: *firing}
+      - eval_time: 6m
+        expr: *firing
+        exp_samples:
+          - labels: ALERTS{alertname="SageDiskStalls",alertstate="firing",severity="warning",job="sage",instance="m2"}
+            value: 1
 
   # The clock of these tests starts at 0.
   - interval: 1m

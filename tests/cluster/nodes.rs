@@ -2,6 +2,7 @@
 
 mod clocks;
 mod placement;
+mod problems;
 
 use redis::cmd;
 use sagedb_types::http::Role;

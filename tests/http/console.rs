@@ -252,9 +252,10 @@ async fn after_a_failover_every_node_shows_what_has_happened() {
     let killed_at = SystemClock.now_ms();
     nodes[old].kill();
     browser.until_shows("#nodes", "no response").await;
-    browser.until_shows("#events .warning", "Shard shard-1 has lost redundancy").await;
+    let down = format!("{} is down.", nodes[old].url);
+    browser.until_shows("#events .warning", &down).await;
     world.start(&mut nodes[old]).await;
-    browser.until_shows("#events .resolved", "Shard shard-1 has lost redundancy").await;
+    browser.until_shows("#events .resolved", &down).await;
 
     // The page is new, and the killed node remembers nothing.
     let reason = format!("after {}: the previous leader refuses connections", nodes[old].url);

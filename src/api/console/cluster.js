@@ -131,7 +131,7 @@ const hostOf = (url) => new URL(url).host;
 
 const figure = (value, format) => (value === null || value === undefined ? "–" : format(value));
 
-/** One row for each process: its zone, its memory, and its distance to the others. */
+/** One row for each process: its zone, its memory, its disk, and its distance to the others. */
 function nodeTable(groups) {
   const replicasOf = new Map();
   for (const { members, replicas } of groups) {
@@ -142,7 +142,7 @@ function nodeTable(groups) {
   // A large cluster shows only the longest distance of each node.
   const others = hosts.length <= DISTANCES_MAX ? hosts : [null];
   const distances = others.map((host) => (host ? `RTT to ${host}` : "Longest RTT"));
-  const columns = ["Node", "Zone", "Leads", "Data", "Process memory", ...distances];
+  const columns = ["Node", "Zone", "Leads", "Data", "Process memory", "Disk", ...distances];
   return table(columns, hosts.map((host) => [host, ...nodeCells(replicasOf.get(host), others)]));
 }
 
@@ -159,6 +159,14 @@ function nodeCells(replicas, others) {
     plural(replicas.filter(({ role }) => role === "leader").length, "shard"),
     formatBytes(replicas.reduce((sum, { bytes }) => sum + bytes, 0)),
     limit ? `${formatBytes(memory)} of ${formatBytes(limit)}` : formatBytes(memory),
+    diskFacts(replicas.flatMap(({ disk }) => disk ?? [])),
     ...others.map(distance),
   ];
+}
+
+/** The free space and the slowest sync among the replicas of a node. */
+function diskFacts(disks) {
+  if (!disks.length) return "–";
+  const sync = Math.max(...disks.map((disk) => disk.sync_us)) / 1e6;
+  return `${figure(disks[0].free_bytes, formatBytes)} free, syncs in ${formatLatency(sync)}`;
 }

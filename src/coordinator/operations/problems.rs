@@ -3,6 +3,9 @@
 //! A pure function of what the members have reported. The console and `sage status` show its
 //! sentences.
 
+mod nodes;
+mod voters;
+
 use std::collections::BTreeSet;
 
 use sagedb_types::http::{
@@ -11,6 +14,9 @@ use sagedb_types::http::{
 };
 use sagedb_types::units::show_duration;
 use sagedb_types::url::node_of;
+
+use crate::coordinator::operations::problems::nodes::{CERTIFICATE_EXPIRED, NodeReports};
+use crate::coordinator::operations::problems::voters::{needed_voters, spare_voters, voters};
 
 /// The longest lag of a follower that is normal, in milliseconds.
 const LAG_MS_MAX: u64 = 5_000;
@@ -24,8 +30,6 @@ const CLOCK_OFFSET_MS_MAX: u64 = 1_000;
 const ARCHIVE_AGE_MS_MAX: u64 = 60_000;
 /// The share of the memory limit that can be used without a warning, in percent.
 const MEMORY_PERCENT_MAX: u64 = 90;
-/// Part of the reason, from rustls, if the certificate of a member has expired.
-const CERTIFICATE_EXPIRED: &str = "certificate expired";
 
 /// What is wrong, in a sentence, and what to do.
 type Finding = (Severity, String, String);
@@ -37,6 +41,8 @@ pub(crate) fn problems(groups: &[GroupBody], unused: &[(String, String)]) -> Vec
     let is_archived = has_archive(groups);
     let replicas = groups.iter().flat_map(|group| &group.replicas);
     let highest_level = replicas.map(|replica| replica.level).max().unwrap_or_default();
+    let nodes = NodeReports::new(groups);
+    let down_nodes = nodes.down();
     let of_group = |group: &GroupBody| {
         let name = &group.name;
         let mut found = Vec::new();
@@ -45,7 +51,7 @@ pub(crate) fn problems(groups: &[GroupBody], unused: &[(String, String)]) -> Vec
             let id = format!("{kind} {subject}");
             found.push(Problem { id, severity, group: name.clone(), text, cure });
         };
-        let lost = redundancy(group)
+        let lost = redundancy(group, &down_nodes)
             .map(|(severity, text, cure)| (severity, text, renewal(group).unwrap_or(cure)));
         add("redundancy", name, lost);
         add("leadership", name, leadership(group));
@@ -61,7 +67,6 @@ pub(crate) fn problems(groups: &[GroupBody], unused: &[(String, String)]) -> Vec
             let url = &replica.url;
             add("differs", url, differs(name, replica));
             add("invariant", node_of(url), violated_invariant(replica));
-            add("disk", url, disk(name, replica));
             add("lag", url, deposed(group, replica).or_else(|| lag(group, replica)));
             add("clock", url, clock(group, replica));
             add("certificate", node_of(url), certificate(replica));
@@ -73,7 +78,8 @@ pub(crate) fn problems(groups: &[GroupBody], unused: &[(String, String)]) -> Vec
         }
         found
     };
-    let mut problems: Vec<Problem> = groups.iter().flat_map(of_group).collect();
+    let mut problems = nodes.problems();
+    problems.extend(groups.iter().flat_map(of_group));
     problems.extend(unused.iter().map(|(name, url)| Problem {
         id: format!("unused {name}"),
         severity: Severity::Warning,
@@ -96,20 +102,16 @@ pub(super) fn has_archive(groups: &[GroupBody]) -> bool {
     groups.iter().flat_map(|group| &group.replicas).any(|replica| replica.archive.is_some())
 }
 
-/// The URLs of the voters, as the replica with the latest term knows them.
-fn voters(group: &GroupBody) -> BTreeSet<&str> {
-    let newest = group.replicas.iter().max_by_key(|replica| replica.term);
-    let members = newest.into_iter().flat_map(|replica| &replica.members);
-    let voters: BTreeSet<&str> =
-        members.filter(|member| member.voter).map(|member| &*member.url).collect();
-    if voters.is_empty() { group.members.iter().map(|url| &**url).collect() } else { voters }
-}
-
-/// Voters that can't serve.
-fn redundancy(group: &GroupBody) -> Option<Finding> {
+/// Voters that can't serve. While the group serves, the problems of `down_nodes` cover theirs.
+fn redundancy(group: &GroupBody, down_nodes: &BTreeSet<&str>) -> Option<Finding> {
     let name = &group.name;
     let voters = voters(group);
     let missing = group.unreachable.iter().filter(|member| voters.contains(&*member.url));
+    let spare = spare_voters(group);
+    if spare.is_some() && missing.clone().all(|member| down_nodes.contains(node_of(&member.url))) {
+        return None;
+    }
+
     let count =
         |reason: &str| missing.clone().filter(|member| member.reason.contains(reason)).count();
     let replaced = count(DISK_REPLACED);
@@ -124,10 +126,8 @@ fn redundancy(group: &GroupBody) -> Option<Finding> {
         _ => format!("{down} of its {all} replicas can't serve"),
     };
     let missing = missing.join(", ");
-    let quorums = group.replicas.iter().map(|replica| replica.quorum as usize);
-    let needed = quorums.fold(all / 2 + 1, usize::max);
-    let Some(spare) = (all - down).checked_sub(needed) else {
-        let lost = down + needed - all;
+    let Some(spare) = spare else {
+        let lost = down + needed_voters(group) - all;
         let cure = match (lost, down) {
             _ if lost > down - replaced => "Most of its disks were replaced, so it can't serve \
                  again. Save the keys that are left: see \"Most disks are lost\" in \
@@ -351,22 +351,6 @@ fn violated_invariant(replica: &ReplicaStatus) -> Option<Finding> {
          docs/operations.md."
             .into(),
     ))
-}
-
-fn disk(group: &str, replica: &ReplicaStatus) -> Option<Finding> {
-    let url = &replica.url;
-    let (severity, text) = match replica.role {
-        _ if !replica.disk_full => return None,
-        Role::Leader => (
-            Severity::Critical,
-            format!("The disk of {url} is nearly full, so shard {group} refuses new values."),
-        ),
-        Role::Follower | Role::Candidate | Role::Learner | Role::Forming => (
-            Severity::Warning,
-            format!("The disk of {url}, a replica of shard {group}, is nearly full."),
-        ),
-    };
-    Some((severity, text, "Free some space, or move the replica to a larger disk.".into()))
 }
 
 /// A leader that was replaced, and has not stepped down.

@@ -187,6 +187,12 @@ impl Replica {
             let help = "Times that objects of the archive were missing or corrupt";
             report.add("sage_archive_losses_total", help, self.counters.archive_losses.clone());
         }
+        let help = "How long a sync of the log takes at present";
+        report.gauge::<f64>(
+            "sage_disk_sync_seconds",
+            help,
+            self.storage.wal.sync_time().as_secs_f64(),
+        );
         let help = "Free space on the disk of the data directory";
         report.gauge("sage_disk_free_bytes", help, self.storage.reserve.free());
         let help = "Free space below which a leader refuses puts";

@@ -13,7 +13,7 @@ use sagedb_protocol::versions;
 use sagedb_rpc::distance;
 use sagedb_types::error::Error;
 use sagedb_types::host::{self, ProcessLocal};
-use sagedb_types::http::{MemberStatus, ReadyBody, ReplicaStatus, Role};
+use sagedb_types::http::{DiskStatus, MemberStatus, ReadyBody, ReplicaStatus, Role};
 use sagedb_types::ids::{LogId, NodeId, Vote};
 use sagedb_types::kv::eviction::MemoryReport;
 use sagedb_types::kv::statistics::Follower;
@@ -223,6 +223,7 @@ impl Replica {
             evicts: self.memory_budget.evicts(),
             overridden_flags: self.settings().overridden_flags(),
             disk_full: self.storage.reserve.is_full(),
+            disk: Some(self.disk_status()),
             certificate,
             cluster: state.claim.as_ref().map(|claim| claim.topology.cluster),
             epoch: state.claim.as_ref().map_or(0, |claim| claim.topology.epoch),
@@ -232,6 +233,15 @@ impl Replica {
             purged: metrics.purged.map(|id| id.index),
             archive: self.options.archive.as_ref().map(|_| self.archive.status(time.group_ms())),
             placement,
+        }
+    }
+
+    fn disk_status(&self) -> DiskStatus {
+        let storage = &self.storage;
+        DiskStatus {
+            sync_us: storage.wal.sync_time().as_micros().try_into().unwrap_or(u64::MAX),
+            free_bytes: Some(storage.reserve.free()).filter(|free| *free != u64::MAX),
+            low_on_space: storage.reserve.is_tight(storage.snapshot_bytes()),
         }
     }
 

@@ -31,8 +31,8 @@ use crate::value::{Value, ValueKind};
 
 pub use crate::http::status::{
     ArchiveStatus, CertificateKind, CertificateStatus, ClusterBody, DATA_CORRUPT, DISK_REPLACED,
-    GroupBody, MemberStatus, PlacementStatus, Problem, ReplicaStatus, Role, Severity, Target,
-    TargetLabels, TargetsBody, Transactions, Unreachable, is_in_zones,
+    DiskStatus, GroupBody, MemberStatus, PlacementStatus, Problem, ReplicaStatus, Role, Severity,
+    Target, TargetLabels, TargetsBody, Transactions, Unreachable, is_in_zones,
 };
 
 /// What the process is; the console of a coordinator.

@@ -131,6 +131,9 @@ pub struct ReplicaStatus {
     pub overridden_flags: BTreeMap<String, String>,
     /// Whether its disk is nearly full. If so, it refuses writes of values while it leads.
     pub disk_full: bool,
+    /// The speed and the free space of its disk; absent in version 0.3.0.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub disk: Option<DiskStatus>,
     /// The first certificate in the chain of its process to expire; absent without TLS.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub certificate: Option<CertificateStatus>,
@@ -152,6 +155,17 @@ pub struct ReplicaStatus {
     /// What decides whether it should lead; absent in version 0.2.0.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub placement: Option<PlacementStatus>,
+}
+
+/// The disk with the data directory of a replica.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize, ToSchema)]
+pub struct DiskStatus {
+    /// How long a sync of the log takes at present, in microseconds. It grows while the disk hangs.
+    pub sync_us: u64,
+    /// The free space, in bytes; `null` until it has been measured.
+    pub free_bytes: Option<u64>,
+    /// Whether less than another `--min-free-disk` is left before the replica refuses values.
+    pub low_on_space: bool,
 }
 
 /// What decides whether a replica should lead its shard.
@@ -308,7 +322,7 @@ pub enum Severity {
     Warning,
 }
 
-/// Something that is wrong with a shard.
+/// Something that is wrong with a shard or a node.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize, ToSchema)]
 pub struct Problem {
     /// Stays the same while the problem lasts, although its text may change.
@@ -316,7 +330,7 @@ pub struct Problem {
     pub id: String,
     /// How bad it is.
     pub severity: Severity,
-    /// The shard's name.
+    /// The shard's name. For a node, that of one affected shard.
     pub group: String,
     /// What is wrong.
     pub text: String,

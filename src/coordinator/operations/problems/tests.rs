@@ -1,6 +1,6 @@
 //! The sentences for each kind of problem.
 
-use sagedb_types::http::{ArchiveStatus, MemberStatus, PlacementStatus};
+use sagedb_types::http::{ArchiveStatus, DiskStatus, MemberStatus, PlacementStatus};
 use sagedb_types::ids::{GroupId, NodeId};
 
 use super::*;
@@ -122,6 +122,62 @@ fn missing_replicas_are_named_with_what_the_group_can_still_lose() {
     }
 }
 
+/// The texts of the problems if each replica of `group` is a node with two shards.
+fn on_nodes(group: &GroupBody) -> Vec<String> {
+    let groups = ["red", "blue"].map(|name| {
+        let mut json = serde_json::to_string(group).expect("JSON");
+        for url in URLS {
+            json = json.replace(url, &format!("{url}/shards/{name}"));
+        }
+        GroupBody { name: name.into(), ..serde_json::from_str(&json).expect("a group") }
+    });
+    problems(&groups, &[]).into_iter().map(|problem| problem.text).collect()
+}
+
+#[test]
+fn a_node_that_is_down_is_one_problem_while_its_shards_serve() {
+    assert_eq!(
+        on_nodes(&group(3, 1)),
+        ["http://c is down. One more failure can make a shard unavailable."]
+    );
+    assert_eq!(on_nodes(&group(5, 1)), ["http://e is down. Its shards can lose 1 more."]);
+
+    let found = on_nodes(&group(3, 2));
+    assert_eq!(
+        found[..2],
+        ["http://b is down.", "http://c is down. It has not responded for 90 s."]
+    );
+    assert!(found[2].starts_with("Shard red is unavailable"), "{found:?}");
+
+    for reason in [DATA_CORRUPT, DISK_REPLACED, CERTIFICATE_EXPIRED] {
+        let mut running = group(3, 1);
+        running.unreachable[0].reason = reason.into();
+        assert!(on_nodes(&running)[0].starts_with("Shard red has lost redundancy"), "{reason}");
+    }
+}
+
+#[test]
+fn the_disk_of_a_node_is_one_problem() {
+    let healthy = DiskStatus { sync_us: 200_000, free_bytes: Some(200 << 20), low_on_space: false };
+    let with = |disk| on_nodes(&changed(|replica| replica.disk = Some(disk)));
+    assert_eq!(with(healthy), [""; 0]);
+    assert_eq!(
+        with(DiskStatus { sync_us: 600_000, ..healthy }),
+        ["The disk of http://b is slow: a sync takes 600 ms."]
+    );
+    assert_eq!(
+        with(DiskStatus { low_on_space: true, ..healthy }),
+        ["The disk of http://b is nearly full (200 MiB free)."]
+    );
+
+    let mut full = group(3, 0);
+    full.replicas[0].disk_full = true;
+    assert_eq!(
+        on_nodes(&full),
+        ["The disk of http://a is nearly full, so 2 shards refuse new values."]
+    );
+}
+
 #[test]
 fn new_disks_do_not_bring_a_lost_majority_back() {
     let replaced = |count: usize| {
@@ -196,7 +252,7 @@ fn each_problem_has_a_sentence_with_its_figures() {
         ),
         (
             changed(|replica| replica.disk_full = true),
-            "Warning: The disk of http://b, a replica of shard red, is nearly full.",
+            "Warning: The disk of http://b is nearly full.",
         ),
         (
             changed(|replica| (replica.memory, replica.max_memory) = (93, Some(100))),

@@ -1,0 +1,29 @@
+//! The voters of a group, and how many of them it needs.
+
+use std::collections::BTreeSet;
+
+use sagedb_types::http::GroupBody;
+
+/// The URLs of the voters, as the replica with the latest term knows them.
+pub(super) fn voters(group: &GroupBody) -> BTreeSet<&str> {
+    let newest = group.replicas.iter().max_by_key(|replica| replica.term);
+    let members = newest.into_iter().flat_map(|replica| &replica.members);
+    let voters: BTreeSet<&str> =
+        members.filter(|member| member.voter).map(|member| &*member.url).collect();
+    if voters.is_empty() { group.members.iter().map(|url| &**url).collect() } else { voters }
+}
+
+/// The number of voters that a write needs.
+pub(super) fn needed_voters(group: &GroupBody) -> usize {
+    let quorums = group.replicas.iter().map(|replica| replica.quorum as usize);
+    quorums.fold(voters(group).len() / 2 + 1, usize::max)
+}
+
+/// How many more voters the group can lose; `None` if it has lost too many.
+pub(super) fn spare_voters(group: &GroupBody) -> Option<usize> {
+    let mut responding = voters(group);
+    for member in &group.unreachable {
+        responding.remove(&*member.url);
+    }
+    responding.len().checked_sub(needed_voters(group))
+}

@@ -1,0 +1,64 @@
+//! `sage status` and the console name a failing machine once, however many shards it has.
+
+use std::fs;
+
+use crate::cluster::nodes::nodes;
+use crate::common::browser::Browser;
+use crate::common::until::until;
+use crate::common::world::World;
+use crate::redis::overload::build_disk_faults;
+
+/// Waits until `sage status` has exactly one line with `topic`, and that line has `text`.
+async fn until_named_once(world: &World, url: &str, topic: &str, text: &str) {
+    until(text, async || {
+        let status = world.sage(url, &["status"]).await.stdout;
+        let lines: Vec<_> = status.lines().filter(|line| line.contains(topic)).collect();
+        if matches!(lines[..], [line] if line.contains(text)) { Ok(()) } else { Err(status) }
+    })
+    .await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_slow_or_nearly_full_disk_is_named_once() {
+    let mut world = World::new();
+    build_disk_faults(&world).await;
+    let mut nodes = nodes(&mut world, 3, &["--shards", "2"]).await;
+    nodes[1].kill();
+    nodes[1].launch.env.push(("LD_PRELOAD".into(), "./stall.so".into()));
+    world.start(&mut nodes[1]).await;
+    let asked = nodes[0].url.clone();
+
+    let stall = world.directory().join("stall");
+    fs::write(&stall, "").expect("written");
+    // A disk shows its speed only when it is written to. The write itself may time out.
+    world.http.put(&asked, "k", "v").await;
+    let slow = format!("The disk of {} is slow", nodes[1].url);
+    until_named_once(&world, &asked, &slow, "a sync takes").await;
+
+    fs::remove_file(&stall).expect("removed");
+    until("the disk is fast again", async || {
+        let status = world.sage(&asked, &["status"]).await.stdout;
+        if status.contains(&slow) { Err(status) } else { Ok(()) }
+    })
+    .await;
+
+    nodes[1].kill();
+    nodes[1].launch.args.extend(["--min-free-disk".into(), "1000000GiB".into()]);
+    nodes[1].start().expect("the node can be started");
+    let full = format!("The disk of {} is nearly full", nodes[1].url);
+    until_named_once(&world, &asked, "nearly full", &full).await;
+
+    let Some(browser) = Browser::start(&mut world).await else { return };
+    browser.open(&asked).await;
+    browser.until_shows("#problems", &full).await;
+    browser.until_shows("#nodes", "free, syncs in").await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_dead_node_is_one_problem() {
+    let mut world = World::new();
+    let mut nodes = nodes(&mut world, 3, &["--shards", "3"]).await;
+    nodes[1].kill();
+    let down = format!("{} is down.", nodes[1].url);
+    until_named_once(&world, &nodes[0].url, "WARNING", &down).await;
+}
