@@ -2,8 +2,8 @@
 //! events.
 //!
 //! Only one process records each event: the leader for its group, and one node for problems. The
-//! nodes of the home group copy the events of all others (`coordinator::operations::telemetry`), so
-//! events outlive the process that has recorded them. Nothing is written to disk.
+//! nodes of the home group copy the events and samples of all others, so both outlive the process
+//! that has recorded them (`coordinator::operations::telemetry`). Nothing is written to disk.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
@@ -20,6 +20,8 @@ use sagedb_types::http::telemetry::{
 pub(crate) const TELEMETRY_INTERVAL: Duration = Duration::from_secs(5);
 /// One hour of samples.
 const SAMPLES_MAX: usize = 720;
+/// The most copied samples: one hour of seven nodes, or less time of more nodes.
+const COPIES_MAX: usize = 7 * SAMPLES_MAX;
 /// The most events. They are kept at any age.
 const EVENTS_MAX: usize = 1000;
 /// The most unresolved problems that have events. More would displace each other's events.
@@ -38,6 +40,8 @@ struct Recorded {
     samples: VecDeque<LoadSample>,
     commands: BTreeMap<String, u64>,
     events: BTreeSet<ClusterEvent>,
+    /// The samples of all nodes, by their time and the node's URL.
+    copies: BTreeMap<(TimestampMs, Arc<str>), LoadSample>,
 }
 
 impl Telemetry {
@@ -53,6 +57,20 @@ impl Telemetry {
         }
         state.samples.push_back(sample);
         state.commands = commands;
+    }
+
+    /// Keeps the samples of these nodes, and forgets the oldest.
+    pub(crate) fn copy_samples(&self, nodes: Vec<NodeLoad>) {
+        let copies = &mut self.state.lock().copies;
+        for node in nodes {
+            let Some(url) = node.url.map(Arc::<str>::from) else { continue };
+            for sample in node.samples {
+                copies.insert((sample.ts, Arc::clone(&url)), sample);
+                if copies.len() > COPIES_MAX {
+                    copies.pop_first();
+                }
+            }
+        }
     }
 
     /// Records an event that happens now.
@@ -89,14 +107,45 @@ impl Telemetry {
     pub(crate) fn read(&self, last_ms: Option<u64>, with_samples: bool) -> TelemetryBody {
         let since = last_ms.map_or(0, |ms| SystemClock.now_ms().saturating_sub(ms));
         let state = self.state.lock();
-        let node = with_samples.then(|| NodeLoad {
-            url: self.url.clone(),
-            samples: state.samples.iter().filter(|sample| sample.ts >= since).copied().collect(),
-            commands: state.commands.clone(),
-        });
+        let nodes = if with_samples { state.loads(self.url.clone(), since) } else { Vec::new() };
         let events = state.events.iter().filter(|event| event.ts >= since).cloned().collect();
-        TelemetryBody { nodes: node.into_iter().collect(), unreachable: Vec::new(), events }
+        TelemetryBody { nodes, unreachable: Vec::new(), events }
     }
+}
+
+impl Recorded {
+    /// The load of this process, which has `own_url`, and the copies.
+    fn loads(&self, own_url: Option<String>, since: TimestampMs) -> Vec<NodeLoad> {
+        let mut copies = BTreeMap::<&str, Vec<LoadSample>>::new();
+        for ((_, url), sample) in self.copies.range((since, Arc::default())..) {
+            copies.entry(url).or_default().push(*sample);
+        }
+
+        let samples = self.samples.iter().filter(|sample| sample.ts >= since).copied().collect();
+        let mut loads = vec![NodeLoad { url: own_url, samples, commands: self.commands.clone() }];
+        for (url, samples) in copies {
+            loads.push(NodeLoad { url: Some(url.into()), samples, commands: BTreeMap::new() });
+        }
+        merge_loads(loads)
+    }
+}
+
+/// Joins the reports about each node. It keeps the newest hour of its samples, each of them once.
+pub(crate) fn merge_loads(reports: Vec<NodeLoad>) -> Vec<NodeLoad> {
+    let mut nodes = BTreeMap::<_, NodeLoad>::new();
+    for NodeLoad { url, samples, commands } in reports {
+        let node = nodes.entry(url.clone()).or_default();
+        node.url = url;
+        node.samples.extend(samples);
+        node.commands.extend(commands);
+    }
+
+    for NodeLoad { samples, .. } in nodes.values_mut() {
+        samples.sort_by_key(|sample| sample.ts);
+        samples.dedup_by_key(|sample| sample.ts);
+        samples.drain(..samples.len().saturating_sub(SAMPLES_MAX));
+    }
+    nodes.into_values().collect()
 }
 
 /// The events that make `events` agree with the current `problems`. It depends on no other state,
@@ -181,9 +230,17 @@ mod tests {
         assert_eq!(telemetry.read(None, false).events.len(), OPEN_PROBLEMS_MAX);
         for number in 0..2 * EVENTS_MAX {
             telemetry.record(ClusterEventKind::Start, number.to_string());
-            telemetry.add_sample(LoadSample::default(), BTreeMap::new());
+            let sample = LoadSample { ts: number as u64, ..LoadSample::default() };
+            telemetry.add_sample(sample, BTreeMap::new());
+            let node = |at| NodeLoad {
+                url: Some(format!("m{at}")),
+                samples: vec![sample],
+                ..NodeLoad::default()
+            };
+            telemetry.copy_samples((0..10).map(node).collect());
         }
         let body = telemetry.read(None, true);
         assert_eq!((body.events.len(), body.nodes[0].samples.len()), (EVENTS_MAX, SAMPLES_MAX));
+        assert_eq!(body.nodes[1].samples.len(), COPIES_MAX / 10);
     }
 }

@@ -401,7 +401,7 @@ impl<P: Peers> CoordinatorApi for Coordinator<P> {
     }
 
     async fn telemetry(&self, last: Option<Duration>, deadline: Deadline) -> TelemetryBody {
-        telemetry::gather(&self.dispatcher, &self.telemetry, last, true, deadline).await
+        telemetry::gather(&self.dispatcher, &self.telemetry, last, deadline).await
     }
 }
 

@@ -254,6 +254,10 @@ async fn after_a_failover_every_node_shows_what_has_happened() {
     browser.until_shows("#nodes", "no response").await;
     let down = format!("{} is down.", nodes[old].url);
     browser.until_shows("#events .warning", &down).await;
+
+    // A page that has never seen the dead node has its charts, too.
+    browser.open(&nodes[(old + 2) % 3].url).await;
+    browser.until_shows("#legend", &nodes[old].url.replace("http://", "")).await;
     world.start(&mut nodes[old]).await;
     browser.until_shows("#events .resolved", &down).await;
 

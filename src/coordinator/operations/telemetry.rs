@@ -1,5 +1,5 @@
 //! `GET /telemetry`, which merges the [telemetry](crate::telemetry) of all nodes; and the task that
-//! copies their events, and records problems.
+//! copies their events and samples, and records problems.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -14,7 +14,7 @@ use tokio::time::{Instant, sleep};
 use crate::coordinator::dispatch::Dispatcher;
 use crate::coordinator::operations::cluster_status::cluster;
 use crate::coordinator::peers::Peers;
-use crate::telemetry::{TELEMETRY_INTERVAL, Telemetry};
+use crate::telemetry::{TELEMETRY_INTERVAL, Telemetry, merge_loads};
 
 /// The interval of the task grows with each this many groups.
 const GROUPS_PER_INTERVAL: usize = 50;
@@ -24,11 +24,10 @@ pub(crate) async fn gather<P: Peers>(
     dispatcher: &Dispatcher<P>,
     own: &Telemetry,
     last: Option<Duration>,
-    with_samples: bool,
     deadline: Deadline,
 ) -> TelemetryBody {
     let last_ms = last.map(|last| last.as_millis().try_into().unwrap_or(u64::MAX));
-    let mut body = own.read(last_ms, with_samples);
+    let mut body = own.read(last_ms, true);
     let Ok(ring) = dispatcher.ring.active() else { return body };
     // Any replica answers for its process, but some may not be open.
     let mut targets = BTreeMap::new();
@@ -41,7 +40,7 @@ pub(crate) async fn gather<P: Peers>(
             }
         }
     }
-    let request = Request::Telemetry { last_ms, with_samples };
+    let request = Request::Telemetry { last_ms, with_samples: true };
     let deadline = Deadline::after(deadline.left() / 2);
     let calls = targets.values().map(|target| dispatcher.peers.call(target, &request, deadline));
     let replies = join_all(calls).await;
@@ -54,6 +53,7 @@ pub(crate) async fn gather<P: Peers>(
             body.unreachable.push(node);
         }
     }
+    body.nodes = merge_loads(body.nodes);
     events.extend(body.events);
     TelemetryBody { events: events.into_iter().collect(), ..body }
 }
@@ -79,11 +79,12 @@ pub(crate) async fn monitor<P: Peers>(dispatcher: &Dispatcher<P>, own: &Telemetr
         }
         let asked_at = Instant::now();
         let last = copied_at.map(|at| at.elapsed() + TELEMETRY_INTERVAL);
-        let all = gather(dispatcher, own, last, false, Deadline::after(TELEMETRY_INTERVAL)).await;
+        let all = gather(dispatcher, own, last, Deadline::after(TELEMETRY_INTERVAL)).await;
         let is_back = unreachable.iter().any(|node| !all.unreachable.contains(node));
         copied_at = (!is_back).then_some(asked_at);
         unreachable = all.unreachable;
         own.add_events(all.events);
+        own.copy_samples(all.nodes);
         nodes.retain(|member| !unreachable.iter().any(|node| node == node_of(&member.url)));
         let first = nodes.iter().map(|member| &member.url).min();
         if first.is_none_or(|url| dispatcher.peers.is_here(url))

@@ -13,9 +13,9 @@ pub const PATH_TELEMETRY: &str = "/telemetry";
 /// Body of `GET /telemetry`.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize, ToSchema)]
 pub struct TelemetryBody {
-    /// The nodes that have responded.
+    /// The nodes that have responded, and those whose samples another node has kept.
     pub nodes: Vec<NodeLoad>,
-    /// The URLs of those that have not.
+    /// The URLs of the nodes that have not responded.
     pub unreachable: Vec<String>,
     /// The events that any of them remembers, the oldest first.
     pub events: Vec<ClusterEvent>,
