@@ -6,20 +6,19 @@
 
 use std::io;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 
 use bytes::Bytes;
-use sagedb_base::limits::{KEEP_ALIVE_INTERVAL, SILENCE_MAX, WRITE_BATCH_BYTES};
+use sagedb_base::limits::{SILENCE_MAX, WRITE_BATCH_BYTES};
 use sagedb_protocol::peer::Response;
-use sagedb_types::codec;
 use sagedb_types::deadline::Deadline;
+use sagedb_types::{codec, progress};
 use tokio::sync::Notify;
-use tokio::time::timeout_at;
 use tokio_util::task::AbortOnDropHandle;
 
 use crate::CallError;
-use crate::connection::{FrameReader, FrameWriter, Gatherer, ticks};
+use crate::connection::{FrameReader, FrameWriter, Gatherer};
 use crate::frame::{FrameKind, PAYLOAD_BYTES_MAX};
+use crate::liveness::{TRANSFERRING, Watchdog, within};
 use crate::pending::{Closed, InFlightCalls};
 
 /// An open connection for calls. Dropping it closes the connection.
@@ -63,7 +62,7 @@ impl CallConnection {
         let mut call = OpenCall { pending: &self.pending, id, ended: false };
         self.signals.queued.notify_one();
         self.signals.opened.notify_one();
-        let reply = match timeout_at(deadline.instant().into(), &mut result).await {
+        let reply = match within(deadline, &mut result).await {
             Ok(reply) => {
                 call.ended = true;
                 reply
@@ -115,12 +114,13 @@ async fn drive(
     signals: Arc<Signals>,
 ) {
     let CloseOnDrop(pending) = &pending;
-    let received = AtomicBool::new(false);
+    reader.delays_requests = true;
+    let watchdog = Watchdog::new(&reader.activity, SILENCE_MAX);
     let ended = tokio::select! {
         biased;
-        ended = read(&mut reader, pending, &received) => ended,
+        ended = read(&mut reader, pending) => ended,
         ended = write(&mut writer, pending, &signals.queued) => ended,
-        () = silence(pending, &signals.opened, &received) => Err(io::Error::other(format!("silent for {SILENCE_MAX:?}"))),
+        ended = silence(pending, &signals.opened, watchdog) => ended,
     };
     match ended {
         Ok(()) => pending.close("closed by the peer"),
@@ -128,33 +128,24 @@ async fn drive(
     }
 }
 
-/// Returns when calls have waited for [`SILENCE_MAX`] without any bytes from the server: its
-/// process is paused, its machine has failed, or the network drops all packets. A server that works
-/// on a call sends a keep-alive frame every [`KEEP_ALIVE_INTERVAL`].
-async fn silence(pending: &InFlightCalls, opened: &Notify, received: &AtomicBool) {
-    let intervals = SILENCE_MAX.as_millis().div_ceil(KEEP_ALIVE_INTERVAL.as_millis());
+/// Fails when calls have waited for [`SILENCE_MAX`] without any bytes from the server.
+async fn silence(
+    pending: &InFlightCalls,
+    opened: &Notify,
+    mut watchdog: Watchdog,
+) -> io::Result<()> {
     loop {
         opened.notified().await;
-        received.store(false, Relaxed);
-        let mut ticks = ticks();
-        let mut silent = 0;
+        watchdog.restart();
         while pending.open() > 0 {
-            ticks.tick().await;
-            silent = if received.swap(false, Relaxed) { 0 } else { silent + 1 };
-            if silent == intervals {
-                return;
-            }
+            watchdog.tick().await?;
         }
     }
 }
 
 /// Reads replies until the peer closes the connection, or has announced its end and sent all
 /// replies.
-async fn read(
-    reader: &mut FrameReader,
-    pending: &InFlightCalls,
-    received: &AtomicBool,
-) -> io::Result<()> {
+async fn read(reader: &mut FrameReader, pending: &InFlightCalls) -> io::Result<()> {
     loop {
         while let Some(frame) = reader.buffered()? {
             match frame.kind {
@@ -166,6 +157,7 @@ async fn read(
                         tokio::task::yield_now().await;
                     }
                 }
+                FrameKind::KeepAlive if frame.id == TRANSFERRING => progress::record_remote(),
                 FrameKind::KeepAlive => {}
                 FrameKind::GoAway => pending.go_away(frame.id, "the process is stopping"),
                 FrameKind::Hello
@@ -181,7 +173,6 @@ async fn read(
         if pending.has_ended() || reader.fill().await? == 0 {
             return Ok(());
         }
-        received.store(true, Relaxed);
     }
 }
 

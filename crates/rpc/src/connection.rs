@@ -2,20 +2,23 @@
 //!
 //! Reading is cancel-safe. The read buffer grows with the bytes that arrive, never because of an
 //! announced length. Frames are written in batches. A write without progress for [`STALL_TIMEOUT`]
-//! fails.
+//! fails, unless the peer sends keep-alives.
 
 use std::fmt;
 use std::io::{self, IoSlice};
+use std::pin::pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
-use sagedb_base::limits::{KEEP_ALIVE_INTERVAL, STALL_TIMEOUT};
+use sagedb_base::limits::STALL_TIMEOUT;
+use sagedb_types::progress::{self, LARGE_BYTES};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
-use tokio::time::{Instant, MissedTickBehavior};
+use tokio::time::Instant;
 
 use crate::frame::{self, Frame, FrameKind};
+use crate::liveness::{Activity, TRANSFERRING, WaitMeter};
 
 /// A connection of any kind.
 pub trait Transport: AsyncRead + AsyncWrite + Send + Unpin + 'static {}
@@ -41,13 +44,24 @@ const PROBE_INTERVAL: u64 = 16;
 /// Splits a connection into its two directions.
 pub(super) fn split(io: impl Transport) -> (FrameReader, FrameWriter) {
     let (read, write) = tokio::io::split(io);
-    let reader = FrameReader { io: Box::new(read), buffer: BytesMut::new(), received: None };
+    let activity = Arc::<Activity>::default();
+    let reader = FrameReader {
+        io: Box::new(read),
+        buffer: BytesMut::new(),
+        received: None,
+        activity: Arc::clone(&activity),
+        delays_requests: false,
+        waits_since: None,
+        waits: WaitMeter::default(),
+    };
     let writer = FrameWriter {
         io: Box::new(write),
         buffer: BytesMut::new(),
         full: Vec::new(),
         bytes: 0,
         timeout: STALL_TIMEOUT,
+        activity,
+        has_large: false,
     };
     (reader, writer)
 }
@@ -58,6 +72,12 @@ pub(super) struct FrameReader {
     buffer: BytesMut,
     /// Counts the bytes that arrive.
     pub(super) received: Option<Arc<AtomicU64>>,
+    pub(super) activity: Arc<Activity>,
+    /// Whether requests wait for these bytes, so that their progress must be recorded.
+    pub(super) delays_requests: bool,
+    /// Since when the reader waits for more of an incomplete frame.
+    waits_since: Option<Instant>,
+    waits: WaitMeter,
 }
 
 impl FrameReader {
@@ -85,17 +105,42 @@ impl FrameReader {
         if frame.as_ref().is_some_and(|frame| frame.payload.len() > KEPT_BYTES_MAX) {
             self.buffer = BytesMut::from(&self.buffer[..]);
         }
+        if let Some(Frame { kind: FrameKind::KeepAlive, id, .. }) = &frame {
+            self.activity.received_keep_alives.fetch_add(1, Relaxed);
+            if *id == TRANSFERRING {
+                self.activity.record_large();
+            }
+        }
         Ok(frame)
     }
 
     /// Waits for more bytes; 0 at the end of the connection. Cancel-safe.
     pub(super) async fn fill(&mut self) -> io::Result<usize> {
+        if !self.buffer.is_empty() {
+            self.waits_since.get_or_insert_with(Instant::now);
+        }
         self.buffer.reserve(READ_BYTES);
         let bytes = self.io.read_buf(&mut self.buffer).await?;
+
+        self.activity.received_bytes.fetch_add(bytes as u64, Relaxed);
         if let Some(received) = &self.received {
             received.fetch_add(bytes as u64, Relaxed);
         }
+        if let Some(since) = self.waits_since.take().filter(|_| bytes > 0) {
+            self.frame_advanced(since);
+        }
         Ok(bytes)
+    }
+
+    fn frame_advanced(&mut self, waited_since: Instant) {
+        self.activity.has_advanced.store(true, Relaxed);
+        if self.waits.record(waited_since, Instant::now()) {
+            self.activity.record_large();
+            self.activity.slow.notify_one();
+            if self.delays_requests {
+                progress::record();
+            }
+        }
     }
 
     /// The capacity of the buffer, in bytes.
@@ -133,6 +178,9 @@ pub(super) struct FrameWriter {
     bytes: usize,
     /// A write fails after this long without progress.
     pub(super) timeout: Duration,
+    pub(super) activity: Arc<Activity>,
+    /// Whether the next write has a part of at least [`LARGE_BYTES`].
+    has_large: bool,
 }
 
 impl FrameWriter {
@@ -151,6 +199,7 @@ impl FrameWriter {
             if part.len() < COPY_BYTES_MAX {
                 self.buffer.extend_from_slice(part);
             } else {
+                self.has_large |= part.len() >= LARGE_BYTES;
                 self.full.extend([self.buffer.split().freeze(), part.clone()]);
             }
         }
@@ -168,19 +217,24 @@ impl FrameWriter {
         let mut slices: Vec<_> = pieces.map(|piece| IoSlice::new(piece)).collect();
         let mut rest = &mut slices[..];
         while !rest.is_empty() {
-            match progress(self.timeout, self.io.write_vectored(rest)).await? {
+            match unless_stalled(&self.activity, self.timeout, self.io.write_vectored(rest)).await?
+            {
                 0 => return Err(io::ErrorKind::WriteZero.into()),
                 written => IoSlice::advance_slices(&mut rest, written),
             }
+            if self.has_large {
+                self.activity.record_large();
+            }
         }
+        self.has_large = false;
         self.full.clear();
         self.bytes = 0;
-        progress(self.timeout, self.io.flush()).await
+        unless_stalled(&self.activity, self.timeout, self.io.flush()).await
     }
 
     /// Closes the writing side of the connection.
     pub(super) async fn close(&mut self) -> io::Result<()> {
-        progress(self.timeout, self.io.shutdown()).await
+        unless_stalled(&self.activity, self.timeout, self.io.shutdown()).await
     }
 }
 
@@ -232,21 +286,21 @@ impl Gatherer {
     }
 }
 
-async fn progress<T>(
+/// Waits for one step of a write. A peer that sends keep-alives may stop reading (backpressure).
+async fn unless_stalled<T>(
+    activity: &Activity,
     timeout: Duration,
     step: impl Future<Output = io::Result<T>>,
 ) -> io::Result<T> {
-    tokio::time::timeout(timeout, step).await.unwrap_or_else(|_| {
-        let text = format!("the peer read nothing for {timeout:?}");
-        Err(io::Error::new(io::ErrorKind::TimedOut, text))
-    })
-}
-
-/// Ticks every [`KEEP_ALIVE_INTERVAL`]. A process that was paused gets only one tick for the whole
-/// pause, so that it does not mistake its own pause for the silence of its peers.
-pub(super) fn ticks() -> tokio::time::Interval {
-    let mut ticks =
-        tokio::time::interval_at(Instant::now() + KEEP_ALIVE_INTERVAL, KEEP_ALIVE_INTERVAL);
-    ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
-    ticks
+    let mut step = pin!(step);
+    loop {
+        let keep_alives = activity.received_keep_alives.load(Relaxed);
+        if let Ok(result) = tokio::time::timeout(timeout, &mut step).await {
+            return result;
+        }
+        if !activity.has_reports() || activity.received_keep_alives.load(Relaxed) == keep_alives {
+            let text = format!("the peer read nothing for {timeout:?}");
+            return Err(io::Error::new(io::ErrorKind::TimedOut, text));
+        }
+    }
 }

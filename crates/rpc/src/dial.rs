@@ -148,7 +148,9 @@ impl Dialer {
         deadline: Deadline,
     ) -> Result<(FrameSender, FrameReceiver), CallError> {
         assert!(lane != Lane::Calls, "a connection for calls is not a stream");
-        let (reader, writer, _) = self.connect(target, lane, deadline).await?;
+        let (mut reader, writer, _) = self.connect(target, lane, deadline).await?;
+        // Requests wait for the last chunks of a move.
+        reader.delays_requests = lane == Lane::Copy;
         let (sender, receiver, writing) = stream::start(reader, writer, None);
         tokio::spawn(writing);
         Ok((sender, receiver))

@@ -30,7 +30,7 @@ pub(super) enum FrameKind {
     Call = 3,
     /// The reply to the request with this id.
     Answer = 4,
-    /// An empty frame that shows that the peer is alive.
+    /// An empty frame that shows that the server receives or works. Its id may report a transfer.
     KeepAlive = 5,
     /// The server stops. It has not read the request with this id or any later one.
     GoAway = 6,

@@ -20,7 +20,8 @@
 //! Errors state reliably whether a call was sent. After [`CallError::NotSent`] and
 //! [`CallError::Overloaded`] it was not. After [`CallError::Lost`] and [`CallError::Late`] it may
 //! have been. This module never sends a call twice; retries are decided in `retry`. Every queue
-//! and every wait has a limit, and a peer that falls silent is detected. No input makes it panic.
+//! and every wait has a limit, and a peer that falls silent is detected ([`liveness`]). No input
+//! makes it panic.
 
 mod caller;
 mod calls;
@@ -30,6 +31,7 @@ pub mod distance;
 mod frame;
 pub mod fuzz;
 mod handshake;
+mod liveness;
 mod names;
 mod pending;
 mod serve;
@@ -44,8 +46,9 @@ pub use self::caller::Caller;
 pub use self::connection::Transport;
 pub use self::connection::{Gatherer, gather};
 pub use self::dial::{Connecting, Connector, Dialer, is_upgrade};
+pub use self::liveness::{Watchdog, Working, within};
 pub use self::serve::serve;
-pub use self::stream::{FrameReceiver, FrameSender, exchange, from_frame, to_frame};
+pub use self::stream::{FrameReceiver, FrameSender, StreamEvent, exchange, from_frame, to_frame};
 
 use sagedb_protocol::peer::{Hello, Request, Response};
 use sagedb_types::ids::{GroupId, NodeId};

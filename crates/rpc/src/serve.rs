@@ -22,8 +22,8 @@ use sagedb_base::panics::contained;
 use sagedb_base::runtime::on_raft_threads;
 use sagedb_protocol::kv::{KvReply, KvRequest};
 use sagedb_protocol::peer::{Hello, Lane, Request, Response};
-use sagedb_types::codec;
 use sagedb_types::ids::NodeId;
+use sagedb_types::{codec, progress};
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
 use tokio::task::{JoinError, JoinSet};
@@ -32,8 +32,9 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::AbortOnDropHandle;
 use tracing::{debug, error};
 
-use crate::connection::{self, FrameReader, FrameWriter, Gatherer, ticks};
+use crate::connection::{self, FrameReader, FrameWriter, Gatherer};
 use crate::frame::{Frame, FrameKind, PAYLOAD_BYTES_MAX};
+use crate::liveness::{TRANSFERRING, ticks};
 use crate::{Service, handshake, stream};
 
 /// The most memory of the replies to queries that wait for one socket, in bytes.
@@ -120,6 +121,7 @@ async fn serve_calls<S: Service>(
     service: Arc<S>,
     shutdown: &CancellationToken,
 ) -> io::Result<()> {
+    reader.delays_requests = true;
     let (answers, outgoing) = mpsc::channel(CALLS_IN_FLIGHT_MAX);
     let memory = Arc::new(Semaphore::new(QUEUED_REPLY_BYTES_MAX as usize));
     let calls = RunningCalls {
@@ -186,10 +188,11 @@ async fn write(
             biased;
             // An idle server needs no keep-alive: no call is waiting.
             _ = ticks.tick() => {
-                if outgoing.sender_strong_count() == 1 {
+                if !writer.activity.take_keep_alive() && outgoing.sender_strong_count() == 1 {
                     continue;
                 }
-                writer.push(FrameKind::KeepAlive, 0, Bytes::new());
+                let id = if progress::is_transferring() { TRANSFERRING } else { 0 };
+                writer.push(FrameKind::KeepAlive, id, Bytes::new());
             }
             next = outgoing.recv() => match next {
                 Some(next) => push(&mut writer, next)?,

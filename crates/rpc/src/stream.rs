@@ -4,12 +4,15 @@
 //! [`FrameSender::finish`], then [`FrameReceiver::next`] returns `None`. If the connection breaks
 //! or the sender is dropped, `next` returns an error. The sender's buffer is limited, and the
 //! receiver reads only on demand, so a slow receiver applies backpressure to the sender. A write
-//! without progress for [`STALL_TIMEOUT`] breaks the stream. The receiver sets its own timeouts.
+//! without progress for [`STALL_TIMEOUT`] breaks the stream, unless the server sends keep-alives
+//! (see [`liveness`](super::liveness)). The receiver sets its own timeouts.
 
 use std::fmt;
 use std::io;
+use std::mem;
 use std::sync::atomic::AtomicU64;
 use std::sync::{Arc, OnceLock};
+use std::time::Duration;
 
 use bytes::Bytes;
 use sagedb_base::knobs;
@@ -20,14 +23,15 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot};
 use tokio::task::yield_now;
-use tokio::time::{sleep, timeout, timeout_at};
+use tokio::time::{Interval, sleep, timeout, timeout_at};
 use tokio_util::sync::{CancellationToken, DropGuard};
 
 use crate::connection::{FrameReader, FrameWriter, Gatherer};
 use crate::frame::{FrameKind, PAYLOAD_BYTES_MAX};
+use crate::liveness::{Activity, TRANSFERRING, Watchdog, Working, ticks};
 
-/// The two halves of a stream, and a future that writes it, which the caller must run. `stopping`
-/// breaks the receiving half.
+/// The two halves of a stream, and a future that writes it, which the caller must run. Only the
+/// server has `stopping`, which breaks the receiving half.
 pub(super) fn start(
     reader: FrameReader,
     writer: FrameWriter,
@@ -38,8 +42,11 @@ pub(super) fn start(
     let broken = Arc::new(OnceLock::new());
     let dropped = CancellationToken::new();
     let (release, released) = oneshot::channel();
+    let activity = Arc::clone(&reader.activity);
+    let is_server = stopping.is_some();
     let writing = write(
         StreamWriter {
+            keep_alives: (is_server && activity.has_reports()).then(ticks),
             writer,
             queued,
             capacity: Arc::clone(&capacity),
@@ -50,6 +57,8 @@ pub(super) fn start(
     );
     let sender = FrameSender { queue, capacity, broken, _dropped: dropped.drop_guard() };
     let receiver = FrameReceiver {
+        gets_keep_alives: !is_server && activity.has_reports(),
+        activity,
         reader: Some(reader),
         release: Some(release),
         received: 0,
@@ -86,11 +95,12 @@ impl FrameSender {
     /// # Errors
     /// The stream is broken, or the message is too long for a frame.
     pub async fn send(&mut self, frame: Bytes) -> io::Result<()> {
-        self.send_parts(vec![frame]).await
+        self.send_parts(&mut vec![frame]).await
     }
 
     /// As [`send`](Self::send), for a message in consecutive parts. Long parts are not copied.
-    pub async fn send_parts(&mut self, parts: Vec<Bytes>) -> io::Result<()> {
+    /// It takes the parts only when it succeeds, so a cancelled call can be repeated.
+    pub async fn send_parts(&mut self, parts: &mut Vec<Bytes>) -> io::Result<()> {
         let len: usize = parts.iter().map(Bytes::len).sum();
         if len > PAYLOAD_BYTES_MAX {
             let text = format!("message of {len} bytes, at most {PAYLOAD_BYTES_MAX} are possible");
@@ -99,7 +109,9 @@ impl FrameSender {
         let bytes = u32::try_from(len.min(knobs::STREAM_QUEUE_BYTES_MAX.get())).unwrap_or(u32::MAX);
         let permit = Arc::clone(&self.capacity).acquire_many_owned(bytes).await;
         let permit = permit.map_err(|_closed| self.why())?;
-        self.queue.send(QueuedFrame::Frame(parts, permit)).await.map_err(|_closed| self.why())
+        let slot = self.queue.reserve().await.map_err(|_closed| self.why())?;
+        slot.send(QueuedFrame::Frame(mem::take(parts), permit));
+        Ok(())
     }
 
     /// Ends the stream. Returns when everything has been written to the socket.
@@ -124,6 +136,8 @@ impl fmt::Debug for FrameSender {
 }
 
 struct StreamWriter {
+    /// The times for keep-alives, if this side sends any.
+    keep_alives: Option<Interval>,
     writer: FrameWriter,
     queued: mpsc::Receiver<QueuedFrame>,
     capacity: Arc<Semaphore>,
@@ -168,7 +182,7 @@ impl StreamWriter {
         let mut sent = 0;
         let mut permits = Vec::new();
         let mut gatherer = Gatherer::default();
-        while let Some(first) = self.queued.recv().await {
+        while let Some(first) = self.next_queued().await? {
             gatherer.gather(|| self.queued.len()).await;
             let mut next = Some(first);
             let mut end = None;
@@ -205,6 +219,36 @@ impl StreamWriter {
         self.writer.close().await?;
         Ok(false)
     }
+
+    /// Waits for a frame to write, and sends keep-alives meanwhile.
+    async fn next_queued(&mut self) -> io::Result<Option<QueuedFrame>> {
+        let Some(ticks) = &mut self.keep_alives else { return Ok(self.queued.recv().await) };
+        loop {
+            let id = tokio::select! {
+                biased;
+                next = self.queued.recv() => return Ok(next),
+                () = self.writer.activity.slow.notified() => TRANSFERRING,
+                _ = ticks.tick() => 0,
+            };
+            if self.writer.activity.take_keep_alive() || id == TRANSFERRING {
+                self.writer.push(FrameKind::KeepAlive, id, Bytes::new());
+                self.writer.flush().await?;
+            }
+        }
+    }
+}
+
+/// What the peer of a stream has sent.
+#[derive(Debug)]
+pub enum StreamEvent {
+    /// The next message.
+    Message(Bytes),
+    /// The server has got more of a slow transfer.
+    Progress,
+    /// The server receives or works.
+    KeepAlive,
+    /// The end of the stream.
+    End,
 }
 
 #[derive(Debug)]
@@ -216,6 +260,8 @@ enum ReceiverState {
 
 /// The receiving half of a stream.
 pub struct FrameReceiver {
+    gets_keep_alives: bool,
+    activity: Arc<Activity>,
     reader: Option<FrameReader>,
     release: Option<oneshot::Sender<FrameReader>>,
     received: u64,
@@ -231,26 +277,63 @@ impl FrameReceiver {
         }
     }
 
+    /// Whether the peer sends keep-alives. Clients and older servers don't.
+    pub fn gets_keep_alives(&self) -> bool {
+        self.gets_keep_alives
+    }
+
+    /// A watchdog that expires after `timeout` without a byte from the peer.
+    pub fn watchdog(&self, timeout: Duration) -> Watchdog {
+        Watchdog::new(&self.activity, timeout)
+    }
+
+    /// Tells the client that this server works on a message, until the guard is dropped.
+    pub fn working(&self) -> Working {
+        Working::new(&self.activity)
+    }
+
+    /// As [`next`](Self::next), but fails after `timeout` without a byte from the peer.
+    pub async fn next_within(&mut self, timeout: Duration) -> io::Result<Option<Bytes>> {
+        let mut watchdog = self.watchdog(timeout);
+        tokio::select! {
+            biased;
+            next = self.next() => next,
+            error = watchdog.expired() => Err(error),
+        }
+    }
+
     /// The next message; `None` at the end of the stream. Cancel-safe.
     ///
     /// # Errors
     /// The stream is broken, or this process is stopping. All later calls return the same error.
     pub async fn next(&mut self) -> io::Result<Option<Bytes>> {
+        loop {
+            match self.next_event().await? {
+                StreamEvent::Message(message) => return Ok(Some(message)),
+                StreamEvent::End => return Ok(None),
+                StreamEvent::Progress | StreamEvent::KeepAlive => {}
+            }
+        }
+    }
+
+    /// As [`next`](Self::next), but also returns keep-alives.
+    pub async fn next_event(&mut self) -> io::Result<StreamEvent> {
         match &self.state {
             ReceiverState::Open => {}
-            ReceiverState::Ended => return Ok(None),
+            ReceiverState::Ended => return Ok(StreamEvent::End),
             ReceiverState::Broken(error) => return Err(copy(error)),
         }
         let next = self.receive().await;
         match &next {
-            Ok(Some(_)) => self.received += 1,
-            Ok(None) => self.state = ReceiverState::Ended,
+            Ok(StreamEvent::Message(_)) => self.received += 1,
+            Ok(StreamEvent::Progress | StreamEvent::KeepAlive) => {}
+            Ok(StreamEvent::End) => self.state = ReceiverState::Ended,
             Err(error) => self.state = ReceiverState::Broken(copy(error)),
         }
         next
     }
 
-    async fn receive(&mut self) -> io::Result<Option<Bytes>> {
+    async fn receive(&mut self) -> io::Result<StreamEvent> {
         let broken = |kind, text: &str| Err(io::Error::new(kind, text));
         let reader = self.reader.as_mut().expect("the reader is taken only on drop");
         if self.stopping.is_cancelled() {
@@ -268,8 +351,12 @@ impl FrameReceiver {
             return broken(io::ErrorKind::UnexpectedEof, text);
         };
         match frame.kind {
-            FrameKind::Data if frame.id == self.received => Ok(Some(frame.payload)),
-            FrameKind::End if frame.id == self.received => Ok(None),
+            FrameKind::Data if frame.id == self.received => Ok(StreamEvent::Message(frame.payload)),
+            FrameKind::End if frame.id == self.received => Ok(StreamEvent::End),
+            FrameKind::KeepAlive if self.gets_keep_alives => match frame.id {
+                TRANSFERRING => Ok(StreamEvent::Progress),
+                _ => Ok(StreamEvent::KeepAlive),
+            },
             FrameKind::Data | FrameKind::End => {
                 broken(io::ErrorKind::InvalidData, "a message of the stream is missing")
             }

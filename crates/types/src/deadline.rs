@@ -7,12 +7,15 @@ use std::time::{Duration, Instant};
 
 use crate::host;
 use crate::limits::{REQUEST_TIMEOUT_DEFAULT, REQUEST_TIMEOUT_MAX};
+use crate::progress;
 
 /// The time by which a request must have ended.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub struct Deadline {
     at: Instant,
     is_soft: bool,
+    /// The timeout of a [sliding](Deadline::sliding) deadline, in milliseconds; 0 for a fixed one.
+    window_ms: u32,
 }
 
 /// How long a request may wait for a busy group after a [soft](Deadline::soft) deadline.
@@ -26,7 +29,45 @@ impl Deadline {
 
     /// A deadline at an instant of [`host::now`].
     pub fn at(at: Instant) -> Self {
-        Self { at, is_soft: false }
+        Self { at, is_soft: false, window_ms: 0 }
+    }
+
+    /// A *sliding* deadline, for a timeout that no caller has stated. The timeout starts again
+    /// whenever a slow transfer makes [`progress`].
+    pub fn sliding(timeout: Duration) -> Self {
+        Self::sliding_from(host::now(), timeout)
+    }
+
+    /// As [`Deadline::sliding`], for a caller that has read [`host::now`] already.
+    pub fn sliding_from(now: Instant, timeout: Duration) -> Self {
+        Self { window_ms: whole_ms(timeout), ..Self::at(now + timeout) }
+    }
+
+    /// See [`Deadline::sliding`].
+    pub fn is_sliding(self) -> bool {
+        self.window_ms > 0
+    }
+
+    /// A deadline `timeout` from now that slides if this one does. The result is not soft.
+    #[must_use]
+    pub fn with_timeout(self, timeout: Duration) -> Self {
+        if self.is_sliding() { Self::sliding(timeout) } else { Self::after(timeout) }
+    }
+
+    /// A sliding deadline with its whole timeout from now. A fixed deadline stays as it is.
+    #[must_use]
+    pub fn restarted(self) -> Self {
+        if self.is_sliding() { Self { at: host::now() + self.window(), ..self } } else { self }
+    }
+
+    /// The same time as a deadline that no longer slides.
+    #[must_use]
+    pub fn fixed(self) -> Self {
+        Self { at: self.instant(), window_ms: 0, ..self }
+    }
+
+    fn window(self) -> Duration {
+        Duration::from_millis(self.window_ms.into())
     }
 
     /// The same time as a *soft* deadline, for clients that state no timeout. It ends a request
@@ -44,17 +85,27 @@ impl Deadline {
     /// The deadline for waiting in a queue: [`SOFT_EXTENSION`] later if this one is soft.
     #[must_use]
     pub fn hard(self) -> Self {
-        if self.is_soft { Self { at: self.at + SOFT_EXTENSION, is_soft: false } } else { self }
+        if !self.is_soft {
+            return self;
+        }
+        let window_ms =
+            if self.is_sliding() { whole_ms(self.window() + SOFT_EXTENSION) } else { 0 };
+        Self { at: self.at + SOFT_EXTENSION, is_soft: false, window_ms }
     }
 
-    /// The deadline as an instant.
+    /// The deadline as an instant. A sliding one may move later; `sagedb_rpc::within` follows it.
     pub fn instant(self) -> Instant {
+        if self.is_sliding()
+            && let Some(advanced) = progress::last()
+        {
+            return (advanced + self.window()).clamp(self.at, self.at + progress::DELAY_MAX);
+        }
         self.at
     }
 
     /// The remaining time; zero after the deadline.
     pub fn left(self) -> Duration {
-        self.at.saturating_duration_since(host::now())
+        self.instant().saturating_duration_since(host::now())
     }
 
     /// The remaining time in whole milliseconds, for another process.
@@ -72,13 +123,15 @@ impl Deadline {
     #[must_use]
     pub fn earlier_by(self, margin: Duration) -> Self {
         let margin = margin.min(self.left() / 10);
-        self.at.checked_sub(margin).map_or(self, |at| Self { at, ..self })
+        let window_ms = self.window_ms.saturating_sub(whole_ms(margin));
+        self.at.checked_sub(margin).map_or(self, |at| Self { at, window_ms, ..self })
     }
 
     /// This deadline, or `timeout` from now if that is earlier. The result is not soft.
     #[must_use]
     pub fn at_most(self, timeout: Duration) -> Self {
-        Self { is_soft: false, ..self.min(Self::after(timeout)) }
+        let other = self.with_timeout(timeout);
+        if other.at < self.instant() { other } else { Self { is_soft: false, ..self } }
     }
 }
 
@@ -90,6 +143,19 @@ pub fn whole_ms(timeout: Duration) -> u32 {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn progress_restarts_only_a_timeout_that_no_caller_has_stated() {
+        let timeout = Duration::from_secs(4);
+        let sliding = Deadline::sliding_from(host::now().checked_sub(timeout).unwrap(), timeout);
+        let stated = sliding.fixed();
+        assert!(sliding.has_passed());
+
+        progress::record();
+        assert!(!sliding.has_passed() && stated.has_passed() && stated.restarted().has_passed());
+        assert!(sliding.earlier_by(timeout).instant() < sliding.instant());
+        assert_eq!(sliding.soft().hard().instant(), sliding.instant() + SOFT_EXTENSION);
+    }
 
     #[test]
     fn a_margin_is_at_most_a_tenth_of_the_remaining_time() {

@@ -13,6 +13,7 @@ pub mod http;
 pub mod ids;
 pub mod kv;
 pub mod limits;
+pub mod progress;
 pub mod ring;
 pub mod units;
 pub mod url;

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU64};
+use std::sync::atomic::AtomicBool;
 use std::time::Duration;
 
 use futures::future::join_all;
@@ -25,6 +25,7 @@ use crate::raft::replication::addresses::Addresses;
 use crate::raft::replication::follower_staleness::FollowerStaleness;
 use crate::raft::replication::leader_staleness::LeaderStaleness;
 use crate::raft::replication::leadership_handle::LeadershipHandle;
+use crate::raft::replication::new_bytes::NewBytes;
 use crate::raft::replication::peers::Peers;
 use crate::raft::shared::lease::LeaderLease;
 use crate::store::datadir::meta::Meta;
@@ -55,7 +56,7 @@ pub(crate) struct RaftGroup {
     pub(crate) follower_staleness: FollowerStaleness,
     pub(crate) leadership: Arc<LeadershipHandle>,
     /// The bytes of entries and snapshots that have arrived.
-    pub(crate) received: Arc<AtomicU64>,
+    pub(crate) received: Arc<NewBytes>,
 }
 
 /// What this replica knows about the formation of its group.

@@ -2,7 +2,6 @@
 //! reported to it.
 
 use std::collections::BTreeSet;
-use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use openraft::ServerState;
@@ -49,7 +48,10 @@ impl Replica {
         Pong {
             leader: self.group.leader_id(),
             has_leader: self.group.leader().is_some(),
-            received: self.group.received.load(Ordering::Relaxed),
+            received: self
+                .group
+                .received
+                .total(self.group.leader_id(), wal.last().map(|id| id.index)),
             is_idle: wal.hangs_for().is_none() && !self.snapshot_receiver.is_busy(),
             stalled: stance.has_stalled,
             pending_write_ms: self.own_pending_write_ms(),

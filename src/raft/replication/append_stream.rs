@@ -2,9 +2,9 @@
 //! order.
 //!
 //! [`pipeline`] is the leader's end, [`follow`] the follower's. The stream ends at the first reply
-//! that is not a success, when either side closes it, or when a reply takes too long. openraft then
-//! starts another stream after the last entry that it knows the follower has. If openraft has no
-//! more requests, the stream stays open for later ones.
+//! that is not a success, when either side closes it, or when the follower falls silent. openraft
+//! then starts another stream after the last entry that it knows the follower has. If openraft has
+//! no more requests, the stream stays open for later ones.
 
 use std::collections::VecDeque;
 use std::io;
@@ -17,10 +17,13 @@ use openraft::errors::{NetworkError, RPCError};
 use openraft::raft::{AppendEntriesRequest, AppendResult};
 use sagedb_base::limits::APPEND_ENTRIES_MAX;
 use sagedb_protocol::peer::{Append, AppendReply};
-use sagedb_rpc::{FrameReceiver, FrameSender, from_frame, to_frame};
-use sagedb_types::ids::Vote;
+use sagedb_rpc::{
+    FrameReceiver, FrameSender, StreamEvent, Watchdog, Working, from_frame, to_frame,
+};
+use sagedb_types::ids::{Index, Vote};
+use sagedb_types::progress;
 use tokio::sync::mpsc;
-use tokio::time::{Instant, sleep, sleep_until};
+use tokio::time::sleep;
 
 use crate::archive::progress::ArchiveProgress;
 use crate::raft::adapter::convert;
@@ -35,10 +38,6 @@ use crate::raft::shared::group_time::GroupTime;
 use crate::raft::shared::lease::{self, LeaderLease, SendStamp};
 use crate::store::wal::{WAL_CACHE_BYTES_MAX, Wal};
 
-/// The slowest link over which replication makes progress, in bytes per second. One message may
-/// contain one largest value.
-const APPEND_BYTES_PER_SECOND_MIN: u32 = 128 * 1024;
-
 /// The most messages in flight to one follower.
 const APPENDS_IN_FLIGHT_MAX: usize = 64;
 
@@ -50,8 +49,6 @@ struct Sent {
     last: Option<LogIdOf>,
     /// The size of the message, in bytes.
     bytes: usize,
-    /// How long the reply may take.
-    timeout: Duration,
     stamp: SendStamp,
 }
 
@@ -112,11 +109,13 @@ struct AppendPipeline<S> {
     receiver: FrameReceiver,
     extras: Extras,
     commits: CommitDelay,
-    stall: Duration,
     /// The messages in flight, oldest first.
     sent: VecDeque<Sent>,
-    /// When the leader began to wait for the next reply.
-    awaits_reply_since: Instant,
+    /// The parts of the newest message, until the stream has capacity for them.
+    unsent: Vec<Bytes>,
+    watchdog: Watchdog,
+    /// The last entry of the log when the follower last reported progress.
+    appended_at_report: Option<Index>,
     /// Whether openraft may have more requests.
     more: bool,
 }
@@ -131,7 +130,7 @@ pub(crate) fn pipeline(
     stall: Duration,
 ) -> impl Stream<Item = Reply> + Send {
     let sent = VecDeque::new();
-    let awaits_reply_since = Instant::now();
+    let watchdog = receiver.watchdog(stall);
     let more = true;
     let pipeline = AppendPipeline {
         follower,
@@ -140,9 +139,10 @@ pub(crate) fn pipeline(
         receiver,
         extras,
         commits,
-        stall,
         sent,
-        awaits_reply_since,
+        unsent: Vec::new(),
+        watchdog,
+        appended_at_report: None,
         more,
     };
     stream::unfold(Some(pipeline), move |pipeline| async move {
@@ -167,34 +167,49 @@ impl<S: Stream<Item = AppendEntriesRequest<TypeConfig>> + Unpin> AppendPipeline<
             if !owed && !self.more {
                 return Ok(None);
             }
-            let can_send = self.more && may_follow(&self.sent);
-            let timeout = self.sent.front().map_or(self.stall, |oldest| oldest.timeout);
-            let overdue = self.awaits_reply_since + timeout;
+            let is_sending = !self.unsent.is_empty();
+            let can_send = self.more && !is_sending && may_follow(&self.sent);
             let request = async {
                 self.commits.wait(owed).await;
                 self.requests.next().await
             };
             tokio::select! {
-                // Replies come first: clients wait for them.
                 biased;
-                frame = self.receiver.next(), if owed => {
-                    let Some(frame) = frame? else {
-                        return Err(io::ErrorKind::UnexpectedEof.into());
-                    };
-                    return self.reply(&from_frame::<AppendReply>(&frame)?).await.map(Some);
-                }
+                sent = self.sender.send_parts(&mut self.unsent), if is_sending => sent?,
+                // Replies come before requests: clients wait for them.
+                event = self.receiver.next_event(), if owed => match event? {
+                    StreamEvent::Message(frame) => {
+                        return self.reply(&from_frame::<AppendReply>(&frame)?).await.map(Some);
+                    }
+                    StreamEvent::Progress => self.record_progress(),
+                    StreamEvent::KeepAlive => {}
+                    StreamEvent::End => return Err(io::ErrorKind::UnexpectedEof.into()),
+                },
                 request = request, if can_send => match request {
-                    Some(request) => self.send(request).await?,
+                    Some(request) => self.encode(request)?,
                     None => self.more = false,
                 },
-                () = sleep_until(overdue), if owed => {
-                    return Err(io::ErrorKind::TimedOut.into());
-                }
+                error = self.watchdog.expired(), if owed => return Err(error),
             }
         }
     }
 
-    async fn send(&mut self, request: AppendEntriesRequest<TypeConfig>) -> io::Result<()> {
+    /// Gives requests more time if a commit may be waiting for this follower. A follower that
+    /// gets old entries matters only if no other majority has committed the new ones meanwhile.
+    fn record_progress(&mut self) {
+        let committed = self.extras.wal.committed().map(|id| id.index);
+        let arriving = self.sent.front().and_then(|oldest| oldest.last).map(|id| id.index);
+        let appended = self.extras.wal.last().map(|id| id.index);
+
+        let is_stuck = committed < self.appended_at_report;
+        self.appended_at_report = appended;
+        if committed < arriving || is_stuck {
+            progress::record();
+        }
+    }
+
+    /// Makes `request` the next message.
+    fn encode(&mut self, request: AppendEntriesRequest<TypeConfig>) -> io::Result<()> {
         let prev = request.prev_log_id;
         let last = request.entries.last().map(|entry| entry.log_id);
         if let Some(last) = last {
@@ -202,22 +217,18 @@ impl<S: Stream<Item = AppendEntriesRequest<TypeConfig>> + Unpin> AppendPipeline<
         }
         let (append, stamp) = self.extras.message(request)?;
         if self.sent.is_empty() {
-            self.awaits_reply_since = Instant::now();
+            self.watchdog.restart();
         }
-        let parts = append.encode_parts(|id| self.extras.wal.encoding_of(id));
-        // Entries from the disk are copies, and the socket may be busy for long.
-        drop(append);
 
-        let bytes = parts.iter().map(Bytes::len).sum();
-        let timeout = transfer_timeout(self.stall, bytes);
-        self.sent.push_back(Sent { prev, last: last.or(prev), bytes, timeout, stamp });
-        tokio::time::timeout(timeout, self.sender.send_parts(parts)).await?
+        self.unsent = append.encode_parts(|id| self.extras.wal.encoding_of(id));
+        let bytes = self.unsent.iter().map(Bytes::len).sum();
+        self.sent.push_back(Sent { prev, last: last.or(prev), bytes, stamp });
+        Ok(())
     }
 
     /// The reply to the oldest message in flight.
     async fn reply(&mut self, reply: &AppendReply) -> io::Result<AppendResult<TypeConfig>> {
         let about = self.sent.pop_front().expect("a reply is read only when one is owed");
-        self.awaits_reply_since = Instant::now();
         if about.last != about.prev {
             self.commits.answered();
         }
@@ -225,13 +236,6 @@ impl<S: Stream<Item = AppendEntriesRequest<TypeConfig>> + Unpin> AppendPipeline<
         self.extras.wait_to_commit(about.last, about.stamp.vote).await;
         convert::raft_append_reply(reply, about.prev, about.last)
     }
-}
-
-/// How long the reply to a message of this size may take. A message that timed out is sent again,
-/// so a time that is too short for a large value on a slow link would always be too short.
-pub(crate) fn transfer_timeout(stall: Duration, bytes: usize) -> Duration {
-    let bytes = u32::try_from(bytes).unwrap_or(u32::MAX);
-    stall + Duration::from_secs(1) * bytes / APPEND_BYTES_PER_SECOND_MIN
 }
 
 /// Whether another message may follow those in flight. Entries that are too large for the cache of
@@ -249,15 +253,16 @@ pub(crate) async fn serve(
     (mut sender, receiver): (FrameSender, FrameReceiver),
 ) -> io::Result<()> {
     // What the reply needs to know about each message, while Raft works on it.
-    let (queue, mut pending) = mpsc::channel::<Mark>(APPENDS_IN_FLIGHT_MAX * 2);
+    let (queue, mut pending) = mpsc::channel::<(Mark, Working)>(APPENDS_IN_FLIGHT_MAX * 2);
     let requests = stream::unfold((receiver, queue), |(mut receiver, queue)| async move {
         // A broken stream ends like a closed one: earlier messages still get their replies.
         let frame = receiver.next().await.ok().flatten()?;
+        let working = receiver.working();
         let append = from_frame::<Append>(&frame);
         let append =
             append.inspect_err(|error| tracing::warn!(%error, "invalid message from a leader"));
         let append = append.ok()?;
-        queue.send(Mark::new(&append)).await.ok()?;
+        queue.send((Mark::new(&append), working)).await.ok()?;
         let request = convert::raft_append(append).ok()?;
         Some((request, (receiver, queue)))
     });
@@ -270,7 +275,7 @@ pub(crate) async fn serve(
     });
     let mut results = std::pin::pin!(raft.stream_append(requests));
     while let Some(result) = results.next().await {
-        let Some(mark) = pending.recv().await else { break };
+        let Some((mark, _working)) = pending.recv().await else { break };
         let result = result.map_err(io::Error::other)?;
         if result.is_ok() {
             staleness.accepted(mark);
@@ -308,16 +313,5 @@ mod tests {
         let parts = append.encode_parts(|id| (id.index == 9).then(|| shared.clone()));
         assert_eq!(parts.concat(), to_frame(&append));
         assert!(parts.iter().any(|part| part.as_ptr() == shared.as_ptr()), "it was copied");
-    }
-
-    #[test]
-    fn a_large_message_may_take_longer() {
-        let stall = Duration::from_secs(2);
-        assert_eq!(transfer_timeout(stall, 0), stall);
-        assert_eq!(transfer_timeout(stall, 8 << 20), stall + Duration::from_secs(64));
-        assert!(
-            transfer_timeout(stall, usize::MAX) < Duration::from_secs(36_000),
-            "but never for ever"
-        );
     }
 }

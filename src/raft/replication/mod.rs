@@ -7,5 +7,6 @@ pub(crate) mod follower_staleness;
 pub(crate) mod leader_staleness;
 pub(crate) mod leadership_handle;
 pub(crate) mod network;
+pub(crate) mod new_bytes;
 pub(crate) mod peers;
 pub(crate) mod snapshot_stream;

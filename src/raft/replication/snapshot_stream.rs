@@ -12,7 +12,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use openraft::storage::Snapshot as RaftSnapshot;
 use parking_lot::Mutex;
-use sagedb_base::limits::{APPEND_ENTRIES_MAX, SNAPSHOT_CHUNK_BYTES, WRITE_BATCH_BYTES};
+use sagedb_base::limits::{APPEND_ENTRIES_MAX, SNAPSHOT_CHUNK_BYTES, STALL_TIMEOUT};
 use sagedb_protocol::log::StoredMembership;
 use sagedb_protocol::peer::{SnapshotHeader, SnapshotReply};
 use sagedb_rpc::{FrameReceiver, FrameSender, from_frame, to_frame};
@@ -22,7 +22,6 @@ use tokio::sync::mpsc;
 use crate::metrics::Counter;
 use crate::raft::adapter::convert;
 use crate::raft::adapter::state_machine::{Raft, SnapshotData, on_disk};
-use crate::raft::replication::append_stream::transfer_timeout;
 use crate::store::blocking::blocking;
 use crate::store::disk::OpenFile;
 use crate::store::snapshot::{ReceivedSnapshot, SnapshotFile, Snapshots};
@@ -33,8 +32,6 @@ const INSTALL_BYTES_PER_SECOND_MIN: u64 = 4 * 1024 * 1024;
 
 /// The most chunks that wait for the disk.
 const CHUNKS_QUEUED_MAX: usize = 8;
-/// The most bytes that can be in flight before a chunk: a connection writes this much at a time.
-const IN_FLIGHT_BYTES: usize = WRITE_BATCH_BYTES + SNAPSHOT_CHUNK_BYTES;
 /// How long the follower may take to install a snapshot, beside the time for its size.
 const INSTALL_TIMEOUT: Duration = Duration::from_secs(120);
 
@@ -84,10 +81,35 @@ pub(crate) async fn send(
     vote: Vote,
     snapshot: &SnapshotFile,
     file: OpenFile,
-    mut sender: FrameSender,
+    sender: FrameSender,
     mut receiver: FrameReceiver,
     stall: Duration,
 ) -> io::Result<Vote> {
+    let overdue = async {
+        send_file(vote, snapshot, file, sender).await?;
+        let install = Duration::from_secs(snapshot.bytes / INSTALL_BYTES_PER_SECOND_MIN);
+        tokio::time::sleep(INSTALL_TIMEOUT + install).await;
+        Err(io::ErrorKind::TimedOut.into())
+    };
+
+    // With an older follower, only the socket shows progress.
+    let is_watched = receiver.gets_keep_alives();
+    let mut watchdog = receiver.watchdog(stall.max(STALL_TIMEOUT));
+    let reply = tokio::select! {
+        biased;
+        reply = receiver.next() => reply?.ok_or(io::ErrorKind::UnexpectedEof)?,
+        failed = overdue => return failed,
+        error = watchdog.expired(), if is_watched => return Err(error),
+    };
+    from_frame::<SnapshotReply>(&reply)?.map_err(io::Error::other)
+}
+
+async fn send_file(
+    vote: Vote,
+    snapshot: &SnapshotFile,
+    file: OpenFile,
+    mut sender: FrameSender,
+) -> io::Result<()> {
     let header = SnapshotHeader {
         vote,
         last: snapshot.last,
@@ -95,7 +117,7 @@ pub(crate) async fn send(
         bytes: snapshot.bytes,
     };
     sender.send(to_frame(&header)).await?;
-    let timeout = transfer_timeout(stall, IN_FLIGHT_BYTES);
+
     let mut offset = 0;
     while offset < snapshot.bytes {
         let size = (snapshot.bytes - offset).min(SNAPSHOT_CHUNK_BYTES as u64);
@@ -103,14 +125,10 @@ pub(crate) async fn send(
         let file = Arc::clone(&file);
         let read = move || file.read_exact_at(&mut chunk, offset).map(|()| chunk);
         let chunk = blocking(read).await??;
-        tokio::time::timeout(timeout, sender.send(Bytes::from(chunk))).await??;
+        sender.send(Bytes::from(chunk)).await?;
         offset += size;
     }
-    sender.finish().await?;
-    let install = Duration::from_secs(snapshot.bytes / INSTALL_BYTES_PER_SECOND_MIN);
-    let reply = tokio::time::timeout(INSTALL_TIMEOUT + install, receiver.next()).await??;
-    let reply = reply.ok_or(io::ErrorKind::UnexpectedEof)?;
-    from_frame::<SnapshotReply>(&reply)?.map_err(io::Error::other)
+    sender.finish().await
 }
 
 /// Receives snapshots for one replica, one at a time.
@@ -119,7 +137,7 @@ pub(crate) struct SnapshotReceiver {
     snapshots: Snapshots,
     /// Held while a snapshot is received.
     receiving: tokio::sync::Mutex<()>,
-    /// How long one chunk may take.
+    /// How long the leader may send nothing.
     timeout: Duration,
     /// The number of snapshots that were installed.
     pub(crate) installed: Counter,
@@ -127,7 +145,7 @@ pub(crate) struct SnapshotReceiver {
 
 impl SnapshotReceiver {
     pub(crate) fn new(snapshots: Snapshots, stall: Duration) -> Self {
-        let timeout = transfer_timeout(stall, IN_FLIGHT_BYTES);
+        let timeout = stall.max(STALL_TIMEOUT);
         let receiving = tokio::sync::Mutex::default();
         let installed = Counter::default();
         Self { snapshots, receiving, timeout, installed }
@@ -145,6 +163,7 @@ impl SnapshotReceiver {
         mut sender: FrameSender,
         mut receiver: FrameReceiver,
     ) -> io::Result<()> {
+        let _working = receiver.working();
         let reply: SnapshotReply = match self.receiving.try_lock() {
             Ok(_receiving) => {
                 self.install(raft, &mut receiver).await.map_err(|error| error.to_string())
@@ -195,7 +214,7 @@ impl SnapshotReceiver {
     }
 
     async fn next(&self, receiver: &mut FrameReceiver) -> io::Result<Option<Bytes>> {
-        tokio::time::timeout(self.timeout, receiver.next()).await?
+        receiver.next_within(self.timeout).await
     }
 }
 

@@ -5,7 +5,6 @@
 //! that is forming. They may send requests like a client, but no Raft messages.
 
 use std::io;
-use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use sagedb_base::documents::DocumentKind;
@@ -73,7 +72,7 @@ impl Service for Replica {
     async fn stream(&self, hello: Hello, sender: FrameSender, mut receiver: FrameReceiver) {
         let group = &self.group;
         if matches!(hello.lane, Lane::Append | Lane::Snapshot) {
-            receiver.count_into(Arc::clone(&group.received));
+            receiver.count_into(group.received.add_stream());
         }
         let ended: io::Result<()> = match hello.lane {
             Lane::Append => {

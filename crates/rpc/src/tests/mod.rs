@@ -3,6 +3,7 @@
 mod calls;
 mod gathering;
 mod lost;
+mod progress;
 mod proxy;
 mod rules;
 mod streams;
@@ -80,6 +81,8 @@ enum Stream {
     Refuse,
     /// Sends one message and drops the stream.
     Break,
+    /// Works on each message for a minute, reads nothing meanwhile, and replies.
+    Slow,
     /// Never ends.
     Stuck,
 }
@@ -164,6 +167,13 @@ impl Service for FakeService {
                 self.ended.send_replace(Some(true));
             }
             Stream::Break => sender.send(message).await.unwrap(),
+            Stream::Slow => {
+                while let Ok(Some(_)) = receiver.next().await {
+                    let _working = receiver.working();
+                    tokio::time::sleep(Duration::from_secs(60)).await;
+                    sender.send(message.clone()).await.unwrap();
+                }
+            }
             Stream::Stuck => pending().await,
         }
     }
