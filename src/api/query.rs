@@ -67,7 +67,7 @@ impl QueryParams {
             }
             parameters.push((name, decode(value, name)?.into_owned()));
         }
-        let mut query = Self { parameters, deadline: Deadline::after(REQUEST_TIMEOUT_DEFAULT) };
+        let mut query = Self { parameters, deadline: Deadline::sliding(REQUEST_TIMEOUT_DEFAULT) };
         if let Some(timeout) = query.duration("timeout", REQUEST_TIMEOUT_MAX)? {
             query.deadline = Deadline::after(timeout);
         }

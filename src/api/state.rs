@@ -6,11 +6,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use sagedb_base::limits::REQUESTS_IN_FLIGHT_MAX;
+use sagedb_rpc::within;
 use sagedb_types::deadline::Deadline;
 use sagedb_types::error::{Error, NotAllowed};
 use sagedb_types::http::ReadyBody;
 use sagedb_users::{Denial, User};
-use tokio::time::timeout_at;
 
 use crate::api::sender::{current_login, log_denial};
 use crate::backend::Kv;
@@ -76,9 +76,9 @@ pub(super) async fn ask<T, F: Future<Output = Result<T, Error>>>(
     if deadline.has_passed() {
         return Err(Error::unavailable("the deadline passed before the request was sent"));
     }
-    // Pinned here, because the future is large and `timeout_at` would move it.
+    // Pinned here, because the future is large and must not be moved.
     let reply = pin!(ask(deadline.earlier_by(DEADLINE_MARGIN)));
-    timeout_at(deadline.instant().into(), reply)
+    within(deadline, reply)
         .await
         .unwrap_or_else(|_| Err(Error::outcome_unknown("no reply before the deadline")))
 }

@@ -31,14 +31,14 @@ use sagedb_protocol::blocking::{BlockingReply, BlockingRequest};
 use sagedb_protocol::command::{Action, ClientWrite, Outcome};
 use sagedb_protocol::kv::{WriteRequest, Written};
 use sagedb_protocol::peer::{Identity, Request, Response};
-use sagedb_rpc::{CallError, RpcTarget, distance};
-use sagedb_types::deadline::{Deadline, whole_ms};
+use sagedb_rpc::{CallError, RpcTarget, distance, within};
+use sagedb_types::deadline::Deadline;
 use sagedb_types::error::Error;
-use sagedb_types::host;
 use sagedb_types::ids::{Index, SessionId};
 use sagedb_types::key::Key;
 use sagedb_types::kv::write_id::WriteId;
-use tokio::time::{Instant, sleep, timeout, timeout_at};
+use sagedb_types::{host, progress};
+use tokio::time::{Instant, sleep, timeout};
 
 use crate::coordinator::group_view::GroupView;
 use crate::coordinator::long_results;
@@ -206,7 +206,7 @@ impl<P: Peers> Dispatcher<P> {
         let is_first = AtomicBool::new(true);
         let attempt = async |member, timeout| {
             let is_first = is_first.swap(false, Ordering::Relaxed);
-            self.attempt(group, call, &member, timeout, is_first).await
+            self.attempt(group, call, &member, deadline.with_timeout(timeout), is_first).await
         };
         let pause = async |time| {
             sleep(time).await;
@@ -221,12 +221,11 @@ impl<P: Peers> Dispatcher<P> {
         group: &GroupView,
         call: &C,
         member: &Contact,
-        timeout: Duration,
+        deadline: Deadline,
         is_first: bool,
     ) -> AttemptResult<C::Reply> {
-        let deadline = Deadline::after(timeout);
         let request = call.request(Attempt {
-            timeout_ms: whole_ms(timeout),
+            timeout_ms: deadline.left_ms(),
             id: logs::current_request(),
             is_first,
         });
@@ -307,6 +306,9 @@ impl<P: Peers> Dispatcher<P> {
         match self.peers.call(&target, &Request::Identify, deadline).await {
             Ok(Response::Identity(identity)) => {
                 distance::record(url, sent.elapsed());
+                if identity.is_transferring && !self.peers.is_here(url) {
+                    progress::record_remote();
+                }
                 Ok(*identity)
             }
             Ok(Response::NotReady(reason)) => Err(reason),
@@ -336,8 +338,7 @@ impl<P: Peers> Dispatcher<P> {
 
     async fn open_session(&self, group: &GroupView, deadline: Deadline) -> Result<(), Error> {
         let late = || Error::unavailable(format!("shard {} opened no session in time", group.name));
-        let opening =
-            timeout_at(deadline.hard().instant().into(), group.session.opening.lock()).await;
+        let opening = within(deadline.hard(), pin!(group.session.opening.lock())).await;
         let _opening = opening.map_err(|_| late())?;
         if group.session.is_open() {
             return Ok(());

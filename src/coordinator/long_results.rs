@@ -40,7 +40,8 @@ pub(super) async fn recover(
 ) -> Result<Written, Error> {
     let Some(index) = missing(&result) else { return result };
     let request = Request::LongResult { write, index };
-    let deadline = if deadline.is_soft() { Deadline::after(REQUEST_TIMEOUT_MAX) } else { deadline };
+    let deadline =
+        if deadline.is_soft() { Deadline::sliding(REQUEST_TIMEOUT_MAX) } else { deadline };
 
     let mut answers = FuturesUnordered::new();
     for member in group.recent_members() {

@@ -8,10 +8,11 @@ use std::sync::Arc;
 use parking_lot::Mutex;
 use sagedb_base::limits::{GROUPS_MAX, MEMBERS_MAX};
 use sagedb_protocol::peer::{Lane, Request, Response};
-use sagedb_rpc::{CallError, Caller, Dialer, FrameReceiver, FrameSender, RpcTarget, Service};
+use sagedb_rpc::{
+    CallError, Caller, Dialer, FrameReceiver, FrameSender, RpcTarget, Service, within,
+};
 use sagedb_types::deadline::Deadline;
 use sagedb_types::ids::GroupId;
-use tokio::time::timeout_at;
 
 use crate::raft::Replica;
 
@@ -100,7 +101,7 @@ impl Peers for PeerConnections {
         if let Some(replica) = self.local(target) {
             // Boxed, because most calls go to other processes, and their futures would be as large.
             let reply = Box::pin(Service::call(&replica, None, request.clone()));
-            let reply = timeout_at(deadline.instant().into(), reply).await;
+            let reply = within(deadline, reply).await;
             return reply
                 .map_err(|_late| CallError::Late(format!("no reply from {} in time", target.url)));
         }

@@ -79,7 +79,7 @@ impl GroupClient {
             let reply = if contact.node == self.here.node {
                 Ok(Service::call(&self.replica, None, request).await)
             } else {
-                self.caller(&contact).call(&request, Deadline::after(timeout)).await
+                self.caller(&contact).call(&request, deadline.with_timeout(timeout)).await
             };
             matching(reply.map(C::reply))
         };

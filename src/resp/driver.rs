@@ -262,7 +262,7 @@ impl<K: RedisKv, S: AsyncRead + AsyncWrite + Unpin> Driver<K, S> {
     fn begin_request(&mut self) -> Instant {
         let now = host::now();
         if !self.is_late {
-            self.client.deadline = Deadline::at(now + REQUEST_TIMEOUT_DEFAULT);
+            self.client.deadline = Deadline::sliding_from(now, REQUEST_TIMEOUT_DEFAULT);
         }
         now
     }

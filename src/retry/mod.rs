@@ -265,7 +265,7 @@ impl RetryState {
 /// end earlier if another attempt could succeed, or with an error if none can.
 pub(crate) async fn ask_group<T, Attempt, Pause>(
     kind: RequestKind,
-    deadline: Deadline,
+    mut deadline: Deadline,
     retries: &Counter,
     candidates: impl Fn() -> Candidates,
     attempt: impl Fn(Contact, Duration) -> Attempt,
@@ -289,7 +289,11 @@ where
                     other => result = Some(other),
                 }
             }
-            RetryStep::Wait(time) => pause(time).await.map_err(|error| route.failed(error))?,
+            RetryStep::Wait(time) => {
+                // No member has taken the request, so it waits for no transfer.
+                deadline = deadline.fixed();
+                pause(time).await.map_err(|error| route.failed(error))?;
+            }
             RetryStep::Done(result) => return result,
         }
     }

@@ -15,6 +15,7 @@
 
 use std::collections::BTreeMap;
 use std::fmt;
+use std::pin::pin;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
@@ -23,7 +24,7 @@ use parking_lot::Mutex;
 use sagedb_base::limits::{REQUEST_TIMEOUT_DEFAULT, WATCH_PAUSE, WATCH_SILENCE_MAX, WATCH_WAIT};
 use sagedb_base::planted::{self, Bug};
 use sagedb_protocol::watch::{Change, ChangePosition, Event, KeysMoved, WatchBatch, WatchRequest};
-use sagedb_rpc::distance;
+use sagedb_rpc::{distance, within};
 use sagedb_types::clock::TimestampMs;
 use sagedb_types::deadline::{Deadline, whole_ms};
 use sagedb_types::error::Error;
@@ -32,7 +33,7 @@ use sagedb_types::ids::{GroupId, Index};
 use sagedb_types::kv::consistency::GroupIndex;
 use tokio::sync::Notify;
 use tokio::task::yield_now;
-use tokio::time::{Instant, sleep, timeout, timeout_at};
+use tokio::time::{Instant, sleep, timeout};
 use tokio_util::sync::{CancellationToken, DropGuard};
 
 use crate::watch::{Channels, Hub, at_end};
@@ -165,7 +166,7 @@ impl MessageFeed {
                 reached = reached => reached,
             }
         });
-        let passed = timeout_at(deadline.instant().into(), try_join_all(passed)).await;
+        let passed = within(deadline, pin!(try_join_all(passed))).await;
         passed.map_err(|_| Error::unavailable("a shard has not answered in time"))?.map(drop)
     }
 
@@ -309,7 +310,7 @@ impl MessageMerge {
 
     async fn read(&self, reader: &GroupReader, request: WatchRequest) -> Result<WatchBatch, Error> {
         reader.progress.lock().asked_at.get_or_insert_with(Instant::now);
-        let deadline = Deadline::after(REQUEST_TIMEOUT_DEFAULT);
+        let deadline = Deadline::sliding(REQUEST_TIMEOUT_DEFAULT);
         let batch = self.hub.source.read_old(reader.group, request, deadline).await?;
         reader.progress.lock().asked_at = None;
         Ok(batch)

@@ -423,7 +423,7 @@ impl Hub {
             let request = WatchRequest { selection, from, wait_ms, poller, ..at_end() };
             let reply = tokio::select! {
                 biased;
-                reply = self.source.read(feed.group, request, Deadline::after(WATCH_TIMEOUT)) => reply,
+                reply = self.source.read(feed.group, request, Deadline::sliding(WATCH_TIMEOUT)) => reply,
                 () = growth.wait(), if wait_ms > 0 => {
                     waits = false;
                     continue;

@@ -339,6 +339,9 @@ pub struct Identity {
     /// Its wall clock, until it has entries of its group's first leader.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub founding_ms: Option<TimestampMs>,
+    /// See [`sagedb_types::progress::is_transferring`].
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_transferring: bool,
 }
 
 impl Identity {

@@ -34,7 +34,7 @@ use sagedb_types::kv::write::{Merge, Write};
 use sagedb_types::ring::hash::Checksum;
 use serde::Serialize;
 use tokio::task::yield_now;
-use tokio::time::{sleep, timeout};
+use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
 
 use crate::api::body;
@@ -168,7 +168,7 @@ async fn next_lines(
     while let Some(group) = groups.front_mut() {
         let next = tokio::select! {
             biased;
-            next = timeout(STALL_TIMEOUT, group.stream.1.next()) => next.unwrap_or_else(|late| Err(late.into())),
+            next = group.stream.1.next_within(STALL_TIMEOUT) => next,
             () = stopping.cancelled() => Err(io::Error::other("this server is stopping")),
         };
         match next {

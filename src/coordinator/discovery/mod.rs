@@ -220,7 +220,8 @@ impl<P: Peers> RingDiscovery<P> {
             return true;
         };
         let number = active.groups.iter().position(|group| Some(group.id) == identity.group);
-        number.is_some_and(|number| active.groups[number].is_doubtful())
+        identity.is_transferring
+            || number.is_some_and(|number| active.groups[number].is_doubtful())
             || (self.round + number.unwrap_or(0)).is_multiple_of(ASK_ROUNDS_IDLE)
     }
 

@@ -3,8 +3,11 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use sagedb_base::limits::ROUTE_PAUSE_MAX;
 use sagedb_protocol::cross_shard::TxnId;
 use sagedb_types::ids::Index;
+use sagedb_types::progress;
+use tokio::time::{Instant, sleep};
 use tokio_util::task::AbortOnDropHandle;
 
 use crate::coordinator::dispatch::Dispatcher;
@@ -33,6 +36,12 @@ impl OldTxnsTasks {
                 let deciding = active.group(txn.decides);
                 let deciding = deciding.cloned();
                 AbortOnDropHandle::new(tokio::spawn(async move {
+                    // Another participant may still be replicating its share.
+                    let reported = Instant::now();
+                    while committed_by.is_none() && reported.elapsed() < progress::lock_grace() {
+                        sleep(ROUTE_PAUSE_MAX).await;
+                    }
+
                     match &deciding {
                         Some(deciding) => {
                             end_txn(&dispatcher, deciding, txn, groups.clone(), committed_by).await;

@@ -114,8 +114,9 @@ async fn until_applied<P: Peers>(
         // A member that was replaced meanwhile has a new node id.
         let members = group.members();
         if let Some(current) = members.iter().find(|current| current.url == member.url)
-            && let Ok(Ok(read)) =
-                dispatcher.attempt(group, &get, current, REQUEST_TIMEOUT_DEFAULT, false).await
+            && let Ok(Ok(read)) = dispatcher
+                .attempt(group, &get, current, Deadline::after(REQUEST_TIMEOUT_DEFAULT), false)
+                .await
             && read.at.index >= index
         {
             return;

@@ -3,6 +3,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::mem;
+use std::pin::pin;
 use std::sync::Arc;
 
 use futures::future::join_all;
@@ -16,13 +17,13 @@ use sagedb_protocol::cross_shard::{
 };
 use sagedb_protocol::kv::Written;
 use sagedb_protocol::output::Output;
+use sagedb_rpc::within;
 use sagedb_types::clock::TimestampMs;
 use sagedb_types::deadline::Deadline;
 use sagedb_types::error::{Decline, Error};
 use sagedb_types::ids::GroupId;
 use sagedb_types::key::Key;
 use sagedb_types::kv::consistency::GroupIndex;
-use tokio::time::timeout_at;
 
 use crate::coordinator::dispatch::Dispatcher;
 use crate::coordinator::group_view::GroupView;
@@ -378,13 +379,13 @@ impl<P: Peers> TxnAttempt<P> {
         let subtxn = self.subtxns.get(&group.id).copied().flatten().ok_or(Error::CrossShard)?;
         let decides = matches!(phase, Phase::Decide { .. });
         let request = Arc::new(TxnMessage { txn: self.id, subtxn, phase });
-        let reply = self.dispatcher.send(group, &request, self.deadline);
+        let reply = pin!(self.dispatcher.send(group, &request, self.deadline));
         if decides || !self.deadline.is_soft() {
             return reply.await;
         }
         // Before the decision, the transaction is not in doubt: it can abort.
         let late = |_| Error::unavailable("the transaction was not decided in time");
-        timeout_at(self.deadline.hard().instant().into(), reply).await.map_err(late)?
+        within(self.deadline.hard(), reply).await.map_err(late)?
     }
 }
 

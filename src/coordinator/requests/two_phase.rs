@@ -111,6 +111,6 @@ async fn propose<P: Peers>(
     action: Action,
 ) -> Result<(Index, Outcome), Error> {
     let kind = RequestKind::IdempotentWrite;
-    let deadline = Deadline::after(END_TIMEOUT);
+    let deadline = Deadline::sliding(END_TIMEOUT);
     dispatcher.propose(group, kind, &|| action.clone(), deadline).await
 }

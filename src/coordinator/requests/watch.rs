@@ -162,7 +162,10 @@ impl<P: Peers> Groups<P> {
             if timeout < READ_ATTEMPT_MIN {
                 return Err(Error::unavailable("no time to ask all members of the shard"));
             }
-            let result = self.dispatcher.attempt(group, &request, member, timeout, false).await;
+            let result = self
+                .dispatcher
+                .attempt(group, &request, member, deadline.with_timeout(timeout), false)
+                .await;
             // A member that lags behind the position returns nothing.
             if let Ok(Ok(batch)) = result
                 && batch.next > request.from

@@ -34,11 +34,12 @@ use sagedb_base::limits::{BATCH_COMMANDS_MAX, REQUEST_TIMEOUT_MAX};
 use sagedb_base::planted::{self, Bug};
 use sagedb_protocol::command::{Action, Batch, Outcome};
 use sagedb_rpc::Gatherer;
-use sagedb_types::deadline::Deadline;
+use sagedb_types::deadline::{Deadline, whole_ms};
 use sagedb_types::error::Error;
 use sagedb_types::host;
 use sagedb_types::ids::Index;
 use sagedb_types::key::Key;
+use sagedb_types::progress;
 use tokio::sync::{mpsc, oneshot};
 use tokio::task::yield_now;
 use tokio::time::{MissedTickBehavior, interval, sleep_until, timeout};
@@ -479,7 +480,9 @@ impl ExecutionTask {
     /// has passed.
     fn expire(&mut self) {
         self.parked.may_be_free = true;
-        self.executor.expire_subtxns(self.parked.wanted.iter(), self.replica.time.now().group_ms());
+        let grace_ms = whole_ms(progress::lock_grace()).into();
+        let due = self.replica.time.now().group_ms().saturating_sub(grace_ms);
+        self.executor.expire_subtxns(self.parked.wanted.iter(), due);
         for (proposal, keys) in mem::take(&mut self.parked.jobs) {
             if proposal.deadline.left() > 2 * TICK {
                 self.parked.jobs.push_back((proposal, keys));

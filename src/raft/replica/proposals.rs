@@ -1,6 +1,7 @@
 //! Submits jobs to the executor's task, and waits until their batches are applied. Also
 //! provides the inputs of their execution.
 
+use std::pin::pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::time::Instant;
@@ -10,12 +11,12 @@ use sagedb_base::logs::SlowLines;
 use sagedb_protocol::command::{Action, Outcome};
 use sagedb_protocol::cross_shard::StepReply;
 use sagedb_protocol::versions;
+use sagedb_rpc::within;
 use sagedb_types::deadline::Deadline;
 use sagedb_types::error::{Error, Space};
 use sagedb_types::host;
 use sagedb_types::ids::Index;
 use tokio::sync::{mpsc, oneshot};
-use tokio::time::timeout_at;
 
 use crate::executor::{Inputs, Job, TimeLimit};
 use crate::raft::adapter::type_config::CommitTimes;
@@ -120,14 +121,13 @@ impl Replica {
     ) -> Result<JobAnswer, Error> {
         static SLOW: SlowLines = SlowLines::unused();
         let job = Arc::new(job);
-        let until = deadline.instant().into();
         let started = host::now();
         let disk_time = self.storage.wal.disk_time();
         loop {
             self.check_trusted()?;
             if job.begins_request() && self.memory_budget.is_behind() {
                 let late = |_| Error::Overloaded { queue: "the queue of evictions".into() };
-                Box::pin(timeout_at(until, self.memory_budget.caught_up())).await.map_err(late)?;
+                within(deadline, Box::pin(self.memory_budget.caught_up())).await.map_err(late)?;
             }
             let answer = self.enqueue(&job, pause.take(), deadline).await?;
             // The outcome in a wrong state says nothing about the outcome on the other replicas.
@@ -175,10 +175,10 @@ impl Replica {
         pause: Option<Pause>,
         deadline: Deadline,
     ) -> Result<JobAnswer, Error> {
-        let start_by = deadline.at_most(deadline.left() * 3 / 4).instant().into();
+        let start_by = deadline.at_most(deadline.left() * 3 / 4);
         let overloaded = || Error::Overloaded { queue: "the queue of writes".into() };
         let queue = if job.is_urgent() { &self.proposals.urgent } else { &self.proposals.normal };
-        let slot = timeout_at(start_by, queue.reserve()).await.map_err(|_| overloaded())?;
+        let slot = within(start_by, pin!(queue.reserve())).await.map_err(|_| overloaded())?;
         let slot = slot.map_err(|_| Error::unavailable("the replica is stopping"))?;
 
         let (sender, mut answer) = oneshot::channel();
@@ -190,12 +190,12 @@ impl Replica {
             pause,
             sender,
         });
-        let answer = match timeout_at(start_by, &mut answer).await {
+        let answer = match within(start_by, &mut answer).await {
             Ok(answer) => answer,
             Err(_) if claim.take() => return Err(overloaded()),
             Err(_) => {
                 let late = |_| Error::outcome_unknown("no quorum acknowledged it in time");
-                timeout_at(deadline.instant().into(), answer).await.map_err(late)?
+                within(deadline, answer).await.map_err(late)?
             }
         };
         answer.map_err(|_| Error::outcome_unknown("the replica has stopped"))?

@@ -5,9 +5,11 @@
 //! writes don't.
 
 use std::collections::BTreeMap;
+use std::pin::pin;
 
 use openraft::async_runtime::watch::WatchReceiver;
 use sagedb_protocol::kv::Acks;
+use sagedb_rpc::within;
 use sagedb_types::deadline::Deadline;
 use sagedb_types::error::Error;
 use sagedb_types::ids::{Index, NodeId};
@@ -52,7 +54,7 @@ impl Replica {
             }
 
             let changed = metrics.changed();
-            match tokio::time::timeout_at(deadline.instant().into(), changed).await {
+            match within(deadline, pin!(changed)).await {
                 Ok(Ok(())) => {}
                 Ok(Err(_)) => return Err(Error::outcome_unknown("the replica has stopped")),
                 Err(_) => {

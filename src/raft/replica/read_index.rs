@@ -5,6 +5,7 @@
 //! enough, and costs one message to each follower, however many reads wait. The result of a round
 //! is the index that the state must have applied. Each read waits for that on its own.
 
+use std::pin::pin;
 use std::time::Duration;
 
 use openraft::ReadPolicy;
@@ -12,6 +13,7 @@ use openraft::errors::{LinearizableReadError, RaftError};
 use sagedb_base::limits::REQUESTS_IN_FLIGHT_MAX;
 use sagedb_base::planted::{self, Bug};
 use sagedb_protocol::command::Action;
+use sagedb_rpc::within;
 use sagedb_types::deadline::Deadline;
 use sagedb_types::error::Error;
 use sagedb_types::ids::Index;
@@ -64,7 +66,7 @@ async fn next_round(queue: &mpsc::Sender<ReadWaiter>, deadline: Deadline) -> Res
         queue.send(ReadWaiter { deadline, confirmed }).await.map_err(|_| stopped())?;
         result.await.map_err(|_| stopped())?
     };
-    tokio::time::timeout_at(deadline.instant().into(), result).await.map_err(|_| late())?
+    within(deadline, pin!(result)).await.map_err(|_| late())?
 }
 
 fn late() -> Error {
@@ -155,12 +157,14 @@ impl Replica {
         if self.state.next_index() > index {
             return Ok(());
         }
-        let waiting = self.group.raft.wait(Some(deadline.left()));
-        let applied =
-            Box::pin(waiting.applied_index_at_least(Some(index), "a read needs it")).await;
-        applied.map(|_| ()).map_err(|_| {
-            Error::unavailable(format!("this replica has not applied entry {index} in time"))
-        })
+        let waiting = self.group.raft.wait(None);
+        let applied = Box::pin(waiting.applied_index_at_least(Some(index), "a read needs it"));
+        match within(deadline, applied).await {
+            Ok(Ok(_)) => Ok(()),
+            Ok(Err(_)) | Err(_) => Err(Error::unavailable(format!(
+                "this replica has not applied entry {index} in time"
+            ))),
+        }
     }
 }
 

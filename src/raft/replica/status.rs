@@ -17,6 +17,7 @@ use sagedb_types::http::{DiskStatus, MemberStatus, ReadyBody, ReplicaStatus, Rol
 use sagedb_types::ids::{LogId, NodeId, Vote};
 use sagedb_types::kv::eviction::MemoryReport;
 use sagedb_types::kv::statistics::Follower;
+use sagedb_types::progress;
 use sagedb_types::ring::topology::Member;
 
 use crate::raft::adapter::convert;
@@ -58,6 +59,7 @@ impl Replica {
             settings: self.settings(),
             founding_ms: self.awaits_first_leader().then(|| self.time.now().wall_ms),
             advice: self.workload.advice(&state),
+            is_transferring: progress::is_transferring(),
             memory: MemoryReport {
                 max: self.options.max_memory.unwrap_or(0),
                 policy: self.options.memory_policy.unwrap_or_default(),

@@ -74,8 +74,14 @@ impl Replica {
         mut receiver: FrameReceiver,
     ) -> io::Result<()> {
         let mut rounds = 0;
-        let mut sent = Instant::now();
         let mut memory = MemoryBudget::used();
+
+        // Keys live longer by the time that the first chunk takes to arrive, so it is empty.
+        if self.wait_for_request(&mut receiver, copying, &mut memory).await? {
+            sender.send(to_frame(&self.empty_part())).await?;
+        }
+
+        let mut sent = Instant::now();
         while self.wait_for_request(&mut receiver, copying, &mut memory).await? {
             // Later chunks don't wait: keys might change faster than they are copied.
             if copying.is_first_pass() {
@@ -87,8 +93,7 @@ impl Replica {
                 if let Ok(part) = timeout(PART_TIMEOUT, &mut part).await {
                     break part;
                 }
-                let alive = Copied { clock: self.time.now().group_ms(), ..Copied::default() };
-                sender.send(to_frame(&CopyReply::Ok(alive))).await?;
+                sender.send(to_frame(&self.empty_part())).await?;
                 if timeout(COPY_IDLE_MAX, receiver.next()).await??.is_none() {
                     return sender.finish().await;
                 }
@@ -101,6 +106,14 @@ impl Replica {
             }
         }
         sender.finish().await
+    }
+
+    /// A chunk that has only the group's time.
+    fn empty_part(&self) -> CopyReply {
+        if !self.group.leads() {
+            return Err(Error::NotLeader { leader: self.group.leader() });
+        }
+        Ok(Copied { clock: self.time.now().group_ms(), ..Copied::default() })
     }
 
     /// Waits until the coordinator requests the next chunk. Returns false if it ends the stream.
@@ -182,7 +195,7 @@ impl Replica {
     async fn hand_ranges_over(&self, request: &CopyRequest) -> Result<Option<Index>, Error> {
         let CopyRequest { target, started, ranges } = request.clone();
         let step = MoveStep::HandOver { target, started, ranges };
-        let deadline = Deadline::after(HAND_OVER_TIMEOUT);
+        let deadline = Deadline::sliding(HAND_OVER_TIMEOUT);
         match self.propose_hand_over(step, &request.ranges.0, deadline).await? {
             None => Ok(None),
             Some((index, Outcome::Done)) => Ok(Some(index)),

@@ -36,7 +36,7 @@ impl Replica {
                 return result;
             }
             let timeout = *timeout.get_or_insert_with(|| {
-                deadline.earlier_by(LEADER_WAIT_MARGIN).at_most(LEADER_WAIT)
+                deadline.fixed().earlier_by(LEADER_WAIT_MARGIN).at_most(LEADER_WAIT)
             });
             if timeout.has_passed() {
                 return result;

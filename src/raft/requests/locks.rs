@@ -5,18 +5,19 @@
 //!   matter, so a reader waits only once.
 //! - **Any other request** that is blocked by a lock is parked in the executor, in FIFO order.
 
+use std::pin::pin;
 use std::time::Duration;
 
 use sagedb_protocol::command::{Action, Outcome};
 use sagedb_protocol::cross_shard::TxnId;
 use sagedb_protocol::moves::MoveStep;
-use sagedb_rpc::distance;
+use sagedb_rpc::{distance, within};
 use sagedb_types::deadline::Deadline;
 use sagedb_types::error::Error;
 use sagedb_types::ids::Index;
 use sagedb_types::key::Key;
 use sagedb_types::ring::hash::HashRange;
-use tokio::time::{timeout, timeout_at};
+use tokio::time::timeout;
 
 use crate::raft::replica::Replica;
 use crate::store::apply::moves;
@@ -73,5 +74,5 @@ impl Replica {
 /// Waits for transactions.
 pub(super) async fn until<T>(deadline: Deadline, end: impl Future<Output = T>) -> Result<T, Error> {
     let late = |_| Error::unavailable("a transaction has locked the key for too long");
-    timeout_at(deadline.instant().into(), end).await.map_err(late)
+    within(deadline, pin!(end)).await.map_err(late)
 }

@@ -39,7 +39,7 @@ impl Replica {
                 Box::pin(self.wait_for_txns(iter::once(key), deadline)).await?;
             }
         } else if !at_least.is_empty() {
-            let timeout = deadline.at_most(MIN_INDEX_TIMEOUT.min(deadline.left() / 2));
+            let timeout = deadline.fixed().at_most(MIN_INDEX_TIMEOUT.min(deadline.left() / 2));
             if let Some(index) = self.missing(at_least) {
                 self.wait_applied(index, timeout).await?;
             }

@@ -161,9 +161,10 @@ impl Replica {
     /// Futures of all but the most frequent requests are boxed, so that the future of each call
     /// stays small.
     async fn answer(&self, from: Option<NodeId>, request: &Request) -> Response {
+        // If a client has stated its deadline, the caller enforces it.
         let deadline = |timeout_ms: &u32| {
             let timeout = Duration::from_millis(u64::from(*timeout_ms));
-            Deadline::after(timeout.min(REQUEST_TIMEOUT_MAX))
+            Deadline::sliding(timeout.min(REQUEST_TIMEOUT_MAX))
         };
         if let (Some(peer), Request::Ping | Request::Status) = (from, request) {
             self.group.peers.heard_from(peer);

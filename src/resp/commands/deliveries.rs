@@ -185,7 +185,7 @@ async fn settle(kv: Arc<impl RedisKv>, mut units: Vec<Unit>) {
         group: None,
         is_routed: false,
         consistency: Consistency::Linearizable,
-        deadline: Deadline::after(REQUEST_TIMEOUT_DEFAULT).soft(),
+        deadline: Deadline::sliding(REQUEST_TIMEOUT_DEFAULT).soft(),
     };
     while !units.is_empty() {
         let mut results = kv.execute(origin, &units).await.into_iter();

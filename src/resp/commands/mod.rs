@@ -109,7 +109,7 @@ impl<K: RedisKv> Client<K> {
             caching: None,
             shard: None,
             has_used_other_shards: false.into(),
-            deadline: Deadline::after(REQUEST_TIMEOUT_DEFAULT),
+            deadline: Deadline::sliding(REQUEST_TIMEOUT_DEFAULT),
         }
     }
 

@@ -70,7 +70,7 @@ impl<K: RedisKv> Client<K> {
         let broker = &self.server.broker;
         let deadline = match boundary {
             Boundary::Subscribe(_) => self.deadline,
-            Boundary::Unsubscribe => Deadline::after(REQUEST_TIMEOUT_DEFAULT),
+            Boundary::Unsubscribe => Deadline::sliding(REQUEST_TIMEOUT_DEFAULT),
             Boundary::Ping => self.deadline.at_most(PING_WAIT_MAX),
         };
         for (source, has_passed) in RelaySource::ALL.into_iter().zip(passed) {

@@ -47,7 +47,7 @@ impl<K: RedisKv> Client<K> {
             let reads = &units[..executed.iter().take_while(|reply| reply.is_some()).count()];
             drop(executed);
             reserved = Some(Box::pin(unsent.reserve(bytes)).await);
-            let deadline = Deadline::after(REQUEST_TIMEOUT_DEFAULT).soft();
+            let deadline = Deadline::sliding(REQUEST_TIMEOUT_DEFAULT).soft();
             executed = Box::pin(self.server.kv.execute(Origin { deadline, ..origin }, reads)).await;
         }
         for (unit, result) in units.iter().zip(&mut executed) {

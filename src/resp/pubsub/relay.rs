@@ -16,7 +16,7 @@ use sagedb_types::error::Error;
 use sagedb_types::ids::GroupId;
 use tokio::sync::{Mutex, mpsc, oneshot};
 use tokio::task::coop::consume_budget;
-use tokio::time::{sleep, timeout, timeout_at};
+use tokio::time::{sleep, timeout};
 
 use crate::backend::{Kv, RedisKv};
 use crate::resp::pubsub::inbox::{Inbox, LocalMessage};
@@ -263,7 +263,7 @@ impl Broker {
     ) -> Result<(), RelayStop> {
         let barrier = async {
             timeout(FEED_LINGER, queue.recv_many(waiters, WAITERS_MAX)).await.ok()?;
-            Some(feed.barrier(Deadline::after(REQUEST_TIMEOUT_DEFAULT)).await)
+            Some(feed.barrier(Deadline::sliding(REQUEST_TIMEOUT_DEFAULT)).await)
         };
         let result = tokio::select! {
             biased;
@@ -295,7 +295,7 @@ impl Broker {
         if waiters.is_empty() {
             self.deliver_during(reader, queue.recv_many(waiters, WAITERS_MAX)).await?;
         }
-        let deadline = Deadline::after(REQUEST_TIMEOUT_DEFAULT);
+        let deadline = Deadline::sliding(REQUEST_TIMEOUT_DEFAULT);
         let end = self.deliver_during(reader, watch_keys(kv, deadline)).await?;
         let mut result = end.map(|end| reader.watcher.set_target(end.resume()));
         while result.is_ok() && !reader.watcher.has_reached_target() {
@@ -402,7 +402,7 @@ async fn within(
     deadline: Deadline,
     request: impl Future<Output = Result<(), Error>>,
 ) -> Result<(), Error> {
-    timeout_at(deadline.instant().into(), request).await.unwrap_or_else(|_| Err(timed_out()))
+    sagedb_rpc::within(deadline, pin!(request)).await.unwrap_or_else(|_| Err(timed_out()))
 }
 
 fn timed_out() -> Error {

@@ -11,6 +11,7 @@ use sagedb_protocol::moves::{Incoming, Ranges};
 use sagedb_rpc::distance;
 use sagedb_types::deadline::Deadline;
 use sagedb_types::ids::GroupId;
+use sagedb_types::progress;
 use tokio::time::Instant;
 use tokio_util::task::AbortOnDropHandle;
 
@@ -56,6 +57,8 @@ impl<P: Peers> Rebalancing<P> {
         self.proposals.retain(|_, task| !task.is_finished());
         let mut idle_copies = self.copies.idle(reports, asked);
         idle_copies.retain(|target, _| !self.moves.contains_key(target));
+        // A chunk counts only once it is committed, and may still be on its way.
+        idle_copies.retain(|_, idle| !progress::is_delayed() || *idle >= progress::DELAY_MAX);
         for target in self.copies.0.keys() {
             // Poll again soon, to notice progress.
             active.group(*target).into_iter().for_each(|group| group.doubt());

@@ -2,10 +2,11 @@
 //! them.
 
 use std::io;
+use std::pin::pin;
 use std::time::Duration;
 
 use bytes::Bytes;
-use sagedb_base::limits::{DIAL_TIMEOUT, STALL_TIMEOUT};
+use sagedb_base::limits::{DIAL_TIMEOUT, KEEP_ALIVE_INTERVAL, STALL_TIMEOUT};
 use sagedb_protocol::command::{Action, Outcome};
 use sagedb_protocol::moves::{Copied, CopyReply, CopyRequest, MoveStep, Ranges};
 use sagedb_protocol::peer::Lane;
@@ -13,6 +14,7 @@ use sagedb_rpc::{FrameReceiver, FrameSender, from_frame, to_frame};
 use sagedb_types::deadline::Deadline;
 use sagedb_types::error::Error;
 use sagedb_types::ids::Index;
+use sagedb_types::progress;
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::coordinator::dispatch::Dispatcher;
@@ -68,7 +70,7 @@ async fn copy_all<P: Peers>(
     // When the first chunk after the handover was requested from the source.
     let mut handing_over = None;
     loop {
-        let part = parts.next().await?;
+        let part = copy.receive(&mut parts).await?;
         keys += part.copied.keys();
         if part.copied.handed_over.is_some() {
             handing_over.get_or_insert(asked);
@@ -122,7 +124,7 @@ impl CopyStream {
     async fn ask(&mut self) -> io::Result<CopyReply> {
         // An empty message requests the next chunk.
         self.sender.send(Bytes::new()).await?;
-        let reply = timeout(STALL_TIMEOUT, self.receiver.next()).await??;
+        let reply = self.receiver.next_within(STALL_TIMEOUT).await?;
         from_frame(&reply.ok_or(io::ErrorKind::UnexpectedEof)?)
     }
 
@@ -140,6 +142,22 @@ struct Copy<'a, P> {
 }
 
 impl<P: Peers> Copy<'_, P> {
+    /// Waits for the next chunk. While that arrives slowly, the target gets empty ones: otherwise,
+    /// other coordinators would abandon the copy.
+    async fn receive(&mut self, parts: &mut CopyStream) -> Result<CopyChunk, Error> {
+        let mut next = pin!(parts.next());
+        loop {
+            if let Ok(part) = timeout(KEEP_ALIVE_INTERVAL, &mut next).await {
+                return part;
+            }
+            // The first chunk must have the source's time. That of later ones is not used.
+            if self.next > 0 && progress::is_transferring() {
+                let empty = CopyChunk { copied: Copied::default(), arrived: Instant::now() };
+                self.propose(&empty, &empty.copied).await?;
+            }
+        }
+    }
+
     /// Stores a chunk as soon as the target has capacity for it.
     async fn store(&mut self, part: &CopyChunk) -> Result<(), Error> {
         let mut is_waiting = false;
@@ -186,7 +204,7 @@ async fn propose<P: Peers>(
     step: &(dyn Fn() -> MoveStep + Sync),
 ) -> Result<Index, Error> {
     let action = || Action::Move(step());
-    match dispatcher.propose(group, kind, &action, Deadline::after(STEP_TIMEOUT)).await? {
+    match dispatcher.propose(group, kind, &action, Deadline::sliding(STEP_TIMEOUT)).await? {
         (index, Outcome::Done) => Ok(index),
         (_, other) => Err(Error::unavailable(format!("shard {}: {other:?}", group.name))),
     }

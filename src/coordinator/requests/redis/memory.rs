@@ -5,13 +5,14 @@
 //! One that outgrows [`SMALL_MEMORY_MAX`] aborts, waits for a reservation of the most that it may
 //! use, and starts again. It holds neither memory nor locks while it waits, so it can't deadlock.
 
+use std::pin::pin;
 use std::sync::Arc;
 
+use sagedb_rpc::within;
 use sagedb_scripts::{MEMORY_MAX, SMALL_MEMORY_MAX};
 use sagedb_types::deadline::Deadline;
 use sagedb_types::error::Error;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
-use tokio::time::timeout_at;
 
 use crate::coordinator::requests::transaction::TxnStop;
 
@@ -54,8 +55,7 @@ impl TxnMemory {
         }
 
         let acquire = Arc::clone(&self.pool).acquire_owned();
-        let Ok(Ok(reservation)) = timeout_at(deadline.hard().instant().into(), acquire).await
-        else {
+        let Ok(Ok(reservation)) = within(deadline.hard(), pin!(acquire)).await else {
             return Err(Error::Overloaded { queue: "the memory for transactions".into() });
         };
         self.reservation = Some(reservation);

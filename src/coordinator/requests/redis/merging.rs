@@ -15,11 +15,11 @@ use parking_lot::Mutex;
 use sagedb_base::limits::{EXECUTION_TIME_MAX, WRITE_BYTES_MAX};
 use sagedb_protocol::output::Output;
 use sagedb_protocol::redis::{RedisClient, Unit, UnitResult};
+use sagedb_rpc::within;
 use sagedb_types::deadline::Deadline;
 use sagedb_types::error::Error;
 use sagedb_types::key::Key;
 use tokio::sync::oneshot;
-use tokio::time::timeout_at;
 
 use crate::coordinator::dispatch::Dispatcher;
 use crate::coordinator::peers::Peers;
@@ -153,14 +153,13 @@ impl<P: Peers> Merger<P> {
         }
         let stopped =
             |_| (vec![error(Error::outcome_unknown("the coordinator is stopping")); count], None);
-        let replies =
-            if let Ok(replies) = timeout_at(deadline.hard().instant().into(), &mut replies).await {
-                replies
-            } else {
-                // This refuses the units, unless their transaction has begun.
-                self.start(&mut self.queue.lock(), Vec::new());
-                replies.await
-            };
+        let replies = if let Ok(replies) = within(deadline.hard(), &mut replies).await {
+            replies
+        } else {
+            // This refuses the units, unless their transaction has begun.
+            self.start(&mut self.queue.lock(), Vec::new());
+            replies.await
+        };
         replies.unwrap_or_else(stopped)
     }
 

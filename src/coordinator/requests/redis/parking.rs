@@ -272,7 +272,13 @@ impl<P: Peers> Parker<P> {
                 in_flight.spawn(async move {
                     let poll = Poll { poller, collects: false, received: None };
                     dispatcher
-                        .attempt(&group, &poll, &leader, REQUEST_TIMEOUT_DEFAULT, false)
+                        .attempt(
+                            &group,
+                            &poll,
+                            &leader,
+                            Deadline::after(REQUEST_TIMEOUT_DEFAULT),
+                            false,
+                        )
                         .await
                         .ok();
                 });
@@ -427,5 +433,5 @@ async fn reserve(output: &OutputBuffers, polled: &Polled) -> Reservation {
 }
 
 fn deadline() -> Deadline {
-    Deadline::after(REQUEST_TIMEOUT_DEFAULT).soft()
+    Deadline::sliding(REQUEST_TIMEOUT_DEFAULT).soft()
 }

@@ -253,7 +253,7 @@ impl<K: RedisKv> Client<K> {
     }
 
     fn renew_deadline(&mut self) {
-        self.deadline = Deadline::after(REQUEST_TIMEOUT_DEFAULT);
+        self.deadline = Deadline::sliding(REQUEST_TIMEOUT_DEFAULT);
     }
 
     /// Replaces each `$` of an `XREAD` by the last id that its stream has now.
