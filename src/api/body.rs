@@ -15,10 +15,12 @@ use axum::body::{Body, Bytes};
 use axum::extract::Request;
 use axum::http::header::EXPECT;
 use hyper::body::{Body as HttpBody, Frame, SizeHint};
-use sagedb_base::limits::BODY_LINGER_BYTES_MAX;
+use sagedb_base::limits::{BODY_LINGER_BYTES_MAX, STALL_TIMEOUT};
 use sagedb_base::panics::contained;
 use sagedb_types::deadline::Deadline;
 use sagedb_types::error::Error;
+use sagedb_types::host;
+use sagedb_types::progress::UploadTimer;
 use tokio::runtime::Handle;
 use tokio::time::{timeout, timeout_at};
 
@@ -38,21 +40,19 @@ pub(super) struct ReadBody {
     pub(super) data: Bytes,
     /// The body's share of the limit on all bodies.
     pub(super) permit: Permit,
+    /// The deadline for the rest of the request.
+    pub(super) deadline: Deadline,
 }
 
 /// Reads a body of at most `max` bytes. `budget` has a permit for each byte of all bodies.
+///
+/// Unless the client has stated the deadline, the body may take as long as it makes progress.
 pub(super) async fn read(
-    body: Body,
+    mut body: Body,
     max: usize,
     budget: &Pool,
     deadline: Deadline,
 ) -> Result<ReadBody, Error> {
-    let read = timeout_at(deadline.instant().into(), read_all(body, max, budget)).await;
-    let late = || Err(Error::BadRequest("the body did not arrive before the deadline".into()));
-    read.unwrap_or_else(|_| late())
-}
-
-async fn read_all(mut body: Body, max: usize, budget: &Pool) -> Result<ReadBody, Error> {
     let too_large = || Error::ValueTooLarge { max: max as u64 };
     let declared = usize::try_from(body.size_hint().lower()).unwrap_or(usize::MAX);
     if declared > max {
@@ -60,7 +60,12 @@ async fn read_all(mut body: Body, max: usize, budget: &Pool) -> Result<ReadBody,
     }
     let mut data = Vec::with_capacity(declared.min(RESERVE_BYTES_MAX));
     let mut permit = acquire(budget, 0)?;
-    while let Some(frame) = poll_fn(|cx| Pin::new(&mut body).poll_frame(cx)).await {
+    let mut timer = UploadTimer::new(STALL_TIMEOUT, host::now());
+    loop {
+        let due = if deadline.is_sliding() { timer.due() } else { deadline.instant() };
+        let next = timeout_at(due.into(), poll_fn(|cx| Pin::new(&mut body).poll_frame(cx))).await;
+        let Some(frame) = next.map_err(|_| late(deadline))? else { break };
+
         let broken = |error| Error::BadRequest(format!("the body is incomplete: {error}"));
         let Ok(chunk) = frame.map_err(broken)?.into_data() else { continue };
         if chunk.len() > max - data.len() {
@@ -68,9 +73,18 @@ async fn read_all(mut body: Body, max: usize, budget: &Pool) -> Result<ReadBody,
         }
         permit.resize(data.len() + chunk.len())?;
         data.extend_from_slice(&chunk);
+        timer.advance(chunk.len(), host::now());
     }
     data.shrink_to_fit();
-    Ok(ReadBody { data: data.into(), permit })
+    Ok(ReadBody { data: data.into(), permit, deadline: deadline.restarted() })
+}
+
+fn late(deadline: Deadline) -> Error {
+    if deadline.is_sliding() {
+        Error::unavailable("the body has stopped, or arrives too slowly")
+    } else {
+        Error::BadRequest("the body did not arrive before the deadline".into())
+    }
 }
 
 /// Drains the rest of a request's body if the handler does not read it. Servers call this before

@@ -27,6 +27,7 @@ use keyspace::redis::reply::Reply;
 use sagedb_base::limits::{BODY_LINGER_BYTES_MAX, LINGER_MAX, REQUEST_TIMEOUT_MAX};
 use sagedb_base::runtime::SocketProbe;
 use sagedb_types::error::Error;
+use sagedb_types::progress::UploadTimer;
 use sagedb_users::User;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, ReadBuf, copy, sink};
 use tokio::task::yield_now;
@@ -128,8 +129,8 @@ struct InputMemory {
     /// The memory of the batch that is being executed.
     batch_bytes: usize,
     permit: Option<Permit>,
-    /// The deadline for receiving a command that is large enough to need the permit.
-    complete_by: Option<Instant>,
+    /// The timer for receiving a command that is large enough to need the permit.
+    upload: Option<UploadTimer>,
 }
 
 impl<S: AsyncRead + AsyncWrite + Unpin> RespSocket<S> {
@@ -165,13 +166,15 @@ impl<S: AsyncRead + AsyncWrite + Unpin> RespSocket<S> {
         self.memory.batch_bytes = 0;
         let batch = self.parse(user);
         if batch.is_some() {
-            self.memory.complete_by = None;
+            self.memory.upload = None;
             return batch;
         }
         if self.count(user).is_ok() && self.memory.permit.is_none() {
-            self.memory.complete_by = None;
+            self.memory.upload = None;
         } else {
-            self.memory.complete_by.get_or_insert_with(|| Instant::now() + REQUEST_TIMEOUT_MAX);
+            self.memory.upload.get_or_insert_with(|| {
+                UploadTimer::new(REQUEST_TIMEOUT_MAX, Instant::now().into())
+            });
         }
         if !self.has_input() {
             self.activity = Activity::Idle { since: self.idle_since() };
@@ -254,10 +257,10 @@ impl<S: AsyncRead + AsyncWrite + Unpin> RespSocket<S> {
         if mem::take(&mut self.burst_bytes) >= READ_AHEAD_BYTES {
             yield_now().await;
         }
-        let complete_by = self.memory.complete_by;
+        let upload = self.memory.upload;
         let read = poll_fn(|cx| self.poll_read(cx));
-        let bytes = match complete_by {
-            Some(complete_by) => timeout_at(complete_by, read).await??,
+        let bytes = match upload {
+            Some(upload) => timeout_at(upload.due().into(), read).await??,
             None => read.await?,
         };
         Ok(bytes > 0)
@@ -308,6 +311,9 @@ impl<S: AsyncRead + AsyncWrite + Unpin> RespSocket<S> {
         let bytes = read?;
         self.burst_bytes = self.burst_bytes.saturating_add(bytes);
         self.read_at = Instant::now();
+        if let Some(upload) = &mut self.memory.upload {
+            upload.advance(bytes, self.read_at.into());
+        }
         if let Activity::Idle { since } = mem::replace(&mut self.activity, Activity::Busy) {
             self.silence = self.silence.max(Some(self.read_at - since));
         }

@@ -31,6 +31,8 @@ pub const NODES_MAX: usize = 2 * MEMBERS_MAX;
 
 /// The default of `timeout=`. Some clients time out after 5 s, and should get the error first.
 pub const REQUEST_TIMEOUT_DEFAULT: Duration = Duration::from_secs(4);
+/// The same for `POST /restore`, whose requests are large and come several at a time.
+pub const RESTORE_TIMEOUT_DEFAULT: Duration = Duration::from_secs(30);
 /// The longest `timeout=`.
 pub const REQUEST_TIMEOUT_MAX: Duration = Duration::from_secs(60);
 /// The longest HTTP response that the client reads, in bytes.

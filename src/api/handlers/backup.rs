@@ -14,8 +14,8 @@ use futures::StreamExt;
 use futures::stream::try_unfold;
 use keyspace::collections::PageBounds;
 use sagedb_base::limits::{
-    PAGE_BYTES_MAX, RESTORED_VERSION_MAX, ROUTE_PAUSE_MAX, STALL_TIMEOUT, TXN_BODY_BYTES_MAX,
-    TXN_OPS_MAX,
+    PAGE_BYTES_MAX, RESTORE_TIMEOUT_DEFAULT, RESTORED_VERSION_MAX, ROUTE_PAUSE_MAX, STALL_TIMEOUT,
+    TXN_BODY_BYTES_MAX, TXN_OPS_MAX,
 };
 use sagedb_protocol::backup::{
     BACKUP_FORMAT, BackupFooter, BackupHeader, GroupState, parse_line, parse_position,
@@ -252,6 +252,8 @@ pub(crate) async fn restore<K: Kv>(api: Arc<Api<K>>, call: ApiCall) -> Result<Re
     // JSON may need six bytes for one byte of a text, as in `\u0000`.
     let max = 6 * PAGE_BYTES_MAX + HEAD_BYTES_MAX;
     let read = body::read(call.request.into_body(), max, &RECEIVED, deadline).await?;
+    let deadline =
+        if deadline.is_sliding() { Deadline::sliding(RESTORE_TIMEOUT_DEFAULT) } else { deadline };
     let RestoreRequest { ops, versions } = parse(&read.data, merge, max_value_bytes)?;
     let kv = api.allow(|user| {
         if versions.is_some() {

@@ -97,9 +97,10 @@ fn written(at: &GroupIndex, body: &WriteBody) -> Response {
 pub(crate) async fn put<K: Kv>(api: Arc<Api<K>>, call: ApiCall) -> Result<Response, Error> {
     let ttl_ms = call.query.ttl_ms()?;
     let kind = value_kind(call.request.headers())?;
-    let target = KeyWriteRequest::of(&api, &call, rights::PUT)?;
+    let mut target = KeyWriteRequest::of(&api, &call, rights::PUT)?;
     let max = api.options.max_value_bytes;
     let body = body::read(call.request.into_body(), max, &RECEIVED, target.deadline).await?;
+    target.deadline = body.deadline;
     let value = Value::new(kind, body.data)?;
     target.write(Write::Put { value, lifetime: ttl_ms.into() }).await
 }

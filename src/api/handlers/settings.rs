@@ -38,7 +38,7 @@ pub(crate) async fn change<C: CoordinatorApi>(
     // The sender may have been revoked while the body was on its way.
     let users = api.options.users.table();
     users.check_unchanged(current_login().as_ref()).map_err(Error::BadRequest)?;
-    let settings = ask(deadline, |deadline| kv.change_settings(&changes, deadline)).await?;
+    let settings = ask(read.deadline, |deadline| kv.change_settings(&changes, deadline)).await?;
     log_change("settings", &changes.changes);
     Ok(json(StatusCode::OK, &settings.body()))
 }

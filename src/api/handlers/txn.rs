@@ -50,7 +50,7 @@ async fn parse<T: DeserializeOwned, K>(
     let read = body::read(body, TXN_BODY_BYTES_MAX, &RECEIVED, deadline).await?;
     let parsed: Result<Object<T>, _> = serde_json::from_slice(&read.data);
     let Object(body) = parsed.map_err(|error| Error::InvalidJson(error.to_string()))?;
-    Ok(OpsRequest { body, write_id, deadline, _permits: [permit, read.permit] })
+    Ok(OpsRequest { body, write_id, deadline: read.deadline, _permits: [permit, read.permit] })
 }
 
 pub(crate) async fn txn<K: Kv>(api: Arc<Api<K>>, call: ApiCall) -> Result<Response, Error> {

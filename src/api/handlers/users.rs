@@ -44,7 +44,7 @@ pub(crate) async fn change<K: Kv>(api: Arc<Api<K>>, call: ApiCall) -> Result<Res
         changes.iter().try_for_each(|change| table.apply(change))?;
         Ok(UsersBody { users: table.lines() })
     };
-    let users = api.options.users.change(deadline, edit).await?;
+    let users = api.options.users.change(read.deadline, edit).await?;
     log_change("users", &changes.iter().map(|change| &change.name).collect::<Vec<_>>());
     Ok(json(StatusCode::OK, &users))
 }

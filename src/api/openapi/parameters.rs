@@ -5,7 +5,8 @@ use std::sync::LazyLock;
 use sagedb_base::limits::{
     CONDITION_VERSIONS_MAX, CURSOR_BYTES_MAX, IDEMPOTENCY_KEPT, IDEMPOTENCY_KEY_BYTES_MAX,
     KEY_BYTES_MAX, MIN_INDEXES_MAX, REQUEST_TIMEOUT_DEFAULT, REQUEST_TIMEOUT_MAX,
-    SCAN_LIMIT_DEFAULT, SCAN_LIMIT_MAX, TTL_MAX, VERSION_MAX, WATCH_FILTERS_MAX,
+    RESTORE_TIMEOUT_DEFAULT, SCAN_LIMIT_DEFAULT, SCAN_LIMIT_MAX, TTL_MAX, VERSION_MAX,
+    WATCH_FILTERS_MAX,
 };
 use sagedb_types::http::{PATH_RING, PATH_TOUCH, PATH_WATCH};
 use serde_json::{Value as Json, json};
@@ -27,6 +28,7 @@ static QUERY: LazyLock<Json> = LazyLock::new(|| {
     let several =
         |one: &Json| json!({"type": "array", "items": one, "maxItems": WATCH_FILTERS_MAX});
     let timeout = REQUEST_TIMEOUT_DEFAULT.as_secs();
+    let timeout_of_restore = RESTORE_TIMEOUT_DEFAULT.as_secs();
     let timeout_max = REQUEST_TIMEOUT_MAX.as_secs();
     let ttl = format!("How long the value lasts, at most {}d", TTL_MAX.as_secs() / (24 * 60 * 60));
     json!({
@@ -50,7 +52,8 @@ static QUERY: LazyLock<Json> = LazyLock::new(|| {
             "The id of an event, or a position of each shard as in `X-Sage-Index`. The stream \
              starts with the changes after it; without it, with new changes."],
         "timeout": [with(text(DURATION), "default", format!("{timeout}s")),
-            format!("The time limit of the request, at most {timeout_max}s.")],
+            format!("The time limit of the request, at most {timeout_max}s. The default does not \
+                     count slow transfers, and is {timeout_of_restore}s for a restore.")],
         "ttl": [text(DURATION), format!("{ttl}; forever by default.")],
         PATH_TOUCH: {
             "ttl": [text(&format!("({DURATION}|none)")), format!("{ttl}; forever with `none`.")],
