@@ -9,7 +9,9 @@ use clap::builder::{PossibleValue, PossibleValuesParser, TypedValueParser};
 use clap::{Args, value_parser};
 use keyspace::redis::names;
 use percent_encoding::percent_decode_str;
-use sagedb_base::limits::{REQUEST_TIMEOUT_MAX, VALUE_BYTES_DEFAULT, VALUE_BYTES_MAX};
+use sagedb_base::limits::{
+    REQUEST_TIMEOUT_DEFAULT, REQUEST_TIMEOUT_MAX, VALUE_BYTES_DEFAULT, VALUE_BYTES_MAX,
+};
 use sagedb_base::tls;
 use sagedb_client::Client;
 use sagedb_migrate::{Endpoint, MigrationTarget};
@@ -50,9 +52,9 @@ pub(super) struct RemoteArgs {
     /// The file with the token of a user, or with NAME:PASSWORD. `SAGE_TOKEN` can have that itself
     #[arg(long, env = "SAGE_TOKEN_FILE", value_name = "FILE")]
     token_file: Option<PathBuf>,
-    /// How long each request may take
-    #[arg(long, env = "SAGE_TIMEOUT", value_name = "TIME", default_value = "4s", value_parser = parse_duration)]
-    pub(super) timeout: Duration,
+    /// How long each request may take. By default 4s, and more while a transfer makes progress
+    #[arg(long, env = "SAGE_TIMEOUT", value_name = "TIME", value_parser = parse_duration)]
+    pub(super) timeout: Option<Duration>,
     #[command(flatten)]
     pub(super) form: FormArgs,
 }
@@ -155,7 +157,12 @@ impl RemoteArgs {
 
     /// How long a command waits for a cluster change while no server responds.
     pub(super) fn timeout(&self) -> Duration {
-        6 * self.timeout
+        6 * self.request_timeout()
+    }
+
+    /// `--timeout`, or its default.
+    pub(super) fn request_timeout(&self) -> Duration {
+        self.timeout.unwrap_or(REQUEST_TIMEOUT_DEFAULT)
     }
 
     /// The idempotency key of a write. With several servers, each write gets one, so that the
@@ -215,14 +222,17 @@ impl RemoteArgs {
     /// A client of these servers instead of those of `--url`.
     pub(super) fn client_of(&self, urls: Vec<String>) -> anyhow::Result<Client> {
         ensure!(
-            !self.timeout.is_zero() && self.timeout <= REQUEST_TIMEOUT_MAX,
+            self.timeout.is_none_or(|timeout| !timeout.is_zero() && timeout <= REQUEST_TIMEOUT_MAX),
             "--timeout must be more than 0 and at most {REQUEST_TIMEOUT_MAX:?}"
         );
         let client = match &self.tls_ca {
             Some(authority) => Client::trusting(urls, authority)?,
             None => Client::new(urls)?,
         };
-        let client = client.with_timeout(self.timeout);
+        let client = match self.timeout {
+            Some(timeout) => client.with_timeout(timeout),
+            None => client,
+        };
         Ok(match self.token()? {
             Some(token) => client.with_token(&token),
             None => client,

@@ -34,7 +34,7 @@ impl Client {
                 }
                 Ok(Ok(response)) => HttpResponse::read(response, &url, false, limit).await,
                 Ok(Err(error)) => Err(ClientError::lost(error, &url, false, limit)),
-                Err(_late) => Err(ClientError::late(&url, limit)),
+                Err(_late) => Err(ClientError::late(&url, false, limit)),
             };
             failure = match response.and_then(HttpResponse::accepted) {
                 Ok(response) => response.invalid("not a backup"),
@@ -72,7 +72,7 @@ impl Backup {
         // The server has the same timeout for an unresponsive group.
         let limit = STALL_TIMEOUT * 2;
         let chunk = timeout(limit, self.response.chunk()).await;
-        let chunk = chunk.map_err(|_late| ClientError::late(&self.url, limit))?;
+        let chunk = chunk.map_err(|_late| ClientError::late(&self.url, false, limit))?;
         chunk.map_err(|error| ClientError::lost(error, &self.url, false, limit))
     }
 }

@@ -123,9 +123,9 @@ impl ClientError {
         Self::Config { reason: reason.to_string() }
     }
 
-    /// A read without a response in time.
-    pub(super) fn late(url: &str, after: Duration) -> Self {
-        Self::Timeout { url: url.to_owned(), after, outcome: after_sending(false) }
+    /// A request without a response in time.
+    pub(super) fn late(url: &str, is_write: bool, after: Duration) -> Self {
+        Self::Timeout { url: url.to_owned(), after, outcome: after_sending(is_write) }
     }
 
     /// A request without a response.

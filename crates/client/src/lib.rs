@@ -20,8 +20,10 @@
 //! # }
 //! ```
 //!
-//! Every call ends within its timeout. [`ClientError::outcome`] reports a write as not applied only
-//! if that is certain. The client never retries a write that may have been applied, unless it has
+//! A call fails once it makes no progress, or at the limit of [`Client::with_timeout`].
+//!
+//! [`ClientError::outcome`] reports a write as not applied only if that is certain.
+//! The client never retries a write that may have been applied, unless it has
 //! an idempotency key ([`WriteOptions`]). With several URLs, it fails over to the next server as
 //! long as that is safe, and starts with the one that responded last.
 //!
@@ -40,6 +42,7 @@ pub mod tls;
 mod token;
 mod txn;
 mod users;
+mod waiting;
 mod watch;
 
 use std::collections::BTreeMap;
@@ -64,7 +67,11 @@ use sagedb_types::ids::Index;
 use sagedb_types::kv::consistency::{Consistency, GroupIndex};
 use sagedb_types::kv::write::Condition;
 use sagedb_types::kv::write_id::IdempotencyKey;
-use sagedb_types::limits::{CONNECT_TIMEOUT, REQUEST_TIMEOUT_DEFAULT, REQUEST_TIMEOUT_MAX};
+use sagedb_types::limits::{
+    CONNECT_TIMEOUT, REQUEST_TIMEOUT_DEFAULT, REQUEST_TIMEOUT_MAX, RESTORE_TIMEOUT_DEFAULT,
+    STALL_TIMEOUT,
+};
+use sagedb_types::progress::LARGE_BYTES;
 use sagedb_types::url::base_url;
 use sagedb_types::value::{Value, ValueKind};
 
@@ -92,6 +99,8 @@ pub struct Client {
     /// The index of the server that responded last.
     preferred: Arc<AtomicUsize>,
     timeout: Duration,
+    /// Whether the caller has stated `timeout`, so that it applies whatever the progress.
+    has_deadline: bool,
     /// The newest position of each shard that this session has seen.
     session: Option<Arc<Positions>>,
     token: Option<AuthToken>,
@@ -201,6 +210,7 @@ impl Client {
             servers,
             preferred,
             timeout: REQUEST_TIMEOUT_DEFAULT,
+            has_deadline: false,
             session: None,
             token: None,
         })
@@ -228,10 +238,12 @@ impl Client {
         self
     }
 
-    /// Sets the timeout of each call, from 1 ms to 60 s. The default is 4 s.
+    /// Sets the timeout of each call, from 1 ms to 60 s. It includes all transfers and all
+    /// servers. By default, each server gets 4 s, and more while a transfer makes progress.
     #[must_use]
     pub fn with_timeout(mut self, timeout: Duration) -> Self {
         self.timeout = timeout.clamp(Duration::from_millis(1), REQUEST_TIMEOUT_MAX);
+        self.has_deadline = true;
         self
     }
 
@@ -356,7 +368,12 @@ impl Client {
     pub async fn ready(&self) -> Result<ReadyBody, ClientError> {
         let server = &self.servers[self.preferred.load(Ordering::Relaxed)];
         let request = HttpRequest::get(PATH_READY, []);
-        self.attempt(server, &request, Deadline::after(self.timeout)).await?.body()
+        self.attempt(server, &request, self.deadline(), 1).await?.body()
+    }
+
+    /// The deadline of a call that begins now, if the caller has stated one.
+    fn deadline(&self) -> Option<Deadline> {
+        self.has_deadline.then(|| Deadline::after(self.timeout))
     }
 
     /// All servers, beginning with the one that responded last.
@@ -372,7 +389,7 @@ impl Client {
     /// Sends a request to one server after the other, until one responds or it is not safe to try
     /// another.
     async fn send(&self, request: HttpRequest) -> Result<HttpResponse, ClientError> {
-        let deadline = Deadline::after(self.timeout);
+        let deadline = self.deadline();
         let first = self.preferred.load(Ordering::Relaxed);
         let count = self.servers.len();
         let is_repeatable = request.is_repeatable();
@@ -384,8 +401,7 @@ impl Client {
             let at = (first + tried) % count;
             // Other writes can't be retried, so each attempt may take all the time that is left.
             let attempts = if is_repeatable { count - tried } else { 1 };
-            let share = deadline.left() / u32::try_from(attempts).unwrap_or(u32::MAX);
-            let response = self.attempt(&self.servers[at], &request, deadline.at_most(share)).await;
+            let response = self.attempt(&self.servers[at], &request, deadline, attempts).await;
             if let Ok(response) = &response {
                 self.note_positions(response);
             }
@@ -408,29 +424,57 @@ impl Client {
                 failure = Some(error);
             }
             let may_continue = is_safe || is_repeatable && is_unknown(&failure);
-            if !may_continue || deadline.has_passed() {
+            if !may_continue || deadline.is_some_and(Deadline::has_passed) {
                 break;
             }
         }
         Err(failure.unwrap_or_else(|| ClientError::config("no URL was given")))
     }
 
-    /// Sends a request to one server.
+    /// Sends a request to one server. Unless it makes progress, it leaves time for the others of
+    /// these `attempts`.
     async fn attempt(
         &self,
         server: &Server,
         request: &HttpRequest,
-        deadline: Deadline,
+        deadline: Option<Deadline>,
+        attempts: usize,
     ) -> Result<HttpResponse, ClientError> {
+        let is_write = !request.method.is_safe();
+        let bytes = request.body.as_ref().map_or(0, |value| value.data.len());
+        let is_large = bytes >= LARGE_BYTES;
+        let stall = match deadline {
+            Some(deadline) => deadline.left() / u32::try_from(attempts).unwrap_or(u32::MAX),
+            None if request.path == PATH_RESTORE => RESTORE_TIMEOUT_DEFAULT + CLIENT_MARGIN,
+            None if is_large => STALL_TIMEOUT,
+            None => self.timeout + CLIENT_MARGIN,
+        };
+
+        let mut builder = self.prepare(server, request);
+        if let Some(deadline) = deadline {
+            // A small write is cheap to repeat, and only its server can say that it had no effect.
+            let own = if is_write && !is_large { deadline.at_most(stall) } else { deadline };
+            // The server times out a little earlier, so that its response arrives in time.
+            let timeout = own.earlier_by(CLIENT_MARGIN).left().max(Duration::from_millis(1));
+            builder = builder.query(&[("timeout", ms(timeout))]).timeout(own.left());
+        }
+
+        let lost = |error| ClientError::lost(error, &server.name, is_write, self.timeout);
+        let response = tokio::select! {
+            biased;
+            response = builder.send() => response.map_err(lost)?,
+            () = Box::pin(self.until_stalled(server, bytes, stall)) => {
+                return Err(ClientError::late(&server.name, is_write, self.timeout));
+            }
+        };
+        HttpResponse::read(response, &server.name, is_write, self.timeout).await
+    }
+
+    /// The request for one server, without a timeout.
+    fn prepare(&self, server: &Server, request: &HttpRequest) -> reqwest::RequestBuilder {
         let HttpRequest { method, path, query, body, options, at_least } = request;
-        let left = deadline.left();
-        // The server times out a little earlier, so that its response arrives in time.
-        let timeout = deadline.earlier_by(CLIENT_MARGIN).left().max(Duration::from_millis(1));
-        let mut builder = self
-            .request(method.clone(), format!("{}{path}", server.url))
-            .query(query)
-            .query(&[("timeout", ms(timeout))])
-            .timeout(left);
+        let mut builder =
+            self.request(method.clone(), format!("{}{path}", server.url)).query(query);
         if let Some(value) = body {
             let content_type = match value.kind {
                 ValueKind::Text => CONTENT_TEXT,
@@ -446,7 +490,7 @@ impl Client {
             let at_least: Vec<_> = at_least.iter().map(GroupIndex::to_string).collect();
             builder = builder.header(&HEADER_MIN_INDEX, at_least.join(", "));
         }
-        builder = match &options.condition {
+        match &options.condition {
             None => builder,
             Some(Condition::Absent) => builder.header(IF_NONE_MATCH, "*"),
             Some(Condition::Present) => builder.header(IF_MATCH, "*"),
@@ -455,11 +499,7 @@ impl Client {
                     versions.iter().map(|version| format!("\"{version}\"")).collect();
                 builder.header(IF_MATCH, tags.join(", "))
             }
-        };
-        let is_write = !method.is_safe();
-        let lost = |error| ClientError::lost(error, &server.name, is_write, self.timeout);
-        let response = builder.send().await.map_err(lost)?;
-        HttpResponse::read(response, &server.name, is_write, self.timeout).await
+        }
     }
 }
 

@@ -17,7 +17,7 @@ use sagedb_types::http::{
 };
 use sagedb_types::item::Item;
 use sagedb_types::kv::consistency::GroupIndex;
-use sagedb_types::limits::ANSWER_BYTES_MAX;
+use sagedb_types::limits::{ANSWER_BYTES_MAX, STALL_TIMEOUT};
 use sagedb_types::value::{Value, ValueKind};
 
 /// A complete response.
@@ -34,7 +34,7 @@ pub(super) struct HttpResponse {
 }
 
 impl HttpResponse {
-    /// Reads the body.
+    /// Reads the body, for as long as it makes progress.
     pub(super) async fn read(
         mut response: reqwest::Response,
         url: &str,
@@ -45,7 +45,11 @@ impl HttpResponse {
         let headers = response.headers().clone();
         let mut body = Vec::new();
         let lost = |error| ClientError::lost(error, url, is_write, timeout);
-        while let Some(chunk) = response.chunk().await.map_err(lost)? {
+        let stall = timeout.max(STALL_TIMEOUT);
+        let late = |_| ClientError::late(url, is_write, stall);
+        while let Some(chunk) =
+            tokio::time::timeout(stall, response.chunk()).await.map_err(late)?.map_err(lost)?
+        {
             if chunk.len() > ANSWER_BYTES_MAX - body.len() {
                 let reason = format!("more than {ANSWER_BYTES_MAX} bytes");
                 return Err(ClientError::protocol(url, is_write, reason));

@@ -263,6 +263,7 @@ pub(crate) async fn restore<K: Kv>(api: Arc<Api<K>>, call: ApiCall) -> Result<Re
         rights::check_ops(user, &ops)
     })?;
     let mut restored = RestoredBody { ok: true, ..RestoredBody::default() };
+    restored.max_value_bytes = read.data.is_empty().then_some(max_value_bytes as u64);
     let mut at = Vec::new();
     if !ops.is_empty() {
         let lines: Vec<_> = ops.iter().map(|op| (op.key().clone(), ends_key(op))).collect();

@@ -10,6 +10,7 @@ use sagedb_types::error::Error;
 use sagedb_types::http::slowlog::{SlowEntryBody, SlowLogBody};
 use sagedb_types::http::telemetry::ClusterEventKind;
 use sagedb_types::http::{HealthBody, IndexBody, PATH_DOCS, PATH_METRICS, PATH_OPENAPI, ReadyBody};
+use sagedb_types::progress;
 
 use crate::api::query::ApiCall;
 use crate::api::response::json;
@@ -33,7 +34,15 @@ pub(crate) fn index_body(role: &str, base: &str, status: &str) -> IndexBody {
 pub(crate) async fn health(role: Arc<String>, _: ApiCall) -> Result<Response, Error> {
     let status = "ok".into();
     let version = program::version().into();
-    Ok(json(StatusCode::OK, &HealthBody { status, role: role.to_string(), version }))
+    Ok(json(
+        StatusCode::OK,
+        &HealthBody {
+            status,
+            role: role.to_string(),
+            version,
+            transferring: progress::is_delayed(),
+        },
+    ))
 }
 
 pub(crate) async fn ready<K: Kv>(api: Arc<Api<K>>, _: ApiCall) -> Result<Response, Error> {

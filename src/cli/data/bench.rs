@@ -167,7 +167,7 @@ impl BenchArgs {
             threads: self.threads.unwrap_or_else(|| cpus().min(BENCH_THREADS_MAX)),
             duration: self.duration,
             warmup: self.warmup,
-            timeout: self.remote.timeout,
+            timeout: self.remote.request_timeout(),
             rate: self.rate,
             keys: self.keys,
             prefix: self.prefix.clone(),

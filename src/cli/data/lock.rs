@@ -91,7 +91,8 @@ pub(crate) struct LockArgs {
 impl LockArgs {
     pub(crate) async fn run(self) -> anyhow::Result<ExitCode> {
         ensure!(self.ttl >= TTL_MIN, "--ttl must be at least {TTL_MIN:?}");
-        let client = self.remote.client()?.with_timeout(self.remote.timeout.min(self.ttl / 2));
+        let client =
+            self.remote.client()?.with_timeout(self.remote.request_timeout().min(self.ttl / 2));
         let (version, expires) = loop {
             match self.take(&client).await? {
                 None => return Ok(ExitCode::from(EXIT_HELD)),

@@ -32,6 +32,12 @@ pub(super) async fn check(
     check_rights(client, input, content).await?;
     check_memory(&replicas(client).await, content)?;
     let Some((key, bytes)) = &content.longest_string else { return Ok(()) };
+
+    // A probe is as large as the value, so it is sent only if the value may not fit.
+    let max = send(client, Bytes::new(), Merge::Cluster).await?.max_value_bytes;
+    if max.is_some_and(|max| *bytes as u64 <= max) {
+        return Ok(());
+    }
     match send(client, probe(key, *bytes), Merge::Cluster).await {
         Err(error @ ClientError::Api { status: 400, .. }) => Err(error).context(format!(
             "a string has {}; start the cluster with a larger --max-value-size",

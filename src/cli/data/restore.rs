@@ -2,10 +2,10 @@
 
 use std::path::PathBuf;
 use std::process::ExitCode;
-use std::time::Duration;
 
 use anyhow::{Context, bail, ensure};
 use clap::Args;
+use sagedb_base::limits::RESTORE_TIMEOUT_DEFAULT;
 use sagedb_client::{Client, ClientError};
 use sagedb_protocol::backup::BackupHeader;
 use sagedb_types::clock::{Clock, SystemClock, TimestampMs};
@@ -29,9 +29,6 @@ use crate::cli::data::recovered::Selection;
 use crate::cli::data::upload::Upload;
 use crate::cli::interrupted;
 use crate::cli::output::{end_progress, key_count, remark};
-
-/// The least timeout of a request with lines. Several share the link, and one may be very large.
-const LINES_TIMEOUT_MIN: Duration = Duration::from_secs(30);
 
 /// Write an archive, a backup or an RDB file of Redis to a cluster
 ///
@@ -120,7 +117,10 @@ impl RestoreArgs {
             None => self.read_file()?,
         };
         self.check_target(&client).await?;
-        let client = client.with_timeout(self.remote.timeout.max(LINES_TIMEOUT_MIN));
+        let client = match self.remote.timeout {
+            Some(timeout) => client.with_timeout(timeout.max(RESTORE_TIMEOUT_DEFAULT)),
+            None => client,
+        };
         let content = &source.content;
         let users = content.header.as_ref().map(|header| header.users.clone()).unwrap_or_default();
         if self.with_users {

@@ -221,7 +221,7 @@ async fn send_once(
     lines: &Bytes,
     merge: Merge,
 ) -> Result<RestoredBody, ClientError> {
-    let begun = Instant::now();
+    let mut first_failure = None;
     let mut pause = Duration::from_millis(100);
     loop {
         let error = match client.restore(lines.clone(), merge).await {
@@ -235,7 +235,7 @@ async fn send_once(
         } else {
             Duration::ZERO
         };
-        if begun.elapsed() >= timeout {
+        if first_failure.get_or_insert_with(Instant::now).elapsed() >= timeout {
             return Err(error);
         }
         tracing::debug!(%error, "sending the lines again");

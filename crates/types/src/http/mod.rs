@@ -376,6 +376,9 @@ pub struct RestoredBody {
     /// none.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub unfinished_keys: Vec<String>,
+    /// The server's `--max-value-size`, in bytes; only if the request has no lines.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub max_value_bytes: Option<u64>,
 }
 
 /// Body of every error.
@@ -440,6 +443,9 @@ pub struct HealthBody {
     pub role: String,
     /// The version of the program.
     pub version: String,
+    /// Whether requests may be waiting for a slow transfer between nodes; absent if not.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub transferring: bool,
 }
 
 /// Body of `GET /ready`.
