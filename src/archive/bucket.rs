@@ -11,13 +11,17 @@ use std::{env, fmt, fs, io};
 
 use anyhow::{Context, anyhow, bail, ensure};
 use futures::{StreamExt, TryStreamExt, stream};
-use object_store::aws::AmazonS3Builder;
+use object_store::aws::{AmazonS3Builder, AmazonS3ConfigKey};
 use object_store::local::LocalFileSystem;
 use object_store::path::Path;
 use object_store::prefix::PrefixStore;
-use object_store::{BackoffConfig, ObjectMeta, ObjectStore, ObjectStoreExt, PutMode, RetryConfig};
+use object_store::{
+    BackoffConfig, ClientConfigKey, ObjectMeta, ObjectStore, ObjectStoreExt, PutMode, RetryConfig,
+};
 use sagedb_base::tls;
 use sagedb_types::ids::{ClusterId, GroupId};
+use sagedb_types::progress::{LARGE_BYTES, slowest};
+use tokio::time::timeout;
 
 use crate::archive::envelope::{self, ArchiveKey, OBJECT_BYTES_MAX};
 use crate::archive::names::{ArchiveObject, ObjectName};
@@ -27,6 +31,8 @@ use crate::store::blocking::blocking;
 /// The longest pause between two attempts of a request, and the time for all of them.
 const BACKOFF_MAX: Duration = Duration::from_secs(2);
 const RETRY_TIMEOUT: Duration = Duration::from_secs(60);
+/// How long the store may send nothing.
+const SILENCE_MAX: Duration = Duration::from_secs(30);
 const LIST_RETRIES: usize = 8;
 /// A shorter value is a placeholder, and would be found within words.
 const SECRET_BYTES_MIN: usize = 4;
@@ -37,6 +43,9 @@ const SECRET_VARIABLES: [&str; 3] =
 #[derive(Clone)]
 pub(crate) struct Bucket {
     store: Arc<dyn ObjectStore>,
+    /// The same store without [`SILENCE_MAX`], which would include the time of a large upload. That
+    /// fails if TCP gets no acknowledgements for as long (`TCP_USER_TIMEOUT`, set by `reqwest`).
+    uploads: Arc<dyn ObjectStore>,
     /// The place of the store, if that is a directory.
     directory: Option<PathBuf>,
     key: Option<Arc<ArchiveKey>>,
@@ -52,18 +61,22 @@ pub(crate) struct ClusterArchive {
 impl Bucket {
     /// Opens `s3://bucket/prefix`, or a directory that exists. Sends no request.
     pub(crate) fn open(location: &str, key: Option<ArchiveKey>) -> anyhow::Result<Self> {
-        let store: Arc<dyn ObjectStore> = match location.split_once("://") {
-            Some(("s3", path)) => Arc::new(open_s3(path)?),
+        let [store, uploads]: [Arc<dyn ObjectStore>; 2] = match location.split_once("://") {
+            Some(("s3", path)) => {
+                [Arc::new(open_s3(path, Some(SILENCE_MAX))?), Arc::new(open_s3(path, None)?)]
+            }
             Some((scheme, _)) => {
                 bail!("an archive is s3://bucket/prefix or a directory, not {scheme}://")
             }
             None => {
                 fs::read_dir(location).with_context(|| location.to_owned())?;
-                Arc::new(LocalFileSystem::new_with_prefix(location)?.with_fsync(true))
+                let files: Arc<dyn ObjectStore> =
+                    Arc::new(LocalFileSystem::new_with_prefix(location)?.with_fsync(true));
+                [Arc::clone(&files), files]
             }
         };
         let directory = (!location.contains("://")).then(|| fs::canonicalize(location));
-        Ok(Self { store, directory: directory.transpose()?, key: key.map(Arc::new) })
+        Ok(Self { store, uploads, directory: directory.transpose()?, key: key.map(Arc::new) })
     }
 
     pub(crate) async fn clusters(&self) -> anyhow::Result<Vec<ClusterId>> {
@@ -80,7 +93,7 @@ impl Bucket {
     }
 }
 
-fn open_s3(path: &str) -> anyhow::Result<impl ObjectStore + use<>> {
+fn open_s3(path: &str, silence: Option<Duration>) -> anyhow::Result<impl ObjectStore + use<>> {
     ensure!(
         !path.contains(['@', '?']),
         "the URL of an archive takes no credentials or options; set the AWS_ variables"
@@ -110,7 +123,17 @@ fn open_s3(path: &str) -> anyhow::Result<impl ObjectStore + use<>> {
     let backoff = BackoffConfig { max_backoff: BACKOFF_MAX, ..BackoffConfig::default() };
     let retry = RetryConfig { backoff, retry_timeout: RETRY_TIMEOUT, ..RetryConfig::default() };
     // HTTP is used only if the endpoint says so.
-    let builder = AmazonS3Builder::from_env().with_bucket_name(bucket).with_allow_http(true);
+    let mut builder = AmazonS3Builder::from_env().with_bucket_name(bucket).with_allow_http(true);
+
+    // By default, the library ends each request after 30 s, whatever its progress.
+    let total = env::var_os("AWS_TIMEOUT").is_none().then(|| slowest(OBJECT_BYTES_MAX));
+    for (key, limit) in [(ClientConfigKey::Timeout, total), (ClientConfigKey::ReadTimeout, silence)]
+    {
+        if let Some(limit) = limit {
+            builder = builder
+                .with_config(AmazonS3ConfigKey::Client(key), format!("{}s", limit.as_secs()));
+        }
+    }
     Ok(PrefixStore::new(builder.with_retry(retry).build().map_err(redacted)?, Path::parse(prefix)?))
 }
 
@@ -132,7 +155,13 @@ impl ClusterArchive {
         let location = Path::from(path.as_str());
         let key = self.bucket.key.clone();
         let object = blocking(move || envelope::seal(&path, &content, key.as_deref())).await??;
-        match self.bucket.store.put_opts(&location, object.into(), PutMode::Create.into()).await {
+
+        let store =
+            if object.len() < LARGE_BYTES { &self.bucket.store } else { &self.bucket.uploads };
+        let limit = RETRY_TIMEOUT + SILENCE_MAX + slowest(object.len());
+        let stored =
+            timeout(limit, store.put_opts(&location, object.into(), PutMode::Create.into()));
+        match stored.await.context("the store has not answered an upload")? {
             Ok(_) => Ok(()),
             // An earlier attempt has succeeded, or is still in progress. Names determine contents.
             Err(object_store::Error::AlreadyExists { .. }) => self.get(name).await.map(drop),

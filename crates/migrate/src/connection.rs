@@ -17,11 +17,13 @@ use tokio::io::{
     WriteHalf,
 };
 use tokio::net::TcpStream;
-use tokio::time::timeout;
+use tokio::time::{sleep, timeout};
 use tokio_io_timeout::TimeoutStream;
 use url::Url;
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
+/// The pause before a read that has timed out is repeated.
+const LATE_READ_PAUSE: Duration = Duration::from_millis(100);
 const LINE_BYTES_MAX: u64 = 64 * 1024;
 /// Redis's default `proto-max-bulk-len`.
 const STRING_BYTES_MAX: u64 = 512 * 1024 * 1024;
@@ -151,6 +153,39 @@ impl RespClient {
             Ok(replies)
         };
         Ok(tokio::try_join!(self.writer.write(commands), replies)?.1)
+    }
+
+    /// As [`RespClient::pipeline`], for writes whose replies may take long. Once all commands are
+    /// sent, `overdue` replaces the connection's timeout.
+    pub(super) async fn pipeline_until(
+        &mut self,
+        commands: &[u8],
+        count: usize,
+        overdue: impl Future<Output = ()>,
+    ) -> io::Result<Vec<Reply>> {
+        let sending = async {
+            self.writer.write(commands).await?;
+            overdue.await;
+            Err(io::ErrorKind::TimedOut.into())
+        };
+        let replies = async {
+            let mut replies = Vec::with_capacity(count);
+            while replies.len() < count {
+                match self.reader.input.fill_buf().await {
+                    Ok(_) => replies.push(self.reader.reply().await?),
+                    Err(error) if error.kind() == io::ErrorKind::TimedOut => {
+                        sleep(LATE_READ_PAUSE).await
+                    }
+                    Err(error) => return Err(error),
+                }
+            }
+            Ok(replies)
+        };
+        tokio::select! {
+            biased;
+            replies = replies => replies,
+            failed = sending => failed,
+        }
     }
 
     /// The names and values in a section of `INFO`.

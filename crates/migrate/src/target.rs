@@ -27,6 +27,7 @@ pub(super) const PAUSE_MAX: Duration = Duration::from_secs(15 * 60);
 /// Markers are placed by their hashes. With this many for each group, every group owns one.
 const MARKERS_PER_GROUP: usize = 64;
 const RETRY_INTERVAL: Duration = Duration::from_millis(200);
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
 const SILENCE_MAX: Duration = Duration::from_secs(15);
 
 /// A cluster, over both protocols.
@@ -75,6 +76,18 @@ impl MigrationTarget {
             }
         }
         connected
+    }
+
+    /// Returns once the cluster has reported no slow transfer for [`SILENCE_MAX`].
+    async fn until_stalled(&self) {
+        let latest = Instant::now() + PAUSE_MAX / 2;
+        let mut due = Instant::now() + SILENCE_MAX;
+        while Instant::now() < due.min(latest) {
+            sleep(POLL_INTERVAL).await;
+            if self.client.health().await.is_ok_and(|health| health.transferring) {
+                due = Instant::now() + SILENCE_MAX;
+            }
+        }
     }
 
     /// The size of the largest string that the cluster stores, in bytes.
@@ -243,7 +256,8 @@ impl<'a> Importer<'a> {
             connection.call(&["CLIENT", "IMPORT-SOURCE", "ON"]).await?;
             connection
         };
-        for reply in connection.pipeline(commands, count).await? {
+        for reply in connection.pipeline_until(commands, count, self.target.until_stalled()).await?
+        {
             succeeded(reply)?;
         }
         self.connection = Some(connection);
