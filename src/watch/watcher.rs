@@ -35,6 +35,7 @@ use sagedb_types::ids::{GroupId, Index};
 use sagedb_types::kv::consistency::GroupIndex;
 use tokio::sync::{Notify, OwnedSemaphorePermit};
 use tokio::time::{Instant, sleep, timeout_at};
+use tokio_util::task::AbortOnDropHandle;
 
 use crate::watch::tail::{SharedEvent, TailRead, WatcherEntry};
 use crate::watch::{GroupFeed, GroupPosition, Hub, Interest, Watch, index};
@@ -100,7 +101,13 @@ struct GroupCursor {
     /// The last entry in which the group got keys, by the logs of other groups. A tail before this
     /// entry may still say that the group owns nothing.
     last_arrival: Index,
+    /// A read of old changes, and the position at which it begins. It is a task, because a slow
+    /// transfer must outlast the reports of progress to the client.
+    reading: Option<(ChangePosition, AbortOnDropHandle<Result<OldChanges, Error>>)>,
 }
+
+/// Changes that a tail does not have, and the permit for their memory.
+type OldChanges = (WatchBatch, Option<OwnedSemaphorePermit>);
 
 impl Watcher {
     pub(super) fn new(
@@ -344,6 +351,7 @@ impl Watcher {
         }
         // Boxed, because most watchers never catch up and need no memory for it.
         let Some(entry) = &cursor.entry else { return Box::pin(self.catch_up(number)).await };
+        cursor.reading = None;
         match tail.read(entry, &self.watch.filters, cursor.next) {
             TailRead::Changes { events, next, more, is_over } => {
                 cursor.is_over = is_over && next.index > cursor.last_arrival;
@@ -385,25 +393,28 @@ impl Watcher {
         let hub = Arc::clone(&self.hub);
         let cursor = &mut self.cursors[number];
         let feed = Arc::clone(&cursor.feed);
-        let permit = feed.catch_ups.acquire().await;
         if let Some(reason) = feed.tail.ended() {
             return Err(reason);
         }
-        // The request must end before progress is due. Otherwise, each attempt would be cancelled,
-        // and the watcher would never notice that the group is silent.
-        let deadline = Deadline::after(WATCH_PROGRESS_INTERVAL / 2);
-        let advanced = match hub.read_for(feed.group, &self.watch, cursor.next, deadline).await {
-            Ok(WatchBatch { moved: Some(moved), next, .. }) => {
+
+        cursor.reading.take_if(|(from, _)| *from != cursor.next);
+        let (_, reading) = cursor.reading.get_or_insert_with(|| {
+            let read =
+                Arc::clone(&hub).old_changes(Arc::clone(&feed), self.watch.clone(), cursor.next);
+            (cursor.next, AbortOnDropHandle::new(tokio::spawn(read)))
+        });
+        let read = reading.await;
+        cursor.reading = None;
+
+        let advanced = match read.map_err(|error| error.to_string())? {
+            Ok((WatchBatch { moved: Some(moved), next, .. }, _)) => {
                 cursor.silent_since = None;
                 self.pass(number, &moved, next)?
             }
-            Ok(batch) => {
+            Ok((batch, permit)) => {
                 cursor.silent_since = None;
                 let advanced = batch.next > cursor.next;
-                let bytes: usize = batch.events.iter().map(|(_, event)| event.bytes()).sum();
-                let bytes = u32::try_from(bytes.min(WATCH_CATCH_UP_BYTES_MAX)).unwrap_or(u32::MAX);
-                let permit = Arc::clone(&hub.catch_up_bytes).acquire_many_owned(bytes).await;
-                self.catch_up_bytes = permit.ok();
+                self.catch_up_bytes = permit;
                 let events = batch.events.into_iter();
                 let events = events.map(|(position, event)| (position, SharedEvent::new(event)));
                 self.fill(number, events.collect(), batch.next);
@@ -418,7 +429,6 @@ impl Watcher {
                 false
             }
         };
-        drop(permit);
         if !advanced {
             sleep(WATCH_PAUSE).await;
         }
@@ -427,6 +437,21 @@ impl Watcher {
 }
 
 impl Hub {
+    async fn old_changes(
+        self: Arc<Self>,
+        feed: Arc<GroupFeed>,
+        watch: Watch,
+        from: ChangePosition,
+    ) -> Result<OldChanges, Error> {
+        let _permit = feed.catch_ups.acquire().await;
+        let deadline = Deadline::sliding(WATCH_PROGRESS_INTERVAL / 2);
+        let batch = self.read_for(feed.group, &watch, from, deadline).await?;
+
+        let bytes: usize = batch.events.iter().map(|(_, event)| event.bytes()).sum();
+        let bytes = u32::try_from(bytes.min(WATCH_CATCH_UP_BYTES_MAX)).unwrap_or(u32::MAX);
+        Ok((batch, Arc::clone(&self.catch_up_bytes).acquire_many_owned(bytes).await.ok()))
+    }
+
     fn cursor(
         self: &Arc<Self>,
         watch: &Watch,
@@ -444,6 +469,7 @@ impl Hub {
             silent_since: None,
             is_over: false,
             last_arrival: 0,
+            reading: None,
         }
     }
 }

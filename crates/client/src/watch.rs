@@ -235,12 +235,23 @@ impl WatchConnection {
         let keys: Vec<_> = keys.collect();
         let mut request =
             self.client.request(reqwest::Method::GET, format!("{}{PATH_WATCH}", server.url));
-        request = request.query(&keys).query(&[("timeout", ms(limit))]);
+        request = request.query(&keys);
+        if self.client.has_deadline {
+            request = request.query(&[("timeout", ms(limit))]);
+        }
         if let Some(since) = &self.options.since {
             request = request.header(&HEADER_LAST_EVENT_ID, since);
         }
-        let response = timeout(limit, request.send()).await;
-        let response = response.map_err(|_| unreachable("no response in time"))?;
+        let response = tokio::select! {
+            biased;
+            response = request.send() => response,
+            () = sleep(limit), if self.client.has_deadline => {
+                return Err(unreachable("no response in time"));
+            }
+            () = Box::pin(self.client.until_stalled(server, 0, limit)) => {
+                return Err(unreachable("no response in time"));
+            }
+        };
         let response = response.map_err(|error| ClientError::lost(error, &url, false, limit))?;
         let kind = response.headers().get(CONTENT_TYPE).map_or(&b""[..], HeaderValue::as_bytes);
         if response.status() != 200 || !kind.starts_with(CONTENT_EVENTS.as_bytes()) {
