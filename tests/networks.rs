@@ -1,6 +1,8 @@
 //! Replicas are far apart, or their large packets vanish. `.ci/regions` tries real packets, TLS and
 //! DNS, and measures the gaps.
 
+mod transfers;
+
 use std::time::Duration;
 
 use rustix::process::Signal;

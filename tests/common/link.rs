@@ -2,6 +2,7 @@
 
 use std::io;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
 use std::time::Duration;
 
 use parking_lot::Mutex;
@@ -34,6 +35,8 @@ pub(crate) struct Conditions {
 pub(crate) struct Link {
     pub(crate) url: String,
     pub(crate) conditions: Arc<Mutex<Conditions>>,
+    /// The bytes that it has carried, in both directions.
+    pub(crate) bytes: Arc<AtomicUsize>,
     breaks: mpsc::Sender<()>,
     _task: AbortOnDropHandle<()>,
 }
@@ -45,9 +48,10 @@ impl Link {
         let listener = TcpListener::bind(("127.0.0.1", from)).await.expect("the port is free");
         let (breaks, broken) = mpsc::channel(1);
         let conditions = Arc::new(Mutex::new(Conditions { limit, ..Conditions::default() }));
-        let relaying = relay(listener, to, Arc::clone(&conditions), broken);
+        let bytes = Arc::default();
+        let relaying = relay(listener, to, Arc::clone(&conditions), Arc::clone(&bytes), broken);
         let task = AbortOnDropHandle::new(tokio::spawn(relaying));
-        Self { url: url_of(from), conditions, breaks, _task: task }
+        Self { url: url_of(from), conditions, bytes, breaks, _task: task }
     }
 
     /// Breaks all connections. New ones can be opened at once.
@@ -60,6 +64,7 @@ async fn relay(
     listener: TcpListener,
     to: u16,
     conditions: Arc<Mutex<Conditions>>,
+    carried: Arc<AtomicUsize>,
     mut broken: mpsc::Receiver<()>,
 ) {
     let mut connections = JoinSet::new();
@@ -68,14 +73,16 @@ async fn relay(
             accepted = listener.accept() => {
                 let (client, _) = accepted.expect("the listener works");
                 let conditions = Arc::clone(&conditions);
+                let carried = Arc::clone(&carried);
                 connections.spawn(async move {
                     let now = || *conditions.lock();
                     sleep(now().round_trip * 2).await;
                     let server = TcpStream::connect(("127.0.0.1", to)).await?;
                     let (requests, to_client) = client.into_split();
                     let (responses, to_server) = server.into_split();
-                    let there = carry(requests, to_server, now);
-                    let back = carry(responses, to_client, || Conditions { mtu: None, ..now() });
+                    let there = carry(requests, to_server, &carried, now);
+                    let without_mtu = || Conditions { mtu: None, ..now() };
+                    let back = carry(responses, to_client, &carried, without_mtu);
                     tokio::try_join!(there, back).map(drop)
                 });
             }
@@ -87,6 +94,7 @@ async fn relay(
 async fn carry(
     mut from: OwnedReadHalf,
     mut to: OwnedWriteHalf,
+    carried: &AtomicUsize,
     conditions: impl Fn() -> Conditions,
 ) -> io::Result<()> {
     let (sender, mut in_flight) = mpsc::channel(16);
@@ -110,6 +118,7 @@ async fn carry(
             if due > Instant::now() {
                 sleep_until(due).await;
             }
+            carried.fetch_add(piece.len(), Relaxed);
             to.write_all(&piece).await?;
         }
         to.shutdown().await
