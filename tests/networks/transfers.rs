@@ -290,6 +290,7 @@ async fn a_snapshot_sends_24_mb_once() {
     thin.store(group.url(leader), "k").await;
     thin.assert_hops(1).await;
     let stored = group.status(leader).await.expect("a status").applied.map(|id| id.index);
+    thin.world.http.put(group.url(leader), "more log", &thin.value[..100_000]).await.expect(200);
     until("the entry is purged", async || {
         let status = group.status(leader).await?;
         if status.purged >= stored { Ok(()) } else { Err(format!("{status:?}")) }

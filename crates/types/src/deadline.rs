@@ -96,9 +96,11 @@ impl Deadline {
     /// The deadline as an instant. A sliding one may move later; `sagedb_rpc::within` follows it.
     pub fn instant(self) -> Instant {
         if self.is_sliding()
-            && let Some(advanced) = progress::last()
+            && let Some(until) = progress::delayed_until()
+            && until + self.window() > self.at
         {
-            return (advanced + self.window()).clamp(self.at, self.at + progress::DELAY_MAX);
+            let restart = until.min(host::now());
+            return (restart + self.window()).clamp(self.at, self.at + progress::DELAY_MAX);
         }
         self.at
     }
@@ -154,7 +156,7 @@ mod tests {
         progress::record();
         assert!(!sliding.has_passed() && stated.has_passed() && stated.restarted().has_passed());
         assert!(sliding.earlier_by(timeout).instant() < sliding.instant());
-        assert_eq!(sliding.soft().hard().instant(), sliding.instant() + SOFT_EXTENSION);
+        assert!(sliding.instant() + SOFT_EXTENSION <= sliding.soft().hard().instant());
     }
 
     #[test]

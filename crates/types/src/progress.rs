@@ -10,7 +10,7 @@
 //! |---|---|
 //! | a connection between processes | `sagedb_rpc::Watchdog` |
 //! | a server, for the bytes of a client | [`UploadTimer`] |
-//! | a request, for transfers between processes | a sliding [`Deadline`](crate::deadline::Deadline) |
+//! | a request, for slow transfers | a sliding [`Deadline`](crate::deadline::Deadline) |
 //!
 //! A request can wait behind the bytes of others in a socket, in a log, or for a lock. So progress
 //! is recorded for the whole process. Only *slow transfers* count: those whose receiver spends most
@@ -30,6 +30,9 @@ pub const DELAY_MAX: Duration = Duration::from_secs(10 * 60);
 pub const LARGE_BYTES: usize = 256 * 1024;
 /// A transfer counts as active for this long after its last progress.
 const ACTIVE_FOR: Duration = Duration::from_secs(2);
+/// A transfer delays requests for this long after its last progress: TCP may be recovering from a
+/// loss, or a large entry is being synced and applied.
+const SETTLING_TIME: Duration = Duration::from_secs(8);
 
 static OWN: ProcessLocal<LastProgress> = ProcessLocal::new(LastProgress::new);
 static ANY: ProcessLocal<LastProgress> = ProcessLocal::new(LastProgress::new);
@@ -48,12 +51,12 @@ pub fn record_remote() {
 /// Whether a slow transfer of this process is active. Those of other processes don't count, or two
 /// processes would report each other's reports for ever.
 pub fn is_transferring() -> bool {
-    OWN.get().is_recent()
+    OWN.get().is_within(ACTIVE_FOR)
 }
 
-/// Whether a slow transfer is active in this process, or in one that it talks to.
+/// Whether a slow transfer may delay requests, in this process or in one that it talks to.
 pub fn is_delayed() -> bool {
-    ANY.get().is_recent()
+    ANY.get().is_within(SETTLING_TIME)
 }
 
 /// How much longer than usual a coordinator that holds locks may be silent. It may be waiting for
@@ -62,9 +65,9 @@ pub fn lock_grace() -> Duration {
     if is_delayed() { REQUEST_TIMEOUT_MAX } else { Duration::ZERO }
 }
 
-/// When a slow transfer last advanced.
-pub(crate) fn last() -> Option<Instant> {
-    ANY.get().instant()
+/// Until when the last slow transfer delays requests.
+pub(crate) fn delayed_until() -> Option<Instant> {
+    Some(ANY.get().instant()? + SETTLING_TIME)
 }
 
 /// The time that this many bytes take at [`BYTES_PER_SECOND_MIN`].
@@ -94,8 +97,8 @@ impl LastProgress {
         (at_ms > 0).then(|| self.origin + Duration::from_millis(at_ms))
     }
 
-    fn is_recent(&self) -> bool {
-        self.instant().is_some_and(|at| host::now() - at < ACTIVE_FOR)
+    fn is_within(&self, period: Duration) -> bool {
+        self.instant().is_some_and(|at| host::now() - at < period)
     }
 }
 

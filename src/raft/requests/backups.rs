@@ -57,7 +57,9 @@ impl Replica {
             Ok(_) => self.freeze(&span, deadline, &mut stream).await,
             Err(_) => Err(Error::Overloaded { queue: "the list of backups in progress".into() }),
         };
-        let (mut sender, _receiver) = stream;
+        let (mut sender, receiver) = stream;
+        // On a busy machine, a large value takes long to render.
+        let _working = receiver.working();
         match frozen {
             Ok((state, start)) => {
                 sender.send(to_frame(&BackupReply::Ok(start))).await?;
