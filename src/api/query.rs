@@ -9,9 +9,7 @@ use std::str::FromStr;
 use std::time::Duration;
 
 use axum::extract::Request;
-use sagedb_base::limits::{
-    REQUEST_TIMEOUT_DEFAULT, REQUEST_TIMEOUT_MAX, TTL_MAX, WATCH_FILTERS_MAX,
-};
+use sagedb_base::limits::{REQUEST_TIMEOUT_MAX, TTL_MAX, WATCH_FILTERS_MAX};
 use sagedb_protocol::watch::Filter;
 use sagedb_types::deadline::Deadline;
 use sagedb_types::error::Error;
@@ -19,6 +17,7 @@ use sagedb_types::key::Key;
 use sagedb_types::kv::consistency::Consistency;
 use sagedb_types::kv::scan::Cursor;
 use sagedb_types::kv::write::Merge;
+use sagedb_types::slow_disks::request_timeout;
 use sagedb_types::units::parse_duration;
 
 use crate::api::error::invalid;
@@ -67,7 +66,7 @@ impl QueryParams {
             }
             parameters.push((name, decode(value, name)?.into_owned()));
         }
-        let mut query = Self { parameters, deadline: Deadline::sliding(REQUEST_TIMEOUT_DEFAULT) };
+        let mut query = Self { parameters, deadline: Deadline::sliding(request_timeout()) };
         if let Some(timeout) = query.duration("timeout", REQUEST_TIMEOUT_MAX)? {
             query.deadline = Deadline::after(timeout);
         }

@@ -37,7 +37,7 @@ use sagedb_types::error::Error;
 use sagedb_types::ids::{Index, SessionId};
 use sagedb_types::key::Key;
 use sagedb_types::kv::write_id::WriteId;
-use sagedb_types::{host, progress};
+use sagedb_types::{host, progress, slow_disks};
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::coordinator::group_view::GroupView;
@@ -306,6 +306,7 @@ impl<P: Peers> Dispatcher<P> {
         match self.peers.call(&target, &Request::Identify, deadline).await {
             Ok(Response::Identity(identity)) => {
                 distance::record(url, sent.elapsed());
+                slow_disks::record(Duration::from_millis(identity.slow_sync_ms.into()));
                 if identity.is_transferring && !self.peers.is_here(url) {
                     progress::record_remote();
                 }

@@ -13,6 +13,7 @@ use sagedb_types::error::Error;
 use sagedb_types::http::ring::RingChange;
 use sagedb_types::kv::scan::{Found, Scan, Span};
 use sagedb_types::ring::hash::Token;
+use sagedb_types::slow_disks::request_timeout;
 use sagedb_types::url::{host_and_port, node_of};
 use tokio::time::{Instant, sleep};
 
@@ -37,7 +38,7 @@ impl<P: Peers> Coordinator<P> {
     /// If it hashes with SHA-256 and has several groups.
     pub(crate) async fn require_slots(&self) -> Result<(), String> {
         loop {
-            let deadline = Deadline::after(REQUEST_TIMEOUT_DEFAULT);
+            let deadline = Deadline::after(request_timeout());
             if self.dispatcher.ring.active_by(deadline).await.is_ok_and(|ring| ring.has_slots()) {
                 return Ok(());
             }

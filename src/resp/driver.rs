@@ -20,6 +20,7 @@ use sagedb_protocol::redis::{Argv, Unit, UnitResult};
 use sagedb_types::clock::SystemClock;
 use sagedb_types::deadline::Deadline;
 use sagedb_types::host;
+use sagedb_types::slow_disks::request_timeout;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::task::coop::consume_budget;
 use tokio::task::yield_now;
@@ -262,7 +263,7 @@ impl<K: RedisKv, S: AsyncRead + AsyncWrite + Unpin> Driver<K, S> {
     fn begin_request(&mut self) -> Instant {
         let now = host::now();
         if !self.is_late {
-            self.client.deadline = Deadline::sliding_from(now, REQUEST_TIMEOUT_DEFAULT);
+            self.client.deadline = Deadline::sliding_from(now, request_timeout());
         }
         now
     }

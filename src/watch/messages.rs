@@ -21,7 +21,7 @@ use std::time::Duration;
 
 use futures::future::try_join_all;
 use parking_lot::Mutex;
-use sagedb_base::limits::{REQUEST_TIMEOUT_DEFAULT, WATCH_PAUSE, WATCH_SILENCE_MAX, WATCH_WAIT};
+use sagedb_base::limits::{WATCH_PAUSE, WATCH_SILENCE_MAX, WATCH_WAIT};
 use sagedb_base::planted::{self, Bug};
 use sagedb_protocol::watch::{Change, ChangePosition, Event, KeysMoved, WatchBatch, WatchRequest};
 use sagedb_rpc::{distance, within};
@@ -31,6 +31,7 @@ use sagedb_types::error::Error;
 use sagedb_types::host;
 use sagedb_types::ids::{GroupId, Index};
 use sagedb_types::kv::consistency::GroupIndex;
+use sagedb_types::slow_disks::request_timeout;
 use tokio::sync::Notify;
 use tokio::task::yield_now;
 use tokio::time::{Instant, sleep, timeout};
@@ -310,7 +311,7 @@ impl MessageMerge {
 
     async fn read(&self, reader: &GroupReader, request: WatchRequest) -> Result<WatchBatch, Error> {
         reader.progress.lock().asked_at.get_or_insert_with(Instant::now);
-        let deadline = Deadline::sliding(REQUEST_TIMEOUT_DEFAULT);
+        let deadline = Deadline::sliding(request_timeout());
         let batch = self.hub.source.read_old(reader.group, request, deadline).await?;
         reader.progress.lock().asked_at = None;
         Ok(batch)

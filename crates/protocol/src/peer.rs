@@ -342,6 +342,9 @@ pub struct Identity {
     /// See [`sagedb_types::progress::is_transferring`].
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_transferring: bool,
+    /// See [`sagedb_types::slow_disks::record`]; in milliseconds.
+    #[serde(default, skip_serializing_if = "pong::is_default")]
+    pub slow_sync_ms: u32,
 }
 
 impl Identity {

@@ -8,6 +8,7 @@ use std::time::{Duration, Instant};
 
 use parking_lot::RwLock;
 use sagedb_types::host::{self, ProcessLocal};
+use sagedb_types::slow_disks;
 use sagedb_types::url::node_of;
 
 /// The number of samples that are kept for each process.
@@ -58,7 +59,7 @@ pub fn farthest() -> Duration {
     DISTANCES.get().read().farthest
 }
 
-/// The timeout of a request to a group, if `nearby` is enough within one site.
+/// The timeout of a request to a group, if `nearby` is enough within one site, with fast disks.
 pub fn timeout(nearby: Duration) -> Duration {
-    nearby + farthest() * REQUEST_ROUND_TRIPS
+    nearby + farthest() * REQUEST_ROUND_TRIPS + slow_disks::allowance()
 }

@@ -15,6 +15,7 @@ pub mod kv;
 pub mod limits;
 pub mod progress;
 pub mod ring;
+pub mod slow_disks;
 pub mod units;
 pub mod url;
 

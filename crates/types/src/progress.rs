@@ -21,6 +21,7 @@ use std::time::{Duration, Instant};
 
 use crate::host::{self, ProcessLocal};
 use crate::limits::REQUEST_TIMEOUT_MAX;
+use crate::slow_disks;
 
 /// A client that sends less, in bytes per second, only holds memory.
 pub const BYTES_PER_SECOND_MIN: u32 = 16 * 1024;
@@ -60,9 +61,9 @@ pub fn is_delayed() -> bool {
 }
 
 /// How much longer than usual a coordinator that holds locks may be silent. It may be waiting for
-/// a transfer. The limit is low, because it may have died instead.
+/// a transfer or a disk. The limit is low, because it may have died instead.
 pub fn lock_grace() -> Duration {
-    if is_delayed() { REQUEST_TIMEOUT_MAX } else { Duration::ZERO }
+    if is_delayed() { REQUEST_TIMEOUT_MAX } else { slow_disks::allowance() }
 }
 
 /// Until when the last slow transfer delays requests.

@@ -5,9 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::future::join_all;
-use sagedb_base::limits::{
-    ASK_TIMEOUT, REQUEST_TIMEOUT_DEFAULT, ROUTE_PAUSE_MAX, memory_for_moves,
-};
+use sagedb_base::limits::{ASK_TIMEOUT, ROUTE_PAUSE_MAX, memory_for_moves};
 use sagedb_base::logs::Waiting;
 use sagedb_protocol::command::{Action, Outcome, Refusal};
 use sagedb_protocol::peer::Identity;
@@ -19,6 +17,7 @@ use sagedb_types::http::ring::{RingBody, RingChange, RingGroup, RingMove};
 use sagedb_types::ids::GroupId;
 use sagedb_types::ring::ranges::are_same;
 use sagedb_types::ring::topology::{Claim, Group, Topology};
+use sagedb_types::slow_disks::request_timeout;
 use tokio::time::sleep;
 
 use crate::coordinator::dispatch::Dispatcher;
@@ -211,7 +210,7 @@ pub(crate) async fn join<P: Peers>(dispatcher: Arc<Dispatcher<P>>, mut urls: Vec
         let mut left = Vec::new();
         let mut ready = Vec::new();
         for url in urls {
-            let deadline = Deadline::after(REQUEST_TIMEOUT_DEFAULT);
+            let deadline = Deadline::after(request_timeout());
             match dispatcher.identify(&url, deadline).await {
                 Ok(replica) if replica.claim.is_some() => continue,
                 // The other groups don't wait for one that can't form.
@@ -223,7 +222,7 @@ pub(crate) async fn join<P: Peers>(dispatcher: Arc<Dispatcher<P>>, mut urls: Vec
         if !ready.is_empty() {
             // All at once, so that keys move only once.
             let add = RingChange::Add(ready);
-            let deadline = Deadline::after(REQUEST_TIMEOUT_DEFAULT);
+            let deadline = Deadline::after(request_timeout());
             if let Err(error) = change(&dispatcher, &add, deadline).await
                 && log.admit(host::now(), &error.to_string())
             {

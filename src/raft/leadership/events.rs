@@ -50,6 +50,8 @@ pub(crate) struct Stance {
     pub(crate) vote: Option<Vote>,
     /// When the next step is due.
     pub(crate) next_step: Time,
+    /// How long a majority needs for a sync, if that is slow; otherwise zero.
+    pub(crate) slow_sync: Duration,
 
     /// It may ask for pre-votes.
     pub(crate) stands: bool,

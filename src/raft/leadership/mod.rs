@@ -39,7 +39,8 @@ use std::time::Duration;
 
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
-use sagedb_types::ids::{NodeId, Vote};
+use sagedb_base::limits::SLOW_SYNC;
+use sagedb_types::ids::{Index, NodeId, Vote};
 
 use crate::raft::leadership::backoff::Backoff;
 use crate::raft::leadership::events::{Action, Event, LeaderEnd, Reason, Stance};
@@ -81,6 +82,8 @@ pub(crate) struct Leadership {
     stall_penalty: Backoff,
     disk_penalty: Backoff,
     failure_pause: Backoff,
+    /// The last entry that was applied at the last step.
+    applied: Option<Index>,
     stance: Stance,
 }
 
@@ -145,6 +148,7 @@ impl Leadership {
             stall_penalty: STALL_PENALTY,
             disk_penalty: DISK_PENALTY,
             failure_pause: FAILURE_PAUSE,
+            applied: None,
             stance: Stance::default(),
         }
     }
@@ -172,6 +176,7 @@ impl Leadership {
         self.act(event, &mut step);
         self.continue_handover(&mut step);
         self.judge_fitness(&mut step);
+        self.measure_syncs(&mut step);
 
         self.stance = step.stance;
         step.actions
@@ -290,6 +295,19 @@ impl Leadership {
         }
         step.stance.is_handing_over = true;
         step.stance.resigns = false;
+    }
+
+    /// The time grows only with a commit, so that no request waits longer for disks that hang.
+    fn measure_syncs(&mut self, step: &mut Step<'_>) {
+        let mut time = step.health.sync_time();
+        if self.applied == step.health.raft.applied {
+            time = time.min(self.stance.slow_sync);
+        }
+
+        self.applied = step.health.raft.applied;
+        if time >= SLOW_SYNC {
+            step.stance.slow_sync = time;
+        }
     }
 
     /// A replica is fit once it has been healthy for [`PROBATION`]. In a new group it need not

@@ -11,6 +11,7 @@ use sagedb_base::tls::Tls;
 use sagedb_protocol::peer::Identity;
 use sagedb_protocol::versions;
 use sagedb_rpc::distance;
+use sagedb_types::deadline::whole_ms;
 use sagedb_types::error::Error;
 use sagedb_types::host::{self, ProcessLocal};
 use sagedb_types::http::{DiskStatus, MemberStatus, ReadyBody, ReplicaStatus, Role};
@@ -59,6 +60,7 @@ impl Replica {
             settings: self.settings(),
             founding_ms: self.awaits_first_leader().then(|| self.time.now().wall_ms),
             advice: self.workload.advice(&state),
+            slow_sync_ms: whole_ms(self.group.leadership.stance().slow_sync),
             is_transferring: progress::is_transferring(),
             memory: MemoryReport {
                 max: self.options.max_memory.unwrap_or(0),

@@ -12,6 +12,7 @@ use std::time::Duration;
 use futures::future::try_join_all;
 use keyspace::redis::names;
 use parking_lot::Mutex;
+use sagedb_rpc::distance;
 use sagedb_types::clock::TimestampMs;
 use sagedb_types::deadline::Deadline;
 use sagedb_types::host::{self, ProcessLocal};
@@ -156,7 +157,7 @@ impl Replica {
         } else {
             Eviction::Possible
         });
-        let deadline = Deadline::after(EVICTION_TIMEOUT);
+        let deadline = Deadline::after(distance::timeout(EVICTION_TIMEOUT));
         let submit = |victims: &[_]| self.submit(Job::Evict(victims.to_vec()), deadline);
         try_join_all(victims.chunks(JOB_VICTIMS_MAX).map(submit)).await.is_ok()
             && !victims.is_empty()

@@ -23,7 +23,7 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use keyspace::redis::reply::{Reply, show_double};
 use parking_lot::Mutex;
-use sagedb_base::limits::{REQUEST_TIMEOUT_DEFAULT, VALUE_BYTES_MAX};
+use sagedb_base::limits::VALUE_BYTES_MAX;
 use sagedb_base::planted::{self, Bug};
 use sagedb_base::runtime::SocketProbe;
 use sagedb_protocol::redis::{Invocation, RedisClient, Unit};
@@ -31,6 +31,7 @@ use sagedb_types::deadline::Deadline;
 use sagedb_types::host;
 use sagedb_types::key::Key;
 use sagedb_types::kv::consistency::Consistency;
+use sagedb_types::slow_disks::request_timeout;
 use tokio::sync::Notify;
 use tokio::time::sleep;
 
@@ -185,7 +186,7 @@ async fn settle(kv: Arc<impl RedisKv>, mut units: Vec<Unit>) {
         group: None,
         is_routed: false,
         consistency: Consistency::Linearizable,
-        deadline: Deadline::sliding(REQUEST_TIMEOUT_DEFAULT).soft(),
+        deadline: Deadline::sliding(request_timeout()).soft(),
     };
     while !units.is_empty() {
         let mut results = kv.execute(origin, &units).await.into_iter();

@@ -30,9 +30,9 @@ use keyspace::effect::Predecessors;
 use keyspace::redis::error::CommandError;
 use keyspace::redis::reply::{Protocol, Reply};
 use parking_lot::Mutex;
-use sagedb_base::limits::REQUEST_TIMEOUT_DEFAULT;
 use sagedb_protocol::redis::{Argv, UnitResult};
 use sagedb_types::deadline::Deadline;
+use sagedb_types::slow_disks::request_timeout;
 use sagedb_users::User;
 use sagedb_users::commands::AclCommand;
 
@@ -109,7 +109,7 @@ impl<K: RedisKv> Client<K> {
             caching: None,
             shard: None,
             has_used_other_shards: false.into(),
-            deadline: Deadline::sliding(REQUEST_TIMEOUT_DEFAULT),
+            deadline: Deadline::sliding(request_timeout()),
         }
     }
 

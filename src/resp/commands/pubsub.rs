@@ -8,8 +8,8 @@ use bytes::Bytes;
 use keyspace::redis::error::CommandError;
 use keyspace::redis::glob::{Pattern, Steps};
 use keyspace::redis::reply::Reply;
-use sagedb_base::limits::REQUEST_TIMEOUT_DEFAULT;
 use sagedb_types::deadline::Deadline;
+use sagedb_types::slow_disks::request_timeout;
 use sagedb_users::User;
 use tokio::task::coop::consume_budget;
 
@@ -70,7 +70,7 @@ impl<K: RedisKv> Client<K> {
         let broker = &self.server.broker;
         let deadline = match boundary {
             Boundary::Subscribe(_) => self.deadline,
-            Boundary::Unsubscribe => Deadline::sliding(REQUEST_TIMEOUT_DEFAULT),
+            Boundary::Unsubscribe => Deadline::sliding(request_timeout()),
             Boundary::Ping => self.deadline.at_most(PING_WAIT_MAX),
         };
         for (source, has_passed) in RelaySource::ALL.into_iter().zip(passed) {

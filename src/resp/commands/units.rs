@@ -6,12 +6,13 @@ use std::sync::atomic::Ordering::Relaxed;
 use keyspace::command::Access;
 use keyspace::redis::error::CommandError;
 use keyspace::redis::reply::Reply;
-use sagedb_base::limits::{REQUEST_TIMEOUT_DEFAULT, ROUTE_PAUSE_MAX};
+use sagedb_base::limits::ROUTE_PAUSE_MAX;
 use sagedb_protocol::redis::{RedisClient, Unit, UnitResult};
 use sagedb_types::deadline::Deadline;
 use sagedb_types::error::Error;
 use sagedb_types::key::Key;
 use sagedb_types::kv::consistency::Consistency;
+use sagedb_types::slow_disks::request_timeout;
 use tokio::time::sleep;
 
 use crate::backend::{Origin, RedisKv, Reservation, ShardMember};
@@ -47,7 +48,7 @@ impl<K: RedisKv> Client<K> {
             let reads = &units[..executed.iter().take_while(|reply| reply.is_some()).count()];
             drop(executed);
             reserved = Some(Box::pin(unsent.reserve(bytes)).await);
-            let deadline = Deadline::sliding(REQUEST_TIMEOUT_DEFAULT).soft();
+            let deadline = Deadline::sliding(request_timeout()).soft();
             executed = Box::pin(self.server.kv.execute(Origin { deadline, ..origin }, reads)).await;
         }
         for (unit, result) in units.iter().zip(&mut executed) {

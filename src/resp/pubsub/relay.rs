@@ -8,12 +8,12 @@ use bytes::Bytes;
 use keyspace::effect::Message;
 use keyspace::redis::error::CommandError;
 use keyspace::redis::{glob, names};
-use sagedb_base::limits::REQUEST_TIMEOUT_DEFAULT;
 use sagedb_protocol::watch::{Change, Event, Filter, Since};
 use sagedb_rpc::distance;
 use sagedb_types::deadline::Deadline;
 use sagedb_types::error::Error;
 use sagedb_types::ids::GroupId;
+use sagedb_types::slow_disks::request_timeout;
 use tokio::sync::{Mutex, mpsc, oneshot};
 use tokio::task::coop::consume_budget;
 use tokio::time::{sleep, timeout};
@@ -263,7 +263,7 @@ impl Broker {
     ) -> Result<(), RelayStop> {
         let barrier = async {
             timeout(FEED_LINGER, queue.recv_many(waiters, WAITERS_MAX)).await.ok()?;
-            Some(feed.barrier(Deadline::sliding(REQUEST_TIMEOUT_DEFAULT)).await)
+            Some(feed.barrier(Deadline::sliding(request_timeout())).await)
         };
         let result = tokio::select! {
             biased;
@@ -295,7 +295,7 @@ impl Broker {
         if waiters.is_empty() {
             self.deliver_during(reader, queue.recv_many(waiters, WAITERS_MAX)).await?;
         }
-        let deadline = Deadline::sliding(REQUEST_TIMEOUT_DEFAULT);
+        let deadline = Deadline::sliding(request_timeout());
         let end = self.deliver_during(reader, watch_keys(kv, deadline)).await?;
         let mut result = end.map(|end| reader.watcher.set_target(end.resume()));
         while result.is_ok() && !reader.watcher.has_reached_target() {

@@ -3,13 +3,13 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use sagedb_base::limits::REQUEST_TIMEOUT_DEFAULT;
 use sagedb_base::logs::Waiting;
 use sagedb_types::deadline::Deadline;
 use sagedb_types::host;
 use sagedb_types::ids::ClusterId;
 use sagedb_types::ring::partitioner::Partitioner;
 use sagedb_types::ring::topology::Topology;
+use sagedb_types::slow_disks::request_timeout;
 use tokio::time::Instant;
 
 use crate::coordinator::discovery::claiming::decide::{
@@ -111,7 +111,7 @@ impl<P: Peers> Claimer<P> {
             let group = &*view.name;
             let kind = RequestKind::Write;
             let action = || proposal.action.clone();
-            let deadline = Deadline::after(REQUEST_TIMEOUT_DEFAULT);
+            let deadline = Deadline::after(request_timeout());
             let outcome = match self.dispatcher.propose(&view, kind, &action, deadline).await {
                 Ok((_, outcome)) => outcome,
                 Err(error) => {

@@ -25,6 +25,7 @@ use sagedb_types::error::Error;
 use sagedb_types::host;
 use sagedb_types::ids::GroupId;
 use sagedb_types::kv::write_id::SessionWriteId;
+use sagedb_types::slow_disks::request_timeout;
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 use tokio::time::sleep;
@@ -433,5 +434,5 @@ async fn reserve(output: &OutputBuffers, polled: &Polled) -> Reservation {
 }
 
 fn deadline() -> Deadline {
-    Deadline::sliding(REQUEST_TIMEOUT_DEFAULT).soft()
+    Deadline::sliding(request_timeout()).soft()
 }

@@ -10,8 +10,8 @@ use std::sync::Arc;
 
 use openraft::async_runtime::watch::WatchReceiver;
 use openraft::raft::TransferLeaderRequest;
-use sagedb_types::host;
 use sagedb_types::ids::Vote;
+use sagedb_types::{host, slow_disks};
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::{sleep, timeout};
 
@@ -91,6 +91,7 @@ impl Driver {
     fn adopt(&mut self, stance: Stance) {
         let group = &self.replica.group;
         group.leadership.publish(stance);
+        slow_disks::record(stance.slow_sync);
         self.replica.storage.reserve.set_group_full(stance.refuses_puts);
         if !stance.is_handing_over {
             self.waiters.clear();

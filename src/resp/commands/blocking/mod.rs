@@ -18,10 +18,11 @@ use keyspace::commands::claimed_after_ms;
 use keyspace::redis::error::CommandError;
 use keyspace::redis::reply::Reply;
 use parking_lot::Mutex;
-use sagedb_base::limits::{REQUEST_TIMEOUT_DEFAULT, REQUEST_TIMEOUT_MAX, WATCH_FILTERS_MAX};
+use sagedb_base::limits::{REQUEST_TIMEOUT_MAX, WATCH_FILTERS_MAX};
 use sagedb_protocol::redis::{Argv, Awaited, Invocation, Unit, UnitResult};
 use sagedb_types::deadline::Deadline;
 use sagedb_types::key::Key;
+use sagedb_types::slow_disks::request_timeout;
 use sagedb_users::Login;
 use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep, sleep_until};
@@ -253,7 +254,7 @@ impl<K: RedisKv> Client<K> {
     }
 
     fn renew_deadline(&mut self) {
-        self.deadline = Deadline::sliding(REQUEST_TIMEOUT_DEFAULT);
+        self.deadline = Deadline::sliding(request_timeout());
     }
 
     /// Replaces each `$` of an `XREAD` by the last id that its stream has now.
