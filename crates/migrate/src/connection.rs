@@ -174,7 +174,7 @@ impl RespClient {
                 match self.reader.input.fill_buf().await {
                     Ok(_) => replies.push(self.reader.reply().await?),
                     Err(error) if error.kind() == io::ErrorKind::TimedOut => {
-                        sleep(LATE_READ_PAUSE).await
+                        sleep(LATE_READ_PAUSE).await;
                     }
                     Err(error) => return Err(error),
                 }

@@ -39,7 +39,7 @@ use sagedb_types::error::Error;
 use sagedb_types::host;
 use sagedb_types::ids::Index;
 use sagedb_types::key::Key;
-use sagedb_types::progress;
+use sagedb_types::{progress, slow_disks};
 use tokio::sync::{mpsc, oneshot};
 use tokio::task::yield_now;
 use tokio::time::{MissedTickBehavior, interval, sleep_until, timeout};
@@ -371,7 +371,7 @@ impl ExecutionTask {
         self.answer(executed, job.clients(), sender);
         if let Some(pause) = pause {
             self.submit().await?;
-            timeout(PAUSE_MAX, pause).await.ok();
+            timeout(PAUSE_MAX + slow_disks::allowance(), pause).await.ok();
         }
         Ok(())
     }

@@ -262,10 +262,10 @@ impl StoreRun {
     async fn one(&mut self, op: StoreOp) {
         match op {
             StoreOp::Append(entries, bytes) => {
-                let written = self.append(entries, bytes).await;
+                let written = self.append(entries, bytes);
                 written.await.expect("the log calls back");
             }
-            StoreOp::Queue(entries, bytes) => drop(self.append(entries, bytes).await),
+            StoreOp::Queue(entries, bytes) => drop(self.append(entries, bytes)),
             StoreOp::Vote => {
                 self.term += 1;
                 let vote = Vote { term: self.term, node: NODE, committed: false };
@@ -311,7 +311,7 @@ impl StoreRun {
     }
 
     /// Appends entries. The receiver is notified when they are on disk.
-    async fn append(&mut self, entries: u64, bytes: usize) -> oneshot::Receiver<()> {
+    fn append(&mut self, entries: u64, bytes: usize) -> oneshot::Receiver<()> {
         let next = self.log.next();
         let entries: Vec<Entry> =
             (next..next + entries).map(|index| entry(self.term, index, bytes)).collect();

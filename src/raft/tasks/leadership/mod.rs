@@ -65,7 +65,7 @@ impl Driver {
                     self.waiters.extend(waiter);
                     event
                 }
-                changed = changes.changed() => match changed {
+                result = changes.changed() => match result {
                     Ok(()) => Event::Tick,
                     Err(_) => return,
                 },
@@ -126,7 +126,7 @@ impl Driver {
             }
             Action::Announce { leader, end } => self.reports.new_leader(leader, end),
             Action::ReportHandover { successor, reason } => {
-                self.reports.handover(successor, reason)
+                self.reports.handover(successor, reason);
             }
             Action::ReportFailedHandover { successor } => self.reports.failed_handover(successor),
             Action::ReportStall { penalty } => tracing::warn!(
