@@ -18,6 +18,7 @@ use object_store::prefix::PrefixStore;
 use object_store::{
     BackoffConfig, ClientConfigKey, ObjectMeta, ObjectStore, ObjectStoreExt, PutMode, RetryConfig,
 };
+use parking_lot::Mutex;
 use sagedb_base::tls;
 use sagedb_types::ids::{ClusterId, GroupId};
 use sagedb_types::progress::{LARGE_BYTES, slowest};
@@ -25,6 +26,7 @@ use tokio::time::timeout;
 
 use crate::archive::envelope::{self, ArchiveKey, OBJECT_BYTES_MAX};
 use crate::archive::names::{ArchiveObject, ObjectName};
+use crate::archive::spool::Spool;
 use crate::recovery::history::BadObject;
 use crate::store::blocking::blocking;
 
@@ -56,6 +58,7 @@ pub(crate) struct Bucket {
 pub(crate) struct ClusterArchive {
     bucket: Bucket,
     pub(crate) cluster: ClusterId,
+    spool: Option<Arc<Mutex<Spool>>>,
 }
 
 impl Bucket {
@@ -84,7 +87,7 @@ impl Bucket {
     }
 
     pub(crate) fn of(&self, cluster: ClusterId) -> ClusterArchive {
-        ClusterArchive { bucket: self.clone(), cluster }
+        ClusterArchive { bucket: self.clone(), cluster, spool: None }
     }
 
     async fn folders<T: std::str::FromStr>(&self, parent: Option<&Path>) -> anyhow::Result<Vec<T>> {
@@ -176,24 +179,51 @@ impl ClusterArchive {
         }
     }
 
+    /// From now on, keeps what it downloads in a temporary file, if it can create one.
+    pub(super) fn spool_downloads(&mut self) {
+        if self.bucket.directory.is_none() {
+            self.spool = Spool::new().ok().map(|spool| Arc::new(Mutex::new(spool)));
+        }
+    }
+
     /// The verified content of an object.
     ///
     /// # Errors
     /// [`BadObject`] if it is missing or corrupt.
     pub(crate) async fn get(&self, name: ObjectName) -> anyhow::Result<Vec<u8>> {
         let path = self.path(name);
-        let response = match self.bucket.store.get(&path.as_str().into()).await {
+        let mut spooled = None;
+        if let Some(spool) = self.spool.clone() {
+            let path = path.clone();
+            spooled = blocking(move || spool.lock().read(&path)).await?;
+        }
+        let object = match spooled {
+            Some(object) => object,
+            None => self.download(&path).await?,
+        };
+
+        let key = self.bucket.key.clone();
+        let spool = self.spool.clone();
+        blocking(move || {
+            if let Some(spool) = spool {
+                spool.lock().keep(&path, &object);
+            }
+            envelope::open(&path, object, key.as_deref())
+        })
+        .await?
+    }
+
+    async fn download(&self, path: &str) -> anyhow::Result<Vec<u8>> {
+        let response = match self.bucket.store.get(&path.into()).await {
             Err(object_store::Error::NotFound { .. }) => {
-                return Err(BadObject::error(&path, "it is missing"));
+                return Err(BadObject::error(path, "it is missing"));
             }
             response => response.map_err(redacted)?,
         };
         if response.meta.size > OBJECT_BYTES_MAX as u64 {
-            return Err(BadObject::error(&path, "it is larger than any object of an archive"));
+            return Err(BadObject::error(path, "it is larger than any object of an archive"));
         }
-        let object = response.bytes().await.map_err(redacted)?;
-        let key = self.bucket.key.clone();
-        blocking(move || envelope::open(&path, object.into(), key.as_deref())).await?
+        Ok(response.bytes().await.map_err(redacted)?.into())
     }
 
     /// The objects below a folder, in order. Ignores other files. With `after`, only those with

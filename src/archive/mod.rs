@@ -20,5 +20,6 @@ pub(crate) mod read_back;
 pub(crate) mod restore;
 pub(crate) mod retention;
 pub(crate) mod segment;
+mod spool;
 #[cfg(test)]
 mod tests;

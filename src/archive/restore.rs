@@ -42,6 +42,7 @@ pub(crate) fn restore(
     mut catalog: Catalog,
     options: RecoveryOptions<'_>,
 ) -> anyhow::Result<(RecoveredCluster, TimestampMs)> {
+    catalog.archive.spool_downloads();
     let time = options.until.unwrap_or_else(|| newest(&catalog, options.allows_partial));
     if options.until.is_none() && !options.allows_partial {
         warn_of_lag(&catalog);
