@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 use reqwest::Method;
-use tokio::time::timeout;
+use tokio::time::{sleep, timeout};
 
 use crate::response::HttpResponse;
 use crate::{Client, ClientError, HttpRequest, ms};
@@ -26,15 +26,24 @@ impl Client {
             let url = server.name.clone();
             let limit = self.timeout;
             let request = self.request(Method::GET, format!("{}{PATH_BACKUP}", server.url));
-            let request = request.query(&[("prefix", prefix), ("timeout", &ms(limit))]);
-            let sent = timeout(limit, request.send()).await;
+            let mut request = request.query(&[("prefix", prefix)]);
+            if self.has_deadline {
+                request = request.query(&[("timeout", ms(limit))]);
+            }
+
+            let sent = tokio::select! {
+                biased;
+                sent = request.send() => Some(sent),
+                () = sleep(limit), if self.has_deadline => None,
+                () = Box::pin(self.until_stalled(server, 0, limit)) => None,
+            };
             let response = match sent {
-                Ok(Ok(response)) if response.status() == 200 => {
+                Some(Ok(response)) if response.status() == 200 => {
                     return Ok(Backup { url, response });
                 }
-                Ok(Ok(response)) => HttpResponse::read(response, &url, false, limit).await,
-                Ok(Err(error)) => Err(ClientError::lost(error, &url, false, limit)),
-                Err(_late) => Err(ClientError::late(&url, false, limit)),
+                Some(Ok(response)) => HttpResponse::read(response, &url, false, limit).await,
+                Some(Err(error)) => Err(ClientError::lost(error, &url, false, limit)),
+                None => Err(ClientError::late(&url, false, limit)),
             };
             failure = match response.and_then(HttpResponse::accepted) {
                 Ok(response) => response.invalid("not a backup"),

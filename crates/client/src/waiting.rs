@@ -27,7 +27,7 @@ impl Client {
 
         while let Ok(health) = timeout_at(due, self.poll_health(server)).await {
             let may_be_uploading = bytes >= LARGE_BYTES && Instant::now() < uploaded_by;
-            if health.is_some_and(|health| health.transferring || may_be_uploading) {
+            if health.is_some_and(|health| health.delayed || may_be_uploading) {
                 due = latest.min(Instant::now() + POLL_INTERVAL + timeout);
             }
         }

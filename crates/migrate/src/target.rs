@@ -84,7 +84,7 @@ impl MigrationTarget {
         let mut due = Instant::now() + SILENCE_MAX;
         while Instant::now() < due.min(latest) {
             sleep(POLL_INTERVAL).await;
-            if self.client.health().await.is_ok_and(|health| health.transferring) {
+            if self.client.health().await.is_ok_and(|health| health.delayed) {
                 due = Instant::now() + SILENCE_MAX;
             }
         }

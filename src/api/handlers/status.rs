@@ -11,6 +11,7 @@ use sagedb_types::http::slowlog::{SlowEntryBody, SlowLogBody};
 use sagedb_types::http::telemetry::ClusterEventKind;
 use sagedb_types::http::{HealthBody, IndexBody, PATH_DOCS, PATH_METRICS, PATH_OPENAPI, ReadyBody};
 use sagedb_types::progress;
+use sagedb_types::slow_disks;
 
 use crate::api::query::ApiCall;
 use crate::api::response::json;
@@ -40,7 +41,7 @@ pub(crate) async fn health(role: Arc<String>, _: ApiCall) -> Result<Response, Er
             status,
             role: role.to_string(),
             version,
-            transferring: progress::is_delayed(),
+            delayed: progress::is_delayed() || !slow_disks::allowance().is_zero(),
         },
     ))
 }

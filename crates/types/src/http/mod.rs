@@ -443,9 +443,10 @@ pub struct HealthBody {
     pub role: String,
     /// The version of the program.
     pub version: String,
-    /// Whether requests may be waiting for a slow transfer between nodes; absent if not.
+    /// Whether requests may be waiting for slow disks, or for a slow transfer between nodes; absent
+    /// if not.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-    pub transferring: bool,
+    pub delayed: bool,
 }
 
 /// Body of `GET /ready`.
