@@ -58,10 +58,10 @@ impl GroupBackup {
         F: Future<Output = Result<(FrameSender, FrameReceiver), CallError>>,
     {
         let attempt = async |member: Contact, timeout| {
-            let deadline = Deadline::after(timeout);
+            let deadline = deadline.with_timeout(timeout);
             let url = Arc::clone(&member.url);
             let mut stream = dial(member, deadline).await?;
-            let request = BackupRequest { span: span.clone(), timeout_ms: deadline.left_ms() };
+            let request = BackupRequest { span: span.clone(), timeout_ms: deadline.to_wire() };
             let ready: io::Result<Result<(), Error>> =
                 exchange(&mut stream, &request, deadline).await;
             let ready =

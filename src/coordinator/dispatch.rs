@@ -225,7 +225,7 @@ impl<P: Peers> Dispatcher<P> {
         is_first: bool,
     ) -> AttemptResult<C::Reply> {
         let request = call.request(Attempt {
-            timeout_ms: deadline.left_ms(),
+            timeout_ms: deadline.to_wire(),
             id: logs::current_request(),
             is_first,
         });

@@ -18,7 +18,7 @@ use sagedb_protocol::peer::Lane;
 use sagedb_protocol::settings::Settings;
 use sagedb_protocol::watch::Scope;
 use sagedb_rpc::{Caller, Dialer, RpcTarget, Service};
-use sagedb_types::deadline::{Deadline, whole_ms};
+use sagedb_types::deadline::Deadline;
 use sagedb_types::error::Error;
 use sagedb_types::http::members::{GroupChange, MemberBody, MemberChange};
 use sagedb_types::http::{ReadyBody, ReplicaStatus, Role};
@@ -71,15 +71,16 @@ impl GroupClient {
     /// passed.
     async fn ask<C: Call>(&self, call: &C, deadline: Deadline) -> Result<C::Reply, Error> {
         let attempt = async |contact: Contact, timeout| {
+            let deadline = deadline.with_timeout(timeout);
             let request = call.request(Attempt {
-                timeout_ms: whole_ms(timeout),
+                timeout_ms: deadline.to_wire(),
                 id: logs::current_request(),
                 is_first: false,
             });
             let reply = if contact.node == self.here.node {
                 Ok(Service::call(&self.replica, None, request).await)
             } else {
-                self.caller(&contact).call(&request, deadline.with_timeout(timeout)).await
+                self.caller(&contact).call(&request, deadline).await
             };
             matching(reply.map(C::reply))
         };

@@ -259,7 +259,7 @@ impl KvClients {
         let request = request.clone();
         let request = Request::Kv {
             request,
-            timeout_ms: deadline.left_ms(),
+            timeout_ms: deadline.to_wire(),
             id: None,
             is_first_attempt: false,
         };

@@ -115,6 +115,19 @@ impl Deadline {
         whole_ms(self.left())
     }
 
+    /// The remaining milliseconds for a call to another process. The number is odd if the deadline
+    /// slides. That needs no new field, so SageDB 0.3.0 still reads it as a plain timeout.
+    pub fn to_wire(self) -> u32 {
+        (self.left_ms() & !1) | u32::from(self.is_sliding())
+    }
+
+    /// The deadline of a call that has just arrived with [`Deadline::to_wire`], at most
+    /// [`REQUEST_TIMEOUT_MAX`] from now.
+    pub fn from_wire(timeout_ms: u32) -> Self {
+        let timeout = Duration::from_millis(timeout_ms.into()).min(REQUEST_TIMEOUT_MAX);
+        if timeout_ms % 2 == 1 { Self::sliding(timeout) } else { Self::after(timeout) }
+    }
+
     /// Whether the deadline has passed.
     pub fn has_passed(self) -> bool {
         self.left().is_zero()
@@ -145,6 +158,16 @@ pub fn whole_ms(timeout: Duration) -> u32 {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn only_a_sliding_deadline_slides_in_another_process() {
+        for timeout in [0, 1000, 1001, 90_001].map(Duration::from_millis) {
+            for sent in [Deadline::after(timeout), Deadline::sliding(timeout)] {
+                let received = Deadline::from_wire(sent.to_wire());
+                assert_eq!(received.is_sliding(), sent.is_sliding(), "{timeout:?}");
+            }
+        }
+    }
 
     #[test]
     fn progress_restarts_only_a_timeout_that_no_caller_has_stated() {

@@ -7,7 +7,7 @@ use std::time::Duration;
 use std::{io, iter};
 
 use bytes::Bytes;
-use sagedb_base::limits::{BACKUP_CHUNK_BYTES, CONNECT_TIMEOUT, REQUEST_TIMEOUT_MAX};
+use sagedb_base::limits::{BACKUP_CHUNK_BYTES, CONNECT_TIMEOUT};
 use sagedb_base::planted::{self, Bug};
 use sagedb_protocol::backup::{
     BackupReply, BackupRequest, BackupStart, Decisions, pages, render_line,
@@ -48,8 +48,7 @@ impl Replica {
         let request = timeout(CONNECT_TIMEOUT, receiver.next()).await??;
         let request = request.ok_or(io::ErrorKind::UnexpectedEof)?;
         let BackupRequest { span, timeout_ms } = from_frame(&request)?;
-        let timeout = Duration::from_millis(u64::from(timeout_ms)).min(REQUEST_TIMEOUT_MAX);
-        let deadline = Deadline::after(timeout);
+        let deadline = Deadline::from_wire(timeout_ms);
         let memory = MemoryBudget::used();
         let permit = self.backups.try_acquire();
         let mut stream = (sender, receiver);

@@ -5,10 +5,9 @@
 //! that is forming. They may send requests like a client, but no Raft messages.
 
 use std::io;
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use sagedb_base::documents::DocumentKind;
-use sagedb_base::limits::REQUEST_TIMEOUT_MAX;
 use sagedb_base::logs::{self, SlowLines};
 use sagedb_protocol::command::{Action, Outcome};
 use sagedb_protocol::moves::MoveStep;
@@ -161,11 +160,7 @@ impl Replica {
     /// Futures of all but the most frequent requests are boxed, so that the future of each call
     /// stays small.
     async fn answer(&self, from: Option<NodeId>, request: &Request) -> Response {
-        // If a client has stated its deadline, the caller enforces it.
-        let deadline = |timeout_ms: &u32| {
-            let timeout = Duration::from_millis(u64::from(*timeout_ms));
-            Deadline::sliding(timeout.min(REQUEST_TIMEOUT_MAX))
-        };
+        let deadline = |timeout_ms: &u32| Deadline::from_wire(*timeout_ms);
         if let (Some(peer), Request::Ping | Request::Status) = (from, request) {
             self.group.peers.heard_from(peer);
         }
