@@ -2,14 +2,15 @@
 //! most half of the permits, and so can't starve the others.
 
 use std::collections::HashMap;
+use std::pin::pin;
 use std::sync::Arc;
 
 use parking_lot::Mutex;
+use sagedb_rpc::within;
 use sagedb_types::deadline::Deadline;
 use sagedb_types::error::Error;
 use sagedb_users::User;
 use tokio::sync::Semaphore;
-use tokio::time::timeout_at;
 
 /// Limits how many requests of one kind run at a time.
 #[derive(Debug)]
@@ -46,7 +47,7 @@ impl ConcurrencyLimit {
             };
             (own, self.all.acquire().await)
         };
-        let permits = timeout_at(deadline.hard().instant().into(), permits).await;
+        let permits = within(deadline.hard(), pin!(permits)).await;
         permits.map_err(|_| Error::Overloaded { queue: self.name.into() })
     }
 }

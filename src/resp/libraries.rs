@@ -5,6 +5,7 @@
 //! replaces or removes a library replies only after that time, so no later call finds the old code.
 
 use std::collections::BTreeMap;
+use std::pin::pin;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -13,6 +14,7 @@ use keyspace::rdb;
 use keyspace::redis::error::CommandError;
 use keyspace::redis::names;
 use sagedb_protocol::kv::Get;
+use sagedb_rpc::within;
 use sagedb_scripts::{Library, LibraryFunction};
 use sagedb_types::deadline::Deadline;
 use sagedb_types::error::{Decline, Error};
@@ -22,7 +24,7 @@ use sagedb_types::kv::consistency::Consistency;
 use sagedb_types::kv::write::{Condition, KeyWrite};
 use sagedb_types::value::Value;
 use tokio::sync::{Mutex, Semaphore};
-use tokio::time::{sleep, timeout_at};
+use tokio::time::sleep;
 
 use crate::backend::Kv;
 use crate::store::blocking::blocking;
@@ -167,8 +169,7 @@ impl Libraries {
     ) -> Result<Cached, CommandError> {
         let called = host::now();
         let busy = |_| Error::unavailable("the functions could not be read in time");
-        let mut cached =
-            timeout_at(deadline.instant().into(), self.0.lock()).await.map_err(busy)?;
+        let mut cached = within(deadline, pin!(self.0.lock())).await.map_err(busy)?;
         if cached.read_at.is_some_and(|at| since.map_or(called < at + LEASE, |since| at > since)) {
             return Ok(cached.clone());
         }

@@ -34,9 +34,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use sagedb_base::limits::{
-    IN_DOUBT_OUTAGE_MAX, READ_ATTEMPT_MIN, REQUEST_TIMEOUT_MAX, ROUTE_PAUSE_MAX,
+    IN_DOUBT_OUTAGE_MAX, KEEP_ALIVE_INTERVAL, READ_ATTEMPT_MIN, REQUEST_TIMEOUT_MAX,
+    ROUTE_PAUSE_MAX,
 };
 use sagedb_base::planted::{self, Bug};
+use sagedb_types::host;
 
 use crate::metrics::Counter;
 pub(crate) use crate::retry::call::RequestKind;
@@ -277,6 +279,7 @@ where
 {
     let mut route = RetryState { has_soft_deadline: deadline.is_soft(), ..RetryState::new(kind) };
     let mut result = None;
+    let original = deadline;
     loop {
         match route.next_step(result.take(), &candidates, deadline.hard().left()) {
             RetryStep::Ask(member, timeout) => {
@@ -287,6 +290,10 @@ where
                     // The usual case needs no decision.
                     Ok(Ok(reply)) => return Ok(reply),
                     other => result = Some(other),
+                }
+                // An attempt outlives a fixed deadline by much only if it waits for a transfer.
+                if host::now() > deadline.instant() + KEEP_ALIVE_INTERVAL {
+                    deadline = original;
                 }
             }
             RetryStep::Wait(time) => {

@@ -10,6 +10,7 @@
 use std::fmt;
 use std::io;
 use std::mem;
+use std::pin::pin;
 use std::sync::atomic::AtomicU64;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
@@ -23,12 +24,13 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot};
 use tokio::task::yield_now;
-use tokio::time::{Interval, sleep, timeout, timeout_at};
+use tokio::time::{Interval, sleep, timeout};
 use tokio_util::sync::{CancellationToken, DropGuard};
 
 use crate::connection::{FrameReader, FrameWriter, Gatherer};
 use crate::frame::{FrameKind, PAYLOAD_BYTES_MAX};
 use crate::liveness::{Activity, TRANSFERRING, Watchdog, Working, ticks};
+use crate::within;
 
 /// The two halves of a stream, and a future that writes it, which the caller must run. Only the
 /// server has `stopping`, which breaks the receiving half.
@@ -402,7 +404,7 @@ pub async fn exchange<T: DeserializeOwned>(
     deadline: Deadline,
 ) -> io::Result<T> {
     sender.send(to_frame(message)).await?;
-    let next = timeout_at(deadline.instant().into(), receiver.next()).await??;
+    let next = within(deadline, pin!(receiver.next())).await??;
     from_frame(&next.ok_or(io::ErrorKind::UnexpectedEof)?)
 }
 

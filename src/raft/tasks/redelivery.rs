@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 
 use keyspace::redis::names;
 use keyspace::redis::reply::Reply;
-use sagedb_base::limits::{REQUEST_TIMEOUT_DEFAULT, VALUE_BYTES_MAX};
+use sagedb_base::limits::VALUE_BYTES_MAX;
 use sagedb_protocol::command::ClientWrite;
 use sagedb_protocol::kv::WriteRequest;
 use sagedb_protocol::output::Output;
@@ -14,6 +14,7 @@ use sagedb_protocol::redis::{Pipeline, RedisClient, Unit};
 use sagedb_types::deadline::Deadline;
 use sagedb_types::host;
 use sagedb_types::key::Key;
+use sagedb_types::slow_disks::request_timeout;
 use tokio::time::sleep;
 
 use crate::raft::replica::Replica;
@@ -95,9 +96,7 @@ async fn give_back(replica: &Replica, kept: Vec<Key>) {
     };
     let request = WriteRequest { write: ClientWrite::Redis(Arc::new(pipeline)), write_id: None };
     // The next check tries again.
-    if let Err(error) =
-        replica.write(&request, false, Deadline::after(REQUEST_TIMEOUT_DEFAULT)).await
-    {
+    if let Err(error) = replica.write(&request, false, Deadline::sliding(request_timeout())).await {
         tracing::debug!(%error, "popped elements were not returned");
     }
 }

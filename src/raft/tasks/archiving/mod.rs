@@ -16,12 +16,12 @@ use std::time::Duration;
 
 use anyhow::{Context, ensure};
 use parking_lot::Mutex;
-use sagedb_base::limits::REQUEST_TIMEOUT_DEFAULT;
 use sagedb_types::clock::TimestampMs;
 use sagedb_types::codec;
 use sagedb_types::deadline::Deadline;
 use sagedb_types::ids::Index;
 use sagedb_types::ring::topology::Epoch;
+use sagedb_types::slow_disks::request_timeout;
 use tokio::time::{MissedTickBehavior, interval, sleep, timeout};
 
 use crate::archive::bucket::ClusterArchive;
@@ -209,7 +209,7 @@ impl<'a> Archiver<'a> {
     /// A time before which the state has every acknowledged write.
     async fn confirmed_time(&self) -> anyhow::Result<TimestampMs> {
         let now = self.now();
-        self.replica.confirm_read(Deadline::after(REQUEST_TIMEOUT_DEFAULT)).await?;
+        self.replica.confirm_read(Deadline::sliding(request_timeout())).await?;
         Ok(now)
     }
 
