@@ -82,8 +82,15 @@ pub struct State {
     /// The changes not yet taken for watchers, in order. `None` if changes are not collected.
     /// Snapshots and hashes exclude them.
     pub changes: Option<EntryChanges>,
-    /// If the state has dropped its keys to load a snapshot, the hash that it had with them.
-    pub unloaded: Option<StateHash>,
+    /// If the state has dropped its keys to load a snapshot, what it still reports about them.
+    pub unloaded: Option<Unloaded>,
+}
+
+/// The figures that a state had before it dropped its keys.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct Unloaded {
+    hash: StateHash,
+    client_keys: u64,
 }
 
 impl State {
@@ -96,7 +103,7 @@ impl State {
     /// metadata, with the users and the settings.
     pub(crate) fn unload(&self) -> Self {
         Self {
-            unloaded: Some(self.hash()),
+            unloaded: Some(Unloaded { hash: self.hash(), client_keys: self.client_keys() }),
             // The executor must not take it for the state that it has worked on.
             head: BatchId::default(),
             map: Map::default(),
@@ -315,6 +322,10 @@ impl State {
 
     /// The same without stored scripts and other internal keys.
     pub fn client_keys(&self) -> u64 {
+        if let Some(unloaded) = self.unloaded {
+            return unloaded.client_keys;
+        }
+
         let internal = self.map.ranks(&names::internal_keys()).len();
         self.keys() - (internal + self.staging_keys(&Span::default()).count()) as u64
     }
@@ -371,7 +382,7 @@ impl State {
             changes: _,
             unloaded,
         } = self;
-        if let Some(hash) = unloaded {
+        if let Some(Unloaded { hash, .. }) = unloaded {
             return *hash;
         }
 
