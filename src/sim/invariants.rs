@@ -117,7 +117,8 @@ impl Invariants {
             }
         }
         if now.vote.term > 0 {
-            self.votes.insert(now.node, now.vote);
+            // A crash may forget that the candidate has won, which is no promise.
+            self.votes.insert(now.node, Vote { committed: false, ..now.vote });
         }
         Ok(())
     }

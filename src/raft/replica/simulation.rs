@@ -18,7 +18,7 @@ pub(crate) struct Inspection {
     pub(crate) node: NodeId,
     /// Whether it believes that it leads.
     pub(crate) leads: bool,
-    /// Its last vote, on disk.
+    /// Its last vote. The term and the candidate are on disk.
     pub(crate) vote: Vote,
     /// The last entry that it knows to be committed.
     pub(crate) committed: Option<LogId>,
