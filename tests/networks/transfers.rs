@@ -27,8 +27,9 @@ struct Scale {
 
 /// 24 MB at 20 Mbit/s.
 const FULL: Scale = Scale { bytes: 24_000_000, speed: 2_500_000 };
-/// Each hop still takes longer than the default timeout.
-const SMALL: Scale = Scale { bytes: 2_400_000, speed: 500_000 };
+/// Each hop still takes longer than the default timeout. With a smaller value, the polls of the
+/// coordinators would look like a part of it that was resent.
+const SMALL: Scale = Scale { bytes: 7_200_000, speed: 1_500_000 };
 
 struct Thin {
     links: Vec<Link>,
