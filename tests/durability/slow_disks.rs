@@ -119,6 +119,33 @@ async fn a_leader_yields_if_only_its_own_disk_is_slow() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_slow_follower_takes_over_on_request() {
+    let mut world = World::new();
+    let group = start(&mut world, 0).await;
+    let leader = group.leader().await;
+    let slow = group.others(leader)[0];
+
+    // With these writes, the others learn that its disk is slow.
+    slow_down(&group, [slow], 1200);
+    for _ in 0..3 {
+        until_written(&group, leader).await;
+        until("the slow follower has synced the write", async || {
+            let status = group.status(leader).await?;
+            let has_all = status.members.iter().all(|member| member.matched == status.last_index);
+            if has_all { Ok(()) } else { Err(format!("{:?}", status.members)) }
+        })
+        .await;
+    }
+
+    let (_, term) = leadership(&group).await;
+    until_written(&group, leader).await;
+    world.sage(group.url(leader), &["member", "lead", group.url(slow)]).await.exited(0);
+    let elected = format!("new leader term={} leader={}", term + 1, group.url(slow));
+    let log = group.log(slow);
+    assert!(log.contains(&elected), "{log}");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn heartbeats_and_reads_go_on_while_the_queue_of_the_log_is_full() {
     let mut world = World::new();
     let group = start(&mut world, 0).await;

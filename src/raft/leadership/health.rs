@@ -158,7 +158,7 @@ impl Health {
 
     /// The time within which a majority completes a sync. Without a majority that responds, it is
     /// the time of this replica.
-    pub(crate) fn sync_time(&self) -> Duration {
+    pub(super) fn sync_time(&self) -> Duration {
         let suffices =
             |time: &Duration| self.majority(|voter| voter.responds() && voter.sync_time() <= *time);
         let time = self.all().map(MemberHealth::sync_time).filter(suffices).min();
@@ -172,8 +172,12 @@ impl Health {
     }
 
     /// The same for a handover. Before the election, the successor completes its sync in progress,
-    /// and then syncs the last entries.
-    pub(super) fn handover_time(&self) -> Duration {
-        self.election_time() + 2 * self.sync_time()
+    /// and then syncs the last entries. An operator may have named the slowest follower.
+    pub(crate) fn handover_time(&self) -> Duration {
+        let leader = self.raft.leader().map(|leader| leader.node);
+        let followers =
+            self.all().filter(|voter| Some(voter.member.node) != leader && !voter.has_hung_disk());
+        let slowest = followers.map(MemberHealth::sync_time).fold(self.sync_time(), Duration::max);
+        2 * self.round_trip() + 4 * slowest
     }
 }

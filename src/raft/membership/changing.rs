@@ -103,7 +103,7 @@ impl Replica {
         let deadline = Instant::now()
             + timing.election_timeout_min
             + timing.heartbeat
-            + 2 * self.health().sync_time();
+            + self.health().handover_time() / 2;
         loop {
             self.check_formed()?;
             let mut group = self.look_at_group().await;
