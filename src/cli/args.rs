@@ -52,7 +52,7 @@ pub(super) struct RemoteArgs {
     /// The file with the token of a user, or with NAME:PASSWORD. `SAGE_TOKEN` can have that itself
     #[arg(long, env = "SAGE_TOKEN_FILE", value_name = "FILE")]
     token_file: Option<PathBuf>,
-    /// How long each request may take. By default 4s, and more while a transfer makes progress
+    /// How long each request may take. By default 4s, and more for slow disks and slow transfers
     #[arg(long, env = "SAGE_TIMEOUT", value_name = "TIME", value_parser = parse_duration)]
     pub(super) timeout: Option<Duration>,
     #[command(flatten)]

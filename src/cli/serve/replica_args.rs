@@ -35,12 +35,12 @@ pub(crate) struct ReplicaArgs {
     /// The time between two heartbeats of the leader
     #[arg(long, env = "SAGE_HEARTBEAT", value_name = "TIME", default_value = "100ms", value_parser = parse_duration)]
     heartbeat: Duration,
-    /// The timeout of a vote or a heartbeat, and the shortest pause between two elections. It must
-    /// exceed the round-trip time between replicas
+    /// The shortest pause between two elections. It must exceed the round-trip time between
+    /// replicas
     #[arg(long, env = "SAGE_ELECTION_TIMEOUT_MIN", value_name = "TIME", default_value = "500ms", value_parser = parse_duration)]
     election_timeout_min: Duration,
-    /// How long a leader may be silent before it is replaced, and the longest pause between two
-    /// elections
+    /// How long a leader may be silent before it is replaced. An election gets up to as long, and
+    /// more on slow disks or after one has failed
     #[arg(long, env = "SAGE_ELECTION_TIMEOUT_MAX", value_name = "TIME", default_value = "1s", value_parser = parse_duration)]
     election_timeout_max: Duration,
     /// The zones in which leaders should be, all equally preferred. By default any zone
