@@ -84,8 +84,21 @@ async fn requests_are_counted_where_they_are_answered() {
     )
     .await;
     let puts = r#"sage_replica_request_duration_seconds_count{group="red",operation="putValue",status="200"} 5"#;
-    // The coordinator's connection must not occupy the slot of a new one.
-    counted(group.url(0), &[puts, r#"sage_connections{kind="new"} 0"#]).await;
+    counted(group.url(0), &[puts]).await;
+
+    // The coordinator's connections must not occupy the slots of new ones. Those of this test may:
+    // until the replica has loaded its users, and if the pool of the HTTP client has an unused one.
+    until("the peers don't count as new", async || {
+        let text = Metrics::of(&world.http, group.url(0)).await.text;
+        let count = |kind: &str| -> u32 {
+            let name = format!("sage_connections{{kind=\"{kind}\"}} ");
+            let value = text.lines().find_map(|line| line.strip_prefix(&name));
+            value.expect("the metric exists").parse().expect("a number")
+        };
+        if count("new") < count("peer") { Ok(()) } else { Err(text) }
+    })
+    .await;
+
     let metrics = Metrics::of(&world.http, group.url(0)).await;
     let syncs = metrics.value("sage_wal_sync_duration_seconds_count");
     assert!(syncs >= Some(5.0), "each write needed a sync: {syncs:?}");
