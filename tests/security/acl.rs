@@ -263,7 +263,12 @@ async fn a_revoked_user_loses_its_connections_at_all_nodes() {
         let watch = world.http.client.get(format!("{other}/watch?prefix="));
         let watch = watch.basic_auth("ann", Some("pass")).send().await.expect("a stream");
         root.call(&format!("ACL {revocation}"));
-        assert_eq!(clients.map(|mut client| client.next()), ["closed"; 3], "{revocation}");
+        let mut ends = clients.each_mut().map(Client::next);
+        // A blocked command may notice the revocation before its connection does.
+        if ends[1] == "NOAUTH" {
+            ends[1] = clients[1].next();
+        }
+        assert_eq!(ends, ["closed"; 3], "{revocation}");
         assert!(watch.text().await.expect("an end").contains("rights of the user have changed"));
         assert_eq!(connect(&other).call("AUTH ann pass"), "WRONGPASS");
     }
