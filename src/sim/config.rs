@@ -8,6 +8,7 @@ use std::collections::BTreeMap;
 use std::fmt;
 
 use keyspace::redis::error::Abort;
+use keyspace::redis::reply::Reply;
 use rand::RngExt;
 use rand::rngs::StdRng;
 use sagedb_base::knobs;
@@ -63,7 +64,11 @@ impl TinyKnobs {
     fn draw(rng: &mut StdRng) -> Self {
         Self(std::array::from_fn(|at| {
             let value = rng.random_bool(0.5).then(|| log_uniform(rng, knobs::ALL[at].tiny, 3))?;
-            value.try_into().ok()
+
+            // A cancelled pop relies on its nil being remembered, which any real limit ensures.
+            let limits_replies = knobs::ALL[at].name == knobs::SESSION_ANSWER_BYTES_MAX.name;
+            let least = if limits_replies { Reply::NilArray.held_bytes() } else { 0 };
+            value.max(least).try_into().ok()
         }))
     }
 
