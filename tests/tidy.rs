@@ -51,7 +51,7 @@ const HOMES: &[(&str, &[&str])] = &[
     ("object_store", &["archive"]),
     ("sled", &["store"]),
     ("mlua", &["scripts"]),
-    ("reqwest", &["rpc"]),
+    ("reqwest", &[]),
     ("clap", &["cli"]),
     ("rcgen", &["cli"]),
     ("rustls", &["tls"]),

@@ -36,6 +36,7 @@ mod names;
 mod pending;
 mod serve;
 mod stream;
+mod upgrade;
 
 #[cfg(test)]
 mod tests;
@@ -45,10 +46,11 @@ use std::future::Future;
 pub use self::caller::Caller;
 pub use self::connection::Transport;
 pub use self::connection::{Gatherer, gather};
-pub use self::dial::{Connecting, Connector, Dialer, is_upgrade};
+pub use self::dial::{Connecting, Connector, Dialer};
 pub use self::liveness::{Watchdog, Working, within};
 pub use self::serve::serve;
 pub use self::stream::{FrameReceiver, FrameSender, StreamEvent, exchange, from_frame, to_frame};
+pub use self::upgrade::is_upgrade;
 
 use sagedb_protocol::peer::{Hello, Request, Response};
 use sagedb_types::ids::{GroupId, NodeId};

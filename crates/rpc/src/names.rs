@@ -9,12 +9,14 @@ use std::fmt;
 use std::io;
 use std::net::SocketAddr;
 use std::sync::Arc;
+use std::task::{Context, Poll};
 use std::time::Duration;
 
 use futures::future::{BoxFuture, FutureExt, Shared};
+use hyper_util::client::legacy::connect::dns::Name;
 use parking_lot::Mutex;
-use reqwest::dns::{Addrs, Name, Resolve, Resolving};
 use tokio::time::{Instant, timeout_at};
+use tower_service::Service;
 
 /// How long after the start of a lookup the last addresses are used instead.
 const LOOKUP_WAIT: Duration = Duration::from_millis(100);
@@ -26,7 +28,10 @@ const NAMES_MAX: usize = 4096;
 type LookUp = dyn Fn(String) -> BoxFuture<'static, io::Result<Vec<SocketAddr>>> + Send + Sync;
 
 /// The resolver of a process.
-pub(super) struct Names {
+#[derive(Clone, Debug)]
+pub(super) struct Resolver(Arc<Names>);
+
+struct Names {
     look_up: Box<LookUp>,
     known: Mutex<BTreeMap<String, Lookup>>,
 }
@@ -40,14 +45,16 @@ struct Lookup {
     earlier: Option<Vec<SocketAddr>>,
 }
 
-impl Names {
+impl Resolver {
     /// Asks the resolver of the operating system.
-    pub(super) fn of_system() -> Arc<Self> {
+    pub(super) fn of_system() -> Self {
         let look_up = async |name| Ok(tokio::net::lookup_host((name, 0)).await?.collect());
         let look_up = Box::new(move |name: String| look_up(name).boxed());
-        Arc::new(Self { look_up, known: Mutex::default() })
+        Self(Arc::new(Names { look_up, known: Mutex::default() }))
     }
+}
 
+impl Names {
     /// The last lookup of `name`, or a new one if that is over and not recent.
     fn lookup(&self, name: &str) -> Lookup {
         let mut known = self.known.lock();
@@ -79,13 +86,21 @@ impl Lookup {
     }
 }
 
-impl Resolve for Names {
-    fn resolve(&self, name: Name) -> Resolving {
-        let lookup = self.lookup(name.as_str());
+impl Service<Name> for Resolver {
+    type Response = std::vec::IntoIter<SocketAddr>;
+    type Error = String;
+    type Future = BoxFuture<'static, Result<Self::Response, String>>;
+
+    fn poll_ready(&mut self, _: &mut Context<'_>) -> Poll<Result<(), String>> {
+        Poll::Ready(Ok(()))
+    }
+
+    fn call(&mut self, name: Name) -> Self::Future {
+        let lookup = self.0.lookup(name.as_str());
         Box::pin(async move {
             let addresses = lookup.addresses().await;
             let addresses = addresses.map_err(|error| format!("no address: {error}"))?;
-            Ok(Box::new(addresses.into_iter()) as Addrs)
+            Ok(addresses.into_iter())
         })
     }
 }

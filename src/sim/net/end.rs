@@ -5,6 +5,7 @@ use std::io;
 use std::pin::Pin;
 use std::task::{Context, Poll};
 
+use sagedb_protocol::peer::Lane;
 use sagedb_rpc::{Connecting, Connector, Transport};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
@@ -121,7 +122,7 @@ impl fmt::Debug for From {
 }
 
 impl Connector for From {
-    fn connect<'a>(&'a self, url: &'a str) -> Connecting<'a> {
+    fn connect<'a>(&'a self, url: &'a str, _: Lane) -> Connecting<'a> {
         Box::pin(async move {
             let to = addr_of(url).ok_or_else(|| format!("there is no {url}"))?;
             let end = self.net.dial(self.addr, to).await;

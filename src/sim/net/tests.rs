@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use sagedb_protocol::peer::Lane;
 use sagedb_rpc::Connector;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
@@ -11,7 +12,7 @@ use super::*;
 async fn connected(net: &Net) -> (Box<dyn Transport>, impl Transport + use<>) {
     net.listen(1, Arc::default());
     let from = From { net: net.clone(), addr: 0 };
-    let dialing = tokio::spawn(async move { from.connect(&url(1)).await });
+    let dialing = tokio::spawn(async move { from.connect(&url(1), Lane::Calls).await });
     let end = {
         let accepting = net.accept(1);
         tokio::pin!(accepting);
@@ -57,7 +58,7 @@ async fn a_killed_process_resets_its_connections_and_a_machine_without_power_is_
     let reset = one.read(&mut [0; 8]).await.expect_err("the host says so");
     assert_eq!(reset.kind(), std::io::ErrorKind::ConnectionReset);
     let refused = From { net: net.clone(), addr: 0 };
-    let refused = tokio::spawn(async move { refused.connect(&url(1)).await.is_err() });
+    let refused = tokio::spawn(async move { refused.connect(&url(1), Lane::Calls).await.is_err() });
     for now in 100..110 {
         tokio::task::yield_now().await;
         net.advance(now);

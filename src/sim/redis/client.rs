@@ -10,6 +10,7 @@ use std::time::Duration;
 use futures::future::BoxFuture;
 use keyspace::redis::reply::Reply;
 use parking_lot::Mutex;
+use sagedb_protocol::peer::Lane;
 use sagedb_rpc::{Connector, Transport};
 use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
 use tokio::time::{Instant, sleep, timeout, timeout_at};
@@ -140,7 +141,7 @@ impl<'a> SimClient<'a> {
         let ClientContext { net, coordinators, .. } = self.shared;
         let from = net::From { net: net.clone(), addr: coordinators.end };
         let url = net::url(self.node);
-        let connected = timeout(CONNECT_TIMEOUT, from.connect(&url)).await;
+        let connected = timeout(CONNECT_TIMEOUT, from.connect(&url, Lane::Calls)).await;
         self.stream = connected.ok().and_then(Result::ok).map(BufReader::new);
     }
 
