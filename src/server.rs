@@ -5,6 +5,7 @@
 //! clients to close their connections, finishes the requests in flight, and closes the logs.
 
 mod connections;
+mod contact;
 mod hosted;
 mod http;
 mod listener;
@@ -42,6 +43,7 @@ use crate::coordinator::{Coordinator, LocalReplica};
 use crate::raft::{PATH_PEERS, Replica, Siblings};
 use crate::resp;
 use crate::server::connections::ConnectionLimiter;
+use crate::server::contact::Contacts;
 use crate::server::hosted::{Hosted, OPENING};
 use crate::server::http::HttpServer;
 use crate::server::listener::BoundPort;
@@ -123,6 +125,24 @@ impl Port {
     fn rpc<S>(&self, service: Arc<S>, shutdown: CancellationToken) -> Rpc<S> {
         let permits = ConnectionLimiter::of_process().peers();
         Rpc { service, shutdown, tracker: self.traffic.upgrades.clone(), permits }
+    }
+
+    /// Records until `stopping` when the server hangs or is cut off, so that it can drop the writes
+    /// that clients have given up meanwhile.
+    fn look_for_gaps(
+        &self,
+        replicas: &[ReplicaOptions],
+        slots: &BTreeMap<String, LocalReplica>,
+        coordinator: Option<Arc<Coordinator>>,
+        stopping: &CancellationToken,
+    ) {
+        let expects_peers = replicas.iter().all(|replica| !replica.peers.is_empty());
+        let replicas = slots.values().cloned().collect();
+        let contacts = Contacts { replicas, coordinator, expects_peers };
+
+        let monitor = Arc::clone(&self.traffic.presence);
+        let monitoring = async move { monitor.run(|| contacts.current()).await };
+        tokio::spawn(stopping.clone().run_until_cancelled_owned(monitoring));
     }
 
     /// Refuses all requests to the replica at `url`.
@@ -208,6 +228,7 @@ impl RunningServer {
             tracing::info!(port = options.port, "coordinator serves");
             coordinator
         });
+        port.look_for_gaps(&options.replicas, &slots, coordinator.clone(), &stopping);
         let start = |replica: ReplicaOptions| {
             let slot = Arc::clone(&slots[&replica.url]);
             let replica = ReplicaOptions {

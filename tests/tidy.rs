@@ -12,6 +12,8 @@ const LAYERS: &[&str] = &[
     "program",
     "panics",
     "runtime",
+    "socket",
+    "presence",
     "logs",
     "metrics",
     "planted",

@@ -17,6 +17,7 @@ use axum::http::header::EXPECT;
 use hyper::body::{Body as HttpBody, Frame, SizeHint};
 use sagedb_base::limits::{BODY_LINGER_BYTES_MAX, STALL_TIMEOUT};
 use sagedb_base::panics::contained;
+use sagedb_base::presence;
 use sagedb_types::deadline::Deadline;
 use sagedb_types::error::Error;
 use sagedb_types::host;
@@ -74,6 +75,10 @@ pub(super) async fn read(
         permit.resize(data.len() + chunk.len())?;
         data.extend_from_slice(&chunk);
         timer.advance(chunk.len(), host::now());
+    }
+
+    if let Some(client) = presence::current() {
+        client.record_arrival(host::now());
     }
     data.shrink_to_fit();
     Ok(ReadBody { data: data.into(), permit, deadline: deadline.restarted() })

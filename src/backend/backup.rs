@@ -18,7 +18,7 @@ use serde::de::DeserializeOwned;
 use tokio::time::sleep;
 
 use crate::metrics::Counter;
-use crate::retry::{Candidates, Contact, RequestKind, ask_group};
+use crate::retry::{AttemptPlan, Candidates, Contact, RequestKind, ask_group};
 
 /// The keys of one group, from one state.
 pub struct GroupBackup {
@@ -57,8 +57,8 @@ impl GroupBackup {
     where
         F: Future<Output = Result<(FrameSender, FrameReceiver), CallError>>,
     {
-        let attempt = async |member: Contact, timeout| {
-            let deadline = deadline.with_timeout(timeout);
+        let attempt = async |member: Contact, plan: AttemptPlan| {
+            let deadline = deadline.with_timeout(plan.timeout);
             let url = Arc::clone(&member.url);
             let mut stream = dial(member, deadline).await?;
             let request = BackupRequest { span: span.clone(), timeout_ms: deadline.to_wire() };

@@ -20,20 +20,22 @@ use std::collections::BTreeMap;
 use std::future::{Future, pending};
 use std::pin::{Pin, pin};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use parking_lot::Mutex;
 use sagedb_base::limits::{ANSWER_TIMEOUT, IN_DOUBT_OUTAGE_MAX, ROUTE_PAUSE_MAX};
 use sagedb_base::logs;
 use sagedb_base::planted::{self, Bug};
+use sagedb_base::presence::{self, ClientLeft};
 use sagedb_protocol::blocking::{BlockingReply, BlockingRequest};
 use sagedb_protocol::command::{Action, ClientWrite, Outcome};
+use sagedb_protocol::cross_shard::TxnStep;
 use sagedb_protocol::kv::{WriteRequest, Written};
 use sagedb_protocol::peer::{Identity, Request, Response};
 use sagedb_rpc::{CallError, RpcTarget, distance, within};
 use sagedb_types::deadline::Deadline;
-use sagedb_types::error::Error;
+use sagedb_types::error::{Decline, Error};
 use sagedb_types::ids::{Index, SessionId};
 use sagedb_types::key::Key;
 use sagedb_types::kv::write_id::WriteId;
@@ -48,7 +50,7 @@ use crate::coordinator::ring_snapshot::RingSnapshot;
 use crate::coordinator::session::{NoSlot, WriteSlot};
 use crate::metrics::Counter;
 use crate::retry::call::{Attempt, Call, Propose};
-use crate::retry::{AttemptResult, Contact, RequestKind, ask_group, matching};
+use crate::retry::{AttemptPlan, AttemptResult, Contact, RequestKind, ask_group, matching};
 
 /// The initial backoff of a request that waits for a newer ring because its key has no owner.
 const RING_PAUSE_MIN: Duration = Duration::from_millis(10);
@@ -203,16 +205,47 @@ impl<P: Peers> Dispatcher<P> {
         deadline: Deadline,
     ) -> Result<C::Reply, Error> {
         let candidates = || group.candidates(call.kind());
-        let is_first = AtomicBool::new(true);
-        let attempt = async |member, timeout| {
-            let is_first = is_first.swap(false, Ordering::Relaxed);
-            self.attempt(group, call, &member, deadline.with_timeout(timeout), is_first).await
+        let attempt = async |member, plan: AttemptPlan| {
+            let deadline = deadline.with_timeout(plan.timeout);
+            match self.attempt(group, call, &member, deadline, plan.is_first).await {
+                Err(CallError::Abandoned) if plan.is_in_doubt => {}
+                result => return result,
+            }
+            Box::pin(self.settle(group, call, &member, deadline)).await
         };
         let pause = async |time| {
             sleep(time).await;
             Ok(())
         };
-        ask_group(call.kind(), deadline, &self.retries, candidates, attempt, pause).await
+
+        match ask_group(call.kind(), deadline, &self.retries, candidates, attempt, pause).await {
+            Err(Error::Declined { why: Decline::Abandoned, .. }) if presence::any_has_left() => {
+                Err(ClientLeft.into())
+            }
+            result => result,
+        }
+    }
+
+    /// Replaces the retry of a write in doubt, after one of its clients has left. Other clients may
+    /// share the write, and need its outcome.
+    ///
+    /// The group first consumes the write id, unless the write has taken effect. After that, no
+    /// attempt can execute: it gets the stored result, or [`Decline::Abandoned`].
+    async fn settle<C: Call>(
+        &self,
+        group: &GroupView,
+        call: &C,
+        member: &Contact,
+        deadline: Deadline,
+    ) -> AttemptResult<C::Reply> {
+        let write = call.write_id().ok_or(CallError::Abandoned)?;
+        let action = || Action::EndTxn(TxnStep::Resolve { write });
+        let consume = Propose { kind: RequestKind::IdempotentWrite, action: &action };
+        if let Err(error) = self.attempt(group, &consume, member, deadline, false).await? {
+            return Ok(Err(error));
+        }
+
+        presence::detached(self.attempt(group, call, member, deadline, false)).await
     }
 
     /// Sends a call to one member, once.

@@ -326,8 +326,8 @@ impl GroupView {
             Ok(Ok(_)) => (Some(false), needs_leader.then_some(true)),
             Ok(Err(Error::NotLeader { .. })) => (Some(false), Some(false)),
             Ok(Err(_)) => (Some(false), None),
-            // The queue in this process is full. That says nothing about the member.
-            Err(CallError::Overloaded(_)) => (None, None),
+            // The call has not left this process. That says nothing about the member.
+            Err(CallError::Overloaded(_) | CallError::Abandoned) => (None, None),
             // A slow leader still leads.
             Err(CallError::Late(_)) if needs_leader => (None, None),
             Err(_) => (Some(true), Some(false)),

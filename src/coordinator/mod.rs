@@ -186,6 +186,13 @@ impl<P: Peers> Coordinator<P> {
             .is_ok_and(|ring| ring.groups.iter().any(|group| *group.name == *name))
     }
 
+    /// Whether all replicas of the ring are in this process; `None` while there is no ring.
+    pub(crate) fn is_alone(&self) -> Option<bool> {
+        let ring = self.dispatcher.ring.active().ok()?;
+        let mut members = ring.groups.iter().flat_map(|group| group.members());
+        Some(members.all(|member| self.dispatcher.peers.is_here(&member.url)))
+    }
+
     /// Waits until requests for every key can succeed.
     pub(crate) async fn until_ready(&self) {
         loop {

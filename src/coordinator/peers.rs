@@ -9,7 +9,8 @@ use parking_lot::Mutex;
 use sagedb_base::limits::{GROUPS_MAX, MEMBERS_MAX};
 use sagedb_protocol::peer::{Lane, Request, Response};
 use sagedb_rpc::{
-    CallError, Caller, Dialer, FrameReceiver, FrameSender, RpcTarget, Service, within,
+    CallError, Caller, Dialer, FrameReceiver, FrameSender, RpcTarget, Service, check_clients,
+    within,
 };
 use sagedb_types::deadline::Deadline;
 use sagedb_types::ids::GroupId;
@@ -99,6 +100,7 @@ impl Peers for PeerConnections {
         deadline: Deadline,
     ) -> Result<Response, CallError> {
         if let Some(replica) = self.local(target) {
+            check_clients(request).await?;
             // Boxed, because most calls go to other processes, and their futures would be as large.
             let reply = Box::pin(Service::call(&replica, None, request.clone()));
             let reply = within(deadline, reply).await;

@@ -10,14 +10,14 @@ use futures::future::BoxFuture;
 use parking_lot::Mutex;
 use sagedb_base::documents::{Document, DocumentKind};
 use sagedb_base::limits::ROUTE_MARGIN;
-use sagedb_base::logs;
+use sagedb_base::{logs, presence};
 use sagedb_protocol::command::ClientWrite;
 use sagedb_protocol::kv::{Batched, BatchedOp, Get, Read, WriteRequest, Written};
 use sagedb_protocol::output::SpanProgress;
 use sagedb_protocol::peer::Lane;
 use sagedb_protocol::settings::Settings;
 use sagedb_protocol::watch::Scope;
-use sagedb_rpc::{Caller, Dialer, RpcTarget, Service};
+use sagedb_rpc::{Caller, Dialer, RpcTarget, Service, check_clients};
 use sagedb_types::deadline::Deadline;
 use sagedb_types::error::Error;
 use sagedb_types::http::members::{GroupChange, MemberBody, MemberChange};
@@ -36,7 +36,7 @@ use crate::metrics::{Counter, Measured, MetricsReport};
 use crate::raft::Replica;
 use crate::retry::call::ReadDocument;
 use crate::retry::call::{Attempt, Call};
-use crate::retry::{Candidates, Contact, ask_group, matching};
+use crate::retry::{AttemptPlan, Candidates, Contact, ask_group, matching};
 use crate::watch::{Followed, Hub, Watch, Watcher};
 
 pub(crate) struct ForwardingReplica {
@@ -70,14 +70,15 @@ impl GroupClient {
     /// Sends a request to this replica or to the leader, until there is a result or `deadline` has
     /// passed.
     async fn ask<C: Call>(&self, call: &C, deadline: Deadline) -> Result<C::Reply, Error> {
-        let attempt = async |contact: Contact, timeout| {
-            let deadline = deadline.with_timeout(timeout);
+        let attempt = async |contact: Contact, plan: AttemptPlan| {
+            let deadline = deadline.with_timeout(plan.timeout);
             let request = call.request(Attempt {
                 timeout_ms: deadline.to_wire(),
                 id: logs::current_request(),
                 is_first: false,
             });
             let reply = if contact.node == self.here.node {
+                check_clients(&request).await?;
                 Ok(Service::call(&self.replica, None, request).await)
             } else {
                 self.caller(&contact).call(&request, deadline).await
@@ -201,6 +202,7 @@ impl Kv for ForwardingReplica {
                     if !more {
                         return Ok(Deleted { at: vec![at], keys: deleted });
                     }
+                    presence::record_progress();
                 }
                 Err(error) if deleted > 0 => {
                     return Err(error.after(&format!("{deleted} keys were deleted")));

@@ -25,7 +25,7 @@ use keyspace::command::Command;
 use keyspace::redis::error::CommandError;
 use keyspace::redis::reply::Reply;
 use sagedb_base::limits::{BODY_LINGER_BYTES_MAX, LINGER_MAX, REQUEST_TIMEOUT_MAX};
-use sagedb_base::runtime::SocketProbe;
+use sagedb_base::socket::SocketProbe;
 use sagedb_types::error::Error;
 use sagedb_types::progress::UploadTimer;
 use sagedb_users::User;

@@ -21,7 +21,8 @@ use bytes::Bytes;
 use keyspace::redis::error::CommandError;
 use keyspace::redis::reply::Reply;
 use parking_lot::Mutex;
-use sagedb_base::runtime::SocketProbe;
+use sagedb_base::presence::Presence;
+use sagedb_base::socket::SocketProbe;
 use sagedb_scripts::sha1;
 use sagedb_types::ids::GroupId;
 use sagedb_types::url::node_of;
@@ -59,6 +60,7 @@ pub(crate) struct ClientEndpoint {
     /// For a cluster port, the URL of its replica.
     pub(crate) replica: Option<Arc<str>>,
     pub(crate) probe: SocketProbe,
+    pub(crate) presence: Arc<Presence>,
 }
 
 impl ClientEndpoint {

@@ -16,6 +16,7 @@ use keyspace::command::Command;
 use keyspace::redis::error::CommandError;
 use keyspace::redis::reply::Reply;
 use sagedb_base::limits::REQUEST_TIMEOUT_DEFAULT;
+use sagedb_base::presence::{self, Presence};
 use sagedb_protocol::redis::{Argv, Unit, UnitResult};
 use sagedb_types::clock::SystemClock;
 use sagedb_types::deadline::Deadline;
@@ -186,6 +187,7 @@ impl<K: RedisKv, S: AsyncRead + AsyncWrite + Unpin> Driver<K, S> {
         admit: &mut Option<impl Future<Output = bool>>,
     ) -> io::Result<Option<Disconnect>> {
         self.now = host::now();
+        self.presence().record_arrival(self.now);
         self.yielded = self.now;
         self.is_late = false;
         self.barriers = Barriers::default();
@@ -231,13 +233,24 @@ impl<K: RedisKv, S: AsyncRead + AsyncWrite + Unpin> Driver<K, S> {
                 }
                 Some(Action::Execute) => self.execute().await?,
                 Some(Action::Check(check)) => Box::pin(self.check(check)).await?,
+                // A transaction whose commands on keys have executed is never cut short.
+                Some(Action::Run(request)) if request.follows_commit() => {
+                    Box::pin(presence::detached(self.request(request))).await?
+                }
+                Some(Action::Run(_)) if self.presence().has_left() => {
+                    Input::Done(Err(errors::client_left()), Vec::new())
+                }
                 Some(Action::Run(request)) => Box::pin(self.request(request)).await?,
                 Some(Action::Close(disconnect)) => return Ok(Some(disconnect)),
                 None => break,
             };
             self.client.describe_users(&mut self.node);
+            if self.presence().has_left() {
+                self.session.handle(Input::ClientLeft(errors::client_left()), &self.node);
+            }
             self.session.handle(outcome, &self.node);
         }
+        self.presence().record_idle();
         self.release_memory();
         if self.node.is_tracking {
             Box::pin(self.append_invalidations()).await?;
@@ -251,6 +264,10 @@ impl<K: RedisKv, S: AsyncRead + AsyncWrite + Unpin> Driver<K, S> {
         self.link.flush().await?;
         self.client.record_sent();
         Ok(())
+    }
+
+    fn presence(&self) -> &Presence {
+        &self.client.about.endpoint.presence
     }
 
     fn release_memory(&mut self) {
@@ -271,6 +288,7 @@ impl<K: RedisKv, S: AsyncRead + AsyncWrite + Unpin> Driver<K, S> {
     /// Records the end of a request that has executed this many commands.
     fn end_request(&mut self, begun: Instant, commands: usize, error: Option<&CommandError>) {
         self.now = host::now();
+        self.presence().record_progress(self.now);
         self.took = Elapsed::shared_by(commands, self.now - begun);
         self.is_late |= error.is_some_and(errors::is_timeout)
             && self.client.deadline.left() < REQUEST_TIMEOUT_DEFAULT / 2;
@@ -280,6 +298,11 @@ impl<K: RedisKv, S: AsyncRead + AsyncWrite + Unpin> Driver<K, S> {
         self.barriers = Barriers::default();
         let begun = self.begin_request();
         let execution = self.session.execution(&self.node);
+        if self.presence().has_left() {
+            let dropped = Some(Err(errors::client_left()));
+            return Ok(Input::Executed(vec![dropped; execution.units.len()]));
+        }
+
         let may_write = execution.units.iter().flat_map(Unit::calls).any(call_may_write);
         let Some(permit) = self.link.server.pause.permit(may_write) else {
             // The session then checks the user's rights, and asks again.
@@ -306,16 +329,27 @@ impl<K: RedisKv, S: AsyncRead + AsyncWrite + Unpin> Driver<K, S> {
         let cancel = CancellationToken::new();
         let client_left = CancellationToken::new();
         let paused = pin!(self.client.sit_out(mode, &cancel));
-        self.link.while_blocked(paused, [&cancel, &client_left]).await.map(drop)
+        let waited = self.link.while_blocked(paused, [&cancel, &client_left]).await;
+
+        self.presence().record_pause();
+        if self.link.socket.has_ended_orderly() {
+            self.presence().record_left();
+            return Ok(());
+        }
+        waited.map(drop)
     }
 
-    /// The permit for an admitted command. A pause may have begun since its admission.
-    async fn permit(&mut self, may_write: bool) -> io::Result<WritePermit> {
+    /// The permit for an admitted command. A pause may have begun since its admission. `None` if
+    /// the client leaves during that.
+    async fn permit(&mut self, may_write: bool) -> io::Result<Option<WritePermit>> {
         loop {
             if let Some(permit) = self.link.server.pause.permit(may_write) {
-                return Ok(permit);
+                return Ok(Some(permit));
             }
             self.wait_until_unpaused(PauseMode::Write).await?;
+            if self.presence().has_left() {
+                return Ok(None);
+            }
             self.begin_request();
         }
     }
@@ -383,7 +417,9 @@ impl<K: RedisKv, S: AsyncRead + AsyncWrite + Unpin> Driver<K, S> {
             Request::Blocking(call, timeout) => {
                 self.flush().await?;
                 self.release_memory();
-                let permit = self.permit(call_may_write(&call)).await?;
+                let Some(permit) = self.permit(call_may_write(&call)).await? else {
+                    return Ok(Input::Done(Err(errors::client_left()), Vec::new()));
+                };
                 let signals = [(); 2].map(|()| CancellationToken::new());
                 let blocked = pin!(self.client.block(call, timeout, permit, signals.each_ref()));
                 let result = self.link.while_blocked(blocked, signals.each_ref()).await?;
@@ -409,7 +445,9 @@ impl<K: RedisKv, S: AsyncRead + AsyncWrite + Unpin> Driver<K, S> {
         // As in Redis, a pause doesn't hold the rest of the transaction that has begun it.
         let is_exempt = position != Position::Alone && self.client.has_begun_pause;
         let may_write = command_may_write(args) && !is_exempt;
-        let permit = self.permit(may_write).await?;
+        let Some(permit) = self.permit(may_write).await? else {
+            return Ok(Err(errors::client_left()));
+        };
         if may_write && let Err(denied) = self.client.authorize_again(args) {
             return Ok(Err(denied));
         }
@@ -439,6 +477,10 @@ impl<K: RedisKv, S: AsyncRead + AsyncWrite + Unpin> Driver<K, S> {
     async fn reply(&mut self, answer: Answer) -> io::Result<()> {
         let Answer { args, result, was_executed, is_muted, is_alone } = answer;
         let code = errors::code(&result);
+        if matches!(result, Err(CommandError::Unavailable(_))) && self.presence().has_left() {
+            self.presence().record_dropped();
+        }
+
         let loading = result.as_ref().err().filter(|_| is_alone).and_then(errors::as_loading);
         let mut reply = result.unwrap_or_else(Reply::from);
         let took = if was_executed { self.took } else { Elapsed::default() };

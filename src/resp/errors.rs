@@ -2,14 +2,22 @@
 
 use keyspace::redis::error::{Abort, CommandError};
 use keyspace::redis::reply::Reply;
+use sagedb_base::presence::ClientLeft;
 use sagedb_protocol::redis::UnitResult;
 use sagedb_types::code::Code;
+use sagedb_types::error::Error;
 
 /// For `-UNAVAILABLE`, the same error as `-LOADING`. On that, clients resend their whole pipeline;
 /// see [`pipelining`](super::session::pipelining).
 pub(super) fn as_loading(error: &CommandError) -> Option<Reply> {
     let CommandError::Unavailable(reason) = error else { return None };
     Some(Reply::Error(format!("LOADING command not executed: {reason}")))
+}
+
+/// The error of the commands of a client that has closed its connection during an outage. It may
+/// have closed only its sending side.
+pub(super) fn client_left() -> CommandError {
+    Error::from(ClientLeft).into()
 }
 
 /// Whether a command has failed because its group did not respond in time.

@@ -41,6 +41,7 @@ use std::time::Instant;
 
 use futures::future::join_all;
 use parking_lot::Mutex;
+use sagedb_base::presence::on_behalf_of;
 use sagedb_protocol::redis::Awaited;
 use sagedb_scripts::ScriptCache;
 use sagedb_types::host;
@@ -195,8 +196,10 @@ impl<K: RedisKv> RespServer<K> {
         let isolated = self.node.isolation.next();
         let stop = stopping.clone();
         let stopped = async move { _ = isolated.run_until_cancelled(stop.cancelled()).await };
+        let clients = vec![Arc::clone(&endpoint.presence)];
         let client = Client::new(Arc::clone(&self), endpoint, may_be_silent);
-        let served = Driver::new(client, socket, stopped).run(admit, refuse).await;
+        let served =
+            on_behalf_of(clients, Driver::new(client, socket, stopped).run(admit, refuse)).await;
         if stopping.is_cancelled() {
             self.node.deliveries.flush(&self.kv).await;
         }

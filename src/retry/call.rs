@@ -9,7 +9,7 @@ use sagedb_protocol::blocking::{
     BlockingReply, BlockingRequest, Cancel, Park, Parked, Poll, Polled,
 };
 use sagedb_protocol::command::{Action, Outcome};
-use sagedb_protocol::cross_shard::{StepReply, TxnMessage, TxnOperation};
+use sagedb_protocol::cross_shard::{Phase, StepReply, TxnMessage, TxnOperation};
 use sagedb_protocol::kv::{Get, GetAll, KvReply, KvRequest, Read, ReadAll, WriteRequest, Written};
 use sagedb_protocol::output::PipelineReply;
 use sagedb_protocol::peer::{Request, Response};
@@ -20,12 +20,18 @@ use sagedb_types::http::members::MemberChange;
 use sagedb_types::ids::{Index, RequestId};
 use sagedb_types::kv::consistency::Consistency;
 use sagedb_types::kv::scan::{Found, GroupScan, Scan};
+use sagedb_types::kv::write_id::{SessionWriteId, WriteId};
 
 /// A request to a group.
 pub(crate) trait Call: Sync {
     type Reply: Send;
 
     fn kind(&self) -> RequestKind;
+
+    /// The id of the write that this call commits, if it is from a coordinator's session.
+    fn write_id(&self) -> Option<SessionWriteId> {
+        None
+    }
 
     /// The message for one attempt.
     fn request(&self, attempt: Attempt) -> Request;
@@ -150,6 +156,10 @@ impl Call for WriteRequest {
         }
     }
 
+    fn write_id(&self) -> Option<SessionWriteId> {
+        if let Some(WriteId::Session(id)) = self.write_id { Some(id) } else { None }
+    }
+
     fn request(&self, attempt: Attempt) -> Request {
         attempt.of(KvRequest::Write(self.clone()))
     }
@@ -167,6 +177,10 @@ impl Call for Arc<TxnMessage> {
 
     fn kind(&self) -> RequestKind {
         RequestKind::IdempotentWrite
+    }
+
+    fn write_id(&self) -> Option<SessionWriteId> {
+        matches!(self.phase, Phase::Decide { .. }).then_some(self.txn.write)
     }
 
     fn request(&self, attempt: Attempt) -> Request {

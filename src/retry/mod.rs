@@ -9,6 +9,8 @@
 //!   retried after a lost reply, too. From then on, only a result of the state machine proves what
 //!   happened. If there is none in time, the request ends with `OutcomeUnknown`, whatever the last
 //!   attempt returned (`docs/decisions/writes.md`).
+//! - **A write whose client has left** during an outage is not sent again
+//!   ([`presence`](sagedb_base::presence)).
 //! - **`WrongShard`** ends a request: no member of this group can answer it. The coordinator
 //!   redirects it to the group that owns the key now.
 //! - **Overload** ends a request at once, so that retries don't add to it. So does a leader without
@@ -38,6 +40,7 @@ use sagedb_base::limits::{
     ROUTE_PAUSE_MAX,
 };
 use sagedb_base::planted::{self, Bug};
+use sagedb_base::presence::ClientLeft;
 use sagedb_types::host;
 
 use crate::metrics::Counter;
@@ -73,6 +76,15 @@ pub(crate) struct Candidates {
     pub(crate) members: Vec<Contact>,
     /// For how long the group has been unreachable, if it is.
     pub(crate) outage: Option<Duration>,
+}
+
+/// What an attempt must know about its request.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct AttemptPlan {
+    pub(crate) timeout: Duration,
+    pub(crate) is_first: bool,
+    /// Whether an earlier attempt may have taken effect, or may still do so.
+    pub(crate) is_in_doubt: bool,
 }
 
 /// The reply to one attempt, or why there is none.
@@ -116,6 +128,8 @@ enum AttemptVerdict<T> {
     Another(Error),
     /// The outcome of the request is unknown, but it can be retried.
     Lost(String),
+    /// The write was not sent, and must not be sent any more.
+    Abandoned,
 }
 
 impl RetryState {
@@ -150,6 +164,9 @@ impl RetryState {
             .map(|verdict| self.keep_unknown_outcome(verdict))
         {
             Some(AttemptVerdict::Done(result)) => return RetryStep::Done(result),
+            Some(AttemptVerdict::Abandoned) => {
+                return RetryStep::Done(Err(self.failed(ClientLeft.into())));
+            }
             Some(AttemptVerdict::Lost(reason)) => {
                 self.hint = None;
                 self.lost = Some(reason);
@@ -213,6 +230,7 @@ impl RetryState {
             AttemptVerdict::Done(Err(error)) => AttemptVerdict::Another(error),
             AttemptVerdict::Done(Ok(_))
             | AttemptVerdict::Lost(_)
+            | AttemptVerdict::Abandoned
             | AttemptVerdict::NotLeader(_)
             | AttemptVerdict::Another(_) => verdict,
         }
@@ -270,7 +288,7 @@ pub(crate) async fn ask_group<T, Attempt, Pause>(
     mut deadline: Deadline,
     retries: &Counter,
     candidates: impl Fn() -> Candidates,
-    attempt: impl Fn(Contact, Duration) -> Attempt,
+    attempt: impl Fn(Contact, AttemptPlan) -> Attempt,
     pause: impl Fn(Duration) -> Pause,
 ) -> Result<T, Error>
 where
@@ -286,7 +304,10 @@ where
                 if route.is_retry() {
                     retries.inc();
                 }
-                match attempt(member, timeout).await {
+
+                let is_in_doubt = route.lost.is_some();
+                let plan = AttemptPlan { timeout, is_first: !route.is_retry(), is_in_doubt };
+                match attempt(member, plan).await {
                     // The usual case needs no decision.
                     Ok(Ok(reply)) => return Ok(reply),
                     other => result = Some(other),
@@ -349,6 +370,7 @@ fn judge_attempt<T>(kind: RequestKind, result: AttemptResult<T>) -> AttemptVerdi
             | Error::ChangeRefused { .. }) => AttemptVerdict::Done(Err(error)),
         },
         Err(CallError::NotSent(reason)) => AttemptVerdict::Another(Error::Unavailable { reason }),
+        Err(CallError::Abandoned) => AttemptVerdict::Abandoned,
         Err(CallError::Overloaded(url)) => {
             let error = Error::Overloaded { queue: format!("the queue of calls to {url}") };
             if kind.is_for_any() {

@@ -9,7 +9,7 @@ use std::io;
 use std::net::SocketAddr;
 use std::pin::pin;
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use axum::extract::Request;
 use axum::http::HeaderValue;
@@ -21,12 +21,14 @@ use hyper::body::Incoming;
 use hyper::server::conn::http1;
 use hyper::service::service_fn;
 use hyper_util::rt::TokioIo;
-use rustix::net::sockopt;
 use sagedb_base::limits::DRAIN_TIMEOUT;
 use sagedb_base::panics::contained;
+use sagedb_base::presence::{self, GAP_MIN, Presence};
 use sagedb_base::runtime::when_woken;
+use sagedb_base::socket::{KeepAlive, has_backlog};
 use sagedb_base::tls::Tls;
 use sagedb_rpc::{Transport, is_upgrade};
+use sagedb_types::host;
 use sagedb_types::http::{
     PATH_DOCS, PATH_HEALTH, PATH_METRICS, PATH_OPENAPI, PATH_READY, PATH_RPC, PATH_STATS,
     PATH_STATUS, PATH_TARGETS,
@@ -49,11 +51,6 @@ use crate::server::site::{Redis, Site};
 use crate::server::traffic::{Tracked, Traffic};
 use crate::server::unsent;
 
-/// After this much silence on a connection, and between two probes, the kernel sends a TCP
-/// keep-alive probe.
-const KEEP_ALIVE_SILENCE: Duration = Duration::from_secs(60);
-/// The kernel closes a connection after this many unanswered probes.
-const KEEP_ALIVE_QUESTIONS: u32 = 5;
 /// The pause after the server could not accept a connection.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
 /// The most bytes of a response that wait for a slow client besides those in its socket, and the
@@ -145,6 +142,7 @@ async fn accept(
 ) {
     let connections = ConnectionLimiter::of_process();
     let mut refusals = Schedule::default();
+    let mut backlog_since = None;
     loop {
         let accepted = async {
             let accepted = listener.accept().await?;
@@ -163,13 +161,19 @@ async fn accept(
         };
         match accepted {
             Ok(((socket, address), connection)) => {
+                // The connection may have waited in the accept queue while the process hung.
+                let now = host::now();
+                let since = backlog_since.or(now.checked_sub(GAP_MIN)).unwrap_or(now);
+                backlog_since = has_backlog(&listener).then_some(since);
+
                 let site = site.clone();
                 let traffic = traffic.clone();
                 // A socket of IPv6 shows addresses of IPv4 as `::ffff:a.b.c.d`.
                 let addresses = [address, socket.local_addr().unwrap_or(address)]
                     .map(|address| SocketAddr::new(address.ip().to_canonical(), address.port()));
                 let from = ClientAddress(addresses[0].ip());
-                let accepted = Accepted { socket, tls: tls.clone(), addresses, from, is_local };
+                let accepted =
+                    Accepted { socket, tls: tls.clone(), addresses, from, is_local, since };
                 let too_slow = when_woken(connection.reader.too_slow.clone().cancelled_owned());
                 let serving = serve(accepted, site, traffic, stopping.clone(), connection);
                 tasks.spawn(select(contained(serving), too_slow).map(drop));
@@ -191,6 +195,8 @@ struct Accepted {
     addresses: [SocketAddr; 2],
     from: ClientAddress,
     is_local: bool,
+    /// No gap that has ended before this time concerns the connection.
+    since: Instant,
 }
 
 /// The kinds of peer that may be at the other end of a connection.
@@ -205,7 +211,7 @@ enum RemoteKind {
 }
 
 async fn serve(
-    Accepted { socket, tls, addresses, from, is_local }: Accepted,
+    Accepted { socket, tls, addresses, from, is_local, since }: Accepted,
     site: Site,
     traffic: Traffic,
     stopping: CancellationToken,
@@ -230,11 +236,12 @@ async fn serve(
         connection: Arc::downgrade(&connection),
         traffic: traffic.clone(),
     };
+    let presence = traffic.presence.add(probe.clone(), since);
     if protocol == WireProtocol::Redis
         && let Some(redis) = site.redis()
     {
         let [remote, local] = addresses;
-        let endpoint = ClientEndpoint { remote, local, replica: site.replica, probe };
+        let endpoint = ClientEndpoint { remote, local, replica: site.replica, probe, presence };
         let serving = serve_redis(redis, socket, endpoint, &connection, &traffic);
         return Box::pin(serving).await;
     }
@@ -245,7 +252,7 @@ async fn serve(
     };
     let service = service_fn(async |mut request: Request<Incoming>| {
         request.extensions_mut().insert(from);
-        respond(&site, &connection, remote, &traffic, request).await
+        while_present(&presence, respond(&site, &connection, remote, &traffic, request)).await
     });
     let http = http1::Builder::new()
         // See `silent_too_long`.
@@ -321,11 +328,26 @@ async fn serve_redis(
 /// Sets `TCP_NODELAY`, and TCP keep-alive to detect dead hosts on idle connections.
 fn prepare(socket: &TcpStream) -> io::Result<()> {
     socket.set_nodelay(true)?;
-    sockopt::set_socket_keepalive(socket, true)?;
-    sockopt::set_tcp_keepidle(socket, KEEP_ALIVE_SILENCE)?;
-    sockopt::set_tcp_keepintvl(socket, KEEP_ALIVE_SILENCE)?;
-    sockopt::set_tcp_keepcnt(socket, KEEP_ALIVE_QUESTIONS)?;
-    Ok(())
+    KeepAlive::NORMAL.apply(socket)
+}
+
+/// Responds to a request, whose write is dropped if the client leaves during an outage.
+async fn while_present(
+    client: &Arc<Presence>,
+    responding: impl Future<Output = Result<Response, Infallible>>,
+) -> Result<Response, Infallible> {
+    client.record_arrival(host::now());
+    let mut response = presence::on_behalf_of(vec![Arc::clone(client)], responding).await?;
+    client.record_progress(host::now());
+    client.record_idle();
+
+    if client.has_left() {
+        response.headers_mut().insert(CONNECTION, HeaderValue::from_static("close"));
+        if response.status().is_server_error() {
+            client.record_dropped();
+        }
+    }
+    Ok(response)
 }
 
 async fn respond(

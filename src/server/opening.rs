@@ -4,7 +4,7 @@ use std::io;
 
 use bytes::{Bytes, BytesMut};
 use sagedb_base::limits::SLOW_READER_MAX;
-use sagedb_base::runtime::{MovableSocket, SocketProbe};
+use sagedb_base::socket::{MovableSocket, SocketProbe};
 use sagedb_base::tls::Tls;
 use sagedb_rpc::Transport;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWriteExt};

@@ -2,10 +2,11 @@
 
 use std::io::{self, IoSlice};
 use std::pin::Pin;
-use std::sync::Weak;
+use std::sync::{Arc, Weak};
 use std::task::{Context, Poll, ready};
 
 use bytes::Bytes;
+use sagedb_base::presence::PresenceMonitor;
 use sagedb_base::tls::Tls;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio_util::sync::CancellationToken;
@@ -28,6 +29,7 @@ pub(super) struct Traffic {
     pub(super) draining: CancellationToken,
     pub(super) refusal: PortRefusal,
     pub(super) unsent: OutputBuffers,
+    pub(super) presence: Arc<PresenceMonitor>,
     pub(super) tls: Option<Tls>,
 }
 
@@ -37,6 +39,9 @@ impl Measured for Traffic {
         report.add("sage_received_bytes_total", help, self.received_bytes.clone());
         let help = "Bytes sent on the server's port";
         report.add("sage_sent_bytes_total", help, self.sent_bytes.clone());
+        let help =
+            "Commands and requests that were dropped, because their client left in an outage";
+        report.counter("sage_abandoned_writes_total", help, self.presence.dropped());
         if let Some(expiry) = self.tls.as_ref().and_then(Tls::expiry) {
             let help =
                 "When the first certificate of the chain expires, in seconds since the epoch";

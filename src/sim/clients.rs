@@ -280,7 +280,8 @@ impl KvClients {
                 };
                 (Err(error.outcome()), next)
             }
-            Ok(_) | Err(CallError::NotSent(_) | CallError::Overloaded(_)) => {
+            Ok(_)
+            | Err(CallError::NotSent(_) | CallError::Overloaded(_) | CallError::Abandoned) => {
                 (Err(WriteOutcome::NotApplied), Next::Another)
             }
             Err(CallError::Lost(_) | CallError::Late(_)) => {

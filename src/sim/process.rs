@@ -12,7 +12,8 @@ use std::time::Duration;
 
 use parking_lot::{Mutex, MutexGuard};
 use sagedb_base::limits::DRAIN_TIMEOUT;
-use sagedb_base::runtime::SocketProbe;
+use sagedb_base::presence::{Contact, Presence, PresenceMonitor};
+use sagedb_base::socket::SocketProbe;
 use sagedb_protocol::blocking::BlockingRequest;
 use sagedb_protocol::command::{Action, ClientWrite};
 use sagedb_protocol::kv::{Acks, KvReply, KvRequest, WriteRequest, Written};
@@ -187,9 +188,17 @@ pub(in crate::sim) async fn coordinator(
     let front = Arc::new(Front(coordinator));
     let monitored = Arc::clone(&redis);
     tokio::spawn(async move { monitored.maintain().await });
+    let presence = Arc::<PresenceMonitor>::default();
+    let monitor = Arc::clone(&presence);
+    tokio::spawn(async move { monitor.run(|| Contact::Majority).await });
     outside.handles().coordinator = Some(Arc::clone(&front));
     let listener = SimListener::open(&outside, move |io, closing| {
-        serve_client(io, Arc::clone(&front), Arc::clone(&redis), closing)
+        // Some clients seem to have closed their sending side. After a gap, their writes are
+        // dropped, and the checkers see whether that harms the clients that share a request.
+        let seems_closed = host::random().is_multiple_of(4);
+        let socket = if seems_closed { SocketProbe::CLOSED } else { SocketProbe::SIMULATED };
+        let client = presence.add(socket, host::now());
+        serve_client(io, client, Arc::clone(&front), Arc::clone(&redis), closing)
     });
     outside.stop.cancelled().await;
     listener.close(&outside).await;
@@ -200,6 +209,7 @@ pub(in crate::sim) async fn coordinator(
 /// Serves a connection to a coordinator. Its first bytes identify the protocol.
 async fn serve_client(
     io: Box<dyn Transport>,
+    presence: Arc<Presence>,
     front: Arc<Front>,
     redis: Arc<resp::RespServer<Coordinator>>,
     closing: CancellationToken,
@@ -214,6 +224,7 @@ async fn serve_client(
             local: address,
             replica: None,
             probe: SocketProbe::SIMULATED,
+            presence,
         };
         drop(redis.serve(io, endpoint, port, closing, Arc::default()).await);
     } else {

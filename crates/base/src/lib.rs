@@ -8,6 +8,8 @@ pub mod limits;
 pub mod logs;
 pub mod panics;
 pub mod planted;
+pub mod presence;
 pub mod program;
 pub mod runtime;
+pub mod socket;
 pub mod tls;

@@ -9,19 +9,13 @@
 
 use std::cell::Cell;
 use std::future::{pending, poll_fn};
-use std::io::{self, IoSlice};
+use std::io;
 use std::panic::resume_unwind;
-use std::pin::Pin;
 use std::sync::atomic::AtomicBool;
 use std::sync::atomic::Ordering::{Acquire, Release};
-use std::sync::{Arc, OnceLock, Weak};
+use std::sync::{Arc, OnceLock};
 use std::task::{Context, Poll, Wake, Waker};
 
-use parking_lot::{MappedMutexGuard, Mutex, MutexGuard};
-use rustix::event::{PollFd, PollFlags, Timespec, poll};
-use rustix::io::retry_on_intr;
-use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
-use tokio::net::TcpStream;
 use tokio::runtime::{Builder, Handle, Runtime};
 use tokio::task::JoinError;
 use tokio_util::task::AbortOnDropHandle;
@@ -87,104 +81,7 @@ impl Wake for WakeFlag {
     }
 }
 
-/// An accepted socket that follows its task to Raft's runtime.
-///
-/// Peers use the port of clients, and identify themselves only after TLS and an HTTP upgrade. A
-/// socket that stayed registered with the main runtime would be polled only when that has time.
-#[derive(Debug)]
-pub struct MovableSocket {
-    /// `None` if the move has failed. Only a [`SocketProbe`] competes for the lock.
-    socket: Arc<Mutex<Option<TcpStream>>>,
-    has_moved: bool,
-}
-
-impl MovableSocket {
-    /// Wraps a socket of the current runtime.
-    pub fn new(socket: TcpStream) -> Self {
-        Self { socket: Arc::new(Mutex::new(Some(socket))), has_moved: false }
-    }
-
-    /// A probe for this socket. It doesn't keep the socket open.
-    pub fn probe(&self) -> SocketProbe {
-        SocketProbe(Some(Arc::downgrade(&self.socket)))
-    }
-
-    fn registered(&mut self) -> io::Result<Pin<MappedMutexGuard<'_, TcpStream>>> {
-        let mut socket = self.socket.lock();
-        if let Some(moving) = socket.take_if(|_| !self.has_moved && IS_RAFT_THREAD.get()) {
-            *socket = Some(TcpStream::from_std(moving.into_std()?)?);
-            self.has_moved = true;
-        }
-
-        let socket = MutexGuard::try_map(socket, Option::as_mut);
-        socket.map(Pin::new).map_err(|_| io::ErrorKind::NotConnected.into())
-    }
-}
-
-impl AsyncRead for MovableSocket {
-    fn poll_read(
-        mut self: Pin<&mut Self>,
-        cx: &mut Context<'_>,
-        buf: &mut ReadBuf<'_>,
-    ) -> Poll<io::Result<()>> {
-        self.registered()?.as_mut().poll_read(cx, buf)
-    }
-}
-
-impl AsyncWrite for MovableSocket {
-    fn poll_write(
-        mut self: Pin<&mut Self>,
-        cx: &mut Context<'_>,
-        buf: &[u8],
-    ) -> Poll<io::Result<usize>> {
-        self.registered()?.as_mut().poll_write(cx, buf)
-    }
-
-    fn poll_write_vectored(
-        mut self: Pin<&mut Self>,
-        cx: &mut Context<'_>,
-        bufs: &[IoSlice<'_>],
-    ) -> Poll<io::Result<usize>> {
-        self.registered()?.as_mut().poll_write_vectored(cx, bufs)
-    }
-
-    fn is_write_vectored(&self) -> bool {
-        true
-    }
-
-    fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        self.registered()?.as_mut().poll_flush(cx)
-    }
-
-    fn poll_shutdown(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        self.registered()?.as_mut().poll_shutdown(cx)
-    }
-}
-
-/// Asks the kernel whether a connection is open.
-///
-/// A pending read doesn't prove that. Tokio answers it from the last events that it has seen, and
-/// those are old when a process wakes up from a pause.
-#[derive(Clone, Debug)]
-pub struct SocketProbe(Option<Weak<Mutex<Option<TcpStream>>>>);
-
-impl SocketProbe {
-    /// Always finds the connection open. A simulated socket wakes its reader as soon as it closes.
-    pub const SIMULATED: Self = Self(None);
-
-    /// Whether the peer has neither closed nor reset the connection, even behind unread input.
-    pub fn is_open(&self) -> bool {
-        #[cfg(target_os = "linux")]
-        const EVENTS: PollFlags = PollFlags::RDHUP;
-        #[cfg(not(target_os = "linux"))]
-        const EVENTS: PollFlags = PollFlags::HUP;
-
-        let Some(socket) = &self.0 else { return true };
-        let Some(socket) = socket.upgrade() else { return false };
-        let socket = socket.lock();
-        let Some(socket) = &*socket else { return false };
-
-        let mut polled = [PollFd::new(socket, EVENTS)];
-        retry_on_intr(|| poll(&mut polled, Some(&Timespec::default()))) == Ok(0)
-    }
+/// Whether this is one of Raft's threads.
+pub(crate) fn is_raft_thread() -> bool {
+    IS_RAFT_THREAD.get()
 }

@@ -31,7 +31,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::blocking::{BlockingReply, BlockingRequest};
 use crate::command::{Action, Outcome};
-use crate::cross_shard::{OldTxns, StepReply, TxnOperation};
+use crate::cross_shard::{OldTxns, Phase, StepReply, TxnOperation};
 use crate::kv::{KvReply, KvRequest, Written};
 use crate::log::{Entry, StoredMembership};
 use crate::moves::Moves;
@@ -232,6 +232,28 @@ pub enum Request {
     /// For `Bug::NextVersion`: another request, as a later version might encode it.
     #[cfg(feature = "planted-bugs")]
     Next(#[serde(deserialize_with = "sagedb_base::program::next")] Box<Request>),
+}
+
+impl Request {
+    /// Whether a client's write takes effect by this request. A cross-shard transaction does so by
+    /// its decision; the messages before and after that don't count.
+    pub fn commits_write(&self) -> bool {
+        match self {
+            Self::Kv { request: KvRequest::CrossShard(message), .. } => {
+                matches!(message.phase, Phase::Decide { .. })
+            }
+            Self::Kv { request, .. } => request.is_write(),
+            Self::Blocking { request: BlockingRequest::Park(park), .. } => {
+                !park.pipeline.only_reads
+            }
+            Self::Propose { action, .. } => matches!(
+                action,
+                Action::ChangeUsers(_) | Action::ChangeSettings(_) | Action::ChangeRing(_)
+            ),
+            Self::ChangeMembers(_) => true,
+            _ => false,
+        }
+    }
 }
 
 /// The reply to a [`Request`].

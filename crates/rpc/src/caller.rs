@@ -25,6 +25,7 @@ use crate::calls::CallConnection;
 use crate::dial::Dialer;
 use crate::frame::PAYLOAD_BYTES_MAX;
 use crate::pending::Closed;
+use crate::writes::check_clients;
 use crate::{CallError, RpcTarget};
 
 /// The first backoff before a connection is opened again. It doubles.
@@ -81,15 +82,30 @@ impl Caller {
                 "{url} runs an older version of sage, which does not know {variant}; upgrade it"
             )));
         }
-        let request = Bytes::from(codec::encode(request));
-        if request.len() > PAYLOAD_BYTES_MAX {
-            let len = request.len();
-            let text =
-                format!("a call of {len} bytes to {url}, at most {PAYLOAD_BYTES_MAX} are possible");
-            return Err(CallError::NotSent(text));
+
+        loop {
+            let encoded = encode(request, url)?;
+            // As late as possible: connecting may have taken seconds.
+            let checked = check_clients(request).await?;
+            if let Some(reply) = calls.call(encoded, checked, deadline).await? {
+                return Ok(reply);
+            }
+            if deadline.has_passed() {
+                return Err(CallError::NotSent(format!("the call has reached {url} too late")));
+            }
         }
-        calls.call(request, deadline).await
     }
+}
+
+fn encode(request: &Request, url: &str) -> Result<Bytes, CallError> {
+    let encoded = Bytes::from(codec::encode(request));
+    let len = encoded.len();
+    if len > PAYLOAD_BYTES_MAX {
+        let text =
+            format!("a call of {len} bytes to {url}, at most {PAYLOAD_BYTES_MAX} are possible");
+        return Err(CallError::NotSent(text));
+    }
+    Ok(encoded)
 }
 
 /// For [`Bug::NextVersion`](sagedb_base::planted::Bug::NextVersion): its encoding of the request.

@@ -6,12 +6,14 @@
 
 use std::io;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
+use std::time::Instant;
 
 use bytes::Bytes;
 use sagedb_base::limits::{SILENCE_MAX, WRITE_BATCH_BYTES};
 use sagedb_protocol::peer::Response;
 use sagedb_types::deadline::Deadline;
-use sagedb_types::{codec, progress};
+use sagedb_types::{codec, host, progress};
 use tokio::sync::Notify;
 use tokio_util::task::AbortOnDropHandle;
 
@@ -20,12 +22,14 @@ use crate::connection::{FrameReader, FrameWriter, Gatherer};
 use crate::frame::{FrameKind, PAYLOAD_BYTES_MAX};
 use crate::liveness::{TRANSFERRING, Watchdog, within};
 use crate::pending::{Closed, InFlightCalls};
+use crate::writes::STALE_WRITES_VERSION;
 
 /// An open connection for calls. Dropping it closes the connection.
 #[derive(Debug)]
 pub(super) struct CallConnection {
     /// The version of the protocol that both sides use.
     pub(super) version: u8,
+    opened: Instant,
     pending: Arc<InFlightCalls>,
     signals: Arc<Signals>,
     _driver: AbortOnDropHandle<()>,
@@ -38,6 +42,8 @@ struct Signals {
     queued: Notify,
     /// For [`silence`].
     opened: Notify,
+    /// Whether the server has refused a write as stale since the last clock frame.
+    owes_clock: AtomicBool,
 }
 
 impl CallConnection {
@@ -48,17 +54,28 @@ impl CallConnection {
     ) -> Self {
         let pending = Arc::new(InFlightCalls::new(url));
         let signals = Arc::new(Signals::default());
+        let opened = writer.opened;
         let driver = drive(reader, writer, CloseOnDrop(Arc::clone(&pending)), Arc::clone(&signals));
-        Self { version, pending, signals, _driver: AbortOnDropHandle::new(tokio::spawn(driver)) }
+        Self {
+            version,
+            opened,
+            pending,
+            signals,
+            _driver: AbortOnDropHandle::new(tokio::spawn(driver)),
+        }
     }
 
-    /// Sends an encoded request and waits for its reply until `deadline`.
+    /// Sends an encoded request and waits for its reply until `deadline`. A client's write has the
+    /// time of its check, and gets `None` if it is [stale](crate::writes).
     pub(super) async fn call(
         &self,
         request: Bytes,
+        checked: Option<Instant>,
         deadline: Deadline,
-    ) -> Result<Response, CallError> {
-        let (id, mut result) = self.pending.queue(request)?;
+    ) -> Result<Option<Response>, CallError> {
+        let checked = checked.filter(|_| self.version >= STALE_WRITES_VERSION);
+        let checked_us = checked.map(|checked| micros_since(self.opened, checked));
+        let (id, mut result) = self.pending.queue(request, checked_us)?;
         let mut call = OpenCall { pending: &self.pending, id, ended: false };
         self.signals.queued.notify_one();
         self.signals.opened.notify_one();
@@ -73,7 +90,9 @@ impl CallConnection {
             },
         };
         let reply = reply.expect("a call in the table gets a result or is withdrawn")?;
+        let Some(reply) = reply else { return Ok(None) };
         codec::decode(&reply, PAYLOAD_BYTES_MAX)
+            .map(Some)
             .map_err(|error| CallError::Lost(format!("the reply is {error}")))
     }
 
@@ -118,8 +137,8 @@ async fn drive(
     let watchdog = Watchdog::new(&reader.activity, SILENCE_MAX);
     let ended = tokio::select! {
         biased;
-        ended = read(&mut reader, pending) => ended,
-        ended = write(&mut writer, pending, &signals.queued) => ended,
+        ended = read(&mut reader, pending, &signals) => ended,
+        ended = write(&mut writer, pending, &signals) => ended,
         ended = silence(pending, &signals.opened, watchdog) => ended,
     };
     match ended {
@@ -145,17 +164,25 @@ async fn silence(
 
 /// Reads replies until the peer closes the connection, or has announced its end and sent all
 /// replies.
-async fn read(reader: &mut FrameReader, pending: &InFlightCalls) -> io::Result<()> {
+async fn read(
+    reader: &mut FrameReader,
+    pending: &InFlightCalls,
+    signals: &Signals,
+) -> io::Result<()> {
     loop {
         while let Some(frame) = reader.buffered()? {
             match frame.kind {
                 FrameKind::Answer => {
                     let is_large = frame.payload.len() >= WRITE_BATCH_BYTES;
-                    pending.reply(frame.id, frame.payload);
+                    pending.reply(frame.id, Some(frame.payload));
                     // Its caller decodes and counts it before further ones pile up.
                     if is_large {
                         tokio::task::yield_now().await;
                     }
+                }
+                FrameKind::Stale => {
+                    signals.owes_clock.store(true, Relaxed);
+                    pending.reply(frame.id, None);
                 }
                 FrameKind::KeepAlive if frame.id == TRANSFERRING => progress::record_remote(),
                 FrameKind::KeepAlive => {}
@@ -163,6 +190,8 @@ async fn read(reader: &mut FrameReader, pending: &InFlightCalls) -> io::Result<(
                 FrameKind::Hello
                 | FrameKind::Welcome
                 | FrameKind::Call
+                | FrameKind::Write
+                | FrameKind::Clock
                 | FrameKind::Data
                 | FrameKind::End => {
                     let text = format!("unexpected {:?} frame", frame.kind);
@@ -179,20 +208,25 @@ async fn read(reader: &mut FrameReader, pending: &InFlightCalls) -> io::Result<(
 async fn write(
     writer: &mut FrameWriter,
     pending: &InFlightCalls,
-    queued: &Notify,
+    signals: &Signals,
 ) -> io::Result<()> {
     let mut batch = Vec::new();
     let mut gatherer = Gatherer::default();
     loop {
-        queued.notified().await;
+        signals.queued.notified().await;
         // A single caller waits for its reply, so no further call will follow soon.
         if pending.open() > 1 {
             gatherer.gather(|| pending.queued().saturating_sub(1)).await;
         }
         loop {
+            if signals.owes_clock.swap(false, Relaxed) {
+                let now_us = micros_since(writer.opened, host::now());
+                writer.push(FrameKind::Clock, now_us, Bytes::new());
+            }
+
             pending.take(&mut batch);
-            for (id, request) in batch.drain(..) {
-                writer.push(FrameKind::Call, id, request);
+            for frame in batch.drain(..) {
+                writer.push(frame.kind, frame.id, frame.payload);
             }
             if writer.pushed_bytes() == 0 {
                 break;
@@ -200,4 +234,8 @@ async fn write(
             writer.flush().await?;
         }
     }
+}
+
+fn micros_since(opened: Instant, time: Instant) -> u64 {
+    u64::try_from((time - opened).as_micros()).unwrap_or_default()
 }

@@ -13,6 +13,7 @@ use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
 use sagedb_base::limits::STALL_TIMEOUT;
+use sagedb_types::host;
 use sagedb_types::progress::{self, LARGE_BYTES};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::time::Instant;
@@ -62,6 +63,7 @@ pub(super) fn split(io: impl Transport) -> (FrameReader, FrameWriter) {
         timeout: STALL_TIMEOUT,
         activity,
         has_large: false,
+        opened: host::now(),
     };
     (reader, writer)
 }
@@ -181,6 +183,8 @@ pub(super) struct FrameWriter {
     pub(super) activity: Arc<Activity>,
     /// Whether the next write has a part of at least [`LARGE_BYTES`].
     has_large: bool,
+    /// When the handshake began.
+    pub(super) opened: std::time::Instant,
 }
 
 impl FrameWriter {

@@ -38,6 +38,13 @@ pub(super) enum FrameKind {
     Data = 7,
     /// The end of a stream. Its id is the number of messages.
     End = 8,
+    /// A call that a client may abandon. Its id is also the time of its last check, in microseconds
+    /// since the hello. Since version 4, like the next two; see [`writes`](crate::writes).
+    Write = 9,
+    /// The write with this id has arrived too late, and was not executed.
+    Stale = 10,
+    /// The client's reply to that. Its id is the time, in microseconds since the hello.
+    Clock = 11,
 }
 
 impl FrameKind {
@@ -51,6 +58,9 @@ impl FrameKind {
             Self::GoAway,
             Self::Data,
             Self::End,
+            Self::Write,
+            Self::Stale,
+            Self::Clock,
         ]
         .into_iter()
         .find(|kind| *kind as u8 == byte)
@@ -60,8 +70,8 @@ impl FrameKind {
     pub(super) fn payload_max(self) -> usize {
         match self {
             Self::Hello | Self::Welcome => HANDSHAKE_BYTES_MAX,
-            Self::Call | Self::Answer | Self::Data => PAYLOAD_BYTES_MAX,
-            Self::KeepAlive | Self::GoAway | Self::End => 0,
+            Self::Call | Self::Write | Self::Answer | Self::Data => PAYLOAD_BYTES_MAX,
+            Self::KeepAlive | Self::GoAway | Self::End | Self::Stale | Self::Clock => 0,
         }
     }
 }

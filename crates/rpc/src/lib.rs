@@ -17,11 +17,11 @@
 //!
 //! [`serve()`] is the server's side of all lanes, in front of a [`Service`].
 //!
-//! Errors state reliably whether a call was sent. After [`CallError::NotSent`] and
-//! [`CallError::Overloaded`] it was not. After [`CallError::Lost`] and [`CallError::Late`] it may
-//! have been. This module never sends a call twice; retries are decided in `retry`. Every queue
-//! and every wait has a limit, and a peer that falls silent is detected ([`liveness`]). No input
-//! makes it panic.
+//! Errors state reliably whether a call was sent: after [`CallError::Lost`] and [`CallError::Late`]
+//! it may have been, and after the others it was not. No call is executed twice: this crate resends
+//! only the [`writes`] that a server has refused as stale, and `retry` decides about all others.
+//! Every queue and every wait has a limit, and a peer that falls silent is detected ([`liveness`]).
+//! No input makes it panic.
 
 mod caller;
 mod calls;
@@ -37,6 +37,7 @@ mod pending;
 mod serve;
 mod stream;
 mod upgrade;
+mod writes;
 
 #[cfg(test)]
 mod tests;
@@ -51,6 +52,7 @@ pub use self::liveness::{Watchdog, Working, within};
 pub use self::serve::serve;
 pub use self::stream::{FrameReceiver, FrameSender, StreamEvent, exchange, from_frame, to_frame};
 pub use self::upgrade::is_upgrade;
+pub use self::writes::check_clients;
 
 use sagedb_protocol::peer::{Hello, Request, Response};
 use sagedb_types::ids::{GroupId, NodeId};
@@ -75,6 +77,9 @@ pub enum CallError {
     /// Too many calls are in flight or too many bytes are queued. The call was not sent.
     #[error("too many calls in flight to {0}")]
     Overloaded(String),
+    /// The call is a write, and one of its clients has left during an outage. It was not sent.
+    #[error("the client has left")]
+    Abandoned,
     /// The connection broke before the reply arrived. The call may have been executed.
     #[error("{0}")]
     Lost(String),

@@ -8,20 +8,24 @@
 //! that stops can name the first call that it will not serve.
 
 use std::collections::{BTreeMap, VecDeque};
+use std::time::Duration;
 
 use bytes::Bytes;
 use parking_lot::Mutex;
 use sagedb_base::limits::{CALLS_IN_FLIGHT_MAX, WRITE_BATCH_BYTES};
+use sagedb_base::presence::GAP_MIN;
 use tokio::sync::oneshot;
 use tokio::time::Instant;
 
 use crate::CallError;
+use crate::frame::{Frame, FrameKind};
 
 /// The most bytes in the send queue of one connection. One larger frame may be queued alone.
 const SEND_QUEUE_BYTES_MAX: usize = 128 * 1024 * 1024;
 
-/// The result of a call: the encoded reply, or the reason why there is none.
-pub(super) type CallResult = Result<Bytes, CallError>;
+/// The result of a call: the encoded reply, or the reason why there is none. `None` for a write
+/// that is [stale](crate::writes), and was not executed.
+pub(super) type CallResult = Result<Option<Bytes>, CallError>;
 
 /// The in-flight calls of one connection.
 #[derive(Debug)]
@@ -52,6 +56,7 @@ struct CallTable {
 struct InFlightCall {
     /// The encoded request, until the writer takes it.
     queued: Option<Bytes>,
+    kind: FrameKind,
     result: oneshot::Sender<CallResult>,
 }
 
@@ -61,10 +66,12 @@ impl InFlightCalls {
         Self { url, table: Mutex::default() }
     }
 
-    /// Queues a call. The receiver gets its result.
+    /// Queues a call. The receiver gets its result. A client's write has the time of its check, in
+    /// microseconds since the hello.
     pub(super) fn queue(
         &self,
         request: Bytes,
+        checked_us: Option<u64>,
     ) -> Result<(u64, oneshot::Receiver<CallResult>), CallError> {
         let mut table = self.table.lock();
         if let Some(closed) = &table.closed {
@@ -76,12 +83,21 @@ impl InFlightCalls {
         {
             return Err(CallError::Overloaded(self.url.clone()));
         }
-        let id = table.next_id;
-        table.next_id += 1;
+
+        let (result, receiver) = oneshot::channel();
+        let id = table.next_id.max(checked_us.unwrap_or(0));
+        table.next_id = id + 1;
+        // After a pause of this thread, newer writes may have overtaken this one. Its id would then
+        // hide its age from the server.
+        if checked_us.is_some_and(|checked| Duration::from_micros(id - checked) >= GAP_MIN) {
+            result.send(Ok(None)).ok();
+            return Ok((id, receiver));
+        }
+
+        let kind = if checked_us.is_some() { FrameKind::Write } else { FrameKind::Call };
         table.queued_bytes = bytes;
         table.queue.push_back(id);
-        let (result, receiver) = oneshot::channel();
-        table.calls.insert(id, InFlightCall { queued: Some(request), result });
+        table.calls.insert(id, InFlightCall { queued: Some(request), kind, result });
         Ok((id, receiver))
     }
 
@@ -97,21 +113,22 @@ impl InFlightCalls {
 
     /// Takes queued calls, oldest first, up to about [`WRITE_BATCH_BYTES`]. From now on they may
     /// have been sent.
-    pub(super) fn take(&self, batch: &mut Vec<(u64, Bytes)>) {
+    pub(super) fn take(&self, batch: &mut Vec<Frame>) {
         let mut table = self.table.lock();
         let mut bytes = 0;
         while bytes < WRITE_BATCH_BYTES {
             let Some(id) = table.queue.pop_front() else { return };
             let call = table.calls.get_mut(&id).expect("a queued call is in the table");
             let request = call.queued.take().expect("a call in the queue is queued");
-            table.queued_bytes -= request.len();
-            bytes += request.len();
-            batch.push((id, request));
+            let frame = Frame { kind: call.kind, id, payload: request };
+            table.queued_bytes -= frame.payload.len();
+            bytes += frame.payload.len();
+            batch.push(frame);
         }
     }
 
     /// Passes a reply to its caller. Does nothing if the call was cancelled.
-    pub(super) fn reply(&self, id: u64, reply: Bytes) {
+    pub(super) fn reply(&self, id: u64, reply: Option<Bytes>) {
         let call = self.table.lock().calls.remove(&id);
         if let Some(call) = call {
             // The receiver may have been dropped meanwhile.
@@ -194,13 +211,13 @@ mod tests {
     }
 
     fn queue(pending: &InFlightCalls, count: u64) -> Vec<oneshot::Receiver<CallResult>> {
-        (0..count).map(|_| pending.queue(Bytes::from_static(b"call")).unwrap().1).collect()
+        (0..count).map(|_| pending.queue(Bytes::from_static(b"call"), None).unwrap().1).collect()
     }
 
     fn take(pending: &InFlightCalls) -> Vec<u64> {
         let mut batch = Vec::new();
         pending.take(&mut batch);
-        batch.into_iter().map(|(id, _)| id).collect()
+        batch.into_iter().map(|frame| frame.id).collect()
     }
 
     /// `.` open, `+` reply, `n` not sent, `l` lost.
@@ -210,7 +227,9 @@ mod tests {
             Ok(Ok(_)) => '+',
             Ok(Err(CallError::NotSent(_))) => 'n',
             Ok(Err(CallError::Lost(_) | CallError::Late(_))) => 'l',
-            Ok(Err(CallError::Overloaded(_))) => panic!("a queued call is not refused"),
+            Ok(Err(CallError::Overloaded(_) | CallError::Abandoned)) => {
+                panic!("a queued call is not refused")
+            }
         };
         receivers.iter_mut().map(result).collect()
     }
@@ -221,10 +240,10 @@ mod tests {
         let mut calls = queue(&pending, 3);
         assert_eq!(take(&pending), [0, 1, 2]);
         calls.extend(queue(&pending, 2));
-        pending.reply(1, Bytes::new());
+        pending.reply(1, Some(Bytes::new()));
         pending.close("broken");
         assert_eq!(results(&mut calls), "l+lnn");
-        assert!(matches!(pending.queue(Bytes::new()), Err(CallError::NotSent(_))));
+        assert!(matches!(pending.queue(Bytes::new(), None), Err(CallError::NotSent(_))));
         assert!(take(&pending).is_empty() && pending.has_ended());
     }
 
@@ -236,9 +255,9 @@ mod tests {
         assert_eq!(take(&pending), [0, 2]);
         assert_eq!(pending.open(), 2);
         assert!(matches!(pending.withdraw(0), Some(CallError::Late(_))));
-        pending.reply(0, Bytes::new());
-        pending.reply(1, Bytes::new());
-        pending.reply(99, Bytes::new());
+        pending.reply(0, Some(Bytes::new()));
+        pending.reply(1, Some(Bytes::new()));
+        pending.reply(99, Some(Bytes::new()));
         assert_eq!(pending.open(), 1);
         assert_eq!(pending.withdraw(0), None);
         assert_eq!(results(&mut calls), "...");
@@ -253,7 +272,7 @@ mod tests {
         pending.go_away(2, "stopping");
         assert_eq!(results(&mut calls), "..nn");
         assert!(!pending.has_ended());
-        pending.reply(0, Bytes::new());
+        pending.reply(0, Some(Bytes::new()));
         assert!(matches!(pending.withdraw(1), Some(CallError::Late(_))));
         assert!(pending.has_ended());
     }
@@ -268,18 +287,27 @@ mod tests {
     }
 
     #[test]
+    fn the_id_of_a_write_never_hides_a_gap() {
+        let pending = pending();
+        let write = |checked_us| pending.queue(Bytes::new(), Some(checked_us)).unwrap().1;
+        let [_, _, mut overtaken] = [9_000_000, 8_999_000, 1_000_000].map(write);
+        assert_eq!(take(&pending), [9_000_000, 9_000_001]);
+        assert_eq!(overtaken.try_recv(), Ok(Ok(None)));
+    }
+
+    #[test]
     fn calls_and_bytes_are_limited() {
         let pending = pending();
         let half = Bytes::from(vec![0; SEND_QUEUE_BYTES_MAX / 2]);
-        pending.queue(half.clone()).unwrap();
-        pending.queue(half.clone()).unwrap();
-        assert!(matches!(pending.queue(half), Err(CallError::Overloaded(_))));
+        pending.queue(half.clone(), None).unwrap();
+        pending.queue(half.clone(), None).unwrap();
+        assert!(matches!(pending.queue(half, None), Err(CallError::Overloaded(_))));
         assert_eq!(take(&pending), [0], "a large call is a batch of its own");
         assert_eq!(take(&pending), [1]);
         let rest = u64::try_from(CALLS_IN_FLIGHT_MAX).unwrap() - 2;
         let _calls = queue(&pending, rest);
-        assert!(matches!(pending.queue(Bytes::new()), Err(CallError::Overloaded(_))));
+        assert!(matches!(pending.queue(Bytes::new(), None), Err(CallError::Overloaded(_))));
         pending.withdraw(0);
-        pending.queue(Bytes::new()).unwrap();
+        pending.queue(Bytes::new(), None).unwrap();
     }
 }

@@ -23,7 +23,8 @@ use sagedb_base::runtime::on_raft_threads;
 use sagedb_protocol::kv::{KvReply, KvRequest};
 use sagedb_protocol::peer::{Hello, Lane, Request, Response};
 use sagedb_types::ids::NodeId;
-use sagedb_types::{codec, progress};
+use sagedb_types::progress::LARGE_BYTES;
+use sagedb_types::{codec, host, progress};
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
 use tokio::task::{JoinError, JoinSet};
@@ -35,6 +36,7 @@ use tracing::{debug, error};
 use crate::connection::{self, FrameReader, FrameWriter, Gatherer};
 use crate::frame::{Frame, FrameKind, PAYLOAD_BYTES_MAX};
 use crate::liveness::{TRANSFERRING, ticks};
+use crate::writes::StaleWrites;
 use crate::{Service, handshake, stream};
 
 /// The most memory of the replies to queries that wait for one socket, in bytes.
@@ -111,6 +113,7 @@ async fn serve_stream<S: Service>(
 enum ServerFrame {
     /// With the permits for its memory.
     Answer(u64, Response, Option<OwnedSemaphorePermit>),
+    Stale(u64),
     GoAway(u64),
 }
 
@@ -132,6 +135,7 @@ async fn serve_calls<S: Service>(
         running: JoinSet::new(),
         bytes: 0,
         next_id: 0,
+        writes: StaleWrites::new(host::now()),
     };
     // Writing has its own task, because every call that ends wakes this one: see
     // `connection::gather`.
@@ -167,9 +171,15 @@ async fn take<S: Service>(
                     calls.ended(ended)?;
                 }
             }
-            read = reader.fill(), if has_capacity => if read? == 0 {
-                return Err(io::Error::other("closed by the peer"));
-            },
+            read = reader.fill(), if has_capacity => {
+                if read? == 0 {
+                    return Err(io::Error::other("closed by the peer"));
+                }
+                calls.writes.record_read(host::now());
+            }
+        }
+        if !has_capacity {
+            calls.writes.record_backpressure(host::now());
         }
     }
     let text = "the calls in flight did not end in time";
@@ -224,6 +234,7 @@ fn push(writer: &mut FrameWriter, outgoing: ServerFrame) -> io::Result<()> {
             }
             writer.push(FrameKind::Answer, id, reply);
         }
+        ServerFrame::Stale(id) => writer.push(FrameKind::Stale, id, Bytes::new()),
         ServerFrame::GoAway(first) => writer.push(FrameKind::GoAway, first, Bytes::new()),
     }
     Ok(())
@@ -241,6 +252,7 @@ struct RunningCalls<S> {
     bytes: usize,
     /// The least id that the next call may have.
     next_id: u64,
+    writes: StaleWrites,
 }
 
 impl<S: Service> RunningCalls<S> {
@@ -248,12 +260,18 @@ impl<S: Service> RunningCalls<S> {
         self.running.len() < CALLS_IN_FLIGHT_MAX && self.bytes < CALL_BYTES_IN_FLIGHT_MAX
     }
 
-    /// Starts a call.
+    /// Handles a frame of the client.
     fn take(&mut self, frame: Frame) -> io::Result<()> {
         let Frame { kind, id, payload } = frame;
         match kind {
-            FrameKind::Call if id >= self.next_id => {}
+            FrameKind::Call | FrameKind::Write if id >= self.next_id => {}
+            FrameKind::Clock => {
+                self.writes.record_clock(id);
+                return Ok(());
+            }
             FrameKind::Call
+            | FrameKind::Write
+            | FrameKind::Stale
             | FrameKind::Hello
             | FrameKind::Welcome
             | FrameKind::Answer
@@ -266,6 +284,30 @@ impl<S: Service> RunningCalls<S> {
         }
         self.next_id =
             id.checked_add(1).ok_or_else(|| malformed("the greatest id is used".into()))?;
+
+        if kind == FrameKind::Write {
+            // A congested link is often silent, and must not carry a large write twice.
+            let is_transfer = payload.len() >= LARGE_BYTES && progress::is_delayed();
+            if self.writes.is_stale(id) && !is_transfer {
+                self.refuse_stale(id);
+                return Ok(());
+            }
+            self.writes.record_clock(id);
+        }
+
+        self.start(id, payload);
+        Ok(())
+    }
+
+    fn refuse_stale(&mut self, id: u64) {
+        let answers = self.answers.clone();
+        self.running.spawn(async move {
+            answers.send(ServerFrame::Stale(id)).await.ok();
+            Ok(0)
+        });
+    }
+
+    fn start(&mut self, id: u64, payload: Bytes) {
         self.bytes += payload.len();
         let from = self.from;
         let service = Arc::clone(&self.service);
@@ -292,7 +334,6 @@ impl<S: Service> RunningCalls<S> {
             answers.send(ServerFrame::Answer(id, reply, permits)).await.ok();
             Ok(bytes)
         }));
-        Ok(())
     }
 
     /// Handles a finished call. If it was malformed or panicked, the connection ends.

@@ -367,7 +367,10 @@ impl FrameReceiver {
             | FrameKind::Call
             | FrameKind::Answer
             | FrameKind::KeepAlive
-            | FrameKind::GoAway => {
+            | FrameKind::GoAway
+            | FrameKind::Write
+            | FrameKind::Stale
+            | FrameKind::Clock => {
                 broken(io::ErrorKind::InvalidData, "unexpected frame in a stream")
             }
         }

@@ -8,6 +8,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use futures::future::join_all;
 use sagedb_base::limits::ROUTE_PAUSE_MAX;
+use sagedb_base::presence;
 use sagedb_protocol::command::ClientWrite;
 use sagedb_protocol::kv::{WriteRequest, Written};
 use sagedb_protocol::output::SpanProgress;
@@ -110,5 +111,6 @@ pub(crate) async fn write_in<P: Peers>(
         if !more {
             return Ok(at);
         }
+        presence::record_progress();
     }
 }

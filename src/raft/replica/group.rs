@@ -130,15 +130,7 @@ impl RaftGroup {
     /// The leader: this replica if a quorum has answered it within an election timeout, or the
     /// leader that has sent a message within an election timeout.
     pub(crate) fn leader(&self) -> Option<Member> {
-        let silence = if self.leads() {
-            match self.voters().len() {
-                0 | 1 => Some(Duration::ZERO),
-                _ => self.leader_staleness.quorum_age(),
-            }
-        } else {
-            self.follower_staleness.silence()
-        };
-        if silence.is_none_or(|silence| silence > self.timing.election_timeout_max) {
+        if self.silence().is_none_or(|silence| silence > self.timing.election_timeout_max) {
             return None;
         }
         let (vote, leader) = {
@@ -148,6 +140,24 @@ impl RaftGroup {
         };
         let node = leader.filter(|_| !self.leadership.stance_for(Some(vote)).is_leader_gone)?;
         Some(Member { node, url: self.addresses.url(node)? })
+    }
+
+    /// Whether the next message of the leader, or of a quorum, is overdue by less than `time`.
+    pub(crate) fn has_contact_within(&self, time: Duration) -> bool {
+        let usual = self.timing.heartbeat + self.peers.distance() * 2;
+        self.silence().is_some_and(|silence| silence < usual + time)
+    }
+
+    /// For how long a leader has not heard from a quorum, or another replica from its leader.
+    fn silence(&self) -> Option<Duration> {
+        if self.leads() {
+            match self.voters().len() {
+                0 | 1 => Some(Duration::ZERO),
+                _ => self.leader_staleness.quorum_age(),
+            }
+        } else {
+            self.follower_staleness.silence()
+        }
     }
 
     /// The other members that have answered this leader within an election timeout, unless their

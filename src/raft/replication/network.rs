@@ -309,7 +309,7 @@ impl RaftNetworkV2<TypeConfig> for PeerClient {
 /// lost.
 fn rpc_error<C: RaftTypeConfig>(error: &CallError) -> RPCError<C> {
     match error {
-        CallError::NotSent(_) | CallError::Overloaded(_) => {
+        CallError::NotSent(_) | CallError::Overloaded(_) | CallError::Abandoned => {
             RPCError::Unreachable(Unreachable::new(error))
         }
         CallError::Lost(_) | CallError::Late(_) => RPCError::Network(NetworkError::new(error)),

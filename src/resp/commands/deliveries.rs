@@ -25,7 +25,8 @@ use keyspace::redis::reply::{Reply, show_double};
 use parking_lot::Mutex;
 use sagedb_base::limits::VALUE_BYTES_MAX;
 use sagedb_base::planted::{self, Bug};
-use sagedb_base::runtime::SocketProbe;
+use sagedb_base::presence;
+use sagedb_base::socket::SocketProbe;
 use sagedb_protocol::redis::{Invocation, RedisClient, Unit};
 use sagedb_types::deadline::Deadline;
 use sagedb_types::host;
@@ -228,7 +229,8 @@ impl<K: RedisKv> Client<K> {
     pub(super) async fn undo_pop(&self, pop: &Invocation, reply: &Reply) {
         let is_kept = self.has_unsent_pops.load(Relaxed);
         if let Some(push) = undoing(pop, reply).filter(|_| !is_kept) {
-            Box::pin(settle(Arc::clone(&self.server.kv), vec![Unit::Call(push)])).await;
+            let pushing = settle(Arc::clone(&self.server.kv), vec![Unit::Call(push)]);
+            Box::pin(presence::detached(pushing)).await;
         }
     }
 }

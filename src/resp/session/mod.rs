@@ -170,6 +170,8 @@ pub(super) enum Input {
     Skipped(Option<&'static Command>, CommandError),
     /// This many unknown commands were discarded, and so are all later ones.
     Shed(usize, CommandError),
+    /// The client has closed its connection during an outage. No further command is admitted.
+    ClientLeft(CommandError),
     /// The outcome of [`Action::Execute`]: `None` for a unit that was not executed.
     Executed(Vec<Option<UnitResult>>),
     /// The outcome of [`Action::Check`]; for a script, with its call.
@@ -284,6 +286,13 @@ pub(super) enum Disconnect {
     SendAway(Option<Reply>),
 }
 
+impl Request {
+    /// Whether this belongs to a transaction whose commands on keys have executed.
+    pub(super) fn follows_commit(&self) -> bool {
+        matches!(self, Self::Command(_, _, Position::InTransaction { has_calls: true }))
+    }
+}
+
 impl Source {
     fn request(request: Request) -> Self {
         Self::Request(Some(Box::new(request)))
@@ -333,6 +342,7 @@ impl Session {
                     self.reject_discarded(None, refusal);
                 }
             }
+            Input::ClientLeft(error) => self.refuse_with(error),
             Input::Executed(results) => self.replies.executed(results),
             Input::Checked(outcome) => {
                 self.follow_users(node);

@@ -86,7 +86,8 @@ impl Session {
         self.refuse_with(Error::unavailable(reason).into());
     }
 
-    fn refuse_with(&mut self, error: CommandError) {
+    /// Refuses all later commands with this error.
+    pub(super) fn refuse_with(&mut self, error: CommandError) {
         if let Phase::Open = self.phase {
             self.phase = Phase::Refusing(error);
         }

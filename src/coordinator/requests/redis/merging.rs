@@ -13,6 +13,8 @@ use keyspace::effect::LogPosition;
 use keyspace::redis::error::Abort;
 use parking_lot::Mutex;
 use sagedb_base::limits::{EXECUTION_TIME_MAX, WRITE_BYTES_MAX};
+use sagedb_base::presence::{self, Presence};
+use sagedb_protocol::kv::Written;
 use sagedb_protocol::output::Output;
 use sagedb_protocol::redis::{RedisClient, Unit, UnitResult};
 use sagedb_rpc::within;
@@ -26,7 +28,7 @@ use crate::coordinator::peers::Peers;
 use crate::coordinator::requests::redis::failure;
 use crate::coordinator::requests::redis::memory::TxnMemoryPool;
 use crate::coordinator::requests::redis::program::Program;
-use crate::coordinator::requests::transaction::{TxnRetries, TxnStop};
+use crate::coordinator::requests::transaction::{TxnAttempt, TxnRetries, TxnStop};
 
 /// A transaction takes no further units once it has this many.
 pub(super) const UNITS_MAX: usize = 64;
@@ -38,6 +40,7 @@ type TxnReplies = (Vec<UnitResult>, Option<LogPosition>);
 #[derive(Debug)]
 struct TxnWaiter {
     client: Arc<RedisClient>,
+    presence: Option<Arc<Presence>>,
     units: Vec<Unit>,
     /// Their declared keys.
     keys: BTreeSet<Key>,
@@ -142,6 +145,7 @@ impl<P: Peers> Merger<P> {
             let is_blocked = !keys.is_disjoint(&queue.busy);
             queue.waiters.push_back(TxnWaiter {
                 client: Arc::clone(client),
+                presence: presence::current(),
                 units,
                 keys,
                 deadline,
@@ -261,7 +265,7 @@ impl<P: Peers> Merger<P> {
             }
 
             let stop = match executed {
-                Ok(replies) => match transaction.commit(None, |_| Output::Done).await {
+                Ok(replies) => match commit(transaction, &merged.0).await {
                     Ok(decided) => {
                         self.dispatcher.requests.cross_shard.inc_by(replies.len() as u64);
                         let at = LogPosition { group, index: decided.at.index };
@@ -284,6 +288,15 @@ impl<P: Peers> Merger<P> {
             attempts.retry(stop).await?;
         }
     }
+}
+
+/// Commits a transaction, unless the client of a waiter has left during an outage.
+async fn commit<P: Peers>(
+    transaction: TxnAttempt<P>,
+    waiters: &[TxnWaiter],
+) -> Result<Written, TxnStop> {
+    let clients = waiters.iter().filter_map(|waiter| waiter.presence.clone()).collect();
+    presence::on_behalf_of(clients, transaction.commit(None, |_| Output::Done)).await
 }
 
 fn error(error: Error) -> UnitResult {

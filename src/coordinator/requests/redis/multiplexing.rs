@@ -3,6 +3,7 @@
 //! A request costs more than most commands: its write id and cached result, tasks, timers and
 //! messages. To avoid head-of-line blocking, the leader stops at a command that meets a lock, is
 //! slow, or whose key has moved. Each client without a reply then sends its own request.
+//! That also happens if the request is dropped, because one of its clients has [left](presence).
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -11,6 +12,7 @@ use keyspace::command::Run;
 use keyspace::effect::LogPosition;
 use parking_lot::Mutex;
 use sagedb_base::limits::REQUEST_TIMEOUT_DEFAULT;
+use sagedb_base::presence::{self, ClientLeft, Presence};
 use sagedb_protocol::command::ClientWrite;
 use sagedb_protocol::kv::WriteRequest;
 use sagedb_protocol::output::PipelineReply;
@@ -42,8 +44,16 @@ struct OpenRequest {
     pipeline: Pipeline,
     bytes: usize,
     deadline: Deadline,
-    /// For each client, the number of its units.
-    senders: Vec<(usize, oneshot::Sender<Share>)>,
+    senders: Vec<Sharer>,
+}
+
+/// One of the clients of a request.
+#[derive(Debug)]
+struct Sharer {
+    units: usize,
+    /// `None` for reads, and for the node's own writes.
+    presence: Option<Arc<Presence>>,
+    result: oneshot::Sender<Share>,
 }
 
 #[derive(Debug)]
@@ -83,8 +93,9 @@ impl<P: Peers> Multiplexer<P> {
             // Boxed, so that the future of each shared request stays small.
             return Some(Box::pin(alone(&self.dispatcher, pipeline, deadline)).await);
         }
-        let (sender, share) = oneshot::channel();
-        let senders = vec![(pipeline.units.len(), sender)];
+        let (result, share) = oneshot::channel();
+        let presence = if pipeline.only_reads { None } else { presence::current() };
+        let senders = vec![Sharer { units: pipeline.units.len(), presence, result }];
         if self.add(group, OpenRequest { pipeline, bytes, deadline, senders }) {
             // In a task of its own, because this client may leave.
             tokio::spawn(Arc::clone(self).flush(group));
@@ -122,29 +133,39 @@ impl<P: Peers> Multiplexer<P> {
         let clients =
             |open: &Vec<OpenRequest>| open.iter().map(|request| request.senders.len()).sum();
         gather(|| self.open.lock().get(&group).map_or(0, clients)).await;
-        for OpenRequest { pipeline, deadline, senders, .. } in
-            self.open.lock().remove(&group).into_iter().flatten()
-        {
-            let dispatcher = Arc::clone(&self.dispatcher);
-            tokio::spawn(async move {
-                let (counts, mut senders): (Vec<_>, Vec<_>) = senders.into_iter().unzip();
-                let all_have_left = async {
-                    for sender in &mut senders {
-                        sender.closed().await;
-                    }
-                };
-                let result = tokio::select! {
-                    biased;
-                    result = to_group(&dispatcher, group, pipeline, deadline) => result,
-                    () = all_have_left => return,
-                };
-                let at = result.as_ref().ok().and_then(|(_, at)| *at);
-                let shares = split(result.map(|(reply, _)| reply), &counts);
-                for (sender, share) in senders.into_iter().zip(shares) {
-                    sender.send(share.map(|share| Ok((share?, at)))).ok();
-                }
-            });
+
+        for mut request in self.open.lock().remove(&group).into_iter().flatten() {
+            let mut clients = Vec::with_capacity(request.senders.len());
+            clients.extend(request.senders.iter_mut().filter_map(|sender| sender.presence.take()));
+            let sending = send_shared(Arc::clone(&self.dispatcher), group, request);
+            tokio::spawn(presence::on_behalf_of(clients, sending));
         }
+    }
+}
+
+/// Sends a request, and gives each of its clients a share of the result.
+async fn send_shared<P: Peers>(
+    dispatcher: Arc<Dispatcher<P>>,
+    group: GroupId,
+    request: OpenRequest,
+) {
+    let OpenRequest { pipeline, deadline, mut senders, .. } = request;
+    let all_have_left = async {
+        for sender in &mut senders {
+            sender.result.closed().await;
+        }
+    };
+    let result = tokio::select! {
+        biased;
+        result = to_group(&dispatcher, group, pipeline, deadline) => result,
+        () = all_have_left => return,
+    };
+
+    let at = result.as_ref().ok().and_then(|(_, at)| *at);
+    let counts: Vec<_> = senders.iter().map(|sender| sender.units).collect();
+    let shares = split(result.map(|(reply, _)| reply), &counts);
+    for (sender, share) in senders.into_iter().zip(shares) {
+        sender.result.send(share.map(|share| Ok((share?, at)))).ok();
     }
 }
 
@@ -192,6 +213,7 @@ fn split(result: Result<PipelineReply, Error>, counts: &[usize]) -> Vec<Share<Pi
     match result {
         Err(Error::WrongShard(_) | Error::CrossShard) => vec![None; counts.len()],
         _ if counts.len() == 1 => vec![Some(result)],
+        Err(error) if error == ClientLeft.into() => vec![None; counts.len()],
         Ok(PipelineReply::Replies(replies)) => {
             let mut replies = replies.into_iter();
             let share = |count: &usize| {
@@ -234,6 +256,7 @@ mod tests {
         assert_eq!(split(aborted.clone(), &counts), [None, None, None]);
         assert_eq!(split(aborted.clone(), &[2]), [Some(aborted)]);
         assert_eq!(split(Err(Error::CrossShard), &[2]), [None]);
+        assert_eq!(split(Err(ClientLeft.into()), &counts), [None, None, None]);
         let unknown = Err(Error::outcome_unknown("no reply"));
         assert_eq!(split(unknown.clone(), &counts), vec![Some(unknown); 3]);
     }

@@ -78,6 +78,8 @@ async fn probe(group: &RaftGroup, leader: NodeId) -> Option<LeaderEnd> {
     match timeout(limit, peer.ping(Deadline::after(limit * 2))).await {
         Ok(Ok(pong)) => (pong.leader != Some(leader)).then_some(LeaderEnd::HandedOver),
         Ok(Err(CallError::NotSent(_) | CallError::Lost(_))) => Some(LeaderEnd::Exited),
-        Ok(Err(CallError::Overloaded(_) | CallError::Late(_))) | Err(_) => None,
+        Ok(Err(CallError::Overloaded(_) | CallError::Abandoned | CallError::Late(_))) | Err(_) => {
+            None
+        }
     }
 }

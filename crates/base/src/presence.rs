@@ -1,0 +1,333 @@
+//! Drops the writes of clients that have given up during an outage.
+//!
+//! A client sends `SET k old` to a frozen node, times out, and closes its connection. It repeats
+//! the command at another node, and then writes `SET k new`. If the first node woke up and
+//! forwarded what it has, `k` would be `old` again. So:
+//!
+//! **After a gap, a write leaves its node only if its connection is still open.**
+//!
+//! - A *gap* is at least [`GAP_MIN`] in which the process hung, the node had no contact with a
+//!   majority, or the write waited. A lone node has none. Without a gap, a client may send a write
+//!   and close at once.
+//! - *Open* means that the input is drained, and that no close has followed it for [`CLOSE_WAIT`].
+//!
+//! Each connection has a [`Presence`], and its task runs [`on_behalf_of`] that client. A task that
+//! sends the writes of several clients runs on behalf of all. Each attempt to send a write begins
+//! with [`check`]. The server's own writes have no clients, and are never dropped.
+//!
+//! `docs/decisions/abandoned-writes.md` has the reasons.
+
+mod gaps;
+#[cfg(test)]
+mod tests;
+
+use std::collections::BTreeMap;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
+use std::sync::{Arc, Weak};
+use std::time::{Duration, Instant};
+
+use parking_lot::Mutex;
+use sagedb_types::error::Error;
+use sagedb_types::host;
+use tokio::time::sleep;
+
+pub use self::gaps::{Contact, GAP_MIN};
+use self::gaps::{Gap, GapDetector};
+use crate::socket::{KeepAlive, SocketProbe};
+
+/// A close that a kernel or a load balancer has held back follows its data within this time.
+const CLOSE_WAIT: Duration = Duration::from_millis(100);
+/// This many bytes may have filled a buffer, with more of them behind it. Fewer don't restart the
+/// wait, so a client that shares its connection among threads is not held up.
+const BULK_BYTES: usize = 16 * 1024;
+/// A client that keeps sending for this long is still there.
+const DRAIN_TIME_MAX: Duration = Duration::from_secs(2);
+/// The interval between two reads of a connection that is being drained.
+const DRAIN_INTERVAL: Duration = Duration::from_millis(10);
+/// The interval at which a server looks for gaps.
+const MONITOR_INTERVAL: Duration = Duration::from_millis(100);
+
+tokio::task_local! {
+    static CLIENTS: Vec<Arc<Presence>>;
+}
+
+/// A write was not sent, because one of its clients has left.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct ClientLeft;
+
+impl From<ClientLeft> for Error {
+    fn from(_: ClientLeft) -> Self {
+        Self::unavailable("the client closed its connection during an outage")
+    }
+}
+
+/// Runs `work`, whose writes are dropped if one of `clients` leaves. Spawned tasks don't inherit
+/// the clients.
+pub fn on_behalf_of<F: Future>(
+    clients: Vec<Arc<Presence>>,
+    work: F,
+) -> impl Future<Output = F::Output> {
+    CLIENTS.scope(clients, work)
+}
+
+/// Runs `work`, whose writes are never dropped.
+pub fn detached<F: Future>(work: F) -> impl Future<Output = F::Output> {
+    on_behalf_of(Vec::new(), work)
+}
+
+/// The client of this task, if it serves one connection.
+pub fn current() -> Option<Arc<Presence>> {
+    CLIENTS.try_with(|clients| clients.first().cloned()).ok()?
+}
+
+/// Whether a client of this task is known to have left.
+pub fn any_has_left() -> bool {
+    CLIENTS.try_with(|clients| clients.iter().any(|client| client.has_left())).unwrap_or(false)
+}
+
+/// [Records](Presence::record_progress) that a request of this task has completed a step.
+pub fn record_progress() {
+    if let Some(client) = current() {
+        client.record_progress(host::now());
+    }
+}
+
+/// Decides whether this task may send a write. Returns the time of that decision, or `None` if the
+/// write can't be abandoned. Without a gap, this neither waits nor makes a system call.
+///
+/// # Errors
+/// A client of this task has left.
+pub async fn check() -> Result<Option<Instant>, ClientLeft> {
+    let begun = host::now();
+    let mut now = begun;
+    loop {
+        let verdict = CLIENTS.try_with(|clients| judge(clients, begun, now));
+        match verdict.unwrap_or(Ok(Verdict::Exempt))? {
+            Verdict::Exempt => return Ok(None),
+            Verdict::Present => return Ok(Some(now)),
+            // Boxed, so that the future of each write stays small.
+            Verdict::Undecided => Box::pin(sleep(DRAIN_INTERVAL)).await,
+        }
+        now = host::now();
+    }
+}
+
+enum Verdict {
+    Exempt,
+    Present,
+    Undecided,
+}
+
+/// Probes those clients that have had a gap. `now` precedes the probes, so a pause of the process
+/// makes the evidence no newer than it is.
+fn judge(clients: &[Arc<Presence>], begun: Instant, now: Instant) -> Result<Verdict, ClientLeft> {
+    let Some(first) = clients.first() else { return Ok(Verdict::Exempt) };
+    let mut detector = first.server.detector.lock();
+    if detector.contact == Contact::Alone {
+        return Ok(Verdict::Exempt);
+    }
+    detector.record_running(now);
+    let gap = detector.last;
+    drop(detector);
+
+    let suspects: Vec<_> = clients.iter().filter(|client| client.is_suspect(gap, now)).collect();
+    for client in &suspects {
+        client.probe()?;
+    }
+
+    let may_close = |client: &&Arc<Presence>| now < client.evidence.lock().input_at + CLOSE_WAIT;
+    if suspects.iter().any(may_close) && now < begun + DRAIN_TIME_MAX {
+        return Ok(Verdict::Undecided);
+    }
+
+    for client in suspects {
+        let mut evidence = client.evidence.lock();
+        evidence.open_at = evidence.open_at.max(now);
+        evidence.has_waited = false;
+    }
+    Ok(Verdict::Present)
+}
+
+/// The gaps and the connections of one server.
+#[derive(Debug)]
+pub struct PresenceMonitor {
+    detector: Mutex<GapDetector>,
+    clients: Mutex<BTreeMap<u64, Weak<Presence>>>,
+    next_id: AtomicU64,
+    dropped: AtomicU64,
+}
+
+impl Default for PresenceMonitor {
+    fn default() -> Self {
+        Self {
+            detector: Mutex::new(GapDetector::new(Contact::Alone, host::now())),
+            clients: Mutex::default(),
+            next_id: AtomicU64::new(0),
+            dropped: AtomicU64::new(0),
+        }
+    }
+}
+
+impl PresenceMonitor {
+    /// Adds a connection that its client has opened at `opened`, or later.
+    pub fn add(self: &Arc<Self>, socket: SocketProbe, opened: Instant) -> Arc<Presence> {
+        let now = host::now();
+        let presence = Arc::new(Presence {
+            server: Arc::clone(self),
+            id: self.next_id.fetch_add(1, Relaxed),
+            socket,
+            is_busy: AtomicBool::new(false),
+            has_left: AtomicBool::new(false),
+            evidence: Mutex::new(Evidence {
+                open_at: opened,
+                input_at: now,
+                drained_bytes: 0,
+                waiting_since: now,
+                has_waited: false,
+                keep_alive: KeepAlive::NORMAL,
+            }),
+        });
+        self.clients.lock().insert(presence.id, Arc::downgrade(&presence));
+        presence
+    }
+
+    /// The number of commands and requests that were dropped.
+    pub fn dropped(&self) -> u64 {
+        self.dropped.load(Relaxed)
+    }
+
+    /// Looks for gaps. Until this runs, the server counts as alone. Never returns.
+    pub async fn run(&self, mut contact: impl FnMut() -> Contact) {
+        let mut was_cut_off = false;
+        loop {
+            let contact = contact();
+            self.detector.lock().record_contact(contact, host::now());
+
+            let is_cut_off = contact == Contact::Lost;
+            if is_cut_off || was_cut_off {
+                self.adjust_keep_alives(is_cut_off);
+            }
+            was_cut_off = is_cut_off;
+            sleep(MONITOR_INTERVAL).await;
+        }
+    }
+
+    /// A server that is cut off from its peers may be cut off from its clients, too. Their closes
+    /// would arrive only seconds after the partition heals. So the kernel must find out meanwhile
+    /// whether the clients that wait for a reply are reachable.
+    fn adjust_keep_alives(&self, is_cut_off: bool) {
+        let clients: Vec<_> = self.clients.lock().values().filter_map(Weak::upgrade).collect();
+        for client in clients {
+            let is_urgent = is_cut_off && client.is_busy.load(Relaxed);
+            let wanted = if is_urgent { KeepAlive::URGENT } else { KeepAlive::NORMAL };
+            if std::mem::replace(&mut client.evidence.lock().keep_alive, wanted) != wanted {
+                client.socket.set_keep_alive(wanted);
+            }
+        }
+    }
+}
+
+/// Whether the client of one connection is still there.
+#[derive(Debug)]
+pub struct Presence {
+    server: Arc<PresenceMonitor>,
+    id: u64,
+    socket: SocketProbe,
+    /// Whether the client waits for a reply.
+    is_busy: AtomicBool,
+    has_left: AtomicBool,
+    evidence: Mutex<Evidence>,
+}
+
+#[derive(Debug)]
+struct Evidence {
+    /// When the connection was last known to be open.
+    open_at: Instant,
+    /// When the current commands, or [`BULK_BYTES`] after them, have arrived.
+    input_at: Instant,
+    /// The bytes that were drained since then.
+    drained_bytes: usize,
+    /// Since when the current request has made no progress.
+    waiting_since: Instant,
+    /// Whether commands have waited behind an earlier request, or for the end of a pause.
+    has_waited: bool,
+    keep_alive: KeepAlive,
+}
+
+impl Drop for Presence {
+    fn drop(&mut self) {
+        self.server.clients.lock().remove(&self.id);
+    }
+}
+
+impl Presence {
+    /// Records that a request, or a batch of commands, has arrived completely.
+    pub fn record_arrival(&self, now: Instant) {
+        self.is_busy.store(true, Relaxed);
+        let mut evidence = self.evidence.lock();
+        evidence.input_at = now;
+        evidence.drained_bytes = 0;
+        evidence.waiting_since = now;
+    }
+
+    /// Records the end of a request, or of one of its steps. If that has taken as long as a gap,
+    /// the commands behind it have waited, too.
+    pub fn record_progress(&self, now: Instant) {
+        let mut evidence = self.evidence.lock();
+        if now >= evidence.waiting_since + GAP_MIN {
+            // With slow disks, each request gets here. The next one should not wait for a close.
+            evidence.has_waited |=
+                !self.socket.is_open() || self.socket.unread_bytes() >= BULK_BYTES;
+        }
+        evidence.waiting_since = now;
+    }
+
+    /// Records that all commands so far have their replies.
+    pub fn record_idle(&self) {
+        self.is_busy.store(false, Relaxed);
+    }
+
+    /// Records that commands were held by a pause. It counts as a gap, however short it was.
+    pub fn record_pause(&self) {
+        self.evidence.lock().has_waited = true;
+    }
+
+    /// Records that the client has closed its connection during a gap.
+    pub fn record_left(&self) {
+        self.has_left.store(true, Relaxed);
+    }
+
+    /// Counts a command that was not executed, because the client has left.
+    pub fn record_dropped(&self) {
+        self.server.dropped.fetch_add(1, Relaxed);
+    }
+
+    /// Whether the connection was found closed after a gap. No further command may execute then.
+    pub fn has_left(&self) -> bool {
+        self.has_left.load(Relaxed)
+    }
+
+    fn is_suspect(&self, gap: Option<Gap>, now: Instant) -> bool {
+        let evidence = self.evidence.lock();
+        self.has_left()
+            || evidence.has_waited
+            || now >= evidence.waiting_since + GAP_MIN
+            || gap.is_some_and(|gap| gap.affects(evidence.open_at, now))
+    }
+
+    /// Looks for a close, and makes way for one that is stuck behind unread input.
+    fn probe(&self) -> Result<(), ClientLeft> {
+        if self.has_left() || !self.socket.is_open() {
+            self.record_left();
+            return Err(ClientLeft);
+        }
+
+        let mut evidence = self.evidence.lock();
+        evidence.drained_bytes += self.socket.drain();
+        if evidence.drained_bytes >= BULK_BYTES {
+            evidence.drained_bytes = 0;
+            evidence.input_at = host::now();
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,64 @@
+//! The check of a write, over real sockets.
+
+use std::io::Write;
+use std::net::TcpStream;
+
+use tokio::io::AsyncReadExt;
+use tokio::net::TcpListener;
+
+use super::*;
+use crate::socket::MovableSocket;
+
+/// Both ends of a connection whose commands have waited.
+async fn after_gap(contact: Contact) -> (TcpStream, MovableSocket, Arc<Presence>) {
+    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let client = TcpStream::connect(listener.local_addr().unwrap()).unwrap();
+    let socket = MovableSocket::new(listener.accept().await.unwrap().0);
+
+    let monitor = Arc::<PresenceMonitor>::default();
+    monitor.detector.lock().record_contact(contact, host::now());
+    let presence = monitor.add(socket.probe(), host::now());
+    presence.record_pause();
+    (client, socket, presence)
+}
+
+/// Sends until both kernels are full, and returns the bytes.
+fn fill(mut client: &TcpStream) -> Vec<u8> {
+    client.set_nonblocking(true).unwrap();
+    let chunk: Vec<u8> = (0..=250).cycle().take(100_000).collect();
+    let mut sent = Vec::new();
+    while let Ok(written) = client.write(&chunk) {
+        sent.extend(&chunk[..written]);
+    }
+    sent
+}
+
+#[tokio::test]
+async fn a_close_is_found_behind_full_buffers() {
+    let (client, socket, presence) = after_gap(Contact::Majority).await;
+    fill(&client);
+    drop(client);
+    assert!(socket.probe().is_open(), "the close is still in the client's kernel");
+
+    assert_eq!(on_behalf_of(vec![Arc::clone(&presence)], check()).await, Err(ClientLeft));
+    assert_eq!(on_behalf_of(vec![presence], detached(check())).await, Ok(None));
+}
+
+#[tokio::test]
+async fn the_check_loses_no_input_of_a_patient_client() {
+    let (client, mut socket, presence) = after_gap(Contact::Majority).await;
+    let sent = fill(&client);
+    assert!(matches!(on_behalf_of(vec![presence], check()).await, Ok(Some(_))));
+
+    drop(client);
+    let mut received = Vec::new();
+    socket.read_to_end(&mut received).await.unwrap();
+    assert!(received == sent, "{} of {} bytes", received.len(), sent.len());
+}
+
+#[tokio::test]
+async fn a_lone_server_drops_nothing() {
+    let (client, _socket, presence) = after_gap(Contact::Alone).await;
+    drop(client);
+    assert_eq!(on_behalf_of(vec![presence], check()).await, Ok(None));
+}
