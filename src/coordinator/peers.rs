@@ -100,7 +100,7 @@ impl Peers for PeerConnections {
         deadline: Deadline,
     ) -> Result<Response, CallError> {
         if let Some(replica) = self.local(target) {
-            check_clients(request).await?;
+            check_clients(request, deadline).await?;
             // Boxed, because most calls go to other processes, and their futures would be as large.
             let reply = Box::pin(Service::call(&replica, None, request.clone()));
             let reply = within(deadline, reply).await;

@@ -78,7 +78,7 @@ impl GroupClient {
                 is_first: false,
             });
             let reply = if contact.node == self.here.node {
-                check_clients(&request).await?;
+                check_clients(&request, deadline).await?;
                 Ok(Service::call(&self.replica, None, request).await)
             } else {
                 self.caller(&contact).call(&request, deadline).await

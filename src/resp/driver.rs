@@ -55,6 +55,8 @@ pub(super) struct Driver<K, S> {
     /// Whether a request of this batch has timed out. Its deadline then stays, so that the rest of
     /// the batch doesn't wait for an unreachable group again.
     is_late: bool,
+    /// Whether the last units that have executed can write.
+    may_have_written: bool,
     /// The time of the last request.
     took: Elapsed,
     /// When the last request has ended, or else the batch has begun.
@@ -91,6 +93,7 @@ impl<K: RedisKv, S: AsyncRead + AsyncWrite + Unpin> Driver<K, S> {
             memory: None,
             barriers: Barriers::default(),
             is_late: false,
+            may_have_written: false,
             took: Elapsed::default(),
             now,
             yielded: now,
@@ -233,8 +236,8 @@ impl<K: RedisKv, S: AsyncRead + AsyncWrite + Unpin> Driver<K, S> {
                 }
                 Some(Action::Execute) => self.execute().await?,
                 Some(Action::Check(check)) => Box::pin(self.check(check)).await?,
-                // A transaction whose commands on keys have executed is never cut short.
-                Some(Action::Run(request)) if request.follows_commit() => {
+                // A transaction that has written is never cut short.
+                Some(Action::Run(request)) if request.follows_commit() && self.may_have_written => {
                     Box::pin(presence::detached(self.request(request))).await?
                 }
                 Some(Action::Run(_)) if self.presence().has_left() => {
@@ -315,6 +318,7 @@ impl<K: RedisKv, S: AsyncRead + AsyncWrite + Unpin> Driver<K, S> {
             self.link.until_done(executing, self.node.is_subscribed).await?
         };
         self.link.socket.reserved = reserved;
+        self.may_have_written = may_write;
         let error = results.first().and_then(|first| first.as_ref()?.as_ref().err());
         self.is_late &= error.is_some();
         self.end_request(begun, results.iter().flatten().count(), error);
@@ -347,8 +351,12 @@ impl<K: RedisKv, S: AsyncRead + AsyncWrite + Unpin> Driver<K, S> {
                 return Ok(Some(permit));
             }
             self.wait_until_unpaused(PauseMode::Write).await?;
-            if self.presence().has_left() {
+            if presence::any_has_left() {
                 return Ok(None);
+            }
+            if self.presence().has_left() {
+                // The rest of a transaction waits without its client.
+                self.client.sit_out(PauseMode::Write, &CancellationToken::new()).await;
             }
             self.begin_request();
         }

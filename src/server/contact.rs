@@ -3,7 +3,7 @@
 
 use std::sync::Arc;
 
-use sagedb_base::presence::{Contact, GAP_MIN};
+use sagedb_base::presence::{Contact, OVERDUE_MAX};
 
 use crate::backend::RedisKv;
 use crate::coordinator::{Coordinator, LocalReplica};
@@ -31,7 +31,7 @@ impl Contacts {
             }
             coordinator.reaches_a_group()
         } else {
-            replicated.iter().any(|replica| replica.group.has_contact_within(GAP_MIN))
+            replicated.iter().any(|replica| replica.group.has_contact_within(OVERDUE_MAX))
         };
         if has_contact { Contact::Majority } else { Contact::Lost }
     }

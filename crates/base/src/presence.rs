@@ -27,13 +27,15 @@ use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
+use sagedb_types::deadline::Deadline;
 use sagedb_types::error::Error;
 use sagedb_types::host;
+use tokio::task::spawn_blocking;
 use tokio::time::sleep;
 
-pub use self::gaps::{Contact, GAP_MIN};
+pub use self::gaps::{Contact, GAP_MIN, OVERDUE_MAX};
 use self::gaps::{Gap, GapDetector};
-use crate::socket::{KeepAlive, SocketProbe};
+use crate::socket::{KeepAlive, SocketProbe, unreachable_sockets};
 
 /// A close that a kernel or a load balancer has held back follows its data within this time.
 const CLOSE_WAIT: Duration = Duration::from_millis(100);
@@ -41,7 +43,9 @@ const CLOSE_WAIT: Duration = Duration::from_millis(100);
 /// wait, so a client that shares its connection among threads is not held up.
 const BULK_BYTES: usize = 16 * 1024;
 /// A client that keeps sending for this long is still there.
-const DRAIN_TIME_MAX: Duration = Duration::from_secs(2);
+const DRAIN_TIME_MAX: Duration = Duration::from_secs(1);
+/// Such a client is not held up again while its checks follow each other within this time.
+const STREAMING_VALID: Duration = Duration::from_secs(3);
 /// The interval between two reads of a connection that is being drained.
 const DRAIN_INTERVAL: Duration = Duration::from_millis(10);
 /// The interval at which a server looks for gaps.
@@ -57,7 +61,7 @@ pub struct ClientLeft;
 
 impl From<ClientLeft> for Error {
     fn from(_: ClientLeft) -> Self {
-        Self::unavailable("the client closed its connection during an outage")
+        Self::unavailable("the client's connection was closed or cut off during an outage")
     }
 }
 
@@ -92,30 +96,36 @@ pub fn record_progress() {
     }
 }
 
-/// Decides whether this task may send a write. Returns the time of that decision, or `None` if the
-/// write can't be abandoned. Without a gap, this neither waits nor makes a system call.
+/// The result of a [`check`] that has found no close.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Verdict {
+    /// The write can't be abandoned: it has no client, or the server is alone.
+    Exempt,
+    /// The write may be sent, as of this time.
+    Present(Instant),
+    /// A close may still be on its way.
+    Undecided,
+}
+
+/// Decides by a deadline whether this task may send a write. Without a gap, this neither waits nor
+/// makes a system call.
 ///
 /// # Errors
 /// A client of this task has left.
-pub async fn check() -> Result<Option<Instant>, ClientLeft> {
+pub async fn check(deadline: Deadline) -> Result<Verdict, ClientLeft> {
     let begun = host::now();
     let mut now = begun;
     loop {
         let verdict = CLIENTS.try_with(|clients| judge(clients, begun, now));
-        match verdict.unwrap_or(Ok(Verdict::Exempt))? {
-            Verdict::Exempt => return Ok(None),
-            Verdict::Present => return Ok(Some(now)),
-            // Boxed, so that the future of each write stays small.
-            Verdict::Undecided => Box::pin(sleep(DRAIN_INTERVAL)).await,
+        let verdict = verdict.unwrap_or(Ok(Verdict::Exempt))?;
+        if verdict != Verdict::Undecided || deadline.left() <= DRAIN_INTERVAL {
+            return Ok(verdict);
         }
+
+        // Boxed, so that the future of each write stays small.
+        Box::pin(sleep(DRAIN_INTERVAL)).await;
         now = host::now();
     }
-}
-
-enum Verdict {
-    Exempt,
-    Present,
-    Undecided,
 }
 
 /// Probes those clients that have had a gap. `now` precedes the probes, so a pause of the process
@@ -131,21 +141,22 @@ fn judge(clients: &[Arc<Presence>], begun: Instant, now: Instant) -> Result<Verd
     drop(detector);
 
     let suspects: Vec<_> = clients.iter().filter(|client| client.is_suspect(gap, now)).collect();
+    let mut must_wait = false;
     for client in &suspects {
-        client.probe()?;
+        must_wait |= client.probe(gap, begun, now);
     }
 
-    let may_close = |client: &&Arc<Presence>| now < client.evidence.lock().input_at + CLOSE_WAIT;
-    if suspects.iter().any(may_close) && now < begun + DRAIN_TIME_MAX {
+    if suspects.iter().any(|client| client.has_left()) {
+        return Err(ClientLeft);
+    }
+    if must_wait {
         return Ok(Verdict::Undecided);
     }
 
     for client in suspects {
-        let mut evidence = client.evidence.lock();
-        evidence.open_at = evidence.open_at.max(now);
-        evidence.has_waited = false;
+        client.record_open(now);
     }
-    Ok(Verdict::Present)
+    Ok(Verdict::Present(now))
 }
 
 /// The gaps and the connections of one server.
@@ -172,18 +183,21 @@ impl PresenceMonitor {
     /// Adds a connection that its client has opened at `opened`, or later.
     pub fn add(self: &Arc<Self>, socket: SocketProbe, opened: Instant) -> Arc<Presence> {
         let now = host::now();
+        let may_be_late = now < self.detector.lock().late_connects_until;
         let presence = Arc::new(Presence {
             server: Arc::clone(self),
             id: self.next_id.fetch_add(1, Relaxed),
             socket,
             is_busy: AtomicBool::new(false),
+            was_unreachable: AtomicBool::new(false),
             has_left: AtomicBool::new(false),
             evidence: Mutex::new(Evidence {
                 open_at: opened,
                 input_at: now,
                 drained_bytes: 0,
                 waiting_since: now,
-                has_waited: false,
+                has_waited: may_be_late,
+                is_streaming: false,
                 keep_alive: KeepAlive::NORMAL,
             }),
         });
@@ -198,30 +212,47 @@ impl PresenceMonitor {
 
     /// Looks for gaps. Until this runs, the server counts as alone. Never returns.
     pub async fn run(&self, mut contact: impl FnMut() -> Contact) {
-        let mut was_cut_off = false;
-        loop {
-            let contact = contact();
-            self.detector.lock().record_contact(contact, host::now());
-
-            let is_cut_off = contact == Contact::Lost;
-            if is_cut_off || was_cut_off {
-                self.adjust_keep_alives(is_cut_off);
+        let detecting = async {
+            loop {
+                let contact = contact();
+                self.detector.lock().record_contact(contact, host::now());
+                sleep(MONITOR_INTERVAL).await;
             }
-            was_cut_off = is_cut_off;
-            sleep(MONITOR_INTERVAL).await;
-        }
+        };
+        tokio::join!(biased; detecting, self.find_unreachable_clients());
     }
 
     /// A server that is cut off from its peers may be cut off from its clients, too. Their closes
-    /// would arrive only seconds after the partition heals. So the kernel must find out meanwhile
-    /// whether the clients that wait for a reply are reachable.
-    fn adjust_keep_alives(&self, is_cut_off: bool) {
-        let clients: Vec<_> = self.clients.lock().values().filter_map(Weak::upgrade).collect();
-        for client in clients {
-            let is_urgent = is_cut_off && client.is_busy.load(Relaxed);
-            let wanted = if is_urgent { KeepAlive::URGENT } else { KeepAlive::NORMAL };
-            if std::mem::replace(&mut client.evidence.lock().keep_alive, wanted) != wanted {
-                client.socket.set_keep_alive(wanted);
+    /// would arrive only seconds after the partition heals. So meanwhile, the kernel probes the
+    /// clients that wait for a reply. Never returns.
+    async fn find_unreachable_clients(&self) {
+        let mut probed: Vec<Arc<Presence>> = Vec::new();
+        loop {
+            sleep(GAP_MIN).await;
+            if !probed.is_empty() {
+                let unreachable = spawn_blocking(unreachable_sockets).await.unwrap_or_default();
+                let is_unreachable = |inode| unreachable.binary_search(&inode).is_ok();
+                for client in &probed {
+                    if client.is_busy.load(Relaxed)
+                        && client.socket.inode().is_some_and(is_unreachable)
+                    {
+                        client.was_unreachable.store(true, Relaxed);
+                    }
+                }
+            }
+
+            let is_cut_off = self.detector.lock().contact == Contact::Lost;
+            if is_cut_off || !probed.is_empty() {
+                let all: Vec<_> = self.clients.lock().values().filter_map(Weak::upgrade).collect();
+                probed.clear();
+                for client in all {
+                    if is_cut_off && client.is_busy.load(Relaxed) {
+                        client.set_keep_alive(KeepAlive::URGENT);
+                        probed.push(client);
+                    } else {
+                        client.set_keep_alive(KeepAlive::NORMAL);
+                    }
+                }
             }
         }
     }
@@ -235,6 +266,8 @@ pub struct Presence {
     socket: SocketProbe,
     /// Whether the client waits for a reply.
     is_busy: AtomicBool,
+    /// Whether it has been unreachable meanwhile, so that its close could not have arrived.
+    was_unreachable: AtomicBool,
     has_left: AtomicBool,
     evidence: Mutex<Evidence>,
 }
@@ -251,6 +284,8 @@ struct Evidence {
     waiting_since: Instant,
     /// Whether commands have waited behind an earlier request, or for the end of a pause.
     has_waited: bool,
+    /// Whether the client was still sending at `open_at`.
+    is_streaming: bool,
     keep_alive: KeepAlive,
 }
 
@@ -285,6 +320,7 @@ impl Presence {
     /// Records that all commands so far have their replies.
     pub fn record_idle(&self) {
         self.is_busy.store(false, Relaxed);
+        self.was_unreachable.store(false, Relaxed);
     }
 
     /// Records that commands were held by a pause. It counts as a gap, however short it was.
@@ -315,19 +351,49 @@ impl Presence {
             || gap.is_some_and(|gap| gap.affects(evidence.open_at, now))
     }
 
-    /// Looks for a close, and makes way for one that is stuck behind unread input.
-    fn probe(&self) -> Result<(), ClientLeft> {
-        if self.has_left() || !self.socket.is_open() {
+    /// Looks for a close, and makes way for one that is stuck behind unread input. Returns whether
+    /// a check that has `begun` then must go on waiting for it.
+    fn probe(&self, gap: Option<Gap>, begun: Instant, now: Instant) -> bool {
+        if self.has_left() || self.was_unreachable.load(Relaxed) || !self.socket.is_open() {
             self.record_left();
-            return Err(ClientLeft);
+            return false;
         }
 
         let mut evidence = self.evidence.lock();
-        evidence.drained_bytes += self.socket.drain();
+        let follows_outage = gap.is_some_and(|gap| gap.affects(evidence.open_at, now));
+        let begun = gap.map_or(begun, |gap| gap.seen_at.max(begun));
+        let has_time = now < begun + DRAIN_TIME_MAX;
+
+        // Without memory, nothing shows that the connection is open. That drops its commands after
+        // an outage, but not under mere overload.
+        let Some(bytes) = self.socket.drain() else {
+            if follows_outage && !has_time {
+                self.record_left();
+            }
+            return follows_outage;
+        };
+
+        evidence.drained_bytes += bytes;
         if evidence.drained_bytes >= BULK_BYTES {
             evidence.drained_bytes = 0;
             evidence.input_at = host::now();
         }
-        Ok(())
+
+        let is_known_to_stream =
+            evidence.is_streaming && !follows_outage && now < evidence.open_at + STREAMING_VALID;
+        has_time && !is_known_to_stream && now < evidence.input_at + CLOSE_WAIT
+    }
+
+    fn record_open(&self, now: Instant) {
+        let mut evidence = self.evidence.lock();
+        evidence.open_at = evidence.open_at.max(now);
+        evidence.has_waited = false;
+        evidence.is_streaming = now < evidence.input_at + CLOSE_WAIT;
+    }
+
+    fn set_keep_alive(&self, wanted: KeepAlive) {
+        if std::mem::replace(&mut self.evidence.lock().keep_alive, wanted) != wanted {
+            self.socket.set_keep_alive(wanted);
+        }
     }
 }

@@ -1,6 +1,7 @@
 //! An accepted socket, and a probe with which other tasks find out whether it is still open.
 
 use std::collections::VecDeque;
+use std::fs::read_to_string;
 use std::io::{self, IoSlice};
 use std::pin::Pin;
 use std::sync::{Arc, Weak};
@@ -10,6 +11,7 @@ use std::time::Duration;
 use parking_lot::{MappedMutexGuard, Mutex, MutexGuard};
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::fd::AsFd;
+use rustix::fs::fstat;
 use rustix::io::{ioctl_fionread, read, retry_on_intr};
 use rustix::net::sockopt;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
@@ -92,7 +94,7 @@ impl SharedSocket {
         let held: usize = self.read_ahead.iter().map(|chunk| chunk.bytes.len()).sum();
         let length = self.unread_bytes()?.min(READ_AHEAD_BYTES_MAX - held);
         if length == 0 {
-            return None;
+            return Some(0);
         }
 
         let memory = READ_AHEAD_MEMORY.try_acquire_many(u32::try_from(length).ok()?).ok()?;
@@ -190,10 +192,16 @@ impl SocketProbe {
         self.with(|socket| socket.unread_bytes()).unwrap_or(0)
     }
 
-    /// Moves those bytes to a bounded buffer of the socket, and returns their number. A close can't
-    /// arrive while the kernel has no space for the bytes before it.
-    pub fn drain(&self) -> usize {
-        self.with(SharedSocket::drain).unwrap_or(0)
+    /// Moves those bytes to a bounded buffer of the socket: a close can't arrive while the kernel
+    /// has no space for the bytes before it. Returns their number, or `None` if other sockets have
+    /// taken all memory for that.
+    pub fn drain(&self) -> Option<usize> {
+        if self.0.is_none() { Some(0) } else { self.with(SharedSocket::drain) }
+    }
+
+    /// Identifies the socket among [`unreachable_sockets`].
+    pub fn inode(&self) -> Option<u64> {
+        self.with(|socket| Some(fstat(socket.stream.as_ref()?).ok()?.st_ino))
     }
 
     /// Changes how soon the kernel notices that the peer is unreachable.
@@ -218,8 +226,8 @@ pub struct KeepAlive {
 impl KeepAlive {
     /// Finds a dead host within six minutes.
     pub const NORMAL: Self = Self { interval: Duration::from_secs(60), probes: 5 };
-    /// Finds an unreachable host within three seconds.
-    pub const URGENT: Self = Self { interval: Duration::from_secs(1), probes: 2 };
+    /// Shows within two seconds that a host is [unreachable](unreachable_sockets).
+    pub const URGENT: Self = Self { interval: Duration::from_secs(1), probes: 120 };
 
     /// Enables keep-alive with these settings.
     pub fn apply(self, socket: &TcpStream) -> io::Result<()> {
@@ -230,6 +238,28 @@ impl KeepAlive {
         sockopt::set_tcp_keepidle(socket, self.interval)?;
         Ok(())
     }
+}
+
+/// The sorted inodes of the TCP sockets whose peers have ignored several packets in a row. Empty
+/// outside of Linux. This blocks for as long as the kernel needs to list all sockets.
+///
+/// `TCP_INFO` has the same counters, but no safe binding. The columns are described in Linux's
+/// `Documentation/networking/proc_net_tcp.rst`.
+pub fn unreachable_sockets() -> Vec<u64> {
+    let unreachable = |line: &str| {
+        let mut columns = line.split_whitespace();
+        let retransmissions = u32::from_str_radix(columns.nth(6)?, 16).ok()?;
+        let unanswered_probes: u32 = columns.nth(1)?.parse().ok()?;
+        let inode: u64 = columns.next()?.parse().ok()?;
+        (retransmissions >= 3 || unanswered_probes >= 2).then_some(inode)
+    };
+
+    let mut inodes = Vec::new();
+    for table in ["/proc/self/net/tcp", "/proc/self/net/tcp6"] {
+        inodes.extend(read_to_string(table).unwrap_or_default().lines().filter_map(unreachable));
+    }
+    inodes.sort_unstable();
+    inodes
 }
 
 /// Whether connections wait in the accept queue.

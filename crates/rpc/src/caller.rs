@@ -32,6 +32,9 @@ use crate::{CallError, RpcTarget};
 const RECONNECT_BACKOFF_MIN: Duration = Duration::from_millis(20);
 /// The longest backoff before a connection is opened again.
 const RECONNECT_BACKOFF_MAX: Duration = Duration::from_secs(1);
+/// A write that was refused as stale this often is sent as an ordinary call. Its link delays all
+/// calls, and its client has shown that it waits.
+const REFUSALS_MAX: u32 = 2;
 
 /// A connection for calls to one target. It opens with the first call, and again, with backoff,
 /// after it was lost.
@@ -83,17 +86,16 @@ impl Caller {
             )));
         }
 
-        loop {
+        for refusals in 0..=REFUSALS_MAX {
             let encoded = encode(request, url)?;
             // As late as possible: connecting may have taken seconds.
-            let checked = check_clients(request).await?;
+            let checked = check_clients(request, deadline).await?;
+            let checked = checked.filter(|_| refusals < REFUSALS_MAX);
             if let Some(reply) = calls.call(encoded, checked, deadline).await? {
                 return Ok(reply);
             }
-            if deadline.has_passed() {
-                return Err(CallError::NotSent(format!("the call has reached {url} too late")));
-            }
         }
+        Err(CallError::NotSent(format!("{url} has refused the call as stale")))
     }
 }
 

@@ -182,6 +182,7 @@ async fn read(
                 }
                 FrameKind::Stale => {
                     signals.owes_clock.store(true, Relaxed);
+                    signals.queued.notify_one();
                     pending.reply(frame.id, None);
                 }
                 FrameKind::KeepAlive if frame.id == TRANSFERRING => progress::record_remote(),

@@ -288,11 +288,12 @@ impl<S: Service> RunningCalls<S> {
         if kind == FrameKind::Write {
             // A congested link is often silent, and must not carry a large write twice.
             let is_transfer = payload.len() >= LARGE_BYTES && progress::is_delayed();
-            if self.writes.is_stale(id) && !is_transfer {
+            if !self.writes.is_stale(id) {
+                self.writes.record_clock(id);
+            } else if !is_transfer {
                 self.refuse_stale(id);
                 return Ok(());
             }
-            self.writes.record_clock(id);
         }
 
         self.start(id, payload);

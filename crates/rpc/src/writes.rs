@@ -17,8 +17,9 @@
 
 use std::time::{Duration, Instant};
 
-use sagedb_base::presence::{self, GAP_MIN};
+use sagedb_base::presence::{self, GAP_MIN, Verdict};
 use sagedb_protocol::peer::Request;
+use sagedb_types::deadline::Deadline;
 
 use crate::CallError;
 
@@ -29,12 +30,19 @@ pub(super) const STALE_WRITES_VERSION: u8 = 4;
 /// A [`Caller`](crate::Caller) does that itself, so only calls within a process need this.
 ///
 /// # Errors
-/// [`CallError::Abandoned`].
-pub async fn check_clients(request: &Request) -> Result<Option<Instant>, CallError> {
+/// [`CallError::Abandoned`], or [`CallError::NotSent`] if there is no answer by the deadline.
+pub async fn check_clients(
+    request: &Request,
+    deadline: Deadline,
+) -> Result<Option<Instant>, CallError> {
     if !request.commits_write() {
         return Ok(None);
     }
-    presence::check().await.map_err(|_| CallError::Abandoned)
+    match presence::check(deadline).await.map_err(|_| CallError::Abandoned)? {
+        Verdict::Exempt => Ok(None),
+        Verdict::Present(checked) => Ok(Some(checked)),
+        Verdict::Undecided => Err(CallError::NotSent("no time was left after an outage".into())),
+    }
 }
 
 /// The server's side: finds the writes that a gap has delayed.

@@ -4,6 +4,13 @@ use std::time::{Duration, Instant};
 
 /// The shortest gap. No client gives a write up in less time.
 pub const GAP_MIN: Duration = Duration::from_millis(500);
+/// A server has [lost](Contact::Lost) contact once a message is overdue by this time. That is a gap
+/// only if it lasts for the rest of [`GAP_MIN`], which a handover doesn't.
+pub const OVERDUE_MAX: Duration = Duration::from_millis(200);
+/// A longer loss of contact is not just an election. It may have delayed new connections, too.
+const PARTITION_MIN: Duration = Duration::from_secs(2);
+/// For this long after a partition, a load balancer may still be connecting for a departed client.
+const CONNECT_RETRY_MAX: Duration = Duration::from_secs(4);
 /// The longest interval between two retransmissions of TCP (Linux's `TCP_RTO_MAX`).
 const RETRANSMISSION_MAX: Duration = Duration::from_secs(120);
 
@@ -12,9 +19,9 @@ const RETRANSMISSION_MAX: Duration = Duration::from_secs(120);
 pub enum Contact {
     /// The cluster has no other process, so a client can't resend elsewhere.
     Alone,
-    /// It has heard from a majority or a leader within [`GAP_MIN`].
+    /// It hears from a majority, or from a leader.
     Majority,
-    /// It has not.
+    /// It does not.
     Lost,
 }
 
@@ -22,7 +29,7 @@ pub enum Contact {
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Gap {
     /// When the gap has ended; while it lasts, when it has begun.
-    seen_at: Instant,
+    pub(super) seen_at: Instant,
     /// Until when input that was sent during the gap can still arrive.
     aftermath_end: Instant,
 }
@@ -43,11 +50,13 @@ pub(super) struct GapDetector {
     /// When the process was last seen to run.
     running_at: Instant,
     pub(super) last: Option<Gap>,
+    /// Until when a new connection may bring the write of a client that has left.
+    pub(super) late_connects_until: Instant,
 }
 
 impl GapDetector {
     pub(super) fn new(contact: Contact, now: Instant) -> Self {
-        Self { contact, lost_since: None, running_at: now, last: None }
+        Self { contact, lost_since: None, running_at: now, last: None, late_connects_until: now }
     }
 
     /// Records that the process runs. That must happen much more often than [`GAP_MIN`].
@@ -66,10 +75,14 @@ impl GapDetector {
         self.contact = contact;
 
         let Some(since) = self.lost_since else { return };
-        if contact == Contact::Lost {
-            self.record_gap(since, since, now);
-        } else {
-            self.record_gap(since, now, now);
+        let is_over = contact != Contact::Lost;
+        if now - since + OVERDUE_MAX >= GAP_MIN {
+            self.record_gap(since, if is_over { now } else { since }, now);
+        }
+        if now - since >= PARTITION_MIN {
+            self.late_connects_until = now + CONNECT_RETRY_MAX;
+        }
+        if is_over {
             self.lost_since = None;
         }
     }
@@ -101,13 +114,14 @@ mod tests {
             ("+zz+o+", false),
             ("+ozz++++++++++++", false),
             ("+ozzzzzzzz++++++++++++", true),
-            ("+o-", true),
+            ("+o-+", false),
+            ("+o---", true),
             ("+o----------------", true),
             ("+-o--", false),
             ("+-o-zz-", true),
             ("+-o--+", true),
             ("+o--------++++++++++++", true),
-            ("+o-++++++++++++", false),
+            ("+o--++++++++++++", false),
         ] {
             let mut now = Instant::now();
             let mut open_at = now;

@@ -22,6 +22,10 @@ async fn after_gap(contact: Contact) -> (TcpStream, MovableSocket, Arc<Presence>
     (client, socket, presence)
 }
 
+fn deadline() -> Deadline {
+    Deadline::after(Duration::from_secs(60))
+}
+
 /// Sends until both kernels are full, and returns the bytes.
 fn fill(mut client: &TcpStream) -> Vec<u8> {
     client.set_nonblocking(true).unwrap();
@@ -40,15 +44,21 @@ async fn a_close_is_found_behind_full_buffers() {
     drop(client);
     assert!(socket.probe().is_open(), "the close is still in the client's kernel");
 
-    assert_eq!(on_behalf_of(vec![Arc::clone(&presence)], check()).await, Err(ClientLeft));
-    assert_eq!(on_behalf_of(vec![presence], detached(check())).await, Ok(None));
+    assert_eq!(on_behalf_of(vec![Arc::clone(&presence)], check(deadline())).await, Err(ClientLeft));
+    assert_eq!(
+        on_behalf_of(vec![presence], detached(check(deadline()))).await,
+        Ok(Verdict::Exempt)
+    );
 }
 
 #[tokio::test]
 async fn the_check_loses_no_input_of_a_patient_client() {
     let (client, mut socket, presence) = after_gap(Contact::Majority).await;
     let sent = fill(&client);
-    assert!(matches!(on_behalf_of(vec![presence], check()).await, Ok(Some(_))));
+    assert!(matches!(
+        on_behalf_of(vec![presence], check(deadline())).await,
+        Ok(Verdict::Present(_))
+    ));
 
     drop(client);
     let mut received = Vec::new();
@@ -60,5 +70,5 @@ async fn the_check_loses_no_input_of_a_patient_client() {
 async fn a_lone_server_drops_nothing() {
     let (client, _socket, presence) = after_gap(Contact::Alone).await;
     drop(client);
-    assert_eq!(on_behalf_of(vec![presence], check()).await, Ok(None));
+    assert_eq!(on_behalf_of(vec![presence], check(deadline())).await, Ok(Verdict::Exempt));
 }

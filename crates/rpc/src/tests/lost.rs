@@ -53,15 +53,15 @@ fn is_not_sent<T>(result: &Result<T, CallError>) -> bool {
 async fn at_its_deadline_a_written_call_is_late_and_a_queued_one_was_not_sent_and_never_will_be() {
     let ((reader, writer), mut there) = pipe(64);
     let calls = CallConnection::start((reader, writer, 1), url());
-    let mut written = Box::pin(calls.call(big(), short_deadline()));
+    let mut written = Box::pin(calls.call(big(), None, short_deadline()));
     assert!(futures::poll!(&mut written).is_pending());
     there.read_exact(&mut [0; 10]).await.unwrap();
-    let queued = calls.call(big(), short_deadline()).await;
+    let queued = calls.call(big(), None, short_deadline()).await;
     assert!(is_not_sent(&queued), "{queued:?}");
     let written = written.await;
     assert!(matches!(written, Err(CallError::Late(_))), "{written:?}");
 
-    let mut third = Box::pin(calls.call(Bytes::from_static(b"third"), long_deadline()));
+    let mut third = Box::pin(calls.call(Bytes::from_static(b"third"), None, long_deadline()));
     assert!(futures::poll!(&mut third).is_pending());
     let mut rest = vec![0; 17 + big().len() - 10];
     there.read_exact(&mut rest).await.unwrap();
@@ -119,7 +119,7 @@ async fn the_calls_to_a_silent_peer_fail_soon() {
     let ((reader, writer), _there) = pipe(1024 * 1024);
     let calls = CallConnection::start((reader, writer, 1), url());
     let started = tokio::time::Instant::now();
-    let lost = calls.call(big(), long_deadline()).await;
+    let lost = calls.call(big(), None, long_deadline()).await;
     assert!(matches!(&lost, Err(CallError::Lost(text)) if text.contains("silent")), "{lost:?}");
     let took = started.elapsed();
     assert!(took >= SILENCE_MAX && took <= SILENCE_MAX + KEEP_ALIVE_INTERVAL, "{took:?}");
@@ -165,7 +165,7 @@ async fn a_peer_that_never_reads_breaks_the_connection() {
         }
     });
     let started = tokio::time::Instant::now();
-    let lost = calls.call(big(), long_deadline()).await;
+    let lost = calls.call(big(), None, long_deadline()).await;
     assert!(is_lost(&lost), "{lost:?}");
     assert!(started.elapsed() <= STALL_TIMEOUT + 2 * KEEP_ALIVE_INTERVAL);
     alive.abort();

@@ -7,6 +7,7 @@ mod progress;
 mod proxy;
 mod rules;
 mod streams;
+mod writes;
 
 use std::convert::Infallible;
 use std::future::pending;

@@ -52,10 +52,10 @@ async fn a_call_waits_behind_a_large_one_for_as_long_as_that_advances() {
         let calls = CallConnection::start((reader, writer, 4), "http://there".into());
         let deadline = Deadline::after(Duration::from_secs(1000));
         let started = Instant::now();
-        let mut ahead = Box::pin(calls.call(codec::encode(&large(BYTES)).into(), deadline));
+        let mut ahead = Box::pin(calls.call(codec::encode(&large(BYTES)).into(), None, deadline));
         assert!(futures::poll!(&mut ahead).is_pending());
 
-        assert_eq!(calls.call(codec::encode(&echo(7)).into(), deadline).await.ok(), expected);
+        assert_eq!(calls.call(codec::encode(&echo(7)).into(), None, deadline).await.ok(), expected);
         assert!(started.elapsed().abs_diff(Duration::from_secs(seconds)) < STALL_TIMEOUT);
     }
 }

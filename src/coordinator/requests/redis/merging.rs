@@ -13,7 +13,7 @@ use keyspace::effect::LogPosition;
 use keyspace::redis::error::Abort;
 use parking_lot::Mutex;
 use sagedb_base::limits::{EXECUTION_TIME_MAX, WRITE_BYTES_MAX};
-use sagedb_base::presence::{self, Presence};
+use sagedb_base::presence::{self, ClientLeft, Presence};
 use sagedb_protocol::kv::Written;
 use sagedb_protocol::output::Output;
 use sagedb_protocol::redis::{RedisClient, Unit, UnitResult};
@@ -202,6 +202,11 @@ impl<P: Peers> Merger<P> {
             Err(stop) if units().count() == 1 => (vec![failed(stop)], None),
             Err(_) => {
                 for mut waiter in waiters {
+                    if waiter.presence.as_ref().is_some_and(|client| client.has_left()) {
+                        waiter.sender.send((vec![error(ClientLeft.into())], None)).ok();
+                        continue;
+                    }
+
                     waiter.units.truncate(1);
                     let mut alone = (vec![waiter], BTreeSet::new());
                     let result = self.transact(&mut alone, |_| ()).await;

@@ -16,6 +16,7 @@ use sagedb_base::limits::{
     SESSION_IDLE_MAX, SESSION_SLOTS_MAX,
 };
 use sagedb_base::planted::{self, Bug};
+use sagedb_base::presence;
 use sagedb_protocol::blocking::{Cancel, MailboxId, Park, Parked, Poll, Polled, PollerId};
 use sagedb_protocol::kv::Written;
 use sagedb_protocol::output::PipelineReply;
@@ -347,6 +348,7 @@ impl<P: Peers> Ticket<'_, P> {
                     self.is_in_doubt = false;
                     return Err(error);
                 }
+                Err(_) if presence::any_has_left() => return self.cancel().await,
                 Err(error) => {
                     let ring = parker.dispatcher.ring.active()?;
                     ring.group(group.id).ok_or(error)?;
