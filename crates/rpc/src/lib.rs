@@ -13,7 +13,7 @@
 //! - **Append** and **Snapshot.** [`Dialer::open`] opens a stream of messages in both directions
 //!   ([`stream`]).
 //!
-//! Host names keep their last addresses ([`names`]), and handshakes measure the [`distance`].
+//! Host names keep their last addresses ([`upgrade`]), and handshakes measure the [`distance`].
 //!
 //! [`serve()`] is the server's side of all lanes, in front of a [`Service`].
 //!
@@ -32,7 +32,6 @@ mod frame;
 pub mod fuzz;
 mod handshake;
 mod liveness;
-mod names;
 mod pending;
 mod serve;
 mod stream;

@@ -7,6 +7,8 @@
 //!
 //! This uses hyper without reqwest, which gives no access to the options of its sockets.
 
+mod names;
+
 use std::error::Error;
 use std::time::Duration;
 
@@ -27,8 +29,8 @@ use tokio::time::timeout;
 use tokio_util::task::AbortOnDropHandle;
 use tower_service::Service;
 
+use self::names::Resolver;
 use crate::connection::Transport;
-use crate::names::Resolver;
 
 /// After this much silence, and between two probes, the kernel sends a TCP keep-alive probe.
 const PROBE_INTERVAL: Duration = Duration::from_secs(15);

@@ -131,7 +131,7 @@ async fn a_connection_stays_open_while_a_call_takes_long_and_while_it_is_idle() 
     let (reader, writer, serving) = served(&service, Lane::Calls).await;
     let calls = CallConnection::start((reader, writer, 1), url());
     let long = Deadline::after(SILENCE_MAX * 10);
-    let held = calls.call(codec::encode(&HELD).into(), long).await;
+    let held = calls.call(codec::encode(&HELD).into(), None, long).await;
     assert!(matches!(held, Err(CallError::Late(_))), "{held:?}");
     tokio::time::sleep(SILENCE_MAX * 10).await;
     assert!(calls.closed().is_none() && !serving.is_finished());

@@ -55,7 +55,10 @@ async fn a_call_waits_behind_a_large_one_for_as_long_as_that_advances() {
         let mut ahead = Box::pin(calls.call(codec::encode(&large(BYTES)).into(), None, deadline));
         assert!(futures::poll!(&mut ahead).is_pending());
 
-        assert_eq!(calls.call(codec::encode(&echo(7)).into(), None, deadline).await.ok(), expected);
+        assert_eq!(
+            calls.call(codec::encode(&echo(7)).into(), None, deadline).await.ok().flatten(),
+            expected
+        );
         assert!(started.elapsed().abs_diff(Duration::from_secs(seconds)) < STALL_TIMEOUT);
     }
 }
