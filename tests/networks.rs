@@ -1,6 +1,9 @@
 //! Replicas are far apart, or their large packets vanish. `.ci/regions` tries real packets, TLS and
 //! DNS, and measures the gaps.
 
+mod abandoned_writes;
+mod routed;
+mod router;
 mod transfers;
 
 use std::time::Duration;

@@ -24,6 +24,10 @@ pub(crate) fn connect(url: &str) -> Client<TcpStream> {
 }
 
 impl<S: Read + Write> Client<S> {
+    pub(crate) fn over(stream: S) -> Self {
+        Self(stream, Parser::new())
+    }
+
     pub(crate) fn send(&mut self, line: &str) {
         self.send_args(&line.split(' ').collect::<Vec<_>>());
     }

@@ -1,7 +1,7 @@
 //! Connections of Redis clients: long pipelines, large commands, logins, and other protocols.
 
 use std::io::{BufRead, BufReader, Read, Write};
-use std::net::TcpStream;
+use std::net::{Shutdown, TcpStream};
 use std::time::Duration;
 
 use redis::{Commands, cmd};
@@ -30,6 +30,11 @@ impl Raw {
 
     pub(crate) fn send(&mut self, bytes: impl AsRef<[u8]>) {
         self.0.get_mut().write_all(bytes.as_ref()).expect("the server reads");
+    }
+
+    /// Closes only the sending side.
+    pub(crate) fn half_close(&mut self) {
+        self.0.get_ref().shutdown(Shutdown::Write).expect("connected");
     }
 
     /// The next line, which is empty if the server has closed the connection.

@@ -8,11 +8,10 @@ use sagedb_base::knobs;
 use super::blocking::until_blocked;
 use super::dev;
 use crate::common::node::url_of;
-use crate::common::process::Process;
 use crate::common::resp::{Client, connect};
-use crate::common::tools::is_installed;
+use crate::common::tools::{haproxy, is_installed};
 use crate::common::until::until;
-use crate::common::world::{World, port_of};
+use crate::common::world::World;
 use crate::redis::connections::Raw;
 
 with_one_and_three_groups! {
@@ -189,21 +188,6 @@ async fn an_orderly_close_confirms_a_pop_if_the_worker_has_stayed_for_a_moment()
     .await;
 }
 
-/// Starts a TCP proxy in front of a server, and returns its URL.
-async fn haproxy(world: &mut World, server: &str) -> (Process, String) {
-    let port = world.port();
-    let server = port_of(server);
-    let config = format!(
-        "global\n maxconn 100\nlisten redis\n bind 127.0.0.1:{port}\n server node 127.0.0.1:{server}\n"
-    );
-    std::fs::write(world.directory().join("haproxy.cfg"), config).expect("written");
-
-    let launch = world.launch("haproxy", "haproxy", &["-db", "-f", "haproxy.cfg"]);
-    let process = Process::start(&launch).expect("started");
-    world.until_ready(&url_of(port)).await;
-    (process, url_of(port))
-}
-
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn workers_that_give_up_on_a_frozen_node_confirm_nothing_also_behind_a_proxy() {
     if !is_installed("haproxy") {
@@ -212,7 +196,8 @@ async fn workers_that_give_up_on_a_frozen_node_confirm_nothing_also_behind_a_pro
     let mut world = World::new();
     let ([group], healthy) = world.cluster([1]).await;
     let mut frozen = world.start_coordinator([&group]).await;
-    let (_proxy, proxied) = haproxy(&mut world, &frozen.url).await;
+    let (_proxy, port) = haproxy(&mut world, frozen.url.trim_start_matches("http://")).await;
+    let proxied = url_of(port);
     let urls = [&frozen.url, &proxied];
     let process = frozen.process.as_mut().expect("it runs");
     let mut client = connect(&healthy.url);
