@@ -5,7 +5,7 @@ use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::{Duration, Instant};
 
 use checker::anomaly::Anomaly;
-use checker::event::{Action, Counts, Event};
+use checker::event::{Action, Counts, Event, Stage};
 use checker::online::Online;
 
 use crate::model::fault::Fault;
@@ -72,6 +72,15 @@ impl Recorder {
         errors.any(|error| codes.iter().any(|code| error.starts_with(code)))
     }
 
+    /// Whether an operation on `key` was invoked since `time`, and has succeeded. The key must have
+    /// only one client.
+    pub(crate) fn has_success_since(&self, time: u64, key: &str) -> bool {
+        let state = self.lock();
+        let recent = &state.events[state.events.partition_point(|event| event.time < time)..];
+        let stages = recent.iter().filter(|event| &*event.key == key).map(|event| event.stage);
+        stages.skip_while(|stage| *stage != Stage::Invoke).any(|stage| stage == Stage::Ok)
+    }
+
     /// Records, once, an anomaly that no client's result shows.
     pub(crate) fn report(&self, anomaly: Anomaly) {
         let mut state = self.lock();
@@ -135,5 +144,26 @@ impl Recorder {
 
     fn lock(&self) -> MutexGuard<'_, Recorded> {
         self.state.lock().expect("no task panics while it records")
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use checker::notation::history;
+
+    use super::*;
+
+    #[test]
+    fn only_the_success_of_a_new_operation_on_the_key_is_progress() {
+        for (steps, expected) in
+            [("i- i1", true), ("i- i? i(", false), ("a/i1", false), ("i1)", false)]
+        {
+            let recorder = Recorder::new(false);
+            for event in history(steps) {
+                recorder.record(event);
+            }
+            assert_eq!(recorder.has_success_since(0, "k"), expected, "{steps}");
+            assert!(!recorder.has_success_since(recorder.now() + 1, "k"), "{steps}");
+        }
     }
 }

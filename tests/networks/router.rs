@@ -13,12 +13,14 @@ use std::process::Command;
 pub(crate) enum Host {
     /// The namespace of this process.
     Clients,
+    /// A second address there. Sockets that bind to it can be cut without the others.
+    BoundClients,
     Server(usize),
 }
 
 impl Host {
     pub(crate) fn address(self) -> Ipv4Addr {
-        Ipv4Addr::new(10, 96, self.subnet(), 2)
+        Ipv4Addr::new(10, 96, self.subnet(), if self == Self::BoundClients { 3 } else { 2 })
     }
 
     /// The option with which `nsenter` runs a program on this host.
@@ -28,7 +30,7 @@ impl Host {
 
     fn subnet(self) -> u8 {
         match self {
-            Self::Clients => 0,
+            Self::Clients | Self::BoundClients => 0,
             Self::Server(at) => u8::try_from(at + 1).expect("at most 255 servers"),
         }
     }
@@ -48,6 +50,7 @@ impl Router {
         shell(&format!("echo 1 | {IN_ROUTER} tee /proc/sys/net/ipv4/ip_forward"))?;
 
         link(Host::Clients)?;
+        shell(&format!("ip address add {}/24 dev uplink", Host::BoundClients.address()))?;
         for host in (0..servers).map(Host::Server) {
             shell(&format!("ip netns add host{}", host.subnet()))?;
             link(host)?;

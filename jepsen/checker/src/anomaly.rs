@@ -21,7 +21,7 @@ pub struct Anomaly {
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum Kind {
-    /// An acknowledged write is missing at the end.
+    /// An acknowledged write is missing at the end, or an older one has replaced it.
     LostWrite,
     /// A read missed a write that had been acknowledged or read before.
     StaleRead,
@@ -35,7 +35,7 @@ pub enum Kind {
     NotLinearizable,
     /// No order of the operations and transactions on all keys explains their results.
     NotSerializable,
-    /// One write has two versions.
+    /// One write has two versions, or a count is too high.
     AppliedTwice,
     /// Two writes of a key have the same version.
     VersionReused,

@@ -41,6 +41,10 @@ pub enum Action {
     Delete,
     /// Writes a value if the key still has the version that was read before.
     Cas,
+    /// Writes a value, and returns the previous one. It completes with a [`Value::Cas`].
+    Swap,
+    /// Adds 1 to a counter, and returns the count.
+    Increment,
     Append,
     /// A transaction that moves money between two accounts, or opens a bank.
     Transfer,
@@ -69,6 +73,8 @@ impl Action {
             Self::Write
                 | Self::Delete
                 | Self::Cas
+                | Self::Swap
+                | Self::Increment
                 | Self::Append
                 | Self::Transfer
                 | Self::WritePair

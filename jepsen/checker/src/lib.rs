@@ -20,6 +20,7 @@ mod order;
 mod parts;
 mod queue;
 mod register;
+mod resend;
 #[cfg(test)]
 mod tests;
 pub mod value;
@@ -53,6 +54,8 @@ pub enum Workload {
     Watch,
     /// Add jobs to queues and take them: is a job lost, or done twice?
     Queue,
+    /// Time out and resend at another node, as go-redis does: does an old attempt execute late?
+    Resend,
 }
 
 #[derive(Clone, Debug, Default)]
@@ -84,6 +87,7 @@ pub fn check(workload: Workload, keys_move: bool, history: &[Event]) -> Checked 
             Checked { anomalies: anomalies.collect(), unknown: Vec::new() }
         }
         Workload::Queue => Checked { anomalies: queue::check(&keys), unknown: Vec::new() },
+        Workload::Resend => Checked { anomalies: resend::check(&keys), unknown: Vec::new() },
         Workload::Watch => Checked { anomalies: watch::check(history), unknown: Vec::new() },
     };
     checked.anomalies.extend_from_slice(online.anomalies());

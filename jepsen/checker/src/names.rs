@@ -10,6 +10,10 @@ pub const WATCH_PREFIX: &str = "watch-{";
 pub const CREDIT_BANK_PREFIX: &str = "credit-";
 /// What the name of every queue in `redeliver-keys` starts with.
 pub const REDELIVERED_PREFIX: &str = "queue-2-";
+/// What the key of every client that resends starts with.
+pub const RISING_PREFIX: &str = "rising-";
+/// What the key of every client that increments starts with.
+pub const COUNTER_PREFIX: &str = "counter-";
 
 /// An enum variant as the command line, the files and the report spell it: `list-append`.
 pub fn name_of(variant: &impl Serialize) -> String {

@@ -7,6 +7,7 @@
 
 mod access;
 mod redis;
+mod resending;
 mod response;
 
 use std::sync::Arc;
@@ -22,6 +23,7 @@ use serde_json::Value as Json;
 
 pub(crate) use crate::client::access::Access;
 pub(crate) use crate::client::redis::RedisClient;
+pub(crate) use crate::client::resending::{Discovery, ResendingClient};
 pub(crate) use crate::client::response::{OpResult, Outcome, Reply};
 
 /// A server that takes this much longer than its deadline hangs.

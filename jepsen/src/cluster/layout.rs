@@ -13,6 +13,7 @@ use crate::cluster::node::{Node, url_of};
 use crate::cluster::ports::Ports;
 use crate::cluster::process::Launch;
 use crate::model::setup::Setup;
+use crate::net::router::Host;
 
 /// Small enough that snapshots are taken and logs purged throughout the run.
 const LOG_FLAGS: [&str; 4] = ["--snapshot-log-size", "262144", "--keep-log-entries", "500"];
@@ -33,6 +34,8 @@ pub(crate) struct Layout {
     replicas: usize,
     /// Whether the processes are `sage node`.
     has_nodes: bool,
+    /// Whether each process runs on a [`Host`] of its own.
+    is_routed: bool,
     pub(crate) ports: Vec<u16>,
     /// The consecutive cluster ports of each node; empty without `--cluster-ports`.
     pub(crate) cluster_ports: Vec<Vec<u16>>,
@@ -49,6 +52,7 @@ impl Layout {
             groups: setup.groups.into(),
             replicas: setup.replicas.into(),
             has_nodes: setup.coordinators.is_none(),
+            is_routed: setup.is_routed(),
             ports: (0..count).map(|_| held.take()).collect(),
             cluster_ports: with_ports
                 .map(|_| (0..setup.groups).map(|_| held.take()).collect())
@@ -150,11 +154,20 @@ impl Layout {
         if self.has_nodes { process.join(group_name(group)) } else { process }
     }
 
+    fn url(&self, at: usize) -> String {
+        let port = self.ports[at];
+        if self.is_routed {
+            format!("http://{}:{port}", Host::Server(at).address())
+        } else {
+            url_of(port)
+        }
+    }
+
     /// A process that is not started.
     pub(super) fn process(&self, at: usize, program: &Path, directory: &Path) -> Node {
         let name = self.name(at);
         let port = self.ports[at];
-        let url = |at: usize| url_of(self.ports[at]);
+        let url = |at: usize| self.url(at);
         let mut flags = LOG_FLAGS.map(String::from).to_vec();
         if self.has_nodes {
             let join: Vec<String> = self.all().map(url).collect();
@@ -166,7 +179,17 @@ impl Layout {
                 args.extend(["--redis-cluster-port".into(), ports[0].to_string()]);
             }
             args.extend(flags);
-            let program = program.into();
+
+            let mut program = program.to_owned();
+            if self.is_routed {
+                args.push("--insecure".into());
+                args.splice(
+                    ..0,
+                    [Host::Server(at).nsenter_option(), program.display().to_string()],
+                );
+                program = "nsenter".into();
+            }
+
             let directory = directory.into();
             let launch = Launch { name, program, args, directory, env: Vec::new() };
             return Node { launch, url: url(at), process: None };

@@ -46,7 +46,9 @@ impl Command {
         match self {
             Self::Test(options) => {
                 let nemeses = options.setup.nemeses();
-                nemeses.contains(&Nemesis::Dns) || nemeses.contains(&Nemesis::ThinLinks)
+                options.setup.is_routed()
+                    || nemeses.contains(&Nemesis::Dns)
+                    || nemeses.contains(&Nemesis::ThinLinks)
             }
             Self::All(_) => true,
             Self::Planted(_) | Self::Check { .. } => false,
@@ -72,6 +74,10 @@ async fn all(options: Options) -> Result<Verdict> {
             let mut setup = Setup { nemesis: vec![*nemesis], ..workload.clone() };
             // Servers resolve a name only to open a connection.
             setup.nemesis.extend((*nemesis == Nemesis::Dns).then_some(Nemesis::Kill));
+            if setup.unsupported_option().is_some() {
+                continue;
+            }
+
             let results = run(Options { setup, ..options.clone() }).await?;
             let faults: u64 = results.faults.values().map(|figures| figures.observed).sum();
             rows.push(format!(

@@ -63,6 +63,11 @@ impl Nemesis {
     pub(crate) fn is_condition(self) -> bool {
         matches!(self, Self::Distance | Self::Dns | Self::LargePackets)
     }
+
+    /// Whether its faults need no proxies, and strike one at a time.
+    fn suits_resend(self) -> bool {
+        self == Self::None || (self < Self::Mix && self != Self::Slow)
+    }
 }
 
 /// The victims of faults.
@@ -156,6 +161,27 @@ impl Setup {
     /// Whether `--redis` can be used with the workload.
     pub(crate) fn has_redis_variant(&self) -> bool {
         matches!(self.workload, Workload::Bank | Workload::ListAppend)
+    }
+
+    /// Whether each node has a network namespace behind a router, instead of a proxy.
+    pub(crate) fn is_routed(&self) -> bool {
+        self.workload == Workload::Resend
+    }
+
+    /// An option that can't be used with the workload.
+    pub(crate) fn unsupported_option(&self) -> Option<String> {
+        if !self.is_routed() {
+            return None;
+        }
+        if self.tls {
+            return Some("--tls".into());
+        }
+        if self.coordinators.is_some() {
+            return Some("--coordinators".into());
+        }
+
+        let nemesis = self.nemesis.iter().find(|nemesis| !nemesis.suits_resend())?;
+        Some(format!("--nemesis {}", name_of(nemesis)))
     }
 
     /// `bank`, or `bank --redis multi,watch`.

@@ -1,9 +1,11 @@
 //! The tools of every nemesis: the cluster, the choice of a victim, and reports of faults.
 
 use std::collections::BTreeSet;
+use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
 
+use checker::anomaly::{Anomaly, Kind};
 use checker::names::group_name;
 use futures::future::join_all;
 use rand::RngExt;
@@ -18,6 +20,7 @@ use crate::model::setup::{Nemesis, Target};
 use crate::nemesis::faketime::Clocks;
 use crate::nemesis::slow_sync::SyncDelays;
 use crate::net::Net;
+use crate::net::router::Router;
 use crate::recorder::Recorder;
 
 /// With `--target leader`, the pause between the recovery of a group and the next fault.
@@ -25,12 +28,20 @@ const RECOVERED_PAUSE: Duration = Duration::from_millis(1_200);
 /// How long a fault waits for all replicas to be up to date.
 pub(super) const WHOLE_MAX: Duration = Duration::from_secs(20);
 const FAILOVER_MAX: Duration = Duration::from_secs(10);
+/// An outage that outlasts the timeout of clients that resend.
+const LONG_OUTAGE: Range<Duration> = Duration::from_millis(5_200)..Duration::from_secs(9);
+/// How long a client may go without an acknowledged write after a fault has ended.
+const PROGRESS_MAX: Duration = Duration::from_secs(10);
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 #[derive(Debug)]
 pub(crate) struct Context {
     pub(crate) cluster: Arc<Cluster>,
     pub(crate) net: Net,
+    /// If present, the servers use no proxies of `net`.
+    pub(crate) router: Option<Arc<Router>>,
+    /// Whether clients time out and resend. Faults are then longer, and strike one at a time.
+    pub(crate) clients_resend: bool,
     pub(crate) recorder: Arc<Recorder>,
     pub(crate) target: Target,
     /// Missing if clocks can't be set.
@@ -56,6 +67,32 @@ impl Context {
     pub(super) async fn stopped_within(&self, time: Duration) -> bool {
         let mut stop = self.stop.clone();
         timeout(time, stop.wait_for(|stop| *stop)).await.is_ok()
+    }
+
+    /// Draws the duration of an outage. If clients resend, most outlast their timeout.
+    pub(super) fn outage(&self, usual: Range<Duration>, rng: &mut StdRng) -> Duration {
+        let is_long = self.clients_resend && rng.random_bool(0.75);
+        rng.random_range(if is_long { LONG_OUTAGE } else { usual })
+    }
+
+    /// Waits until each key has another acknowledged write, and reports those that get none.
+    pub(super) async fn check_progress(&self) {
+        let healed = self.recorder.now();
+        let end = Instant::now() + PROGRESS_MAX;
+        let mut stalled = self.recorder.written_keys();
+        while !stalled.is_empty() && Instant::now() < end {
+            if self.stopped_within(POLL_INTERVAL).await {
+                return;
+            }
+            stalled.retain(|key| !self.recorder.has_success_since(healed, key));
+        }
+
+        let healed = Duration::from_nanos(healed);
+        for key in stalled {
+            let detail =
+                format!("no write for {PROGRESS_MAX:?} after a fault ended at {healed:.1?}");
+            self.recorder.report(Anomaly::new(Kind::NotRecovered, &key, detail, []));
+        }
     }
 
     /// Locks these processes against other faults. All faults take the locks in the same order, so

@@ -11,7 +11,8 @@ use rand::rngs::StdRng;
 use crate::model::fault::Effect;
 use crate::model::setup::{Nemesis, Target};
 use crate::nemesis::context::Context;
-use crate::net::{Cut, Link, partitions};
+use crate::net::router::Host;
+use crate::net::{Cut, Link, LinkFault, partitions};
 
 /// How long links stay cut: shorter or longer than an election.
 const CUT: Range<Duration> = Duration::from_millis(300)..Duration::from_secs(5);
@@ -49,19 +50,43 @@ pub(super) async fn partition(context: &Context, mut rng: StdRng) -> Result<()> 
     // A leader must be replaced only if it is cut off from all other replicas.
     let isolates = choice > 5;
     let leader = leader.filter(|_| isolates && replicas.len() > 1);
-    let time = rng.random_range(if leader.is_some() { CUT_LEADER } else { CUT });
+    let time = context.outage(if leader.is_some() { CUT_LEADER } else { CUT }, &mut rng);
+
+    let cuts_clients = context.router.is_some() && isolates && rng.random_bool(0.5);
+    let how = match context.router {
+        Some(_) if cuts_clients => "by dropping packets, also of clients",
+        Some(_) => "by dropping packets",
+        None => how,
+    };
     let mut fault = context.begin(Nemesis::Partition, affected, format!("{what} {how}"));
     fault.down = isolates.then(|| context.servers_in(&[victim]));
-    let imposed = context.net.impose(links, Link { cut, ..Link::default() });
+
+    let has_links = !links.is_empty();
+    let (routed, proxied) = match &context.router {
+        Some(router) => (Some(router.cut(hosts(&links, cuts_clients.then_some(victim)))?), None),
+        None => (None, Some(context.net.impose(links, Link { cut, ..Link::default() }))),
+    };
     let heal = async {
         context.stopped_within(time).await;
-        let effect = if imposed.has_held() { Effect::Observed } else { Effect::Skipped };
-        drop(imposed);
+        // The router does not count the packets that it drops.
+        let has_held = proxied.as_ref().map_or(has_links, LinkFault::has_held);
+        let effect = if has_held { Effect::Observed } else { Effect::Skipped };
+        drop((routed, proxied));
         (effect, context.recorder.now())
     };
     let (failover_ms, (effect, end)) = context.failover_until(group, leader, heal).await;
     context.end_failover(fault, end, leader, failover_ms, effect);
     Ok(())
+}
+
+/// The ends of these links, and of those between a node and the clients that resend.
+fn hosts(links: &[(usize, usize)], without_clients: Option<usize>) -> Vec<(Host, Host)> {
+    let mut hosts: Vec<_> =
+        links.iter().map(|(from, to)| (Host::Server(*from), Host::Server(*to))).collect();
+    if let Some(node) = without_clients.map(Host::Server) {
+        hosts.extend([(node, Host::BoundClients), (Host::BoundClients, node)]);
+    }
+    hosts
 }
 
 /// The name of a group, or of all.

@@ -60,7 +60,8 @@ pub(crate) async fn run(context: Context, setup: Setup) -> Result<()> {
     // Faults of disks hold the lock for writing, all others for reading.
     let disks = Arc::new(RwLock::new(()));
     let mut tasks = JoinSet::new();
-    for task in 0..nemeses.len().min(2) {
+    let overlapping = if context.clients_resend { 1 } else { 2 };
+    for task in 0..nemeses.len().min(overlapping) {
         let rng = StdRng::seed_from_u64(seed ^ (0x5eed << (8 * task)));
         tasks.spawn(inject(Arc::clone(&context), Arc::clone(&nemeses), Arc::clone(&disks), rng));
     }
@@ -96,6 +97,10 @@ async fn inject(
             let _shared = disks.read().await;
             let _injecting = context.injecting.read().await;
             strike(&context, drawn, rng_of_fault).await?;
+        }
+
+        if context.clients_resend {
+            context.check_progress().await;
         }
     }
     Ok(())

@@ -73,7 +73,7 @@ pub(super) async fn kill(context: &Context, mut rng: StdRng) -> Result<()> {
 pub(super) async fn pause(context: &Context, mut rng: StdRng) -> Result<()> {
     let cluster = &context.cluster;
     let group = rng.random_range(0..cluster.layout.groups());
-    let time = rng.random_range(PAUSED);
+    let time = context.outage(PAUSED, &mut rng);
     context.until_recovered(group).await;
     let (victim, leader) = context.victim(group, &mut rng).await;
     let _guards = context.lock(&[victim]).await;

@@ -14,12 +14,16 @@
 //!   connection. Other connections go on.
 //!
 //! If several faults affect one link, the worst value of each property counts.
+//!
+//! The workload `resend` uses a [`router`] instead, which drops real packets.
 
 pub(crate) mod dns;
 mod link;
 pub(crate) mod namespace;
 pub(crate) mod partitions;
 mod pipe;
+#[path = "../../../tests/networks/router.rs"]
+pub(crate) mod router;
 mod shaping;
 #[cfg(test)]
 mod tests;

@@ -11,7 +11,8 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
-use anyhow::{Context as _, Result, ensure};
+use anyhow::{Context as _, Result, bail, ensure};
+use checker::Workload;
 use checker::anomaly::{Anomaly, Kind};
 use checker::names::name_of;
 use sagedb_client::types::clock::{Clock, SystemClock};
@@ -27,6 +28,8 @@ use crate::model::setup::{Nemesis, Setup};
 use crate::nemesis::{self, Clocks, Context, SyncDelays};
 use crate::net::Net;
 use crate::net::dns::Dns;
+use crate::net::namespace::is_isolated;
+use crate::net::router::Router;
 use crate::page;
 use crate::recorder::Recorder;
 use crate::run::options::Options;
@@ -44,6 +47,11 @@ pub(crate) async fn run(options: Options) -> Result<Results> {
         setup.redis.is_empty() || setup.has_redis_variant(),
         "--redis needs --workload bank or list-append"
     );
+    if let Some(option) = setup.unsupported_option() {
+        bail!("--workload {} does not support {option}", name_of(&setup.workload));
+    }
+    ensure!(!setup.is_routed() || is_isolated(), "this workload needs `unshare -rmn` and `ip`");
+
     let name = if setup.bug.is_some() { SAGE_PLANTED } else { SAGE };
     let program = program::find(options.sage.as_deref(), name)?;
     let programs = match &options.old_sage {
@@ -88,6 +96,7 @@ struct Run {
     setup: Setup,
     cluster: Arc<Cluster>,
     net: Net,
+    router: Option<Arc<Router>>,
     clocks: Option<Clocks>,
     sync_delays: Option<SyncDelays>,
     recorder: Arc<Recorder>,
@@ -104,6 +113,8 @@ impl Run {
             say("`unshare -rmn ip link set lo up` fails: DNS is left alone");
         }
         let net = Net::start(layout.ports.clone(), dns, setup.seed).await?;
+        let router = setup.is_routed().then(|| Router::start(layout.ports.len()));
+        let router = router.transpose()?.map(Arc::new);
         let sets_clocks = setup.nemeses().contains(&Nemesis::Clock);
         let clocks = Clocks::find(&servers).filter(|_| sets_clocks);
         if sets_clocks && clocks.is_none() {
@@ -113,10 +124,10 @@ impl Run {
         let sync_delays = slows_disks.then(|| SyncDelays::build(&servers)).transpose()?;
         let replica_hosts = layout.replica_hosts();
         let environment = |at: usize, name: &str| -> Result<Vec<(String, String)>> {
-            let mut environment = vec![
-                ("SAGE_PROXY".to_string(), net.proxy_url(at)),
-                ("SAGE_VERIFY".to_string(), "1".to_string()),
-            ];
+            let mut environment = vec![("SAGE_VERIFY".to_string(), "1".to_string())];
+            if router.is_none() {
+                environment.push(("SAGE_PROXY".to_string(), net.proxy_url(at)));
+            }
             if let Some(bug) = setup.bug.clone().filter(|_| name.ends_with(&setup.bug_on)) {
                 environment.push(("SAGE_BUG".to_string(), bug));
             }
@@ -138,7 +149,7 @@ impl Run {
         let setup = setup.clone();
         let cluster = cluster.into();
         let recorder = recorder.into();
-        Ok(Self { setup, cluster, net, clocks, sync_delays, recorder })
+        Ok(Self { setup, cluster, net, router, clocks, sync_delays, recorder })
     }
 
     /// Attacks the cluster for as long as the setup says, heals it, and checks it.
@@ -151,6 +162,8 @@ impl Run {
         let context = Context {
             cluster: Arc::clone(cluster),
             net: self.net.clone(),
+            router: self.router.clone(),
+            clients_resend: setup.workload == Workload::Resend,
             recorder: Arc::clone(recorder),
             target: setup.target,
             clocks: self.clocks.clone(),

@@ -12,7 +12,8 @@ use rand::{RngExt, SeedableRng};
 use sagedb_client::types::kv::consistency::Consistency;
 
 use crate::client::{
-    Client, Compare, Op, Outcome, RedisClient, Reply, Request, Server, Servers, Txn,
+    Client, Compare, Op, Outcome, RedisClient, Reply, Request, ResendingClient, Server, Servers,
+    Txn,
 };
 use crate::model::setup::{Method, Setup};
 use crate::recorder::Recorder;
@@ -32,6 +33,8 @@ pub(crate) struct Actor {
     client: Client,
     /// The client for everything, if this one speaks the protocol of Redis.
     redis: Option<RedisClient>,
+    /// The client for its writes, if it resends them.
+    pub(super) resending: Option<ResendingClient>,
     /// How it makes transactions as a Redis client; empty without `--redis`.
     pub(super) methods: Vec<Method>,
     coordinator: Server,
@@ -59,6 +62,7 @@ impl Actor {
             number: process.into(),
             client: Client::new(servers)?,
             redis: None,
+            resending: None,
             methods: setup.redis.clone(),
             coordinator: servers.coordinators[coordinator].clone(),
             replicas: servers.replicas.clone(),
@@ -79,6 +83,11 @@ impl Actor {
         };
         self.redis = Some(RedisClient::of_ports(ports, &servers.access)?);
         Ok(())
+    }
+
+    /// Its index among the clients, which never changes.
+    pub(super) fn index(&self) -> u32 {
+        self.process % self.clients
     }
 
     /// A number that no client has written before.

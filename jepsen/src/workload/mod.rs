@@ -10,6 +10,7 @@ mod payload;
 mod queue;
 mod redis;
 mod register;
+mod resend;
 mod watched;
 pub(crate) mod watcher;
 
@@ -54,6 +55,7 @@ enum Script {
     CreditBanks(CreditBanks),
     Watched(Watched),
     Queue(Queue),
+    Resend,
 }
 
 impl Script {
@@ -69,6 +71,7 @@ impl Script {
             Workload::Bank => Self::Bank(Bank::default()),
             Workload::Watch => Self::Watched(Watched::new(setup.groups)),
             Workload::Queue => Self::Queue(Queue::default()),
+            Workload::Resend => Self::Resend,
         }
     }
 
@@ -83,6 +86,7 @@ impl Script {
             Self::CreditBanks(script) => script.step(actor).await,
             Self::Watched(script) => script.step(actor).await,
             Self::Queue(script) => script.step(actor).await,
+            Self::Resend => resend::step(actor).await,
         }
     }
 }
@@ -111,6 +115,9 @@ pub(crate) fn start(
         let is_second = usize::from(client) / servers.coordinators.len() % 2 == 1;
         if setup.workload == Workload::Queue || setup.workload == Workload::Register && is_second {
             actor.speak_redis(servers)?;
+        }
+        if setup.workload == Workload::Resend {
+            resend::equip(&mut actor, client.into(), servers)?;
         }
         let mut script = shared.clone();
         let stop = stop.clone();

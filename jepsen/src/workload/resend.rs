@@ -1,0 +1,70 @@
+//! Clients that time out and resend, beside patient clients of the same nodes. Each has a key of its
+//! own.
+
+use std::sync::Arc;
+
+use anyhow::Result;
+use checker::event::{Action, Event, Stage};
+use checker::names::{COUNTER_PREFIX, RISING_PREFIX};
+use checker::value::Value;
+use redis::cmd;
+
+use crate::client::{Discovery, Outcome, ResendingClient, Servers};
+use crate::net::router::Host;
+use crate::workload::actor::Actor;
+
+/// Gives each node clients of all three kinds.
+pub(super) fn equip(actor: &mut Actor, client: usize, servers: &Servers) -> Result<()> {
+    let nodes = &servers.coordinators;
+    let discovery = match client / nodes.len() % 3 {
+        0 => Discovery::RoundRobin,
+        1 => return actor.speak_redis(servers),
+        _ => Discovery::Sentinel,
+    };
+    let source = Host::BoundClients.address();
+    actor.resending = Some(ResendingClient::new(nodes, client % nodes.len(), source, discovery));
+    Ok(())
+}
+
+pub(super) async fn step(actor: &mut Actor) -> bool {
+    let Some(mut client) = actor.resending.take() else {
+        return increment(actor).await.stage == Stage::Ok;
+    };
+    let event = swap(actor, &mut client).await;
+    actor.resending = Some(client);
+    event.stage == Stage::Ok
+}
+
+/// All attempts are one operation, as the application sees it.
+async fn swap(actor: &mut Actor, client: &mut ResendingClient) -> Event {
+    let key = format!("{RISING_PREFIX}{}", actor.index()).into();
+    let number = actor.next_number();
+    let mut event = actor.invoke(client.server(), Action::Swap, &key, Value::Number(number));
+    let reply = client.send(&format!("SET {key} {number} GET")).await;
+    event.node = Arc::clone(&client.server().name);
+
+    let previous = match reply {
+        Ok(previous) => previous.unwrap_or_else(|| "0".into()),
+        Err(outcome) => return actor.complete_unsuccessful(event, outcome),
+    };
+    let value = match previous.parse() {
+        Ok(from) => Value::Cas { from, to: number },
+        Err(_) => Value::Foreign(previous),
+    };
+    actor.complete(Event { stage: Stage::Ok, value, ..event })
+}
+
+async fn increment(actor: &mut Actor) -> Event {
+    let key = format!("{COUNTER_PREFIX}{}", actor.index()).into();
+    let (event, client) = actor.invoke_redis(Action::Increment, &key, Value::None);
+
+    let outcome = match client.command(cmd("INCR").arg(&*key).take(), true).await {
+        Ok(redis::Value::Int(count @ 1..)) => {
+            let value = Value::Number(count.unsigned_abs());
+            return actor.complete(Event { stage: Stage::Ok, value, ..event });
+        }
+        Ok(other) => Outcome::Invalid(format!("unexpected reply {other:?}")),
+        Err(outcome) => outcome,
+    };
+    actor.complete_unsuccessful(event, outcome)
+}
