@@ -1,4 +1,4 @@
-//! A node doesn't start a write that its client gave up during an outage.
+//! A node doesn't start a write that its client abandoned during an outage.
 //!
 //! A *departed* client sends a write, times out and closes. The application then writes `new` at
 //! another node, which must survive the end of the outage. A *patient* client waits for its reply.

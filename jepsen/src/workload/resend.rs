@@ -1,5 +1,5 @@
-//! Clients that time out and resend, beside patient clients of the same nodes. Each has a key of its
-//! own.
+//! Clients that time out and resend, beside patient clients of the same nodes. Each has a key
+//! of its own.
 
 use std::sync::Arc;
 
