@@ -3,6 +3,7 @@
 //! A *departed* client sends a write, times out and closes. The application then writes `new` at
 //! another node, which must survive the end of the outage. A *patient* client waits for its reply.
 
+use std::iter::once;
 use std::time::Duration;
 
 use rustix::process::Signal;
@@ -201,6 +202,33 @@ fn a_leader_cut_from_all_hosts_drops_the_writes_of_departed_clients() {
     });
 }
 
+/// The writes reach the node, but the closes are retransmitted only after it has recovered.
+#[test]
+fn a_node_drops_the_writes_of_departed_clients_whose_closes_were_lost() {
+    with_router(async |router| {
+        let cluster = RoutedCluster::start(1, Transport::Plain).await;
+        let victim = cluster.node_with(Role::Leader).await;
+        let writes = Abandoned::all_kinds("key");
+        let mut departed: Vec<Raw> =
+            writes.iter().map(|write| write.connect(cluster.url(victim))).collect();
+
+        let from_peers = router.cut(links(victim, peers(victim))).expect("a partition");
+        for (client, write) in departed.iter_mut().zip(&writes) {
+            client.send(&write.request);
+        }
+        let from_clients = router.cut(links(victim, once(Host::Clients))).expect("a partition");
+        sleep(LONG_TIMEOUT).await;
+        drop(departed);
+        overwrite(&cluster, victim, &writes);
+
+        // Meanwhile, the clients' kernel backs off.
+        drop(from_peers);
+        sleep(GAP * 2).await;
+        drop(from_clients);
+        assert_none_was_late(&cluster, &writes).await;
+    });
+}
+
 /// Sends pipelines of 1 MB to a frozen node, directly and through a proxy. They exceed the receive
 /// window, so a close arrives only after the node has read most of a pipeline.
 async fn send_long_pipelines(transport: Transport) {
@@ -266,9 +294,8 @@ fn a_dropped_write_gets_an_error_is_counted_and_ends_its_pipeline() {
         cluster.signal(victim, Signal::CONT);
 
         let [single, pipelined, over_http] = clients.each_mut().map(Raw::rest);
-        for replies in [single, pipelined] {
+        for replies in [&single, &pipelined] {
             assert!(replies.starts_with("-UNAVAILABLE "), "{replies:?}");
-            assert!(replies.lines().all(|reply| reply.starts_with('-')), "{replies:?}");
         }
 
         cluster.until_drained().await;
@@ -280,6 +307,7 @@ fn a_dropped_write_gets_an_error_is_counted_and_ends_its_pipeline() {
         let metrics = Metrics::of(&cluster.world.http, &url).await;
         let counted = metrics.value("sage_abandoned_writes_total");
         assert!(counted >= Some(3.0), "{counted:?}");
+        assert!(pipelined.lines().all(|reply| reply.starts_with('-')), "{pipelined:?}");
     });
 }
 
@@ -351,16 +379,27 @@ async fn share_during_partition(
     overwrite(cluster, victim, &writes);
     drop(partition);
 
-    for client in &mut patient {
-        for reply in replies {
-            client.expect(reply);
-        }
-    }
+    let executed: Vec<bool> =
+        patient.iter_mut().map(|client| has_executed(client, replies)).collect();
     assert_none_was_late(cluster, &writes).await;
     let mut client = elsewhere(cluster, victim);
-    for at in 0..PAIRS {
-        assert_eq!(client.call(&format!("GET patient-{at}")), "x");
+    for (at, was_executed) in executed.into_iter().enumerate() {
+        let expected = if was_executed { "x" } else { "nil" };
+        assert_eq!(client.call(&format!("GET patient-{at}")), expected);
     }
+}
+
+/// Reads the replies of a patient client. On a busy machine, the outage may outlast the server's
+/// deadline. The departure of another client is no reason for a refusal.
+fn has_executed(client: &mut Raw, replies: &[&str]) -> bool {
+    for expected in replies {
+        let reply = client.line();
+        if reply.starts_with("-LOADING command not executed") && !reply.contains("client") {
+            return false;
+        }
+        assert_eq!(reply, *expected);
+    }
+    true
 }
 
 #[test]

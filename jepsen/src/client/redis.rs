@@ -266,6 +266,8 @@ fn refusal(error: &ServerError, writes: bool) -> Outcome {
     let details = error.details().unwrap_or_default();
     let text = format!("{} {details}", error.code());
     match error.code() {
+        // This client is patient, and no fault cuts its connections.
+        _ if details.contains("the client's connection was closed") => Outcome::Invalid(text),
         "LOADING" | "UNAVAILABLE" | "MISCONF" | "OOM" | "NOGROUP" | "BUSYGROUP" => {
             Outcome::Failed(text)
         }
