@@ -1,4 +1,6 @@
-//! Keyspace events. Each is about one key, and needs a right on it besides that on its channel:
+//! The channels on which the server publishes. Those of Sentinel and of invalidations are
+//! [reserved](is_reserved) for it. As in Redis, clients may publish keyspace events. But each is
+//! about one key, and needs a right on it besides that on its channel:
 //!
 //! | channel | key |
 //! |---|---|
@@ -21,6 +23,19 @@ use crate::user::User;
 pub const EVENTS: &[u8] = b"__key";
 /// The longest channel, in bytes: that of the events of the longest key.
 pub const CHANNEL_BYTES_MAX: usize = "__keyspace@15__:".len() + KEY_BYTES_MAX;
+
+/// The channel of invalidations in RESP2.
+pub const INVALIDATIONS: &str = "__redis__:invalidate";
+/// The channel on which Sentinels find each other.
+pub const SENTINEL_HELLO: &str = "__sentinel__:hello";
+
+/// The events of Sentinel, without their sign. Clients also act on those that we never publish.
+const SENTINEL_EVENTS: &str = "config-update-from convert-to-slave dup-sentinel elected-leader \
+    fix-slave-config monitor new-epoch odown promoted-slave reboot replica-reconf-done \
+    reset-master role-change script-child script-error script-timeout sdown selected-slave \
+    sentinel sentinel-address-switch sentinel-address-update sentinel-invalid-addr set slave \
+    slave-reconf-done slave-reconf-inprog slave-reconf-sent slave-reconf-sent-be \
+    slave-reconf-sent-timeout switch-master tilt try-failover vote-for-leader";
 
 /// What a channel of events says about keys.
 enum Subject<'a> {
@@ -49,9 +64,31 @@ impl<'a> Subject<'a> {
     }
 }
 
-/// Fails if the channel is too long, or if the user would forge an event.
+/// Whether only the server may publish on a channel.
+pub fn is_reserved(channel: &[u8]) -> bool {
+    match channel {
+        // The sign alone says nothing: applications name channels after phone numbers.
+        [b'+' | b'-', event @ ..] if event.first().is_some_and(u8::is_ascii_lowercase) => {
+            event.starts_with(b"failover-")
+                || SENTINEL_EVENTS.split(' ').any(|known| known.as_bytes() == event)
+        }
+        // Lettuce expects these without a sign.
+        b"failover-end" | b"failover-end-for-timeout" | b"fix-slave-config" => true,
+        _ => channel == INVALIDATIONS.as_bytes() || channel == SENTINEL_HELLO.as_bytes(),
+    }
+}
+
+/// The error for a client's message on a reserved channel.
+pub fn reserved_error() -> CommandError {
+    CommandError::Refused("NOPERM only the server may publish on this channel".into())
+}
+
+/// Fails if the channel is too long or reserved, or if the user would forge an event.
 pub fn check_publish(user: Option<&User>, message: &Message) -> Result<(), CommandError> {
     check_channel(&message.channel)?;
+    if is_reserved(&message.channel) {
+        return Err(reserved_error());
+    }
     user.map_or(Ok(()), |user| check_message(user, Right::Write, message))
 }
 

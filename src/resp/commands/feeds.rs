@@ -5,10 +5,11 @@ use std::sync::Arc;
 
 use keyspace::redis::reply::{Protocol, Reply};
 use sagedb_users::User;
+use sagedb_users::channels::INVALIDATIONS;
 use tokio::sync::broadcast;
 
 use crate::resp::commands::Client;
-use crate::resp::pubsub::{INVALIDATIONS, Invalidations, PendingInvalidations, Subscriber};
+use crate::resp::pubsub::{Invalidations, PendingInvalidations, Subscriber};
 
 /// The most lines that a monitor gets at a time.
 const MONITOR_BATCH_MAX: usize = 1024;

@@ -47,9 +47,8 @@ pub(super) use self::subscriber::Subscriber;
 use self::tracking::Tracking;
 pub(super) use self::tracking::{Invalidations, PendingInvalidations, Tracker};
 
-/// Channels on which the node itself publishes: that another node leads, and invalidations.
+/// The channel on which the node publishes that another node leads.
 pub(super) const SWITCH_MASTER: &str = "+switch-master";
-pub(super) const INVALIDATIONS: &str = "__redis__:invalidate";
 
 /// The kind of a subscription's name.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
