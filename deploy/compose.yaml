@@ -8,6 +8,7 @@ x-node: &node
   mem_limit: 1g # the server uses half of it
 
 # Clients of Sentinel in other containers need the internal names: remove --redis-announce for them.
+# For Sentinel ports, give each node another --sentinel-port, and publish it under the same number.
 services:
   m1:
     <<: *node

@@ -172,12 +172,9 @@ impl RunningServer {
         let traffic = Traffic { tls: listener.tls.clone(), unsent, ..Traffic::default() };
         let stopping = CancellationToken::new();
         let site = Site::default();
-        let mut cluster_ports = Vec::new();
-        for ReplicaOptions { url, cluster_port, .. } in &options.replicas {
-            if let Some(port) = cluster_port {
-                cluster_ports.push((listener.sibling(*port)?, site.cluster_port(url)));
-            }
-        }
+        let other_ports = bind_other_ports(&options, &listener, &site)?;
+        let main_port = listener.socket.local_addr()?.port();
+        let needs_slots = options.replicas.iter().any(|replica| replica.cluster_port.is_some());
         let urls = options.replicas.iter().map(|replica| replica.url.clone());
         let slot = |url| (url, Arc::new(Mutex::new(Err(OPENING.to_owned()))));
         let slots: BTreeMap<String, LocalReplica> = urls.map(slot).collect();
@@ -201,7 +198,8 @@ impl RunningServer {
         let first_replica = options.replicas.first().map(|replica| replica.url.clone());
         let telemetry = start_telemetry(options.discovery.url.clone().or(first_replica));
         let coordinator = options.coordinator.map(|it| {
-            let discovery = DiscoveryOptions { zone: it.zone.clone(), ..options.discovery };
+            let discovery =
+                DiscoveryOptions { main_port, zone: it.zone.clone(), ..options.discovery };
             let coordinator = Coordinator::start(
                 it,
                 port.dialer.clone(),
@@ -240,8 +238,7 @@ impl RunningServer {
         };
         let replicas = options.replicas.into_iter().map(start).collect();
         let http = HttpServer::serve(listener, site, port.stopping().clone(), traffic);
-        let needs_slots = !cluster_ports.is_empty();
-        for (listener, site) in cluster_ports {
+        for (listener, site) in other_ports {
             http.add_port(listener, site);
         }
         let own = coordinator.clone();
@@ -312,6 +309,24 @@ impl RunningServer {
         self.stopping.cancel();
         join_all(replicas.iter().map(Replica::shutdown)).await;
     }
+}
+
+/// Binds the cluster ports and the Sentinel port.
+fn bind_other_ports(
+    options: &ServerOptions,
+    main: &BoundPort,
+    site: &Site,
+) -> anyhow::Result<Vec<(BoundPort, Site)>> {
+    let mut ports = Vec::new();
+    for ReplicaOptions { url, cluster_port, .. } in &options.replicas {
+        if let Some(port) = cluster_port {
+            ports.push((main.sibling(*port)?, site.cluster_port(url)));
+        }
+    }
+    if let Some(port) = options.discovery.sentinel_port {
+        ports.push((main.sibling(port)?, site.sentinel_port()));
+    }
+    Ok(ports)
 }
 
 /// The telemetry of the process at `url`, which begins with its start.

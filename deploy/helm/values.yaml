@@ -18,6 +18,8 @@ replicas: 3
 shards: 1
 # The first port for clients of Redis Cluster, such as 7000; 0 for none. Each shard takes one port.
 clusterPort: 0
+# The port for clients of Sentinel, such as 26379. Port 4000 answers SENTINEL only while this is 0.
+sentinelPort: 0
 
 # Disables TLS and users. Any client that reaches a pod may then read and write.
 insecure: false

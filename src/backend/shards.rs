@@ -22,6 +22,9 @@ pub trait Shards {
     /// The host and the main port at which Redis clients reach a node, or the node of a replica.
     fn client_address(&self, url: &str) -> (String, u16);
 
+    /// The Sentinel port of a node, if it has reported one.
+    fn sentinel_port(&self, node: &str) -> Option<u16>;
+
     /// The state of a replica; `None` until it is open and its group is in a ring.
     fn local_shard(&self, replica: &str) -> Option<LocalShard>;
 

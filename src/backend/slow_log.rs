@@ -33,7 +33,7 @@ pub(crate) struct SlowCommand {
 }
 
 impl SlowLog {
-    /// The log of a cluster port of the same node, or of its main port.
+    /// The log of another port of the same node; `None` is its main port.
     pub(crate) fn of_port(&self, port: Option<u16>) -> Self {
         Self { port, ports: Arc::clone(&self.ports) }
     }

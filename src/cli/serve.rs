@@ -20,7 +20,9 @@ use crate::cli::output::print_line;
 use crate::cli::serve::node::{check_data, check_lost};
 use crate::cli::serve::replica_args::ReplicaArgs;
 use crate::cli::serve::server_args::{DiscoveryArgs, ServerArgs, ShardingArgs, SlowRequestArgs};
-use crate::server::{self, CoordinatorOptions, ReplicaOptions, ServerOptions, with_node};
+use crate::server::{
+    self, CoordinatorOptions, DiscoveryOptions, ReplicaOptions, ServerOptions, with_node,
+};
 use crate::store::datadir::marker;
 
 /// Run a whole cluster in one process, with durable data
@@ -80,6 +82,10 @@ impl DevArgs {
         let Some(last) = port.checked_add(nodes - 1) else {
             bail!("--port {port} is too high for {nodes} nodes");
         };
+        if let Some(first) = discovery.sentinel_port {
+            let fits = first.checked_add(nodes - 1).is_some();
+            ensure!(fits, "--sentinel-port {first} is too high for {nodes} nodes");
+        }
         let max_memory = args::max_memory(max_memory)?;
         let memory_policy = policy.with(max_memory)?;
         let max_value_bytes =
@@ -101,10 +107,11 @@ impl DevArgs {
                 archive: archive.clone(),
                 ..defaults.clone()
             };
+            let sentinel_port = discovery.sentinel_port.map(|first| first + (own - port));
             let server = ServerOptions {
                 port: own,
                 max_value_bytes,
-                discovery: sharding.discovery(&discovery),
+                discovery: DiscoveryOptions { sentinel_port, ..sharding.discovery(&discovery) },
                 ..ServerOptions::default()
             };
             let mut server = with_node(server, &replica, shards, None, sharding.colocate.clone());

@@ -46,6 +46,7 @@ use crate::coordinator::group_view::GroupView;
 use crate::coordinator::long_results;
 use crate::coordinator::peers::Peers;
 use crate::coordinator::published_ring::PublishedRing;
+use crate::coordinator::reports::Announced;
 use crate::coordinator::ring_snapshot::RingSnapshot;
 use crate::coordinator::session::{NoSlot, WriteSlot};
 use crate::metrics::Counter;
@@ -65,8 +66,8 @@ pub(super) struct Dispatcher<P> {
     /// The number of retried requests.
     pub(super) retries: Counter,
     pub(super) requests: RequestCounts,
-    /// By the URL of a node, the URL that it announces to Redis clients instead.
-    pub(super) announced: Mutex<BTreeMap<String, String>>,
+    /// By the URL of a node, where Redis clients reach it.
+    pub(super) announced: Mutex<BTreeMap<String, Announced>>,
     /// See [`Dispatcher::next_tick`].
     tick: Mutex<Option<Instant>>,
 }

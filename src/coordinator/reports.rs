@@ -12,6 +12,13 @@ use sagedb_types::ring::hash::HashRange;
 use sagedb_types::ring::ranges::union;
 use sagedb_types::ring::topology::{Claim, Member};
 
+/// Where Redis clients reach a node, by its own report.
+#[derive(Debug)]
+pub(super) struct Announced {
+    pub(super) url: String,
+    pub(super) sentinel_port: Option<u16>,
+}
+
 /// The state of each group, as its best-informed member describes it.
 pub(crate) type Reports = BTreeMap<GroupId, Identity>;
 

@@ -126,8 +126,12 @@ impl<P: Peers> Shards for Coordinator<P> {
 
     fn client_address(&self, url: &str) -> (String, u16) {
         let announced = self.dispatcher.announced.lock();
-        let (host, port) = host_and_port(announced.get(node_of(url)).map_or(url, String::as_str));
+        let (host, port) = host_and_port(announced.get(node_of(url)).map_or(url, |node| &node.url));
         (host.to_owned(), port)
+    }
+
+    fn sentinel_port(&self, node: &str) -> Option<u16> {
+        self.dispatcher.announced.lock().get(node)?.sentinel_port
     }
 
     fn local_shard(&self, replica: &str) -> Option<LocalShard> {

@@ -52,6 +52,8 @@ const LOADING_SECS_MAX: u64 = 60;
 /// The sections that need the leaders, and those that are shown only on request.
 const CLUSTER_SECTIONS: [&str; 3] = ["Stats", "Replication", "Keyspace"];
 const LONG_SECTIONS: [&str; 1] = ["Commandstats"];
+/// The sections of a Sentinel port.
+const SENTINEL_SECTIONS: [&str; 5] = ["Server", "Clients", "Stats", "CPU", "Sentinel"];
 /// The rate of commands is the mean of this many samples.
 const SAMPLES_MAX: usize = 8;
 const SAMPLE_INTERVAL: Duration = Duration::from_millis(250);
@@ -93,6 +95,10 @@ impl<K: RedisKv> RespServer<K> {
         user: Option<&User>,
         endpoint: &ClientEndpoint,
     ) -> String {
+        if endpoint.is_sentinel {
+            return self.show_info(call, user, Some(endpoint), None);
+        }
+
         let needs_leaders = CLUSTER_SECTIONS.iter().any(|name| is_wanted(call, name));
         let groups =
             async { if needs_leaders { self.statistics_if_quick(endpoint).await } else { None } };
@@ -110,7 +116,8 @@ impl<K: RedisKv> RespServer<K> {
         groups: Option<&[GroupStatistics]>,
     ) -> String {
         let may_list = user.is_none_or(User::reads_all_keys);
-        let sections: [(&str, &dyn Fn() -> Option<InfoFields>); 11] = [
+        let sentinel = endpoint.filter(|endpoint| endpoint.is_sentinel);
+        let sections: [(&str, &dyn Fn() -> Option<InfoFields>); 12] = [
             ("Server", &|| Some(self.server_fields(endpoint))),
             ("Clients", &|| Some(self.client_fields())),
             ("Memory", &|| Some(self.memory_fields())),
@@ -131,9 +138,13 @@ impl<K: RedisKv> RespServer<K> {
             ("Errorstats", &|| Some(self.activity.error_fields().into_iter().collect())),
             ("Cluster", &|| Some(self.cluster_fields(endpoint))),
             ("Keyspace", &|| groups.filter(|_| may_list).map(keyspace_fields)),
+            ("Sentinel", &|| Some(self.sentinel_fields(sentinel?))),
         ];
         let mut text = String::new();
         for (name, fields) in sections.into_iter().filter(|(name, _)| is_wanted(call, name)) {
+            if sentinel.is_some() && !SENTINEL_SECTIONS.contains(&name) {
+                continue;
+            }
             let Some(fields) = fields() else { continue };
             let lines = fields.into_iter().map(|(name, value)| format!("{name}:{value}\r\n"));
             let gap = if text.is_empty() { "" } else { "\r\n" };
@@ -306,6 +317,23 @@ impl<K: RedisKv> RespServer<K> {
         ];
         if let Some((port, _)) = self.node.discovery.options.cluster_ports.first() {
             fields.extend(fields!["sagedb_first_shard_port": port]);
+        }
+        fields
+    }
+
+    fn sentinel_fields(&self, endpoint: &ClientEndpoint) -> InfoFields {
+        let masters = self.node.discovery.master_summaries(&*self.kv, endpoint);
+        let mut fields = fields![
+            "sentinel_masters": masters.len(),
+            "sentinel_tilt": 0,
+            "sentinel_tilt_since_seconds": "-1",
+            "sentinel_total_tilt": 0,
+            "sentinel_running_scripts": 0,
+            "sentinel_scripts_queue_length": 0,
+            "sentinel_simulate_failure_flags": 0,
+        ];
+        for (at, summary) in masters.into_iter().enumerate() {
+            fields.push((format!("master{at}"), summary));
         }
         fields
     }

@@ -10,7 +10,7 @@
 //! libraries        the functions of the cluster
 //! discovery        the nodes, as Sentinel and Redis Cluster describe them
 //! info, activity   statistics, the slow log, and monitors
-//! reference, unsupported   what commands exist
+//! reference, unsupported   what commands exist, and at which port
 //! ```
 //!
 //! Commands on keys are functions in the crate [`keyspace`], which the leaders execute.
@@ -75,6 +75,8 @@ pub(crate) struct RespServer<K> {
     node: Arc<NodeState>,
     /// A main port has the servers of the node's cluster ports, by the URLs of their replicas.
     cluster_ports: BTreeMap<Arc<str>, Arc<Self>>,
+    /// A main port has the server of the node's Sentinel port.
+    sentinel_port: Option<Arc<Self>>,
     clients: ClientTable,
     pause: Pause,
     /// The number of clients so far.
@@ -116,11 +118,12 @@ impl<K: RedisKv> RespServer<K> {
             isolation: Isolation::default(),
             discovery: ClientDiscovery::new(discovery),
         });
-        let port = |cluster_port, broker| Self {
+        let port = |number, broker| Self {
             kv: Arc::clone(kv),
             options: options.clone(),
             node: Arc::clone(&node),
             cluster_ports: BTreeMap::new(),
+            sentinel_port: None,
             clients: ClientTable::default(),
             pause: Pause::default(),
             last_client: AtomicU64::new(0),
@@ -128,7 +131,7 @@ impl<K: RedisKv> RespServer<K> {
             forwarded: AtomicU64::new(0),
             activity: ClientActivity::new(
                 options.counters.requests.clone(),
-                options.slow_log.of_port(cluster_port),
+                options.slow_log.of_port(number),
             ),
             broker: Arc::new(broker),
             samples: Samples::default(),
@@ -138,6 +141,10 @@ impl<K: RedisKv> RespServer<K> {
         for (number, replica) in &node.discovery.options.cluster_ports {
             let server = port(Some(*number), main.broker.for_cluster_port(replica));
             main.cluster_ports.insert(Arc::clone(replica), Arc::new(server));
+        }
+        if let Some(number) = node.discovery.options.sentinel_port {
+            let server = port(Some(number), main.broker.for_sentinel_port());
+            main.sentinel_port = Some(Arc::new(server));
         }
         let main = Arc::new(main);
         sagedb_scripts::register(Arc::<Self>::downgrade(&main));
@@ -149,6 +156,11 @@ impl<K: RedisKv> RespServer<K> {
         self.cluster_ports.get(replica).cloned()
     }
 
+    /// The server of the Sentinel port.
+    pub(crate) fn sentinel_port(&self) -> Option<Arc<Self>> {
+        self.sentinel_port.clone()
+    }
+
     /// This port, and the cluster ports of a main port.
     fn ports(&self) -> impl Iterator<Item = &Self> {
         [self].into_iter().chain(self.cluster_ports.values().map(Arc::as_ref))
@@ -156,10 +168,11 @@ impl<K: RedisKv> RespServer<K> {
 
     /// Does the periodic work of all ports. Never returns.
     pub(crate) async fn maintain(&self) {
-        let announcing = self.node.discovery.announce(&*self.kv, &self.broker);
+        let sentinel = self.sentinel_port.as_deref();
+        let announcing = self.node.discovery.announce(&*self.kv, &sentinel.unwrap_or(self).broker);
         let isolation = self.node.isolation.monitor(&*self.kv);
         let deliveries = self.node.deliveries.report(&self.kv);
-        let ports: Vec<_> = self.ports().map(Self::maintain_port).collect();
+        let ports: Vec<_> = self.ports().chain(sentinel).map(Self::maintain_port).collect();
         tokio::join!(biased; isolation, announcing, deliveries, join_all(ports));
     }
 

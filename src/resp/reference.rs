@@ -16,6 +16,7 @@ use sagedb_users::Right;
 use sagedb_users::commands::{AclCommand, CATEGORIES};
 
 use crate::resp::call::{LocalCall, map};
+use crate::resp::unsupported::CommandSet;
 
 /// Where cluster clients send a command, and how they combine the replies. These are the tips of
 /// Redis, so clients treat cluster ports as they treat its instances.
@@ -111,27 +112,29 @@ fn categories_of(name: &str) -> &'static [&'static str] {
 }
 
 /// `COMMAND`
-pub(super) fn command(call: &LocalCall<'_>) -> Result<Reply, CommandError> {
+pub(super) fn command(call: &LocalCall<'_>, port: CommandSet) -> Result<Reply, CommandError> {
+    let all = || commands::all().filter(|command| port.has(command));
     let Some(subcommand) = call.args.get(1) else {
-        return Ok(Reply::Array(commands::all().map(describe).collect()));
+        return Ok(Reply::Array(all().map(describe).collect()));
     };
     let names = &call.args[2..];
     let mut known = BTreeSet::new();
     Ok(match (&subcommand.to_ascii_lowercase()[..], names) {
-        (b"count", []) => Reply::count(commands::all().len()),
-        (b"list", _) => list(call)?,
-        (b"info", []) => Reply::Array(commands::all().map(describe).collect()),
-        (b"info", _) if names.len() <= 4 * ENTRIES.len() => Reply::Array(
-            names.iter().map(|name| describe_named(name).unwrap_or(Reply::NilArray)).collect(),
-        ),
-        (b"docs", []) => map(commands::all()
+        (b"count", []) => Reply::count(all().count()),
+        (b"list", _) => list(call, port)?,
+        (b"info", []) => Reply::Array(all().map(describe).collect()),
+        (b"info", _) if names.len() <= 4 * ENTRIES.len() => {
+            let found = names.iter().map(|name| describe_named(name).filter(|_| is_at(port, name)));
+            Reply::Array(found.map(|info| info.unwrap_or(Reply::NilArray)).collect())
+        }
+        (b"docs", []) => map(all()
             .filter_map(|command| entry(command.name))
             .map(|entry| (entry.name, docs(entry)))),
         (b"docs", _) => {
             let found = names
                 .iter()
                 .filter_map(|name| commands::find(name))
-                .filter(|command| known.insert(command.name));
+                .filter(|command| port.has(command) && known.insert(command.name));
             map(found
                 .filter_map(|command| entry(command.name))
                 .map(|entry| (entry.name, docs(entry))))
@@ -147,7 +150,7 @@ pub(super) fn command(call: &LocalCall<'_>) -> Result<Reply, CommandError> {
 }
 
 /// `COMMAND LIST [FILTERBY PATTERN pattern | ACLCAT category | MODULE name]`
-fn list(call: &LocalCall<'_>) -> Result<Reply, CommandError> {
+fn list(call: &LocalCall<'_>, port: CommandSet) -> Result<Reply, CommandError> {
     let all = ENTRIES.iter().map(|entry| entry.name);
     let mut steps = Steps::default();
     let names: Vec<_> = match &call.args[2..] {
@@ -162,7 +165,14 @@ fn list(call: &LocalCall<'_>) -> Result<Reply, CommandError> {
         [_, _, _] if call.is(2, "filterby") && call.is(3, "module") => Vec::new(),
         _ => return Err(CommandError::syntax()),
     };
-    Ok(Reply::Array(names.into_iter().map(Reply::bulk).collect()))
+    let names = names.into_iter().filter(|name| is_at(port, name.as_bytes()));
+    Ok(Reply::Array(names.map(Reply::bulk).collect()))
+}
+
+/// Whether a port has a command, or the command of a subcommand.
+fn is_at(port: CommandSet, name: &[u8]) -> bool {
+    let command = name.split(|byte| *byte == b'|').next().and_then(commands::find);
+    command.is_some_and(|command| port.has(command))
 }
 
 /// The keys of a call, each with its flags.

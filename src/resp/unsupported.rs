@@ -1,7 +1,10 @@
 //! The commands of Redis and Valkey that `SageDB` leaves out, and why. `docs/redis.md` lists them.
+//! Each kind of port also lacks those that its kind of Redis lacks.
 
 use bytes::Bytes;
+use keyspace::command::Command;
 use keyspace::redis::error::CommandError;
+use sagedb_users::channels::{SENTINEL_HELLO, reserved_error};
 
 /// Commands or subcommands, and what to use instead.
 const UNSUPPORTED: &[(&[&str], &str)] = &[
@@ -55,6 +58,17 @@ const UNSUPPORTED: &[(&[&str], &str)] = &[
         ],
         "keys are not stored by slot; use SCAN, and `sage ring` to move keys",
     ),
+    (
+        &[
+            "sentinel config",
+            "sentinel debug",
+            "sentinel flushconfig",
+            "sentinel info-cache",
+            "sentinel is-master-down-by-addr",
+            "sentinel simulate-failure",
+        ],
+        "Raft elects the primary; use `sage status`",
+    ),
     (&["acl load"], "users are stored in the cluster; use ACL SETUSER"),
     (&["module load", "module loadex", "module unload"], "it has no modules"),
     (&["config rewrite"], "CONFIG SET stores cluster settings at once, and the rest are flags"),
@@ -75,7 +89,52 @@ const UNSUPPORTED: &[(&[&str], &str)] = &[
     (&["swapdb"], "the database is a part of each key"),
 ];
 
-/// The error for a call, if it is one of those.
+/// The commands of a Sentinel port that every user may call. They show only the nodes.
+const SENTINEL_PUBLIC: &[&str] =
+    &["ping", "psubscribe", "punsubscribe", "role", "sentinel", "subscribe", "unsubscribe"];
+/// Its other commands. `ACL` is left out: a real Sentinel has users of its own, so a tool that
+/// sets them up would overwrite those of the cluster.
+const SENTINEL_OTHERS: &[&str] = &["auth", "client", "command", "hello", "info", "quit"];
+
+/// The commands that a port has.
+#[derive(Clone, Copy, PartialEq, Eq, Default)]
+pub(super) enum CommandSet {
+    /// The main port of a node without a Sentinel port.
+    #[default]
+    All,
+    WithoutSentinel,
+    Sentinel,
+}
+
+impl CommandSet {
+    pub(super) fn has(self, command: &Command) -> bool {
+        match self {
+            Self::All => true,
+            Self::WithoutSentinel => command.name != "sentinel",
+            Self::Sentinel => self.is_public(command) || SENTINEL_OTHERS.contains(&command.name),
+        }
+    }
+
+    /// Whether an authenticated client may call a command, whatever its user's rules say.
+    pub(super) fn is_public(self, command: &Command) -> bool {
+        self == Self::Sentinel && SENTINEL_PUBLIC.contains(&command.name)
+    }
+
+    /// The error for a command that the port doesn't have.
+    pub(super) fn refuse(self, args: &[Bytes]) -> CommandError {
+        match (self, args) {
+            (Self::Sentinel, [name, channel, _]) if name.eq_ignore_ascii_case(b"publish") => {
+                if channel == SENTINEL_HELLO {
+                    return reserved_error();
+                }
+                CommandError::error("Only HELLO messages are accepted by Sentinel instances.")
+            }
+            _ => unknown_command(args),
+        }
+    }
+}
+
+/// The error for a call, if it is one of [`UNSUPPORTED`].
 pub(super) fn explain(args: &[Bytes]) -> Option<CommandError> {
     let is_called = |name: &&&str| {
         let mut args = args.iter();
@@ -92,8 +151,7 @@ pub(super) fn explain(args: &[Bytes]) -> Option<CommandError> {
     })
 }
 
-/// The error for a command that this port doesn't have.
-pub(super) fn unknown_command(args: &[Bytes]) -> CommandError {
+fn unknown_command(args: &[Bytes]) -> CommandError {
     if let Some(explained) = explain(args) {
         return explained;
     }

@@ -241,7 +241,8 @@ async fn serve(
         && let Some(redis) = site.redis()
     {
         let [remote, local] = addresses;
-        let endpoint = ClientEndpoint { remote, local, replica: site.replica, probe, presence };
+        let Site { replica, is_sentinel, .. } = site;
+        let endpoint = ClientEndpoint { remote, local, replica, is_sentinel, probe, presence };
         let serving = serve_redis(redis, socket, endpoint, &connection, &traffic);
         return Box::pin(serving).await;
     }

@@ -36,6 +36,7 @@ pub(crate) fn with_node(
             url: at(&node.url),
             peers: node.peers.iter().map(at).collect(),
             cluster_port: cluster_ports.next(),
+            sentinel_port: server.discovery.sentinel_port,
             default_name: name.clone(),
             name: Some(name),
             ..node.clone()

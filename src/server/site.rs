@@ -23,16 +23,18 @@ pub(super) struct Site {
     redis: Arc<OnceLock<Arc<Redis>>>,
     /// For a cluster port, the URL of its replica.
     pub(super) replica: Option<Arc<str>>,
+    pub(super) is_sentinel: bool,
 }
 
 impl Site {
     /// The cluster port of a replica. It serves only Redis clients.
     pub(super) fn cluster_port(&self, replica: &str) -> Self {
-        Self {
-            routers: Arc::default(),
-            redis: Arc::clone(&self.redis),
-            replica: Some(replica.into()),
-        }
+        Self { redis: Arc::clone(&self.redis), replica: Some(replica.into()), ..Self::default() }
+    }
+
+    /// The Sentinel port. It serves only Redis clients.
+    pub(super) fn sentinel_port(&self) -> Self {
+        Self { redis: Arc::clone(&self.redis), is_sentinel: true, ..Self::default() }
     }
 
     /// Serves `router` at `path`, which is empty for `/`, instead of what was served there.
@@ -50,6 +52,7 @@ impl Site {
         let main = self.redis.get()?;
         match &self.replica {
             Some(replica) => main.cluster_port(replica),
+            None if self.is_sentinel => main.sentinel_port(),
             None => Some(Arc::clone(main)),
         }
     }

@@ -223,6 +223,7 @@ async fn serve_client(
             remote: address,
             local: address,
             replica: None,
+            is_sentinel: false,
             probe: SocketProbe::SIMULATED,
             presence,
         };

@@ -1,6 +1,8 @@
 //! What tools and client libraries need besides data: discovery, statistics, functions, and
 //! invalidations for their caches.
 
+mod sentinel;
+
 use keyspace::rdb;
 use keyspace::redis::names;
 use redis::{Commands, cmd};

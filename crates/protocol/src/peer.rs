@@ -349,6 +349,9 @@ pub struct Identity {
     /// The URL at which Redis clients reach its node, unless that is the node's own.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub announced: Option<String>,
+    /// The Sentinel port of its node.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub sentinel_port: Option<u16>,
     /// Its recent writes, if its group is the only one of the ring.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub advice: Option<ShardingAdvice>,

@@ -16,6 +16,9 @@ spec:
       {{- with .Values.service.nodePort }}
       nodePort: {{ . }}
       {{- end }}
+    {{- with .Values.sentinelPort }}
+    - { name: sentinel, port: {{ . }} }
+    {{- end }}
     {{- with .Values.clusterPort }}
     - { name: cluster, port: {{ . }} } # only a seed: clients then connect to the pods
     {{- end }}
@@ -50,6 +53,9 @@ spec:
     statefulset.kubernetes.io/pod-name: {{ $pod }}
   ports:
     - { name: main, port: 4000 }
+    {{- with $.Values.sentinelPort }}
+    - { name: sentinel, port: {{ . }} }
+    {{- end }}
     {{- if $.Values.clusterPort }}
     {{- range until (int $.Values.shards) }}
     - { name: cluster-{{ add1 . }}, port: {{ add $.Values.clusterPort . }} }

@@ -61,6 +61,9 @@ spec:
             - --advertise=$(POD).{{ $domain }}:4000
             - --data=/data
             - --shards={{ .Values.shards }}
+            {{- with .Values.sentinelPort }}
+            - --sentinel-port={{ . }}
+            {{- end }}
             {{- with .Values.clusterPort }}
             - --redis-cluster-port={{ . }}
             {{- end }}
@@ -108,6 +111,9 @@ spec:
           securityContext: {{ include "sagedb.withoutNulls" .Values.securityContext }}
           ports:
             - { name: main, containerPort: 4000 }
+            {{- with .Values.sentinelPort }}
+            - { name: sentinel, containerPort: {{ . }} }
+            {{- end }}
             {{- if .Values.clusterPort }}
             {{- range until (int .Values.shards) }}
             - { name: cluster-{{ add1 . }}, containerPort: {{ add $.Values.clusterPort . }} }

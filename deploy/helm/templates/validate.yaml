@@ -16,6 +16,10 @@
   {{- if and $first (or (lt $first 1024) (gt $last 65535) (and (le $first 4000) (ge $last 4000))) }}
     {{- fail (printf "clusterPort takes ports %d to %d; stay within 1024 to 65535, and avoid 4000" $first $last) }}
   {{- end }}
+  {{- $sentinel := int .sentinelPort }}
+  {{- if and $sentinel (or (lt $sentinel 1024) (eq $sentinel 4000) (and (ge $sentinel $first) (le $sentinel $last))) }}
+    {{- fail "sentinelPort must be at least 1024, and neither 4000 nor a cluster port" }}
+  {{- end }}
   {{- if and .service.nodePort (eq .service.type "ClusterIP") }}
     {{- fail "service.nodePort needs another service.type" }}
   {{- end }}
@@ -26,7 +30,7 @@
     {{- fail "the archive has secrets but no destination; set archive.url or archive.existingClaim" }}
   {{- end }}
   {{- range .extraArgs }}
-    {{- if regexMatch "^--(join|advertise|port|data|shards|redis-cluster-port|insecure|users|tls-[a-z-]+|archive[a-z-]*)(=|$)" . }}
+    {{- if regexMatch "^--(join|advertise|port|data|shards|redis-cluster-port|sentinel-port|insecure|users|tls-[a-z-]+|archive[a-z-]*)(=|$)" . }}
       {{- fail (printf "the chart manages %s; remove it from extraArgs" .) }}
     {{- end }}
   {{- end }}

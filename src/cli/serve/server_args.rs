@@ -24,8 +24,12 @@ pub(crate) struct SlowRequestArgs {
 /// How a server presents itself to clients of Sentinel.
 #[derive(Args, Debug)]
 pub(crate) struct DiscoveryArgs {
-    /// The names in SENTINEL MASTERS, where redis-py looks for its master. Other clients may use
-    /// any name
+    /// Open a port that is only a Sentinel, such as 26379. The main port then refuses SENTINEL. In
+    /// `sage dev`, the other nodes have the next ports
+    #[arg(long, env = "SAGE_SENTINEL_PORT", value_name = "PORT", value_parser = value_parser!(u16).range(1..))]
+    pub(crate) sentinel_port: Option<u16>,
+    /// The master names that clients of Sentinel use. A node lists another name, and publishes its
+    /// events, only after a client has asked that node for it
     #[arg(long, env = "SAGE_SENTINEL_NAMES", value_name = "NAME,NAME", value_delimiter = ',', default_value = "mymaster", value_parser = args::name)]
     sentinel_names: Vec<String>,
 }
@@ -33,7 +37,11 @@ pub(crate) struct DiscoveryArgs {
 impl DiscoveryArgs {
     pub(crate) fn options(&self) -> DiscoveryOptions {
         let master_names = self.sentinel_names.clone();
-        DiscoveryOptions { master_names, ..DiscoveryOptions::default() }
+        DiscoveryOptions {
+            master_names,
+            sentinel_port: self.sentinel_port,
+            ..DiscoveryOptions::default()
+        }
     }
 }
 

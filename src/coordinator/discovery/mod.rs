@@ -51,7 +51,7 @@ use crate::coordinator::dispatch::Dispatcher;
 use crate::coordinator::group_view::GroupView;
 use crate::coordinator::operations::documents::DocumentRepair;
 use crate::coordinator::peers::Peers;
-use crate::coordinator::reports::Reports;
+use crate::coordinator::reports::{Announced, Reports};
 use crate::coordinator::ring_snapshot::RingSnapshot;
 
 /// The pause between two rounds of a coordinator that has no ring yet, or no leader of a group.
@@ -235,10 +235,9 @@ impl<P: Peers> RingDiscovery<P> {
         for (url, (answer, took)) in urls.iter().zip(answers) {
             if let Some(identity) = owner_of(url, &answer) {
                 let node = node_of(url);
-                match &identity.announced {
-                    Some(url) => announced.insert(node.to_owned(), url.clone()),
-                    None => announced.remove(node),
-                };
+                let url = identity.announced.as_deref().unwrap_or(node).to_owned();
+                let sentinel_port = identity.sentinel_port;
+                announced.insert(node.to_owned(), Announced { url, sentinel_port });
             }
             self.response_times.record(url, took);
             self.view.answers.insert(url.clone(), answer);

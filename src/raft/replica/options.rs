@@ -35,6 +35,8 @@ pub(crate) struct ReplicaOptions {
     pub(crate) cluster_port: Option<u16>,
     /// The URL at which Redis clients reach its node, unless that is the node's own.
     pub(crate) announced: Option<String>,
+    /// The Sentinel port of its node.
+    pub(crate) sentinel_port: Option<u16>,
     /// The zone of the machine.
     pub(crate) zone: Option<String>,
     /// The zones in which leaders should be; empty for no preference.
@@ -100,6 +102,7 @@ impl Default for ReplicaOptions {
             peers: Vec::new(),
             cluster_port: None,
             announced: None,
+            sentinel_port: None,
             zone: None,
             leader_zones: Vec::new(),
             name: None,

@@ -56,6 +56,7 @@ impl Replica {
             level: state.level,
             cluster_port: self.options.cluster_port,
             announced: self.options.announced.clone(),
+            sentinel_port: self.options.sentinel_port,
             users_version: state.users.version,
             settings: self.settings(),
             founding_ms: self.awaits_first_leader().then(|| self.time.now().wall_ms),

@@ -96,8 +96,10 @@ impl<K: RedisKv> Client<K> {
             ("role", Reply::bulk(if primary.is_some() { "replica" } else { "master" })),
             ("modules", Reply::Array(Vec::new())),
         ];
+        let is_sentinel = self.about.endpoint.is_sentinel;
+        let fields = fields.into_iter().filter(|(name, _)| !is_sentinel || *name != "role");
         let zone = self.server.node.discovery.options.zone.as_ref();
-        Ok(map(fields.into_iter().chain(zone.map(|zone| ("availability_zone", Reply::bulk(zone))))))
+        Ok(map(fields.chain(zone.map(|zone| ("availability_zone", Reply::bulk(zone))))))
     }
 
     async fn log_in(&mut self, name: &[u8], password: &[u8]) -> Result<(), CommandError> {
@@ -153,6 +155,11 @@ impl ClientInfo {
 
     /// Whether the connection can go on with other rights.
     fn can_become(&self, login: &Login) -> bool {
+        if self.endpoint.is_sentinel {
+            // Every user may listen there.
+            return true;
+        }
+
         let old = self.login.as_ref().and_then(Login::user);
         let Some(user) = login.user().filter(|user| old != Some(user)) else { return true };
         let keeps = |subscriber: Arc<Subscriber>| {

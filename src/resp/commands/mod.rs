@@ -41,7 +41,7 @@ use crate::resp::call::LocalCall;
 use crate::resp::discovery::ClientEndpoint;
 use crate::resp::pubsub::Subscriber;
 use crate::resp::session::{Change, Context, NodeView, Notice, Position};
-use crate::resp::{RespServer, reference, unsupported};
+use crate::resp::{RespServer, reference};
 
 pub(super) use self::blocking::pause::{Pause, WritePermit};
 pub(super) use self::blocking::wait_queue::WaitQueue;
@@ -272,7 +272,9 @@ impl<K: RedisKv> Client<K> {
             "client" if call.is(1, "pause") => self.pause(&call).await,
             "client" => self.client(&call),
             "cluster" => server.node.discovery.cluster(&*server.kv, &self.about.endpoint, &call),
-            "command" => reference::command(&call),
+            "command" => {
+                reference::command(&call, server.node.discovery.commands(&self.about.endpoint))
+            }
             "config" => self.config(&call).await,
             "dbsize" => self.count().await,
             "flushall" | "flushdb" => self.flush_keys(args).await,
@@ -305,13 +307,11 @@ impl<K: RedisKv> Client<K> {
                 self.changes.push(Change::Reset);
                 Ok(Reply::Status("RESET".into()))
             }
+            "role" if self.about.endpoint.is_sentinel => Ok(server.node.discovery.sentinel_role()),
             "role" => Ok(server.role(&self.about.endpoint).await),
             "scan" => self.scan(args).await,
             "script" => self.script(&call).await,
-            "sentinel" if is_cluster_port => Err(unsupported::unknown_command(args)),
-            "sentinel" => {
-                server.node.discovery.sentinel(&*server.kv, self.about.endpoint.local, &call)
-            }
+            "sentinel" => server.node.discovery.sentinel(&*server.kv, &self.about.endpoint, &call),
             "slowlog" => self.slowlog(&call),
             "wait" | "waitaof" => self.wait_briefly(args).await,
             name => self.listen(name, args).await,

@@ -47,9 +47,6 @@ pub(super) use self::subscriber::Subscriber;
 use self::tracking::Tracking;
 pub(super) use self::tracking::{Invalidations, PendingInvalidations, Tracker};
 
-/// The channel on which the node publishes that another node leads.
-pub(super) const SWITCH_MASTER: &str = "+switch-master";
-
 /// The kind of a subscription's name.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub(super) enum ChannelKind {
@@ -72,6 +69,8 @@ pub(super) struct Broker {
     index: Mutex<SubscriptionIndex>,
     /// For a cluster port, the URL of its replica. It reports only the events of that group.
     replica: Option<Arc<str>>,
+    /// A Sentinel port has no relays: its subscribers get only the node's own messages.
+    is_sentinel: bool,
     /// The memory of all subscriptions and waiting messages of the node.
     used_bytes: Arc<AtomicUsize>,
     /// One for each [`RelaySource`].
@@ -86,6 +85,11 @@ impl Broker {
     pub(super) fn for_cluster_port(&self, replica: &Arc<str>) -> Self {
         let used_bytes = Arc::clone(&self.used_bytes);
         Self { replica: Some(Arc::clone(replica)), used_bytes, ..Self::default() }
+    }
+
+    /// The broker of the Sentinel port of the same node.
+    pub(super) fn for_sentinel_port(&self) -> Self {
+        Self { is_sentinel: true, used_bytes: Arc::clone(&self.used_bytes), ..Self::default() }
     }
 
     /// How many subscriptions of this port a message reaches now. The index bounds the work.

@@ -97,7 +97,7 @@ impl Broker {
     ) -> Result<(), CommandError> {
         let follow = async {
             let mut relay = self.relays[source as usize].lock().await;
-            if relay.is_none() && self.needs(source) {
+            if relay.is_none() && !self.is_sentinel && self.needs(source) {
                 let reader = match source {
                     RelaySource::Publishers => {
                         let broker = Arc::clone(self);

@@ -15,7 +15,7 @@ use crate::resp::session::{
     Action, Check, Disconnect, NodeView, Notice, PauseMode, Phase, Request, Session, Source,
     Verdict,
 };
-use crate::resp::{errors, reference, unsupported};
+use crate::resp::{errors, reference};
 
 /// A valid command during its checks.
 pub(super) struct Admission {
@@ -153,7 +153,8 @@ impl Session {
 
     /// The command of a call, if it is valid now.
     fn find(&self, args: &Argv, node: &NodeView) -> Result<&'static Command, CommandError> {
-        let command = args.command().ok_or_else(|| unsupported::unknown_command(args))?;
+        let command = args.command().filter(|command| node.commands.has(command));
+        let command = command.ok_or_else(|| node.commands.refuse(args))?;
         command.check_arity(args)?;
         // In RESP2, a subscriber could not tell a reply from a message.
         let only_listens = node.is_subscribed && self.context.protocol == Protocol::Resp2;
@@ -174,7 +175,7 @@ impl Session {
         }
         let has_login = self.context.login.is_some() || command.has(Flag::NoAuth);
         let checked = if has_login && !self.is_closed() {
-            self.authorize(args)
+            if node.commands.is_public(command) { Ok(()) } else { self.authorize(args) }
         } else {
             Err(CommandError::Refused("NOAUTH Authentication required.".into()))
         };

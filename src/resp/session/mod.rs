@@ -54,6 +54,7 @@ use self::replies::Replies;
 use self::transaction::{Committing, Queue, Watch};
 pub(super) use self::writes::{call_may_write, command_may_write};
 use crate::backend::LocalShard;
+use crate::resp::unsupported::CommandSet;
 
 /// The most memory of a command or transaction, in bytes: half of the budget for all clients.
 pub(super) const COMMAND_BYTES_MAX: usize = 256 * 1024 * 1024;
@@ -139,6 +140,7 @@ pub(super) struct NodeView {
     pub(super) is_isolated: bool,
     /// Whether the connection will be closed after its current pipeline.
     pub(super) is_draining: bool,
+    pub(super) commands: CommandSet,
     pub(super) is_cluster_port: bool,
     /// The replica of that port.
     pub(super) shard: Option<LocalShard>,
@@ -472,7 +474,9 @@ impl Session {
             });
         };
         let is_allowed = |args: &Argv| match (new.user(), args.command()) {
-            (Some(user), Some(command)) => user.check_call(command, args).is_ok(),
+            (Some(user), Some(command)) => {
+                node.commands.is_public(command) || user.check_call(command, args).is_ok()
+            }
             _ => true,
         };
         let goes_on = admitted.all(is_allowed);
