@@ -143,7 +143,7 @@ impl<K: RedisKv> RespServer<K> {
             main.cluster_ports.insert(Arc::clone(replica), Arc::new(server));
         }
         if let Some(number) = node.discovery.options.sentinel_port {
-            let server = port(Some(number), main.broker.for_sentinel_port());
+            let server = port(Some(number), Broker::for_sentinel_port());
             main.sentinel_port = Some(Arc::new(server));
         }
         let main = Arc::new(main);

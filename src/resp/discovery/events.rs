@@ -27,15 +27,16 @@ impl ClientDiscovery {
         let mut surveyed = Instant::now();
         loop {
             sleep(CHECK_INTERVAL).await;
+            if has_listeners(broker) {
+                kv.refresh();
+            }
+
             let last_leader = std::mem::replace(&mut leader, kv.primary());
             if leader == last_leader && surveyed.elapsed() < SURVEY_INTERVAL {
                 continue;
             }
             surveyed = Instant::now();
 
-            if has_listeners(broker) {
-                kv.refresh();
-            }
             let Some(view) = self.view(kv, own) else { continue };
             if let Some(old) = &announced {
                 self.publish_changes(broker, old, &view);

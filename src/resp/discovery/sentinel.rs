@@ -229,7 +229,7 @@ impl SentinelView {
         let Instance { role, node, silence } = instance;
         let millis = |time: Duration| time.as_millis().to_string();
         let down = if instance.is_down() { "s_down," } else { "" };
-        let link = if node.is_up { "" } else { ",disconnected" };
+        let link = if instance.is_down() { ",disconnected" } else { "" };
         let mut fields = vec![
             ("name", instance.name(master_name)),
             ("ip", node.host.clone()),

@@ -88,8 +88,9 @@ impl Broker {
     }
 
     /// The broker of the Sentinel port of the same node.
-    pub(super) fn for_sentinel_port(&self) -> Self {
-        Self { is_sentinel: true, used_bytes: Arc::clone(&self.used_bytes), ..Self::default() }
+    pub(super) fn for_sentinel_port() -> Self {
+        // Any user may subscribe here, and must not use up the memory of the other ports.
+        Self { is_sentinel: true, ..Self::default() }
     }
 
     /// How many subscriptions of this port a message reaches now. The index bounds the work.
