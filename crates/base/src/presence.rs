@@ -35,7 +35,7 @@ use tokio::time::sleep;
 
 pub use self::gaps::{Contact, GAP_MIN, OVERDUE_MAX};
 use self::gaps::{Gap, GapDetector};
-use crate::socket::{KeepAlive, SocketProbe, unreachable_sockets};
+use crate::socket::{KeepAlive, SocketProbe, silent_sockets};
 
 /// A close that a kernel or a load balancer has held back follows its data within this time.
 const CLOSE_WAIT: Duration = Duration::from_millis(100);
@@ -50,6 +50,10 @@ const STREAMING_VALID: Duration = Duration::from_secs(3);
 const DRAIN_INTERVAL: Duration = Duration::from_millis(10);
 /// The interval at which a server looks for gaps.
 const MONITOR_INTERVAL: Duration = Duration::from_millis(100);
+/// The interval at which a server that is cut off looks for clients that don't answer its kernel.
+const SAMPLE_INTERVAL: Duration = Duration::from_millis(250);
+/// A client is unreachable after this many samples in a row, which is longer than a round trip.
+const SILENT_SAMPLES_MAX: u8 = 3;
 
 tokio::task_local! {
     static CLIENTS: Vec<Arc<Presence>>;
@@ -189,7 +193,6 @@ impl PresenceMonitor {
             id: self.next_id.fetch_add(1, Relaxed),
             socket,
             is_busy: AtomicBool::new(false),
-            was_unreachable: AtomicBool::new(false),
             has_left: AtomicBool::new(false),
             evidence: Mutex::new(Evidence {
                 open_at: opened,
@@ -198,6 +201,7 @@ impl PresenceMonitor {
                 waiting_since: now,
                 has_waited: may_be_late,
                 is_streaming: false,
+                silent_samples: 0,
                 keep_alive: KeepAlive::NORMAL,
             }),
         });
@@ -226,33 +230,37 @@ impl PresenceMonitor {
     /// would arrive only seconds after the partition heals. So meanwhile, the kernel probes the
     /// clients that wait for a reply. Never returns.
     async fn find_unreachable_clients(&self) {
-        let mut probed: Vec<Arc<Presence>> = Vec::new();
+        let mut was_cut_off = false;
         loop {
-            sleep(GAP_MIN).await;
-            if !probed.is_empty() {
-                let unreachable = spawn_blocking(unreachable_sockets).await.unwrap_or_default();
-                let is_unreachable = |inode| unreachable.binary_search(&inode).is_ok();
-                for client in &probed {
-                    if client.is_busy.load(Relaxed)
-                        && client.socket.inode().is_some_and(is_unreachable)
-                    {
-                        client.was_unreachable.store(true, Relaxed);
-                    }
-                }
+            sleep(SAMPLE_INTERVAL).await;
+            let is_cut_off = self.detector.lock().contact == Contact::Lost;
+            if !std::mem::replace(&mut was_cut_off, is_cut_off) && !is_cut_off {
+                continue;
             }
 
-            let is_cut_off = self.detector.lock().contact == Contact::Lost;
-            if is_cut_off || !probed.is_empty() {
-                let all: Vec<_> = self.clients.lock().values().filter_map(Weak::upgrade).collect();
-                probed.clear();
-                for client in all {
-                    if is_cut_off && client.is_busy.load(Relaxed) {
-                        client.set_keep_alive(KeepAlive::URGENT);
-                        probed.push(client);
-                    } else {
-                        client.set_keep_alive(KeepAlive::NORMAL);
-                    }
+            let all: Vec<_> = self.clients.lock().values().filter_map(Weak::upgrade).collect();
+            let mut waiting = Vec::new();
+            for client in all {
+                let is_waiting = client.is_busy.load(Relaxed);
+                let is_urgent = is_cut_off && is_waiting;
+                client.set_keep_alive(if is_urgent {
+                    KeepAlive::URGENT
+                } else {
+                    KeepAlive::NORMAL
+                });
+                if is_waiting {
+                    waiting.push(client);
                 }
+            }
+            if waiting.is_empty() {
+                continue;
+            }
+
+            let silent = spawn_blocking(silent_sockets).await.unwrap_or_default();
+            for client in waiting {
+                let inode = client.socket.inode();
+                client
+                    .record_sample(inode.is_some_and(|inode| silent.binary_search(&inode).is_ok()));
             }
         }
     }
@@ -266,8 +274,6 @@ pub struct Presence {
     socket: SocketProbe,
     /// Whether the client waits for a reply.
     is_busy: AtomicBool,
-    /// Whether it has been unreachable meanwhile, so that its close could not have arrived.
-    was_unreachable: AtomicBool,
     has_left: AtomicBool,
     evidence: Mutex<Evidence>,
 }
@@ -286,6 +292,8 @@ struct Evidence {
     has_waited: bool,
     /// Whether the client was still sending at `open_at`.
     is_streaming: bool,
+    /// Once this is [`SILENT_SAMPLES_MAX`], a close may be lost, until the next command arrives.
+    silent_samples: u8,
     keep_alive: KeepAlive,
 }
 
@@ -302,6 +310,7 @@ impl Presence {
         let mut evidence = self.evidence.lock();
         evidence.input_at = now;
         evidence.drained_bytes = 0;
+        evidence.silent_samples = 0;
         evidence.waiting_since = now;
     }
 
@@ -320,7 +329,6 @@ impl Presence {
     /// Records that all commands so far have their replies.
     pub fn record_idle(&self) {
         self.is_busy.store(false, Relaxed);
-        self.was_unreachable.store(false, Relaxed);
     }
 
     /// Records that commands were held by a pause. It counts as a gap, however short it was.
@@ -354,12 +362,13 @@ impl Presence {
     /// Looks for a close, and makes way for one that is stuck behind unread input. Returns whether
     /// a check that has `begun` then must go on waiting for it.
     fn probe(&self, gap: Option<Gap>, begun: Instant, now: Instant) -> bool {
-        if self.has_left() || self.was_unreachable.load(Relaxed) || !self.socket.is_open() {
+        let mut evidence = self.evidence.lock();
+        let was_unreachable = evidence.silent_samples == SILENT_SAMPLES_MAX;
+        if self.has_left() || was_unreachable || !self.socket.is_open() {
             self.record_left();
             return false;
         }
 
-        let mut evidence = self.evidence.lock();
         let follows_outage = gap.is_some_and(|gap| gap.affects(evidence.open_at, now));
         let begun = gap.map_or(begun, |gap| gap.seen_at.max(begun));
         let has_time = now < begun + DRAIN_TIME_MAX;
@@ -389,6 +398,13 @@ impl Presence {
         evidence.open_at = evidence.open_at.max(now);
         evidence.has_waited = false;
         evidence.is_streaming = now < evidence.input_at + CLOSE_WAIT;
+    }
+
+    fn record_sample(&self, is_silent: bool) {
+        let samples = &mut self.evidence.lock().silent_samples;
+        if *samples < SILENT_SAMPLES_MAX {
+            *samples = if is_silent { *samples + 1 } else { 0 };
+        }
     }
 
     fn set_keep_alive(&self, wanted: KeepAlive) {

@@ -199,7 +199,7 @@ impl SocketProbe {
         if self.0.is_none() { Some(0) } else { self.with(SharedSocket::drain) }
     }
 
-    /// Identifies the socket among [`unreachable_sockets`].
+    /// Identifies the socket among [`silent_sockets`].
     pub fn inode(&self) -> Option<u64> {
         self.with(|socket| Some(fstat(socket.stream.as_ref()?).ok()?.st_ino))
     }
@@ -226,7 +226,7 @@ pub struct KeepAlive {
 impl KeepAlive {
     /// Finds a dead host within six minutes.
     pub const NORMAL: Self = Self { interval: Duration::from_secs(60), probes: 5 };
-    /// Shows within two seconds that a host is [unreachable](unreachable_sockets).
+    /// Soon shows an unreachable host among the [`silent_sockets`], but keeps its connection.
     pub const URGENT: Self = Self { interval: Duration::from_secs(1), probes: 120 };
 
     /// Enables keep-alive with these settings.
@@ -240,23 +240,23 @@ impl KeepAlive {
     }
 }
 
-/// The sorted inodes of the TCP sockets whose peers have ignored several packets in a row. Empty
-/// outside of Linux. This blocks for as long as the kernel needs to list all sockets.
+/// The sorted inodes of the TCP sockets whose peers owe the answer to a keep-alive probe or to a
+/// retransmission. Empty outside of Linux. This blocks while the kernel lists all sockets.
 ///
 /// `TCP_INFO` has the same counters, but no safe binding. The columns are described in Linux's
 /// `Documentation/networking/proc_net_tcp.rst`.
-pub fn unreachable_sockets() -> Vec<u64> {
-    let unreachable = |line: &str| {
+pub fn silent_sockets() -> Vec<u64> {
+    let silent = |line: &str| {
         let mut columns = line.split_whitespace();
         let retransmissions = u32::from_str_radix(columns.nth(6)?, 16).ok()?;
         let unanswered_probes: u32 = columns.nth(1)?.parse().ok()?;
         let inode: u64 = columns.next()?.parse().ok()?;
-        (retransmissions >= 3 || unanswered_probes >= 2).then_some(inode)
+        (retransmissions > 0 || unanswered_probes > 0).then_some(inode)
     };
 
     let mut inodes = Vec::new();
     for table in ["/proc/self/net/tcp", "/proc/self/net/tcp6"] {
-        inodes.extend(read_to_string(table).unwrap_or_default().lines().filter_map(unreachable));
+        inodes.extend(read_to_string(table).unwrap_or_default().lines().filter_map(silent));
     }
     inodes.sort_unstable();
     inodes
