@@ -48,7 +48,7 @@ use crate::server::hosted::{Hosted, OPENING};
 use crate::server::http::HttpServer;
 use crate::server::listener::BoundPort;
 use crate::server::peer_router::PeerRouter;
-use crate::server::site::Site;
+use crate::server::site::{Redis, Site};
 use crate::server::traffic::Traffic;
 use crate::telemetry::Telemetry;
 
@@ -221,7 +221,9 @@ impl RunningServer {
                 let mut used = slots.iter().filter(|(url, _)| is_used(url));
                 used.find_map(|(url, slot)| incomplete(url, slot))
             });
-            site.add_redis(resp::RespServer::new(&coordinator, &api, discovery));
+            let redis = resp::RespServer::new(&coordinator, &api, discovery);
+            port.siblings.set_clients(Arc::<Redis>::downgrade(&redis));
+            site.add_redis(redis);
             site.mount("", coordinator_router(Arc::clone(&coordinator), api));
             tracing::info!(port = options.port, "coordinator serves");
             coordinator

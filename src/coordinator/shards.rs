@@ -122,6 +122,15 @@ impl<P: Peers> Shards for Coordinator<P> {
 
     fn refresh(&self) {
         self.dispatcher.ring.refresh_for_client();
+
+        // An old primary pauses its clients only briefly, so each node must name the next one soon.
+        if let Ok(ring) = self.dispatcher.ring.active()
+            && let Some(home) = ring.group(ring.topology.home)
+            && self.dispatcher.peers.replica(home.id).is_none()
+        {
+            home.doubt();
+            self.dispatcher.ring.refresh.notify_one();
+        }
     }
 
     fn client_address(&self, url: &str) -> (String, u16) {

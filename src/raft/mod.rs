@@ -26,6 +26,8 @@ mod tasks;
 #[cfg(test)]
 mod tests;
 
+pub(crate) use leadership::events::ClientPause;
+pub(crate) use leadership::health::ClientWrites;
 pub(crate) use leadership::placement::Layout;
 pub(crate) use leadership::timing::Timing;
 pub(crate) use membership::rejoin::wait_until_replaceable;
@@ -35,7 +37,7 @@ pub(crate) use open::environment::ReplicaFiles;
 pub(crate) use open::recovery::OpenError;
 pub(crate) use replica::Replica;
 pub(crate) use replica::options::ReplicaOptions;
-pub(crate) use replica::siblings::Siblings;
+pub(crate) use replica::siblings::{NodeClients, Siblings};
 #[cfg(test)]
 pub(crate) use replica::simulation::Inspection;
 pub(crate) use replication::peers::PATH_PEERS;

@@ -244,7 +244,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> RespSocket<S> {
     }
 
     /// Whether anything has arrived after the last batch.
-    fn has_input(&self) -> bool {
+    pub(super) fn has_input(&self) -> bool {
         !self.parser.is_empty()
             || self.backlog.front().is_some_and(|chunk| !chunk.is_empty())
             || self.parse_error.is_some()

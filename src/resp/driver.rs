@@ -181,6 +181,7 @@ impl<K: RedisKv, S: AsyncRead + AsyncWrite + Unpin> Driver<K, S> {
                 Some(disconnect) => return Ok(disconnect),
                 None => self.flush().await?,
             }
+            self.client.end_batch(self.link.socket.has_input());
         }
     }
 
@@ -308,11 +309,14 @@ impl<K: RedisKv, S: AsyncRead + AsyncWrite + Unpin> Driver<K, S> {
         }
 
         let may_write = execution.units.iter().flat_map(Unit::calls).any(call_may_write);
-        let Some(permit) = self.link.server.pause.permit(may_write) else {
+        let Some(permit) = self.client.permit(may_write) else {
             // The session then checks the user's rights, and asks again.
             Box::pin(self.wait_until_unpaused(PauseMode::Write)).await?;
             return Ok(Input::Executed(Vec::new()));
         };
+        if may_write {
+            self.client.open_pipeline();
+        }
 
         let (results, reserved) = {
             let executing = pin!(self.client.execute(execution).inspect(|_| drop(permit)));
@@ -348,7 +352,7 @@ impl<K: RedisKv, S: AsyncRead + AsyncWrite + Unpin> Driver<K, S> {
     /// the client leaves during that.
     async fn permit(&mut self, may_write: bool) -> io::Result<Option<WritePermit>> {
         loop {
-            if let Some(permit) = self.link.server.pause.permit(may_write) {
+            if let Some(permit) = self.client.permit(may_write) {
                 return Ok(Some(permit));
             }
             self.wait_until_unpaused(PauseMode::Write).await?;
@@ -459,6 +463,9 @@ impl<K: RedisKv, S: AsyncRead + AsyncWrite + Unpin> Driver<K, S> {
         };
         if may_write && let Err(denied) = self.client.authorize_again(args) {
             return Ok(Err(denied));
+        }
+        if may_write {
+            self.client.open_pipeline();
         }
 
         let running = self.client.run(command, args, position).inspect(|_| drop(permit));

@@ -3,6 +3,7 @@
 mod clocks;
 mod placement;
 mod problems;
+mod switchover;
 
 use redis::cmd;
 use sagedb_types::http::Role;

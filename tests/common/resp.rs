@@ -1,6 +1,6 @@
 //! A Redis client that shows replies and pushes in their order, with or without TLS.
 
-use std::io::{Read, Write};
+use std::io::{self, Read, Write};
 use std::net::TcpStream;
 use std::sync::Arc;
 
@@ -23,9 +23,22 @@ pub(crate) fn connect(url: &str) -> Client<TcpStream> {
     Client(socket, Parser::new())
 }
 
+impl Client<TcpStream> {
+    /// A handle with which another thread can close the connection.
+    pub(crate) fn socket(&self) -> TcpStream {
+        self.0.try_clone().expect("a file descriptor")
+    }
+}
+
 impl<S: Read + Write> Client<S> {
     pub(crate) fn over(stream: S) -> Self {
         Self(stream, Parser::new())
+    }
+
+    /// Sends commands in one write.
+    pub(crate) fn send_pipeline(&mut self, lines: &[impl AsRef<str>]) -> io::Result<()> {
+        let lines: Vec<&str> = lines.iter().map(AsRef::as_ref).collect();
+        self.0.write_all((lines.join("\r\n") + "\r\n").as_bytes())
     }
 
     pub(crate) fn send(&mut self, line: &str) {

@@ -64,6 +64,8 @@ pub(crate) struct Stance {
     pub(crate) is_muted: bool,
     /// It waits for its successor.
     pub(crate) is_handing_over: bool,
+    /// Its node holds the writes of Redis clients, because the primary changes.
+    pub(crate) client_pause: Option<ClientPause>,
     /// Its handover has failed, and only a new term lets it take writes again.
     pub(crate) resigns: bool,
     /// Its group depends on a disk that is full.
@@ -81,6 +83,15 @@ pub(crate) struct Stance {
     pub(crate) has_penalty: bool,
     /// That penalty is for a stall.
     pub(crate) has_stalled: bool,
+}
+
+/// When a pause begins for a connection whose pipeline has written. For others, it begins at once.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) enum ClientPause {
+    /// Once all commands that have arrived are answered.
+    AfterPipeline,
+    /// Once the commands that are executing together are answered.
+    AfterBatch,
 }
 
 /// Why a leader hands over, from the least urgent reason to the most urgent.

@@ -23,6 +23,20 @@ pub(crate) struct Health {
     pub(crate) others: Vec<MemberHealth>,
     /// One set of voters, or the old and the new one during a joint change.
     pub(crate) voters: Vec<BTreeSet<NodeId>>,
+    /// Only the driver knows this.
+    pub(crate) clients: ClientWrites,
+}
+
+/// The writes of the Redis clients that follow this replica's leadership.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+pub(crate) enum ClientWrites {
+    /// There are no such clients: Sentinel's primary is another replica.
+    #[default]
+    NotPrimary,
+    /// They are not paused, or some are not answered yet.
+    InFlight,
+    /// They are paused, and all are answered.
+    Drained,
 }
 
 /// The Raft of this replica.

@@ -16,6 +16,7 @@
 //!    a pause. Both double each time.
 //! 3. **An election that fails gets more time.** A [`follower`] allows for the distance and for the
 //!    syncs of a majority, and doubles its timeout with each term that has found no leader.
+//! 4. **A planned change repeats nothing.** The primary pauses its clients for a [`switchover`].
 //!
 //! Example: A leads, and the syncs of A, B and C take 600 ms. No disk is better, so A stays. When
 //! the disks of B and C recover, A hands over to B. If leading makes the disk of B slow again and
@@ -31,6 +32,7 @@ mod leader;
 pub(crate) mod placement;
 mod stall;
 mod successor;
+pub(crate) mod switchover;
 #[cfg(test)]
 mod tests;
 pub(crate) mod timing;
@@ -47,6 +49,7 @@ use crate::raft::leadership::events::{Action, Event, LeaderEnd, Reason, Stance};
 use crate::raft::leadership::follower::Follower;
 use crate::raft::leadership::health::{Health, Role};
 use crate::raft::leadership::leader::Leader;
+use crate::raft::leadership::switchover::Switchover;
 use crate::raft::leadership::timing::{Time, Timing};
 
 /// The longest time between two steps.
@@ -71,6 +74,7 @@ pub(crate) struct Leadership {
     state: State,
     /// It outlasts the state of the leader that has begun it.
     handover: Option<Handover>,
+    switchover: Switchover,
 
     /// The last known leader, and the first evidence of how its leadership ends.
     last_leader: Option<Vote>,
@@ -98,7 +102,8 @@ enum State {
 struct Handover {
     successor: NodeId,
     repeat_at: Time,
-    deadline: Time,
+    /// `None` while the transfer waits for the writes of clients.
+    deadline: Option<Time>,
 }
 
 /// The inputs and outputs of one step.
@@ -141,6 +146,7 @@ impl Leadership {
             seen: None,
             state: State::Waiting,
             handover: None,
+            switchover: Switchover::default(),
             last_leader: None,
             end: None,
             leaderless_terms: 0,
@@ -175,6 +181,7 @@ impl Leadership {
         self.announce_leader(&mut step);
         self.act(event, &mut step);
         self.continue_handover(&mut step);
+        step.stance.client_pause = self.switchover.pause(&mut step);
         self.judge_fitness(&mut step);
         self.measure_syncs(&mut step);
 
@@ -266,8 +273,8 @@ impl Leadership {
             self.disk_penalty.start(step.now);
         }
 
-        let deadline = step.now + self.timing.election_timeout_max + step.health.handover_time();
-        self.handover = Some(Handover { successor, repeat_at: step.now, deadline });
+        self.handover = Some(Handover { successor, repeat_at: step.now, deadline: None });
+        self.switchover = Switchover::begin(step);
         self.end = Some(LeaderEnd::HandedOver);
         step.actions.push(Action::ReportHandover { successor, reason });
     }
@@ -277,9 +284,16 @@ impl Leadership {
         let raft = &step.health.raft;
         let successor = handover.successor;
 
+        let is_drained = self.switchover.drain(step);
+        if is_drained {
+            let time = self.timing.election_timeout_max + step.health.handover_time();
+            handover.deadline.get_or_insert(step.now + time);
+        }
+
         // Until it follows the next leader, this replica can't forward requests.
-        if raft.role == Role::Follower || step.is_due(handover.deadline) {
+        if raft.role == Role::Follower || handover.deadline.is_some_and(|time| step.is_due(time)) {
             self.handover = None;
+            self.switchover.end_transfer(step);
             if raft.vote.is_none_or(|vote| vote.node != successor) {
                 self.failure_pause.start(step.now);
                 step.actions.push(Action::ReportFailedHandover { successor });
@@ -289,7 +303,7 @@ impl Leadership {
 
         // The successor drops the request if it hasn't synced the log within this time.
         let has_yielded = matches!(&self.state, State::Leader(leader) if leader.has_yielded());
-        if has_yielded && step.is_due(handover.repeat_at) {
+        if has_yielded && is_drained && step.is_due(handover.repeat_at) {
             handover.repeat_at = step.now + self.timing.election_timeout_min;
             step.actions.push(Action::Transfer { successor });
         }

@@ -16,7 +16,10 @@ use tokio::time::timeout;
 
 use crate::raft::adapter::convert;
 use crate::raft::leadership::events::Reason;
-use crate::raft::leadership::health::{Contact, Health, MemberHealth, RaftState, Role};
+use crate::raft::leadership::health::{
+    ClientWrites, Contact, Health, MemberHealth, RaftState, Role,
+};
+use crate::raft::leadership::switchover::ALLOWANCE_MAX;
 use crate::raft::replica::Replica;
 
 impl Replica {
@@ -36,7 +39,7 @@ impl Replica {
         let following = self.group.responding();
         let others = others.into_iter().map(|node| self.health_of(node, &following)).collect();
 
-        Health { raft: self.raft_state(), me, others, voters }
+        Health { raft: self.raft_state(), me, others, voters, clients: ClientWrites::default() }
     }
 
     /// This replica's own health.
@@ -84,7 +87,8 @@ impl Replica {
             self.group.ping_members(|node| voters.contains(&node)).await;
 
             let handover = self.group.leadership.hand_over(None, Reason::Stopping);
-            timeout(self.group.timing.election_timeout_max + DRAIN_TIMEOUT, handover).await.ok();
+            let time = ALLOWANCE_MAX + self.group.timing.election_timeout_max + DRAIN_TIMEOUT;
+            timeout(time, handover).await.ok();
         }
     }
 

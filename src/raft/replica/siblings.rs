@@ -1,27 +1,53 @@
 //! The replicas of one node. They share its machine, so their leaderships are balanced together.
 
-use std::sync::{Arc, Weak};
+use std::sync::{Arc, OnceLock, Weak};
 
 use parking_lot::Mutex;
 use sagedb_types::ids::NodeId;
 
+use crate::raft::leadership::events::ClientPause;
+use crate::raft::leadership::health::ClientWrites;
 use crate::raft::replica::{Replica, ReplicaInner};
 
 /// The replicas of one node, in the order in which they were opened. Clones share them.
 #[derive(Clone, Default)]
-pub(crate) struct Siblings(Arc<Mutex<Vec<Weak<ReplicaInner>>>>);
+pub(crate) struct Siblings {
+    replicas: Arc<Mutex<Vec<Weak<ReplicaInner>>>>,
+    clients: Arc<OnceLock<Weak<dyn NodeClients>>>,
+}
+
+/// The Redis clients of a node's main port, as a [switchover](crate::raft::leadership::switchover)
+/// needs them. A higher layer serves them.
+pub(crate) trait NodeClients: Send + Sync {
+    /// Their writes, for the replica with this URL.
+    fn writes(&self, replica: &str) -> ClientWrites;
+
+    /// Pauses their writes, or resumes them.
+    fn set_pause(&self, pause: Option<ClientPause>);
+}
 
 impl Siblings {
+    /// Records the clients of the node, once.
+    pub(crate) fn set_clients(&self, clients: Weak<dyn NodeClients>) {
+        self.clients.set(clients).ok();
+    }
+
+    /// `None` if the process serves no Redis clients.
+    pub(crate) fn clients(&self) -> Option<Arc<dyn NodeClients>> {
+        self.clients.get()?.upgrade()
+    }
+
     /// Adds a replica that has just been opened.
     pub(crate) fn add(&self, replica: &Replica) {
-        let mut all = self.0.lock();
+        let mut all = self.replicas.lock();
         all.retain(|other| other.strong_count() > 0);
         all.push(Arc::downgrade(&replica.0));
     }
 
     /// The replicas that have not been shut down.
     pub(crate) fn running(&self) -> Vec<Replica> {
-        let all: Vec<_> = self.0.lock().iter().filter_map(Weak::upgrade).map(Replica).collect();
+        let all: Vec<_> =
+            self.replicas.lock().iter().filter_map(Weak::upgrade).map(Replica).collect();
         all.into_iter().filter(|replica| !replica.stopping.is_cancelled()).collect()
     }
 
@@ -32,7 +58,7 @@ impl Siblings {
 
     /// Whether `replica` is the first that runs. It does the work of the whole node.
     pub(crate) fn is_first(&self, replica: &Replica) -> bool {
-        let all = self.0.lock();
+        let all = self.replicas.lock();
         let first = all.iter().filter_map(Weak::upgrade).find(|one| !one.stopping.is_cancelled());
         first.is_some_and(|first| Arc::ptr_eq(&first, &replica.0))
     }

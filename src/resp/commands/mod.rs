@@ -20,8 +20,8 @@ mod server;
 mod units;
 
 use std::net::IpAddr;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
+use std::sync::{Arc, OnceLock};
 use std::time::Instant;
 
 use bytes::Bytes;
@@ -43,6 +43,7 @@ use crate::resp::pubsub::Subscriber;
 use crate::resp::session::{Change, Context, NodeView, Notice, Position};
 use crate::resp::{RespServer, reference};
 
+use self::blocking::pause::OpenPipeline;
 pub(super) use self::blocking::pause::{Pause, WritePermit};
 pub(super) use self::blocking::wait_queue::WaitQueue;
 use self::caching::Caching;
@@ -70,6 +71,10 @@ pub(super) struct Client<K> {
     has_sent_pops: bool,
     /// Whether this batch has executed `CLIENT PAUSE`.
     pub(super) has_begun_pause: bool,
+    /// See [`Client::has_written`].
+    pipeline: Option<OpenPipeline>,
+    /// Once the connection should be closed, when its `WAIT` and `WAITAOF` stop counting.
+    counts_until: OnceLock<tokio::time::Instant>,
     /// Set while the client has enabled tracking.
     caching: Option<Caching>,
     /// The replica of a cluster port, as of this batch.
@@ -106,6 +111,8 @@ impl<K: RedisKv> Client<K> {
             has_unsent_pops: false.into(),
             has_sent_pops: false,
             has_begun_pause: false,
+            pipeline: None,
+            counts_until: OnceLock::new(),
             caching: None,
             shard: None,
             has_used_other_shards: false.into(),

@@ -10,7 +10,8 @@ use crate::common::until::until;
 use crate::common::world::World;
 
 /// With these, a busy machine causes no election.
-const STABLE: [&str; 4] = ["--election-timeout-min", "15s", "--election-timeout-max", "20s"];
+pub(super) const STABLE: [&str; 4] =
+    ["--election-timeout-min", "15s", "--election-timeout-max", "20s"];
 const GET_MASTER: [&str; 2] = ["get-master-addr-by-name", "mymaster"];
 
 /// Three nodes in these zones. All of them are ready.

@@ -8,7 +8,7 @@ use std::time::Duration;
 use sagedb_types::ids::{NodeId, Vote};
 
 use crate::raft::leadership::events::{Action, Event, LeaderEnd, Reason};
-use crate::raft::leadership::health::{Contact, Health, LAG_MAX, MemberHealth, Role};
+use crate::raft::leadership::health::{ClientWrites, Contact, Health, LAG_MAX, MemberHealth, Role};
 use crate::raft::leadership::tests::model::Condition::{
     self, Exited, FullDisk, MissesTransfers, Silent, SlowAsLeader, SlowDisk, Stalled, Stopping,
     WrongZone,
@@ -216,6 +216,7 @@ fn a_leader_does_not_stall_while_a_follower_makes_progress() {
 #[test]
 fn only_a_leader_that_must_go_hands_over_to_a_voter_that_lags() {
     let mut leader = Single::new(0);
+    leader.health.clients = ClientWrites::NotPrimary;
     leader.health.others[0].lag = Some(LAG_MAX + 1);
     let successor = NodeId(1);
     for (reason, transfers) in [(Reason::Zone, false), (Reason::Stopping, true)] {
@@ -229,4 +230,35 @@ fn only_a_leader_that_must_go_hands_over_to_a_voter_that_lags() {
         leader.tick();
     }
     assert!(leader.machine.stance().resigns);
+}
+
+#[test]
+fn the_primary_pauses_its_clients_from_before_a_transfer_until_after_it() {
+    let successor = NodeId(1);
+    // The times of the transfer and of the end of the pause, in milliseconds.
+    for (clients, succeeds, transfer, end) in [
+        (ClientWrites::Drained, true, 25..50, 300..400),
+        (ClientWrites::InFlight, true, 350..400, 650..700),
+        (ClientWrites::Drained, false, 25..50, 1000..1100),
+    ] {
+        let mut leader = Single::new(0);
+        let reason = Reason::Requested;
+        let mut actions = leader.step(Event::HandOver { to: Some(successor), reason });
+        leader.health.clients = clients;
+        while !actions.contains(&Action::Transfer { successor }) {
+            assert!(leader.machine.stance().client_pause.is_some());
+            actions = leader.tick();
+        }
+        assert!(transfer.contains(&leader.now.as_millis()), "{clients:?}: {:?}", leader.now);
+
+        if succeeds {
+            leader.health.raft.role = Role::Follower;
+            leader.health.raft.vote = Some(Vote { term: 2, node: successor, committed: true });
+            leader.step(Event::Tick);
+        }
+        while leader.machine.stance().client_pause.is_some() {
+            leader.tick();
+        }
+        assert!(end.contains(&leader.now.as_millis()), "{clients:?}: {:?}", leader.now);
+    }
 }

@@ -11,7 +11,9 @@ use sagedb_types::ring::topology::Member;
 
 use crate::raft::leadership::Leadership;
 use crate::raft::leadership::events::{Action, Event, LeaderEnd, Reason};
-use crate::raft::leadership::health::{Contact, Health, MemberHealth, RaftState, Role};
+use crate::raft::leadership::health::{
+    ClientWrites, Contact, Health, MemberHealth, RaftState, Role,
+};
 use crate::raft::leadership::placement::Layout;
 use crate::raft::leadership::timing::{Time, Timing};
 
@@ -335,6 +337,7 @@ impl Group {
             ..RaftState::default()
         };
         Health {
+            clients: ClientWrites::InFlight,
             raft,
             me,
             others: others(at).map(row).into(),

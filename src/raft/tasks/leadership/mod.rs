@@ -17,6 +17,7 @@ use tokio::time::{sleep, timeout};
 
 use crate::raft::adapter::convert;
 use crate::raft::leadership::events::{Action, Event, Stance};
+use crate::raft::leadership::health::Role;
 use crate::raft::leadership::{Leadership, TICK};
 use crate::raft::replica::Replica;
 use crate::raft::replication::leadership_handle::QueuedEvent;
@@ -48,7 +49,7 @@ struct Driver {
     reports: Reports,
     /// The leader to probe next.
     probes: mpsc::Sender<Vote>,
-    /// The callers that wait for the end of a handover.
+    /// The callers that wait for the end of a handover, and of its pause.
     waiters: Vec<oneshot::Sender<()>>,
 }
 
@@ -77,7 +78,12 @@ impl Driver {
 
     async fn step(&mut self, event: Event) {
         let now = self.replica.group.leadership.now();
-        let health = self.replica.health();
+        let mut health = self.replica.health();
+        if health.raft.role == Role::Leader
+            && let Some(clients) = self.replica.siblings.clients()
+        {
+            health.clients = clients.writes(&health.me.member.url);
+        }
         let actions = self.machine.step(event, &health, now);
 
         self.adopt(self.machine.stance());
@@ -90,10 +96,16 @@ impl Driver {
 
     fn adopt(&mut self, stance: Stance) {
         let group = &self.replica.group;
+        if stance.client_pause != group.leadership.stance().client_pause
+            && let Some(clients) = self.replica.siblings.clients()
+        {
+            clients.set_pause(stance.client_pause);
+        }
+
         group.leadership.publish(stance);
         slow_disks::record(stance.slow_sync);
         self.replica.storage.reserve.set_group_full(stance.refuses_puts);
-        if !stance.is_handing_over {
+        if !stance.is_handing_over && stance.client_pause.is_none() {
             self.waiters.clear();
         }
 

@@ -2,12 +2,16 @@
 //!
 //! The first attempt is an ordinary request. If it finds nothing, the command is parked at its
 //! leader, where the next push serves it. If that is not possible, it is [repeated](polling).
+//!
+//! A client whose connection ends may resend its whole pipeline. So if that has written, its
+//! blocked command times out early when the node stops, or when the primary changes.
 
 pub(in crate::resp) mod pause;
 mod polling;
 mod replicas;
 pub(in crate::resp) mod wait_queue;
 
+use std::future::pending;
 use std::pin::pin;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
@@ -56,6 +60,8 @@ struct Interrupts<'a> {
     unblocked: mpsc::Receiver<Reply>,
     /// Cancelled if the connection ends.
     cancel: &'a CancellationToken,
+    /// Whether `cancel` and a switchover end the command as its timeout does.
+    times_out_early: bool,
 }
 
 enum Interrupt {
@@ -70,9 +76,11 @@ impl BlockedCommand<'_> {
         self.awaited.is_group() && claimed_after_ms(&self.call.args).is_some()
     }
 
-    /// Whether it is an `XREAD` whose timeout has passed.
+    /// Whether it is an `XREAD` whose timeout has passed, or may have come early.
     fn is_timed_out_reader(&self) -> bool {
-        matches!(self.awaited, Awaited::Entries { .. }) && Instant::now() >= self.interrupts.until
+        let Interrupts { until, times_out_early, .. } = self.interrupts;
+        matches!(self.awaited, Awaited::Entries { .. })
+            && (times_out_early || Instant::now() >= until)
     }
 
     fn moves(&self) -> bool {
@@ -81,11 +89,19 @@ impl BlockedCommand<'_> {
 }
 
 impl Interrupts<'_> {
+    /// The reply after `cancel`, if there is one.
+    fn last_reply(&self) -> Option<Reply> {
+        self.times_out_early.then_some(Reply::NilArray)
+    }
+
     /// Cancel-safe.
     async fn next<K>(&mut self, server: &RespServer<K>, login: Option<Login>) -> Interrupt {
         tokio::select! {
             biased;
-            () = self.cancel.cancelled() => Interrupt::End(None),
+            () = self.cancel.cancelled() => Interrupt::End(self.last_reply()),
+            () = server.pause.until_switchover(), if self.times_out_early => {
+                Interrupt::End(self.last_reply())
+            }
             Some(reply) = self.unblocked.recv() => Interrupt::End(Some(reply)),
             () = sleep_until(self.until) => Interrupt::End(Some(Reply::NilArray)),
             () = server.options.users.until_changed(login) => Interrupt::Rights,
@@ -106,7 +122,11 @@ impl<K: RedisKv> Client<K> {
     ) -> Option<UnitResult> {
         let until = Instant::now() + timeout.min(TIMEOUT_MAX);
         if call.args.command().is_some_and(|command| matches!(command.run, Run::Session)) {
-            let waited = self.wait(&call.args, until, cancel).await;
+            let waited = if self.has_written() {
+                self.wait(&call.args, until, left, self.until_counting_ends(cancel)).await
+            } else {
+                self.wait(&call.args, until, cancel, pending()).await
+            };
             self.show();
             return waited.transpose();
         }
@@ -124,9 +144,12 @@ impl<K: RedisKv> Client<K> {
             return Some(Err(error));
         }
         let (unblock, unblocked) = mpsc::channel(1);
-        let interrupts = Interrupts { until, unblocked, cancel };
+        let interrupts =
+            Interrupts { until, unblocked, cancel, times_out_early: self.has_written() };
         let mut command = BlockedCommand { call, keys, awaited, unblock, interrupts };
-        self.yield_to_pollers(&command).await?;
+        if self.yield_to_pollers(&command).await.is_none() {
+            return command.interrupts.last_reply().map(Ok);
+        }
         if let Some(result) = self.attempt(&command.call, permit).await {
             return Some(result);
         }
@@ -152,12 +175,15 @@ impl<K: RedisKv> Client<K> {
                     if let Ok(reply) = &mut result {
                         self.receive_pop(reply);
                     }
+                    if call_may_write(&command.call) {
+                        self.open_pipeline();
+                    }
                     return Some(result);
                 }
                 (ParkOutcome::Unknown, _) => return None,
                 (_, Some(Interrupt::End(Some(reply)))) if command.is_timed_out_reader() => {
                     // The leader may have skipped it. After a nil, its next `$` would miss entries.
-                    let permit = self.server.pause.permit(false)?;
+                    let permit = self.permit(false)?;
                     let entries = self.attempt(&command.call, permit).await.and_then(Result::ok);
                     return Some(Ok(entries.unwrap_or(reply)));
                 }
@@ -186,11 +212,15 @@ impl<K: RedisKv> Client<K> {
         command: &mut BlockedCommand<'_>,
     ) -> Result<WritePermit, Option<Reply>> {
         loop {
-            if let Some(permit) = self.server.pause.permit(call_may_write(&command.call)) {
+            if let Some(permit) = self.permit(call_may_write(&command.call)) {
                 return Ok(permit);
             }
 
             self.server.show_blocked(self.about.id, &command.unblock);
+            let unpaused = async {
+                self.until_switched().await;
+                self.server.pause.until_over(PauseMode::Write).await;
+            };
             tokio::select! {
                 biased;
                 interrupt = command.interrupts.next(&self.server, self.context.login.clone()) => {
@@ -198,7 +228,7 @@ impl<K: RedisKv> Client<K> {
                         return Err(reply);
                     }
                 }
-                () = self.server.pause.until_over(PauseMode::Write) => {}
+                () = unpaused => {}
             }
             self.authorize_again(&command.call.args).map_err(|denied| Some(denied.into()))?;
         }
@@ -249,8 +279,14 @@ impl<K: RedisKv> Client<K> {
         }
         self.renew_deadline();
         let replies = self.execute_all(&[Unit::Call(call.clone())]).await;
+        let result =
+            replies.map(|mut replies| replies.pop().filter(|reply| !reply.is_nil())).transpose();
+
+        if result.is_some() && call_may_write(call) {
+            self.open_pipeline();
+        }
         drop(permit);
-        replies.map(|mut replies| replies.pop().filter(|reply| !reply.is_nil())).transpose()
+        result
     }
 
     fn renew_deadline(&mut self) {

@@ -1,9 +1,14 @@
-//! `CLIENT PAUSE`. Like all of `CLIENT`, it concerns the clients of one port.
+//! `CLIENT PAUSE`, and the pause for a planned change of the primary. Both concern one port.
 //!
 //! A pause is a barrier. Each request that can write holds a [`WritePermit`] while it is in flight.
 //! A pause stops new permits, and [`Pause::drained`] waits for the others. A parked command holds
 //! none: it takes effect as a part of the push that serves it.
+//!
+//! The pause for such a *switchover* begins between pipelines, because a client resends a whole
+//! pipeline. It holds none that has an [`OpenPipeline`], and waits until those are answered.
+//! Neither pause ends or extends the other.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use keyspace::commands::wait_timeout;
@@ -19,17 +24,34 @@ use tokio_util::task::TaskTracker;
 use tokio_util::task::task_tracker::TaskTrackerToken;
 
 use crate::backend::RedisKv;
+use crate::raft::{ClientPause, ClientWrites, NodeClients};
+use crate::resp::RespServer;
 use crate::resp::call::LocalCall;
 use crate::resp::commands::Client;
 use crate::resp::commands::blocking::TIMEOUT_MAX;
 use crate::resp::session::PauseMode;
 
+/// A switchover's pause ends after this time, even if its replica has failed meanwhile.
+const SWITCHOVER_MAX: Duration = Duration::from_secs(10);
+
 /// The barrier of a port.
 pub(in crate::resp) struct Pause {
-    /// The last pause, and its end.
-    last: watch::Sender<Option<(PauseMode, Instant)>>,
+    last: watch::Sender<Pauses>,
     writes: TaskTracker,
+    /// Its clones are the open pipelines.
+    pipelines: OpenPipeline,
 }
+
+/// The last pause of each kind, and its end.
+#[derive(Default)]
+struct Pauses {
+    command: Option<(PauseMode, Instant)>,
+    switchover: Option<(ClientPause, Instant)>,
+}
+
+/// Guard for a pipeline that may have written, and lacks some of its replies.
+#[derive(Clone, Default)]
+pub(in crate::resp) struct OpenPipeline(Arc<()>);
 
 /// Lets a request execute. If the request can write, a pause waits until this is dropped.
 pub(in crate::resp) struct WritePermit {
@@ -41,34 +63,30 @@ impl Default for Pause {
         // A closed tracker still gives out tokens, and reports whenever none is left.
         let writes = TaskTracker::new();
         writes.close();
-        Self { last: watch::Sender::default(), writes }
+        Self { last: watch::Sender::default(), writes, pipelines: OpenPipeline::default() }
     }
 }
 
+fn in_force<T>(pause: Option<(T, Instant)>) -> Option<(T, Instant)> {
+    pause.filter(|(_, end)| Instant::now() < *end)
+}
+
 impl Pause {
-    /// The pause that is in force.
+    /// The `CLIENT PAUSE` that is in force.
     pub(in crate::resp) fn current(&self) -> Option<(PauseMode, Instant)> {
-        self.last.borrow().filter(|(_, end)| Instant::now() < *end)
+        in_force(self.last.borrow().command)
     }
 
-    /// The permit for a request; `None` if it must wait for the end of a pause.
-    pub(in crate::resp) fn permit(&self, may_write: bool) -> Option<WritePermit> {
-        if !may_write {
-            return Some(WritePermit { _token: None });
-        }
-
-        // In this order, either the request sees the pause, or the pause sees the token.
-        let token = self.writes.token();
-        self.current().is_none().then_some(WritePermit { _token: Some(token) })
+    fn switchover(&self) -> Option<(ClientPause, Instant)> {
+        in_force(self.last.borrow().switchover)
     }
 
     /// Begins a pause. It neither shortens nor weakens an earlier one.
     fn begin(&self, mode: PauseMode, time: Duration) {
-        let now = Instant::now();
-        let end = now + time.min(TIMEOUT_MAX);
-        self.last.send_modify(|pause| {
-            let (old_mode, old_end) = pause.filter(|(_, end)| now < *end).unwrap_or((mode, end));
-            *pause = Some((mode.max(old_mode), end.max(old_end)));
+        let end = Instant::now() + time.min(TIMEOUT_MAX);
+        self.last.send_modify(|last| {
+            let (old_mode, old_end) = in_force(last.command).unwrap_or((mode, end));
+            last.command = Some((mode.max(old_mode), end.max(old_end)));
         });
     }
 
@@ -89,14 +107,79 @@ impl Pause {
         }
     }
 
+    /// Waits until a switchover pauses the port.
+    pub(super) async fn until_switchover(&self) {
+        self.last.subscribe().wait_for(|last| in_force(last.switchover).is_some()).await.ok();
+    }
+
     /// `CLIENT UNPAUSE`
     pub(in crate::resp) fn end(&self) -> Reply {
-        self.last.send_replace(None);
+        self.last.send_modify(|last| last.command = None);
         Reply::OK
     }
 }
 
+impl<K: RedisKv> NodeClients for RespServer<K> {
+    fn writes(&self, replica: &str) -> ClientWrites {
+        if self.kv.primary().as_deref() != Some(replica) {
+            return ClientWrites::NotPrimary;
+        }
+
+        // In this order, because a pipeline opens before its first permit is dropped.
+        let is_drained = self.pause.switchover().is_some()
+            && self.pause.writes.is_empty()
+            && Arc::strong_count(&self.pause.pipelines.0) == 1;
+        if is_drained { ClientWrites::Drained } else { ClientWrites::InFlight }
+    }
+
+    fn set_pause(&self, pause: Option<ClientPause>) {
+        let end = Instant::now() + SWITCHOVER_MAX;
+        self.pause.last.send_modify(|last| last.switchover = pause.map(|pause| (pause, end)));
+    }
+}
+
 impl<K: RedisKv> Client<K> {
+    /// The permit for a request; `None` if it must wait for the end of a pause.
+    pub(in crate::resp) fn permit(&self, may_write: bool) -> Option<WritePermit> {
+        if !may_write {
+            return Some(WritePermit { _token: None });
+        }
+
+        // In this order, either the request sees the pause, or the pause sees the token.
+        let token = self.server.pause.writes.token();
+        let last = self.server.pause.last.borrow();
+        let is_held = in_force(last.command).is_some()
+            || !self.has_written() && in_force(last.switchover).is_some();
+        (!is_held).then_some(WritePermit { _token: Some(token) })
+    }
+
+    /// Whether the current pipeline may have written. If its connection ends before its last reply,
+    /// the client may repeat that write.
+    pub(in crate::resp) fn has_written(&self) -> bool {
+        self.pipeline.is_some()
+    }
+
+    /// Records that the current pipeline writes.
+    pub(in crate::resp) fn open_pipeline(&mut self) {
+        self.pipeline.get_or_insert_with(|| self.server.pause.pipelines.clone());
+    }
+
+    /// Records that the replies to a batch are sent. The pipeline continues if it `has_more`.
+    pub(in crate::resp) fn end_batch(&mut self, has_more: bool) {
+        if !has_more || matches!(self.server.pause.switchover(), Some((ClientPause::AfterBatch, _)))
+        {
+            self.pipeline = None;
+        }
+    }
+
+    /// Waits while a switchover holds the writes of this client.
+    pub(super) async fn until_switched(&self) {
+        let mut changes = self.server.pause.last.subscribe();
+        while let Some((_, end)) = self.server.pause.switchover().filter(|_| !self.has_written()) {
+            timeout_at(end, changes.changed()).await.ok();
+        }
+    }
+
     /// `CLIENT PAUSE timeout [WRITE | ALL]`
     pub(in crate::resp) async fn pause(&mut self, call: &LocalCall<'_>) -> UnitResult {
         let mode = match call.args.len() {
@@ -134,10 +217,15 @@ impl<K: RedisKv> Client<K> {
     ) -> Option<UnitResult> {
         // Without a receiver, `CLIENT UNBLOCK` has no effect.
         self.server.show_blocked(self.about.id, &mpsc::channel(1).0);
+
+        // A switchover is short, and a node that stops after it still answers the held commands.
+        if mode == PauseMode::Write {
+            self.until_switched().await;
+        }
         tokio::select! {
             biased;
-            () = cancel.cancelled() => return None,
             () = self.server.pause.until_over(mode) => {}
+            () = cancel.cancelled() => return None,
         }
 
         self.show();

@@ -115,9 +115,10 @@ impl<K: RedisKv> Client<K> {
             if watch.is_none() && waiter.is_first_of_any() {
                 self.renew_deadline();
                 let started = start_watch(&server, self.shared_user(), &keys, self.deadline);
-                match command.interrupts.cancel.run_until_cancelled(started).await? {
-                    Ok(started) => watch = Some(started),
-                    Err(error) => return Some(Err(error)),
+                match command.interrupts.cancel.run_until_cancelled(started).await {
+                    Some(Ok(started)) => watch = Some(started),
+                    Some(Err(error)) => return Some(Err(error)),
+                    None => return command.interrupts.last_reply().map(Ok),
                 }
             }
 

@@ -12,7 +12,7 @@ use keyspace::redis::reply::Reply;
 use sagedb_protocol::redis::UnitResult;
 use sagedb_rpc::distance;
 use tokio::sync::{mpsc, watch};
-use tokio::time::Instant;
+use tokio::time::{Instant, sleep_until};
 use tokio_util::sync::CancellationToken;
 
 use crate::backend::RedisKv;
@@ -22,14 +22,23 @@ use crate::resp::commands::blocking::{Interrupt, Interrupts};
 /// In a transaction, the commands don't block. They count the replicas that answer within this
 /// time.
 const QUICK_COUNT: Duration = Duration::from_millis(100);
+/// How long a pipeline that has written may go on counting once its connection should be closed.
+/// That leaves it a part of its time for draining.
+const LAST_COUNT: Duration = Duration::from_secs(2);
 
 impl<K: RedisKv> Client<K> {
     /// Executes either command in a transaction, or returns the error for its timeout.
     pub(in crate::resp::commands) async fn wait_briefly(&self, args: &[Bytes]) -> UnitResult {
         keyspace::commands::wait_timeout(&mut Args::new(args, 0))?;
         let until = Instant::now() + distance::timeout(QUICK_COUNT);
-        let reply = self.wait(args, until, &CancellationToken::new()).await?;
+        let reply = self.wait(args, until, &CancellationToken::new(), pending()).await?;
         Ok(reply.expect("nothing cancels it"))
+    }
+
+    /// Waits until [`LAST_COUNT`] has passed since the first `cancel` of this connection.
+    pub(super) async fn until_counting_ends(&self, cancel: &CancellationToken) {
+        cancel.cancelled().await;
+        sleep_until(*self.counts_until.get_or_init(|| Instant::now() + LAST_COUNT)).await;
     }
 
     /// `WAIT replicas timeout`, or `WAITAOF local replicas timeout`. `None` after `cancel`.
@@ -38,6 +47,7 @@ impl<K: RedisKv> Client<K> {
         args: &[Bytes],
         until: Instant,
         cancel: &CancellationToken,
+        early_timeout: impl Future<Output = ()>,
     ) -> Result<Option<Reply>, CommandError> {
         let mut args = Args::new(args, 0);
         let needs_disks = args.rest().len() == 3;
@@ -57,13 +67,14 @@ impl<K: RedisKv> Client<K> {
             pending().await
         };
         let (unblock, unblocked) = mpsc::channel(1);
-        let mut interrupts = Interrupts { until, unblocked, cancel };
+        let mut interrupts = Interrupts { until, unblocked, cancel, times_out_early: false };
         self.server.show_blocked(self.about.id, &unblock);
         let interrupt = tokio::select! {
             biased;
             never = Box::pin(counting) => never,
             _ = counted.wait_for(|count| *count >= wanted) => None,
             interrupt = interrupts.next(&self.server, None) => Some(interrupt),
+            () = early_timeout => None,
         };
         let count = Reply::count(*count.borrow());
         Ok(match interrupt {
