@@ -243,7 +243,7 @@ impl<K: RedisKv, S: AsyncRead + AsyncWrite + Unpin> Driver<K, S> {
                     Box::pin(presence::detached(self.request(request))).await?
                 }
                 Some(Action::Run(_)) if self.presence().has_left() => {
-                    Input::Done(Err(errors::client_left()), Vec::new())
+                    Input::Done(Err(self.drop_error()), Vec::new())
                 }
                 Some(Action::Run(request)) => Box::pin(self.request(request)).await?,
                 Some(Action::Close(disconnect)) => return Ok(Some(disconnect)),
@@ -251,7 +251,7 @@ impl<K: RedisKv, S: AsyncRead + AsyncWrite + Unpin> Driver<K, S> {
             };
             self.client.describe_users(&mut self.node);
             if self.presence().has_left() {
-                self.session.handle(Input::ClientLeft(errors::client_left()), &self.node);
+                self.session.handle(Input::ClientLeft(self.drop_error()), &self.node);
             }
             self.session.handle(outcome, &self.node);
         }
@@ -273,6 +273,11 @@ impl<K: RedisKv, S: AsyncRead + AsyncWrite + Unpin> Driver<K, S> {
 
     fn presence(&self) -> &Presence {
         &self.client.about.endpoint.presence
+    }
+
+    /// The error of the commands that this connection drops.
+    fn drop_error(&self) -> CommandError {
+        if self.link.close_by.is_some() { errors::closing() } else { errors::client_left() }
     }
 
     fn release_memory(&mut self) {
@@ -304,7 +309,7 @@ impl<K: RedisKv, S: AsyncRead + AsyncWrite + Unpin> Driver<K, S> {
         let begun = self.begin_request();
         let execution = self.session.execution(&self.node);
         if self.presence().has_left() {
-            let dropped = Some(Err(errors::client_left()));
+            let dropped = Some(Err(self.drop_error()));
             return Ok(Input::Executed(vec![dropped; execution.units.len()]));
         }
 
@@ -341,7 +346,11 @@ impl<K: RedisKv, S: AsyncRead + AsyncWrite + Unpin> Driver<K, S> {
         let waited = self.link.while_blocked(paused, [&cancel, &client_left]).await;
 
         self.presence().record_pause();
-        if self.link.socket.has_ended_orderly() {
+
+        // If the node stops during a pause, a pipeline that has written still needs its replies.
+        let is_cut_off =
+            waited.is_err() && !client_left.is_cancelled() && self.client.has_written();
+        if is_cut_off || self.link.socket.has_ended_orderly() {
             self.presence().record_left();
             return Ok(());
         }
@@ -431,7 +440,7 @@ impl<K: RedisKv, S: AsyncRead + AsyncWrite + Unpin> Driver<K, S> {
                 self.flush().await?;
                 self.release_memory();
                 let Some(permit) = self.permit(call_may_write(&call)).await? else {
-                    return Ok(Input::Done(Err(errors::client_left()), Vec::new()));
+                    return Ok(Input::Done(Err(self.drop_error()), Vec::new()));
                 };
                 let signals = [(); 2].map(|()| CancellationToken::new());
                 let blocked = pin!(self.client.block(call, timeout, permit, signals.each_ref()));
@@ -459,7 +468,7 @@ impl<K: RedisKv, S: AsyncRead + AsyncWrite + Unpin> Driver<K, S> {
         let is_exempt = position != Position::Alone && self.client.has_begun_pause;
         let may_write = command_may_write(args) && !is_exempt;
         let Some(permit) = self.permit(may_write).await? else {
-            return Ok(Err(errors::client_left()));
+            return Ok(Err(self.drop_error()));
         };
         if may_write && let Err(denied) = self.client.authorize_again(args) {
             return Ok(Err(denied));

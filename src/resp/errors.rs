@@ -20,6 +20,11 @@ pub(super) fn client_left() -> CommandError {
     Error::from(ClientLeft).into()
 }
 
+/// The error of the commands that a pause holds when their connection must be closed.
+pub(super) fn closing() -> CommandError {
+    Error::unavailable("this node is closing the connection; connect to another node").into()
+}
+
 /// Whether a command has failed because its group did not respond in time.
 pub(super) fn is_timeout(error: &CommandError) -> bool {
     matches!(error, CommandError::Unavailable(_) | CommandError::OutcomeUnknown(_))

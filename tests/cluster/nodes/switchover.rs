@@ -252,3 +252,20 @@ async fn a_graceful_stop_answers_all_of_a_pipeline_that_has_written() {
         world.start(&mut nodes[stopped]).await;
     }
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_graceful_stop_refuses_the_paused_rest_of_a_pipeline_that_has_written() {
+    let mut world = World::new();
+    let mut dev = world.start_dev(1).await;
+    let mut client = connect(&dev.url);
+    client
+        .send_pipeline(&["INCR k", "CLIENT PAUSE 600000 WRITE", "INCR k", "GET k"])
+        .expect("sent");
+    assert_eq!([client.next(), client.next()], [":1", "OK"]);
+
+    assert_eq!(stop(&mut dev, Signal::TERM).await, Some(0));
+    assert_eq!(
+        [client.next(), client.next(), client.next()],
+        ["UNAVAILABLE", "UNAVAILABLE", "closed"]
+    );
+}
