@@ -30,11 +30,15 @@ const CHECK_INTERVAL: Duration = Duration::from_millis(5);
 const READ_TIME: Duration = Duration::from_millis(25);
 /// The time for all nodes to announce the new primary, and for their subscribers to disconnect.
 const ANNOUNCE_TIME: Duration = Duration::from_millis(300);
+/// The length of a pause whose first phases were quick. Nodes outside the group poll for its
+/// leader, and can use the spare time.
+const PAUSE_MIN: Duration = Duration::from_millis(600);
 
 /// A planned change of the primary.
 #[derive(Default)]
 pub(super) struct Switchover {
     phase: Phase,
+    began: Time,
     /// What is added to the time limits: about the time of four commits.
     allowance: Duration,
 }
@@ -44,7 +48,6 @@ enum Phase {
     #[default]
     Idle,
     Draining {
-        since: Time,
         drained_at: Option<Time>,
     },
     Transferring,
@@ -59,13 +62,13 @@ impl Switchover {
         if step.health.clients == ClientWrites::NotPrimary {
             return Self::default();
         }
-        let phase = Phase::Draining { since: step.now, drained_at: None };
-        Self { phase, allowance: step.health.handover_time() }
+        let phase = Phase::Draining { drained_at: None };
+        Self { phase, began: step.now, allowance: step.health.handover_time() }
     }
 
     /// Returns whether the transfer may begin.
     pub(super) fn drain(&mut self, step: &mut Step<'_>) -> bool {
-        let Phase::Draining { since, drained_at } = &mut self.phase else { return true };
+        let Phase::Draining { drained_at } = &mut self.phase else { return true };
 
         // Commits are also slow under overload, or if only the leader's disk is.
         if let Some(pending_since) = step.stance.pending_since
@@ -75,7 +78,7 @@ impl Switchover {
         }
         self.allowance = self.allowance.min(ALLOWANCE_MAX);
 
-        let mut until = *since + DRAIN_TIME + self.allowance;
+        let mut until = self.began + DRAIN_TIME + self.allowance;
         if step.health.clients == ClientWrites::Drained {
             until = until.min(*drained_at.get_or_insert(step.now) + READ_TIME);
         }
@@ -94,7 +97,9 @@ impl Switchover {
             self.phase = Phase::Idle;
             return;
         }
-        self.phase = Phase::Announcing { until: step.now + ANNOUNCE_TIME + self.allowance / 2 };
+
+        let until = step.now + ANNOUNCE_TIME + self.allowance / 2;
+        self.phase = Phase::Announcing { until: until.max(self.began + PAUSE_MIN) };
     }
 
     /// The pause until the next step.
@@ -107,8 +112,8 @@ impl Switchover {
 
         match self.phase {
             Phase::Idle => None,
-            Phase::Draining { since, .. }
-                if step.now < since + PIPELINE_TIME + self.allowance / 2 =>
+            Phase::Draining { .. }
+                if step.now < self.began + PIPELINE_TIME + self.allowance / 2 =>
             {
                 Some(ClientPause::AfterPipeline)
             }

@@ -237,7 +237,7 @@ fn the_primary_pauses_its_clients_from_before_a_transfer_until_after_it() {
     let successor = NodeId(1);
     // The times of the transfer and of the end of the pause, in milliseconds.
     for (clients, succeeds, transfer, end) in [
-        (ClientWrites::Drained, true, 25..50, 300..400),
+        (ClientWrites::Drained, true, 25..50, 600..650),
         (ClientWrites::InFlight, true, 350..400, 650..700),
         (ClientWrites::Drained, false, 25..50, 1000..1100),
     ] {
