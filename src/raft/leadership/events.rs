@@ -92,6 +92,8 @@ pub(crate) enum ClientPause {
     AfterPipeline,
     /// Once the commands that are executing together are answered.
     AfterBatch,
+    /// Like `AfterPipeline`, but a write ends its connection instead of waiting.
+    Closing,
 }
 
 /// Why a leader hands over, from the least urgent reason to the most urgent.

@@ -10,6 +10,9 @@
 //!
 //! Each phase has a time limit, and a failed transfer ends the pause. The times below are for fast
 //! disks at one site, and grow with the time that commits take.
+//!
+//! A node that stops lets each pipeline end, and never resumes. Redisson polls for the primary once
+//! per second, so it may close its connections just when the held writes would execute.
 
 use std::time::Duration;
 
@@ -39,6 +42,7 @@ const PAUSE_MIN: Duration = Duration::from_millis(600);
 pub(super) struct Switchover {
     phase: Phase,
     began: Time,
+    is_stopping: bool,
     /// What is added to the time limits: about the time of four commits.
     allowance: Duration,
 }
@@ -63,7 +67,12 @@ impl Switchover {
             return Self::default();
         }
         let phase = Phase::Draining { drained_at: None };
-        Self { phase, began: step.now, allowance: step.health.handover_time() }
+        Self {
+            phase,
+            began: step.now,
+            is_stopping: step.health.me.pong.stopping,
+            allowance: step.health.handover_time(),
+        }
     }
 
     /// Returns whether the transfer may begin.
@@ -111,7 +120,8 @@ impl Switchover {
         }
 
         match self.phase {
-            Phase::Idle => None,
+            Phase::Idle => self.is_stopping.then_some(ClientPause::Closing),
+            _ if self.is_stopping => Some(ClientPause::AfterPipeline),
             Phase::Draining { .. }
                 if step.now < self.began + PIPELINE_TIME + self.allowance / 2 =>
             {

@@ -269,3 +269,19 @@ async fn a_graceful_stop_refuses_the_paused_rest_of_a_pipeline_that_has_written(
         ["UNAVAILABLE", "UNAVAILABLE", "closed"]
     );
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_primary_that_stops_starts_no_write_after_its_handover() {
+    let mut world = World::new();
+    let mut nodes = three_nodes(&mut world, &[]).await;
+    lead(&world, &nodes, 0).await;
+
+    let mut client = connect(&nodes[0].url);
+    let old = client.call("SENTINEL get-master-addr-by-name mymaster");
+    nodes[0].process.as_mut().expect("it runs").signal(Signal::TERM);
+    until_reply(&nodes[1], "SENTINEL get-master-addr-by-name mymaster", |new| new != old).await;
+
+    // A client that polls its Sentinel could close its connection at any moment now.
+    assert_eq!(client.call("INCR late"), "closed");
+    assert_eq!(connect(&nodes[1].url).call("EXISTS late"), ":0");
+}

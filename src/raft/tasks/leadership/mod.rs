@@ -16,7 +16,7 @@ use tokio::sync::{mpsc, oneshot};
 use tokio::time::{sleep, timeout};
 
 use crate::raft::adapter::convert;
-use crate::raft::leadership::events::{Action, Event, Stance};
+use crate::raft::leadership::events::{Action, ClientPause, Event, Stance};
 use crate::raft::leadership::health::Role;
 use crate::raft::leadership::{Leadership, TICK};
 use crate::raft::replica::Replica;
@@ -105,7 +105,9 @@ impl Driver {
         group.leadership.publish(stance);
         slow_disks::record(stance.slow_sync);
         self.replica.storage.reserve.set_group_full(stance.refuses_puts);
-        if !stance.is_handing_over && stance.client_pause.is_none() {
+        if !stance.is_handing_over
+            && matches!(stance.client_pause, None | Some(ClientPause::Closing))
+        {
             self.waiters.clear();
         }
 

@@ -112,6 +112,12 @@ impl Pause {
         self.last.subscribe().wait_for(|last| in_force(last.switchover).is_some()).await.ok();
     }
 
+    /// Waits until a switchover disconnects the clients that it holds.
+    async fn until_closing(&self) {
+        let is_closing = |last: &Pauses| matches!(last.switchover, Some((ClientPause::Closing, _)));
+        self.last.subscribe().wait_for(is_closing).await.ok();
+    }
+
     /// `CLIENT UNPAUSE`
     pub(in crate::resp) fn end(&self) -> Reply {
         self.last.send_modify(|last| last.command = None);
@@ -209,7 +215,8 @@ impl<K: RedisKv> Client<K> {
         }
     }
 
-    /// Waits while there is a pause of this mode, or of a stricter one. `None` after `cancel`.
+    /// Waits while there is a pause of this mode, or of a stricter one. `None` after `cancel`,
+    /// or if the connection must end.
     pub(in crate::resp) async fn sit_out(
         &self,
         mode: PauseMode,
@@ -218,9 +225,13 @@ impl<K: RedisKv> Client<K> {
         // Without a receiver, `CLIENT UNBLOCK` has no effect.
         self.server.show_blocked(self.about.id, &mpsc::channel(1).0);
 
-        // A switchover is short, and a node that stops after it still answers the held commands.
+        // A switchover is short, so `cancel` does not interrupt it.
         if mode == PauseMode::Write {
-            self.until_switched().await;
+            tokio::select! {
+                biased;
+                () = self.until_switched() => {}
+                () = self.server.pause.until_closing() => return None,
+            }
         }
         tokio::select! {
             biased;
