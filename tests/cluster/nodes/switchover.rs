@@ -14,7 +14,6 @@ use crate::common::resp::{Client, connect};
 use crate::common::until::until;
 use crate::common::world::{World, port_of};
 
-const ATTEMPTS: usize = 3;
 /// Each increments the key `KEY` once.
 const PIPELINES: [&[&str]; 4] = [
     &["INCR KEY"],
@@ -136,25 +135,17 @@ async fn a_planned_change_of_the_primary_leaves_no_write_without_its_reply() {
     let mut nodes = three_nodes(&mut world, &[]).await;
 
     for stops in [false, true] {
-        // A busy machine can exceed the time limits of the pause. Without one, each attempt fails.
-        for attempt in 1..=ATTEMPTS {
-            lead(&world, &nodes, 0).await;
-            let writers = Writers::start(&nodes[0], &nodes).await;
-            if stops {
-                assert_eq!(stop(&mut nodes[0], Signal::TERM).await, Some(0));
-                world.start(&mut nodes[0]).await;
-            } else {
-                lead(&world, &nodes, 1).await;
-                until_clients_have_left(&nodes[0]).await;
-            }
-
-            let doubled = writers.doubled(&nodes[1]);
-            if doubled.is_empty() {
-                break;
-            }
-            eprintln!("attempt {attempt} has doubled {doubled:?}");
-            assert!(attempt < ATTEMPTS, "each attempt has doubled writes; stops: {stops}");
+        lead(&world, &nodes, 0).await;
+        let writers = Writers::start(&nodes[0], &nodes).await;
+        if stops {
+            assert_eq!(stop(&mut nodes[0], Signal::TERM).await, Some(0));
+            world.start(&mut nodes[0]).await;
+        } else {
+            lead(&world, &nodes, 1).await;
+            until_clients_have_left(&nodes[0]).await;
         }
+
+        assert_eq!(writers.doubled(&nodes[1]), [""; 0], "stops: {stops}");
     }
 }
 
