@@ -113,6 +113,9 @@ impl Switchover {
 
     /// The pause until the next step.
     pub(super) fn pause(&mut self, step: &mut Step<'_>) -> Option<ClientPause> {
+        if !matches!(self.phase, Phase::Idle) {
+            self.is_stopping |= step.health.me.pong.stopping;
+        }
         if let Phase::Announcing { until } = self.phase
             && (step.is_due(until) || step.health.raft.role == Role::Leader)
         {
