@@ -250,10 +250,10 @@ impl<K: RedisKv, S: AsyncRead + AsyncWrite + Unpin> Driver<K, S> {
                 None => break,
             };
             self.client.describe_users(&mut self.node);
+            self.session.handle(outcome, &self.node);
             if self.presence().has_left() {
                 self.session.handle(Input::ClientLeft(self.drop_error()), &self.node);
             }
-            self.session.handle(outcome, &self.node);
         }
         self.presence().record_idle();
         self.release_memory();

@@ -344,7 +344,10 @@ impl Session {
                     self.reject_discarded(None, refusal);
                 }
             }
-            Input::ClientLeft(error) => self.refuse_with(error),
+            Input::ClientLeft(error) => {
+                self.replies.refuse_local(&error);
+                self.refuse_with(error);
+            }
             Input::Executed(results) => self.replies.executed(results),
             Input::Checked(outcome) => {
                 self.follow_users(node);

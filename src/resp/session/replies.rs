@@ -74,6 +74,14 @@ impl Replies {
         })
     }
 
+    /// Refuses the admitted command about the connection or its node, such as `SELECT`. Only the
+    /// last command can be one, because it is a barrier.
+    pub(super) fn refuse_local(&mut self, error: &CommandError) {
+        if let Some((_, source @ Source::Local(_))) = self.pending.back_mut() {
+            *source = Source::Known(Err(error.clone()));
+        }
+    }
+
     /// The admitted commands that have yet to execute, including those in transactions.
     pub(super) fn unexecuted_commands(&self) -> impl Iterator<Item = &Argv> {
         let has_result = |unit: usize| self.results.get(unit).is_some_and(Option::is_some);
