@@ -128,7 +128,7 @@ impl Port {
     }
 
     /// Records until `stopping` when the server hangs or is cut off, so that it can drop the writes
-    /// that clients have given up meanwhile.
+    /// that clients have abandoned meanwhile.
     fn look_for_gaps(
         &self,
         replicas: &[ReplicaOptions],

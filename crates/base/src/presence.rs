@@ -1,4 +1,4 @@
-//! Drops the writes of clients that have given up during an outage.
+//! Drops the writes of clients that have left during an outage.
 //!
 //! A client sends `SET k old` to a frozen node, times out, and closes its connection. It repeats
 //! the command at another node, and then writes `SET k new`. If the first node woke up and

@@ -100,7 +100,7 @@ impl ResendingClient {
                     return;
                 }
             }
-            std::future::pending().await
+            std::future::pending::<()>().await;
         };
         let reply = tokio::select! {
             biased;
