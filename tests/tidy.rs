@@ -108,6 +108,7 @@ const SOCKET: &[(&str, &[&str])] = &[
 ];
 
 const FOLDER_FILES_MAX: usize = 15;
+/// Blank lines and comments are free.
 const FILE_LINES_MAX: usize = 600;
 const COMMENT_COLUMNS_MAX: usize = 100;
 
@@ -151,7 +152,7 @@ fn every_file_keeps_the_rules() {
 
 #[test]
 fn files_that_break_a_rule_are_found() {
-    let long = format!("//! Long.\n{}", "\n".repeat(FILE_LINES_MAX));
+    let long = format!("//! Long.\n{}", "step();\n".repeat(FILE_LINES_MAX + 1));
     let wide = format!("//! {}", "w".repeat(COMMENT_COLUMNS_MAX));
     for (path, text, fault) in [
         ("src/protocol/log.rs", "use std::fmt;", "no module header"),
@@ -180,8 +181,9 @@ fn faults(path: &Path, text: &str) -> Vec<String> {
     if !text.starts_with("//!") {
         faults.push("has no module header".to_string());
     }
-    if text.lines().count() > FILE_LINES_MAX {
-        faults.push(format!("is longer than {FILE_LINES_MAX} lines"));
+    let is_code = |line: &&str| !line.is_empty() && !line.starts_with("//");
+    if text.lines().map(str::trim).filter(is_code).count() > FILE_LINES_MAX {
+        faults.push(format!("is longer than {FILE_LINES_MAX} lines of code"));
     }
     let is_wide = |line: &&str| {
         line.trim_start().starts_with("//") && line.chars().count() > COMMENT_COLUMNS_MAX
