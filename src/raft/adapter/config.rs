@@ -8,8 +8,8 @@ use sagedb_base::limits::{APPEND_ENTRIES_MAX, REQUESTS_IN_FLIGHT_MAX};
 
 use crate::raft::leadership::timing::Timing;
 
-/// The settings for openraft. It keeps `keep_log_entries` behind each snapshot for followers that
-/// lag a little. If the log `is_archived`, only `raft::tasks::compaction` purges it.
+/// The settings for openraft. openraft keeps `keep_log_entries` behind each snapshot for followers
+/// that lag a little. If the log `is_archived`, only `raft::tasks::compaction` purges the log.
 pub(crate) fn config(
     timing: Timing,
     keep_log_entries: u64,
@@ -22,21 +22,26 @@ pub(crate) fn config(
         election_timeout_min: ms(timing.election_timeout_min),
         election_timeout_max: ms(timing.election_timeout_max),
         enable_pre_vote: Some(true),
+
         // `raft::leadership` decides when a replica stands, and when a leader falls silent.
         // openraft's fixed timeouts for both are too short for slow disks.
         enable_elect: false,
         quorum_loss_probe_interval: None,
+
         // A restarted leader may have lost its last commit index, and would serve stale state.
         enable_leader_restore: Some(false),
         max_payload_entries: APPEND_ENTRIES_MAX as u64,
-        // `raft::tasks::compaction` decides by the size of the log.
+
+        // `raft::tasks::compaction` decides when to take a snapshot, by the size of the log.
         snapshot_policy: SnapshotPolicy::Never,
         max_in_snapshot_log_to_keep: if is_archived { u64::MAX } else { keep_log_entries },
         replication_lag_threshold: keep_log_entries.max(1),
         purge_batch_size: 1000.min(keep_log_entries.max(1)),
+
         api_channel_size: Some(REQUESTS_IN_FLIGHT_MAX as u64),
         backoff: Some("20ms 50ms 100ms ...1s".into()),
         ..Config::default()
     };
+
     Ok(Arc::new(config.validate()?))
 }

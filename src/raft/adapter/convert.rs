@@ -1,6 +1,7 @@
 //! Conversions between `types` and openraft's types.
 //!
 //! Files and messages use `types`, because openraft's types change between its versions.
+//! A function named `x` converts from openraft's type, and `raft_x` converts back.
 
 use std::collections::BTreeMap;
 
@@ -58,6 +59,7 @@ pub(crate) fn raft_membership(ours: &Membership) -> std::io::Result<MembershipOf
     if ours.voters.is_empty() && nodes.is_empty() {
         return Ok(MembershipOf::default());
     }
+
     RaftMembership::new(ours.voters.clone(), nodes)
         .map_err(|error| std::io::Error::new(std::io::ErrorKind::InvalidData, error.to_string()))
 }
@@ -136,15 +138,17 @@ pub(crate) fn raft_append_reply(
         peer::AppendReply::Success => Some(Ok(last)),
         peer::AppendReply::Partial { upto } => {
             let upto = upto.as_ref().map(raft_log_id);
-            (prev..=last).contains(&upto).then_some(Ok(upto))
+            if (prev..=last).contains(&upto) { Some(Ok(upto)) } else { None }
         }
         peer::AppendReply::Conflict => {
+            // A message that starts at the beginning of the log can't conflict.
             prev.map(|log_id| Err(AppendError::Conflict { log_id, hint: None }))
         }
         peer::AppendReply::HigherVote(higher) => {
             Some(Err(AppendError::HigherVote(raft_vote(higher))))
         }
     };
+
     result.ok_or_else(|| std::io::Error::other(format!("{ours:?} does not match the message")))
 }
 
@@ -157,13 +161,15 @@ pub(crate) fn vote_request(theirs: &VoteRequest<TypeConfig>) -> peer::VoteReques
 }
 
 /// The request as a replica with the vote `own` sees it. A transfer overrides only the leader of
-/// the term before the candidate's, so a delayed one can't depose a later leader.
+/// the term before the candidate's, so a delayed request can't depose a later leader. For example,
+/// a transfer to a candidate of term 8 counts as one only at a replica in term 7.
 pub(crate) fn raft_vote_request(
     ours: &peer::VoteRequest,
     own: Option<Vote>,
 ) -> VoteRequest<TypeConfig> {
-    let predecessor = own
-        .filter(|own| ours.leadership_transfer && own.term.checked_add(1) == Some(ours.vote.term));
+    let is_previous_term = |own: &Vote| own.term.checked_add(1) == Some(ours.vote.term);
+    let predecessor = if ours.leadership_transfer { own.filter(is_previous_term) } else { None };
+
     VoteRequest {
         vote: raft_vote(&ours.vote),
         last_log_id: ours.last.as_ref().map(raft_log_id),

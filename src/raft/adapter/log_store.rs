@@ -36,7 +36,7 @@ pub(crate) struct LogStore {
 }
 
 impl LogStore {
-    /// The log in `wal`. It reports each vote to `lease`.
+    /// Wraps `wal`. The store reports each vote to `lease`.
     pub(crate) fn new(wal: Wal, lease: Arc<LeaderLease>) -> Self {
         let (appended, _) = TypeConfig::watch_channel(wal.last().map(|last| last.index));
         Self { wal, lease, appended }
@@ -73,8 +73,9 @@ impl RaftLogReader<TypeConfig> for LogStore {
     where
         RB: RangeBounds<u64> + Clone + Debug + OptionalSend,
     {
+        // `rest` is the range that is still to be read, or `None` after an error.
         let store = self.clone();
-        let pieces = stream::unfold(Some(indexes(&range)), move |rest| {
+        let chunks = stream::unfold(Some(indexes(&range)), move |rest| {
             let store = store.clone();
             async move {
                 let rest = rest.filter(|rest| !rest.is_empty())?;
@@ -83,16 +84,15 @@ impl RaftLogReader<TypeConfig> for LogStore {
                     Ok(entries) if entries.is_empty() => None,
                     Ok(entries) => {
                         let next = rest.start + entries.len() as u64;
-                        Some((
-                            entries.into_iter().map(Ok).collect::<Vec<_>>(),
-                            Some(next..rest.end),
-                        ))
+                        let chunk: Vec<_> = entries.into_iter().map(Ok).collect();
+                        Some((chunk, Some(next..rest.end)))
                     }
                     Err(error) => Some((vec![Err(error)], None)),
                 }
             }
         });
-        Box::pin(futures::StreamExt::flat_map(pieces, stream::iter))
+
+        Box::pin(futures::StreamExt::flat_map(chunks, stream::iter))
     }
 
     async fn read_vote(&mut self) -> io::Result<Option<VoteOf>> {
@@ -118,7 +118,8 @@ impl RaftLogStorage<TypeConfig> for LogStore {
         let vote = convert::vote(vote);
         self.lease.voting(vote, self.wal.last());
 
-        // That the candidate of a durable vote has won promises nothing new.
+        // openraft saves a vote a second time when the candidate has won. That promises nothing
+        // new, so the second save need not wait for the disk.
         let is_durable = self.wal.vote() == Some(Vote { committed: false, ..vote });
         let saved = self.wal.save_vote(vote);
         if is_durable { Ok(()) } else { saved.await }
@@ -140,11 +141,15 @@ impl RaftLogStorage<TypeConfig> for LogStore {
         let entries: Vec<_> = entries.into_iter().map(convert::entry).collect();
         let last = entries.last().map(|last| last.id.index);
         self.wal.append(entries, Box::new(|result| callback.io_completed(result)))?;
-        // The newest index, not the highest: after a truncation the log grows again from there.
+
+        // Publish the newest index, not the highest: after a truncation the log grows again from a
+        // lower index.
         self.appended.send_if_modified(|appended| {
-            let changed = last.is_some();
-            *appended = last.or(*appended);
-            changed
+            if last.is_none() {
+                return false;
+            }
+            *appended = last;
+            true
         });
         Ok(())
     }
@@ -154,12 +159,14 @@ impl RaftLogStorage<TypeConfig> for LogStore {
     }
 
     async fn purge(&mut self, upto: LogIdOf) -> io::Result<()> {
-        // After a crash, the snapshot supersedes these entries again.
+        // Don't wait for the disk. If a crash undoes the purge, the snapshot supersedes these
+        // entries again.
         drop(self.wal.purge(convert::log_id(&upto)));
         Ok(())
     }
 }
 
+/// Converts any bounds to a half-open range: `3..=5` becomes `3..6`.
 fn indexes(range: &impl RangeBounds<u64>) -> Range<Index> {
     let start = match range.start_bound() {
         Bound::Included(&start) => start,

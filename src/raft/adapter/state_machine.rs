@@ -40,8 +40,8 @@ pub(crate) type Raft = openraft::Raft<TypeConfig, StateMachine>;
 /// A snapshot with its metadata.
 pub(crate) type SnapshotOf = openraft::alias::SnapshotOf<TypeConfig, SnapshotData>;
 
-/// The state stays locked until this many keys have changed and the last entry is complete. It is
-/// also the most entries that are read at a time.
+/// The state is unlocked after the entry with which this many keys have changed. This is also the
+/// most entries that are read at a time.
 const KEYS_PER_LOCK: usize = 128;
 
 /// The retry interval for a snapshot that did not fit on the disk, if no space is freed.
@@ -92,6 +92,7 @@ impl StateMachine {
         let changes = ChangeFeed::new(watch_history, state.next_index());
         let shared = SharedState::default();
         shared.change(|empty| *empty = State { changes: Some(EntryChanges::default()), ..state });
+
         Self {
             state: shared,
             checkpoints: RecentCheckpoints::default(),
@@ -123,9 +124,11 @@ impl StateMachine {
     /// programs without the hook that ends the process.
     fn apply_some(&self, entries: &mut EntriesToApply) -> io::Result<(ApplyResults, usize)> {
         let apply = || self.state.change(|state| self.apply_to(state, entries));
+
         // The lock is poisoned after a panic, so no reader sees a half-changed state.
         let applied = panic::catch_unwind(AssertUnwindSafe(apply))
             .map_err(|_| io::Error::other("a panic while an entry was applied"))?;
+
         versions::check_level(self.state.read(|state| state.level)).map_err(io::Error::other)?;
         Ok(applied)
     }
@@ -133,15 +136,21 @@ impl StateMachine {
     /// Applies one large entry to a clone of the state, on another thread.
     async fn apply_aside(&self, (entry, responder): EntryResponder<TypeConfig>) -> io::Result<()> {
         let entry = convert::entry(entry);
+
+        // Readers keep using the current state meanwhile.
         let mut next = self.state.frozen();
         let index = entry.id.index;
         let (verdict, mut next) = blocking(move || (apply(&mut next, &entry), next)).await?;
         let changes = next.take_changes();
         self.checkpoints.record(&next);
+
+        // Publish the new state and its changes under one lock.
         let old = self.state.change(|state| {
             self.changes.add(vec![(index, changes)]);
             mem::replace(state, next)
         });
+
+        // Freeing what only the old state holds may take long.
         drop(tokio::spawn(in_background(move || drop(old))));
         if let Some(responder) = responder {
             responder.send(verdict);
@@ -157,6 +166,7 @@ impl StateMachine {
         self.changes.restart(snapshot.last.map_or(0, |last| last.index + 1));
         tracing::info!(last = ?snapshot.last, "loading a snapshot");
 
+        // A reader with a frozen clone of the old state would keep the old keys in memory.
         let deadline = Deadline::after(OLD_READERS_TIMEOUT);
         while old.map.has_clones() && !deadline.has_passed() {
             sleep(OLD_READERS_POLL).await;
@@ -169,31 +179,42 @@ impl StateMachine {
             snapshots.read(&snapshot)
         })
         .await?;
+
         self.state.change(|state| *state = State { changes: Some(EntryChanges::default()), ..new });
         Ok(())
     }
 
+    /// The work of [`Self::apply_some`], while the state is locked.
     fn apply_to(&self, state: &mut State, entries: &mut EntriesToApply) -> (ApplyResults, usize) {
         let mut results = Vec::new();
         let mut changes = Vec::new();
         let mut keys = 0;
-        while keys < KEYS_PER_LOCK
-            && let Some(work) = entries.as_slice().first().map(|first| keys_of(state, first))
-            && work <= INLINE_WORK_MAX
-            && let Some((entry, responder)) = entries.next()
-        {
+
+        while keys < KEYS_PER_LOCK {
+            // A large entry would keep the state locked for too long. Leave it to `apply_aside`.
+            let Some(first) = entries.as_slice().first() else { break };
+            let work = keys_of(state, first);
+            if work > INLINE_WORK_MAX {
+                break;
+            }
+
+            let Some((entry, responder)) = entries.next() else { break };
             let entry = convert::entry(entry);
             #[cfg(test)]
             if self.allows_holes {
                 let before = entry.id.index.checked_sub(1);
                 state.applied = before.map(|index| LogId { index, ..entry.id });
             }
-            let outcome = apply(state, &entry);
+
+            let verdict = apply(state, &entry);
             self.checkpoints.record(state);
             changes.push((entry.id.index, state.take_changes()));
-            results.extend(responder.map(|responder| (responder, outcome)));
+            if let Some(responder) = responder {
+                results.push((responder, verdict));
+            }
             keys += work;
         }
+
         self.changes.add(changes);
         (results, keys)
     }
@@ -224,13 +245,17 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
                 Ok(Some(chunk)) => (chunk, None),
                 Err(futures::stream::TryReadyChunksError(chunk, error)) => (chunk, Some(error)),
             };
+
             let mut chunk = chunk.into_iter();
             while !chunk.as_slice().is_empty() {
                 fragmentation::throttle().await;
+
                 let (results, keys) = self.apply_some(&mut chunk)?;
-                for (responder, outcome) in results {
-                    responder.send(outcome);
+                for (responder, verdict) in results {
+                    responder.send(verdict);
                 }
+
+                // If nothing was applied, the next entry is too large to apply under the lock.
                 if keys == 0
                     && let Some(large) = chunk.next()
                 {
@@ -240,6 +265,7 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
                     tokio::task::yield_now().await;
                 }
             }
+
             if let Some(error) = failure {
                 return Err(error);
             }
@@ -265,18 +291,17 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
             }
         })
         .await?;
+
         self.load(newest).await
     }
 
     async fn get_current_snapshot(&mut self) -> io::Result<Option<SnapshotOf>> {
         let snapshots = self.snapshots.clone();
         let newest = on_disk(move || snapshots.open_newest()).await?;
-        newest
-            .map(|(snapshot, file)| {
-                let meta = convert::snapshot_meta(snapshot.last.as_ref(), &snapshot.membership)?;
-                Ok(RaftSnapshot { meta, snapshot: SnapshotData::Local(snapshot, file) })
-            })
-            .transpose()
+        let Some((snapshot, file)) = newest else { return Ok(None) };
+
+        let meta = convert::snapshot_meta(snapshot.last.as_ref(), &snapshot.membership)?;
+        Ok(Some(RaftSnapshot { meta, snapshot: SnapshotData::Local(snapshot, file) }))
     }
 }
 
@@ -299,28 +324,32 @@ impl RaftSnapshotBuilder<TypeConfig> for SnapshotBuilder {
             let state_bytes = self.state.read(State::snapshot_bytes_max);
             let write = move || {
                 let _others_wait = WRITING.lock();
-                // Frozen last, because a frozen state keeps overwritten values alive.
+                // Freeze the state only after the wait for the lock, because a frozen state keeps
+                // overwritten values alive.
                 snapshots.write_leaving(&state.frozen(), margin)
             };
+
             match in_background(write).await? {
                 // An error would stop the replica, but it can work without a new snapshot.
                 Err(SnapshotError::Io(error)) if disk::is_full(&error) => {
                     tracing::warn!(%error, "the disk has no space for a snapshot");
-                    more_space(&self.snapshots, &self.state, state_bytes).await;
+                    wait_for_space(&self.snapshots, &self.state, state_bytes).await;
                 }
                 written => break written.map_err(io::Error::other)?,
             }
         };
+
         let meta = convert::snapshot_meta(snapshot.last.as_ref(), &snapshot.membership)?;
         Ok(RaftSnapshot { meta, snapshot: SnapshotData::Built(snapshot) })
     }
 }
 
 /// Waits until the disk has a quarter more free space than now, or the state is an eighth smaller
-/// than `state_bytes`, or for a while.
-async fn more_space(snapshots: &Snapshots, state: &SharedState, state_bytes: u64) {
+/// than `state_bytes`, but at most for [`FULL_DISK_PAUSE_SECS`].
+async fn wait_for_space(snapshots: &Snapshots, state: &SharedState, state_bytes: u64) {
     let free = || snapshots.free_bytes().unwrap_or(0);
     let before = free();
+
     for _ in 0..FULL_DISK_PAUSE_SECS {
         sleep(Duration::from_secs(1)).await;
         let has_shrunk = state.read(State::snapshot_bytes_max) < state_bytes - state_bytes / 8;

@@ -83,11 +83,11 @@ pub(crate) struct ResultSender<T> {
 /// When a batch reached each stage.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct CommitTimes {
-    /// It was handed to Raft.
+    /// The executor handed the batch to Raft.
     pub(crate) submitted: Instant,
-    /// A majority had it on disk.
+    /// A majority had the batch on disk.
     pub(crate) committed: Instant,
-    /// Its result was known.
+    /// The result of the batch was known.
     pub(crate) applied: Instant,
 }
 

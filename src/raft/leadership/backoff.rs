@@ -4,7 +4,8 @@ use std::time::Duration;
 
 use crate::raft::leadership::timing::Time;
 
-/// A penalty or a pause. It starts over once it was not needed for its longest period.
+/// A penalty or a pause. For example, with a `min` of 10 s and a `max` of 60 s, the periods last
+/// 10, 20, 40, 60 and 60 s. After more than `max` without a period, they start over at `min`.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Backoff {
     min: Duration,
@@ -32,7 +33,7 @@ impl Backoff {
         self.period
     }
 
-    /// Whether it would be running if its period were at most `limit`.
+    /// Whether the last period would still be running if it had been cut to at most `limit`.
     pub(super) fn is_running_within(&self, limit: Duration, now: Time) -> bool {
         now + self.period.saturating_sub(limit) < self.until
     }

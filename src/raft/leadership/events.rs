@@ -53,33 +53,33 @@ pub(crate) struct Stance {
     /// How long a majority needs for a sync, if that is slow; otherwise zero.
     pub(crate) slow_sync: Duration,
 
-    /// It may ask for pre-votes.
+    /// The replica may ask for pre-votes.
     pub(crate) stands: bool,
-    /// Its leader has exited or stepped down, although openraft still names it.
+    /// The leader has exited or stepped down, although openraft still names that leader.
     pub(crate) is_leader_gone: bool,
-    /// It has ended the lease of a leader that is alive after all, and keeps that leader.
+    /// The replica has ended the lease of a leader that is alive after all, and keeps that leader.
     pub(crate) refuses_pre_votes: bool,
 
-    /// It leads, but sends nothing, so that its followers elect another leader.
+    /// The replica leads, but sends nothing, so that its followers elect another leader.
     pub(crate) is_muted: bool,
-    /// It waits for its successor.
+    /// The replica waits for its successor to take over.
     pub(crate) is_handing_over: bool,
-    /// Its node holds the writes of Redis clients, because the primary changes.
+    /// The node holds back the writes of Redis clients, because the primary changes.
     pub(crate) client_pause: Option<ClientPause>,
-    /// Its handover has failed, and only a new term lets it take writes again.
+    /// A handover has failed, and only a new term lets this leader take writes again.
     pub(crate) resigns: bool,
-    /// Its group depends on a disk that is full.
+    /// The group depends on a disk that is full.
     pub(crate) refuses_puts: bool,
-    /// Since when its oldest entry waits to be applied.
+    /// Since when the leader's oldest pending entry has been waiting to be applied.
     pub(crate) pending_since: Option<Time>,
 
-    /// It leads, and another voter is better placed.
+    /// The replica leads, and another voter is better placed.
     pub(crate) is_misplaced: bool,
-    /// Its node keeps its leaders for now, wherever they belong.
+    /// The node keeps its leaders for now, even those that are misplaced.
     pub(crate) holds_placement: bool,
-    /// It has been healthy for long enough to take over.
+    /// The replica has been healthy for long enough to take over.
     pub(crate) is_fit: bool,
-    /// It has recently had to yield, because it stalled or its disk was slow.
+    /// The replica has recently had to yield, because it stalled or its disk was slow.
     pub(crate) has_penalty: bool,
     /// That penalty is for a stall.
     pub(crate) has_stalled: bool,

@@ -36,12 +36,13 @@ const DOUBLINGS_MAX: u32 = 4;
 
 /// A replica that does not lead, for as long as it keeps its vote.
 pub(super) struct Follower {
+    /// When the replica entered this state.
     since: Time,
-    /// How long it waits for a message from a leader.
+    /// How long the replica waits for a message from a leader.
     timeout: Duration,
     /// The end of the head start of the leader's successor.
     head_start_until: Option<Time>,
-    /// When it has found that its leader is gone.
+    /// When the replica found that its leader is gone.
     abandoned_at: Option<Time>,
     has_ended_lease: bool,
     campaign: Option<Campaign>,
@@ -57,7 +58,7 @@ impl Follower {
     /// The state after a new vote. The last `failures` elections have found no leader.
     pub(super) fn new(step: &Step<'_>, failures: u32) -> Self {
         let timeout = if step.health.raft.leader().is_some() {
-            // Before that, no other follower would vote.
+            // No other follower grants a vote sooner after the leader's last message.
             step.timing.election_timeout_max
         } else {
             let factor = 1 << failures.min(DOUBLINGS_MAX);
@@ -82,6 +83,8 @@ impl Follower {
         }
         step.stance.is_leader_gone = self.abandoned_at.is_some();
 
+        // Keep waiting until the leader is gone or the timeout has passed. The only voter of a
+        // group has no leader to wait for.
         let is_alone = step.health.majority(|voter| step.health.is_me(voter));
         if !is_alone && self.abandoned_at.is_none() && !step.is_due(heard_at + self.timeout) {
             step.stance.refuses_pre_votes = self.has_ended_lease;
@@ -89,17 +92,27 @@ impl Follower {
             return;
         }
 
-        if self.head_start_until.is_none_or(|until| step.is_due(until)) {
-            let delay = if is_alone { Duration::ZERO } else { self.first_delay(step) };
-            self.stand(delay, step);
+        // During a handover, the successor stands first.
+        if let Some(until) = self.head_start_until
+            && !step.is_due(until)
+        {
+            return;
         }
+
+        let delay = if is_alone { Duration::ZERO } else { self.first_delay(step) };
+        self.stand(delay, step);
     }
 
     /// Abandons a leader that has ended, and returns to one that is alive after all.
     fn watch_leader(&mut self, leader: Vote, heard_at: Time, event: Event, step: &mut Step<'_>) {
-        // The message may have been the leader's last, so probe again.
-        let is_back = self.abandoned_at.take_if(|at| heard_at > *at).is_some();
-        if is_back || event == Event::LeaderSuspected && self.abandoned_at.is_none() {
+        // A message from an abandoned leader brings the follower back. But that message may have
+        // been the leader's last, so probe again.
+        let is_back = self.abandoned_at.is_some_and(|abandoned_at| heard_at > abandoned_at);
+        if is_back {
+            self.abandoned_at = None;
+        }
+        let is_suspected = event == Event::LeaderSuspected && self.abandoned_at.is_none();
+        if is_back || is_suspected {
             step.actions.push(Action::Probe { leader });
         }
 
@@ -119,7 +132,8 @@ impl Follower {
         }
     }
 
-    /// Otherwise this replica could stand in the same term as the successor, and depose it.
+    /// Lets the leader's successor stand first. Otherwise this replica could stand in the same term
+    /// as the successor, and depose the successor.
     fn give_head_start(&mut self, step: &Step<'_>) {
         let head_start = step.timing.election_timeout_min / 2 + step.health.handover_time();
         self.head_start_until.get_or_insert(step.now + head_start);
@@ -138,7 +152,7 @@ impl Follower {
 
         // Better leaders get their chance first. But this replica may be the only one that can win.
         if health.me.pong.stalled {
-            delay += stall::chance(step);
+            delay += stall::replacement_time(step);
         } else if health.me.is_impaired() {
             delay += timing.election_timeout_min / 2;
         }

@@ -23,7 +23,7 @@ pub(crate) struct Health {
     pub(crate) others: Vec<MemberHealth>,
     /// One set of voters, or the old and the new one during a joint change.
     pub(crate) voters: Vec<BTreeSet<NodeId>>,
-    /// Only the driver knows this.
+    /// The state of the clients' writes. Only the driver fills this in.
     pub(crate) clients: ClientWrites,
 }
 
@@ -33,9 +33,9 @@ pub(crate) enum ClientWrites {
     /// There are no such clients: Sentinel's primary is another replica.
     #[default]
     NotPrimary,
-    /// They are not paused, or some are not answered yet.
+    /// The clients are not paused, or some writes are not answered yet.
     InFlight,
-    /// They are paused, and all are answered.
+    /// The clients are paused, and all writes are answered.
     Drained,
 }
 
@@ -49,7 +49,8 @@ pub(crate) struct RaftState {
     pub(crate) silence: Option<Duration>,
     pub(crate) last: Option<Index>,
     pub(crate) applied: Option<Index>,
-    /// Whether it is a voter in contact with the leader, and has applied what is committed.
+    /// Whether the replica is a voter in contact with the leader, and has applied what is
+    /// committed.
     pub(crate) is_caught_up: bool,
     /// Whether the group has its first members and its first leader, and this replica has run since
     /// the group was founded.
@@ -61,10 +62,10 @@ pub(crate) struct RaftState {
 /// What a replica does with its vote.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub(crate) enum Role {
-    /// It may not vote yet, or its vote is on the way to the disk.
+    /// The replica may not vote yet, or its vote is on the way to the disk.
     #[default]
     Waiting,
-    /// It knows no leader. It may be a candidate, or have voted for one.
+    /// The replica knows no leader. It may be a candidate, or have voted for one.
     Electing,
     Follower,
     Leader,
@@ -75,11 +76,11 @@ pub(crate) enum Role {
 pub(crate) struct MemberHealth {
     pub(crate) member: Member,
     pub(crate) contact: Contact,
-    /// What it has reported about itself, if it responds.
+    /// What the member has reported about itself, if it responds.
     pub(crate) pong: Pong,
-    /// The round-trip time to it.
+    /// The round-trip time to the member.
     pub(crate) distance: Duration,
-    /// The number of entries that it lacks. Only a leader knows.
+    /// The number of entries that the member lacks. Only a leader knows.
     pub(crate) lag: Option<Index>,
 }
 
@@ -91,9 +92,9 @@ pub(crate) enum Contact {
     /// No ping has ended yet, or heartbeats show that a failed one is outdated.
     #[default]
     Unknown,
-    /// It has answered the last ping.
+    /// The member has answered the last ping.
     Responds,
-    /// It also answers the heartbeats of this leader.
+    /// The member also answers the heartbeats of this leader.
     Follows,
 }
 
@@ -105,7 +106,10 @@ pub(crate) fn has_hung_disk(pong: &Pong) -> bool {
 impl RaftState {
     /// The vote of the leader, which may be this replica.
     pub(super) fn leader(&self) -> Option<Vote> {
-        self.vote.filter(|_| matches!(self.role, Role::Follower | Role::Leader))
+        match self.role {
+            Role::Follower | Role::Leader => self.vote,
+            Role::Waiting | Role::Electing => None,
+        }
     }
 }
 
@@ -130,7 +134,7 @@ impl MemberHealth {
         has_hung_disk(&self.pong)
     }
 
-    /// Whether it would rather not lead.
+    /// Whether the member would make a poor leader.
     pub(super) fn is_impaired(&self) -> bool {
         self.has_slow_disk() || self.pong.disk_full || self.pong.stopping
     }
@@ -158,11 +162,20 @@ impl Health {
             .filter(move |voter| newest.is_some_and(|newest| newest.contains(&voter.member.node)))
     }
 
-    /// Whether `holds` is true for a majority of each set of voters.
-    pub(super) fn majority(&self, holds: impl Fn(&MemberHealth) -> bool) -> bool {
-        let counts = |node: &&NodeId| self.of(**node).is_some_and(&holds);
-        !self.voters.is_empty()
-            && self.voters.iter().all(|set| 2 * set.iter().filter(counts).count() > set.len())
+    /// Whether `condition` is true for a majority of each set of voters.
+    pub(super) fn majority(&self, condition: impl Fn(&MemberHealth) -> bool) -> bool {
+        if self.voters.is_empty() {
+            return false;
+        }
+
+        for set in &self.voters {
+            let known = set.iter().filter_map(|node| self.of(*node));
+            let count = known.filter(|voter| condition(voter)).count();
+            if 2 * count <= set.len() {
+                return false;
+            }
+        }
+        true
     }
 
     /// The greatest round-trip time to a voter.
@@ -170,8 +183,8 @@ impl Health {
         self.others.iter().map(|voter| voter.distance).max().unwrap_or_default()
     }
 
-    /// The time within which a majority completes a sync. Without a majority that responds, it is
-    /// the time of this replica.
+    /// The time within which a majority completes a sync: 40 ms if three voters take 2, 40 and 900
+    /// ms. Without a majority that responds, this replica's own time counts.
     pub(super) fn sync_time(&self) -> Duration {
         let suffices =
             |time: &Duration| self.majority(|voter| voter.responds() && voter.sync_time() <= *time);
@@ -185,8 +198,9 @@ impl Health {
         2 * self.round_trip() + 2 * self.sync_time()
     }
 
-    /// The same for a handover. Before the election, the successor completes its sync in progress,
-    /// and then syncs the last entries. An operator may have named the slowest follower.
+    /// The time that a handover spends on the network and on disks. Before the election, the
+    /// successor completes its sync in progress, and then syncs the last entries. An operator may
+    /// have named the slowest follower.
     pub(crate) fn handover_time(&self) -> Duration {
         let leader = self.raft.leader().map(|leader| leader.node);
         let followers =

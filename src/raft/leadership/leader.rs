@@ -35,6 +35,7 @@ const TENURE_MIN: Duration = Duration::from_secs(10);
 /// One leadership of this replica.
 pub(super) struct Leader {
     elected_at: Time,
+    /// When [`TENURE_MIN`] began to count.
     tenure_from: Time,
     stall: StallDetector,
     /// Since when a majority has had faster disks.
@@ -57,7 +58,7 @@ impl Leader {
         }
     }
 
-    /// Whether it has begun a handover. openraft can't take that back.
+    /// Whether the leader has begun a handover. openraft can't take that back.
     pub(super) fn has_yielded(&self) -> bool {
         self.has_yielded
     }
@@ -77,16 +78,19 @@ impl Leader {
     ) -> Option<(NodeId, Reason)> {
         let health = step.health;
 
-        // A new leader's pings may be older than its votes.
+        // A new leader's pings may be older than the votes that have elected it. So the leader does
+        // not fall silent during a grace period.
         let grace = step.timing.election_timeout_max + health.election_time();
         step.stance.is_muted |= step.now >= self.elected_at + grace && has_lost_quorum(health);
         step.stance.refuses_puts = self.must_refuse_puts(health, step.now);
         self.judge_placement(step);
+
         if self.has_yielded {
             step.stance.resigns = true;
             return None;
         }
 
+        // Compare the disks even if another reason wins, to keep `slower_since` current.
         let for_slow_disk = self.successor_for_slow_disk(health, step.now);
         let (successor, reason) = match event {
             Event::HandOver { to, reason } => (requested_successor(health, to, reason)?, reason),
@@ -94,10 +98,12 @@ impl Leader {
             _ if health.me.pong.disk_full => (successor_for_full_disk(health)?, Reason::FullDisk),
             _ => (for_slow_disk?, Reason::SlowDisk),
         };
+
         self.has_yielded = true;
         Some((successor.member.node, reason))
     }
 
+    /// Records whether another voter is better placed, and whether the node may move leaders yet.
     fn judge_placement(&mut self, step: &mut Step<'_>) {
         let Health { me, raft, .. } = step.health;
         let is_better = |voter| placement::reason(me, voter, raft.is_balanced).is_some();
@@ -111,6 +117,7 @@ impl Leader {
         }
     }
 
+    /// Picks a successor once a majority has had clearly faster disks for [`DISK_GRACE`].
     fn successor_for_slow_disk<'a>(
         &mut self,
         health: &'a Health,
@@ -122,15 +129,19 @@ impl Leader {
             let is_known = voter.pong.sync_ms.is_some() || voter.pong.fit;
             is_known && voter.sync_time() * FASTER_FACTOR <= me.sync_time()
         };
+
         if !me.has_slow_disk() || !health.majority(is_faster) {
             self.slower_since = None;
             return None;
         }
-        if now < *self.slower_since.get_or_insert(now) + DISK_GRACE {
+
+        let slower_since = *self.slower_since.get_or_insert(now);
+        if now < slower_since + DISK_GRACE {
             return None;
         }
 
-        // A voter that has had to yield would probably do so again. That beats only a hung disk.
+        // A voter that has had to yield would probably do so again. Such a voter takes over only if
+        // this leader's disk hangs.
         let can_help = |voter: &&MemberHealth| {
             let is_trusted = !voter.pong.penalty || me.has_hung_disk();
             is_trusted && is_faster(voter) && is_ready(voter)
@@ -154,7 +165,7 @@ impl Leader {
 }
 
 /// Whether this leader can't commit, but another one might (Raft thesis §6.2). The followers that
-/// still hear this leader would refuse to vote for it.
+/// still hear this leader would refuse to vote for the other one.
 fn has_lost_quorum(health: &Health) -> bool {
     let can_commit =
         health.majority(|voter| voter.contact != Contact::Unreachable && !voter.has_hung_disk());
@@ -162,6 +173,8 @@ fn has_lost_quorum(health: &Health) -> bool {
     !can_commit && others_might
 }
 
+/// Picks the successor for an [`Event::HandOver`]. If an operator asks or the process stops, even a
+/// voter that is not [ready](is_ready) will do.
 fn requested_successor(
     health: &Health,
     to: Option<NodeId>,

@@ -72,7 +72,7 @@ pub(crate) struct Leadership {
     /// The vote and the role at the last step. Each change starts a new `state`.
     seen: Option<(Option<Vote>, Role)>,
     state: State,
-    /// It outlasts the state of the leader that has begun it.
+    /// Not part of `state`, because a handover continues after this replica has stopped leading.
     handover: Option<Handover>,
     switchover: Switchover,
 
@@ -132,6 +132,7 @@ impl Step<'_> {
         }
     }
 
+    /// Whether the step is so overdue that the process must have been paused.
     fn was_paused(&self) -> bool {
         self.late > self.timing.election_timeout_max
     }
@@ -176,12 +177,16 @@ impl Leadership {
             stance: Stance { vote: health.raft.vote, next_step: now + TICK, ..Stance::default() },
         };
 
+        // Catch up with what has happened since the last step.
         self.record_evidence(event);
         self.follow_raft(&mut step);
         self.announce_leader(&mut step);
+
+        // Decide whether to stand or to yield.
         self.act(event, &mut step);
         self.continue_handover(&mut step);
         step.stance.client_pause = self.switchover.pause(&mut step);
+
         self.judge_fitness(&mut step);
         self.measure_syncs(&mut step);
 
@@ -189,7 +194,8 @@ impl Leadership {
         step.actions
     }
 
-    /// Remembers how the last leadership ends. Each end leads to the others, so the first counts.
+    /// Remembers how the last leadership ends. Only the first evidence counts, because one end
+    /// leads to others: for example, a leader that has handed over may exit next.
     fn record_evidence(&mut self, event: Event) {
         let (term, end) = match event {
             Event::LeaderEnded { leader, end } => (leader.term, end),
@@ -205,12 +211,15 @@ impl Leadership {
     fn follow_raft(&mut self, step: &mut Step<'_>) {
         let raft = &step.health.raft;
         let before = self.seen.replace((raft.vote, raft.role));
+
+        // Count the terms that find no leader: each failed election doubles the next timeout.
         let term = |vote: Option<Vote>| vote.map(|vote| vote.term);
         if step.health.me.pong.has_leader {
             self.leaderless_terms = 0;
         } else if before.is_some_and(|(vote, _)| term(vote) < term(raft.vote)) {
             self.leaderless_terms = self.leaderless_terms.saturating_add(1);
         }
+
         if before == self.seen {
             return;
         }
@@ -219,12 +228,14 @@ impl Leadership {
             Role::Waiting => State::Waiting,
             Role::Leader => State::Leader(Leader::new(step.now)),
             Role::Follower | Role::Electing => {
+                // The election of the current term has not failed yet.
                 let failures = self.leaderless_terms.saturating_sub(1);
                 State::Follower(Follower::new(step, failures))
             }
         };
     }
 
+    /// Reports each new leader once, with the way in which the previous leadership has ended.
     fn announce_leader(&mut self, step: &mut Step<'_>) {
         // A new replica hears from its leader before it learns the members.
         let Some(leader) = step.health.raft.leader() else { return };
@@ -242,12 +253,14 @@ impl Leadership {
         step.actions.push(Action::Announce { leader, end });
     }
 
+    /// Lets the follower or the leader take its step.
     fn act(&mut self, event: Event, step: &mut Step<'_>) {
         match &mut self.state {
             State::Waiting => {}
             State::Follower(follower) => {
                 follower.step(event, step);
                 if step.stance.refuses_pre_votes {
+                    // The leader is alive after all, so the evidence of its end was wrong.
                     self.end = None;
                 }
             }
@@ -257,6 +270,8 @@ impl Leadership {
                     step.actions.push(Action::ReportStall { penalty });
                 }
 
+                // After a failed handover, the leader pauses before the next one. The pause is
+                // shorter if the leader's disk takes no writes.
                 let me = &step.health.me;
                 let is_urgent = me.pong.disk_full || me.has_hung_disk();
                 let limit = if is_urgent { URGENT_PAUSE_MAX } else { Duration::MAX };
@@ -279,11 +294,14 @@ impl Leadership {
         step.actions.push(Action::ReportHandover { successor, reason });
     }
 
+    /// Advances a handover: waits for the writes of clients, and then repeats the transfer until
+    /// this replica follows a leader or the deadline has passed.
     fn continue_handover(&mut self, step: &mut Step<'_>) {
         let Some(handover) = &mut self.handover else { return };
         let raft = &step.health.raft;
         let successor = handover.successor;
 
+        // The time for the transfer starts only when the wait for the clients' writes is over.
         let is_drained = self.switchover.drain(step);
         if is_drained {
             let time = self.timing.election_timeout_max + step.health.handover_time();
@@ -301,17 +319,20 @@ impl Leadership {
             return;
         }
 
-        // The successor drops the request if it hasn't synced the log within this time.
+        // Repeat the transfer: the successor drops the request if it hasn't synced the log within
+        // the minimum election timeout.
         let has_yielded = matches!(&self.state, State::Leader(leader) if leader.has_yielded());
         if has_yielded && is_drained && step.is_due(handover.repeat_at) {
             handover.repeat_at = step.now + self.timing.election_timeout_min;
             step.actions.push(Action::Transfer { successor });
         }
+
         step.stance.is_handing_over = true;
         step.stance.resigns = false;
     }
 
-    /// The time grows only with a commit, so that no request waits longer for disks that hang.
+    /// Sets [`Stance::slow_sync`]. That time grows only with a commit, so that no request waits
+    /// longer for disks that hang.
     fn measure_syncs(&mut self, step: &mut Step<'_>) {
         let mut time = step.health.sync_time();
         if self.applied == step.health.raft.applied {

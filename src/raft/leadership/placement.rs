@@ -60,13 +60,18 @@ pub(super) fn reason(
     voter: &MemberHealth,
     is_balanced: bool,
 ) -> Option<Reason> {
+    // The voter must be in a preferred zone by the leader's settings, and by its own.
     if !voter.responds() || !is_preferred(voter, leader) || !is_preferred(voter, voter) {
         return None;
     }
+
     if !is_preferred(leader, leader) {
         return Some(Reason::Zone);
     }
-    (is_balanced && surplus(leader, voter) >= IMBALANCE_MIN).then_some(Reason::Balance)
+    if is_balanced && surplus(leader, voter) >= IMBALANCE_MIN {
+        return Some(Reason::Balance);
+    }
+    None
 }
 
 /// How many more groups the node of `leader` leads than that of `voter`.
@@ -79,8 +84,10 @@ impl Layout {
     pub(crate) fn new<'a>(groups: impl IntoIterator<Item = &'a [ReplicaStatus]>) -> Self {
         let mut layout = Self::default();
         for statuses in groups {
+            // A deposed leader may still claim to lead, so only the newest term counts.
             let term = statuses.iter().map(|status| status.term).max();
-            let leads = |own: &&ReplicaStatus| own.role == Role::Leader && Some(own.term) == term;
+            let leads =
+                |status: &&ReplicaStatus| status.role == Role::Leader && Some(status.term) == term;
             match statuses.iter().find(leads) {
                 Some(leader) => layout.groups.extend(Group::new(leader, statuses)),
                 None => layout.is_changing = true,
@@ -91,8 +98,10 @@ impl Layout {
 
     /// Adds a group as one of its replicas sees it.
     pub(crate) fn add(&mut self, name: &str, is_in_ring: bool, health: &Health) {
+        // The leader counts only if its own report confirms that it leads.
         let leader = health.raft.leader().and_then(|leader| health.of(leader.node));
-        let Some(leader) = leader.filter(|own| own.pong.leader == Some(own.member.node)) else {
+        let confirms = |leader: &&MemberHealth| leader.pong.leader == Some(leader.member.node);
+        let Some(leader) = leader.filter(confirms) else {
             self.is_changing = true;
             return;
         };
@@ -115,7 +124,10 @@ impl Layout {
     /// The most urgent move, unless a leader is changing. It does not depend on the order of the
     /// groups and their voters.
     pub(crate) fn next_move(&self) -> Option<Move> {
-        self.most_urgent().filter(|_| !self.is_changing)
+        if self.is_changing {
+            return None;
+        }
+        self.most_urgent()
     }
 
     /// The moves that will follow once all voters that respond are fit, in their order.
@@ -125,8 +137,11 @@ impl Layout {
         }
 
         let mut moves = Vec::new();
-        // The reports of one node may disagree with each other, so the moves need not end.
-        while let Some(next) = self.most_urgent().filter(|next| !moves.contains(next)) {
+        while let Some(next) = self.most_urgent() {
+            // The reports of one node may disagree with each other, so moves could repeat.
+            if moves.contains(&next) {
+                break;
+            }
             self.apply(&next);
             moves.push(next);
         }
@@ -139,10 +154,13 @@ impl Layout {
         best.map(|(next, _)| next)
     }
 
+    /// Changes the layout as if the move had happened.
     fn apply(&mut self, next: &Move) {
         let group = self.groups.iter_mut().find(|group| group.name == next.group);
         let group = group.expect("the move is from this layout");
         group.leader = next.to.clone();
+
+        // Only groups in the ring count towards the number of groups that a node leads.
         if !group.is_in_ring {
             return;
         }
@@ -162,11 +180,11 @@ impl Layout {
 }
 
 impl Group {
-    /// `None` if the leader does not follow this rule.
+    /// Returns `None` if the leader reports no name or no placement. Such a leader is never moved.
     fn new(leader: &ReplicaStatus, statuses: &[ReplicaStatus]) -> Option<Self> {
-        let member = |own: &ReplicaStatus| Member { node: own.node, url: own.url.clone() };
-        let is_voter = |own: &&ReplicaStatus| {
-            leader.members.iter().any(|member| member.node == own.node && member.voter)
+        let member = |status: &ReplicaStatus| Member { node: status.node, url: status.url.clone() };
+        let is_voter = |status: &&ReplicaStatus| {
+            leader.members.iter().any(|member| member.node == status.node && member.voter)
         };
 
         let is_in_ring = leader.cluster.is_some();
@@ -176,7 +194,7 @@ impl Group {
             is_in_ring,
             is_balanced: !leader.placement.as_ref()?.home && is_in_ring,
             leader: member(leader),
-            voters: voters.map(|own| reported(member(own), own.into())).collect(),
+            voters: voters.map(|status| reported(member(status), status.into())).collect(),
         })
     }
 

@@ -18,7 +18,8 @@ use crate::raft::leadership::Step;
 use crate::raft::leadership::health::{MemberHealth, RaftState};
 use crate::raft::leadership::timing::Time;
 
-/// The most times of pending entries that are kept. Later entries get their time later.
+/// The most pending entries whose time is recorded. A further entry gets its time only when there
+/// is space again, and so looks younger than it is.
 const PENDING_MARKS_MAX: usize = 256;
 /// Fewer bytes are no progress: each attempt to send a large message gets its header through.
 const PROGRESS_BYTES: u64 = 4096;
@@ -40,7 +41,7 @@ struct Starving {
 }
 
 /// How long the others may take to replace a leader that has stalled.
-pub(super) fn chance(step: &Step<'_>) -> Duration {
+pub(super) fn replacement_time(step: &Step<'_>) -> Duration {
     4 * step.timing.election_timeout_max + step.health.election_time()
 }
 
@@ -51,18 +52,20 @@ impl StallDetector {
         self.track_followers(step);
 
         // If no other replica has won after a stall, this one serves reads for a while.
-        let timeout = STALL_TIMEOUT.max(chance(step));
+        let timeout = STALL_TIMEOUT.max(replacement_time(step));
         let may_stall = self.stalled_at.is_none_or(|at| step.now >= at + 2 * timeout);
         let stalls = may_stall && self.is_stalled(timeout, step);
         if stalls {
             self.stalled_at = Some(step.now);
         }
 
-        step.stance.is_muted |= self.stalled_at.is_some_and(|at| step.now < at + chance(step));
+        step.stance.is_muted |=
+            self.stalled_at.is_some_and(|at| step.now < at + replacement_time(step));
         step.stance.pending_since = self.pending.front().map(|(_, since)| *since);
         stalls
     }
 
+    /// Forgets the entries that are applied, and records the time of the newest one.
     fn track_entries(&mut self, step: &Step<'_>) {
         let RaftState { last, applied, .. } = step.health.raft;
         self.pending.retain(|(index, _)| Some(*index) > applied);
@@ -76,10 +79,15 @@ impl StallDetector {
         }
     }
 
+    /// Records since when each follower starves.
     fn track_followers(&mut self, step: &Step<'_>) {
-        // A pause of this process is no stall.
-        let Some((oldest, _)) = self.pending.front().filter(|_| !step.was_paused()) else {
-            return self.starving.clear();
+        // No follower starves while no entry is pending. And a pause of this process is no stall.
+        let oldest = match self.pending.front() {
+            Some((oldest, _)) if !step.was_paused() => oldest,
+            _ => {
+                self.starving.clear();
+                return;
+            }
         };
         let later_entries = step.health.raft.last.unwrap_or_default().saturating_sub(*oldest);
 
@@ -90,6 +98,7 @@ impl StallDetector {
                 continue;
             }
 
+            // The time starts again whenever the follower has made progress.
             let current = Starving { since: step.now, received: voter.pong.received };
             let starving = self.starving.entry(voter.member.node).or_insert(current);
             if starving.received.abs_diff(current.received) >= PROGRESS_BYTES {

@@ -13,6 +13,9 @@ pub(super) fn pick<'a>(
     candidates: impl Iterator<Item = &'a MemberHealth>,
 ) -> Option<&'a MemberHealth> {
     let available = candidates.filter(|voter| voter.responds() && !voter.pong.stopping);
+
+    // Tuples compare from left to right, so each criterion only breaks the ties of those before it.
+    // The URL comes last, so that the choice does not depend on the order of the candidates.
     available.max_by_key(|voter| {
         let pong = &voter.pong;
         let can_win = (voter.contact, !voter.has_hung_disk());

@@ -66,6 +66,7 @@ impl Switchover {
         if step.health.clients == ClientWrites::NotPrimary {
             return Self::default();
         }
+
         let phase = Phase::Draining { drained_at: None };
         Self {
             phase,
@@ -87,9 +88,12 @@ impl Switchover {
         }
         self.allowance = self.allowance.min(ALLOWANCE_MAX);
 
+        // Wait until the clients have had time to read their last replies, but not beyond the
+        // limit.
         let mut until = self.began + DRAIN_TIME + self.allowance;
         if step.health.clients == ClientWrites::Drained {
-            until = until.min(*drained_at.get_or_insert(step.now) + READ_TIME);
+            let drained_at = *drained_at.get_or_insert(step.now);
+            until = until.min(drained_at + READ_TIME);
         }
 
         if step.is_due(until) {
@@ -102,6 +106,7 @@ impl Switchover {
 
     /// Records that the handover has succeeded or failed.
     pub(super) fn end_transfer(&mut self, step: &Step<'_>) {
+        // There is nothing to announce if no client was paused, or if no other replica leads.
         if matches!(self.phase, Phase::Idle) || step.health.raft.role != Role::Follower {
             self.phase = Phase::Idle;
             return;
@@ -116,6 +121,7 @@ impl Switchover {
         if !matches!(self.phase, Phase::Idle) {
             self.is_stopping |= step.health.me.pong.stopping;
         }
+
         if let Phase::Announcing { until } = self.phase
             && (step.is_due(until) || step.health.raft.role == Role::Leader)
         {
@@ -123,7 +129,8 @@ impl Switchover {
         }
 
         match self.phase {
-            Phase::Idle => self.is_stopping.then_some(ClientPause::Closing),
+            Phase::Idle if self.is_stopping => Some(ClientPause::Closing),
+            Phase::Idle => None,
             _ if self.is_stopping => Some(ClientPause::AfterPipeline),
             Phase::Draining { .. }
                 if step.now < self.began + PIPELINE_TIME + self.allowance / 2 =>

@@ -32,7 +32,7 @@ use crate::raft::replica::Replica;
 use crate::raft::replica::group::RaftGroup;
 
 /// The pause before a leader checks again which members respond.
-const LOOK_PAUSE: Duration = Duration::from_millis(20);
+const RECHECK_PAUSE: Duration = Duration::from_millis(20);
 
 impl Replica {
     /// Starts the next step of a change, and returns what the group waits for; `None` if the change
@@ -48,6 +48,8 @@ impl Replica {
             Ok(next) => next,
             Err(waiting) => return Ok(Some(waiting)),
         };
+
+        // Only a promotion and a removal change the configuration. All other steps return here.
         let (step, waiting) = match step {
             // An earlier change may not be complete. And until a majority has the newest
             // configuration, the next leader may need the member that has left.
@@ -57,7 +59,7 @@ impl Replica {
             {
                 return Ok(Some("the last change has to be complete on a majority".into()));
             }
-            MemberStep::Done => return self.is_done().await,
+            MemberStep::Done => return self.confirm_done().await,
             MemberStep::Refuse(reason) | MemberStep::TooFew(reason) => {
                 return Err(Error::ChangeRefused { reason });
             }
@@ -75,7 +77,7 @@ impl Replica {
                     format!("{} has lost its data", joiner.url),
                 ),
                 Ok(true) => {
-                    let waiting = self.copied(&joiner);
+                    let waiting = self.copy_progress(&joiner);
                     (MembershipChange::Join(joiner, leaving), waiting)
                 }
                 Err(waiting) => (MembershipChange::Join(joiner, leaving), waiting),
@@ -84,12 +86,13 @@ impl Replica {
                 (MembershipChange::Leave(node), format!("{} leaves", url_of(&group, node)))
             }
         };
+
         self.start_change(step);
         Ok(Some(waiting))
     }
 
-    /// The next step of a change. A replica that joins is a member of the group that is returned.
-    /// The inner error is what the group waits for.
+    /// Decides the next step of a change. The returned view already lists a joining replica as a
+    /// member. The inner error is what the group waits for.
     ///
     /// # Errors
     /// If this replica does not lead, or if the change is impossible.
@@ -98,31 +101,37 @@ impl Replica {
         change: &MemberChange,
     ) -> Result<Result<(MembershipView, MemberStep), String>, Error> {
         let refused = |reason| Error::ChangeRefused { reason };
+
         // A new leader has not heard from all members yet, and a busy replica may answer late.
         let timing = self.group.timing;
         let deadline = Instant::now()
             + timing.election_timeout_min
             + timing.heartbeat
             + self.health().handover_time() / 2;
+
         loop {
             self.check_formed()?;
-            let mut group = self.look_at_group().await;
+            let mut group = self.membership_view().await;
             if !self.group.leads() {
                 return Err(Error::NotLeader { leader: self.group.leader() });
             }
-            // Meanwhile this leader sends no heartbeats, so all members would seem silent.
+
+            // During a handover this leader sends no heartbeats, so all members would seem silent.
             let stance = self.group.leadership.stance();
             if stance.is_handing_over || stance.resigns {
                 return Ok(Err("a handover is in progress".into()));
             }
 
             let is_silent = |member: &Member| !group.responding.contains(&member.node);
-            let may_change = group.members.iter().any(is_silent) && Instant::now() < deadline;
+            let may_respond_soon = group.members.iter().any(is_silent) && Instant::now() < deadline;
+
             let mut step = group.next_step(change);
             let adds = matches!(step, MemberStep::Find(_) | MemberStep::Promote(..));
             if adds && self.comparison.is_in_doubt() {
                 return Err(refused(IN_DOUBT.into()));
             }
+
+            // Identify the new replica, and decide again as if it were a member already.
             if let MemberStep::Find(url) = &step {
                 let joiner = match self.find_joiner(url).await.map_err(refused)? {
                     Ok(joiner) => joiner,
@@ -132,8 +141,9 @@ impl Replica {
                 group.members.push(joiner);
                 step = group.next_step(change);
             }
+
             match step {
-                MemberStep::TooFew(_) if may_change => sleep(LOOK_PAUSE).await,
+                MemberStep::TooFew(_) if may_respond_soon => sleep(RECHECK_PAUSE).await,
                 // A member that the leader hears, but that does not answer in time, is only busy.
                 MemberStep::TooFew(_) if !group.heard.is_subset(&group.responding) => {
                     return Ok(Err("all replicas that are needed have to respond".into()));
@@ -158,6 +168,7 @@ impl Replica {
     /// # Errors
     /// If the members support different versions.
     async fn finalize(&self) -> Result<Option<String>, Error> {
+        // Every member must confirm that it supports the leader's version.
         let newest = versions::versions().newest;
         for (Member { url, .. }, answer) in self.group.identify_members().await {
             match answer {
@@ -172,42 +183,48 @@ impl Replica {
                 Err(reason) => return Ok(Some(format!("{url} {SILENT}: {reason}"))),
             }
         }
+
         if self.state.read(|state| state.level) < newest {
             let deadline = Deadline::after(distance::timeout(ASK_TIMEOUT));
             self.propose(Action::RaiseLevel(newest), deadline).await?;
             tracing::info!(level = newest, "finalized the upgrade");
         }
-        self.is_done().await
+        self.confirm_done().await
     }
 
-    /// The reply to a change that is complete, as far as this replica knows. A partitioned leader
-    /// may have a stale membership, and does not know that it was deposed.
-    async fn is_done(&self) -> Result<Option<String>, Error> {
+    /// Confirms with a quorum or the lease that this replica still leads, before it reports a
+    /// change as complete. A partitioned leader may have a stale membership, and does not know that
+    /// it was deposed.
+    async fn confirm_done(&self) -> Result<Option<String>, Error> {
         self.confirm_read(Deadline::after(distance::timeout(ASK_TIMEOUT))).await?;
         Ok(None)
     }
 
-    async fn look_at_group(&self) -> MembershipView {
+    /// Collects what this leader knows about the members.
+    async fn membership_view(&self) -> MembershipView {
         let me = self.group.me.node;
-        // A member that has answered a heartbeat may have failed since, and the group may depend on
-        // it after the change.
+
+        // Ping the members again. One that has answered a heartbeat may have failed since, and the
+        // group may depend on that member after the change.
         let heard = self.group.responding();
         let responding = self.group.ping_members(|node| heard.contains(&node)).await.into_iter();
         let members = self.group.configured_members();
         let voters = self.group.voters();
+
         let metrics = self.group.raft.data_metrics();
         let metrics = metrics.borrow_watched();
         let last = metrics.last_log.map_or(0, |id| id.index);
-        let matched = metrics.replication.iter().flatten();
-        let near = matched
+        let replication = metrics.replication.iter().flatten();
+        let up_to_date = replication
             .filter(|(_, matched)| matched.is_some_and(|matched| matched.index + LAG_MAX >= last));
+
         MembershipView {
             me,
             members,
             voters: voters.into_iter().collect(),
             responding: responding.chain([me]).collect(),
             heard: heard.into_iter().chain([me]).collect(),
-            up_to_date: near.map(|(node, _)| *node).chain([me]).collect(),
+            up_to_date: up_to_date.map(|(node, _)| *node).chain([me]).collect(),
             quorum: self.options.quorum as usize,
         }
     }
@@ -215,12 +232,13 @@ impl Replica {
     /// Whether a learner still runs with its data. If not, a new replica has its URL.
     ///
     /// # Errors
-    /// If it does not respond. Another cluster may have its URL.
+    /// If the learner does not respond, or if a replica of another group has its URL.
     async fn has_data(&self, group: &MembershipView, learner: &Member) -> Result<bool, String> {
         let Member { node, url } = learner;
         if group.responding.contains(node) {
             return Ok(true);
         }
+
         match identify(&caller(&self.group.dialer, url), DIAL_TIMEOUT).await {
             Ok(found) if found.member.node == *node => Ok(true),
             Ok(found) if found.fresh || found.group == self.group.id() => Ok(false),
@@ -242,9 +260,11 @@ impl Replica {
             Ok(other) => return Ok(Err(format!("{url} is not ready: {other:?}"))),
             Err(error) => return Ok(Err(format!("{url} {SILENT}: {error}"))),
         };
+
         if identity.member.url != url {
             return Err(format!("the replica at {url} calls itself {}", identity.member.url));
         }
+
         if !identity.fresh {
             // Another request for the same change may have added it in the meantime.
             if self.group.changes_members.load(Ordering::Acquire)
@@ -257,16 +277,18 @@ impl Replica {
                  shard in --replicas or --join"
             ));
         }
+
         if identity.protocol < self.state.read(|state| state.level) {
             return Err(format!("{url} runs an older version of sage than the shard needs"));
         }
+
         let group = self.group.id().ok_or("the shard has not formed yet")?;
         let adopted = accepted(caller.call(&Request::Adopt { group }, deadline()).await);
         Ok(adopted.map(|()| identity.member).map_err(|reason| format!("{url}: {reason}")))
     }
 
     /// How much of the log a joining member has.
-    fn copied(&self, joiner: &Member) -> String {
+    fn copy_progress(&self, joiner: &Member) -> String {
         let metrics = self.group.raft.data_metrics();
         let metrics = metrics.borrow_watched();
         let last = metrics.last_log.map_or(0, |id| id.index);
@@ -283,12 +305,15 @@ impl RaftGroup {
     async fn identify_members(&self) -> Vec<(Member, Result<Identity, String>)> {
         let mut members = self.members();
         members.retain(|member| member.node != self.me.node);
+
         let asked = members.into_iter().map(async |member| {
             let answer = identify(&caller(&self.dialer, &member.url), DIAL_TIMEOUT).await;
-            let answer = answer.and_then(|identity| match identity.member.node {
-                node if node == member.node => Ok(identity),
-                other => Err(format!("{other} runs there")),
-            });
+            let answer = match answer {
+                Ok(identity) if identity.member.node != member.node => {
+                    Err(format!("{} runs there", identity.member.node))
+                }
+                answer => answer,
+            };
             (member, answer)
         });
         join_all(asked).await
@@ -296,6 +321,8 @@ impl RaftGroup {
 }
 
 fn url_of(group: &MembershipView, node: NodeId) -> &str {
-    let member = group.members.iter().find(|member| member.node == node);
-    member.map_or("a replica", |member| &member.url)
+    match group.members.iter().find(|member| member.node == node) {
+        Some(member) => &member.url,
+        None => "a replica",
+    }
 }

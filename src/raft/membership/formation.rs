@@ -50,20 +50,27 @@ impl Replica {
         let mut ticks = tokio::time::interval(ASK_INTERVAL);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let mut log = Waiting::since(host::now());
+
         loop {
             ticks.tick().await;
-            let view = self.look(&callers).await;
+            let view = self.poll_members(&callers).await;
+
+            // A replica that has moved uses only the URLs at which it has found the other members.
             if !view.me.moved {
                 self.group.addresses.replace(None);
             } else if let Ok(found) = formation_step::locate(&view) {
                 self.group.addresses.replace(Some(found));
             }
+
             let (step, seeds) = formation_step::next_formation_step(&view);
-            self.record(&view, seeds);
+            self.record_seeds(&view, seeds);
+
+            // The replica may vote from now on, unless an answer shows that its data is outdated.
             if !matches!(step, FormationStep::Refuse(_) | FormationStep::Outdated(_)) {
                 self.group.formation.lock().has_asked = true;
                 self.group.leadership.notify(Event::Tick);
             }
+
             let waiting = match step {
                 FormationStep::Done => break,
                 FormationStep::Refuse(reason) => return Err(reason),
@@ -77,11 +84,13 @@ impl Replica {
                     Err(reason) => format!("waiting to join the shard of {url}: {reason}"),
                 },
             };
+
             if log.admit(host::now(), &waiting) {
                 tracing::info!(%waiting, "forming");
             }
             self.group.formation.lock().waiting = Some(waiting);
         }
+
         {
             let mut progress = self.group.formation.lock();
             progress.waiting = None;
@@ -99,6 +108,7 @@ impl Replica {
         let members: BTreeSet<String> = members.map(|member| member.url).collect();
         let listed = self.options.peers.iter().chain([&self.group.me.url]);
         let listed: BTreeSet<String> = listed.cloned().collect();
+
         if !self.options.peers.is_empty() && listed != members {
             tracing::warn!(
                 ?listed,
@@ -109,7 +119,9 @@ impl Replica {
         }
     }
 
-    fn record(&self, view: &FormationView, seeds: Vec<String>) {
+    /// Records the listed members. Once all have answered, also records the protocol version and
+    /// the name with which the group would be founded.
+    fn record_seeds(&self, view: &FormationView, seeds: Vec<String>) {
         let peers = || view.peers.iter().filter_map(|(_, answer)| answer.as_ref().ok());
         let mut progress = self.group.formation.lock();
         if !seeds.is_empty() {
@@ -132,6 +144,7 @@ impl Replica {
                 return Ok(()); // The replica is stopping.
             }
         };
+
         match &self.options.name {
             Some(given) if *given != name => Err(format!(
                 "--id {given} does not match the data directory, which belongs to shard {name}"
@@ -141,7 +154,7 @@ impl Replica {
     }
 
     /// Polls all listed members. Stops waiting for answers once this replica follows a leader.
-    async fn look(&self, callers: &[Caller]) -> FormationView {
+    async fn poll_members(&self, callers: &[Caller]) -> FormationView {
         let sent = host::now();
         let asked = callers.iter().map(async |caller| {
             let identity = identify(caller, DIAL_TIMEOUT).await;
@@ -152,6 +165,7 @@ impl Replica {
                 tokio::time::sleep(ASK_INTERVAL).await;
             }
         };
+
         let answers = tokio::select! {
             biased;
             answers = futures::future::join_all(asked) => answers,
@@ -174,6 +188,8 @@ impl Replica {
         let now = host::now();
         let ms_since = |then: Instant| u64::try_from((now - then).as_millis()).unwrap_or(u64::MAX);
 
+        // Each founder has read its clock between the request and the reply. So what that clock
+        // shows now is known only within a range.
         let mut clocks = BTreeMap::new();
         for TimedAnswer { identity, received } in answers {
             let Ok(Identity { member, founding_ms: Some(wall_ms), .. }) = identity else { return };
@@ -186,15 +202,18 @@ impl Replica {
         self.time.begin(&clocks.into_values().collect::<Vec<_>>());
     }
 
+    /// What this replica knows about itself.
     fn me(&self) -> Me {
         let members = self.group.configured_members();
         let Member { node, url } = &self.group.me;
+
         // Once the URL is committed, no other leader can bring back the old one.
         let committed = self.state.frozen().membership;
         let committed = committed.membership.urls.get(node);
         let is_known = members.contains(&self.group.me) && committed == Some(url);
         let newest = members.iter().find(|member| member.node == *node).map(|member| &member.url);
         let logged = committed.into_iter().chain(newest).cloned().collect();
+
         Me {
             member: self.group.me.clone(),
             name: self.options.name.clone(),
@@ -212,6 +231,7 @@ impl Replica {
         if !voters.contains(&self.group.me.node) {
             return if self.is_fresh() { Standing::Fresh } else { Standing::Outside };
         }
+
         let is_known =
             self.group.members().contains(&self.group.me) && !self.group.addresses.are_replaced();
         if is_known && voters.len() > 1 && self.group.leader().is_some() {
@@ -234,6 +254,8 @@ impl Replica {
     async fn found_new_group(&self, members: &[Member]) -> Result<(), String> {
         let group = GroupId(host::random().max(1));
         self.adopt(group).await?;
+
+        // Connections between replicas name their group, so each member must know the id first.
         for member in members.iter().filter(|member| member.node != self.group.me.node) {
             let target =
                 RpcTarget { url: member.url.clone(), node: Some(member.node), group: None };
@@ -243,6 +265,7 @@ impl Replica {
             accepted(call.call(&Request::Adopt { group }, deadline).await)
                 .map_err(|reason| format!("{}: {reason}", member.url))?;
         }
+
         let nodes: BTreeMap<_, _> = members
             .iter()
             .map(|member| (member.node, BasicNode::new(member.url.clone())))
@@ -252,11 +275,14 @@ impl Replica {
         Ok(())
     }
 
+    /// Asks the leader of the group at `url` to add this replica, or to record its new URL.
     async fn join(&self, url: &str) -> Result<(), String> {
         let moved = self.group.addresses.are_replaced();
         if self.group.leads() {
             return self.add_replica(&self.group.me, moved).await;
         }
+
+        // A fresh replica adopts the group. A replica with data must belong to the group already.
         let identity = identify(&caller(&self.group.dialer, url), DIAL_TIMEOUT).await?;
         let group = identity.group.ok_or_else(|| format!("{url} has no shard"))?;
         if self.is_fresh() {
@@ -264,9 +290,11 @@ impl Replica {
         } else if self.group.id() != Some(group) {
             return Err(format!("{url} is not of this shard"));
         }
+
         if moved {
-            formation_step::check_age(&self.me(), &identity)?;
+            formation_step::check_not_old_copy(&self.me(), &identity)?;
         }
+
         let leader = identity.leader.ok_or_else(|| format!("{url} knows no leader"))?;
         let request = Request::Join { member: self.group.me.clone(), moved };
         // The leader calls back before it replies.
@@ -282,6 +310,7 @@ pub(crate) async fn found(replica: Replica) {
         if replica.state.group_name().is_some() {
             return;
         }
+
         if let Some(group) = replica.group.id()
             && replica.group.leads()
         {
@@ -292,6 +321,7 @@ pub(crate) async fn found(replica: Replica) {
             };
             let name = named.unwrap_or_else(|| options.default_name.clone());
             let level = protocol.unwrap_or(versions::OLDEST);
+
             let deadline = Deadline::after(REQUEST_TIMEOUT_MAX);
             let founded = async {
                 replica.propose(Action::RaiseLevel(level), deadline).await?;
@@ -302,6 +332,7 @@ pub(crate) async fn found(replica: Replica) {
                 Err(error) => tracing::debug!(%error, "could not name the shard yet"),
             }
         }
+
         // The metrics change when this replica becomes the leader, and when it applies an entry.
         if metrics.changed().await.is_err() {
             return;
@@ -315,8 +346,15 @@ pub(crate) async fn stay_voter(replica: Replica) {
     let mut metrics = replica.group.changes.clone();
     loop {
         metrics.borrow_and_update();
-        let voter = replica.group.voters().contains(&replica.group.me.node);
-        if !voter && std::mem::take(&mut replica.group.formation.lock().is_voter) {
+        let is_voter = replica.group.voters().contains(&replica.group.me.node);
+        let mut has_lost_vote = false;
+        if !is_voter {
+            let mut progress = replica.group.formation.lock();
+            has_lost_vote = progress.is_voter;
+            progress.is_voter = false;
+        }
+
+        if has_lost_vote {
             tracing::warn!(
                 "this replica is no longer a voter of its shard: it was removed, or the entry that made \
                  it one was lost"
@@ -325,6 +363,7 @@ pub(crate) async fn stay_voter(replica: Replica) {
                 tracing::error!(%reason, "this replica can't join again");
             }
         }
+
         if metrics.changed().await.is_err() {
             return;
         }
@@ -346,6 +385,7 @@ pub(crate) async fn identify(caller: &Caller, timeout: Duration) -> Result<Ident
     }
 }
 
+/// Returns `Ok` if the peer has accepted a request, and otherwise the reason.
 pub(crate) fn accepted(answer: Result<Response, CallError>) -> Result<(), String> {
     match answer {
         Ok(Response::Accepted(accepted)) => accepted,

@@ -60,11 +60,11 @@ pub(crate) struct Me {
     pub(crate) member: Member,
     /// The group's name, if the user gave one.
     pub(crate) name: Option<String>,
-    /// The group that it belongs to or was adopted by.
+    /// The group that the replica belongs to or was adopted by.
     pub(crate) group: Option<GroupId>,
     /// The voters and learners of its group, according to its own log.
     pub(crate) members: Vec<Member>,
-    /// The URLs that its own log has for it: the committed one, and the newest one.
+    /// The replica's URLs according to its own log: the committed one, and the newest one.
     pub(crate) logged: Vec<String>,
     /// Whether it has moved, and its group has not committed its new URL yet.
     pub(crate) moved: bool,
@@ -77,13 +77,13 @@ pub(crate) struct Me {
 /// A replica's role in its group, according to its own log.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Standing {
-    /// It has no entries and has never voted.
+    /// The replica has no entries and has never voted.
     Fresh,
-    /// It has entries or a vote, but is not a voter.
+    /// The replica has entries or a vote, but is not a voter.
     Outside,
-    /// It is a voter.
+    /// The replica is a voter.
     Voter,
-    /// It is a voter at this URL, and other voters follow the same leader.
+    /// The replica is one of several voters, is listed at this URL, and knows a leader.
     Led,
 }
 
@@ -111,6 +111,8 @@ pub(crate) fn next_formation_step(view: &FormationView) -> (FormationStep, Vec<S
     if me.standing == Standing::Led {
         return (FormationStep::Done, Vec::new());
     }
+
+    // Several listed URLs may lead to one replica, or to this one. Count each other replica once.
     let answered: BTreeMap<NodeId, &Identity> = view
         .answers()
         .filter_map(|(_, answer)| answer.ok())
@@ -123,6 +125,8 @@ pub(crate) fn next_formation_step(view: &FormationView) -> (FormationStep, Vec<S
         let hint = if reason.contains(NO_REPLICA) { OTHER_NAMES } else { "" };
         Some(format!("{url} does not answer yet: {reason}{hint}"))
     });
+
+    // The seeds count only if every listed member has answered.
     let mut seeds: Vec<String> =
         answered.iter().map(|peer| &peer.member.url).chain([&me.member.url]).cloned().collect();
     seeds.sort();
@@ -132,8 +136,9 @@ pub(crate) fn next_formation_step(view: &FormationView) -> (FormationStep, Vec<S
     if me.standing == Standing::Voter {
         return (next_voter_step(view, &answered), seeds);
     }
-    // The group exists or may exist, so this replica must not found another one. Other groups may
-    // answer, too: the right one has this name, and a member with this URL.
+
+    // If a peer has data, the group exists or may exist, so this replica must not found another
+    // one. Other groups may answer, too: the right one has this name, and a member with this URL.
     let fresh = me.standing == Standing::Fresh;
     let formed = answered.iter().filter(|peer| !peer.fresh);
     let formed = formed.max_by_key(|report| {
@@ -143,6 +148,7 @@ pub(crate) fn next_formation_step(view: &FormationView) -> (FormationStep, Vec<S
         if let Err(reason) = check_match(me, formed) {
             return (FormationStep::Wait(reason), seeds);
         }
+
         // Another group may have adopted this replica meanwhile. Joining corrects that.
         let known = formed.members.contains(&me.member) && formed.group == me.group;
         if fresh && known {
@@ -151,14 +157,22 @@ pub(crate) fn next_formation_step(view: &FormationView) -> (FormationStep, Vec<S
                 seeds,
             );
         }
-        let url = formed.leader.as_ref().map_or(&formed.member.url, |leader| &leader.url);
+
+        let url = match &formed.leader {
+            Some(leader) => &leader.url,
+            None => &formed.member.url,
+        };
         return (FormationStep::Join(url.clone()), seeds);
     }
+
+    // A replica with data never founds a group.
     if !fresh {
         let missing = unreachable.unwrap_or_else(|| "no replica knows the shard any more".into());
         return (FormationStep::Wait(missing), seeds);
     }
-    // Without a list from this replica, no other replica founds the group either.
+
+    // All replicas that have answered are fresh. While this replica reports no seeds, no other
+    // replica founds the group either.
     let mismatch = answered.iter().find_map(|peer| check_match(me, peer).err());
     match mismatch.or(unreachable) {
         Some(missing) => (FormationStep::Wait(missing), Vec::new()),
@@ -170,6 +184,8 @@ pub(crate) fn next_formation_step(view: &FormationView) -> (FormationStep, Vec<S
 /// data is outdated, the other members no longer reach it.
 fn next_voter_step(view: &FormationView, answered: &[&Identity]) -> FormationStep {
     let me = &view.me;
+
+    // Only the answer of a leader can show that this replica's data is outdated.
     for leader in answered.iter().filter(|peer| peer.leader.as_ref() == Some(&peer.member)) {
         let url = &leader.member.url;
         if leader.members.iter().all(|member| member.node != me.member.node) {
@@ -179,54 +195,66 @@ fn next_voter_step(view: &FormationView, answered: &[&Identity]) -> FormationSte
                  latest one, and add it with `sage member add` if it was removed"
             ));
         }
-        // It must exit, because it has the identity of a member that votes elsewhere.
-        if let Err(reason) = check_age(me, leader) {
+
+        // An old copy must exit, because it has the identity of a member that votes elsewhere.
+        if let Err(reason) = check_not_old_copy(me, leader) {
             return FormationStep::Refuse(reason);
         }
     }
+
     if !me.moved && me.members.contains(&me.member) {
         return FormationStep::Done;
     }
-    let is_other = |answer: &Result<Identity, String>| {
+
+    let is_of_other_group = |answer: &Result<Identity, String>| {
         answer.as_ref().is_ok_and(|peer| peer.group.is_some() && peer.group != me.group)
     };
-    if !view.peers.is_empty() && view.peers.iter().all(|(_, answer)| is_other(answer)) {
+    if !view.peers.is_empty() && view.peers.iter().all(|(_, answer)| is_of_other_group(answer)) {
         return FormationStep::Wait(
             "the data directory belongs to another shard than all of --replicas; check --data and \
              --replicas"
                 .into(),
         );
     }
+
+    // The replica has moved, and must report its new URL to the leader.
     let leader = answered.iter().find_map(|peer| peer.leader.as_ref()).or(me.leader.as_ref());
-    match leader {
-        Some(leader) => FormationStep::Join(leader.url.clone()),
-        None => FormationStep::Wait(locate(view).err().unwrap_or_else(|| {
-            "waiting for a leader, to report the new URL of this replica".into()
-        })),
+    if let Some(leader) = leader {
+        return FormationStep::Join(leader.url.clone());
     }
+    let reason = match locate(view) {
+        Ok(_) => "waiting for a leader, to report the new URL of this replica".into(),
+        Err(reason) => reason,
+    };
+    FormationStep::Wait(reason)
 }
 
-/// Checks that this replica has not moved since its data was copied. The leader of its group then
-/// has a URL for it that is neither its own nor, if it has moved now, in its log.
+/// Checks that this data directory is not an old copy of a replica that has moved since. For
+/// example, a replica is copied at `http://a`, and then moves to `http://b`. If the copy starts,
+/// the leader has `http://b` for its identity, a URL that the copy has never heard of.
 ///
 /// # Errors
 /// If the data is an old copy, or if the process that answered does not lead.
-pub(crate) fn check_age(me: &Me, leader: &Identity) -> Result<(), String> {
+pub(crate) fn check_not_old_copy(me: &Me, leader: &Identity) -> Result<(), String> {
     let url = &leader.member.url;
     if leader.leader.as_ref() != Some(&leader.member) {
         return Err(format!("{url} does not lead the shard"));
     }
+
     let known = leader.members.iter().find(|member| member.node == me.member.node);
-    let is_old = |known: &&Member| {
-        known.url != me.member.url && !(me.moved && me.logged.contains(&known.url))
-    };
-    known.filter(is_old).map_or(Ok(()), |known| {
-        Err(format!(
-            "{url} leads the shard, and this replica has moved to {}; this data directory is an old \
-             copy",
-            known.url
-        ))
-    })
+    let Some(known) = known else { return Ok(()) };
+
+    // The leader may still have the URL from which this replica has just moved.
+    let has_moved_from_there = me.moved && me.logged.contains(&known.url);
+    if known.url == me.member.url || has_moved_from_there {
+        return Ok(());
+    }
+
+    Err(format!(
+        "{url} leads the shard, and this replica has moved to {}; this data directory is an old \
+         copy",
+        known.url
+    ))
 }
 
 /// Where a replica that has moved reaches the members of its group: at the URLs in `--replicas`
@@ -237,32 +265,40 @@ pub(crate) fn check_age(me: &Me, leader: &Identity) -> Result<(), String> {
 /// win and leave the old URL of a member in the log.
 pub(crate) fn locate(view: &FormationView) -> Result<BTreeMap<NodeId, String>, String> {
     let me = &view.me;
-    let answers = |node| {
+    let answering_url = |node: NodeId| {
         let mut answers = view.answers().filter_map(|(_, answer)| answer.ok());
         answers.find(|peer| peer.member.node == node).map(|peer| peer.member.url.clone())
     };
     let is_silent = |url: &String| view.answers().any(|(at, answer)| at == url && answer.is_err());
-    let locate = |Member { node, url }: &Member| {
-        if *node == me.member.node {
-            return Ok((*node, me.member.url.clone()));
-        }
-        let found = answers(*node).or_else(|| is_silent(url).then(|| url.clone()));
-        found.map(|found| (*node, found)).ok_or_else(|| {
-            format!(
+
+    let mut urls = BTreeMap::new();
+    for Member { node, url } in &me.members {
+        let found = if *node == me.member.node {
+            me.member.url.clone()
+        } else if let Some(found) = answering_url(*node) {
+            found
+        } else if is_silent(url) {
+            url.clone()
+        } else {
+            return Err(format!(
                 "{node}, which was at {url}, answers at none of --replicas; start it, or add \
                  {url} to --replicas if it has not moved"
-            )
-        })
-    };
-    me.members.iter().map(locate).collect()
+            ));
+        };
+        urls.insert(*node, found);
+    }
+    Ok(urls)
 }
 
+/// The step once all listed members have answered, and all are fresh.
 fn found_or_wait(me: &Me, answered: &[&Identity], seeds: &[String]) -> FormationStep {
     if seeds.len() != answered.len() + 1 {
         return FormationStep::Wait(
             "two replicas advertise the same URL; give each its own with --advertise".into(),
         );
     }
+
+    // All replicas must list the same members. Otherwise two of them could each found a group.
     for peer in answered {
         if !peer.seeds.is_empty() && peer.seeds != seeds {
             return FormationStep::Wait(format!(
@@ -277,6 +313,8 @@ fn found_or_wait(me: &Me, answered: &[&Identity], seeds: &[String]) -> Formation
     if let Some(peer) = answered.iter().find(|peer| peer.seeds.is_empty()) {
         return FormationStep::Wait(format!("{} has not found all members yet", peer.member.url));
     }
+
+    // The seeds are sorted, so the replica with the smallest URL founds the group.
     if seeds.first() == Some(&me.member.url) {
         let others = answered.iter().map(|peer| peer.member.clone());
         return FormationStep::Found(others.chain([me.member.clone()]).collect());

@@ -64,6 +64,8 @@ pub(crate) fn decide_change(
     voters: &[NodeId],
 ) -> Result<Option<MembershipChange>, String> {
     let known = members.iter().find(|member| member.node == joiner.node);
+
+    // A voter needs a change only if its URL differs.
     if voters.contains(&joiner.node) {
         return match known.filter(|known| known.url != joiner.url) {
             None => Ok(None),
@@ -74,6 +76,8 @@ pub(crate) fn decide_change(
             )),
         };
     }
+
+    // A replica that has lost its disk replaces the voter that had its URL.
     let former =
         members.iter().find(|member| member.url == joiner.url && voters.contains(&member.node));
     match former {
@@ -95,10 +99,10 @@ fn abandoned_learners(joiner: &Member, members: &[Member], voters: &[NodeId]) ->
     let (voting, learners): (Vec<&Member>, Vec<&Member>) =
         members.iter().partition(|member| voters.contains(&member.node));
     let is_needed = |learner: &Member| voting.iter().any(|voter| voter.url == learner.url);
-    let former = learners.into_iter().filter(|learner| {
+    let abandoned = learners.into_iter().filter(|learner| {
         learner.node != joiner.node && (learner.url == joiner.url || !is_needed(learner))
     });
-    former.map(|learner| learner.node).collect()
+    abandoned.map(|learner| learner.node).collect()
 }
 
 /// Learners that were to replace a voter, although that voter is back at their URL.
@@ -122,13 +126,14 @@ pub(crate) async fn complete_changes(group: Arc<RaftGroup>) {
     loop {
         let joint = metrics.borrow_and_update().membership_config.get_joint_config().len() > 1;
         let is_halfway = joint || group.configured_members().len() > group.voters().len();
-        if is_halfway && group.leads() && !group.changes_members.swap(true, Ordering::AcqRel) {
+        if is_halfway && group.leads() && group.try_begin_change() {
             if let Err(reason) = group.complete_change().await {
                 tracing::debug!(%reason, "could not complete a change of the members yet");
             }
             group.changes_members.store(false, Ordering::Release);
         }
 
+        // While a change is halfway, try again regularly, even if the configuration stays the same.
         let changed = metrics.changed();
         let changed = if is_halfway {
             tokio::time::timeout(RETRY_INTERVAL, changed).await.unwrap_or(Ok(()))
@@ -168,9 +173,10 @@ impl Replica {
 
     /// Starts a change of the membership unless another one is under way.
     pub(crate) fn start_change(&self, change: MembershipChange) {
-        if self.group.changes_members.swap(true, Ordering::AcqRel) {
+        if !self.group.try_begin_change() {
             return;
         }
+
         let group = Arc::clone(&self.group);
         self.spawn(async move {
             match group.execute(&change).await {
@@ -183,6 +189,11 @@ impl Replica {
 }
 
 impl RaftGroup {
+    /// Sets `changes_members`. Returns `false` if another change is under way already.
+    fn try_begin_change(&self) -> bool {
+        !self.changes_members.swap(true, Ordering::AcqRel)
+    }
+
     /// Checks that a replica runs at the URL that it advertises.
     async fn check_url(&self, Member { node, url }: &Member) -> Result<(), String> {
         match identify(&caller(&self.dialer, url), DIAL_TIMEOUT).await {
@@ -231,6 +242,7 @@ impl RaftGroup {
                     return Err("the member that it replaces has left meanwhile".into());
                 }
                 tracing::info!(node = %joiner.node, url = %joiner.url, ?former, "adding a replica");
+
                 let mut abandoned_learners =
                     abandoned_learners(joiner, &self.members(), &self.voters());
                 let responding = self.responding();
@@ -239,6 +251,8 @@ impl RaftGroup {
                     self.change_members(ChangeMembers::RemoveNodes(abandoned_learners), true)
                         .await?;
                 }
+
+                // The joiner copies the data as a learner, and votes only once it has caught up.
                 let nodes = BTreeMap::from([node(joiner)]);
                 self.change_members(ChangeMembers::AddNodes(nodes), true).await?;
                 let caught_up = self.caught_up(joiner.node);
@@ -257,24 +271,31 @@ impl RaftGroup {
         let mut voters = before.clone();
         voters.extend(new);
         voters.retain(|voter| Some(*voter) != former);
-        if let Some(learner) = former.filter(|_| voters == before) {
+
+        // Removing a learner leaves the voters as they are.
+        if let Some(learner) = former
+            && voters == before
+        {
             let learner = ChangeMembers::RemoveNodes(BTreeSet::from([learner]));
             return self.change_members(learner, true).await;
         }
+
         // A former member that still runs remains a learner for a moment, so that it receives the
         // entry that takes its vote away. One whose URL belongs to another replica by now can't be
         // running.
         let members = self.configured_members();
         let url =
             members.iter().find(|member| Some(member.node) == former).map(|member| &member.url);
-        let is_alone = members.iter().filter(|member| Some(&member.url) == url).count() == 1;
-        let notified = former.filter(|former| is_alone && self.responding().contains(former));
+        let has_own_url = members.iter().filter(|member| Some(&member.url) == url).count() == 1;
+        let notified = former.filter(|former| has_own_url && self.responding().contains(former));
         self.change_members(ChangeMembers::ReplaceAllVoters(voters), notified.is_some()).await?;
+
         let Some(former) = notified else { return Ok(()) };
         drop(tokio::time::timeout(FAREWELL, self.caught_up(former)).await);
         self.change_members(ChangeMembers::RemoveNodes(BTreeSet::from([former])), true).await
     }
 
+    /// Commits a change. With `retain`, a voter that loses its vote stays as a learner.
     async fn change_members(
         &self,
         change: ChangeMembers<NodeId, BasicNode>,
@@ -289,6 +310,7 @@ impl RaftGroup {
         let mut metrics = self.raft.data_metrics();
         let goal = metrics.borrow_watched().last_log;
         let started = Instant::now();
+
         loop {
             {
                 let metrics = metrics.borrow_and_update();
@@ -298,6 +320,8 @@ impl RaftGroup {
                 if replication.get(&node).is_some_and(|matched| *matched >= goal) {
                     return Ok(());
                 }
+
+                // Give up on a silent member. Silence from before this wait does not count.
                 let heartbeats = metrics.heartbeat.as_ref();
                 let heard = heartbeats.and_then(|heartbeats| heartbeats.get(&node)?.as_ref());
                 let silence = heard.map_or(started.elapsed(), |heard| heard.elapsed());
@@ -305,6 +329,7 @@ impl RaftGroup {
                     return Err("it does not answer".into());
                 }
             }
+
             let changed = tokio::time::timeout(SILENCE_MAX, metrics.changed()).await;
             changed.unwrap_or(Ok(())).map_err(|error| error.to_string())?;
         }

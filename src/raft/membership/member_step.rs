@@ -29,7 +29,7 @@ pub(crate) struct MembershipView {
 pub(crate) enum MemberStep {
     /// The change is complete.
     Done,
-    /// It is impossible, for this reason.
+    /// The change is impossible, for this reason.
     Refuse(String),
     /// Too few members respond. A new leader may not have heard from all of them yet.
     TooFew(String),
@@ -63,39 +63,49 @@ impl MembershipView {
             MemberChange::Lead(url) => self.lead(url),
             MemberChange::Finalize => MemberStep::Finalize,
             MemberChange::Voters { add, remove, force } => {
-                let leaving = remove.as_deref().and_then(|url| self.find(url));
-                let leaving = leaving.map(|member| member.node);
-                let has_voter = leaving.is_some_and(|leaving| self.voters.contains(&leaving));
-                let joiner = add.as_deref().map(|url| (url, self.find(url)));
-                match joiner {
-                    Some((_, Some(joiner))) if self.voters.contains(&joiner.node) => {
-                        self.leave(leaving, None, *force)
-                    }
-                    // Another request may have replaced it already. The group should not grow.
-                    Some((url, _)) if !has_voter && let Some(old) = remove => {
-                        MemberStep::Refuse(format!(
-                            "{old} has no vote in this shard: it may have been replaced already, or \
-                             the URL is wrong; `sage member add {url}` makes the shard larger"
-                        ))
-                    }
-                    Some(_) if self.voters.len() >= MEMBERS_MAX && leaving.is_none() => {
-                        MemberStep::Refuse(format!("a shard has at most {MEMBERS_MAX} replicas"))
-                    }
-                    Some((_, None)) if self.members.len() >= NODES_MAX => MemberStep::Refuse(
-                        "too many replicas are joining; remove one that is not needed".into(),
-                    ),
-                    Some((url, None)) => MemberStep::Find(url.to_owned()),
-                    Some((_, Some(joiner))) => self.leave(leaving, Some(joiner), *force),
-                    None => self.leave(leaving, None, *force),
-                }
+                self.change_voters(add.as_deref(), remove.as_deref(), *force)
             }
         }
     }
 
+    /// The step that adds the voter at the URL `add`, removes the member at `remove`, or both.
+    fn change_voters(&self, add: Option<&str>, remove: Option<&str>, force: bool) -> MemberStep {
+        let leaving = remove.and_then(|url| self.find(url)).map(|member| member.node);
+        let Some(url) = add else { return self.leave(leaving, None, force) };
+
+        // If the joiner is a voter already, only the removal is left.
+        let joiner = self.find(url);
+        if joiner.is_some_and(|joiner| self.voters.contains(&joiner.node)) {
+            return self.leave(leaving, None, force);
+        }
+
+        // Another request may have replaced the old voter already. The group should not grow.
+        let removes_voter = leaving.is_some_and(|leaving| self.voters.contains(&leaving));
+        if !removes_voter && let Some(old) = remove {
+            return MemberStep::Refuse(format!(
+                "{old} has no vote in this shard: it may have been replaced already, or \
+                 the URL is wrong; `sage member add {url}` makes the shard larger"
+            ));
+        }
+        if self.voters.len() >= MEMBERS_MAX && leaving.is_none() {
+            return MemberStep::Refuse(format!("a shard has at most {MEMBERS_MAX} replicas"));
+        }
+
+        match joiner {
+            Some(joiner) => self.leave(leaving, Some(joiner), force),
+            None if self.members.len() >= NODES_MAX => MemberStep::Refuse(
+                "too many replicas are joining; remove one that is not needed".into(),
+            ),
+            None => MemberStep::Find(url.to_owned()),
+        }
+    }
+
+    /// The step that makes the member at `url` the leader.
     fn lead(&self, url: &str) -> MemberStep {
         let Some(Member { node, .. }) = self.find(url) else {
             return MemberStep::Refuse(format!("{url} is not a member"));
         };
+
         if *node == self.me {
             MemberStep::Done
         } else if !self.voters.contains(node) {
@@ -113,7 +123,12 @@ impl MembershipView {
     fn leave(&self, leaving: Option<NodeId>, joiner: Option<&Member>, force: bool) -> MemberStep {
         let mut voters = self.voters.clone();
         voters.extend(joiner.map(|joiner| joiner.node));
-        if let Some(leaving) = leaving.filter(|leaving| voters.remove(leaving)) {
+
+        // A voter may leave only if the remaining voters can serve without it.
+        if let Some(leaving) = leaving
+            && voters.contains(&leaving)
+        {
+            voters.remove(&leaving);
             if voters.is_empty() {
                 return MemberStep::Refuse("it is the only replica of the shard".into());
             }
@@ -124,6 +139,7 @@ impl MembershipView {
                     self.quorum
                 ));
             }
+
             // The joiner gets its vote only when it has all data, so it responds then.
             let mut responding = self.responding.clone();
             responding.extend(joiner.map(|joiner| joiner.node));
@@ -142,6 +158,8 @@ impl MembershipView {
                 }
                 Some(_) => {}
             }
+
+            // A leader hands over before it is removed.
             if leaving == self.me {
                 let mut successors = voters.intersection(&self.up_to_date);
                 return if successors.any(|node| self.voters.contains(node)) {
@@ -151,6 +169,7 @@ impl MembershipView {
                 };
             }
         }
+
         match (joiner, leaving) {
             (Some(joiner), leaving) => {
                 let replaced = leaving.filter(|leaving| self.voters.contains(leaving));
@@ -162,11 +181,13 @@ impl MembershipView {
     }
 
     /// How many of these voters can fail before too few are left for a write; `None` if too few
-    /// respond now.
+    /// respond now. For example, if four of five voters respond and a write needs three, one can
+    /// fail.
     fn spare(&self, voters: &BTreeSet<NodeId>, responding: &BTreeSet<NodeId>) -> Option<usize> {
         // If too few voters are left for --quorum anyway, a majority can still replace them.
-        let strict = self.voters.intersection(&self.heard).count() >= self.quorum;
-        let needed = (voters.len() / 2 + 1).max(if strict { self.quorum } else { 0 });
+        let can_reach_quorum = self.voters.intersection(&self.heard).count() >= self.quorum;
+        let majority = voters.len() / 2 + 1;
+        let needed = if can_reach_quorum { majority.max(self.quorum) } else { majority };
         voters.intersection(responding).count().checked_sub(needed)
     }
 }

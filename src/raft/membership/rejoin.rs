@@ -46,6 +46,7 @@ pub(crate) async fn wait_until_replaceable(
         .collect();
     let started = Instant::now();
     let mut log = Waiting::since(host::now());
+
     loop {
         let asked = callers.iter().zip(peers).map(async |(caller, peer)| {
             match caller.call(&Request::Status, Deadline::after(DIAL_TIMEOUT)).await {
@@ -55,6 +56,7 @@ pub(crate) async fn wait_until_replaceable(
             }
         });
         let answers = futures::future::join_all(asked).await;
+
         match can_rejoin(url, group, &answers, started.elapsed(), timing) {
             Ok(()) => return,
             Err(waiting) if log.admit(host::now(), &waiting) => {
@@ -81,6 +83,8 @@ fn can_rejoin(
     let has_vote = |leader: &ReplicaStatus| {
         leader.members.iter().any(|member| member.voter && member.url == url)
     };
+
+    // Find a leader of the group, preferably one that counts this replica as a voter.
     let leaders = answers.iter().flatten().filter(|status| status.role == Role::Leader);
     let leaders = leaders.filter(|leader| group.is_none() || leader.group == group);
     let Some(leader) = leaders.max_by_key(|leader| has_vote(leader)) else {
@@ -94,9 +98,11 @@ fn can_rejoin(
             leader.url
         ));
     }
+
+    // The leader's last quorum must be so recent that this replica can't have been part of it.
     let silence_max = timing.election_timeout_max;
-    let followed = leader.lag_ms.map(Duration::from_millis);
-    if waited <= silence_max * 2 || followed.is_none_or(|followed| followed > silence_max) {
+    let quorum_age = leader.lag_ms.map(Duration::from_millis);
+    if waited <= silence_max * 2 || quorum_age.is_none_or(|age| age > silence_max) {
         return Err(format!("waiting until a quorum follows {} without this replica", leader.url));
     }
     Ok(())

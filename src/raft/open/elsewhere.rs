@@ -35,7 +35,11 @@ pub(crate) async fn check(
 ) -> Result<(), OpenError> {
     let url = &options.url;
     let logged = logged_urls(node, state, wal).await.map_err(OpenError::internal)?;
-    if let Some(old) = logged.last().filter(|old| *old != url) {
+
+    // At a new URL, the operator must confirm the move, and the original must have stopped.
+    if let Some(old) = logged.last()
+        && old != url
+    {
         let path = options.data.clone();
         let old = old.clone();
         let refused = if !options.moved {
@@ -45,12 +49,15 @@ pub(crate) async fn check(
         } else {
             None
         };
+
         if let Some(refused) = refused {
             // The directory may be opened again at once.
             wal.close().await.map_err(OpenError::internal)?;
             return Err(refused);
         }
     }
+
+    // The group has not committed the move yet, so the URLs in the log can't be trusted.
     if logged.iter().any(|logged| logged != url) {
         addresses.replace(Some(BTreeMap::from([(node, url.clone())])));
     }
@@ -62,11 +69,13 @@ pub(crate) async fn check(
 async fn logged_urls(node: NodeId, state: &SharedState, wal: &Wal) -> io::Result<Vec<String>> {
     let url = |membership: &Membership| membership.urls.get(&node).cloned();
     let mut urls: Vec<String> = url(&state.frozen().membership.membership).into_iter().collect();
+
     let mut next = state.next_index();
     loop {
         let entries = wal.entries(next..Index::MAX, knobs::APPEND_BYTES_MAX.get()).await?;
         let Some(last) = entries.last() else { return Ok(urls) };
         next = last.id.index + 1;
+
         urls.extend(entries.iter().filter_map(|entry| match &entry.payload {
             Payload::Membership(membership) => url(membership),
             Payload::Blank | Payload::Batch(_) => None,

@@ -66,6 +66,8 @@ impl Replica {
             recover(options.data.clone(), files).await?;
         wal.set_cache_limit(options.log_cache);
         let first_term = wal.last().is_none().then(OnceLock::new);
+
+        // Create the parts that openraft's log, state machine and network share with the replica.
         let timing = options.timing;
         let time = Arc::new(GroupTime::new(Arc::clone(&clock), time));
         let archive = Arc::new(ArchiveProgress::new(time.now().group_ms()));
@@ -74,9 +76,11 @@ impl Replica {
         let addresses = Addresses::default();
         let snapshot_sends = SnapshotSends::new(options.keep_log_entries);
         let lease = Arc::new(LeaderLease::new(node, Arc::clone(&clock)));
+
         let mut log = LogStore::new(wal.clone(), Arc::clone(&lease));
         let mut machine = StateMachine::new(state, &snapshots, options.watch_history);
         machine.snapshot_margin = snapshot_margin(options.min_free_disk);
+
         let (leadership, events) = LeadershipHandle::new(timing);
         let leadership = Arc::new(leadership);
         let state = machine.state().clone();
@@ -96,8 +100,13 @@ impl Replica {
             sends: snapshot_sends.clone(),
             stall: timing.stall(),
         };
+
+        // Apply the committed log, and check the URL before Raft starts: a copy of another
+        // replica's data must never vote.
         replay(&mut machine, &mut log, wal.committed()).await.map_err(OpenError::internal)?;
         elsewhere::check(node, &options, machine.state(), &wal, &dialer, &addresses).await?;
+
+        // Start Raft, which takes the log and the state machine.
         let changes = machine.changes().clone();
         let comparison = Arc::new(DivergenceCheck::new(machine.checkpoints().clone()));
         let config = config(timing, options.keep_log_entries, options.archive.is_some())
@@ -106,6 +115,7 @@ impl Replica {
         let raft = raft.map_err(OpenError::internal)?;
         addresses.watch(&raft);
         leader_staleness.watch(&raft);
+
         let group = RaftGroup {
             me: Member { node, url: options.url.clone() },
             meta,
@@ -123,6 +133,8 @@ impl Replica {
             leadership,
             received: Arc::default(),
         };
+
+        // Assemble the replica, and start its tasks.
         let storage = ReplicaStorage::new(directory, wal, snapshots.clone(), options.min_free_disk);
         let (proposals, commands) = proposals::queue();
         let (reads, waiters) = read_index::queue();
@@ -154,6 +166,7 @@ impl Replica {
             tasks: TaskTracker::new(),
             options,
         }));
+
         replica.siblings.add(&replica);
         replica.spawn(on_raft_threads(leadership::run(replica.clone(), events)));
         replica.start(commands, waiters);
@@ -167,6 +180,7 @@ impl Replica {
         waiters: mpsc::Receiver<ReadWaiter>,
     ) {
         self.spawn(execution::run(self.clone(), commands));
+
         let replica = self.clone();
         let timeout = 2 * self.group.timing.election_timeout_max;
         let round = move |deadline| {
@@ -174,6 +188,7 @@ impl Replica {
             async move { replica.read_log_index(deadline).await }
         };
         self.spawn(read_index::run(waiters, timeout, round));
+
         self.start_tasks();
     }
 
@@ -185,11 +200,13 @@ impl Replica {
         let state = || self.state.clone();
         let comparison = Arc::clone(&self.comparison);
         let counters = Arc::clone(&self.counters);
+
         if let Some(archive) = options.archive.clone() {
             self.spawn(archiving::checks::run(self.clone(), archive.clone()));
-            // It ends by itself, after a last upload.
+            // This task is not cancelled when the replica stops: it ends after a last upload.
             self.tasks.spawn(archiving::run(self.clone(), archive));
         }
+
         self.spawn(compaction::run(self.clone()));
         self.spawn(comparison::run(group(), comparison, storage()));
         self.spawn(defragmentation::run(self.clone()));
@@ -202,9 +219,11 @@ impl Replica {
         self.spawn(self.clone().purge_long_results());
         self.spawn(redelivery::run(self.clone()));
         self.spawn(shedding::run(self.clone()));
+
         self.spawn(formation::found(self.clone()));
         self.spawn(formation::stay_voter(self.clone()));
         self.spawn(joining::complete_changes(group()));
+
         let raft = self.group.raft.clone();
         let stopping = stopping.clone();
         let scrub = Scrub { storage: storage(), state: state(), raft, counters, stopping };

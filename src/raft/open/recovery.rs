@@ -104,12 +104,15 @@ pub(crate) async fn recover(path: PathBuf, files: ReplicaFiles) -> Result<Recove
 
 fn open(path: &Path, files: ReplicaFiles) -> Result<Recovered, OpenError> {
     let ReplicaFiles { disk, meta, segment_bytes } = files;
+
+    // Lock the directory and read its metadata, unless a simulation provides the metadata.
     let (directory, disk, meta) = if let Some(meta) = meta {
         (None, disk, meta)
     } else {
         let directory = DataDir::open(path)?;
         new_data::put_in_place(path)?;
-        // First of all: setting aside a quarantined directory may have been interrupted.
+        // Check this before any data is read: setting aside a quarantined directory may have been
+        // interrupted.
         if let Some(reason) = datadir::quarantined(path)? {
             return Err(OpenError::Quarantined { path: path.into(), reason });
         }
@@ -117,13 +120,18 @@ fn open(path: &Path, files: ReplicaFiles) -> Result<Recovered, OpenError> {
         (Some(directory), disk, Meta::open(&path.join("meta")).map_err(OpenError::Meta)?)
     };
     let time = TimeFile::new(Arc::clone(&disk), path);
+
     // Reading the log takes memory for a while, which the map can use afterwards. The log is opened
     // for writing last, so that any other problem leaves it unchanged.
     let log = ReadLog::for_replay(Arc::clone(&disk), &path.join("wal"))?;
     let snapshots = Snapshots::open(disk, &path.join("snapshot"))?;
     let newest = snapshots.newest();
-    let state = newest.as_ref().map(|newest| snapshots.read(newest)).transpose()?;
-    let state = state.unwrap_or_default();
+    let state = match &newest {
+        Some(newest) => snapshots.read(newest)?,
+        None => State::default(),
+    };
+
+    // Check that the metadata, the log and the snapshot belong together.
     let parts = DataDirParts {
         identity: meta.identity(),
         log: &log,
@@ -135,16 +143,22 @@ fn open(path: &Path, files: ReplicaFiles) -> Result<Recovered, OpenError> {
         parts.check().map_err(|cause| OpenError::Parts { path: path.into(), cause })?;
     }
     let group = parts.group();
+
+    // The replica gets a new identity only if neither the metadata nor the log has one.
     let saved = parts.identity.node;
     let node = saved.or(log.node()).unwrap_or_else(|| NodeId(host::random().max(1)));
     let wal = log.open(node, segment_bytes)?;
     if saved.is_none() {
         meta.set_node(node).map_err(OpenError::Meta)?;
     }
+
     // The metadata may have been corrupted. The log and the snapshot contain the group, too.
-    if let Some(group) = group.filter(|group| meta.identity().group != Some(*group)) {
+    if let Some(group) = group
+        && meta.identity().group != Some(group)
+    {
         meta.set_group(group).map_err(OpenError::Meta)?;
     }
+
     Ok(Recovered { directory, meta, node, wal, snapshots, state, time })
 }
 

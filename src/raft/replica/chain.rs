@@ -66,6 +66,12 @@ impl Chain {
 
     /// Whether the batch with this index was applied; `None` while it still can be.
     pub(super) fn has_applied(&self, index: Index) -> Option<bool> {
-        if self.applied >= index { Some(true) } else { self.broken.map(|_| false) }
+        if self.applied >= index {
+            Some(true)
+        } else if self.broken.is_some() {
+            Some(false)
+        } else {
+            None
+        }
     }
 }

@@ -57,7 +57,8 @@ use crate::raft::shared::mailboxes::{Letter, Mailboxes};
 use crate::store::apply::ApplyVerdict;
 use crate::store::blocking::blocking;
 
-/// The longest pause. The process that requested one may have died.
+/// The longest time for which a job may pause the executor. The process that has requested the
+/// pause may have died.
 const PAUSE_MAX: Duration = Duration::from_millis(250);
 /// After this much execution, a batch has amortized its fixed cost. It is proposed then, so that
 /// followers and clients work on it while the next jobs execute.
@@ -86,7 +87,8 @@ struct ExecutionTask {
     replica: Replica,
     executor: Executor,
     window: BatchWindow,
-    /// Not tokio's `watch`, which wakes receivers in an order that a simulation can't repeat.
+    /// The batches in flight. The channel is not tokio's `watch`, which wakes receivers in an order
+    /// that a simulation can't repeat.
     chain: WatchSenderOf<TypeConfig, Chain>,
     /// The jobs of the batches that are not proposed to Raft yet.
     waiters: VecDeque<BatchWaiter>,
@@ -150,7 +152,7 @@ async fn next_job(
     }
 }
 
-/// The jobs that a queue has now.
+/// Takes the jobs that are in a queue now, at most [`BATCH_COMMANDS_MAX`].
 fn queued(queue: &mut mpsc::Receiver<QueuedJob>) -> impl Iterator<Item = QueuedJob> {
     let count = queue.len().min(BATCH_COMMANDS_MAX);
     iter::from_fn(|| queue.try_recv().ok()).take(count)
@@ -177,7 +179,9 @@ impl ExecutionTask {
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let mut round = Vec::new();
         let mut gatherer = Gatherer::default();
+
         loop {
+            // Wait for a job, for the next check of timeouts, or for the end of the batch window.
             let open_until = match self.phase {
                 Phase::Batching { until } => Some(until),
                 Phase::Idle | Phase::Active => None,
@@ -187,7 +191,8 @@ impl ExecutionTask {
                 _ = ticks.tick(), if self.phase != Phase::Idle => self.expire(),
                 first = next_job(&mut urgent, &mut normal) => {
                     let first = first?;
-                    // The reply to a step waits for no batch.
+                    // Let more jobs arrive, so that they share the batch. A step of a transaction
+                    // gains nothing from that: its reply waits for no batch.
                     if !matches!(*first.job, Job::Step(_)) {
                         gatherer.gather(|| urgent.len() + normal.len()).await;
                     }
@@ -195,6 +200,8 @@ impl ExecutionTask {
                 }
                 Some(()) = OptionFuture::from(open_until.map(sleep_until)) => {}
             }
+
+            // Execute all jobs that have arrived, as one round.
             round.extend(queued(&mut urgent).chain(queued(&mut normal)));
             let has_work = !round.is_empty() || !self.parked.jobs.is_empty();
             if has_work {
@@ -210,19 +217,22 @@ impl ExecutionTask {
         had_work: bool,
         mut is_saturated: impl FnMut() -> bool,
     ) -> Result<Phase, Stopped> {
-        // Parked jobs may be waiting for a transaction in the batch.
+        // The batch does not stay open while jobs are parked: they may be waiting for a transaction
+        // in the batch.
         let may_wait = || self.parked.jobs.is_empty() && is_saturated();
         let size = self.waiters.iter().map(|waiter| waiter.clients).sum();
         let is_open = size > 0 || matches!(self.phase, Phase::Batching { .. });
         if is_open && let Some(until) = self.window.wait_until(size, may_wait) {
             return Ok(Phase::Batching { until });
         }
+
         self.submit().await?;
         let has_batches = self.chain.borrow_watched().is_busy() && self.replica.group.leads();
         if had_work || has_batches {
             return Ok(Phase::Active);
         }
-        // The tip would keep replaced values alive.
+
+        // An idle executor drops its tip, which would keep replaced values alive.
         self.executor.release_tip();
         self.chain = new_chain();
         Ok(Phase::Idle)
@@ -235,10 +245,12 @@ impl ExecutionTask {
         urgent: &mut mpsc::Receiver<QueuedJob>,
     ) -> Result<(), Stopped> {
         self.rebase().await?;
+
         let may_unlock =
             mem::take(&mut self.parked.may_be_free) || proposals.iter().any(holds_locks);
         let mut started = host::now();
         let mut expired_at = started;
+
         for proposal in proposals.drain(..) {
             // A round of long scripts can take many seconds. Other jobs must not wait for its end.
             if started - expired_at > TICK && !proposal.job.is_urgent() {
@@ -251,6 +263,8 @@ impl ExecutionTask {
             }
             self.run(proposal, BTreeSet::new(), &mut started).await?;
         }
+
+        // A transaction may have ended or timed out, and so have unlocked keys for parked jobs.
         if may_unlock {
             self.run_parked(&mut started).await?;
         }
@@ -258,6 +272,7 @@ impl ExecutionTask {
         Ok(())
     }
 
+    /// Tries all parked jobs again, in their order. Those that are still blocked are parked again.
     async fn run_parked(&mut self, started: &mut Instant) -> Result<(), Stopped> {
         self.parked.wanted.clear();
         for (proposal, keys) in mem::take(&mut self.parked.jobs) {
@@ -266,7 +281,8 @@ impl ExecutionTask {
         Ok(())
     }
 
-    /// Executes a job that has waited for `keys`, and then the jobs that writes owe.
+    /// Executes a job that has waited for `keys`, and then the follow-up jobs that writes have left
+    /// in the executor ([`Executor::owed_job`]).
     async fn run(
         &mut self,
         proposal: QueuedJob,
@@ -275,6 +291,7 @@ impl ExecutionTask {
     ) -> Result<(), Stopped> {
         self.pace(started).await?;
         self.execute(proposal, keys).await?;
+
         while let Some(job) = self.executor.owed_job() {
             self.pace(started).await?;
             if self.replica.group.leads() && self.is_loaded {
@@ -284,7 +301,8 @@ impl ExecutionTask {
         Ok(())
     }
 
-    /// Interrupts a round that has run for long since `started`, or has changed much.
+    /// Proposes the batch and yields to other tasks, if the round has run for long since `started`,
+    /// or has changed much.
     async fn pace(&mut self, started: &mut Instant) -> Result<(), Stopped> {
         if self.executor.must_rebase() || host::now() - *started > BATCH_TIME_MAX {
             self.submit().await?;
@@ -299,6 +317,7 @@ impl ExecutionTask {
     /// Starts a new chain on the applied state if that is possible or necessary, and otherwise
     /// continues the current one.
     async fn rebase(&mut self) -> Result<(), Stopped> {
+        // While batches are open or in flight, the next jobs must build on their effects.
         let has_batches = match self.chain.borrow_watched().state() {
             ChainState::Pipelining if !planted::bug(Bug::LoseJobs) => true,
             ChainState::Pipelining | ChainState::Applied => !self.waiters.is_empty(),
@@ -311,6 +330,8 @@ impl ExecutionTask {
             });
             return Ok(());
         }
+
+        // Otherwise, propose what is left, and wait for the results of the current chain.
         self.submit().await?;
         let mut chain = self.chain.subscribe();
         while chain.borrow_and_update().is_busy() && !planted::bug(Bug::LoseJobs) {
@@ -320,6 +341,9 @@ impl ExecutionTask {
                 break;
             }
         }
+
+        // Start again from the applied state. Late results of a chain that has not been applied
+        // completely must not affect the new chain.
         if chain.borrow_watched().state() != ChainState::Applied {
             self.chain = new_chain();
         }
@@ -329,31 +353,35 @@ impl ExecutionTask {
         Ok(())
     }
 
-    /// Executes a job, or parks it. It has waited for `keys` before.
+    /// Executes a job, or parks the job if a key is locked. The job has waited for `keys` before.
     async fn execute(
         &mut self,
         mut proposal: QueuedJob,
         mut keys: BTreeSet<Key>,
     ) -> Result<(), Stopped> {
-        if proposal.sender.is_closed() || proposal.claim.take().is_some_and(|claim| !claim.take()) {
+        // Skip a job whose sender no longer waits, or has withdrawn the job. Once the executor has
+        // won the claim, the sender can't withdraw the job any more.
+        if proposal.sender.is_closed() {
             return Ok(());
         }
+        if let Some(claim) = proposal.claim.take()
+            && !claim.take()
+        {
+            return Ok(());
+        }
+
         let group = &self.replica.group;
         let executed = if !group.leads() || !self.is_loaded {
             let leader = group.leader().filter(|leader| leader.node != group.me.node);
             self.executor.resign();
             self.answer_woken();
             Executed::Refused(Error::NotLeader { leader })
-        } else if keys.iter().any(|key| self.executor.is_locked(key))
-            || self
-                .executor
-                .will_wait_for(&proposal.job)
-                .any(|key| self.parked.wanted.contains(key))
-        {
+        } else if self.must_wait(&proposal.job, &keys) {
             Executed::Blocked(self.executor.will_wait_for(&proposal.job).cloned().collect())
         } else {
             self.execute_now(&proposal.job).await?
         };
+
         let QueuedJob { job, sender, pause, .. } = match executed {
             Executed::Blocked(more) => {
                 keys.extend(more);
@@ -367,6 +395,8 @@ impl ExecutionTask {
             }
             _ => proposal,
         };
+
+        // A job can pause the executor only if the job was logged.
         let pause = pause.filter(|_| matches!(executed, Executed::Logged(..)));
         self.answer(executed, job.clients(), sender);
         if let Some(pause) = pause {
@@ -376,27 +406,26 @@ impl ExecutionTask {
         Ok(())
     }
 
+    /// Whether a job must be parked without an attempt: one of the `keys` that it has waited for is
+    /// still locked, or the job would overtake a parked job that wants the same key.
+    fn must_wait(&self, job: &Job, keys: &BTreeSet<Key>) -> bool {
+        keys.iter().any(|key| self.executor.is_locked(key))
+            || self.executor.will_wait_for(job).any(|key| self.parked.wanted.contains(key))
+    }
+
     /// Answers a job, now or when its batch is applied.
     fn answer(&mut self, executed: Executed, clients: usize, sender: AnswerSender) {
         let is_spanning = matches!(executed, Executed::Spanning(..));
         let answer = match executed {
             Executed::Logged(index, outcome) | Executed::Spanning(index, outcome) => {
-                return self.wait_for_batch(BatchWaiter {
-                    index,
-                    outcome,
-                    clients,
-                    is_spanning,
-                    sender,
-                });
+                let waiter = BatchWaiter { index, outcome, clients, is_spanning, sender };
+                self.wait_for_batch(waiter);
+                return;
             }
             Executed::Unlogged(index, outcome) => {
-                return self.answer_as_read(BatchWaiter {
-                    index,
-                    outcome,
-                    clients,
-                    is_spanning,
-                    sender,
-                });
+                let waiter = BatchWaiter { index, outcome, clients, is_spanning, sender };
+                self.answer_as_read(waiter);
+                return;
             }
             Executed::Provisional(reply) => Ok(JobAnswer::Provisional(reply)),
             Executed::Parked => Ok(JobAnswer::Parked),
@@ -405,14 +434,17 @@ impl ExecutionTask {
                 Err(Error::unavailable("the request took too long"))
             }
         };
+
         sender.send(answer).ok();
     }
 
-    /// Sends the results of parked commands to their mailboxes, once they may be known.
+    /// Sends the results of woken commands, such as `BLPOP`, to their mailboxes. Like any answer,
+    /// such a result waits until its batch is applied.
     fn answer_woken(&mut self) {
         for Woken { id, poller, executed, bytes } in self.executor.take_woken() {
             let (sender, answer) = oneshot::channel();
             self.answer(executed, 1, sender);
+
             let replica = self.replica.clone();
             self.replica.spawn(async move {
                 let result = match answer.await {
@@ -436,12 +468,16 @@ impl ExecutionTask {
     /// Answers a job that has only read the tip, which ends with the waiter's entry.
     fn answer_as_read(&mut self, waiter: BatchWaiter) {
         let tip = waiter.index;
-        // A batch that is about to be proposed confirms the job at no cost.
+
+        // A read needs proof that this replica still leads. A batch that is about to be proposed
+        // gives that proof at no cost. If the lease does not cover the tip, the job needs a batch
+        // anyway.
         if self.executor.has_batches() || self.replica.lease_index().is_none_or(|index| index > tip)
         {
             let index = self.executor.confirming_batch();
             return self.wait_for_batch(BatchWaiter { index, ..waiter });
         }
+
         let BatchWaiter { outcome, sender, .. } = waiter;
         let answer = JobAnswer::Applied(tip, outcome, None);
         if self.chain.borrow_watched().state() == ChainState::Applied
@@ -450,6 +486,8 @@ impl ExecutionTask {
             sender.send(Ok(answer)).ok();
             return;
         }
+
+        // The job has seen batches in flight, so its answer holds only if they are applied.
         let mut chain = self.chain.subscribe();
         self.replica.spawn(async move {
             let ended = chain.wait_until(|chain| chain.has_applied(tip).is_some()).await;
@@ -458,12 +496,16 @@ impl ExecutionTask {
         });
     }
 
+    /// Executes a job in this task, or on another thread if the job turns out to be slow.
     async fn execute_now(&mut self, job: &Arc<Job>) -> Result<Executed, Stopped> {
         let executed = self.executor.execute(job, &self.replica.inputs(inline_limit()));
         self.answer_woken();
         if !matches!(executed, Executed::Slow) {
             return Ok(executed);
         }
+
+        // The job was rolled back. Propose the earlier jobs, so that they need not wait for it, and
+        // lend the executor to a thread that may block.
         self.submit().await?;
         let mut executor = mem::take(&mut self.executor);
         let job = Arc::clone(job);
@@ -483,6 +525,9 @@ impl ExecutionTask {
         let grace_ms = whole_ms(progress::lock_grace()).into();
         let due = self.replica.time.now().group_ms().saturating_sub(grace_ms);
         self.executor.expire_subtxns(self.parked.wanted.iter(), due);
+
+        // Refuse a job shortly before its deadline, while its sender still waits. The sender then
+        // knows that the job had no effect.
         for (proposal, keys) in mem::take(&mut self.parked.jobs) {
             if proposal.deadline.left() > 2 * TICK {
                 self.parked.jobs.push_back((proposal, keys));
@@ -491,6 +536,7 @@ impl ExecutionTask {
                 proposal.sender.send(Err(late)).ok();
             }
         }
+
         if self.parked.jobs.is_empty() {
             self.parked.wanted.clear();
         }
@@ -501,7 +547,8 @@ impl ExecutionTask {
         group.leader().is_some_and(|leader| leader.node == group.me.node)
     }
 
-    /// Without a quorum, Raft refuses the next batch, which then needs no capacity.
+    /// Waits until the queue of the log has capacity. Without a quorum, the wait ends early: Raft
+    /// refuses the next batch, which then needs no capacity.
     async fn until_log_has_capacity(&mut self) {
         let wal = &self.replica.storage.wal;
         while timeout(TICK, wal.until_capacity()).await.is_err() && self.has_quorum() {}
@@ -511,12 +558,15 @@ impl ExecutionTask {
     async fn submit(&mut self) -> Result<(), Stopped> {
         for batch in self.executor.take_batches() {
             self.until_log_has_capacity().await;
+
+            // The waiters are sorted by index, so those of this batch come first.
             let count =
                 self.waiters.iter().take_while(|waiter| waiter.index == batch.index).count();
             let mut waiters: Vec<BatchWaiter> = self.waiters.drain(..count).collect();
             let clients = waiters.iter().map(|waiter| waiter.clients).sum();
             let in_flight = self.window.track(clients);
             let (sender, result) = ResultSender::new();
+
             if planted::bug(Bug::EarlyReply) && has_no_effects(&batch) {
                 for BatchWaiter { index, outcome, sender: early, .. } in waiters.drain(..) {
                     early.send(Ok(JobAnswer::Applied(index, outcome, None))).ok();
@@ -524,6 +574,7 @@ impl ExecutionTask {
             }
             #[cfg(feature = "planted-bugs")]
             let batch = self.replica.planted_next(batch);
+
             let Batch { id, index, .. } = batch;
             self.replica.long_results.hold(id, self.executor.take_long_results(&batch));
             self.chain.send_if_modified(|chain| {
@@ -532,20 +583,25 @@ impl ExecutionTask {
             });
             let proposed = self.replica.group.raft.client_write_ff(batch, Some(sender));
             proposed.await.map_err(|_| Stopped)?;
+
             let replica = self.replica.clone();
             let chain = self.chain.clone();
-            // A task of its own, because this one may wait for the chain, or for a slow job.
+            // Another task waits for the result, because this task may itself be waiting for the
+            // chain, or for a slow job.
             self.replica.spawn(async move {
                 let Ok((result, progress)) = result.await else { return };
                 let verdict =
                     result.map(|written| written.data).map_err(|error| replica.write_failed(error));
-                // Before the answers, so that the next jobs of their clients find the chain ended.
+
+                // Update the chain before the answers go out, so that the next jobs of their
+                // clients find the batch ended.
                 chain.send_if_modified(|chain| {
                     chain.ended(index, &verdict);
                     true
                 });
                 replica.long_results.settle(id, verdict.as_ref().ok().copied());
                 drop(in_flight);
+
                 for BatchWaiter { index, outcome, is_spanning, sender, .. } in waiters {
                     let answer = match &verdict {
                         Ok(ApplyVerdict::Applied) => {

@@ -90,10 +90,11 @@ impl RaftGroup {
         let timeout = self.timing.election_timeout_min.min(POLL_TIMEOUT_MAX);
         let mut members = self.members();
         members.retain(|member| member.node != self.me.node && which(member.node));
+
         let asked = members.into_iter().map(async |Member { node, url }| {
             let peer = self.peers.get(node, &url).ok()?;
             let responds = tokio::time::timeout(timeout, peer.refresh()).await.ok()?;
-            responds.then_some(node)
+            if responds { Some(node) } else { None }
         });
         join_all(asked).await.into_iter().flatten().collect()
     }
@@ -133,12 +134,18 @@ impl RaftGroup {
         if self.silence().is_none_or(|silence| silence > self.timing.election_timeout_max) {
             return None;
         }
+
         let (vote, leader) = {
             let metrics = self.raft.server_metrics();
             let metrics = metrics.borrow_watched();
             (convert::vote(&metrics.vote), metrics.current_leader)
         };
-        let node = leader.filter(|_| !self.leadership.stance_for(Some(vote)).is_leader_gone)?;
+        let node = leader?;
+
+        // openraft still names a leader that has exited or stepped down.
+        if self.leadership.stance_for(Some(vote)).is_leader_gone {
+            return None;
+        }
         Some(Member { node, url: self.addresses.url(node)? })
     }
 
@@ -163,15 +170,18 @@ impl RaftGroup {
     /// The other members that have answered this leader within an election timeout, unless their
     /// disks hang.
     pub(crate) fn responding(&self) -> Vec<NodeId> {
-        // The time is that of the sending, and the next heartbeat waits for the reply.
+        // openraft records when an answered heartbeat was sent, and the next heartbeat waits for
+        // the reply. So allow for two round trips.
         let timeout = self.timing.election_timeout_min + self.peers.distance() * 2;
         let metrics = self.raft.data_metrics();
         let metrics = metrics.borrow_watched();
-        let heard = metrics.heartbeat.iter().flatten().filter(|(node, heard)| {
-            let heard = heard.as_ref().is_some_and(|heard| heard.elapsed() < timeout);
-            **node != self.me.node && heard
-        });
-        let mut responding: Vec<NodeId> = heard.map(|(node, _)| *node).collect();
+        let mut responding: Vec<NodeId> = Vec::new();
+        for (node, heard) in metrics.heartbeat.iter().flatten() {
+            let is_recent = heard.as_ref().is_some_and(|heard| heard.elapsed() < timeout);
+            if *node != self.me.node && is_recent {
+                responding.push(*node);
+            }
+        }
         drop(metrics);
 
         let hangs =
@@ -213,7 +223,7 @@ impl RaftGroup {
         config.iter().map(|voters| voters.iter().copied().collect()).collect()
     }
 
-    /// The voters and learners of the newest configuration, with the URLs that it has.
+    /// The voters and learners of the newest configuration, with their URLs in that configuration.
     pub(crate) fn configured_members(&self) -> Vec<Member> {
         let metrics = self.raft.server_metrics();
         let metrics = metrics.borrow_watched();
@@ -221,7 +231,8 @@ impl RaftGroup {
         members.map(|(node, at)| Member { node: *node, url: at.addr.clone() }).collect()
     }
 
-    /// The voters and learners of the newest configuration that can be reached, sorted by URL.
+    /// The voters and learners of the newest configuration whose current URL is known, sorted by
+    /// URL.
     pub(crate) fn members(&self) -> Vec<Member> {
         let configured = self.configured_members().into_iter();
         let reachable = configured.filter_map(|Member { node, .. }| {
@@ -234,8 +245,9 @@ impl RaftGroup {
 
     /// The error for a request to a replica that does not lead.
     pub(crate) fn not_leader(&self, forward: &ForwardToLeader<TypeConfig>) -> Error {
-        // Not a leader that has been silent for long. A replica that openraft forwards to itself
-        // leads, but has not heard from a quorum yet.
+        // The error does not name a leader that has been silent for long. Nor does it name this
+        // replica: openraft forwards to a leader itself if that leader has not heard from a quorum
+        // yet.
         let leader = self
             .leader()
             .filter(|leader| Some(leader.node) == forward.leader_id && leader.node != self.me.node);

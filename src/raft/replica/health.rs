@@ -48,6 +48,7 @@ impl Replica {
         let stance = leadership.stance();
         let wal = &self.storage.wal;
         let PlacementStatus { fit, leader_zones, node_leads, .. } = self.placement_status();
+
         Pong {
             leader: self.group.leader_id(),
             has_leader: self.group.leader().is_some(),
@@ -98,6 +99,8 @@ impl Replica {
         Some(self.group.id() == Some(home))
     }
 
+    /// The health of another voter. `following` are the members that answer this leader's
+    /// heartbeats.
     fn health_of(&self, node: NodeId, following: &[NodeId]) -> MemberHealth {
         let (contact, pong) = match self.group.peers.health(node) {
             Some(Ok(pong)) if following.contains(&node) => (Contact::Follows, pong),
@@ -105,6 +108,7 @@ impl Replica {
             Some(Err(_)) if !following.contains(&node) => (Contact::Unreachable, Pong::default()),
             Some(Err(_)) | None => (Contact::Unknown, Pong::default()),
         };
+
         let url = self.group.addresses.url(node).unwrap_or_default();
         let distance = distance::to(&url).unwrap_or_default();
         MemberHealth {
@@ -116,6 +120,7 @@ impl Replica {
         }
     }
 
+    /// The number of entries that a member lacks. Only a leader knows.
     fn lag_of(&self, node: NodeId) -> Option<Index> {
         let metrics = self.group.raft.data_metrics();
         let metrics = metrics.borrow_watched();
@@ -145,7 +150,8 @@ impl Replica {
         }
     }
 
-    /// The role with `vote`, the newest vote in the log. openraft reports it only after its sync.
+    /// This replica's role, given `vote`, the newest vote in the log. openraft reports a vote only
+    /// after its sync, and until then the replica is waiting.
     fn role(&self, vote: Option<Vote>) -> Role {
         let may_vote = self.group.formation.lock().has_asked;
         let metrics = self.group.raft.server_metrics();
@@ -159,6 +165,7 @@ impl Replica {
         }
     }
 
+    /// See [`RaftState::is_new_group`].
     fn is_in_new_group(&self) -> bool {
         let Some(first_term) = &self.first_term else { return false };
 

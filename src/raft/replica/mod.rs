@@ -71,12 +71,12 @@ pub(crate) struct ReplicaInner {
     pub(crate) time: Arc<GroupTime>,
     pub(crate) archive: Arc<ArchiveProgress>,
     pub(crate) siblings: Siblings,
-    /// The term in which it saw its group founded; `None` if it was opened with data.
+    /// The term in which the replica saw its group founded; `None` if it was opened with data.
     pub(crate) first_term: Option<OnceLock<Term>>,
 
     /// The queue of jobs for the executor.
     pub(crate) proposals: JobQueues<mpsc::Sender<QueuedJob>>,
-    /// The results of the commands that were parked there.
+    /// The results of the commands that were parked in the executor.
     pub(crate) mailboxes: Arc<Mailboxes>,
     pub(crate) long_results: LongResults,
     /// When this leader first saw each kept pop, or last got an extension for it.
@@ -155,6 +155,7 @@ impl Replica {
         if tokio::time::timeout(DRAIN_TIMEOUT, self.tasks.wait()).await.is_err() {
             tracing::warn!("tasks of the replica did not end in time");
         }
+
         if let Err(error) = self.group.raft.shutdown().await {
             tracing::warn!(%error, "raft did not shut down cleanly");
         }

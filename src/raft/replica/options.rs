@@ -19,7 +19,8 @@ use crate::telemetry::Telemetry;
 pub(crate) struct ReplicaOptions {
     /// The data directory; created if missing.
     pub(crate) data: PathBuf,
-    /// A file outside of that directory. Once it exists, a missing directory is a loss.
+    /// A file outside of that directory. Once the file exists, a missing directory means that data
+    /// was lost.
     pub(crate) marker: Option<PathBuf>,
     /// The TLS of the process, whose expiry the status shows.
     pub(crate) tls: Option<Tls>,

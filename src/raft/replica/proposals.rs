@@ -29,24 +29,24 @@ const PROPOSALS_MAX: usize = 1024;
 pub(crate) struct QueuedJob {
     pub(super) job: Arc<Job>,
     pub(super) deadline: Deadline,
-    /// `None` once the executor has taken it.
+    /// `None` once the executor has taken the claim.
     pub(super) claim: Option<JobClaim>,
     pub(super) pause: Option<Pause>,
     pub(super) sender: oneshot::Sender<Result<JobAnswer, Error>>,
 }
 
-/// Later jobs wait until the sender is dropped, but only briefly.
+/// Pauses the executor after a job: later jobs wait until the sender is dropped, but only briefly.
 pub(crate) type Pause = oneshot::Receiver<()>;
 
 /// The executor's answer to a job.
 pub(crate) enum JobAnswer {
-    /// Its batch is applied. Without times, it needed no batch of its own.
+    /// The job's batch is applied. There are no times if the job needed no batch of its own.
     Applied(Index, Outcome, Option<CommitTimes>),
-    /// Its batch was computed on another state, and has changed nothing.
+    /// The job's batch was computed on another state, and has changed nothing.
     Rejected,
-    /// It is a step, which needs no batch.
+    /// The job is a step of a transaction, which needs no batch.
     Provisional(StepReply),
-    /// It has changed only the parked commands.
+    /// The job has changed only the parked commands.
     Parked,
 }
 
@@ -60,11 +60,11 @@ pub(crate) struct JobQueues<T> {
 /// The queues of jobs.
 pub(crate) fn queue() -> (JobQueues<mpsc::Sender<QueuedJob>>, JobQueues<mpsc::Receiver<QueuedJob>>)
 {
-    let urgent = mpsc::channel(PROPOSALS_MAX);
-    let normal = mpsc::channel(PROPOSALS_MAX);
+    let (urgent_sender, urgent_receiver) = mpsc::channel(PROPOSALS_MAX);
+    let (normal_sender, normal_receiver) = mpsc::channel(PROPOSALS_MAX);
     (
-        JobQueues { urgent: urgent.0, normal: normal.0 },
-        JobQueues { urgent: urgent.1, normal: normal.1 },
+        JobQueues { urgent: urgent_sender, normal: normal_sender },
+        JobQueues { urgent: urgent_receiver, normal: normal_receiver },
     )
 }
 
@@ -123,17 +123,22 @@ impl Replica {
         let job = Arc::new(job);
         let started = host::now();
         let disk_time = self.storage.wal.disk_time();
+
         loop {
             self.check_trusted()?;
+
+            // New requests wait while eviction lags behind the writes.
             if job.begins_request() && self.memory_budget.is_behind() {
                 let late = |_| Error::Overloaded { queue: "the queue of evictions".into() };
                 within(deadline, Box::pin(self.memory_budget.caught_up())).await.map_err(late)?;
             }
+
             let answer = self.enqueue(&job, pause.take(), deadline).await?;
             // The outcome in a wrong state says nothing about the outcome on the other replicas.
             if self.is_quarantined() {
                 return Err(Error::outcome_unknown("the replica was quarantined"));
             }
+
             if let JobAnswer::Applied(.., Some(progress)) = &answer
                 && let Some(left_out) =
                     SLOW.admit(progress.applied.saturating_duration_since(started))
@@ -141,6 +146,8 @@ impl Replica {
                 let disk = self.storage.wal.disk_time().saturating_sub(disk_time);
                 progress.log_slow_write(started, disk, left_out);
             }
+
+            // A rejected batch has changed nothing, so the job can safely execute again.
             if !matches!(answer, JobAnswer::Rejected) {
                 return Ok(answer);
             }
@@ -190,6 +197,8 @@ impl Replica {
             pause,
             sender,
         });
+
+        // If this task wins the claim, the executor has not started the job, and never will.
         let answer = match within(start_by, &mut answer).await {
             Ok(answer) => answer,
             Err(_) if claim.take() => return Err(overloaded()),
@@ -220,6 +229,7 @@ impl Replica {
             Err(Error::NoCapacity(space)) => Some(space),
             _ => None,
         };
+
         let now = self.time.now();
         Inputs {
             wall_ms: now.wall_ms,

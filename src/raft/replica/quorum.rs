@@ -28,8 +28,10 @@ impl Replica {
         let voters = self.group.voters();
         let metrics = self.group.raft.data_metrics();
         let metrics = metrics.borrow_watched();
-        let known =
-            metrics.replication.as_ref().map_or(0, |matched| count(matched, &voters, index));
+        let known = match &metrics.replication {
+            Some(matched) => count(matched, &voters, index),
+            None => 0,
+        };
 
         // The entry is committed, so a majority has it, even if the report does not show that yet.
         let majority = majority(voters.len());
@@ -44,6 +46,7 @@ impl Replica {
     ) -> Result<Acks, Error> {
         let mut metrics = self.group.raft.data_metrics();
         loop {
+            // Only a leader has a report of the replication.
             let leads = metrics.borrow_and_update().replication.is_some();
             let Acks { acks, quorum } = self.acks(index);
             if acks >= quorum {
@@ -73,8 +76,7 @@ fn majority(voters: usize) -> u32 {
 
 /// The number of voters that have the entry at `index`.
 fn count(matched: &BTreeMap<NodeId, Option<LogIdOf>>, voters: &[NodeId], index: Index) -> u32 {
-    let has = |node: &&NodeId| {
-        matched.get(node).and_then(Option::as_ref).is_some_and(|id| id.index >= index)
-    };
-    u32::try_from(voters.iter().filter(has).count()).unwrap_or(u32::MAX)
+    let has_entry =
+        |node: &&NodeId| matches!(matched.get(node), Some(Some(id)) if id.index >= index);
+    u32::try_from(voters.iter().filter(has_entry).count()).unwrap_or(u32::MAX)
 }

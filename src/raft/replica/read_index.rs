@@ -48,9 +48,11 @@ pub(crate) async fn run<F>(
 {
     let mut waiting = Vec::new();
     while queue.recv_many(&mut waiting, REQUESTS_IN_FLIGHT_MAX).await > 0 {
+        // The round may take until the latest deadline of the reads that still wait.
         waiting.retain(|waiter| !waiter.confirmed.is_closed());
         let Some(last) = waiting.iter().map(|waiter| waiter.deadline).max() else { continue };
         let confirmed = round(last.at_most(timeout)).await;
+
         for waiter in waiting.drain(..) {
             // The receiver is gone if the deadline of the read has passed.
             drop(waiter.confirmed.send(confirmed.clone()));
@@ -79,6 +81,7 @@ impl Replica {
         if planted::bug(Bug::SkipReadIndex) && self.group.leads() {
             return Ok(());
         }
+
         let index = match self.lease_index() {
             Some(index) => index,
             None => Box::pin(next_round(&self.reads, deadline)).await?,
@@ -93,10 +96,16 @@ impl Replica {
         if !self.options.lease_reads || self.tasks.is_closed() {
             return None;
         }
+
         self.state.read(|state| {
             let index = self.group.lease.read_index(state)?;
+
+            // If keys are long overdue, the read needs a round, which expires them first.
             let late = self.overdue_since();
-            (state.clock >= late || !state.has_overdue(late)).then_some(index)
+            if state.clock < late && state.has_overdue(late) {
+                return None;
+            }
+            Some(index)
         })
     }
 
@@ -122,17 +131,20 @@ impl Replica {
         if self.state.read(|state| state.clock >= late) {
             return Ok(index);
         }
+
         // The keys may be in entries that are not applied yet.
         self.wait_applied(index, deadline).await?;
         if !self.state.read(|state| state.has_overdue(late)) {
             return Ok(index);
         }
+
         let expired = Box::pin(self.propose(Action::Expire, deadline)).await;
-        expired.map(|(index, _)| index).map_err(|error| match error {
-            Error::NotLeader { .. } => error,
+        match expired {
+            Ok((index, _)) => Ok(index),
+            Err(error @ Error::NotLeader { .. }) => Err(error),
             // The read has no answer, whether the entry is committed or not.
-            other => Error::unavailable(other.to_string()),
-        })
+            Err(other) => Err(Error::unavailable(other.to_string())),
+        }
     }
 
     fn read_failed(
@@ -157,6 +169,7 @@ impl Replica {
         if self.state.next_index() > index {
             return Ok(());
         }
+
         let waiting = self.group.raft.wait(None);
         let applied = Box::pin(waiting.applied_index_at_least(Some(index), "a read needs it"));
         match within(deadline, applied).await {

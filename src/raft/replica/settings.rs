@@ -14,10 +14,11 @@ impl Replica {
     pub(crate) fn settings(&self) -> Settings {
         let zones = &self.options.leader_zones;
         let flags = [
-            (LEADER_ZONES, (!zones.is_empty()).then(|| zones.join(","))),
+            (LEADER_ZONES, if zones.is_empty() { None } else { Some(zones.join(",")) }),
             (MAXMEMORY_POLICY, self.options.memory_policy.map(|policy| policy.name().to_owned())),
         ];
         let given = flags.into_iter().filter_map(|(name, flag)| Some((name.to_owned(), flag?)));
+
         let document = self.state.read(|state| state.settings.clone());
         Settings { document, flags: given.collect() }
     }
@@ -49,6 +50,7 @@ impl Replica {
                 let stored = settings.get(&setting);
                 tracing::warn!(setting, flag, stored, "a cluster setting overrides a flag");
             }
+
             if changes.changed().await.is_err() {
                 return;
             }
@@ -63,9 +65,11 @@ impl Replica {
         if !self.group.leads() || home != self.group.id() {
             return;
         }
+
         let new = self.settings();
         for name in names() {
-            let [old, new] = [old, &new].map(|settings| settings.get(name));
+            let old = old.get(name);
+            let new = new.get(name);
             if old != new {
                 let text = format!("The setting {name} has changed from {old:?} to {new:?}.");
                 self.options.telemetry.record(ClusterEventKind::Settings, text);

@@ -19,10 +19,10 @@ pub(crate) struct Siblings {
 /// The Redis clients of a node's main port, as a [switchover](crate::raft::leadership::switchover)
 /// needs them. A higher layer serves them.
 pub(crate) trait NodeClients: Send + Sync {
-    /// Their writes, for the replica with this URL.
+    /// The state of the clients' writes, for the replica with this URL.
     fn writes(&self, replica: &str) -> ClientWrites;
 
-    /// Pauses their writes, or resumes them.
+    /// Pauses the clients' writes, or resumes them.
     fn set_pause(&self, pause: Option<ClientPause>);
 }
 
@@ -56,10 +56,11 @@ impl Siblings {
         self.running().into_iter().find(|replica| replica.group.me.node == node)
     }
 
-    /// Whether `replica` is the first that runs. It does the work of the whole node.
+    /// Whether `replica` is the first that runs. That replica does the work of the whole node.
     pub(crate) fn is_first(&self, replica: &Replica) -> bool {
         let all = self.replicas.lock();
-        let first = all.iter().filter_map(Weak::upgrade).find(|one| !one.stopping.is_cancelled());
+        let first =
+            all.iter().filter_map(Weak::upgrade).find(|sibling| !sibling.stopping.is_cancelled());
         first.is_some_and(|first| Arc::ptr_eq(&first, &replica.0))
     }
 

@@ -37,6 +37,7 @@ impl Replica {
     pub(crate) fn identity(&self) -> Identity {
         let state = self.state.frozen();
         let name = state.group.as_ref().map(|(_, name)| name.to_string());
+
         Identity {
             member: self.group.me.clone(),
             group: self.group.id(),
@@ -87,6 +88,7 @@ impl Replica {
         if self.state.group_name().is_some() {
             return Ok(());
         }
+
         let waiting = self.group.formation.lock().waiting.clone();
         let reason = waiting.unwrap_or_else(|| "waiting for the first leader".into());
         Err(Error::unavailable(format!("the shard has not formed yet: {reason}")))
@@ -112,23 +114,31 @@ impl Replica {
     /// Why the group can't count on this replica yet; `None` if it can. Unlike [`Self::ready`],
     /// this says nothing about the rest of the group.
     pub(crate) fn incomplete(&self) -> Option<String> {
-        let not_formed = self.check_formed().err().map(|error| error.to_string());
-        let not_joined = || {
+        if let Err(error) = self.check_formed() {
+            return Some(error.to_string());
+        }
+
+        {
             let formation = self.group.formation.lock();
-            let waiting = formation.waiting.clone().unwrap_or_else(|| "it has no vote".into());
-            (!formation.is_voter).then_some(waiting)
-        };
-        not_formed.or_else(not_joined).or_else(|| self.catching_up()).or_else(|| self.hangs())
+            if !formation.is_voter {
+                return Some(formation.waiting.clone().unwrap_or_else(|| "it has no vote".into()));
+            }
+        }
+
+        self.catching_up().or_else(|| self.hangs())
     }
 
     /// Why the group can't count on this replica although it had caught up: its disk hangs, or it
     /// no longer follows the leader. If the group has no leader, that is not the replica's fault.
     fn hangs(&self) -> Option<String> {
-        if let Some(waits) = self.storage.wal.hangs_for().filter(|waits| *waits >= HANGS_AFTER) {
+        if let Some(waits) = self.storage.wal.hangs_for()
+            && waits >= HANGS_AFTER
+        {
             return Some(format!("its disk has not answered for {} s", waits.as_secs()));
         }
+
         let leads = self.group.leads();
-        let has_leader = match self.group.leader() {
+        let has_other_leader = match self.group.leader() {
             Some(_) => !leads,
             None => self.group.has_leader_elsewhere(),
         };
@@ -137,9 +147,13 @@ impl Replica {
         } else {
             self.group.follower_staleness.age()
         };
+
         // Heartbeats may be rare.
         let timeout = HANGS_AFTER.max(2 * self.group.timing.election_timeout_max);
-        let age = age.filter(|age| has_leader && *age >= timeout)?;
+        let age = age?;
+        if !has_other_leader || age < timeout {
+            return None;
+        }
         Some(format!("it has not followed the shard's leader for {} s", age.as_secs()))
     }
 
@@ -156,13 +170,17 @@ impl Replica {
         let Some(committed) = metrics.cluster_committed.map(|id| id.index) else {
             return Some("waiting for a leader to tell what is committed".into());
         };
+
         let applied = metrics.last_applied.map_or(0, |id| id.index);
         let recovered = self.storage.recovered.unwrap_or(0).min(committed);
         if applied < recovered {
             return Some(format!("replaying the log: at {applied} of {recovered}"));
         }
-        let is_behind = !self.group.follower_staleness.has_caught_up(self.group.leads());
-        is_behind.then(|| format!("catching up with the leader: at {applied}"))
+
+        if self.group.follower_staleness.has_caught_up(self.group.leads()) {
+            return None;
+        }
+        Some(format!("catching up with the leader: at {applied}"))
     }
 
     /// The status of this replica.
@@ -171,27 +189,36 @@ impl Replica {
         let lag_ms = self.lag_ms();
         let quorum = self.quorum();
         let leader = self.group.leader();
+
+        // Only the leader knows of pending writes. A follower repeats what the leader has reported.
         let reported =
             leader.as_ref().and_then(|leader| self.group.peers.health(leader.node)?.ok());
-        let pending_write_ms =
-            reported.map_or_else(|| self.own_pending_write_ms(), |leader| leader.pending_write_ms);
+        let pending_write_ms = match reported {
+            Some(pong) => pong.pending_write_ms,
+            None => self.own_pending_write_ms(),
+        };
+
         let members = self.member_status();
         let placement = Some(self.placement_status());
         let snapshot = self.storage.snapshots.newest();
         let time = self.time.now();
         let certificate = self.options.tls.as_ref().and_then(Tls::expiry);
+
         let metrics = self.group.raft.metrics();
         let metrics = metrics.borrow_watched();
+
         // openraft updates its metrics only after a new vote is on disk, which may hang.
         let vote = self.storage.wal.vote();
-        let is_outdated = vote
-            .zip(metrics.current_leader)
-            .is_some_and(|(vote, leader)| (vote.term, vote.node) > (metrics.current_term, leader));
+        let is_outdated = match (vote, metrics.current_leader) {
+            (Some(vote), Some(leader)) => (vote.term, vote.node) > (metrics.current_term, leader),
+            _ => false,
+        };
         let role = match role(metrics.state) {
             _ if state.group.is_none() => Role::Forming,
             Role::Leader if is_outdated => Role::Follower,
             role => role,
         };
+
         ReplicaStatus {
             node: self.group.me.node,
             url: self.group.me.url.clone(),
@@ -205,7 +232,7 @@ impl Replica {
             // openraft reports 0 until it has read the vote from the log.
             term: metrics.current_term.max(vote.map_or(0, |vote| vote.term)),
             leader: metrics.current_leader,
-            leader_url: leader.filter(|_| !is_outdated).map(|leader| leader.url),
+            leader_url: if is_outdated { None } else { leader.map(|leader| leader.url) },
             last_index: metrics.last_log_index,
             committed: metrics.local_committed.map(|id| id.index),
             applied: state.applied,
@@ -255,11 +282,13 @@ impl Replica {
         if !self.group.leads() {
             return self.group.follower_staleness.lag_ms();
         }
+
         // A leader applies a write before it acknowledges it. Writes of earlier leaders may be
         // missing until it has applied an entry of its own.
         if !self.knows_all_writes() {
             return None;
         }
+
         if self.group.voters().len() == 1 {
             return Some(0);
         }
@@ -279,12 +308,15 @@ impl Replica {
         let members = self.member_status();
         let metrics = self.group.raft.data_metrics();
         let metrics = metrics.borrow_watched();
+
         let others = members.into_iter().filter(|member| member.node != self.group.me.node);
         let followers = others.filter_map(|MemberStatus { node, url, matched, .. }| {
             let silence = metrics.heartbeat.as_ref()?.get(&node)?.as_ref()?.elapsed();
             let silent_ms = silence.as_millis().try_into().ok()?;
-            let is_connected = silence < self.group.timing.election_timeout_max;
-            is_connected.then_some(Follower { url, matched: matched?, silent_ms })
+            if silence >= self.group.timing.election_timeout_max {
+                return None;
+            }
+            Some(Follower { url, matched: matched?, silent_ms })
         });
         followers.collect()
     }
@@ -298,6 +330,7 @@ impl Replica {
             let matched = metrics.replication.as_ref()?.get(&node)?.as_ref()?;
             Some(matched.index)
         };
+
         members
             .into_iter()
             .map(|Member { node, url }| {
@@ -306,6 +339,7 @@ impl Replica {
                 let round_trip = pong.and_then(|_| distance::to(&url)?.as_micros().try_into().ok());
                 let has_own_penalty =
                     node == self.group.me.node && self.group.leadership.stance().has_stalled;
+
                 MemberStatus {
                     voter: voters.contains(&node),
                     matched: matched(node),

@@ -50,6 +50,8 @@ struct WriteSampler {
     samples: VecDeque<KeySpread>,
 }
 
+/// Whether the keys of a write hash to one token. If not, `cure` is a rule that would colocate
+/// them.
 enum KeySpread {
     OneToken,
     SeveralTokens { cure: Option<ColocationRule> },
@@ -59,7 +61,8 @@ impl Workload {
     /// Counts operations of clients.
     pub(crate) fn count(&self, operations: usize, now: Instant) {
         let mut meter = self.meter.lock();
-        let elapsed = now.saturating_duration_since(*meter.window_start.get_or_insert(now));
+        let window_start = *meter.window_start.get_or_insert(now);
+        let elapsed = now.saturating_duration_since(window_start);
         if elapsed >= RATE_WINDOW {
             let rate = meter.operations * 1000 / elapsed.as_millis().try_into().unwrap_or(u64::MAX);
             *meter = RateMeter { window_start: Some(now), operations: 0, rate };
@@ -83,7 +86,7 @@ impl Workload {
             }
         } else {
             self.count(1, host::now());
-            // A batch is not atomic.
+            // A batch is not atomic, so it needs no cross-shard transaction, wherever its keys are.
             if !matches!(write, ClientWrite::Txn(Txn::Batch { .. })) {
                 sampler.offer(|| write.keys().cloned().collect(), state);
             }
@@ -97,6 +100,7 @@ impl Workload {
         if topology.groups.len() > 1 || topology.epoch != sampler.epoch {
             return None;
         }
+
         let mut advice = ShardingAdvice::default();
         for sample in &sampler.samples {
             advice.sampled += 1;
@@ -112,29 +116,39 @@ impl Workload {
 }
 
 impl WriteSampler {
+    /// Samples a write, unless it is to be skipped. Only a sampled write computes its `keys`.
     fn offer(&mut self, keys: impl FnOnce() -> Vec<Key>, state: &SharedState) {
         if let Some(skip) = self.skip.checked_sub(1) {
             self.skip = skip;
             return;
         }
+
+        // Samples that were judged by another topology no longer count.
         let Some(claim) = state.read(|state| state.claim.clone()) else { return };
-        if std::mem::replace(&mut self.epoch, claim.topology.epoch) != self.epoch {
+        if self.epoch != claim.topology.epoch {
+            self.epoch = claim.topology.epoch;
             self.samples.clear();
         }
+
         if self.samples.len() == SAMPLES_MAX {
             self.samples.pop_front();
             self.skip = SAMPLING_INTERVAL - 1;
         }
+
+        // Keys with one token are in one group, however large the ring is.
         let mut keys = keys();
         keys.truncate(SAMPLED_KEYS_MAX);
         let mut tokens = keys.iter().map(|key| claim.topology.partitioner.token(key));
         let first = tokens.next();
         if tokens.all(|token| Some(token) == first) {
-            return self.samples.push_back(KeySpread::OneToken);
+            self.samples.push_back(KeySpread::OneToken);
+            return;
         }
+
+        // Suggest a colocation rule only for keys without hash tags.
         let names: Vec<_> = keys.iter().map(|key| names::split(key).1).collect();
         let are_untagged = names.iter().all(|name| hash_part(name).len() == name.len());
-        let cure = ColocationRule::for_names(&names).filter(|_| are_untagged);
+        let cure = if are_untagged { ColocationRule::for_names(&names) } else { None };
         self.samples.push_back(KeySpread::SeveralTokens { cure });
     }
 }

@@ -1,7 +1,7 @@
 //! Pipelined log replication to one follower: a stream of messages, many in flight, acknowledged in
 //! order.
 //!
-//! [`pipeline`] is the leader's end, [`follow`] the follower's. The stream ends at the first reply
+//! [`pipeline`] is the leader's end, [`serve`] the follower's. The stream ends at the first reply
 //! that is not a success, when either side closes it, or when the follower falls silent. openraft
 //! then starts another stream after the last entry that it knows the follower has. If openraft has
 //! no more requests, the stream stays open for later ones.
@@ -60,7 +60,7 @@ pub(crate) struct Extras {
     pub(crate) lease: Arc<LeaderLease>,
     pub(crate) archive: Arc<ArchiveProgress>,
     pub(crate) leadership: Arc<LeadershipHandle>,
-    /// Has encoded the newest entries already.
+    /// The log, which has encoded the newest entries already.
     pub(crate) wal: Wal,
 }
 
@@ -76,8 +76,10 @@ impl Extras {
         if self.leadership.stance_for(Some(convert::vote(&request.vote))).is_muted {
             return Err(io::Error::other("this leader reaches no majority"));
         }
+
         let entries = request.entries.len();
         assert!(entries <= APPEND_ENTRIES_MAX, "{entries} entries: no follower would accept them");
+
         let append = convert::append(request, self.staleness.as_of(), self.time.now().group_ms());
         let append = Append { archived: *self.archive.archived.lock(), ..append };
         let stamp = self.lease.sending(&append);
@@ -86,13 +88,16 @@ impl Extras {
 
     /// Waits until the leader with this vote may learn that a follower has the entry `last`.
     ///
-    /// openraft has no commit gate. But it commits nothing until it learns that followers have an
-    /// entry of this leader.
+    /// A new leader must not commit while its predecessor's lease may last. openraft has no way to
+    /// delay a commit, but commits nothing until it learns that followers have an entry of this
+    /// leader.
     pub(crate) async fn wait_to_commit(&self, last: Option<LogIdOf>, vote: Vote) {
         if last.is_some_and(|last| lease::is_of(convert::log_id(&last), vote)) {
-            while let wait = self.lease.commit_wait()
-                && !wait.is_zero()
-            {
+            loop {
+                let wait = self.lease.commit_wait();
+                if wait.is_zero() {
+                    break;
+                }
                 sleep(wait).await;
             }
         }
@@ -117,7 +122,7 @@ struct AppendPipeline<S> {
     /// The last entry of the log when the follower last reported progress.
     appended_at_report: Option<Index>,
     /// Whether openraft may have more requests.
-    more: bool,
+    has_more_requests: bool,
 }
 
 /// Sends each request and yields the replies in order.
@@ -129,9 +134,7 @@ pub(crate) fn pipeline(
     commits: CommitDelay,
     stall: Duration,
 ) -> impl Stream<Item = Reply> + Send {
-    let sent = VecDeque::new();
     let watchdog = receiver.watchdog(stall);
-    let more = true;
     let pipeline = AppendPipeline {
         follower,
         requests,
@@ -139,12 +142,14 @@ pub(crate) fn pipeline(
         receiver,
         extras,
         commits,
-        sent,
+        sent: VecDeque::new(),
         unsent: Vec::new(),
         watchdog,
         appended_at_report: None,
-        more,
+        has_more_requests: true,
     };
+
+    // After a refusal or an error, the state is `None`, which ends the stream of replies.
     stream::unfold(Some(pipeline), move |pipeline| async move {
         let mut pipeline = pipeline?;
         match pipeline.next().await {
@@ -163,21 +168,23 @@ impl<S: Stream<Item = AppendEntriesRequest<TypeConfig>> + Unpin> AppendPipeline<
     /// The next reply; `None` when there are no more requests and nothing is in flight.
     async fn next(&mut self) -> io::Result<Option<AppendResult<TypeConfig>>> {
         loop {
-            let owed = !self.sent.is_empty();
-            if !owed && !self.more {
+            let is_reply_owed = !self.sent.is_empty();
+            if !is_reply_owed && !self.has_more_requests {
                 return Ok(None);
             }
+
             let is_sending = !self.unsent.is_empty();
-            let can_send = self.more && !is_sending && may_follow(&self.sent);
+            let can_send = self.has_more_requests && !is_sending && may_follow(&self.sent);
             let request = async {
-                self.commits.wait(owed).await;
+                self.commits.wait(is_reply_owed).await;
                 self.requests.next().await
             };
+
             tokio::select! {
                 biased;
                 sent = self.sender.send_parts(&mut self.unsent), if is_sending => sent?,
                 // Replies come before requests: clients wait for them.
-                event = self.receiver.next_event(), if owed => match event? {
+                event = self.receiver.next_event(), if is_reply_owed => match event? {
                     StreamEvent::Message(frame) => {
                         return self.reply(&from_frame::<AppendReply>(&frame)?).await.map(Some);
                     }
@@ -187,9 +194,9 @@ impl<S: Stream<Item = AppendEntriesRequest<TypeConfig>> + Unpin> AppendPipeline<
                 },
                 request = request, if can_send => match request {
                     Some(request) => self.encode(request)?,
-                    None => self.more = false,
+                    None => self.has_more_requests = false,
                 },
-                error = self.watchdog.expired(), if owed => return Err(error),
+                error = self.watchdog.expired(), if is_reply_owed => return Err(error),
             }
         }
     }
@@ -215,7 +222,10 @@ impl<S: Stream<Item = AppendEntriesRequest<TypeConfig>> + Unpin> AppendPipeline<
         if let Some(last) = last {
             self.commits.sent(last.index);
         }
+
         let (append, stamp) = self.extras.message(request)?;
+
+        // The follower has owed no reply until now, so its silence so far does not count.
         if self.sent.is_empty() {
             self.watchdog.restart();
         }
@@ -228,13 +238,15 @@ impl<S: Stream<Item = AppendEntriesRequest<TypeConfig>> + Unpin> AppendPipeline<
 
     /// The reply to the oldest message in flight.
     async fn reply(&mut self, reply: &AppendReply) -> io::Result<AppendResult<TypeConfig>> {
-        let about = self.sent.pop_front().expect("a reply is read only when one is owed");
-        if about.last != about.prev {
+        let oldest = self.sent.pop_front().expect("a reply is read only when one is owed");
+        let had_entries = oldest.last != oldest.prev;
+        if had_entries {
             self.commits.answered();
         }
-        self.extras.lease.answered(self.follower.node, about.stamp, reply);
-        self.extras.wait_to_commit(about.last, about.stamp.vote).await;
-        convert::raft_append_reply(reply, about.prev, about.last)
+
+        self.extras.lease.answered(self.follower.node, oldest.stamp, reply);
+        self.extras.wait_to_commit(oldest.last, oldest.stamp.vote).await;
+        convert::raft_append_reply(reply, oldest.prev, oldest.last)
     }
 }
 
@@ -262,10 +274,14 @@ pub(crate) async fn serve(
         let append =
             append.inspect_err(|error| tracing::warn!(%error, "invalid message from a leader"));
         let append = append.ok()?;
+
         queue.send((Mark::new(&append), working)).await.ok()?;
         let request = convert::raft_append(append).ok()?;
         Some((request, (receiver, queue)))
     });
+
+    // If the queue of the log is full, the stream waits here. If openraft waited instead, it would
+    // answer no heartbeats.
     let requests = requests.then(move |request| {
         let wal = wal.clone();
         async move {
@@ -273,6 +289,8 @@ pub(crate) async fn serve(
             request
         }
     });
+
+    // Raft's results come in the order of the messages, and so of the marks in the queue.
     let mut results = std::pin::pin!(raft.stream_append(requests));
     while let Some(result) = results.next().await {
         let Some((mark, _working)) = pending.recv().await else { break };

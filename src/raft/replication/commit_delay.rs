@@ -58,6 +58,7 @@ impl CommitDelay {
         if !self.busy || (self.end.is_elapsed() && !owed) {
             return;
         }
+
         let new_entries = async {
             let appended = &mut self.appended;
             while *appended.borrow_watched() <= self.sent && appended.changed().await.is_ok() {}

@@ -79,6 +79,7 @@ impl FollowerStaleness {
         if heard.is_some_and(|heard| mark.received - heard > SILENCE_MAX) {
             marks.caught_up = false;
         }
+
         if mark.as_of.is_none() {
             return;
         }
@@ -86,12 +87,15 @@ impl FollowerStaleness {
         if marks.waiting.len() < MARKS_MAX {
             marks.waiting.push_back(mark);
         }
+
+        // The new mark may be applied already, which shows that the follower has caught up.
         if !marks.caught_up {
             self.advance(&mut marks);
         }
     }
 
-    /// Whether the replica has caught up since it started or was last partitioned. A leader has.
+    /// Whether the replica has caught up since it started or was last partitioned. A replica that
+    /// `leads` is recorded as caught up.
     pub(crate) fn has_caught_up(&self, leads: bool) -> bool {
         let mut marks = self.marks.lock();
         marks.caught_up |= leads;
@@ -123,6 +127,7 @@ impl FollowerStaleness {
         marks.applied
     }
 
+    /// Removes the waiting marks whose commit index is applied, and remembers the newest of them.
     fn advance(&self, marks: &mut Marks) {
         let applied = self.state.applied_index();
         let is_applied = |mark: &&Mark| mark.as_of.map(|(committed, _)| committed) <= applied;

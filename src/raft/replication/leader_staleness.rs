@@ -49,9 +49,10 @@ impl LeaderStaleness {
         let leads = metrics.state == ServerState::Leader
             && committed.term == metrics.current_term
             && committed.leader == metrics.id;
+
         let age = metrics.last_quorum_acked.as_ref()?.elapsed();
         let age_ms = u64::try_from(age.as_millis()).unwrap_or(u64::MAX);
-        leads.then_some((committed.index, now_ms.saturating_sub(age_ms)))
+        if leads { Some((committed.index, now_ms.saturating_sub(age_ms))) } else { None }
     }
 
     /// How long ago a quorum followed this replica. `None` when it does not lead.

@@ -63,7 +63,8 @@ impl LeadershipHandle {
         self.started.elapsed()
     }
 
-    /// Queues an event. If the queue is full, it is dropped, and a timeout has to make up for it.
+    /// Queues an event. If the queue is full, the event is dropped, and a timeout has to make up
+    /// for the loss.
     pub(crate) fn notify(&self, event: Event) {
         self.events.try_send(QueuedEvent { event, waiter: None }).ok();
     }
@@ -94,7 +95,8 @@ impl LeadershipHandle {
         *self.stance.lock()
     }
 
-    /// The stance if the last step has seen this vote. What it has decided for another is void.
+    /// The stance if the last step has seen this vote, and otherwise the default stance. Decisions
+    /// for another vote no longer hold.
     pub(crate) fn stance_for(&self, vote: Option<Vote>) -> Stance {
         let stance = self.stance();
         if stance.vote == vote { stance } else { Stance::default() }
@@ -109,7 +111,10 @@ impl LeadershipHandle {
 
     /// If this replica leads, the age of the oldest entry that it has not applied.
     pub(crate) fn pending_for(&self) -> Duration {
-        self.stance().pending_since.map_or(Duration::ZERO, |since| self.now().saturating_sub(since))
+        match self.stance().pending_since {
+            Some(since) => self.now().saturating_sub(since),
+            None => Duration::ZERO,
+        }
     }
 
     /// Records a change of leader: a failover, or else `None`.

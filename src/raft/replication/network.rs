@@ -82,6 +82,7 @@ pub(crate) struct PeerClient {
     url: String,
     /// The last entry that this client has reported as being in the follower's log.
     matched: Option<LogIdOf>,
+    /// Whether messages go through a stream. A client for heartbeats sends them as calls.
     pipelined: bool,
 }
 
@@ -112,7 +113,8 @@ impl PeerClient {
             time.at_most(grant.group_ms.saturating_add(delay_ms));
         }
 
-        // Its log is not longer. If one leader has made both last entries, it is a prefix.
+        // A voter's log is not ahead of the candidate's. So if one leader has created the last
+        // entries of both logs, the voter's log is a prefix of this replica's.
         let own = request.last.map(|own| (own.term, own.leader));
         if let Ok(peer) = self.peer()
             && own == Some((last.term, last.leader))
@@ -125,7 +127,7 @@ impl PeerClient {
     /// prefix of the leader's.
     fn prefix(&self, vote: &VoteOf) -> Option<LogIdOf> {
         let (term, last) = (*self.peer().ok()?.prefix.lock())?;
-        (term == vote.leader_id.term).then(|| convert::raft_log_id(&last))
+        if term == vote.leader_id.term { Some(convert::raft_log_id(&last)) } else { None }
     }
 
     /// Whether the follower might reject the entries of `request`.
@@ -201,6 +203,7 @@ impl RaftNetworkV2<TypeConfig> for PeerClient {
         if !self.pipelined {
             return stream_append_sequential(self, input, option);
         }
+
         Box::pin(async move {
             // openraft's backoff delays the first request, and so the attempt to connect.
             let replies: BoxStream<'static, _> = match input.next().await {
@@ -212,6 +215,8 @@ impl RaftNetworkV2<TypeConfig> for PeerClient {
                     self.stream(first, input).await.map_err(|error| rpc_error(&error))?
                 }
             };
+
+            // Remember what the follower has, so that the next stream needs no probe.
             let replies: BoxStream<'s, _> = Box::pin(replies.inspect(move |reply| {
                 if let Ok(Ok(upto)) = reply {
                     self.matched = *upto;
@@ -244,8 +249,8 @@ impl RaftNetworkV2<TypeConfig> for PeerClient {
         rpc: VoteRequest<TypeConfig>,
         _option: RPCOption,
     ) -> RpcResult<VoteResponse<TypeConfig>> {
-        // The trigger of a pre-vote may have been overtaken by a vote. The candidate would grant
-        // it, and be deposed by a replica that can't win.
+        // This replica may have voted for a candidate since the pre-vote was triggered. That
+        // candidate would grant the pre-vote, and be deposed by a replica that can't win.
         let Extras { leadership, wal, .. } = &self.shared.extras;
         let stance = leadership.stance_for(wal.vote());
         if !stance.stands && !stance.resigns {
@@ -271,11 +276,14 @@ impl RaftNetworkV2<TypeConfig> for PeerClient {
         let peer = self.peer().map_err(|error| streaming(&error))?;
         let opened = peer.open(Lane::Snapshot, connect).await;
         let (sender, receiver) = opened.map_err(|error| streaming(&error))?;
+
         let SnapshotData::Local(file, open) = snapshot.snapshot else {
             return Err(streaming(&io::Error::other(
                 "only a snapshot of this replica can be sent",
             )));
         };
+
+        // From now on, the leader keeps the log after the snapshot for this follower.
         self.shared.sends.begin(self.follower, file.last.map_or(0, |id| id.index));
         let vote = convert::vote(&vote);
         let stall = self.shared.stall;

@@ -1,7 +1,8 @@
 //! Counts the bytes of entries and snapshots that a follower receives for the first time.
 //!
 //! A new stream resends everything after the follower's last entry. So until the log or the leader
-//! changes, a stream brings new bytes only once it has come farther than all before it.
+//! changes, a stream brings new bytes only once it has come farther than all before it. For
+//! example, if one stream breaks after 300 bytes and the next after 500, 500 bytes are new.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
@@ -21,7 +22,7 @@ struct Counts {
     streams: Vec<Arc<AtomicU64>>,
     /// The most bytes of any stream since then.
     farthest: u64,
-    /// The new bytes until then.
+    /// The new bytes from before the origin changed.
     earlier: u64,
 }
 

@@ -90,7 +90,7 @@ impl Peers {
     /// # Errors
     /// If this replica has moved, and has not found the member yet.
     pub(crate) fn get(&self, node: NodeId, url: &str) -> Result<Arc<Peer>, CallError> {
-        // First, because the configured URLs may come into use again between the two calls.
+        // Read the flag first: the configured URLs may come into use again between the two calls.
         let are_replaced = self.local.addresses.are_replaced();
         let url = match self.local.addresses.url(node) {
             Some(current) => current,
@@ -99,6 +99,8 @@ impl Peers {
             }
             None => url.to_owned(),
         };
+
+        // If the URL or the group has changed, the member needs new connections.
         let target = RpcTarget { url, node: Some(node), group: self.local.meta.identity().group };
         let mut known = self.known.lock();
         if known.get(&node).is_none_or(|peer| peer.target != target) {
@@ -126,7 +128,9 @@ impl Peers {
     /// Records a call from a member. If it was unreachable, it has probably just started.
     pub(crate) fn heard_from(&self, node: NodeId) {
         let peer = self.known.lock().get(&node).cloned();
-        if let Some(peer) = peer.filter(|peer| peer.has_failed()) {
+        if let Some(peer) = peer
+            && peer.has_failed()
+        {
             peer.retry_now();
             peer.has_returned.notify_one();
         }
@@ -138,27 +142,36 @@ pub(crate) struct Peer {
     local: Arc<Local>,
     pub(crate) node: NodeId,
     target: RpcTarget,
-    /// The connection to its node, if it is a replica of a node.
+    /// The connection to the member's node, if the member is a replica of a node.
     shared: Option<Arc<Caller>>,
     /// A connection to the replica itself. Calls use it while it exists.
     direct: Mutex<Option<Caller>>,
     /// A connection for statuses, which are too large for that of the heartbeats.
     statuses: OnceLock<Caller>,
+    /// An open stream for entries that is not in use.
     spare: Mutex<Option<OpenStream>>,
+    /// The result of the last check.
     health: Mutex<Option<Result<Pong, String>>>,
-    /// Notified if it calls although it was unreachable.
+    /// Notified if the member calls although it was unreachable.
     pub(crate) has_returned: Notify,
-    /// The term in which it has voted for this replica, and its last entry then, if its log was a
-    /// prefix of this replica's.
+    /// The term in which the member has voted for this replica, and the member's last entry then,
+    /// if its log was a prefix of this replica's.
     pub(crate) prefix: Mutex<Option<(Term, LogId)>>,
 }
 
 impl Peer {
     fn new(local: Arc<Local>, node: NodeId, target: RpcTarget) -> Self {
+        // A replica that runs as a process of its own has no node whose connection it could share.
         let process = node_of(&target.url);
-        let shared = (process != target.url).then(|| shared_connection(&local.dialer, process));
+        let shared = if process == target.url {
+            None
+        } else {
+            Some(shared_connection(&local.dialer, process))
+        };
         let is_routed = shared.is_some() && local.knows_pings();
-        let direct = (!is_routed).then(|| Caller::new(local.dialer.clone(), target.clone()));
+        let direct =
+            if is_routed { None } else { Some(Caller::new(local.dialer.clone(), target.clone())) };
+
         Self {
             local,
             node,
@@ -211,6 +224,7 @@ impl Peer {
             }
             _ => return Err(CallError::Lost("the reply does not match the request".into())),
         };
+
         distance::record(&self.target.url, sent.elapsed());
         Ok(pong)
     }
@@ -218,7 +232,12 @@ impl Peer {
     /// Makes the next call try to connect, whatever has failed before.
     pub(crate) fn retry_now(&self) {
         let direct = self.direct.lock().clone();
-        direct.iter().chain(self.shared.as_deref()).for_each(Caller::retry_now);
+        if let Some(direct) = &direct {
+            direct.retry_now();
+        }
+        if let Some(shared) = &self.shared {
+            shared.retry_now();
+        }
     }
 
     /// Pings the member, and opens the connections that are missing. Returns whether it responds
@@ -227,6 +246,9 @@ impl Peer {
         self.choose_connection().await;
         let had_failed = self.has_failed();
         let responds = self.refresh().await;
+
+        // Keep a spare stream while the member responds. `take_spare` drops a stream that has
+        // ended.
         if !responds {
             self.spare.lock().take();
         } else if let Some(spare) = self.take_spare() {
@@ -234,6 +256,7 @@ impl Peer {
         } else if let Ok(spare) = self.open(Lane::Append, Deadline::after(DIAL_TIMEOUT)).await {
             self.keep_stream(spare);
         }
+
         responds && had_failed
     }
 
@@ -241,9 +264,10 @@ impl Peer {
     /// to an old address of the node, or through a proxy that knows only the paths of replicas.
     async fn choose_connection(&self) {
         let is_routed = self.direct.lock().is_none();
-        if !self.local.knows_pings() || is_routed && !self.has_failed() {
+        if !self.local.knows_pings() || (is_routed && !self.has_failed()) {
             return;
         }
+
         match self.call_routed(&Request::Ping, Deadline::after(CHECK_TIMEOUT)).await {
             Ok(Response::Pong(_)) => *self.direct.lock() = None,
             Ok(_) | Err(_) if is_routed => {
@@ -268,7 +292,9 @@ impl Peer {
             *pong = Pong { received, is_idle, stalled, ..Pong::from(&*status) };
         }
 
-        self.health.lock().insert(health).is_ok()
+        let responds = health.is_ok();
+        *self.health.lock() = Some(health);
+        responds
     }
 
     fn status_caller(&self) -> &Caller {
@@ -285,10 +311,12 @@ impl Peer {
         lane: Lane,
         deadline: Deadline,
     ) -> Result<OpenStream, CallError> {
-        match (lane == Lane::Append).then(|| self.take_spare()).flatten() {
-            Some(spare) => Ok(spare),
-            None => self.local.dialer.open(&self.target, lane, deadline).await,
+        if lane == Lane::Append
+            && let Some(spare) = self.take_spare()
+        {
+            return Ok(spare);
         }
+        self.local.dialer.open(&self.target, lane, deadline).await
     }
 
     /// Keeps a stream for entries that has nothing in flight.
@@ -296,10 +324,12 @@ impl Peer {
         *self.spare.lock() = Some(stream);
     }
 
+    /// Takes the spare stream, unless that stream has ended.
     fn take_spare(&self) -> Option<OpenStream> {
         let (sender, mut receiver) = self.spare.lock().take()?;
         // No reply is owed, so only the end of the stream can arrive.
-        receiver.next().now_or_never().is_none().then_some((sender, receiver))
+        let has_ended = receiver.next().now_or_never().is_some();
+        if has_ended { None } else { Some((sender, receiver)) }
     }
 }
 
@@ -311,6 +341,7 @@ fn shared_connection(dialer: &Dialer, url: &str) -> Arc<Caller> {
     if let Some(caller) = shared.get(url).and_then(Weak::upgrade) {
         return caller;
     }
+
     let target = RpcTarget { url: format!("{url}{PATH_PEERS}"), node: None, group: None };
     let caller = Arc::new(Caller::new(dialer.clone(), target));
     shared.insert(url.to_owned(), Arc::downgrade(&caller));

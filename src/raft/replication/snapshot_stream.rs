@@ -85,20 +85,21 @@ pub(crate) async fn send(
     mut receiver: FrameReceiver,
     stall: Duration,
 ) -> io::Result<Vote> {
-    let overdue = async {
+    // This future sends the file, and can end only with an error. Success is the follower's reply.
+    let send_then_time_out = async {
         send_file(vote, snapshot, file, sender).await?;
         let install = Duration::from_secs(snapshot.bytes / INSTALL_BYTES_PER_SECOND_MIN);
         tokio::time::sleep(INSTALL_TIMEOUT + install).await;
         Err(io::ErrorKind::TimedOut.into())
     };
 
-    // With an older follower, only the socket shows progress.
+    // A follower of an older version sends no keep-alives, so only the socket shows progress.
     let is_watched = receiver.gets_keep_alives();
     let mut watchdog = receiver.watchdog(stall.max(STALL_TIMEOUT));
     let reply = tokio::select! {
         biased;
         reply = receiver.next() => reply?.ok_or(io::ErrorKind::UnexpectedEof)?,
-        failed = overdue => return failed,
+        failed = send_then_time_out => return failed,
         error = watchdog.expired(), if is_watched => return Err(error),
     };
     from_frame::<SnapshotReply>(&reply)?.map_err(io::Error::other)
@@ -170,6 +171,7 @@ impl SnapshotReceiver {
             }
             Err(_) => Err("another snapshot is being received".into()),
         };
+
         if let Err(reason) = &reply {
             tracing::warn!(%reason, "a snapshot from the leader was not installed");
         }
@@ -181,23 +183,26 @@ impl SnapshotReceiver {
         let first = self.next(receiver).await?.ok_or(io::ErrorKind::UnexpectedEof)?;
         let header = from_frame::<SnapshotHeader>(&first)?;
         tracing::info!(last = ?header.last, bytes = header.bytes, "receiving a snapshot");
-        let file = self.file(&header, receiver).await?;
+        let file = self.receive_file(&header, receiver).await?;
+
         let meta = convert::snapshot_meta(header.last.as_ref(), &header.membership)?;
         let snapshot = SnapshotData::Received(Box::new(file));
         let vote = convert::raft_vote(&header.vote);
         let installed = raft.install_full_snapshot(vote, RaftSnapshot { meta, snapshot }).await;
         let installed = installed.map_err(io::Error::other)?;
+
         tracing::info!(last = ?header.last, "installed a snapshot");
         self.installed.inc();
         Ok(convert::vote(&installed.vote))
     }
 
     /// Receives the file and checks it.
-    async fn file(
+    async fn receive_file(
         &self,
         header: &SnapshotHeader,
         receiver: &mut FrameReceiver,
     ) -> io::Result<ReceivedSnapshot> {
+        // Another task writes the chunks, so that the network and the disk work at the same time.
         let (chunks, queue) = mpsc::channel(CHUNKS_QUEUED_MAX);
         let writing = tokio::spawn(write(self.snapshots.clone(), header.bytes, queue));
         while let Some(chunk) = self.next(receiver).await? {
@@ -205,6 +210,8 @@ impl SnapshotReceiver {
                 break; // Writing has failed; the task returns the reason.
             }
         }
+
+        // Closing the queue tells that task that the file has ended.
         drop(chunks);
         let file = writing.await.map_err(io::Error::other)??;
         if file.header.last != header.last || *file.header.membership != header.membership {

@@ -36,10 +36,10 @@ use crate::store::state::State;
 /// The most messages that wait to be sent.
 const CHUNKS_READY_MAX: usize = 16;
 /// How often a backup whose reader is slow checks for memory pressure.
-const MEMORY_LOOK_INTERVAL: Duration = Duration::from_millis(100);
+const MEMORY_CHECK_INTERVAL: Duration = Duration::from_millis(100);
 
 impl Replica {
-    /// Serves one stream.
+    /// Serves one backup stream: freezes the state, and sends its keys in chunks.
     pub(crate) async fn back_up(
         &self,
         sender: FrameSender,
@@ -49,7 +49,8 @@ impl Replica {
         let request = request.ok_or(io::ErrorKind::UnexpectedEof)?;
         let BackupRequest { span, timeout_ms } = from_frame(&request)?;
         let deadline = Deadline::from_wire(timeout_ms);
-        let memory = MemoryBudget::used();
+
+        let memory_before = MemoryBudget::used();
         let permit = self.backups.try_acquire();
         let mut stream = (sender, receiver);
         let frozen = match permit {
@@ -57,11 +58,13 @@ impl Replica {
             Err(_) => Err(Error::Overloaded { queue: "the list of backups in progress".into() }),
         };
         let (mut sender, receiver) = stream;
+
         // On a busy machine, a large value takes long to render.
         let _working = receiver.working();
         match frozen {
             Ok((state, start)) => {
                 sender.send(to_frame(&BackupReply::Ok(start))).await?;
+
                 // A simulation renders all chunks before it sends one.
                 let ready_max =
                     if host::is_simulated() { usize::from(u16::MAX) } else { CHUNKS_READY_MAX };
@@ -71,12 +74,14 @@ impl Replica {
                     // Moved here, so that the thread ends if sending fails.
                     let mut rendered = rendered;
                     while let Some(chunk) = rendered.recv().await {
-                        self.send_within_budget(&mut sender, chunk, memory).await?;
+                        self.send_within_budget(&mut sender, chunk, memory_before).await?;
                     }
                     io::Result::Ok(())
                 };
                 let (rendering, sent) = tokio::join!(rendering, sending);
                 rendering.and(sent)?;
+
+                // The replica may have been quarantined meanwhile. Then the backup must fail.
                 self.check_trusted().map_err(io::Error::other)?;
             }
             Err(error) => sender.send(to_frame(&BackupReply::Err(error))).await?,
@@ -103,7 +108,7 @@ impl Replica {
                 );
                 return Err(io::ErrorKind::OutOfMemory.into());
             }
-            if let Ok(sent) = timeout(MEMORY_LOOK_INTERVAL, &mut sent).await {
+            if let Ok(sent) = timeout(MEMORY_CHECK_INTERVAL, &mut sent).await {
                 return sent;
             }
         }
@@ -120,30 +125,40 @@ impl Replica {
         let is_unpaused = planted::bug(Bug::UnpausedBackup);
         let fresh = || self.make_fresh(Consistency::Linearizable, deadline);
         self.with_leader(deadline, fresh).await?;
+
         // A backup of this group alone can't learn what others have decided.
         let open = self.state.frozen().open_txns;
         self.wait_for_txns(open.locked(), deadline).await?;
+
+        // Report that this group is ready, and wait for the coordinator's signal to pause.
         let () = exchange(stream, &Ok::<_, Error>(()), deadline).await.map_err(broken)?;
 
+        // Pause the executor, and freeze the state. Dropping `end_pause` resumes the writes.
         let (end_pause, pause) = oneshot::channel::<()>();
-        let pause = (!is_unpaused).then_some(pause);
+        let pause = if is_unpaused { None } else { Some(pause) };
         self.ask_executor(Job::Action(Action::Expire), pause, deadline).await?;
         let mut state = State { changes: None, ..self.state.loaded()? };
         position(&state)?;
+
+        // The coordinator replies with the open transactions that have committed in other groups.
         let open = state.open_txns.frozen(self.group.id().unwrap_or_default());
         let decisions = exchange(stream, &Ok::<_, Error>(open), deadline).await;
         let Decisions(decided) = decisions.map_err(broken)?;
 
-        // Now all groups are frozen.
+        // Now all groups are frozen. Their states form a consistent cut only if this group has
+        // committed nothing in the meantime.
         self.make_fresh(Consistency::Linearizable, deadline).await?;
         if self.state.next_index() != state.next_index() && !is_unpaused {
             return Err(Error::unavailable("the shard did not pause for long enough; try again"));
         }
         drop(end_pause);
+
+        // Only the frozen copy changes: it gets the committed transactions and the kept pops.
         for txn in decided {
             finish(&mut state, txn, Decision::Commit);
         }
         return_kept(&mut state);
+
         let start = BackupStart {
             state: state.group_state(count(&state, span, deadline).await?),
             cluster: state.claim.as_ref().map(|claim| claim.topology.cluster),
@@ -155,19 +170,21 @@ impl Replica {
     }
 }
 
-/// Renders the lines of all keys, on a thread of its own: on those of the runtime, this would delay
-/// other requests.
+/// Renders the lines of all keys. Runs on a thread of its own, because it would delay other
+/// requests on the runtime's threads.
 fn render(state: &State, span: &Span, chunks: &mpsc::Sender<Bytes>) {
     let mut lines = Vec::new();
     let items = state
         .span(span)
         .flat_map(|stored| iter::repeat(stored.key.clone()).zip(pages(stored.item())));
     let mut items = items.peekable();
+
     while let Some((key, page)) = items.next() {
         render_line(&key, page, &mut lines);
         if lines.len() < BACKUP_CHUNK_BYTES && items.peek().is_some() {
             continue;
         }
+
         // A line can be longer than a message.
         let mut chunk = Bytes::from(std::mem::take(&mut lines));
         while !chunk.is_empty() {

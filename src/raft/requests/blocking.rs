@@ -18,14 +18,15 @@ use crate::executor::Job;
 use crate::raft::replica::Replica;
 use crate::raft::replica::proposals::JobAnswer;
 
-/// How long a poll waits. A coordinator takes a leader for slow soon afterwards.
+/// How long a poll waits for results. Soon afterwards, a coordinator considers the leader slow.
 const POLL_TIME: Duration = Duration::from_millis(400);
 /// A leader drops the commands and the results of a node that has been silent for this long.
 const GONE_AFTER: Duration = Duration::from_secs(60);
 /// The same for a replica that doesn't lead. Its pollers have turned to the leader.
 const MOVED_AFTER: Duration = Duration::from_secs(3);
 
-/// Unparks the commands of a poller if it is dropped: a call ends early with its connection.
+/// Guard for a poll. A broken connection drops the call, and so the guard, which then unparks the
+/// poller's commands. A poll that completes disarms the guard by clearing `poller`.
 struct PollGuard<'a> {
     replica: &'a Replica,
     poller: Option<PollerId>,
@@ -44,7 +45,8 @@ impl Replica {
     /// gone. Never returns.
     pub(crate) async fn monitor_mailboxes(self) {
         loop {
-            // Also without a signal: a command may wait for a lock that ends only by its timeout.
+            // Resume also without a signal: a command may wait for a lock that ends only by its
+            // timeout.
             timeout(POLL_TIME, self.mailboxes.resumed.notified()).await.ok();
             if self.mailboxes.are_polled() {
                 let deadline = Deadline::after(REQUEST_TIMEOUT_DEFAULT);
@@ -69,6 +71,7 @@ impl Replica {
         });
     }
 
+    /// Parks a command, cancels one, or polls for results.
     pub(super) async fn serve_blocking(
         &self,
         request: &BlockingRequest,
@@ -102,10 +105,13 @@ impl Replica {
         }
     }
 
+    /// Passes a blocking command to the executor. A new result arrives in the node's mailbox; only
+    /// the remembered result of an earlier attempt is returned directly.
     async fn park(&self, park: &Park, deadline: Deadline) -> Result<Parked, Error> {
         let _permit = self.permit()?;
         self.admit()?;
         self.check_leads()?;
+
         let (mailbox, _) = self.mailboxes.hear(park.poller);
         match self.ask_executor(Job::Park(park.clone()), None, deadline).await? {
             JobAnswer::Parked | JobAnswer::Applied(_, Outcome::Done, _) => {
@@ -120,8 +126,11 @@ impl Replica {
         }
     }
 
+    /// Returns the results in a node's mailbox. Waits up to [`POLL_TIME`] if there are none.
     async fn poll(&self, poll: &Poll) -> Result<Polled, Error> {
         let (_, has_results) = self.mailboxes.hear(poll.poller);
+
+        // Subscribe before the first check, so that no result is missed.
         let mut posted = pin!(has_results.notified());
         posted.as_mut().enable();
         let polled = self.collect(poll)?;

@@ -31,20 +31,20 @@ const HAND_OVER_TIMEOUT: Duration = Duration::from_secs(5);
 const LOCKED_PAUSE: Duration = Duration::from_secs(1);
 /// If a chunk takes longer, an empty one is sent, so that the coordinator does not stop. After a
 /// long first pass, it can take seconds to find what has changed.
-const PART_TIMEOUT: Duration = Duration::from_millis(300);
+const CHUNK_TIMEOUT: Duration = Duration::from_millis(300);
 /// A chunk that takes longer waits for a slow disk or for clients. A larger one takes little more.
-const SLOW_PART: Duration = Duration::from_millis(12);
+const SLOW_CHUNK: Duration = Duration::from_millis(12);
 /// How long the coordinator may wait for capacity at the target before it requests the next chunk.
 const COPY_IDLE_MAX: Duration = Duration::from_secs(60 * 60);
 /// How often a waiting copy checks how much memory it takes.
-const MEMORY_LOOK_INTERVAL: Duration = Duration::from_millis(250);
+const MEMORY_CHECK_INTERVAL: Duration = Duration::from_millis(250);
 /// The ranges are handed over once their changes fit into one chunk. After this many rounds of
-/// changes, [`LATE_PARTS`] are enough.
+/// changes, [`LATE_CHUNKS`] are enough.
 const ROUNDS_MAX: u32 = 10;
-const LATE_PARTS: usize = 8;
+const LATE_CHUNKS: usize = 8;
 
 impl Replica {
-    /// Serves one stream.
+    /// Serves the stream of one move.
     pub(crate) async fn send_copy(
         &self,
         mut sender: FrameSender,
@@ -52,21 +52,25 @@ impl Replica {
     ) -> io::Result<()> {
         let request = timeout(CONNECT_TIMEOUT, receiver.next()).await??;
         let request: CopyRequest = from_frame(&request.ok_or(io::ErrorKind::UnexpectedEof)?)?;
+
         let Ok(_permit) = self.backups.try_acquire() else {
             let queue = "the list of backups and moves in progress".into();
             sender.send(to_frame(&CopyReply::Err(Error::Overloaded { queue }))).await?;
             return sender.finish().await;
         };
+
         let state = self.state.loaded().map_err(io::Error::other)?;
         let ranges = request.ranges.clone();
         let mut copying = blocking(move || Copying::new(state, ranges)).await?;
-        let served = self.send_parts(&request, &mut copying, sender, receiver).await;
-        // Dropping it can take long: it may hold the last copy of many replaced values.
+        let served = self.send_chunks(&request, &mut copying, sender, receiver).await;
+
+        // Dropping the copy can take long: it may be the last owner of many replaced values.
         drop(tokio::spawn(in_background(move || drop(copying))));
         served
     }
 
-    async fn send_parts(
+    /// Answers each request of the coordinator with a chunk, until the last chunk or an error.
+    async fn send_chunks(
         &self,
         request: &CopyRequest,
         copying: &mut Copying,
@@ -78,38 +82,46 @@ impl Replica {
 
         // Keys live longer by the time that the first chunk takes to arrive, so it is empty.
         if self.wait_for_request(&mut receiver, copying, &mut memory).await? {
-            sender.send(to_frame(&self.empty_part())).await?;
+            sender.send(to_frame(&self.empty_chunk())).await?;
         }
 
         let mut sent = Instant::now();
         while self.wait_for_request(&mut receiver, copying, &mut memory).await? {
-            // Later chunks don't wait: keys might change faster than they are copied.
+            // Only the first pass is throttled. Later, keys might change faster than they are
+            // copied.
             if copying.is_first_pass() {
-                copying.resize_parts(sent.elapsed() > SLOW_PART);
+                copying.resize_parts(sent.elapsed() > SLOW_CHUNK);
                 sleep(pause_after(sent)).await;
             }
-            let mut part = pin!(self.next_part(request, copying, &mut rounds));
-            let part = loop {
-                if let Ok(part) = timeout(PART_TIMEOUT, &mut part).await {
-                    break part;
+
+            // While the chunk is being computed, empty chunks keep the coordinator from giving up.
+            let mut chunk = pin!(self.next_chunk(request, copying, &mut rounds));
+            let chunk = loop {
+                if let Ok(chunk) = timeout(CHUNK_TIMEOUT, &mut chunk).await {
+                    break chunk;
                 }
-                sender.send(to_frame(&self.empty_part())).await?;
+                sender.send(to_frame(&self.empty_chunk())).await?;
                 if timeout(COPY_IDLE_MAX, receiver.next()).await??.is_none() {
                     return sender.finish().await;
                 }
             };
-            let is_last = part.as_ref().map_or(true, |copied| copied.last.is_some());
-            sender.send(to_frame(&part)).await?;
+
+            let is_last = match &chunk {
+                Ok(copied) => copied.last.is_some(),
+                Err(_) => true,
+            };
+            sender.send(to_frame(&chunk)).await?;
             sent = Instant::now();
             if is_last {
                 break;
             }
         }
+
         sender.finish().await
     }
 
     /// A chunk that has only the group's time.
-    fn empty_part(&self) -> CopyReply {
+    fn empty_chunk(&self) -> CopyReply {
         if !self.group.leads() {
             return Err(Error::NotLeader { leader: self.group.leader() });
         }
@@ -133,7 +145,8 @@ impl Replica {
                 self.read_newer_state(copying, None).await.map_err(io::Error::other)?;
                 *memory = MemoryBudget::used();
             }
-            match timeout(MEMORY_LOOK_INTERVAL, receiver.next()).await {
+
+            match timeout(MEMORY_CHECK_INTERVAL, receiver.next()).await {
                 Ok(next) => return Ok(next?.is_some()),
                 Err(late) if started.elapsed() > COPY_IDLE_MAX => return Err(late.into()),
                 Err(_) => {}
@@ -141,7 +154,8 @@ impl Replica {
         }
     }
 
-    async fn next_part(
+    /// The next chunk that is not empty. Hands the ranges over once few changes are left.
+    async fn next_chunk(
         &self,
         request: &CopyRequest,
         copying: &mut Copying,
@@ -152,11 +166,16 @@ impl Replica {
             if !self.group.leads() {
                 return Err(Error::NotLeader { leader: self.group.leader() });
             }
+
+            // The frozen state is copied. The next round copies what has changed since.
             if copying.is_complete() {
                 self.read_newer_state(copying, None).await?;
                 *rounds += 1;
-                // No group serves the keys until the target has the last chunk.
-                if copying.fits(if *rounds < ROUNDS_MAX { 1 } else { LATE_PARTS }) {
+
+                // After the handover, no group serves the keys until the target has the last chunk.
+                // So little must be left to copy.
+                let chunks_max = if *rounds < ROUNDS_MAX { 1 } else { LATE_CHUNKS };
+                if copying.fits(chunks_max) {
                     if let Some(handed_over) = self.hand_ranges_over(request).await? {
                         self.read_newer_state(copying, Some(handed_over)).await?;
                     } else {
@@ -166,6 +185,7 @@ impl Replica {
                     tracing::warn!("a move waits: its keys change faster than they can be copied");
                 }
             }
+
             let copied = copying.next_part(self.time.now().group_ms());
             if !copied.is_empty() {
                 return Ok(copied);
@@ -181,6 +201,8 @@ impl Replica {
         handed_over: Option<Index>,
     ) -> Result<(), Error> {
         let state = self.state.loaded()?;
+
+        // The other thread must own the copy, so an empty placeholder stays here meanwhile.
         let mut next = mem::replace(copying, Copying::new(State::default(), Ranges::default()));
         let followed = blocking(move || {
             next.continue_with(state, handed_over);

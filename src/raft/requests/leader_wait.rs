@@ -10,7 +10,7 @@ use sagedb_types::error::Error;
 use crate::raft::replica::Replica;
 
 /// How long a replica queues a request while its group has no leader. Shorter than
-/// [`READ_ATTEMPT_MIN`].
+/// [`READ_ATTEMPT_MIN`](sagedb_base::limits::READ_ATTEMPT_MIN).
 const LEADER_WAIT: Duration = Duration::from_millis(60);
 /// That wait ends this long before the request's deadline, so that the error arrives in time.
 const LEADER_WAIT_MARGIN: Duration = Duration::from_millis(40);
@@ -18,9 +18,9 @@ const LEADER_WAIT_MARGIN: Duration = Duration::from_millis(40);
 const LEADER_RECHECK: Duration = Duration::from_millis(4);
 
 impl Replica {
-    /// Calls `call`, and calls it again when there is a leader if there was none. Waits at most
-    /// [`LEADER_WAIT`], and returns before the deadline, so that the caller still learns that
-    /// nothing was done.
+    /// Runs `call`. If the call fails because the group has no leader, waits for a leader and
+    /// retries. Waits at most [`LEADER_WAIT`], and returns before the deadline, so that the caller
+    /// still learns that nothing was done.
     pub(crate) async fn with_leader<T, F>(
         &self,
         deadline: Deadline,
@@ -35,12 +35,15 @@ impl Replica {
             if !matches!(result, Err(Error::NotLeader { leader: None })) {
                 return result;
             }
+
+            // The wait counts from the first failure.
             let timeout = *timeout.get_or_insert_with(|| {
                 deadline.fixed().earlier_by(LEADER_WAIT_MARGIN).at_most(LEADER_WAIT)
             });
             if timeout.has_passed() {
                 return result;
             }
+
             let known = Box::pin(self.leader_known());
             let waited = tokio::time::timeout_at(timeout.instant().into(), known);
             if waited.await.is_err() {
@@ -55,19 +58,21 @@ impl Replica {
         let mut server = self.group.changes.clone();
         let mut data = self.group.raft.data_metrics();
         loop {
+            // Mark the current values as seen, so that only later changes end the wait below.
             server.borrow_and_update();
             data.borrow_and_update();
             tokio::time::sleep(LEADER_RECHECK).await;
             if self.group.leader().is_some() {
                 return;
             }
+
             let changed = tokio::select! {
                 biased;
                 changed = server.changed() => changed.is_ok(),
                 changed = data.changed() => changed.is_ok(),
             };
             if !changed {
-                // Raft has stopped.
+                // Raft has stopped. The caller's timeout ends the wait.
                 std::future::pending::<()>().await;
             }
         }

@@ -45,9 +45,10 @@ impl Replica {
         if open.is_empty() {
             return Ok(());
         }
+
         let has_finished =
             |state: &State| open.iter().all(|txn| !state.open_txns.has_prepared(txn)).then_some(());
-        until(deadline, self.state.after_txns(has_finished)).await
+        wait_for_locks(deadline, self.state.after_txns(has_finished)).await
     }
 
     /// Proposes that the group hands ranges over, as soon as no transaction needs them. Returns
@@ -58,12 +59,14 @@ impl Replica {
         ranges: &[HashRange],
         deadline: Deadline,
     ) -> Result<Option<(Index, Outcome)>, Error> {
+        // The exclusive lock keeps new transactions from preparing until the proposal has ended.
         let free = async {
             let opening = self.opening_txns.write().await;
             let is_free = |state: &State| (!moves::is_locked(state, ranges)).then_some(());
             self.state.after_txns(is_free).await;
             opening
         };
+
         match timeout(distance::timeout(LOCK_TIMEOUT), free).await {
             Ok(_opening) => self.propose(Action::Move(step), deadline).await.map(Some),
             Err(_) => Ok(None),
@@ -71,8 +74,11 @@ impl Replica {
     }
 }
 
-/// Waits for transactions.
-pub(super) async fn until<T>(deadline: Deadline, end: impl Future<Output = T>) -> Result<T, Error> {
+/// Awaits `end`, which waits for transactions. Fails at the deadline.
+pub(super) async fn wait_for_locks<T>(
+    deadline: Deadline,
+    end: impl Future<Output = T>,
+) -> Result<T, Error> {
     let late = |_| Error::unavailable("a transaction has locked the key for too long");
     within(deadline, pin!(end)).await.map_err(late)
 }

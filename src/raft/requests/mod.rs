@@ -32,7 +32,6 @@ impl Replica {
         &self,
         request: &KvRequest,
         is_first_attempt: bool,
-
         deadline: Deadline,
     ) -> Result<KvReply, Error> {
         let _permit = self.permit()?;

@@ -55,8 +55,10 @@ impl Replica {
             None if consistency == Consistency::Stale && self.follows_closely() => {}
             None => return None,
         }
+
         let _permit = self.permit().ok()?;
         match self.read_units(client, units, deadline.hard()).await {
+            // These need the executor, another group, or the source of a script.
             Ok(Err(
                 Abort::Locked(_) | Abort::Foreign(_) | Abort::ForeignSpan(_) | Abort::UnknownScript,
             )) => None,
@@ -75,6 +77,8 @@ impl Replica {
         let Pipeline { client, route, units, connections, .. } = &**pipeline;
         self.confirm_read(deadline).await?;
         self.state.read(|state| state.check_owned(route))?;
+
+        // A query that several connections share must wait neither for a lock nor for a thread.
         let may_wait = *connections <= 1;
         let result = if may_wait {
             self.read_units(client, units, deadline).await?
@@ -84,16 +88,23 @@ impl Replica {
             })
             .await?
         };
-        if may_wait && matches!(result, Err(Abort::Locked(_))) || planted::bug(Bug::ReadTip) {
+
+        let must_queue = may_wait && matches!(result, Err(Abort::Locked(_)));
+        if must_queue || planted::bug(Bug::ReadTip) {
             let request = ClientWrite::Redis(Arc::clone(pipeline));
             return Ok(Box::pin(self.read_locked(request, deadline)).await?.typed()?.output);
         }
-        Ok(result.map_or_else(|abort| PipelineReply::Aborted(abort.into()), PipelineReply::Replies))
+
+        Ok(match result {
+            Ok(replies) => PipelineReply::Replies(replies),
+            Err(abort) => PipelineReply::Aborted(abort.into()),
+        })
     }
 
     /// Answers a transaction or batch that only reads.
     pub(super) async fn read_txn(&self, txn: &Txn, deadline: Deadline) -> Result<Written, Error> {
         self.confirm_read(deadline).await?;
+
         let own = txn.clone();
         let read =
             move |state: &State, inputs: &Inputs| (position(state), read::txn(state, &own, inputs));
@@ -104,12 +115,14 @@ impl Replica {
         if matches!(result, Err(Abort::Locked(_))) || planted::bug(Bug::ReadTip) {
             return self.read_locked(ClientWrite::Txn(txn.clone()), deadline).await;
         }
+
         let at = at?;
         let outcome =
             result.unwrap_or(Err(Decline::Abandoned)).map_err(|why| why.at(at.clone()))?;
         Ok(Written { at, ts: 0, output: Output::Txn(Arc::new(outcome)), acks: Acks::default() })
     }
 
+    /// Executes units inline, and again on another thread if they take too long.
     async fn read_units(
         &self,
         client: &Arc<RedisClient>,
@@ -124,6 +137,8 @@ impl Replica {
         if !matches!(result, Err(Abort::Timeout)) {
             return Ok(result);
         }
+
+        // The other thread needs its own copy of the request.
         let client = Arc::clone(client);
         let units: Vec<Unit> = units.iter().map(|unit| unit.borrow().clone()).collect();
         let read =
@@ -131,6 +146,7 @@ impl Replica {
         Box::pin(self.read_long(read, deadline)).await
     }
 
+    /// Runs `read` on a frozen state in the caller's task, with a short time limit.
     async fn read_inline<T>(
         &self,
         operations: usize,
@@ -143,18 +159,21 @@ impl Replica {
             return Err(Error::Overloaded { queue: "the queue of reads".into() });
         }
         self.workload.count(operations, started);
-        // Not under the state's lock, for which Raft's threads would have to wait.
+
+        // Read a frozen clone, because Raft's threads would have to wait for the state's lock.
         let result = {
             let state = self.state.frozen();
             state.check_loaded()?;
             read(&state, &self.read_inputs(inline_limit()))
         };
+
         if host::now() - started > SHORT_READ_MAX {
             yield_now().await;
         }
         self.check_trusted().map(|()| result)
     }
 
+    /// Runs `read` on a frozen state on another thread, with a long time limit.
     async fn read_long<T: Send + 'static>(
         &self,
         read: impl FnOnce(&State, &Inputs) -> T + Send + 'static,
@@ -163,9 +182,12 @@ impl Replica {
         let busy = |_| Error::Overloaded { queue: "the queue of long reads".into() };
         let permit = Arc::clone(&LONG_READS.get()).acquire_owned();
         let permit = timeout_at(deadline.instant().into(), permit).await.map_err(busy)?;
-        // Only now, because a frozen state keeps replaced values alive.
+
+        // Freeze the state only after the wait, because a frozen state keeps replaced values alive.
         let state = self.state.loaded()?;
         let inputs = self.read_inputs(blocking_limit());
+
+        // The thread holds the permit, because the read goes on even if the caller gives up.
         let ended = blocking(move || (read(&state, &inputs), permit)).await;
         let (result, _permit) = ended.map_err(|error| Error::unavailable(error.to_string()))?;
         self.check_trusted().map(|()| result)
@@ -180,9 +202,11 @@ impl Replica {
     ) -> Result<Written, Error> {
         let submitted = self.submit(Job::Write(request, None), deadline).await;
         let (index, outcome) = submitted.map_err(|error| match error {
+            // A read changes nothing, so the client can safely retry.
             Error::OutcomeUnknown { reason } => Error::Unavailable { reason },
             error => error,
         })?;
+
         let at = GroupIndex { index, ..self.state.read(position)? };
         let output = applied(outcome, at.clone())?.result.map_err(|why| why.at(at.clone()))?;
         Ok(Written { at, ts: 0, output, acks: Acks::default() })

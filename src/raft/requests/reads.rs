@@ -16,7 +16,6 @@ use sagedb_types::deadline::Deadline;
 use sagedb_types::error::{Decline, Error};
 use sagedb_types::host;
 use sagedb_types::ids::Index;
-use sagedb_types::item::Version;
 use sagedb_types::key::Key;
 use sagedb_types::kv::consistency::{Consistency, GroupIndex};
 use sagedb_types::kv::txn::OpError;
@@ -29,10 +28,11 @@ use crate::store::state::State;
 const MIN_INDEX_TIMEOUT: Duration = Duration::from_secs(1);
 
 impl Replica {
-    /// Reads one key of this group after the positions `at_least` are reached. Unless the read
-    /// is stale, the state must be confirmed.
+    /// Reads one key of this group, in a state that has reached the positions `at_least`. The
+    /// caller must have called [`Self::make_fresh`].
     pub(crate) async fn read(&self, get: &Get, deadline: Deadline) -> Result<Read, Error> {
         let Get { ref key, consistency, ref at_least, from } = *get;
+
         if consistency != Consistency::Stale {
             self.check_at_least(at_least)?;
             if self.state.has_open_txns() {
@@ -46,6 +46,7 @@ impl Replica {
             // The position may be that of a transaction which has not finished in this group.
             Box::pin(self.wait_for_txns(iter::once(key), timeout)).await?;
         }
+
         Ok(self.look_up(key, consistency)?.paged(from))
     }
 
@@ -57,27 +58,39 @@ impl Replica {
     ) -> Result<ReadAll, Error> {
         self.make_fresh(Consistency::Linearizable, deadline).await?;
         self.wait_for_txns(keys, deadline).await?;
+
         let state = self.state.loaded()?;
         let at = position(&state)?;
         // New transactions could starve this read, so the coordinator locks the keys instead.
         if keys.iter().any(|key| state.is_undecided(key, state.clock)) {
             return Err(Decline::Abandoned.at(at));
         }
+
         let mut budget = TXN_READ_BYTES_MAX;
         let now = self.time.now().group_ms();
-        let items = keys.iter().map(|key| {
-            let item = state.read(key)?.inspect(|_| recency::touch(key, now));
+        let mut items = Vec::new();
+        for key in keys {
+            let item = state.read(key)?;
+            if item.is_some() {
+                recency::touch(key, now);
+            }
+
             let bytes = item.as_ref().map_or(0, |item| item.value.data.len());
             let too_long = || Decline::Impossible(OpError::TooLong.into()).at(at.clone());
             budget = budget.checked_sub(bytes).ok_or_else(too_long)?;
-            Ok(item)
-        });
-        let items = items.collect::<Result<_, Error>>()?;
+            items.push(item);
+        }
+
         // The floor of the state does not include expired values until an entry removes them.
-        let expired = keys.iter().filter_map(|key| state.map.header(key));
-        let expired = expired.filter(|item| item.expires.has_passed(state.clock));
-        let version_floor =
-            expired.map(|item| item.version + 1).fold(state.version_floor, Version::max);
+        let mut version_floor = state.version_floor;
+        for key in keys {
+            if let Some(header) = state.map.header(key)
+                && header.expires.has_passed(state.clock)
+            {
+                version_floor = version_floor.max(header.version + 1);
+            }
+        }
+
         self.check_trusted()?;
         Ok(ReadAll { at, now, items, version_floor })
     }
@@ -92,11 +105,12 @@ impl Replica {
     ) -> Result<Option<Document>, Error> {
         self.check_formed()?;
         self.make_fresh(consistency, deadline).await?;
+
         let document = self.state.read(|state| match kind {
             DocumentKind::Users => state.users.clone(),
             DocumentKind::Settings => state.settings.clone(),
         });
-        Ok((document.version > known).then_some(document))
+        Ok(if document.version > known { Some(document) } else { None })
     }
 
     /// Makes sure that the state is fresh enough for this consistency level.
@@ -116,6 +130,7 @@ impl Replica {
         self.check_formed()?;
         self.confirm_read(deadline).await?;
         let index = self.state.applied_index().unwrap_or(0);
+
         // Followers must learn of the commit without delay.
         self.changes.awaited().send_replace(());
         self.check_trusted()?;
@@ -125,8 +140,8 @@ impl Replica {
     /// The highest of the positions of this group that is not applied here yet.
     fn missing(&self, at_least: &[GroupIndex]) -> Option<Index> {
         let next = self.state.next_index();
-        let ours = self.state.group_name();
-        let ours = at_least.iter().filter(|at| Some(&at.group) == ours).map(|at| at.index);
+        let group = self.state.group_name();
+        let ours = at_least.iter().filter(|at| Some(&at.group) == group).map(|at| at.index);
         ours.max().filter(|index| *index >= next)
     }
 
@@ -141,7 +156,8 @@ impl Replica {
 
     fn look_up(&self, key: &Key, consistency: Consistency) -> Result<Read, Error> {
         self.workload.count(1, host::now());
-        // Before the state is read, so that the state is never older than reported.
+
+        // Measure the lag before reading, so that the state is never older than reported.
         let lag_ms = if consistency == Consistency::Stale { self.lag_ms() } else { None };
         let (item, at) = self.state.read(|state| {
             state.check_loaded()?;
@@ -149,8 +165,11 @@ impl Replica {
             Ok::<_, Error>((item, position(state)?))
         })?;
         self.check_trusted()?;
+
         let now = self.time.now().group_ms();
-        let item = item.inspect(|_| recency::touch(key, now));
+        if item.is_some() {
+            recency::touch(key, now);
+        }
         Ok(Read { at, now, item, lag_ms, page: None })
     }
 }

@@ -40,6 +40,8 @@ impl Replica {
             return Ok(None);
         }
 
+        // Wait until the result's batch is applied. Before then, another leader may have committed
+        // the same write with another result.
         let deadline = Deadline::after(REQUEST_TIMEOUT_DEFAULT);
         let Applied { ts, result, .. } = loop {
             match self.long_results.get(write, index) {
@@ -82,9 +84,12 @@ impl Replica {
                 if self.group.leads() { self.mailboxes.undelivered_bytes() } else { 0 }
             })
             .await;
+
+            // Later results don't count, or new writes could keep delaying the stop.
             let drained = host::now();
             until_delivered(|| self.long_results.bytes_until(drained)).await
         };
+
         if timeout(DELIVERY_TIME_MAX, delivered).await != Ok(true) {
             tracing::info!("stopping, although a node has not acknowledged all its replies");
         }

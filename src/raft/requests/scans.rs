@@ -33,15 +33,19 @@ impl Replica {
         deadline: Deadline,
     ) -> Result<GroupScan, Error> {
         self.make_fresh(scan.consistency, deadline).await?;
+
+        // A transaction that is only prepared here may have been acknowledged by another group.
         if scan.consistency != Consistency::Stale && scan.want != Want::Statistics {
             let state = self.state.loaded()?;
             let locked = state.open_txns.locked().filter(|key| scan.span.holds(key));
             self.wait_for_txns(locked, deadline).await?;
         }
-        // Before the state is read, so that the state is never older than reported.
+
+        // Measure the lag before reading, so that the state is never older than reported.
         let lag_ms = if scan.consistency == Consistency::Stale { self.lag_ms() } else { None };
         let state = self.state.loaded()?;
         let at = position(&state)?;
+
         let found = match scan.want {
             Want::Count => Found::Count(count(&state, &scan.span, deadline).await?),
             Want::Page { limit, bytes, reverse, keys_only } => {
@@ -67,6 +71,7 @@ impl Replica {
                 Found::Statistics(vec![Box::pin(self.statistics(&state, deadline)).await?])
             }
         };
+
         self.check_trusted()?;
         Ok(GroupScan { at, owner_since: state.owner_since(), lag_ms, found })
     }
@@ -85,6 +90,7 @@ impl Replica {
                 }
             }
         }
+
         Ok(GroupStatistics {
             databases,
             expired_keys: self.changes.expired().get(),
@@ -96,6 +102,7 @@ impl Replica {
     }
 }
 
+/// The first items, within both the request's limits and the server's.
 fn page<'a>(
     items: impl Iterator<Item = Stored<'a>>,
     limit: u32,
@@ -103,7 +110,7 @@ fn page<'a>(
     keys_only: bool,
 ) -> Found {
     let listed = items.map(|stored| {
-        let value = (!keys_only).then(|| stored.item().value);
+        let value = if keys_only { None } else { Some(stored.item().value) };
         Listed::of(stored.key, stored.header, value)
     });
     let limit = (limit as usize).clamp(1, SCAN_PART_KEYS_MAX);
@@ -114,10 +121,13 @@ fn page<'a>(
 fn random_key(state: &State, span: &Span) -> Found {
     let ranks = state.map.ranks(span);
     let offset = usize::try_from(host::random()).unwrap_or(0) % ranks.len().max(1);
-    let chosen = state.map.range(ranks.start + offset..ranks.end).next();
-    let rest =
-        chosen.map(|stored| Span { from: Span::of_key(&stored.key).from, to: span.to.clone() });
-    let found = rest.and_then(|rest| state.span(&rest).chain(state.span(span)).next());
+    let Some(chosen) = state.map.range(ranks.start + offset..ranks.end).next() else {
+        return sample(None, 0);
+    };
+
+    // The chosen key may have expired, or be hidden by a move.
+    let rest = Span { from: Span::of_key(&chosen.key).from, to: span.to.clone() };
+    let found = state.span(&rest).chain(state.span(span)).next();
     sample(found.map(|stored| stored.key), ranks.len())
 }
 
@@ -126,10 +136,13 @@ fn sample(key: Option<Key>, keys: usize) -> Found {
     Found::Sample(key, keys)
 }
 
+/// Counts the keys of a span that have not expired.
 pub(crate) async fn count(state: &State, span: &Span, deadline: Deadline) -> Result<u64, Error> {
     if let Some(keys) = state.count(span, state.clock) {
         return Ok(keys as u64);
     }
+
+    // The state can't tell without visiting each key. Count in steps, so that other tasks can run.
     let mut items = state.range(span);
     let mut counted = 0;
     loop {
@@ -138,6 +151,7 @@ pub(crate) async fn count(state: &State, span: &Span, deadline: Deadline) -> Res
             seen += 1;
             counted += u64::from(!stored.header.expires.has_passed(state.clock));
         }
+
         if seen < COUNT_STEP_KEYS {
             return Ok(counted);
         }

@@ -30,17 +30,20 @@ impl Service for Replica {
     fn welcome(&self, hello: &Hello) -> Result<(), String> {
         let me = self.group.me.node;
         let groups = (hello.group, self.group.id());
-        // Checked first: a replica of another group says nothing about the disk of the member.
+
+        // Check the group first: a replica of another group is no sign that the disk was replaced.
         if let (Some(theirs), Some(mine)) = groups
             && theirs != mine
         {
             return Err(format!("a replica of another shard runs there: of {mine}, not {theirs}"));
         }
+
         if let Some(to) = hello.to
             && to != me
         {
             return Err(format!("this is node {me}, not {to}; {DISK_REPLACED}"));
         }
+
         match groups {
             (Some(theirs), None) => Err(format!("node {me} has no shard yet, not {theirs}")),
             (None, _) if hello.from.is_some() || hello.lane != Lane::Calls => {
@@ -73,6 +76,7 @@ impl Service for Replica {
         if matches!(hello.lane, Lane::Append | Lane::Snapshot) {
             receiver.count_into(group.received.add_stream());
         }
+
         let ended: io::Result<()> = match hello.lane {
             Lane::Append => {
                 let heard = &group.follower_staleness;
@@ -83,6 +87,8 @@ impl Service for Replica {
                     (sender, receiver),
                 )
                 .await;
+
+                // The end of the leader's stream may mean that its process has died.
                 if hello.from == group.leader_id() {
                     group.leadership.notify(Event::LeaderSuspected);
                 }
@@ -93,6 +99,7 @@ impl Service for Replica {
             Lane::Copy => self.send_copy(sender, receiver).await,
             Lane::Calls => Ok(()),
         };
+
         if let Err(error) = ended {
             tracing::debug!(%error, lane = ?hello.lane, "a peer's stream ended");
         }
@@ -115,8 +122,7 @@ impl ClientRequest {
     }
 }
 
-/// The operation of the HTTP API that a request belongs to, by its `operationId`. Replicas have
-/// others among themselves.
+/// The `operationId` of the HTTP operation that a request belongs to. `None` for internal requests.
 fn operation(request: &Request) -> Option<&'static str> {
     Some(match request {
         Request::Kv { request, .. } => request.operation(),
@@ -138,6 +144,8 @@ fn status(reply: &Response) -> u16 {
     error.map_or(200, Error::status)
 }
 
+/// Why a replica refuses to vote before it has polled the other members: its data may be a stale
+/// copy, whose original votes elsewhere.
 const NOT_ASKED: &str = "it has not asked its shard yet";
 
 impl Replica {
@@ -146,10 +154,12 @@ impl Replica {
     fn measure(&self, request: Option<ClientRequest>, reply: Response) -> Response {
         static SLOW: SlowLines = SlowLines::unused();
         let Some(ClientRequest { operation, is_write, at }) = request else { return reply };
+
         let status = status(&reply);
         let took = host::now() - at;
         self.counters.requests.observe(operation, status, took);
         tracing::debug!(target: logs::REQUESTS, operation, status, ?took, "request");
+
         // Slow writes are logged with more details.
         if !is_write && let Some(left_out) = SLOW.admit(took) {
             tracing::warn!(target: logs::REQUESTS, operation, status, ?took, left_out, "slow read");
@@ -157,13 +167,14 @@ impl Replica {
         reply
     }
 
-    /// Futures of all but the most frequent requests are boxed, so that the future of each call
-    /// stays small.
+    /// Passes a request to its handler. The futures of all but the most frequent requests are
+    /// boxed, so that the future of each call stays small.
     async fn answer(&self, from: Option<NodeId>, request: &Request) -> Response {
         let deadline = |timeout_ms: &u32| Deadline::from_wire(*timeout_ms);
         if let (Some(peer), Request::Ping | Request::Status) = (from, request) {
             self.group.peers.heard_from(peer);
         }
+
         match request {
             #[cfg(feature = "planted-bugs")]
             Request::Next(request) => Box::pin(self.answer(from, request)).await,
@@ -180,6 +191,8 @@ impl Replica {
             Request::Join { member, moved } => {
                 Response::Accepted(Box::pin(self.add_replica(member, *moved)).await)
             }
+
+            // Requests of coordinators, and of replicas that act for a client.
             Request::Kv { request, timeout_ms, is_first_attempt, .. } => {
                 let deadline = deadline(timeout_ms);
                 Response::Kv(
@@ -228,6 +241,8 @@ impl Replica {
             Request::ReadIndex { timeout_ms } => {
                 Response::ReadIndex(self.read_index(deadline(timeout_ms)).await)
             }
+
+            // Messages that only Raft peers may send.
             Request::Vote(_)
             | Request::PreVote(_)
             | Request::Append(_)
@@ -252,11 +267,13 @@ impl Replica {
         }
     }
 
+    /// Handles a leader's announcement that it hands over to a successor.
     async fn handle_transfer(&self, transfer: &TransferLeader) -> Response {
         self.group.leadership.notify(Event::HandoverBegun { term: transfer.from.term });
         if transfer.is_released {
             self.group.lease.released_by(transfer.from);
         }
+
         let handled =
             self.group.raft.handle_transfer_leader(convert::raft_transfer(transfer)).await;
         let handled = handled.map(|result| result.map_err(|error| error.to_string()));
@@ -301,11 +318,13 @@ impl Replica {
         if !self.group.formation.lock().has_asked {
             return Response::NotReady(NOT_ASKED.into());
         }
+
         // The request of the successor may overtake the transfer.
         if request.leadership_transfer {
             let term = request.vote.term.saturating_sub(1);
             self.group.leadership.notify(Event::HandoverBegun { term });
         }
+
         let request = convert::raft_vote_request(request, self.storage.wal.vote());
         let vote = self.group.raft.vote(request).await;
         reply(
@@ -338,17 +357,21 @@ impl Replica {
         let archived = append.archived;
         let request = convert::raft_append(append)?;
         let response = self.group.raft.append_entries(request).await.map_err(io::Error::other)?;
+
         if response.is_ok() {
             self.group.follower_staleness.accepted(mark);
             if archived.is_some() {
                 *self.archive.archived.lock() = archived;
             }
+
+            // The group's time has advanced while the heartbeat waited for Raft.
             let waited_ms = u64::try_from(mark.received.elapsed().as_millis()).unwrap_or_default();
             self.time.continue_from(group_ms.saturating_add(waited_ms));
         }
         Ok(Response::Append(convert::append_reply(&response)))
     }
 
+    /// Lets a group adopt this replica, unless the replica belongs to another group.
     async fn handle_adopt(&self, group: GroupId) -> Result<(), String> {
         let saved = {
             // Locked, so that two groups can't adopt this replica at the same time.
@@ -363,6 +386,7 @@ impl Replica {
     }
 }
 
+/// The response, or [`Response::NotReady`] with the text of the error.
 fn reply<E: std::fmt::Display>(result: Result<Response, E>) -> Response {
     result.unwrap_or_else(|error| Response::NotReady(error.to_string()))
 }

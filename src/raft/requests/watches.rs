@@ -39,10 +39,13 @@ impl Replica {
             let leader = self.group.leader().filter(|leader| leader.node != self.group.me.node);
             return Err(Error::NotLeader { leader });
         }
+
         let mut batch = self.watch_here(request, deadline).await?;
         if batch.is_empty() && request.served_by != ServedBy::Anyone {
             batch = self.confirm_watch(request, &batch, deadline).await?;
         }
+
+        // The caller reads the changes from its own follower, which must learn of the commit now.
         if !batch.is_empty() && request.served_by == ServedBy::OwnFollower {
             self.changes.awaited().send_replace(());
             return Ok(WatchBatch::withheld());
@@ -50,8 +53,8 @@ impl Replica {
         Ok(batch)
     }
 
-    /// Confirms an answer without changes. The search goes on meanwhile, or the window could pass
-    /// it.
+    /// Confirms an answer without changes. The search continues meanwhile. Otherwise the request's
+    /// position could drop out of the window of recent changes.
     async fn confirm_watch(
         &self,
         request: &WatchRequest,
@@ -87,6 +90,7 @@ impl Replica {
         request: &WatchRequest,
         deadline: Deadline,
     ) -> Result<WatchBatch, Error> {
+        // Leave at least half of the time for the confirmation.
         let wait = WATCH_WAIT.min(Duration::from_millis(u64::from(request.wait_ms)));
         let until = Instant::now() + wait.min(deadline.left() / 2);
         let batch = self.changes.wait(request.clone(), until).await;
@@ -101,12 +105,15 @@ impl Replica {
     ) -> Result<WatchBatch, Error> {
         let at_end = request.from == ChangePosition::END;
         if at_end && !request.span.is_empty() {
-            // Another group may have committed and acknowledged them.
+            // Another group may have committed and acknowledged the open transactions. A watch from
+            // now on must begin after them.
             let open = self.state.read(|state| state.open_txns.clone());
             let locked = open.locked().filter(|key| request.span.holds(key));
             self.wait_for_txns(locked, deadline).await?;
         }
+
         let batch = self.check_batch(self.changes.get(request))?;
+
         // A confirmed state has reached every position that the group has ever reported. A position
         // beyond it belongs to another group.
         if !at_end && batch.is_empty() && batch.next > self.changes.end() {
@@ -122,11 +129,13 @@ impl Replica {
             let Some((id, name)) = &state.group else {
                 return Err(Error::unavailable("the shard has not formed yet"));
             };
+
             for filter in filters {
                 if let Filter::Key(key) = filter {
                     state.check_owned(key)?;
                 }
             }
+
             let name = Arc::clone(name);
             let owner_since = state.owner_since();
             Ok(WatchedGroup {
@@ -138,20 +147,21 @@ impl Replica {
         })
     }
 
+    /// Checks that this replica may answer, and adds the group's ownership and time to a batch.
     fn check_batch(&self, batch: Result<WatchBatch, Compacted>) -> Result<WatchBatch, Error> {
-        let (at, owner_since, settled) = self.state.read(|state| {
-            (
-                state.check_loaded().and_then(|()| position(state)),
-                state.owner_since(),
-                state.last_ended_move().filter(|_| state.owns_nothing()),
-            )
+        let (at, owner_since, final_move) = self.state.read(|state| {
+            let at = state.check_loaded().and_then(|()| position(state));
+            let final_move = if state.owns_nothing() { state.last_ended_move() } else { None };
+            (at, state.owner_since(), final_move)
         });
         let at = at?;
         self.check_trusted()?;
+
         match batch {
             Ok(batch) => {
+                // A group that has given away all its keys has no changes after its final move.
                 let is_over =
-                    batch.is_empty() && settled.is_some_and(|last| batch.next.index > last);
+                    batch.is_empty() && final_move.is_some_and(|last| batch.next.index > last);
                 Ok(WatchBatch { owner_since, is_over, wall_ms: self.time.now().wall_ms, ..batch })
             }
             Err(Compacted { oldest }) => {

@@ -19,7 +19,7 @@ use sagedb_types::kv::write_id::WriteId;
 use crate::executor::Job;
 use crate::raft::replica::Replica;
 use crate::raft::replica::proposals::JobAnswer;
-use crate::raft::requests::locks::until;
+use crate::raft::requests::locks::wait_for_locks;
 
 impl Replica {
     /// Executes a client's write. When this returns, `max(majority, --quorum)` voters have it on
@@ -33,10 +33,12 @@ impl Replica {
         self.admit()?;
         self.workload.record(write, &self.state);
         self.restart_pop_timers(write);
+
         // A line that expired at time 0 adds nothing, and may free staged pages.
         if write.restored().any(|line| line.expires != Some(0)) {
             self.memory_budget.check_for_restore()?;
         }
+
         let job = match (write, write_id) {
             (ClientWrite::Redis(pipeline), Some(WriteId::Session(id))) if is_first_attempt => {
                 Job::FirstAttempt(Arc::clone(pipeline), *id)
@@ -53,6 +55,7 @@ impl Replica {
         let ClientWrite::Redis(pipeline) = write else { return };
         for unit in &pipeline.units {
             let Unit::Extend(kept) = unit else { continue };
+
             let now = host::now();
             let mut timers = self.pop_timers.lock();
             for key in kept {
@@ -61,11 +64,13 @@ impl Replica {
         }
     }
 
+    /// Counts the popped elements that a write has returned to their lists, for the metrics.
     fn count_redeliveries(&self, write: &ClientWrite, outcome: &Outcome) {
         let ClientWrite::Redis(pipeline) = write else { return };
         let Outcome::Applied(Applied { result: Ok(Output::Replies(replies)), .. }) = outcome else {
             return;
         };
+
         for (unit, reply) in pipeline.units.iter().zip(replies.iter()) {
             if let (Unit::Return(_), Reply::Integer(elements)) = (unit, reply) {
                 self.counters.redeliveries.inc_by(elements.unsigned_abs());
@@ -81,8 +86,10 @@ impl Replica {
     ) -> Result<StepReply, Error> {
         let _permit = self.permit()?;
         self.workload.count(1, host::now());
+
         match self.ask_executor(Job::Step(Arc::clone(step)), None, deadline).await? {
             JobAnswer::Provisional(reply) => Ok(reply),
+            // An earlier attempt with the same idempotency key has ended the transaction.
             JobAnswer::Applied(index, outcome, _) => {
                 let Written { at, ts, output, acks } =
                     self.written(index, outcome, deadline).await?;
@@ -99,9 +106,12 @@ impl Replica {
         deadline: Deadline,
     ) -> Result<Written, Error> {
         self.admit()?;
-        let opening = until(deadline, self.opening_txns.read()).await?;
+
+        // A move takes this lock exclusively, so that new transactions can't starve the move.
+        let opening = wait_for_locks(deadline, self.opening_txns.read()).await?;
         let (index, outcome) = self.submit(Job::CrossShard(Arc::clone(message)), deadline).await?;
         drop(opening);
+
         self.written(index, outcome, deadline).await
     }
 
@@ -114,10 +124,12 @@ impl Replica {
     ) -> Result<Written, Error> {
         let group = self.state.group_name().cloned();
         let group = group.ok_or_else(|| Error::outcome_unknown("the shard has not formed yet"))?;
+
         let Applied { index, ts, result } =
             applied(outcome, GroupIndex { group: Arc::clone(&group), index })?;
         let at = GroupIndex { group, index };
         let output = result.map_err(|why| why.at(at.clone()))?;
+
         let acks = self.wait_acknowledged(index, deadline).await?;
         Ok(Written { at, ts, output, acks })
     }

@@ -82,15 +82,21 @@ impl BatchWindow {
         let in_flight = if self.backoff == 0 { self.in_flight.load(Ordering::Relaxed) } else { 0 };
         self.concurrent = self.concurrent.max(size + in_flight);
         let enough = self.concurrent - self.concurrent / 4;
+
         if size > 0 && enough > SMALL_BATCH && size < enough && may_wait() {
             let now = Instant::now();
             let timeout = (*self.latency.lock() * 2).clamp(TIMEOUT_MIN, TIMEOUT_MAX);
-            if now < *self.end.get_or_insert(now + timeout) {
+            let end = *self.end.get_or_insert(now + timeout);
+            if now < end {
                 return self.end;
             }
+
+            // The wait has timed out, so the estimate was too high.
             self.concurrent = size;
             self.backoff = BACKOFF_BATCHES + 1;
         }
+
+        // The batch starts. The estimate decays, so that it follows a falling load.
         self.end = None;
         self.backoff = self.backoff.saturating_sub(1);
         self.concurrent -= self.concurrent / 8;

@@ -22,7 +22,7 @@ pub(crate) struct ChangeFeed(Arc<FeedState>);
 struct FeedState {
     history: SharedHistory,
     changed: Notify,
-    /// For each [`WatchRequest::poller`].
+    /// One signal for each [`WatchRequest::poller`], which ends that poller's waiting requests.
     superseded: Box<[Notify]>,
     awaited: watch::Sender<()>,
     expired: Counter,
@@ -34,9 +34,15 @@ impl ChangeFeed {
     pub(crate) fn new(bytes_max: u64, next: Index) -> Self {
         let bytes_max = usize::try_from(bytes_max).unwrap_or(usize::MAX);
         let history = Arc::new(Mutex::new(ChangeHistory::new(bytes_max, next)));
-        let (changed, awaited, expired, evicted) = Default::default();
         let superseded = (0..=u8::MAX).map(|_| Notify::new()).collect();
-        Self(Arc::new(FeedState { history, changed, superseded, awaited, expired, evicted }))
+        Self(Arc::new(FeedState {
+            history,
+            changed: Notify::new(),
+            superseded,
+            awaited: watch::Sender::default(),
+            expired: Counter::default(),
+            evicted: Counter::default(),
+        }))
     }
 
     pub(crate) fn history(&self) -> SharedHistory {
@@ -47,11 +53,12 @@ impl ChangeFeed {
     /// watcher gets an empty answer although there are changes.
     pub(crate) fn add(&self, changes: Vec<(Index, Vec<HistoryEvent>)>) {
         let mut history = self.0.history.lock();
-        let mut any = false;
+        let mut has_events = false;
+
         // Trims old changes first, so that waiting watchers find all new ones.
         history.trim();
         for (index, events) in changes {
-            any |= !events.is_empty();
+            has_events |= !events.is_empty();
             for event in &events {
                 match event {
                     HistoryEvent::Change(event) if event.change == Change::Expire => {
@@ -65,8 +72,9 @@ impl ChangeFeed {
             }
             history.record(index, events);
         }
+
         drop(history);
-        if any {
+        if has_events {
             self.0.changed.notify_waiters();
         }
     }
@@ -119,20 +127,25 @@ impl ChangeFeed {
         mut request: WatchRequest,
         until: Instant,
     ) -> Result<WatchBatch, Compacted> {
+        // A request that doesn't wait supersedes the earlier requests of its poller.
         let poller = request.poller.map(|poller| &self.0.superseded[usize::from(poller)]);
-        if let Some(poller) = poller.filter(|_| request.wait_ms == 0) {
+        if let Some(poller) = poller
+            && request.wait_ms == 0
+        {
             poller.notify_waiters();
         }
         let mut superseded = pin!(OptionFuture::from(poller.map(Notify::notified)));
+
         let from = request.from;
         loop {
-            // Before the search, so that a change right after the search is not missed.
+            // Subscribe before the search, so that a change right after the search is not missed.
             let changed = self.0.changed.notified();
             let batch = self.search(&mut request).await?;
             if !batch.is_empty() || Instant::now() >= until || self.0.history.lock().is_aging(from)
             {
                 return Ok(batch);
             }
+
             tokio::select! {
                 biased;
                 Some(()) = &mut superseded => return Ok(batch),
@@ -162,6 +175,7 @@ impl ChangeFeed {
             if !batch.is_empty() {
                 return Ok(batch);
             }
+
             request.from = request.from.max(batch.next);
             if batch.next >= end {
                 return Ok(batch);

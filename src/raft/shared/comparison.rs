@@ -32,7 +32,7 @@ struct CheckResults {
 }
 
 impl DivergenceCheck {
-    /// Compares `checkpoints`.
+    /// A check of this replica's `checkpoints`, without results yet.
     pub(crate) fn new(checkpoints: RecentCheckpoints) -> Self {
         Self { checkpoints, ..Self::default() }
     }
@@ -85,7 +85,7 @@ impl DivergenceCheck {
     }
 
     /// Forgets nodes that are no longer members.
-    pub(crate) fn keep(&self, members: &[Member]) {
+    pub(crate) fn retain_members(&self, members: &[Member]) {
         let is_member = |node: &NodeId| members.iter().any(|member| member.node == *node);
         self.results.lock().differing.retain(|node, _| is_member(node));
     }
@@ -116,9 +116,9 @@ mod tests {
         assert_eq!(comparison.differs(), None);
         comparison.compare(NodeId(2), &at_512(1), &at_512(2));
         let member = |node| Member { node: NodeId(node), url: String::new() };
-        comparison.keep(&[member(1), member(2)]);
+        comparison.retain_members(&[member(1), member(2)]);
         assert_eq!(comparison.differs(), Some(512));
-        comparison.keep(&[member(1), member(3)]);
+        comparison.retain_members(&[member(1), member(3)]);
         assert_eq!(comparison.differs(), None);
     }
 }

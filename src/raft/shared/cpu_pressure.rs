@@ -30,6 +30,8 @@ pub(crate) fn detector() -> impl FnMut() -> bool {
         if host::is_simulated() || last.is_some_and(|last| now - last.at < SAMPLE_INTERVAL) {
             return saturated;
         }
+
+        // A task can move between threads, and only samples of the same thread are comparable.
         let thread = thread::current().id();
         let sample = waited().ok().map(|waited| Sample { at: now, thread, waited });
         if let (Some(last), Some(sample)) = (last, sample)
@@ -38,6 +40,7 @@ pub(crate) fn detector() -> impl FnMut() -> bool {
             let waited = sample.waited.saturating_sub(last.waited);
             saturated = waited * WAITING_SHARE >= now - last.at;
         }
+
         last = sample;
         saturated
     }

@@ -17,11 +17,11 @@ use sagedb_types::host::ProcessLocal;
 /// Deletes of single keys are refused while less than this is free: two log segments.
 const DELETE_SPACE_MIN: u64 = 2 * WAL_SEGMENT_BYTES_DEFAULT;
 
-/// Has a clone for each replica of this process whose disk is full.
+/// Counts the replicas of this process whose disks are full: each holds a clone of this `Arc`.
 static FULL_REPLICAS: ProcessLocal<Arc<()>> = ProcessLocal::new(Arc::default);
 
-/// The space that a snapshot leaves free of a reserve, in bytes: that for deletes, and for one more
-/// log segment meanwhile.
+/// The bytes of the reserve that a snapshot must leave free: the space for deletes, plus one log
+/// segment that may be written meanwhile.
 pub(crate) fn snapshot_margin(reserve: u64) -> u64 {
     reserve.min(DELETE_SPACE_MIN + WAL_SEGMENT_BYTES_DEFAULT)
 }
@@ -44,8 +44,14 @@ pub(crate) struct DiskReserve {
 impl DiskReserve {
     /// Keeps `reserve` bytes free.
     pub(crate) fn new(reserve: u64) -> Self {
-        let (full, counted, group_full, used_up) = Default::default();
-        Self { reserve, free: AtomicU64::new(u64::MAX), full, counted, group_full, used_up }
+        Self {
+            reserve,
+            free: AtomicU64::new(u64::MAX),
+            full: AtomicBool::new(false),
+            counted: Mutex::new(None),
+            group_full: AtomicBool::new(false),
+            used_up: AtomicBool::new(false),
+        }
     }
 
     /// Whether any replica of this process has no space for puts. The replicas usually share a
@@ -72,10 +78,11 @@ impl DiskReserve {
 
     /// Records whether the group depends on the replicas whose disks are full.
     pub(crate) fn set_group_full(&self, full: bool) {
-        match (full, self.group_full.swap(full, Ordering::Relaxed)) {
-            (true, false) => tracing::warn!("most disks are nearly full: refusing puts"),
-            (false, true) => tracing::warn!("most disks have space again"),
-            (true, true) | (false, false) => {}
+        let was_full = self.group_full.swap(full, Ordering::Relaxed);
+        if full && !was_full {
+            tracing::warn!("most disks are nearly full: refusing puts");
+        } else if !full && was_full {
+            tracing::warn!("most disks have space again");
         }
     }
 
@@ -105,18 +112,22 @@ impl DiskReserve {
     /// written, all in bytes.
     pub(crate) fn update(&self, free: u64, snapshot: u64, written: u64) {
         self.free.store(free, Ordering::Relaxed);
+
         // A snapshot that is being written uses the space that was kept for it.
         let needed = self.reserve.saturating_add(snapshot.saturating_sub(written));
         let full = free < needed;
-        *self.counted.lock() = full.then(|| Arc::clone(&FULL_REPLICAS.get()));
+        *self.counted.lock() = if full { Some(Arc::clone(&FULL_REPLICAS.get())) } else { None };
+
         // A snapshot may borrow one segment of the space for deletes. It is aborted before it takes
         // the other; see `has_space_for_snapshot`.
         let for_deletes = free.saturating_add(written.min(WAL_SEGMENT_BYTES_DEFAULT));
         self.used_up.store(for_deletes < self.reserve.min(DELETE_SPACE_MIN), Ordering::Relaxed);
-        match (full, self.full.swap(full, Ordering::Relaxed)) {
-            (true, false) => tracing::warn!(free, needed, "the disk is nearly full: refusing puts"),
-            (false, true) => tracing::warn!(free, needed, "the disk has space again"),
-            (true, true) | (false, false) => {}
+
+        let was_full = self.full.swap(full, Ordering::Relaxed);
+        if full && !was_full {
+            tracing::warn!(free, needed, "the disk is nearly full: refusing puts");
+        } else if !full && was_full {
+            tracing::warn!(free, needed, "the disk has space again");
         }
     }
 }

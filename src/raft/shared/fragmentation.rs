@@ -18,6 +18,7 @@ pub(crate) static REFUSE: Demand = Demand(AtomicUsize::new(0));
 /// A condition that holds while it has any [`DemandGuard`].
 pub(crate) struct Demand(AtomicUsize);
 
+/// Keeps a [`Demand`] raised until the guard is dropped.
 pub(crate) struct DemandGuard(&'static Demand);
 
 impl Demand {
@@ -39,6 +40,7 @@ impl Drop for DemandGuard {
 
 /// Waits while [`DELAY`] is raised, for at most [`DELAY_MAX`].
 pub(crate) async fn throttle() {
+    // The clock is read only if there is a delay.
     let mut begun = None;
     while DELAY.is_raised() && begun.get_or_insert_with(Instant::now).elapsed() < DELAY_MAX {
         sleep(POLL_INTERVAL).await;

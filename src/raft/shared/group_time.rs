@@ -48,7 +48,8 @@ pub(crate) struct ClockReading {
     /// Steps of the wall clock since the process started.
     pub(crate) steps: u64,
     steady_ms: u64,
-    /// The steady clock and the group's time at the moment from which the steady clock counts.
+    /// The steady clock and the group's time at one earlier moment. The next reading adds the
+    /// steady time that has elapsed since then.
     from: (u64, TimestampMs),
 }
 
@@ -77,6 +78,9 @@ impl ClockReading {
         let by_steady = self.from.1.saturating_add(elapsed);
         let slew = elapsed / SLEW_INTERVAL_MS;
         let rest = elapsed % SLEW_INTERVAL_MS;
+
+        // Follow the wall clock if it is close enough. Otherwise go by the steady clock, and slew
+        // towards the wall clock.
         let drift_max = if self.offset_ms == 0 { STEP_MS } else { 0 };
         let (group_ms, rest) = if wall_ms.abs_diff(by_steady) <= drift_max + slew {
             (wall_ms, 0)
@@ -85,8 +89,11 @@ impl ClockReading {
         } else {
             (by_steady.saturating_sub(slew), rest)
         };
+
         let offset_ms = difference(group_ms, wall_ms);
         let steps = self.steps + u64::from(offset_ms.abs_diff(self.offset_ms) > STEP_MS);
+
+        // Carry over the rest of the slew interval, or frequent readings would never slew.
         let from = (steady_ms - rest, group_ms.saturating_sub(rest));
         Self { wall_ms, offset_ms, steps, steady_ms, from }
     }
@@ -105,9 +112,11 @@ impl ClockReading {
         self.wall_ms.saturating_add_signed(self.offset_ms)
     }
 
-    /// What the next process needs. `before` was persisted last.
+    /// The offsets from which the next process derives the group's time. `before` has the offsets
+    /// that were persisted last.
     fn relation(self, boot: Option<u128>, before: Option<Relation>) -> Relation {
-        // A clock that was set back does not show how far the right one is ahead. Before, it did.
+        // A wall clock that was set back says nothing about how far the correct time is ahead of
+        // the group's. So the earlier offset is kept.
         let known = before.map_or(0, |before| before.over_wall_ms.min(0));
         Relation {
             boot: boot.unwrap_or_default(),
@@ -183,27 +192,31 @@ impl GroupTime {
         self.correct(|mine| group_ms.max(mine)).group_ms().max(group_ms)
     }
 
+    /// Reads the clocks, and lets the function `group_ms` adjust the group's time.
     fn correct(&self, group_ms: impl FnOnce(TimestampMs) -> TimestampMs) -> ClockReading {
         let mut last = self.last.lock();
         let now = last.next(self.clock.now_ms(), self.clock.steady_ms());
         let corrected = now.corrected(group_ms(now.group_ms()));
+
         if now.steps > last.steps {
             let before_ms = last.offset_ms;
             let offset_ms = now.offset_ms;
             tracing::warn!(before_ms, offset_ms, "the wall clock was stepped");
         }
+
         *last = corrected;
         corrected
     }
 
     /// Persists what the next process needs, if that has changed.
-    pub(crate) async fn keep(self: &Arc<Self>) {
+    pub(crate) async fn persist(self: &Arc<Self>) {
         let written = *self.written.lock();
         let now = self.now().relation(self.clock.boot(), written);
         if written.is_some_and(|written| !is_outdated(written, now)) {
             return;
         }
-        // Even if it fails. Otherwise, each call would write to the disk again.
+
+        // Record the attempt even if it fails. Otherwise each call would write to the disk again.
         *self.written.lock() = Some(now);
         let time = Arc::clone(self);
         if let Err(error) = blocking(move || time.file.write(now)).await.and_then(|done| done) {

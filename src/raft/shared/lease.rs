@@ -77,18 +77,28 @@ impl LeaderLease {
         Self { node, clock, state: RwLock::default() }
     }
 
-    /// Records a new vote of this replica, before anything depends on it. `last` ends its log.
+    /// Records a new vote of this replica, before anything depends on the vote. `last` is the last
+    /// entry of the replica's log.
     pub(crate) fn voting(&self, vote: Vote, last: Option<LogId>) {
         let mut state = self.state.write();
+
+        // Any new vote ends the current lease (rule 1).
         if let Some(Leadership { vote: old, .. }) = state.leadership.take() {
             invariant!(vote.term >= old.term, "a leader with {old:?} goes back to {vote:?}");
         }
+
+        // Only a committed vote for this replica means that it has won an election.
         if !vote.committed || vote.node != self.node {
             return;
         }
         state.leadership =
             Some(Leadership { vote, acknowledged_ms: BTreeMap::new(), sent_membership: 0 });
-        let is_released = state.released_by.zip(last).is_some_and(|(by, last)| is_of(last, by));
+
+        // Wait for older leases to end (rule 2), unless the last leader has left none (rule 5).
+        let is_released = match (state.released_by, last) {
+            (Some(releaser), Some(last)) => is_of(last, releaser),
+            _ => false,
+        };
         if !is_released && !planted::bug(Bug::SkipCommitWait) {
             state.commit_from_ms = self.clock.steady_ms() + COMMIT_WAIT_MS;
         }
@@ -120,8 +130,12 @@ impl LeaderLease {
             AppendReply::Conflict | AppendReply::HigherVote(_) => return,
         }
         invariant!(follower != self.node, "leader {follower} counts its own reply");
+
+        // A reply to a message of an earlier term must not extend the lease.
         let mut state = self.state.write();
-        if let Some(leadership) = state.leadership.as_mut().filter(|own| own.vote == stamp.vote) {
+        if let Some(leadership) = &mut state.leadership
+            && leadership.vote == stamp.vote
+        {
             let newest = leadership.acknowledged_ms.entry(follower).or_default();
             *newest = stamp.sent_ms.max(*newest);
         }
@@ -146,7 +160,11 @@ impl LeaderLease {
     pub(crate) fn read_index(&self, applied: &State) -> Option<Index> {
         let state = self.state.read();
         let leadership = state.leadership.as_ref()?;
+
+        // The leader must have applied an entry of its own (rule 3).
         let last = applied.applied.filter(|last| is_of(*last, leadership.vote))?;
+
+        // A quorum of each set of voters must have acknowledged a recent message (rule 1).
         let now_ms = self.clock.steady_ms();
         let is_recent =
             |sent_ms: &u64| now_ms < sent_ms + LEASE_MS || planted::bug(Bug::EndlessLease);
@@ -155,7 +173,9 @@ impl LeaderLease {
         };
         let is_quorum = |set: &BTreeSet<NodeId>| 2 * set.iter().filter(follows).count() > set.len();
         let voters = &applied.membership.membership.voters;
-        // A successor that is the only voter commits without a message, and so without the wait.
+
+        // A leader that is no voter has no lease: a successor that is the only voter commits
+        // without a message, and so without the wait.
         let is_voter = voters.iter().any(|set| set.contains(&self.node));
         let is_valid =
             is_voter && last.index >= leadership.sent_membership && voters.iter().all(is_quorum);
@@ -164,7 +184,9 @@ impl LeaderLease {
             "entry {last} is committed at {now_ms} ms, before older leases end at {} ms",
             state.commit_from_ms
         );
-        is_valid.then_some(last.index.max(state.sent_commit))
+
+        // A follower may have exposed any entry whose commit the leader has sent (rule 4).
+        if is_valid { Some(last.index.max(state.sent_commit)) } else { None }
     }
 }
 

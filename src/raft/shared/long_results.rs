@@ -108,7 +108,8 @@ impl LongResults {
             return;
         }
 
-        // The oldest results have most likely arrived.
+        // Below that level, no result is acknowledged, so a size limit applies. The oldest results
+        // go first, because they have most likely arrived.
         let sent = held.iter().filter(|result| result.was_sent());
         let mut sent_bytes: u64 = sent.map(|result| result.bytes).sum();
         held.retain(|result| {

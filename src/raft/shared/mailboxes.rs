@@ -42,7 +42,7 @@ pub(crate) struct Mailboxes {
 #[derive(Debug)]
 struct Mailbox {
     id: MailboxId,
-    /// The number of results that were received, and dropped.
+    /// The sequence number of the first of `results`. The poller has received all earlier results.
     first: u64,
     results: VecDeque<Letter>,
     /// The memory of the results, including those that are not committed yet.
@@ -93,6 +93,7 @@ impl Mailboxes {
             heard: now,
         });
 
+        // The executor has skipped the commands of a silent node, and must now try them again.
         if mailbox.is_silent() {
             self.resumed.notify_one();
         }
@@ -131,9 +132,12 @@ impl Mailboxes {
         let mut open = self.open.lock();
         let mailbox = open.get_mut(&poll.poller)?;
 
+        // Drop the acknowledged results. A count for an earlier mailbox acknowledges nothing.
         let was_full = mailbox.bytes > self.capacity;
-        let received =
-            poll.received.filter(|(id, _)| *id == mailbox.id).map_or(0, |(_, count)| count);
+        let received = match poll.received {
+            Some((id, count)) if id == mailbox.id => count,
+            _ => 0,
+        };
         while mailbox.first < received
             && let Some(letter) = mailbox.results.pop_front()
         {
@@ -145,6 +149,8 @@ impl Mailboxes {
             self.resumed.notify_one();
         }
 
+        // The results stay here until a later poll acknowledges them, because the reply may be
+        // lost.
         let mut results = Vec::new();
         let mut bytes = 0;
         for letter in mailbox.results.iter().take(PIPELINE_UNITS_MAX) {

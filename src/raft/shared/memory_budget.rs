@@ -49,7 +49,7 @@ pub(crate) enum Eviction {
     /// A migration replays writes, which would go wrong on an evicted key.
     Suspended,
     Possible,
-    /// Writes have outrun it, and must wait.
+    /// Writes have outrun eviction, and must wait.
     Behind,
 }
 
@@ -76,8 +76,9 @@ pub(crate) struct Restores {
 }
 
 impl Restores {
-    /// By how many bytes a cache may exceed a limit of `max` bytes before it evicts. While a
-    /// restore runs, the victims could be restored keys. It is less than what the restore may use.
+    /// By how many bytes a cache may exceed a limit of `max` bytes before it evicts. This is zero
+    /// unless a restore runs, whose keys could become the victims. The allowance is less than what
+    /// [`MemoryBudget::check_for_restore`] admits.
     pub(crate) fn allowance(&self, max: u64) -> u64 {
         let last = *self.last_request.lock();
         let is_running = last.is_some_and(|last| host::now() - last < RESTORE_GAP_MAX);
@@ -90,7 +91,7 @@ impl Restores {
 pub(crate) struct MemoryBudget {
     /// `u64::MAX` if there is no limit.
     max: u64,
-    /// Whether the log says that puts are refused.
+    /// Whether the last warning said that puts are refused.
     is_exceeded: AtomicBool,
     eviction: Mutex<Eviction>,
     eviction_changed: Notify,
@@ -112,7 +113,8 @@ impl MemoryBudget {
     }
 
     pub(crate) fn set_eviction(&self, new: Eviction) {
-        if std::mem::replace(&mut *self.eviction.lock(), new) != new {
+        let old = std::mem::replace(&mut *self.eviction.lock(), new);
+        if old != new {
             self.eviction_changed.notify_waiters();
         }
     }
@@ -172,7 +174,9 @@ impl MemoryBudget {
         let memory = Self::accounted();
         let max_memory = self.max;
         let is_fragmented = fragmentation::REFUSE.is_raised();
-        if is_fragmented || memory > memory_for_moves(max_memory) && memory > self.ceiling() {
+
+        // No ceiling is below the limit for moves, so the usual case needs no lock for `ceiling`.
+        if is_fragmented || (memory > memory_for_moves(max_memory) && memory > self.ceiling()) {
             if !self.is_exceeded.swap(true, Relaxed) {
                 tracing::warn!(
                     memory,
@@ -183,6 +187,8 @@ impl MemoryBudget {
             }
             return Err(Error::NoCapacity(Space::Memory { max: max_memory }));
         }
+
+        // Report the recovery once, and only when the memory is well below the limit.
         if self.is_exceeded.load(Relaxed)
             && memory <= max_memory / 100 * (100 - MEMORY_FREE_PERCENT)
             && self.is_exceeded.swap(false, Relaxed)
@@ -197,7 +203,9 @@ impl MemoryBudget {
     /// # Errors
     /// [`Error::NoCapacity`].
     pub(crate) fn check_for_move(&self) -> Result<(), Error> {
-        if Self::accounted() > if self.evicts() { self.max } else { memory_for_moves(self.max) } {
+        let memory = Self::accounted();
+        let limit = if self.evicts() { self.max } else { memory_for_moves(self.max) };
+        if memory > limit {
             return Err(Error::NoCapacity(Space::Memory { max: self.max }));
         }
         Ok(())
@@ -212,10 +220,13 @@ impl MemoryBudget {
     pub(crate) fn check_for_restore(&self) -> Result<(), Error> {
         let restores = RESTORES.get();
         *restores.last_request.lock() = Some(host::now());
+
+        // Above the limit, the replicas shrink their caches; see `raft::tasks::shedding`.
         let memory = Self::accounted();
         if memory > self.max {
             restores.over_limit.notify_waiters();
         }
+
         let ceiling = self.max.saturating_add(resident_margin(self.max) / 2);
         if fragmentation::REFUSE.is_raised() || memory > ceiling {
             return Err(Error::NoCapacity(Space::Memory { max: self.max }));
@@ -233,9 +244,12 @@ impl MemoryBudget {
     /// soon fail because of the old values that it holds. A full server without writes can still be
     /// backed up.
     pub(crate) fn must_end_backup(&self, before: u64) -> bool {
-        // It also blocks defragmentation.
-        fragmentation::DELAY.is_raised()
-            || Self::used() > self.ceiling().saturating_sub(OLD_VALUES_BYTES_MAX)
-                && Self::has_grown(before)
+        // A backup also blocks defragmentation.
+        if fragmentation::DELAY.is_raised() {
+            return true;
+        }
+
+        let is_nearly_full = Self::used() > self.ceiling().saturating_sub(OLD_VALUES_BYTES_MAX);
+        is_nearly_full && Self::has_grown(before)
     }
 }

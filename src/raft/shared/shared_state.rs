@@ -111,13 +111,18 @@ impl SharedState {
         let had_open_txns = !state.open_txns.is_empty();
         let settings_version = state.settings.version;
         let changed = change(&mut state);
+
         if state.settings.version != settings_version {
             self.0.settings_changed.send_replace(());
         }
-        // Other groups must not fill the memory that a snapshot is about to need.
+
+        // While a snapshot loads, the old footprint stays. Other groups must not fill the memory
+        // that the snapshot is about to need.
         if state.unloaded.is_none() {
             self.0.footprint.update(&state.map);
         }
+
+        // Publish the values that other tasks read without the lock.
         self.0.has_open_txns.store(!state.open_txns.is_empty(), Ordering::Release);
         if had_open_txns {
             self.0.finished_txn.notify_waiters();
@@ -128,6 +133,7 @@ impl SharedState {
             self.0.group_name.get_or_init(|| Arc::clone(name));
         }
         self.0.next_index.store(state.next_index(), Ordering::Release);
+
         changed
     }
 }

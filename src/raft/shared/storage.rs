@@ -51,9 +51,11 @@ impl ReplicaStorage {
         if let Err(error) = self.wal.close().await {
             tracing::warn!(%error, "the log did not close cleanly");
         }
+
         // A background thread may still write a snapshot. It stops at the next block.
         let snapshots = self.snapshots.clone();
         drop(blocking(move || snapshots.close()).await);
+
         // Connections that have not ended may still hold this replica, but no longer the directory.
         drop(self.directory.lock().take());
     }

@@ -50,9 +50,9 @@ const ARCHIVE_SHARE: u64 = 16;
 
 /// How long a full disk keeps entries of the newest snapshot for followers and the archive.
 const FULL_DISK_GRACE: Duration = Duration::from_secs(10);
-/// On a full disk, a snapshot is due once it frees one part in this many of the state's size, and
-/// the state has shrunk by this many bytes or the log would by a segment.
+/// On a full disk, a snapshot is due only if it frees `1 / FREED_RATIO` of the state's size.
 const FREED_RATIO: u64 = 16;
+/// The state must also have shrunk by this many bytes, unless a whole log segment would be freed.
 const SHRUNK_BYTES_MIN: u64 = 1024 * 1024;
 
 /// Takes snapshots and purges the log for as long as the replica runs.
@@ -62,45 +62,60 @@ pub(crate) async fn run(replica: Replica) {
     let limit = || options.snapshot_log_bytes.unwrap_or_else(|| state.read(default_limit));
     let mut ticks = tokio::time::interval(CHECK_INTERVAL);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Skip);
+
     // The log of the previous process counts, too, once it is applied.
     let mut schedule = SnapshotSchedule::new(limit(), wal.bytes());
     let newest = || snapshots.newest()?.last.map(|id| id.index);
-    let mut before = newest();
-    let mut seen = wal.bytes_appended();
+    let mut snapshot_last = newest();
+    let mut appended_before = wal.bytes_appended();
     // Since when a disk is full, or since the newest snapshot if that is later.
     let mut full_since: Option<Instant> = None;
+
     loop {
         ticks.tick().await;
+
+        // Account for the growth of the log, and for a snapshot that has been completed.
         let appended = wal.bytes_appended();
-        schedule.bytes += appended - seen;
-        seen = appended;
+        schedule.bytes += appended - appended_before;
+        appended_before = appended;
         let applied = state.applied_index();
-        if newest() != before {
-            before = newest();
+        if newest() != snapshot_last {
+            snapshot_last = newest();
             schedule.limit = limit();
             schedule.completed();
             full_since = None;
         }
-        full_since = DiskReserve::is_any_full().then(|| full_since.unwrap_or_else(Instant::now));
+
+        if !DiskReserve::is_any_full() {
+            full_since = None;
+        } else if full_since.is_none() {
+            full_since = Some(Instant::now());
+        }
         let is_tight = full_since.is_some() || storage.reserve.is_tight(storage.snapshot_bytes());
         let state_bytes = state.read(State::snapshot_bytes_max);
         schedule.observe(state_bytes);
+
+        // The log may exceed its usual size for a follower that receives a snapshot.
         let bytes_max = schedule.limit.saturating_add(WAL_SEGMENT_BYTES_DEFAULT).saturating_mul(2);
         let needs_log =
             group.leads() && sends.need_log(applied.unwrap_or(0), |node| matched(group, node));
         let held = if needs_log { held_bytes(storage, schedule.bytes) } else { 0 };
+
         // The next snapshot is about as large as the newest one, or smaller if keys were deleted.
         let next_bytes = storage.snapshot_bytes().min(state_bytes);
         let is_due = schedule.is_due(held) && storage.reserve.has_space_for_snapshot(next_bytes);
-        // On a full disk, it must fit even if the whole log since then has added data.
+
+        // On a full disk, the snapshot must fit even if the whole log since the newest one has
+        // added data.
         let grown_bytes = storage.snapshot_bytes().saturating_add(schedule.bytes).min(state_bytes);
         let frees_space = is_tight
             && (held == 0 || full_since.is_some())
             && schedule.frees_space(storage.snapshot_bytes())
             && storage.reserve.has_space_for_snapshot(grown_bytes);
-        // Repeated until there is a snapshot: openraft ignores the request while it works on
-        // another one.
-        if (is_due || frees_space) && applied > before && applied >= storage.recovered {
+
+        // The request is repeated until there is a snapshot, because openraft ignores it while it
+        // works on another one.
+        if (is_due || frees_space) && applied > snapshot_last && applied >= storage.recovered {
             tracing::debug!(bytes = schedule.bytes, "a snapshot is due");
             if group.raft.trigger().snapshot().await.is_err() {
                 return;
@@ -108,11 +123,13 @@ pub(crate) async fn run(replica: Replica) {
             schedule.started();
             sends.stop_retaining();
         }
+
+        // Purge the log, except for the snapshot's last `keep` entries and those from `needed` on.
         let excess = wal.bytes().saturating_sub(bytes_max.saturating_add(held));
         let unarchived = held_for_archive(&replica, excess, schedule.limit);
         let (keep, needed) = if full_since.is_some_and(|at| at.elapsed() >= FULL_DISK_GRACE) {
-            // Not beyond the snapshot that has had its grace period.
-            (0, Some(before.map_or(0, |last| last + 1)))
+            // Purge no further than the snapshot that has had its grace period.
+            (0, Some(snapshot_last.map_or(0, |last| last + 1)))
         } else if excess > 0 {
             (0, unarchived)
         } else if is_tight {
@@ -120,6 +137,7 @@ pub(crate) async fn run(replica: Replica) {
         } else if options.archive.is_some() {
             (options.keep_log_entries, unarchived)
         } else {
+            // openraft's own purging suffices.
             continue;
         };
         if purge(&group.raft, keep, needed).await.is_err() {
@@ -135,13 +153,14 @@ fn held_for_archive(replica: &Replica, excess: u64, limit: u64) -> Option<Index>
     let storage = &replica.storage;
     let first = storage.wal.purged().map_or(0, |purged| purged.index + 1);
     let needed = replica.archive.archived.lock().map_or(first, |archived| archived.next);
+
     // Writes must never be refused because of the archive.
     let has_space = storage
         .reserve
         .has_space_for(storage.snapshot_bytes().saturating_add(limit).saturating_mul(2));
-    let is_affordable = excess == 0
-        || has_space && excess <= limit.saturating_mul(ARCHIVE_SHARE).min(LOG_HELD_BYTES_MAX);
-    (is_affordable && needed >= first).then_some(needed)
+    let excess_max = limit.saturating_mul(ARCHIVE_SHARE).min(LOG_HELD_BYTES_MAX);
+    let is_affordable = excess == 0 || (has_space && excess <= excess_max);
+    if is_affordable && needed >= first { Some(needed) } else { None }
 }
 
 /// The log between snapshots grows with the state, so that writing snapshots takes a bounded share
@@ -224,6 +243,7 @@ impl SnapshotSchedule {
         let shrunk = greatest - self.state_bytes;
         let grown = self.state_bytes - least;
         let least_freed = greatest / FREED_RATIO;
+
         shrunk >= least_freed.max(SHRUNK_BYTES_MIN)
             || self.bytes.saturating_sub(grown) >= least_freed.max(WAL_SEGMENT_BYTES_DEFAULT)
     }
@@ -263,8 +283,10 @@ pub(crate) async fn purge(raft: &Raft, keep: u64, needed: Option<Index>) -> Resu
         let metrics = metrics.borrow_watched();
         (metrics.snapshot, metrics.purged)
     };
+
     let first = snapshot.map_or(0, |snapshot| (snapshot.index + 1).saturating_sub(keep));
-    match first.min(needed.unwrap_or(first)).checked_sub(1) {
+    let first_kept = first.min(needed.unwrap_or(first));
+    match first_kept.checked_sub(1) {
         Some(last) if purged.is_none_or(|purged| purged.index < last) => {
             raft.trigger().purge_log(last).await.map_err(|_| ())
         }

@@ -47,26 +47,32 @@ pub(crate) async fn run(
     let mut callers = BTreeMap::new();
     // The newest checkpoint that all other members had, too, and these members.
     let mut last_agreed: Option<(Checkpoint, Vec<Member>)> = None;
+
     loop {
         ticks.tick().await;
         let mut members = group.members();
-        comparison.keep(&members);
+        comparison.retain_members(&members);
         members.retain(|member| member.node != group.me.node);
+
+        // Skip the exchange if the same members have already agreed on the newest checkpoint.
         let mine = comparison.checkpoints.get();
         let Some(newest) = mine.taken.last() else { continue };
         if last_agreed.as_ref().is_some_and(|(at, with)| at == newest && *with == members) {
             continue;
         }
+
         let answers = exchange_checkpoints(&group, &mine, &members, &mut callers).await;
         let agrees = |member: &Member| {
             answers.get(&member.node).is_some_and(|theirs| theirs.taken.contains(newest))
         };
-        last_agreed = members.iter().all(agrees).then_some((*newest, members));
+        last_agreed = if members.iter().all(agrees) { Some((*newest, members)) } else { None };
+
         // Read again: the answers may include checkpoints that this replica has taken meanwhile.
         let mine = comparison.checkpoints.get();
         for (node, theirs) in &answers {
             comparison.compare(*node, &mine, theirs);
         }
+
         let verdict = judge_replica(group.me.node, &mine, &answers, &group.voter_sets());
         comparison.agree(verdict.agreed);
         if let Some(found) = verdict.wrong {
@@ -82,6 +88,7 @@ async fn exchange_checkpoints(
     members: &[Member],
     callers: &mut BTreeMap<Member, Caller>,
 ) -> BTreeMap<NodeId, Checkpoints> {
+    // Keep one caller for each current member.
     callers.retain(|member, _| members.contains(member));
     for member in members {
         let open = || {
@@ -91,6 +98,7 @@ async fn exchange_checkpoints(
         };
         callers.entry(member.clone()).or_insert_with(open);
     }
+
     let request = Request::Compare(mine.clone());
     let asked = callers.iter().map(async |(member, caller)| {
         match caller.call(&request, Deadline::after(COMPARE_TIMEOUT)).await {
@@ -115,6 +123,7 @@ pub(crate) async fn quarantine(
     if comparison.quarantined_for.set(reason.clone()).is_err() {
         return;
     }
+
     tracing::error!(
         %node,
         index = found.mine.id.index,
@@ -122,6 +131,7 @@ pub(crate) async fn quarantine(
         theirs = %found.theirs.hash,
         "THIS REPLICA IS WRONG: {reason}; it stops serving and rejoins as a new member"
     );
+
     // Until the reason is on disk, a restart would bring this replica back.
     while let Err(error) = record_quarantined(storage, reason.clone()).await {
         tracing::error!(%error, "can't record that this replica is quarantined; retrying");

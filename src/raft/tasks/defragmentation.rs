@@ -30,12 +30,12 @@ use crate::store::map::reallocation::Reallocation;
 /// The parts of the margin beyond which entries are delayed, and puts are refused.
 const DELAY_EIGHTHS: u64 = 3;
 const REFUSE_EIGHTHS: u64 = 5;
-/// The resident memory that a process needs beside what is in use and 1/16 of that.
+/// Resident memory counts as wasted beyond the memory in use, 1/16 of that, and this many bytes.
 const PROGRAM_BYTES: u64 = 16 * 1024 * 1024;
 /// The resident memory is measured often enough for writes at this rate.
 const GROWTH_BYTES_PER_MS: u64 = 1024 * 1024;
-const LOOK_INTERVAL_MIN: Duration = Duration::from_millis(10);
-const LOOK_INTERVAL_MAX: Duration = Duration::from_secs(2);
+const CHECK_INTERVAL_MIN: Duration = Duration::from_millis(10);
+const CHECK_INTERVAL_MAX: Duration = Duration::from_secs(2);
 /// The bytes that are moved together. No write is applied meanwhile.
 const STEP_BYTES: usize = 512 * 1024;
 /// The pause between passes in the background. It doubles after a pass that has not helped.
@@ -47,6 +47,7 @@ pub(crate) async fn run(replica: Replica) {
     if host::is_simulated() || heap::bytes_in_use() == 0 {
         return;
     }
+
     let max = replica.options.max_memory.unwrap_or(u64::MAX);
     let limit = || match replica.memory_policy() {
         MemoryPolicy::Noeviction => max,
@@ -56,13 +57,18 @@ pub(crate) async fn run(replica: Replica) {
         ResidentGauge { limit: limit(), margin: resident_margin(max), ..ResidentGauge::default() };
     let mut pause = PAUSE_MIN;
     let mut due = Instant::now();
+
     loop {
-        sleep(gauge.look_interval()).await;
+        sleep(gauge.check_interval()).await;
         gauge.limit = limit();
         gauge.measure();
+
+        // While entries are delayed, a pass starts without waiting for the end of the pause.
         if gauge.delay.is_none() && (gauge.wasted == 0 || Instant::now() < due) {
             continue;
         }
+
+        // Releasing the empty pages may be enough.
         gauge.purge();
         let before = gauge.wasted;
         if before > 0 {
@@ -70,6 +76,8 @@ pub(crate) async fn run(replica: Replica) {
             gauge.purge();
             tracing::debug!(before, after = gauge.wasted, "defragmented");
         }
+
+        // A pass has helped if it has freed at least an eighth of the waste.
         if gauge.wasted <= before / 8 * 7 {
             pause = PAUSE_MIN;
         } else if gauge.delay.is_some() || gauge.refusal.is_some() {
@@ -82,14 +90,16 @@ pub(crate) async fn run(replica: Replica) {
     }
 }
 
+/// Reallocates the whole map in steps. Pauses between the steps, unless entries are delayed.
 async fn pass(state: &SharedState, gauge: &mut ResidentGauge) {
     let mut pass = Reallocation::default();
     let mut measured = Instant::now();
     loop {
-        if measured.elapsed() >= gauge.look_interval() {
+        if measured.elapsed() >= gauge.check_interval() {
             gauge.measure();
             measured = Instant::now();
         }
+
         let started = Instant::now();
         if pass.is_blocked() {
             sleep(Duration::from_millis(1)).await;
@@ -123,10 +133,11 @@ impl ResidentGauge {
         self.limit.saturating_add(self.margin / 8 * eighths)
     }
 
-    fn look_interval(&self) -> Duration {
+    /// The time until the next measurement. It shrinks as the memory approaches the threshold.
+    fn check_interval(&self) -> Duration {
         let left = self.threshold(DELAY_EIGHTHS).saturating_sub(self.resident);
         Duration::from_millis(left / GROWTH_BYTES_PER_MS)
-            .clamp(LOOK_INTERVAL_MIN, LOOK_INTERVAL_MAX)
+            .clamp(CHECK_INTERVAL_MIN, CHECK_INTERVAL_MAX)
     }
 
     fn measure(&mut self) {
@@ -138,19 +149,23 @@ impl ResidentGauge {
         }
     }
 
-    /// Measures without the pages that are empty already.
+    /// Returns the empty pages to the operating system, and then measures.
     fn purge(&mut self) {
         heap::purge();
         self.record(metrics::anonymous_memory().unwrap_or(0));
     }
 
+    /// Records a measurement, and raises or withdraws the demands.
     fn record(&mut self, resident: u64) {
         let used = heap::bytes_in_use();
         self.resident = resident;
         self.wasted = resident.saturating_sub(used + used / 16 + PROGRAM_BYTES);
         self.irreducible = self.irreducible.min(self.wasted);
+
         let can_help = self.wasted > self.irreducible + self.margin / 16;
-        self.delay = (can_help && resident > self.threshold(DELAY_EIGHTHS)).then(|| DELAY.raise());
-        self.refusal = (resident > self.threshold(REFUSE_EIGHTHS)).then(|| REFUSE.raise());
+        let must_delay = can_help && resident > self.threshold(DELAY_EIGHTHS);
+        let must_refuse = resident > self.threshold(REFUSE_EIGHTHS);
+        self.delay = if must_delay { Some(DELAY.raise()) } else { None };
+        self.refusal = if must_refuse { Some(REFUSE.raise()) } else { None };
     }
 }

@@ -10,10 +10,10 @@ use crate::raft::shared::storage::ReplicaStorage;
 use crate::store::blocking::blocking;
 
 /// The interval at which a replica checks the free space of its disk.
-const DISK_LOOK_INTERVAL: Duration = Duration::from_millis(500);
+const DISK_CHECK_INTERVAL: Duration = Duration::from_millis(500);
 /// The interval while puts are accepted, and less than [`SCARCE_BYTES`] are left for them. Between
 /// two checks, they must not use up the reserve: then not even deletes would be accepted.
-const SCARCE_LOOK_INTERVAL: Duration = Duration::from_millis(50);
+const SCARCE_CHECK_INTERVAL: Duration = Duration::from_millis(50);
 const SCARCE_BYTES: u64 = 1024 * 1024 * 1024;
 /// The pause between two probes of a slow disk. It doubles, because each takes space in the log.
 const PROBE_PAUSE_MIN: Duration = Duration::from_secs(1);
@@ -35,23 +35,26 @@ pub(crate) async fn run(storage: Arc<ReplicaStorage>) {
         // A simulation has no directory.
         let locked = storage.directory.lock().as_ref().map(|directory| directory.disk.clone());
         let snapshots = storage.snapshots.clone();
-        let look = move || {
+        let measure = move || {
             // The snapshot in progress may grow or be removed meanwhile.
             let written = snapshots.temp_bytes();
             let free = snapshots.free_bytes();
             let written = written.max(snapshots.temp_bytes());
             (locked.map(|disk| disk.check()).transpose(), free, written)
         };
+
         // An error means that the runtime is shutting down.
-        let Ok((held, free, written)) = blocking(look).await else { return };
-        if let Err(error) = held {
+        let Ok((directory_check, free, written)) = blocking(measure).await else { return };
+        if let Err(error) = directory_check {
             return storage.wal.fail(&error);
         }
+
         match free {
             Ok(free) => storage.reserve.update(free, storage.snapshot_bytes(), written),
             Err(error) => tracing::debug!(%error, "can't determine the free disk space"),
         }
+
         let is_scarce = !storage.reserve.is_full() && !storage.reserve.has_space_for(SCARCE_BYTES);
-        sleep(if is_scarce { SCARCE_LOOK_INTERVAL } else { DISK_LOOK_INTERVAL }).await;
+        sleep(if is_scarce { SCARCE_CHECK_INTERVAL } else { DISK_CHECK_INTERVAL }).await;
     }
 }

@@ -37,7 +37,7 @@ const SNAPSHOT_BYTES_PER_SECOND: u64 = 32 * 1024 * 1024;
 const SNAPSHOT_TIME_MIN: Duration = Duration::from_secs(2);
 /// Writes wait while the map is this many bytes too large.
 const EXCESS_BYTES_MAX: u64 = 8 * 1024 * 1024;
-/// The keys that are sampled for each victim, and in all at least.
+/// A sample has this many keys for each victim, but at least [`SAMPLES_MIN`].
 const SAMPLES_PER_VICTIM: usize = 8;
 const SAMPLES_MIN: usize = 256;
 /// The most victims of one sample, and of one job.
@@ -78,7 +78,8 @@ pub(crate) async fn run(replica: Replica) {
     let mut changes = replica.state.settings_changes();
     loop {
         let policy = replica.memory_policy();
-        if let Some(max) = replica.options.max_memory.filter(|_| policy != MemoryPolicy::Noeviction)
+        if let Some(max) = replica.options.max_memory
+            && policy != MemoryPolicy::Noeviction
         {
             enforce(&replica, policy, max).await;
         } else {
@@ -97,9 +98,11 @@ async fn enforce(replica: &Replica, policy: MemoryPolicy, max: u64) {
     let mut leads_since = None;
     // A new leader may not have applied the last change of the policy yet.
     let is_current = || replica.knows_all_writes() && replica.memory_policy() == policy;
+
     while replica.memory_policy() == policy {
         let since = leads_since.unwrap_or_else(|| replica.time.now().wall_ms);
-        leads_since = replica.group.leads().then_some(since);
+        leads_since = if replica.group.leads() { Some(since) } else { None };
+
         let is_migrating = replica.state.read(State::retains_expired);
         let own = replica.state.read(|state| {
             state.check_loaded().map(|()| Usage {
@@ -114,6 +117,7 @@ async fn enforce(replica: &Replica, policy: MemoryPolicy, max: u64) {
             continue;
         };
         let all = registration.update(own);
+
         let used = MemoryBudget::used();
         if used < max / 2 {
             // The caches for watchers and followers may not have filled yet.
@@ -121,11 +125,15 @@ async fn enforce(replica: &Replica, policy: MemoryPolicy, max: u64) {
         } else if policy != MemoryPolicy::VolatileTtl {
             recency::enable(max / 32);
         }
-        let overhead = overhead.with(used.saturating_sub(all.iter().map(|map| map.bytes).sum()));
+
+        // The maps share what the rest of the process leaves of the limit.
+        let maps_bytes: u64 = all.iter().map(|map| map.bytes).sum();
+        let overhead = overhead.observe(used.saturating_sub(maps_bytes));
         // A little stays free, so that a group with nothing to evict can still write.
         let budget = max - max / 64 - overhead.min(max / 2);
         let budget = budget.saturating_add(RESTORES.get().allowance(max));
         let excess = own.bytes.saturating_sub(fair_share(&all, budget));
+
         let has_evicted = if is_migrating {
             replica.memory_budget.set_eviction(Eviction::Suspended);
             false
@@ -137,6 +145,8 @@ async fn enforce(replica: &Replica, policy: MemoryPolicy, max: u64) {
             false
         };
         replica.memory_budget.policy.send_replace(Some(policy));
+
+        // While much is left to evict, the next round follows without a pause.
         if !has_evicted || excess < EXCESS_BYTES_MAX / 8 {
             sleep(CHECK_INTERVAL).await;
         }
@@ -150,6 +160,7 @@ impl Replica {
         let victims = blocking(move || victims(&state, policy, excess, leads_since))
             .await
             .unwrap_or_default();
+
         self.memory_budget.set_eviction(if victims.is_empty() {
             Eviction::Impossible
         } else if excess > EXCESS_BYTES_MAX {
@@ -157,6 +168,7 @@ impl Replica {
         } else {
             Eviction::Possible
         });
+
         let deadline = Deadline::after(distance::timeout(EVICTION_TIMEOUT));
         let submit = |victims: &[_]| self.submit(Job::Evict(victims.to_vec()), deadline);
         try_join_all(victims.chunks(JOB_VICTIMS_MAX).map(submit)).await.is_ok()
@@ -164,12 +176,15 @@ impl Replica {
     }
 }
 
-/// The most bytes that a map may take so that all fit into `budget` (max-min fairness).
+/// The most bytes that a map may take so that all fit into `budget` (max-min fairness). For
+/// example, maps of 10, 60 and 80 MB with a budget of 100 MB may take 45 MB each.
 fn fair_share(maps: &[Usage], budget: u64) -> u64 {
     let fixed: u64 = maps.iter().filter(|map| !map.can_shrink).map(|map| map.bytes).sum();
     let mut sizes: Vec<u64> =
         maps.iter().filter(|map| map.can_shrink).map(|map| map.bytes).collect();
     sizes.sort_unstable();
+
+    // A map that needs less than an equal share leaves the rest to the larger maps.
     let mut left = budget.saturating_sub(fixed);
     for (smaller, size) in sizes.iter().enumerate() {
         let share = left / (sizes.len() - smaller) as u64;
@@ -192,6 +207,7 @@ fn victims(
     let average = map.memory() / map.len().max(1) as u64;
     let wanted = usize::try_from(excess / average.max(1) + 1).unwrap_or(0).min(VICTIMS_MAX);
     let samples = (wanted * SAMPLES_PER_VICTIM).max(SAMPLES_MIN);
+
     let expiring = |(_, key): (_, Key)| map.find(&key);
     let is_evictable = |Stored { key, header, .. }: &Stored<'_>| {
         state.check_owned(key).is_ok()
@@ -199,6 +215,7 @@ fn victims(
             && !state.open_txns.locks(key)
             && !header.expires.has_passed(state.clock)
     };
+
     let mut candidates: Vec<Stored<'_>> = match policy {
         // A migration may have begun since the caller looked.
         _ if state.retains_expired() => Vec::new(),
@@ -213,6 +230,8 @@ fn victims(
             map.expiries(0).filter_map(expiring).filter(is_evictable).take(wanted).collect()
         }
     };
+
+    // The least recently used keys go first. `VolatileTtl` is already ordered by expiry.
     if policy != MemoryPolicy::VolatileTtl {
         candidates.sort_by_cached_key(|Stored { key, header, .. }| {
             let used = recency::last_read(key).unwrap_or(0).max(header.ts);
@@ -221,18 +240,24 @@ fn victims(
             if used < leads_since { host::random() % leads_since } else { used }
         });
     }
+
+    let mut chosen = Vec::new();
     let mut freed = 0;
-    let needed = candidates.into_iter().take(wanted).take_while(|victim| {
-        let is_needed = freed < excess;
-        freed += Map::memory_of(victim) as u64;
-        is_needed
-    });
-    needed.map(|victim| (victim.key, victim.header.version)).collect()
+    for victim in candidates.into_iter().take(wanted) {
+        if freed >= excess {
+            break;
+        }
+        freed += Map::memory_of(&victim) as u64;
+        chosen.push((victim.key, victim.header.version));
+    }
+    chosen
 }
 
 /// Up to `count` different random numbers below `len`, in ascending order.
 fn sample(len: usize, count: usize) -> impl Iterator<Item = usize> {
     let count = count.min(len);
+
+    // Draw one number from each of `count` ranges of about equal size.
     (0..count).map(move |part| {
         let from = part * len / count;
         let to = (part + 1) * len / count;
@@ -248,7 +273,8 @@ struct Minimum {
 }
 
 impl Minimum {
-    fn with(&mut self, value: u64) -> u64 {
+    /// Records a value, and returns the minimum of the window.
+    fn observe(&mut self, value: u64) -> u64 {
         let now = Instant::now();
         self.candidates.retain(|(at, other)| *other < value && now - *at < self.window);
         self.candidates.push_back((now, value));

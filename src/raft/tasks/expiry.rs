@@ -31,24 +31,27 @@ impl Replica {
     /// Proposes the entry that removes expired keys if this replica leads; `store::apply` removes
     /// them. Returns the time until the next check.
     pub(crate) async fn expire(&self) -> Duration {
-        // On followers, too: clock steps are detected only if the clocks are read regularly.
-        self.time.keep().await;
+        // Followers do this, too: clock steps are detected only if the clocks are read regularly.
+        self.time.persist().await;
         if !self.group.leads() {
             return EXPIRY_LOOK_INTERVAL;
         }
+
+        // Keys that have moved to another group are due at once.
         let (clock, next, has_keys_to_delete, is_hiding) = self.state.read(|state| {
             let has_keys_to_delete =
                 state.moves.as_ref().is_some_and(|moves| !moves.to_delete.0.is_empty());
             let next = if has_keys_to_delete { Some(0) } else { state.next_expiry() };
             (state.clock, next, has_keys_to_delete, state.is_hiding())
         });
+
         let now = self.time.at_least(clock);
-        let Some(left) = next.map(|expires| expires.saturating_sub(now)) else {
-            return EXPIRY_LOOK_INTERVAL;
-        };
+        let Some(next) = next else { return EXPIRY_LOOK_INTERVAL };
+        let left = next.saturating_sub(now);
         if left > 0 {
             return Duration::from_millis(left).min(EXPIRY_LOOK_INTERVAL);
         }
+
         let started = Instant::now();
         match self.propose(Action::Expire, Deadline::after(EXPIRY_TIMEOUT)).await {
             Ok(_) if has_keys_to_delete => pause_after(started),

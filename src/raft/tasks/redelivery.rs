@@ -21,12 +21,14 @@ use crate::raft::replica::Replica;
 
 /// How long a leader waits for a confirmation, from the pop, its extension, or its own election.
 const CONFIRM_TIMEOUT: Duration = Duration::from_secs(5);
-/// Pops of the same list that are this old return with it, so that they keep their order. A live
-/// node has confirmed or extended them by now.
+/// An overdue pop takes along the other pops of its list that are at least this old, so that the
+/// elements keep their order. A live node would have confirmed or extended them by now.
 const COMPANION_AGE: Duration = Duration::from_secs(2);
 const CHECK_INTERVAL: Duration = Duration::from_millis(500);
 
+/// Returns overdue pops whenever this replica leads, for as long as the replica runs.
 pub(crate) async fn run(replica: Replica) {
+    // No pop is kept before `redeliver-keys` is set.
     let mut changes = replica.state.settings_changes();
     while replica.state.read(|state| state.settings.is_initial()) {
         changes.changed().await.ok();
@@ -78,6 +80,8 @@ fn kept_key(output: &Output) -> Option<Key> {
 fn overdue(seen: &BTreeMap<Key, Instant>, now: Instant) -> Vec<Key> {
     let older_than =
         |age| seen.iter().filter(move |(_, since)| now >= **since + age).map(|(kept, _)| kept);
+
+    // The kept pops of one list have the same token.
     let lists: BTreeSet<_> = older_than(CONFIRM_TIMEOUT).map(names::staging_token).collect();
     older_than(COMPANION_AGE)
         .filter(|kept| lists.contains(&names::staging_token(kept)))
@@ -85,6 +89,7 @@ fn overdue(seen: &BTreeMap<Key, Instant>, now: Instant) -> Vec<Key> {
         .collect()
 }
 
+/// Returns kept pops of one list, with an ordinary write.
 async fn give_back(replica: &Replica, kept: Vec<Key>) {
     let client = RedisClient { user: None, value_bytes_max: VALUE_BYTES_MAX, is_importing: false };
     let pipeline = Pipeline {
@@ -95,7 +100,8 @@ async fn give_back(replica: &Replica, kept: Vec<Key>) {
         connections: 1,
     };
     let request = WriteRequest { write: ClientWrite::Redis(Arc::new(pipeline)), write_id: None };
-    // The next check tries again.
+
+    // If this fails, the next check tries again.
     if let Err(error) = replica.write(&request, false, Deadline::sliding(request_timeout())).await {
         tracing::debug!(%error, "popped elements were not returned");
     }

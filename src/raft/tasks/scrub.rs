@@ -66,6 +66,7 @@ pub(crate) async fn run(scrub: Scrub, interval: Duration) {
     }
 }
 
+/// Checks each segment of the log, and then the snapshot. Repairs what is corrupt.
 async fn pass(scrub: &Scrub) -> Result<(), ScrubAbort> {
     let mut after = 0;
     loop {
@@ -78,6 +79,7 @@ async fn pass(scrub: &Scrub) -> Result<(), ScrubAbort> {
         after = segment.number;
         tokio::time::sleep(time_for(segment.bytes)).await;
     }
+
     let snapshots = scrub.storage.snapshots.clone();
     let stopping = scrub.stopping.clone();
     let read = move || match snapshots.scrub(|bytes| paced(bytes, &stopping)) {
@@ -120,9 +122,12 @@ async fn replace_segment(scrub: &Scrub, segment: &Scrubbed, why: &str) -> Result
     let Scrubbed { number, last, .. } = *segment;
     scrub.counters.corruption_found(CorruptFile::Log);
     tracing::error!(segment = number, %why, "the log is corrupt on disk; taking a snapshot to replace the corrupt segment");
-    // Written here first: openraft ends the replica if it can't write a snapshot, and the state in
-    // memory may be the last copy.
+
+    // Write the snapshot here first: openraft ends the replica if it can't write one, and the state
+    // in memory may be the last copy.
     write_state(scrub).await?;
+
+    // openraft purges only what its own snapshot covers. So ask for a snapshot, and then purge.
     let started = Instant::now();
     let mut asked: Option<Index> = None;
     while started.elapsed() < TIMEOUT {
@@ -133,15 +138,16 @@ async fn replace_segment(scrub: &Scrub, segment: &Scrubbed, why: &str) -> Result
             scrub.counters.corruption_repaired(CorruptFile::Log);
             return Ok(());
         }
+
         if snapshot.is_some_and(|snapshot| snapshot.index >= last) {
             compaction::purge(&scrub.raft, 0, None).await.map_err(|()| ScrubAbort::Stopping)?;
         } else if applied >= Some(last) && asked != applied {
             asked = applied;
-            let asked = scrub.raft.trigger().snapshot().await;
-            asked.map_err(|_| ScrubAbort::Stopping)?;
+            scrub.raft.trigger().snapshot().await.map_err(|_| ScrubAbort::Stopping)?;
         }
         tokio::time::sleep(CHECK_INTERVAL).await;
     }
+
     Err(ScrubAbort::Failed(format!("nothing after entry {last} was applied yet")))
 }
 

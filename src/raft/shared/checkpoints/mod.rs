@@ -30,6 +30,7 @@ impl RecentCheckpoints {
         let Some(id) = state.applied.filter(|id| id.index % CHECKPOINT_ENTRIES == 0) else {
             return;
         };
+
         let mut taken = self.0.lock();
         if taken.len() == CHECKPOINTS_MAX {
             taken.pop_front();
@@ -78,15 +79,20 @@ pub(crate) enum Compared {
 
 /// Compares the newest checkpoints that two replicas took at the same index.
 pub(crate) fn compare(mine: &Checkpoints, theirs: &Checkpoints) -> Compared {
+    // Hashes of different versions of the digest can't be compared.
     if mine.digest != theirs.digest {
         return Compared::Nothing;
     }
-    let both = mine.taken.iter().rev().find_map(|mine| Some((*mine, at(theirs, mine.id.index)?)));
-    match both {
-        None => Compared::Nothing,
-        Some((mine, theirs)) if mine == theirs => Compared::Same,
-        Some((mine, theirs)) => Compared::Differ(Difference { mine, theirs }),
+
+    for &own in mine.taken.iter().rev() {
+        if let Some(other) = checkpoint_at(theirs, own.id.index) {
+            if own == other {
+                return Compared::Same;
+            }
+            return Compared::Differ(Difference { mine: own, theirs: other });
+        }
     }
+    Compared::Nothing
 }
 
 /// The verdict of a majority of the voters on one replica.
@@ -108,18 +114,26 @@ pub(crate) fn judge_replica(
 ) -> MajorityVerdict {
     let mut verdict = MajorityVerdict::default();
     for own in &mine.taken {
+        // Collect the comparable checkpoints of all replicas at this index.
         let index = own.id.index;
-        let reported: BTreeMap<NodeId, Checkpoint> = others
-            .iter()
-            .filter(|(node, theirs)| **node != me && theirs.digest == mine.digest)
-            .filter_map(|(node, theirs)| Some((*node, at(theirs, index)?)))
-            .chain([(me, *own)])
-            .collect();
+        let mut reported = BTreeMap::new();
+        reported.insert(me, *own);
+        for (node, theirs) in others {
+            if *node != me
+                && theirs.digest == mine.digest
+                && let Some(checkpoint) = checkpoint_at(theirs, index)
+            {
+                reported.insert(*node, checkpoint);
+            }
+        }
+
+        // Without a majority for one state, this index proves nothing.
         let distinct: BTreeSet<Checkpoint> = reported.values().copied().collect();
         let mut distinct = distinct.into_iter();
         let Some(theirs) = distinct.find(|one| is_majority(*one, &reported, voters)) else {
             continue;
         };
+
         if theirs == *own {
             verdict.agreed = verdict.agreed.max(Some(index));
         } else if verdict.wrong.is_none() {
@@ -129,6 +143,7 @@ pub(crate) fn judge_replica(
     verdict
 }
 
+/// Whether a majority of each set of voters has reported this checkpoint.
 fn is_majority(
     checkpoint: Checkpoint,
     reported: &BTreeMap<NodeId, Checkpoint>,
@@ -139,7 +154,7 @@ fn is_majority(
     !voters.is_empty() && voters.iter().all(majority)
 }
 
-fn at(checkpoints: &Checkpoints, index: Index) -> Option<Checkpoint> {
+fn checkpoint_at(checkpoints: &Checkpoints, index: Index) -> Option<Checkpoint> {
     checkpoints.taken.iter().find(|taken| taken.id.index == index).copied()
 }
 

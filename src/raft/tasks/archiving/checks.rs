@@ -36,7 +36,7 @@ struct Duty {
     leads_in: Option<Epoch>,
 }
 
-/// Never returns.
+/// Reads the archive back periodically, and publishes the results. Never returns.
 pub(crate) async fn run(replica: Replica, options: ArchiveOptions) {
     let progress = &replica.archive;
     let mut reader = ReadBack::default();
@@ -47,20 +47,31 @@ pub(crate) async fn run(replica: Replica, options: ArchiveOptions) {
             sleep(DUTY_INTERVAL).await;
             continue;
         };
+
         let began = Instant::now();
         let Evidence { newest, problem, audit } =
             check(&replica, &options, &mut reader, duty, &claim.topology).await;
-        failing_since = problem.as_ref().and(failing_since.or(Some(began)));
+
+        // During the grace period, a new problem doesn't withdraw the last restore point.
+        if problem.is_none() {
+            failing_since = None;
+        } else if failing_since.is_none() {
+            failing_since = Some(began);
+        }
         let is_in_grace = failing_since.is_some_and(|since| since.elapsed() < GRACE);
         if newest.is_some() || !is_in_grace {
             progress.confirm(newest);
         }
+
+        // Record that the archive exists, so that an empty bucket is later recognized as a loss.
         if newest.is_some() {
             let data = replica.options.data.clone();
             let id = options.id(claim.topology.cluster);
-            // The next check tries again.
+            // If this fails, the next check tries again.
             blocking(move || marker::record_archive(&data, id)).await.ok();
         }
+
+        // During the grace period, check again soon instead of reporting.
         let mut next = began + CHECK_INTERVAL;
         if is_in_grace {
             next = began;
@@ -68,6 +79,8 @@ pub(crate) async fn run(replica: Replica, options: ArchiveOptions) {
             report(&progress.check_error, "reading the archive back", problem);
             *progress.audit.lock() = audit.map(|audit| (began, audit));
         }
+
+        // A change of duty ends the pause, and invalidates the evidence.
         let next = next.max(Instant::now() + RETRY_PAUSE);
         while Instant::now() < next && duty_of(&replica) == Some(duty) {
             sleep(DUTY_INTERVAL).await;
@@ -82,11 +95,17 @@ pub(crate) async fn run(replica: Replica, options: ArchiveOptions) {
 fn duty_of(replica: &Replica) -> Option<Duty> {
     let leads = replica.group.leads();
     replica.state.read(|state| {
-        let epoch = state.claim.as_ref().filter(|_| state.confirmed)?.topology.epoch;
-        Some(Duty { group: state.group.as_ref()?.0, leads_in: leads.then_some(epoch) })
+        if !state.confirmed {
+            return None;
+        }
+
+        let epoch = state.claim.as_ref()?.topology.epoch;
+        let leads_in = if leads { Some(epoch) } else { None };
+        Some(Duty { group: state.group.as_ref()?.0, leads_in })
     })
 }
 
+/// Reads the archive back once. A slow check is reported as a problem, but runs to its end.
 async fn check(
     replica: &Replica,
     options: &ArchiveOptions,
@@ -102,14 +121,18 @@ async fn check(
         uploaded: duty.leads_in.map(|_| uploaded),
         now: replica.time.now().group_ms(),
     };
+
     let archive = options.bucket.of(topology.cluster);
     let mut checking = pin!(reader.check(&archive, &from));
     if let Ok(evidence) = timeout(CHECK_TIME_MAX, &mut checking).await {
         return evidence;
     }
+
     progress.confirm(None);
     let problem = format!("reading the archive takes more than {CHECK_TIME_MAX:?}");
     report(&progress.check_error, "reading the archive back", Some(problem));
-    // A read of a mount that hangs can't be cancelled, so each new check would block a thread.
+
+    // Keep waiting: a read of a mount that hangs can't be cancelled, so each new check would block
+    // another thread.
     checking.await
 }

@@ -37,9 +37,10 @@ use crate::store::datadir::marker;
 
 /// The time between two segments, and between two attempts.
 const UPLOAD_INTERVAL: Duration = Duration::from_secs(1);
-/// The time between two watermarks of an idle group. In a ring with others, the next restore point
-/// needs them sooner, because it has the writes of those.
+/// The time between two watermarks of an idle group.
 const WATERMARK_INTERVAL_MS: u64 = 10_000;
+/// The same in a ring of several groups. A restore point with the writes of the other groups needs
+/// a watermark of the idle group, too.
 const SHARED_WATERMARK_INTERVAL_MS: u64 = 2500;
 /// How often a replica checks whether it leads.
 const ROLE_INTERVAL: Duration = Duration::from_millis(250);
@@ -80,12 +81,13 @@ pub(crate) async fn run(replica: Replica, options: ArchiveOptions) {
     }
 }
 
-/// Returns `None` when this replica no longer leads.
+/// Archives until an error occurs. Returns `None` when this replica stops or no longer leads.
 async fn lead(replica: &Replica, options: &ArchiveOptions) -> Option<anyhow::Result<()>> {
     let (archiver, base) = match while_leading(replica, Archiver::open(replica, options)).await? {
         Ok(opened) => opened,
         Err(error) => return Some(Err(error)),
     };
+
     let work = async {
         tokio::select! {
             biased;
@@ -94,19 +96,23 @@ async fn lead(replica: &Replica, options: &ArchiveOptions) -> Option<anyhow::Res
         }
     };
     let ended = while_leading(replica, work).await;
+
     if ended.is_none() {
-        // There may be no next leader. Otherwise that one makes up for a failure.
+        // Upload the rest, because there may be no next leader. If this fails, a next leader makes
+        // up for it.
         drop(timeout(LAST_UPLOAD_TIMEOUT, archiver.upload_log(None)).await);
     }
     ended
 }
 
+/// Runs `work`. Cancels it and returns `None` when this replica stops or no longer leads.
 async fn while_leading<T>(replica: &Replica, work: impl Future<Output = T>) -> Option<T> {
     let deposed = async {
         while replica.group.leads() {
             sleep(ROLE_INTERVAL).await;
         }
     };
+
     tokio::select! {
         biased;
         _ = replica.stopping.run_until_cancelled(deposed) => None,
@@ -129,13 +135,16 @@ impl<'a> Archiver<'a> {
             .read(|state| Some((state.claim.as_ref()?.topology.cluster, state.group.as_ref()?.0)));
         let (cluster, group) = ids.context("the shard is not part of a ring")?;
         let archive = options.bucket.of(cluster);
-        // One key must open the objects of all groups.
+
+        // One key must decrypt the objects of all groups, so try it on the newest topology.
         if let Some(ring) = archive.list(RINGS, None).await?.last()
             && let Err(error) = archive.get(ring.name).await
             && !error.is::<BadObject>()
         {
             return Err(error);
         }
+
+        // The newest snapshot names the current timeline.
         let snapshots = archive.list(&format!("{group}/snapshots"), None).await?;
         let newest = snapshots.last().and_then(ArchiveObject::snapshot);
         let mut archiver = Self {
@@ -147,12 +156,16 @@ impl<'a> Archiver<'a> {
             inherited: None,
             ring: Mutex::default(),
         };
+
         let stored_end = match newest {
             Some(snapshot) => archiver.archived_end(snapshot.next).await?,
             None => None,
         };
+
         // From here on, this replica has applied everything that was listed.
         let now = archiver.confirmed_time().await?;
+
+        // Continue the timeline if this replica's log has the last archived entry (rule 3).
         if let Some(end) = stored_end
             && archiver.own_anchor(end.next()).await?.is_some_and(|own| own.matches(end))
         {
@@ -160,17 +173,22 @@ impl<'a> Archiver<'a> {
             archiver.inherited = newest;
             return Ok((archiver, None));
         }
+
+        // Otherwise begin a new timeline.
         let base = archiver.first_snapshot(newest.is_none(), now).await?;
         // Two leaders that begin with the empty state choose the same timeline.
         archiver.timeline.id = base.time.max(archiver.timeline.id + 1);
         if newest.is_some() {
             tracing::warn!(%group, timeline = archiver.timeline.id, "the log doesn't continue the archive, which may have a gap now");
         }
+
+        // The archive has no snapshot, although this replica has once read a restore point back.
         let data = replica.options.data.clone();
         let id = options.id(cluster);
         if newest.is_none() && blocking(move || marker::has_archive(&data, id)).await? {
             archiver.count_loss();
         }
+
         archiver.advance(Anchor { entry: base.last, batch: None });
         Ok((archiver, Some(base)))
     }
@@ -179,31 +197,36 @@ impl<'a> Archiver<'a> {
     async fn archived_end(&self, snapshot_next: Index) -> anyhow::Result<Option<Anchor>> {
         let folder = format!("{}/log", self.timeline.group);
         let heard = self.replica.archive.archived.lock().map(|archived| archived.next);
-        // A listing of the whole log would take long.
+
+        // Listing the whole log would take long. So start at the last known end of the archive,
+        // then at the snapshot, and only then at the beginning.
         for from in heard.into_iter().chain([snapshot_next, 0]) {
             let listed =
                 self.archive.list(&folder, Some(&self.timeline.segment_prefix(from))).await?;
             let segments = listed.iter().filter_map(ArchiveObject::segment);
-            if let Some(last) = segments
-                .filter(|object| object.timeline == self.timeline)
-                .max_by_key(|object| object.next)
-            {
+            let segments = segments.filter(|object| object.timeline == self.timeline);
+            if let Some(last) = segments.max_by_key(|object| object.next) {
                 return match self.archive.get(ObjectName::Log(last)).await {
                     Err(error) if error.is::<BadObject>() => Ok(None),
                     content => Ok(segment::end_of(&content?)),
                 };
             }
         }
-        Ok((snapshot_next == 0).then(Anchor::default))
+
+        // Without segments, only a timeline that begins with the empty state can be continued.
+        Ok(if snapshot_next == 0 { Some(Anchor::default()) } else { None })
     }
 
-    /// The entry before `next`, if the own log has it and all later ones.
+    /// The entry before `next`, if this replica's log can continue from there.
     async fn own_anchor(&self, next: Index) -> anyhow::Result<Option<Anchor>> {
         let wal = &self.replica.storage.wal;
         let entries = wal.entries(next.saturating_sub(1)..next, READ_BYTES).await?;
-        let anchor =
-            entries.first().map_or(Anchor { entry: wal.purged(), batch: None }, Anchor::of);
-        Ok(Some(anchor).filter(|anchor| anchor.next() == next))
+        let purged = Anchor { entry: wal.purged(), batch: None };
+        let anchor = match entries.first() {
+            Some(entry) => Anchor::of(entry),
+            None => purged,
+        };
+        Ok(if anchor.next() == next { Some(anchor) } else { None })
     }
 
     /// A time before which the state has every acknowledged write.
@@ -229,6 +252,7 @@ impl<'a> Archiver<'a> {
         self.replica.counters.archive_losses.inc();
     }
 
+    /// Records the new end of the archived log.
     fn advance(&self, end: Anchor) {
         *self.end.lock() = end;
         self.replica.archive.archived.lock().get_or_insert_default().next = end.next();
@@ -240,6 +264,7 @@ impl<'a> Archiver<'a> {
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let mut last_upload = 0;
         let mut was_busy = true;
+
         loop {
             ticks.tick().await;
             let next = self.end.lock().next();
@@ -247,15 +272,21 @@ impl<'a> Archiver<'a> {
                 self.replica.storage.wal.purged().is_none_or(|purged| purged.index < next),
                 "the archive fell too far behind, and the log was purged"
             );
+
+            // Upload while the log grows, and once more afterwards. An idle group uploads only when
+            // a watermark is due, the topology is missing, or the last upload has failed.
             let is_busy = self.replica.state.next_index() > next;
             let is_stale = self.now().saturating_sub(last_upload) >= self.watermark_interval_ms();
-            if std::mem::replace(&mut was_busy, is_busy)
+            let is_due = was_busy
                 || is_busy
                 || is_stale
                 || self.lacks_ring()
-                || self.replica.archive.log_error.lock().is_some()
-            {
+                || self.replica.archive.log_error.lock().is_some();
+            was_busy = is_busy;
+
+            if is_due {
                 let uploaded = async {
+                    // Applied entries are uploaded even if the time can't be confirmed.
                     let now = self.confirmed_time().await;
                     self.upload_log(now.as_ref().ok().copied()).await?;
                     last_upload = now?;
@@ -280,8 +311,10 @@ impl<'a> Archiver<'a> {
                 until: state.clock.max(confirmed.unwrap_or(0)),
             }
         };
-        let mut has_news = confirmed.is_some();
-        while std::mem::take(&mut has_news) || self.end.lock().next() < applied.next {
+
+        let mut owes_watermark = confirmed.is_some();
+        while owes_watermark || self.end.lock().next() < applied.next {
+            owes_watermark = false;
             let segment = self.read_segment(applied.next).await?;
             let end = segment.end;
             let (name, content) = segment.finish(self.timeline, applied);
@@ -291,6 +324,7 @@ impl<'a> Archiver<'a> {
         Ok(())
     }
 
+    /// Reads the unarchived entries before `next`, as many as fit into one segment.
     async fn read_segment(&self, next: Index) -> anyhow::Result<SegmentBuilder> {
         let mut segment = SegmentBuilder::after(*self.end.lock());
         while segment.end.next() < next && !segment.is_full() {
@@ -300,6 +334,7 @@ impl<'a> Archiver<'a> {
                 entries.first().is_some_and(|entry| entry.id.index == first),
                 "entry {first} was purged"
             );
+
             segment = blocking(move || {
                 for entry in entries {
                     segment.push(&entry);
@@ -315,15 +350,18 @@ impl<'a> Archiver<'a> {
     fn lacks_ring(&self) -> bool {
         let known = *self.ring.lock();
         let claim = self.replica.state.read(|state| state.claim.clone());
-        claim.is_some_and(|claim| {
-            claim.topology.home == self.timeline.group && known != Some(claim.topology.epoch)
-        })
+        let Some(claim) = claim else { return false };
+        claim.topology.home == self.timeline.group && known != Some(claim.topology.epoch)
     }
 
     /// At the home group, uploads the topology unless the archive has it.
     async fn upload_ring(&self, time: TimestampMs) -> anyhow::Result<()> {
         let claim = self.replica.state.read(|state| state.claim.clone());
-        let Some(claim) = claim.filter(|_| self.lacks_ring()) else { return Ok(()) };
+        let Some(claim) = claim else { return Ok(()) };
+        if !self.lacks_ring() {
+            return Ok(());
+        }
+
         let epoch = claim.topology.epoch;
         if stored_ring(&self.archive, epoch).await?.is_none() {
             let content = codec::encode(&claim.topology);

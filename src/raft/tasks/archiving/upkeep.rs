@@ -46,6 +46,7 @@ pub(super) struct LocalSnapshot {
     uploaded_parts: u64,
 }
 
+/// What the leader remembers between two steps of the upkeep.
 struct Upkeep {
     /// The snapshot to upload next.
     pending: Option<LocalSnapshot>,
@@ -70,39 +71,49 @@ impl Archiver<'_> {
             next_round: Instant::now(),
             retention_error: None,
         };
+
         let mut pause = UPLOAD_INTERVAL;
         loop {
             let result = self.step(&mut upkeep).await;
             pause = if result.is_ok() { UPLOAD_INTERVAL } else { BACKOFF_MAX.min(2 * pause) };
-            let retention = upkeep
-                .retention_error
-                .as_ref()
-                .map_or(Ok(()), |error| Err(anyhow!("retention: {error:#}")));
+
+            let retention = match &upkeep.retention_error {
+                Some(error) => Err(anyhow!("retention: {error:#}")),
+                None => Ok(()),
+            };
             report(&self.replica.archive.upkeep_error, result.and(retention));
             sleep(pause).await;
         }
     }
 
+    /// Uploads the pending snapshot, applies the last audit and the retention, and takes the next
+    /// snapshot if one is due.
     async fn step(&self, upkeep: &mut Upkeep) -> anyhow::Result<()> {
         if let Some(snapshot) = &mut upkeep.pending {
             let uploaded = self.upload_snapshot(snapshot).await;
             // Only a failure of the bucket is worth another attempt with the same file.
-            if uploaded.as_ref().err().is_none_or(anyhow::Error::is::<io::Error>) {
+            let should_retry = matches!(&uploaded, Err(error) if !error.is::<io::Error>());
+            if !should_retry {
                 upkeep.pending = None;
             }
             upkeep.newest = Some(uploaded?);
             upkeep.changed = Instant::now();
             upkeep.log_bytes = 0;
         }
+
         let audit = self.replica.archive.audit.lock().take();
-        if let Some((_, audit)) = audit.filter(|(began, _)| *began > upkeep.changed) {
-            self.heed(audit, upkeep);
+        if let Some((began, audit)) = audit
+            && began > upkeep.changed
+        {
+            self.apply_audit(audit, upkeep);
         }
+
         if Instant::now() >= upkeep.next_round {
             // Snapshots go on, even if the bucket allows no deletions.
             upkeep.retention_error = self.delete_obsolete().await.err();
             upkeep.next_round = Instant::now() + self.round();
         }
+
         if upkeep.newest.is_none_or(|newest| self.is_snapshot_due(newest, upkeep.log_bytes)) {
             upkeep.pending = Some(self.take_snapshot(self.confirmed_time().await?).await?);
         }
@@ -124,11 +135,13 @@ impl Archiver<'_> {
     }
 
     /// Makes the next uploads replace what the archive has lost.
-    fn heed(&self, audit: Audit, upkeep: &mut Upkeep) {
-        // Another copy of this cluster has written that. A snapshot here would not outrank it.
+    fn apply_audit(&self, audit: Audit, upkeep: &mut Upkeep) {
+        // Another copy of this cluster has written a later timeline. A snapshot in this timeline
+        // would not outrank it.
         if audit.snapshot.is_some_and(|found| found.timeline > self.timeline) {
             return;
         }
+
         let is_lost =
             upkeep.newest.is_some() && (!audit.is_intact || audit.snapshot < upkeep.newest);
         let is_ring_lost = audit.lacks_ring && !self.lacks_ring();
@@ -138,7 +151,13 @@ impl Archiver<'_> {
         if is_ring_lost {
             self.ring.lock().take();
         }
-        upkeep.newest = upkeep.newest.and(audit.snapshot).filter(|_| !is_lost);
+
+        // Without a newest snapshot, `step` takes a new one.
+        if is_lost {
+            upkeep.newest = None;
+        } else if upkeep.newest.is_some() {
+            upkeep.newest = audit.snapshot;
+        }
         upkeep.log_bytes = audit.log_bytes;
     }
 
@@ -146,6 +165,7 @@ impl Archiver<'_> {
     async fn delete_obsolete(&self) -> anyhow::Result<()> {
         let kept = self.options.retention.saturating_add(self.round());
         let horizon = self.now().saturating_sub(kept.as_millis().try_into().unwrap_or(u64::MAX));
+
         let own = self.timeline.group;
         let mut groups = vec![own];
         let claim = self.replica.state.read(|state| state.claim.clone());
@@ -153,11 +173,11 @@ impl Archiver<'_> {
             let archived = self.archive.groups().await?.into_iter();
             groups.extend(archived.filter(|group| claim.topology.group(*group).is_none()));
         }
+
         for group in groups {
             let objects = self.archive.list(&group.to_string(), None).await?;
-            self.archive
-                .delete(blocking(move || obsolete(&objects, horizon, group == own)).await?)
-                .await?;
+            let names = blocking(move || obsolete(&objects, horizon, group == own)).await?;
+            self.archive.delete(names).await?;
         }
         Ok(())
     }
@@ -173,6 +193,7 @@ impl Archiver<'_> {
         if !is_first_timeline || wal.purged().is_some() {
             return self.take_snapshot(confirmed).await;
         }
+
         let entries = wal.entries(0..self.replica.state.next_index(), READ_BYTES).await?;
         let time = entries.iter().find_map(Entry::time).unwrap_or(confirmed);
         let level = self.replica.state.read(|state| state.level);
@@ -194,6 +215,8 @@ impl Archiver<'_> {
         let applied = self.replica.state.read(|state| state.applied);
         let bytes =
             storage.snapshot_bytes().min(self.replica.state.read(State::snapshot_bytes_max));
+
+        // Wait for a snapshot that covers all entries applied so far.
         while storage.snapshots.newest().and_then(|newest| newest.last) < applied {
             ensure!(
                 storage.reserve.has_space_for_snapshot(bytes),
@@ -203,11 +226,13 @@ impl Archiver<'_> {
             self.replica.group.raft.trigger().snapshot().await?;
             sleep(ROLE_INTERVAL).await;
         }
+
         let snapshots = storage.snapshots.clone();
         let (newest, file) =
             on_disk(move || snapshots.open_newest()).await?.context("no snapshot")?;
         let stream = FileStream::new(Arc::clone(&file));
-        // Retention will delete the older snapshots because of this one.
+
+        // Verify the whole file: retention will delete the older snapshots because of this one.
         let header = in_background(move || visit(stream, newest.bytes, |_| ())).await??;
         Ok(LocalSnapshot {
             file: Some(file),
@@ -220,6 +245,7 @@ impl Archiver<'_> {
         })
     }
 
+    /// Uploads a snapshot in parts. A retry skips the parts that are already uploaded.
     async fn upload_snapshot(&self, snapshot: &mut LocalSnapshot) -> anyhow::Result<SnapshotName> {
         let name = SnapshotName {
             timeline: self.timeline,
@@ -229,23 +255,25 @@ impl Archiver<'_> {
             parts: snapshot.bytes.div_ceil(OBJECT_BYTES as u64),
             level: snapshot.level,
         };
+
         if let Some(mut file) = snapshot.file.clone().map(FileStream::new) {
             for number in 0..name.parts {
                 let part;
                 (file, part) = blocking(move || {
                     let mut part = Vec::new();
-                    file.by_ref()
-                        .take(OBJECT_BYTES as u64)
-                        .read_to_end(&mut part)
-                        .map(|_| (file, part))
+                    let read = file.by_ref().take(OBJECT_BYTES as u64).read_to_end(&mut part);
+                    read.map(|_| (file, part))
                 })
                 .await??;
+
                 if number == snapshot.uploaded_parts {
                     self.archive.put(name.part(number), part).await?;
                     snapshot.uploaded_parts += 1;
                 }
             }
         }
+
+        // This object comes last, so that a listed snapshot has all its parts.
         self.replica.check_trusted()?;
         self.archive.put(ObjectName::Snapshot(name), codec::encode(&snapshot.bytes)).await?;
         Ok(name)

@@ -76,6 +76,7 @@ impl Driver {
         }
     }
 
+    /// Passes one event to the state machine, and executes the resulting actions.
     async fn step(&mut self, event: Event) {
         let now = self.replica.group.leadership.now();
         let mut health = self.replica.health();
@@ -94,6 +95,7 @@ impl Driver {
         self.reports.observe(&health);
     }
 
+    /// Publishes the state machine's stance to the rest of the replica, and to openraft.
     fn adopt(&mut self, stance: Stance) {
         let group = &self.replica.group;
         if stance.client_pause != group.leadership.stance().client_pause
@@ -105,6 +107,8 @@ impl Driver {
         group.leadership.publish(stance);
         slow_disks::record(stance.slow_sync);
         self.replica.storage.reserve.set_group_full(stance.refuses_puts);
+
+        // Dropping the senders wakes the callers that wait for the end of the handover.
         if !stance.is_handing_over
             && matches!(stance.client_pause, None | Some(ClientPause::Closing))
         {
@@ -118,7 +122,8 @@ impl Driver {
         }
     }
 
-    /// openraft's calls fail only once it has stopped, which ends the driver.
+    /// Executes an action. Errors are ignored: openraft's calls fail only once it has stopped,
+    /// which ends the driver.
     async fn execute(&mut self, action: Action) {
         let raft = &self.replica.group.raft;
         match action {

@@ -38,6 +38,7 @@ pub(super) async fn ping_members(group: &Arc<RaftGroup>) {
     }
 }
 
+/// Pings one member periodically. Never returns.
 async fn ping(group: Arc<RaftGroup>, member: Member) {
     loop {
         let Ok(peer) = group.peers.get(member.node, &member.url) else {
@@ -68,6 +69,7 @@ pub(super) async fn probe_leaders(group: &RaftGroup, mut suspects: mpsc::Receive
     }
 }
 
+/// Pings the leader once. Returns how its leadership has ended, or `None` without evidence of that.
 async fn probe(group: &RaftGroup, leader: NodeId) -> Option<LeaderEnd> {
     let peer = group.peers.get(leader, &group.addresses.url(leader)?).ok()?;
 
@@ -76,7 +78,13 @@ async fn probe(group: &RaftGroup, leader: NodeId) -> Option<LeaderEnd> {
     peer.retry_now();
     let limit = group.timing.election_timeout_min.min(DIAL_WAIT / 2);
     match timeout(limit, peer.ping(Deadline::after(limit * 2))).await {
-        Ok(Ok(pong)) => (pong.leader != Some(leader)).then_some(LeaderEnd::HandedOver),
+        Ok(Ok(pong)) => {
+            if pong.leader == Some(leader) {
+                None
+            } else {
+                Some(LeaderEnd::HandedOver)
+            }
+        }
         Ok(Err(CallError::NotSent(_) | CallError::Lost(_))) => Some(LeaderEnd::Exited),
         Ok(Err(CallError::Overloaded(_) | CallError::Abandoned | CallError::Late(_))) | Err(_) => {
             None

@@ -19,7 +19,7 @@ use crate::raft::replication::leadership_handle::Failover;
 pub(super) struct Reports {
     replica: Replica,
     leader: Option<Member>,
-    /// The last term in which it has stood for election, or else its term at the start.
+    /// The last term in which this replica has stood for election, or else its term at the start.
     stood_in: Term,
     /// Each member's URL, and whether it votes.
     members: BTreeMap<NodeId, (String, bool)>,
@@ -54,10 +54,14 @@ impl Reports {
         let leadership = &replica.group.leadership;
         let is_failover = reason != LeaderEnd::HandedOver && previous != leader;
         let failover = Failover { at: leadership.now(), old_url: previous.clone(), new };
-        leadership.leader_changed(is_failover.then_some(failover));
+        leadership.leader_changed(if is_failover { Some(failover) } else { None });
 
         tracing::info!(term, %leader, %previous, %reason, "the shard has a new leader");
-        if let Some(name) = replica.group_name().filter(|_| node == replica.group.me.node) {
+
+        // Only the new leader records the event, so that the group reports it once.
+        if let Some(name) = replica.group_name()
+            && node == replica.group.me.node
+        {
             let leader = node_of(&leader);
             let previous = node_of(&previous);
             let text = format!("{leader} leads shard {name}, after {previous}: {reason}.");
@@ -106,8 +110,11 @@ impl Reports {
         }
 
         // One report for the group is enough.
-        let reports = !old.is_empty() && replica.group.leads();
-        let Some(name) = replica.group_name().filter(|_| reports) else { return };
+        if old.is_empty() || !replica.group.leads() {
+            return;
+        }
+
+        let Some(name) = replica.group_name() else { return };
         let record = |url: &str, change: &str| {
             let text = format!("{} {change} shard {name}.", node_of(url));
             replica.options.telemetry.record(ClusterEventKind::Members, text);
@@ -117,8 +124,10 @@ impl Reports {
                 record(url, if *is_voter { "is a voter of" } else { "is a learner of" });
             }
         }
-        for (_, (url, _)) in old.iter().filter(|(node, _)| !self.members.contains_key(node)) {
-            record(url, "has left");
+        for (node, (url, _)) in &old {
+            if !self.members.contains_key(node) {
+                record(url, "has left");
+            }
         }
     }
 

@@ -21,6 +21,7 @@ pub(super) async fn run(replica: &Replica) {
     }
 }
 
+/// Computes the next move of a leader, and executes it if that leader is one of `replicas`.
 async fn move_one(replicas: &[Replica]) {
     let is_misplaced = |replica: &Replica| replica.group.leadership.stance().is_misplaced;
     if !replicas.iter().any(is_misplaced) || replicas.iter().any(holds_placement) {
@@ -28,7 +29,7 @@ async fn move_one(replicas: &[Replica]) {
     }
     let Some(Move { from, to, reason, .. }) = survey(replicas).await.next_move() else { return };
 
-    // The survey took time.
+    // The survey took time, so check again that no replica holds the placement.
     if let Some(leader) = replicas.iter().find(|replica| replica.group.me == from)
         && !replicas.iter().any(holds_placement)
     {
