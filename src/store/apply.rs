@@ -57,6 +57,7 @@ pub fn apply(state: &mut State, entry: &Entry) -> ApplyVerdict {
     let next = state.next_index();
     assert!(entry.id.index == next, "hole in log: expected entry {next}, got {}", entry.id);
     state.applied = Some(entry.id);
+
     match &entry.payload {
         Payload::Blank => {}
         Payload::Membership(membership) => {
@@ -64,11 +65,15 @@ pub fn apply(state: &mut State, entry: &Entry) -> ApplyVerdict {
             state.membership = Arc::new(StoredMembership { id: Some(entry.id), membership });
         }
         Payload::Batch(batch) => {
+            // The effects are right only for the state on which the leader computed them. Around a
+            // change of leader, the log may have led to another state.
             let fits = (batch.parent, batch.index) == (state.head, next);
             if !fits && !planted::bug(Bug::IgnoreParent) && !planted::bug(Bug::LoseJobs) {
                 return ApplyVerdict::Rejected;
             }
             state.head = batch.id;
+
+            // Each effect becomes an event for watchers. Allocate for all events at once.
             if let Some(changes) = &mut state.changes {
                 let effects = |command: &RaftCommand| match &command.action {
                     Action::Commit(commit) => commit.effects.len(),
@@ -76,6 +81,7 @@ pub fn apply(state: &mut State, entry: &Entry) -> ApplyVerdict {
                 };
                 changes.events.reserve(batch.commands.iter().map(effects).sum());
             }
+
             for command in &batch.commands {
                 if planted::bug(Bug::ApplyTwice) && planted::one_of(100) {
                     state.version_floor += 1;
@@ -85,12 +91,14 @@ pub fn apply(state: &mut State, entry: &Entry) -> ApplyVerdict {
             }
         }
     }
+
     ApplyVerdict::Applied
 }
 
 /// Applies one command of the entry [`State::applied`].
 pub fn apply_command(state: &mut State, command: &RaftCommand) -> Outcome {
     advance_clocks(state, command);
+
     let mut done = Ok(());
     match &command.action {
         Action::Commit(commit) => apply_commit(state, commit, command.ts),
@@ -123,7 +131,11 @@ pub fn apply_command(state: &mut State, command: &RaftCommand) -> Outcome {
             return apply_command(state, &RaftCommand { action: (**action).clone(), ..*command });
         }
     }
-    done.map_or_else(Outcome::Refused, |()| Outcome::Done)
+
+    match done {
+        Ok(()) => Outcome::Done,
+        Err(refusal) => Outcome::Refused(refusal),
+    }
 }
 
 /// A compare-and-set: only the next version replaces a document.
@@ -135,6 +147,7 @@ fn change_document(stored: &mut Document, new: &Document) -> Result<(), Refusal>
     Ok(())
 }
 
+/// Stores a copy of the home group's document, unless the stored one is at least as new.
 fn copy_document(stored: &mut Document, new: &Document) {
     if new.version > stored.version {
         stored.clone_from(new);
@@ -146,6 +159,7 @@ fn acknowledge(state: &mut State, writes: &[SessionWriteId]) {
     state.dedup.sessions.acknowledge(writes, index, state.clock);
 }
 
+/// Advances the group's time, and the positions in other groups' logs that the state depends on.
 fn advance_clocks(state: &mut State, command: &RaftCommand) {
     state.clock = state.clock.max(command.group_ms());
     for position in command.action.dependencies() {
@@ -157,12 +171,16 @@ fn apply_commit(state: &mut State, commit: &Commit, ts: TimestampMs) {
     let effects = &commit.effects;
     let is_torn =
         planted::bug(Bug::TornTxn) && effects.len() > 1 && planted::tears(state.next_index());
-    for some in effects[..effects.len() - usize::from(is_torn)].chunks(PREFETCHED_MAX) {
-        state.map.prefetch(some.iter().map(|effect| effect.key.as_bytes()));
-        for effect in some {
+    let effects = if is_torn { &effects[..effects.len() - 1] } else { &effects[..] };
+
+    // Prefetch several keys together, so that their cache misses overlap.
+    for chunk in effects.chunks(PREFETCHED_MAX) {
+        state.map.prefetch(chunk.iter().map(|effect| effect.key.as_bytes()));
+        for effect in chunk {
             effects::apply(state, effect, ts);
         }
     }
+
     apply_records(state, commit);
 }
 
@@ -170,10 +188,12 @@ fn apply_commit(state: &mut State, commit: &Commit, ts: TimestampMs) {
 /// add them later with [`set_item`].
 pub(crate) fn apply_without_items(state: &mut State, command: &RaftCommand) {
     advance_clocks(state, command);
+
     if let Action::Commit(commit) = &command.action {
-        for deletion in commit.effects.iter().filter(|effect| matches!(effect.op, EffectOp::Delete))
-        {
-            effects::raise_floor(state, deletion);
+        for effect in &commit.effects {
+            if matches!(effect.op, EffectOp::Delete) {
+                effects::raise_floor(state, effect);
+            }
         }
         apply_records(state, commit);
     } else if let Action::Acknowledge(writes) = &command.action {
@@ -196,12 +216,15 @@ fn apply_records(state: &mut State, commit: &Commit) {
         state.version_floor = state.version_floor.max(*version);
         state.floors.note_all(state.version_floor);
     }
+
+    // Remember the result, so that a retry gets the same result and has no effect.
     if let Some((write, applied)) = session {
         state.dedup.sessions.keep(*write, applied.clone(), state.clock);
         if let Some(decided) = decided {
             state.open_txns.decide(*write, decided.clone());
         }
     }
+
     if let Some((named, applied)) = keyed.as_deref() {
         state.dedup.remember_key(named.clone(), applied.clone(), state.clock);
     }
@@ -216,6 +239,8 @@ fn end_txn(state: &mut State, step: &TxnStep) -> Outcome {
             if let Some(decided) = state.open_txns.decided(*write) {
                 return Outcome::Decided(decided.clone());
             }
+
+            // Abort the transaction by consuming its write id, so that a late `Decide` is rejected.
             if !planted::bug(Bug::ReuseName) {
                 let index = state.applied.map_or(0, |id| id.index);
                 state.dedup.sessions.use_up(*write, index, state.clock);
@@ -237,12 +262,17 @@ pub(crate) fn finish(state: &mut State, txn: TxnId, decision: Decision) {
     }
 }
 
-/// Returns all kept pops to their lists, in a state that becomes a backup.
+/// Pushes the elements of all [kept pops](KeptPop) back onto their lists, in a state that becomes a
+/// backup.
 pub(crate) fn return_kept(state: &mut State) {
-    for kept in state.kept_pops().collect::<Vec<_>>().into_iter().rev() {
+    let kept_pops: Vec<Key> = state.kept_pops().collect();
+    for kept in kept_pops.into_iter().rev() {
         let Some(item) = state.map.get(&kept) else { continue };
         state.map.remove(&kept);
         let Some(pop) = KeptPop::of(&item) else { continue };
+
+        // Since the pop, the list may have expired, or another type may have replaced it. In the
+        // second case, the elements are dropped.
         let old = state.map.get(&pop.key);
         let version = old.as_ref().map_or(state.version_floor, |old| old.version) + 1;
         match old {
@@ -250,6 +280,7 @@ pub(crate) fn return_kept(state: &mut State) {
             Some(old) if old.value.as_collection().and_then(List::of).is_none() => continue,
             Some(_) | None => {}
         }
+
         let op = EffectOp::Mutate(pop.push().0.into());
         effects::apply(state, &Effect { key: pop.key, op, version, event: None }, item.ts);
     }

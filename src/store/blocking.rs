@@ -16,6 +16,7 @@ pub(crate) async fn blocking<T: Send + 'static>(
     if host::is_simulated() {
         return Ok(work());
     }
+
     let (done, result) = oneshot::channel();
     run_blocking(Box::new(move || drop(done.send(work())))).await?;
     result.await.map_err(io::Error::other)
@@ -46,6 +47,7 @@ pub(crate) async fn in_background<T: Send + 'static>(
     if host::is_simulated() {
         return Ok(work());
     }
+
     let (done, result) = oneshot::channel();
     let run = move || drop(done.send(work()));
     if let Err(run) = on_thread(lower_priority, Box::new(run)) {
@@ -56,6 +58,8 @@ pub(crate) async fn in_background<T: Send + 'static>(
 
 /// Runs `prepare` and `work` on a new thread. Returns `work` if no thread can be started.
 fn on_thread(prepare: fn(), work: Work) -> Result<(), Work> {
+    // A failed spawn drops its closure. So the work goes through a channel, which returns the work
+    // if there is no thread to receive it.
     let (hand_over, handed_over) = mpsc::sync_channel::<Work>(1);
     let run = move || {
         prepare();
@@ -63,6 +67,7 @@ fn on_thread(prepare: fn(), work: Work) -> Result<(), Work> {
             work();
         }
     };
+
     if let Err(error) = thread::Builder::new().name("background".into()).spawn(run) {
         tracing::warn!(%error, "no thread for background work");
     }

@@ -38,6 +38,7 @@ pub(crate) struct Copying {
     changed: BTreeMap<Key, ChangedKey>,
     /// The key whose chunks are being returned.
     current: Option<(Key, Peekable<Chunks>)>,
+    /// The writes with idempotency keys that the target has yet to get.
     named: VecDeque<KeyedWrite>,
     /// The entry that has handed the ranges over. No newer state follows then.
     handed_over: Option<Index>,
@@ -70,7 +71,8 @@ impl Copying {
 
     /// Continues with a newer state. After entry `handed_over` the ranges can't change any more.
     pub(crate) fn continue_with(&mut self, state: State, handed_over: Option<Index>) {
-        // The first pass finds the keys that it has not reached in the new state.
+        // Collect the changes of keys that the first pass has already visited. The first pass will
+        // read the other keys from the new state anyway.
         let is_reached = |key: &Key| match &self.first_pass {
             None => true,
             Some(Bound::Excluded(last)) => key <= last,
@@ -84,6 +86,7 @@ impl Copying {
         if planted::bug(Bug::LostChange) {
             items.pop_last();
         }
+
         if handed_over.is_some() {
             // The target's clock may be behind, so a value that has expired here could come back
             // there. The target gets it as expired, removes it, and reports that to watchers.
@@ -92,6 +95,9 @@ impl Copying {
                 items.insert(key, item);
             }
         }
+
+        // Encode each change against what the target has. If an earlier change of the key is still
+        // queued, the target has the item from before that change.
         for (key, item) in items {
             let returned = match self.changed.remove(&key) {
                 Some(earlier) => earlier.returned,
@@ -102,6 +108,8 @@ impl Copying {
             let chunks = Chunks::new(returned.as_ref(), item);
             self.changed.insert(key, ChangedKey { returned, chunks });
         }
+
+        // Idempotency keys move, too, so that the target recognizes a retry.
         let named = self.state.dedup.named().diff(state.dedup.named());
         let named = named.filter_map(|change| match change {
             DiffItem::Add(_, named) | DiffItem::Update { new: (_, named), .. } => Some(named),
@@ -109,6 +117,7 @@ impl Copying {
             DiffItem::Remove(..) => None,
         });
         self.named.extend(named.filter(|named| named.concerns(&self.ranges)).cloned());
+
         self.state = state;
         self.handed_over = handed_over;
     }
@@ -144,11 +153,14 @@ impl Copying {
         let changes = self.changed.values().flat_map(|change| change.chunks.clone());
         // A larger chunk fills a part alone.
         let chunks = changes.map(|chunk| chunk.bytes().min(knobs::MOVED_BYTES_MAX.get()) as u64);
+
+        // Stop at the limit, so that a large backlog is not encoded just to measure it.
         let mut total = 0;
         let is_small = chunks.chain(self.named.iter().map(KeyedWrite::bytes)).all(|bytes| {
             total += bytes;
             total <= (parts * knobs::MOVED_BYTES_MAX.get()) as u64
         });
+
         let count = self.changed.len().max(self.named.len());
         self.first_pass.is_none() && count <= parts * MOVED_ITEMS_MAX && is_small
     }
@@ -158,26 +170,31 @@ impl Copying {
     pub(crate) fn next_part(&mut self, clock: TimestampMs) -> Copied {
         let mut copied = Copied { clock, handed_over: self.handed_over, ..Copied::default() };
         let mut bytes = 0;
-        let mut unlooked = LOOKED_KEYS_MAX;
-        let most = if self.is_first_pass() { self.first_pass_items } else { MOVED_ITEMS_MAX };
+        let mut visits_left = LOOKED_KEYS_MAX;
+        let chunks_max = if self.is_first_pass() { self.first_pass_items } else { MOVED_ITEMS_MAX };
+
+        // Fill the part with chunks. The first chunk is taken whatever its size.
         while let Some((key, mut chunks)) =
-            self.current.take().or_else(|| self.next_key(&mut unlooked))
+            self.current.take().or_else(|| self.next_key(&mut visits_left))
         {
             let size = |chunk: &Chunk| (key.as_bytes().len() + chunk.bytes()) as u64;
             while let Some(chunk) = chunks.next_if(|chunk| {
                 let fits = bytes + size(chunk) <= knobs::MOVED_BYTES_MAX.get() as u64
-                    && copied.chunks.len() < most;
+                    && copied.chunks.len() < chunks_max;
                 fits || copied.chunks.is_empty()
             }) {
                 bytes += size(&chunk);
                 copied.chunks.push((key.clone(), chunk));
             }
+
+            // If the part is full, the next part continues with the same key.
             if chunks.peek().is_some() {
                 self.current = Some((key, chunks));
                 break;
             }
         }
-        // A very large value fills a part alone.
+
+        // Idempotency keys take the remaining space. A very large value leaves none.
         while copied.named.len() < MOVED_ITEMS_MAX
             && bytes <= knobs::MOVED_BYTES_MAX.get() as u64
             && let Some(named) = self.named.pop_front()
@@ -185,6 +202,7 @@ impl Copying {
             bytes += named.bytes();
             copied.named.push(named);
         }
+
         if self.handed_over.is_some() && self.is_complete() {
             let version_floor = self.state.highest_floor();
             copied.last = Some(LastPart { version_floor, keys_since: self.state.keys_since() });
@@ -193,12 +211,12 @@ impl Copying {
     }
 
     /// The next key of the first pass or, once that is complete, the next changed key. The first
-    /// pass visits at most `unlooked` keys.
-    fn next_key(&mut self, unlooked: &mut usize) -> Option<(Key, Peekable<Chunks>)> {
+    /// pass visits at most `visits_left` keys.
+    fn next_key(&mut self, visits_left: &mut usize) -> Option<(Key, Peekable<Chunks>)> {
         if let Some(from) = self.first_pass.clone() {
             let last = if let Bound::Excluded(last) = &from { Some(last) } else { None };
             for stored in self.state.map.after(last) {
-                *unlooked = unlooked.checked_sub(1)?;
+                *visits_left = visits_left.checked_sub(1)?;
                 self.first_pass = Some(Bound::Excluded(stored.key.clone()));
                 if contains(&self.ranges.0, self.state.token(&stored.key)) {
                     let chunks = Chunks::new(None, Some(stored.item()));
@@ -207,6 +225,7 @@ impl Copying {
             }
             self.first_pass = None;
         }
+
         self.changed.pop_first().map(|(key, change)| (key, change.chunks.peekable()))
     }
 }

@@ -54,6 +54,7 @@ pub(in crate::store) fn hash_with_seed(seed: u64, value: &impl Serialize) -> u64
 /// The hash of a key and its large item. Each field's hash seeds the next, so that field boundaries
 /// affect the result.
 pub(crate) fn item_hash(key: &Key, item: &Item) -> u64 {
+    // The fields of fixed size: time, version, type, whether the item expires, and when.
     let mut head = [0; 26];
     head[..8].copy_from_slice(&item.ts.to_le_bytes());
     head[8..16].copy_from_slice(&item.version.to_le_bytes());
@@ -67,6 +68,7 @@ pub(crate) fn item_hash(key: &Key, item: &Item) -> u64 {
     };
     head[17] = u8::from(item.expires.at().is_some());
     head[18..].copy_from_slice(&item.expires.at().unwrap_or_default().to_le_bytes());
+
     let head = xxh3_64(&head);
     let key = xxh3_64_with_seed(key.as_bytes(), head);
     let value = match &item.value.data {

@@ -18,7 +18,9 @@ impl Footprint {
     /// Records the memory of the map after a change.
     pub(crate) fn update(&self, map: &Map) {
         let bytes = map.memory();
-        TOTAL.fetch_add(bytes.wrapping_sub(self.0.swap(bytes, Relaxed)), Relaxed);
+        let before = self.0.swap(bytes, Relaxed);
+        // If the map has shrunk, the difference wraps around, and adding it lowers the total.
+        TOTAL.fetch_add(bytes.wrapping_sub(before), Relaxed);
     }
 }
 

@@ -32,7 +32,8 @@ use crate::store::history::payloads::{PayloadClass, Payloads};
 
 /// The size of a block, as [`HistoryEvent::bytes`] counts it, unless the window is small.
 const BLOCK_BYTES: usize = 64 * 1024;
-/// The most blocks that the search for a key decodes. They have its bytes, perhaps in a value.
+/// The most blocks that the search for a key decodes. A block is decoded if it contains the bytes
+/// of the key, which may also be part of a value.
 const DECODED_BLOCKS_MAX: usize = 32;
 /// See [`EntryChanges::bound_derived`].
 const DERIVED_BYTES_MAX: usize = 16 * 1024 * 1024;
@@ -104,7 +105,7 @@ pub(crate) struct ChangeHistory {
     bytes_max: usize,
     /// The first entry whose events are complete.
     from: Index,
-    /// The same for messages and moves alone.
+    /// The first entry whose messages and moves are complete.
     messages_from: Index,
     /// The index of the next entry.
     to: Index,
@@ -147,18 +148,21 @@ impl ChangeHistory {
         self.shrink(1);
     }
 
-    /// The same for a fraction of the limit.
+    /// As [`ChangeHistory::trim`], down to the limit divided by `divisor`.
     pub(crate) fn shrink(&mut self, divisor: usize) {
         let bytes_max = self.bytes_max / divisor;
         // One payload that can't fit doesn't count. It would displace all others, and then itself.
         let fitting_max = if divisor == 1 { bytes_max - bytes_max / 3 } else { usize::MAX };
+
         while self.bytes + self.payloads.bytes() - self.payloads.largest_above(fitting_max)
             > bytes_max
         {
+            // Payloads can't displace events from their third of the window.
             if self.bytes <= bytes_max / 3 {
                 self.payloads.drop_one(bytes_max / 2);
                 continue;
             }
+
             let Some(block) = self.blocks.pop_front() else { return };
             self.bytes = subtract(self.bytes, block.bytes);
             self.payloads.drop_upto(block.last);
@@ -177,6 +181,7 @@ impl ChangeHistory {
                 HistoryEvent::Change(event) => self.payloads.take(position, &mut event.change),
                 HistoryEvent::Moved(_) => None,
             };
+
             self.bytes += event.bytes();
             self.newest_bytes += event.bytes();
             self.newest.push(RecordedEvent { position, event, payload });
@@ -184,9 +189,11 @@ impl ChangeHistory {
                 self.end_block(position);
             }
         }
+
         self.to = index + 1;
     }
 
+    /// Encodes the newest events as a block.
     fn end_block(&mut self, last: ChangePosition) {
         let encoded = codec::encode(&self.newest).as_slice().into();
         let has_only_keys = self.newest.drain(..).all(|recorded| {
@@ -208,9 +215,11 @@ impl ChangeHistory {
     ) -> Result<WatchBatch, Compacted> {
         let bytes_max = bytes_max.min(knobs::WATCH_BATCH_BYTES_MAX.get());
         let wants_keys = !selection.keys.is_empty() || !selection.values.is_empty();
-        if from.index < if wants_keys { self.from } else { self.messages_from } {
+        let complete_from = if wants_keys { self.from } else { self.messages_from };
+        if from.index < complete_from {
             return Err(Compacted { oldest: self.oldest() });
         }
+
         let end = ChangePosition { index: self.to, part: 0 };
         let mut events = Vec::new();
         let mut bytes = 0;
@@ -224,6 +233,7 @@ impl ChangeHistory {
                     HistoryEvent::Change(event) => {
                         self.select(selection, event, *position, *payload)
                     }
+                    // A move is returned alone, after the events before it.
                     HistoryEvent::Moved(moved) if events.is_empty() => {
                         let moved = Some(moved.clone());
                         let next = position.next();
@@ -233,15 +243,22 @@ impl ChangeHistory {
                         return Ok(WatchBatch { events, next: *position, ..WatchBatch::default() });
                     }
                 };
+
+                // The first event is returned whatever its size, so that the reader advances.
                 bytes += selected.as_ref().map_or(0, Event::bytes);
                 let fits = events.is_empty() || bytes <= bytes_max;
                 if looked == WATCH_LOOK_EVENTS || events.len() == WATCH_BATCH_EVENTS_MAX || !fits {
                     return Ok(WatchBatch { events, next: *position, ..WatchBatch::default() });
                 }
-                events.extend(selected.map(|event| (*position, event)));
+
+                if let Some(event) = selected {
+                    events.push((*position, event));
+                }
                 looked += 1;
             }
         }
+
+        // The reader has caught up. A reader that is ahead of this replica keeps its position.
         let next = if from == ChangePosition::END { end } else { from.max(end) };
         Ok(WatchBatch { events, next, ..WatchBatch::default() })
     }
@@ -252,27 +269,35 @@ impl ChangeHistory {
         if from < self.from {
             return true;
         }
+
         let writes = |recorded: &RecordedEvent| {
             let HistoryEvent::Change(event) = &recorded.event else { return false };
             recorded.position.index >= from
                 && event.key == *key
                 && !matches!(event.change, Change::Delete | Change::Expire)
         };
+
         let first = self.blocks.partition_point(|block| block.last.index < from);
         // Searching a block is far cheaper than decoding it.
         let encoded = codec::encode(key);
         let finder = memmem::Finder::new(&encoded);
         let mut blocks =
             self.blocks.range(first..).filter(|block| finder.find(&block.encoded).is_some());
-        self.newest.iter().any(writes)
-            || blocks
-                .by_ref()
-                .take(DECODED_BLOCKS_MAX)
-                .any(|block| block.events().iter().any(writes))
-            || blocks.next().is_some()
+
+        if self.newest.iter().any(writes) {
+            return true;
+        }
+        for block in blocks.by_ref().take(DECODED_BLOCKS_MAX) {
+            if block.events().iter().any(writes) {
+                return true;
+            }
+        }
+
+        // A matching block that was not decoded may have a write.
+        blocks.next().is_some()
     }
 
-    /// As much of a recorded event as a selection wants.
+    /// The event as the selection asks for it: with its payload, without, or not at all.
     fn select(
         &self,
         selection: &Selection,
@@ -280,8 +305,12 @@ impl ChangeHistory {
         position: ChangePosition,
         payload: Option<PayloadClass>,
     ) -> Option<Event> {
-        let whole =
-            || payload.map_or(Some(&event.change), |payload| self.payloads.get(payload, position));
+        // The change with its payload, or `None` if the payload was dropped.
+        let whole = || match payload {
+            Some(class) => self.payloads.get(class, position),
+            None => Some(&event.change),
+        };
+
         let change = match event.change.channel() {
             Some(channel) if selection.channels.may_match(channel) => {
                 whole().unwrap_or(&event.change).clone()
@@ -294,6 +323,7 @@ impl ChangeHistory {
             }
             Some(_) | None => return None,
         };
+
         Some(Event { key: event.key.clone(), change, after: event.after.clone(), ..*event })
     }
 }

@@ -57,7 +57,10 @@ pub struct Stored<'a> {
 impl Stored<'_> {
     /// The item.
     pub fn item(&self) -> Item {
-        self.large.map_or_else(|| Item::unpack(self.packed), Item::clone)
+        match self.large {
+            Some(item) => item.clone(),
+            None => Item::unpack(self.packed),
+        }
     }
 }
 
@@ -92,6 +95,7 @@ impl Map {
 
     /// The approximate memory that removing a key frees, in bytes.
     pub fn memory_of(stored: &Stored<'_>) -> usize {
+        // The index of expiries has a second copy of the key.
         let copies = 1 + usize::from(stored.header.expires.at().is_some());
         let large = stored.large.map_or(0, |item| large_memory(&stored.key, item));
         copies * stored.key.as_bytes().len() + stored.packed.len() + large
@@ -134,10 +138,11 @@ impl Map {
         self.large.get(key)
     }
 
-    /// The ranks of the keys in a span.
+    /// The ranks of the keys in a span. The rank of a key is the number of keys before it.
     pub fn ranks(&self, span: &Span) -> Range<usize> {
-        self.records.rank(&span.from)
-            ..span.to.as_ref().map_or(self.len(), |to| self.records.rank(to))
+        let start = self.records.rank(&span.from);
+        let end = span.to.as_ref().map_or(self.len(), |to| self.records.rank(to));
+        start..end
     }
 
     /// The keys with these ranks.
@@ -147,7 +152,8 @@ impl Map {
 
     /// The keys above `last`, or all keys.
     pub fn after(&self, last: Option<&Key>) -> impl Iterator<Item = Stored<'_>> + use<'_> {
-        self.range(last.map_or(0, |last| rank_after(&self.records, last.as_bytes()))..usize::MAX)
+        let start = last.map_or(0, |last| rank_after(&self.records, last.as_bytes()));
+        self.range(start..usize::MAX)
     }
 
     /// All keys.
@@ -175,8 +181,8 @@ impl Map {
 
     /// Whether any key or field has expired by `now`.
     pub(crate) fn has_expired(&self, now: TimestampMs) -> bool {
-        let first = [&self.expiries, &self.field_expiries].map(|index| index.at(0));
-        first.into_iter().flatten().any(|record| split_expiry(record).0 <= now)
+        let is_due = |index: &Tree| index.at(0).is_some_and(|first| split_expiry(first).0 <= now);
+        is_due(&self.expiries) || is_due(&self.field_expiries)
     }
 
     /// The number of keys in a database that expire.
@@ -203,12 +209,14 @@ impl Map {
     /// The keys whose items differ from those in an earlier version, possibly with duplicates.
     /// Takes time proportional to their number.
     pub(in crate::store) fn changed_since(&self, old: &Self) -> Vec<Key> {
+        // A large item changes without its record, so both maps must be compared.
         let large = old.large.diff(&self.large).map(|change| match change {
             DiffItem::Add(key, _)
             | DiffItem::Remove(key, _)
             | DiffItem::Update { new: (key, _), .. } => key,
         });
         let mut keys: Vec<Key> = large.cloned().collect();
+
         let mut diff = Diff::new(&old.records, &self.records);
         while let Some(changes) = diff.next_changes(usize::MAX) {
             keys.extend(
@@ -224,12 +232,19 @@ impl Map {
         let mut replaced = None;
         let record = packed.as_deref().unwrap_or_default();
         self.records.replace(key.as_bytes(), record, |old| replaced = Some(small_header(old)));
-        let old = replaced.and_then(|small| small.or_else(|| self.remove_large(key)));
+
+        let old = match replaced {
+            Some(Some(small)) => Some(small),
+            // The old record was empty, so its item is large.
+            Some(None) => self.remove_large(key),
+            None => None,
+        };
         self.add(key, old, item, packed.is_none());
         old
     }
 
-    /// Does all that a new item needs besides its record.
+    /// Adds a new item to the totals and indexes, and stores it if it is large. The caller writes
+    /// the key's record.
     fn add(&mut self, key: &Key, old: Option<ItemHeader>, item: Item, is_large: bool) {
         self.account(key, old, Some(item.header()));
         if is_large {
@@ -240,13 +255,14 @@ impl Map {
         }
     }
 
-    /// Changes an item, except for the time at which it expires. A large collection changes in
-    /// place.
+    /// Changes an item, or returns `None` if the key has none. `edit` must not change the time at
+    /// which the item expires. A large collection changes in place.
     pub(in crate::store) fn edit<T>(
         &mut self,
         key: &Key,
         edit: impl FnOnce(&mut Item) -> T,
     ) -> Option<T> {
+        // A small item is unpacked, changed and stored again.
         let packed = self.records.get(key.as_bytes())?;
         if !packed.is_empty() {
             let mut item = Item::unpack(packed);
@@ -254,17 +270,24 @@ impl Map {
             self.insert(key, item);
             return Some(result);
         }
+
+        // Subtract a large item from the totals before the change, and add it again afterwards.
         let item = self.large.get_mut(key)?;
         self.large_hash.remove(item_hash(key, item));
         self.large_memory = subtract(self.large_memory, large_memory(key, item));
         self.bytes = subtract(self.bytes, item.value.data.len() as u64);
         let old_expiry = first_field_expiry(key, item);
+
         let result = edit(item);
+
         reindex(&mut self.field_expiries, key, old_expiry, first_field_expiry(key, item));
         self.large_hash.add(item_hash(key, item));
         self.large_memory += large_memory(key, item);
         self.bytes += item.value.data.len() as u64;
-        if let Some(small) = item.pack().map(|_| item.clone()) {
+
+        // An item that has become small moves into its record.
+        if item.pack().is_some() {
+            let small = item.clone();
             self.insert(key, small);
         }
         Some(result)
@@ -274,7 +297,13 @@ impl Map {
     pub(crate) fn remove(&mut self, key: &Key) {
         let mut removed = None;
         self.records.take(key.as_bytes(), |old| removed = Some(small_header(old)));
-        let old = removed.and_then(|small| small.or_else(|| self.remove_large(key)));
+
+        let old = match removed {
+            Some(Some(small)) => Some(small),
+            // The record was empty, so its item is large.
+            Some(None) => self.remove_large(key),
+            None => None,
+        };
         self.account(key, old, None);
     }
 
@@ -293,19 +322,29 @@ impl Map {
             header.map_or(0, |header| key.as_bytes().len() + header.bytes)
         };
         self.bytes = self.bytes + bytes(new) as u64 - bytes(old) as u64;
-        let [old, new] = [old, new].map(|header| header?.expires.at());
-        reindex(&mut self.expiries, key, old, new);
-        if let Some(database) =
-            (old.is_some() != new.is_some()).then(|| names::database_of(key)).flatten()
+
+        let old_expiry = old.and_then(|header| header.expires.at());
+        let new_expiry = new.and_then(|header| header.expires.at());
+        reindex(&mut self.expiries, key, old_expiry, new_expiry);
+
+        if old_expiry.is_some() != new_expiry.is_some()
+            && let Some(database) = names::database_of(key)
         {
             let count = &mut self.expiring[usize::from(database)];
-            *count = *count + u64::from(new.is_some()) - u64::from(old.is_some());
+            if new_expiry.is_some() {
+                *count += 1;
+            } else {
+                *count -= 1;
+            }
         }
     }
 
     fn stored<'a>(&'a self, Record { name, value: packed }: Record<'a>) -> Stored<'a> {
-        let large = packed.is_empty().then(|| &self.large[name]);
-        let header = large.map_or_else(|| ItemHeader::unpack(packed), Item::header);
+        let large = if packed.is_empty() { Some(&self.large[name]) } else { None };
+        let header = match large {
+            Some(item) => item.header(),
+            None => ItemHeader::unpack(packed),
+        };
         Stored { key: key_of(name), header, packed, large }
     }
 }
@@ -314,7 +353,7 @@ impl Map {
 #[derive(Default)]
 pub(in crate::store) struct MapBuilder {
     map: Map,
-    /// The records that the map lacks, each with its range of `packed`.
+    /// The records that are not in the map yet, each with its range of `packed`.
     run: Vec<(Key, Range<usize>)>,
     packed: Vec<u8>,
 }
@@ -360,16 +399,19 @@ impl FromIterator<(Key, Item)> for Map {
 /// Ignores memory usage, which depends on the history.
 impl PartialEq for Map {
     fn eq(&self, other: &Self) -> bool {
-        (self.bytes, self.large_hash, &self.records, &self.large)
-            == (other.bytes, other.large_hash, &other.records, &other.large)
-            && (&self.expiries, &self.field_expiries, self.expiring)
-                == (&other.expiries, &other.field_expiries, other.expiring)
+        self.bytes == other.bytes
+            && self.large_hash == other.large_hash
+            && self.records == other.records
+            && self.large == other.large
+            && self.expiries == other.expiries
+            && self.field_expiries == other.field_expiries
+            && self.expiring == other.expiring
     }
 }
 
 /// The header in a record, unless its item is large.
 fn small_header(packed: &[u8]) -> Option<ItemHeader> {
-    (!packed.is_empty()).then(|| ItemHeader::unpack(packed))
+    if packed.is_empty() { None } else { Some(ItemHeader::unpack(packed)) }
 }
 
 fn key_of(name: &[u8]) -> Key {
@@ -380,21 +422,33 @@ fn large_memory(key: &Key, item: &Item) -> usize {
     key.as_bytes().len() + item.value.memory() + LARGE_OVERHEAD_BYTES
 }
 
+/// The rank of the first record above `name`.
 fn rank_after(tree: &Tree, name: &[u8]) -> usize {
-    tree.search(name).map_or_else(|rank| rank, |rank| rank + 1)
+    match tree.search(name) {
+        Ok(rank) => rank + 1,
+        Err(rank) => rank,
+    }
 }
 
 /// Moves a key in an index of expiries.
 fn reindex(index: &mut Tree, key: &Key, old: Option<TimestampMs>, new: Option<TimestampMs>) {
-    if old != new {
-        old.inspect(|expires| index.remove(&expiry_name(*expires, key)));
-        new.inspect(|expires| index.insert(&expiry_name(*expires, key), &[]));
+    if old == new {
+        return;
+    }
+
+    if let Some(expires) = old {
+        index.remove(&expiry_name(expires, key));
+    }
+    if let Some(expires) = new {
+        index.insert(&expiry_name(expires, key), &[]);
     }
 }
 
-/// A staging key keeps all fields, because a restore checks their number.
+/// When the first field of a hash expires. A staging key keeps all fields, because a restore checks
+/// their number.
 fn first_field_expiry(key: &Key, item: &Item) -> Option<TimestampMs> {
-    item.value.as_hash()?.next_expiry(None).filter(|_| names::staging_token(key).is_none())
+    let expires = item.value.as_hash()?.next_expiry(None)?;
+    if names::staging_token(key).is_some() { None } else { Some(expires) }
 }
 
 fn expiry_name(expires: TimestampMs, key: &Key) -> Vec<u8> {

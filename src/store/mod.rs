@@ -1,7 +1,7 @@
 //! What a replica stores: its log on disk, its state in memory, snapshots and its identity.
 //!
 //! ```text
-//! data directory   LOCK, QUARANTINED                 one process at a time       datadir
+//! data directory   LOCK, QUARANTINED               one process at a time       datadir
 //!                  REJOINED, TIME, meta/           rejoins, clocks, identity   datadir
 //!                  wal/<segment>.log               entries, votes, marks       wal
 //!                  snapshot/<index>-<term>.snap    the state as of one entry   snapshot

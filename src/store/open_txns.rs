@@ -20,7 +20,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::store::digest::hash_of;
 
-/// The most old transactions that a group reports of one deciding group.
+/// The most timed-out transactions that [`OpenTxns::old`] reports for each deciding group.
 const OLD_TXNS_OF_GROUP_MAX: usize = 16;
 
 /// Open transactions. A clone takes O(1).
@@ -86,6 +86,7 @@ impl OpenTxns {
             None => Vec::new(),
             Some(Lock::Write(txn)) => vec![*txn],
             Some(Lock::Read(_)) => {
+                // A shared lock only counts its holders, so they must be searched for.
                 let mut holders = self.prepared.iter().collect::<Vec<_>>();
                 holders.retain(|(_, prepared)| prepared.read.contains(key));
                 holders.into_iter().map(|(txn, _)| *txn).collect()
@@ -104,7 +105,9 @@ impl OpenTxns {
                 .take(OLD_TXNS_MAX)
                 .collect(),
         };
-        // A limit per deciding group, so that an unresponsive one does not starve the others.
+
+        // There is a limit per deciding group, so that an unresponsive one does not starve the
+        // others. The transactions of one group are adjacent, so only the last few are counted.
         for (txn, _) in prepared {
             let last = old.prepared.iter().rev().take(OLD_TXNS_OF_GROUP_MAX);
             let of_group = last.filter(|last| last.decides == txn.decides).count();
@@ -119,10 +122,10 @@ impl OpenTxns {
     pub(crate) fn first_locked(&self, span: &Span) -> Option<&Key> {
         let rest = (Bound::Included(&span.from[..]), Bound::Unbounded);
         let (first, _) = self.locks.range::<_, [u8]>(rest).next()?;
-        span.holds(first).then_some(first)
+        if span.holds(first) { Some(first) } else { None }
     }
 
-    /// The open transactions, for a backup. The group is `decides`.
+    /// The open transactions, for a backup. `decides` is the id of this group.
     pub(crate) fn frozen(&self, decides: GroupId) -> FrozenTxns {
         FrozenTxns {
             prepared: self.prepared.keys().copied().collect(),
@@ -142,6 +145,7 @@ impl OpenTxns {
             !self.conflicts_with(&prepared),
             "transaction {txn:?} takes the lock of another"
         );
+
         for key in prepared.written() {
             self.locks.insert(key.clone(), Lock::Write(txn));
         }
@@ -168,6 +172,7 @@ impl OpenTxns {
                 && prepared.read.iter().all(|key| self.locks(key)),
             "transaction {txn:?} has lost a lock before its end"
         );
+
         for key in prepared.written() {
             self.locks.remove(key);
         }
@@ -177,6 +182,7 @@ impl OpenTxns {
                 _ => drop(self.locks.remove(key)),
             }
         }
+
         invariant!(!self.prepared.is_empty() || self.locks.is_empty(), "{txn:?} leaves a lock");
         Some(prepared)
     }
@@ -218,6 +224,7 @@ impl OpenTxns {
         if self.is_full() {
             return Err("too many open transactions");
         }
+
         match record {
             OpenTxn::Prepared(txn, prepared) => {
                 if self.conflicts_with(&prepared) || self.prepared.contains_key(&txn) {

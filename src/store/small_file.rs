@@ -26,6 +26,7 @@ pub(in crate::store) fn read(
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
         Err(error) => return Err(error),
     };
+
     let mut content = Vec::new();
     FileStream::new(file).take(bytes_max).read_to_end(&mut content)?;
     Ok(Some(content))
@@ -43,7 +44,8 @@ pub(in crate::store) fn seal(magic: [u8; 8], value: &[u8]) -> Vec<u8> {
 pub(in crate::store) fn unseal<const N: usize>(magic: [u8; 8], sealed: &[u8]) -> Option<[u8; N]> {
     let (content, checksum) = sealed.split_last_chunk()?;
     let value = content.strip_prefix(&magic)?.try_into().ok()?;
-    (crc32c::crc32c(content).to_le_bytes() == *checksum).then_some(value)
+    let is_intact = crc32c::crc32c(content).to_le_bytes() == *checksum;
+    if is_intact { Some(value) } else { None }
 }
 
 #[cfg(test)]

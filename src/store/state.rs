@@ -63,7 +63,8 @@ pub struct State {
     /// The highest version of any deleted key. A key without an item continues above this version,
     /// so that versions rise through deletes without a tombstone for each key.
     pub version_floor: Version,
-    /// The same per hash bucket. Shows whether an absent key has existed in the meantime.
+    /// The version floor of each hash bucket. Shows whether an absent key has existed in the
+    /// meantime.
     pub floors: Floors,
     /// The latest group time of any command. Monotonic, even across leader changes.
     pub clock: TimestampMs,
@@ -122,7 +123,10 @@ impl State {
 
     /// Takes the changes since the last call, for watchers. Call it after each entry.
     pub fn take_changes(&mut self) -> Vec<HistoryEvent> {
-        self.changes.as_mut().map(std::mem::take).unwrap_or_default().events
+        match &mut self.changes {
+            Some(changes) => std::mem::take(changes).events,
+            None => Vec::new(),
+        }
     }
 
     /// Reports a change to watchers.
@@ -132,11 +136,15 @@ impl State {
             return;
         }
         let event = event();
-        // Only the group that serves a key reports its changes.
+
+        // Only the group that serves a key reports its changes. Staging keys are internal.
         let is_hidden = event.change.channel().is_none()
-            && self.hidden().is_some_and(|hidden| hidden.hide(self.token(&event.key)))
-            || names::staging_token(&event.key).is_some();
-        if let Some(changes) = self.changes.as_mut().filter(|_| !is_hidden) {
+            && self.hidden().is_some_and(|hidden| hidden.hide(self.token(&event.key)));
+        if is_hidden || names::staging_token(&event.key).is_some() {
+            return;
+        }
+
+        if let Some(changes) = &mut self.changes {
             changes.events.push(HistoryEvent::Change(event));
         }
     }
@@ -161,8 +169,11 @@ impl State {
             return None;
         }
         if self.retains_expired() {
+            // Expired keys stay in the map for now, so only future expiries count.
             return self.map.next_expiry(self.clock.saturating_add(1));
         }
+
+        // A locked key is not removed before its transaction has ended.
         let is_free = |(_, key): &(_, Key)| !self.open_txns.locks(key);
         let first = [self.map.expiries(0).find(is_free), self.map.field_expiries().find(is_free)];
         first.into_iter().flatten().map(|(expires, _)| expires).min()
@@ -179,9 +190,12 @@ impl State {
     /// Whether the value of a key depends on an open transaction: one that may write the key, or
     /// one that has read its value, which has expired by `now`.
     pub(crate) fn is_undecided(&self, key: &Key, now: TimestampMs) -> bool {
+        if planted::bug(Bug::IgnoreLocks) {
+            return false;
+        }
+
         let is_due = || self.map.header(key).is_some_and(|header| header.expires.has_passed(now));
-        !planted::bug(Bug::IgnoreLocks)
-            && (self.open_txns.may_write(key) || self.open_txns.locks(key) && is_due())
+        self.open_txns.may_write(key) || (self.open_txns.locks(key) && is_due())
     }
 
     /// The open transactions that a reader of the key has to wait for.
@@ -241,12 +255,13 @@ impl State {
         })
     }
 
-    /// The number of keys in [`State::range`] that have not expired by `now`, unless a move hides
-    /// some. Takes O(log n), and O(n) of the expired keys.
+    /// The number of keys in [`State::range`] that have not expired by `now`; `None` if a move
+    /// hides keys or the group owns nothing. Takes O(log n), and O(n) of the expired keys.
     pub fn count(&self, span: &Span, now: TimestampMs) -> Option<usize> {
         if self.is_hiding() || self.owns_nothing() {
             return None;
         }
+
         let is_staging = |key: &Key| names::staging_token(key).is_some();
         let expired = self.map.expired(now).filter(|key| span.holds(key) && !is_staging(key));
         Some(self.map.ranks(span).len() - expired.count() - self.staging_keys(span).count())
@@ -280,10 +295,13 @@ impl State {
         let Some(claim) = self.claim.as_ref().filter(|claim| !claim.owns_all()) else {
             return Ok(());
         };
+
         let token = self.token(key);
         if claim.owns(token) || planted::bug(Bug::IgnoreOwnership) {
             return Ok(());
         }
+
+        // If the key was handed over, the error names the group that gets it.
         let successor = self.moves.as_ref().and_then(|moves| moves.successor(token));
         if successor.is_some() && planted::bug(Bug::KeepServing) {
             return Ok(());
@@ -299,10 +317,11 @@ impl State {
     /// The last entry that changed the group's ranges or ended a move; `None` while a move from
     /// this group has not ended.
     pub fn last_ended_move(&self) -> Option<Index> {
-        let moves = self.moves.as_deref();
-        let last = moves
-            .map_or(Some(0), |moves| (!moves.is_pending()).then_some(moves.last_ended_move))?;
-        Some(last.max(self.owner_since()))
+        match self.moves.as_deref() {
+            Some(moves) if moves.is_pending() => None,
+            Some(moves) => Some(moves.last_ended_move.max(self.owner_since())),
+            None => Some(self.owner_since()),
+        }
     }
 
     /// See [`Moves::keys_since`].
@@ -320,7 +339,7 @@ impl State {
         self.map.len() as u64
     }
 
-    /// The same without stored scripts and other internal keys.
+    /// As [`State::keys`], without stored scripts and other internal keys.
     pub fn client_keys(&self) -> u64 {
         if let Some(unloaded) = self.unloaded {
             return unloaded.client_keys;
@@ -361,6 +380,7 @@ impl State {
     /// The hash of everything but the position in the log. Replicas that have applied the same
     /// entry have the same hash. Takes as long as encoding the claim and the membership.
     pub fn hash(&self) -> StateHash {
+        // Every field is named, so that the compiler points here when a field is added.
         let Self {
             applied: _,
             head,
@@ -392,14 +412,15 @@ impl State {
         let rest =
             (head, membership, group, level, claim, confirmed, version_floor, clock, records);
         let hash = hash_with_seed(map.hash(), &rest);
+
         // Without settings, the hash is that of 0.2.0, so replicas compare it during an upgrade.
         StateHash(if settings.is_initial() { hash } else { hash_with_seed(hash, settings) })
     }
 
     /// The number of keys that `claim` gives to other groups. Hashes every key.
     pub fn keys_foreign_to(&self, claim: &Claim) -> u64 {
-        self.map.keys().filter(|key| !claim.owns(claim.topology.partitioner.token(key))).count()
-            as u64
+        let is_foreign = |key: &Key| !claim.owns(claim.topology.partitioner.token(key));
+        self.map.keys().filter(is_foreign).count() as u64
     }
 }
 

@@ -20,6 +20,8 @@ use crate::store::state::State;
 pub(super) fn apply(state: &mut State, effect: &Effect, ts: TimestampMs) {
     let ts = if planted::bug(Bug::OwnClock) { SystemClock.now_ms() } else { ts };
     let Effect { key, op, version, event } = effect;
+
+    // Change the map, and find out what watchers should see.
     let (mut change, ts) = match op {
         EffectOp::Publish(message) | EffectOp::PublishAfter(message, _) => {
             (Change::Message((**message).clone()), ts)
@@ -30,6 +32,7 @@ pub(super) fn apply(state: &mut State, effect: &Effect, ts: TimestampMs) {
                 effect.mutate(item, ts);
                 (Change::Collection { expires: item.expires.at() }, ts)
             };
+            // If the key has no item yet, the mutation creates the collection.
             state.map.edit(key, mutate).unwrap_or_else(|| replace(state, effect, None, ts))
         }
         EffectOp::Put { .. } | EffectOp::Restore(_) | EffectOp::Delete => {
@@ -40,6 +43,9 @@ pub(super) fn apply(state: &mut State, effect: &Effect, ts: TimestampMs) {
         | EffectOp::SetExpiry(_)
         | EffectOp::Splice { .. } => replace(state, effect, state.map.get(effect.input()), ts),
     };
+
+    // The size of the entry bounds the payloads that it contains. A payload that is derived from an
+    // older value needs a limit of its own.
     let is_logged = matches!(
         op,
         EffectOp::Put { .. }
@@ -47,9 +53,10 @@ pub(super) fn apply(state: &mut State, effect: &Effect, ts: TimestampMs) {
             | EffectOp::Publish(_)
             | EffectOp::PublishAfter(..)
     );
-    if let Some(changes) = state.changes.as_mut().filter(|_| !is_logged) {
+    if !is_logged && let Some(changes) = &mut state.changes {
         changes.bound_derived(&mut change);
     }
+
     let after = if let EffectOp::PublishAfter(_, after) = op {
         Some(Arc::new(after.clone()))
     } else {
@@ -65,7 +72,7 @@ pub(super) fn apply(state: &mut State, effect: &Effect, ts: TimestampMs) {
     });
 }
 
-/// Replaces or removes the item of a key. Returns what watchers see, and the time of that.
+/// Replaces or removes the item of a key. Returns the change that watchers see, and its time.
 fn replace(
     state: &mut State,
     effect: &Effect,
@@ -81,6 +88,7 @@ fn replace(
     if planted::bug(Bug::FlipBit) && planted::one_of(100) {
         item.value.data = planted::flip(&item.value.data.bytes()).into();
     }
+
     let expires = item.expires.at();
     let ts = item.ts;
     let change = match item.value.as_collection() {
@@ -88,9 +96,12 @@ fn replace(
         Some(_) => Change::Collection { expires },
         None => Change::Put { value: item.value.clone(), expires },
     };
-    let is_renewed =
-        state.map.insert(&effect.key, item).is_some_and(|old| old.version == effect.version);
-    (if is_renewed { Change::Notice } else { change }, ts)
+
+    // If the effect keeps the key's version, watchers get only a notice instead of a new value.
+    match state.map.insert(&effect.key, item) {
+        Some(old) if old.version == effect.version => (Change::Notice, ts),
+        Some(_) | None => (change, ts),
+    }
 }
 
 /// Makes the next version of a key continue above that of its deletion.
@@ -111,18 +122,27 @@ pub(super) fn remove_expired(state: &mut State) {
     }
 }
 
+/// Removes at most [`EXPIRIES_MAX`] expired fields of hashes.
 fn remove_expired_fields(state: &mut State) {
     let now = state.clock;
-    let mut left = EXPIRIES_MAX;
+
+    // Find the hashes with expired fields, except those that are locked or hidden by a move.
     let due = state.map.field_expiries().take_while(|(expires, _)| *expires <= now);
     let due = due.filter(|(_, key)| !state.open_txns.locks(key)).take(EXPIRIES_MAX);
     let is_served =
         |key: &Key| state.moves.as_ref().is_none_or(|moves| !moves.hide(state.token(key)));
-    for key in due.map(|(_, key)| key).filter(is_served).collect::<Vec<_>>() {
+    let due: Vec<Key> = due.map(|(_, key)| key).filter(is_served).collect();
+
+    let mut left = EXPIRIES_MAX;
+    for key in due {
         let Some(item) = state.map.get_large(&key).filter(|item| !item.is_expired(now)) else {
             continue;
         };
-        let Some(hash) = item.value.as_hash().filter(|_| left > 0) else { break };
+        let Some(hash) = item.value.as_hash() else { break };
+        if left == 0 {
+            break;
+        }
+
         let count = hash.count_expired(now).min(left);
         let version = item.version + count as u64;
         let is_last = count == hash.len();
@@ -130,6 +150,8 @@ fn remove_expired_fields(state: &mut State) {
         let op = EffectOp::Mutate(HashMutation::Expire { now, count }.into());
         let event = Some(KeyEvent::Hexpired);
         apply(state, &Effect { key: key.clone(), op, version, event }, now);
+
+        // A hash is deleted with its last field.
         if is_last {
             let op = EffectOp::Delete;
             let event = Some(KeyEvent::Del);
@@ -138,13 +160,21 @@ fn remove_expired_fields(state: &mut State) {
     }
 }
 
+/// Removes at most [`EXPIRIES_MAX`] expired keys. Skips the keys that transactions have locked.
 fn remove_expired_keys(state: &mut State) {
+    // Expired keys that a move hides stay in the map. They could fill every round, so during a move
+    // the search continues where the previous entry has stopped.
     let hidden = state.moves.clone().filter(|moves| moves.is_hiding());
-    let looked = hidden.as_ref().and_then(|moves| moves.expired.as_ref());
-    let expired = state.map.expiries(looked.map_or(0, |last| state.map.expiry_rank_after(last)));
+    let first_rank = match hidden.as_ref().and_then(|moves| moves.expired.as_ref()) {
+        Some(last) => state.map.expiry_rank_after(last),
+        None => 0,
+    };
+
+    let expired = state.map.expiries(first_rank);
     let expired = expired.take_while(|(expires, _)| *expires <= state.clock);
     let expired = expired.filter(|(_, key)| !state.open_txns.locks(key)).take(EXPIRIES_MAX);
     let expired: Vec<(TimestampMs, Key)> = expired.collect();
+
     for (_, key) in &expired {
         if hidden.as_ref().is_none_or(|moves| !moves.hide(state.token(key))) {
             let version = state.map.header(key).map_or(0, |header| header.version + 1);
@@ -154,8 +184,10 @@ fn remove_expired_keys(state: &mut State) {
             apply(state, &Effect { key, op, version, event }, state.clock);
         }
     }
+
     if let Some(mut moves) = hidden {
-        // The next entry continues from there, or starts over.
+        // After a full round, the next entry continues after the last key. Otherwise it starts
+        // over.
         let last = expired.into_iter().nth(EXPIRIES_MAX - 1);
         if moves.expired != last {
             Arc::make_mut(&mut moves).expired = last;

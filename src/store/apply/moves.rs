@@ -22,47 +22,46 @@ use crate::store::state::State;
 
 /// Applies one step, or refuses it and changes nothing.
 pub(super) fn step(state: &mut State, step: &MoveStep) -> Result<(), Refusal> {
+    // Work on a copy of the moves, which is stored only if the step is accepted.
     let mut moves = state.moves.as_deref().cloned().unwrap_or_default();
-    let stepped = match step {
-        MoveStep::Begin { source, ranges } => begin(state, &mut moves, *source, ranges),
+    match step {
+        MoveStep::Begin { source, ranges } => begin(state, &mut moves, *source, ranges)?,
         MoveStep::Copy { started, number, copied } => {
-            copy(state, &mut moves, (*started, *number), copied)
+            copy(state, &mut moves, *started, *number, copied)?;
         }
         MoveStep::Abandon { started } => {
             let incoming = moves.incoming.take_if(|incoming| incoming.started == *started);
-            incoming.map(|incoming| {
-                discard(&mut moves, &incoming.ranges.0);
-                moves.last_ended_move = current(state);
-            })
+            let incoming = incoming.ok_or(Refusal::NotNow)?;
+            discard(&mut moves, &incoming.ranges.0);
+            moves.last_ended_move = current_index(state);
         }
         MoveStep::HandOver { target, started, ranges } => {
-            hand_over(state, &mut moves, *target, *started, ranges)
+            hand_over(state, &mut moves, *target, *started, ranges)?;
         }
         MoveStep::Forget { target, taken } => {
-            end(&mut moves, *target, taken.started).map(|ranges| {
-                discard(&mut moves, &ranges.0);
-                moves.last_ended_move = current(state);
-                let Taken { completed, keys_since: first, .. } = *taken;
-                let partitioner = state.partitioner().clone();
-                state.report_move(KeysMoved::Departed {
-                    target: *target,
-                    first,
-                    completed,
-                    ranges,
-                    partitioner,
-                });
-            })
+            let ranges = end(&mut moves, *target, taken.started).ok_or(Refusal::NotNow)?;
+            discard(&mut moves, &ranges.0);
+            moves.last_ended_move = current_index(state);
+
+            let Taken { completed, keys_since: first, .. } = *taken;
+            let partitioner = state.partitioner().clone();
+            state.report_move(KeysMoved::Departed {
+                target: *target,
+                first,
+                completed,
+                ranges,
+                partitioner,
+            });
         }
         MoveStep::TakeBack { target, started } => {
-            end(&mut moves, *target, *started).map(|ranges| {
-                moves.last_ended_move = current(state);
-                own(state, union(owned(state), &ranges.0));
-            })
+            let ranges = end(&mut moves, *target, *started).ok_or(Refusal::NotNow)?;
+            moves.last_ended_move = current_index(state);
+            set_owned(state, union(owned(state), &ranges.0));
         }
-    };
-    stepped.ok_or(Refusal::NotNow)?;
+    }
+
     assert_disjoint(state, &moves);
-    keep(state, moves);
+    store_moves(state, moves);
     Ok(())
 }
 
@@ -71,6 +70,7 @@ pub(super) fn step(state: &mut State, step: &MoveStep) -> Result<(), Refusal> {
 fn assert_disjoint(state: &State, moves: &Moves) {
     let incoming = moves.incoming.iter().map(|incoming| ("incoming", &incoming.ranges));
     let handed_over = moves.handed_over.iter().map(|handed| ("handed over", &handed.ranges));
+
     let mut others = owned(state).to_vec();
     for (role, ranges) in incoming.chain(handed_over).chain([("deleted", &moves.to_delete)]) {
         if !ranges.0.is_empty() {
@@ -81,7 +81,8 @@ fn assert_disjoint(state: &State, moves: &Moves) {
     }
 }
 
-/// The entry of another group without which a step would give a range two owners, or none.
+/// The entry of another group that a step depends on: the source's `HandOver` for the last `Copy`,
+/// and that `Copy` for `Forget`. Without that entry, a range would have two owners, or none.
 pub(crate) fn dependencies(state: &State, step: &MoveStep) -> Predecessors {
     let incoming = state.moves.as_ref().and_then(|moves| moves.incoming.as_ref());
     match (step, incoming) {
@@ -95,15 +96,19 @@ pub(crate) fn dependencies(state: &State, step: &MoveStep) -> Predecessors {
     }
 }
 
-fn keep(state: &mut State, moves: Moves) {
-    state.moves = (moves != Moves::default()).then(|| Arc::new(moves));
+fn store_moves(state: &mut State, moves: Moves) {
+    state.moves = if moves == Moves::default() { None } else { Some(Arc::new(moves)) };
 }
 
-/// Ends a move from this group, and returns its ranges.
+/// Ends a move from this group, and returns its ranges. Returns `None` if the move is unknown or
+/// has already ended.
 fn end(moves: &mut Moves, target: GroupId, started: Index) -> Option<Ranges> {
     let is_meant = |handed: &&mut HandedOver| (handed.target, handed.started) == (target, started);
     let handed_over = moves.handed_over.iter_mut().find(is_meant)?;
-    Some(std::mem::take(&mut handed_over.ranges)).filter(|ranges| !ranges.0.is_empty())
+
+    // The record stays without its ranges, so that a late `HandOver` is refused.
+    let ranges = std::mem::take(&mut handed_over.ranges);
+    if ranges.0.is_empty() { None } else { Some(ranges) }
 }
 
 /// Lets [`delete_some`] delete the keys in these ranges.
@@ -119,8 +124,8 @@ fn owned(state: &State) -> &[HashRange] {
     state.claim.as_ref().map_or(&[], |claim| &claim.owned)
 }
 
-fn own(state: &mut State, owned: Vec<HashRange>) {
-    let current = current(state);
+fn set_owned(state: &mut State, owned: Vec<HashRange>) {
+    let current = current_index(state);
     if let Some(claim) = &mut state.claim {
         let claim = Arc::make_mut(claim);
         claim.owned = owned;
@@ -129,50 +134,68 @@ fn own(state: &mut State, owned: Vec<HashRange>) {
 }
 
 /// The entry that is being applied.
-fn current(state: &State) -> Index {
+fn current_index(state: &State) -> Index {
     state.applied.map_or(0, |id| id.index)
 }
 
-fn begin(state: &State, moves: &mut Moves, source: GroupId, ranges: &Ranges) -> Option<()> {
+/// Begins a copy in the target. A group receives one copy at a time, and only of ranges in which it
+/// can't have keys.
+fn begin(
+    state: &State,
+    moves: &mut Moves,
+    source: GroupId,
+    ranges: &Ranges,
+) -> Result<(), Refusal> {
     let handed_over = moves.handed_over.iter().map(|handed| &handed.ranges.0[..]);
     let mut held = handed_over.chain([&moves.to_delete.0, owned(state)]);
     if state.claim.is_none()
         || moves.incoming.is_some()
         || held.any(|held| !intersection(held, &ranges.0).is_empty())
     {
-        return None;
+        return Err(Refusal::NotNow);
     }
-    let started = current(state);
+
+    let started = current_index(state);
     let ranges = ranges.clone();
     moves.incoming = Some(Incoming { source, started, ranges, parts: 0, keys: 0, ahead_ms: 0 });
-    Some(())
+    Ok(())
 }
 
+/// Applies part `number` of a copy in the target. After the last part, the target serves the
+/// ranges.
 fn copy(
     state: &mut State,
     moves: &mut Moves,
-    (started, number): (Index, u64),
+    started: Index,
+    number: u64,
     copied: &Copied,
-) -> Option<()> {
+) -> Result<(), Refusal> {
     let is_current = |incoming: &&mut Incoming| incoming.started == started;
     let Some(incoming) = moves.incoming.as_mut().filter(is_current) else {
         // This may be a duplicate of the last part.
-        return moves.taken.iter().any(|taken| taken.started == started).then_some(());
+        let is_complete = moves.taken.iter().any(|taken| taken.started == started);
+        return if is_complete { Ok(()) } else { Err(Refusal::NotNow) };
     };
+
+    // Parts apply in order. A duplicate has no effect, and a part after a gap is refused.
     if number < incoming.parts {
-        return Some(());
+        return Ok(());
     }
     if number == 0 {
-        // Values live longer by the time that this part took to arrive, never shorter.
+        // The first part fixes the offset between the clocks of the two groups. Values live longer
+        // by the time that this part took to arrive, never shorter.
         incoming.ahead_ms = state.clock.wrapping_sub(copied.clock).cast_signed();
     }
     if number != incoming.parts {
-        return None;
+        return Err(Refusal::NotNow);
     }
-    let items = assemble(state, copied, incoming.ahead_ms).ok()?;
-    if !state.dedup.copy(&copied.named, current(state), state.clock, incoming.ahead_ms) {
-        return None;
+
+    // Do all that can fail before the map changes.
+    let items = assemble(state, copied, incoming.ahead_ms).map_err(|_| Refusal::NotNow)?;
+    if !state.dedup.copy(&copied.named, current_index(state), state.clock, incoming.ahead_ms) {
+        return Err(Refusal::NotNow);
     }
+
     for (key, item) in items {
         match item {
             Some(item) => drop(state.map.insert(key, item)),
@@ -181,29 +204,34 @@ fn copy(
     }
     incoming.parts += 1;
     incoming.keys += copied.keys();
+
     if let Some(last) = copied.last {
+        // A key that was deleted in the source must continue above its old version here, too.
         state.version_floor = state.version_floor.max(last.version_floor);
         state.floors.note_all(state.version_floor);
+
         if owned(state).is_empty() {
-            moves.keys_since = current(state);
+            moves.keys_since = current_index(state);
         }
-        own(state, union(owned(state), &incoming.ranges.0));
+        set_owned(state, union(owned(state), &incoming.ranges.0));
+
         let source = incoming.source;
         moves.taken.retain(|taken| taken.source != source);
         evict_oldest(&mut moves.taken, |taken| taken.started);
-        let completed = current(state);
+        let completed = current_index(state);
         let keys_since = moves.keys_since;
         moves.taken.push(Taken { source, started, completed, keys_since });
         moves.incoming = None;
+
         let first = last.keys_since;
         let last = copied.handed_over.unwrap_or_default();
         state.report_move(KeysMoved::Arrived { source, first, last });
     }
-    Some(())
+    Ok(())
 }
 
-/// The items that the keys of a part have after it. The group serves none of them before the last
-/// part, so a large collection can arrive in many.
+/// Computes the new item of each key in a part; `None` deletes the key. The group serves none of
+/// the keys before the last part, so a large collection can arrive in many parts.
 fn assemble<'a>(
     state: &State,
     copied: &'a Copied,
@@ -211,8 +239,14 @@ fn assemble<'a>(
 ) -> Result<BTreeMap<&'a Key, Option<Item>>, CorruptChunks> {
     let mut items = BTreeMap::new();
     for (key, chunk) in &copied.chunks {
-        let mut item = chunk.apply(items.remove(key).unwrap_or_else(|| state.map.get(key)))?;
-        if let Some(item) = item.as_mut().filter(|_| chunk.is_last()) {
+        // A chunk builds on earlier chunks of its key: in this part, or already in the map.
+        let before = items.remove(key).unwrap_or_else(|| state.map.get(key));
+        let mut item = chunk.apply(before)?;
+
+        // Convert the expiry of a complete item to this group's time.
+        if let Some(item) = &mut item
+            && chunk.is_last()
+        {
             item.expires = item.expires.at().map(|at| at.saturating_add_signed(ahead_ms)).into();
         }
         items.insert(key, item);
@@ -220,24 +254,26 @@ fn assemble<'a>(
     Ok(items)
 }
 
+/// Stops serving the ranges in the source. Their keys stay until the move ends. Idempotent.
 fn hand_over(
     state: &mut State,
     moves: &mut Moves,
     target: GroupId,
     started: Index,
     ranges: &Ranges,
-) -> Option<()> {
+) -> Result<(), Refusal> {
     let handed = HandedOver { target, started, ranges: ranges.clone() };
     let known = moves.handed_over.iter().position(|known| known.target == target);
     if let Some(known) = known.map(|at| &moves.handed_over[at]) {
         if *known == handed {
-            return Some(());
+            return Ok(());
         }
         // This step comes late, or the last move to this target has not ended.
         if known.started >= started || !known.ranges.0.is_empty() {
-            return None;
+            return Err(Refusal::NotNow);
         }
     }
+
     // A group that leaves the ring must get no keys. Otherwise it could still own some afterwards.
     let has_place = state.claim.as_ref().is_some_and(|claim| claim.topology.has_place(target));
     if is_locked(state, &ranges.0)
@@ -245,9 +281,12 @@ fn hand_over(
         || !has_place
         || !difference(&ranges.0, owned(state)).is_empty()
     {
-        return None;
+        return Err(Refusal::NotNow);
     }
-    own(state, difference(owned(state), &ranges.0));
+
+    set_owned(state, difference(owned(state), &ranges.0));
+
+    // The group records only the last move to each target, and evicts ended moves first.
     if let Some(at) = known {
         moves.handed_over[at] = handed;
     } else {
@@ -257,7 +296,7 @@ fn hand_over(
         });
         moves.handed_over.push(handed);
     }
-    Some(())
+    Ok(())
 }
 
 /// Whether cross-shard transactions block the handover of these ranges: they hold locks in them, or
@@ -265,10 +304,12 @@ fn hand_over(
 /// never a participant of an open transaction.
 pub(crate) fn is_locked(state: &State, ranges: &[HashRange]) -> bool {
     let txns = &state.open_txns;
-    !planted::bug(Bug::MoveLocked)
-        && !txns.is_empty()
-        && (difference(owned(state), ranges).is_empty()
-            || txns.locked().any(|key| contains(ranges, state.token(key))))
+    if planted::bug(Bug::MoveLocked) || txns.is_empty() {
+        return false;
+    }
+
+    let keeps_nothing = difference(owned(state), ranges).is_empty();
+    keeps_nothing || txns.locked().any(|key| contains(ranges, state.token(key)))
 }
 
 /// Evicts the oldest record if there are as many as a ring can have groups.
@@ -286,28 +327,35 @@ pub(super) fn delete_some(state: &mut State) {
     if moves.to_delete.0.is_empty() {
         return;
     }
+
+    // The map is ordered by key and not by token, so all keys must be scanned. Each entry continues
+    // the scan for a limited number of keys.
     let mut keys = state.map.after(moves.deleted_up_to.as_ref());
-    let mut away = Vec::new();
+    let mut deletions = Vec::new();
     let mut last = None;
     for Stored { key, .. } in keys.by_ref().take(LOOKED_KEYS_MAX) {
-        if contains(&moves.to_delete.0, state.token(last.insert(key.clone()))) {
-            away.push(key);
-            if away.len() == DELETED_KEYS_MAX {
+        last = Some(key.clone());
+        if contains(&moves.to_delete.0, state.token(&key)) {
+            deletions.push(key);
+            if deletions.len() == DELETED_KEYS_MAX {
                 break;
             }
         }
     }
-    moves.deleted_up_to = keys.next().and(last);
+
+    // The deletion is complete when the scan has reached the end of the map.
+    moves.deleted_up_to = if keys.next().is_some() { last } else { None };
     drop(keys);
     if moves.deleted_up_to.is_none() {
         moves.to_delete = Ranges::default();
     }
-    for key in &away {
+
+    for key in &deletions {
         invariant!(!contains(owned(state), state.token(key)), "a move deletes the owned key {key}");
         invariant!(!state.open_txns.locks(key), "a move deletes the locked key {key}");
         state.map.remove(key);
     }
-    keep(state, moves);
+    store_moves(state, moves);
 }
 
 #[cfg(test)]

@@ -24,15 +24,17 @@ pub(crate) fn of_batch(state: &State, batch: &Batch) -> usize {
     1 + batch.commands.iter().map(|command| of_action(state, &command.action)).sum::<usize>()
 }
 
+/// The work of applying one action to a state.
 pub(crate) fn of_action(state: &State, action: &Action) -> usize {
     match action {
         Action::Commit(commit) => 1 + of_effects(state, &commit.effects),
         Action::Prepare(_, prepared) => prepared.effects.len() + prepared.read.len(),
         Action::EndTxn(TxnStep::Finish { txn, .. })
         | Action::EndTxnAfter(TxnStep::Finish { txn, .. }, _) => {
-            let prepared = state.open_txns.prepared(txn);
-            prepared
-                .map_or(1, |prepared| prepared.read.len() + of_effects(state, &prepared.effects))
+            match state.open_txns.prepared(txn) {
+                Some(prepared) => prepared.read.len() + of_effects(state, &prepared.effects),
+                None => 1,
+            }
         }
         Action::Acknowledge(writes) => writes.len(),
         Action::Expire => 2 * EXPIRIES_MAX,
@@ -61,11 +63,14 @@ fn of_chunk(chunk: &Chunk) -> usize {
 fn of_effects(state: &State, effects: &[Effect]) -> usize {
     // The longest string that these effects have copied. A later splice may have to split it.
     let mut copied = 0;
-    let works = effects.iter().map(|effect| {
+    let mut work = 0;
+
+    for effect in effects {
         let held = || state.map.get_large(effect.input()).map(|item| &item.value);
         let bytes = match &effect.op {
             EffectOp::Mutate(mutation) => {
-                return 1 + mutation.work(held().and_then(Value::as_collection));
+                work += 1 + mutation.work(held().and_then(Value::as_collection));
+                continue;
             }
             EffectOp::Delete
             | EffectOp::SetExpiry(_)
@@ -82,9 +87,9 @@ fn of_effects(state: &State, effects: &[Effect]) -> usize {
                 0
             }
         };
-        1 + bytes / STRING_BYTES_PER_UNIT
-    });
-    works.sum()
+        work += 1 + bytes / STRING_BYTES_PER_UNIT;
+    }
+    work
 }
 
 #[cfg(test)]

@@ -110,11 +110,15 @@ pub(crate) struct RepairLoss {
 
 /// Checks everything in `dir`. Refuses a directory that a process uses.
 pub(crate) fn check(dir: &Path) -> Result<CheckReport, CheckError> {
-    let _unused = datadir::unused(dir)?;
-    let [wal, snapshots, meta] = ["wal", "snapshot", "meta"].map(|name| new_data::part(dir, name));
-    if ![&wal, &snapshots, &meta].into_iter().any(|part| part.is_dir()) {
+    let _lock = datadir::unused(dir)?;
+    let wal = new_data::part(dir, "wal");
+    let snapshots = new_data::part(dir, "snapshot");
+    let meta = new_data::part(dir, "meta");
+    if !wal.is_dir() && !snapshots.is_dir() && !meta.is_dir() {
         return Err(CheckError::Empty(dir.into()));
     }
+
+    // Read the metadata, the snapshots and the log.
     let mut problems = Vec::new();
     let mut notes = Vec::new();
     let identity = Meta::peek(&meta).unwrap_or_else(|error| {
@@ -124,6 +128,8 @@ pub(crate) fn check(dir: &Path) -> Result<CheckReport, CheckError> {
     let mut snapshots = snapshot::inspect(&Real, &snapshots)?;
     let reports = snapshots.iter().map(SnapshotReport::of).collect();
     let log = ReadLog::new(Arc::new(Real), &wal)?;
+
+    // A replica would start from the newest snapshot only.
     let has_snapshot = !snapshots.is_empty();
     let newest = snapshots.pop().map(|(_, header)| header);
     let header = newest.as_ref().and_then(|header| header.as_ref().ok());
@@ -135,6 +141,8 @@ pub(crate) fn check(dir: &Path) -> Result<CheckReport, CheckError> {
         group: header.and_then(|header| header.group.as_ref()).map(|(group, _)| *group),
     };
 
+    // Find the problems. A repair helps with corrupt or missing data, but not with data of another
+    // version or another replica, or with quarantined data.
     let mut repairable = true;
     if let Some(Err(error)) = &newest {
         problems.push(format!("snapshot: {error}"));
@@ -154,17 +162,25 @@ pub(crate) fn check(dir: &Path) -> Result<CheckReport, CheckError> {
         problems.push(format!("its shard quarantined the data: {reason}"));
         repairable = false;
     }
+
     if log.is_torn() {
         let note = "a crash interrupted the write of the last batch; it was never acknowledged, \
                     and a start removes it";
         notes.push(note.into());
     }
-    notes.extend(set_aside(dir).map(|name| format!("{name} holds corrupt data")));
+    notes.extend(set_aside_names(dir).map(|name| format!("{name} holds corrupt data")));
 
+    // The newest membership may be in the snapshot or in the log.
     let in_snapshot = header.map(|header| &*header.membership);
     let newest = in_snapshot.into_iter().chain(log.membership()).max_by_key(|stored| stored.id);
     let members = newest.map(|stored| stored.membership.urls.values().cloned().collect());
     let name = header.and_then(|header| header.group.as_ref()).or(log.group());
+
+    let loss = if !problems.is_empty() && repairable {
+        Some(RepairLoss::of(&log, parts.applied))
+    } else {
+        None
+    };
     Ok(CheckReport {
         ok: problems.is_empty(),
         dir: dir.into(),
@@ -174,7 +190,7 @@ pub(crate) fn check(dir: &Path) -> Result<CheckReport, CheckError> {
         members: members.unwrap_or_default(),
         log: LogReport::of(&log),
         snapshots: reports,
-        loss: (!problems.is_empty() && repairable).then(|| RepairLoss::of(&log, parts.applied)),
+        loss,
         problems,
         notes,
     })
@@ -186,7 +202,7 @@ impl LogReport {
         Self {
             segments: log.segments,
             bytes: log.bytes,
-            first: (!view.span().is_empty()).then_some(view.span().start),
+            first: if view.span().is_empty() { None } else { Some(view.span().start) },
             last: view.last(),
             purged: view.purged(),
             committed: view.committed,
@@ -198,15 +214,17 @@ impl LogReport {
 impl SnapshotReport {
     fn of((file, header): &Inspected) -> Self {
         let file = file.clone();
-        let ok = header.is_ok();
-        let header = header.as_ref().ok();
-        let [keys, bytes] = header.map_or([0, 0], |header| [header.keys, header.bytes]);
-        Self { file, ok, last: header.and_then(|header| header.last), keys, bytes }
+        match header {
+            Ok(header) => {
+                Self { file, ok: true, last: header.last, keys: header.keys, bytes: header.bytes }
+            }
+            Err(_) => Self { file, ok: false, last: None, keys: 0, bytes: 0 },
+        }
     }
 }
 
 /// The names of the corrupt files that were set aside in a data directory.
-fn set_aside(dir: &Path) -> impl Iterator<Item = String> {
+fn set_aside_names(dir: &Path) -> impl Iterator<Item = String> {
     let entries = std::fs::read_dir(dir).into_iter().flatten().flatten();
     let names = entries.map(|entry| entry.file_name().to_string_lossy().into_owned());
     let mut names: Vec<String> = names.filter(|name| name.contains(".corrupt-")).collect();
@@ -227,6 +245,7 @@ impl CheckReport {
         let Some(loss) = &self.loss else {
             return "this can't be repaired; see the problem above".into();
         };
+
         match loss.keep {
             _ if members > 1 => format!(
                 "its shard has {members} members; start it with --replicas, and it gets its data \
@@ -253,21 +272,29 @@ impl RepairLoss {
         let view = log.view();
         let snapshot = snapshot.map(|last| last.index);
         let entries = view.span();
+
+        // The entries of the log can be kept only if they follow the snapshot without a hole.
         let follows = match snapshot {
             Some(snapshot) => entries.start <= snapshot + 1,
             None => view.purged().is_none() && entries.start == 0,
         };
-        let last = (!entries.is_empty()).then(|| entries.end - 1);
+        let last = if entries.is_empty() { None } else { Some(entries.end - 1) };
         let keep = if follows { snapshot.max(last) } else { snapshot };
+
+        // Entries after a hole or after the corruption are lost, even if they can be read.
         let after = keep.map_or(0, |keep| keep + 1);
-        let readable = log.beyond_corruption.iter().chain((!follows).then_some(&entries));
+        let after_hole = if follows { None } else { Some(&entries) };
+        let readable = log.beyond_corruption.iter().chain(after_hole);
         let readable: Vec<Range<Index>> = readable
             .map(|range| range.start.max(after)..range.end)
             .filter(|range| !range.is_empty())
             .collect();
-        let marks = [view.committed, view.purged()].map(|mark| mark.map(|mark| mark.index));
-        let ends = readable.iter().map(|range| Some(range.end - 1));
-        let known_last = ends.chain(marks).chain([keep, last]).max().flatten();
+
+        // The commit position and the purge position also prove that an entry has existed.
+        let committed = view.committed.map(|id| id.index);
+        let purged = view.purged().map(|id| id.index);
+        let last_readable = readable.iter().map(|range| range.end - 1).max();
+        let known_last = keep.max(last).max(committed).max(purged).max(last_readable);
         Self { keep, known_last, readable }
     }
 }
@@ -281,6 +308,7 @@ impl std::fmt::Display for RepairLoss {
             }
             Some(_) | None => write!(f, "entries from {first} on are lost, if there were any")?,
         }
+
         let ranges =
             self.readable.iter().map(|range| format!("{} to {}", range.start, range.end - 1));
         let ranges: Vec<String> = ranges.collect();

@@ -33,6 +33,7 @@ impl LockedDisk {
         if found.is_ok_and(|found| (found.dev(), found.ino()) == self.lock) {
             return Ok(Real);
         }
+
         Err(io::Error::other(format!(
             "{} is no longer the directory that this process has locked: it was moved, replaced or \
              deleted; stop a server before you do that, and start it again with the data that it had",

@@ -1,4 +1,5 @@
-//! Files that say what has existed. Without them, a loss would look like a first start.
+//! Marker files, which record that data has existed. Without them, the loss of that data would look
+//! like a first start.
 //!
 //! `<group>.created` is beside the directory of a node's replica. `ARCHIVED` is in it, and names
 //! the archive in which the replica has last found a restore point.
@@ -36,8 +37,8 @@ pub(crate) fn record_archive(data: &Path, id: u64) -> io::Result<()> {
     small_file::write(&Real, &data.join(ARCHIVE_FILE), &id.to_be_bytes())
 }
 
-/// Whether that was the last archive to be recorded. A file that can't be read counts as missing.
+/// Whether `id` is the last archive that was recorded. A file that can't be read counts as missing.
 pub(crate) fn has_archive(data: &Path, id: u64) -> bool {
     let recorded = small_file::read(&Real, &data.join(ARCHIVE_FILE), size_of::<u64>() as u64);
-    recorded.is_ok_and(|recorded| recorded.is_some_and(|bytes| bytes == id.to_be_bytes()))
+    matches!(recorded, Ok(Some(bytes)) if bytes == id.to_be_bytes())
 }

@@ -38,10 +38,11 @@ pub(crate) struct StoredIdentity {
 /// The metadata of an open replica. Clones share it.
 #[derive(Clone, Debug)]
 pub(crate) struct Meta {
-    /// `None` in a simulation, which keeps a clone when the process ends.
+    /// `None` in a simulation. There, a clone of this value outlives the simulated process.
     dir: Option<PathBuf>,
     identity: Arc<Mutex<StoredIdentity>>,
-    /// The identity on disk. It is locked during a write, for which readers must not wait.
+    /// The identity on disk. This lock is held during a write; readers use `identity` and don't
+    /// wait.
     saved: Arc<Mutex<StoredIdentity>>,
 }
 
@@ -95,7 +96,9 @@ impl Meta {
     pub(crate) fn save(&self) -> io::Result<()> {
         let mut saved = self.saved.lock().unwrap_or_else(PoisonError::into_inner);
         let identity = self.identity();
-        if let Some(dir) = self.dir.as_ref().filter(|_| identity != *saved) {
+        if let Some(dir) = &self.dir
+            && identity != *saved
+        {
             access_or_replace(dir, Some(identity))?;
         }
         *saved = identity;
@@ -106,6 +109,8 @@ impl Meta {
 /// As [`access`]. Moves corrupt files aside and tries once more.
 fn access_or_replace(dir: &Path, new: Option<StoredIdentity>) -> io::Result<StoredIdentity> {
     use ErrorKind::{PermissionDenied, QuotaExceeded, ReadOnlyFilesystem, StorageFull};
+
+    // These errors come from the environment, and don't mean that the files are corrupt.
     let harmless = [PermissionDenied, QuotaExceeded, ReadOnlyFilesystem, StorageFull];
     let accessed = match access(dir, new) {
         Err(error) if !harmless.contains(&error.kind()) => {
@@ -126,24 +131,31 @@ fn access(dir: &Path, new: Option<StoredIdentity>) -> io::Result<StoredIdentity>
         if let Ok(db) = File::open(dir.join("db")) {
             db.lock()?;
         }
+
         let config = sled::Config::new().path(dir).cache_capacity(META_CACHE_BYTES);
         let db = config.flush_every_ms(None).open()?;
         if let Some(identity) = new {
             db.insert(IDENTITY, encode(identity))?;
             db.flush()?;
         }
+
         let corrupt = || io::Error::new(ErrorKind::InvalidData, "the identity is corrupt");
-        let saved = db.get(IDENTITY)?.map(|saved| decode(&saved).ok_or_else(corrupt));
-        saved.unwrap_or_else(|| Ok(StoredIdentity::default()))
+        match db.get(IDENTITY)? {
+            Some(saved) => decode(&saved).ok_or_else(corrupt),
+            None => Ok(StoredIdentity::default()),
+        }
     };
+
     let identity = thread::scope(|scope| {
         let thread = thread::Builder::new().spawn_scoped(scope, || contain(work))?;
         thread.join().unwrap_or_else(|_| Err(io::Error::other("sled panicked")))
     })?;
+
     if new.is_some() {
         // `sled` does not flush the cache of the disk.
-        let sync = |name| File::open(dir.join(name)).and_then(|file| file.sync_all());
-        ["db", "conf", ".", ".."].into_iter().try_for_each(sync)?;
+        for name in ["db", "conf", ".", ".."] {
+            File::open(dir.join(name))?.sync_all()?;
+        }
     }
     Ok(identity)
 }

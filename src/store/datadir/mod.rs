@@ -70,13 +70,16 @@ impl DataDir {
             );
             return Err(DataDirError::Unreadable(io::Error::new(io::ErrorKind::NotFound, what)));
         }
-        // A directory that exists is durable, and its parent may belong to another user.
+
+        // Sync only the parents of new directories. A directory that exists is already durable, and
+        // its parent may belong to another user.
         let is_new = |dir: &&Path| !dir.as_os_str().is_empty() && !dir.exists();
         let new: Vec<&Path> = path.ancestors().take_while(is_new).collect();
         Real.make_dir(path)?;
         for dir in new {
             Real.sync_dir(disk::parent(dir))?;
         }
+
         let file = path.join(LOCK_FILE);
         let opened = OpenOptions::new().create(true).truncate(false).write(true).open(&file);
         let mut lock = at(&file, opened)?;
@@ -85,17 +88,19 @@ impl DataDir {
             Err(TryLockError::WouldBlock) => return Err(DataDirError::InUse(path.to_path_buf())),
             Err(TryLockError::Error(error)) => at(&file, Err(error))?,
         }
-        // Identifies the process for operators, and checks that the disk is writable.
+
+        // The process id is for operators. Writing it also checks that the disk is writable.
         at(&file, lock.set_len(0))?;
         at(&file, writeln!(lock, "{}", std::process::id()))?;
         Real.sync_dir(path)?;
+
         let disk = at(&file, LockedDisk::new(path, &lock))?;
         Ok(Self { path: path.to_path_buf(), disk, _lock: lock })
     }
 }
 
-/// Checks that no process uses a data directory, as long as the result is kept. Changes nothing. A
-/// directory that was never used has no lock.
+/// Checks that no process uses a data directory, and returns a shared lock that keeps servers out
+/// until it is dropped. Changes nothing on disk. A directory that was never used has no lock.
 pub(crate) fn unused(path: &Path) -> Result<Option<File>, DataDirError> {
     let file = path.join(LOCK_FILE);
     at(path, fs::read_dir(path)).map_err(DataDirError::Unreadable)?;
@@ -104,6 +109,7 @@ pub(crate) fn unused(path: &Path) -> Result<Option<File>, DataDirError> {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
         Err(error) => return Err(DataDirError::Unreadable(error)),
     };
+
     match lock.try_lock_shared() {
         Ok(()) => Ok(Some(lock)),
         Err(TryLockError::WouldBlock) => Err(DataDirError::InUse(path.to_path_buf())),
@@ -131,6 +137,7 @@ pub(crate) fn set_aside(data: &Path, now: TimestampMs) -> Result<Vec<PathBuf>, D
     if quarantined(data)?.is_none() {
         quarantine(data, "its data was being set aside")?;
     }
+
     let mut aside = Vec::new();
     let mut set_aside = |name: &str, max| -> io::Result<()> {
         let path = data.join(name);
@@ -139,21 +146,25 @@ pub(crate) fn set_aside(data: &Path, now: TimestampMs) -> Result<Vec<PathBuf>, D
         }
         Ok(())
     };
+
     set_aside("meta", META_CORRUPT_MAX)?;
     set_aside("snapshot", DATA_CORRUPT_MAX)?;
     set_aside("wal", DATA_CORRUPT_MAX)?;
+
+    // The quarantine ends last, when no old data is left and the rejoin is recorded.
     rejoins::record(data, now)?;
     set_aside(QUARANTINED_FILE, DATA_CORRUPT_MAX)?;
     Ok(aside)
 }
 
-/// Renames `path` to the first free `<name>.corrupt-<n>` beside it. The last name, number `max`, is
-/// used again, so the first ones and the newest are kept.
+/// Renames `path` to the first free `<name>.corrupt-<n>` beside it, or else replaces number `max`.
+/// For example, with a `max` of 3, the two oldest copies and the newest one are kept.
 fn move_aside(path: &Path, max: u32) -> io::Result<PathBuf> {
     let name = path.file_name().unwrap_or_default().to_string_lossy();
     let aside = |n: u32| path.with_file_name(format!("{name}.corrupt-{n}"));
     let free = (1..=max).map(aside).find(|aside| !aside.exists());
     let to = free.unwrap_or_else(|| aside(max));
+
     if to.is_dir() {
         at(&to, fs::remove_dir_all(&to))?; // A rename replaces a file, but not a directory.
     }

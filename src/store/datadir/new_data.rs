@@ -34,6 +34,8 @@ pub(crate) async fn write(
     state: &State,
 ) -> io::Result<PathBuf> {
     let last = state.applied.ok_or_else(|| io::Error::other("there is no entry to keep"))?;
+
+    // Write the metadata, a snapshot of the state and an empty log to the temporary directory.
     let new = data.join(UNFINISHED);
     let dir = new.clone();
     let state = state.clone();
@@ -42,29 +44,39 @@ pub(crate) async fn write(
             at(&dir, fs::remove_dir_all(&dir))?;
         }
         disk::make_dir(&Real, &dir)?;
+
         let meta = Meta::open(&dir.join("meta"))?;
-        group.map_or(Ok(()), |group| meta.set_group(group))?;
+        if let Some(group) = group {
+            meta.set_group(group)?;
+        }
+
         let snapshots = Snapshots::open(Arc::new(Real), &dir.join("snapshot"));
         snapshots.and_then(|snapshots| snapshots.write(&state)).map_err(io::Error::other)?;
+
         let disk = Arc::new(Real);
         let dir = dir.join("wal");
         let segment_bytes = WAL_SEGMENT_BYTES_DEFAULT;
         Wal::open(WalOptions { disk, dir, node, segment_bytes }).map_err(io::Error::other)
     })
     .await??;
+
     // The vote may be lost. It must not be older than the entries, or the next leader would begin
     // in an old term and could commit nothing.
-    let wrote = Vote { term: last.term, node: last.leader, committed: true };
+    let vote_of_last = Vote { term: last.term, node: last.leader, committed: true };
     let newer = vote.filter(|vote| (vote.term, vote.node) > (last.term, last.leader));
-    wal.save_vote(newer.unwrap_or(wrote)).await?;
+    wal.save_vote(newer.unwrap_or(vote_of_last)).await?;
+
+    // The log begins after the snapshot.
     wal.purge(last).await?;
     wal.close().await?;
+
+    // This rename is the commit point.
     disk::replace(&Real, &new, &data.join(COMPLETE))?;
     put_in_place(data).map_err(io::Error::other)?;
     Ok(data.join(OLD))
 }
 
-/// Where a part of the data is, also if [`put_in_place`] was interrupted.
+/// The path of `meta`, `snapshot` or `wal`, even if [`put_in_place`] was interrupted.
 pub(super) fn part(data: &Path, name: &str) -> PathBuf {
     let new = data.join(COMPLETE).join(name);
     if new.exists() { new } else { data.join(name) }
@@ -76,10 +88,16 @@ pub(crate) fn put_in_place(data: &Path) -> Result<(), DataDirError> {
     if !new.exists() {
         return Ok(());
     }
+
     let old = data.join(OLD);
     disk::make_dir(&Real, &old)?;
-    // A part that is missing is in place already.
-    for name in ["meta", "snapshot", "wal"].into_iter().filter(|name| new.join(name).exists()) {
+
+    for name in ["meta", "snapshot", "wal"] {
+        // An interrupted call may have put this part in place already.
+        if !new.join(name).exists() {
+            continue;
+        }
+
         let current = data.join(name);
         let old = old.join(name);
         if current.exists() {
@@ -90,6 +108,7 @@ pub(crate) fn put_in_place(data: &Path) -> Result<(), DataDirError> {
         }
         disk::replace(&Real, &new.join(name), &current)?;
     }
+
     Ok(at(&new, fs::remove_dir_all(&new))?)
 }
 

@@ -53,7 +53,7 @@ impl DataDirParts<'_> {
         self.group.or(self.identity.group).or(in_log)
     }
 
-    /// Checks that a replica can start on them.
+    /// Checks that a replica can start on these parts.
     pub(crate) fn check(&self) -> Result<(), PartsError> {
         let log = self.log;
         let view = self.log.view();
@@ -62,16 +62,20 @@ impl DataDirParts<'_> {
         {
             return Err(PartsError::Mixed { meta, log });
         }
+
         // A replica creates its log before it joins a group or applies anything.
         let used = self.identity.group.is_some() || self.has_snapshot;
         if log.segments == 0 && used {
             return Err(PartsError::LogMissing);
         }
+
+        // The snapshot must cover every entry that the log has purged.
         if let Some(LogId { index: purged, .. }) = view.purged()
             && self.applied.is_none_or(|applied| applied.index < purged)
         {
             return Err(PartsError::SnapshotMissing { purged });
         }
+
         if self.group().is_none() && (view.last().is_some() || view.vote.is_some()) {
             return Err(PartsError::GroupUnknown);
         }

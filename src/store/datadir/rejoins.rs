@@ -34,6 +34,8 @@ pub(in crate::store) fn record(data: &Path, now: TimestampMs) -> Result<(), Data
     let recorded = read(data)?;
     let older: Vec<&str> = recorded.lines().collect();
     let kept = &older[older.len().saturating_sub(REJOINS_MAX - 1)..];
+
+    // The empty string ends the last line with a newline.
     let lines = [kept, &[&now.to_string(), ""]].concat().join("\n");
     Ok(small_file::write(&Real, &file(data), lines.as_bytes())?)
 }

@@ -62,13 +62,17 @@ impl From<DataDirError> for RepairError {
 pub(crate) async fn repair(dir: &Path, lose_after: Index) -> Result<PathBuf, RepairError> {
     let report = check(dir)?;
     let node = accepted(&report, lose_after)?;
+
+    // An earlier replacement of the data may have been interrupted. Complete that one first.
     let _locked = DataDir::open(dir)?;
-    // An earlier change may have been interrupted.
     new_data::put_in_place(dir)?;
+
+    // Rebuild the state as of the last entry to keep.
     let mut state = read_snapshot(&report)?;
     for (entry, _) in read_log(&report)?.view().cached(state.next_index()..lose_after + 1) {
         apply(&mut state, entry);
     }
+
     Ok(new_data::write(dir, node, report.group, report.log.vote, &state).await?)
 }
 
@@ -78,6 +82,7 @@ fn accepted(report: &CheckReport, lose_after: Index) -> Result<NodeId, RepairErr
     if report.ok {
         return Err(RepairError::Whole(report.dir.clone()));
     }
+
     let keep = report.loss.as_ref().and_then(|loss| loss.keep);
     match report.node {
         Some(node) if report.is_alone() && keep == Some(lose_after) => Ok(node),
@@ -90,11 +95,13 @@ pub(crate) fn read_snapshot(report: &CheckReport) -> Result<State, CheckError> {
     if !report.snapshots.last().is_some_and(|newest| newest.ok) {
         return Ok(State::default());
     }
+
     let snapshots = Snapshots::open(Arc::new(Real), &new_data::part(&report.dir, "snapshot"))?;
-    Ok(snapshots.newest().map(|newest| snapshots.read(&newest)).transpose()?.unwrap_or_default())
+    let Some(newest) = snapshots.newest() else { return Ok(State::default()) };
+    Ok(snapshots.read(&newest)?)
 }
 
-/// The log in a report, with all its entries in memory.
+/// Reads the log again, with all its entries in memory. Fails if the log differs from the report.
 pub(crate) fn read_log(report: &CheckReport) -> Result<ReadLog, RepairError> {
     let log = ReadLog::with_cache(Arc::new(Real), &new_data::part(&report.dir, "wal"), usize::MAX);
     let log = log.map_err(CheckError::from)?;

@@ -41,8 +41,10 @@ impl TimeFile {
 
     /// Reads the file. Returns `None` if it is missing or corrupt.
     pub(crate) fn read(&self) -> Option<Relation> {
+        // Read one byte more than expected, so that a longer file counts as corrupt.
         let content = small_file::read(&*self.disk, &self.path, BYTES + 1).ok()??;
         let value = unseal::<32>(MAGIC, &content)?;
+
         let (boot, differences) = value.split_first_chunk()?;
         let (over_steady, over_wall) = differences.split_first_chunk()?;
         Some(Relation {

@@ -30,7 +30,7 @@ use crate::store::digest::{HashSum, hash_of};
 const IDEMPOTENCY_KEYS_PURGED: usize = 8;
 
 /// With this many keys, a group accepts no more from other groups.
-const NAMES_MAX: usize = 2 * IDEMPOTENCY_KEYS_MAX;
+const KEYS_WITH_MOVED_MAX: usize = 2 * IDEMPOTENCY_KEYS_MAX;
 
 /// The hash that recognises a write: XXH3 of its encoding. The hash is part of the replicated
 /// state, so it must never change.
@@ -52,34 +52,43 @@ impl IdempotencyKeys {
     /// The outcome of a write at the time `now`; `None` if it is new.
     pub(super) fn look_up(&self, named: &KeyedWriteId, now: TimestampMs) -> Option<Outcome> {
         let Some(kept) = self.kept.get(&named.key) else {
-            let can_purge = |(since, _): &(_, _)| is_old(*since, IDEMPOTENCY_KEPT_MIN, now);
-            let is_full = self.kept.len() >= IDEMPOTENCY_KEYS_MAX
-                && !self.by_age.get_min().is_some_and(can_purge);
-            return is_full.then_some(Outcome::KeysFull);
+            // A new key needs capacity, or an old key that may be evicted for it.
+            if self.kept.len() < IDEMPOTENCY_KEYS_MAX {
+                return None;
+            }
+            return match self.by_age.get_min() {
+                Some((since, _)) if is_old(*since, IDEMPOTENCY_KEPT_MIN, now) => None,
+                Some(_) | None => Some(Outcome::KeysFull),
+            };
         };
-        if (kept.named.write, kept.named.batch) == (named.write, named.batch) {
+
+        // A retry gets the stored result. A different request must not use the same key.
+        if kept.named.write == named.write && kept.named.batch == named.batch {
             return Some(Outcome::Applied(kept.applied.clone()));
         }
         if named.batch.is_none() || kept.named.batch != named.batch {
             return Some(Outcome::Declined(Decline::IdempotencyKeyReused));
         }
+
         // Keys have moved, so the same batch is now split differently. This sub-batch is new if it
         // shares no key with those already executed.
-        (kept.named.tokens.is_empty() || !kept.named.tokens.is_disjoint(&named.tokens))
-            .then_some(Outcome::Declined(Decline::Regrouped))
+        let may_overlap =
+            kept.named.tokens.is_empty() || !kept.named.tokens.is_disjoint(&named.tokens);
+        if may_overlap { Some(Outcome::Declined(Decline::Regrouped)) } else { None }
     }
 
     /// Evicts some of the keys that have expired at `now`. The retention period is shorter if there
     /// are too many.
     pub(super) fn purge(&mut self, now: TimestampMs) {
         let is_full = self.kept.len() >= IDEMPOTENCY_KEYS_MAX;
-        let kept = if is_full { IDEMPOTENCY_KEPT_MIN } else { IDEMPOTENCY_KEPT };
+        let retention = if is_full { IDEMPOTENCY_KEPT_MIN } else { IDEMPOTENCY_KEPT };
+
         for _ in 0..IDEMPOTENCY_KEYS_PURGED {
             if self.kept.len() <= IDEMPOTENCY_KEYS_SPARED {
                 return;
             }
             match self.by_age.get_min().cloned() {
-                Some((since, key)) if is_old(since, kept, now) => self.remove(&key),
+                Some((since, key)) if is_old(since, retention, now) => self.remove(&key),
                 Some(_) | None => return,
             }
         }
@@ -92,12 +101,14 @@ impl IdempotencyKeys {
         self.bytes += kept.bytes();
         self.by_age.insert((kept.since, kept.named.key.clone()));
         self.kept.insert(kept.named.key.clone(), kept);
+
         let kept = self.kept.len();
         let indexed = self.by_age.len();
         invariant!(kept == indexed, "{kept} idempotency keys, but {indexed} in the index by age");
     }
 
-    /// Forgets the tokens of all records, which then follow every range that moves.
+    /// Forgets the tokens of all records, because the partitioner changes. A record without tokens
+    /// is copied with every range that moves.
     pub(in crate::store) fn forget_tokens(&mut self) {
         for (_, mut kept) in self.kept.clone() {
             kept.named.tokens.clear();
@@ -112,9 +123,16 @@ impl IdempotencyKeys {
             if is_other || kept.named == new.named {
                 return;
             }
-            let are_known = !kept.named.tokens.is_empty() && !new.named.tokens.is_empty();
-            let tokens = kept.named.tokens.union(&new.named.tokens).filter(|_| are_known);
-            new.named.tokens = tokens.copied().take(TXN_KEYS_MAX).collect();
+
+            // An empty set means that the tokens are unknown. Then their union is unknown, too.
+            if kept.named.tokens.is_empty() || new.named.tokens.is_empty() {
+                new.named.tokens.clear();
+            } else {
+                let tokens = kept.named.tokens.union(&new.named.tokens);
+                new.named.tokens = tokens.copied().take(TXN_KEYS_MAX).collect();
+            }
+
+            // The merged record stands for several writes, so it has no single hash or result.
             new.named.write = None;
             new.since = new.since.max(kept.since);
             new.applied.result = Err(Decline::AnswerNotKept);
@@ -149,20 +167,21 @@ impl IdempotencyKeys {
 
     /// Restores a record.
     pub(super) fn restore(&mut self, kept: KeyedWrite) -> Result<(), &'static str> {
-        // The last part that fits may exceed the limit.
-        if self.kept.len() >= NAMES_MAX + MOVED_ITEMS_MAX {
+        // A move checks the limit before each part, so the table may exceed the limit by one part.
+        if self.kept.len() >= KEYS_WITH_MOVED_MAX + MOVED_ITEMS_MAX {
             return Err("too many idempotency keys");
         }
         if self.kept.contains_key(&kept.named.key) {
             return Err("an idempotency key occurs twice");
         }
+
         self.keep(kept);
         Ok(())
     }
 
     /// Whether the table is too full even for keys that another group hands over.
     pub(super) fn is_full(&self) -> bool {
-        self.kept.len() >= NAMES_MAX
+        self.kept.len() >= KEYS_WITH_MOVED_MAX
     }
 
     fn remove(&mut self, key: &IdempotencyKey) {
@@ -173,7 +192,7 @@ impl IdempotencyKeys {
     }
 }
 
-fn is_old(since: TimestampMs, kept: Duration, now: TimestampMs) -> bool {
-    let kept_ms = u64::try_from(kept.as_millis()).unwrap_or(u64::MAX);
-    since.saturating_add(kept_ms) < now
+fn is_old(since: TimestampMs, retention: Duration, now: TimestampMs) -> bool {
+    let retention_ms = u64::try_from(retention.as_millis()).unwrap_or(u64::MAX);
+    since.saturating_add(retention_ms) < now
 }

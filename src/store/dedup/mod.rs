@@ -83,26 +83,28 @@ impl Dedup {
         self.sessions.look_up(write)
     }
 
-    /// The same for a write with an idempotency key, at the time `now`.
+    /// As [`Dedup::look_up`], for a write with an idempotency key at the time `now`.
     pub(crate) fn look_up_key(&self, named: &KeyedWriteId, now: TimestampMs) -> Option<Outcome> {
         self.keys.look_up(named, now)
     }
 
-    /// Whether a coordinator must acknowledge results before a group at this level executes a write
-    /// whose result is not small.
+    /// Whether the session has too many unacknowledged results. Its coordinator must then
+    /// acknowledge some before the group executes a write with a large result. `level` is the
+    /// group's protocol version.
     pub(crate) fn is_full(&self, session: SessionId, level: u8) -> bool {
         let bytes = self.sessions.unacknowledged_bytes(session);
         level >= DELIVERY_LEVEL && bytes > knobs::UNACKNOWLEDGED_BYTES_MAX.get() as u64
     }
 
-    /// What a group at this level can remember of the result of a coordinator's write.
+    /// The result of a coordinator's write as the group will remember it: whole, or only a marker
+    /// if the result is too large. `level` is the group's protocol version.
     pub(crate) fn bound(&self, applied: &Applied, level: u8) -> Applied {
         // Without acknowledgements, only forgetting results can bound their total.
         let used = if level < DELIVERY_LEVEL { self.sessions.bytes() } else { 0 };
         bound(applied, knobs::SESSION_ANSWER_BYTES_MAX.get() as u64, used)
     }
 
-    /// The same for a write with an idempotency key.
+    /// As [`Dedup::bound`], for a write with an idempotency key.
     pub(crate) fn bound_keyed(&self, applied: &Applied) -> Applied {
         bound(applied, KEY_ANSWER_BYTES_MAX, self.keys.bytes())
     }
@@ -116,6 +118,7 @@ impl Dedup {
     ) {
         let is_duplicate = matches!(self.keys.look_up(&named, now), Some(Outcome::Applied(_)));
         invariant!(!is_duplicate, "the write with the key {:?} takes effect twice", named.key);
+
         self.keys.purge(now);
         self.keys.add(KeyedWrite { named, since: now, applied });
     }
@@ -125,9 +128,9 @@ impl Dedup {
         self.keys.all()
     }
 
-    /// Imports writes that another group has applied, as if entry `index` had applied them, unless
-    /// there are too many. This group's time is `now`, which is `ahead_ms` ahead of the other
-    /// group's.
+    /// Imports writes that another group has applied, as if entry `index` had applied them. Returns
+    /// `false` and imports none if the table is full. This group's time is `now`, which is
+    /// `ahead_ms` ahead of the other group's.
     pub(in crate::store) fn copy(
         &mut self,
         named: &[KeyedWrite],
@@ -139,14 +142,20 @@ impl Dedup {
         for _ in named {
             self.keys.purge(now);
         }
-        let has_capacity = named.is_empty() || !self.keys.is_full();
-        let is_kept = has_capacity && !planted::bug(Bug::ForgetNames);
-        for write in named.iter().filter(|_| is_kept) {
+
+        if !named.is_empty() && self.keys.is_full() {
+            return false;
+        }
+        if planted::bug(Bug::ForgetNames) {
+            return true;
+        }
+
+        for write in named {
             let applied = Applied { index, ..write.applied.clone() };
             let since = write.since.saturating_add_signed(ahead_ms);
             self.keys.add(KeyedWrite { named: write.named.clone(), since, applied });
         }
-        has_capacity
+        true
     }
 
     /// The memory that all results count for, in bytes.
@@ -185,6 +194,7 @@ fn bound(applied: &Applied, max: u64, used: u64) -> Applied {
     // The coordinator needs the reason of an abort, which is short, to continue.
     let is_kept = matches!(applied.result, Ok(Output::Aborted(_)))
         || applied.bytes() <= max.min(TXN_ANSWERS_BYTES_MAX.saturating_sub(used));
+
     let result = match &applied.result {
         result if is_kept => result.clone(),
         // The coordinator must still learn how many units were executed.

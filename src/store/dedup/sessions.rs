@@ -69,6 +69,7 @@ impl Slot {
         matches!(self.applied.result, Ok(Output::Acknowledged))
     }
 
+    /// The bytes that wait for an acknowledgement. Coordinators don't acknowledge small results.
     fn unacknowledged_bytes(&self) -> u64 {
         if self.bytes > knobs::SMALL_ANSWER_BYTES_MAX.get() as u64 { self.bytes } else { 0 }
     }
@@ -82,6 +83,7 @@ impl Sessions {
         if self.open.contains_key(&id) {
             return;
         }
+
         if self.open.len() >= SESSIONS_MAX {
             let oldest = self.open.iter().min_by_key(|(id, session)| (session.used_min, **id));
             if let Some(oldest) = oldest.map(|(id, _)| *id) {
@@ -93,8 +95,11 @@ impl Sessions {
 
     /// The outcome of a write; `None` if it is new.
     pub(super) fn look_up(&self, write: SessionWriteId) -> Option<Outcome> {
-        let session = self.open.get(&write.session).filter(|_| write.slot < SESSION_SLOTS_MAX);
-        let Some(session) = session else { return Some(Outcome::NoSession) };
+        let Some(session) = self.open.get(&write.session) else { return Some(Outcome::NoSession) };
+        if write.slot >= SESSION_SLOTS_MAX {
+            return Some(Outcome::NoSession);
+        }
+
         match session.slots.get(&write.slot) {
             Some(slot) if slot.seq == write.seq && !slot.is_acknowledged() => {
                 Some(Outcome::Applied(slot.applied.clone()))
@@ -111,19 +116,26 @@ impl Sessions {
         applied: Applied,
         now: TimestampMs,
     ) {
-        let session = self.open.get_mut(&write.session).filter(|_| write.slot < SESSION_SLOTS_MAX);
+        let session = match self.open.get_mut(&write.session) {
+            Some(session) if write.slot < SESSION_SLOTS_MAX => Some(session),
+            Some(_) | None => None,
+        };
         invariant!(session.is_some(), "write {write:?} takes effect without an open session");
         let Some(session) = session else { return };
+
+        // Each write keeps its session from ending as idle.
         let now_min = now / MINUTE_MS;
         if session.used_min < now_min {
             self.hash.remove(session_hash(write.session, session.used_min));
             self.hash.add(session_hash(write.session, now_min));
             session.used_min = now_min;
         }
+
         let slot = Slot::new(write, applied);
         self.hash.add(slot.hash);
         self.bytes += slot.bytes;
         session.unacknowledged_bytes += slot.unacknowledged_bytes();
+
         match session.slots.insert(write.slot, slot) {
             Some(old) => {
                 // The parts of a pipeline that has woken a blocked client share one id.
@@ -158,13 +170,11 @@ impl Sessions {
     ) {
         for write in writes {
             if let None | Some(Outcome::Applied(_)) = self.look_up(*write) {
-                self.keep(
-                    *write,
-                    Applied { index, ts: now, result: Ok(Output::Acknowledged) },
-                    now,
-                );
+                let applied = Applied { index, ts: now, result: Ok(Output::Acknowledged) };
+                self.keep(*write, applied, now);
             }
         }
+
         self.end_idle(now);
     }
 
@@ -223,6 +233,7 @@ impl Sessions {
         if write.slot >= SESSION_SLOTS_MAX || session.slots.contains_key(&write.slot) {
             return Err("a slot that does not exist, or two results in one slot");
         }
+
         let slot = Slot::new(write, applied);
         self.hash.add(slot.hash);
         self.bytes += slot.bytes;
@@ -244,6 +255,7 @@ impl Sessions {
             |session: &SessionSlots| session.used_min.saturating_add(idle_max_min) < now_min;
         let idle: Vec<_> =
             self.open.iter().filter(|(_, session)| is_idle(session)).map(|(id, _)| *id).collect();
+
         for id in idle {
             self.end(id);
         }
@@ -256,6 +268,7 @@ impl Sessions {
         for (_, slot) in session.slots {
             self.forget(&slot);
         }
+
         invariant!(
             !self.open.is_empty() || (self.results == 0 && self.bytes == 0),
             "{} results of {} bytes have no session",
@@ -264,6 +277,7 @@ impl Sessions {
         );
     }
 
+    /// Subtracts a slot that was removed from the hash and the size.
     fn forget(&mut self, slot: &Slot) {
         self.hash.remove(slot.hash);
         self.bytes = subtract(self.bytes, slot.bytes);

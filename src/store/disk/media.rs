@@ -50,6 +50,8 @@ impl FileChange {
             }
             return;
         };
+
+        // Each sector of a write survives or not, independently of the others.
         let mut from = 0;
         while from < bytes.len() {
             let sector_end = (offset + from + 1).next_multiple_of(SECTOR_BYTES) - offset;
@@ -185,17 +187,22 @@ impl Media {
     pub fn after_crash(&self, loss: CrashLoss) -> Self {
         let mut rng =
             StdRng::seed_from_u64(if let CrashLoss::Torn(seed) = loss { seed } else { 0 });
+
         let mut names = self.names.clone();
         for rename in &self.pending {
             if loss == CrashLoss::Nothing || (loss != CrashLoss::Everything && rng.random()) {
                 rename.apply(&mut names);
             }
         }
+
+        // A name is lost together with its directory.
         let all = names.clone();
         names.retain(|path, _| {
             let dir = parent(path);
             dir == Path::new("/") || all.get(dir) == Some(&Inode::Directory)
         });
+
+        // Each remaining file has its synced content, and what survives of its later changes.
         let mut files = vec![MediaFile::default(); self.files.len()];
         for node in names.values() {
             let Inode::File(number) = *node else { continue };
@@ -210,6 +217,7 @@ impl Media {
                 }
             }
         }
+
         Self { files, names, pending: Vec::new() }
     }
 
@@ -254,6 +262,7 @@ impl Media {
             format!("*.{}", extension.display())
         };
         let lasting = |path: &Path| Some(pattern(path)).filter(|pattern| pattern != "*.tmp");
+
         let (dir, effect) = match step {
             DiskStep::Synced(file) if !self.files.get(*file)?.pending.is_empty() => {
                 let renamed = self.pending.iter().rev().filter_map(|rename| rename.to.clone());

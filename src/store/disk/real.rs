@@ -32,6 +32,7 @@ impl Disk for Real {
             OpenMode::Truncate => options.create(true).truncate(true),
             OpenMode::New => options.create_new(true),
         };
+
         let file = at(path, options.open(path))?;
         Ok(Arc::new(RealFile { path: path.to_owned(), file }))
     }

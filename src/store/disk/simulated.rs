@@ -36,6 +36,7 @@ struct DiskState {
     steps: Vec<DiskStep>,
     /// By the number of the step, counted from 0.
     faults: BTreeMap<usize, Fault>,
+    /// The number of steps so far.
     done: usize,
     /// The bytes that all files together may have.
     capacity: Option<usize>,
@@ -57,6 +58,7 @@ impl Simulated {
             file.phantom.iter().chain(&file.pending).for_each(|change| change.apply(&mut bytes));
             bytes
         };
+
         let mut names = media.names.clone();
         media.pending.iter().for_each(|rename| rename.apply(&mut names));
         let files = media.files.iter().map(visible).collect();
@@ -113,6 +115,7 @@ impl DiskState {
         if self.off.load(Ordering::SeqCst) {
             return Err(io::Error::other("the machine is off"));
         }
+
         let fault = self.faults.remove(&self.done);
         self.done += 1;
         match fault {
@@ -174,6 +177,7 @@ impl Disk for Simulated {
                 if dir != Path::new("/") && state.names.get(dir) != Some(&Inode::Directory) {
                     return Err(ErrorKind::NotFound.into());
                 }
+
                 state.begin()?;
                 let file = state.files.len();
                 state.files.push(Vec::new());
@@ -181,6 +185,7 @@ impl Disk for Simulated {
                 file
             }
         };
+
         Ok(Arc::new(SimulatedFile { disk: self.clone(), file, writable: how != OpenMode::Read }))
     }
 
@@ -253,6 +258,7 @@ impl DiskFile for SimulatedFile {
         if !self.writable {
             return Err(ErrorKind::PermissionDenied.into());
         }
+
         let mut state = self.disk.lock();
         let mut offset = usize::try_from(offset).map_err(io::Error::other)?;
         match state.begin()? {
@@ -260,6 +266,7 @@ impl DiskFile for SimulatedFile {
             Some(Fault::Misdirect(by)) => offset += by,
             Some(Fault::Fail(_)) | None => {}
         }
+
         state.reserve(self.file, offset + bytes.len())?;
         state.change(self.file, FileChange::Write(offset, bytes.into()));
         Ok(())

@@ -49,12 +49,17 @@ struct HeldChange {
 impl Payloads {
     /// Takes the payload out of a change, if it is large.
     pub(super) fn take(&mut self, at: ChangePosition, change: &mut Change) -> Option<PayloadClass> {
-        let bytes = Some(change.payload_bytes()).filter(|bytes| *bytes > INLINE_BYTES_MAX)?;
+        let bytes = change.payload_bytes();
+        if bytes <= INLINE_BYTES_MAX {
+            return None;
+        }
+
         let class =
             PayloadClass { is_message: change.channel().is_some(), size_log2: bytes.ilog2() };
         let queue = self.queues.entry(class).or_default();
         queue.bytes += bytes;
         self.taken_bytes += bytes as u64;
+
         let change = mem::replace(change, change.without_payload());
         queue.changes.push_back(HeldChange { position: at, change, taken_bytes: self.taken_bytes });
         Some(class)
@@ -74,7 +79,8 @@ impl Payloads {
     /// The size of the newest payload of the largest class, if it exceeds `bytes`; otherwise 0.
     pub(super) fn largest_above(&self, bytes: usize) -> usize {
         let newest = self.queues.values().filter_map(|queue| queue.changes.back());
-        newest.map(|held| held.change.payload_bytes()).filter(|own| *own > bytes).max().unwrap_or(0)
+        let sizes = newest.map(|held| held.change.payload_bytes());
+        sizes.filter(|size| *size > bytes).max().unwrap_or(0)
     }
 
     pub(super) fn complete_from(&self) -> Index {
@@ -84,12 +90,14 @@ impl Payloads {
     /// Drops the oldest payload of the longest queue. If fewer than `recent_bytes` of payloads have
     /// followed that one, drops the oldest of all instead.
     pub(super) fn drop_one(&mut self, recent_bytes: usize) {
+        // The age of a queue is the size of all payloads that have arrived after its oldest one.
         let age =
             |queue: &PayloadQueue| Some(self.taken_bytes - queue.changes.front()?.taken_bytes);
         let victim = match self.queues.values_mut().max_by_key(|queue| queue.bytes) {
             Some(longest) if age(longest) >= Some(recent_bytes as u64) => Some(longest),
             _ => self.queues.values_mut().max_by_key(|queue| age(queue)),
         };
+
         if let Some(dropped) = victim.and_then(PayloadQueue::pop) {
             self.complete_from = self.complete_from.max(dropped.index + 1);
         }

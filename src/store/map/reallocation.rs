@@ -28,12 +28,15 @@ impl Reallocation {
 
     /// Moves about this many bytes. Returns whether the pass is complete.
     pub(crate) fn step(&mut self, map: &mut Map, bytes: usize) -> bool {
+        // Start a new generation. From now on, only existing clones of the map hold the old one.
         self.previous = Arc::downgrade(&mem::take(&mut map.generation));
         self.sweep.allow(bytes);
+
         let trees = [&mut map.records, &mut map.expiries, &mut map.field_expiries];
         if self.next.is_none() && !self.sweep.reallocate(trees) {
             return false;
         }
+
         let next = self.next.get_or_insert(Unbounded);
         // Copy-on-write: a node that is shared with this clone is copied when it changes.
         let old = map.large.clone();
@@ -42,6 +45,7 @@ impl Reallocation {
             let is_done = item.value.reallocate(&mut self.sweep);
             // This replaces the key, too.
             map.large.insert(key_of(key.as_bytes()), item);
+
             if is_done {
                 *next = Excluded(key.clone());
             }

@@ -15,6 +15,7 @@ pub(super) fn unpack(len: usize, packed: &[u8], raw: &mut Vec<u8>) -> Result<(),
     if len > packed.len().saturating_mul(RATIO_MAX) {
         return Err(format!("{len} bytes can't be compressed to {}", packed.len()));
     }
+
     raw.clear();
     raw.resize(len, 0);
     match lz4_flex::block::decompress_into(packed, raw) {

@@ -95,7 +95,7 @@ pub struct Header {
     pub moves: Option<Arc<Moves>>,
     /// The highest version of any deleted key.
     pub version_floor: Version,
-    /// The same per hash bucket.
+    /// The version floor of each hash bucket.
     pub floors: Floors,
     /// The number of keys.
     pub keys: u64,
@@ -168,6 +168,7 @@ impl Header {
     pub(super) fn encode(&self) -> Vec<u8> {
         let header = codec::encode(self);
         assert!(header.len() <= SNAPSHOT_HEADER_BYTES_MAX, "header of {} bytes", header.len());
+
         let len = u32::try_from(header.len()).expect("the bound is far below");
         let version = FORMAT_VERSION.to_le_bytes();
         [&MAGIC, &version[..], &[self.level, 0], &len.to_le_bytes(), &header].concat()
@@ -178,6 +179,7 @@ impl Header {
         if !prefix.starts_with(&MAGIC) {
             return Err(ReadError::Corrupt("it does not begin like a snapshot".into()));
         }
+
         let len = u32::from_le_bytes([prefix[12], prefix[13], prefix[14], prefix[15]]);
         if len as usize <= SNAPSHOT_HEADER_BYTES_MAX {
             return Ok(len);
@@ -193,11 +195,15 @@ impl Header {
         }
         let level = prefix[10];
         versions::check_level(level).map_err(ReadError::Unsupported)?;
-        // Its checksum is valid. Later versions may add fields. The header of 0.1.0 ends before
-        // `dependencies`, others may end before `settings`, and zeros are empty fields.
+
+        // Older headers are shorter: that of 0.1.0 ends before `dependencies`, and others may end
+        // before `settings`. The appended zeros decode as empty fields. Fields that later versions
+        // add are ignored. The checksum is valid, so a failure means another version, not
+        // corruption.
         let header: Self = codec::decode_first(&[header, &[0; 5]].concat())
             .map_err(|error| ReadError::Unsupported(format!("its header is {error}")))?;
         let header = Self { level, ..header };
+
         if header.version_floor > VERSION_MAX {
             return Err(ReadError::Corrupt("the version floor is too high".into()));
         }

@@ -19,12 +19,14 @@ pub fn inspect(disk: &dyn Disk, dir: &Path) -> Result<Vec<Inspected>, SnapshotEr
     let named = |path: PathBuf| Some((position_in_name(&path)?, path));
     let mut found: Vec<_> = disk.list(dir)?.into_iter().filter_map(named).collect();
     found.sort();
-    let read = |(position, path): (_, PathBuf)| {
+
+    let mut inspected = Vec::with_capacity(found.len());
+    for (position, path) in found {
         let header = show(disk, &path, |_| {})
             .and_then(|header| check_name(&path, position, header.last).map(|()| header));
-        (path, header)
-    };
-    Ok(found.into_iter().map(read).collect())
+        inspected.push((path, header));
+    }
+    Ok(inspected)
 }
 
 /// Visits the elements of a snapshot, checks every byte, and returns the header. What was visited
@@ -32,10 +34,10 @@ pub fn inspect(disk: &dyn Disk, dir: &Path) -> Result<Vec<Inspected>, SnapshotEr
 pub fn show(
     disk: &dyn Disk,
     path: &Path,
-    see: impl FnMut(SnapshotElement<'_>),
+    visitor: impl FnMut(SnapshotElement<'_>),
 ) -> Result<Header, SnapshotError> {
     let (file, bytes) = open_file(disk, path)?;
-    read::visit(file, bytes, see).map_err(|error| SnapshotError::read(path, error))
+    read::visit(file, bytes, visitor).map_err(|error| SnapshotError::read(path, error))
 }
 
 impl Snapshots {
@@ -45,6 +47,7 @@ impl Snapshots {
     pub fn scrub(&self, pace: impl FnMut(u64) -> io::Result<()>) -> Result<(), SnapshotError> {
         let Some((newest, file)) = self.open_newest()? else { return Ok(()) };
         file.forget_cached()?;
+
         let file = Paced { file: FileStream::new(file), pace };
         let file = BufReader::with_capacity(SCRUB_READ_BYTES, file);
         let checked = read::visit(file, newest.bytes, |_| {});
@@ -52,6 +55,7 @@ impl Snapshots {
     }
 }
 
+/// A file that calls `pace` before each read.
 struct Paced<F> {
     file: FileStream,
     pace: F,

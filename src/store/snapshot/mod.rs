@@ -135,7 +135,8 @@ impl SnapshotDir {
         lock(&self.newest).clone().filter(|newest| index(newest.last) > index(last))
     }
 
-    /// Begins a step that changes the disk, unless the snapshots are closed.
+    /// Begins a step that changes the disk, unless the snapshots are closed. [`Snapshots::close`]
+    /// waits until the guard is dropped.
     fn enter(&self) -> io::Result<RwLockReadGuard<'_, bool>> {
         let closed = self.closed.read().unwrap_or_else(PoisonError::into_inner);
         if *closed { Err(io::Error::other("the replica is closed")) } else { Ok(closed) }
@@ -153,9 +154,11 @@ impl Snapshots {
         for path in unfinished {
             disk.remove(&path)?;
         }
+
         // The previous process may have been killed before it synced the newest name, and the log
         // may be purged because of that snapshot.
         disk.sync_dir(dir)?;
+
         let named = files.into_iter().filter_map(|path| Some((position_in_name(&path)?, path)));
         let newest = named.max().map(|(position, path)| describe_file(&*disk, path, position));
         let shared = SnapshotDir {
@@ -211,7 +214,8 @@ impl Snapshots {
     }
 
     /// As [`Snapshots::write`], but fails as on a full disk once less than `margin` bytes are free.
-    /// A smaller file only has to leave its own size free.
+    /// A smaller file only has to leave its own size free: with a margin of 64 MiB, a file of 2 MiB
+    /// must leave 2 MiB.
     pub fn write_leaving(&self, state: &State, margin: u64) -> Result<SnapshotFile, SnapshotError> {
         let written = self.write_file(state, margin);
         written.or_else(|error| self.shared.newer_than(state.applied).ok_or(error))
@@ -227,6 +231,7 @@ impl Snapshots {
         write_state(state, BufWriter::new(&mut file))?;
         file.sync()?;
         self.shared.write_seconds.observe((host::now() - begun).as_secs_f64());
+
         self.publish(file, &Header::of(state))
     }
 
@@ -257,9 +262,12 @@ impl Snapshots {
         if let Some(newest) = self.shared.newer_than(last) {
             return Err(SnapshotError::Outdated { last, newest: newest.last });
         }
+
         let path = self.shared.dir.join(file_name(last));
         let bytes = file.file().size()?;
         file.persist(&path)?;
+
+        // The file is durable under its final name, so the older snapshots may go.
         let snapshot =
             SnapshotFile { path, last, membership: Arc::clone(&header.membership), bytes };
         *lock(&self.shared.newest) = Some(snapshot.clone());
@@ -271,6 +279,7 @@ impl Snapshots {
     fn remove_all_but(&self, newest: &Path) {
         let Ok(_open) = self.shared.enter() else { return };
         let SnapshotDir { disk, dir, .. } = &*self.shared;
+
         let files = disk.list(dir).unwrap_or_default().into_iter();
         for path in files.filter(|path| position_in_name(path).is_some() && path != newest) {
             if let Err(error) = disk.remove(&path) {
@@ -300,9 +309,10 @@ fn position_in_name(path: &Path) -> Option<SnapshotPosition> {
     if name == EMPTY_NAME {
         return Some(None);
     }
+
     let (index, term) = name.strip_suffix(EXTENSION)?.strip_suffix('.')?.split_once('-')?;
     let position = (index.parse().ok()?, term.parse().ok()?);
-    (index.len() == 20).then_some(Some(position))
+    if index.len() == 20 { Some(Some(position)) } else { None }
 }
 
 fn describe_file(
@@ -316,6 +326,7 @@ fn describe_file(
     Ok(SnapshotFile { path, last: header.last, membership: header.membership, bytes })
 }
 
+/// Checks that the position in a file's name is that of the last entry in the file.
 fn check_name(
     path: &Path,
     named: SnapshotPosition,

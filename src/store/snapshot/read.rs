@@ -29,9 +29,12 @@ pub(crate) fn read_header(file: impl Read, len: u64) -> Result<Header, ReadError
 pub(crate) fn read_state(file: impl Read, len: u64) -> Result<State, ReadError> {
     let mut state = State::default();
     let mut map = MapBuilder::default();
+    // The visitor can't fail, so an error waits here until the whole file is read.
     let mut refused = Ok(());
+    // The collection whose chunks are being read.
     let mut incomplete = None;
-    visit(file, len, |part| match part {
+
+    visit(file, len, |element| match element {
         SnapshotElement::Header(header) => state = header.to_state(),
         SnapshotElement::Chunk(key, chunk) => match chunk.apply(incomplete.take()) {
             Ok(Some(item)) if chunk.is_last() => map.push(key, item),
@@ -47,6 +50,7 @@ pub(crate) fn read_state(file: impl Read, len: u64) -> Result<State, ReadError> 
             refused = refused.and(restored);
         }
     })?;
+
     refused.map_err(|reason| ReadError::Corrupt(reason.into()))?;
     Ok(State { map: map.finish(), ..state })
 }
@@ -74,6 +78,7 @@ pub(crate) fn visit(
     let mut file = SectionReader::new(file, len);
     let header = file.header()?;
     visitor(SnapshotElement::Header(&header));
+
     let mut keys = 0;
     let mut bytes = 0;
     let mut remembered = 0;
@@ -81,9 +86,12 @@ pub(crate) fn visit(
     // The last key, and whether more of its chunks follow.
     let mut last: Option<Key> = None;
     let mut is_open = false;
+
     while file.block()? {
         let mut block = &file.block[..];
         while !block.is_empty() {
+            // Records have no type tag. The counts in the header say where the keys end, and where
+            // the remembered results do.
             if keys == header.keys && remembered == header.remembered {
                 visitor(SnapshotElement::OpenTxn(take(&mut block)?));
                 open_txns += 1;
@@ -94,6 +102,8 @@ pub(crate) fn visit(
                 remembered += 1;
                 continue;
             }
+
+            // Keys must ascend, and the chunks of a collection must be adjacent.
             let (key, chunk): (Key, Chunk) = take(&mut block)?;
             let is_in_order = match chunk {
                 Chunk::Put(_) | Chunk::Begin(_) => !is_open && last.as_ref() < Some(&key),
@@ -103,6 +113,8 @@ pub(crate) fn visit(
             if !is_in_order {
                 return Err(ReadError::Corrupt(format!("key {key:?} is out of order")));
             }
+
+            // Only the last chunk of an item has its header, so each key counts once.
             if let Some(ItemHeader { version, bytes: value, .. }) = chunk.header() {
                 if version > VERSION_MAX {
                     return Err(ReadError::Corrupt(format!(
@@ -114,11 +126,14 @@ pub(crate) fn visit(
                     .saturating_add(bytes)
                     .saturating_add(key.as_bytes().len() as u64);
             }
+
             last = Some(key.clone());
             is_open = !chunk.is_last();
             visitor(SnapshotElement::Chunk(key, chunk));
         }
     }
+
+    // The totals show whether a record is missing.
     let found = [keys, bytes, remembered, open_txns];
     let expected = [header.keys, header.bytes, header.remembered, header.open_txns];
     if found == expected {
@@ -163,21 +178,26 @@ impl<R: Read> SectionReader<R> {
 
     /// Reads and decompresses the next block. Returns `false` at the end of the file.
     fn block(&mut self) -> Result<bool, ReadError> {
+        // A block begins with two lengths: before and after compression.
         let [a, b, c, d, packed @ ..] = self.array::<BLOCK_HEAD_BYTES>()?;
         let raw = u32::from_le_bytes([a, b, c, d]);
         let packed = u32::from_le_bytes(packed);
         self.fill_packed(packed)?;
         self.check("a block")?;
+
+        // Two lengths of 0 are the end mark.
         if raw == 0 {
-            let is_end = self.left == 0 && packed == 0;
-            let misplaced = || ReadError::Corrupt("the file goes on after its end mark".into());
-            return is_end.then_some(false).ok_or_else(misplaced);
+            if self.left != 0 || packed != 0 {
+                return Err(ReadError::Corrupt("the file goes on after its end mark".into()));
+            }
+            return Ok(false);
         }
+
         if raw as usize > SNAPSHOT_BLOCK_BYTES_MAX {
             return Err(ReadError::Corrupt(format!("a block of {raw} bytes is too long")));
         }
-        let unpacked = unpack(raw as usize, &self.packed, &mut self.block);
-        unpacked.map(|()| true).map_err(ReadError::Corrupt)
+        unpack(raw as usize, &self.packed, &mut self.block).map_err(ReadError::Corrupt)?;
+        Ok(true)
     }
 
     fn array<const N: usize>(&mut self) -> Result<[u8; N], ReadError> {
@@ -207,7 +227,7 @@ impl<R: Read> SectionReader<R> {
         Err(ReadError::Corrupt(format!("{section} does not match its checksum")))
     }
 
-    /// Makes sure that the file has `len` more bytes.
+    /// Counts `len` bytes as read. Fails if the file has fewer left.
     fn reserve(&mut self, len: u64) -> Result<(), ReadError> {
         let missing = || ReadError::Corrupt(format!("{len} bytes are due, {} are left", self.left));
         self.left = self.left.checked_sub(len).ok_or_else(missing)?;

@@ -35,6 +35,7 @@ impl IncomingSnapshot {
             let missing = format!("{} of {} bytes are missing", self.missing, self.bytes);
             return Err(self.corrupt(&missing));
         }
+
         self.file.sync()?;
         let content = BufReader::new(FileStream::new(Arc::clone(self.file.file())));
         let header = read::visit(content, self.bytes, |_| {})

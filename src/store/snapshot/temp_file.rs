@@ -28,9 +28,11 @@ pub(super) struct TempFile {
     path: PathBuf,
     file: FileStream,
     unsynced: u64,
-    /// After `file`, because the disk frees the space only when that is closed.
+    /// Declared after `file` so that it is dropped later: the disk frees the space only when the
+    /// file is closed.
     written: Written,
-    /// Writing fails as on a full disk if less is free than this, and than the file has. In bytes.
+    /// Writing fails as on a full disk if the free space is below both this margin and the size of
+    /// the file. In bytes.
     pub(super) margin: u64,
     /// Writing fails once a snapshot goes beyond this entry, so that the writer frees its state.
     pub(super) last: Option<LogId>,
@@ -56,6 +58,7 @@ impl TempFile {
         let file = shared.enter().and_then(|_open| shared.disk.open(&path, OpenMode::New))?;
         let file = FileStream::new(file);
         let written = Written { shared: Arc::clone(shared), bytes: 0 };
+
         Ok(Self {
             shared: Arc::clone(shared),
             path,
@@ -99,6 +102,7 @@ impl Write for TempFile {
         self.unsynced += written as u64;
         self.written.bytes += written as u64;
         self.shared.temp_bytes.fetch_add(written as u64, Relaxed);
+
         if self.unsynced >= SNAPSHOT_SYNC_BYTES {
             self.sync()?;
             let free = self.shared.disk.free_bytes(&self.shared.dir);

@@ -15,8 +15,12 @@ use crate::store::state::State;
 pub(crate) fn write_state(state: &State, out: impl Write) -> io::Result<()> {
     let mut file = SectionWriter::new(out);
     file.section(&[&Header::of(state).encode()])?;
+
+    // Records have no type tag, so the reader relies on this order.
     for (key, item) in state.map.items() {
-        Chunks::new(None, Some(item)).try_for_each(|chunk| file.record(&(&key, chunk)))?;
+        for chunk in Chunks::new(None, Some(item)) {
+            file.record(&(&key, chunk))?;
+        }
     }
     for record in state.dedup.remembered() {
         file.record(&record)?;
@@ -24,6 +28,7 @@ pub(crate) fn write_state(state: &State, out: impl Write) -> io::Result<()> {
     for record in state.open_txns.records() {
         file.record(&record)?;
     }
+
     file.finish()
 }
 
@@ -58,7 +63,8 @@ impl<W: Write> SectionWriter<W> {
         if start > 0 && self.block.len() > SNAPSHOT_BLOCK_BYTES {
             self.end_block(start)?;
         }
-        // Now, so that two long records are never in memory together.
+
+        // Write a long record at once, so that two long records are never in memory together.
         if self.block.len() > SNAPSHOT_BLOCK_BYTES {
             self.end_block(self.block.len())?;
         }
@@ -72,6 +78,7 @@ impl<W: Write> SectionWriter<W> {
         pack(&self.block[..raw], &mut packed);
         let len = |len| u32::try_from(len).expect("the bound is far below").to_le_bytes();
         self.section(&[&len(raw), &len(packed.len()), &packed])?;
+
         self.packed = packed;
         self.block.drain(..raw);
         Ok(())

@@ -36,6 +36,8 @@ impl BatchIndex {
     /// `first` and all later ones.
     pub(super) fn append(&mut self, first: Index, end: Index, position: BatchPosition) {
         self.truncate(first);
+
+        // A batch is indexed only once, with its first entry.
         if self.batches.back().is_none_or(|back| back.position < position) {
             self.batches.push_back(IndexedBatch { position, first });
         }
@@ -55,6 +57,8 @@ impl BatchIndex {
         if start >= self.end {
             self.batches.clear();
         }
+
+        // The oldest batch has no entry left if its successor begins at or before `start`.
         while self.batches.get(1).is_some_and(|second| second.first <= start) {
             self.batches.pop_front();
         }
@@ -79,10 +83,14 @@ impl BatchIndex {
         end: Index,
         batches_max: usize,
     ) -> Vec<(BatchPosition, Index)> {
+        // The last batch that begins at or before `start` contains that entry.
         let from = self.batches.partition_point(|batch| batch.first <= start);
         let batches = self.batches.iter().skip(from.saturating_sub(1));
-        let nexts = self.batches.iter().skip(from.max(1)).map(|next| next.first);
-        let found = batches.zip(nexts.chain([self.end]));
+
+        // The entries of a batch end where those of the next batch begin.
+        let ends = self.batches.iter().skip(from.max(1)).map(|next| next.first);
+        let found = batches.zip(ends.chain([self.end]));
+
         let found = found.take_while(|(batch, _)| batch.first < end).take(batches_max);
         found.map(|(batch, until)| (batch.position, until.min(end))).collect()
     }

@@ -50,6 +50,7 @@ pub struct SegmentPieces<'a> {
     header: Option<SegmentHeader>,
     /// The offset of the next piece, or `None` at the end.
     offset: Option<usize>,
+    /// The sequence number of the last batch that was returned.
     sequence: u64,
 }
 
@@ -60,7 +61,9 @@ impl<'a> SegmentPieces<'a> {
     }
 
     fn header(&mut self) -> SegmentPiece {
+        // Batches are recognized by the identity in the header, so a bad header ends the iteration.
         self.offset = None;
+
         let why = match SegmentHeader::decode(self.bytes) {
             Ok(header) => {
                 self.header = Some(header);
@@ -73,17 +76,21 @@ impl<'a> SegmentPieces<'a> {
                 format!("this version of sage can't read format version {version}")
             }
         };
+
         SegmentPiece::Unreadable { offset: 0, end: self.bytes.len() as u64, why }
     }
 
+    /// Returns the batch at `offset`, or the unreadable bytes from there to the next valid batch.
     fn batch(&mut self, offset: usize, identity: u64) -> Option<SegmentPiece> {
-        let batch =
+        let later_batch_at =
             |at| batch_at(self.bytes, at, identity).filter(|batch| batch.sequence > self.sequence);
-        if let Some(batch) = batch(offset) {
+
+        if let Some(batch) = later_batch_at(offset) {
             let bytes = (batch.end - offset) as u64;
             let sequence = batch.sequence;
             self.offset = Some(batch.end);
             self.sequence = sequence;
+
             let records = WalRecords(batch.records).map(|record| record.map(|(record, _)| record));
             let offset = offset as u64;
             let end = batch.end as u64;
@@ -92,12 +99,15 @@ impl<'a> SegmentPieces<'a> {
                 Err(why) => SegmentPiece::Unreadable { offset, end, why },
             });
         }
+
+        // There is no valid batch here. The segment ends cleanly unless a batch header follows.
         let found = find_batches(self.bytes, offset, identity);
-        let next = found.iter().copied().find(|at| batch(*at).is_some());
+        let next = found.iter().copied().find(|at| later_batch_at(*at).is_some());
         self.offset = next;
         if found.is_empty() {
             return None;
         }
+
         let why = match next {
             Some(_) => "a batch is corrupt or missing, but later ones can be read",
             None => "remains of a batch, torn by a crash or corrupt",

@@ -29,13 +29,14 @@ pub fn wal(bytes: &[u8], watch: AllocationGuard<'_>) -> Option<Decoded> {
     round_trip(bytes, watch, allowed(len), decode, encode)
 }
 
+/// Splits the input into segment files, and pads each header to a whole page.
 fn segments(bytes: &[u8]) -> Vec<Vec<u8>> {
     let mut bytes = bytes.get(1..).unwrap_or_default();
     let mut segments = Vec::new();
     while let Some((len, rest)) = bytes.split_first_chunk() {
-        let len =
-            usize::try_from(u32::from_le_bytes(*len)).map_or(rest.len(), |len| len.min(rest.len()));
+        let len = usize::try_from(u32::from_le_bytes(*len)).unwrap_or(usize::MAX).min(rest.len());
         let (segment, rest) = rest.split_at(len);
+
         let (header, batches) = segment.split_at(len.min(HEADER_BYTES));
         let mut file = header.to_vec();
         file.resize(SEGMENT_START, 0);
@@ -52,11 +53,14 @@ fn decode(bytes: &[u8]) -> Option<DecodedLog> {
     let segments = segments(bytes);
     let mut recovery = Recovery::new(Path::new("wal"));
     recovery.view.set_cache_limit(usize::MAX);
+
     let first = segments.first().and_then(|segment| SegmentHeader::decode(segment).ok());
     for (number, segment) in (first.map_or(1, |header| header.number)..).zip(&segments) {
         recovery.segment(number, segment).ok()?;
     }
-    recovery.finish((synced > 0).then_some(synced.into())).ok()?;
+    let sync_marker = if synced > 0 { Some(u64::from(synced)) } else { None };
+    recovery.finish(sync_marker).ok()?;
+
     let log = recovery.view;
     let entries = log.cached(log.span()).map(|(entry, _)| entry.clone()).collect();
     Some(DecodedLog { vote: log.vote, committed: log.committed, purged: log.purged(), entries })
@@ -71,9 +75,11 @@ fn encode(log: &DecodedLog) -> Vec<u8> {
     [vec![1], segment(1, 1, &[&records])].concat()
 }
 
+/// Encodes one segment of the input. Its batches have sequence numbers from `first` on.
 fn segment(number: u64, first: u64, batches: &[&[WalRecord<&Entry>]]) -> Vec<u8> {
     let header = SegmentHeader { number, node: NodeId(2), identity: 3 + number };
     let mut segment = header.encode()[..HEADER_BYTES].to_vec();
+
     for (sequence, records) in (first..).zip(batches) {
         let mut batch = BatchBuilder::default();
         let mut encoded = Vec::new();
@@ -83,6 +89,7 @@ fn segment(number: u64, first: u64, batches: &[&[WalRecord<&Entry>]]) -> Vec<u8>
         batch.push(encoded.into());
         segment.extend(batch.seal(sequence, header.identity).concat());
     }
+
     let len = u32::try_from(segment.len()).expect("a small segment");
     [&len.to_le_bytes()[..], &segment].concat()
 }

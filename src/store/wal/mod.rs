@@ -79,7 +79,8 @@ pub struct WalOptions {
     pub segment_bytes: u64,
 }
 
-/// Called by the writer when data is on disk, or can't be. It must not block.
+/// A callback that the writer calls when data is on disk, or the write has failed. The callback
+/// must not block.
 pub type Done = Box<dyn FnOnce(io::Result<()>) + Send>;
 
 /// An open log. Clones share it. When the last clone is dropped, the writer flushes its queue and
@@ -153,8 +154,8 @@ impl Wal {
         self.shared().lock().view.last()
     }
 
-    /// Waits while too much waits to be written. Producers of entries call this before they pass
-    /// them to Raft: Raft itself must not wait for the disk, or its heartbeats would stop.
+    /// Waits while the writer's queue is full. Producers of entries call this before they pass the
+    /// entries to Raft: Raft itself must not wait for the disk, or its heartbeats would stop.
     pub async fn until_capacity(&self) {
         self.shared().until_capacity().await;
     }
@@ -165,8 +166,10 @@ impl Wal {
     /// # Panics
     /// If the entries leave a hole in the log. A log without history may start anywhere.
     pub fn append(&self, entries: Vec<Entry>, done: Done) -> io::Result<()> {
-        let early = planted::bug(Bug::AckBeforeSync);
-        let (done, acknowledge) = if early { (None, Some(done)) } else { (Some(done), None) };
+        let mut done = Some(done);
+        let early_ack = if planted::bug(Bug::AckBeforeSync) { done.take() } else { None };
+
+        // Encode and check all entries before the log is locked and changed.
         let mut records = Vec::with_capacity(entries.len());
         for entry in &entries {
             let mut record = Vec::with_capacity(RECORD_BYTES);
@@ -178,12 +181,15 @@ impl Wal {
             }
             records.push(Bytes::from(record));
         }
+
+        // Under the lock, make the entries readable and queue their records for the writer.
         let make = move |state: &mut LogState| {
             let start = entries.first().map_or(0, |first| first.id.index);
             if let (Some(first), Some(next)) = (entries.first(), state.view.next()) {
                 let last = state.view.last();
                 assert!(first.id.index == next, "hole in log: {last:?} then {}", first.id);
             }
+
             let request = state.next_request();
             let change = IndexChange::Append(start..start + entries.len() as u64);
             for (entry, record) in entries.into_iter().zip(&records) {
@@ -192,7 +198,8 @@ impl Wal {
             Some(WalRequest { records, change, done })
         };
         self.shared().submit(make)?;
-        if let Some(done) = acknowledge {
+
+        if let Some(done) = early_ack {
             done(Ok(()));
         }
         Ok(())
@@ -206,10 +213,14 @@ impl Wal {
         self.write(move |state| {
             let before = state.view.vote.map_or(0, |before| before.term);
             assert!(vote.term >= before, "vote goes back from term {before} to {vote:?}");
+
             state.view.vote = Some(vote);
             let mut records = Vec::new();
             WalRecord::Vote(vote).encode(&mut records);
-            (!planted::bug(Bug::ForgetVote)).then_some((records, IndexChange::None))
+            if planted::bug(Bug::ForgetVote) {
+                return None;
+            }
+            Some((records, IndexChange::None))
         })
     }
 
@@ -229,8 +240,10 @@ impl Wal {
             if !state.view.has_after(last) {
                 return None;
             }
+
             state.view.truncate_after(last);
             state.cuts += 1;
+
             let mut records = Vec::new();
             WalRecord::Truncate(last).encode(&mut records);
             Some((records, IndexChange::Truncate(index_after(last))))
@@ -249,12 +262,15 @@ impl Wal {
             if state.view.purged().is_some_and(|purged| upto.index <= purged.index) {
                 return None;
             }
+
             let span = state.view.span();
             let start = upto.index + 1;
             let hole = !span.is_empty() && start < span.start;
             assert!(!hole, "hole in log: purged up to {upto}, the first entry is {}", span.start);
+
             state.view.purge(upto);
             state.cuts += 1;
+
             // Older segments, and the vote in them, may be removed once this is on disk.
             let mut records = state.repeat_vote();
             WalRecord::Purge(upto).encode(&mut records);
@@ -284,7 +300,7 @@ impl Wal {
         self.shared().lock().bytes_appended
     }
 
-    /// Frees cached entries that are on disk, down to a fraction of the cache's limit.
+    /// Frees cached entries that are on disk, down to the cache's limit divided by `divisor`.
     pub(crate) fn shrink_cache(&self, divisor: usize) {
         self.shared().lock().view.shrink_cache(divisor);
     }
@@ -304,11 +320,14 @@ impl Wal {
         self.shared().latency(|latency, now| latency.sync_time(now))
     }
 
-    /// Measures another sync if the log is idle after a slow one. Returns whether it has.
+    /// Measures another sync if the log is idle after a slow one, so that [`Wal::sync_time`]
+    /// notices when the disk has recovered. Returns whether a sync was measured.
     pub async fn probe(&self) -> bool {
         if !self.shared().latency(|latency, _| latency.needs_probe()) {
             return false;
         }
+
+        // Repeating the vote causes a sync, and changes nothing.
         self.write(|state| Some((state.repeat_vote(), IndexChange::None))).await.is_ok()
     }
 
@@ -358,8 +377,8 @@ impl Wal {
         &self.handle.shared
     }
 
-    /// Changes the state and queues the records that `make` returns, both at once. The future only
-    /// waits until they are on disk.
+    /// Lets `make` change the state and queues the records that `make` returns, atomically and
+    /// before this returns. The future only waits until the records are on disk.
     fn write(
         &self,
         make: impl FnOnce(&mut LogState) -> Option<(Vec<u8>, IndexChange)>,
@@ -370,6 +389,7 @@ impl Wal {
                 drop(sender.send(Ok(())));
                 return None;
             };
+
             // The caller may have stopped waiting.
             let done: Done = Box::new(move |result| drop(sender.send(result)));
             Some(WalRequest { records: vec![records.into()], change, done: Some(done) })

@@ -10,7 +10,7 @@ use std::sync::Arc;
 
 use sagedb_base::limits::WAL_SEGMENT_BYTES_MAX;
 use sagedb_protocol::log::StoredMembership;
-use sagedb_types::ids::{GroupId, Index, NodeId, Vote};
+use sagedb_types::ids::{GroupId, Index, NodeId};
 use tracing::{info, warn};
 
 use crate::store::disk::{self, Disk, FileStream, OpenMode};
@@ -58,11 +58,13 @@ impl ReadLog {
 
     /// As [`ReadLog::new`], for a replica that decodes the entries anyway when it applies them. All
     /// checksums are verified, but commands are decoded only at the end of the log, where those of
-    /// a newer version would be. The last segment may be a spare one.
+    /// a newer version would be. That means two segments, because the last one may still be empty.
     pub fn for_replay(disk: Arc<dyn Disk>, dir: &Path) -> Result<Self, WalError> {
         Self::read(disk, dir, 0, 2)
     }
 
+    /// Reads all segments. Decodes every command in the last `decoded_segments`, and skims the
+    /// rest.
     fn read(
         disk: Arc<dyn Disk>,
         dir: &Path,
@@ -79,6 +81,7 @@ impl ReadLog {
             beyond_corruption: Vec::new(),
         };
         log.recovery.view.set_cache_limit(cache_bytes_max);
+
         let mut bytes = Vec::new();
         let files = segments::list(&*log.disk, dir)?;
         let skimmed = files.len().saturating_sub(decoded_segments);
@@ -87,6 +90,9 @@ impl ReadLog {
             read_file(&*log.disk, &path, &mut bytes)?;
             log.segments += 1;
             log.bytes += bytes.len() as u64;
+
+            // Replay the segments up to the first corruption. From there on, only record what is
+            // still readable, so that `sage check` can report the loss.
             let mut start = 0;
             if log.corruption.is_none() {
                 let Err(error) = log.recovery.segment(number, &bytes) else { continue };
@@ -99,6 +105,8 @@ impl ReadLog {
             }
             log.look_beyond_corruption(&bytes, start);
         }
+
+        // Finally, check that the log has lost neither its start nor its end.
         if log.corruption.is_none() {
             let synced = sync_marker::read(&*log.disk, dir)?;
             log.corruption = log.recovery.finish(synced).err();
@@ -149,24 +157,30 @@ impl ReadLog {
             "a segment has between {} and {WAL_SEGMENT_BYTES_MAX} bytes, not {segment_bytes}",
             2 * START
         );
+
         let disk = Arc::clone(&self.disk);
         let dir = self.dir.clone();
         if let Some(error) = self.corruption.take() {
+            // The sync marker may be the only proof of the corruption, so make the marker durable.
             if let WalError::Corrupt { .. } = error {
                 sync_marker::sync(&*disk, &dir)?;
             }
             return Err(error);
         }
-        if let Some(found) = self.node().filter(|found| *found != node) {
+
+        if let Some(found) = self.node()
+            && found != node
+        {
             return Err(WalError::OtherNode { path: dir, found, node });
         }
+
         let options = WalOptions { disk, dir, node, segment_bytes };
         let shared = start(&options, self.recovery, cache_bytes_max)?;
         Ok(Wal::new(shared))
     }
 
-    /// Records which entries can be read from `start` on, the newest membership, and the newest
-    /// vote.
+    /// Records the readable entries of a segment from the offset `start` on, the newest membership,
+    /// and the newest vote.
     fn look_beyond_corruption(&mut self, bytes: &[u8], start: u64) {
         for piece in SegmentPieces::new(bytes) {
             let records = match piece {
@@ -177,6 +191,7 @@ impl ReadLog {
                 }
                 SegmentPiece::Batch { .. } | SegmentPiece::Unreadable { .. } => continue,
             };
+
             for record in records {
                 match record {
                     WalRecord::Entry(entry) => {
@@ -185,8 +200,7 @@ impl ReadLog {
                     }
                     WalRecord::Vote(vote) => {
                         let last = &mut self.recovery.view.vote;
-                        let term = |vote: &Vote| vote.term;
-                        if last.as_ref().map(term) <= Some(vote.term) {
+                        if last.as_ref().is_none_or(|last| last.term <= vote.term) {
                             *last = Some(vote);
                         }
                     }
@@ -196,6 +210,7 @@ impl ReadLog {
         }
     }
 
+    /// Adds an entry to the ranges that are readable after the corruption.
     fn note_entry(&mut self, index: Index) {
         match self.beyond_corruption.last_mut() {
             Some(last) if last.end == index => last.end += 1,
@@ -223,10 +238,13 @@ fn start(
     let WalOptions { disk, dir, .. } = options;
     let Recovery { mut view, index, segments, end, last_batch, .. } = recovery;
     view.set_cache_limit(cache_bytes_max);
+
     disk::make_dir(&**disk, dir)?;
     segments::remove_unfinished(&**disk, dir)?;
     // The previous process may have been killed before it synced the name of a segment.
     disk.sync_dir(dir)?;
+
+    // Continue at the end of the log, or create the first segment of a new log.
     let (files, end) = if let Some(end) = end {
         (clean_up(options, &segments, end, last_batch)?, end)
     } else {
@@ -243,6 +261,7 @@ fn start(
         purged = ?view.purged(),
         "log recovered"
     );
+
     let shared = Arc::new(SharedWal::new(view, index, files));
     let marker = SyncMarker::open(&**disk, dir)?;
     WalWriter::start(&shared, options.clone(), marker, current, end)?;
@@ -273,6 +292,7 @@ fn clean_up(
             );
             segment.zero(found.end, segment.file.size()?)?;
         }
+
         if found.number > end.position.segment {
             unused.push(segment);
         } else {
@@ -280,14 +300,17 @@ fn clean_up(
             files.insert(found.number, stored);
         }
     }
-    // A crash in between must leave no gap.
+
+    // Remove the newest segment first, so that a crash leaves no gap in the numbers.
     for segment in unused.iter().rev() {
         disk::remove(&**disk, segment.path())?;
     }
+
     let current = &files[&end.position.segment].segment;
     if current.file.size()? < *segment_bytes {
         current.file.allocate(*segment_bytes)?;
     }
+
     // After a failed sync, pages look clean although they are not on disk, and a later sync writes
     // nothing (Rebello et al., ATC '20). Only the last batch can be affected, so it is written
     // again.

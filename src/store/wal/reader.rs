@@ -45,6 +45,7 @@ impl PartialRead {
         Self { entries: Vec::new(), next, end, bytes: 0, bytes_max, full: false, cuts }
     }
 
+    /// Adds the next entry, unless the entry would exceed `bytes_max`. The first entry always fits.
     fn push(&mut self, entry: Entry, bytes: usize) {
         self.full = !self.entries.is_empty() && self.bytes + bytes > self.bytes_max;
         if !self.full {
@@ -61,7 +62,9 @@ type BatchToRead = (Arc<Segment>, BatchPosition, Index);
 enum ReadStep {
     /// The log was truncated or purged: start again.
     Changed,
+    /// The read is complete.
     Done,
+    /// The next entries are in these batches on disk.
     Read(Vec<BatchToRead>),
 }
 
@@ -72,6 +75,7 @@ pub(super) async fn read(
     bytes_max: usize,
 ) -> io::Result<Vec<Entry>> {
     shared.check()?;
+
     let mut found = PartialRead::new(shared, &range, bytes_max);
     loop {
         match step(shared, &mut found) {
@@ -94,6 +98,8 @@ pub(super) fn read_at_once(shared: &SharedWal, range: &Range<Index>) -> io::Resu
     Ok(found.entries)
 }
 
+/// Takes the next entries from the cache, or looks up their batches. The caller reads the batches,
+/// so that the log is not locked during I/O.
 fn step(shared: &SharedWal, found: &mut PartialRead) -> ReadStep {
     let state = shared.lock();
     if state.cuts != found.cuts {
@@ -102,6 +108,8 @@ fn step(shared: &SharedWal, found: &mut PartialRead) -> ReadStep {
     if found.full || found.next >= found.end {
         return ReadStep::Done;
     }
+
+    // The cache has the newest entries. If it has the next one, it has all that follow.
     let cached_from = state.view.cached_from();
     if found.next >= cached_from {
         for (entry, bytes) in state.view.cached(found.next..found.end) {
@@ -112,6 +120,8 @@ fn step(shared: &SharedWal, found: &mut PartialRead) -> ReadStep {
         }
         return ReadStep::Done;
     }
+
+    // Older entries are only on disk.
     let until = found.end.min(cached_from);
     let batches = state.index.lookup(found.next, until, WAL_LOOKUP_BATCHES_MAX);
     assert!(!batches.is_empty(), "entry {} is neither in memory nor on disk", found.next);
@@ -121,12 +131,15 @@ fn step(shared: &SharedWal, found: &mut PartialRead) -> ReadStep {
     ReadStep::Read(batches.collect())
 }
 
+/// Reads the batches from disk, and adds their entries to `found`. Blocks.
 fn read_batches(mut found: PartialRead, batches: &[BatchToRead]) -> io::Result<PartialRead> {
     for (segment, position, until) in batches {
         let corrupt = || segment.corrupt(position.offset);
         let bytes = segment.read_batch(position.offset)?;
         let batch = batch_at(&bytes, 0, segment.identity).ok_or_else(corrupt)?;
         let entries = entries(WalRecords(batch.records)).map_err(|_| corrupt())?;
+
+        // A batch may also contain entries before the range, and entries that were truncated later.
         for (entry, bytes) in entries.into_values() {
             if entry.id.index == found.next && found.next < *until {
                 found.push(entry, bytes);
@@ -135,6 +148,8 @@ fn read_batches(mut found: PartialRead, batches: &[BatchToRead]) -> io::Result<P
                 return Ok(found);
             }
         }
+
+        // According to the index, this batch has all entries before `until`.
         if found.next != *until {
             return Err(corrupt());
         }
@@ -158,18 +173,22 @@ pub struct Scrubbed {
 /// Checks the next complete segment, as `Wal::scrub` describes.
 pub(super) fn scrub(shared: &SharedWal, after: u64) -> io::Result<Option<Scrubbed>> {
     shared.check()?;
+
     let (StoredSegment { segment, end }, last) = {
         let state = shared.lock();
         let mut segments = state.segments.range(after + 1..);
+
         // The writer still changes the last segment.
         let (Some((number, stored)), Some(_)) = (segments.next(), segments.next()) else {
             return Ok(None);
         };
+
         let last = state.index.first_beyond(*number).saturating_sub(1);
         // A segment without entries holds the vote, which the next purge repeats.
         let purged = state.view.purged().map_or(0, |purged| purged.index + 1);
         (stored.clone(), last.max(purged))
     };
+
     let corrupt = match segment.read_uncached(end) {
         Ok(bytes) => first_corruption(&segment, &bytes)
             .map(|offset| format!("the batch at byte {offset} can't be read")),
@@ -180,12 +199,11 @@ pub(super) fn scrub(shared: &SharedWal, after: u64) -> io::Result<Option<Scrubbe
 
 /// The offset of the first header or batch that can't be read.
 fn first_corruption(segment: &Segment, bytes: &[u8]) -> Option<usize> {
-    let header = SegmentHeader::decode(bytes).ok();
-    if header.map(|header| (header.number, header.identity))
-        != Some((segment.number, segment.identity))
-    {
+    let Ok(header) = SegmentHeader::decode(bytes) else { return Some(0) };
+    if header.number != segment.number || header.identity != segment.identity {
         return Some(0);
     }
+
     let mut offset = usize::try_from(START).ok()?;
     while offset < bytes.len() {
         let Some(batch) = batch_at(bytes, offset, segment.identity) else { return Some(offset) };

@@ -74,13 +74,14 @@ pub enum WalError {
 /// The kinds of log corruption.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum Why {
-    /// The header was on disk before the segment got its name.
+    /// The header is invalid. A crash can't cause that: a segment gets its name only after its
+    /// header is on disk.
     #[error("the segment's header can't be read")]
     Header,
     /// The number in the header differs from the one in the name.
     #[error("the segment says it is number {0}")]
     Renumbered(u64),
-    /// A later segment exists.
+    /// A segment is missing, although a later one exists.
     #[error("segment {0} is missing")]
     SegmentMissing(u64),
     /// A later batch can be read.
@@ -159,6 +160,8 @@ impl Recovery {
         if next != number {
             return Err(self.corruption(next, 0, Why::SegmentMissing(next)));
         }
+
+        // The header must match the name of the file, and the node of the earlier segments.
         let path = || segments::path(&self.dir, number);
         let header = match SegmentHeader::decode(bytes) {
             Ok(header) if header.number == number => header,
@@ -168,23 +171,31 @@ impl Recovery {
                 return Err(WalError::Version { segment: path(), found });
             }
         };
-        if let Some(node) = self.node.filter(|node| *node != header.node) {
+        if let Some(node) = self.node
+            && node != header.node
+        {
             return Err(WalError::OtherNode { path: path(), found: header.node, node });
         }
         self.node = Some(header.node);
+
+        // Replay batches as long as they are intact and consecutive.
         let mut offset = SEGMENT_START;
         while let Some(batch) = self.next_batch(bytes, offset, &header) {
             self.replay(&batch, BatchPosition { segment: number, offset: offset as u64 })?;
             offset = batch.end;
         }
+
+        // Only a torn batch may follow. An intact later batch proves corruption, because the writer
+        // starts a batch only after the previous one is on disk.
         let remains = find_batches(bytes, offset, header.identity);
         for found in &remains {
-            let later = batch_at(bytes, *found, header.identity)
-                .filter(|batch| batch.sequence >= self.next_sequence(number).unwrap_or(0));
-            if let Some(batch) = later {
+            if let Some(batch) = batch_at(bytes, *found, header.identity)
+                && batch.sequence >= self.next_sequence(number).unwrap_or(0)
+            {
                 return Err(self.followed(number, offset, *found, batch.sequence));
             }
         }
+
         let identity = header.identity;
         let end = offset as u64;
         let has_remains = !remains.is_empty();
@@ -195,34 +206,48 @@ impl Recovery {
     /// Ends the recovery. `synced` is the sync marker: a log that ends before it has lost its end.
     pub(super) fn finish(&mut self, synced: Option<u64>) -> Result<(), WalError> {
         let first = self.segments.first().copied();
+        let first_number = first.map_or(1, |first| first.number);
+
+        // Every batch up to the sync marker was on disk, so none of them can be torn.
         let next = self.end.map_or(1, |end| end.sequence);
-        if let Some(synced) = synced.filter(|synced| *synced >= next) {
-            let (segment, offset) = match (self.end, first) {
-                (Some(end), _) => (end.position.segment, end.position.offset),
-                (None, first) => (first.map_or(1, |first| first.number), 0),
+        if let Some(synced) = synced
+            && synced >= next
+        {
+            let (segment, offset) = match self.end {
+                Some(end) => (end.position.segment, end.position.offset),
+                None => (first_number, 0),
             };
             return Err(self.corruption(segment, offset, Why::EndMissing { synced }));
         }
+
+        // Only a purge removes old segments, and it keeps all entries after the purged one.
         let span = self.view.span();
-        let number = first.map_or(1, |first| first.number);
-        let begins = match self.view.purged() {
+        let has_start = match self.view.purged() {
             Some(purged) => span.is_empty() || span.start == purged.index + 1,
-            None => number == 1,
+            None => first_number == 1,
         };
-        if !begins {
-            return Err(self.corruption(number, 0, Why::StartMissing));
+        if !has_start {
+            return Err(self.corruption(first_number, 0, Why::StartMissing));
         }
-        self.end = self.end.or(first.map(|first| WalEnd {
-            position: BatchPosition { segment: first.number, offset: first.end },
-            sequence: 1,
-        }));
+
+        // A log without batches continues in its first segment.
+        if self.end.is_none()
+            && let Some(first) = first
+        {
+            let position = BatchPosition { segment: first.number, offset: first.end };
+            self.end = Some(WalEnd { position, sequence: 1 });
+        }
         Ok(())
     }
 
     /// The sequence number of the next batch. It is unknown at the start of a log that was purged.
     fn next_sequence(&self, segment: u64) -> Option<u64> {
         let oldest = self.segments.first().map_or(segment, |oldest| oldest.number);
-        self.end.map(|end| end.sequence).or((oldest == 1).then_some(1))
+        match self.end {
+            Some(end) => Some(end.sequence),
+            None if oldest == 1 => Some(1),
+            None => None,
+        }
     }
 
     /// Returns the batch at `offset`, if it is the next one.
@@ -234,10 +259,14 @@ impl Recovery {
     ) -> Option<BatchRef<'a>> {
         let next = self.next_sequence(header.number);
         let batch = batch_at(bytes, offset, header.identity)?;
-        next.is_none_or(|next| batch.sequence == next).then_some(batch)
+        match next {
+            Some(next) if batch.sequence != next => None,
+            Some(_) | None => Some(batch),
+        }
     }
 
-    /// The next batch can't be read, but the later batch `by` can, at `found`.
+    /// The error for a batch that can't be read at `offset` of segment `number`, although the later
+    /// batch with the sequence number `by` is intact at the offset `found`.
     fn followed(&self, number: u64, offset: usize, found: usize, by: u64) -> WalError {
         // At the start of a segment, the missing batch may be the last one of the segment before.
         let before = self.segments.last().filter(|before| before.has_remains || found == offset);
@@ -245,6 +274,7 @@ impl Recovery {
             Some(before) if offset == SEGMENT_START => (before.number, before.end),
             Some(_) | None => (number, offset as u64),
         };
+
         let sequence = self.next_sequence(number).unwrap_or(by.saturating_sub(1));
         self.corrupt_batch(sequence, segment, at, Why::Followed { by })
     }
@@ -259,11 +289,13 @@ impl Recovery {
         WalError::Corrupt { segment, offset, sequence, last_good, why }
     }
 
+    /// Applies the records of a batch, and moves the end of the log past the batch.
     fn replay(&mut self, batch: &BatchRef<'_>, position: BatchPosition) -> Result<(), WalError> {
         self.apply_all(batch, position).map_err(|why| {
             let BatchPosition { segment, offset } = position;
             self.corrupt_batch(batch.sequence, segment, offset, Why::Malformed(why))
         })?;
+
         self.last_batch = Some(position.offset);
         let position = BatchPosition { offset: batch.end as u64, ..position };
         self.end = Some(WalEnd { position, sequence: batch.sequence + 1 });
@@ -274,6 +306,7 @@ impl Recovery {
         if batch.sequence > COUNTER_MAX {
             return Err(format!("batch {} can't exist", batch.sequence));
         }
+
         let mut records = WalRecords(batch.records);
         while let Some(record) = records.next_record(self.skims) {
             let (record, bytes) = record?;
@@ -313,6 +346,8 @@ impl Recovery {
         if !span.is_empty() && index != span.end {
             return Err(format!("entry {} follows {:?}", entry.id, self.view.last()));
         }
+
+        // `sage check` reports the group and its members without applying the log.
         self.note_membership(&entry);
         if let Payload::Batch(batch) = &entry.payload
             && let [RaftCommand { action: Action::CreateGroup { group, name }, .. }] =
@@ -320,6 +355,7 @@ impl Recovery {
         {
             self.group.get_or_insert_with(|| (*group, name.as_str().into()));
         }
+
         self.index.append(index, index + 1, position);
         self.view.append(entry, bytes, 0);
         Ok(())

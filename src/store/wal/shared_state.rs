@@ -94,7 +94,9 @@ impl LogState {
     /// Encodes the vote and the commit position, which a purge repeats.
     pub(super) fn repeat_vote(&mut self) -> Vec<u8> {
         let mut records = Vec::new();
-        if let Some(vote) = self.view.vote.filter(|_| !planted::bug(Bug::ForgetVote)) {
+        if let Some(vote) = self.view.vote
+            && !planted::bug(Bug::ForgetVote)
+        {
             WalRecord::Vote(vote).encode(&mut records);
         }
         WalRecord::Committed(self.view.committed).encode(&mut records);
@@ -167,6 +169,7 @@ impl SharedWal {
             committed_queued,
             closing: false,
         };
+
         Self {
             state: Mutex::new(state),
             queued: Notify::new(),
@@ -182,24 +185,28 @@ impl SharedWal {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Measures a sync.
+    /// Calls `measure` with the sync measurements and the current time.
     pub(super) fn latency<T>(&self, measure: impl FnOnce(&mut SyncLatency, Instant) -> T) -> T {
         measure(&mut self.latency.lock().unwrap_or_else(PoisonError::into_inner), host::now())
     }
 
-    /// For how long the writer has been at one step, if that is long.
+    /// How long the writer has been blocked on one disk operation, if that is long.
     pub(super) fn hangs_for(&self) -> Option<Duration> {
         self.latency(|latency, now| latency.in_progress(now))
     }
 
     /// Returns the failure of the log, if it has failed.
     pub(super) fn check(&self) -> io::Result<()> {
-        self.ended.borrow().as_ref().map_or(Ok(()), repeat)
+        match self.ended.borrow().as_ref() {
+            Some(exit) => to_result(exit),
+            None => Ok(()),
+        }
     }
 
     /// Waits while the queue is full.
     pub(super) async fn until_capacity(&self) {
         loop {
+            // Subscribe before the check, so that no wake-up in between is lost.
             let emptied = self.emptied.notified();
             if self.lock().queue_bytes < WAL_QUEUE_BYTES_MAX {
                 return;
@@ -208,6 +215,7 @@ impl SharedWal {
         }
     }
 
+    /// Empties the queue, and wakes the producers that wait for capacity.
     fn take_queue(&self, state: &mut LogState) -> Vec<WalRequest> {
         state.queue_bytes = 0;
         self.emptied.notify_waiters();
@@ -224,6 +232,7 @@ impl SharedWal {
         if state.closing {
             return Err(io::Error::other("the log is closed"));
         }
+
         if let Some(request) = make(&mut state) {
             state.push(request);
             self.queued.notify_one();
@@ -239,9 +248,13 @@ impl SharedWal {
             {
                 let mut state = self.lock();
                 self.check().ok()?;
+
+                // The commit position needs no sync of its own. It joins other requests, or is
+                // written when the log closes.
                 if state.closing || !state.queue.is_empty() {
                     state.push_committed();
                 }
+
                 if !state.queue.is_empty() {
                     return Some(self.take_queue(&mut state));
                 }
@@ -275,6 +288,7 @@ impl SharedWal {
                 }
             }
         }
+
         state.segments.insert(position.segment, stored);
         state.view.set_written(requests);
         freed
@@ -288,16 +302,19 @@ impl SharedWal {
     pub(super) fn fail(&self, error: &io::Error) {
         let what = format!("{error}; the log takes no more writes");
         let failure = Arc::new(io::Error::new(error.kind(), what));
+
         let mut state = self.lock();
         if !self.end(Err(Arc::clone(&failure))) {
             return;
         }
         tracing::error!(%error, "the log has failed");
+
+        // The queued requests will never be written. Fail them after releasing the lock.
         let queue = self.take_queue(&mut state);
         drop(state);
         self.queued.notify_one();
         for done in queue.into_iter().filter_map(|request| request.done) {
-            done(repeat(&Err(Arc::clone(&failure))));
+            done(to_result(&Err(Arc::clone(&failure))));
         }
     }
 
@@ -321,12 +338,16 @@ impl SharedWal {
     /// Waits until the log has ended. Returns its failure, if it has failed.
     pub(super) async fn ended(&self) -> io::Result<()> {
         let mut ended = self.ended.subscribe();
-        let ended = ended.wait_for(Option::is_some).await;
-        ended.map_or(Ok(()), |ended| ended.as_ref().map_or(Ok(()), repeat))
+        let Ok(exit) = ended.wait_for(Option::is_some).await else { return Ok(()) };
+        match exit.as_ref() {
+            Some(exit) => to_result(exit),
+            None => Ok(()),
+        }
     }
 }
 
-/// `io::Error` can't be cloned: wraps the first failure for another caller.
-fn repeat(ended: &WalExit) -> io::Result<()> {
+/// The result for one caller. `io::Error` can't be cloned, so each caller gets a new error that
+/// wraps the first failure.
+fn to_result(ended: &WalExit) -> io::Result<()> {
     ended.clone().map_err(|failure| io::Error::new(failure.kind(), failure))
 }

@@ -14,11 +14,13 @@ pub(super) struct SyncLatency {
 }
 
 impl SyncLatency {
+    /// Records that the writer has begun to work on requests.
     pub(super) fn begin(&mut self, now: Instant) {
         self.began = Some(now);
     }
 
-    /// Returns how long the batch took. The writer continues with other work.
+    /// Records that a sync has ended, and returns how long its batch took. The next step begins at
+    /// once, because the writer may have more to do.
     pub(super) fn end(&mut self, now: Instant) -> Duration {
         let began = self.began.replace(now).unwrap_or(now);
         self.before_last = self.last;
@@ -26,7 +28,7 @@ impl SyncLatency {
         self.last
     }
 
-    /// There are no more requests.
+    /// Records that the writer is idle.
     pub(super) fn rest(&mut self, _now: Instant) {
         self.began = None;
     }
@@ -41,7 +43,7 @@ impl SyncLatency {
     /// The duration of the step in progress, if it is slow.
     pub(super) fn in_progress(&self, now: Instant) -> Option<Duration> {
         let took = now.saturating_duration_since(self.began?);
-        (took >= SLOW_SYNC).then_some(took)
+        if took >= SLOW_SYNC { Some(took) } else { None }
     }
 
     /// Whether the last sync was slow, and no further one is in progress.

@@ -50,6 +50,7 @@ pub struct LogView {
     span: Range<Index>,
     /// The newest entries: `span` ends with them.
     cached: VecDeque<CachedEntry>,
+    /// The cost of all cached entries, in bytes.
     bytes: usize,
     bytes_max: usize,
     /// Requests up to this one are on disk.
@@ -113,6 +114,7 @@ impl LogView {
             self.span = index..index;
         }
         assert!(index == self.span.end, "hole in log: {:?} then {}", self.last(), entry.id);
+
         self.span.end = index + 1;
         self.last = Some(entry.id);
         self.bytes += cached.memory();
@@ -123,6 +125,9 @@ impl LogView {
     /// Sets the commit position, and frees the encodings of the entries up to it.
     pub(super) fn commit(&mut self, committed: Option<LogId>) {
         self.committed = committed;
+
+        // Go backwards, and stop at the first entry without an encoding: older ones have none
+        // either.
         let end = self.offset_of(index_after(committed)).unwrap_or(0).min(self.cached.len());
         for cached in self.cached.range_mut(..end).rev() {
             if cached.encoding.take().is_none() {
@@ -134,7 +139,7 @@ impl LogView {
     /// The encoding of an entry, if it is kept.
     pub(super) fn encoding_of(&self, id: &LogId) -> Option<Bytes> {
         let cached = self.cached.get(self.offset_of(id.index)?)?;
-        cached.encoding.clone().filter(|_| cached.entry.id == *id)
+        if cached.entry.id == *id { cached.encoding.clone() } else { None }
     }
 
     /// The distance of an index from the first entry in memory.
@@ -152,6 +157,7 @@ impl LogView {
         if !self.has_after(last) {
             return;
         }
+
         self.span.end = index_after(last).max(self.span.start);
         self.last = last;
         while self.cached.back().is_some_and(|back| back.entry.id.index >= self.span.end) {
@@ -164,6 +170,7 @@ impl LogView {
         if self.purged.is_some_and(|purged| upto.index <= purged.index) {
             return;
         }
+
         self.purged = Some(upto);
         let start = upto.index + 1;
         self.span.start = self.span.start.max(start);
@@ -191,7 +198,8 @@ impl LogView {
         self.shrink_cache(1);
     }
 
-    /// Drops the oldest entries from the cache, down to a fraction of its limit.
+    /// Drops the oldest entries from the cache, down to its limit divided by `divisor`. Entries
+    /// that are not on disk yet stay.
     pub(super) fn shrink_cache(&mut self, divisor: usize) {
         let written = self.written;
         while self.bytes > self.bytes_max / divisor
@@ -201,6 +209,7 @@ impl LogView {
         }
     }
 
+    /// Drops the cached entry that `pop` takes from either end.
     fn forget(&mut self, pop: impl FnOnce(&mut VecDeque<CachedEntry>) -> Option<CachedEntry>) {
         if let Some(cached) = pop(&mut self.cached) {
             self.bytes -= cached.memory();

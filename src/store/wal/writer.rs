@@ -83,19 +83,23 @@ impl WalWriter {
             waiting: Vec::new(),
             requests: 0,
         };
+
         if host::is_simulated() {
             drop(tokio::spawn(writer.run()));
             return Ok(());
         }
-        // A runtime of its own, since the writer blocks on the disk.
+
+        // The writer blocks on the disk, so it gets a thread and a runtime of its own.
         let runtime = tokio::runtime::Builder::new_current_thread().build()?;
         let run = move || runtime.block_on(writer.run());
         thread::Builder::new().name("wal-writer".into()).spawn(run).map(drop)
     }
 
+    /// Writes requests until the log is closed or fails.
     async fn run(mut self) {
         let _guard = FailOnPanic(Arc::clone(&self.shared));
         self.prepare_next();
+
         while let Some(requests) = self.shared.next_requests().await {
             let is_awaited = requests.iter().any(|request| request.done.is_some());
             self.shared.latency(SyncLatency::begin);
@@ -105,17 +109,22 @@ impl WalWriter {
             }
             self.shared.latency(SyncLatency::rest);
         }
-        // Another process may use the directory as soon as the log has ended.
-        drop(finished(&mut self.next));
-        if let Some(Err(error)) = finished(&mut self.removal) {
+
+        // Wait for the background work: another process may use the directory as soon as the log
+        // has ended.
+        drop(wait_for(&mut self.next));
+        if let Some(Err(error)) = wait_for(&mut self.removal) {
             self.shared.fail(&error);
         }
+
+        // Callers are still waiting only if a write has failed. They get that failure.
         for done in self.waiting {
             done(self.shared.check());
         }
         self.shared.end(Ok(()));
     }
 
+    /// Writes and syncs the requests, in one batch if they fit.
     fn write(&mut self, requests: Vec<WalRequest>) -> io::Result<()> {
         let mut result = Ok(());
         for WalRequest { records, change, done } in requests {
@@ -126,15 +135,22 @@ impl WalWriter {
             self.waiting.extend(done);
             self.requests += 1;
         }
+
         result.and_then(|()| self.write_and_sync())
     }
 
+    /// Adds the records of one request to the batch.
     fn add(&mut self, records: Vec<Bytes>, change: IndexChange) -> io::Result<()> {
         let IndexChange::Append(entries) = change else {
-            records.into_iter().try_for_each(|records| self.push(records))?;
+            for record in records {
+                self.push(record)?;
+            }
             self.changes.push(change);
             return Ok(());
         };
+
+        // Any `push` may end the batch. So the index changes entry by entry, and `changes` has only
+        // the entries of the current batch.
         for (index, record) in entries.zip(records) {
             self.push(record)?;
             match self.changes.last_mut() {
@@ -151,32 +167,40 @@ impl WalWriter {
         if self.batch.records_len() > 0 && (len > WAL_BATCH_BYTES || !self.fits(len)) {
             self.write_and_sync()?;
         }
+
+        // A batch never spans two segments.
         if self.batch.records_len() == 0 && !self.fits(records.len()) {
             self.rotate(START + batch_len(records.len()) as u64)?;
         }
+
         self.batch.push(records);
         Ok(())
     }
 
+    /// Whether a batch with this many bytes of records fits into the rest of the segment.
     fn fits(&self, records: usize) -> bool {
         self.offset + batch_len(records) as u64 <= self.len
     }
 
     /// Continues in the next segment, which gets at least this many bytes.
     fn rotate(&mut self, bytes: u64) -> io::Result<()> {
-        let segment = match finished(&mut self.next) {
+        let segment = match wait_for(&mut self.next) {
             Some(Ok(segment)) => segment,
-            // That may have been minutes ago, and the disk may have space again.
+            // A full disk is not fatal yet: the attempt in the background may have been minutes
+            // ago, and the disk may have space again.
             Some(Err(error)) if !disk::is_full(&error) => return Err(error),
             Some(Err(_)) | None => {
                 Segment::create(&self.options, self.segment.number + 1, Fill::Reserve)?
             }
         };
+
+        // A very long record needs a larger segment.
         self.len = segment.file.size()?;
         if self.len < bytes {
             segment.file.allocate(bytes)?;
             self.len = bytes;
         }
+
         self.offset = START;
         self.segment = Arc::new(segment);
         Ok(())
@@ -195,6 +219,7 @@ impl WalWriter {
                 self.segment.file.write_at(part, self.offset + bytes as u64)?;
                 bytes += part.len();
             }
+
             if planted::bug(Bug::HangingDisk) {
                 planted::hanging_disk(self.requests);
             }
@@ -204,19 +229,26 @@ impl WalWriter {
             self.segment.file.sync()?;
             let took = self.shared.latency(SyncLatency::end);
             self.shared.metrics.note_batch(bytes, took);
+
+            // The batch is durable. Only now may the sync marker say so.
             self.marker.set(self.sequence)?;
+
             let position = BatchPosition { segment: self.segment.number, offset: self.offset };
             self.offset += bytes as u64;
             self.mean_batch_bytes = (7 * self.mean_batch_bytes + bytes) / 8;
             self.sequence += 1;
             self.batch.clear();
+
+            // Readers can find the entries on disk from now on, so the cache may drop them.
             let stored = StoredSegment { segment: Arc::clone(&self.segment), end: self.offset };
             let changes = std::mem::take(&mut self.changes);
             freed = self.shared.note_written(position, stored, changes, self.requests);
         }
+
         for done in self.waiting.drain(..) {
             done(Ok(()));
         }
+
         if !freed.is_empty() {
             self.remove(freed)?;
         }
@@ -238,7 +270,8 @@ impl WalWriter {
     /// Removes purged segments, oldest first and each durably before the next, so that a crash
     /// never leaves a gap.
     fn remove(&mut self, purged: Vec<Arc<Segment>>) -> io::Result<()> {
-        finished(&mut self.removal).transpose()?;
+        // The previous removal has older segments, so it must end first.
+        wait_for(&mut self.removal).transpose()?;
         let disk = Arc::clone(&self.options.disk);
         self.removal = Some(start(move || {
             purged.iter().try_for_each(|segment| disk::remove(&*disk, segment.path()))
@@ -247,13 +280,14 @@ impl WalWriter {
     }
 }
 
-/// Waits for work in the background, if there is any.
-fn finished<T>(work: &mut Option<Receiver<io::Result<T>>>) -> Option<io::Result<T>> {
-    Some(work.take()?.recv().map_err(io::Error::other).flatten())
+/// Waits for work in the background and returns its result, or `None` if there is no such work.
+fn wait_for<T>(work: &mut Option<Receiver<io::Result<T>>>) -> Option<io::Result<T>> {
+    let result = work.take()?.recv();
+    Some(result.map_err(io::Error::other).flatten())
 }
 
-/// Simulates disk latency, and plants [`Bug::AckBeforeSync`]: even then, callers wait for votes and
-/// purges.
+/// Simulates disk latency. With [`Bug::AckBeforeSync`], also delays the writes that no caller waits
+/// for. Even with that bug, callers wait for votes and purges.
 async fn delay(is_awaited: bool) {
     #[cfg(test)]
     {
@@ -262,6 +296,7 @@ async fn delay(is_awaited: bool) {
             tokio::time::sleep(lag).await;
         }
     }
+
     if planted::bug(Bug::AckBeforeSync) && !is_awaited {
         if host::is_simulated() {
             tokio::time::sleep(planted::WRITE_LAG).await;

@@ -6,7 +6,6 @@
 
 use std::collections::BTreeMap;
 use std::iter;
-use std::mem::replace;
 
 use bytes::Bytes;
 use sagedb_base::limits::{COUNTER_MAX, WAL_BATCH_BYTES, WAL_RECORD_BYTES_MAX};
@@ -66,6 +65,7 @@ impl SegmentHeader {
         page[16..24].copy_from_slice(&self.number.to_le_bytes());
         page[24..32].copy_from_slice(&self.node.0.to_le_bytes());
         page[32..40].copy_from_slice(&self.identity.to_le_bytes());
+
         let crc = crc32c::crc32c(&page[..HEADER_BYTES - 4]);
         page[HEADER_BYTES - 4..HEADER_BYTES].copy_from_slice(&crc.to_le_bytes());
         page
@@ -80,6 +80,7 @@ impl SegmentHeader {
         if !is_intact || header[..8] != MAGIC {
             return Err(HeaderError::Corrupt);
         }
+
         let field = |at| u64_at(header, at).ok_or(HeaderError::Corrupt);
         match u32_at(header, 8) {
             Some(FORMAT_VERSION) => {
@@ -87,7 +88,10 @@ impl SegmentHeader {
                 let node = NodeId(field(24)?);
                 let identity = field(32)?;
                 let possible = number <= COUNTER_MAX && identity != 0;
-                possible.then_some(Self { number, node, identity }).ok_or(HeaderError::Corrupt)
+                if !possible {
+                    return Err(HeaderError::Corrupt);
+                }
+                Ok(Self { number, node, identity })
             }
             Some(version) => Err(HeaderError::Version(version)),
             None => Err(HeaderError::Corrupt),
@@ -113,7 +117,8 @@ pub enum WalRecord<E = Entry> {
 
 /// The encoding of the variant [`Payload::Batch`].
 const BATCH_VARIANT: u32 = 1;
-/// The batch that founds a group is shorter than this, in bytes.
+/// Only a batch of at least this many bytes is skimmed. The batch that founds a group is shorter,
+/// so recovery always decodes that one.
 const SKIMMED_BYTES_MIN: usize = 512;
 
 const KIND_ENTRY: u8 = 1;
@@ -128,6 +133,7 @@ impl WalRecord<&Entry> {
     /// # Panics
     /// If the body has 4 GiB or more. No caller makes such a record.
     pub fn encode(&self, buffer: &mut Vec<u8>) -> usize {
+        // The header has four bytes of length and one for the kind. Both are filled in afterwards.
         let start = buffer.len();
         buffer.extend([0; RECORD_HEADER_BYTES]);
         buffer[start + 4] = match self {
@@ -137,6 +143,7 @@ impl WalRecord<&Entry> {
             Self::Truncate(last) => encode_body(KIND_TRUNCATE, last, buffer),
             Self::Purge(upto) => encode_body(KIND_PURGE, upto, buffer),
         };
+
         let len = buffer.len() - start - RECORD_HEADER_BYTES;
         let field = u32::try_from(len).expect("a record is far shorter than 4 GiB");
         buffer[start..start + 4].copy_from_slice(&field.to_le_bytes());
@@ -144,6 +151,7 @@ impl WalRecord<&Entry> {
     }
 }
 
+/// Appends the encoded body to `buffer`, and returns `kind` for the record's header.
 fn encode_body<T: Serialize>(kind: u8, body: &T, buffer: &mut Vec<u8>) -> u8 {
     codec::encode_into(body, buffer);
     kind
@@ -154,12 +162,16 @@ fn encode_body<T: Serialize>(kind: u8, body: &T, buffer: &mut Vec<u8>) -> u8 {
 pub(crate) struct WalRecords<'a>(pub(crate) &'a [u8]);
 
 impl WalRecords<'_> {
-    /// The next record. With `skims`, a long batch is not decoded, and becomes a blank entry.
+    /// The next record. With `skims`, an entry with a long batch of commands is *skimmed*: only its
+    /// id is decoded, and it is returned as a blank entry.
     pub(crate) fn next_record(
         &mut self,
         skims: bool,
     ) -> Option<Result<(WalRecord, usize), String>> {
-        (!self.0.is_empty()).then(|| self.take(skims))
+        if self.0.is_empty() {
+            return None;
+        }
+        Some(self.take(skims))
     }
 
     fn take(&mut self, skims: bool) -> Result<(WalRecord, usize), String> {
@@ -167,12 +179,15 @@ impl WalRecords<'_> {
             codec::decode(body, WAL_RECORD_BYTES_MAX)
                 .map_err(|error| format!("a record can't be decoded: {error}"))
         }
+
+        // The remaining bytes are put back only on success, so an error ends the iteration.
         let cut_short = || "a record is cut short".to_owned();
         let rest = std::mem::take(&mut self.0);
         let len = as_usize(u32_at(rest, 0).ok_or_else(cut_short)?);
         let kind = *rest.get(4).ok_or_else(cut_short)?;
         let end = RECORD_HEADER_BYTES.saturating_add(len);
         let body = rest.get(RECORD_HEADER_BYTES..end).ok_or_else(cut_short)?;
+
         let record = match kind {
             KIND_ENTRY => WalRecord::Entry(match codec::decode_first(body) {
                 Ok((id, BATCH_VARIANT)) if skims && len >= SKIMMED_BYTES_MIN => {
@@ -186,6 +201,7 @@ impl WalRecords<'_> {
             KIND_PURGE => WalRecord::Purge(decode(body)?),
             unknown => return Err(format!("a record has the unknown kind {unknown}")),
         };
+
         self.0 = &rest[end..];
         Ok((record, len))
     }
@@ -250,8 +266,11 @@ impl BatchBuilder {
         let records = self.records_len();
         assert!(records <= RECORDS_BYTES_MAX, "batch {sequence} has {records} bytes of records");
         let field = u32::try_from(records).expect("checked above");
+
         let padding = batch_len(records) - BATCH_HEADER_BYTES - records;
         self.copied.extend(iter::repeat_n(0, padding));
+
+        // Fill in the header. Its first four bytes are the checksum of everything after them.
         self.copied[4..8].copy_from_slice(&field.to_le_bytes());
         self.copied[8..16].copy_from_slice(&sequence.to_le_bytes());
         self.copied[IDENTITY_AT..BATCH_HEADER_BYTES].copy_from_slice(&identity.to_le_bytes());
@@ -260,12 +279,18 @@ impl BatchBuilder {
         self.parts(0).collect()
     }
 
-    /// Its bytes from an offset in the header on.
+    /// The bytes of the batch from the offset `from` in its header on. Runs of copied bytes
+    /// alternate with long records.
     fn parts(&self, mut from: usize) -> impl Iterator<Item = &[u8]> {
         let long = self.long.iter().map(|(at, records)| (*at, &records[..]));
-        let pairs = long.chain([(self.copied.len(), &[][..])]);
-        let parts =
-            pairs.flat_map(move |(at, long)| [&self.copied[replace(&mut from, at)..at], long]);
+        // An empty record at the end yields the last run of copied bytes.
+        let long = long.chain([(self.copied.len(), &[][..])]);
+
+        let parts = long.flat_map(move |(at, records)| {
+            let copied = &self.copied[from..at];
+            from = at;
+            [copied, records]
+        });
         parts.filter(|part| !part.is_empty())
     }
 
@@ -294,23 +319,33 @@ pub(crate) struct BatchRef<'a> {
 /// this segment.
 pub(crate) fn claimed_len(header: &[u8], identity: u64) -> Option<usize> {
     let len = as_usize(u32_at(header, 4)?);
-    (u64_at(header, IDENTITY_AT)? == identity && len <= RECORDS_BYTES_MAX).then(|| batch_len(len))
+    if u64_at(header, IDENTITY_AT)? != identity || len > RECORDS_BYTES_MAX {
+        return None;
+    }
+    Some(batch_len(len))
 }
 
 /// Finds the offsets from `start` on where a batch of this segment starts, intact or corrupt.
 pub(crate) fn find_batches(bytes: &[u8], start: usize, identity: u64) -> Vec<usize> {
     const ZEROS: [u8; 4096] = [0; 4096];
+
     let mut found = Vec::new();
     for (number, page) in bytes.chunks(ZEROS.len()).enumerate().skip(start / ZEROS.len()) {
         // Most pages after the last batch are zeros.
         if *page == ZEROS[..page.len()] {
             continue;
         }
-        let fields = (0..page.len()).step_by(BATCH_ALIGN);
-        let matching = fields.filter(|at| u64_at(page, *at) == Some(identity));
-        found
-            .extend(matching.filter_map(|at| (number * ZEROS.len() + at).checked_sub(IDENTITY_AT)));
+
+        // Each batch header has the segment's identity at an aligned offset.
+        for at in (0..page.len()).step_by(BATCH_ALIGN) {
+            if u64_at(page, at) == Some(identity)
+                && let Some(offset) = (number * ZEROS.len() + at).checked_sub(IDENTITY_AT)
+            {
+                found.push(offset);
+            }
+        }
     }
+
     found.retain(|at| *at >= start);
     found
 }
@@ -322,6 +357,7 @@ pub(crate) fn batch_at(bytes: &[u8], offset: usize, identity: u64) -> Option<Bat
     if !sagedb_protocol::is_intact(u32_at(batch, 0)?, crc32c::crc32c(&batch[4..])) {
         return None;
     }
+
     let len = as_usize(u32_at(batch, 4)?);
     Some(BatchRef {
         sequence: u64_at(batch, 8)?,

@@ -45,12 +45,14 @@ pub(crate) struct Segment {
 pub(crate) fn list(disk: &dyn Disk, dir: &Path) -> io::Result<Vec<(u64, PathBuf)>> {
     let mut segments = Vec::new();
     for path in disk.list(dir)? {
-        let name = path.file_name().and_then(|name| name.to_str());
-        let digits = name.and_then(|name| name.strip_suffix(".log"));
-        if let Some(number) = digits.and_then(|digits| digits.parse().ok()) {
+        if let Some(name) = path.file_name().and_then(|name| name.to_str())
+            && let Some(digits) = name.strip_suffix(".log")
+            && let Ok(number) = digits.parse()
+        {
             segments.push((number, path));
         }
     }
+
     segments.sort_unstable();
     Ok(segments)
 }
@@ -79,13 +81,16 @@ impl Segment {
         let opened = disk.open(&temp, OpenMode::Truncate)?;
         let identity = host::random().max(1);
         let segment = Self { number, identity, path: temp.clone(), file: opened };
+
         let prepared = segment.prepare(options, fill);
         if let Err(error) = prepared.and_then(|()| disk::replace(disk, &temp, &path)) {
             // An unfinished file takes space, too.
             drop(disk.remove(&temp));
             return Err(error);
         }
-        // Errors of an open file name the path that it was opened with.
+
+        // Open the file again, so that later errors name its final path instead of the temporary
+        // one.
         Self::open(disk, &options.dir, number, identity)
     }
 
@@ -95,6 +100,7 @@ impl Segment {
         if fill == Fill::Zeros {
             self.zero(0, options.segment_bytes)?;
         }
+
         let Self { number, identity, .. } = *self;
         let header = SegmentHeader { number, node: options.node, identity };
         self.file.write_at(&header.encode(), 0)?;
@@ -132,9 +138,11 @@ impl Segment {
 
     /// Reads and checks the batch at `offset`. Returns all of its bytes.
     pub(crate) fn read_batch(&self, offset: u64) -> io::Result<Vec<u8>> {
+        // The header says how long the batch is.
         let mut bytes = vec![0; BATCH_HEADER_BYTES];
         self.file.read_exact_at(&mut bytes, offset)?;
         let len = format::claimed_len(&bytes, self.identity).ok_or_else(|| self.corrupt(offset))?;
+
         bytes.resize(len, 0);
         self.file.read_exact_at(&mut bytes, offset)?;
         format::batch_at(&bytes, 0, self.identity).ok_or_else(|| self.corrupt(offset))?;

@@ -26,7 +26,7 @@ impl SyncMarker {
     /// Opens the marker in `dir`, and creates it if it is missing.
     pub(crate) fn open(disk: &dyn Disk, dir: &Path) -> io::Result<Self> {
         let file = disk.open(&path(dir), OpenMode::Keep)?;
-        // So that a full disk does not end the log.
+        // Preallocate the marker, so that writing it can't fail the log when the disk is full.
         file.allocate(BYTES)?;
         Ok(Self(file))
     }
@@ -39,9 +39,9 @@ impl SyncMarker {
 
 /// Reads the marker in `dir`. Returns `None` if it is missing or corrupt.
 pub(crate) fn read(disk: &dyn Disk, dir: &Path) -> io::Result<Option<u64>> {
-    // One byte more than a marker has, since a longer file is not one.
-    let content = small_file::read(disk, &path(dir), BYTES + 1)?;
-    Ok(content.and_then(|content| unseal(MAGIC, &content)).map(u64::from_le_bytes))
+    // Read one byte more than a marker has, so that a longer file counts as corrupt.
+    let Some(content) = small_file::read(disk, &path(dir), BYTES + 1)? else { return Ok(None) };
+    Ok(unseal(MAGIC, &content).map(u64::from_le_bytes))
 }
 
 /// Makes the marker in `dir` durable, if there is one. A corrupt log needs it: the marker may be
