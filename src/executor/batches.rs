@@ -20,7 +20,7 @@ use crate::store::state::State;
 /// The most memory of the nodes that the tip copies to change one key, in bytes.
 const COPIED_BYTES: usize = 2048;
 
-/// The tip, and the batches that lead to it from the last [`Batches::take`].
+/// The tip, and the batches that have changed the tip since the last [`Batches::take`].
 #[derive(Debug, Default)]
 #[cfg_attr(test, derive(Clone))]
 pub(super) struct Batches {
@@ -44,6 +44,7 @@ impl Batches {
         Self { last_id: BatchId(random), tip: Tip::new(history), ..Self::default() }
     }
 
+    /// Restarts the tip from the applied state, and discards the batches that were not taken.
     pub(super) fn rebase(&mut self, applied: State) {
         let Self { last_id, expiry_debt, .. } = *self;
         let mut tip = std::mem::take(&mut self.tip);
@@ -51,6 +52,7 @@ impl Batches {
         *self = Self { tip, expiry_debt, last_id, ..Self::default() };
     }
 
+    /// Whether the tip holds too much memory that it doesn't share with the applied state.
     pub(super) fn has_diverged(&self) -> bool {
         self.divergence_bytes > knobs::DIVERGENCE_BYTES_MAX.get()
     }
@@ -66,17 +68,20 @@ impl Batches {
         self.tip.index()
     }
 
-    /// The index of the batch that [`Batches::push`] will add a command with these effects to. The
-    /// command has `more_bytes` besides them.
+    /// Reserves space for a command with these effects and `more_bytes` of other data. Returns the
+    /// index of the batch to which [`Batches::push`] will add the command.
     pub(super) fn reserve(&mut self, effects: &[Effect], more_bytes: usize) -> Index {
         let bytes = effects.iter().map(Effect::bytes).sum::<usize>() + more_bytes;
-        let is_full = self
-            .open_bytes
-            .is_some_and(|held| held > 0 && held + bytes > knobs::BATCH_BYTES_MAX.get())
+
+        // An empty batch accepts a command of any size.
+        let held = self.open_bytes.unwrap_or(0);
+        let is_too_large = held > 0 && held + bytes > knobs::BATCH_BYTES_MAX.get();
+        let is_full = is_too_large
             || self.untaken.last().is_some_and(|batch| batch.commands.len() == BATCH_COMMANDS_MAX);
         if is_full || effects.iter().any(|effect| self.sealed.contains(&effect.key)) {
             self.close();
         }
+
         let index = self.index();
         self.expiry_debt.charge(&self.tip, effects);
         self.open_bytes = self.open_bytes.map(|held| held + bytes);
@@ -97,7 +102,7 @@ impl Batches {
         outcome
     }
 
-    /// The same for a commit whose effects result in these items.
+    /// Like [`Batches::push`], for a commit whose effects result in these items.
     pub(super) fn push_commit(
         &mut self,
         command: RaftCommand,
@@ -109,7 +114,7 @@ impl Batches {
 
     /// Adds a command that is not a client write.
     pub(super) fn append(&mut self, command: RaftCommand) -> (Index, Outcome) {
-        // Moves and claims are identified by the index of their entry.
+        // Moves and claims are identified by the index of their entry, so they can't share one.
         let is_alone = !matches!(
             command.action,
             Action::EndTxn(_)
@@ -120,6 +125,7 @@ impl Batches {
         if is_alone || !self.sealed.is_empty() {
             self.close();
         }
+
         let bytes = if is_alone { knobs::BATCH_BYTES_MAX.get() } else { 0 };
         let index = self.reserve(&[], bytes);
         let outcome = self.push(command);
@@ -144,6 +150,7 @@ impl Batches {
         self.untaken.is_empty()
     }
 
+    /// Closes the open batch, and returns all batches that were not taken yet.
     pub(super) fn take(&mut self) -> Vec<Batch> {
         self.close();
         std::mem::take(&mut self.untaken)

@@ -33,10 +33,17 @@ impl ExpiryDebt {
 
     /// The action that pays the next part of the debt, if one is needed at the group's time `now`.
     pub(super) fn pay(&mut self, tip: &Tip, now: TimestampMs) -> Option<Action> {
+        // A debt smaller than the work of one action can wait.
         let rest = self.0.checked_sub(EXPIRIES_MAX)?;
+
         let is_due = tip.state().next_expiry().is_some_and(|next| next <= now);
-        self.0 = if is_due { rest } else { 0 };
-        is_due.then_some(Action::Expire)
+        if !is_due {
+            self.0 = 0;
+            return None;
+        }
+
+        self.0 = rest;
+        Some(Action::Expire)
     }
 }
 
@@ -45,6 +52,7 @@ fn deadlines(tip: &Tip, effect: &Effect) -> usize {
     let of_key = |expires: Expiry| usize::from(expires.at().is_some());
     let of_fields =
         |value: &Value| value.as_hash().map_or(0, |hash| hash.count_expired(TimestampMs::MAX));
+
     match &effect.op {
         EffectOp::Put { value, expires } => of_key(*expires) + of_fields(value),
         EffectOp::Restore(item) => of_key(item.expires) + of_fields(&item.value),

@@ -38,12 +38,14 @@ impl Headroom {
         Self { max_memory, bytes: free.saturating_add(OVERDRAFT_BYTES), groups: 1 }
     }
 
-    /// What is full for a request of this many bytes, if its temporary copies don't fit. The margin
-    /// of the resident memory covers those of a request that fits into the cache of the log.
+    /// Reports memory as full if the temporary copies of a request of this size don't fit.
+    ///
+    /// A request that fits into the log's cache always passes: the margin of the resident memory
+    /// covers its copies.
     pub(super) fn full_for(self, request_bytes: usize) -> Option<Space> {
         let fits = request_bytes <= WAL_CACHE_BYTES_MAX
             || TEMPORARY_COPIES * request_bytes as u64 <= self.bytes;
-        (!fits).then_some(Space::Memory { max: self.max_memory })
+        if fits { None } else { Some(Space::Memory { max: self.max_memory }) }
     }
 
     /// Checks a command that has raised the unallocated bytes of its request from `before` to
@@ -52,9 +54,13 @@ impl Headroom {
     /// # Errors
     /// `OOM`. The whole request must be rolled back.
     pub(super) fn admit(self, before: usize, after: usize) -> Result<(), Abort> {
-        if after <= before
-            || after as u64 <= self.bytes && before as u64 <= self.bytes / self.groups
-        {
+        if after <= before {
+            return Ok(());
+        }
+
+        let fits = after as u64 <= self.bytes;
+        let group_share = self.bytes / self.groups;
+        if fits && before as u64 <= group_share {
             return Ok(());
         }
         Err(Error::NoCapacity(Space::Memory { max: self.max_memory }).into())
@@ -70,27 +76,33 @@ impl Default for Headroom {
 /// The unallocated bytes of admitted writes that are not applied yet.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Reservations {
-    /// By the batch that applies them, in ascending order.
+    /// The bytes of each batch in flight, by ascending index.
     batches: VecDeque<(Index, usize)>,
-    /// Of cross-shard transactions that have a subtransaction, or are prepared.
+    /// The bytes of each cross-shard transaction that has a subtransaction, or is prepared.
     txns: BTreeMap<TxnId, usize>,
 }
 
 impl Reservations {
-    /// What is left for a job, which may continue the transaction `own`.
+    /// The headroom that the reservations leave for a job. If the job continues the transaction
+    /// `own`, that reservation is not deducted, because the job's write set already counts it.
     pub(super) fn deduct(&self, from: Headroom, groups: usize, own: Option<TxnId>) -> Headroom {
         let others =
             self.txns.iter().filter(|(txn, _)| Some(**txn) != own).map(|(_, bytes)| *bytes);
         let reserved: usize = others.chain(self.batches.iter().map(|(_, bytes)| *bytes)).sum();
+
         let groups = groups.max(1) as u64;
         // The other groups may have reserved as much.
         let bytes = from.bytes.saturating_sub(groups.saturating_mul(reserved as u64));
         Headroom { bytes, groups, ..from }
     }
 
+    /// Reserves bytes until the batch `index` is applied.
     pub(super) fn add_to_batch(&mut self, index: Index, bytes: usize) {
+        if bytes == 0 {
+            return;
+        }
+
         match self.batches.back_mut() {
-            _ if bytes == 0 => {}
             Some((last, reserved)) if *last == index => *reserved += bytes,
             _ => self.batches.push_back((index, bytes)),
         }

@@ -74,6 +74,7 @@ pub(super) fn key_write(
         }
         change(db, key, write).map(Ok)
     })?;
+
     Ok(written.unwrap_or_else(|error| Err(Decline::Impossible(error.into()))))
 }
 
@@ -85,81 +86,102 @@ pub(super) fn has_partial_page(outcome: &TxnOutcome) -> bool {
 
 /// Executes a transaction or batch. A transaction that fails has no effects.
 pub(super) fn txn(db: &mut Keyspace<'_>, txn: &Txn) -> Result<Result<TxnOutcome, Failure>, Abort> {
-    let mut unread = TXN_READ_BYTES_MAX;
+    let mut read_budget = TXN_READ_BYTES_MAX;
     let mut succeeded = true;
     let mut results = Vec::new();
     let mut position = None;
+
     let done = attempt(db, |db| {
         match txn {
+            // Each operation of a batch succeeds or fails independently.
             Txn::Batch { ops } => {
                 for op in ops {
                     let result = attempt(db, |db| match op {
-                        // A page that fails may have recorded why.
+                        // A page that fails may have recorded why, so its effects are kept.
                         Op::Write { key, write: Write::Restore { restored, merge } } => {
                             let result = restore(db, key, restored, *merge)?;
                             Ok(result.map_or_else(OpResult::Failed, OpResult::Written))
                         }
-                        op => operation(db, op, &mut unread),
+                        op => operation(db, op, &mut read_budget),
                     });
-                    results
-                        .push(result.map_err(EarlyExit::Aborted)?.unwrap_or_else(OpResult::Failed));
+                    let result = result.map_err(EarlyExit::Aborted)?;
+                    results.push(result.unwrap_or_else(OpResult::Failed));
                 }
             }
+            // A failure rolls back everything. `position` tells the client what has failed.
             Txn::Atomic { compare, then, otherwise } => {
                 for (number, compare) in (0..).zip(compare) {
                     position = Some(TxnPosition::If(number));
-                    succeeded &= holds(db, compare, &mut unread)?;
+                    succeeded &= holds(db, compare, &mut read_budget)?;
                 }
-                for (number, op) in (0..).zip(if succeeded { then } else { otherwise }) {
+
+                let branch = if succeeded { then } else { otherwise };
+                for (number, op) in (0..).zip(branch) {
                     position = Some(if succeeded {
                         TxnPosition::Then(number)
                     } else {
                         TxnPosition::Else(number)
                     });
-                    results.push(operation(db, op, &mut unread)?);
+                    results.push(operation(db, op, &mut read_budget)?);
                 }
             }
         }
         Ok(())
     })?;
+
     let outcome = TxnOutcome { now: db.now(), succeeded, results, elsewhere: Vec::new() };
-    Ok(done.map(|()| outcome).map_err(|error| Failure { error, position }))
+    Ok(match done {
+        Ok(()) => Ok(outcome),
+        Err(error) => Err(Failure { error, position }),
+    })
 }
 
+/// Evaluates one condition of a transaction.
 fn holds(
     db: &Keyspace<'_>,
     Compare { key, predicate }: &Compare,
-    unread: &mut usize,
+    read_budget: &mut usize,
 ) -> Result<bool, EarlyExit> {
     let item = db.item(key)?;
     if let (Predicate::Value(_), Some(item)) = (predicate, item) {
-        charge(db, unread, item)?;
+        charge(db, read_budget, item)?;
     }
     Ok(predicate.holds(item))
 }
 
-/// Counts a value that the transaction reads or compares.
-fn charge(db: &Keyspace<'_>, unread: &mut usize, item: &Item) -> Result<(), EarlyExit> {
-    *unread = unread.checked_sub(item.value.data.len()).ok_or(OpError::TooLong)?;
+/// Charges a value that the transaction reads or compares to its budgets of bytes and time.
+fn charge(db: &Keyspace<'_>, read_budget: &mut usize, item: &Item) -> Result<(), EarlyExit> {
+    *read_budget = read_budget.checked_sub(item.value.data.len()).ok_or(OpError::TooLong)?;
     Ok(db.budget.step(item.value.data.len())?)
 }
 
-fn operation(db: &mut Keyspace<'_>, op: &Op, unread: &mut usize) -> Result<OpResult, EarlyExit> {
+/// Executes one operation of a transaction or batch.
+fn operation(
+    db: &mut Keyspace<'_>,
+    op: &Op,
+    read_budget: &mut usize,
+) -> Result<OpResult, EarlyExit> {
     let item = match op {
         Op::Write { key, write } => return change(db, key, write).map(OpResult::Written),
         Op::Get { key } => db.item(key)?.cloned(),
         Op::Top { key, count } => top(db, key, *count)?,
     };
-    item.iter().try_for_each(|item| charge(db, unread, item))?;
+
+    if let Some(item) = &item {
+        charge(db, read_budget, item)?;
+    }
     Ok(OpResult::Read(item))
 }
 
+/// Reads the `count` highest-ranked members of a sorted set, as an item with a JSON value.
 fn top(db: &Keyspace<'_>, key: &Key, count: u32) -> Result<Option<Item>, EarlyExit> {
     let Some((set, item)) = db.get::<SortedSet>(key)?.zip(db.item(key)?) else { return Ok(None) };
+
     let members = || set.iter().rev().take(count as usize);
     if members().map(|(member, _)| member.len()).sum::<usize>() > TXN_READ_BYTES_MAX {
         return Err(OpError::TooLong.into());
     }
+
     let value = Value { kind: ValueKind::Json, data: SortedSet::ranking_json(members()).into() };
     Ok(Some(Item { value, ..*item }))
 }
@@ -171,10 +193,12 @@ fn change(db: &mut Keyspace<'_>, key: &Key, write: &Write) -> Result<KeyWritten,
         Lifetime::Forever => Expiry::NEVER,
         Lifetime::Ms(ttl_ms) => Expiry::after(now, ttl_ms),
     };
+
     let item = db.item(key)?;
     let existed = item.is_some();
     let held_expiry = item.map(|item| item.expires);
     let written = |version, expires| written(version, existed, expires);
+
     Ok(match write {
         Write::Put { value, lifetime } => {
             let expires = expiry(*lifetime);
@@ -187,10 +211,15 @@ fn change(db: &mut Keyspace<'_>, key: &Key, write: &Write) -> Result<KeyWritten,
         Write::Touch { .. } if !existed => return Err(OpError::NoValue.into()),
         Write::Touch { lifetime } => written(db.renew(key, expiry(*lifetime))?, expiry(*lifetime)),
         Write::Add { by, ttl_ms } => {
+            // Fails if the key holds a collection.
             db.string(key)?;
-            let held = item.map_or(Some(0), |item| item.value.as_integer());
-            let sum =
-                held.ok_or(OpError::NotAnInteger)?.checked_add(*by).ok_or(OpError::Overflow)?;
+            let held = match item {
+                Some(item) => item.value.as_integer().ok_or(OpError::NotAnInteger)?,
+                None => 0,
+            };
+            let sum = held.checked_add(*by).ok_or(OpError::Overflow)?;
+
+            // The time to live applies only to a new counter.
             let expires = held_expiry.unwrap_or_else(|| expiry((*ttl_ms).into()));
             let version = db.put(key, Value::integer(sum), expires, KeyEvent::Incrby)?;
             KeyWritten { value: Some(sum), ..written(version, expires) }
@@ -199,6 +228,7 @@ fn change(db: &mut Keyspace<'_>, key: &Key, write: &Write) -> Result<KeyWritten,
             let held = db.get::<SortedSet>(key)?.and_then(|set| set.score(member));
             let sum = Score::new(held.map_or(0.0, Score::get) + by.get());
             let sum = sum.ok_or(OpError::NotANumber)?;
+
             let mutation = SortedSetMutation::Insert(vec![(Element::from(member), sum)]);
             let version = db.mutate(key, mutation, KeyEvent::Zincr)?;
             KeyWritten {

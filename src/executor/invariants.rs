@@ -35,9 +35,11 @@ impl Executor {
         let has_failed =
             matches!(result, Err(_) | Ok(Output::Aborted(_))) && !planted::bug(Bug::KeepAborted);
         invariant!(!has_failed || effects.is_empty(), "a failed request has effects: {result:?}");
+
         let is_new = write_id.is_none_or(|id| self.state().dedup.look_up(id).is_none());
         invariant!(is_new, "write {write_id:?} is executed twice");
-        for key in changed(effects) {
+
+        for key in changed_keys(effects) {
             invariant!(!self.is_locked(key), "a request changes the locked key {key}");
         }
         Ok(())
@@ -49,6 +51,7 @@ impl Executor {
         let is_executed = matches!(&held.last_reply,
             Some(StepReply::Executed(done)) if !matches!(done.result, WorkResult::Full(_)));
         invariant!(is_executed, "a transaction commits although its last step was refused");
+
         let effects = held.writes.effects();
         let acknowledged = held.acknowledged_effects;
         invariant!(
@@ -56,7 +59,8 @@ impl Executor {
             "a transaction commits {} effects, but its steps have acknowledged {acknowledged}",
             effects.len()
         );
-        for key in changed(effects) {
+
+        for key in changed_keys(effects) {
             invariant!(held.locked.contains(key), "a transaction changes {key} without a lock");
         }
         for key in &held.locked {
@@ -66,10 +70,11 @@ impl Executor {
     }
 }
 
-fn changed(effects: &[Effect]) -> impl Iterator<Item = &Key> {
+fn changed_keys(effects: &[Effect]) -> impl Iterator<Item = &Key> {
     effects.iter().filter(|effect| !effect.op.is_signal()).map(|effect| &effect.key)
 }
 
+/// Reports a violated rule, and returns the error for the client.
 #[cold]
 fn violated(rule: &str) -> Error {
     tracing::error!(rule, "request refused because of a bug in the executor");

@@ -18,7 +18,8 @@ pub(super) fn add(Lookups { hits, misses }: Lookups) {
 }
 
 pub(crate) fn total() -> ProcessLookups {
-    // Not from `host`, whose numbers must not depend on earlier simulations.
+    // This id doesn't come from `host`, whose random numbers must not depend on earlier simulations
+    // in the same process.
     static PROCESS: LazyLock<u64> = LazyLock::new(rand::random);
     ProcessLookups { process: *PROCESS, hits: HITS.load(Relaxed), misses: MISSES.load(Relaxed) }
 }

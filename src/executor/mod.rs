@@ -29,7 +29,7 @@
 //!
 //! [`invariants`] asserts what these rules mean for each commit and each prepared transaction.
 //!
-//! This module does no I/O. `raft::replica::proposals` feeds it, and hands its batches to Raft.
+//! This module does no I/O. `raft::replica::execution` feeds it, and hands its batches to Raft.
 //! `docs/decisions/executor.md` compares the alternatives.
 
 mod batches;
@@ -87,14 +87,16 @@ pub(crate) use self::writes::blocked::{Pollers, Woken};
 pub(crate) enum Job {
     /// A client's write, and the id that deduplicates it.
     Write(ClientWrite, Option<WriteId>),
-    /// The same for Redis commands of which no duplicate is in flight.
+    /// The first attempt of a Redis pipeline. No duplicate is in flight, so a pipeline without
+    /// effects may go unlogged.
     FirstAttempt(Arc<Pipeline>, SessionWriteId),
     /// A step of a cross-shard transaction.
     Step(Arc<TxnOperation>),
-    /// The end of its subtransaction.
+    /// Validates, prepares or decides a cross-shard transaction.
     CrossShard(Arc<TxnMessage>),
     /// A blocking command, which waits in the executor if it finds nothing.
     Park(Park),
+    /// Ends a blocking command with nil, unless the command already has a result.
     Cancel(Cancel),
     /// Goes on with the parked commands whose nodes were not ready.
     Resume,
@@ -109,12 +111,13 @@ pub(crate) enum Job {
 }
 
 impl Job {
-    /// Whether it overtakes the queued requests of clients: it is the server's own work, or its
-    /// transaction holds locks.
+    /// Whether the job overtakes the queued requests of clients. The server's own work does, and so
+    /// does a transaction that holds locks.
     pub(crate) fn is_urgent(&self) -> bool {
         match self {
             Self::Write(..) | Self::FirstAttempt(..) | Self::Park(_) => false,
-            // The first group of a transaction chooses its time.
+            // The first group of a transaction chooses the timestamp. So a step with a timestamp
+            // follows an earlier step.
             Self::Step(step) => step.ts.is_some(),
             Self::CrossShard(_)
             | Self::Cancel(_)
@@ -126,7 +129,7 @@ impl Job {
         }
     }
 
-    /// The size of the values and arguments that a client has sent with it, in bytes.
+    /// The size of the values and arguments that a client has sent with the job, in bytes.
     fn data_bytes(&self) -> usize {
         let of_units = |units: &[Unit]| units.iter().map(Unit::bytes).sum();
         let of_txn = |txn: &Txn| txn.writes().map(|(_, write)| write.put_bytes()).sum();
@@ -146,7 +149,7 @@ impl Job {
         }
     }
 
-    /// The number of clients that wait for it.
+    /// The number of clients that wait for the job.
     pub(crate) fn clients(&self) -> usize {
         match self {
             Self::Write(write, _) => write.clients(),
@@ -164,7 +167,7 @@ impl Job {
         }
     }
 
-    /// Whether it is a client's new work for this group, to which backpressure applies.
+    /// Whether the job is a client's new work for this group, to which backpressure applies.
     pub(crate) fn begins_request(&self) -> bool {
         match self {
             Self::Write(..) | Self::FirstAttempt(..) | Self::Park(_) => true,
@@ -213,6 +216,7 @@ impl TimeLimit {
     fn budget(self) -> Budget {
         /// In a simulation, a job gets this many times fewer steps inline.
         const INLINE_STEPS_DIVISOR: usize = 4;
+
         match (self, host::step_budget()) {
             (Self::None, _) => Budget::until(None),
             (Self::Inline(end) | Self::Blocking(end), None) => Budget::until(Some(end)),
@@ -229,22 +233,22 @@ impl TimeLimit {
 /// The result of executing a job.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) enum Executed {
-    /// It has this outcome once the batch with this index is applied.
+    /// The job has this outcome once the batch with this index is applied.
     Logged(Index, Outcome),
-    /// The same, but some of its effects are in earlier batches, which can apply without this one.
+    /// Like `Logged`, but some effects are in earlier batches, which can apply without this one.
     Spanning(Index, Outcome),
-    /// It has changed only the parked commands.
+    /// The job has changed only the parked commands.
     Parked,
-    /// It has only read the tip, which ends with this entry. The outcome counts once that entry is
-    /// applied, if a linearizable read needs no later one.
+    /// The job has only read the tip, which ends with this entry. The outcome counts once that
+    /// entry is applied, if a linearizable read needs no later one.
     Unlogged(Index, Outcome),
     /// The reply to a step, which counts only if its transaction commits.
     Provisional(StepReply),
-    /// It was not executed.
+    /// The job was not executed.
     Refused(Error),
-    /// It was not executed, and must wait until these keys are unlocked.
+    /// The job was not executed, and must wait until these keys are unlocked.
     Blocked(Vec<Key>),
-    /// It was not executed, and needs [`TimeLimit::Blocking`].
+    /// The job was not executed, and needs [`TimeLimit::Blocking`].
     Slow,
 }
 
@@ -279,11 +283,12 @@ impl Executor {
             self.blocked.release(|park| applied.dedup.look_up(park.id).is_some());
             self.blocked.mark_all();
         }
+
         self.reservations.release_before(Index::MAX);
         self.batches.rebase(applied);
     }
 
-    /// Continues the batches in flight, with the help of the applied state.
+    /// Continues on top of the batches in flight. The tip borrows the map of the applied state.
     pub(crate) fn resume(&mut self, applied: &State) {
         self.reservations.release_before(applied.next_index());
         self.batches.tip.borrow_items(applied);
@@ -314,13 +319,17 @@ impl Executor {
 
     /// Executes a job on the tip.
     pub(crate) fn execute(&mut self, job: &Job, inputs: &Inputs) -> Executed {
+        // Memory that is reserved for earlier writes is not available to this job.
         let txn = if let Job::Step(step) = job { Some(step.txn) } else { None };
         let groups = self.state().claim.as_ref().map_or(1, |claim| claim.topology.groups.len());
         let headroom = self.reservations.deduct(inputs.headroom, groups, txn);
         let full = inputs.full.or_else(|| headroom.full_for(job.data_bytes()));
         let inputs = Inputs { full, headroom, ..*inputs };
+
         let executed = self.dispatch(job, &inputs);
         self.serve_after_job(&inputs);
+
+        // A transaction keeps its reservation until the batch that ends the transaction is applied.
         let subtxns = &self.subtxns;
         let tip = &self.batches.tip;
         if let Some(txn) = txn
@@ -331,15 +340,18 @@ impl Executor {
         let is_open =
             |txn: &_| subtxns.get(txn).is_some() || tip.state().open_txns.has_prepared(txn);
         self.reservations.end_txns(tip.index(), is_open);
+
         executed
     }
 
+    /// Advances the time (rule 6), and passes the job to its handler.
     fn dispatch(&mut self, job: &Job, inputs: &Inputs) -> Executed {
         let now_ms = inputs.group_ms.max(self.state().clock);
         self.now_us = self.now_us.saturating_add(1).max(now_ms.saturating_mul(1000));
         if planted::bug(Bug::RepeatTime) {
             self.now_us -= self.now_us % 1000;
         }
+
         match job {
             Job::Write(write, write_id) => {
                 self.write(write, write_id.as_ref(), Logging::Always, inputs)
@@ -360,9 +372,10 @@ impl Executor {
                 self.blocked.release(|park| park.poller == *gone);
                 Executed::Parked
             }
+            // `execute` serves the parked commands after every job.
             Job::Serve => Executed::Parked,
             Job::Evict(victims) => self.evict(victims, inputs),
-            // It changes no item, so the tip need not merge its overlay.
+            // An acknowledgement changes no item, so the tip need not merge its overlay.
             Job::Action(action @ Action::Acknowledge(writes)) => {
                 let index = self.batches.reserve(&[], size_of_val(&writes[..]));
                 let command = self.command(action.clone(), inputs.wall_ms);
@@ -380,10 +393,13 @@ impl Executor {
                 if let Action::Move(step) = action {
                     self.depend_on(moves::dependencies(self.state(), step), inputs.wall_ms);
                 }
+
                 self.blocked.mark(self.batches.tip.finished_by(action));
                 let owner_since = self.state().owner_since();
                 let (index, outcome) =
                     self.batches.append(self.command(action.clone(), inputs.wall_ms));
+
+                // Parked commands must run again if their keys may have moved or expired.
                 if self.state().owner_since() != owner_since {
                     self.blocked.mark_all();
                 } else if *action == Action::Expire {
@@ -405,9 +421,11 @@ impl Executor {
     /// A job that must precede the next one, so that parked commands and [expiry] keep up with the
     /// writes.
     pub(crate) fn owed_job(&mut self) -> Option<Job> {
-        if std::mem::take(&mut self.blocked.is_interrupted) {
+        if self.blocked.is_interrupted {
+            self.blocked.is_interrupted = false;
             return Some(Job::Serve);
         }
+
         let now = self.now_ms();
         self.batches.expiry_debt.pay(&self.batches.tip, now).map(Job::Action)
     }
@@ -443,9 +461,13 @@ impl Executor {
         &self,
         job: &'a Job,
     ) -> impl Iterator<Item = &'a Key> + use<'a> {
-        let step = if let Job::Step(step) = job { Some(step) } else { None };
-        let step = step.filter(|step| step.waits && self.subtxns.get(&step.txn).is_none());
-        step.into_iter().flat_map(|step| &step.lock)
+        let keys = match job {
+            Job::Step(step) if step.waits && self.subtxns.get(&step.txn).is_none() => {
+                Some(&step.lock)
+            }
+            _ => None,
+        };
+        keys.into_iter().flatten()
     }
 
     /// Ends the subtransactions that have timed out at the group's time `now` and lock one of these

@@ -46,45 +46,58 @@ impl Executor {
         let txn = step.txn;
         let now = self.now_ms();
         let lost = Executed::Provisional(StepReply::Lost);
-        let done = step.subtxn.map_or(0, |subtxn| subtxn.steps);
+
+        // The step must continue the subtransaction exactly where the last step has left it.
+        let steps_done = step.subtxn.map_or(0, |subtxn| subtxn.steps);
         match self.subtxns.get(&txn) {
             Some(held) if step.subtxn.is_some_and(|subtxn| subtxn.id != held.subtxn.id) => {
                 return lost;
             }
-            Some(held) if held.subtxn.steps.checked_sub(1) == Some(done) => {
+            // A retry of the last step gets the same reply, unless that was too large to keep.
+            Some(held) if held.subtxn.steps.checked_sub(1) == Some(steps_done) => {
                 return match &held.last_reply {
                     Some(StepReply::Executed(kept)) if !step.work.is_answered_by(&kept.result) => {
                         lost
                     }
-                    kept => kept.clone().map_or(lost, Executed::Provisional),
+                    Some(kept) => Executed::Provisional(kept.clone()),
+                    None => lost,
                 };
             }
-            Some(held) if held.subtxn.steps != done || !self.is_valid(held) => return lost,
+            Some(held) if held.subtxn.steps != steps_done || !self.is_valid(held) => return lost,
             None if step.subtxn.is_some() && !planted::bug(Bug::IgnoreSubtxn) => return lost,
             Some(_) | None => {}
         }
+
         if inputs.limit.is_inline() && step.lock.len() > INLINE_WORK_MAX {
             return Executed::Slow;
         }
-        // A prepared transaction may have been acknowledged. It waits for no lock, so waiting for
-        // it causes no deadlock.
+
+        // A listing waits for prepared transactions, because they may have been acknowledged. They
+        // wait for no lock, so this causes no deadlock.
         if let Work::Redis { work: RedisWork::List(span), .. } = &step.work
             && let Some(key) = self.state().open_txns.first_locked(span)
         {
             return Executed::Blocked(vec![key.clone()]);
         }
+
         if self.subtxns.bytes() > SUBTXNS_BYTES_MAX {
-            return Executed::Refused(too_many());
+            return Executed::Refused(too_many_txns());
         }
-        if let Some(held) = self.subtxns.get_mut(&txn).filter(|held| held.instant.0 != step.instant)
+
+        // Time stands still during a script: it advances only when a step names a new instant.
+        if let Some(held) = self.subtxns.get_mut(&txn)
+            && held.instant.0 != step.instant
         {
             held.instant = (step.instant, self.now_us);
         }
+
         if let Err(executed) = self.lock(step, inputs) {
             return executed;
         }
         let Some(held) = self.subtxns.get_mut(&txn) else { return lost };
         held.fields.observe(&step.work, held.instant.1 / 1000);
+
+        // Execute the work on the transaction's write set. The tip does not change yet.
         let (client, role) = match &step.work {
             Work::Redis { client, work: RedisWork::List(_), .. } => {
                 (Some(&**client), ViewRole::Lister)
@@ -100,18 +113,21 @@ impl Executor {
         let writes = mem::take(&mut held.writes);
         let locked_bytes = held.locked_bytes;
         let (result, writes, _) = view.run(writes, (held.ts, inputs), |db| {
-            let result = work(db, &step.work, &self.blocked, inputs)?;
+            let result = execute_work(db, &step.work, &self.blocked, inputs)?;
             assert!(step.work.is_answered_by(&result), "a step has skipped some of its work");
             let fits = db.writes().bytes() + locked_bytes <= WRITE_BYTES_MAX + LOCKED_BYTES_EXTRA;
             if fits && has_few_locks { Ok(result) } else { Err(Abort::WriteLimit) }
         });
+
         if result.is_ok() {
             held.acknowledged_effects = writes.effects().len();
         }
         let has_effects = !writes.effects().is_empty();
         held.writes = writes;
         held.renewed = now;
-        let subtxn = Subtxn { steps: done.saturating_add(1), ..held.subtxn };
+
+        // A slow step doesn't count yet, because it runs again on another thread.
+        let subtxn = Subtxn { steps: steps_done.saturating_add(1), ..held.subtxn };
         let reply = match result {
             Err(Abort::Timeout) if inputs.limit.is_inline() => return Executed::Slow,
             Err(abort) => StepReply::Aborted(abort),
@@ -133,19 +149,26 @@ impl Executor {
         let txn = step.txn;
         let now = self.now_ms();
         let tip = self.batches.tip.state();
-        let owned = step.lock.iter().try_for_each(|key| tip.check_owned(key));
-        owned.map_err(|wrong| Executed::Refused(wrong.into()))?;
+
+        for key in &step.lock {
+            tip.check_owned(key).map_err(|wrong| Executed::Refused(wrong.into()))?;
+        }
+
         // The deciding group logs the messages, and subscribers don't follow one that has left.
         if tip.owns_nothing() && tip.group.as_ref().is_some_and(|(id, _)| *id == txn.decides) {
             let epoch = tip.claim.as_ref().map_or(0, |claim| claim.topology.epoch);
             return Err(Executed::Refused(WrongShard { epoch, successor: None }.into()));
         }
+
+        // Check all new keys before locking any.
         let new = step.lock.iter().filter(|key| self.subtxns.holder(key) != Some(&txn));
         let new: Vec<Key> = new.cloned().collect();
         if let Some(key) = new.iter().find(|key| self.is_locked(key)) {
             let aborted = Executed::Provisional(StepReply::Aborted(Abort::Locked(key.clone())));
             return Err(if step.waits { Executed::Blocked(new) } else { aborted });
         }
+
+        // The first step opens the subtransaction.
         if self.subtxns.get(&txn).is_none() {
             let held = SubtxnState {
                 subtxn: step.subtxn.unwrap_or(Subtxn { id: inputs.seed, steps: 0 }),
@@ -162,15 +185,19 @@ impl Executor {
                 timeout_ms: step.timeout_ms,
                 renewed: now,
             };
-            // An earlier attempt has ended by now, because it had the same locks.
+
+            // If the client has sent this idempotency key before, that attempt has ended by now,
+            // because it needed the same locks.
             let keyed = step.key.as_ref().map(|key| keyed_id(key, &step.lock, tip));
             if let Some(recalled) = self.recall(&Ids::new(None, keyed)) {
                 return Err(recalled);
             }
             if !self.subtxns.open(txn, held) {
-                return Err(Executed::Refused(too_many()));
+                return Err(Executed::Refused(too_many_txns()));
             }
         }
+
+        // Record the items as of the transaction's instant, so that `is_valid` notices an expiry.
         let now = self.subtxns.get(&txn).map_or(now, |held| held.instant.1 / 1000);
         for key in &new {
             let item = self.batches.tip.item(key).filter(|item| !item.is_expired(now));
@@ -195,12 +222,14 @@ impl Executor {
         if raised.is_empty() {
             return;
         }
+
         let effects = mem::take(&mut held.writes).into_effects().into_iter().map(|mut effect| {
             if !effect.op.is_signal() {
                 effect.version += raised.get(&effect.key).copied().unwrap_or(0);
             }
             effect
         });
+
         let now_us = held.instant.1;
         let role = ViewRole::Participant(&held.locked);
         let view = View { state: tip.state(), tip: Some(tip), role, client: None, now_us };
@@ -214,28 +243,40 @@ impl Executor {
     /// Validates, prepares or decides a transaction.
     pub(super) fn end_subtxn(&mut self, message: &TxnMessage, inputs: &Inputs) -> Executed {
         let TxnMessage { txn, subtxn, phase } = message;
+
+        // A barrier keeps the locks. Its reply only waits until the tip is applied.
         if *phase == Phase::Barrier {
             let index = self.batches.tip.index();
             let applied = Applied { index, ts: inputs.wall_ms, result: Ok(Output::Done) };
             return Executed::Unlogged(index, Outcome::Applied(applied));
         }
-        let work = |held: &SubtxnState| held.locked.len() + held.writes.effects().len();
-        let work = self.subtxns.get(txn).map_or(0, work);
-        if inputs.limit.is_inline() && work > INLINE_WORK_MAX
-            || *phase == Phase::Prepare && self.is_slow(inputs, work)
-        {
+
+        let work = match self.subtxns.get(txn) {
+            Some(held) => held.locked.len() + held.writes.effects().len(),
+            None => 0,
+        };
+        let is_too_large = inputs.limit.is_inline() && work > INLINE_WORK_MAX;
+        if is_too_large || (*phase == Phase::Prepare && self.is_slow(inputs, work)) {
             return Executed::Slow;
         }
-        let session = matches!(phase, Phase::Decide { .. }).then_some(txn.write);
+
+        // Only `Decide` has a write id. An earlier attempt or `Resolve` may have consumed the id.
+        let session = if matches!(phase, Phase::Decide { .. }) { Some(txn.write) } else { None };
         if let Some(recalled) = self.recall(&Ids::new(session, None)) {
             return recalled;
         }
+
+        // The subtransaction ends in any case. The transaction can go on only if the coordinator
+        // has seen all steps, and their reads are still current.
         let held =
             self.subtxns.remove(txn).filter(|held| held.subtxn == *subtxn && self.is_valid(held));
         let tip = self.state();
         let ids = Ids::new(session, None);
+
+        // Find the other groups that the log entry will name.
         let others = match phase {
             Phase::Validate | Phase::Barrier => Vec::new(),
+            // A retry of `Prepare`.
             Phase::Prepare if tip.open_txns.has_prepared(txn) => {
                 return self.remember(ids, inputs.wall_ms, Ok(Output::Done));
             }
@@ -244,18 +285,21 @@ impl Executor {
                 prepared.0.iter().map(|at| GroupId(at.group)).collect()
             }
         };
+
         let checked = self.check_known(&others).map_err(Decline::from);
         let mut held = match checked.and(held.ok_or(Decline::Abandoned)) {
             Ok(_) if !others.is_empty() && tip.open_txns.is_full() => {
-                return Executed::Refused(too_many());
+                return Executed::Refused(too_many_txns());
             }
             Ok(held) => held,
             Err(why) => return self.remember(ids, inputs.wall_ms, Err(why)),
         };
+
         self.rebase_writes(&mut held, inputs);
         if let Err(error) = self.assert_complete(&held) {
             return Executed::Refused(error);
         }
+
         match phase {
             Phase::Validate | Phase::Barrier => self.remember(ids, held.ts, Ok(Output::Done)),
             Phase::Prepare => self.prepare(*txn, held),
@@ -276,20 +320,26 @@ impl Executor {
         Err(WrongShard { epoch: claim.topology.epoch, successor: None })
     }
 
+    /// Logs the locks and the effects of a transaction, without applying the effects.
     fn prepare(&mut self, txn: TxnId, held: SubtxnState) -> Executed {
         let timeout_at = self.now_ms().saturating_add(held.timeout_ms.into());
         let effects = held.writes.into_effects();
-        let mut read = held.locked;
         let ts = held.ts;
+
+        // The effects imply the locks of their keys, so only the other keys are listed.
+        let mut read = held.locked;
         for effect in &effects {
             read.remove(&effect.key);
         }
+
         let index = self.batches.reserve(&effects, held.locked_bytes);
         let prepared = Arc::new(Prepared { effects, read, ts, timeout_at });
         self.batches.push(self.command(Action::Prepare(txn, prepared), ts));
         Executed::Logged(index, Outcome::Applied(Applied { index, ts, result: Ok(Output::Done) }))
     }
 
+    /// Commits a transaction: logs the decision together with this group's effects. `groups` are
+    /// the other participants, which have prepared.
     fn decide(
         &mut self,
         txn: TxnId,
@@ -297,17 +347,27 @@ impl Executor {
         groups: &[GroupId],
         keyed: Option<&(TxnKey, Result<Output, Decline>)>,
     ) -> Executed {
-        let ids = Ids::new(
-            Some(txn.write),
-            keyed.map(|(key, _)| keyed_id(key, &held.locked, self.state())),
-        );
+        let keyed_write = keyed.map(|(key, _)| keyed_id(key, &held.locked, self.state()));
+        let ids = Ids::new(Some(txn.write), keyed_write);
         if let Some(recalled) = self.recall(&ids) {
             return recalled;
         }
+
+        // The decision is kept for the other participants, in case the coordinator dies.
         let timeout_at = self.now_ms().saturating_add(held.timeout_ms.into());
-        let decided = (!groups.is_empty()).then(|| Decided { groups: groups.to_vec(), timeout_at });
-        let result = keyed.map_or(Ok(Output::Done), |(_, result)| result.clone());
+        let decided = if groups.is_empty() {
+            None
+        } else {
+            Some(Decided { groups: groups.to_vec(), timeout_at })
+        };
+
+        // An idempotency key also records a failure. The effects are then discarded.
+        let result = match keyed {
+            Some((_, result)) => result.clone(),
+            None => Ok(Output::Done),
+        };
         let writes = if result.is_ok() { held.writes } else { WriteSet::default() };
+
         let executed =
             self.commit(Commit { decided, ..Commit::default() }, writes, ids, held.ts, result);
         self.batches.seal(held.locked.iter());
@@ -342,11 +402,12 @@ fn copied_bytes(result: &WorkResult) -> usize {
     }
 }
 
-fn too_many() -> Error {
+fn too_many_txns() -> Error {
     Error::Overloaded { queue: "the shard's list of transactions".into() }
 }
 
-fn work(
+/// Executes the work of a step, unless the work adds data while memory or the disk is full.
+fn execute_work(
     db: &mut Keyspace<'_>,
     work: &Work,
     blocked: &Blocked,
@@ -355,27 +416,34 @@ fn work(
     let (client, allows_oom, work) = match work {
         Work::Lock => return Ok(WorkResult::None),
         Work::Txn(txn) => {
-            let full = inputs.full.filter(|_| txn.writes().any(|(_, write)| write.grows()));
-            return match full {
-                Some(space) => Ok(WorkResult::Full(space)),
-                None => http::txn(db, txn).map(WorkResult::Txn),
-            };
+            if let Some(space) = inputs.full
+                && txn.writes().any(|(_, write)| write.grows())
+            {
+                return Ok(WorkResult::Full(space));
+            }
+            return http::txn(db, txn).map(WorkResult::Txn);
         }
         Work::Redis { client, allows_oom, work } => (client, *allows_oom, work),
     };
+
     let grows = match work {
         RedisWork::Units(units) => units.iter().flat_map(Unit::calls).any(Invocation::grows),
         RedisWork::Record(_) => true,
         RedisWork::Fetch(_) | RedisWork::List(_) | RedisWork::Awaited(_) => false,
     };
-    if let Some(space) = inputs.full.filter(|_| grows && !allows_oom) {
+    if let Some(space) = inputs.full
+        && grows
+        && !allows_oom
+    {
         return Ok(WorkResult::Full(space));
     }
+
+    // The step is admitted as a whole, so its commands don't check `full` again.
     let runner = UnitRunner { client, inputs: &Inputs { full: None, ..*inputs }, redelivered: &[] };
-    redis_work(db, work, blocked, &runner).map_err(Abort::from)
+    execute_redis_work(db, work, blocked, &runner).map_err(Abort::from)
 }
 
-fn redis_work(
+fn execute_redis_work(
     db: &mut Keyspace<'_>,
     work: &RedisWork,
     blocked: &Blocked,
@@ -387,20 +455,23 @@ fn redis_work(
             WorkResult::Replies(replies.collect::<Result<_, _>>()?)
         }
         RedisWork::Fetch(keys) => {
-            let items = keys.iter().map(|key| {
+            let mut items = Vec::new();
+            for key in keys {
                 let item = db.fetch(key)?;
-                db.budget
-                    .reserve(item.as_ref().map_or(0, |item| item.value.data.len()))
-                    .map(|()| item)
-            });
-            WorkResult::Items(items.collect::<Result<_, _>>()?)
+                let bytes = item.as_ref().map_or(0, |item| item.value.data.len());
+                db.budget.reserve(bytes)?;
+                items.push(item);
+            }
+            WorkResult::Items(items)
         }
         RedisWork::List(span) => {
-            let keys = db.keys(span.clone())?.map(|key| {
+            let mut keys = Vec::new();
+            for key in db.keys(span.clone())? {
                 let key = key?;
-                db.budget.reserve(key.as_bytes().len() + size_of::<Key>()).map(|()| key)
-            });
-            WorkResult::Keys(keys.collect::<Result<_, _>>()?)
+                db.budget.reserve(key.as_bytes().len() + size_of::<Key>())?;
+                keys.push(key);
+            }
+            WorkResult::Keys(keys)
         }
         RedisWork::Awaited(keys) => {
             WorkResult::Keys(keys.iter().filter(|key| blocked.is_awaited(key)).cloned().collect())

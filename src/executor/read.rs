@@ -29,13 +29,8 @@ pub(crate) fn units(
     inputs: &Inputs,
 ) -> Result<Vec<Reply>, Abort> {
     run(state, Some(client), inputs, |db| {
-        UnitRunner { client, inputs, redelivered: &[] }.pipeline(
-            db,
-            units,
-            Access::Read,
-            Vec::new(),
-            |_| false,
-        )
+        let runner = UnitRunner { client, inputs, redelivered: &[] };
+        runner.pipeline(db, units, Access::Read, Vec::new(), |_| false)
     })
 }
 
@@ -51,6 +46,7 @@ pub(crate) fn txn(
     run(state, None, inputs, |db| Ok(http::txn(db, txn)?.map_err(Decline::Impossible)))
 }
 
+/// Runs `read` on a read-only view of the state, at the group's time.
 fn run<T>(
     state: &State,
     client: Option<&RedisClient>,

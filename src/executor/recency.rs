@@ -13,7 +13,7 @@ use sagedb_types::key::Key;
 use xxhash_rust::xxh3::xxh3_64;
 
 /// The bits of an entry that hold the time. The others are a tag from the key's hash.
-const TIME: u64 = (1 << 44) - 1;
+const TIME_MASK: u64 = (1 << 44) - 1;
 
 /// The entries that a key may have: a set of a set-associative cache.
 type CacheSet = [AtomicU64; 4];
@@ -32,9 +32,11 @@ pub(crate) fn enable(bytes: u64) {
 pub(crate) fn touch(key: &Key, now: TimestampMs) {
     let table = TABLE.get();
     let Some((set, tag)) = set_of(&table, key) else { return };
-    let oldest = || set.iter().min_by_key(|entry| entry.load(Relaxed) & TIME);
+
+    // Update the key's entry, or else replace the oldest entry of the set.
+    let oldest = || set.iter().min_by_key(|entry| entry.load(Relaxed) & TIME_MASK);
     if let Some(entry) = find(set, tag).or_else(oldest) {
-        entry.store(tag | now & TIME, Relaxed);
+        entry.store(tag | (now & TIME_MASK), Relaxed);
     }
 }
 
@@ -42,7 +44,7 @@ pub(crate) fn touch(key: &Key, now: TimestampMs) {
 pub(crate) fn last_read(key: &Key) -> Option<TimestampMs> {
     let table = TABLE.get();
     let (set, tag) = set_of(&table, key)?;
-    Some(find(set, tag)?.load(Relaxed) & TIME)
+    Some(find(set, tag)?.load(Relaxed) & TIME_MASK)
 }
 
 /// Frees the entry of a key.
@@ -52,12 +54,14 @@ pub(super) fn forget(key: &Key) {
     }
 }
 
+/// The set and the tag of a key. `None` until [`enable`] is called.
 fn set_of<'a>(table: &'a RecencyTable, key: &Key) -> Option<(&'a CacheSet, u64)> {
     let table = table.get()?;
     let hash = xxh3_64(key.as_bytes());
-    Some((&table[usize::try_from((hash & TIME) % table.len() as u64).ok()?], hash & !TIME))
+    let index = usize::try_from((hash & TIME_MASK) % table.len() as u64).ok()?;
+    Some((&table[index], hash & !TIME_MASK))
 }
 
 fn find(set: &CacheSet, tag: u64) -> Option<&AtomicU64> {
-    set.iter().find(|entry| entry.load(Relaxed) & !TIME == tag)
+    set.iter().find(|entry| entry.load(Relaxed) & !TIME_MASK == tag)
 }

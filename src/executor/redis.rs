@@ -29,8 +29,9 @@ pub(super) struct UnitRunner<'a> {
 }
 
 impl UnitRunner<'_> {
-    /// Executes the next units of a pipeline that has these `replies` so far: until one aborts, the
-    /// replies are long, or `pauses` says so for an effect. The coordinator sends the others again.
+    /// Continues a pipeline that has these `replies` so far. Stops when a unit aborts, when the
+    /// replies get too long, or after an effect for which `pauses` is true. The coordinator sends
+    /// the remaining units again.
     ///
     /// # Errors
     /// If the first unit aborts.
@@ -49,6 +50,7 @@ impl UnitRunner<'_> {
         } else {
             knobs::SESSION_ANSWER_BYTES_MAX.get()
         };
+
         let units = &units[replies.len()..];
         replies.reserve_exact(units.len());
         let mut bytes = replies.iter().map(Reply::held_bytes).sum();
@@ -58,15 +60,21 @@ impl UnitRunner<'_> {
                     units[at..].iter().take(PREFETCHED_MAX).flat_map(|unit| unit.borrow().calls());
                 db.prefetch(calls.filter_map(Invocation::first_key));
             }
-            let earlier = db.writes().effects().len();
+
+            let first_effect = db.writes().effects().len();
             let savepoint = db.savepoint();
             db.budget.set_reserved(bytes);
             let mut reply = self.unit(db, unit.borrow());
             let held = reply.as_ref().map_or(0, Reply::held_bytes);
-            if let (Ok(reply), SHARED_BYTES_MIN..) = (&mut reply, held) {
+            if let Ok(reply) = &mut reply
+                && held >= SHARED_BYTES_MIN
+            {
                 reply.share();
             }
             bytes += held;
+
+            // The first unit always gets its result, so that the pipeline makes progress. A later
+            // unit is rolled back if it aborts, or if the group couldn't remember its reply.
             match reply {
                 Err(abort) if replies.is_empty() => return Err(abort),
                 Ok(reply) if replies.is_empty() || only_reads || bytes <= bytes_max => {
@@ -80,32 +88,36 @@ impl UnitRunner<'_> {
             if bytes > bytes_max {
                 break;
             }
+
+            // Each unit executes at a microsecond of its own.
             db.context.now_us += 1;
-            if db.writes().effects()[earlier..].iter().any(&pauses) {
+            if db.writes().effects()[first_effect..].iter().any(&pauses) {
                 break;
             }
         }
+
         Ok(replies)
     }
 
+    /// Executes one unit. The error of a command becomes its reply; only an abort is an `Err`.
     pub(super) fn unit(&self, db: &mut Keyspace<'_>, unit: &Unit) -> Result<Reply, Abort> {
         let reply = match unit {
             Unit::Call(call) => {
-                let first = db.writes().effects().len();
+                let first_effect = db.writes().effects().len();
                 let reply = self.call(db, call, self.inputs)?;
                 if !self.redelivered.is_empty()
                     && !self.client.is_importing
                     && call.args.command().is_some_and(|command| command.has(Flag::Pops))
                 {
-                    redelivery::refuse_unkept(db, self.redelivered, first)?;
+                    redelivery::refuse_unkept(db, self.redelivered, first_effect)?;
                 }
                 return Ok(reply);
             }
             Unit::Pop(call) => {
-                let first = db.writes().effects().len();
+                let first_effect = db.writes().effects().len();
                 let reply = self.call(db, call, self.inputs)?;
                 // The pop must not commit without its copy.
-                return Ok(redelivery::keep(db, self.redelivered, first, reply)?);
+                return Ok(redelivery::keep(db, self.redelivered, first_effect, reply)?);
             }
             Unit::Confirm(kept) => redelivery::confirm(db, kept),
             Unit::Return(kept) => return Ok(redelivery::give_back(db, kept)?),
@@ -116,18 +128,24 @@ impl UnitRunner<'_> {
                 Reply::bulk(stream.map(Stream::last_id).unwrap_or_default().to_string())
             }),
         };
+
         reply.or_else(CommandError::into_reply)
     }
 
+    /// Executes the commands between `MULTI` and `EXEC`, unless a watched key has changed.
     fn exec(&self, db: &mut Keyspace<'_>, exec: &Exec) -> Result<Reply, CommandError> {
-        if let Some(space) = self.inputs.full.filter(|_| exec.calls.iter().any(Invocation::grows)) {
+        if let Some(space) = self.inputs.full
+            && exec.calls.iter().any(Invocation::grows)
+        {
             return Err(Error::NoCapacity(space).into());
         }
+
         for (key, watched) in &exec.watched {
             if db.has_changed(key, watched)? && !planted::bug(Bug::IgnoreWatch) {
                 return Ok(Reply::NilArray);
             }
         }
+
         let mut replies = Vec::with_capacity(exec.calls.len());
         let mut bytes = db.budget.reserved();
         for call in &exec.calls {
@@ -141,6 +159,7 @@ impl UnitRunner<'_> {
         Ok(Reply::Array(replies))
     }
 
+    /// Executes one command or script.
     fn call(
         &self,
         db: &mut Keyspace<'_>,
@@ -150,38 +169,42 @@ impl UnitRunner<'_> {
         db.predecessors.0.clone_from(&call.after.0);
         match call.command() {
             Ok(Command { run: Run::Script, .. }) => self.script(db, call),
-            Ok(command) => function(db, command, call, inputs),
+            Ok(command) => call_function(db, command, call, inputs),
             Err(error) => error.into_reply(),
         }
     }
 
+    /// Runs a script in the sandbox. Each `redis.call` executes a command on `db`.
     fn script(&self, db: &mut Keyspace<'_>, call: &Invocation) -> Result<Reply, Abort> {
         let script = match sagedb_scripts::find(call) {
             Ok(script) => script,
             Err(error) => return error.into_reply(),
         };
-        // The compiler can't be interrupted.
+
+        // The compiler can't be interrupted, so the request must run again on another thread.
         if self.inputs.limit.is_inline() && !script.is_compiled() {
             return Err(Abort::Timeout);
         }
+
         let environment = ScriptContext {
             user: self.client.user.as_ref(),
             seed: db.random(usize::MAX) as u64,
             deadline: db.budget.deadline(),
             memory_max: sagedb_scripts::MEMORY_MAX,
         };
+
         let reserved = db.budget.reserved();
         sagedb_scripts::run(&script, call, &environment, &mut |command, call, allows_oom| {
             // The interpreter limits the memory of the replies that the script keeps.
             db.budget.set_reserved(reserved);
-            let full = self.inputs.full.filter(|_| !allows_oom);
-            function(db, command, &call, &Inputs { full, ..*self.inputs })
+            let full = if allows_oom { None } else { self.inputs.full };
+            call_function(db, command, &call, &Inputs { full, ..*self.inputs })
         })
     }
 }
 
 /// Executes a command that is a function on the key space.
-fn function(
+fn call_function(
     db: &mut Keyspace<'_>,
     command: &Command,
     call: &Invocation,
@@ -192,6 +215,7 @@ fn function(
         (Run::Function(function), _) => {
             let unallocated = db.writes().unallocated_bytes();
             let reply = db.call(function, call.cursor())?;
+
             if command.access == Access::Grow {
                 inputs.headroom.admit(unallocated, db.writes().unallocated_bytes())?;
             }

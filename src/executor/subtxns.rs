@@ -44,6 +44,7 @@ pub(super) struct SubtxnState {
     pub(super) renewed: TimestampMs,
 }
 
+/// All subtransactions of a leader, and the holder of each locked key.
 #[derive(Debug, Default)]
 #[cfg_attr(test, derive(Clone))]
 pub(super) struct Subtxns {
@@ -73,17 +74,20 @@ impl Subtxns {
         self.holders.keys()
     }
 
-    /// Adds a subtransaction without locks, unless there are too many. Ends those that no
-    /// coordinator can still be using.
+    /// Adds a subtransaction without locks. Returns `false` if there are too many.
     pub(super) fn open(&mut self, txn: TxnId, held: SubtxnState) -> bool {
+        // First end the subtransactions that no coordinator can still be using.
         let idle_max = u64::try_from(REQUEST_TIMEOUT_MAX.as_millis()).unwrap_or(u64::MAX);
-        let idle = self
-            .held
-            .iter()
-            .filter(|(_, other)| other.renewed.saturating_add(idle_max) < held.renewed);
-        for idle in idle.map(|(txn, _)| *txn).collect::<Vec<_>>() {
-            self.remove(&idle);
+        let mut idle = Vec::new();
+        for (id, other) in &self.held {
+            if other.renewed.saturating_add(idle_max) < held.renewed {
+                idle.push(*id);
+            }
         }
+        for id in idle {
+            self.remove(&id);
+        }
+
         self.held.len() < OPEN_TXNS_MAX && self.held.insert(txn, held).is_none()
     }
 
@@ -113,10 +117,9 @@ impl Subtxns {
     pub(super) fn expire<'a>(&mut self, wanted: impl Iterator<Item = &'a Key>, now: TimestampMs) {
         for key in wanted {
             let Some(txn) = self.holder(key).copied() else { continue };
-            if self
-                .get(&txn)
-                .is_some_and(|held| held.renewed.saturating_add(held.timeout_ms.into()) < now)
-            {
+            let Some(held) = self.get(&txn) else { continue };
+            let timeout_at = held.renewed.saturating_add(held.timeout_ms.into());
+            if timeout_at < now {
                 self.remove(&txn);
             }
         }

@@ -10,7 +10,7 @@ use std::collections::BTreeMap;
 use std::mem;
 
 use sagedb_protocol::command::{Action, BatchId, Outcome, RaftCommand};
-use sagedb_protocol::cross_shard::{Decision, Prepared, TxnStep};
+use sagedb_protocol::cross_shard::{Decision, TxnStep};
 use sagedb_types::ids::{Index, LogId, NodeId};
 use sagedb_types::item::Item;
 use sagedb_types::key::Key;
@@ -52,12 +52,15 @@ impl Tip {
 
     /// Whether a key may have got a value in entry `from` or later.
     pub(super) fn may_have_written(&self, key: &Key, from: Index) -> bool {
-        self.overlay.get(key).is_some_and(|(index, _)| *index >= from)
-            || self.merged.iter().any(|(index, merged)| *index >= from && merged == key)
-            || self
-                .history
-                .as_ref()
-                .is_none_or(|history| history.lock().may_have_written(key, from))
+        let is_in_flight = self.overlay.get(key).is_some_and(|(index, _)| *index >= from)
+            || self.merged.iter().any(|(index, merged)| *index >= from && merged == key);
+        if is_in_flight {
+            return true;
+        }
+
+        // Without a history, a write can't be ruled out.
+        let Some(history) = &self.history else { return true };
+        history.lock().may_have_written(key, from)
     }
 
     /// The keys that a command changes by finishing a transaction.
@@ -65,13 +68,8 @@ impl Tip {
         let Some(TxnStep::Finish { txn, decision: Decision::Commit }) = action.txn_step() else {
             return Vec::new();
         };
-        self.state
-            .open_txns
-            .prepared(txn)
-            .into_iter()
-            .flat_map(Prepared::written)
-            .cloned()
-            .collect()
+        let Some(prepared) = self.state.open_txns.prepared(txn) else { return Vec::new() };
+        prepared.written().cloned().collect()
     }
 
     /// The state below the overlay.
@@ -85,25 +83,33 @@ impl Tip {
 
     /// The item of a key, also if it has expired.
     pub(super) fn item(&self, key: &Key) -> Option<Item> {
-        self.overlay.get(key).map_or_else(|| self.state.map.get(key), |(_, item)| item.clone())
+        match self.overlay.get(key) {
+            Some((_, item)) => item.clone(),
+            None => self.state.map.get(key),
+        }
     }
 
-    /// Borrows the map of the applied state, and drops what that has from the overlay. If another
-    /// leader's batches were applied, the tip is garbage, but no batch on top of it can apply.
+    /// Borrows the map of the applied state, and drops the applied items from the overlay. If
+    /// another leader's batches were applied, the tip is garbage, but no batch on top of the tip
+    /// can apply.
     pub(super) fn borrow_items(&mut self, applied: &State) {
         let next = applied.next_index();
         self.merged.retain(|(index, _)| *index >= next);
+
+        // Until the last merge is applied, only the tip's own map has the merged items.
         if self.merged_in.is_some_and(|index| index >= next) {
             return;
         }
+
         self.merged_in = None;
         self.state.map.clone_from(&applied.map);
-        if mem::replace(&mut self.oldest, next) < next {
+        if self.oldest < next {
             self.overlay.retain(|_, (index, _)| *index >= next);
         }
+        self.oldest = next;
     }
 
-    /// Returns a borrowed map, so that the applied state can change it in place.
+    /// Gives the borrowed map back, so that the applied state can change the map in place.
     pub(super) fn return_items(&mut self) {
         if self.merged_in.is_none() {
             self.state.map = Map::default();

@@ -49,9 +49,11 @@ pub(super) enum ViewRole<'a> {
     Lister,
 }
 
+/// A state as one request may see it.
 pub(super) struct View<'a> {
     pub(super) state: &'a State,
-    /// If `state` is that of the tip. No item of its overlay is locked by a prepared transaction.
+    /// Set if `state` belongs to the tip. No item of the overlay is locked by a prepared
+    /// transaction.
     pub(super) tip: Option<&'a Tip>,
     pub(super) role: ViewRole<'a>,
     /// `None` for HTTP, where the rights on all keys were checked in advance.
@@ -75,18 +77,24 @@ impl View<'_> {
         let mut db = Keyspace::new(self, writes, context, inputs.limit.budget());
         let savepoint = db.savepoint();
         let earlier = db.writes().effects().len();
+
+        // A panic in a command fails only its request, not the process.
         let result = panics::contain(|| panic::catch_unwind(AssertUnwindSafe(|| work(&mut db))));
         let result = result.unwrap_or_else(|_| {
             invariants::count_violation();
             Err(Abort::Failed("ERR internal error; see the server's log".into()))
         });
+
+        // The group's protocol level must be able to express the new effects.
         let result = result.and_then(|result| {
             let loggable = check_loggable(self.state.level, &db.writes().effects()[earlier..]);
             loggable.map(|()| result).map_err(Abort::from)
         });
+
         if result.is_err() && !planted::bug(Bug::KeepAborted) {
             db.roll_back(savepoint);
         }
+
         let now_us = db.context.now_us;
         (result, db.finish(), now_us)
     }
@@ -94,9 +102,14 @@ impl View<'_> {
     /// Items that replace those of `state`.
     fn overlay(&self) -> &Overlay {
         static NONE: Overlay = Overlay::new();
-        self.tip.map_or(&NONE, Tip::overlay)
+        match self.tip {
+            Some(tip) => tip.overlay(),
+            None => &NONE,
+        }
     }
 
+    /// Fails if the key belongs to another group, or if a lock excludes this access. A cross-shard
+    /// transaction may use only the keys that it has locked.
     fn check_key(&self, key: &Key, right: Right) -> Result<(), Abort> {
         let is_locked = match self.role {
             ViewRole::Participant(locked) if locked.contains(key) => return Ok(()),
@@ -112,6 +125,7 @@ impl View<'_> {
             }
             ViewRole::Reader => return Err(only_reads()),
         };
+
         if self.state.check_owned(key).is_err() {
             return Err(Abort::Foreign(key.clone()));
         }
@@ -136,10 +150,14 @@ impl View<'_> {
 
     /// The time by which listed keys expire. For a reader, only the log decides that.
     fn listing_time(&self, now: TimestampMs) -> TimestampMs {
-        if let ViewRole::Writer { saw_expiry, .. } = self.role {
-            saw_expiry.set(true);
+        match self.role {
+            ViewRole::Reader => self.state.clock,
+            ViewRole::Writer { saw_expiry, .. } => {
+                saw_expiry.set(true);
+                now
+            }
+            ViewRole::Participant(_) | ViewRole::Lister => now,
         }
-        if let ViewRole::Reader = self.role { self.state.clock } else { now }
     }
 
     /// The keys of a span in the overlay, with whether each exists at the time `now`.
@@ -153,16 +171,20 @@ impl View<'_> {
         })
     }
 
+    /// Fails if other groups may own keys of the span, or a prepared transaction has locked one.
     fn check_span(&self, span: &Span) -> Result<(), Abort> {
         let is_only_group =
             self.state.claim.as_ref().is_none_or(|claim| claim.topology.groups.len() == 1);
-        let owns_all = is_only_group && !self.state.owns_nothing()
+        let owns_all = (is_only_group && !self.state.owns_nothing())
             || span.tag().is_some_and(|key| self.state.check_owned(&key).is_ok());
+
         match self.role {
             ViewRole::Lister => Ok(()),
             ViewRole::Reader | ViewRole::Writer { .. } if owns_all => {
-                let locked = self.state.open_txns.first_locked(span);
-                locked.map_or(Ok(()), |key| Err(Abort::Locked(key.clone())))
+                match self.state.open_txns.first_locked(span) {
+                    Some(key) => Err(Abort::Locked(key.clone())),
+                    None => Ok(()),
+                }
             }
             ViewRole::Reader | ViewRole::Writer { .. } | ViewRole::Participant(_) => {
                 Err(Abort::ForeignSpan(span.clone()))
@@ -196,6 +218,7 @@ pub(crate) fn check_rights(
 impl Base for View<'_> {
     fn check(&self, permission: Permission<'_>) -> Result<(), CommandError> {
         check_rights(self.client.and_then(|client| client.user.as_deref()), permission)?;
+
         Ok(match permission {
             Permission::Read(key) => self.check_key(key, Right::Read),
             Permission::Write(key) => self.check_key(key, Right::Write),
@@ -209,16 +232,23 @@ impl Base for View<'_> {
     }
 
     fn item(&self, key: &Key) -> Option<Item> {
-        let written = self.overlay().get(key);
-        let item = written.map_or_else(|| self.state.map.get(key), |(_, item)| item.clone());
+        let item = match self.overlay().get(key) {
+            Some((_, item)) => item.clone(),
+            None => self.state.map.get(key),
+        };
+
+        // Time advances during a pipeline, so an item that is about to expire counts, too.
         if let ViewRole::Writer { saw_expiry, .. } = self.role
-            && item
-                .as_ref()
-                .is_some_and(|item| self.expires_by(item, self.now_us / 1000 + PIPELINE_MS_MAX))
+            && let Some(item) = &item
+            && self.expires_by(item, self.now_us / 1000 + PIPELINE_MS_MAX)
         {
             saw_expiry.set(true);
         }
-        item.inspect(|_| recency::touch(key, self.now_us / 1000))
+
+        if item.is_some() {
+            recency::touch(key, self.now_us / 1000);
+        }
+        item
     }
 
     fn prefetch(&self, keys: &mut dyn Iterator<Item = Key>) {
@@ -237,10 +267,15 @@ impl Base for View<'_> {
 
     fn count(&self, span: &Span, now: TimestampMs) -> Option<usize> {
         let now = self.listing_time(now);
-        let existed =
-            |key| self.state.map.header(key).is_some_and(|header| !header.expires.has_passed(now));
-        let update = |count, (key, exists)| count + usize::from(exists) - usize::from(existed(key));
-        Some(self.written(span.clone(), now).fold(self.state.count(span, now)?, update))
+        let mut count = self.state.count(span, now)?;
+
+        // Correct the count for the keys that the overlay creates or deletes.
+        for (key, exists) in self.written(span.clone(), now) {
+            let header = self.state.map.header(key);
+            let existed = header.is_some_and(|header| !header.expires.has_passed(now));
+            count = count + usize::from(exists) - usize::from(existed);
+        }
+        Some(count)
     }
 
     fn key_near(&self, span: &Span, rank: usize) -> Option<Key> {
@@ -249,15 +284,22 @@ impl Base for View<'_> {
     }
 
     fn position(&self) -> Option<LogPosition> {
-        // The last batch of the tip may still be open.
-        let index = self.tip.map_or(self.state.next_index(), Tip::index);
+        if self.state.level < POSITION_LEVEL {
+            return None;
+        }
+
+        let index = match self.tip {
+            // The last batch of the tip may still be open.
+            Some(tip) => tip.index(),
+            None => self.state.next_index(),
+        };
         Some(LogPosition { group: self.group()?, index })
-            .filter(|_| self.state.level >= POSITION_LEVEL)
     }
 
     fn may_have_existed(&self, key: &Key, since: LogPosition) -> Result<bool, CommandError> {
-        // The executor has the history.
+        // Only the executor has the history. `Locked` sends a reader there.
         let Some(tip) = self.tip else { return Err(Abort::Locked(key.clone()).into()) };
+
         // The history lacks the changes that a key has had in another group.
         let has_moved =
             self.group() != Some(since.group) || self.state.owner_since() >= since.index;

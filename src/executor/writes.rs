@@ -44,7 +44,7 @@ const PAUSES_MAX: usize = 64;
 pub(super) struct Ids {
     pub(super) session: Option<SessionWriteId>,
     pub(super) keyed: Option<KeyedWriteId>,
-    /// Whether the commit continues a pipeline, and replaces the result of that.
+    /// Whether the commit continues a pipeline, and replaces the pipeline's earlier result.
     continues: bool,
 }
 
@@ -58,14 +58,15 @@ impl Ids {
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Logging {
     Always,
-    /// Only if it has seen a key expire, which a leader with an earlier clock must not undo.
+    /// Only if the write has seen a key expire, which a leader with an earlier clock must not undo.
     IfNeeded,
-    /// For a blocking command: nothing if it finds nothing, else as [`Logging::Always`] unless it
-    /// only reads.
+    /// For a blocking command. If the command finds nothing, it is parked without an entry.
+    /// Otherwise it is logged as with `Always`, or as with `IfNeeded` if it only reads.
     IfFound,
 }
 
 impl Executor {
+    /// Executes a client's write on the tip, and adds its effects and its result to a batch.
     pub(super) fn write(
         &mut self,
         write: &ClientWrite,
@@ -83,40 +84,54 @@ impl Executor {
                 ids.keyed = Some(keyed_id(key, Some(*batch), write, partitioner));
             }
         }
+
+        // A retry gets the result of the earlier attempt.
         if let Some(recalled) = self.recall(&ids) {
             return recalled;
         }
+
+        // `delete_span` iterates over the map, so the map must include the overlay's items.
         if let ClientWrite::DeleteSpan { .. } = write {
             if self.is_slow(inputs, 0) {
                 return Executed::Slow;
             }
             self.batches.tip.merge();
         }
+
         let tip = self.state();
         let ts = inputs.wall_ms;
         if let Err(wrong) = check_owned(tip, write) {
-            // Such a write has to wait, and should not fill the log meanwhile.
+            // A write of a key that is moving here has to wait, and should not fill the log
+            // meanwhile.
             if write_id.is_some() && first_key(write).is_some_and(|key| tip.is_copying(&key)) {
                 return Executed::Refused(Error::unavailable("the key is moving to this shard"));
             }
+
             // A session remembers this refusal. Otherwise a duplicate could take effect after the
             // key has moved here, although the coordinator has sent the write to another group
             // under another id. Idempotency keys move together with the keys.
             return self.remember(Ids { keyed: None, ..ids }, ts, Err(wrong.into()));
         }
+
         // A restore has a memory limit of its own, which the replica has checked.
         let restores = write.restored().next().is_some();
-        let is_refused = |space: &Space| write.grows() && (*space == Space::Disk || !restores);
-        if let Some(space) = inputs.full.filter(is_refused) {
+        if let Some(space) = inputs.full
+            && write.grows()
+            && (space == Space::Disk || !restores)
+        {
             return Executed::Refused(Error::NoCapacity(space));
         }
+
+        // Execute on a write set of its own. Nothing reaches the tip before the commit below.
         let (result, writes, saw_expiry) = self.evaluate(write, Vec::new(), inputs);
         let result = match conclude(result, write, inputs) {
             Ok(result) => result,
             Err(Abort::Locked(key)) => return Executed::Blocked(vec![key]),
             Err(_) => return Executed::Slow,
         };
-        let is_optional = match (logging, &result) {
+
+        // A write without effects may need no log entry.
+        let may_skip_log = match (logging, &result) {
             (Logging::IfFound, Ok(Output::Replies(replies)))
                 if replies.iter().all(Reply::is_nil) =>
             {
@@ -126,12 +141,14 @@ impl Executor {
             (Logging::IfNeeded, _) => true,
             (Logging::Always, _) => false,
         };
-        if is_optional && writes.effects().is_empty() && !saw_expiry {
+        if may_skip_log && writes.effects().is_empty() && !saw_expiry {
             let index = self.batches.tip.index();
             let applied = Applied { index, ts, result };
             self.batches.hold_reply(&applied);
             return Executed::Unlogged(index, Outcome::Applied(applied));
         }
+
+        // The group must remember the result for a retry, but a full session takes only small ones.
         if ids.session.is_some_and(|id| self.is_session_full(id))
             && let Ok(output) = &result
             && output.bytes() > knobs::SMALL_ANSWER_BYTES_MAX.get() as u64
@@ -140,9 +157,11 @@ impl Executor {
                           version, upgrade it";
             return Executed::Refused(Error::unavailable(reason));
         }
+
         if writes.effects().is_empty() && planted::bug(Bug::ForgetNoOp) {
             ids = Ids::default();
         }
+
         let version_floor =
             if let ClientWrite::RaiseVersions(floor) = write { Some(*floor) } else { None };
         let session = ids.session;
@@ -151,10 +170,13 @@ impl Executor {
         let executed =
             self.commit(Commit { version_floor, ..Commit::default() }, writes, ids, ts, result);
         self.reservations.add_to_batch(self.batches.tip.index(), unallocated);
+
+        // A watch that starts at this entry would miss later changes of these keys in the entry.
         self.batches.seal(write.keys());
         if let ClientWrite::DeleteSpan { .. } = write {
             self.batches.close();
         }
+
         if may_continue && self.blocked.has_ready() {
             return self.continue_pipeline(write, session, executed, inputs);
         }
@@ -181,7 +203,9 @@ impl Executor {
         let (ClientWrite::Redis(pipeline), &Executed::Logged(first, _)) = (write, &executed) else {
             return executed;
         };
+
         for _ in 0..PAUSES_MAX {
+            // Continue only if units are left, and parked commands are ready to run.
             let earlier = match &executed {
                 Executed::Logged(
                     _,
@@ -189,10 +213,13 @@ impl Executor {
                 ) if all.len() < pipeline.units.len() && self.blocked.has_ready() => all.to_vec(),
                 _ => break,
             };
+
+            // Serving may stop early. The pipeline must not overtake the remaining commands.
             self.serve_ready(inputs);
             if self.blocked.has_ready() {
                 break;
             }
+
             self.now_us += 1;
             let count = earlier.len();
             let (result, writes, _) = self.evaluate(write, earlier, inputs);
@@ -200,6 +227,7 @@ impl Executor {
                 Ok(Ok(Output::Replies(all))) if all.len() > count => Ok(Output::Replies(all)),
                 _ => break,
             };
+
             let unallocated = writes.unallocated_bytes();
             let ids = Ids { session, keyed: None, continues: true };
             match self.commit(Commit::default(), writes, ids, inputs.wall_ms, result) {
@@ -208,6 +236,8 @@ impl Executor {
             }
             self.reservations.add_to_batch(self.batches.tip.index(), unallocated);
         }
+
+        // The parts may have ended up in several batches.
         match executed {
             Executed::Logged(index, outcome) if index > first => Executed::Spanning(index, outcome),
             executed => executed,
@@ -223,18 +253,21 @@ impl Executor {
         inputs: &Inputs,
     ) -> (Result<Result<Output, Decline>, Abort>, WriteSet, bool) {
         self.redelivered.update(&self.batches.tip.state().settings);
+
         let client =
             if let ClientWrite::Redis(pipeline) = write { Some(&*pipeline.client) } else { None };
         let saw_expiry = Cell::new(false);
         let role = ViewRole::Writer { subtxns: &self.subtxns, saw_expiry: &saw_expiry };
         let tip = &self.batches.tip;
         let view = View { state: tip.state(), tip: Some(tip), role, client, now_us: self.now_us };
+
         let run = |db: &mut Keyspace<'_>| self.run(db, write, replies, inputs);
         let (result, writes, now_us) = view.run(WriteSet::default(), (inputs.wall_ms, inputs), run);
         self.now_us = now_us;
         (result, writes, saw_expiry.get())
     }
 
+    /// Passes a write to the function that implements it.
     fn run(
         &self,
         db: &mut Keyspace<'_>,
@@ -279,6 +312,8 @@ impl Executor {
     /// that an interrupted restore has left, and drops the kept pops of its lists.
     fn delete_span(&self, db: &mut Keyspace<'_>, span: &Span, limit: u32) -> Result<Output, Abort> {
         let tip = self.state();
+
+        // First delete the hidden keys: staged pages and kept pops.
         let pages = tip
             .staging_keys(span)
             .filter(|key| !names::is_kept(key) && tip.check_owned(key).is_ok());
@@ -286,12 +321,13 @@ impl Executor {
             let item = tip.map.get(kept);
             item.as_ref().and_then(KeptPop::of).is_some_and(|pop| span.holds(&pop.key))
         };
+
         let mut staged = pages.chain(tip.kept_pops().filter(is_flushed));
         for staging in staged.by_ref().take(knobs::SPAN_DELETES_MAX.get()) {
             db.unstage(&staging)?;
         }
 
-        // A prepared transaction may create this key.
+        // Stop before the first locked key, even if it is absent: its transaction may create it.
         let mut locked = tip.open_txns.first_locked(span).cloned();
         let mut keys = tip.range(span).map(|stored| stored.key).peekable();
         let mut visited = 0;
@@ -302,11 +338,16 @@ impl Executor {
         {
             match db.delete(&key, None) {
                 // Expired values are removed, too, but not counted.
-                Ok(existed) => (visited, deleted) = (visited + 1, deleted + u32::from(existed)),
+                Ok(existed) => {
+                    visited += 1;
+                    deleted += u32::from(existed);
+                }
                 Err(CommandError::Aborted(Abort::Locked(key))) => locked = Some(key),
                 Err(error) => drop(error.into_reply()?),
             }
         }
+
+        // The request waits for a lock only if it has made no progress.
         match locked {
             Some(key) if visited == 0 => Err(Abort::Locked(key)),
             _ => Ok(Output::Deleted {
@@ -316,6 +357,7 @@ impl Executor {
         }
     }
 
+    /// Deletes the victims that still have the given version.
     pub(super) fn evict(&mut self, victims: &[(Key, Version)], inputs: &Inputs) -> Executed {
         let saw_expiry = Cell::new(false);
         let role = ViewRole::Writer { subtxns: &self.subtxns, saw_expiry: &saw_expiry };
@@ -326,6 +368,7 @@ impl Executor {
             client: None,
             now_us: self.now_us,
         };
+
         let (result, writes, _) = view.run(WriteSet::default(), (inputs.wall_ms, inputs), |db| {
             for (key, version) in victims {
                 // A key that is locked or has moved stays.
@@ -337,6 +380,7 @@ impl Executor {
             }
             Ok(Output::Deleted { keys: 0, more: false })
         });
+
         let result = result.map_err(|_| Decline::Abandoned);
         self.commit(Commit::default(), writes, Ids::default(), inputs.wall_ms, result)
     }
@@ -370,16 +414,22 @@ impl Executor {
         result: Result<Output, Decline>,
     ) -> Executed {
         let (effects, items) = writes.into_parts();
-        let asserted =
-            self.assert_commit(&effects, ids.session.filter(|_| !ids.continues), &result);
+
+        // The later parts of a pipeline reuse its write id, so they are no duplicates.
+        let new_id = if ids.continues { None } else { ids.session };
+        let asserted = self.assert_commit(&effects, new_id, &result);
         if let Err(error) = asserted.and_then(|()| check_loggable(self.state().level, &result)) {
             return Executed::Refused(error);
         }
+
         self.blocked.observe(&effects);
         let mut commit = Commit { effects, ..commit };
         let mut applied = Applied { index: Index::default(), ts, result };
         let result_bytes = usize::try_from(applied.bytes()).unwrap_or(usize::MAX);
         applied.index = self.batches.reserve(&commit.effects, result_bytes);
+
+        // The group remembers results only up to a size. This replica keeps a longer result in its
+        // own memory, for the coordinator to fetch.
         let dedup = &self.state().dedup;
         commit.session =
             ids.session.map(|write| (write, dedup.bound(&applied, self.state().level)));
@@ -389,6 +439,7 @@ impl Executor {
         {
             self.batches.long_results.push((*write, applied.clone()));
         }
+
         self.batches.push_commit(self.command(Action::Commit(Arc::new(commit)), ts), items);
         Executed::Logged(applied.index, Outcome::Applied(applied))
     }
@@ -426,6 +477,7 @@ fn conclude(
     write: &ClientWrite,
     inputs: &Inputs,
 ) -> Result<Result<Output, Decline>, Abort> {
+    // A request that several connections share must not wait, or one client would delay the others.
     let may_wait = !matches!(write, ClientWrite::Redis(pipeline) if pipeline.connections > 1);
     match result {
         Ok(result) => Ok(result),

@@ -35,7 +35,8 @@ use crate::executor::recency;
 /// The pages of a restore are deleted if no further one arrives for this long, in milliseconds.
 const STAGING_TTL_MS: u64 = 10 * 60 * 1000;
 
-/// The inner error is that of the line. A batch keeps its effects, which change only staging keys.
+/// The result of restoring one line of a backup. The inner error fails only that line. A batch
+/// keeps the effects of a failed line, which change only staging keys.
 type Restoration = Result<Result<KeyWritten, OpError>, CommandError>;
 
 /// Restores a value or a page, unless the key's current value wins the merge. An identical value
@@ -53,12 +54,17 @@ pub(super) fn restore(
         version: restored.version.unwrap_or_default(),
         expires: ttl.unwrap_or(restored.expires.into()),
     };
+
+    // An expired value replaces nothing (rule 3).
     if item.is_expired(db.now()) {
         if restored.page.is_some() {
-            staging_keys(db, key).iter().try_for_each(|staging| db.unstage(staging))?;
+            for staging in &staging_keys(db, key) {
+                db.unstage(staging)?;
+            }
         }
         return Ok(Err(OpError::Expired));
     }
+
     let Some(bounds) = restored.page else { return restore_whole(db, key, item, merge) };
     let (Some(elements), Some(id)) = (restored.value.as_collection(), CollectionId::of(restored))
     else {
@@ -68,11 +74,14 @@ pub(super) fn restore(
     Page { key, item, elements, bounds, id, merge, collected, progress }.restore(db)
 }
 
+/// Restores a value that is not split into pages.
 fn restore_whole(db: &mut Keyspace<'_>, key: &Key, mut item: Item, merge: Merge) -> Restoration {
     if has_only_expired_fields(&item.value, db.now()) {
         return Ok(Err(OpError::Expired));
     }
     remove_expired_fields(db, &mut item.value, db.now())?;
+
+    // The current value stays if it is identical, or wins the merge.
     if let Some(held) = db.item(key)? {
         db.budget.step(held.value.data.len().min(item.value.data.len()))?;
         if held.expires == item.expires && held.value == item.value {
@@ -82,9 +91,11 @@ fn restore_whole(db: &mut Keyspace<'_>, key: &Key, mut item: Item, merge: Merge)
             return Ok(Ok(kept(held.version, held.expires)));
         }
     }
+
     let expires = item.expires;
     let version = db.restore(key, item)?;
-    // With only its old time, it would be evicted first.
+
+    // With only its old timestamp, the key would be evicted first.
     recency::touch(key, db.now());
     Ok(Ok(restored(version, expires)))
 }
@@ -103,15 +114,17 @@ struct Progress {
 /// What happens to the pages of a collection.
 #[derive(Clone, Copy, Serialize, Deserialize)]
 enum Plan {
-    /// They are staged. The staging key has this many records, and perhaps part of the next page.
+    /// The pages are staged. The staging key has this many records, and perhaps part of the next
+    /// page.
     Stage { records: usize, partial: Option<PartialPage> },
-    /// So far, they equal those of the key's value, which has this version.
+    /// So far, the pages equal those of the key's value, which has this version.
     Compare { version: Version },
-    /// So far, their fields are in the key's hash, or have expired.
+    /// So far, the fields of the pages are in the key's hash, or have expired.
     CompareFields(UnmatchedFields),
-    /// They are skipped, because the key's value has won the merge.
+    /// The pages are skipped, because the key's value has won the merge.
     Skip,
-    /// They must be sent again, to be staged: some were not, and then the key's value has differed.
+    /// The client must send all pages again. For example, the first page equalled the key's value
+    /// and was not staged, but the second page differs.
     Restart,
 }
 
@@ -145,7 +158,7 @@ impl Plan {
 /// One page of a collection.
 struct Page<'a> {
     key: &'a Key,
-    /// Its value is the page.
+    /// The backup's item, with only this page as its value.
     item: Item,
     elements: &'a Collection,
     bounds: PageBounds,
@@ -158,9 +171,13 @@ struct Page<'a> {
 }
 
 impl Page<'_> {
+    /// Processes this page. After the last page, installs the collection.
     fn restore(&self, db: &mut Keyspace<'_>) -> Restoration {
         let pending = restored(0, self.item.expires);
+
+        // Find out how this page relates to the pages so far.
         let plan = match self.load_progress(db)? {
+            // The client repeats a first page that is partly staged (rule 5).
             Some(Progress { next: 0, plan: plan @ Plan::Stage { .. }, .. })
                 if self.bounds.from == 0
                     && plan.partial().is_some_and(|page| page.digest == self.elements.digest()) =>
@@ -170,10 +187,12 @@ impl Page<'_> {
             earlier if self.bounds.from == 0 => self.begin(db, earlier.map(|own| own.plan))?,
             Some(progress) if progress.next == self.bounds.from => progress.plan,
             Some(Progress { plan: Plan::Restart, .. }) => Plan::Restart,
+            // A duplicate of an earlier page.
             Some(progress) if progress.next >= self.bounds.to => return Ok(Ok(pending)),
             None if self.bounds.is_last() => return self.repeat_last(db),
             Some(_) | None => return Ok(Err(OpError::MissingPage)),
         };
+
         let plan = self.follow(db, plan)?;
         let must_restart = matches!(plan, Plan::Restart);
         let remaining = plan.partial().map(|page| page.remaining);
@@ -183,10 +202,13 @@ impl Page<'_> {
             db.unstage(&self.progress)?;
             return Ok(result);
         }
+
+        // Save the progress for the next request. A partly staged page must come again.
         let next = if remaining.is_some() { self.bounds.from } else { self.bounds.to };
         let progress = Progress { id: self.id, merge: self.merge, next, plan };
         let progress = Value::bytes(codec::encode(&progress));
         db.stage_value(&self.progress, progress, self.staging_expiry(db))?;
+
         if must_restart {
             return Ok(Err(OpError::MissingPage));
         }
@@ -194,16 +216,20 @@ impl Page<'_> {
         Ok(Ok(KeyWritten { value, ..pending }))
     }
 
+    /// The saved progress, if it belongs to the same collection and merge policy.
     fn load_progress(&self, db: &Keyspace<'_>) -> Result<Option<Progress>, CommandError> {
-        let encoded = db.item(&self.progress)?.map(|item| item.value.data.bytes());
-        let progress = encoded.and_then(|bytes| codec::decode(&bytes, bytes.len()).ok());
-        Ok(progress
-            .filter(|progress: &Progress| progress.id == self.id && progress.merge == self.merge))
+        let Some(item) = db.item(&self.progress)? else { return Ok(None) };
+        let bytes = item.value.data.bytes();
+        let decoded: Option<Progress> = codec::decode(&bytes, bytes.len()).ok();
+        Ok(decoded.filter(|progress| progress.id == self.id && progress.merge == self.merge))
     }
 
     /// Discards the pages of earlier attempts, and chooses the plan.
     fn begin(&self, db: &mut Keyspace<'_>, earlier: Option<Plan>) -> Result<Plan, CommandError> {
         db.unstage(&self.collected)?;
+
+        // Comparing saves the memory of a staged copy (rule 2). But after a restart, another
+        // comparison could fail in the same way (rule 4).
         let may_compare = !matches!(earlier, Some(Plan::Restart));
         Ok(match db.item(self.key)? {
             Some(held)
@@ -223,7 +249,7 @@ impl Page<'_> {
         })
     }
 
-    /// Whether an item has all that the first page says about its collection.
+    /// Whether an item has the timestamp, expiry, type and size of the backup's collection.
     fn resembles(&self, held: &Item) -> bool {
         let shape = held.value.as_collection().map(|held| (held.kind(), held.records()));
         held.ts == self.item.ts
@@ -239,7 +265,7 @@ impl Page<'_> {
             && held.value.as_hash().is_some_and(|held| held.len() < self.bounds.of)
     }
 
-    /// Returns the plan for the next page.
+    /// Stages, compares or skips this page, as the plan says. Returns the plan for the next page.
     fn follow(&self, db: &mut Keyspace<'_>, plan: Plan) -> Result<Plan, CommandError> {
         let still_equal = match plan {
             Plan::Skip | Plan::Restart => return Ok(plan),
@@ -247,44 +273,63 @@ impl Page<'_> {
                 return Ok(Plan::Restart);
             }
             Plan::Stage { partial, .. } => return self.stage(db, partial),
-            Plan::Compare { version } => self.is_held(db, version)?.then_some(plan),
+            Plan::Compare { version } => {
+                if self.is_held(db, version)? {
+                    Some(plan)
+                } else {
+                    None
+                }
+            }
             Plan::CompareFields(unmatched) => self.compare_fields(db, unmatched)?,
         };
+
         match still_equal {
             Some(plan) => Ok(plan),
             // Both values were written at the same time, so only `file` replaces the key's.
             None if self.merge != Merge::File => Ok(Plan::Skip),
+            // The earlier pages were only compared, so they are not staged.
             None if self.bounds.from > 0 => Ok(Plan::Restart),
             None => self.stage(db, None),
         }
     }
 
+    /// Stages as many mutations of this page as fit into one log entry.
     fn stage(
         &self,
         db: &mut Keyspace<'_>,
         partial: Option<PartialPage>,
     ) -> Result<Plan, CommandError> {
-        let (staged, as_of) = partial.map_or((0, db.now()), |page| (page.staged, page.as_of));
+        // All requests for a page use the same time, so that they count the same mutations.
+        let (staged, as_of) = match partial {
+            Some(page) => (page.staged, page.as_of),
+            None => (0, db.now()),
+        };
         let mut live = self.item.value.clone();
         remove_expired_fields(db, &mut live, as_of)?;
         let live = live.as_collection().unwrap_or(self.elements);
+
         let (added, remaining) =
             db.stage(&self.collected, live, staged, self.staging_expiry(db))?;
-        let partial = (remaining > 0).then(|| PartialPage {
-            digest: self.elements.digest(),
-            staged: staged + added,
-            remaining,
-            as_of,
-        });
+        let partial = if remaining > 0 {
+            let digest = self.elements.digest();
+            Some(PartialPage { digest, staged: staged + added, remaining, as_of })
+        } else {
+            None
+        };
         Ok(Plan::Stage { records: self.staged_records(db)?, partial })
     }
 
     /// Whether the key still has this version, and this page.
     fn is_held(&self, db: &Keyspace<'_>, version: Version) -> Result<bool, CommandError> {
         db.budget.step(self.elements.bytes())?;
-        let held = db.item(self.key)?.filter(|held| held.version == version);
-        let page = held.and_then(|held| Some(held.value.as_collection()?.page(self.bounds.from)));
-        Ok(page.is_some_and(|(page, bounds)| bounds == self.bounds && page == *self.elements))
+        let Some(held) = db.item(self.key)? else { return Ok(false) };
+        if held.version != version {
+            return Ok(false);
+        }
+
+        let Some(collection) = held.value.as_collection() else { return Ok(false) };
+        let (page, bounds) = collection.page(self.bounds.from);
+        Ok(bounds == self.bounds && page == *self.elements)
     }
 
     /// The plan for the next page, unless the key's hash differs from the pages so far.
@@ -296,15 +341,24 @@ impl Page<'_> {
         db.budget.step(self.elements.bytes())?;
         let mut page = self.item.value.clone();
         remove_expired_fields(db, &mut page, as_of)?;
+
         let Some(item) = db.item(self.key)? else { return Ok(None) };
         let Some((held, page)) = item.value.as_hash().zip(page.as_hash()) else { return Ok(None) };
-        let count = count.checked_sub(page.len()).filter(|_| contains(held, page, db.now()));
-        let Some(count) = count else { return Ok(None) };
+        let Some(count) = count.checked_sub(page.len()) else { return Ok(None) };
+        if !contains(held, page, db.now()) {
+            return Ok(None);
+        }
+
         let deadlines = deadlines.wrapping_sub(page.deadlines_digest());
         if !self.bounds.is_last() {
             return Ok(Some(Plan::CompareFields(UnmatchedFields { as_of, count, deadlines })));
         }
-        Ok((count == 0 && deadlines == 0).then_some(Plan::Compare { version: item.version }))
+
+        // After the last page, no field of the key's hash may be left unmatched.
+        if count != 0 || deadlines != 0 {
+            return Ok(None);
+        }
+        Ok(Some(Plan::Compare { version: item.version }))
     }
 
     /// The result for the whole collection, after its last page.
@@ -313,21 +367,24 @@ impl Page<'_> {
         if let Plan::Compare { version } = plan {
             return Ok(Ok(restored(version, expires)));
         }
+
         // A client may have written the key since the first page.
         let held_wins = db.item(self.key)?.is_some_and(|held| wins(held, &self.item, self.merge));
         if held_wins || matches!(plan, Plan::Skip) {
             return Ok(Ok(kept(0, expires)));
         }
+
         let staged = db.item(&self.collected)?;
         if staged.is_none_or(|staged| has_only_expired_fields(&staged.value, db.now())) {
             return Ok(Err(OpError::Expired));
         }
+
         recency::touch(self.key, db.now());
         let version = db.restore_staged(self.key, &self.collected, (ts, version, expires))?;
         Ok(Ok(restored(version, expires)))
     }
 
-    /// Answers the last page without earlier ones. It may be a retry after a lost response.
+    /// Answers a last page without saved progress. The page may be a retry after a lost response.
     fn repeat_last(&self, db: &Keyspace<'_>) -> Restoration {
         Ok(match db.item(self.key)? {
             Some(held) if self.resembles(held) => Ok(restored(held.version, held.expires)),
@@ -346,11 +403,12 @@ impl Page<'_> {
     /// The pages of a collection that expires meanwhile expire with it.
     fn staging_expiry(&self, db: &Keyspace<'_>) -> Expiry {
         let limit = db.now().saturating_add(STAGING_TTL_MS);
-        Some(self.item.expires.at().map_or(limit, |at| at.min(limit))).into()
+        let at = self.item.expires.at().unwrap_or(limit).min(limit);
+        Some(at).into()
     }
 }
 
-/// The two staging keys of a key.
+/// The two staging keys of a key: one for the pages, and one for the [`Progress`].
 fn staging_keys(db: &Keyspace<'_>, key: &Key) -> [Key; 2] {
     let hash = sha256(key.as_bytes());
     let id = u128::from_be_bytes(hash.as_ref().first_chunk().copied().unwrap_or_default());
@@ -370,7 +428,8 @@ fn wins(held: &Item, saved: &Item, merge: Merge) -> bool {
 fn contains(hash: &Hash, page: &Hash, now: TimestampMs) -> bool {
     page.iter().all(|(field, value)| {
         let at = page.expiry(field);
-        at.is_some_and(|at| at <= now) || hash.get(field) == Some(value) && hash.expiry(field) == at
+        let has_expired = at.is_some_and(|at| at <= now);
+        has_expired || (hash.get(field) == Some(value) && hash.expiry(field) == at)
     })
 }
 

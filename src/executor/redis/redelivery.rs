@@ -10,7 +10,7 @@ use keyspace::redis::error::{Abort, CommandError};
 use keyspace::redis::glob::{Pattern, Steps};
 use keyspace::redis::names;
 use keyspace::redis::reply::Reply;
-use keyspace::{Effect, KeptPop, Keyspace};
+use keyspace::{KeptPop, Keyspace};
 use sagedb_base::documents::Document;
 use sagedb_base::limits::WRITE_BYTES_MAX;
 use sagedb_protocol::settings::Settings;
@@ -25,6 +25,7 @@ pub(in crate::executor) struct RedeliveredKeys {
 }
 
 impl RedeliveredKeys {
+    /// Compiles the patterns again if the settings have changed.
     pub(in crate::executor) fn update(&mut self, settings: &Document) {
         if self.settings != *settings {
             self.settings = settings.clone();
@@ -42,19 +43,20 @@ fn popped(db: &Keyspace<'_>, patterns: &[Pattern], first: usize) -> Option<(Key,
             |pattern: &Pattern| pattern.matches(&names::split(key).1, &mut Steps::default());
         patterns.iter().any(matches)
     };
-    let pop = |effect: &Effect| match effect.op {
-        EffectOp::Mutate(Mutation::List(ListMutation::Trim { left, right }))
-            if is_redelivered(&effect.key) =>
+
+    for effect in &db.writes().effects()[first..] {
+        if let EffectOp::Mutate(Mutation::List(ListMutation::Trim { left, right })) = effect.op
+            && is_redelivered(&effect.key)
         {
-            Some((effect.key.clone(), if left > 0 { End::Left } else { End::Right }, left + right))
+            let end = if left > 0 { End::Left } else { End::Right };
+            return Some((effect.key.clone(), end, left + right));
         }
-        _ => None,
-    };
-    db.writes().effects()[first..].iter().find_map(pop)
+    }
+    None
 }
 
-/// Aborts a pop that must be kept, but was sent as an ordinary command. Its coordinator sends it
-/// again, to be kept, unless it is one of 0.2.0.
+/// Aborts a pop that must be kept, but was sent as an ordinary command. The coordinator then sends
+/// the pop again, to be kept. A coordinator of version 0.2.0 can't do that.
 pub(super) fn refuse_unkept(
     db: &Keyspace<'_>,
     patterns: &[Pattern],
@@ -77,21 +79,31 @@ pub(super) fn keep(
     let Some((key, end, count)) = popped(db, patterns, first) else {
         return Ok(reply);
     };
+
+    // The elements are the last strings of the reply. `BLPOP`, for example, names the list first.
     let mut elements = strings(&reply);
     let elements = elements.split_off(elements.len().saturating_sub(count));
+
+    // The node needs the key of the copy to confirm the delivery.
     let kept = db.keep(&KeptPop { key, end, elements })?;
     Ok(Reply::Several(vec![reply, Reply::Bulk(Bytes::copy_from_slice(kept.as_bytes()))]))
 }
 
 /// Deletes kept pops.
 pub(super) fn confirm(db: &mut Keyspace<'_>, kept: &[Key]) -> Result<Reply, CommandError> {
-    kept.iter().filter(|key| names::is_kept(key)).try_for_each(|key| db.unstage(key))?;
+    for key in kept {
+        if names::is_kept(key) {
+            db.unstage(key)?;
+        }
+    }
     Ok(Reply::OK)
 }
 
 /// Aborts if kept pops have moved, so that their extension reaches the leader with their timers.
 pub(super) fn check_owned(db: &mut Keyspace<'_>, kept: &[Key]) -> Result<Reply, CommandError> {
-    kept.iter().try_for_each(|key| db.fetch(key).map(drop))?;
+    for key in kept {
+        db.fetch(key)?;
+    }
     Ok(Reply::OK)
 }
 
@@ -109,6 +121,7 @@ pub(super) fn give_back(db: &mut Keyspace<'_>, kept: &[Key]) -> Result<Reply, Co
     Ok(Reply::count(elements))
 }
 
+/// All bulk strings of a reply, in order, including those of nested arrays.
 fn strings(reply: &Reply) -> Vec<&[u8]> {
     match reply {
         Reply::Bulk(string) => vec![string],

@@ -44,13 +44,13 @@ const HASHES_MAX: usize = 64;
 /// The hashes with expiring fields in one subtransaction.
 #[derive(Clone, Debug, Default)]
 pub(in crate::executor) struct ExpiringFields {
-    /// Each hash as the transaction got it, and the time of that.
+    /// Each hash as the transaction first saw it, with the time at which it did.
     hashes: Vec<(Value, TimestampMs)>,
-    /// The version of each locked one at that time, and the number of its fields that had expired.
+    /// For each locked hash, its version at that time and the number of its expired fields.
     versions: Vec<(Key, Version, u64)>,
     /// When the first field expires that the transaction depends on.
     first_expiry: Option<TimestampMs>,
-    /// At least the number of fields that the transaction has deleted.
+    /// The number of fields that commands have named: an upper bound for the deleted fields.
     named_fields: usize,
 }
 
@@ -66,6 +66,7 @@ impl ExpiringFields {
     /// Records what a step at the time `now` depends on.
     pub(in crate::executor) fn observe(&mut self, work: &Work, now: TimestampMs) {
         match work {
+            // A hash may arrive from another group, for example by `RENAME`.
             Work::Redis { work: RedisWork::Record(effects), .. } => {
                 for effect in effects {
                     if let EffectOp::Put { value, .. } = &effect.op {
@@ -79,12 +80,12 @@ impl ExpiringFields {
                 work: RedisWork::Fetch(_) | RedisWork::List(_) | RedisWork::Awaited(_),
                 ..
             } => {}
-            Work::Txn(_) => self.read_all(),
+            Work::Txn(_) => self.depend_on_all_fields(),
             Work::Redis { work: RedisWork::Units(units), .. } => {
                 for unit in units {
                     match unit {
-                        Unit::Call(call) | Unit::Pop(call) => self.call(call),
-                        Unit::Exec(_) | Unit::Stamp(_) => self.read_all(),
+                        Unit::Call(call) | Unit::Pop(call) => self.observe_call(call),
+                        Unit::Exec(_) | Unit::Stamp(_) => self.depend_on_all_fields(),
                         Unit::LastId(_) | Unit::Confirm(_) | Unit::Return(_) | Unit::Extend(_) => {}
                     }
                 }
@@ -94,24 +95,33 @@ impl ExpiringFields {
 
     /// Whether the transaction has the same result after the fields that are due by `now` expire.
     pub(in crate::executor) fn are_unaffected(&self, now: TimestampMs) -> bool {
-        let stays = |(hash, since): (&Hash, TimestampMs)| {
+        // A hash disappears with its last field. So if more fields have expired, at least one must
+        // be left, even if the transaction has deleted every field that it named.
+        let survives = |(hash, since): (&Hash, TimestampMs)| {
             let expired = hash.count_expired(now);
             expired == hash.count_expired(since) || hash.len() - expired > self.named_fields
         };
-        self.first_expiry.is_none_or(|at| now < at) && self.each().all(stays)
+        self.first_expiry.is_none_or(|at| now < at) && self.tracked_hashes().all(survives)
     }
 
-    /// The locked hashes that have lost fields, given the versions now, and by how much their
-    /// effects' versions must rise. Those already count the fields that expired before the lock.
+    /// For each locked hash that has lost fields, by how much the versions of its effects must
+    /// rise. `version_of` returns the current version of a key.
+    ///
+    /// For example, a hash was locked at version 7 with one expired field, and has version 10 now.
+    /// The effects already count that one field, so their versions rise by 2.
     pub(in crate::executor) fn raised_versions(
         &self,
         version_of: impl Fn(&Key) -> Option<Version>,
     ) -> BTreeMap<Key, Version> {
-        let raised = self.versions.iter().filter_map(|(key, locked, expired)| {
-            let removed = version_of(key)?.checked_sub(*locked).filter(|removed| *removed > 0)?;
-            Some((key.clone(), removed.saturating_sub(*expired)))
-        });
-        raised.collect()
+        let mut raised = BTreeMap::new();
+        for (key, locked_version, expired) in &self.versions {
+            let Some(version) = version_of(key) else { continue };
+            let removed = version.saturating_sub(*locked_version);
+            if removed > 0 {
+                raised.insert(key.clone(), removed.saturating_sub(*expired));
+            }
+        }
+        raised
     }
 
     /// Returns whether the value is a hash with expiring fields, and is tracked from now on.
@@ -125,14 +135,15 @@ impl ExpiringFields {
         true
     }
 
-    fn call(&mut self, call: &Invocation) {
+    /// Records the fields on which one command depends.
+    fn observe_call(&mut self, call: &Invocation) {
         let Ok(command) = call.command() else { return };
         if call.script.is_some() || READING_ALL_FIELDS.contains(&command.name) {
-            self.read_all();
+            self.depend_on_all_fields();
         } else if command.name.starts_with('h') {
             // Values and options count as fields, too.
             let fields = call.args.get(2..).unwrap_or_default();
-            let expiries = self.each().flat_map(|(hash, since)| {
+            let expiries = self.tracked_hashes().flat_map(|(hash, since)| {
                 fields.iter().filter_map(move |field| hash.expiry(field).filter(|at| *at > since))
             });
             self.depend_on(expiries.min());
@@ -140,16 +151,19 @@ impl ExpiringFields {
         }
     }
 
-    fn read_all(&mut self) {
-        let expiries = self.each().filter_map(|(hash, since)| hash.next_expiry(Some(since)));
+    fn depend_on_all_fields(&mut self) {
+        let expiries =
+            self.tracked_hashes().filter_map(|(hash, since)| hash.next_expiry(Some(since)));
         self.depend_on(expiries.min());
     }
 
+    /// Records that the transaction must not commit once this expiry is due.
     fn depend_on(&mut self, expiry: Option<TimestampMs>) {
-        self.first_expiry = self.first_expiry.into_iter().chain(expiry).min();
+        let Some(at) = expiry else { return };
+        self.first_expiry = Some(self.first_expiry.unwrap_or(at).min(at));
     }
 
-    fn each(&self) -> impl Iterator<Item = (&Hash, TimestampMs)> {
+    fn tracked_hashes(&self) -> impl Iterator<Item = (&Hash, TimestampMs)> {
         self.hashes.iter().filter_map(|(value, since)| Some((value.as_hash()?, *since)))
     }
 }

@@ -54,22 +54,25 @@ pub(crate) trait Pollers: fmt::Debug + Send + Sync {
 #[derive(Clone, Debug, Default)]
 pub(in crate::executor) struct Blocked {
     commands: BTreeMap<Arrival, ParkedCommand>,
-    /// A slot has one write in flight.
+    /// The command of each session slot. A slot has only one write in flight.
     by_slot: BTreeMap<(SessionId, u32), Arrival>,
     /// For each key, the commands that compete for the same thing.
     queues: BTreeMap<Key, BTreeMap<Awaited, BTreeSet<Arrival>>>,
-    /// Without them, each node is ready.
+    /// `None` means that every node is ready.
     pollers: Option<Arc<dyn Pollers>>,
     /// Keys whose commands may find something now.
     ready: VecDeque<Key>,
-    /// The same for commands that have met a lock.
+    /// Keys whose commands have met a lock. They become ready after each job.
     deferred: BTreeSet<Key>,
-    /// The same for commands whose nodes were not ready.
+    /// Keys whose commands were skipped because their nodes were not ready.
     postponed: BTreeSet<Key>,
     /// Whether `ready` must be served before the next job.
     pub(in crate::executor) is_interrupted: bool,
+    /// The commands that have ended, until [`Executor::take_woken`].
     woken: Vec<Woken>,
+    /// The highest rank so far.
     last: Arrival,
+    /// The memory that is charged for all parked commands.
     bytes: usize,
 }
 
@@ -107,10 +110,16 @@ impl Blocked {
     /// Whether an effect may let a parked command end.
     pub(super) fn may_wake(&self, effect: &Effect) -> bool {
         use KeyEvent::{Xadd, XgroupDestroy, XgroupSetid, Xsetid};
-        self.queues.contains_key(&effect.key)
-            && (matches!(effect.event, Some(Xadd | XgroupDestroy | XgroupSetid | Xsetid))
-                || !matches!(effect.op, EffectOp::Mutate(Mutation::Stream(_)))
-                    && !effect.op.is_signal())
+
+        if !self.queues.contains_key(&effect.key) {
+            return false;
+        }
+
+        // Only these mutations of a stream matter to its blocked readers.
+        if matches!(effect.event, Some(Xadd | XgroupDestroy | XgroupSetid | Xsetid)) {
+            return true;
+        }
+        !matches!(effect.op, EffectOp::Mutate(Mutation::Stream(_))) && !effect.op.is_signal()
     }
 
     /// Whether a command is parked on a key.
@@ -131,7 +140,7 @@ impl Blocked {
         }
     }
 
-    /// Records that keys have changed in another way.
+    /// Records that keys have changed outside of a commit, for example by expiry.
     pub(in crate::executor) fn mark(&mut self, keys: Vec<Key>) {
         self.ready.extend(keys.into_iter().filter(|key| self.queues.contains_key(key)));
     }
@@ -177,23 +186,27 @@ impl Blocked {
     fn remove(&mut self, arrival: Arrival) -> Park {
         let ParkedCommand { park, keys, awaited, bytes } =
             self.commands.remove(&arrival).expect("the command is parked");
+
+        // Empty queues are removed, because a key in `queues` counts as awaited.
         for key in keys {
             let Some(queues) = self.queues.get_mut(&key) else { continue };
-            if queues
-                .get_mut(&awaited)
-                .is_some_and(|queue| queue.remove(&arrival) && queue.is_empty())
-            {
-                queues.remove(&awaited);
+            if let Some(queue) = queues.get_mut(&awaited) {
+                let was_queued = queue.remove(&arrival);
+                if was_queued && queue.is_empty() {
+                    queues.remove(&awaited);
+                }
             }
             if queues.is_empty() {
                 self.queues.remove(&key);
             }
         }
+
         self.by_slot.remove(&(park.id.session, park.id.slot));
         self.bytes -= bytes;
         park
     }
 
+    /// Unparks a command, and posts its result.
     fn wake(&mut self, arrival: Arrival, executed: Executed) {
         let park = self.remove(arrival);
         self.post(&park, executed);
@@ -206,6 +219,7 @@ impl Blocked {
             | Executed::Unlogged(_, Outcome::Applied(applied)) => applied.bytes(),
             _ => 0,
         };
+
         if let Some(pollers) = &self.pollers {
             pollers.reserve(park.poller, bytes);
         }
@@ -250,14 +264,19 @@ impl Executor {
             if id == park.id && self.blocked.commands[&earlier].park.poller == park.poller {
                 return Executed::Parked;
             }
+
             // This attempt may be the older one, so the other poller must learn of it.
             self.blocked.wake(earlier, unparked());
-            arrival = Some(earlier).filter(|_| id == park.id);
+            if id == park.id {
+                arrival = Some(earlier);
+            }
         }
+
         if let Some(recalled) = self.recall(&Ids::new(Some(park.id), None)) {
             return recalled;
         }
 
+        // Try the command once, unless its node can't take a result now (rule 3).
         if self.blocked.is_ready(park.poller) {
             match self.attempt(park, inputs) {
                 Executed::Parked => {}
@@ -278,11 +297,13 @@ impl Executor {
             self.blocked.postponed.extend(keys.iter().cloned());
         }
 
+        // Without memory to park the command, it ends with nil, which consumes its id.
         let key_bytes = keys.iter().map(|key| key.as_bytes().len() + OVERHEAD_BYTES);
         let bytes = park.pipeline.units[0].bytes() + OVERHEAD_BYTES + key_bytes.sum::<usize>();
         if self.blocked.bytes + bytes > knobs::PARKED_BYTES_MAX.get() {
             return self.remember(Ids::new(Some(park.id), None), inputs.wall_ms, Ok(nil()));
         }
+
         self.blocked.last += 1;
         let command = ParkedCommand { park: park.clone(), keys, awaited, bytes };
         self.blocked.insert(arrival.unwrap_or(self.blocked.last), command);
@@ -291,13 +312,21 @@ impl Executor {
 
     /// Ends a command with nil, unless it has a result (rule 2).
     pub(in crate::executor) fn cancel(&mut self, cancel: Cancel, inputs: &Inputs) -> Executed {
-        let parked = self.blocked.in_slot(cancel.id).filter(|(_, id)| *id == cancel.id);
-        let was_parked = parked.map(|(arrival, _)| self.blocked.remove(arrival)).is_some();
+        let was_parked = match self.blocked.in_slot(cancel.id) {
+            Some((arrival, id)) if id == cancel.id => {
+                self.blocked.remove(arrival);
+                true
+            }
+            _ => false,
+        };
+
+        // If the only attempt was parked here, no delayed attempt can pop later.
         let ids = Ids::new(Some(cancel.id), None);
         let needs_no_entry = was_parked && cancel.was_sent_once;
         if !needs_no_entry && let Some(recalled) = self.recall(&ids) {
             return recalled;
         }
+
         if needs_no_entry || planted::bug(Bug::ForgetCancel) {
             let index = self.batches.tip.index();
             let applied = Applied { index, ts: inputs.wall_ms, result: Ok(nil()) };
@@ -321,18 +350,23 @@ impl Executor {
 
     /// Records that keys may have expired. Readers of their consumer groups get an error.
     pub(in crate::executor) fn mark_expired(&mut self) {
-        let has_group = |queues: &BTreeMap<Awaited, _>| queues.keys().any(Awaited::is_group);
-        let read = self.blocked.queues.iter().filter(|(_, queues)| has_group(queues));
-        let gone = read.map(|(key, _)| key).filter(|key| self.batches.tip.item(key).is_none());
-        let gone = gone.cloned().collect();
+        let mut gone = Vec::new();
+        for (key, queues) in &self.blocked.queues {
+            if queues.keys().any(Awaited::is_group) && self.batches.tip.item(key).is_none() {
+                gone.push(key.clone());
+            }
+        }
         self.blocked.mark(gone);
     }
 
-    /// Stops early if the replies take so much memory that the batches must be applied first.
+    /// Runs the commands that are parked on the ready keys. Stops early if the replies take so much
+    /// memory that the batches must be applied first.
     pub(super) fn serve_ready(&mut self, inputs: &Inputs) {
         while let Some(key) = self.blocked.ready.pop_front() {
-            let queues = self.blocked.queues.get(&key).into_iter().flat_map(BTreeMap::keys);
-            for awaited in queues.cloned().collect::<Vec<_>>() {
+            let Some(queues) = self.blocked.queues.get(&key) else { continue };
+            let all_awaited: Vec<Awaited> = queues.keys().cloned().collect();
+
+            for awaited in all_awaited {
                 self.serve_queue(&key, &awaited, inputs);
                 if self.must_rebase() {
                     self.blocked.ready.push_front(key);
@@ -356,6 +390,9 @@ impl Executor {
                 Executed::Blocked(locked) => {
                     self.subtxns.expire(locked.iter(), self.now_ms());
                     self.blocked.deferred.insert(key.clone());
+
+                    // A lock on this key blocks the whole queue. A lock on another key, such as the
+                    // target of `BLMOVE`, blocks only this command.
                     if locked.contains(key) {
                         return;
                     }
@@ -382,6 +419,7 @@ impl Executor {
             Awaited::Entries { .. } => Kind::Stream,
             Awaited::Group(_) => return true,
         };
+
         let item = self.batches.tip.item(key);
         item.is_some_and(|item| item.value.as_collection().map(Collection::kind) == Some(wanted))
             || self.state().check_owned(key).is_err()
@@ -389,8 +427,8 @@ impl Executor {
 
     /// Executes a command once. Returns [`Executed::Parked`] if it has found nothing.
     fn attempt(&mut self, park: &Park, inputs: &Inputs) -> Executed {
-        // A request can't be rolled back for a command that it has woken. The size of a reply
-        // bounds the time.
+        // There is no time limit, because a request can't be rolled back for a command that it has
+        // woken. The size of a reply bounds the time.
         let inputs = Inputs { limit: TimeLimit::None, ..*inputs };
         self.now_us += 1;
         let write = ClientWrite::Redis(Arc::clone(&park.pipeline));
