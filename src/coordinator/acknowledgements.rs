@@ -19,11 +19,12 @@ use crate::retry::RequestKind;
 /// The acknowledgements of this interval share a command in the log.
 const INTERVAL: Duration = Duration::from_millis(100);
 
-/// Never returns.
+/// Sends the pending acknowledgements of each group once per [`INTERVAL`]. Never returns.
 pub(super) async fn run<P: Peers>(dispatcher: Arc<Dispatcher<P>>) {
     loop {
         sleep(INTERVAL).await;
         let Ok(ring) = dispatcher.ring.active() else { continue };
+
         for group in ring.groups.iter().filter(|group| group.level() >= DELIVERY_LEVEL) {
             let writes = group.session.take_unacknowledged();
             if !writes.is_empty() {
@@ -34,6 +35,7 @@ pub(super) async fn run<P: Peers>(dispatcher: Arc<Dispatcher<P>>) {
     }
 }
 
+/// Acknowledges writes. If that fails, the next interval includes them again.
 async fn acknowledge<P: Peers>(
     dispatcher: Arc<Dispatcher<P>>,
     group: Arc<GroupView>,

@@ -66,7 +66,7 @@ pub(super) struct Dispatcher<P> {
     /// The number of retried requests.
     pub(super) retries: Counter,
     pub(super) requests: RequestCounts,
-    /// By the URL of a node, where Redis clients reach it.
+    /// Where Redis clients reach each node, by the node's URL.
     pub(super) announced: Mutex<BTreeMap<String, Announced>>,
     /// See [`Dispatcher::next_tick`].
     tick: Mutex<Option<Instant>>,
@@ -91,7 +91,8 @@ impl<P: Peers> Dispatcher<P> {
         }
     }
 
-    /// An instant within `interval` that all callers until then share.
+    /// An instant at most `interval` from now. All callers get the same instant until it has
+    /// passed, so that their requests go out together.
     pub(super) fn next_tick(&self, interval: Duration) -> Instant {
         let mut tick = self.tick.lock();
         let now = Instant::now();
@@ -130,6 +131,7 @@ impl<P: Peers> Dispatcher<P> {
         deadline: Deadline,
     ) -> Result<T, Error> {
         let mut active = self.ring.active_by(deadline).await?;
+
         // The group that has taken the keys over from the one that was asked last.
         let mut successor = None;
         let mut next_pause = RING_PAUSE_MIN;
@@ -142,6 +144,9 @@ impl<P: Peers> Dispatcher<P> {
                 Err(Error::WrongShard(wrong)) => wrong,
                 result => return result,
             };
+
+            // If the group has named a known successor, the request goes there at once. Otherwise
+            // it waits for a newer ring, with exponential backoff.
             successor = wrong.successor.filter(|id| active.group(*id).is_some());
             let pause = if successor.is_some() { Duration::ZERO } else { next_pause };
             active = self.ring.refreshed(&active, pause, deadline).await?;
@@ -163,8 +168,10 @@ impl<P: Peers> Dispatcher<P> {
         if request.kind() != RequestKind::Write || planted::bug(Bug::RetryUnknown) {
             return self.send(group, request, deadline).await;
         }
+
         loop {
-            // Before a member is chosen: this may take long enough for another to lead.
+            // The slot is taken before a member is chosen, because the leader may change while a
+            // session is being opened.
             let mut slot = self.slot(group, deadline).await?;
             let write_id = Some(WriteId::Session(slot.write));
             let request = WriteRequest { write: request.write.clone(), write_id };
@@ -206,6 +213,7 @@ impl<P: Peers> Dispatcher<P> {
         deadline: Deadline,
     ) -> Result<C::Reply, Error> {
         let candidates = || group.candidates(call.kind());
+
         let attempt = async |member, plan: AttemptPlan| {
             let deadline = deadline.with_timeout(plan.timeout);
             match self.attempt(group, call, &member, deadline, plan.is_first).await {
@@ -214,6 +222,7 @@ impl<P: Peers> Dispatcher<P> {
             }
             Box::pin(self.settle(group, call, &member, deadline)).await
         };
+
         let pause = async |time| {
             sleep(time).await;
             Ok(())
@@ -265,16 +274,18 @@ impl<P: Peers> Dispatcher<P> {
         });
         let target =
             if is_urgent(&request) { group.proposal_target(member) } else { group.target(member) };
+
         let reply = pin!(self.peers.call(&target, &request, deadline));
         let reply = match call.kind() {
-            // Not sent again to another leader.
+            // These requests are not sent again when the leader changes.
             RequestKind::AnyRead | RequestKind::Write => reply.await,
             RequestKind::IdempotentWrite | RequestKind::LeaderRead => {
                 self.while_leading(group, member, reply).await
             }
         };
 
-        // A former leader hands out results, too. So they don't show who leads.
+        // A former leader also hands out the results of parked commands, so such a reply doesn't
+        // show who leads.
         let kind = match &reply {
             Ok(Response::Blocking(Ok(BlockingReply::Polled(polled))))
                 if !polled.results.is_empty() =>
@@ -283,6 +294,7 @@ impl<P: Peers> Dispatcher<P> {
             }
             _ => call.kind(),
         };
+
         let result = matching(reply.map(C::reply));
         if group.observe(kind, member, &result) {
             self.ring.refresh.notify_one();
@@ -298,19 +310,24 @@ impl<P: Peers> Dispatcher<P> {
         leader: &Contact,
         mut reply: Pin<&mut impl Future<Output = Result<Response, CallError>>>,
     ) -> Result<Response, CallError> {
+        // Most replies arrive soon, and need no check of the leader.
         if let Ok(reply) = timeout(ANSWER_TIMEOUT, &mut reply).await {
             return reply;
         }
-        // The way to the leader, and from there to a majority.
+
+        // Allow for the network: to the leader, and from there to a majority.
         if let Ok(reply) = timeout(distance::farthest() * 2, &mut reply).await {
             return reply;
         }
+
         let lost = || CallError::Lost(format!("{} no longer leads", leader.url));
         // Boxed, because few requests get here.
         let mut replaced = Box::pin(async {
             let Some(replica) = self.peers.replica(group.id) else { return pending().await };
             replica.group.leadership.replaced(&leader.url).await
         });
+
+        // The reply is overdue. Keep waiting, while discovery checks who leads.
         loop {
             group.doubt();
             self.ring.refresh.notify_one();
@@ -327,6 +344,7 @@ impl<P: Peers> Dispatcher<P> {
                 }
                 () = sleep(ANSWER_TIMEOUT) => {}
             }
+
             if group.outage().is_some_and(|outage| outage >= IN_DOUBT_OUTAGE_MAX) {
                 return Err(CallError::Late(format!("shard {} is unreachable", group.name)));
             }
@@ -371,6 +389,7 @@ impl<P: Peers> Dispatcher<P> {
         }
     }
 
+    /// Opens the session with a group. Concurrent writes wait for the first one to do so.
     async fn open_session(&self, group: &GroupView, deadline: Deadline) -> Result<(), Error> {
         let late = || Error::unavailable(format!("shard {} opened no session in time", group.name));
         let opening = within(deadline.hard(), pin!(group.session.opening.lock())).await;
@@ -378,12 +397,14 @@ impl<P: Peers> Dispatcher<P> {
         if group.session.is_open() {
             return Ok(());
         }
+
         // Each attempt has a new identity: a late one must not reopen a session that has ended.
         let newest = AtomicU64::new(0);
         let action = || {
             newest.store(host::random(), Ordering::Relaxed);
             Action::OpenSession { session: SessionId(newest.load(Ordering::Relaxed)) }
         };
+
         loop {
             let deadline = if group.outage().is_none() { deadline.hard() } else { deadline };
             // Other writes wait for the session, so an unresponsive member must not use up the
@@ -421,14 +442,15 @@ fn is_urgent(request: &Request) -> bool {
 /// The group that owns the keys of a write.
 fn owner<'a>(active: &'a RingSnapshot, write: &ClientWrite) -> Result<&'a Arc<GroupView>, Error> {
     let owner = |key: &Key| active.owner(key);
-    let of_all = |keys: &mut dyn Iterator<Item = &Key>| {
+    let common_owner = |keys: &mut dyn Iterator<Item = &Key>| {
         let mut groups = keys.map(owner);
         let group = groups.next().ok_or(Error::MissingKey)?;
         if groups.all(|other| other.id == group.id) { Ok(group) } else { Err(Error::CrossShard) }
     };
+
     match write {
         ClientWrite::Key(write) => Ok(owner(&write.key)),
-        ClientWrite::Txn(txn) => of_all(&mut txn.keys()),
+        ClientWrite::Txn(txn) => common_owner(&mut txn.keys()),
         ClientWrite::Redis(pipeline) => Ok(owner(&pipeline.route)),
         ClientWrite::DeleteSpan { .. } | ClientWrite::RaiseVersions(_) => Err(Error::MissingKey),
     }

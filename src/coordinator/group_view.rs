@@ -23,12 +23,13 @@ use crate::backend::ShardMember;
 use crate::coordinator::session::GroupSession;
 use crate::retry::{AttemptResult, Candidates, Contact, RequestKind};
 
+/// What this coordinator knows about one group, and its session with the group.
 #[derive(Debug)]
 pub(super) struct GroupView {
     pub(super) id: GroupId,
     pub(super) name: Arc<str>,
     pub(super) session: GroupSession,
-    /// When to ask the leader again to confirm its role, and its last report if it did.
+    /// When the leader must confirm its role again, and the report with which it last did so.
     pub(super) confirmation: tokio::sync::Mutex<Option<(Instant, Option<Identity>)>>,
     state: Mutex<RoutingState>,
     /// The round-robin counter for stale reads.
@@ -41,7 +42,7 @@ pub(super) struct GroupView {
 #[derive(Debug)]
 struct RoutingState {
     leader: Option<Contact>,
-    /// The URL of the last leader that was known. It stays while none is.
+    /// The URL of the last known leader. It stays while `leader` is `None`.
     last_leader: Option<Arc<str>>,
     members: Vec<MemberState>,
     /// The member that was removed last.
@@ -66,11 +67,12 @@ struct MemberState {
 impl RoutingState {
     /// Updates and returns [`GroupView::outage`].
     fn outage(&mut self) -> Option<Duration> {
-        if self.leader.is_some() || self.members.iter().all(|member| member.silent_since.is_none())
-        {
+        let has_silent_member = self.members.iter().any(|member| member.silent_since.is_some());
+        if self.leader.is_some() || !has_silent_member {
             self.unreachable_since = None;
             return None;
         }
+
         Some(self.unreachable_since.get_or_insert_with(Instant::now).elapsed())
     }
 
@@ -100,6 +102,7 @@ impl GroupView {
             cluster_port: None,
         };
         let members = group.urls.iter().map(member).collect();
+
         Self {
             id: group.id,
             name: group.name.as_str().into(),
@@ -122,7 +125,7 @@ impl GroupView {
         }
     }
 
-    /// A group that the topology does not list.
+    /// The view of a group that the topology does not list, built from a member's report.
     pub(super) fn of(id: GroupId, report: &Identity) -> Arc<Self> {
         let name = report.label();
         let urls = Vec::new();
@@ -236,17 +239,21 @@ impl GroupView {
     pub(super) fn candidates(&self, kind: RequestKind) -> Candidates {
         let mut state = self.state.lock();
         let mut members = state.members.clone();
+
+        // Stale reads go round-robin, but prefer the members in this zone.
         if kind == RequestKind::AnyRead {
             let rotation = self.rotation.fetch_add(1, Ordering::Relaxed);
             let count = members.len().max(1);
             members.rotate_left(rotation % count);
             members.sort_by_key(|member| !member.is_near);
         }
+
         // An unresponsive member would cost a whole timeout. If it leads, the other members
         // redirect to it. Discovery notices when it responds again.
         if members.iter().any(|member| member.silent_since.is_none()) {
             members.retain(|member| member.silent_since.is_none());
         }
+
         Candidates {
             group: Arc::clone(&self.name),
             outage: state.outage(),
@@ -258,6 +265,8 @@ impl GroupView {
     /// Updates the view with what the members report about their group.
     pub(super) fn learn(&self, report: &Identity) {
         let mut state = self.state.lock();
+
+        // Replace the members, but keep what this coordinator has observed about each.
         let members = report.members.iter().cloned();
         let members = members.map(|member| MemberState {
             silent_since: state.silent_since(&member.url),
@@ -266,19 +275,23 @@ impl GroupView {
             contact: member.into(),
         });
         let members = members.collect();
-        for old in std::mem::replace(&mut state.members, members) {
+        let old_members = std::mem::replace(&mut state.members, members);
+        for old in old_members {
             if old.contact.node.is_some() && state.member(&old.contact.url).is_none() {
                 state.removed = Some(old.contact);
             }
         }
+
+        // A report may be stale, so versions and the level never go back.
         state.memory = report.memory;
         state.users_version = state.users_version.max(report.users_version);
         if report.settings.document.version >= state.settings.document.version {
             state.settings.clone_from(&report.settings);
         }
         state.level = state.level.max(report.level);
+
         state.set_leader(report.leader.clone().map(Contact::from));
-        state.outage();
+        state.outage(); // Starts or ends the outage.
         self.doubtful.store(state.leader.is_none(), Ordering::Relaxed);
         self.leader_changed.notify_waiters();
     }
@@ -289,7 +302,7 @@ impl GroupView {
         self.leader_changed.notify_waiters();
     }
 
-    /// No member answers.
+    /// Forgets the leader, because no member answers.
     pub(super) fn forget_leader(&self) {
         self.state.lock().leader = None;
         self.doubt();
@@ -304,12 +317,13 @@ impl GroupView {
         }
     }
 
+    /// Records whether a member is silent. A silence counts from the first missing reply.
     pub(super) fn set_silent(&self, url: &str, silent: bool) {
         let mut state = self.state.lock();
         let member = state.members.iter_mut().find(|member| *member.contact.url == *url);
         if let Some(member) = member {
             let since = member.silent_since.unwrap_or_else(Instant::now);
-            member.silent_since = silent.then_some(since);
+            member.silent_since = if silent { Some(since) } else { None };
         }
     }
 
@@ -321,23 +335,30 @@ impl GroupView {
         member: &Contact,
         result: &AttemptResult<T>,
     ) -> bool {
+        // What the result proves: whether the member is silent, and whether it leads. `None` means
+        // that the result doesn't tell.
         let needs_leader = kind != RequestKind::AnyRead;
         let (silent, leads) = match result {
-            Ok(Ok(_)) => (Some(false), needs_leader.then_some(true)),
+            Ok(Ok(_)) if needs_leader => (Some(false), Some(true)),
             Ok(Err(Error::NotLeader { .. })) => (Some(false), Some(false)),
-            Ok(Err(_)) => (Some(false), None),
+            Ok(_) => (Some(false), None),
             // The call has not left this process. That says nothing about the member.
             Err(CallError::Overloaded(_) | CallError::Abandoned) => (None, None),
             // A slow leader still leads.
             Err(CallError::Late(_)) if needs_leader => (None, None),
             Err(_) => (Some(true), Some(false)),
         };
+
         if let Some(silent) = silent {
             self.set_silent(&member.url, silent);
         }
+
+        // The leader changes only if the result contradicts the view.
         let mut state = self.state.lock();
-        let led = state.leader.as_ref().is_some_and(|leader| leader.url == member.url);
-        if leads.is_some_and(|leads| leads != led) {
+        let was_leader = state.leader.as_ref().is_some_and(|leader| leader.url == member.url);
+        if let Some(leads) = leads
+            && leads != was_leader
+        {
             state.set_leader(match result {
                 Ok(Ok(_)) => Some(member.clone()),
                 Ok(Err(Error::NotLeader { leader })) => leader.clone().map(Contact::from),
@@ -345,6 +366,7 @@ impl GroupView {
             });
             self.leader_changed.notify_waiters();
         }
+
         let doubtful = state.leader.is_none();
         if doubtful {
             self.doubt();

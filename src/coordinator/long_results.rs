@@ -21,7 +21,7 @@ use tokio::time::{Instant, sleep};
 use crate::coordinator::group_view::GroupView;
 use crate::coordinator::peers::Peers;
 
-/// The entry of a write, if its result says only that it was executed.
+/// The log index of a write that was executed, but whose result the group has not kept.
 pub(super) fn missing(result: &Result<Written, Error>) -> Option<Index> {
     match result {
         Ok(Written { output: Output::RepliesLost(_), at, .. })
@@ -47,18 +47,24 @@ pub(super) async fn recover(
     for member in group.recent_members() {
         answers.push(ask(peers, group.target(&member), &request, deadline));
     }
+
     while let Some(answer) = answers.next().await {
         let Some(whole) = answer else { continue };
+
         // A former leader knows only of a majority, which may be less than `--quorum`.
-        let acks = result.as_ref().map_or(whole.acks, |written| written.acks);
+        let acks = match &result {
+            Ok(written) => written.acks,
+            Err(_) => whole.acks,
+        };
         if acks.acks >= acks.quorum {
             return Ok(Written { acks, ..whole });
         }
     }
+
     result
 }
 
-/// Asks one member, for which a transfer may take until `deadline`.
+/// Asks one member for the result. The transfer may take until `deadline`.
 ///
 /// A member whose calls fail at once has probably exited, and the client should soon learn of that.
 /// One that is silent or busy may still have the result, and gets as long as a write in doubt.
@@ -70,6 +76,7 @@ async fn ask(
 ) -> Option<Written> {
     let mut first_failure = None;
     let mut retry_for = REQUEST_TIMEOUT_DEFAULT;
+
     loop {
         let sent = Instant::now();
         match peers.call(&member, request, deadline).await {

@@ -157,11 +157,13 @@ impl<P: Peers> Coordinator<P> {
         let joining = changing::join(Arc::clone(&dispatcher), options.joining.clone());
         let discovery = RingDiscovery::new(Arc::clone(&dispatcher), options);
         let watchers = Hub::new(watch::Groups::new(&dispatcher), shutdown.clone());
+
         let tasks = [
             tokio::spawn(discovery.run(shutdown)),
             tokio::spawn(joining),
             tokio::spawn(acknowledgements::run(Arc::clone(&dispatcher))),
         ];
+
         Self {
             router,
             settings: ClusterSettings::new(&dispatcher),
@@ -180,10 +182,8 @@ impl<P: Peers> Coordinator<P> {
 
     /// Whether the ring that is served has a group with this name.
     pub(crate) fn has_group(&self, name: &str) -> bool {
-        self.dispatcher
-            .ring
-            .active()
-            .is_ok_and(|ring| ring.groups.iter().any(|group| *group.name == *name))
+        let Ok(ring) = self.dispatcher.ring.active() else { return false };
+        ring.groups.iter().any(|group| *group.name == *name)
     }
 
     /// Whether all replicas of the ring are in this process; `None` while there is no ring.
@@ -196,11 +196,13 @@ impl<P: Peers> Coordinator<P> {
     /// Waits until requests for every key can succeed.
     pub(crate) async fn until_ready(&self) {
         loop {
+            // Created before the check, so that no change is missed.
             let changed = self.dispatcher.ring.changed.notified();
             let state = self.ready();
             if state.ready && state.reason.is_none() {
                 return;
             }
+
             self.dispatcher.ring.refresh.notify_one();
             changed.await;
         }
@@ -210,6 +212,7 @@ impl<P: Peers> Coordinator<P> {
 impl<P: Peers> Measured for Coordinator<P> {
     fn report(&self, report: &mut MetricsReport) {
         report.process("coordinator");
+
         let help = "Requests that were sent to a shard again";
         report.add("sage_retries_total", help, self.dispatcher.retries.clone());
         let RequestCounts { single, cross_shard } = &self.dispatcher.requests;
@@ -217,6 +220,7 @@ impl<P: Peers> Measured for Coordinator<P> {
         report.add("sage_single_shard_transactions_total", help, single.clone());
         let help = "Commands, scripts and transactions that have needed two-phase commit";
         report.add("sage_cross_shard_transactions_total", help, cross_shard.clone());
+
         let Ok(active) = self.dispatcher.ring.active() else { return };
         report.gauge("sage_ring_epoch", "Epoch of the ring", active.topology.epoch);
         report.gauge("sage_ring_groups", "Shards in the ring", active.groups.len());
@@ -237,6 +241,8 @@ impl<P: Peers> Kv for Coordinator<P> {
     async fn write(&self, request: &WriteRequest, deadline: Deadline) -> Result<Written, Error> {
         let deadline = deadline.earlier_by(ROUTE_MARGIN);
         let result = self.dispatcher.write(request, deadline).await;
+
+        // A transaction needs two-phase commit only if its keys turn out to span groups.
         match (result, request) {
             (
                 Err(Error::CrossShard),
@@ -285,6 +291,8 @@ impl<P: Peers> Kv for Coordinator<P> {
             Ok(active) => active,
             Err(error) => return ReadyBody { ready: false, reason: Some(error.to_string()) },
         };
+
+        // One group with a leader is enough, because its keys can be served.
         ReadyBody {
             ready: active.groups.iter().any(|group| group.leader().is_some()),
             reason: active.leaderless(),
@@ -340,8 +348,8 @@ impl<P: Peers> RedisKv for Coordinator<P> {
     }
 
     fn reaches_a_group(&self) -> bool {
-        let ring = self.dispatcher.ring.active();
-        ring.is_ok_and(|ring| ring.groups.iter().any(|group| group.outage().is_none()))
+        let Ok(ring) = self.dispatcher.ring.active() else { return false };
+        ring.groups.iter().any(|group| group.outage().is_none())
     }
 
     fn memory(&self, only: Option<GroupId>) -> MemoryReport {
@@ -371,6 +379,7 @@ impl<P: Peers> CoordinatorApi for Coordinator<P> {
         let replicas: Vec<String> =
             group.members().iter().map(|member| member.url.to_string()).collect();
         let leader = group.leader().map(|leader| leader.url.to_string());
+
         Ok(RouteBody {
             key: key.as_str().to_owned(),
             shard: group.name.to_string(),

@@ -21,6 +21,7 @@ use crate::raft::Replica;
 /// for discovery.
 const CONNECTIONS_MAX: usize = 3 * GROUPS_MAX * MEMBERS_MAX;
 
+/// How a coordinator reaches the members of groups.
 pub(crate) trait Peers: Send + Sync + 'static {
     /// Sends `request` at most once, and returns by `deadline`.
     fn call(
@@ -30,6 +31,7 @@ pub(crate) trait Peers: Send + Sync + 'static {
         deadline: Deadline,
     ) -> impl Future<Output = Result<Response, CallError>> + Send;
 
+    /// Opens a stream to a member, as for a backup or a move.
     fn open(
         &self,
         target: &RpcTarget,
@@ -66,7 +68,7 @@ pub(crate) type LocalReplica = Arc<Mutex<Result<Replica, String>>>;
 pub(crate) struct PeerConnections {
     dialer: Dialer,
     callers: Mutex<BTreeMap<RpcTarget, Caller>>,
-    /// By URL.
+    /// The replicas in this process, by URL.
     local: BTreeMap<String, LocalReplica>,
 }
 
@@ -78,11 +80,12 @@ impl PeerConnections {
     /// The replica at a target, if it is in this process and open.
     fn local(&self, target: &RpcTarget) -> Option<Replica> {
         let replica = self.replica_at(&target.url)?;
-        let is_meant = target.node.is_none_or(|node| node == replica.group.me.node)
+        let is_target = target.node.is_none_or(|node| node == replica.group.me.node)
             && (target.group.is_none() || target.group == replica.group.id());
-        is_meant.then_some(replica)
+        if is_target { Some(replica) } else { None }
     }
 
+    /// The connection to a target; `None` if a new one would exceed [`CONNECTIONS_MAX`].
     fn caller(&self, target: &RpcTarget) -> Option<Caller> {
         let mut callers = self.callers.lock();
         if !callers.contains_key(target) && callers.len() < CONNECTIONS_MAX {
@@ -101,12 +104,14 @@ impl Peers for PeerConnections {
     ) -> Result<Response, CallError> {
         if let Some(replica) = self.local(target) {
             check_clients(request, deadline).await?;
+
             // Boxed, because most calls go to other processes, and their futures would be as large.
             let reply = Box::pin(Service::call(&replica, None, request.clone()));
             let reply = within(deadline, reply).await;
             return reply
                 .map_err(|_late| CallError::Late(format!("no reply from {} in time", target.url)));
         }
+
         match self.caller(target) {
             Some(caller) => caller.call(request, deadline).await,
             None => Err(CallError::Overloaded(target.url.clone())),
@@ -143,8 +148,13 @@ impl Peers for PeerConnections {
     }
 
     fn replica(&self, group: GroupId) -> Option<Replica> {
-        self.local.values().find_map(|local| {
-            local.lock().as_ref().ok().filter(|replica| replica.group.id() == Some(group)).cloned()
-        })
+        for local in self.local.values() {
+            if let Ok(replica) = &*local.lock()
+                && replica.group.id() == Some(group)
+            {
+                return Some(replica.clone());
+            }
+        }
+        None
     }
 }

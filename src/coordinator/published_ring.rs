@@ -11,7 +11,7 @@ use tokio::time::{Instant, timeout, timeout_at};
 
 use crate::coordinator::ring_snapshot::RingSnapshot;
 
-/// These bound the polls that clients cause by asking for leaders.
+/// The least pause between the rounds of discovery that clients cause by asking for leaders.
 const CLIENT_REFRESH_PAUSE_MIN: Duration = Duration::from_millis(500);
 const CLIENT_REFRESH_PAUSE_PER_GROUP: Duration = Duration::from_millis(100);
 
@@ -32,7 +32,7 @@ struct RingState {
     active: Option<Arc<RingSnapshot>>,
     /// Why there is no ring.
     reason: String,
-    /// Whether only an operator can solve that, so that requests need not wait.
+    /// Whether only an operator can bring a ring about. Then requests fail without waiting.
     needs_operator: bool,
     /// See [`PublishedRing::unused`].
     unused: Vec<(String, String)>,
@@ -58,11 +58,12 @@ impl PublishedRing {
         state.active.clone().ok_or_else(|| Error::unavailable(&state.reason))
     }
 
-    /// Waits for a ring until `deadline`, unless waiting is useless.
+    /// Waits for a ring until `deadline`. Fails at once if an operator has to act first.
     pub(super) async fn active_by(&self, deadline: Deadline) -> Result<Arc<RingSnapshot>, Error> {
         if let Ok(active) = self.active() {
             return Ok(active);
         }
+
         let known = self.wait_until(|state| state.active.is_some() || state.needs_operator);
         drop(timeout_at(deadline.instant().into(), known).await);
         self.active()
@@ -80,11 +81,15 @@ impl PublishedRing {
         deadline: Deadline,
     ) -> Result<Arc<RingSnapshot>, Error> {
         self.doubt(old);
+
+        // A soft deadline is extended, unless a group is unreachable.
         let is_reachable = old.groups.iter().all(|group| group.outage().is_none());
         let deadline = if is_reachable { deadline.hard() } else { deadline };
+
         let is_newer = |ring: &Arc<RingSnapshot>| !Arc::ptr_eq(ring, old);
         let newer = self.wait_until(|state| state.active.as_ref().is_some_and(is_newer));
         drop(timeout(pause.min(deadline.left()), newer).await);
+
         if deadline.has_passed() {
             // A group that has not answered yet may own the keys.
             let moving = || "keys are moving between shards; try again".into();
@@ -95,7 +100,9 @@ impl PublishedRing {
 
     /// Makes discovery poll all groups of a ring immediately.
     pub(super) fn doubt(&self, ring: &RingSnapshot) {
-        ring.groups.iter().for_each(|group| group.doubt());
+        for group in &ring.groups {
+            group.doubt();
+        }
         self.refresh.notify_one();
     }
 
@@ -104,6 +111,7 @@ impl PublishedRing {
         let Ok(ring) = self.active() else { return };
         let groups = u32::try_from(ring.groups.len()).unwrap_or(u32::MAX);
         let pause = CLIENT_REFRESH_PAUSE_MIN.max(CLIENT_REFRESH_PAUSE_PER_GROUP * groups);
+
         let mut last = self.client_refresh.lock();
         if last.is_none_or(|last| last.elapsed() >= pause) {
             *last = Some(Instant::now());
@@ -122,7 +130,10 @@ impl PublishedRing {
     }
 
     pub(super) fn publish(&self, active: Arc<RingSnapshot>) {
-        self.change(|state| (state.active, state.needs_operator) = (Some(active), false));
+        self.change(|state| {
+            state.active = Some(active);
+            state.needs_operator = false;
+        });
     }
 
     /// Publishes why there is no ring.

@@ -22,6 +22,7 @@ pub(super) struct Announced {
 /// The state of each group, as its best-informed member describes it.
 pub(crate) type Reports = BTreeMap<GroupId, Identity>;
 
+/// Combines the reports of members into one report for each group.
 pub(crate) fn combine<'a>(members: impl IntoIterator<Item = &'a Identity>) -> Reports {
     let mut groups: BTreeMap<GroupId, Vec<&Identity>> = BTreeMap::new();
     for member in members {
@@ -39,31 +40,38 @@ fn combine_group(reports: &[&Identity]) -> Identity {
     let weight = |report: &&&Identity| {
         let claim = report.claim.as_ref().map(|claim| (claim.topology.epoch, claim.owner_since));
         let leads = report.leader.as_ref() == Some(&report.member);
-        (report.confirmed, claim.filter(|_| report.confirmed), report.applied, leads, claim)
+        let confirmed_claim = if report.confirmed { claim } else { None };
+        (report.confirmed, confirmed_claim, report.applied, leads, claim)
     };
     let best = reports.iter().max_by_key(weight).expect("a shard has a report");
+
     let mut members = best.members.clone();
     if members.is_empty() {
         members = reports.iter().map(|report| report.member.clone()).collect();
     }
     members.sort_by(|a, b| a.url.cmp(&b.url).then(a.node.cmp(&b.node)));
     members.truncate(MEMBERS_MAX);
-    // The votes for each leader, and whether it says so itself.
+
+    // For each leader: how many members name it, and, to break ties, whether it names itself.
     let mut votes: BTreeMap<&Member, (usize, bool)> = BTreeMap::new();
     for report in reports {
         if let Some(leader) = &report.leader {
-            let vote = votes.entry(leader).or_default();
-            *vote = (vote.0 + 1, vote.1 || *leader == report.member);
+            let (count, names_itself) = votes.entry(leader).or_default();
+            *count += 1;
+            *names_itself |= *leader == report.member;
         }
     }
     let leader = votes.into_iter().max_by_key(|(_, vote)| *vote);
     let leader = leader.map(|(leader, _)| leader.clone());
+
     Identity { members, leader, ..(*best).clone() }
 }
 
 /// The ranges whose keys a group stores, although it may have handed some of them over.
 pub(crate) fn ranges_with_keys(report: &Identity, claim: &Claim) -> Vec<HashRange> {
-    let handed_over = report.moves.handed_over.iter().map(|handed| &handed.ranges.0);
-    let not_served = handed_over.chain([&report.moves.to_delete.0]);
-    not_served.fold(claim.owned.clone(), |all, ranges| union(&all, ranges))
+    let mut ranges = claim.owned.clone();
+    for handed in &report.moves.handed_over {
+        ranges = union(&ranges, &handed.ranges.0);
+    }
+    union(&ranges, &report.moves.to_delete.0)
 }

@@ -33,13 +33,16 @@ impl Ring {
     /// # Panics
     /// Without names or tokens. A valid topology has both.
     pub fn new<S: AsRef<str>>(names: &[S], vnodes: u32) -> Self {
-        let tokens = |(group, name): (usize, &S)| {
-            let name = name.as_ref().to_owned();
-            (0..vnodes).map(move |vnode| RingPoint { token: Token::of_vnode(&name, vnode), group })
-        };
-        Self::arrange(names.iter().enumerate().flat_map(tokens).collect(), names)
+        let mut points = Vec::new();
+        for (group, name) in names.iter().enumerate() {
+            for vnode in 0..vnodes {
+                points.push(RingPoint { token: Token::of_vnode(name.as_ref(), vnode), group });
+            }
+        }
+        Self::arrange(points, names)
     }
 
+    /// Sorts the points. Of two equal tokens, that of the group with the smaller name stays.
     fn arrange<S: AsRef<str>>(mut points: Vec<RingPoint>, names: &[S]) -> Self {
         assert!(!points.is_empty(), "a ring without tokens");
         points.sort_by_key(|point| (point.token, names[point.group].as_ref()));
@@ -75,6 +78,9 @@ impl Ring {
         });
         let mut ranges: Vec<(Token, Token, usize)> = ranges.collect();
         ranges.sort_unstable();
+
+        // Each range should start where the one before it ends. The hash space wraps around, so the
+        // last range comes before the first.
         let Some((mut before, ..)) = ranges.last().copied() else { return (self.clone(), false) };
         let mut points = Vec::new();
         let mut is_whole = true;
@@ -82,16 +88,19 @@ impl Ring {
             let gap = HashRange { after: before, upto: after };
             if after != before {
                 is_whole = false;
-                // Reports from different moments may overlap.
+                // Reports from different moments may overlap. If they leave a gap instead, the
+                // owners in this ring fill the gap.
                 if !(HashRange { after, upto }).contains(before) {
                     let within = self.points.iter().filter(|point| gap.contains(point.token));
                     points.extend(within);
                     points.push(RingPoint { token: after, group: self.owner(after) });
                 }
             }
+
             points.push(RingPoint { token: upto, group });
             before = upto;
         }
+
         points.sort_by_key(|point| point.token);
         points.dedup_by_key(|point| point.token);
         (Self { points }, is_whole)
@@ -105,14 +114,17 @@ impl Ring {
 
     /// The ranges that a group owns, by their upper ends. Neighbouring ranges are merged.
     pub fn ranges_of(&self, group: usize) -> Vec<HashRange> {
+        // A range that ends where it starts is the whole ring.
         if self.points.iter().all(|point| point.group == group) {
             let end = self.points[0].token;
             return vec![HashRange { after: end, upto: end }];
         }
+
         let last = self.points.len() - 1;
         let mut ranges = Vec::new();
         // The last point of another group: the range starts after it.
-        let mut after = self.points.iter().rfind(|point| point.group != group).map(|p| p.token);
+        let mut after =
+            self.points.iter().rfind(|point| point.group != group).map(|point| point.token);
         for (at, point) in self.points.iter().enumerate() {
             let next = &self.points[if at == last { 0 } else { at + 1 }];
             if point.group != group {
@@ -131,8 +143,14 @@ impl Ring {
         let mut ranges: Vec<(RangeInclusive<u16>, usize)> = Vec::new();
         for last in self.points.iter().map(|point| point.token.slot()).chain([SLOTS - 1]) {
             let owner = self.owner(Token::of_slot(last));
+
+            // Neighbouring ranges of the same owner become one.
             ranges.pop_if(|(_, before)| *before == owner);
-            ranges.push((ranges.last().map_or(0, |(before, _)| before.end() + 1)..=last, owner));
+            let first = match ranges.last() {
+                Some((before, _)) => before.end() + 1,
+                None => 0,
+            };
+            ranges.push((first..=last, owner));
         }
         ranges
     }
@@ -146,6 +164,7 @@ impl Ring {
 /// The share of the ring that is in these ranges, from 0 to 1, rounded to six decimal places.
 pub(super) fn share(ranges: &[HashRange]) -> f64 {
     const MILLION: u128 = 1_000_000;
+    // Divides by 2^64. Adding half of that first rounds to the nearest millionth.
     let millionths = u32::try_from((width(ranges) * MILLION + (1 << 63)) >> 64).unwrap_or(u32::MAX);
     f64::from(millionths) / 1e6
 }

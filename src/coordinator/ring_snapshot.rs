@@ -52,12 +52,14 @@ pub(super) struct Owned {
 }
 
 impl Owned {
+    /// What a report says; `None` unless the group's claim is for this ring and hashes like it.
     fn reported(report: &Identity, topology: &Topology) -> Option<Self> {
         let claim = report.claim.as_ref()?;
         let is_comparable = claim.topology.partitioner.hashes_like(&topology.partitioner);
         if claim.topology.cluster != topology.cluster || !is_comparable {
             return None;
         }
+
         let knows_epoch = claim.topology.epoch >= topology.epoch;
         let last_ended_move = report.moves.last_ended_move.max(claim.owner_since);
         Some(Self {
@@ -68,8 +70,8 @@ impl Owned {
         })
     }
 
-    /// Newer reports of a group are greater.
-    fn age(&self) -> (Index, Option<Index>) {
+    /// Orders the reports of one group: a newer report has a greater value.
+    fn recency(&self) -> (Index, Option<Index>) {
         (self.owner_since, self.last_ended_move)
     }
 }
@@ -80,27 +82,32 @@ impl RingSnapshot {
         let mut groups = Vec::new();
         let mut owned = Vec::new();
         for group in &topology.groups {
-            // The view of a group has its leader, and the session for writes.
+            // The previous view is kept, because it has the leader and the session for writes.
             let view = previous.and_then(|ring| ring.group(group.id)).map(Arc::clone);
             let view = view.unwrap_or_else(|| Arc::new(GroupView::new(group)));
             view.raise_level(reports.get(&group.id).map_or(0, |report| report.level));
             groups.push(view);
+
+            // A lagging member may report less than the previous ring knew.
             let reported =
                 reports.get(&group.id).and_then(|report| Owned::reported(report, &topology));
             let known = previous.and_then(|ring| ring.last_report(group.id, topology.epoch));
-            owned.push([reported, known].into_iter().flatten().max_by_key(Owned::age));
+            owned.push([reported, known].into_iter().flatten().max_by_key(Owned::recency));
         }
+
         let ranges =
             owned.iter().map(|owned| owned.as_ref().map_or(&[][..], |owned| &owned.ranges));
         let ranges: Vec<&[HashRange]> = ranges.collect();
         let planned = Ring::of(&topology);
         let (owners, is_whole) = planned.owned(&ranges);
+
         let is_settled = owned.iter().enumerate().all(|(number, owned)| {
-            let owned = owned
-                .as_ref()
-                .filter(|owned| owned.last_ended_move.is_some() && !owned.ranges.is_empty());
-            owned.is_some_and(|owned| ranges::are_same(&owned.ranges, &planned.ranges_of(number)))
+            let Some(owned) = owned else { return false };
+            owned.last_ended_move.is_some()
+                && !owned.ranges.is_empty()
+                && ranges::are_same(&owned.ranges, &planned.ranges_of(number))
         });
+
         Self {
             topology,
             planned,
@@ -129,7 +136,7 @@ impl RingSnapshot {
         self.topology.groups.iter().zip(&self.owned).any(|(group, known)| {
             let reported =
                 reports.get(&group.id).and_then(|report| Owned::reported(report, &self.topology));
-            reported.as_ref().map(Owned::age) > known.as_ref().map(Owned::age)
+            reported.as_ref().map(Owned::recency) > known.as_ref().map(Owned::recency)
         })
     }
 
@@ -146,18 +153,26 @@ impl RingSnapshot {
         if let Some(key) = span.tag() {
             let token = self.token(&key);
             let owned = self.owned[self.owners.owner(token)].as_ref()?;
-            return ranges::contains(&owned.ranges, token).then(|| vec![owned.owner_since]);
+            if !ranges::contains(&owned.ranges, token) {
+                return None;
+            }
+            return Some(vec![owned.owner_since]);
         }
-        let owned = self.reported().filter(|_| self.is_whole)?;
+
+        if !self.is_whole {
+            return None;
+        }
+        let owned = self.reported()?;
         Some(owned.into_iter().map(|(_, owned)| owned.owner_since).collect())
     }
 
     /// The entry with which a group's ranges last changed, if no keys are to move to or from it.
     pub(super) fn settled_since(&self, group: GroupId) -> Option<Index> {
         let number = self.groups.iter().position(|view| view.id == group)?;
-        let owned = self.owned[number].as_ref().filter(|owned| owned.last_ended_move.is_some())?;
-        ranges::are_same(&owned.ranges, &self.planned.ranges_of(number))
-            .then_some(owned.owner_since)
+        let owned = self.owned[number].as_ref()?;
+        let is_settled = owned.last_ended_move.is_some()
+            && ranges::are_same(&owned.ranges, &self.planned.ranges_of(number));
+        if is_settled { Some(owned.owner_since) } else { None }
     }
 
     /// The key that routes requests without keys: always the same, unless its group is down.
@@ -166,6 +181,7 @@ impl RingSnapshot {
         if self.owner(&key).outage().is_none() {
             return key;
         }
+
         let mut serving = self.groups.iter().filter(|group| group.leader().is_some());
         serving.find_map(|group| self.key_in(group.id)).unwrap_or(key)
     }
@@ -187,7 +203,7 @@ impl RingSnapshot {
         &self.groups[self.owners.owner(self.token(key))]
     }
 
-    /// A key that routes a request to a group, unless that owns nothing.
+    /// A key that routes a request to a group; `None` if the group has reported no ranges.
     pub(super) fn key_in(&self, group: GroupId) -> Option<Key> {
         let number = self.groups.iter().position(|view| view.id == group)?;
         self.owned[number].as_ref()?.route.clone()
@@ -208,16 +224,21 @@ impl RingSnapshot {
     /// See [`RedisKv::nodes`](crate::backend::RedisKv::nodes).
     pub(super) fn nodes(&self) -> Vec<ClusterNode> {
         let leader = self.group(self.topology.home).and_then(|home| home.leader());
+
+        // A node is up if all its replicas answer, or if it leads the home group.
         let mut nodes = BTreeMap::<String, bool>::new();
         for group in &self.groups {
             let silent = group.unreachable();
-            for member in
-                group.members().iter().filter(|member| node_of(&member.url) != &*member.url)
-            {
+            for member in group.members() {
+                // A separate replica belongs to no node.
+                if node_of(&member.url) == &*member.url {
+                    continue;
+                }
                 let is_up = !silent.iter().any(|url| **url == *member.url);
                 *nodes.entry(node_of(&member.url).to_owned()).or_insert(true) &= is_up;
             }
         }
+
         let nodes = nodes.into_iter().map(|(url, is_up)| {
             let leads = leader.as_ref().is_some_and(|leader| node_of(&leader.url) == url);
             ClusterNode { url, is_up: is_up || leads }
@@ -229,6 +250,9 @@ impl RingSnapshot {
     pub(super) fn leaderless(&self) -> Option<String> {
         let leaderless = self.groups.iter().filter(|group| group.leader().is_none());
         let names: Vec<&str> = leaderless.map(|group| &*group.name).collect();
-        (!names.is_empty()).then(|| format!("no leader is known of {}", names.join(", ")))
+        if names.is_empty() {
+            return None;
+        }
+        Some(format!("no leader is known of {}", names.join(", ")))
     }
 }

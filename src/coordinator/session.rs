@@ -55,6 +55,7 @@ pub(super) struct WriteSlot {
     pub(super) must_acknowledge: bool,
 }
 
+/// Why a write can't get a slot.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum NoSlot {
     NoSession,
@@ -94,21 +95,27 @@ impl GroupSession {
         }
     }
 
-    /// The group has ended the session of `slot`.
+    /// Forgets the session of `slot`, which the group has ended. A newer session stays open.
     pub(super) fn ended(&self, slot: &WriteSlot) {
         self.open.lock().take_if(|open| open.session == slot.write.session);
     }
 }
 
 impl Slots {
+    /// Takes the lowest free slot, or adds a slot. Returns `None` if the session is full.
     fn take(&self) -> Option<SessionWriteId> {
         let mut state = self.state.lock();
-        let free = state.free.pop().map(|Reverse(slot)| slot);
-        let slot = free.or_else(|| {
+        let slot = if let Some(Reverse(free)) = state.free.pop() {
+            free
+        } else {
             let next = u32::try_from(state.seqs.len()).ok()?;
-            (next < SESSION_SLOTS_MAX).then(|| state.seqs.push(0))?;
-            Some(next)
-        })?;
+            if next >= SESSION_SLOTS_MAX {
+                return None;
+            }
+            state.seqs.push(0);
+            next
+        };
+
         let seq = state.seqs.get_mut(slot as usize)?;
         *seq += 1;
         Some(SessionWriteId { session: self.session, slot, seq: *seq })
@@ -116,7 +123,7 @@ impl Slots {
 }
 
 impl WriteSlot {
-    /// Records how the write has ended.
+    /// Records how the write has ended. A result that is large or unknown must be acknowledged.
     pub(super) fn finish(&mut self, result: &Result<Written, Error>) {
         let small = knobs::SMALL_ANSWER_BYTES_MAX.get().min(knobs::SESSION_ANSWER_BYTES_MAX.get());
         self.must_acknowledge = match result {

@@ -42,6 +42,7 @@ impl<P: Peers> Coordinator<P> {
             if self.dispatcher.ring.active_by(deadline).await.is_ok_and(|ring| ring.has_slots()) {
                 return Ok(());
             }
+
             match changing::change(&self.dispatcher, &RingChange::UseSlots, deadline).await {
                 Err(Error::ChangeRefused { reason }) => return Err(reason),
                 Ok(_) | Err(_) => sleep(ROUTE_PAUSE_MAX).await,
@@ -61,20 +62,23 @@ impl<P: Peers> Coordinator<P> {
     /// Asks the presumed leader of a group whether it leads.
     async fn ask_leader(&self, group: &GroupView) -> Option<Identity> {
         let url = self.leader_of(group)?;
-        let report = self
-            .dispatcher
-            .identify(&url, Deadline::after(distance::timeout(CONFIRMATION_TIMEOUT)))
-            .await;
-        report.ok().filter(|report| {
-            report.group == Some(group.id) && report.leader.as_ref() == Some(&report.member)
-        })
+        let deadline = Deadline::after(distance::timeout(CONFIRMATION_TIMEOUT));
+        let report = self.dispatcher.identify(&url, deadline).await.ok()?;
+
+        let leads =
+            report.group == Some(group.id) && report.leader.as_ref() == Some(&report.member);
+        if leads { Some(report) } else { None }
     }
 
-    /// A replica in this process learns of an election before discovery does.
+    /// The URL of a group's leader. A replica in this process is asked first, because it learns of
+    /// an election before discovery does.
     fn leader_of(&self, group: &GroupView) -> Option<Arc<str>> {
-        let local =
-            self.dispatcher.peers.replica(group.id).and_then(|replica| replica.group.leader());
-        local.map(|leader| leader.url.into()).or_else(|| Some(group.leader()?.url))
+        if let Some(replica) = self.dispatcher.peers.replica(group.id)
+            && let Some(leader) = replica.group.leader()
+        {
+            return Some(leader.url.into());
+        }
+        Some(group.leader()?.url)
     }
 
     /// The leader that clients are told. It changes only when another leader is known, so that one
@@ -88,25 +92,32 @@ impl<P: Peers> Coordinator<P> {
     pub(super) fn primary_replica(&self) -> Option<Arc<str>> {
         let ring = self.dispatcher.ring.active().ok()?;
         let home = ring.group(ring.topology.home)?;
+
         let groups = [home].into_iter().chain(&ring.groups);
         let serving = groups.filter(|group| group.outage() < Some(PRIMARY_OUTAGE_MAX));
-        let mut leaders = serving.map(|group| self.advertised_leader(group));
-        let is_at_node = |url: &Arc<str>| node_of(url) != &**url;
-        // A leader that is not known yet is waited for.
-        let first = leaders.find(|leader| leader.as_ref().is_none_or(is_at_node));
-        first.unwrap_or_else(|| self.advertised_leader(home))
+        for group in serving {
+            // If the leader is not known yet, clients wait for it instead of using the next group.
+            let leader = self.advertised_leader(group)?;
+            let is_at_node = node_of(&leader) != &*leader;
+            if is_at_node {
+                return Some(leader);
+            }
+        }
+        self.advertised_leader(home)
     }
 }
 
 impl<P: Peers> Shards for Coordinator<P> {
     fn shards(&self) -> Vec<Shard> {
-        let ring = self.dispatcher.ring.active().ok();
-        let Some(ring) = ring.filter(|ring| ring.has_slots() || ring.groups.len() == 1) else {
+        let Ok(ring) = self.dispatcher.ring.active() else { return Vec::new() };
+        if !ring.has_slots() && ring.groups.len() != 1 {
             return Vec::new();
-        };
+        }
+
         let shards = ring.groups.iter().map(|group| {
             let leader = self.advertised_leader(group);
             let mut members = group.shard_members();
+            // The leader comes first, and a follower in this process last.
             members.sort_by_key(|member| {
                 let is_here = self.dispatcher.peers.is_here(&member.url);
                 (leader.as_ref() != Some(&member.url), is_here, !member.is_up)
@@ -114,6 +125,7 @@ impl<P: Peers> Shards for Coordinator<P> {
             Shard { id: group.id, slots: Vec::new(), members }
         });
         let mut shards: Vec<Shard> = shards.collect();
+
         for (slots, owner) in ring.owners.slots() {
             shards[owner].slots.push(slots);
         }
@@ -135,7 +147,10 @@ impl<P: Peers> Shards for Coordinator<P> {
 
     fn client_address(&self, url: &str) -> (String, u16) {
         let announced = self.dispatcher.announced.lock();
-        let (host, port) = host_and_port(announced.get(node_of(url)).map_or(url, |node| &node.url));
+        let (host, port) = match announced.get(node_of(url)) {
+            Some(node) => host_and_port(&node.url),
+            None => host_and_port(url),
+        };
         (host.to_owned(), port)
     }
 
@@ -147,6 +162,7 @@ impl<P: Peers> Shards for Coordinator<P> {
         let local = self.dispatcher.peers.replica_at(replica)?;
         let (group, claim) =
             local.state.read(|state| Some((state.group.as_ref()?.0, state.claim.clone()?)))?;
+
         let may_be_listed_as_master = || {
             let ring = self.dispatcher.ring.active().ok()?;
             let view = ring.group(group)?;
@@ -154,6 +170,7 @@ impl<P: Peers> Shards for Coordinator<P> {
             let leader = view.shard_members().into_iter().find(|member| member.url == url)?;
             Some(*url == *replica || leader.cluster_port.is_none())
         };
+
         let leads = local.group.leads();
         let is_replica = !leads && may_be_listed_as_master() != Some(true);
         Some(LocalShard { group, leads, is_replica, claim })
@@ -163,23 +180,29 @@ impl<P: Peers> Shards for Coordinator<P> {
         let ring = self.dispatcher.ring.active().ok()?;
         let token = Token::of_slot(slot);
         let group = &ring.groups[ring.owners.owner(token)];
-        // All connections share one request.
+
+        // The leader must have confirmed its role lately. All connections share one such request.
         let mut last = group.confirmation.lock().await;
         if last.as_ref().is_none_or(|(expiry, _)| Instant::now() >= *expiry) {
             let asked_at = Instant::now();
             let report = self.ask_leader(group).await;
-            // Otherwise clients would spend most of their time waiting for a silent leader.
+
+            // Without a backoff, clients would spend most of their time waiting for a silent
+            // leader.
             let backoff = if report.is_none() { 2 * asked_at.elapsed() } else { Duration::ZERO };
             *last = Some((Instant::now() + CONFIRMATION_VALID + backoff, report));
         }
+
+        // Clients are redirected only to a leader whose group still owns the slot.
         let report = last.as_ref().and_then(|(_, report)| report.as_ref());
-        let Some(report) =
-            report.filter(|report| report.claim.as_ref().is_some_and(|claim| claim.owns(token)))
-        else {
+        let owns_slot =
+            |report: &&Identity| report.claim.as_ref().is_some_and(|claim| claim.owns(token));
+        let Some(report) = report.filter(owns_slot) else {
             group.doubt();
             self.dispatcher.ring.refresh.notify_one();
             return None;
         };
+
         let cluster_port = report.cluster_port;
         Some(ShardMember { url: report.member.url.as_str().into(), cluster_port, is_up: true })
     }
@@ -201,6 +224,9 @@ impl<P: Peers> Shards for Coordinator<P> {
     ) -> Result<(), Error> {
         let group = self.group_of(replica)?;
         let deleted = AtomicU64::new(0);
+
+        // The deletion waits until no keys move to or from the group, and starts again if the
+        // group's ranges change meanwhile.
         let flushed = async {
             let mut ring = self.dispatcher.ring.active()?;
             let settled_by = deadline.at_most(REQUEST_TIMEOUT_DEFAULT);
@@ -220,6 +246,7 @@ impl<P: Peers> Shards for Coordinator<P> {
             }
             Ok(())
         };
+
         flushed.await.map_err(|error| match deleted.load(Ordering::Relaxed) {
             0 => error,
             keys => error.after(&format!("{keys} keys were deleted")),

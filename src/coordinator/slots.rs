@@ -10,6 +10,7 @@ use sagedb_types::ring::topology::Group;
 
 /// The table for `groups`, after a valid or empty table for `old_groups`.
 pub(super) fn allocate(old: &SlotTable, old_groups: &[Group], groups: &[Group]) -> SlotTable {
+    // The old owner of each slot, as an index into `groups`.
     let mut owners: Vec<Option<usize>> = Vec::new();
     for &(last, owner) in &old.ranges {
         let id = old_groups[usize::from(owner)].id;
@@ -17,6 +18,7 @@ pub(super) fn allocate(old: &SlotTable, old_groups: &[Group], groups: &[Group]) 
     }
     owners.resize(SLOTS.into(), None);
 
+    // Each group keeps its slots up to its share, and releases the others.
     let mut missing = shares(&owners, groups);
     for owner in &mut owners {
         match *owner {
@@ -24,9 +26,13 @@ pub(super) fn allocate(old: &SlotTable, old_groups: &[Group], groups: &[Group]) 
             _ => *owner = None,
         }
     }
+
+    // The free slots go to the groups that are below their share.
     let mut takers = missing.iter().enumerate().flat_map(|(group, slots)| repeat_n(group, *slots));
     let owners =
         owners.into_iter().map_while(|owner| owner.or_else(|| takers.next())?.try_into().ok());
+
+    // The table lists only the last slot of each run with the same owner.
     let mut ranges: Vec<(u16, u16)> = Vec::new();
     for (slot, owner) in (0..SLOTS).zip(owners) {
         ranges.pop_if(|(_, before)| *before == owner);
@@ -35,13 +41,18 @@ pub(super) fn allocate(old: &SlotTable, old_groups: &[Group], groups: &[Group]) 
     SlotTable { rules: old.rules.clone(), ranges }
 }
 
-/// The number of slots that each group should own. The remainder stays with those that own most.
+/// The number of slots that each group should own. The remainder stays with the groups that own
+/// most. For example, three groups get 5462, 5461 and 5461 slots.
 fn shares(owners: &[Option<usize>], groups: &[Group]) -> Vec<usize> {
     let mut owned = vec![0; groups.len()];
-    owners.iter().flatten().for_each(|group| owned[*group] += 1);
+    for group in owners.iter().flatten() {
+        owned[*group] += 1;
+    }
+
     let mut staying: Vec<usize> =
         (0..groups.len()).filter(|number| !groups[*number].leaving).collect();
     staying.sort_by_key(|group| Reverse(owned[*group]));
+
     let mut shares = vec![0; groups.len()];
     for (rank, group) in staying.iter().enumerate() {
         shares[*group] = owners.len().saturating_sub(rank).div_ceil(staying.len());

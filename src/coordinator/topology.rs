@@ -36,6 +36,7 @@ pub(crate) fn next_topology(old: &Topology, mut groups: Vec<Group>) -> Result<To
     let mut staying = groups.iter().filter(|group| !group.leaving);
     let home = staying.clone().find(|group| group.id == old.home).or_else(|| staying.next());
     let home = home.ok_or("the ring needs a shard that stays")?.id;
+
     let partitioner = allocated(&old.partitioner, &old.groups, &groups);
     let topology =
         Topology { cluster: old.cluster, epoch: old.epoch + 1, partitioner, home, groups };
@@ -43,7 +44,8 @@ pub(crate) fn next_topology(old: &Topology, mut groups: Vec<Group>) -> Result<To
     Ok(topology)
 }
 
-/// The topology after `old`, with slots and these rules; or why keys can't get other tokens.
+/// The topology after `old`, with the partitioner `slots` and these colocation rules. Keys get
+/// other tokens, so this fails unless one group owns them all.
 pub(super) fn with_slots(old: &Topology, rules: Vec<ColocationRule>) -> Result<Topology, String> {
     if old.groups.len() > 1 {
         return Err(format!(
@@ -52,12 +54,14 @@ pub(super) fn with_slots(old: &Topology, rules: Vec<ColocationRule>) -> Result<T
             old.groups.len()
         ));
     }
+
     let partitioner = allocated(&Partitioner::slots(rules), &[], &old.groups);
     let topology = Topology { epoch: old.epoch + 1, partitioner, ..old.clone() };
     check(&topology)?;
     Ok(topology)
 }
 
+/// The partitioner `old`, with its slots, if it has any, allocated to `groups`.
 fn allocated(old: &Partitioner, old_groups: &[Group], groups: &[Group]) -> Partitioner {
     match old {
         Partitioner::Sha256 { .. } => old.clone(),
@@ -67,11 +71,13 @@ fn allocated(old: &Partitioner, old_groups: &[Group], groups: &[Group]) -> Parti
     }
 }
 
+/// Checks the limits of a topology, and that its groups are unique and sorted by name.
 pub(super) fn check(topology: &Topology) -> Result<(), String> {
     let Topology { partitioner, groups, .. } = topology;
     if groups.is_empty() || groups.len() > GROUPS_MAX {
         return Err(format!("{} shards: a ring has 1 to {GROUPS_MAX}", groups.len()));
     }
+
     match partitioner {
         Partitioner::Sha256 { vnodes } if *vnodes == 0 || *vnodes > VNODES_MAX => {
             return Err(format!("{vnodes} vnodes: a shard has 1 to {VNODES_MAX}"));
@@ -88,6 +94,7 @@ pub(super) fn check(topology: &Topology) -> Result<(), String> {
         }
         Partitioner::Slots(table) => slots::check(table, groups)?,
     }
+
     for group in groups {
         if group.name.is_empty() || group.name.len() > GROUP_NAME_BYTES_MAX {
             return Err(format!(
@@ -97,6 +104,7 @@ pub(super) fn check(topology: &Topology) -> Result<(), String> {
             ));
         }
     }
+
     for pair in groups.windows(2) {
         let [a, b] = pair else { continue };
         if a.name == b.name {
@@ -113,6 +121,7 @@ pub(super) fn check(topology: &Topology) -> Result<(), String> {
             return Err(format!("the shards {} and {} are not in order", a.name, b.name));
         }
     }
+
     let mut ids: Vec<_> = groups.iter().map(|group| group.id).collect();
     ids.sort_unstable();
     match ids.windows(2).find(|pair| pair[0] == pair[1]) {
@@ -124,9 +133,12 @@ pub(super) fn check(topology: &Topology) -> Result<(), String> {
 /// The claim of each group of a valid topology. Only the first groups of a ring own ranges at once.
 /// To those that join later, ranges move together with their keys.
 pub(super) fn claims(topology: &Topology) -> impl Iterator<Item = (&Group, Claim)> {
-    let ring = (topology.epoch == FIRST_EPOCH).then(|| Ring::of(topology));
+    let ring = if topology.epoch == FIRST_EPOCH { Some(Ring::of(topology)) } else { None };
     topology.groups.iter().enumerate().map(move |(at, group)| {
-        let owned = ring.as_ref().map_or_else(Vec::new, |ring| ring.ranges_of(at));
+        let owned = match &ring {
+            Some(ring) => ring.ranges_of(at),
+            None => Vec::new(),
+        };
         (group, Claim { topology: topology.clone(), owned, owner_since: 0 })
     })
 }

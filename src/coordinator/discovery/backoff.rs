@@ -34,12 +34,14 @@ impl ResponseTimes {
 
     /// The least pause after a round that has polled these members.
     ///
-    /// It follows the median of all nodes, which a dead minority doesn't change. Among the polled
-    /// ones, dead nodes can be the majority.
+    /// The pause follows the median response time of all nodes, which a dead minority doesn't
+    /// change. Among the polled nodes, dead ones can be the majority. For example, after polling 20
+    /// nodes, the pause is (20 - 8) / 4 = 3 medians.
     pub(super) fn backoff(&self, asked: &BTreeSet<String>) -> Duration {
         let mut times: Vec<Duration> = self.0.values().copied().collect();
         times.sort_unstable();
         let median = times.get(times.len() / 2).copied().unwrap_or_default();
+
         let nodes: BTreeSet<&str> = asked.iter().map(|url| node_of(url)).collect();
         let excess = nodes.len().saturating_sub(NODES_WITHOUT_BACKOFF);
         let excess = u32::try_from(excess).unwrap_or(u32::MAX);

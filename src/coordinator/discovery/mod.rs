@@ -63,6 +63,7 @@ const ASK_PAUSE_MIN: Duration = Duration::from_millis(100);
 /// In a healthy cluster, a coordinator polls every member once in this many rounds.
 const ASK_ROUNDS_IDLE: usize = 3;
 
+/// The task that polls the members, and the components that act on their replies.
 pub(crate) struct RingDiscovery<P> {
     dispatcher: Arc<Dispatcher<P>>,
     view: ClaimView,
@@ -70,7 +71,7 @@ pub(crate) struct RingDiscovery<P> {
     round: usize,
     response_times: ResponseTimes,
     claimer: Claimer<P>,
-    growth: Rebalancing<P>,
+    rebalancing: Rebalancing<P>,
     outages: Outages,
     unused: UnusedGroups,
     old_txns: OldTxnsTasks,
@@ -90,7 +91,7 @@ impl<P: Peers> RingDiscovery<P> {
             round: 0,
             response_times: ResponseTimes::default(),
             claimer: Claimer::new(Arc::clone(&dispatcher)),
-            growth: Rebalancing::new(Arc::clone(&dispatcher)),
+            rebalancing: Rebalancing::new(Arc::clone(&dispatcher)),
             outages: Outages::default(),
             unused: UnusedGroups::new(joining),
             old_txns: OldTxnsTasks::default(),
@@ -100,6 +101,7 @@ impl<P: Peers> RingDiscovery<P> {
         }
     }
 
+    /// Runs rounds until `shutdown` is cancelled.
     pub(crate) async fn run(mut self, shutdown: CancellationToken) {
         let dispatcher = Arc::clone(&self.dispatcher);
         let rounds = async {
@@ -109,6 +111,8 @@ impl<P: Peers> RingDiscovery<P> {
                 let pause = self.advance(&asked).await;
                 self.describe_members();
                 dispatcher.ring.changed.notify_waiters();
+
+                // Requests can cut the pause short, but not below `least`.
                 let least = pause.min(ASK_PAUSE_MIN).max(self.response_times.backoff(&asked));
                 sleep(least).await;
                 let rest = pause.saturating_sub(least);
@@ -130,19 +134,22 @@ impl<P: Peers> RingDiscovery<P> {
             let unused = self.unused.find(&active.topology, &self.view, &reports);
             self.dispatcher.ring.set_unused(unused);
             self.outages.log(&active);
+
             if active.is_outdated(&reports) {
                 let newer = RingSnapshot::new(active.topology.clone(), &reports, Some(&active));
                 active = Arc::new(newer);
                 self.dispatcher.ring.publish(Arc::clone(&active));
             }
+
             // No group gets keys before it has the users and the settings.
             let has_users = self.users.advance(&self.dispatcher, &active);
             let has_settings = self.settings.advance(&self.dispatcher, &active);
             if has_users && has_settings {
-                self.growth.advance(&active, &reports, asked);
+                self.rebalancing.advance(&active, &reports, asked);
             }
             self.old_txns.advance(&self.dispatcher, &active, &reports);
         }
+
         match self.claimer.advance(&mut self.view, &reports).await {
             ClaimStep::Wait(_) => ASK_PAUSE_SEEKING,
             ClaimStep::Refuse(_) => ASK_PAUSE_SERVING,
@@ -162,20 +169,27 @@ impl<P: Peers> RingDiscovery<P> {
         let active = self.dispatcher.ring.active().ok();
         let known = self.urls(active.as_deref());
         let remote = active.as_deref().map(|ring| self.remote_members(ring)).unwrap_or_default();
-        let is_due = |url: &String| {
-            remote.get(&**url).copied().unwrap_or_else(|| self.is_due(url, active.as_deref()))
+        let is_due = |url: &String| match remote.get(&**url) {
+            Some(is_due) => *is_due,
+            None => self.is_due(url, active.as_deref()),
         };
         let mut asked: BTreeSet<String> = known.into_iter().filter(is_due).collect();
         self.ask(&asked).await;
+
+        // The answers may name members that were never polled.
         let mut known = self.urls(active.as_deref());
         let new = known.iter().filter(|url| !self.view.answers.contains_key(*url));
         let new: BTreeSet<String> = new.cloned().collect();
         self.ask(&new).await;
         asked.extend(new);
+
+        // Forget the URLs at which no member can be any more.
         self.view.answers.retain(|url, _| known.contains(url));
         let nodes: BTreeSet<&str> = known.iter().map(|url| node_of(url)).collect();
         self.dispatcher.announced.lock().retain(|node, _| nodes.contains(node.as_str()));
         self.response_times.keep(&nodes);
+
+        // A remote member needs no connection for polls until its next round.
         known.retain(|url| remote.get(&**url) != Some(&false));
         self.close_other_connections(known, active.as_deref());
         asked
@@ -201,6 +215,7 @@ impl<P: Peers> RingDiscovery<P> {
         if !is_idle || ring.groups.len() <= ASK_ROUNDS_IDLE {
             return remote;
         }
+
         for (number, group) in ring.groups.iter().enumerate() {
             let urls: Vec<Arc<str>> =
                 group.members().into_iter().map(|member| member.url).collect();
@@ -219,18 +234,22 @@ impl<P: Peers> RingDiscovery<P> {
         let (Some(active), Some(Ok(identity))) = (active, self.view.answers.get(url)) else {
             return true;
         };
+
+        // The number of the group staggers the polls of healthy groups over the rounds.
         let number = active.groups.iter().position(|group| Some(group.id) == identity.group);
         identity.is_transferring
             || number.is_some_and(|number| active.groups[number].is_doubtful())
             || (self.round + number.unwrap_or(0)).is_multiple_of(ASK_ROUNDS_IDLE)
     }
 
+    /// Polls these URLs in parallel, and records their answers.
     async fn ask(&mut self, urls: &BTreeSet<String>) {
         let deadline = Deadline::after(ASK_TIMEOUT);
         let sent = Instant::now();
         let ask =
             async |url: &String| (self.dispatcher.identify(url, deadline).await, sent.elapsed());
         let answers = join_all(urls.iter().map(ask)).await;
+
         let mut announced = self.dispatcher.announced.lock();
         for (url, (answer, took)) in urls.iter().zip(answers) {
             if let Some(identity) = owner_of(url, &answer) {
@@ -244,14 +263,15 @@ impl<P: Peers> RingDiscovery<P> {
         }
     }
 
+    /// Closes all connections except those for polling `urls`, and those to the ring's members.
     fn close_other_connections(&self, urls: BTreeSet<String>, active: Option<&RingSnapshot>) {
         let identify = urls.into_iter().map(|url| RpcTarget { url, node: None, group: None });
         let mut targets: BTreeSet<RpcTarget> = identify.collect();
         for group in active.into_iter().flat_map(|active| &active.groups) {
-            let members = group.members().into_iter().chain(group.leader());
-            targets.extend(
-                members.flat_map(|member| [group.target(&member), group.proposal_target(&member)]),
-            );
+            for member in group.members().into_iter().chain(group.leader()) {
+                targets.insert(group.target(&member));
+                targets.insert(group.proposal_target(&member));
+            }
         }
         self.dispatcher.peers.keep(&targets);
     }
@@ -265,14 +285,16 @@ impl<P: Peers> RingDiscovery<P> {
         asked: &BTreeSet<String>,
     ) {
         for group in &active.groups {
-            self.note_answers(group, asked);
+            self.record_answers(group, asked);
             let Some(report) = reports.get(&group.id) else {
                 group.forget_leader();
                 continue;
             };
+
             group.raise_level(report.level);
             if report.members.iter().all(|member| asked.contains(&member.url)) {
                 let mut report = report.clone();
+                // The followers may still name a leader that no longer answers.
                 report.leader.take_if(|leader| self.is_silent(&leader.url));
                 group.learn(&report);
             }
@@ -280,17 +302,18 @@ impl<P: Peers> RingDiscovery<P> {
     }
 
     /// Records which members of a group have replied.
-    fn note_answers(&self, group: &GroupView, asked: &BTreeSet<String>) {
+    fn record_answers(&self, group: &GroupView, asked: &BTreeSet<String>) {
         for member in group.members().iter().filter(|member| asked.contains(&*member.url)) {
             let answer = self.view.answers.get(&*member.url);
             // A replica that has lost its disk answers at the same URL, but is not the member.
             let is_replaced = matches!(answer, Some(Ok(report)) if report.group != Some(group.id));
             let is_silent = is_replaced || self.is_silent(&member.url);
             group.set_silent(&member.url, is_silent);
+
             // Any member may lead next. A node of a large cluster prepares only for its own groups.
-            let is_near =
+            let should_connect =
                 self.view.own.is_empty() || self.dispatcher.peers.replica(group.id).is_some();
-            if is_near && !is_silent {
+            if should_connect && !is_silent {
                 self.dispatcher.peers.connect(&group.target(member));
             }
         }

@@ -30,11 +30,11 @@ impl OldTxnsTasks {
         reports: &Reports,
     ) {
         self.0.retain(|_, task| !task.is_finished());
+
         for (txn, (groups, committed_by)) in old_txns(active, reports) {
             self.0.entry(txn).or_insert_with(|| {
                 let dispatcher = Arc::clone(dispatcher);
-                let deciding = active.group(txn.decides);
-                let deciding = deciding.cloned();
+                let deciding = active.group(txn.decides).cloned();
                 AbortOnDropHandle::new(tokio::spawn(async move {
                     // Another participant may still be replicating its share.
                     let reported = Instant::now();
@@ -46,11 +46,14 @@ impl OldTxnsTasks {
                         Some(deciding) => {
                             end_txn(&dispatcher, deciding, txn, groups.clone(), committed_by).await;
                         }
-                        // It has left the ring without a decision.
+                        // The deciding group has left the ring without a decision.
                         None => abort(&dispatcher, txn, &groups).await,
                     }
+
                     // Makes discovery poll these groups again soon.
-                    groups.iter().chain(&deciding).for_each(|group| group.doubt());
+                    for group in groups.iter().chain(&deciding) {
+                        group.doubt();
+                    }
                 }))
             });
         }
@@ -68,12 +71,16 @@ fn old_txns(
     let known = reports.iter().filter(|(_, report)| {
         report.claim.as_ref().is_some_and(|claim| active.topology.epoch >= claim.topology.epoch)
     });
+
     let mut old: BTreeMap<_, (Vec<_>, _)> = BTreeMap::new();
     for (id, report) in known.clone() {
         for txn in &report.old_txns.prepared {
-            old.entry(*txn).or_default().0.extend(active.group(*id).cloned());
+            let (groups, _) = old.entry(*txn).or_default();
+            groups.extend(active.group(*id).cloned());
         }
     }
+
+    // A decision lists all prepared groups, so it replaces what single groups have reported.
     for (id, report) in known {
         for (write, decided) in &report.old_txns.decided {
             let groups = decided.groups.iter().filter_map(|id| active.group(*id).cloned());

@@ -14,6 +14,7 @@ pub(crate) struct Outages(BTreeMap<GroupId, Outage>);
 impl Outages {
     pub(crate) fn log(&mut self, active: &RingSnapshot) {
         self.0.retain(|group, _| active.group(*group).is_some());
+
         for view in &active.groups {
             let outage = self.0.entry(view.id).or_default();
             let group = &*view.name;

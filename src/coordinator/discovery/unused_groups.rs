@@ -35,17 +35,20 @@ impl UnusedGroups {
                 tracing::warn!(url, "another cluster runs at a URL of this one; ignoring it");
             }
         }
+
         let mut unused = Vec::new();
         for (&id, group) in reports {
             let is_joining = self.joining.iter().any(|url| group.has_member(url));
             if ring.group(id).is_some() || !view.is_given(group) || is_joining {
                 continue;
             }
+
             // A new group may have reused the URL of a lost member. It is not meant to be added.
             let has_our_url = |member: &Member| ClaimView::has_url(ring, reports, &member.url);
             if group.cluster().is_none() && group.members.iter().any(has_our_url) {
                 continue;
             }
+
             let name = group.label();
             let is_new = self.logged.insert(id);
             if group.cluster() == Some(ring.cluster) {
@@ -54,11 +57,14 @@ impl UnusedGroups {
                 }
                 continue;
             }
+
             if is_new {
                 tracing::warn!(group = name, %id, "the shard is not part of the ring");
             }
             // The ring can only take a group that has a leader.
-            unused.extend(group.leader.as_ref().map(|leader| (name, leader.url.clone())));
+            if let Some(leader) = &group.leader {
+                unused.push((name, leader.url.clone()));
+            }
         }
         unused
     }

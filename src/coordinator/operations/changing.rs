@@ -51,10 +51,13 @@ async fn show_since<P: Peers>(
     deadline: Deadline,
 ) -> RingBody {
     let reports = ask_leaders(dispatcher, active, deadline).await;
+
+    // The leaders may know a later topology than this coordinator.
     let newer = reports.values().filter_map(|report| Some(&report.claim.as_ref()?.topology));
     let newer =
         newer.filter(|topology| topology.cluster == known.cluster && topology.epoch > known.epoch);
     let newest = newer.max_by_key(|topology| topology.epoch).unwrap_or(known);
+
     let full = full_targets(dispatcher, active, &reports, deadline).await;
     body(newest, &reports, &full)
 }
@@ -66,21 +69,25 @@ pub(crate) async fn change<P: Peers>(
     deadline: Deadline,
 ) -> Result<RingBody, Error> {
     let mut active = dispatcher.ring.active_by(deadline.at_most(deadline.left() / 2)).await?;
-    // Whether a change is possible, or needed, may depend on one that was just acknowledged.
+
+    // Catch up with the home group first. Whether a change is possible, or needed, may depend on a
+    // change that was just acknowledged.
     if let Some(leader) = active.group(active.topology.home).and_then(|home| home.leader())
         && let Ok(home) =
             dispatcher.identify(&leader.url, deadline.at_most(distance::timeout(ASK_TIMEOUT))).await
-        && let Some(claim) =
-            home.claim.filter(|claim| claim.topology.cluster == active.topology.cluster)
+        && let Some(claim) = home.claim
+        && claim.topology.cluster == active.topology.cluster
     {
         while active.topology.epoch < claim.topology.epoch {
             active = dispatcher.ring.refreshed(&active, ROUTE_PAUSE_MAX, deadline).await?;
         }
     }
+
     loop {
         let Some(next) = changed(dispatcher, &active.topology, change, deadline).await? else {
             return Ok(show_since(dispatcher, &active, &active.topology, deadline).await);
         };
+
         let home = active.group(active.topology.home);
         let home = home.ok_or_else(|| Error::unavailable("the ring has no home shard"))?;
         let action = || Action::ChangeRing(Box::new(next.clone()));
@@ -113,8 +120,10 @@ async fn changed<P: Peers>(
     change: &RingChange,
     deadline: Deadline,
 ) -> Result<Option<Topology>, Error> {
+    // `None` unless the ring uses slots.
     let mut rules = topology.partitioner.rules().map(<[_]>::to_vec);
     let mut groups = topology.groups.clone();
+
     match change {
         RingChange::Add(urls) => {
             for url in urls {
@@ -125,6 +134,8 @@ async fn changed<P: Peers>(
                 let group = new_group(topology, url, added.clone()).map_err(refused)?;
                 check_level(dispatcher, topology, &added, deadline).await?;
                 update_partitioner(dispatcher, topology, &added, deadline).await?;
+
+                // Adding a group that is leaving cancels its removal.
                 match groups.iter_mut().find(|known| known.id == group.id) {
                     Some(known) => known.leaving = false,
                     None => groups.push(group),
@@ -132,8 +143,9 @@ async fn changed<P: Peers>(
             }
         }
         RingChange::Remove(name) => {
-            let leaving = groups.iter_mut().filter(|group| group.name == *name);
-            leaving.for_each(|group| group.leaving = true);
+            for group in groups.iter_mut().filter(|group| group.name == *name) {
+                group.leaving = true;
+            }
         }
         RingChange::UseSlots => _ = rules.get_or_insert_default(),
         RingChange::Colocate(rule) => {
@@ -148,6 +160,7 @@ async fn changed<P: Peers>(
             }
         }
     }
+
     let next = match rules {
         Some(rules) if topology.partitioner.rules() != Some(&rules) => with_slots(topology, rules),
         _ if groups == topology.groups => return Ok(None),
@@ -164,13 +177,17 @@ async fn check_level<P: Peers>(
     deadline: Deadline,
 ) -> Result<(), Error> {
     let ring = dispatcher.ring.active()?;
-    let home = ring.group(topology.home).filter(|home| home.level() < added.level);
-    let Some(home) = home else { return Ok(()) };
+    let Some(home) = ring.group(topology.home) else { return Ok(()) };
+    if added.level <= home.level() {
+        return Ok(());
+    }
+
     // The last report may be older than the end of the upgrade.
     let Some(leader) = home.leader() else {
         return Err(Error::unavailable("the home shard has no leader"));
     };
     let home = dispatcher.identify(&leader.url, deadline).await.map_err(Error::unavailable)?;
+
     if added.level <= home.level {
         return Ok(());
     }
@@ -192,6 +209,7 @@ async fn update_partitioner<P: Peers>(
     if old.topology.partitioner.hashes_like(&topology.partitioner) {
         return Ok(());
     }
+
     let claim = Claim { topology: topology.clone(), owned: Vec::new(), owner_since: 0 };
     let action = || Action::Claim(Box::new(claim.clone()));
     let group = GroupView::of(id, report);
@@ -207,6 +225,7 @@ async fn update_partitioner<P: Peers>(
 pub(crate) async fn join<P: Peers>(dispatcher: Arc<Dispatcher<P>>, mut urls: Vec<String>) {
     let mut log = Waiting::since(host::now());
     while !urls.is_empty() {
+        // A URL stays in the list until its replica reports a claim.
         let mut left = Vec::new();
         let mut ready = Vec::new();
         for url in urls {
@@ -219,6 +238,7 @@ pub(crate) async fn join<P: Peers>(dispatcher: Arc<Dispatcher<P>>, mut urls: Vec
             }
             left.push(url);
         }
+
         if !ready.is_empty() {
             // All at once, so that keys move only once.
             let add = RingChange::Add(ready);
@@ -229,6 +249,7 @@ pub(crate) async fn join<P: Peers>(dispatcher: Arc<Dispatcher<P>>, mut urls: Vec
                 tracing::info!(%error, "waiting to join the ring");
             }
         }
+
         urls = left;
         sleep(JOIN_PAUSE).await;
     }
@@ -242,12 +263,14 @@ fn new_group(topology: &Topology, url: &str, replica: Identity) -> Result<Group,
     if replica.leader.is_none() {
         return Err(format!("shard {name} at {url} has no leader; start most of its replicas"));
     }
+
     if topology.group(id).is_none() {
         if let Some(claim) = &replica.claim
             && claim.topology.cluster != topology.cluster
         {
             return Err(format!("shard {name} at {url} belongs to another ring"));
         }
+
         // A group that has left this ring may still be deleting keys that it has handed over.
         let gave_all = replica.claim.is_some_and(|claim| claim.owned.is_empty());
         if replica.keys > 0 && !gave_all {
@@ -257,6 +280,7 @@ fn new_group(topology: &Topology, url: &str, replica: Identity) -> Result<Group,
             ));
         }
     }
+
     let urls = replica.members.into_iter().map(|member| member.url).collect();
     Ok(Group { id, name, urls, leaving: false })
 }
@@ -288,14 +312,19 @@ async fn full_targets<P: Peers>(
         let status = status(dispatcher, group, group.leader()?, deadline).await.ok()?;
         let has_no_memory = |max| !status.evicts && status.memory > memory_for_moves(max);
         let is_full = status.disk_full || status.max_memory.is_some_and(has_no_memory);
-        is_full.then(|| group.name.to_string())
+        if is_full { Some(group.name.to_string()) } else { None }
     });
     join_all(targets).await.into_iter().flatten().collect()
 }
 
+/// The response of `/ring`. `full` names the targets that lack capacity.
 fn body(topology: &Topology, reports: &Reports, full: &[String]) -> RingBody {
     let planned = Ring::of(topology);
-    let name = |id| topology.group(id).map_or_else(|| id.to_string(), |group| group.name.clone());
+    let name = |id| match topology.group(id) {
+        Some(group) => group.name.clone(),
+        None => id.to_string(),
+    };
+
     let groups = topology.groups.iter().enumerate().map(|(at, group)| {
         let report = reports.get(&group.id);
         let claim = report.and_then(|report| report.claim.as_ref());
@@ -307,15 +336,19 @@ fn body(topology: &Topology, reports: &Reports, full: &[String]) -> RingBody {
             leaving: group.leaving,
         }
     });
+
     let moves = reports.iter().filter_map(|(id, target)| {
         let incoming = target.moves.incoming.as_ref()?;
-        // Keys are spread evenly over the ranges that their group holds.
+
+        // The total is an estimate. It assumes that the source's keys are spread evenly over its
+        // ranges.
         let source = reports.get(&incoming.source);
         let ranges =
             source.and_then(|report| Some(ranges_with_keys(report, report.claim.as_ref()?)));
         let with_keys = width(&ranges.unwrap_or_default()) >> 32;
         let keys = source.map_or(0, |source| u128::from(source.keys));
         let total = keys * (width(&incoming.ranges.0) >> 32) / with_keys.max(1);
+
         Some(RingMove {
             from: name(incoming.source),
             to: name(*id),
@@ -326,28 +359,30 @@ fn body(topology: &Topology, reports: &Reports, full: &[String]) -> RingBody {
     });
     let groups: Vec<RingGroup> = groups.collect();
     let moves: Vec<RingMove> = moves.collect();
+
     let silent: Vec<&str> =
         groups.iter().filter(|group| group.keys.is_none()).map(|group| &*group.name).collect();
-    let silent = (!silent.is_empty()).then(|| format!("{} to respond", silent.join(", ")));
-    let full = (!full.is_empty()).then(|| format!("capacity for more keys in {}", full.join(", ")));
-    let waiting: Vec<String> = silent.into_iter().chain(full).collect();
+    let mut waiting = Vec::new();
+    if !silent.is_empty() {
+        waiting.push(format!("{} to respond", silent.join(", ")));
+    }
+    if !full.is_empty() {
+        waiting.push(format!("capacity for more keys in {}", full.join(", ")));
+    }
+
     let is_settled = |(at, group): (usize, &Group)| {
         let report = reports.get(&group.id).filter(|report| !report.moves.is_hiding());
         let claim = report.and_then(|report| report.claim.as_ref());
         !group.leaving && claim.is_some_and(|claim| are_same(&claim.owned, &planned.ranges_of(at)))
     };
+
+    let rules = topology.partitioner.rules().unwrap_or_default();
     RingBody {
         epoch: topology.epoch,
         done: topology.groups.iter().enumerate().all(is_settled),
-        waiting: (!waiting.is_empty()).then(|| waiting.join(", and for ")),
+        waiting: if waiting.is_empty() { None } else { Some(waiting.join(", and for ")) },
         partitioner: topology.partitioner.name().into(),
-        rules: topology
-            .partitioner
-            .rules()
-            .into_iter()
-            .flatten()
-            .map(ToString::to_string)
-            .collect(),
+        rules: rules.iter().map(ToString::to_string).collect(),
         advice: reports.get(&topology.home).and_then(|home| home.advice.clone()),
         groups,
         moves,

@@ -30,6 +30,8 @@ pub(crate) async fn cluster<P: Peers>(
     if deadline.left() < STATUS_TIME_MIN {
         return Err(Error::unavailable("the timeout is too short for all replicas to respond"));
     }
+
+    // The members get half of the time, so that a silent one doesn't make the response late.
     let deadline = Deadline::after(deadline.left() / 2);
     let groups = active.groups.iter().enumerate().map(async |(number, group)| {
         let members = group.members().into_iter();
@@ -38,6 +40,7 @@ pub(crate) async fn cluster<P: Peers>(
     });
     let mut groups = join_all(groups).await;
     mark_hot(&mut groups);
+
     Ok(ClusterBody {
         cluster: active.topology.cluster,
         epoch: active.topology.epoch,
@@ -46,7 +49,7 @@ pub(crate) async fn cluster<P: Peers>(
             single_shard: dispatcher.requests.single.get(),
             cross_shard: dispatcher.requests.cross_shard.get(),
         },
-        archive: has_archive(&groups).then(|| restore_point(&groups)),
+        archive: if has_archive(&groups) { Some(restore_point(&groups)) } else { None },
         problems: problems(&groups, &dispatcher.ring.unused()),
         groups,
     })
@@ -55,16 +58,21 @@ pub(crate) async fn cluster<P: Peers>(
 /// The oldest of the restore points that the groups confirm; none unless each confirms one.
 fn restore_point(groups: &[GroupBody]) -> ArchiveStatus {
     let reports = || groups.iter().map(GroupBody::archive);
+
     // SageDB 0.2.0, which reports no process, would report its last upload.
     let mut replicas = groups.iter().flat_map(|group| &group.replicas);
     let is_read_back = replicas.all(|own| own.role != Role::Leader || own.process.is_some());
+
+    // `None` is less than any restore point.
+    let confirmed_by_all = reports().map(|report| report?.newest).min().flatten();
     ArchiveStatus {
-        newest: reports().map(|report| report?.newest).min().flatten().filter(|_| is_read_back),
+        newest: if is_read_back { confirmed_by_all } else { None },
         age_ms: reports().flatten().map(|report| report.age_ms).max().unwrap_or_default(),
         error: reports().flatten().find_map(|report| report.error.clone()),
     }
 }
 
+/// Marks the groups that have more than twice the average rate of the other groups.
 fn mark_hot(groups: &mut [GroupBody]) {
     let total: u128 = groups.iter().map(|group| u128::from(group.ops_per_sec)).sum();
     let others = groups.len().saturating_sub(1) as u128;
@@ -74,6 +82,7 @@ fn mark_hot(groups: &mut [GroupBody]) {
     }
 }
 
+/// Asks one member for its status.
 pub(crate) async fn status<P: Peers>(
     dispatcher: &Dispatcher<P>,
     group: &GroupView,
@@ -87,6 +96,7 @@ pub(crate) async fn status<P: Peers>(
         Ok(other) => format!("unexpected reply {other:?}"),
         Err(error) => error.to_string(),
     };
+
     let silence = group.silence(&member.url);
     let silent_ms = silence.map(|silence| u64::try_from(silence.as_millis()).unwrap_or(u64::MAX));
     Err(Unreachable { url: member.url.to_string(), reason, silent_ms })
@@ -105,6 +115,7 @@ fn body(
             Err(member) => unreachable.push(member),
         }
     }
+
     let leader = settle_leader(&mut replicas);
     GroupBody {
         id: group.id,
@@ -129,6 +140,7 @@ fn settle_leader(replicas: &mut [ReplicaStatus]) -> Option<String> {
     let latest = led.max_by_key(|replica| (replica.term, replica.leader))?;
     let term = latest.term;
     let leader = latest.leader_url.clone()?;
+
     for replica in replicas {
         if replica.role == Role::Leader && replica.url != leader && replica.term <= term {
             replica.role = Role::Follower;

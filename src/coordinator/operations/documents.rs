@@ -31,6 +31,8 @@ pub(in crate::coordinator) async fn read<P: Peers>(
     deadline: Deadline,
 ) -> Result<Option<Document>, Error> {
     let ring = dispatcher.ring.active_by(deadline).await?;
+
+    // The criteria, the most important first: availability, the version, and then locality.
     let rank = |group: &&Arc<GroupView>| {
         let is_up = (group.leader().is_some(), group.unreachable().len() < group.members().len());
         let is_own = dispatcher.peers.replica(group.id).is_some();
@@ -39,12 +41,14 @@ pub(in crate::coordinator) async fn read<P: Peers>(
     };
     let group = ring.groups.iter().max_by_key(rank);
     let document = dispatcher.send(group.ok_or_else(no_group)?, &call, deadline).await?;
+
     // A group without a leader may have a later change. A starting node must not miss it.
     let known = document.as_ref().map_or(call.known, |document| document.version);
     let later = ring.groups.iter().filter(|group| group.version(call.kind) > known);
     let Some(later) = later.max_by_key(|group| group.version(call.kind)) else {
         return Ok(document);
     };
+
     let stale = ReadDocument { known, consistency: Consistency::Stale, ..call };
     match dispatcher.send(later, &stale, deadline).await {
         Ok(Some(document)) => Ok(Some(document)),
@@ -63,17 +67,20 @@ pub(in crate::coordinator) async fn write<P: Peers>(
 ) -> Result<Option<Document>, Error> {
     let mut ring = dispatcher.ring.active_by(deadline).await?;
     let known = document.version - 1;
-    let conflict = ReadDocument { kind, known, consistency: Consistency::Linearizable };
+    let read_newer = ReadDocument { kind, known, consistency: Consistency::Linearizable };
+
     loop {
         // A former home group may have a change that its successor lacks. It stays in the ring
         // until that is repaired.
         let leaving = ring.topology.groups.iter().filter(|group| group.leaving);
         let leaving: Vec<_> = leaving.filter_map(|group| ring.group(group.id)).collect();
         for group in leaving {
-            if let Some(current) = dispatcher.send(group, &conflict, deadline).await? {
+            if let Some(current) = dispatcher.send(group, &read_newer, deadline).await? {
                 return Ok(Some(current));
             }
         }
+
+        // The log of the home group orders all changes.
         let home = ring.group(ring.topology.home).ok_or_else(no_group)?;
         let change = || match kind {
             DocumentKind::Users => Action::ChangeUsers(document.clone()),
@@ -87,8 +94,9 @@ pub(in crate::coordinator) async fn write<P: Peers>(
             }
             Outcome::Refused(Refusal::NotHome) => {}
             _ => {
-                // Otherwise this is a new home group, which lacks the last change so far.
-                if let Some(current) = dispatcher.send(home, &conflict, deadline).await? {
+                // Either another change came first, or this is a new home group that still lacks
+                // the last change.
+                if let Some(current) = dispatcher.send(home, &read_newer, deadline).await? {
                     return Ok(Some(current));
                 }
             }
@@ -109,6 +117,7 @@ async fn spread<P: Peers>(
     let needs_all = kind == DocumentKind::Settings;
     let deadline =
         if needs_all { deadline } else { Deadline::after(distance::timeout(COPY_TIMEOUT)) };
+
     let copies = groups.iter().map(|group| copy(dispatcher, kind, document, group, deadline));
     match join_all(copies).await.into_iter().zip(groups).find(|(copied, _)| copied.is_err()) {
         Some((_, late)) if needs_all => Err(Error::outcome_unknown(format!(
@@ -155,15 +164,17 @@ impl DocumentRepair {
         ring: &RingSnapshot,
     ) -> bool {
         let kind = self.kind;
-        let led = || ring.groups.iter().filter(|group| group.leader().is_some());
-        let Some(newest) = led().max_by_key(|group| group.version(kind)).cloned() else {
+        let with_leader = || ring.groups.iter().filter(|group| group.leader().is_some());
+        let Some(newest) = with_leader().max_by_key(|group| group.version(kind)).cloned() else {
             return true;
         };
-        let behind = led().filter(|group| group.version(kind) < newest.version(kind));
+
+        let behind = with_leader().filter(|group| group.version(kind) < newest.version(kind));
         let behind: Vec<_> = behind.cloned().collect();
         if behind.is_empty() {
             return true;
         }
+
         if self.task.as_ref().is_none_or(AbortOnDropHandle::is_finished) {
             let task = repair(Arc::clone(dispatcher), kind, newest, behind);
             self.task = Some(AbortOnDropHandle::new(tokio::spawn(task)));
@@ -172,6 +183,7 @@ impl DocumentRepair {
     }
 }
 
+/// Reads the document from the group `newest`, and copies it to the groups that lack it.
 async fn repair<P: Peers>(
     dispatcher: Arc<Dispatcher<P>>,
     kind: DocumentKind,
@@ -183,18 +195,12 @@ async fn repair<P: Peers>(
         dispatcher.send(group, &call, Deadline::after(distance::timeout(COPY_TIMEOUT))).await
     };
     let Ok(Some(document)) = read(&newest, 0).await else { return };
+
     for group in behind {
-        // Usually only its last report is old.
+        // Usually the group has the document, and only its last report is old.
         if let Ok(None) = read(&group, document.version - 1).await {
-            copy(
-                &dispatcher,
-                kind,
-                &document,
-                &group,
-                Deadline::after(distance::timeout(COPY_TIMEOUT)),
-            )
-            .await
-            .ok();
+            let deadline = Deadline::after(distance::timeout(COPY_TIMEOUT));
+            copy(&dispatcher, kind, &document, &group, deadline).await.ok();
         }
         group.doubt();
     }

@@ -36,10 +36,11 @@ async fn ask_for_members<P: Peers>(
     deadline: Deadline,
 ) -> Result<Arc<RingSnapshot>, Error> {
     let active = dispatcher.ring.active_by(deadline).await?;
-    for (id, report) in
-        ask_leaders(dispatcher, &active, deadline.at_most(distance::timeout(ASK_TIMEOUT))).await
-    {
-        active.group(id).into_iter().for_each(|group| group.learn(&report));
+    let deadline = deadline.at_most(distance::timeout(ASK_TIMEOUT));
+    for (id, report) in ask_leaders(dispatcher, &active, deadline).await {
+        if let Some(group) = active.group(id) {
+            group.learn(&report);
+        }
     }
     Ok(active)
 }
@@ -74,6 +75,7 @@ pub(crate) async fn change<P: Peers>(
     if *change == MemberChange::Finalize {
         check_versions(&cluster(dispatcher, deadline).await?.groups)?;
     }
+
     let steps = changes.iter().map(async |(group, change)| {
         let waiting =
             dispatcher.send(group, change, deadline).await.map_err(|error| match error {
@@ -82,12 +84,14 @@ pub(crate) async fn change<P: Peers>(
                 }
                 error => error,
             })?;
+
         // Requests should not wait for the next round to notice the change.
         group.doubt();
         Ok(GroupChange { group: group.name.to_string(), waiting })
     });
     let steps: Result<Vec<GroupChange>, Error> = join_all(steps).await.into_iter().collect();
     dispatcher.ring.refresh.notify_one();
+
     let mut steps = steps?;
     leave_out_others(&mut steps, &active);
     Ok(steps)
@@ -96,7 +100,7 @@ pub(crate) async fn change<P: Peers>(
 /// Leaves out groups whose nodes have nothing to do with this change: a new node has no replica of
 /// them, and shares no group with their nodes.
 fn leave_out_others(steps: &mut Vec<GroupChange>, active: &RingSnapshot) {
-    let lacks = |step: &GroupChange| {
+    let lacks_replica = |step: &GroupChange| {
         step.waiting.as_ref().is_some_and(|reason| reason.contains(NO_REPLICA))
     };
     let nodes = |step: &GroupChange| -> BTreeSet<String> {
@@ -104,9 +108,12 @@ fn leave_out_others(steps: &mut Vec<GroupChange>, active: &RingSnapshot) {
         let members = group.into_iter().flat_map(|group| group.members());
         members.map(|member| node_of(&member.url).to_owned()).collect()
     };
+
     let joined: BTreeSet<String> =
-        steps.iter().filter(|step| !lacks(step)).flat_map(nodes).collect();
-    steps.retain(|step| !lacks(step) || joined.is_empty() || !joined.is_disjoint(&nodes(step)));
+        steps.iter().filter(|step| !lacks_replica(step)).flat_map(nodes).collect();
+    steps.retain(|step| {
+        !lacks_replica(step) || joined.is_empty() || !joined.is_disjoint(&nodes(step))
+    });
 }
 
 /// Checks that all replicas of all groups support the same version of the protocol. This must come
@@ -120,6 +127,7 @@ fn check_versions(groups: &[GroupBody]) -> Result<(), Error> {
             silent.url
         ));
     }
+
     let replicas = || groups.iter().flat_map(|group| &group.replicas);
     let newest = replicas().map(|replica| replica.protocol).max().unwrap_or_default();
     match replicas().find(|replica| replica.protocol < newest) {
@@ -141,11 +149,13 @@ fn in_groups<'a>(
     let groups = || active.groups.iter().map(|group| &**group);
     let is_in =
         |group: &GroupView, url: &str| group.members().iter().any(|member| *member.url == *url);
+
     // The URL of a replica means its group, also when it has left.
     let group_of = |url| match groups().find(|group| is_in(group, url)) {
         Some(group) => Some(&*group.name),
         None => Some(url.split_once("/shards/")?.1),
     };
+
     // After a replacement, only the new replica is a member.
     let mut urls = change.member().into_iter().chain(change.joiner());
     if let Some(name) = group.or_else(|| urls.find_map(group_of)) {
@@ -157,8 +167,11 @@ fn in_groups<'a>(
         let change = change.within(name, members.iter().map(|member| &*member.url));
         return Ok(vec![(group, change)]);
     }
+
+    // Otherwise the URLs are those of nodes, and stand for their replicas in each group.
     let of_node =
         |group: &'a GroupView| (group, change.map(|node| format!("{node}/shards/{}", group.name)));
+
     // Groups that live on other nodes are left alone. If no group knows the node, each one answers.
     let is_member = |(group, change): &(&GroupView, MemberChange)| {
         let mut urls = change.member().into_iter().chain(change.joiner());

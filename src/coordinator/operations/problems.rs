@@ -37,12 +37,13 @@ type Finding = (Severity, String, String);
 /// The problems of all groups, the worst first. `unused` has the names of groups outside the ring,
 /// each with the URL of a replica.
 pub(crate) fn problems(groups: &[GroupBody], unused: &[(String, String)]) -> Vec<Problem> {
-    let most = groups.iter().map(|group| voters(group).len()).max().unwrap_or_default();
+    let most_voters = groups.iter().map(|group| voters(group).len()).max().unwrap_or_default();
     let is_archived = has_archive(groups);
     let replicas = groups.iter().flat_map(|group| &group.replicas);
     let highest_level = replicas.map(|replica| replica.level).max().unwrap_or_default();
     let nodes = NodeReports::new(groups);
     let down_nodes = nodes.down();
+
     let of_group = |group: &GroupBody| {
         let name = &group.name;
         let mut found = Vec::new();
@@ -51,6 +52,7 @@ pub(crate) fn problems(groups: &[GroupBody], unused: &[(String, String)]) -> Vec
             let id = format!("{kind} {subject}");
             found.push(Problem { id, severity, group: name.clone(), text, cure });
         };
+
         let lost = redundancy(group, &down_nodes)
             .map(|(severity, text, cure)| (severity, text, renewal(group).unwrap_or(cure)));
         add("redundancy", name, lost);
@@ -58,11 +60,12 @@ pub(crate) fn problems(groups: &[GroupBody], unused: &[(String, String)]) -> Vec
         add("stuck-writes", name, stuck_writes(group));
         add("stalled-leader", name, stalled_leader(group));
         add("leader-zones", name, leader_zones(group));
-        add("fewer-replicas", name, fewer_replicas(group, most));
+        add("fewer-replicas", name, fewer_replicas(group, most_voters));
         add("memory", name, memory(group));
         add("shard-time", name, shard_time(group));
         add("upgrade", name, upgrade(group).or_else(|| outdated(group, highest_level)));
         add("archive", name, archive(group, is_archived));
+
         for replica in &group.replicas {
             let url = &replica.url;
             add("differs", url, differs(name, replica));
@@ -71,6 +74,7 @@ pub(crate) fn problems(groups: &[GroupBody], unused: &[(String, String)]) -> Vec
             add("clock", url, clock(group, replica));
             add("certificate", node_of(url), certificate(replica));
         }
+
         for replica in &group.replicas {
             for (setting, flag) in replica.overridden_flags.keys().zip(overridden_flags(replica)) {
                 add(setting, node_of(&replica.url), Some(flag));
@@ -78,6 +82,7 @@ pub(crate) fn problems(groups: &[GroupBody], unused: &[(String, String)]) -> Vec
         }
         found
     };
+
     let mut problems = nodes.problems();
     problems.extend(groups.iter().flat_map(of_group));
     problems.extend(unused.iter().map(|(name, url)| Problem {
@@ -90,6 +95,7 @@ pub(crate) fn problems(groups: &[GroupBody], unused: &[(String, String)]) -> Vec
              --shards, and move its directories away."
         ),
     }));
+
     // A server whose memory is full is a problem of all its groups.
     let mut known = BTreeSet::new();
     problems.retain(|problem| known.insert(problem.text.clone()));
@@ -102,7 +108,8 @@ pub(super) fn has_archive(groups: &[GroupBody]) -> bool {
     groups.iter().flat_map(|group| &group.replicas).any(|replica| replica.archive.is_some())
 }
 
-/// Voters that can't serve. While the group serves, the problems of `down_nodes` cover theirs.
+/// Voters that can't serve. If the group still serves and all of them are at `down_nodes`, the
+/// problems of those nodes say enough.
 fn redundancy(group: &GroupBody, down_nodes: &BTreeSet<&str>) -> Option<Finding> {
     let name = &group.name;
     let voters = voters(group);
@@ -126,7 +133,9 @@ fn redundancy(group: &GroupBody, down_nodes: &BTreeSet<&str>) -> Option<Finding>
         _ => format!("{down} of its {all} replicas can't serve"),
     };
     let missing = missing.join(", ");
+
     let Some(spare) = spare else {
+        // This many voters must come back. Those with a replaced disk or corrupt data can't.
         let lost = down + needed_voters(group) - all;
         let cure = match (lost, down) {
             _ if lost > down - replaced => "Most of its disks were replaced, so it can't serve \
@@ -146,6 +155,7 @@ fn redundancy(group: &GroupBody, down_nodes: &BTreeSet<&str>) -> Option<Finding>
             cure,
         ));
     };
+
     let rest = match spare {
         0 => "If one more fails, the shard is unavailable.".to_owned(),
         _ => format!("The shard can lose {spare} more."),
@@ -165,39 +175,46 @@ fn redundancy(group: &GroupBody, down_nodes: &BTreeSet<&str>) -> Option<Finding>
 /// What to do if members run, but with certificates that have expired.
 fn renewal(group: &GroupBody) -> Option<String> {
     let mut reasons = group.unreachable.iter().map(|member| &member.reason);
-    reasons.any(|reason| reason.contains(CERTIFICATE_EXPIRED)).then(|| {
-        "Renew the certificates that have expired: see \"Encryption\" in docs/operations.md.".into()
-    })
+    if !reasons.any(|reason| reason.contains(CERTIFICATE_EXPIRED)) {
+        return None;
+    }
+    let cure =
+        "Renew the certificates that have expired: see \"Encryption\" in docs/operations.md.";
+    Some(cure.into())
 }
 
 fn show_missing(member: &Unreachable) -> String {
     if member.reason.contains(DATA_CORRUPT) {
         return format!("{} with corrupt data", member.url);
     }
-    let silence = member.silent_ms.filter(|ms| *ms >= 1000);
-    let silence = silence.map(|ms| format!(" for {}", show_duration(ms)));
-    format!("{}{}", member.url, silence.unwrap_or_default())
+    match member.silent_ms {
+        Some(ms @ 1000..) => format!("{} for {}", member.url, show_duration(ms)),
+        Some(_) | None => member.url.clone(),
+    }
 }
 
 /// A group without a leader whose majority responds.
 fn leadership(group: &GroupBody) -> Option<Finding> {
     let all = voters(group).len();
     let up = group.replicas.len();
-    (group.leader.is_none() && up > all / 2).then(|| {
-        let mut links = group.replicas.iter().flat_map(|from| {
-            let reasons = from.members.iter().filter_map(|member| member.unreachable.as_ref());
-            reasons.map(|reason| format!(" At {}: {reason}.", node_of(&from.url)))
-        });
-        let name = &group.name;
-        let why = links.next().unwrap_or_default();
-        (
-            Severity::Critical,
-            format!("Shard {name} has no leader, although {up} of {all} replicas respond.{why}"),
-            "An election takes a few seconds at most. If this lasts, read the logs of the \
-             replicas."
-                .into(),
-        )
-    })
+    if group.leader.is_some() || up <= all / 2 {
+        return None;
+    }
+
+    // A broken link between two replicas may be the cause.
+    let mut links = group.replicas.iter().flat_map(|from| {
+        let reasons = from.members.iter().filter_map(|member| member.unreachable.as_ref());
+        reasons.map(|reason| format!(" At {}: {reason}.", node_of(&from.url)))
+    });
+    let name = &group.name;
+    let why = links.next().unwrap_or_default();
+    Some((
+        Severity::Critical,
+        format!("Shard {name} has no leader, although {up} of {all} replicas respond.{why}"),
+        "An election takes a few seconds at most. If this lasts, read the logs of the \
+         replicas."
+            .into(),
+    ))
 }
 
 /// A leader that commits nothing, or too slowly for its clients.
@@ -232,87 +249,100 @@ fn leader_zones(group: &GroupBody) -> Option<Finding> {
         let status = group.replicas.iter().find(|replica| replica.url == *url);
         status.is_some_and(|status| !is_in_zones(status.zone.as_deref(), zones))
     };
-    voters(group).iter().all(is_outside).then(|| {
-        (
-            Severity::Warning,
-            format!(
-                "No voter of shard {} is in a leader zone ({}), so its leader stays where it is.",
-                group.name,
-                zones.join(", ")
-            ),
-            "Correct leader-zones, or the --zone of the nodes. `sage member list` shows their zones."
-                .into(),
-        )
-    })
+    if !voters(group).iter().all(is_outside) {
+        return None;
+    }
+
+    Some((
+        Severity::Warning,
+        format!(
+            "No voter of shard {} is in a leader zone ({}), so its leader stays where it is.",
+            group.name,
+            zones.join(", ")
+        ),
+        "Correct leader-zones, or the --zone of the nodes. `sage member list` shows their zones."
+            .into(),
+    ))
 }
 
-/// A group that survives fewer failures than one with `most` replicas.
-fn fewer_replicas(group: &GroupBody, most: usize) -> Option<Finding> {
+/// A group that survives fewer failures than one with `most_voters` replicas.
+fn fewer_replicas(group: &GroupBody, most_voters: usize) -> Option<Finding> {
     let name = &group.name;
     let all = voters(group).len();
     let spare = |voters: usize| voters.saturating_sub(1) / 2;
+    if spare(all) >= spare(most_voters) {
+        return None;
+    }
+
     let replicas = if all == 1 { "1 replica" } else { &format!("{all} replicas") };
-    (spare(all) < spare(most)).then(|| {
-        (
-            Severity::Warning,
-            format!("Shard {name} has {replicas} instead of {most}, and survives fewer failures."),
-            "Add replicas with `sage member add`.".into(),
-        )
-    })
+    Some((
+        Severity::Warning,
+        format!(
+            "Shard {name} has {replicas} instead of {most_voters}, and survives fewer failures."
+        ),
+        "Add replicas with `sage member add`.".into(),
+    ))
 }
 
+/// The fullest server of a group, if it is near its memory limit and evicts no keys.
 fn memory(group: &GroupBody) -> Option<Finding> {
     let used = |replica: &ReplicaStatus| {
         Some((replica.memory_percent()?, node_of(&replica.url).to_owned()))
     };
     let (percent, server) =
         group.replicas.iter().filter(|replica| !replica.evicts).filter_map(used).max()?;
-    (percent >= MEMORY_PERCENT_MAX).then(|| {
-        (
-            Severity::Warning,
-            format!(
-                "{server} uses {percent}% of its memory limit, beyond which it refuses new values."
-            ),
-            "Delete keys, or raise --max-memory on all servers.".into(),
-        )
-    })
+    if percent < MEMORY_PERCENT_MAX {
+        return None;
+    }
+
+    Some((
+        Severity::Warning,
+        format!(
+            "{server} uses {percent}% of its memory limit, beyond which it refuses new values."
+        ),
+        "Delete keys, or raise --max-memory on all servers.".into(),
+    ))
 }
 
 /// An upgrade that is complete but not final.
 fn upgrade(group: &GroupBody) -> Option<Finding> {
     let newest = group.replicas.iter().map(|replica| replica.protocol).min()?;
     let level = group.replicas.iter().map(|replica| replica.level).max()?;
-    (newest > level && group.unreachable.is_empty()).then(|| {
-        (
-            Severity::Warning,
-            format!(
-                "Shard {} uses version {level} of the protocol, although all replicas support \
-                 {newest}.",
-                group.name
-            ),
-            "When you are sure that you will not go back to the previous version of sage, run \
-             `sage cluster finalize`."
-                .into(),
-        )
-    })
+    if newest <= level || !group.unreachable.is_empty() {
+        return None;
+    }
+
+    Some((
+        Severity::Warning,
+        format!(
+            "Shard {} uses version {level} of the protocol, although all replicas support \
+             {newest}.",
+            group.name
+        ),
+        "When you are sure that you will not go back to the previous version of sage, run \
+         `sage cluster finalize`."
+            .into(),
+    ))
 }
 
 /// A group with a lower level than another. It may be unable to store the settings, and no keys
 /// move before all groups have those.
 fn outdated(group: &GroupBody, highest_level: u8) -> Option<Finding> {
     let level = group.replicas.iter().map(|replica| replica.level).max()?;
-    (1..highest_level).contains(&level).then(|| {
-        (
-            Severity::Warning,
-            format!(
-                "Shard {} uses version {level} of the protocol, and others {highest_level}.",
-                group.name
-            ),
-            "Upgrade its replicas, and run `sage cluster finalize`. Until then, cluster settings \
-             don't reach it, and keys may not move."
-                .into(),
-        )
-    })
+    if !(1..highest_level).contains(&level) {
+        return None;
+    }
+
+    Some((
+        Severity::Warning,
+        format!(
+            "Shard {} uses version {level} of the protocol, and others {highest_level}.",
+            group.name
+        ),
+        "Upgrade its replicas, and run `sage cluster finalize`. Until then, cluster settings \
+         don't reach it, and keys may not move."
+            .into(),
+    ))
 }
 
 fn overridden_flags(replica: &ReplicaStatus) -> impl Iterator<Item = Finding> {
@@ -327,19 +357,18 @@ fn overridden_flags(replica: &ReplicaStatus) -> impl Iterator<Item = Finding> {
 }
 
 fn differs(group: &str, replica: &ReplicaStatus) -> Option<Finding> {
-    replica.differs.map(|index| {
-        (
-            Severity::Critical,
-            format!(
-                "The state of {} differs from that of another replica of shard {group} at log \
-                 index {index}.",
-                replica.url
-            ),
-            "The wrong replica should restore itself within seconds. If this lasts, stop writing \
-             and copy all data directories."
-                .into(),
-        )
-    })
+    let index = replica.differs?;
+    Some((
+        Severity::Critical,
+        format!(
+            "The state of {} differs from that of another replica of shard {group} at log \
+             index {index}.",
+            replica.url
+        ),
+        "The wrong replica should restore itself within seconds. If this lasts, stop writing \
+         and copy all data directories."
+            .into(),
+    ))
 }
 
 fn violated_invariant(replica: &ReplicaStatus) -> Option<Finding> {
@@ -358,31 +387,39 @@ fn deposed(group: &GroupBody, replica: &ReplicaStatus) -> Option<Finding> {
     let leader = group.leader.as_ref().filter(|leader| **leader != replica.url)?;
     let is_late = replica.lag_ms.is_none_or(|lag| lag > STEP_DOWN_MS_MAX);
     let believes = replica.role == Role::Follower && replica.leader == Some(replica.node);
-    (believes && is_late).then(|| {
-        (
-            Severity::Warning,
-            format!(
-                "{} still believes that it leads shard {}, but {leader} has replaced it.",
-                replica.url, group.name
-            ),
-            "It can't acknowledge writes. Check its disk and its network; don't stop another \
-             replica before it has caught up."
-                .into(),
-        )
-    })
+    if !believes || !is_late {
+        return None;
+    }
+
+    Some((
+        Severity::Warning,
+        format!(
+            "{} still believes that it leads shard {}, but {leader} has replaced it.",
+            replica.url, group.name
+        ),
+        "It can't acknowledge writes. Check its disk and its network; don't stop another \
+         replica before it has caught up."
+            .into(),
+    ))
 }
 
+/// A follower that is far behind its leader.
 fn lag(group: &GroupBody, replica: &ReplicaStatus) -> Option<Finding> {
+    if replica.role != Role::Follower || group.leader.is_none() {
+        return None;
+    }
+
     let committed =
         group.replicas.iter().filter_map(|replica| replica.committed).max().unwrap_or_default();
     let missing = committed.saturating_sub(replica.applied.map_or(0, |id| id.index));
+
     let behind = match replica.lag_ms {
-        _ if replica.role != Role::Follower || group.leader.is_none() => return None,
         Some(lag) if lag > LAG_MS_MAX => show_duration(lag),
-        // It has not caught up since it started.
+        // The follower has not caught up since it started.
         None if missing > LAG_ENTRIES_MAX => format!("{missing} log entries"),
         Some(_) | None => return None,
     };
+
     Some((
         Severity::Warning,
         format!("{} is {behind} behind the leader of shard {}.", replica.url, group.name),
@@ -402,6 +439,7 @@ fn majority_offset_ms(group: &GroupBody) -> Option<i64> {
     })
 }
 
+/// A group whose time differs from the clocks of most of its members.
 fn shard_time(group: &GroupBody) -> Option<Finding> {
     let offset = majority_offset_ms(group)?;
     let amount = show_duration(offset.unsigned_abs());
@@ -420,6 +458,7 @@ fn shard_time(group: &GroupBody) -> Option<Finding> {
     ))
 }
 
+/// A replica whose clock agrees neither with the group's time nor with most other clocks.
 fn clock(group: &GroupBody, replica: &ReplicaStatus) -> Option<Finding> {
     // The offset is the group's time minus this clock.
     let offset = replica.clock_offset_ms;
@@ -448,6 +487,7 @@ fn certificate(replica: &ReplicaStatus) -> Option<Finding> {
         0..2 => (Severity::Critical, "expires within 2 days".to_owned()),
         days => (Severity::Warning, format!("expires in {days} days")),
     };
+
     let kind = expiry.kind.as_str();
     Some((
         severity,
@@ -469,12 +509,15 @@ fn archive(group: &GroupBody, is_expected: bool) -> Option<Finding> {
         };
         return Some((severity, text, "Start all nodes with the same --archive.".into()));
     }
+
     let age_ms = group.archive()?.age_ms;
+    // The leader's error takes precedence.
     let errors = group.replicas.iter().filter_map(|replica| {
         let error = replica.archive.as_ref()?.error.as_ref()?;
         Some((replica.role == Role::Leader, format!(" at {}: {error}", node_of(&replica.url))))
     });
     let error = errors.max().map(|(_, error)| error);
+
     let (severity, text) = if age_ms > ARCHIVE_AGE_MS_MAX {
         let age = show_duration(age_ms);
         let error = error.unwrap_or_default();
@@ -485,6 +528,7 @@ fn archive(group: &GroupBody, is_expected: bool) -> Option<Finding> {
     } else {
         (Severity::Warning, format!("Archiving shard {name} fails{}.", error?))
     };
+
     let cure = "All nodes need the same bucket or shared directory, the same key, and access to it. \
                 A new snapshot replaces lost objects. See \"Continuous backup\" in docs/operations.md.";
     Some((severity, text, cure.into()))

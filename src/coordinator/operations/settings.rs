@@ -39,6 +39,7 @@ impl<P: Peers> ClusterSettings<P> {
         if let Some(group) = ring.groups.iter().max_by_key(|group| group.version(KIND)) {
             self.learn(group.settings().document);
         }
+
         let mut flags = home.settings().flags;
         // Replicas of 0.2.0 report this flag only here.
         flags.insert(MAXMEMORY_POLICY.into(), home.memory().policy.name().into());
@@ -50,9 +51,8 @@ impl<P: Peers> ClusterSettings<P> {
         if self.unfinalized_group(deadline).await?.is_none() {
             let call =
                 ReadDocument { kind: KIND, known: 0, consistency: Consistency::Linearizable };
-            self.learn(
-                documents::read(&self.dispatcher, call, deadline).await?.unwrap_or_default(),
-            );
+            let document = documents::read(&self.dispatcher, call, deadline).await?;
+            self.learn(document.unwrap_or_default());
         }
         Ok(self.known())
     }
@@ -70,8 +70,10 @@ impl<P: Peers> ClusterSettings<P> {
             );
             return Err(Error::ChangeRefused { reason });
         }
+
         while !deadline.has_passed() {
-            // If the known version is old, the write conflicts.
+            // A compare-and-set: if the known version is old, the write returns the current one,
+            // and the changes are applied to that.
             let next = self.known().changed(changes)?;
             let current = documents::write(&self.dispatcher, KIND, next.clone(), deadline).await?;
             let Some(current) = current else {
@@ -96,12 +98,14 @@ impl<P: Peers> ClusterSettings<P> {
         let ring = self.dispatcher.ring.active_by(deadline).await?;
         let is_low = |group: &GroupView| (1..SETTINGS_LEVEL).contains(&group.level());
         let Some(first) = ring.groups.iter().find(|group| is_low(group)) else { return Ok(None) };
+
         self.ask_level(first, deadline).await;
         if !is_low(first) {
             let others = ring.groups.iter().filter(|group| is_low(group));
             let asked: Vec<_> = others.map(|group| self.ask_level(group, deadline)).collect();
             join_all(asked).await;
         }
+
         Ok(ring.groups.iter().find(|group| is_low(group)).map(|group| Arc::clone(&group.name)))
     }
 

@@ -16,7 +16,7 @@ use crate::coordinator::operations::cluster_status::cluster;
 use crate::coordinator::peers::Peers;
 use crate::telemetry::{TELEMETRY_INTERVAL, Telemetry, merge_loads};
 
-/// The interval of the task grows with each this many groups.
+/// [`monitor`] pauses for one more interval for each this many groups.
 const GROUPS_PER_INTERVAL: usize = 50;
 
 /// The telemetry of this process and of all others that have a replica, as far as they respond.
@@ -29,6 +29,7 @@ pub(crate) async fn gather<P: Peers>(
     let last_ms = last.map(|last| last.as_millis().try_into().unwrap_or(u64::MAX));
     let mut body = own.read(last_ms, true);
     let Ok(ring) = dispatcher.ring.active() else { return body };
+
     // Any replica answers for its process, but some may not be open.
     let mut targets = BTreeMap::new();
     for group in &ring.groups {
@@ -40,10 +41,12 @@ pub(crate) async fn gather<P: Peers>(
             }
         }
     }
+
     let request = Request::Telemetry { last_ms, with_samples: true };
     let deadline = Deadline::after(deadline.left() / 2);
     let calls = targets.values().map(|target| dispatcher.peers.call(target, &request, deadline));
     let replies = join_all(calls).await;
+
     let mut events = BTreeSet::new();
     for (node, reply) in targets.into_keys().zip(replies) {
         if let Ok(Response::Telemetry(other)) = reply {
@@ -53,6 +56,7 @@ pub(crate) async fn gather<P: Peers>(
             body.unreachable.push(node);
         }
     }
+
     body.nodes = merge_loads(body.nodes);
     events.extend(body.events);
     TelemetryBody { events: events.into_iter().collect(), ..body }
@@ -62,14 +66,16 @@ pub(crate) async fn gather<P: Peers>(
 /// it doesn't grow with the square of the cluster. The first that responds records problems. If
 /// that group has only separate replicas, each coordinator records problems for itself.
 pub(crate) async fn monitor<P: Peers>(dispatcher: &Dispatcher<P>, own: &Telemetry) {
-    // Older events are known, except those of the nodes in `unreachable`.
+    // The events before this instant are copied, except those of the nodes in `unreachable`.
     let mut copied_at: Option<Instant> = None;
     let mut unreachable = Vec::new();
+
     loop {
         let groups = dispatcher.ring.active().map_or(0, |ring| ring.groups.len());
         for _ in 0..=groups / GROUPS_PER_INTERVAL {
             sleep(TELEMETRY_INTERVAL).await;
         }
+
         let Ok(ring) = dispatcher.ring.active() else { continue };
         let Some(home) = ring.group(ring.topology.home) else { continue };
         let mut nodes = home.members();
@@ -77,14 +83,18 @@ pub(crate) async fn monitor<P: Peers>(dispatcher: &Dispatcher<P>, own: &Telemetr
         if !nodes.is_empty() && !nodes.iter().any(|node| dispatcher.peers.is_here(&node.url)) {
             continue;
         }
+
+        // Copy what is new. After a node has come back, the next round copies everything.
         let asked_at = Instant::now();
         let last = copied_at.map(|at| at.elapsed() + TELEMETRY_INTERVAL);
         let all = gather(dispatcher, own, last, Deadline::after(TELEMETRY_INTERVAL)).await;
         let is_back = unreachable.iter().any(|node| !all.unreachable.contains(node));
-        copied_at = (!is_back).then_some(asked_at);
+        copied_at = if is_back { None } else { Some(asked_at) };
         unreachable = all.unreachable;
         own.add_events(all.events);
         own.copy_samples(all.nodes);
+
+        // Of the nodes that respond, the one with the smallest URL records problems.
         nodes.retain(|member| !unreachable.iter().any(|node| node == node_of(&member.url)));
         let first = nodes.iter().map(|member| &member.url).min();
         if first.is_none_or(|url| dispatcher.peers.is_here(url))

@@ -23,12 +23,14 @@ use crate::coordinator::dispatch::Dispatcher;
 use crate::coordinator::peers::Peers;
 use crate::retry::RequestKind;
 
+/// Freezes all groups at one instant, and returns the stream of each.
 pub(crate) async fn backup<P: Peers>(
     dispatcher: &Dispatcher<P>,
     span: &Span,
     deadline: Deadline,
 ) -> Result<Vec<GroupBackup>, Error> {
     let active = dispatcher.ring.active_by(deadline).await?;
+
     // All groups, even if only one has keys of the span: others may have decided its transactions.
     let ready = active.groups.iter().map(|group| {
         let candidates = || group.candidates(RequestKind::LeaderRead);
@@ -38,6 +40,7 @@ pub(crate) async fn backup<P: Peers>(
         GroupBackup::prepare(span, deadline, &dispatcher.retries, candidates, dial)
     });
     let groups = GroupBackup::start(try_join_all(ready).await?, deadline).await?;
+
     // A key that moves meanwhile would be missing or duplicated.
     let owner_since: Vec<Index> = groups.iter().map(|group| group.start.owner_since).collect();
     if active.owner_since(&Span::default()) != Some(owner_since) {

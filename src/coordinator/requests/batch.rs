@@ -29,32 +29,36 @@ pub(crate) async fn batch<P: Peers>(
     let unanswered = || Err(Error::outcome_unknown("the shard returned no result"));
     let mut results = Vec::new();
     results.resize_with(ops.len(), unanswered);
+
     // The last position of each group, because a group may be asked twice.
     let mut positions: BTreeMap<Arc<str>, Index> = BTreeMap::new();
-    let mut note = |at: &GroupIndex| {
+    let mut record_position = |at: &GroupIndex| {
         let last = positions.entry(Arc::clone(&at.group)).or_default();
         *last = at.index.max(*last);
     };
+
     // The remaining operations, with their numbers.
     let mut left: Vec<(usize, Op)> = ops.into_iter().enumerate().collect();
     while !left.is_empty() {
         let active = coordinator.dispatcher.ring.active_by(deadline).await?;
-        let mut parts: BTreeMap<GroupId, (Vec<usize>, Vec<Op>)> = BTreeMap::new();
+        let mut by_group: BTreeMap<GroupId, (Vec<usize>, Vec<Op>)> = BTreeMap::new();
         for (number, op) in left.drain(..) {
             let group = active.owner(op.key()).id;
-            let (numbers, ops) = parts.entry(group).or_default();
+            let (numbers, ops) = by_group.entry(group).or_default();
             numbers.push(number);
             ops.push(op);
         }
-        let calls = parts.into_values().map(|(numbers, ops)| {
+
+        let calls = by_group.into_values().map(|(numbers, ops)| {
             let write = ClientWrite::Txn(Txn::Batch { ops: ops.clone() });
             let request = WriteRequest { write, write_id: write_id.clone() };
             async move { (numbers, ops, coordinator.write(&request, deadline).await) }
         });
+
         for (numbers, ops, result) in join_all(calls).await {
             match result.and_then(Written::typed) {
                 Ok(Written { at, ts, output: outcome, acks }) => {
-                    note(&at);
+                    record_position(&at);
                     let ops = BatchedOp::split(outcome, ts, acks);
                     for (number, done) in numbers.into_iter().zip(ops) {
                         results[number] = Ok(done);
@@ -65,7 +69,9 @@ pub(crate) async fn batch<P: Peers>(
                     left.extend(numbers.into_iter().zip(ops));
                 }
                 Err(error) => {
-                    error.position().map(&mut note);
+                    if let Some(at) = error.position() {
+                        record_position(at);
+                    }
                     for number in numbers {
                         results[number] = Err(error.clone());
                     }
@@ -73,6 +79,7 @@ pub(crate) async fn batch<P: Peers>(
             }
         }
     }
+
     // Each group has limited the values that it returns. This limits all of them together.
     let mut budget = TXN_READ_BYTES_MAX;
     for done in results.iter_mut().flatten() {
@@ -82,6 +89,7 @@ pub(crate) async fn batch<P: Peers>(
             None => done.result = OpResult::Failed(OpError::TooLong),
         }
     }
+
     let at = positions.into_iter().map(|(group, index)| GroupIndex { group, index });
     Ok(Batched { at: at.collect(), results })
 }

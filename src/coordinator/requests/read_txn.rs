@@ -52,6 +52,7 @@ pub(super) async fn read_txn<P: Peers>(
     }
 }
 
+/// Reads all keys until two consecutive rounds agree, at most [`ROUNDS_MAX`] times.
 async fn read_rounds<P: Peers>(
     dispatcher: &Dispatcher<P>,
     active: &RingSnapshot,
@@ -61,23 +62,27 @@ async fn read_rounds<P: Peers>(
     let mut groups: BTreeMap<GroupId, (&Arc<GroupView>, BTreeSet<&Key>)> = BTreeMap::new();
     for key in txn.keys() {
         let group = active.owner(key);
-        groups.entry(group.id).or_insert_with(|| (group, BTreeSet::new())).1.insert(key);
+        let (_, keys) = groups.entry(group.id).or_insert_with(|| (group, BTreeSet::new()));
+        keys.insert(key);
     }
     let groups: Vec<(&Arc<GroupView>, Vec<Key>)> = groups
         .into_values()
         .map(|(group, keys)| (group, keys.into_iter().cloned().collect()))
         .collect();
+
     let mut last: Option<Vec<ReadAll>> = None;
     for _ in 0..ROUNDS_MAX {
         let reads =
             groups.iter().map(|(group, keys)| read_group(dispatcher, group, keys, deadline));
         let round = match try_join_all(reads).await {
+            // For example, the values exceed the size of one reply.
             Err(Error::Declined { .. }) => return Ok(None),
             round => round?,
         };
-        let unchanged =
-            |last: Vec<ReadAll>| last.iter().zip(&round).all(|(old, new)| agree(old, new));
-        if last.is_some_and(unchanged) {
+
+        if let Some(last) = last
+            && last.iter().zip(&round).all(|(old, new)| agree(old, new))
+        {
             return answer(txn, groups.into_iter().flat_map(|(_, keys)| keys), round).map(Some);
         }
         last = Some(round);
@@ -99,6 +104,7 @@ fn agree(old: &ReadAll, new: &ReadAll) -> bool {
     // A new time to live changes no version. (One that is set and taken back goes unnoticed.)
     let item = |item: &Option<Item>| item.as_ref().map(|item| (item.version, item.expires));
     let unchanged = old.items.iter().map(item).eq(new.items.iter().map(item));
+
     // A key without a value may have had one in between. But when a key loses its value, the
     // version floor of its group rises.
     let is_complete = || new.items.iter().all(Option::is_some);
@@ -119,6 +125,7 @@ fn answer(
         read.items
     });
     let state = State::of_items(keys.zip(items).filter_map(|(key, item)| Some((key, item?))));
+
     let at = positions.remove(0);
     let result = read::txn(&state, txn, &Inputs::default());
     let outcome = result.unwrap_or(Err(Decline::Abandoned)).map_err(|why| why.at(at.clone()))?;

@@ -42,10 +42,13 @@ pub(crate) async fn count<P: Peers>(
             Err(_) => sleep(ROUTE_PAUSE_MAX).await,
         }
     };
+
     // Keys of a colocation rule are not where their clients send them.
     let only = only.filter(|id| ring.hashes_like_clients() && ring.key_in(*id).is_some());
     let groups = ring.groups.iter().filter(|group| only.is_none_or(|id| id == group.id));
     let groups: Vec<_> = groups.filter(|group| ring.key_in(group.id).is_some()).collect();
+
+    // The count is updated whenever another member has caught up.
     let applied = Mutex::new(BTreeSet::new());
     let on_member = |url: Arc<str>| {
         let urls = |group: &&Arc<GroupView>| {
@@ -56,11 +59,13 @@ pub(crate) async fn count<P: Peers>(
         applied.insert(url);
         replicas.send_replace(current_replicas(&members, &applied));
     };
+
     let counting = groups.iter().map(|group| follow_members(dispatcher, group, &on_member));
     join_all(counting.collect::<Vec<_>>()).await;
 }
 
-/// The number of replicas that each of some groups has at nodes without a lagging member.
+/// The least number of followers that a group has at nodes without a lagging member. For example,
+/// if one of three nodes lags in any group, that number is 1.
 fn current_replicas(groups: &[Vec<Arc<str>>], applied: &BTreeSet<Arc<str>>) -> usize {
     let lagging = groups.iter().flatten().filter(|url| !applied.contains(*url));
     let lagging: BTreeSet<&str> = lagging.map(|url| node_of(url)).collect();
@@ -82,6 +87,8 @@ async fn follow_members<P: Peers>(
             Err(_) => sleep(ROUTE_PAUSE_MAX).await,
         }
     };
+
+    // Ask each member once, including those that join while the client waits.
     let mut asked = BTreeSet::new();
     let mut answers = FuturesUnordered::new();
     loop {
@@ -99,6 +106,7 @@ async fn follow_members<P: Peers>(
     }
 }
 
+/// Waits until a member has applied the entry at `index`.
 async fn until_applied<P: Peers>(
     dispatcher: &Dispatcher<P>,
     group: &GroupView,
@@ -111,6 +119,7 @@ async fn until_applied<P: Peers>(
         let ring = dispatcher.ring.active();
         let Some(key) = ring.ok().and_then(|ring| ring.key_in(group.id)) else { return };
         let get = Get { at_least: at_least.clone(), ..Get::new(key, Consistency::Stale) };
+
         // A member that was replaced meanwhile has a new node id.
         let members = group.members();
         if let Some(current) = members.iter().find(|current| current.url == member.url)
@@ -121,6 +130,7 @@ async fn until_applied<P: Peers>(
         {
             return;
         }
+
         sleep(MEMBER_PAUSE).await;
     }
 }

@@ -35,10 +35,13 @@ pub(crate) async fn scan<P: Peers>(
             active = dispatcher.ring.refreshed(&active, ROUTE_PAUSE_MAX, deadline).await?;
             continue;
         };
+
         let groups = active.groups_of(&scan.span);
         let of_group = Scan { want: share(scan.want, groups.len()), ..scan.clone() };
         let parts = groups.iter().map(|group| dispatcher.send(group, &of_group, deadline));
         let parts: Vec<GroupScan> = try_join_all(parts).await?;
+
+        // If keys have moved meanwhile, the results could miss or repeat some of them.
         let owner_since: Vec<Index> = parts.iter().map(|part| part.owner_since).collect();
         if owner_since == expected {
             return merge(parts, scan.want);
@@ -47,13 +50,15 @@ pub(crate) async fn scan<P: Peers>(
     }
 }
 
-/// What each group is asked for.
+/// What each group is asked for. For a page, that is an even share, plus a quarter, plus
+/// [`SCAN_SLACK_KEYS`]: for 1000 keys of 10 groups, 100 + 25 + 64.
 fn share(want: Want, groups: usize) -> Want {
     let groups = u32::try_from(groups.max(1)).unwrap_or(u32::MAX);
     if let Want::Step(keys) = want {
         return Want::Step(keys.div_ceil(groups));
     }
     let Want::Page { limit, bytes, reverse, keys_only } = want else { return want };
+
     let slack = u32::try_from(SCAN_SLACK_KEYS).unwrap_or(u32::MAX);
     let least = u32::try_from(SCAN_PART_BYTES_MIN).unwrap_or(u32::MAX);
     let even = limit.div_ceil(groups);
@@ -61,9 +66,12 @@ fn share(want: Want, groups: usize) -> Want {
     Want::Page { limit, bytes: (bytes / groups).max(least), reverse, keys_only }
 }
 
+/// Combines the results of all groups.
 fn merge(parts: Vec<GroupScan>, want: Want) -> Result<Scanned, Error> {
+    // The scan lags as much as its most stale group. If one lag is unknown, so is the scan's.
     let oldest = |oldest: u64, part: &GroupScan| Some(oldest.max(part.lag_ms?));
     let lag_ms = parts.iter().try_fold(0, oldest);
+
     let mut at = Vec::new();
     let mut pages = Vec::new();
     let mut count = 0;
@@ -83,6 +91,7 @@ fn merge(parts: Vec<GroupScan>, want: Want) -> Result<Scanned, Error> {
             _ => return Err(Error::unavailable("the reply of a shard does not match the request")),
         }
     }
+
     let found = match want {
         Want::Count => Found::Count(count),
         Want::Statistics => Found::Statistics(statistics),
@@ -104,13 +113,17 @@ fn merge_pages(
     let order = |a: &Listed, b: &Listed| {
         if reverse { b.key.cmp(&a.key) } else { a.key.cmp(&b.key) }
     };
+
+    // Beyond the end of an incomplete page, keys of that page's group may be missing.
     let incomplete = pages.iter().filter(|(_, more)| *more);
     let end = incomplete.filter_map(|(items, _)| items.last()).min_by(|a, b| order(a, b)).cloned();
+
     let mut items: Vec<Listed> = pages.into_iter().flat_map(|(items, _)| items).collect();
     items.sort_by(order);
     if let Some(end) = &end {
         items.truncate(items.partition_point(|item| order(item, end).is_le()));
     }
+
     match Found::page(items.into_iter(), limit, bytes) {
         Found::Page { items, more } => Found::Page { items, more: more || end.is_some() },
         other => other,

@@ -29,11 +29,14 @@ pub(crate) async fn transact<P: Peers>(
     deadline: Deadline,
 ) -> Result<Written, Error> {
     let Txn::Atomic { compare, then, otherwise } = txn else { return Err(Error::CrossShard) };
+
+    // A transaction that only reads first tries to do without locks.
     if txn.only_reads()
         && let Some(reply) = read_txn(dispatcher, txn, deadline).await?
     {
         return Ok(reply);
     }
+
     let key = match write_id {
         // The results of read-only transactions are not kept for deduplication.
         Some(WriteId::Key(key)) if !txn.only_reads() => {
@@ -42,10 +45,11 @@ pub(crate) async fn transact<P: Peers>(
         }
         Some(_) | None => None,
     };
+
     let mut attempts = TxnRetries::new(dispatcher, txn.keys().cloned().collect(), key, deadline);
     loop {
         let mut transaction = attempts.begin().await?;
-        let stop = match execute(&mut transaction, compare, [then, otherwise]).await {
+        let stop = match execute(&mut transaction, compare, then, otherwise).await {
             Ok(outcome) => {
                 let output = |elsewhere| {
                     Output::Txn(Arc::new(TxnOutcome {
@@ -61,6 +65,7 @@ pub(crate) async fn transact<P: Peers>(
             }
             Err(stop) => transaction.abort(stop),
         };
+
         match attempts.retry(stop).await {
             Ok(()) => {}
             Err(TxnStop::Recalled(reply)) => return Ok(*reply),
@@ -76,21 +81,17 @@ pub(crate) async fn transact<P: Peers>(
 async fn execute<P: Peers>(
     transaction: &mut TxnAttempt<P>,
     compare: &[Compare],
-    [then, otherwise]: [&[Op]; 2],
+    then: &[Op],
+    otherwise: &[Op],
 ) -> Result<Result<TxnOutcome, Failure>, TxnStop> {
     let conditions = |compare| Txn::Atomic { compare, then: Vec::new(), otherwise: Vec::new() };
-    let succeeded = match scatter(
-        transaction,
-        compare,
-        |condition| &condition.key,
-        conditions,
-        TxnPosition::If,
-    )
-    .await?
-    {
+    let compared =
+        scatter(transaction, compare, |condition| &condition.key, conditions, TxnPosition::If);
+    let succeeded = match compared.await? {
         Ok(outcomes) => outcomes.iter().all(|(_, outcome)| outcome.succeeded),
         Err(failure) => return Ok(Err(failure)),
     };
+
     let (ops, position): (_, fn(u16) -> TxnPosition) =
         if succeeded { (then, TxnPosition::Then) } else { (otherwise, TxnPosition::Else) };
     let operations = |then| Txn::Atomic { compare: Vec::new(), then, otherwise: Vec::new() };
@@ -98,6 +99,8 @@ async fn execute<P: Peers>(
         Ok(outcomes) => outcomes,
         Err(failure) => return Ok(Err(failure)),
     };
+
+    // Put the results back into the order of the operations, and limit their total size.
     let numbered = outcomes
         .into_iter()
         .flat_map(|(numbers, outcome)| numbers.into_iter().zip(outcome.results));
@@ -110,6 +113,7 @@ async fn execute<P: Peers>(
         }
         results.push(result);
     }
+
     Ok(Ok(TxnOutcome { now: transaction.now_us / 1000, succeeded, results, elsewhere: Vec::new() }))
 }
 
@@ -127,16 +131,20 @@ async fn scatter<P: Peers, T: Clone>(
     if list.is_empty() {
         return Ok(Ok(Vec::new()));
     }
+
     let mut groups: BTreeMap<GroupId, (Vec<u16>, Vec<T>)> = BTreeMap::new();
     for (number, entry) in (0..).zip(list) {
         let (numbers, entries) = groups.entry(transaction.group_of(key_of(entry))).or_default();
         numbers.push(number);
         entries.push(entry.clone());
     }
+
     let steps = groups.iter().map(|(group, (_, entries))| {
         (*group, GroupStep { work: Work::Txn(to_txn(entries.clone())), ..GroupStep::default() })
     });
     let mut results = transaction.step(steps.collect()).await?;
+
+    // A group counts positions within its own share. The client needs those in the whole list.
     let mut outcomes = Vec::new();
     let mut failures = BTreeMap::new();
     for (group, (numbers, _)) in groups {
@@ -150,7 +158,9 @@ async fn scatter<P: Peers, T: Clone>(
             _ => return Err(TxnStop::unexpected()),
         }
     }
-    let first =
-        failures.pop_first().map(|(at, error)| Failure { error, position: at.map(position) });
-    Ok(first.map_or(Ok(outcomes), Err))
+
+    match failures.pop_first() {
+        Some((at, error)) => Ok(Err(Failure { error, position: at.map(position) })),
+        None => Ok(Ok(outcomes)),
+    }
 }

@@ -40,10 +40,12 @@ const TIMEOUT_MS_MAX: u32 = 8000;
 /// Why an attempt ends without a commit of its own.
 #[derive(Debug)]
 pub(super) enum TxnStop {
-    /// A subtransaction has ended, or another coordinator has aborted the transaction.
+    /// The transaction must start again, as when a subtransaction has ended, or another coordinator
+    /// has aborted the attempt.
     Lost,
     Aborted(Abort),
-    /// Only with [`Error::OutcomeUnknown`], the transaction may have taken effect.
+    /// A request has failed. The transaction has not taken effect, unless the error is
+    /// [`Error::OutcomeUnknown`].
     Failed(Error),
     /// An earlier request with the same idempotency key had this reply.
     Recalled(Box<Written>),
@@ -69,6 +71,7 @@ pub(super) struct TxnRetries<'a, P> {
     dispatcher: &'a Arc<Dispatcher<P>>,
     /// The keys that an attempt locks up front.
     pub(super) keys: BTreeSet<Key>,
+    /// The client's idempotency key.
     key: Option<TxnKey>,
     timeout_ms: u32,
     deadline: Deadline,
@@ -90,14 +93,17 @@ impl<'a, P: Peers> TxnRetries<'a, P> {
         let deadline = self.deadline;
         let mut ring = dispatcher.ring.active_by(deadline).await?;
         loop {
-            let mut first: BTreeMap<GroupId, BTreeSet<Key>> = BTreeMap::new();
+            let mut declared: BTreeMap<GroupId, BTreeSet<Key>> = BTreeMap::new();
             for key in &self.keys {
-                first.entry(ring.owner(key).id).or_default().insert(key.clone());
+                declared.entry(ring.owner(key).id).or_default().insert(key.clone());
             }
-            if first.is_empty() {
-                first.insert(ring.owner(&names::messages()).id, BTreeSet::new());
+            // Even a transaction without keys needs a group that decides it.
+            if declared.is_empty() {
+                declared.insert(ring.owner(&names::messages()).id, BTreeSet::new());
             }
-            let mut groups = first.keys().filter_map(|id| ring.group(*id));
+
+            // The group with the lowest id decides.
+            let mut groups = declared.keys().filter_map(|id| ring.group(*id));
             // Without a leader in one group, the others would lock their keys in vain.
             if groups.clone().all(|group| group.leader().is_some())
                 && let Some(deciding) = groups.next().cloned()
@@ -118,10 +124,11 @@ impl<'a, P: Peers> TxnRetries<'a, P> {
                     ring,
                     deciding,
                     slot,
-                    declared: first,
+                    declared,
                     deadline,
                 });
             }
+
             ring = dispatcher.ring.refreshed(&ring, ROUTE_PAUSE_MAX, deadline).await?;
         }
     }
@@ -134,6 +141,7 @@ impl<'a, P: Peers> TxnRetries<'a, P> {
         match stop {
             // On a busy cluster, the transaction may just need more time.
             TxnStop::Lost => self.timeout_ms = (2 * self.timeout_ms).min(TIMEOUT_MS_MAX),
+            // The next attempt declares the key, and so may wait for its lock.
             TxnStop::Aborted(Abort::Locked(key)) => drop(self.keys.insert(key)),
             TxnStop::Failed(Error::WrongShard(_)) => {
                 let ring = &self.dispatcher.ring;
@@ -141,6 +149,7 @@ impl<'a, P: Peers> TxnRetries<'a, P> {
             }
             TxnStop::Aborted(_) | TxnStop::Failed(_) | TxnStop::Recalled(_) => return Err(stop),
         }
+
         if self.deadline.hard().has_passed() {
             return Err(TxnStop::Failed(Error::unavailable(
                 "the transaction was not decided in time",
@@ -156,8 +165,10 @@ pub(super) struct TxnAttempt<P> {
     dispatcher: Arc<Dispatcher<P>>,
     pub(super) ring: Arc<RingSnapshot>,
     pub(super) id: TxnId,
+    /// The group that logs the decision.
     deciding: Arc<GroupView>,
     slot: WriteSlot,
+    /// The client's idempotency key.
     key: Option<TxnKey>,
     /// The declared keys that are not locked yet.
     pub(super) declared: BTreeMap<GroupId, BTreeSet<Key>>,
@@ -199,6 +210,8 @@ impl<P: Peers> TxnAttempt<P> {
     ) -> Result<BTreeMap<GroupId, WorkResult>, TxnStop> {
         let mut results = BTreeMap::new();
         let is_first = self.subtxns.is_empty();
+
+        // All transactions lock their groups in descending order, so they can't deadlock.
         for (group, mut lock) in mem::take(&mut self.declared).into_iter().rev() {
             steps.entry(group).or_default().lock.append(&mut lock);
             if is_first && let Some(step) = steps.remove(&group) {
@@ -207,6 +220,8 @@ impl<P: Peers> TxnAttempt<P> {
                 results.insert(group, self.accept(group, reply)?);
             }
         }
+
+        // The remaining work waits for no lock, so its order doesn't matter.
         let steps: Vec<_> =
             steps.into_iter().map(|(id, step)| (id, self.message(id, step, false))).collect();
         let this = &*self;
@@ -218,6 +233,7 @@ impl<P: Peers> TxnAttempt<P> {
         Ok(results)
     }
 
+    /// The message for a step. From now on the group is a participant, which an abort must reach.
     fn message(
         &mut self,
         group: GroupId,
@@ -225,20 +241,16 @@ impl<P: Peers> TxnAttempt<P> {
         waits: bool,
     ) -> Arc<TxnOperation> {
         let subtxn = *self.subtxns.entry(group).or_default();
-        let txn = self.id;
-        let ts = self.ts;
-        let key = self.key.clone();
-        let timeout_ms = self.timeout_ms;
         Arc::new(TxnOperation {
-            txn,
+            txn: self.id,
             subtxn,
             lock,
             waits,
             work,
             instant: self.instant,
-            ts,
-            key,
-            timeout_ms,
+            ts: self.ts,
+            key: self.key.clone(),
+            timeout_ms: self.timeout_ms,
         })
     }
 
@@ -252,6 +264,7 @@ impl<P: Peers> TxnAttempt<P> {
         }
     }
 
+    /// Records a group's reply to a step, and returns the result of its work.
     fn accept(
         &mut self,
         group: GroupId,
@@ -265,10 +278,12 @@ impl<P: Peers> TxnAttempt<P> {
                 return Err(TxnStop::Recalled(Box::new(Written { at, ts, output, acks })));
             }
         };
+
         self.subtxns.insert(group, Some(done.subtxn));
         self.ts.get_or_insert(done.ts);
         self.has_effects = self.has_effects || done.has_effects;
         self.now_us = done.now_us;
+
         match done.result {
             WorkResult::Full(space) => Err(Error::NoCapacity(space).into()),
             result => Ok(result),
@@ -277,13 +292,14 @@ impl<P: Peers> TxnAttempt<P> {
 
     /// Unlocks all keys in the background. That needs no decision, because `Decide` was not sent.
     pub(super) fn abort(self, stop: TxnStop) -> TxnStop {
-        let groups = self.groups(|_| true);
+        let groups = self.participants(|_| true);
         let Self { dispatcher, id, .. } = self;
         tokio::spawn(async move { abort(&dispatcher, id, &groups).await });
         stop
     }
 
-    fn groups(&self, is_wanted: impl Fn(GroupId) -> bool) -> Vec<Arc<GroupView>> {
+    /// The wanted ones among the groups that were sent a step.
+    fn participants(&self, is_wanted: impl Fn(GroupId) -> bool) -> Vec<Arc<GroupView>> {
         let ids = self.subtxns.keys().filter(|id| is_wanted(**id));
         ids.filter_map(|id| self.ring.group(*id).cloned()).collect()
     }
@@ -295,38 +311,53 @@ impl<P: Peers> TxnAttempt<P> {
         failure: Option<Decline>,
         output: impl FnOnce(Vec<GroupIndex>) -> Output,
     ) -> Result<Written, TxnStop> {
+        // Lock the declared keys that no step has locked yet.
         if let Err(stop) = self.step(BTreeMap::new()).await {
             return Err(self.abort(stop));
         }
+
         let writes = self.has_effects && failure.is_none();
-        let others = self.groups(|id| id != self.id.decides);
+        let others = self.participants(|id| id != self.id.decides);
         if !writes && !others.is_empty() && !planted::bug(Bug::UnlockEarly) {
             // Steps read writes that are not committed yet. If one group unlocked before another
             // has committed those, a client could overwrite a key there, and then miss them.
-            let all = self.groups(|_| true);
+            let all = self.participants(|_| true);
             let barriers = all.iter().map(|group| self.end_subtxn(group, Phase::Barrier));
             if let Some(error) = join_all(barriers).await.into_iter().find_map(Result::err) {
                 return Err(self.abort(not_applied(error).into()));
             }
         }
+
+        // All groups but the deciding one vote. Without effects, they only validate and unlock.
         let phase = if writes { Phase::Prepare } else { Phase::Validate };
         let ended =
             join_all(others.iter().map(|group| self.end_subtxn(group, phase.clone()))).await;
-        let positions = others.iter().zip(ended.iter().flatten()).filter(|_| writes);
-        let positions = positions
-            .map(|(group, written)| LogPosition { group: group.id.0, index: written.at.index });
-        let positions = Predecessors(positions.collect());
+        let mut positions = Vec::new();
+        if writes {
+            for (group, written) in others.iter().zip(ended.iter().flatten()) {
+                positions.push(LogPosition { group: group.id.0, index: written.at.index });
+            }
+        }
+        let positions = Predecessors(positions);
+
+        // If a vote is missing, the transaction can still abort, because `Decide` was not sent.
         let elsewhere = ended.into_iter().map(|reply| Ok(reply.map_err(not_applied)?.at));
         let result = match elsewhere.collect() {
-            Ok(elsewhere) => failure.map_or_else(|| Ok(output(elsewhere)), Err),
+            Ok(elsewhere) => match failure {
+                Some(why) => Err(why),
+                None => Ok(output(elsewhere)),
+            },
             Err(stop) => return Err(self.abort(stop)),
         };
+
+        // The deciding group logs a decision if there are effects, or a result to keep for retries.
         let prepared = if writes { others } else { Vec::new() };
         let reply = if writes || self.key.is_some() {
             self.decide(prepared, positions, &result).await?
         } else {
             self.end_subtxn(&self.deciding, Phase::Validate).await.map_err(not_applied)?
         };
+
         match (reply, result) {
             (Written { at, ts, acks, output: Output::Done }, Ok(output)) => {
                 Ok(Written { at, ts, output, acks })
@@ -339,6 +370,7 @@ impl<P: Peers> TxnAttempt<P> {
         }
     }
 
+    /// Logs the decision in the deciding group. The prepared groups learn it in the background.
     async fn decide(
         &self,
         prepared: Vec<Arc<GroupView>>,
@@ -349,15 +381,21 @@ impl<P: Peers> TxnAttempt<P> {
         let others = prepared.len();
         assert!(votes == others, "a decision after {votes} of {others} participants have prepared");
         assert!(self.declared.is_empty(), "a decision before {:?} are locked", self.declared);
+
         let keyed = self.key.clone().map(|key| (key, result.clone()));
         let reply =
             self.end_subtxn(&self.deciding, Phase::Decide { prepared: positions, keyed }).await;
         if let Err(Error::NoSession) = reply {
             self.deciding.session.ended(&self.slot);
         }
-        // With an idempotency key, this may be the reply to an earlier attempt.
-        let committed_by =
-            reply.as_ref().ok().filter(|_| self.key.is_none()).map(|written| written.at.index);
+
+        // With an idempotency key, this may be the reply to an earlier attempt. Then it doesn't
+        // prove that this attempt has committed, and `end_txn` must ask.
+        let committed_by = match &reply {
+            Ok(written) if self.key.is_none() => Some(written.at.index),
+            Ok(_) | Err(_) => None,
+        };
+
         let dispatcher = Arc::clone(&self.dispatcher);
         let deciding = Arc::clone(&self.deciding);
         let txn = self.id;
@@ -375,14 +413,17 @@ impl<P: Peers> TxnAttempt<P> {
         reply
     }
 
+    /// Sends one phase of the commit to a participant.
     async fn end_subtxn(&self, group: &GroupView, phase: Phase) -> Result<Written, Error> {
         let subtxn = self.subtxns.get(&group.id).copied().flatten().ok_or(Error::CrossShard)?;
         let decides = matches!(phase, Phase::Decide { .. });
         let request = Arc::new(TxnMessage { txn: self.id, subtxn, phase });
         let reply = pin!(self.dispatcher.send(group, &request, self.deadline));
+
         if decides || !self.deadline.is_soft() {
             return reply.await;
         }
+
         // Before the decision, the transaction is not in doubt: it can abort.
         let late = |_| Error::unavailable("the transaction was not decided in time");
         within(self.deadline.hard(), reply).await.map_err(late)?

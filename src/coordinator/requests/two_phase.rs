@@ -28,9 +28,9 @@ const END_TIMEOUT: Duration = Duration::from_secs(5);
 /// only a group that leaves the ring.
 const FORGET_INTERVAL: Duration = Duration::from_millis(50);
 
-/// Ends a transaction: asks for the decision unless it is known to have committed by an entry
-/// of the deciding group, and has all participants finish. If a group does not respond, discovery
-/// tries again.
+/// Ends a transaction in all participants. `committed_by` is an entry of the deciding group as of
+/// which the transaction has committed; without it, that group is asked for the decision. If a
+/// group does not respond, discovery tries again.
 pub(crate) async fn end_txn<P: Peers>(
     dispatcher: &Dispatcher<P>,
     deciding: &GroupView,
@@ -41,8 +41,11 @@ pub(crate) async fn end_txn<P: Peers>(
     if let Some(index) = committed_by {
         return commit(dispatcher, deciding, txn, index, &prepared).await;
     }
-    match propose(dispatcher, deciding, Action::EndTxn(TxnStep::Resolve { write: txn.write })).await
-    {
+
+    // `Resolve` returns the decision. If there is none, it aborts the transaction by consuming its
+    // write id, so a late `Decide` is rejected.
+    let resolve = TxnStep::Resolve { write: txn.write };
+    match propose(dispatcher, deciding, Action::EndTxn(resolve)).await {
         Ok((index, Outcome::Decided(Decided { groups, .. }))) => {
             let Ok(active) = dispatcher.ring.active() else { return };
             let groups: Option<Vec<_>> =
@@ -54,6 +57,7 @@ pub(crate) async fn end_txn<P: Peers>(
             }
         }
         Ok((_, Outcome::Done)) => abort(dispatcher, txn, &prepared).await,
+        // The decision is still unknown, so the participants must keep their locks.
         _ => {}
     }
 }
@@ -73,6 +77,8 @@ async fn commit<P: Peers>(
     if planted::bug(Bug::ForgetEarly) {
         forget(Predecessors::default()).await;
     }
+
+    // The decision must stay until all have finished. Without it, `Resolve` would abort the rest.
     if let Some(finished) = finish(dispatcher, txn, committed_by, prepared).await {
         sleep_until(dispatcher.next_tick(FORGET_INTERVAL)).await;
         forget(finished).await;

@@ -28,7 +28,7 @@ use crate::watch::{ChangeSource, ChangesFuture, Followed, Hub, Watch, Watcher};
 /// leader sends them.
 const FOLLOWER_TIMEOUT: Duration = Duration::from_millis(200);
 
-/// Starts to watch.
+/// Starts a watch on the groups that may have its keys.
 pub(crate) async fn watch<P: Peers>(
     hub: &Arc<Hub>,
     dispatcher: &Dispatcher<P>,
@@ -41,12 +41,13 @@ pub(crate) async fn watch<P: Peers>(
         if watch.filters.iter().all(|filter| active.owner_since(&filter.span()).is_some())
             && let Some(mut groups) = watched(&active)
         {
-            // Keys with the same token belong to one group.
+            // If all filters have the same token, the watch follows only the group that owns it.
             let mut keys = watch.filters.iter().map(Filter::representative);
             let only = keys.next().flatten().filter(|first| {
                 keys.all(|key| key.is_some_and(|key| active.token(&key) == active.token(first)))
             });
             groups.retain(|group| only.as_ref().is_none_or(|key| active.owner(key).id == group.id));
+
             let scope =
                 only.map_or(Scope::Ring, |key| Scope::Token(Token::sha256(key.hash_part())));
             let followed = Followed { scope, groups };
@@ -55,6 +56,7 @@ pub(crate) async fn watch<P: Peers>(
                 watcher => return watcher,
             }
         }
+
         active = dispatcher.ring.refreshed(&active, ROUTE_PAUSE_MAX, deadline).await?;
     }
 }
@@ -82,18 +84,20 @@ impl<P: Peers> Groups<P> {
         Self { dispatcher: Arc::clone(dispatcher), known: Mutex::default() }
     }
 
+    /// The view of a group, even if the group has left the ring since it was first watched.
     fn view(&self, group: GroupId) -> Result<Arc<GroupView>, Error> {
         let active = self.dispatcher.ring.active()?;
         let mut known = self.known.lock();
         if let Some(view) = active.group(group) {
             known.insert(group, Arc::clone(view));
         }
-        let view = known.get(&group).map(Arc::clone);
-        view.ok_or_else(|| {
+
+        let Some(view) = known.get(&group) else {
             // The group may have just joined.
             self.dispatcher.ring.doubt(&active);
-            Error::unavailable(format!("shard {group} is not in the ring"))
-        })
+            return Err(Error::unavailable(format!("shard {group} is not in the ring")));
+        };
+        Ok(Arc::clone(view))
     }
 
     /// Reads from the follower in this process, if there is one. The leader is asked at the same
@@ -110,6 +114,9 @@ impl<P: Peers> Groups<P> {
         let Some(follower) = follower else {
             return self.read_leader(group, request, deadline).await;
         };
+
+        // The leader withholds its changes at first, so that they don't cross the network twice. It
+        // sends them only if the follower is late.
         let from_leader = async {
             let probe = WatchRequest { served_by: ServedBy::OwnFollower, ..request.clone() };
             let batch = self.read_leader(group, probe, deadline).await?;
@@ -119,6 +126,7 @@ impl<P: Peers> Groups<P> {
             tokio::time::sleep(distance::timeout(FOLLOWER_TIMEOUT).min(deadline.left() / 2)).await;
             self.read_leader(group, request.clone(), deadline).await
         };
+
         let from_follower = tokio::select! {
             biased;
             batch = follower.next_changes(request.clone()) => batch,
@@ -151,21 +159,23 @@ impl<P: Peers> Groups<P> {
         if !matches!(from_leader, Err(Error::Compacted { .. })) {
             return from_leader;
         }
+
         let kind = RequestKind::AnyRead;
         let leader = group.leader().map(|leader| leader.url);
         let mut members = group.candidates(kind).members;
         members.retain(|member| Some(&member.url) != leader.as_ref());
         let request = WatchRequest { served_by: ServedBy::Anyone, ..request };
+
+        // The members that are left share the time that is left.
         for (asked, member) in members.iter().enumerate() {
             let left = u32::try_from(members.len() - asked).unwrap_or(u32::MAX);
             let timeout = deadline.left() / left;
             if timeout < READ_ATTEMPT_MIN {
                 return Err(Error::unavailable("no time to ask all members of the shard"));
             }
-            let result = self
-                .dispatcher
-                .attempt(group, &request, member, deadline.with_timeout(timeout), false)
-                .await;
+
+            let deadline = deadline.with_timeout(timeout);
+            let result = self.dispatcher.attempt(group, &request, member, deadline, false).await;
             // A member that lags behind the position returns nothing.
             if let Ok(Ok(batch)) = result
                 && batch.next > request.from
@@ -192,8 +202,10 @@ impl<P: Peers> ChangeSource for Groups<P> {
     }
 
     fn name(&self, group: GroupId) -> Arc<str> {
-        let view = self.view(group);
-        view.map_or_else(|_| group.to_string().into(), |view| Arc::clone(&view.name))
+        match self.view(group) {
+            Ok(view) => Arc::clone(&view.name),
+            Err(_) => group.to_string().into(),
+        }
     }
 
     fn epoch(&self) -> Epoch {

@@ -23,6 +23,7 @@ use crate::coordinator::group_view::GroupView;
 use crate::coordinator::peers::Peers;
 use crate::coordinator::ring_snapshot::RingSnapshot;
 
+/// Executes a write in all groups that it concerns, and starts again if keys move meanwhile.
 pub(crate) async fn write_all<P: Peers>(
     dispatcher: &Dispatcher<P>,
     write: &ClientWrite,
@@ -30,6 +31,7 @@ pub(crate) async fn write_all<P: Peers>(
 ) -> Result<Deleted, Error> {
     let mut active = dispatcher.ring.active_by(deadline).await?;
     let deleted = AtomicU64::new(0);
+
     loop {
         let result = write_once(dispatcher, &active, write, &deleted, deadline).await;
         let keys = deleted.load(Ordering::Relaxed);
@@ -47,6 +49,7 @@ pub(crate) async fn write_all<P: Peers>(
             }
             Err(error) => error,
         };
+
         let done = format!("{keys} keys were deleted");
         return Err(if keys > 0 { error.after(&done) } else { error });
     }
@@ -65,6 +68,7 @@ async fn write_once<P: Peers>(
 ) -> Result<Vec<GroupIndex>, Error> {
     let writes = match write {
         ClientWrite::DeleteSpan { span, limit, .. } => {
+            // With `owner_since`, a group refuses the deletion if its ranges have changed.
             let wrong = WrongShard { epoch: active.topology.epoch, successor: None };
             let owner_since = active.owner_since(span).ok_or(wrong)?.into_iter().map(Some);
             let writes = owner_since.map(|owner_since| ClientWrite::DeleteSpan {
@@ -81,11 +85,13 @@ async fn write_once<P: Peers>(
             active.groups.iter().map(|group| (group, write.clone())).collect::<Vec<_>>()
         }
     };
+
     let groups = writes.into_iter();
     let groups = groups.map(|(group, write)| write_in(dispatcher, group, write, deleted, deadline));
     // Waits for all groups, so that nothing is deleted after the response.
     let (at, errors): (Vec<_>, Vec<_>) =
         join_all(groups).await.into_iter().partition(Result::is_ok);
+
     // An unknown outcome of one group makes the whole outcome unknown.
     let errors = errors.into_iter().filter_map(Result::err);
     match errors.max_by_key(|error| error.outcome() == WriteOutcome::Unknown) {

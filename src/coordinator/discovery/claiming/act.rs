@@ -29,6 +29,7 @@ const CLAIM_RETRY_PAUSE: Duration = Duration::from_secs(5);
 /// Finds or claims the ring that this coordinator serves.
 pub(crate) struct Claimer<P> {
     dispatcher: Arc<Dispatcher<P>>,
+    /// When a refused claim may be tried again.
     retry_at: Instant,
     /// Limits the log lines about a missing ring.
     log: Waiting,
@@ -45,8 +46,10 @@ impl<P: Peers> Claimer<P> {
             view.refused = None;
         }
         view.new_cluster = ClusterId(host::random());
+
         let step = next_claim_step(view);
         view.suspect = None;
+
         match &step {
             ClaimStep::Wait(reason) => self.wait(reason, false),
             ClaimStep::Refuse(reason) => self.wait(reason, true),
@@ -54,7 +57,9 @@ impl<P: Peers> Claimer<P> {
             ClaimStep::Serve(topology) => self.adopt(topology, view, reports),
             ClaimStep::Propose(cluster, proposals) => {
                 let refused = self.propose(*cluster, proposals, reports).await;
-                view.refused = refused.or(view.refused.take());
+                if refused.is_some() {
+                    view.refused = refused;
+                }
             }
             ClaimStep::Idle => {}
         }
@@ -76,9 +81,12 @@ impl<P: Peers> Claimer<P> {
     /// Serves a ring that is active.
     fn adopt(&self, topology: &Topology, view: &mut ClaimView, reports: &Reports) {
         let Topology { cluster, epoch, ref partitioner, .. } = *topology;
-        if let Some(given) = view.partitioner.as_ref().filter(|_| view.served.is_none()) {
+        if view.served.is_none()
+            && let Some(given) = &view.partitioner
+        {
             warn_of_ignored_flags(given, partitioner);
         }
+
         view.served = Some(topology.clone());
         let previous = self.dispatcher.ring.active().ok();
         let active = RingSnapshot::new(topology.clone(), reports, previous.as_deref());
@@ -87,6 +95,7 @@ impl<P: Peers> Claimer<P> {
                 group.learn(report);
             }
         }
+
         tracing::info!(%cluster, epoch, partitioner = partitioner.name(), groups = active.groups.len(), "serving the ring");
         self.dispatcher.ring.publish(Arc::new(active));
     }
@@ -102,12 +111,16 @@ impl<P: Peers> Claimer<P> {
         for proposal in proposals {
             let active = self.dispatcher.ring.active().ok();
             let known = active.as_ref().and_then(|active| active.group(proposal.group.id));
-            let view = known.map_or_else(|| GroupView::new(&proposal.group).into(), Arc::clone);
+            let view = match known {
+                Some(known) => Arc::clone(known),
+                None => Arc::new(GroupView::new(&proposal.group)),
+            };
             if let Some(report) = reports.get(&proposal.group.id) {
                 view.learn(report);
             }
             // The proposal makes the members' reports stale.
             view.doubt();
+
             let group = &*view.name;
             let kind = RequestKind::Write;
             let action = || proposal.action.clone();
@@ -119,6 +132,7 @@ impl<P: Peers> Claimer<P> {
                     return None;
                 }
             };
+
             match judge_claim(proposal, &outcome) {
                 ClaimVerdict::Continue => {}
                 ClaimVerdict::AskAgain => {
@@ -132,22 +146,27 @@ impl<P: Peers> Claimer<P> {
                 }
             }
         }
+
         tracing::info!(%cluster, changes = proposals.len(), "changed the claims of the shards");
         None
     }
 }
 
-/// Flags shape only a new ring.
+/// Warns of flags that differ from the existing ring. They apply only to a new ring.
 fn warn_of_ignored_flags(given: &Partitioner, existing: &Partitioner) {
-    if let Some(given) = given.vnodes().filter(|given| existing.vnodes() != Some(*given)) {
-        let tokens = existing
-            .vnodes()
-            .map_or("slots".into(), |vnodes| format!("{vnodes} virtual nodes per shard"));
+    if let Some(given) = given.vnodes()
+        && existing.vnodes() != Some(given)
+    {
+        let tokens = match existing.vnodes() {
+            Some(vnodes) => format!("{vnodes} virtual nodes per shard"),
+            None => "slots".to_owned(),
+        };
         tracing::warn!(
             "--vnodes {given} is ignored: the ring exists with {tokens}, which can't change; remove \
              the flag, or restore a backup into a new cluster"
         );
     }
+
     for rule in given.rules().unwrap_or_default() {
         if !existing.rules().unwrap_or_default().contains(rule) {
             tracing::warn!(

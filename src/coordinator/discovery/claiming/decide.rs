@@ -62,8 +62,11 @@ pub(crate) fn judge_claim(proposal: &ClaimProposal, outcome: &Outcome) -> ClaimV
     }
 }
 
+/// Decides the next step. Serving an active ring comes first, then releasing a dead one, and then
+/// claiming groups.
 pub(crate) fn next_claim_step(view: &ClaimView) -> ClaimStep {
     let reports = view.reports();
+
     // The newest topology of each active ring, and the rings that are only claimed.
     let mut active = BTreeMap::new();
     let mut claimed = BTreeMap::new();
@@ -73,20 +76,25 @@ pub(crate) fn next_claim_step(view: &ClaimView) -> ClaimStep {
             let group = group.label();
             return ClaimStep::Refuse(format!("the claim of shard {group} is invalid: {reason}"));
         }
+
         let rings = if group.confirmed { &mut active } else { &mut claimed };
         let newest = rings.entry(topology.cluster).or_insert(topology);
         if topology.epoch > newest.epoch {
             *newest = topology;
         }
     }
+
     if let Some(step) = adopt(view, &active, &reports) {
         return step;
     }
+
+    // One confirmed copy makes a ring active, even if other groups only have its claim so far.
     let served = view.served.as_ref().map(|served| served.cluster);
     claimed.retain(|cluster, _| !active.contains_key(cluster) && Some(*cluster) != served);
     if let Some(dead) = claimed.values().find(|topology| is_dead(view, topology, &reports)) {
         return release(view, dead, &reports);
     }
+
     match &view.served {
         Some(served) => claim(served, &reports, |group| can_join(group, served, &reports)),
         None if claimed.is_empty() => begin(view, &reports),
@@ -110,6 +118,7 @@ fn adopt(
             return Some(ClaimStep::Wait(reason.into()));
         }
     }
+
     match rings[..] {
         [] => None,
         [ring] => Some(ClaimStep::Serve(ring.clone())),
@@ -123,29 +132,30 @@ fn adopt(
     }
 }
 
-/// Whether a group of the adopted ring can get its claim now. Others have no leader, belong to
-/// another active ring, or have had keys before they were claimed.
+/// Whether a group of the adopted ring can get its claim now. It can't if it has no leader, belongs
+/// to another active ring, or has keys but no claim.
 fn can_join(group: &Group, served: &Topology, reports: &Reports) -> bool {
-    reports.get(&group.id).is_some_and(|report| {
-        report.leader.is_some()
-            && (!report.confirmed || report.cluster() == Some(served.cluster))
-            && (report.claim.is_some() || report.keys == 0)
-    })
+    let Some(report) = reports.get(&group.id) else { return false };
+    report.leader.is_some()
+        && (!report.confirmed || report.cluster() == Some(served.cluster))
+        && (report.claim.is_some() || report.keys == 0)
 }
 
 /// Whether an unfinished claim can't succeed.
 fn is_dead(view: &ClaimView, topology: &Topology, reports: &Reports) -> bool {
+    // Whether the home group of a ring holds its claim; `None` if that group has not answered.
     let home_holds = |topology: &Topology| {
         let home = topology.home().and_then(|home| reports.get(&home.id))?;
         Some(home.cluster() == Some(topology.cluster))
     };
+
     // Whether a group belongs to another ring that can succeed, or has.
     let is_taken = |group: &Identity| {
-        group.claim.as_ref().map(|claim| &claim.topology).is_some_and(|other| {
-            other.cluster != topology.cluster
-                && (group.confirmed || home_holds(other) == Some(true))
-        })
+        let Some(claim) = &group.claim else { return false };
+        let other = &claim.topology;
+        other.cluster != topology.cluster && (group.confirmed || home_holds(other) == Some(true))
     };
+
     let refused = view.refused.as_ref().is_some_and(|refused| refused.cluster == topology.cluster);
     let mut members = topology.groups.iter().filter_map(|group| reports.get(&group.id));
     match home_holds(topology) {
@@ -162,6 +172,8 @@ fn release(view: &ClaimView, topology: &Topology, reports: &Reports) -> ClaimSte
     if !refused && view.suspect != Some(cluster) {
         return ClaimStep::Suspect(cluster);
     }
+
+    // The first group is the home group. It gets `Release` even if it seems to hold no claim.
     let holds = |group: &Group| reports.get(&group.id).and_then(Identity::cluster);
     let holders = topology.groups.iter().enumerate();
     let holders = holders.filter(|(at, group)| *at == 0 || holds(group) == Some(cluster));
@@ -178,19 +190,20 @@ fn release(view: &ClaimView, topology: &Topology, reports: &Reports) -> ClaimSte
 fn claim(topology: &Topology, reports: &Reports, is_open: impl Fn(&Group) -> bool) -> ClaimStep {
     let cluster = topology.cluster;
     let has_claim = |group: &Group| {
-        let claim = reports.get(&group.id).and_then(|group| group.claim.as_ref());
-        claim
-            .map(|claim| &claim.topology)
-            .is_some_and(|known| known.cluster == cluster && known.epoch >= topology.epoch)
+        let Some(report) = reports.get(&group.id) else { return false };
+        let Some(claim) = &report.claim else { return false };
+        claim.topology.cluster == cluster && claim.topology.epoch >= topology.epoch
     };
     let is_confirmed = |group: &Group| {
         has_claim(group) && reports.get(&group.id).is_some_and(|group| group.confirmed)
     };
+
     let unconfirmed = topology.groups.iter().filter(|group| is_open(group) && !is_confirmed(group));
     let unconfirmed: Vec<&Group> = unconfirmed.collect();
     if unconfirmed.is_empty() {
         return ClaimStep::Idle;
     }
+
     let claims = topology::claims(topology)
         .filter(|(group, _)| is_open(group) && !has_claim(group))
         .map(|(group, claim)| (group, Action::Claim(Box::new(claim))));
@@ -226,6 +239,7 @@ fn begin(view: &ClaimView, reports: &Reports) -> ClaimStep {
     if let Some(missing) = view.unresolved(reports) {
         return ClaimStep::Wait(missing);
     }
+
     let mut members = Vec::new();
     for (id, group) in reports.iter().filter(|(_, group)| view.is_given(group)) {
         let (Some(name), Some(_)) = (&group.name, &group.leader) else {
@@ -237,6 +251,7 @@ fn begin(view: &ClaimView, reports: &Reports) -> ClaimStep {
         let urls = group.members.iter().map(|member| member.url.clone()).collect();
         members.push(Group { id: *id, name: name.clone(), urls, leaving: false });
     }
+
     let partitioner =
         view.partitioner.clone().unwrap_or(Partitioner::Sha256 { vnodes: VNODES_DEFAULT });
     match (topology::first_topology(members, view.new_cluster, &partitioner), &view.refused) {

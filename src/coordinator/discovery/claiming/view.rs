@@ -65,6 +65,8 @@ impl ClaimView {
         groups: &Reports,
     ) -> Vec<&'a Topology> {
         let mut rings = rings.to_vec();
+
+        // A node serves the ring that its own replicas have in their logs.
         let own = || self.own.iter().map(|url| self.answers.get(url)?.as_ref().ok());
         let mut claimed = own().flatten().filter(|replica| replica.confirmed);
         if let Some(cluster) = claimed.find_map(Identity::cluster) {
@@ -73,15 +75,17 @@ impl ClaimView {
             // A replica that is not open yet may belong to another ring.
             rings.retain(|ring| self.own.iter().any(|url| Self::has_url(ring, groups, url)));
         }
+
+        // A ring is discarded if another ring covers a strict superset of its URLs in `--shards`.
         let given = |ring: &Topology| -> BTreeSet<&String> {
             self.given.iter().filter(|url| Self::has_url(ring, groups, url)).collect()
         };
         let all: Vec<BTreeSet<&String>> = rings.iter().map(|ring| given(ring)).collect();
-        let is_part = |ring: &&Topology| {
+        let is_covered = |ring: &&Topology| {
             let given = given(ring);
             all.iter().any(|other| given.len() < other.len() && given.is_subset(other))
         };
-        rings.retain(|ring| !is_part(ring));
+        rings.retain(|ring| !is_covered(ring));
         rings
     }
 
@@ -91,11 +95,13 @@ impl ClaimView {
     pub(crate) fn urls(&self) -> BTreeSet<String> {
         let groups = self.reports();
         let members = groups.values().flat_map(|group| &group.members).map(|member| &member.url);
+
         let claims = groups.values().filter_map(|group| group.claim.as_ref());
         let topologies = claims.map(|claim| &claim.topology).chain(&self.served);
         let listed = topologies.flat_map(|topology| &topology.groups);
         let silent = listed.filter(|group| !groups.contains_key(&group.id));
         let listed = silent.flat_map(|group| &group.urls);
+
         self.given.iter().chain(members).chain(listed).cloned().collect()
     }
 

@@ -16,7 +16,7 @@ use tokio::time::Instant;
 use tokio_util::task::AbortOnDropHandle;
 
 use crate::coordinator::discovery::rebalancing::decide::{
-    GrowthView, Move, RebalanceStep, next_rebalance_steps,
+    Move, RebalanceStep, RebalanceView, next_rebalance_steps,
 };
 use crate::coordinator::discovery::rebalancing::transfer::{MoveResult, transfer_keys};
 use crate::coordinator::dispatch::Dispatcher;
@@ -38,8 +38,12 @@ pub(crate) struct Rebalancing<P> {
 
 impl<P: Peers> Rebalancing<P> {
     pub(crate) fn new(dispatcher: Arc<Dispatcher<P>>) -> Self {
-        let (moves, proposals, copies) = Default::default();
-        Self { dispatcher, moves, proposals, copies }
+        Self {
+            dispatcher,
+            moves: BTreeMap::new(),
+            proposals: BTreeMap::new(),
+            copies: Copies::default(),
+        }
     }
 
     /// Starts all steps that are possible now, after the members at `asked` were polled.
@@ -50,41 +54,49 @@ impl<P: Peers> Rebalancing<P> {
         asked: &BTreeSet<String>,
     ) {
         let RingSnapshot { topology, planned, .. } = active;
+
         // If a move is no longer planned, its copy stalls, and is abandoned soon.
         self.moves.retain(|_, (transfer, task)| {
             !task.is_finished() && transfer.is_planned(topology, planned)
         });
         self.proposals.retain(|_, task| !task.is_finished());
+
+        // Find the copies of other coordinators that make no progress.
         let mut idle_copies = self.copies.idle(reports, asked);
         idle_copies.retain(|target, _| !self.moves.contains_key(target));
         // A chunk counts only once it is committed, and may still be on its way.
         idle_copies.retain(|_, idle| !progress::is_delayed() || *idle >= progress::DELAY_MAX);
         for target in self.copies.0.keys() {
             // Poll again soon, to notice progress.
-            active.group(*target).into_iter().for_each(|group| group.doubt());
+            if let Some(group) = active.group(*target) {
+                group.doubt();
+            }
         }
+
         let view_of = |id| match active.group(id) {
             Some(group) => Some(Arc::clone(group)),
             // The group has left the ring.
             None => reports.get(&id).map(|report| GroupView::of(id, report)),
         };
-        for step in next_rebalance_steps(&GrowthView { topology, planned, reports, idle_copies }) {
+
+        // This coordinator runs at most one proposal per group, and one move per target.
+        for step in next_rebalance_steps(&RebalanceView { topology, planned, reports, idle_copies })
+        {
             let dispatcher = Arc::clone(&self.dispatcher);
             match step {
                 RebalanceStep::Propose(id, action) => {
-                    if let (Some(group), Entry::Vacant(task)) =
-                        (view_of(id), self.proposals.entry(id))
+                    if let Some(group) = view_of(id)
+                        && let Entry::Vacant(task) = self.proposals.entry(id)
                     {
                         let proposing = tokio::spawn(propose(dispatcher, group, action));
                         task.insert(AbortOnDropHandle::new(proposing));
                     }
                 }
                 RebalanceStep::Move(transfer) => {
-                    if let (Some(source), Some(target), Entry::Vacant(task)) = (
-                        view_of(transfer.source),
-                        view_of(transfer.target),
-                        self.moves.entry(transfer.target),
-                    ) {
+                    if let Some(source) = view_of(transfer.source)
+                        && let Some(target) = view_of(transfer.target)
+                        && let Entry::Vacant(task) = self.moves.entry(transfer.target)
+                    {
                         let moving = execute(dispatcher, source, target, transfer.ranges.clone());
                         task.insert((transfer, AbortOnDropHandle::new(tokio::spawn(moving))));
                     }
@@ -99,16 +111,19 @@ impl<P: Peers> Rebalancing<P> {
 struct Copies(BTreeMap<GroupId, (Incoming, Instant)>);
 
 impl Copies {
-    /// Updates the progress of all copies. Returns how long those have been idle whose target was
-    /// just polled: an older report can't show progress.
+    /// Updates the progress of all copies, and returns how long each has been idle. Only targets
+    /// that were just polled are included, because an older report can't show progress.
     fn idle(&mut self, reports: &Reports, asked: &BTreeSet<String>) -> BTreeMap<GroupId, Duration> {
         let progress = reports.iter().filter_map(|(target, report)| {
             let copy = report.moves.incoming.clone()?;
-            let known = self.0.get(target).filter(|(known, _)| *known == copy);
-            let since = known.map_or_else(Instant::now, |(_, since)| *since);
+            let since = match self.0.get(target) {
+                Some((known, since)) if *known == copy => *since,
+                _ => Instant::now(),
+            };
             Some((*target, (copy, since)))
         });
         self.0 = progress.collect();
+
         let polled =
             self.0.iter().filter(|(target, _)| asked.contains(&reports[*target].member.url));
         polled.map(|(target, (_, since))| (*target, since.elapsed())).collect()
@@ -134,6 +149,7 @@ async fn execute<P: Peers>(
 ) {
     let started = Instant::now();
     let result = transfer_keys(&dispatcher, &source, &target, ranges).await;
+
     let from = &*source.name;
     let to = &*target.name;
     let took = started.elapsed();
@@ -144,6 +160,7 @@ async fn execute<P: Peers>(
         // Another coordinator may have been faster.
         Err(error) => tracing::debug!(from, to, %error, ?took, "abandoned a move"),
     }
+
     source.doubt();
     target.doubt();
     dispatcher.ring.refresh.notify_one();

@@ -22,7 +22,8 @@ const COPY_STALLED_AFTER: Duration = Duration::from_secs(3);
 /// complete.
 const HAND_OVER_STALLED_AFTER: Duration = Duration::from_secs(1);
 
-pub(crate) struct GrowthView<'a> {
+/// What a coordinator knows when it decides about moves.
+pub(crate) struct RebalanceView<'a> {
     pub(crate) topology: &'a Topology,
     /// The ring that follows from `topology`.
     pub(crate) planned: &'a Ring,
@@ -51,17 +52,17 @@ impl Move {
     /// and a target might wait for capacity that it does not need.
     pub(crate) fn is_planned(&self, topology: &Topology, planned: &Ring) -> bool {
         let number = topology.groups.iter().position(|group| group.id == self.target);
-        number
-            .is_some_and(|number| difference(&self.ranges.0, &planned.ranges_of(number)).is_empty())
+        let Some(number) = number else { return false };
+        difference(&self.ranges.0, &planned.ranges_of(number)).is_empty()
     }
 }
 
-impl GrowthView<'_> {
+impl RebalanceView<'_> {
     /// The report of a group that belongs to this ring, and its claim.
     fn member(&self, group: GroupId) -> Option<(&Identity, &Claim)> {
         let report = self.reports.get(&group)?;
         let claim = report.claim.as_ref()?;
-        (claim.topology.cluster == self.topology.cluster).then_some((report, claim))
+        if claim.topology.cluster == self.topology.cluster { Some((report, claim)) } else { None }
     }
 
     /// Whether the coordinator that drives the copy to `target` seems to have died.
@@ -69,19 +70,16 @@ impl GrowthView<'_> {
         let Some(idle) = self.idle_copies.get(&target) else { return false };
         let is_handed_over = self.reports.get(&copy.source).is_some_and(|source| {
             let mut handed_over = source.moves.handed_over.iter();
-            handed_over.any(|handed| (handed.target, handed.started) == (target, copy.started))
+            handed_over.any(|handed| handed.target == target && handed.started == copy.started)
         });
-        *idle
-            >= distance::timeout(if is_handed_over {
-                HAND_OVER_STALLED_AFTER
-            } else {
-                COPY_STALLED_AFTER
-            })
+
+        let limit = if is_handed_over { HAND_OVER_STALLED_AFTER } else { COPY_STALLED_AFTER };
+        *idle >= distance::timeout(limit)
     }
 }
 
 /// Decides what can be done now.
-pub(crate) fn next_rebalance_steps(view: &GrowthView<'_>) -> Vec<RebalanceStep> {
+pub(crate) fn next_rebalance_steps(view: &RebalanceView<'_>) -> Vec<RebalanceStep> {
     let mut steps = steps_that_end_moves(view);
     steps.extend(moves_to_start(view).into_iter().map(RebalanceStep::Move));
     steps.extend(ring_without_empty_groups(view));
@@ -90,14 +88,16 @@ pub(crate) fn next_rebalance_steps(view: &GrowthView<'_>) -> Vec<RebalanceStep> 
 
 /// Ends the moves whose outcome is known, and the copies that are stalled. Groups that have left
 /// the ring must end their moves, too.
-fn steps_that_end_moves(view: &GrowthView<'_>) -> Vec<RebalanceStep> {
+fn steps_that_end_moves(view: &RebalanceView<'_>) -> Vec<RebalanceStep> {
     let mut steps = Vec::new();
     for (&group, report) in view.reports {
         let mut propose = |step| steps.push(RebalanceStep::Propose(group, Action::Move(step)));
-        let handed_over = report.moves.handed_over.iter();
-        handed_over
-            .filter_map(|handed| end_of_move(handed, group, view.reports))
-            .for_each(&mut propose);
+        for handed in &report.moves.handed_over {
+            if let Some(step) = end_of_move(handed, group, view.reports) {
+                propose(step);
+            }
+        }
+
         if let Some(copy) = &report.moves.incoming
             && view.is_stalled(group, copy)
         {
@@ -114,31 +114,37 @@ fn end_of_move(handed_over: &HandedOver, source: GroupId, reports: &Reports) -> 
     if ranges.0.is_empty() {
         return None; // The source knows the outcome.
     }
+
+    // If the target has taken the ranges, the source deletes its copy.
     let Identity { moves, applied, .. } = reports.get(&target)?;
-    let is_meant = |group, entry| (group, entry) == (source, started);
-    if let Some(taken) = moves.taken.iter().find(|taken| is_meant(taken.source, taken.started)) {
+    let taken = moves.taken.iter().find(|taken| taken.source == source && taken.started == started);
+    if let Some(taken) = taken {
         return Some(MoveStep::Forget { target, taken: *taken });
     }
+
     let is_copying = moves.incoming.as_ref().is_some_and(|incoming| incoming.started == started);
     // An older report says nothing about this move.
     let is_abandoned = *applied >= Some(started) && !is_copying;
-    is_abandoned.then_some(MoveStep::TakeBack { target, started })
+    if is_abandoned { Some(MoveStep::TakeBack { target, started }) } else { None }
 }
 
-fn moves_to_start(view: &GrowthView<'_>) -> Vec<Move> {
+/// At most one new move for each group that lacks some of its planned ranges.
+fn moves_to_start(view: &RebalanceView<'_>) -> Vec<Move> {
     // Each group is the source of one move at a time, to limit the impact on its clients.
     let copies = view.reports.values().filter_map(|report| report.moves.incoming.as_ref());
     let mut busy: BTreeSet<GroupId> = copies.map(|copy| copy.source).collect();
+
     let mut moves = Vec::new();
     for (number, target) in view.topology.groups.iter().enumerate() {
         let Some((report, claim)) = view.member(target.id) else { continue };
         if report.moves.incoming.is_some() {
             continue;
         }
+
         // A group can't copy ranges while it still has old copies of their keys.
         let missing = difference(&view.planned.ranges_of(number), &ranges_with_keys(report, claim));
         if !missing.is_empty()
-            && let Some(largest) = largest_move(view, (target.id, report), &missing, &busy)
+            && let Some(largest) = largest_move(view, target.id, report, &missing, &busy)
         {
             busy.insert(largest.source);
             moves.push(largest);
@@ -149,22 +155,29 @@ fn moves_to_start(view: &GrowthView<'_>) -> Vec<Move> {
 
 /// The move that brings `target` the most of what it is missing.
 fn largest_move(
-    view: &GrowthView<'_>,
-    (target, of_target): (GroupId, &Identity),
+    view: &RebalanceView<'_>,
+    target: GroupId,
+    of_target: &Identity,
     missing: &[HashRange],
     busy: &BTreeSet<GroupId>,
 ) -> Option<Move> {
     let move_from = |source: &Group| {
         let (of_source, claim) = view.member(source.id)?;
         let ranges = Ranges(intersection(missing, &claim.owned));
+
         // A group that does not know the target yet refuses to hand anything over.
         let is_possible = claim.topology.has_place(target) && !busy.contains(&source.id);
         // The settings, such as `redeliver-keys`, must hold for the keys without a gap.
         let is_ready = of_target.users_version >= of_source.users_version
             && of_target.settings.document.version >= of_source.settings.document.version;
         let is_useful = !ranges.0.is_empty();
-        (is_possible && is_ready && is_useful).then_some(Move { source: source.id, target, ranges })
+        if is_possible && is_ready && is_useful {
+            Some(Move { source: source.id, target, ranges })
+        } else {
+            None
+        }
     };
+
     let moves = view.topology.groups.iter().filter_map(move_from);
     moves.max_by_key(|candidate| width(&candidate.ranges.0))
 }
@@ -174,13 +187,14 @@ fn largest_move(
 /// A leaving group owns nothing once the others own the whole ring. When they know that it is
 /// leaving, they hand it no more ranges, so the group itself need not respond. If it does, it must
 /// have ended its moves: watchers wait for its last event, and it is not polled after its removal.
-fn ring_without_empty_groups(view: &GrowthView<'_>) -> Option<RebalanceStep> {
+fn ring_without_empty_groups(view: &RebalanceView<'_>) -> Option<RebalanceStep> {
     let topology = view.topology;
     let staying = topology.groups.iter().filter(|group| !group.leaving);
     let staying: Vec<Group> = staying.cloned().collect();
     if staying.len() == topology.groups.len() {
         return None;
     }
+
     let mut owned = Vec::new();
     for group in &staying {
         let (_, claim) = view.member(group.id)?;
@@ -189,10 +203,13 @@ fn ring_without_empty_groups(view: &GrowthView<'_>) -> Option<RebalanceStep> {
         }
         owned = union(&owned, &claim.owned);
     }
+
+    // The whole ring has 2^64 points.
     let mut reports = topology.groups.iter().filter_map(|group| view.reports.get(&group.id));
     if width(&owned) < 1 << 64 || reports.any(|report| report.moves.is_pending()) {
         return None;
     }
+
     let next = next_topology(topology, staying).ok()?;
     Some(RebalanceStep::Propose(topology.home, Action::ChangeRing(Box::new(next))))
 }
@@ -247,7 +264,7 @@ mod tests {
     fn steps(topology: &Topology, reports: &Reports) -> Vec<RebalanceStep> {
         let planned = &Ring::of(topology);
         let idle_copies = BTreeMap::new();
-        next_rebalance_steps(&GrowthView { topology, planned, reports, idle_copies })
+        next_rebalance_steps(&RebalanceView { topology, planned, reports, idle_copies })
     }
 
     /// The only step, which must be a move.
@@ -341,7 +358,12 @@ mod tests {
         let steps = |reports: &Reports, idle| {
             let planned = &Ring::of(&topology);
             let idle_copies = BTreeMap::from([(target, idle)]);
-            next_rebalance_steps(&GrowthView { topology: &topology, planned, reports, idle_copies })
+            next_rebalance_steps(&RebalanceView {
+                topology: &topology,
+                planned,
+                reports,
+                idle_copies,
+            })
         };
         let abandoned =
             [RebalanceStep::Propose(target, Action::Move(MoveStep::Abandon { started }))];

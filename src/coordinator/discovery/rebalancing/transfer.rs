@@ -47,6 +47,7 @@ pub(crate) async fn transfer_keys<P: Peers>(
 ) -> Result<MoveResult, Error> {
     let first = MoveStep::Begin { source: source.id, ranges: ranges.clone() };
     let started = propose(dispatcher, target, RequestKind::Write, &|| first.clone()).await?;
+
     let request = CopyRequest { target: target.id, started, ranges };
     let result = copy_all(dispatcher, source, target, &request).await;
     if result.is_err() {
@@ -57,31 +58,35 @@ pub(crate) async fn transfer_keys<P: Peers>(
     result
 }
 
+/// Copies chunks from the source to the target, up to the last one.
 async fn copy_all<P: Peers>(
     dispatcher: &Dispatcher<P>,
     source: &GroupView,
     target: &GroupView,
     request: &CopyRequest,
 ) -> Result<MoveResult, Error> {
-    let mut parts = CopyStream::open(dispatcher, source, request).await?;
+    let mut stream = CopyStream::open(dispatcher, source, request).await?;
     let mut copy = Copy { dispatcher, source, target, started: request.started, next: 0 };
     let mut keys = 0;
     let mut asked = Instant::now();
     // When the first chunk after the handover was requested from the source.
     let mut handing_over = None;
+
     loop {
-        let part = copy.receive(&mut parts).await?;
-        keys += part.copied.keys();
-        if part.copied.handed_over.is_some() {
+        let chunk = copy.receive(&mut stream).await?;
+        keys += chunk.copied.keys();
+        if chunk.copied.handed_over.is_some() {
             handing_over.get_or_insert(asked);
         }
-        copy.store(&part).await?;
-        if part.copied.last.is_some() {
+
+        copy.store(&chunk).await?;
+        if chunk.copied.last.is_some() {
             let pause = handing_over.unwrap_or(asked).elapsed();
             return Ok(MoveResult { keys, pause });
         }
+
         // While the source prepares a chunk, it sends empty ones.
-        if !part.copied.is_empty() {
+        if !chunk.copied.is_empty() {
             asked = Instant::now();
         }
     }
@@ -110,10 +115,11 @@ impl CopyStream {
         let deadline = Deadline::after(DIAL_TIMEOUT);
         let opened = dispatcher.peers.open(&source.target(&leader), Lane::Copy, deadline).await;
         let (sender, receiver) = opened.map_err(|error| Error::unavailable(error.to_string()))?;
-        let mut parts = Self { url: leader.url.to_string(), sender, receiver };
-        let sent = parts.sender.send(to_frame(request)).await;
-        sent.map_err(|error| parts.lost(&error))?;
-        Ok(parts)
+
+        let mut stream = Self { url: leader.url.to_string(), sender, receiver };
+        let sent = stream.sender.send(to_frame(request)).await;
+        sent.map_err(|error| stream.lost(&error))?;
+        Ok(stream)
     }
 
     async fn next(&mut self) -> Result<CopyChunk, Error> {
@@ -133,23 +139,27 @@ impl CopyStream {
     }
 }
 
+/// The target's side of a copy.
 struct Copy<'a, P> {
     dispatcher: &'a Dispatcher<P>,
     source: &'a GroupView,
     target: &'a GroupView,
+    /// The entry of `Begin` in the target's log, which identifies the move.
     started: Index,
+    /// The number of the next chunk.
     next: u64,
 }
 
 impl<P: Peers> Copy<'_, P> {
     /// Waits for the next chunk. While that arrives slowly, the target gets empty ones: otherwise,
     /// other coordinators would abandon the copy.
-    async fn receive(&mut self, parts: &mut CopyStream) -> Result<CopyChunk, Error> {
-        let mut next = pin!(parts.next());
+    async fn receive(&mut self, stream: &mut CopyStream) -> Result<CopyChunk, Error> {
+        let mut next = pin!(stream.next());
         loop {
-            if let Ok(part) = timeout(KEEP_ALIVE_INTERVAL, &mut next).await {
-                return part;
+            if let Ok(chunk) = timeout(KEEP_ALIVE_INTERVAL, &mut next).await {
+                return chunk;
             }
+
             // The first chunk must have the source's time. That of later ones is not used.
             if self.next > 0 && progress::is_transferring() {
                 let empty = CopyChunk { copied: Copied::default(), arrived: Instant::now() };
@@ -159,10 +169,10 @@ impl<P: Peers> Copy<'_, P> {
     }
 
     /// Stores a chunk as soon as the target has capacity for it.
-    async fn store(&mut self, part: &CopyChunk) -> Result<(), Error> {
+    async fn store(&mut self, chunk: &CopyChunk) -> Result<(), Error> {
         let mut is_waiting = false;
         loop {
-            match self.propose(part, &part.copied).await {
+            match self.propose(chunk, &chunk.copied).await {
                 Err(Error::NoCapacity(space)) => {
                     if !is_waiting {
                         let from = &self.source.name;
@@ -173,23 +183,26 @@ impl<P: Peers> Copy<'_, P> {
                 }
                 result => return result,
             }
+
             sleep(CAPACITY_PAUSE).await;
             // Progress without keys: otherwise, other coordinators would abandon the copy.
-            self.propose(part, &Copied::default()).await?;
+            self.propose(chunk, &Copied::default()).await?;
         }
     }
 
-    async fn propose(&mut self, part: &CopyChunk, copied: &Copied) -> Result<(), Error> {
+    /// Proposes `copied` as the next chunk, with the source's time according to `chunk`.
+    async fn propose(&mut self, chunk: &CopyChunk, copied: &Copied) -> Result<(), Error> {
         let started = self.started;
         let number = self.next;
         let step = || {
             // The target compares the source's time with its own, so each attempt needs the current
             // one.
-            let waited = u64::try_from(part.arrived.elapsed().as_millis()).unwrap_or(u64::MAX);
-            let clock = part.copied.clock.saturating_add(waited);
+            let waited = u64::try_from(chunk.arrived.elapsed().as_millis()).unwrap_or(u64::MAX);
+            let clock = chunk.copied.clock.saturating_add(waited);
             let copied = Box::new(Copied { clock, ..copied.clone() });
             MoveStep::Copy { started, number, copied }
         };
+
         propose(self.dispatcher, self.target, RequestKind::IdempotentWrite, &step).await?;
         self.next += 1;
         Ok(())

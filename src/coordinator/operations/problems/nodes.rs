@@ -88,6 +88,7 @@ impl NodeReport<'_> {
             }
             Some(spare) => (Severity::Warning, format!(" Its shards can lose {spare} more.")),
         };
+
         Some(Problem {
             id: format!("down {url}"),
             severity,
@@ -107,7 +108,11 @@ impl NodeReport<'_> {
         let disks =
             self.responding.iter().filter_map(|(group, replica)| Some((group, replica.disk?)));
         let (group, disk) = disks.max_by_key(|(_, disk)| disk.sync_us)?;
-        (u128::from(disk.sync_us) > SLOW_SYNC.as_micros()).then(|| Problem {
+        if u128::from(disk.sync_us) <= SLOW_SYNC.as_micros() {
+            return None;
+        }
+
+        Some(Problem {
             id: format!("slow-disk {url}"),
             severity: Severity::Warning,
             group: group.name.clone(),
@@ -133,6 +138,7 @@ impl NodeReport<'_> {
             [(group, _)] => format!(", so shard {} refuses new values", group.name),
             several => format!(", so {} shards refuse new values", several.len()),
         };
+
         Some(Problem {
             id: format!("disk {url}"),
             severity: if refusing.is_empty() { Severity::Warning } else { Severity::Critical },

@@ -13,7 +13,7 @@ pub(super) fn voters(group: &GroupBody) -> BTreeSet<&str> {
     if voters.is_empty() { group.members.iter().map(|url| &**url).collect() } else { voters }
 }
 
-/// The number of voters that a write needs.
+/// The number of voters that a write needs: a majority, or more if `--quorum` asks for more.
 pub(super) fn needed_voters(group: &GroupBody) -> usize {
     let quorums = group.replicas.iter().map(|replica| replica.quorum as usize);
     quorums.fold(voters(group).len() / 2 + 1, usize::max)

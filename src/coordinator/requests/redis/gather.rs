@@ -33,13 +33,14 @@ pub(super) struct Gathered {
     pub(super) listed: BTreeSet<Key>,
 }
 
-/// The result of one try.
+/// The result of one execution: the reply and the effects, or what must be fetched first.
 pub(super) enum Try {
     Done(Reply, Vec<Effect>),
     NeedsKeys(BTreeSet<Key>),
     NeedsSpan(Span),
 }
 
+/// The fetched keys as a keyspace, which records the keys that a command misses.
 struct Copies<'a> {
     gathered: &'a Gathered,
     client: &'a RedisClient,
@@ -50,23 +51,32 @@ impl Gathered {
     /// The hashes with expiring fields that a command may have looked into. Only `SORT` does that.
     pub(super) fn read_hashes(&self, call: &Invocation) -> impl Iterator<Item = Key> + use<'_> {
         let sorts = call.command().is_ok_and(|command| command.name.starts_with("sort"));
-        self.items.iter().filter(move |_| sorts).filter_map(|(key, item)| {
-            item.as_ref()?.value.as_hash()?.next_expiry(None).map(|_| key.clone())
+        self.items.iter().filter_map(move |(key, item)| {
+            if !sorts {
+                return None;
+            }
+            let hash = item.as_ref()?.value.as_hash()?;
+            hash.next_expiry(None).map(|_| key.clone())
         })
     }
 
     /// Executes a command at the time `now_us`, with this seed.
     pub(super) fn execute(
         &self,
-        (client, call): (&RedisClient, &Invocation),
-        (now_us, seed): (u64, u64),
+        client: &RedisClient,
+        call: &Invocation,
+        now_us: u64,
+        seed: u64,
         deadline: Option<Instant>,
     ) -> Result<Try, Abort> {
         let copies = Copies { gathered: self, client, missing: RefCell::default() };
-        // Each item and field was alive by the clock of its own group.
+
+        // Each item and field was alive by the clock of its own group. So the command runs before
+        // the earliest expiry, even if `now_us` is later.
         let expiries = self.items.values().flatten().filter_map(|item| item.next_expiry(0));
         let now_us =
             expiries.map(|at| at.saturating_mul(1000).saturating_sub(1)).fold(now_us, u64::min);
+
         let RedisClient { value_bytes_max, is_importing, .. } = *client;
         let context = Context { now_us, ts: 0, seed, value_bytes_max, is_importing };
         let mut db = Keyspace::new(&copies, WriteSet::default(), context, Budget::until(deadline));
@@ -76,6 +86,8 @@ impl Gathered {
             Err(error) => error.into_reply(),
         };
         let effects = db.finish().into_effects();
+
+        // The reply counts only if the command has missed no key.
         match (reply, copies.missing.into_inner()) {
             (Err(Abort::ForeignSpan(span)), _) => Ok(Try::NeedsSpan(span)),
             (Err(abort), _) => Err(abort),
@@ -110,7 +122,9 @@ pub(super) fn without_keys(call: &Invocation) -> Reply {
     let mut keys = Vec::new();
     call.add_keys(&mut keys);
     let items = keys.into_iter().map(|key| (key, None)).collect();
-    match (Gathered { items, ..Gathered::default() }).execute((&client, call), (0, 0), None) {
+
+    let gathered = Gathered { items, ..Gathered::default() };
+    match gathered.execute(&client, call, 0, 0, None) {
         Ok(Try::Done(reply, _)) => reply,
         Ok(Try::NeedsKeys(_) | Try::NeedsSpan(_)) => Reply::Nil,
         Err(abort) => Reply::Error(abort.to_string()),
@@ -120,6 +134,7 @@ pub(super) fn without_keys(call: &Invocation) -> Reply {
 impl Base for Copies<'_> {
     fn check(&self, permission: Permission<'_>) -> Result<(), CommandError> {
         check_rights(self.client.user.as_deref(), permission)?;
+
         match permission {
             Permission::Read(key) | Permission::Write(key)
                 if !self.gathered.items.contains_key(key) =>
@@ -145,13 +160,8 @@ impl Base for Copies<'_> {
     }
 
     fn keys(&self, span: Span, _: TimestampMs) -> Box<dyn Iterator<Item = (Key, bool)> + '_> {
-        Box::new(
-            self.gathered
-                .listed
-                .iter()
-                .filter(move |key| span.holds(key))
-                .map(|key| (key.clone(), false)),
-        )
+        let in_span = self.gathered.listed.iter().filter(move |key| span.holds(key));
+        Box::new(in_span.map(|key| (key.clone(), false)))
     }
 
     // The groups assign the versions.

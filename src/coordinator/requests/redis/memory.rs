@@ -73,6 +73,7 @@ impl TxnMemory {
             return Ok(());
         }
 
+        // The attempt holds locks, so it must not wait for a reservation.
         self.reservation = Arc::clone(&self.pool).try_acquire_owned().ok();
         if self.reservation.is_some() { Ok(()) } else { Err(self.restart_large()) }
     }

@@ -76,8 +76,9 @@ impl MergeQueue {
     }
 
     /// Adds waiters to the running transactions in `ready`, and appends those that can start now.
-    /// No waiter overtakes one with the same key. Those that have timed out are refused.
+    /// No waiter overtakes one with the same key. Waiters that have timed out are refused.
     fn take_ready(&mut self, ready: &mut Vec<Merged>) {
+        // The keys of the waiters that stay in the queue.
         let mut blocked = BTreeSet::new();
         for waiter in mem::take(&mut self.waiters) {
             if waiter.deadline.hard().has_passed() || waiter.sender.is_closed() {
@@ -85,26 +86,32 @@ impl MergeQueue {
                 waiter.sender.send((vec![error(late); waiter.units.len()], None)).ok();
                 continue;
             }
-            let taken = || waiter.keys.iter().filter(|key| self.busy.contains(*key));
+
+            // A waiter can join a transaction that has all of the waiter's busy keys, runs with the
+            // same rights, and stays within the limits.
+            let busy_keys = || waiter.keys.iter().filter(|key| self.busy.contains(*key));
             let accepts = |(others, keys): &Merged| {
                 let units = || others.iter().chain([&waiter]).flat_map(|queued| &queued.units);
-                taken().all(|key| keys.contains(key))
+                busy_keys().all(|key| keys.contains(key))
                     && others[0].client == waiter.client
                     && units().count() <= UNITS_MAX
                     && units().map(Unit::bytes).sum::<usize>() <= WRITE_BYTES_MAX
             };
+
             let index = if !waiter.keys.is_disjoint(&blocked) {
                 None
-            } else if taken().next().is_none() {
+            } else if busy_keys().next().is_none() {
                 ready.push(Merged::default());
                 Some(ready.len() - 1)
             } else {
                 ready.iter().position(accepts)
             };
+
             if let Some(index) = index {
                 self.busy.extend(waiter.keys.iter().cloned());
-                ready[index].1.extend(waiter.keys.iter().cloned());
-                ready[index].0.push(waiter);
+                let (waiters, keys) = &mut ready[index];
+                keys.extend(waiter.keys.iter().cloned());
+                waiters.push(waiter);
             } else {
                 blocked.extend(waiter.keys.iter().cloned());
                 self.waiters.push_back(waiter);
@@ -113,6 +120,7 @@ impl MergeQueue {
     }
 }
 
+/// Queues the cross-shard units of all connections, and runs their transactions.
 #[derive(Debug)]
 pub(super) struct Merger<P> {
     dispatcher: Arc<Dispatcher<P>>,
@@ -140,6 +148,7 @@ impl<P: Peers> Merger<P> {
             .filter(|key| client.may_lock(key))
             .collect::<BTreeSet<_>>();
         let count = units.len();
+
         {
             let mut queue = self.queue.lock();
             let is_blocked = !keys.is_disjoint(&queue.busy);
@@ -151,10 +160,12 @@ impl<P: Peers> Merger<P> {
                 deadline,
                 sender,
             });
+            // A blocked waiter is picked up when a running transaction takes more units, or ends.
             if !is_blocked {
                 self.start(&mut queue, Vec::new());
             }
         }
+
         let stopped =
             |_| (vec![error(Error::outcome_unknown("the coordinator is stopping")); count], None);
         let replies = if let Ok(replies) = within(deadline.hard(), &mut replies).await {
@@ -171,10 +182,13 @@ impl<P: Peers> Merger<P> {
     fn start(self: &Arc<Self>, queue: &mut MergeQueue, mut running: Vec<Merged>) -> Vec<Merged> {
         let count = running.len();
         queue.take_ready(&mut running);
+
         for mut merged in running.split_off(count) {
             let merger = Arc::clone(self);
             tokio::spawn(async move {
                 merger.run(&mut merged).await;
+
+                // Release the keys, and start the transactions that have waited for them.
                 let mut queue = merger.queue.lock();
                 for key in &merged.1 {
                     queue.busy.remove(key);
@@ -194,8 +208,10 @@ impl<P: Peers> Merger<P> {
         let result = self.transact(merged, take_more).await;
         let waiters = mem::take(&mut merged.0);
         let units = || waiters.iter().flat_map(|waiter| &waiter.units);
+
         let (replies, at) = match result {
             Ok(committed) => committed,
+            // The transaction may have committed, so its units must not run again.
             Err(TxnStop::Failed(unknown @ Error::OutcomeUnknown { .. })) => {
                 (units().map(|unit| failure(unit, unknown.clone())).collect(), None)
             }
@@ -216,6 +232,8 @@ impl<P: Peers> Merger<P> {
                 return;
             }
         };
+
+        // Each waiter gets the replies to its own units.
         let mut replies = replies.into_iter();
         for TxnWaiter { units, sender, .. } in waiters {
             sender.send((replies.by_ref().take(units.len()).collect(), at)).ok();
@@ -223,29 +241,37 @@ impl<P: Peers> Merger<P> {
     }
 
     /// Commits the units of all waiters, and of those that `take_more` adds during the first
-    /// attempt. Their keys may be locked, so each could otherwise cause another restart.
+    /// attempt. Later attempts take no more waiters: their keys may be locked, so each could cause
+    /// another restart.
     async fn transact(
         &self,
         merged: &mut Merged,
         take_more: impl Fn(&mut Merged),
     ) -> Result<TxnReplies, TxnStop> {
+        // The earliest deadline applies to the whole transaction.
         let Some(first) = merged.0.iter().min_by_key(|queued| queued.deadline) else {
             return Ok((Vec::new(), None));
         };
         let client = Arc::clone(&first.client);
         let deadline = first.deadline;
+
         let mut needs_threads = false;
         let mut memory = self.memory.small();
         let keys = merged.0.iter().flat_map(|waiter| waiter.keys.iter().cloned()).collect();
         let mut attempts = TxnRetries::new(&self.dispatcher, keys, None, deadline);
         let mut is_first = true;
+
         loop {
             memory.reserve(deadline).await?;
             let mut transaction = attempts.begin().await?;
             let group = transaction.id.decides.0;
+
             // A newcomer must not make the others wait for a group that they don't need.
-            let is_open = mem::take(&mut is_first)
-                && transaction.ring.groups.iter().all(|group| group.leader().is_some());
+            let is_open =
+                is_first && transaction.ring.groups.iter().all(|group| group.leader().is_some());
+            is_first = false;
+
+            // Execute the waiters' units, then those of waiters that have joined meanwhile.
             let mut program =
                 Program::new(&mut transaction, &client, &mut needs_threads, &mut memory);
             let executed = async {
@@ -254,17 +280,21 @@ impl<P: Peers> Merger<P> {
                 while done < merged.0.len() {
                     let units: Vec<_> =
                         merged.0[done..].iter().flat_map(|queued| &queued.units).collect();
-                    replies.append(&mut program.units(&units).await?);
+                    replies.append(&mut program.execute_units(&units).await?);
                     done = merged.0.len();
+
                     if is_open {
                         take_more(merged);
                     }
+                    // The keys of newcomers are locked by the next step, and by later attempts.
                     let keys = merged.0[done..].iter().flat_map(|waiter| &waiter.keys);
                     program.declare(keys.filter(|key| attempts.keys.insert((*key).clone())));
                 }
                 Ok(replies)
             };
             let executed = executed.await;
+
+            // The next attempt leaves out the units that must wait for a blocked client.
             if let Some(kept) = program.postponed {
                 self.queue.lock().put_back(&mut merged.0, kept);
             }
@@ -282,10 +312,11 @@ impl<P: Peers> Merger<P> {
                 Err(TxnStop::Aborted(Abort::Timeout))
                     if program.stalled > EXECUTION_TIME_MAX / 2 =>
                 {
-                    let late =
-                        || Error::unavailable("the transaction's shards are too busy").into();
-                    let stop =
-                        if transaction.deadline.has_passed() { late() } else { TxnStop::Lost };
+                    let stop = if transaction.deadline.has_passed() {
+                        Error::unavailable("the transaction's shards are too busy").into()
+                    } else {
+                        TxnStop::Lost
+                    };
                     transaction.abort(stop)
                 }
                 Err(stop) => transaction.abort(stop),
@@ -308,6 +339,7 @@ fn error(error: Error) -> UnitResult {
     Err(error.into())
 }
 
+/// The reply to a unit whose transaction has stopped for good.
 fn failed(stop: TxnStop) -> UnitResult {
     match stop {
         TxnStop::Failed(why) => error(why),

@@ -26,9 +26,9 @@ mod split;
 
 use std::borrow::Borrow;
 use std::collections::BTreeMap;
+use std::slice;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
-use std::{mem, slice};
 
 use bytes::Bytes;
 use futures::future::join_all;
@@ -85,7 +85,7 @@ pub(crate) struct Router<P> {
 
 /// Where a unit executes.
 struct Route {
-    /// The group of all its declared keys, and one of them.
+    /// The group of all declared keys, and a key that routes to it; `None` for a cross-shard unit.
     group: Option<(GroupId, Key)>,
     /// Whether the unit uses only those keys, and may overtake units of other groups. A published
     /// message may not, because it may announce earlier writes.
@@ -114,10 +114,14 @@ impl<P: Peers> Router<P> {
             Ok(ring) => ring,
             Err(error) => return vec![Some(Err(error.into())); units.len()],
         };
-        // Subscribers have read the groups that left long ago, and new ones would look for them.
+
+        // The connection forgets its positions in groups that have left the ring long ago.
+        // Subscribers have read those groups, and new subscribers would look for them.
         if units.iter().any(Unit::may_publish) && ring.created.elapsed() > WATCH_SILENCE_MAX {
             origin.published.lock().0.retain(|at| ring.group(GroupId(at.group)).is_some());
         }
+
+        // Take as many units as fit into a request. A larger unit goes alone.
         let size = |unit: &Unit| {
             let publishers = unit.calls().iter().filter(|call| call.may_publish());
             unit.bytes() + publishers.map(|_| origin.published.lock().bytes()).sum::<usize>()
@@ -132,14 +136,19 @@ impl<P: Peers> Router<P> {
             (0, _) => return vec![Some(Err(Abort::WriteLimit.into()))],
             (count, _) => &units[..count],
         };
+
         // A wrong route only costs time, because a group refuses the keys of others.
         let only_group = match &ring.groups[..] {
             [only] => Some(only.id),
-            _ => origin.group.filter(|_| origin.is_routed && ring.hashes_like_clients()),
+            _ if origin.is_routed && ring.hashes_like_clients() => origin.group,
+            _ => None,
         };
-        if let Some(route) = only_group.and_then(|group| Some((group, ring.key_in(group)?))) {
-            return self.in_group(origin, route, units).await;
+        if let Some(group) = only_group
+            && let Some(key) = ring.key_in(group)
+        {
+            return self.in_group(origin, (group, key), units).await;
         }
+
         Box::pin(self.in_ring(&ring, origin, units)).await
     }
 
@@ -155,13 +164,17 @@ impl<P: Peers> Router<P> {
         let (Ok(ring), Some(route)) = (self.dispatcher.ring.active(), keys.first().cloned()) else {
             return ParkOutcome::NotParked;
         };
+
+        // A command can park only at one leader, so that leader's group must own all its keys.
         let group = ring.owner(&route);
         if group.level() < QUEUES_LEVEL || keys.iter().any(|key| ring.owner(key).id != group.id) {
             return ParkOutcome::NotParked;
         }
+
         mark_pop(&client, &mut unit);
         let only_reads = unit.access() == Access::Read;
         let pipeline = Pipeline { client, route, units: vec![unit], only_reads, connections: 1 };
+
         match self.parker.park(group, pipeline, parking).await {
             Ok(outcome) => outcome,
             Err(Error::WrongShard(_)) => {
@@ -191,6 +204,7 @@ impl<P: Peers> Router<P> {
     /// Executes the first units that can go out at once: those of one group, independent ones of
     /// several groups, or cross-shard ones.
     async fn in_ring(&self, ring: &RingSnapshot, origin: Origin<'_>, units: &[Unit]) -> Replies {
+        // Collect units by group, up to the first that is cross-shard or must keep its order.
         let mut groups: BTreeMap<GroupId, (Key, Vec<usize>)> = BTreeMap::new();
         let mut are_independent = true;
         for (index, unit) in units.iter().enumerate() {
@@ -203,11 +217,15 @@ impl<P: Peers> Router<P> {
             if !are_independent && groups.keys().any(|other| *other != group) {
                 break;
             }
-            groups.entry(group).or_insert_with(|| (key, Vec::new())).1.push(index);
+            let (_, indexes) = groups.entry(group).or_insert_with(|| (key, Vec::new()));
+            indexes.push(index);
         }
+
         if groups.is_empty() {
             return self.cross_shard(ring, origin, units).await;
         }
+
+        // The groups execute in parallel. Their replies are put back into the order of the units.
         let mut replies = vec![None; groups.values().map(|(_, indexes)| indexes.len()).sum()];
         let requests = groups.into_iter().map(async |(group, (key, indexes))| {
             let own: Vec<&Unit> = indexes.iter().map(|index| &units[*index]).collect();
@@ -219,13 +237,15 @@ impl<P: Peers> Router<P> {
         replies
     }
 
+    /// Decides where a unit executes.
     fn route(&self, ring: &RingSnapshot, origin: Origin<'_>, unit: &Unit) -> Route {
         let mut keys = unit.keys();
-        let is_independent = !unit.may_publish()
-            && unit
-                .calls()
-                .iter()
-                .all(|call| call.script.is_none() && !gather::has_hidden_keys(call));
+        let declares_all_keys =
+            |call: &Invocation| call.script.is_none() && !gather::has_hidden_keys(call);
+        let is_independent = !unit.may_publish() && unit.calls().iter().all(declares_all_keys);
+
+        // A unit without keys is routed by its sharded channel, or else to the connection's group,
+        // or else by the default route.
         let channel = || {
             let message = unit.calls().first()?.message().filter(|message| message.is_sharded)?;
             names::key(0, &message.channel).ok()
@@ -234,13 +254,15 @@ impl<P: Peers> Router<P> {
         let key = key.unwrap_or_else(|| ring.default_route());
         let group_of = |key: &Key| ring.owner(key).id;
         let group = group_of(&key);
+
         let is_known_to_cross = |sha| {
             let crossed = self.cross_shard_scripts.lock().get(sha).copied();
             crossed.is_some_and(|at| host::now() < at + CROSS_SHARD_SCRIPT_TIME)
         };
         let is_local =
             keys.iter().all(|key| group_of(key) == group) && !scripts(unit).any(is_known_to_cross);
-        Route { group: is_local.then_some((group, key)), is_independent }
+        let group = if is_local { Some((group, key)) } else { None };
+        Route { group, is_independent }
     }
 
     /// Executes units in the group that owns the key of `route`.
@@ -252,6 +274,8 @@ impl<P: Peers> Router<P> {
     ) -> Replies {
         let only_reads = origin.client.user.as_ref().is_some_and(|user| user.only_reads())
             || units.iter().all(|unit| unit.borrow().access() == Access::Read);
+
+        // Reads need no request if the replica in this process can serve them.
         if only_reads
             && let Some(replica) = self.dispatcher.peers.replica(route.0)
             && let Some(result) = replica
@@ -265,6 +289,7 @@ impl<P: Peers> Router<P> {
             self.dispatcher.requests.single.inc_by(replies.len() as u64);
             return replies.into_iter().map(Ok).map(Some).collect();
         }
+
         let units = units.iter().map(Borrow::borrow).collect();
         Box::pin(self.at_leader(origin, route, units, only_reads)).await
     }
@@ -278,6 +303,7 @@ impl<P: Peers> Router<P> {
         only_reads: bool,
     ) -> Replies {
         let Origin { client, deadline, .. } = origin;
+
         // Extensions come without other units. An older leader could not decode their request.
         if matches!(units[0], Unit::Extend(_)) && !self.extends_pops(&route) {
             let error = Error::unavailable("the upgrade of the shard is not finalized");
@@ -290,10 +316,13 @@ impl<P: Peers> Router<P> {
                 Ok(keeps) => keeps,
                 Err(error) => return vec![Some(Err(error.into())); units.len()],
             };
-        let bare = || units.iter().map(|unit| without_scripts(origin, unit)).collect();
-        let mut sent: Vec<Unit> = bare();
+
+        // The first attempt leaves out the texts of scripts, and may share its request.
+        let without_texts = || units.iter().map(|unit| without_scripts(origin, unit)).collect();
+        let mut sent: Vec<Unit> = without_texts();
         let mut may_share = true;
         let mut was_rerouted = false;
+
         loop {
             let count = sent.len();
             if keeps_pops {
@@ -309,20 +338,23 @@ impl<P: Peers> Router<P> {
                 only_reads,
                 connections: 1,
             };
-            let result = if mem::take(&mut may_share) {
+
+            let result = if may_share {
+                may_share = false;
                 self.multiplexer.send(group, pipeline, deadline).await
             } else {
                 Some(Box::pin(alone(&self.dispatcher, pipeline, deadline)).await)
             };
             let Some(result) = result else {
-                sent = bare();
+                // The shared request has not executed these units. They go again, alone.
+                sent = without_texts();
                 continue;
             };
-            let result = result.map(|(reply, at)| {
-                record_position(origin, units.iter().copied(), at);
-                reply
-            });
-            let abort = match result {
+
+            if let Ok((_, at)) = &result {
+                record_position(origin, units.iter().copied(), *at);
+            }
+            let abort = match result.map(|(reply, _)| reply) {
                 Ok(PipelineReply::Replies(replies)) => {
                     self.dispatcher.requests.single.inc_by(replies.len() as u64);
                     return replies.into_iter().take(count).map(Ok).map(Some).collect();
@@ -338,6 +370,8 @@ impl<P: Peers> Router<P> {
                         .collect();
                 }
             };
+
+            // The leader has aborted the first unit. In some cases, another attempt can succeed.
             match abort {
                 Abort::UnknownScript if !has_texts => sent = with_scripts(origin, &units),
                 // The group's level has risen, and its leader must keep this pop.
@@ -345,20 +379,21 @@ impl<P: Peers> Router<P> {
                     if !keeps_pops && is_pop(units[0]) && text.starts_with(UNAVAILABLE) =>
                 {
                     keeps_pops = true;
-                    sent = bare();
+                    sent = without_texts();
                 }
-                // A transaction would not keep what it pops.
-                Abort::Foreign(key)
-                    if is_pop(units[0]) && !mem::replace(&mut was_rerouted, true) =>
-                {
-                    if let Some(split) = loose(units[0]).filter(|split| split.calls.len() > 1) {
+                // A transaction would not keep what it pops, so a pop is split or follows its key.
+                Abort::Foreign(key) if is_pop(units[0]) && !was_rerouted => {
+                    was_rerouted = true;
+                    if let Some(split) =
+                        split_without_transaction(units[0]).filter(|split| split.calls.len() > 1)
+                    {
                         return vec![Some(Box::pin(self.key_by_key(origin, split)).await)];
                     }
                     route = key;
                     sent = vec![units[0].clone()];
                 }
                 Abort::Foreign(_) | Abort::ForeignSpan(_) => {
-                    self.note_cross_shard(units[0]);
+                    self.remember_cross_shard(units[0]);
                     return Box::pin(self.transact(origin, slice::from_ref(units[0]))).await;
                 }
                 abort => return vec![Some(Err(abort.into()))],
@@ -366,7 +401,8 @@ impl<P: Peers> Router<P> {
         }
     }
 
-    fn note_cross_shard(&self, unit: &Unit) {
+    /// Remembers that the scripts of a unit have used keys of several groups.
+    fn remember_cross_shard(&self, unit: &Unit) {
         let mut known = self.cross_shard_scripts.lock();
         for sha in scripts(unit) {
             if known.len() >= CROSS_SHARD_SCRIPTS_MAX {
@@ -383,17 +419,21 @@ impl<P: Peers> Router<P> {
         origin: Origin<'_>,
         units: &[Unit],
     ) -> Replies {
-        if let Some(split) = loose(&units[0]) {
+        if let Some(split) = split_without_transaction(&units[0]) {
             return vec![Some(self.key_by_key(origin, split).await)];
         }
+
         let atomic = units.iter().take(merging::UNITS_MAX);
         let atomic = atomic.take_while(|unit| {
-            self.route(ring, origin, unit).group.is_none() && loose(unit).is_none() && !is_pop(unit)
+            self.route(ring, origin, unit).group.is_none()
+                && split_without_transaction(unit).is_none()
+                && !is_pop(unit)
         });
         // What is known about a script may have expired meanwhile.
         self.transact(origin, &units[..atomic.count().max(1)]).await
     }
 
+    /// Executes the first units in a cross-shard transaction.
     async fn transact(&self, origin: Origin<'_>, units: &[Unit]) -> Replies {
         // A transaction would not keep what it pops. A valid pop is split, and never needs one.
         if let [unit @ Unit::Call(call), ..] = units
@@ -404,6 +444,7 @@ impl<P: Peers> Router<P> {
                 _ => Err(Error::unavailable("the list is moving to another shard").into()),
             })];
         }
+
         let sent = units.iter().map(|unit| with_predecessors(origin, unit)).collect();
         let (replies, at) = self.merger.execute(origin.client, sent, origin.deadline).await;
         record_position(origin, units, at);
@@ -417,31 +458,37 @@ impl<P: Peers> Router<P> {
         let units: Vec<Unit> = calls.into_iter().map(Unit::Call).collect();
         let mut replies: Replies = vec![None; units.len()];
         let mut next = 0;
+
         while next < units.len() {
+            // Send the next commands that have no reply yet. Pops go one at a time, because only
+            // the first key with an element may lose one.
             let missing =
                 replies[next..].iter().take(PIPELINE_UNITS_MAX).take_while(|reply| reply.is_none());
             let end = next + if merge == ReplyMerge::First { 1 } else { missing.count() };
             let executed = Box::pin(self.execute(origin, &units[next..end])).await;
+
             bytes += executed.iter().flatten().flatten().map(Reply::held_bytes).sum::<usize>();
             if let Err(abort) = program::check_reply(bytes) {
                 return Err(abort.into());
             }
             replies.splice(next..next + executed.len(), executed);
+
             if merge == ReplyMerge::First
-                && replies[next]
-                    .as_ref()
-                    .is_some_and(|result| !result.as_ref().is_ok_and(Reply::is_nil))
+                && let Some(result) = &replies[next]
+                && !result.as_ref().is_ok_and(Reply::is_nil)
             {
                 break;
             }
+
             next += replies[next..].iter().take_while(|reply| reply.is_some()).count();
         }
+
         merge.apply(replies.into_iter().flatten().collect(), units[0].access())
     }
 }
 
 /// The commands that replace a command with several keys, if they need no transaction.
-fn loose(unit: &Unit) -> Option<Split> {
+fn split_without_transaction(unit: &Unit) -> Option<Split> {
     let Unit::Call(call) = unit else { return None };
     split::split(call).filter(|split| !split.needs_transaction)
 }
@@ -500,6 +547,7 @@ fn without_scripts(origin: Origin<'_>, unit: &Unit) -> Unit {
     unit.map_calls(|call| Invocation { script: None, ..ordered(origin, call) })
 }
 
+/// A copy of a unit whose messages follow the earlier ones of its connection.
 fn with_predecessors(origin: Origin<'_>, unit: &Unit) -> Unit {
     if unit.may_publish() { unit.map_calls(|call| ordered(origin, call)) } else { unit.clone() }
 }
@@ -519,7 +567,9 @@ fn record_position<'a>(
     units: impl IntoIterator<Item = &'a Unit>,
     at: Option<LogPosition>,
 ) {
-    if let Some(at) = at.filter(|_| units.into_iter().any(Unit::may_publish)) {
+    if let Some(at) = at
+        && units.into_iter().any(Unit::may_publish)
+    {
         origin.published.lock().advance(at);
     }
 }

@@ -50,6 +50,7 @@ struct OpenRequest {
 /// One of the clients of a request.
 #[derive(Debug)]
 struct Sharer {
+    /// How many units of the request are this client's.
     units: usize,
     /// `None` for reads, and for the node's own writes.
     presence: Option<Arc<Presence>>,
@@ -60,14 +61,17 @@ struct Sharer {
 pub(super) struct Multiplexer<P> {
     dispatcher: Arc<Dispatcher<P>>,
     open: Mutex<BTreeMap<GroupId, Vec<OpenRequest>>>,
-    /// Has a clone for each client that waits for a reply.
+    /// Counts the clients that wait for a reply: each holds a clone.
     busy: Arc<()>,
 }
 
 impl<P: Peers> Multiplexer<P> {
     pub(super) fn new(dispatcher: &Arc<Dispatcher<P>>) -> Arc<Self> {
-        let (open, busy) = Default::default();
-        Arc::new(Self { dispatcher: Arc::clone(dispatcher), open, busy })
+        Arc::new(Self {
+            dispatcher: Arc::clone(dispatcher),
+            open: Mutex::default(),
+            busy: Arc::new(()),
+        })
     }
 
     /// Sends the pipeline of one client, if possible together with others for `group`. Returns
@@ -80,6 +84,7 @@ impl<P: Peers> Multiplexer<P> {
     ) -> Share {
         let busy = Arc::clone(&self.busy);
         let bytes = pipeline.units.iter().map(Unit::bytes).sum();
+
         // A client with little time left would make the others time out, too.
         let is_late = deadline.left() < REQUEST_TIMEOUT_DEFAULT * 9 / 10;
         let calls = pipeline.units.iter().flat_map(Unit::calls);
@@ -89,10 +94,13 @@ impl<P: Peers> Multiplexer<P> {
         let is_large = pipeline.units.len() > UNITS_MAX / 2
             || bytes > BYTES_MAX / 2
             || scripts.count() > SCRIPTS_MAX;
-        if Arc::strong_count(&busy) == 2 || is_late || is_large {
+        // One reference is the multiplexer's, and one is this client's.
+        let is_only_client = Arc::strong_count(&busy) == 2;
+        if is_only_client || is_late || is_large {
             // Boxed, so that the future of each shared request stays small.
             return Some(Box::pin(alone(&self.dispatcher, pipeline, deadline)).await);
         }
+
         let (result, share) = oneshot::channel();
         let presence = if pipeline.only_reads { None } else { presence::current() };
         let senders = vec![Sharer { units: pipeline.units.len(), presence, result }];
@@ -100,6 +108,7 @@ impl<P: Peers> Multiplexer<P> {
             // In a task of its own, because this client may leave.
             tokio::spawn(Arc::clone(self).flush(group));
         }
+
         let stopped = |_| Some(Err(Error::outcome_unknown("the coordinator is stopping")));
         share.await.unwrap_or_else(stopped)
     }
@@ -109,12 +118,14 @@ impl<P: Peers> Multiplexer<P> {
         let mut open = self.open.lock();
         let open = open.entry(group).or_default();
         let is_first = open.is_empty();
+
         let fitting = open.iter_mut().rfind(|OpenRequest { pipeline, bytes, .. }| {
             pipeline.only_reads == new.pipeline.only_reads
                 && pipeline.client == new.pipeline.client
                 && pipeline.units.len() + new.pipeline.units.len() <= UNITS_MAX
                 && bytes + new.bytes <= BYTES_MAX
         });
+
         match fitting {
             Some(shared) => {
                 shared.pipeline.units.append(&mut new.pipeline.units);
@@ -190,8 +201,8 @@ async fn to_group<P: Peers>(
     deadline: Deadline,
 ) -> Result<LoggedReply, Error> {
     let ring = dispatcher.ring.active()?;
-    send(dispatcher, ring.group(group).ok_or(Error::CrossShard)?, Arc::new(pipeline), deadline)
-        .await
+    let group = ring.group(group).ok_or(Error::CrossShard)?;
+    send(dispatcher, group, Arc::new(pipeline), deadline).await
 }
 
 async fn send<P: Peers>(
@@ -203,12 +214,15 @@ async fn send<P: Peers>(
     if pipeline.only_reads {
         return Ok((dispatcher.send(group, &Query(pipeline), deadline).await?, None));
     }
+
     let request = WriteRequest { write: ClientWrite::Redis(pipeline), write_id: None };
     let written = dispatcher.write_in(group, &request, deadline).await?.typed()?;
     Ok((written.output, Some(LogPosition { group: group.id.0, index: written.at.index })))
 }
 
-/// Splits the result of a request among clients that have these numbers of units in it.
+/// Splits the result of a request among clients that have these numbers of units in it. For
+/// example, with the counts `[2, 2, 1]` and three replies, the first client gets two replies, the
+/// second gets one, and the third gets `None`.
 fn split(result: Result<PipelineReply, Error>, counts: &[usize]) -> Vec<Share<PipelineReply>> {
     match result {
         Err(Error::WrongShard(_) | Error::CrossShard) => vec![None; counts.len()],
@@ -218,7 +232,7 @@ fn split(result: Result<PipelineReply, Error>, counts: &[usize]) -> Vec<Share<Pi
             let mut replies = replies.into_iter();
             let share = |count: &usize| {
                 let own: Vec<_> = replies.by_ref().take(*count).collect();
-                (!own.is_empty()).then_some(Ok(PipelineReply::Replies(own)))
+                if own.is_empty() { None } else { Some(Ok(PipelineReply::Replies(own))) }
             };
             counts.iter().map(share).collect()
         }
@@ -226,7 +240,7 @@ fn split(result: Result<PipelineReply, Error>, counts: &[usize]) -> Vec<Share<Pi
             let share = |count: &usize| {
                 let own = executed.min(*count);
                 executed -= own;
-                (own > 0).then_some(Ok(PipelineReply::RepliesLost(own)))
+                if own == 0 { None } else { Some(Ok(PipelineReply::RepliesLost(own))) }
             };
             counts.iter().map(share).collect()
         }

@@ -75,7 +75,7 @@ struct Waiter {
 #[derive(Debug)]
 struct Collected {
     result: Result<Written, Error>,
-    /// For all results of the same poll.
+    /// The output memory that all results of one poll share.
     _memory: Arc<Reservation>,
 }
 
@@ -96,7 +96,8 @@ impl<P> Drop for Ticket<'_, P> {
     fn drop(&mut self) {
         let mut pollers = self.parker.pollers.lock();
         if self.is_in_doubt {
-            // The signs of life for other commands would let this one take an element.
+            // The poller's signs of life for other commands would let this command take an element.
+            // So the poller ends, and the other commands park again with a new one.
             pollers.remove(&self.group.id);
         } else if let Some(poller) = pollers.get_mut(&self.group.id) {
             poller.waiters.remove(&self.id);
@@ -106,11 +107,10 @@ impl<P> Drop for Ticket<'_, P> {
 
 impl<P: Peers> Parker<P> {
     pub(super) fn new(dispatcher: &Arc<Dispatcher<P>>) -> Arc<Self> {
-        let (pollers, renewed) = Default::default();
         Arc::new(Self {
             dispatcher: Arc::clone(dispatcher),
-            pollers,
-            renewed,
+            pollers: Mutex::default(),
+            renewed: Mutex::default(),
             created: host::now(),
         })
     }
@@ -122,14 +122,13 @@ impl<P: Peers> Parker<P> {
         pipeline: Pipeline,
         Parking { stop, on_parked, output }: Parking<'_>,
     ) -> Result<ParkOutcome, Error> {
-        if self
-            .pollers
-            .lock()
-            .get(&group.id)
-            .is_some_and(|poller| poller.waiters.len() >= PARKED_MAX)
+        if let Some(poller) = self.pollers.lock().get(&group.id)
+            && poller.waiters.len() >= PARKED_MAX
         {
             return Ok(ParkOutcome::NotParked);
         }
+
+        // All attempts use the same write id, so the command takes effect at most once.
         let mut slot = self.dispatcher.slot(group, deadline()).await?;
         let only_reads = pipeline.only_reads;
         let attempts = AtomicU32::new(0);
@@ -150,6 +149,8 @@ impl<P: Peers> Parker<P> {
             () = stop => None,
             result = ticket.wait(Arc::new(pipeline), on_parked, output) => Some(result),
         };
+
+        // If no attempt can have reached a leader, there is nothing to cancel.
         let was_stopped = ended.is_none();
         if was_stopped && !ticket.is_in_doubt {
             slot.must_acknowledge = false;
@@ -164,9 +165,10 @@ impl<P: Peers> Parker<P> {
         if let Err(Error::NoSession) = result {
             group.session.ended(&slot);
         }
+
         let written = match result {
             Ok(written) => written,
-            // The group has logged that, which consumes the id.
+            // The group has logged the refusal, which consumes the write id.
             Err(error @ Error::WrongShard(_)) => {
                 ticket.is_in_doubt = false;
                 return Err(error);
@@ -177,6 +179,7 @@ impl<P: Peers> Parker<P> {
             Err(error) => return Err(error),
         };
         ticket.is_in_doubt = false;
+
         Ok(match written.typed().map(|written| written.output) {
             Ok(PipelineReply::Replies(mut replies)) => match replies.pop() {
                 Some(reply) if !reply.is_nil() => ParkOutcome::Done(Ok(reply)),
@@ -212,7 +215,8 @@ impl<P: Peers> Parker<P> {
     /// Calls `change` if a poller is still the current one of its group.
     fn with_poller<T>(
         &self,
-        (group, id): (GroupId, PollerId),
+        group: GroupId,
+        id: PollerId,
         change: impl FnOnce(&mut Poller) -> T,
     ) -> Option<T> {
         self.pollers.lock().get_mut(&group).filter(|poller| poller.id == id).map(change)
@@ -242,7 +246,7 @@ impl<P: Peers> Parker<P> {
                 is_drained = polled.results.is_empty();
                 // While this waits, the mailbox fills, and then the leader stops popping.
                 let memory = Arc::new(reserve(output, &polled).await);
-                self.with_poller((group.id, poller), |poller| poller.distribute(polled, &memory));
+                self.with_poller(group.id, poller, |poller| poller.distribute(polled, &memory));
             } else {
                 sleep(ROUTE_PAUSE_MAX).await;
             }
@@ -262,27 +266,19 @@ impl<P: Peers> Parker<P> {
         }
     }
 
-    /// Sends signs of life while a poller is the current one. None waits for the reply to the last,
-    /// so that they arrive at the same interval over any distance.
+    /// Sends signs of life while a poller is the current one. No heartbeat waits for the reply to
+    /// the previous one, so that they arrive at the same interval over any distance.
     async fn send_heartbeats(self: &Arc<Self>, group: &Arc<GroupView>, poller: PollerId) {
         let mut in_flight = JoinSet::new();
-        while self.with_poller((group.id, poller), |_| ()).is_some() {
+        while self.with_poller(group.id, poller, |_| ()).is_some() {
             // Without a leader, the call that collects is looking for one.
             if let Some(leader) = group.leader() {
                 let dispatcher = Arc::clone(&self.dispatcher);
                 let group = Arc::clone(group);
                 in_flight.spawn(async move {
                     let poll = Poll { poller, collects: false, received: None };
-                    dispatcher
-                        .attempt(
-                            &group,
-                            &poll,
-                            &leader,
-                            Deadline::after(REQUEST_TIMEOUT_DEFAULT),
-                            false,
-                        )
-                        .await
-                        .ok();
+                    let deadline = Deadline::after(REQUEST_TIMEOUT_DEFAULT);
+                    dispatcher.attempt(&group, &poll, &leader, deadline, false).await.ok();
                 });
             }
             self.renew_session(group);
@@ -301,6 +297,8 @@ impl<P: Peers> Parker<P> {
         }
         let Ok(slot) = group.session.slot() else { return };
         renewed.insert(group.id, now);
+
+        // Cancelling an unused write id is logged, and changes no key.
         let dispatcher = Arc::clone(&self.dispatcher);
         let group = Arc::clone(group);
         tokio::spawn(async move {
@@ -312,12 +310,15 @@ impl<P: Peers> Parker<P> {
 }
 
 impl Poller {
+    /// Hands the results of a poll to their waiters.
     fn distribute(&mut self, Polled { mailbox, results, .. }: Polled, memory: &Arc<Reservation>) {
         for (id, result) in results {
             if let Some(waiter) = self.waiters.get(&id) {
                 waiter.result.try_send(Collected { result, _memory: Arc::clone(memory) }).ok();
             }
         }
+
+        // A command whose result was promised in another mailbox must park again.
         self.waiters.retain(|_, waiter| waiter.mailbox.is_none_or(|promised| promised == mailbox));
     }
 }
@@ -336,7 +337,10 @@ impl<P: Peers> Ticket<'_, P> {
             let results = self.results.insert(results);
             let park =
                 Counted(Park { pipeline: Arc::clone(&pipeline), id, poller }, &self.attempts);
-            let was_in_doubt = std::mem::replace(&mut self.is_in_doubt, true);
+
+            // The command is in doubt before it is sent, because the caller may drop this future.
+            let was_in_doubt = self.is_in_doubt;
+            self.is_in_doubt = true;
             let mailbox = match parker.dispatcher.send(group, &park, deadline()).await {
                 Ok(Parked::Done(written)) => return Ok(written),
                 Ok(Parked::Waiting(mailbox)) => mailbox,
@@ -350,13 +354,18 @@ impl<P: Peers> Ticket<'_, P> {
                 }
                 Err(_) if presence::any_has_left() => return self.cancel().await,
                 Err(error) => {
+                    // The command may be parked. Try again, unless its group has left the ring.
                     let ring = parker.dispatcher.ring.active()?;
-                    ring.group(group.id).ok_or(error)?;
+                    if ring.group(group.id).is_none() {
+                        return Err(error);
+                    }
                     sleep(ROUTE_PAUSE_MAX).await;
                     continue;
                 }
             };
-            parker.with_poller((group.id, poller), |poller| {
+
+            // Wait for the poller. If it brings no final result, the command parks again.
+            parker.with_poller(group.id, poller, |poller| {
                 poller.waiters.entry(id).and_modify(|waiter| waiter.mailbox = Some(mailbox));
             });
             on_parked();
@@ -435,6 +444,7 @@ async fn reserve(output: &OutputBuffers, polled: &Polled) -> Reservation {
     }
 }
 
+/// The deadline of one request about a parked command. The command itself may wait for longer.
 fn deadline() -> Deadline {
     Deadline::sliding(request_timeout()).soft()
 }

@@ -54,7 +54,7 @@ pub(super) struct Program<'a, P> {
     yielded: Instant,
     /// The size of all replies so far.
     reply_bytes: usize,
-    /// The number of units that earlier calls of [`Program::units`] have executed.
+    /// The number of units that earlier calls of [`Program::execute_units`] have executed.
     executed: usize,
     /// The unit that is executing.
     unit: UnitIndex,
@@ -97,12 +97,17 @@ impl<'a, P: Peers> Program<'a, P> {
     }
 
     /// Executes units in order, and returns their replies.
-    pub(super) async fn units(&mut self, mut units: &[&Unit]) -> Result<Vec<Reply>, TxnStop> {
+    pub(super) async fn execute_units(
+        &mut self,
+        mut units: &[&Unit],
+    ) -> Result<Vec<Reply>, TxnStop> {
         let watched = |unit: &Unit| {
             if let Unit::Exec(exec) = unit { exec.watched.clone() } else { Vec::new() }
         };
-        // These units may have arrived after the transaction began.
+
+        // These units may have arrived after the transaction began, so they execute at a new time.
         self.transaction.instant += 1;
+
         let mut replies = Vec::new();
         while let [first, rest @ ..] = units {
             if let Unit::Stamp(_) | Unit::LastId(_) = first {
@@ -110,11 +115,14 @@ impl<'a, P: Peers> Program<'a, P> {
                 units = rest;
                 continue;
             }
+
+            // As in Redis, `EXEC` replies nil if a watched key has changed.
             if !self.are_unchanged(watched(first)).await? {
                 replies.push(Reply::NilArray);
                 units = rest;
                 continue;
             }
+
             // The commands of the following units share steps, up to the next `WATCH`.
             let is_plain = |unit: &&&Unit| !unit.calls().is_empty() && watched(unit).is_empty();
             let (together, later) = units.split_at(1 + rest.iter().take_while(is_plain).count());
@@ -122,45 +130,50 @@ impl<'a, P: Peers> Program<'a, P> {
             for (index, unit) in (self.executed + replies.len()..).zip(together) {
                 calls.extend(unit.calls().iter().map(|call| (index, call)));
             }
-            let mut results = self.calls(&calls).await?.into_iter();
+
+            // Each unit takes the replies to its own commands.
+            let mut results = self.execute_calls(&calls).await?.into_iter();
             replies.extend(together.iter().map(|unit| match unit {
                 Unit::Exec(exec) => Reply::Array(results.by_ref().take(exec.calls.len()).collect()),
                 _ => results.next().unwrap_or(Reply::Nil),
             }));
             units = later;
         }
+
         self.executed += replies.len();
         Ok(replies)
     }
 
+    /// Whether all keys of a `WATCH` still have their stamps.
     async fn are_unchanged(&mut self, watched: Vec<(Key, Bytes)>) -> Result<bool, TxnStop> {
+        // An `EXEC` without commands checks one key at its group.
         let check =
             |watched| Unit::Exec(Arc::new(Exec { watched: vec![watched], calls: Vec::new() }));
         let replies = self.scatter(watched.into_iter().map(check).collect()).await?;
         Ok(replies.iter().all(|reply| matches!(reply, Reply::Array(_))))
     }
 
-    /// Executes commands in order. Consecutive ones with one group each share a step.
-    async fn calls(
+    /// Executes commands in order. Consecutive commands share a step if each needs only one group.
+    async fn execute_calls(
         &mut self,
         mut calls: &[(UnitIndex, &Invocation)],
     ) -> Result<Vec<Reply>, TxnStop> {
         let mut replies = Vec::with_capacity(calls.len());
         while let Some(&(unit, first)) = calls.first() {
-            let mut local = Vec::new();
+            let mut batch = Vec::new();
             for &(unit, call) in calls {
-                if !self.is_local(call) {
+                if !self.is_in_one_group(call) {
                     break;
                 }
                 self.pushes.record(unit, call);
-                local.push(Unit::Call(call.clone()));
+                batch.push(Unit::Call(call.clone()));
             }
 
             self.unit = unit;
             let mut more = match first.command().map(|command| command.run) {
-                Ok(Run::Script) => vec![self.script(first).await?],
-                _ if local.is_empty() => vec![self.command(first).await?],
-                _ => self.scatter(local).await?,
+                Ok(Run::Script) => vec![self.execute_script(first).await?],
+                _ if batch.is_empty() => vec![self.execute_command(first).await?],
+                _ => self.scatter(batch).await?,
             };
 
             self.check_pushes().await?;
@@ -177,6 +190,7 @@ impl<'a, P: Peers> Program<'a, P> {
         let mut conflicts = self.pushes.take_conflicts();
         conflicts.retain(|key, _| self.transaction.ring.owner(key).level() >= DELIVERY_LEVEL);
 
+        // Ask the leaders on which of these keys a client is blocked.
         let groups = self.by_group(conflicts.keys().cloned(), |key: &Key| vec![key.clone()]);
         let mut awaited = Vec::new();
         for result in self.step(groups, RedisWork::Awaited, true).await?.into_values() {
@@ -196,7 +210,7 @@ impl<'a, P: Peers> Program<'a, P> {
     }
 
     /// Whether a command uses the keys of only one group.
-    fn is_local(&self, call: &Invocation) -> bool {
+    fn is_in_one_group(&self, call: &Invocation) -> bool {
         let mut keys = Vec::new();
         call.add_keys(&mut keys);
         let mut groups = keys.iter().map(|key| self.transaction.group_of(key));
@@ -205,51 +219,62 @@ impl<'a, P: Peers> Program<'a, P> {
     }
 
     /// Executes one command that is not a script.
-    async fn command(&mut self, call: &Invocation) -> Result<Reply, TxnStop> {
+    async fn execute_command(&mut self, call: &Invocation) -> Result<Reply, TxnStop> {
         self.pushes.record(self.unit, call);
-        if self.is_local(call) {
-            return Ok(self.each([call.clone()]).await?.into_iter().next().unwrap_or(Reply::Nil));
+        if self.is_in_one_group(call) {
+            let replies = self.scatter_calls([call.clone()]).await?;
+            return Ok(replies.into_iter().next().unwrap_or(Reply::Nil));
         }
+
+        // The command may span groups. Copying its keys to the coordinator is the last resort.
         if let Some(split) = split::split(call) {
-            return self.split(split).await;
+            return self.execute_split(split).await;
         }
         match call.command().map(|command| command.name) {
             Ok("blmove" | "brpoplpush" | "lmove" | "rpoplpush") => self.move_element(call).await,
             Ok("smove") => self.move_member(call).await,
-            _ => self.gather(call).await,
+            _ => self.execute_on_copies(call).await,
         }
     }
 
-    /// Runs a script here, and executes its commands one by one.
-    async fn script(&mut self, call: &Invocation) -> Result<Reply, TxnStop> {
+    /// Runs a script in the coordinator, and executes its commands one by one.
+    async fn execute_script(&mut self, call: &Invocation) -> Result<Reply, TxnStop> {
         let script = match sagedb_scripts::find(call) {
             Ok(script) => script,
             Err(error) => return error.into_reply().map_err(TxnStop::Aborted),
         };
+
+        // Time stands still during a script, so the script gets an instant of its own.
         self.transaction.instant += 1;
+
         // The script must not run before its declared keys are locked, which may take long.
         self.send(BTreeMap::new()).await?;
+
         let queued = host::now();
         let memory_max = self.memory.script_limit();
-        let remote = AsyncScript::start(
+        let running = AsyncScript::start(
             (script, call),
             self.client,
             self.time_limit,
             memory_max,
             *self.needs_threads,
         );
-        let mut remote = remote.await;
+        let mut running = running.await;
         let mut reply = None;
         self.stalled += host::now() - queued;
+
+        // Resume the script with the reply to its last command, until it ends.
         loop {
-            // Not every command waits for a group.
+            // Not every command waits for a group, so a script could otherwise starve other tasks.
             if host::now() - self.yielded > INLINE_TIME_MAX {
                 yield_now().await;
                 self.yielded = host::now();
             }
-            let (mut inner, allows_oom) = match remote.resume(reply).await {
+
+            let (mut inner, allows_oom) = match running.resume(reply).await {
                 ScriptEvent::Call(call, allows_oom) => (call, allows_oom),
                 ScriptEvent::NeedsThread => {
+                    // The transaction starts again, with its scripts on threads of their own.
                     *self.needs_threads = true;
                     return Err(TxnStop::Lost);
                 }
@@ -265,22 +290,26 @@ impl<'a, P: Peers> Program<'a, P> {
                     return result.map_err(TxnStop::Aborted);
                 }
             };
+
             self.allows_oom = allows_oom;
             if inner.may_publish() {
                 inner.after = call.after.clone();
             }
-            reply = Some(self.command(&inner).await?);
+            reply = Some(self.execute_command(&inner).await?);
         }
     }
 
-    async fn split(&mut self, Split { calls, merge, .. }: Split) -> Result<Reply, TxnStop> {
-        let access = calls
-            .first()
-            .and_then(|call| call.command().ok())
-            .map_or(Access::Read, |command| command.access);
+    /// Executes the single-key commands that replace one command, and merges their replies.
+    async fn execute_split(&mut self, Split { calls, merge, .. }: Split) -> Result<Reply, TxnStop> {
+        let access = match calls.first().and_then(|call| call.command().ok()) {
+            Some(command) => command.access,
+            None => Access::Read,
+        };
+
+        // A pop tries one key after the other, and must stop at the first element.
         if merge == ReplyMerge::First {
             for call in calls {
-                if let [reply] = &self.each([call]).await?[..]
+                if let [reply] = &self.scatter_calls([call]).await?[..]
                     && !reply.is_nil()
                 {
                     return Ok(reply.clone());
@@ -288,55 +317,77 @@ impl<'a, P: Peers> Program<'a, P> {
             }
             return Ok(Reply::NilArray);
         }
+
         if access > Access::Read
             && let Some(error) = self.first_error(&calls).await?
         {
             return Ok(error);
         }
-        let replies =
-            if access > Access::Read { self.all(calls).await? } else { self.each(calls).await? };
+
+        let replies = if access > Access::Read {
+            self.scatter_or_abort(calls).await?
+        } else {
+            self.scatter_calls(calls).await?
+        };
         let merged = merge.apply(replies.into_iter().map(Ok).collect(), Access::Read);
         Ok(merged.unwrap_or_else(Reply::from))
     }
 
     /// The error with which one of several `XREADGROUP` would fail after others have had effects.
     async fn first_error(&mut self, calls: &[Invocation]) -> Result<Option<Reply>, TxnStop> {
+        // `XPENDING` finds a missing consumer group or a wrong type, and changes nothing.
         let reads = calls.iter().filter(|call| call.args[0].eq_ignore_ascii_case(b"xreadgroup"));
         let probes = reads.map(|call| {
             let group =
                 call.args.iter().skip_while(|arg| !arg.eq_ignore_ascii_case(b"group")).nth(1);
             let key = &call.args[call.args.len() - 2];
             let group = group.unwrap_or(&call.args[0]);
-            like(call, "xpending", &[key, group, &"-".into(), &"+".into(), &"0".into()])
+            derived_call(call, "xpending", &[key, group, &"-".into(), &"+".into(), &"0".into()])
         });
-        let replies = self.each(probes.collect::<Vec<_>>()).await?;
+        let replies = self.scatter_calls(probes.collect::<Vec<_>>()).await?;
+
+        // Only the failing command is executed, to get the text of its own error.
         let failing = calls.iter().zip(replies).find(|(_, reply)| matches!(reply, Reply::Error(_)));
-        Ok(self.each(failing.map(|(call, _)| call.clone())).await?.pop())
+        Ok(self.scatter_calls(failing.map(|(call, _)| call.clone())).await?.pop())
     }
 
     /// `LMOVE` and its relatives, as a push and a pop.
     async fn move_element(&mut self, call: &Invocation) -> Result<Reply, TxnStop> {
+        // Without keys, the command replies nil, or an error if its arguments are invalid.
         let nothing = gather::without_keys(call);
-        let ([_, source, target, ends @ ..], false) =
-            (&call.args[..], matches!(nothing, Reply::Error(_)))
-        else {
+        if matches!(nothing, Reply::Error(_)) {
             return Ok(nothing);
+        }
+        let [_, source, target, ends @ ..] = &call.args[..] else { return Ok(nothing) };
+
+        let (pops_left, pushes_left) = match ends {
+            [from, to, ..] => {
+                (from.eq_ignore_ascii_case(b"left"), to.eq_ignore_ascii_case(b"left"))
+            }
+            // `RPOPLPUSH` names no ends, and `BRPOPLPUSH` has only its timeout here.
+            _ => (false, true),
         };
-        // `RPOPLPUSH` names no ends.
-        let is_left = |at: usize| {
-            ends.get(at).filter(|_| ends.len() > 1).map(|end| end.eq_ignore_ascii_case(b"left"))
-        };
-        let (index, pop) = if is_left(0) == Some(true) { ("0", "lpop") } else { ("-1", "rpop") };
-        let push = if is_left(1) == Some(false) { "rpush" } else { "lpush" };
-        let looks = [like(call, "lindex", &[source, &index.into()]), like(call, "llen", &[target])];
-        let element = match &self.each(looks).await?[..] {
+        let (index, pop) = if pops_left { ("0", "lpop") } else { ("-1", "rpop") };
+        let push = if pushes_left { "lpush" } else { "rpush" };
+
+        // Read the element, and check the types of both keys, before anything is written.
+        let probes = [
+            derived_call(call, "lindex", &[source, &index.into()]),
+            derived_call(call, "llen", &[target]),
+        ];
+        let element = match &self.scatter_calls(probes).await?[..] {
             [error @ Reply::Error(_), _] | [Reply::Bulk(_), error @ Reply::Error(_)] => {
                 return Ok(error.clone());
             }
             [Reply::Bulk(element), _] => element.clone(),
             _ => return Ok(nothing),
         };
-        self.all(vec![like(call, push, &[target, &element]), like(call, pop, &[source])]).await?;
+
+        self.scatter_or_abort(vec![
+            derived_call(call, push, &[target, &element]),
+            derived_call(call, pop, &[source]),
+        ])
+        .await?;
         Ok(Reply::Bulk(element))
     }
 
@@ -345,12 +396,15 @@ impl<'a, P: Peers> Program<'a, P> {
         let [_, source, target, member] = &call.args[..] else {
             return Ok(CommandError::syntax().into());
         };
-        let looks = [
-            like(call, "scard", &[source]),
-            like(call, "scard", &[target]),
-            like(call, "sismember", &[source, member]),
+
+        // Check both types and the membership before anything is written. As in Redis, a missing
+        // source yields 0 whatever the type of the target.
+        let probes = [
+            derived_call(call, "scard", &[source]),
+            derived_call(call, "scard", &[target]),
+            derived_call(call, "sismember", &[source, member]),
         ];
-        match &self.each(looks).await?[..] {
+        match &self.scatter_calls(probes).await?[..] {
             [Reply::Integer(0), ..] => return Ok(Reply::Integer(0)),
             [error @ Reply::Error(_), ..] | [_, error @ Reply::Error(_), _] => {
                 return Ok(error.clone());
@@ -358,10 +412,12 @@ impl<'a, P: Peers> Program<'a, P> {
             [_, _, Reply::Integer(1)] => {}
             _ => return Ok(Reply::Integer(0)),
         }
+
+        // `SMOVE` is allowed when memory is full, although `SADD` is not.
         let allows_oom = std::mem::replace(&mut self.allows_oom, true);
-        self.all(vec![
-            like(call, "srem", &[source, member]),
-            like(call, "sadd", &[target, member]),
+        self.scatter_or_abort(vec![
+            derived_call(call, "srem", &[source, member]),
+            derived_call(call, "sadd", &[target, member]),
         ])
         .await?;
         self.allows_oom = allows_oom;
@@ -369,27 +425,32 @@ impl<'a, P: Peers> Program<'a, P> {
     }
 
     /// Executes a command on copies of its keys, and sends its effects to their groups.
-    async fn gather(&mut self, call: &Invocation) -> Result<Reply, TxnStop> {
+    async fn execute_on_copies(&mut self, call: &Invocation) -> Result<Reply, TxnStop> {
         let mut gathered = Gathered::default();
         let seed = host::seed();
+
+        // Each execution may reveal more keys. All use the same seed, to make the same choices.
         loop {
             let client = Arc::clone(self.client);
             let call_copy = call.clone();
-            let inputs = (self.transaction.now_us, seed);
+            let now_us = self.transaction.now_us;
             let limit = self.time_limit;
             let executed = blocking(move || {
-                (gathered.execute((&client, &call_copy), inputs, limit), gathered)
+                (gathered.execute(&client, &call_copy, now_us, seed, limit), gathered)
             });
             let (result, returned) = executed.await.map_err(|_| TxnStop::unexpected())?;
             gathered = returned;
+
             match result.map_err(TxnStop::Aborted)? {
                 Try::NeedsKeys(keys) => self.fetch(keys, &mut gathered).await?,
                 Try::NeedsSpan(span) => self.list(span, &mut gathered).await?,
                 Try::Done(reply, effects) => {
                     self.pushes.record_keys(self.unit, call, gathered.items.keys());
+
                     // A participant assumes that the command uses no fields of a fetched hash.
                     let stamps = gathered.read_hashes(call).map(Unit::Stamp).collect();
                     self.scatter(stamps).await?;
+
                     let grows = call.grows();
                     let effects =
                         self.by_group(effects, |effect: &Effect| vec![effect.key.clone()]);
@@ -400,9 +461,11 @@ impl<'a, P: Peers> Program<'a, P> {
         }
     }
 
+    /// Locks keys, and adds their items to `gathered`.
     async fn fetch(&mut self, keys: BTreeSet<Key>, gathered: &mut Gathered) -> Result<(), TxnStop> {
         let groups = self.by_group(keys, |key: &Key| vec![key.clone()]);
         let mut results = self.step(groups.clone(), RedisWork::Fetch, true).await?;
+
         for (group, (_, keys)) in groups {
             match results.remove(&group) {
                 Some(WorkResult::Items(items)) if items.len() == keys.len() => {
@@ -411,37 +474,40 @@ impl<'a, P: Peers> Program<'a, P> {
                 _ => return Err(TxnStop::unexpected()),
             }
         }
+
         self.hold(gathered.items.values().flatten().map(|item| item.value.data.len()).sum())
     }
 
+    /// Adds the keys of a span to `gathered`, without their values.
     async fn list(&mut self, span: Span, gathered: &mut Gathered) -> Result<(), TxnStop> {
         let groups = self.transaction.ring.groups_of(&span).iter();
         let groups = groups.map(|group| (group.id, (BTreeSet::new(), Vec::<()>::new()))).collect();
-        for result in
-            self.step(groups, |_| RedisWork::List(span.clone()), true).await?.into_values()
-        {
+        let results = self.step(groups, |_| RedisWork::List(span.clone()), true).await?;
+        for result in results.into_values() {
             if let WorkResult::Keys(keys) = result {
                 gathered.listed.extend(keys);
             }
         }
+
         gathered.spans.push(span);
-        self.memory
-            .hold(gathered.listed.iter().map(|key| key.as_bytes().len() + size_of::<Key>()).sum())
+        let bytes = gathered.listed.iter().map(|key| key.as_bytes().len() + size_of::<Key>()).sum();
+        self.memory.hold(bytes)
     }
 
     /// Executes the writes that one command was split into. If one fails, the others can't be
     /// rolled back on their own, so the transaction aborts. Only missing rights and limits cause
     /// that.
-    async fn all(&mut self, calls: Vec<Invocation>) -> Result<Vec<Reply>, TxnStop> {
-        let replies = self.each(calls).await?;
+    async fn scatter_or_abort(&mut self, calls: Vec<Invocation>) -> Result<Vec<Reply>, TxnStop> {
+        let replies = self.scatter_calls(calls).await?;
         match replies.iter().find(|reply| matches!(reply, Reply::Error(_))) {
             Some(Reply::Error(text)) => Err(TxnStop::Aborted(Abort::Failed(text.clone()))),
             _ => Ok(replies),
         }
     }
 
-    /// Executes commands that each have the keys of one group.
-    async fn each(
+    /// Executes commands that each have the keys of one group, in one step. An error of a command
+    /// is returned as its reply.
+    async fn scatter_calls(
         &mut self,
         calls: impl IntoIterator<Item = Invocation>,
     ) -> Result<Vec<Reply>, TxnStop> {
@@ -453,36 +519,45 @@ impl<'a, P: Peers> Program<'a, P> {
     async fn scatter(&mut self, units: Vec<Unit>) -> Result<Vec<Reply>, TxnStop> {
         let order: Vec<GroupId> = units.iter().map(|unit| self.group_of(&unit.keys())).collect();
         let groups = self.by_group(units, Unit::keys);
+
         let mut replies = BTreeMap::new();
         for (group, result) in self.step(groups, RedisWork::Units, self.allows_oom).await? {
             if let WorkResult::Replies(own) = result {
                 replies.insert(group, own.into_iter());
             }
         }
+
+        // Put the replies back into the order of the units.
         let replies = order.iter().map(|group| replies.get_mut(group)?.next());
         replies.collect::<Option<_>>().ok_or_else(TxnStop::unexpected)
     }
 
-    /// Work without keys goes to the deciding group. So messages are logged with the decision.
+    /// The group of the first key. Work without keys goes to the deciding group, so that messages
+    /// are logged with the decision.
     fn group_of(&self, keys: &[Key]) -> GroupId {
-        keys.first().map_or(self.transaction.id.decides, |key| self.transaction.group_of(key))
+        match keys.first() {
+            Some(key) => self.transaction.group_of(key),
+            None => self.transaction.id.decides,
+        }
     }
 
+    /// Divides work among the groups, and collects the keys that each group must lock for it.
     fn by_group<T>(
         &self,
-        all: impl IntoIterator<Item = T>,
+        items: impl IntoIterator<Item = T>,
         keys_of: impl Fn(&T) -> Vec<Key>,
     ) -> ByGroup<T> {
         let mut groups = ByGroup::new();
-        for one in all {
-            let keys = keys_of(&one);
-            let (lock, own) = groups.entry(self.group_of(&keys)).or_default();
+        for item in items {
+            let keys = keys_of(&item);
+            let (lock, share) = groups.entry(self.group_of(&keys)).or_default();
             lock.extend(keys.into_iter().filter(|key| self.client.may_lock(key)));
-            own.push(one);
+            share.push(item);
         }
         groups
     }
 
+    /// Sends each group its share of some work, and returns the result of each group.
     async fn step<T>(
         &mut self,
         groups: ByGroup<T>,
@@ -492,6 +567,7 @@ impl<'a, P: Peers> Program<'a, P> {
         if groups.is_empty() {
             return Ok(BTreeMap::new());
         }
+
         let steps = groups.into_iter().map(|(group, (lock, own))| {
             let work = Work::Redis { client: Arc::clone(self.client), allows_oom, work: work(own) };
             (group, GroupStep { lock, work })
@@ -508,6 +584,7 @@ impl<'a, P: Peers> Program<'a, P> {
         let sent = host::now();
         let is_first = !self.transaction.has_begun();
         let results = self.transaction.step(steps).await?;
+
         let waited = host::now() - sent;
         if is_first {
             // Execution begins with the locks, however long the groups' queues were.
@@ -523,7 +600,7 @@ impl<'a, P: Peers> Program<'a, P> {
 type ByGroup<T> = BTreeMap<GroupId, (BTreeSet<Key>, Vec<T>)>;
 
 /// Another command in the database of `call`.
-fn like(call: &Invocation, name: &'static str, args: &[&Bytes]) -> Invocation {
+fn derived_call(call: &Invocation, name: &'static str, args: &[&Bytes]) -> Invocation {
     let args = args.iter().map(|arg| (*arg).clone());
     Invocation::new(call.database, [Bytes::from(name)].into_iter().chain(args).collect())
 }

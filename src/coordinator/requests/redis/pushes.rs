@@ -31,6 +31,7 @@ pub(super) type UnitIndex = usize;
 pub(super) struct Pushes {
     /// The first unit that has pushed to each key; `None` once the key has had a conflict.
     first_push: BTreeMap<Key, Option<UnitIndex>>,
+    /// See [`Pushes::take_conflicts`].
     conflicts: BTreeMap<Key, UnitIndex>,
 }
 
@@ -52,8 +53,8 @@ impl Pushes {
         let Ok(command) = call.command() else { return };
         let is_push = PUSHES.contains(&command.name);
         let may_serve = is_push || MAY_SERVE.contains(&command.name);
-        let is_harmless =
-            is_push || matches!(command.name, "xadd" | "xtrim") && !trims_exactly(call);
+        let keeps_new_entries = matches!(command.name, "xadd" | "xtrim") && !trims_exactly(call);
+        let is_harmless = is_push || keeps_new_entries;
 
         for key in keys {
             match self.first_push.get(key) {
@@ -76,7 +77,8 @@ impl Pushes {
     }
 }
 
-/// Whether a command trims a stream without `~`, which is meant for old entries.
+/// Whether a command trims a stream without `~`. Approximate trimming is meant for old entries, but
+/// exact trimming may remove the entry that a blocked client waits for.
 fn trims_exactly(call: &Invocation) -> bool {
     call.args.windows(2).any(|pair| {
         let trims =

@@ -17,7 +17,7 @@ pub(super) struct Split {
     pub(super) needs_transaction: bool,
 }
 
-/// How their replies are combined.
+/// How the replies to the single-key commands are combined.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum ReplyMerge {
     Sum,
@@ -28,56 +28,63 @@ pub(super) enum ReplyMerge {
     Ok,
 }
 
-/// Splits a command, if it treats each key on its own and its arguments are valid.
+/// Splits a command, if it treats each key on its own and its arguments are valid. For example,
+/// `BLPOP a b 5` becomes `BLPOP a 5` and `BLPOP b 5`.
 pub(super) fn split(call: &Invocation) -> Option<Split> {
     let command = call.command().ok()?;
     let args = &call.args[..];
     let keys: Vec<&Bytes> = command.keys_of(args).collect();
-    let with = |parts: &[&[Bytes]]| Invocation::new(call.database, parts.concat().into());
-    let each = |before: &[Bytes], after: &[Bytes]| {
-        keys.iter().map(|key| with(&[before, &[(*key).clone()], after])).collect()
+
+    let call_of = |parts: &[&[Bytes]]| Invocation::new(call.database, parts.concat().into());
+    let per_key = |before: &[Bytes], after: &[Bytes]| {
+        keys.iter().map(|key| call_of(&[before, &[(*key).clone()], after])).collect()
     };
+
     let (calls, merge) = match command.name {
-        "del" | "exists" | "touch" | "unlink" => (each(&args[..1], &[]), ReplyMerge::Sum),
-        "mget" => (each(&args[..1], &[]), ReplyMerge::Concat),
+        "del" | "exists" | "touch" | "unlink" => (per_key(&args[..1], &[]), ReplyMerge::Sum),
+        "mget" => (per_key(&args[..1], &[]), ReplyMerge::Concat),
         "mset" if args.len() % 2 == 1 => {
-            (args[1..].chunks(2).map(|pair| with(&[&args[..1], pair])).collect(), ReplyMerge::Ok)
+            (args[1..].chunks(2).map(|pair| call_of(&[&args[..1], pair])).collect(), ReplyMerge::Ok)
         }
         "blpop" | "brpop" | "bzpopmax" | "bzpopmin" => {
-            (each(&args[..1], &args[args.len() - 1..]), ReplyMerge::First)
+            (per_key(&args[..1], &args[args.len() - 1..]), ReplyMerge::First)
         }
         "lmpop" | "zmpop" | "blmpop" | "bzmpop" if is_valid(call) => {
+            // The number of keys becomes 1. In the blocking variants, it follows the timeout.
             let count_at = 1 + usize::from(command.timeout.is_some());
             let before = [&args[..count_at], &[Bytes::from("1")]].concat();
-            (each(&before, &args[count_at + 1 + keys.len()..]), ReplyMerge::First)
+            (per_key(&before, &args[count_at + 1 + keys.len()..]), ReplyMerge::First)
         }
         "xread" | "xreadgroup" if is_valid(call) => {
             let (options, streams) = args.split_at(args.len() - 2 * keys.len());
-            // Without the group, `is_valid` has not seen the ids.
-            let is_id = |id: &Bytes| {
-                *id == ">"
-                    || str::from_utf8(id).is_ok_and(|id| {
-                        id.splitn(2, '-')
-                            .all(|part| !part.starts_with('+') && part.parse::<u64>().is_ok())
-                    })
-            };
-            if command.name == "xreadgroup" && !streams[keys.len()..].iter().all(is_id) {
+
+            // `is_valid` has stopped at the missing consumer group, before it saw the ids.
+            if command.name == "xreadgroup" && !streams[keys.len()..].iter().all(is_xreadgroup_id) {
                 return None;
             }
+
             let pairs = streams.iter().zip(&streams[keys.len()..]);
-            (
-                pairs.map(|(key, id)| with(&[options, &[key.clone(), id.clone()]])).collect(),
-                ReplyMerge::Concat,
-            )
+            let calls = pairs.map(|(key, id)| call_of(&[options, &[key.clone(), id.clone()]]));
+            (calls.collect(), ReplyMerge::Concat)
         }
         _ => return None,
     };
+
     Some(Split { calls, merge, needs_transaction: matches!(command.name, "mset" | "xreadgroup") })
+}
+
+/// Whether an argument is `>`, or a stream id such as `5` or `5-1`.
+fn is_xreadgroup_id(id: &Bytes) -> bool {
+    let Ok(id) = str::from_utf8(id) else { return false };
+    id == ">" || id.splitn(2, '-').all(|part| !part.starts_with('+') && part.parse::<u64>().is_ok())
 }
 
 /// Whether a command gets as far as looking at its keys.
 fn is_valid(call: &Invocation) -> bool {
-    !matches!(gather::without_keys(call), Reply::Error(text) if !text.starts_with("NOGROUP"))
+    match gather::without_keys(call) {
+        Reply::Error(text) => text.starts_with("NOGROUP"),
+        _ => true,
+    }
 }
 
 impl ReplyMerge {
@@ -92,7 +99,9 @@ impl ReplyMerge {
                 Err(error) => errors.push(error),
             }
         }
-        // "Not executed" must hold for all keys.
+
+        // `Unavailable` promises that nothing was executed, which must hold for all keys. So any
+        // other error takes precedence.
         match errors.into_iter().min_by_key(|error| matches!(error, CommandError::Unavailable(_))) {
             Some(error) if access > Access::Read && replies.contains(&Reply::Integer(1)) => Err(
                 CommandError::error(format!("command partially applied: {}", error.into_text())),
