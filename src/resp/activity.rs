@@ -89,22 +89,30 @@ impl ClientActivity {
     ) {
         let counts = self.commands.get(name);
         let histogram = || self.durations.histogram(OperationLabel::Redis(name), status);
-        match counts.filter(|_| status == 200) {
-            Some(counts) => counts.successes.get_or_init(histogram).observe(took.as_secs_f64()),
-            None => histogram().observe(took.as_secs_f64()),
+        match counts {
+            // Most commands succeed, so their histogram is looked up only once.
+            Some(counts) if status == 200 => {
+                counts.successes.get_or_init(histogram).observe(took.as_secs_f64());
+            }
+            _ => histogram().observe(took.as_secs_f64()),
         }
+
         if let Some(counts) = counts {
             counts.calls.fetch_add(1, Relaxed);
             counts.micros.fetch_add(took.as_micros().try_into().unwrap_or(0), Relaxed);
-            error.inspect(|_| _ = counts.failures.fetch_add(1, Relaxed));
+            if error.is_some() {
+                counts.failures.fetch_add(1, Relaxed);
+            }
         }
+
+        // Scripts can invent error codes. Unusual ones, and those beyond the limit, count as `ERR`.
         if let Some(code) = error.and_then(|text| text.split(' ').next()) {
             let is_plain = code.len() <= 32
                 && code.bytes().all(|byte| byte.is_ascii_alphanumeric() || byte == b'_');
             let mut errors = self.errors.lock();
             let has_space = errors.len() < ERROR_CODES_MAX || errors.contains_key(code);
-            *errors.entry(if is_plain && has_space { code } else { "ERR" }.into()).or_default() +=
-                1;
+            let counted_as = if is_plain && has_space { code } else { "ERR" };
+            *errors.entry(counted_as.into()).or_default() += 1;
         }
     }
 
@@ -116,14 +124,23 @@ impl ClientActivity {
 
     /// The fields of `INFO commandstats`.
     pub(super) fn command_fields(&self) -> BTreeMap<String, String> {
-        let fields = self.commands.iter().filter_map(|(name, counts)| {
-            let [calls, micros, failures] = [&counts.calls, &counts.micros, &counts.failures].map(|counter| counter.load(Relaxed));
-            let hundredths = micros.saturating_mul(100).checked_div(calls)?;
+        let mut fields = BTreeMap::new();
+        for (name, counts) in &self.commands {
+            let calls = counts.calls.load(Relaxed);
+            let micros = counts.micros.load(Relaxed);
+            let failures = counts.failures.load(Relaxed);
+            if calls == 0 {
+                continue;
+            }
+
+            let hundredths = micros.saturating_mul(100) / calls;
             let mean = format!("{}.{:02}", hundredths / 100, hundredths % 100);
-            let value = format!("calls={calls},usec={micros},usec_per_call={mean},rejected_calls=0,failed_calls={failures}");
-            Some((format!("cmdstat_{name}"), value))
-        });
-        fields.collect()
+            let value = format!(
+                "calls={calls},usec={micros},usec_per_call={mean},rejected_calls=0,failed_calls={failures}"
+            );
+            fields.insert(format!("cmdstat_{name}"), value);
+        }
+        fields
     }
 
     /// The fields of `INFO errorstats`.
@@ -137,24 +154,26 @@ impl ClientActivity {
 
     /// `CONFIG RESETSTAT`
     pub(super) fn reset(&self) {
-        let counters = self
-            .commands
-            .values()
-            .flat_map(|counts| [&counts.calls, &counts.micros, &counts.failures]);
-        counters.for_each(|counter| counter.store(0, Relaxed));
+        for counts in self.commands.values() {
+            counts.calls.store(0, Relaxed);
+            counts.micros.store(0, Relaxed);
+            counts.failures.store(0, Relaxed);
+        }
         self.errors.lock().clear();
+
         let [_, frees] = keyspace::lazy_frees();
         self.earlier_frees.store(frees, Relaxed);
     }
 
     /// Adds a command to the slow log if it has taken long enough.
     pub(super) fn log_if_slow(&self, args: &[Bytes], took: Duration, sender: &CommandSender<'_>) {
-        if u128::try_from(self.slow_micros.load(Relaxed))
-            .ok()
-            .is_none_or(|min| took.as_micros() < min)
-        {
+        // A negative threshold switches the log off.
+        let Ok(threshold) = u128::try_from(self.slow_micros.load(Relaxed)) else { return };
+        if took.as_micros() < threshold {
             return;
         }
+
+        // Shorten the command as Redis does: a note replaces what is left out.
         let kept =
             if args.len() > SLOW_ARGUMENTS_MAX { SLOW_ARGUMENTS_MAX - 1 } else { args.len() };
         let shown = redacted(args).take(kept).map(|arg| {
@@ -166,8 +185,12 @@ impl ClientActivity {
             };
             Bytes::from([start, more.as_bytes()].concat())
         });
-        let more = (kept < args.len())
-            .then(|| Bytes::from(format!("... ({} more arguments)", args.len() - kept)));
+        let more = if kept < args.len() {
+            Some(Bytes::from(format!("... ({} more arguments)", args.len() - kept)))
+        } else {
+            None
+        };
+
         let command = SlowCommand {
             id: self.slow_count.fetch_add(1, Relaxed),
             ended: SystemClock::now_us() / 1000,
@@ -194,6 +217,7 @@ impl ClientActivity {
         let Some(monitors) = self.monitors.get() else {
             return;
         };
+
         let now = SystemClock::now_us();
         let mut line = format!("{}.{:06} [{database} {address}]", now / 1_000_000, now % 1_000_000);
         for arg in redacted(args) {
@@ -201,6 +225,7 @@ impl ClientActivity {
                 line.push_str(" \"...\"");
                 break;
             };
+
             line.push_str(" \"");
             for byte in &arg[..arg.len().min(left)] {
                 match byte {
@@ -212,6 +237,7 @@ impl ClientActivity {
             }
             line.push('"');
         }
+
         monitors.send(line.into()).ok();
     }
 }
@@ -227,19 +253,25 @@ const SECRET_PARAMETERS: &[&str] = &[
     "tls-key-file-pass",
 ];
 
-/// The arguments with tokens redacted, also for commands that are rejected.
+/// The arguments with passwords redacted, also for commands that are rejected.
 fn redacted(args: &[Bytes]) -> impl Iterator<Item = &[u8]> {
-    let secret = [("auth", 1), ("hello", 2), ("acl", 2), ("migrate", 1)].into_iter();
-    let mut secret = secret.filter(|(name, _)| {
-        args.first().is_some_and(|arg| arg.eq_ignore_ascii_case(name.as_bytes()))
-    });
-    let after_parameter = || {
-        args.first().filter(|name| is_any(name, &["config", "sentinel"]))?;
-        Some(args.iter().position(|arg| is_any(arg, SECRET_PARAMETERS))? + 1)
-    };
-    let first =
-        secret.next().map(|(_, first)| first).or_else(after_parameter).unwrap_or(usize::MAX);
+    let first = first_secret(args).unwrap_or(usize::MAX);
     args.iter().enumerate().map(move |(at, arg)| if at < first { &arg[..] } else { b"(redacted)" })
+}
+
+/// The index of the first argument that may be a password, such as 3 in `CONFIG SET requirepass x`.
+fn first_secret(args: &[Bytes]) -> Option<usize> {
+    let name = args.first()?;
+    if is_any(name, &["auth", "migrate"]) {
+        Some(1)
+    } else if is_any(name, &["hello", "acl"]) {
+        Some(2)
+    } else if is_any(name, &["config", "sentinel"]) {
+        let parameter = args.iter().position(|arg| is_any(arg, SECRET_PARAMETERS))?;
+        Some(parameter + 1)
+    } else {
+        None
+    }
 }
 
 fn is_any(arg: &[u8], names: &[&str]) -> bool {

@@ -69,7 +69,7 @@ pub(super) struct RespSocket<S> {
     parse_error: Option<ParseError>,
     intake: Intake,
     activity: Activity,
-    /// How the input has ended. Only the first read after a reset fails.
+    /// How the input has ended. This is stored, because only the first read after a reset fails.
     end: Option<InputEnd>,
     memory: InputMemory,
     /// See [`RespSocket::take_silence`].
@@ -80,7 +80,7 @@ pub(super) struct RespSocket<S> {
     /// Replies that were not sent yet, and the memory of those from [`RespSocket::push`].
     pub(super) replies: Vec<Reply>,
     pushed_bytes: usize,
-    /// The memory for the replies to the last reads.
+    /// The share of the output budget that is reserved for the last request's replies.
     pub(super) reserved: Reservation,
     unsent: OutputBuffers,
 }
@@ -169,13 +169,17 @@ impl<S: AsyncRead + AsyncWrite + Unpin> RespSocket<S> {
             self.memory.upload = None;
             return batch;
         }
-        if self.count(user).is_ok() && self.memory.permit.is_none() {
+
+        // A large incomplete command holds shared memory, so its client must keep sending.
+        if self.charge_memory(user).is_ok() && self.memory.permit.is_none() {
             self.memory.upload = None;
         } else {
             self.memory.upload.get_or_insert_with(|| {
                 UploadTimer::new(REQUEST_TIMEOUT_MAX, Instant::now().into())
             });
         }
+
+        // An idle connection holds no buffer.
         if !self.has_input() {
             self.activity = Activity::Idle { since: self.idle_since() };
             self.parser.received = BytesMut::new();
@@ -190,6 +194,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> RespSocket<S> {
         if self.is_shedding() {
             return self.refuse_discarded();
         }
+
         // A login changes the limits of what follows it.
         let max = if self.limits.is_authenticated { BATCH_COMMANDS_MAX } else { 1 };
         let mut commands = Vec::new();
@@ -201,11 +206,14 @@ impl<S: AsyncRead + AsyncWrite + Unpin> RespSocket<S> {
                 }
                 Err(parse_error) if commands.is_empty() => return Some(self.report(parse_error)),
                 Err(parse_error) => {
+                    // The commands before the error execute first.
                     self.parse_error = Some(parse_error);
                     break;
                 }
                 Ok(None) => {
-                    if let Err(error) = self.count(user) {
+                    // The next command is incomplete. If the memory budget is exhausted, execute
+                    // the batch so far, or else skip that command if it is large.
+                    if let Err(error) = self.charge_memory(user) {
                         if !commands.is_empty() {
                             break;
                         }
@@ -219,7 +227,8 @@ impl<S: AsyncRead + AsyncWrite + Unpin> RespSocket<S> {
                 }
             }
         }
-        (!commands.is_empty()).then_some(CommandBatch::Commands(commands))
+
+        if commands.is_empty() { None } else { Some(CommandBatch::Commands(commands)) }
     }
 
     fn report(&mut self, parse_error: ParseError) -> CommandBatch {
@@ -240,7 +249,10 @@ impl<S: AsyncRead + AsyncWrite + Unpin> RespSocket<S> {
         if self.backlog.is_empty() {
             self.backlog.shrink_to(READ_AHEAD_BYTES / READ_BYTES);
         }
-        chunk.map(|chunk| self.parser.received.extend_from_slice(&chunk)).is_some()
+
+        let Some(chunk) = chunk else { return false };
+        self.parser.received.extend_from_slice(&chunk);
+        true
     }
 
     /// Whether anything has arrived after the last batch.
@@ -254,9 +266,11 @@ impl<S: AsyncRead + AsyncWrite + Unpin> RespSocket<S> {
     /// Waits for more bytes. Returns whether any arrived. Cancel-safe.
     pub(super) async fn read(&mut self) -> io::Result<bool> {
         // Otherwise a fast sender keeps this thread parsing for 128 reads, Tokio's whole budget.
-        if mem::take(&mut self.burst_bytes) >= READ_AHEAD_BYTES {
+        let burst_bytes = mem::take(&mut self.burst_bytes);
+        if burst_bytes >= READ_AHEAD_BYTES {
             yield_now().await;
         }
+
         let upload = self.memory.upload;
         let read = poll_fn(|cx| self.poll_read(cx));
         let bytes = match upload {
@@ -301,11 +315,17 @@ impl<S: AsyncRead + AsyncWrite + Unpin> RespSocket<S> {
     }
 
     fn poll_read(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<usize>> {
+        // A long argument is read directly into its own buffer, which saves a copy.
         let socket = &mut self.socket;
-        let direct = self.backlog.is_empty().then(|| {
+        let direct = if self.backlog.is_empty() {
             self.parser.read_argument(|argument| pin!(socket.read_buf(argument)).poll(cx))
-        });
-        let read = ready!(direct.flatten().unwrap_or_else(|| self.poll_read_chunk(cx)));
+        } else {
+            None
+        };
+        let read = match direct {
+            Some(read) => ready!(read),
+            None => ready!(self.poll_read_chunk(cx)),
+        };
         self.end = self.end.or(InputEnd::after(&read));
 
         let bytes = read?;
@@ -314,9 +334,10 @@ impl<S: AsyncRead + AsyncWrite + Unpin> RespSocket<S> {
         if let Some(upload) = &mut self.memory.upload {
             upload.advance(bytes, self.read_at.into());
         }
-        if let Activity::Idle { since } = mem::replace(&mut self.activity, Activity::Busy) {
+        if let Activity::Idle { since } = self.activity {
             self.silence = self.silence.max(Some(self.read_at - since));
         }
+        self.activity = Activity::Busy;
         Poll::Ready(Ok(bytes))
     }
 
@@ -326,6 +347,8 @@ impl<S: AsyncRead + AsyncWrite + Unpin> RespSocket<S> {
         let used = self.backlog.back().map_or(0, |chunk| chunk.len() % READ_BYTES);
         let mut read = ReadBuf::uninit(&mut space[used..]);
         ready!(Pin::new(&mut self.socket).poll_read(cx, &mut read))?;
+
+        // The bytes go to the parser until its buffer is full, and then to the backlog.
         if self.backlog.back().unwrap_or(&self.parser.received).len() >= READ_BYTES {
             self.backlog.push_back(BytesMut::with_capacity(READ_BYTES));
         }
@@ -382,14 +405,14 @@ impl<S: AsyncRead + AsyncWrite + Unpin> RespSocket<S> {
     /// Whether the backlog may grow.
     fn has_capacity(&mut self, user: Option<&User>) -> bool {
         let max = if self.limits.is_authenticated { BACKLOG_BYTES_MAX } else { 0 };
-        self.count(user).is_ok() && self.backlog_bytes() < max
+        self.charge_memory(user).is_ok() && self.backlog_bytes() < max
     }
 
     /// Charges the buffered commands to the memory budget.
     ///
     /// # Errors
     /// [`Error::Overloaded`] if the budget is exhausted.
-    fn count(&mut self, user: Option<&User>) -> Result<(), Error> {
+    fn charge_memory(&mut self, user: Option<&User>) -> Result<(), Error> {
         let bytes = self.memory.batch_bytes + self.parser.held_bytes() + self.backlog_bytes();
         RECEIVED.hold(&mut self.memory.permit, user, bytes)
     }
@@ -419,6 +442,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> RespSocket<S> {
             Intake::Executing => 0,
             Intake::Shedding { unanswered } => unanswered,
         };
+
         loop {
             match self.parser.next(self.limits) {
                 Ok(Some(_)) | Err(ParseError::Skipped(_)) => unanswered += 1,
@@ -426,21 +450,25 @@ impl<S: AsyncRead + AsyncWrite + Unpin> RespSocket<S> {
                 Err(parse_error) => return Err(parse_error),
             }
         }
+
         self.intake = Intake::Shedding { unanswered };
         self.parser.skip(backlog_full);
         Ok(())
     }
 
+    /// The next batch of commands that were shed, and still need their errors.
     fn refuse_discarded(&mut self) -> Option<CommandBatch> {
         loop {
             if let Err(parse_error) = self.discard() {
                 return Some(CommandBatch::Fatal(parse_error.into()));
             }
+
             if let Intake::Shedding { unanswered: left @ 1.. } = &mut self.intake {
                 let commands = BATCH_COMMANDS_MAX.min(*left);
                 *left -= commands;
                 return Some(CommandBatch::Shed(commands, backlog_full()));
             }
+
             if !self.feed_parser() {
                 return None;
             }
@@ -448,7 +476,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> RespSocket<S> {
     }
 
     /// Whether the client sends something, or stays connected until it has been idle for `time`.
-    pub(super) async fn stays(&mut self, time: Duration, probe: &SocketProbe) -> bool {
+    pub(super) async fn stays_connected(&mut self, time: Duration, probe: &SocketProbe) -> bool {
         let read = timeout_at(self.idle_since() + time, poll_fn(|cx| self.poll_read(cx)));
         match read.await {
             Ok(read) => read.is_ok_and(|bytes| bytes > 0),

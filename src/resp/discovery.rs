@@ -114,7 +114,7 @@ impl ClientDiscovery {
         }
     }
 
-    /// The primary of which a port says that it is a replica; `None` if it says `master`.
+    /// The address of the primary, if the port calls itself a replica; `None` if it says `master`.
     pub(super) fn primary_of(
         &self,
         kv: &impl RedisKv,
@@ -128,22 +128,29 @@ impl ClientDiscovery {
                 let own = shards.into_iter().find(|shard| shard.all().any(|node| node.is_own))?;
                 Some(own.primary)
             }
+        } else if self.options.reports_replicas {
+            self.view_at(kv, endpoint).map(|view| view.primary.node)
         } else {
-            let view = self.options.reports_replicas.then(|| self.view_at(kv, endpoint))?;
-            view.map(|view| view.primary.node)
+            return None;
         };
+
         // Redis shows an unknown address like this.
         let Some(primary) = primary else { return Some(("?".into(), 0)) };
-        (!primary.is_own).then_some((primary.host, primary.port))
+        if primary.is_own { None } else { Some((primary.host, primary.port)) }
     }
 
     /// Whether the main port says `slave`, and knows its primary.
     pub(super) fn is_replica(&self, kv: &impl RedisKv) -> bool {
-        let is_elsewhere = |leader: Arc<str>| {
-            let node = node_of(&leader);
-            node != &*leader && self.options.url.as_deref().is_some_and(|own| own != node)
-        };
-        self.options.reports_replicas && kv.primary().is_some_and(is_elsewhere)
+        if !self.options.reports_replicas {
+            return false;
+        }
+        let Some(leader) = kv.primary() else { return false };
+        let Some(own) = self.options.url.as_deref() else { return false };
+
+        // A separate replica serves no Redis clients, so it is never their primary.
+        let node = node_of(&leader);
+        let is_separate = node == &*leader;
+        !is_separate && node != own
     }
 }
 
@@ -152,7 +159,7 @@ impl AdvertisedNode {
         format!("{}:{}", self.host, self.port)
     }
 
-    /// The same at all nodes.
+    /// A hash of the address, so that all nodes show the same id.
     fn id(&self) -> String {
         sha1(self.address().as_bytes())
     }

@@ -31,7 +31,7 @@ use self::link::Link;
 use crate::backend::{Permit, RECEIVED, RedisKv};
 use crate::executor::read::without_state;
 use crate::resp::commands::{
-    Barriers, Boundary, Client, DELIVERED_AFTER, Elapsed, Feeds, WritePermit,
+    Barriers, BlockSignals, Boundary, Client, DELIVERED_AFTER, Elapsed, Feeds, WritePermit,
 };
 use crate::resp::connection::{CommandBatch, RespSocket};
 use crate::resp::errors;
@@ -43,13 +43,13 @@ use crate::resp::session::{
 /// After this time, a connection lets other tasks run before it executes more commands.
 const TIME_SLICE: Duration = Duration::from_millis(10);
 
-/// One connection.
+/// Connects the session of one connection with its socket and its node.
 pub(super) struct Driver<K, S> {
     session: Session,
     node: NodeView,
     client: Client<K>,
     link: Link<K, S>,
-    /// Covers [`Session::held_bytes`].
+    /// The share of the memory budget that covers [`Session::held_bytes`].
     memory: Option<Permit>,
     barriers: Barriers,
     /// Whether a request of this batch has timed out. Its deadline then stays, so that the rest of
@@ -57,9 +57,9 @@ pub(super) struct Driver<K, S> {
     is_late: bool,
     /// Whether the last units that have executed can write.
     may_have_written: bool,
-    /// The time of the last request.
+    /// How long the last request took.
     took: Elapsed,
-    /// When the last request has ended, or else the batch has begun.
+    /// When the last request ended, or the batch began if that is later.
     now: Instant,
     /// When the connection last yielded to other tasks.
     yielded: Instant,
@@ -82,9 +82,11 @@ impl<K: RedisKv, S: AsyncRead + AsyncWrite + Unpin> Driver<K, S> {
             is_cluster_port: client.about.endpoint.replica.is_some(),
             ..NodeView::default()
         };
-        let limits = server.parser_limits(session.is_known(&node));
+
+        let limits = server.parser_limits(session.is_authenticated(&node));
         let socket = RespSocket::new(socket, limits, server.options.unsent.clone());
         let link = Link::new(&client, socket, node.users_version, stopped);
+
         let now = host::now();
         Self {
             session,
@@ -128,14 +130,18 @@ impl<K: RedisKv, S: AsyncRead + AsyncWrite + Unpin> Driver<K, S> {
                 last_reply
             }
         };
+
         self.client.close_invalidations();
         self.link.socket.replies.extend(last_reply);
         self.flush().await?;
         self.client.leave();
         self.link.feeds = Feeds::of(&self.client);
 
+        // If the client leaves at once, it may not have got its last pops; see `deliveries`.
         let probe = &self.client.about.endpoint.probe;
-        if self.client.has_sent_pops() && self.link.socket.stays(DELIVERED_AFTER, probe).await {
+        if self.client.has_sent_pops()
+            && self.link.socket.stays_connected(DELIVERED_AFTER, probe).await
+        {
             self.client.record_delivered();
         }
         self.link.socket.close().await;
@@ -152,9 +158,12 @@ impl<K: RedisKv, S: AsyncRead + AsyncWrite + Unpin> Driver<K, S> {
             if self.link.close_by.is_some_and(|close_by| host::now() >= close_by) {
                 return Ok(Disconnect::Close(None));
             }
+
+            // Take the commands that have arrived, or wait for more.
             self.client.describe_users(&mut self.node);
-            let limits = self.link.server.parser_limits(self.session.is_known(&self.node));
+            let limits = self.link.server.parser_limits(self.session.is_authenticated(&self.node));
             let Some(batch) = self.link.socket.next_batch(limits, self.link.user.as_deref()) else {
+                // A connection that is ending reads only the rest of the current pipeline.
                 let is_ending = self.link.close_by.is_some()
                     || self.session.is_refusing()
                     || self.link.socket.is_shedding();
@@ -166,6 +175,7 @@ impl<K: RedisKv, S: AsyncRead + AsyncWrite + Unpin> Driver<K, S> {
                 }
                 continue;
             };
+
             // Boxed, so that an idle connection stays small.
             let mut executing = Box::pin(self.execute_batch(batch, &mut admit));
             let disconnect = if let Poll::Ready(executed) = poll!(&mut executing) {
@@ -177,6 +187,7 @@ impl<K: RedisKv, S: AsyncRead + AsyncWrite + Unpin> Driver<K, S> {
             } else {
                 executing.await?
             };
+
             match disconnect {
                 Some(disconnect) => return Ok(disconnect),
                 None => self.flush().await?,
@@ -196,6 +207,7 @@ impl<K: RedisKv, S: AsyncRead + AsyncWrite + Unpin> Driver<K, S> {
         self.yielded = self.now;
         self.is_late = false;
         self.barriers = Barriers::default();
+
         let input = match batch {
             CommandBatch::Commands(commands) => {
                 self.client.begin_batch(commands.last(), self.now);
@@ -206,17 +218,23 @@ impl<K: RedisKv, S: AsyncRead + AsyncWrite + Unpin> Driver<K, S> {
             CommandBatch::Shed(commands, error) => Input::Shed(commands, error),
             CommandBatch::Fatal(error) => return Ok(Some(Disconnect::Close(Some(error.into())))),
         };
+
         if self.node.is_subscribed {
             // A client that always has commands to send gets its messages, too.
             Box::pin(self.link.send_backlog()).await?;
         }
+
         self.node.is_draining = self.link.close_by.is_some();
         self.client.describe_node(&mut self.node);
+
+        // The client has sent this batch after its earlier replies, which confirms their pops.
         if let Some(silence) = self.link.socket.take_silence() {
             self.client.record_delivered();
             self.session.handle(Input::Silence(silence), &self.node);
         }
         self.session.handle(input, &self.node);
+
+        // Execute the session's actions, and hand back each outcome, until the batch is answered.
         loop {
             self.client.describe_users(&mut self.node);
             let outcome = match self.session.poll(&self.node) {
@@ -249,12 +267,14 @@ impl<K: RedisKv, S: AsyncRead + AsyncWrite + Unpin> Driver<K, S> {
                 Some(Action::Close(disconnect)) => return Ok(Some(disconnect)),
                 None => break,
             };
+
             self.client.describe_users(&mut self.node);
             self.session.handle(outcome, &self.node);
             if self.presence().has_left() {
                 self.session.handle(Input::ClientLeft(self.drop_error()), &self.node);
             }
         }
+
         self.presence().record_idle();
         self.release_memory();
         if self.node.is_tracking {
@@ -280,13 +300,14 @@ impl<K: RedisKv, S: AsyncRead + AsyncWrite + Unpin> Driver<K, S> {
         if self.link.close_by.is_some() { errors::closing() } else { errors::client_left() }
     }
 
+    /// Returns the memory that the session no longer holds to the budget.
     fn release_memory(&mut self) {
         if self.memory.is_some() {
             RECEIVED.hold(&mut self.memory, None, self.session.held_bytes()).ok();
         }
     }
 
-    /// Gives the next request its deadline, and returns the time.
+    /// Gives the next request its deadline, and returns the current time.
     fn begin_request(&mut self) -> Instant {
         let now = host::now();
         if !self.is_late {
@@ -300,10 +321,13 @@ impl<K: RedisKv, S: AsyncRead + AsyncWrite + Unpin> Driver<K, S> {
         self.now = host::now();
         self.presence().record_progress(self.now);
         self.took = Elapsed::shared_by(commands, self.now - begun);
+
+        // The same errors can also come at once. They count only if most of the time is used up.
         self.is_late |= error.is_some_and(errors::is_timeout)
             && self.client.deadline.left() < REQUEST_TIMEOUT_DEFAULT / 2;
     }
 
+    /// Sends the session's pending commands on keys to their leaders.
     async fn execute(&mut self) -> io::Result<Input> {
         self.barriers = Barriers::default();
         let begun = self.begin_request();
@@ -327,29 +351,35 @@ impl<K: RedisKv, S: AsyncRead + AsyncWrite + Unpin> Driver<K, S> {
             let executing = pin!(self.client.execute(execution).inspect(|_| drop(permit)));
             self.link.until_done(executing, self.node.is_subscribed).await?
         };
+
         self.link.socket.reserved = reserved;
         self.may_have_written = may_write;
-        let error = results.first().and_then(|first| first.as_ref()?.as_ref().err());
-        self.is_late &= error.is_some();
+
+        let error = match results.first() {
+            Some(Some(Err(error))) => Some(error),
+            _ => None,
+        };
+        if error.is_none() {
+            self.is_late = false;
+        }
         self.end_request(begun, results.iter().flatten().count(), error);
         Ok(Input::Executed(results))
     }
 
-    /// Sends the buffered replies, and waits for the end of a pause. Their pops stay unconfirmed,
-    /// because the session may hold the replies to others.
+    /// Sends the buffered replies, and waits for the end of a pause. No pop is recorded as sent,
+    /// because the session may still hold the replies to other pops.
     async fn wait_until_unpaused(&mut self, mode: PauseMode) -> io::Result<()> {
         self.link.flush().await?;
 
-        let cancel = CancellationToken::new();
-        let client_left = CancellationToken::new();
-        let paused = pin!(self.client.sit_out(mode, &cancel));
-        let waited = self.link.while_blocked(paused, [&cancel, &client_left]).await;
+        let signals = BlockSignals::default();
+        let paused = pin!(self.client.wait_until_unpaused(mode, &signals.cancel));
+        let waited = self.link.while_blocked(paused, &signals).await;
 
         self.presence().record_pause();
 
         // If the node stops during a pause, a pipeline that has written still needs its replies.
         let is_cut_off =
-            waited.is_err() && !client_left.is_cancelled() && self.client.has_written();
+            waited.is_err() && !signals.client_left.is_cancelled() && self.client.has_written();
         if is_cut_off || self.link.socket.has_ended_orderly() {
             self.presence().record_left();
             return Ok(());
@@ -357,25 +387,27 @@ impl<K: RedisKv, S: AsyncRead + AsyncWrite + Unpin> Driver<K, S> {
         waited.map(drop)
     }
 
-    /// The permit for an admitted command. A pause may have begun since its admission. `None` if
-    /// the client leaves during that.
+    /// Gets the permit for an admitted command, and waits if a pause has begun since its admission.
+    /// Returns `None` if the client leaves during the pause.
     async fn permit(&mut self, may_write: bool) -> io::Result<Option<WritePermit>> {
         loop {
             if let Some(permit) = self.client.permit(may_write) {
                 return Ok(Some(permit));
             }
+
             self.wait_until_unpaused(PauseMode::Write).await?;
             if presence::any_has_left() {
                 return Ok(None);
             }
             if self.presence().has_left() {
                 // The rest of a transaction waits without its client.
-                self.client.sit_out(PauseMode::Write, &CancellationToken::new()).await;
+                self.client.wait_until_unpaused(PauseMode::Write, &CancellationToken::new()).await;
             }
             self.begin_request();
         }
     }
 
+    /// Does the work that the admission of a command waits for.
     async fn check(&mut self, check: Check) -> io::Result<Input> {
         let begun = self.begin_request();
         let client = &self.client;
@@ -394,8 +426,13 @@ impl<K: RedisKv, S: AsyncRead + AsyncWrite + Unpin> Driver<K, S> {
                 .map(|()| None)
                 .map_err(Into::into),
             Check::Script(command, args) => client.script_call(command, &args).await.map(Some),
-            Check::Compile(text) => client.compile(&text).await.map(|_| None).or(Ok(None)),
+            Check::Compile(text) => {
+                // An invalid script gets its error at `EXEC`.
+                client.compile(&text).await.ok();
+                Ok(None)
+            }
         };
+
         self.client.describe_pause(&mut self.node);
         if let Err(error) = &outcome {
             self.end_request(begun, 1, Some(error));
@@ -403,9 +440,12 @@ impl<K: RedisKv, S: AsyncRead + AsyncWrite + Unpin> Driver<K, S> {
         Ok(Input::Checked(outcome))
     }
 
+    /// Executes a request that runs on its own, after all earlier commands.
     async fn request(&mut self, request: Request) -> io::Result<Input> {
         // Some commands never await. A thousand of them must not starve other tasks.
         consume_budget().await;
+
+        // Commands such as `UNSUBSCRIBE` reply only after all earlier messages; see `Boundary`.
         let boundary = match &request {
             Request::Command(command, args, Position::Alone) => {
                 Boundary::of(command.name).map(|boundary| (boundary, args))
@@ -427,6 +467,7 @@ impl<K: RedisKv, S: AsyncRead + AsyncWrite + Unpin> Driver<K, S> {
             // The command may publish or change keys.
             self.barriers = Barriers::default();
         }
+
         let mut begun = self.begin_request();
         let result = match request {
             Request::Function(call) => Ok(without_state(&call, SystemClock::now_us())),
@@ -437,20 +478,24 @@ impl<K: RedisKv, S: AsyncRead + AsyncWrite + Unpin> Driver<K, S> {
                 self.run_command(command, &args, position, sends_messages).await?
             }
             Request::Blocking(call, timeout) => {
+                // Earlier replies must not wait while the command is blocked.
                 self.flush().await?;
                 self.release_memory();
                 let Some(permit) = self.permit(call_may_write(&call)).await? else {
                     return Ok(Input::Done(Err(self.drop_error()), Vec::new()));
                 };
-                let signals = [(); 2].map(|()| CancellationToken::new());
-                let blocked = pin!(self.client.block(call, timeout, permit, signals.each_ref()));
-                let result = self.link.while_blocked(blocked, signals.each_ref()).await?;
+
+                let signals = BlockSignals::default();
+                let blocked = pin!(self.client.block(call, timeout, permit, &signals));
+                let result = self.link.while_blocked(blocked, &signals).await?;
+
                 // Time spent blocked doesn't count for the slow log.
                 begun = host::now();
                 self.is_late = false;
                 result
             }
         };
+
         self.client.describe_pause(&mut self.node);
         self.end_request(begun, 1, result.as_ref().err());
         Ok(Input::Done(result, std::mem::take(&mut self.client.changes)))
@@ -470,15 +515,19 @@ impl<K: RedisKv, S: AsyncRead + AsyncWrite + Unpin> Driver<K, S> {
         let Some(permit) = self.permit(may_write).await? else {
             return Ok(Err(self.drop_error()));
         };
-        if may_write && let Err(denied) = self.client.authorize_again(args) {
-            return Ok(Err(denied));
-        }
+
         if may_write {
+            // The user's rights may have changed during a pause.
+            if let Err(denied) = self.client.authorize_again(args) {
+                return Ok(Err(denied));
+            }
             self.client.open_pipeline();
         }
 
         let running = self.client.run(command, args, position).inspect(|_| drop(permit));
         let result = self.link.with_messages(pin!(running), sends_messages).await?;
+
+        // The command may have changed what the client listens to.
         self.link.feeds.follow(&self.client);
         self.client.describe_node(&mut self.node);
         Ok(result)
@@ -506,7 +555,12 @@ impl<K: RedisKv, S: AsyncRead + AsyncWrite + Unpin> Driver<K, S> {
             self.presence().record_dropped();
         }
 
-        let loading = result.as_ref().err().filter(|_| is_alone).and_then(errors::as_loading);
+        // `-LOADING` makes a client resend its whole pipeline. So only a command that was sent
+        // alone gets that error, and only if no other command follows; see `session::pipelining`.
+        let loading = match &result {
+            Err(error) if is_alone => errors::as_loading(error),
+            _ => None,
+        };
         let mut reply = result.unwrap_or_else(Reply::from);
         let took = if was_executed { self.took } else { Elapsed::default() };
         self.client.record(&args, took, &reply, code);
@@ -515,14 +569,21 @@ impl<K: RedisKv, S: AsyncRead + AsyncWrite + Unpin> Driver<K, S> {
         {
             reply = loading;
         }
+
         // A pipeline of CPU-heavy commands, such as `HSCAN`, must not starve other tasks.
         if self.now > self.yielded && self.now - self.yielded > TIME_SLICE {
             yield_now().await;
             self.yielded = host::now();
         }
+
+        if is_muted {
+            return Ok(());
+        }
+
         // The next request goes out only when the client has taken the large replies of the last
         // one, which bounds their memory.
-        if !is_muted && self.link.socket.push(reply) { self.link.flush().await } else { Ok(()) }
+        let must_flush = self.link.socket.push(reply);
+        if must_flush { self.link.flush().await } else { Ok(()) }
     }
 
     /// Appends pending invalidations to the replies of a batch. They include those of the batch's
@@ -531,6 +592,6 @@ impl<K: RedisKv, S: AsyncRead + AsyncWrite + Unpin> Driver<K, S> {
         self.begin_request();
         self.client.sync_tracking().await;
         let pushes = self.link.feeds.take_invalidations(self.link.protocol);
-        self.link.add(pushes)
+        self.link.buffer_messages(pushes)
     }
 }

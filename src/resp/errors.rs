@@ -7,8 +7,8 @@ use sagedb_protocol::redis::UnitResult;
 use sagedb_types::code::Code;
 use sagedb_types::error::Error;
 
-/// For `-UNAVAILABLE`, the same error as `-LOADING`. On that, clients resend their whole pipeline;
-/// see [`pipelining`](super::session::pipelining).
+/// Converts `-UNAVAILABLE` to `-LOADING`; `None` for other errors. On `-LOADING`, clients resend
+/// their whole pipeline; see [`pipelining`](super::session::pipelining).
 pub(super) fn as_loading(error: &CommandError) -> Option<Reply> {
     let CommandError::Unavailable(reason) = error else { return None };
     Some(Reply::Error(format!("LOADING command not executed: {reason}")))
@@ -41,6 +41,7 @@ pub(super) fn code(result: &UnitResult) -> Option<Code> {
         Err(CommandError::OutcomeUnknown(_)) => return Some(Code::OutcomeUnknown),
         Err(CommandError::Aborted(_)) => return Some(Code::BadRequest),
     };
+
     Some(match text.split(' ').next() {
         Some("MISCONF") => Code::DiskFull,
         Some("NOAUTH" | "WRONGPASS") => Code::Unauthorized,

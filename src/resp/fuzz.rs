@@ -17,6 +17,7 @@ pub fn redis(bytes: &[u8], watch: AllocationGuard<'_>) -> Option<Decoded> {
         let mut parser = Parser::default();
         let mut commands = Vec::new();
         parser.received.extend_from_slice(bytes);
+
         loop {
             match parser.next(LIMITS) {
                 Ok(Some(args)) => commands.push(args),
@@ -24,8 +25,9 @@ pub fn redis(bytes: &[u8], watch: AllocationGuard<'_>) -> Option<Decoded> {
                 Ok(None) | Err(_) => break,
             }
         }
-        (!commands.is_empty()).then_some(commands)
+        if commands.is_empty() { None } else { Some(commands) }
     };
+
     round_trip(bytes, watch, allowed(bytes.len()), decode, |commands| encode(commands))
 }
 

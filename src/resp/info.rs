@@ -117,6 +117,8 @@ impl<K: RedisKv> RespServer<K> {
     ) -> String {
         let may_list = user.is_none_or(User::reads_all_keys);
         let sentinel = endpoint.filter(|endpoint| endpoint.is_sentinel);
+
+        // Each section is a closure, so that only the wanted ones are computed.
         let sections: [(&str, &dyn Fn() -> Option<InfoFields>); 12] = [
             ("Server", &|| Some(self.server_fields(endpoint))),
             ("Clients", &|| Some(self.client_fields())),
@@ -128,24 +130,26 @@ impl<K: RedisKv> RespServer<K> {
             ("Replication", &|| {
                 let primary = endpoint
                     .and_then(|endpoint| self.node.discovery.primary_of(&*self.kv, endpoint));
-                Some(primary.map_or_else(
-                    || replication_fields(groups),
-                    |primary| replica_fields(&primary, groups),
-                ))
+                match primary {
+                    Some(primary) => Some(replica_fields(&primary, groups)),
+                    None => Some(replication_fields(groups)),
+                }
             }),
             ("CPU", &cpu_fields),
             ("Commandstats", &|| Some(self.activity.command_fields().into_iter().collect())),
             ("Errorstats", &|| Some(self.activity.error_fields().into_iter().collect())),
             ("Cluster", &|| Some(self.cluster_fields(endpoint))),
-            ("Keyspace", &|| groups.filter(|_| may_list).map(keyspace_fields)),
+            ("Keyspace", &|| if may_list { groups.map(keyspace_fields) } else { None }),
             ("Sentinel", &|| Some(self.sentinel_fields(sentinel?))),
         ];
+
         let mut text = String::new();
         for (name, fields) in sections.into_iter().filter(|(name, _)| is_wanted(call, name)) {
             if sentinel.is_some() && !SENTINEL_SECTIONS.contains(&name) {
                 continue;
             }
             let Some(fields) = fields() else { continue };
+
             let lines = fields.into_iter().map(|(name, value)| format!("{name}:{value}\r\n"));
             let gap = if text.is_empty() { "" } else { "\r\n" };
             write!(text, "{gap}# {name}\r\n{}", lines.collect::<String>())
@@ -161,8 +165,10 @@ impl<K: RedisKv> RespServer<K> {
         endpoint: &ClientEndpoint,
     ) -> Reply {
         let groups = self.statistics_if_quick(endpoint).await;
-        let groups = groups.filter(|_| user.is_none_or(User::reads_all_keys));
+        let may_list = user.is_none_or(User::reads_all_keys);
+        let groups = if may_list { groups } else { None };
         let keys = |group: &GroupStatistics| sum(group.databases.iter().map(|counts| counts.keys));
+
         let fields = [
             ("total.allocated", Some(used_memory())),
             ("keys.count", groups.map(|groups| sum(groups.iter().map(keys)))),
@@ -177,6 +183,7 @@ impl<K: RedisKv> RespServer<K> {
         let groups = self.statistics_if_quick(endpoint).await;
         let weakest = groups.as_deref().and_then(weakest);
         let offset = Reply::count(weakest.map_or(0, |group| group.applied));
+
         if let Some((host, port)) = self.node.discovery.primary_of(&*self.kv, endpoint) {
             let link = Reply::bulk(if groups.is_some() { "connected" } else { "connecting" });
             return Reply::Array(vec![
@@ -187,13 +194,12 @@ impl<K: RedisKv> RespServer<K> {
                 offset,
             ]);
         }
+
         let followers = weakest.iter().flat_map(|group| &group.followers).map(|follower| {
             let (host, port) = host_and_port(&follower.url);
-            Reply::Array(
-                [host.into(), port.to_string(), follower.matched.to_string()]
-                    .map(Reply::bulk)
-                    .into(),
-            )
+            let port = Reply::bulk(port.to_string());
+            let matched = Reply::bulk(follower.matched.to_string());
+            Reply::Array(vec![Reply::bulk(host), port, matched])
         });
         Reply::Array(vec![Reply::bulk("master"), offset, Reply::Array(followers.collect())])
     }
@@ -205,9 +211,12 @@ impl<K: RedisKv> RespServer<K> {
             |groups: &[GroupStatistics]| groups.iter().map(|group| group.copies).min().unwrap_or(0);
         if let Some(groups) = self.last_statistics() {
             copies.send_replace(guaranteed(&groups));
-            // That is enough for most callers.
+            // The guaranteed copies are enough for most callers, which then drop this future.
             yield_now().await;
         }
+
+        // A follower counts once it has all that its leader had applied at the first poll. If the
+        // number of groups changes, the count starts again.
         let mut first: Option<Arc<[GroupStatistics]>> = None;
         let mut pause = WAIT_PAUSE_MIN;
         loop {
@@ -215,13 +224,12 @@ impl<K: RedisKv> RespServer<K> {
                 first.take_if(|first| first.len() != groups.len());
                 let first = first.get_or_insert_with(|| Arc::clone(&groups));
                 let counts = groups.iter().zip(&**first).map(|(now, before)| {
-                    now.followers
-                        .iter()
-                        .filter(|follower| follower.matched >= before.applied)
-                        .count()
+                    let followers = now.followers.iter();
+                    followers.filter(|follower| follower.matched >= before.applied).count()
                 });
                 copies.send_replace(counts.min().unwrap_or(0).max(guaranteed(&groups)));
             }
+
             sleep(pause).await;
             pause = (pause * 2).min(WAIT_PAUSE_MAX);
         }
@@ -229,8 +237,8 @@ impl<K: RedisKv> RespServer<K> {
 
     /// The statistics of the last `INFO`, for scripts, which can't wait.
     pub(super) fn last_statistics(&self) -> Option<Arc<[GroupStatistics]>> {
-        let last = self.samples.groups.lock().clone();
-        last.filter(|(at, _)| at.elapsed() < STATISTICS_LIFETIME).map(|(_, groups)| groups)
+        let (read_at, groups) = self.samples.groups.lock().clone()?;
+        if read_at.elapsed() < STATISTICS_LIFETIME { Some(groups) } else { None }
     }
 
     /// Looks for a change of the settings that another node has just made. If that fails, the
@@ -241,6 +249,7 @@ impl<K: RedisKv> RespServer<K> {
         }
     }
 
+    /// The statistics for a port, unless the leaders are not ready or take too long.
     async fn statistics_if_quick(
         &self,
         endpoint: &ClientEndpoint,
@@ -275,16 +284,21 @@ impl<K: RedisKv> RespServer<K> {
         }
     }
 
+    /// Reads the statistics of all groups, and keeps them for [`Self::last_statistics`].
     async fn statistics(&self, deadline: Deadline) -> Result<Arc<[GroupStatistics]>, Error> {
         let Found::Statistics(mut groups) = self.kv.scan(statistics_scan(), deadline).await?.found
         else {
             return Err(Error::unavailable("the reply does not match the request"));
         };
         self.announce_followers(&mut groups, &[]);
-        Ok(Arc::clone(&self.samples.groups.lock().insert((host::now(), groups.into())).1))
+
+        let mut last = self.samples.groups.lock();
+        let (_, groups) = last.insert((host::now(), groups.into()));
+        Ok(Arc::clone(groups))
     }
 
-    /// Some clients wait for this before they subscribe. They must not wait at an isolated node.
+    /// Whether `INFO` says `loading:1`. Some clients wait until that ends before they subscribe,
+    /// and they must not wait at an isolated node.
     fn is_loading(&self) -> bool {
         let is_new = self.node.started.elapsed().as_secs() < LOADING_SECS_MAX;
         is_new && !self.is_isolated() && self.kv.ready().reason.is_some()
@@ -332,6 +346,7 @@ impl<K: RedisKv> RespServer<K> {
             "sentinel_scripts_queue_length": 0,
             "sentinel_simulate_failure_flags": 0,
         ];
+
         for (at, summary) in masters.into_iter().enumerate() {
             fields.push((format!("master{at}"), summary));
         }
@@ -352,15 +367,18 @@ impl<K: RedisKv> RespServer<K> {
         let max = self.kv.memory(None).max;
         let [pending_frees, frees] = keyspace::lazy_frees();
         let policy = self.kv.settings().memory_policy();
+
         let mut fields = Vec::new();
         for (name, bytes) in [
             ("used_memory", Some(used_memory())),
             ("used_memory_rss", resident_memory()),
             ("maxmemory", Some(max)),
         ] {
-            fields.extend(bytes.map(|bytes| (name.to_owned(), bytes.to_string())));
-            fields.extend(bytes.map(|bytes| (format!("{name}_human"), human(bytes))));
+            let Some(bytes) = bytes else { continue };
+            fields.push((name.to_owned(), bytes.to_string()));
+            fields.push((format!("{name}_human"), human(bytes)));
         }
+
         fields.extend(fields![
             "maxmemory_policy": policy.name(),
             "number_of_cached_scripts": self.node.scripts.lock().count(),
@@ -384,6 +402,7 @@ impl<K: RedisKv> RespServer<K> {
         let [channels, patterns] = self.broker.counts();
         let [tracked_keys, tracked_reads, tracked_prefixes] = self.broker.tracking.counts();
         let denied = denials::LOG.lock().counts;
+
         let mut fields = fields![
             "total_connections_received": self.last_client.load(Relaxed),
             "total_commands_processed": commands,
@@ -401,7 +420,9 @@ impl<K: RedisKv> RespServer<K> {
             "tracking_total_prefixes": tracked_prefixes,
             "evicted_keys": self.kv.memory(shard.map(|shard| shard.group)).evicted_keys,
         ];
+
         if let Some(groups) = groups {
+            // Lookups are counted per process, so a process that leads several groups counts once.
             let processes: BTreeMap<_, _> =
                 groups.iter().map(|group| (group.lookups.process, group.lookups)).collect();
             fields.extend(fields![
@@ -423,11 +444,12 @@ fn cpu_fields() -> Option<InfoFields> {
     Some(fields!["used_cpu_sys": system, "used_cpu_user": user])
 }
 
+/// Whether a call of `INFO` asks for a section.
 fn is_wanted(call: &LocalCall<'_>, section: &str) -> bool {
     let is_given = |name| (1..call.args.len()).any(|at| call.is(at, name));
     let wants_default = call.args.len() == 1 || is_given("default");
     [section, "all", "everything"].into_iter().any(is_given)
-        || wants_default && !LONG_SECTIONS.contains(&section)
+        || (wants_default && !LONG_SECTIONS.contains(&section))
 }
 
 fn used_memory() -> u64 {
@@ -452,7 +474,7 @@ fn replica_fields((host, port): &(String, u16), groups: Option<&[GroupStatistics
     fields!["role": "slave", "master_host": host, "master_port": port, "master_link_status": link]
 }
 
-/// Offsets count the entries of the log.
+/// `INFO replication` of a master. Offsets count the entries of the log, not bytes.
 fn replication_fields(groups: Option<&[GroupStatistics]>) -> InfoFields {
     let mut fields = fields!["role": "master"];
     if let Some(GroupStatistics { followers, applied, .. }) = groups.and_then(weakest) {
@@ -473,21 +495,24 @@ fn replication_fields(groups: Option<&[GroupStatistics]>) -> InfoFields {
 
 /// Parsers expect `avg_ttl`. As in Redis, 0 means that it isn't known.
 fn keyspace_fields(groups: &[GroupStatistics]) -> InfoFields {
-    let fields = (0..usize::from(DATABASES)).filter_map(|database| {
+    let mut fields = Vec::new();
+    for database in 0..usize::from(DATABASES) {
         let counts = || groups.iter().map(|group| group.databases[database]);
         let keys = sum(counts().map(|count| count.keys));
         let expiring = sum(counts().map(|count| count.expiring));
-        let value = format!("keys={keys},expires={},avg_ttl=0", expiring.min(keys));
-        (keys > 0).then(|| (format!("db{database}"), value))
-    });
-    fields.collect()
+        if keys > 0 {
+            let value = format!("keys={keys},expires={},avg_ttl=0", expiring.min(keys));
+            fields.push((format!("db{database}"), value));
+        }
+    }
+    fields
 }
 
 /// A size as Redis shows it: `1.50M`.
 fn human(bytes: u64) -> String {
-    let unit = (1..=5).rev().find(|unit| bytes >> (10 * unit) > 0);
-    unit.map_or(format!("{bytes}B"), |unit| {
-        let hundredths = (u128::from(bytes) * 100) >> (10 * unit);
-        format!("{}.{:02}{}", hundredths / 100, hundredths % 100, char::from(b"BKMGTP"[unit]))
-    })
+    let Some(unit) = (1..=5_usize).rev().find(|unit| bytes >> (10 * unit) > 0) else {
+        return format!("{bytes}B");
+    };
+    let hundredths = (u128::from(bytes) * 100) >> (10 * unit);
+    format!("{}.{:02}{}", hundredths / 100, hundredths % 100, char::from(b"BKMGTP"[unit]))
 }

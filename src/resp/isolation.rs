@@ -13,7 +13,7 @@ use tokio_util::sync::CancellationToken;
 
 use crate::backend::RedisKv;
 
-/// Longer than an election.
+/// Longer than an election, so that a failover disconnects no client.
 const ISOLATED_AFTER: Duration = Duration::from_secs(3);
 const CHECK_INTERVAL: Duration = Duration::from_millis(100);
 
@@ -23,6 +23,7 @@ pub(super) struct Isolation(Mutex<IsolationState>);
 #[derive(Debug, Default)]
 struct IsolationState {
     is_isolated: bool,
+    /// Cancelled when the next isolation begins.
     next: CancellationToken,
 }
 
@@ -36,14 +37,15 @@ impl Isolation {
             unreached =
                 if kv.reaches_a_group() { Duration::ZERO } else { unreached + CHECK_INTERVAL };
             let is_isolated = unreached >= ISOLATED_AFTER;
+
             let mut state = self.0.lock();
-            match (std::mem::replace(&mut state.is_isolated, is_isolated), is_isolated) {
-                (false, true) => {
-                    tracing::info!("no quorum is reachable; disconnecting Redis clients");
-                    std::mem::take(&mut state.next).cancel();
-                }
-                (true, false) => tracing::info!("a quorum is reachable; serving Redis clients"),
-                (false, false) | (true, true) => {}
+            let was_isolated = state.is_isolated;
+            state.is_isolated = is_isolated;
+            if is_isolated && !was_isolated {
+                tracing::info!("no quorum is reachable; disconnecting Redis clients");
+                std::mem::take(&mut state.next).cancel();
+            } else if was_isolated && !is_isolated {
+                tracing::info!("a quorum is reachable; serving Redis clients");
             }
         }
     }

@@ -33,6 +33,7 @@ const LEASE: Duration = Duration::from_millis(50);
 /// The most code of all libraries together, in bytes.
 const CODE_BYTES_MAX: usize = 4 * 1024 * 1024;
 
+/// One version of all libraries.
 #[derive(Clone, Default)]
 pub(super) struct Catalog {
     /// By their names. No two have a function with the same name.
@@ -55,15 +56,18 @@ struct Cached {
 }
 
 impl Catalog {
-    /// The function with a name in any case, and its library.
+    /// Finds a function by its case-insensitive name, with its library.
     pub(super) fn find(&self, name: &[u8]) -> Option<(&Library, &LibraryFunction)> {
         let name = str::from_utf8(name).ok()?.to_ascii_lowercase();
-        self.libraries
-            .values()
-            .find_map(|library| Some((&**library, library.functions.get(&name)?)))
+        for library in self.libraries.values() {
+            if let Some(function) = library.functions.get(&name) {
+                return Some((&**library, function));
+            }
+        }
+        None
     }
 
-    /// Whether it has a library with the same code.
+    /// Whether the catalog has a library with the same name and code.
     pub(super) fn has(&self, library: &Library) -> bool {
         self.libraries.get(&library.name).is_some_and(|own| own.code == library.code)
     }
@@ -76,11 +80,12 @@ impl Catalog {
         if self.libraries.remove(&library.name).is_some() && !replaces {
             return Err(CommandError::error(format!("Library '{}' already exists", library.name)));
         }
-        if let Some((_, taken)) =
-            library.functions.keys().find_map(|name| self.find(name.as_bytes()))
-        {
-            return Err(CommandError::error(format!("Function {} already exists", taken.name)));
+        for name in library.functions.keys() {
+            if let Some((_, taken)) = self.find(name.as_bytes()) {
+                return Err(CommandError::error(format!("Function {} already exists", taken.name)));
+            }
         }
+
         self.libraries.insert(library.name.clone(), Arc::clone(library));
         Ok(())
     }
@@ -94,12 +99,14 @@ impl Catalog {
     pub(super) async fn load(&self, codes: Vec<Bytes>) -> Result<Vec<Arc<Library>>, CommandError> {
         static LOADING: Semaphore = Semaphore::const_new(1);
         check_size(codes.iter().map(Bytes::len).sum())?;
+
         let mut libraries = Vec::new();
         for code in codes {
             if let Some(known) = self.libraries.values().find(|known| known.code == code) {
                 libraries.push(Arc::clone(known));
                 continue;
             }
+
             let _permit = LOADING.acquire().await;
             let loaded = blocking(|| Library::load(code)).await.map_err(CommandError::error)?;
             libraries.push(Arc::new(loaded?));
@@ -109,7 +116,8 @@ impl Catalog {
 }
 
 impl Libraries {
-    /// The libraries as they were at some time since `since`, or else within the lease.
+    /// The libraries, from a read that began after `since`. Without `since`, a cached copy is
+    /// enough while its lease lasts.
     pub(super) async fn current(
         &self,
         kv: &impl Kv,
@@ -131,25 +139,30 @@ impl Libraries {
                 self.read(kv, Some(host::now()), deadline).await?;
             let mut new = Catalog::clone(&old);
             change(&mut new)?;
+
             let codes = new.libraries.values().map(|library| &library.code).chain(&new.invalid);
             let codes: Vec<&[u8]> = codes.map(|code| &code[..]).collect();
             check_size(codes.iter().map(|code| code.len()).sum())?;
             if codes.is_empty() && version.is_none() {
                 return Ok(());
             }
+
             let key = names::functions();
             let write = if codes.is_empty() {
                 KeyWrite::delete(key)
             } else {
                 KeyWrite::put(key, Value::bytes(rdb::dump_libraries(codes)))
             };
-            let condition = Some(
-                version.map_or(Condition::Absent, |version| Condition::Version(vec![version])),
-            );
+            let condition = match version {
+                Some(version) => Some(Condition::Version(vec![version])),
+                None => Some(Condition::Absent),
+            };
             match kv.write(&KeyWrite { condition, ..write }.into(), deadline).await {
                 Err(Error::Declined { why: Decline::VersionMismatch { .. }, .. }) => continue,
                 written => written?,
             };
+
+            // Nodes may call replaced or removed code until their leases end.
             let stays = |old: &Arc<Library>| {
                 new.libraries.get(&old.name).is_some_and(|new| new.code == old.code)
             };
@@ -161,6 +174,8 @@ impl Libraries {
         }
     }
 
+    /// Returns the cached copy, and first refreshes it if it is too old; see
+    /// [`Libraries::current`].
     async fn read(
         &self,
         kv: &impl Kv,
@@ -170,26 +185,33 @@ impl Libraries {
         let called = host::now();
         let busy = |_| Error::unavailable("the functions could not be read in time");
         let mut cached = within(deadline, pin!(self.0.lock())).await.map_err(busy)?;
-        if cached.read_at.is_some_and(|at| since.map_or(called < at + LEASE, |since| at > since)) {
+
+        let is_fresh = match (cached.read_at, since) {
+            (Some(read_at), Some(since)) => read_at > since,
+            (Some(read_at), None) => called < read_at + LEASE,
+            (None, _) => false,
+        };
+        if is_fresh {
             return Ok(cached.clone());
         }
+
+        // The lease starts before the read, because the key may change while the reply is on its
+        // way.
         let read_at = host::now();
         let read =
             kv.get(&Get::new(names::functions(), Consistency::Linearizable), deadline).await?;
         let version = read.item.as_ref().map(|item| item.version);
+
         if version != cached.version {
             // An HTTP client with rights on all keys may have written anything there.
             let codes =
                 read.item.and_then(|item| rdb::restore_libraries(&item.value.data.bytes()).ok());
             let mut catalog = Catalog::default();
             for code in codes.unwrap_or_default() {
-                match cached
-                    .catalog
-                    .load(vec![code.clone()])
-                    .await
-                    .and_then(|codes| catalog.add(&codes[0], false))
-                {
+                let loaded = cached.catalog.load(vec![code.clone()]).await;
+                match loaded.and_then(|libraries| catalog.add(&libraries[0], false)) {
                     Ok(()) => {}
+                    // A timeout doesn't prove that the code is invalid.
                     Err(error) if error == Library::timeout() => return Err(error),
                     Err(error) => {
                         tracing::warn!(?error, "a stored library of functions is invalid");
@@ -200,6 +222,7 @@ impl Libraries {
             cached.catalog = Arc::new(catalog);
             cached.version = version;
         }
+
         cached.read_at = Some(read_at);
         Ok(cached.clone())
     }

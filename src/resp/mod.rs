@@ -67,8 +67,8 @@ pub(crate) use self::discovery::{ClientEndpoint, DiscoveryOptions};
 /// An argument may have this many bytes, however small `--max-value-size` is.
 const ARGUMENT_BYTES_MIN: usize = 16 * 1024;
 
-/// The server of one port. To clients, each port is a Redis of its own, so that what they collect
-/// from several ports adds up as in Redis Cluster.
+/// The server of one port. To clients, each port is a separate Redis, with its own clients and
+/// counters. So a tool can add up the statistics of several ports, as in Redis Cluster.
 pub(crate) struct RespServer<K> {
     kv: Arc<K>,
     options: Options,
@@ -81,15 +81,15 @@ pub(crate) struct RespServer<K> {
     pause: Pause,
     /// The number of clients so far.
     last_client: AtomicU64,
-    /// Random, so that the id of a client at another port names no client here. Ids stay below
-    /// 2^53, which JavaScript can count to.
+    /// The ids of clients start here. The base is random, so that the id of a client at another
+    /// port names no client here. Ids stay below 2^53, so JavaScript represents them exactly.
     client_id_base: u64,
     /// The commands that a cluster port has served although its replica didn't lead the slot.
     forwarded: AtomicU64,
     activity: ClientActivity,
     broker: Arc<Broker>,
     samples: Samples,
-    /// Differs after each start.
+    /// The `run_id` of `INFO`, which differs after each start.
     run_id: String,
 }
 
@@ -107,7 +107,7 @@ struct NodeState {
 }
 
 impl<K: RedisKv> RespServer<K> {
-    /// The server of a main port.
+    /// Creates the server of a main port, with the servers of the node's other ports.
     pub(crate) fn new(kv: &Arc<K>, options: &Options, discovery: DiscoveryOptions) -> Arc<Self> {
         let node = Arc::new(NodeState {
             started: host::now(),
@@ -118,6 +118,7 @@ impl<K: RedisKv> RespServer<K> {
             isolation: Isolation::default(),
             discovery: ClientDiscovery::new(discovery),
         });
+
         let port = |number, broker| Self {
             kv: Arc::clone(kv),
             options: options.clone(),
@@ -137,6 +138,7 @@ impl<K: RedisKv> RespServer<K> {
             samples: Samples::default(),
             run_id: sagedb_scripts::sha1(&host::random().to_le_bytes()),
         };
+
         let mut main = port(None, Broker::default());
         for (number, replica) in &node.discovery.options.cluster_ports {
             let server = port(Some(*number), main.broker.for_cluster_port(replica));
@@ -146,6 +148,8 @@ impl<K: RedisKv> RespServer<K> {
             let server = port(Some(number), Broker::for_sentinel_port());
             main.sentinel_port = Some(Arc::new(server));
         }
+
+        // Scripts need the server for `INFO`, `PUBSUB`, and the number of receivers of a message.
         let main = Arc::new(main);
         sagedb_scripts::register(Arc::<Self>::downgrade(&main));
         main
@@ -209,10 +213,13 @@ impl<K: RedisKv> RespServer<K> {
         let isolated = self.node.isolation.next();
         let stop = stopping.clone();
         let stopped = async move { _ = isolated.run_until_cancelled(stop.cancelled()).await };
+
         let clients = vec![Arc::clone(&endpoint.presence)];
         let client = Client::new(Arc::clone(&self), endpoint, may_be_silent);
         let served =
             on_behalf_of(clients, Driver::new(client, socket, stopped).run(admit, refuse)).await;
+
+        // The process is about to exit, and the leaders would redeliver unconfirmed pops.
         if stopping.is_cancelled() {
             self.node.deliveries.flush(&self.kv).await;
         }

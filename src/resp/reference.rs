@@ -91,13 +91,14 @@ pub(super) fn help(command: &Command) -> Option<Reply> {
             let name = name.split('|').next_back().unwrap_or(name).to_uppercase();
             [format!("{name} {syntax}").trim_end().to_owned(), format!("    {summary}.")]
         });
+
     let head = format!(
         "{} <subcommand> [<arg> [value] [opt] ...]. Subcommands are:",
         command.name.to_uppercase()
     );
     let lines: Vec<_> =
         [head].into_iter().chain(lines).map(|line| Reply::Status(line.into())).collect();
-    (lines.len() > 1).then_some(Reply::Array(lines))
+    if lines.len() > 1 { Some(Reply::Array(lines)) } else { None }
 }
 
 /// The commands and subcommands of a category, if it exists.
@@ -117,6 +118,7 @@ pub(super) fn command(call: &LocalCall<'_>, port: CommandSet) -> Result<Reply, C
     let Some(subcommand) = call.args.get(1) else {
         return Ok(Reply::Array(all().map(describe).collect()));
     };
+
     let names = &call.args[2..];
     let mut known = BTreeSet::new();
     Ok(match (&subcommand.to_ascii_lowercase()[..], names) {
@@ -124,8 +126,11 @@ pub(super) fn command(call: &LocalCall<'_>, port: CommandSet) -> Result<Reply, C
         (b"list", _) => list(call, port)?,
         (b"info", []) => Reply::Array(all().map(describe).collect()),
         (b"info", _) if names.len() <= 4 * ENTRIES.len() => {
-            let found = names.iter().map(|name| describe_named(name).filter(|_| is_at(port, name)));
-            Reply::Array(found.map(|info| info.unwrap_or(Reply::NilArray)).collect())
+            let info = |name: &Bytes| match describe_named(name) {
+                Some(info) if is_at(port, name) => info,
+                _ => Reply::NilArray,
+            };
+            Reply::Array(names.iter().map(info).collect())
         }
         (b"docs", []) => map(all()
             .filter_map(|command| entry(command.name))
@@ -165,6 +170,7 @@ fn list(call: &LocalCall<'_>, port: CommandSet) -> Result<Reply, CommandError> {
         [_, _, _] if call.is(2, "filterby") && call.is(3, "module") => Vec::new(),
         _ => return Err(CommandError::syntax()),
     };
+
     let names = names.into_iter().filter(|name| is_at(port, name.as_bytes()));
     Ok(Reply::Array(names.map(Reply::bulk).collect()))
 }
@@ -182,6 +188,7 @@ fn keys(args: &[Bytes]) -> Result<Vec<[Reply; 2]>, CommandError> {
     command
         .check_arity(args)
         .map_err(|_| CommandError::error("Invalid number of arguments specified for command"))?;
+
     let overwrites = command.has_store_option()
         || command.name.ends_with("store")
         || ["set", "setex", "psetex", "mset", "msetex", "copy", "bitop"].contains(&command.name);
@@ -200,6 +207,7 @@ fn keys(args: &[Bytes]) -> Result<Vec<[Reply; 2]>, CommandError> {
         [Reply::Bulk(key.clone()), statuses(flags.split(' '))]
     });
     let keys: Vec<_> = keys.collect();
+
     if keys.is_empty() && !command.keys.are_movable() {
         return Err(CommandError::error("The command has no key arguments"));
     }
@@ -228,6 +236,7 @@ fn describe_as(command: &'static Command, name: &'static str) -> Reply {
         (None, Some(_)) => (-2, command.access),
         (None, None) => (command.arity, command.access),
     };
+
     // Cluster clients route by these positions. A sharded channel has a slot, too.
     let keys = match name {
         "spublish" => Keys::FIRST,
@@ -242,30 +251,38 @@ fn describe_as(command: &'static Command, name: &'static str) -> Reply {
         Keys::Stored => (1, 1, 1),
         Keys::None | Keys::Counted { .. } | Keys::Streams => (0, 0, 0),
     };
+
     let is_in = |category| categories_of(name).contains(&category);
+    let is_movable = keys.are_movable() || command.has_store_option() || name == "sort_ro";
     let flags = [
-        is_in("write").then_some("write"),
-        (is_in("read") || name.ends_with("_ro")).then_some("readonly"),
-        is_in("pubsub").then_some("pubsub"),
-        (access == Access::Grow).then_some("denyoom"),
-        command.timeout.map(|_| "blocking"),
-        (keys.are_movable() || command.has_store_option() || name == "sort_ro")
-            .then_some("movablekeys"),
+        ("write", is_in("write")),
+        ("readonly", is_in("read") || name.ends_with("_ro")),
+        ("pubsub", is_in("pubsub")),
+        ("denyoom", access == Access::Grow),
+        ("blocking", command.timeout.is_some()),
+        ("movablekeys", is_movable),
     ];
-    let tips = TIPS.iter().filter(|(_, _, names)| names.split(' ').any(|other| other == name));
-    let tips = tips.flat_map(|(request, response, _)| {
-        let response = (!response.is_empty()).then(|| format!("response_policy:{response}"));
-        [format!("request_policy:{request}")].into_iter().chain(response)
-    });
+    let flags = flags.into_iter().filter(|(_, is_set)| *is_set).map(|(flag, _)| flag);
+
+    let mut tips = Vec::new();
+    for (request, response, names) in TIPS {
+        if names.split(' ').any(|other| other == name) {
+            tips.push(Reply::bulk(format!("request_policy:{request}")));
+            if !response.is_empty() {
+                tips.push(Reply::bulk(format!("response_policy:{response}")));
+            }
+        }
+    }
+
     Reply::Array(vec![
         Reply::bulk(name),
         Reply::Integer(arity),
-        statuses(flags.into_iter().flatten()),
+        statuses(flags),
         Reply::Integer(first.into()),
         Reply::Integer(last.into()),
         Reply::Integer(step.into()),
         statuses(categories_of(name).iter().map(|category| format!("@{category}"))),
-        Reply::Set(tips.map(Reply::bulk).collect()),
+        Reply::Set(tips),
         Reply::Set(Vec::new()),
         Reply::Array(subcommands(name).map(|entry| describe_as(command, entry.name)).collect()),
     ])
@@ -273,28 +290,36 @@ fn describe_as(command: &'static Command, name: &'static str) -> Reply {
 
 /// A command as `COMMAND DOCS` shows it. `redis-cli` builds its help and hints from this.
 fn docs(entry: &CommandDoc) -> Reply {
-    let spaced = entry.syntax.replace("...", " ... ");
-    let spaced: String =
-        spaced
-            .chars()
-            .map(|character| {
-                if "[]<>".contains(character) { format!(" {character} ") } else { character.into() }
-            })
-            .collect();
+    // Put spaces around brackets and `...`, so that each becomes a token.
+    let mut spaced = String::new();
+    for character in entry.syntax.replace("...", " ... ").chars() {
+        if "[]<>".contains(character) {
+            spaced.extend([' ', character, ' ']);
+        } else {
+            spaced.push(character);
+        }
+    }
     let arguments = sequence(&mut spaced.split_whitespace().peekable());
     let nested: Vec<_> =
         subcommands(entry.name).map(|subcommand| (subcommand.name, docs(subcommand))).collect();
-    let fields = [
-        Some(("summary", Reply::bulk(format!("{}.", entry.summary)))),
-        Some(("since", Reply::bulk("0.1.0"))),
-        Some(("group", Reply::bulk(entry.group))),
-        (!arguments.is_empty())
-            .then(|| ("arguments", Reply::Array(arguments.iter().map(Argument::reply).collect()))),
-        (!nested.is_empty()).then(|| ("subcommands", map(nested))),
+
+    let mut fields = vec![
+        (Reply::bulk("summary"), Reply::bulk(format!("{}.", entry.summary))),
+        (Reply::bulk("since"), Reply::bulk("0.1.0")),
+        (Reply::bulk("group"), Reply::bulk(entry.group)),
     ];
-    map(fields.into_iter().flatten())
+    if !arguments.is_empty() {
+        let arguments = arguments.iter().map(Argument::reply).collect();
+        fields.push((Reply::bulk("arguments"), Reply::Array(arguments)));
+    }
+    if !nested.is_empty() {
+        fields.push((Reply::bulk("subcommands"), map(nested)));
+    }
+    Reply::Map(fields)
 }
 
+/// A node in the syntax tree of a command. For example, `[NX | XX]` is an optional `oneof` with two
+/// children.
 #[derive(Default)]
 struct Argument<'a> {
     name: &'a str,
@@ -328,8 +353,13 @@ fn sequence<'a>(tokens: &mut Peekable<impl Iterator<Item = &'a str>>) -> Vec<Arg
                 ..Argument::default()
             },
         };
-        argument.flags.extend((word == "[").then_some("optional"));
-        argument.flags.extend(tokens.next_if_eq(&"...").map(|_| "multiple"));
+
+        if word == "[" {
+            argument.flags.push("optional");
+        }
+        if tokens.next_if_eq(&"...").is_some() {
+            argument.flags.push("multiple");
+        }
         arguments.push(argument);
     }
     arguments
@@ -350,17 +380,21 @@ impl Argument<'_> {
     }
 
     fn reply(&self) -> Reply {
-        let flags = self.flags.iter().map(|flag| Reply::Status((*flag).into()));
-        let fields = [
-            Some(("name", Reply::bulk(self.name.to_lowercase()))),
-            Some(("type", Reply::bulk(self.kind))),
-            self.token.map(|token| ("token", Reply::bulk(token))),
-            (!self.flags.is_empty()).then(|| ("flags", Reply::Set(flags.collect()))),
-            (!self.children.is_empty()).then(|| {
-                ("arguments", Reply::Array(self.children.iter().map(Self::reply).collect()))
-            }),
+        let mut fields = vec![
+            (Reply::bulk("name"), Reply::bulk(self.name.to_lowercase())),
+            (Reply::bulk("type"), Reply::bulk(self.kind)),
         ];
-        map(fields.into_iter().flatten())
+        if let Some(token) = self.token {
+            fields.push((Reply::bulk("token"), Reply::bulk(token)));
+        }
+        if !self.flags.is_empty() {
+            fields.push((Reply::bulk("flags"), statuses(self.flags.iter().copied())));
+        }
+        if !self.children.is_empty() {
+            let children = self.children.iter().map(Self::reply).collect();
+            fields.push((Reply::bulk("arguments"), Reply::Array(children)));
+        }
+        Reply::Map(fields)
     }
 }
 

@@ -136,25 +136,28 @@ impl CommandSet {
 
 /// The error for a call, if it is one of [`UNSUPPORTED`].
 pub(super) fn explain(args: &[Bytes]) -> Option<CommandError> {
-    let is_called = |name: &&&str| {
+    let is_called = |name: &str| {
         let mut args = args.iter();
         name.split(' ')
             .all(|word| args.next().is_some_and(|arg| arg.eq_ignore_ascii_case(word.as_bytes())))
     };
-    UNSUPPORTED.iter().find_map(|(names, reason)| {
-        let name = names.iter().find(is_called)?;
-        // Clients recognize this beginning, and fall back to other commands.
-        let what = if name.contains(' ') { "subcommand" } else { "command" };
-        Some(CommandError::error(format!(
-            "unknown {what} '{name}', which SageDB leaves out: {reason}"
-        )))
-    })
+
+    for (names, reason) in UNSUPPORTED {
+        if let Some(name) = names.iter().find(|name| is_called(name)) {
+            // Clients recognize the beginning of this text, and fall back to other commands.
+            let what = if name.contains(' ') { "subcommand" } else { "command" };
+            let text = format!("unknown {what} '{name}', which SageDB leaves out: {reason}");
+            return Some(CommandError::error(text));
+        }
+    }
+    None
 }
 
 fn unknown_command(args: &[Bytes]) -> CommandError {
     if let Some(explained) = explain(args) {
         return explained;
     }
+
     let shown = |arg: &Bytes| format!("'{}'", arg[..arg.len().min(128)].escape_ascii());
     let rest: Vec<String> = args.iter().skip(1).take(8).map(shown).collect();
     let name = args.first().map(shown).unwrap_or_default();

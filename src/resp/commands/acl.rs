@@ -28,15 +28,17 @@ impl<K: RedisKv> Client<K> {
     pub(super) async fn acl(&mut self, call: &LocalCall<'_>) -> Result<Reply, CommandError> {
         let table = self.server.options.users.table();
         let find = |name: &Bytes| table.get(str::from_utf8(name).ok()?);
+
         Ok(match (&call.arg(1)?.to_ascii_lowercase()[..], &call.args[2..]) {
             (b"whoami", []) => Reply::bulk(self.about().user_name()),
             (b"users", []) => list(table.accounts().map(|account| &account.user.name)),
             (b"list", []) => {
                 list(table.accounts().map(|account| self.visible(account).to_string()))
             }
-            (b"getuser", [name]) => {
-                find(name).map_or(Reply::Nil, |account| describe(&self.visible(account)))
-            }
+            (b"getuser", [name]) => match find(name) {
+                Some(account) => describe(&self.visible(account)),
+                None => Reply::Nil,
+            },
             (b"setuser", [name, rules @ ..]) => {
                 let name = str::from_utf8(name)
                     .map_err(|_| CommandError::error("Usernames must be UTF-8"))?;
@@ -48,6 +50,9 @@ impl<K: RedisKv> Client<K> {
                     let names = names.iter().filter_map(|name| str::from_utf8(name).ok());
                     names.map(|name| table.delete(name).map(usize::from)).sum::<Result<usize, _>>()
                 };
+
+                // A cluster client sends the command to each port, and expects the same count from
+                // all; see `broadcasts`.
                 let mut at_port = 0;
                 if self.about.endpoint.replica.is_some() {
                     let users = &self.server.options.users;
@@ -56,6 +61,7 @@ impl<K: RedisKv> Client<K> {
                     let existing = delete(&mut UserTable::clone(&users.table())).unwrap_or(0);
                     at_port = self.changes_at_port(call.args, existing, version).await;
                 }
+
                 Reply::count(self.change_users(delete).await?.max(at_port))
             }
             (b"save", []) => Reply::OK,
@@ -95,8 +101,8 @@ impl<K: RedisKv> Client<K> {
 
     /// Fails unless the user is an administrator.
     pub(super) fn check_admin(&self) -> Result<(), CommandError> {
-        let checked = self.user().map_or(Ok(()), |user| user.check_command(ADMIN_COMMAND));
-        checked.map_err(|denial| self.deny(denial))
+        let Some(user) = self.user() else { return Ok(()) };
+        user.check_command(ADMIN_COMMAND).map_err(|denial| self.deny(denial))
     }
 
     /// `CONFIG SET requirepass password`, of an administrator.
@@ -113,27 +119,28 @@ impl<K: RedisKv> Client<K> {
     ) -> Result<T, CommandError> {
         let server = Arc::clone(&self.server);
         let login = self.context.login.clone().ok_or_else(CommandError::syntax)?;
-        // Hides it from `disconnect_revoked`.
+
+        // Hide this client from `disconnect_revoked`, so that it gets its reply.
         server.clients.lock().remove(&self.about.id);
         let changed = server.options.users.change(self.deadline, |table| {
             // Another node may just have revoked this administrator.
             table.check_unchanged(Some(&login))?;
-            Ok((
-                edit(table)?,
-                table.get(&login.account.user.name).map(|account| login.with(account)),
-            ))
+            let output = edit(table)?;
+            let own_account = table.get(&login.account.user.name);
+            Ok((output, own_account.map(|account| login.with(account))))
         });
         let (output, new) = changed.await.map_err(|error| match error {
             Error::BadRequest(reason) => CommandError::error(reason),
             error => error.into(),
         })?;
-        tracing::info!(user = login.account.user.name, from = %self.from(), "a change of users");
+
+        tracing::info!(user = login.account.user.name, from = %self.remote_ip(), "a change of users");
         server.disconnect_revoked();
         self.switch_to(new);
         Ok(output)
     }
 
-    /// Only administrators see the hashes of passwords.
+    /// An account as this client may see it. Only administrators see the hashes of passwords.
     fn visible(&self, account: &Account) -> Account {
         let mut account = account.clone();
         if !self.may_call(ADMIN_COMMAND) {
@@ -156,12 +163,16 @@ fn describe(account: &Account) -> Reply {
             ("channels", Reply::bulk(selector.channel_rules())),
         ]
     };
+
+    // The first selector has the user's own rules, which Redis shows at the top level.
     let mut selectors = account.user.selectors.iter().map(rules);
     let mut fields = vec![
         ("flags", Reply::Set(account.flags().map(Reply::bulk).collect())),
         ("passwords", list(account.passwords.iter())),
     ];
-    fields.extend(selectors.next().into_iter().flatten());
+    if let Some(own_rules) = selectors.next() {
+        fields.extend(own_rules);
+    }
     fields.push(("selectors", Reply::Array(selectors.map(map).collect())));
     map(fields)
 }
@@ -188,9 +199,13 @@ fn dry_run(user: &User, args: &[Bytes]) -> Result<Reply, CommandError> {
         || CommandError::error(format!("Command '{}' not found", LocalCall::show(&args[0])));
     let command = commands::find(&args[0]).ok_or_else(unknown)?;
     command.check_arity(args)?;
+
     let checked =
         user.check_call(command, args).and_then(|()| check_spans(user, command.name, args));
-    Ok(checked.map_or_else(|denial| Reply::bulk(denial.explain()), |()| Reply::OK))
+    match checked {
+        Ok(()) => Ok(Reply::OK),
+        Err(denial) => Ok(Reply::bulk(denial.explain())),
+    }
 }
 
 /// `ACL GENPASS [bits]`
@@ -199,6 +214,8 @@ fn generate_password(call: &LocalCall<'_>) -> Result<Reply, CommandError> {
     let bits = usize::try_from(bits).ok().filter(|bits| (1..=4096).contains(bits));
     let text = "ACL GENPASS argument must be the number of bits for the output password, a positive number up to 4096";
     let digits = bits.ok_or_else(|| CommandError::error(text))?.div_ceil(4);
+
+    // Each random number gives 16 hexadecimal digits.
     let bytes: Vec<u8> =
         (0..digits.div_ceil(16)).flat_map(|_| host::random().to_le_bytes()).collect();
     Ok(Reply::bulk(&hex(&bytes)[..digits]))

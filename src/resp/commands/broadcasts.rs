@@ -29,8 +29,9 @@ const RECEIPT_LIFETIME: Lifetime = Lifetime::Ms(60_000);
 const RECEIPT_TIMEOUT: Duration = Duration::from_secs(1);
 
 impl<K: RedisKv> Client<K> {
-    /// Must be called before such a command executes, with the number of `changes` that it would
-    /// make now. Returns the number that it would make if this port had a state of its own.
+    /// Returns the number of changes that a command would make if this port had a state of its own.
+    /// Call this before the command executes, with the number of `changes` that it would make now.
+    /// For example, `ACL DELUSER ann` counts 1 at each port, and 0 if it is repeated at a port.
     ///
     /// Concurrent copies that saw the same `version` of the state share a receipt. Without a
     /// version, the last one replaces it, and only its port is sure to refuse a repetition.
@@ -44,7 +45,8 @@ impl<K: RedisKv> Client<K> {
         self.sign_receipt(args, port, changes, version).await.unwrap_or(changes)
     }
 
-    /// A receipt has the number of changes and the version, then a line for each port that replied.
+    /// Adds this port to the command's receipt, with compare-and-set. A receipt has the number of
+    /// changes and the version, then a line for each port that has replied.
     async fn sign_receipt(
         &self,
         args: &[Bytes],
@@ -56,20 +58,27 @@ impl<K: RedisKv> Client<K> {
         let deadline = self.deadline.at_most(distance::timeout(RECEIPT_TIMEOUT));
         let key = names::internal(&format!("receipt:{}", sha1(&args.join(&b' '))));
         let head = format!("{changes} {}\n", version.unwrap_or_default());
+
         loop {
             let read = kv.get(&Get::new(key.clone(), Consistency::Linearizable), deadline).await?;
             let old = read.item.as_ref().map(|item| item.value.data.bytes()).unwrap_or_default();
             let old = String::from_utf8_lossy(&old);
+
+            // Nothing is left to do, and either no other copy did the work, or this port has
+            // replied.
             if changes == 0 && (old.is_empty() || old.lines().any(|line| line == port)) {
                 return Ok(0);
             }
-            let is_shared = changes == 0 || version.is_some() && old.starts_with(&head);
+
+            // Add to the receipt of another copy, or begin a new one.
+            let is_shared = changes == 0 || (version.is_some() && old.starts_with(&head));
             let text = if is_shared { &*old } else { &head };
             let value = Value::text(format!("{text}{port}\n"));
-            let condition = read
-                .item
-                .as_ref()
-                .map_or(Condition::Absent, |item| Condition::Version(vec![item.version]));
+
+            let condition = match &read.item {
+                Some(item) => Condition::Version(vec![item.version]),
+                None => Condition::Absent,
+            };
             let write = Write::Put { value, lifetime: RECEIPT_LIFETIME };
             let write = KeyWrite { key: key.clone(), condition: Some(condition), write };
             match kv.write(&write.into(), deadline).await {

@@ -42,15 +42,20 @@ impl Caching {
         let mut args = call.options(3);
         while !args.is_empty() {
             if let Some(flag) = FLAGS.into_iter().find(|flag| args.option(flag)) {
-                caching.flags.extend((!caching.has(flag)).then_some(flag));
+                if !caching.has(flag) {
+                    caching.flags.push(flag);
+                }
             } else if args.option("prefix") {
                 caching.prefixes.push(Bytes::copy_from_slice(args.bytes()?));
-            } else if !args.option("redirect") {
+            } else if args.option("redirect") {
+                let target = args.integer()?.cast_unsigned();
+                if caching.redirect.is_some() {
+                    let text = "A client can only redirect to a single other client";
+                    return Err(CommandError::error(text));
+                }
+                caching.redirect = Some(target);
+            } else {
                 return Err(CommandError::syntax());
-            } else if caching.redirect.replace(args.integer()?.cast_unsigned()).is_some() {
-                return Err(CommandError::error(
-                    "A client can only redirect to a single other client",
-                ));
             }
         }
         Ok(caching)
@@ -64,6 +69,7 @@ impl Caching {
         let switch = "before disabling tracking for this client, and then re-enabling it with a different mode.";
         let prefixes = self.prefixes.iter().chain(old.iter().flat_map(|old| &old.prefixes));
         let bytes: usize = prefixes.clone().map(|prefix| size_of::<Bytes>() + prefix.len()).sum();
+
         let refusal = if !self.has("bcast") && !self.prefixes.is_empty() {
             "PREFIX option requires BCAST mode to be enabled".into()
         } else if is_switched("bcast") {
@@ -88,14 +94,19 @@ fn check_overlaps<'a>(
     prefixes: impl Iterator<Item = &'a Bytes>,
     new: usize,
 ) -> Result<(), CommandError> {
+    // If any prefixes overlap, then two neighbours in sorted order do.
     let mut sorted: Vec<(usize, &Bytes)> = prefixes.enumerate().collect();
     sorted.sort_by_key(|(_, prefix)| *prefix);
     let Some(pair) = sorted.windows(2).find(|pair| pair[1].1.starts_with(pair[0].1)) else {
         return Ok(());
     };
-    let [(_, first), (number, second)] = [pair[0].min(pair[1]), pair[0].max(pair[1])];
+
+    // The error names the two prefixes in their original order.
+    let (_, first) = pair[0].min(pair[1]);
+    let (number, second) = pair[0].max(pair[1]);
     let kind = if number < new { "another provided" } else { "an existing" };
-    let [first, second] = [first, second].map(|prefix| LocalCall::show(prefix));
+    let first = LocalCall::show(first);
+    let second = LocalCall::show(second);
     Err(CommandError::error(format!(
         "Prefix '{first}' overlaps with {kind} prefix '{second}'. Prefixes for a single client must not overlap."
     )))
@@ -115,16 +126,24 @@ impl<K: RedisKv> Client<K> {
         if !call.is(2, "on") {
             return Err(CommandError::syntax());
         }
+
         let missing = || CommandError::error("The client ID you want redirect to does not exist");
-        let target = |id| Some((id, self.visible_client(id)?.invalidations));
-        let redirect = new.redirect.map(|id| target(id).ok_or_else(missing)).transpose()?;
+        let redirect = match new.redirect {
+            Some(id) => Some((id, self.visible_client(id).ok_or_else(missing)?.invalidations)),
+            None => None,
+        };
         new.check(self.caching.as_ref())?;
+
+        // `BCAST` without a prefix covers all keys. Otherwise, new prefixes add to the old ones.
         if new.has("bcast") && new.prefixes.is_empty() {
             new.prefixes.push(Bytes::new());
         } else {
-            new.prefixes.extend(self.caching.take().into_iter().flat_map(|old| old.prefixes));
+            if let Some(old) = self.caching.take() {
+                new.prefixes.extend(old.prefixes);
+            }
             new.prefixes.sort();
         }
+
         let server = Arc::clone(&self.server);
         let tracker = Tracker {
             user: self.shared_user(),
@@ -134,8 +153,14 @@ impl<K: RedisKv> Client<K> {
         };
         server.broker.tracking.set(self.about.id, Some(tracker));
         self.caching = Some(new);
+
+        // The client may cache keys only once this port follows their changes.
         let followed = server.broker.follow(&server.kv, RelaySource::Keys, self.deadline).await;
-        followed.inspect_err(|_| self.stop_tracking()).map(|()| Reply::OK)
+        if let Err(error) = followed {
+            self.stop_tracking();
+            return Err(error);
+        }
+        Ok(Reply::OK)
     }
 
     /// `CLIENT CACHING YES | NO`
@@ -144,24 +169,31 @@ impl<K: RedisKv> Client<K> {
             let text = "CLIENT CACHING can be called only when the client is in tracking mode with OPTIN or OPTOUT mode enabled";
             return Err(CommandError::error(text));
         };
-        let choice =
-            [("YES", "optin"), ("NO", "optout")].into_iter().find(|(answer, _)| call.is(2, answer));
-        let (choice, mode) = choice.ok_or_else(CommandError::syntax)?;
+
+        let (choice, mode) = if call.is(2, "YES") {
+            ("YES", "optin")
+        } else if call.is(2, "NO") {
+            ("NO", "optout")
+        } else {
+            return Err(CommandError::syntax());
+        };
         if !caching.has(mode) {
             let mode = mode.to_uppercase();
             return Err(CommandError::error(format!(
                 "CLIENT CACHING {choice} is only valid when tracking is enabled in {mode} mode."
             )));
         }
+
         caching.is_exception = true;
         Ok(Reply::OK)
     }
 
     /// `CLIENT GETREDIR`
     pub(super) fn redirection(&self) -> Reply {
-        self.caching
-            .as_ref()
-            .map_or(Reply::Integer(-1), |tracking| Reply::count(tracking.redirect.unwrap_or(0)))
+        match &self.caching {
+            Some(caching) => Reply::count(caching.redirect.unwrap_or(0)),
+            None => Reply::Integer(-1),
+        }
     }
 
     /// `CLIENT TRACKINGINFO`
@@ -172,10 +204,15 @@ impl<K: RedisKv> Client<K> {
             let exception = if caching.has("optin") { "caching-yes" } else { "caching-no" };
             let is_broken = caching.redirect.is_some_and(|id| self.visible_client(id).is_none());
             flags = [&["on"], &caching.flags[..]].concat();
-            flags.extend(caching.is_exception.then_some(exception));
-            flags.extend(is_broken.then_some("broken_redirect"));
+            if caching.is_exception {
+                flags.push(exception);
+            }
+            if is_broken {
+                flags.push("broken_redirect");
+            }
             prefixes.extend(caching.prefixes.iter().cloned().map(Reply::Bulk));
         }
+
         let flags = Reply::Set(flags.into_iter().map(Reply::bulk).collect());
         map([
             ("flags", flags),
@@ -191,29 +228,39 @@ impl<K: RedisKv> Client<K> {
         if call.is(0, "client") {
             return;
         }
+
         // Commands without a unit, such as `FLUSHDB` and `BLPOP`, can write too.
         let command = args.command();
         caching.has_written |=
             !is_in_transaction && command.is_some_and(|command| command.access > Access::Read);
+
         // `CLIENT CACHING` counts for a whole transaction.
         let is_exception = caching.is_exception;
         caching.is_exception &= is_in_transaction;
+
         let Some(unit) = unit else { return };
         caching.has_written |= unit.access() > Access::Read;
-        if caching.has("bcast") || caching.has("optin") != is_exception {
+
+        // `OPTIN` tracks only the command after `CLIENT CACHING`, and `OPTOUT` all others. `BCAST`
+        // goes by prefixes, not by reads.
+        let is_tracked = if caching.has("optin") { is_exception } else { !is_exception };
+        if caching.has("bcast") || !is_tracked {
             return;
         }
+
         let reads = unit.calls().iter().filter_map(|call| {
             let command = call.command().ok()?;
             let reads = command.access == Access::Read || matches!(command.run, Run::Script);
-            reads.then(|| command.keys_of(&call.args))
+            if reads { Some(command.keys_of(&call.args)) } else { None }
         });
         self.server.broker.tracking.track(self.about.id, reads.flatten());
     }
 
     /// Waits for the invalidations of the writes that the client has sent since the last call.
     pub(in crate::resp) async fn sync_tracking(&mut self) {
-        if self.caching.as_mut().is_some_and(|caching| std::mem::take(&mut caching.has_written)) {
+        let Some(caching) = &mut self.caching else { return };
+        if caching.has_written {
+            caching.has_written = false;
             self.server.broker.sync_tracking(self.deadline).await;
         }
     }

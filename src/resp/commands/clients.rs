@@ -47,7 +47,7 @@ pub(in crate::resp) struct ClientInfo {
     pub(in crate::resp) is_tracking: bool,
     /// Set while the client is blocked. Unblocks it with a reply.
     pub(in crate::resp) unblock: Option<mpsc::Sender<Reply>>,
-    /// Those of its own cache, or of clients that redirect to it.
+    /// The invalidations for this client's cache, or for clients that redirect to this one.
     pub(super) invalidations: Arc<Invalidations>,
     /// The last command, and when it came.
     pub(super) command: &'static str,
@@ -93,7 +93,8 @@ impl fmt::Display for ClientInfo {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Self { id, name, library, database, command, .. } = self;
         let ClientEndpoint { remote: address, local, .. } = self.endpoint;
-        let [age, idle] = [self.connected, self.active].map(|since| since.elapsed().as_secs());
+        let age = self.connected.elapsed().as_secs();
+        let idle = self.active.elapsed().as_secs();
         let flags = if self.unblock.is_some() {
             'b'
         } else if self.is_subscribed {
@@ -103,10 +104,13 @@ impl fmt::Display for ClientInfo {
         } else {
             'N'
         };
-        let [name, library, version] =
-            [name, &library[0], &library[1]].map(|text| String::from_utf8_lossy(text));
+
+        let name = String::from_utf8_lossy(name);
+        let version = String::from_utf8_lossy(&library[1]);
+        let library = String::from_utf8_lossy(&library[0]);
         let user = self.user_name();
         let resp = if self.protocol == Protocol::Resp3 { 3 } else { 2 };
+
         writeln!(
             f,
             "id={id} addr={address} laddr={local} name={name} age={age} idle={idle} flags={flags} db={database} cmd={command} user={user} lib-name={library} lib-ver={version} resp={resp}"
@@ -119,6 +123,7 @@ impl<K: RedisKv> Client<K> {
     pub(super) fn client(&mut self, call: &LocalCall<'_>) -> Result<Reply, CommandError> {
         let lowercase =
             |at: usize| call.args.get(at).map(|arg| arg.to_ascii_lowercase()).unwrap_or_default();
+
         match &lowercase(1)[..] {
             b"id" => Ok(Reply::count(self.about.id)),
             b"getname" => {
@@ -163,7 +168,7 @@ impl<K: RedisKv> Client<K> {
 
     /// `CLIENT LIST [filter value]...`
     fn list_clients(&self, call: &LocalCall<'_>) -> Result<Reply, CommandError> {
-        let shown = self.others(&ClientFilter::parse(call, self.about.id, false)?);
+        let shown = self.matching_clients(&ClientFilter::parse(call, self.about.id, false)?);
         Ok(Reply::bulk(shown.iter().map(ToString::to_string).collect::<String>()))
     }
 
@@ -182,18 +187,21 @@ impl<K: RedisKv> Client<K> {
             }
             _ => return Err(CommandError::arity("client|unblock")),
         };
-        let unblock =
-            self.visible_client(call.integer(2)?.cast_unsigned()).and_then(|client| client.unblock);
-        Ok(Reply::count(unblock.is_some_and(|unblock| unblock.try_send(reply).is_ok())))
+
+        let id = call.integer(2)?.cast_unsigned();
+        let unblock = self.visible_client(id).and_then(|client| client.unblock);
+        let was_unblocked = unblock.is_some_and(|unblock| unblock.try_send(reply).is_ok());
+        Ok(Reply::count(was_unblocked))
     }
 
     /// The client with an id, if this one may see it.
     pub(super) fn visible_client(&self, id: u64) -> Option<ClientInfo> {
-        self.others(&[ClientFilter::Ids(vec![id])]).pop()
+        self.matching_clients(&[ClientFilter::Ids(vec![id])]).pop()
     }
 
-    /// The connected clients that all filters include. Those of other users need `CLIENT KILL`.
-    fn others(&self, filters: &[ClientFilter]) -> Vec<ClientInfo> {
+    /// The connected clients that all filters include. Only a user who may call `CLIENT KILL` sees
+    /// the clients of other users.
+    fn matching_clients(&self, filters: &[ClientFilter]) -> Vec<ClientInfo> {
         let sees_all = self.may_call("client|kill");
         let own = self.about();
         let is_shown = |client: &&ClientInfo| {
@@ -206,18 +214,23 @@ impl<K: RedisKv> Client<K> {
 
     /// `CLIENT KILL address`, or with filters.
     fn kill(&mut self, call: &LocalCall<'_>) -> Result<Reply, CommandError> {
-        let killed = self.others(&match call.args {
+        let filters = match call.args {
             [_, _] => return Err(CommandError::arity("client|kill")),
             [_, _, address] => vec![ClientFilter::Address(address.clone())],
             _ => ClientFilter::parse(call, self.about.id, true)?,
-        });
+        };
+
+        let killed = self.matching_clients(&filters);
         for client in &killed {
             if client.id == self.about.id {
+                // A client that kills itself still gets the reply.
                 self.changes.push(Change::Quit);
             } else {
                 client.closing.cancel();
             }
         }
+
+        // The form with only an address returns no count.
         match (call.args.len(), killed.len()) {
             (3, 0) => Err(CommandError::error("No such client")),
             (3, _) => Ok(Reply::OK),
@@ -255,10 +268,11 @@ impl ClientFilter {
             let number = number.filter(|number| *number > 0);
             number.ok_or_else(|| CommandError::error(format!("{name} should be greater than 0")))
         };
+
         while !args.is_empty() {
-            let [name, value] = [args.bytes()?, args.bytes()?];
-            let lower = [name, value].map(|arg| arg.to_ascii_lowercase());
-            let filter = match (&lower[0][..], &lower[1][..]) {
+            let name = args.bytes()?.to_ascii_lowercase();
+            let value = args.bytes()?;
+            let filter = match (&name[..], &value.to_ascii_lowercase()[..]) {
                 (b"skipme", choice @ (b"yes" | b"no")) => {
                     skips_own = choice == b"yes";
                     continue;
@@ -287,11 +301,15 @@ impl ClientFilter {
                 }
                 _ => return Err(CommandError::syntax()),
             };
+
             // As in Redis, the last one of a kind counts.
             filters.retain(|earlier| discriminant(earlier) != discriminant(&filter));
             filters.push(filter);
         }
-        filters.extend(skips_own.then_some(Self::OtherThan(own)));
+
+        if skips_own {
+            filters.push(Self::OtherThan(own));
+        }
         Ok(filters)
     }
 
@@ -309,7 +327,7 @@ impl ClientFilter {
     }
 }
 
-/// A word without spaces or control characters, which would break `CLIENT LIST`.
+/// Checks a name. Spaces or control characters would break the format of `CLIENT LIST`.
 pub(super) fn plain(word: &Bytes, what: &str) -> Result<Bytes, CommandError> {
     if word.len() > NAME_BYTES_MAX {
         return Err(CommandError::error(format!("{what} can have at most {NAME_BYTES_MAX} bytes")));

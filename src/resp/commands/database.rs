@@ -47,7 +47,11 @@ impl<K: RedisKv> Client<K> {
                 sample = Found::either(sample, (key, keys));
             }
         }
-        Ok(sample.0.map_or(Reply::Nil, |key| Reply::Bulk(names::name(&key).1)))
+
+        match sample.0 {
+            Some(key) => Ok(Reply::Bulk(names::name(&key).1)),
+            None => Ok(Reply::Nil),
+        }
     }
 
     /// `KEYS pattern`
@@ -57,15 +61,19 @@ impl<K: RedisKv> Client<K> {
         let mut bytes = 0;
         let mut last = None;
         let mut steps = Steps::default();
+
         loop {
             let (mut keys, more) =
                 self.page(pattern.spans(), last.as_ref(), SCAN_LIMIT_MAX).await?;
             for key in &keys {
                 pace(&mut steps).await;
-                let name = pattern.name_of(key, &mut steps).map(Reply::Bulk);
-                bytes += name.as_ref().map_or(0, Reply::held_bytes);
-                names.extend(name);
+                if let Some(name) = pattern.name_of(key, &mut steps) {
+                    let name = Reply::Bulk(name);
+                    bytes += name.held_bytes();
+                    names.push(name);
+                }
             }
+
             if bytes > REPLY_BYTES_MAX {
                 return Err(Abort::ReplyLimit.into());
             }
@@ -80,27 +88,36 @@ impl<K: RedisKv> Client<K> {
     pub(super) async fn scan(&self, args: &[Bytes]) -> Result<Reply, CommandError> {
         let ScanArgs { cursor, pattern, count, kind } =
             ScanArgs::parse(&mut Args::new(args, self.context.database))?;
+
         let after = self.find_cursor(cursor, &pattern).await?;
         let limit = u32::try_from(count).unwrap_or(u32::MAX).min(SCAN_LIMIT_MAX);
         let (keys, more) = self.page(pattern.spans(), after.as_ref(), limit).await?;
-        let cursor = keys.last().filter(|_| more).cloned().map_or(0, scan::save_cursor);
+        let cursor = match keys.last() {
+            Some(last) if more => scan::save_cursor(last.clone()),
+            _ => 0,
+        };
+
         let mut names = Vec::new();
         let mut steps = Steps::default();
         for key in &keys {
             pace(&mut steps).await;
             names.extend(pattern.name_of(key, &mut steps));
         }
+
+        // The page has only keys, so the `TYPE` option needs a `TYPE` command for each name.
         if let Some(kind) = kind {
-            let look = |name: &Bytes| {
-                Unit::Call(Invocation::new(
-                    self.context.database,
-                    vec!["type".into(), name.clone()].into(),
-                ))
+            let type_command = |name: &Bytes| {
+                let args: Vec<Bytes> = vec!["type".into(), name.clone()];
+                Unit::Call(Invocation::new(self.context.database, args.into()))
             };
-            let mut types =
-                self.execute_all(&names.iter().map(look).collect::<Vec<_>>()).await?.into_iter();
-            names.retain(|_| matches!(types.next(), Some(Reply::Status(found)) if found.as_bytes() == kind && found != "none"));
+            let units: Vec<Unit> = names.iter().map(type_command).collect();
+            let mut types = self.execute_all(&units).await?.into_iter();
+            names.retain(|_| match types.next() {
+                Some(Reply::Status(found)) => found.as_bytes() == kind && found != "none",
+                _ => false,
+            });
         }
+
         let names = names.into_iter().map(Reply::Bulk).collect();
         Ok(Reply::Array(vec![Reply::bulk(cursor.to_string()), Reply::Array(names)]))
     }
@@ -122,8 +139,9 @@ impl<K: RedisKv> Client<K> {
         for (number, span) in spans.into_iter().enumerate() {
             if let Some(user) = self.user() {
                 user.check_flush(&span).map_err(|denial| self.deny(denial))?;
-                tracing::info!(user = user.name, from = %self.from(), ?span, "a Redis client deletes many keys");
+                tracing::info!(user = user.name, from = %self.remote_ip(), ?span, "a Redis client deletes many keys");
             }
+
             let deadline = Deadline::after(REQUEST_TIMEOUT_MAX);
             let deleted = match &self.about.endpoint.replica {
                 Some(replica) => self.server.kv.flush_shard(replica, span, deadline).await,
@@ -131,25 +149,30 @@ impl<K: RedisKv> Client<K> {
                     self.server.kv.write_all(ClientWrite::delete(span), deadline).await.map(drop)
                 }
             };
-            let partly = |error: Error| {
-                if number > 0 { error.after("some keys were deleted") } else { error }
-            };
-            deleted.map_err(partly)?;
+            if let Err(error) = deleted {
+                let error = if number > 0 { error.after("some keys were deleted") } else { error };
+                return Err(error.into());
+            }
         }
-        // As in Redis. The caches of other ports learn of each key.
+
+        // As in Redis, clients drop their whole caches. At other ports, each key is invalidated.
         self.server.broker.tracking.flush(false);
         Ok(Reply::OK)
     }
 
-    /// The key at which a scan has stopped. If it ran at another node, the leaders know that.
+    /// The key at which a scan has stopped. If this node doesn't know the cursor, it asks the
+    /// leaders.
     async fn find_cursor(
         &self,
         cursor: u64,
         pattern: &KeyPattern,
     ) -> Result<Option<Key>, CommandError> {
         let known = scan::use_cursor(cursor);
-        let span = pattern.spans().pop().filter(|_| cursor != 0 && known.is_none());
-        let Some(span) = span else { return Ok(known) };
+        if cursor == 0 || known.is_some() {
+            return Ok(known);
+        }
+
+        let Some(span) = pattern.spans().pop() else { return Ok(None) };
         let found = self.find_in(span, Want::Cursor(cursor)).await?;
         Ok(if let Found::Sample(key, _) = found { key } else { None })
     }
@@ -165,12 +188,14 @@ impl<K: RedisKv> Client<K> {
             Some(last) => span.behind(last, false),
             None => span,
         });
+
         let mut keys: Vec<Key> = Vec::new();
         for span in spans.filter(|span| !span.is_empty()) {
             let left = limit.saturating_sub(u32::try_from(keys.len()).unwrap_or(limit));
             if left == 0 {
                 return Ok((keys, true));
             }
+
             let Found::Page { items, more } = self.find_in(span, Want::Step(left)).await? else {
                 return Err(Error::unavailable("the reply does not match the request").into());
             };
@@ -182,9 +207,12 @@ impl<K: RedisKv> Client<K> {
         Ok((keys, false))
     }
 
+    /// Scans a span, if the user may read it. A cluster port scans only its own group.
     async fn find_in(&self, span: Span, want: Want) -> Result<Found, CommandError> {
-        let checked = self.user().map_or(Ok(()), |user| user.check_span(&[], Right::Read, &span));
-        checked.map_err(|denial| self.deny(denial))?;
+        if let Some(user) = self.user() {
+            user.check_span(&[], Right::Read, &span).map_err(|denial| self.deny(denial))?;
+        }
+
         let deadline = self.deadline.soft();
         let _permit = self.server.options.scans.acquire(self.user(), deadline).await?;
         let request = Scan { span, want, consistency: Consistency::Linearizable };

@@ -1,5 +1,8 @@
 //! Tells the leaders which kept pops have reached their clients; see `docs/decisions/blocking.md`.
 //!
+//! A pop from a list in `redeliver-keys` is *kept*: the leader logs a copy of its elements, and
+//! returns them to the list unless this node confirms their delivery.
+//!
 //! A reply counts as *delivered* once its last byte is flushed, and then
 //!
 //! - the client sends a command, or
@@ -39,12 +42,13 @@ use tokio::time::sleep;
 use crate::backend::{Origin, RedisKv};
 use crate::resp::commands::Client;
 
+/// A reply counts as delivered if its connection is still open this long after the flush.
 pub(in crate::resp) const DELIVERED_AFTER: Duration = Duration::from_secs(1);
 /// The close of a client that has left before its reply arrives within this time, also through
 /// a proxy.
 const CLOSE_CONFIRMS_AFTER: Duration = Duration::from_millis(250);
-/// The confirmations of this interval share a request. Each of them is a duplicate if the node dies
-/// meanwhile.
+/// The confirmations of this interval share a request. If the node dies meanwhile, their elements
+/// are delivered twice.
 const CONFIRM_INTERVAL: Duration = Duration::from_millis(20);
 /// How often pops that have been pending for [`DELIVERED_AFTER`] are extended. The sum of both is
 /// below the age at which a leader returns a pop together with an overdue one.
@@ -75,6 +79,7 @@ struct PendingPops {
 }
 
 struct Pop {
+    /// The hidden key with the copy of the elements.
     kept: Key,
     /// When its reply was flushed, or else when it has arrived at this node.
     since: Instant,
@@ -105,6 +110,7 @@ impl Deliveries {
         tokio::time::timeout(DELIVERED_AFTER, settling).await.ok();
     }
 
+    /// Takes the pops whose fate is known, as units that confirm or return them.
     fn take_units(&self) -> Vec<Unit> {
         let now = host::now();
         let mut pops = self.pops.lock();
@@ -123,6 +129,7 @@ impl Deliveries {
         Unit::of_same_list(&delivered).map(Unit::Confirm).chain(returns).collect()
     }
 
+    /// The units that restart the leader's timer for pops that have been pending for long.
     fn extensions(&self, now: Instant) -> Vec<Unit> {
         let mut slow = Vec::new();
         for pending in self.pops.lock().pending.values() {
@@ -189,13 +196,16 @@ async fn settle(kv: Arc<impl RedisKv>, mut units: Vec<Unit>) {
         consistency: Consistency::Linearizable,
         deadline: Deadline::sliding(request_timeout()).soft(),
     };
+
+    // A request may execute only some of the units. Send the others again.
     while !units.is_empty() {
         let mut results = kv.execute(origin, &units).await.into_iter();
         units.retain(|_| results.next().flatten().is_none());
     }
 }
 
-/// The command that undoes a blocking pop; `None` for commands that leave their element in a key.
+/// The command that undoes a blocking pop, such as `LPUSH jobs a` after `BLPOP jobs 0` has taken
+/// `a`. `None` for commands that leave their element in a key.
 fn undoing(pop: &Invocation, reply: &Reply) -> Option<Invocation> {
     fn add_words(reply: &Reply, words: &mut Vec<Bytes>) {
         match reply {
@@ -205,6 +215,8 @@ fn undoing(pop: &Invocation, reply: &Reply) -> Option<Invocation> {
             _ => {}
         }
     }
+
+    // The syntax is `BLMPOP timeout numkeys key... LEFT | RIGHT`.
     let pops_left = || {
         let keys: usize = str::from_utf8(pop.args.get(2)?).ok()?.parse().ok()?;
         Some(pop.args.get(3 + keys)?.eq_ignore_ascii_case(b"left"))
@@ -216,9 +228,11 @@ fn undoing(pop: &Invocation, reply: &Reply) -> Option<Invocation> {
         "bzpopmin" | "bzpopmax" | "bzmpop" => ("zadd", Some("nx".into())),
         _ => return None,
     };
+
     let mut words = Vec::new();
     add_words(reply, &mut words);
     let (key, popped) = words.split_first()?;
+
     // In reverse, the last element returns first, and each score precedes its member.
     let args = [name.into(), key.clone()].into_iter().chain(option);
     Some(Invocation::new(pop.database, args.chain(popped.iter().rev().cloned()).collect()))
@@ -227,8 +241,9 @@ fn undoing(pop: &Invocation, reply: &Reply) -> Option<Invocation> {
 impl<K: RedisKv> Client<K> {
     /// Puts back what a blocked command has taken, because its reply will never be sent.
     pub(super) async fn undo_pop(&self, pop: &Invocation, reply: &Reply) {
+        // A kept pop needs no push, because the leader returns its copy.
         let is_kept = self.has_unsent_pops.load(Relaxed);
-        if let Some(push) = undoing(pop, reply).filter(|_| !is_kept) {
+        if !is_kept && let Some(push) = undoing(pop, reply) {
             let pushing = settle(Arc::clone(&self.server.kv), vec![Unit::Call(push)]);
             Box::pin(presence::detached(pushing)).await;
         }
@@ -236,7 +251,8 @@ impl<K: RedisKv> Client<K> {
 }
 
 impl<K> Client<K> {
-    /// Takes the key of a kept pop out of its reply.
+    /// If the reply is that of a kept pop, takes out the key of the copy, and records the pop as
+    /// unsent.
     pub(super) fn receive_pop(&self, reply: &mut Reply) {
         let Reply::Several(parts) = reply else { return };
         if let Some(Reply::Bulk(kept)) = parts.pop()
@@ -252,11 +268,12 @@ impl<K> Client<K> {
                 pending.unsent.push(Pop { kept, since: host::now() });
             });
         }
+
         *reply = parts.pop().unwrap_or(Reply::Nil);
     }
 
-    /// Returns the pops of a client that has left before their replies are sent. A last command of
-    /// it, such as `QUIT`, may still be unread, and must not confirm them.
+    /// Returns the pops of a client that has left before their replies are sent. The client's last
+    /// command, such as `QUIT`, may still be unread, and must not confirm the pops.
     pub(in crate::resp) fn return_unsent_if_closed(&mut self) {
         if !*self.has_unsent_pops.get_mut() || self.about.endpoint.probe.is_open() {
             return;
@@ -271,10 +288,11 @@ impl<K> Client<K> {
 
     /// Records that all replies so far are sent.
     pub(in crate::resp) fn record_sent(&mut self) {
-        if !mem::take(self.has_unsent_pops.get_mut()) {
+        if !*self.has_unsent_pops.get_mut() {
             return;
         }
 
+        *self.has_unsent_pops.get_mut() = false;
         self.has_sent_pops = true;
         let since = host::now();
         self.server.node.deliveries.update(|pops| {
@@ -290,7 +308,8 @@ impl<K> Client<K> {
 
     /// Records that the client has got the replies that are sent.
     pub(in crate::resp) fn record_delivered(&mut self) {
-        if mem::take(&mut self.has_sent_pops) {
+        if self.has_sent_pops {
+            self.has_sent_pops = false;
             self.server.node.deliveries.update(|pops| {
                 let Some(pending) = pops.pending.get_mut(&self.about.id) else { return };
                 pops.delivered.extend(pending.sent.drain(..).map(|pop| pop.kept));

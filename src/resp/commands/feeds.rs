@@ -39,8 +39,10 @@ impl Feeds {
     /// Applies `MONITOR` and `RESET`.
     pub(in crate::resp) fn follow<K>(&mut self, client: &Client<K>) {
         self.subscriber.clone_from(&client.subscriber);
-        if client.about.is_monitor != self.monitor.is_some() {
-            self.monitor = client.about.is_monitor.then(|| client.server.activity.monitor());
+        if !client.about.is_monitor {
+            self.monitor = None;
+        } else if self.monitor.is_none() {
+            self.monitor = Some(client.server.activity.monitor());
         }
     }
 
@@ -70,20 +72,32 @@ impl Feeds {
     /// for each key, or with `BCAST` for each prefix.
     fn render(&mut self, pending: PendingInvalidations, protocol: Protocol) -> Vec<Reply> {
         self.has_ended |= pending.has_ended;
+
+        // RESP2 has no pushes, so only a subscriber can get invalidations, as messages.
         let head = match protocol {
             Protocol::Resp3 => vec![Reply::bulk("invalidate")],
             Protocol::Resp2 if self.subscriber.is_empty() => return Vec::new(),
             Protocol::Resp2 => vec![Reply::bulk("message"), Reply::bulk(INVALIDATIONS)],
         };
+        let push = |keys: Reply| Reply::Push([&head[..], &[keys]].concat());
+
+        let mut pushes = Vec::new();
         let names = Vec::from_iter(pending.names);
-        let lists = names.chunk_by(|one, next| one.0.is_some() && one.0 == next.0).map(|names| {
-            Reply::Array(names.iter().map(|(_, name)| Reply::Bulk(name.clone())).collect())
-        });
-        let lists = lists.chain(pending.is_flush.then_some(Reply::Nil));
-        let messages = lists.map(|names| [&head[..], &[names]].concat());
-        let broken = pending.broken_redirect.filter(|_| protocol == Protocol::Resp3);
-        let broken = broken.map(|id| vec![Reply::bulk("tracking-redir-broken"), Reply::count(id)]);
-        messages.chain(broken).map(Reply::Push).collect()
+        for chunk in names.chunk_by(|(prefix, _), (next, _)| prefix.is_some() && prefix == next) {
+            let keys = chunk.iter().map(|(_, name)| Reply::Bulk(name.clone()));
+            pushes.push(push(Reply::Array(keys.collect())));
+        }
+
+        // A nil instead of keys tells the client to drop its whole cache.
+        if pending.is_flush {
+            pushes.push(push(Reply::Nil));
+        }
+        if let Some(id) = pending.broken_redirect
+            && protocol == Protocol::Resp3
+        {
+            pushes.push(Reply::Push(vec![Reply::bulk("tracking-redir-broken"), Reply::count(id)]));
+        }
+        pushes
     }
 }
 

@@ -31,6 +31,7 @@ impl<K: RedisKv> Client<K> {
                         LocalCall::show(unknown)
                     )));
                 }
+
                 let library = self.catalog().await?.load(vec![code.clone()]).await?.remove(0);
                 let add = |catalog: &mut Catalog| catalog.add(&library, !options.is_empty());
                 self.update_once(call, |catalog| catalog.has(&library), add).await?;
@@ -92,11 +93,13 @@ impl<K: RedisKv> Client<K> {
         let mut catalog =
             self.server.node.libraries.current(&*self.server.kv, None, self.deadline).await?;
         if catalog.find(&args[1]).is_none() {
-            // A new library doesn't wait for the lease.
+            // The cached copy may lack a new library, because adding one doesn't wait for the
+            // lease.
             catalog = self.catalog().await?;
         }
         let (library, function) =
             catalog.find(&args[1]).ok_or_else(|| CommandError::error("Function not found"))?;
+
         let call = Invocation::new(self.context.database, args.to_vec().into());
         LocalCall { args }
             .integer(2)
@@ -107,6 +110,8 @@ impl<K: RedisKv> Client<K> {
                 "Can not execute a script with write flag using *_ro command.",
             ));
         }
+
+        // The leader gets an `EVALSHA` with the name of the function as its last argument.
         let script = library.script(function)?;
         let mut args = args.to_vec();
         args[0] = if function.writes() { "evalsha" } else { "evalsha_ro" }.into();
@@ -124,6 +129,7 @@ impl<K: RedisKv> Client<K> {
                 "Wrong restore policy given, value should be either FLUSH, APPEND or REPLACE.",
             ));
         }
+
         let codes = rdb::restore_libraries(call.arg(2)?).map_err(|error| match error.problem {
             RdbProblem::Checksum | RdbProblem::Version(_) => {
                 CommandError::error("DUMP payload version or checksum are wrong")
@@ -131,22 +137,23 @@ impl<K: RedisKv> Client<K> {
             _ => CommandError::error(format!("invalid payload {error}")),
         })?;
         let libraries = self.catalog().await?.load(codes).await?;
+
         let is_done = |catalog: &Catalog| {
             !call.is(3, "flush") && libraries.iter().all(|library| catalog.has(library))
         };
         self.update_once(call, is_done, |catalog| {
-            let is_replaced = |name: &String| {
-                call.is(3, "replace") && libraries.iter().any(|library| library.name == *name)
-            };
+            let is_restored = |name: &String| libraries.iter().any(|library| library.name == *name);
             if call.is(3, "flush") {
                 *catalog = Catalog::default();
+            } else if call.is(3, "replace") {
+                catalog.libraries.retain(|name, _| !is_restored(name));
             }
-            catalog.libraries.retain(|name, _| !is_replaced(name));
             libraries.iter().try_for_each(|library| catalog.add(library, false))
         })
         .await
     }
 
+    /// The newest libraries, regardless of the lease.
     async fn catalog(&self) -> Result<Arc<Catalog>, CommandError> {
         self.server.node.libraries.current(&*self.server.kv, Some(host::now()), self.deadline).await
     }
@@ -159,10 +166,12 @@ impl<K: RedisKv> Client<K> {
         is_done: impl Fn(&Catalog) -> bool,
         change: impl Fn(&mut Catalog) -> Result<(), CommandError>,
     ) -> Result<Reply, CommandError> {
-        let is_new_here = self.about.endpoint.replica.is_some() && {
+        let mut is_new_here = false;
+        if self.about.endpoint.replica.is_some() {
             let changes = usize::from(!is_done(&*self.catalog().await?));
-            self.changes_at_port(call.args, changes, None).await > 0
-        };
+            is_new_here = self.changes_at_port(call.args, changes, None).await > 0;
+        }
+
         self.update(
             |catalog| if is_new_here && is_done(catalog) { Ok(()) } else { change(catalog) },
         )
@@ -173,12 +182,8 @@ impl<K: RedisKv> Client<K> {
         &self,
         change: impl Fn(&mut Catalog) -> Result<(), CommandError>,
     ) -> Result<Reply, CommandError> {
-        self.server
-            .node
-            .libraries
-            .update(&*self.server.kv, self.deadline, change)
-            .await
-            .map(|()| Reply::OK)
+        self.server.node.libraries.update(&*self.server.kv, self.deadline, change).await?;
+        Ok(Reply::OK)
     }
 }
 
@@ -202,11 +207,12 @@ fn list(catalog: &Catalog, call: &LocalCall<'_>) -> Result<Reply, CommandError> 
             )));
         }
     }
+
     let mut steps = Steps::default();
-    let pattern = Pattern::new(
-        &pattern.map_or(b"*".into(), |pattern| pattern.to_ascii_lowercase()),
-        &mut steps,
-    )?;
+    let pattern = match pattern {
+        Some(pattern) => Pattern::new(&pattern.to_ascii_lowercase(), &mut steps)?,
+        None => Pattern::new(b"*", &mut steps)?,
+    };
     let shown = catalog
         .libraries
         .values()
@@ -223,12 +229,13 @@ fn describe(library: &Library, with_code: bool) -> Reply {
             ("flags", Reply::Set(flags.collect())),
         ])
     });
+
     let fields = [
         ("library_name", Reply::bulk(library.name.clone())),
         ("engine", Reply::bulk("LUA")),
         ("functions", Reply::Array(functions.collect())),
     ];
-    map(fields
-        .into_iter()
-        .chain(with_code.then(|| ("library_code", Reply::Bulk(library.code.clone())))))
+    let code =
+        if with_code { Some(("library_code", Reply::Bulk(library.code.clone()))) } else { None };
+    map(fields.into_iter().chain(code))
 }

@@ -1,7 +1,5 @@
 //! Authentication. If `AUTH` or `HELLO` fails, the connection is as it was before.
 
-use std::sync::Arc;
-
 use bytes::Bytes;
 use keyspace::redis::error::CommandError;
 use keyspace::redis::reply::{Protocol, Reply};
@@ -16,15 +14,17 @@ use crate::resp::RespServer;
 use crate::resp::call::{LocalCall, map};
 use crate::resp::commands::Client;
 use crate::resp::commands::clients::{ClientInfo, plain};
-use crate::resp::pubsub::{ChannelKind, RelaySource, Subscriber, may_subscribe};
+use crate::resp::pubsub::{ChannelKind, RelaySource, may_subscribe};
 use crate::resp::session::Change;
 
 impl<K: RedisKv> Client<K> {
     /// `AUTH [name] token`
     pub(super) async fn auth(&mut self, call: &LocalCall<'_>) -> Result<Reply, CommandError> {
+        // The provisional users may need no password, although the users of the cluster do.
         if self.server.options.users.table().anonymous().is_some() {
             self.load_users().await?;
         }
+
         match call.args {
             [_, token] if self.server.options.users.table().is_superfluous(token) => {
                 let text = "AUTH <password> called without any password configured for the default user. Are you sure your configuration is correct?";
@@ -52,6 +52,8 @@ impl<K: RedisKv> Client<K> {
                 ));
             }
         };
+
+        // Parse all options first, so that an invalid one changes nothing.
         let is = |option: &Bytes, name: &str| option.eq_ignore_ascii_case(name.as_bytes());
         let mut login = None;
         let mut client_name = None;
@@ -75,6 +77,7 @@ impl<K: RedisKv> Client<K> {
                 }
             };
         }
+
         if let Some((name, token)) = login {
             self.log_in(name, token).await?;
         }
@@ -85,6 +88,7 @@ impl<K: RedisKv> Client<K> {
             self.about.name = name;
         }
         self.changes.push(Change::Protocol(protocol));
+
         let number = if protocol == Protocol::Resp3 { 3 } else { 2 };
         let primary = self.server.node.discovery.primary_of(&*self.server.kv, &self.about.endpoint);
         let fields = [
@@ -96,6 +100,8 @@ impl<K: RedisKv> Client<K> {
             ("role", Reply::bulk(if primary.is_some() { "replica" } else { "master" })),
             ("modules", Reply::Array(Vec::new())),
         ];
+
+        // A Sentinel reports no role.
         let is_sentinel = self.about.endpoint.is_sentinel;
         let fields = fields.into_iter().filter(|(name, _)| !is_sentinel || *name != "role");
         let zone = self.server.node.discovery.options.zone.as_ref();
@@ -113,13 +119,16 @@ impl<K: RedisKv> Client<K> {
         Ok(())
     }
 
-    /// Changes the login. Ends the connection if there is none, or if it lacks the right for what
-    /// the client is listening to.
+    /// Changes the login. Ends the connection if there is no login, or if the new user lacks the
+    /// right to something that the client listens to.
     pub(super) fn switch_to(&mut self, login: Option<Login>) {
-        let login = login.filter(|login| self.about().can_become(login));
-        let Some(login) = login else { return self.changes.push(Change::Quit) };
-        self.context.log_in(login.clone());
-        self.changes.push(Change::Login(login));
+        match login {
+            Some(login) if self.about().can_become(&login) => {
+                self.context.log_in(login.clone());
+                self.changes.push(Change::Login(login));
+            }
+            _ => self.changes.push(Change::Quit),
+        }
     }
 
     /// Waits until this node knows the users of the cluster.
@@ -149,8 +158,11 @@ fn unchecked(error: Error) -> CommandError {
 
 impl ClientInfo {
     fn is_revoked_by(&self, users: &UserTable) -> bool {
-        let goes_on = |login| users.renew(login).is_some_and(|new| self.can_become(&new));
-        !self.login.as_ref().is_none_or(goes_on)
+        let Some(login) = &self.login else { return false };
+        match users.renew(login) {
+            Some(new) => !self.can_become(&new),
+            None => true,
+        }
     }
 
     /// Whether the connection can go on with other rights.
@@ -160,16 +172,28 @@ impl ClientInfo {
             return true;
         }
 
+        // An unrestricted or unchanged user loses no right.
         let old = self.login.as_ref().and_then(Login::user);
-        let Some(user) = login.user().filter(|user| old != Some(user)) else { return true };
-        let keeps = |subscriber: Arc<Subscriber>| {
-            let kinds = [ChannelKind::Channel, ChannelKind::Pattern, ChannelKind::Sharded];
-            let keeps =
-                |kind| subscriber.names(kind).iter().all(|name| may_subscribe(user, kind, name));
-            !subscriber.needs(RelaySource::Keys) && kinds.into_iter().all(keeps)
-        };
+        let Some(user) = login.user() else { return true };
+        if old == Some(user) {
+            return true;
+        }
+
         // Monitors, invalidations and keyspace events depend on the rights that they began with.
-        !self.is_monitor && !self.is_tracking && self.subscriber.upgrade().is_none_or(keeps)
+        if self.is_monitor || self.is_tracking {
+            return false;
+        }
+        let Some(subscriber) = self.subscriber.upgrade() else { return true };
+        if subscriber.needs(RelaySource::Keys) {
+            return false;
+        }
+
+        for kind in [ChannelKind::Channel, ChannelKind::Pattern, ChannelKind::Sharded] {
+            if !subscriber.names(kind).iter().all(|name| may_subscribe(user, kind, name)) {
+                return false;
+            }
+        }
+        true
     }
 }
 

@@ -1,7 +1,7 @@
 //! The commands that a node executes itself: about a connection, the node, or all keys.
 //!
-//! They are methods of [`Client`], which can't touch the [session](super::session). It has a copy
-//! of the session's context, and reports a [`Change`] of it.
+//! They are methods of [`Client`], which can't touch the [session](super::session). A client has a
+//! copy of the session's context, and reports each [`Change`] to the session.
 
 mod acl;
 mod blocking;
@@ -43,6 +43,7 @@ use crate::resp::pubsub::Subscriber;
 use crate::resp::session::{Change, Context, NodeView, Notice, Position};
 use crate::resp::{RespServer, reference};
 
+pub(super) use self::blocking::BlockSignals;
 use self::blocking::pause::OpenPipeline;
 pub(super) use self::blocking::pause::{Pause, WritePermit};
 pub(super) use self::blocking::wait_queue::WaitQueue;
@@ -67,7 +68,7 @@ pub(super) struct Client<K> {
     published: Mutex<Predecessors>,
     /// Whether [`Deliveries`] has pops of this client whose replies are not sent yet.
     has_unsent_pops: AtomicBool,
-    /// Whether it may have some whose replies are sent.
+    /// Whether [`Deliveries`] may have pops of this client whose replies are sent.
     has_sent_pops: bool,
     /// Whether this batch has executed `CLIENT PAUSE`.
     pub(super) has_begun_pause: bool,
@@ -124,15 +125,19 @@ impl<K: RedisKv> Client<K> {
     pub(super) fn begin_batch(&mut self, last: Option<&Argv>, now: Instant) {
         self.shard = self.local_shard();
         self.has_begun_pause = false;
-        let Some((args, Some(command))) = last.map(|args| (args, args.command())) else { return };
+
+        let Some(args) = last else { return };
+        let Some(command) = args.command() else { return };
         let name = match command.run {
-            Run::Session => {
-                AclCommand::of(command, args).map_or(command.name, |called| called.name)
-            }
+            Run::Session => match AclCommand::of(command, args) {
+                Some(called) => called.name,
+                None => command.name,
+            },
             Run::Function(_) | Run::Script => command.name,
         };
         self.about.command = name;
         self.about.active = now;
+
         let mut clients = self.server.clients.lock();
         let shown = clients.entry(self.about.id).or_insert_with(|| self.about());
         shown.command = name;
@@ -147,6 +152,7 @@ impl<K: RedisKv> Client<K> {
         self.describe_pause(node);
         node.is_subscribed = self.is_subscribed();
         node.is_tracking = self.is_tracking();
+
         node.shard.clone_from(&self.shard);
         node.is_replica = match self.about.endpoint.replica {
             Some(_) => self.shard.as_ref().is_some_and(|shard| shard.is_replica),
@@ -179,7 +185,7 @@ impl<K: RedisKv> Client<K> {
         match notice {
             Notice::Context(context) => {
                 self.context = context;
-                self.show();
+                self.publish_info();
             }
             Notice::Admitted(args) => {
                 self.server.activity.show(&args, self.context.database, self.about.endpoint.remote);
@@ -218,7 +224,7 @@ impl<K: RedisKv> Client<K> {
     }
 
     /// The client's IP address.
-    fn from(&self) -> IpAddr {
+    fn remote_ip(&self) -> IpAddr {
         self.about.endpoint.remote.ip().to_canonical()
     }
 
@@ -236,7 +242,7 @@ impl<K: RedisKv> Client<K> {
     }
 
     /// Publishes the client's metadata for `CLIENT LIST`.
-    fn show(&self) {
+    fn publish_info(&self) {
         let may_be_silent = self.is_subscribed() || self.about.is_monitor;
         self.about.may_be_silent.store(may_be_silent, Relaxed);
         self.server.clients.lock().insert(self.about.id, self.about());
@@ -262,7 +268,7 @@ impl<K: RedisKv> Client<K> {
             // The reads came before `CLIENT TRACKING` or `CACHING`, so they may not be tracked.
             self.server.broker.tracking.flush_client(self.about.id);
         }
-        self.show();
+        self.publish_info();
         result
     }
 
@@ -270,6 +276,7 @@ impl<K: RedisKv> Client<K> {
         let call = LocalCall { args };
         let server = &self.server;
         let is_cluster_port = self.about.endpoint.replica.is_some();
+
         match command.name {
             "acl" => self.acl(&call).await,
             "asking" if is_cluster_port => Ok(Reply::OK),
@@ -321,6 +328,7 @@ impl<K: RedisKv> Client<K> {
             "sentinel" => server.node.discovery.sentinel(&*server.kv, &self.about.endpoint, &call),
             "slowlog" => self.slowlog(&call),
             "wait" | "waitaof" => self.wait_briefly(args).await,
+            // Only `SUBSCRIBE` and its relatives are left.
             name => self.listen(name, args).await,
         }
     }
@@ -331,6 +339,8 @@ impl<K: RedisKv> Client<K> {
             [_, text] => Some(Reply::Bulk(text.clone())),
             _ => return Err(CommandError::arity("ping")),
         };
+
+        // A RESP2 subscriber expects each reply in the form of a message.
         if self.is_subscribed() && self.context.protocol == Protocol::Resp2 {
             let text = text.unwrap_or_else(|| Reply::bulk(""));
             return Ok(Reply::Array(vec![Reply::bulk("pong"), text]));

@@ -73,6 +73,7 @@ impl<K: RedisKv> Client<K> {
             Boundary::Unsubscribe => Deadline::sliding(request_timeout()),
             Boundary::Ping => self.deadline.at_most(PING_WAIT_MAX),
         };
+
         for (source, has_passed) in RelaySource::ALL.into_iter().zip(passed) {
             let is_needed = match boundary {
                 Boundary::Subscribe(kind) => broker.serves(source, kind, names),
@@ -81,6 +82,7 @@ impl<K: RedisKv> Client<K> {
             if *has_passed || !is_needed {
                 continue;
             }
+
             match (broker.barrier(source, deadline).await, boundary) {
                 (Ok(()), _) => *has_passed = true,
                 (Err(error), Boundary::Subscribe(_)) => return Ok(Err(error)),
@@ -102,9 +104,12 @@ impl<K: RedisKv> Client<K> {
         if command.ends_with("unsubscribe") {
             return Ok(self.unsubscribe(command, &args[1..]).await);
         }
+
         let kind = kind_of(command);
         let mut added = Vec::new();
         let reply = self.subscribe(command, &args[1..], &mut added).await;
+
+        // The command subscribes to all of its names, or to none.
         if reply.is_err() {
             for name in added {
                 self.subscriber.remove(kind, name);
@@ -125,14 +130,20 @@ impl<K: RedisKv> Client<K> {
         let kind = kind_of(command);
         let mut replies = Vec::new();
         let mut steps = Steps::default();
+
         for name in names {
             check_length(kind, name)?;
             let is_new =
                 self.subscriber.add((kind, name), (user, &server.options.watches), &mut steps)?;
-            added.extend(is_new.then_some(name));
+            if is_new {
+                added.push(name);
+            }
             replies.push(confirm(command, Reply::Bulk(name.clone()), self.subscriber.count(kind)));
             pace(&mut steps).await;
         }
+
+        // The client gets its confirmations only once this port follows the sources of its
+        // messages.
         for source in RelaySource::ALL {
             if server.broker.serves(source, kind, names) {
                 server.broker.follow(&server.kv, source, self.deadline).await?;
@@ -150,6 +161,8 @@ impl<K: RedisKv> Client<K> {
             replies.push(confirm(command, Reply::Bulk(name.clone()), self.subscriber.count(kind)));
             consume_budget().await;
         }
+
+        // As in Redis, a client without subscriptions gets a confirmation, too.
         if names.is_empty() {
             replies.push(confirm(command, Reply::Nil, self.subscriber.count(kind)));
         }
@@ -178,6 +191,7 @@ pub(super) async fn show_subscriptions(
         }
         Ok(Reply::Array(counts))
     };
+
     match &call.arg(1)?.to_ascii_lowercase()[..] {
         b"channels" => channels(ChannelKind::Channel).await,
         b"shardchannels" => channels(ChannelKind::Sharded).await,
@@ -200,6 +214,7 @@ async fn visible_names(
     let mut visible = BTreeSet::new();
     let mut steps = Steps::default();
     let pattern = Pattern::new(pattern, &mut steps)?;
+
     for broker in brokers {
         for name in broker.names(kind) {
             steps.add(name.len());

@@ -26,7 +26,8 @@ const KEY_BYTES_MAX: usize = 512;
 pub(in crate::resp) struct Elapsed {
     /// How long its client has waited.
     latency: Duration,
-    /// Its share of that, for `SLOWLOG`. Otherwise one long pipeline would fill the log.
+    /// The command's share of the latency, for `SLOWLOG`. Otherwise one long pipeline would fill
+    /// the log.
     share: Duration,
 }
 
@@ -48,19 +49,21 @@ impl<K: RedisKv> Client<K> {
     ) {
         static SLOW: SlowLines = SlowLines::unused();
         static REFUSED: Mutex<Limit> = Mutex::new(Limit::new(REFUSALS_WINDOW));
+
         let took = elapsed.latency;
         let command = args.command();
         let name = command.map_or("unknown", |command| command.name);
         let operation = OperationLabel::Redis(name);
         let error = if let Reply::Error(text) = reply { Some(text) } else { None };
         let status = code.map_or(200, Code::status);
+
         let counters = &self.server.options.counters;
         if let Some(code) = code {
             counters.failed(code.as_str());
         }
 
         let user = self.user().map(|user| &*user.name);
-        let from = display(self.from());
+        let from = display(self.remote_ip());
         let activity = &self.server.activity;
         activity.count(name, took, status, error.map(String::as_str));
         if command.is_some() && self.context.login.is_some() {
@@ -71,7 +74,8 @@ impl<K: RedisKv> Client<K> {
                 &CommandSender { address: endpoint.remote, name, user: user.unwrap_or_default() },
             );
         }
-        // The other arguments may be secret.
+
+        // The log shows only the first key, because the other arguments may be secret.
         let key = || {
             let key = command.and_then(|command| command.keys_of(args).next())?;
             Some(display(key[..key.len().min(KEY_BYTES_MAX)].escape_ascii()))
@@ -80,6 +84,7 @@ impl<K: RedisKv> Client<K> {
         if let Some(left_out) = SLOW.admit(took) {
             tracing::warn!(target: REQUESTS, %operation, key = key(), user, from, status, ?took, left_out, "slow request");
         }
+
         if let Some(error) = error
             && matches!(code, Some(Code::Unauthorized | Code::Forbidden))
             && let Some(left_out) = REFUSED.lock().admit(host::now())

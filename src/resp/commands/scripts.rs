@@ -98,12 +98,14 @@ impl<K: RedisKv> Client<K> {
         if command.name.starts_with("fcall") {
             return self.function_call(command, args).await;
         }
+
         let mut call = Invocation::new(self.context.database, args.clone());
         let has_hash = command.name.starts_with("evalsha");
         if has_hash && args[1].len() != SHA_BYTES {
             return Err(sagedb_scripts::no_script());
         }
         call.script_arguments()?;
+
         let script = if has_hash {
             self.find_script(&args[1]).await?.ok_or_else(sagedb_scripts::no_script)?
         } else {
@@ -113,6 +115,7 @@ impl<K: RedisKv> Client<K> {
                 None => self.compile(&args[1]).await?,
             }
         };
+
         if args[1] != script.sha {
             let mut args = args.to_vec();
             args[1] = Bytes::copy_from_slice(script.sha.as_bytes());
@@ -125,11 +128,13 @@ impl<K: RedisKv> Client<K> {
     pub(in crate::resp) async fn compile(&self, text: &[u8]) -> Result<Arc<Script>, CommandError> {
         static COMPILING: Semaphore = Semaphore::const_new(1);
         let script = Arc::new(Script::new(text)?);
+
         let busy = |_| Error::unavailable("too many scripts are being compiled");
         // Simulations share this process, and must not depend on each other.
         let permits = u32::from(!host::is_simulated());
         let permit = timeout_at(self.deadline.instant().into(), COMPILING.acquire_many(permits));
         let _permit = permit.await.map_err(busy)?;
+
         let compiled = blocking(move || script.bytecode().map(drop).map(|()| script)).await;
         let script = compiled.map_err(CommandError::error)??;
         self.server.node.scripts.lock().add(&script, Origin::Client);
@@ -143,18 +148,18 @@ impl<K: RedisKv> Client<K> {
         match cached {
             None => {
                 let stored = self.stored_script(&sha, self.deadline).await?;
-                let cache = |script: &_| {
+                if let Some(script) = &stored {
                     self.server.node.scripts.lock().add(script, Origin::Cluster(host::now()));
-                };
-                Ok(stored.inspect(cache))
+                }
+                Ok(stored)
             }
             Some((script, Origin::Cluster(checked))) if host::now() > checked + RECHECK_AFTER => {
-                // Other clients need not check, too.
+                // Renew the entry first, so that other clients don't check at the same time.
                 self.server.node.scripts.lock().add(&script, Origin::Cluster(host::now()));
-                if let Ok(None) = self
-                    .stored_script(&sha, Deadline::after(distance::timeout(RECHECK_TIMEOUT)))
-                    .await
-                {
+
+                // Only a successful read shows that the script was flushed.
+                let deadline = Deadline::after(distance::timeout(RECHECK_TIMEOUT));
+                if let Ok(None) = self.stored_script(&sha, deadline).await {
                     self.server.node.scripts.lock().remove(&sha);
                     return Ok(None);
                 }
@@ -180,29 +185,33 @@ impl<K: RedisKv> Client<K> {
             Err(Error::NoCapacity(_)) => Origin::Client,
             Err(error) => return Err(error.into()),
         };
+
         self.server.node.scripts.lock().add(&script, origin);
         Ok(Reply::bulk(script.sha.clone()))
     }
 
     /// Stores a script, unless its user may only read and such users have exhausted their quota.
     async fn store_script(&self, script: &Script) -> Result<Origin, Error> {
-        if self.stored_script(&script.sha, self.deadline).await?.is_none() {
-            if self.user().is_some_and(User::only_reads) {
-                let by = i64::try_from(script.text.len() + SCRIPT_OVERHEAD_BYTES).unwrap_or(0);
-                let used =
-                    self.write_script_key("readers", Write::Add { by, ttl_ms: None }).await?;
-                if used.is_none_or(|used| used > READERS_BYTES_MAX) {
-                    return Ok(Origin::Client);
-                }
-            }
-            let value = Value::string(script.text.clone());
-            let lifetime = Lifetime::Forever;
-            self.write_script_key(&script.sha, Write::Put { value, lifetime }).await?;
+        if self.stored_script(&script.sha, self.deadline).await?.is_some() {
+            return Ok(Origin::Cluster(host::now()));
         }
+
+        // Beyond the quota, the script stays only in this node's cache.
+        if self.user().is_some_and(User::only_reads) {
+            let by = i64::try_from(script.text.len() + SCRIPT_OVERHEAD_BYTES).unwrap_or(0);
+            let used = self.write_script_key("readers", Write::Add { by, ttl_ms: None }).await?;
+            if used.is_none_or(|used| used > READERS_BYTES_MAX) {
+                return Ok(Origin::Client);
+            }
+        }
+
+        let value = Value::string(script.text.clone());
+        let lifetime = Lifetime::Forever;
+        self.write_script_key(&script.sha, Write::Put { value, lifetime }).await?;
         Ok(Origin::Cluster(host::now()))
     }
 
-    /// Returns the new value if the key is a counter.
+    /// Writes a key among the stored scripts. Returns the new value if the key is a counter.
     async fn write_script_key(&self, name: &str, write: Write) -> Result<Option<i64>, Error> {
         let request = KeyWrite { key: names::script(name), condition: None, write }.into();
         Ok(self.server.kv.write(&request, self.deadline).await?.typed::<KeyWritten>()?.output.value)

@@ -73,13 +73,16 @@ impl<K: RedisKv> Client<K> {
     /// `SLOWLOG`
     pub(super) fn slowlog(&self, call: &LocalCall<'_>) -> Result<Reply, CommandError> {
         let log = &self.server.activity.slow;
-        let count = call.args.get(2).map_or(Some(10), |count| number::integer(count));
+        let count = match call.args.get(2) {
+            Some(count) => number::integer(count),
+            None => Some(10),
+        };
+
         match (&call.arg(1)?.to_ascii_lowercase()[..], &call.args[2..], count) {
             (b"get", [] | [_], Some(count @ -1..)) => {
-                let newest = log
-                    .commands(self.user())
-                    .into_iter()
-                    .take(count.try_into().unwrap_or(usize::MAX));
+                // A count of -1 asks for all entries.
+                let count = usize::try_from(count).unwrap_or(usize::MAX);
+                let newest = log.commands(self.user()).into_iter().take(count);
                 Ok(Reply::Array(newest.map(|command| slow_entry(&command)).collect()))
             }
             (b"get", [_], _) => {
@@ -99,23 +102,24 @@ impl<K: RedisKv> Client<K> {
         match (&call.arg(1)?.to_ascii_lowercase()[..], call.args[2..].as_chunks()) {
             (b"get", _) => {
                 let parameters = self.parameters();
-                let mut known = BTreeSet::new();
+                let mut matched: BTreeSet<&str> = BTreeSet::new();
                 let mut steps = Steps::default();
                 for pattern in &call.args[2..] {
                     let pattern = Pattern::new(&pattern.to_ascii_lowercase(), &mut steps)?;
-                    known.extend(
-                        parameters
-                            .keys()
-                            .copied()
-                            .filter(|name| pattern.matches(name.as_bytes(), &mut steps)),
-                    );
+                    for &name in parameters.keys() {
+                        if pattern.matches(name.as_bytes(), &mut steps) {
+                            matched.insert(name);
+                        }
+                    }
                     pace(&mut steps).await;
                 }
-                if settings::names().any(|name| known.contains(name)) {
+
+                // Another node may just have changed a cluster setting.
+                if settings::names().any(|name| matched.contains(name)) {
                     self.server.refresh_settings(SETTINGS_TIMEOUT).await;
                 }
                 let mut values = self.parameters();
-                values.retain(|name, _| known.contains(name));
+                values.retain(|name, _| matched.contains(name));
                 Ok(map(values.into_iter().map(|(name, value)| (name, Reply::bulk(value)))))
             }
             (b"set", (pairs @ [_, ..], [])) => self.set_parameters(pairs).await.map(|()| Reply::OK),
@@ -129,11 +133,13 @@ impl<K: RedisKv> Client<K> {
         }
     }
 
+    /// All parameters that `CONFIG GET` shows, with their values.
     fn parameters(&self) -> BTreeMap<&'static str, String> {
         let server = &self.server;
         let cluster = server.kv.settings();
         let cluster = settings::names().map(|name| (name, cluster.get(name)));
         let constants = PARAMETERS.iter().map(|(name, value)| (*name, (*value).to_owned()));
+
         let variables = [
             (EVENTS, server.broker.events()),
             (SLOW_MICROS, server.activity.slow_micros.load(Relaxed).to_string()),
@@ -163,11 +169,13 @@ impl<K: RedisKv> Client<K> {
                 "CONFIG SET failed (possibly related to argument '{name}') - {reason}"
             ))
         };
+
+        // Check all arguments before the first change.
         let mut names = BTreeSet::new();
-        if let Some([name, _]) =
-            pairs.iter().find(|[name, _]| !names.insert(name.to_ascii_lowercase()))
-        {
-            return Err(failed(name, "duplicate parameter"));
+        for [name, _] in pairs {
+            if !names.insert(name.to_ascii_lowercase()) {
+                return Err(failed(name, "duplicate parameter"));
+            }
         }
         for [name, value] in pairs {
             let lower = String::from_utf8_lossy(name).to_lowercase();
@@ -178,6 +186,7 @@ impl<K: RedisKv> Client<K> {
         if changes.password.is_some() {
             self.check_admin()?;
         }
+
         self.change_settings(&changes.cluster).await?;
         if let Some(password) = changes.password {
             self.require_password(password).await?;
@@ -188,16 +197,19 @@ impl<K: RedisKv> Client<K> {
         for (parameter, number) in changes.numbers {
             parameter.store(number, Relaxed);
         }
+
+        // `tracking-table-max-keys` may be lower now.
         server.broker.tracking.shrink();
         Ok(())
     }
 
-    /// Stores cluster settings. Programs set what they need at their start. So confirming the
-    /// effective values succeeds, without storing them, even if a change would be refused.
+    /// Stores cluster settings. Programs set what they need at their start. So setting the values
+    /// that are already in force succeeds, even if a change would be refused.
     async fn change_settings(&self, changes: &SettingChanges) -> Result<(), CommandError> {
         if changes.changes.is_empty() {
             return Ok(());
         }
+
         let kv = &self.server.kv;
         let is_unchanged = || {
             let current = kv.settings();
@@ -207,11 +219,12 @@ impl<K: RedisKv> Client<K> {
             kv.read_settings(self.deadline).await?;
             return if is_unchanged() { Ok(()) } else { self.check_admin() };
         }
+
         match kv.change_settings(changes, self.deadline).await {
             Ok(_) => {
                 let user = self.context.login.as_ref().map(|login| &*login.account.user.name);
                 let change = &changes.changes;
-                tracing::info!(user, from = %self.from(), ?change, "a change of settings");
+                tracing::info!(user, from = %self.remote_ip(), ?change, "a change of settings");
                 Ok(())
             }
             Err(Error::ChangeRefused { .. }) if is_unchanged() => Ok(()),
@@ -230,11 +243,14 @@ impl<'a> ConfigChanges<'a> {
         value: &'a [u8],
     ) -> Result<(), String> {
         let text = || str::from_utf8(value).map_err(|_| "argument must be valid UTF-8");
-        let mut add_number = |parameter, min, max| {
-            let number = number::integer(value).filter(|number| (min..=max).contains(number));
-            let invalid = || format!("argument must be between {min} and {max} inclusive");
-            number.map(|number| self.numbers.push((parameter, number))).ok_or_else(invalid)
+        let mut add_number = |parameter, min: i64, max: i64| match number::integer(value) {
+            Some(number) if (min..=max).contains(&number) => {
+                self.numbers.push((parameter, number));
+                Ok(())
+            }
+            _ => Err(format!("argument must be between {min} and {max} inclusive")),
         };
+
         match name {
             DENIAL_ENTRIES => add_number(&denials::LOG_ENTRIES, 0, SLOW_ENTRIES_MAX)?,
             SLOW_MICROS => add_number(&server.activity.slow_micros, -1, i64::MAX)?,
@@ -270,14 +286,12 @@ impl<K: RedisKv> ScriptHost for RespServer<K> {
     ) -> Result<Reply, CommandError> {
         let call = LocalCall { args };
         if call.is(0, "info") {
-            return Ok(Reply::bulk(self.show_info(
-                &call,
-                user,
-                None,
-                self.last_statistics().as_deref(),
-            )));
+            let groups = self.last_statistics();
+            return Ok(Reply::bulk(self.show_info(&call, user, None, groups.as_deref())));
         }
-        // It only yields now and then, and waits for nothing.
+
+        // A script can't await. `PUBSUB` only yields now and then and waits for nothing, so this
+        // loop polls it to its end.
         let brokers: Vec<_> = self.ports().map(|port| &*port.broker).collect();
         let mut shown = pin!(unconstrained(show_subscriptions(&brokers, &call, user)));
         while deadline.is_none_or(|deadline| Instant::now() < deadline) {

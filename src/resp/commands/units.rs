@@ -29,6 +29,7 @@ impl<K: RedisKv> Client<K> {
         if !is_routed {
             self.has_used_other_shards.store(true, Relaxed);
         }
+
         let origin = Origin {
             client: &self.sender(),
             published: &self.published,
@@ -38,6 +39,9 @@ impl<K: RedisKv> Client<K> {
             deadline: self.deadline.soft(),
         };
         let mut executed = self.server.kv.execute(origin, units).await;
+
+        // If the replies don't fit into the output budget, drop them, wait for memory, and execute
+        // again. That is safe only if all executed units are reads.
         let bytes = executed.iter().flatten().flatten().map(Reply::held_bytes).sum();
         let unsent = &self.server.options.unsent;
         let mut reserved = unsent.try_reserve(bytes);
@@ -51,6 +55,7 @@ impl<K: RedisKv> Client<K> {
             let deadline = Deadline::sliding(request_timeout()).soft();
             executed = Box::pin(self.server.kv.execute(Origin { deadline, ..origin }, reads)).await;
         }
+
         for (unit, result) in units.iter().zip(&mut executed) {
             if let Some(Ok(reply)) = result {
                 self.receive_pop(reply);
@@ -70,6 +75,7 @@ impl<K: RedisKv> Client<K> {
         while next < units.len() {
             match &results[next] {
                 None => {
+                    // Execute the units up to the next one that has a result already.
                     let missing = results[next..].iter().take_while(|result| result.is_none());
                     let units = &units[next..next + missing.count()];
                     let consistency = Consistency::Linearizable;
@@ -110,6 +116,9 @@ impl<K: RedisKv> Client<K> {
                 let (host, _) = self.server.kv.client_address(&url);
                 return Err(CommandError::Refused(format!("MOVED {slot} {host}:{port}")));
             }
+
+            // Once a slot was redirected, a forwarded command could overtake the one that the
+            // client sends again. So the command waits for a leader.
             let leads_now = self.local_shard().is_some_and(|shard| shard.leads && shard.owns(slot));
             if leads_now || !was_redirected {
                 break;
@@ -119,6 +128,7 @@ impl<K: RedisKv> Client<K> {
             }
             sleep(ROUTE_PAUSE_MAX).await;
         }
+
         self.server.forwarded.fetch_add(1, Relaxed);
         Ok(())
     }

@@ -56,7 +56,7 @@ pub(crate) enum ParseError {
     Skipped(CommandError),
     /// The connection must be closed after this error.
     Protocol(&'static str),
-    /// The same, with a byte where a bulk string should begin.
+    /// A protocol error: this byte stands where a bulk string should begin.
     NoBulk(u8),
     /// The client speaks another protocol. Nothing that follows may be executed: a web page can put
     /// commands into the body of a request (cross-protocol scripting, CVE-2016-10517).
@@ -87,7 +87,7 @@ pub(crate) struct Parser {
     args: Vec<Bytes>,
     /// The number of arguments still to be read.
     missing: usize,
-    /// The bytes of the next argument that are missing, once its length is known, and those so far.
+    /// The argument that is being read: the number of its missing bytes, and its bytes so far.
     next: Option<(usize, Vec<u8>)>,
     /// The memory of the arguments so far.
     bytes: usize,
@@ -103,23 +103,28 @@ impl Parser {
     /// # Errors
     /// The parser can continue only after [`ParseError::Skipped`].
     pub(crate) fn next(&mut self, limits: ParserLimits) -> Result<Option<Argv>, ParseError> {
+        // Read the header of the next command, such as `*3`, or a whole inline command.
         while self.missing == 0 {
             // Redis allows empty lines between commands. `redis-cli --pipe` sends one.
-            let is_empty = |byte: &u8| matches!(byte, b'\r' | b'\n');
-            let empty = self.received.iter().take_while(|byte| is_empty(byte)).count();
-            self.received.advance(empty);
+            let is_line_break = |byte: &u8| matches!(byte, b'\r' | b'\n');
+            let line_breaks = self.received.iter().take_while(|byte| is_line_break(byte)).count();
+            self.received.advance(line_breaks);
+
             match self.received.first() {
                 None => return Ok(None),
                 Some(b'*') => {}
                 Some(_) => match self.inline(limits)? {
                     Some(args) if args.is_empty() => continue,
-                    args => return args.map(check_name).transpose(),
+                    Some(args) => return check_name(args).map(Some),
+                    None => return Ok(None),
                 },
             }
+
             let invalid = "invalid multibulk length";
             let Some(count) = self.number("too big mbulk count string", invalid)? else {
                 return Ok(None);
             };
+            // As in Redis, an array with a length of 0 or less is ignored.
             let count = usize::try_from(count).unwrap_or(0);
             if count > ARRAY_LENGTH_MAX {
                 return Err(ParseError::Protocol(invalid));
@@ -129,12 +134,15 @@ impl Parser {
             }
             self.missing = count;
         }
+
+        // Read the arguments. If one is incomplete, the next call continues here.
         while self.missing > 0 {
             if !self.argument(limits)? {
                 return Ok(None);
             }
             self.missing -= 1;
         }
+
         self.bytes = 0;
         if let Some(error) = self.skipping.take() {
             return Err(ParseError::Skipped(error));
@@ -150,18 +158,21 @@ impl Parser {
             self.begin_argument(limits)?;
         }
         let Some((missing, argument)) = &mut self.next else { return Ok(false) };
+
+        // The buffer grows with what arrives, so an announced length alone takes no memory.
         let arrived = self.received.len().min(*missing);
         if self.skipping.is_none() {
             let arrived_in_all = argument.len() + arrived;
             if argument.capacity() <= arrived_in_all {
-                argument.reserve_exact(
-                    capacity(arrived_in_all, argument.len() + *missing) - argument.len(),
-                );
+                let length = argument.len() + *missing;
+                argument.reserve_exact(capacity(arrived_in_all, length) - argument.len());
             }
             argument.extend_from_slice(&self.received[..arrived]);
         }
         self.received.advance(arrived);
         *missing -= arrived;
+
+        // A bulk string ends with CRLF.
         if *missing > 0 || self.received.len() < 2 {
             return Ok(false);
         }
@@ -169,6 +180,7 @@ impl Parser {
             return Err(ParseError::Protocol("expected CRLF after a bulk string"));
         }
         self.received.advance(2);
+
         if self.skipping.is_none() {
             self.bytes += ARGUMENT_OVERHEAD_BYTES + argument.len();
             self.args.push(std::mem::take(argument).into());
@@ -183,29 +195,44 @@ impl Parser {
         &mut self,
         read: impl FnOnce(&mut Limit<&mut Vec<u8>>) -> T,
     ) -> Option<T> {
-        let (missing, argument) = self.next.as_mut().filter(|_| self.received.is_empty())?;
+        if !self.received.is_empty() {
+            return None;
+        }
+        let (missing, argument) = self.next.as_mut()?;
         let before = argument.len();
         let space = (argument.capacity() - before).min(*missing);
-        let result = (space >= DIRECT_BYTES_MIN).then(|| read(&mut argument.limit(space)));
+        if space < DIRECT_BYTES_MIN {
+            return None;
+        }
+
+        let result = read(&mut argument.limit(space));
         *missing -= argument.len() - before;
-        result
+        Some(result)
     }
 
     /// Reads the length of a bulk string, if it has arrived.
     fn begin_argument(&mut self, limits: ParserLimits) -> Result<(), ParseError> {
-        if let Some(&byte) = self.received.first().filter(|first| **first != b'$') {
+        if let Some(&byte) = self.received.first()
+            && byte != b'$'
+        {
             return Err(ParseError::NoBulk(byte));
         }
+
         let invalid = "invalid bulk length";
         let Some(length) = self.number("too big bulk count string", invalid)? else {
             return Ok(());
         };
-        let length = usize::try_from(length).ok().filter(|length| *length <= BULK_BYTES_MAX);
-        let length = length.ok_or(ParseError::Protocol(invalid))?;
+        let length = match usize::try_from(length) {
+            Ok(length) if length <= BULK_BYTES_MAX => length,
+            _ => return Err(ParseError::Protocol(invalid)),
+        };
+
         let bytes = self.bytes + ARGUMENT_OVERHEAD_BYTES + length;
         if bytes > UNAUTHENTICATED_BYTES_MAX && !limits.is_authenticated {
             return Err(ParseError::Protocol("unauthenticated bulk length"));
         }
+
+        // Redis would accept the command, so our own limits only skip it, and keep the connection.
         let ParserLimits { argument_bytes, bytes: bytes_max, .. } = limits;
         if length > argument_bytes {
             self.skip(|| {
@@ -226,14 +253,20 @@ impl Parser {
 
     /// Frees the incomplete command, if there is one, and discards the rest of it as it arrives.
     pub(crate) fn skip(&mut self, why: impl FnOnce() -> CommandError) {
-        if self.missing > 0 {
-            self.skipping.get_or_insert_with(why);
-            if let Some(name) = self.args.first() {
-                self.skipped = commands::find(name);
-            }
-            self.args = Vec::new();
-            self.bytes = 0;
-            self.next = self.next.take().map(|(missing, _)| (missing, Vec::new()));
+        if self.missing == 0 {
+            return;
+        }
+
+        // The session needs the name, because a refused `WATCH` or `AUTH` affects later commands.
+        self.skipping.get_or_insert_with(why);
+        if let Some(name) = self.args.first() {
+            self.skipped = commands::find(name);
+        }
+
+        self.args = Vec::new();
+        self.bytes = 0;
+        if let Some((_, argument)) = &mut self.next {
+            *argument = Vec::new();
         }
     }
 
@@ -246,6 +279,7 @@ impl Parser {
         if is_http_request(&line) {
             return Err(HTTP);
         }
+
         let args = split(&line).ok_or(ParseError::Protocol("unbalanced quotes in request"))?;
         if args.len() > UNAUTHENTICATED_ARRAY_LENGTH_MAX && !limits.is_authenticated {
             return Err(ParseError::Protocol("unauthenticated multibulk length"));
@@ -286,8 +320,9 @@ impl Parser {
     }
 }
 
-/// The capacity for an argument of `length` bytes. It is at most [`GROWTH`] times what has
-/// `arrived`, and the last step is the largest, so that few bytes are moved.
+/// The capacity for an argument of `length` bytes. It is at most about [`GROWTH`] times what has
+/// `arrived`, and the last step is the largest, so that few bytes are moved. For example, the
+/// buffer for 8 MiB grows from 128 KiB to 1 MiB, and then to 8 MiB.
 fn capacity(arrived: usize, length: usize) -> usize {
     let mut capacity = length;
     while capacity / GROWTH > arrived {
@@ -305,6 +340,7 @@ fn check_name(args: Argv) -> Result<Argv, ParseError> {
     if is_host || name.eq_ignore_ascii_case(b"post") {
         return Err(HTTP);
     }
+
     if name == b"PROXY" {
         let text = "the PROXY protocol is not supported; turn it off in the load balancer";
         return Err(ParseError::Foreign(text));
@@ -322,6 +358,7 @@ pub(crate) fn is_http_request(line: &[u8]) -> bool {
     if !line.ends_with(b"\n") {
         return target.starts_with(b"/");
     }
+
     let is_known = METHODS.iter().any(|known| known.as_bytes() == method);
     let has_version = fields.next_back().is_some_and(|last| last.starts_with(b"HTTP/"));
     has_version && (is_known || target.starts_with(b"/"))
@@ -334,6 +371,7 @@ pub(crate) fn split(line: &[u8]) -> Option<Vec<Bytes>> {
     let mut word = None::<Vec<u8>>;
     let mut quote = None;
     let mut rest = line.iter();
+
     while let Some(&byte) = rest.next() {
         let next = rest.as_slice().first();
         match (quote, byte) {
@@ -357,8 +395,9 @@ pub(crate) fn split(line: &[u8]) -> Option<Vec<Bytes>> {
             (_, byte) => word.get_or_insert_default().push(byte),
         }
     }
+
     args.extend(word.map(|word| Bytes::from(word.into_boxed_slice())));
-    quote.is_none().then_some(args)
+    if quote.is_none() { Some(args) } else { None }
 }
 
 /// The byte that follows a backslash, or that its name stands for.

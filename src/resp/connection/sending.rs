@@ -52,14 +52,17 @@ impl<S: AsyncRead + AsyncWrite + Unpin> RespSocket<S> {
         if self.replies.is_empty() {
             return Ok(());
         }
+
         if !self.has_input() {
             // What arrives before the replies leave belongs to the same pipeline.
             self.try_read();
         }
+
         let mut out = Encoded::with_capacity(std::mem::take(&mut self.pushed_bytes));
         for reply in std::mem::take(&mut self.replies) {
             reply.write(protocol, &mut out);
         }
+
         // Most replies fit into the socket at once.
         while let Poll::Ready(progress) =
             poll_fn(|cx| Poll::Ready(self.poll_progress(cx, &out, false))).await
@@ -70,6 +73,8 @@ impl<S: AsyncRead + AsyncWrite + Unpin> RespSocket<S> {
                 IoProgress::Wrote(0) | IoProgress::Read(_) => break,
             }
         }
+
+        // The socket is full. The rest counts against the output budget while the client reads.
         let reader = Arc::<ReplyReader>::default();
         let _counted = self.unsent.hold(out.share(), &reader);
         drop(reserved);
@@ -109,6 +114,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> RespSocket<S> {
         is_open: bool,
         user: Option<&User>,
     ) -> io::Result<IoProgress> {
+        // With a full backlog, reading more means shedding. So the client first gets time to read.
         let is_full = !self.has_capacity(user) && !self.is_shedding();
         if is_full {
             let write = poll_fn(|cx| self.poll_progress(cx, out, false));
@@ -116,20 +122,21 @@ impl<S: AsyncRead + AsyncWrite + Unpin> RespSocket<S> {
                 return progress;
             }
         }
-        let reads = is_open && self.limits.is_authenticated;
-        let progress = poll_fn(|cx| self.poll_progress(cx, out, reads)).await?;
+
+        let may_read = is_open && self.limits.is_authenticated;
+        let progress = poll_fn(|cx| self.poll_progress(cx, out, may_read)).await?;
         if matches!(progress, IoProgress::Read(1..)) && (is_full || self.is_shedding()) {
             self.shed_backlog().await?;
         }
         Ok(progress)
     }
 
-    /// Writes some of `out`. If the socket is full, reads instead if `reads`.
+    /// Writes some of `out`. If the socket is full and `may_read` is set, reads instead.
     fn poll_progress(
         &mut self,
         cx: &mut Context<'_>,
         out: &Encoded,
-        reads: bool,
+        may_read: bool,
     ) -> Poll<io::Result<IoProgress>> {
         let socket = Pin::new(&mut self.socket);
         let mut unsent = out.unsent();
@@ -141,7 +148,8 @@ impl<S: AsyncRead + AsyncWrite + Unpin> RespSocket<S> {
                 socket.poll_write_vectored(cx, &slices).map_ok(IoProgress::Wrote)
             }
         };
-        if progress.is_pending() && reads {
+
+        if progress.is_pending() && may_read {
             return self.poll_read(cx).map_ok(IoProgress::Read);
         }
         progress

@@ -23,14 +23,18 @@ impl ClientDiscovery {
         call: &LocalCall<'_>,
     ) -> Result<Reply, CommandError> {
         let Some(replica) = &endpoint.replica else { return Err(self.refuse_cluster(endpoint)) };
-        if let ([_, _, key], true) = (call.args, call.is(1, "keyslot")) {
+        if let [_, _, key] = call.args
+            && call.is(1, "keyslot")
+        {
             return Ok(Reply::count(slot_of(key)));
         }
+
         kv.refresh();
         let shards = shards(kv, replica);
         let own = shards.iter().find(|shard| shard.all().any(|node| node.is_own));
         // The group of this port may not be in the ring.
         let unlisted = || sha1(endpoint.local.to_string().as_bytes());
+
         Ok(match (&call.arg(1)?.to_ascii_lowercase()[..], &call.args[2..]) {
             (b"slots", []) => slots(&shards),
             (b"shards", []) => {
@@ -87,6 +91,7 @@ pub(super) fn shards(kv: &impl RedisKv, own: &str) -> Vec<AdvertisedShard> {
         let port = member.cluster_port.unwrap_or(main_port);
         AdvertisedNode { host, port, is_up: member.is_up, is_own: *member.url == *own }
     };
+
     let shards = kv.shards().into_iter().filter_map(|shard| {
         // While no member has a cluster port, a main port keeps the map free of gaps.
         let mut nodes =
@@ -117,6 +122,7 @@ impl AdvertisedShard {
                 ("health", Reply::bulk(if node.is_up { "online" } else { "fail" })),
             ])
         });
+
         let slots = self.slots.iter().flat_map(ends).collect();
         map([("slots", Reply::Array(slots)), ("nodes", Reply::Array(nodes.collect()))])
     }
@@ -129,6 +135,7 @@ impl AdvertisedShard {
         if *node != self.primary {
             return format!("{start}slave{failed} {} 0 0 1 {link}", self.primary.id());
         }
+
         let slots = self.slots.iter().map(|slots| match (slots.start(), slots.end()) {
             (first, last) if first == last => format!(" {first}"),
             (first, last) => format!(" {first}-{last}"),
@@ -151,10 +158,11 @@ fn slots(shards: &[AdvertisedShard]) -> Reply {
             Reply::Array(vec![host, Reply::count(node.port), id, map([])])
         });
         let nodes: Vec<Reply> = nodes.collect();
-        ranges.extend(
-            shard.slots.iter().map(|range| (range.start(), [&ends(range)[..], &nodes].concat())),
-        );
+        for range in &shard.slots {
+            ranges.push((range.start(), [&ends(range)[..], &nodes].concat()));
+        }
     }
+
     ranges.sort_by_key(|(first, _)| *first);
     Reply::Array(ranges.into_iter().map(|(_, range)| Reply::Array(range)).collect())
 }
@@ -164,6 +172,7 @@ fn info(shards: &[AdvertisedShard], is_ready: bool, epoch: Index) -> String {
     let all = usize::from(SLOTS);
     let serving = shards.iter().filter(|shard| is_ready && shard.primary.is_up);
     let served: usize = serving.flat_map(|shard| &shard.slots).map(ExactSizeIterator::len).sum();
+
     let mut text = format!("cluster_state:{}\r\n", if served > 0 { "ok" } else { "fail" });
     for (name, count) in [
         ("slots_assigned", all),

@@ -25,6 +25,7 @@ impl ClientDiscovery {
         let mut announced: Option<SentinelView> = None;
         let mut leader = None;
         let mut surveyed = Instant::now();
+
         loop {
             sleep(CHECK_INTERVAL).await;
             if has_listeners(broker) {
@@ -85,11 +86,15 @@ fn instance_events<'a>(
             InstanceRole::Replica => (&old.replicas[..], Some("+slave")),
             InstanceRole::Sentinel => (&old.sentinels[..], Some("+sentinel")),
         };
+
         let before = known.iter().find(|known| is_same_port(known, instance));
-        if before.is_none() {
-            events.extend(discovery.map(|channel| (channel, instance)));
+        if before.is_none()
+            && let Some(channel) = discovery
+        {
+            events.push((channel, instance));
         }
-        if before.is_some_and(Instance::is_down) != instance.is_down() {
+        let was_down = before.is_some_and(Instance::is_down);
+        if was_down != instance.is_down() {
             events.push((if instance.is_down() { "+sdown" } else { "-sdown" }, instance));
         }
     }

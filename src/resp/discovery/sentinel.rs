@@ -24,7 +24,7 @@ const NAME_BYTES_MAX: usize = 256;
 pub(super) struct SentinelView {
     pub(super) primary: Instance,
     pub(super) replicas: Vec<Instance>,
-    /// Those of the other nodes.
+    /// The Sentinels of the other nodes.
     pub(super) sentinels: Vec<Instance>,
 }
 
@@ -153,6 +153,7 @@ impl ClientDiscovery {
         // A separate replica serves no Redis clients, so no node is better than this one.
         let primary = if node_of(&leader) == &*leader { own } else { node_of(&leader) };
 
+        // Rebuild the map, so that it forgets the nodes that respond again or were removed.
         let nodes = kv.nodes();
         let mut silent_since = self.silent_since.lock();
         let earlier = std::mem::take(&mut *silent_since);
@@ -167,6 +168,7 @@ impl ClientDiscovery {
             let node = AdvertisedNode { host, port, is_up: silence.is_none(), is_own: url == own };
             Instance { role, node, silence: silence.unwrap_or_default() }
         };
+
         let mut replicas = Vec::new();
         let mut sentinels = Vec::new();
         for url in nodes.iter().map(|node| node.url.as_str()) {
@@ -182,6 +184,7 @@ impl ClientDiscovery {
                 sentinels.push(sentinel);
             }
         }
+
         Some(SentinelView {
             primary: instance(InstanceRole::Primary, primary),
             replicas,
@@ -230,6 +233,7 @@ impl SentinelView {
         let millis = |time: Duration| time.as_millis().to_string();
         let down = if instance.is_down() { "s_down," } else { "" };
         let link = if instance.is_down() { ",disconnected" } else { "" };
+
         let mut fields = vec![
             ("name", instance.name(master_name)),
             ("ip", node.host.clone()),
@@ -242,7 +246,9 @@ impl SentinelView {
             ("last-ok-ping-reply", millis(*silence)),
             ("last-ping-reply", millis(*silence)),
         ];
-        fields.extend(silence.checked_sub(DOWN_AFTER).map(|time| ("s-down-time", millis(time))));
+        if let Some(down_time) = silence.checked_sub(DOWN_AFTER) {
+            fields.push(("s-down-time", millis(down_time)));
+        }
         fields.push(("down-after-milliseconds", millis(DOWN_AFTER)));
 
         if *role != InstanceRole::Sentinel {
@@ -276,6 +282,7 @@ impl SentinelView {
                 ("voted-leader-epoch", "0".into()),
             ]),
         }
+
         map(fields.into_iter().map(|(name, value)| (name, Reply::bulk(value))))
     }
 }

@@ -17,11 +17,10 @@ use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::sync::Notify;
 use tokio::task::yield_now;
 use tokio::time::timeout;
-use tokio_util::sync::CancellationToken;
 
 use crate::backend::RedisKv;
 use crate::resp::RespServer;
-use crate::resp::commands::{Client, Feeds};
+use crate::resp::commands::{BlockSignals, Client, Feeds};
 use crate::resp::connection::RespSocket;
 
 /// How long a pipeline may continue once its connection should be closed. If it is cut off, its
@@ -36,11 +35,11 @@ pub(super) struct Link<K, S> {
     pub(super) server: Arc<RespServer<K>>,
     pub(super) socket: RespSocket<S>,
     pub(super) feeds: Feeds,
-    /// Copies from the context.
+    /// This field and the next two are copies from the session's context.
     pub(super) protocol: Protocol,
     login: Option<Login>,
     pub(super) user: Option<Arc<User>>,
-    /// The version of the users that allows what the client listens to.
+    /// The version of the users against which the client's right to its messages was last checked.
     users_version: u64,
     /// Resolves after `CLIENT KILL`, or if the user is revoked.
     killed: Signal,
@@ -87,16 +86,20 @@ impl<K: RedisKv, S: AsyncRead + AsyncWrite + Unpin> Link<K, S> {
     ///
     /// # Errors
     /// If the client has lost the right to get them.
-    pub(super) fn add(&mut self, messages: Vec<Reply>) -> io::Result<()> {
+    pub(super) fn buffer_messages(&mut self, messages: Vec<Reply>) -> io::Result<()> {
         let version = self.server.options.users.version();
-        if std::mem::replace(&mut self.users_version, version) != version
-            && let Some(login) = &self.login
-        {
-            // The session learns of that only with the next command.
+        let users_have_changed = version != self.users_version;
+        self.users_version = version;
+
+        // The session learns of new rights only with the next command, which may never come.
+        if users_have_changed && let Some(login) = &self.login {
             let renewed = self.server.options.users.table().renew(login);
-            let renewed = renewed.filter(|_| !self.server.is_revoked(self.feeds.client));
-            self.log_in(Some(renewed.ok_or_else(|| io::Error::other("the user was revoked"))?));
+            if renewed.is_none() || self.server.is_revoked(self.feeds.client) {
+                return Err(io::Error::other("the user was revoked"));
+            }
+            self.log_in(renewed);
         }
+
         self.socket.replies.extend(messages);
         if self.feeds.has_ended {
             self.close_by = Some(host::now());
@@ -112,13 +115,13 @@ impl<K: RedisKv, S: AsyncRead + AsyncWrite + Unpin> Link<K, S> {
             if messages.is_empty() {
                 return Ok(());
             }
-            self.add(messages)?;
+            self.buffer_messages(messages)?;
             self.flush().await?;
             yield_now().await;
         }
     }
 
-    /// Checks both signals, without waiting.
+    /// Whether the client was killed. Also sets `close_by` if the server has stopped. Never waits.
     pub(super) async fn is_killed(&mut self) -> bool {
         if self.close_by.is_none() && poll!(&mut self.stopped).is_ready() {
             self.close_by = Some(host::now() + PIPELINE_DRAIN_MAX);
@@ -133,7 +136,7 @@ impl<K: RedisKv, S: AsyncRead + AsyncWrite + Unpin> Link<K, S> {
             biased;
             is_open = self.socket.read() => return is_open,
             messages = self.feeds.next(self.protocol, user) => {
-                self.add(messages?)?;
+                self.buffer_messages(messages?)?;
                 self.flush().await?;
             }
             () = &mut self.killed => return Ok(false),
@@ -142,16 +145,18 @@ impl<K: RedisKv, S: AsyncRead + AsyncWrite + Unpin> Link<K, S> {
         Ok(true)
     }
 
-    /// Waits for a request. A late one is abandoned if its client disconnects. (Not sooner: a
-    /// client may close its side after its last command.)
+    /// Waits for a request. After [`REQUEST_TIMEOUT_MAX`], the request is abandoned if its client
+    /// has disconnected. Not sooner: a client may close its sending side after its last command.
     pub(super) async fn until_done<T>(
         &mut self,
         mut request: Pin<&mut impl Future<Output = T>>,
         sends_messages: bool,
     ) -> io::Result<T> {
+        // A request that is ready at once needs no timer.
         if let Poll::Ready(output) = poll!(request.as_mut()) {
             return Ok(output);
         }
+
         loop {
             let waited = pin!(timeout(REQUEST_TIMEOUT_MAX, request.as_mut()));
             match self.with_messages(waited, sends_messages).await? {
@@ -174,38 +179,44 @@ impl<K: RedisKv, S: AsyncRead + AsyncWrite + Unpin> Link<K, S> {
         if !sends_messages || self.protocol == Protocol::Resp2 {
             return Ok(request.await);
         }
+
         let done = Notify::new();
         let sending = Box::pin(async {
             let mut done = pin!(done.notified());
             if timeout(PUSH_DELAY_MAX, &mut done).await.is_ok() {
                 return Ok(());
             }
+
             loop {
                 let messages = tokio::select! {
                     biased;
                     () = &mut done => return Ok(()),
                     messages = self.feeds.subscriber.next(self.user.as_deref()) => messages?,
                 };
-                self.add(messages)?;
+                self.buffer_messages(messages)?;
                 self.flush().await?;
             }
         });
+
         let (output, sent): (T, io::Result<()>) = tokio::join!(notifying(request, &done), sending);
         sent.map(|()| output)
     }
 
     /// Runs a blocking command, and sends messages meanwhile. Cancels the command if the client
-    /// leaves or must be disconnected. It may still return a reply then.
+    /// leaves or must be disconnected. A cancelled command may still return a reply.
     pub(super) async fn while_blocked(
         &mut self,
         command: Pin<&mut impl Future<Output = Option<UnitResult>>>,
-        [cancel, left]: [&CancellationToken; 2],
+        signals: &BlockSignals,
     ) -> io::Result<UnitResult> {
         let done = Notify::new();
         let attending = async {
-            let _cancels = cancel.drop_guard_ref();
-            let leaves = left.drop_guard_ref();
+            // Each exit from this block cancels the command. An early return also signals that the
+            // client is gone.
+            let _cancel_guard = signals.cancel.drop_guard_ref();
+            let client_left_guard = signals.client_left.drop_guard_ref();
             let mut done = pin!(done.notified());
+
             while self.close_by.is_none() {
                 let user = self.user.as_deref();
                 tokio::select! {
@@ -215,20 +226,22 @@ impl<K: RedisKv, S: AsyncRead + AsyncWrite + Unpin> Link<K, S> {
                     () = &mut self.killed => return Err(io::ErrorKind::ConnectionAborted.into()),
                     () = &mut self.stopped => self.close_by = Some(host::now() + PIPELINE_DRAIN_MAX),
                     messages = self.feeds.next(self.protocol, user) => {
-                        self.add(messages?)?;
+                        self.buffer_messages(messages?)?;
                         self.flush().await?;
                     }
                 }
             }
-            leaves.disarm();
+            client_left_guard.disarm();
             Ok(())
         };
+
         let (attended, result) = tokio::join!(biased; attending, notifying(command, &done));
         attended?;
         result.ok_or_else(|| io::ErrorKind::ConnectionAborted.into())
     }
 }
 
+/// Runs a future, and notifies `done` when the future has finished.
 async fn notifying<T>(future: impl Future<Output = T>, done: &Notify) -> T {
     let output = future.await;
     done.notify_one();

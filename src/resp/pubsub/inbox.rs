@@ -15,7 +15,7 @@ use crate::resp::pubsub::EVENTS;
 
 /// The memory for all subscriptions and waiting messages of a process, in bytes.
 pub(super) const BYTES_MAX: usize = 256 * 1024 * 1024;
-/// A client may use this fraction of the free memory, so that slow clients can't exhaust it.
+/// A client may use the free memory divided by this, so that slow clients can't exhaust it.
 const SHARE: usize = 8;
 /// The memory charged for a subscription or a message besides its text, in bytes.
 pub(super) const OVERHEAD_BYTES: usize = 256;
@@ -30,7 +30,7 @@ pub(super) struct LocalMessage {
     pub(super) is_for_all_patterns: bool,
     /// Whether its data is gone, so that the clients which would get it must be disconnected.
     pub(super) is_lost: bool,
-    /// The number of inboxes that hold it. They share its memory.
+    /// The number of inboxes that hold the message. They share its memory.
     pub(super) holders: AtomicUsize,
 }
 
@@ -83,7 +83,7 @@ impl InboxState {
         self.bytes + bytes <= BYTES_MAX.saturating_sub(used.load(Relaxed)) / SHARE
     }
 
-    fn take(&mut self, used: &AtomicUsize, bytes: usize) {
+    fn reserve(&mut self, used: &AtomicUsize, bytes: usize) {
         self.bytes += bytes;
         used.fetch_add(bytes, Relaxed);
     }
@@ -129,6 +129,8 @@ impl Inbox {
             return;
         }
         state.newest = sequence;
+
+        // An empty inbox takes a message of any size, because its client is not behind.
         if state.messages.is_empty() || state.fits(used, message.bytes()) {
             state.push(used, sequence, message);
         } else {
@@ -170,7 +172,7 @@ impl Inbox {
         let mut state = self.state.lock();
         let fits = state.fits(used, bytes);
         if fits {
-            state.take(used, bytes);
+            state.reserve(used, bytes);
         }
         fits
     }

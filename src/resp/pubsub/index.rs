@@ -83,7 +83,9 @@ impl SubscriptionIndex {
     ) {
         self.selected.remove(NameHash::exact(channel));
         let name = (kind, channel.clone());
-        if self.channels.get_mut(&name).is_some_and(|inboxes| inboxes.remove(inbox)) {
+        let Some(inboxes) = self.channels.get_mut(&name) else { return };
+        let is_unused = inboxes.remove(inbox);
+        if is_unused {
             self.channels.remove(&name);
         }
     }
@@ -99,12 +101,12 @@ impl SubscriptionIndex {
         inbox: &Arc<Inbox>,
     ) -> Result<Arc<Pattern>, CommandError> {
         let bucket = self.prefixes.get_mut(&indexed_prefix(&pattern));
-        let pattern = if let Some(shared) =
-            bucket.and_then(|bucket| bucket.patterns.get_mut(pattern.source()))
-        {
+        let existing = bucket.and_then(|bucket| bucket.patterns.get_mut(pattern.source()));
+        let pattern = if let Some(shared) = existing {
             shared.subscribers += 1;
             Arc::clone(&shared.pattern)
         } else {
+            // Only the first subscriber pays for the steps of a pattern.
             let steps = self.pattern_steps.take_for(user, pattern.steps_max(CHANNEL_BYTES_MAX));
             let steps = steps.map_err(|_| {
                 CommandError::error(
@@ -117,6 +119,7 @@ impl SubscriptionIndex {
             self.bucket(&pattern).patterns.insert(pattern.source().clone(), shared);
             pattern
         };
+
         self.bucket(&pattern).inboxes.insert(inbox);
         self.selected.add(NameHash::prefix(pattern.prefix()));
         Ok(pattern)
@@ -124,6 +127,7 @@ impl SubscriptionIndex {
 
     pub(super) fn remove_pattern(&mut self, pattern: &Pattern, inbox: &Arc<Inbox>) {
         self.selected.remove(NameHash::prefix(pattern.prefix()));
+
         let bucket = self.bucket(pattern);
         if let Some(shared) = bucket.patterns.get_mut(pattern.source()) {
             shared.subscribers -= 1;
@@ -131,7 +135,9 @@ impl SubscriptionIndex {
                 bucket.patterns.remove(pattern.source());
             }
         }
-        if bucket.inboxes.remove(inbox) {
+
+        let is_unused = bucket.inboxes.remove(inbox);
+        if is_unused {
             self.prefixes.remove(&indexed_prefix(pattern));
         }
     }
@@ -148,13 +154,10 @@ impl SubscriptionIndex {
     /// The channels or patterns with subscribers.
     pub(super) fn names(&self, kind: ChannelKind) -> Vec<Bytes> {
         if kind == ChannelKind::Pattern {
-            return self
-                .prefixes
-                .values()
-                .flat_map(|bucket| bucket.patterns.keys())
-                .cloned()
-                .collect();
+            let patterns = self.prefixes.values().flat_map(|bucket| bucket.patterns.keys());
+            return patterns.cloned().collect();
         }
+
         let channels = self.channels.keys().filter(|(other, _)| *other == kind);
         channels.map(|(_, channel)| channel.clone()).collect()
     }
@@ -167,6 +170,7 @@ impl SubscriptionIndex {
     /// The number of subscribers of a message's channel, and the patterns that may match it, each
     /// with its number of subscribers.
     pub(super) fn candidates(&self, message: &Message) -> (usize, Vec<(Arc<Pattern>, usize)>) {
+        // No pattern matches a sharded channel.
         let buckets = self.buckets(&message.channel).filter(|_| !message.is_sharded);
         let patterns = buckets.flat_map(|(_, bucket)| bucket.patterns.values());
         let patterns = patterns.map(|shared| (Arc::clone(&shared.pattern), shared.subscribers));
@@ -201,14 +205,17 @@ impl SubscriptionIndex {
         let channels = channels.take_while(|((kind, name), _)| {
             *kind == ChannelKind::Channel && name.starts_with(EVENTS)
         });
+
         let start = if all_patterns { &[] } else { EVENTS };
         let buckets = self.prefixes.range(Bytes::from(start)..);
         let buckets = buckets.take_while(move |(prefix, _)| prefix.starts_with(start));
+
         let channels = channels.map(|(_, inboxes)| inboxes);
         channels.chain(buckets.map(|(_, bucket)| &bucket.inboxes)).flat_map(Inboxes::iter)
     }
 
-    /// The buckets whose prefix a channel begins with, the longest first.
+    /// The buckets whose prefix a channel begins with, the longest first. For `news.art`, these may
+    /// be the buckets of `news.a*`, `news.*` and `*`.
     fn buckets(&self, channel: &[u8]) -> impl Iterator<Item = (&Bytes, &Bucket)> {
         let mut bound = Bound::Included(channel);
         from_fn(move || {
@@ -221,6 +228,7 @@ impl SubscriptionIndex {
                     bound = Bound::Excluded(common);
                     return Some((prefix, bucket));
                 }
+
                 // Any longer prefix of the channel would sort after this one.
                 bound = Bound::Included(common);
             }
@@ -234,7 +242,9 @@ fn indexed_prefix(pattern: &Pattern) -> Bytes {
 
 impl Inboxes {
     fn insert(&mut self, inbox: &Arc<Inbox>) {
-        self.0.entry(Arc::as_ptr(inbox).addr()).or_insert_with(|| (Arc::clone(inbox), 0)).1 += 1;
+        let address = Arc::as_ptr(inbox).addr();
+        let (_, count) = self.0.entry(address).or_insert_with(|| (Arc::clone(inbox), 0));
+        *count += 1;
     }
 
     /// Removes an inbox once. Returns whether the set is empty now.

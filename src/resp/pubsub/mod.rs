@@ -118,7 +118,7 @@ impl Broker {
     /// Sends a message to all subscribers of this port, whatever their rights.
     pub(super) fn publish_locally(&self, channel: &'static str, data: Bytes) {
         let message = Message { channel: channel.into(), data, is_sharded: false };
-        self.deliver(inbox::LocalMessage { ..inbox::LocalMessage::published(message) });
+        self.deliver(inbox::LocalMessage::published(message));
     }
 
     /// Queues a message for the clients that may want it.

@@ -25,7 +25,7 @@ use crate::resp::pubsub::index::SubscriptionIndex;
 use crate::resp::pubsub::{Broker, ChannelKind, EVENTS};
 use crate::watch::{Interest, MessageFeed, Notification, Watch, Watcher};
 
-/// The classes of keyspace events in Redis. `A` stands for the first ones.
+/// The classes of keyspace events in Redis: those that `A` stands for, and the others.
 const CLASSES: [&str; 2] = ["g$lshzxetd", "KEmn"];
 /// The most clients that share a round of barriers. Others wait for the next one.
 const WAITERS_MAX: usize = 4096;
@@ -60,25 +60,22 @@ struct KeyReader {
     group: Option<GroupId>,
 }
 
-/// A watcher of all keys, at the end of their changes.
+/// Watches all keys, from the last acknowledged change on.
 async fn watch_keys(kv: &impl Kv, deadline: Deadline) -> Result<Watcher, Error> {
     let filters = vec![Filter::Prefix(String::new())];
-    kv.watch(
-        Watch { filters, interest: Interest::Keys, since: Some(Since::Acknowledged) },
-        deadline,
-    )
-    .await
+    let watch = Watch { filters, interest: Interest::Keys, since: Some(Since::Acknowledged) };
+    kv.watch(watch, deadline).await
 }
 
-/// The queue of barriers of the task that follows a source, while there is one. The task starts and
-/// ends under this lock.
+/// A handle to the task that follows a source, while there is one: its queue of requests for
+/// barriers. The task starts and ends under this lock.
 pub(super) type Relay = Mutex<Option<mpsc::Sender<BarrierWaiter>>>;
 /// Notifies a client that its barrier has passed.
 type BarrierWaiter = oneshot::Sender<Result<(), Error>>;
 
 /// Why a relay ends.
 enum RelayStop {
-    /// It may have no subscribers.
+    /// The relay may have no subscribers left. It checks that again under its lock.
     Unneeded,
     Failed(String),
 }
@@ -111,12 +108,14 @@ impl Broker {
                         RelayReader::Keys(Box::new(KeyReader { watcher, group }))
                     }
                 };
+
                 let (barriers, queue) = mpsc::channel(WAITERS_MAX);
                 *relay = Some(barriers);
                 tokio::spawn(Arc::clone(self).relay(Arc::clone(kv), source, reader, queue));
             }
             Ok(())
         };
+
         Ok(within(deadline, follow).await?)
     }
 
@@ -148,6 +147,7 @@ impl Broker {
             }
             Ok(())
         };
+
         Ok(within(deadline, barrier).await?)
     }
 
@@ -191,9 +191,10 @@ impl Broker {
         }
     }
 
+    /// Whether any client of this port gets messages or invalidations from a source.
     fn needs(&self, source: RelaySource) -> bool {
         let is_subscribed = self.served(&self.index.lock(), source).next().is_some();
-        is_subscribed || source == RelaySource::Keys && self.tracking.is_used()
+        is_subscribed || (source == RelaySource::Keys && self.tracking.is_used())
     }
 
     /// Waits until all acknowledged changes have invalidated their keys. If that fails, all caches
@@ -234,6 +235,7 @@ impl Broker {
                 }
             };
             let Err(stop) = round else { continue };
+
             // A client that subscribes now waits for this lock, and then starts another relay.
             let mut relay = self.relays[source as usize].lock().await;
             match stop {
@@ -249,6 +251,7 @@ impl Broker {
                     }
                 }
             }
+
             drop(reader);
             *relay = None;
             return;
@@ -271,6 +274,7 @@ impl Broker {
             reason = feed.failed() => return Err(RelayStop::Failed(reason)),
             result = barrier => result.ok_or(RelayStop::Unneeded)?,
         };
+
         for waiter in waiters.drain(..) {
             waiter.send(result.clone()).ok();
         }
@@ -299,6 +303,9 @@ impl Broker {
         if waiters.is_empty() {
             self.deliver_during(reader, queue.recv_many(waiters, WAITERS_MAX)).await?;
         }
+
+        // A new watcher starts at the end of the logs, so its position is the target of the
+        // barrier.
         let deadline = Deadline::sliding(request_timeout());
         let end = self.deliver_during(reader, watch_keys(kv, deadline)).await?;
         let mut result = end.map(|end| reader.watcher.set_target(end.resume()));
@@ -308,12 +315,14 @@ impl Broker {
                 result = Err(timed_out());
             }
         }
+
         for waiter in waiters.drain(..) {
             waiter.send(result.clone()).ok();
         }
         Ok(())
     }
 
+    /// Delivers key events until `event` is ready.
     async fn deliver_during<T>(
         &self,
         reader: &mut KeyReader,
@@ -342,6 +351,7 @@ impl Broker {
                 self.report(&event);
             }
         }
+
         if self.needs(RelaySource::Keys) { Ok(()) } else { Err(RelayStop::Unneeded) }
     }
 
@@ -353,6 +363,7 @@ impl Broker {
         let (database, key) = names::name(&event.key);
         let by_key = [format!("__keyspace@{database}__:").as_bytes(), &key].concat();
         let by_event = format!("__keyevent@{database}__:{change}");
+
         let events = self.events.lock().clone();
         for (kind, channel, data) in [
             ('K', by_key.into(), Bytes::copy_from_slice(change.as_bytes())),
@@ -386,9 +397,12 @@ impl Broker {
         let chosen =
             |from: &str| -> String { from.matches(|class| classes.contains(class)).collect() };
         let has_all = classes.contains('A') || chosen(all) == all;
+
         // Earlier changes get the earlier setting.
         self.barrier(RelaySource::Keys, deadline).await?;
-        *self.events.lock() = if has_all { "A".into() } else { chosen(all) } + &chosen(others);
+
+        let data_classes = if has_all { "A".to_owned() } else { chosen(all) };
+        *self.events.lock() = data_classes + &chosen(others);
         self.follow(kv, RelaySource::Keys, deadline).await
     }
 }

@@ -14,18 +14,19 @@ pub(in crate::resp) fn may_subscribe(user: &User, kind: ChannelKind, name: &[u8]
     if kind == ChannelKind::Pattern { user.has_pattern(name) } else { user.has_channel(name) }
 }
 
-/// Whether the user may see the subscribers of a channel or pattern. Those of events can name keys.
+/// Whether the user may see the subscribers of a channel or pattern. The channels of keyspace
+/// events can contain the names of keys, so they need the right to read all keys.
 pub(in crate::resp) fn is_visible(user: Option<&User>, kind: ChannelKind, name: &[u8]) -> bool {
-    user.is_none_or(|user| {
-        may_subscribe(user, kind, name) && (!name.starts_with(EVENTS) || user.reads_all_keys())
-    })
+    let Some(user) = user else { return true };
+    may_subscribe(user, kind, name) && (!name.starts_with(EVENTS) || user.reads_all_keys())
 }
 
 pub(super) fn may_receive(user: Option<&User>, delivery: &LocalMessage) -> bool {
-    user.is_none_or(|user| match &delivery.key {
+    let Some(user) = user else { return true };
+    match &delivery.key {
         Some(key) => user.check_key(&[], Right::Read, key).is_ok(),
         None => check_message(user, Right::Read, &delivery.message).is_ok(),
-    })
+    }
 }
 
 /// Fails if the name of a subscription is too long.

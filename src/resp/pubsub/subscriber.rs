@@ -97,7 +97,7 @@ impl Subscriber {
                 let channel = state.channels.range(Bytes::from(EVENTS)..).next();
                 channel.is_some_and(|channel| channel.starts_with(EVENTS))
                     || state.event_patterns > 0
-                    || !state.patterns.is_empty() && self.broker.all_patterns_get_events()
+                    || (!state.patterns.is_empty() && self.broker.all_patterns_get_events())
             }
         }
     }
@@ -115,11 +115,12 @@ impl Subscriber {
         self.has_subscribed.store(true, Relaxed);
         let mut state = self.state.lock();
         let memory = &self.broker.used_bytes;
-        let permit = state.is_empty().then(|| watches.take_for(user, 1)).transpose()?;
+        let permit = if state.is_empty() { Some(watches.take_for(user, 1)?) } else { None };
         let reserve = |bytes| {
             let is_reserved = self.inbox.reserve(memory, bytes + OVERHEAD_BYTES);
             if is_reserved { Ok(()) } else { Err(CommandError::error("too many subscriptions")) }
         };
+
         steps.add(name.len() + OVERHEAD_BYTES);
         if let Some(channels) = state.channels(kind) {
             if channels.contains(name) {
@@ -132,6 +133,7 @@ impl Subscriber {
             if state.patterns.contains_key(name) {
                 return Ok(false);
             }
+
             let pattern = Pattern::new(name, steps)?;
             let bytes = pattern.held_bytes() + PATTERN_INDEX_BYTES;
             reserve(bytes)?;
@@ -141,7 +143,10 @@ impl Subscriber {
             state.event_patterns += usize::from(pattern.prefix().starts_with(EVENTS));
             state.patterns.insert(pattern.source().clone(), pattern);
         }
-        state.permit = state.permit.take().or(permit);
+
+        if state.permit.is_none() {
+            state.permit = permit;
+        }
         Ok(true)
     }
 
@@ -159,6 +164,7 @@ impl Subscriber {
             state.event_patterns -= usize::from(pattern.prefix().starts_with(EVENTS));
             pattern.held_bytes() + PATTERN_INDEX_BYTES
         };
+
         self.inbox.release(&self.broker.used_bytes, bytes + OVERHEAD_BYTES);
         if state.is_empty() {
             state.permit = None;
@@ -183,21 +189,27 @@ impl Subscriber {
         let mut pushes = Vec::new();
         let mut steps = Steps::default();
         while let Some(delivery) = self.inbox.front(last)? {
+            // The client gets the earlier messages before a lost one disconnects it.
             if delivery.is_lost && !pushes.is_empty() {
                 break;
             }
+
             steps.add(OVERHEAD_BYTES);
-            if !may_receive(user, &delivery)
-                || self.state.lock().expand(&delivery, &mut pushes, &mut steps)
-            {
+            let is_finished = !may_receive(user, &delivery)
+                || self.state.lock().expand(&delivery, &mut pushes, &mut steps);
+            if is_finished {
                 self.state.lock().resume_after = None;
                 self.inbox.pop(&self.broker.used_bytes);
             }
+
+            // A push for a lost message shows that the client would have got that message.
             if delivery.is_lost && !pushes.is_empty() {
                 let reason = "it has missed a message";
                 self.inbox.end(&self.broker.used_bytes, reason);
                 return Err(io::Error::other(reason));
             }
+
+            // Never await with pushes in hand: a cancellation would lose them.
             if steps.should_yield() {
                 if !pushes.is_empty() {
                     break;
@@ -229,7 +241,7 @@ impl SubscriberState {
         self.channels.is_empty() && self.sharded.is_empty() && self.patterns.is_empty()
     }
 
-    /// `None` for patterns.
+    /// The client's channels of a kind; `None` for patterns.
     fn channels(&mut self, kind: ChannelKind) -> Option<&mut BTreeSet<Bytes>> {
         match kind {
             ChannelKind::Channel => Some(&mut self.channels),
@@ -253,6 +265,8 @@ impl SubscriberState {
             pushes.push(Reply::Push(head));
             steps.add(delivery.bytes());
         };
+
+        // The push for the channel comes first, so a call that resumes has added it already.
         let (name, channels) = if message.is_sharded {
             ("smessage", &self.sharded)
         } else {
@@ -261,7 +275,11 @@ impl SubscriberState {
         if self.resume_after.is_none() && channels.contains(&message.channel) {
             push(vec![Reply::bulk(name)], steps);
         }
-        let start = self.resume_after.take().map_or(Bound::Unbounded, Bound::Excluded);
+
+        let start = match self.resume_after.take() {
+            Some(last_tried) => Bound::Excluded(last_tried),
+            None => Bound::Unbounded,
+        };
         for (name, pattern) in self.patterns.range((start, Bound::Unbounded)) {
             steps.add(1);
             if delivery.is_for(pattern.prefix()) && pattern.matches(&message.channel, steps) {
@@ -279,7 +297,9 @@ impl SubscriberState {
 impl Drop for Subscriber {
     fn drop(&mut self) {
         for kind in [ChannelKind::Channel, ChannelKind::Pattern, ChannelKind::Sharded] {
-            self.names(kind).iter().for_each(|name| self.remove(kind, name));
+            for name in &self.names(kind) {
+                self.remove(kind, name);
+            }
         }
         self.inbox.end(&self.broker.used_bytes, "it has left");
     }

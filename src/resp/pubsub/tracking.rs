@@ -39,11 +39,11 @@ pub(in crate::resp) struct Invalidations {
 /// The keys that a client must evict from its cache.
 #[derive(Debug, Default)]
 pub(in crate::resp) struct PendingInvalidations {
-    /// Each with the prefix of `BCAST` that it has matched.
+    /// The names of the keys, each after the prefix of `BCAST` that it has matched, if any.
     pub(in crate::resp) names: BTreeSet<(Option<Bytes>, Bytes)>,
     /// The client to which an invalidation was redirected, although it has left.
     pub(in crate::resp) broken_redirect: Option<u64>,
-    /// Everything.
+    /// Whether the client must drop its whole cache.
     pub(in crate::resp) is_flush: bool,
     /// No further invalidations will come, so the connection must be closed afterwards.
     pub(in crate::resp) has_ended: bool,
@@ -57,7 +57,7 @@ pub(in crate::resp) struct Tracker {
     /// For `BCAST`: the key prefixes for which the client gets invalidations without a read. They
     /// are sorted, and none begins with another.
     pub(in crate::resp) prefixes: Vec<Bytes>,
-    /// Those of its own connection.
+    /// The queue of the client's own connection.
     pub(in crate::resp) own: Arc<Invalidations>,
     /// The client that gets its invalidations instead.
     pub(in crate::resp) redirect: Option<(u64, Arc<Invalidations>)>,
@@ -75,14 +75,14 @@ pub(in crate::resp) struct Tracking {
 struct TrackingTable {
     /// By the ids of their clients.
     trackers: BTreeMap<u64, Tracker>,
-    /// The ids of those with prefixes.
+    /// The ids of the trackers with prefixes (`BCAST`).
     broadcasts: BTreeSet<u64>,
     /// The clients that have read each key since its last change. As in Redis, databases are
     /// ignored.
     readers: BTreeMap<Bytes, BTreeSet<u64>>,
     /// The last key that was invalidated for a limit.
     evicted: Bytes,
-    /// The size of all those sets.
+    /// The total size of the sets in `readers`.
     reads: usize,
     /// The memory of the keys, in bytes.
     bytes: usize,
@@ -94,7 +94,7 @@ impl Invalidations {
         let mut pending = self.pending.lock();
         let has_any =
             pending.is_flush || !pending.names.is_empty() || pending.broken_redirect.is_some();
-        has_any.then(|| mem::take(&mut *pending))
+        if has_any { Some(mem::take(&mut *pending)) } else { None }
     }
 
     /// Records that the connection has ended.
@@ -112,7 +112,8 @@ impl Invalidations {
         }
     }
 
-    /// Adds a name, or with `None` all of them.
+    /// Queues the invalidation of a name, with its matched prefix. `None` invalidates the whole
+    /// cache.
     fn push(&self, name: Option<(Option<&Bytes>, &Bytes)>, has_ended: bool) {
         let mut pending = self.pending.lock();
         if let Some((prefix, name)) = name
@@ -120,6 +121,8 @@ impl Invalidations {
         {
             pending.bytes += name.len() + KEY_OVERHEAD_BYTES;
         }
+
+        // A flush replaces all names, which also bounds the memory of a client that reads slowly.
         if name.is_none() || pending.is_flush || pending.bytes > PENDING_BYTES_MAX {
             let has_ended = has_ended || pending.has_ended;
             *pending = PendingInvalidations {
@@ -146,6 +149,8 @@ impl Tracker {
         }
     }
 
+    /// The prefix that a name begins with. The prefixes don't overlap, so only the last one that
+    /// doesn't sort after the name can match.
     fn prefix_of(&self, name: &Bytes) -> Option<&Bytes> {
         let after = self.prefixes.partition_point(|prefix| prefix <= name);
         self.prefixes[..after].last().filter(|prefix| name.starts_with(prefix))
@@ -159,9 +164,13 @@ impl Tracking {
         table.broadcasts.remove(&client);
         table.trackers.remove(&client);
         if let Some(tracker) = tracker {
-            table.broadcasts.extend((!tracker.prefixes.is_empty()).then_some(client));
+            if !tracker.prefixes.is_empty() {
+                table.broadcasts.insert(client);
+            }
             table.trackers.insert(client, tracker);
         }
+
+        // The reads of former trackers stay in the table. Free them when the last tracker has left.
         if table.trackers.is_empty() {
             *table = TrackingTable::default();
         }
@@ -172,8 +181,12 @@ impl Tracking {
         for name in names {
             let table = &mut *self.table.lock();
             let readers = table.readers.entry(name.clone()).or_default();
-            table.bytes += if readers.is_empty() { name.len() + KEY_OVERHEAD_BYTES } else { 0 };
-            table.reads += usize::from(readers.insert(client));
+            if readers.is_empty() {
+                table.bytes += name.len() + KEY_OVERHEAD_BYTES;
+            }
+            if readers.insert(client) {
+                table.reads += 1;
+            }
         }
         self.shrink();
     }
@@ -189,8 +202,11 @@ impl Tracking {
             let after = table.readers.range::<Bytes, _>((Excluded(&table.evicted), Unbounded));
             let Some((name, _)) = after.chain(&table.readers).next() else { return };
             let name = name.clone();
+
             for id in table.take_readers(&name) {
-                table.trackers.get(&id).inspect(|tracker| tracker.push(Some((None, &name)), false));
+                if let Some(tracker) = table.trackers.get(&id) {
+                    tracker.push(Some((None, &name)), false);
+                }
             }
             table.evicted = name;
         }
@@ -225,15 +241,17 @@ impl Tracking {
         if table.trackers.is_empty() {
             return;
         }
+
         let name = names::name(key).1;
         let readers = table.take_readers(&name);
         for id in readers.union(&table.broadcasts) {
             let Some(tracker) = table.trackers.get(id) else { continue };
             let prefix = tracker.prefix_of(&name);
             let may_read = |user: &Arc<User>| user.check_key(&[], Right::Read, key).is_ok();
+
             // A reader knows the name already, and may have read it in another database.
             if readers.contains(id)
-                || prefix.is_some() && tracker.user.as_ref().is_none_or(may_read)
+                || (prefix.is_some() && tracker.user.as_ref().is_none_or(may_read))
             {
                 tracker.push(Some((prefix, &name)), false);
             }
@@ -250,8 +268,12 @@ impl TrackingTable {
     }
 
     fn flush(&mut self, has_ended: bool) {
-        (self.readers, self.reads, self.bytes) = Default::default();
-        self.trackers.values().for_each(|tracker| tracker.push(None, has_ended));
+        self.readers.clear();
+        self.reads = 0;
+        self.bytes = 0;
+        for tracker in self.trackers.values() {
+            tracker.push(None, has_ended);
+        }
     }
 }
 

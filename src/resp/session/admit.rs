@@ -41,9 +41,10 @@ enum Stage {
 impl Admission {
     /// The command, once its rights are checked.
     pub(super) fn authorized(&self) -> Option<&Argv> {
-        (self.stage > Stage::Rights).then_some(&self.args)
+        if self.stage > Stage::Rights { Some(&self.args) } else { None }
     }
 
+    /// Moves on to the next check.
     fn pass(&mut self) {
         self.stage = match self.stage {
             Stage::Users => Stage::Rights,
@@ -57,12 +58,15 @@ impl Admission {
 }
 
 impl Session {
+    /// Begins the admission of a command: refuses the command at once, or starts its checks.
     pub(super) fn admit(&mut self, args: Argv, node: &NodeView) {
         let command = args.command();
+        // A whole transaction counts as one command of a pipeline.
         if self.queue.is_none() {
             let begins_transaction = command.is_some_and(|command| command.name == "multi");
             self.pipelining.record(if begins_transaction { None } else { Some(&args) });
         }
+
         if let Phase::Refusing(error) = &self.phase {
             let refusal = Refusal { cause: Cause::Connection, error: error.clone() };
             return self.reject(args, refusal, node);
@@ -70,6 +74,7 @@ impl Session {
         if node.is_isolated && !command.is_some_and(|command| command.has(Flag::Inspects)) {
             return self.turn_away(args, node);
         }
+
         match self.find(&args, node) {
             Ok(command) => {
                 self.check(Admission { args, command, stage: Stage::Users, script: None }, node);
@@ -87,6 +92,8 @@ impl Session {
     ) {
         let refusal = match (call.stage, outcome) {
             (Stage::Script, outcome) => {
+                // A missing script is not refused here: in a transaction, its error shows at
+                // `EXEC`.
                 call.script = outcome.transpose();
                 None
             }
@@ -99,15 +106,18 @@ impl Session {
         if let Some(refusal) = refusal {
             return self.reject(call.args, refusal, node);
         }
+
         call.pass();
         self.check(call, node);
     }
 
+    /// Runs the remaining checks, until one has to wait or fails, or all have passed.
     fn check(&mut self, mut call: Admission, node: &NodeView) {
         loop {
             let Admission { args, command, stage, .. } = &call;
             let verdict = match stage {
-                Stage::Users => Ok(needs_users(command, args, node).then_some(Check::LoadUsers)),
+                Stage::Users if needs_users(command, args, node) => Ok(Some(Check::LoadUsers)),
+                Stage::Users => Ok(None),
                 Stage::Rights => self.check_rights(command, args, node),
                 Stage::Slot => self.check_slot(command, args, node),
                 Stage::Memory => self.check_memory(command, args),
@@ -124,6 +134,8 @@ impl Session {
                 Err(refusal) => return self.reject(call.args, refusal, node),
             }
         }
+
+        // The command is admitted.
         let Admission { args, command, script, .. } = call;
         if node.has_monitors {
             self.notify(Notice::Admitted(args.clone()));
@@ -142,20 +154,28 @@ impl Session {
         if self.may_have_written || node.is_draining {
             return self.reject(args, Refusal { cause: Cause::Connection, error }, node);
         }
+
         // Clients resend commands without a reply. A health check should learn why it fails.
         let is_health_check = self.received.is_empty()
             && args.command().is_some_and(|command| command.name == "ping");
-        let reply = errors::as_loading(&error).filter(|_| is_health_check);
+        let reply = if is_health_check { errors::as_loading(&error) } else { None };
+
         // An unauthenticated client must not close the port for others.
-        let disconnect = if self.is_known(node) { Disconnect::SendAway } else { Disconnect::Close };
-        self.close(disconnect(reply));
+        if self.is_authenticated(node) {
+            self.close(Disconnect::SendAway(reply));
+        } else {
+            self.close(Disconnect::Close(reply));
+        }
     }
 
-    /// The command of a call, if it is valid now.
+    /// Looks up a command, and checks that this port and this connection accept the call.
     fn find(&self, args: &Argv, node: &NodeView) -> Result<&'static Command, CommandError> {
-        let command = args.command().filter(|command| node.commands.has(command));
-        let command = command.ok_or_else(|| node.commands.refuse(args))?;
+        let command = match args.command() {
+            Some(command) if node.commands.has(command) => command,
+            _ => return Err(node.commands.refuse(args)),
+        };
         command.check_arity(args)?;
+
         // In RESP2, a subscriber could not tell a reply from a message.
         let only_listens = node.is_subscribed && self.context.protocol == Protocol::Resp2;
         if only_listens && !command.has(Flag::WhileSubscribed) {
@@ -168,17 +188,20 @@ impl Session {
     }
 
     fn check_rights(&mut self, command: &Command, args: &Argv, node: &NodeView) -> Verdict {
+        // If no password is needed, the first command logs the client in.
         if self.context.login.is_none()
             && let Some(login) = node.users.anonymous()
         {
             self.change_context(|context| context.log_in(login));
         }
+
         let has_login = self.context.login.is_some() || command.has(Flag::NoAuth);
         let checked = if has_login && !self.is_closed() {
             if node.commands.is_public(command) { Ok(()) } else { self.authorize(args) }
         } else {
             Err(CommandError::Refused("NOAUTH Authentication required.".into()))
         };
+
         // The users of the cluster may allow what the provisional ones deny.
         let cause = if node.has_loaded_users { Cause::Client } else { Cause::Server };
         checked.map(|()| None).map_err(|error| Refusal { cause, error })
@@ -190,6 +213,7 @@ impl Session {
             return Ok(());
         };
         let Err(denial) = user.check_call(command, args) else { return Ok(()) };
+
         // Clients try newer subcommands when they connect. That is not worth an entry of the log.
         if !AclCommand::is_unknown_subcommand(command, args) {
             let is_in_transaction = self.queue.is_some();
@@ -207,7 +231,10 @@ impl Session {
 
     fn may_write(&self, args: &Argv) -> bool {
         let is_exec = args.command().is_some_and(|command| command.name == "exec");
-        command_may_write(args) || is_exec && self.queue.as_ref().is_some_and(Queue::may_write)
+        if command_may_write(args) {
+            return true;
+        }
+        is_exec && self.queue.as_ref().is_some_and(Queue::may_write)
     }
 
     fn check_pause(&self, call: &Admission, node: &NodeView) -> Option<Check> {
@@ -216,8 +243,10 @@ impl Session {
             Some(Ok(script)) => call_may_write(script),
             Some(Err(_)) | None => self.may_write(&call.args),
         };
+
+        // Any pause holds a write, but only `CLIENT PAUSE ALL` holds a read.
         let mode = if writes { PauseMode::Write } else { PauseMode::All };
-        (pause >= mode).then_some(Check::Pause(mode))
+        if pause >= mode { Some(Check::Pause(mode)) } else { None }
     }
 
     fn check_script(&self, command: &'static Command, args: &Argv) -> Option<Check> {
@@ -225,7 +254,7 @@ impl Session {
             (Run::Function(_), _) => None,
             _ if self.queue.as_ref().is_some_and(|queue| queue.failure.is_some()) => None,
             (Run::Script, _) => Some(Check::Script(command, args.clone())),
-            // Later commands of the transaction may call it. An error shows at `EXEC`.
+            // Later commands of the transaction may call the script. An error shows at `EXEC`.
             (Run::Session, [_, load, text])
                 if self.queue.is_some()
                     && command.name == "script"
@@ -248,11 +277,14 @@ impl Session {
         if self.queue.is_some() && !command.has(Flag::Immediate) {
             return known(self.enqueue(command, args, script)?);
         }
+
         if matches!(&args[..], [_, help] if help.eq_ignore_ascii_case(b"help"))
-            && let Some(help) = reference::help(command).filter(|_| command.subcommands.is_empty())
+            && let Some(help) = reference::help(command)
+            && command.subcommands.is_empty()
         {
             return known(help);
         }
+
         let call = match (command.run, command.name) {
             (Run::Session, "multi") => return known(self.multi()),
             (Run::Session, "discard") => return known(self.discard()?),
@@ -263,10 +295,16 @@ impl Session {
                 Invocation::new(self.context.database, args.clone())
             }
         };
-        // If the timeout is invalid, the command returns the right one of its errors.
-        if let Some(timeout) = command.timeout.and_then(|parse| parse(&mut call.cursor()).ok()?) {
+
+        // A command with an invalid timeout doesn't block. It executes as an ordinary command,
+        // which reports its errors in the right order.
+        if let Some(parse_timeout) = command.timeout
+            && let Ok(Some(timeout)) = parse_timeout(&mut call.cursor())
+        {
             return Ok((Source::request(Request::Blocking(call, timeout)), None));
         }
+
+        // The node answers some commands itself. All others go to a leader, as a unit.
         let describes_node = command.has(Flag::Describes) && args.len() == 2;
         if matches!(command.run, Run::Session) || command.has(Flag::AllKeys) || describes_node {
             return Ok((Source::Local(command), None));
@@ -277,6 +315,7 @@ impl Session {
         Ok((Source::Unit, Some(Unit::Call(call))))
     }
 
+    /// Refuses a command, and queues its error as the reply.
     fn reject(&mut self, args: Argv, refusal: Refusal, node: &NodeView) {
         let error = self.refuse(args.command(), &args, refusal);
         self.push(args, Source::Known(Err(error)), None, node);
@@ -291,6 +330,7 @@ impl Session {
         self.replies.push(Argv::default(), Source::Known(Err(error)), None);
     }
 
+    /// Adds a command to those that wait for their replies.
     fn push(&mut self, args: Argv, source: Source, unit: Option<Unit>, node: &NodeView) {
         if node.is_tracking {
             let is_in_transaction = self.queue.is_some();
@@ -314,5 +354,6 @@ fn needs_users(command: &Command, args: &[Bytes], node: &NodeView) -> bool {
         }
         _ => false,
     };
+
     !node.has_loaded_users && !command.flags.iter().any(is_exempt)
 }

@@ -2,7 +2,7 @@
 //!
 //! ```text
 //!            handle(Input)                                  poll() → Action
-//! commands ──▶ admit: the checks, in order ──▶ replies: one per command ──▶ Execute, Block, Ask
+//! commands ──▶ admit: the checks, in order ──▶ replies: one per command ──▶ Execute, Run
 //!                   └──▶ refuse ─────────────────▶ (an error)            ──▶ Reply, Close
 //! ```
 //!
@@ -33,7 +33,6 @@ mod transaction;
 mod writes;
 
 use std::collections::VecDeque;
-use std::mem;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -101,10 +100,11 @@ enum Source {
     Known(UnitResult),
     /// The result of the last request.
     Done(UnitResult),
-    /// The next unit.
+    /// The result of the next unit, which a leader executes.
     Unit,
+    /// A transaction, which collects the replies to its commands.
     Exec(Box<Committing>),
-    /// The stamps of these keys.
+    /// A read of the stamps of these keys, by which `EXEC` notices changes.
     Watch(Vec<Key>),
     /// A command about the connection, its node, or all keys.
     Local(&'static Command),
@@ -112,7 +112,8 @@ enum Source {
     Request(Option<Box<Request>>),
 }
 
-/// The result of a check: it has passed, has to wait for the node, or has failed.
+/// The result of a check: `Ok(None)` if it has passed, `Ok(Some(_))` if it has to wait for the
+/// node, and `Err` if it has failed.
 type Verdict = Result<Option<Check>, Refusal>;
 
 /// What the commands of a connection execute with.
@@ -122,7 +123,7 @@ pub(super) struct Context {
     pub(super) login: Option<Login>,
     pub(super) database: u8,
     pub(super) protocol: Protocol,
-    /// Stale after `READONLY`, which only a replica follows.
+    /// `Stale` after `READONLY`. Only a port that calls itself a replica then serves stale reads.
     pub(super) consistency: Consistency,
     /// See [`RedisClient::is_importing`](sagedb_protocol::redis::RedisClient::is_importing).
     pub(super) is_importing: bool,
@@ -135,14 +136,14 @@ pub(super) struct NodeView {
     pub(super) users_version: u64,
     /// Whether `users` are those of the cluster, and not provisional ones.
     pub(super) has_loaded_users: bool,
-    /// Whether `users` end this connection, also because of what it listens to.
+    /// Whether the client has lost its login, or the right to something that it listens to.
     pub(super) is_revoked: bool,
     pub(super) is_isolated: bool,
     /// Whether the connection will be closed after its current pipeline.
     pub(super) is_draining: bool,
     pub(super) commands: CommandSet,
     pub(super) is_cluster_port: bool,
-    /// The replica of that port.
+    /// The replica of a cluster port.
     pub(super) shard: Option<LocalShard>,
     /// Whether the port, of either kind, calls itself a replica.
     pub(super) is_replica: bool,
@@ -196,10 +197,10 @@ pub(super) enum Action {
     Reply(Answer),
     /// Execute the first units of [`Session::execution`].
     Execute,
-    /// The admission of a command needs this.
+    /// Do what the admission of a command waits for.
     Check(Check),
     Run(Request),
-    /// This needs no outcome.
+    /// Record an event. The session expects no outcome.
     Notify(Notice),
     Close(Disconnect),
 }
@@ -253,7 +254,7 @@ pub(super) enum Request {
     Blocking(Invocation, Duration),
 }
 
-/// Where a command of the node stands.
+/// Whether a command of the node is part of a transaction.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Position {
     Alone,
@@ -307,9 +308,11 @@ impl Context {
         self.login.as_ref()?.user()
     }
 
-    /// Changes the login. An import ends with the rights that have begun it.
+    /// Changes the login. A change of the user or of its rights ends `CLIENT IMPORT-SOURCE`.
     pub(super) fn log_in(&mut self, login: Login) {
-        self.is_importing &= login.user() == self.user();
+        if login.user() != self.user() {
+            self.is_importing = false;
+        }
         self.login = Some(login);
     }
 }
@@ -324,6 +327,7 @@ impl Session {
             assert!(self.is_idle(), "commands have arrived while others have no reply");
         }
         self.has_used_master |= !node.is_replica;
+
         match input {
             Input::Silence(silence) if self.queue.is_none() => {
                 self.pipelining.end_burst(silence);
@@ -331,7 +335,8 @@ impl Session {
             }
             Input::Silence(_) => {}
             Input::Commands(commands) => {
-                self.redirects.begin_batch(self.queue.is_some() || !self.watch.is_empty());
+                let is_in_transaction = self.queue.is_some() || !self.watch.is_empty();
+                self.redirects.begin_batch(is_in_transaction);
                 self.replies.reserve(commands.len());
                 self.received = commands.into();
             }
@@ -372,13 +377,20 @@ impl Session {
                 return Some(action);
             }
             assert!(self.admitting.is_none(), "a check has no outcome");
+
             match self.phase {
                 Phase::Closed(Disconnect::Drop) => return Some(Action::Close(Disconnect::Drop)),
                 Phase::Closed(_) => {
-                    self.received.drain(..).for_each(|args| self.pipelining.record(Some(&args)));
+                    // These commands get no reply, but show that earlier ones were in a pipeline.
+                    for args in self.received.drain(..) {
+                        self.pipelining.record(Some(&args));
+                    }
                 }
                 Phase::Open | Phase::Refusing(_) => {}
             }
+
+            // Admit as many commands as possible before executing any, so that they share a
+            // request.
             if !self.replies.has_barrier()
                 && !self.must_answer_before_pause(node)
                 && let Some(args) = self.received.pop_front()
@@ -401,7 +413,7 @@ impl Session {
     }
 
     /// Whether the client may send commands: it is authenticated, or needs no password.
-    pub(super) fn is_known(&self, node: &NodeView) -> bool {
+    pub(super) fn is_authenticated(&self, node: &NodeView) -> bool {
         self.context.login.is_some() || node.users.anonymous().is_some()
     }
 
@@ -412,9 +424,11 @@ impl Session {
 
     /// The memory of transactions and watched keys, in bytes.
     pub(super) fn held_bytes(&self) -> usize {
-        self.queue.as_ref().map_or(0, |queue| queue.bytes)
-            + self.watch.bytes
-            + self.replies.transaction_bytes
+        let queued_bytes = match &self.queue {
+            Some(queue) => queue.bytes,
+            None => 0,
+        };
+        queued_bytes + self.watch.bytes + self.replies.transaction_bytes
     }
 
     fn is_idle(&self) -> bool {
@@ -444,13 +458,14 @@ impl Session {
         match change {
             Change::Login(login) => {
                 self.change_context(|context| context.log_in(login));
+                // The users may have changed since the password was checked, so compare again.
                 self.users_version = None;
             }
             Change::Protocol(protocol) => {
                 self.change_context(|context| context.protocol = protocol);
             }
             Change::Reset => {
-                self.change_context(|context| drop(mem::take(context)));
+                self.change_context(|context| *context = Context::default());
                 self.end_transaction();
                 self.replies.unmute();
             }
@@ -460,22 +475,31 @@ impl Session {
 
     /// Applies changes of the client's user (rule 4).
     fn follow_users(&mut self, node: &NodeView) {
-        if self.users_version.replace(node.users_version) == Some(node.users_version) {
+        if self.users_version == Some(node.users_version) {
             return;
         }
-        let Some(login) = self.context.login.as_ref().filter(|_| !self.is_closed()) else { return };
-        // A client that reads slowly chooses when the rest of its pipeline executes.
+        self.users_version = Some(node.users_version);
+        if self.is_closed() {
+            return;
+        }
+        let Some(login) = &self.context.login else { return };
+
+        // Commands that are admitted but not executed need the new rights, too. Otherwise a client
+        // could keep its old rights for the rest of a pipeline, by reading slowly.
         let admitting = self.admitting.iter().filter_map(Admission::authorized);
         let mut admitted = self.replies.unexecuted_commands().chain(admitting);
-        let Some(new) = node.users.renew(login).filter(|_| !node.is_revoked) else {
-            let has_admitted = admitted.next().is_some();
-            drop(admitted);
-            return self.close(if has_admitted {
-                Disconnect::Drop
-            } else {
-                Disconnect::Close(None)
-            });
+        let new = match node.users.renew(login) {
+            Some(new) if !node.is_revoked => new,
+            _ => {
+                // A graceful close would still execute the admitted commands.
+                let has_admitted = admitted.next().is_some();
+                drop(admitted);
+                let disconnect =
+                    if has_admitted { Disconnect::Drop } else { Disconnect::Close(None) };
+                return self.close(disconnect);
+            }
         };
+
         let is_allowed = |args: &Argv| match (new.user(), args.command()) {
             (Some(user), Some(command)) => {
                 node.commands.is_public(command) || user.check_call(command, args).is_ok()
@@ -484,6 +508,7 @@ impl Session {
         };
         let goes_on = admitted.all(is_allowed);
         drop(admitted);
+
         if goes_on {
             self.change_context(|context| context.log_in(new));
         } else {

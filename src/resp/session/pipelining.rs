@@ -43,11 +43,14 @@ impl Pipelining {
     /// Records a command, or with `None` the start of a transaction. A skipped command has no
     /// arguments.
     pub(super) fn record(&mut self, arguments: Option<&[Bytes]>) {
-        if std::mem::take(&mut self.has_ended) {
+        if self.has_ended {
+            self.has_ended = false;
             self.previous = std::mem::take(&mut self.current);
         }
+
         let bytes = match arguments {
             None => 0,
+            // A skipped command was too large, so it counts as a full packet.
             Some([]) => PACKET_BYTES,
             Some(arguments) => arguments.iter().map(|arg| arg.len() + FRAMING_BYTES).sum(),
         };

@@ -13,7 +13,6 @@
 //!    Other transactions commit, because the client may have left the connection to a pool.
 
 use std::collections::BTreeMap;
-use std::mem;
 
 use bytes::Bytes;
 use keyspace::command::{Access, Command, Run};
@@ -37,7 +36,7 @@ pub(super) struct Redirects {
     ever: Vec<u8>,
     /// The slots of redirected `WATCH`es, until the next transaction ends.
     unwatched: BTreeMap<u16, CommandError>,
-    /// Whether one of those is in the current pipeline.
+    /// Whether a redirected `WATCH` is in the current pipeline.
     has_unseen_watch: bool,
 }
 
@@ -72,7 +71,8 @@ impl Redirects {
     }
 
     fn was_redirected(&self, slot: u16) -> bool {
-        self.ever.get(usize::from(slot / 8)).is_some_and(|bits| bits & 1 << (slot % 8) != 0)
+        let Some(bits) = self.ever.get(usize::from(slot / 8)) else { return false };
+        bits & (1 << (slot % 8)) != 0
     }
 }
 
@@ -87,21 +87,33 @@ impl Session {
         if !node.is_cluster_port {
             return Ok(None);
         }
+
+        // Repeat an earlier redirection of any of the command's slots (rules 2 and 4).
         let Redirects { in_batch, unwatched, .. } = &self.redirects;
         let mut first = None;
         let mut has_other_slots = !self.watch.is_empty();
         for slot in slots(command, args) {
-            let unwatched = unwatched.get(&slot).filter(|_| self.queue.is_some());
+            let unwatched = if self.queue.is_some() { unwatched.get(&slot) } else { None };
             if let Some(error) = in_batch.get(&slot).or(unwatched) {
                 return Err(refusal(error.clone()));
             }
-            has_other_slots |= *first.get_or_insert(slot) != slot;
+            let first_slot = *first.get_or_insert(slot);
+            has_other_slots |= slot != first_slot;
         }
         let Some(slot) = first else { return Ok(None) };
+
+        // Find out whether the command continues a transaction that has begun at this port.
         let is_in_transaction = match &mut self.queue {
-            Some(queue) => mem::replace(&mut queue.has_slots, true) || !self.watch.is_empty(),
+            Some(queue) => {
+                let had_slots = queue.has_slots;
+                queue.has_slots = true;
+                had_slots || !self.watch.is_empty()
+            }
             None => !self.watch.is_empty() && command.access == Access::Read,
         };
+
+        // The port serves the slots that its replica leads. After `READONLY`, a follower serves
+        // reads.
         let is_replica_read = self.context.consistency == Consistency::Stale
             && command.access == Access::Read
             && !matches!(command.run, Run::Session);
@@ -111,8 +123,11 @@ impl Session {
         if is_local {
             return Ok(None);
         }
+
+        // The slot is served elsewhere: forward the command (rule 3), or look for its leader (rule
+        // 1).
         let was_redirected = self.redirects.was_redirected(slot);
-        if is_in_transaction || has_other_slots && !was_redirected {
+        if is_in_transaction || (has_other_slots && !was_redirected) {
             self.notify(Notice::Forwarded);
             return Ok(None);
         }
@@ -142,6 +157,7 @@ impl Session {
         if !self.watch.is_empty() {
             return self.watch.fail();
         }
+
         self.redirects.has_unseen_watch = true;
         for name in args.iter().skip(1) {
             self.redirects.unwatched.insert(slot_of(name), error.clone());
@@ -151,7 +167,7 @@ impl Session {
 
 /// The slots of a call's keys, or of its sharded channel.
 fn slots<'a>(command: &Command, args: &'a [Bytes]) -> impl Iterator<Item = u16> + use<'a> {
-    let channel = args.get(1).filter(|_| command.name == "spublish");
+    let channel = if command.name == "spublish" { args.get(1) } else { None };
     command.keys_of(args).chain(command.store_target(args)).chain(channel).map(|name| slot_of(name))
 }
 

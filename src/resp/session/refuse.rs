@@ -49,14 +49,17 @@ impl Session {
         Refusal { cause, error }: Refusal,
     ) -> CommandError {
         let name = command.map_or("", |command| command.name);
-        let sets_context = command.is_some_and(|command| command.has(Flag::SetsContext))
-            // A transaction can contain `SELECT`.
-            || name == "exec" && self.queue.as_ref().is_some_and(|queue| queue.sets_context);
+        // A transaction can contain `SELECT`.
+        let queue_sets_context = self.queue.as_ref().is_some_and(|queue| queue.sets_context);
+        let command_sets_context = command.is_some_and(|command| command.has(Flag::SetsContext));
+        let sets_context = command_sets_context || (name == "exec" && queue_sets_context);
         let is_watch = name == "watch" && self.queue.is_none();
+
+        // No later command may execute without the context of this one (rule 2 of the session).
         match cause {
             _ if is_planted(cause, name) => {}
             Cause::Server if sets_context && !self.may_have_written => {
-                // The client may resend all commands.
+                // Nothing was written, so the client can safely resend all commands.
                 self.close(Disconnect::Close(None));
             }
             Cause::Server if sets_context => self.refuse_all(),
@@ -65,17 +68,23 @@ impl Session {
             Cause::Redirect if is_watch => self.redirect_watch(args, &error),
             Cause::Server | Cause::Redirect | Cause::Client => {}
         }
+
+        // A refused command fails its transaction, if one is open.
         if name != "exec" {
             if let Some(queue) = &mut self.queue {
                 queue.fail(cause);
             }
             return error;
         }
+
+        // A refused `EXEC` discards its transaction. After an error that invites a retry, the keys
+        // stay watched (rule 3).
         let has_discarded = self.queue.take().is_some();
         let CommandError::Refused(text) = error else { return error };
         if has_discarded || cause == Cause::Client {
             self.unwatch();
         }
+
         let Some(reason) = text.strip_prefix("ERR ") else { return CommandError::Refused(text) };
         CommandError::Refused(format!("EXECABORT Transaction discarded because of: {reason}"))
     }

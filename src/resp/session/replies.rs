@@ -23,7 +23,7 @@ pub(super) struct Replies {
     results: Vec<Option<UnitResult>>,
     /// The first unit whose result is not taken yet.
     next: usize,
-    /// The memory of the transactions among them, in bytes.
+    /// The memory of the pending transactions, in bytes.
     pub(super) transaction_bytes: usize,
     mode: ReplyMode,
 }
@@ -44,11 +44,12 @@ impl Replies {
         self.units.reserve(commands);
     }
 
+    /// Frees the buffers.
     pub(super) fn release(&mut self) {
         *self = Self { mode: self.mode, ..Self::default() };
     }
 
-    /// As in Redis, that doesn't save a reply from `CLIENT REPLY SKIP`.
+    /// Undoes `CLIENT REPLY OFF`, for `RESET`. As in Redis, `CLIENT REPLY SKIP` stays in force.
     pub(super) fn unmute(&mut self) {
         if self.mode == ReplyMode::Off {
             self.mode = ReplyMode::On;
@@ -66,12 +67,13 @@ impl Replies {
 
     /// Whether the last command must have its reply before another one is admitted.
     pub(super) fn has_barrier(&self) -> bool {
-        self.pending.back().is_some_and(|(_, source)| match source {
+        let Some((_, source)) = self.pending.back() else { return false };
+        match source {
             Source::Known(_) | Source::Unit => false,
             Source::Exec(committing) => committing.is_barrier,
             Source::Request(Some(request)) => !matches!(**request, Request::Function(_)),
             Source::Done(_) | Source::Watch(_) | Source::Local(_) | Source::Request(None) => true,
-        })
+        }
     }
 
     /// Refuses the admitted command about the connection or its node, such as `SELECT`. Only the
@@ -87,22 +89,31 @@ impl Replies {
         let has_result = |unit: usize| self.results.get(unit).is_some_and(Option::is_some);
         let units = (self.next..self.units.len()).filter(move |unit| !has_result(*unit));
         let calls = units.flat_map(|unit| self.units[unit].calls()).map(|call| &call.args);
-        calls.chain(self.pending.iter().flat_map(|(args, source)| match source {
+
+        let local = self.pending.iter().flat_map(|(args, source)| match source {
             Source::Known(_) | Source::Done(_) | Source::Unit => Vec::new(),
             Source::Exec(committing) => committing.local_commands().collect(),
             Source::Watch(_) | Source::Local(_) | Source::Request(_) => vec![args],
-        }))
+        });
+        calls.chain(local)
     }
 
-    /// The units up to the first one that has executed out of order.
+    /// The units that execute next: all up to the first one that has a result already. For example,
+    /// if only `c` of `a b c d` has a result, these are `a b`.
     fn unexecuted(&self) -> &[Unit] {
         let executed = self.results.iter().skip(self.next).position(Option::is_some);
-        &self.units[self.next..executed.map_or(self.units.len(), |count| self.next + count)]
+        let end = match executed {
+            Some(count) => self.next + count,
+            None => self.units.len(),
+        };
+        &self.units[self.next..end]
     }
 
+    /// Stores the results of the first units of [`Replies::unexecuted`].
     pub(super) fn executed(&mut self, results: Vec<Option<UnitResult>>) {
         let asked = self.unexecuted().len();
         assert!(results.len() <= asked, "{} results for {asked} units", results.len());
+
         if self.results.is_empty() {
             self.results = results;
         } else {
@@ -124,8 +135,9 @@ impl Replies {
         Some(result)
     }
 
-    /// Whether the client has switched off the next reply.
-    fn is_muted(&mut self) -> bool {
+    /// Whether the client has switched off the next reply. Counts that reply for `CLIENT REPLY
+    /// SKIP`.
+    fn take_muted(&mut self) -> bool {
         let mode = self.mode;
         if let ReplyMode::Skip(commands) = mode {
             self.mode = if commands > 1 { ReplyMode::Skip(commands - 1) } else { ReplyMode::On };
@@ -148,6 +160,7 @@ impl Session {
             && !node.is_tracking
             && self.watch.is_empty()
             && self.replies.units.iter().all(is_plain_read);
+
         Execution {
             units: self.replies.unexecuted(),
             consistency: if may_be_stale { Consistency::Stale } else { Consistency::Linearizable },
@@ -158,9 +171,11 @@ impl Session {
     /// Takes the next step towards the reply of the first command.
     pub(super) fn advance(&mut self) -> Option<Action> {
         let (args, source) = self.replies.pending.pop_front()?;
+
         if self.replies.is_empty() && !matches!(source, Source::Exec(_)) {
             self.replies.transaction_bytes = 0;
         }
+
         let (source, action) = match source {
             Source::Known(result) => return Some(self.answer(args, result, false)),
             Source::Done(result) => return Some(self.answer(args, result, true)),
@@ -173,18 +188,20 @@ impl Session {
                 (Source::Watch(keys.clone()), Some(Action::Run(Request::Stamps(keys))))
             }
             Source::Local(command) => {
-                if let Some(result) = self.run_here(command, &args) {
+                if let Some(result) = self.run_in_session(command, &args) {
                     (Source::Known(result), None)
                 } else {
                     let request = Request::Command(command, args.clone(), Position::Alone);
                     (Source::Local(command), Some(Action::Run(request)))
                 }
             }
-            Source::Request(request) => (
-                Source::Request(None),
-                Some(Action::Run(*request.expect("a request has no outcome"))),
-            ),
+            Source::Request(request) => {
+                let request = *request.expect("a request has no outcome");
+                (Source::Request(None), Some(Action::Run(request)))
+            }
         };
+
+        // The command has no reply yet, and stays first.
         self.replies.pending.push_front((args, source));
         action
     }
@@ -206,14 +223,21 @@ impl Session {
                 panic!("an outcome belongs to no request")
             }
         };
+
         self.replies.pending.push_front((args, source));
     }
 
-    /// Executes a command that changes only the session. Returns `None` for one of the node.
-    pub(super) fn run_here(&mut self, command: &Command, args: &[Bytes]) -> Option<UnitResult> {
+    /// Executes a command that changes only the session. Returns `None` if the node must execute
+    /// it.
+    pub(super) fn run_in_session(
+        &mut self,
+        command: &Command,
+        args: &[Bytes],
+    ) -> Option<UnitResult> {
         let is = |at: usize, name: &str| {
             args.get(at).is_some_and(|arg| arg.eq_ignore_ascii_case(name.as_bytes()))
         };
+
         match command.name {
             "client" if is(1, "reply") => {
                 self.replies.mode = match self.replies.mode {
@@ -242,10 +266,12 @@ impl Session {
 
     fn answer(&mut self, args: Argv, result: UnitResult, was_executed: bool) -> Action {
         // Clients always get the confirmations of subscriptions.
-        let is_muted = self.replies.is_muted() && !matches!(result, Ok(Reply::Several(_)));
+        let is_muted = self.replies.take_muted() && !matches!(result, Ok(Reply::Several(_)));
+
         // A client may resend on another connection, which lacks the watch.
         let is_watched =
             !self.watch.is_empty() && args.command().is_some_and(|command| command.name == "exec");
+
         let is_alone = self.is_idle() && self.pipelining.is_alone() && !is_watched;
         Action::Reply(Answer { args, result, was_executed, is_muted, is_alone })
     }

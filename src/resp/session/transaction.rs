@@ -86,7 +86,7 @@ pub(super) struct Committing {
     replies: Vec<Reply>,
     /// The memory of the replies of local commands, in bytes.
     local_bytes: usize,
-    /// In force again if the unit is not executed.
+    /// The watched keys, which are watched again if the unit is not executed.
     watch: Watch,
     has_calls: bool,
     sets_context: bool,
@@ -95,6 +95,7 @@ pub(super) struct Committing {
 }
 
 impl Queue {
+    /// Makes `EXEC` fail, and frees the queued commands. Keeps the most severe cause.
     pub(super) fn fail(&mut self, cause: Cause) {
         let Self { sets_context, has_slots, failure, .. } = *self;
         *self =
@@ -115,13 +116,13 @@ impl Watch {
     pub(super) fn set(&mut self, keys: Vec<Key>, stamps: Reply) -> Reply {
         let stamps = if let Reply::Array(stamps) = stamps { stamps } else { Vec::new() };
         for (key, stamp) in keys.into_iter().zip(stamps) {
-            self.stamps
-                .insert(key, if let Reply::Bulk(stamp) = stamp { Some(stamp) } else { None });
+            let stamp = if let Reply::Bulk(stamp) = stamp { Some(stamp) } else { None };
+            self.stamps.insert(key, stamp);
         }
         Reply::OK
     }
 
-    /// Returns `None` if a key is not watched although the client has asked for it.
+    /// The stamps of all watched keys, or `None` if a `WATCH` has failed.
     fn all_stamps(&self) -> Option<Vec<(Key, Bytes)>> {
         if self.has_failed {
             return None;
@@ -161,12 +162,15 @@ impl Session {
             }
             Some(_) | None => return Ok(None),
         };
+
         if held + more > COMMAND_BYTES_MAX {
             let text = "the transaction is too large; send its commands without MULTI";
             return Err(Refusal { cause: Cause::Server, error: CommandError::error(text) });
         }
+
+        // Only large amounts count against the memory budget of all clients.
         let total = self.held_bytes() + more;
-        Ok((total >= COUNTED_BYTES_MIN).then_some(Check::Reserve(total)))
+        if total >= COUNTED_BYTES_MIN { Ok(Some(Check::Reserve(total))) } else { Ok(None) }
     }
 
     /// `MULTI`
@@ -181,7 +185,9 @@ impl Session {
 
     /// `DISCARD`
     pub(super) fn discard(&mut self) -> Result<Reply, CommandError> {
-        self.queue.as_ref().ok_or_else(|| CommandError::error("DISCARD without MULTI"))?;
+        if self.queue.is_none() {
+            return Err(CommandError::error("DISCARD without MULTI"));
+        }
         self.end_transaction();
         Ok(Reply::OK)
     }
@@ -204,12 +210,17 @@ impl Session {
             let error = CommandError::error("WATCH inside MULTI is not allowed");
             return Ok(Source::Known(Ok(error.into())));
         }
+
         let keys = Args::new(args, self.context.database).keys(args.len() - 1);
-        // Redis has no limit for keys.
+        // Redis would accept a key that is too long here, so the client doesn't expect this error.
         let mut keys = keys.map_err(|error| Refusal { cause: Cause::Server, error })?;
         self.redirects.forget_watches_of(&args[1..]);
+
         // The first stamp counts if a key is watched twice.
-        keys.retain(|key| self.watch.stamps.get(key).is_none_or(Option::is_none));
+        let has_stamp = |key: &Key| matches!(self.watch.stamps.get(key), Some(Some(_)));
+        keys.retain(|key| !has_stamp(key));
+
+        // The keys have no stamps until the read succeeds. So `EXEC` fails if the read does.
         for key in &keys {
             if self.watch.stamps.insert(key.clone(), None).is_none() {
                 self.watch.bytes += key.as_bytes().len() + WATCHED_OVERHEAD_BYTES;
@@ -230,14 +241,17 @@ impl Session {
         if command.has(Flag::NoMulti) {
             return Err(CommandError::error("Command not allowed inside a transaction"));
         }
+
         queue.sets_context |= command.has(Flag::SetsContext);
         if queue.failure.is_some() {
             return Ok(QUEUED);
         }
+
         let from = match (command.run, script) {
             (Run::Session, _) => {
                 if command.name == "select" {
-                    // An error shows at `EXEC`.
+                    // The later commands use this database. An invalid one gets its error at
+                    // `EXEC`.
                     queue.database = names::database(&args[1]).unwrap_or(queue.database);
                 }
                 ReplyFrom::Local(command)
@@ -256,6 +270,7 @@ impl Session {
                 ReplyFrom::Leader
             }
         };
+
         queue.commands.push_back((args.clone(), from));
         queue.bytes += queued_bytes(args);
         Ok(QUEUED)
@@ -268,12 +283,21 @@ impl Session {
         let Some(queue) = self.queue.take() else {
             return fail(CommandError::error("EXEC without MULTI"));
         };
+
+        // `watched` is `None` if a `WATCH` has failed, or was redirected in this pipeline.
         let watch = mem::take(&mut self.watch);
-        let watched = watch.all_stamps().filter(|_| !self.redirects.has_unseen_watch());
+        let mut watched = watch.all_stamps();
+        if self.redirects.has_unseen_watch() {
+            watched = None;
+        }
         self.end_transaction();
+
+        // If the server fails a transaction with `SELECT`, later commands lack their context (rule
+        // 2).
         if queue.sets_context && (queue.failure >= Some(Cause::Server) || watched.is_none()) {
             self.refuse_all();
         }
+
         let abort =
             |why| CommandError::Refused(format!("EXECABORT Transaction discarded because {why}."));
         let watched = match (queue.failure, authorized, watched) {
@@ -282,14 +306,18 @@ impl Session {
             (None, Ok(()), None) => return fail(abort("WATCH has failed")),
             (None, Ok(()), Some(watched)) => watched,
         };
+
+        // Even without commands on keys, a leader must check the watched keys.
         let Queue { calls, commands, bytes, sets_context, .. } = queue;
         self.replies.transaction_bytes += bytes + watch.bytes;
         let has_calls = !calls.is_empty();
-        let unit = (has_calls || !watched.is_empty())
-            .then(|| Unit::Exec(Arc::new(Exec { watched, calls })));
+        let needs_leader = has_calls || !watched.is_empty();
+        let unit =
+            if needs_leader { Some(Unit::Exec(Arc::new(Exec { watched, calls }))) } else { None };
+
         let mut committing = Committing {
             commands,
-            executed: unit.is_none().then(vec::IntoIter::default),
+            executed: if needs_leader { None } else { Some(vec::IntoIter::default()) },
             replies: Vec::new(),
             local_bytes: 0,
             is_barrier: !watch.is_empty(),
@@ -304,13 +332,21 @@ impl Session {
 
     /// Checks the queued commands again if the user has changed since `MULTI`.
     fn authorize_queue(&mut self) -> Result<(), CommandError> {
-        let changed = self.queue.iter().filter(|queue| queue.user.as_ref() != self.context.user());
-        let sent = changed.flat_map(|queue| &queue.commands).map(|(args, _)| args.clone());
-        sent.collect::<Vec<_>>().iter().try_for_each(|args| self.authorize(args))
+        let Some(queue) = &self.queue else { return Ok(()) };
+        if queue.user.as_ref() == self.context.user() {
+            return Ok(());
+        }
+
+        let queued: Vec<Argv> = queue.commands.iter().map(|(args, _)| args.clone()).collect();
+        for args in &queued {
+            self.authorize(args)?;
+        }
+        Ok(())
     }
 
     /// Takes the next step towards the reply to `EXEC`.
     pub(super) fn commit(&mut self, mut committing: Box<Committing>) -> (Source, Option<Action>) {
+        // The unit executes first. If it fails or answers all commands, its result is the reply.
         if committing.executed.is_none() {
             match self.replies.take_result() {
                 None => return (Source::Exec(committing), Some(Action::Execute)),
@@ -320,19 +356,21 @@ impl Session {
                 Some(result) => return (Source::Done(self.conclude(*committing, result)), None),
             }
         }
+
+        // Otherwise, merge the leader's replies with those of the other commands, in order.
         while let Some((args, from)) = committing.commands.pop_front() {
             match from {
                 ReplyFrom::Leader => {
-                    committing
-                        .replies
-                        .extend(committing.executed.as_mut().and_then(Iterator::next));
+                    if let Some(executed) = &mut committing.executed {
+                        committing.replies.extend(executed.next());
+                    }
                 }
                 ReplyFrom::Error(text) => committing.replies.push(Reply::Error(text)),
                 ReplyFrom::Local(_) if committing.local_bytes > REPLY_BYTES_MAX => {
                     committing.add(Err(Abort::ReplyLimit.into()));
                 }
                 ReplyFrom::Local(command) => {
-                    if let Some(result) = self.run_here(command, &args) {
+                    if let Some(result) = self.run_in_session(command, &args) {
                         committing.add(result);
                         // The node must learn the new context before its next command.
                         return (Source::Exec(committing), None);
@@ -343,6 +381,7 @@ impl Session {
                 }
             }
         }
+
         (Source::Done(Ok(Reply::Array(committing.replies))), None)
     }
 
@@ -351,6 +390,7 @@ impl Session {
         if result.is_err() && committing.sets_context {
             self.refuse_all();
         }
+
         // The client may send the transaction again, without its `WATCH` (rule 3).
         if matches!(result, Err(CommandError::Unavailable(_))) && !committing.watch.is_empty() {
             self.watch = committing.watch;

@@ -43,6 +43,15 @@ const TIMEOUT_MAX: Duration = Duration::from_secs(100 * 365 * 24 * 60 * 60);
 /// How long a connection that ends waits for the outcome of its command, if its node is isolated.
 const CANCEL_TIMEOUT: Duration = Duration::from_secs(2);
 
+/// How a connection interrupts a command that is blocked or paused.
+#[derive(Default)]
+pub(in crate::resp) struct BlockSignals {
+    /// Cancelled when the command must stop waiting, because its connection ends.
+    pub(in crate::resp) cancel: CancellationToken,
+    /// Cancelled, too, if the client is gone and can't get a reply.
+    pub(in crate::resp) client_left: CancellationToken,
+}
+
 /// A blocking command that has no reply yet.
 struct BlockedCommand<'a> {
     call: Invocation,
@@ -65,24 +74,26 @@ struct Interrupts<'a> {
 }
 
 enum Interrupt {
-    /// The command ends, with this reply or with its connection.
+    /// The command ends with this reply. With `None`, the connection ends without a reply.
     End(Option<Reply>),
     /// The rights of the user have changed.
     Rights,
 }
 
 impl BlockedCommand<'_> {
+    /// Whether the command is an `XREADGROUP` with `CLAIM`.
     fn claims(&self) -> bool {
         self.awaited.is_group() && claimed_after_ms(&self.call.args).is_some()
     }
 
-    /// Whether it is an `XREAD` whose timeout has passed, or may have come early.
+    /// Whether the command is an `XREAD` whose timeout has passed, or may have come early.
     fn is_timed_out_reader(&self) -> bool {
         let Interrupts { until, times_out_early, .. } = self.interrupts;
         matches!(self.awaited, Awaited::Entries { .. })
             && (times_out_early || Instant::now() >= until)
     }
 
+    /// Whether the command moves an element to another key, as `BLMOVE` does.
     fn moves(&self) -> bool {
         self.call.args.command().is_some_and(|command| command.keys == Keys::TWO)
     }
@@ -91,10 +102,10 @@ impl BlockedCommand<'_> {
 impl Interrupts<'_> {
     /// The reply after `cancel`, if there is one.
     fn last_reply(&self) -> Option<Reply> {
-        self.times_out_early.then_some(Reply::NilArray)
+        if self.times_out_early { Some(Reply::NilArray) } else { None }
     }
 
-    /// Cancel-safe.
+    /// Waits for the next interrupt. Cancel-safe.
     async fn next<K>(&mut self, server: &RespServer<K>, login: Option<Login>) -> Interrupt {
         tokio::select! {
             biased;
@@ -111,25 +122,29 @@ impl Interrupts<'_> {
 
 impl<K: RedisKv> Client<K> {
     /// Executes a blocking command. Returns `None` if the connection must end without a reply:
-    /// after `cancel`, or because the outcome is unknown. `left` says that the client is gone.
-    /// The permit is for the first attempt.
+    /// after [`BlockSignals::cancel`], or because the outcome is unknown. The permit is for the
+    /// first attempt.
     pub(in crate::resp) async fn block(
         &mut self,
         mut call: Invocation,
         timeout: Duration,
         permit: WritePermit,
-        [cancel, left]: [&CancellationToken; 2],
+        signals: &BlockSignals,
     ) -> Option<UnitResult> {
+        let BlockSignals { cancel, client_left } = signals;
         let until = Instant::now() + timeout.min(TIMEOUT_MAX);
+
+        // `WAIT` and `WAITAOF` wait for replicas, not for keys.
         if call.args.command().is_some_and(|command| matches!(command.run, Run::Session)) {
             let waited = if self.has_written() {
-                self.wait(&call.args, until, left, self.until_counting_ends(cancel)).await
+                self.wait(&call.args, until, client_left, self.until_counting_ends(cancel)).await
             } else {
                 self.wait(&call.args, until, cancel, pending()).await
             };
-            self.show();
+            self.publish_info();
             return waited.transpose();
         }
+
         let Some((keys, awaited)) = call.awaited(self.about.id) else {
             return self.attempt(&call, permit).await.or(Some(Ok(Reply::NilArray)));
         };
@@ -137,28 +152,36 @@ impl<K: RedisKv> Client<K> {
             let most = format!("a client can wait for at most {WATCH_FILTERS_MAX} keys");
             return Some(Err(CommandError::error(most)));
         }
+
+        // All attempts must start from the same ids, or they would miss the entries in between.
         self.renew_deadline();
         if let Awaited::Entries { .. } = awaited
             && let Err(error) = self.pin_last_ids(&mut call, &keys).await
         {
             return Some(Err(error));
         }
+
         let (unblock, unblocked) = mpsc::channel(1);
         let interrupts =
             Interrupts { until, unblocked, cancel, times_out_early: self.has_written() };
         let mut command = BlockedCommand { call, keys, awaited, unblock, interrupts };
+
+        // The first attempt is an ordinary request, because busy queues are seldom empty.
         if self.yield_to_pollers(&command).await.is_none() {
             return command.interrupts.last_reply().map(Ok);
         }
         if let Some(result) = self.attempt(&command.call, permit).await {
             return Some(result);
         }
+
         let mut result = self.wait_at_leader(&mut command).await;
         // A push can reach the leader before the cancellation does.
-        if let Some(Ok(reply)) = result.take_if(|_| left.is_cancelled()) {
+        if client_left.is_cancelled()
+            && let Some(Ok(reply)) = result.take()
+        {
             self.undo_pop(&command.call, &reply).await;
         }
-        self.show();
+        self.publish_info();
         result
     }
 
@@ -182,7 +205,8 @@ impl<K: RedisKv> Client<K> {
                 }
                 (ParkOutcome::Unknown, _) => return None,
                 (_, Some(Interrupt::End(Some(reply)))) if command.is_timed_out_reader() => {
-                    // The leader may have skipped it. After a nil, its next `$` would miss entries.
+                    // The leader may have skipped this reader. After a nil, the client's next `$`
+                    // would miss entries, so read once more.
                     let permit = self.permit(false)?;
                     let entries = self.attempt(&command.call, permit).await.and_then(Result::ok);
                     return Some(Ok(entries.unwrap_or(reply)));
@@ -191,6 +215,7 @@ impl<K: RedisKv> Client<K> {
                 (ParkOutcome::NotParked, _) => break,
                 (ParkOutcome::Nothing, _) => {}
             }
+
             // The keys have moved, or the rights have changed.
             let permit = match self.next_permit(command).await {
                 Ok(permit) => permit,
@@ -200,6 +225,8 @@ impl<K: RedisKv> Client<K> {
                 return Some(result);
             }
         }
+
+        // The command can't be parked.
         self.poll(command).await
     }
 
@@ -246,6 +273,7 @@ impl<K: RedisKv> Client<K> {
         let outcome = {
             let login = self.context.login.clone();
             let stop = pin!(async { interrupt = Some(interrupts.next(&self.server, login).await) });
+
             // Until the command is parked, it can find an element by itself.
             let permit = Mutex::new(Some(permit));
             let on_parked = &|| {
@@ -253,6 +281,8 @@ impl<K: RedisKv> Client<K> {
                 self.server.show_blocked(self.about.id, unblock);
             };
             let parking = Parking { stop, on_parked, output: &self.server.options.unsent };
+
+            // A connection that ends doesn't wait for the outcome for ever.
             let overdue = async {
                 cancel.cancelled().await;
                 // While a leader is reachable, the command's element may be on its way.
@@ -262,6 +292,7 @@ impl<K: RedisKv> Client<K> {
                     sleep(CANCEL_TIMEOUT).await;
                 }
             };
+
             tokio::select! {
                 biased;
                 outcome = self.server.kv.park(self.sender(), call, parking) => outcome,
@@ -277,11 +308,15 @@ impl<K: RedisKv> Client<K> {
         if let Err(denied) = self.authorize_again(&call.args) {
             return Some(Err(denied));
         }
+
         self.renew_deadline();
         let replies = self.execute_all(&[Unit::Call(call.clone())]).await;
-        let result =
-            replies.map(|mut replies| replies.pop().filter(|reply| !reply.is_nil())).transpose();
+        let result = match replies {
+            Ok(mut replies) => replies.pop().filter(|reply| !reply.is_nil()).map(Ok),
+            Err(error) => Some(Err(error)),
+        };
 
+        // The pipeline opens before the permit is dropped, so that a switchover sees one of them.
         if result.is_some() && call_may_write(call) {
             self.open_pipeline();
         }
@@ -297,10 +332,15 @@ impl<K: RedisKv> Client<K> {
     async fn pin_last_ids(&self, call: &mut Invocation, keys: &[Key]) -> Result<(), CommandError> {
         let mut args = call.args.to_vec();
         let first_id = args.len() - keys.len();
-        let (ids, units): (Vec<&mut Bytes>, Vec<Unit>) = (args[first_id..].iter_mut().zip(keys))
-            .filter(|(id, _)| **id == "$")
-            .map(|(id, key)| (id, Unit::LastId(key.clone())))
-            .unzip();
+        let mut ids: Vec<&mut Bytes> = Vec::new();
+        let mut units = Vec::new();
+        for (id, key) in args[first_id..].iter_mut().zip(keys) {
+            if *id == "$" {
+                ids.push(id);
+                units.push(Unit::LastId(key.clone()));
+            }
+        }
+
         for (id, reply) in ids.into_iter().zip(self.execute_all(&units).await?) {
             if let Reply::Bulk(last) = reply {
                 *id = last;
@@ -315,13 +355,14 @@ impl<K: RedisKv> Client<K> {
         let Some(login) = &self.context.login else { return Ok(()) };
         let revoked = || CommandError::Refused("NOAUTH Authentication required.".into());
         self.context.log_in(self.server.options.users.table().renew(login).ok_or_else(revoked)?);
+
         let (Some(user), Some(command)) = (self.user(), args.command()) else { return Ok(()) };
         user.check_call(command, args).map_err(|denial| self.deny(denial))
     }
 }
 
 impl<K> RespServer<K> {
-    /// Publishes that a client is blocked, until its next [`Client::show`].
+    /// Publishes that a client is blocked, until its next [`Client::publish_info`].
     fn show_blocked(&self, client: u64, unblock: &mpsc::Sender<Reply>) {
         if let Some(client) = self.clients.lock().get_mut(&client) {
             client.unblock = Some(unblock.clone());

@@ -4,9 +4,9 @@
 //! A pause stops new permits, and [`Pause::drained`] waits for the others. A parked command holds
 //! none: it takes effect as a part of the push that serves it.
 //!
-//! The pause for such a *switchover* begins between pipelines, because a client resends a whole
-//! pipeline. It holds none that has an [`OpenPipeline`], and waits until those are answered.
-//! Neither pause ends or extends the other.
+//! The pause for a change of the primary, a *switchover*, begins between pipelines, because a
+//! client resends a whole pipeline. A client with an [`OpenPipeline`] goes on, and the switchover
+//! waits until that pipeline is answered. Neither kind of pause ends or extends the other.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -38,7 +38,7 @@ const SWITCHOVER_MAX: Duration = Duration::from_secs(10);
 pub(in crate::resp) struct Pause {
     last: watch::Sender<Pauses>,
     writes: TaskTracker,
-    /// Its clones are the open pipelines.
+    /// Each open pipeline holds a clone, so the reference count shows how many there are.
     pipelines: OpenPipeline,
 }
 
@@ -102,7 +102,9 @@ impl Pause {
     /// Waits while there is a pause of this mode, or of a stricter one.
     pub(super) async fn until_over(&self, mode: PauseMode) {
         let mut changes = self.last.subscribe();
-        while let Some((_, end)) = self.current().filter(|(current, _)| *current >= mode) {
+        while let Some((current, end)) = self.current()
+            && current >= mode
+        {
             timeout_at(end, changes.changed()).await.ok();
         }
     }
@@ -155,8 +157,8 @@ impl<K: RedisKv> Client<K> {
         let token = self.server.pause.writes.token();
         let last = self.server.pause.last.borrow();
         let is_held = in_force(last.command).is_some()
-            || !self.has_written() && in_force(last.switchover).is_some();
-        (!is_held).then_some(WritePermit { _token: Some(token) })
+            || (!self.has_written() && in_force(last.switchover).is_some());
+        if is_held { None } else { Some(WritePermit { _token: Some(token) }) }
     }
 
     /// Whether the current pipeline may have written. If its connection ends before its last reply,
@@ -181,7 +183,9 @@ impl<K: RedisKv> Client<K> {
     /// Waits while a switchover holds the writes of this client.
     pub(super) async fn until_switched(&self) {
         let mut changes = self.server.pause.last.subscribe();
-        while let Some((_, end)) = self.server.pause.switchover().filter(|_| !self.has_written()) {
+        while let Some((_, end)) = self.server.pause.switchover()
+            && !self.has_written()
+        {
             timeout_at(end, changes.changed()).await.ok();
         }
     }
@@ -201,6 +205,7 @@ impl<K: RedisKv> Client<K> {
                 )));
             }
         };
+
         // Unlike in `WAIT`, 0 is not for ever.
         let time = wait_timeout(&mut Args::new(&call.args[..3], 0))?;
         let time = time.filter(|time| *time != Duration::MAX).unwrap_or_default();
@@ -217,7 +222,7 @@ impl<K: RedisKv> Client<K> {
 
     /// Waits while there is a pause of this mode, or of a stricter one. `None` after `cancel`,
     /// or if the connection must end.
-    pub(in crate::resp) async fn sit_out(
+    pub(in crate::resp) async fn wait_until_unpaused(
         &self,
         mode: PauseMode,
         cancel: &CancellationToken,
@@ -239,7 +244,7 @@ impl<K: RedisKv> Client<K> {
             () = cancel.cancelled() => return None,
         }
 
-        self.show();
+        self.publish_info();
         Some(Ok(Reply::OK))
     }
 }

@@ -29,13 +29,14 @@ use crate::watch::{Interest, Notification, Watch, Watcher};
 const SKIPPED_MAX: usize = 1024;
 /// How long a new client leaves elements to blocked ones, which may be unable to take them.
 const FAIRNESS_TIMEOUT: Duration = Duration::from_secs(1);
-/// How often it checks whether they have.
+/// How often the new client checks whether the blocked ones have taken their elements.
 const FAIRNESS_PAUSE: Duration = Duration::from_millis(2);
 /// How often `XREADGROUP` with `CLAIM` retries. No event tells that an entry is idle or released.
 const CLAIM_PAUSE: Duration = Duration::from_millis(100);
 
 impl<K: RedisKv> Client<K> {
-    /// Waits while a pop would take an element that is due to a client which polls already.
+    /// Waits while a pop would take an element that is due to a client which polls already. Returns
+    /// `None` if the command is cancelled.
     pub(super) async fn yield_to_pollers(&self, command: &BlockedCommand<'_>) -> Option<()> {
         let fair_until = Instant::now() + FAIRNESS_TIMEOUT;
         while self.would_overtake(command).await && Instant::now() < fair_until {
@@ -44,28 +45,32 @@ impl<K: RedisKv> Client<K> {
         Some(())
     }
 
-    /// Surplus elements are taken at once: otherwise a queue, once formed, would serialize all
-    /// workers.
+    /// Whether the command would take an element from a client that has waited longer. With two
+    /// such clients and three elements, it would not. Surplus elements are taken at once: otherwise
+    /// a wait queue, once formed, would serialize all workers.
     async fn would_overtake(
         &self,
         BlockedCommand { keys, awaited, .. }: &BlockedCommand<'_>,
     ) -> bool {
-        let count = match awaited {
+        let length_command = match awaited {
             Awaited::Elements => "llen",
             Awaited::Members => "zcard",
             Awaited::Entries { .. } | Awaited::Group(_) => return false,
         };
+
         let ahead =
             keys.iter().map(|key| self.server.node.waiting.len(&(key.clone(), awaited.clone())));
         let ahead: Vec<usize> = ahead.collect();
         if ahead.iter().all(|ahead| *ahead == 0) {
             return false;
         }
+
         let unit = |key| {
             let (database, name) = names::name(key);
-            Unit::Call(Invocation::new(database, vec![count.into(), name].into()))
+            Unit::Call(Invocation::new(database, vec![length_command.into(), name].into()))
         };
         let lengths = self.execute_all(&keys.iter().map(unit).collect::<Vec<_>>()).await;
+
         // The command pops from the first key that has elements.
         let mut lengths = lengths.into_iter().flatten().zip(ahead);
         match lengths.find(|(length, _)| *length != Reply::Integer(0)) {
@@ -86,18 +91,20 @@ impl<K: RedisKv> Client<K> {
         } else {
             command.awaited.clone()
         };
+
         let keys: BTreeSet<Key> = command.keys.iter().cloned().collect();
         let server = Arc::clone(&self.server);
-        let waiter = server
-            .node
-            .waiting
-            .join(keys.iter().map(|key| (key.clone(), awaited.clone())).collect());
+        let queues = keys.iter().map(|key| (key.clone(), awaited.clone())).collect();
+        let waiter = server.node.waiting.join(queues);
         server.show_blocked(self.about.id, &command.unblock);
-        // As in Redis, a client goes on waiting if its key gets another type. A move fails on its
-        // target, and a consumer group is gone.
+
+        // As in Redis, a client goes on waiting if its key gets another type. There are two
+        // exceptions: a move may have failed on its target, and a consumer group is gone.
         let waits_for_type = !command.awaited.is_group() && !command.moves();
+
         let mut watch = None;
         loop {
+            // Wait for a reason to try again, unless this client must start the watch first.
             if watch.is_some() || !waiter.is_first_of_any() {
                 let polls = claims && watch.is_some();
                 tokio::select! {
@@ -107,11 +114,17 @@ impl<K: RedisKv> Client<K> {
                             return result.map(Ok);
                         }
                     }
-                    is_alive = changed(&mut watch) => watch = watch.filter(|_| is_alive),
+                    is_alive = changed(&mut watch) => {
+                        if !is_alive {
+                            watch = None;
+                        }
+                    }
                     () = waiter.moved.notified() => {}
                     () = sleep(CLAIM_PAUSE), if polls => {}
                 }
             }
+
+            // The watch starts before the attempt, so that no change in between is missed.
             if watch.is_none() && waiter.is_first_of_any() {
                 self.renew_deadline();
                 let started = start_watch(&server, self.shared_user(), &keys, self.deadline);
@@ -170,5 +183,14 @@ async fn changed(watch: &mut Option<(Watcher, Permit)>) -> bool {
             Err(_) => return false,
         }
     }
-    std::iter::from_fn(|| watcher.next().now_or_never()).take(SKIPPED_MAX).all(|next| next.is_ok())
+
+    // The next attempt also covers the changes that have arrived already.
+    for _ in 0..SKIPPED_MAX {
+        match watcher.next().now_or_never() {
+            Some(Ok(_)) => {}
+            Some(Err(_)) => return false,
+            None => break,
+        }
+    }
+    true
 }

@@ -27,7 +27,8 @@ const QUICK_COUNT: Duration = Duration::from_millis(100);
 const LAST_COUNT: Duration = Duration::from_secs(2);
 
 impl<K: RedisKv> Client<K> {
-    /// Executes either command in a transaction, or returns the error for its timeout.
+    /// Executes `WAIT` or `WAITAOF` in a transaction. A call with an invalid timeout also comes
+    /// here, and gets its error.
     pub(in crate::resp::commands) async fn wait_briefly(&self, args: &[Bytes]) -> UnitResult {
         keyspace::commands::wait_timeout(&mut Args::new(args, 0))?;
         let until = Instant::now() + distance::timeout(QUICK_COUNT);
@@ -55,17 +56,20 @@ impl<K: RedisKv> Client<K> {
             return Err(CommandError::error("value is out of range, value must between 0 and 1"));
         }
         let wanted = usize::try_from(args.integer()?).unwrap_or(0);
+
         let (count, mut counted) = watch::channel(0);
         let group = self.shard.as_ref().map(|shard| shard.group);
         let counting = async {
             if needs_disks {
                 self.server.count_disks(&count).await;
             } else {
-                let group = group.filter(|_| !self.has_used_other_shards.load(Relaxed));
+                // A cluster port counts only its own group, unless the client has used others.
+                let group = if self.has_used_other_shards.load(Relaxed) { None } else { group };
                 self.server.kv.count_replicas(group, &count).await;
             }
             pending().await
         };
+
         let (unblock, unblocked) = mpsc::channel(1);
         let mut interrupts = Interrupts { until, unblocked, cancel, times_out_early: false };
         self.server.show_blocked(self.about.id, &unblock);
@@ -76,6 +80,8 @@ impl<K: RedisKv> Client<K> {
             interrupt = interrupts.next(&self.server, None) => Some(interrupt),
             () = early_timeout => None,
         };
+
+        // After a timeout, the reply is the count so far.
         let count = Reply::count(*count.borrow());
         Ok(match interrupt {
             Some(Interrupt::End(None)) => None,

@@ -12,6 +12,7 @@ use parking_lot::Mutex;
 use tokio::sync::Notify;
 
 pub(in crate::resp) struct WaitQueue<T> {
+    /// Numbers the clients in the order of their arrival.
     last: AtomicU64,
     /// The clients of each key, by their numbers.
     clients: Mutex<BTreeMap<T, BTreeMap<u64, Arc<Notify>>>>,
@@ -28,7 +29,7 @@ pub(super) struct WaitGuard<'a, T: Ord> {
     queue: &'a WaitQueue<T>,
     number: u64,
     keys: BTreeSet<T>,
-    /// Is notified when another client of the same keys has left.
+    /// Notified when this client has become the head of one of its queues.
     pub(super) moved: Arc<Notify>,
 }
 
