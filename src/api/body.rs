@@ -59,6 +59,8 @@ pub(super) async fn read(
     if declared > max {
         return Err(too_large());
     }
+
+    // The declared length is only a claim, so the permit grows with the bytes that arrive.
     let mut data = Vec::with_capacity(declared.min(RESERVE_BYTES_MAX));
     let mut permit = acquire(budget, 0)?;
     let mut timer = UploadTimer::new(STALL_TIMEOUT, host::now());
@@ -72,6 +74,7 @@ pub(super) async fn read(
         if chunk.len() > max - data.len() {
             return Err(too_large());
         }
+
         permit.resize(data.len() + chunk.len())?;
         data.extend_from_slice(&chunk);
         timer.advance(chunk.len(), host::now());
@@ -84,6 +87,7 @@ pub(super) async fn read(
     Ok(ReadBody { data: data.into(), permit, deadline: deadline.restarted() })
 }
 
+/// The error for a body that has not arrived in time.
 fn late(deadline: Deadline) -> Error {
     if deadline.is_sliding() {
         Error::unavailable("the body has stopped, or arrives too slowly")
@@ -104,12 +108,15 @@ where
     if request.body().is_end_stream() {
         return request.map(|_| Body::empty());
     }
+
     let is_sent = !request.headers().contains_key(EXPECT);
     request.map(|body| Body::new(DrainOnDrop { body: Some(Body::new(body)), is_sent }))
 }
 
+/// A request body whose unread rest is drained in the background when the body is dropped.
 struct DrainOnDrop {
     body: Option<Body>,
+    /// Whether the client is sending the body, rather than waiting for `100 Continue`.
     is_sent: bool,
 }
 
@@ -141,8 +148,11 @@ impl HttpBody for DrainOnDrop {
 
 impl Drop for DrainOnDrop {
     fn drop(&mut self) {
-        let rest = self.body.take().filter(|body| self.is_sent && !body.is_end_stream());
-        if let (Some(rest), Ok(runtime)) = (rest, Handle::try_current()) {
+        if let Some(rest) = self.body.take()
+            && self.is_sent
+            && !rest.is_end_stream()
+            && let Ok(runtime) = Handle::try_current()
+        {
             runtime.spawn(contained(timeout(BODY_LINGER, drain(rest))));
         }
     }

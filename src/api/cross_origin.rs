@@ -20,13 +20,14 @@ use crate::api::error::{RequestAccess, error_body, refuse};
 use crate::api::headers::single;
 use crate::api::response::json;
 
-/// The refusal of a request that comes from a page of another site, or may come from one, or names
-/// two hosts. With `is_local`, the request must name an IP address or `localhost`. Servers call
-/// this before the router.
+/// Returns a refusal if the request may come from a page of another site, or has two `Host`
+/// headers. With `is_local`, the request must name an IP address or `localhost`. Servers call this
+/// before the router.
 pub(crate) fn refuse_page<B>(request: &Request<B>, is_local: bool) -> Option<Response> {
     if let Err(error) = single(request.headers(), &HOST) {
         return Some(refuse(error, RequestAccess::of(request.method())));
     }
+
     let error = if is_cross_origin(request.method(), request.headers()) {
         "web pages of other sites can't write here; send the request from a server, or from a page \
          with the same host and port"
@@ -36,7 +37,8 @@ pub(crate) fn refuse_page<B>(request: &Request<B>, is_local: bool) -> Option<Res
     } else {
         return None;
     };
-    let outcome = (!request.method().is_safe()).then_some(WriteOutcome::NotApplied);
+
+    let outcome = if request.method().is_safe() { None } else { Some(WriteOutcome::NotApplied) };
     let body = error_body(Code::CrossOrigin.as_str(), error, outcome);
     Some(json(StatusCode::FORBIDDEN, &body))
 }
@@ -49,28 +51,38 @@ fn is_health_check(uri: &Uri) -> bool {
 /// Whether `Host` is an IP address or `localhost`. Browsers always send it.
 fn names_machine(headers: &HeaderMap) -> bool {
     let Some(host) = headers.get(HOST) else { return true };
+
     // To browsers, a host of digits and dots is an address (URL Standard, section 3.5).
     let is_in_ipv4 = |byte: &u8| matches!(byte, b'0'..=b'9' | b'.' | b':');
     let is_address = host.as_bytes().starts_with(b"[") || host.as_bytes().iter().all(is_in_ipv4);
-    is_address
-        || host.to_str().is_ok_and(|host| {
-            let name = host.split(':').next().unwrap_or_default().to_ascii_lowercase();
-            name == "localhost" || name.ends_with(".localhost")
-        })
+    if is_address {
+        return true;
+    }
+
+    let Ok(host) = host.to_str() else { return false };
+    let name = host.split(':').next().unwrap_or_default().to_ascii_lowercase();
+    name == "localhost" || name.ends_with(".localhost")
 }
 
+/// Whether a browser has sent this request as a write from a page of another origin.
 fn is_cross_origin(method: &Method, headers: &HeaderMap) -> bool {
     if method.is_safe() {
         return false;
     }
+
     if let Some(site) = headers.get("sec-fetch-site") {
         // `none`: the user typed the address.
         return site != "same-origin" && site != "none";
     }
+
+    // Older browsers send only `Origin`, whose host and port must be those in `Host`.
     let Some(origin) = headers.get(ORIGIN) else { return false };
     let authority = origin.to_str().ok().and_then(|origin| origin.split_once("://"));
     let host = headers.get(HOST).and_then(|host| host.to_str().ok());
-    !matches!((authority, host), (Some((_, from)), Some(host)) if from.eq_ignore_ascii_case(host))
+    match (authority, host) {
+        (Some((_scheme, from)), Some(host)) => !from.eq_ignore_ascii_case(host),
+        _ => true,
+    }
 }
 
 #[cfg(test)]

@@ -35,6 +35,7 @@ pub(super) fn refuse(error: Error, access: RequestAccess) -> Response {
         }
         error => error,
     };
+
     let status = StatusCode::from_u16(error.status()).unwrap_or(StatusCode::SERVICE_UNAVAILABLE);
     let mut response = json(status, &describe(&error, access));
     if status == StatusCode::UNAUTHORIZED {
@@ -42,14 +43,18 @@ pub(super) fn refuse(error: Error, access: RequestAccess) -> Response {
         let challenge = HeaderValue::from_static("Basic realm=\"SageDB\", charset=\"UTF-8\"");
         response.headers_mut().insert(WWW_AUTHENTICATE, challenge);
     }
-    set_index(response.headers_mut(), error.position().map_or(&[], std::slice::from_ref));
+
+    if let Some(position) = error.position() {
+        set_index(response.headers_mut(), std::slice::from_ref(position));
+    }
     response
 }
 
 /// The body of an error response.
 pub(super) fn describe(error: &Error, access: RequestAccess) -> ErrorBody {
-    let outcome = (access == RequestAccess::Write).then(|| error.outcome());
+    let outcome = if access == RequestAccess::Write { Some(error.outcome()) } else { None };
     let mut body = error_body(error.code(), error.to_string(), outcome);
+
     match error {
         Error::WrongShard(wrong) => body.epoch = Some(wrong.epoch),
         Error::Compacted { oldest } => body.oldest = Some(oldest.clone()),
@@ -72,6 +77,7 @@ pub(super) fn error_body(
     ErrorBody { error, code, outcome, epoch: None, version: None, oldest: None }
 }
 
+/// The error for an invalid query parameter or header.
 pub(super) fn invalid(name: &str, reason: impl Into<String>) -> Error {
     let name = name.chars().take(NAME_CHARS_MAX).collect();
     Error::InvalidParameter { name, reason: reason.into() }

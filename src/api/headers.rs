@@ -40,18 +40,21 @@ pub(super) fn refuse_unsupported(request: &Request, operation: &ApiOperation) ->
         let reason = "this request takes no body; its parameters belong in the URL";
         return Err(Error::BadRequest(reason.into()));
     }
+
     if !operation.is_on_keys() {
         return Ok(());
     }
-    let is_listed = |name: &str| operation.headers.iter().any(|it| it.eq_ignore_ascii_case(name));
+    let is_listed =
+        |name: &str| operation.headers.iter().any(|listed| listed.eq_ignore_ascii_case(name));
     for (name, value) in request.headers() {
         if CONDITIONS.contains(&name) && !is_listed(name.as_str()) {
             return Err(invalid(name.as_str(), "not supported by this request"));
         }
-        let is = |coding: &str| value.as_bytes().eq_ignore_ascii_case(coding.as_bytes());
-        if name == CONTENT_ENCODING && !is("identity")
-            || name == TRANSFER_ENCODING && !is("chunked")
-        {
+
+        let has_coding = |coding: &str| value.as_bytes().eq_ignore_ascii_case(coding.as_bytes());
+        let is_encoded = (name == CONTENT_ENCODING && !has_coding("identity"))
+            || (name == TRANSFER_ENCODING && !has_coding("chunked"));
+        if is_encoded {
             let reason = format!("{name} is not supported; send the body unencoded");
             return Err(Error::UnsupportedMediaType(reason));
         }
@@ -89,18 +92,24 @@ pub(super) fn request_id(headers: &HeaderMap) -> Option<RequestId> {
 fn versions(headers: &HeaderMap, name: &HeaderName) -> Result<Option<Condition>, Error> {
     let lines = headers.get_all(name).iter().map(HeaderValue::as_bytes);
     let lines: Vec<_> = lines.map(String::from_utf8_lossy).collect();
-    let text = match lines.join(",") {
-        _ if lines.is_empty() => return Ok(None),
-        text if text.trim() == "*" => return Ok(Some(Condition::Present)),
-        text => text,
-    };
-    // Tags may contain commas, but no quotes.
+    if lines.is_empty() {
+        return Ok(None);
+    }
+
+    let text = lines.join(",");
+    if text.trim() == "*" {
+        return Ok(Some(Condition::Present));
+    }
+
+    // Tags may contain commas, but no quotes. So after a split at the quotes, separators and tags
+    // alternate: `"17", W/"18"` becomes ["", "17", ", W/", "18", ""].
     let parts: Vec<&str> = text.split('"').collect();
-    let is_between = |part: &&str| matches!(part.trim_matches([' ', '\t', ',']), "" | "W/");
-    if parts.len() < 3 || parts.len().is_multiple_of(2) || !parts.iter().step_by(2).all(is_between)
-    {
+    let is_separator = |part: &&str| matches!(part.trim_matches([' ', '\t', ',']), "" | "W/");
+    let has_paired_quotes = parts.len() >= 3 && !parts.len().is_multiple_of(2);
+    if !has_paired_quotes || !parts.iter().step_by(2).all(is_separator) {
         return Err(invalid(name.as_str(), "expected versions such as \"17\", \"18\", or *"));
     }
+
     let tags = parts.into_iter().skip(1).step_by(2);
     let versions: Vec<Version> = tags.filter_map(version_of_tag).collect();
     if versions.len() > CONDITION_VERSIONS_MAX {
@@ -111,8 +120,10 @@ fn versions(headers: &HeaderMap, name: &HeaderName) -> Result<Option<Condition>,
 
 /// The positions that the state behind a read must have reached.
 pub(super) fn min_indexes(headers: &HeaderMap) -> Result<Vec<GroupIndex>, Error> {
-    let text = single(headers, &HEADER_MIN_INDEX)?;
-    text.map_or(Ok(Vec::new()), |text| positions(HEADER_MIN_INDEX.as_str(), text, MIN_INDEXES_MAX))
+    match single(headers, &HEADER_MIN_INDEX)? {
+        Some(text) => positions(HEADER_MIN_INDEX.as_str(), text, MIN_INDEXES_MAX),
+        None => Ok(Vec::new()),
+    }
 }
 
 /// Positions as in `X-Sage-Index`: `<shard>:<index>`, separated by commas, at most `max`.
@@ -121,6 +132,7 @@ pub(super) fn positions(name: &str, text: &str, max: usize) -> Result<Vec<GroupI
     for position in text.split(',') {
         let expected = |_| invalid(name, "expected <shard>:<index>, separated by commas");
         let position: GroupIndex = position.trim().parse().map_err(expected)?;
+
         if positions.len() >= max {
             return Err(invalid(name, "too many positions"));
         }
@@ -155,11 +167,13 @@ pub(super) fn value_kind(headers: &HeaderMap) -> Result<ValueKind, Error> {
     if essence == CONTENT_BYTES {
         return Ok(ValueKind::Bytes);
     }
+
     if essence.starts_with("multipart/") {
         let reason = "a form with files can't be stored; send only the file, as curl does with \
                       --data-binary @file";
         return Err(Error::UnsupportedMediaType(reason.into()));
     }
+
     let charset = parts.find_map(|part| part.strip_prefix("charset=")).unwrap_or("utf-8");
     if !["utf-8", "utf8", "us-ascii"].contains(&charset.trim_matches('"')) {
         let reason = format!(
@@ -167,23 +181,34 @@ pub(super) fn value_kind(headers: &HeaderMap) -> Result<ValueKind, Error> {
         );
         return Err(Error::UnsupportedMediaType(reason));
     }
+
     Ok(if essence == CONTENT_JSON { ValueKind::Json } else { ValueKind::Text })
 }
 
 /// Whether the client prefers a web page to JSON (RFC 9110 §12.5.1). Browsers name `text/html`,
 /// while `curl` and programs mostly accept anything.
 pub(super) fn prefers_page(headers: &HeaderMap) -> bool {
-    let quality = |wanted: &str| {
-        let values = headers.get_all(ACCEPT).iter().filter_map(|value| value.to_str().ok());
-        let ranges = values.flat_map(|value| value.split(',')).filter_map(|range| {
-            let mut parts = range.split(';').map(str::trim);
-            parts.next().filter(|essence| essence.eq_ignore_ascii_case(wanted))?;
-            let quality = parts.find_map(|part| part.strip_prefix("q="));
-            quality.map_or(Some(1.0), |quality| quality.parse().ok())
-        });
-        ranges.fold(0.0, f32::max)
-    };
-    quality("text/html") > 0.0 && quality("text/html") >= quality("application/json")
+    let html = accepted_quality(headers, "text/html");
+    html > 0.0 && html >= accepted_quality(headers, "application/json")
+}
+
+/// The highest quality that `Accept` gives a media type, such as 0.9 for `text/html;q=0.9`.
+/// Returns 0 if the header doesn't name the type. Wildcards don't count.
+fn accepted_quality(headers: &HeaderMap, media_type: &str) -> f32 {
+    let values = headers.get_all(ACCEPT).iter().filter_map(|value| value.to_str().ok());
+    let mut highest: f32 = 0.0;
+    for range in values.flat_map(|value| value.split(',')) {
+        let mut parts = range.split(';').map(str::trim);
+        if !parts.next().unwrap_or_default().eq_ignore_ascii_case(media_type) {
+            continue;
+        }
+
+        let quality = parts.find_map(|part| part.strip_prefix("q=")).unwrap_or("1");
+        if let Ok(quality) = quality.parse::<f32>() {
+            highest = highest.max(quality);
+        }
+    }
+    highest
 }
 
 #[cfg(test)]

@@ -28,7 +28,7 @@ pub(super) struct ApiOperation {
     pub(super) summary: &'static str,
     pub(super) description: &'static str,
     pub(super) query: &'static [&'static str],
-    /// Those of them that can be given more than once.
+    /// The query parameters that can be given more than once.
     pub(super) repeatable: &'static [&'static str],
     pub(super) headers: &'static [&'static str],
     pub(super) body: Content,
@@ -72,7 +72,8 @@ impl ApiOperation {
         ![PATH_HEALTH, PATH_READY, PATH_RPC].contains(&self.path)
     }
 
-    /// Whether it only shows the state of the process, which must work without a quorum.
+    /// Whether the operation only shows the state of the process, and so must work without a
+    /// quorum.
     pub(super) fn only_inspects(&self) -> bool {
         !self.is_on_keys() && self.method == "get" && self.path != PATH_USERS
     }
@@ -81,6 +82,8 @@ impl ApiOperation {
     pub(super) fn errors(&self) -> impl Iterator<Item = Code> {
         let accepts = |name| self.query.contains(&name) || self.headers.contains(&name);
         let json = matches!(self.body, Content::Json(_));
+
+        // Each row has a condition, and the errors that are possible if the condition holds.
         let groups: [(bool, &[Code]); 12] = [
             (self.needs_user(), &[Code::Unauthorized, Code::TooManyAttempts]),
             (self.is_on_keys(), &[Code::Forbidden, Code::UnsupportedMediaType]),
@@ -98,6 +101,7 @@ impl ApiOperation {
             (self.is_on_keys(), SERVING),
             (self.method != "get", &[Code::OutcomeUnknown]),
         ];
+
         let groups = groups.into_iter().filter(|(applies, _)| *applies).map(|(_, codes)| codes);
         groups.chain([self.more_errors]).flatten().copied()
     }

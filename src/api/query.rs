@@ -60,12 +60,15 @@ impl QueryParams {
                 let accepted = accepted.join(", ");
                 return Err(invalid(&name, format!("unknown; accepted here: {accepted}")));
             };
+
             let is_given = parameters.iter().any(|(earlier, _)| *earlier == name);
             if is_given && !repeatable.contains(&name) {
                 return Err(invalid(name, "given more than once"));
             }
             parameters.push((name, decode(value, name)?.into_owned()));
         }
+
+        // A `timeout` is a fixed deadline. The default deadline doesn't count slow transfers.
         let mut query = Self { parameters, deadline: Deadline::sliding(request_timeout()) };
         if let Some(timeout) = query.duration("timeout", REQUEST_TIMEOUT_MAX)? {
             query.deadline = Deadline::after(timeout);
@@ -101,6 +104,7 @@ impl QueryParams {
     fn duration(&self, name: &str, max: Duration) -> Result<Option<Duration>, Error> {
         let Some(text) = self.text(name) else { return Ok(None) };
         let duration = parse_duration(text).map_err(|error| invalid(name, error.to_string()))?;
+
         if duration.is_zero() || duration > max {
             let seconds = max.as_secs();
             let days = max.as_secs() / (24 * 60 * 60);
@@ -110,12 +114,14 @@ impl QueryParams {
         Ok(Some(duration))
     }
 
-    /// An integer.
+    /// A number, if the parameter is given.
     pub(super) fn number<T: FromStr>(&self, name: &str) -> Result<Option<T>, Error> {
         let Some(text) = self.text(name) else { return Ok(None) };
         // `+1` may have been meant as ` 1`.
-        let number = text.parse().ok().filter(|_| !text.starts_with('+'));
-        number.map(Some).ok_or_else(|| invalid(name, "not an integer, or out of range"))
+        match text.parse::<T>() {
+            Ok(number) if !text.starts_with('+') => Ok(Some(number)),
+            _ => Err(invalid(name, "not an integer, or out of range")),
+        }
     }
 
     /// The `consistency` of a read.
@@ -153,12 +159,15 @@ impl QueryParams {
 
     /// The watched keys.
     pub(super) fn filters(&self) -> Result<Vec<Filter>, Error> {
-        let filters = self.parameters.iter().filter_map(|(name, text)| match *name {
-            "key" => Some(Key::new(text).map(Filter::Key).map_err(Error::from)),
-            "prefix" => Some(check_bound(text).map(|prefix| Filter::Prefix(prefix.to_owned()))),
-            _ => None,
-        });
-        let filters = filters.collect::<Result<Vec<_>, _>>()?;
+        let mut filters = Vec::new();
+        for (name, text) in &self.parameters {
+            match *name {
+                "key" => filters.push(Filter::Key(Key::new(text)?)),
+                "prefix" => filters.push(Filter::Prefix(check_bound(text)?.to_owned())),
+                _ => {}
+            }
+        }
+
         if filters.is_empty() {
             return Err(invalid("prefix", "required, unless there is a key; empty for all keys"));
         }
@@ -171,12 +180,15 @@ impl QueryParams {
 
     /// The last key of the previous page, from its `cursor`. `hash` identifies the query.
     pub(super) fn cursor(&self, hash: u64) -> Result<Option<Key>, Error> {
-        let cursor = self.text("cursor").filter(|text| !text.is_empty());
-        let last = cursor.map(|text| {
-            let last = Cursor::parse(text.as_bytes(), hash);
-            last.ok_or_else(|| invalid("cursor", "not returned by this query"))
-        });
-        last.transpose()
+        let text = self.text("cursor").unwrap_or_default();
+        if text.is_empty() {
+            return Ok(None);
+        }
+
+        match Cursor::parse(text.as_bytes(), hash) {
+            Some(last) => Ok(Some(last)),
+            None => Err(invalid("cursor", "not returned by this query")),
+        }
     }
 
     /// Whether a parameter is present, even if it is empty.
@@ -199,11 +211,13 @@ fn decode<'a>(text: &'a str, what: &str) -> Result<Cow<'a, str>, Error> {
     if !text.contains(['%', '+']) {
         return Ok(text.into());
     }
+
     let hex = |digit: Option<u8>| {
         let value = digit.and_then(|digit| char::from(digit).to_digit(16));
         let value = value.and_then(|value| u8::try_from(value).ok());
         value.ok_or_else(|| Error::BadRequest("% without two hex digits; write %25".into()))
     };
+
     let mut bytes = text.bytes();
     let mut decoded = Vec::with_capacity(text.len());
     while let Some(byte) = bytes.next() {
@@ -213,6 +227,7 @@ fn decode<'a>(text: &'a str, what: &str) -> Result<Cow<'a, str>, Error> {
             other => other,
         });
     }
+
     let decoded = String::from_utf8(decoded);
     let text = decoded.map_err(|_| Error::InvalidUtf8(format!("{what} is not valid UTF-8")))?;
     Ok(text.into())

@@ -54,11 +54,12 @@ pub(super) fn to_json(body: &impl Serialize) -> Vec<u8> {
     serde_json::to_vec(body).expect("the bodies of responses can be encoded")
 }
 
-/// The body of a successful write. `deletes` shows whether the key had a value before.
+/// The body of a successful write. If the write `deletes`, the body says whether the key existed.
 pub(super) fn write_body(ts: TimestampMs, acks: Acks, key: KeyWritten, deletes: bool) -> WriteBody {
     let KeyWritten { version, existed, expires, value, score } = key;
     let Acks { acks, quorum } = acks;
-    let existed = deletes.then_some(existed);
+    let existed = if deletes { Some(existed) } else { None };
+
     WriteBody {
         ok: true,
         acks,
@@ -96,6 +97,7 @@ pub(super) fn set_index(headers: &mut HeaderMap, at: &[GroupIndex]) {
         let separator = if number > 0 { ", " } else { "" };
         write!(text, "{separator}{at}").expect("a String accepts any text");
     }
+
     if (1..=INDEX_HEADER_BYTES_MAX).contains(&text.len()) {
         set(headers, &HEADER_INDEX, text);
     }
@@ -104,7 +106,10 @@ pub(super) fn set_index(headers: &mut HeaderMap, at: &[GroupIndex]) {
 /// Shows how far the state behind a stale read may lag.
 pub(super) fn set_lag(headers: &mut HeaderMap, consistency: Consistency, lag_ms: Option<u64>) {
     if consistency == Consistency::Stale {
-        let lag = lag_ms.map_or_else(|| "unknown".to_owned(), |ms| ms.to_string());
+        let lag = match lag_ms {
+            Some(ms) => ms.to_string(),
+            None => "unknown".to_owned(),
+        };
         set(headers, &HEADER_LAG, lag);
     }
 }

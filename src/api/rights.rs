@@ -29,14 +29,17 @@ const RESTORE: Needs = Needs(&["restore"], Right::Write);
 const READ_CODE: &str = "function|dump";
 
 impl Needs {
+    /// Checks that the user may execute the operation on one key.
     pub(super) fn on_key(self, user: &User, key: &Key) -> Result<(), Denial> {
+        let Self(commands, right) = self;
         user.check_database(names::database_of(key).unwrap_or(0))?;
         if names::internal_keys().holds(key) {
             user.check_command(READ_CODE)?;
         }
-        user.check_key(self.0, self.1, key)
+        user.check_key(commands, right, key)
     }
 
+    /// Checks that the user may execute the operation on every key of a span.
     pub(super) fn on_span(self, user: &User, span: &Span) -> Result<(), Denial> {
         let overlaps = |other: Span| !other.within(span.clone()).is_empty();
         for database in 1..names::DATABASES {
@@ -44,10 +47,13 @@ impl Needs {
                 user.check_database(database)?;
             }
         }
-        if self.1 == Right::Write && overlaps(names::internal_keys()) {
+
+        // Deleting such a span would delete stored scripts and functions, too.
+        let Self(commands, right) = self;
+        if right == Right::Write && overlaps(names::internal_keys()) {
             admin(user)?;
         }
-        user.check_span(self.0, self.1, span)
+        user.check_span(commands, right, span)
     }
 }
 

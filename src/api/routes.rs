@@ -152,7 +152,7 @@ impl Routes {
         self.serve(
             operation,
             Arc::new(move |call| {
-                // The memory comes first, so that the large future is not moved there.
+                // Allocate first, so that the large future is built in the box instead of copied.
                 let memory = Box::<F>::new_uninit();
                 let future = Box::write(memory, handler(Arc::clone(&state), call));
                 Box::into_pin(future) as BoxFuture<'static, _>
@@ -165,7 +165,8 @@ impl Routes {
     fn serve(mut self, operation: &'static ApiOperation, handler: Handler) -> Self {
         let counters = self.counters.clone();
         let failures = Arc::clone(&self.failures);
-        let users = self.users.clone().filter(|_| operation.needs_user());
+        let users = if operation.needs_user() { self.users.clone() } else { None };
+
         let handler = async move |request: Request| {
             let id = request_id(request.headers());
             // Pinned here, so that the future does not contain it twice.
@@ -174,14 +175,19 @@ impl Routes {
                 let uri = request.uri().clone();
                 let begun = Instant::now();
                 let mut sender = RequestSender::of(&request);
+
+                // Parse the request, authenticate its sender, and run the handler as that user.
                 let result = async {
                     let mut call = ApiCall::of(request, operation)?;
                     let Some(users) = &users else { return handler(call).await };
+
+                    // Inspection must work without a quorum, so it doesn't wait for the users.
                     if !operation.only_inspects() && !users.is_loaded() {
                         users.load(call.query.consistency()?, call.query.deadline).await?;
                     }
                     let login =
                         sender.authenticate(users, &failures, call.request.headers()).await?;
+
                     // Provisional users may admit a client that the cluster would refuse.
                     if users.is_loaded() || !operation.only_inspects() {
                         AdmitClient::check(&mut call.request).await?;
@@ -189,22 +195,26 @@ impl Routes {
                     sender.answer(login, handler(call)).await
                 };
                 let result = result.await;
+
                 let response = result.unwrap_or_else(|error| {
                     counters.failed(error.code());
                     log_refusal(operation, &uri, &sender, &error);
                     refuse(error, access)
                 });
+
                 let status = response.status().as_u16();
                 let took = begun.elapsed();
                 counters.requests.observe(operation.id, status, took);
                 log_request(operation, &uri, &sender, status, took);
                 response
             });
+
             match id {
                 Some(id) => Box::pin(logs::with_request_id(id, responding)).await,
                 None => responding.await,
             }
         };
+
         let method = match operation.method {
             "get" => get(handler),
             "put" => put(handler),
@@ -248,8 +258,9 @@ fn log_request(
     let user = sender.user.as_ref().map(|user| &*user.name);
     let from = sender.from.map(display);
     tracing::debug!(target: logs::REQUESTS, operation = operation.id, %uri, user, from, status, ?took, "request");
+
     if let Some(left_out) = SLOW.admit(took) {
-        let uri = cut(uri);
+        let uri = truncated(uri);
         tracing::warn!(target: logs::REQUESTS, operation = operation.id, uri, user, from, status, ?took, left_out, "slow request");
     }
 }
@@ -262,10 +273,10 @@ fn log_refusal(operation: &ApiOperation, uri: &Uri, sender: &RequestSender, erro
     {
         let user = sender.user.as_ref().map(|user| &*user.name);
         let from = sender.from.map(display);
-        tracing::warn!(operation = operation.id, uri = cut(uri), user, from, %error, left_out, "refused a request");
+        tracing::warn!(operation = operation.id, uri = truncated(uri), user, from, %error, left_out, "refused a request");
     }
 }
 
-fn cut(uri: &Uri) -> String {
+fn truncated(uri: &Uri) -> String {
     uri.to_string().chars().take(URI_CHARS_MAX).collect()
 }

@@ -38,8 +38,8 @@ tokio::task_local! {
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct ClientAddress(pub(crate) IpAddr);
 
-/// Acquires a client slot, and returns whether the request may be served. It is in the extensions
-/// of a request whose connection has no slot yet.
+/// A callback that acquires a client slot, and returns whether the request may be served. The
+/// server adds the callback to the extensions of a request whose connection has no slot yet.
 #[derive(Clone)]
 pub(crate) struct AdmitClient(pub(crate) Arc<dyn Fn() -> BoxFuture<'static, bool> + Send + Sync>);
 
@@ -72,7 +72,8 @@ impl RequestSender {
         Self { user: None, from }
     }
 
-    /// Finds the user of a request. Returns `None` for an unrestricted one without credentials.
+    /// Finds the user of a request. Returns `None` if the request has no credentials, and anonymous
+    /// clients have all rights.
     pub(super) async fn authenticate(
         &mut self,
         users: &Users,
@@ -82,16 +83,20 @@ impl RequestSender {
         let table = users.table();
         // A request with two headers has no valid token: a proxy may have checked only one of them.
         let given = single(headers, &AUTHORIZATION).ok().flatten().and_then(credentials);
+
         let anonymous = table.anonymous();
-        // If none are needed, the credentials of an unknown user are meant for a proxy.
+        // If no credentials are needed, those of an unknown user are meant for a proxy.
         let given = given.filter(|(name, _)| anonymous.is_none() || table.get(name).is_some());
         let Some((name, token)) = given else {
             let login = anonymous.ok_or(Error::NotAllowed(NotAllowed::Login))?;
-            return Ok(Some(login).filter(|login| login.user().is_some()));
+            let is_restricted = login.user().is_some();
+            return Ok(if is_restricted { Some(login) } else { None });
         };
+
         if let Some(login) = users.log_in(&name, token.as_bytes()).await? {
             return Ok(Some(login));
         }
+
         // Unknown names are not logged, because they may be tokens in the wrong place.
         self.user = table.get(&name).map(|account| Arc::clone(&account.user));
         let name = self.user.as_ref().map_or("", |user| &user.name);
@@ -112,21 +117,26 @@ impl RequestSender {
 }
 
 impl LoginFailures {
-    /// Counts a wrong token.
+    /// Counts a wrong token, and returns the error for the client.
     fn failed(&self, from: Option<IpAddr>) -> Error {
         let Some(from) = from else { return Error::NotAllowed(NotAllowed::Login) };
         let mut failures = self.0.lock();
+
+        // Bound the table: forget expired windows, and count nothing if the table is still full.
         if failures.len() >= ADDRESSES_MAX {
             failures.retain(|_, (_, since)| since.elapsed() < FAILURES_WINDOW);
             if failures.len() >= ADDRESSES_MAX {
                 return Error::NotAllowed(NotAllowed::TooManyAttempts);
             }
         }
+
         let (count, since) = failures.entry(from).or_insert_with(|| (0, host::now()));
         if since.elapsed() >= FAILURES_WINDOW {
-            (*count, *since) = (0, host::now());
+            *count = 0;
+            *since = host::now();
         }
         *count += 1;
+
         if *count > FAILURES_MAX {
             return Error::NotAllowed(NotAllowed::TooManyAttempts);
         }
@@ -142,9 +152,12 @@ fn credentials(authorization: &str) -> Option<(String, String)> {
         let (name, token) = text.split_once(':').unwrap_or((DEFAULT_USER, text));
         return Some((name.to_owned(), token.to_owned()));
     }
-    let decoded =
-        BASE64_STANDARD.decode(text).ok().filter(|_| scheme.eq_ignore_ascii_case("basic"));
-    let decoded = String::from_utf8(decoded?).ok()?;
+
+    if !scheme.eq_ignore_ascii_case("basic") {
+        return None;
+    }
+    let decoded = BASE64_STANDARD.decode(text).ok()?;
+    let decoded = String::from_utf8(decoded).ok()?;
     let (name, token) = decoded.split_once(':')?;
     Some((name.to_owned(), token.to_owned()))
 }
@@ -173,7 +186,7 @@ pub(super) fn acquire(pool: &Pool, permits: usize) -> Result<Permit, Error> {
     pool.take_for(current_user().as_deref(), permits)
 }
 
-/// Logs a change of more than single keys, if there are users.
+/// Logs which user changes the cluster or many keys. Requests without a login are not logged.
 pub(super) fn log_change(what: &str, change: &impl Debug) {
     if let Ok((login, from)) = USER.try_with(Clone::clone) {
         tracing::info!(user = login.account.user.name, ?from, ?change, "a change of {what}");

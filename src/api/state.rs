@@ -76,6 +76,7 @@ pub(super) async fn ask<T, F: Future<Output = Result<T, Error>>>(
     if deadline.has_passed() {
         return Err(Error::unavailable("the deadline passed before the request was sent"));
     }
+
     // Pinned here, because the future is large and must not be moved.
     let reply = pin!(ask(deadline.earlier_by(DEADLINE_MARGIN)));
     within(deadline, reply)

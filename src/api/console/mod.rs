@@ -56,7 +56,7 @@ const SCRIPTS: [(&str, &str); 13] = [
     ("main.js", include_str!("main.js")),
 ];
 
-/// The page with its policy, and what programs get instead.
+/// The web page with its `Content-Security-Policy`, and the JSON index for other clients.
 pub(super) struct Console {
     page: Bytes,
     policy: String,
@@ -65,6 +65,7 @@ pub(super) struct Console {
 
 impl Console {
     pub(super) fn new() -> Self {
+        // Inline the style and the scripts, so that the page needs no further request.
         let (name, style) = STYLE;
         let link = format!("<link rel=\"stylesheet\" href=\"{name}\">");
         let mut page = PAGE.replace(&link, &format!("<style>{style}</style>"));
@@ -72,6 +73,8 @@ impl Console {
             let link = format!("<script src=\"{name}\"></script>");
             page = page.replace(&link, &format!("<script>{script}</script>"));
         }
+
+        // The policy allows only the inlined code, by its hashes.
         let hash = |text: &str| format!(" 'sha256-{}'", sha256_base64(text.as_bytes()));
         let policy = format!(
             "default-src 'none'; script-src{}; style-src{}; img-src data:; connect-src 'self'; \
@@ -79,6 +82,7 @@ impl Console {
             SCRIPTS.map(|(_, script)| hash(script)).concat(),
             hash(style)
         );
+
         Self { page: page.into(), policy, index: index_body("coordinator", "", PATH_CLUSTER) }
     }
 }
@@ -87,6 +91,7 @@ pub(super) async fn console(console: Arc<Console>, call: ApiCall) -> Result<Resp
     if !prefers_page(call.request.headers()) {
         return Ok(json(StatusCode::OK, &console.index));
     }
+
     let mut response = plain(StatusCode::OK, CONTENT_HTML, console.page.clone());
     let headers = response.headers_mut();
     set(headers, &CONTENT_SECURITY_POLICY, console.policy.clone());

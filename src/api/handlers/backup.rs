@@ -60,6 +60,8 @@ pub(crate) async fn backup<K: Kv>(api: Arc<Api<K>>, call: ApiCall) -> Result<Res
     let span = Span::of_prefix(call.query.bound("prefix")?.as_bytes());
     let kv = api.allow(|user| rights::backup(user, &span))?;
     let permit = acquire(&BACKUPS, 1)?;
+
+    // Settings and users are included only in an administrator's backup of all keys.
     let is_admin = current_user().is_none_or(|user| rights::admin(&user).is_ok());
     let is_whole = is_admin && span == Span::default();
     let settings = if is_whole {
@@ -67,21 +69,27 @@ pub(crate) async fn backup<K: Kv>(api: Arc<Api<K>>, call: ApiCall) -> Result<Res
     } else {
         SettingValues::new()
     };
+
     let groups = ask(call.query.deadline, |deadline| start(&*kv, &span, deadline)).await?;
     let states = groups.iter().map(|group| &group.start.state);
-    let at = |state: &GroupState| GroupIndex { group: (*state.name).into(), index: state.index };
-    let at: Vec<GroupIndex> = states.map(at).collect();
+    let position_of =
+        |state: &GroupState| GroupIndex { group: (*state.name).into(), index: state.index };
+    let at: Vec<GroupIndex> = states.map(position_of).collect();
+
     let body = if call.request.method() == Method::HEAD {
         no_body()
     } else {
         let users = &api.options.users;
         let has_users = is_whole && users.version() > 0;
-        let lines = if has_users { users.table().lines() } else { Vec::new() };
+        let user_lines = if has_users { users.table().lines() } else { Vec::new() };
+
+        // The download ends without a footer if the user's rights change meanwhile.
         let revoked = users.until_changed(current_login());
         let file =
-            BackupDownload::new(groups, lines, settings, api.options.stopping.clone(), permit);
+            BackupDownload::new(groups, user_lines, settings, api.options.stopping.clone(), permit);
         Body::from_stream(try_unfold(file, BackupDownload::next).take_until(revoked))
     };
+
     let mut response = plain(StatusCode::OK, CONTENT_LINES, body);
     set_index(response.headers_mut(), &at);
     Ok(response)
@@ -94,7 +102,8 @@ async fn start<K: Kv>(kv: &K, span: &Span, deadline: Deadline) -> Result<Vec<Gro
             Err(Error::Unavailable { .. }) if deadline.left() > ROUTE_PAUSE_MAX => {}
             started => return started,
         }
-        // Writers go on meanwhile.
+
+        // An attempt pauses writes, so let writers make progress before the next one.
         sleep(ROUTE_PAUSE_MAX).await;
     }
     kv.back_up(span.clone(), deadline).await
@@ -128,6 +137,7 @@ impl BackupDownload {
             users,
             settings,
         };
+
         let keys = header.groups.iter().map(|group| group.keys).sum();
         let groups = groups.into();
         let digest = Some(Checksum::default());
@@ -138,6 +148,8 @@ impl BackupDownload {
     /// the backup for a complete one.
     async fn next(mut self) -> io::Result<Option<(Bytes, Self)>> {
         let Some(digest) = &mut self.digest else { return Ok(None) };
+
+        // The file consists of the header, the lines of all groups, and the footer.
         let part = if let Some(header) = self.header.take() {
             line(&header)
         } else if let Some(lines) = next_lines(&mut self.groups, &self.stopping).await? {
@@ -149,6 +161,7 @@ impl BackupDownload {
             self.digest = None;
             return Ok(Some((line(&BackupFooter { keys: self.keys, sha256 }), self)));
         };
+
         digest.update(&part);
         Ok(Some((part, self)))
     }
@@ -171,8 +184,10 @@ async fn next_lines(
             next = group.stream.1.next_within(STALL_TIMEOUT) => next,
             () = stopping.cancelled() => Err(io::Error::other("this server is stopping")),
         };
+
         match next {
             Ok(Some(lines)) => {
+                // A chunk may end within a line. Then the same group must send the next chunk.
                 if lines.ends_with(b"\n") {
                     groups.rotate_left(1);
                 }
@@ -203,26 +218,32 @@ struct RestoreRequest {
     versions: Option<Version>,
 }
 
+/// Parses lines of a backup into one write for each line with a key. The footer is ignored.
 fn parse(lines: &[u8], merge: Merge, max_value_bytes: usize) -> Result<RestoreRequest, Error> {
     let mut parsed = RestoreRequest { ops: Vec::new(), versions: None };
     let mut start = 0;
     for (number, end) in memchr::memchr_iter(b'\n', lines).chain([lines.len()]).enumerate() {
-        let line = &lines[std::mem::replace(&mut start, end + 1)..end];
-        if line.starts_with(br#"{"format":"#) {
+        let line = &lines[start..end];
+        start = end + 1;
+
+        let is_header = line.starts_with(br#"{"format":"#);
+        if is_header {
             parsed.versions = Some(versions_of(line)?);
         } else if !line.is_empty() && !line.starts_with(br#"{"keys":"#) {
             let (key, restored) = parse_line(line, max_value_bytes).map_err(|error| {
-                let place = parse_position(line).map(|(key, _)| format!(", key {key:?}"));
-                let place = place.unwrap_or_default();
-                Error::BadRequest(format!("line {}{place}: {error}", number + 1))
+                let in_key = parse_position(line).map(|(key, _)| format!(", key {key:?}"));
+                let in_key = in_key.unwrap_or_default();
+                Error::BadRequest(format!("line {}{in_key}: {error}", number + 1))
             })?;
             let write = Write::Restore { restored: Box::new(restored), merge };
             parsed.ops.push(Op::write(key, write));
         }
+
         if parsed.ops.len() > TXN_OPS_MAX {
             return Err(Error::BadRequest(format!("more than {TXN_OPS_MAX} keys")));
         }
     }
+
     // All keys of a group share one log entry. A single one may be as large as any value.
     if parsed.ops.len() > 1 && lines.len() > TXN_BODY_BYTES_MAX {
         return Err(Error::ValueTooLarge { max: TXN_BODY_BYTES_MAX as u64 });
@@ -236,8 +257,8 @@ fn ends_key(op: &Op) -> bool {
     restored.page.is_none_or(PageBounds::is_last)
 }
 
-/// An error after which these keys may have been written.
-fn after(restored: &RestoredBody, error: Error) -> Error {
+/// Adds to an error how many keys the request has already written, if any.
+fn with_progress(restored: &RestoredBody, error: Error) -> Error {
     match restored.restored {
         0 => error,
         keys => error.after(&format!("{keys} keys were written")),
@@ -248,12 +269,14 @@ pub(crate) async fn restore<K: Kv>(api: Arc<Api<K>>, call: ApiCall) -> Result<Re
     let merge = call.query.merge()?;
     let deadline = call.query.deadline;
     let _permit = acquire(&api.requests, 1)?;
+
     let max_value_bytes = api.options.max_value_bytes;
     // JSON may need six bytes for one byte of a text, as in `\u0000`.
     let max = 6 * PAGE_BYTES_MAX + HEAD_BYTES_MAX;
     let read = body::read(call.request.into_body(), max, &RECEIVED, deadline).await?;
     let deadline =
         if deadline.is_sliding() { Deadline::sliding(RESTORE_TIMEOUT_DEFAULT) } else { deadline };
+
     let RestoreRequest { ops, versions } = parse(&read.data, merge, max_value_bytes)?;
     let kv = api.allow(|user| {
         if versions.is_some() {
@@ -262,13 +285,20 @@ pub(crate) async fn restore<K: Kv>(api: Arc<Api<K>>, call: ApiCall) -> Result<Re
         }
         rights::check_ops(user, &ops)
     })?;
+
     let mut restored = RestoredBody { ok: true, ..RestoredBody::default() };
-    restored.max_value_bytes = read.data.is_empty().then_some(max_value_bytes as u64);
+    // A request without lines asks for the server's limit on values.
+    if read.data.is_empty() {
+        restored.max_value_bytes = Some(max_value_bytes as u64);
+    }
+
     let mut at = Vec::new();
     if !ops.is_empty() {
         let lines: Vec<_> = ops.iter().map(|op| (op.key().clone(), ends_key(op))).collect();
         let batched = ask(deadline, |deadline| kv.batch(ops, None, deadline)).await?;
         at = batched.at;
+
+        // Count the results. A key with several pages counts once, at its last page.
         let mut failed: Option<Error> = None;
         for (result, (key, ends_key)) in batched.results.into_iter().zip(lines) {
             match result.map(|done| done.result) {
@@ -293,14 +323,18 @@ pub(crate) async fn restore<K: Kv>(api: Arc<Api<K>>, call: ApiCall) -> Result<Re
                 Err(error) => failed = failed.or(Some(error)),
             }
         }
-        failed.map_or(Ok(()), |error| Err(after(&restored, error)))?;
+        if let Some(error) = failed {
+            return Err(with_progress(&restored, error));
+        }
     }
+
     // This comes last, because it would raise the versions of the restored keys, too.
     if let Some(raise) = versions.map(ClientWrite::RaiseVersions) {
         log_change("many keys", &raise);
         let raised = ask(deadline, |deadline| kv.write_all(raise, deadline)).await;
-        raised.map_err(|error| after(&restored, error))?;
+        raised.map_err(|error| with_progress(&restored, error))?;
     }
+
     let mut response = json(StatusCode::OK, &restored);
     set_index(response.headers_mut(), &at);
     Ok(response)

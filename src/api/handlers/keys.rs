@@ -37,17 +37,19 @@ pub(crate) async fn list<K: Kv>(api: Arc<Api<K>>, call: ApiCall) -> Result<Respo
     if database >= names::DATABASES {
         return Err(invalid("db", "out of range; 0 to 15"));
     }
+
     let bound = |name| {
         let text = query.bound(name)?;
-        Ok::<_, Error>(if text.is_empty() {
-            String::new()
-        } else {
-            names::in_database(database, text)
-        })
+        if text.is_empty() {
+            return Ok(String::new());
+        }
+        Ok::<_, Error>(names::in_database(database, text))
     };
     let prefix = bound("prefix")?;
     let start = bound("start")?;
     let end = bound("end")?;
+
+    // A cursor contains the hash of its query, so that another query can't use the cursor.
     let hash = query_hash(&(
         &prefix,
         &start,
@@ -61,56 +63,76 @@ pub(crate) async fn list<K: Kv>(api: Arc<Api<K>>, call: ApiCall) -> Result<Respo
     if let Some(last) = query.cursor(hash)? {
         span = span.behind(&last, reverse);
     }
+
+    // Narrow the span to the keys that the pattern can match.
     let pattern = pattern(query, database)?;
     if let Some(pattern) = &pattern {
         // Database 0 has two spans, and the other databases are between them.
-        let spans: Vec<_> = pattern.spans().into_iter().map(|it| it.within(span.clone())).collect();
+        let spans: Vec<_> =
+            pattern.spans().into_iter().map(|matching| matching.within(span.clone())).collect();
         span = spans
             .iter()
-            .filter(|it| !it.is_empty())
+            .filter(|matching| !matching.is_empty())
             .cloned()
             .reduce(Span::around)
             .unwrap_or_else(|| spans[0].clone());
     }
+
     let bytes = u32::try_from(SCAN_PAGE_BYTES_MAX).unwrap_or(u32::MAX);
     let needs = if keys_only { rights::LIST_KEYS } else { rights::LIST_VALUES };
     let kv = api.allow(|user| needs.on_span(user, &span))?;
     let scanned =
         scan(&api, kv, query, span, Want::Page { limit, bytes, reverse, keys_only }).await?;
     let Found::Page { items, more } = &scanned.found else { return Err(mismatch()) };
-    let cursor =
-        items.last().filter(|_| *more).map(|last| Cursor::new(hash, last.key.clone()).text());
+
+    // The cursor names the last key that was scanned, even if the filter below hides that key. So a
+    // page may be empty and still have a cursor.
+    let cursor = match items.last() {
+        Some(last) if *more => Some(Cursor::new(hash, last.key.clone()).text()),
+        _ => None,
+    };
+
     let mut steps = Steps::default();
     let shown = items.iter().filter(|item| {
-        !names::is_internal(&item.key)
-            && pattern.as_ref().is_none_or(|it| it.name_of(&item.key, &mut steps).is_some())
+        if names::is_internal(&item.key) {
+            return false;
+        }
+        match &pattern {
+            Some(pattern) => pattern.name_of(&item.key, &mut steps).is_some(),
+            None => true,
+        }
     });
+
     let page = PageBody::render(&shown.cloned().collect::<Vec<_>>(), cursor.as_deref());
     with_position(plain(StatusCode::OK, CONTENT_JSON, page), query, &scanned)
 }
 
 /// The filter of `db` and `match`, if one of them is given.
 fn pattern(query: &QueryParams, database: u8) -> Result<Option<KeyPattern>, Error> {
-    let text = query.text("match").or(query.has("db").then_some("*"));
-    let pattern = text.map(|text| KeyPattern::new(database, &escaped::to_bytes(text)));
-    pattern.transpose().map_err(|_| invalid("match", "too long"))
+    let text = match query.text("match") {
+        Some(text) => text,
+        None if query.has("db") => "*",
+        None => return Ok(None),
+    };
+
+    let pattern = KeyPattern::new(database, &escaped::to_bytes(text));
+    pattern.map(Some).map_err(|_| invalid("match", "too long"))
 }
 
 pub(crate) async fn count<K: Kv>(api: Arc<Api<K>>, call: ApiCall) -> Result<Response, Error> {
     let query = &call.query;
     let span = Span::of_prefix(query.bound("prefix")?.as_bytes());
     let kv = api.allow(|user| rights::LIST_KEYS.on_span(user, &span))?;
+
     let hidden = count_internal(&api, kv, query, &span).await?;
     let scanned = scan(&api, kv, query, span, Want::Count).await?;
     let Found::Count(all) = scanned.found else { return Err(mismatch()) };
-    with_position(
-        json(StatusCode::OK, &CountBody { count: all.saturating_sub(hidden) }),
-        query,
-        &scanned,
-    )
+
+    let body = CountBody { count: all.saturating_sub(hidden) };
+    with_position(json(StatusCode::OK, &body), query, &scanned)
 }
 
-/// The number of stored scripts and the like in a span. They are no keys to users.
+/// Counts the internal keys in a span, such as stored scripts. Counts for clients exclude them.
 async fn count_internal<K: Kv>(
     api: &Api<K>,
     kv: &K,
@@ -139,6 +161,7 @@ async fn scan<K: Kv>(
     ask(query.deadline, |deadline| kv.scan(request, deadline)).await
 }
 
+/// Adds `X-Sage-Index` to the response of a scan, and `X-Sage-Lag` if the scan was stale.
 fn with_position(
     mut response: Response,
     query: &QueryParams,
@@ -161,13 +184,16 @@ pub(crate) async fn delete<K: Kv>(api: Arc<Api<K>>, call: ApiCall) -> Result<Res
         (false, true) => return Err(invalid("all", "can't be combined with a prefix")),
         (true, true) | (false, false) => {}
     }
+
     let span = Span::of_prefix(prefix.as_bytes());
     let kv = api.allow(|user| rights::DELETE_KEYS.on_span(user, &span))?;
+
     let hidden = count_internal(&api, kv, &call.query, &span).await?;
     let delete = ClientWrite::delete(span);
     let _permit = api.options.scans.acquire(current_user().as_deref(), call.query.deadline).await?;
     log_change("many keys", &delete);
     let deleted = ask(call.query.deadline, |deadline| kv.write_all(delete, deadline)).await?;
+
     let body = DeletedBody { ok: true, deleted: deleted.keys.saturating_sub(hidden) };
     let mut response = json(StatusCode::OK, &body);
     set_index(response.headers_mut(), &deleted.at);

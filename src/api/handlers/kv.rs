@@ -37,7 +37,7 @@ use crate::api::state::{Api, ask};
 use crate::backend::Kv;
 use crate::backend::{Permit, RECEIVED, Reservation};
 
-/// A write of one key, without the change itself.
+/// What all writes of one key have in common, after parsing and authorization.
 struct KeyWriteRequest<'a, K> {
     kv: &'a K,
     key: Key,
@@ -98,9 +98,11 @@ pub(crate) async fn put<K: Kv>(api: Arc<Api<K>>, call: ApiCall) -> Result<Respon
     let ttl_ms = call.query.ttl_ms()?;
     let kind = value_kind(call.request.headers())?;
     let mut target = KeyWriteRequest::of(&api, &call, rights::PUT)?;
+
     let max = api.options.max_value_bytes;
     let body = body::read(call.request.into_body(), max, &RECEIVED, target.deadline).await?;
     target.deadline = body.deadline;
+
     let value = Value::new(kind, body.data)?;
     target.write(Write::Put { value, lifetime: ttl_ms.into() }).await
 }
@@ -120,6 +122,7 @@ pub(crate) async fn incr<K: Kv>(api: Arc<Api<K>>, call: ApiCall) -> Result<Respo
         let by = by.ok_or_else(|| invalid("by", "expected a finite number"))?;
         return KeyWriteRequest::of(&api, &call, rights::ADD_SCORE)?.add_to_score(member, by).await;
     }
+
     let by = call.query.number("by")?.unwrap_or(1);
     let write = Write::Add { by, ttl_ms: call.query.ttl_ms()? };
     KeyWriteRequest::of(&api, &call, rights::ADD)?.write(write).await
@@ -136,34 +139,42 @@ pub(crate) async fn get<K: Kv>(api: Arc<Api<K>>, call: ApiCall) -> Result<Respon
     let raw = query.flag("raw")?;
     let consistency = query.consistency()?;
     let known = if_none_match(headers)?;
+
     let needs = if query.has("top") { rights::TOP } else { rights::GET };
     let kv = api.allow(|user| needs.on_key(user, &key))?;
+
     let from = query.number("from")?.unwrap_or(0);
     if let Some(count) = query.number("top")? {
         if raw || from > 0 {
-            return Err(invalid(
-                if raw { "raw" } else { "from" },
-                "not possible together with top",
-            ));
+            let conflicting = if raw { "raw" } else { "from" };
+            return Err(invalid(conflicting, "not possible together with top"));
         }
         return top(&api, kv, key, count, query.deadline).await;
     }
+
     let get = Get { key, consistency, at_least: min_indexes(headers)?, from };
     let _permit = acquire(&api.requests, 1)?;
     let (read, _reserved) = read_within_limit(&api, kv, &get, query.deadline).await?;
-    let is_known = |item: &Item| known.as_ref().is_some_and(|it| it.holds(Some(item.version)));
+
+    // A client that already has the current version gets no body.
+    let is_known =
+        |item: &Item| known.as_ref().is_some_and(|versions| versions.holds(Some(item.version)));
     let mut response = match &read.item {
         None => plain(StatusCode::NOT_FOUND, CONTENT_JSON, GetBody::NOT_FOUND),
         Some(item) if is_known(item) => empty(StatusCode::NOT_MODIFIED),
         Some(item) if raw => raw_value(item, read.page),
         Some(item) => plain(StatusCode::OK, CONTENT_JSON, GetBody::render(item, read.page)),
     };
+
     let headers = response.headers_mut();
     set_index(headers, slice::from_ref(&read.at));
     if let Some(item) = &read.item {
         set_etag(headers, item.version);
-        // A touch changes no version. Other bodies contain the time.
-        if let Some(expires) = item.expires.at().filter(|_| raw || is_known(item)) {
+        // A JSON body contains the expiry, but a raw value doesn't. A `304` needs the header, too,
+        // because a touch changes the expiry without changing the version.
+        if let Some(expires) = item.expires.at()
+            && (raw || is_known(item))
+        {
             headers.insert(&HEADER_EXPIRES, expires.into());
         }
     }
@@ -183,6 +194,9 @@ async fn read_within_limit<K: Kv>(
     if let Some(reserved) = api.options.unsent.try_reserve(bytes) {
         return Ok((read, reserved));
     }
+
+    // Other responses have used up the memory. Free the value while waiting for a reservation, and
+    // keep a quarter of the time for reading the key again.
     drop(read);
     let reserved = timeout(deadline.left() * 3 / 4, Box::pin(api.options.unsent.reserve(bytes)));
     let reserved = reserved
@@ -202,10 +216,12 @@ async fn top<K: Kv>(
     if !(1..=SCAN_LIMIT_MAX).contains(&count) {
         return Err(invalid("top", &format!("out of range; 1 to {SCAN_LIMIT_MAX}")));
     }
+
     let _permit = acquire(&api.requests, 1)?;
     let request = Txn::Batch { ops: vec![Op::Top { key, count }] }.into();
     let reply = ask(deadline, |deadline| kv.write(&request, deadline)).await?;
     let Written { at, output: outcome, .. } = &reply.typed::<Arc<TxnOutcome>>()?;
+
     let mut response = match &outcome.results[..] {
         [OpResult::Failed(error)] => {
             return Err(Decline::Impossible((*error).into()).at(at.clone()));
@@ -233,14 +249,17 @@ fn raw_value(item: &Item, page: Option<PageBounds>) -> Response {
         ValueKind::Bytes => CONTENT_BYTES,
     };
     let mut response = plain(StatusCode::OK, content_type, item.value.content());
+
     let headers = response.headers_mut();
     headers.insert(X_CONTENT_TYPE_OPTIONS, HeaderValue::from_static("nosniff"));
     headers.insert(&HEADER_TS, item.ts.into());
     if let Some(elements) = item.value.as_collection() {
         headers.insert(&HEADER_TYPE, HeaderValue::from_static(elements.kind().name()));
     }
-    if let Some(PageBounds { from, to, of }) = page {
-        headers.extend(format!("{from}-{to}/{of}").parse().map(|it| (HEADER_PAGE.clone(), it)));
+    if let Some(PageBounds { from, to, of }) = page
+        && let Ok(bounds) = format!("{from}-{to}/{of}").parse::<HeaderValue>()
+    {
+        headers.insert(&HEADER_PAGE, bounds);
     }
     response
 }

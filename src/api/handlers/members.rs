@@ -28,9 +28,11 @@ pub(crate) async fn change<K: Kv>(api: Arc<Api<K>>, call: ApiCall) -> Result<Res
     let group = call.query.text("group").map(str::to_owned);
     let kv = api.allow(rights::admin)?;
     let _permit = acquire(&api.requests, 1)?;
+
     log_change("the members", &change);
     let changing = ask(call.query.deadline, |deadline| kv.change_members(change, group, deadline));
     let groups = changing.await?;
+
     let done = groups.iter().all(|group| group.waiting.is_none());
     Ok(json(StatusCode::OK, &ChangeBody { done, groups }))
 }
@@ -44,6 +46,7 @@ fn parse(query: &QueryParams) -> Result<MemberChange, Error> {
     let remove = url("remove")?;
     let lead = url("lead")?;
     let force = query.flag("force")?;
+
     match (add, remove, lead, query.flag("finalize")?) {
         (None, None, None, true) => Ok(MemberChange::Finalize),
         (None, None, Some(leader), false) => Ok(MemberChange::Lead(leader)),

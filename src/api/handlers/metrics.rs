@@ -36,6 +36,7 @@ pub(crate) async fn targets<C: CoordinatorApi>(
     Ok(json(StatusCode::OK, &body))
 }
 
+/// The Prometheus target for the node or the replica at `url`.
 fn target(url: &str) -> Option<Target> {
     let (scheme, instance) = url.split_once("://")?;
     let host = instance.strip_suffix(path_of(url))?;

@@ -23,8 +23,11 @@ pub(crate) async fn show<C: CoordinatorApi>(
     let _permit = acquire(&api.requests, 1)?;
     let kv = api.allow(|_any| Ok(()))?;
     let mut ring = ask(call.query.deadline, |deadline| kv.ring(deadline)).await?;
-    // Suggested rules contain prefixes of keys.
-    ring.advice.take_if(|_| current_user().is_some_and(|user| !user.reads_all_keys()));
+
+    // Suggested rules contain prefixes of keys, which a restricted user must not see.
+    if ring.advice.is_some() && current_user().is_some_and(|user| !user.reads_all_keys()) {
+        ring.advice = None;
+    }
     Ok(json(StatusCode::OK, &ring))
 }
 
@@ -35,6 +38,7 @@ pub(crate) async fn change<C: CoordinatorApi>(
     let change = requested_change(&call)?;
     let kv = api.allow(rights::admin)?;
     let _permit = acquire(&api.requests, 1)?;
+
     log_change("the ring", &change);
     let ring = ask(call.query.deadline, |deadline| kv.change_ring(change, deadline)).await?;
     Ok(json(StatusCode::OK, &ring))
@@ -46,6 +50,7 @@ fn requested_change(call: &ApiCall) -> Result<RingChange, Error> {
     let (Some((name, value)), None) = (given.next(), given.next()) else {
         return Err(Error::BadRequest(format!("give exactly one of {}", names.join(", "))));
     };
+
     let change = match name {
         "add" => {
             let urls = value.split(',').map(base_url).collect::<Result<_, _>>();

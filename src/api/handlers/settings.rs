@@ -31,13 +31,16 @@ pub(crate) async fn change<C: CoordinatorApi>(
     let kv =
         api.allow(|user| rights::admin(user).and_then(|()| user.check_command("config|set")))?;
     let _permit = acquire(&api.requests, 1)?;
+
     let deadline = call.query.deadline;
     let read = body::read(call.request.into_body(), CHANGES_BYTES_MAX, &RECEIVED, deadline).await?;
     let changes: SettingChanges = serde_json::from_slice(&read.data)
         .map_err(|error| Error::InvalidJson(error.to_string()))?;
+
     // The sender may have been revoked while the body was on its way.
     let users = api.options.users.table();
     users.check_unchanged(current_login().as_ref()).map_err(Error::BadRequest)?;
+
     let settings = ask(read.deadline, |deadline| kv.change_settings(&changes, deadline)).await?;
     log_change("settings", &changes.changes);
     Ok(json(StatusCode::OK, &settings.body()))

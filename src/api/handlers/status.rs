@@ -33,17 +33,13 @@ pub(crate) fn index_body(role: &str, base: &str, status: &str) -> IndexBody {
 }
 
 pub(crate) async fn health(role: Arc<String>, _: ApiCall) -> Result<Response, Error> {
-    let status = "ok".into();
-    let version = program::version().into();
-    Ok(json(
-        StatusCode::OK,
-        &HealthBody {
-            status,
-            role: role.to_string(),
-            version,
-            delayed: progress::is_delayed() || !slow_disks::allowance().is_zero(),
-        },
-    ))
+    let body = HealthBody {
+        status: "ok".into(),
+        role: role.to_string(),
+        version: program::version().into(),
+        delayed: progress::is_delayed() || !slow_disks::allowance().is_zero(),
+    };
+    Ok(json(StatusCode::OK, &body))
 }
 
 pub(crate) async fn ready<K: Kv>(api: Arc<Api<K>>, _: ApiCall) -> Result<Response, Error> {
@@ -88,6 +84,8 @@ pub(crate) async fn telemetry<C: CoordinatorApi>(
     let _permit = acquire(&api.requests, 1)?;
     let last = call.query.last()?;
     let mut body = api.allow(|_any| Ok(()))?.telemetry(last, call.query.deadline).await;
+
+    // Only users who may read the settings see their changes.
     if current_user().is_some_and(|user| user.check_command("config|get").is_err()) {
         body.events.retain(|event| event.kind != ClusterEventKind::Settings);
     }

@@ -46,6 +46,7 @@ async fn parse<T: DeserializeOwned, K>(
     let deadline = query.deadline;
     let write_id = idempotency_key(request.headers())?;
     let permit = acquire(&api.requests, 1)?;
+
     let body = request.into_body();
     let read = body::read(body, TXN_BODY_BYTES_MAX, &RECEIVED, deadline).await?;
     let parsed: Result<Object<T>, _> = serde_json::from_slice(&read.data);
@@ -56,25 +57,32 @@ async fn parse<T: DeserializeOwned, K>(
 pub(crate) async fn txn<K: Kv>(api: Arc<Api<K>>, call: ApiCall) -> Result<Response, Error> {
     let parsed = parse::<TxnBody, K>(&api, call).await?;
     let txn = parsed.body.parse(api.options.max_value_bytes)?;
+
     let kv = api.allow(|user| match &txn {
         Txn::Batch { ops } => rights::check_ops(user, ops),
         Txn::Atomic { compare, then, otherwise } => {
             user.check_command("multi")?;
             // Comparisons reveal values, as reads do.
-            compare.iter().try_for_each(|compare| rights::GET.on_key(user, &compare.key))?;
+            for comparison in compare {
+                rights::GET.on_key(user, &comparison.key)?;
+            }
             rights::check_ops(user, then)?;
             rights::check_ops(user, otherwise)
         }
     })?;
+
+    // The request consumes the transaction, so first record what the response needs of it.
     let writes = !txn.only_reads();
     let [then, otherwise] = match &txn {
         Txn::Atomic { then, otherwise, .. } => [OpKind::of(then), OpKind::of(otherwise)],
         Txn::Batch { ops } => [OpKind::of(ops), Vec::new()],
     };
+
     let request = WriteRequest { write: ClientWrite::Txn(txn), write_id: parsed.write_id };
     let reply = ask(parsed.deadline, |deadline| kv.write(&request, deadline)).await;
     let reply = reply.map_err(|error| settle(error, writes))?;
     let Written { at, ts, output: outcome, acks } = reply.typed::<Arc<TxnOutcome>>()?;
+
     let succeeded = outcome.succeeded;
     let version = at.index;
     let positions = [vec![at], outcome.elsewhere.clone()].concat();
@@ -89,16 +97,19 @@ pub(crate) async fn batch<K: Kv>(api: Arc<Api<K>>, call: ApiCall) -> Result<Resp
     let parsed = parse::<BatchBody, K>(&api, call).await?;
     let ops = parsed.body.parse(api.options.max_value_bytes)?;
     let kv = api.allow(|user| rights::check_ops(user, &ops))?;
+
     let kinds = OpKind::of(&ops);
     let write_id = parsed.write_id.map(|write_id| write_id.for_parts_of(&ops));
     let writes = kinds.iter().any(|kind| *kind != OpKind::Read);
+
     let reply = ask(parsed.deadline, |deadline| kv.batch(ops, write_id, deadline)).await;
     let batched = reply.map_err(|error| settle(error, writes))?;
+
     let results = render(kinds, batched.results.into_iter());
     Ok(respond([br#"{"results":["#, &results[..], b"]}"].concat(), &batched.at))
 }
 
-/// An operation that only reads has no unknown outcome.
+/// Turns an unknown outcome into a plain failure, unless the request `writes`.
 fn settle(error: Error, writes: bool) -> Error {
     match error {
         Error::OutcomeUnknown { reason } if !writes => Error::Unavailable { reason },
@@ -140,7 +151,8 @@ fn render(kinds: Vec<OpKind>, results: impl Iterator<Item = Result<BatchedOp, Er
                 }
                 OpResult::Failed(error) => {
                     let why = Decline::Impossible(error.into());
-                    let outcome = (access == RequestAccess::Write).then(|| why.outcome());
+                    let outcome =
+                        if access == RequestAccess::Write { Some(why.outcome()) } else { None };
                     let body = error_body(why.code().as_str(), why.to_string(), outcome);
                     (why.code().status(), to_json(&body))
                 }
@@ -150,9 +162,10 @@ fn render(kinds: Vec<OpKind>, results: impl Iterator<Item = Result<BatchedOp, Er
                 (error.status(), to_json(&describe(&error, access)))
             }
         };
+
         let separator = if rendered.is_empty() { "" } else { "," };
         rendered.extend_from_slice(format!(r#"{separator}{{"status":{status},"#).as_bytes());
-        // Each body is an object with at least one field: this continues it.
+        // Append the body without its `{`. Each body has a field, so the comma above is valid.
         rendered.extend_from_slice(&json[1..]);
     }
     rendered

@@ -44,10 +44,13 @@ pub(crate) async fn upgrade<R: sagedb_rpc::Service>(
     if upgrades && rpc.shutdown.is_cancelled() {
         return Err(Error::unavailable("the server is stopping"));
     }
+
     let mut response = if upgrades {
         let permit = Arc::clone(&rpc.permits).try_acquire_owned().map_err(|_| {
             Error::Overloaded { queue: "the list of connections from the cluster".into() }
         })?;
+
+        // The upgrade completes only after this handler's response, so a task waits for it.
         let tracker = rpc.tracker.clone();
         tracker.spawn(contained(async move {
             serve(hyper::upgrade::on(call.request), &rpc).await;
@@ -62,6 +65,8 @@ pub(crate) async fn upgrade<R: sagedb_rpc::Service>(
         let body = error_body(Code::UpgradeRequired.as_str(), error, None);
         json(StatusCode::UPGRADE_REQUIRED, &body)
     };
+
+    // Both `101` and `426` must name the protocol.
     let headers = response.headers_mut();
     headers.insert(UPGRADE, HeaderValue::from_static(UPGRADE_PROTOCOL));
     headers.insert(CONNECTION, HeaderValue::from_static("upgrade"));

@@ -21,9 +21,11 @@ const CHANGES_BYTES_MAX: usize = 2 * 1024 * 1024;
 
 pub(crate) async fn list<K: Kv>(api: Arc<Api<K>>, call: ApiCall) -> Result<Response, Error> {
     api.allow(|user| rights::admin(user).and_then(|()| user.check_command("acl|list")))?;
+
     let users = &api.options.users;
     users.refresh(Consistency::Linearizable, call.query.deadline).await?;
     let table = users.table();
+    // The sender may have been revoked by a change that the refresh has just fetched.
     table.check_unchanged(current_login().as_ref()).map_err(Error::BadRequest)?;
     Ok(json(StatusCode::OK, &UsersBody { users: table.lines() }))
 }
@@ -31,6 +33,7 @@ pub(crate) async fn list<K: Kv>(api: Arc<Api<K>>, call: ApiCall) -> Result<Respo
 pub(crate) async fn change<K: Kv>(api: Arc<Api<K>>, call: ApiCall) -> Result<Response, Error> {
     api.allow(rights::admin)?;
     let _permit = acquire(&api.requests, 1)?;
+
     let deadline = call.query.deadline;
     let read = body::read(call.request.into_body(), CHANGES_BYTES_MAX, &RECEIVED, deadline).await?;
     let UserChangesBody { changes } = serde_json::from_slice(&read.data)
@@ -38,6 +41,7 @@ pub(crate) async fn change<K: Kv>(api: Arc<Api<K>>, call: ApiCall) -> Result<Res
     if changes.iter().any(|change| change.delete) {
         api.allow(|user| user.check_command("acl|deluser"))?;
     }
+
     let edit = |table: &mut UserTable| {
         // The sender may have been revoked while the body was on its way.
         table.check_unchanged(current_login().as_ref())?;
@@ -45,6 +49,7 @@ pub(crate) async fn change<K: Kv>(api: Arc<Api<K>>, call: ApiCall) -> Result<Res
         Ok(UsersBody { users: table.lines() })
     };
     let users = api.options.users.change(read.deadline, edit).await?;
+
     log_change("users", &changes.iter().map(|change| &change.name).collect::<Vec<_>>());
     Ok(json(StatusCode::OK, &users))
 }

@@ -57,18 +57,22 @@ async fn open<K: Kv>(api: Arc<Api<K>>, call: ApiCall) -> Result<Response, Error>
         interest: Interest::Values,
         since: since(&query, request.headers())?,
     };
+
     let kv = api.allow(|user| {
         watch.filters.iter().try_for_each(|filter| match filter {
             Filter::Key(key) => rights::WATCH.on_key(user, key),
             Filter::Prefix(_) => rights::WATCH.on_span(user, &filter.span()),
         })
     })?;
+
+    // The limit of the process counts each filter. The router's pool only counts watchers.
     let permits = [acquire(&api.options.watches, watch.filters.len())?, acquire(&api.watches, 1)?];
     let watcher = tokio::select! {
         biased;
         () = api.options.stopping.cancelled() => Err(Error::unavailable(STOPPING)),
         watcher = ask(query.deadline, |deadline| kv.watch(watch, deadline)) => watcher,
     }?;
+
     let at = watcher.positions();
     let body = if request.method() == Method::HEAD {
         no_body()
@@ -76,6 +80,7 @@ async fn open<K: Kv>(api: Arc<Api<K>>, call: ApiCall) -> Result<Response, Error>
         let revoked = Box::pin(api.options.users.until_changed(current_login()));
         events(watcher, api.options.stopping.clone(), revoked, permits)
     };
+
     let mut response = stream(body);
     set_index(response.headers_mut(), &at);
     Ok(response)
@@ -99,6 +104,7 @@ fn since(query: &QueryParams, headers: &HeaderMap) -> Result<Option<Since>, Erro
     if text.is_empty() {
         return Ok(None);
     }
+
     if let Some(resume) = Resume::parse(text.as_bytes()) {
         return Ok(Some(Since::Resume(resume)));
     }
@@ -107,6 +113,7 @@ fn since(query: &QueryParams, headers: &HeaderMap) -> Result<Option<Since>, Erro
     Ok(Some(Since::Indexes(indexes)))
 }
 
+/// The body of a watch: its starting position, then its notifications until the watch ends.
 fn events(
     watcher: Watcher,
     stopping: CancellationToken,
@@ -114,6 +121,8 @@ fn events(
     permits: [Permit; 2],
 ) -> Body {
     let start = vec![position(&watcher.resume())];
+
+    // The state becomes `None` after the last frame, which says why the watch has ended.
     let events = stream::unfold(Some((watcher, stopping, revoked, permits)), async |state| {
         let (mut watcher, stopping, mut revoked, permits) = state?;
         let next = tokio::select! {
@@ -129,6 +138,7 @@ fn events(
             Err(reason) => (vec![format!(": {reason}\n\n").into()], None),
         })
     });
+
     let frames = stream::once(ready(start)).chain(events).flat_map(stream::iter);
     Body::from_stream(frames.map(Ok::<_, Infallible>))
 }
@@ -141,7 +151,7 @@ fn position(resume: &Resume) -> Bytes {
 fn render(notification: &Notification) -> Vec<Bytes> {
     match notification {
         Notification::Progress(resume) => vec![position(resume)],
-        // Only Redis clients get messages. Stored scripts are no keys to users.
+        // Only Redis clients get messages. Internal keys, such as stored scripts, are hidden.
         Notification::Change { event, .. }
             if event.change.channel().is_some()
                 || event.change == Change::Notice
@@ -171,15 +181,21 @@ fn data(event: &Event) -> Bytes {
         | Change::DroppedValue { .. }
         | Change::DroppedMessage(_) => (None, None),
     };
+
     let Event { ts, version, .. } = *event;
     let item = Listed { key: event.key.clone(), value, ts, version, expires, page: None };
     let mut text = b"data: ".to_vec();
     ItemBody::render_line(&item, &mut text);
-    if let Some(notice) = event.notice.filter(|it| !matches!(it.name(), "set" | "del" | "expired"))
+
+    // Name the cause, unless the type of the event implies it.
+    if let Some(notice) = event.notice
+        && !matches!(notice.name(), "set" | "del" | "expired")
     {
+        // Remove the closing brace, to add a field.
         text.pop();
         text.extend(format!(r#","cause":"{}"}}"#, notice.name()).bytes());
     }
+
     text.extend_from_slice(b"\n\n");
     text.into()
 }

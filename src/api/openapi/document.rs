@@ -41,6 +41,7 @@ pub(super) fn document(served: &[&ApiOperation], base: &str) -> Json {
     for operation in served {
         paths[operation.path][operation.method] = describe(operation, is_replica);
     }
+
     let document = json!({
         "openapi": "3.1.0",
         "info": {
@@ -64,7 +65,8 @@ pub(super) fn document(served: &[&ApiOperation], base: &str) -> Json {
             },
         },
     });
-    // The derive takes the alias of a number, such as `Version`, for a schema of its own.
+
+    // utoipa refers to an alias of `u64`, such as `Version`, as a schema of its own. Inline it.
     let number = r#""type":"integer","format":"int64","minimum":0"#;
     let text = document.to_string().replace(r##""$ref":"#/components/schemas/u64""##, number);
     serde_json::from_str(&text).expect("the document is still JSON")
@@ -82,6 +84,8 @@ fn describe(operation: &ApiOperation, is_replica: bool) -> Json {
         }
         responses[status.to_string()] = response(description, content(*body), &headers);
     }
+
+    // The document has one response for each status, so errors are grouped by status.
     let mut errors = BTreeMap::<u16, Vec<Code>>::new();
     for code in operation.errors().filter(|code| is_replica || *code != Code::WrongShard) {
         errors.entry(code.status()).or_default().push(code);
@@ -89,6 +93,7 @@ fn describe(operation: &ApiOperation, is_replica: bool) -> Json {
     for (status, codes) in errors {
         responses[status.to_string()] = error(&codes);
     }
+
     let query = operation.query.iter().map(|name| parameters::query(name, operation.path));
     let headers = operation.headers.iter().map(|name| parameters::header(name, operation.method));
     let mut described = json!({
@@ -99,10 +104,13 @@ fn describe(operation: &ApiOperation, is_replica: bool) -> Json {
         "parameters": query.chain(headers).collect::<Vec<_>>(),
         "responses": responses,
     });
+
+    // The empty requirement makes authentication optional, for clusters without users.
     if operation.needs_user() {
         let ways = SECURITY.iter().map(|name| json!({*name: []}));
         described["security"] = ways.chain([json!({})]).collect();
     }
+
     if operation.body == Content::Value {
         let description = "The value. Any other content type means UTF-8 text.";
         let content = content(operation.body);
@@ -193,13 +201,15 @@ struct Derived;
 
 fn schemas() -> Json {
     let mut schemas = json!(Derived::openapi())["components"]["schemas"].take();
+
     let results = json!({"type": "array", "items": reference("Result")});
     let version = json!({"type": "integer", "minimum": 0, "maximum": VERSION_MAX,
         "description": "the position of the transaction in the log of one of its shards"});
     let succeeded = json!({"type": "boolean", "description": "whether all conditions held"});
     let status =
         json!({"type": "integer", "description": "the status of the same request on its own"});
-    // One object, because generated clients can't read a choice of several.
+
+    // A result is described as one object, because generated clients can't read a union.
     let mut fields = json!({"status": status});
     for body in ["WriteBody", "GetBody", "ErrorBody"] {
         for (name, field) in schemas[body]["properties"].as_object().into_iter().flatten() {
@@ -209,6 +219,7 @@ fn schemas() -> Json {
     fields["value"] = json!({"description": "the value that was read, or the sum of a counter"});
     schemas["Result"] = json!({"type": "object", "properties": fields, "required": ["status"],
         "description": "The fields of `WriteBody`, `GetBody` or `ErrorBody`, as `status` says."});
+
     schemas["TxnAnswer"] = json!({
         "type": "object",
         "properties": {"results": results, "succeeded": succeeded, "version": version},
@@ -216,8 +227,11 @@ fn schemas() -> Json {
     });
     schemas["BatchAnswer"] =
         json!({"type": "object", "properties": {"results": results}, "required": ["results"]});
-    // The name of a type alias: see `document`.
-    schemas.as_object_mut().and_then(|schemas| schemas.remove("u64"));
+
+    // `document` inlines all references to this schema.
+    if let Some(schemas) = schemas.as_object_mut() {
+        schemas.remove("u64");
+    }
     schemas
 }
 

@@ -57,6 +57,7 @@ pub(super) fn render(document: &Json) -> Bytes {
     html.into_string().into()
 }
 
+/// The section of one operation: a form that sends a request, and the possible responses.
 fn operation(method: &str, path: &str, described: &Json) -> Markup {
     let method = method.to_uppercase();
     let body = &described["requestBody"]["content"];
@@ -124,6 +125,7 @@ fn properties(schema: &Json) -> Markup {
 
 /// The type of a schema in a few words, with links to the schemas that it names.
 fn kind(schema: &Json) -> Markup {
+    // The type is either a list of names or a single name.
     let types = items(&schema["type"]).chain([&schema["type"]]).filter_map(Json::as_str);
     let named = schema["$ref"].as_str().and_then(|path| path.rsplit('/').next());
     html! {

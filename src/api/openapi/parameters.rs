@@ -27,10 +27,12 @@ static QUERY: LazyLock<Json> = LazyLock::new(|| {
     // By default, an array is a parameter that is repeated.
     let several =
         |one: &Json| json!({"type": "array", "items": one, "maxItems": WATCH_FILTERS_MAX});
+
     let timeout = REQUEST_TIMEOUT_DEFAULT.as_secs();
     let timeout_of_restore = RESTORE_TIMEOUT_DEFAULT.as_secs();
     let timeout_max = REQUEST_TIMEOUT_MAX.as_secs();
     let ttl = format!("How long the value lasts, at most {}d", TTL_MAX.as_secs() / (24 * 60 * 60));
+
     json!({
         "key": [key, format!("The key: 1 to {KEY_BYTES_MAX} bytes of UTF-8.")],
         "prefix": [bound, "The prefix of the keys; empty for all keys."],
@@ -143,9 +145,10 @@ fn with(mut schema: Json, name: &str, value: impl Into<Json>) -> Json {
     schema
 }
 
-/// Adds the schema and the description of `name`, which may differ at `place`.
-fn describe(mut parameter: Json, table: &Json, place: &str, name: &str) -> Json {
-    let found = table[place].get(name).or_else(|| table.get(name));
+/// Adds the schema and the description of `name` from `table`. An entry under `scope`, which is a
+/// path or a method, overrides the general one.
+fn describe(mut parameter: Json, table: &Json, scope: &str, name: &str) -> Json {
+    let found = table[scope].get(name).or_else(|| table.get(name));
     let found = found.unwrap_or_else(|| panic!("{name} has no description"));
     parameter["schema"] = found[0].clone();
     parameter["description"] = found[1].clone();
@@ -154,7 +157,7 @@ fn describe(mut parameter: Json, table: &Json, place: &str, name: &str) -> Json 
 
 /// A query parameter of the operation at `path`.
 pub(super) fn query(name: &str, path: &str) -> Json {
-    let required = name == "key" && path != PATH_WATCH || name == "ttl" && path == PATH_TOUCH;
+    let required = (name == "key" && path != PATH_WATCH) || (name == "ttl" && path == PATH_TOUCH);
     describe(json!({"name": name, "in": "query", "required": required}), &QUERY, path, name)
 }
 
