@@ -76,7 +76,7 @@ pub(crate) struct ServerOptions {
     pub(crate) tls: Option<TlsFiles>,
     /// The users of a cluster that has none yet.
     pub(crate) users: Option<PathBuf>,
-    /// Whether they also replace the cluster's users of the same names.
+    /// Whether the users in that file also replace the cluster's users of the same names.
     pub(crate) reseeds_users: bool,
     /// Whether a server without users and TLS may be addressed by any name.
     pub(crate) any_host: bool,
@@ -156,7 +156,7 @@ pub(crate) struct RunningServer {
     http: HttpServer,
     replicas: Vec<Hosted>,
     coordinator: Option<Arc<Coordinator>>,
-    /// Whether it has cluster ports.
+    /// Whether the server has cluster ports, which need a ring that hashes keys to slots.
     needs_slots: bool,
     /// Ends the coordinator after its last request.
     stopping: CancellationToken,
@@ -175,9 +175,12 @@ impl RunningServer {
         let other_ports = bind_other_ports(&options, &listener, &site)?;
         let main_port = listener.socket.local_addr()?.port();
         let needs_slots = options.replicas.iter().any(|replica| replica.cluster_port.is_some());
+
+        // Each replica gets a slot, through which the coordinator calls it once it is open.
         let urls = options.replicas.iter().map(|replica| replica.url.clone());
         let slot = |url| (url, Arc::new(Mutex::new(Err(OPENING.to_owned()))));
         let slots: BTreeMap<String, LocalReplica> = urls.map(slot).collect();
+
         let port = Arc::new(Port {
             dialer: listener.dialer(options.proxy.as_deref()),
             api: backend::Options {
@@ -193,15 +196,22 @@ impl RunningServer {
             site: site.clone(),
             siblings: Siblings::default(),
         });
+
         let peers = port.rpc(Arc::new(PeerRouter(port.siblings.clone())), port.stopping().clone());
         site.mount(PATH_PEERS, peers_router(peers));
+
         let first_replica = options.replicas.first().map(|replica| replica.url.clone());
         let telemetry = start_telemetry(options.discovery.url.clone().or(first_replica));
-        let coordinator = options.coordinator.map(|it| {
-            let discovery =
-                DiscoveryOptions { main_port, zone: it.zone.clone(), ..options.discovery };
+
+        // Start the coordinator, and serve it to Redis clients and at `/`.
+        let coordinator = options.coordinator.map(|coordinator_options| {
+            let discovery = DiscoveryOptions {
+                main_port,
+                zone: coordinator_options.zone.clone(),
+                ..options.discovery
+            };
             let coordinator = Coordinator::start(
-                it,
+                coordinator_options,
                 port.dialer.clone(),
                 slots.clone(),
                 telemetry.clone(),
@@ -209,6 +219,7 @@ impl RunningServer {
             );
             let coordinator = Arc::new(coordinator);
             users.set_store(Arc::<Coordinator>::downgrade(&coordinator));
+
             // `/ready` waits for the replicas of this process. Otherwise, a rolling restart could
             // stop the next node before they are back.
             let slots = slots.clone();
@@ -217,10 +228,11 @@ impl RunningServer {
             api.incomplete = Arc::new(move || {
                 // The replicas of a group that has left the ring are not needed.
                 let is_used =
-                    |url: &str| url.rsplit('/').next().is_some_and(|it| ring.has_group(it));
+                    |url: &str| url.rsplit('/').next().is_some_and(|name| ring.has_group(name));
                 let mut used = slots.iter().filter(|(url, _)| is_used(url));
                 used.find_map(|(url, slot)| incomplete(url, slot))
             });
+
             let redis = resp::RespServer::new(&coordinator, &api, discovery);
             port.siblings.set_clients(Arc::<Redis>::downgrade(&redis));
             site.add_redis(redis);
@@ -229,6 +241,8 @@ impl RunningServer {
             coordinator
         });
         port.look_for_gaps(&options.replicas, &slots, coordinator.clone(), &stopping);
+
+        // The replicas open their data in the background, and refuse requests until then.
         let start = |replica: ReplicaOptions| {
             let slot = Arc::clone(&slots[&replica.url]);
             let replica = ReplicaOptions {
@@ -239,10 +253,13 @@ impl RunningServer {
             Hosted::start(replica, slot, Arc::clone(&port))
         };
         let replicas = options.replicas.into_iter().map(start).collect();
+
         let http = HttpServer::serve(listener, site, port.stopping().clone(), traffic);
         for (listener, site) in other_ports {
             http.add_port(listener, site);
         }
+
+        // Keep the users up to date. A coordinator has further background work.
         let own = coordinator.clone();
         let counters = port.api.counters.clone();
         tokio::spawn(stopping.clone().run_until_cancelled_owned(async move {
@@ -254,6 +271,7 @@ impl RunningServer {
                 coordinator.monitor(),
             );
         }));
+
         Ok(Self { http, replicas, coordinator, needs_slots, stopping })
     }
 
@@ -263,8 +281,9 @@ impl RunningServer {
         if self.replicas.is_empty() {
             return pending().await;
         }
+
         let failed = select_all(self.replicas.iter_mut().map(|replica| Box::pin(replica.failed())));
-        let coordinator = self.coordinator.as_ref().filter(|_| self.needs_slots);
+        let coordinator = if self.needs_slots { self.coordinator.as_ref() } else { None };
         tokio::select! {
             (error, ..) = failed => error,
             Some(reason) = async { coordinator?.require_slots().await.err() } => {
@@ -293,6 +312,7 @@ impl RunningServer {
                 // A quarantined leader would send its wrong state to others.
                 return replica.shutdown().await;
             }
+
             if hand_over {
                 replica.transfer_leadership().await;
             }
@@ -331,7 +351,7 @@ fn bind_other_ports(
     Ok(ports)
 }
 
-/// The telemetry of the process at `url`, which begins with its start.
+/// Creates the telemetry of the process at `url`, and records the start as its first event.
 fn start_telemetry(url: Option<String>) -> Telemetry {
     let process = url.as_deref().unwrap_or("This coordinator");
     let text = format!("{process} has started, with version {}.", program::version());
@@ -340,6 +360,7 @@ fn start_telemetry(url: Option<String>) -> Telemetry {
     telemetry
 }
 
+/// Reads the file with the initial users of a cluster.
 fn read_seed(path: &Path) -> anyhow::Result<UserTable> {
     let table = seed::read(path).map_err(anyhow::Error::msg)?;
     let reason = "the default user must be off or have a password";
@@ -347,7 +368,7 @@ fn read_seed(path: &Path) -> anyhow::Result<UserTable> {
     Ok(table)
 }
 
-/// Why the replica at `url` is not complete.
+/// Why `/ready` still has to wait for the replica at `url`, if it does.
 fn incomplete(url: &str, slot: &LocalReplica) -> Option<String> {
     let reason = match &*slot.lock() {
         Ok(replica) if replica.group.leadership.is_retiring() => "the replica is stopping".into(),
@@ -367,6 +388,7 @@ pub(crate) async fn run(
     // over to.
     let hand_over = ready.is_none();
     let stop = stop_requested(hand_over)?;
+
     let mut servers =
         servers.into_iter().map(RunningServer::start).collect::<Result<Vec<_>, _>>()?;
     let _waiting = ready.map(|ready| {
@@ -376,6 +398,7 @@ pub(crate) async fn run(
             ready();
         }))
     });
+
     let failures = select_all(servers.iter_mut().map(|server| Box::pin(server.failed())));
     let failure = tokio::select! {
         (error, ..) = failures => Some(error),
@@ -386,7 +409,11 @@ pub(crate) async fn run(
     let retired = join_all(servers.iter_mut().map(|server| server.retire(hand_over))).await;
     let servers = servers.into_iter().zip(retired);
     join_all(servers.map(|(server, replicas)| server.stop(replicas, hand_over))).await;
-    failure.map_or(Ok(()), Err)
+
+    match failure {
+        Some(error) => Err(error),
+        None => Ok(()),
+    }
 }
 
 /// Handles signals from now on. The future waits for Ctrl-C or SIGTERM.
@@ -398,9 +425,10 @@ fn stop_requested(outlives_terminal: bool) -> anyhow::Result<impl Future<Output 
     use tokio::signal::unix::{SignalKind, signal};
     let mut terminate = signal(SignalKind::terminate())?;
     let mut interrupt = signal(SignalKind::interrupt())?;
-    let mut hang_up = outlives_terminal.then(|| signal(SignalKind::hangup())).transpose()?;
+    let mut hang_up = if outlives_terminal { Some(signal(SignalKind::hangup())?) } else { None };
     let mut user_1 = signal(SignalKind::user_defined1())?;
     let mut user_2 = signal(SignalKind::user_defined2())?;
+
     Ok(async move {
         loop {
             let signal = tokio::select! {

@@ -32,6 +32,8 @@ pub struct GroupBackup {
 pub(crate) struct ReadyGroup((FrameSender, FrameReceiver));
 
 impl ReadyGroup {
+    /// Sends the next message of the [backup protocol](sagedb_protocol::backup), and waits for the
+    /// leader's reply.
     async fn ask<T: DeserializeOwned>(
         &mut self,
         message: &impl Serialize,
@@ -61,6 +63,7 @@ impl GroupBackup {
             let deadline = deadline.with_timeout(plan.timeout);
             let url = Arc::clone(&member.url);
             let mut stream = dial(member, deadline).await?;
+
             let request = BackupRequest { span: span.clone(), timeout_ms: deadline.to_wire() };
             let ready: io::Result<Result<(), Error>> =
                 exchange(&mut stream, &request, deadline).await;
@@ -68,6 +71,7 @@ impl GroupBackup {
                 ready.map_err(|error| CallError::Lost(format!("{url} sent no backup: {error}")))?;
             Ok(ready.map(|()| ReadyGroup(stream)))
         };
+
         let pause = async |time| {
             sleep(time).await;
             Ok(())
@@ -89,6 +93,10 @@ impl GroupBackup {
         let mut frozen: Vec<FrozenTxns> = vec![first.ask(&(), deadline).await?];
         let others = others.iter_mut().map(|group| group.ask(&(), deadline));
         frozen.extend(try_join_all(others).await?);
+
+        // A cross-shard transaction may be decided in one frozen state and only prepared in
+        // another. Each group learns which of its prepared transactions are decided, so that the
+        // backup has all of a transaction or none of it.
         let decided: BTreeSet<TxnId> =
             frozen.iter().flat_map(|group| group.decided.clone()).collect();
         let started = groups.into_iter().zip(frozen).map(async |(mut group, frozen)| {
@@ -108,13 +116,16 @@ impl GroupBackup {
         while let Some(more) = self.stream.1.next().await? {
             lines.extend_from_slice(&more);
         }
+
         for line in lines.split(|byte| *byte == b'\n').filter(|line| !line.is_empty()) {
             let (key, saved) =
                 sagedb_protocol::backup::parse_line(line, line.len()).map_err(io::Error::other)?;
             let ts = saved.ts.unwrap_or(0);
             let version = saved.version.unwrap_or(0);
             let item = Item { value: saved.value, ts, version, expires: saved.expires.into() };
-            items.extend(saved.page.is_none_or(|page| page.from == 0).then_some((key, item)));
+            if saved.page.is_none_or(|page| page.from == 0) {
+                items.push((key, item));
+            }
         }
         Ok(items)
     }

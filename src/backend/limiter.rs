@@ -40,6 +40,9 @@ impl ConcurrencyLimit {
             let new = || Arc::new(Semaphore::new(self.max / 2));
             Arc::clone(self.by_user.lock().entry(user.name.clone()).or_insert_with(new))
         });
+
+        // The user's own permit comes first, so that a user at the limit holds no further shared
+        // permit while waiting.
         let permits = async {
             let own = match own {
                 Some(own) => own.acquire_owned().await.ok(),
@@ -47,6 +50,7 @@ impl ConcurrencyLimit {
             };
             (own, self.all.acquire().await)
         };
+
         let permits = within(deadline.hard(), pin!(permits)).await;
         permits.map_err(|_| Error::Overloaded { queue: self.name.into() })
     }

@@ -149,7 +149,7 @@ pub trait Kv: Measured + Send + Sync + 'static {
 pub struct Origin<'a> {
     /// The client.
     pub client: &'a Arc<RedisClient>,
-    /// Where it has published so far. Execution updates this.
+    /// The positions of the connection's earlier messages. Execution updates them.
     pub published: &'a Mutex<Predecessors>,
     /// The group that should execute units without keys.
     pub group: Option<GroupId>,
@@ -165,22 +165,22 @@ pub struct Origin<'a> {
 pub struct Parking<'a> {
     /// Resolves when the command should end.
     pub stop: Pin<&'a mut (dyn Future<Output = ()> + Send)>,
-    /// Called once the leader has parked it.
+    /// Called once the leader has parked the command.
     pub on_parked: &'a (dyn Fn() + Sync),
-    /// The memory for its reply.
+    /// The memory for the command's reply.
     pub output: &'a OutputBuffers,
 }
 
 /// How a parked command has ended.
 #[derive(Debug)]
 pub enum ParkOutcome {
-    /// With this result, which is not nil.
+    /// The command has this result, which is not nil.
     Done(UnitResult),
-    /// Without an effect: it was stopped, or has to be parked again.
+    /// The command had no effect: it was stopped, or has to be parked again.
     Nothing,
-    /// Without an effect, because it can't wait at a leader.
+    /// The command had no effect, because it can't wait at a leader.
     NotParked,
-    /// It may have taken effect.
+    /// The command may have taken effect.
     Unknown,
 }
 

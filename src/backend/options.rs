@@ -30,9 +30,9 @@ pub struct Options {
     pub counters: RouterCounters,
     /// The slow Redis commands.
     pub slow_log: SlowLog,
-    /// The watches of the process. There must be more connections, for other clients.
+    /// Limits the watches of the process, so that connections remain for other clients.
     pub watches: Pool,
-    /// Scans, counts and deletions of spans.
+    /// Limits concurrent scans, counts and deletions of spans.
     pub scans: Arc<ConcurrencyLimit>,
     /// The replies that clients have not read yet.
     pub unsent: OutputBuffers,
@@ -42,26 +42,18 @@ pub struct Options {
 
 impl Default for Options {
     fn default() -> Self {
-        let stopping = CancellationToken::new();
-        let server = Arc::new(());
-        let max_value_bytes = VALUE_BYTES_DEFAULT;
-        let incomplete = Arc::new(|| None);
-        let base = String::new();
-        let counters = RouterCounters::default();
-        let watches = Pool::new("", usize::MAX);
-        let scans = Arc::new(ConcurrencyLimit::new("the queue of scans", SCANS_IN_FLIGHT_MAX));
         Self {
-            max_value_bytes,
-            stopping,
-            server,
-            base,
+            max_value_bytes: VALUE_BYTES_DEFAULT,
+            stopping: CancellationToken::new(),
+            server: Arc::new(()),
+            base: String::new(),
             users: Arc::default(),
-            counters,
+            counters: RouterCounters::default(),
             slow_log: SlowLog::default(),
-            watches,
-            scans,
+            watches: Pool::new("", usize::MAX),
+            scans: Arc::new(ConcurrencyLimit::new("the queue of scans", SCANS_IN_FLIGHT_MAX)),
             unsent: OutputBuffers::default(),
-            incomplete,
+            incomplete: Arc::new(|| None),
         }
     }
 }

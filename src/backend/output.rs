@@ -50,8 +50,8 @@ struct UnreadReplies {
     /// The size of these buffers.
     bytes: usize,
     reserved_bytes: usize,
-    /// What slow readers hold above the soft limit: the least of `bytes` and `reserved_bytes`
-    /// together, since a read last waited in vain.
+    /// The memory that slow readers don't release, in bytes: the lowest usage since a wait for a
+    /// reservation last timed out. If that exceeds the soft limit, reads use it as their limit.
     stuck_bytes: usize,
     last_id: u64,
     /// Whether a task enforces the soft limit.
@@ -125,8 +125,10 @@ impl OutputBuffers {
         if bytes < RESERVED_BYTES_MIN {
             return Some(Reservation::default());
         }
+
+        // A new read must not overtake the reads that wait.
         let _first = self.0.queue.try_lock().ok()?;
-        self.has_capacity().then(|| self.take(bytes))
+        if self.has_capacity() { Some(self.take(bytes)) } else { None }
     }
 
     /// Waits until replies are within the soft limit, and reserves memory for another one. The
@@ -134,6 +136,7 @@ impl OutputBuffers {
     /// that, reads go on one at a time, beside the slow readers.
     pub(crate) async fn reserve(&self, bytes: usize) -> Reservation {
         let _first = self.0.queue.lock().await;
+
         let capacity = async {
             while !self.has_capacity() {
                 self.0.freed.notified().await;
@@ -143,6 +146,7 @@ impl OutputBuffers {
             let mut unread = self.0.unread.lock();
             unread.stuck_bytes = unread.bytes + unread.reserved_bytes;
         }
+
         self.take(bytes)
     }
 
@@ -163,6 +167,7 @@ impl OutputBuffers {
         let reply = UnreadReply { buffers, since: Instant::now(), reader: Arc::clone(reader) };
         let mut unread = self.0.unread.lock();
         let id = unread.insert(reply);
+
         unread.enforce(HARD_LIMIT_BYTES, Duration::ZERO);
         if unread.bytes > unread.soft_limit_bytes && !unread.is_monitored {
             unread.is_monitored = true;
@@ -171,9 +176,11 @@ impl OutputBuffers {
         OutputGuard { buffers: self.clone(), id }
     }
 
+    /// Enforces the soft limit periodically, until the replies are within it.
     async fn monitor(self) {
         loop {
             sleep(CHECK_INTERVAL).await;
+
             let mut unread = self.0.unread.lock();
             let limit = unread.soft_limit_bytes;
             unread.enforce(limit, GRACE);
@@ -191,15 +198,18 @@ impl UnreadReplies {
         if self.bytes <= limit {
             return;
         }
+
+        // Rank the replies by the product of bytes and time without progress, greatest first.
         let now = Instant::now();
         let ranked = self.replies.iter().map(|(id, reply)| {
-            let waited =
-                now - reply.reader.read_at.lock().map_or(reply.since, |at| at.max(reply.since));
+            let read_at = reply.reader.read_at.lock().unwrap_or(reply.since);
+            let waited = now - read_at.max(reply.since);
             let bytes = self.share_of(reply);
             (Reverse(waited.as_micros() * bytes as u128), *id, waited, bytes)
         });
         let mut ranked: Vec<_> = ranked.collect();
         ranked.sort_unstable();
+
         for (_, id, waited, bytes) in ranked {
             if self.bytes <= limit || waited < grace || self.replies.len() == 1 {
                 return;
@@ -225,6 +235,7 @@ impl UnreadReplies {
             }
             *holders += 1;
         }
+
         self.last_id += 1;
         self.replies.insert(self.last_id, reply);
         self.last_id
@@ -233,7 +244,9 @@ impl UnreadReplies {
     fn remove(&mut self, id: u64) -> Option<UnreadReply> {
         let reply = self.replies.remove(&id)?;
         for buffer in reply.buffers.iter().map(BufferId::of) {
-            if let Some(holders) = self.holders.get_mut(&buffer).filter(|holders| **holders > 1) {
+            if let Some(holders) = self.holders.get_mut(&buffer)
+                && *holders > 1
+            {
                 *holders -= 1;
             } else {
                 self.holders.remove(&buffer);

@@ -91,6 +91,8 @@ impl Permit {
     /// As [`Pool::take_for`].
     pub(crate) fn resize(&mut self, permits: usize) -> Result<(), Error> {
         let mut held = self.pool.held.lock();
+
+        // Shrinking always succeeds, and a sole holder may exceed the limit.
         let fits = |others: usize, max: usize| {
             permits <= self.permits || others == 0 || others.saturating_add(permits) <= max
         };
@@ -100,6 +102,7 @@ impl Permit {
         if !fits(others, self.pool.max) || !fits(others_by_user, self.pool.max / 2) {
             return Err(Error::Overloaded { queue: self.pool.name.into() });
         }
+
         held.all = others + permits;
         if let Some(user) = &self.user {
             if others_by_user + permits == 0 {

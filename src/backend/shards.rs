@@ -78,7 +78,7 @@ pub struct ShardMember {
 pub struct LocalShard {
     /// Its group.
     pub group: GroupId,
-    /// Whether it takes itself for the leader.
+    /// Whether the replica believes that it is the leader.
     pub leads: bool,
     /// Whether slot maps list it as a replica. A follower stands in for a leader without a
     /// cluster port.

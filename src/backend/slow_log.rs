@@ -54,7 +54,7 @@ impl SlowLog {
         commands.filter(|command| is_visible(command)).cloned().collect()
     }
 
-    /// The same for all ports of the node.
+    /// The commands of all ports of the node that a user may see, newest first.
     pub(crate) fn of_all_ports(&self, user: Option<&User>) -> Vec<Arc<SlowCommand>> {
         let ports: Vec<_> = self.ports.lock().keys().map(|port| self.of_port(*port)).collect();
         let mut commands: Vec<_> = ports.iter().flat_map(|log| log.commands(user)).collect();
@@ -69,8 +69,10 @@ impl SlowLog {
     }
 }
 
-/// The commands of other users need the same rights as `MONITOR`.
+/// Returns a test of whether `user` may see a command. Seeing the commands of other users needs the
+/// same rights as `MONITOR`.
 fn visibility(user: Option<&User>) -> impl Fn(&SlowCommand) -> bool {
-    let own = user.filter(|user| !user.reads_all_keys() || user.check_command("monitor").is_err());
-    move |command| own.is_none_or(|user| command.user == user.name)
+    let restricted =
+        user.filter(|user| !user.reads_all_keys() || user.check_command("monitor").is_err());
+    move |command| restricted.is_none_or(|user| command.user == user.name)
 }

@@ -39,6 +39,7 @@ use crate::retry::call::{Attempt, Call};
 use crate::retry::{AttemptPlan, Candidates, Contact, ask_group, matching};
 use crate::watch::{Followed, Hub, Watch, Watcher};
 
+/// Implements [`Kv`] for the keys of one group, at any of its replicas.
 pub(crate) struct ForwardingReplica {
     group: Arc<GroupClient>,
     watchers: Arc<Hub>,
@@ -77,6 +78,7 @@ impl GroupClient {
                 id: logs::current_request(),
                 is_first: false,
             });
+
             let reply = if contact.node == self.here.node {
                 check_clients(&request, deadline).await?;
                 Ok(Service::call(&self.replica, None, request).await)
@@ -85,6 +87,7 @@ impl GroupClient {
             };
             matching(reply.map(C::reply))
         };
+
         let pause = async |time| {
             if self.replica.is_quarantined() {
                 return Err(Error::unavailable("this replica is quarantined"));
@@ -93,6 +96,7 @@ impl GroupClient {
             drop(tokio::time::timeout(time, self.replica.group.leadership_changed()).await);
             Ok(())
         };
+
         ask_group(call.kind(), deadline, &self.retries, || self.candidates(), attempt, pause).await
     }
 
@@ -116,12 +120,16 @@ impl GroupClient {
         if let Some(caller) = self.callers.lock().get(leader) {
             return caller.clone();
         }
+
         let group = &self.replica.group;
         let open = |member: &Contact| {
             let target =
                 RpcTarget { url: member.url.to_string(), node: member.node, group: group.id() };
             Caller::new(self.dialer.clone(), target)
         };
+
+        // A leader without a connection may mean that the members have changed. Drop the
+        // connections to former members, and connect to the current ones.
         let mut members: Vec<Contact> = group.members().into_iter().map(Contact::from).collect();
         members.retain(|member| *member != self.here);
         let mut callers = self.callers.lock();
@@ -172,6 +180,7 @@ impl Kv for ForwardingReplica {
         let watching =
             self.watchers.watch(watch.clone(), followed, deadline.earlier_by(ROUTE_MARGIN));
         let watcher = watching.await?;
+
         // This replica may have lagged behind, and keys may have moved before the watch began.
         self.group.replica.watched(&watch.filters)?;
         Ok(watcher)
@@ -186,6 +195,7 @@ impl Kv for ForwardingReplica {
             let target = RpcTarget { url, node, group: group.replica.group.id() };
             group.dialer.of(None).open(&target, Lane::Backup, deadline).await
         };
+
         let deadline = deadline.earlier_by(ROUTE_MARGIN);
         let candidates = || group.candidates();
         let ready = GroupBackup::prepare(&span, deadline, &group.retries, candidates, dial).await?;
@@ -194,6 +204,8 @@ impl Kv for ForwardingReplica {
 
     async fn write_all(&self, write: ClientWrite, deadline: Deadline) -> Result<Deleted, Error> {
         let request = WriteRequest { write, write_id: None };
+
+        // Each write does one bounded step, so repeat the write until no keys are left.
         let mut deleted = 0;
         loop {
             match self.write(&request, deadline).await.and_then(Written::typed) {
@@ -223,9 +235,10 @@ impl Kv for ForwardingReplica {
     async fn members(&self, _deadline: Deadline) -> Result<Vec<MemberBody>, Error> {
         let status = self.group.replica.status();
         let group = status.name.clone().unwrap_or_default();
-        // Other replicas know more about themselves.
+
+        // This replica knows only its own zone, version and lag.
         let members = status.members.iter().map(|member| {
-            let known = Some(member.node) == Some(status.node);
+            let is_self = member.node == status.node;
             let leads = Some(member.node) == status.leader;
             MemberBody {
                 group: group.clone(),
@@ -236,9 +249,9 @@ impl Kv for ForwardingReplica {
                     (false, true) => Role::Follower,
                     (false, false) => Role::Learner,
                 }),
-                zone: status.zone.clone().filter(|_| known),
-                version: Some(status.version.clone()).filter(|_| known),
-                lag_ms: status.lag_ms.filter(|_| known),
+                zone: if is_self { status.zone.clone() } else { None },
+                version: if is_self { Some(status.version.clone()) } else { None },
+                lag_ms: if is_self { status.lag_ms } else { None },
                 unreachable: None,
             }
         });
@@ -256,6 +269,7 @@ impl Kv for ForwardingReplica {
             let reason = format!("this is a replica of {name}, not of {other}");
             return Err(Error::ChangeRefused { reason });
         }
+
         let members = self.group.replica.status().members;
         let change = change.within(&name, members.iter().map(|member| &*member.url));
         let deadline = deadline.earlier_by(ROUTE_MARGIN);

@@ -24,8 +24,10 @@ impl ChangeSource for Replicated {
     }
 
     fn name(&self, group: GroupId) -> Arc<str> {
-        let watched = self.0.replica.watched(&[]);
-        watched.map_or_else(|_| group.to_string().into(), |group| group.name)
+        match self.0.replica.watched(&[]) {
+            Ok(watched) => watched.name,
+            Err(_) => group.to_string().into(),
+        }
     }
 
     fn epoch(&self) -> Epoch {

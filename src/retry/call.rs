@@ -45,7 +45,7 @@ pub(crate) struct Attempt {
     pub(crate) timeout_ms: u32,
     /// The id that the client gave the request.
     pub(crate) id: Option<RequestId>,
-    /// See [`Request::Kv`]. It is always safe to say no.
+    /// Whether this is the first attempt; see [`Request::Kv`]. `false` is always safe.
     pub(crate) is_first: bool,
 }
 
@@ -77,6 +77,7 @@ impl RequestKind {
         }
     }
 
+    /// Whether any member can answer, not only the leader.
     pub(crate) fn is_for_any(self) -> bool {
         match self {
             Self::AnyRead => true,
@@ -149,10 +150,12 @@ impl Call for WriteRequest {
     type Reply = Written;
 
     fn kind(&self) -> RequestKind {
-        match self.write_id {
-            _ if self.write.only_reads() => RequestKind::LeaderRead,
-            Some(_) => RequestKind::IdempotentWrite,
-            None => RequestKind::Write,
+        if self.write.only_reads() {
+            RequestKind::LeaderRead
+        } else if self.write_id.is_some() {
+            RequestKind::IdempotentWrite
+        } else {
+            RequestKind::Write
         }
     }
 
@@ -180,7 +183,7 @@ impl Call for Arc<TxnMessage> {
     }
 
     fn write_id(&self) -> Option<SessionWriteId> {
-        matches!(self.phase, Phase::Decide { .. }).then_some(self.txn.write)
+        if matches!(self.phase, Phase::Decide { .. }) { Some(self.txn.write) } else { None }
     }
 
     fn request(&self, attempt: Attempt) -> Request {
@@ -255,7 +258,7 @@ impl Call for WatchRequest {
     }
 }
 
-/// A call about parked commands, with the kind of its retries.
+/// Implements [`Call`] for a request about parked commands, given its [`RequestKind`] and reply.
 macro_rules! blocking_call {
     ($request:ident, $kind:ident, $variant:ident($reply:ty)) => {
         impl Call for $request {
@@ -392,6 +395,7 @@ impl Call for ReadDocument {
     }
 }
 
+/// The error in a response to a [`KvRequest`]. Any other response does not match the request.
 fn kv_error<T>(response: Response) -> Option<Result<T, Error>> {
     if let Response::Kv(Err(error)) = response { Some(Err(error)) } else { None }
 }

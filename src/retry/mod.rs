@@ -67,6 +67,7 @@ impl From<Member> for Contact {
     }
 }
 
+/// The members of a group to which a request can be sent.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub(crate) struct Candidates {
     pub(crate) group: Arc<str>,
@@ -90,19 +91,21 @@ pub(crate) struct AttemptPlan {
 /// The reply to one attempt, or why there is none.
 pub(crate) type AttemptResult<T> = Result<Result<T, Error>, CallError>;
 
-/// The result of an attempt whose reply may not match the request. Then a write may have been
-/// applied, as after a lost reply.
+/// Treats a reply that does not match its request (`None`) as a lost reply, because a write may
+/// have been applied.
 pub(crate) fn matching<T>(reply: Result<Option<Result<T, Error>>, CallError>) -> AttemptResult<T> {
     reply?.ok_or_else(|| CallError::Lost("the reply does not match the request".into()))
 }
 
 #[derive(Clone, PartialEq, Eq, Debug)]
 enum RetryStep<T> {
+    /// Send the request to this member, with this timeout.
     Ask(Contact, Duration),
     Wait(Duration),
     Done(Result<T, Error>),
 }
 
+/// What a request remembers between its attempts.
 #[derive(Clone, Debug)]
 struct RetryState {
     kind: RequestKind,
@@ -111,9 +114,9 @@ struct RetryState {
     hint: Option<Contact>,
     /// The members that were tried since the last pause.
     asked: Vec<Contact>,
-    count: u32,
+    attempts: u32,
     pause: Duration,
-    last: Option<Error>,
+    last_error: Option<Error>,
     /// Why the outcome of an earlier write attempt is unknown, if it is.
     lost: Option<String>,
 }
@@ -139,16 +142,16 @@ impl RetryState {
             has_soft_deadline: false,
             hint: None,
             asked: Vec::new(),
-            count: 0,
+            attempts: 0,
             pause: ROUTE_PAUSE_MIN,
-            last: None,
+            last_error: None,
             lost: None,
         }
     }
 
     /// Whether the request is sent for at least the second time.
     fn is_retry(&self) -> bool {
-        self.count > 1
+        self.attempts > 1
     }
 
     /// Decides the next step, from the result of the last attempt if there was one, with `left`
@@ -159,10 +162,9 @@ impl RetryState {
         candidates: impl FnOnce() -> Candidates,
         left: Duration,
     ) -> RetryStep<T> {
-        match result
-            .map(|result| judge_attempt(self.kind, result))
-            .map(|verdict| self.keep_unknown_outcome(verdict))
-        {
+        let verdict =
+            result.map(|result| self.keep_unknown_outcome(judge_attempt(self.kind, result)));
+        match verdict {
             Some(AttemptVerdict::Done(result)) => return RetryStep::Done(result),
             Some(AttemptVerdict::Abandoned) => {
                 return RetryStep::Done(Err(self.failed(ClientLeft.into())));
@@ -173,22 +175,27 @@ impl RetryState {
             }
             Some(AttemptVerdict::NotLeader(leader)) => {
                 self.hint = leader.map(Contact::from);
-                self.last = None;
+                self.last_error = None;
             }
-            Some(AttemptVerdict::Another(error)) => self.last = Some(error),
+            Some(AttemptVerdict::Another(error)) => self.last_error = Some(error),
             None => {}
         }
+
+        // The request is still open. Give up if no time is left for another attempt.
         let candidates = candidates();
         let timeout = self.timeout(left);
         let left = self.time_to_retry(left, candidates.outage);
         if left.is_zero() {
             return RetryStep::Done(Err(self.final_error(&candidates)));
         }
+
         if let Some(contact) = self.choose(&candidates) {
             self.asked.push(contact.clone());
-            self.count += 1;
+            self.attempts += 1;
             return RetryStep::Ask(contact, timeout);
         }
+
+        // Every candidate was tried since the last pause, so back off before the next round.
         match self.take_pause(left) {
             Some(pause) => RetryStep::Wait(pause),
             None => RetryStep::Done(Err(self.final_error(&candidates))),
@@ -200,6 +207,8 @@ impl RetryState {
         if !self.has_soft_deadline {
             return left;
         }
+
+        // These are the four cases of the table in the module's documentation.
         let soft = left.saturating_sub(SOFT_EXTENSION);
         match (outage, &self.lost) {
             (None, None) => left,
@@ -214,6 +223,7 @@ impl RetryState {
         let Some(reason) = &self.lost else { return verdict };
         let unknown =
             || AttemptVerdict::Done(Err(Error::OutcomeUnknown { reason: reason.clone() }));
+
         match verdict {
             // The log proves that earlier attempts had no effect in this group either.
             AttemptVerdict::Done(Err(error @ Error::WrongShard(_))) => {
@@ -227,6 +237,7 @@ impl RetryState {
             }
             // The session has forgotten the write.
             AttemptVerdict::Done(Err(Error::NoSession)) => unknown(),
+            // Any other refusal says nothing about the earlier attempt, so keep trying.
             AttemptVerdict::Done(Err(error)) => AttemptVerdict::Another(error),
             AttemptVerdict::Done(Ok(_))
             | AttemptVerdict::Lost(_)
@@ -236,7 +247,8 @@ impl RetryState {
         }
     }
 
-    /// The error of a request that can't continue because of `error`.
+    /// The error of a request that can't continue because of `error`. If an earlier attempt may
+    /// have taken effect, the outcome is unknown instead.
     fn failed(&self, error: Error) -> Error {
         match &self.lost {
             Some(reason) => Error::OutcomeUnknown { reason: reason.clone() },
@@ -246,14 +258,18 @@ impl RetryState {
 
     /// The best member that was not tried since the last pause.
     fn choose(&self, candidates: &Candidates) -> Option<Contact> {
-        let leaders = [self.hint.as_ref(), candidates.leader.as_ref()];
-        let leaders = leaders.into_iter().flatten().filter(|_| !self.kind.is_for_any());
-        let mut best = leaders.chain(&candidates.members);
+        let leaders = if self.kind.is_for_any() {
+            [None, None]
+        } else {
+            [self.hint.as_ref(), candidates.leader.as_ref()]
+        };
+
+        let mut best = leaders.into_iter().flatten().chain(&candidates.members);
         best.find(|contact| self.asked.iter().all(|asked| asked.url != contact.url)).cloned()
     }
 
-    /// A leader gets all the time that is left, because no other member can answer. Others leave
-    /// time for another attempt.
+    /// The timeout of the next attempt. A request for the leader gets all the time that is left,
+    /// because no other member can answer. A stale read leaves time for another attempt.
     fn timeout(&self, left: Duration) -> Duration {
         if self.has_soft_deadline && self.lost.is_some() {
             return REQUEST_TIMEOUT_MAX;
@@ -261,17 +277,18 @@ impl RetryState {
         if self.kind.is_for_any() { (left / 3).max(READ_ATTEMPT_MIN).min(left) } else { left }
     }
 
-    /// The next pause, if there is time for it.
+    /// Ends a round of attempts, and returns the pause before the next one if there is time for it.
     fn take_pause(&mut self, left: Duration) -> Option<Duration> {
         let pause = self.pause;
         self.asked.clear();
         self.pause = (pause * 2).min(ROUTE_PAUSE_MAX);
-        (pause < left).then_some(pause)
+        if pause < left { Some(pause) } else { None }
     }
 
+    /// The error of a request that has run out of time.
     fn final_error(&self, candidates: &Candidates) -> Error {
         let group = &candidates.group;
-        self.failed(match &self.last {
+        self.failed(match &self.last_error {
             Some(Error::Overloaded { queue }) => Error::Overloaded { queue: queue.clone() },
             Some(error) => Error::unavailable(format!("shard {group}: {error}")),
             None => Error::unavailable(format!("shard {group} has no leader")),
@@ -295,23 +312,25 @@ where
     Attempt: Future<Output = AttemptResult<T>>,
     Pause: Future<Output = Result<(), Error>>,
 {
-    let mut route = RetryState { has_soft_deadline: deadline.is_soft(), ..RetryState::new(kind) };
+    let mut state = RetryState { has_soft_deadline: deadline.is_soft(), ..RetryState::new(kind) };
     let mut result = None;
     let original = deadline;
+
     loop {
-        match route.next_step(result.take(), &candidates, deadline.hard().left()) {
+        match state.next_step(result.take(), &candidates, deadline.hard().left()) {
             RetryStep::Ask(member, timeout) => {
-                if route.is_retry() {
+                if state.is_retry() {
                     retries.inc();
                 }
 
-                let is_in_doubt = route.lost.is_some();
-                let plan = AttemptPlan { timeout, is_first: !route.is_retry(), is_in_doubt };
+                let is_in_doubt = state.lost.is_some();
+                let plan = AttemptPlan { timeout, is_first: !state.is_retry(), is_in_doubt };
                 match attempt(member, plan).await {
                     // The usual case needs no decision.
                     Ok(Ok(reply)) => return Ok(reply),
                     other => result = Some(other),
                 }
+
                 // An attempt outlives a fixed deadline by much only if it waits for a transfer.
                 if host::now() > deadline.instant() + KEEP_ALIVE_INTERVAL {
                     deadline = original;
@@ -320,7 +339,7 @@ where
             RetryStep::Wait(time) => {
                 // No member has taken the request, so it waits for no transfer.
                 deadline = deadline.fixed();
-                pause(time).await.map_err(|error| route.failed(error))?;
+                pause(time).await.map_err(|error| state.failed(error))?;
             }
             RetryStep::Done(result) => return result,
         }
@@ -342,6 +361,7 @@ fn judge_attempt<T>(kind: RequestKind, result: AttemptResult<T>) -> AttemptVerdi
             AttemptVerdict::Another(Error::Unavailable { reason })
         }
     };
+
     match result {
         Ok(Ok(reply)) => AttemptVerdict::Done(Ok(reply)),
         Ok(Err(error)) => match error {
@@ -373,6 +393,7 @@ fn judge_attempt<T>(kind: RequestKind, result: AttemptResult<T>) -> AttemptVerdi
         Err(CallError::Abandoned) => AttemptVerdict::Abandoned,
         Err(CallError::Overloaded(url)) => {
             let error = Error::Overloaded { queue: format!("the queue of calls to {url}") };
+            // Only the queue to this member is full, and another member can serve a stale read.
             if kind.is_for_any() {
                 AttemptVerdict::Another(error)
             } else {

@@ -70,6 +70,8 @@ impl SlotPool {
         if let Some(slot) = self.take_free() {
             return Some(slot);
         }
+
+        // Ask an idle connection to close, and withdraw the request after the wait.
         self.needed.add_permits(1);
         let slot = timeout(SLOT_TIMEOUT, Arc::clone(&self.free).acquire_owned()).await;
         self.needed.forget_permits(1);
@@ -186,29 +188,31 @@ impl ConnectionState {
 
     /// As [`Self::become_client`], for a client that speaks the protocol of Redis.
     pub(super) async fn become_redis_client(&self) -> bool {
-        self.request();
+        self.record_request();
         self.become_client().await && self.redis.set(Arc::clone(&self.all.redis)).is_ok()
     }
 
     /// Acquires a client slot, evicting an idle client if necessary. Returns `false` if there is
     /// none.
     pub(super) async fn become_client(&self) -> bool {
-        self.all.clients.take().await.is_some_and(|slot| self.client.set(slot).is_ok())
+        let Some(slot) = self.all.clients.take().await else { return false };
+        self.client.set(slot).is_ok()
     }
 
     /// Acquires a client slot if one is free.
     pub(super) fn become_client_if_free(&self) -> bool {
-        self.all.clients.take_free().is_some_and(|slot| self.client.set(slot).is_ok())
+        let Some(slot) = self.all.clients.take_free() else { return false };
+        self.client.set(slot).is_ok()
     }
 
     /// Records a request.
-    pub(super) fn request(&self) {
+    pub(super) fn record_request(&self) {
         self.has_request.store(true, Relaxed);
-        self.active();
+        self.record_activity();
     }
 
     /// Records activity: a request has arrived, or part of a response was sent.
-    pub(super) fn active(&self) {
+    pub(super) fn record_activity(&self) {
         let elapsed = u64::try_from(self.opened.elapsed().as_millis()).unwrap_or(u64::MAX);
         self.last_active_ms.store(elapsed, Relaxed);
     }
@@ -241,14 +245,16 @@ impl ConnectionState {
                 continue;
             }
 
+            // The connection may be evicted now. Wait until another one needs a slot of its pool.
             let is_client = self.is_client();
-            let (slots, look) = if is_client {
+            let (slots, recheck_after) = if is_client {
                 (&self.all.clients, SILENCE_MAX)
             } else {
                 (&self.all.http, FIRST_REQUEST_POLL)
             };
-            let left = silence_max.saturating_sub(self.silence()).min(look);
+            let left = silence_max.saturating_sub(self.silence()).min(recheck_after);
             match timeout(left, slots.needed.acquire()).await {
+                // During the wait, the connection may have become a client, or active again.
                 Ok(Ok(needed))
                     if self.is_client() == is_client && self.grace_period().is_zero() =>
                 {
@@ -307,7 +313,7 @@ mod tests {
         assert!(!next.become_client().await, "both have been active lately");
         for _ in 0..10 {
             advance(CLIENT_SILENCE_MIN / 2).await;
-            active.active();
+            active.record_activity();
         }
         assert!(!serving.iter().any(JoinHandle::is_finished), "no connection needs a slot");
         assert!(next.become_client().await);

@@ -18,6 +18,7 @@ pub(super) struct Contacts {
 }
 
 impl Contacts {
+    /// Whether the server is in contact with a majority now, or has no peers at all.
     pub(super) fn current(&self) -> Contact {
         let open = self.replicas.iter().filter_map(|slot| slot.lock().as_ref().ok().cloned());
         let replicated: Vec<Replica> =

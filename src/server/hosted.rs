@@ -61,11 +61,16 @@ async fn run(
     current: LocalReplica,
 ) -> anyhow::Result<anyhow::Error> {
     let mut opened = open(&options, &port).await;
-    if let Some(path) = options.marker.clone().filter(|_| opened.is_ok())
+
+    // The marker lets a later start notice that the data directory has been lost.
+    if opened.is_ok()
+        && let Some(path) = options.marker.clone()
         && let Err(error) = spawn_blocking(move || marker::create(&path)).await?
     {
         tracing::warn!(%error, "a loss of the replica's directory would not be noticed");
     }
+
+    // Each iteration serves one replica, until that replica fails or is quarantined.
     loop {
         let replica = match opened {
             Ok(replica) => replica,
@@ -74,19 +79,25 @@ async fn run(
             Err(error) => bail!("{error}"),
         };
         *current.lock() = Ok(replica.clone());
+
+        // The replica has a token of its own, so that a quarantine doesn't stop the whole port.
         let stopping = port.stopping().child_token();
         let base = path_of(&options.url);
-        let stopped = stopping.clone();
-        let below = base.to_owned();
-        let counters = backend::RouterCounters::default();
-        let api = backend::Options { stopping: stopped, base: below, counters, ..port.api.clone() };
+        let api = backend::Options {
+            stopping: stopping.clone(),
+            base: base.to_owned(),
+            counters: backend::RouterCounters::default(),
+            ..port.api.clone()
+        };
         let rpc = port.rpc(Arc::new(replica.clone()), stopping.clone());
         let shard = Arc::new(ForwardingReplica::new(replica.clone(), stopping.clone()));
+
         port.api.users.adopt(&replica.users())?;
         // A port with a coordinator gets its users from the whole ring.
         if port.site.redis().is_none() {
             port.api.users.set_store(Arc::<ForwardingReplica>::downgrade(&shard));
         }
+
         port.site.mount(base, replica_router(shard, api, rpc));
         let member = &replica.group.me;
         let data = options.data.display();
@@ -96,6 +107,8 @@ async fn run(
             error = failure(&replica) => return Ok(error),
             reason = replica.quarantined() => reason,
         };
+
+        // Stop serving the quarantined replica. The next iteration treats its data as corrupt.
         let refusal = format!("this replica is quarantined: {reason}");
         port.refuse(&options.url, refusal.clone());
         stopping.cancel();
@@ -141,6 +154,8 @@ async fn rejoin(
         let cure = checked.map_or_else(|error| error.to_string(), |report| report.cure());
         bail!("{corruption}; {cure}");
     }
+
+    // Repeated corruption has a cause that another rejoin would not fix.
     if spawn_blocking(move || rejoins::too_often(&data, now)).await?? {
         let advice = if matches!(corruption, OpenError::Quarantined { .. }) {
             "its files passed their checksums, so test the machine's memory, and if that is good, \
@@ -157,14 +172,18 @@ async fn rejoin(
             rejoins::file(&options.data).display()
         );
     }
+
     tracing::error!(%corruption, "the data is corrupt; waiting until the shard can do without this replica");
     let refusal = format!("{DATA_CORRUPT}: {corruption}");
     *current.lock() = Err(refusal.clone());
     port.refuse(&options.url, refusal);
+
+    // The corrupt data stays in place for as long as the group may still need it.
     let ReplicaOptions { url, peers, timing, .. } = options;
     let meta = options.data.join("meta");
-    let group = spawn_blocking(move || Meta::peek(&meta)).await?.ok().and_then(|it| it.group);
+    let group = spawn_blocking(move || Meta::peek(&meta)).await?.ok().and_then(|meta| meta.group);
     raft::wait_until_replaceable(url, group, peers, *timing, &port.dialer).await;
+
     let data = options.data.clone();
     let now = SystemClock.now_ms();
     let aside = spawn_blocking(move || set_aside(&data, now)).await??;

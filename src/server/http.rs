@@ -98,6 +98,7 @@ impl HttpServer {
             let monitor = async move { redis.maintain().await };
             connections.spawn(traffic.draining.clone().run_until_cancelled_owned(monitor));
         }
+
         let accepting =
             accept(listener, site, traffic.clone(), stopping.clone(), connections.clone());
         connections.spawn(accepting);
@@ -126,6 +127,7 @@ impl HttpServer {
         self.stopping.cancel();
         self.traffic.upgrades.close();
         self.connections.close();
+
         let drained = async { tokio::join!(self.traffic.upgrades.wait(), self.connections.wait()) };
         if timeout(DRAIN_TIMEOUT, drained).await.is_err() {
             tracing::warn!("some connections did not end in time");
@@ -133,6 +135,7 @@ impl HttpServer {
     }
 }
 
+/// Accepts connections until the server drains, and serves each one in a task.
 async fn accept(
     BoundPort { socket: mut listener, tls, is_local }: BoundPort,
     site: Site,
@@ -142,6 +145,7 @@ async fn accept(
 ) {
     let connections = ConnectionLimiter::of_process();
     let mut refusals = Schedule::default();
+    // While the accept queue is not empty: since when its connections may have been waiting.
     let mut backlog_since = None;
     loop {
         let accepted = async {
@@ -159,12 +163,13 @@ async fn accept(
             }
             () = traffic.draining.cancelled() => return,
         };
+
         match accepted {
             Ok(((socket, address), connection)) => {
                 // The connection may have waited in the accept queue while the process hung.
                 let now = host::now();
                 let since = backlog_since.or(now.checked_sub(GAP_MIN)).unwrap_or(now);
-                backlog_since = has_backlog(&listener).then_some(since);
+                backlog_since = if has_backlog(&listener) { Some(since) } else { None };
 
                 let site = site.clone();
                 let traffic = traffic.clone();
@@ -174,6 +179,8 @@ async fn accept(
                 let from = ClientAddress(addresses[0].ip());
                 let accepted =
                     Accepted { socket, tls: tls.clone(), addresses, from, is_local, since };
+
+                // If the client reads too slowly, the task ends, which drops the connection.
                 let too_slow = when_woken(connection.reader.too_slow.clone().cancelled_owned());
                 let serving = serve(accepted, site, traffic, stopping.clone(), connection);
                 tasks.spawn(select(contained(serving), too_slow).map(drop));
@@ -191,11 +198,11 @@ async fn accept(
 struct Accepted {
     socket: TcpStream,
     tls: Option<Tls>,
-    /// That of the client, and ours.
+    /// The client's address, then the server's.
     addresses: [SocketAddr; 2],
     from: ClientAddress,
     is_local: bool,
-    /// No gap that has ended before this time concerns the connection.
+    /// Since when the connection may have existed. Earlier outages of the server don't affect it.
     since: Instant,
 }
 
@@ -204,12 +211,13 @@ struct Accepted {
 enum RemoteKind {
     /// A client or a process of the cluster.
     Anybody,
-    /// The same, but requests must name an IP address or `localhost`.
+    /// As `Anybody`, but requests must name an IP address or `localhost`.
     Local,
     /// A client. It has shown no certificate.
     Client,
 }
 
+/// Detects the protocol of a connection, and serves the connection until it ends.
 async fn serve(
     Accepted { socket, tls, addresses, from, is_local, since }: Accepted,
     site: Site,
@@ -220,6 +228,7 @@ async fn serve(
     if let Err(error) = prepare(&socket) {
         tracing::debug!(%error, "could not set the options of a connection");
     }
+
     let mut silent = pin!(connection.silent_too_long(SILENCE_MAX));
     let opened = tokio::select! {
         opened = Box::pin(open(socket, tls)) => opened,
@@ -230,6 +239,7 @@ async fn serve(
         Ok(opened) => opened,
         Err(error) => return tracing::debug!(%error, "could not open a connection"),
     };
+
     let socket = Tracked {
         socket,
         first,
@@ -237,6 +247,8 @@ async fn serve(
         traffic: traffic.clone(),
     };
     let presence = traffic.presence.add(probe.clone(), since);
+
+    // A port without a coordinator serves no Redis clients. There, hyper rejects their bytes.
     if protocol == WireProtocol::Redis
         && let Some(redis) = site.redis()
     {
@@ -246,6 +258,7 @@ async fn serve(
         let serving = serve_redis(redis, socket, endpoint, &connection, &traffic);
         return Box::pin(serving).await;
     }
+
     let remote = match (is_member, is_local) {
         (false, _) => RemoteKind::Client,
         (true, true) => RemoteKind::Local,
@@ -255,6 +268,7 @@ async fn serve(
         request.extensions_mut().insert(from);
         while_present(&presence, respond(&site, &connection, remote, &traffic, request)).await
     });
+
     let http = http1::Builder::new()
         // See `silent_too_long`.
         .header_read_timeout(None)
@@ -265,6 +279,7 @@ async fn serve(
         .serve_connection(TokioIo::new(socket), service)
         .with_upgrades();
     let mut http = Box::pin(http);
+
     // Hyper comes first, so that a request that has arrived counts.
     let ended = tokio::select! {
         biased;
@@ -273,10 +288,13 @@ async fn serve(
             if !connection.has_request() {
                 return tracing::debug!("closed a connection without a request");
             }
-            // Its request may wait for the users, and those for a peer that needs this slot.
+
+            // Don't wait for the request in flight. It may wait for the users to be loaded, which
+            // may need a peer, which may need this connection's slot.
             if !connection.is_authenticated() && !stopping.is_cancelled() {
                 return tracing::debug!("closed an unauthenticated connection");
             }
+
             // Hyper closes the connection now, or after the response to a request in flight.
             http.as_mut().graceful_shutdown();
             match timeout(OBSERVER_TIMEOUT, http.as_mut()).await {
@@ -287,6 +305,7 @@ async fn serve(
             }
         }
     };
+
     if let Err(error) = ended {
         tracing::debug!(%error, "a connection broke");
     }
@@ -308,6 +327,7 @@ async fn serve_redis(
     let may_be_silent = Arc::clone(&connection.may_be_silent);
     let mut serving =
         pin!(redis.serve(socket, endpoint, (admit, refuse), idle.clone(), may_be_silent));
+
     let ended = tokio::select! {
         biased;
         ended = serving.as_mut() => ended,
@@ -351,6 +371,7 @@ async fn while_present(
     Ok(response)
 }
 
+/// Checks where an HTTP request comes from, and passes it to the router for its path.
 async fn respond(
     site: &Site,
     connection: &Arc<ConnectionState>,
@@ -358,9 +379,11 @@ async fn respond(
     traffic: &Traffic,
     mut request: Request<Incoming>,
 ) -> Result<Response, Infallible> {
-    connection.request();
+    connection.record_request();
     let mut router = site.route(&mut request);
     let mut request = drain_unread_body(request);
+
+    // The router acquires a client slot only after authentication. Peers have their own slots.
     let path = request.uri().path();
     let is_peer = path == PATH_RPC && is_upgrade(request.headers());
     if !connection.is_client() && !is_peer {
@@ -375,13 +398,16 @@ async fn respond(
     } else {
         Service::call(&mut router, request).await?
     };
-    if !is_peer && connection.lacks_slot() || traffic.draining.is_cancelled() {
+
+    // Ask the client to close a connection that can't get a slot, or whose server is stopping.
+    if (!is_peer && connection.lacks_slot()) || traffic.draining.is_cancelled() {
         response.headers_mut().insert(CONNECTION, HeaderValue::from_static("close"));
     }
     Ok(unsent::count(response, &traffic.unsent, &connection.reader).await)
 }
 
-/// An observer evicts no client, and is served even without a slot.
+/// The callback that admits an authenticated connection as a client. An observer, which requests
+/// one of the [`OBSERVED`] paths, evicts no client, and is served even without a slot.
 fn admit_client(connection: Arc<ConnectionState>, is_observer: bool) -> AdmitClient {
     AdmitClient(Arc::new(move || {
         connection.record_authentication();

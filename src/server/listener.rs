@@ -32,9 +32,13 @@ impl BoundPort {
     /// Listens on a port, with as many open files as the system allows.
     pub(super) fn bind(options: &ServerOptions) -> anyhow::Result<Self> {
         open_files::raise_limit();
+
         let tls = options.tls.as_ref().map(Tls::load).transpose()?;
         let secrets = options.tls.iter().flat_map(TlsFiles::keys).chain(&options.users);
-        secrets.for_each(|path| warn_of_exposure(path));
+        for path in secrets {
+            warn_of_exposure(path);
+        }
+
         let is_local = options.users.is_none() && tls.is_none() && !options.any_host;
         let socket = listen(SocketAddr::new(options.listen, options.port))?;
         Ok(Self { socket, tls, is_local })

@@ -24,8 +24,13 @@ pub(crate) fn with_node(
     into: Option<&String>,
     rules: Vec<ColocationRule>,
 ) -> ServerOptions {
-    let found = || known_name(&node.data).unwrap_or_else(|| name_of(node));
-    let prefix = into.map_or_else(|| "shard".into(), |_| found());
+    // Groups that join another cluster need names that differ from that cluster's `shard-N`.
+    let prefix = if into.is_some() {
+        known_name(&node.data).unwrap_or_else(|| name_of(node))
+    } else {
+        "shard".to_owned()
+    };
+
     let mut cluster_ports = node.cluster_port.into_iter().flat_map(|first| first..=u16::MAX);
     let replicas = (1..=shards).map(|number| {
         let name = format!("{prefix}-{number}");
@@ -43,6 +48,8 @@ pub(crate) fn with_node(
         }
     });
     let replicas: Vec<ReplicaOptions> = replicas.collect();
+
+    // The coordinator discovers the ring through the replicas of this node and of its peers.
     let members =
         replicas.iter().flat_map(|replica| [&replica.url].into_iter().chain(&replica.peers));
     let mut coordinator = CoordinatorOptions {
@@ -58,8 +65,9 @@ pub(crate) fn with_node(
         coordinator.shards.push(replica);
         coordinator.joining = replicas.iter().map(|replica| replica.url.clone()).collect();
     }
-    let cluster_ports = replicas.iter();
-    let cluster_ports = cluster_ports
+
+    let cluster_ports = replicas
+        .iter()
         .filter_map(|replica| Some((replica.cluster_port?, replica.url.as_str().into())))
         .collect();
     let discovery =
@@ -67,20 +75,21 @@ pub(crate) fn with_node(
     ServerOptions { replicas, coordinator: Some(coordinator), discovery, ..server }
 }
 
-/// The name of the groups whose replicas are in this directory. The first node may have been
-/// replaced since they got it.
+/// The prefix of the group names in this directory, such as `m4` for `m4-1`. [`name_of`] may return
+/// another prefix by now, because the first node may have been replaced.
 fn known_name(data: &Path) -> Option<String> {
     let mut replicas =
-        fs::read_dir(data).ok()?.flatten().filter(|it| it.path().join("wal").exists());
-    replicas.find_map(|it| Some(it.file_name().to_str()?.strip_suffix("-1")?.to_owned()))
+        fs::read_dir(data).ok()?.flatten().filter(|entry| entry.path().join("wal").exists());
+    replicas.find_map(|entry| Some(entry.file_name().to_str()?.strip_suffix("-1")?.to_owned()))
 }
 
-/// A name for the groups of these nodes, which is the same on each of them: the host of the first
-/// one, and its port if it is unusual.
+/// A prefix for the group names of these nodes, which is the same on each node: the host of the
+/// lowest URL, and its port unless that is 4000. For example, `http://m4:4001` gives `m4-4001`.
 fn name_of(node: &ReplicaOptions) -> String {
     let first = node.peers.iter().chain([&node.url]).min().unwrap_or(&node.url);
     let address = first.split_once("://").map_or(&**first, |(_, address)| address);
     let address = address.strip_suffix(":4000").unwrap_or(address);
+
     let is_valid = |letter: &char| letter.is_ascii_alphanumeric() || ".-_".contains(*letter);
     let letters = address.chars().map(|letter| if is_valid(&letter) { letter } else { '-' });
     letters.collect()

@@ -38,6 +38,7 @@ pub(super) fn raise_limit() {
     }
 }
 
+/// The shares under the current limit of this process.
 pub(super) fn shares() -> Shares {
     let files = getrlimit(Resource::Nofile).current;
     let shares = share(files);
@@ -57,6 +58,7 @@ pub(super) fn shares() -> Shares {
 fn share(files: Option<u64>) -> Shares {
     let files = files.and_then(|files| usize::try_from(files).ok()).unwrap_or(usize::MAX);
     let connections = files.saturating_sub(FILES_RESERVED).max(files / 2);
+
     let new = NEW_CONNECTIONS_MAX.min(connections / NEW_CONNECTIONS_SHARE);
     let peers = PEER_CONNECTIONS_MAX.min(connections / PEER_CONNECTIONS_SHARE);
     let clients = CLIENT_CONNECTIONS_MAX.min(connections - new - peers);

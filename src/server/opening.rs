@@ -46,9 +46,11 @@ fn protocol(first: &[u8]) -> Option<WireProtocol> {
     // A client may send empty lines before a request.
     let line = first.trim_ascii_start().split_inclusive(|byte| *byte == b'\n').next();
     let line = line.unwrap_or_default();
+
     if line.starts_with(b"*") {
         Some(WireProtocol::Redis)
     } else if line.first().is_some_and(u8::is_ascii_control) {
+        // Binary data, such as a TLS handshake, may never end its line.
         Some(WireProtocol::Http)
     } else if line.ends_with(b"\n") || first.len() >= INLINE_BYTES_MAX {
         Some(if is_http_request(line) { WireProtocol::Http } else { WireProtocol::Redis })
@@ -77,6 +79,8 @@ pub(super) async fn open(mut socket: TcpStream, tls: Option<Tls>) -> io::Result<
         let socket = MovableSocket::new(socket);
         return opened(socket.probe(), socket, true).await;
     };
+
+    // A client without TLS gets an error in its own protocol, instead of a failed handshake.
     let mut first = [0];
     socket.peek(&mut first).await?;
     if first != [TLS_HANDSHAKE] {
@@ -91,11 +95,13 @@ pub(super) async fn open(mut socket: TcpStream, tls: Option<Tls>) -> io::Result<
         socket.write_all(&refusal).await?;
         return Err(io::Error::other("the client sent no TLS"));
     }
+
     let socket = tls.accept(MovableSocket::new(socket)).await?;
     let is_member = socket.get_ref().1.peer_certificates().is_some();
     opened(socket.get_ref().0.probe(), socket, is_member).await
 }
 
+/// Detects the protocol on a socket whose TLS handshake, if any, is complete.
 async fn opened(
     probe: SocketProbe,
     mut socket: impl Transport,

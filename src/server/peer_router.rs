@@ -21,11 +21,19 @@ impl PeerRouter {
             return Err("a call to a node must name a replica".into());
         };
         let replica = self.0.find(to).ok_or_else(|| format!("replica {to} does not run there"))?;
-        let (from, to, group) = (Some(from), Some(to), Some(group));
-        replica.welcome(&Hello { versions: versions(), lane: Lane::Calls, from, to, group })?;
+
+        // The connection is shared, so each call passes the checks of the replica's handshake.
+        replica.welcome(&Hello {
+            versions: versions(),
+            lane: Lane::Calls,
+            from: Some(from),
+            to: Some(to),
+            group: Some(group),
+        })?;
+
         let request = codec::decode(&request, HANDSHAKE_BYTES_MAX)
             .map_err(|error| format!("the call is {error}"))?;
-        Ok(Service::call(&replica, from, request).await)
+        Ok(Service::call(&replica, Some(from), request).await)
     }
 }
 

@@ -58,9 +58,11 @@ impl Schedule {
         let is_within = |at: Option<Instant>, time| at.is_some_and(|at| now < at + time);
         self.in_a_row =
             if is_within(self.ended, RELIEF) { self.in_a_row.saturating_add(1) } else { 0 };
+
         let is_long = self.in_a_row >= SHORT_REFUSALS_BEFORE_LONG
             && !is_within(self.long_ended, LONG_INTERVAL_MIN);
         let end = now + if is_long { REFUSAL_LONG } else { REFUSAL_SHORT };
+
         self.ended = Some(end);
         if is_long {
             self.long_ended = Some(end);
@@ -101,12 +103,13 @@ impl PortRefusal {
         listener: TcpListener,
         schedule: &mut Schedule,
     ) -> io::Result<TcpListener> {
-        // Tokio would treat the socket as closed permanently.
+        // Take the socket from Tokio, which would treat it as closed forever after the shutdown.
         let listener = listener.into_std()?;
         // Only Linux can do this. Elsewhere, clients are just disconnected.
         rustix::net::shutdown(&listener, Shutdown::Read).ok();
         self.0.send_replace(RefusalState::Refusing);
         sleep_until(schedule.begin(Instant::now())).await;
+
         while let Err(error) = rustix::net::listen(&listener, ACCEPT_QUEUE_MAX) {
             tracing::warn!(%error, "could not listen again");
             sleep(LISTEN_PAUSE).await;

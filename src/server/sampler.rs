@@ -34,6 +34,7 @@ pub(super) async fn run(counters: &RouterCounters, telemetry: &Telemetry) {
     let mut begun = Instant::now();
     loop {
         sleep(TELEMETRY_INTERVAL).await;
+
         let total = RequestCounts::read(counters);
         let counts = total.clone().since(&before);
         let sample = LoadSample {
@@ -46,6 +47,7 @@ pub(super) async fn run(counters: &RouterCounters, telemetry: &Telemetry) {
             clients: ConnectionLimiter::of_process().redis_count() as u64,
         };
         telemetry.add_sample(sample, counts.commands);
+
         before = total;
         begun = Instant::now();
     }
@@ -62,27 +64,35 @@ impl RequestCounts {
         counts
     }
 
-    /// Adds a line of the metrics. Returns `None` if it is no bucket of requests that count.
+    /// Adds a line of the metrics. Returns `None` unless the line is a histogram bucket of a Redis
+    /// command or of an HTTP operation on keys.
     fn add(&mut self, line: &str) -> Option<()> {
         let bucket = line.strip_prefix("sage_request_duration_seconds_bucket{")?;
         let (labels, count) = bucket.split_once("} ")?;
         let count: u64 = count.parse().ok()?;
         let label = |name: &str| labels.split_once(&format!("{name}=\""))?.1.split('"').next();
+
+        // Redis commands are labelled in upper case, as in `GET`.
         let operation = label("operation")?;
         let is_redis = !operation.contains(char::is_lowercase);
         if !is_redis && !DATA_OPERATIONS.split(' ').any(|data| data == operation) {
             return None;
         }
+
+        // Buckets are cumulative, so the one without a finite bound (`+Inf`) has the total.
         let bound = Duration::try_from_secs_f64(label("le")?.parse().ok()?).ok();
         let bound_us = bound.and_then(|bound| bound.as_micros().try_into().ok());
         *self.buckets.entry(bound_us.unwrap_or(u64::MAX)).or_default() += count;
         if bound_us.is_none() {
             *self.commands.entry(operation.to_owned()).or_default() += count;
-            self.failures += if label("status")?.starts_with('5') { count } else { 0 };
+            if label("status")?.starts_with('5') {
+                self.failures += count;
+            }
         }
         Some(())
     }
 
+    /// The requests that were counted after `before`.
     fn since(mut self, before: &Self) -> Self {
         for (bound, count) in &mut self.buckets {
             *count = count.saturating_sub(before.buckets.get(bound).copied().unwrap_or(0));
@@ -98,6 +108,7 @@ impl RequestCounts {
     fn p99_us(&self) -> Option<u64> {
         let all = *self.buckets.get(&u64::MAX).filter(|all| **all > 0)?;
         let rank = all - all / 100;
+
         let mut lower_us = 0;
         let mut below = 0;
         for (&bound_us, &count) in self.buckets.range(..u64::MAX) {

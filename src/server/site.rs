@@ -18,7 +18,7 @@ pub(super) type Redis = resp::RespServer<Coordinator>;
 /// What a port serves. Clones share it.
 #[derive(Clone, Default)]
 pub(super) struct Site {
-    /// They can be replaced while the port serves.
+    /// The routers by their paths. A router can be replaced while the port serves.
     routers: Arc<RwLock<BTreeMap<String, Router>>>,
     redis: Arc<OnceLock<Arc<Redis>>>,
     /// For a cluster port, the URL of its replica.
@@ -57,24 +57,28 @@ impl Site {
         }
     }
 
-    /// The router for a request. The request loses the path of the router.
+    /// Finds the router for a request, and strips the router's path from the request. For example,
+    /// a replica's router gets `/shards/shard-1/kv` as `/kv`.
     pub(super) fn route<B>(&self, request: &mut Request<B>) -> Router {
         let routers = self.routers.read();
         let path = request.uri().path();
+
+        // In reverse order, a path comes before its prefixes, so the longest match wins.
         let below = routers.iter().rev().find(|(mounted, _)| {
-            path.strip_prefix(&***mounted)
-                .is_some_and(|rest| rest.is_empty() || rest.starts_with('/') || mounted.is_empty())
+            let Some(rest) = path.strip_prefix(mounted.as_str()) else { return false };
+            rest.is_empty() || rest.starts_with('/') || mounted.is_empty()
         });
         let Some((mounted, router)) = below else { return Router::new() };
+
         if !mounted.is_empty() {
-            *request.uri_mut() = without(request.uri(), mounted.len());
+            *request.uri_mut() = without_prefix(request.uri(), mounted.len());
         }
         router.clone()
     }
 }
 
 /// A URI without the first bytes of its path.
-fn without(uri: &Uri, bytes: usize) -> Uri {
+fn without_prefix(uri: &Uri, bytes: usize) -> Uri {
     let rest = uri.path_and_query().map_or("", |target| &target.as_str()[bytes..]);
     let slash = if rest.starts_with('/') { "" } else { "/" };
     let target = PathAndQuery::try_from(format!("{slash}{rest}"));

@@ -42,6 +42,7 @@ impl Measured for Traffic {
         let help =
             "Commands and requests that were dropped, because their client left in an outage";
         report.counter("sage_abandoned_writes_total", help, self.presence.dropped());
+
         if let Some(expiry) = self.tls.as_ref().and_then(Tls::expiry) {
             let help =
                 "When the first certificate of the chain expires, in seconds since the epoch";
@@ -49,6 +50,7 @@ impl Measured for Traffic {
             let series = [(labels, expiry.expires.cast_signed())];
             report.gauges("sage_certificate_expires_seconds", help, series);
         }
+
         let connections = ConnectionLimiter::of_process();
         let peers = self.upgrades.len();
         let (clients, new) = connections.count();
@@ -80,7 +82,7 @@ pub(super) struct Tracked<S> {
 impl<S> Tracked<S> {
     fn record_sent(&self, sent: usize) {
         if let Some(connection) = self.connection.upgrade() {
-            connection.active();
+            connection.record_activity();
             connection.reader.progress();
         }
         self.traffic.sent_bytes.inc_by(sent as u64);
@@ -101,6 +103,7 @@ impl<S: AsyncRead + Unpin> AsyncRead for Tracked<S> {
             buf.put_slice(&self.first.split_to(length));
             Poll::Ready(Ok(()))
         };
+
         let received = buf.filled().len() - before;
         self.traffic.received_bytes.inc_by(received as u64);
         polled

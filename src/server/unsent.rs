@@ -29,6 +29,8 @@ pub(super) async fn count(
 ) -> Response {
     let bytes = response.body().size_hint().exact().and_then(|bytes| usize::try_from(bytes).ok());
     let Some(bytes) = bytes.filter(|bytes| *bytes >= COUNTED_BYTES_MIN) else { return response };
+
+    // The new body owns the guard, so the bytes count until hyper drops them.
     let (head, body) = response.into_parts();
     let body = match to_bytes(body, bytes).await {
         Ok(data) => {

@@ -88,7 +88,7 @@ pub(super) struct Interests {
 
 impl Interests {
     /// Adds a watcher. New names will be selected from `next` on. Returns the position from which
-    /// all of the watcher's names are.
+    /// all of the watcher's names are selected.
     pub(super) fn add(
         &mut self,
         interest: &Interest,
@@ -149,6 +149,7 @@ impl NameSet {
             known.count += 1;
             return known.since;
         }
+
         self.sweep();
         self.names.insert(name, NameUse { count: 1, since: next });
         if self.filter.has_capacity_for(self.names.len()) {
@@ -156,6 +157,8 @@ impl NameSet {
         } else {
             self.filter = NameFilter::of(self.names.keys().copied());
         }
+
+        // Tell the requests in flight that their selection lacks a name.
         std::mem::take(&mut self.grown).cancel();
         next
     }
@@ -173,8 +176,12 @@ impl NameSet {
         self.filter.clone()
     }
 
+    /// Removes unused names if a sweep is due. A Bloom filter can't remove names, so it is rebuilt.
     fn sweep(&mut self) {
-        if self.sweep_at.take_if(|at| *at <= Instant::now()).is_some() {
+        if let Some(due) = self.sweep_at
+            && due <= Instant::now()
+        {
+            self.sweep_at = None;
             self.names.retain(|_, known| known.count > 0);
             self.filter = NameFilter::of(self.names.keys().copied());
         }

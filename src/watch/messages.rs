@@ -54,6 +54,7 @@ pub struct MessageFeed {
     _running: DropGuard,
 }
 
+/// The state that the readers of one feed share.
 struct MessageMerge {
     hub: Arc<Hub>,
     channels: Arc<Channels>,
@@ -65,6 +66,7 @@ struct MessageMerge {
     ended: CancellationToken,
 }
 
+/// Follows the messages of one group.
 #[derive(Default)]
 struct GroupReader {
     group: GroupId,
@@ -121,19 +123,21 @@ impl MessageFeed {
         deadline: Deadline,
     ) -> Result<Self, Error> {
         let ended = hub.stopping.child_token();
-        let (readers, started, failure) = Default::default();
         let merge = Arc::new(MessageMerge {
             hub: Arc::clone(hub),
             channels,
             sink,
-            readers,
-            started,
-            failure,
+            readers: Mutex::default(),
+            started: OnceLock::new(),
+            failure: OnceLock::new(),
             ended: ended.clone(),
         });
         let feed = Self { merge: Arc::clone(&merge), _running: ended.clone().drop_guard() };
+
         feed.barrier(deadline).await?;
         merge.started.get_or_init(Instant::now);
+
+        // Start readers for groups that join the ring later.
         tokio::spawn(ended.run_until_cancelled_owned(async move {
             loop {
                 sleep(WATCH_WAIT).await;
@@ -156,8 +160,11 @@ impl MessageFeed {
                 reader.reach(end.next).await;
                 Ok::<_, Error>(())
             };
+
+            // A stalled group is skipped only while some group answers. Otherwise, this process may
+            // be the one that is cut off.
             let down = async {
-                while !reader.is_stalled() || !readers.iter().any(|it| it.is_up()) {
+                while !reader.is_stalled() || !readers.iter().any(|other| other.is_up()) {
                     sleep(WATCH_PAUSE).await;
                 }
             };
@@ -167,6 +174,7 @@ impl MessageFeed {
                 reached = reached => reached,
             }
         });
+
         let passed = within(deadline, pin!(try_join_all(passed))).await;
         passed.map_err(|_| Error::unavailable("a shard has not answered in time"))?.map(drop)
     }
@@ -204,8 +212,10 @@ impl MessageMerge {
             if known.phase != ReaderPhase::Left || known.next >= wanted {
                 return Arc::clone(reader);
             }
+            // The group has left the ring, but is needed again. Continue at the old position.
             progress.next = known.next;
         }
+
         let is_initial = self.started.get().is_none();
         let reader = Arc::new(GroupReader {
             group,
@@ -214,6 +224,7 @@ impl MessageMerge {
             ..GroupReader::default()
         });
         readers.insert(group, Arc::clone(&reader));
+
         let merge = Arc::clone(self);
         let own = Arc::clone(&reader);
         tokio::spawn(self.ended.clone().run_until_cancelled_owned(async move {
@@ -237,12 +248,16 @@ impl MessageMerge {
         let mut stale_end = None;
         let mut may_wait = true;
         let mut is_over = false;
+
         loop {
+            // Use a long poll, unless the last one was interrupted, a stale reply is being
+            // repeated, or another task waits for this reader.
             let (selection, growth) = self.channels.selection();
             let hurry = reader.hurry.notified();
             let ReaderProgress { next: from, wanted, .. } = *reader.progress.lock();
-            let waits =
-                std::mem::replace(&mut may_wait, true) && stale_end.is_none() && wanted <= from;
+            let waits = may_wait && stale_end.is_none() && wanted <= from;
+            may_wait = true;
+
             let wait_ms = if waits { whole_ms(WATCH_WAIT) } else { 0 };
             let request = WatchRequest { selection, from, wait_ms, poller, ..at_end() };
             let interrupted = async {
@@ -256,6 +271,7 @@ impl MessageMerge {
                     continue;
                 }
             };
+
             match reply {
                 Ok(batch) if stale_end.is_none() && growth.has_happened() => {
                     stale_end = Some(batch.next);
@@ -268,11 +284,14 @@ impl MessageMerge {
                     yield_now().await;
                 }
                 Err(Error::Compacted { oldest }) => {
-                    let oldest =
-                        oldest.parse().map(|it: GroupIndex| ChangePosition::behind(it.index));
-                    let oldest =
-                        oldest.ok().filter(|oldest| from < *oldest && *oldest <= backfill.end);
-                    let oldest = oldest.ok_or_else(|| self.missed(reader))?;
+                    // Only a backfill (rule 4) may skip compacted messages. Otherwise, the feed
+                    // fails (rule 3).
+                    let oldest = oldest.parse::<GroupIndex>().map_err(|_| self.missed(reader))?;
+                    let oldest = ChangePosition::behind(oldest.index);
+                    if oldest <= from || oldest > backfill.end {
+                        return Err(self.missed(reader));
+                    }
+
                     reader.progress.lock().compacted_before = oldest;
                     self.check_complete(reader)?;
                     reader.advance(oldest);
@@ -281,8 +300,11 @@ impl MessageMerge {
                 Err(_) if self.has_left(reader) && !is_over => return Err(self.missed(reader)),
                 Err(_) => sleep(WATCH_PAUSE).await,
             }
+
+            // The reader ends when its group owns no keys and is not in the ring. While a task
+            // waits for the reader, the group must also have fallen silent.
             let is_awaited = reader.progress.lock().is_awaited();
-            if is_over && (!is_awaited && !self.is_in_ring(reader) || self.has_left(reader)) {
+            if is_over && ((!is_awaited && !self.is_in_ring(reader)) || self.has_left(reader)) {
                 return Ok(());
             }
         }
@@ -292,6 +314,7 @@ impl MessageMerge {
     async fn seek(&self, reader: &GroupReader) -> Option<Backfill> {
         loop {
             if let Ok(WatchBatch { next: end, wall_ms, .. }) = self.read(reader, at_end()).await {
+                // While the feed is starting, a reader begins at the end. Later, rule 4 applies.
                 let age = self.started.get().map(Instant::elapsed);
                 reader.update(|progress| {
                     progress.phase = ReaderPhase::Following;
@@ -299,9 +322,12 @@ impl MessageMerge {
                         progress.next = end;
                     }
                 });
+
+                // Compute when the feed started by the group's clock, which dates the messages.
                 let age_ms = age.unwrap_or_default().as_millis().try_into().unwrap_or(u64::MAX);
                 return Some(Backfill { end, since: wall_ms.saturating_sub(age_ms) });
             }
+
             if self.has_left(reader) {
                 return None;
             }
@@ -309,6 +335,8 @@ impl MessageMerge {
         }
     }
 
+    /// Reads from the reader's group. An error leaves `asked_at` set, so that the group's silence
+    /// is measured from the first unanswered request.
     async fn read(&self, reader: &GroupReader, request: WatchRequest) -> Result<WatchBatch, Error> {
         reader.progress.lock().asked_at.get_or_insert_with(Instant::now);
         let deadline = Deadline::sliding(request_timeout());
@@ -317,6 +345,7 @@ impl MessageMerge {
         Ok(batch)
     }
 
+    /// Passes the messages of a batch to the sink, and advances the reader to the end of the batch.
     async fn deliver(
         self: &Arc<Self>,
         reader: &GroupReader,
@@ -324,10 +353,16 @@ impl MessageMerge {
         backfill: &Backfill,
     ) -> Result<(), String> {
         for (position, Event { change, ts, after, .. }) in batch.events {
+            // Rule 4: skip messages that are older than the feed.
             if position < backfill.end && ts < backfill.since {
                 continue;
             }
-            if let Some(after) = after.filter(|_| !planted::bug(Bug::UnorderedMessages)) {
+
+            // Rule 1. Advance before waiting, because the other reader may itself be waiting for an
+            // earlier message of this group.
+            if let Some(after) = after
+                && !planted::bug(Bug::UnorderedMessages)
+            {
                 reader.advance(position);
                 for before in &after.0 {
                     self.wait_for(reader, GroupId(before.group), before.index).await?;
@@ -335,8 +370,10 @@ impl MessageMerge {
             }
             (self.sink)(change);
         }
+
         match batch.moved {
             Some(KeysMoved::Arrived { source, last, .. }) => {
+                // Rule 2: stop right before the move, until the source's reader has caught up.
                 reader.advance(ChangePosition {
                     index: batch.next.index,
                     part: batch.next.part.saturating_sub(1),
@@ -344,6 +381,7 @@ impl MessageMerge {
                 self.wait_for(reader, source, last).await?;
             }
             Some(KeysMoved::Departed { target, completed, .. }) => {
+                // Later messages are in the target's log, so its backfill must not skip them.
                 let arrival = ChangePosition::behind(completed);
                 let target = self.reader(target, arrival);
                 if batch.next > backfill.end && !target.is_initial {
@@ -353,6 +391,7 @@ impl MessageMerge {
             }
             None => {}
         }
+
         reader.advance(batch.next);
         Ok(())
     }
@@ -366,12 +405,15 @@ impl MessageMerge {
     ) -> Result<(), String> {
         let position = ChangePosition::behind(index);
         let other = self.reader(group, position);
+
+        // Rule 4: if the group has been down since the start, skip its messages instead of waiting.
         {
             let mut progress = other.progress.lock();
             if other.is_initial && progress.phase == ReaderPhase::Seeking {
                 progress.next = progress.next.max(position);
             }
         }
+
         waiter.progress.lock().blocked_at = Some(Instant::now());
         let reached = timeout(WATCH_SILENCE_MAX, other.reach(position)).await;
         waiter.progress.lock().blocked_at = None;
@@ -380,6 +422,7 @@ impl MessageMerge {
         })
     }
 
+    /// Fails if the group has compacted messages that the feed needs.
     fn check_complete(&self, reader: &GroupReader) -> Result<(), String> {
         let ReaderProgress { needed_from, compacted_before, .. } = *reader.progress.lock();
         if needed_from.is_some_and(|needed| needed < compacted_before) {
@@ -438,12 +481,11 @@ impl GroupReader {
         self.progress.lock().asked_at.is_some_and(|asked_at| asked_at.elapsed() >= time)
     }
 
+    /// Whether the reader has waited for its group, or for another reader, for [`DOWN_AFTER`].
     fn is_stalled(&self) -> bool {
         let progress = self.progress.lock();
-        progress
-            .asked_at
-            .or(progress.blocked_at)
-            .is_some_and(|since| since.elapsed() >= distance::timeout(DOWN_AFTER))
+        let Some(since) = progress.asked_at.or(progress.blocked_at) else { return false };
+        since.elapsed() >= distance::timeout(DOWN_AFTER)
     }
 
     /// Whether the group answers. The margin keeps groups that fail together from counting as up.

@@ -89,6 +89,7 @@ pub struct Watch {
 pub(crate) type ChangesFuture<'a> =
     Pin<Box<dyn Future<Output = Result<WatchBatch, Error>> + Send + 'a>>;
 
+/// Where a [`Hub`] reads changes: one group at a replica, or the whole ring at a coordinator.
 pub(crate) trait ChangeSource: Send + Sync + 'static {
     /// Reads changes. An empty batch means that a leader has confirmed that there are none.
     fn read(&self, group: GroupId, request: WatchRequest, deadline: Deadline) -> ChangesFuture<'_>;
@@ -124,6 +125,7 @@ pub(crate) struct Followed {
     pub(crate) groups: Vec<WatchedGroup>,
 }
 
+/// What all watchers share: the source of changes, and a tail for each group.
 pub(crate) struct Hub {
     source: Box<dyn ChangeSource>,
     feeds: Mutex<BTreeMap<GroupId, Arc<GroupFeed>>>,
@@ -176,26 +178,29 @@ impl Hub {
             let ends = groups.iter().map(|group| self.end(group, scope, span.clone(), deadline));
             try_join_all(ends).await
         };
-        let places = match &watch.since {
-            None => ends(no_keys()).await?.into_iter().map(|end| end.place).collect(),
+
+        // Find the position at which the watcher starts in each group.
+        let positions = match &watch.since {
+            None => ends(no_keys()).await?.into_iter().map(|end| end.position).collect(),
             Some(Since::Acknowledged) => {
                 let mut ends = ends(span_of(&watch.filters)).await?;
                 // The watcher follows a group without keys as soon as keys move there.
                 ends.retain(|end| scope != Scope::Ring || !end.is_over);
-                ends.into_iter().map(|end| end.place).collect()
+                ends.into_iter().map(|end| end.position).collect()
             }
             Some(Since::Indexes(indexes)) => {
                 // Checks that these groups still own the keys. Only the owners know what has
                 // changed.
                 ends(no_keys()).await?;
-                self.check(&watch, places(&groups, indexes)?, deadline).await?
+                self.check(&watch, positions_after(&groups, indexes)?, deadline).await?
             }
             Some(Since::Resume(resume)) => {
-                let places = self.resumed(groups, scope, resume)?;
-                self.check(&watch, places, deadline).await?
+                let positions = self.resumed(groups, scope, resume)?;
+                self.check(&watch, positions, deadline).await?
             }
         };
-        Ok(Watcher::new(self, watch, scope, &places))
+
+        Ok(Watcher::new(self, watch, scope, &positions))
     }
 
     /// The end of a group's changes, after the open transactions on the keys of `span`.
@@ -207,14 +212,15 @@ impl Hub {
         deadline: Deadline,
     ) -> Result<GroupEnd, Error> {
         let batch = self.source.read(group.id, WatchRequest { span, ..at_end() }, deadline).await?;
-        // If keys move now, both groups could miss their changes.
+
+        // If keys have moved since the caller chose the groups, the watch could miss their changes.
         if scope != Scope::Group && batch.owner_since != group.owner_since {
             return Err(WrongShard { epoch: self.source.epoch(), successor: None }.into());
         }
-        Ok(GroupEnd { place: (group.clone(), batch.next), is_over: batch.is_over })
+        Ok(GroupEnd { position: (group.clone(), batch.next), is_over: batch.is_over })
     }
 
-    /// The positions of an earlier watch; `None` if they say nothing about a group.
+    /// The position of an earlier watch in each group; `None` if `resume` has no usable one.
     fn resumed(
         &self,
         groups: Vec<WatchedGroup>,
@@ -224,12 +230,15 @@ impl Hub {
         let epoch = self.source.epoch();
         let wrong = || Error::from(WrongShard { epoch, successor: None });
         let all = self.source.groups().ok_or_else(wrong)?;
+
         // Each group once, whatever the client sends.
         let known = |group: WatchedGroup| {
             let (_, position) = resume.places.iter().find(|(id, _)| *id == group.id)?;
-            Some((group, Some(*position).filter(|it| *it != ChangePosition::END)))
+            let position = if *position == ChangePosition::END { None } else { Some(*position) };
+            Some((group, position))
         };
         let known: Vec<_> = all.into_iter().filter_map(known).collect();
+
         if resume.scope == scope && !known.is_empty() {
             if known.len() == resume.places.len() {
                 return Ok(known);
@@ -239,6 +248,8 @@ impl Hub {
                 return Err(wrong());
             }
         }
+
+        // The watch can't be resumed. `check` tells the client where a new one can start.
         Ok(groups.into_iter().map(|group| (group, None)).collect())
     }
 
@@ -246,11 +257,11 @@ impl Hub {
     async fn check(
         &self,
         watch: &Watch,
-        places: Vec<(WatchedGroup, Option<ChangePosition>)>,
+        positions: Vec<(WatchedGroup, Option<ChangePosition>)>,
         deadline: Deadline,
     ) -> Result<Vec<GroupPosition>, Error> {
-        let all_known = places.iter().all(|(_, position)| position.is_some());
-        let checks = places.into_iter().map(async |(group, position)| {
+        let all_known = positions.iter().all(|(_, position)| position.is_some());
+        let checks = positions.into_iter().map(async |(group, position)| {
             let first = ChangePosition::behind(group.owner_since);
             let from = position.unwrap_or(first);
             Ok::<_, Error>(match self.dropped_upto(group.id, watch, from, deadline).await? {
@@ -265,16 +276,18 @@ impl Hub {
         if all_known && checked.iter().all(Result::is_ok) {
             return Ok(checked.into_iter().flatten().collect());
         }
+
+        // Tell the client a position in each group from which a watch can start.
         let oldest = checked.into_iter().map(|checked| match checked {
-            Ok((group, position)) => index(group.name, position),
+            Ok((group, position)) => entry_before(group.name, position),
             Err(oldest) => oldest,
         });
         let oldest: Vec<String> = oldest.map(|at| at.to_string()).collect();
         Err(Error::Compacted { oldest: oldest.join(", ") })
     }
 
-    /// If a group lacks the first changes of a watch from a position on: the entry after which it
-    /// has all.
+    /// Checks whether a group still has the first changes of a watch at `from`. If not, returns the
+    /// index of the entry after which the group has all changes.
     async fn dropped_upto(
         &self,
         group: GroupId,
@@ -331,7 +344,7 @@ type GroupPosition = (WatchedGroup, ChangePosition);
 
 /// The end of a group's log.
 struct GroupEnd {
-    place: GroupPosition,
+    position: GroupPosition,
     /// Whether the group owns no keys.
     is_over: bool,
 }
@@ -345,8 +358,8 @@ fn no_keys() -> Span {
     Span { from: Bytes::new(), to: Some(Bytes::new()) }
 }
 
-/// The positions after these entries; `None` if they say nothing about a group.
-fn places(
+/// The position in each group after its entry in `indexes`; `None` if there is no usable entry.
+fn positions_after(
     groups: &[WatchedGroup],
     indexes: &[GroupIndex],
 ) -> Result<Vec<(WatchedGroup, Option<ChangePosition>)>, Error> {
@@ -355,17 +368,18 @@ fn places(
         let reason = "no position of a shard of this watch".into();
         return Err(Error::InvalidParameter { name: "since".into(), reason });
     }
-    let place = |group: &WatchedGroup| {
+
+    let position = |group: &WatchedGroup| {
         // Earlier changes of the group's keys may be in the logs of other groups.
         let is_meant = |at: &&GroupIndex| at.group == group.name && at.index >= group.owner_since;
         let at = indexes.iter().find(is_meant);
         (group.clone(), at.map(|at| ChangePosition::behind(at.index)))
     };
-    Ok(groups.iter().map(place).collect())
+    Ok(groups.iter().map(position).collect())
 }
 
 /// The last entry of a group before a position.
-fn index(group: Arc<str>, position: ChangePosition) -> GroupIndex {
+fn entry_before(group: Arc<str>, position: ChangePosition) -> GroupIndex {
     GroupIndex { group, index: position.index.saturating_sub(1) }
 }
 

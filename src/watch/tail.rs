@@ -73,6 +73,7 @@ impl TailEvent {
     }
 }
 
+/// A watcher's registration in a tail.
 #[derive(Debug)]
 pub(super) struct WatcherEntry {
     /// The number of the first change to check, or [`NOTHING`]. Written only under the tail's lock,
@@ -87,6 +88,7 @@ pub(super) struct WatcherEntry {
 const NOTHING: u64 = u64::MAX;
 
 impl WatcherEntry {
+    /// Wakes the watcher to check the change with this number, unless an earlier one is pending.
     fn look_at(&self, number: u64) {
         if number < self.first.load(Ordering::Relaxed) {
             self.first.store(number, Ordering::Relaxed);
@@ -124,6 +126,7 @@ pub(super) struct Tail(Mutex<TailState>);
 
 #[derive(Debug, Default)]
 struct TailState {
+    /// The number of the oldest change in `events`.
     first: u64,
     events: VecDeque<(ChangePosition, TailEvent)>,
     bytes: usize,
@@ -138,6 +141,7 @@ struct TailState {
     index: WatcherIndex,
     watchers: usize,
     idle_since: Option<Instant>,
+    /// Whether a task follows the group.
     followed: bool,
     ended: Option<String>,
 }
@@ -151,7 +155,10 @@ impl Tail {
         wake: &Arc<Notify>,
     ) -> Option<Arc<WatcherEntry>> {
         let mut state = self.0.lock();
-        state.start.filter(|start| *start <= from)?;
+        if from < state.start? {
+            return None;
+        }
+
         let seen = state.events.partition_point(|(position, _)| *position < from) as u64;
         let first = AtomicU64::new(state.first + seen);
         let slots = filters.iter().map(|_| AtomicUsize::default()).collect();
@@ -180,6 +187,7 @@ impl Tail {
         if let Some(reason) = &state.ended {
             return TailRead::Ended(reason.clone());
         }
+
         let first = entry.first.load(Ordering::Relaxed);
         let mut events = Vec::new();
         let mut bytes = 0;
@@ -190,18 +198,25 @@ impl Tail {
                 let event = match reported {
                     _ if *position < from => None,
                     TailEvent::Change(event) => {
-                        Some(event).filter(|event| matches(filters, &event.key))
+                        if matches(filters, &event.key) {
+                            Some(event)
+                        } else {
+                            None
+                        }
                     }
                     TailEvent::Moved(moved) if events.is_empty() => {
                         entry.first.store(first + looked as u64, Ordering::Relaxed);
                         return TailRead::Moved(Arc::clone(moved), position.next());
                     }
-                    // The watcher gets the changes before the move first.
+                    // The watcher gets the changes before the move first, so end this step here.
                     TailEvent::Moved(_) => {
                         bytes = usize::MAX;
                         None
                     }
                 };
+
+                // A step is bounded, because it holds the tail's lock. The first change may have
+                // any size.
                 bytes = bytes.saturating_add(event.map_or(0, |event| event.bytes()));
                 let fits = events.is_empty() || bytes <= WATCH_STEP_BYTES;
                 if looked == WATCH_LOOK_EVENTS || events.len() == WATCH_STEP_EVENTS || !fits {
@@ -209,10 +224,14 @@ impl Tail {
                     let next = from.max(*position);
                     return TailRead::Changes { events, next, more: true, is_over: false };
                 }
-                events.extend(event.map(|event| (*position, Arc::clone(event))));
+
+                if let Some(event) = event {
+                    events.push((*position, Arc::clone(event)));
+                }
             }
             entry.first.store(NOTHING, Ordering::Relaxed);
         }
+
         // A watcher that is ahead of the tail may have seen keys arrive since.
         let is_over = state.over_at == Some(state.head) && from <= state.head && events.is_empty();
         TailRead::Changes { events, next: from.max(state.head), more: false, is_over }
@@ -231,9 +250,12 @@ impl Tail {
         let mut state = self.0.lock();
         state.watchers += 1;
         state.idle_since = None;
+
         let begins = !state.followed;
         if begins {
-            (state.followed, state.start, state.ended) = (true, None, None);
+            state.followed = true;
+            state.start = None;
+            state.ended = None;
         }
         begins
     }
@@ -242,7 +264,7 @@ impl Tail {
         let mut state = self.0.lock();
         state.interests.remove(&watch.interest, &watch.filters);
         state.watchers -= 1;
-        state.idle_since = (state.watchers == 0).then(Instant::now);
+        state.idle_since = if state.watchers == 0 { Some(Instant::now()) } else { None };
     }
 
     /// Stops following the group if it has had no watchers for [`WATCH_LINGER`].
@@ -261,11 +283,13 @@ impl Tail {
     fn restart(&self, at: ChangePosition) {
         let mut state = self.0.lock();
         state.clear();
-        (state.start, state.head) = (Some(at), at);
+        state.start = Some(at);
+        state.head = at;
         state.index.all().for_each(|entry| entry.look_at(0));
     }
 
-    /// Adds a reply, unless it is stale. Returns the position of the next request if it is not.
+    /// Adds a reply, and returns the position of the next request. Returns `None` for a
+    /// [stale](crate::watch::interest) reply, whose changes must be requested again.
     fn append(&self, mut batch: WatchBatch, growth: &Growth) -> Option<ChangePosition> {
         let mut state = self.0.lock();
         if let Some(end) = state.stale_end.take() {
@@ -274,6 +298,7 @@ impl Tail {
             state.stale_end = Some(batch.next);
             return None;
         }
+
         for (position, event) in batch.events {
             state.push(position, TailEvent::Change(SharedEvent::new(event)));
         }
@@ -283,8 +308,10 @@ impl Tail {
             let position = ChangePosition { index, part: part.saturating_sub(1) };
             state.push(position, TailEvent::Moved(Arc::new(moved)));
         }
+
         let was_over = state.over_at.is_some();
-        (state.head, state.over_at) = (batch.next, batch.is_over.then_some(batch.next));
+        state.head = batch.next;
+        state.over_at = if batch.is_over { Some(batch.next) } else { None };
         if batch.is_over && !was_over {
             // The watchers may remove their cursors of this group.
             state.index.all().for_each(|entry| entry.wake.notify_one());
@@ -292,10 +319,12 @@ impl Tail {
         Some(batch.next)
     }
 
+    /// Stops following the group, and wakes all watchers so that they end with `reason`.
     fn end(&self, reason: String) {
         let mut state = self.0.lock();
         state.clear();
-        (state.followed, state.ended) = (false, Some(reason));
+        state.followed = false;
+        state.ended = Some(reason);
         state.index.all().for_each(|entry| entry.look_at(0));
     }
 }
@@ -305,9 +334,13 @@ impl TailState {
         // Skips a number, so that every watcher notices that it is behind.
         self.first += self.events.len() as u64 + 1;
         self.events.clear();
-        (self.bytes, self.start, self.over_at, self.stale_end) = (0, None, None, None);
+        self.bytes = 0;
+        self.start = None;
+        self.over_at = None;
+        self.stale_end = None;
     }
 
+    /// Appends an event, wakes its watchers, and evicts the oldest events above the size limit.
     fn push(&mut self, position: ChangePosition, reported: TailEvent) {
         let number = self.first + self.events.len() as u64;
         match &reported {
@@ -316,8 +349,10 @@ impl TailState {
             }
             TailEvent::Moved(_) => self.index.all().for_each(|entry| entry.look_at(number)),
         }
+
         self.bytes += reported.bytes();
         self.events.push_back((position, reported));
+
         // The newest change stays, however large it is.
         while self.bytes > knobs::WATCH_TAIL_BYTES_MAX.get() && self.events.len() > 1 {
             let Some((position, oldest)) = self.events.pop_front() else { return };
@@ -331,11 +366,13 @@ impl TailState {
 /// Watchers, each with the number of its filter for this key or prefix.
 type WatcherEntries = BTreeMap<Box<str>, Vec<(Arc<WatcherEntry>, usize)>>;
 
+/// Finds the watchers of a changed key.
 #[derive(Debug, Default)]
 struct WatcherIndex {
     keys: WatcherEntries,
     prefixes: WatcherEntries,
-    /// The lengths of the prefixes since there were none.
+    /// The lengths of the watched prefixes, so that a key needs one lookup for each length. Unused
+    /// lengths stay until no prefix is watched.
     lengths: BTreeSet<usize>,
 }
 
@@ -352,6 +389,7 @@ impl WatcherIndex {
             if let Filter::Prefix(prefix) = filter {
                 self.lengths.insert(prefix.len());
             }
+
             let (entries, text) = self.entries(filter);
             let list = entries.entry(text.into()).or_default();
             entry.slots[number].store(list.len(), Ordering::Relaxed);
@@ -363,6 +401,8 @@ impl WatcherIndex {
         for (number, filter) in filters.iter().enumerate() {
             let (entries, text) = self.entries(filter);
             let Some(list) = entries.get_mut(text) else { continue };
+
+            // The last watcher of the list moves into the gap, and must learn its new index.
             let slot = entry.slots[number].load(Ordering::Relaxed);
             list.swap_remove(slot);
             if let Some((moved, number)) = list.get(slot) {
@@ -372,6 +412,7 @@ impl WatcherIndex {
                 entries.remove(text);
             }
         }
+
         if self.prefixes.is_empty() {
             self.lengths.clear();
         }
@@ -416,7 +457,10 @@ impl Hub {
         let poller = Some(host::random().to_le_bytes()[0]);
         // A new name interrupts only a request that waits. The next one doesn't wait.
         let mut waits = true;
+
         while !tail.stop_if_idle() {
+            // The first request only asks for the end of the group's changes, where the tail
+            // starts.
             let starts = from == ChangePosition::END;
             let (selection, growth) = tail.0.lock().interests.selection();
             let wait_ms = if waits && !starts { wait_ms } else { 0 };
@@ -429,14 +473,17 @@ impl Hub {
                     continue;
                 }
             };
+
             match reply {
                 Ok(batch) if starts => {
-                    (from, answered) = (batch.next, Instant::now());
+                    from = batch.next;
+                    answered = Instant::now();
                     tail.restart(from);
                 }
                 Ok(batch) => {
                     let next = tail.append(batch, &growth);
-                    (from, answered) = (next.unwrap_or(from), Instant::now());
+                    from = next.unwrap_or(from);
+                    answered = Instant::now();
                     waits = next.is_some();
                     // A replica in this process may always have more.
                     tokio::task::yield_now().await;

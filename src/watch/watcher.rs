@@ -38,11 +38,12 @@ use tokio::time::{Instant, sleep, timeout_at};
 use tokio_util::task::AbortOnDropHandle;
 
 use crate::watch::tail::{SharedEvent, TailRead, WatcherEntry};
-use crate::watch::{GroupFeed, GroupPosition, Hub, Interest, Watch, index};
+use crate::watch::{GroupFeed, GroupPosition, Hub, Interest, Watch, entry_before};
 
 /// How often a watcher checks whether a group without keys has left the ring.
 const LEAVE_PAUSE: Duration = Duration::from_secs(1);
 
+/// What a watcher reports to its client.
 #[derive(Clone, Debug)]
 pub(crate) enum Notification {
     Change {
@@ -85,6 +86,7 @@ pub struct Watcher {
     former: BTreeMap<GroupId, ChangePosition>,
 }
 
+/// A watcher's position in one group.
 #[derive(Debug)]
 struct GroupCursor {
     feed: Arc<GroupFeed>,
@@ -114,12 +116,12 @@ impl Watcher {
         hub: &Arc<Hub>,
         watch: Watch,
         scope: Scope,
-        places: &[GroupPosition],
+        positions: &[GroupPosition],
     ) -> Self {
         Self {
             hub: Arc::clone(hub),
             scope,
-            cursors: places
+            cursors: positions
                 .iter()
                 .map(|(group, next)| hub.cursor(&watch, group.id, *next))
                 .collect(),
@@ -139,14 +141,14 @@ impl Watcher {
 
     /// The current position. Another watcher can continue from it.
     pub(crate) fn resume(&self) -> Resume {
-        let places = self.cursors.iter().map(|cursor| (cursor.feed.group, cursor.next));
-        Resume::new(self.scope, self.hub.source.epoch(), places.collect())
+        let positions = self.cursors.iter().map(|cursor| (cursor.feed.group, cursor.next));
+        Resume::new(self.scope, self.hub.source.epoch(), positions.collect())
     }
 
     /// The last entry before the current position, in each group.
     pub(crate) fn positions(&self) -> Vec<GroupIndex> {
         let name = |group| self.hub.source.name(group);
-        let position = |cursor: &GroupCursor| index(name(cursor.feed.group), cursor.next);
+        let position = |cursor: &GroupCursor| entry_before(name(cursor.feed.group), cursor.next);
         self.cursors.iter().map(position).collect()
     }
 
@@ -171,16 +173,20 @@ impl Watcher {
     /// The reason why the watch has ended. Another one can continue from [`Watcher::resume`].
     pub(crate) async fn next(&mut self) -> Result<Notification, String> {
         loop {
+            // Buffered changes come first.
             if let Some(end) = self.end_at_dropped_value() {
                 return end;
             }
             if let Some(change) = self.pop() {
                 return Ok(change);
             }
+
             if self.follows_empty_group() && self.leave_groups() {
                 // The client needs a new position: one that names the group can't be resumed.
                 return self.progress();
             }
+
+            // Advance the cursors in turn, until one of them fills the buffer.
             let mut busy = false;
             self.retry_at = None;
             for offset in 0..self.cursors.len() {
@@ -199,14 +205,18 @@ impl Watcher {
             if !self.buffer.is_empty() {
                 continue;
             }
+
             if !self.target.is_empty() && self.has_reached_target() {
                 self.target.clear();
                 return Ok(Notification::Progress(self.resume()));
             }
+
+            // There is nothing to report. Unless a cursor can advance again, sleep until a tail
+            // wakes the watcher, or until a retry or a progress report is due.
             if self.follows_empty_group() {
                 self.retry_at.get_or_insert_with(|| Instant::now() + LEAVE_PAUSE);
             }
-            let until = self.retry_at.map_or(self.due, |at| at.min(self.due));
+            let until = self.retry_at.unwrap_or(self.due).min(self.due);
             if busy && Instant::now() < self.due {
                 tokio::task::yield_now().await;
             } else if timeout_at(until, self.wake.notified()).await.is_err() && until == self.due {
@@ -227,11 +237,14 @@ impl Watcher {
     fn leave_groups(&mut self) -> bool {
         let followed = self.cursors.len();
         let Some(groups) = self.hub.source.groups() else { return false };
-        let in_ring = |cursor: &GroupCursor| groups.iter().find(|it| it.id == cursor.feed.group);
+
+        let in_ring =
+            |cursor: &GroupCursor| groups.iter().find(|group| group.id == cursor.feed.group);
         let is_complete = |cursor: &GroupCursor| match in_ring(cursor) {
             Some(group) => group.last_ended_move.is_some_and(|last| cursor.next.index > last),
             None => cursor.is_over,
         };
+
         if self.cursors.iter().all(is_complete) {
             let has_left = |cursor: &mut GroupCursor| in_ring(cursor).is_none();
             for left in self.cursors.extract_if(.., has_left) {
@@ -242,8 +255,9 @@ impl Watcher {
         self.cursors.len() < followed
     }
 
-    /// Passes the end of a move. Returns `false` if another cursor must advance first.
-    fn pass(
+    /// Advances cursor `number` past a move of keys, and follows the other group of the move if
+    /// necessary. Returns `false` if another cursor must advance first.
+    fn pass_move(
         &mut self,
         number: usize,
         moved: &KeysMoved,
@@ -251,28 +265,33 @@ impl Watcher {
     ) -> Result<bool, String> {
         let at = |index| ChangePosition { index, part: 0 };
         match (self.scope, moved) {
+            // The client must first get all changes that the source has of these keys.
             (Scope::Ring, KeysMoved::Arrived { source, first, last }) => {
-                let mut cursors = self.cursors.iter();
-                let before = cursors.find(|cursor| cursor.feed.group == *source);
-                if before.is_none() {
+                let at_source = self.cursors.iter().find(|cursor| cursor.feed.group == *source);
+                let Some(at_source) = at_source else {
                     // The source was not in the ring when the watch began.
                     self.cursors.push(self.hub.cursor(&self.watch, *source, at(*first)));
                     return Ok(true);
-                }
-                if before.is_some_and(|before| before.next.index <= *last) {
+                };
+                if at_source.next.index <= *last {
                     self.retry_at = Some(Instant::now() + WATCH_PAUSE);
                     return Ok(false);
                 }
             }
+
+            // The target owns keys now, so the watcher must follow the target.
             (Scope::Ring, KeysMoved::Departed { target, first, completed, .. }) => {
                 if self.cursors.iter().all(|cursor| cursor.feed.group != *target) {
                     self.cursors.push(self.hub.cursor(&self.watch, *target, at(*first)));
                 }
-                for cursor in self.cursors.iter_mut().filter(|it| it.feed.group == *target) {
+                for cursor in self.cursors.iter_mut().filter(|cursor| cursor.feed.group == *target)
+                {
                     cursor.last_arrival = cursor.last_arrival.max(*completed);
                     cursor.is_over = false;
                 }
             }
+
+            // All watched keys have departed, so the only cursor switches to the target's log.
             (Scope::Token(_), KeysMoved::Departed { target, completed, .. })
                 if self.watch.filters.iter().all(|filter| moved.takes_away(filter)) =>
             {
@@ -282,6 +301,8 @@ impl Watcher {
                 left.leave(&self.watch);
                 return Ok(true);
             }
+
+            // This watch can't follow a second group, so it ends if one of its keys has departed.
             (Scope::Group | Scope::Token(_), KeysMoved::Departed { .. }) => {
                 let has_moved = |filter: &Filter| {
                     let is_single = self.scope != Scope::Group || matches!(filter, Filter::Key(_));
@@ -293,19 +314,27 @@ impl Watcher {
             }
             _ => {}
         }
+
         self.cursors[number].next = next;
         self.cursors[number].is_over = false;
         Ok(true)
     }
 
+    /// Reports the current position, or ends a watch whose only group has left the ring.
     fn progress(&mut self) -> Result<Notification, String> {
         self.due = Instant::now() + WATCH_PROGRESS_INTERVAL;
         if matches!(self.scope, Scope::Token(_)) {
             let group = self.cursors[0].feed.group;
             let groups = self.hub.source.groups();
-            let has_left = groups.is_some_and(|all| all.iter().all(|it| it.id != group));
-            // By now, the group should have reported where the keys are.
-            if std::mem::replace(&mut self.has_left, has_left) && has_left {
+            let has_left = match groups {
+                Some(ring) => ring.iter().all(|other| other.id != group),
+                None => false,
+            };
+
+            // The group gets one more interval to report where the keys have moved.
+            let was_gone_before = self.has_left;
+            self.has_left = has_left;
+            if was_gone_before && has_left {
                 return Err(format!("shard {} has left the ring", self.hub.source.name(group)));
             }
         }
@@ -320,6 +349,7 @@ impl Watcher {
         else {
             return None;
         };
+
         let before = std::mem::replace(&mut self.cursors[self.after_buffer.0].next, *position);
         Some(if before < *position {
             Ok(Notification::Progress(self.resume()))
@@ -328,6 +358,7 @@ impl Watcher {
         })
     }
 
+    /// Takes the next change from the buffer, and moves its cursor past the change.
     fn pop(&mut self) -> Option<Notification> {
         let (position, event) = self.buffer.pop_front()?;
         let (cursor, after) = self.after_buffer;
@@ -337,6 +368,7 @@ impl Watcher {
         } else {
             position.next()
         };
+
         self.due = Instant::now() + WATCH_PROGRESS_INTERVAL;
         let group = self.cursors[cursor].feed.group;
         Some(Notification::Change { event, group, resume: self.resume() })
@@ -346,26 +378,30 @@ impl Watcher {
     async fn advance(&mut self, number: usize) -> Result<bool, String> {
         let cursor = &mut self.cursors[number];
         let tail = &cursor.feed.tail;
+
+        // Read from the tail as soon as the tail has all changes from the cursor's position on.
         if cursor.entry.is_none() && cursor.next >= cursor.selected_from {
             cursor.entry = tail.register(&self.watch.filters, cursor.next, &self.wake);
         }
+
         // Boxed, because most watchers never catch up and need no memory for it.
         let Some(entry) = &cursor.entry else { return Box::pin(self.catch_up(number)).await };
         cursor.reading = None;
+
         match tail.read(entry, &self.watch.filters, cursor.next) {
             TailRead::Changes { events, next, more, is_over } => {
                 cursor.is_over = is_over && next.index > cursor.last_arrival;
                 let group = cursor.feed.group;
-                let is_short =
+                let is_before_target =
                     self.target.iter().any(|(id, target)| *id == group && next < *target);
                 self.fill(number, events.into(), next);
-                if is_short && !more && self.buffer.is_empty() {
+                if is_before_target && !more && self.buffer.is_empty() {
                     // The tail learns of entries without changes only when its long poll ends.
                     return Box::pin(self.catch_up(number)).await;
                 }
                 Ok(more)
             }
-            TailRead::Moved(moved, next) => self.pass(number, &moved, next),
+            TailRead::Moved(moved, next) => self.pass_move(number, &moved, next),
             TailRead::Behind => {
                 tail.unregister(&self.watch.filters, entry);
                 cursor.entry = None;
@@ -375,6 +411,7 @@ impl Watcher {
         }
     }
 
+    /// Buffers changes for the client. The cursor reaches `next` only when all of them are taken.
     fn fill(
         &mut self,
         cursor: usize,
@@ -384,7 +421,8 @@ impl Watcher {
         if events.is_empty() {
             self.cursors[cursor].next = next;
         } else {
-            (self.buffer, self.after_buffer) = (events, (cursor, next));
+            self.buffer = events;
+            self.after_buffer = (cursor, next);
         }
     }
 
@@ -397,6 +435,7 @@ impl Watcher {
             return Err(reason);
         }
 
+        // Continue the read of a cancelled call, unless the cursor has moved since.
         cursor.reading.take_if(|(from, _)| *from != cursor.next);
         let (_, reading) = cursor.reading.get_or_insert_with(|| {
             let read =
@@ -409,7 +448,7 @@ impl Watcher {
         let advanced = match read.map_err(|error| error.to_string())? {
             Ok((WatchBatch { moved: Some(moved), next, .. }, _)) => {
                 cursor.silent_since = None;
-                self.pass(number, &moved, next)?
+                self.pass_move(number, &moved, next)?
             }
             Ok((batch, permit)) => {
                 cursor.silent_since = None;
@@ -429,6 +468,7 @@ impl Watcher {
                 false
             }
         };
+
         if !advanced {
             sleep(WATCH_PAUSE).await;
         }
@@ -437,6 +477,8 @@ impl Watcher {
 }
 
 impl Hub {
+    /// Reads changes for a watcher that catches up, within the limits on such reads and on their
+    /// memory.
     async fn old_changes(
         self: Arc<Self>,
         feed: Arc<GroupFeed>,
@@ -452,6 +494,7 @@ impl Hub {
         Ok((batch, Arc::clone(&self.catch_up_bytes).acquire_many_owned(bytes).await.ok()))
     }
 
+    /// Creates a cursor at `next`, and makes the group's tail request the changes of the watch.
     fn cursor(
         self: &Arc<Self>,
         watch: &Watch,
