@@ -3,7 +3,7 @@
 # critical: users are affected, or data is in danger. warning: look at it within a day.
 #
 # The rules find SageDB's processes by their job, which must have "sage" in its name. Descriptions name
-# sections of docs/operations.md. Limits for percentiles are bounds of the histogram's buckets, because
+# sections of the manual. Limits for percentiles are bounds of the histogram's buckets, because
 # Prometheus can only guess between them. The replicas of a node, at …/shards/…, also report the
 # metrics of their process, so rules about processes leave them out.
 groups:
@@ -29,7 +29,8 @@ groups:
           summary: A write to shard {{ $labels.group }} has waited for {{ $value | humanizeDuration }}
           description: >-
             The shard has a leader, but commits nothing, or too slowly. Check the disks, and whether large
-            packets get from the leader to the other replicas (see "When something is wrong").
+            packets get from the leader to the other replicas
+            (see "When something is wrong" in docs/troubleshoot.md).
 
       - alert: SageDown
         expr: max by (job) (up{job=~".*sage.*"}) == 0
@@ -39,7 +40,7 @@ groups:
           summary: No server of {{ $labels.job }} answers Prometheus
           description: >-
             All servers are down, or the network to them. The last lines of their logs say why they ended
-            (see "When something is wrong").
+            (see "When something is wrong" in docs/troubleshoot.md).
 
       - alert: SagePutsRefused
         expr: >-
@@ -51,7 +52,7 @@ groups:
           description: >-
             A leader has no space left, perhaps on another server: `sage status` names it. Reads and deletes
             still work. For disk_full, free some space on its disk; for out_of_memory_budget, delete keys or
-            raise --max-memory (see "Memory").
+            raise --max-memory (see "Memory" in docs/capacity.md).
 
       - alert: SageHighErrorRate
         expr: >-
@@ -91,7 +92,7 @@ groups:
           summary: Shard {{ $labels.group }} works without {{ $value }} of its replicas
           description: >-
             A shard needs more than half of its replicas, and with --quorum its writes may fail already.
-            Start the missing replica (see "A replica or its disk is lost").
+            Start the missing replica (see "A replica or its disk is lost" in docs/troubleshoot.md).
 
       - alert: SageReplicaLags
         expr: sage_staleness_seconds > 10 and sage_raft_has_leader == 1
@@ -128,7 +129,8 @@ groups:
           summary: "{{ $labels.instance }} runs, but can't serve requests"
           description: >-
             `curl {{ $labels.instance }}/ready` gives the reason, with TLS
-            `curl --cacert ca.pem https://{{ $labels.instance }}/ready` (see "When something is wrong").
+            `curl --cacert ca.pem https://{{ $labels.instance }}/ready`
+            (see "When something is wrong" in docs/troubleshoot.md).
 
       - alert: SageTargetDown
         expr: up{job=~".*sage.*",instance!~".+/shards/.+"} == 0
@@ -138,7 +140,7 @@ groups:
           summary: "{{ $labels.instance }} does not answer Prometheus"
           description: >-
             The process or its machine is down, or the network to it. The last lines of its log say why it
-            ended (see "When something is wrong").
+            ended (see "When something is wrong" in docs/troubleshoot.md).
 
       - alert: SageRestarts
         expr: changes(process_start_time_seconds{job=~".*sage.*",instance!~".+/shards/.+"}[1h]) > 3
@@ -166,7 +168,8 @@ groups:
           summary: Replicas of shard {{ $labels.group }} have different data
           description: >-
             If this ends within 20 minutes, the shard has replaced the wrong replica: test the memory of
-            its machine. If it does not, stop writing and copy all data directories (see "Replicas differ").
+            its machine. If it does not, stop writing and copy all data directories
+            (see "Replicas differ" in docs/troubleshoot.md).
 
       # Not increase(): a replica that replays its log counts before the first scrape.
       - alert: SageInvariantViolated
@@ -176,7 +179,7 @@ groups:
           summary: "{{ $labels.instance }} has violated an invariant"
           description: >-
             This is a bug, and data may be wrong. Save the log of the process, and report it
-            (see "An invariant is violated").
+            (see "An invariant is violated" in docs/troubleshoot.md).
 
       - alert: SageCorruptionFound
         expr: increase(sage_corruption_found_total[1h]) > 0
@@ -197,7 +200,8 @@ groups:
           summary: "{{ $labels.instance }} has only {{ $value | humanize1024 }}B of free disk space"
           description: >-
             A leader refuses puts when less than sage_disk_reserve_bytes is free, and its log can grow by 4 GiB
-            while another replica catches up. Free some space, or use a larger disk (see "Disk").
+            while another replica catches up. Free some space, or use a larger disk
+            (see "Disk" in docs/capacity.md).
 
       - alert: SageMemoryNearlyFull
         expr: sage_memory_bytes / sage_memory_limit_bytes > 0.9 unless sage_memory_evicting == 1
@@ -207,7 +211,7 @@ groups:
           summary: "{{ $labels.instance }} uses {{ $value | humanizePercentage }} of --max-memory"
           description: >-
             At 100 % the shard refuses puts. Delete keys, let them expire, or raise --max-memory on all
-            replicas of the shard (see "Memory").
+            replicas of the shard (see "Memory" in docs/capacity.md).
 
       - alert: SageSlowDisk
         expr: >-
@@ -232,7 +236,7 @@ groups:
           summary: "The disk of {{ $labels.instance }} is slow: a sync takes {{ $value | humanizeDuration }}"
           description: >-
             Writes are slow if a majority has such disks. Check whether the disk has used up its burst credit,
-            or is failing (see "Disk").
+            or is failing (see "Disk" in docs/capacity.md).
 
       - alert: SageCertificateExpires
         expr: sage_certificate_expires_seconds{instance!~".+/shards/.+"} - time() < 14 * 24 * 3600
@@ -241,7 +245,7 @@ groups:
           summary: "The {{ $labels.certificate }} certificate of {{ $labels.instance }} expires in {{ $value | humanizeDuration }}"
           description: >-
             Then clients and other servers can't connect to it any more. Renew the certificate, which needs no
-            restart (see "Encryption").
+            restart (see "Encryption" in docs/secure.md).
 
       - alert: SageArchiveStale
         expr: max by (job, group) (sage_archive_age_seconds) > 60
@@ -251,7 +255,7 @@ groups:
           summary: "Shard {{ $labels.group }} has confirmed no restore point for {{ $value | humanizeDuration }}"
           description: >-
             Newer writes can't be restored, and a long outage leaves a gap. `sage status` shows the error
-            (see "Continuous backup").
+            (see "Continuous backup" in docs/backup.md).
 
       - alert: SageArchiveFailing
         expr: sage_archive_failing == 1
@@ -261,7 +265,7 @@ groups:
           summary: "{{ $labels.instance }} can't write the archive, or can't read it back"
           description: >-
             `sage status` shows the error. All nodes need the same bucket or shared directory, and the same
-            key (see "Continuous backup").
+            key (see "Continuous backup" in docs/backup.md).
 
       - alert: SageArchiveLostObjects
         expr: increase(sage_archive_losses_total[1h]) > 0
@@ -270,7 +274,8 @@ groups:
           summary: "The archive of shard {{ $labels.group }} has lost objects"
           description: >-
             The leader replaces them with a new snapshot, but earlier restore points may be lost. Run
-            `sage archive verify`, and find out what has deleted or changed them (see "Continuous backup").
+            `sage archive verify`, and find out what has deleted or changed them
+            (see "Continuous backup" in docs/backup.md).
 
       - alert: SageNotArchived
         expr: >-
@@ -282,7 +287,7 @@ groups:
           summary: "{{ $labels.instance }} runs without --archive, unlike other replicas"
           description: >-
             While it leads its shard, the cluster gets no new restore points. Start all nodes with the same
-            --archive (see "Continuous backup").
+            --archive (see "Continuous backup" in docs/backup.md).
 
       # Something is set up wrong.
 
@@ -294,7 +299,8 @@ groups:
           summary: "The clock of {{ $labels.instance }} is {{ $value | humanizeDuration }} off"
           description: >-
             Make sure that NTP runs. If the clock is right, the shard's time is off, and keys with an absolute
-            expiry (EXAT, EXPIREAT) expire early or late by as much. `sage status` says what to do (see "Clocks").
+            expiry (EXAT, EXPIREAT) expire early or late by as much. `sage status` says what to do
+            (see "Clocks" in docs/troubleshoot.md).
 
       - alert: SageLogLinesLost
         expr: increase(sage_log_lines_lost_total{instance!~".+/shards/.+"}[1h]) > 0

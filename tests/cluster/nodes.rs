@@ -362,10 +362,10 @@ async fn nodes_join_leave_and_replace_each_other_while_the_cluster_serves() {
 }
 
 /// The commands in a section of the manual, with one address of this machine for each name.
-fn documented(section: &str, port: u16) -> Vec<String> {
-    let manual = std::fs::read_to_string("docs/operations.md").expect("the manual exists");
-    let (_, rest) = manual.split_once(&format!("\n### {section}\n")).expect("the section exists");
-    let section = rest.split("\n### ").next().unwrap_or_default();
+fn documented(page: &str, section: &str, port: u16) -> Vec<String> {
+    let manual = std::fs::read_to_string(page).expect("the page exists");
+    let (_, rest) = manual.split_once(&format!("\n## {section}\n")).expect("the section exists");
+    let section = rest.split("\n## ").next().unwrap_or_default();
     let blocks = section.split("```sh\n").skip(1).filter_map(|block| block.split("\n```").next());
     let commands = blocks
         .flat_map(|block| block.replace("\\\n", "").lines().map(String::from).collect::<Vec<_>>());
@@ -396,9 +396,9 @@ fn start_on(world: &World, host: u8, port: u16, command: &str) -> Node {
 async fn the_manual_builds_a_secure_cluster_and_replaces_a_machine() {
     let mut world = World::new();
     let port = world.port();
-    let install = documented("Three machines", port);
-    let replace = documented("Replace a machine", port);
-    let grow = documented("Grow and shrink", port);
+    let install = documented("docs/deploy.md", "Three machines", port);
+    let replace = documented("docs/scale.md", "Replace a machine", port);
+    let grow = documented("docs/scale.md", "Grow and shrink", port);
     let is_node = |command: &&String| command.starts_with("sage node");
     let first = install.iter().find(is_node);
     let second = replace.iter().find(is_node);

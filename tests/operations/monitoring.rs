@@ -47,7 +47,6 @@ async fn each_alert_fires_on_its_condition_and_not_before() {
 fn the_text_of_each_alert_names_labels_and_sections_that_exist() {
     let rules = read("alerts.yaml");
     let tests = read("alerts_test.yaml");
-    let manual = fs::read_to_string("docs/operations.md").expect("the manual exists");
     for rule in rules.split("- alert: ").skip(1) {
         let name = rule.lines().next().expect("a name");
         let fired = format!("ALERTS{{alertname=\"{name}\",");
@@ -59,7 +58,9 @@ fn the_text_of_each_alert_names_labels_and_sections_that_exist() {
                 "{name} has no label {label}: {fired}"
             );
         }
-        for section in rule.split("(see \"").skip(1).filter_map(|rest| rest.split('"').next()) {
+        for reference in rule.split("(see \"").skip(1).filter_map(|rest| rest.split(')').next()) {
+            let (section, page) = reference.split_once("\" in ").expect("a section and its page");
+            let manual = fs::read_to_string(page).unwrap_or_else(|error| panic!("{page}: {error}"));
             assert!(manual.contains(&format!("# {section}\n")), "{name}: no section {section:?}");
         }
     }

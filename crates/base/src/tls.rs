@@ -231,7 +231,7 @@ impl WatchedFiles {
             file = %file.display(),
             days_left = expiry.days_left,
             "the {} certificate {state}; replace it without a restart, see \"Encryption\" in \
-             docs/operations.md",
+             docs/secure.md",
             expiry.kind.as_str()
         );
     }

@@ -140,10 +140,10 @@ fn redundancy(group: &GroupBody, down_nodes: &BTreeSet<&str>) -> Option<Finding>
         let cure = match (lost, down) {
             _ if lost > down - replaced => "Most of its disks were replaced, so it can't serve \
                  again. Save the keys that are left: see \"Most disks are lost\" in \
-                 docs/operations.md."
+                 docs/troubleshoot.md."
                 .to_owned(),
             _ if lost > down - replaced - corrupt => "Too many replicas have corrupt data, so the \
-                 shard can't repair itself: see \"A disk is corrupt\" in docs/operations.md."
+                 shard can't repair itself: see \"A disk is corrupt\" in docs/troubleshoot.md."
                 .to_owned(),
             (1, 1) => "Start it again, or repair its network.".to_owned(),
             _ if lost == down => "Start them again, or repair their network.".to_owned(),
@@ -178,8 +178,7 @@ fn renewal(group: &GroupBody) -> Option<String> {
     if !reasons.any(|reason| reason.contains(CERTIFICATE_EXPIRED)) {
         return None;
     }
-    let cure =
-        "Renew the certificates that have expired: see \"Encryption\" in docs/operations.md.";
+    let cure = "Renew the certificates that have expired: see \"Encryption\" in docs/secure.md.";
     Some(cure.into())
 }
 
@@ -377,7 +376,7 @@ fn violated_invariant(replica: &ReplicaStatus) -> Option<Finding> {
         Severity::Critical,
         format!("{} has violated an invariant, so data may be wrong.", node_of(&replica.url)),
         "This is a bug. Save the node's log, and see \"An invariant is violated\" in \
-         docs/operations.md."
+         docs/troubleshoot.md."
             .into(),
     ))
 }
@@ -453,7 +452,7 @@ fn shard_time(group: &GroupBody) -> Option<Finding> {
             group.name
         ),
         "If the clocks are wrong, correct them. Otherwise the offset shrinks by 43 s a day; if that \
-         is too slow, restore a backup into a new cluster (see \"Clocks\" in the manual)."
+         is too slow, restore a backup into a new cluster (see \"Clocks\" in docs/troubleshoot.md)."
             .into(),
     ))
 }
@@ -492,7 +491,7 @@ fn certificate(replica: &ReplicaStatus) -> Option<Finding> {
     Some((
         severity,
         format!("The {kind} certificate of {} {state}.", node_of(&replica.url)),
-        "Replace it, which needs no restart: see \"Encryption\" in docs/operations.md.".into(),
+        "Replace it, which needs no restart: see \"Encryption\" in docs/secure.md.".into(),
     ))
 }
 
@@ -530,7 +529,7 @@ fn archive(group: &GroupBody, is_expected: bool) -> Option<Finding> {
     };
 
     let cure = "All nodes need the same bucket or shared directory, the same key, and access to it. \
-                A new snapshot replaces lost objects. See \"Continuous backup\" in docs/operations.md.";
+                A new snapshot replaces lost objects. See \"Continuous backup\" in docs/backup.md.";
     Some((severity, text, cure.into()))
 }
 

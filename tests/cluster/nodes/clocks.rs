@@ -74,7 +74,7 @@ async fn a_new_shard_takes_the_median_of_its_founders_clocks() {
     }
 }
 
-/// Follows "Clocks" in `docs/operations.md`.
+/// Follows "Clocks" in `docs/troubleshoot.md`.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_shard_whose_time_is_ahead_is_reported_and_can_be_restored() {
     if !is_installed("faketime") {
