@@ -1,4 +1,4 @@
-//! `SageDB`: a sharded, Raft-replicated, in-memory key-value store.
+//! `SageDB`: a sharded, Raft-replicated, in-memory database that speaks Redis and HTTP.
 //!
 //! Each shard is a Raft group. Its log is the write-ahead log, and its state machine is an ordered
 //! map in memory with snapshots. Stateless coordinators hash keys to groups. `docs/architecture.md`

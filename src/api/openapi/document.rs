@@ -25,10 +25,11 @@ use utoipa::OpenApi;
 use crate::api::openapi::parameters;
 use crate::api::operations::{ApiOperation, Content};
 
-const DESCRIPTION: &str = "A sharded, Raft-replicated key-value store. Paths with `GET` also have \
-    `HEAD`. Unknown parameters, and headers that an operation does not support, are refused with \
-    `400`. Unknown paths return `404 not_found`, unknown methods `405 method_not_allowed`. If the \
-    response to a write is neither `2xx` nor `504`, the write has not been and will not be applied.";
+const DESCRIPTION: &str = "The HTTP API of a sharded, Raft-replicated database that also speaks \
+    Redis. Paths with `GET` also have `HEAD`. Unknown parameters, and headers that an operation \
+    does not support, are refused with `400`. Unknown paths return `404 not_found`, unknown \
+    methods `405 method_not_allowed`. If the response to a write is neither `2xx` nor `504`, the \
+    write has not been and will not be applied.";
 
 /// The ways to authenticate. None is needed if the cluster has no users.
 const SECURITY: &[&str] = &["token", "name-and-token"];
