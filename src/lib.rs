@@ -36,8 +36,8 @@ mod forwarding;
 #[doc(hidden)]
 pub mod fuzz;
 pub mod metrics;
+mod offline;
 mod raft;
-mod recovery;
 mod resp;
 mod retry;
 mod server;

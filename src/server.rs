@@ -55,7 +55,7 @@ use crate::telemetry::Telemetry;
 pub(crate) use self::node::with_node;
 pub(crate) use crate::coordinator::CoordinatorOptions;
 pub(crate) use crate::raft::{ReplicaOptions, Timing};
-pub(crate) use crate::resp::DiscoveryOptions;
+pub(crate) use crate::resp::AdvertisingOptions;
 
 /// Limits the watches of this process, so that other clients find a connection.
 static WATCHES: LazyLock<backend::Pool> = LazyLock::new(|| {
@@ -81,7 +81,7 @@ pub(crate) struct ServerOptions {
     /// Whether a server without users and TLS may be addressed by any name.
     pub(crate) any_host: bool,
     pub(crate) max_value_bytes: usize,
-    pub(crate) discovery: DiscoveryOptions,
+    pub(crate) advertising: AdvertisingOptions,
     /// Each is served at the path of its URL.
     pub(crate) replicas: Vec<ReplicaOptions>,
     /// Served at `/`.
@@ -99,7 +99,7 @@ impl Default for ServerOptions {
             reseeds_users: false,
             any_host: false,
             max_value_bytes: VALUE_BYTES_DEFAULT,
-            discovery: DiscoveryOptions::default(),
+            advertising: AdvertisingOptions::default(),
             replicas: Vec::new(),
             coordinator: None,
         }
@@ -201,14 +201,14 @@ impl RunningServer {
         site.mount(PATH_PEERS, peers_router(peers));
 
         let first_replica = options.replicas.first().map(|replica| replica.url.clone());
-        let telemetry = start_telemetry(options.discovery.url.clone().or(first_replica));
+        let telemetry = start_telemetry(options.advertising.url.clone().or(first_replica));
 
         // Start the coordinator, and serve it to Redis clients and at `/`.
         let coordinator = options.coordinator.map(|coordinator_options| {
-            let discovery = DiscoveryOptions {
+            let advertising = AdvertisingOptions {
                 main_port,
                 zone: coordinator_options.zone.clone(),
-                ..options.discovery
+                ..options.advertising
             };
             let coordinator = Coordinator::start(
                 coordinator_options,
@@ -233,7 +233,7 @@ impl RunningServer {
                 used.find_map(|(url, slot)| incomplete(url, slot))
             });
 
-            let redis = resp::RespServer::new(&coordinator, &api, discovery);
+            let redis = resp::RespServer::new(&coordinator, &api, advertising);
             port.siblings.set_clients(Arc::<Redis>::downgrade(&redis));
             site.add_redis(redis);
             site.mount("", coordinator_router(Arc::clone(&coordinator), api));
@@ -345,7 +345,7 @@ fn bind_other_ports(
             ports.push((main.sibling(*port)?, site.cluster_port(url)));
         }
     }
-    if let Some(port) = options.discovery.sentinel_port {
+    if let Some(port) = options.advertising.sentinel_port {
         ports.push((main.sibling(port)?, site.sentinel_port()));
     }
     Ok(ports)

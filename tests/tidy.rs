@@ -25,7 +25,7 @@ const LAYERS: &[&str] = &[
     "rpc",
     "telemetry",
     "store",
-    "recovery",
+    "offline",
     "archive",
     "scripts",
     "executor",

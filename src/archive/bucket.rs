@@ -27,8 +27,8 @@ use tokio::time::timeout;
 use crate::archive::envelope::{self, ArchiveKey, OBJECT_BYTES_MAX};
 use crate::archive::names::{ArchiveObject, ObjectName};
 use crate::archive::spool::Spool;
-use crate::recovery::history::BadObject;
-use crate::store::blocking::blocking;
+use crate::offline::history::BadObject;
+use crate::store::threads::on_thread;
 
 /// The longest pause between two attempts of a request, and the time for all of them.
 const BACKOFF_MAX: Duration = Duration::from_secs(2);
@@ -157,7 +157,7 @@ impl ClusterArchive {
         let path = self.path(name);
         let location = Path::from(path.as_str());
         let key = self.bucket.key.clone();
-        let object = blocking(move || envelope::seal(&path, &content, key.as_deref())).await??;
+        let object = on_thread(move || envelope::seal(&path, &content, key.as_deref())).await??;
 
         let store =
             if object.len() < LARGE_BYTES { &self.bucket.store } else { &self.bucket.uploads };
@@ -195,7 +195,7 @@ impl ClusterArchive {
         let mut spooled = None;
         if let Some(spool) = self.spool.clone() {
             let path = path.clone();
-            spooled = blocking(move || spool.lock().read(&path)).await?;
+            spooled = on_thread(move || spool.lock().read(&path)).await?;
         }
         let object = match spooled {
             Some(object) => object,
@@ -204,7 +204,7 @@ impl ClusterArchive {
 
         let key = self.bucket.key.clone();
         let spool = self.spool.clone();
-        blocking(move || {
+        on_thread(move || {
             if let Some(spool) = spool {
                 spool.lock().keep(&path, &object);
             }
@@ -237,7 +237,7 @@ impl ClusterArchive {
             let path = directory.join(self.path(folder));
             let folder = folder.to_owned();
             let after = after.to_owned();
-            let listed = blocking(move || {
+            let listed = on_thread(move || {
                 list_files(&path, &folder, &after).with_context(|| path.display().to_string())
             });
             return listed.await?;
@@ -252,7 +252,7 @@ impl ClusterArchive {
             listing.try_filter_map(|meta| ready(Ok(parse(&meta)))).try_collect()
         })
         .await?;
-        Ok(blocking(move || {
+        Ok(on_thread(move || {
             objects.sort_unstable_by_key(|object| object.name);
             objects
         })

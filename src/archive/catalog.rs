@@ -15,7 +15,7 @@ use crate::archive::bucket::ClusterArchive;
 use crate::archive::deletions::{self, Deletion, MASS_KEYS_MIN};
 use crate::archive::envelope::OBJECT_BYTES_MAX;
 use crate::archive::names::{ArchiveObject, ObjectName, SegmentName, SnapshotName};
-use crate::recovery::history::BadObject;
+use crate::offline::history::BadObject;
 
 /// A range of restorable times.
 pub(crate) type Period = RangeInclusive<TimestampMs>;

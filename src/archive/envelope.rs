@@ -10,7 +10,7 @@ use ring::hkdf::{HKDF_SHA256, Salt};
 use sagedb_base::limits::WAL_RECORD_BYTES_MAX;
 use xxhash_rust::xxh3::xxh3_64;
 
-use crate::recovery::history::BadObject;
+use crate::offline::history::BadObject;
 
 /// An object takes no more content once it has this many bytes.
 pub(crate) const OBJECT_BYTES: usize = 8 * 1024 * 1024;

@@ -3,7 +3,7 @@
 //! Leaders upload objects that never change (`raft::tasks::archiving`). Their [`names`] say what
 //! they cover, so one listing, the [`catalog`], shows which times can be restored and what
 //! [`retention`] may delete. [`restore`] hands the objects for one time to
-//! [`recovery`](crate::recovery). Replicas [`read_back`] what the newest point needs.
+//! [`offline`](crate::offline). Replicas [`read_back`] what the newest point needs.
 //!
 //! A *timeline* is a log without a gap, with its snapshots. A group begins a new one whenever its
 //! own log doesn't continue the archive: after a long outage, a repair, or a start from old disks.

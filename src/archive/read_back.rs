@@ -27,7 +27,7 @@ use crate::archive::deletions::Deletions;
 use crate::archive::envelope::OBJECT_BYTES_MIN;
 use crate::archive::names::{ArchiveObject, ObjectName, RINGS, SegmentName, SnapshotName};
 use crate::archive::restore::{self, show_time};
-use crate::recovery::history::BadObject;
+use crate::offline::history::BadObject;
 
 /// A group whose archive ends earlier than this is not being archived here, in milliseconds. It is
 /// twice the time between the watermarks of an idle group.

@@ -17,8 +17,8 @@ use tokio_util::task::AbortOnDropHandle;
 use crate::archive::catalog::{Catalog, Chain};
 use crate::archive::names::{ObjectName, SegmentName, SnapshotName};
 use crate::archive::segment;
-use crate::recovery::history::{BadObject, GroupHistory, LogChunk, Progress, replay};
-use crate::recovery::{RecoveredCluster, RecoveryOptions, SnapshotTooNew, recover};
+use crate::offline::history::{BadObject, GroupHistory, LogChunk, Progress, replay};
+use crate::offline::{RecoveredCluster, RecoveryOptions, SnapshotTooNew, recover};
 use crate::store::snapshot::{read_header, read_state};
 use crate::store::state::State;
 

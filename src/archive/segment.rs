@@ -10,7 +10,7 @@ use serde::{Deserialize, Serialize};
 use crate::archive::deletions::DeletionCounter;
 use crate::archive::envelope::OBJECT_BYTES;
 use crate::archive::names::{SegmentName, Timeline};
-use crate::recovery::history::{BadObject, LogChunk};
+use crate::offline::history::{BadObject, LogChunk};
 use crate::store::digest;
 
 /// Identifies the last entry before a position. After a repair, another entry can have the same

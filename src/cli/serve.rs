@@ -21,7 +21,7 @@ use crate::cli::serve::node::{check_data, check_lost};
 use crate::cli::serve::replica_args::ReplicaArgs;
 use crate::cli::serve::server_args::{DiscoveryArgs, ServerArgs, ShardingArgs, SlowRequestArgs};
 use crate::server::{
-    self, CoordinatorOptions, DiscoveryOptions, ReplicaOptions, ServerOptions, with_node,
+    self, AdvertisingOptions, CoordinatorOptions, ReplicaOptions, ServerOptions, with_node,
 };
 use crate::store::datadir::marker;
 
@@ -57,7 +57,7 @@ pub(super) struct DevArgs {
     #[command(flatten)]
     slow: SlowRequestArgs,
     #[command(flatten)]
-    discovery: DiscoveryArgs,
+    advertising: DiscoveryArgs,
     #[command(flatten)]
     sharding: ShardingArgs,
     #[command(flatten)]
@@ -78,11 +78,12 @@ impl DevArgs {
     fn options(self) -> anyhow::Result<Vec<ServerOptions>> {
         ensure!(!self.data.as_os_str().is_empty(), "--data must name a directory");
         let archive = self.archiving.options()?;
-        let Self { shards, nodes, port, data, max_memory, policy, discovery, sharding, .. } = self;
+        let Self { shards, nodes, port, data, max_memory, policy, advertising, sharding, .. } =
+            self;
         let Some(last) = port.checked_add(nodes - 1) else {
             bail!("--port {port} is too high for {nodes} nodes");
         };
-        if let Some(first) = discovery.sentinel_port {
+        if let Some(first) = advertising.sentinel_port {
             let fits = first.checked_add(nodes - 1).is_some();
             ensure!(fits, "--sentinel-port {first} is too high for {nodes} nodes");
         }
@@ -107,11 +108,14 @@ impl DevArgs {
                 archive: archive.clone(),
                 ..defaults.clone()
             };
-            let sentinel_port = discovery.sentinel_port.map(|first| first + (own - port));
+            let sentinel_port = advertising.sentinel_port.map(|first| first + (own - port));
             let server = ServerOptions {
                 port: own,
                 max_value_bytes,
-                discovery: DiscoveryOptions { sentinel_port, ..sharding.discovery(&discovery) },
+                advertising: AdvertisingOptions {
+                    sentinel_port,
+                    ..sharding.advertising(&advertising)
+                },
                 ..ServerOptions::default()
             };
             let mut server = with_node(server, &replica, shards, None, sharding.colocate.clone());
@@ -180,7 +184,7 @@ pub(super) struct CoordinatorArgs {
     #[command(flatten)]
     pub(super) server: ServerArgs,
     #[command(flatten)]
-    discovery: DiscoveryArgs,
+    advertising: DiscoveryArgs,
 }
 
 impl CoordinatorArgs {
@@ -204,7 +208,7 @@ impl CoordinatorArgs {
             joining: Vec::new(),
             max_memory: None,
         });
-        Ok(ServerOptions { coordinator, discovery: self.discovery.options(), ..server })
+        Ok(ServerOptions { coordinator, advertising: self.advertising.options(), ..server })
     }
 }
 

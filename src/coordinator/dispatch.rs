@@ -48,7 +48,7 @@ use crate::coordinator::peers::Peers;
 use crate::coordinator::published_ring::PublishedRing;
 use crate::coordinator::reports::Announced;
 use crate::coordinator::ring_snapshot::RingSnapshot;
-use crate::coordinator::session::{NoSlot, WriteSlot};
+use crate::coordinator::write_ids::{NoSlot, WriteSlot};
 use crate::metrics::Counter;
 use crate::retry::call::{Attempt, Call, Propose};
 use crate::retry::{AttemptPlan, AttemptResult, Contact, RequestKind, ask_group, matching};

@@ -20,7 +20,7 @@ use tokio::sync::Notify;
 use tokio::time::Instant;
 
 use crate::backend::ShardMember;
-use crate::coordinator::session::GroupSession;
+use crate::coordinator::write_ids::GroupSession;
 use crate::retry::{AttemptResult, Candidates, Contact, RequestKind};
 
 /// What this coordinator knows about one group, and its session with the group.

@@ -13,8 +13,8 @@
 //!
 //! - **Requests.** [`dispatch`] hashes the key to a group, and sends the request to its leader.
 //!   `crate::retry` decides after each attempt what is next. Writes get an id from the
-//!   [`session`] with their group, so they can be sent again and take effect once. [`requests`] has
-//!   those that concern several groups.
+//!   session with their group ([`write_ids`]), so they can be sent again and take effect once.
+//!   [`requests`] has those that concern several groups.
 //! - **The ring.** [`discovery`] polls the members. From their reports, it decides whether to wait,
 //!   to claim the ring for new groups, or to serve the existing ring. It publishes the result as a
 //!   [`ring_snapshot`].
@@ -38,10 +38,10 @@ mod reports;
 mod requests;
 pub mod ring;
 mod ring_snapshot;
-mod session;
 mod shards;
 mod slots;
 mod topology;
+mod write_ids;
 
 #[cfg(test)]
 mod tests;

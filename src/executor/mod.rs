@@ -209,7 +209,7 @@ pub(crate) enum TimeLimit {
     /// On a thread that other tasks need. A job that doesn't finish is [`Executed::Slow`].
     Inline(Instant),
     /// On a thread of its own. A job that doesn't finish fails.
-    Blocking(Instant),
+    OnThread(Instant),
 }
 
 impl TimeLimit {
@@ -219,9 +219,9 @@ impl TimeLimit {
 
         match (self, host::step_budget()) {
             (Self::None, _) => Budget::until(None),
-            (Self::Inline(end) | Self::Blocking(end), None) => Budget::until(Some(end)),
+            (Self::Inline(end) | Self::OnThread(end), None) => Budget::until(Some(end)),
             (Self::Inline(_), Some(steps)) => Budget::of_steps(steps / INLINE_STEPS_DIVISOR),
-            (Self::Blocking(_), Some(steps)) => Budget::of_steps(steps),
+            (Self::OnThread(_), Some(steps)) => Budget::of_steps(steps),
         }
     }
 
@@ -248,7 +248,7 @@ pub(crate) enum Executed {
     Refused(Error),
     /// The job was not executed, and must wait until these keys are unlocked.
     Blocked(Vec<Key>),
-    /// The job was not executed, and needs [`TimeLimit::Blocking`].
+    /// The job was not executed, and needs [`TimeLimit::OnThread`].
     Slow,
 }
 

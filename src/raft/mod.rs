@@ -34,7 +34,7 @@ pub(crate) use membership::rejoin::wait_until_replaceable;
 pub(crate) use open::environment::ReplicaEnv;
 #[cfg(test)]
 pub(crate) use open::environment::ReplicaFiles;
-pub(crate) use open::recovery::OpenError;
+pub(crate) use open::loading::OpenError;
 pub(crate) use replica::Replica;
 pub(crate) use replica::options::ReplicaOptions;
 pub(crate) use replica::siblings::{NodeClients, Siblings};

@@ -78,7 +78,7 @@ impl<K: RedisKv, S: AsyncRead + AsyncWrite + Unpin> Driver<K, S> {
             has_loaded_users: users.is_loaded(),
             users_version: users.version(),
             users: users.table(),
-            commands: server.node.discovery.commands(&client.about.endpoint),
+            commands: server.node.advertising.commands(&client.about.endpoint),
             is_cluster_port: client.about.endpoint.replica.is_some(),
             ..NodeView::default()
         };

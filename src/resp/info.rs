@@ -35,8 +35,8 @@ use crate::backend::RedisKv;
 use crate::backend::Shard;
 use crate::metrics::resident_memory;
 use crate::resp::RespServer;
+use crate::resp::advertising::ClientEndpoint;
 use crate::resp::call::{LocalCall, map};
-use crate::resp::discovery::ClientEndpoint;
 use crate::store::footprint;
 
 /// How long `INFO` and `ROLE` wait for the leaders.
@@ -129,7 +129,7 @@ impl<K: RedisKv> RespServer<K> {
             ("Stats", &|| Some(self.stats_fields(endpoint, groups))),
             ("Replication", &|| {
                 let primary = endpoint
-                    .and_then(|endpoint| self.node.discovery.primary_of(&*self.kv, endpoint));
+                    .and_then(|endpoint| self.node.advertising.primary_of(&*self.kv, endpoint));
                 match primary {
                     Some(primary) => Some(replica_fields(&primary, groups)),
                     None => Some(replication_fields(groups)),
@@ -184,7 +184,7 @@ impl<K: RedisKv> RespServer<K> {
         let weakest = groups.as_deref().and_then(weakest);
         let offset = Reply::count(weakest.map_or(0, |group| group.applied));
 
-        if let Some((host, port)) = self.node.discovery.primary_of(&*self.kv, endpoint) {
+        if let Some((host, port)) = self.node.advertising.primary_of(&*self.kv, endpoint) {
             let link = Reply::bulk(if groups.is_some() { "connected" } else { "connecting" });
             return Reply::Array(vec![
                 Reply::bulk("slave"),
@@ -319,7 +319,7 @@ impl<K: RedisKv> RespServer<K> {
             "run_id": self.run_id,
             "uptime_in_seconds": uptime,
             "uptime_in_days": uptime / (24 * 60 * 60),
-            "availability_zone": self.node.discovery.options.zone.as_deref().unwrap_or_default(),
+            "availability_zone": self.node.advertising.options.zone.as_deref().unwrap_or_default(),
         ]
     }
 
@@ -329,14 +329,14 @@ impl<K: RedisKv> RespServer<K> {
             "cluster_enabled": u8::from(is_cluster),
             "sagedb_isolated": u8::from(self.is_isolated()),
         ];
-        if let Some((port, _)) = self.node.discovery.options.cluster_ports.first() {
+        if let Some((port, _)) = self.node.advertising.options.cluster_ports.first() {
             fields.extend(fields!["sagedb_first_shard_port": port]);
         }
         fields
     }
 
     fn sentinel_fields(&self, endpoint: &ClientEndpoint) -> InfoFields {
-        let masters = self.node.discovery.master_summaries(&*self.kv, endpoint);
+        let masters = self.node.advertising.master_summaries(&*self.kv, endpoint);
         let mut fields = fields![
             "sentinel_masters": masters.len(),
             "sentinel_tilt": 0,

@@ -27,7 +27,7 @@ use tokio::sync::{Mutex, Semaphore};
 use tokio::time::sleep;
 
 use crate::backend::Kv;
-use crate::store::blocking::blocking;
+use crate::store::threads::on_thread;
 
 const LEASE: Duration = Duration::from_millis(50);
 /// The most code of all libraries together, in bytes.
@@ -108,7 +108,7 @@ impl Catalog {
             }
 
             let _permit = LOADING.acquire().await;
-            let loaded = blocking(|| Library::load(code)).await.map_err(CommandError::error)?;
+            let loaded = on_thread(|| Library::load(code)).await.map_err(CommandError::error)?;
             libraries.push(Arc::new(loaded?));
         }
         Ok(libraries)

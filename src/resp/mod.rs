@@ -8,7 +8,7 @@
 //! isolation        whether this node reaches no quorum, and sends its clients elsewhere
 //! pubsub           hands messages to subscribers, and invalidations to clients with caches
 //! libraries        the functions of the cluster
-//! discovery        the nodes, as Sentinel and Redis Cluster describe them
+//! advertising      the nodes, as Sentinel and Redis Cluster describe them
 //! info, activity   statistics, the slow log, and monitors
 //! reference, unsupported   what commands exist, and at which port
 //! ```
@@ -16,10 +16,10 @@
 //! Commands on keys are functions in the crate [`keyspace`], which the leaders execute.
 
 mod activity;
+mod advertising;
 mod call;
 mod commands;
 mod connection;
-mod discovery;
 mod driver;
 mod errors;
 #[cfg(any(test, feature = "fuzzing"))]
@@ -51,9 +51,9 @@ use tokio_util::sync::CancellationToken;
 
 use crate::backend::{Options, RedisKv};
 use crate::resp::activity::ClientActivity;
+use crate::resp::advertising::Advertiser;
 use crate::resp::commands::{Client, ClientTable, Deliveries, Pause, WaitQueue};
 use crate::resp::connection::parser::ParserLimits;
-use crate::resp::discovery::ClientDiscovery;
 use crate::resp::driver::Driver;
 use crate::resp::info::Samples;
 use crate::resp::isolation::Isolation;
@@ -61,8 +61,8 @@ use crate::resp::libraries::Libraries;
 use crate::resp::pubsub::Broker;
 use crate::resp::session::COMMAND_BYTES_MAX;
 
+pub(crate) use self::advertising::{AdvertisingOptions, ClientEndpoint};
 pub(crate) use self::connection::parser::{INLINE_BYTES_MAX, is_http_request};
-pub(crate) use self::discovery::{ClientEndpoint, DiscoveryOptions};
 
 /// An argument may have this many bytes, however small `--max-value-size` is.
 const ARGUMENT_BYTES_MIN: usize = 16 * 1024;
@@ -103,12 +103,16 @@ struct NodeState {
     scripts: Mutex<ScriptCache>,
     libraries: Libraries,
     isolation: Isolation,
-    discovery: ClientDiscovery,
+    advertising: Advertiser,
 }
 
 impl<K: RedisKv> RespServer<K> {
     /// Creates the server of a main port, with the servers of the node's other ports.
-    pub(crate) fn new(kv: &Arc<K>, options: &Options, discovery: DiscoveryOptions) -> Arc<Self> {
+    pub(crate) fn new(
+        kv: &Arc<K>,
+        options: &Options,
+        advertising: AdvertisingOptions,
+    ) -> Arc<Self> {
         let node = Arc::new(NodeState {
             started: host::now(),
             waiting: WaitQueue::default(),
@@ -116,7 +120,7 @@ impl<K: RedisKv> RespServer<K> {
             scripts: Mutex::default(),
             libraries: Libraries::default(),
             isolation: Isolation::default(),
-            discovery: ClientDiscovery::new(discovery),
+            advertising: Advertiser::new(advertising),
         });
 
         let port = |number, broker| Self {
@@ -140,11 +144,11 @@ impl<K: RedisKv> RespServer<K> {
         };
 
         let mut main = port(None, Broker::default());
-        for (number, replica) in &node.discovery.options.cluster_ports {
+        for (number, replica) in &node.advertising.options.cluster_ports {
             let server = port(Some(*number), main.broker.for_cluster_port(replica));
             main.cluster_ports.insert(Arc::clone(replica), Arc::new(server));
         }
-        if let Some(number) = node.discovery.options.sentinel_port {
+        if let Some(number) = node.advertising.options.sentinel_port {
             let server = port(Some(number), Broker::for_sentinel_port());
             main.sentinel_port = Some(Arc::new(server));
         }
@@ -173,7 +177,8 @@ impl<K: RedisKv> RespServer<K> {
     /// Does the periodic work of all ports. Never returns.
     pub(crate) async fn maintain(&self) {
         let sentinel = self.sentinel_port.as_deref();
-        let announcing = self.node.discovery.announce(&*self.kv, &sentinel.unwrap_or(self).broker);
+        let announcing =
+            self.node.advertising.announce(&*self.kv, &sentinel.unwrap_or(self).broker);
         let isolation = self.node.isolation.monitor(&*self.kv);
         let deliveries = self.node.deliveries.report(&self.kv);
         let ports: Vec<_> = self.ports().chain(sentinel).map(Self::maintain_port).collect();

@@ -9,7 +9,7 @@ use sagedb_types::ring::partitioner::Partitioner;
 
 use crate::coordinator::CoordinatorOptions;
 use crate::raft::ReplicaOptions;
-use crate::server::{DiscoveryOptions, ServerOptions};
+use crate::server::{AdvertisingOptions, ServerOptions};
 use crate::store::datadir::marker;
 
 /// Adds the replicas and the coordinator of a node to its server. `node` has the settings of all
@@ -41,7 +41,7 @@ pub(crate) fn with_node(
             url: at(&node.url),
             peers: node.peers.iter().map(at).collect(),
             cluster_port: cluster_ports.next(),
-            sentinel_port: server.discovery.sentinel_port,
+            sentinel_port: server.advertising.sentinel_port,
             default_name: name.clone(),
             name: Some(name),
             ..node.clone()
@@ -70,9 +70,9 @@ pub(crate) fn with_node(
         .iter()
         .filter_map(|replica| Some((replica.cluster_port?, replica.url.as_str().into())))
         .collect();
-    let discovery =
-        DiscoveryOptions { url: Some(node.url.clone()), cluster_ports, ..server.discovery };
-    ServerOptions { replicas, coordinator: Some(coordinator), discovery, ..server }
+    let advertising =
+        AdvertisingOptions { url: Some(node.url.clone()), cluster_ports, ..server.advertising };
+    ServerOptions { replicas, coordinator: Some(coordinator), advertising, ..server }
 }
 
 /// The prefix of the group names in this directory, such as `m4` for `m4-1`. [`name_of`] may return

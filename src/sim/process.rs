@@ -183,7 +183,7 @@ pub(in crate::sim) async fn coordinator(
     let redis = resp::RespServer::new(
         &coordinator,
         &Options { unsent: OutputBuffers::within(max_memory), ..Options::default() },
-        resp::DiscoveryOptions::default(),
+        resp::AdvertisingOptions::default(),
     );
     let front = Arc::new(Front(coordinator));
     let monitored = Arc::clone(&redis);

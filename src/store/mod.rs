@@ -21,7 +21,6 @@
 //! nor the network.
 
 pub mod apply;
-pub(crate) mod blocking;
 pub(crate) mod copying;
 #[cfg(test)]
 mod crashes;
@@ -39,4 +38,5 @@ pub mod snapshot;
 pub mod state;
 #[cfg(test)]
 pub(crate) mod testing;
+pub(crate) mod threads;
 pub mod wal;

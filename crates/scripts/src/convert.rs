@@ -5,10 +5,10 @@ use std::borrow::Cow;
 use bytes::Bytes;
 use keyspace::redis::error::{Abort, CommandError};
 use keyspace::redis::reply::{Protocol, Reply, show_double};
+use luau::arguments::{Argument, Returned};
+use luau::values::{self, Token};
 use mlua::{Error, Lua, LuaString, Result, Table, Value};
 use sagedb_protocol::redis::Argv;
-use watchdog::arguments::{Argument, Returned};
-use watchdog::values::{self, Token};
 
 use crate::limits::{DEPTH_MAX, Limits, VALUES_MAX};
 

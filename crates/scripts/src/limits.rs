@@ -14,7 +14,7 @@ use keyspace::redis::error::Abort;
 pub const MEMORY_MAX: usize = 64 * 1024 * 1024;
 /// The lowest limit that a script can get instead, in bytes.
 pub const SMALL_MEMORY_MAX: usize = 4 * 1024 * 1024;
-const _: () = assert!(2 * SMALL_MEMORY_MAX >= 4 * watchdog::arguments::UNPROTECTED_BYTES_MAX);
+const _: () = assert!(2 * SMALL_MEMORY_MAX >= 4 * luau::arguments::UNPROTECTED_BYTES_MAX);
 /// The deepest nesting of tables in what a script returns, encodes or decodes.
 pub(super) const DEPTH_MAX: usize = 100;
 /// The most arguments or results of one call of a library function.
@@ -121,7 +121,7 @@ impl Limits {
                 self.abort(Abort::Failed("ERR Script killed by user with SCRIPT KILL...".into()))
             );
         }
-        let tick = Some(watchdog::ticks());
+        let tick = Some(luau::watchdog::ticks());
         let has_time = || self.deadline.is_none_or(|at| Instant::now() < at);
         if self.abort.get().is_none() && (self.checked.get() == tick || has_time()) {
             self.checked.set(tick);

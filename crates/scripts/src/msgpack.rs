@@ -1,5 +1,6 @@
 //! The library `cmsgpack`.
 
+use luau::values::{Token, build};
 use mlua::{Error, Lua, LuaString, MultiValue, Result, Table, Value};
 use rmp::Marker;
 use rmp::decode::{
@@ -9,7 +10,6 @@ use rmp::encode::{
     write_array_len, write_bool, write_f32, write_f64, write_map_len, write_nil, write_sint,
     write_str_len,
 };
-use watchdog::values::{Token, build};
 
 use crate::convert::array_length;
 use crate::limits::{Buffer, DEPTH_MAX, Limits, push_result};

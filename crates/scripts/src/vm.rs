@@ -12,6 +12,8 @@ use std::time::Instant;
 use bytes::Bytes;
 use keyspace::redis::error::Abort;
 use keyspace::redis::reply::Protocol;
+use luau::arguments::{self, Argument, Returned};
+use luau::watchdog::Watchdog;
 use memchr::memmem;
 use mlua::chunk::{ChunkMode, Compiler};
 use mlua::{
@@ -22,8 +24,6 @@ use parking_lot::Mutex;
 use sagedb_users::User;
 use sagedb_users::commands::AclCommand;
 use scoped_tls_hkt::scoped_thread_local;
-use watchdog::Watchdog;
-use watchdog::arguments::{self, Argument, Returned};
 
 use crate::REDIS_VERSION;
 use crate::compiler::compile;

@@ -19,9 +19,9 @@ use crate::cli::data::backup_file::Renderer;
 use crate::cli::data::progress::ProgressPrinter;
 use crate::cli::memory;
 use crate::cli::output::{end_progress, remark};
-use crate::recovery::cut::LeftOut;
-use crate::recovery::history::Progress;
-use crate::recovery::{RecoveredCluster, RecoveredGroup, RecoveryOptions, directories, recover};
+use crate::offline::cut::LeftOut;
+use crate::offline::history::Progress;
+use crate::offline::{RecoveredCluster, RecoveredGroup, RecoveryOptions, directories, recover};
 
 /// The keys of a recovered cluster that the user wants.
 pub(super) struct Selection {

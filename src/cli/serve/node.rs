@@ -60,7 +60,7 @@ pub(crate) struct NodeArgs {
     #[command(flatten)]
     pub(crate) server: ServerArgs,
     #[command(flatten)]
-    discovery: DiscoveryArgs,
+    advertising: DiscoveryArgs,
     #[command(flatten)]
     sharding: ShardingArgs,
 }
@@ -98,7 +98,7 @@ impl NodeArgs {
         let urls = node.peers.iter().chain([&node.url]).chain(&into).collect::<Vec<_>>();
         let server = self.server.options(self.port.unwrap_or(port), &urls, node.max_memory)?;
         let server =
-            ServerOptions { discovery: self.sharding.discovery(&self.discovery), ..server };
+            ServerOptions { advertising: self.sharding.advertising(&self.advertising), ..server };
         let server = with_node(server, &node, self.shards, into.as_ref(), self.sharding.colocate);
         let flags = format!("--shards {} and --into", self.shards);
         check_data(&flags, &[node.data], &server.replicas)?;

@@ -11,7 +11,7 @@ use sagedb_types::ring::colocation::{ColocationRule, RULES_MAX};
 use sagedb_types::units::{parse_bytes, parse_duration};
 
 use crate::cli::args::{self, THREADS_MAX};
-use crate::server::{DiscoveryOptions, ServerOptions};
+use crate::server::{AdvertisingOptions, ServerOptions};
 
 /// Which requests a server logs.
 #[derive(Args, Debug)]
@@ -35,12 +35,12 @@ pub(crate) struct DiscoveryArgs {
 }
 
 impl DiscoveryArgs {
-    pub(crate) fn options(&self) -> DiscoveryOptions {
+    pub(crate) fn options(&self) -> AdvertisingOptions {
         let master_names = self.sentinel_names.clone();
-        DiscoveryOptions {
+        AdvertisingOptions {
             master_names,
             sentinel_port: self.sentinel_port,
-            ..DiscoveryOptions::default()
+            ..AdvertisingOptions::default()
         }
     }
 }
@@ -73,8 +73,8 @@ impl ShardingArgs {
         Ok(self.redis_cluster_port)
     }
 
-    pub(crate) fn discovery(&self, args: &DiscoveryArgs) -> DiscoveryOptions {
-        DiscoveryOptions { reports_replicas: self.redis_replica_role, ..args.options() }
+    pub(crate) fn advertising(&self, args: &DiscoveryArgs) -> AdvertisingOptions {
+        AdvertisingOptions { reports_replicas: self.redis_replica_role, ..args.options() }
     }
 }
 

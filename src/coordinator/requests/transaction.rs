@@ -30,7 +30,7 @@ use crate::coordinator::group_view::GroupView;
 use crate::coordinator::peers::Peers;
 use crate::coordinator::requests::two_phase::{abort, end_txn};
 use crate::coordinator::ring_snapshot::RingSnapshot;
-use crate::coordinator::session::WriteSlot;
+use crate::coordinator::write_ids::WriteSlot;
 
 /// After this time without a message, others may end a transaction, because its coordinator may
 /// have died. The time doubles with each attempt.

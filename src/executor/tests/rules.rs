@@ -206,7 +206,7 @@ fn a_script_that_runs_out_of_time_leaves_nothing() {
     leader.inputs.limit = TimeLimit::Inline(soon());
     assert_eq!(leader.execute(&job), Executed::Slow);
     assert_eq!(leader.executor.take_batches(), []);
-    leader.inputs.limit = TimeLimit::Blocking(soon());
+    leader.inputs.limit = TimeLimit::OnThread(soon());
     assert_eq!(result(leader.run(&job)), Ok(Output::Aborted(Box::new(Abort::Timeout))));
     assert_eq!(leader.state.keys(), 0);
 }

@@ -90,7 +90,7 @@ impl AsyncRuntime for Deterministic {
         F: FnOnce() -> T + Send + 'static,
         T: Send + 'static,
     {
-        crate::store::blocking::blocking(work).await
+        crate::store::threads::on_thread(work).await
     }
 }
 

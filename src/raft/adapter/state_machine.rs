@@ -28,11 +28,11 @@ use crate::raft::shared::fragmentation;
 use crate::raft::shared::shared_state::SharedState;
 use crate::store::apply::work::{self, INLINE_WORK_MAX};
 use crate::store::apply::{ApplyVerdict, apply};
-use crate::store::blocking::{blocking, in_background};
 use crate::store::disk::{self, OpenFile};
 use crate::store::history::EntryChanges;
 use crate::store::snapshot::{ReceivedSnapshot, SnapshotError, SnapshotFile, Snapshots};
 use crate::store::state::State;
+use crate::store::threads::{in_background, on_thread};
 
 /// openraft with the types of this crate.
 pub(crate) type Raft = openraft::Raft<TypeConfig, StateMachine>;
@@ -140,7 +140,7 @@ impl StateMachine {
         // Readers keep using the current state meanwhile.
         let mut next = self.state.frozen();
         let index = entry.id.index;
-        let (verdict, mut next) = blocking(move || (apply(&mut next, &entry), next)).await?;
+        let (verdict, mut next) = on_thread(move || (apply(&mut next, &entry), next)).await?;
         let changes = next.take_changes();
         self.checkpoints.record(&next);
 
@@ -363,7 +363,7 @@ async fn wait_for_space(snapshots: &Snapshots, state: &SharedState, state_bytes:
 pub(crate) async fn on_disk<T: Send + 'static>(
     work: impl FnOnce() -> Result<T, SnapshotError> + Send + 'static,
 ) -> io::Result<T> {
-    blocking(work).await?.map_err(io::Error::other)
+    on_thread(work).await?.map_err(io::Error::other)
 }
 
 #[cfg(test)]

@@ -14,7 +14,7 @@ use sagedb_rpc::Dialer;
 use sagedb_types::ids::{Index, NodeId};
 
 use crate::raft::membership::formation::{caller, identify};
-use crate::raft::open::recovery::OpenError;
+use crate::raft::open::loading::OpenError;
 use crate::raft::replica::options::ReplicaOptions;
 use crate::raft::replication::addresses::Addresses;
 use crate::raft::shared::shared_state::SharedState;

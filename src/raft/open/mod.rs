@@ -3,7 +3,7 @@
 
 pub(crate) mod elsewhere;
 pub(crate) mod environment;
-pub(crate) mod recovery;
+pub(crate) mod loading;
 pub(crate) mod replay;
 
 use std::sync::{Arc, OnceLock};
@@ -24,7 +24,7 @@ use crate::raft::adapter::server_changes;
 use crate::raft::adapter::state_machine::{Raft, StateMachine};
 use crate::raft::membership::{formation, joining};
 use crate::raft::open::environment::ReplicaEnv;
-use crate::raft::open::recovery::{OpenError, Recovered, recover};
+use crate::raft::open::loading::{OpenError, Recovered, recover};
 use crate::raft::open::replay::replay;
 use crate::raft::replica::group::RaftGroup;
 use crate::raft::replica::options::ReplicaOptions;

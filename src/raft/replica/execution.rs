@@ -49,13 +49,13 @@ use crate::raft::adapter::type_config::{ResultSender, TypeConfig};
 use crate::raft::replica::Replica;
 use crate::raft::replica::chain::{Chain, ChainState};
 use crate::raft::replica::proposals::{
-    JobAnswer, JobQueues, QueuedJob, blocking_limit, inline_limit,
+    JobAnswer, JobQueues, QueuedJob, inline_limit, thread_limit,
 };
 use crate::raft::shared::batch_window::BatchWindow;
 use crate::raft::shared::cpu_pressure;
 use crate::raft::shared::mailboxes::{Letter, Mailboxes};
 use crate::store::apply::ApplyVerdict;
-use crate::store::blocking::blocking;
+use crate::store::threads::on_thread;
 
 /// The longest time for which a job may pause the executor. The process that has requested the
 /// pause may have died.
@@ -509,8 +509,8 @@ impl ExecutionTask {
         self.submit().await?;
         let mut executor = mem::take(&mut self.executor);
         let job = Arc::clone(job);
-        let inputs = self.replica.inputs(blocking_limit());
-        let (executed, executor) = blocking(move || (executor.execute(&job, &inputs), executor))
+        let inputs = self.replica.inputs(thread_limit());
+        let (executed, executor) = on_thread(move || (executor.execute(&job, &inputs), executor))
             .await
             .map_err(|_| Stopped)?;
         self.executor = executor;

@@ -54,7 +54,7 @@ use crate::raft::shared::mailboxes::Mailboxes;
 use crate::raft::shared::memory_budget::MemoryBudget;
 use crate::raft::shared::shared_state::SharedState;
 use crate::raft::shared::storage::ReplicaStorage;
-use crate::store::blocking::blocking;
+use crate::store::threads::on_thread;
 
 /// One member of one group. Clones share it.
 #[derive(Clone)]
@@ -188,7 +188,7 @@ impl Replica {
     pub(crate) fn adopt(&self, group: GroupId) -> impl Future<Output = Result<(), String>> {
         let meta = self.group.meta.clone();
         meta.assign_group(group);
-        async { blocking(move || meta.save()).await.flatten().map_err(|error| error.to_string()) }
+        async { on_thread(move || meta.save()).await.flatten().map_err(|error| error.to_string()) }
     }
 
     /// Whether this replica has no entries, no state and no vote, so that it has promised nothing.

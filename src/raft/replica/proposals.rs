@@ -217,8 +217,8 @@ pub(crate) fn inline_limit() -> TimeLimit {
 }
 
 /// The time limit of work that starts now on a thread of its own.
-pub(crate) fn blocking_limit() -> TimeLimit {
-    TimeLimit::Blocking(Instant::now() + EXECUTION_TIME_MAX)
+pub(crate) fn thread_limit() -> TimeLimit {
+    TimeLimit::OnThread(Instant::now() + EXECUTION_TIME_MAX)
 }
 
 impl Replica {

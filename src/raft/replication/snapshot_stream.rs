@@ -22,9 +22,9 @@ use tokio::sync::mpsc;
 use crate::metrics::Counter;
 use crate::raft::adapter::convert;
 use crate::raft::adapter::state_machine::{Raft, SnapshotData, on_disk};
-use crate::store::blocking::blocking;
 use crate::store::disk::OpenFile;
 use crate::store::snapshot::{ReceivedSnapshot, SnapshotFile, Snapshots};
+use crate::store::threads::on_thread;
 
 /// The slowest speed at which a follower reads and applies a received snapshot, in bytes per
 /// second.
@@ -125,7 +125,7 @@ async fn send_file(
         let mut chunk = vec![0; usize::try_from(size).unwrap_or(SNAPSHOT_CHUNK_BYTES)];
         let file = Arc::clone(&file);
         let read = move || file.read_exact_at(&mut chunk, offset).map(|()| chunk);
-        let chunk = blocking(read).await??;
+        let chunk = on_thread(read).await??;
         sender.send(Bytes::from(chunk)).await?;
         offset += size;
     }

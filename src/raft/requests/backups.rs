@@ -30,8 +30,8 @@ use crate::raft::requests::reads::position;
 use crate::raft::requests::scans::count;
 use crate::raft::shared::memory_budget::MemoryBudget;
 use crate::store::apply::{finish, return_kept};
-use crate::store::blocking::in_background;
 use crate::store::state::State;
+use crate::store::threads::in_background;
 
 /// The most messages that wait to be sent.
 const CHUNKS_READY_MAX: usize = 16;

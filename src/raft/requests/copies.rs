@@ -21,9 +21,9 @@ use tokio::time::{Instant, sleep, timeout};
 use crate::raft::replica::Replica;
 use crate::raft::shared::memory_budget::MemoryBudget;
 use crate::raft::shared::pause::pause_after;
-use crate::store::blocking::{blocking, in_background};
 use crate::store::copying::Copying;
 use crate::store::state::State;
+use crate::store::threads::{in_background, on_thread};
 
 /// How long the group may take to hand over. If it takes longer, the coordinator starts a new copy.
 const HAND_OVER_TIMEOUT: Duration = Duration::from_secs(5);
@@ -61,7 +61,7 @@ impl Replica {
 
         let state = self.state.loaded().map_err(io::Error::other)?;
         let ranges = request.ranges.clone();
-        let mut copying = blocking(move || Copying::new(state, ranges)).await?;
+        let mut copying = on_thread(move || Copying::new(state, ranges)).await?;
         let served = self.send_chunks(&request, &mut copying, sender, receiver).await;
 
         // Dropping the copy can take long: it may be the last owner of many replaced values.
@@ -204,7 +204,7 @@ impl Replica {
 
         // The other thread must own the copy, so an empty placeholder stays here meanwhile.
         let mut next = mem::replace(copying, Copying::new(State::default(), Ranges::default()));
-        let followed = blocking(move || {
+        let followed = on_thread(move || {
             next.continue_with(state, handed_over);
             next
         });

@@ -24,11 +24,11 @@ use tokio::time::timeout_at;
 
 use crate::executor::{Inputs, Job, TimeLimit, read};
 use crate::raft::replica::Replica;
-use crate::raft::replica::proposals::{blocking_limit, inline_limit};
+use crate::raft::replica::proposals::{inline_limit, thread_limit};
 use crate::raft::requests::reads::position;
 use crate::raft::requests::writes::applied;
-use crate::store::blocking::blocking;
 use crate::store::state::State;
+use crate::store::threads::on_thread;
 
 /// After a longer read, the runtime polls its sockets and timers before the next read begins.
 const SHORT_READ_MAX: Duration = Duration::from_millis(1);
@@ -185,10 +185,10 @@ impl Replica {
 
         // Freeze the state only after the wait, because a frozen state keeps replaced values alive.
         let state = self.state.loaded()?;
-        let inputs = self.read_inputs(blocking_limit());
+        let inputs = self.read_inputs(thread_limit());
 
         // The thread holds the permit, because the read goes on even if the caller gives up.
-        let ended = blocking(move || (read(&state, &inputs), permit)).await;
+        let ended = on_thread(move || (read(&state, &inputs), permit)).await;
         let (result, _permit) = ended.map_err(|error| Error::unavailable(error.to_string()))?;
         self.check_trusted().map(|()| result)
     }

@@ -28,8 +28,8 @@ use std::sync::Arc;
 use parking_lot::Mutex;
 use sagedb_types::clock::{Clock, TimestampMs};
 
-use crate::store::blocking::blocking;
 use crate::store::datadir::time_file::{Relation, TimeFile};
+use crate::store::threads::on_thread;
 
 /// Two clocks that differ by less agree. The difference is drift, or the time that a message took.
 const STEP_MS: u64 = 500;
@@ -219,7 +219,7 @@ impl GroupTime {
         // Record the attempt even if it fails. Otherwise each call would write to the disk again.
         *self.written.lock() = Some(now);
         let time = Arc::clone(self);
-        if let Err(error) = blocking(move || time.file.write(now)).await.and_then(|done| done) {
+        if let Err(error) = on_thread(move || time.file.write(now)).await.and_then(|done| done) {
             tracing::warn!(%error, "the shard's time was not written down");
         }
     }

@@ -6,9 +6,9 @@ use parking_lot::Mutex;
 use sagedb_types::ids::Index;
 
 use crate::raft::shared::disk_reserve::DiskReserve;
-use crate::store::blocking::blocking;
 use crate::store::datadir::DataDir;
 use crate::store::snapshot::Snapshots;
+use crate::store::threads::on_thread;
 use crate::store::wal::Wal;
 
 /// The files of one replica.
@@ -54,7 +54,7 @@ impl ReplicaStorage {
 
         // A background thread may still write a snapshot. It stops at the next block.
         let snapshots = self.snapshots.clone();
-        drop(blocking(move || snapshots.close()).await);
+        drop(on_thread(move || snapshots.close()).await);
 
         // Connections that have not ended may still hold this replica, but no longer the directory.
         drop(self.directory.lock().take());

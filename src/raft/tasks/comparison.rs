@@ -28,8 +28,8 @@ use crate::raft::replica::group::RaftGroup;
 use crate::raft::shared::checkpoints::{Difference, judge_replica};
 use crate::raft::shared::comparison::DivergenceCheck;
 use crate::raft::shared::storage::ReplicaStorage;
-use crate::store::blocking::blocking;
 use crate::store::datadir;
+use crate::store::threads::on_thread;
 
 /// The interval at which a replica compares new checkpoints with the other replicas.
 const COMPARE_INTERVAL: Duration = Duration::from_secs(1);
@@ -142,6 +142,6 @@ pub(crate) async fn quarantine(
 
 async fn record_quarantined(storage: &ReplicaStorage, reason: String) -> Result<(), String> {
     let Some(path) = storage.path() else { return Ok(()) };
-    let recorded = blocking(move || datadir::quarantine(&path, &reason)).await;
+    let recorded = on_thread(move || datadir::quarantine(&path, &reason)).await;
     recorded.map_err(|error| error.to_string())?.map_err(|error| error.to_string())
 }

@@ -7,7 +7,7 @@ use std::time::Duration;
 use tokio::time::sleep;
 
 use crate::raft::shared::storage::ReplicaStorage;
-use crate::store::blocking::blocking;
+use crate::store::threads::on_thread;
 
 /// The interval at which a replica checks the free space of its disk.
 const DISK_CHECK_INTERVAL: Duration = Duration::from_millis(500);
@@ -44,7 +44,7 @@ pub(crate) async fn run(storage: Arc<ReplicaStorage>) {
         };
 
         // An error means that the runtime is shutting down.
-        let Ok((directory_check, free, written)) = blocking(measure).await else { return };
+        let Ok((directory_check, free, written)) = on_thread(measure).await else { return };
         if let Err(error) = directory_check {
             return storage.wal.fail(&error);
         }

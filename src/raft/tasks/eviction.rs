@@ -25,9 +25,9 @@ use tokio::time::{Instant, sleep};
 use crate::executor::{Job, recency};
 use crate::raft::replica::Replica;
 use crate::raft::shared::memory_budget::{Eviction, MemoryBudget, RESTORES};
-use crate::store::blocking::blocking;
 use crate::store::map::{Map, Stored};
 use crate::store::state::State;
+use crate::store::threads::on_thread;
 
 const CHECK_INTERVAL: Duration = Duration::from_millis(20);
 const EVICTION_TIMEOUT: Duration = Duration::from_secs(2);
@@ -157,7 +157,7 @@ impl Replica {
     /// Evicts keys of up to `excess` bytes. Returns whether the jobs were applied.
     async fn evict(&self, policy: MemoryPolicy, excess: u64, leads_since: TimestampMs) -> bool {
         let state = self.state.frozen();
-        let victims = blocking(move || victims(&state, policy, excess, leads_since))
+        let victims = on_thread(move || victims(&state, policy, excess, leads_since))
             .await
             .unwrap_or_default();
 

@@ -18,9 +18,9 @@ use tokio::sync::mpsc;
 use tokio_util::sync::CancellationToken;
 
 use crate::backend::RedisKv;
+use crate::resp::advertising::ClientEndpoint;
 use crate::resp::call::LocalCall;
 use crate::resp::commands::Client;
-use crate::resp::discovery::ClientEndpoint;
 use crate::resp::pubsub::{Invalidations, Subscriber};
 use crate::resp::session::Change;
 

@@ -90,7 +90,8 @@ impl<K: RedisKv> Client<K> {
         self.changes.push(Change::Protocol(protocol));
 
         let number = if protocol == Protocol::Resp3 { 3 } else { 2 };
-        let primary = self.server.node.discovery.primary_of(&*self.server.kv, &self.about.endpoint);
+        let primary =
+            self.server.node.advertising.primary_of(&*self.server.kv, &self.about.endpoint);
         let fields = [
             ("server", Reply::bulk("redis")),
             ("version", Reply::bulk(REDIS_VERSION)),
@@ -104,7 +105,7 @@ impl<K: RedisKv> Client<K> {
         // A Sentinel reports no role.
         let is_sentinel = self.about.endpoint.is_sentinel;
         let fields = fields.into_iter().filter(|(name, _)| !is_sentinel || *name != "role");
-        let zone = self.server.node.discovery.options.zone.as_ref();
+        let zone = self.server.node.advertising.options.zone.as_ref();
         Ok(map(fields.chain(zone.map(|zone| ("availability_zone", Reply::bulk(zone))))))
     }
 

@@ -37,8 +37,8 @@ use sagedb_users::User;
 use sagedb_users::commands::AclCommand;
 
 use crate::backend::{LocalShard, RedisKv};
+use crate::resp::advertising::ClientEndpoint;
 use crate::resp::call::LocalCall;
-use crate::resp::discovery::ClientEndpoint;
 use crate::resp::pubsub::Subscriber;
 use crate::resp::session::{Change, Context, NodeView, Notice, Position};
 use crate::resp::{RespServer, reference};
@@ -156,7 +156,7 @@ impl<K: RedisKv> Client<K> {
         node.shard.clone_from(&self.shard);
         node.is_replica = match self.about.endpoint.replica {
             Some(_) => self.shard.as_ref().is_some_and(|shard| shard.is_replica),
-            None => server.node.discovery.is_replica(&*server.kv),
+            None => server.node.advertising.is_replica(&*server.kv),
         };
     }
 
@@ -280,14 +280,14 @@ impl<K: RedisKv> Client<K> {
         match command.name {
             "acl" => self.acl(&call).await,
             "asking" if is_cluster_port => Ok(Reply::OK),
-            "asking" => Err(server.node.discovery.refuse_cluster(&self.about.endpoint)),
+            "asking" => Err(server.node.advertising.refuse_cluster(&self.about.endpoint)),
             "auth" => self.auth(&call).await,
             "client" if call.is(1, "tracking") => self.set_tracking(&call).await,
             "client" if call.is(1, "pause") => self.pause(&call).await,
             "client" => self.client(&call),
-            "cluster" => server.node.discovery.cluster(&*server.kv, &self.about.endpoint, &call),
+            "cluster" => server.node.advertising.cluster(&*server.kv, &self.about.endpoint, &call),
             "command" => {
-                reference::command(&call, server.node.discovery.commands(&self.about.endpoint))
+                reference::command(&call, server.node.advertising.commands(&self.about.endpoint))
             }
             "config" => self.config(&call).await,
             "dbsize" => self.count().await,
@@ -321,11 +321,15 @@ impl<K: RedisKv> Client<K> {
                 self.changes.push(Change::Reset);
                 Ok(Reply::Status("RESET".into()))
             }
-            "role" if self.about.endpoint.is_sentinel => Ok(server.node.discovery.sentinel_role()),
+            "role" if self.about.endpoint.is_sentinel => {
+                Ok(server.node.advertising.sentinel_role())
+            }
             "role" => Ok(server.role(&self.about.endpoint).await),
             "scan" => self.scan(args).await,
             "script" => self.script(&call).await,
-            "sentinel" => server.node.discovery.sentinel(&*server.kv, &self.about.endpoint, &call),
+            "sentinel" => {
+                server.node.advertising.sentinel(&*server.kv, &self.about.endpoint, &call)
+            }
             "slowlog" => self.slowlog(&call),
             "wait" | "waitaof" => self.wait_briefly(args).await,
             // Only `SUBSCRIBE` and its relatives are left.

@@ -30,7 +30,7 @@ use tokio::time::timeout_at;
 use crate::backend::RedisKv;
 use crate::resp::call::LocalCall;
 use crate::resp::commands::Client;
-use crate::store::blocking::blocking;
+use crate::store::threads::on_thread;
 
 /// The length of a hash.
 const SHA_BYTES: usize = 40;
@@ -135,7 +135,7 @@ impl<K: RedisKv> Client<K> {
         let permit = timeout_at(self.deadline.instant().into(), COMPILING.acquire_many(permits));
         let _permit = permit.await.map_err(busy)?;
 
-        let compiled = blocking(move || script.bytecode().map(drop).map(|()| script)).await;
+        let compiled = on_thread(move || script.bytecode().map(drop).map(|()| script)).await;
         let script = compiled.map_err(CommandError::error)??;
         self.server.node.scripts.lock().add(&script, Origin::Client);
         Ok(script)

@@ -146,7 +146,7 @@ impl<K: RedisKv> Client<K> {
             (SLOW_ENTRIES, server.activity.slow_entries.load(Relaxed).to_string()),
             (DENIAL_ENTRIES, denials::LOG_ENTRIES.load(Relaxed).to_string()),
             (TRACKED_KEYS, server.broker.tracking.keys_max.load(Relaxed).to_string()),
-            ("availability-zone", server.node.discovery.options.zone.clone().unwrap_or_default()),
+            ("availability-zone", server.node.advertising.options.zone.clone().unwrap_or_default()),
             (
                 "cluster-enabled",
                 if self.about.endpoint.replica.is_some() { "yes" } else { "no" }.into(),

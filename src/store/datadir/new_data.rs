@@ -12,12 +12,12 @@ use std::sync::Arc;
 use sagedb_base::limits::WAL_SEGMENT_BYTES_DEFAULT;
 use sagedb_types::ids::{GroupId, NodeId, Vote};
 
-use crate::store::blocking::blocking;
 use crate::store::datadir::DataDirError;
 use crate::store::datadir::meta::Meta;
 use crate::store::disk::{self, Real, at};
 use crate::store::snapshot::Snapshots;
 use crate::store::state::State;
+use crate::store::threads::on_thread;
 use crate::store::wal::{Wal, WalOptions};
 
 const UNFINISHED: &str = "new-data.tmp";
@@ -39,7 +39,7 @@ pub(crate) async fn write(
     let new = data.join(UNFINISHED);
     let dir = new.clone();
     let state = state.clone();
-    let wal = blocking(move || {
+    let wal = on_thread(move || {
         if dir.exists() {
             at(&dir, fs::remove_dir_all(&dir))?;
         }

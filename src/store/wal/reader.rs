@@ -10,7 +10,7 @@ use std::sync::Arc;
 use sagedb_protocol::log::Entry;
 use sagedb_types::ids::Index;
 
-use crate::store::blocking::blocking;
+use crate::store::threads::on_thread;
 use crate::store::wal::batch_index::BatchPosition;
 use crate::store::wal::segments::format::{SegmentHeader, WalRecords, batch_at, entries};
 use crate::store::wal::segments::{START, Segment};
@@ -82,7 +82,7 @@ pub(super) async fn read(
             ReadStep::Changed => found = PartialRead::new(shared, &range, bytes_max),
             ReadStep::Done => return Ok(found.entries),
             ReadStep::Read(batches) => {
-                found = blocking(move || read_batches(found, &batches)).await??;
+                found = on_thread(move || read_batches(found, &batches)).await??;
             }
         }
     }

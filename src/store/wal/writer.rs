@@ -17,8 +17,8 @@ use sagedb_base::limits::WAL_BATCH_BYTES;
 use sagedb_base::planted::{self, Bug};
 use sagedb_types::host;
 
-use crate::store::blocking::start;
 use crate::store::disk;
+use crate::store::threads::start;
 use crate::store::wal::batch_index::BatchPosition;
 use crate::store::wal::recovery::WalEnd;
 use crate::store::wal::segments::format::{BatchBuilder, batch_len};

@@ -27,7 +27,7 @@ use crate::coordinator::requests::redis::memory::TxnMemory;
 use crate::coordinator::requests::redis::pushes::{Pushes, UnitIndex};
 use crate::coordinator::requests::redis::split::{self, ReplyMerge, Split};
 use crate::coordinator::requests::transaction::{GroupStep, TxnAttempt, TxnStop};
-use crate::store::blocking::blocking;
+use crate::store::threads::on_thread;
 
 /// A longer step is assumed to be waiting for a lock, a leader or the network.
 const STEP_TIME_MAX: Duration = Duration::from_millis(100);
@@ -435,7 +435,7 @@ impl<'a, P: Peers> Program<'a, P> {
             let call_copy = call.clone();
             let now_us = self.transaction.now_us;
             let limit = self.time_limit;
-            let executed = blocking(move || {
+            let executed = on_thread(move || {
                 (gathered.execute(&client, &call_copy, now_us, seed, limit), gathered)
             });
             let (result, returned) = executed.await.map_err(|_| TxnStop::unexpected())?;

@@ -13,8 +13,8 @@ use tokio::time::{Instant, sleep, timeout};
 use crate::archive::progress::{ArchiveOptions, report};
 use crate::archive::read_back::{Evidence, ReadBack, Viewpoint};
 use crate::raft::replica::Replica;
-use crate::store::blocking::blocking;
 use crate::store::datadir::marker;
+use crate::store::threads::on_thread;
 
 /// The time between the beginnings of two checks.
 const CHECK_INTERVAL: Duration = Duration::from_secs(20);
@@ -68,7 +68,7 @@ pub(crate) async fn run(replica: Replica, options: ArchiveOptions) {
             let data = replica.options.data.clone();
             let id = options.id(claim.topology.cluster);
             // If this fails, the next check tries again.
-            blocking(move || marker::record_archive(&data, id)).await.ok();
+            on_thread(move || marker::record_archive(&data, id)).await.ok();
         }
 
         // During the grace period, check again soon instead of reporting.

@@ -29,11 +29,11 @@ use crate::archive::names::{ArchiveObject, ObjectName, RINGS, SnapshotName, Time
 use crate::archive::progress::{self, ArchiveOptions};
 use crate::archive::read_back::stored_ring;
 use crate::archive::segment::{self, Anchor, AppliedPosition, SegmentBuilder};
+use crate::offline::history::BadObject;
 use crate::raft::replica::Replica;
 use crate::raft::tasks::archiving::upkeep::LocalSnapshot;
-use crate::recovery::history::BadObject;
-use crate::store::blocking::blocking;
 use crate::store::datadir::marker;
+use crate::store::threads::on_thread;
 
 /// The time between two segments, and between two attempts.
 const UPLOAD_INTERVAL: Duration = Duration::from_secs(1);
@@ -185,7 +185,7 @@ impl<'a> Archiver<'a> {
         // The archive has no snapshot, although this replica has once read a restore point back.
         let data = replica.options.data.clone();
         let id = options.id(cluster);
-        if newest.is_none() && blocking(move || marker::has_archive(&data, id)).await? {
+        if newest.is_none() && on_thread(move || marker::has_archive(&data, id)).await? {
             archiver.count_loss();
         }
 
@@ -335,7 +335,7 @@ impl<'a> Archiver<'a> {
                 "entry {first} was purged"
             );
 
-            segment = blocking(move || {
+            segment = on_thread(move || {
                 for entry in entries {
                     segment.push(&entry);
                 }

@@ -20,10 +20,10 @@ use crate::archive::read_back::Audit;
 use crate::archive::retention::obsolete;
 use crate::raft::adapter::state_machine::on_disk;
 use crate::raft::tasks::archiving::{Archiver, READ_BYTES, ROLE_INTERVAL, UPLOAD_INTERVAL, report};
-use crate::store::blocking::{blocking, in_background};
 use crate::store::disk::{FileStream, OpenFile};
 use crate::store::snapshot::visit;
 use crate::store::state::State;
+use crate::store::threads::{in_background, on_thread};
 
 /// A snapshot is due after this many bytes of segments, or twice its own size if that is more.
 const LOG_BYTES_MIN: u64 = 64 * 1024 * 1024;
@@ -176,7 +176,7 @@ impl Archiver<'_> {
 
         for group in groups {
             let objects = self.archive.list(&group.to_string(), None).await?;
-            let names = blocking(move || obsolete(&objects, horizon, group == own)).await?;
+            let names = on_thread(move || obsolete(&objects, horizon, group == own)).await?;
             self.archive.delete(names).await?;
         }
         Ok(())
@@ -259,7 +259,7 @@ impl Archiver<'_> {
         if let Some(mut file) = snapshot.file.clone().map(FileStream::new) {
             for number in 0..name.parts {
                 let part;
-                (file, part) = blocking(move || {
+                (file, part) = on_thread(move || {
                     let mut part = Vec::new();
                     let read = file.by_ref().take(OBJECT_BYTES as u64).read_to_end(&mut part);
                     read.map(|_| (file, part))

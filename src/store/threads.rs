@@ -10,7 +10,7 @@ use tokio::sync::oneshot;
 type Work = Box<dyn FnOnce() + Send>;
 
 /// Runs `work` on a thread that may block. Fails only if `work` panics or the runtime ends.
-pub(crate) async fn blocking<T: Send + 'static>(
+pub(crate) async fn on_thread<T: Send + 'static>(
     work: impl FnOnce() -> T + Send + 'static,
 ) -> io::Result<T> {
     if host::is_simulated() {
@@ -18,11 +18,11 @@ pub(crate) async fn blocking<T: Send + 'static>(
     }
 
     let (done, result) = oneshot::channel();
-    run_blocking(Box::new(move || drop(done.send(work())))).await?;
+    run_in_pool(Box::new(move || drop(done.send(work())))).await?;
     result.await.map_err(io::Error::other)
 }
 
-async fn run_blocking(work: Work) -> io::Result<()> {
+async fn run_in_pool(work: Work) -> io::Result<()> {
     tokio::task::spawn_blocking(work).await.map_err(io::Error::other)
 }
 
@@ -33,14 +33,14 @@ pub(crate) fn start<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static
     let run = move || drop(done.send(work()));
     if host::is_simulated() {
         run();
-    } else if let Err(run) = on_thread(|| {}, Box::new(run)) {
+    } else if let Err(run) = on_new_thread(|| {}, Box::new(run)) {
         run();
     }
     result
 }
 
-/// Runs `work` on a thread of its own with a low priority, or as [`blocking`] does if no thread can
-/// be started. Fails only if `work` panics or the runtime ends.
+/// Runs `work` on a thread of its own with a low priority, or as [`on_thread`] does if no thread
+/// can be started. Fails only if `work` panics or the runtime ends.
 pub(crate) async fn in_background<T: Send + 'static>(
     work: impl FnOnce() -> T + Send + 'static,
 ) -> io::Result<T> {
@@ -50,14 +50,14 @@ pub(crate) async fn in_background<T: Send + 'static>(
 
     let (done, result) = oneshot::channel();
     let run = move || drop(done.send(work()));
-    if let Err(run) = on_thread(lower_priority, Box::new(run)) {
-        run_blocking(run).await?;
+    if let Err(run) = on_new_thread(lower_priority, Box::new(run)) {
+        run_in_pool(run).await?;
     }
     result.await.map_err(io::Error::other)
 }
 
 /// Runs `prepare` and `work` on a new thread. Returns `work` if no thread can be started.
-fn on_thread(prepare: fn(), work: Work) -> Result<(), Work> {
+fn on_new_thread(prepare: fn(), work: Work) -> Result<(), Work> {
     // A failed spawn drops its closure. So the work goes through a channel, which returns the work
     // if there is no thread to receive it.
     let (hand_over, handed_over) = mpsc::sync_channel::<Work>(1);

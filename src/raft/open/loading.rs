@@ -1,4 +1,4 @@
-//! Recovery: reads a data directory, and decides whether a replica can start from it.
+//! Reads a data directory, and decides whether a replica can start from it.
 //!
 //! The identity of a replica belongs to its disk. The metadata and every segment of the log contain
 //! it, and one of them is enough. `store::datadir::parts` says when the parts don't fit together.
@@ -11,7 +11,6 @@ use sagedb_types::host;
 use sagedb_types::ids::NodeId;
 
 use crate::raft::open::environment::ReplicaFiles;
-use crate::store::blocking::blocking;
 use crate::store::datadir::meta::Meta;
 use crate::store::datadir::parts::{DataDirParts, PartsError};
 use crate::store::datadir::time_file::TimeFile;
@@ -19,6 +18,7 @@ use crate::store::datadir::{self, DataDir, DataDirError, new_data};
 use crate::store::disk::Disk;
 use crate::store::snapshot::{SnapshotError, Snapshots};
 use crate::store::state::State;
+use crate::store::threads::on_thread;
 use crate::store::wal::{ReadLog, Wal, WalError, Why};
 
 /// Why a replica can't be opened.
@@ -99,7 +99,7 @@ pub(crate) struct Recovered {
 
 /// Opens and checks everything in `path`.
 pub(crate) async fn recover(path: PathBuf, files: ReplicaFiles) -> Result<Recovered, OpenError> {
-    blocking(move || open(&path, files)).await.map_err(OpenError::internal)?
+    on_thread(move || open(&path, files)).await.map_err(OpenError::internal)?
 }
 
 fn open(path: &Path, files: ReplicaFiles) -> Result<Recovered, OpenError> {

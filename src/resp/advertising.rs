@@ -31,7 +31,7 @@ use crate::resp::unsupported::CommandSet;
 
 /// How a process presents itself to Redis clients.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
-pub(crate) struct DiscoveryOptions {
+pub(crate) struct AdvertisingOptions {
     /// The URL of this node. A separate coordinator has none, and names only itself.
     pub(crate) url: Option<String>,
     pub(crate) main_port: u16,
@@ -71,8 +71,8 @@ impl ClientEndpoint {
     }
 }
 
-pub(super) struct ClientDiscovery {
-    pub(super) options: DiscoveryOptions,
+pub(super) struct Advertiser {
+    pub(super) options: AdvertisingOptions,
     /// The names by which clients know the master.
     names: Mutex<BTreeSet<String>>,
     /// The nodes that don't respond, by URL, and since when.
@@ -97,8 +97,8 @@ struct AdvertisedShard {
     replicas: Vec<AdvertisedNode>,
 }
 
-impl ClientDiscovery {
-    pub(super) fn new(options: DiscoveryOptions) -> Self {
+impl Advertiser {
+    pub(super) fn new(options: AdvertisingOptions) -> Self {
         let names = Mutex::new(options.master_names.iter().cloned().collect());
         Self { names, options, silent_since: Mutex::default(), has_advised: false.into() }
     }

@@ -16,7 +16,7 @@ use sagedb_types::ring::topology::Group;
 use sagedb_types::value::Value;
 
 use super::*;
-use crate::recovery::history::LogChunk;
+use crate::offline::history::LogChunk;
 use crate::store::apply::{apply, moves};
 use crate::store::testing::{claim, commit, entry, next_effect, put};
 

@@ -10,7 +10,7 @@ use std::path::{Path, PathBuf};
 use anyhow::{Context, ensure};
 use sagedb_types::ids::{GroupId, LogId};
 
-use crate::recovery::history::{GroupHistory, LogChunk, Progress};
+use crate::offline::history::{GroupHistory, LogChunk, Progress};
 use crate::store::datadir::check::{CheckReport, check};
 use crate::store::datadir::{self, repair};
 use crate::store::snapshot::read_header;

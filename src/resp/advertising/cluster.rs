@@ -11,10 +11,10 @@ use sagedb_scripts::sha1;
 use sagedb_types::ids::Index;
 
 use crate::backend::{RedisKv, ShardMember};
+use crate::resp::advertising::{AdvertisedNode, AdvertisedShard, Advertiser, ClientEndpoint};
 use crate::resp::call::{LocalCall, map};
-use crate::resp::discovery::{AdvertisedNode, AdvertisedShard, ClientDiscovery, ClientEndpoint};
 
-impl ClientDiscovery {
+impl Advertiser {
     /// `CLUSTER`
     pub(in crate::resp) fn cluster(
         &self,

@@ -20,7 +20,7 @@ use sagedb_types::clock::TimestampMs;
 use sagedb_types::ids::{GroupId, Index};
 use sagedb_types::ring::topology::Topology;
 
-use crate::recovery::history::{GroupHistory, Progress};
+use crate::offline::history::{GroupHistory, Progress};
 
 /// A prefix of one group's log.
 #[derive(Debug, Default)]

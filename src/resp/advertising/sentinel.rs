@@ -11,8 +11,8 @@ use sagedb_types::url::node_of;
 use tokio::time::Instant;
 
 use crate::backend::RedisKv;
+use crate::resp::advertising::{AdvertisedNode, Advertiser, ClientEndpoint};
 use crate::resp::call::{LocalCall, map};
-use crate::resp::discovery::{AdvertisedNode, ClientDiscovery, ClientEndpoint};
 
 /// A silent node is `s_down` after this time. One failed request must not move clients.
 pub(super) const DOWN_AFTER: Duration = Duration::from_secs(1);
@@ -43,7 +43,7 @@ pub(super) enum InstanceRole {
     Sentinel,
 }
 
-impl ClientDiscovery {
+impl Advertiser {
     /// `SENTINEL`
     pub(in crate::resp) fn sentinel(
         &self,

@@ -18,7 +18,7 @@ use sagedb_protocol::cross_shard::{Decision, TxnId, TxnStep};
 use sagedb_protocol::log::Payload;
 use sagedb_types::ids::{GroupId, Index};
 
-use crate::recovery::history::{GroupHistory, Progress};
+use crate::offline::history::{GroupHistory, Progress};
 
 /// A step of two-phase commit on which a step of another group depends.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]

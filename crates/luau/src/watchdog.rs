@@ -7,12 +7,6 @@
 //!
 //! Each MiB by which the heap grows raises an interrupt, too. Luau has no emergency collection, so
 //! its host must collect garbage before an allocation fails.
-//!
-//! This is a crate of its own because mlua has no safe interface for single steps, or for
-//! [`arguments`] and [`values`], and the rest of the workspace forbids `unsafe`.
-
-pub mod arguments;
-pub mod values;
 
 use std::ffi::{c_int, c_void};
 use std::sync::atomic::{AtomicPtr, AtomicU64, Ordering::Relaxed};

@@ -30,9 +30,9 @@ use sagedb_types::ids::GroupId;
 use sagedb_types::kv::scan::Span;
 use sagedb_types::ring::topology::Topology;
 
-use crate::recovery::cut::{GroupCut, LeftOut, move_back};
-use crate::recovery::history::{GroupHistory, Progress, replay};
-use crate::recovery::resolve::Resolution;
+use crate::offline::cut::{GroupCut, LeftOut, move_back};
+use crate::offline::history::{GroupHistory, Progress, replay};
+use crate::offline::resolve::Resolution;
 use crate::store::snapshot::{read_state, write_state};
 use crate::store::state::State;
 

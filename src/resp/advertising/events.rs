@@ -7,8 +7,8 @@ use keyspace::effect::Message;
 use tokio::time::{Instant, sleep};
 
 use crate::backend::RedisKv;
-use crate::resp::discovery::ClientDiscovery;
-use crate::resp::discovery::sentinel::{Instance, InstanceRole, SentinelView};
+use crate::resp::advertising::Advertiser;
+use crate::resp::advertising::sentinel::{Instance, InstanceRole, SentinelView};
 use crate::resp::pubsub::Broker;
 
 /// How often a node looks for another primary.
@@ -18,7 +18,7 @@ const SURVEY_INTERVAL: Duration = Duration::from_millis(250);
 
 const SWITCH_MASTER: &str = "+switch-master";
 
-impl ClientDiscovery {
+impl Advertiser {
     /// Publishes the events at the port of `broker`. Never returns.
     pub(in crate::resp) async fn announce(&self, kv: &impl RedisKv, broker: &Broker) {
         let Some(own) = &self.options.url else { return std::future::pending().await };
@@ -128,8 +128,8 @@ fn has_listeners(broker: &Broker) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::resp::discovery::AdvertisedNode;
-    use crate::resp::discovery::sentinel::DOWN_AFTER;
+    use crate::resp::advertising::AdvertisedNode;
+    use crate::resp::advertising::sentinel::DOWN_AFTER;
 
     /// Each letter is a host, the primary first. A capital one is down.
     fn view(hosts: &str) -> SentinelView {
