@@ -100,10 +100,7 @@ const LEADERSHIP_DRIVER: (&str, &[&str]) =
 
 /// Within `src/resp`, each of these may occur only below these paths.
 const SOCKET: &[(&str, &[&str])] = &[
-    (
-        "RespSocket",
-        &["src/resp/driver.rs", "src/resp/driver", "src/resp/connection.rs", "src/resp/connection"],
-    ),
+    ("RespSocket", &["src/resp/driver", "src/resp/connection"]),
     ("poll_write", &["src/resp/connection/sending.rs"]),
 ];
 
@@ -158,6 +155,7 @@ fn files_that_break_a_rule_are_found() {
         ("src/protocol/log.rs", "use std::fmt;", "no module header"),
         ("src/protocol/log.rs", &long, "longer than"),
         ("src/protocol/log.rs", &wide, "wider than"),
+        ("src/raft.rs", "//! H.", "as mod.rs"),
         ("src/attic/mod.rs", "//! H.", "not in LAYERS"),
         ("src/protocol/log.rs", "//! H.\nuse sagedb_rpc::frame;", "imports `rpc`"),
         ("src/resp/info.rs", "//! H.\nuse crate::api::Rpc;", "its sibling"),
@@ -180,6 +178,9 @@ fn faults(path: &Path, text: &str) -> Vec<String> {
     let mut faults = Vec::new();
     if !text.starts_with("//!") {
         faults.push("has no module header".to_string());
+    }
+    if path.with_extension("").is_dir() {
+        faults.push("belongs into its folder, as mod.rs".to_string());
     }
     let is_code = |line: &&str| !line.is_empty() && !line.starts_with("//");
     if text.lines().map(str::trim).filter(is_code).count() > FILE_LINES_MAX {

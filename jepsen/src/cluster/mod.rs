@@ -5,11 +5,11 @@
 
 mod disks;
 mod layout;
-#[path = "../../tests/common/node.rs"]
+#[path = "../../../tests/common/node.rs"]
 mod node;
-#[path = "../../tests/common/ports.rs"]
+#[path = "../../../tests/common/ports.rs"]
 mod ports;
-#[path = "../../tests/common/process.rs"]
+#[path = "../../../tests/common/process.rs"]
 mod process;
 mod secured;
 

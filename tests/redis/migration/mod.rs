@@ -60,7 +60,7 @@ fn call(client: &mut Connection, line: &str) -> Value {
 /// All types in all encodings, a list of several pages, and a function.
 fn fill(url: &str) {
     let mut client = redis(url);
-    for line in include_str!("../../crates/keyspace/src/rdb/fixtures/commands.txt").lines() {
+    for line in include_str!("../../../crates/keyspace/src/rdb/fixtures/commands.txt").lines() {
         call(&mut client, &line.replace('@', &"long".repeat(5000)));
     }
     let jobs: Vec<_> = (0..LARGE).map(|number| format!("{number:020}")).collect();
