@@ -2,7 +2,8 @@
 //!
 //! Each shard is a Raft group. Its log is the write-ahead log, and its state machine is an ordered
 //! map in memory with snapshots. Stateless coordinators hash keys to groups. `docs/architecture.md`
-//! is the guide to the design. This is the path of one `SET user:1 Ann`:
+//! is the guide to the design, and the glossary (`CONTRIBUTING.md#glossary`) defines terms such as
+//! *group*, *effect* and *tip*. This is the path of one `SET user:1 Ann`:
 //!
 //! 1. `resp` parses it, and passes it to the coordinator. HTTP enters through [`api`] instead.
 //! 2. [`coordinator`] hashes the key to a group and sends the request to the group's leader.

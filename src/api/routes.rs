@@ -241,7 +241,7 @@ impl Routes {
         let not_allowed =
             async |method: Method| refuse(Error::MethodNotAllowed, RequestAccess::of(&method));
         let router = self.router.fallback(not_found).method_not_allowed_fallback(not_allowed);
-        // Otherwise axum would prepare the handler anew for each request.
+        // `with_state` makes axum prepare each handler once, instead of for each request.
         router.with_state(())
     }
 }

@@ -1,4 +1,9 @@
 //! Authentication: checks a request's token, and keeps its user until the response.
+//!
+//! A client sends `Authorization: Bearer [NAME:]TOKEN`, or a name and a token as `Basic`.
+//! [`RequestSender`] finds the user, and runs the handler as that user. So handlers need not pass
+//! the user around, and call [`current_user`] instead. [`LoginFailures`] counts the wrong tokens of
+//! each address.
 
 use std::collections::HashMap;
 use std::fmt::Debug;
@@ -101,7 +106,7 @@ impl RequestSender {
         self.user = table.get(&name).map(|account| Arc::clone(&account.user));
         let name = self.user.as_ref().map_or("", |user| &user.name);
         log_denial_of(self.from, &Denial::new(name, DenialReason::Auth, b"AUTH"));
-        Err(failures.failed(self.from))
+        Err(failures.record(self.from))
     }
 
     /// Answers a request as its user.
@@ -118,7 +123,7 @@ impl RequestSender {
 
 impl LoginFailures {
     /// Counts a wrong token, and returns the error for the client.
-    fn failed(&self, from: Option<IpAddr>) -> Error {
+    fn record(&self, from: Option<IpAddr>) -> Error {
         let Some(from) = from else { return Error::NotAllowed(NotAllowed::Login) };
         let mut failures = self.0.lock();
 
@@ -212,7 +217,7 @@ mod tests {
     #[test]
     fn wrong_tokens_are_counted_for_each_address() {
         let failures = LoginFailures::default();
-        let fail = |host| failures.failed(Some([127, 0, 0, host].into())).code();
+        let fail = |host| failures.record(Some([127, 0, 0, host].into())).code();
         (0..FAILURES_MAX).for_each(|_| assert_eq!(fail(1), "unauthorized"));
         assert_eq!([fail(1), fail(2)], ["too_many_attempts", "unauthorized"]);
     }

@@ -149,7 +149,7 @@ impl<P: Peers> Dispatcher<P> {
             // it waits for a newer ring, with exponential backoff.
             successor = wrong.successor.filter(|id| active.group(*id).is_some());
             let pause = if successor.is_some() { Duration::ZERO } else { next_pause };
-            active = self.ring.refreshed(&active, pause, deadline).await?;
+            active = self.ring.refresh(&active, pause, deadline).await?;
             next_pause = (next_pause + pause).min(ROUTE_PAUSE_MAX);
         }
     }
@@ -187,7 +187,7 @@ impl<P: Peers> Dispatcher<P> {
 
             match result {
                 // No attempt was lost, so the write can use a new session.
-                Err(Error::NoSession) => group.session.ended(&slot),
+                Err(Error::NoSession) => group.session.forget(&slot),
                 result => return result,
             }
         }
@@ -251,11 +251,12 @@ impl<P: Peers> Dispatcher<P> {
         let write = call.write_id().ok_or(CallError::Abandoned)?;
         let action = || Action::EndTxn(TxnStep::Resolve { write });
         let consume = Propose { kind: RequestKind::IdempotentWrite, action: &action };
-        if let Err(error) = self.attempt(group, &consume, member, deadline, false).await? {
+        let is_first = false;
+        if let Err(error) = self.attempt(group, &consume, member, deadline, is_first).await? {
             return Ok(Err(error));
         }
 
-        presence::detached(self.attempt(group, call, member, deadline, false)).await
+        presence::detached(self.attempt(group, call, member, deadline, is_first)).await
     }
 
     /// Sends a call to one member, once.
@@ -324,7 +325,7 @@ impl<P: Peers> Dispatcher<P> {
         // Boxed, because few requests get here.
         let mut replaced = Box::pin(async {
             let Some(replica) = self.peers.replica(group.id) else { return pending().await };
-            replica.group.leadership.replaced(&leader.url).await
+            replica.group.leadership.wait_for_failover(&leader.url).await
         });
 
         // The reply is overdue. Keep waiting, while discovery checks who leads.
@@ -412,7 +413,7 @@ impl<P: Peers> Dispatcher<P> {
             let soon = deadline.at_most(distance::timeout(SESSION_OPENING));
             match self.propose(group, RequestKind::IdempotentWrite, &action, soon).await {
                 Ok((_, Outcome::Done)) => {
-                    group.session.opened(SessionId(newest.load(Ordering::Relaxed)));
+                    group.session.set_open(SessionId(newest.load(Ordering::Relaxed)));
                     return Ok(());
                 }
                 Ok((_, other)) => {

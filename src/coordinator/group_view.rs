@@ -282,8 +282,9 @@ impl GroupView {
             }
         }
 
-        // A report may be stale, so versions and the level never go back.
         state.memory = report.memory;
+
+        // A report may be stale, so versions and the level never go back.
         state.users_version = state.users_version.max(report.users_version);
         if report.settings.document.version >= state.settings.document.version {
             state.settings.clone_from(&report.settings);

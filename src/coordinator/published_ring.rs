@@ -74,7 +74,7 @@ impl PublishedRing {
     ///
     /// # Errors
     /// [`Error::Unavailable`] if the deadline has passed.
-    pub(super) async fn refreshed(
+    pub(super) async fn refresh(
         &self,
         old: &Arc<RingSnapshot>,
         pause: Duration,
@@ -91,7 +91,8 @@ impl PublishedRing {
         drop(timeout(pause.min(deadline.left()), newer).await);
 
         if deadline.has_passed() {
-            // A group that has not answered yet may own the keys.
+            // The keys may not be moving at all, but belong to a group that has not answered yet.
+            // So the error names the groups without a leader, if there are any.
             let moving = || "keys are moving between shards; try again".into();
             return Err(Error::unavailable(old.leaderless().unwrap_or_else(moving)));
         }

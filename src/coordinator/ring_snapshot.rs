@@ -1,5 +1,12 @@
 //! The ring that the coordinator serves: which group owns which keys, as far as the groups have
 //! reported it.
+//!
+//! A [`RingSnapshot`] has two rings. The planned one follows from the topology, and says what each
+//! group *should* own. The other follows from the groups' reports, and routes requests. The two
+//! differ until all keys have moved.
+//!
+//! When a group reports something newer, discovery builds a new snapshot. A request may still use
+//! an old one. That only costs time, because a group refuses the keys that it doesn't own.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -88,7 +95,8 @@ impl RingSnapshot {
             view.raise_level(reports.get(&group.id).map_or(0, |report| report.level));
             groups.push(view);
 
-            // A lagging member may report less than the previous ring knew.
+            // Keep the newer of this report and the previous ring's, because the report may come
+            // from a lagging member.
             let reported =
                 reports.get(&group.id).and_then(|report| Owned::reported(report, &topology));
             let known = previous.and_then(|ring| ring.last_report(group.id, topology.epoch));

@@ -242,7 +242,7 @@ impl<P: Peers> Shards for Coordinator<P> {
                         written => return written.map(drop),
                     }
                 }
-                ring = self.dispatcher.ring.refreshed(&ring, ROUTE_PAUSE_MAX, settled_by).await?;
+                ring = self.dispatcher.ring.refresh(&ring, ROUTE_PAUSE_MAX, settled_by).await?;
             }
             Ok(())
         };

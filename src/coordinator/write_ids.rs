@@ -73,7 +73,7 @@ impl GroupSession {
         self.open.lock().is_some()
     }
 
-    pub(super) fn opened(&self, session: SessionId) {
+    pub(super) fn set_open(&self, session: SessionId) {
         *self.open.lock() = Some(Arc::new(Slots { session, state: Mutex::default() }));
     }
 
@@ -96,7 +96,7 @@ impl GroupSession {
     }
 
     /// Forgets the session of `slot`, which the group has ended. A newer session stays open.
-    pub(super) fn ended(&self, slot: &WriteSlot) {
+    pub(super) fn forget(&self, slot: &WriteSlot) {
         self.open.lock().take_if(|open| open.session == slot.write.session);
     }
 }
@@ -156,7 +156,7 @@ mod tests {
     fn an_id_is_used_once_and_the_lowest_slot_first() {
         let session = GroupSession::default();
         assert_eq!(session.slot().err(), Some(NoSlot::NoSession));
-        session.opened(SessionId(7));
+        session.set_open(SessionId(7));
         let slots: Vec<_> = (0..3).map(|_| session.slot().expect("a slot")).collect();
         assert_eq!(slots.iter().map(id).collect::<Vec<_>>(), [(7, 0, 1), (7, 1, 1), (7, 2, 1)]);
         drop(slots);
@@ -170,12 +170,12 @@ mod tests {
     #[test]
     fn the_end_of_a_session_does_not_affect_a_later_one() {
         let session = GroupSession::default();
-        session.opened(SessionId(7));
+        session.set_open(SessionId(7));
         let old = session.slot().expect("a slot");
-        session.ended(&old);
+        session.forget(&old);
         assert_eq!(session.slot().err(), Some(NoSlot::NoSession));
-        session.opened(SessionId(8));
-        session.ended(&old);
+        session.set_open(SessionId(8));
+        session.forget(&old);
         drop(old);
         assert_eq!(session.slot().as_ref().map(id), Ok((8, 0, 1)));
     }
@@ -183,7 +183,7 @@ mod tests {
     #[test]
     fn the_number_of_slots_is_limited() {
         let session = GroupSession::default();
-        session.opened(SessionId(7));
+        session.set_open(SessionId(7));
         let mut slots: Vec<_> =
             (0..SESSION_SLOTS_MAX).map(|_| session.slot().expect("a slot")).collect();
         assert_eq!(session.slot().err(), Some(NoSlot::Full));

@@ -1,4 +1,21 @@
 //! Applies commands to the tip, and batches them into log entries.
+//!
+//! The *tip* is the leader's applied state plus the changes that Raft has yet to commit. Each
+//! command changes the tip at once, so that the next request sees its result. The command also
+//! joins the *open batch*. A batch becomes one log entry, so its commands share the cost of
+//! replication.
+//!
+//! 1. [`Batches::reserve`] finds room for a command. If the open batch is full, that batch is
+//!    closed and the next one opens.
+//! 2. [`Batches::push`] applies the command to the tip, and adds it to the open batch.
+//! 3. [`Batches::take`] hands out the batches so far, to be proposed to Raft.
+//!
+//! For example, `n` is 5 and two clients send `INCR n`. The second finds 6 in the tip, although
+//! nothing is committed yet. One batch carries both effects: `n = 6` and `n = 7`.
+//!
+//! These effects are right only if `n` was 5. So each batch names its parent batch and its own log
+//! index, and replicas reject the batch at any other place in the log. The executor then starts
+//! over from the applied state, with [`Batches::rebase`].
 
 use std::collections::BTreeSet;
 
@@ -57,8 +74,8 @@ impl Batches {
         self.divergence_bytes > knobs::DIVERGENCE_BYTES_MAX.get()
     }
 
-    /// The index of the open batch. Opens one if there is none.
-    pub(super) fn index(&mut self) -> Index {
+    /// Opens a batch unless one is open, and returns the log index of the open batch.
+    pub(super) fn ensure_open(&mut self) -> Index {
         if self.open_bytes.is_none() {
             self.last_id.0 = self.last_id.0.wrapping_add(1);
             let (parent, index) = self.tip.open(self.last_id);
@@ -73,7 +90,7 @@ impl Batches {
     pub(super) fn reserve(&mut self, effects: &[Effect], more_bytes: usize) -> Index {
         let bytes = effects.iter().map(Effect::bytes).sum::<usize>() + more_bytes;
 
-        // An empty batch accepts a command of any size.
+        // An empty batch accepts a command of any size, because a command can't be split.
         let held = self.open_bytes.unwrap_or(0);
         let is_too_large = held > 0 && held + bytes > knobs::BATCH_BYTES_MAX.get();
         let is_full = is_too_large
@@ -82,7 +99,7 @@ impl Batches {
             self.close();
         }
 
-        let index = self.index();
+        let index = self.ensure_open();
         self.expiry_debt.charge(&self.tip, effects);
         self.open_bytes = self.open_bytes.map(|held| held + bytes);
         self.divergence_bytes += bytes + (1 + effects.len()) * COPIED_BYTES;

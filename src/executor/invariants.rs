@@ -19,7 +19,7 @@ use crate::executor::subtxns::SubtxnState;
 macro_rules! invariant {
     ($condition:expr, $($message:tt)*) => {
         if !$condition {
-            return Err(violated(&format!($($message)*)));
+            return Err(report_violation(&format!($($message)*)));
         }
     };
 }
@@ -76,7 +76,7 @@ fn changed_keys(effects: &[Effect]) -> impl Iterator<Item = &Key> {
 
 /// Reports a violated rule, and returns the error for the client.
 #[cold]
-fn violated(rule: &str) -> Error {
+fn report_violation(rule: &str) -> Error {
     tracing::error!(rule, "request refused because of a bug in the executor");
     assert!(!cfg!(test) && !program::is_verifying(), "{rule}");
     invariants::count_violation();

@@ -432,7 +432,7 @@ impl Executor {
 
     /// The index of a batch that confirms the tip if it is applied. It may be empty.
     pub(crate) fn confirming_batch(&mut self) -> Index {
-        self.batches.index()
+        self.batches.ensure_open()
     }
 
     /// Whether there are batches that are not taken yet.

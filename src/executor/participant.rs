@@ -1,4 +1,18 @@
 //! A group's side of a cross-shard transaction; see [`sagedb_protocol::cross_shard`].
+//!
+//! The leader keeps its share of the transaction in memory, as a *subtransaction*: the locked keys,
+//! and a write set with the uncommitted effects. The coordinator drives it through two stages:
+//!
+//! 1. Each *step* locks keys, and executes work on the write set. Nothing is logged, and no other
+//!    request sees the effects.
+//! 2. The coordinator ends the subtransaction. `Prepare` logs the locks and the effects without
+//!    applying the effects, so that they survive a change of leader. `Decide`, in one of the
+//!    groups, logs the decision together with that group's effects. This commits the transaction.
+//!
+//! Until the second stage, a subtransaction can be lost, for example with its leader. So the
+//! coordinator always says how many steps it has seen. If the leader's count doesn't fit, or a
+//! value that was read is no longer current, the transaction can't go on. It never commits with
+//! only some of its writes.
 
 use std::collections::BTreeSet;
 use std::mem;

@@ -1,4 +1,18 @@
 //! One request's view of a state. It enforces the user's rights, the group's ranges, and the locks.
+//!
+//! Commands know nothing about users, groups or locks. They use a key space, which asks the
+//! [`View`] for permission and for items. So the checks also cover the keys that a script computes
+//! while it runs.
+//!
+//! A key is looked up in three layers, and the first layer that knows the key wins:
+//!
+//! 1. The *write set*: the request's own uncommitted effects.
+//! 2. The *overlay*: items that earlier requests have written to the executor's tip, and that are
+//!    not merged into the tip's map yet. A read outside the executor has no overlay.
+//! 3. The map of the state.
+//!
+//! A request changes only its write set, so [`View::run`] can roll it back without touching the
+//! state. The [`ViewRole`] decides which locks stand in the request's way.
 
 use std::cell::Cell;
 use std::collections::BTreeSet;

@@ -32,7 +32,8 @@ pub(crate) fn open(directories: &[PathBuf]) -> anyhow::Result<BTreeMap<GroupId, 
     let mut best: BTreeMap<GroupId, StoppedReplica> = BTreeMap::new();
     for directory in directories {
         for path in replicas_in(directory).with_context(|| directory.display().to_string())? {
-            let replica = StoppedReplica { report: check(&path)?, _lock: datadir::unused(&path)? };
+            let replica =
+                StoppedReplica { report: check(&path)?, _lock: datadir::lock_if_unused(&path)? };
             if !replica.report.ok {
                 tracing::warn!(
                     "skipping {}: {}",

@@ -203,13 +203,15 @@ impl Libraries {
         let version = read.item.as_ref().map(|item| item.version);
 
         if version != cached.version {
-            // An HTTP client with rights on all keys may have written anything there.
+            // Validate the stored value: an HTTP client with rights on all keys may have
+            // overwritten it.
             let codes =
                 read.item.and_then(|item| rdb::restore_libraries(&item.value.data.bytes()).ok());
             let mut catalog = Catalog::default();
             for code in codes.unwrap_or_default() {
                 let loaded = cached.catalog.load(vec![code.clone()]).await;
-                match loaded.and_then(|libraries| catalog.add(&libraries[0], false)) {
+                let replaces = false;
+                match loaded.and_then(|libraries| catalog.add(&libraries[0], replaces)) {
                     Ok(()) => {}
                     // A timeout doesn't prove that the code is invalid.
                     Err(error) if error == Library::timeout() => return Err(error),

@@ -42,7 +42,7 @@ impl Hosted {
 
     /// Waits until the replica can't continue, and returns the reason. Can be cancelled and called
     /// again.
-    pub(super) async fn failed(&mut self) -> anyhow::Error {
+    pub(super) async fn wait_for_failure(&mut self) -> anyhow::Error {
         (&mut self.running).await.unwrap_or_else(|error| anyhow!("the replica panicked: {error}"))
     }
 
@@ -105,7 +105,7 @@ async fn run(
 
         let reason = tokio::select! {
             error = failure(&replica) => return Ok(error),
-            reason = replica.quarantined() => reason,
+            reason = replica.wait_for_quarantine() => reason,
         };
 
         // Stop serving the quarantined replica. The next iteration treats its data as corrupt.
@@ -127,7 +127,7 @@ async fn failure(replica: &Replica) -> anyhow::Error {
         }
     };
     tokio::select! {
-        reason = replica.failed() => anyhow!("the replica has failed: {reason}"),
+        reason = replica.wait_for_failure() => anyhow!("the replica has failed: {reason}"),
         error = refused => error,
     }
 }

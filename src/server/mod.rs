@@ -277,12 +277,14 @@ impl RunningServer {
 
     /// Waits until the server can't continue, and returns the reason. Can be cancelled and called
     /// again.
-    pub(crate) async fn failed(&mut self) -> anyhow::Error {
+    pub(crate) async fn wait_for_failure(&mut self) -> anyhow::Error {
         if self.replicas.is_empty() {
             return pending().await;
         }
 
-        let failed = select_all(self.replicas.iter_mut().map(|replica| Box::pin(replica.failed())));
+        let failed = select_all(
+            self.replicas.iter_mut().map(|replica| Box::pin(replica.wait_for_failure())),
+        );
         let coordinator = if self.needs_slots { self.coordinator.as_ref() } else { None };
         tokio::select! {
             (error, ..) = failed => error,
@@ -309,7 +311,8 @@ impl RunningServer {
         join_all(replicas.iter().map(async |replica| {
             replica.group.leadership.retire();
             if replica.is_quarantined() {
-                // A quarantined leader would send its wrong state to others.
+                // Stop at once: a quarantined replica has corrupt data, and as a leader would send
+                // that data to others.
                 return replica.shutdown().await;
             }
 
@@ -399,7 +402,7 @@ pub(crate) async fn run(
         }))
     });
 
-    let failures = select_all(servers.iter_mut().map(|server| Box::pin(server.failed())));
+    let failures = select_all(servers.iter_mut().map(|server| Box::pin(server.wait_for_failure())));
     let failure = tokio::select! {
         (error, ..) = failures => Some(error),
         () = stop => None,

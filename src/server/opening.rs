@@ -77,7 +77,8 @@ async fn detect(socket: &mut (impl AsyncRead + Unpin)) -> io::Result<(WireProtoc
 pub(super) async fn open(mut socket: TcpStream, tls: Option<Tls>) -> io::Result<OpenedSocket> {
     let Some(tls) = tls else {
         let socket = MovableSocket::new(socket);
-        return opened(socket.probe(), socket, true).await;
+        let is_member = true;
+        return finish_opening(socket.probe(), socket, is_member).await;
     };
 
     // A client without TLS gets an error in its own protocol, instead of a failed handshake.
@@ -98,11 +99,11 @@ pub(super) async fn open(mut socket: TcpStream, tls: Option<Tls>) -> io::Result<
 
     let socket = tls.accept(MovableSocket::new(socket)).await?;
     let is_member = socket.get_ref().1.peer_certificates().is_some();
-    opened(socket.get_ref().0.probe(), socket, is_member).await
+    finish_opening(socket.get_ref().0.probe(), socket, is_member).await
 }
 
 /// Detects the protocol on a socket whose TLS handshake, if any, is complete.
-async fn opened(
+async fn finish_opening(
     probe: SocketProbe,
     mut socket: impl Transport,
     is_member: bool,

@@ -64,8 +64,8 @@ impl RequestCounts {
         counts
     }
 
-    /// Adds a line of the metrics. Returns `None` unless the line is a histogram bucket of a Redis
-    /// command or of an HTTP operation on keys.
+    /// Adds a line of the Prometheus text. Returns `None` unless the line is a histogram bucket of
+    /// a Redis command or of one of the [`DATA_OPERATIONS`].
     fn add(&mut self, line: &str) -> Option<()> {
         let bucket = line.strip_prefix("sage_request_duration_seconds_bucket{")?;
         let (labels, count) = bucket.split_once("} ")?;

@@ -125,10 +125,10 @@ pub(in crate::sim) async fn shard(
     };
     let reason = tokio::select! {
         biased;
-        reason = replica.failed() => Some(reason),
+        reason = replica.wait_for_failure() => Some(reason),
         reason = refused => Some(reason),
         // The simulation has no faulty memory.
-        reason = replica.quarantined() => Some(format!("it was quarantined: {reason}")),
+        reason = replica.wait_for_quarantine() => Some(format!("it was quarantined: {reason}")),
         () = outside.stop.cancelled() => None,
     };
     if let Some(reason) = reason {

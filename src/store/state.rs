@@ -246,7 +246,8 @@ impl State {
         &self,
         span: &Span,
     ) -> impl DoubleEndedIterator<Item = Stored<'_>> + Send + use<'_> {
-        // A new group may have many keys that it does not serve yet.
+        // A new group may have received many keys that it does not serve yet. Skip them all at
+        // once, instead of filtering them one by one.
         let ranks = if self.owns_nothing() { 0..0 } else { self.map.ranks(span) };
         let hidden = self.hidden();
         self.map.range(ranks).filter(move |Stored { key, .. }| {
@@ -297,7 +298,10 @@ impl State {
         };
 
         let token = self.token(key);
-        if claim.owns(token) || planted::bug(Bug::IgnoreOwnership) {
+        if claim.owns(token) {
+            return Ok(());
+        }
+        if planted::bug(Bug::IgnoreOwnership) {
             return Ok(());
         }
 

@@ -179,7 +179,8 @@ fn mismatch() -> Error {
 pub(crate) async fn delete<K: Kv>(api: Arc<Api<K>>, call: ApiCall) -> Result<Response, Error> {
     let prefix = call.query.bound("prefix")?;
     match (prefix.is_empty(), call.query.flag("all")?) {
-        // An empty prefix is usually a variable that was not set.
+        // An empty prefix would delete all keys, but usually comes from a variable that was not
+        // set.
         (true, false) => return Err(invalid("prefix", "empty; send all=true to delete all keys")),
         (false, true) => return Err(invalid("all", "can't be combined with a prefix")),
         (true, true) | (false, false) => {}

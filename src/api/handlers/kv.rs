@@ -70,7 +70,8 @@ impl<'a, K: Kv> KeyWriteRequest<'a, K> {
     /// Adds to the score of a member of a sorted set.
     async fn add_to_score(self, member: &str, by: Score) -> Result<Response, Error> {
         let member = escaped::to_bytes(member).into();
-        let (at, body) = self.call(Write::AddScore { member, by }, false).await?;
+        let deletes = false;
+        let (at, body) = self.call(Write::AddScore { member, by }, deletes).await?;
         Ok(written(&at, &body))
     }
 

@@ -1,5 +1,12 @@
 //! `/ring`: adds and removes groups, and shows the progress. [`crate::coordinator::discovery`]
 //! moves the keys.
+//!
+//! A change is a compare-and-set on the topology. [`change`] computes the next topology from the
+//! current one, and proposes it to the home group. If another change came first, the home group
+//! refuses, and [`change`] starts again from the newer topology.
+//!
+//! The request doesn't wait for keys to move. A client follows the moves with [`show`], which asks
+//! the leaders of all groups.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -38,7 +45,7 @@ pub(crate) async fn show<P: Peers>(
     dispatcher: &Dispatcher<P>,
     deadline: Deadline,
 ) -> Result<RingBody, Error> {
-    // A new cluster has no ring for a moment.
+    // A new cluster has no ring for a moment, so wait for one, for up to half of the time.
     let active = dispatcher.ring.active_by(deadline.at_most(deadline.left() / 2)).await?;
     Ok(show_since(dispatcher, &active, &active.topology, deadline).await)
 }
@@ -79,12 +86,12 @@ pub(crate) async fn change<P: Peers>(
         && claim.topology.cluster == active.topology.cluster
     {
         while active.topology.epoch < claim.topology.epoch {
-            active = dispatcher.ring.refreshed(&active, ROUTE_PAUSE_MAX, deadline).await?;
+            active = dispatcher.ring.refresh(&active, ROUTE_PAUSE_MAX, deadline).await?;
         }
     }
 
     loop {
-        let Some(next) = changed(dispatcher, &active.topology, change, deadline).await? else {
+        let Some(next) = plan_change(dispatcher, &active.topology, change, deadline).await? else {
             return Ok(show_since(dispatcher, &active, &active.topology, deadline).await);
         };
 
@@ -102,7 +109,7 @@ pub(crate) async fn change<P: Peers>(
                 _,
                 Outcome::Refused(Refusal::OldEpoch { .. } | Refusal::NotHome | Refusal::NotNow),
             ) => {
-                active = dispatcher.ring.refreshed(&active, ROUTE_PAUSE_MAX, deadline).await?;
+                active = dispatcher.ring.refresh(&active, ROUTE_PAUSE_MAX, deadline).await?;
             }
             (_, other) => return Err(refused(format!("{other:?}"))),
         }
@@ -114,7 +121,7 @@ fn refused(reason: String) -> Error {
 }
 
 /// The topology after a change; `None` if it would be the same.
-async fn changed<P: Peers>(
+async fn plan_change<P: Peers>(
     dispatcher: &Dispatcher<P>,
     topology: &Topology,
     change: &RingChange,

@@ -72,7 +72,8 @@ fn restore_point(groups: &[GroupBody]) -> ArchiveStatus {
     }
 }
 
-/// Marks the groups that have more than twice the average rate of the other groups.
+/// Marks the groups whose rate is at least [`HOT_RATE_MIN`], and more than twice the average rate
+/// of the other groups.
 fn mark_hot(groups: &mut [GroupBody]) {
     let total: u128 = groups.iter().map(|group| u128::from(group.ops_per_sec)).sum();
     let others = groups.len().saturating_sub(1) as u128;

@@ -1,4 +1,9 @@
 //! Reads and changes the documents in the groups. [`sagedb_base::documents`] has the design.
+//!
+//! A *document* is a versioned value of the whole cluster, such as the users or the settings. Each
+//! group has a copy. A change is a compare-and-set in the home group, whose log thereby orders all
+//! changes, and is then copied to the other groups. [`DocumentRepair`] updates the groups that have
+//! missed it.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -101,7 +106,7 @@ pub(in crate::coordinator) async fn write<P: Peers>(
                 }
             }
         }
-        ring = dispatcher.ring.refreshed(&ring, ROUTE_PAUSE_MAX, deadline).await?;
+        ring = dispatcher.ring.refresh(&ring, ROUTE_PAUSE_MAX, deadline).await?;
     }
 }
 

@@ -24,7 +24,7 @@ pub(crate) async fn list<P: Peers>(
     dispatcher: &Dispatcher<P>,
     deadline: Deadline,
 ) -> Result<Vec<MemberBody>, Error> {
-    // A new cluster has no ring for a moment.
+    // A new cluster has no ring for a moment, so wait for one, for up to half of the time.
     ask_for_members(dispatcher, deadline.at_most(deadline.left() / 2)).await?;
     Ok(cluster(dispatcher, deadline).await?.groups.into_iter().flat_map(members).collect())
 }
@@ -168,7 +168,8 @@ fn in_groups<'a>(
         return Ok(vec![(group, change)]);
     }
 
-    // Otherwise the URLs are those of nodes, and stand for their replicas in each group.
+    // The request names no group, so its URLs are those of nodes. Each stands for that node's
+    // replica in every group.
     let of_node =
         |group: &'a GroupView| (group, change.map(|node| format!("{node}/shards/{}", group.name)));
 

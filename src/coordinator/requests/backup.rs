@@ -41,7 +41,8 @@ pub(crate) async fn backup<P: Peers>(
     });
     let groups = GroupBackup::start(try_join_all(ready).await?, deadline).await?;
 
-    // A key that moves meanwhile would be missing or duplicated.
+    // All snapshots must agree with the ring on who owns what. A key that has moved between two
+    // snapshots would be in both, or in neither.
     let owner_since: Vec<Index> = groups.iter().map(|group| group.start.owner_since).collect();
     if active.owner_since(&Span::default()) != Some(owner_since) {
         dispatcher.ring.doubt(&active);

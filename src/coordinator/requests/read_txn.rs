@@ -45,7 +45,7 @@ pub(super) async fn read_txn<P: Peers>(
     loop {
         match read_rounds(dispatcher, &active, txn, deadline).await {
             Err(Error::WrongShard(_)) => {
-                active = dispatcher.ring.refreshed(&active, ROUTE_PAUSE_MAX, deadline).await?;
+                active = dispatcher.ring.refresh(&active, ROUTE_PAUSE_MAX, deadline).await?;
             }
             result => return result,
         }
@@ -101,7 +101,8 @@ async fn read_group<P: Peers>(
 
 /// Whether no key has changed between two reads of the same keys.
 fn agree(old: &ReadAll, new: &ReadAll) -> bool {
-    // A new time to live changes no version. (One that is set and taken back goes unnoticed.)
+    // Compare the expiries too, because a new time to live changes no version. (One that is set and
+    // taken back goes unnoticed.)
     let item = |item: &Option<Item>| item.as_ref().map(|item| (item.version, item.expires));
     let unchanged = old.items.iter().map(item).eq(new.items.iter().map(item));
 
@@ -130,6 +131,7 @@ fn answer(
     let result = read::txn(&state, txn, &Inputs::default());
     let outcome = result.unwrap_or(Err(Decline::Abandoned)).map_err(|why| why.at(at.clone()))?;
     let output = Output::Txn(Arc::new(TxnOutcome { now, elsewhere: positions, ..outcome }));
+    // `ts` is the time of a write, and 0 means that the request has only read.
     Ok(Written { at, ts: 0, output, acks: Acks::default() })
 }
 

@@ -115,16 +115,18 @@ async fn until_applied<P: Peers>(
 ) {
     let at_least = vec![GroupIndex { group: Arc::clone(&group.name), index }];
     loop {
-        // A group without keys has handed the writes to another.
+        // The read needs a key of this group. If the group owns none any more, the writes have
+        // moved to another group, and there is nothing to wait for here.
         let ring = dispatcher.ring.active();
         let Some(key) = ring.ok().and_then(|ring| ring.key_in(group.id)) else { return };
         let get = Get { at_least: at_least.clone(), ..Get::new(key, Consistency::Stale) };
 
-        // A member that was replaced meanwhile has a new node id.
+        // Look the member up by its URL: if it was replaced meanwhile, it has a new node id.
         let members = group.members();
+        let is_first = false;
         if let Some(current) = members.iter().find(|current| current.url == member.url)
             && let Ok(Ok(read)) = dispatcher
-                .attempt(group, &get, current, Deadline::after(REQUEST_TIMEOUT_DEFAULT), false)
+                .attempt(group, &get, current, Deadline::after(REQUEST_TIMEOUT_DEFAULT), is_first)
                 .await
             && read.at.index >= index
         {

@@ -32,7 +32,7 @@ pub(crate) async fn scan<P: Peers>(
     let mut active = dispatcher.ring.active_by(deadline).await?;
     loop {
         let Some(expected) = active.owner_since(&scan.span) else {
-            active = dispatcher.ring.refreshed(&active, ROUTE_PAUSE_MAX, deadline).await?;
+            active = dispatcher.ring.refresh(&active, ROUTE_PAUSE_MAX, deadline).await?;
             continue;
         };
 
@@ -46,7 +46,7 @@ pub(crate) async fn scan<P: Peers>(
         if owner_since == expected {
             return merge(parts, scan.want);
         }
-        active = dispatcher.ring.refreshed(&active, ROUTE_PAUSE_MAX, deadline).await?;
+        active = dispatcher.ring.refresh(&active, ROUTE_PAUSE_MAX, deadline).await?;
     }
 }
 

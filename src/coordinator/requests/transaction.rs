@@ -1,5 +1,17 @@
 //! The coordinator's side of a cross-shard transaction; [`sagedb_protocol::cross_shard`] has the
 //! protocol.
+//!
+//! A [`TxnAttempt`] uses two-phase locking and two-phase commit:
+//!
+//! 1. The first step locks the declared keys, one group after the other. All transactions visit the
+//!    groups in the same order, so they can't deadlock.
+//! 2. Later steps go to their groups in parallel, and never wait for a lock.
+//! 3. To commit, all groups but one vote. The remaining one, the *deciding group*, then logs the
+//!    decision, and the others learn it in the background.
+//!
+//! Until the decision is sent, the attempt can abort by just unlocking. [`TxnRetries`] then starts
+//! another attempt if that can help. For example, if a later step has found an undeclared key
+//! locked, the next attempt declares that key, and so may wait for it.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::mem;
@@ -129,7 +141,7 @@ impl<'a, P: Peers> TxnRetries<'a, P> {
                 });
             }
 
-            ring = dispatcher.ring.refreshed(&ring, ROUTE_PAUSE_MAX, deadline).await?;
+            ring = dispatcher.ring.refresh(&ring, ROUTE_PAUSE_MAX, deadline).await?;
         }
     }
 
@@ -145,7 +157,7 @@ impl<'a, P: Peers> TxnRetries<'a, P> {
             TxnStop::Aborted(Abort::Locked(key)) => drop(self.keys.insert(key)),
             TxnStop::Failed(Error::WrongShard(_)) => {
                 let ring = &self.dispatcher.ring;
-                ring.refreshed(&ring.active()?, ROUTE_PAUSE_MAX, self.deadline).await?;
+                ring.refresh(&ring.active()?, ROUTE_PAUSE_MAX, self.deadline).await?;
             }
             TxnStop::Aborted(_) | TxnStop::Failed(_) | TxnStop::Recalled(_) => return Err(stop),
         }
@@ -215,15 +227,19 @@ impl<P: Peers> TxnAttempt<P> {
         for (group, mut lock) in mem::take(&mut self.declared).into_iter().rev() {
             steps.entry(group).or_default().lock.append(&mut lock);
             if is_first && let Some(step) = steps.remove(&group) {
-                let step = self.message(group, step, true);
+                let waits_for_locks = true;
+                let step = self.message(group, step, waits_for_locks);
                 let reply = self.send_step(group, step).await;
                 results.insert(group, self.accept(group, reply)?);
             }
         }
 
         // The remaining work waits for no lock, so its order doesn't matter.
-        let steps: Vec<_> =
-            steps.into_iter().map(|(id, step)| (id, self.message(id, step, false))).collect();
+        let waits_for_locks = false;
+        let steps: Vec<_> = steps
+            .into_iter()
+            .map(|(id, step)| (id, self.message(id, step, waits_for_locks)))
+            .collect();
         let this = &*self;
         let sent =
             steps.into_iter().map(async |(group, step)| (group, this.send_step(group, step).await));
@@ -386,7 +402,7 @@ impl<P: Peers> TxnAttempt<P> {
         let reply =
             self.end_subtxn(&self.deciding, Phase::Decide { prepared: positions, keyed }).await;
         if let Err(Error::NoSession) = reply {
-            self.deciding.session.ended(&self.slot);
+            self.deciding.session.forget(&self.slot);
         }
 
         // With an idempotency key, this may be the reply to an earlier attempt. Then it doesn't

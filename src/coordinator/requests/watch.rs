@@ -1,5 +1,10 @@
 //! Watches at a coordinator: reads the changes of each group from the replica in this process, or
 //! else from the leader.
+//!
+//! Each replica keeps its recent changes in memory, so [`Groups`] can choose whom to ask. A local
+//! follower is cheapest, but can't tell whether there are no changes or it only lags behind. So the
+//! leader is asked at the same time, and sends its changes only if the follower is late. If the
+//! leader no longer has the changes, the other members are asked.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -57,7 +62,7 @@ pub(crate) async fn watch<P: Peers>(
             }
         }
 
-        active = dispatcher.ring.refreshed(&active, ROUTE_PAUSE_MAX, deadline).await?;
+        active = dispatcher.ring.refresh(&active, ROUTE_PAUSE_MAX, deadline).await?;
     }
 }
 
@@ -175,7 +180,8 @@ impl<P: Peers> Groups<P> {
             }
 
             let deadline = deadline.with_timeout(timeout);
-            let result = self.dispatcher.attempt(group, &request, member, deadline, false).await;
+            let is_first = false;
+            let result = self.dispatcher.attempt(group, &request, member, deadline, is_first).await;
             // A member that lags behind the position returns nothing.
             if let Ok(Ok(batch)) = result
                 && batch.next > request.from

@@ -39,7 +39,7 @@ pub(crate) async fn write_all<P: Peers>(
             Ok(at) => return Ok(Deleted { at, keys }),
             // Keys may have moved to a group that had already deleted its keys.
             Err(Error::WrongShard(_)) => {
-                match dispatcher.ring.refreshed(&active, ROUTE_PAUSE_MAX, deadline).await {
+                match dispatcher.ring.refresh(&active, ROUTE_PAUSE_MAX, deadline).await {
                     Ok(newer) => {
                         active = newer;
                         continue;

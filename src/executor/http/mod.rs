@@ -1,4 +1,16 @@
 //! The writes and transactions of the HTTP API, as functions on the key space.
+//!
+//! A request has one of three forms, which differ in what a failure undoes:
+//!
+//! - A write of one key ([`key_write`]) takes effect only if its condition holds.
+//! - A transaction ([`txn()`]) evaluates its conditions, and then runs either its `then` or its
+//!   `otherwise` operations. If one operation fails, all are rolled back.
+//! - A batch is a list of operations that succeed or fail independently. It is unrelated to the
+//!   executor's batches, which are log entries.
+//!
+//! A restore sends the *lines* of a backup file as a batch. A line holds one value, or one *page*
+//! of a large collection. Pages are *staged*: collected in a hidden key until the last one has
+//! arrived.
 
 mod restore;
 

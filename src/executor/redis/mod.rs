@@ -1,4 +1,14 @@
 //! Pipelines, transactions and scripts of Redis clients, on one key space.
+//!
+//! A *unit* is what executes atomically: one command, one script, or `MULTI` … `EXEC`. A *pipeline*
+//! is a sequence of units. A unit can go wrong in two ways:
+//!
+//! - An *error*, such as `WRONGTYPE`, is an ordinary reply. The pipeline goes on, as in Redis.
+//! - An *abort* means that the unit can't complete here and now, for example because a key is
+//!   locked. The unit is rolled back, and the pipeline stops.
+//!
+//! For example, `b` is locked in the pipeline `SET a 1`, `SET b 2`, `SET c 3`. Only the first unit
+//! takes effect. The coordinator gets one reply, and sends the other two units again.
 
 pub(super) mod redelivery;
 
@@ -24,7 +34,7 @@ use crate::executor::{Inputs, lookups};
 pub(super) struct UnitRunner<'a> {
     pub(super) client: &'a RedisClient,
     pub(super) inputs: &'a Inputs,
-    /// The lists whose pops are kept.
+    /// The lists for which the group keeps a copy of each pop, until its delivery is confirmed.
     pub(super) redelivered: &'a [Pattern],
 }
 

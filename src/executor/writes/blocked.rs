@@ -255,7 +255,8 @@ impl Executor {
             return Executed::Refused(Error::BadRequest("the command can't be parked".into()));
         };
 
-        // A retry keeps its rank. An older command of the slot has no client any more.
+        // A retry keeps its place in the queue. If the slot holds an older command instead, no
+        // client waits for that command any more.
         let mut arrival = None;
         if let Some((earlier, id)) = self.blocked.in_slot(park.id) {
             if id.seq > park.id.seq {

@@ -1,4 +1,17 @@
 //! Executes a client's write in one group, and logs its effects and its result.
+//!
+//! A write goes through four steps:
+//!
+//! 1. **Recall.** If the group remembers the write's id, this is a retry. It gets the earlier
+//!    result, and is not executed again.
+//! 2. **Admit.** The group must own the keys, and have space if the write adds data.
+//! 3. **Evaluate.** The write runs on the tip, and collects its effects in a write set of its own.
+//! 4. **Commit.** The effects, the id and the result join a batch as one command. A write without
+//!    effects can sometimes skip this step; see [`Logging`].
+//!
+//! For example, `INCR n` finds 5. The log gets "`n` is 6, and the write with this id has returned
+//! 6". Every replica that has the effect thus has the result, too. If the reply is lost, even a new
+//! leader answers the retry with 6 instead of counting to 7.
 
 pub(super) mod blocked;
 
@@ -33,7 +46,8 @@ use crate::executor::{Executed, Executor, Inputs, http, recency};
 use crate::store::dedup::keyed_id;
 use crate::store::state::State;
 
-/// Below this level, a node could report a page that is partly staged as restored.
+/// A restore sends a large collection in parts, called pages. Below this protocol level, a node
+/// could report a page as restored although the group has stored only some of it.
 const PARTIAL_PAGE_LEVEL: u8 = 3;
 
 /// How often one pipeline pauses for parked commands. Each pause logs its replies so far.
@@ -171,7 +185,8 @@ impl Executor {
             self.commit(Commit { version_floor, ..Commit::default() }, writes, ids, ts, result);
         self.reservations.add_to_batch(self.batches.tip.index(), unallocated);
 
-        // A watch that starts at this entry would miss later changes of these keys in the entry.
+        // The response names this entry, and a watch that starts from there would miss further
+        // changes within the entry. So later changes of these keys go to a later batch.
         self.batches.seal(write.keys());
         if let ClientWrite::DeleteSpan { .. } = write {
             self.batches.close();
@@ -298,7 +313,8 @@ impl Executor {
             }
             ClientWrite::DeleteSpan { span, limit, .. } => Ok(self.delete_span(db, span, *limit)?),
             ClientWrite::RaiseVersions(_) => {
-                // A transaction may have chosen a lower version for a new key.
+                // An open transaction may already have chosen a version for a new key, below the
+                // raised floor. So wait until no transaction holds a lock.
                 let mut locked = self.state().open_txns.locked().chain(self.subtxns.locked());
                 if let Some(key) = locked.next() {
                     return Err(Abort::Locked(key.clone()));
@@ -313,7 +329,8 @@ impl Executor {
     fn delete_span(&self, db: &mut Keyspace<'_>, span: &Span, limit: u32) -> Result<Output, Abort> {
         let tip = self.state();
 
-        // First delete the hidden keys: staged pages and kept pops.
+        // First delete the hidden keys. They hold the pages of unfinished restores, and the copies
+        // of popped elements whose delivery is not confirmed yet (kept pops).
         let pages = tip
             .staging_keys(span)
             .filter(|key| !names::is_kept(key) && tip.check_owned(key).is_ok());
@@ -391,7 +408,7 @@ impl Executor {
         let dedup = &self.state().dedup;
         let outcome = session.and_then(|write| dedup.look_up(write));
         let outcome = outcome.or_else(|| dedup.look_up_key(keyed.as_ref()?, self.now_ms()))?;
-        Some(Executed::Logged(self.batches.index(), outcome))
+        Some(Executed::Logged(self.batches.ensure_open(), outcome))
     }
 
     /// Logs only a result, which the group remembers under `ids`.

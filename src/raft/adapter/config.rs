@@ -28,7 +28,8 @@ pub(crate) fn config(
         enable_elect: false,
         quorum_loss_probe_interval: None,
 
-        // A restarted leader may have lost its last commit index, and would serve stale state.
+        // A restarted leader must be elected again. It may have lost its last commit index, and
+        // would serve stale state if it simply went on leading.
         enable_leader_restore: Some(false),
         max_payload_entries: APPEND_ENTRIES_MAX as u64,
 

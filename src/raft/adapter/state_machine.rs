@@ -166,7 +166,8 @@ impl StateMachine {
         self.changes.restart(snapshot.last.map_or(0, |last| last.index + 1));
         tracing::info!(last = ?snapshot.last, "loading a snapshot");
 
-        // A reader with a frozen clone of the old state would keep the old keys in memory.
+        // Wait for the readers that hold a frozen clone of the old state. They would keep the old
+        // keys in memory beside the new ones.
         let deadline = Deadline::after(OLD_READERS_TIMEOUT);
         while old.map.has_clones() && !deadline.has_passed() {
             sleep(OLD_READERS_POLL).await;

@@ -1,4 +1,11 @@
 //! The health of each voter, as one replica knows it. Every decision is made from this table.
+//!
+//! [`Health`] has one row per voter, a [`MemberHealth`]. A row combines what the voter reports in
+//! its reply to a ping, such as the time of a disk sync, with what this replica observes: whether
+//! the voter answers, how fast, and how far its log lags.
+//!
+//! The table is plain data, so the rules that read it need no I/O. It also estimates how long an
+//! election or a handover takes, so that timeouts can allow for slow disks and networks.
 
 use std::collections::BTreeSet;
 use std::iter;

@@ -119,8 +119,9 @@ impl Replica {
         }
     }
 
-    /// Records the listed members. Once all have answered, also records the protocol version and
-    /// the name with which the group would be founded.
+    /// Records `seeds`, the URLs of the listed members, which is empty until all have answered.
+    /// From then on, also records the protocol version and the name with which the group would be
+    /// founded.
     fn record_seeds(&self, view: &FormationView, seeds: Vec<String>) {
         let peers = || view.peers.iter().filter_map(|(_, answer)| answer.as_ref().ok());
         let mut progress = self.group.formation.lock();

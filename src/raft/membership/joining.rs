@@ -146,6 +146,15 @@ pub(crate) async fn complete_changes(group: Arc<RaftGroup>) {
     }
 }
 
+/// What becomes of the voters that lose their vote in a change.
+#[derive(Clone, Copy)]
+enum FormerVoters {
+    /// They stay as learners.
+    Demote,
+    /// They leave the group.
+    Remove,
+}
+
 impl Replica {
     /// Starts to add `joiner`, or to record its new URL if it has `moved`. The joiner asks again
     /// until that is done.
@@ -212,7 +221,8 @@ impl RaftGroup {
         let voters = self.voters();
         if self.voter_sets().len() > 1 {
             let voters = voters.into_iter().collect();
-            self.change_members(ChangeMembers::ReplaceAllVoters(voters), false).await?;
+            self.change_members(ChangeMembers::ReplaceAllVoters(voters), FormerVoters::Remove)
+                .await?;
             tracing::info!("completed a change of the members");
             return Ok(());
         }
@@ -221,7 +231,8 @@ impl RaftGroup {
         responding.push(self.me.node);
         let learners = displaced_learners(&self.configured_members(), &voters, &responding);
         if !learners.is_empty() {
-            self.change_members(ChangeMembers::RemoveNodes(learners.clone()), true).await?;
+            self.change_members(ChangeMembers::RemoveNodes(learners.clone()), FormerVoters::Demote)
+                .await?;
             tracing::info!(?learners, "removed learners whose URLs belong to voters");
         }
         Ok(())
@@ -234,7 +245,7 @@ impl RaftGroup {
                 // If all members have moved, one entry has all their new URLs. With some of the old
                 // ones, a restarted replica could connect to the original of a copy.
                 let nodes = self.members().iter().chain([moved]).map(node).collect();
-                self.change_members(ChangeMembers::SetNodes(nodes), true).await
+                self.change_members(ChangeMembers::SetNodes(nodes), FormerVoters::Demote).await
             }
             MembershipChange::Join(joiner, former) => {
                 // Another change may have completed since this one was decided.
@@ -248,13 +259,16 @@ impl RaftGroup {
                 let responding = self.responding();
                 abandoned_learners.retain(|learner| !responding.contains(learner));
                 if !abandoned_learners.is_empty() {
-                    self.change_members(ChangeMembers::RemoveNodes(abandoned_learners), true)
-                        .await?;
+                    self.change_members(
+                        ChangeMembers::RemoveNodes(abandoned_learners),
+                        FormerVoters::Demote,
+                    )
+                    .await?;
                 }
 
                 // The joiner copies the data as a learner, and votes only once it has caught up.
                 let nodes = BTreeMap::from([node(joiner)]);
-                self.change_members(ChangeMembers::AddNodes(nodes), true).await?;
+                self.change_members(ChangeMembers::AddNodes(nodes), FormerVoters::Demote).await?;
                 let caught_up = self.caught_up(joiner.node);
                 tokio::time::timeout(CATCH_UP_TIMEOUT, caught_up)
                     .await
@@ -277,7 +291,7 @@ impl RaftGroup {
             && voters == before
         {
             let learner = ChangeMembers::RemoveNodes(BTreeSet::from([learner]));
-            return self.change_members(learner, true).await;
+            return self.change_members(learner, FormerVoters::Demote).await;
         }
 
         // A former member that still runs remains a learner for a moment, so that it receives the
@@ -288,19 +302,26 @@ impl RaftGroup {
             members.iter().find(|member| Some(member.node) == former).map(|member| &member.url);
         let has_own_url = members.iter().filter(|member| Some(&member.url) == url).count() == 1;
         let notified = former.filter(|former| has_own_url && self.responding().contains(former));
-        self.change_members(ChangeMembers::ReplaceAllVoters(voters), notified.is_some()).await?;
+        let former_voters =
+            if notified.is_some() { FormerVoters::Demote } else { FormerVoters::Remove };
+        self.change_members(ChangeMembers::ReplaceAllVoters(voters), former_voters).await?;
 
         let Some(former) = notified else { return Ok(()) };
         drop(tokio::time::timeout(FAREWELL, self.caught_up(former)).await);
-        self.change_members(ChangeMembers::RemoveNodes(BTreeSet::from([former])), true).await
+        self.change_members(
+            ChangeMembers::RemoveNodes(BTreeSet::from([former])),
+            FormerVoters::Demote,
+        )
+        .await
     }
 
-    /// Commits a change. With `retain`, a voter that loses its vote stays as a learner.
+    /// Commits a change of the members.
     async fn change_members(
         &self,
         change: ChangeMembers<NodeId, BasicNode>,
-        retain: bool,
+        former_voters: FormerVoters,
     ) -> Result<(), String> {
+        let retain = matches!(former_voters, FormerVoters::Demote);
         let changed = self.raft.change_membership(change, retain).await;
         changed.map(|_| ()).map_err(|error| error.to_string())
     }

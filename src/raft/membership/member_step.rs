@@ -1,4 +1,17 @@
 //! Decides the leader's next step in a membership change that an operator has requested.
+//!
+//! [`MembershipView::next_step`] is a pure function. It compares the group as it is with the
+//! requested change, and names one step. The caller performs that step, and asks again. No plan is
+//! stored, so a repeated request continues an interrupted change, even under another leader.
+//!
+//! For example, to replace the voter C with D:
+//!
+//! 1. D is no member, so it is added as a *learner*, which gets the log but has no vote.
+//! 2. D is a learner, so it catches up, and then takes C's place as a voter.
+//! 3. D votes and C is gone, so the change is done.
+//!
+//! A voter may leave only if enough of the others respond to commit writes. A leader that is to
+//! leave first hands its leadership over.
 
 use std::collections::BTreeSet;
 

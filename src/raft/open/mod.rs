@@ -1,5 +1,11 @@
 //! Opens a replica: reads its data directory, replays the committed log, starts Raft and the
 //! background tasks.
+//!
+//! The order matters. Once Raft runs, the replica can take part in its group. So the state is
+//! rebuilt and the replica's URL is checked first: a copy of another replica's data must never
+//! vote. The background tasks come last, because some of them propose entries.
+//!
+//! An open replica serves nothing yet. [`Replica::form`] then founds or joins the group.
 
 pub(crate) mod elsewhere;
 pub(crate) mod environment;

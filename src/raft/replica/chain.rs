@@ -50,12 +50,12 @@ impl Chain {
         matches!(self.state(), ChainState::Pipelining | ChainState::Draining)
     }
 
-    pub(super) fn proposed(&mut self) {
+    pub(super) fn record_proposal(&mut self) {
         self.in_flight += 1;
     }
 
     /// Records the result of the batch with this index. Results arrive in any order.
-    pub(super) fn ended(&mut self, index: Index, verdict: &Result<ApplyVerdict, Error>) {
+    pub(super) fn record_verdict(&mut self, index: Index, verdict: &Result<ApplyVerdict, Error>) {
         self.in_flight -= 1;
         match verdict {
             Ok(ApplyVerdict::Applied) => self.applied = self.applied.max(index),

@@ -153,7 +153,7 @@ async fn next_job(
 }
 
 /// Takes the jobs that are in a queue now, at most [`BATCH_COMMANDS_MAX`].
-fn queued(queue: &mut mpsc::Receiver<QueuedJob>) -> impl Iterator<Item = QueuedJob> {
+fn take_queued(queue: &mut mpsc::Receiver<QueuedJob>) -> impl Iterator<Item = QueuedJob> {
     let count = queue.len().min(BATCH_COMMANDS_MAX);
     iter::from_fn(|| queue.try_recv().ok()).take(count)
 }
@@ -202,7 +202,7 @@ impl ExecutionTask {
             }
 
             // Execute all jobs that have arrived, as one round.
-            round.extend(queued(&mut urgent).chain(queued(&mut normal)));
+            round.extend(take_queued(&mut urgent).chain(take_queued(&mut normal)));
             let has_work = !round.is_empty() || !self.parked.jobs.is_empty();
             if has_work {
                 self.round(&mut round, &mut urgent).await?;
@@ -254,7 +254,7 @@ impl ExecutionTask {
         for proposal in proposals.drain(..) {
             // A round of long scripts can take many seconds. Other jobs must not wait for its end.
             if started - expired_at > TICK && !proposal.job.is_urgent() {
-                for proposal in queued(urgent) {
+                for proposal in take_queued(urgent) {
                     self.run(proposal, BTreeSet::new(), &mut started).await?;
                 }
                 self.expire();
@@ -450,7 +450,7 @@ impl ExecutionTask {
                 let result = match answer.await {
                     Ok(Ok(JobAnswer::Applied(index, outcome, _))) if !replica.is_quarantined() => {
                         let deadline = Deadline::after(REQUEST_TIMEOUT_MAX);
-                        replica.written(index, outcome, deadline).await
+                        replica.wait_for_write_quorum(index, outcome, deadline).await
                     }
                     _ => Err(Error::outcome_unknown("the command is no longer parked")),
                 };
@@ -578,7 +578,7 @@ impl ExecutionTask {
             let Batch { id, index, .. } = batch;
             self.replica.long_results.hold(id, self.executor.take_long_results(&batch));
             self.chain.send_if_modified(|chain| {
-                chain.proposed();
+                chain.record_proposal();
                 true
             });
             let proposed = self.replica.group.raft.client_write_ff(batch, Some(sender));
@@ -596,7 +596,7 @@ impl ExecutionTask {
                 // Update the chain before the answers go out, so that the next jobs of their
                 // clients find the batch ended.
                 chain.send_if_modified(|chain| {
-                    chain.ended(index, &verdict);
+                    chain.record_verdict(index, &verdict);
                     true
                 });
                 replica.long_results.settle(id, verdict.as_ref().ok().copied());

@@ -1,4 +1,9 @@
 //! The group as one of its replicas sees it: its members, its leader, and how to reach them.
+//!
+//! Everything here is local knowledge, and may be out of date. Raft keeps naming the leader of the
+//! current term even after that leader has died. So there are two answers to "who leads?":
+//! [`RaftGroup::leader_id`] is Raft's, and [`RaftGroup::leader`] also demands recent contact.
+//! Neither is proof enough for a linearizable read, which needs the lease or a quorum.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;

@@ -50,7 +50,8 @@ impl Default for ReplicaCounters {
         let corruption_found = CorruptFiles::default();
         let corruption_repaired = CorruptFiles::default();
 
-        // A counter that appears with its first event has no increase that an alert could see.
+        // Create the counters at 0. If a counter first appeared with the value 1, an alert would
+        // see no increase.
         for file in CorruptFile::ALL {
             drop(corruption_found.get_or_create(&file.label()));
             drop(corruption_repaired.get_or_create(&file.label()));

@@ -2,8 +2,8 @@
 //! run several replicas.
 //!
 //! `raft::open` opens a replica and starts its tasks; `raft::requests` answers clients and peers. A
-//! replica that can't continue reports that through [`Replica::failed`], and its process is
-//! expected to exit.
+//! replica that can't continue reports that through [`Replica::wait_for_failure`], and its
+//! process is expected to exit.
 
 mod chain;
 pub(crate) mod execution;
@@ -79,7 +79,8 @@ pub(crate) struct ReplicaInner {
     /// The results of the commands that were parked in the executor.
     pub(crate) mailboxes: Arc<Mailboxes>,
     pub(crate) long_results: LongResults,
-    /// When this leader first saw each kept pop, or last got an extension for it.
+    /// When this leader first saw each [kept pop](keyspace::KeptPop), or was last asked for more
+    /// time to deliver it.
     pub(crate) pop_timers: Mutex<BTreeMap<Key, Instant>>,
     /// Reads that wait for the next `ReadIndex` round.
     pub(crate) reads: mpsc::Sender<ReadWaiter>,
@@ -114,10 +115,12 @@ impl Deref for Replica {
 impl Replica {
     /// Waits until this replica can't continue, because its disk or Raft has failed, and returns
     /// the reason.
-    pub(crate) async fn failed(&self) -> String {
+    pub(crate) async fn wait_for_failure(&self) -> String {
         tokio::select! {
             biased;
-            error = self.storage.wal.failed() => format!("the log can't be written: {error}"),
+            error = self.storage.wal.wait_for_failure() => {
+                format!("the log can't be written: {error}")
+            }
             () = self.raft_ended() => self.raft_failure("raft has ended"),
             () = self.queues_closed() => self.raft_failure("a task that passes requests to raft has ended"),
         }
@@ -211,7 +214,7 @@ impl Replica {
 
     /// Waits until this replica is quarantined, and returns the reason. Then shut it down, set its
     /// data aside, and open it again as a new member.
-    pub(crate) async fn quarantined(&self) -> String {
+    pub(crate) async fn wait_for_quarantine(&self) -> String {
         self.comparison.quarantined.cancelled().await;
         self.comparison.quarantined_for.get().cloned().unwrap_or_default()
     }

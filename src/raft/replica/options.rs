@@ -76,8 +76,9 @@ pub(crate) struct ReplicaOptions {
 impl ReplicaOptions {
     /// The defaults for one of this many replicas in a process with this memory limit.
     ///
-    /// Deleting keys empties no cache, so full caches must leave memory for writes. The change
-    /// histories of all replicas get at most an eighth of the limit, and so do their log caches.
+    /// The change history and the log cache count against the limit, and deleting keys shrinks
+    /// neither. So they must leave memory for writes even when they are full. The change histories
+    /// of all replicas get at most an eighth of the limit, and so do their log caches.
     pub(crate) fn sharing(max_memory: Option<u64>, replicas: u32) -> Self {
         let default = Self::default();
         let share = max_memory.map_or(u64::MAX, |max| max / 8 / u64::from(replicas.max(1)));

@@ -1,5 +1,14 @@
 //! Submits jobs to the executor's task, and waits until their batches are applied. Also
 //! provides the inputs of their execution.
+//!
+//! A *job* is one request to the executor, such as a write. The caller queues a [`QueuedJob`], and
+//! waits for its [`JobAnswer`]. If the job's batch is rejected, nothing has changed, so the job is
+//! queued again.
+//!
+//! A caller that simply timed out could not tell whether its job will still run. So the caller and
+//! the executor race for a [`JobClaim`]: the executor takes the claim to start the job, and the
+//! caller takes it to withdraw a job that has waited too long. If the caller wins, the job never
+//! runs, and the client can safely retry.
 
 use std::pin::pin;
 use std::sync::Arc;

@@ -241,10 +241,10 @@ impl<S: Stream<Item = AppendEntriesRequest<TypeConfig>> + Unpin> AppendPipeline<
         let oldest = self.sent.pop_front().expect("a reply is read only when one is owed");
         let had_entries = oldest.last != oldest.prev;
         if had_entries {
-            self.commits.answered();
+            self.commits.record_reply();
         }
 
-        self.extras.lease.answered(self.follower.node, oldest.stamp, reply);
+        self.extras.lease.record_reply(self.follower.node, oldest.stamp, reply);
         self.extras.wait_to_commit(oldest.last, oldest.stamp.vote).await;
         convert::raft_append_reply(reply, oldest.prev, oldest.last)
     }
@@ -296,7 +296,7 @@ pub(crate) async fn serve(
         let Some((mark, _working)) = pending.recv().await else { break };
         let result = result.map_err(io::Error::other)?;
         if result.is_ok() {
-            staleness.accepted(mark);
+            staleness.record_accepted(mark);
         }
         sender.send(to_frame(&convert::append_reply(&result))).await?;
     }

@@ -49,7 +49,7 @@ impl CommitDelay {
     }
 
     /// Records that the follower has replied to entries.
-    pub(crate) fn answered(&mut self) {
+    pub(crate) fn record_reply(&mut self) {
         self.end.as_mut().reset(Instant::now() + COMMIT_DELAY);
     }
 
@@ -93,13 +93,13 @@ mod tests {
         delay.sent(3);
         assert!(!is_over(&mut delay, false) && !is_over(&mut delay, true));
         sleep(COMMIT_DELAY / 2).await;
-        delay.answered();
+        delay.record_reply();
         let answered = Instant::now();
         delay.wait(false).await;
         assert!(answered.elapsed() >= COMMIT_DELAY && answered.elapsed() < 2 * COMMIT_DELAY);
         assert!(is_over(&mut delay, false), "until the next entries");
         assert!(!is_over(&mut delay, true), "a reply is owed, so only entries count");
-        delay.answered();
+        delay.record_reply();
         delay.sent(3);
         log.send(Some(2)).expect("a receiver");
         assert!(!is_over(&mut delay, false), "a truncation is nothing new");

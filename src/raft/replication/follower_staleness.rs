@@ -67,7 +67,7 @@ impl FollowerStaleness {
     }
 
     /// Records a message that Raft has accepted.
-    pub(crate) fn accepted(&self, mark: Mark) {
+    pub(crate) fn record_accepted(&self, mark: Mark) {
         let mut marks = self.marks.lock();
         let heard = marks.last_heard;
         // Entries are accepted after their sync, so later heartbeats overtake them.

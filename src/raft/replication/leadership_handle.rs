@@ -125,7 +125,7 @@ impl LeadershipHandle {
 
     /// Waits until the leader at `url` has just been replaced without a handover, and returns its
     /// successor.
-    pub(crate) async fn replaced(&self, url: &str) -> Member {
+    pub(crate) async fn wait_for_failover(&self, url: &str) -> Member {
         loop {
             // Created before the check, so that no change is missed.
             let changed = self.failed_over.notified();

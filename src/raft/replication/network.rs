@@ -67,11 +67,13 @@ impl RaftNetworkFactory<TypeConfig> for Network {
     type Network = PeerClient;
 
     async fn new_client(&mut self, target: NodeId, node: &BasicNode) -> PeerClient {
-        self.client(target, node, true)
+        let pipelined = true;
+        self.client(target, node, pipelined)
     }
 
     async fn new_heartbeat_client(&mut self, target: NodeId, node: &BasicNode) -> PeerClient {
-        self.client(target, node, false)
+        let pipelined = false;
+        self.client(target, node, pipelined)
     }
 }
 
@@ -185,7 +187,7 @@ impl RaftNetworkV2<TypeConfig> for PeerClient {
 
         match self.call(Request::Append(append), DISK_WAIT_MAX).await? {
             Response::Append(reply) => {
-                self.shared.extras.lease.answered(self.follower, stamp, &reply);
+                self.shared.extras.lease.record_reply(self.follower, stamp, &reply);
                 convert::raft_append_reply(&reply, prev, last).map_err(unexpected)
             }
             other => Err(unexpected(&other)),

@@ -114,7 +114,8 @@ impl Peers {
         self.known.lock().retain(|node, _| is_member(*node));
     }
 
-    /// The result of the last check of a member.
+    /// The result of the last check of a member: its reply, or why the check has failed. `None` if
+    /// there is no result yet.
     pub(crate) fn health(&self, node: NodeId) -> Option<Result<Pong, String>> {
         self.known.lock().get(&node)?.health.lock().clone()
     }
@@ -150,7 +151,7 @@ pub(crate) struct Peer {
     statuses: OnceLock<Caller>,
     /// An open stream for entries that is not in use.
     spare: Mutex<Option<OpenStream>>,
-    /// The result of the last check.
+    /// The reply to the last check, or why that has failed. `None` if there is no result yet.
     health: Mutex<Option<Result<Pong, String>>>,
     /// Notified if the member calls although it was unreachable.
     pub(crate) has_returned: Notify,

@@ -1,6 +1,17 @@
 //! Backups: streams the keys of this group in the line format of a backup. They are read from a
 //! frozen state (snapshot isolation), so writes continue meanwhile. All groups are frozen at one
 //! point in time: see `coordinator::requests::backup`.
+//!
+//! To *freeze* a state is to clone it. That is cheap, because the clone shares its memory with the
+//! live state. Each group takes these steps:
+//!
+//! 1. On the coordinator's signal, it pauses its executor, and freezes its state.
+//! 2. Once all groups are frozen, it checks that it has committed nothing meanwhile. Writes resume.
+//! 3. It completes the clone: it applies the open transactions that have committed in other groups,
+//!    and returns popped elements whose delivery is unconfirmed (*kept pops*) to their lists.
+//! 4. A thread renders the clone as lines of text, which are sent in chunks.
+//!
+//! The clone keeps replaced values alive, so the backup is aborted if memory gets short.
 
 use std::pin::pin;
 use std::time::Duration;
@@ -126,7 +137,8 @@ impl Replica {
         let fresh = || self.make_fresh(Consistency::Linearizable, deadline);
         self.with_leader(deadline, fresh).await?;
 
-        // A backup of this group alone can't learn what others have decided.
+        // A backup of this group alone can't ask other groups whether the open transactions have
+        // committed. So it waits until those transactions have ended.
         let open = self.state.frozen().open_txns;
         self.wait_for_txns(open.locked(), deadline).await?;
 
@@ -185,11 +197,11 @@ fn render(state: &State, span: &Span, chunks: &mpsc::Sender<Bytes>) {
             continue;
         }
 
-        // A line can be longer than a message.
+        // A line can be longer than a message, so the lines are cut into parts by size.
         let mut chunk = Bytes::from(std::mem::take(&mut lines));
         while !chunk.is_empty() {
             let part = chunk.split_to(chunk.len().min(2 * BACKUP_CHUNK_BYTES));
-            // A simulation can't block.
+            // Block only if the channel is full. A simulation has one thread, and must never block.
             let is_sent = match chunks.try_send(part) {
                 Err(TrySendError::Full(part)) => chunks.blocking_send(part).is_ok(),
                 sent => sent.is_ok(),

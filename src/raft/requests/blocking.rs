@@ -85,7 +85,9 @@ impl Replica {
             BlockingRequest::Cancel(cancel) => {
                 self.admit()?;
                 let (index, outcome) = self.submit(Job::Cancel(*cancel), deadline).await?;
-                self.written(index, outcome, deadline).await.map(BlockingReply::Cancelled)
+                self.wait_for_write_quorum(index, outcome, deadline)
+                    .await
+                    .map(BlockingReply::Cancelled)
             }
             BlockingRequest::Poll(poll) => {
                 let mut guard = PollGuard { replica: self, poller: Some(poll.poller) };
@@ -105,8 +107,9 @@ impl Replica {
         }
     }
 
-    /// Passes a blocking command to the executor. A new result arrives in the node's mailbox; only
-    /// the remembered result of an earlier attempt is returned directly.
+    /// Passes a blocking command to the executor. The result normally arrives in the node's
+    /// mailbox. Two results are returned directly: the remembered result of an earlier attempt, and
+    /// nil if there is no memory to park the command.
     async fn park(&self, park: &Park, deadline: Deadline) -> Result<Parked, Error> {
         let _permit = self.permit()?;
         self.admit()?;
@@ -118,7 +121,7 @@ impl Replica {
                 Ok(Parked::Waiting(mailbox))
             }
             JobAnswer::Applied(index, outcome, _) => {
-                self.written(index, outcome, deadline).await.map(Parked::Done)
+                self.wait_for_write_quorum(index, outcome, deadline).await.map(Parked::Done)
             }
             JobAnswer::Rejected | JobAnswer::Provisional(_) => {
                 Err(Error::unavailable("the job was not logged"))

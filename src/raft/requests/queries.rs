@@ -1,5 +1,14 @@
-//! Redis commands and HTTP transactions that only read. They execute on the applied state, in the
-//! caller's task. A long one moves to another thread, and one that meets a lock to the executor.
+//! Redis commands and HTTP transactions that only read.
+//!
+//! The replica first makes sure that its applied state is recent enough. The read then runs in the
+//! cheapest place that can complete it. A read has no effects, so it can simply start over in the
+//! next place:
+//!
+//! 1. *Inline*: in the caller's task, on a frozen clone of the state, with a short time limit.
+//! 2. On another thread, if it exceeds that limit. So a long script doesn't hold up the other tasks
+//!    of the runtime.
+//! 3. In the executor, if it meets a key that a cross-shard transaction has locked. There, the read
+//!    waits in line for the lock.
 
 use std::borrow::Borrow;
 use std::sync::Arc;
@@ -13,6 +22,7 @@ use sagedb_protocol::command::ClientWrite;
 use sagedb_protocol::kv::{Acks, Written};
 use sagedb_protocol::output::{Output, PipelineReply};
 use sagedb_protocol::redis::{Pipeline, Query, RedisClient, Unit};
+use sagedb_types::clock::TimestampMs;
 use sagedb_types::deadline::Deadline;
 use sagedb_types::error::{Decline, Error};
 use sagedb_types::host::{self, ProcessLocal};
@@ -30,6 +40,9 @@ use crate::raft::requests::writes::applied;
 use crate::store::state::State;
 use crate::store::threads::on_thread;
 
+/// The time of the write in the reply to a request that only reads.
+const READ_ONLY_TS: TimestampMs = 0;
+
 /// After a longer read, the runtime polls its sockets and timers before the next read begins.
 const SHORT_READ_MAX: Duration = Duration::from_millis(1);
 
@@ -42,7 +55,10 @@ impl Replica {
     /// Executes the first units of a client of this process, if that needs no other replica: this
     /// one has a lease, or it is a follower in contact with its leader and the read may be stale.
     ///
-    /// `None` means that the units must be sent to the group as a [`Query`].
+    /// - `Some(Ok(_))` has the replies to the first units.
+    /// - `Some(Err(_))` is an error for the client.
+    /// - `None` means that this shortcut has no answer. The caller must send the units to the group
+    ///   as a [`Query`].
     pub(crate) async fn query_locally(
         &self,
         client: &Arc<RedisClient>,
@@ -64,6 +80,8 @@ impl Replica {
             )) => None,
             Ok(result) => Some(result.map_err(CommandError::from)),
             Err(error @ Error::Overloaded { .. }) => Some(Err(error.into())),
+            // This replica can't serve reads now, for example while it loads a snapshot. The
+            // ordinary path retries, and may find another replica.
             Err(_) => None,
         }
     }
@@ -78,7 +96,8 @@ impl Replica {
         self.confirm_read(deadline).await?;
         self.state.read(|state| state.check_owned(route))?;
 
-        // A query that several connections share must wait neither for a lock nor for a thread.
+        // A query that several connections share must wait neither for a lock nor for a thread,
+        // because one client would delay the others.
         let may_wait = *connections <= 1;
         let result = if may_wait {
             self.read_units(client, units, deadline).await?
@@ -119,10 +138,18 @@ impl Replica {
         let at = at?;
         let outcome =
             result.unwrap_or(Err(Decline::Abandoned)).map_err(|why| why.at(at.clone()))?;
-        Ok(Written { at, ts: 0, output: Output::Txn(Arc::new(outcome)), acks: Acks::default() })
+        Ok(Written {
+            at,
+            ts: READ_ONLY_TS,
+            output: Output::Txn(Arc::new(outcome)),
+            acks: Acks::default(),
+        })
     }
 
     /// Executes units inline, and again on another thread if they take too long.
+    ///
+    /// The outer error means that this replica can't serve the read. The inner one means that the
+    /// first unit has run and aborted, for example at a locked key.
     async fn read_units(
         &self,
         client: &Arc<RedisClient>,
@@ -209,7 +236,7 @@ impl Replica {
 
         let at = GroupIndex { index, ..self.state.read(position)? };
         let output = applied(outcome, at.clone())?.result.map_err(|why| why.at(at.clone()))?;
-        Ok(Written { at, ts: 0, output, acks: Acks::default() })
+        Ok(Written { at, ts: READ_ONLY_TS, output, acks: Acks::default() })
     }
 
     fn read_inputs(&self, limit: TimeLimit) -> Inputs {

@@ -34,7 +34,8 @@ impl Replica {
     ) -> Result<GroupScan, Error> {
         self.make_fresh(scan.consistency, deadline).await?;
 
-        // A transaction that is only prepared here may have been acknowledged by another group.
+        // A transaction that is only prepared here may have committed in another group, and its
+        // client may have the reply. The scan must not miss those writes, so it waits for them.
         if scan.consistency != Consistency::Stale && scan.want != Want::Statistics {
             let state = self.state.loaded()?;
             let locked = state.open_txns.locked().filter(|key| scan.span.holds(key));
@@ -57,7 +58,8 @@ impl Replica {
                 }
             }
             Want::Step(keys) => {
-                let page = page(state.span(&scan.span), keys, u32::MAX, true);
+                let keys_only = true;
+                let page = page(state.span(&scan.span), keys, u32::MAX, keys_only);
                 if let Found::Page { items, .. } = &page
                     && let Some(last) = items.last()
                 {

@@ -122,7 +122,8 @@ impl ClientRequest {
     }
 }
 
-/// The `operationId` of the HTTP operation that a request belongs to. `None` for internal requests.
+/// The `operationId` of the HTTP operation that a `Kv` or `Scan` request belongs to. `None` for all
+/// other requests.
 fn operation(request: &Request) -> Option<&'static str> {
     Some(match request {
         Request::Kv { request, .. } => request.operation(),
@@ -359,7 +360,7 @@ impl Replica {
         let response = self.group.raft.append_entries(request).await.map_err(io::Error::other)?;
 
         if response.is_ok() {
-            self.group.follower_staleness.accepted(mark);
+            self.group.follower_staleness.record_accepted(mark);
             if archived.is_some() {
                 *self.archive.archived.lock() = archived;
             }
@@ -371,7 +372,9 @@ impl Replica {
         Ok(Response::Append(convert::append_reply(&response)))
     }
 
-    /// Lets a group adopt this replica, unless the replica belongs to another group.
+    /// Lets a group adopt this replica. A replica that is founding a group, or is no longer fresh,
+    /// refuses every group but its own. A fresh one accepts even if another group has adopted it
+    /// before.
     async fn handle_adopt(&self, group: GroupId) -> Result<(), String> {
         let saved = {
             // Locked, so that two groups can't adopt this replica at the same time.

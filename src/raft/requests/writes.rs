@@ -34,7 +34,9 @@ impl Replica {
         self.workload.record(write, &self.state);
         self.restart_pop_timers(write);
 
-        // A line that expired at time 0 adds nothing, and may free staged pages.
+        // A restore needs memory for the lines of the backup file that it carries. The exception is
+        // a line whose expiry time is 0. Its value has always expired, so it stores nothing, and
+        // may even free the parts of a collection that earlier lines have stored.
         if write.restored().any(|line| line.expires != Some(0)) {
             self.memory_budget.check_for_restore()?;
         }
@@ -47,7 +49,7 @@ impl Replica {
         };
         let (index, outcome) = self.submit(job, deadline).await?;
         self.count_redeliveries(write, &outcome);
-        self.written(index, outcome, deadline).await
+        self.wait_for_write_quorum(index, outcome, deadline).await
     }
 
     /// Applies [`Unit::Extend`] on arrival, because the executor's queue may be long.
@@ -92,7 +94,7 @@ impl Replica {
             // An earlier attempt with the same idempotency key has ended the transaction.
             JobAnswer::Applied(index, outcome, _) => {
                 let Written { at, ts, output, acks } =
-                    self.written(index, outcome, deadline).await?;
+                    self.wait_for_write_quorum(index, outcome, deadline).await?;
                 Ok(StepReply::Recalled { at, ts, output, acks })
             }
             JobAnswer::Rejected | JobAnswer::Parked => Ok(StepReply::Lost),
@@ -107,16 +109,18 @@ impl Replica {
     ) -> Result<Written, Error> {
         self.admit()?;
 
-        // A move takes this lock exclusively, so that new transactions can't starve the move.
+        // A move must wait for the prepared transactions in its ranges. It holds this lock
+        // exclusively meanwhile, so that new transactions can't keep it waiting forever.
         let opening = wait_for_locks(deadline, self.opening_txns.read()).await?;
         let (index, outcome) = self.submit(Job::CrossShard(Arc::clone(message)), deadline).await?;
         drop(opening);
 
-        self.written(index, outcome, deadline).await
+        self.wait_for_write_quorum(index, outcome, deadline).await
     }
 
-    /// The reply to a write with this outcome, once `--quorum` voters have it.
-    pub(crate) async fn written(
+    /// Waits until `--quorum` voters have a write, and returns the reply for its outcome. If the
+    /// outcome is a failure, returns the error at once.
+    pub(crate) async fn wait_for_write_quorum(
         &self,
         index: Index,
         outcome: Outcome,
@@ -145,7 +149,8 @@ pub(super) fn applied(outcome: Outcome, at: GroupIndex) -> Result<Applied, Error
         Outcome::KeysFull => {
             Error::Overloaded { queue: "the shard's memory of idempotency keys".into() }
         }
-        // The entry was applied, so nothing may be promised.
+        // These outcomes don't belong to a client's write. But the entry was applied, so the write
+        // may have taken effect. A refusal would wrongly promise that it has not.
         Outcome::Done | Outcome::Decided(_) | Outcome::Refused(_) => {
             Error::outcome_unknown("the state machine gave another result")
         }

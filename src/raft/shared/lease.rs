@@ -99,7 +99,10 @@ impl LeaderLease {
             (Some(releaser), Some(last)) => is_of(last, releaser),
             _ => false,
         };
-        if !is_released && !planted::bug(Bug::SkipCommitWait) {
+        if planted::bug(Bug::SkipCommitWait) {
+            return;
+        }
+        if !is_released {
             state.commit_from_ms = self.clock.steady_ms() + COMMIT_WAIT_MS;
         }
     }
@@ -124,7 +127,7 @@ impl LeaderLease {
     }
 
     /// Records the reply of a follower to the message with this stamp.
-    pub(crate) fn answered(&self, follower: NodeId, stamp: SendStamp, reply: &AppendReply) {
+    pub(crate) fn record_reply(&self, follower: NodeId, stamp: SendStamp, reply: &AppendReply) {
         match reply {
             AppendReply::Success | AppendReply::Partial { .. } => {}
             AppendReply::Conflict | AppendReply::HigherVote(_) => return,
@@ -166,8 +169,12 @@ impl LeaderLease {
 
         // A quorum of each set of voters must have acknowledged a recent message (rule 1).
         let now_ms = self.clock.steady_ms();
-        let is_recent =
-            |sent_ms: &u64| now_ms < sent_ms + LEASE_MS || planted::bug(Bug::EndlessLease);
+        let is_recent = |sent_ms: &u64| {
+            if planted::bug(Bug::EndlessLease) {
+                return true;
+            }
+            now_ms < sent_ms + LEASE_MS
+        };
         let follows = |voter: &&NodeId| {
             **voter == self.node || leadership.acknowledged_ms.get(voter).is_some_and(is_recent)
         };
@@ -257,7 +264,7 @@ mod tests {
         let (lease, clock) = follower();
         lease.released_by(EARLIER);
         lease.voting(OWN, Some(id(EARLIER, 8)));
-        lease.answered(NodeId(2), lease.sending(&heartbeat(OWN)), &AppendReply::Success);
+        lease.record_reply(NodeId(2), lease.sending(&heartbeat(OWN)), &AppendReply::Success);
         (lease, clock)
     }
 
@@ -276,10 +283,10 @@ mod tests {
             ("a learner", 4, now, AppendReply::Success),
             ("another term", 3, lease.sending(&heartbeat(EARLIER)), AppendReply::Success),
         ] {
-            lease.answered(NodeId(node), stamp, &reply);
+            lease.record_reply(NodeId(node), stamp, &reply);
             assert_eq!(lease.read_index(&applied), None, "{case}");
         }
-        lease.answered(NodeId(3), now, &AppendReply::Success);
+        lease.record_reply(NodeId(3), now, &AppendReply::Success);
         assert_eq!(lease.read_index(&applied), Some(9));
         lease.voting(Vote { term: 6, node: NodeId(2), committed: false }, None);
         assert_eq!(lease.read_index(&applied), None, "it has voted for another replica");
@@ -310,7 +317,7 @@ mod tests {
         let (lease, clock) = follower();
         lease.voting(OWN, None);
         assert!(!lease.release(OWN));
-        lease.answered(NodeId(2), lease.sending(&heartbeat(OWN)), &AppendReply::Success);
+        lease.record_reply(NodeId(2), lease.sending(&heartbeat(OWN)), &AppendReply::Success);
         assert_eq!(lease.read_index(&state(id(OWN, 9), THREE)), None);
         clock.0.store(COMMIT_WAIT_MS, Relaxed);
         assert!(lease.release(OWN));

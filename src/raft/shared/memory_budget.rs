@@ -1,9 +1,9 @@
 //! Keeps this process within `--max-memory`: while it uses more, the leader refuses puts before it
 //! appends them to the log, unless it [evicts](crate::raft::tasks::eviction) keys instead.
 //!
-//! All memory on the heap counts: keys and values, old values that a backup still reads, caches,
-//! requests and connections. Only the leader decides, because every replica applies
-//! every committed entry.
+//! All memory on the heap counts: keys and values, old values that a backup still reads, the log
+//! cache, the change history, requests and connections. Only the leader decides, because every
+//! replica applies every committed entry.
 //!
 //! Example: `--max-memory` is 1000 MiB, and a group has the leader A and the followers B and C.
 //!
@@ -53,8 +53,9 @@ pub(crate) enum Eviction {
     Behind,
 }
 
-/// The memory beyond which a cache with a limit of `max` bytes refuses puts. Evicting frees nothing
-/// that a snapshot, a backup or a move still reads.
+/// The memory beyond which a server that evicts keys (one that is used as a cache) refuses puts.
+/// This is well above its limit of `max` bytes, because evicting frees nothing that a snapshot, a
+/// backup or a move still reads.
 pub(crate) fn cache_ceiling(max: u64) -> u64 {
     max.saturating_add((max / 2).max(CACHE_MARGIN_BYTES_MIN))
 }
@@ -76,9 +77,9 @@ pub(crate) struct Restores {
 }
 
 impl Restores {
-    /// By how many bytes a cache may exceed a limit of `max` bytes before it evicts. This is zero
-    /// unless a restore runs, whose keys could become the victims. The allowance is less than what
-    /// [`MemoryBudget::check_for_restore`] admits.
+    /// By how many bytes a server may exceed a limit of `max` bytes before it evicts keys. This is
+    /// zero unless a restore runs, whose keys could become the victims. The allowance is less than
+    /// what [`MemoryBudget::check_for_restore`] admits.
     pub(crate) fn allowance(&self, max: u64) -> u64 {
         let last = *self.last_request.lock();
         let is_running = last.is_some_and(|last| host::now() - last < RESTORE_GAP_MAX);
@@ -128,7 +129,8 @@ impl MemoryBudget {
     fn ceiling(&self) -> u64 {
         match *self.eviction.lock() {
             Eviction::Impossible => self.max,
-            // Otherwise keys would be evicted as soon as the migration is complete.
+            // A migration must stay well below the limit. Eviction resumes when the migration is
+            // complete, and would at once delete migrated keys if they filled the memory.
             Eviction::Suspended => memory_for_moves(self.max),
             Eviction::Possible | Eviction::Behind => cache_ceiling(self.max),
         }
@@ -152,13 +154,19 @@ impl MemoryBudget {
 
     /// The memory that the process uses, in bytes.
     pub(crate) fn used() -> u64 {
-        host::memory_in_use().unwrap_or_else(heap::bytes_in_use)
+        if let Some(simulated) = host::memory_in_use() {
+            return simulated;
+        }
+        heap::bytes_in_use()
     }
 
     /// What counts against the limit, in bytes: the memory in use, or the [`footprint`] of the data
     /// if that is more.
     pub(crate) fn accounted() -> u64 {
-        host::memory_in_use().unwrap_or_else(|| Self::used().max(footprint::total()))
+        if let Some(simulated) = host::memory_in_use() {
+            return simulated;
+        }
+        Self::used().max(footprint::total())
     }
 
     /// The memory that is left before puts are refused.
@@ -244,7 +252,8 @@ impl MemoryBudget {
     /// soon fail because of the old values that it holds. A full server without writes can still be
     /// backed up.
     pub(crate) fn must_end_backup(&self, before: u64) -> bool {
-        // A backup also blocks defragmentation.
+        // Defragmentation can't run during a backup. So the backup must end when defragmentation
+        // becomes urgent.
         if fragmentation::DELAY.is_raised() {
             return true;
         }

@@ -82,7 +82,7 @@ pub(crate) async fn run(replica: Replica) {
         if newest() != snapshot_last {
             snapshot_last = newest();
             schedule.limit = limit();
-            schedule.completed();
+            schedule.record_completion();
             full_since = None;
         }
 
@@ -120,7 +120,7 @@ pub(crate) async fn run(replica: Replica) {
             if group.raft.trigger().snapshot().await.is_err() {
                 return;
             }
-            schedule.started();
+            schedule.record_start();
             sends.stop_retaining();
         }
 
@@ -254,7 +254,7 @@ impl SnapshotSchedule {
     }
 
     /// Records that a snapshot was started, unless one is in progress.
-    fn started(&mut self) {
+    fn record_start(&mut self) {
         if self.covered.is_none() {
             self.covered = Some(self.bytes);
             self.state_range = Some((self.state_bytes, self.state_bytes));
@@ -263,7 +263,7 @@ impl SnapshotSchedule {
 
     /// Records a new snapshot: the one that was started, or else one from the leader or from a
     /// repair, which covers nearly the whole log.
-    fn completed(&mut self) {
+    fn record_completion(&mut self) {
         self.bytes -= self.covered.take().unwrap_or(self.bytes);
         self.due = randomized(self.limit);
     }
@@ -306,13 +306,13 @@ mod tests {
         assert!(!schedule.is_due(0), "three quarters of the limit are needed at least");
         schedule.bytes += LIMIT / 2;
         assert!(schedule.is_due(0) && !schedule.is_due(LIMIT), "a follower may need the log");
-        schedule.started();
+        schedule.record_start();
         schedule.bytes += LIMIT / 2;
-        schedule.started();
+        schedule.record_start();
         assert!(schedule.is_due(0), "until the snapshot is complete");
-        schedule.completed();
+        schedule.record_completion();
         assert_eq!(schedule.bytes, LIMIT / 2, "the snapshot does not cover later entries");
-        schedule.completed();
+        schedule.record_completion();
         assert_eq!(schedule.bytes, 0, "the leader sent a snapshot");
         assert!(SnapshotSchedule::new(LIMIT, 7 * LIMIT).is_due(0));
     }

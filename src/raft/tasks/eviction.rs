@@ -2,7 +2,7 @@
 //! from a random sample, as Redis does, and logs their deletion. `docs/decisions/eviction.md` has
 //! the reasons.
 //!
-//! The limit is for the whole heap, but evicting until the heap shrinks would empty the cache:
+//! The limit is for the whole heap, but evicting until the heap shrinks would delete every key:
 //! while a snapshot is written, deleted keys stay in memory. So the maps get a budget, the limit
 //! minus the least that everything else has lately needed. The replicas of a process share it.
 
@@ -217,7 +217,7 @@ fn victims(
     };
 
     let mut candidates: Vec<Stored<'_>> = match policy {
-        // A migration may have begun since the caller looked.
+        // No key may be evicted during a migration, and one may have begun since the caller looked.
         _ if state.retains_expired() => Vec::new(),
         MemoryPolicy::Noeviction => Vec::new(),
         MemoryPolicy::AllkeysLru => sample(map.len(), samples)

@@ -1,4 +1,8 @@
 //! Returns popped elements to their lists if no node confirms their delivery in time.
+//!
+//! A popped element would be lost if its node died before passing it to the client. So, for the
+//! lists that are configured for it, the group stores a copy under a hidden key: a *kept pop*. The
+//! leader has a timer for each in its memory, which a node can restart with an *extension*.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;

@@ -82,7 +82,7 @@ async fn pass(scrub: &Scrub) -> Result<(), ScrubAbort> {
 
     let snapshots = scrub.storage.snapshots.clone();
     let stopping = scrub.stopping.clone();
-    let read = move || match snapshots.scrub(|bytes| paced(bytes, &stopping)) {
+    let read = move || match snapshots.scrub(|bytes| throttle(bytes, &stopping)) {
         Ok(()) => Ok(None),
         Err(_) if stopping.is_cancelled() => Err(ScrubAbort::Stopping),
         Err(error @ (SnapshotError::Corrupt { .. } | SnapshotError::Io(_))) => Ok(Some(error)),
@@ -100,7 +100,7 @@ fn time_for(bytes: u64) -> Duration {
 }
 
 /// Limits the rate of a thread that reads, and ends the reading when the replica stops.
-fn paced(bytes: u64, stopping: &CancellationToken) -> io::Result<()> {
+fn throttle(bytes: u64, stopping: &CancellationToken) -> io::Result<()> {
     Handle::current().block_on(async {
         tokio::select! {
             biased;

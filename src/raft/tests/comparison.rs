@@ -63,7 +63,7 @@ async fn a_quarantined_replica_serves_nothing_and_its_directory_says_why() {
     let mine = replica.comparison.checkpoints.get().taken[0];
     let found = Difference { mine, theirs: Checkpoint { hash: StateHash(1), ..mine } };
     quarantine(replica.group.me.node, &found, &replica.comparison, &replica.storage).await;
-    let reason = replica.quarantined().await;
+    let reason = replica.wait_for_quarantine().await;
     assert!(reason.contains(&mine.hash.to_string()), "{reason}");
     let refused = put(&replica, 2).await.expect_err("it serves nothing");
     assert!(matches!(&refused, Error::Unavailable { reason } if reason.contains("quarantined")));

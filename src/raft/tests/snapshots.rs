@@ -123,7 +123,7 @@ async fn a_snapshot_that_fails_to_load_ends_the_replica() {
     }
 
     assert!(!install(&replica, received).await);
-    let reason = timeout(TIMEOUT, replica.failed()).await.expect("the replica fails");
+    let reason = timeout(TIMEOUT, replica.wait_for_failure()).await.expect("the replica fails");
     assert!(reason.contains("corrupt snapshot"), "{reason}");
     assert!(has_key(&replica).await.is_err());
     replica.shutdown().await;

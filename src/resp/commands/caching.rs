@@ -1,4 +1,11 @@
 //! `CLIENT TRACKING` and its relatives. [`tracking`](crate::resp::pubsub) has the table of keys.
+//!
+//! With tracking on, a client caches values in its own memory, and the server sends it an
+//! *invalidation* when such a key changes. The options say which keys are tracked:
+//!
+//! - By default, those that the client reads.
+//! - With `OPTIN`, only those of the command after `CLIENT CACHING`; with `OPTOUT`, all others.
+//! - With `BCAST`, all keys with certain prefixes, whether the client reads them or not.
 
 use std::sync::Arc;
 

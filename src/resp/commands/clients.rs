@@ -168,7 +168,8 @@ impl<K: RedisKv> Client<K> {
 
     /// `CLIENT LIST [filter value]...`
     fn list_clients(&self, call: &LocalCall<'_>) -> Result<Reply, CommandError> {
-        let shown = self.matching_clients(&ClientFilter::parse(call, self.about.id, false)?);
+        let skips_own = false;
+        let shown = self.matching_clients(&ClientFilter::parse(call, self.about.id, skips_own)?);
         Ok(Reply::bulk(shown.iter().map(ToString::to_string).collect::<String>()))
     }
 
@@ -214,10 +215,11 @@ impl<K: RedisKv> Client<K> {
 
     /// `CLIENT KILL address`, or with filters.
     fn kill(&mut self, call: &LocalCall<'_>) -> Result<Reply, CommandError> {
+        let skips_own = true;
         let filters = match call.args {
             [_, _] => return Err(CommandError::arity("client|kill")),
             [_, _, address] => vec![ClientFilter::Address(address.clone())],
-            _ => ClientFilter::parse(call, self.about.id, true)?,
+            _ => ClientFilter::parse(call, self.about.id, skips_own)?,
         };
 
         let killed = self.matching_clients(&filters);

@@ -156,7 +156,7 @@ impl<K: RedisKv> Client<K> {
         }
 
         // As in Redis, clients drop their whole caches. At other ports, each key is invalidated.
-        self.server.broker.tracking.flush(false);
+        self.server.broker.tracking.flush();
         Ok(Reply::OK)
     }
 

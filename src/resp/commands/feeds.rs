@@ -59,7 +59,7 @@ impl Feeds {
             biased;
             messages = self.subscriber.next(user), if self.subscriber.has_subscribed() => messages,
             pending = self.invalidations.next() => Ok(self.render(pending, protocol)),
-            lines = monitored(&mut self.monitor) => lines,
+            lines = next_monitor_lines(&mut self.monitor) => lines,
         }
     }
 
@@ -102,7 +102,9 @@ impl Feeds {
 }
 
 /// The next lines for a monitor. Cancel-safe.
-async fn monitored(monitor: &mut Option<broadcast::Receiver<Arc<str>>>) -> io::Result<Vec<Reply>> {
+async fn next_monitor_lines(
+    monitor: &mut Option<broadcast::Receiver<Arc<str>>>,
+) -> io::Result<Vec<Reply>> {
     let Some(monitor) = monitor else { return std::future::pending().await };
     let too_slow = || io::Error::other("the monitor reads too slowly");
     let mut lines = vec![monitor.recv().await.map_err(|_| too_slow())?];

@@ -148,7 +148,8 @@ impl<K: RedisKv> Client<K> {
             } else if call.is(3, "replace") {
                 catalog.libraries.retain(|name, _| !is_restored(name));
             }
-            libraries.iter().try_for_each(|library| catalog.add(library, false))
+            let replaces = false;
+            libraries.iter().try_for_each(|library| catalog.add(library, replaces))
         })
         .await
     }

@@ -200,7 +200,7 @@ impl<K: RedisKv> Client<K> {
         }
     }
 
-    /// From now on, a cache that redirects its invalidations here is told that they are lost.
+    /// From now on, a client that redirects its invalidations here is told that they are lost.
     pub(super) fn close_invalidations(&self) {
         self.about.invalidations.close();
     }

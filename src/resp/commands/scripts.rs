@@ -141,7 +141,7 @@ impl<K: RedisKv> Client<K> {
         Ok(script)
     }
 
-    /// The script with a hash, from the cache or from the cluster.
+    /// The script with a hash, from this node's script cache or from the cluster.
     async fn find_script(&self, sha: &[u8]) -> Result<Option<Arc<Script>>, CommandError> {
         let Some(sha) = sagedb_scripts::parse_sha(sha) else { return Ok(None) };
         let cached = self.server.node.scripts.lock().find(&sha);
@@ -172,7 +172,7 @@ impl<K: RedisKv> Client<K> {
     async fn stored_script(&self, sha: &str, by: Deadline) -> Result<Option<Arc<Script>>, Error> {
         let request = Get::new(names::script(sha), Consistency::Linearizable);
         let read = self.server.kv.get(&request, by).await?;
-        // An HTTP client with rights on all keys may have written anything there.
+        // Check the hash: an HTTP client with rights on all keys may have overwritten the script.
         let script = read.item.and_then(|item| Script::new(&item.value.data.bytes()).ok());
         Ok(script.filter(|script| script.sha == sha).map(Arc::new))
     }

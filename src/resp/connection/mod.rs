@@ -116,7 +116,8 @@ impl InputEnd {
         match read {
             Ok(0) => Some(Self::Orderly),
             Ok(_) => None,
-            // A process that exits seldom sends TLS's `close_notify`.
+            // This counts as orderly, because a process that exits seldom sends TLS's
+            // `close_notify`.
             Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => Some(Self::Orderly),
             Err(_) => Some(Self::Broken),
         }
@@ -195,7 +196,8 @@ impl<S: AsyncRead + AsyncWrite + Unpin> RespSocket<S> {
             return self.refuse_discarded();
         }
 
-        // A login changes the limits of what follows it.
+        // Before the login, parse one command at a time: a login changes the limits for the
+        // commands after it.
         let max = if self.limits.is_authenticated { BATCH_COMMANDS_MAX } else { 1 };
         let mut commands = Vec::new();
         while commands.len() < max && self.memory.batch_bytes < BATCH_BYTES_MAX {
@@ -265,7 +267,8 @@ impl<S: AsyncRead + AsyncWrite + Unpin> RespSocket<S> {
 
     /// Waits for more bytes. Returns whether any arrived. Cancel-safe.
     pub(super) async fn read(&mut self) -> io::Result<bool> {
-        // Otherwise a fast sender keeps this thread parsing for 128 reads, Tokio's whole budget.
+        // Yield to other tasks after a burst of input. Tokio itself would let a fast sender keep
+        // this thread parsing for 128 reads.
         let burst_bytes = mem::take(&mut self.burst_bytes);
         if burst_bytes >= READ_AHEAD_BYTES {
             yield_now().await;

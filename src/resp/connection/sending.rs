@@ -64,8 +64,9 @@ impl<S: AsyncRead + AsyncWrite + Unpin> RespSocket<S> {
         }
 
         // Most replies fit into the socket at once.
+        let may_read = false;
         while let Poll::Ready(progress) =
-            poll_fn(|cx| Poll::Ready(self.poll_progress(cx, &out, false))).await
+            poll_fn(|cx| Poll::Ready(self.poll_progress(cx, &out, may_read))).await
         {
             match progress? {
                 IoProgress::Wrote(bytes @ 1..) => out.advance(bytes),
@@ -117,7 +118,8 @@ impl<S: AsyncRead + AsyncWrite + Unpin> RespSocket<S> {
         // With a full backlog, reading more means shedding. So the client first gets time to read.
         let is_full = !self.has_capacity(user) && !self.is_shedding();
         if is_full {
-            let write = poll_fn(|cx| self.poll_progress(cx, out, false));
+            let may_read = false;
+            let write = poll_fn(|cx| self.poll_progress(cx, out, may_read));
             if let Ok(progress) = timeout(DEADLOCK_TIMEOUT, write).await {
                 return progress;
             }

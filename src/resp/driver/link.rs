@@ -1,4 +1,13 @@
 //! Attends to a connection while it waits: sends its messages, and notices when it must end.
+//!
+//! A connection spends most of its time waiting. Meanwhile, a Pub/Sub message may arrive, the
+//! client may leave or be killed, or the server may stop. [`Link`] has a method for each kind of
+//! wait, which reacts to the events that matter there:
+//!
+//! - [`Link::idle`] waits for the next command.
+//! - [`Link::until_done`] waits for a request, and gives up only late, if the client has left.
+//! - [`Link::with_messages`] sends messages during a slow request.
+//! - [`Link::while_blocked`] waits for a command like `BLPOP`, and cancels it if the client leaves.
 
 use std::io;
 use std::pin::{Pin, pin};

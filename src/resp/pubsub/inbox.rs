@@ -1,4 +1,11 @@
 //! A client's queue of pending messages. If it overflows, the client is disconnected, as in Redis.
+//!
+//! The relay pushes messages into an [`Inbox`], and the client's task pops them. The relay serves
+//! all clients, so it never waits for a slow one, whose inbox grows instead.
+//!
+//! All inboxes of a process share one memory budget, and each may use only a fraction of what is
+//! free. A message for many clients is stored once. So it counts once against the budget, but fully
+//! against the limit of each client.
 
 use std::collections::VecDeque;
 use std::io;
@@ -163,7 +170,7 @@ impl Inbox {
     }
 
     /// Waits until a message may have arrived, or the client must be disconnected.
-    pub(super) async fn changed(&self) {
+    pub(super) async fn wait_for_change(&self) {
         self.wake.notified().await;
     }
 

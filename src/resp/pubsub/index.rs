@@ -1,4 +1,12 @@
 //! The subscriptions of all clients of a port, by channel and by the literal prefix of patterns.
+//!
+//! The index finds the inboxes that may want a message, without matching any pattern. A channel is
+//! looked up by its name. A pattern is filed under its *literal prefix*, the text before its first
+//! wildcard: `news.*.eu` is under `news.`. So a message on `news.sport.us` reaches that client's
+//! inbox, and the client's own task then finds that the pattern doesn't match.
+//!
+//! Clients with the same pattern share one copy of it. Each distinct pattern reserves its
+//! worst-case cost of matching from [`PATTERN_STEPS_MAX`].
 
 use std::collections::BTreeMap;
 use std::iter::from_fn;

@@ -1,4 +1,24 @@
 //! Relays published messages and key changes from the logs to this node's subscribers.
+//!
+//! A client may publish at any node, so a port learns of messages by reading the logs of the
+//! groups. A *relay* is the task that does this for all clients of a port. There is at most one for
+//! each [`RelaySource`]:
+//!
+//! - `Publishers` reads the messages that clients have published.
+//! - `Keys` watches all keys. It turns their changes into keyspace events, and into invalidations
+//!   for clients that cache keys.
+//!
+//! [`Broker::follow`] starts a relay when a client first needs it, and the relay ends when no
+//! client does. If a relay fails, it disconnects its subscribers, so that none misses a message
+//! unawares.
+//!
+//! # Barriers
+//!
+//! A relay lags behind the logs. Suppose that A's `PUBLISH` is acknowledged, and then B
+//! unsubscribes. B must get the message, although the relay may not have read it yet. So B first
+//! waits for a [barrier](Broker::barrier): the relay finds the current end of the logs, delivers
+//! everything up to there, and then wakes B. One such *round* serves all clients that asked before
+//! it began.
 
 use std::pin::pin;
 use std::sync::Arc;
@@ -141,8 +161,9 @@ impl Broker {
             let relay = self.relays[source as usize].lock().await.clone();
             if let Some(barriers) = relay {
                 barriers.send(waiter).await.ok();
-                // A relay that ends has no subscribers, or disconnects them. The next one starts
-                // at the end of the log.
+                // If the relay ends without an answer, the barrier counts as passed, because
+                // nothing is left to deliver: the relay had no subscribers, or has disconnected
+                // them. The next relay starts at the end of the log.
                 return passed.await.unwrap_or(Ok(()));
             }
             Ok(())
@@ -180,7 +201,7 @@ impl Broker {
     }
 
     /// The inboxes of the clients that get messages from a source.
-    fn served<'a>(
+    fn inboxes_of<'a>(
         &self,
         index: &'a SubscriptionIndex,
         source: RelaySource,
@@ -193,7 +214,7 @@ impl Broker {
 
     /// Whether any client of this port gets messages or invalidations from a source.
     fn needs(&self, source: RelaySource) -> bool {
-        let is_subscribed = self.served(&self.index.lock(), source).next().is_some();
+        let is_subscribed = self.inboxes_of(&self.index.lock(), source).next().is_some();
         is_subscribed || (source == RelaySource::Keys && self.tracking.is_used())
     }
 
@@ -201,12 +222,12 @@ impl Broker {
     /// are flushed.
     pub(in crate::resp) async fn sync_tracking(&self, deadline: Deadline) {
         if self.barrier(RelaySource::Keys, deadline).await.is_err() {
-            self.tracking.flush(false);
+            self.tracking.flush();
         }
     }
 
-    /// Bounds the time for which a cache can be stale if this process is cut off from a group.
-    /// Never returns.
+    /// Bounds the time for which a client's cache can be stale if this process is cut off from a
+    /// group. Never returns.
     pub(in crate::resp) async fn monitor_tracking(&self) {
         loop {
             sleep(TRACKING_CHECK_INTERVAL).await;
@@ -243,11 +264,11 @@ impl Broker {
                 RelayStop::Unneeded => {}
                 RelayStop::Failed(reason) => {
                     tracing::warn!(reason, "disconnecting subscribers, who could miss messages");
-                    for inbox in self.served(&self.index.lock(), source) {
+                    for inbox in self.inboxes_of(&self.index.lock(), source) {
                         inbox.end(&self.used_bytes, "it could miss messages");
                     }
                     if source == RelaySource::Keys {
-                        self.tracking.flush(true);
+                        self.tracking.flush_and_disconnect();
                     }
                 }
             }

@@ -1,5 +1,13 @@
 //! The subscriptions of one client. They turn the messages in its inbox into pushes, in the
 //! client's own task and a bounded amount of work at a time.
+//!
+//! A *push* is what the client receives: one for each subscription that matches a message. A client
+//! that subscribes to `news.eu` and to `news.*` has a message on `news.eu` in its inbox once, and
+//! gets two pushes.
+//!
+//! Matching many patterns can take long. So the [`Subscriber`] counts its steps, and may stop in
+//! the middle of a message. It remembers the last pattern that it has tried, and continues from
+//! there.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -231,7 +239,7 @@ impl Subscriber {
             if !pushes.is_empty() {
                 return Ok(pushes);
             }
-            self.inbox.changed().await;
+            self.inbox.wait_for_change().await;
         }
     }
 }

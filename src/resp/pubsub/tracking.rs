@@ -205,7 +205,8 @@ impl Tracking {
 
             for id in table.take_readers(&name) {
                 if let Some(tracker) = table.trackers.get(&id) {
-                    tracker.push(Some((None, &name)), false);
+                    let has_ended = false;
+                    tracker.push(Some((None, &name)), has_ended);
                 }
             }
             table.evicted = name;
@@ -226,12 +227,20 @@ impl Tracking {
     /// Invalidates one client's whole cache, if it has one.
     pub(in crate::resp) fn flush_client(&self, client: u64) {
         if let Some(tracker) = self.table.lock().trackers.get(&client) {
-            tracker.push(None, false);
+            let has_ended = false;
+            tracker.push(None, has_ended);
         }
     }
 
-    /// Invalidates all clients' caches. If tracking has ended, also disconnects the clients.
-    pub(in crate::resp) fn flush(&self, has_ended: bool) {
+    /// Invalidates all clients' caches.
+    pub(in crate::resp) fn flush(&self) {
+        let has_ended = false;
+        self.table.lock().flush(has_ended);
+    }
+
+    /// Invalidates all clients' caches and disconnects the clients, because tracking has ended.
+    pub(super) fn flush_and_disconnect(&self) {
+        let has_ended = true;
         self.table.lock().flush(has_ended);
     }
 
@@ -249,11 +258,14 @@ impl Tracking {
             let prefix = tracker.prefix_of(&name);
             let may_read = |user: &Arc<User>| user.check_key(&[], Right::Read, key).is_ok();
 
-            // A reader knows the name already, and may have read it in another database.
+            // An invalidation reveals the key's name, so a match by prefix needs the right to read
+            // the key. A client that has read the name, perhaps in another database, knows it
+            // already.
             if readers.contains(id)
                 || (prefix.is_some() && tracker.user.as_ref().is_none_or(may_read))
             {
-                tracker.push(Some((prefix, &name)), false);
+                let has_ended = false;
+                tracker.push(Some((prefix, &name)), has_ended);
             }
         }
     }

@@ -1,4 +1,14 @@
 //! Admits a command: one ordered list of checks, as in Valkey's `processCommand`.
+//!
+//! A command is *admitted* once it has passed each [`Stage`]: the node knows the users, the client
+//! has the rights, the slot needs no redirection, there is memory, the script is looked up, and no
+//! pause holds the command.
+//!
+//! A check passes, fails, or has to wait. The session does no I/O, so to wait, it sets the
+//! [`Admission`] aside and asks the driver. `resume` continues with the driver's answer.
+//!
+//! An admitted command joins the queue in `replies.rs`. So does the error of a refused command,
+//! which keeps the replies in the order of the commands.
 
 use bytes::Bytes;
 use keyspace::command::{Access, Command, Flag, Keys, Run};
@@ -22,7 +32,8 @@ pub(super) struct Admission {
     args: Argv,
     command: &'static Command,
     stage: Stage,
-    /// The outcome of [`Stage::Script`].
+    /// The outcome of [`Stage::Script`]: the call with its script, or why the lookup has failed.
+    /// `None` if no script was looked up for the call.
     script: Option<Result<Invocation, CommandError>>,
 }
 

@@ -353,7 +353,7 @@ impl Session {
                 self.replies.refuse_local(&error);
                 self.refuse_with(error);
             }
-            Input::Executed(results) => self.replies.executed(results),
+            Input::Executed(results) => self.replies.store_results(results),
             Input::Checked(outcome) => {
                 self.follow_users(node);
                 let call = self.admitting.take().expect("a command waits for a check");
@@ -491,7 +491,8 @@ impl Session {
         let new = match node.users.renew(login) {
             Some(new) if !node.is_revoked => new,
             _ => {
-                // A graceful close would still execute the admitted commands.
+                // The login is no longer valid, so its admitted commands must not execute. A
+                // graceful close would execute them, so drop the connection if there are any.
                 let has_admitted = admitted.next().is_some();
                 drop(admitted);
                 let disconnect =

@@ -50,7 +50,8 @@ impl Pipelining {
 
         let bytes = match arguments {
             None => 0,
-            // A skipped command was too large, so it counts as a full packet.
+            // The command was skipped: it was too large, or was shed under load. Its size is
+            // unknown, so it counts as a full packet.
             Some([]) => PACKET_BYTES,
             Some(arguments) => arguments.iter().map(|arg| arg.len() + FRAMING_BYTES).sum(),
         };

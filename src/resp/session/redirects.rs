@@ -48,7 +48,10 @@ impl Redirects {
 
     /// Records that the client has got all replies, outside a transaction.
     pub(super) fn end_pipeline(&mut self) {
-        self.has_unseen_watch &= planted::bug(Bug::KeepRedirect);
+        if planted::bug(Bug::KeepRedirect) {
+            return;
+        }
+        self.has_unseen_watch = false;
     }
 
     /// Whether a `WATCH` was redirected, and the client can't know that yet.

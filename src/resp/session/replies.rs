@@ -1,4 +1,12 @@
 //! The admitted commands, in order, and how each gets its reply.
+//!
+//! A client may send many commands at once, and expects their replies in the same order. So
+//! [`Replies`] queues each command with the *source* of its reply, and only the first command in
+//! the queue is ever answered.
+//!
+//! Take `SET a 1`, `GET a`, `SELECT 1`. The first two are *units*, which a leader executes. They
+//! are sent together, and each takes its result when its turn comes. `SELECT` changes the meaning
+//! of later commands. So it is a *barrier*: no other command is admitted until it has its reply.
 
 use std::collections::VecDeque;
 
@@ -110,7 +118,7 @@ impl Replies {
     }
 
     /// Stores the results of the first units of [`Replies::unexecuted`].
-    pub(super) fn executed(&mut self, results: Vec<Option<UnitResult>>) {
+    pub(super) fn store_results(&mut self, results: Vec<Option<UnitResult>>) {
         let asked = self.unexecuted().len();
         assert!(results.len() <= asked, "{} results for {asked} units", results.len());
 
@@ -149,8 +157,8 @@ impl Replies {
 impl Session {
     /// The units for [`Action::Execute`].
     pub(in crate::resp) fn execution(&self, node: &NodeView) -> Execution<'_> {
-        // A stale read could miss an earlier write of its pipeline, precede the stamp of a `WATCH`,
-        // or fill a cache after the key's invalidation.
+        // Only plain reads may be stale. A stale read could miss an earlier write of its pipeline,
+        // precede the stamp of a `WATCH`, or fill the client's cache after the key's invalidation.
         let is_plain_read = |unit: &Unit| {
             unit.access() == Access::Read
                 && !matches!(unit, Unit::Exec(exec) if !exec.watched.is_empty())
@@ -268,7 +276,8 @@ impl Session {
         // Clients always get the confirmations of subscriptions.
         let is_muted = self.replies.take_muted() && !matches!(result, Ok(Reply::Several(_)));
 
-        // A client may resend on another connection, which lacks the watch.
+        // An `EXEC` after `WATCH` never counts as a command on its own: the client might resend it
+        // on another connection, which lacks the watch.
         let is_watched =
             !self.watch.is_empty() && args.command().is_some_and(|command| command.name == "exec");
 

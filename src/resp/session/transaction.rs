@@ -229,7 +229,8 @@ impl Session {
         Ok(Source::Watch(keys))
     }
 
-    /// Adds a command to the transaction that `MULTI` has begun.
+    /// Adds a command to the transaction that `MULTI` has begun. If the command calls a script,
+    /// `script` is the result of looking that script up.
     pub(super) fn enqueue(
         &mut self,
         command: &'static Command,

@@ -73,7 +73,7 @@ pub fn apply(state: &mut State, entry: &Entry) -> ApplyVerdict {
             }
             state.head = batch.id;
 
-            // Each effect becomes an event for watchers. Allocate for all events at once.
+            // Most effects become an event for watchers. Allocate for all events at once.
             if let Some(changes) = &mut state.changes {
                 let effects = |command: &RaftCommand| match &command.action {
                     Action::Commit(commit) => commit.effects.len(),

@@ -1,4 +1,9 @@
 //! The requests to a store before a crash, and what the store must contain afterwards.
+//!
+//! A [`StoreRun`] executes requests on a simulated disk. For each step of the disk, it records a
+//! [`Promise`]: the changes that were acknowledged must survive a crash, and those that were only
+//! submitted may. If 5 changes were submitted and 3 acknowledged, the recovered log must be the
+//! result of the first 3, 4 or 5. [`CrashHistory::matching`] checks that.
 
 use std::collections::BTreeMap;
 use std::path::Path;

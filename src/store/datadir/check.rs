@@ -110,7 +110,7 @@ pub(crate) struct RepairLoss {
 
 /// Checks everything in `dir`. Refuses a directory that a process uses.
 pub(crate) fn check(dir: &Path) -> Result<CheckReport, CheckError> {
-    let _lock = datadir::unused(dir)?;
+    let _lock = datadir::lock_if_unused(dir)?;
     let wal = new_data::part(dir, "wal");
     let snapshots = new_data::part(dir, "snapshot");
     let meta = new_data::part(dir, "meta");

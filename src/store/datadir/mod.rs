@@ -101,7 +101,7 @@ impl DataDir {
 
 /// Checks that no process uses a data directory, and returns a shared lock that keeps servers out
 /// until it is dropped. Changes nothing on disk. A directory that was never used has no lock.
-pub(crate) fn unused(path: &Path) -> Result<Option<File>, DataDirError> {
+pub(crate) fn lock_if_unused(path: &Path) -> Result<Option<File>, DataDirError> {
     let file = path.join(LOCK_FILE);
     at(path, fs::read_dir(path)).map_err(DataDirError::Unreadable)?;
     let lock = match at(&file, File::open(&file)) {

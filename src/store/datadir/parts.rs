@@ -63,7 +63,8 @@ impl DataDirParts<'_> {
             return Err(PartsError::Mixed { meta, log });
         }
 
-        // A replica creates its log before it joins a group or applies anything.
+        // A replica creates its log before it joins a group or applies anything. So if it has a
+        // group or a snapshot but no log, the log was lost.
         let used = self.identity.group.is_some() || self.has_snapshot;
         if log.segments == 0 && used {
             return Err(PartsError::LogMissing);

@@ -209,7 +209,8 @@ impl Map {
     /// The keys whose items differ from those in an earlier version, possibly with duplicates.
     /// Takes time proportional to their number.
     pub(in crate::store) fn changed_since(&self, old: &Self) -> Vec<Key> {
-        // A large item changes without its record, so both maps must be compared.
+        // Large items are stored in a second map, and can change while their records stay the same.
+        // So both maps must be compared.
         let large = old.large.diff(&self.large).map(|change| match change {
             DiffItem::Add(key, _)
             | DiffItem::Remove(key, _)

@@ -1,6 +1,11 @@
 //! Reads a snapshot file in one pass and with one block in memory.
 //!
-//! A length is compared with the rest of the file before memory is reserved for it.
+//! There are three layers. [`SectionReader`] verifies checksums and decompresses blocks. [`visit`]
+//! decodes the records in the blocks, and checks their order and their number. [`read_state`]
+//! builds a state from the records.
+//!
+//! A corrupt length must not exhaust the memory. So a length is compared with the rest of the file
+//! before memory is reserved for it.
 
 use std::io::Read;
 

@@ -6,8 +6,8 @@
 //! silently repaired or dropped.
 //!
 //! The first failed write or sync is fatal: every later call returns that error, and
-//! [`Wal::failed`] notifies the owner, which ends the process. After a failed sync, what is durable
-//! is unknown until the log is reopened.
+//! [`Wal::wait_for_failure`] notifies the owner, which ends the process. After a failed sync,
+//! what is durable is unknown until the log is reopened.
 //!
 //! The log knows none of Raft's rules except that it has no holes. `docs/formats.md` draws the
 //! bytes, `docs/decisions/storage.md` has the reasons. Read on in `recovery`, `shared_state` and
@@ -331,7 +331,8 @@ impl Wal {
         self.write(|state| Some((state.repeat_vote(), IndexChange::None))).await.is_ok()
     }
 
-    /// How long the writer has been blocked on one disk operation, if that is long.
+    /// How long the writer's current step has taken so far, if that is long. A step can include
+    /// several disk operations.
     pub fn hangs_for(&self) -> Option<Duration> {
         self.shared().hangs_for()
     }
@@ -348,8 +349,8 @@ impl Wal {
     }
 
     /// Waits until the log has failed, and returns the reason. The process must end then.
-    pub async fn failed(&self) -> io::Error {
-        match self.shared().ended().await {
+    pub async fn wait_for_failure(&self) -> io::Error {
+        match self.shared().wait_for_end().await {
             Err(failure) => failure,
             Ok(()) => future::pending().await,
         }
@@ -358,7 +359,7 @@ impl Wal {
     /// Writes and syncs what is queued, then ends the writer. Later writes fail.
     pub async fn close(&self) -> io::Result<()> {
         self.shared().close();
-        self.shared().ended().await
+        self.shared().wait_for_end().await
     }
 
     /// The number of truncations and purges.
@@ -401,7 +402,7 @@ impl Wal {
             match written.await {
                 Ok(result) => result,
                 // The writer has panicked, and the log has failed with it.
-                Err(_) => Err(self.failed().await),
+                Err(_) => Err(self.wait_for_failure().await),
             }
         }
     }

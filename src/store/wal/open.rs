@@ -1,6 +1,15 @@
 //! Reads a log from disk, repairs a torn tail, and starts the writer.
 //!
-//! [`ReadLog`] changes nothing on disk, so `sage check` uses it, too. A corrupt log is not opened.
+//! A crash can leave the last batch of records half written: a *torn tail*. That batch was never
+//! acknowledged, so it can be cut off. Any other damage is *corruption*: acknowledged entries may
+//! be lost, so the log is not opened.
+//!
+//! Opening has two phases:
+//!
+//! 1. [`ReadLog`] replays the files of the log, its *segments*, and finds where the log ends. This
+//!    changes nothing on disk, so `sage check` uses it, too.
+//! 2. [`ReadLog::open`] cuts off a torn tail, syncs the end of the log, and starts the writer
+//!    there.
 
 use std::collections::BTreeMap;
 use std::io::{self, Read};

@@ -190,7 +190,8 @@ impl SharedWal {
         measure(&mut self.latency.lock().unwrap_or_else(PoisonError::into_inner), host::now())
     }
 
-    /// How long the writer has been blocked on one disk operation, if that is long.
+    /// How long the writer's current step has taken so far, if that is long. A step can include
+    /// several disk operations.
     pub(super) fn hangs_for(&self) -> Option<Duration> {
         self.latency(|latency, now| latency.in_progress(now))
     }
@@ -336,7 +337,7 @@ impl SharedWal {
     }
 
     /// Waits until the log has ended. Returns its failure, if it has failed.
-    pub(super) async fn ended(&self) -> io::Result<()> {
+    pub(super) async fn wait_for_end(&self) -> io::Result<()> {
         let mut ended = self.ended.subscribe();
         let Ok(exit) = ended.wait_for(Option::is_some).await else { return Ok(()) };
         match exit.as_ref() {

@@ -1,4 +1,13 @@
 //! Decides what a coordinator does next about its ring. The protocol is described in [`super`].
+//!
+//! [`next_claim_step`] does no I/O. It looks at the claims that the groups have reported, and takes
+//! the first case that applies:
+//!
+//! 1. A group has a confirmed topology that is new to this coordinator: serve it.
+//! 2. An unfinished ring can't succeed: release its groups.
+//! 3. A ring is being served: claim those of its groups that lack the current topology.
+//! 4. No group has a claim: begin a new ring.
+//! 5. A ring is unfinished: complete it.
 
 use std::collections::BTreeMap;
 
@@ -173,7 +182,8 @@ fn release(view: &ClaimView, topology: &Topology, reports: &Reports) -> ClaimSte
         return ClaimStep::Suspect(cluster);
     }
 
-    // The first group is the home group. It gets `Release` even if it seems to hold no claim.
+    // Only a new ring is released, and in a new ring the first group is the home group. That group
+    // gets `Release` even if it seems to hold no claim.
     let holds = |group: &Group| reports.get(&group.id).and_then(Identity::cluster);
     let holders = topology.groups.iter().enumerate();
     let holders = holders.filter(|(at, group)| *at == 0 || holds(group) == Some(cluster));

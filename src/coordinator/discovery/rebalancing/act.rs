@@ -64,7 +64,8 @@ impl<P: Peers> Rebalancing<P> {
         // Find the copies of other coordinators that make no progress.
         let mut idle_copies = self.copies.idle(reports, asked);
         idle_copies.retain(|target, _| !self.moves.contains_key(target));
-        // A chunk counts only once it is committed, and may still be on its way.
+        // Progress shows only once a chunk is committed. So while transfers are delayed, a copy may
+        // only look idle, and gets more time.
         idle_copies.retain(|_, idle| !progress::is_delayed() || *idle >= progress::DELAY_MAX);
         for target in self.copies.0.keys() {
             // Poll again soon, to notice progress.

@@ -1,4 +1,15 @@
 //! Decides which steps bring the groups closer to the planned ring.
+//!
+//! [`next_rebalance_steps`] does no I/O. It compares what each group reports with what the group
+//! should own, and returns three kinds of steps:
+//!
+//! 1. End moves. A source forgets the ranges that it has handed over if the target has completed
+//!    its copy, and takes them back if the target has abandoned it. A stalled copy is abandoned,
+//!    because its coordinator has probably died.
+//! 2. Start moves. A group that lacks ranges gets them from the available source that has most.
+//! 3. Remove the leaving groups that own nothing any more.
+//!
+//! [`super`] has an example.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -123,7 +134,8 @@ fn end_of_move(handed_over: &HandedOver, source: GroupId, reports: &Reports) -> 
     }
 
     let is_copying = moves.incoming.as_ref().is_some_and(|incoming| incoming.started == started);
-    // An older report says nothing about this move.
+    // The target has abandoned the copy if it has applied the start of the move, but is not
+    // copying. A report from before that start shows no copy either, and proves nothing.
     let is_abandoned = *applied >= Some(started) && !is_copying;
     if is_abandoned { Some(MoveStep::TakeBack { target, started }) } else { None }
 }

@@ -1,5 +1,15 @@
 //! Executes one move: copies the keys of some ranges from source to target, until the target serves
 //! them.
+//!
+//! 1. The coordinator logs `Begin` at the target. The index of that entry identifies the move.
+//! 2. It reads chunks of keys from the source's leader, and logs each at the target. The source
+//!    still serves the keys.
+//! 3. Near the end, the source *hands over*: it stops serving the ranges. The keys are unavailable
+//!    until the target has the last chunk.
+//!
+//! After an error, the coordinator logs `Abandon` at the target, so that the source can take the
+//! ranges back. Other coordinators do the same if a copy makes no progress. So a slow copy logs
+//! empty chunks as a sign of life.
 
 use std::io;
 use std::pin::pin;

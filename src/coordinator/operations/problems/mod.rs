@@ -96,7 +96,7 @@ pub(crate) fn problems(groups: &[GroupBody], unused: &[(String, String)]) -> Vec
         ),
     }));
 
-    // A server whose memory is full is a problem of all its groups.
+    // Drop duplicates: a server whose memory is full, for example, is reported by all its groups.
     let mut known = BTreeSet::new();
     problems.retain(|problem| known.insert(problem.text.clone()));
     problems.sort_by_key(|problem| problem.severity);

@@ -78,6 +78,7 @@ impl Gathered {
             expiries.map(|at| at.saturating_mul(1000).saturating_sub(1)).fold(now_us, u64::min);
 
         let RedisClient { value_bytes_max, is_importing, .. } = *client;
+        // `ts` stamps only the copies. The real items get the time of the transaction.
         let context = Context { now_us, ts: 0, seed, value_bytes_max, is_importing };
         let mut db = Keyspace::new(&copies, WriteSet::default(), context, Budget::until(deadline));
         let reply = match call.command().map(|command| command.run) {

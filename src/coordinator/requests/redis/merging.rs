@@ -248,7 +248,8 @@ impl<P: Peers> Merger<P> {
         merged: &mut Merged,
         take_more: impl Fn(&mut Merged),
     ) -> Result<TxnReplies, TxnStop> {
-        // The earliest deadline applies to the whole transaction.
+        // The transaction gets the earliest deadline of its initial waiters. Waiters that join
+        // later don't shorten it.
         let Some(first) = merged.0.iter().min_by_key(|queued| queued.deadline) else {
             return Ok((Vec::new(), None));
         };
@@ -266,7 +267,8 @@ impl<P: Peers> Merger<P> {
             let mut transaction = attempts.begin().await?;
             let group = transaction.id.decides.0;
 
-            // A newcomer must not make the others wait for a group that they don't need.
+            // Take more waiters only while all groups have leaders. A new waiter may need another
+            // group, and all others would have to wait for that group, too.
             let is_open =
                 is_first && transaction.ring.groups.iter().all(|group| group.leader().is_some());
             is_first = false;

@@ -179,7 +179,7 @@ impl<P: Peers> Router<P> {
             Ok(outcome) => outcome,
             Err(Error::WrongShard(_)) => {
                 let deadline = Deadline::after(REQUEST_TIMEOUT_DEFAULT);
-                self.dispatcher.ring.refreshed(&ring, ROUTE_PAUSE_MAX, deadline).await.ok();
+                self.dispatcher.ring.refresh(&ring, ROUTE_PAUSE_MAX, deadline).await.ok();
                 ParkOutcome::Nothing
             }
             Err(error) => ParkOutcome::Done(Err(error.into())),
@@ -190,8 +190,7 @@ impl<P: Peers> Router<P> {
     async fn keeps_pops(&self, key: &Key, deadline: Deadline) -> Result<bool, Error> {
         let mut ring = self.dispatcher.ring.active()?;
         while ring.owner(key).level() == 0 {
-            ring =
-                Box::pin(self.dispatcher.ring.refreshed(&ring, ROUTE_PAUSE_MAX, deadline)).await?;
+            ring = Box::pin(self.dispatcher.ring.refresh(&ring, ROUTE_PAUSE_MAX, deadline)).await?;
         }
         Ok(ring.owner(key).level() >= QUEUES_LEVEL)
     }
@@ -381,7 +380,8 @@ impl<P: Peers> Router<P> {
                     keeps_pops = true;
                     sent = without_texts();
                 }
-                // A transaction would not keep what it pops, so a pop is split or follows its key.
+                // Split a pop by key, or send it to its key's group. A cross-shard transaction
+                // would store no copy of the popped elements, so they could not be redelivered.
                 Abort::Foreign(key) if is_pop(units[0]) && !was_rerouted => {
                     was_rerouted = true;
                     if let Some(split) =
@@ -435,7 +435,8 @@ impl<P: Peers> Router<P> {
 
     /// Executes the first units in a cross-shard transaction.
     async fn transact(&self, origin: Origin<'_>, units: &[Unit]) -> Replies {
-        // A transaction would not keep what it pops. A valid pop is split, and never needs one.
+        // A cross-shard transaction would store no copy of popped elements for redelivery. So a
+        // valid pop is split by key, and never needs such a transaction.
         if let [unit @ Unit::Call(call), ..] = units
             && is_pop(unit)
         {

@@ -85,7 +85,8 @@ impl<P: Peers> Multiplexer<P> {
         let busy = Arc::clone(&self.busy);
         let bytes = pipeline.units.iter().map(Unit::bytes).sum();
 
-        // A client with little time left would make the others time out, too.
+        // A shared request has one deadline. So a client with little time left doesn't share: it
+        // would make the others time out, too.
         let is_late = deadline.left() < REQUEST_TIMEOUT_DEFAULT * 9 / 10;
         let calls = pipeline.units.iter().flat_map(Unit::calls);
         let scripts = calls

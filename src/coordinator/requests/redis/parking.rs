@@ -163,7 +163,7 @@ impl<P: Peers> Parker<P> {
         }
 
         if let Err(Error::NoSession) = result {
-            group.session.ended(&slot);
+            group.session.forget(&slot);
         }
 
         let written = match result {
@@ -278,7 +278,8 @@ impl<P: Peers> Parker<P> {
                 in_flight.spawn(async move {
                     let poll = Poll { poller, collects: false, received: None };
                     let deadline = Deadline::after(REQUEST_TIMEOUT_DEFAULT);
-                    dispatcher.attempt(&group, &poll, &leader, deadline, false).await.ok();
+                    let is_first = false;
+                    dispatcher.attempt(&group, &poll, &leader, deadline, is_first).await.ok();
                 });
             }
             self.renew_session(group);
@@ -377,8 +378,9 @@ impl<P: Peers> Ticket<'_, P> {
         }
     }
 
-    /// The whole result of a command that has `ended`, or else is cancelled now. Meanwhile, a poll
-    /// may still bring the result.
+    /// Returns the whole result of a parked command. `ended` is the result or error with which the
+    /// command has ended. If it is `None`, the command is cancelled now. Meanwhile, a poll may
+    /// still bring the result.
     async fn finish(&mut self, ended: Option<Result<Written, Error>>) -> Result<Written, Error> {
         let results = self.results.take();
         let collected = async {

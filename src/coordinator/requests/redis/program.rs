@@ -1,5 +1,17 @@
 //! Executes Redis commands within a cross-shard transaction: each is shipped to the group that owns
 //! its keys, and runs under locks.
+//!
+//! A [`Program`] proceeds in *steps*: it sends each group its share of some work, and waits for the
+//! results. Consecutive commands share a step if each needs only one group. A command with keys in
+//! several groups takes the first way that applies:
+//!
+//! 1. It is split into single-key commands, whose replies are merged, as for `MGET a b`.
+//! 2. `LMOVE`, `SMOVE` and their relatives become a removal in one group and an addition in
+//!    another.
+//! 3. The coordinator fetches copies of the keys, executes the command on the copies, and sends the
+//!    effects to the groups.
+//!
+//! A script runs in the coordinator, and each command that it calls is executed in the same way.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -193,7 +205,8 @@ impl<'a, P: Peers> Program<'a, P> {
         // Ask the leaders on which of these keys a client is blocked.
         let groups = self.by_group(conflicts.keys().cloned(), |key: &Key| vec![key.clone()]);
         let mut awaited = Vec::new();
-        for result in self.step(groups, RedisWork::Awaited, true).await?.into_values() {
+        let allows_oom = true;
+        for result in self.step(groups, RedisWork::Awaited, allows_oom).await?.into_values() {
             if let WorkResult::Keys(keys) = result {
                 awaited.extend(keys);
             }
@@ -447,7 +460,8 @@ impl<'a, P: Peers> Program<'a, P> {
                 Try::Done(reply, effects) => {
                     self.pushes.record_keys(self.unit, call, gathered.items.keys());
 
-                    // A participant assumes that the command uses no fields of a fetched hash.
+                    // A participant assumes that the command uses no fields of a fetched hash. So
+                    // read the stamps of the hashes that the command did read.
                     let stamps = gathered.read_hashes(call).map(Unit::Stamp).collect();
                     self.scatter(stamps).await?;
 
@@ -464,7 +478,8 @@ impl<'a, P: Peers> Program<'a, P> {
     /// Locks keys, and adds their items to `gathered`.
     async fn fetch(&mut self, keys: BTreeSet<Key>, gathered: &mut Gathered) -> Result<(), TxnStop> {
         let groups = self.by_group(keys, |key: &Key| vec![key.clone()]);
-        let mut results = self.step(groups.clone(), RedisWork::Fetch, true).await?;
+        let allows_oom = true;
+        let mut results = self.step(groups.clone(), RedisWork::Fetch, allows_oom).await?;
 
         for (group, (_, keys)) in groups {
             match results.remove(&group) {
@@ -482,7 +497,8 @@ impl<'a, P: Peers> Program<'a, P> {
     async fn list(&mut self, span: Span, gathered: &mut Gathered) -> Result<(), TxnStop> {
         let groups = self.transaction.ring.groups_of(&span).iter();
         let groups = groups.map(|group| (group.id, (BTreeSet::new(), Vec::<()>::new()))).collect();
-        let results = self.step(groups, |_| RedisWork::List(span.clone()), true).await?;
+        let allows_oom = true;
+        let results = self.step(groups, |_| RedisWork::List(span.clone()), allows_oom).await?;
         for result in results.into_values() {
             if let WorkResult::Keys(keys) = result {
                 gathered.listed.extend(keys);

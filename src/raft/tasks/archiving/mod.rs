@@ -174,7 +174,7 @@ impl<'a> Archiver<'a> {
             return Ok((archiver, None));
         }
 
-        // Otherwise begin a new timeline.
+        // This replica's log can't continue the archive, so begin a new timeline.
         let base = archiver.first_snapshot(newest.is_none(), now).await?;
         // Two leaders that begin with the empty state choose the same timeline.
         archiver.timeline.id = base.time.max(archiver.timeline.id + 1);

@@ -138,7 +138,8 @@ impl Driver {
                 raft.handle_transfer_leader(transfer).await.ok();
             }
             Action::Stand => {
-                raft.trigger().elect(true).await.ok();
+                let pre_vote = true;
+                raft.trigger().elect(pre_vote).await.ok();
             }
             Action::Transfer { successor } => {
                 raft.trigger().transfer_leader(successor).await.ok();

@@ -207,7 +207,8 @@ impl<K: RedisKv> Client<K> {
                 (_, Some(Interrupt::End(Some(reply)))) if command.is_timed_out_reader() => {
                     // The leader may have skipped this reader. After a nil, the client's next `$`
                     // would miss entries, so read once more.
-                    let permit = self.permit(false)?;
+                    let may_write = false;
+                    let permit = self.permit(may_write)?;
                     let entries = self.attempt(&command.call, permit).await.and_then(Result::ok);
                     return Some(Ok(entries.unwrap_or(reply)));
                 }

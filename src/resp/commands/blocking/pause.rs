@@ -1,8 +1,8 @@
 //! `CLIENT PAUSE`, and the pause for a planned change of the primary. Both concern one port.
 //!
 //! A pause is a barrier. Each request that can write holds a [`WritePermit`] while it is in flight.
-//! A pause stops new permits, and [`Pause::drained`] waits for the others. A parked command holds
-//! none: it takes effect as a part of the push that serves it.
+//! A pause stops new permits, and [`Pause::wait_for_writes`] waits for the others. A parked command
+//! holds none: it takes effect as a part of the push that serves it.
 //!
 //! The pause for a change of the primary, a *switchover*, begins between pipelines, because a
 //! client resends a whole pipeline. A client with an [`OpenPipeline`] goes on, and the switchover
@@ -91,7 +91,7 @@ impl Pause {
     }
 
     /// Waits until no write is in flight, or the pause is over.
-    async fn drained(&self) {
+    async fn wait_for_writes(&self) {
         tokio::select! {
             biased;
             () = self.writes.wait() => {}
@@ -212,7 +212,7 @@ impl<K: RedisKv> Client<K> {
 
         self.has_begun_pause = true;
         self.server.pause.begin(mode, time);
-        match timeout(REQUEST_TIMEOUT_MAX, self.server.pause.drained()).await {
+        match timeout(REQUEST_TIMEOUT_MAX, self.server.pause.wait_for_writes()).await {
             Ok(()) => Ok(Reply::OK),
             Err(_) => Err(CommandError::error(
                 "clients are paused, but earlier writes are still in flight; try again",

@@ -114,7 +114,7 @@ impl<K: RedisKv> Client<K> {
                             return result.map(Ok);
                         }
                     }
-                    is_alive = changed(&mut watch) => {
+                    is_alive = wait_for_change(&mut watch) => {
                         if !is_alive {
                             watch = None;
                         }
@@ -165,7 +165,7 @@ async fn start_watch<K: RedisKv>(
 
 /// Waits for a change that a blocked client may be waiting for, and skips all that follow at once.
 /// Returns `false` if the watch has ended.
-async fn changed(watch: &mut Option<(Watcher, Permit)>) -> bool {
+async fn wait_for_change(watch: &mut Option<(Watcher, Permit)>) -> bool {
     let Some((watcher, _)) = watch else { return std::future::pending().await };
     loop {
         match watcher.next().await {

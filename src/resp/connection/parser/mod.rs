@@ -257,8 +257,8 @@ impl Parser {
             return;
         }
 
-        // The session needs the name, because a refused `WATCH` or `AUTH` affects later commands.
         self.skipping.get_or_insert_with(why);
+        // The session needs the name, because a refused `WATCH` or `AUTH` affects later commands.
         if let Some(name) = self.args.first() {
             self.skipped = commands::find(name);
         }

@@ -1,4 +1,20 @@
 //! Applies the steps of range moves: see [`sagedb_protocol::moves`].
+//!
+//! A *move* takes hash ranges, with their keys, from a source group to a target group. Each step is
+//! an entry in the log of one of the two, and changes what a range is to that group:
+//!
+//! ```text
+//! target:  Begin      absent      → incoming
+//!          Copy       incoming    → served, with the last part
+//!          Abandon    incoming    → to delete
+//! source:  HandOver   served      → handed over
+//!          Forget     handed over → to delete
+//!          TakeBack   handed over → served
+//! ```
+//!
+//! The last part follows `HandOver`, so the two groups never serve a range at the same time. Steps
+//! can arrive late or twice, so each is checked against the group's [`Moves`] first. Keys that are
+//! left behind are deleted gradually, by [`delete_some`].
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -20,7 +36,8 @@ use sagedb_types::ring::ranges::{contains, difference, intersection, union};
 use crate::store::map::Stored;
 use crate::store::state::State;
 
-/// Applies one step, or refuses it and changes nothing.
+/// Applies one step, or refuses it. A refused step changes nothing, except that a refused `Copy`
+/// may have evicted expired idempotency keys.
 pub(super) fn step(state: &mut State, step: &MoveStep) -> Result<(), Refusal> {
     // Work on a copy of the moves, which is stored only if the step is accepted.
     let mut moves = state.moves.as_deref().cloned().unwrap_or_default();

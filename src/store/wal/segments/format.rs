@@ -164,6 +164,9 @@ pub(crate) struct WalRecords<'a>(pub(crate) &'a [u8]);
 impl WalRecords<'_> {
     /// The next record. With `skims`, an entry with a long batch of commands is *skimmed*: only its
     /// id is decoded, and it is returned as a blank entry.
+    ///
+    /// Returns `None` at the end. Otherwise returns the record with its size in bytes, or why it
+    /// can't be decoded.
     pub(crate) fn next_record(
         &mut self,
         skims: bool,
@@ -211,7 +214,8 @@ impl Iterator for WalRecords<'_> {
     type Item = Result<(WalRecord, usize), String>;
 
     fn next(&mut self) -> Option<Self::Item> {
-        self.next_record(false)
+        let skims = false;
+        self.next_record(skims)
     }
 }
 

@@ -84,7 +84,7 @@ impl Segment {
 
         let prepared = segment.prepare(options, fill);
         if let Err(error) = prepared.and_then(|()| disk::replace(disk, &temp, &path)) {
-            // An unfinished file takes space, too.
+            // Remove the unfinished file, because it takes space on a disk that may be full.
             drop(disk.remove(&temp));
             return Err(error);
         }

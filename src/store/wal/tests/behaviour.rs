@@ -162,7 +162,7 @@ async fn a_failed_disk_ends_the_log_for_every_caller() {
     let written = queue(&wal, (2..30).map(|index| entry(1, index, 3000)).collect()).await;
     let error = written.await.unwrap().unwrap_err();
     assert_eq!(error.kind(), std::io::ErrorKind::NotFound);
-    let first = wal.failed().await.to_string();
+    let first = wal.wait_for_failure().await.to_string();
     assert_eq!(error.to_string(), first);
     let done = Box::new(|result| panic!("called with {result:?}"));
     let later = [
