@@ -5,8 +5,8 @@
 //! metrics.
 
 use std::fmt::{self, Debug, Display};
+use std::mem;
 use std::time::{Duration, UNIX_EPOCH};
-use std::{fs, mem};
 
 use prometheus_client::encoding::text::encode;
 use prometheus_client::encoding::{
@@ -19,29 +19,12 @@ use prometheus_client::registry::{Metric, Registry};
 use rustix::process::{Resource, getrlimit};
 use rustix::time::{ClockId, clock_gettime};
 use sagedb_base::{invariants, logs, program};
+use sagedb_platform as platform;
 
 pub(crate) use prometheus_client::metrics::counter::Counter;
 pub(crate) use prometheus_client::metrics::family::Family;
 pub(crate) use prometheus_client::metrics::gauge::Gauge;
 pub(crate) use prometheus_client::metrics::histogram::Histogram;
-
-/// The resident memory of this process without mapped files, in bytes, if the system reports it.
-pub(crate) fn anonymous_memory() -> Option<u64> {
-    process_status("RssAnon:").or_else(resident_memory)
-}
-
-/// The resident memory of this process, in bytes, if the system reports it.
-pub(crate) fn resident_memory() -> Option<u64> {
-    process_status("VmRSS:")
-}
-
-/// A field of Linux's `/proc/self/status`. Sizes are in bytes.
-fn process_status(field: &str) -> Option<u64> {
-    let status = fs::read_to_string("/proc/self/status").ok()?;
-    let value = status.lines().find_map(|line| line.strip_prefix(field))?;
-    let (number, unit) = value.strip_suffix("kB").map_or((value, 1), |kib| (kib, 1024));
-    number.trim().parse::<u64>().ok().map(|number| number * unit)
-}
 
 /// A component that has metrics.
 pub trait Measured {
@@ -122,14 +105,13 @@ impl MetricsReport {
         let cpu = Duration::try_from(clock_gettime(ClockId::ProcessCPUTime)).ok();
         self.counter::<f64>("process_cpu_seconds_total", help, cpu.map(|cpu| cpu.as_secs_f64()));
         let help = "Resident memory of the process";
-        self.gauge::<u64>("process_resident_memory_bytes", help, resident_memory());
+        self.gauge::<u64>("process_resident_memory_bytes", help, platform::resident_memory());
         let help = "Virtual memory of the process";
-        self.gauge::<u64>("process_virtual_memory_bytes", help, process_status("VmSize:"));
-        let open = fs::read_dir("/proc/self/fd").ok().map(|files| files.count() as u64);
-        self.gauge::<u64>("process_open_fds", "Open files and sockets", open);
+        self.gauge::<u64>("process_virtual_memory_bytes", help, platform::virtual_memory());
+        self.gauge::<u64>("process_open_fds", "Open files and sockets", platform::open_files());
         let limit = getrlimit(Resource::Nofile).current;
         self.gauge::<u64>("process_max_fds", "Limit of open files and sockets", limit);
-        self.gauge::<u64>("process_threads", "Threads", process_status("Threads:"));
+        self.gauge::<u64>("process_threads", "Threads", platform::thread_count());
         let help = "Start of the process, in seconds since the epoch";
         let started = program::started().duration_since(UNIX_EPOCH).ok();
         self.gauge::<u64>("process_start_time_seconds", help, started.map(|time| time.as_secs()));

@@ -7,6 +7,7 @@ use std::path::{Path, PathBuf};
 /// The modules of `crates/base` and `src/`, and the other crates without their prefix. Each imports
 /// only from those before it.
 const LAYERS: &[&str] = &[
+    "platform",
     "limits",
     "knobs",
     "program",

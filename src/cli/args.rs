@@ -15,6 +15,7 @@ use sagedb_base::limits::{
 use sagedb_base::tls;
 use sagedb_client::Client;
 use sagedb_migrate::{Endpoint, MigrationTarget};
+use sagedb_platform::usable_memory;
 use sagedb_protocol::settings;
 use sagedb_types::kv::consistency::Consistency;
 use sagedb_types::kv::eviction::MemoryPolicy;
@@ -24,7 +25,6 @@ use sagedb_types::url::host_and_port;
 use sagedb_types::url::{base_url, is_loopback, path_of};
 use sagedb_users::DEFAULT_USER;
 
-use crate::cli::memory;
 use crate::cli::output::Format;
 
 /// The environment variable with the token of a user.
@@ -333,7 +333,7 @@ pub(super) fn max_value_bytes(
 /// The memory limit of this process, in bytes. 0 means none, as in Redis. By default, half of the
 /// memory remains for the page cache, for what the allocator can't use, and for other processes.
 pub(super) fn max_memory(given: Option<u64>) -> anyhow::Result<Option<u64>> {
-    let Some(given) = given else { return Ok(memory::usable().map(|bytes| bytes / 2)) };
+    let Some(given) = given else { return Ok(usable_memory().map(|bytes| bytes / 2)) };
     ensure!(
         given == 0 || given >= MEMORY_BUDGET_BYTES_MIN,
         "--max-memory must be at least {} MiB, or 0 for no limit, not {given} bytes",

@@ -10,12 +10,10 @@ mod admin;
 mod args;
 mod command_line;
 mod data;
-mod memory;
 mod output;
 mod reference;
 mod serve;
 
-use std::fs;
 use std::io::{self, IsTerminal};
 use std::process::ExitCode;
 use std::sync::LazyLock;
@@ -251,10 +249,7 @@ async fn interrupted() -> io::Result<()> {
 /// Whether this process was started with a signal ignored, as `nohup` does with SIGHUP. A handler
 /// hides that.
 fn is_ignored(signal: SignalKind) -> bool {
-    let status = fs::read_to_string("/proc/self/status").unwrap_or_default();
-    let ignored = status.lines().find_map(|line| line.strip_prefix("SigIgn:"));
-    let ignored = ignored.and_then(|mask| u64::from_str_radix(mask.trim(), 16).ok());
-    ignored.is_some_and(|mask| mask >> (signal.as_raw_value() - 1) & 1 == 1)
+    sagedb_platform::ignores_signal(signal.as_raw_value())
 }
 
 /// Prints help or the version, or one line about invalid arguments.

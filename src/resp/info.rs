@@ -16,6 +16,7 @@ use keyspace::redis::reply::Reply;
 use parking_lot::Mutex;
 use sagedb_base::limits::REQUEST_TIMEOUT_DEFAULT;
 use sagedb_base::program;
+use sagedb_platform::{cpu_time, resident_memory};
 use sagedb_rpc::distance;
 use sagedb_scripts::REDIS_VERSION;
 use sagedb_types::deadline::Deadline;
@@ -33,7 +34,6 @@ use tokio::time::sleep;
 
 use crate::backend::RedisKv;
 use crate::backend::Shard;
-use crate::metrics::resident_memory;
 use crate::resp::RespServer;
 use crate::resp::advertising::ClientEndpoint;
 use crate::resp::call::{LocalCall, map};
@@ -435,12 +435,10 @@ impl<K: RedisKv> RespServer<K> {
     }
 }
 
-/// The CPU time of this process, in seconds. Linux counts hundredths; see `proc_pid_stat(5)`.
+/// The CPU time of this process, in seconds.
 fn cpu_fields() -> Option<InfoFields> {
-    let stat = std::fs::read_to_string("/proc/self/stat").ok()?;
-    let mut ticks = stat.rsplit(')').next()?.split_whitespace().skip(11);
-    let mut seconds = || Some(Duration::from_millis(ticks.next()?.parse::<u64>().ok()? * 10));
-    let [user, system] = [seconds()?, seconds()?].map(|time| format!("{:.6}", time.as_secs_f64()));
+    let cpu = cpu_time()?;
+    let [user, system] = [cpu.user, cpu.system].map(|time| format!("{:.6}", time.as_secs_f64()));
     Some(fields!["used_cpu_sys": system, "used_cpu_user": user])
 }
 

@@ -30,8 +30,8 @@ pub(super) struct Shares {
 /// Raises the limit as far as possible without privileges.
 pub(super) fn raise_limit() {
     let limit = getrlimit(Resource::Nofile);
-    let raised = Rlimit { current: limit.maximum, ..limit };
-    if limit.current != limit.maximum
+    let raised = Rlimit { current: sagedb_platform::open_files_max(), ..limit };
+    if limit.current != raised.current
         && let Err(error) = setrlimit(Resource::Nofile, raised)
     {
         tracing::debug!(%error, ?limit, "could not raise the limit of open files");

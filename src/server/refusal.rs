@@ -78,6 +78,11 @@ impl Schedule {
 impl PortRefusal {
     /// Waits until the port refuses connections, at most for [`LISTENING_MIN`].
     pub(super) async fn request(&self) {
+        // On such a system, a refusal would only keep new connections waiting in the accept queue.
+        if !sagedb_platform::CAN_PAUSE_LISTENER {
+            return;
+        }
+
         self.0.send_modify(|state| {
             if *state == RefusalState::Listening {
                 *state = RefusalState::Requested;
@@ -105,7 +110,6 @@ impl PortRefusal {
     ) -> io::Result<TcpListener> {
         // Take the socket from Tokio, which would treat it as closed forever after the shutdown.
         let listener = listener.into_std()?;
-        // Only Linux can do this. Elsewhere, clients are just disconnected.
         rustix::net::shutdown(&listener, Shutdown::Read).ok();
         self.0.send_replace(RefusalState::Refusing);
         sleep_until(schedule.begin(Instant::now())).await;

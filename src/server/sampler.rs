@@ -5,13 +5,14 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use sagedb_platform::resident_memory;
 use sagedb_types::clock::{Clock, SystemClock};
 use sagedb_types::deadline::whole_ms;
 use sagedb_types::http::telemetry::LoadSample;
 use tokio::time::{Instant, sleep};
 
 use crate::backend::RouterCounters;
-use crate::metrics::{Measured, MetricsReport, resident_memory};
+use crate::metrics::{Measured, MetricsReport};
 use crate::server::connections::ConnectionLimiter;
 use crate::telemetry::{TELEMETRY_INTERVAL, Telemetry};
 

@@ -74,13 +74,8 @@ fn on_new_thread(prepare: fn(), work: Work) -> Result<(), Work> {
     hand_over.send(work).map_err(|SendError(work)| work)
 }
 
-/// Lowers the priority of this thread. Linux only: elsewhere it would affect the whole process.
 fn lower_priority() {
-    /// `nice` of Unix, from -20 to 19.
-    #[cfg(target_os = "linux")]
-    const BACKGROUND_NICENESS: i32 = 10;
-    #[cfg(target_os = "linux")]
-    if let Err(error) = rustix::process::nice(BACKGROUND_NICENESS) {
+    if let Err(error) = sagedb_platform::lower_thread_priority() {
         tracing::debug!(%error, "a background thread keeps its normal priority");
     }
 }

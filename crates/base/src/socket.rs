@@ -1,7 +1,6 @@
 //! An accepted socket, and a probe with which other tasks find out whether it is still open.
 
 use std::collections::VecDeque;
-use std::fs::read_to_string;
 use std::io::{self, IoSlice};
 use std::pin::Pin;
 use std::sync::{Arc, Weak};
@@ -14,6 +13,7 @@ use rustix::fd::AsFd;
 use rustix::fs::fstat;
 use rustix::io::{ioctl_fionread, read, retry_on_intr};
 use rustix::net::sockopt;
+use sagedb_platform::PEER_CLOSED;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::{Semaphore, SemaphorePermit};
@@ -178,12 +178,7 @@ impl SocketProbe {
 
     /// Whether the peer has neither closed nor reset the connection, even behind unread input.
     pub fn is_open(&self) -> bool {
-        #[cfg(target_os = "linux")]
-        const EVENTS: PollFlags = PollFlags::RDHUP;
-        #[cfg(not(target_os = "linux"))]
-        const EVENTS: PollFlags = PollFlags::HUP;
-
-        let has_ended = self.with(|socket| Some(has_event(socket.stream.as_ref()?, EVENTS)));
+        let has_ended = self.with(|socket| Some(has_event(socket.stream.as_ref()?, PEER_CLOSED)));
         self.0.is_none() || has_ended == Some(false)
     }
 
@@ -199,7 +194,7 @@ impl SocketProbe {
         if self.0.is_none() { Some(0) } else { self.with(SharedSocket::drain) }
     }
 
-    /// Identifies the socket among [`silent_sockets`].
+    /// Identifies the socket among [`sagedb_platform::silent_sockets`].
     pub fn inode(&self) -> Option<u64> {
         self.with(|socket| Some(fstat(socket.stream.as_ref()?).ok()?.st_ino))
     }
@@ -226,7 +221,7 @@ pub struct KeepAlive {
 impl KeepAlive {
     /// Finds a dead host within six minutes.
     pub const NORMAL: Self = Self { interval: Duration::from_secs(60), probes: 5 };
-    /// Soon shows an unreachable host among the [`silent_sockets`], but keeps its connection.
+    /// Soon shows an unreachable host among the silent sockets, but keeps its connection.
     pub const URGENT: Self = Self { interval: Duration::from_secs(1), probes: 120 };
 
     /// Enables keep-alive with these settings.
@@ -238,28 +233,6 @@ impl KeepAlive {
         sockopt::set_tcp_keepidle(socket, self.interval)?;
         Ok(())
     }
-}
-
-/// The sorted inodes of the TCP sockets whose peers owe the answer to a keep-alive probe or to a
-/// retransmission. Empty outside of Linux. This blocks while the kernel lists all sockets.
-///
-/// `TCP_INFO` has the same counters, but no safe binding. The columns are described in Linux's
-/// `Documentation/networking/proc_net_tcp.rst`.
-pub fn silent_sockets() -> Vec<u64> {
-    let silent = |line: &str| {
-        let mut columns = line.split_whitespace();
-        let retransmissions = u32::from_str_radix(columns.nth(6)?, 16).ok()?;
-        let unanswered_probes: u32 = columns.nth(1)?.parse().ok()?;
-        let inode: u64 = columns.next()?.parse().ok()?;
-        (retransmissions > 0 || unanswered_probes > 0).then_some(inode)
-    };
-
-    let mut inodes = Vec::new();
-    for table in ["/proc/self/net/tcp", "/proc/self/net/tcp6"] {
-        inodes.extend(read_to_string(table).unwrap_or_default().lines().filter_map(silent));
-    }
-    inodes.sort_unstable();
-    inodes
 }
 
 /// Whether connections wait in the accept queue.

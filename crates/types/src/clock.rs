@@ -3,22 +3,13 @@
 //! The leader stamps each command with [`Clock::now_ms`], and the state machine never reads a
 //! clock. Timeouts use monotonic `Instant`s instead.
 
-use std::fs;
 use std::sync::OnceLock;
 use std::time::{SystemTime, UNIX_EPOCH};
 
-use rustix::time::{ClockId, clock_gettime};
+use rustix::time::clock_gettime;
+use sagedb_platform::{STEADY_CLOCK, boot_id};
 
 pub use keyspace::TimestampMs;
-
-/// The file in which Linux identifies the current boot.
-const BOOT_ID: &str = "/proc/sys/kernel/random/boot_id";
-
-/// On Linux, `CLOCK_MONOTONIC` stops while the machine sleeps.
-#[cfg(target_os = "linux")]
-const STEADY: ClockId = ClockId::Boottime;
-#[cfg(not(target_os = "linux"))]
-const STEADY: ClockId = ClockId::Monotonic;
 
 /// The clocks of one machine.
 pub trait Clock: Send + Sync + 'static {
@@ -53,17 +44,14 @@ impl Clock for SystemClock {
     }
 
     fn steady_ms(&self) -> u64 {
-        let now = clock_gettime(STEADY);
+        let now = clock_gettime(STEADY_CLOCK);
         let ms = now.tv_sec.saturating_mul(1000).saturating_add(now.tv_nsec / 1_000_000);
         u64::try_from(ms).unwrap_or_default()
     }
 
     fn boot(&self) -> Option<u128> {
         static BOOT: OnceLock<Option<u128>> = OnceLock::new();
-        *BOOT.get_or_init(|| {
-            let id = fs::read_to_string(BOOT_ID).ok()?.trim().replace('-', "");
-            u128::from_str_radix(&id, 16).ok()
-        })
+        *BOOT.get_or_init(boot_id)
     }
 }
 
@@ -77,7 +65,6 @@ mod tests {
         let before = clock.steady_ms();
         assert!(before > 0 && clock.steady_ms() >= before);
         assert_eq!(clock.boot(), clock.boot());
-        #[cfg(target_os = "linux")]
         assert!(clock.boot().is_some());
     }
 }

@@ -8,6 +8,7 @@ use keyspace::collections::HashMutation;
 use keyspace::redis::names;
 use keyspace::value::Data;
 use sagedb_base::limits::VERSION_MAX;
+use sagedb_platform::usable_memory;
 use sagedb_types::clock::{Clock, SystemClock, TimestampMs};
 use sagedb_types::item::Item;
 use sagedb_types::kv::scan::Span;
@@ -17,7 +18,6 @@ use crate::archive::catalog::Catalog;
 use crate::archive::restore::{restore, show_time};
 use crate::cli::data::backup_file::Renderer;
 use crate::cli::data::progress::ProgressPrinter;
-use crate::cli::memory;
 use crate::cli::output::{end_progress, remark};
 use crate::offline::cut::LeftOut;
 use crate::offline::history::Progress;
@@ -34,7 +34,7 @@ pub(super) struct Selection {
 }
 
 fn options(progress: Progress<'_>) -> RecoveryOptions<'_> {
-    let memory_max = memory::usable().unwrap_or(0) / 4;
+    let memory_max = usable_memory().unwrap_or(0) / 4;
     RecoveryOptions { until: None, allows_partial: false, memory_max, progress }
 }
 

@@ -1,10 +1,9 @@
 //! Detects a saturated CPU: threads that are ready to run have to wait for a processor.
 
-use std::fs::File;
-use std::io::{self, Read};
 use std::thread::{self, ThreadId};
 use std::time::{Duration, Instant};
 
+use sagedb_platform::run_queue_time;
 use sagedb_types::host;
 
 /// How often the waiting time of the thread is read.
@@ -33,7 +32,7 @@ pub(crate) fn detector() -> impl FnMut() -> bool {
 
         // A task can move between threads, and only samples of the same thread are comparable.
         let thread = thread::current().id();
-        let sample = waited().ok().map(|waited| Sample { at: now, thread, waited });
+        let sample = run_queue_time().map(|waited| Sample { at: now, thread, waited });
         if let (Some(last), Some(sample)) = (last, sample)
             && last.thread == thread
         {
@@ -44,19 +43,4 @@ pub(crate) fn detector() -> impl FnMut() -> bool {
         last = sample;
         saturated
     }
-}
-
-/// How long the thread has waited for a processor in its life: the second figure of `schedstat`
-/// (Linux, Documentation/scheduler/sched-stats).
-fn waited() -> io::Result<Duration> {
-    let mut text = String::new();
-    File::open("/proc/thread-self/schedstat")?.take(256).read_to_string(&mut text)?;
-    let ns = text.split_ascii_whitespace().nth(1).and_then(|waited| waited.parse().ok());
-    ns.map(Duration::from_nanos).ok_or_else(|| io::ErrorKind::InvalidData.into())
-}
-
-#[cfg(all(test, target_os = "linux"))]
-#[test]
-fn the_system_reports_waiting_times() {
-    assert!(waited().is_ok());
 }

@@ -19,7 +19,6 @@ use sagedb_types::kv::eviction::MemoryPolicy;
 use tokio::task::yield_now;
 use tokio::time::{Instant, sleep};
 
-use crate::metrics;
 use crate::raft::replica::Replica;
 use crate::raft::shared::fragmentation::{DELAY, DemandGuard, REFUSE};
 use crate::raft::shared::memory_budget::{cache_ceiling, resident_margin};
@@ -141,7 +140,7 @@ impl ResidentGauge {
     }
 
     fn measure(&mut self) {
-        let resident = metrics::anonymous_memory().unwrap_or(0);
+        let resident = sagedb_platform::anonymous_memory().unwrap_or(0);
         if resident > self.threshold(DELAY_EIGHTHS) {
             self.purge();
         } else {
@@ -152,7 +151,7 @@ impl ResidentGauge {
     /// Returns the empty pages to the operating system, and then measures.
     fn purge(&mut self) {
         heap::purge();
-        self.record(metrics::anonymous_memory().unwrap_or(0));
+        self.record(sagedb_platform::anonymous_memory().unwrap_or(0));
     }
 
     /// Records a measurement, and raises or withdraws the demands.

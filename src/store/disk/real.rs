@@ -6,8 +6,7 @@ use std::os::unix::fs::{DirBuilderExt, FileExt};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use rustix::fs::{Advice, FallocateFlags};
-use rustix::io::Errno;
+use sagedb_platform as platform;
 
 use crate::store::disk::{Disk, DiskFile, OpenFile, OpenMode, at};
 
@@ -93,14 +92,16 @@ impl DiskFile for RealFile {
     }
 
     fn allocate(&self, bytes: u64) -> io::Result<()> {
-        let allocate = || rustix::fs::fallocate(&self.file, FallocateFlags::empty(), 0, bytes);
-        let allocated = match rustix::io::retry_on_intr(allocate) {
+        let allocated = match platform::preallocate(&self.file, bytes) {
             // This file system can't preallocate. Only extend the file.
-            Err(Errno::OPNOTSUPP | Errno::NOSYS) if self.size()? < bytes => {
-                self.file.set_len(bytes)
+            Err(error) if error.kind() == ErrorKind::Unsupported => {
+                if self.size()? < bytes {
+                    self.file.set_len(bytes)
+                } else {
+                    Ok(())
+                }
             }
-            Err(Errno::OPNOTSUPP | Errno::NOSYS) => Ok(()),
-            result => result.map_err(io::Error::from),
+            result => result,
         };
         at(&self.path, allocated)
     }
@@ -110,7 +111,6 @@ impl DiskFile for RealFile {
     }
 
     fn forget_cached(&self) -> io::Result<()> {
-        let forgotten = rustix::fs::fadvise(&self.file, 0, None, Advice::DontNeed);
-        at(&self.path, forgotten.map_err(io::Error::from))
+        at(&self.path, platform::forget_cached(&self.file))
     }
 }

@@ -35,7 +35,7 @@ use tokio::time::sleep;
 
 pub use self::gaps::{Contact, GAP_MIN, OVERDUE_MAX};
 use self::gaps::{Gap, GapDetector};
-use crate::socket::{KeepAlive, SocketProbe, silent_sockets};
+use crate::socket::{KeepAlive, SocketProbe};
 
 /// A close that a kernel or a load balancer has held back follows its data within this time.
 const CLOSE_WAIT: Duration = Duration::from_millis(100);
@@ -256,7 +256,7 @@ impl PresenceMonitor {
                 continue;
             }
 
-            let silent = spawn_blocking(silent_sockets).await.unwrap_or_default();
+            let silent = spawn_blocking(sagedb_platform::silent_sockets).await.unwrap_or_default();
             for client in waiting {
                 let inode = client.socket.inode();
                 client
