@@ -204,6 +204,7 @@ async fn a_follower_has_another_key() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[cfg_attr(not(target_os = "linux"), ignore = "needs Linux: 127.0.0.2")]
 async fn nodes_that_do_not_share_one_archive_are_reported() {
     tokio::join!(
         own_directories_with_one_shard(),

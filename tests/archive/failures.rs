@@ -45,6 +45,7 @@ async fn until_output(world: &World, url: &str, script: &str) {
 
 /// tikv/tikv#14099
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[cfg_attr(not(target_os = "linux"), ignore = "needs Linux: 127.0.0.2")]
 async fn a_leader_without_a_quorum_does_not_declare_the_archive_complete() {
     let mut world = World::new();
     let mut nodes = nodes(&mut world, 3, &["--archive", "archive", "--no-lease-reads"]).await;
@@ -62,6 +63,7 @@ async fn a_leader_without_a_quorum_does_not_declare_the_archive_complete() {
 
 /// tikv/tikv#16469, pgbackrest/pgbackrest#626
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[cfg_attr(not(target_os = "linux"), ignore = "needs Linux: 127.0.0.2")]
 async fn a_stall_is_reported_and_a_failover_during_it_leaves_no_hole() {
     let mut world = World::new();
     let mut nodes = nodes(&mut world, 3, &SHORT_LOG.split(' ').collect::<Vec<_>>()).await;

@@ -124,6 +124,7 @@ async fn a_bad_object_is_named_with_the_nearest_point_and_nothing_is_written() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[cfg_attr(not(target_os = "linux"), ignore = "needs Linux: 127.0.0.2")]
 async fn transfers_are_whole_in_the_archive_and_on_the_disks_of_replicas_that_lag() {
     let mut world = World::new();
     let mut nodes = nodes(&mut world, 3, &["--shards", "3", "--archive", "archive"]).await;

@@ -216,6 +216,7 @@ async fn a_leader_does_not_flood_a_follower_that_is_down() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[cfg_attr(not(target_os = "linux"), ignore = "needs Linux: LD_PRELOAD")]
 async fn the_status_shows_one_leader_and_warns_of_one_that_was_replaced_on_a_stalled_disk() {
     let mut world = World::new();
     build_disk_faults(&world).await;

@@ -416,6 +416,7 @@ async fn keys_move_to_a_group_that_had_no_majority_for_a_minute() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[cfg_attr(not(target_os = "linux"), ignore = "needs Linux: 127.0.0.2")]
 async fn more_machines_bring_groups_of_their_own_into_a_cluster() {
     let mut world = World::new();
     let port = world.port();

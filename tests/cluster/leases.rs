@@ -54,6 +54,7 @@ async fn a_leader_reads_without_its_followers_only_while_its_lease_lasts() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[cfg_attr(not(target_os = "linux"), ignore = "needs Linux: 127.0.0.2")]
 async fn commands_without_effects_are_logged_only_without_a_lease() {
     for (flags, expected) in [(&[][..], 0), (&["--no-lease-reads"], 9)] {
         let mut world = World::new();
@@ -75,6 +76,7 @@ async fn commands_without_effects_are_logged_only_without_a_lease() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[cfg_attr(not(target_os = "linux"), ignore = "needs Linux: 127.0.0.2")]
 async fn a_follower_reads_locally_after_readonly_while_it_is_in_contact() {
     let mut world = World::new();
     let mut nodes = leader_first(&mut world, &["--zone", "east", "--redis-replica-role"]).await;

@@ -87,6 +87,7 @@ mod on {
     }
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    #[cfg_attr(not(target_os = "linux"), ignore = "needs Linux: LD_PRELOAD")]
     async fn unlock_early_lets_a_read_miss_what_an_earlier_transaction_saw() {
         assert_ne!(slow_shard::anomalies(|node| plant("unlock-early", node)).await, 0);
     }
@@ -385,6 +386,7 @@ mod on {
 
     /// A disk that hangs breaks no promise.
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    #[cfg_attr(not(target_os = "linux"), ignore = "needs Linux: 127.0.0.2")]
     async fn hanging_disk_makes_a_node_unready() {
         let mut world = World::new();
         let mut nodes = nodes(&mut world, 3, &["--shards", "1"]).await;

@@ -34,6 +34,7 @@ async fn levels(world: &World, url: &str) -> Vec<u64> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[cfg_attr(not(target_os = "linux"), ignore = "needs Linux: 127.0.0.2")]
 async fn nodes_are_upgraded_and_downgraded_without_a_failed_request() {
     let next = [("SAGE_BUG".to_owned(), "next-version".to_owned())];
     let mut world = World::new();

@@ -256,6 +256,7 @@ async fn a_restore_that_stops_halfway_does_not_deny_what_it_has_written() {
 }
 
 #[tokio::test]
+#[cfg_attr(not(target_os = "linux"), ignore = "needs Linux: /dev/full")]
 async fn a_changed_or_incomplete_backup_is_refused_before_a_key_is_written() {
     let mut world = World::new();
     let (_groups, cluster) = world.cluster([1]).await;

@@ -170,6 +170,7 @@ async fn corrupt_data_is_kept_until_the_group_does_not_need_it() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[cfg_attr(not(target_os = "linux"), ignore = "needs Linux: 127.0.0.2")]
 async fn nodes_name_the_corrupt_replicas_of_a_group_that_can_not_repair_itself() {
     let mut world = World::new();
     let mut nodes = nodes(&mut world, 3, &["--shards", "1"]).await;

@@ -43,6 +43,7 @@ async fn stop(mut server: Child) {
 }
 
 #[tokio::test]
+#[cfg_attr(not(target_os = "linux"), ignore = "needs Linux: /dev/full")]
 async fn a_server_works_although_its_log_is_on_a_full_disk_or_its_reader_has_ended() {
     let mut world = World::new();
     let full = OpenOptions::new().write(true).open("/dev/full").expect("Linux has /dev/full");

@@ -95,6 +95,7 @@ impl Drop for Mounted {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[cfg_attr(not(target_os = "linux"), ignore = "needs Linux: tmpfs")]
 async fn a_full_disk_corrupts_nothing_and_puts_succeed_when_it_has_capacity() {
     let mut world = World::new();
     let mut group = world.group("group", 1, &["--min-free-disk", "64MiB"]);
@@ -133,6 +134,7 @@ async fn a_full_disk_corrupts_nothing_and_puts_succeed_when_it_has_capacity() {
 
 /// Other programs may use the space that the server keeps free.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[cfg_attr(not(target_os = "linux"), ignore = "needs Linux: tmpfs")]
 async fn a_follower_on_a_full_disk_exits_and_catches_up_when_the_disk_has_capacity() {
     const FOLLOWER: usize = 2;
     let mut world = World::new();
@@ -179,6 +181,7 @@ fn write_until_full(url: &str) -> usize {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[cfg_attr(not(target_os = "linux"), ignore = "needs Linux: tmpfs")]
 async fn deleting_keys_frees_a_full_disk() {
     for (nodes, shards, size) in [("1", "1", "300m"), ("1", "3", "400m"), ("3", "1", "500m")] {
         let mut world = World::new();
@@ -210,6 +213,7 @@ async fn deleting_keys_frees_a_full_disk() {
 
 /// Only writing a snapshot shows its size.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[cfg_attr(not(target_os = "linux"), ignore = "needs Linux: tmpfs")]
 async fn a_snapshot_that_does_not_fit_leaves_space_for_deletes() {
     let mut world = World::new();
     let flags = ["--min-free-disk", "64MiB", "--snapshot-log-size", "110MiB"];
@@ -253,6 +257,7 @@ fn fill_up(path: &Path) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[cfg_attr(not(target_os = "linux"), ignore = "needs Linux: tmpfs")]
 async fn a_replica_without_space_for_a_snapshot_goes_on_and_takes_it_later() {
     const FREE: u64 = 20 << 20;
     let mut world = World::new();

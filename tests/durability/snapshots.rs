@@ -38,6 +38,7 @@ async fn restart_behind(group: &mut Group) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[cfg_attr(not(target_os = "linux"), ignore = "needs Linux: /proc")]
 async fn a_follower_never_holds_its_data_twice() {
     const KEYS: usize = 800;
     let mut world = World::new();

@@ -220,6 +220,7 @@ async fn the_page_shows_killed_servers_and_misses_no_change() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[cfg_attr(not(target_os = "linux"), ignore = "needs Linux: 127.0.0.2")]
 async fn after_a_failover_every_node_shows_what_has_happened() {
     let mut world = World::new();
     let Some(browser) = Browser::start(&mut world).await else { return };
@@ -346,6 +347,7 @@ const ALL_TYPES: &str = r"
     call('rpush', 'jobs:', unpack(jobs))";
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[cfg_attr(not(target_os = "linux"), ignore = "needs Linux: /proc")]
 async fn the_console_shows_the_load_and_the_data_of_redis_clients() {
     let mut world = World::new();
     let Some(browser) = Browser::start(&mut world).await else { return };

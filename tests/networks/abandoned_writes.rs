@@ -312,6 +312,7 @@ fn a_dropped_write_gets_an_error_is_counted_and_ends_its_pipeline() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[cfg_attr(not(target_os = "linux"), ignore = "needs Linux: 127.0.0.2")]
 async fn without_a_gap_a_client_may_send_and_close() {
     let mut world = World::new();
     let nodes = nodes(&mut world, 3, &[]).await;

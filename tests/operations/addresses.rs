@@ -19,6 +19,7 @@ async fn listens(address: Ipv4Addr, url: &str) -> bool {
 }
 
 #[tokio::test]
+#[cfg_attr(not(target_os = "linux"), ignore = "needs Linux: 127.0.0.2")]
 async fn a_server_listens_only_on_127_0_0_1_by_default() {
     let mut world = World::new();
     let group = world.start_group("group", 1, &[]).await;
@@ -32,8 +33,8 @@ async fn a_server_listens_only_on_127_0_0_1_by_default() {
     assert_eq!(status.name, Some(format!("shard-{}", port_of(group.url(0)))), "the default name");
 }
 
-#[cfg(target_os = "linux")]
 #[tokio::test]
+#[cfg_attr(not(target_os = "linux"), ignore = "needs Linux: 127.0.0.2")]
 async fn a_server_listens_on_the_address_of_its_flag() {
     let mut world = World::new();
     let listen = ["--listen", "127.0.0.2"];
@@ -53,8 +54,8 @@ async fn a_server_listens_on_the_address_of_its_flag() {
 }
 
 /// Such a socket, like one on `::`, gets its clients with mapped addresses.
-#[cfg(target_os = "linux")]
 #[tokio::test]
+#[cfg_attr(not(target_os = "linux"), ignore = "needs Linux: listening on a mapped address")]
 async fn a_socket_of_ipv6_serves_clients_of_ipv4_and_shows_their_plain_addresses() {
     let mut world = World::new();
     let port = world.port();
@@ -125,6 +126,7 @@ async fn a_coordinator_starts_from_any_members_while_others_are_down() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[cfg_attr(not(target_os = "linux"), ignore = "needs Linux: 127.0.0.2")]
 async fn redis_clients_are_told_only_the_announced_addresses() {
     let mut world = World::new();
     let port = world.port();

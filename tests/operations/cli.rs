@@ -148,8 +148,8 @@ async fn values_keep_every_byte() {
     assert!(got.starts_with(&format!("{{\"found\":true,\"value\":{stored},\"ts\":")), "{got}");
 }
 
-#[cfg(target_os = "linux")]
 #[tokio::test]
+#[cfg_attr(not(target_os = "linux"), ignore = "needs Linux: util-linux")]
 async fn a_terminal_shows_control_characters_escaped() {
     let mut world = World::new();
     let group = world.start_group("group", 1, &[]).await;

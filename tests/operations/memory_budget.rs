@@ -113,8 +113,8 @@ async fn the_recent_changes_of_many_shards_leave_memory_after_a_flush() {
     .await;
 }
 
-#[cfg(target_os = "linux")]
 #[tokio::test(flavor = "multi_thread")]
+#[cfg_attr(not(target_os = "linux"), ignore = "needs Linux: /proc")]
 async fn resident_memory_stays_within_its_margin_when_larger_values_replace_scattered_ones() {
     const LIMIT_MIB: usize = 256;
     const MARGIN_MIB: usize = 128;
@@ -145,8 +145,8 @@ async fn resident_memory_stays_within_its_margin_when_larger_values_replace_scat
     assert!((LIMIT_MIB / 2..=LIMIT_MIB + MARGIN_MIB).contains(&peak), "{peak} MiB");
 }
 
-#[cfg(target_os = "linux")]
 #[tokio::test(flavor = "multi_thread")]
+#[cfg_attr(not(target_os = "linux"), ignore = "needs Linux: /proc")]
 async fn values_of_the_largest_default_size_cause_no_election_and_stay_within_the_margin() {
     const LIMIT_MIB: usize = 1024;
     let mut world = World::new();
@@ -189,7 +189,6 @@ async fn a_large_value_is_refused_unless_its_temporary_copies_fit() {
 }
 
 /// A size in `/proc/PID/status`.
-#[cfg(target_os = "linux")]
 fn status_mib(node: &crate::common::node::Node, name: &str) -> usize {
     let pid = node.process.as_ref().expect("it runs").child.id();
     let status = std::fs::read_to_string(format!("/proc/{pid}/status")).expect("a status");

@@ -23,6 +23,7 @@ fn documented(server: &str) -> BTreeMap<String, String> {
 }
 
 #[tokio::test]
+#[cfg_attr(not(target_os = "linux"), ignore = "needs Linux: /proc")]
 async fn every_metric_is_documented_and_every_documented_one_is_served() {
     let mut world = World::new();
     let group =

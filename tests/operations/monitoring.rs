@@ -142,6 +142,7 @@ async fn a_group_whose_replicas_are_down_raises_an_alert() {
 }
 
 #[tokio::test]
+#[cfg_attr(not(target_os = "linux"), ignore = "needs Linux: 127.0.0.2")]
 async fn any_node_names_the_metrics_of_all_nodes_and_replicas() {
     let mut world = World::new();
     let nodes = nodes(&mut world, 2, &["--shards", "2"]).await;

@@ -33,6 +33,7 @@ async fn until_zones(world: &World, group: &Group, zones: &[&str]) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[cfg_attr(not(target_os = "linux"), ignore = "needs Linux: 127.0.0.2")]
 async fn a_setting_overrides_the_flags_of_all_nodes_and_survives_restarts() {
     let mut world = World::new();
     let flags = ["--shards", "2", "--leader-zones", "a", "--snapshot-log-size", "64KiB"];

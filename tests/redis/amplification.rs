@@ -41,6 +41,7 @@ async fn until_snapshots(group: &Group, url: &str) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[cfg_attr(not(target_os = "linux"), ignore = "needs Linux: /proc")]
 async fn many_changes_of_a_long_string_take_little_memory() {
     const LAST_BIT: usize = 32 * MIB - 1;
     let mut world = World::new();
@@ -61,6 +62,7 @@ async fn many_changes_of_a_long_string_take_little_memory() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[cfg_attr(not(target_os = "linux"), ignore = "needs Linux: /proc")]
 async fn a_hash_that_has_shrunk_is_the_same_after_a_snapshot() {
     let mut world = World::new();
     let mut group = world.start_group("red", 3, &FLAGS).await;
@@ -75,6 +77,7 @@ async fn a_hash_that_has_shrunk_is_the_same_after_a_snapshot() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[cfg_attr(not(target_os = "linux"), ignore = "needs Linux: /proc")]
 async fn accepted_copies_load_within_the_memory_limit() {
     let mut world = World::new();
     let mut group = world.start_group("red", 3, &FLAGS).await;
@@ -98,6 +101,7 @@ async fn accepted_copies_load_within_the_memory_limit() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[cfg_attr(not(target_os = "linux"), ignore = "needs Linux: /proc")]
 async fn removing_half_of_a_large_collection_keeps_exactly_the_rest() {
     const HALF: usize = 20_000;
     let mut world = World::new();

@@ -116,6 +116,7 @@ async fn a_coordinator_gets_only_what_its_clients_wait_for() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[cfg_attr(not(target_os = "linux"), ignore = "needs Linux: 127.0.0.2")]
 async fn a_node_gets_changes_from_its_own_replica() {
     let mut world = World::new();
     let nodes = nodes(&mut world, 3, &[]).await;

@@ -21,7 +21,9 @@ const MEMORY_KB_MAX: u64 = 500_000;
 with_one_and_three_groups! {
     a_script_that_exceeds_a_limit_changes_nothing,
     the_garbage_of_a_script_does_not_count_as_its_memory,
+    #[cfg_attr(not(target_os = "linux"), ignore = "needs Linux: /proc")]
     a_small_change_of_a_long_string_logs_little,
+    #[cfg_attr(not(target_os = "linux"), ignore = "needs Linux: /proc")]
     an_expensive_command_fails_in_time_and_causes_no_election,
     full_memory_refuses_only_what_redis_refuses,
     scripts_keep_all_their_writes_at_full_memory,
@@ -242,6 +244,7 @@ async fn the_garbage_of_a_script_does_not_count_as_its_memory(groups: usize) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[cfg_attr(not(target_os = "linux"), ignore = "needs Linux: /proc")]
 async fn concurrent_cross_shard_scripts_wait_for_their_memory() {
     const SCRIPT: &str = "
         local held = string.rep('x', 4e7)

@@ -89,6 +89,7 @@ async fn only_a_command_outside_a_pipeline_is_answered_with_loading() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[cfg_attr(not(target_os = "linux"), ignore = "needs Linux: pausing a listener")]
 async fn a_node_without_a_quorum_sends_its_redis_clients_elsewhere() {
     let mut world = World::new();
     let mut nodes = nodes(&mut world, 3, &["--shards", "1"]).await;

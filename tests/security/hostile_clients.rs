@@ -216,6 +216,7 @@ pub(crate) fn memory_kb(node: &Node) -> u64 {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[cfg_attr(not(target_os = "linux"), ignore = "needs Linux: /proc")]
 async fn no_unauthenticated_input_harms_a_server() {
     let corpus = Path::new(env!("CARGO_MANIFEST_DIR")).join("fuzz/corpus");
     let seeds = ["handshake", "frame", "peer"].map(|kind| corpus.join(kind));
@@ -266,6 +267,7 @@ fn hostile(seed: u64) -> (&'static str, Vec<u8>, usize) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[cfg_attr(not(target_os = "linux"), ignore = "needs Linux: /proc")]
 async fn nothing_that_a_redis_client_sends_takes_much_memory() {
     let mut world = World::new();
     let (_group, mut coordinator) = world.cluster([1]).await;

@@ -46,6 +46,7 @@ async fn offset_minutes(world: &World, node: &Node, shard: &str) -> i64 {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[cfg_attr(not(target_os = "linux"), ignore = "needs Linux: LD_PRELOAD")]
 async fn a_new_shard_takes_the_median_of_its_founders_clocks() {
     if !is_installed("faketime") {
         return;
@@ -76,6 +77,7 @@ async fn a_new_shard_takes_the_median_of_its_founders_clocks() {
 
 /// Follows "Clocks" in `docs/troubleshoot.md`.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[cfg_attr(not(target_os = "linux"), ignore = "needs Linux: LD_PRELOAD")]
 async fn a_shard_whose_time_is_ahead_is_reported_and_can_be_restored() {
     if !is_installed("faketime") {
         return;

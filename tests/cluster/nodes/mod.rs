@@ -42,6 +42,7 @@ pub(crate) fn node(world: &World, host: u8, port: u16, join: &str, flags: &[&str
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[cfg_attr(not(target_os = "linux"), ignore = "needs Linux: 127.0.0.2")]
 async fn three_commands_make_a_cluster_that_survives_any_of_them() {
     let mut world = World::new();
     let mut nodes = nodes(&mut world, 3, &["--shards", "3"]).await;
@@ -70,6 +71,7 @@ async fn three_commands_make_a_cluster_that_survives_any_of_them() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[cfg_attr(not(target_os = "linux"), ignore = "needs Linux: 127.0.0.2")]
 async fn the_events_show_how_a_node_without_its_disk_rejoins() {
     let mut world = World::new();
     let mut nodes = nodes(&mut world, 3, &[]).await;
@@ -96,6 +98,7 @@ async fn restart(world: &World, servers: [&mut Node; 2]) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[cfg_attr(not(target_os = "linux"), ignore = "needs Linux: 127.0.0.2")]
 async fn servers_restart_whatever_answers_at_the_address_of_a_dead_node() {
     let mut world = World::new();
     let mut nodes = nodes(&mut world, 3, &["--shards", "1"]).await;
@@ -162,6 +165,7 @@ async fn servers_restart_whatever_answers_at_the_address_of_a_dead_node() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[cfg_attr(not(target_os = "linux"), ignore = "needs Linux: 127.0.0.2")]
 async fn redis_clients_learn_that_a_cluster_is_starting() {
     let mut world = World::new();
     let port = world.port();
@@ -180,6 +184,7 @@ async fn redis_clients_learn_that_a_cluster_is_starting() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[cfg_attr(not(target_os = "linux"), ignore = "needs Linux: 127.0.0.2")]
 async fn a_node_is_not_ready_while_its_replicas_do_not_hear_their_leader() {
     let mut world = World::new();
     // The member with the smallest URL leads, and the others reach the last one through a link.
@@ -226,6 +231,7 @@ async fn a_node_is_not_ready_while_its_replicas_do_not_hear_their_leader() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[cfg_attr(not(target_os = "linux"), ignore = "needs Linux: 127.0.0.2")]
 async fn a_new_node_is_ready_without_the_groups_that_have_left_the_ring() {
     let mut world = World::new();
     let mut nodes = nodes(&mut world, 3, &["--shards", "2"]).await;
@@ -244,6 +250,7 @@ async fn a_new_node_is_ready_without_the_groups_that_have_left_the_ring() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[cfg_attr(not(target_os = "linux"), ignore = "needs Linux: 127.0.0.2")]
 async fn nodes_bring_more_groups_after_a_restart_with_more_shards() {
     let mut world = World::new();
     let mut nodes = nodes(&mut world, 2, &["--shards", "1"]).await;
@@ -290,6 +297,7 @@ async fn members(world: &World, url: &str) -> Vec<(String, String)> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[cfg_attr(not(target_os = "linux"), ignore = "needs Linux: 127.0.0.2")]
 async fn nodes_join_leave_and_replace_each_other_while_the_cluster_serves() {
     let mut world = World::new();
     let mut nodes = nodes(&mut world, 3, &["--shards", "2"]).await;
@@ -393,6 +401,7 @@ fn start_on(world: &World, host: u8, port: u16, command: &str) -> Node {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[cfg_attr(not(target_os = "linux"), ignore = "needs Linux: 127.0.0.2")]
 async fn the_manual_builds_a_secure_cluster_and_replaces_a_machine() {
     let mut world = World::new();
     let port = world.port();

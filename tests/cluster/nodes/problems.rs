@@ -19,6 +19,7 @@ async fn until_named_once(world: &World, url: &str, topic: &str, text: &str) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[cfg_attr(not(target_os = "linux"), ignore = "needs Linux: LD_PRELOAD")]
 async fn a_slow_or_nearly_full_disk_is_named_once() {
     let mut world = World::new();
     build_disk_faults(&world).await;
@@ -55,6 +56,7 @@ async fn a_slow_or_nearly_full_disk_is_named_once() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[cfg_attr(not(target_os = "linux"), ignore = "needs Linux: 127.0.0.2")]
 async fn a_dead_node_is_one_problem() {
     let mut world = World::new();
     let mut nodes = nodes(&mut world, 3, &["--shards", "3"]).await;

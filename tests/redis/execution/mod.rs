@@ -14,14 +14,16 @@ use crate::common::world::{World, port_of, redis};
 
 /// Makes two tests of each function, whose argument is the number of groups.
 macro_rules! with_one_and_three_groups {
-    ($($test:ident,)*) => {$(
+    ($($(#[$attribute:meta])* $test:ident,)*) => {$(
         mod $test {
             #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+            $(#[$attribute])*
             async fn one_group() {
                 super::$test(1).await;
             }
 
             #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+            $(#[$attribute])*
             async fn three_groups() {
                 super::$test(3).await;
             }

@@ -172,6 +172,7 @@ async fn hand_over_and_restart(rounds: usize) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[cfg_attr(not(target_os = "linux"), ignore = "needs Linux: 127.0.0.2")]
 async fn no_job_is_lost_or_repeated_through_handovers_and_graceful_restarts() {
     hand_over_and_restart(2).await;
 }
@@ -328,6 +329,7 @@ async fn the_workers_of_a_frozen_node_take_no_jobs_and_keep_their_places() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[cfg_attr(not(target_os = "linux"), ignore = "needs Linux: /proc")]
 async fn one_entry_for_many_blocked_readers_takes_bounded_memory() {
     let mut world = World::new();
     let group = world.start_group("red", 1, &["--max-memory", "256MiB"]).await;
