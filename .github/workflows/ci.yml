@@ -24,3 +24,11 @@ jobs:
       - uses: actions/checkout@v4
       - uses: ./.github/actions/check
       - run: .ci/run
+
+  macos:
+    runs-on: macos-15
+    timeout-minutes: 30
+    steps:
+      - uses: actions/checkout@v4
+      - run: rustup default 1.95
+      - run: cargo check --workspace --all-targets --locked

@@ -36,3 +36,12 @@ jobs:
           fetch-depth: 0 # `.ci/long upgrade` builds the last release
       - uses: ./.github/actions/check
       - run: .ci/${{ matrix.script }}
+
+  macos:
+    runs-on: macos-15
+    timeout-minutes: 90
+    steps:
+      - uses: actions/checkout@v4
+      - run: rustup default 1.95
+      # Without `CI`, a test that lacks a program is skipped.
+      - run: ulimit -n 10240 && env -u CI cargo test --release --workspace --locked --no-fail-fast
