@@ -4,7 +4,9 @@ import random
 
 import pytest
 
-from programs import Program, go, java
+from support.programs import Program, go, java
+
+pytestmark = pytest.mark.long(part="reconnects")
 
 
 def hand_over(cluster):

@@ -1,0 +1,1 @@
+"""What the tests share. Begin with `nodes.Cluster`."""

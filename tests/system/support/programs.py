@@ -1,0 +1,101 @@
+"""Builds and runs third-party programs, and the clients in the folders that are named after languages."""
+
+import functools
+import json
+import os
+import select
+import shutil
+import subprocess
+import sys
+from pathlib import Path
+
+from support.processes import ROOT, TARGET, TIMEOUT, free_ports, run, until
+
+SOURCES = ROOT / "tests/system"
+BUILT = TARGET / "system"
+# The programs of the packages in requirements.txt.
+PYTHON_BIN = Path(sys.executable).parent
+
+
+@functools.cache
+def go(package):
+    """The command that runs a package of `go/`."""
+    executable = BUILT / "go" / package
+    run(
+        "go",
+        "build",
+        "-o",
+        executable,
+        f"./{package}",
+        cwd=SOURCES / "go",
+        env=os.environ | {"CGO_ENABLED": "0"},
+    )
+    return [executable]
+
+
+@functools.cache
+def java(main_class):
+    """The command that runs a class of `java/`."""
+    libraries = BUILT / "java/classpath"
+    goals = ["compile", "dependency:build-classpath", f"-Dmdep.outputFile={libraries}"]
+    run("mvn", "--batch-mode", "--quiet", *goals, cwd=SOURCES / "java")
+    return ["java", "-cp", f"{BUILT}/java/classes:{libraries.read_text()}", main_class]
+
+
+@functools.cache
+def javascript(name):
+    """The command that runs a module of `javascript/`."""
+    # Node.js looks for packages beside the module, and they don't belong in the source tree.
+    copy = shutil.copytree(SOURCES / "javascript", BUILT / "javascript" / name, dirs_exist_ok=True)
+    run("npm", "ci", "--ignore-scripts", "--no-audit", cwd=copy)
+    return ["node", copy / f"{name}.mjs"]
+
+
+def python(name):
+    return [sys.executable, SOURCES / f"python/{name}.py"]
+
+
+def ruby(name):
+    return ["ruby", SOURCES / f"ruby/{name}.rb"]
+
+
+def sidekiq(name):
+    """The command that runs the jobs of a file of `ruby/`."""
+    return ["sidekiq", "-r", SOURCES / f"ruby/{name}.rb"]
+
+
+def start_redis(processes, *flags, port=None):
+    """Starts a real Redis, and returns its port."""
+    port = port or free_ports()
+    defaults = ["--bind", "127.0.0.1", "--port", port, "--save", "", "--dbfilename", f"{port}.rdb"]
+    processes.spawn(f"redis-{port}", "redis-server", *defaults, *flags)
+    until("Redis serves", lambda: run("redis-cli", "-p", port, "ping") == "PONG\n")
+    return port
+
+
+class Program:
+    """A client that works for the duration of a `with` block.
+
+    For each line of input, it waits until all its workers have made progress, and then prints its
+    counters as a line of JSON.
+    """
+
+    def __init__(self, command):
+        self.process = subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True)
+
+    def __enter__(self):
+        return self
+
+    def __exit__(self, *_):
+        self.process.kill()
+        self.process.communicate()
+
+    def report(self):
+        print(file=self.process.stdin, flush=True)
+        readable, _, _ = select.select([self.process.stdout], [], [], TIMEOUT)
+        assert readable, "the program makes no progress"
+
+        line = self.process.stdout.readline()
+        assert line, "the program has exited"
+        print(line, end="")
+        return json.loads(line)
