@@ -1,4 +1,5 @@
-//! Continuous backup to a directory, and recovery. `.ci/archive` does the same with an S3 server.
+//! Continuous backup to a directory, and recovery. `tests/system/test_archive.py` does the same
+//! with an S3 server.
 
 mod evidence;
 mod failures;
