@@ -1,9 +1,14 @@
-import os, sys, time
+"""Pushes to lists through redis-py or valkey-glide, as test_cluster_clients.py describes."""
 
-import glide_sync as glide, redis
+import os
+import sys
+import time
 
-name = sys.argv[1]
-nodes = [("127.0.0.1", int(port)) for port in os.environ["PORTS"].split(",")]
+import glide_sync as glide
+import redis
+
+name, *seeds = sys.argv[1:]
+nodes = [(host, int(port)) for host, port in (seed.split(":") for seed in seeds)]
 
 if name == "redis-py":
     client = redis.RedisCluster(startup_nodes=[redis.cluster.ClusterNode(*node) for node in nodes])
@@ -18,14 +23,18 @@ if name == "redis-py":
         return client.scan_iter(f"{name}:*", 3)
 else:
     addresses = [glide.NodeAddress(*node) for node in nodes]
-    client = glide.GlideClusterClient.create(glide.GlideClusterClientConfiguration(addresses, request_timeout=2000))
+    client = glide.GlideClusterClient.create(
+        glide.GlideClusterClientConfiguration(addresses, request_timeout=2000)
+    )
 
     def push(key, numbers):
         batch = glide.ClusterBatch(is_atomic=False)
         for number in numbers:
             batch.rpush(key, [str(number)])
         # Without a route, each command picks its own connection while the primary is unreachable.
-        client.exec(batch, True, glide.ClusterBatchOptions(route=glide.SlotKeyRoute(glide.SlotType.PRIMARY, key)))
+        client.exec(
+            batch, True, glide.ClusterBatchOptions(route=glide.SlotKeyRoute(glide.SlotType.PRIMARY, key))
+        )
 
     def scan():
         cursor = glide.ClusterScanCursor()
@@ -34,16 +43,18 @@ else:
             yield from keys
 
 
-turn = 0
+batches = 0
 while not os.path.exists("stop"):
-    turn += 1
-    key, numbers = f"{name}:{turn % 20}", range(4 * turn, 4 * turn + 4)
+    batches += 1
+    key = f"{name}:{batches % 20}"
+    numbers = range(4 * batches, 4 * batches + 4)
     try:
         push(key, numbers)
         print("\n".join(f"{key} {number}" for number in numbers), flush=True)
     except Exception as error:
         print(repr(error), file=sys.stderr)
     time.sleep(0.01)
+
 # valkey-glide repeats a shard if it had no connection to the replica that it chose.
 list(scan())
 for key in scan():

@@ -1,3 +1,4 @@
+// Pushes to lists through go-redis, as test_cluster_clients.py describes.
 package main
 
 import (
@@ -5,7 +6,6 @@ import (
 	"fmt"
 	"log"
 	"os"
-	"strings"
 	"time"
 
 	"github.com/redis/go-redis/v9"
@@ -13,18 +13,16 @@ import (
 
 func main() {
 	ctx := context.Background()
-	var options redis.ClusterOptions
-	for _, port := range strings.Split(os.Getenv("PORTS"), ",") {
-		options.Addrs = append(options.Addrs, "127.0.0.1:"+port)
-	}
-	client := redis.NewClusterClient(&options)
-	for turn := 1; !exists("stop"); turn++ {
-		key, lines := fmt.Sprint("go-redis:", turn%20), ""
+	client := redis.NewClusterClient(&redis.ClusterOptions{Addrs: os.Args[1:]})
+
+	for batch := 1; !exists("stop"); batch++ {
+		key, lines := fmt.Sprint("go-redis:", batch%20), ""
 		pipeline := client.Pipeline()
-		for number := 4 * turn; number < 4*turn+4; number++ {
+		for number := 4 * batch; number < 4*batch+4; number++ {
 			pipeline.RPush(ctx, key, number)
 			lines += fmt.Sprintln(key, number)
 		}
+
 		if _, err := pipeline.Exec(ctx); err != nil {
 			log.Print(err)
 		} else {
@@ -32,6 +30,7 @@ func main() {
 		}
 		time.Sleep(10 * time.Millisecond)
 	}
+
 	err := client.ForEachMaster(ctx, func(ctx context.Context, node *redis.Client) error {
 		keys := node.Scan(ctx, 0, "go-redis:*", 3).Iterator()
 		for keys.Next(ctx) {

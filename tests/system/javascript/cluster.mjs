@@ -1,10 +1,12 @@
+// Pushes to lists through ioredis or node-redis, as test_cluster_clients.py describes.
+
 import { existsSync } from "node:fs";
 import { setTimeout as sleep } from "node:timers/promises";
 import { Cluster } from "ioredis";
 import { createCluster } from "redis";
 
-const name = process.argv[2];
-const nodes = process.env.PORTS.split(",").map((port) => ({ host: "127.0.0.1", port: Number(port) }));
+const [name, ...addresses] = process.argv.slice(2);
+const nodes = addresses.map((address) => address.split(":")).map(([host, port]) => ({ host, port: Number(port) }));
 const report = (error) => console.error(error.message);
 
 let push, scans;
@@ -23,12 +25,13 @@ if (name == "ioredis") {
   scans = () => client.masters.map(async (node) => (await client.nodeClient(node)).scanIterator({ MATCH: `${name}:*`, COUNT: 3 }));
 }
 
-for (let turn = 1; !existsSync("stop"); turn++) {
-  const key = `${name}:${turn % 20}`;
-  const numbers = [0, 1, 2, 3].map((offset) => 4 * turn + offset);
+for (let batch = 1; !existsSync("stop"); batch++) {
+  const key = `${name}:${batch % 20}`;
+  const numbers = [0, 1, 2, 3].map((offset) => 4 * batch + offset);
   await push(key, numbers).then(() => numbers.forEach((number) => console.log(`${key} ${number}`)), report);
   await sleep(10);
 }
+
 for (const scan of scans()) {
   for await (const keys of await scan) keys.forEach((key) => console.log(key, "scanned"));
 }
