@@ -1,0 +1,32 @@
+"""The source code of Redis and Valkey, which has their tests."""
+
+import hashlib
+import os
+
+from support.processes import free_ports, run
+
+DEBIAN = "http://deb.debian.org/debian/pool/main"
+
+
+def download(path, sha256, directory):
+    """Unpacks one of Debian's source archives, and returns its root."""
+    archive = directory / "source.tar.gz"
+    run("curl", "-sSfL", f"{DEBIAN}/{path}", "-o", archive)
+    assert hashlib.sha256(archive.read_bytes()).hexdigest() == sha256, f"{path} has changed"
+
+    source = directory / "source"
+    (source / "tests/tmp").mkdir(parents=True)
+    run("tar", "xf", archive, "--strip-components=1", "-C", source)
+    return source
+
+
+def run_unit(source, unit, port, skipped, *flags):
+    """Runs a file of `tests/unit` against the server at `port`, and returns the output."""
+    command = ["tclsh", "tests/test_helper.tcl", "--single", f"unit/{unit}", "--clients", 1]
+    # The runner itself listens 32 ports below its base port.
+    command += ["--host", "127.0.0.1", "--port", port, "--baseport", free_ports() + 32]
+    command += ["--durable", "--ignore-encoding", "--ignore-digest", *flags]
+    for name in skipped:
+        command += ["--skiptest", name]
+
+    return run("timeout", 600, *command, cwd=source, env=os.environ | {"TERM": "dumb"}, check=False)
