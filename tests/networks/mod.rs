@@ -1,5 +1,5 @@
-//! Replicas are far apart, or their large packets vanish. `.ci/regions` tries real packets, TLS and
-//! DNS, and measures the gaps.
+//! Replicas are far apart, or their large packets vanish. `tests/system/test_regions.py` tries
+//! real packets, TLS and DNS, and measures the gaps.
 
 mod abandoned_writes;
 mod routed;
