@@ -43,10 +43,14 @@ for row, workload in enumerate(WORKLOADS):
     for at, (setup, value) in enumerate(figures.items()):
         name, colour = SETUPS[setup]
         y = row + 0.27 * (at - (len(figures) - 1) / 2)
-        bar = axes.barh(y, value / max(figures.values()), 0.25, color=colour, label=name if row == 0 else None)
+        bar = axes.barh(
+            y, value / max(figures.values()), 0.25, color=colour, label=name if row == 0 else None
+        )
         axes.bar_label(bar, [f"{round(value, -2):,.0f}"], padding=3, fontsize=8)
 axes.set(yticks=range(len(WORKLOADS)), yticklabels=WORKLOADS.values(), xticks=[], xlim=(0, 1.1))
-axes.set_title("Operations per second with 64 clients; each workload has its own scale", loc="left", fontsize=10)
+axes.set_title(
+    "Operations per second with 64 clients; each workload has its own scale", loc="left", fontsize=10
+)
 axes.invert_yaxis()
 axes.tick_params(length=0)
 axes.spines[:].set_visible(False)
