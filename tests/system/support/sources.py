@@ -1,9 +1,8 @@
 """The source code of Redis and Valkey, which has their tests."""
 
 import hashlib
-import os
 
-from support.processes import free_ports, run
+from support.processes import Processes, free_ports, run
 
 DEBIAN = "http://deb.debian.org/debian/pool/main"
 
@@ -29,4 +28,8 @@ def run_unit(source, unit, port, skipped, *flags):
     for name in skipped:
         command += ["--skiptest", name]
 
-    return run("timeout", 600, *command, cwd=source, env=os.environ | {"TERM": "dumb"}, check=False)
+    with Processes(source) as processes:
+        processes.env["TERM"] = "dumb"
+        runner = processes.spawn(f"{unit.replace('/', '-')}-{port}", "timeout", 600, *command)
+        runner.wait()
+        return runner.output()
