@@ -17,11 +17,11 @@ use clap::builder::Resettable;
 use clap::error::ErrorKind;
 use clap::{Arg, Command, CommandFactory, FromArgMatches};
 use sagedb_base::planted;
+use sagedb_cli::LOCK_VERSION;
+use sagedb_cli::args::TOKEN;
+use sagedb_cli::output::Format;
 
 use crate::cli::Cli;
-use crate::cli::args::TOKEN;
-use crate::cli::data::lock::LOCK_VERSION;
-use crate::cli::output::Format;
 
 /// Flags that replace a key or value. `--file=x` could also be data from a variable, so these flags
 /// must be written as two arguments.

@@ -1,4 +1,5 @@
-//! The command line of `sage`, and the only place that prints.
+//! The command line of `sage`. The commands that need none of the server's code are in
+//! [`sagedb_cli`]. Only these two print.
 //!
 //! Each command is a clap struct that turns its flags into checked options or a request, and prints
 //! the result. Results go to stdout; logs and errors go to stderr, an error as one line. A command
@@ -6,36 +7,34 @@
 //! corrupt data, no leader), and 2 if its arguments are invalid or it failed. `docs/cli.md` lists
 //! every flag, variable and exit code.
 
-mod admin;
 mod args;
 mod command_line;
-mod data;
-mod output;
+mod offline;
 mod reference;
 mod serve;
 
 use std::io::{self, IsTerminal};
 use std::process::ExitCode;
-use std::sync::LazyLock;
 
 use anyhow::Context;
 use args::one_of;
 use clap::error::ErrorKind;
 use clap::{Parser, Subcommand};
 use command_line::CommandLine;
-use output::{Format, complain, usage_line};
 use sagedb_base::logs;
 use sagedb_base::planted;
 use sagedb_base::{panics, program};
-use tokio::signal::unix::{SignalKind, signal};
+use sagedb_cli::output::{Format, complain, usage_line};
+use sagedb_cli::{ClientCommand, LeaderMove};
+use sagedb_types::http::ReplicaStatus;
 use tracing_subscriber::Layer as _;
 use tracing_subscriber::filter::Targets;
 use tracing_subscriber::layer::SubscriberExt as _;
 use tracing_subscriber::util::SubscriberInitExt as _;
 
-use crate::cli::admin::{cert, check, config, dump, member, ring, status, user};
-use crate::cli::data::{backup, bench, inspect, lock, migrate, read, restore, write};
+use crate::cli::offline::{backup, check, dump, inspect, restore};
 use crate::cli::serve::node;
+use crate::raft::Layout;
 
 /// An in-memory database that speaks Redis and HTTP, and never loses an acknowledged write
 #[derive(Parser, Debug)]
@@ -81,33 +80,11 @@ enum CliCommand {
     Node(Box<node::NodeArgs>),
     Shard(Box<serve::ShardArgs>),
     Coordinator(serve::CoordinatorArgs),
-    #[command(alias = "set")]
-    Put(write::PutArgs),
-    Get(read::GetArgs),
-    Touch(write::TouchArgs),
-    Incr(write::IncrArgs),
-    Txn(write::TxnArgs),
-    Batch(write::BatchArgs),
-    #[command(aliases = ["rm", "delete"])]
-    Del(write::DelArgs),
-    #[command(aliases = ["ls", "keys"])]
-    Scan(read::ScanKeysArgs),
-    Watch(read::WatchArgs),
-    Count(read::CountArgs),
-    Lock(lock::LockArgs),
-    Route(status::RouteArgs),
-    Status(status::StatusArgs),
-    Member(member::MemberArgs),
-    Cluster(member::ClusterArgs),
-    Ring(ring::RingArgs),
+    #[command(flatten)]
+    Client(ClientCommand),
     Backup(backup::BackupArgs),
     Restore(restore::RestoreArgs),
     Archive(inspect::ArchiveArgs),
-    Migrate(migrate::MigrateArgs),
-    Bench(Box<bench::BenchArgs>),
-    Cert(cert::CertArgs),
-    User(user::UserArgs),
-    Config(config::ConfigArgs),
     Check(check::CheckArgs),
     Dump(dump::DumpArgs),
     Repair(check::RepairArgs),
@@ -122,30 +99,10 @@ impl CliCommand {
             Self::Node(args) => args.run().await,
             Self::Shard(args) => args.run().await,
             Self::Coordinator(args) => args.run().await,
-            Self::Put(args) => args.run().await,
-            Self::Get(args) => args.run().await,
-            Self::Touch(args) => args.run().await,
-            Self::Incr(args) => args.run().await,
-            Self::Txn(args) => args.run().await,
-            Self::Batch(args) => args.run().await,
-            Self::Del(args) => args.run().await,
-            Self::Scan(args) => args.run().await,
-            Self::Watch(args) => args.run().await,
-            Self::Count(args) => args.run().await,
-            Self::Lock(args) => args.run().await,
-            Self::Route(args) => args.run().await,
-            Self::Status(args) => args.run().await,
-            Self::Member(args) => args.run().await,
-            Self::Cluster(args) => args.run().await,
-            Self::Ring(args) => args.run().await,
+            Self::Client(command) => command.run(forecast).await,
             Self::Backup(args) => args.run().await,
             Self::Restore(args) => args.run().await,
             Self::Archive(args) => args.run().await,
-            Self::Migrate(args) => Box::pin(args.run()).await,
-            Self::Bench(args) => args.run().await,
-            Self::Cert(args) => args.run(),
-            Self::User(args) => args.run().await,
-            Self::Config(args) => args.run().await,
             Self::Check(args) => args.run(),
             Self::Dump(args) => args.run(),
             Self::Repair(args) => args.run().await,
@@ -153,6 +110,19 @@ impl CliCommand {
             Self::Man(args) => args.run(),
         }
     }
+}
+
+/// The handovers that the servers will make by themselves, given the replicas of each group.
+fn forecast(statuses: &[Vec<ReplicaStatus>]) -> Vec<LeaderMove> {
+    let mut moves = Vec::new();
+    for next in Layout::new(statuses.iter().map(Vec::as_slice)).forecast() {
+        moves.push(LeaderMove {
+            group: next.group,
+            to: next.to.url,
+            reason: next.reason.to_string(),
+        });
+    }
+    moves
 }
 
 /// Runs the command that the process was started with.
@@ -227,29 +197,6 @@ fn start(cli: Cli, line: &CommandLine) -> anyhow::Result<ExitCode> {
         Ok(panic) => std::panic::resume_unwind(panic),
         Err(error) => Err(error.into()),
     })
-}
-
-/// Waits for a signal to a command that has to clean up: Ctrl-C, `kill`, or the hangup of its
-/// terminal. After `nohup`, a hangup is ignored.
-async fn interrupted() -> io::Result<()> {
-    static IS_ATTACHED: LazyLock<bool> = LazyLock::new(|| !is_ignored(SignalKind::hangup()));
-    // A handler for SIGHUP would hide whether the signal was ignored.
-    let is_attached = *IS_ATTACHED;
-    let mut interrupt = signal(SignalKind::interrupt())?;
-    let mut terminate = signal(SignalKind::terminate())?;
-    let mut hang_up = signal(SignalKind::hangup())?;
-    tokio::select! {
-        _ = interrupt.recv() => {}
-        _ = terminate.recv() => {}
-        _ = hang_up.recv(), if is_attached => {}
-    }
-    Ok(())
-}
-
-/// Whether this process was started with a signal ignored, as `nohup` does with SIGHUP. A handler
-/// hides that.
-fn is_ignored(signal: SignalKind) -> bool {
-    sagedb_platform::ignores_signal(signal.as_raw_value())
 }
 
 /// Prints help or the version, or one line about invalid arguments.

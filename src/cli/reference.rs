@@ -9,9 +9,9 @@ use std::process::ExitCode;
 use anyhow::Context;
 use clap::{Args, CommandFactory};
 use clap_complete::Shell;
+use sagedb_cli::output::print;
 
 use crate::cli::Cli;
-use crate::cli::output::print;
 
 /// Print a completion script for a shell
 #[derive(Args, Debug)]

@@ -44,6 +44,7 @@
 //! # }
 //! ```
 
+mod cluster;
 mod connection;
 mod http;
 mod keys;

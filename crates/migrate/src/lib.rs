@@ -13,8 +13,10 @@
 //! compare      whether both sides are equal
 //! cutover      the last phase: the evidence that the migration is complete
 //! convert      RDB files for `sage backup` and `sage restore`
+//! backup/      their own files
 //! ```
 
+pub mod backup;
 mod cluster;
 mod compare;
 mod connection;
@@ -33,7 +35,7 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
 use anyhow::{Context, bail, ensure};
-use futures::future::try_join_all;
+use futures::future::{BoxFuture, try_join_all};
 use parking_lot::Mutex;
 use sagedb_types::clock::{Clock, SystemClock};
 use tokio::sync::{Barrier, mpsc};
@@ -173,11 +175,21 @@ impl Migration {
     ///
     /// # Errors
     /// The migration is incomplete. Its checkpoints stay, so that it can be resumed.
-    pub async fn run<F: Future<Output = io::Result<()>>>(
+    pub fn run<'a>(
         self,
-        interrupted: impl Fn() -> F,
-        export: impl Future<Output = anyhow::Result<File>>,
-        mut report: impl FnMut(Status),
+        interrupted: fn() -> BoxFuture<'static, io::Result<()>>,
+        export: BoxFuture<'a, anyhow::Result<File>>,
+        report: &'a mut (dyn FnMut(Status) + Send),
+    ) -> BoxFuture<'a, anyhow::Result<Migrated>> {
+        // Boxed, so that it is compiled here, and not in its unoptimized caller.
+        Box::pin(self.copy_and_verify(interrupted, export, report))
+    }
+
+    async fn copy_and_verify(
+        self,
+        interrupted: fn() -> BoxFuture<'static, io::Result<()>>,
+        export: BoxFuture<'_, anyhow::Result<File>>,
+        report: &mut (dyn FnMut(Status) + Send),
     ) -> anyhow::Result<Migrated> {
         let mut monitor = Monitor::new(&self.sources);
         let copied = Barrier::new(self.sources.len());
@@ -300,17 +312,19 @@ impl Migration {
 }
 
 /// Compares a Redis with the RDB file that `export` makes of a cluster.
-pub async fn compare(
-    seed: &Endpoint,
-    export: impl Future<Output = anyhow::Result<File>>,
-) -> anyhow::Result<DataComparison> {
-    let (sources, _) = MigrationSource::discover(seed).await?;
-    compare_sources(sources.iter().collect(), export).await
+pub fn compare<'a>(
+    seed: &'a Endpoint,
+    export: BoxFuture<'a, anyhow::Result<File>>,
+) -> BoxFuture<'a, anyhow::Result<DataComparison>> {
+    Box::pin(async move {
+        let (sources, _) = MigrationSource::discover(seed).await?;
+        compare_sources(sources.iter().collect(), export).await
+    })
 }
 
 async fn compare_sources(
     sources: Vec<&MigrationSource>,
-    export: impl Future<Output = anyhow::Result<File>>,
+    export: BoxFuture<'_, anyhow::Result<File>>,
 ) -> anyhow::Result<DataComparison> {
     let mut snapshots = Vec::new();
     for source in sources {

@@ -11,12 +11,12 @@ use anyhow::{bail, ensure};
 use clap::{Args, value_parser};
 use sagedb_base::limits::{GROUPS_MAX, MEMBERS_MAX, VNODES_MAX};
 use sagedb_base::logs;
+use sagedb_cli::output::print_line;
 use sagedb_types::ring::partitioner::Partitioner;
 use sagedb_types::units::parse_bytes;
 
 use crate::cli::args;
-use crate::cli::data::archive::ArchivingArgs;
-use crate::cli::output::print_line;
+use crate::cli::offline::archive::ArchivingArgs;
 use crate::cli::serve::node::{check_data, check_lost};
 use crate::cli::serve::replica_args::ReplicaArgs;
 use crate::cli::serve::server_args::{DiscoveryArgs, ServerArgs, ShardingArgs, SlowRequestArgs};

@@ -9,7 +9,7 @@ use sagedb_base::limits::MEMBERS_MAX;
 use sagedb_types::units::{parse_bytes, parse_duration};
 
 use crate::cli::args;
-use crate::cli::data::archive::ArchivingArgs;
+use crate::cli::offline::archive::ArchivingArgs;
 use crate::server::{ReplicaOptions, Timing};
 
 /// The shortest `--heartbeat`. With a shorter one, a busy machine misses its own heartbeats.

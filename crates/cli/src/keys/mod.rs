@@ -1,0 +1,6 @@
+//! The commands that read and write keys.
+
+pub(crate) mod bench;
+pub(crate) mod lock;
+pub(crate) mod read;
+pub(crate) mod write;

@@ -1,0 +1,8 @@
+//! Copies all keys into or out of a cluster. The work for each key is in [`sagedb_migrate`], which
+//! is optimized.
+
+pub mod backup;
+pub(crate) mod migrate;
+mod preflight;
+pub mod restore;
+mod upload;

@@ -1,0 +1,231 @@
+//! Writes the keys of a verified source to a cluster, with its settings, rules and users.
+
+use std::process::ExitCode;
+
+use anyhow::{Context, ensure};
+use futures::future::BoxFuture;
+use sagedb_base::limits::RESTORE_TIMEOUT_DEFAULT;
+use sagedb_client::{Client, ClientError};
+use sagedb_migrate::backup::BackupSummary;
+use sagedb_protocol::backup::BackupHeader;
+use sagedb_types::error::WriteOutcome;
+use sagedb_types::http::RestoredBody;
+use sagedb_types::http::ring::RingChange;
+use sagedb_types::http::settings::SettingChanges;
+use sagedb_types::http::users::UserChange;
+use sagedb_types::kv::write::Merge;
+use sagedb_users::{DEFAULT_USER, UserTable};
+
+use crate::args::RemoteArgs;
+use crate::output::{end_progress, key_count, remark};
+use crate::signals::interrupted;
+use crate::transfer::backup::CheckedSource;
+use crate::transfer::preflight;
+use crate::transfer::upload::Upload;
+
+/// Where and how `sage restore` writes.
+pub struct Restore<'a> {
+    /// The cluster.
+    pub client: Client,
+    /// The timeout, and the form of the result.
+    pub remote: &'a RemoteArgs,
+    /// All keys of the source have this prefix.
+    pub prefix: &'a str,
+    /// Which value wins. Without it, the cluster must have no key with the prefix.
+    pub merge: Option<Merge>,
+    /// Whether the users are restored, too.
+    pub with_users: bool,
+    /// Whether the cluster settings are restored, too.
+    pub with_settings: bool,
+}
+
+impl Restore<'_> {
+    /// Fails if the cluster holds keys, and no winner was chosen.
+    pub fn check_target(&self) -> BoxFuture<'_, anyhow::Result<()>> {
+        Box::pin(async move {
+            if self.merge.is_none() {
+                let held = self.client.count(self.prefix).await?;
+                ensure!(
+                    held == 0,
+                    "the cluster holds {}; --merge says which value wins: cluster, file or newest",
+                    key_count(held)
+                );
+            }
+            Ok(())
+        })
+    }
+
+    /// Writes `source`, and prints the result. If the source is a `point` in an archive, an error
+    /// tells the user to repeat that point.
+    pub fn run(
+        &self,
+        source: CheckedSource,
+        point: Option<String>,
+    ) -> BoxFuture<'_, anyhow::Result<ExitCode>> {
+        Box::pin(self.restore(source, point))
+    }
+
+    async fn restore(
+        &self,
+        source: CheckedSource,
+        point: Option<String>,
+    ) -> anyhow::Result<ExitCode> {
+        self.check_target().await?;
+        let client = self.client.clone();
+        let client = match self.remote.timeout {
+            Some(timeout) => client.with_timeout(timeout.max(RESTORE_TIMEOUT_DEFAULT)),
+            None => client,
+        };
+
+        let content = &source.content;
+        let users = content.header.as_ref().map(|header| header.users.clone()).unwrap_or_default();
+        if self.with_users {
+            ensure!(!users.is_empty(), "the source has no users; only an administrator saves them");
+            client.users().await.context("--with-users")?;
+        } else if !users.is_empty() {
+            remark("the source has users; --with-users restores them, too");
+        }
+
+        let (merge, again) = match (self.merge, &content.header) {
+            (Some(merge), _) => (merge, ""),
+            (None, Some(_)) => (Merge::Cluster, " with --merge cluster"),
+            // In the lines of another program, the last one of a key counts.
+            (None, None) => (Merge::File, " with --merge file"),
+        };
+        let checked = preflight::check(&client, &source.input, content).await;
+        checked.context("nothing was written")?;
+        if merge == Merge::Newest {
+            remark_undated(&source);
+        }
+
+        self.restore_settings(&client, content.header.as_ref()).await?;
+        if self.prefix.is_empty() {
+            restore_rules(&client, content, self.merge.is_none()).await?;
+        }
+
+        let written = write(&client, &source, merge, self.remote).await;
+        // The newest point moves, and so does "10m ago".
+        let point = point.map(|point| format!(", for the same point: --at {point}"));
+        let code = written.with_context(|| {
+            let point = point.unwrap_or_default();
+            format!(
+                "the restore is incomplete (to go on, run the same command again{again}{point})"
+            )
+        })?;
+
+        // Last, because it may revoke the token of this command.
+        if self.with_users {
+            restore_users(&client, &users)
+                .await
+                .context("the keys are written, but not the users")?;
+        }
+        Ok(code)
+    }
+
+    async fn restore_settings(
+        &self,
+        client: &Client,
+        header: Option<&BackupHeader>,
+    ) -> anyhow::Result<()> {
+        let stored = header.map(|header| header.settings.clone()).unwrap_or_default();
+        if self.with_settings {
+            ensure!(!stored.is_empty(), "the source has no stored settings; nothing was written");
+            let changes = stored.into_iter().map(|(name, value)| (name, Some(value))).collect();
+            client.change_settings(&SettingChanges { changes }).await.context("--with-settings")?;
+        } else if !stored.is_empty() {
+            remark("the source has cluster settings; --with-settings restores them, too");
+        }
+        Ok(())
+    }
+}
+
+/// Says what `--merge newest` assumes about keys without a time of writing.
+fn remark_undated(source: &CheckedSource) {
+    if source.is_rdb {
+        remark("an RDB file doesn't date its keys; they count as written when it was saved");
+    } else if source.content.undated > 0 {
+        let keys = key_count(source.content.undated);
+        remark(&format!("keys without a `ts` count as written now, so they win: {keys}"));
+    }
+}
+
+/// Gives an empty cluster the colocation rules of a backup. The keys don't depend on that.
+async fn restore_rules(
+    client: &Client,
+    content: &BackupSummary,
+    is_empty: bool,
+) -> anyhow::Result<()> {
+    for rule in content.header.iter().flat_map(|header| &header.rules) {
+        if !is_empty {
+            if !client.ring().await.is_ok_and(|ring| ring.rules.contains(&rule.to_string())) {
+                remark(&format!("not restored with --merge: the colocation rule {rule}"));
+            }
+            continue;
+        }
+        match client.change_ring(&RingChange::Colocate(rule.clone())).await {
+            Err(error @ ClientError::Api { .. }) => {
+                tracing::warn!(
+                    "the rule {rule} is not restored; a new cluster takes it from --colocate: {error}"
+                );
+            }
+            changed => drop(changed?),
+        }
+    }
+    Ok(())
+}
+
+async fn restore_users(client: &Client, lines: &[String]) -> anyhow::Result<()> {
+    let change = |line: &String| {
+        let mut words = line.split(' ').skip(1).map(String::from);
+        let name = words.next().unwrap_or_default();
+        let rules = ["reset".into()].into_iter().chain(words).collect();
+        UserChange { name, rules, ..UserChange::default() }
+    };
+    let mut changes: Vec<_> = lines.iter().map(change).collect();
+    let is_open = |lines: &[String]| {
+        UserTable::parse(&lines.join("\n")).is_ok_and(|table| table.anonymous().is_some())
+    };
+    if is_open(lines) && !is_open(&client.users().await?.users) {
+        remark("the default user is not restored, because it would need no password");
+        changes.retain(|change| change.name != DEFAULT_USER);
+    }
+    client.change_users(&changes).await?;
+    remark("the users are restored, with the passwords that they had then");
+    Ok(())
+}
+
+/// Sends all keys of a file to the cluster, and prints the result.
+async fn write(
+    client: &Client,
+    source: &CheckedSource,
+    merge: Merge,
+    remote: &RemoteArgs,
+) -> anyhow::Result<ExitCode> {
+    let mut upload = Upload::new(client, &source.content, merge);
+    let mut written = tokio::select! {
+        written = upload.run(&source.input) => written,
+        _ = interrupted() => Err(anyhow::anyhow!("interrupted")),
+    };
+    end_progress();
+    upload.discard_incomplete().await;
+    let confirmed = upload.confirmed;
+    let RestoredBody { restored, kept, expired, .. } = confirmed.keys;
+    // The error describes only the last request, not what the command has done.
+    if restored + confirmed.internal > 0
+        && let Err(error) = &mut written
+        && let Some(ClientError::Api { outcome, .. }) = error.downcast_mut()
+    {
+        *outcome = WriteOutcome::Unknown;
+    }
+    written.with_context(|| format!("{restored} keys are written"))?;
+    confirmed.remark();
+    preflight::remark_if_full(client).await;
+    let counts = RestoredBody { ok: true, restored, kept, expired, ..RestoredBody::default() };
+    remote.form.output.print(&counts, |_| {
+        let more = [(kept, "kept the value of the cluster"), (expired, "had expired")];
+        let more = more.iter().filter(|(keys, _)| *keys > 0);
+        let more = more.map(|(keys, what)| format!("; {keys} {what}"));
+        format!("{}{}", key_count(restored), more.collect::<String>())
+    })?;
+    Ok(ExitCode::SUCCESS)
+}

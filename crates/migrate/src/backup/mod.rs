@@ -1,0 +1,11 @@
+//! The files of `sage backup` and `sage restore`.
+
+mod chunks;
+mod download;
+mod file;
+mod summary;
+
+pub use self::chunks::{RESTORE_CHUNK_BYTES, RestoreChunk, RestoreChunks};
+pub use self::download::Download;
+pub use self::file::{BackupInput, BackupOutput, Checker, Line, Lines, Renderer, STDIO};
+pub use self::summary::BackupSummary;

@@ -1,0 +1,175 @@
+//! Turns an archive, or the data of stopped nodes, into the lines of a backup.
+
+use std::path::PathBuf;
+use std::sync::Arc;
+
+use anyhow::ensure;
+use keyspace::collections::HashMutation;
+use keyspace::redis::names;
+use keyspace::value::Data;
+use sagedb_base::limits::VERSION_MAX;
+use sagedb_cli::output::{end_progress, remark};
+use sagedb_cli::progress::ProgressPrinter;
+use sagedb_migrate::backup::Renderer;
+use sagedb_platform::usable_memory;
+use sagedb_types::clock::{Clock, SystemClock, TimestampMs};
+use sagedb_types::item::Item;
+use sagedb_types::kv::scan::Span;
+use sagedb_types::units::show_duration;
+
+use crate::archive::catalog::Catalog;
+use crate::archive::restore::{restore, show_time};
+use crate::offline::cut::LeftOut;
+use crate::offline::history::Progress;
+use crate::offline::{RecoveredCluster, RecoveredGroup, RecoveryOptions, directories, recover};
+
+/// The keys of a recovered cluster that the user wants.
+pub(super) struct Selection {
+    cluster: RecoveredCluster,
+    span: Span,
+    /// The time of their state.
+    pub(super) time: TimestampMs,
+    /// Keys and fields expire this much later, in milliseconds.
+    pub(super) expiry_shift_ms: u64,
+}
+
+fn options(progress: Progress<'_>) -> RecoveryOptions<'_> {
+    let memory_max = usable_memory().unwrap_or(0) / 4;
+    RecoveryOptions { until: None, allows_partial: false, memory_max, progress }
+}
+
+fn show_age(time: TimestampMs) -> String {
+    show_duration(SystemClock.now_ms().saturating_sub(time))
+}
+
+/// Says what the result lacks.
+fn remark_omissions(cluster: &RecoveredCluster) {
+    for name in &cluster.missing {
+        remark(&format!("{name}: there is no data, so all its keys are missing"));
+    }
+    if let Some(error) = &cluster.ownership_error {
+        remark(&format!("keys may be missing or outdated: {error}"));
+    }
+    for RecoveredGroup { name, left_out, is_torn, .. } in &cluster.groups {
+        if let Some(LeftOut { entries, since }) = left_out {
+            remark(&format!(
+                "{name}: the writes from {} on are left out to keep transactions whole \
+                 (log entries: {entries})",
+                show_time(*since)
+            ));
+        }
+        if *is_torn {
+            remark(&format!(
+                "{name}: transactions or moves of keys are torn, because other shards lack their parts"
+            ));
+        }
+    }
+    let undecided = cluster.undecided_txns();
+    if undecided > 0 {
+        remark(&format!(
+            "cross-shard transactions without a decision are rolled back: {undecided}"
+        ));
+    }
+}
+
+impl Selection {
+    /// Blocks.
+    pub(super) fn from_archive(
+        catalog: Catalog,
+        span: Span,
+        until: Option<TimestampMs>,
+        allows_partial: bool,
+    ) -> anyhow::Result<Self> {
+        let restored = restore(
+            catalog,
+            RecoveryOptions { until, allows_partial, ..options(&ProgressPrinter::lines()) },
+        );
+        end_progress();
+        let (cluster, time) = restored?;
+        remark_omissions(&cluster);
+        Ok(Self { cluster, span, time, expiry_shift_ms: 0 })
+    }
+
+    pub(super) fn from_directories(
+        paths: &[PathBuf],
+        span: Span,
+        allows_partial: bool,
+    ) -> anyhow::Result<Self> {
+        let replicas = directories::open(paths)?;
+        let recovered = recover(
+            &replicas,
+            RecoveryOptions { allows_partial, ..options(&ProgressPrinter::lines()) },
+        );
+        end_progress();
+        let advice = "add the directories of more nodes, or accept missing keys and torn transactions with --allow-partial";
+        let cluster = recovered.map_err(|error| anyhow::anyhow!("{error:#}; {advice}"))?;
+        ensure!(
+            allows_partial || cluster.missing.is_empty(),
+            "there is no data of {}; {advice}",
+            cluster.missing.join(", ")
+        );
+        for RecoveredGroup { name, clock, .. } in &cluster.groups {
+            if *clock == 0 {
+                remark(&format!("{name}: it has no writes, so its age is unknown"));
+            } else {
+                let time = show_time(*clock);
+                remark(&format!("{name}: its last write is of {time} ({} ago)", show_age(*clock)));
+            }
+        }
+        remark_omissions(&cluster);
+        remark(
+            "these directories can't tell whether other replicas had later writes, nor whether \
+             their own last writes were acknowledged",
+        );
+        let time = cluster.groups.iter().map(|group| group.clock).max().unwrap_or_default();
+        Ok(Self { cluster, span, time, expiry_shift_ms: 0 })
+    }
+
+    /// Says which point of an archive this is.
+    pub(super) fn remark_point(&self) {
+        remark(&format!("restoring --at {}", show_time(self.time)));
+        remark(&format!("that point is {} old", show_age(self.time)));
+    }
+
+    /// Passes each line to `write`. Returns the number of keys, without internal ones.
+    pub(super) fn render(
+        &self,
+        write: impl FnMut(&[u8]) -> anyhow::Result<()>,
+    ) -> anyhow::Result<u64> {
+        let header = self.cluster.header(&self.span, self.time)?;
+        let total = header.groups.iter().map(|group| group.keys).sum();
+        if total == 0 {
+            remark("no keys were found; check --at, and that --prefix is not a pattern");
+        }
+        let mut lines = Renderer::new(&header, write)?;
+        let mut progress = ProgressPrinter::start();
+        let mut keys = 0;
+        for state in self.cluster.states() {
+            for stored in state?.span(&self.span) {
+                lines.add(&stored.key, self.shifted(stored.item()))?;
+                keys += u64::from(!names::is_internal(&stored.key));
+                progress.show(keys, Some(total));
+            }
+        }
+        end_progress();
+        lines.finish()?;
+        Ok(keys)
+    }
+
+    fn shifted(&self, mut item: Item) -> Item {
+        let shift =
+            |at: TimestampMs| at.saturating_add(self.expiry_shift_ms).min(at.max(VERSION_MAX));
+        item.expires = item.expires.at().map(shift).into();
+        let Some(hash) = item.value.as_hash().filter(|_| self.expiry_shift_ms > 0) else {
+            return item;
+        };
+        let fields = hash
+            .iter()
+            .filter_map(|(field, _)| Some((field.into(), Some(shift(hash.expiry(field)?)))));
+        let mutation = HashMutation::SetExpiry(fields.collect());
+        if let Data::Collection(collection) = &mut item.value.data {
+            Arc::make_mut(collection).apply(&mutation.into());
+        }
+        item
+    }
+}

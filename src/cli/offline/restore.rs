@@ -1,0 +1,155 @@
+//! `sage restore`: writes the keys of an archive, a backup or another program to a cluster.
+
+use std::path::PathBuf;
+use std::process::ExitCode;
+
+use anyhow::{bail, ensure};
+use clap::Args;
+use sagedb_cli::args::{DatabaseArgs, RemoteArgs, one_of};
+use sagedb_cli::transfer::backup::{CheckedSource, Saved};
+use sagedb_cli::transfer::restore::Restore;
+use sagedb_types::clock::{Clock, SystemClock, TimestampMs};
+use sagedb_types::kv::scan::Span;
+use sagedb_types::kv::write::Merge;
+use tokio::task::block_in_place;
+
+use crate::archive::restore::show_time;
+use crate::cli::offline::archive::{ArchiveKeyArgs, parse_time};
+use crate::cli::offline::recovered::Selection;
+
+/// Write an archive, a backup or an RDB file of Redis to a cluster
+///
+/// The cluster may have other shards and replicas than the one that was saved. Keys keep their
+/// versions, times and types. Nothing is written if the source is corrupt or incomplete, if the
+/// user lacks a right, or if the cluster is clearly too small. If the command is interrupted, run
+/// it again as its error says.
+///
+/// Other programs write a line of JSON for each key. It needs a `key` and a `value`, and may have a
+/// `ttl` such as "30s".
+#[derive(Args, Debug)]
+#[command(after_help = "\
+Example: fill an empty cluster from an archive; and bring back some keys as they were before
+  sage restore s3://backups/sage
+  sage restore s3://backups/sage --at '10m ago' --prefix user: --merge file
+Example: fill an empty cluster, also from a compressed file; and write what another program has
+  sage restore monday.jsonl
+  zstdcat monday.zst | sage restore -
+  sage restore dump.rdb
+  echo '{\"key\":\"user:1\",\"value\":{\"name\":\"Ann\"}}' | sage restore - --merge file")]
+pub(crate) struct RestoreArgs {
+    /// An archive (`s3://bucket/prefix` or a directory), a file, or - for stdin
+    #[arg(value_name = "SOURCE")]
+    file: PathBuf,
+    /// The point in an archive, such as 2027-01-31T09:30:00Z or '10m ago'. By default the newest
+    #[arg(long, value_name = "TIME", value_parser = parse_time)]
+    at: Option<TimestampMs>,
+    /// Only keys with this prefix
+    #[arg(long, default_value = "", hide_default_value = true, allow_hyphen_values = true)]
+    prefix: String,
+    #[command(flatten)]
+    database: DatabaseArgs,
+    /// Write the keys of an archive to this file instead, as `sage backup` does
+    #[arg(long, value_name = "FILE", conflicts_with = "merge")]
+    to: Option<PathBuf>,
+    /// Give the keys of an archive the time to live that they had at that point. Otherwise those
+    /// that have expired since are not restored
+    #[arg(long)]
+    shift_expiry: bool,
+    /// If some shards of an archive end earlier, take what each has, although that can tear
+    /// transactions
+    #[arg(long)]
+    allow_partial: bool,
+    /// Restore the users, too, in place of those with the same names
+    #[arg(long, conflicts_with_all = ["to", "prefix", "db"])]
+    with_users: bool,
+    /// Restore the stored cluster settings, too, before the keys
+    #[arg(long, conflicts_with_all = ["to", "prefix", "db"])]
+    with_settings: bool,
+    #[command(flatten)]
+    key: ArchiveKeyArgs,
+    /// Which value wins if a key has one. Required if the cluster holds keys
+    #[arg(long, value_name = "WINNER", value_parser = merges())]
+    merge: Option<Merge>,
+    #[command(flatten)]
+    remote: RemoteArgs,
+}
+
+fn merges() -> impl clap::builder::TypedValueParser<Value = Merge> {
+    one_of(&[
+        ("cluster", Merge::Cluster, "The value in the cluster"),
+        ("file", Merge::File, "The value in the file or archive"),
+        ("newest", Merge::Newest, "The value that was written last"),
+    ])
+}
+
+impl RestoreArgs {
+    pub(crate) async fn run(mut self) -> anyhow::Result<ExitCode> {
+        self.prefix = self.database.prefix(&self.prefix)?;
+        let archive = self.file.to_str().filter(|it| it.contains("://") || self.file.is_dir());
+        ensure!(
+            archive.is_some() || self.at.is_none() && self.to.is_none() && !self.shift_expiry,
+            "--at, --to and --shift-expiry need an archive, but {} is neither a directory nor s3://bucket/prefix",
+            self.file.display()
+        );
+        if let (Some(archive), Some(file)) = (archive, &self.to) {
+            let selection = self.recover(archive).await?;
+            return Saved::write(&|write| selection.render(write), file)?.print(&self.remote.form);
+        }
+
+        let restore = Restore {
+            client: self.remote.client()?,
+            remote: &self.remote,
+            prefix: &self.prefix,
+            merge: self.merge,
+            with_users: self.with_users,
+            with_settings: self.with_settings,
+        };
+        let Some(archive) = archive else { return restore.run(self.read_file()?, None).await };
+
+        // Before the download, which takes long.
+        restore.check_target().await?;
+        let selection = self.recover(archive).await?;
+        let source = CheckedSource::of_lines(&|write| selection.render(write))?;
+        let point = show_time(selection.time);
+        drop(selection);
+        restore.run(source, Some(point)).await
+    }
+
+    async fn recover(&self, location: &str) -> anyhow::Result<Selection> {
+        let mut catalogs = self.key.catalogs(location).await?;
+        if catalogs.len() > 1 {
+            let choices = catalogs.iter().map(|catalog| {
+                let until = catalog
+                    .periods()
+                    .last()
+                    .map(|last| format!(" (until {})", show_time(*last.end())));
+                format!(
+                    "{}/{}{}",
+                    location.trim_end_matches('/'),
+                    catalog.archive.cluster,
+                    until.unwrap_or_default()
+                )
+            });
+            bail!(
+                "the archive has several clusters; name one: {}",
+                choices.collect::<Vec<_>>().join(", ")
+            );
+        }
+        let span = Span::of_prefix(self.prefix.as_bytes());
+        let mut selection = block_in_place(|| {
+            Selection::from_archive(catalogs.remove(0), span, self.at, self.allow_partial)
+        })?;
+        selection.remark_point();
+        if self.shift_expiry {
+            selection.expiry_shift_ms = SystemClock.now_ms().saturating_sub(selection.time);
+        }
+        Ok(selection)
+    }
+
+    fn read_file(&self) -> anyhow::Result<CheckedSource> {
+        let source = CheckedSource::of_file(&self.file, Span::of_prefix(self.prefix.as_bytes()))?;
+        let has_content = source.content.header.is_some() || source.content.items() > 0;
+        ensure!(has_content, "{} has no keys", self.file.display());
+        Ok(source)
+    }
+}
