@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use async_trait::async_trait;
 use axum::Router;
 use sagedb::api::{Rpc, replica_router};
 use sagedb::backend::{GroupBackup, Kv, Options, ReplicaApi};
@@ -75,6 +76,7 @@ impl Measured for Replica {
     fn report(&self, _: &mut MetricsReport) {}
 }
 
+#[async_trait]
 impl Kv for Replica {
     async fn get(&self, _get: &Get, _deadline: Deadline) -> Result<Read, Error> {
         Ok(self.read.clone())

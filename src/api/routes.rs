@@ -34,7 +34,7 @@ use crate::api::sender::{AdmitClient, LoginFailures, RequestSender};
 use crate::api::state::Api;
 use crate::backend::Options;
 use crate::backend::RouterCounters;
-use crate::backend::{CoordinatorApi, Kv, ReplicaApi};
+use crate::backend::{CoordinatorApi, ReplicaApi};
 
 /// At most five refused requests are logged in this window.
 const REFUSALS_WINDOW: Duration = Duration::from_secs(1);
@@ -48,15 +48,16 @@ pub fn replica_router<S: ReplicaApi, R: sagedb_rpc::Service>(
     rpc: Rpc<R>,
 ) -> Router {
     let api = Api::new(shard, options);
+    let kv = api.as_kv();
     let index = status::index_body("shard", &api.options.base, PATH_STATUS);
-    kv_routes(&api)
+    kv_routes(&kv)
         .add(&op::INDEX, &Arc::new(index), status::index)
         .add(&op::HEALTH, &Arc::new("shard".to_owned()), status::health)
         .add(&op::STATUS, &api, status::status)
-        .add(&op::LIST_MEMBERS, &api, members::list)
-        .add(&op::CHANGE_MEMBERS, &api, members::change)
+        .add(&op::LIST_MEMBERS, &kv, members::list)
+        .add(&op::CHANGE_MEMBERS, &kv, members::change)
         .add(&op::STATS, &api, status::status)
-        .add(&op::METRICS, &api, metrics::metrics)
+        .add(&op::METRICS, &kv, metrics::metrics)
         .add(&op::RPC, &Arc::new(rpc), upgrade::upgrade)
         .document(&api.options.base)
         .finish()
@@ -65,22 +66,23 @@ pub fn replica_router<S: ReplicaApi, R: sagedb_rpc::Service>(
 /// The HTTP API of a coordinator.
 pub fn coordinator_router<C: CoordinatorApi>(coordinator: Arc<C>, options: Options) -> Router {
     let api = Api::new(coordinator, options);
-    kv_routes(&api)
+    let kv = api.as_kv();
+    kv_routes(&kv)
         .add(&op::CONSOLE, &Arc::new(Console::new()), console::console)
         .add(&op::HEALTH, &Arc::new("coordinator".to_owned()), status::health)
         .add(&op::ROUTE, &api, status::route)
         .add(&op::CLUSTER, &api, status::cluster)
         .add(&op::TELEMETRY, &api, status::telemetry)
-        .add(&op::LIST_MEMBERS, &api, members::list)
-        .add(&op::CHANGE_MEMBERS, &api, members::change)
-        .add(&op::LIST_USERS, &api, users::list)
-        .add(&op::CHANGE_USERS, &api, users::change)
-        .add(&op::LIST_SETTINGS, &api, settings::list)
+        .add(&op::LIST_MEMBERS, &kv, members::list)
+        .add(&op::CHANGE_MEMBERS, &kv, members::change)
+        .add(&op::LIST_USERS, &kv, users::list)
+        .add(&op::CHANGE_USERS, &kv, users::change)
+        .add(&op::LIST_SETTINGS, &kv, settings::list)
         .add(&op::CHANGE_SETTINGS, &api, settings::change)
         .add(&op::SHOW_RING, &api, ring::show)
         .add(&op::CHANGE_RING, &api, ring::change)
-        .add(&op::METRICS, &api, metrics::metrics)
-        .add(&op::SLOW_LOG, &api, status::slow_log)
+        .add(&op::METRICS, &kv, metrics::metrics)
+        .add(&op::SLOW_LOG, &kv, status::slow_log)
         .add(&op::TARGETS, &api, metrics::targets)
         .document(&api.options.base)
         .finish()
@@ -102,7 +104,7 @@ pub(crate) fn refusing_router(reason: String) -> Router {
         .fallback(async move |method: Method| refuse(error, RequestAccess::of(&method)))
 }
 
-fn kv_routes<K: Kv>(api: &Arc<Api<K>>) -> Routes {
+fn kv_routes(api: &Arc<Api>) -> Routes {
     let counters = api.options.counters.clone();
     let users = Some(Arc::clone(&api.options.users));
     Routes { counters, users, ..Routes::default() }

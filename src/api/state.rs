@@ -23,7 +23,7 @@ use crate::metrics::{Measured, MetricsReport};
 const DEADLINE_MARGIN: Duration = Duration::from_millis(50);
 
 /// The state of one router. `B` is its backend.
-pub(super) struct Api<B> {
+pub(super) struct Api<B: ?Sized = dyn Kv> {
     backend: Arc<B>,
     pub(super) options: Options,
     pub(super) requests: Pool,
@@ -41,6 +41,21 @@ impl<B> Api<B> {
         })
     }
 
+    /// The same state, for the handlers that serve any store.
+    pub(super) fn as_kv(&self) -> Arc<Api>
+    where
+        B: Kv,
+    {
+        Arc::new(Api {
+            backend: Arc::clone(&self.backend) as Arc<dyn Kv>,
+            options: self.options.clone(),
+            requests: self.requests.clone(),
+            watches: self.watches.clone(),
+        })
+    }
+}
+
+impl<B: ?Sized> Api<B> {
     /// The backend, if the user of the current request passes `check`. Handlers have no other way
     /// to it, so none can forget the check. Without users, every request passes.
     pub(super) fn allow(
@@ -57,7 +72,7 @@ impl<B> Api<B> {
     }
 }
 
-impl<K: Kv> Api<K> {
+impl Api {
     /// Whether requests can succeed. This needs no authentication.
     pub(super) fn ready(&self) -> ReadyBody {
         let body = self.backend.ready();
@@ -84,7 +99,7 @@ pub(super) async fn ask<T, F: Future<Output = Result<T, Error>>>(
         .unwrap_or_else(|_| Err(Error::outcome_unknown("no reply before the deadline")))
 }
 
-impl<B> Measured for Api<B> {
+impl Measured for Api {
     fn report(&self, report: &mut MetricsReport) {
         self.options.counters.report(report);
         let help = "HTTP requests about keys that have no response yet";

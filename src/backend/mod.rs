@@ -25,6 +25,7 @@ use std::pin::Pin;
 use std::sync::Arc;
 use std::time::Duration;
 
+use async_trait::async_trait;
 use keyspace::effect::Predecessors;
 use parking_lot::Mutex;
 use sagedb_protocol::command::ClientWrite;
@@ -67,81 +68,54 @@ pub use slow_log::SlowLog;
 ///
 /// Every method returns before its deadline, unless that is soft. [`Error::outcome`] tells whether
 /// a failed write may have taken effect.
+///
+/// Its futures are boxed, so that the HTTP handlers are compiled once for both stores.
+#[async_trait]
 pub trait Kv: Measured + Send + Sync + 'static {
     /// Reads one key.
-    fn get(
-        &self,
-        get: &Get,
-        deadline: Deadline,
-    ) -> impl Future<Output = Result<Read, Error>> + Send;
+    async fn get(&self, get: &Get, deadline: Deadline) -> Result<Read, Error>;
 
     /// Writes keys of one group, or executes a transaction on any keys.
-    fn write(
-        &self,
-        request: &WriteRequest,
-        deadline: Deadline,
-    ) -> impl Future<Output = Result<Written, Error>> + Send;
+    async fn write(&self, request: &WriteRequest, deadline: Deadline) -> Result<Written, Error>;
 
     /// Lists or counts the keys of a span.
-    fn scan(
-        &self,
-        scan: Scan,
-        deadline: Deadline,
-    ) -> impl Future<Output = Result<Scanned, Error>> + Send;
+    async fn scan(&self, scan: Scan, deadline: Deadline) -> Result<Scanned, Error>;
 
     /// Executes operations on keys of any groups. The operations of one group share one log entry.
     /// Each operation has its own result.
-    fn batch(
+    async fn batch(
         &self,
         ops: Vec<Op>,
         write_id: Option<WriteId>,
         deadline: Deadline,
-    ) -> impl Future<Output = Result<Batched, Error>> + Send;
+    ) -> Result<Batched, Error>;
 
     /// Starts to watch keys. The watcher gets every change that is acknowledged after this returns.
-    fn watch(
-        &self,
-        watch: Watch,
-        deadline: Deadline,
-    ) -> impl Future<Output = Result<Watcher, Error>> + Send;
+    async fn watch(&self, watch: Watch, deadline: Deadline) -> Result<Watcher, Error>;
 
     /// Starts to read all keys of a span, each group's from one state.
-    fn back_up(
-        &self,
-        span: Span,
-        deadline: Deadline,
-    ) -> impl Future<Output = Result<Vec<GroupBackup>, Error>> + Send;
+    async fn back_up(&self, span: Span, deadline: Deadline) -> Result<Vec<GroupBackup>, Error>;
 
     /// Executes a write without a key, in several steps: the deletion of a span, or
     /// [`ClientWrite::RaiseVersions`].
-    fn write_all(
-        &self,
-        write: ClientWrite,
-        deadline: Deadline,
-    ) -> impl Future<Output = Result<Deleted, Error>> + Send;
+    async fn write_all(&self, write: ClientWrite, deadline: Deadline) -> Result<Deleted, Error>;
 
     /// Whether requests can succeed now.
     fn ready(&self) -> ReadyBody;
 
     /// Reads the cluster settings. A replica returns those that it has applied.
-    fn read_settings(
-        &self,
-        deadline: Deadline,
-    ) -> impl Future<Output = Result<Settings, Error>> + Send;
+    async fn read_settings(&self, deadline: Deadline) -> Result<Settings, Error>;
 
     /// The members of all groups that this process knows, sorted by group and URL.
-    fn members(
-        &self,
-        deadline: Deadline,
-    ) -> impl Future<Output = Result<Vec<MemberBody>, Error>> + Send;
+    async fn members(&self, deadline: Deadline) -> Result<Vec<MemberBody>, Error>;
 
     /// Does the next step of a change in each group that it concerns, or only in `group`.
-    fn change_members(
+    async fn change_members(
         &self,
         change: MemberChange,
         group: Option<String>,
         deadline: Deadline,
-    ) -> impl Future<Output = Result<Vec<GroupChange>, Error>> + Send;
+    ) -> Result<Vec<GroupChange>, Error>;
 }
 
 /// The Redis connection that sends units, and what it asks of their execution.

@@ -50,6 +50,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use async_trait::async_trait;
 use futures::future::BoxFuture;
 use sagedb_base::documents::{Document, DocumentKind};
 use sagedb_base::limits::ROUTE_MARGIN;
@@ -232,6 +233,7 @@ impl<P: Peers> Measured for Coordinator<P> {
     }
 }
 
+#[async_trait]
 impl<P: Peers> Kv for Coordinator<P> {
     async fn get(&self, get: &Get, deadline: Deadline) -> Result<Read, Error> {
         self.dispatcher.requests.single.inc();

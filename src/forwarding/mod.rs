@@ -6,6 +6,7 @@ mod watches;
 use std::collections::HashMap;
 use std::sync::Arc;
 
+use async_trait::async_trait;
 use futures::future::BoxFuture;
 use parking_lot::Mutex;
 use sagedb_base::documents::{Document, DocumentKind};
@@ -149,6 +150,7 @@ impl Measured for ForwardingReplica {
     }
 }
 
+#[async_trait]
 impl Kv for ForwardingReplica {
     async fn get(&self, get: &Get, deadline: Deadline) -> Result<Read, Error> {
         self.group.ask(get, deadline.earlier_by(ROUTE_MARGIN)).await

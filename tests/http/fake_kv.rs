@@ -4,6 +4,7 @@ use std::future::pending;
 use std::sync::Arc;
 use std::time::Duration;
 
+use async_trait::async_trait;
 use sagedb::api::{Rpc, coordinator_router, replica_router};
 use sagedb::backend::{CoordinatorApi, GroupBackup, Kv, Options, ReplicaApi};
 use sagedb::metrics::{Measured, MetricsReport};
@@ -57,6 +58,7 @@ impl Measured for Fake {
     fn report(&self, _: &mut MetricsReport) {}
 }
 
+#[async_trait]
 impl Kv for Fake {
     async fn get(&self, _get: &Get, _deadline: Deadline) -> Result<Read, Error> {
         self.fail().await

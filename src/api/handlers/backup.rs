@@ -56,7 +56,7 @@ const HEAD_BYTES_MAX: usize = 64 * 1024;
 static BACKUPS: LazyLock<Pool> =
     LazyLock::new(|| Pool::new("the list of backups in progress", BACKUPS_MAX));
 
-pub(crate) async fn backup<K: Kv>(api: Arc<Api<K>>, call: ApiCall) -> Result<Response, Error> {
+pub(crate) async fn backup(api: Arc<Api>, call: ApiCall) -> Result<Response, Error> {
     let span = Span::of_prefix(call.query.bound("prefix")?.as_bytes());
     let kv = api.allow(|user| rights::backup(user, &span))?;
     let permit = acquire(&BACKUPS, 1)?;
@@ -96,7 +96,7 @@ pub(crate) async fn backup<K: Kv>(api: Arc<Api<K>>, call: ApiCall) -> Result<Res
 }
 
 /// Starts a backup. Tries again if a leader is replaced meanwhile, or if keys move.
-async fn start<K: Kv>(kv: &K, span: &Span, deadline: Deadline) -> Result<Vec<GroupBackup>, Error> {
+async fn start(kv: &dyn Kv, span: &Span, deadline: Deadline) -> Result<Vec<GroupBackup>, Error> {
     for _ in 1..START_ATTEMPTS_MAX {
         match kv.back_up(span.clone(), deadline).await {
             Err(Error::Unavailable { .. }) if deadline.left() > ROUTE_PAUSE_MAX => {}
@@ -265,7 +265,7 @@ fn with_progress(restored: &RestoredBody, error: Error) -> Error {
     }
 }
 
-pub(crate) async fn restore<K: Kv>(api: Arc<Api<K>>, call: ApiCall) -> Result<Response, Error> {
+pub(crate) async fn restore(api: Arc<Api>, call: ApiCall) -> Result<Response, Error> {
     let merge = call.query.merge()?;
     let deadline = call.query.deadline;
     let _permit = acquire(&api.requests, 1)?;

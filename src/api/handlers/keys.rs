@@ -25,7 +25,7 @@ use crate::api::sender::{current_user, log_change};
 use crate::api::state::{Api, ask};
 use crate::backend::Kv;
 
-pub(crate) async fn list<K: Kv>(api: Arc<Api<K>>, call: ApiCall) -> Result<Response, Error> {
+pub(crate) async fn list(api: Arc<Api>, call: ApiCall) -> Result<Response, Error> {
     let query = &call.query;
     let limit = query.number("limit")?.unwrap_or(SCAN_LIMIT_DEFAULT);
     if !(1..=SCAN_LIMIT_MAX).contains(&limit) {
@@ -119,7 +119,7 @@ fn pattern(query: &QueryParams, database: u8) -> Result<Option<KeyPattern>, Erro
     pattern.map(Some).map_err(|_| invalid("match", "too long"))
 }
 
-pub(crate) async fn count<K: Kv>(api: Arc<Api<K>>, call: ApiCall) -> Result<Response, Error> {
+pub(crate) async fn count(api: Arc<Api>, call: ApiCall) -> Result<Response, Error> {
     let query = &call.query;
     let span = Span::of_prefix(query.bound("prefix")?.as_bytes());
     let kv = api.allow(|user| rights::LIST_KEYS.on_span(user, &span))?;
@@ -133,9 +133,9 @@ pub(crate) async fn count<K: Kv>(api: Arc<Api<K>>, call: ApiCall) -> Result<Resp
 }
 
 /// Counts the internal keys in a span, such as stored scripts. Counts for clients exclude them.
-async fn count_internal<K: Kv>(
-    api: &Api<K>,
-    kv: &K,
+async fn count_internal(
+    api: &Api,
+    kv: &dyn Kv,
     query: &QueryParams,
     span: &Span,
 ) -> Result<u64, Error> {
@@ -149,9 +149,9 @@ async fn count_internal<K: Kv>(
     }
 }
 
-async fn scan<K: Kv>(
-    api: &Api<K>,
-    kv: &K,
+async fn scan(
+    api: &Api,
+    kv: &dyn Kv,
     query: &QueryParams,
     span: Span,
     want: Want,
@@ -176,7 +176,7 @@ fn mismatch() -> Error {
     Error::unavailable("the reply does not match the request")
 }
 
-pub(crate) async fn delete<K: Kv>(api: Arc<Api<K>>, call: ApiCall) -> Result<Response, Error> {
+pub(crate) async fn delete(api: Arc<Api>, call: ApiCall) -> Result<Response, Error> {
     let prefix = call.query.bound("prefix")?;
     match (prefix.is_empty(), call.query.flag("all")?) {
         // An empty prefix would delete all keys, but usually comes from a variable that was not

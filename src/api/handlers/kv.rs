@@ -38,8 +38,8 @@ use crate::backend::Kv;
 use crate::backend::{Permit, RECEIVED, Reservation};
 
 /// What all writes of one key have in common, after parsing and authorization.
-struct KeyWriteRequest<'a, K> {
-    kv: &'a K,
+struct KeyWriteRequest<'a> {
+    kv: &'a dyn Kv,
     key: Key,
     condition: Option<Condition>,
     write_id: Option<WriteId>,
@@ -47,8 +47,8 @@ struct KeyWriteRequest<'a, K> {
     _permit: Permit,
 }
 
-impl<'a, K: Kv> KeyWriteRequest<'a, K> {
-    fn of(api: &'a Api<K>, call: &ApiCall, needs: rights::Needs) -> Result<Self, Error> {
+impl<'a> KeyWriteRequest<'a> {
+    fn of(api: &'a Api, call: &ApiCall, needs: rights::Needs) -> Result<Self, Error> {
         let key = call.query.key()?;
         let headers = call.request.headers();
         Ok(Self {
@@ -95,7 +95,7 @@ fn written(at: &GroupIndex, body: &WriteBody) -> Response {
     response
 }
 
-pub(crate) async fn put<K: Kv>(api: Arc<Api<K>>, call: ApiCall) -> Result<Response, Error> {
+pub(crate) async fn put(api: Arc<Api>, call: ApiCall) -> Result<Response, Error> {
     let ttl_ms = call.query.ttl_ms()?;
     let kind = value_kind(call.request.headers())?;
     let mut target = KeyWriteRequest::of(&api, &call, rights::PUT)?;
@@ -108,12 +108,12 @@ pub(crate) async fn put<K: Kv>(api: Arc<Api<K>>, call: ApiCall) -> Result<Respon
     target.write(Write::Put { value, lifetime: ttl_ms.into() }).await
 }
 
-pub(crate) async fn touch<K: Kv>(api: Arc<Api<K>>, call: ApiCall) -> Result<Response, Error> {
+pub(crate) async fn touch(api: Arc<Api>, call: ApiCall) -> Result<Response, Error> {
     let write = Write::Touch { lifetime: call.query.new_ttl_ms()?.into() };
     KeyWriteRequest::of(&api, &call, rights::TOUCH)?.write(write).await
 }
 
-pub(crate) async fn incr<K: Kv>(api: Arc<Api<K>>, call: ApiCall) -> Result<Response, Error> {
+pub(crate) async fn incr(api: Arc<Api>, call: ApiCall) -> Result<Response, Error> {
     if let Some(member) = call.query.text("member") {
         if call.query.has("ttl") {
             return Err(invalid("ttl", "not possible with `member`; use /kv/touch"));
@@ -129,11 +129,11 @@ pub(crate) async fn incr<K: Kv>(api: Arc<Api<K>>, call: ApiCall) -> Result<Respo
     KeyWriteRequest::of(&api, &call, rights::ADD)?.write(write).await
 }
 
-pub(crate) async fn delete<K: Kv>(api: Arc<Api<K>>, call: ApiCall) -> Result<Response, Error> {
+pub(crate) async fn delete(api: Arc<Api>, call: ApiCall) -> Result<Response, Error> {
     KeyWriteRequest::of(&api, &call, rights::DELETE)?.write(Write::Delete).await
 }
 
-pub(crate) async fn get<K: Kv>(api: Arc<Api<K>>, call: ApiCall) -> Result<Response, Error> {
+pub(crate) async fn get(api: Arc<Api>, call: ApiCall) -> Result<Response, Error> {
     let query = &call.query;
     let headers = call.request.headers();
     let key = query.key()?;
@@ -184,9 +184,9 @@ pub(crate) async fn get<K: Kv>(api: Arc<Api<K>>, call: ApiCall) -> Result<Respon
 }
 
 /// Reads a key, and reserves the memory for the response.
-async fn read_within_limit<K: Kv>(
-    api: &Api<K>,
-    kv: &K,
+async fn read_within_limit(
+    api: &Api,
+    kv: &dyn Kv,
     get: &Get,
     deadline: Deadline,
 ) -> Result<(Read, Reservation), Error> {
@@ -207,9 +207,9 @@ async fn read_within_limit<K: Kv>(
 }
 
 /// The members of a sorted set with the highest scores.
-async fn top<K: Kv>(
-    api: &Api<K>,
-    kv: &K,
+async fn top(
+    api: &Api,
+    kv: &dyn Kv,
     key: Key,
     count: u32,
     deadline: Deadline,

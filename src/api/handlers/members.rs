@@ -14,16 +14,15 @@ use crate::api::response::json;
 use crate::api::rights;
 use crate::api::sender::{acquire, log_change};
 use crate::api::state::{Api, ask};
-use crate::backend::Kv;
 
-pub(crate) async fn list<K: Kv>(api: Arc<Api<K>>, call: ApiCall) -> Result<Response, Error> {
+pub(crate) async fn list(api: Arc<Api>, call: ApiCall) -> Result<Response, Error> {
     let _permit = acquire(&api.requests, 1)?;
     let kv = api.allow(|_any| Ok(()))?;
     let members = ask(call.query.deadline, |deadline| kv.members(deadline)).await?;
     Ok(json(StatusCode::OK, &MembersBody { members }))
 }
 
-pub(crate) async fn change<K: Kv>(api: Arc<Api<K>>, call: ApiCall) -> Result<Response, Error> {
+pub(crate) async fn change(api: Arc<Api>, call: ApiCall) -> Result<Response, Error> {
     let change = parse(&call.query)?;
     let group = call.query.text("group").map(str::to_owned);
     let kv = api.allow(rights::admin)?;

@@ -13,10 +13,10 @@ use sagedb_types::url::{node_of, path_of};
 use crate::api::query::ApiCall;
 use crate::api::response::{json, plain};
 use crate::api::state::Api;
-use crate::backend::{CoordinatorApi, Kv};
+use crate::backend::CoordinatorApi;
 use crate::metrics::{Measured, MetricsReport};
 
-pub(crate) async fn metrics<K: Kv>(api: Arc<Api<K>>, _: ApiCall) -> Result<Response, Error> {
+pub(crate) async fn metrics(api: Arc<Api>, _: ApiCall) -> Result<Response, Error> {
     let kv = api.allow(|_any| Ok(()))?;
     let mut report = MetricsReport::default();
     report.gauge("sage_ready", "Whether requests can succeed", u64::from(kv.ready().ready));

@@ -12,12 +12,12 @@ use crate::api::response::json;
 use crate::api::sender::{acquire, current_login, log_change};
 use crate::api::state::{Api, ask};
 use crate::api::{body, rights};
-use crate::backend::{CoordinatorApi, Kv, RECEIVED};
+use crate::backend::{CoordinatorApi, RECEIVED};
 
 /// The largest request, in bytes.
 const CHANGES_BYTES_MAX: usize = 64 * 1024;
 
-pub(crate) async fn list<K: Kv>(api: Arc<Api<K>>, call: ApiCall) -> Result<Response, Error> {
+pub(crate) async fn list(api: Arc<Api>, call: ApiCall) -> Result<Response, Error> {
     let kv = api.allow(|user| user.check_command("config|get"))?;
     let _permit = acquire(&api.requests, 1)?;
     let settings = ask(call.query.deadline, |deadline| kv.read_settings(deadline)).await?;

@@ -17,7 +17,7 @@ use crate::api::query::ApiCall;
 use crate::api::response::json;
 use crate::api::sender::{acquire, current_user};
 use crate::api::state::{Api, ask};
-use crate::backend::{CoordinatorApi, Kv, ReplicaApi};
+use crate::backend::{CoordinatorApi, ReplicaApi};
 
 /// `/` of a replica.
 pub(crate) async fn index(body: Arc<IndexBody>, _: ApiCall) -> Result<Response, Error> {
@@ -42,7 +42,7 @@ pub(crate) async fn health(role: Arc<String>, _: ApiCall) -> Result<Response, Er
     Ok(json(StatusCode::OK, &body))
 }
 
-pub(crate) async fn ready<K: Kv>(api: Arc<Api<K>>, _: ApiCall) -> Result<Response, Error> {
+pub(crate) async fn ready(api: Arc<Api>, _: ApiCall) -> Result<Response, Error> {
     Ok(readiness(&api.ready()))
 }
 
@@ -92,7 +92,7 @@ pub(crate) async fn telemetry<C: CoordinatorApi>(
     Ok(json(StatusCode::OK, &body))
 }
 
-pub(crate) async fn slow_log<K: Kv>(api: Arc<Api<K>>, _: ApiCall) -> Result<Response, Error> {
+pub(crate) async fn slow_log(api: Arc<Api>, _: ApiCall) -> Result<Response, Error> {
     api.allow(|user| user.check_command("slowlog|get"))?;
     let commands = api.options.slow_log.of_all_ports(current_user().as_deref());
     let entries = commands.iter().take(10).map(|command| SlowEntryBody {

@@ -28,7 +28,6 @@ use crate::api::response::{plain, set_index, to_json, write_body};
 use crate::api::rights;
 use crate::api::sender::{acquire, idempotency_key};
 use crate::api::state::{Api, ask};
-use crate::backend::Kv;
 use crate::backend::{Permit, RECEIVED};
 
 /// A request with operations in its body.
@@ -39,8 +38,8 @@ struct OpsRequest<T> {
     _permits: [Permit; 2],
 }
 
-async fn parse<T: DeserializeOwned, K>(
-    api: &Api<K>,
+async fn parse<T: DeserializeOwned>(
+    api: &Api,
     ApiCall { query, request }: ApiCall,
 ) -> Result<OpsRequest<T>, Error> {
     let deadline = query.deadline;
@@ -54,8 +53,8 @@ async fn parse<T: DeserializeOwned, K>(
     Ok(OpsRequest { body, write_id, deadline: read.deadline, _permits: [permit, read.permit] })
 }
 
-pub(crate) async fn txn<K: Kv>(api: Arc<Api<K>>, call: ApiCall) -> Result<Response, Error> {
-    let parsed = parse::<TxnBody, K>(&api, call).await?;
+pub(crate) async fn txn(api: Arc<Api>, call: ApiCall) -> Result<Response, Error> {
+    let parsed = parse::<TxnBody>(&api, call).await?;
     let txn = parsed.body.parse(api.options.max_value_bytes)?;
 
     let kv = api.allow(|user| match &txn {
@@ -93,8 +92,8 @@ pub(crate) async fn txn<K: Kv>(api: Arc<Api<K>>, call: ApiCall) -> Result<Respon
     Ok(respond([start.as_bytes(), &results, end.as_bytes()].concat(), &positions))
 }
 
-pub(crate) async fn batch<K: Kv>(api: Arc<Api<K>>, call: ApiCall) -> Result<Response, Error> {
-    let parsed = parse::<BatchBody, K>(&api, call).await?;
+pub(crate) async fn batch(api: Arc<Api>, call: ApiCall) -> Result<Response, Error> {
+    let parsed = parse::<BatchBody>(&api, call).await?;
     let ops = parsed.body.parse(api.options.max_value_bytes)?;
     let kv = api.allow(|user| rights::check_ops(user, &ops))?;
 

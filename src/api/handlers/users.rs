@@ -14,12 +14,12 @@ use crate::api::response::json;
 use crate::api::sender::{acquire, current_login, log_change};
 use crate::api::state::Api;
 use crate::api::{body, rights};
-use crate::backend::{Kv, RECEIVED};
+use crate::backend::RECEIVED;
 
 /// The largest request, in bytes.
 const CHANGES_BYTES_MAX: usize = 2 * 1024 * 1024;
 
-pub(crate) async fn list<K: Kv>(api: Arc<Api<K>>, call: ApiCall) -> Result<Response, Error> {
+pub(crate) async fn list(api: Arc<Api>, call: ApiCall) -> Result<Response, Error> {
     api.allow(|user| rights::admin(user).and_then(|()| user.check_command("acl|list")))?;
 
     let users = &api.options.users;
@@ -30,7 +30,7 @@ pub(crate) async fn list<K: Kv>(api: Arc<Api<K>>, call: ApiCall) -> Result<Respo
     Ok(json(StatusCode::OK, &UsersBody { users: table.lines() }))
 }
 
-pub(crate) async fn change<K: Kv>(api: Arc<Api<K>>, call: ApiCall) -> Result<Response, Error> {
+pub(crate) async fn change(api: Arc<Api>, call: ApiCall) -> Result<Response, Error> {
     api.allow(rights::admin)?;
     let _permit = acquire(&api.requests, 1)?;
 

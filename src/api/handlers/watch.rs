@@ -31,7 +31,6 @@ use crate::api::response::{no_body, plain, set_index};
 use crate::api::rights;
 use crate::api::sender::{acquire, current_login};
 use crate::api::state::{Api, ask};
-use crate::backend::Kv;
 use crate::backend::Permit;
 use crate::watch::{Interest, Notification, Watch, Watcher};
 
@@ -40,7 +39,7 @@ const CANT_START: &str = ": this watch can't start now\n\n";
 /// A change of at least this many bytes is serialized once for all its watchers.
 const WATCH_SHARED_BYTES_MIN: usize = 4 * 1024;
 
-pub(crate) async fn watch<K: Kv>(api: Arc<Api<K>>, call: ApiCall) -> Result<Response, Error> {
+pub(crate) async fn watch(api: Arc<Api>, call: ApiCall) -> Result<Response, Error> {
     let headers = call.request.headers();
     let reconnects = headers.contains_key(&HEADER_LAST_EVENT_ID) && !call.query.has("timeout");
     match open(api, call).await {
@@ -50,7 +49,7 @@ pub(crate) async fn watch<K: Kv>(api: Arc<Api<K>>, call: ApiCall) -> Result<Resp
     }
 }
 
-async fn open<K: Kv>(api: Arc<Api<K>>, call: ApiCall) -> Result<Response, Error> {
+async fn open(api: Arc<Api>, call: ApiCall) -> Result<Response, Error> {
     let ApiCall { query, request } = call;
     let watch = Watch {
         filters: query.filters()?,
