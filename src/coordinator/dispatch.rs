@@ -50,7 +50,7 @@ use crate::coordinator::reports::Announced;
 use crate::coordinator::ring_snapshot::RingSnapshot;
 use crate::coordinator::write_ids::{NoSlot, WriteSlot};
 use crate::metrics::Counter;
-use crate::retry::call::{Attempt, Call, Propose};
+use crate::retry::call::{AnyCall, Attempt, Call, PendingCall, Propose};
 use crate::retry::{AttemptPlan, AttemptResult, Contact, RequestKind, ask_group, matching};
 
 /// The initial backoff of a request that waits for a newer ring because its key has no owner.
@@ -212,11 +212,22 @@ impl<P: Peers> Dispatcher<P> {
         call: &C,
         deadline: Deadline,
     ) -> Result<C::Reply, Error> {
+        let pending = PendingCall::new(call);
+        self.send_any(group, &pending, deadline).await?;
+        Ok(pending.into_reply())
+    }
+
+    async fn send_any(
+        &self,
+        group: &GroupView,
+        call: &dyn AnyCall,
+        deadline: Deadline,
+    ) -> Result<(), Error> {
         let candidates = || group.candidates(call.kind());
 
         let attempt = async |member, plan: AttemptPlan| {
             let deadline = deadline.with_timeout(plan.timeout);
-            match self.attempt(group, call, &member, deadline, plan.is_first).await {
+            match self.attempt_any(group, call, &member, deadline, plan.is_first).await {
                 Err(CallError::Abandoned) if plan.is_in_doubt => {}
                 result => return result,
             }
@@ -241,13 +252,13 @@ impl<P: Peers> Dispatcher<P> {
     ///
     /// The group first consumes the write id, unless the write has taken effect. After that, no
     /// attempt can execute: it gets the stored result, or [`Decline::Abandoned`].
-    async fn settle<C: Call>(
+    async fn settle(
         &self,
         group: &GroupView,
-        call: &C,
+        call: &dyn AnyCall,
         member: &Contact,
         deadline: Deadline,
-    ) -> AttemptResult<C::Reply> {
+    ) -> AttemptResult<()> {
         let write = call.write_id().ok_or(CallError::Abandoned)?;
         let action = || Action::EndTxn(TxnStep::Resolve { write });
         let consume = Propose { kind: RequestKind::IdempotentWrite, action: &action };
@@ -256,7 +267,7 @@ impl<P: Peers> Dispatcher<P> {
             return Ok(Err(error));
         }
 
-        presence::detached(self.attempt(group, call, member, deadline, is_first)).await
+        presence::detached(self.attempt_any(group, call, member, deadline, is_first)).await
     }
 
     /// Sends a call to one member, once.
@@ -268,6 +279,19 @@ impl<P: Peers> Dispatcher<P> {
         deadline: Deadline,
         is_first: bool,
     ) -> AttemptResult<C::Reply> {
+        let pending = PendingCall::new(call);
+        let result = self.attempt_any(group, &pending, member, deadline, is_first).await?;
+        Ok(result.map(|()| pending.into_reply()))
+    }
+
+    async fn attempt_any(
+        &self,
+        group: &GroupView,
+        call: &dyn AnyCall,
+        member: &Contact,
+        deadline: Deadline,
+        is_first: bool,
+    ) -> AttemptResult<()> {
         let request = call.request(Attempt {
             timeout_ms: deadline.to_wire(),
             id: logs::current_request(),
@@ -296,7 +320,7 @@ impl<P: Peers> Dispatcher<P> {
             _ => call.kind(),
         };
 
-        let result = matching(reply.map(C::reply));
+        let result = matching(reply.map(|response| call.accept(response)));
         if group.observe(kind, member, &result) {
             self.ring.refresh.notify_one();
         }

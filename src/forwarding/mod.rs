@@ -36,7 +36,7 @@ use crate::forwarding::watches::Replicated;
 use crate::metrics::{Counter, Measured, MetricsReport};
 use crate::raft::Replica;
 use crate::retry::call::ReadDocument;
-use crate::retry::call::{Attempt, Call};
+use crate::retry::call::{AnyCall, Attempt, Call, PendingCall};
 use crate::retry::{AttemptPlan, Candidates, Contact, ask_group, matching};
 use crate::watch::{Followed, Hub, Watch, Watcher};
 
@@ -72,6 +72,12 @@ impl GroupClient {
     /// Sends a request to this replica or to the leader, until there is a result or `deadline` has
     /// passed.
     async fn ask<C: Call>(&self, call: &C, deadline: Deadline) -> Result<C::Reply, Error> {
+        let pending = PendingCall::new(call);
+        self.ask_any(&pending, deadline).await?;
+        Ok(pending.into_reply())
+    }
+
+    async fn ask_any(&self, call: &dyn AnyCall, deadline: Deadline) -> Result<(), Error> {
         let attempt = async |contact: Contact, plan: AttemptPlan| {
             let deadline = deadline.with_timeout(plan.timeout);
             let request = call.request(Attempt {
@@ -86,7 +92,7 @@ impl GroupClient {
             } else {
                 self.caller(&contact).call(&request, deadline).await
             };
-            matching(reply.map(C::reply))
+            matching(reply.map(|response| call.accept(response)))
         };
 
         let pause = async |time| {

@@ -4,6 +4,7 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering::Relaxed};
 
+use parking_lot::Mutex;
 use sagedb_base::documents::{Document, DocumentKind};
 use sagedb_protocol::blocking::{
     BlockingReply, BlockingRequest, Cancel, Park, Parked, Poll, Polled,
@@ -38,6 +39,58 @@ pub(crate) trait Call: Sync {
 
     /// The result in a response, or `None` if the response does not match the request.
     fn reply(response: Response) -> Option<Result<Self::Reply, Error>>;
+}
+
+/// A [`Call`] of any type that waits for its reply. Retry loops take this, so that each is compiled
+/// once, and not for each type of call.
+pub(crate) trait AnyCall: Sync {
+    fn kind(&self) -> RequestKind;
+
+    /// See [`Call::write_id`].
+    fn write_id(&self) -> Option<SessionWriteId>;
+
+    /// The message for one attempt.
+    fn request(&self, attempt: Attempt) -> Request;
+
+    /// Keeps the reply in a response, or returns its error. Returns `None` if the response does not
+    /// match the request.
+    fn accept(&self, response: Response) -> Option<Result<(), Error>>;
+}
+
+/// A call, and the place for its reply.
+pub(crate) struct PendingCall<'a, C: Call> {
+    call: &'a C,
+    reply: Mutex<Option<C::Reply>>,
+}
+
+impl<'a, C: Call> PendingCall<'a, C> {
+    pub(crate) fn new(call: &'a C) -> Self {
+        Self { call, reply: Mutex::new(None) }
+    }
+
+    /// The reply, after [`AnyCall::accept`] has succeeded.
+    pub(crate) fn into_reply(self) -> C::Reply {
+        self.reply.into_inner().expect("a call succeeds only by accepting a reply")
+    }
+}
+
+impl<C: Call> AnyCall for PendingCall<'_, C> {
+    fn kind(&self) -> RequestKind {
+        self.call.kind()
+    }
+
+    fn write_id(&self) -> Option<SessionWriteId> {
+        self.call.write_id()
+    }
+
+    fn request(&self, attempt: Attempt) -> Request {
+        self.call.request(attempt)
+    }
+
+    fn accept(&self, response: Response) -> Option<Result<(), Error>> {
+        let result = C::reply(response)?;
+        Some(result.map(|reply| *self.reply.lock() = Some(reply)))
+    }
 }
 
 /// One attempt to send a [`Call`].
