@@ -8,6 +8,7 @@ use std::iter;
 use anyhow::{anyhow, ensure};
 use chrono::{DateTime, SecondsFormat};
 use futures::{StreamExt, stream};
+use sagedb_base::runtime;
 use sagedb_types::clock::TimestampMs;
 use sagedb_types::codec;
 use sagedb_types::ids::GroupId;
@@ -218,7 +219,7 @@ fn download(
 ) -> impl Iterator<Item = anyhow::Result<Vec<u8>>> {
     let tasks = stream::iter(names).map(|name| {
         let archive = catalog.archive.clone();
-        AbortOnDropHandle::new(tokio::spawn(async move { archive.get(name).await }))
+        AbortOnDropHandle::new(runtime::spawn(async move { archive.get(name).await }))
     });
     let mut tasks = tasks.buffered(concurrent);
     iter::from_fn(move || Handle::current().block_on(tasks.next())).map(|joined| joined?)

@@ -18,6 +18,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use parking_lot::Mutex;
+use sagedb_base::runtime;
 use tokio::sync::Notify;
 use tokio::time::{Instant, sleep, timeout};
 use tokio_util::sync::CancellationToken;
@@ -171,7 +172,7 @@ impl OutputBuffers {
         unread.enforce(HARD_LIMIT_BYTES, Duration::ZERO);
         if unread.bytes > unread.soft_limit_bytes && !unread.is_monitored {
             unread.is_monitored = true;
-            tokio::spawn(self.clone().monitor());
+            runtime::spawn(self.clone().monitor());
         }
         OutputGuard { buffers: self.clone(), id }
     }

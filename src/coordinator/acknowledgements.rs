@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use sagedb_base::limits::REQUEST_TIMEOUT_DEFAULT;
+use sagedb_base::runtime;
 use sagedb_protocol::command::Action;
 use sagedb_protocol::versions::DELIVERY_LEVEL;
 use sagedb_types::deadline::Deadline;
@@ -29,7 +30,7 @@ pub(super) async fn run<P: Peers>(dispatcher: Arc<Dispatcher<P>>) {
             let writes = group.session.take_unacknowledged();
             if !writes.is_empty() {
                 // In a task, because a group that is down must not delay the others.
-                tokio::spawn(acknowledge(Arc::clone(&dispatcher), Arc::clone(group), writes));
+                runtime::spawn(acknowledge(Arc::clone(&dispatcher), Arc::clone(group), writes));
             }
         }
     }

@@ -54,6 +54,7 @@ use async_trait::async_trait;
 use futures::future::BoxFuture;
 use sagedb_base::documents::{Document, DocumentKind};
 use sagedb_base::limits::ROUTE_MARGIN;
+use sagedb_base::runtime;
 use sagedb_protocol::command::ClientWrite;
 use sagedb_protocol::kv::{Batched, Get, Read, WriteRequest, Written};
 use sagedb_protocol::redis::{Invocation, RedisClient};
@@ -160,9 +161,9 @@ impl<P: Peers> Coordinator<P> {
         let watchers = Hub::new(watch::Groups::new(&dispatcher), shutdown.clone());
 
         let tasks = [
-            tokio::spawn(discovery.run(shutdown)),
-            tokio::spawn(joining),
-            tokio::spawn(acknowledgements::run(Arc::clone(&dispatcher))),
+            runtime::spawn(discovery.run(shutdown)),
+            runtime::spawn(joining),
+            runtime::spawn(acknowledgements::run(Arc::clone(&dispatcher))),
         ];
 
         Self {

@@ -6,10 +6,11 @@ use std::sync::Arc;
 
 use anyhow::{anyhow, bail};
 use sagedb_base::limits::{REJOIN_WINDOW, REJOINS_MAX};
+use sagedb_base::runtime;
 use sagedb_types::clock::{Clock, SystemClock};
 use sagedb_types::http::DATA_CORRUPT;
 use sagedb_types::url::path_of;
-use tokio::task::{JoinHandle, spawn_blocking};
+use tokio::task::JoinHandle;
 
 use crate::api::replica_router;
 use crate::backend;
@@ -20,6 +21,7 @@ use crate::server::Port;
 use crate::store::datadir::check::check;
 use crate::store::datadir::meta::Meta;
 use crate::store::datadir::{marker, rejoins, set_aside};
+use crate::store::threads::on_thread;
 
 /// The error of requests to a replica that has not read its data yet.
 pub(super) const OPENING: &str = "the replica is opening its data";
@@ -36,7 +38,7 @@ impl Hosted {
     pub(super) fn start(options: ReplicaOptions, replica: LocalReplica, port: Arc<Port>) -> Self {
         port.refuse(&options.url, OPENING.into());
         let running = run(options, port, Arc::clone(&replica));
-        let running = tokio::spawn(async { running.await.unwrap_or_else(|error| error) });
+        let running = runtime::spawn(async { running.await.unwrap_or_else(|error| error) });
         Self { replica, running }
     }
 
@@ -65,7 +67,7 @@ async fn run(
     // The marker lets a later start notice that the data directory has been lost.
     if opened.is_ok()
         && let Some(path) = options.marker.clone()
-        && let Err(error) = spawn_blocking(move || marker::create(&path)).await?
+        && let Err(error) = on_thread(move || marker::create(&path)).await?
     {
         tracing::warn!(%error, "a loss of the replica's directory would not be noticed");
     }
@@ -150,13 +152,13 @@ async fn rejoin(
     let now = SystemClock.now_ms();
     if options.peers.is_empty() {
         // No other replica has the data.
-        let checked = spawn_blocking(move || check(&data)).await?;
+        let checked = on_thread(move || check(&data)).await?;
         let cure = checked.map_or_else(|error| error.to_string(), |report| report.cure());
         bail!("{corruption}; {cure}");
     }
 
     // Repeated corruption has a cause that another rejoin would not fix.
-    if spawn_blocking(move || rejoins::too_often(&data, now)).await?? {
+    if on_thread(move || rejoins::too_often(&data, now)).await?? {
         let advice = if matches!(corruption, OpenError::Quarantined { .. }) {
             "its files passed their checksums, so test the machine's memory, and if that is good, \
              report a bug with the `*.corrupt-*` directories"
@@ -181,12 +183,12 @@ async fn rejoin(
     // The corrupt data stays in place for as long as the group may still need it.
     let ReplicaOptions { url, peers, timing, .. } = options;
     let meta = options.data.join("meta");
-    let group = spawn_blocking(move || Meta::peek(&meta)).await?.ok().and_then(|meta| meta.group);
+    let group = on_thread(move || Meta::peek(&meta)).await?.ok().and_then(|meta| meta.group);
     raft::wait_until_replaceable(url, group, peers, *timing, &port.dialer).await;
 
     let data = options.data.clone();
     let now = SystemClock.now_ms();
-    let aside = spawn_blocking(move || set_aside(&data, now)).await??;
+    let aside = on_thread(move || set_aside(&data, now)).await??;
     tracing::warn!(?aside, "the corrupt data was set aside; rejoining as a new member");
     Ok(open(options, port).await?)
 }

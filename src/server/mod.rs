@@ -29,6 +29,7 @@ use futures::future::{join_all, select_all};
 use parking_lot::Mutex;
 use sagedb_base::limits::VALUE_BYTES_DEFAULT;
 use sagedb_base::program;
+use sagedb_base::runtime;
 use sagedb_base::tls::TlsFiles;
 use sagedb_rpc::Dialer;
 use sagedb_types::http::telemetry::ClusterEventKind;
@@ -142,7 +143,7 @@ impl Port {
 
         let monitor = Arc::clone(&self.traffic.presence);
         let monitoring = async move { monitor.run(|| contacts.current()).await };
-        tokio::spawn(stopping.clone().run_until_cancelled_owned(monitoring));
+        runtime::spawn(stopping.clone().run_until_cancelled_owned(monitoring));
     }
 
     /// Refuses all requests to the replica at `url`.
@@ -262,7 +263,7 @@ impl RunningServer {
         // Keep the users up to date. A coordinator has further background work.
         let own = coordinator.clone();
         let counters = port.api.counters.clone();
-        tokio::spawn(stopping.clone().run_until_cancelled_owned(async move {
+        runtime::spawn(stopping.clone().run_until_cancelled_owned(async move {
             let Some(coordinator) = own else { return users.poll().await };
             tokio::join!(
                 users.poll(),
@@ -396,7 +397,7 @@ pub(crate) async fn run(
         servers.into_iter().map(RunningServer::start).collect::<Result<Vec<_>, _>>()?;
     let _waiting = ready.map(|ready| {
         let are_ready = join_all(servers.iter().map(RunningServer::ready));
-        AbortOnDropHandle::new(tokio::spawn(async {
+        AbortOnDropHandle::new(runtime::spawn(async {
             are_ready.await;
             ready();
         }))

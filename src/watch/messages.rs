@@ -23,6 +23,7 @@ use futures::future::try_join_all;
 use parking_lot::Mutex;
 use sagedb_base::limits::{WATCH_PAUSE, WATCH_SILENCE_MAX, WATCH_WAIT};
 use sagedb_base::planted::{self, Bug};
+use sagedb_base::runtime;
 use sagedb_protocol::watch::{Change, ChangePosition, Event, KeysMoved, WatchBatch, WatchRequest};
 use sagedb_rpc::{distance, within};
 use sagedb_types::clock::TimestampMs;
@@ -138,7 +139,7 @@ impl MessageFeed {
         merge.started.get_or_init(Instant::now);
 
         // Start readers for groups that join the ring later.
-        tokio::spawn(ended.run_until_cancelled_owned(async move {
+        runtime::spawn(ended.run_until_cancelled_owned(async move {
             loop {
                 sleep(WATCH_WAIT).await;
                 merge.ring_readers();
@@ -227,7 +228,7 @@ impl MessageMerge {
 
         let merge = Arc::clone(self);
         let own = Arc::clone(&reader);
-        tokio::spawn(self.ended.clone().run_until_cancelled_owned(async move {
+        runtime::spawn(self.ended.clone().run_until_cancelled_owned(async move {
             if let Err(reason) = merge.follow(&own).await {
                 merge.failure.get_or_init(|| reason);
                 return merge.ended.cancel();

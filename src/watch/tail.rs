@@ -16,6 +16,7 @@ use sagedb_base::knobs;
 use sagedb_base::limits::{
     WATCH_LINGER, WATCH_LOOK_EVENTS, WATCH_PAUSE, WATCH_SILENCE_MAX, WATCH_STEP_BYTES, WATCH_WAIT,
 };
+use sagedb_base::runtime;
 use sagedb_protocol::watch::{ChangePosition, Event, Filter, KeysMoved, WatchBatch, WatchRequest};
 use sagedb_types::deadline::Deadline;
 use sagedb_types::error::Error;
@@ -435,7 +436,7 @@ impl Hub {
         if feed.tail.join() {
             let hub = Arc::clone(self);
             let feed = Arc::clone(feed);
-            tokio::spawn(async move {
+            runtime::spawn(async move {
                 let ended = tokio::select! {
                     biased;
                     () = hub.stopping.cancelled() => Err("the server is stopping".to_owned()),

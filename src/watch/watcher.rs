@@ -26,6 +26,7 @@ use std::time::Duration;
 use sagedb_base::limits::{
     WATCH_CATCH_UP_BYTES_MAX, WATCH_PAUSE, WATCH_PROGRESS_INTERVAL, WATCH_SILENCE_MAX,
 };
+use sagedb_base::runtime;
 use sagedb_protocol::watch::{
     Change, ChangePosition, Filter, KeysMoved, Resume, Scope, WatchBatch,
 };
@@ -440,7 +441,7 @@ impl Watcher {
         let (_, reading) = cursor.reading.get_or_insert_with(|| {
             let read =
                 Arc::clone(&hub).old_changes(Arc::clone(&feed), self.watch.clone(), cursor.next);
-            (cursor.next, AbortOnDropHandle::new(tokio::spawn(read)))
+            (cursor.next, AbortOnDropHandle::new(runtime::spawn(read)))
         });
         let read = reading.await;
         cursor.reading = None;

@@ -1,4 +1,4 @@
-//! Raft's own threads, and [`when_woken`].
+//! Raft's own threads, [`spawn`] and [`when_woken`].
 //!
 //! A server has two Tokio runtimes. The main one serves clients, and executes their commands. The
 //! other one runs openraft and the connections between the replicas of a group. No code of a client
@@ -11,13 +11,14 @@ use std::cell::Cell;
 use std::future::{pending, poll_fn};
 use std::io;
 use std::panic::resume_unwind;
+use std::pin::Pin;
 use std::sync::atomic::AtomicBool;
 use std::sync::atomic::Ordering::{Acquire, Release};
 use std::sync::{Arc, OnceLock};
 use std::task::{Context, Poll, Wake, Waker};
 
 use tokio::runtime::{Builder, Handle, Runtime};
-use tokio::task::JoinError;
+use tokio::task::{JoinError, JoinHandle};
 use tokio_util::task::AbortOnDropHandle;
 
 static RAFT: OnceLock<Handle> = OnceLock::new();
@@ -38,10 +39,23 @@ pub fn start(threads: usize) -> io::Result<Runtime> {
     Ok(runtime)
 }
 
+/// Spawns a task on the current runtime. The future is boxed, because Tokio's code for a task would
+/// be compiled again for each type of future.
+pub fn spawn<T: Send + 'static>(task: impl Future<Output = T> + Send + 'static) -> JoinHandle<T> {
+    tokio::spawn(boxed(task))
+}
+
+fn boxed<T>(
+    task: impl Future<Output = T> + Send + 'static,
+) -> Pin<Box<dyn Future<Output = T> + Send>> {
+    Box::pin(task)
+}
+
 /// Runs `work`, and the tasks that it spawns, on Raft's threads. Dropping the future cancels it.
 pub async fn on_raft_threads<T: Send + 'static>(
     work: impl Future<Output = T> + Send + 'static,
 ) -> T {
+    let work = boxed(work);
     let Some(raft) = RAFT.get() else { return work.await };
     match AbortOnDropHandle::new(raft.spawn(work)).await.map_err(JoinError::try_into_panic) {
         Ok(output) => output,

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use sagedb_base::limits::ROUTE_PAUSE_MAX;
+use sagedb_base::runtime;
 use sagedb_protocol::cross_shard::TxnId;
 use sagedb_types::ids::Index;
 use sagedb_types::progress;
@@ -35,7 +36,7 @@ impl OldTxnsTasks {
             self.0.entry(txn).or_insert_with(|| {
                 let dispatcher = Arc::clone(dispatcher);
                 let deciding = active.group(txn.decides).cloned();
-                AbortOnDropHandle::new(tokio::spawn(async move {
+                AbortOnDropHandle::new(runtime::spawn(async move {
                     // Another participant may still be replicating its share.
                     let reported = Instant::now();
                     while committed_by.is_none() && reported.elapsed() < progress::lock_grace() {

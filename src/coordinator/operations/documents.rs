@@ -11,6 +11,7 @@ use std::time::Duration;
 use futures::future::join_all;
 use sagedb_base::documents::{Document, DocumentKind};
 use sagedb_base::limits::ROUTE_PAUSE_MAX;
+use sagedb_base::runtime;
 use sagedb_protocol::command::{Action, Outcome, Refusal};
 use sagedb_rpc::distance;
 use sagedb_types::deadline::Deadline;
@@ -182,7 +183,7 @@ impl DocumentRepair {
 
         if self.task.as_ref().is_none_or(AbortOnDropHandle::is_finished) {
             let task = repair(Arc::clone(dispatcher), kind, newest, behind);
-            self.task = Some(AbortOnDropHandle::new(tokio::spawn(task)));
+            self.task = Some(AbortOnDropHandle::new(runtime::spawn(task)));
         }
         false
     }

@@ -24,6 +24,7 @@ use keyspace::redis::error::Abort;
 use keyspace::redis::names;
 use sagedb_base::limits::ROUTE_PAUSE_MAX;
 use sagedb_base::planted::{self, Bug};
+use sagedb_base::runtime;
 use sagedb_protocol::cross_shard::{
     Phase, StepReply, Subtxn, TxnId, TxnKey, TxnMessage, TxnOperation, Work, WorkResult,
 };
@@ -310,7 +311,7 @@ impl<P: Peers> TxnAttempt<P> {
     pub(super) fn abort(self, stop: TxnStop) -> TxnStop {
         let groups = self.participants(|_| true);
         let Self { dispatcher, id, .. } = self;
-        tokio::spawn(async move { abort(&dispatcher, id, &groups).await });
+        runtime::spawn(async move { abort(&dispatcher, id, &groups).await });
         stop
     }
 
@@ -419,10 +420,10 @@ impl<P: Peers> TxnAttempt<P> {
             // The deciding group may still have the subtransaction. It has prepared nothing.
             let dispatcher = Arc::clone(&dispatcher);
             let deciding = [Arc::clone(&deciding)];
-            tokio::spawn(async move { abort(&dispatcher, txn, &deciding).await });
+            runtime::spawn(async move { abort(&dispatcher, txn, &deciding).await });
         }
         if !prepared.is_empty() {
-            tokio::spawn(async move {
+            runtime::spawn(async move {
                 end_txn(&dispatcher, &deciding, txn, prepared, committed_by).await;
             });
         }

@@ -14,6 +14,7 @@ use openraft::impls::TokioRuntime;
 use openraft::{AsyncRuntime, OptionalSend};
 use rand::SeedableRng;
 use rand::rngs::StdRng;
+use sagedb_base::runtime;
 use sagedb_types::host;
 use tokio::sync::{Notify, watch as tokio_watch};
 
@@ -41,7 +42,7 @@ impl AsyncRuntime for Deterministic {
         T: Future + OptionalSend + 'static,
         T::Output: OptionalSend + 'static,
     {
-        Tokio::spawn(future)
+        runtime::spawn(future)
     }
 
     fn sleep(duration: Duration) -> Self::Sleep {

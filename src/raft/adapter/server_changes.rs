@@ -7,7 +7,7 @@ use openraft::alias::WatchReceiverOf;
 use openraft::async_runtime::watch::{WatchReceiver, WatchSender};
 use openraft::metrics::RaftServerMetrics;
 use openraft::type_config::TypeConfigExt;
-use sagedb_base::runtime::on_raft_threads;
+use sagedb_base::runtime::{self, on_raft_threads};
 
 use crate::raft::adapter::state_machine::Raft;
 use crate::raft::adapter::type_config::TypeConfig;
@@ -23,7 +23,7 @@ pub(crate) fn watch(raft: &Raft) -> ServerChanges {
     let mut source = raft.server_metrics();
     let (sender, changes) = TypeConfig::watch_channel(without_contact(&source.borrow_watched()));
 
-    tokio::spawn(on_raft_threads(async move {
+    runtime::spawn(on_raft_threads(async move {
         while source.changed().await.is_ok() {
             let metrics = without_contact(&source.borrow_watched());
             sender.send_if_different(metrics);

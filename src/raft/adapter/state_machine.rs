@@ -14,6 +14,7 @@ use openraft::storage::{
 };
 use openraft::{EntryPayload, OptionalSend, RaftSnapshotBuilder};
 use parking_lot::Mutex;
+use sagedb_base::runtime;
 use sagedb_protocol::versions;
 use sagedb_types::deadline::Deadline;
 #[cfg(test)]
@@ -151,7 +152,7 @@ impl StateMachine {
         });
 
         // Freeing what only the old state holds may take long.
-        drop(tokio::spawn(in_background(move || drop(old))));
+        drop(runtime::spawn(in_background(move || drop(old))));
         if let Some(responder) = responder {
             responder.send(verdict);
         }

@@ -13,6 +13,7 @@ use bytes::Bytes;
 use openraft::storage::Snapshot as RaftSnapshot;
 use parking_lot::Mutex;
 use sagedb_base::limits::{APPEND_ENTRIES_MAX, SNAPSHOT_CHUNK_BYTES, STALL_TIMEOUT};
+use sagedb_base::runtime;
 use sagedb_protocol::log::StoredMembership;
 use sagedb_protocol::peer::{SnapshotHeader, SnapshotReply};
 use sagedb_rpc::{FrameReceiver, FrameSender, from_frame, to_frame};
@@ -204,7 +205,7 @@ impl SnapshotReceiver {
     ) -> io::Result<ReceivedSnapshot> {
         // Another task writes the chunks, so that the network and the disk work at the same time.
         let (chunks, queue) = mpsc::channel(CHUNKS_QUEUED_MAX);
-        let writing = tokio::spawn(write(self.snapshots.clone(), header.bytes, queue));
+        let writing = runtime::spawn(write(self.snapshots.clone(), header.bytes, queue));
         while let Some(chunk) = self.next(receiver).await? {
             if chunks.send(chunk).await.is_err() {
                 break; // Writing has failed; the task returns the reason.

@@ -10,6 +10,7 @@ use std::time::Duration;
 use std::{io, mem};
 
 use sagedb_base::limits::CONNECT_TIMEOUT;
+use sagedb_base::runtime;
 use sagedb_protocol::command::Outcome;
 use sagedb_protocol::moves::{Copied, CopyReply, CopyRequest, MoveStep, Ranges};
 use sagedb_rpc::{FrameReceiver, FrameSender, from_frame, to_frame};
@@ -65,7 +66,7 @@ impl Replica {
         let served = self.send_chunks(&request, &mut copying, sender, receiver).await;
 
         // Dropping the copy can take long: it may be the last owner of many replaced values.
-        drop(tokio::spawn(in_background(move || drop(copying))));
+        drop(runtime::spawn(in_background(move || drop(copying))));
         served
     }
 

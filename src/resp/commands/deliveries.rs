@@ -29,6 +29,7 @@ use parking_lot::Mutex;
 use sagedb_base::limits::VALUE_BYTES_MAX;
 use sagedb_base::planted::{self, Bug};
 use sagedb_base::presence;
+use sagedb_base::runtime;
 use sagedb_base::socket::SocketProbe;
 use sagedb_protocol::redis::{Invocation, RedisClient, Unit};
 use sagedb_types::deadline::Deadline;
@@ -181,7 +182,7 @@ impl PendingPops {
 /// Settles in a task, because a group that is down must not delay those of other groups.
 fn spawn_settling(kv: &Arc<impl RedisKv>, units: Vec<Unit>) {
     if !units.is_empty() {
-        tokio::spawn(settle(Arc::clone(kv), units));
+        runtime::spawn(settle(Arc::clone(kv), units));
     }
 }
 

@@ -28,6 +28,7 @@ use bytes::Bytes;
 use keyspace::effect::Message;
 use keyspace::redis::error::CommandError;
 use keyspace::redis::{glob, names};
+use sagedb_base::runtime;
 use sagedb_protocol::watch::{Change, Event, Filter, Since};
 use sagedb_rpc::distance;
 use sagedb_types::deadline::Deadline;
@@ -131,7 +132,7 @@ impl Broker {
 
                 let (barriers, queue) = mpsc::channel(WAITERS_MAX);
                 *relay = Some(barriers);
-                tokio::spawn(Arc::clone(self).relay(Arc::clone(kv), source, reader, queue));
+                runtime::spawn(Arc::clone(self).relay(Arc::clone(kv), source, reader, queue));
             }
             Ok(())
         };

@@ -15,6 +15,7 @@ use std::thread;
 use bytes::Bytes;
 use sagedb_base::limits::WAL_BATCH_BYTES;
 use sagedb_base::planted::{self, Bug};
+use sagedb_base::runtime;
 use sagedb_types::host;
 
 use crate::store::disk;
@@ -85,7 +86,7 @@ impl WalWriter {
         };
 
         if host::is_simulated() {
-            drop(tokio::spawn(writer.run()));
+            drop(runtime::spawn(writer.run()));
             return Ok(());
         }
 

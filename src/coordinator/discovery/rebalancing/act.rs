@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use sagedb_base::limits::ASK_TIMEOUT;
+use sagedb_base::runtime;
 use sagedb_protocol::command::Action;
 use sagedb_protocol::moves::{Incoming, Ranges};
 use sagedb_rpc::distance;
@@ -89,7 +90,7 @@ impl<P: Peers> Rebalancing<P> {
                     if let Some(group) = view_of(id)
                         && let Entry::Vacant(task) = self.proposals.entry(id)
                     {
-                        let proposing = tokio::spawn(propose(dispatcher, group, action));
+                        let proposing = runtime::spawn(propose(dispatcher, group, action));
                         task.insert(AbortOnDropHandle::new(proposing));
                     }
                 }
@@ -99,7 +100,7 @@ impl<P: Peers> Rebalancing<P> {
                         && let Entry::Vacant(task) = self.moves.entry(transfer.target)
                     {
                         let moving = execute(dispatcher, source, target, transfer.ranges.clone());
-                        task.insert((transfer, AbortOnDropHandle::new(tokio::spawn(moving))));
+                        task.insert((transfer, AbortOnDropHandle::new(runtime::spawn(moving))));
                     }
                 }
             }

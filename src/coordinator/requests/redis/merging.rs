@@ -14,6 +14,7 @@ use keyspace::redis::error::Abort;
 use parking_lot::Mutex;
 use sagedb_base::limits::{EXECUTION_TIME_MAX, WRITE_BYTES_MAX};
 use sagedb_base::presence::{self, ClientLeft, Presence};
+use sagedb_base::runtime;
 use sagedb_protocol::kv::Written;
 use sagedb_protocol::output::Output;
 use sagedb_protocol::redis::{RedisClient, Unit, UnitResult};
@@ -185,7 +186,7 @@ impl<P: Peers> Merger<P> {
 
         for mut merged in running.split_off(count) {
             let merger = Arc::clone(self);
-            tokio::spawn(async move {
+            runtime::spawn(async move {
                 merger.run(&mut merged).await;
 
                 // Release the keys, and start the transactions that have waited for them.

@@ -17,6 +17,7 @@ use sagedb_base::limits::{
 };
 use sagedb_base::planted::{self, Bug};
 use sagedb_base::presence;
+use sagedb_base::runtime;
 use sagedb_protocol::blocking::{Cancel, MailboxId, Park, Parked, Poll, Polled, PollerId};
 use sagedb_protocol::kv::Written;
 use sagedb_protocol::output::PipelineReply;
@@ -205,7 +206,7 @@ impl<P: Peers> Parker<P> {
         let mut pollers = self.pollers.lock();
         let poller = pollers.entry(group.id).or_insert_with(|| {
             let id = PollerId(host::random());
-            tokio::spawn(Arc::clone(self).run_poller(Arc::clone(group), id, output.clone()));
+            runtime::spawn(Arc::clone(self).run_poller(Arc::clone(group), id, output.clone()));
             Poller { id, waiters: BTreeMap::new() }
         });
         poller.waiters.insert(id, Waiter { result, mailbox: None });
@@ -302,7 +303,7 @@ impl<P: Peers> Parker<P> {
         // Cancelling an unused write id is logged, and changes no key.
         let dispatcher = Arc::clone(&self.dispatcher);
         let group = Arc::clone(group);
-        tokio::spawn(async move {
+        runtime::spawn(async move {
             let nothing = Cancel { id: slot.write, was_sent_once: false };
             dispatcher.send(&group, &nothing, deadline()).await.ok();
             drop(slot);

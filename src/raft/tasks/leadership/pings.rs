@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use sagedb_base::limits::DIAL_WAIT;
+use sagedb_base::runtime;
 use sagedb_rpc::CallError;
 use sagedb_types::deadline::Deadline;
 use sagedb_types::ids::{NodeId, Vote};
@@ -31,7 +32,7 @@ pub(super) async fn ping_members(group: &Arc<RaftGroup>) {
         group.peers.retain(|node| members.iter().any(|member| member.node == node));
 
         for member in members {
-            let start = |member: &Member| tokio::spawn(ping(Arc::clone(group), member.clone()));
+            let start = |member: &Member| runtime::spawn(ping(Arc::clone(group), member.clone()));
             tasks.entry(member).or_insert_with_key(|member| AbortOnDropHandle::new(start(member)));
         }
         drop(timeout(PING_PAUSE, group.leadership_changed()).await);
