@@ -30,6 +30,8 @@ use crate::backend::{Permit, Pool};
 
 /// How long the server reads and discards a refused body.
 const BODY_LINGER: Duration = Duration::from_secs(2);
+/// A late body is the fault of its client only if it had this much time.
+const BODY_TIME_MIN: Duration = Duration::from_millis(50);
 
 /// The most memory that is allocated before any bytes arrive.
 const RESERVE_BYTES_MAX: usize = 256 * 1024;
@@ -64,10 +66,11 @@ pub(super) async fn read(
     let mut data = Vec::with_capacity(declared.min(RESERVE_BYTES_MAX));
     let mut permit = acquire(budget, 0)?;
     let mut timer = UploadTimer::new(STALL_TIMEOUT, host::now());
+    let time = deadline.left();
     loop {
         let due = if deadline.is_sliding() { timer.due() } else { deadline.instant() };
         let next = timeout_at(due.into(), poll_fn(|cx| Pin::new(&mut body).poll_frame(cx))).await;
-        let Some(frame) = next.map_err(|_| late(deadline))? else { break };
+        let Some(frame) = next.map_err(|_| late(deadline, time))? else { break };
 
         let broken = |error| Error::BadRequest(format!("the body is incomplete: {error}"));
         let Ok(chunk) = frame.map_err(broken)?.into_data() else { continue };
@@ -87,10 +90,13 @@ pub(super) async fn read(
     Ok(ReadBody { data: data.into(), permit, deadline: deadline.restarted() })
 }
 
-/// The error for a body that has not arrived in time.
-fn late(deadline: Deadline) -> Error {
+/// The error for a body that has not arrived in the `time` that was left for it.
+fn late(deadline: Deadline, time: Duration) -> Error {
     if deadline.is_sliding() {
         Error::unavailable("the body has stopped, or arrives too slowly")
+    } else if time < BODY_TIME_MIN {
+        // The server may have used up the time itself, for example by waiting for its users.
+        Error::unavailable("the deadline passed before the body was read")
     } else {
         Error::BadRequest("the body did not arrive before the deadline".into())
     }
@@ -172,6 +178,13 @@ mod tests {
     use std::time::Duration;
 
     use super::*;
+
+    #[tokio::test]
+    async fn a_client_is_not_blamed_for_a_body_that_had_no_time() {
+        let body = Body::from_stream(futures::stream::pending::<std::io::Result<Bytes>>());
+        let late = read(body, 5, &Pool::new("", 5), Deadline::after(Duration::ZERO)).await;
+        assert!(matches!(late, Err(Error::Unavailable { .. })), "{late:?}");
+    }
 
     #[tokio::test]
     async fn all_bodies_share_one_budget() {
