@@ -7,7 +7,8 @@
 //!    groups in the same order, so they can't deadlock.
 //! 2. Later steps go to their groups in parallel, and never wait for a lock.
 //! 3. To commit, all groups but one vote. The remaining one, the *deciding group*, then logs the
-//!    decision, and the others learn it in the background.
+//!    decision, and the others learn it in the background. A transaction without effects only
+//!    validates its reads, and needs no decision unless it has an idempotency key.
 //!
 //! Until the decision is sent, the attempt can abort by just unlocking. [`TxnRetries`] then starts
 //! another attempt if that can help. For example, if a later step has found an undeclared key

@@ -4,7 +4,7 @@
 //! Each replica keeps its recent changes in memory, so [`Groups`] can choose whom to ask. A local
 //! follower is cheapest, but can't tell whether there are no changes or it only lags behind. So the
 //! leader is asked at the same time, and sends its changes only if the follower is late. If the
-//! leader no longer has the changes, the other members are asked.
+//! leader no longer has the changes, [`ChangeSource::read_old`] also asks the other members.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

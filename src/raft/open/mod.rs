@@ -5,7 +5,8 @@
 //! rebuilt and the replica's URL is checked first: a copy of another replica's data must never
 //! vote. The background tasks come last, because some of them propose entries.
 //!
-//! An open replica serves nothing yet. [`Replica::form`] then founds or joins the group.
+//! A new replica serves no keys until [`Replica::form`] has founded or joined a group. A restarted
+//! voter is a member already.
 
 pub(crate) mod elsewhere;
 pub(crate) mod environment;

@@ -8,7 +8,10 @@
 //! 2. On another thread, if it exceeds that limit. So a long script doesn't hold up the other tasks
 //!    of the runtime.
 //! 3. In the executor, if it meets a key that a cross-shard transaction has locked. There, the read
-//!    waits in line for the lock.
+//!    queues for the lock. The executor also takes a read that depends on an expiry that is not
+//!    logged yet, or on the change history.
+//!
+//! A query that several connections share runs only inline, and aborts instead of moving on.
 
 use std::borrow::Borrow;
 use std::sync::Arc;

@@ -3,9 +3,10 @@
 //! The relay pushes messages into an [`Inbox`], and the client's task pops them. The relay serves
 //! all clients, so it never waits for a slow one, whose inbox grows instead.
 //!
-//! All inboxes of a process share one memory budget, and each may use only a fraction of what is
-//! free. A message for many clients is stored once. So it counts once against the budget, but fully
-//! against the limit of each client.
+//! The inboxes of the main port and the cluster ports share one memory budget, and the Sentinel
+//! port has its own. Each inbox may use only a fraction of what is free, but an empty one accepts
+//! any message. A message for many clients is stored once. So its text counts once against the
+//! budget, but fully against the limit of each client.
 
 use std::collections::VecDeque;
 use std::io;

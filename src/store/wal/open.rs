@@ -1,8 +1,8 @@
 //! Reads a log from disk, repairs a torn tail, and starts the writer.
 //!
 //! A crash can leave the last batch of records half written: a *torn tail*. That batch was never
-//! acknowledged, so it can be cut off. Any other damage is *corruption*: acknowledged entries may
-//! be lost, so the log is not opened.
+//! acknowledged, so it can be cut off. An unreadable batch that was synced, as a later batch or the
+//! sync marker proves, is *corruption*: acknowledged entries may be lost, so the log is not opened.
 //!
 //! Opening has two phases:
 //!

@@ -7,7 +7,7 @@
 //!    its copy, and takes them back if the target has abandoned it. A stalled copy is abandoned,
 //!    because its coordinator has probably died.
 //! 2. Start moves. A group that lacks ranges gets them from the available source that has most.
-//! 3. Remove the leaving groups that own nothing any more.
+//! 3. Remove all leaving groups together, once none owns anything and no move is pending.
 //!
 //! [`super`] has an example.
 
