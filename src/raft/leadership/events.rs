@@ -92,7 +92,8 @@ pub(crate) enum ClientPause {
     AfterPipeline,
     /// Once the commands that are executing together are answered.
     AfterBatch,
-    /// Like `AfterPipeline`, but a write ends its connection instead of waiting.
+    /// Like `AfterPipeline`, but a write ends its connection instead of waiting. A pipeline that
+    /// `AfterBatch` has interrupted continues.
     Closing,
 }
 

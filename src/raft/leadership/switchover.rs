@@ -11,8 +11,8 @@
 //! Each phase has a time limit, and a failed transfer ends the pause. The times below are for fast
 //! disks at one site, and grow with the time that commits take.
 //!
-//! A node that stops lets each pipeline end, and never resumes. Redisson polls for the primary once
-//! per second, so it may close its connections just when the held writes would execute.
+//! A node that stops resumes only the pipelines that the pause has interrupted. Redisson polls for
+//! the primary once per second, so it may close its connections just when held writes execute.
 
 use std::time::Duration;
 
@@ -131,7 +131,6 @@ impl Switchover {
         match self.phase {
             Phase::Idle if self.is_stopping => Some(ClientPause::Closing),
             Phase::Idle => None,
-            _ if self.is_stopping => Some(ClientPause::AfterPipeline),
             Phase::Draining { .. }
                 if step.now < self.began + PIPELINE_TIME + self.allowance / 2 =>
             {

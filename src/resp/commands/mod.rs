@@ -44,7 +44,7 @@ use crate::resp::session::{Change, Context, NodeView, Notice, Position};
 use crate::resp::{RespServer, reference};
 
 pub(super) use self::blocking::BlockSignals;
-use self::blocking::pause::OpenPipeline;
+use self::blocking::pause::Pipeline;
 pub(super) use self::blocking::pause::{Pause, WritePermit};
 pub(super) use self::blocking::wait_queue::WaitQueue;
 use self::caching::Caching;
@@ -73,7 +73,7 @@ pub(super) struct Client<K> {
     /// Whether this batch has executed `CLIENT PAUSE`.
     pub(super) has_begun_pause: bool,
     /// See [`Client::has_written`].
-    pipeline: Option<OpenPipeline>,
+    pipeline: Pipeline,
     /// Once the connection should be closed, when its `WAIT` and `WAITAOF` stop counting.
     counts_until: OnceLock<tokio::time::Instant>,
     /// Set while the client has enabled tracking.
@@ -112,7 +112,7 @@ impl<K: RedisKv> Client<K> {
             has_unsent_pops: false.into(),
             has_sent_pops: false,
             has_begun_pause: false,
-            pipeline: None,
+            pipeline: Pipeline::Unwritten,
             counts_until: OnceLock::new(),
             caching: None,
             shard: None,

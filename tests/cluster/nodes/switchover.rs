@@ -1,5 +1,6 @@
 //! A planned change of the primary repeats nothing, although clients resend what lacks a reply.
 
+use std::io::Write;
 use std::net::{Shutdown, TcpStream};
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
@@ -275,4 +276,61 @@ async fn a_primary_that_stops_starts_no_write_after_its_handover() {
     // A client that polls its Sentinel could close its connection at any moment now.
     assert_eq!(client.call("INCR late"), "closed");
     assert_eq!(connect(&nodes[1].url).call("EXISTS late"), ":0");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_graceful_stop_pauses_a_client_whose_pipeline_never_ends() {
+    let mut world = World::new();
+    let mut nodes = three_nodes(&mut world, &[]).await;
+    lead(&world, &nodes, 0).await;
+    let mut subscriber = connect(&nodes[1].url);
+    subscriber.call("SUBSCRIBE +switch-master");
+
+    // The node always has the beginning of the next command.
+    let mut client = connect(&nodes[0].url);
+    let socket = client.socket();
+    let writer = spawn(move || {
+        let mut sender = client.socket();
+        sender.write_all(b"INCR ").expect("sent");
+        let mut count = 0;
+        while sender.write_all(b"count\r\nINCR ").is_ok() && client.next().starts_with(':') {
+            count += 1;
+        }
+        count
+    });
+    until_reply(&nodes[0], "EXISTS count", |reply| reply == ":1").await;
+
+    let to_primary = format!(" {}]", port_of(&nodes[0].url));
+    spawn(move || {
+        while subscriber.next().ends_with(&to_primary) {}
+        socket.shutdown(Shutdown::Both).ok();
+    });
+    assert_eq!(stop(&mut nodes[0], Signal::TERM).await, Some(0));
+
+    let acknowledged: u64 = writer.join().expect("the client has ended");
+    assert_eq!(connect(&nodes[1].url).call("GET count"), acknowledged.to_string());
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_graceful_stop_resumes_the_pipeline_that_it_has_interrupted() {
+    let mut world = World::new();
+    let mut nodes = three_nodes(&mut world, &[]).await;
+    lead(&world, &nodes, 0).await;
+    let primary = "SENTINEL get-master-addr-by-name mymaster";
+    let mut sentinel = connect(&nodes[1].url);
+    let old = sentinel.call(primary);
+
+    let mut client = connect(&nodes[0].url);
+    let mut sender = client.socket();
+    sender.write_all(b"INCR ").expect("sent");
+    for count in 1..u64::MAX {
+        sender.write_all(b"count\r\nINCR ").expect("sent");
+        assert_eq!(client.next(), format!(":{count}"));
+        if count == 1 {
+            nodes[0].process.as_mut().expect("it runs").signal(Signal::TERM);
+        }
+        if sentinel.call(primary) != old {
+            break;
+        }
+    }
 }

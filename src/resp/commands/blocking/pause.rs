@@ -49,9 +49,29 @@ struct Pauses {
     switchover: Option<(ClientPause, Instant)>,
 }
 
-/// Guard for a pipeline that may have written, and lacks some of its replies.
+/// Guard for a pipeline that a switchover waits for.
 #[derive(Clone, Default)]
 pub(in crate::resp) struct OpenPipeline(Arc<()>);
+
+/// The state of a connection's current pipeline.
+pub(in crate::resp) enum Pipeline {
+    /// The pipeline has not written, so its client may resend it.
+    Unwritten,
+    /// The pipeline may have written, and lacks some of its replies.
+    Open { _guard: OpenPipeline },
+    /// The same, but it took too long, so a switchover holds its further writes.
+    Interrupted,
+}
+
+impl Pipeline {
+    fn is_held_by(&self, pause: ClientPause) -> bool {
+        match self {
+            Self::Unwritten => true,
+            Self::Open { .. } => false,
+            Self::Interrupted => pause != ClientPause::Closing,
+        }
+    }
+}
 
 /// Lets a request execute. If the request can write, a pause waits until this is dropped.
 pub(in crate::resp) struct WritePermit {
@@ -157,34 +177,39 @@ impl<K: RedisKv> Client<K> {
         let token = self.server.pause.writes.token();
         let last = self.server.pause.last.borrow();
         let is_held = in_force(last.command).is_some()
-            || (!self.has_written() && in_force(last.switchover).is_some());
+            || in_force(last.switchover).is_some_and(|(pause, _)| self.pipeline.is_held_by(pause));
         if is_held { None } else { Some(WritePermit { _token: Some(token) }) }
     }
 
     /// Whether the current pipeline may have written. If its connection ends before its last reply,
     /// the client may repeat that write.
     pub(in crate::resp) fn has_written(&self) -> bool {
-        self.pipeline.is_some()
+        !matches!(self.pipeline, Pipeline::Unwritten)
     }
 
     /// Records that the current pipeline writes.
     pub(in crate::resp) fn open_pipeline(&mut self) {
-        self.pipeline.get_or_insert_with(|| self.server.pause.pipelines.clone());
+        if !matches!(self.pipeline, Pipeline::Open { .. }) {
+            self.pipeline = Pipeline::Open { _guard: self.server.pause.pipelines.clone() };
+        }
     }
 
     /// Records that the replies to a batch are sent. The pipeline continues if it `has_more`.
     pub(in crate::resp) fn end_batch(&mut self, has_more: bool) {
-        if !has_more || matches!(self.server.pause.switchover(), Some((ClientPause::AfterBatch, _)))
+        if !has_more {
+            self.pipeline = Pipeline::Unwritten;
+        } else if self.has_written()
+            && let Some((ClientPause::AfterBatch, _)) = self.server.pause.switchover()
         {
-            self.pipeline = None;
+            self.pipeline = Pipeline::Interrupted;
         }
     }
 
     /// Waits while a switchover holds the writes of this client.
     pub(super) async fn until_switched(&self) {
         let mut changes = self.server.pause.last.subscribe();
-        while let Some((_, end)) = self.server.pause.switchover()
-            && !self.has_written()
+        while let Some((pause, end)) = self.server.pause.switchover()
+            && self.pipeline.is_held_by(pause)
         {
             timeout_at(end, changes.changed()).await.ok();
         }
@@ -235,7 +260,7 @@ impl<K: RedisKv> Client<K> {
             tokio::select! {
                 biased;
                 () = self.until_switched() => {}
-                () = self.server.pause.until_closing() => return None,
+                () = self.server.pause.until_closing(), if !self.has_written() => return None,
             }
         }
         tokio::select! {
