@@ -31,9 +31,12 @@ static TOTAL: AtomicI64 = AtomicI64::new(0);
 static THREADS: AtomicUsize = AtomicUsize::new(0);
 
 thread_local! {
-    /// The bytes that were not reported, and their limit once it is decided. Without a destructor,
-    /// this can be used in an allocator.
-    static BUFFER: Cell<(i64, Option<u64>)> = const { Cell::new((0, None)) };
+    // Without destructors, these can be used in an allocator.
+
+    /// The bytes that were not reported.
+    static BUFFERED: Cell<i64> = const { Cell::new(0) };
+    /// The thread reports when it has buffered this many. It is 0 until the first report.
+    static LIMIT: Cell<u64> = const { Cell::new(0) };
 }
 
 /// The bytes in use, give or take 2 MiB; 0 if this is not the allocator of the program.
@@ -64,32 +67,31 @@ unsafe extern "C" {
 
 #[inline]
 fn count(bytes: i64) {
-    let (buffered, limit) = BUFFER.get();
-    let buffered = buffered.wrapping_add(bytes);
-    if limit.is_some_and(|limit| buffered.unsigned_abs() <= limit) {
-        BUFFER.set((buffered, limit));
-    } else {
-        report(buffered, limit);
+    let buffered = BUFFERED.get().wrapping_add(bytes);
+    BUFFERED.set(buffered);
+    if buffered.unsigned_abs() >= LIMIT.get() {
+        report();
     }
 }
 
 #[cold]
-fn report(buffered: i64, limit: Option<u64>) {
-    let limit = limit.unwrap_or_else(|| {
+#[inline(never)]
+fn report() {
+    TOTAL.fetch_add(BUFFERED.take(), Relaxed);
+    if LIMIT.get() == 0 {
         let buffers = THREADS.fetch_add(1, Relaxed) < BUFFERING_THREADS_MAX;
-        if buffers { BUFFERED_BYTES_MAX } else { 0 }
-    });
-    TOTAL.fetch_add(buffered, Relaxed);
-    BUFFER.set((0, Some(limit)));
+        LIMIT.set(if buffers { BUFFERED_BYTES_MAX } else { 1 });
+    }
 }
 
-/// The size of the block that an allocation gets. mimalloc has four sizes of blocks between two
-/// powers of two.
+/// The size of the block that an allocation of at least one byte gets. mimalloc has four sizes of
+/// blocks between two powers of two, in steps of 16 bytes to 64 KiB.
 #[inline]
 fn block(bytes: usize) -> i64 {
-    let step = (bytes.next_power_of_two() / 8).clamp(16, 64 * 1024);
-    // `next_multiple_of` would divide. A layout has at most `isize::MAX` bytes.
-    ((bytes + step - 1) & !(step - 1)).try_into().unwrap_or(i64::MAX)
+    let last = bytes.wrapping_sub(1) as u64;
+    // One less than the step, which is an eighth of the next power of two.
+    let mask = ((u64::MAX / 8) >> (last | 0x7F).leading_zeros()) & 0xFFFF;
+    (last | mask).wrapping_add(1).cast_signed()
 }
 
 // SAFETY: every call is passed on to mimalloc. Counting neither allocates nor panics.
@@ -112,13 +114,13 @@ unsafe impl GlobalAlloc for Counting {
 
     #[inline]
     unsafe fn dealloc(&self, place: *mut u8, layout: Layout) {
-        count(-block(layout.size()));
+        count(block(layout.size()).wrapping_neg());
         unsafe { MiMalloc.dealloc(place, layout) }
     }
 
     #[inline]
     unsafe fn realloc(&self, place: *mut u8, layout: Layout, new_size: usize) -> *mut u8 {
-        count(block(new_size) - block(layout.size()));
+        count(block(new_size).wrapping_sub(block(layout.size())));
         unsafe { MiMalloc.realloc(place, layout, new_size) }
     }
 }
@@ -129,6 +131,14 @@ mod tests {
 
     #[global_allocator]
     static ALLOCATOR: Counting = Counting;
+
+    #[test]
+    fn an_allocation_counts_as_its_size_class() {
+        for bytes in 1..3_000_000_usize {
+            let step = (bytes.next_power_of_two() / 8).clamp(16, 64 * 1024);
+            assert_eq!(usize::try_from(block(bytes)), Ok(bytes.next_multiple_of(step)));
+        }
+    }
 
     #[test]
     fn the_number_of_the_option_still_fits_the_defaults_of_mimalloc() {
