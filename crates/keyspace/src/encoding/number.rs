@@ -8,18 +8,21 @@ const FRACTION_DIGITS_MAX: u32 = 17;
 const DECIMAL_BYTES_MAX: usize = 64;
 
 /// The integer that bytes are, if they are its canonical form: no `+`, no leading zero, no `-0`.
+#[inline]
 pub fn integer(data: &[u8]) -> Option<i64> {
-    let digits = data.strip_prefix(b"-").unwrap_or(data);
-    let is_canonical = match digits {
-        [b'0'] => digits.len() == data.len(),
-        [first, ..] => matches!(first, b'1'..=b'9'),
-        [] => false,
+    let (digits, is_negative) = match data {
+        [b'1'..=b'9', ..] | [b'0'] => (data, false),
+        [b'-', b'1'..=b'9', ..] => (&data[1..], true),
+        _ => return None,
     };
-    let sign = if digits.len() < data.len() { -1 } else { 1 };
-    let number = digits.iter().try_fold(0_i64, |number, digit| {
-        number.checked_mul(10)?.checked_add(sign * i64::from(char::from(*digit).to_digit(10)?))
-    });
-    number.filter(|_| is_canonical)
+
+    // Negative, because `i64::MIN` has no positive counterpart.
+    let mut negated = 0_i64;
+    for digit in digits {
+        let digit = char::from(*digit).to_digit(10)?;
+        negated = negated.checked_mul(10)?.checked_sub(digit.into())?;
+    }
+    if is_negative { Some(negated) } else { negated.checked_neg() }
 }
 
 /// The number that bytes are. Redis accepts no white space, no `nan`, and nothing that overflows

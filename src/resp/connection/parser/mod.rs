@@ -103,17 +103,37 @@ impl Parser {
     /// # Errors
     /// The parser can continue only after [`ParseError::Skipped`].
     pub(crate) fn next(&mut self, limits: ParserLimits) -> Result<Option<Argv>, ParseError> {
+        if self.received.is_empty() {
+            return Ok(None);
+        }
+
+        // A slice is much cheaper to advance than the buffer.
+        let received = std::mem::take(&mut self.received);
+        let mut input = &received[..];
+        let command = self.command(&mut input, limits);
+        let parsed = received.len() - input.len();
+        self.received = received;
+        self.received.advance(parsed);
+        command
+    }
+
+    /// Continues reading a command from the front of `input`.
+    fn command(
+        &mut self,
+        input: &mut &[u8],
+        limits: ParserLimits,
+    ) -> Result<Option<Argv>, ParseError> {
         // Read the header of the next command, such as `*3`, or a whole inline command.
         while self.missing == 0 {
             // Redis allows empty lines between commands. `redis-cli --pipe` sends one.
             let is_line_break = |byte: &u8| matches!(byte, b'\r' | b'\n');
-            let line_breaks = self.received.iter().take_while(|byte| is_line_break(byte)).count();
-            self.received.advance(line_breaks);
+            let line_breaks = input.iter().take_while(|byte| is_line_break(byte)).count();
+            *input = &input[line_breaks..];
 
-            match self.received.first() {
+            match input.first() {
                 None => return Ok(None),
                 Some(b'*') => {}
-                Some(_) => match self.inline(limits)? {
+                Some(_) => match inline(input, limits)? {
                     Some(args) if args.is_empty() => continue,
                     Some(args) => return check_name(args).map(Some),
                     None => return Ok(None),
@@ -121,7 +141,7 @@ impl Parser {
             }
 
             let invalid = "invalid multibulk length";
-            let Some(count) = self.number("too big mbulk count string", invalid)? else {
+            let Some(count) = number(input, "too big mbulk count string", invalid)? else {
                 return Ok(None);
             };
             // As in Redis, an array with a length of 0 or less is ignored.
@@ -137,7 +157,7 @@ impl Parser {
 
         // Read the arguments. If one is incomplete, the next call continues here.
         while self.missing > 0 {
-            if !self.argument(limits)? {
+            if !self.argument(input, limits)? {
                 return Ok(None);
             }
             self.missing -= 1;
@@ -153,40 +173,56 @@ impl Parser {
     }
 
     /// Continues reading a bulk string. Returns whether it is complete.
-    fn argument(&mut self, limits: ParserLimits) -> Result<bool, ParseError> {
+    fn argument(&mut self, input: &mut &[u8], limits: ParserLimits) -> Result<bool, ParseError> {
         if self.next.is_none() {
-            self.begin_argument(limits)?;
+            let Some(length) = self.begin_argument(input, limits)? else { return Ok(false) };
+
+            // An argument that has arrived completely needs no growing buffer.
+            if self.skipping.is_none()
+                && let Some((argument, [b'\r', b'\n', rest @ ..])) = input.split_at_checked(length)
+            {
+                self.push(Box::<[u8]>::from(argument).into());
+                *input = rest;
+                return Ok(true);
+            }
+            self.next = Some((length, Vec::new()));
         }
         let Some((missing, argument)) = &mut self.next else { return Ok(false) };
 
         // The buffer grows with what arrives, so an announced length alone takes no memory.
-        let arrived = self.received.len().min(*missing);
+        let arrived = input.len().min(*missing);
         if self.skipping.is_none() {
             let arrived_in_all = argument.len() + arrived;
             if argument.capacity() <= arrived_in_all {
                 let length = argument.len() + *missing;
                 argument.reserve_exact(capacity(arrived_in_all, length) - argument.len());
             }
-            argument.extend_from_slice(&self.received[..arrived]);
+            argument.extend_from_slice(&input[..arrived]);
         }
-        self.received.advance(arrived);
+        *input = &input[arrived..];
         *missing -= arrived;
 
         // A bulk string ends with CRLF.
-        if *missing > 0 || self.received.len() < 2 {
+        if *missing > 0 || input.len() < 2 {
             return Ok(false);
         }
-        if self.received[..2] != *b"\r\n" {
+        if input[..2] != *b"\r\n" {
             return Err(ParseError::Protocol("expected CRLF after a bulk string"));
         }
-        self.received.advance(2);
+        *input = &input[2..];
 
         if self.skipping.is_none() {
-            self.bytes += ARGUMENT_OVERHEAD_BYTES + argument.len();
-            self.args.push(std::mem::take(argument).into());
+            let argument = std::mem::take(argument);
+            self.push(argument.into());
         }
         self.next = None;
         Ok(true)
+    }
+
+    #[inline]
+    fn push(&mut self, argument: Bytes) {
+        self.bytes += ARGUMENT_OVERHEAD_BYTES + argument.len();
+        self.args.push(argument);
     }
 
     /// Lets `read` append to the unused capacity of a long argument, instead of to `received`.
@@ -211,16 +247,20 @@ impl Parser {
     }
 
     /// Reads the length of a bulk string, if it has arrived.
-    fn begin_argument(&mut self, limits: ParserLimits) -> Result<(), ParseError> {
-        if let Some(&byte) = self.received.first()
+    fn begin_argument(
+        &mut self,
+        input: &mut &[u8],
+        limits: ParserLimits,
+    ) -> Result<Option<usize>, ParseError> {
+        if let Some(&byte) = input.first()
             && byte != b'$'
         {
             return Err(ParseError::NoBulk(byte));
         }
 
         let invalid = "invalid bulk length";
-        let Some(length) = self.number("too big bulk count string", invalid)? else {
-            return Ok(());
+        let Some(length) = number(input, "too big bulk count string", invalid)? else {
+            return Ok(None);
         };
         let length = match usize::try_from(length) {
             Ok(length) if length <= BULK_BYTES_MAX => length,
@@ -247,8 +287,7 @@ impl Parser {
                 ))
             });
         }
-        self.next = Some((length, Vec::new()));
-        Ok(())
+        Ok(Some(length))
     }
 
     /// Frees the incomplete command, if there is one, and discards the rest of it as it arrives.
@@ -270,23 +309,6 @@ impl Parser {
         }
     }
 
-    /// The arguments of an inline command, if the whole line has arrived.
-    fn inline(&mut self, limits: ParserLimits) -> Result<Option<Argv>, ParseError> {
-        let max =
-            if limits.is_authenticated { INLINE_BYTES_MAX } else { UNAUTHENTICATED_BYTES_MAX };
-        let Some(end) = self.line_end(max, "too big inline request")? else { return Ok(None) };
-        let line = self.received.split_to(end + 1);
-        if is_http_request(&line) {
-            return Err(HTTP);
-        }
-
-        let args = split(&line).ok_or(ParseError::Protocol("unbalanced quotes in request"))?;
-        if args.len() > UNAUTHENTICATED_ARRAY_LENGTH_MAX && !limits.is_authenticated {
-            return Err(ParseError::Protocol("unauthenticated multibulk length"));
-        }
-        Ok(Some(args.into()))
-    }
-
     /// The memory of buffered input and of the partially parsed command.
     pub(crate) fn held_bytes(&self) -> usize {
         let argument = self.next.as_ref().map_or(0, |(_, argument)| argument.capacity());
@@ -297,26 +319,50 @@ impl Parser {
     pub(crate) fn is_empty(&self) -> bool {
         self.received.is_empty() && self.missing == 0
     }
+}
 
-    /// The number after the first byte of a line, if the whole line has arrived.
-    fn number(
-        &mut self,
-        too_long: &'static str,
-        invalid: &'static str,
-    ) -> Result<Option<i64>, ParseError> {
-        let Some(end) = self.line_end(LINE_BYTES_MAX, too_long)? else { return Ok(None) };
-        let digits = self.received[1..end].strip_suffix(b"\r");
-        let number = digits.and_then(integer);
-        self.received.advance(end + 1);
-        number.map(Some).ok_or(ParseError::Protocol(invalid))
+/// The arguments of an inline command, if the whole line has arrived.
+fn inline(input: &mut &[u8], limits: ParserLimits) -> Result<Option<Argv>, ParseError> {
+    let max = if limits.is_authenticated { INLINE_BYTES_MAX } else { UNAUTHENTICATED_BYTES_MAX };
+    let Some(end) = line_end(input, max, "too big inline request")? else { return Ok(None) };
+    let (line, rest) = input.split_at(end + 1);
+    *input = rest;
+    if is_http_request(line) {
+        return Err(HTTP);
     }
 
-    /// The index of the next line feed, which must be among the first `max` bytes.
-    fn line_end(&self, max: usize, too_long: &'static str) -> Result<Option<usize>, ParseError> {
-        match self.received.iter().take(max).position(|byte| *byte == b'\n') {
-            None if self.received.len() >= max => Err(ParseError::Protocol(too_long)),
-            end => Ok(end),
-        }
+    let args = split(line).ok_or(ParseError::Protocol("unbalanced quotes in request"))?;
+    if args.len() > UNAUTHENTICATED_ARRAY_LENGTH_MAX && !limits.is_authenticated {
+        return Err(ParseError::Protocol("unauthenticated multibulk length"));
+    }
+    Ok(Some(args.into()))
+}
+
+/// The number after the first byte of a line, if the whole line has arrived.
+#[inline]
+fn number(
+    input: &mut &[u8],
+    too_long: &'static str,
+    invalid: &'static str,
+) -> Result<Option<i64>, ParseError> {
+    let Some(end) = line_end(input, LINE_BYTES_MAX, too_long)? else { return Ok(None) };
+    let (line, rest) = input.split_at(end + 1);
+    *input = rest;
+
+    if let [_, digits @ .., b'\r', _] = line
+        && let Some(number) = integer(digits)
+    {
+        return Ok(Some(number));
+    }
+    Err(ParseError::Protocol(invalid))
+}
+
+/// The index of the next line feed, which must be among the first `max` bytes.
+#[inline]
+fn line_end(input: &[u8], max: usize, too_long: &'static str) -> Result<Option<usize>, ParseError> {
+    match input[..max.min(input.len())].iter().position(|byte| *byte == b'\n') {
+        None if input.len() >= max => Err(ParseError::Protocol(too_long)),
+        end => Ok(end),
     }
 }
 
