@@ -141,11 +141,10 @@ impl<S: AsyncRead + AsyncWrite + Unpin> RespSocket<S> {
         may_read: bool,
     ) -> Poll<io::Result<IoProgress>> {
         let socket = Pin::new(&mut self.socket);
-        let mut unsent = out.unsent();
-        let progress = match [unsent.next(), unsent.next()] {
-            [None, _] => socket.poll_flush(cx).map_ok(|()| IoProgress::Flushed),
-            [Some(only), None] => socket.poll_write(cx, only).map_ok(IoProgress::Wrote),
-            [Some(_), Some(_)] => {
+        let progress = match out.contiguous() {
+            Some([]) => socket.poll_flush(cx).map_ok(|()| IoProgress::Flushed),
+            Some(only) => socket.poll_write(cx, only).map_ok(IoProgress::Wrote),
+            None => {
                 let slices: Vec<_> = out.unsent().take(BUFFERS_MAX).map(IoSlice::new).collect();
                 socket.poll_write_vectored(cx, &slices).map_ok(IoProgress::Wrote)
             }

@@ -1,8 +1,6 @@
 //! Replies in the form in which they are sent. Large strings are referenced instead of copied.
 
 use std::collections::VecDeque;
-use std::fmt::Display;
-use std::io::Write;
 use std::mem;
 
 use bytes::Bytes;
@@ -32,6 +30,12 @@ impl Encoded {
         all.map(move |buffer| &buffer[mem::take(&mut sent)..]).filter(|rest| !rest.is_empty())
     }
 
+    /// The [unsent](Self::unsent) bytes, unless they are in several buffers.
+    #[inline]
+    pub fn contiguous(&self) -> Option<&[u8]> {
+        if self.buffers.is_empty() { Some(&self.last[self.sent..]) } else { None }
+    }
+
     /// Records that this many of the [unsent](Self::unsent) bytes were sent.
     pub fn advance(&mut self, bytes: usize) {
         self.sent += bytes;
@@ -53,14 +57,19 @@ impl Encoded {
         self.last.extend_from_slice(bytes);
     }
 
-    pub(super) fn line(&mut self, mark: char, rest: impl Display) {
-        write!(self.last, "{mark}{rest}\r\n").expect("memory takes any text");
+    #[inline]
+    pub(super) fn line(&mut self, mark: u8, text: &str) {
+        self.last.push(mark);
+        self.raw(text.as_bytes());
+        self.raw(b"\r\n");
+    }
+
+    pub(super) fn number(&mut self, mark: u8, number: impl itoa::Integer) {
+        self.line(mark, itoa::Buffer::new().format(number));
     }
 
     pub(super) fn bulk(&mut self, string: &Bytes) {
-        self.last.push(b'$');
-        self.raw(itoa::Buffer::new().format(string.len()).as_bytes());
-        self.raw(b"\r\n");
+        self.number(b'$', string.len());
         if string.len() < SHARED_BYTES_MIN {
             self.raw(string);
         } else {

@@ -122,51 +122,53 @@ impl Reply {
     /// Appends the reply to `out`.
     pub fn write(&self, protocol: Protocol, out: &mut Encoded) {
         let is_3 = protocol == Protocol::Resp3;
-        let aggregate = |mark: char, items: &[Self], out: &mut Encoded| {
-            out.line(if is_3 { mark } else { '*' }, items.len());
+        let aggregate = |mark: u8, items: &[Self], out: &mut Encoded| {
+            out.number(if is_3 { mark } else { b'*' }, items.len());
             for item in items {
                 item.write(protocol, out);
             }
         };
-        let listed = |mark: char, pairs: &[(Self, Self)], are_arrays: bool, out: &mut Encoded| {
-            out.line(mark, pairs.len());
+        let listed = |mark: u8, pairs: &[(Self, Self)], are_arrays: bool, out: &mut Encoded| {
+            out.number(mark, pairs.len());
             for (first, second) in pairs {
                 if are_arrays {
-                    out.line('*', 2);
+                    out.number(b'*', 2);
                 }
                 first.write(protocol, out);
                 second.write(protocol, out);
             }
         };
         match self {
-            Self::Status(text) => out.line('+', text),
+            Self::Status(text) => out.line(b'+', text),
             // A line break would end the reply.
-            Self::Error(text) => out.line('-', text.replace(['\r', '\n'], " ")),
-            Self::Integer(number) => out.line(':', number),
-            Self::Boolean(is_true) if is_3 => out.line('#', if *is_true { 't' } else { 'f' }),
-            Self::Boolean(is_true) => out.line(':', u8::from(*is_true)),
+            Self::Error(text) => out.line(b'-', &text.replace(['\r', '\n'], " ")),
+            Self::Integer(number) => out.number(b':', *number),
+            Self::Boolean(is_true) if is_3 => out.line(b'#', if *is_true { "t" } else { "f" }),
+            Self::Boolean(is_true) => out.number(b':', u8::from(*is_true)),
             Self::Bulk(data) => out.bulk(data),
             Self::Nil | Self::NilArray if is_3 => out.raw(b"_\r\n"),
             Self::Nil => out.raw(b"$-1\r\n"),
             Self::NilArray => out.raw(b"*-1\r\n"),
-            Self::Array(items) => aggregate('*', items, out),
-            Self::Set(items) => aggregate('~', items, out),
-            Self::Push(items) => aggregate('>', items, out),
-            Self::Map(pairs) | Self::Named(pairs) if is_3 => listed('%', pairs, false, out),
-            Self::Pairs(pairs) if is_3 => listed('*', pairs, true, out),
-            Self::Named(pairs) => listed('*', pairs, true, out),
+            Self::Array(items) => aggregate(b'*', items, out),
+            Self::Set(items) => aggregate(b'~', items, out),
+            Self::Push(items) => aggregate(b'>', items, out),
+            Self::Map(pairs) | Self::Named(pairs) if is_3 => listed(b'%', pairs, false, out),
+            Self::Pairs(pairs) if is_3 => listed(b'*', pairs, true, out),
+            Self::Named(pairs) => listed(b'*', pairs, true, out),
             Self::Map(pairs) | Self::Pairs(pairs) => {
-                out.line('*', 2 * pairs.len());
+                out.number(b'*', 2 * pairs.len());
                 for (first, second) in pairs {
                     first.write(protocol, out);
                     second.write(protocol, out);
                 }
             }
             Self::Several(replies) => replies.iter().for_each(|reply| reply.write(protocol, out)),
-            Self::Double(number) if is_3 => out.line(',', show_double(*number)),
+            Self::Double(number) if is_3 => out.line(b',', &show_double(*number)),
             Self::Double(number) => {
                 let text = show_double(*number);
-                out.line('$', format_args!("{}\r\n{text}", text.len()));
+                out.number(b'$', text.len());
+                out.raw(text.as_bytes());
+                out.raw(b"\r\n");
             }
         }
     }

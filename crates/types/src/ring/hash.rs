@@ -1,6 +1,6 @@
 //! SHA-256, and the tokens and ranges of the hash ring.
 
-use std::fmt::{self, Write as _};
+use std::fmt;
 
 use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
@@ -11,13 +11,12 @@ use serde::{Deserialize, Serialize};
 const SLOT_SHIFT: u32 = 50;
 
 /// Bytes as hex digits.
-///
-/// # Panics
-/// Never: a string accepts any text.
 pub fn hex(bytes: &[u8]) -> String {
     let mut text = String::with_capacity(2 * bytes.len());
     for byte in bytes {
-        write!(text, "{byte:02x}").expect("a String accepts any text");
+        for digit in [byte >> 4, byte & 0xF] {
+            text.push(b"0123456789abcdef"[usize::from(digit)].into());
+        }
     }
     text
 }
