@@ -64,6 +64,9 @@ use crate::resp::session::COMMAND_BYTES_MAX;
 pub(crate) use self::advertising::{AdvertisingOptions, ClientEndpoint};
 pub(crate) use self::connection::parser::{INLINE_BYTES_MAX, is_http_request};
 
+/// An idle connection keeps buffers for this many commands. Most clients send one at a time.
+const IDLE_COMMANDS_MAX: usize = 2;
+
 /// An argument may have this many bytes, however small `--max-value-size` is.
 const ARGUMENT_BYTES_MIN: usize = 16 * 1024;
 

@@ -40,6 +40,8 @@ use crate::resp::connection::parser::{Argv, ParseError, Parser, ParserLimits, he
 pub(super) const PAUSE: Duration = Duration::from_secs(1);
 /// The free space for a read, and the size of each chunk of the backlog, in bytes.
 const READ_BYTES: usize = 16 * 1024;
+/// The largest input buffer that an idle connection keeps, in bytes.
+const IDLE_BYTES_MAX: usize = 256;
 /// The most bytes that are read at once, so that their commands can be executed together.
 const READ_AHEAD_BYTES: usize = 256 * 1024;
 /// The most memory of the backlog, in bytes: half of the budget for all clients.
@@ -180,10 +182,13 @@ impl<S: AsyncRead + AsyncWrite + Unpin> RespSocket<S> {
             });
         }
 
-        // An idle connection holds no buffer.
+        // An idle connection holds no large buffer.
         if !self.has_input() {
             self.activity = Activity::Idle { since: self.idle_since() };
-            self.parser.received = BytesMut::new();
+            let is_large = self.parser.received.try_reclaim(IDLE_BYTES_MAX + 1);
+            if is_large {
+                self.parser.received = BytesMut::new();
+            }
         }
         None
     }

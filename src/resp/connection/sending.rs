@@ -15,6 +15,7 @@ use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::time::{Instant, timeout, timeout_at};
 
 use crate::backend::ReplyReader;
+use crate::resp::IDLE_COMMANDS_MAX;
 use crate::resp::connection::RespSocket;
 
 /// Replies are sent once they have this many bytes.
@@ -59,8 +60,11 @@ impl<S: AsyncRead + AsyncWrite + Unpin> RespSocket<S> {
         }
 
         let mut out = Encoded::with_capacity(std::mem::take(&mut self.pushed_bytes));
-        for reply in std::mem::take(&mut self.replies) {
+        for reply in self.replies.drain(..) {
             reply.write(protocol, &mut out);
+        }
+        if self.replies.capacity() > IDLE_COMMANDS_MAX {
+            self.replies = Vec::new();
         }
 
         // Most replies fit into the socket at once.

@@ -211,7 +211,7 @@ impl<K: RedisKv, S: AsyncRead + AsyncWrite + Unpin> Driver<K, S> {
         let input = match batch {
             CommandBatch::Commands(commands) => {
                 self.client.begin_batch(commands.last(), self.now);
-                self.link.socket.replies.reserve(commands.len());
+                self.link.socket.replies.reserve_exact(commands.len());
                 Input::Commands(commands)
             }
             CommandBatch::Skipped(command, error) => Input::Skipped(command, error),

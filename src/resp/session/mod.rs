@@ -403,7 +403,7 @@ impl Session {
             } else if let Phase::Closed(disconnect) = &self.phase {
                 return Some(Action::Close(disconnect.clone()));
             } else {
-                // An idle connection holds no buffers.
+                // An idle connection holds no large buffers.
                 self.received = VecDeque::new();
                 self.decided = VecDeque::new();
                 self.replies.release();

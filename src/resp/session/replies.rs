@@ -18,6 +18,7 @@ use keyspace::redis::reply::Reply;
 use sagedb_protocol::redis::{Argv, Unit, UnitResult};
 use sagedb_types::kv::consistency::Consistency;
 
+use crate::resp::IDLE_COMMANDS_MAX;
 use crate::resp::session::{
     Action, Answer, Execution, NodeView, Position, Request, Session, Source,
 };
@@ -48,13 +49,21 @@ enum ReplyMode {
 
 impl Replies {
     pub(super) fn reserve(&mut self, commands: usize) {
-        self.pending.reserve(commands);
-        self.units.reserve(commands);
+        self.pending.reserve_exact(commands);
+        self.units.reserve_exact(commands);
     }
 
-    /// Frees the buffers.
+    /// Frees the buffers after a batch, unless they are small.
     pub(super) fn release(&mut self) {
-        *self = Self { mode: self.mode, ..Self::default() };
+        if self.pending.capacity() > IDLE_COMMANDS_MAX {
+            self.pending = VecDeque::new();
+            self.units = Vec::new();
+        }
+
+        self.units.clear();
+        self.results = Vec::new();
+        self.next = 0;
+        self.transaction_bytes = 0;
     }
 
     /// Undoes `CLIENT REPLY OFF`, for `RESET`. As in Redis, `CLIENT REPLY SKIP` stays in force.
@@ -66,7 +75,9 @@ impl Replies {
 
     pub(super) fn push(&mut self, args: Argv, source: Source, unit: Option<Unit>) {
         self.pending.push_back((args, source));
-        self.units.extend(unit);
+        if let Some(unit) = unit {
+            self.units.push(unit);
+        }
     }
 
     pub(super) fn is_empty(&self) -> bool {
