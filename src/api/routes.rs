@@ -13,6 +13,7 @@ use axum::routing::{delete, get, post, put};
 use futures::future::BoxFuture;
 use parking_lot::Mutex;
 use sagedb_base::logs::{self, Limit, SlowLines};
+use sagedb_base::runtime::boxed_in_place;
 use sagedb_types::error::{Error, NotAllowed};
 use sagedb_types::host;
 use sagedb_types::http::PATH_STATUS;
@@ -154,10 +155,7 @@ impl Routes {
         self.serve(
             operation,
             Arc::new(move |call| {
-                // Allocate first, so that the large future is built in the box instead of copied.
-                let memory = Box::<F>::new_uninit();
-                let future = Box::write(memory, handler(Arc::clone(&state), call));
-                Box::into_pin(future) as BoxFuture<'static, _>
+                boxed_in_place(|| handler(Arc::clone(&state), call)) as BoxFuture<'static, _>
             }),
         )
     }

@@ -65,6 +65,14 @@ pub async fn on_raft_threads<T: Send + 'static>(
     }
 }
 
+/// Like `Box::pin(make())`, but allocates first. Then the compiler builds a large future in its
+/// box, instead of copying it there.
+#[inline]
+pub fn boxed_in_place<F>(make: impl FnOnce() -> F) -> Pin<Box<F>> {
+    let memory = Box::new_uninit();
+    Box::into_pin(Box::write(memory, make()))
+}
+
 /// Polls a future only after it has woken its task itself.
 ///
 /// `select!` polls all its branches at each wake-up. A connection waits for several rare events

@@ -9,6 +9,7 @@
 //! - [`Link::with_messages`] sends messages to a RESP3 subscriber during a slow request.
 //! - [`Link::while_blocked`] waits for a command like `BLPOP`, and cancels it if the client leaves.
 
+use std::future::poll_fn;
 use std::io;
 use std::pin::{Pin, pin};
 use std::sync::Arc;
@@ -25,7 +26,7 @@ use sagedb_users::{Login, User};
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::sync::Notify;
 use tokio::task::yield_now;
-use tokio::time::timeout;
+use tokio::time::{Sleep, sleep, timeout};
 
 use crate::backend::RedisKv;
 use crate::resp::RespServer;
@@ -56,6 +57,8 @@ pub(super) struct Link<K, S> {
     stopped: Signal,
     /// Set once the connection should be closed after its current pipeline.
     pub(super) close_by: Option<Instant>,
+    /// The timer of the last request that has waited. Postponing it is cheaper than a new one.
+    timer: Option<Pin<Box<Sleep>>>,
 }
 
 type Signal = Pin<Box<dyn Future<Output = ()> + Send>>;
@@ -78,6 +81,7 @@ impl<K: RedisKv, S: AsyncRead + AsyncWrite + Unpin> Link<K, S> {
             killed: Box::pin(when_woken(client.about.closing.clone().cancelled_owned())),
             stopped: Box::pin(when_woken(stopped)),
             close_by: None,
+            timer: None,
         }
     }
 
@@ -161,19 +165,19 @@ impl<K: RedisKv, S: AsyncRead + AsyncWrite + Unpin> Link<K, S> {
         mut request: Pin<&mut impl Future<Output = T>>,
         sends_messages: bool,
     ) -> io::Result<T> {
-        // A request that is ready at once needs no timer.
-        if let Poll::Ready(output) = poll!(request.as_mut()) {
-            return Ok(output);
-        }
-
+        let mut timer = self.timer.take();
         loop {
-            let waited = pin!(timeout(REQUEST_TIMEOUT_MAX, request.as_mut()));
-            match self.with_messages(waited, sends_messages).await? {
-                Ok(output) => return Ok(output),
-                Err(_) if self.socket.has_closed() => {
-                    return Err(io::ErrorKind::ConnectionAborted.into());
-                }
-                Err(_) => {}
+            let waited = {
+                let waiting = pin!(with_timer(request.as_mut(), &mut timer));
+                self.with_messages(waiting, sends_messages).await?
+            };
+            if let Some(output) = waited {
+                self.timer = timer;
+                return Ok(output);
+            }
+
+            if self.socket.has_closed() {
+                return Err(io::ErrorKind::ConnectionAborted.into());
             }
         }
     }
@@ -248,6 +252,27 @@ impl<K: RedisKv, S: AsyncRead + AsyncWrite + Unpin> Link<K, S> {
         attended?;
         result.ok_or_else(|| io::ErrorKind::ConnectionAborted.into())
     }
+}
+
+/// Waits for `request`, for at most [`REQUEST_TIMEOUT_MAX`]. A request that is ready at once
+/// doesn't touch the timer.
+fn with_timer<T>(
+    mut request: Pin<&mut impl Future<Output = T>>,
+    timer: &mut Option<Pin<Box<Sleep>>>,
+) -> impl Future<Output = Option<T>> {
+    let mut is_set = false;
+    poll_fn(move |cx| {
+        if let Poll::Ready(output) = request.as_mut().poll(cx) {
+            return Poll::Ready(Some(output));
+        }
+
+        let timer = timer.get_or_insert_with(|| Box::pin(sleep(REQUEST_TIMEOUT_MAX)));
+        if !is_set {
+            is_set = true;
+            timer.as_mut().reset(tokio::time::Instant::now() + REQUEST_TIMEOUT_MAX);
+        }
+        timer.as_mut().poll(cx).map(|()| None)
+    })
 }
 
 /// Runs a future, and notifies `done` when the future has finished.

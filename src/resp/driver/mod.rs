@@ -5,18 +5,19 @@
 
 mod link;
 
+use std::future::poll_fn;
 use std::io;
 use std::pin::pin;
 use std::sync::Arc;
-use std::task::Poll;
 use std::time::{Duration, Instant};
 
-use futures::{FutureExt, poll};
+use futures::FutureExt;
 use keyspace::command::Command;
 use keyspace::redis::error::CommandError;
 use keyspace::redis::reply::Reply;
 use sagedb_base::limits::REQUEST_TIMEOUT_DEFAULT;
 use sagedb_base::presence::{self, Presence};
+use sagedb_base::runtime::boxed_in_place;
 use sagedb_protocol::redis::{Argv, Unit, UnitResult};
 use sagedb_types::clock::SystemClock;
 use sagedb_types::deadline::Deadline;
@@ -177,16 +178,21 @@ impl<K: RedisKv, S: AsyncRead + AsyncWrite + Unpin> Driver<K, S> {
             };
 
             // Boxed, so that an idle connection stays small.
-            let mut executing = Box::pin(self.execute_batch(batch, &mut admit));
-            let disconnect = if let Poll::Ready(executed) = poll!(&mut executing) {
-                drop(executing);
-                // Other ready connections execute first, as in the event loop of Redis. So none of
-                // them starves, and replies leave in bursts, which wake their clients less often.
+            let mut executing = boxed_in_place(|| self.execute_batch(batch, &mut admit));
+            let mut has_waited = false;
+            let disconnect = poll_fn(|cx| {
+                let polled = executing.as_mut().poll(cx);
+                has_waited |= polled.is_pending();
+                polled
+            });
+            let disconnect = disconnect.await?;
+            drop(executing);
+
+            // Other ready connections execute first, as in the event loop of Redis. So none of them
+            // starves, and replies leave in bursts, which wake their clients less often.
+            if !has_waited {
                 yield_now().await;
-                executed?
-            } else {
-                executing.await?
-            };
+            }
 
             match disconnect {
                 Some(disconnect) => return Ok(disconnect),

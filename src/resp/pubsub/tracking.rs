@@ -6,17 +6,19 @@
 //! drop their whole caches.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::future::poll_fn;
 use std::mem;
 use std::ops::Bound::{Excluded, Unbounded};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicI64, Ordering::Relaxed};
+use std::task::Poll;
 
 use bytes::Bytes;
+use futures::task::AtomicWaker;
 use keyspace::redis::names;
 use parking_lot::Mutex;
 use sagedb_types::key::Key;
 use sagedb_users::{Right, User};
-use tokio::sync::Notify;
 
 /// The most memory of the table of keys, in bytes. Beyond it, keys are invalidated although they
 /// are unchanged.
@@ -31,7 +33,8 @@ const READER_BYTES: usize = 16;
 #[derive(Debug, Default)]
 pub(in crate::resp) struct Invalidations {
     pending: Mutex<PendingInvalidations>,
-    wake: Notify,
+    /// The task of the connection.
+    waker: AtomicWaker,
     /// Whether its connection has ended.
     is_closed: AtomicBool,
 }
@@ -103,13 +106,11 @@ impl Invalidations {
     }
 
     /// Waits for invalidations. Cancel-safe.
-    pub(in crate::resp) async fn next(&self) -> PendingInvalidations {
-        loop {
-            match self.take() {
-                Some(pending) => return pending,
-                None => self.wake.notified().await,
-            }
-        }
+    pub(in crate::resp) fn next(&self) -> impl Future<Output = PendingInvalidations> {
+        poll_fn(|cx| {
+            self.waker.register(cx.waker());
+            self.take().map_or(Poll::Pending, Poll::Ready)
+        })
     }
 
     /// Queues the invalidation of a name, with its matched prefix. `None` invalidates the whole
@@ -132,7 +133,7 @@ impl Invalidations {
                 ..PendingInvalidations::default()
             };
         }
-        self.wake.notify_one();
+        self.waker.wake();
     }
 }
 
@@ -143,7 +144,7 @@ impl Tracker {
             None => self.own.push(name, has_ended),
             Some((id, target)) if target.is_closed.load(Relaxed) => {
                 self.own.pending.lock().broken_redirect = Some(*id);
-                self.own.wake.notify_one();
+                self.own.waker.wake();
             }
             Some((_, target)) => target.push(name, has_ended),
         }

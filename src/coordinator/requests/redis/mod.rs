@@ -42,6 +42,7 @@ use sagedb_base::limits::{
     PIPELINE_UNITS_MAX, REQUEST_TIMEOUT_DEFAULT, ROUTE_PAUSE_MAX, WATCH_SILENCE_MAX,
     WRITE_BYTES_MAX,
 };
+use sagedb_base::runtime::boxed_in_place;
 use sagedb_protocol::output::PipelineReply;
 use sagedb_protocol::redis::{Invocation, Pipeline, RedisClient, Unit, UnitResult};
 use sagedb_protocol::versions::{DELIVERY_LEVEL, QUEUES_LEVEL};
@@ -290,7 +291,7 @@ impl<P: Peers> Router<P> {
         }
 
         let units = units.iter().map(Borrow::borrow).collect();
-        Box::pin(self.at_leader(origin, route, units, only_reads)).await
+        boxed_in_place(|| self.at_leader(origin, route, units, only_reads)).await
     }
 
     /// Sends units to the leader of their group.
