@@ -30,6 +30,8 @@ pub struct Login {
     pub account: Arc<Account>,
     /// The hash of the password that it has sent.
     pub(super) password: Option<Arc<str>>,
+    /// Whether there is a [`Login::user`]. Each command asks that several times.
+    has_user: bool,
 }
 
 impl Account {
@@ -151,15 +153,20 @@ impl fmt::Display for Account {
 }
 
 impl Login {
+    pub(super) fn new(account: Arc<Account>, password: Option<Arc<str>>) -> Self {
+        let has_user = account.user.name != DEFAULT_USER || !account.user.is_unrestricted();
+        Self { account, password, has_user }
+    }
+
     /// The user whose rights and quotas apply. A default user who may do everything has none.
     pub fn user(&self) -> Option<&Arc<User>> {
-        Some(&self.account.user).filter(|user| user.name != DEFAULT_USER || !user.is_unrestricted())
+        if self.has_user { Some(&self.account.user) } else { None }
     }
 
     /// The same login with a newer version of its account.
     #[must_use]
     pub fn with(&self, account: &Arc<Account>) -> Self {
-        Self { account: Arc::clone(account), password: self.password.clone() }
+        Self::new(Arc::clone(account), self.password.clone())
     }
 
     /// Whether a change of the account has switched it off, or removed the client's password.

@@ -105,7 +105,7 @@ impl UserTable {
     /// The login of a client without credentials, if the default user needs none.
     pub fn anonymous(&self) -> Option<Login> {
         let account = self.get(DEFAULT_USER).filter(|account| account.accepts(None))?;
-        Some(Login { account: Arc::clone(account), password: None })
+        Some(Login::new(Arc::clone(account), None))
     }
 
     /// Checks a password. Clients that know no name send [`DEFAULT_USER`]: then a token may be that
@@ -121,7 +121,7 @@ impl UserTable {
             }
         }
         let account = Arc::clone(account.filter(|account| account.accepts(Some(&hash)))?);
-        Some(Login { account, password: Some(hash.into()) })
+        Some(Login::new(account, Some(hash.into())))
     }
 
     /// Whether a password without a name would only be that of a default user who needs none.
