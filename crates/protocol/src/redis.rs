@@ -343,17 +343,25 @@ impl Unit {
 
     /// The approximate length of its encoding without scripts, in bytes.
     pub fn bytes(&self) -> usize {
-        let args = self.calls().iter().flat_map(|call| call.args.iter());
-        let watched = if let Self::Exec(exec) = self { &exec.watched[..] } else { &[] };
-        let watched = watched.iter().map(|(key, stamp)| key.as_bytes().len() + stamp.len() + 4);
-        let after = self.calls().iter().map(|call| call.after.bytes());
-        let kept = if let Self::Confirm(kept) | Self::Return(kept) | Self::Extend(kept) = self {
-            &kept[..]
-        } else {
-            &[]
-        };
-        let kept = kept.iter().map(|key| key.as_bytes().len() + 2);
-        args.map(|arg| arg.len() + 4).chain(watched).chain(after).chain(kept).sum()
+        let mut bytes = 0;
+        for call in self.calls() {
+            bytes += call.after.bytes() + call.args.iter().map(|arg| arg.len() + 4).sum::<usize>();
+        }
+
+        match self {
+            Self::Exec(exec) => {
+                for (key, stamp) in &exec.watched {
+                    bytes += key.as_bytes().len() + stamp.len() + 4;
+                }
+            }
+            Self::Confirm(kept) | Self::Return(kept) | Self::Extend(kept) => {
+                for key in kept {
+                    bytes += key.as_bytes().len() + 2;
+                }
+            }
+            Self::Call(_) | Self::Pop(_) | Self::Stamp(_) | Self::LastId(_) => {}
+        }
+        bytes
     }
 
     /// Splits the ascending keys of kept pops into those of one [`Unit::Confirm`],

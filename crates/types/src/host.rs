@@ -113,7 +113,7 @@ pub use simulated::{Entered, ProcessLocals, disk_lag, enter, is_simulated};
 
 mod simulated {
     use std::any::Any;
-    use std::cell::RefCell;
+    use std::cell::{Cell, RefCell};
     use std::collections::BTreeMap;
     use std::ops::Deref;
     use std::rc::Rc;
@@ -158,10 +158,17 @@ mod simulated {
 
     thread_local! {
         static HOST: RefCell<Option<Rc<dyn Host>>> = const { RefCell::new(None) };
+        /// Whether this thread has ever had a host. Unlike `HOST`, this takes one instruction.
+        static HAD_HOST: Cell<bool> = const { Cell::new(false) };
     }
 
     #[inline]
     pub(super) fn with<T>(ask: impl FnOnce(&dyn Host) -> T) -> Option<T> {
+        if HAD_HOST.get() { with_current(ask) } else { None }
+    }
+
+    #[cold]
+    fn with_current<T>(ask: impl FnOnce(&dyn Host) -> T) -> Option<T> {
         // Destructors may ask while their thread ends.
         let host = HOST.try_with(|host| host.borrow().clone()).ok()?;
         host.map(|host| ask(&*host))
@@ -180,6 +187,7 @@ mod simulated {
 
     /// Makes this thread run the simulated process on `host` until the guard is dropped.
     pub fn enter(host: Rc<dyn Host>) -> Entered {
+        HAD_HOST.set(true);
         Entered { before: HOST.replace(Some(host)) }
     }
 

@@ -101,9 +101,11 @@ impl Replica {
             let index = self.group.lease.read_index(state)?;
 
             // If keys are long overdue, the read needs a round, which expires them first.
-            let late = self.overdue_since();
-            if state.clock < late && state.has_overdue(late) {
-                return None;
+            if state.map.has_expiring_keys() {
+                let late = self.overdue_since();
+                if state.clock < late && state.has_overdue(late) {
+                    return None;
+                }
             }
             Some(index)
         })

@@ -192,12 +192,12 @@ impl Replica {
 
         // Read a frozen clone, because Raft's threads would have to wait for the state's lock.
         let result = {
-            let state = self.state.frozen();
+            let state = self.state.shared();
             state.check_loaded()?;
             read(&state, &self.read_inputs(inline_limit()))
         };
 
-        if host::now() - started > SHORT_READ_MAX {
+        if host::now() > started + SHORT_READ_MAX {
             yield_now().await;
         }
         self.check_trusted().map(|()| result)

@@ -24,7 +24,7 @@ pub(crate) struct SharedState(Arc<LockedState>);
 
 #[derive(Debug, Default)]
 struct LockedState {
-    state: RwLock<State>,
+    state: RwLock<Arc<State>>,
     footprint: Footprint,
     /// The index of the entry to apply next.
     next_index: AtomicU64,
@@ -53,6 +53,14 @@ impl SharedState {
     /// If a change panicked.
     pub(crate) fn frozen(&self) -> State {
         self.read(State::clone)
+    }
+
+    /// As [`Self::frozen`], but the state is cloned only if it changes while this is held.
+    ///
+    /// # Panics
+    /// If a change panicked.
+    pub(crate) fn shared(&self) -> Arc<State> {
+        Arc::clone(&self.0.state.read().expect(HALF_CHANGED))
     }
 
     /// As [`Self::frozen`], for a reader of keys.
@@ -110,7 +118,7 @@ impl SharedState {
         let mut state = self.0.state.write().expect(HALF_CHANGED);
         let had_open_txns = !state.open_txns.is_empty();
         let settings_version = state.settings.version;
-        let changed = change(&mut state);
+        let changed = change(Arc::make_mut(&mut state));
 
         if state.settings.version != settings_version {
             self.0.settings_changed.send_replace(());

@@ -185,6 +185,11 @@ impl Map {
         is_due(&self.expiries) || is_due(&self.field_expiries)
     }
 
+    /// Whether any key has a time to live.
+    pub(crate) fn has_expiring_keys(&self) -> bool {
+        !self.expiries.is_empty()
+    }
+
     /// The number of keys in a database that expire.
     pub(crate) fn expiring(&self, database: u8) -> u64 {
         self.expiring[usize::from(database)]
