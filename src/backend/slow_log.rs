@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use parking_lot::Mutex;
+use sagedb_protocol::redis::Argv;
 use sagedb_types::clock::TimestampMs;
 use sagedb_users::User;
 
@@ -26,7 +27,7 @@ pub(crate) struct SlowCommand {
     pub(crate) ended: TimestampMs,
     pub(crate) took: Duration,
     /// Shortened, and without passwords.
-    pub(crate) args: Vec<Bytes>,
+    pub(crate) args: Argv,
     pub(crate) address: SocketAddr,
     pub(crate) client_name: Bytes,
     pub(crate) user: String,

@@ -11,6 +11,7 @@ use bytes::Bytes;
 use keyspace::commands;
 use parking_lot::Mutex;
 use rustc_hash::FxHashMap;
+use sagedb_protocol::redis::Argv;
 use sagedb_types::clock::SystemClock;
 use tokio::sync::broadcast;
 
@@ -166,36 +167,18 @@ impl ClientActivity {
     }
 
     /// Adds a command to the slow log if it has taken long enough.
-    pub(super) fn log_if_slow(&self, args: &[Bytes], took: Duration, sender: &CommandSender<'_>) {
+    pub(super) fn log_if_slow(&self, args: &Argv, took: Duration, sender: &CommandSender<'_>) {
         // A negative threshold switches the log off.
         let Ok(threshold) = u128::try_from(self.slow_micros.load(Relaxed)) else { return };
         if took.as_micros() < threshold {
             return;
         }
 
-        // Shorten the command as Redis does: a note replaces what is left out.
-        let kept =
-            if args.len() > SLOW_ARGUMENTS_MAX { SLOW_ARGUMENTS_MAX - 1 } else { args.len() };
-        let shown = redacted(args).take(kept).map(|arg| {
-            let (start, rest) = arg.split_at(arg.len().min(SLOW_ARGUMENT_BYTES_MAX));
-            let more = if rest.is_empty() {
-                String::new()
-            } else {
-                format!("... ({} more bytes)", rest.len())
-            };
-            Bytes::from([start, more.as_bytes()].concat())
-        });
-        let more = if kept < args.len() {
-            Some(Bytes::from(format!("... ({} more arguments)", args.len() - kept)))
-        } else {
-            None
-        };
-
         let command = SlowCommand {
             id: self.slow_count.fetch_add(1, Relaxed),
             ended: SystemClock::now_us() / 1000,
             took,
-            args: shown.chain(more).collect(),
+            args: shortened(args),
             address: sender.address,
             client_name: sender.name.clone(),
             user: sender.user.into(),
@@ -240,6 +223,34 @@ impl ClientActivity {
 
         monitors.send(line.into()).ok();
     }
+}
+
+/// A command as the slow log keeps it. As in Redis, a note replaces what is left out.
+fn shortened(args: &Argv) -> Argv {
+    // With a slow disk, every write gets here.
+    let is_short = args.len() <= SLOW_ARGUMENTS_MAX
+        && args.iter().all(|arg| arg.len() <= SLOW_ARGUMENT_BYTES_MAX);
+    if is_short && first_secret(args).is_none() {
+        return args.clone();
+    }
+
+    let kept = if args.len() > SLOW_ARGUMENTS_MAX { SLOW_ARGUMENTS_MAX - 1 } else { args.len() };
+    let shown = redacted(args).take(kept).map(|arg| {
+        let (start, rest) = arg.split_at(arg.len().min(SLOW_ARGUMENT_BYTES_MAX));
+        let more = if rest.is_empty() {
+            String::new()
+        } else {
+            format!("... ({} more bytes)", rest.len())
+        };
+        Bytes::from([start, more.as_bytes()].concat())
+    });
+    let more = if kept < args.len() {
+        Some(Bytes::from(format!("... ({} more arguments)", args.len() - kept)))
+    } else {
+        None
+    };
+
+    shown.chain(more).collect()
 }
 
 /// The parameters of Redis, Valkey and Sentinel whose values are passwords.
