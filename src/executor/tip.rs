@@ -6,9 +6,9 @@
 //! into the clone, and changes that with the code of [`store::apply`](crate::store::apply). So ring
 //! steps, expiry and two-phase commit need no overlay of their own.
 
-use std::collections::BTreeMap;
 use std::mem;
 
+use keyspace::KeyMap;
 use sagedb_protocol::command::{Action, BatchId, Outcome, RaftCommand};
 use sagedb_protocol::cross_shard::{Decision, TxnStep};
 use sagedb_types::ids::{Index, LogId, NodeId};
@@ -21,7 +21,7 @@ use crate::store::map::Map;
 use crate::store::state::State;
 
 /// The newest item of some keys, and the batch that has written it. `None` is a deletion.
-pub(super) type Overlay = BTreeMap<Key, (Index, Option<Item>)>;
+pub(super) type Overlay = KeyMap<(Index, Option<Item>)>;
 
 #[derive(Debug, Default)]
 #[cfg_attr(test, derive(Clone))]
@@ -104,7 +104,7 @@ impl Tip {
         self.merged_in = None;
         self.state.map.clone_from(&applied.map);
         if self.oldest < next {
-            self.overlay.retain(|_, (index, _)| *index >= next);
+            self.overlay.retain(|(index, _)| *index >= next);
         }
         self.oldest = next;
     }
@@ -137,7 +137,9 @@ impl Tip {
     ) {
         apply_without_items(&mut self.state, command);
         let index = self.index();
-        self.overlay.extend(items.map(|(key, item)| (key, (index, item))));
+        for (key, item) in items {
+            self.overlay.insert(key, (index, item));
+        }
     }
 
     /// Applies any command.
@@ -151,7 +153,11 @@ impl Tip {
     /// Moves all items of the overlay into the state.
     pub(super) fn merge(&mut self) {
         self.merged_in = Some(self.index());
-        for (key, (index, item)) in mem::take(&mut self.overlay) {
+
+        // In order, so that the shape of the map doesn't depend on the seed of a hash.
+        let mut items = Vec::from_iter(mem::take(&mut self.overlay));
+        items.sort_unstable_by(|(one, _), (other, _)| one.cmp(other));
+        for (key, (index, item)) in items {
             set_item(&mut self.state, &key, item);
             self.merged.push((index, key));
         }

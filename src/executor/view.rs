@@ -16,7 +16,6 @@
 
 use std::cell::Cell;
 use std::collections::BTreeSet;
-use std::ops::Bound;
 use std::panic::{self, AssertUnwindSafe};
 
 use keyspace::effect::LogPosition;
@@ -35,7 +34,7 @@ use sagedb_types::kv::scan::Span;
 use sagedb_users::{Right, User, channels};
 
 use crate::executor::subtxns::Subtxns;
-use crate::executor::tip::{Overlay, Tip};
+use crate::executor::tip::Tip;
 use crate::executor::{Inputs, recency};
 use crate::store::state::State;
 
@@ -113,15 +112,6 @@ impl View<'_> {
         (result, db.finish(), now_us)
     }
 
-    /// Items that replace those of `state`.
-    fn overlay(&self) -> &Overlay {
-        static NONE: Overlay = Overlay::new();
-        match self.tip {
-            Some(tip) => tip.overlay(),
-            None => &NONE,
-        }
-    }
-
     /// Fails if the key belongs to another group, or if a lock excludes this access. A cross-shard
     /// transaction may use only the keys that it has locked.
     fn check_key(&self, key: &Key, right: Right) -> Result<(), Abort> {
@@ -176,9 +166,7 @@ impl View<'_> {
 
     /// The keys of a span in the overlay, with whether each exists at the time `now`.
     fn written(&self, span: Span, now: TimestampMs) -> impl Iterator<Item = (&Key, bool)> {
-        let written =
-            self.overlay().range::<[u8], _>((Bound::Included(&span.from[..]), Bound::Unbounded));
-        let written = written.take_while(move |(key, _)| span.holds(key));
+        let written = self.tip.map(|tip| tip.overlay().span(span)).into_iter().flatten();
         let visible = written.filter(|(key, _)| names::staging_token(key).is_none());
         visible.map(move |(key, (_, item))| {
             (key, item.as_ref().is_some_and(|item| !item.is_expired(now)))
@@ -246,7 +234,7 @@ impl Base for View<'_> {
     }
 
     fn item(&self, key: &Key) -> Option<Item> {
-        let item = match self.overlay().get(key) {
+        let item = match self.tip.and_then(|tip| tip.overlay().get(key)) {
             Some((_, item)) => item.clone(),
             None => self.state.map.get(key),
         };

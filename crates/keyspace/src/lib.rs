@@ -37,7 +37,7 @@ pub mod value;
 
 pub use crate::effect::Effect;
 pub use crate::keyspace::{
-    Base, Context, Function, KeptPop, Keyspace, Lookups, Permission, Savepoint, WriteSet,
+    Base, Context, Function, KeptPop, KeyMap, Keyspace, Lookups, Permission, Savepoint, WriteSet,
     merge_keys,
 };
 pub use free::lazy_frees;

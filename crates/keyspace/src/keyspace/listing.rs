@@ -1,7 +1,6 @@
 //! The keys of a span, with the request's own changes.
 
 use std::iter;
-use std::ops::Bound;
 
 use bytes::Bytes;
 
@@ -53,10 +52,8 @@ impl Keyspace<'_> {
 
     /// The keys of a span that the request has written, with whether each exists.
     fn written(&self, span: Span) -> impl Iterator<Item = (&Key, bool)> {
-        let from = (Bound::Included(&span.from[..]), Bound::Unbounded);
-        let written = self.writes.items.range::<[u8], _>(from);
         let now = self.expiry_time();
-        let written = written.take_while(move |(key, _)| span.holds(key));
+        let written = self.writes.items.span(span);
         let written = written.filter(|(key, _)| names::staging_token(key).is_none());
         written.map(move |(key, item)| (key, item.as_ref().is_ok_and(|it| !it.is_expired(now))))
     }

@@ -1,15 +1,16 @@
 //! The data as a request sees it: its own uncommitted writes on top of a read-only state.
 
 mod kept;
+mod key_map;
 mod listing;
 mod stamps;
 mod writes;
 
 pub use self::kept::KeptPop;
+pub use self::key_map::KeyMap;
 pub use self::listing::merge_keys;
 
 use std::cell::{Cell, RefCell};
-use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use elsa::FrozenVec;
@@ -145,7 +146,7 @@ pub struct Lookups {
 #[derive(Clone, Debug, Default)]
 pub struct WriteSet {
     /// The new item of each changed key, or the version of its deletion.
-    items: BTreeMap<Key, Result<Item, Version>>,
+    items: KeyMap<Result<Item, Version>>,
     effects: Vec<Effect>,
     /// The sum of [`Effect::bytes`], and the padding of strings.
     bytes: usize,
@@ -166,7 +167,7 @@ impl WriteSet {
         self.effects
     }
 
-    /// The effects in order, and the resulting item of each changed key.
+    /// The effects in order, and the resulting item of each changed key, in no order.
     pub fn into_parts(self) -> (Vec<Effect>, impl Iterator<Item = (Key, Option<Item>)>) {
         (self.effects, self.items.into_iter().map(|(key, item)| (key, item.ok())))
     }

@@ -335,12 +335,16 @@ impl Keyspace<'_> {
         if !effect.op.is_signal() {
             let key = &effect.key;
             let ts = self.context.ts;
-            if let (EffectOp::Mutate(_), Some(Ok(item))) =
-                (&effect.op, self.writes.items.get_mut(key))
+            if let EffectOp::Mutate(_) = effect.op
+                && let Some(Ok(item)) = self.writes.items.get_mut(key)
             {
                 effect.mutate(item, ts);
             } else {
-                let item = effect.apply(self.stored(effect.input()).cloned(), ts);
+                let input = match effect.op {
+                    EffectOp::Put { .. } | EffectOp::Restore(_) | EffectOp::Delete => None,
+                    _ => self.stored(effect.input()).cloned(),
+                };
+                let item = effect.apply(input, ts);
                 if item.is_none() {
                     self.writes.version_floor = self.writes.version_floor.max(effect.version);
                 }
