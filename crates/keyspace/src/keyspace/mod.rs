@@ -10,7 +10,7 @@ pub use self::kept::KeptPop;
 pub use self::key_map::KeyMap;
 pub use self::listing::merge_keys;
 
-use std::cell::{Cell, RefCell};
+use std::cell::{Cell, OnceCell, RefCell};
 use std::sync::Arc;
 
 use elsa::FrozenVec;
@@ -200,8 +200,11 @@ pub struct Keyspace<'a> {
     writes: WriteSet,
     /// The limit of `writes`, in bytes.
     write_bytes_max: usize,
-    random: RefCell<SmallRng>,
+    /// Seeded by its first use.
+    random: RefCell<Option<SmallRng>>,
     /// The items of the base that the current command has borrowed. The base stores them packed.
+    /// Most commands use one key, and the first item needs no allocation.
+    first_loaded: OnceCell<(Key, Option<Item>)>,
     loaded: FrozenVec<Box<(Key, Option<Item>)>>,
     loaded_bytes: Cell<usize>,
     /// The copies of hashes without their expired fields that it has borrowed.
@@ -213,7 +216,6 @@ pub struct Keyspace<'a> {
 impl<'a> Keyspace<'a> {
     /// Continues `writes` on top of `base`.
     pub fn new(base: &'a dyn Base, writes: WriteSet, context: Context, budget: Budget) -> Self {
-        let random = RefCell::new(SmallRng::seed_from_u64(context.seed));
         let (predecessors, loaded, loaded_bytes, trimmed, lookups) = Default::default();
         Self {
             context,
@@ -222,7 +224,8 @@ impl<'a> Keyspace<'a> {
             base,
             writes,
             write_bytes_max: WRITE_BYTES_MAX,
-            random,
+            random: RefCell::new(None),
+            first_loaded: OnceCell::new(),
             loaded,
             loaded_bytes,
             trimmed,
@@ -323,7 +326,9 @@ impl<'a> Keyspace<'a> {
 
     /// A random number below `bound`; 0 if `bound` is 0.
     pub fn random(&self, bound: usize) -> usize {
-        self.random.borrow_mut().random_range(0..bound.max(1))
+        let mut random = self.random.borrow_mut();
+        let random = random.get_or_insert_with(|| SmallRng::seed_from_u64(self.context.seed));
+        random.random_range(0..bound.max(1))
     }
 
     /// The item of a key.
@@ -431,16 +436,24 @@ impl<'a> Keyspace<'a> {
 
     /// The item of a key in the base. A command usually reads one key several times.
     fn load(&self, key: &Key) -> Option<&Item> {
-        if let Some((_, item)) = self.loaded.last().filter(|(last, _)| last == key) {
+        if let Some((last, item)) = self.loaded.last().or(self.first_loaded.get())
+            && last == key
+        {
             return item.as_ref();
         }
         let item = self.base.item(key);
         let copied = item.as_ref().map_or(0, |item| item.value.data.len().min(PACKED_BYTES_MAX));
         self.loaded_bytes.update(|it| it + key.as_bytes().len() + copied + LOADED_OVERHEAD_BYTES);
-        self.loaded.push_get(Box::new((key.clone(), item))).1.as_ref()
+
+        let (_, item) = match self.first_loaded.get() {
+            None => self.first_loaded.get_or_init(|| (key.clone(), item)),
+            Some(_) => self.loaded.push_get(Box::new((key.clone(), item))),
+        };
+        item.as_ref()
     }
 
     fn unload(&mut self) {
+        self.first_loaded = OnceCell::new();
         self.loaded.as_mut().clear();
         self.trimmed.as_mut().clear();
         self.loaded_bytes.set(0);

@@ -128,6 +128,14 @@ impl Rope {
         }
     }
 
+    /// As [`Rope::to_bytes`]. A buffer that was never shared needs no reference count.
+    pub fn into_bytes(self) -> Bytes {
+        match self.0 {
+            RopeStorage::Short(bytes) => bytes,
+            RopeStorage::Long(_) => self.to_bytes(),
+        }
+    }
+
     /// A hash of the bytes. A long string is read only once, for all its clones and versions.
     pub fn digest(&self) -> u64 {
         match &self.0 {

@@ -21,7 +21,7 @@ use crate::key::Key;
 use crate::redis::args::Args;
 use crate::redis::error::{CommandError, Result};
 use crate::redis::reply::Reply;
-use crate::value::{Rope, Value};
+use crate::value::{Data, Rope, Value};
 use crate::{Keyspace, TimestampMs};
 
 pub(super) const COMMANDS: &[Command] = &[
@@ -157,6 +157,18 @@ fn bulk(db: &Keyspace<'_>, value: Option<&Rope>) -> Result<Reply> {
 }
 
 fn get(db: &Keyspace<'_>, key: &Key) -> Result<Reply> {
+    match db.fetch(key)?.map(|item| item.value.data) {
+        None => Ok(Reply::Nil),
+        Some(Data::String(string)) => {
+            db.budget.reserve(string.len())?;
+            Ok(Reply::Bulk(string.into_bytes()))
+        }
+        Some(Data::Collection(_)) => Err(CommandError::wrong_type()),
+    }
+}
+
+/// As [`get`], but the item stays loaded for the write.
+fn get_before_write(db: &Keyspace<'_>, key: &Key) -> Result<Reply> {
     bulk(db, db.string(key)?)
 }
 
@@ -195,7 +207,7 @@ fn set(db: &mut Keyspace<'_>, args: &mut Args<'_>) -> Result<Reply> {
         }
     }
     let at = ExpiryOption::time(ttl, db, args)?;
-    let old = returns_old.then(|| get(db, &key)).transpose()?;
+    let old = returns_old.then(|| get_before_write(db, &key)).transpose()?;
     if !condition.map_or(Ok(true), |condition| condition.is_met(db, &key))? {
         return Ok(old.unwrap_or(Reply::Nil));
     }
@@ -261,14 +273,14 @@ fn setex(db: &mut Keyspace<'_>, args: &mut Args<'_>, unit: TimeUnit) -> Result<R
 
 fn getset(db: &mut Keyspace<'_>, args: &mut Args<'_>) -> Result<Reply> {
     let key = args.key()?;
-    let old = get(db, &key)?;
+    let old = get_before_write(db, &key)?;
     put(db, &key, args.bytes()?, Expiry::NEVER)?;
     Ok(old)
 }
 
 fn getdel(db: &mut Keyspace<'_>, args: &mut Args<'_>) -> Result<Reply> {
     let key = args.key()?;
-    let old = get(db, &key)?;
+    let old = get_before_write(db, &key)?;
     db.delete(&key, KeyEvent::Del)?;
     Ok(old)
 }
@@ -280,7 +292,7 @@ fn getex(db: &mut Keyspace<'_>, args: &mut Args<'_>) -> Result<Reply> {
     while !args.is_empty() {
         ttl = Some(ExpiryOption::parse(args, "persist", ttl)?);
     }
-    let value = get(db, &key)?;
+    let value = get_before_write(db, &key)?;
     match ttl.filter(|_| value != Reply::Nil) {
         Some(ExpiryOption::Time(unit, time)) => {
             expiry::expire_at(db, &key, unit.positive(db, args, time)?)?;
