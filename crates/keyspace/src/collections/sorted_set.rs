@@ -10,7 +10,7 @@ use serde::de::Error;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
 use crate::collections::encoding::{self, Borrowed};
-use crate::collections::table::{LISTPACK_VALUE_BYTES_MAX, Table};
+use crate::collections::table::{LISTPACK_VALUE_BYTES_MAX, RecordName, Table, prefixed};
 use crate::collections::{ELEMENT_OVERHEAD_BYTES, Element, PageSpace, Score};
 use crate::encoding::escaped;
 use crate::tree::{Record, Summary, Tree};
@@ -96,13 +96,20 @@ impl SortedSet {
 
     /// Adds a member, or replaces its score.
     pub fn insert(&mut self, member: &[u8], score: Score) {
-        if let Some(old) = self.score(member) {
+        let mut old = None;
+        match &mut self.scores {
+            Some(scores) => scores.replace(member, &score.to_bytes(), |value| {
+                old = Some(Score::split_off(value).0);
+            }),
+            None => old = self.score(member),
+        }
+
+        if let Some(old) = old {
             self.order.remove(&position(old, member));
         }
         self.order.insert(&position(score, member), &[]);
-        match &mut self.scores {
-            Some(scores) => scores.set(member, &score.to_bytes()),
-            None => self.scores = (!is_small(&self.order)).then(|| self.index()),
+        if self.scores.is_none() && !is_small(&self.order) {
+            self.scores = Some(self.index());
         }
     }
 
@@ -214,8 +221,8 @@ impl SortedSet {
 }
 
 /// The name of a member's record.
-fn position(score: Score, member: &[u8]) -> Vec<u8> {
-    [&score.to_bytes(), member].concat()
+fn position(score: Score, member: &[u8]) -> RecordName {
+    prefixed(&score.to_bytes(), member)
 }
 
 pub(super) fn scored_member(record: Record<'_>) -> (&[u8], Score) {

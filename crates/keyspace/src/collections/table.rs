@@ -10,6 +10,7 @@
 use std::ops::Range;
 
 use siphasher::sip::SipHasher13;
+use smallvec::SmallVec;
 
 use crate::tree::{APPENDED_RUN, Record, Summary, Tree};
 
@@ -117,6 +118,18 @@ impl<const SORTED: bool> Table<SORTED> {
         if !self.is_large && !self.could_be_small() {
             *self = Self::large(self.iter());
         }
+    }
+
+    /// As [`Table::set`], and calls `old` with the value that it replaces.
+    pub(super) fn replace(&mut self, name: &[u8], value: &[u8], mut old: impl FnMut(&[u8])) {
+        if self.is_large {
+            return self.records.replace(&hashed(name), value, old);
+        }
+
+        if let Some(value) = self.get(name) {
+            old(value);
+        }
+        self.set(name, value);
     }
 
     /// As [`Table::set`] for each, but faster if they continue the order of a large table, as the
@@ -227,8 +240,18 @@ impl<const SORTED: bool> Eq for Table<SORTED> {}
 
 /// A name behind its hash. With `SipHash`, a client can't construct many names with one hash, which
 /// one call of a scan would have to return together.
-fn hashed(name: &[u8]) -> Vec<u8> {
-    [&SipHasher13::new().hash(name).to_be_bytes()[..HASH_BYTES], name].concat()
+fn hashed(name: &[u8]) -> RecordName {
+    prefixed(&SipHasher13::new().hash(name).to_be_bytes()[..HASH_BYTES], name)
+}
+
+/// The name of a record, for one lookup. A short one is on the stack.
+pub(super) type RecordName = SmallVec<[u8; 64]>;
+
+#[inline]
+pub(super) fn prefixed(prefix: &[u8], name: &[u8]) -> RecordName {
+    let mut whole = RecordName::from_slice(prefix);
+    whole.extend_from_slice(name);
+    whole
 }
 
 #[cfg(test)]

@@ -314,19 +314,25 @@ impl Leaf {
         let length = record.map(|record| Varint::new(record.name.len() as u64));
         let new = record.zip(length.as_ref()).map(|(it, length)| [length, it.name, it.value]);
         let [length, name, value] = new.unwrap_or_default();
-        let header = [
-            &summary.digest.to_le_bytes()[..],
-            &u32::try_from(summary.bytes).expect("a record fits into a request").to_le_bytes(),
-            &start(summary.len),
-        ];
-        let records = [before.records, length, name, value, after.records];
-        let records_bytes: usize = records.iter().map(|part| part.len()).sum();
+        let content_bytes = u32::try_from(summary.bytes).expect("a record fits into a request");
+        let records_bytes =
+            before.records.len() + length.len() + name.len() + value.len() + after.records.len();
         let bytes = HEADER_BYTES + records_bytes + summary.len * size_of::<Start>();
         let mut leaf: Arc<[u8]> = iter::repeat_n(0, bytes).collect();
+
         let mut rest = Arc::get_mut(&mut leaf).expect("a new leaf is not shared");
-        for part in header.into_iter().chain(records) {
+        let mut write = |part: &[u8]| {
             rest.split_off_mut(..part.len()).expect("it was counted").copy_from_slice(part);
-        }
+        };
+        write(&summary.digest.to_le_bytes());
+        write(&content_bytes.to_le_bytes());
+        write(&start(summary.len));
+        write(before.records);
+        write(length);
+        write(name);
+        write(value);
+        write(after.records);
+
         let (first, rest) = rest.as_chunks_mut().0.split_at_mut(before.starts.len());
         let (middle, last) = rest.split_at_mut(usize::from(record.is_some()));
         before.copy_starts(first, 0);
@@ -350,7 +356,7 @@ impl RecordRun<'_> {
 /// The memory that an allocation of this many bytes takes. As in `crates/heap`, there are four size
 /// classes between two powers of two.
 pub(crate) fn allocated(bytes: usize) -> usize {
-    let mask = (bytes.next_power_of_two() / 8).clamp(16, 64 * 1024) - 1;
+    let mask = ((usize::MAX / 8) >> (bytes.saturating_sub(1) | 0x7F).leading_zeros()) & 0xFFFF;
     (bytes + mask) & !mask
 }
 
