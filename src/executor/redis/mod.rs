@@ -13,6 +13,7 @@
 pub(super) mod redelivery;
 
 use std::borrow::Borrow;
+use std::time::Instant;
 
 use keyspace::collections::Stream;
 use keyspace::command::{Access, Command, Flag, Run};
@@ -64,7 +65,19 @@ impl UnitRunner<'_> {
         let units = &units[replies.len()..];
         replies.reserve_exact(units.len());
         let mut bytes = replies.iter().map(Reply::held_bytes).sum();
+        let mut script_began = None;
         for (at, unit) in units.iter().enumerate() {
+            // A script that times out costs much more than one that completes, and its rollback
+            // replays all earlier effects. So it starts only with twice the time of the last one.
+            if let Some(deadline) = db.budget.deadline()
+                && unit.borrow().calls().iter().any(is_script)
+            {
+                let now = Instant::now();
+                if script_began.replace(now).is_some_and(|last| now + 2 * (now - last) > deadline) {
+                    break;
+                }
+            }
+
             if at % PREFETCHED_MAX == 0 {
                 let calls =
                     units[at..].iter().take(PREFETCHED_MAX).flat_map(|unit| unit.borrow().calls());
@@ -211,6 +224,10 @@ impl UnitRunner<'_> {
             call_function(db, command, &call, &Inputs { full, ..*self.inputs })
         })
     }
+}
+
+fn is_script(call: &Invocation) -> bool {
+    matches!(call.args.command(), Some(Command { run: Run::Script, .. }))
 }
 
 /// Executes a command that is a function on the key space.
