@@ -54,7 +54,7 @@ fn of_chunk(chunk: &Chunk) -> usize {
     match chunk {
         Chunk::Put(item) => of_item(item),
         Chunk::Mutate(mutations) => {
-            1 + mutations.iter().map(|mutation| 1 + mutation.work(None)).sum::<usize>()
+            1 + mutations.iter().map(|mutation| 1 + mutation.work(|| None)).sum::<usize>()
         }
         Chunk::Delete | Chunk::Begin(_) | Chunk::End { .. } => 1,
     }
@@ -69,7 +69,7 @@ fn of_effects(state: &State, effects: &[Effect]) -> usize {
         let held = || state.map.get_large(effect.input()).map(|item| &item.value);
         let bytes = match &effect.op {
             EffectOp::Mutate(mutation) => {
-                work += 1 + mutation.work(held().and_then(Value::as_collection));
+                work += 1 + mutation.work(|| held().and_then(Value::as_collection));
                 continue;
             }
             EffectOp::Delete

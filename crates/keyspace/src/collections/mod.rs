@@ -366,7 +366,14 @@ impl Mutation {
 
     /// About the time that applying this to a collection takes, in microseconds. Without the
     /// collection, it is an estimate from the mutation alone.
-    pub fn work(&self, held: Option<&Collection>) -> usize {
+    pub fn work<'a>(&self, find: impl FnOnce() -> Option<&'a Collection>) -> usize {
+        // Few estimates need the collection, so most save its lookup.
+        let held = match self {
+            Self::SortedSet(mutation) if mutation.removed_range() > 0 => find(),
+            Self::Stream(StreamMutation::Group(..) | StreamMutation::Receipts(_)) => find(),
+            _ => None,
+        };
+
         let removed = match (self, held) {
             (Self::Hash(HashMutation::Expire { count, .. }), _) => *count,
             (Self::SortedSet(mutation), _) => {

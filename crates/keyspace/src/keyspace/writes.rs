@@ -192,7 +192,7 @@ impl Keyspace<'_> {
         if self.has_other_type(key, &mutation)? {
             return Err(CommandError::wrong_type());
         }
-        let held = self.stored(key).and_then(|item| item.value.as_collection());
+        let held = || self.stored(key).and_then(|item| item.value.as_collection());
         self.budget.afford(mutation.work(held))?;
         let version = self.record(key, EffectOp::Mutate(mutation), event.into())?;
         match self.stored(key).and_then(|item| item.value.as_collection()) {
