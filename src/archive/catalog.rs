@@ -3,9 +3,10 @@
 //! A time is restorable if each group of the ring at that time has a [`Chain`] that covers it. A
 //! missing segment ends a chain, and the next snapshot begins another one.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::ops::RangeInclusive;
 
+use sagedb_base::small::SmallMap;
 use sagedb_types::clock::TimestampMs;
 use sagedb_types::codec;
 use sagedb_types::ids::{GroupId, Index};
@@ -27,7 +28,7 @@ pub(crate) struct Catalog {
     /// Sorted by name.
     pub(crate) objects: Vec<ArchiveObject>,
     /// The topologies, by the time from which they count.
-    pub(super) rings: BTreeMap<TimestampMs, Topology>,
+    pub(super) rings: SmallMap<TimestampMs, Topology>,
     pub(super) chains: Vec<Chain>,
 }
 
@@ -96,7 +97,7 @@ impl Catalog {
     /// Lists an archive, and reads its topologies.
     pub(crate) async fn load(archive: ClusterArchive) -> anyhow::Result<Self> {
         let objects = archive.list("", None).await?;
-        let mut rings = BTreeMap::new();
+        let mut rings = SmallMap::new();
         for object in &objects {
             let ObjectName::Ring { time, .. } = object.name else { break };
             match Self::read_ring(&archive, object.name).await {
@@ -113,7 +114,7 @@ impl Catalog {
     pub(super) fn new(
         archive: ClusterArchive,
         objects: Vec<ArchiveObject>,
-        rings: BTreeMap<TimestampMs, Topology>,
+        rings: SmallMap<TimestampMs, Topology>,
     ) -> Self {
         Self { chains: chains(&objects), archive, objects, rings }
     }
@@ -141,7 +142,7 @@ impl Catalog {
 
     /// The groups of the ring at a time. Without a topology for it, all that existed by then.
     pub(super) fn groups_at(&self, time: TimestampMs) -> BTreeSet<GroupId> {
-        if let Some((_, ring)) = self.rings.range(..=time).next_back() {
+        if let Some((_, ring)) = self.rings.iter().rfind(|(since, _)| **since <= time) {
             return ring.groups.iter().map(|group| group.id).collect();
         }
         let existing =
@@ -232,8 +233,8 @@ impl Catalog {
     }
 
     /// The most recent segment of each group.
-    pub(super) fn last_segments(&self) -> BTreeMap<GroupId, SegmentName> {
-        let mut all = BTreeMap::new();
+    pub(super) fn last_segments(&self) -> SmallMap<GroupId, SegmentName> {
+        let mut all = SmallMap::new();
         for segment in self.segments() {
             let last = all.entry(segment.timeline.group).or_insert(segment);
             *last = std::cmp::max_by_key(*last, segment, |it| it.until);

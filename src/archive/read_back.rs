@@ -17,6 +17,7 @@ use std::collections::BTreeMap;
 
 use anyhow::{Context, anyhow, bail, ensure};
 use futures::future::join_all;
+use sagedb_base::small::SmallMap;
 use sagedb_types::clock::TimestampMs;
 use sagedb_types::ids::{GroupId, Index};
 use sagedb_types::ring::topology::{Epoch, Topology};
@@ -76,7 +77,7 @@ pub(crate) struct Audit {
 /// Checks an archive repeatedly, and remembers what it need not read again.
 #[derive(Default)]
 pub(crate) struct ReadBack {
-    groups: BTreeMap<GroupId, GroupReader>,
+    groups: SmallMap<GroupId, GroupReader>,
 }
 
 #[derive(Default)]
@@ -225,7 +226,7 @@ impl GroupReader {
         if segments.any(|name| {
             if name.timeline == snapshot.timeline { name.first > next } else { name.until > until }
         }) {
-            let missing = Catalog::new(archive.clone(), objects, BTreeMap::new()).missing();
+            let missing = Catalog::new(archive.clone(), objects, SmallMap::new()).missing();
             bail!(missing.into_iter().next().unwrap_or_else(|| "its log has a gap".into()));
         }
         let chain = SegmentName {

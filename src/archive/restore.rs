@@ -9,6 +9,7 @@ use anyhow::{anyhow, ensure};
 use chrono::{DateTime, SecondsFormat};
 use futures::{StreamExt, stream};
 use sagedb_base::runtime;
+use sagedb_base::small::SmallMap;
 use sagedb_types::clock::TimestampMs;
 use sagedb_types::codec;
 use sagedb_types::ids::GroupId;
@@ -157,9 +158,9 @@ fn choose_histories(
     catalog: &Catalog,
     time: TimestampMs,
     allows_earlier: bool,
-) -> BTreeMap<GroupId, ArchivedHistory<'_>> {
+) -> SmallMap<GroupId, ArchivedHistory<'_>> {
     let ring = catalog.groups_at(time);
-    let mut histories = BTreeMap::new();
+    let mut histories = SmallMap::new();
     for chains in catalog.chains.chunk_by(|a, b| a.group() == b.group()) {
         let group = chains[0].group();
         let earlier =

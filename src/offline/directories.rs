@@ -2,12 +2,12 @@
 //!
 //! A whole log counts, because uncommitted entries look like the last acknowledged ones.
 
-use std::collections::BTreeMap;
 use std::fs::{self, File};
 use std::iter;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, ensure};
+use sagedb_base::small::SmallMap;
 use sagedb_types::ids::{GroupId, LogId};
 
 use crate::offline::history::{GroupHistory, LogChunk, Progress};
@@ -28,8 +28,8 @@ pub(crate) struct StoppedReplica {
 ///
 /// # Errors
 /// If a directory is in use, or has no replica.
-pub(crate) fn open(directories: &[PathBuf]) -> anyhow::Result<BTreeMap<GroupId, StoppedReplica>> {
-    let mut best: BTreeMap<GroupId, StoppedReplica> = BTreeMap::new();
+pub(crate) fn open(directories: &[PathBuf]) -> anyhow::Result<SmallMap<GroupId, StoppedReplica>> {
+    let mut best: SmallMap<GroupId, StoppedReplica> = SmallMap::new();
     for directory in directories {
         for path in replicas_in(directory).with_context(|| directory.display().to_string())? {
             let replica =

@@ -17,12 +17,12 @@ mod resolve;
 #[cfg(test)]
 mod tests;
 
-use std::collections::BTreeMap;
 use std::fs::File;
 use std::io::{BufReader, BufWriter, Seek};
 
 use anyhow::{Context, bail};
 use sagedb_base::documents::Document;
+use sagedb_base::small::SmallMap;
 use sagedb_protocol::backup::{BACKUP_FORMAT, BackupHeader};
 use sagedb_protocol::settings::Settings;
 use sagedb_types::clock::TimestampMs;
@@ -96,10 +96,10 @@ enum ReplayedState {
 /// # Errors
 /// [`SnapshotTooNew`]; an error of a history; or if some keys belong to a missing group.
 pub(crate) fn recover<H: GroupHistory>(
-    histories: &BTreeMap<GroupId, H>,
+    histories: &SmallMap<GroupId, H>,
     options: RecoveryOptions<'_>,
 ) -> anyhow::Result<RecoveredCluster> {
-    let mut cuts = BTreeMap::new();
+    let mut cuts = SmallMap::new();
     for (group, history) in histories {
         let cut = GroupCut::by_time(history, options.until, options.progress)?;
         if options.until.is_some() && cut.offset_ms.unsigned_abs() > OFFSET_MS_MAX {
@@ -113,7 +113,9 @@ pub(crate) fn recover<H: GroupHistory>(
     }
     if !H::IS_COMMITTED && histories.len() > 1 {
         for (group, first) in overwritten::find(histories, options.progress)? {
-            cuts.entry(group).and_modify(|cut| cut.next = cut.next.min(first));
+            if let Some(cut) = cuts.get_mut(&group) {
+                cut.next = cut.next.min(first);
+            }
         }
     }
     let topologies = || cuts.values().filter_map(|cut| cut.topology.as_ref());

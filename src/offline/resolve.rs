@@ -3,10 +3,11 @@
 //! A prepared transaction commits if its deciding group has the decision. A range that was handed
 //! over belongs to the target if that has the last part of the copy, and otherwise to the source.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use anyhow::ensure;
+use sagedb_base::small::SmallMap;
 use sagedb_protocol::command::{Action, RaftCommand};
 use sagedb_protocol::cross_shard::{Decision, TxnId};
 use sagedb_protocol::moves::{HandedOver, MoveStep, Moves};
@@ -22,8 +23,8 @@ use crate::store::state::State;
 pub(super) struct Resolution {
     prepared: BTreeSet<TxnId>,
     committed: BTreeSet<TxnId>,
-    claims: BTreeMap<GroupId, Arc<Claim>>,
-    moves: BTreeMap<GroupId, Arc<Moves>>,
+    claims: SmallMap<GroupId, Arc<Claim>>,
+    moves: SmallMap<GroupId, Arc<Moves>>,
 }
 
 impl Resolution {

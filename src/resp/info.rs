@@ -4,7 +4,7 @@
 //! replicas are those of the whole cluster, as its leaders report them, or of its group on a
 //! cluster port. What isn't known is left out.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::VecDeque;
 use std::fmt::Write;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
@@ -16,6 +16,7 @@ use keyspace::redis::reply::Reply;
 use parking_lot::Mutex;
 use sagedb_base::limits::REQUEST_TIMEOUT_DEFAULT;
 use sagedb_base::program;
+use sagedb_base::small::SmallMap;
 use sagedb_platform::{cpu_time, resident_memory};
 use sagedb_rpc::distance;
 use sagedb_scripts::REDIS_VERSION;
@@ -423,7 +424,7 @@ impl<K: RedisKv> RespServer<K> {
 
         if let Some(groups) = groups {
             // Lookups are counted per process, so a process that leads several groups counts once.
-            let processes: BTreeMap<_, _> =
+            let processes: SmallMap<_, _> =
                 groups.iter().map(|group| (group.lookups.process, group.lookups)).collect();
             fields.extend(fields![
                 "expired_keys": sum(groups.iter().map(|group| group.expired_keys)),

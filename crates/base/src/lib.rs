@@ -11,5 +11,6 @@ pub mod planted;
 pub mod presence;
 pub mod program;
 pub mod runtime;
+pub mod small;
 pub mod socket;
 pub mod tls;

@@ -1,10 +1,11 @@
 //! `GET /telemetry`, which merges the [telemetry](crate::telemetry) of all nodes; and the task that
 //! copies their events and samples, and records problems.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use futures::future::join_all;
+use sagedb_base::small::SmallMap;
 use sagedb_protocol::peer::{Request, Response};
 use sagedb_types::deadline::Deadline;
 use sagedb_types::http::telemetry::TelemetryBody;
@@ -31,7 +32,7 @@ pub(crate) async fn gather<P: Peers>(
     let Ok(ring) = dispatcher.ring.active() else { return body };
 
     // Any replica answers for its process, but some may not be open.
-    let mut targets = BTreeMap::new();
+    let mut targets = SmallMap::new();
     for group in &ring.groups {
         for member in group.members() {
             let node = node_of(&member.url);

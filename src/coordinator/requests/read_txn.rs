@@ -8,11 +8,12 @@
 //!   linearizable and wait for unfinished transactions. So they are in the first round, too.
 //! - Later writes are not in the first round, which was over.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use futures::future::try_join_all;
 use sagedb_base::limits::ROUTE_PAUSE_MAX;
+use sagedb_base::small::SmallMap;
 use sagedb_protocol::kv::{Acks, GetAll, ReadAll, Written};
 use sagedb_protocol::output::Output;
 use sagedb_types::deadline::Deadline;
@@ -59,7 +60,7 @@ async fn read_rounds<P: Peers>(
     txn: &Txn,
     deadline: Deadline,
 ) -> Result<Option<Written>, Error> {
-    let mut groups: BTreeMap<GroupId, (&Arc<GroupView>, BTreeSet<&Key>)> = BTreeMap::new();
+    let mut groups: SmallMap<GroupId, (&Arc<GroupView>, BTreeSet<&Key>)> = SmallMap::new();
     for key in txn.keys() {
         let group = active.owner(key);
         let (_, keys) = groups.entry(group.id).or_insert_with(|| (group, BTreeSet::new()));

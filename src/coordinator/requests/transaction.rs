@@ -14,7 +14,7 @@
 //! another attempt if that can help. For example, if a later step has found an undeclared key
 //! locked, the next attempt declares that key, and so may wait for it.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::mem;
 use std::pin::pin;
 use std::sync::Arc;
@@ -26,6 +26,7 @@ use keyspace::redis::names;
 use sagedb_base::limits::ROUTE_PAUSE_MAX;
 use sagedb_base::planted::{self, Bug};
 use sagedb_base::runtime;
+use sagedb_base::small::SmallMap;
 use sagedb_protocol::cross_shard::{
     Phase, StepReply, Subtxn, TxnId, TxnKey, TxnMessage, TxnOperation, Work, WorkResult,
 };
@@ -107,7 +108,7 @@ impl<'a, P: Peers> TxnRetries<'a, P> {
         let deadline = self.deadline;
         let mut ring = dispatcher.ring.active_by(deadline).await?;
         loop {
-            let mut declared: BTreeMap<GroupId, BTreeSet<Key>> = BTreeMap::new();
+            let mut declared: SmallMap<GroupId, BTreeSet<Key>> = SmallMap::new();
             for key in &self.keys {
                 declared.entry(ring.owner(key).id).or_default().insert(key.clone());
             }
@@ -130,7 +131,7 @@ impl<'a, P: Peers> TxnRetries<'a, P> {
                     id: TxnId { decides: deciding.id, write: slot.write },
                     key: self.key.clone(),
                     timeout_ms: self.timeout_ms,
-                    subtxns: BTreeMap::new(),
+                    subtxns: SmallMap::new(),
                     has_effects: false,
                     ts: None,
                     instant: 0,
@@ -185,9 +186,9 @@ pub(super) struct TxnAttempt<P> {
     /// The client's idempotency key.
     key: Option<TxnKey>,
     /// The declared keys that are not locked yet.
-    pub(super) declared: BTreeMap<GroupId, BTreeSet<Key>>,
+    pub(super) declared: SmallMap<GroupId, BTreeSet<Key>>,
     /// The groups that were sent a step, and their subtransactions once they have replied.
-    subtxns: BTreeMap<GroupId, Option<Subtxn>>,
+    subtxns: SmallMap<GroupId, Option<Subtxn>>,
     has_effects: bool,
     ts: Option<TimestampMs>,
     /// See [`TxnOperation::instant`].
@@ -220,9 +221,9 @@ impl<P: Peers> TxnAttempt<P> {
     /// sequentially. Later steps go to their groups in parallel, and never wait for a lock.
     pub(super) async fn step(
         &mut self,
-        mut steps: BTreeMap<GroupId, GroupStep>,
-    ) -> Result<BTreeMap<GroupId, WorkResult>, TxnStop> {
-        let mut results = BTreeMap::new();
+        mut steps: SmallMap<GroupId, GroupStep>,
+    ) -> Result<SmallMap<GroupId, WorkResult>, TxnStop> {
+        let mut results = SmallMap::new();
         let is_first = self.subtxns.is_empty();
 
         // All transactions lock their groups in descending order, so they can't deadlock.
@@ -330,7 +331,7 @@ impl<P: Peers> TxnAttempt<P> {
         output: impl FnOnce(Vec<GroupIndex>) -> Output,
     ) -> Result<Written, TxnStop> {
         // Lock the declared keys that no step has locked yet.
-        if let Err(stop) = self.step(BTreeMap::new()).await {
+        if let Err(stop) = self.step(SmallMap::new()).await {
             return Err(self.abort(stop));
         }
 

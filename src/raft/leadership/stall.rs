@@ -8,10 +8,11 @@
 //! 2. A leader *stalls* if too many followers starve for a majority to remain, and if a majority
 //!    without the leader responds.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::VecDeque;
 use std::time::Duration;
 
 use sagedb_base::limits::STALL_TIMEOUT;
+use sagedb_base::small::SmallMap;
 use sagedb_types::ids::{Index, NodeId};
 
 use crate::raft::leadership::Step;
@@ -29,7 +30,7 @@ const PROGRESS_BYTES: u64 = 4096;
 pub(super) struct StallDetector {
     /// The last entry of the log at several times, unless it is applied. Oldest first.
     pending: VecDeque<(Index, Time)>,
-    starving: BTreeMap<NodeId, Starving>,
+    starving: SmallMap<NodeId, Starving>,
     stalled_at: Option<Time>,
 }
 

@@ -15,6 +15,7 @@ use openraft::async_runtime::watch::WatchReceiver;
 use openraft::impls::BasicNode;
 use sagedb_base::limits::{DIAL_TIMEOUT, REQUEST_TIMEOUT_MAX};
 use sagedb_base::logs::Waiting;
+use sagedb_base::small::SmallMap;
 use sagedb_protocol::command::Action;
 use sagedb_protocol::peer::{Identity, Request, Response};
 use sagedb_protocol::versions;
@@ -191,7 +192,7 @@ impl Replica {
 
         // Each founder has read its clock between the request and the reply. So what that clock
         // shows now is known only within a range.
-        let mut clocks = BTreeMap::new();
+        let mut clocks = SmallMap::new();
         for TimedAnswer { identity, received } in answers {
             let Ok(Identity { member, founding_ms: Some(wall_ms), .. }) = identity else { return };
             let earliest = wall_ms.saturating_add(ms_since(*received));

@@ -6,12 +6,13 @@
 //! while a snapshot is written, deleted keys stay in memory. So the maps get a budget, the limit
 //! minus the least that everything else has lately needed. The replicas of a process share it.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::VecDeque;
 use std::time::Duration;
 
 use futures::future::try_join_all;
 use keyspace::redis::names;
 use parking_lot::Mutex;
+use sagedb_base::small::SmallMap;
 use sagedb_rpc::distance;
 use sagedb_types::clock::TimestampMs;
 use sagedb_types::deadline::Deadline;
@@ -45,7 +46,7 @@ const VICTIMS_MAX: usize = 8192;
 const JOB_VICTIMS_MAX: usize = 512;
 
 /// The maps of all replicas in this process.
-static MAPS: ProcessLocal<Mutex<BTreeMap<NodeId, Usage>>> = ProcessLocal::new(Mutex::default);
+static MAPS: ProcessLocal<Mutex<SmallMap<NodeId, Usage>>> = ProcessLocal::new(Mutex::default);
 
 #[derive(Clone, Copy, Debug)]
 struct Usage {

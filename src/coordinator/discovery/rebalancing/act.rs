@@ -1,12 +1,12 @@
 //! Executes the steps that [`super::decide`] chooses.
 
-use std::collections::btree_map::Entry;
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
 use sagedb_base::limits::ASK_TIMEOUT;
 use sagedb_base::runtime;
+use sagedb_base::small::SmallMap;
 use sagedb_protocol::command::Action;
 use sagedb_protocol::moves::{Incoming, Ranges};
 use sagedb_rpc::distance;
@@ -31,9 +31,9 @@ use crate::retry::RequestKind;
 pub(crate) struct Rebalancing<P> {
     dispatcher: Arc<Dispatcher<P>>,
     /// The moves that this coordinator executes, by target.
-    moves: BTreeMap<GroupId, (Move, AbortOnDropHandle<()>)>,
+    moves: SmallMap<GroupId, (Move, AbortOnDropHandle<()>)>,
     /// Its other proposals, by group.
-    proposals: BTreeMap<GroupId, AbortOnDropHandle<()>>,
+    proposals: SmallMap<GroupId, AbortOnDropHandle<()>>,
     copies: Copies,
 }
 
@@ -41,8 +41,8 @@ impl<P: Peers> Rebalancing<P> {
     pub(crate) fn new(dispatcher: Arc<Dispatcher<P>>) -> Self {
         Self {
             dispatcher,
-            moves: BTreeMap::new(),
-            proposals: BTreeMap::new(),
+            moves: SmallMap::new(),
+            proposals: SmallMap::new(),
             copies: Copies::default(),
         }
     }
@@ -88,19 +88,20 @@ impl<P: Peers> Rebalancing<P> {
             match step {
                 RebalanceStep::Propose(id, action) => {
                     if let Some(group) = view_of(id)
-                        && let Entry::Vacant(task) = self.proposals.entry(id)
+                        && !self.proposals.contains_key(&id)
                     {
                         let proposing = runtime::spawn(propose(dispatcher, group, action));
-                        task.insert(AbortOnDropHandle::new(proposing));
+                        self.proposals.insert(id, AbortOnDropHandle::new(proposing));
                     }
                 }
                 RebalanceStep::Move(transfer) => {
                     if let Some(source) = view_of(transfer.source)
                         && let Some(target) = view_of(transfer.target)
-                        && let Entry::Vacant(task) = self.moves.entry(transfer.target)
+                        && !self.moves.contains_key(&transfer.target)
                     {
                         let moving = execute(dispatcher, source, target, transfer.ranges.clone());
-                        task.insert((transfer, AbortOnDropHandle::new(runtime::spawn(moving))));
+                        let task = AbortOnDropHandle::new(runtime::spawn(moving));
+                        self.moves.insert(transfer.target, (transfer, task));
                     }
                 }
             }
@@ -110,12 +111,12 @@ impl<P: Peers> Rebalancing<P> {
 
 /// The copies of all coordinators, by target, and when each made progress.
 #[derive(Default)]
-struct Copies(BTreeMap<GroupId, (Incoming, Instant)>);
+struct Copies(SmallMap<GroupId, (Incoming, Instant)>);
 
 impl Copies {
     /// Updates the progress of all copies, and returns how long each has been idle. Only targets
     /// that were just polled are included, because an older report can't show progress.
-    fn idle(&mut self, reports: &Reports, asked: &BTreeSet<String>) -> BTreeMap<GroupId, Duration> {
+    fn idle(&mut self, reports: &Reports, asked: &BTreeSet<String>) -> SmallMap<GroupId, Duration> {
         let progress = reports.iter().filter_map(|(target, report)| {
             let copy = report.moves.incoming.clone()?;
             let since = match self.0.get(target) {
@@ -193,7 +194,7 @@ mod tests {
         assert_eq!(copies.idle(&reports, &asked)[&target], Duration::ZERO);
         let pause = Duration::from_secs(10);
         tokio::time::advance(pause).await;
-        assert_eq!(copies.idle(&reports, &BTreeSet::new()), BTreeMap::new());
+        assert_eq!(copies.idle(&reports, &BTreeSet::new()), SmallMap::new());
         assert_eq!(copies.idle(&reports, &asked)[&target], pause);
     }
 }

@@ -11,9 +11,10 @@
 //!
 //! [`super`] has an example.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::time::Duration;
 
+use sagedb_base::small::SmallMap;
 use sagedb_protocol::command::Action;
 use sagedb_protocol::moves::{HandedOver, Incoming, MoveStep, Ranges};
 use sagedb_protocol::peer::Identity;
@@ -40,7 +41,7 @@ pub(crate) struct RebalanceView<'a> {
     pub(crate) planned: &'a Ring,
     pub(crate) reports: &'a Reports,
     /// For how long the copies of other coordinators have made no progress, by target.
-    pub(crate) idle_copies: BTreeMap<GroupId, Duration>,
+    pub(crate) idle_copies: SmallMap<GroupId, Duration>,
 }
 
 /// A step towards the planned ring.
@@ -275,7 +276,7 @@ mod tests {
 
     fn steps(topology: &Topology, reports: &Reports) -> Vec<RebalanceStep> {
         let planned = &Ring::of(topology);
-        let idle_copies = BTreeMap::new();
+        let idle_copies = SmallMap::new();
         next_rebalance_steps(&RebalanceView { topology, planned, reports, idle_copies })
     }
 
@@ -369,7 +370,7 @@ mod tests {
         reports.get_mut(&target).expect("a shard").moves.incoming = Some(copy);
         let steps = |reports: &Reports, idle| {
             let planned = &Ring::of(&topology);
-            let idle_copies = BTreeMap::from([(target, idle)]);
+            let idle_copies = SmallMap::from([(target, idle)]);
             next_rebalance_steps(&RebalanceView {
                 topology: &topology,
                 planned,

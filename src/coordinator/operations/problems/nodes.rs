@@ -1,8 +1,9 @@
 //! The problems of a machine. Each is reported once, however many replicas the machine has.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 
 use sagedb_base::limits::SLOW_SYNC;
+use sagedb_base::small::SmallMap;
 use sagedb_types::http::{
     DATA_CORRUPT, DISK_REPLACED, GroupBody, Problem, ReplicaStatus, Role, Severity, Unreachable,
 };
@@ -15,7 +16,7 @@ use crate::coordinator::operations::problems::voters::{spare_voters, voters};
 pub(super) const CERTIFICATE_EXPIRED: &str = "certificate expired";
 
 /// The members of all groups, by the URL of their process.
-pub(super) struct NodeReports<'a>(BTreeMap<&'a str, NodeReport<'a>>);
+pub(super) struct NodeReports<'a>(SmallMap<&'a str, NodeReport<'a>>);
 
 #[derive(Default)]
 struct NodeReport<'a> {
@@ -26,7 +27,7 @@ struct NodeReport<'a> {
 
 impl<'a> NodeReports<'a> {
     pub(super) fn new(groups: &'a [GroupBody]) -> Self {
-        let mut nodes = BTreeMap::<_, NodeReport<'_>>::new();
+        let mut nodes = SmallMap::<_, NodeReport<'_>>::new();
         for group in groups {
             for replica in &group.replicas {
                 nodes.entry(node_of(&replica.url)).or_default().responding.push((group, replica));

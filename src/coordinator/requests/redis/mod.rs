@@ -43,6 +43,7 @@ use sagedb_base::limits::{
     WRITE_BYTES_MAX,
 };
 use sagedb_base::runtime::boxed_in_place;
+use sagedb_base::small::SmallMap;
 use sagedb_protocol::output::PipelineReply;
 use sagedb_protocol::redis::{Invocation, Pipeline, RedisClient, Unit, UnitResult};
 use sagedb_protocol::versions::{DELIVERY_LEVEL, QUEUES_LEVEL};
@@ -205,7 +206,7 @@ impl<P: Peers> Router<P> {
     /// several groups, or cross-shard ones.
     async fn in_ring(&self, ring: &RingSnapshot, origin: Origin<'_>, units: &[Unit]) -> Replies {
         // Collect units by group, up to the first that is cross-shard or must keep its order.
-        let mut groups: BTreeMap<GroupId, (Key, Vec<usize>)> = BTreeMap::new();
+        let mut groups: SmallMap<GroupId, (Key, Vec<usize>)> = SmallMap::new();
         let mut are_independent = true;
         for (index, unit) in units.iter().enumerate() {
             let Route { group: Some((group, key)), is_independent } =

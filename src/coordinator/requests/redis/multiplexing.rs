@@ -5,7 +5,6 @@
 //! slow, or whose key has moved. Each client without a reply then sends its own request.
 //! That also happens if the request is dropped, because one of its clients has [left](presence).
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use keyspace::command::Run;
@@ -13,6 +12,7 @@ use keyspace::effect::LogPosition;
 use parking_lot::Mutex;
 use sagedb_base::limits::REQUEST_TIMEOUT_DEFAULT;
 use sagedb_base::presence::{self, ClientLeft, Presence};
+use sagedb_base::small::SmallMap;
 use sagedb_protocol::command::ClientWrite;
 use sagedb_protocol::kv::WriteRequest;
 use sagedb_protocol::output::PipelineReply;
@@ -60,7 +60,7 @@ struct Sharer {
 #[derive(Debug)]
 pub(super) struct Multiplexer<P> {
     dispatcher: Arc<Dispatcher<P>>,
-    open: Mutex<BTreeMap<GroupId, Vec<OpenRequest>>>,
+    open: Mutex<SmallMap<GroupId, Vec<OpenRequest>>>,
     /// Counts the clients that wait for a reply: each holds a clone.
     busy: Arc<()>,
 }

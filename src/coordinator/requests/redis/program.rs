@@ -13,7 +13,7 @@
 //!
 //! A script runs in the coordinator, and each command that it calls is executed in the same way.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -23,6 +23,7 @@ use keyspace::command::{Access, Run};
 use keyspace::redis::error::{Abort, CommandError};
 use keyspace::redis::reply::Reply;
 use sagedb_base::limits::{EXECUTION_TIME_MAX, INLINE_TIME_MAX, REPLY_BYTES_MAX};
+use sagedb_base::small::SmallMap;
 use sagedb_protocol::cross_shard::{RedisWork, Work, WorkResult};
 use sagedb_protocol::redis::{Exec, Invocation, RedisClient, Unit};
 use sagedb_protocol::versions::DELIVERY_LEVEL;
@@ -261,7 +262,7 @@ impl<'a, P: Peers> Program<'a, P> {
         self.transaction.instant += 1;
 
         // The script must not run before its declared keys are locked, which may take long.
-        self.send(BTreeMap::new()).await?;
+        self.send(SmallMap::new()).await?;
 
         let queued = host::now();
         let memory_max = self.memory.script_limit();
@@ -536,7 +537,7 @@ impl<'a, P: Peers> Program<'a, P> {
         let order: Vec<GroupId> = units.iter().map(|unit| self.group_of(&unit.keys())).collect();
         let groups = self.by_group(units, Unit::keys);
 
-        let mut replies = BTreeMap::new();
+        let mut replies = SmallMap::new();
         for (group, result) in self.step(groups, RedisWork::Units, self.allows_oom).await? {
             if let WorkResult::Replies(own) = result {
                 replies.insert(group, own.into_iter());
@@ -579,9 +580,9 @@ impl<'a, P: Peers> Program<'a, P> {
         groups: ByGroup<T>,
         work: impl Fn(Vec<T>) -> RedisWork,
         allows_oom: bool,
-    ) -> Result<BTreeMap<GroupId, WorkResult>, TxnStop> {
+    ) -> Result<SmallMap<GroupId, WorkResult>, TxnStop> {
         if groups.is_empty() {
-            return Ok(BTreeMap::new());
+            return Ok(SmallMap::new());
         }
 
         let steps = groups.into_iter().map(|(group, (lock, own))| {
@@ -595,8 +596,8 @@ impl<'a, P: Peers> Program<'a, P> {
     /// Executes steps, and locks the declared keys unless that has happened.
     async fn send(
         &mut self,
-        steps: BTreeMap<GroupId, GroupStep>,
-    ) -> Result<BTreeMap<GroupId, WorkResult>, TxnStop> {
+        steps: SmallMap<GroupId, GroupStep>,
+    ) -> Result<SmallMap<GroupId, WorkResult>, TxnStop> {
         let sent = host::now();
         let is_first = !self.transaction.has_begun();
         let results = self.transaction.step(steps).await?;
@@ -613,7 +614,7 @@ impl<'a, P: Peers> Program<'a, P> {
 }
 
 /// The keys to lock in each group, and its share of some work.
-type ByGroup<T> = BTreeMap<GroupId, (BTreeSet<Key>, Vec<T>)>;
+type ByGroup<T> = SmallMap<GroupId, (BTreeSet<Key>, Vec<T>)>;
 
 /// Another command in the database of `call`.
 fn derived_call(call: &Invocation, name: &'static str, args: &[&Bytes]) -> Invocation {

@@ -1,5 +1,7 @@
 //! Only a majority of all voters can call a replica wrong, and never a majority of them.
 
+use std::collections::BTreeMap;
+
 use proptest::collection::{btree_map, vec};
 use proptest::prelude::*;
 use sagedb_types::ids::{LogId, StateHash};

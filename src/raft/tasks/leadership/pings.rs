@@ -1,11 +1,11 @@
 //! Keeps the health of the other members current, and probes a leader that may have ended.
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
 use sagedb_base::limits::DIAL_WAIT;
 use sagedb_base::runtime;
+use sagedb_base::small::SmallMap;
 use sagedb_rpc::CallError;
 use sagedb_types::deadline::Deadline;
 use sagedb_types::ids::{NodeId, Vote};
@@ -24,7 +24,7 @@ const PROBE_PAUSE: Duration = Duration::from_millis(5);
 
 /// Keeps a task for each other member, so that a silent one delays no other.
 pub(super) async fn ping_members(group: &Arc<RaftGroup>) {
-    let mut tasks = BTreeMap::new();
+    let mut tasks = SmallMap::new();
     loop {
         let mut members = group.members();
         members.retain(|member| member.node != group.me.node);
@@ -32,8 +32,8 @@ pub(super) async fn ping_members(group: &Arc<RaftGroup>) {
         group.peers.retain(|node| members.iter().any(|member| member.node == node));
 
         for member in members {
-            let start = |member: &Member| runtime::spawn(ping(Arc::clone(group), member.clone()));
-            tasks.entry(member).or_insert_with_key(|member| AbortOnDropHandle::new(start(member)));
+            let start = || runtime::spawn(ping(Arc::clone(group), member.clone()));
+            tasks.entry(member.clone()).or_insert_with(|| AbortOnDropHandle::new(start()));
         }
         drop(timeout(PING_PAUSE, group.leadership_changed()).await);
     }

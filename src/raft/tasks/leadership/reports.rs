@@ -1,9 +1,8 @@
 //! Reports changes of leader and of members, and outages: in the log, the metrics and the
 //! telemetry.
 
-use std::collections::BTreeMap;
-
 use sagedb_base::logs::outage::{Notice, Outage};
+use sagedb_base::small::SmallMap;
 use sagedb_types::host;
 use sagedb_types::http::telemetry::ClusterEventKind;
 use sagedb_types::ids::{NodeId, Term, Vote};
@@ -22,7 +21,7 @@ pub(super) struct Reports {
     /// The last term in which this replica has stood for election, or else its term at the start.
     stood_in: Term,
     /// Each member's URL, and whether it votes.
-    members: BTreeMap<NodeId, (String, bool)>,
+    members: SmallMap<NodeId, (String, bool)>,
     outage: Outage,
 }
 
@@ -33,7 +32,7 @@ impl Reports {
             replica,
             leader: None,
             stood_in,
-            members: BTreeMap::new(),
+            members: SmallMap::new(),
             outage: Outage::default(),
         }
     }
