@@ -13,10 +13,9 @@
 //!
 //! So the number of requests doesn't depend on the retention, and is linear in that of replicas.
 
-use std::collections::BTreeMap;
-
 use anyhow::{Context, anyhow, bail, ensure};
 use futures::future::join_all;
+use rustc_hash::FxHashMap;
 use sagedb_base::small::SmallMap;
 use sagedb_types::clock::TimestampMs;
 use sagedb_types::ids::{GroupId, Index};
@@ -90,7 +89,7 @@ struct GroupReader {
     until: Option<TimestampMs>,
     /// The listed objects, by the [`fingerprint`] of their names, each with its
     /// [stamp](ArchiveObject::stamp).
-    stamps: BTreeMap<u64, (u64, Content)>,
+    stamps: FxHashMap<u64, (u64, Content)>,
     audit: Option<Audit>,
 }
 

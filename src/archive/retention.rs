@@ -2,8 +2,7 @@
 //!
 //! Only chains count, so a hole or an unfinished snapshot never causes a deletion, nor stops one.
 
-use std::collections::BTreeSet;
-
+use rustc_hash::FxHashSet;
 use sagedb_types::clock::TimestampMs;
 
 use crate::archive::catalog::chains;
@@ -19,7 +18,7 @@ pub(crate) fn obsolete(
     let chains = chains(objects);
     let newest = chains.iter().map(|chain| chain.until).max().filter(|_| is_in_ring);
     let horizon = newest.map_or(horizon, |newest| newest.min(horizon));
-    let mut needed = BTreeSet::new();
+    let mut needed = FxHashSet::default();
     for chain in chains.iter().filter(|chain| chain.until >= horizon) {
         let base = chain.snapshots.iter().rposition(|it| it.time <= horizon).unwrap_or(0);
         for snapshot in &chain.snapshots[base..] {

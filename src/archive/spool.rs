@@ -1,10 +1,11 @@
 //! Downloaded objects in a temporary file. A restore reads the log twice, to find a consistent cut
 //! and to replay it, and the link to the bucket may be thin.
 
-use std::collections::BTreeMap;
 use std::fs::File;
 use std::io;
 use std::os::unix::fs::FileExt;
+
+use rustc_hash::FxHashMap;
 
 /// Further objects are downloaded again, because a restore needs the space for its states.
 const SPOOL_BYTES_MAX: u64 = 1024 * 1024 * 1024;
@@ -16,12 +17,12 @@ pub(super) struct Spool {
     file: File,
     end: u64,
     /// The offset and the length of each object, by its path.
-    objects: BTreeMap<String, (u64, usize)>,
+    objects: FxHashMap<String, (u64, usize)>,
 }
 
 impl Spool {
     pub(super) fn new() -> io::Result<Self> {
-        Ok(Self { file: tempfile::tempfile()?, end: 0, objects: BTreeMap::new() })
+        Ok(Self { file: tempfile::tempfile()?, end: 0, objects: FxHashMap::default() })
     }
 
     /// Keeps an object if there is space for it.

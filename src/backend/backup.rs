@@ -1,10 +1,10 @@
 //! Starts a backup: all groups freeze their states at one point in time, and then stream them.
 
-use std::collections::BTreeSet;
 use std::io;
 use std::sync::Arc;
 
 use futures::future::try_join_all;
+use rustc_hash::FxHashSet;
 use sagedb_protocol::backup::{BackupRequest, BackupStart, Decisions, FrozenTxns};
 use sagedb_protocol::cross_shard::TxnId;
 use sagedb_rpc::{CallError, FrameReceiver, FrameSender, exchange};
@@ -97,7 +97,7 @@ impl GroupBackup {
         // A cross-shard transaction may be decided in one frozen state and only prepared in
         // another. Each group learns which of its prepared transactions are decided, so that the
         // backup has all of a transaction or none of it.
-        let decided: BTreeSet<TxnId> =
+        let decided: FxHashSet<TxnId> =
             frozen.iter().flat_map(|group| group.decided.clone()).collect();
         let started = groups.into_iter().zip(frozen).map(async |(mut group, frozen)| {
             let prepared = frozen.prepared.into_iter();

@@ -12,12 +12,12 @@
 //! - A lone reply may have any size.
 
 use std::cmp::Reverse;
-use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
 use parking_lot::Mutex;
+use rustc_hash::FxHashMap;
 use sagedb_base::runtime;
 use tokio::sync::Notify;
 use tokio::time::{Instant, sleep, timeout};
@@ -45,9 +45,9 @@ struct SharedBuffers {
 #[derive(Debug, Default)]
 struct UnreadReplies {
     soft_limit_bytes: usize,
-    replies: BTreeMap<u64, UnreadReply>,
+    replies: FxHashMap<u64, UnreadReply>,
     /// How often the replies contain each buffer.
-    holders: BTreeMap<BufferId, usize>,
+    holders: FxHashMap<BufferId, usize>,
     /// The size of these buffers.
     bytes: usize,
     reserved_bytes: usize,
@@ -66,7 +66,7 @@ struct UnreadReply {
     reader: Arc<ReplyReader>,
 }
 
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+#[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
 struct BufferId {
     address: usize,
     len: usize,

@@ -10,9 +10,8 @@
 //! | a step depends on an index, but the log has no such step of its transaction | that entry |
 //! | a participant has aborted a transaction | the transaction's `Decide` |
 
-use std::collections::BTreeSet;
-
 use keyspace::effect::LogPosition;
+use rustc_hash::FxHashSet;
 use sagedb_base::small::SmallMap;
 use sagedb_protocol::command::Action;
 use sagedb_protocol::cross_shard::{Decision, TxnId, TxnStep};
@@ -22,7 +21,7 @@ use sagedb_types::ids::{GroupId, Index};
 use crate::offline::history::{GroupHistory, Progress};
 
 /// A step of two-phase commit on which a step of another group depends.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Clone, Copy, PartialEq, Eq, Hash)]
 enum Step {
     Prepare,
     Decide,
@@ -36,11 +35,11 @@ struct TxnLog {
     first: Index,
     /// For each other group, the last entry on which the snapshot depends.
     snapshot_needs: Vec<LogPosition>,
-    steps: BTreeSet<(TxnId, Step)>,
+    steps: FxHashSet<(TxnId, Step)>,
     /// The transactions that the log decides, with the `Prepare` of each participant.
     decisions: Vec<(Index, TxnId, Vec<LogPosition>)>,
     /// The transactions that are prepared at the end of the log.
-    open: BTreeSet<TxnId>,
+    open: FxHashSet<TxnId>,
     /// The steps that other groups must have, and by which entry.
     needs: Vec<(LogPosition, TxnId, Step)>,
     /// The first entry after the log.

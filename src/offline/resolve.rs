@@ -3,10 +3,10 @@
 //! A prepared transaction commits if its deciding group has the decision. A range that was handed
 //! over belongs to the target if that has the last part of the copy, and otherwise to the source.
 
-use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use anyhow::ensure;
+use rustc_hash::FxHashSet;
 use sagedb_base::small::SmallMap;
 use sagedb_protocol::command::{Action, RaftCommand};
 use sagedb_protocol::cross_shard::{Decision, TxnId};
@@ -21,8 +21,8 @@ use crate::store::state::State;
 /// What the groups need to know of each other.
 #[derive(Default)]
 pub(super) struct Resolution {
-    prepared: BTreeSet<TxnId>,
-    committed: BTreeSet<TxnId>,
+    prepared: FxHashSet<TxnId>,
+    committed: FxHashSet<TxnId>,
     claims: SmallMap<GroupId, Arc<Claim>>,
     moves: SmallMap<GroupId, Arc<Moves>>,
 }

@@ -26,11 +26,12 @@ mod outages;
 mod rebalancing;
 mod unused_groups;
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
 use futures::future::join_all;
+use rustc_hash::FxHashMap;
 use sagedb_base::documents::DocumentKind;
 use sagedb_base::limits::ASK_TIMEOUT;
 use sagedb_protocol::peer::Identity;
@@ -206,12 +207,12 @@ impl<P: Peers> RingDiscovery<P> {
     }
 
     /// The members of the groups that are polled seldom, with whether this round polls each.
-    fn remote_members(&self, ring: &RingSnapshot) -> BTreeMap<Arc<str>, bool> {
+    fn remote_members(&self, ring: &RingSnapshot) -> FxHashMap<Arc<str>, bool> {
         let mut own =
             ring.groups.iter().filter(|group| self.dispatcher.peers.replica(group.id).is_some());
         // If its own groups are in doubt, this node may be cut off from all.
         let is_idle = ring.is_settled && own.any(|group| !group.is_doubtful());
-        let mut remote = BTreeMap::new();
+        let mut remote = FxHashMap::default();
         if !is_idle || ring.groups.len() <= ASK_ROUNDS_IDLE {
             return remote;
         }

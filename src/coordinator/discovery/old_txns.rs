@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use rustc_hash::FxHashMap;
 use sagedb_base::limits::ROUTE_PAUSE_MAX;
 use sagedb_base::runtime;
 use sagedb_protocol::cross_shard::TxnId;
@@ -20,7 +21,7 @@ use crate::coordinator::ring_snapshot::RingSnapshot;
 
 /// The transactions that this coordinator is resolving.
 #[derive(Default)]
-pub(crate) struct OldTxnsTasks(BTreeMap<TxnId, AbortOnDropHandle<()>>);
+pub(crate) struct OldTxnsTasks(FxHashMap<TxnId, AbortOnDropHandle<()>>);
 
 impl OldTxnsTasks {
     /// Resolves all old transactions that the groups have reported.

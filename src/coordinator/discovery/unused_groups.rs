@@ -1,7 +1,6 @@
 //! Finds groups that `--shards` names although they are not part of the ring, and logs each once.
 
-use std::collections::BTreeSet;
-
+use rustc_hash::FxHashSet;
 use sagedb_types::ids::GroupId;
 use sagedb_types::ring::topology::{Member, Topology};
 
@@ -11,12 +10,12 @@ use crate::coordinator::reports::Reports;
 pub(crate) struct UnusedGroups {
     /// Replicas of groups that are about to join the ring, by URL.
     joining: Vec<String>,
-    logged: BTreeSet<GroupId>,
+    logged: FxHashSet<GroupId>,
 }
 
 impl UnusedGroups {
     pub(crate) fn new(joining: Vec<String>) -> Self {
-        Self { joining, logged: BTreeSet::new() }
+        Self { joining, logged: FxHashSet::default() }
     }
 
     /// The groups that an operator could add to the ring: their names, and the URLs of their

@@ -12,6 +12,7 @@ use futures::future::join_all;
 use futures::stream::FuturesUnordered;
 use futures::{FutureExt, StreamExt};
 use parking_lot::Mutex;
+use rustc_hash::FxHashSet;
 use sagedb_base::limits::{REQUEST_TIMEOUT_DEFAULT, ROUTE_PAUSE_MAX};
 use sagedb_protocol::kv::Get;
 use sagedb_types::deadline::Deadline;
@@ -49,7 +50,7 @@ pub(crate) async fn count<P: Peers>(
     let groups: Vec<_> = groups.filter(|group| ring.key_in(group.id).is_some()).collect();
 
     // The count is updated whenever another member has caught up.
-    let applied = Mutex::new(BTreeSet::new());
+    let applied = Mutex::new(FxHashSet::default());
     let on_member = |url: Arc<str>| {
         let urls = |group: &&Arc<GroupView>| {
             group.members().iter().map(|member| Arc::clone(&member.url)).collect()
@@ -66,7 +67,7 @@ pub(crate) async fn count<P: Peers>(
 
 /// The least number of followers that a group has at nodes without a lagging member. For example,
 /// if one of three nodes lags in any group, that number is 1.
-fn current_replicas(groups: &[Vec<Arc<str>>], applied: &BTreeSet<Arc<str>>) -> usize {
+fn current_replicas(groups: &[Vec<Arc<str>>], applied: &FxHashSet<Arc<str>>) -> usize {
     let lagging = groups.iter().flatten().filter(|url| !applied.contains(*url));
     let lagging: BTreeSet<&str> = lagging.map(|url| node_of(url)).collect();
     let current =
@@ -89,7 +90,7 @@ async fn follow_members<P: Peers>(
     };
 
     // Ask each member once, including those that join while the client waits.
-    let mut asked = BTreeSet::new();
+    let mut asked = FxHashSet::default();
     let mut answers = FuturesUnordered::new();
     loop {
         for member in group.members() {
@@ -145,7 +146,8 @@ mod tests {
     fn a_node_counts_once_it_serves_all_groups() {
         let url = |node, shard| Arc::from(format!("http://n{node}:4000/shards/{shard}"));
         let groups = ["a", "b"].map(|shard| (1..=3).map(|node| url(node, shard)).collect());
-        let mut applied = BTreeSet::from([url(1, "a"), url(3, "a"), url(1, "b"), url(2, "b")]);
+        let mut applied =
+            FxHashSet::from_iter([url(1, "a"), url(3, "a"), url(1, "b"), url(2, "b")]);
         assert_eq!(current_replicas(&groups, &applied), 0);
         applied.insert(url(2, "a"));
         assert_eq!(current_replicas(&groups, &applied), 1);

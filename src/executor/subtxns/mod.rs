@@ -6,6 +6,7 @@ pub(super) mod expiring_fields;
 use std::collections::{BTreeMap, BTreeSet};
 
 use keyspace::WriteSet;
+use rustc_hash::FxHashMap;
 use sagedb_base::limits::{OPEN_TXNS_MAX, REQUEST_TIMEOUT_MAX};
 use sagedb_protocol::cross_shard::{StepReply, Subtxn, TxnId};
 use sagedb_types::clock::TimestampMs;
@@ -48,7 +49,7 @@ pub(super) struct SubtxnState {
 #[derive(Debug, Default)]
 #[cfg_attr(test, derive(Clone))]
 pub(super) struct Subtxns {
-    held: BTreeMap<TxnId, SubtxnState>,
+    held: FxHashMap<TxnId, SubtxnState>,
     holders: BTreeMap<Key, TxnId>,
 }
 

@@ -23,6 +23,7 @@ use keyspace::collections::{Collection, Kind, Mutation};
 use keyspace::effect::EffectOp;
 use keyspace::event::KeyEvent;
 use keyspace::redis::reply::Reply;
+use rustc_hash::FxHashMap;
 use sagedb_base::knobs;
 use sagedb_base::planted::{self, Bug};
 use sagedb_protocol::blocking::{Cancel, Park, PollerId};
@@ -55,7 +56,7 @@ pub(crate) trait Pollers: fmt::Debug + Send + Sync {
 pub(in crate::executor) struct Blocked {
     commands: BTreeMap<Arrival, ParkedCommand>,
     /// The command of each session slot. A slot has only one write in flight.
-    by_slot: BTreeMap<(SessionId, u32), Arrival>,
+    by_slot: FxHashMap<(SessionId, u32), Arrival>,
     /// For each key, the commands that compete for the same thing.
     queues: BTreeMap<Key, BTreeMap<Awaited, BTreeSet<Arrival>>>,
     /// `None` means that every node is ready.

@@ -4,7 +4,7 @@
 //! lists that are configured for it, the group stores a copy under a hidden key: a *kept pop*. The
 //! leader has a timer for each in its memory, which a node can restart with an *extension*.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, HashSet};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -86,7 +86,7 @@ fn overdue(seen: &BTreeMap<Key, Instant>, now: Instant) -> Vec<Key> {
         |age| seen.iter().filter(move |(_, since)| now >= **since + age).map(|(kept, _)| kept);
 
     // The kept pops of one list have the same token.
-    let lists: BTreeSet<_> = older_than(CONFIRM_TIMEOUT).map(names::staging_token).collect();
+    let lists: HashSet<_> = older_than(CONFIRM_TIMEOUT).map(names::staging_token).collect();
     older_than(COMPANION_AGE)
         .filter(|kept| lists.contains(&names::staging_token(kept)))
         .cloned()

@@ -17,7 +17,7 @@
 //!
 //! Other pops have no copy. One that has served a client who had already left is undone by a push.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::VecDeque;
 use std::mem;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
@@ -26,6 +26,7 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use keyspace::redis::reply::{Reply, show_double};
 use parking_lot::Mutex;
+use rustc_hash::FxHashMap;
 use sagedb_base::limits::VALUE_BYTES_MAX;
 use sagedb_base::planted::{self, Bug};
 use sagedb_base::presence;
@@ -65,7 +66,7 @@ pub(in crate::resp) struct Deliveries {
 #[derive(Default)]
 struct Pops {
     /// By the id of the client.
-    pending: BTreeMap<u64, PendingPops>,
+    pending: FxHashMap<u64, PendingPops>,
     delivered: Vec<Key>,
     undelivered: Vec<Key>,
 }

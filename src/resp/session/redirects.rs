@@ -12,7 +12,7 @@
 //!    in Redis Cluster. It is discarded if the client has sent it before it could see the error.
 //!    Other transactions commit, because the client may have left the connection to a pool.
 
-use std::collections::BTreeMap;
+use std::collections::HashMap;
 
 use bytes::Bytes;
 use keyspace::command::{Access, Command, Run};
@@ -31,11 +31,11 @@ pub(super) struct Redirects {
     /// Whether this batch, or its transaction, may use slots of other replicas.
     pub(super) has_foreign_slots: bool,
     /// The errors that slots have got in this batch.
-    in_batch: BTreeMap<u16, CommandError>,
+    in_batch: HashMap<u16, CommandError>,
     /// A bit for each slot that was ever redirected.
     ever: Vec<u8>,
     /// The slots of redirected `WATCH`es, until the next transaction ends.
-    unwatched: BTreeMap<u16, CommandError>,
+    unwatched: HashMap<u16, CommandError>,
     /// Whether a redirected `WATCH` is in the current pipeline.
     has_unseen_watch: bool,
 }

@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use rustc_hash::FxHashSet;
 use sagedb_protocol::peer::Identity;
 use sagedb_types::ids::ClusterId;
 use sagedb_types::ring::partitioner::Partitioner;
@@ -77,10 +78,10 @@ impl ClaimView {
         }
 
         // A ring is discarded if another ring covers a strict superset of its URLs in `--shards`.
-        let given = |ring: &Topology| -> BTreeSet<&String> {
+        let given = |ring: &Topology| -> FxHashSet<&String> {
             self.given.iter().filter(|url| Self::has_url(ring, groups, url)).collect()
         };
-        let all: Vec<BTreeSet<&String>> = rings.iter().map(|ring| given(ring)).collect();
+        let all: Vec<FxHashSet<&String>> = rings.iter().map(|ring| given(ring)).collect();
         let is_covered = |ring: &&Topology| {
             let given = given(ring);
             all.iter().any(|other| given.len() < other.len() && given.is_subset(other))

@@ -11,9 +11,9 @@
 //!
 //! [`super`] has an example.
 
-use std::collections::BTreeSet;
 use std::time::Duration;
 
+use rustc_hash::FxHashSet;
 use sagedb_base::small::SmallMap;
 use sagedb_protocol::command::Action;
 use sagedb_protocol::moves::{HandedOver, Incoming, MoveStep, Ranges};
@@ -145,7 +145,7 @@ fn end_of_move(handed_over: &HandedOver, source: GroupId, reports: &Reports) -> 
 fn moves_to_start(view: &RebalanceView<'_>) -> Vec<Move> {
     // Each group is the source of one move at a time, to limit the impact on its clients.
     let copies = view.reports.values().filter_map(|report| report.moves.incoming.as_ref());
-    let mut busy: BTreeSet<GroupId> = copies.map(|copy| copy.source).collect();
+    let mut busy: FxHashSet<GroupId> = copies.map(|copy| copy.source).collect();
 
     let mut moves = Vec::new();
     for (number, target) in view.topology.groups.iter().enumerate() {
@@ -172,7 +172,7 @@ fn largest_move(
     target: GroupId,
     of_target: &Identity,
     missing: &[HashRange],
-    busy: &BTreeSet<GroupId>,
+    busy: &FxHashSet<GroupId>,
 ) -> Option<Move> {
     let move_from = |source: &Group| {
         let (of_source, claim) = view.member(source.id)?;

@@ -25,7 +25,7 @@ mod pushes;
 mod split;
 
 use std::borrow::Borrow;
-use std::collections::BTreeMap;
+use std::collections::HashMap;
 use std::slice;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -82,7 +82,7 @@ pub(crate) struct Router<P> {
     multiplexer: Arc<Multiplexer<P>>,
     parker: Arc<Parker<P>>,
     /// When scripts last turned out to use keys of several groups, by their hashes.
-    cross_shard_scripts: Mutex<BTreeMap<Bytes, Instant>>,
+    cross_shard_scripts: Mutex<HashMap<Bytes, Instant>>,
 }
 
 /// Where a unit executes.

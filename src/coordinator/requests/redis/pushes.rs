@@ -7,7 +7,7 @@
 //! Further pushes take nothing from a blocked client, and don't end the transaction. Otherwise a
 //! queue with idle workers would need a two-phase commit for each job.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, HashMap};
 use std::mem;
 
 use sagedb_protocol::redis::Invocation;
@@ -30,7 +30,7 @@ pub(super) type UnitIndex = usize;
 #[derive(Default)]
 pub(super) struct Pushes {
     /// The first unit that has pushed to each key; `None` once the key has had a conflict.
-    first_push: BTreeMap<Key, Option<UnitIndex>>,
+    first_push: HashMap<Key, Option<UnitIndex>>,
     /// See [`Pushes::take_conflicts`].
     conflicts: BTreeMap<Key, UnitIndex>,
 }
