@@ -253,7 +253,7 @@ impl ClusterArchive {
         })
         .await?;
         Ok(on_thread(move || {
-            objects.sort_unstable_by_key(|object| object.name);
+            ArchiveObject::sort_by_name(&mut objects);
             objects
         })
         .await?)
@@ -317,7 +317,7 @@ fn list_files(path: &std::path::Path, folder: &str, after: &str) -> io::Result<V
             Err(error) => return Err(error),
         }
     }
-    objects.sort_unstable_by_key(|object| object.name);
+    ArchiveObject::sort_by_name(&mut objects);
     Ok(objects)
 }
 

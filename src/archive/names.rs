@@ -108,6 +108,10 @@ impl SnapshotName {
 }
 
 impl ArchiveObject {
+    pub(crate) fn sort_by_name(objects: &mut [Self]) {
+        objects.sort_unstable_by_key(|object| object.name);
+    }
+
     /// An object of which only the name is known.
     pub(super) fn named(name: ObjectName) -> Self {
         Self { name, bytes: 0, stamp: 0 }

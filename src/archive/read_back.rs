@@ -145,7 +145,7 @@ impl ReadBack {
                 ensure!(ring.is_some(), "the current topology is missing in {RINGS}/");
             }
             ensure!(is_complete, "the archive has no restorable point");
-            objects.sort_unstable_by_key(|object| object.name);
+            ArchiveObject::sort_by_name(&mut objects);
             let since = ring.as_ref().map_or(0, |(time, _)| *time);
             let catalog = Catalog::new(archive.clone(), objects, ring.into_iter().collect());
             let newest = restore::newest_point(&catalog)?;
@@ -205,7 +205,7 @@ impl GroupReader {
         // The listing of a directory can miss one new file, and have the next.
         let is_settled = |name: SegmentName| name.until <= from.now || Some(name.next) <= uploaded;
         objects.extend(log.into_iter().filter(|object| object.segment().is_some_and(is_settled)));
-        objects.sort_unstable_by_key(|object| object.name);
+        ArchiveObject::sort_by_name(&mut objects);
 
         let verified = self.verify(archive, snapshot, &objects, uploaded).await;
         let is_readable = verified.as_ref().err().is_none_or(anyhow::Error::is::<BadObject>);
@@ -300,7 +300,7 @@ impl GroupReader {
         self.stamps = objects.iter().map(classify).collect();
         let content = |object: &ArchiveObject| self.stamps.get(&key(object)).map(|known| known.1);
         objects.retain(|object| content(object) != Some(Content::Intact));
-        objects.sort_by_cached_key(|object| content(object));
+        objects.sort_by_key(|object| content(object));
         let mut bytes: u64 = 0;
         for object in objects.into_iter().rev().take(CONTENT_OBJECTS_MAX) {
             self.stamps.insert(key(object), (object.stamp, Content::Suspect));

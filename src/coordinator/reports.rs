@@ -4,7 +4,7 @@
 //! true of its group at some time, and all decisions must be safe under that assumption.
 
 use sagedb_base::limits::MEMBERS_MAX;
-use sagedb_base::small::SmallMap;
+use sagedb_base::small::{self, SmallMap};
 use sagedb_protocol::peer::Identity;
 use sagedb_types::ids::GroupId;
 use sagedb_types::ring::hash::HashRange;
@@ -48,7 +48,7 @@ fn combine_group(reports: &[&Identity]) -> Identity {
     if members.is_empty() {
         members = reports.iter().map(|report| report.member.clone()).collect();
     }
-    members.sort_by(|a, b| a.url.cmp(&b.url).then(a.node.cmp(&b.node)));
+    small::sort_by(&mut members, |a, b| a.url.cmp(&b.url).then(a.node.cmp(&b.node)));
     members.truncate(MEMBERS_MAX);
 
     // For each leader: how many members name it, and, to break ties, whether it names itself.

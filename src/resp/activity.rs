@@ -147,10 +147,11 @@ impl ClientActivity {
     /// The fields of `INFO errorstats`.
     pub(super) fn error_fields(&self) -> BTreeMap<String, String> {
         let errors = self.errors.lock();
-        errors
-            .iter()
-            .map(|(code, count)| (format!("errorstat_{code}"), format!("count={count}")))
-            .collect()
+        let mut fields = BTreeMap::new();
+        for (code, count) in &*errors {
+            fields.insert(format!("errorstat_{code}"), format!("count={count}"));
+        }
+        fields
     }
 
     /// `CONFIG RESETSTAT`

@@ -81,8 +81,11 @@ impl Copying {
         let is_moved =
             |key: &Key| is_reached(key) && contains(&self.ranges.0, self.state.token(key));
         let changed = state.map.changed_since(&self.state.map).into_iter().filter(is_moved);
-        let mut items: BTreeMap<_, _> =
-            changed.map(|key| (key.clone(), state.map.get(&key))).collect();
+        let mut items = BTreeMap::new();
+        for key in changed {
+            let item = state.map.get(&key);
+            items.insert(key, item);
+        }
         if planted::bug(Bug::LostChange) {
             items.pop_last();
         }

@@ -8,7 +8,7 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use sagedb_base::small::SmallMap;
+use sagedb_base::small::{self, SmallMap};
 use sagedb_types::url::node_of;
 
 /// Polls of this many nodes cause no overload. If they are slow, a fault must be noticed soon.
@@ -40,7 +40,7 @@ impl ResponseTimes {
     /// nodes, the pause is (20 - 8) / 4 = 3 medians.
     pub(super) fn backoff(&self, asked: &BTreeSet<String>) -> Duration {
         let mut times: Vec<Duration> = self.0.values().copied().collect();
-        times.sort_unstable();
+        small::sort_by(&mut times, Ord::cmp);
         let median = times.get(times.len() / 2).copied().unwrap_or_default();
 
         let nodes: BTreeSet<&str> = asked.iter().map(|url| node_of(url)).collect();

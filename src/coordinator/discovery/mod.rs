@@ -266,8 +266,10 @@ impl<P: Peers> RingDiscovery<P> {
 
     /// Closes all connections except those for polling `urls`, and those to the ring's members.
     fn close_other_connections(&self, urls: BTreeSet<String>, active: Option<&RingSnapshot>) {
-        let identify = urls.into_iter().map(|url| RpcTarget { url, node: None, group: None });
-        let mut targets: BTreeSet<RpcTarget> = identify.collect();
+        let mut targets = BTreeSet::new();
+        for url in urls {
+            targets.insert(RpcTarget { url, node: None, group: None });
+        }
         for group in active.into_iter().flat_map(|active| &active.groups) {
             for member in group.members().into_iter().chain(group.leader()) {
                 targets.insert(group.target(&member));

@@ -46,16 +46,19 @@ pub(crate) fn raft_vote(ours: &Vote) -> VoteOf {
 }
 
 pub(crate) fn membership(theirs: &MembershipOf) -> Membership {
-    Membership {
-        voters: theirs.get_joint_config().clone(),
-        urls: theirs.nodes().map(|(id, node)| (*id, node.addr.clone())).collect(),
+    let mut urls = BTreeMap::new();
+    for (id, node) in theirs.nodes() {
+        urls.insert(*id, node.addr.clone());
     }
+    Membership { voters: theirs.get_joint_config().clone(), urls }
 }
 
 /// Fails on a membership that openraft refuses. Memberships come from peers and files.
 pub(crate) fn raft_membership(ours: &Membership) -> std::io::Result<MembershipOf> {
-    let nodes: BTreeMap<_, _> =
-        ours.urls.iter().map(|(id, url)| (*id, BasicNode::new(url.clone()))).collect();
+    let mut nodes = BTreeMap::new();
+    for (id, url) in &ours.urls {
+        nodes.insert(*id, BasicNode::new(url.clone()));
+    }
     if ours.voters.is_empty() && nodes.is_empty() {
         return Ok(MembershipOf::default());
     }

@@ -268,10 +268,10 @@ impl Replica {
                 .map_err(|reason| format!("{}: {reason}", member.url))?;
         }
 
-        let nodes: BTreeMap<_, _> = members
-            .iter()
-            .map(|member| (member.node, BasicNode::new(member.url.clone())))
-            .collect();
+        let mut nodes = BTreeMap::new();
+        for member in members {
+            nodes.insert(member.node, BasicNode::new(member.url.clone()));
+        }
         self.group.raft.initialize(nodes).await.map_err(|error| error.to_string())?;
         tracing::info!(%group, members = members.len(), "founded the shard");
         Ok(())

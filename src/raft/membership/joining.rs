@@ -239,12 +239,11 @@ impl RaftGroup {
     }
 
     async fn execute(&self, change: &MembershipChange) -> Result<(), String> {
-        let node = |member: &Member| (member.node, BasicNode::new(member.url.clone()));
         match change {
             MembershipChange::Move(moved) => {
                 // If all members have moved, one entry has all their new URLs. With some of the old
                 // ones, a restarted replica could connect to the original of a copy.
-                let nodes = self.members().iter().chain([moved]).map(node).collect();
+                let nodes = raft_nodes(self.members().iter().chain([moved]));
                 self.change_members(ChangeMembers::SetNodes(nodes), FormerVoters::Demote).await
             }
             MembershipChange::Join(joiner, former) => {
@@ -267,7 +266,7 @@ impl RaftGroup {
                 }
 
                 // The joiner copies the data as a learner, and votes only once it has caught up.
-                let nodes = BTreeMap::from([node(joiner)]);
+                let nodes = raft_nodes([joiner]);
                 self.change_members(ChangeMembers::AddNodes(nodes), FormerVoters::Demote).await?;
                 let caught_up = self.caught_up(joiner.node);
                 tokio::time::timeout(CATCH_UP_TIMEOUT, caught_up)
@@ -355,6 +354,15 @@ impl RaftGroup {
             changed.unwrap_or(Ok(())).map_err(|error| error.to_string())?;
         }
     }
+}
+
+/// Members as openraft lists them. If a member occurs twice, its last URL counts.
+fn raft_nodes<'a>(members: impl IntoIterator<Item = &'a Member>) -> BTreeMap<NodeId, BasicNode> {
+    let mut nodes = BTreeMap::new();
+    for member in members {
+        nodes.insert(member.node, BasicNode::new(member.url.clone()));
+    }
+    nodes
 }
 
 #[cfg(test)]

@@ -15,6 +15,7 @@ use openraft::Instant as _;
 use openraft::async_runtime::watch::WatchReceiver;
 use openraft::errors::ForwardToLeader;
 use parking_lot::Mutex;
+use sagedb_base::small;
 use sagedb_rpc::Dialer;
 use sagedb_types::error::Error;
 use sagedb_types::ids::{GroupId, NodeId, Term};
@@ -244,7 +245,7 @@ impl RaftGroup {
             Some(Member { node, url: self.addresses.url(node)? })
         });
         let mut members: Vec<Member> = reachable.collect();
-        members.sort_by(|a, b| a.url.cmp(&b.url));
+        small::sort_by(&mut members, |a, b| a.url.cmp(&b.url));
         members
     }
 

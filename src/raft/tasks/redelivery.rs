@@ -63,12 +63,11 @@ fn update_timers(replica: &Replica) -> Vec<Key> {
         timers.insert(kept, now);
     }
 
-    let with_timer = |kept: Key| {
-        let since = timers.get(&kept).copied().unwrap_or(now);
-        (kept, since)
-    };
-
-    *timers = state.kept_pops().map(with_timer).collect();
+    let earlier = std::mem::take(&mut *timers);
+    for kept in state.kept_pops() {
+        let since = earlier.get(&kept).copied().unwrap_or(now);
+        timers.insert(kept, since);
+    }
     overdue(&timers, now)
 }
 

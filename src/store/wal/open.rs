@@ -259,8 +259,9 @@ fn start(
     } else {
         let first = Segment::create(options, 1, Fill::Reserve)?;
         let position = BatchPosition { segment: 1, offset: START };
-        let first = StoredSegment { segment: Arc::new(first), end: START };
-        (BTreeMap::from([(1, first)]), WalEnd { position, sequence: 1 })
+        let mut files = SegmentFiles::new();
+        files.insert(1, StoredSegment { segment: Arc::new(first), end: START });
+        (files, WalEnd { position, sequence: 1 })
     };
     let current = Arc::clone(&files[&end.position.segment].segment);
     info!(

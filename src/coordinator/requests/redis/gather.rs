@@ -122,9 +122,9 @@ pub(super) fn without_keys(call: &Invocation) -> Reply {
     let client = RedisClient { user: None, value_bytes_max: VALUE_BYTES_MAX, is_importing: false };
     let mut keys = Vec::new();
     call.add_keys(&mut keys);
-    let items = keys.into_iter().map(|key| (key, None)).collect();
+    let mut gathered = Gathered::default();
+    gathered.items.extend(keys.into_iter().map(|key| (key, None)));
 
-    let gathered = Gathered { items, ..Gathered::default() };
     match gathered.execute(&client, call, 0, 0, None) {
         Ok(Try::Done(reply, _)) => reply,
         Ok(Try::NeedsKeys(_) | Try::NeedsSpan(_)) => Reply::Nil,

@@ -129,9 +129,8 @@ pub(crate) fn judge_replica(
         }
 
         // Without a majority for one state, this index proves nothing.
-        let distinct: BTreeSet<Checkpoint> = reported.values().copied().collect();
-        let mut distinct = distinct.into_iter();
-        let Some(theirs) = distinct.find(|one| is_majority(*one, &reported, voters)) else {
+        let mut candidates = reported.values().copied();
+        let Some(theirs) = candidates.find(|one| is_majority(*one, &reported, voters)) else {
             continue;
         };
 

@@ -215,8 +215,8 @@ fn copy(
 
     for (key, item) in items {
         match item {
-            Some(item) => drop(state.map.insert(key, item)),
-            None => state.map.remove(key),
+            Some(item) => drop(state.map.insert(&key, item)),
+            None => state.map.remove(&key),
         }
     }
     incoming.parts += 1;
@@ -249,11 +249,11 @@ fn copy(
 
 /// Computes the new item of each key in a part; `None` deletes the key. The group serves none of
 /// the keys before the last part, so a large collection can arrive in many parts.
-fn assemble<'a>(
+fn assemble(
     state: &State,
-    copied: &'a Copied,
+    copied: &Copied,
     ahead_ms: i64,
-) -> Result<BTreeMap<&'a Key, Option<Item>>, CorruptChunks> {
+) -> Result<BTreeMap<Key, Option<Item>>, CorruptChunks> {
     let mut items = BTreeMap::new();
     for (key, chunk) in &copied.chunks {
         // A chunk builds on earlier chunks of its key: in this part, or already in the map.
@@ -266,7 +266,7 @@ fn assemble<'a>(
         {
             item.expires = item.expires.at().map(|at| at.saturating_add_signed(ahead_ms)).into();
         }
-        items.insert(key, item);
+        items.insert(key.clone(), item);
     }
     Ok(items)
 }
