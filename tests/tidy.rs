@@ -38,6 +38,7 @@ const LAYERS: &[&str] = &[
     "backend",
     "forwarding",
     "coordinator",
+    "openapi",
     "api",
     "resp",
     "fuzz",
@@ -57,7 +58,6 @@ const HOMES: &[(&str, &[&str])] = &[
     ("reqwest", &[]),
     ("clap", &["cli"]),
     ("rustls", &["tls"]),
-    ("utoipa", &["api"]),
 ];
 
 /// The modules of the library that other programs may use.
@@ -267,7 +267,7 @@ fn uses(code: &str, path: &str) -> bool {
 fn modules_do_not_import_each_other_in_circles() {
     let tools =
         ["jepsen/src", "jepsen/checker/src", "jepsen/differential/src", "benches/compare/src"];
-    let crates = "base bench cli client keyspace migrate protocol rpc scripts types users";
+    let crates = "base bench cli client keyspace migrate openapi protocol rpc scripts types users";
     let crates: Vec<_> = crates.split(' ').map(|name| format!("crates/{name}/src")).collect();
     for root in crates.iter().map(String::as_str).chain(["src"]).chain(tools) {
         let files = sources(root).into_iter().map(|path| {

@@ -8,6 +8,7 @@ use axum::http::header::{
 use axum::http::{HeaderMap, HeaderName, HeaderValue, Method};
 use hyper::body::Body as _;
 use sagedb_base::limits::{CONDITION_VERSIONS_MAX, MIN_INDEXES_MAX};
+use sagedb_openapi::operations::{ApiOperation, Content};
 use sagedb_types::error::Error;
 use sagedb_types::http::{
     CONTENT_BYTES, CONTENT_JSON, HEADER_IDEMPOTENCY_KEY, HEADER_MIN_INDEX, HEADER_REQUEST_ID,
@@ -20,7 +21,6 @@ use sagedb_types::kv::write::Condition;
 use sagedb_types::value::ValueKind;
 
 use crate::api::error::invalid;
-use crate::api::operations::{ApiOperation, Content};
 
 /// Headers that change what a request means.
 static CONDITIONS: [&HeaderName; 6] = [

@@ -1,8 +1,7 @@
 //! The HTTP API of any [backend](crate::backend): a replica of one group, or a coordinator.
 //!
 //! ```text
-//! operations             what each operation accepts and returns, also for /openapi.json
-//! routes                 maps operations to handlers
+//! routes                 maps the operations of `sagedb_openapi` to handlers
 //! handlers/              one file for each group of paths
 //! query, headers, body   strict parsers for a request
 //! sender                 authenticates a request
@@ -10,7 +9,7 @@
 //! state                  what the handlers share: the backend, behind a check of rights
 //! response, error        responses and their headers
 //! cross_origin           refuses requests from web pages of other sites
-//! console/, openapi/     the web page at /, /openapi.json and /docs
+//! console/, openapi      the web page at /, /openapi.json and /docs
 //! ```
 //!
 //! Every request ends by its deadline, even if the backend does not answer. A write that may have
@@ -23,7 +22,6 @@ mod error;
 mod handlers;
 mod headers;
 mod openapi;
-mod operations;
 mod query;
 mod response;
 mod rights;

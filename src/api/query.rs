@@ -10,6 +10,7 @@ use std::time::Duration;
 
 use axum::extract::Request;
 use sagedb_base::limits::{REQUEST_TIMEOUT_MAX, TTL_MAX, WATCH_FILTERS_MAX};
+use sagedb_openapi::operations::ApiOperation;
 use sagedb_protocol::watch::Filter;
 use sagedb_types::deadline::Deadline;
 use sagedb_types::error::Error;
@@ -22,7 +23,6 @@ use sagedb_types::units::parse_duration;
 
 use crate::api::error::invalid;
 use crate::api::headers::refuse_unsupported;
-use crate::api::operations::ApiOperation;
 
 /// A request that its operation accepts.
 #[derive(Debug)]

@@ -14,6 +14,7 @@ use futures::future::BoxFuture;
 use parking_lot::Mutex;
 use sagedb_base::logs::{self, Limit, SlowLines};
 use sagedb_base::runtime::boxed_in_place;
+use sagedb_openapi::operations::{self as op, ApiOperation};
 use sagedb_types::error::{Error, NotAllowed};
 use sagedb_types::host;
 use sagedb_types::http::PATH_STATUS;
@@ -29,7 +30,6 @@ use crate::api::handlers::{
 };
 use crate::api::headers::request_id;
 use crate::api::openapi;
-use crate::api::operations::{self as op, ApiOperation};
 use crate::api::query::ApiCall;
 use crate::api::sender::{AdmitClient, LoginFailures, RequestSender};
 use crate::api::state::Api;
@@ -230,7 +230,7 @@ impl Routes {
     /// Adds the description of all operations, including its own. They are served below `base`.
     fn document(self, base: &str) -> Self {
         let own = [&op::OPENAPI, &op::DOCS];
-        let document = Arc::new(openapi::document(&[&self.served[..], &own].concat(), base));
+        let document = Arc::new(openapi::ApiDocs::new([&self.served[..], &own].concat(), base));
         self.add(&op::OPENAPI, &document, openapi::json).add(&op::DOCS, &document, openapi::page)
     }
 

@@ -3,7 +3,6 @@
 //! It needs no other file, so it works offline. As for the console, the page's policy allows only
 //! its own script and style, by their hashes, and only connections to this server.
 
-use axum::body::Bytes;
 use maud::{DOCTYPE, Markup, PreEscaped, html};
 use sagedb_types::ring::hash::sha256_base64;
 use serde_json::Value as Json;
@@ -22,7 +21,7 @@ pub(super) fn policy() -> String {
 }
 
 /// The page that shows `document`.
-pub(super) fn render(document: &Json) -> Bytes {
+pub(super) fn render(document: &Json) -> String {
     let html = html! {
         (DOCTYPE)
         html lang="en" {
@@ -54,7 +53,7 @@ pub(super) fn render(document: &Json) -> Bytes {
             }
         }
     };
-    html.into_string().into()
+    html.into_string()
 }
 
 /// The section of one operation: a form that sends a request, and the possible responses.

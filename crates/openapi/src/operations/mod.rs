@@ -3,6 +3,8 @@
 //! Handlers refuse parameters and conditions that are not listed here, and the `OpenAPI` document
 //! is made from this table.
 
+#![expect(missing_docs, reason = "each operation has a `summary`, and the fields are OpenAPI's")]
+
 mod keys;
 
 use sagedb_types::code::Code;
@@ -16,35 +18,35 @@ use sagedb_types::http::{
     PATH_STATUS, PATH_TARGETS,
 };
 
-pub(super) use self::keys::*;
+pub use self::keys::*;
 
 /// One method of one path.
-pub(super) struct ApiOperation {
+pub struct ApiOperation {
     /// In lower case, as in `OpenAPI`. `get` includes `HEAD`.
-    pub(super) method: &'static str,
-    pub(super) path: &'static str,
-    pub(super) id: &'static str,
-    pub(super) tag: &'static str,
-    pub(super) summary: &'static str,
-    pub(super) description: &'static str,
-    pub(super) query: &'static [&'static str],
+    pub method: &'static str,
+    pub path: &'static str,
+    pub id: &'static str,
+    pub tag: &'static str,
+    pub summary: &'static str,
+    pub description: &'static str,
+    pub query: &'static [&'static str],
     /// The query parameters that can be given more than once.
-    pub(super) repeatable: &'static [&'static str],
-    pub(super) headers: &'static [&'static str],
-    pub(super) body: Content,
+    pub repeatable: &'static [&'static str],
+    pub headers: &'static [&'static str],
+    pub body: Content,
     /// The responses that are not errors.
-    pub(super) responses: &'static [ResponseSpec],
+    pub responses: &'static [ResponseSpec],
     /// The errors beyond those that follow from the fields above: see [`ApiOperation::errors`].
-    pub(super) more_errors: &'static [Code],
+    pub more_errors: &'static [Code],
 }
 
 /// The status, description, content and headers of a response. `X-Sage-Index` and `X-Sage-Lag`
 /// follow from the operation.
-type ResponseSpec = (u16, &'static str, Content, &'static [&'static str]);
+pub type ResponseSpec = (u16, &'static str, Content, &'static [&'static str]);
 
 /// The content of a request or a response.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(super) enum Content {
+pub enum Content {
     None,
     /// A value to store.
     Value,
@@ -62,24 +64,27 @@ pub(super) enum Content {
 
 impl ApiOperation {
     /// Whether the operation is about keys, not about the process.
-    pub(super) fn is_on_keys(&self) -> bool {
+    #[inline]
+    pub fn is_on_keys(&self) -> bool {
         self.tag != PROCESS.tag
     }
 
     /// Whether only users may use the operation, if there are users. The protocol between processes
     /// has certificates instead.
-    pub(super) fn needs_user(&self) -> bool {
+    #[inline]
+    pub fn needs_user(&self) -> bool {
         ![PATH_HEALTH, PATH_READY, PATH_RPC].contains(&self.path)
     }
 
     /// Whether the operation only shows the state of the process, and so must work without a
     /// quorum.
-    pub(super) fn only_inspects(&self) -> bool {
+    #[inline]
+    pub fn only_inspects(&self) -> bool {
         !self.is_on_keys() && self.method == "get" && self.path != PATH_USERS
     }
 
     /// The errors that the operation can return.
-    pub(super) fn errors(&self) -> impl Iterator<Item = Code> {
+    pub fn errors(&self) -> impl Iterator<Item = Code> {
         let accepts = |name| self.query.contains(&name) || self.headers.contains(&name);
         let json = matches!(self.body, Content::Json(_));
 
@@ -126,7 +131,7 @@ const PROCESS: ApiOperation = ApiOperation {
     more_errors: &[],
 };
 
-pub(super) const INDEX: ApiOperation = ApiOperation {
+pub const INDEX: ApiOperation = ApiOperation {
     path: PATH_INDEX,
     id: "index",
     summary: "Show what this process is",
@@ -134,7 +139,7 @@ pub(super) const INDEX: ApiOperation = ApiOperation {
     ..PROCESS
 };
 
-pub(super) const CONSOLE: ApiOperation = ApiOperation {
+pub const CONSOLE: ApiOperation = ApiOperation {
     summary: "Open the console",
     description: "Clients that prefer `text/html` to JSON, as browsers do, get a web page that \
                   shows the cluster and its data. Others learn what this process is.",
@@ -147,7 +152,7 @@ pub(super) const CONSOLE: ApiOperation = ApiOperation {
     ..INDEX
 };
 
-pub(super) const ROUTE: ApiOperation = ApiOperation {
+pub const ROUTE: ApiOperation = ApiOperation {
     path: PATH_ROUTE,
     id: "route",
     summary: "Show the shard that owns a key",
@@ -157,7 +162,7 @@ pub(super) const ROUTE: ApiOperation = ApiOperation {
     ..PROCESS
 };
 
-pub(super) const CLUSTER: ApiOperation = ApiOperation {
+pub const CLUSTER: ApiOperation = ApiOperation {
     path: PATH_CLUSTER,
     id: "cluster",
     summary: "Show the topology and the status of every replica",
@@ -166,7 +171,7 @@ pub(super) const CLUSTER: ApiOperation = ApiOperation {
     ..PROCESS
 };
 
-pub(super) const TELEMETRY: ApiOperation = ApiOperation {
+pub const TELEMETRY: ApiOperation = ApiOperation {
     path: PATH_TELEMETRY,
     id: "telemetry",
     summary: "Show the load of all nodes in the last hour, and the newest events",
@@ -177,7 +182,7 @@ pub(super) const TELEMETRY: ApiOperation = ApiOperation {
     ..PROCESS
 };
 
-pub(super) const SHOW_RING: ApiOperation = ApiOperation {
+pub const SHOW_RING: ApiOperation = ApiOperation {
     path: PATH_RING,
     id: "showRing",
     summary: "Show the shards of the ring, and keys that move between them",
@@ -186,7 +191,7 @@ pub(super) const SHOW_RING: ApiOperation = ApiOperation {
     ..PROCESS
 };
 
-pub(super) const CHANGE_RING: ApiOperation = ApiOperation {
+pub const CHANGE_RING: ApiOperation = ApiOperation {
     method: "post",
     path: PATH_RING,
     id: "changeRing",
@@ -200,7 +205,7 @@ pub(super) const CHANGE_RING: ApiOperation = ApiOperation {
     ..PROCESS
 };
 
-pub(super) const LIST_MEMBERS: ApiOperation = ApiOperation {
+pub const LIST_MEMBERS: ApiOperation = ApiOperation {
     path: PATH_MEMBERS,
     id: "listMembers",
     summary: "Show who is in which shard",
@@ -209,7 +214,7 @@ pub(super) const LIST_MEMBERS: ApiOperation = ApiOperation {
     ..PROCESS
 };
 
-pub(super) const CHANGE_MEMBERS: ApiOperation = ApiOperation {
+pub const CHANGE_MEMBERS: ApiOperation = ApiOperation {
     method: "post",
     path: PATH_MEMBERS,
     id: "changeMembers",
@@ -233,7 +238,7 @@ pub(super) const CHANGE_MEMBERS: ApiOperation = ApiOperation {
     ..PROCESS
 };
 
-pub(super) const LIST_USERS: ApiOperation = ApiOperation {
+pub const LIST_USERS: ApiOperation = ApiOperation {
     path: PATH_USERS,
     id: "listUsers",
     summary: "List the users, with their rules and the hashes of their passwords",
@@ -242,7 +247,7 @@ pub(super) const LIST_USERS: ApiOperation = ApiOperation {
     ..PROCESS
 };
 
-pub(super) const CHANGE_USERS: ApiOperation = ApiOperation {
+pub const CHANGE_USERS: ApiOperation = ApiOperation {
     method: "post",
     id: "changeUsers",
     summary: "Create, change or delete users",
@@ -251,7 +256,7 @@ pub(super) const CHANGE_USERS: ApiOperation = ApiOperation {
     ..LIST_USERS
 };
 
-pub(super) const LIST_SETTINGS: ApiOperation = ApiOperation {
+pub const LIST_SETTINGS: ApiOperation = ApiOperation {
     path: PATH_SETTINGS,
     id: "listSettings",
     summary: "List the cluster settings, with their effective values",
@@ -266,7 +271,7 @@ pub(super) const LIST_SETTINGS: ApiOperation = ApiOperation {
     ..PROCESS
 };
 
-pub(super) const CHANGE_SETTINGS: ApiOperation = ApiOperation {
+pub const CHANGE_SETTINGS: ApiOperation = ApiOperation {
     method: "post",
     id: "changeSettings",
     summary: "Set or unset cluster settings",
@@ -283,7 +288,7 @@ pub(super) const CHANGE_SETTINGS: ApiOperation = ApiOperation {
     ..LIST_SETTINGS
 };
 
-pub(super) const SLOW_LOG: ApiOperation = ApiOperation {
+pub const SLOW_LOG: ApiOperation = ApiOperation {
     path: PATH_SLOWLOG,
     id: "slowLog",
     summary: "Show the newest slow Redis commands of this node",
@@ -292,7 +297,7 @@ pub(super) const SLOW_LOG: ApiOperation = ApiOperation {
     ..PROCESS
 };
 
-pub(super) const STATUS: ApiOperation = ApiOperation {
+pub const STATUS: ApiOperation = ApiOperation {
     path: PATH_STATUS,
     id: "status",
     summary: "Show the state of a replica and its shard",
@@ -300,10 +305,10 @@ pub(super) const STATUS: ApiOperation = ApiOperation {
     ..PROCESS
 };
 
-pub(super) const STATS: ApiOperation =
+pub const STATS: ApiOperation =
     ApiOperation { path: PATH_STATS, id: "stats", summary: "The same as `/status`", ..STATUS };
 
-pub(super) const HEALTH: ApiOperation = ApiOperation {
+pub const HEALTH: ApiOperation = ApiOperation {
     path: PATH_HEALTH,
     id: "health",
     summary: "Check that the process is alive",
@@ -311,7 +316,7 @@ pub(super) const HEALTH: ApiOperation = ApiOperation {
     ..PROCESS
 };
 
-pub(super) const READY: ApiOperation = ApiOperation {
+pub const READY: ApiOperation = ApiOperation {
     path: PATH_READY,
     id: "ready",
     summary: "Check whether requests can succeed",
@@ -322,7 +327,7 @@ pub(super) const READY: ApiOperation = ApiOperation {
     ..PROCESS
 };
 
-pub(super) const TARGETS: ApiOperation = ApiOperation {
+pub const TARGETS: ApiOperation = ApiOperation {
     path: PATH_TARGETS,
     id: "metricsTargets",
     summary: "Where Prometheus finds the metrics of all processes",
@@ -333,7 +338,7 @@ pub(super) const TARGETS: ApiOperation = ApiOperation {
     ..PROCESS
 };
 
-pub(super) const METRICS: ApiOperation = ApiOperation {
+pub const METRICS: ApiOperation = ApiOperation {
     path: PATH_METRICS,
     id: "metrics",
     summary: "Metrics for Prometheus",
@@ -343,7 +348,7 @@ pub(super) const METRICS: ApiOperation = ApiOperation {
     ..PROCESS
 };
 
-pub(super) const OPENAPI: ApiOperation = ApiOperation {
+pub const OPENAPI: ApiOperation = ApiOperation {
     path: PATH_OPENAPI,
     id: "openapi",
     summary: "This document",
@@ -351,7 +356,7 @@ pub(super) const OPENAPI: ApiOperation = ApiOperation {
     ..PROCESS
 };
 
-pub(super) const DOCS: ApiOperation = ApiOperation {
+pub const DOCS: ApiOperation = ApiOperation {
     path: PATH_DOCS,
     id: "docs",
     summary: "This document as a web page that can send requests",
@@ -359,7 +364,7 @@ pub(super) const DOCS: ApiOperation = ApiOperation {
     ..PROCESS
 };
 
-pub(super) const RPC: ApiOperation = ApiOperation {
+pub const RPC: ApiOperation = ApiOperation {
     path: PATH_RPC,
     id: "rpc",
     summary: "Connect another process of the cluster",

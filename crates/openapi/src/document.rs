@@ -22,8 +22,8 @@ use sagedb_types::http::{
 use serde_json::{Value as Json, json};
 use utoipa::OpenApi;
 
-use crate::api::openapi::parameters;
-use crate::api::operations::{ApiOperation, Content};
+use crate::operations::{ApiOperation, Content};
+use crate::parameters;
 
 const DESCRIPTION: &str = "The HTTP API of a sharded, Raft-replicated database that also speaks \
     Redis. Paths with `GET` also have `HEAD`. Unknown parameters, and headers that an operation \
@@ -247,7 +247,7 @@ mod tests {
     use sagedb_base::limits::{KEY_BYTES_MAX, TXN_OPS_MAX};
 
     use super::*;
-    use crate::api::operations as op;
+    use crate::operations as op;
 
     #[test]
     fn every_code_of_the_code_is_in_the_document_and_no_other() {

@@ -6,7 +6,7 @@ use sagedb_types::http::{
     PATH_KV, PATH_RESTORE, PATH_TOUCH, PATH_TXN, PATH_WATCH,
 };
 
-use crate::api::operations::{ApiOperation, Content, PROCESS};
+use crate::operations::{ApiOperation, Content, PROCESS};
 
 const ONE_KEY: ApiOperation = ApiOperation { tag: "one key", ..PROCESS };
 const MANY_KEYS: ApiOperation = ApiOperation { tag: "many keys", ..PROCESS };
@@ -26,7 +26,7 @@ const LIST_QUERY: &[&str] = &[
 ];
 const WRITE_HEADERS: &[&str] = &["If-Match", "If-None-Match", "Idempotency-Key"];
 
-pub(in crate::api) const GET_VALUE: ApiOperation = ApiOperation {
+pub const GET_VALUE: ApiOperation = ApiOperation {
     path: PATH_KV,
     id: "getValue",
     summary: "Read a key",
@@ -56,7 +56,7 @@ pub(in crate::api) const GET_VALUE: ApiOperation = ApiOperation {
     ..ONE_KEY
 };
 
-pub(in crate::api) const PUT_VALUE: ApiOperation = ApiOperation {
+pub const PUT_VALUE: ApiOperation = ApiOperation {
     method: "put",
     path: PATH_KV,
     id: "putValue",
@@ -71,7 +71,7 @@ pub(in crate::api) const PUT_VALUE: ApiOperation = ApiOperation {
     ..ONE_KEY
 };
 
-pub(in crate::api) const DELETE_VALUE: ApiOperation = ApiOperation {
+pub const DELETE_VALUE: ApiOperation = ApiOperation {
     method: "delete",
     path: PATH_KV,
     id: "deleteValue",
@@ -83,7 +83,7 @@ pub(in crate::api) const DELETE_VALUE: ApiOperation = ApiOperation {
     ..ONE_KEY
 };
 
-pub(in crate::api) const TOUCH: ApiOperation = ApiOperation {
+pub const TOUCH: ApiOperation = ApiOperation {
     method: "post",
     path: PATH_TOUCH,
     id: "touchValue",
@@ -96,7 +96,7 @@ pub(in crate::api) const TOUCH: ApiOperation = ApiOperation {
     ..ONE_KEY
 };
 
-pub(in crate::api) const INCR: ApiOperation = ApiOperation {
+pub const INCR: ApiOperation = ApiOperation {
     method: "post",
     path: PATH_INCR,
     id: "addToCounter",
@@ -111,7 +111,7 @@ pub(in crate::api) const INCR: ApiOperation = ApiOperation {
     ..ONE_KEY
 };
 
-pub(in crate::api) const TXN: ApiOperation = ApiOperation {
+pub const TXN: ApiOperation = ApiOperation {
     method: "post",
     path: PATH_TXN,
     id: "transact",
@@ -125,7 +125,7 @@ pub(in crate::api) const TXN: ApiOperation = ApiOperation {
     ..MANY_KEYS
 };
 
-pub(in crate::api) const BATCH: ApiOperation = ApiOperation {
+pub const BATCH: ApiOperation = ApiOperation {
     method: "post",
     path: PATH_BATCH,
     id: "batch",
@@ -137,7 +137,7 @@ pub(in crate::api) const BATCH: ApiOperation = ApiOperation {
     ..MANY_KEYS
 };
 
-pub(in crate::api) const LIST_KEYS: ApiOperation = ApiOperation {
+pub const LIST_KEYS: ApiOperation = ApiOperation {
     path: PATH_KEYS,
     id: "listKeys",
     summary: "List keys and values in order, one page at a time",
@@ -148,7 +148,7 @@ pub(in crate::api) const LIST_KEYS: ApiOperation = ApiOperation {
     ..MANY_KEYS
 };
 
-pub(in crate::api) const DELETE_KEYS: ApiOperation = ApiOperation {
+pub const DELETE_KEYS: ApiOperation = ApiOperation {
     method: "delete",
     path: PATH_KEYS,
     id: "deleteKeys",
@@ -160,7 +160,7 @@ pub(in crate::api) const DELETE_KEYS: ApiOperation = ApiOperation {
     ..MANY_KEYS
 };
 
-pub(in crate::api) const COUNT: ApiOperation = ApiOperation {
+pub const COUNT: ApiOperation = ApiOperation {
     path: PATH_COUNT,
     id: "countKeys",
     summary: "Count keys",
@@ -169,7 +169,7 @@ pub(in crate::api) const COUNT: ApiOperation = ApiOperation {
     ..MANY_KEYS
 };
 
-pub(in crate::api) const WATCH: ApiOperation = ApiOperation {
+pub const WATCH: ApiOperation = ApiOperation {
     path: PATH_WATCH,
     id: "watch",
     summary: "Stream changes of keys as server-sent events",
@@ -186,7 +186,7 @@ pub(in crate::api) const WATCH: ApiOperation = ApiOperation {
     ..MANY_KEYS
 };
 
-pub(in crate::api) const BACKUP: ApiOperation = ApiOperation {
+pub const BACKUP: ApiOperation = ApiOperation {
     path: PATH_BACKUP,
     id: "backup",
     summary: "Stream all keys as a backup",
@@ -198,7 +198,7 @@ pub(in crate::api) const BACKUP: ApiOperation = ApiOperation {
     ..MANY_KEYS
 };
 
-pub(in crate::api) const RESTORE: ApiOperation = ApiOperation {
+pub const RESTORE: ApiOperation = ApiOperation {
     method: "post",
     path: PATH_RESTORE,
     id: "restore",
