@@ -14,8 +14,8 @@
 //! So the number of requests doesn't depend on the retention, and is linear in that of replicas.
 
 use anyhow::{Context, anyhow, bail, ensure};
-use futures::future::join_all;
 use rustc_hash::FxHashMap;
+use sagedb_base::runtime::join_all;
 use sagedb_base::small::SmallMap;
 use sagedb_types::clock::TimestampMs;
 use sagedb_types::ids::{GroupId, Index};

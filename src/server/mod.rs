@@ -25,11 +25,11 @@ use std::net::{IpAddr, Ipv4Addr};
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, LazyLock};
 
-use futures::future::{join_all, select_all};
+use futures::future::select_all;
 use parking_lot::Mutex;
 use sagedb_base::limits::VALUE_BYTES_DEFAULT;
 use sagedb_base::program;
-use sagedb_base::runtime;
+use sagedb_base::runtime::{self, join_all};
 use sagedb_base::tls::TlsFiles;
 use sagedb_rpc::Dialer;
 use sagedb_types::http::telemetry::ClusterEventKind;

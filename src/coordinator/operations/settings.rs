@@ -2,9 +2,9 @@
 
 use std::sync::Arc;
 
-use futures::future::join_all;
 use parking_lot::Mutex;
 use sagedb_base::documents::{Document, DocumentKind};
+use sagedb_base::runtime::join_all;
 use sagedb_protocol::settings::{MAXMEMORY_POLICY, SETTINGS_LEVEL, Settings};
 use sagedb_types::deadline::Deadline;
 use sagedb_types::error::Error;

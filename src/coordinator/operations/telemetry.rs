@@ -4,7 +4,7 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use futures::future::join_all;
+use sagedb_base::runtime::join_all;
 use sagedb_base::small::SmallMap;
 use sagedb_protocol::peer::{Request, Response};
 use sagedb_types::deadline::Deadline;

@@ -15,6 +15,7 @@ use openraft::async_runtime::watch::WatchReceiver;
 use openraft::impls::BasicNode;
 use sagedb_base::limits::{DIAL_TIMEOUT, REQUEST_TIMEOUT_MAX};
 use sagedb_base::logs::Waiting;
+use sagedb_base::runtime::join_all;
 use sagedb_base::small::SmallMap;
 use sagedb_protocol::command::Action;
 use sagedb_protocol::peer::{Identity, Request, Response};
@@ -170,7 +171,7 @@ impl Replica {
 
         let answers = tokio::select! {
             biased;
-            answers = futures::future::join_all(asked) => answers,
+            answers = join_all(asked) => answers,
             () = led => return FormationView { me: self.me(), peers: Vec::new() },
         };
 

@@ -14,6 +14,7 @@ use std::time::Duration;
 
 use sagedb_base::limits::DIAL_TIMEOUT;
 use sagedb_base::logs::Waiting;
+use sagedb_base::runtime::join_all;
 use sagedb_protocol::peer::{Request, Response};
 use sagedb_rpc::{Caller, Dialer, RpcTarget};
 use sagedb_types::deadline::Deadline;
@@ -55,7 +56,7 @@ pub(crate) async fn wait_until_replaceable(
                 Err(error) => Err(format!("{peer} does not answer: {error}")),
             }
         });
-        let answers = futures::future::join_all(asked).await;
+        let answers = join_all(asked).await;
 
         match can_rejoin(url, group, &answers, started.elapsed(), timing) {
             Ok(()) => return,

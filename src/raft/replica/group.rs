@@ -10,11 +10,11 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 use std::time::Duration;
 
-use futures::future::join_all;
 use openraft::Instant as _;
 use openraft::async_runtime::watch::WatchReceiver;
 use openraft::errors::ForwardToLeader;
 use parking_lot::Mutex;
+use sagedb_base::runtime::join_all;
 use sagedb_base::small;
 use sagedb_rpc::Dialer;
 use sagedb_types::error::Error;

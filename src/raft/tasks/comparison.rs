@@ -16,6 +16,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use sagedb_base::runtime::join_all;
 use sagedb_base::small::SmallMap;
 use sagedb_protocol::peer::{Checkpoint, Checkpoints, Request, Response};
 use sagedb_rpc::{Caller, RpcTarget};
@@ -109,7 +110,7 @@ async fn exchange_checkpoints(
             }
         }
     });
-    futures::future::join_all(asked).await.into_iter().flatten().collect()
+    join_all(asked).await.into_iter().flatten().collect()
 }
 
 /// Permanently quarantines the replica `node`, which is this one.

@@ -1,4 +1,4 @@
-//! Raft's own threads, [`spawn`] and [`when_woken`].
+//! Raft's own threads, [`spawn`], [`join_all`] and [`when_woken`].
 //!
 //! A server has two Tokio runtimes. The main one serves clients, and executes their commands. The
 //! other one runs openraft and the connections between the replicas of a group. No code of a client
@@ -6,6 +6,8 @@
 //! they send: the kernel shares the CPU between the threads.
 //!
 //! Without [`start`], as in simulations, Raft runs on the runtime of its caller.
+
+mod join;
 
 use std::cell::Cell;
 use std::future::{pending, poll_fn};
@@ -20,6 +22,8 @@ use std::task::{Context, Poll, Wake, Waker};
 use tokio::runtime::{Builder, Handle, Runtime};
 use tokio::task::{JoinError, JoinHandle};
 use tokio_util::task::AbortOnDropHandle;
+
+pub use self::join::{JoinAll, join_all};
 
 static RAFT: OnceLock<Handle> = OnceLock::new();
 
@@ -81,14 +85,19 @@ pub fn when_woken<F: Future>(future: F) -> impl Future<Output = F::Output> + Unp
     let mut future = Box::pin(future);
     let mut flag: Option<Arc<WakeFlag>> = None;
     poll_fn(move |cx| {
-        if flag.as_ref().is_some_and(|it| !it.is_set.load(Acquire) && it.task.will_wake(cx.waker()))
-        {
-            return Poll::Pending;
-        }
-        let new = Arc::new(WakeFlag { is_set: AtomicBool::new(false), task: cx.waker().clone() });
-        let waker = Waker::from(Arc::clone(flag.insert(new)));
+        let Some(waker) = waker_if_woken(&mut flag, cx.waker()) else { return Poll::Pending };
         future.as_mut().poll(&mut Context::from_waker(&waker))
     })
+}
+
+/// The waker for the next poll of a future, or `None` if the future needs no poll.
+#[inline]
+fn waker_if_woken(flag: &mut Option<Arc<WakeFlag>>, task: &Waker) -> Option<Waker> {
+    if flag.as_ref().is_some_and(|flag| !flag.is_set.load(Acquire) && flag.task.will_wake(task)) {
+        return None;
+    }
+    let new = Arc::new(WakeFlag { is_set: AtomicBool::new(false), task: task.clone() });
+    Some(Waker::from(Arc::clone(flag.insert(new))))
 }
 
 struct WakeFlag {
