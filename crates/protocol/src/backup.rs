@@ -68,6 +68,13 @@ pub struct BackupHeader {
     pub settings: SettingValues,
 }
 
+impl BackupHeader {
+    /// Parses the first line of a backup.
+    pub fn parse(line: &[u8]) -> serde_json::Result<Self> {
+        serde_json::from_slice(line)
+    }
+}
+
 /// The state of one group in a backup.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct GroupState {

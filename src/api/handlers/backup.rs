@@ -205,8 +205,8 @@ async fn next_lines(
 
 /// The highest version of any key that was deleted before a backup with this header.
 fn versions_of(header: &[u8]) -> Result<Version, Error> {
-    let header: BackupHeader =
-        serde_json::from_slice(header).map_err(|error| Error::InvalidJson(error.to_string()))?;
+    let header =
+        BackupHeader::parse(header).map_err(|error| Error::InvalidJson(error.to_string()))?;
     let floors = header.groups.iter().map(|group| group.version_floor);
     Ok(floors.max().unwrap_or_default().min(RESTORED_VERSION_MAX))
 }

@@ -93,7 +93,7 @@ impl BackupOutput {
     pub fn write(&mut self, line: &[u8]) -> anyhow::Result<()> {
         let converted = match &mut self.exporter {
             Some(exporter) if line.starts_with(HEADER_START) => {
-                exporter.date(serde_json::from_slice::<BackupHeader>(line)?.ts);
+                exporter.date(BackupHeader::parse(line)?.ts);
                 return Ok(());
             }
             Some(_) if line.starts_with(FOOTER_START) => return Ok(()),
@@ -188,7 +188,7 @@ impl Checker {
     pub(crate) fn is_key(&mut self, line: &[u8]) -> anyhow::Result<bool> {
         ensure!(self.footer.is_none(), "there is more after its last line");
         if self.header.is_none() && self.keys == 0 && line.starts_with(HEADER_START) {
-            let header: BackupHeader = serde_json::from_slice(line).context("its first line")?;
+            let header = BackupHeader::parse(line).context("its first line")?;
             let format = &header.format;
             ensure!(format == BACKUP_FORMAT, "its format is {format}, not {BACKUP_FORMAT}");
             self.header = Some(header);
