@@ -99,8 +99,13 @@ impl Caller {
     }
 }
 
+/// Encodes a request. Unlike [`codec::encode`], this is compiled only once.
+pub fn encode_request(request: &Request) -> Vec<u8> {
+    codec::encode(request)
+}
+
 fn encode(request: &Request, url: &str) -> Result<Bytes, CallError> {
-    let encoded = Bytes::from(codec::encode(request));
+    let encoded = Bytes::from(encode_request(request));
     let len = encoded.len();
     if len > PAYLOAD_BYTES_MAX {
         let text =

@@ -7,6 +7,7 @@ use std::fmt;
 use std::pin::Pin;
 use std::sync::Arc;
 
+use futures::future::BoxFuture;
 use sagedb_base::limits::DIAL_TIMEOUT;
 use sagedb_base::tls::{ClientConfig, trusting};
 use sagedb_protocol::peer::{Hello, Lane};
@@ -67,23 +68,25 @@ impl Dialer {
         Self { from, connect: Arc::clone(&self.connect) }
     }
 
-    /// Opens a stream.
+    /// Opens a stream. The future is boxed, so that callers don't compile the handshake again.
     ///
     /// # Panics
     /// If `lane` is [`Lane::Calls`]. Use a [`Caller`](super::Caller) instead.
-    pub async fn open(
-        &self,
-        target: &RpcTarget,
+    pub fn open<'a>(
+        &'a self,
+        target: &'a RpcTarget,
         lane: Lane,
         deadline: Deadline,
-    ) -> Result<(FrameSender, FrameReceiver), CallError> {
+    ) -> BoxFuture<'a, Result<(FrameSender, FrameReceiver), CallError>> {
         assert!(lane != Lane::Calls, "a connection for calls is not a stream");
-        let (mut reader, writer, _) = self.connect(target, lane, deadline).await?;
-        // Requests wait for the last chunks of a move.
-        reader.delays_requests = lane == Lane::Copy;
-        let (sender, receiver, writing) = stream::start(reader, writer, None);
-        tokio::spawn(writing);
-        Ok((sender, receiver))
+        Box::pin(async move {
+            let (mut reader, writer, _) = self.connect(target, lane, deadline).await?;
+            // Requests wait for the last chunks of a move.
+            reader.delays_requests = lane == Lane::Copy;
+            let (sender, receiver, writing) = stream::start(reader, writer, None);
+            tokio::spawn(writing);
+            Ok((sender, receiver))
+        })
     }
 
     /// Opens a connection, handshake included. Returns its version, too.

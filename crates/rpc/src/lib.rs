@@ -43,7 +43,7 @@ mod tests;
 
 use std::future::Future;
 
-pub use self::caller::Caller;
+pub use self::caller::{Caller, encode_request};
 pub use self::connection::Transport;
 pub use self::connection::{Gatherer, gather};
 pub use self::dial::{Connecting, Connector, Dialer};

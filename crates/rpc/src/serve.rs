@@ -139,7 +139,7 @@ async fn serve_calls<S: Service>(
     };
     // Writing has its own task, because every call that ends wakes this one: see
     // `connection::gather`.
-    let writing = AbortOnDropHandle::new(tokio::spawn(contained(write(writer, outgoing))));
+    let writing = spawn_writer(writer, outgoing);
     let written = async { writing.await.map_err(io::Error::other)? };
     tokio::try_join!(take(&mut reader, calls, shutdown), written)?;
     // Both the peer's end and the timeout end the connection.
@@ -184,6 +184,14 @@ async fn take<S: Service>(
     }
     let text = "the calls in flight did not end in time";
     timeout(DRAIN_TIMEOUT, calls.drain()).await.unwrap_or_else(|_| Err(io::Error::other(text)))
+}
+
+/// Starts the task that writes replies. It is not generic, so the task is compiled in this crate.
+fn spawn_writer(
+    writer: FrameWriter,
+    outgoing: mpsc::Receiver<ServerFrame>,
+) -> AbortOnDropHandle<io::Result<()>> {
+    AbortOnDropHandle::new(tokio::spawn(contained(write(writer, outgoing))))
 }
 
 /// Writes all available replies together, until no more can follow.

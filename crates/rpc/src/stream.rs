@@ -16,6 +16,7 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use bytes::Bytes;
+use futures::future::BoxFuture;
 use sagedb_base::knobs;
 use sagedb_base::limits::{LINGER_MAX, STALL_TIMEOUT, STREAM_QUEUE_FRAMES_MAX, WRITE_BATCH_BYTES};
 use sagedb_types::codec;
@@ -38,7 +39,7 @@ pub(super) fn start(
     reader: FrameReader,
     writer: FrameWriter,
     stopping: Option<CancellationToken>,
-) -> (FrameSender, FrameReceiver, impl Future<Output = ()> + Send) {
+) -> (FrameSender, FrameReceiver, BoxFuture<'static, ()>) {
     let (queue, queued) = mpsc::channel(STREAM_QUEUE_FRAMES_MAX);
     let capacity = Arc::new(Semaphore::new(knobs::STREAM_QUEUE_BYTES_MAX.get()));
     let broken = Arc::new(OnceLock::new());
@@ -67,7 +68,7 @@ pub(super) fn start(
         state: ReceiverState::Open,
         stopping: stopping.unwrap_or_default(),
     };
-    (sender, receiver, writing)
+    (sender, receiver, Box::pin(writing))
 }
 
 /// A copy of the error.

@@ -11,6 +11,7 @@ use hyper::upgrade::OnUpgrade;
 use hyper_util::rt::TokioIo;
 use sagedb_base::limits::CONNECT_TIMEOUT;
 use sagedb_base::panics::contained;
+use sagedb_base::runtime;
 use sagedb_rpc::is_upgrade;
 use sagedb_types::code::Code;
 use sagedb_types::error::Error;
@@ -52,10 +53,10 @@ pub(crate) async fn upgrade<R: sagedb_rpc::Service>(
 
         // The upgrade completes only after this handler's response, so a task waits for it.
         let tracker = rpc.tracker.clone();
-        tracker.spawn(contained(async move {
+        runtime::spawn(tracker.track_future(contained(async move {
             serve(hyper::upgrade::on(call.request), &rpc).await;
             drop(permit);
-        }));
+        })));
         empty(StatusCode::SWITCHING_PROTOCOLS)
     } else {
         let error = format!(

@@ -19,7 +19,6 @@ use sagedb_base::limits::{DIAL_TIMEOUT, KEEP_ALIVE_INTERVAL, SILENCE_MAX};
 use sagedb_base::small::SmallMap;
 use sagedb_protocol::peer::{Lane, Pong, Request, Response};
 use sagedb_rpc::{CallError, Caller, Dialer, FrameReceiver, FrameSender, RpcTarget, distance};
-use sagedb_types::codec;
 use sagedb_types::deadline::Deadline;
 use sagedb_types::host::ProcessLocal;
 use sagedb_types::ids::{LogId, NodeId, Term};
@@ -208,7 +207,7 @@ impl Peer {
         let (Some(shared), Some(group)) = (&self.shared, self.target.group) else {
             return Err(CallError::NotSent("this replica has no shard yet".into()));
         };
-        let request = codec::encode(request);
+        let request = sagedb_rpc::encode_request(request);
         let routed = Request::Routed { from: self.local.node, to: self.node, group, request };
         shared.call(&routed, deadline).await
     }
