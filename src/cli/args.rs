@@ -13,6 +13,19 @@ use sagedb_types::url::path_of;
 /// The smallest `--max-memory`, in bytes.
 const MEMORY_BUDGET_BYTES_MIN: u64 = 1024 * 1024;
 
+/// Which keyspace events subscribers get.
+#[derive(Args, Debug)]
+pub(super) struct KeyspaceEventArgs {
+    /// The classes of keyspace events, such as `Egx`, until `sage config` sets them. By default all
+    /// for subscriptions that begin with `__key`, and none for others
+    #[arg(long, env = "SAGE_NOTIFY_KEYSPACE_EVENTS", value_name = "CLASSES", value_parser = event_classes)]
+    pub(super) notify_keyspace_events: Option<String>,
+}
+
+fn event_classes(given: &str) -> Result<String, String> {
+    settings::normalize(settings::KEYSPACE_EVENTS, given)
+}
+
 /// What happens at the memory limit.
 #[derive(Args, Clone, Copy, Debug)]
 pub(super) struct MemoryPolicyArgs {

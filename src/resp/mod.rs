@@ -185,7 +185,8 @@ impl<K: RedisKv> RespServer<K> {
         let isolation = self.node.isolation.monitor(&*self.kv);
         let deliveries = self.node.deliveries.report(&self.kv);
         let ports: Vec<_> = self.ports().chain(sentinel).map(Self::maintain_port).collect();
-        tokio::join!(biased; isolation, announcing, deliveries, join_all(ports));
+        let events = self.follow_event_classes();
+        tokio::join!(biased; isolation, announcing, deliveries, events, join_all(ports));
     }
 
     async fn maintain_port(&self) {

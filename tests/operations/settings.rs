@@ -7,10 +7,10 @@ use serde_json::json;
 
 use crate::cluster::nodes::nodes;
 use crate::common::group::Group;
-use crate::common::node::Node;
+use crate::common::node::{Node, url_of};
 use crate::common::resp::connect;
 use crate::common::until::until;
-use crate::common::world::{World, redis};
+use crate::common::world::{World, port_of, redis};
 use crate::redis::eviction::write;
 
 /// The text of the error of a command.
@@ -80,6 +80,48 @@ async fn a_setting_overrides_the_flags_of_all_nodes_and_survives_restarts() {
     config(&["unset", "leader-zones"]).await.exited(0);
     let listed = config(&["list", "--output", "json"]).await.json(0);
     assert_eq!(listed["settings"]["leader-zones"], json!({"value": "a", "stored": false}));
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_classes_of_keyspace_events_apply_at_all_nodes_and_survive_restarts() {
+    let mut world = World::new();
+    let mut dev = world.dev(&["--notify-keyspace-events", "Egx"]);
+    let other = url_of(port_of(&dev.url) + 1);
+    world.start(&mut dev).await;
+    world.until_ready(&other).await;
+    let get = "CONFIG GET notify-keyspace-events";
+    assert_eq!(connect(&other).call(get), "[notify-keyspace-events gxE]");
+
+    let first_event = |pattern: &str| {
+        let [mut subscriber, mut writer] = [(); 2].map(|()| connect(&other));
+        subscriber.call(&format!("PSUBSCRIBE {pattern}"));
+        assert_eq!([writer.call("SET k v"), writer.call("DEL k")], ["OK", ":1"]);
+        subscriber.next()
+    };
+    assert_eq!(first_event("*"), "[pmessage * __keyevent@0__:del k]");
+    assert_eq!(first_event("__key*"), "[pmessage __key* __keyevent@0__:del k]");
+
+    // An application needs no administrator for this setting.
+    let mut client = connect(&dev.url);
+    client.call("ACL SETUSER ann on >pass +config");
+    assert_eq!(client.call("AUTH ann pass"), "OK");
+    assert_eq!(client.call("CONFIG SET notify-keyspace-events Kg$"), "OK");
+    let expected = "[pmessage * __keyspace@0__:k set]";
+    until("the other node has the classes", async || {
+        let event = first_event("*");
+        if event == expected { Ok(()) } else { Err(event) }
+    })
+    .await;
+
+    dev.kill();
+    world.start(&mut dev).await;
+    world.until_ready(&other).await;
+    assert_eq!(connect(&other).call(get), "[notify-keyspace-events g$K]");
+    until("the classes apply again", async || {
+        let event = first_event("*");
+        if event == expected { Ok(()) } else { Err(event) }
+    })
+    .await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

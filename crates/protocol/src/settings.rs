@@ -26,6 +26,8 @@ const VALUE_BYTES_MAX: usize = 4096;
 pub const LEADER_ZONES: &str = "leader-zones";
 /// What happens at the memory limit.
 pub const MAXMEMORY_POLICY: &str = "maxmemory-policy";
+/// The classes of keyspace events that subscribers get, as Redis's letters.
+pub const KEYSPACE_EVENTS: &str = "notify-keyspace-events";
 /// The patterns of the lists whose popped elements are kept until delivery, separated by spaces.
 pub const REDELIVER_KEYS: &str = "redeliver-keys";
 /// The most patterns of that setting. Each pop is compared with all of them.
@@ -34,6 +36,7 @@ const PATTERNS_MAX: usize = 64;
 const TABLE: &[Setting] = &[
     Setting { name: LEADER_ZONES, default: "", normalize: zones },
     Setting { name: MAXMEMORY_POLICY, default: "noeviction", normalize: policy },
+    Setting { name: KEYSPACE_EVENTS, default: "", normalize: event_classes },
     Setting { name: REDELIVER_KEYS, default: "", normalize: patterns },
 ];
 
@@ -62,10 +65,14 @@ impl Settings {
         serde_json::from_str(&self.document.text).unwrap_or_default()
     }
 
+    /// The value of a setting, if it is stored or given by a flag.
+    pub fn given(&self, name: &str) -> Option<String> {
+        self.stored().remove(name).or_else(|| self.flags.get(name).cloned())
+    }
+
     /// The effective value of a setting.
     pub fn get(&self, name: &str) -> String {
-        let given = self.stored().remove(name).or_else(|| self.flags.get(name).cloned());
-        given.or_else(|| Some(find(name)?.default.to_owned())).unwrap_or_default()
+        self.given(name).or_else(|| Some(find(name)?.default.to_owned())).unwrap_or_default()
     }
 
     /// The effective `maxmemory-policy`. A policy of a later version evicts nothing.
@@ -176,6 +183,22 @@ fn patterns(value: &str) -> Result<String, String> {
         return Err(format!("at most {PATTERNS_MAX} patterns of 1024 bytes each are allowed"));
     }
     Ok(patterns.join(" "))
+}
+
+fn event_classes(value: &str) -> Result<String, String> {
+    /// The classes that `A` stands for, and the other letters.
+    const ALL: &str = "g$lshzxetd";
+    const OTHERS: &str = "nKEm";
+
+    let is_known = |letter: char| letter == 'A' || ALL.contains(letter) || OTHERS.contains(letter);
+    if !value.chars().all(is_known) {
+        return Err("Invalid event class character. Use 'Ag$lshzxeKEtmdn'.".into());
+    }
+
+    let chosen = |from: &str| -> String { from.matches(|class| value.contains(class)).collect() };
+    let has_all = value.contains('A') || chosen(ALL) == ALL;
+    let classes = if has_all { "A".to_owned() } else { chosen(ALL) };
+    Ok(classes + &chosen(OTHERS))
 }
 
 fn policy(value: &str) -> Result<String, String> {

@@ -55,6 +55,8 @@ pub(super) struct DevArgs {
     #[command(flatten)]
     policy: args::MemoryPolicyArgs,
     #[command(flatten)]
+    events: args::KeyspaceEventArgs,
+    #[command(flatten)]
     slow: SlowRequestArgs,
     #[command(flatten)]
     advertising: DiscoveryArgs,
@@ -105,6 +107,7 @@ impl DevArgs {
                 // All nodes are here, so they move together.
                 moved: true,
                 memory_policy,
+                keyspace_events: self.events.notify_keyspace_events.clone(),
                 archive: archive.clone(),
                 ..defaults.clone()
             };

@@ -62,6 +62,8 @@ pub(crate) struct ReplicaArgs {
     max_memory: Option<u64>,
     #[command(flatten)]
     policy: args::MemoryPolicyArgs,
+    #[command(flatten)]
+    events: args::KeyspaceEventArgs,
     /// The disk space to keep free, in addition to the space for a snapshot. With less, the replica
     /// refuses writes
     #[arg(long, env = "SAGE_MIN_FREE_DISK", value_name = "SIZE", default_value = "128MiB", value_parser = parse_bytes)]
@@ -123,6 +125,7 @@ impl ReplicaArgs {
             snapshot_log_bytes: self.snapshot_log_size,
             keep_log_entries: self.keep_log_entries,
             memory_policy: self.policy.with(max_memory)?,
+            keyspace_events: self.events.notify_keyspace_events,
             min_free_disk: self.min_free_disk,
             scrub_interval: self.scrub_interval,
             watch_history: self.watch_history.unwrap_or(defaults.watch_history),

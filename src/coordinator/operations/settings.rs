@@ -39,6 +39,9 @@ impl<P: Peers> ClusterSettings<P> {
         if let Some(group) = ring.groups.iter().max_by_key(|group| group.version(KIND)) {
             self.learn(group.settings().document);
         }
+        if let Some(replica) = self.dispatcher.peers.replica(home.id) {
+            self.learn(replica.settings().document);
+        }
 
         let mut flags = home.settings().flags;
         // Replicas of 0.2.0 report this flag only here.

@@ -61,6 +61,8 @@ pub(crate) struct ReplicaOptions {
     pub(crate) max_memory: Option<u64>,
     /// What happens at that limit, if the user gave a policy. A cluster setting overrides it.
     pub(crate) memory_policy: Option<MemoryPolicy>,
+    /// The classes of keyspace events, unless a cluster setting overrides them.
+    pub(crate) keyspace_events: Option<String>,
     /// The space that stays free on the disk, in bytes.
     pub(crate) min_free_disk: u64,
     /// How often the replica reads its files to find corruption; zero means never.
@@ -116,6 +118,7 @@ impl Default for ReplicaOptions {
             keep_log_entries: 50_000,
             max_memory: None,
             memory_policy: None,
+            keyspace_events: None,
             min_free_disk: MIN_FREE_DISK_DEFAULT,
             scrub_interval: SCRUB_INTERVAL_DEFAULT,
             watch_history: WATCH_HISTORY_BYTES_DEFAULT,

@@ -1,6 +1,6 @@
 //! The cluster settings at one replica: those in its state, and else its flags.
 
-use sagedb_protocol::settings::{LEADER_ZONES, MAXMEMORY_POLICY, Settings, names};
+use sagedb_protocol::settings::{KEYSPACE_EVENTS, LEADER_ZONES, MAXMEMORY_POLICY, Settings, names};
 use sagedb_types::deadline::Deadline;
 use sagedb_types::error::Error;
 use sagedb_types::http::telemetry::ClusterEventKind;
@@ -16,6 +16,7 @@ impl Replica {
         let flags = [
             (LEADER_ZONES, if zones.is_empty() { None } else { Some(zones.join(",")) }),
             (MAXMEMORY_POLICY, self.options.memory_policy.map(|policy| policy.name().to_owned())),
+            (KEYSPACE_EVENTS, self.options.keyspace_events.clone()),
         ];
         let given = flags.into_iter().filter_map(|(name, flag)| Some((name.to_owned(), flag?)));
 

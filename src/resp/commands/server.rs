@@ -9,18 +9,22 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use futures::FutureExt;
+use futures::future::join_all;
 use keyspace::effect::Message;
 use keyspace::encoding::number;
 use keyspace::redis::error::{Abort, CommandError};
 use keyspace::redis::glob::{Pattern, Steps};
 use keyspace::redis::reply::Reply;
-use sagedb_protocol::settings;
+use sagedb_protocol::settings::{self, KEYSPACE_EVENTS};
+use sagedb_rpc::distance;
 use sagedb_scripts::ScriptHost;
+use sagedb_types::deadline::Deadline;
 use sagedb_types::error::Error;
 use sagedb_types::http::settings::SettingChanges;
 use sagedb_users::user::ADMIN_COMMAND;
 use sagedb_users::{User, denials};
 use tokio::task::coop::unconstrained;
+use tokio::time::sleep;
 
 use crate::backend::{RedisKv, SlowCommand};
 use crate::resp::RespServer;
@@ -29,12 +33,12 @@ use crate::resp::call::{LocalCall, map};
 use crate::resp::commands::Client;
 use crate::resp::commands::pubsub::show_subscriptions;
 use crate::resp::pace::pace;
-use crate::resp::pubsub::check_event_classes;
 
 /// How long `CONFIG GET` waits for the newest cluster settings.
 const SETTINGS_TIMEOUT: Duration = Duration::from_secs(2);
+/// How often a node looks for a change of `notify-keyspace-events` in its own memory.
+const EVENTS_INTERVAL: Duration = Duration::from_millis(100);
 /// The parameters of one node that can be set.
-const EVENTS: &str = "notify-keyspace-events";
 const DENIAL_ENTRIES: &str = "acllog-max-len";
 const SLOW_MICROS: &str = "slowlog-log-slower-than";
 const SLOW_ENTRIES: &str = "slowlog-max-len";
@@ -65,7 +69,6 @@ const PARAMETERS: &[(&str, &str)] = &[
 struct ConfigChanges<'a> {
     cluster: SettingChanges,
     password: Option<&'a [u8]>,
-    events: Option<&'a str>,
     numbers: Vec<(&'a AtomicI64, i64)>,
 }
 
@@ -141,7 +144,6 @@ impl<K: RedisKv> Client<K> {
         let constants = PARAMETERS.iter().map(|(name, value)| (*name, (*value).to_owned()));
 
         let variables = [
-            (EVENTS, server.broker.events()),
             (SLOW_MICROS, server.activity.slow_micros.load(Relaxed).to_string()),
             (SLOW_ENTRIES, server.activity.slow_entries.load(Relaxed).to_string()),
             (DENIAL_ENTRIES, denials::LOG_ENTRIES.load(Relaxed).to_string()),
@@ -187,12 +189,17 @@ impl<K: RedisKv> Client<K> {
             self.check_admin()?;
         }
 
+        let old_events = server.kv.settings().given(KEYSPACE_EVENTS);
         self.change_settings(&changes.cluster).await?;
         if let Some(password) = changes.password {
             self.require_password(password).await?;
         }
-        if let Some(classes) = changes.events {
-            server.broker.set_events(&server.kv, classes, self.deadline).await?;
+        if let Some(events) = changes.cluster.changes.get(KEYSPACE_EVENTS) {
+            server.broker.update_events(&server.kv, self.deadline).await?;
+            if *events != old_events {
+                // Give the other ports time to apply it before this client's next write.
+                sleep(2 * EVENTS_INTERVAL + distance::farthest()).await;
+            }
         }
         for (parameter, number) in changes.numbers {
             parameter.store(number, Relaxed);
@@ -215,7 +222,10 @@ impl<K: RedisKv> Client<K> {
             let current = kv.settings();
             changes.changes.iter().all(|(name, value)| *value == Some(current.get(name)))
         };
-        if !self.may_call(ADMIN_COMMAND) {
+
+        // Applications choose their own events, which can neither delete nor reveal a key.
+        let needs_admin = changes.changes.keys().any(|name| name != KEYSPACE_EVENTS);
+        if needs_admin && !self.may_call(ADMIN_COMMAND) {
             kv.read_settings(self.deadline).await?;
             return if is_unchanged() { Ok(()) } else { self.check_admin() };
         }
@@ -256,10 +266,6 @@ impl<'a> ConfigChanges<'a> {
             SLOW_MICROS => add_number(&server.activity.slow_micros, -1, i64::MAX)?,
             SLOW_ENTRIES => add_number(&server.activity.slow_entries, 0, SLOW_ENTRIES_MAX)?,
             TRACKED_KEYS => add_number(&server.broker.tracking.keys_max, 0, i64::MAX)?,
-            EVENTS => {
-                check_event_classes(text()?)?;
-                self.events = Some(text()?);
-            }
             "requirepass" => self.password = Some(value),
             _ if settings::names().any(|setting| setting == name) => {
                 let value = settings::normalize(name, text()?)?;
@@ -270,6 +276,29 @@ impl<'a> ConfigChanges<'a> {
             _ => return Err("can't set immutable config; see the flags in sage node --help".into()),
         }
         Ok(())
+    }
+}
+
+impl<K: RedisKv> RespServer<K> {
+    /// Applies each change of `notify-keyspace-events` at all ports of the node. Never returns.
+    pub(in crate::resp) async fn follow_event_classes(&self) {
+        let mut applied = None;
+        loop {
+            sleep(EVENTS_INTERVAL).await;
+
+            // This compares the version, too: a port may have applied a value in between.
+            let settings = Some(self.kv.settings());
+            if settings == applied {
+                continue;
+            }
+
+            let deadline = Deadline::after(distance::timeout(SETTINGS_TIMEOUT));
+            let updates: Vec<_> =
+                self.ports().map(|port| port.broker.update_events(&self.kv, deadline)).collect();
+            if join_all(updates).await.iter().all(Result::is_ok) {
+                applied = settings;
+            }
+        }
     }
 }
 

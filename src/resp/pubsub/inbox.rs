@@ -34,7 +34,7 @@ pub(super) struct LocalMessage {
     pub(super) message: Message,
     /// The key that has changed, if this is a keyspace event.
     pub(super) key: Option<Key>,
-    /// False for an event that `notify-keyspace-events` doesn't select.
+    /// False for an event while `notify-keyspace-events` is not set.
     pub(super) is_for_all_patterns: bool,
     /// Whether its data is gone, so that the clients which would get it must be disconnected.
     pub(super) is_lost: bool,

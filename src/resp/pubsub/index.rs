@@ -214,9 +214,11 @@ impl SubscriptionIndex {
             *kind == ChannelKind::Channel && name.starts_with(EVENTS)
         });
 
-        let start = if all_patterns { &[] } else { EVENTS };
-        let buckets = self.prefixes.range(Bytes::from(start)..);
-        let buckets = buckets.take_while(move |(prefix, _)| prefix.starts_with(start));
+        let buckets = self.prefixes.range(Bytes::from(EVENTS)..);
+        let buckets = buckets.take_while(|(prefix, _)| prefix.starts_with(EVENTS));
+        let shorter =
+            self.buckets(EVENTS).filter(move |(prefix, _)| all_patterns && **prefix != EVENTS);
+        let buckets = buckets.chain(shorter);
 
         let channels = channels.map(|(_, inboxes)| inboxes);
         channels.chain(buckets.map(|(_, bucket)| &bucket.inboxes)).flat_map(Inboxes::iter)

@@ -41,7 +41,7 @@ use sagedb_users::channels::EVENTS;
 use crate::resp::pubsub::index::SubscriptionIndex;
 use crate::resp::pubsub::relay::Relay;
 
-pub(super) use self::relay::{RelaySource, check_event_classes};
+pub(super) use self::relay::RelaySource;
 pub(super) use self::rights::{check_length, is_visible, may_subscribe};
 pub(super) use self::subscriber::Subscriber;
 use self::tracking::Tracking;
@@ -75,8 +75,9 @@ pub(super) struct Broker {
     used_bytes: Arc<AtomicUsize>,
     /// One for each [`RelaySource`].
     relays: [Relay; 2],
-    /// The keyspace events that all patterns match; see [`Broker::set_events`].
-    events: Mutex<String>,
+    /// `notify-keyspace-events`. If it was never set, subscriptions that begin with `__key` get all
+    /// events, and others get none.
+    events: Mutex<Option<String>>,
     pub(super) tracking: Tracking,
 }
 

@@ -29,6 +29,7 @@ use keyspace::effect::Message;
 use keyspace::redis::error::CommandError;
 use keyspace::redis::{glob, names};
 use sagedb_base::runtime;
+use sagedb_protocol::settings::KEYSPACE_EVENTS;
 use sagedb_protocol::watch::{Change, Event, Filter, Since};
 use sagedb_rpc::distance;
 use sagedb_types::deadline::Deadline;
@@ -46,8 +47,6 @@ use crate::resp::pubsub::index::SubscriptionIndex;
 use crate::resp::pubsub::{Broker, ChannelKind, EVENTS};
 use crate::watch::{Interest, MessageFeed, Notification, Watch, Watcher};
 
-/// The classes of keyspace events in Redis: those that `A` stands for, and the others.
-const CLASSES: [&str; 2] = ["g$lshzxetd", "KEmn"];
 /// The most clients that share a round of barriers. Others wait for the next one.
 const WAITERS_MAX: usize = 4096;
 
@@ -130,6 +129,11 @@ impl Broker {
                     }
                 };
 
+                // A node that has just started may not have applied the setting yet.
+                if let Some(classes) = kv.settings().given(KEYSPACE_EVENTS) {
+                    self.events.lock().get_or_insert(classes);
+                }
+
                 let (barriers, queue) = mpsc::channel(WAITERS_MAX);
                 *relay = Some(barriers);
                 runtime::spawn(Arc::clone(self).relay(Arc::clone(kv), source, reader, queue));
@@ -190,15 +194,17 @@ impl Broker {
                 let is_of_events = |name: &Bytes| {
                     // Each byte may be escaped.
                     let start = &name[..name.len().min(2 * EVENTS.len())];
-                    glob::literal_prefix(start).starts_with(EVENTS)
+                    let prefix = glob::literal_prefix(start);
+                    prefix.starts_with(EVENTS)
+                        || (EVENTS.starts_with(&prefix) && self.all_patterns_get_events())
                 };
-                self.all_patterns_get_events() || names.iter().any(is_of_events)
+                names.iter().any(is_of_events)
             }
         }
     }
 
     pub(super) fn all_patterns_get_events(&self) -> bool {
-        !self.events.lock().is_empty()
+        self.events.lock().as_ref().is_some_and(|classes| !classes.is_empty())
     }
 
     /// The inboxes of the clients that get messages from a source.
@@ -391,51 +397,38 @@ impl Broker {
             ('K', by_key.into(), Bytes::copy_from_slice(change.as_bytes())),
             ('E', by_event.into(), key),
         ] {
+            let selects = |classes: &str| classes.contains(kind) && classes.contains([class, 'A']);
+            if !events.as_deref().is_none_or(selects) {
+                continue;
+            }
+
             self.deliver(LocalMessage {
                 message: Message { channel, data, is_sharded: false },
                 key: Some(event.key.clone()),
-                is_for_all_patterns: events.contains(kind) && events.contains([class, 'A']),
+                is_for_all_patterns: events.is_some(),
                 is_lost: false,
                 holders: 0.into(),
             });
         }
     }
 
-    /// The classes that [`Broker::set_events`] has set.
-    pub(in crate::resp) fn events(&self) -> String {
-        self.events.lock().clone()
-    }
-
-    /// Sets `notify-keyspace-events`: the classes of events that a pattern such as `*` matches.
-    /// Subscriptions that begin with `__key` get all events in any case, because a client may set
-    /// this at one node and subscribe at another.
-    pub(in crate::resp) async fn set_events<K: RedisKv>(
+    /// Applies the newest `notify-keyspace-events` that this node knows.
+    ///
+    /// # Errors
+    /// If subscribers now need events, and a group does not answer by the deadline.
+    pub(in crate::resp) async fn update_events<K: RedisKv>(
         self: &Arc<Self>,
         kv: &Arc<K>,
-        classes: &str,
         deadline: Deadline,
     ) -> Result<(), CommandError> {
-        let [all, others] = CLASSES;
-        let chosen =
-            |from: &str| -> String { from.matches(|class| classes.contains(class)).collect() };
-        let has_all = classes.contains('A') || chosen(all) == all;
-
-        // Earlier changes get the earlier setting.
-        self.barrier(RelaySource::Keys, deadline).await?;
-
-        let data_classes = if has_all { "A".to_owned() } else { chosen(all) };
-        *self.events.lock() = data_classes + &chosen(others);
+        let classes = kv.settings().given(KEYSPACE_EVENTS);
+        if classes != *self.events.lock() {
+            // Earlier changes get the earlier setting, unless their group is down.
+            self.barrier(RelaySource::Keys, deadline).await.ok();
+            *self.events.lock() = kv.settings().given(KEYSPACE_EVENTS);
+        }
         self.follow(kv, RelaySource::Keys, deadline).await
     }
-}
-
-/// Checks a value of `notify-keyspace-events`.
-pub(in crate::resp) fn check_event_classes(classes: &str) -> Result<(), &'static str> {
-    let is_class = |letter| letter == 'A' || CLASSES.iter().any(|known| known.contains(letter));
-    if classes.chars().all(is_class) {
-        return Ok(());
-    }
-    Err("Invalid event class character. Use 'Ag$lshzxeKEtmdn'.")
 }
 
 async fn within(
