@@ -30,7 +30,7 @@ use keyspace::effect::Predecessors;
 use parking_lot::Mutex;
 use sagedb_protocol::command::ClientWrite;
 use sagedb_protocol::kv::{Batched, Get, Read, WriteRequest, Written};
-use sagedb_protocol::redis::{Invocation, RedisClient, Unit, UnitResult};
+use sagedb_protocol::redis::{Invocation, Receipt, RedisClient, Unit, UnitResult};
 use sagedb_protocol::settings::Settings;
 use sagedb_types::deadline::Deadline;
 use sagedb_types::error::Error;
@@ -125,6 +125,8 @@ pub struct Origin<'a> {
     pub client: &'a Arc<RedisClient>,
     /// The positions of the connection's earlier messages. Execution updates them.
     pub published: &'a Mutex<Predecessors>,
+    /// If set, execution adds the changes that the units are known to have made.
+    pub receipt: Option<&'a Mutex<Receipt>>,
     /// The group that should execute units without keys.
     pub group: Option<GroupId>,
     /// Whether the client has routed the units: that group owns the slots of their declared keys.

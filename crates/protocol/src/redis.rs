@@ -7,13 +7,15 @@ use std::sync::Arc;
 use bytes::Bytes;
 use keyspace::command::{Access, Command, Keys, Run};
 use keyspace::commands;
-use keyspace::effect::{Message, Predecessors};
+use keyspace::effect::{Effect, Message, Predecessors};
 use keyspace::encoding::bounded::bounded;
 use keyspace::redis::args::Args;
 use keyspace::redis::error::CommandError;
 use keyspace::redis::names;
 use keyspace::redis::reply::Reply;
 use sagedb_base::limits::{EFFECTS_MAX, PIPELINE_UNITS_MAX};
+use sagedb_types::codec;
+use sagedb_types::item::Version;
 use sagedb_types::key::Key;
 use sagedb_users::{Right, User};
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
@@ -83,6 +85,44 @@ pub enum Unit {
     Return(#[serde(deserialize_with = "bounded::<_, _, PIPELINE_UNITS_MAX>")] Vec<Key>),
     /// Restarts the leader's timers for pops whose replies are still being sent. Since version 4.
     Extend(#[serde(deserialize_with = "bounded::<_, _, PIPELINE_UNITS_MAX>")] Vec<Key>),
+    /// Returns the [`Receipt`] of the earlier units of its request, which must all be of one
+    /// connection. Since version 4.
+    Receipt,
+}
+
+/// The versions that a request has given to keys. Each identifies one change, because the version
+/// of a key never repeats. A receipt may lack changes.
+#[derive(Debug, Default, Serialize, Deserialize)]
+pub struct Receipt(pub Vec<(Key, Version)>);
+
+impl Receipt {
+    /// The longest encoding, in bytes. The group must be able to remember it with the replies.
+    const BYTES_MAX: usize = 64 * 1024;
+    /// The most bytes of a change besides its key.
+    const CHANGE_BYTES_MAX: usize = 16;
+
+    /// The reply to [`Unit::Receipt`] after these effects.
+    pub fn reply(effects: &[Effect]) -> Reply {
+        let mut receipt = Self::default();
+        let mut bytes = 0;
+        for effect in effects.iter().filter(|effect| effect.version > 0) {
+            bytes += effect.key.as_bytes().len() + Self::CHANGE_BYTES_MAX;
+            if bytes > Self::BYTES_MAX {
+                break;
+            }
+            receipt.0.push((effect.key.clone(), effect.version));
+        }
+        Reply::Bulk(codec::encode(&receipt).into())
+    }
+
+    /// Adds the changes in such a reply, if it is valid.
+    pub fn add(&mut self, reply: &Reply) {
+        if let Reply::Bulk(encoded) = reply
+            && let Ok(Self(changes)) = codec::decode(encoded, Self::BYTES_MAX)
+        {
+            self.0.extend(changes);
+        }
+    }
 }
 
 /// A transaction.
@@ -293,7 +333,8 @@ impl Unit {
             | Self::LastId(_)
             | Self::Confirm(_)
             | Self::Return(_)
-            | Self::Extend(_) => &[],
+            | Self::Extend(_)
+            | Self::Receipt => &[],
         }
     }
 
@@ -311,7 +352,8 @@ impl Unit {
             | Self::LastId(_)
             | Self::Confirm(_)
             | Self::Return(_)
-            | Self::Extend(_) => self.clone(),
+            | Self::Extend(_)
+            | Self::Receipt => self.clone(),
         }
     }
 
@@ -323,7 +365,7 @@ impl Unit {
     /// The keys that the unit declares. Scripts and a few commands can use others, too.
     pub fn keys(&self) -> Vec<Key> {
         let mut keys = match self {
-            Self::Call(_) | Self::Pop(_) => Vec::new(),
+            Self::Call(_) | Self::Pop(_) | Self::Receipt => Vec::new(),
             Self::Confirm(kept) | Self::Return(kept) | Self::Extend(kept) => kept.clone(),
             Self::Exec(exec) => exec.watched.iter().map(|(key, _)| key.clone()).collect(),
             Self::Stamp(key) | Self::LastId(key) => vec![key.clone()],
@@ -359,7 +401,7 @@ impl Unit {
                     bytes += key.as_bytes().len() + 2;
                 }
             }
-            Self::Call(_) | Self::Pop(_) | Self::Stamp(_) | Self::LastId(_) => {}
+            Self::Call(_) | Self::Pop(_) | Self::Stamp(_) | Self::LastId(_) | Self::Receipt => {}
         }
         bytes
     }

@@ -24,6 +24,7 @@ async fn execute(coordinator: &Coordinator<Net>, commands: &[&[&[u8]]]) -> Vec<O
     let origin = Origin {
         client: &Arc::new(client),
         published: &Mutex::default(),
+        receipt: None,
         group: None,
         is_routed: false,
         consistency: Consistency::Linearizable,

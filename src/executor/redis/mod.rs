@@ -25,7 +25,7 @@ use keyspace::tree::PREFETCHED_MAX;
 use keyspace::{Effect, Keyspace};
 use sagedb_base::knobs;
 use sagedb_base::planted::{self, Bug};
-use sagedb_protocol::redis::{Exec, Invocation, RedisClient, Unit};
+use sagedb_protocol::redis::{Exec, Invocation, Receipt, RedisClient, Unit};
 use sagedb_scripts::ScriptContext;
 use sagedb_types::error::Error;
 
@@ -114,7 +114,11 @@ impl UnitRunner<'_> {
 
             // Each unit executes at a microsecond of its own.
             db.context.now_us += 1;
-            if db.writes().effects()[first_effect..].iter().any(&pauses) {
+
+            // After a pause, a receipt would find the write set empty.
+            if db.writes().effects()[first_effect..].iter().any(&pauses)
+                && !units.get(at + 1).is_some_and(|next| matches!(next.borrow(), Unit::Receipt))
+            {
                 break;
             }
         }
@@ -145,6 +149,7 @@ impl UnitRunner<'_> {
             Unit::Confirm(kept) => redelivery::confirm(db, kept),
             Unit::Return(kept) => return Ok(redelivery::give_back(db, kept)?),
             Unit::Extend(kept) => redelivery::check_owned(db, kept),
+            Unit::Receipt => Ok(Receipt::reply(db.writes().effects())),
             Unit::Exec(exec) => self.exec(db, exec),
             Unit::Stamp(key) => db.stamp(key).map(Reply::Bulk),
             Unit::LastId(key) => db.get::<Stream>(key).map(|stream| {

@@ -86,7 +86,11 @@ impl ExpiringFields {
                     match unit {
                         Unit::Call(call) | Unit::Pop(call) => self.observe_call(call),
                         Unit::Exec(_) | Unit::Stamp(_) => self.depend_on_all_fields(),
-                        Unit::LastId(_) | Unit::Confirm(_) | Unit::Return(_) | Unit::Extend(_) => {}
+                        Unit::LastId(_)
+                        | Unit::Confirm(_)
+                        | Unit::Return(_)
+                        | Unit::Extend(_)
+                        | Unit::Receipt => {}
                     }
                 }
             }

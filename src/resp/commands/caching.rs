@@ -6,6 +6,8 @@
 //! - By default, those that the client reads.
 //! - With `OPTIN`, only those of the command after `CLIENT CACHING`; with `OPTOUT`, all others.
 //! - With `BCAST`, all keys with certain prefixes, whether the client reads them or not.
+//!
+//! With `NOLOOP`, the connection's own writes invalidate nothing.
 
 use std::sync::Arc;
 
@@ -18,7 +20,7 @@ use sagedb_protocol::redis::{Argv, Unit};
 use crate::backend::RedisKv;
 use crate::resp::call::{LocalCall, map};
 use crate::resp::commands::Client;
-use crate::resp::pubsub::{RelaySource, Tracker};
+use crate::resp::pubsub::{OwnWrites, RelaySource, TrackedWrite, Tracker};
 
 /// The most memory of a client's prefixes, in bytes.
 const PREFIXES_BYTES_MAX: usize = 256 * 1024;
@@ -157,6 +159,7 @@ impl<K: RedisKv> Client<K> {
             prefixes: new.prefixes.clone(),
             own: Arc::clone(&self.about.invalidations),
             redirect,
+            own_writes: new.has("noloop").then(OwnWrites::default),
         };
         server.broker.tracking.set(self.about.id, Some(tracker));
         self.caching = Some(new);
@@ -263,12 +266,22 @@ impl<K: RedisKv> Client<K> {
         self.server.broker.tracking.track(self.about.id, reads.flatten());
     }
 
+    /// For `NOLOOP`: the guard under which units must execute if they can write.
+    pub(super) fn track_write(&self, units: &[Unit]) -> Option<Box<TrackedWrite<'_>>> {
+        let caching = self.caching.as_ref()?;
+        if !caching.has("noloop") || units.iter().all(|unit| unit.access() == Access::Read) {
+            return None;
+        }
+        self.server.broker.tracking.begin_write(self.about.id)
+    }
+
     /// Waits for the invalidations of the writes that the client has sent since the last call.
     pub(in crate::resp) async fn sync_tracking(&mut self) {
         let Some(caching) = &mut self.caching else { return };
         if caching.has_written {
             caching.has_written = false;
             self.server.broker.sync_tracking(self.deadline).await;
+            self.server.broker.tracking.forget_writes(self.about.id);
         }
     }
 

@@ -193,6 +193,7 @@ async fn settle(kv: Arc<impl RedisKv>, mut units: Vec<Unit>) {
     let origin = Origin {
         client: &Arc::new(client),
         published: &Mutex::default(),
+        receipt: None,
         group: None,
         is_routed: false,
         consistency: Consistency::Linearizable,

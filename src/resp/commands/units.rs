@@ -30,9 +30,11 @@ impl<K: RedisKv> Client<K> {
             self.has_used_other_shards.store(true, Relaxed);
         }
 
+        let tracked = self.track_write(units);
         let origin = Origin {
             client: &self.sender(),
             published: &self.published,
+            receipt: tracked.as_ref().map(|write| &write.receipt),
             is_routed,
             group: self.shard.as_ref().map(|shard| shard.group),
             consistency,

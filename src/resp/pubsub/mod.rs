@@ -22,6 +22,7 @@
 
 mod inbox;
 mod index;
+mod own_writes;
 mod relay;
 mod rights;
 mod subscriber;
@@ -41,11 +42,12 @@ use sagedb_users::channels::EVENTS;
 use crate::resp::pubsub::index::SubscriptionIndex;
 use crate::resp::pubsub::relay::Relay;
 
+pub(super) use self::own_writes::OwnWrites;
 pub(super) use self::relay::RelaySource;
 pub(super) use self::rights::{check_length, is_visible, may_subscribe};
 pub(super) use self::subscriber::Subscriber;
 use self::tracking::Tracking;
-pub(super) use self::tracking::{Invalidations, PendingInvalidations, Tracker};
+pub(super) use self::tracking::{Invalidations, PendingInvalidations, TrackedWrite, Tracker};
 
 /// The kind of a subscription's name.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]

@@ -239,6 +239,7 @@ impl Broker {
         loop {
             sleep(TRACKING_CHECK_INTERVAL).await;
             if self.tracking.is_used() {
+                self.tracking.release_overdue();
                 self.sync_tracking(Deadline::after(distance::timeout(TRACKING_TIMEOUT))).await;
             }
         }
@@ -374,7 +375,7 @@ impl Broker {
             && !names::is_internal(&event.key)
             && event.change.channel().is_none()
         {
-            self.tracking.invalidate(&event.key);
+            self.tracking.invalidate(&event);
             if reader.group.is_none_or(|own| own == group) {
                 self.report(&event);
             }

@@ -17,8 +17,12 @@ use bytes::Bytes;
 use futures::task::AtomicWaker;
 use keyspace::redis::names;
 use parking_lot::Mutex;
+use sagedb_protocol::redis::Receipt;
+use sagedb_protocol::watch::Event;
 use sagedb_types::key::Key;
 use sagedb_users::{Right, User};
+
+use crate::resp::pubsub::own_writes::OwnWrites;
 
 /// The most memory of the table of keys, in bytes. Beyond it, keys are invalidated although they
 /// are unchanged.
@@ -64,6 +68,26 @@ pub(in crate::resp) struct Tracker {
     pub(in crate::resp) own: Arc<Invalidations>,
     /// The client that gets its invalidations instead.
     pub(in crate::resp) redirect: Option<(u64, Arc<Invalidations>)>,
+    /// Set for `NOLOOP`.
+    pub(in crate::resp) own_writes: Option<OwnWrites>,
+}
+
+/// Guard for a write of a client with `NOLOOP`. Dropping it invalidates the keys that have changed
+/// meanwhile, unless the receipt has those changes.
+pub(in crate::resp) struct TrackedWrite<'a> {
+    tracking: &'a Tracking,
+    client: u64,
+    pub(in crate::resp) receipt: Mutex<Receipt>,
+}
+
+impl Drop for TrackedWrite<'_> {
+    fn drop(&mut self) {
+        let mut table = self.tracking.table.lock();
+        if let Some(own) = table.own_writes(self.client) {
+            let changed = own.end(mem::take(self.receipt.get_mut()));
+            table.invalidate_held(self.client, &changed);
+        }
+    }
 }
 
 /// The trackers of a port.
@@ -180,16 +204,39 @@ impl Tracking {
     /// Records that a client is about to read these keys.
     pub(in crate::resp) fn track<'a>(&self, client: u64, names: impl Iterator<Item = &'a Bytes>) {
         for name in names {
-            let table = &mut *self.table.lock();
-            let readers = table.readers.entry(name.clone()).or_default();
-            if readers.is_empty() {
-                table.bytes += name.len() + KEY_OVERHEAD_BYTES;
-            }
-            if readers.insert(client) {
-                table.reads += 1;
-            }
+            self.table.lock().add_reader(name, client);
         }
         self.shrink();
+    }
+
+    /// Records that a client with `NOLOOP` is about to write.
+    pub(in crate::resp) fn begin_write(&self, client: u64) -> Option<Box<TrackedWrite<'_>>> {
+        self.table.lock().own_writes(client)?.begin();
+        Some(Box::new(TrackedWrite { tracking: self, client, receipt: Mutex::default() }))
+    }
+
+    /// Records that the relay has passed all writes of a client.
+    pub(in crate::resp) fn forget_writes(&self, client: u64) {
+        if let Some(own) = self.table.lock().own_writes(client) {
+            own.forget();
+        }
+    }
+
+    /// Keeps slow writes from delaying redirected invalidations. Others follow the reply anyway.
+    pub(super) fn release_overdue(&self) {
+        let table = &mut *self.table.lock();
+        let mut released = Vec::new();
+        for (client, tracker) in &mut table.trackers {
+            if let Tracker { own_writes: Some(own), redirect: Some(_), .. } = tracker
+                && own.is_overdue()
+            {
+                released.push((*client, own.release()));
+            }
+        }
+
+        for (client, keys) in released {
+            table.invalidate_held(client, &keys);
+        }
     }
 
     /// Invalidates keys until the table is within its limits.
@@ -246,33 +293,84 @@ impl Tracking {
     }
 
     /// Sends an invalidation to the clients that may have cached a key and may read it.
-    pub(super) fn invalidate(&self, key: &Key) {
+    pub(super) fn invalidate(&self, event: &Event) {
         let table = &mut *self.table.lock();
         if table.trackers.is_empty() {
             return;
         }
 
+        let key = &event.key;
         let name = names::name(key).1;
         let readers = table.take_readers(&name);
+        let mut remaining = Vec::new();
         for id in readers.union(&table.broadcasts) {
-            let Some(tracker) = table.trackers.get(id) else { continue };
-            let prefix = tracker.prefix_of(&name);
+            let Some(tracker) = table.trackers.get_mut(id) else { continue };
+            let prefix = tracker.prefix_of(&name).cloned();
             let may_read = |user: &Arc<User>| user.check_key(&[], Right::Read, key).is_ok();
 
             // An invalidation reveals the key's name, so a match by prefix needs the right to read
             // the key. A client that has read the name, perhaps in another database, knows it
             // already.
-            if readers.contains(id)
-                || (prefix.is_some() && tracker.user.as_ref().is_none_or(may_read))
-            {
-                let has_ended = false;
-                tracker.push(Some((prefix, &name)), has_ended);
+            let is_reader = readers.contains(id);
+            let may_have_cached =
+                is_reader || (prefix.is_some() && tracker.user.as_ref().is_none_or(may_read));
+            if !may_have_cached {
+                continue;
             }
+
+            let is_absorbed = tracker.own_writes.as_mut().is_some_and(|own| own.absorb(event));
+            if !is_absorbed {
+                let has_ended = false;
+                tracker.push(Some((prefix.as_ref(), &name)), has_ended);
+            } else if is_reader {
+                remaining.push(*id);
+            }
+        }
+
+        // A client without an invalidation may still cache the key.
+        for client in remaining {
+            table.add_reader(&name, client);
         }
     }
 }
 
 impl TrackingTable {
+    fn own_writes(&mut self, client: u64) -> Option<&mut OwnWrites> {
+        self.trackers.get_mut(&client)?.own_writes.as_mut()
+    }
+
+    /// Sends the invalidations that [`OwnWrites`] has held.
+    fn invalidate_held(&mut self, client: u64, keys: &[Key]) {
+        for key in keys {
+            let name = names::name(key).1;
+            self.remove_reader(&name, client);
+            if let Some(tracker) = self.trackers.get(&client) {
+                let has_ended = false;
+                tracker.push(Some((tracker.prefix_of(&name), &name)), has_ended);
+            }
+        }
+    }
+
+    fn add_reader(&mut self, name: &Bytes, client: u64) {
+        let readers = self.readers.entry(name.clone()).or_default();
+        if readers.is_empty() {
+            self.bytes += name.len() + KEY_OVERHEAD_BYTES;
+        }
+        if readers.insert(client) {
+            self.reads += 1;
+        }
+    }
+
+    fn remove_reader(&mut self, name: &Bytes, client: u64) {
+        let Some(readers) = self.readers.get_mut(name) else { return };
+        if readers.remove(&client) {
+            self.reads -= 1;
+        }
+        if readers.is_empty() {
+            self.take_readers(name);
+        }
+    }
+
     fn take_readers(&mut self, name: &Bytes) -> BTreeSet<u64> {
         let Some(readers) = self.readers.remove(name) else { return BTreeSet::new() };
         self.bytes -= name.len() + KEY_OVERHEAD_BYTES;
@@ -292,6 +390,8 @@ impl TrackingTable {
 
 #[cfg(test)]
 mod tests {
+    use sagedb_protocol::watch::Change;
+
     use super::*;
 
     #[test]
@@ -299,7 +399,13 @@ mod tests {
         let tracking = Tracking::default();
         let target = Arc::new(Invalidations::default());
         let tracker = |prefixes| {
-            Some(Tracker { user: None, prefixes, own: Arc::clone(&target), redirect: None })
+            Some(Tracker {
+                user: None,
+                prefixes,
+                own: Arc::clone(&target),
+                redirect: None,
+                own_writes: None,
+            })
         };
         let name = |number: usize| format!("{number:04096}");
         tracking.set(1, tracker(Vec::new()));
@@ -310,7 +416,18 @@ mod tests {
         assert_eq!(tracking.counts()[0], fitting);
 
         tracking.set(1, tracker(vec![Bytes::new()]));
-        (0..1000).for_each(|number| tracking.invalidate(&Key::new(name(number)).expect("a key")));
+        for number in 0..1000 {
+            let key = Key::new(name(number)).expect("a key");
+            let change = Change::Delete;
+            tracking.invalidate(&Event {
+                key,
+                change,
+                ts: 0,
+                version: 1,
+                notice: None,
+                after: None,
+            });
+        }
         assert!(target.take().is_some_and(|pending| pending.is_flush && pending.names.is_empty()));
     }
 }

@@ -43,6 +43,8 @@ pub const NEWEST: u8 = 4;
 pub const QUEUES_LEVEL: u8 = 3;
 /// The first level at which nodes tell a group more about the delivery of its replies.
 pub const DELIVERY_LEVEL: u8 = 4;
+/// The first level at which a leader tells a node which changes are those of its client.
+pub const RECEIPTS_LEVEL: u8 = 4;
 
 /// The versions that this program supports.
 pub fn versions() -> Versions {

@@ -46,7 +46,7 @@ use sagedb_base::runtime::boxed_in_place;
 use sagedb_base::small::SmallMap;
 use sagedb_protocol::output::PipelineReply;
 use sagedb_protocol::redis::{Invocation, Pipeline, RedisClient, Unit, UnitResult};
-use sagedb_protocol::versions::{DELIVERY_LEVEL, QUEUES_LEVEL};
+use sagedb_protocol::versions::{DELIVERY_LEVEL, QUEUES_LEVEL, RECEIPTS_LEVEL};
 use sagedb_types::deadline::Deadline;
 use sagedb_types::error::Error;
 use sagedb_types::host;
@@ -129,7 +129,8 @@ impl<P: Peers> Router<P> {
             unit.bytes() + publishers.map(|_| origin.published.lock().bytes()).sum::<usize>()
         };
         let mut bytes = 0;
-        let fitting = units.iter().take(PIPELINE_UNITS_MAX).take_while(|unit| {
+        let units_max = PIPELINE_UNITS_MAX - usize::from(origin.receipt.is_some());
+        let fitting = units.iter().take(units_max).take_while(|unit| {
             bytes += size(unit);
             bytes <= REQUEST_BYTES
         });
@@ -200,6 +201,12 @@ impl<P: Peers> Router<P> {
     /// Whether the owner of a key knows [`Unit::Extend`].
     fn extends_pops(&self, key: &Key) -> bool {
         self.dispatcher.ring.active().is_ok_and(|ring| ring.owner(key).level() >= DELIVERY_LEVEL)
+    }
+
+    /// Whether all groups know [`Unit::Receipt`]. A request may follow its keys to any of them.
+    fn issues_receipts(&self) -> bool {
+        let Ok(ring) = self.dispatcher.ring.active() else { return false };
+        ring.groups.iter().all(|group| group.level() >= RECEIPTS_LEVEL)
     }
 
     /// Executes the first units that can go out at once: those of one group, independent ones of
@@ -318,14 +325,20 @@ impl<P: Peers> Router<P> {
                 Err(error) => return vec![Some(Err(error.into())); units.len()],
             };
 
+        // A receipt covers a whole request, so that request can't be shared.
+        let receipt = origin.receipt.filter(|_| !only_reads && self.issues_receipts());
+
         // The first attempt leaves out the texts of scripts, and may share its request.
         let without_texts = || units.iter().map(|unit| without_scripts(origin, unit)).collect();
         let mut sent: Vec<Unit> = without_texts();
-        let mut may_share = true;
+        let mut may_share = receipt.is_none();
         let mut was_rerouted = false;
 
         loop {
             let count = sent.len();
+            if receipt.is_some() {
+                sent.push(Unit::Receipt);
+            }
             if keeps_pops {
                 for unit in &mut sent {
                     mark_pop(client, unit);
@@ -357,7 +370,10 @@ impl<P: Peers> Router<P> {
             }
             let abort = match result.map(|(reply, _)| reply) {
                 Ok(PipelineReply::Replies(replies)) => {
-                    self.dispatcher.requests.single.inc_by(replies.len() as u64);
+                    if let (Some(receipt), Some(reply)) = (receipt, replies.get(count)) {
+                        receipt.lock().add(reply);
+                    }
+                    self.dispatcher.requests.single.inc_by(replies.len().min(count) as u64);
                     return replies.into_iter().take(count).map(Ok).map(Some).collect();
                 }
                 Ok(PipelineReply::RepliesLost(executed)) => {
@@ -501,7 +517,7 @@ fn is_pop(unit: &Unit) -> bool {
     match unit {
         Unit::Call(call) => call.args.command().is_some_and(|command| command.has(Flag::Pops)),
         Unit::Pop(_) | Unit::Confirm(_) | Unit::Return(_) | Unit::Extend(_) => true,
-        Unit::Exec(_) | Unit::Stamp(_) | Unit::LastId(_) => false,
+        Unit::Exec(_) | Unit::Stamp(_) | Unit::LastId(_) | Unit::Receipt => false,
     }
 }
 

@@ -1,0 +1,83 @@
+//! Options and statistics that client libraries depend on.
+
+use std::net::TcpStream;
+
+use crate::common::resp::{Client, connect};
+use crate::common::until::until;
+use crate::common::world::World;
+
+/// Sends a command, and returns the invalidations up to the end of its batch.
+fn invalidations(cache: &mut Client<TcpStream>, command: &str) -> Vec<String> {
+    let mut pushes = Vec::new();
+    for line in [command, "PING"] {
+        cache.send_pipeline(&[line]).expect("sent");
+        loop {
+            let next = cache.next();
+            let Some(keys) = next.strip_prefix("invalidate ") else { break };
+            pushes.push(keys.to_owned());
+        }
+    }
+    pushes
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn noloop_suppresses_own_writes_and_keeps_their_keys_tracked() {
+    let mut world = World::new();
+    let (_groups, coordinator) = world.cluster([1, 1]).await;
+    let mut other = connect(&coordinator.url);
+    for mode in ["OPTOUT", "BCAST PREFIX k"] {
+        let mut cache = connect(&coordinator.url);
+        cache.call("HELLO 3");
+        assert_eq!(cache.call(&format!("CLIENT TRACKING ON NOLOOP {mode}")), "OK");
+
+        // A busy machine can flush the cache at any time.
+        until("only the other client's write invalidates the key", async || {
+            let mut own = Vec::new();
+            for command in [
+                "GET k",
+                "SET k v EX 100",
+                "EVAL \"return redis.call('pexpire', 'k', 200000)\" 1 k",
+                "DEL k a b c",
+                "MULTI",
+                "RPUSH k a b",
+                "LPOP k",
+                "EXEC",
+                "BLPOP k 0",
+            ] {
+                own.extend(invalidations(&mut cache, command));
+            }
+            other.call("SET k w");
+            let foreign = invalidations(&mut cache, "SET unread 1");
+            if own.is_empty() && foreign == ["[k]"] {
+                Ok(())
+            } else {
+                Err(format!("{own:?} {foreign:?}"))
+            }
+        })
+        .await;
+
+        let early = ["GET k", "PEXPIRE k 20"].map(|command| invalidations(&mut cache, command));
+        if early.concat().is_empty() {
+            assert!(cache.next().starts_with("invalidate"), "an expiry is no own write");
+        }
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn noloop_never_hides_a_concurrent_write_of_another_client() {
+    let mut world = World::new();
+    let (_groups, coordinator) = world.cluster([1]).await;
+    let [mut cache, mut other] = [(); 2].map(|()| connect(&coordinator.url));
+    cache.call("HELLO 3");
+    assert_eq!(cache.call("CLIENT TRACKING ON NOLOOP"), "OK");
+
+    // The two writes often share an entry of the log. `SETNX` changes nothing.
+    for own in ["INCR n", "SETNX n 0"].repeat(20) {
+        let mut pushes = invalidations(&mut cache, "GET n");
+        other.send("INCR n");
+        pushes.extend(invalidations(&mut cache, own));
+        other.next();
+        pushes.extend(invalidations(&mut cache, "SET unread 1"));
+        assert!(!pushes.is_empty(), "{own}");
+    }
+}
