@@ -119,3 +119,28 @@ async fn a_follower_reads_locally_after_readonly_while_it_is_in_contact() {
     .await;
     assert!(client.get::<_, Option<String>>("k").is_err());
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs Linux, and processors that are not saturated"]
+async fn replica_reads_rarely_miss_a_write_that_was_just_acknowledged() {
+    let mut world = World::new();
+    let nodes = leader_first(&mut world, &["--redis-replica-role"]).await;
+    let mut writer = redis(&nodes[0].url);
+    until("at most a fifth of the reads miss their write", async || {
+        let mut reader = redis(&nodes[1].url);
+        let info: String = cmd("INFO").arg("replication").query(&mut reader).expect("a reply");
+        if !info.contains("role:slave") {
+            return Err(info);
+        }
+        cmd("READONLY").exec(&mut reader).expect("accepted");
+
+        let mut misses = 0;
+        for _ in 0..200 {
+            let written: usize = writer.append("k", "v").expect("written");
+            let read: usize = reader.strlen("k").expect("read");
+            misses += u32::from(read != written);
+        }
+        if misses <= 40 { Ok(()) } else { Err(format!("{misses} of 200")) }
+    })
+    .await;
+}

@@ -138,7 +138,7 @@ pub(crate) fn raft_append_reply(
     last: Option<LogIdOf>,
 ) -> std::io::Result<AppendResult<TypeConfig>> {
     let result = match ours {
-        peer::AppendReply::Success => Some(Ok(last)),
+        peer::AppendReply::Success | peer::AppendReply::SuccessWithReaders => Some(Ok(last)),
         peer::AppendReply::Partial { upto } => {
             let upto = upto.as_ref().map(raft_log_id);
             if (prev..=last).contains(&upto) { Some(Ok(upto)) } else { None }

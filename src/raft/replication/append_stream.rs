@@ -243,6 +243,7 @@ impl<S: Stream<Item = AppendEntriesRequest<TypeConfig>> + Unpin> AppendPipeline<
         if had_entries {
             self.commits.record_reply();
         }
+        self.commits.has_readers = *reply == AppendReply::SuccessWithReaders;
 
         self.extras.lease.record_reply(self.follower.node, oldest.stamp, reply);
         self.extras.wait_to_commit(oldest.last, oldest.stamp.vote).await;
@@ -295,10 +296,14 @@ pub(crate) async fn serve(
     while let Some(result) = results.next().await {
         let Some((mark, _working)) = pending.recv().await else { break };
         let result = result.map_err(io::Error::other)?;
+        let mut reply = convert::append_reply(&result);
         if result.is_ok() {
             staleness.record_accepted(mark);
+            if staleness.reports_readers() {
+                reply = AppendReply::SuccessWithReaders;
+            }
         }
-        sender.send(to_frame(&convert::append_reply(&result))).await?;
+        sender.send(to_frame(&reply)).await?;
     }
     sender.finish().await
 }

@@ -5,7 +5,7 @@
 //! next batch would carry the same commit index a moment later. So while entries follow each other
 //! within [`COMMIT_DELAY`], openraft is polled for another message only when there are new entries,
 //! or when the follower owes no reply and the delay is over. The delay also ends when the
-//! watchers of a follower wait for the commit.
+//! watchers of a follower wait for the commit. A follower that serves replica reads has no delay.
 
 use std::pin::Pin;
 use std::time::Duration;
@@ -30,6 +30,8 @@ pub(crate) struct CommitDelay {
     sent: Option<Index>,
     /// Whether the last entries followed others within [`COMMIT_DELAY`].
     busy: bool,
+    /// Whether the follower serves replica reads, as of its last reply.
+    pub(crate) has_readers: bool,
     /// [`COMMIT_DELAY`] after the last entries were sent or answered.
     end: Pin<Box<Sleep>>,
 }
@@ -37,7 +39,14 @@ pub(crate) struct CommitDelay {
 impl CommitDelay {
     /// The state at the start of a stream.
     pub(crate) fn new(appended: LastAppended, awaited: watch::Receiver<()>) -> Self {
-        Self { appended, awaited, sent: None, busy: false, end: Box::pin(sleep(Duration::ZERO)) }
+        Self {
+            appended,
+            awaited,
+            sent: None,
+            busy: false,
+            has_readers: false,
+            end: Box::pin(sleep(Duration::ZERO)),
+        }
     }
 
     /// Records that entries up to `last` were sent.
@@ -55,7 +64,7 @@ impl CommitDelay {
 
     /// Waits until it is time for the next message. `owed` says whether the follower owes a reply.
     pub(crate) async fn wait(&mut self, owed: bool) {
-        if !self.busy || (self.end.is_elapsed() && !owed) {
+        if !self.busy || self.has_readers || (self.end.is_elapsed() && !owed) {
             return;
         }
 

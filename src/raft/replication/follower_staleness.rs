@@ -13,6 +13,7 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 use sagedb_protocol::peer::Append;
+use sagedb_protocol::versions::READERS_LEVEL;
 use sagedb_types::clock::{Clock, TimestampMs};
 use sagedb_types::ids::Index;
 use tokio::time::Instant;
@@ -25,6 +26,8 @@ const MARKS_MAX: usize = 64;
 const SILENCE_MAX: Duration = Duration::from_secs(3);
 /// A follower that applies a commit index so soon after its message has caught up.
 const CAUGHT_UP_WITHIN: Duration = Duration::from_secs(1);
+/// For this long after a replica read, the follower asks its leader to announce commits at once.
+const READERS_LINGER: Duration = Duration::from_secs(60);
 
 /// What one message implies about the staleness of the state.
 #[derive(Clone, Copy, Debug)]
@@ -59,6 +62,8 @@ struct Marks {
     waiting: VecDeque<Mark>,
     /// Whether the follower has caught up since it started or was last partitioned.
     caught_up: bool,
+    /// `last_heard` as of the last replica read, which thus needs no clock.
+    last_read: Option<Instant>,
 }
 
 impl FollowerStaleness {
@@ -92,6 +97,19 @@ impl FollowerStaleness {
         if !marks.caught_up {
             self.advance(&mut marks);
         }
+    }
+
+    /// Records a replica read of a Redis client.
+    pub(crate) fn record_read(&self) {
+        let mut marks = self.marks.lock();
+        marks.last_read = marks.last_heard;
+    }
+
+    /// Whether the follower serves replica reads, and its leader can be told so.
+    pub(crate) fn reports_readers(&self) -> bool {
+        let last_read = self.marks.lock().last_read;
+        last_read.is_some_and(|read| read.elapsed() < READERS_LINGER)
+            && self.state.read(|state| state.level) >= READERS_LEVEL
     }
 
     /// Whether the replica has caught up since it started or was last partitioned. A replica that

@@ -25,15 +25,17 @@ use sagedb_protocol::command::ClientWrite;
 use sagedb_protocol::kv::{Acks, Written};
 use sagedb_protocol::output::{Output, PipelineReply};
 use sagedb_protocol::redis::{Pipeline, Query, RedisClient, Unit};
+use sagedb_rpc::distance;
 use sagedb_types::clock::TimestampMs;
 use sagedb_types::deadline::Deadline;
 use sagedb_types::error::{Decline, Error};
 use sagedb_types::host::{self, ProcessLocal};
+use sagedb_types::ids::Index;
 use sagedb_types::kv::consistency::{Consistency, GroupIndex};
 use sagedb_types::kv::txn::Txn;
 use tokio::sync::Semaphore;
 use tokio::task::yield_now;
-use tokio::time::timeout_at;
+use tokio::time::{timeout, timeout_at};
 
 use crate::executor::{Inputs, Job, TimeLimit, read};
 use crate::raft::replica::Replica;
@@ -48,6 +50,9 @@ const READ_ONLY_TS: TimestampMs = 0;
 
 /// After a longer read, the runtime polls its sockets and timers before the next read begins.
 const SHORT_READ_MAX: Duration = Duration::from_millis(1);
+
+/// How long a replica read waits for the commit of entries that its follower already has.
+const COMMIT_WAIT_MAX: Duration = Duration::from_millis(5);
 
 /// Long reads of all groups in this process leave half of the processors free.
 static LONG_READS: ProcessLocal<Arc<Semaphore>> = ProcessLocal::new(|| {
@@ -71,7 +76,14 @@ impl Replica {
     ) -> Option<Result<Vec<Reply>, CommandError>> {
         match self.lease_index() {
             Some(index) => self.wait_applied(index, deadline).await.ok()?,
-            None if consistency == Consistency::Stale && self.follows_closely() => {}
+            None if consistency == Consistency::Stale && self.follows_closely() => {
+                self.group.follower_staleness.record_read();
+                if let Some(last) = self.storage.wal.last()
+                    && last.index >= self.state.next_index()
+                {
+                    Box::pin(self.wait_briefly_for(last.index, deadline)).await;
+                }
+            }
             None => return None,
         }
 
@@ -86,6 +98,16 @@ impl Replica {
             // This replica can't serve reads now, for example while it loads a snapshot. The
             // ordinary path retries, and may find another replica.
             Err(_) => None,
+        }
+    }
+
+    /// Gives a follower a moment to apply an entry of its log. The leader may have acknowledged
+    /// that entry already, and clients of Redis are used to finding their writes at a replica.
+    async fn wait_briefly_for(&self, index: Index, deadline: Deadline) {
+        // Far from the leader, most reads would wait in vain.
+        let round_trip = self.group.leader().and_then(|leader| distance::to(&leader.url));
+        if round_trip.is_none_or(|round_trip| round_trip < COMMIT_WAIT_MAX) {
+            drop(timeout(COMMIT_WAIT_MAX, self.wait_applied(index, deadline)).await);
         }
     }
 

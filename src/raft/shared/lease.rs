@@ -130,7 +130,9 @@ impl LeaderLease {
     /// Records the reply of a follower to the message with this stamp.
     pub(crate) fn record_reply(&self, follower: NodeId, stamp: SendStamp, reply: &AppendReply) {
         match reply {
-            AppendReply::Success | AppendReply::Partial { .. } => {}
+            AppendReply::Success
+            | AppendReply::SuccessWithReaders
+            | AppendReply::Partial { .. } => {}
             AppendReply::Conflict | AppendReply::HigherVote(_) => return,
         }
         invariant!(follower != self.node, "leader {follower} counts its own reply");

@@ -474,6 +474,9 @@ pub enum AppendReply {
     Conflict,
     /// The follower has voted for a newer leader or candidate.
     HigherVote(Vote),
+    /// As [`Self::Success`], from a follower that serves reads, and so wants to learn of each
+    /// commit at once. Since version 4.
+    SuccessWithReaders,
 }
 
 /// Raft's leadership transfer.

@@ -45,6 +45,8 @@ pub const QUEUES_LEVEL: u8 = 3;
 pub const DELIVERY_LEVEL: u8 = 4;
 /// The first level at which a leader tells a node which changes are those of its client.
 pub const RECEIPTS_LEVEL: u8 = 4;
+/// The first level at which a follower tells its leader that it serves reads.
+pub const READERS_LEVEL: u8 = 4;
 
 /// The versions that this program supports.
 pub fn versions() -> Versions {
