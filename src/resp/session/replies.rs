@@ -38,13 +38,13 @@ pub(super) struct Replies {
 }
 
 /// See `CLIENT REPLY`.
-#[derive(Clone, Copy, Default, PartialEq, Eq)]
-enum ReplyMode {
-    #[default]
-    On,
-    Off,
-    /// This many more commands get no reply.
-    Skip(u8),
+#[derive(Clone, Copy, Default)]
+struct ReplyMode {
+    is_off: bool,
+    /// Whether the previous command was `CLIENT REPLY SKIP`, or a transaction with it.
+    skips_current: bool,
+    /// Whether the current command is.
+    skips_next: bool,
 }
 
 impl Replies {
@@ -68,9 +68,12 @@ impl Replies {
 
     /// Undoes `CLIENT REPLY OFF`, for `RESET`. As in Redis, `CLIENT REPLY SKIP` stays in force.
     pub(super) fn unmute(&mut self) {
-        if self.mode == ReplyMode::Off {
-            self.mode = ReplyMode::On;
-        }
+        self.mode.is_off = false;
+    }
+
+    /// Whether `CLIENT REPLY OFF` is in force.
+    pub(super) fn are_off(&self) -> bool {
+        self.mode.is_off
     }
 
     pub(super) fn push(&mut self, args: Argv, source: Source, unit: Option<Unit>) {
@@ -157,11 +160,9 @@ impl Replies {
     /// Whether the client has switched off the next reply. Counts that reply for `CLIENT REPLY
     /// SKIP`.
     fn take_muted(&mut self) -> bool {
-        let mode = self.mode;
-        if let ReplyMode::Skip(commands) = mode {
-            self.mode = if commands > 1 { ReplyMode::Skip(commands - 1) } else { ReplyMode::On };
-        }
-        mode != ReplyMode::On
+        let ReplyMode { is_off, skips_current, skips_next } = self.mode;
+        self.mode = ReplyMode { is_off, skips_current: skips_next, skips_next: false };
+        is_off || skips_current || skips_next
     }
 }
 
@@ -259,14 +260,19 @@ impl Session {
 
         match command.name {
             "client" if is(1, "reply") => {
-                self.replies.mode = match self.replies.mode {
-                    _ if is(2, "on") => ReplyMode::On,
-                    _ if is(2, "off") => ReplyMode::Off,
-                    ReplyMode::Off if is(2, "skip") => ReplyMode::Off,
-                    // This command and the next.
-                    _ if is(2, "skip") => ReplyMode::Skip(2),
-                    _ => return Some(Err(CommandError::syntax())),
-                };
+                let mode = &mut self.replies.mode;
+                if args.len() != 3 {
+                    return Some(Err(CommandError::arity("client|reply")));
+                } else if is(2, "on") {
+                    mode.is_off = false;
+                    mode.skips_current = false;
+                } else if is(2, "off") {
+                    mode.is_off = true;
+                } else if is(2, "skip") {
+                    mode.skips_next |= !mode.is_off;
+                } else {
+                    return Some(Err(CommandError::syntax()));
+                }
             }
             "client" if is(1, "import-source") && (is(2, "on") || is(2, "off")) => {
                 self.change_context(|context| context.is_importing = is(2, "on"));
@@ -284,7 +290,8 @@ impl Session {
     }
 
     fn answer(&mut self, args: Argv, result: UnitResult, was_executed: bool) -> Action {
-        // Clients always get the confirmations of subscriptions.
+        // Clients always get the confirmations of subscriptions. A transaction with `CLIENT REPLY`
+        // has already left out what is muted.
         let is_muted = self.replies.take_muted() && !matches!(result, Ok(Reply::Several(_)));
 
         // An `EXEC` after `WATCH` never counts as a command on its own: the client might resend it

@@ -84,6 +84,8 @@ pub(super) struct Committing {
     /// The replies of the unit; `None` until it has executed.
     executed: Option<vec::IntoIter<Reply>>,
     replies: Vec<Reply>,
+    /// Its calls of `CLIENT REPLY` so far.
+    switches: Vec<ReplySwitch>,
     /// The memory of the replies of local commands, in bytes.
     local_bytes: usize,
     /// The watched keys, which are watched again if the unit is not executed.
@@ -92,6 +94,16 @@ pub(super) struct Committing {
     sets_context: bool,
     /// Whether the outcome can change the session, so that later commands must wait for it.
     pub(super) is_barrier: bool,
+}
+
+/// A valid `CLIENT REPLY` in a transaction.
+struct ReplySwitch {
+    /// The index of its reply.
+    index: usize,
+    /// Whether replies were off before it.
+    was_off: bool,
+    /// Only `ON` has a reply of its own.
+    is_on: bool,
 }
 
 impl Queue {
@@ -142,6 +154,30 @@ impl Committing {
         let reply = result.unwrap_or_else(Reply::from);
         self.local_bytes += reply.held_bytes();
         self.replies.push(reply);
+    }
+
+    /// The reply to `EXEC`. `is_off` says whether replies are off after the last command.
+    ///
+    /// Redis sends the array's length before it executes the commands, so the length includes the
+    /// replies that `CLIENT REPLY` suppresses. Redisson completes such an array with the `+OK` of
+    /// its next `CLIENT REPLY ON`.
+    fn reply(mut self, mut is_off: bool) -> Reply {
+        if self.switches.is_empty() {
+            return Reply::Array(self.replies);
+        }
+
+        // Go backwards, so that `is_off` ends as the mode in which the length is sent.
+        for (index, reply) in self.replies.iter_mut().enumerate().rev() {
+            let mut is_muted = is_off;
+            if let Some(switch) = self.switches.pop_if(|switch| switch.index == index) {
+                is_muted = !switch.is_on;
+                is_off = switch.was_off;
+            }
+            if is_muted {
+                *reply = Reply::Several(Vec::new());
+            }
+        }
+        Reply::Several(if is_off { self.replies } else { vec![Reply::Array(self.replies)] })
     }
 }
 
@@ -320,6 +356,7 @@ impl Session {
             commands,
             executed: if needs_leader { None } else { Some(vec::IntoIter::default()) },
             replies: Vec::new(),
+            switches: Vec::new(),
             local_bytes: 0,
             is_barrier: !watch.is_empty(),
             watch,
@@ -371,7 +408,16 @@ impl Session {
                     committing.add(Err(Abort::ReplyLimit.into()));
                 }
                 ReplyFrom::Local(command) => {
+                    let was_off = self.replies.are_off();
                     if let Some(result) = self.run_in_session(command, &args) {
+                        if let ("client", [_, subcommand, mode], Ok(_)) =
+                            (command.name, &args[..], &result)
+                            && subcommand.eq_ignore_ascii_case(b"reply")
+                        {
+                            let index = committing.replies.len();
+                            let is_on = mode.eq_ignore_ascii_case(b"on");
+                            committing.switches.push(ReplySwitch { index, was_off, is_on });
+                        }
                         committing.add(result);
                         // The node must learn the new context before its next command.
                         return (Source::Exec(committing), None);
@@ -383,7 +429,7 @@ impl Session {
             }
         }
 
-        (Source::Done(Ok(Reply::Array(committing.replies))), None)
+        (Source::Done(Ok(committing.reply(self.replies.are_off()))), None)
     }
 
     /// Ends a transaction whose reply is that of its unit.

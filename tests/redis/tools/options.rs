@@ -5,6 +5,7 @@ use std::net::TcpStream;
 use crate::common::resp::{Client, connect};
 use crate::common::until::until;
 use crate::common::world::World;
+use crate::redis::connections::Raw;
 
 /// Sends a command, and returns the invalidations up to the end of its batch.
 fn invalidations(cache: &mut Client<TcpStream>, command: &str) -> Vec<String> {
@@ -79,5 +80,35 @@ async fn noloop_never_hides_a_concurrent_write_of_another_client() {
         other.next();
         pushes.extend(invalidations(&mut cache, "SET unread 1"));
         assert!(!pushes.is_empty(), "{own}");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn client_reply_in_a_transaction_sends_the_bytes_of_redis() {
+    let mut world = World::new();
+    let (_groups, coordinator) = world.cluster([1]).await;
+    // The replies are those of Redis 8.8, without `+QUEUED`.
+    for (commands, expected) in [
+        ("MULTI INCR OFF EXEC ON", "+OK *2 :1 +OK"),
+        ("MULTI INCR OFF INCR EXEC INCR ON", "+OK *3 :1 +OK"),
+        ("MULTI INCR OFF INCR ON INCR EXEC INCR", "+OK *5 :1 +OK :3 :4"),
+        ("MULTI INCR SKIP INCR INCR EXEC INCR INCR", "+OK *4 :1 :2 :3 :5"),
+        ("MULTI INCR SKIP ON INCR EXEC INCR INCR", "+OK *4 :1 +OK :2 :4"),
+        ("MULTI OFF SKIP ON EXEC INCR", "+OK *3 +OK :1"),
+        ("OFF MULTI INCR ON INCR EXEC INCR", "+OK :2 :3"),
+        ("OFF MULTI INCR EXEC ON", "+OK"),
+        ("SKIP MULTI INCR EXEC", "*1 :1"),
+        ("MULTI OFF DISCARD INCR", "+OK +OK :1"),
+    ] {
+        let mut client = Raw::sending(&coordinator.url, "SET n 0\r\n");
+        for command in commands.split(' ').chain(["QUIT"]) {
+            client.send(match command {
+                "ON" | "OFF" | "SKIP" => format!("CLIENT REPLY {command}\r\n"),
+                "INCR" => "INCR n\r\n".to_owned(),
+                _ => format!("{command}\r\n"),
+            });
+        }
+        let replies = client.rest().replace("+QUEUED\r\n", "").replace("\r\n", " ");
+        assert_eq!(replies, format!("+OK {expected} +OK "), "{commands}");
     }
 }
