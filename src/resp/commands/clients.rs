@@ -26,6 +26,20 @@ use crate::resp::session::Change;
 
 /// The longest name of a client, in bytes.
 const NAME_BYTES_MAX: usize = 256;
+/// The subcommands with a fixed number of arguments, which includes both names.
+const ARITIES: [(&str, usize); 11] = [
+    ("caching", 3),
+    ("getname", 2),
+    ("getredir", 2),
+    ("id", 2),
+    ("info", 2),
+    ("no-evict", 3),
+    ("no-touch", 3),
+    ("setinfo", 4),
+    ("setname", 3),
+    ("trackinginfo", 2),
+    ("unpause", 2),
+];
 
 /// All clients by id.
 pub(in crate::resp) type ClientTable = Mutex<BTreeMap<u64, ClientInfo>>;
@@ -124,6 +138,12 @@ impl<K: RedisKv> Client<K> {
         let lowercase =
             |at: usize| call.args.get(at).map(|arg| arg.to_ascii_lowercase()).unwrap_or_default();
 
+        for (name, arity) in ARITIES {
+            if call.is(1, name) && call.args.len() != arity {
+                return Err(CommandError::arity(&format!("client|{name}")));
+            }
+        }
+
         match &lowercase(1)[..] {
             b"id" => Ok(Reply::count(self.about.id)),
             b"getname" => {
@@ -134,7 +154,6 @@ impl<K: RedisKv> Client<K> {
                 self.about.name = plain(call.arg(2)?, "Client names")?;
                 Ok(Reply::OK)
             }
-            b"setinfo" if call.args.len() != 4 => Err(CommandError::arity("client|setinfo")),
             b"setinfo" => {
                 let field = match &lowercase(2)[..] {
                     b"lib-name" => 0,
@@ -144,16 +163,15 @@ impl<K: RedisKv> Client<K> {
                         return Err(CommandError::error(format!("Unrecognized option '{option}'")));
                     }
                 };
-                self.about.library[field] = plain(call.arg(3)?, "lib-name")?;
+                self.about.library[field] =
+                    plain(call.arg(3)?, &String::from_utf8_lossy(call.arg(2)?))?;
                 Ok(Reply::OK)
             }
             b"info" => Ok(Reply::bulk(self.about().to_string())),
             b"list" => self.list_clients(call),
             b"kill" => self.kill(call),
             b"unblock" => self.unblock(call),
-            b"caching" if call.args.len() != 3 => Err(CommandError::arity("client|caching")),
             b"caching" => self.set_caching(call),
-            b"unpause" if call.args.len() != 2 => Err(CommandError::arity("client|unpause")),
             b"unpause" => Ok(self.server.pause.end()),
             b"getredir" => Ok(self.redirection()),
             b"trackinginfo" => Ok(self.tracking_info()),

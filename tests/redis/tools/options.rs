@@ -112,3 +112,15 @@ async fn client_reply_in_a_transaction_sends_the_bytes_of_redis() {
         assert_eq!(replies, format!("+OK {expected} +OK "), "{commands}");
     }
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn client_refuses_invalid_arguments_in_the_words_of_redis() {
+    let mut world = World::new();
+    let (_groups, coordinator) = world.cluster([1]).await;
+    let mut client = Raw::sending(&coordinator.url, "CLIENT SETINFO LIB-VER \"a b\"\r\n");
+    client.expect("-ERR LIB-VER cannot contain spaces");
+    for name in ["id", "info", "getname", "setname", "no-touch", "reply", "trackinginfo"] {
+        client.send(format!("CLIENT {name} on surplus\r\n"));
+        client.expect(&format!("-ERR wrong number of arguments for 'client|{name}' command"));
+    }
+}
