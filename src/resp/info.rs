@@ -6,8 +6,9 @@
 
 use std::collections::VecDeque;
 use std::fmt::Write;
-use std::sync::Arc;
+use std::sync::atomic::AtomicU64;
 use std::sync::atomic::Ordering::Relaxed;
+use std::sync::{Arc, LazyLock};
 use std::time::{Duration, Instant};
 
 use futures::future::OptionFuture;
@@ -17,7 +18,7 @@ use parking_lot::Mutex;
 use sagedb_base::limits::REQUEST_TIMEOUT_DEFAULT;
 use sagedb_base::program;
 use sagedb_base::small::SmallMap;
-use sagedb_platform::{cpu_time, resident_memory};
+use sagedb_platform::{cpu_time, resident_memory, usable_memory};
 use sagedb_rpc::distance;
 use sagedb_scripts::REDIS_VERSION;
 use sagedb_types::deadline::Deadline;
@@ -58,6 +59,9 @@ const SENTINEL_SECTIONS: [&str; 5] = ["Server", "Clients", "Stats", "CPU", "Sent
 /// The rate of commands is the mean of this many samples.
 const SAMPLES_MAX: usize = 8;
 const SAMPLE_INTERVAL: Duration = Duration::from_millis(250);
+
+/// The memory of the machine, or the limit of the process's control group.
+static SYSTEM_MEMORY: LazyLock<Option<u64>> = LazyLock::new(usable_memory);
 
 type InfoFields = Vec<(String, String)>;
 
@@ -170,8 +174,11 @@ impl<K: RedisKv> RespServer<K> {
         let groups = if may_list { groups } else { None };
         let keys = |group: &GroupStatistics| sum(group.databases.iter().map(|counts| counts.keys));
 
+        let used = used_memory();
         let fields = [
-            ("total.allocated", Some(used_memory())),
+            ("peak.allocated", Some(peak_memory(used))),
+            ("total.allocated", Some(used)),
+            ("overhead.total", Some(used.saturating_sub(footprint::total()))),
             ("keys.count", groups.map(|groups| sum(groups.iter().map(keys)))),
             ("dataset.bytes", Some(footprint::total())),
             ("allocator.resident", resident_memory()),
@@ -368,11 +375,17 @@ impl<K: RedisKv> RespServer<K> {
         let max = self.kv.memory(None).max;
         let [pending_frees, frees] = keyspace::lazy_frees();
         let policy = self.kv.settings().memory_policy();
+        let used = used_memory();
+        let peak = peak_memory(used);
+        let dataset = footprint::total().min(used);
+        let resident = resident_memory();
 
         let mut fields = Vec::new();
         for (name, bytes) in [
-            ("used_memory", Some(used_memory())),
-            ("used_memory_rss", resident_memory()),
+            ("used_memory", Some(used)),
+            ("used_memory_rss", resident),
+            ("used_memory_peak", Some(peak)),
+            ("total_system_memory", *SYSTEM_MEMORY),
             ("maxmemory", Some(max)),
         ] {
             let Some(bytes) = bytes else { continue };
@@ -380,7 +393,18 @@ impl<K: RedisKv> RespServer<K> {
             fields.push((format!("{name}_human"), human(bytes)));
         }
 
+        if let Some(resident) = resident {
+            fields.extend(fields![
+                "mem_fragmentation_ratio": ratio(resident, used),
+                "mem_fragmentation_bytes": i128::from(resident) - i128::from(used),
+            ]);
+        }
         fields.extend(fields![
+            "used_memory_peak_perc": percentage(used, peak),
+            "used_memory_overhead": used - dataset,
+            "used_memory_dataset": dataset,
+            "used_memory_dataset_perc": percentage(dataset, used),
+            "mem_allocator": "mimalloc",
             "maxmemory_policy": policy.name(),
             "number_of_cached_scripts": self.node.scripts.lock().count(),
             "lazyfree_pending_objects": pending_frees,
@@ -453,6 +477,23 @@ fn is_wanted(call: &LocalCall<'_>, section: &str) -> bool {
 
 fn used_memory() -> u64 {
     heap::bytes_in_use().max(footprint::total())
+}
+
+/// The highest use of memory so far. The current `used` can exceed the allocator's count, because
+/// copies of a key share their memory.
+fn peak_memory(used: u64) -> u64 {
+    static REPORTED: AtomicU64 = AtomicU64::new(0);
+    REPORTED.fetch_max(used, Relaxed).max(used).max(heap::peak_bytes())
+}
+
+/// A quotient with two decimals.
+fn ratio(dividend: u64, divisor: u64) -> String {
+    let hundredths = dividend.saturating_mul(100) / divisor.max(1);
+    format!("{}.{:02}", hundredths / 100, hundredths % 100)
+}
+
+fn percentage(share: u64, total: u64) -> String {
+    ratio(share.saturating_mul(100), total) + "%"
 }
 
 fn sum(numbers: impl Iterator<Item = u64>) -> u64 {

@@ -28,6 +28,7 @@ const PAGE_MAX_RECLAIM: c_int = 41;
 const RECLAIMED_PAGES_MAX: c_long = 4;
 
 static TOTAL: AtomicI64 = AtomicI64::new(0);
+static PEAK: AtomicI64 = AtomicI64::new(0);
 static THREADS: AtomicUsize = AtomicUsize::new(0);
 
 thread_local! {
@@ -42,6 +43,11 @@ thread_local! {
 /// The bytes in use, give or take 2 MiB; 0 if this is not the allocator of the program.
 pub fn bytes_in_use() -> u64 {
     TOTAL.load(Relaxed).try_into().unwrap_or(0)
+}
+
+/// The highest value that [`bytes_in_use`] has had.
+pub fn peak_bytes() -> u64 {
+    PEAK.load(Relaxed).try_into().unwrap_or(0)
 }
 
 /// Makes the holes in pages available to all threads. Call it before other threads start.
@@ -77,7 +83,12 @@ fn count(bytes: i64) {
 #[cold]
 #[inline(never)]
 fn report() {
-    TOTAL.fetch_add(BUFFERED.take(), Relaxed);
+    let buffered = BUFFERED.take();
+    let total = TOTAL.fetch_add(buffered, Relaxed).wrapping_add(buffered);
+    if total > PEAK.load(Relaxed) {
+        PEAK.fetch_max(total, Relaxed);
+    }
+
     if LIMIT.get() == 0 {
         let buffers = THREADS.fetch_add(1, Relaxed) < BUFFERING_THREADS_MAX;
         LIMIT.set(if buffers { BUFFERED_BYTES_MAX } else { 1 });

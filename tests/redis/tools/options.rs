@@ -2,9 +2,11 @@
 
 use std::net::TcpStream;
 
+use redis::{InfoDict, cmd};
+
 use crate::common::resp::{Client, connect};
 use crate::common::until::until;
-use crate::common::world::World;
+use crate::common::world::{World, redis};
 use crate::redis::connections::Raw;
 
 /// Sends a command, and returns the invalidations up to the end of its batch.
@@ -122,5 +124,21 @@ async fn client_refuses_invalid_arguments_in_the_words_of_redis() {
     for name in ["id", "info", "getname", "setname", "no-touch", "reply", "trackinginfo"] {
         client.send(format!("CLIENT {name} on surplus\r\n"));
         client.expect(&format!("-ERR wrong number of arguments for 'client|{name}' command"));
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn info_remembers_a_short_peak_of_memory() {
+    const BYTES: usize = 6 * 1024 * 1024;
+    let mut world = World::new();
+    let (_groups, coordinator) = world.cluster([1]).await;
+    let mut client = redis(&coordinator.url);
+    cmd("ECHO").arg("x".repeat(BYTES)).exec(&mut client).expect("a reply");
+
+    let info: InfoDict = cmd("INFO").arg("memory").query(&mut client).expect("a reply");
+    let peak: Option<usize> = info.get("used_memory_peak");
+    assert!(peak >= Some(BYTES) && peak >= info.get("used_memory"), "{info:?}");
+    for name in ["used_memory_peak_human", "used_memory_peak_perc", "used_memory_dataset"] {
+        assert!(info.get::<String>(name).is_some(), "{name}");
     }
 }
