@@ -14,7 +14,7 @@ use sagedb_protocol::redis::{Argv, Invocation};
 use sagedb_users::User;
 
 use crate::convert::{CallArguments, protocol, to_reply, to_returned};
-use crate::limits::{Limits, Running};
+use crate::limits::{Limits, Running, RunningFunction};
 use crate::node;
 use crate::script::Script;
 use crate::vm::{ScriptOutcome, Vm, error_text};
@@ -81,8 +81,16 @@ pub(super) fn start(
 ) -> Result<(Started, Commands), CommandError> {
     let arguments = call.script_arguments()?;
     let bytecode = script.bytecode()?;
-    let running = Running::new();
     let ScriptContext { user, seed, deadline, memory_max } = *environment;
+
+    // Without arguments, the script of a library only lists its functions.
+    let calls_function = script.is_library && !arguments[1].is_empty();
+    let running = Running::new(calls_function.then(|| RunningFunction {
+        args: call.args.clone(),
+        user: user.cloned(),
+        started: Instant::now(),
+    }));
+
     let mut vm = Vm::start(deadline, memory_max, seed, user.cloned()).map_err(failed)?;
     let function = vm.pass(arguments).and_then(|()| vm.load(&script.sha, bytecode));
     let function = function.map_err(|error| aborted(&vm, &error))?;

@@ -42,7 +42,10 @@ mod vm;
 pub use self::cache::{Origin, ScriptCache, find};
 pub use self::interpreter::{ScriptContext, run};
 pub use self::library::{Library, LibraryFunction};
-pub use self::limits::{MEMORY_MAX, SMALL_MEMORY_MAX, is_running, kill, out_of_memory};
+pub use self::limits::{
+    MEMORY_MAX, RunningFunction, SMALL_MEMORY_MAX, is_running, kill, out_of_memory,
+    running_function,
+};
 pub use self::node::{ScriptHost, register};
 pub use self::remote::{AsyncScript, ScriptEvent};
 pub use self::script::{Script, no_script, parse_sha, sha1};

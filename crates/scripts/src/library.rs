@@ -15,7 +15,7 @@ use sagedb_protocol::redis::Invocation;
 
 use crate::interpreter::{ScriptContext, run};
 use crate::limits::MEMORY_MAX;
-use crate::script::Script;
+use crate::script::{LIBRARY_END, Script};
 
 /// How long the code of a library may run, as in Redis.
 const LOAD_TIME_MAX: Duration = Duration::from_millis(500);
@@ -169,7 +169,7 @@ fn valid_name(name: &[u8], what: &str) -> Result<String, CommandError> {
 fn wrap(code: &[u8], flags: &str) -> Vec<u8> {
     let body = code.splitn(2, |byte| *byte == b'\n').nth(1).unwrap_or_default();
     let header = format!("#!lua flags={flags}\nlocal function library(redis, server) ");
-    [header.as_bytes(), body, b"\nend\n", include_bytes!("library.lua")].concat()
+    [header.as_bytes(), body, b"\nend\n", LIBRARY_END].concat()
 }
 
 /// An error of a script as that of a library.

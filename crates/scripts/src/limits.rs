@@ -1,11 +1,15 @@
 //! The time and memory of one script. Exceeding either aborts it, whatever errors it catches.
 
 use std::cell::{Cell, OnceCell};
+use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Instant;
 
 use mlua::{AppDataRef, Error, Lua, LuaString, MultiValue, Result, Value};
+use parking_lot::Mutex;
+use sagedb_protocol::redis::Argv;
+use sagedb_users::User;
 
 use keyspace::redis::error::Abort;
 
@@ -26,6 +30,24 @@ static KILLS: AtomicU64 = AtomicU64::new(0);
 /// The number of scripts that are running.
 static RUNNING: AtomicU64 = AtomicU64::new(0);
 
+/// Those that are calls of functions, the oldest first.
+static FUNCTIONS: Mutex<Vec<Arc<RunningFunction>>> = Mutex::new(Vec::new());
+
+/// A call of a function that this process is running.
+pub struct RunningFunction {
+    /// The call of its library's script, whose last argument is the function's name.
+    pub args: Argv,
+    /// The caller; `None` for an unrestricted client.
+    pub user: Option<Arc<User>>,
+    /// When it began.
+    pub started: Instant,
+}
+
+/// The function that has been running for the longest time.
+pub fn running_function() -> Option<Arc<RunningFunction>> {
+    FUNCTIONS.lock().first().cloned()
+}
+
 /// Aborts all scripts that this process is running.
 pub fn kill() {
     KILLS.fetch_add(1, Relaxed);
@@ -37,18 +59,25 @@ pub fn is_running() -> bool {
 }
 
 /// Counts a script as running until it is dropped.
-pub(super) struct Running(());
+pub(super) struct Running(Option<Arc<RunningFunction>>);
 
 impl Running {
-    pub(super) fn new() -> Self {
+    pub(super) fn new(function: Option<RunningFunction>) -> Self {
         RUNNING.fetch_add(1, Relaxed);
-        Self(())
+        let function = function.map(Arc::new);
+        if let Some(function) = &function {
+            FUNCTIONS.lock().push(Arc::clone(function));
+        }
+        Self(function)
     }
 }
 
 impl Drop for Running {
     fn drop(&mut self) {
         RUNNING.fetch_sub(1, Relaxed);
+        if let Some(function) = &self.0 {
+            FUNCTIONS.lock().retain(|other| !Arc::ptr_eq(other, function));
+        }
     }
 }
 

@@ -9,6 +9,9 @@ use sagedb_types::ring::hash::hex;
 use crate::compiler::compile;
 use keyspace::redis::error::CommandError;
 
+/// The end of each script that wraps a library of functions.
+pub(super) const LIBRARY_END: &[u8] = include_bytes!("library.lua");
+
 /// The flags in a script's shebang line.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Flags {
@@ -58,6 +61,8 @@ pub struct Script {
     /// The hash of the text, by which clients call the script.
     pub sha: String,
     pub(super) flags: Flags,
+    /// Whether it wraps a library of functions.
+    pub(super) is_library: bool,
     /// The bytecode, or the syntax error.
     compiled: OnceLock<Result<Vec<u8>, String>>,
 }
@@ -69,7 +74,8 @@ impl Script {
         let flags = Flags::parse(text)?;
         // A slice of a connection's buffer would keep all of the buffer in the cache.
         let text = Bytes::copy_from_slice(text);
-        Ok(Self { text, sha, flags, compiled: OnceLock::new() })
+        let is_library = text.ends_with(LIBRARY_END);
+        Ok(Self { text, sha, flags, is_library, compiled: OnceLock::new() })
     }
 
     /// Whether the first line of a text has the flag `no-writes`.

@@ -61,6 +61,7 @@ impl<K: RedisKv> Client<K> {
             (b"list", _) => list(&*self.catalog().await?, call),
             (b"kill", []) => Self::kill_scripts(),
             (b"stats", []) => {
+                let running = self.running_function();
                 let libraries = &self.catalog().await?.libraries;
                 let functions: usize =
                     libraries.values().map(|library| library.functions.len()).sum();
@@ -68,7 +69,7 @@ impl<K: RedisKv> Client<K> {
                     ("libraries_count", Reply::count(libraries.len())),
                     ("functions_count", Reply::count(functions)),
                 ]);
-                Ok(map([("running_script", Reply::Nil), ("engines", map([("LUA", lua)]))]))
+                Ok(map([("running_script", running), ("engines", map([("LUA", lua)]))]))
             }
             (b"load" | b"delete" | b"dump" | b"kill" | b"stats", _) | (b"restore", []) => {
                 let name = String::from_utf8_lossy(&subcommand);
@@ -82,6 +83,28 @@ impl<K: RedisKv> Client<K> {
             ))),
             _ => Err(call.unknown_subcommand()),
         }
+    }
+
+    /// The oldest function that this process is running, for `FUNCTION STATS`.
+    fn running_function(&self) -> Reply {
+        let Some(running) = sagedb_scripts::running_function() else { return Reply::Nil };
+        let [_, _, arguments @ .., name] = &running.args[..] else { return Reply::Nil };
+
+        // As in `SLOWLOG`, the arguments of other users need the rights for `MONITOR`.
+        let is_visible = self.user().is_none_or(|user| {
+            (user.reads_all_keys() && self.may_call("monitor"))
+                || running.user.as_ref().is_some_and(|caller| caller.name == user.name)
+        });
+        let mut command = vec![Reply::bulk("fcall"), Reply::Bulk(name.clone())];
+        if is_visible {
+            command.extend(arguments.iter().cloned().map(Reply::Bulk));
+        }
+
+        map([
+            ("name", Reply::Bulk(name.clone())),
+            ("command", Reply::Array(command)),
+            ("duration_ms", Reply::count(running.started.elapsed().as_millis())),
+        ])
     }
 
     /// `FCALL` as the call of a script.

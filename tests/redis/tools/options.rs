@@ -142,3 +142,28 @@ async fn info_remembers_a_short_peak_of_memory() {
         assert!(info.get::<String>(name).is_some(), "{name}");
     }
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn function_stats_shows_a_running_function_but_not_the_arguments_of_others() {
+    let mut world = World::new();
+    let mut dev = world.dev(&["--nodes", "1"]);
+    world.start(&mut dev).await;
+    let code = "#!lua name=lib\nredis.register_function('spin', function() while true do end end)";
+    cmd("FUNCTION").arg(("LOAD", code)).exec(&mut redis(&dev.url)).expect("loaded");
+    let [mut caller, mut admin, mut ann] = [(); 3].map(|()| connect(&dev.url));
+    admin.call("ACL SETUSER ann on >pass +function");
+    assert_eq!(ann.call("AUTH ann pass"), "OK");
+
+    for (client, command) in [(&mut admin, "fcall spin 1 k secret"), (&mut ann, "fcall spin")] {
+        let expected = format!("[running_script [name spin command [{command}] duration_ms :");
+        until("the function is shown before its time is over", async || {
+            caller.send("FCALL spin 1 k secret");
+            let is_shown = (0..1000).any(|_| client.call("FUNCTION STATS").starts_with(&expected));
+            client.call("FUNCTION KILL");
+            let reply = caller.next();
+            if is_shown { Ok(()) } else { Err(reply) }
+        })
+        .await;
+        assert!(client.call("FUNCTION STATS").starts_with("[running_script nil"));
+    }
+}
