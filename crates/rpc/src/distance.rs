@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 use parking_lot::RwLock;
 use sagedb_types::host::{self, ProcessLocal};
 use sagedb_types::slow_disks;
-use sagedb_types::url::node_of;
+use sagedb_types::url::path_of;
 
 /// The number of samples that are kept for each process.
 const SAMPLES_MAX: usize = 5;
@@ -41,7 +41,8 @@ pub fn record(url: &str, round_trip: Duration) {
     if samples.len() >= PROCESSES_MAX {
         samples.pop_first();
     }
-    let (newest, last) = samples.entry(node_of(url).to_owned()).or_insert((now, VecDeque::new()));
+    let (newest, last) =
+        samples.entry(process_of(url).to_owned()).or_insert((now, VecDeque::new()));
     *newest = now;
     last.truncate(SAMPLES_MAX - 1);
     last.push_front(round_trip.min(SAMPLE_MAX));
@@ -51,7 +52,13 @@ pub fn record(url: &str, round_trip: Duration) {
 
 /// The round-trip time to the process at `url`, if it was measured.
 pub fn to(url: &str) -> Option<Duration> {
-    DISTANCES.get().read().samples.get(node_of(url))?.1.iter().min().copied()
+    DISTANCES.get().read().samples.get(process_of(url))?.1.iter().min().copied()
+}
+
+/// A URL without its path. Some paths get samples only from handshakes, and one slow handshake must
+/// not count as a distance.
+fn process_of(url: &str) -> &str {
+    &url[..url.len() - path_of(url).len()]
 }
 
 /// The greatest round-trip time to another process.
