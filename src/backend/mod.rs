@@ -39,7 +39,7 @@ use sagedb_types::http::ring::{RingBody, RingChange};
 use sagedb_types::http::settings::SettingChanges;
 use sagedb_types::http::telemetry::TelemetryBody;
 use sagedb_types::http::{ClusterBody, ReadyBody, ReplicaStatus, RouteBody};
-use sagedb_types::ids::GroupId;
+use sagedb_types::ids::{ClusterId, GroupId};
 use sagedb_types::key::Key;
 use sagedb_types::kv::consistency::Consistency;
 use sagedb_types::kv::eviction::MemoryReport;
@@ -211,6 +211,12 @@ pub trait RedisKv: CoordinatorApi + Shards {
 
     /// The nodes that have replicas, sorted by their URLs. Separate replicas are left out.
     fn nodes(&self) -> Vec<ClusterNode>;
+
+    /// The identity of the ring, once it is known.
+    fn cluster_id(&self) -> Option<ClusterId>;
+
+    /// The lowest level of the groups that have reported theirs; 0 if none has.
+    fn level(&self) -> u8;
 }
 
 /// What only a replica can answer.

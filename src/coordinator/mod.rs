@@ -68,7 +68,7 @@ use sagedb_types::http::ring::{RingBody, RingChange};
 use sagedb_types::http::settings::SettingChanges;
 use sagedb_types::http::telemetry::TelemetryBody;
 use sagedb_types::http::{ClusterBody, ReadyBody, RouteBody};
-use sagedb_types::ids::GroupId;
+use sagedb_types::ids::{ClusterId, GroupId};
 use sagedb_types::key::Key;
 use sagedb_types::kv::consistency::Consistency;
 use sagedb_types::kv::eviction::MemoryReport;
@@ -371,6 +371,15 @@ impl<P: Peers> RedisKv for Coordinator<P> {
 
     fn nodes(&self) -> Vec<ClusterNode> {
         self.dispatcher.ring.active().map(|active| active.nodes()).unwrap_or_default()
+    }
+
+    fn cluster_id(&self) -> Option<ClusterId> {
+        Some(self.dispatcher.ring.active().ok()?.topology.cluster)
+    }
+
+    fn level(&self) -> u8 {
+        let Ok(ring) = self.dispatcher.ring.active() else { return 0 };
+        ring.groups.iter().map(|group| group.level()).filter(|level| *level > 0).min().unwrap_or(0)
     }
 }
 

@@ -7,6 +7,8 @@
 //! commands         what the node executes itself, and how commands on keys reach their leaders
 //! isolation        whether this node reaches no quorum, and sends its clients elsewhere
 //! pubsub           hands messages to subscribers, and invalidations to clients with caches
+//! peers, service   calls to and from other nodes, which make all main ports one server
+//! script_host      what scripts see of clients
 //! libraries        the functions of the cluster
 //! advertising      the nodes, as Sentinel and Redis Cluster describe them
 //! info, activity   statistics, the slow log, and monitors
@@ -28,8 +30,11 @@ mod info;
 mod isolation;
 mod libraries;
 mod pace;
+mod peers;
 mod pubsub;
 mod reference;
+mod script_host;
+mod service;
 mod session;
 mod unsupported;
 
@@ -43,6 +48,7 @@ use futures::future::join_all;
 use parking_lot::Mutex;
 use sagedb_base::presence::on_behalf_of;
 use sagedb_protocol::redis::Awaited;
+use sagedb_rpc::Dialer;
 use sagedb_scripts::ScriptCache;
 use sagedb_types::host;
 use sagedb_types::key::Key;
@@ -58,11 +64,14 @@ use crate::resp::driver::Driver;
 use crate::resp::info::Samples;
 use crate::resp::isolation::Isolation;
 use crate::resp::libraries::Libraries;
+use crate::resp::peers::Peers;
 use crate::resp::pubsub::Broker;
 use crate::resp::session::COMMAND_BYTES_MAX;
 
 pub(crate) use self::advertising::{AdvertisingOptions, ClientEndpoint};
 pub(crate) use self::connection::parser::{INLINE_BYTES_MAX, is_http_request};
+pub(crate) use self::peers::PATH_CLIENTS;
+pub(crate) use self::script_host::host_scripts;
 
 /// An idle connection keeps buffers for this many commands. Most clients send one at a time.
 const IDLE_COMMANDS_MAX: usize = 2;
@@ -70,8 +79,8 @@ const IDLE_COMMANDS_MAX: usize = 2;
 /// An argument may have this many bytes, however small `--max-value-size` is.
 const ARGUMENT_BYTES_MIN: usize = 16 * 1024;
 
-/// The server of one port. To clients, each port is a separate Redis, with its own clients and
-/// counters. So a tool can add up the statistics of several ports, as in Redis Cluster.
+/// The server of one port, with its own clients and counters. So a tool can add up the statistics
+/// of several ports, as in Redis Cluster.
 pub(crate) struct RespServer<K> {
     kv: Arc<K>,
     options: Options,
@@ -80,12 +89,14 @@ pub(crate) struct RespServer<K> {
     cluster_ports: BTreeMap<Arc<str>, Arc<Self>>,
     /// A main port has the server of the node's Sentinel port.
     sentinel_port: Option<Arc<Self>>,
+    /// The main port of a node also shows the clients of the other main ports.
+    peers: Option<Peers>,
     clients: ClientTable,
     pause: Pause,
     /// The number of clients so far.
     last_client: AtomicU64,
-    /// The ids of clients start here. The base is random, so that the id of a client at another
-    /// port names no client here. Ids stay below 2^53, so JavaScript represents them exactly.
+    /// The ids of clients start here. The base has 52 random bits, which makes ids unique across
+    /// ports and restarts. Ids stay below 2^53, so JavaScript represents them exactly.
     client_id_base: u64,
     /// The commands that a cluster port has served although its replica didn't lead the slot.
     forwarded: AtomicU64,
@@ -115,6 +126,7 @@ impl<K: RedisKv> RespServer<K> {
         kv: &Arc<K>,
         options: &Options,
         advertising: AdvertisingOptions,
+        dialer: &Dialer,
     ) -> Arc<Self> {
         let node = Arc::new(NodeState {
             started: host::now(),
@@ -132,10 +144,11 @@ impl<K: RedisKv> RespServer<K> {
             node: Arc::clone(&node),
             cluster_ports: BTreeMap::new(),
             sentinel_port: None,
+            peers: None,
             clients: ClientTable::default(),
             pause: Pause::default(),
             last_client: AtomicU64::new(0),
-            client_id_base: host::random() >> 16,
+            client_id_base: host::random() >> 12,
             forwarded: AtomicU64::new(0),
             activity: ClientActivity::new(
                 options.counters.requests.clone(),
@@ -146,7 +159,9 @@ impl<K: RedisKv> RespServer<K> {
             run_id: sagedb_scripts::sha1(&host::random().to_le_bytes()),
         };
 
-        let mut main = port(None, Broker::default());
+        let peers = node.advertising.options.url.clone().map(|url| Peers::new(url, dialer.clone()));
+        let summary = peers.as_ref().map(|peers| peers.summary.clone());
+        let mut main = Self { peers, ..port(None, Broker::for_main_port(summary)) };
         for (number, replica) in &node.advertising.options.cluster_ports {
             let server = port(Some(*number), main.broker.for_cluster_port(replica));
             main.cluster_ports.insert(Arc::clone(replica), Arc::new(server));
@@ -155,11 +170,7 @@ impl<K: RedisKv> RespServer<K> {
             let server = port(Some(number), Broker::for_sentinel_port());
             main.sentinel_port = Some(Arc::new(server));
         }
-
-        // Scripts need the server for `INFO`, `PUBSUB`, and the number of receivers of a message.
-        let main = Arc::new(main);
-        sagedb_scripts::register(Arc::<Self>::downgrade(&main));
-        main
+        Arc::new(main)
     }
 
     /// The server of a replica's cluster port.
@@ -186,7 +197,14 @@ impl<K: RedisKv> RespServer<K> {
         let deliveries = self.node.deliveries.report(&self.kv);
         let ports: Vec<_> = self.ports().chain(sentinel).map(Self::maintain_port).collect();
         let events = self.follow_event_classes();
-        tokio::join!(biased; isolation, announcing, deliveries, events, join_all(ports));
+        let peers = self.maintain_peers();
+        tokio::join!(biased; isolation, announcing, deliveries, events, peers, join_all(ports));
+    }
+
+    async fn maintain_peers(&self) {
+        if let Some(peers) = &self.peers {
+            peers.maintain(&*self.kv, || !self.clients.lock().is_empty()).await;
+        }
     }
 
     async fn maintain_port(&self) {

@@ -157,6 +157,7 @@ pub(crate) struct RunningServer {
     http: HttpServer,
     replicas: Vec<Hosted>,
     coordinator: Option<Arc<Coordinator>>,
+    redis: Option<Arc<Redis>>,
     /// Whether the server has cluster ports, which need a ring that hashes keys to slots.
     needs_slots: bool,
     /// Ends the coordinator after its last request.
@@ -234,7 +235,9 @@ impl RunningServer {
                 used.find_map(|(url, slot)| incomplete(url, slot))
             });
 
-            let redis = resp::RespServer::new(&coordinator, &api, advertising);
+            let redis = resp::RespServer::new(&coordinator, &api, advertising, &port.dialer);
+            let clients = port.rpc(Arc::clone(&redis), port.stopping().clone());
+            site.mount(resp::PATH_CLIENTS, peers_router(clients));
             port.siblings.set_clients(Arc::<Redis>::downgrade(&redis));
             site.add_redis(redis);
             site.mount("", coordinator_router(Arc::clone(&coordinator), api));
@@ -255,6 +258,7 @@ impl RunningServer {
         };
         let replicas = options.replicas.into_iter().map(start).collect();
 
+        let redis = site.redis();
         let http = HttpServer::serve(listener, site, port.stopping().clone(), traffic);
         for (listener, site) in other_ports {
             http.add_port(listener, site);
@@ -273,7 +277,7 @@ impl RunningServer {
             );
         }));
 
-        Ok(Self { http, replicas, coordinator, needs_slots, stopping })
+        Ok(Self { http, replicas, coordinator, redis, needs_slots, stopping })
     }
 
     /// Waits until the server can't continue, and returns the reason. Can be cancelled and called
@@ -395,6 +399,8 @@ pub(crate) async fn run(
 
     let mut servers =
         servers.into_iter().map(RunningServer::start).collect::<Result<Vec<_>, _>>()?;
+    let main_ports = servers.iter().filter_map(|server| server.redis.clone()).collect();
+    let _script_host = resp::host_scripts(main_ports);
     let _waiting = ready.map(|ready| {
         let are_ready = join_all(servers.iter().map(RunningServer::ready));
         AbortOnDropHandle::new(runtime::spawn(async {

@@ -175,7 +175,7 @@ pub(in crate::sim) async fn coordinator(
     let stopping = CancellationToken::new();
     let coordinator = Arc::new(Coordinator::start(
         options,
-        dialer,
+        dialer.clone(),
         BTreeMap::new(),
         Telemetry::default(),
         stopping.clone(),
@@ -184,6 +184,7 @@ pub(in crate::sim) async fn coordinator(
         &coordinator,
         &Options { unsent: OutputBuffers::within(max_memory), ..Options::default() },
         resp::AdvertisingOptions::default(),
+        &dialer,
     );
     let front = Arc::new(Front(coordinator));
     let monitored = Arc::clone(&redis);

@@ -10,6 +10,7 @@ pub(crate) mod execution_limits;
 pub(crate) mod expiry;
 pub(crate) mod large_keys;
 pub(crate) mod migration;
+pub(crate) mod one_server;
 pub(crate) mod outages;
 pub(crate) mod overload;
 pub(crate) mod pubsub;

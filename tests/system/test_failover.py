@@ -28,7 +28,7 @@ def test_go_redis_loses_no_write_if_the_primary_freezes(cluster, rounds):
         client.report()
         for _ in rounds:
             # go-redis never leaves a frozen Sentinel, and would only wait.
-            if cluster.primary().redis("pubsub", "channels", "+switch-master"):
+            if "pubsub_channels:0" not in cluster.primary().redis("info", "stats"):
                 hand_over(cluster)
                 client.report()
 

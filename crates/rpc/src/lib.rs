@@ -88,6 +88,14 @@ pub enum CallError {
     Late(String),
 }
 
+impl CallError {
+    /// Whether the peer's machine has reported that no process listens at the port.
+    pub fn is_connection_refused(&self) -> bool {
+        // Connectors pass on only the text of the operating system's error.
+        matches!(self, Self::NotSent(reason) if reason.contains("Connection refused"))
+    }
+}
+
 /// A server behind connections.
 pub trait Service: Send + Sync + 'static {
     /// Accepts or refuses a connection. The client logs the reason of a refusal.

@@ -1,5 +1,5 @@
 //! A script's view of the process that runs it: `INFO`, `PUBSUB`, and the number that `PUBLISH`
-//! returns. As in a Redis Cluster, that need not be the node of its client.
+//! returns. That process need not be the node of its client.
 
 use std::sync::{Arc, Weak};
 use std::time::Instant;
@@ -9,14 +9,13 @@ use keyspace::effect::Message;
 use keyspace::redis::error::CommandError;
 use keyspace::redis::reply::Reply;
 use parking_lot::RwLock;
-use sagedb_types::host;
 use sagedb_users::User;
 
 static NODE: RwLock<Option<Weak<dyn ScriptHost>>> = RwLock::new(None);
 
-/// The server of Redis clients in this process.
+/// The servers of Redis clients in this process.
 pub trait ScriptHost: Send + Sync {
-    /// The number of its subscriptions that a message reaches.
+    /// The number of subscriptions that a message reaches.
     fn receivers(&self, message: &Message) -> usize;
 
     /// Executes `INFO` or `PUBSUB`.
@@ -30,10 +29,7 @@ pub trait ScriptHost: Send + Sync {
 
 /// Makes a server known to the scripts of this process.
 pub fn register(node: Weak<dyn ScriptHost>) {
-    // Simulated nodes share this process, and must not depend on each other.
-    if !host::is_simulated() {
-        *NODE.write() = Some(node);
-    }
+    *NODE.write() = Some(node);
 }
 
 /// `None` in a process without Redis clients.

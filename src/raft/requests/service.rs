@@ -185,7 +185,7 @@ impl Replica {
             Request::Telemetry { last_ms, with_samples } => {
                 Response::Telemetry(Box::new(self.options.telemetry.read(*last_ms, *with_samples)))
             }
-            Request::Routed { .. } => Response::NotReady("only a node routes calls".into()),
+            Request::Routed { .. } | Request::Clients(_) => Response::NotReady("not a node".into()),
             Request::Adopt { group } => {
                 Response::Accepted(Box::pin(self.handle_adopt(*group)).await)
             }

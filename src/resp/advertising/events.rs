@@ -9,7 +9,7 @@ use tokio::time::{Instant, sleep};
 use crate::backend::RedisKv;
 use crate::resp::advertising::Advertiser;
 use crate::resp::advertising::sentinel::{Instance, InstanceRole, SentinelView};
-use crate::resp::pubsub::Broker;
+use crate::resp::pubsub::{Broker, Subscriptions};
 
 /// How often a node looks for another primary.
 const CHECK_INTERVAL: Duration = Duration::from_millis(50);

@@ -136,9 +136,8 @@ impl<K: RedisKv> Client<K> {
             return Err(CommandError::syntax());
         }
 
-        let missing = || CommandError::error("The client ID you want redirect to does not exist");
         let redirect = match new.redirect {
-            Some(id) => Some((id, self.visible_client(id).ok_or_else(missing)?.invalidations)),
+            Some(id) => Some((id, self.redirect_target(id).await?.invalidations)),
             None => None,
         };
         new.check(self.caching.as_ref())?;

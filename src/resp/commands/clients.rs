@@ -1,4 +1,5 @@
 //! The clients of a port: `CLIENT LIST` shows them, and `CLIENT KILL` disconnects them.
+//! At a main port, these commands also [ask the other nodes](crate::resp::peers).
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -12,12 +13,14 @@ use keyspace::encoding::number::integer;
 use keyspace::redis::error::CommandError;
 use keyspace::redis::reply::{Protocol, Reply};
 use parking_lot::Mutex;
+use sagedb_protocol::peer::clients::{ClientFilter, ClientsRequest};
 use sagedb_types::host;
 use sagedb_users::{DEFAULT_USER, Login};
 use tokio::sync::mpsc;
 use tokio_util::sync::CancellationToken;
 
 use crate::backend::RedisKv;
+use crate::resp::RespServer;
 use crate::resp::advertising::ClientEndpoint;
 use crate::resp::call::LocalCall;
 use crate::resp::commands::Client;
@@ -101,6 +104,23 @@ impl ClientInfo {
     pub(super) fn user_name(&self) -> &str {
         self.login.as_ref().map_or(DEFAULT_USER, |login| &login.account.user.name)
     }
+
+    fn matches(&self, filter: &ClientFilter) -> bool {
+        match filter {
+            ClientFilter::Ids(ids) => ids.contains(&self.id),
+            ClientFilter::OtherThan(id) => self.id != *id,
+            ClientFilter::Address(address) => {
+                self.endpoint.remote.to_string().as_bytes() == address
+            }
+            ClientFilter::LocalAddress(address) => {
+                self.endpoint.local.to_string().as_bytes() == address
+            }
+            ClientFilter::Name(name) => self.name == name,
+            ClientFilter::User(name) => self.user_name().as_bytes() == name,
+            ClientFilter::Subscribed(is_subscribed) => Some(self.is_subscribed) == *is_subscribed,
+            ClientFilter::Age(seconds) => self.connected.elapsed().as_secs() >= *seconds,
+        }
+    }
 }
 
 impl fmt::Display for ClientInfo {
@@ -134,7 +154,7 @@ impl fmt::Display for ClientInfo {
 
 impl<K: RedisKv> Client<K> {
     /// `CLIENT`
-    pub(super) fn client(&mut self, call: &LocalCall<'_>) -> Result<Reply, CommandError> {
+    pub(super) async fn client(&mut self, call: &LocalCall<'_>) -> Result<Reply, CommandError> {
         let lowercase =
             |at: usize| call.args.get(at).map(|arg| arg.to_ascii_lowercase()).unwrap_or_default();
 
@@ -168,9 +188,9 @@ impl<K: RedisKv> Client<K> {
                 Ok(Reply::OK)
             }
             b"info" => Ok(Reply::bulk(self.about().to_string())),
-            b"list" => self.list_clients(call),
-            b"kill" => self.kill(call),
-            b"unblock" => self.unblock(call),
+            b"list" => self.list_clients(call).await,
+            b"kill" => self.kill(call).await,
+            b"unblock" => self.unblock(call).await,
             b"caching" => self.set_caching(call),
             b"unpause" => Ok(self.server.pause.end()),
             b"getredir" => Ok(self.redirection()),
@@ -185,20 +205,25 @@ impl<K: RedisKv> Client<K> {
     }
 
     /// `CLIENT LIST [filter value]...`
-    fn list_clients(&self, call: &LocalCall<'_>) -> Result<Reply, CommandError> {
+    async fn list_clients(&self, call: &LocalCall<'_>) -> Result<Reply, CommandError> {
         let skips_own = false;
-        let shown = self.matching_clients(&ClientFilter::parse(call, self.about.id, skips_own)?);
-        Ok(Reply::bulk(shown.iter().map(ToString::to_string).collect::<String>()))
+        let filters = self.restrict(parse_filters(call, self.about.id, skips_own)?);
+        let mut lines = self.server.list_clients(&filters);
+
+        if !has_found_all(&filters, lines.len()) {
+            for reply in self.ask_peers(ClientsRequest::List(filters)).await?.replies {
+                lines.extend_from_slice(reply.listed());
+            }
+        }
+        Ok(Reply::Bulk(lines.concat().into()))
     }
 
     /// `CLIENT UNBLOCK id [TIMEOUT | ERROR]`
-    fn unblock(&self, call: &LocalCall<'_>) -> Result<Reply, CommandError> {
-        let reply = match call.args.len() {
-            3 => Reply::NilArray,
-            4 if call.is(3, "timeout") => Reply::NilArray,
-            4 if call.is(3, "error") => {
-                Reply::Error("UNBLOCKED client unblocked via CLIENT UNBLOCK".into())
-            }
+    async fn unblock(&self, call: &LocalCall<'_>) -> Result<Reply, CommandError> {
+        let with_error = match call.args.len() {
+            3 => false,
+            4 if call.is(3, "timeout") => false,
+            4 if call.is(3, "error") => true,
             4 => {
                 return Err(CommandError::error(
                     "CLIENT UNBLOCK reason should be TIMEOUT or ERROR",
@@ -208,143 +233,196 @@ impl<K: RedisKv> Client<K> {
         };
 
         let id = call.integer(2)?.cast_unsigned();
-        let unblock = self.visible_client(id).and_then(|client| client.unblock);
-        let was_unblocked = unblock.is_some_and(|unblock| unblock.try_send(reply).is_ok());
-        Ok(Reply::count(was_unblocked))
-    }
-
-    /// The client with an id, if this one may see it.
-    pub(super) fn visible_client(&self, id: u64) -> Option<ClientInfo> {
-        self.matching_clients(&[ClientFilter::Ids(vec![id])]).pop()
-    }
-
-    /// The connected clients that all filters include. Only a user who may call `CLIENT KILL` sees
-    /// the clients of other users.
-    fn matching_clients(&self, filters: &[ClientFilter]) -> Vec<ClientInfo> {
-        let sees_all = self.may_call("client|kill");
-        let own = self.about();
-        let is_shown = |client: &&ClientInfo| {
-            !client.closing.is_cancelled()
-                && (sees_all || client.user_name() == own.user_name())
-                && filters.iter().all(|filter| filter.includes(client))
-        };
-        self.server.clients.lock().values().filter(is_shown).cloned().collect()
+        let filters = self.filters_for(id);
+        if self.visible_client(id).is_some() {
+            return Ok(Reply::count(self.server.unblock_client(&filters, with_error)));
+        }
+        let gathered = self.ask_peers(ClientsRequest::Unblock { filters, with_error }).await?;
+        Ok(Reply::count(gathered.affected()))
     }
 
     /// `CLIENT KILL address`, or with filters.
-    fn kill(&mut self, call: &LocalCall<'_>) -> Result<Reply, CommandError> {
+    async fn kill(&mut self, call: &LocalCall<'_>) -> Result<Reply, CommandError> {
         let skips_own = true;
-        let filters = match call.args {
+        let mut filters = self.restrict(match call.args {
             [_, _] => return Err(CommandError::arity("client|kill")),
             [_, _, address] => vec![ClientFilter::Address(address.clone())],
-            _ => ClientFilter::parse(call, self.about.id, skips_own)?,
-        };
+            _ => parse_filters(call, self.about.id, skips_own)?,
+        });
 
-        let killed = self.matching_clients(&filters);
-        for client in &killed {
-            if client.id == self.about.id {
-                // A client that kills itself still gets the reply.
-                self.changes.push(Change::Quit);
-            } else {
-                client.closing.cancel();
+        // A client that kills itself still gets the reply.
+        let kills_itself = filters.iter().all(|filter| self.about().matches(filter));
+        if kills_itself {
+            self.changes.push(Change::Quit);
+            filters.push(ClientFilter::OtherThan(self.about.id));
+        }
+        let mut killed = self.server.kill_clients(&filters) + usize::from(kills_itself);
+
+        if !has_found_all(&filters, killed) {
+            let gathered = self.ask_peers(ClientsRequest::Kill(filters.clone())).await?;
+            killed = killed.saturating_add(gathered.affected());
+
+            // A count would tell the operator that no such client is left.
+            if let Some(node) = gathered.silent
+                && !has_found_all(&filters, killed)
+            {
+                return Err(CommandError::error(format!(
+                    "{node} does not respond, and may still have such clients; {killed} were killed"
+                )));
             }
         }
 
         // The form with only an address returns no count.
-        match (call.args.len(), killed.len()) {
+        match (call.args.len(), killed) {
             (3, 0) => Err(CommandError::error("No such client")),
             (3, _) => Ok(Reply::OK),
             (_, count) => Ok(Reply::count(count)),
         }
     }
+
+    /// The client of a tracking `REDIRECT`. Invalidations don't travel between nodes.
+    pub(super) async fn redirect_target(&self, id: u64) -> Result<ClientInfo, CommandError> {
+        if let Some(client) = self.visible_client(id) {
+            return Ok(client);
+        }
+
+        let replies = self.ask_peers(ClientsRequest::List(self.filters_for(id))).await?.replies;
+        let text = if replies.iter().all(|reply| reply.listed().is_empty()) {
+            "The client ID you want redirect to does not exist"
+        } else {
+            "The client ID you want redirect to is at another node; connect both clients to one node, or use RESP3 without REDIRECT"
+        };
+        Err(CommandError::error(text))
+    }
+
+    /// The client of this port with an id, if this one may see it.
+    pub(super) fn visible_client(&self, id: u64) -> Option<ClientInfo> {
+        self.server.matching_clients(&self.filters_for(id)).pop()
+    }
+
+    fn filters_for(&self, id: u64) -> Vec<ClientFilter> {
+        self.restrict(vec![ClientFilter::Ids([id].into())])
+    }
+
+    /// Adds the user's rights to filters. Only a user who may call `CLIENT KILL` sees the clients
+    /// of other users.
+    fn restrict(&self, mut filters: Vec<ClientFilter>) -> Vec<ClientFilter> {
+        if !self.may_call("client|kill") {
+            filters.push(ClientFilter::User(self.about().user_name().to_owned().into()));
+        }
+        filters
+    }
 }
 
-/// A filter of `CLIENT LIST` or `CLIENT KILL`.
-enum ClientFilter {
-    Ids(Vec<u64>),
-    OtherThan(u64),
-    Address(Bytes),
-    LocalAddress(Bytes),
-    User(Bytes),
-    Name(Bytes),
-    /// With or without subscriptions. `None` for replicas: to a client, SageDB has none.
-    Subscribed(Option<bool>),
-    /// Connected for at least this time, in seconds.
-    Age(u64),
+impl<K> RespServer<K> {
+    /// The lines of `CLIENT LIST` for this port.
+    pub(in crate::resp) fn list_clients(&self, filters: &[ClientFilter]) -> Vec<Bytes> {
+        self.matching_clients(filters).iter().map(|client| client.to_string().into()).collect()
+    }
+
+    /// Disconnects clients of this port, and returns their number.
+    pub(in crate::resp) fn kill_clients(&self, filters: &[ClientFilter]) -> usize {
+        let clients = self.matching_clients(filters);
+        for client in &clients {
+            client.closing.cancel();
+        }
+        clients.len()
+    }
+
+    /// Ends the wait of a client of this port. Returns whether it was blocked.
+    pub(in crate::resp) fn unblock_client(
+        &self,
+        filters: &[ClientFilter],
+        with_error: bool,
+    ) -> bool {
+        let reply = if with_error {
+            Reply::Error("UNBLOCKED client unblocked via CLIENT UNBLOCK".into())
+        } else {
+            Reply::NilArray
+        };
+        let unblock = self.matching_clients(filters).pop().and_then(|client| client.unblock);
+        unblock.is_some_and(|unblock| unblock.try_send(reply).is_ok())
+    }
+
+    /// The connected clients that match all filters.
+    fn matching_clients(&self, filters: &[ClientFilter]) -> Vec<ClientInfo> {
+        let matches = |client: &&ClientInfo| {
+            !client.closing.is_cancelled() && filters.iter().all(|filter| client.matches(filter))
+        };
+        self.clients.lock().values().filter(matches).cloned().collect()
+    }
 }
 
-impl ClientFilter {
-    /// Parses the arguments after the subcommand. `skips_own` is the default of `SKIPME`.
-    fn parse(
-        call: &LocalCall<'_>,
-        own: u64,
-        mut skips_own: bool,
-    ) -> Result<Vec<Self>, CommandError> {
-        let mut args = call.options(2);
-        let mut filters = Vec::new();
-        let is_kill = call.is(1, "kill");
-        let positive = |value: &Bytes, name: &str| {
-            let number = integer(value).and_then(|number| u64::try_from(number).ok());
-            let number = number.filter(|number| *number > 0);
-            number.ok_or_else(|| CommandError::error(format!("{name} should be greater than 0")))
+/// Whether no further client can match, because the filters name individual clients.
+fn has_found_all(filters: &[ClientFilter], found: usize) -> bool {
+    filters.iter().any(|filter| match filter {
+        ClientFilter::Ids(ids) => found >= ids.len(),
+        ClientFilter::Address(_) => found > 0,
+        _ => false,
+    })
+}
+
+/// Parses the arguments after the subcommand. `skips_own` is the default of `SKIPME`.
+fn parse_filters(
+    call: &LocalCall<'_>,
+    own: u64,
+    mut skips_own: bool,
+) -> Result<Vec<ClientFilter>, CommandError> {
+    let mut args = call.options(2);
+    let mut filters = Vec::new();
+    let is_kill = call.is(1, "kill");
+    let positive = |value: &Bytes, name: &str| {
+        let number = integer(value).and_then(|number| u64::try_from(number).ok());
+        let number = number.filter(|number| *number > 0);
+        number.ok_or_else(|| CommandError::error(format!("{name} should be greater than 0")))
+    };
+
+    while !args.is_empty() {
+        let name = args.bytes()?.to_ascii_lowercase();
+        let value = args.bytes()?;
+        let filter = match (&name[..], &value.to_ascii_lowercase()[..]) {
+            (b"skipme", choice @ (b"yes" | b"no")) => {
+                skips_own = choice == b"yes";
+                continue;
+            }
+            (b"id", _) => {
+                let more = args.rest().iter().take_while(|id| integer(id).is_some()).count();
+                let ids = [value].into_iter().chain(args.take(more)?);
+                // As in Redis, only `KILL` refuses an id that no client can have.
+                let ids = ids.filter(|id| is_kill || integer(id).is_none_or(|id| id > 0));
+                ClientFilter::Ids(
+                    ids.map(|id| positive(id, "client-id")).collect::<Result<_, _>>()?,
+                )
+            }
+            (b"addr", _) => ClientFilter::Address(value.clone()),
+            (b"laddr", _) => ClientFilter::LocalAddress(value.clone()),
+            (b"user", _) => ClientFilter::User(value.clone()),
+            (b"name", _) => ClientFilter::Name(value.clone()),
+            (b"maxage", _) => {
+                integer(value).ok_or_else(CommandError::not_an_integer)?;
+                ClientFilter::Age(positive(value, "maxage")?)
+            }
+            (b"type", b"normal") => ClientFilter::Subscribed(Some(false)),
+            (b"type", b"pubsub") => ClientFilter::Subscribed(Some(true)),
+            (b"type", b"master" | b"primary" | b"replica" | b"slave") => {
+                ClientFilter::Subscribed(None)
+            }
+            (b"type", _) => {
+                let kind = LocalCall::show(value);
+                return Err(CommandError::error(format!("Unknown client type '{kind}'")));
+            }
+            _ => return Err(CommandError::syntax()),
         };
 
-        while !args.is_empty() {
-            let name = args.bytes()?.to_ascii_lowercase();
-            let value = args.bytes()?;
-            let filter = match (&name[..], &value.to_ascii_lowercase()[..]) {
-                (b"skipme", choice @ (b"yes" | b"no")) => {
-                    skips_own = choice == b"yes";
-                    continue;
-                }
-                (b"id", _) => {
-                    let more = args.rest().iter().take_while(|id| integer(id).is_some()).count();
-                    let ids = [value].into_iter().chain(args.take(more)?);
-                    // As in Redis, only `KILL` refuses an id that no client can have.
-                    let ids = ids.filter(|id| is_kill || integer(id).is_none_or(|id| id > 0));
-                    Self::Ids(ids.map(|id| positive(id, "client-id")).collect::<Result<_, _>>()?)
-                }
-                (b"addr", _) => Self::Address(value.clone()),
-                (b"laddr", _) => Self::LocalAddress(value.clone()),
-                (b"user", _) => Self::User(value.clone()),
-                (b"name", _) => Self::Name(value.clone()),
-                (b"maxage", _) => {
-                    integer(value).ok_or_else(CommandError::not_an_integer)?;
-                    Self::Age(positive(value, "maxage")?)
-                }
-                (b"type", b"normal") => Self::Subscribed(Some(false)),
-                (b"type", b"pubsub") => Self::Subscribed(Some(true)),
-                (b"type", b"master" | b"primary" | b"replica" | b"slave") => Self::Subscribed(None),
-                (b"type", _) => {
-                    let kind = LocalCall::show(value);
-                    return Err(CommandError::error(format!("Unknown client type '{kind}'")));
-                }
-                _ => return Err(CommandError::syntax()),
-            };
-
-            // As in Redis, the last one of a kind counts.
-            filters.retain(|earlier| discriminant(earlier) != discriminant(&filter));
-            filters.push(filter);
-        }
-
-        if skips_own {
-            filters.push(Self::OtherThan(own));
-        }
-        Ok(filters)
+        // As in Redis, the last one of a kind counts.
+        filters.retain(|earlier| discriminant(earlier) != discriminant(&filter));
+        filters.push(filter);
     }
 
-    fn includes(&self, client: &ClientInfo) -> bool {
-        match self {
-            Self::Ids(ids) => ids.contains(&client.id),
-            Self::OtherThan(id) => client.id != *id,
-            Self::Address(address) => client.endpoint.remote.to_string().as_bytes() == address,
-            Self::LocalAddress(address) => client.endpoint.local.to_string().as_bytes() == address,
-            Self::Name(name) => client.name == name,
-            Self::User(name) => client.user_name().as_bytes() == name,
-            Self::Subscribed(is_subscribed) => Some(client.is_subscribed) == *is_subscribed,
-            Self::Age(seconds) => client.connected.elapsed().as_secs() >= *seconds,
-        }
+    if skips_own {
+        filters.push(ClientFilter::OtherThan(own));
     }
+    Ok(filters)
 }
 
 /// Checks a name. Spaces or control characters would break the format of `CLIENT LIST`.

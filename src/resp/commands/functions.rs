@@ -59,7 +59,7 @@ impl<K: RedisKv> Client<K> {
             }
             (b"dump", []) => Ok(Reply::Bulk(self.catalog().await?.dump())),
             (b"list", _) => list(&*self.catalog().await?, call),
-            (b"kill", []) => Self::kill_scripts(),
+            (b"kill", []) => self.kill_scripts().await,
             (b"stats", []) => {
                 let running = self.running_function();
                 let libraries = &self.catalog().await?.libraries;

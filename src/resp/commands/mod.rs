@@ -30,6 +30,7 @@ use keyspace::effect::Predecessors;
 use keyspace::redis::error::CommandError;
 use keyspace::redis::reply::{Protocol, Reply};
 use parking_lot::Mutex;
+use sagedb_protocol::peer::clients::ClientsRequest;
 use sagedb_protocol::redis::{Argv, UnitResult};
 use sagedb_types::deadline::Deadline;
 use sagedb_types::slow_disks::request_timeout;
@@ -39,6 +40,7 @@ use sagedb_users::commands::AclCommand;
 use crate::backend::{LocalShard, RedisKv};
 use crate::resp::advertising::ClientEndpoint;
 use crate::resp::call::LocalCall;
+use crate::resp::peers::Gathered;
 use crate::resp::pubsub::Subscriber;
 use crate::resp::session::{Change, Context, NodeView, Notice, Position};
 use crate::resp::{RespServer, reference};
@@ -52,7 +54,7 @@ use self::clients::ClientInfo;
 pub(super) use self::clients::ClientTable;
 pub(super) use self::deliveries::{DELIVERED_AFTER, Deliveries};
 pub(super) use self::feeds::Feeds;
-pub(super) use self::pubsub::{Barriers, Boundary};
+pub(super) use self::pubsub::{Barriers, Boundary, show_subscriptions, subscription_query};
 pub(super) use self::record::Elapsed;
 
 /// What a node keeps for one connection.
@@ -223,6 +225,14 @@ impl<K: RedisKv> Client<K> {
         self.user().is_none_or(|user| user.check_command(command).is_ok())
     }
 
+    /// Sends a request to the other main ports, if this is the main port of a node.
+    async fn ask_peers(&self, request: ClientsRequest) -> Result<Gathered, CommandError> {
+        match &self.server.peers {
+            Some(peers) => peers.ask(&*self.server.kv, &request, self.deadline).await,
+            None => Ok(Gathered::default()),
+        }
+    }
+
     /// The client's IP address.
     fn remote_ip(&self) -> IpAddr {
         self.about.endpoint.remote.ip().to_canonical()
@@ -284,7 +294,7 @@ impl<K: RedisKv> Client<K> {
             "auth" => self.auth(&call).await,
             "client" if call.is(1, "tracking") => self.set_tracking(&call).await,
             "client" if call.is(1, "pause") => self.pause(&call).await,
-            "client" => self.client(&call),
+            "client" => self.client(&call).await,
             "cluster" => server.node.advertising.cluster(&*server.kv, &self.about.endpoint, &call),
             "command" => {
                 reference::command(&call, server.node.advertising.commands(&self.about.endpoint))
@@ -309,7 +319,7 @@ impl<K: RedisKv> Client<K> {
                 Ok(Reply::OK)
             }
             "ping" => self.ping(args),
-            "pubsub" => pubsub::show_subscriptions(&[&server.broker], &call, self.user()).await,
+            "pubsub" => self.pubsub(&call).await,
             "quit" => {
                 self.changes.push(Change::Quit);
                 Ok(Reply::OK)

@@ -1,4 +1,4 @@
-//! Subscriptions of a client, and `PUBSUB`, which shows those of all clients of its port.
+//! Subscriptions of a client, and `PUBSUB`, which shows those of all clients.
 
 use std::collections::BTreeSet;
 use std::io;
@@ -6,8 +6,9 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use keyspace::redis::error::CommandError;
-use keyspace::redis::glob::{Pattern, Steps};
+use keyspace::redis::glob::Steps;
 use keyspace::redis::reply::Reply;
+use sagedb_protocol::peer::clients::{ClientsReply, ClientsRequest, SubscriptionQuery};
 use sagedb_types::deadline::Deadline;
 use sagedb_types::slow_disks::request_timeout;
 use sagedb_users::User;
@@ -17,11 +18,14 @@ use crate::backend::RedisKv;
 use crate::resp::call::LocalCall;
 use crate::resp::commands::Client;
 use crate::resp::pace::pace;
-use crate::resp::pubsub::{Broker, ChannelKind, RelaySource, check_length, is_visible};
+use crate::resp::pubsub::{ChannelKind, RelaySource, check_length, inspect, is_visible};
 
 /// How long the `PING` of a subscriber waits for earlier messages. Health checks must not fail
 /// while a leader is replaced.
 const PING_WAIT_MAX: Duration = Duration::from_secs(1);
+
+/// The steps that adding a name to a reply counts for, besides its length.
+const NAME_STEPS: usize = 64;
 
 /// A command whose reply follows all messages that were acknowledged before it.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -168,63 +172,88 @@ impl<K: RedisKv> Client<K> {
         }
         Reply::Several(replies)
     }
-}
 
-/// `PUBSUB`, for the subscribers of some ports. It shows only what the user could subscribe to.
-pub(super) async fn show_subscriptions(
-    brokers: &[&Broker],
-    call: &LocalCall<'_>,
-    user: Option<&User>,
-) -> Result<Reply, CommandError> {
-    let pattern = call.args.get(2).map_or(&b"*"[..], |pattern| pattern);
-    let channels = async |kind| {
-        let names = visible_names(brokers, user, kind, pattern).await?;
-        Ok(Reply::Array(names.into_iter().map(Reply::Bulk).collect()))
-    };
-    let counts = async |kind| {
-        let mut counts = Vec::new();
-        for name in &call.args[2..] {
-            let count = || brokers.iter().map(|broker| broker.subscribers(kind, name)).sum();
-            let count: usize = if is_visible(user, kind, name) { count() } else { 0 };
-            counts.extend([Reply::Bulk(name.clone()), Reply::count(count)]);
-            consume_budget().await;
-        }
-        Ok(Reply::Array(counts))
-    };
-
-    match &call.arg(1)?.to_ascii_lowercase()[..] {
-        b"channels" => channels(ChannelKind::Channel).await,
-        b"shardchannels" => channels(ChannelKind::Sharded).await,
-        b"numsub" => counts(ChannelKind::Channel).await,
-        b"shardnumsub" => counts(ChannelKind::Sharded).await,
-        b"numpat" => {
-            Ok(Reply::count(visible_names(brokers, user, ChannelKind::Pattern, b"*").await?.len()))
-        }
-        _ => Err(call.unknown_subcommand()),
+    /// `PUBSUB`
+    pub(super) async fn pubsub(&self, call: &LocalCall<'_>) -> Result<Reply, CommandError> {
+        let query = subscription_query(call)?;
+        let own = inspect(&*self.server.broker, &query).await?;
+        let mut replies =
+            self.ask_peers(ClientsRequest::Subscriptions(query.clone())).await?.replies;
+        replies.push(own);
+        Ok(show_subscriptions(&query, &replies, self.user()).await)
     }
 }
 
-/// The channels or patterns with subscribers that match a pattern, if the user may see them.
+/// Parses a call of `PUBSUB`.
+pub(in crate::resp) fn subscription_query(
+    call: &LocalCall<'_>,
+) -> Result<SubscriptionQuery, CommandError> {
+    let all = Bytes::from_static(b"*");
+    let pattern = call.args.get(2).unwrap_or(&all).clone();
+    Ok(match &call.arg(1)?.to_ascii_lowercase()[..] {
+        b"channels" => SubscriptionQuery::Names(ChannelKind::Channel, pattern),
+        b"shardchannels" => SubscriptionQuery::Names(ChannelKind::Sharded, pattern),
+        b"numsub" => SubscriptionQuery::Counts(ChannelKind::Channel, call.args[2..].to_vec()),
+        b"shardnumsub" => SubscriptionQuery::Counts(ChannelKind::Sharded, call.args[2..].to_vec()),
+        // A pattern counts once, at however many ports it has subscribers.
+        b"numpat" => SubscriptionQuery::Names(ChannelKind::Pattern, all),
+        _ => return Err(call.unknown_subcommand()),
+    })
+}
+
+/// Merges the replies of several ports to `PUBSUB`. Shows only what the user could subscribe to.
+pub(in crate::resp) async fn show_subscriptions(
+    query: &SubscriptionQuery,
+    replies: &[ClientsReply],
+    user: Option<&User>,
+) -> Reply {
+    match query {
+        SubscriptionQuery::Names(kind, _) => {
+            let names = visible_names(replies, user, *kind).await;
+            if *kind == ChannelKind::Pattern {
+                return Reply::count(names.len());
+            }
+            Reply::Array(names.into_iter().map(Reply::Bulk).collect())
+        }
+        SubscriptionQuery::Counts(kind, channels) => {
+            let mut counts = Vec::new();
+            for (at, channel) in channels.iter().enumerate() {
+                let count = if is_visible(user, *kind, channel) { total(replies, at) } else { 0 };
+                counts.extend([Reply::Bulk(channel.clone()), Reply::count(count)]);
+                consume_budget().await;
+            }
+            Reply::Array(counts)
+        }
+    }
+}
+
+/// The sum of the counts at an index.
+fn total(replies: &[ClientsReply], at: usize) -> usize {
+    let counts = replies.iter().filter_map(|reply| match reply {
+        ClientsReply::Counts(counts) => counts.get(at).copied(),
+        _ => None,
+    });
+    counts.fold(0, usize::saturating_add)
+}
+
+/// The listed channels or patterns that the user may see.
 async fn visible_names(
-    brokers: &[&Broker],
+    replies: &[ClientsReply],
     user: Option<&User>,
     kind: ChannelKind,
-    pattern: &[u8],
-) -> Result<BTreeSet<Bytes>, CommandError> {
+) -> BTreeSet<Bytes> {
     let mut visible = BTreeSet::new();
     let mut steps = Steps::default();
-    let pattern = Pattern::new(pattern, &mut steps)?;
-
-    for broker in brokers {
-        for name in broker.names(kind) {
-            steps.add(name.len());
-            if is_visible(user, kind, &name) && pattern.matches(&name, &mut steps) {
-                visible.insert(name);
+    for reply in replies {
+        for name in reply.listed() {
+            steps.add(name.len() + NAME_STEPS);
+            if is_visible(user, kind, name) {
+                visible.insert(name.clone());
             }
             pace(&mut steps).await;
         }
     }
-    Ok(visible)
+    visible
 }
 
 /// The kind of names that a subscription command takes.

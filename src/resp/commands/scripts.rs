@@ -14,6 +14,7 @@ use keyspace::redis::names;
 use keyspace::redis::reply::Reply;
 use sagedb_protocol::command::ClientWrite;
 use sagedb_protocol::kv::Get;
+use sagedb_protocol::peer::clients::ClientsRequest;
 use sagedb_protocol::redis::{Argv, Invocation};
 use sagedb_rpc::distance;
 use sagedb_scripts::{Origin, Script, ScriptCache};
@@ -68,9 +69,10 @@ impl<K: RedisKv> Client<K> {
                 let delete = ClientWrite::delete(names::scripts());
                 self.server.kv.write_all(delete, self.deadline).await?;
                 *self.server.node.scripts.lock() = ScriptCache::default();
+                self.ask_peers(ClientsRequest::FlushScripts).await?;
                 Ok(Reply::OK)
             }
-            (b"kill", []) => Self::kill_scripts(),
+            (b"kill", []) => self.kill_scripts().await,
             (b"debug", _) => Err(call.unknown_subcommand()),
             _ => {
                 let name = subcommand[..subcommand.len().min(128)].escape_ascii();
@@ -80,12 +82,17 @@ impl<K: RedisKv> Client<K> {
         }
     }
 
-    /// `SCRIPT KILL`
-    pub(super) fn kill_scripts() -> Result<Reply, CommandError> {
-        if !sagedb_scripts::is_running() {
+    /// `SCRIPT KILL`. A script runs at its leader, which may be on any node.
+    pub(super) async fn kill_scripts(&self) -> Result<Reply, CommandError> {
+        let was_running = sagedb_scripts::is_running();
+        if was_running {
+            sagedb_scripts::kill();
+        }
+
+        let elsewhere = self.ask_peers(ClientsRequest::KillScripts).await?.affected();
+        if !was_running && elsewhere == 0 {
             return Err(CommandError::Refused("NOTBUSY No scripts in execution right now.".into()));
         }
-        sagedb_scripts::kill();
         Ok(Reply::OK)
     }
 

@@ -1,29 +1,24 @@
 //! Commands about the settings of the cluster and of this node, and about its activity.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::pin::pin;
 use std::sync::Arc;
 use std::sync::atomic::AtomicI64;
 use std::sync::atomic::Ordering::Relaxed;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use bytes::Bytes;
-use futures::FutureExt;
 use futures::future::join_all;
-use keyspace::effect::Message;
 use keyspace::encoding::number;
-use keyspace::redis::error::{Abort, CommandError};
+use keyspace::redis::error::CommandError;
 use keyspace::redis::glob::{Pattern, Steps};
 use keyspace::redis::reply::Reply;
 use sagedb_protocol::settings::{self, KEYSPACE_EVENTS};
 use sagedb_rpc::distance;
-use sagedb_scripts::ScriptHost;
 use sagedb_types::deadline::Deadline;
 use sagedb_types::error::Error;
 use sagedb_types::http::settings::SettingChanges;
+use sagedb_users::denials;
 use sagedb_users::user::ADMIN_COMMAND;
-use sagedb_users::{User, denials};
-use tokio::task::coop::unconstrained;
 use tokio::time::sleep;
 
 use crate::backend::{RedisKv, SlowCommand};
@@ -31,7 +26,6 @@ use crate::resp::RespServer;
 use crate::resp::activity::SLOW_ENTRIES_MAX;
 use crate::resp::call::{LocalCall, map};
 use crate::resp::commands::Client;
-use crate::resp::commands::pubsub::show_subscriptions;
 use crate::resp::pace::pace;
 
 /// How long `CONFIG GET` waits for the newest cluster settings.
@@ -299,36 +293,6 @@ impl<K: RedisKv> RespServer<K> {
                 applied = settings;
             }
         }
-    }
-}
-
-impl<K: RedisKv> ScriptHost for RespServer<K> {
-    fn receivers(&self, message: &Message) -> usize {
-        self.ports().map(|port| port.broker.receivers(message)).sum()
-    }
-
-    fn inspect(
-        &self,
-        args: &[Bytes],
-        user: Option<&User>,
-        deadline: Option<Instant>,
-    ) -> Result<Reply, CommandError> {
-        let call = LocalCall { args };
-        if call.is(0, "info") {
-            let groups = self.last_statistics();
-            return Ok(Reply::bulk(self.show_info(&call, user, None, groups.as_deref())));
-        }
-
-        // A script can't await. `PUBSUB` only yields now and then and waits for nothing, so this
-        // loop polls it to its end.
-        let brokers: Vec<_> = self.ports().map(|port| &*port.broker).collect();
-        let mut shown = pin!(unconstrained(show_subscriptions(&brokers, &call, user)));
-        while deadline.is_none_or(|deadline| Instant::now() < deadline) {
-            if let Some(reply) = shown.as_mut().now_or_never() {
-                return reply;
-            }
-        }
-        Err(Abort::Timeout.into())
     }
 }
 

@@ -17,6 +17,7 @@ use tokio::time::sleep;
 
 use crate::backend::{Origin, RedisKv, Reservation, ShardMember};
 use crate::resp::commands::Client;
+use crate::resp::pubsub::Subscriptions;
 use crate::resp::session::Execution;
 
 impl<K: RedisKv> Client<K> {
@@ -142,7 +143,7 @@ impl<K: RedisKv> Client<K> {
         Arc::new(RedisClient { user, value_bytes_max, is_importing: self.context.is_importing })
     }
 
-    /// Makes `PUBLISH` return the number of receivers at this port, which the leader doesn't know.
+    /// Makes `PUBLISH` return the number of receivers, which the leader doesn't know.
     fn count_receivers(&self, unit: &Unit, reply: &mut Reply) {
         let replies = match (unit, reply) {
             (Unit::Exec(_), Reply::Array(replies)) => &mut replies[..],
@@ -150,7 +151,9 @@ impl<K: RedisKv> Client<K> {
         };
         for (call, reply) in unit.calls().iter().zip(replies) {
             if let (Reply::Integer(_), Some(message)) = (&*reply, call.message()) {
-                *reply = Reply::count(self.server.broker.receivers(&message));
+                let peers = self.server.peers.as_ref();
+                let elsewhere = peers.map_or(0, |peers| peers.copies.receivers(&message));
+                *reply = Reply::count(self.server.broker.receivers(&message) + elsewhere);
             }
         }
     }

@@ -179,7 +179,8 @@ impl SubscriptionIndex {
     /// with its number of subscribers.
     pub(super) fn candidates(&self, message: &Message) -> (usize, Vec<(Arc<Pattern>, usize)>) {
         // No pattern matches a sharded channel.
-        let buckets = self.buckets(&message.channel).filter(|_| !message.is_sharded);
+        let buckets = with_prefix_of(&self.prefixes, &message.channel);
+        let buckets = buckets.filter(|_| !message.is_sharded);
         let patterns = buckets.flat_map(|(_, bucket)| bucket.patterns.values());
         let patterns = patterns.map(|shared| (Arc::clone(&shared.pattern), shared.subscribers));
         (self.subscribers(ChannelKind::of(message), &message.channel), patterns.collect())
@@ -194,7 +195,8 @@ impl SubscriptionIndex {
     pub(super) fn inboxes(&self, delivery: &LocalMessage) -> impl Iterator<Item = &Arc<Inbox>> {
         let message = &delivery.message;
         let channel = self.channels.get(&(ChannelKind::of(message), message.channel.clone()));
-        let buckets = self.buckets(&message.channel).filter(|(prefix, _)| delivery.is_for(prefix));
+        let buckets = with_prefix_of(&self.prefixes, &message.channel);
+        let buckets = buckets.filter(|(prefix, _)| delivery.is_for(prefix));
         channel
             .into_iter()
             .chain(buckets.map(|(_, bucket)| &bucket.inboxes))
@@ -216,37 +218,40 @@ impl SubscriptionIndex {
 
         let buckets = self.prefixes.range(Bytes::from(EVENTS)..);
         let buckets = buckets.take_while(|(prefix, _)| prefix.starts_with(EVENTS));
-        let shorter =
-            self.buckets(EVENTS).filter(move |(prefix, _)| all_patterns && **prefix != EVENTS);
+        let shorter = with_prefix_of(&self.prefixes, EVENTS)
+            .filter(move |(prefix, _)| all_patterns && **prefix != EVENTS);
         let buckets = buckets.chain(shorter);
 
         let channels = channels.map(|(_, inboxes)| inboxes);
         channels.chain(buckets.map(|(_, bucket)| &bucket.inboxes)).flat_map(Inboxes::iter)
     }
-
-    /// The buckets whose prefix a channel begins with, the longest first. For `news.art`, these may
-    /// be the buckets of `news.a*`, `news.*` and `*`.
-    fn buckets(&self, channel: &[u8]) -> impl Iterator<Item = (&Bytes, &Bucket)> {
-        let mut bound = Bound::Included(channel);
-        from_fn(move || {
-            loop {
-                let mut before = self.prefixes.range::<[u8], _>((Bound::Unbounded, bound));
-                let (prefix, bucket) = before.next_back()?;
-                let common = prefix.iter().zip(channel).take_while(|(one, other)| one == other);
-                let common = &channel[..common.count()];
-                if common.len() == prefix.len() {
-                    bound = Bound::Excluded(common);
-                    return Some((prefix, bucket));
-                }
-
-                // Any longer prefix of the channel would sort after this one.
-                bound = Bound::Included(common);
-            }
-        })
-    }
 }
 
-fn indexed_prefix(pattern: &Pattern) -> Bytes {
+/// The buckets whose prefix a channel begins with, the longest first. For `news.art`, these may
+/// be the buckets of `news.a*`, `news.*` and `*`.
+pub(super) fn with_prefix_of<'a, T>(
+    prefixes: &'a BTreeMap<Bytes, T>,
+    channel: &[u8],
+) -> impl Iterator<Item = (&'a Bytes, &'a T)> {
+    let mut bound = Bound::Included(channel);
+    from_fn(move || {
+        loop {
+            let mut before = prefixes.range::<[u8], _>((Bound::Unbounded, bound));
+            let (prefix, bucket) = before.next_back()?;
+            let common = prefix.iter().zip(channel).take_while(|(one, other)| one == other);
+            let common = &channel[..common.count()];
+            if common.len() == prefix.len() {
+                bound = Bound::Excluded(common);
+                return Some((prefix, bucket));
+            }
+
+            // Any longer prefix of the channel would sort after this one.
+            bound = Bound::Included(common);
+        }
+    })
+}
+
+pub(super) fn indexed_prefix(pattern: &Pattern) -> Bytes {
     pattern.prefix().slice(..pattern.prefix().len().min(PREFIX_BYTES_MAX))
 }
 

@@ -19,13 +19,18 @@
 //! **The relay matches no patterns.** It queues a message for each client that has its channel, or
 //! a pattern whose literal prefix fits. The client's own task matches the patterns and checks the
 //! [`rights`]. So expensive patterns delay only the client that has them.
+//!
+//! **Counting is separate from delivery.** A main port keeps a [`summary`] of its subscriptions,
+//! and has [`copies`] of those of other nodes. They decide only which number `PUBLISH` returns.
 
+mod copies;
 mod inbox;
 mod index;
 mod own_writes;
 mod relay;
 mod rights;
 mod subscriber;
+mod summary;
 #[cfg(test)]
 mod tests;
 mod tracking;
@@ -35,40 +40,46 @@ use std::sync::atomic::AtomicUsize;
 
 use bytes::Bytes;
 use keyspace::effect::Message;
-use keyspace::redis::glob::Steps;
+use keyspace::redis::error::CommandError;
+use keyspace::redis::glob::{Pattern, Steps};
 use parking_lot::Mutex;
+use sagedb_protocol::peer::clients::{ClientsReply, SubscriptionQuery};
 use sagedb_users::channels::EVENTS;
+use tokio::task::coop::consume_budget;
 
+use crate::resp::pace::pace;
 use crate::resp::pubsub::index::SubscriptionIndex;
 use crate::resp::pubsub::relay::Relay;
 
+pub(super) use sagedb_protocol::peer::clients::ChannelKind;
+
+pub(super) use self::copies::{HEARTBEAT_INTERVAL, SummaryCopies};
 pub(super) use self::own_writes::OwnWrites;
 pub(super) use self::relay::RelaySource;
 pub(super) use self::rights::{check_length, is_visible, may_subscribe};
 pub(super) use self::subscriber::Subscriber;
+pub(super) use self::summary::{SharedSummary, Summary};
 use self::tracking::Tracking;
 pub(super) use self::tracking::{Invalidations, PendingInvalidations, TrackedWrite, Tracker};
 
-/// The kind of a subscription's name.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
-pub(super) enum ChannelKind {
-    Channel,
-    Pattern,
-    /// A channel of `SSUBSCRIBE`. These have a separate namespace.
-    Sharded,
-}
+/// The subscriptions of a port of this node, or of another node's main port.
+pub(super) trait Subscriptions: Send + Sync {
+    /// How many subscriptions a message reaches now. The work is bounded.
+    fn receivers(&self, message: &Message) -> usize;
 
-impl ChannelKind {
-    /// The kind of a message's channel.
-    fn of(message: &Message) -> Self {
-        if message.is_sharded { Self::Sharded } else { Self::Channel }
-    }
+    /// The channels or patterns with subscribers.
+    fn names(&self, kind: ChannelKind) -> Vec<Bytes>;
+
+    /// The number of clients that have subscribed to a channel.
+    fn subscribers(&self, kind: ChannelKind, channel: &Bytes) -> usize;
 }
 
 /// The subscribers of a port.
 #[derive(Debug, Default)]
 pub(super) struct Broker {
     index: Mutex<SubscriptionIndex>,
+    /// Only the main port of a node has one.
+    summary: Option<SharedSummary>,
     /// For a cluster port, the URL of its replica. It reports only the events of that group.
     replica: Option<Arc<str>>,
     /// A Sentinel port has no relays: its subscribers get only the node's own messages.
@@ -84,6 +95,10 @@ pub(super) struct Broker {
 }
 
 impl Broker {
+    pub(super) fn for_main_port(summary: Option<SharedSummary>) -> Self {
+        Self { summary, ..Self::default() }
+    }
+
     /// The broker of a cluster port of the same node.
     pub(super) fn for_cluster_port(&self, replica: &Arc<str>) -> Self {
         let used_bytes = Arc::clone(&self.used_bytes);
@@ -96,21 +111,10 @@ impl Broker {
         Self { is_sentinel: true, ..Self::default() }
     }
 
-    /// How many subscriptions of this port a message reaches now. The index bounds the work.
-    pub(super) fn receivers(&self, message: &Message) -> usize {
-        let (count, mut patterns) = self.index.lock().candidates(message);
-        patterns.retain(|(pattern, _)| pattern.matches(&message.channel, &mut Steps::default()));
-        count + patterns.iter().map(|(_, subscribers)| subscribers).sum::<usize>()
-    }
-
-    /// The channels or patterns with subscribers.
-    pub(super) fn names(&self, kind: ChannelKind) -> Vec<Bytes> {
-        self.index.lock().names(kind)
-    }
-
-    /// The number of clients that have subscribed to a channel.
-    pub(super) fn subscribers(&self, kind: ChannelKind, channel: &Bytes) -> usize {
-        self.index.lock().subscribers(kind, channel)
+    fn change_summary(&self, change: impl FnOnce(&mut Summary)) {
+        if let Some(summary) = &self.summary {
+            summary.send_modify(change);
+        }
     }
 
     /// The numbers of channels and of patterns with subscribers.
@@ -133,4 +137,55 @@ impl Broker {
             inbox.push(&self.used_bytes, sequence, &delivery);
         }
     }
+}
+
+impl Subscriptions for Broker {
+    fn receivers(&self, message: &Message) -> usize {
+        let (count, patterns) = self.index.lock().candidates(message);
+        count + count_matching(&patterns, &message.channel)
+    }
+
+    fn names(&self, kind: ChannelKind) -> Vec<Bytes> {
+        self.index.lock().names(kind)
+    }
+
+    fn subscribers(&self, kind: ChannelKind, channel: &Bytes) -> usize {
+        self.index.lock().subscribers(kind, channel)
+    }
+}
+
+/// Answers a query of `PUBSUB` for one port, whatever the user's rights.
+pub(super) async fn inspect(
+    port: &dyn Subscriptions,
+    query: &SubscriptionQuery,
+) -> Result<ClientsReply, CommandError> {
+    match query {
+        SubscriptionQuery::Names(kind, pattern) => {
+            let mut steps = Steps::default();
+            let pattern = Pattern::new(pattern, &mut steps)?;
+            let mut names = Vec::new();
+            for name in port.names(*kind) {
+                if pattern.matches(&name, &mut steps) {
+                    names.push(name);
+                }
+                pace(&mut steps).await;
+            }
+            Ok(ClientsReply::Listed(names))
+        }
+        SubscriptionQuery::Counts(kind, channels) => {
+            let mut counts = Vec::new();
+            for channel in channels {
+                counts.push(port.subscribers(*kind, channel));
+                consume_budget().await;
+            }
+            Ok(ClientsReply::Counts(counts))
+        }
+    }
+}
+
+/// Adds up the subscribers of the patterns that match a channel.
+fn count_matching(patterns: &[(Arc<Pattern>, usize)], channel: &[u8]) -> usize {
+    let mut steps = Steps::default();
+    let matching = patterns.iter().filter(|(pattern, _)| pattern.matches(channel, &mut steps));
+    matching.map(|(_, subscribers)| subscribers).sum()
 }

@@ -152,6 +152,7 @@ impl Subscriber {
             state.patterns.insert(pattern.source().clone(), pattern);
         }
 
+        self.broker.change_summary(|summary| summary.add(kind, name));
         if state.permit.is_none() {
             state.permit = permit;
         }
@@ -173,6 +174,7 @@ impl Subscriber {
             pattern.held_bytes() + PATTERN_INDEX_BYTES
         };
 
+        self.broker.change_summary(|summary| summary.remove(kind, name));
         self.inbox.release(&self.broker.used_bytes, bytes + OVERHEAD_BYTES);
         if state.is_empty() {
             state.permit = None;

@@ -127,7 +127,8 @@ fn repeat(mut client: Client<TcpStream>, lines: &[String]) -> u64 {
 
 /// Waits until a former primary has executed or dropped the writes that it has held.
 async fn until_clients_have_left(node: &Node) {
-    until_reply(node, "CLIENT LIST", |clients| clients.lines().count() == 1).await;
+    let list = format!("CLIENT LIST LADDR 127.0.0.1:{}", port_of(&node.url));
+    until_reply(node, &list, |clients| clients.lines().count() == 1).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -294,7 +294,6 @@ async fn keyspace_events_have_the_names_of_redis(groups: usize) {
 async fn scripts_and_transactions_can_use_commands_without_keys(groups: usize) {
     let mut world = World::new();
     let dev = world.start_dev(groups).await;
-    // `PUBSUB` shows the node that runs the script, so each node has a subscriber.
     let urls = [0, 1, 2].map(|node| url_of(port_of(&dev.url) + node));
     let mut subscribers = urls.each_ref().map(|url| connect(url));
     for subscriber in &mut subscribers {
@@ -308,7 +307,7 @@ async fn scripts_and_transactions_can_use_commands_without_keys(groups: usize) {
             (&format!("SCAN 0 MATCH {second} COUNT 100"), format!("[0 [{second}]]")),
             ("RANDOMKEY", "job".to_owned()),
             ("INFO server", "# Server".to_owned()),
-            ("PUBSUB NUMSUB news", "[news :1]".to_owned()),
+            ("PUBSUB NUMSUB news", "[news :3]".to_owned()),
             ("FLUSHDB", "OK".to_owned()),
         ] {
             let script = format!("return redis.call('{}')", command.replace(' ', "', '"));

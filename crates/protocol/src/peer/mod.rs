@@ -5,7 +5,7 @@
 //! snapshot. `protocol::versions` says how messages can change in a rolling upgrade.
 
 mod as_json;
-
+pub mod clients;
 mod pong;
 
 use std::sync::Arc;
@@ -35,6 +35,7 @@ use crate::cross_shard::{OldTxns, Phase, StepReply, TxnOperation};
 use crate::kv::{KvReply, KvRequest, Written};
 use crate::log::{Entry, StoredMembership};
 use crate::moves::Moves;
+use crate::peer::clients::{ClientsCall, ClientsReply};
 use crate::settings::Settings;
 use crate::watch::{WatchBatch, WatchRequest};
 
@@ -229,6 +230,8 @@ pub enum Request {
         /// The entry that has committed it.
         index: Index,
     },
+    /// A call about the Redis clients of a node. Since version 4.
+    Clients(Box<ClientsCall>),
     /// For `Bug::NextVersion`: another request, as a later version might encode it.
     #[cfg(feature = "planted-bugs")]
     Next(#[serde(deserialize_with = "sagedb_base::program::next")] Box<Request>),
@@ -300,6 +303,8 @@ pub enum Response {
     /// To `LongResult`; `None` if this replica doesn't have it. The reply doesn't wait for
     /// `--quorum`.
     LongResult(Result<Option<Written>, Error>),
+    /// To `Clients`.
+    Clients(ClientsReply),
 }
 
 /// The identity of a replica.

@@ -47,6 +47,8 @@ pub const DELIVERY_LEVEL: u8 = 4;
 pub const RECEIPTS_LEVEL: u8 = 4;
 /// The first level at which a follower tells its leader that it serves reads.
 pub const READERS_LEVEL: u8 = 4;
+/// The first level at which nodes show each other their Redis clients.
+pub const CLIENTS_LEVEL: u8 = 4;
 
 /// The versions that this program supports.
 pub fn versions() -> Versions {

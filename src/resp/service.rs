@@ -1,0 +1,76 @@
+//! Answers the calls of [other nodes](super::peers) about the clients of this main port.
+
+use keyspace::redis::error::{Abort, CommandError};
+use sagedb_base::limits::REPLY_BYTES_MAX;
+use sagedb_protocol::peer::clients::{ClientsCall, ClientsReply, ClientsRequest};
+use sagedb_protocol::peer::{Hello, Lane, Request, Response};
+use sagedb_rpc::{FrameReceiver, FrameSender, Service};
+use sagedb_scripts::ScriptCache;
+use sagedb_types::ids::NodeId;
+
+use crate::backend::RedisKv;
+use crate::resp::RespServer;
+use crate::resp::peers::Peers;
+use crate::resp::pubsub::inspect;
+
+impl<K: RedisKv> Service for RespServer<K> {
+    fn welcome(&self, hello: &Hello) -> Result<(), String> {
+        if hello.lane == Lane::Calls { Ok(()) } else { Err("a node has no streams".into()) }
+    }
+
+    async fn call(&self, _: Option<NodeId>, request: Request) -> Response {
+        #[cfg(feature = "planted-bugs")]
+        let request = if let Request::Next(request) = request { *request } else { request };
+        let (Request::Clients(call), Some(peers)) = (request, &self.peers) else {
+            return Response::NotReady("not a call about the clients of a node".into());
+        };
+
+        // A node that is starting has no ring yet, but needs the summaries for its first clients.
+        let is_foreign = self.kv.cluster_id().is_some_and(|own| own != call.cluster);
+        if is_foreign || call.to != peers.url {
+            return Response::NotReady(format!("another node runs at {}", call.to));
+        }
+
+        let reply = self.answer_peer(peers, *call).await;
+        Response::Clients(reply.unwrap_or_else(|error| ClientsReply::Refused(error.into_text())))
+    }
+
+    async fn stream(&self, _: Hello, _: FrameSender, _: FrameReceiver) {}
+}
+
+impl<K: RedisKv> RespServer<K> {
+    async fn answer_peer(
+        &self,
+        peers: &Peers,
+        call: ClientsCall,
+    ) -> Result<ClientsReply, CommandError> {
+        let reply = match call.request {
+            ClientsRequest::Probe => ClientsReply::Affected(0),
+            ClientsRequest::Summary(update) => {
+                ClientsReply::Version(peers.copies.apply(&call.from, update))
+            }
+            ClientsRequest::Subscriptions(query) => inspect(&*self.broker, &query).await?,
+            ClientsRequest::List(filters) => ClientsReply::Listed(self.list_clients(&filters)),
+            ClientsRequest::Kill(filters) => ClientsReply::Affected(self.kill_clients(&filters)),
+            ClientsRequest::Unblock { filters, with_error } => {
+                ClientsReply::Affected(self.unblock_client(&filters, with_error).into())
+            }
+            ClientsRequest::KillScripts => {
+                let was_running = sagedb_scripts::is_running();
+                if was_running {
+                    sagedb_scripts::kill();
+                }
+                ClientsReply::Affected(was_running.into())
+            }
+            ClientsRequest::FlushScripts => {
+                *self.node.scripts.lock() = ScriptCache::default();
+                ClientsReply::Affected(0)
+            }
+        };
+
+        if reply.listed_bytes() > call.reply_bytes_max.min(REPLY_BYTES_MAX) {
+            return Err(Abort::ReplyLimit.into());
+        }
+        Ok(reply)
+    }
+}
