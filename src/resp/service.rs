@@ -10,6 +10,7 @@ use sagedb_types::ids::NodeId;
 
 use crate::backend::RedisKv;
 use crate::resp::RespServer;
+use crate::resp::commands::describe_running_function;
 use crate::resp::peers::Peers;
 use crate::resp::pubsub::inspect;
 
@@ -62,13 +63,16 @@ impl<K: RedisKv> RespServer<K> {
                 }
                 ClientsReply::Affected(was_running.into())
             }
+            ClientsRequest::RunningFunction { viewer } => {
+                ClientsReply::Function(describe_running_function(viewer.as_deref()))
+            }
             ClientsRequest::FlushScripts => {
                 *self.node.scripts.lock() = ScriptCache::default();
                 ClientsReply::Affected(0)
             }
         };
 
-        if reply.listed_bytes() > call.reply_bytes_max.min(REPLY_BYTES_MAX) {
+        if reply.bytes() > call.reply_bytes_max.min(REPLY_BYTES_MAX) {
             return Err(Abort::ReplyLimit.into());
         }
         Ok(reply)

@@ -8,6 +8,7 @@ use keyspace::rdb::{self, RdbProblem};
 use keyspace::redis::error::CommandError;
 use keyspace::redis::glob::{Pattern, Steps};
 use keyspace::redis::reply::Reply;
+use sagedb_protocol::peer::clients::{ClientsReply, ClientsRequest};
 use sagedb_protocol::redis::Invocation;
 use sagedb_scripts::Library;
 use sagedb_types::host;
@@ -61,7 +62,7 @@ impl<K: RedisKv> Client<K> {
             (b"list", _) => list(&*self.catalog().await?, call),
             (b"kill", []) => self.kill_scripts().await,
             (b"stats", []) => {
-                let running = self.running_function();
+                let running = self.running_function().await?;
                 let libraries = &self.catalog().await?.libraries;
                 let functions: usize =
                     libraries.values().map(|library| library.functions.len()).sum();
@@ -85,26 +86,25 @@ impl<K: RedisKv> Client<K> {
         }
     }
 
-    /// The oldest function that this process is running, for `FUNCTION STATS`.
-    fn running_function(&self) -> Reply {
-        let Some(running) = sagedb_scripts::running_function() else { return Reply::Nil };
-        let [_, _, arguments @ .., name] = &running.args[..] else { return Reply::Nil };
-
+    /// A function that any node is running, for `FUNCTION STATS`.
+    async fn running_function(&self) -> Result<Reply, CommandError> {
         // As in `SLOWLOG`, the arguments of other users need the rights for `MONITOR`.
-        let is_visible = self.user().is_none_or(|user| {
-            (user.reads_all_keys() && self.may_call("monitor"))
-                || running.user.as_ref().is_some_and(|caller| caller.name == user.name)
-        });
-        let mut command = vec![Reply::bulk("fcall"), Reply::Bulk(name.clone())];
-        if is_visible {
-            command.extend(arguments.iter().cloned().map(Reply::Bulk));
+        let restricted =
+            self.user().filter(|user| !user.reads_all_keys() || !self.may_call("monitor"));
+        let viewer = restricted.map(|user| user.name.clone());
+        let own = describe_running_function(viewer.as_deref());
+        if !own.is_nil() {
+            return Ok(own);
         }
 
-        map([
-            ("name", Reply::Bulk(name.clone())),
-            ("command", Reply::Array(command)),
-            ("duration_ms", Reply::count(running.started.elapsed().as_millis())),
-        ])
+        for reply in self.ask_peers(ClientsRequest::RunningFunction { viewer }).await?.replies {
+            if let ClientsReply::Function(running) = reply
+                && !running.is_nil()
+            {
+                return Ok(running);
+            }
+        }
+        Ok(Reply::Nil)
     }
 
     /// `FCALL` as the call of a script.
@@ -262,4 +262,23 @@ fn describe(library: &Library, with_code: bool) -> Reply {
     let code =
         if with_code { Some(("library_code", Reply::Bulk(library.code.clone()))) } else { None };
     map(fields.into_iter().chain(code))
+}
+
+/// The oldest function that this process is running. A `viewer` sees only its own arguments.
+pub(in crate::resp) fn describe_running_function(viewer: Option<&str>) -> Reply {
+    let Some(running) = sagedb_scripts::running_function() else { return Reply::Nil };
+    let [_, _, arguments @ .., name] = &running.args[..] else { return Reply::Nil };
+
+    let caller = running.user.as_ref().map(|user| user.name.as_str());
+    let is_visible = viewer.is_none() || viewer == caller;
+    let mut command = vec![Reply::bulk("fcall"), Reply::Bulk(name.clone())];
+    if is_visible {
+        command.extend(arguments.iter().cloned().map(Reply::Bulk));
+    }
+
+    map([
+        ("name", Reply::Bulk(name.clone())),
+        ("command", Reply::Array(command)),
+        ("duration_ms", Reply::count(running.started.elapsed().as_millis())),
+    ])
 }

@@ -54,6 +54,7 @@ use self::clients::ClientInfo;
 pub(super) use self::clients::ClientTable;
 pub(super) use self::deliveries::{DELIVERED_AFTER, Deliveries};
 pub(super) use self::feeds::Feeds;
+pub(super) use self::functions::describe_running_function;
 pub(super) use self::pubsub::{Barriers, Boundary, show_subscriptions, subscription_query};
 pub(super) use self::record::Elapsed;
 

@@ -9,7 +9,7 @@ use std::net::TcpStream;
 use crate::common::node::{Node, url_of};
 use crate::common::resp::{Client, connect, log_in, until_secure};
 use crate::common::until::until;
-use crate::common::world::{World, port_of};
+use crate::common::world::{World, port_of, redis};
 use crate::security::tls::certificates;
 
 const PUBLISH: &str = "return redis.call('publish', 'news', 'x')";
@@ -134,7 +134,7 @@ async fn a_client_lists_unblocks_and_kills_the_clients_of_other_nodes() {
     // Invalidations can't be redirected to another node, and a pause concerns one port.
     let mut tracking = redis::cmd("CLIENT");
     tracking.arg(("TRACKING", "ON", "REDIRECT", &id));
-    let mut cache = crate::common::world::redis(&nodes[0].url);
+    let mut cache = redis(&nodes[0].url);
     let refusal = tracking.exec(&mut cache).expect_err("it is refused");
     assert!(refusal.to_string().contains("at another node"), "{refusal}");
     assert_eq!(admin.call("CLIENT PAUSE 600000 WRITE"), "OK");
@@ -158,6 +158,21 @@ async fn every_node_kills_and_flushes_the_scripts_of_all() {
         until_reply(&mut admin, "SCRIPT KILL", "NOTBUSY").await;
         runner.send_pipeline(&["EVAL 'while true do end' 0"]).expect("sent");
         until_reply(&mut admin, "SCRIPT KILL", "OK").await;
+        assert_eq!(runner.next(), "ERR");
+    }
+
+    let code = "#!lua name=lib\nredis.register_function('spin', function() while true do end end)";
+    let mut loader = redis(&nodes[0].url);
+    redis::cmd("FUNCTION").arg(("LOAD", code)).exec(&mut loader).expect("loaded");
+    for node in &nodes {
+        let mut admin = connect(&node.url);
+        runner.send("FCALL spin 0");
+        until("the function is shown", async || {
+            let stats = admin.call("FUNCTION STATS");
+            if stats.contains("name spin") { Ok(()) } else { Err(stats) }
+        })
+        .await;
+        admin.call("FUNCTION KILL");
         assert_eq!(runner.next(), "ERR");
     }
 

@@ -7,6 +7,7 @@ use std::collections::BTreeSet;
 use bytes::Bytes;
 use keyspace::effect::Message;
 use keyspace::encoding::bounded::bounded;
+use keyspace::redis::reply::Reply;
 use sagedb_types::ids::ClusterId;
 use serde::{Deserialize, Serialize};
 
@@ -26,7 +27,7 @@ pub struct ClientsCall {
     pub from: String,
     /// The URL of the called node. Any other node refuses the call, so none is counted twice.
     pub to: String,
-    /// The limit of [`ClientsReply::listed_bytes`].
+    /// The limit of [`ClientsReply::bytes`].
     pub reply_bytes_max: usize,
     /// The request.
     pub request: ClientsRequest,
@@ -57,20 +58,34 @@ pub enum ClientsRequest {
     KillScripts,
     /// Empties the script cache, for `SCRIPT FLUSH`.
     FlushScripts,
+    /// `FUNCTION STATS`
+    RunningFunction {
+        /// The only user whose arguments may be shown; `None` for all users.
+        viewer: Option<String>,
+    },
 }
 
 impl ClientsRequest {
     /// Whether the request does no harm if it is executed late or twice.
     pub fn is_repeatable(&self) -> bool {
         match self {
-            Self::Probe | Self::Summary(_) | Self::Subscriptions(_) | Self::List(_) => true,
+            Self::Probe
+            | Self::Summary(_)
+            | Self::Subscriptions(_)
+            | Self::List(_)
+            | Self::RunningFunction { .. } => true,
             Self::Kill(_) | Self::Unblock { .. } | Self::KillScripts | Self::FlushScripts => false,
         }
     }
 
     /// Whether the reply can be much larger than the request.
     pub fn is_listing(&self) -> bool {
-        matches!(self, Self::List(_) | Self::Subscriptions(SubscriptionQuery::Names(..)))
+        matches!(
+            self,
+            Self::List(_)
+                | Self::RunningFunction { .. }
+                | Self::Subscriptions(SubscriptionQuery::Names(..))
+        )
     }
 }
 
@@ -87,6 +102,8 @@ pub enum ClientsReply {
     Listed(#[serde(deserialize_with = "bounded::<_, _, NAMES_MAX>")] Vec<Bytes>),
     /// The error reply for the client.
     Refused(String),
+    /// To `RunningFunction`: its description, or nil.
+    Function(Reply),
 }
 
 impl ClientsReply {
@@ -95,8 +112,11 @@ impl ClientsReply {
         if let Self::Listed(items) = self { items } else { &[] }
     }
 
-    /// About the encoded size of [`Self::listed`].
-    pub fn listed_bytes(&self) -> usize {
+    /// About the encoded size of the reply to a [listing](ClientsRequest::is_listing).
+    pub fn bytes(&self) -> usize {
+        if let Self::Function(description) = self {
+            return description.held_bytes();
+        }
         self.listed().iter().map(|item| item.len() + 2).sum()
     }
 }
