@@ -60,6 +60,7 @@ use sagedb_protocol::kv::{Batched, Get, Read, WriteRequest, Written};
 use sagedb_protocol::redis::{Invocation, RedisClient};
 use sagedb_protocol::redis::{Unit, UnitResult};
 use sagedb_protocol::settings::Settings;
+use sagedb_protocol::versions::NEWEST;
 use sagedb_rpc::Dialer;
 use sagedb_types::deadline::Deadline;
 use sagedb_types::error::Error;
@@ -379,6 +380,13 @@ impl<P: Peers> RedisKv for Coordinator<P> {
 
     fn level(&self) -> u8 {
         let Ok(ring) = self.dispatcher.ring.active() else { return 0 };
+
+        // A replica in this process learns of a finalized upgrade seconds before discovery does.
+        for group in ring.groups.iter().filter(|group| group.level() < NEWEST) {
+            if let Some(replica) = self.dispatcher.peers.replica(group.id) {
+                group.raise_level(replica.state.read(|state| state.level));
+            }
+        }
         ring.groups.iter().map(|group| group.level()).filter(|level| *level > 0).min().unwrap_or(0)
     }
 }

@@ -155,6 +155,13 @@ impl Peers {
         Ok(gathered)
     }
 
+    /// Records a call from a node, so that commands stop skipping it before its next probe.
+    pub(super) fn record_call_from(&self, node: &str) {
+        if let Some((peer, _)) = self.known.lock().get(node) {
+            peer.is_silent.store(false, Relaxed);
+        }
+    }
+
     /// Follows the members of the cluster, and triggers heartbeats. Never returns.
     pub(super) async fn maintain(&self, kv: &impl RedisKv, has_clients: impl Fn() -> bool) {
         loop {

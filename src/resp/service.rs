@@ -32,6 +32,7 @@ impl<K: RedisKv> Service for RespServer<K> {
             return Response::NotReady(format!("another node runs at {}", call.to));
         }
 
+        peers.record_call_from(&call.from);
         let reply = self.answer_peer(peers, *call).await;
         Response::Clients(reply.unwrap_or_else(|error| ClientsReply::Refused(error.into_text())))
     }
