@@ -2,7 +2,7 @@
 //! applied.
 
 use axum::http::header::WWW_AUTHENTICATE;
-use axum::http::{HeaderValue, Method, StatusCode};
+use axum::http::{HeaderMap, HeaderValue, Method, StatusCode};
 use axum::response::Response;
 use sagedb_types::code::Code;
 use sagedb_types::error::{Decline, Error, WriteOutcome};
@@ -89,4 +89,12 @@ pub(crate) fn refuse_unauthenticated() -> Response {
                  check --tls-cert and --tls-ca of the other process";
     let body = error_body(Code::CertificateRequired.as_str(), error, None);
     json(StatusCode::FORBIDDEN, &body)
+}
+
+/// The response to a process that requests the RPC protocol without proving the peers' secret.
+pub(crate) fn challenge_peer(reason: String, challenge: HeaderMap) -> Response {
+    let body = error_body(Code::PeerSecretRequired.as_str(), reason, None);
+    let mut response = json(StatusCode::FORBIDDEN, &body);
+    response.headers_mut().extend(challenge);
+    response
 }

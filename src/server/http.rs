@@ -40,7 +40,8 @@ use tokio_util::task::TaskTracker;
 use tower_service::Service;
 
 use crate::api::{
-    AdmitClient, ClientAddress, drain_unread_body, refuse_page, refuse_unauthenticated,
+    AdmitClient, ClientAddress, challenge_peer, drain_unread_body, refuse_page,
+    refuse_unauthenticated,
 };
 use crate::resp::ClientEndpoint;
 use crate::server::connections::{ConnectionLimiter, ConnectionState, SILENCE_MAX};
@@ -259,6 +260,7 @@ async fn serve(
         return Box::pin(serving).await;
     }
 
+    let [_, local] = addresses;
     let remote = match (is_member, is_local) {
         (false, _) => RemoteKind::Client,
         (true, true) => RemoteKind::Local,
@@ -266,7 +268,8 @@ async fn serve(
     };
     let service = service_fn(async |mut request: Request<Incoming>| {
         request.extensions_mut().insert(from);
-        while_present(&presence, respond(&site, &connection, remote, &traffic, request)).await
+        while_present(&presence, respond(&site, &connection, remote, local, &traffic, request))
+            .await
     });
 
     let http = http1::Builder::new()
@@ -376,6 +379,7 @@ async fn respond(
     site: &Site,
     connection: &Arc<ConnectionState>,
     remote: RemoteKind,
+    local: SocketAddr,
     traffic: &Traffic,
     mut request: Request<Incoming>,
 ) -> Result<Response, Infallible> {
@@ -395,6 +399,15 @@ async fn respond(
         refuse_unauthenticated()
     } else if let Some(refusal) = refuse_page(&request, remote == RemoteKind::Local && !is_peer) {
         refusal
+    } else if is_peer && let Some(gate) = &traffic.peer_gate {
+        match gate.admit(request.headers(), local) {
+            Ok(proof) => {
+                let mut response = Service::call(&mut router, request).await?;
+                response.headers_mut().extend(proof);
+                response
+            }
+            Err(reason) => challenge_peer(reason, gate.challenge()),
+        }
     } else {
         Service::call(&mut router, request).await?
     };

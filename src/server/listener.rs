@@ -10,7 +10,7 @@ use anyhow::Context;
 use rustix::net::sockopt::set_ipv6_v6only;
 use rustix::process::geteuid;
 use sagedb_base::tls::{Tls, TlsFiles};
-use sagedb_rpc::Dialer;
+use sagedb_rpc::{Dialer, PeerSecret};
 use tokio::net::{TcpListener, TcpSocket};
 
 use crate::server::{ServerOptions, open_files};
@@ -34,12 +34,12 @@ impl BoundPort {
         open_files::raise_limit();
 
         let tls = options.tls.as_ref().map(Tls::load).transpose()?;
-        let secrets = options.tls.iter().flat_map(TlsFiles::keys).chain(&options.users);
+        let secrets = options.tls.iter().flat_map(TlsFiles::keys).chain(options.access.files());
         for path in secrets {
             warn_of_exposure(path);
         }
 
-        let is_local = options.users.is_none() && tls.is_none() && !options.any_host;
+        let is_local = !options.access.requires_password() && tls.is_none() && !options.any_host;
         let socket = listen(SocketAddr::new(options.listen, options.port))?;
         Ok(Self { socket, tls, is_local })
     }
@@ -51,11 +51,8 @@ impl BoundPort {
     }
 
     /// The connections to other processes.
-    pub(super) fn dialer(&self, proxy: Option<&str>) -> Dialer {
-        match &self.tls {
-            Some(tls) => Dialer::secure(proxy, tls.client()),
-            None => Dialer::new(proxy),
-        }
+    pub(super) fn dialer(&self, proxy: Option<&str>, secret: Option<PeerSecret>) -> Dialer {
+        Dialer::secure(proxy, self.tls.as_ref().map(Tls::client), secret)
     }
 }
 

@@ -4,6 +4,7 @@
 //! stops in this order: it hands leadership over, delivers the results that it has committed, asks
 //! clients to close their connections, finishes the requests in flight, and closes the logs.
 
+mod access;
 mod connections;
 mod contact;
 mod hosted;
@@ -22,7 +23,6 @@ mod unsent;
 use std::collections::BTreeMap;
 use std::future::pending;
 use std::net::{IpAddr, Ipv4Addr};
-use std::path::{Path, PathBuf};
 use std::sync::{Arc, LazyLock};
 
 use futures::future::select_all;
@@ -31,10 +31,9 @@ use sagedb_base::limits::VALUE_BYTES_DEFAULT;
 use sagedb_base::program;
 use sagedb_base::runtime::{self, join_all};
 use sagedb_base::tls::TlsFiles;
-use sagedb_rpc::Dialer;
+use sagedb_rpc::{Dialer, PeerGate};
 use sagedb_types::http::telemetry::ClusterEventKind;
 use sagedb_types::url::path_of;
-use sagedb_users::{UserTable, Users, seed};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::AbortOnDropHandle;
 
@@ -53,6 +52,7 @@ use crate::server::site::{Redis, Site};
 use crate::server::traffic::Traffic;
 use crate::telemetry::Telemetry;
 
+pub(crate) use self::access::AccessOptions;
 pub(crate) use self::node::with_node;
 pub(crate) use crate::coordinator::CoordinatorOptions;
 pub(crate) use crate::raft::{ReplicaOptions, Timing};
@@ -75,10 +75,7 @@ pub(crate) struct ServerOptions {
     /// For all outgoing connections.
     pub(crate) proxy: Option<String>,
     pub(crate) tls: Option<TlsFiles>,
-    /// The users of a cluster that has none yet.
-    pub(crate) users: Option<PathBuf>,
-    /// Whether the users in that file also replace the cluster's users of the same names.
-    pub(crate) reseeds_users: bool,
+    pub(crate) access: AccessOptions,
     /// Whether a server without users and TLS may be addressed by any name.
     pub(crate) any_host: bool,
     pub(crate) max_value_bytes: usize,
@@ -96,8 +93,7 @@ impl Default for ServerOptions {
             listen: IpAddr::V4(Ipv4Addr::LOCALHOST),
             proxy: None,
             tls: None,
-            users: None,
-            reseeds_users: false,
+            access: AccessOptions::default(),
             any_host: false,
             max_value_bytes: VALUE_BYTES_DEFAULT,
             advertising: AdvertisingOptions::default(),
@@ -167,11 +163,17 @@ pub(crate) struct RunningServer {
 impl RunningServer {
     /// Binds the port, and starts everything in the background.
     pub(crate) fn start(options: ServerOptions) -> anyhow::Result<Self> {
-        let users = Arc::new(Users::new(options.users.as_deref().map(read_seed).transpose()?));
+        let users = Arc::new(options.access.read_users()?);
+        let secret = options.access.read_secret(&users.table(), options.tls.is_some())?;
+        let first_replica = options.replicas.first().map(|replica| replica.url.clone());
+        let gate = |secret| Arc::new(PeerGate::new(secret, first_replica.as_deref()));
+        let peer_gate = secret.clone().map(gate);
+
         let listener = BoundPort::bind(&options)?;
         let max_memory = options.replicas.first().and_then(|replica| replica.max_memory);
         let unsent = backend::OutputBuffers::within(max_memory);
-        let traffic = Traffic { tls: listener.tls.clone(), unsent, ..Traffic::default() };
+        let traffic =
+            Traffic { tls: listener.tls.clone(), peer_gate, unsent, ..Traffic::default() };
         let stopping = CancellationToken::new();
         let site = Site::default();
         let other_ports = bind_other_ports(&options, &listener, &site)?;
@@ -184,7 +186,7 @@ impl RunningServer {
         let slots: BTreeMap<String, LocalReplica> = urls.map(slot).collect();
 
         let port = Arc::new(Port {
-            dialer: listener.dialer(options.proxy.as_deref()),
+            dialer: listener.dialer(options.proxy.as_deref(), secret),
             api: backend::Options {
                 watches: WATCHES.clone(),
                 max_value_bytes: options.max_value_bytes,
@@ -202,7 +204,6 @@ impl RunningServer {
         let peers = port.rpc(Arc::new(PeerRouter(port.siblings.clone())), port.stopping().clone());
         site.mount(PATH_PEERS, peers_router(peers));
 
-        let first_replica = options.replicas.first().map(|replica| replica.url.clone());
         let telemetry = start_telemetry(options.advertising.url.clone().or(first_replica));
 
         // Start the coordinator, and serve it to Redis clients and at `/`.
@@ -271,7 +272,7 @@ impl RunningServer {
             let Some(coordinator) = own else { return users.poll().await };
             tokio::join!(
                 users.poll(),
-                users.store_seed(options.reseeds_users),
+                users.store_seed(options.access.reseeds_users),
                 sampler::run(&counters, &telemetry),
                 coordinator.monitor(),
             );
@@ -366,14 +367,6 @@ fn start_telemetry(url: Option<String>) -> Telemetry {
     let telemetry = Telemetry::new(url);
     telemetry.record(ClusterEventKind::Start, text);
     telemetry
-}
-
-/// Reads the file with the initial users of a cluster.
-fn read_seed(path: &Path) -> anyhow::Result<UserTable> {
-    let table = seed::read(path).map_err(anyhow::Error::msg)?;
-    let reason = "the default user must be off or have a password";
-    anyhow::ensure!(table.anonymous().is_none(), "{}: {reason}", path.display());
-    Ok(table)
 }
 
 /// Why `/ready` still has to wait for the replica at `url`, if it does.

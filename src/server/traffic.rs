@@ -8,6 +8,7 @@ use std::task::{Context, Poll, ready};
 use bytes::Bytes;
 use sagedb_base::presence::PresenceMonitor;
 use sagedb_base::tls::Tls;
+use sagedb_rpc::PeerGate;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
@@ -31,6 +32,8 @@ pub(super) struct Traffic {
     pub(super) unsent: OutputBuffers,
     pub(super) presence: Arc<PresenceMonitor>,
     pub(super) tls: Option<Tls>,
+    /// Set if peers must prove a secret.
+    pub(super) peer_gate: Option<Arc<PeerGate>>,
 }
 
 impl Measured for Traffic {

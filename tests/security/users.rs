@@ -324,5 +324,6 @@ async fn a_server_is_never_open_to_the_network_by_accident() {
     let world = World::new();
     let shard = ["shard", "--listen", "0.0.0.0", "--port", "1", "--data", "none"];
     world.sage("", &shard).await.refused(&["--users", "--insecure"]);
-    world.sage("", &["shard", "--users", "users.acl"]).await.refused(&["--tls-cert"]);
+    let empty = [&shard[..], &["--requirepass", ""]].concat();
+    world.sage("", &empty).await.refused(&["--insecure"]);
 }

@@ -18,7 +18,7 @@ use tokio::time::{Instant, timeout_at};
 
 use crate::connection::{self, FrameReader, FrameWriter, Transport};
 use crate::stream::{self, FrameReceiver, FrameSender};
-use crate::upgrade::Upgrader;
+use crate::upgrade::{PeerSecret, Upgrader};
 use crate::{CallError, RpcTarget, distance, handshake};
 
 /// A future connection, or the reason why there is none.
@@ -47,14 +47,19 @@ pub struct Dialer {
 impl Dialer {
     /// A coordinator's dialer, which uses `proxy`, `http://host:port`, if there is one. For a
     /// replica see [`Dialer::of`].
-    #[expect(clippy::missing_panics_doc, reason = "no argument can cause it")]
     pub fn new(proxy: Option<&str>) -> Self {
-        Self::secure(proxy, trusting(None).expect("there is no file to read"))
+        Self::secure(proxy, None, None)
     }
 
-    /// As [`Dialer::new`], for processes at `https` URLs.
-    pub fn secure(proxy: Option<&str>, tls: ClientConfig) -> Self {
-        Self::over(Arc::new(Upgrader::new(proxy, tls)), None)
+    /// As [`Dialer::new`], with the settings for `https` URLs, and a secret that both sides prove.
+    #[expect(clippy::missing_panics_doc, reason = "no argument can cause it")]
+    pub fn secure(
+        proxy: Option<&str>,
+        tls: Option<ClientConfig>,
+        secret: Option<PeerSecret>,
+    ) -> Self {
+        let tls = tls.unwrap_or_else(|| trusting(None).expect("there is no file to read"));
+        Self::over(Arc::new(Upgrader::new(proxy, tls, secret)), None)
     }
 
     /// A dialer for the node `from`, or for a coordinator, that opens connections with `connect`.

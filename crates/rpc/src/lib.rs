@@ -50,7 +50,7 @@ pub use self::dial::{Connecting, Connector, Dialer};
 pub use self::liveness::{Watchdog, Working, within};
 pub use self::serve::serve;
 pub use self::stream::{FrameReceiver, FrameSender, StreamEvent, exchange, from_frame, to_frame};
-pub use self::upgrade::is_upgrade;
+pub use self::upgrade::{PeerGate, PeerSecret, SECRET_MISMATCH, is_upgrade};
 pub use self::writes::check_clients;
 
 use sagedb_protocol::peer::{Hello, Request, Response};

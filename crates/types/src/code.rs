@@ -48,6 +48,7 @@ codes! {
     Forbidden = "forbidden", 403, "the user may not do this with these keys";
     CrossOrigin = "cross_origin", 403, "a web page of another site tried to make a change, or may have sent the request: a server without users must be addressed as `localhost` or by an IP address";
     CertificateRequired = "certificate_required", 403, "the protocol between processes needs a certificate of the cluster's authority";
+    PeerSecretRequired = "peer_secret_required", 403, "the protocol between processes needs a proof of the peers' secret";
     NotFound = "not_found", 404, "the path does not exist";
     KeyNotFound = "key_not_found", 404, "the key has no value whose time to live could be changed";
     MethodNotAllowed = "method_not_allowed", 405, "the path does not support this method; `Allow` lists those it supports";

@@ -18,7 +18,7 @@ pub struct Account {
     pub user: Arc<User>,
     pub(super) is_on: bool,
     /// `nopass`
-    accepts_any_password: bool,
+    pub(super) accepts_any_password: bool,
     /// SHA-256, in hex digits, the newest last.
     pub passwords: Vec<String>,
 }
@@ -186,6 +186,14 @@ impl fmt::Debug for Login {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         self.account.user.fmt(f)
     }
+}
+
+/// Whether a rule sets or removes passwords.
+pub(super) fn is_password_rule(rule: &[u8]) -> bool {
+    matches!(
+        &rule.to_ascii_lowercase()[..],
+        b"nopass" | b"resetpass" | b"reset" | [b'>' | b'<' | b'#' | b'!', ..]
+    )
 }
 
 fn checked_hash(hash: &str) -> Result<&str, &'static str> {

@@ -75,6 +75,8 @@ pub struct Users {
     seed: Option<UserTable>,
     /// Whether `table` includes the seed, which the cluster lacks.
     is_seed_pending: AtomicBool,
+    /// The hash of `--requirepass`.
+    startup_password: Option<String>,
     store: Mutex<Option<Weak<dyn UserStore>>>,
     /// Serializes the changes of this server, so that they don't conflict.
     changing: tokio::sync::Mutex<()>,
@@ -99,10 +101,20 @@ impl Users {
             is_loaded: false.into(),
             is_seed_pending: seed.is_some().into(),
             seed,
+            startup_password: None,
             store: Mutex::default(),
             changing: tokio::sync::Mutex::default(),
             rechecking: tokio::sync::Mutex::default(),
         }
+    }
+
+    /// Users that are not loaded yet, with the SHA-256 of `--requirepass`. As in Redis, that is the
+    /// default user's password at this server until a client sets another one.
+    pub fn with_password(hash: String) -> Self {
+        let mut table = UserTable::open();
+        table.override_password(&hash);
+        let table = watch::Sender::new(Arc::new(table));
+        Self { table, startup_password: Some(hash), ..Self::new(None) }
     }
 
     /// Sets where the users are read and changed.
@@ -191,11 +203,33 @@ impl Users {
             if is_newer {
                 tracing::info!(version = stored.version, "the users have changed");
                 self.is_seed_pending.store(seed.is_some(), Ordering::Release);
+                self.keep_startup_password(table, &mut new);
                 *table = Arc::new(new);
             }
             is_newer
         });
         Ok(())
+    }
+
+    /// Applies `--requirepass` to the next version of the users, unless a client has set another
+    /// password since this server started.
+    fn keep_startup_password(&self, old: &UserTable, new: &mut UserTable) {
+        let Some(hash) = &self.startup_password else { return };
+        let Some(stored) = new.get(DEFAULT_USER) else { return };
+
+        // The changes that the first read finds are older than the flag.
+        let is_replaced = old.overridden.is_none()
+            || (self.is_loaded() && new.password_changes > old.password_changes);
+        if is_replaced && !stored.accepts_any_password {
+            return;
+        }
+
+        if !stored.is_on {
+            tracing::warn!("--requirepass admits no client, because the default user is off");
+        } else if stored.passwords.iter().any(|other| other != hash) {
+            tracing::warn!("--requirepass overrides the password that was set at runtime");
+        }
+        new.override_password(hash);
     }
 
     /// Changes the users of the cluster atomically. `edit` is called again after a conflict.
@@ -214,13 +248,14 @@ impl Users {
             let version = self.version().saturating_add(1);
             let mut table = UserTable::clone(&self.table());
             let output = edit(&mut table).map_err(Error::BadRequest)?;
-            let stored = Document { version, text: table.to_string().into() };
+            let stored = Document { version, text: table.stored_text().into() };
             if stored.text.len() > TABLE_BYTES_MAX {
                 let reason = format!("all users together can have at most {TABLE_BYTES_MAX} bytes");
                 return Err(Error::BadRequest(reason));
             }
-            if self.seed.is_some() && table.anonymous().is_some() {
-                let reason = "with --users, the default user must be off or have a password";
+            let requires_password = self.seed.is_some() || self.startup_password.is_some();
+            if requires_password && table.anonymous().is_some() {
+                let reason = "with --requirepass or --users, the default user must be off or have a password";
                 return Err(Error::BadRequest(reason.into()));
             }
             match self.store()?.write_users(stored.clone(), deadline).await? {

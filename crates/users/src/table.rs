@@ -6,15 +6,24 @@ use std::sync::Arc;
 
 use sagedb_types::http::users::UserChange;
 
-use crate::account::{Account, DEFAULT_USER, Login};
+use crate::account::{Account, DEFAULT_USER, Login, is_password_rule};
 use crate::user::{ADMIN_COMMAND, sha256};
 
 /// A password of this many bytes is a *token*: it identifies its user without a name.
 const TOKEN_BYTES_MIN: usize = 32;
+/// Begins the comment that has [`UserTable::password_changes`] in the stored text.
+const PASSWORD_CHANGES: &str = "#password-changes";
 
 /// Accounts by name.
-#[derive(Clone, Default, PartialEq, Eq)]
-pub struct UserTable(BTreeMap<String, Arc<Account>>);
+#[derive(Clone, Default)]
+pub struct UserTable {
+    accounts: BTreeMap<String, Arc<Account>>,
+    /// How often the default user's password was set. Setting the stored password again changes no
+    /// account, but must replace that of `--requirepass` at all nodes.
+    pub(super) password_changes: u64,
+    /// The stored default user, while `--requirepass` overrides its passwords.
+    pub(super) overridden: Option<Arc<Account>>,
+}
 
 impl UserTable {
     /// The users of a new cluster: the default user needs no password, and may do everything.
@@ -25,9 +34,14 @@ impl UserTable {
     /// Parses lines like `user NAME RULE...`. Without a line for the default user, that is off.
     pub fn parse(text: &str) -> Result<Self, String> {
         let mut table = Self::default();
+        let mut password_changes = 0;
         for (number, line) in (1..).zip(text.lines()) {
             let parsed = match &line.split_ascii_whitespace().collect::<Vec<_>>()[..] {
                 [] => Ok(()),
+                [PASSWORD_CHANGES, count] => {
+                    password_changes = count.parse().unwrap_or(0);
+                    Ok(())
+                }
                 [comment, ..] if comment.starts_with('#') => Ok(()),
                 ["user", name, ..] if table.get(name).is_some() => Err("a duplicate user".into()),
                 ["user", name, rules @ ..] => table.set(name, rules),
@@ -36,17 +50,43 @@ impl UserTable {
             parsed.map_err(|reason| format!("line {number}: {reason}"))?;
         }
         table.set(DEFAULT_USER, &[""])?;
-        Ok(table)
+        Ok(Self { password_changes, ..table })
+    }
+
+    /// The text that the cluster stores. It lacks the password of `--requirepass`.
+    pub(super) fn stored_text(&self) -> String {
+        let mut table = self.clone();
+        if let Some(stored) = &self.overridden {
+            table.replace_default_passwords(stored.passwords.clone(), stored.accepts_any_password);
+        }
+
+        match self.password_changes {
+            0 => table.to_string(),
+            count => format!("{table}{PASSWORD_CHANGES} {count}\n"),
+        }
+    }
+
+    /// Makes the password with this hash the default user's only one, in this process.
+    pub(super) fn override_password(&mut self, hash: &str) {
+        self.overridden = self.get(DEFAULT_USER).cloned();
+        self.replace_default_passwords(vec![hash.to_owned()], false);
+    }
+
+    fn replace_default_passwords(&mut self, passwords: Vec<String>, accepts_any: bool) {
+        if let Some(account) = self.accounts.get_mut(DEFAULT_USER).map(Arc::make_mut) {
+            account.passwords = passwords;
+            account.accepts_any_password = accepts_any;
+        }
     }
 
     /// The account with this name, even if it is off.
     pub fn get(&self, name: &str) -> Option<&Arc<Account>> {
-        self.0.get(name)
+        self.accounts.get(name)
     }
 
     /// Sorted by name.
     pub fn accounts(&self) -> impl Iterator<Item = &Arc<Account>> {
-        self.0.values()
+        self.accounts.values()
     }
 
     /// `ACL LIST`
@@ -60,7 +100,12 @@ impl UserTable {
             Some(old) => old.with(rules)?,
             None => Account::new(name)?.with(rules)?,
         };
-        self.0.insert(name.into(), Arc::new(account));
+        self.accounts.insert(name.into(), Arc::new(account));
+
+        if name == DEFAULT_USER && rules.iter().any(|rule| is_password_rule(rule.as_ref())) {
+            self.password_changes = self.password_changes.saturating_add(1);
+            self.overridden = None;
+        }
         Ok(())
     }
 
@@ -69,7 +114,7 @@ impl UserTable {
         if name == DEFAULT_USER {
             return Err("The 'default' user cannot be removed".into());
         }
-        Ok(self.0.remove(name).is_some())
+        Ok(self.accounts.remove(name).is_some())
     }
 
     /// Applies a change of `POST /users` or `sage user`.
@@ -85,13 +130,14 @@ impl UserTable {
 
     /// Adds the users of another table, in place of those with the same names.
     pub(super) fn merge(&mut self, other: &Self) {
-        self.0.extend(other.0.clone());
+        self.accounts.extend(other.accounts.clone());
     }
 
     /// Replaces an open default user by that of a seed. The seed's other users are added only if
     /// no administrator would be left: they may have been revoked.
     pub(super) fn close_with(&mut self, seed: &Self) {
-        self.0.extend(seed.get(DEFAULT_USER).map(|it| (DEFAULT_USER.into(), Arc::clone(it))));
+        self.accounts
+            .extend(seed.get(DEFAULT_USER).map(|it| (DEFAULT_USER.into(), Arc::clone(it))));
         if !self.has_admin() {
             self.merge(seed);
         }
@@ -143,6 +189,14 @@ impl UserTable {
         new.map(drop).ok_or_else(|| "the rights of the user have changed".into())
     }
 }
+
+impl PartialEq for UserTable {
+    fn eq(&self, other: &Self) -> bool {
+        self.accounts == other.accounts
+    }
+}
+
+impl Eq for UserTable {}
 
 impl fmt::Display for UserTable {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {

@@ -1,5 +1,6 @@
 //! `sage dev`, a cluster in one process, and `sage shard` and `coordinator`, the parts of a node.
 
+mod access_args;
 pub(super) mod node;
 pub(super) mod replica_args;
 pub(super) mod server_args;
@@ -17,6 +18,7 @@ use sagedb_types::units::parse_bytes;
 
 use crate::cli::args;
 use crate::cli::offline::archive::ArchivingArgs;
+use crate::cli::serve::access_args::AccessArgs;
 use crate::cli::serve::node::{check_data, check_lost};
 use crate::cli::serve::replica_args::ReplicaArgs;
 use crate::cli::serve::server_args::{DiscoveryArgs, ServerArgs, ShardingArgs, SlowRequestArgs};
@@ -57,6 +59,8 @@ pub(super) struct DevArgs {
     #[command(flatten)]
     events: args::KeyspaceEventArgs,
     #[command(flatten)]
+    access: AccessArgs,
+    #[command(flatten)]
     slow: SlowRequestArgs,
     #[command(flatten)]
     advertising: DiscoveryArgs,
@@ -79,6 +83,7 @@ impl DevArgs {
     /// The nodes, which differ in their ports and directories.
     fn options(self) -> anyhow::Result<Vec<ServerOptions>> {
         ensure!(!self.data.as_os_str().is_empty(), "--data must name a directory");
+        let access = self.access.options()?;
         let archive = self.archiving.options()?;
         let Self { shards, nodes, port, data, max_memory, policy, advertising, sharding, .. } =
             self;
@@ -114,6 +119,7 @@ impl DevArgs {
             let sentinel_port = advertising.sentinel_port.map(|first| first + (own - port));
             let server = ServerOptions {
                 port: own,
+                access: access.clone(),
                 max_value_bytes,
                 advertising: AdvertisingOptions {
                     sentinel_port,
@@ -202,6 +208,7 @@ impl CoordinatorArgs {
         ensure!(!shards.is_empty(), "--shards must name a replica of at least one shard");
         let most = GROUPS_MAX * MEMBERS_MAX;
         ensure!(shards.len() <= most, "--shards lists more than {most} URLs");
+        self.server.check_peer_access()?;
         // It doesn't know the memory of its shards.
         let server = self.server.options(self.port, &shards.iter().collect::<Vec<_>>(), Some(0))?;
         let coordinator = Some(CoordinatorOptions {
@@ -260,6 +267,9 @@ impl ShardArgs {
         };
         let replicas = args::urls("--replicas", &self.replicas)?;
         let replica = self.replica.options("--replicas", advertise, replicas, 1)?;
+        if !replica.peers.is_empty() {
+            self.server.check_peer_access()?;
+        }
         let urls = replica.peers.iter().chain([&replica.url]).collect::<Vec<_>>();
         let server = self.server.options(self.port, &urls, replica.max_memory)?;
         let replica = ReplicaOptions {

@@ -95,6 +95,9 @@ impl NodeArgs {
         }
         node.zone.clone_from(&self.server.zone);
         let into = self.into.as_ref().map(|into| args::url("--into", &place(into))).transpose()?;
+        if !node.peers.is_empty() || into.is_some() {
+            self.server.check_peer_access()?;
+        }
         let urls = node.peers.iter().chain([&node.url]).chain(&into).collect::<Vec<_>>();
         let server = self.server.options(self.port.unwrap_or(port), &urls, node.max_memory)?;
         let server =

@@ -11,7 +11,8 @@ use sagedb_types::ring::colocation::{ColocationRule, RULES_MAX};
 use sagedb_types::units::{parse_bytes, parse_duration};
 
 use crate::cli::args::{self, THREADS_MAX};
-use crate::server::{AdvertisingOptions, ServerOptions};
+use crate::cli::serve::access_args::AccessArgs;
+use crate::server::{AccessOptions, AdvertisingOptions, ServerOptions};
 
 /// Which requests a server logs.
 #[derive(Args, Debug)]
@@ -112,19 +113,13 @@ pub(crate) struct ServerArgs {
     /// The private key of that certificate, in PEM
     #[arg(long, env = "SAGE_TLS_PUBLIC_KEY", value_name = "FILE", requires = "tls_public_cert")]
     tls_public_key: Option<PathBuf>,
-    /// The first users of the cluster: a file of `sage user --users`, or an ACL file of Redis.
-    /// Needs TLS. Without users, everybody may do everything
-    #[arg(long, env = "SAGE_USERS", value_name = "FILE")]
-    users: Option<PathBuf>,
-    /// Recover a lost administrator: the users of --users replace those of the same names. Use it
-    /// for one start of one node or coordinator
-    #[arg(long, requires = "users")]
-    reseed_users: bool,
+    #[command(flatten)]
+    access: AccessArgs,
     /// The zone of this machine, such as a data centre. Stale reads prefer replicas in the
     /// same zone, and `sage member` warns if a zone has most of a shard
     #[arg(long, env = "SAGE_ZONE", value_name = "NAME", value_parser = args::name)]
     pub(crate) zone: Option<String>,
-    /// Serve a network without --users: listen on other addresses than 127.0.0.1, and answer to
+    /// Serve a network without a password: listen on other addresses than 127.0.0.1, and answer to
     /// other names than localhost. Everybody on the network can then read and write
     #[arg(long)]
     insecure: bool,
@@ -146,8 +141,7 @@ impl ServerArgs {
             listen: self.listen(),
             proxy: args::proxy(self.proxy.as_deref())?,
             tls: self.tls(urls)?,
-            users: self.users()?,
-            reseeds_users: self.reseed_users,
+            access: self.access()?,
             any_host: self.insecure,
             max_value_bytes: args::max_value_bytes(self.max_value_size, max_memory)?,
             ..ServerOptions::default()
@@ -172,19 +166,29 @@ impl ServerArgs {
         Ok(Some(TlsFiles { cert, key, authority, public }))
     }
 
-    /// The file of users. Only this machine may reach a server without one.
-    fn users(&self) -> anyhow::Result<Option<PathBuf>> {
+    /// The credentials. Only this machine may reach a server without a password.
+    fn access(&self) -> anyhow::Result<AccessOptions> {
+        let access = self.access.options()?;
         ensure!(
-            self.users.is_some() || self.insecure || self.listen().to_canonical().is_loopback(),
-            "--listen {} lets everybody on the network read and write; use --tls-cert and --users, \
-             or --insecure if the network is safe",
+            access.requires_password()
+                || self.insecure
+                || self.listen().to_canonical().is_loopback(),
+            "--listen {} lets everybody on the network read and write; use --requirepass or \
+             --users, or --insecure if the network is safe",
             self.listen()
         );
+        Ok(access)
+    }
+
+    /// Checks that a server with peers in other processes can tell those from its clients.
+    pub(crate) fn check_peer_access(&self) -> anyhow::Result<()> {
+        let access = self.access.options()?;
         ensure!(
-            self.users.is_none() || self.tls_cert.is_some(),
-            "--users needs TLS, which protects the tokens: add --tls-cert, --tls-key and --tls-ca"
+            !access.requires_password() || access.peer_secret.is_some() || self.tls_cert.is_some(),
+            "a client could bypass the password by posing as a node; give all servers the same \
+             --peer-secret-file (make one with `openssl rand -hex 32`), or use --tls-cert"
         );
-        Ok(self.users.clone())
+        Ok(())
     }
 
     /// How the URLs of all servers begin.

@@ -70,7 +70,7 @@ impl ApiOperation {
     }
 
     /// Whether only users may use the operation, if there are users. The protocol between processes
-    /// has certificates instead.
+    /// has certificates or a secret instead.
     #[inline]
     pub fn needs_user(&self) -> bool {
         ![PATH_HEALTH, PATH_READY, PATH_RPC].contains(&self.path)
@@ -375,6 +375,7 @@ pub const RPC: ApiOperation = ApiOperation {
     more_errors: &[
         Code::UpgradeRequired,
         Code::CertificateRequired,
+        Code::PeerSecretRequired,
         Code::Unavailable,
         Code::Overloaded,
     ],

@@ -3,13 +3,15 @@
 //! A connection begins as `GET {url}/rpc` with `Upgrade: sage-rpc/1`. So it needs no port of its
 //! own and can pass HTTP proxies. It uses a proxy only if the command line names one, because the
 //! proxies in the environment are for destinations outside of the cluster. Redirects are not
-//! followed.
+//! followed. Processes with a [`secret`] prove it to each other before the upgrade.
 //!
 //! This uses hyper without reqwest, which gives no access to the options of its sockets.
 
 mod names;
+mod secret;
 
 use std::error::Error;
+use std::net::SocketAddr;
 use std::time::Duration;
 
 use http_body_util::{BodyExt, Limited};
@@ -30,7 +32,10 @@ use tokio_util::task::AbortOnDropHandle;
 use tower_service::Service;
 
 use self::names::Resolver;
+use self::secret::{HEADER_PROOF, PeerClaim, challenge_in};
 use crate::connection::Transport;
+
+pub use self::secret::{PeerGate, PeerSecret, SECRET_MISMATCH};
 
 /// After this much silence, and between two probes, the kernel sends a TCP keep-alive probe.
 const PROBE_INTERVAL: Duration = Duration::from_secs(15);
@@ -48,10 +53,11 @@ pub(super) struct Upgrader {
     tls: ClientConfig,
     /// The proxy for all connections.
     proxy: Option<String>,
+    secret: Option<PeerSecret>,
 }
 
 impl Upgrader {
-    pub(super) fn new(proxy: Option<&str>, tls: ClientConfig) -> Self {
+    pub(super) fn new(proxy: Option<&str>, tls: ClientConfig, secret: Option<PeerSecret>) -> Self {
         let mut tcp = HttpConnector::new_with_resolver(Resolver::of_system());
         tcp.enforce_http(false);
         tcp.set_nodelay(true);
@@ -64,7 +70,7 @@ impl Upgrader {
         #[cfg(target_os = "linux")]
         tcp.set_tcp_user_timeout(Some(PROBE_INTERVAL * 2));
 
-        Self { tcp, tls, proxy: proxy.map(str::to_owned) }
+        Self { tcp, tls, proxy: proxy.map(str::to_owned), secret }
     }
 
     /// Connects to the process at `url`, or says why that has failed. Cancel-safe.
@@ -74,7 +80,14 @@ impl Upgrader {
             None => url.to_owned(),
         };
         let failed = |error: Failure| format!("cannot connect to {name}: {}", innermost(&*error));
-        let (response, _driver) = self.request(url, lane).await.map_err(failed)?;
+        let mut exchange = self.request(url, lane, None).await.map_err(failed)?;
+        if self.secret.is_some()
+            && let Some(challenge) = challenge_in(exchange.0.headers()).map(str::to_owned)
+        {
+            drop(exchange);
+            exchange = self.request(url, lane, Some(&challenge)).await.map_err(failed)?;
+        }
+        let (response, _driver) = exchange;
 
         let status = response.status();
         let hint = match status {
@@ -87,6 +100,10 @@ impl Upgrader {
                 Some(reason) => return Err(format!("{name}: {reason}")),
                 None => "it may still be starting",
             },
+            StatusCode::FORBIDDEN => match refusal(response).await {
+                Some(reason) => return Err(format!("{name}: {reason}")),
+                None => "check that a sage process listens there",
+            },
             StatusCode::NOT_FOUND => {
                 return Err(format!(
                     "{name}: {NO_REPLICA} ({status}); those of a node are at HOST:PORT/shards/NAME"
@@ -97,27 +114,50 @@ impl Upgrader {
         Err(format!("{name} responded with {status} instead of {UPGRADE_PROTOCOL}: {hint}"))
     }
 
-    /// Asks for the upgrade.
-    async fn request(&self, url: &str, lane: Lane) -> Result<Exchange, Failure> {
+    /// Asks for the upgrade, with the response to a `challenge` if there is one.
+    async fn request(
+        &self,
+        url: &str,
+        lane: Lane,
+        challenge: Option<&str>,
+    ) -> Result<Exchange, Failure> {
         let uri: Uri = format!("{}{PATH_RPC}", url.trim_end_matches('/')).parse()?;
         let socket = timeout(DIAL_WAIT, self.socket(&uri, lane)).await;
-        let socket = socket.map_err(|_| "operation timed out")??;
+        let (socket, address) = socket.map_err(|_| "operation timed out")??;
 
         // Without a tunnel, a proxy needs the whole URL (RFC 9112 §3.2.2).
         let is_for_proxy = self.proxy.is_some() && !has_tls(&uri);
         let request = if is_for_proxy { Request::get(&uri) } else { Request::get(uri.path()) };
-        let request = request
+        let mut request = request
             .header(HOST, uri.authority().map_or("", Authority::as_str))
             .header(CONNECTION, "Upgrade")
             .header(UPGRADE, UPGRADE_PROTOCOL)
             .body(String::new())?;
-        send(socket, request).await
+        let Some(secret) = &self.secret else { return send(socket, request).await };
+
+        let claim = challenge.map(|challenge| PeerClaim::new(secret, challenge, &uri, address));
+        if let Some(claim) = &claim {
+            request.headers_mut().insert(HEADER_PROOF, claim.proof().parse()?);
+        }
+        let (response, driver) = send(socket, request).await?;
+
+        let is_proved = claim.is_some_and(|claim| claim.is_confirmed_by(response.headers()));
+        if response.status() == StatusCode::SWITCHING_PROTOCOLS && !is_proved {
+            return Err(format!("it has not proved the peers' secret; {SECRET_MISMATCH}").into());
+        }
+        Ok((response, driver))
     }
 
-    async fn socket(&self, uri: &Uri, lane: Lane) -> Result<Box<dyn Transport>, Failure> {
+    /// Connects to `uri`. Also returns the server's address, unless a proxy hides that.
+    async fn socket(
+        &self,
+        uri: &Uri,
+        lane: Lane,
+    ) -> Result<(Box<dyn Transport>, Option<SocketAddr>), Failure> {
         let proxy = self.proxy.as_deref().map(str::parse::<Uri>).transpose()?;
         let first_hop = proxy.as_ref().unwrap_or(uri);
         let socket = self.tcp.clone().call(first_hop.clone()).await?.into_inner();
+        let address = if proxy.is_none() { socket.peer_addr().ok() } else { None };
 
         // After an orderly close, the kernel would go on resending calls that have timed out, and
         // deliver them when a partition heals. A reset drops them, also if this process is killed.
@@ -127,9 +167,9 @@ impl Upgrader {
 
         let socket = self.secure(first_hop, Box::new(socket)).await?;
         if proxy.is_none() || !has_tls(uri) {
-            return Ok(socket);
+            return Ok((socket, address));
         }
-        self.secure(uri, tunnel(socket, uri).await?).await
+        Ok((self.secure(uri, tunnel(socket, uri).await?).await?, address))
     }
 
     /// Opens TLS if the scheme of `uri` asks for it.
