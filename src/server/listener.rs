@@ -13,7 +13,8 @@ use sagedb_base::tls::{Tls, TlsFiles};
 use sagedb_rpc::{Dialer, PeerSecret};
 use tokio::net::{TcpListener, TcpSocket};
 
-use crate::server::{ServerOptions, open_files};
+use crate::server::ServerOptions;
+use crate::server::connections::open_files;
 
 /// The length of the accept queue: enough for all clients at once. Linux caps it at
 /// `net.core.somaxconn`. A client that finds it full retries after a second.

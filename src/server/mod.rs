@@ -11,7 +11,6 @@ mod hosted;
 mod http;
 mod listener;
 mod node;
-mod open_files;
 mod opening;
 mod peer_router;
 mod refusal;

@@ -28,7 +28,7 @@ pub(super) struct Shares {
 }
 
 /// Raises the limit as far as possible without privileges.
-pub(super) fn raise_limit() {
+pub(crate) fn raise_limit() {
     let limit = getrlimit(Resource::Nofile);
     let raised = Rlimit { current: sagedb_platform::open_files_max(), ..limit };
     if limit.current != raised.current

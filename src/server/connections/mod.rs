@@ -13,6 +13,8 @@
 //!   been new for 100 ms. A peer sends its request at once. Then its connection leaves HTTP and
 //!   takes one of the 128 slots, which clients can't exhaust. So clients can't prevent an election.
 
+pub(super) mod open_files;
+
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
 use std::sync::{Arc, LazyLock, OnceLock};
 use std::time::Duration;
@@ -20,8 +22,8 @@ use std::time::Duration;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::{Instant, sleep, timeout};
 
+use self::open_files::Shares;
 use crate::backend::ReplyReader;
-use crate::server::open_files::{self, Shares};
 
 /// An idle HTTP connection is closed after this time. Clients and proxies close theirs earlier
 /// (Caddy after 2 minutes, Google's load balancers after 10), so they don't send a write into a
