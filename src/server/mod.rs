@@ -251,6 +251,8 @@ impl RunningServer {
             let slot = Arc::clone(&slots[&replica.url]);
             let replica = ReplicaOptions {
                 tls: listener.tls.clone(),
+                users: Some(Arc::clone(&users)),
+                authenticates_peers: listener.tls.is_some() || traffic.peer_gate.is_some(),
                 telemetry: telemetry.clone(),
                 ..replica
             };

@@ -15,6 +15,7 @@ mod table;
 mod tests;
 pub mod user;
 
+use std::fmt;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
@@ -91,6 +92,12 @@ impl Default for Users {
     }
 }
 
+impl fmt::Debug for Users {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Users").field("version", &self.version).finish_non_exhaustive()
+    }
+}
+
 impl Users {
     /// Users that are not loaded yet. `seed` has those of `--users`.
     pub fn new(seed: Option<UserTable>) -> Self {
@@ -115,6 +122,11 @@ impl Users {
         table.override_password(&hash);
         let table = watch::Sender::new(Arc::new(table));
         Self { table, startup_password: Some(hash), ..Self::new(None) }
+    }
+
+    /// Whether the server runs with `--requirepass`.
+    pub fn has_startup_password(&self) -> bool {
+        self.startup_password.is_some()
     }
 
     /// Sets where the users are read and changed.

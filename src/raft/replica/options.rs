@@ -1,6 +1,7 @@
 //! The settings of a replica.
 
 use std::path::PathBuf;
+use std::sync::Arc;
 use std::time::Duration;
 
 use sagedb_base::limits::{
@@ -8,6 +9,7 @@ use sagedb_base::limits::{
 };
 use sagedb_base::tls::Tls;
 use sagedb_types::kv::eviction::MemoryPolicy;
+use sagedb_users::Users;
 
 use crate::archive::progress::ArchiveOptions;
 use crate::raft::leadership::timing::Timing;
@@ -24,6 +26,10 @@ pub(crate) struct ReplicaOptions {
     pub(crate) marker: Option<PathBuf>,
     /// The TLS of the process, whose expiry the status shows.
     pub(crate) tls: Option<Tls>,
+    /// The users of the process, for the status.
+    pub(crate) users: Option<Arc<Users>>,
+    /// Whether the process requires a certificate or a secret of its peers, for the status.
+    pub(crate) authenticates_peers: bool,
     /// The telemetry of the process, which gets the group's events while this replica leads.
     pub(crate) telemetry: Telemetry,
     /// The URL at which others reach the replica.
@@ -100,6 +106,8 @@ impl Default for ReplicaOptions {
             data: PathBuf::new(),
             marker: None,
             tls: None,
+            users: None,
+            authenticates_peers: false,
             telemetry: Telemetry::default(),
             url: String::new(),
             moved: false,

@@ -14,7 +14,7 @@ use sagedb_rpc::distance;
 use sagedb_types::deadline::whole_ms;
 use sagedb_types::error::Error;
 use sagedb_types::host::{self, ProcessLocal};
-use sagedb_types::http::{DiskStatus, MemberStatus, ReadyBody, ReplicaStatus, Role};
+use sagedb_types::http::{AccessStatus, DiskStatus, MemberStatus, ReadyBody, ReplicaStatus, Role};
 use sagedb_types::ids::{LogId, NodeId, Vote};
 use sagedb_types::kv::eviction::MemoryReport;
 use sagedb_types::kv::statistics::Follower;
@@ -257,6 +257,7 @@ impl Replica {
             disk_full: self.storage.reserve.is_full(),
             disk: Some(self.disk_status()),
             certificate,
+            access: self.access_status(),
             cluster: state.claim.as_ref().map(|claim| claim.topology.cluster),
             epoch: state.claim.as_ref().map_or(0, |claim| claim.topology.epoch),
             wal_bytes: self.storage.wal.bytes(),
@@ -266,6 +267,16 @@ impl Replica {
             archive: self.options.archive.as_ref().map(|_| self.archive.status(time.group_ms())),
             placement,
         }
+    }
+
+    fn access_status(&self) -> Option<AccessStatus> {
+        let users = self.options.users.as_ref().filter(|users| users.is_loaded())?;
+        let anonymous = users.table().anonymous();
+        Some(AccessStatus {
+            has_requirepass: users.has_startup_password(),
+            authenticates_clients: anonymous.is_none_or(|login| login.user().is_some()),
+            authenticates_peers: self.options.authenticates_peers,
+        })
     }
 
     fn disk_status(&self) -> DiskStatus {

@@ -30,9 +30,9 @@ use crate::ring::topology::Epoch;
 use crate::value::{Value, ValueKind};
 
 pub use crate::http::status::{
-    ArchiveStatus, CertificateKind, CertificateStatus, ClusterBody, DATA_CORRUPT, DISK_REPLACED,
-    DiskStatus, GroupBody, MemberStatus, PlacementStatus, Problem, ReplicaStatus, Role, Severity,
-    Target, TargetLabels, TargetsBody, Transactions, Unreachable, is_in_zones,
+    AccessStatus, ArchiveStatus, CertificateKind, CertificateStatus, ClusterBody, DATA_CORRUPT,
+    DISK_REPLACED, DiskStatus, GroupBody, MemberStatus, PlacementStatus, Problem, ReplicaStatus,
+    Role, Severity, Target, TargetLabels, TargetsBody, Transactions, Unreachable, is_in_zones,
 };
 
 /// What the process is; the console of a coordinator.

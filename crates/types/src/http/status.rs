@@ -137,6 +137,9 @@ pub struct ReplicaStatus {
     /// The first certificate in the chain of its process to expire; absent without TLS.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub certificate: Option<CertificateStatus>,
+    /// Whom its process authenticates; absent in version 0.3.0, and until it has read the users.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub access: Option<AccessStatus>,
     /// The ring that has claimed the shard.
     pub cluster: Option<ClusterId>,
     /// The epoch of that claim; 0 without a claim.
@@ -197,6 +200,17 @@ pub struct ArchiveStatus {
     pub age_ms: u64,
     /// Why an upload has failed, or the problem that the last check has found.
     pub error: Option<String>,
+}
+
+/// Whom a process authenticates.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize, ToSchema)]
+pub struct AccessStatus {
+    /// Whether it runs with `--requirepass`, which applies to no other process.
+    pub has_requirepass: bool,
+    /// Whether a client needs a password for at least some commands or keys.
+    pub authenticates_clients: bool,
+    /// Whether a peer needs a certificate or a secret.
+    pub authenticates_peers: bool,
 }
 
 /// When a certificate expires.

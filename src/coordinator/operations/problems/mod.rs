@@ -3,11 +3,13 @@
 //! A pure function of what the members have reported. The console and `sage status` show its
 //! sentences.
 
+mod access;
 mod nodes;
 mod voters;
 
 use std::collections::BTreeSet;
 
+use sagedb_rpc::SECRET_MISMATCH;
 use sagedb_types::http::{
     CertificateStatus, DATA_CORRUPT, DISK_REPLACED, GroupBody, Problem, ReplicaStatus, Role,
     Severity, Unreachable, is_in_zones,
@@ -54,7 +56,7 @@ pub(crate) fn problems(groups: &[GroupBody], unused: &[(String, String)]) -> Vec
         };
 
         let lost = redundancy(group, &down_nodes)
-            .map(|(severity, text, cure)| (severity, text, renewal(group).unwrap_or(cure)));
+            .map(|(severity, text, cure)| (severity, text, credentials(group).unwrap_or(cure)));
         add("redundancy", name, lost);
         add("leadership", name, leadership(group));
         add("stuck-writes", name, stuck_writes(group));
@@ -85,6 +87,8 @@ pub(crate) fn problems(groups: &[GroupBody], unused: &[(String, String)]) -> Vec
 
     let mut problems = nodes.problems();
     problems.extend(groups.iter().flat_map(of_group));
+    problems.extend(access::open_to_peers(groups));
+    problems.extend(access::open_to_clients(groups));
     problems.extend(unused.iter().map(|(name, url)| Problem {
         id: format!("unused {name}"),
         severity: Severity::Warning,
@@ -172,13 +176,16 @@ fn redundancy(group: &GroupBody, down_nodes: &BTreeSet<&str>) -> Option<Finding>
     ))
 }
 
-/// What to do if members run, but with certificates that have expired.
-fn renewal(group: &GroupBody) -> Option<String> {
-    let mut reasons = group.unreachable.iter().map(|member| &member.reason);
-    if !reasons.any(|reason| reason.contains(CERTIFICATE_EXPIRED)) {
+/// What to do if members run, but with certificates that have expired, or with another secret.
+fn credentials(group: &GroupBody) -> Option<String> {
+    let is_named = |reason| group.unreachable.iter().any(|member| member.reason.contains(reason));
+    let cure = if is_named(CERTIFICATE_EXPIRED) {
+        "Renew the certificates that have expired: see \"Encryption\" in docs/secure.md."
+    } else if is_named(SECRET_MISMATCH) {
+        "Start all servers with the same --peer-secret-file."
+    } else {
         return None;
-    }
-    let cure = "Renew the certificates that have expired: see \"Encryption\" in docs/secure.md.";
+    };
     Some(cure.into())
 }
 

@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 
 use sagedb_base::limits::SLOW_SYNC;
 use sagedb_base::small::SmallMap;
+use sagedb_rpc::SECRET_MISMATCH;
 use sagedb_types::http::{
     DATA_CORRUPT, DISK_REPLACED, GroupBody, Problem, ReplicaStatus, Role, Severity, Unreachable,
 };
@@ -62,7 +63,7 @@ impl NodeReport<'_> {
     /// group, whose problem names it.
     fn is_down(&self) -> bool {
         let is_silent = |member: &Unreachable| {
-            let signs_of_life = [DATA_CORRUPT, DISK_REPLACED, CERTIFICATE_EXPIRED];
+            let signs_of_life = [DATA_CORRUPT, DISK_REPLACED, CERTIFICATE_EXPIRED, SECRET_MISMATCH];
             node_of(&member.url) != member.url
                 && !signs_of_life.iter().any(|sign| member.reason.contains(sign))
         };
