@@ -86,8 +86,7 @@ impl RequestSender {
         headers: &HeaderMap,
     ) -> Result<Option<Login>, Error> {
         let table = users.table();
-        // A request with two headers has no valid token: a proxy may have checked only one of them.
-        let given = single(headers, &AUTHORIZATION).ok().flatten().and_then(credentials);
+        let given = authorization(headers).and_then(credentials);
 
         let anonymous = table.anonymous();
         // If no credentials are needed, those of an unknown user are meant for a proxy.
@@ -149,6 +148,14 @@ impl LoginFailures {
     }
 }
 
+/// The header with the credentials. Unlike other headers, a password need not be ASCII.
+fn authorization(headers: &HeaderMap) -> Option<&str> {
+    let mut values = headers.get_all(AUTHORIZATION).iter();
+    // A request with two headers has no valid token: a proxy may have checked only one of them.
+    let (Some(value), None) = (values.next(), values.next()) else { return None };
+    str::from_utf8(value.as_bytes()).ok()
+}
+
 /// The user's name and the token of `Bearer [NAME:]TOKEN` or `Basic NAME:TOKEN`.
 fn credentials(authorization: &str) -> Option<(String, String)> {
     let (scheme, text) = authorization.split_once(' ')?;
@@ -164,6 +171,7 @@ fn credentials(authorization: &str) -> Option<(String, String)> {
     let decoded = BASE64_STANDARD.decode(text).ok()?;
     let decoded = String::from_utf8(decoded).ok()?;
     let (name, token) = decoded.split_once(':')?;
+    let name = if name.is_empty() { DEFAULT_USER } else { name };
     Some((name.to_owned(), token.to_owned()))
 }
 

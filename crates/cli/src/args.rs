@@ -153,10 +153,17 @@ impl RemoteArgs {
             None => token.or_else(|| self.url.iter().find_map(|url| from_redis(url).ok()?.1)),
         };
         let token = token.map(|token| token.trim().to_owned()).filter(|token| !token.is_empty());
-        let urls = self.urls()?;
-        let open = urls.iter().find(|url| url.strip_prefix("http://").is_some_and(is_remote));
-        if let (Some(_), Some(url)) = (&token, open) {
-            bail!("{url} would send the token in the clear; use https://");
+
+        // Without a scheme, the user may only have forgotten --tls-ca.
+        let mut bare = self.url.iter().map(|url| url.trim()).filter(|url| !url.contains("://"));
+        if token.is_some()
+            && self.tls_ca.is_none()
+            && let Some(address) = bare.find(|address| is_remote(address))
+        {
+            bail!(
+                "{address} would get the token in the clear; use --tls-ca, or write \
+                 http://{address} if the server has no TLS"
+            );
         }
         Ok(token)
     }

@@ -76,7 +76,8 @@ impl DevArgs {
         let nodes = self.options()?;
         let url = |node: &ServerOptions| format!("http://{}:{}", node.listen, node.port);
         let urls: Vec<String> = nodes.iter().map(url).collect();
-        server::run(nodes, Some(Box::new(move || greet(&urls)))).await?;
+        let needs_login = nodes.iter().any(|node| node.access.requires_password());
+        server::run(nodes, Some(Box::new(move || greet(&urls, needs_login)))).await?;
         Ok(ExitCode::SUCCESS)
     }
 
@@ -146,18 +147,23 @@ impl DevArgs {
 }
 
 /// Prints the addresses of all nodes and a first request.
-fn greet(urls: &[String]) {
+fn greet(urls: &[String], needs_login: bool) {
     let (url, others) = urls.split_first().expect("there is at least one node");
     let port = url.rsplit(':').next().unwrap_or_default();
     let others = match others {
         [] => String::new(),
         others => format!("The other nodes: {}\n", others.join("  ")),
     };
+    let login = if needs_login {
+        "To log in, add `-u :PASSWORD` to curl, and `-a PASSWORD` to redis-cli.\n"
+    } else {
+        ""
+    };
     let text = format!(
         "SageDB is ready at {url}\n{others}Open {url} in a browser, or try it in another \
          terminal:\n  curl -X PUT '{url}/kv?key=greeting' -d hello\n  curl \
-         '{url}/kv?key=greeting'\nor as Redis:\n  redis-cli -p {port} get greeting\nCtrl-C stops it; \
-         the data stays.",
+         '{url}/kv?key=greeting'\nor as Redis:\n  redis-cli -p {port} get greeting\n{login}Ctrl-C \
+         stops it; the data stays.",
     );
     if let Err(error) = print_line(&text) {
         tracing::warn!(%error, "can't print the addresses of the cluster");
