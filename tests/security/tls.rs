@@ -150,6 +150,56 @@ async fn clients_get_the_public_certificate_and_its_authority_admits_no_peer() {
 }
 
 #[tokio::test]
+async fn a_public_certificate_that_clients_would_refuse_is_not_used() {
+    let mut world = World::new();
+    certificates(&world, "certs", "a").await;
+    let port = world.port();
+    let public = ["--tls-public-cert", "public.pem", "--tls-public-key", "public.key"];
+    let mut node = world.server(port, &["shard", "--port", &port.to_string()]);
+    node.launch.args.extend(public.map(String::from));
+    node.secure("certs", "a", None);
+
+    let path = |name: &str| world.directory().join(name);
+    let root = Authority::new("root");
+    let middle = Authority::expiring("middle", 20, Some(&root));
+    let expired = Authority::expiring("expired", -1, Some(&root));
+    fs::write(path("root.pem"), root.own.pem()).expect("a file");
+    let install = |days, signer: &Authority, included: &Authority| {
+        let (certificate, key) = signer.sign(days);
+        fs::write(path("public.pem"), certificate.pem() + &included.own.pem()).expect("a file");
+        fs::write(path("public.key"), key.serialize_pem()).expect("a file");
+    };
+    let faults = [
+        (-1, &middle, &middle, "expired"),
+        (365, &expired, &expired, "certificate 2"),
+        (365, &middle, &root, "has signed"),
+    ];
+
+    // The intermediate certificate expires first, and a bad renewal changes nothing.
+    install(365, &middle, &middle);
+    node.start().expect("the node can be started");
+    let probe = format!("curl -sSf --cacert root.pem {}/status", node.url);
+    let status = until("it serves", async || {
+        let ended = world.shell("", &probe).await;
+        if ended.code == Some(0) { Ok(ended.json(0)) } else { Err(ended.stderr) }
+    });
+    let certificate = status.await["certificate"].take();
+    assert!(matches!(certificate["days_left"].as_i64(), Some(19 | 20)), "{certificate}");
+    for (days, signer, included, _) in faults {
+        install(days, signer, included);
+        world.shell("", &probe).await.exited(0);
+    }
+
+    node.kill();
+    for (days, signer, included, reason) in faults {
+        install(days, signer, included);
+        run(&node.launch).await.refused(&["public.pem", reason]);
+    }
+    world.shell("", "cp certs/ca.pem public.pem && cp certs/ca.key public.key").await.exited(0);
+    run(&node.launch).await.refused(&["public.pem", "self-signed"]);
+}
+
+#[tokio::test]
 async fn a_server_warns_before_its_certificate_expires_and_if_others_can_read_its_key() {
     let mut world = World::new();
     let ours = Authority::new("ours");

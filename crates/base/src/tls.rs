@@ -19,7 +19,10 @@ use std::time::{Duration, SystemTime};
 
 use parking_lot::Mutex;
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
-use rustls::client::{ResolvesClientCert, WebPkiServerVerifier, verify_server_name};
+use rustls::client::{
+    ResolvesClientCert, WebPkiServerVerifier, verify_server_cert_signed_by_trust_anchor,
+    verify_server_name,
+};
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName, UnixTime};
 use rustls::server::danger::ClientCertVerifier;
@@ -333,10 +336,10 @@ impl Credentials {
         client_verifier.verify_client_cert(&chain[0], &chain[1..], now).map_err(failed)?;
         let own_expiry = first_to_expire(&chain, &trusted, &*client_verifier, now);
         let key = Arc::new(CertifiedKey::from_der(chain, key, &provider()).map_err(failed)?);
-        let public = files.public.as_ref().map(|(cert, key)| read_public(cert, key)).transpose()?;
-        let public_expiry = public.as_ref().and_then(|public| {
-            Some((CertificateKind::Public, not_after(public.cert.first()?, &*client_verifier)?))
-        });
+
+        let read = |(cert, key): &(PathBuf, PathBuf)| read_public(cert, key, &*client_verifier);
+        let (public, public_expiry) = files.public.as_ref().map(read).transpose()?.unzip();
+        let public_expiry = public_expiry.flatten().map(|time| (CertificateKind::Public, time));
         let expiries = own_expiry.into_iter().chain(public_expiry);
         let first_to_expire = expiries.min_by_key(|(_, expires)| *expires);
 
@@ -361,10 +364,67 @@ impl Credentials {
     }
 }
 
-fn read_public(cert: &Path, key: &Path) -> Result<Arc<CertifiedKey>, TlsError> {
+/// Reads and checks the public certificate. Also returns when the first one of its chain expires.
+fn read_public(
+    cert: &Path,
+    key: &Path,
+    verifier: &dyn ClientCertVerifier,
+) -> Result<(Arc<CertifiedKey>, Option<UnixTime>), TlsError> {
     let private = PrivateKeyDer::from_pem_file(key).map_err(|error| TlsError::new(key, error))?;
     let public = CertifiedKey::from_der(certificates(cert)?, private, &provider());
-    public.map(Arc::new).map_err(|error| TlsError::new(cert, error))
+    let public = public.map_err(|error| TlsError::new(cert, error))?;
+
+    let chain = public_chain(&public.cert).map_err(|reason| TlsError::new(cert, reason))?;
+    let expires = chain.into_iter().filter_map(|cert| not_after(cert, verifier)).min();
+    Ok((Arc::new(public), expires))
+}
+
+/// Checks a file of certificates as a client would, except for the authority, which only clients
+/// know. Returns the first certificate and its issuers.
+fn public_chain<'a>(
+    file: &'a [CertificateDer<'static>],
+) -> Result<Vec<&'a CertificateDer<'static>>, String> {
+    use CertificateError::{BadSignature, ExpiredContext, NotValidYetContext, UnknownIssuer};
+
+    let (own, others) = file.split_first().ok_or("the file has no certificate")?;
+    // rustls checks a certificate's dates, then its purpose, and only then looks for its issuer.
+    let fault = |cert: &CertificateDer<'_>, authority: Option<&CertificateDer<'static>>| {
+        let mut roots = RootCertStore::empty();
+        roots.add_parsable_certificates(authority.cloned());
+        let between = if authority.is_some() { others } else { &[] };
+        let algorithms = provider().signature_verification_algorithms.all;
+        let now = UnixTime::now();
+        let verified = ParsedCertificate::try_from(cert).and_then(|cert| {
+            verify_server_cert_signed_by_trust_anchor(&cert, &roots, between, now, algorithms)
+        });
+        if let Err(rustls::Error::InvalidCertificate(fault)) = verified {
+            Some(fault)
+        } else {
+            None
+        }
+    };
+
+    if let Some(fault) = fault(own, None).filter(|fault| *fault != UnknownIssuer) {
+        return Err(fault.to_string());
+    }
+
+    let mut chain = vec![own];
+    for (number, other) in (2..).zip(others) {
+        if matches!(fault(own, Some(other)), Some(UnknownIssuer | BadSignature)) {
+            continue;
+        }
+        if let Some(fault @ (ExpiredContext { .. } | NotValidYetContext { .. })) =
+            fault(other, None)
+        {
+            return Err(format!("replace or remove certificate {number} of this file: {fault}"));
+        }
+        chain.push(other);
+    }
+
+    if chain.len() == 1 && !others.is_empty() {
+        return Err("none of the other certificates has signed the first one".into());
+    }
+    Ok(chain)
 }
 
 /// Chooses the certificate for a connection.
