@@ -132,3 +132,23 @@ async fn a_replica_with_the_data_of_another_group_does_not_join_and_says_so() {
     other.restart_all().await;
     assert_eq!(world.http.get(other.url(0), "k").await.expect(200).json()["value"], "v");
 }
+
+/// Tests have no systemd, so this runs the unit's command with a fake uptime and `timedatectl`.
+#[tokio::test]
+async fn the_systemd_unit_waits_for_the_clock_after_a_boot_and_can_write_an_archive() {
+    let unit = include_str!("../../deploy/sage.service");
+    assert!(!unit.contains("ProtectSystem=strict"), "only the data directory would be writable");
+
+    let wait = unit.lines().find_map(|line| line.strip_prefix("ExecStartPre=/bin/sh -c "));
+    let wait = wait.expect("a command").replace("$$", "$").replace("/proc/uptime", "uptime");
+    let world = World::new();
+    for (started, synchronized, expected) in [(5, 9, "9"), (5, 999, "120"), (500, 999, "500")] {
+        let script = format!(
+            "now={started}; echo $now.5 0.1 > uptime
+             sleep() {{ now=$((now + $1)); echo $now.5 0.1 > uptime; }}
+             timedatectl() {{ [ $now -ge {synchronized} ] && echo NTPSynchronized=yes; }}
+             eval {wait}; echo $now"
+        );
+        assert_eq!(world.shell("", &script).await.exited(0).trim(), expected);
+    }
+}
