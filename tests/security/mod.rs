@@ -3,5 +3,7 @@
 mod acl;
 pub(crate) mod hostile_clients;
 pub(crate) mod overload;
+mod passwords;
+mod peer_secret;
 pub(crate) mod tls;
 pub(crate) mod users;

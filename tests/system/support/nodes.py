@@ -212,6 +212,7 @@ class Node(Endpoint):
         super().__init__(cluster, host, port)
         self.name = f"node-{port if host is Loopback else host.name}"
         self.data = cluster.directory / self.name
+        self.program = SAGE
         self.args = None
         self.process = None
 
@@ -245,7 +246,7 @@ class Node(Endpoint):
         """Runs `sage` with `args`, by default with those of the last start."""
         self.args = args or self.args
         with self.host.inside():
-            self.process = self.cluster.processes.spawn(self.name, SAGE, *self.args)
+            self.process = self.cluster.processes.spawn(self.name, self.program, *self.args)
 
     def stop(self):
         self.process.stop()

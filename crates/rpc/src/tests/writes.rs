@@ -43,7 +43,7 @@ async fn a_write_whose_sender_hung_after_its_check_is_refused_while_other_calls_
 async fn only_a_connection_for_calls_ends_with_a_reset() {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let url = format!("http://{}", listener.local_addr().unwrap());
-    let upgrader = Upgrader::new(None, trusting(None).unwrap());
+    let upgrader = Upgrader::new(None, trusting(None).unwrap(), None);
 
     for (lane, expected) in [(Lane::Calls, Some(ErrorKind::ConnectionReset)), (Lane::Append, None)]
     {
