@@ -40,6 +40,11 @@ pub(super) fn checked_key(
     check().with_context(|| format!("key {}", show_key(database, name)))
 }
 
+/// Only a warning, because Redis Stack saves such data even if no client has used its modules.
+pub(super) fn warn_of_module(name: &str) {
+    tracing::warn!(module_type = name, "a module's global data, such as indexes, is not copied");
+}
+
 /// The property of an RDB file that says when it was saved, in seconds since the epoch.
 const SAVED_AT: &str = "ctime";
 
@@ -75,6 +80,7 @@ pub fn import(
                 ts = seconds.map_or(ts, |seconds: u32| u64::from(seconds) * 1000);
             }
             RdbRecord::Property(..) => {}
+            RdbRecord::SkippedModule(name) => warn_of_module(&name),
         }
     }
     if !libraries.is_empty() {

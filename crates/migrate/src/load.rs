@@ -14,7 +14,7 @@ use sagedb_types::value::Value;
 use tokio::sync::mpsc;
 use tokio::task::spawn_blocking;
 
-use super::convert::checked_key;
+use super::convert::{checked_key, warn_of_module};
 use super::progress::SourceCounters;
 use super::target::{ImportTxn, Importer};
 use super::{BATCH_BYTES, BATCH_COMMANDS};
@@ -76,6 +76,7 @@ fn verify(file: &File, value_bytes_max: usize) -> anyhow::Result<RdbSummary> {
                 summary.database = names::database(&number).unwrap_or_default();
             }
             RdbRecord::Property(..) => {}
+            RdbRecord::SkippedModule(name) => warn_of_module(&name),
         }
     }
     Ok(summary)

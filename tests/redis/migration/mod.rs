@@ -252,3 +252,23 @@ async fn rdb_files_and_dumps_work_in_both_directions_and_corrupt_files_write_not
     check(&back.url);
     check(&dev.url);
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_global_data_of_modules_is_skipped_with_a_warning() {
+    let mut world = World::new();
+    let source = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/redis/migration/global_data.c");
+    world.shell("", &format!("cc -shared -fPIC -o module.so '{source}'")).await.exited(0);
+    let Some(old) = start_redis(&mut world, &["--loadmodule", "./module.so"]).await else { return };
+    let dev = world.start_dev(1).await;
+    call(&mut redis(&old.url), "SET plain 1");
+    call(&mut redis(&old.url), "SAVE");
+
+    let restored = world.sage(&dev.url, &["restore", "dump.rdb"]).await;
+    assert!(restored.stderr.contains("scdtype00"), "{restored:?}");
+    restored.exited(0);
+    assert_eq!(redis(&dev.url).get_del("plain"), Ok(1));
+
+    let printed = finish(migrate(&world, "migrate", &old.url, &dev.url)).await;
+    assert!(printed.contains("scdtype00"), "{printed}");
+    assert_eq!(redis(&dev.url).get("plain"), Ok(1));
+}

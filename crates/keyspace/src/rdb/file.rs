@@ -7,7 +7,7 @@ use crc::{Digest, Table};
 
 use super::input::RdbInput;
 use super::templates::{self, Templates};
-use super::{CRC, LIBRARY, RdbError, RdbProblem, RdbResult, output, values};
+use super::{CRC, LIBRARY, RdbError, RdbProblem, RdbResult, modules, output, values};
 use crate::TimestampMs;
 use crate::redis::names::DATABASES;
 use crate::value::Value;
@@ -50,6 +50,8 @@ pub enum RdbRecord {
     Library(Bytes),
     /// The name and the value of a property of the file, such as `redis-ver`.
     Property(Bytes, Bytes),
+    /// The name of a module's type whose global data, such as search indexes, was skipped.
+    SkippedModule(String),
 }
 
 /// Reads a file, one value at a time. The checksum is at the end, so no record can be trusted
@@ -114,7 +116,9 @@ impl<R: Read> FileReader<R> {
                     )));
                 }
                 LIBRARY => return Ok(Some(RdbRecord::Library(input.string()?.into()))),
-                MODULE_DATA => return Err(values::module(input, "the global data")),
+                MODULE_DATA => {
+                    return Ok(Some(RdbRecord::SkippedModule(modules::skip_global_data(input)?)));
+                }
                 METADATA if input.is_valkey => {
                     return Err(RdbProblem::Unsupported("an unfinished migration of slots".into()));
                 }
@@ -202,6 +206,7 @@ impl FileWriter {
                 output::string(name, out);
                 output::string(value, out);
             }
+            RdbRecord::SkippedModule(_) => {}
         }
         self.digest.update(&out[start..]);
     }

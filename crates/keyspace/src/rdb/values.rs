@@ -6,7 +6,7 @@ use std::iter;
 use super::input::RdbInput;
 use super::packed::{Container, PackedItem};
 use super::templates::{self, Templates};
-use super::{RdbProblem, RdbResult, output, stream};
+use super::{RdbProblem, RdbResult, modules, output, stream};
 use crate::TimestampMs;
 use crate::collections::list::End;
 use crate::collections::{Collection, Hash, Kind, ListMutation, Score, SetMutation, SortedSet};
@@ -48,7 +48,10 @@ pub(super) fn read(
 ) -> RdbResult<Option<Value>> {
     let collection = match kind {
         STRING => return input.string().map(|string| Some(Value::string(string))),
-        _ if MODULE.contains(&kind) => return Err(module(input, "a value")),
+        _ if MODULE.contains(&kind) => {
+            let name = modules::type_name(input)?;
+            return Err(RdbProblem::Unsupported(format!("a value of the module type {name}")));
+        }
         VALKEY_EXPIRING_HASH if input.is_valkey => read_hash(input, kind)?,
         VALKEY_EXPIRING_HASH.. if input.is_valkey => return Err(input.unknown("type", kind)),
         ARRAY => return Err(input.unknown("the array type", kind)),
@@ -74,18 +77,6 @@ pub(super) fn read(
         }
     };
     Ok((!collection.is_absent()).then(|| Value::collection(collection)))
-}
-
-/// The problem with the data of a module. Its id has nine characters and a version.
-pub(super) fn module(input: &mut RdbInput<'_, impl Read>, what: &str) -> RdbProblem {
-    const DIGITS: &[u8] = b"ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789-_";
-    let id = match input.number() {
-        Ok(id) => id,
-        Err(problem) => return problem,
-    };
-    let name: String =
-        (0..9).map(|at| char::from(DIGITS[(id >> (58 - 6 * at) & 63) as usize])).collect();
-    RdbProblem::Unsupported(format!("{what} of the module type {name}"))
 }
 
 fn read_elements(input: &mut RdbInput<'_, impl Read>, kind: u8) -> RdbResult<Collection> {
