@@ -32,7 +32,7 @@ const HINT: &str = "write -- before a key or value that begins with a dash";
 
 /// The commands, as `sage --help` lists them.
 const SECTIONS: [(&str, &str); 6] = [
-    ("Run a server", "dev node shard coordinator"),
+    ("Run a server", "dev node redis-server shard coordinator"),
     ("Read and write keys", "get put del touch incr txn batch scan count watch lock"),
     ("Move and protect data", "migrate backup restore archive"),
     ("Operate a cluster", "status config user cert member ring cluster route bench"),
@@ -150,7 +150,7 @@ impl CommandLine {
             }
         }
         // A server with a misspelt `SAGE_QUORM=3` is less safe than its operator believes.
-        if ["dev", "node", "shard", "coordinator"].contains(&name) {
+        if ["dev", "node", "redis-server", "shard", "coordinator"].contains(&name) {
             ignored.extend(unknown_variables(&self.command));
         }
         ignored
@@ -186,7 +186,15 @@ impl CommandLine {
         let mut flags = self.args[..=at].to_vec();
         let mut data = Vec::new();
         let mut wants_help = false;
-        let mut args = self.args[at + 1..].iter().cloned();
+        let mut args = self.args[at + 1..].iter().cloned().peekable();
+
+        // The flags of Redis have a syntax of their own.
+        let is_ours =
+            |word: &OsString| matches!(word.to_str(), Some("-h" | "--help" | "-V" | "--version"));
+        if name == "redis-server" && !args.peek().is_some_and(is_ours) {
+            data.extend(args.by_ref());
+        }
+
         while let Some(word) = args.next() {
             let may_be_data = data.len() < expected;
             match classify(command, &word, may_be_data)? {
@@ -294,7 +302,10 @@ fn unknown_variables(command: &Command) -> BTreeSet<String> {
         .collect()
 }
 
-fn without_unusable_variables(command: Command, ignored: &mut BTreeSet<String>) -> Command {
+pub(super) fn without_unusable_variables(
+    command: Command,
+    ignored: &mut BTreeSet<String>,
+) -> Command {
     let command = command.mut_args(|arg| without_unusable_variable(arg, ignored));
     command.mut_subcommands(|command| without_unusable_variables(command, ignored))
 }

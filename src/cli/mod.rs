@@ -33,7 +33,7 @@ use tracing_subscriber::layer::SubscriberExt as _;
 use tracing_subscriber::util::SubscriberInitExt as _;
 
 use crate::cli::offline::{backup, check, dump, inspect, restore};
-use crate::cli::serve::node;
+use crate::cli::serve::{node, redis_server};
 use crate::raft::Layout;
 
 /// An in-memory database that speaks Redis and HTTP, and never loses an acknowledged write
@@ -78,6 +78,7 @@ const LOG_DEFAULT_DEV: &str = "warn,openraft=error";
 enum CliCommand {
     Dev(serve::DevArgs),
     Node(Box<node::NodeArgs>),
+    RedisServer(Box<redis_server::RedisServerArgs>),
     Shard(Box<serve::ShardArgs>),
     Coordinator(serve::CoordinatorArgs),
     #[command(flatten)]
@@ -97,6 +98,7 @@ impl CliCommand {
         match self {
             Self::Dev(args) => args.run().await,
             Self::Node(args) => args.run().await,
+            Self::RedisServer(args) => args.run().await,
             Self::Shard(args) => args.run().await,
             Self::Coordinator(args) => args.run().await,
             Self::Client(command) => command.run(forecast).await,
@@ -160,8 +162,11 @@ fn exit_on_panic() {
 }
 
 fn start(cli: Cli, line: &CommandLine) -> anyhow::Result<ExitCode> {
-    let default =
-        if matches!(cli.command, CliCommand::Dev(_)) { LOG_DEFAULT_DEV } else { LOG_DEFAULT };
+    let default = match &cli.command {
+        CliCommand::Dev(_) => LOG_DEFAULT_DEV,
+        CliCommand::RedisServer(args) => args.log().unwrap_or(LOG_DEFAULT),
+        _ => LOG_DEFAULT,
+    };
     let log = cli.log.as_deref().unwrap_or(default);
     let filter: Targets = log.parse().with_context(|| format!("--log {log} is not a filter"))?;
     // Its lines can contain credentials.
@@ -177,6 +182,7 @@ fn start(cli: Cli, line: &CommandLine) -> anyhow::Result<ExitCode> {
     let mut runtime = tokio::runtime::Builder::new_multi_thread();
     let threads = match &cli.command {
         CliCommand::Node(node) => Some(args::threads(node.server.threads)),
+        CliCommand::RedisServer(redis) => Some(args::threads(redis.node.server.threads)),
         CliCommand::Shard(shard) => Some(args::threads(shard.server.threads)),
         CliCommand::Coordinator(coordinator) => Some(args::threads(coordinator.server.threads)),
         _ => None,
@@ -185,7 +191,10 @@ fn start(cli: Cli, line: &CommandLine) -> anyhow::Result<ExitCode> {
         runtime.worker_threads(threads);
     }
     let _raft = match &cli.command {
-        CliCommand::Node(_) | CliCommand::Shard(_) | CliCommand::Dev(_) => Some(
+        CliCommand::Node(_)
+        | CliCommand::RedisServer(_)
+        | CliCommand::Shard(_)
+        | CliCommand::Dev(_) => Some(
             sagedb_base::runtime::start(threads.unwrap_or(1)).context("can't start the runtime")?,
         ),
         _ => None,

@@ -69,7 +69,9 @@ use crate::resp::pubsub::Broker;
 use crate::resp::session::COMMAND_BYTES_MAX;
 
 pub(crate) use self::advertising::{AdvertisingOptions, ClientEndpoint};
-pub(crate) use self::connection::parser::{INLINE_BYTES_MAX, is_http_request};
+pub(crate) use self::connection::parser::{
+    INLINE_BYTES_MAX, is_http_request, split as split_inline,
+};
 pub(crate) use self::peers::PATH_CLIENTS;
 pub(crate) use self::script_host::host_scripts;
 

@@ -2,6 +2,7 @@
 
 mod access_args;
 pub(super) mod node;
+pub(super) mod redis_server;
 pub(super) mod replica_args;
 pub(super) mod server_args;
 

@@ -35,7 +35,7 @@ Example: three more machines for the cluster of m1; run this on each of them, wi
 pub(crate) struct NodeArgs {
     /// All nodes of the cluster, including this one. By default there are no others
     #[arg(long, env = "SAGE_JOIN", value_name = "HOST:PORT,HOST:PORT", value_delimiter = ',')]
-    join: Vec<String>,
+    pub(super) join: Vec<String>,
     /// The URL or HOST:PORT at which others reach this node. By default the one in --join that
     /// belongs to this machine
     #[arg(long, env = "SAGE_ADVERTISE", value_name = "URL")]
@@ -72,7 +72,7 @@ impl NodeArgs {
         Ok(ExitCode::SUCCESS)
     }
 
-    fn options(mut self) -> anyhow::Result<ServerOptions> {
+    pub(super) fn options(mut self) -> anyhow::Result<ServerOptions> {
         let scheme = self.server.scheme();
         let place = |text: &String| args::with_scheme(scheme, text);
         let join = args::urls("--join", &self.join.iter().map(place).collect::<Vec<_>>())?;

@@ -167,7 +167,7 @@ impl ServerArgs {
     }
 
     /// The credentials. Only this machine may reach a server without a password.
-    fn access(&self) -> anyhow::Result<AccessOptions> {
+    pub(super) fn access(&self) -> anyhow::Result<AccessOptions> {
         let access = self.access.options()?;
         ensure!(
             access.requires_password()

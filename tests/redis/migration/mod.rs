@@ -3,6 +3,7 @@
 
 mod evidence;
 mod newer_writes;
+mod redis_server;
 
 use std::fs;
 use std::sync::Arc;

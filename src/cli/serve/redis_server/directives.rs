@@ -1,0 +1,69 @@
+//! The syntax of `redis-server`'s arguments, and of its configuration file.
+
+use std::fs::File;
+use std::io::{self, Read};
+
+use anyhow::{Context, ensure};
+
+use crate::resp::split_inline;
+
+/// The longest configuration file. The example that comes with Redis has about 120 KiB.
+const FILE_BYTES_MAX: u64 = 4 * 1024 * 1024;
+
+/// A line of the file, or a flag with its values.
+pub(super) struct Directive {
+    /// In lower case, and without dashes before it.
+    pub(super) name: String,
+    pub(super) values: Vec<String>,
+}
+
+/// The directives of the file, if the first argument names one, and then those of the flags.
+pub(super) fn read(args: &[String]) -> anyhow::Result<Vec<Directive>> {
+    let mut args = args.iter().peekable();
+    let mut directives = match args.next_if(|arg| !arg.starts_with("--")) {
+        Some(path) if path == "-" => read_file(io::stdin())?,
+        Some(path) => read_file(File::open(path).with_context(|| format!("can't read {path}"))?)?,
+        None => Vec::new(),
+    };
+
+    while let Some(flag) = args.next() {
+        // One argument may hold a flag and its values, as in `"--save 60 1"`.
+        let line = flag.trim_start_matches('-').as_bytes();
+        let mut directive = parse(line).context("a flag is empty or has unbalanced quotes")?;
+
+        // As in Redis, the first value may begin with dashes, but `--save` needs none.
+        if directive.values.is_empty() && directive.name != "save" {
+            directive.values.extend(args.next().cloned());
+        }
+        while let Some(value) = args.next_if(|arg| !arg.starts_with("--")) {
+            directive.values.push(value.clone());
+        }
+        directives.push(directive);
+    }
+    Ok(directives)
+}
+
+fn read_file(file: impl Read) -> anyhow::Result<Vec<Directive>> {
+    let mut file = file.take(FILE_BYTES_MAX);
+    let mut text = Vec::new();
+    file.read_to_end(&mut text).context("can't read the configuration file")?;
+    ensure!(file.limit() > 0, "the configuration file exceeds {} MiB", FILE_BYTES_MAX >> 20);
+
+    let mut directives = Vec::new();
+    for (number, line) in (1..).zip(text.split(|byte| *byte == b'\n')) {
+        let line = line.trim_ascii();
+        if !line.is_empty() && !line.starts_with(b"#") {
+            // The error doesn't show the line, which may have a password.
+            directives.push(parse(line).with_context(|| {
+                format!("line {number} of the configuration has unbalanced quotes or invalid UTF-8")
+            })?);
+        }
+    }
+    Ok(directives)
+}
+
+fn parse(line: &[u8]) -> Option<Directive> {
+    let mut args = split_inline(line)?.into_iter().map(|arg| String::from_utf8(arg.into()).ok());
+    let name = args.next()??.to_ascii_lowercase();
+    Some(Directive { name, values: args.collect::<Option<_>>()? })
+}

@@ -1,0 +1,141 @@
+//! `sage redis-server`: a lone node with the command line of Redis, for the container image.
+//!
+//! [`directives`] reads the arguments, and [`table`] turns them into flags of `sage node`. So the
+//! variables of `sage node`, such as `SAGE_ARCHIVE`, apply too.
+
+mod directives;
+mod table;
+
+use std::collections::BTreeSet;
+use std::net::Ipv4Addr;
+use std::process::ExitCode;
+
+use anyhow::ensure;
+use clap::error::ErrorKind;
+use clap::{ArgMatches, Args, Command, FromArgMatches};
+use sagedb_base::{logs, program};
+
+use self::table::Translation;
+use crate::cli::command_line::without_unusable_variables;
+use crate::cli::serve::node::NodeArgs;
+use crate::cli::serve::redis_files;
+use crate::server::{self, ServerOptions};
+
+/// With less, the process and its recent changes leave little for keys (`docs/capacity.md`).
+const MEMORY_BYTES_ADVISED: u64 = 512 * 1024 * 1024;
+
+/// Run one durable node with the flags of redis-server
+///
+/// It listens on port 6379 of all addresses, and keeps its data in the current directory. Flags
+/// with a counterpart apply. Those about persistence or Redis's internals are needless, and all
+/// others are refused. The variables of `sage node` apply too.
+#[derive(Args, Debug)]
+#[command(version = program::version(), after_help = "\
+Example: a node with a password; and one with a configuration file of Redis
+  sage redis-server --requirepass secret --maxmemory 1gb --dir /var/lib/sage
+  sage redis-server redis.conf --port 6380")]
+struct RawArgs {
+    /// A configuration file or - for stdin, and then flags: --port, --bind, --dir, --requirepass,
+    /// --aclfile, --maxmemory, --maxmemory-policy, --notify-keyspace-events, --loglevel,
+    /// --protected-mode
+    #[arg(value_name = "ARGUMENT")]
+    args: Vec<String>,
+}
+
+/// The translated arguments. They are needed before the log and the runtime start.
+#[derive(Debug)]
+pub(crate) struct RedisServerArgs {
+    pub(crate) node: NodeArgs,
+    translation: Translation,
+}
+
+impl RedisServerArgs {
+    /// The filter that `--loglevel` asks for.
+    pub(crate) fn log(&self) -> Option<&str> {
+        self.translation.other.get("loglevel").map(String::as_str)
+    }
+
+    pub(crate) async fn run(self) -> anyhow::Result<ExitCode> {
+        let Self { mut node, translation } = self;
+        ensure!(node.join.is_empty(), "SAGE_JOIN needs `sage node`; this command runs a lone node");
+        logs::set_slow_request(node.server.slow.slow_request);
+        note_needless(&translation);
+
+        let has_password = node.server.access()?.requires_password();
+        let is_protected = translation.other.get("protected-mode").is_some_and(|on| on == "yes");
+        if is_protected && !has_password {
+            tracing::warn!("protected mode without a password: listening only on 127.0.0.1");
+            node.server.listen = Some(Ipv4Addr::LOCALHOST.into());
+        } else if !has_password {
+            tracing::warn!(
+                "no password: every client that reaches this port can read and write; set \
+                 --requirepass"
+            );
+        }
+
+        // Unlike `sage node --insecure`, keep the guard against DNS rebinding.
+        let options = ServerOptions { any_host: false, ..node.options()? };
+        let max_memory = options.replicas.first().and_then(|replica| replica.max_memory);
+        if let Some(bytes) = max_memory.filter(|bytes| *bytes < MEMORY_BYTES_ADVISED) {
+            tracing::warn!(
+                "a memory limit of {} MiB is too small: it includes up to 75 MiB for the process \
+                 and its recent changes; set --maxmemory to at least {}mb, and give a container \
+                 twice that",
+                bytes >> 20,
+                MEMORY_BYTES_ADVISED >> 20
+            );
+        }
+
+        server::run(vec![options], None).await?;
+        Ok(ExitCode::SUCCESS)
+    }
+}
+
+fn note_needless(Translation { persistence, tuning, .. }: &Translation) {
+    if !persistence.is_empty() {
+        let options = persistence.keys();
+        tracing::warn!(?options, "needless: every write is on disk before it is acknowledged");
+    }
+    if !tuning.is_empty() {
+        tracing::warn!(options = ?tuning, "no effect: these tune the internals of Redis");
+    }
+}
+
+/// Parses the translated flags as `sage node` does, but with the defaults of Redis.
+fn node_args(translation: &Translation) -> Result<NodeArgs, clap::Error> {
+    let mut command = NodeArgs::augment_args(Command::new("node")).no_binary_name(true);
+    for (flag, default) in [("port", "6379"), ("listen", "::"), ("data", ".")] {
+        command = command.mut_arg(flag, |arg| arg.default_value(default));
+    }
+    let command = without_unusable_variables(command, &mut BTreeSet::new());
+
+    // A lone node may get another port or address at any start. As Redis, it needs no password.
+    let mut flags = vec!["--moved".to_owned(), "--insecure".to_owned()];
+    flags.extend(translation.flags.iter().map(|(flag, value)| format!("--{flag}={value}")));
+    NodeArgs::from_arg_matches(&command.try_get_matches_from(flags)?)
+}
+
+impl FromArgMatches for RedisServerArgs {
+    fn from_arg_matches(matches: &ArgMatches) -> Result<Self, clap::Error> {
+        let RawArgs { args } = RawArgs::from_arg_matches(matches)?;
+        let translation = directives::read(&args)
+            .and_then(table::translate)
+            .map_err(|error| clap::Error::raw(ErrorKind::InvalidValue, format!("{error:#}")))?;
+        Ok(Self { node: node_args(&translation)?, translation })
+    }
+
+    fn update_from_arg_matches(&mut self, matches: &ArgMatches) -> Result<(), clap::Error> {
+        *self = Self::from_arg_matches(matches)?;
+        Ok(())
+    }
+}
+
+impl Args for RedisServerArgs {
+    fn augment_args(command: Command) -> Command {
+        RawArgs::augment_args(command)
+    }
+
+    fn augment_args_for_update(command: Command) -> Command {
+        RawArgs::augment_args_for_update(command)
+    }
+}
