@@ -2,12 +2,14 @@
 
 mod access_args;
 pub(super) mod node;
+mod redis_files;
 pub(super) mod redis_server;
 pub(super) mod replica_args;
 pub(super) mod server_args;
 
 use std::path::PathBuf;
 use std::process::ExitCode;
+use std::slice;
 
 use anyhow::{bail, ensure};
 use clap::{Args, value_parser};
@@ -143,6 +145,7 @@ impl DevArgs {
         let replicas: Vec<_> = servers.iter().flat_map(|it| it.replicas.clone()).collect();
         check_data(&format!("--shards {shards} and --nodes {nodes}"), &directories, &replicas)?;
         check_lost(&replicas)?;
+        redis_files::check(&data, &replicas)?;
         Ok(servers)
     }
 }
@@ -285,6 +288,7 @@ impl ShardArgs {
             default_name: format!("shard-{}", self.port),
             ..replica
         };
+        redis_files::check(&replica.data, slice::from_ref(&replica))?;
         Ok(ServerOptions { replicas: vec![replica], ..server })
     }
 }

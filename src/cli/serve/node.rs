@@ -3,6 +3,7 @@
 use std::net::{IpAddr, Ipv6Addr, ToSocketAddrs, UdpSocket};
 use std::path::PathBuf;
 use std::process::ExitCode;
+use std::slice;
 
 use anyhow::{bail, ensure};
 use clap::{Args, value_parser};
@@ -11,6 +12,7 @@ use sagedb_base::logs;
 use sagedb_types::url::{host_and_port, path_of};
 
 use crate::cli::args;
+use crate::cli::serve::redis_files;
 use crate::cli::serve::replica_args::ReplicaArgs;
 use crate::cli::serve::server_args::{DiscoveryArgs, ServerArgs, ShardingArgs};
 use crate::server::{self, ReplicaOptions, ServerOptions, with_node};
@@ -56,7 +58,7 @@ pub(crate) struct NodeArgs {
     #[arg(long, value_name = "HOST:PORT", requires = "join")]
     into: Option<String>,
     #[command(flatten)]
-    replica: ReplicaArgs,
+    pub(super) replica: ReplicaArgs,
     #[command(flatten)]
     pub(crate) server: ServerArgs,
     #[command(flatten)]
@@ -104,8 +106,9 @@ impl NodeArgs {
             ServerOptions { advertising: self.sharding.advertising(&self.advertising), ..server };
         let server = with_node(server, &node, self.shards, into.as_ref(), self.sharding.colocate);
         let flags = format!("--shards {} and --into", self.shards);
-        check_data(&flags, &[node.data], &server.replicas)?;
+        check_data(&flags, slice::from_ref(&node.data), &server.replicas)?;
         check_lost(&server.replicas)?;
+        redis_files::check(&node.data, &server.replicas)?;
         Ok(server)
     }
 }

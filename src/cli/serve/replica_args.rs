@@ -23,7 +23,7 @@ const SNAPSHOT_LOG_BYTES_MIN: u64 = 64 * 1024;
 pub(crate) struct ReplicaArgs {
     /// The data directory. It is created if it does not exist
     #[arg(long, env = "SAGE_DATA", value_name = "DIR", default_value = "./data")]
-    data: PathBuf,
+    pub(super) data: PathBuf,
     /// Confirm that the replica has moved here with its data directory from another URL. Has no
     /// effect if it has not
     #[arg(long)]

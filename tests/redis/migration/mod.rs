@@ -3,6 +3,7 @@
 
 mod evidence;
 mod newer_writes;
+mod old_volume;
 mod redis_server;
 
 use std::fs;

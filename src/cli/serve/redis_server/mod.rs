@@ -19,7 +19,7 @@ use self::table::Translation;
 use crate::cli::command_line::without_unusable_variables;
 use crate::cli::serve::node::NodeArgs;
 use crate::cli::serve::redis_files;
-use crate::server::{self, ServerOptions};
+use crate::server;
 
 /// With less, the process and its recent changes leave little for keys (`docs/capacity.md`).
 const MEMORY_BYTES_ADVISED: u64 = 512 * 1024 * 1024;
@@ -58,6 +58,7 @@ impl RedisServerArgs {
     pub(crate) async fn run(self) -> anyhow::Result<ExitCode> {
         let Self { mut node, translation } = self;
         ensure!(node.join.is_empty(), "SAGE_JOIN needs `sage node`; this command runs a lone node");
+        redis_files::check_volume(&node.replica.data, &translation.persistence)?;
         logs::set_slow_request(node.server.slow.slow_request);
         note_needless(&translation);
 
