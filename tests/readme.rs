@@ -9,7 +9,8 @@ use crate::common::world::{World, port_of};
 /// The ports in the README. The test uses others.
 const PORTS: std::ops::Range<u16> = 4000..4200;
 /// Commands that the test skips: they take minutes, and CI has steps for them.
-const SKIPPED: [&str; 4] = [
+const SKIPPED: [&str; 5] = [
+    "docker ",
     // For three machines.
     "sage node --join m1:4000",
     "cargo build --release && export PATH=",
