@@ -14,6 +14,7 @@ SIZES = {
     "--rounds": (10, "how often a test repeats its fault"),
     "--restores": (50, "how many points in time are restored after a disaster"),
     "--outage-seconds": (300, "for how long the archive's bucket is down"),
+    "--down-seconds": (12, "for how long a leader stays down if a client waits for it"),
     "--mbits": (20, "the Mbit/s of a thin link to the bucket"),
     "--jobs": (100_000, "how many jobs each queue library runs"),
     "--keys": (1_000_000, "how many keys are migrated"),
@@ -25,6 +26,7 @@ def pytest_addoption(parser):
     for flag, (default, meaning) in SIZES.items():
         parser.addoption(flag, type=int, default=default, help=f"{meaning} (default: {default})")
     parser.addoption("--unit", action="append", help="only this unit of Redis or Valkey, such as type/list")
+    parser.addoption("--on-redis", action="store_true", help="run test_client_faults.py against Redis")
 
 
 def pytest_configure():

@@ -85,7 +85,7 @@ class Cluster:
         node.until_ready()
         return node
 
-    def start_haproxy(self, nodes=None):
+    def start_haproxy(self, nodes=None, health_check="option httpchk GET /health"):
         """Returns an endpoint that spreads connections over `nodes`, by default over all."""
         nodes = nodes or self.nodes
         balancer = Endpoint(self, Loopback, free_ports())
@@ -94,7 +94,7 @@ class Cluster:
         config = Path(__file__).with_name("haproxy.cfg").read_text()
         if len(nodes) > 1:
             tls = f"check-ssl ca-file {self.ca_file}" if self.ca_file else ""
-            config += f"  option httpchk GET /health\n  default-server check inter 1s {tls}\n"
+            config += f"  {health_check}\n  default-server check inter 1s {tls}\n"
         for node in nodes:
             config += f"  server {node.name} {node.address}\n"
         file = self.directory / f"haproxy-{balancer.port}.cfg"
@@ -104,6 +104,13 @@ class Cluster:
         self.processes.spawn(file.stem, "haproxy", "-db", "-f", file, env=env)
         until("HAProxy forwards", lambda: balancer.redis("ping") == "PONG")
         return balancer
+
+    def add_application_user(self, endpoint):
+        """Adds a user who is no administrator, and returns that user's URL of `endpoint`."""
+        token = endpoint.sage("user", "add", "app", "--all", "--write").strip()
+        for node in self.nodes:
+            until(f"{node.name} knows the user", lambda: node.redis("auth", "app", token) == "OK")
+        return endpoint.redis_url.replace(f"{ADMIN}:{self.password}", f"app:{token}")
 
     def sage(self, *args):
         """Runs a command that needs no particular node."""

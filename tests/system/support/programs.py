@@ -15,6 +15,8 @@ SOURCES = ROOT / "tests/system"
 BUILT = TARGET / "system"
 # The programs of the packages in requirements.txt.
 PYTHON_BIN = Path(sys.executable).parent
+# The optimizing compiler and the concurrent collector would take the CPU from the nodes.
+JVM_FLAGS = ["-XX:TieredStopAtLevel=1", "-XX:+UseSerialGC"]
 
 
 @functools.cache
@@ -33,13 +35,19 @@ def go(package):
     return [executable]
 
 
-@functools.cache
 def java(main_class):
     """The command that runs a class of `java/`."""
+    return ["java", *JVM_FLAGS, "-cp", build_java(), main_class]
+
+
+@functools.cache
+def build_java():
+    """Returns the class path."""
     libraries = BUILT / "java/classpath"
     goals = ["compile", "dependency:build-classpath", f"-Dmdep.outputFile={libraries}"]
-    run("mvn", "--batch-mode", "--quiet", *goals, cwd=SOURCES / "java")
-    return ["java", "-cp", f"{BUILT}/java/classes:{libraries.read_text()}", main_class]
+    env = {"MAVEN_OPTS": " ".join(JVM_FLAGS)} | os.environ
+    run("mvn", "--batch-mode", "--quiet", *goals, cwd=SOURCES / "java", env=env)
+    return f"{BUILT}/java/classes:{libraries.read_text()}"
 
 
 @functools.cache
@@ -80,8 +88,10 @@ class Program:
     counters as a line of JSON.
     """
 
-    def __init__(self, command):
-        self.process = subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True)
+    def __init__(self, command, env=None):
+        self.process = subprocess.Popen(
+            command, env=env, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True
+        )
 
     def __enter__(self):
         return self
