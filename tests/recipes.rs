@@ -23,17 +23,20 @@ use crate::common::world::{World, port_of};
 #[path = "../examples/lock.rs"]
 pub(crate) mod lock;
 
-/// All pages. Each has a test below.
-const PAGES: [&str; 12] = [
+/// All pages. Each has a test below, or in `system/test_recipes.py` if it needs Java or Go.
+const PAGES: [&str; 15] = [
+    "asynq",
     "backup",
     "bullmq",
     "celery",
     "django",
     "express",
     "lock",
+    "redisson",
     "redlock",
     "registry",
     "sidekiq",
+    "spring-boot",
     "transactions",
     "undo",
     "web-page",
