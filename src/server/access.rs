@@ -33,6 +33,8 @@ pub(crate) struct AccessOptions {
     /// Whether the users in that file also replace the cluster's users of the same names.
     pub(crate) reseeds_users: bool,
     pub(crate) peer_secret: Option<PathBuf>,
+    /// Whether the server can never have peers. It refuses them then, also without a password.
+    pub(crate) is_alone: bool,
 }
 
 impl AccessOptions {
@@ -69,7 +71,9 @@ impl AccessOptions {
             Some(path) => read_secret_file(path, users)
                 .map(Some)
                 .with_context(|| format!("--peer-secret-file {}", path.display())),
-            None if self.requires_password() && !has_tls => Ok(Some(PROCESS_SECRET.clone())),
+            None if (self.is_alone || self.requires_password()) && !has_tls => {
+                Ok(Some(PROCESS_SECRET.clone()))
+            }
             None => Ok(None),
         }
     }

@@ -39,6 +39,7 @@ impl AccessArgs {
         );
 
         Ok(AccessOptions {
+            is_alone: false,
             password_hash: password.map(|password| sha256(password.as_bytes())),
             users: self.users.clone(),
             reseeds_users: self.reseed_users,

@@ -75,7 +75,9 @@ impl RedisServerArgs {
         }
 
         // Unlike `sage node --insecure`, keep the guard against DNS rebinding.
-        let options = ServerOptions { any_host: false, ..node.options()? };
+        let mut options = ServerOptions { any_host: false, ..node.options()? };
+        options.access.is_alone = true;
+
         let max_memory = options.replicas.first().and_then(|replica| replica.max_memory);
         if let Some(bytes) = max_memory.filter(|bytes| *bytes < MEMORY_BYTES_ADVISED) {
             tracing::warn!(
