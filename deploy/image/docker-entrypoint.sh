@@ -58,7 +58,7 @@ if [ "${1:-}" = redis-server ]; then
     as_user=(setpriv --no-new-privs --reuid "$user" --regid "$user" --clear-groups)
 else
     user=$(owner "$data"/*-1 "$data/wal")
-    user=${user:-$default_user}
+    [ "${user:-0}" != 0 ] || user=$default_user
     as_user=(setpriv --no-new-privs --reuid "$user")
 fi
 if ! "${as_user[@]}" true 2>/dev/null; then
@@ -72,7 +72,11 @@ if [[ ${1:-} =~ ^(redis-server|node|shard)$ ]]; then
         mkdir -p "$data" || true
         chown --no-dereference "$user" "$data" || true
     fi
-    [ "$(owner "$data/shard-1")" != 0 ] || chown --recursive "$user" "$data/shard-1" || true
+    for shard in "$data"/*; do
+        if [ ! -L "$shard" ] && [ "$(owner "$shard/wal")" = 0 ]; then
+            chown --recursive --no-dereference "$user" "$shard" || true
+        fi
+    done
 fi
 
 # Perhaps only root can read the configuration file.
