@@ -221,7 +221,13 @@ impl RecoveredCluster {
             ts,
             groups: self.states().map(|state| state.map(describe)).collect::<Result<_, _>>()?,
             rules: rules.unwrap_or_default().to_vec(),
-            users: self.users.text.lines().filter(|_| is_whole).map(Into::into).collect(),
+            users: self
+                .users
+                .text
+                .lines()
+                .filter(|line| is_whole && !line.starts_with('#'))
+                .map(Into::into)
+                .collect(),
             settings: Settings { document, ..Settings::default() }.stored(),
         })
     }

@@ -66,6 +66,11 @@ impl UserTable {
         }
     }
 
+    /// The line of each user as the cluster stores it, which is without `--requirepass`.
+    pub fn stored_lines(&self) -> Vec<String> {
+        self.stored_text().lines().filter(|line| !line.starts_with('#')).map(Into::into).collect()
+    }
+
     /// Makes the password with this hash the default user's only one, in this process.
     pub(super) fn override_password(&mut self, hash: &str) {
         self.overridden = self.get(DEFAULT_USER).cloned();

@@ -81,7 +81,7 @@ pub(crate) async fn backup(api: Arc<Api>, call: ApiCall) -> Result<Response, Err
     } else {
         let users = &api.options.users;
         let has_users = is_whole && users.version() > 0;
-        let user_lines = if has_users { users.table().lines() } else { Vec::new() };
+        let user_lines = if has_users { users.table().stored_lines() } else { Vec::new() };
 
         // The download ends without a footer if the user's rights change meanwhile.
         let revoked = users.until_changed(current_login());

@@ -181,7 +181,8 @@ async fn restore_users(client: &Client, lines: &[String]) -> anyhow::Result<()> 
         let rules = ["reset".into()].into_iter().chain(words).collect();
         UserChange { name, rules, ..UserChange::default() }
     };
-    let mut changes: Vec<_> = lines.iter().map(change).collect();
+    let mut changes: Vec<_> =
+        lines.iter().filter(|line| !line.starts_with('#')).map(change).collect();
     let is_open = |lines: &[String]| {
         UserTable::parse(&lines.join("\n")).is_ok_and(|table| table.anonymous().is_some())
     };
