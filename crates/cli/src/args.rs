@@ -165,6 +165,15 @@ impl RemoteArgs {
                  http://{address} if the server has no TLS"
             );
         }
+
+        // With --tls-ca, the cluster has TLS, so a plain URL is a mistake.
+        let is_plain = |url: &String| url.strip_prefix("http://").is_some_and(is_remote);
+        if token.is_some()
+            && self.tls_ca.is_some()
+            && let Some(url) = self.urls()?.into_iter().find(is_plain)
+        {
+            bail!("{url} would get the token in the clear; use https://, or remove --tls-ca");
+        }
         Ok(token)
     }
 
