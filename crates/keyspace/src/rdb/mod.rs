@@ -1,7 +1,6 @@
 //! Redis's RDB format: files, and the payloads of `DUMP` and `FUNCTION DUMP`.
 //!
 //! ```text
-//! modules   the data of modules, which is skipped or refused
 //! file      "REDIS0009" or "VALKEY080" │ record … │ 0xFF │ CRC-64
 //! record    an opcode and its data, or: type │ key │ value
 //! payload   type │ value │ version: u16 │ CRC-64
