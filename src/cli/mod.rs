@@ -8,7 +8,6 @@
 //! every flag, variable and exit code.
 
 mod args;
-mod command_line;
 mod offline;
 mod reference;
 mod serve;
@@ -19,11 +18,11 @@ use std::process::ExitCode;
 use anyhow::Context;
 use args::one_of;
 use clap::error::ErrorKind;
-use clap::{Parser, Subcommand};
-use command_line::CommandLine;
+use clap::{CommandFactory, FromArgMatches, Parser, Subcommand};
 use sagedb_base::logs;
 use sagedb_base::planted;
 use sagedb_base::{panics, program};
+use sagedb_cli::command_line::CommandLine;
 use sagedb_cli::output::{Format, complain, usage_line};
 use sagedb_cli::{ClientCommand, LeaderMove};
 use sagedb_types::http::ReplicaStatus;
@@ -131,9 +130,9 @@ fn forecast(statuses: &[Vec<ReplicaStatus>]) -> Vec<LeaderMove> {
 pub fn run() -> ExitCode {
     exit_on_panic();
     keyspace::invariants::report_to(sagedb_base::invariants::violated);
-    let line = CommandLine::new(std::env::args_os());
+    let line = CommandLine::new(Cli::command());
     logs::set_json(line.logs_json());
-    let cli = match line.parse() {
+    let cli = match line.parse().and_then(|matches| Cli::from_arg_matches(&matches)) {
         Ok(cli) => cli,
         Err(error) => return explain(&line, &error),
     };
@@ -222,8 +221,6 @@ fn explain(line: &CommandLine, error: &clap::Error) -> ExitCode {
 
 #[cfg(test)]
 mod tests {
-    use clap::CommandFactory;
-
     use super::*;
 
     #[test]
@@ -231,7 +228,7 @@ mod tests {
         Cli::command().debug_assert();
         for command in Cli::command().get_subcommands_mut() {
             let help = command.render_help().to_string();
-            let overview = command_line::overview(&Cli::command());
+            let overview = sagedb_cli::command_line::overview(&Cli::command());
             assert!(overview.contains(&format!("  {} ", command.get_name())), "{overview}");
             assert!(help.contains("Example"), "{help}");
             assert!(help.contains(&format!("sage {}", command.get_name())), "{help}");

@@ -23,7 +23,7 @@ use sagedb_users::DEFAULT_USER;
 use crate::output::Format;
 
 /// The environment variable with the token of a user.
-pub const TOKEN: &str = "SAGE_TOKEN";
+pub(crate) const TOKEN: &str = "SAGE_TOKEN";
 
 /// The servers to contact, and the output format.
 #[derive(Args, Debug)]

@@ -6,6 +6,7 @@
 
 mod admin;
 pub mod args;
+pub mod command_line;
 mod keys;
 pub mod output;
 pub mod progress;
@@ -19,7 +20,6 @@ use futures::future::BoxFuture;
 
 pub use crate::admin::member::{Forecast, LeaderMove};
 use crate::admin::{cert, config, member, ring, status, user};
-pub use crate::keys::lock::LOCK_VERSION;
 use crate::keys::{bench, lock, read, write};
 use crate::transfer::migrate;
 

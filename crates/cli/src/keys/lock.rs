@@ -33,7 +33,7 @@ use crate::output::{complain, end_progress, escaped, show_progress};
 use crate::signals::is_ignored;
 
 /// The environment variable with the fencing token, for the command.
-pub const LOCK_VERSION: &str = "SAGE_LOCK_VERSION";
+pub(crate) const LOCK_VERSION: &str = "SAGE_LOCK_VERSION";
 /// The exit code if the lock was not free in time, as of `timeout`.
 const EXIT_HELD: u8 = 124;
 /// The exit code if the lock was lost while the command ran.

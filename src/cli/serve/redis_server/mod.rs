@@ -14,9 +14,9 @@ use anyhow::ensure;
 use clap::error::ErrorKind;
 use clap::{ArgMatches, Args, Command, FromArgMatches};
 use sagedb_base::{logs, program};
+use sagedb_cli::command_line::without_unusable_variables;
 
 use self::table::Translation;
-use crate::cli::command_line::without_unusable_variables;
 use crate::cli::serve::node::NodeArgs;
 use crate::cli::serve::redis_files;
 use crate::server;

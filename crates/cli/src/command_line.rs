@@ -15,13 +15,12 @@ use std::ffi::{OsStr, OsString};
 
 use clap::builder::Resettable;
 use clap::error::ErrorKind;
-use clap::{Arg, Command, CommandFactory, FromArgMatches};
+use clap::{Arg, ArgMatches, Command};
 use sagedb_base::planted;
-use sagedb_cli::LOCK_VERSION;
-use sagedb_cli::args::TOKEN;
-use sagedb_cli::output::Format;
 
-use crate::cli::Cli;
+use crate::args::TOKEN;
+use crate::keys::lock::LOCK_VERSION;
+use crate::output::Format;
 
 /// Flags that replace a key or value. `--file=x` could also be data from a variable, so these flags
 /// must be written as two arguments.
@@ -41,7 +40,7 @@ const SECTIONS: [(&str, &str); 6] = [
 ];
 
 /// The list of commands. clap has no sections for them.
-pub(super) fn overview(all: &Command) -> String {
+pub fn overview(all: &Command) -> String {
     let line = |name| Some(format!("  {name:12} {}\n", all.find_subcommand(name)?.get_about()?));
     let section = |(title, names): (&str, &'static str)| {
         format!("{title}:\n{}", names.split(' ').filter_map(line).collect::<String>())
@@ -50,18 +49,17 @@ pub(super) fn overview(all: &Command) -> String {
 }
 
 /// The arguments of the process.
-pub(super) struct CommandLine {
+pub struct CommandLine {
     args: Vec<OsString>,
     command: Command,
     /// Warnings about environment variables that have no effect.
-    pub(super) ignored: BTreeSet<String>,
+    pub ignored: BTreeSet<String>,
 }
 
 impl CommandLine {
-    /// Takes the arguments, beginning with the name of the program, and the environment.
-    pub(super) fn new(args: impl IntoIterator<Item = impl Into<OsString>>) -> Self {
-        let args = args.into_iter().map(Into::into).collect();
-        let mut line = Self { args, command: Cli::command(), ignored: BTreeSet::new() };
+    /// Takes the arguments and the environment of this process, for the definitions in `command`.
+    pub fn new(command: Command) -> Self {
+        let mut line = Self { args: env::args_os().collect(), command, ignored: BTreeSet::new() };
         let mut ignored = line.variables_without_effect();
         line.command = without_unusable_variables(line.command, &mut ignored);
         let overview = overview(&line.command);
@@ -74,14 +72,14 @@ impl CommandLine {
     }
 
     /// Parses the arguments. A request for help is an error, too.
-    pub(super) fn parse(&self) -> Result<Cli, clap::Error> {
+    pub fn parse(&self) -> Result<ArgMatches, clap::Error> {
         let mut command = self.command.clone();
         let args = self.separated().map_err(|why| command.error(ErrorKind::InvalidValue, why))?;
-        Cli::from_arg_matches(&command.try_get_matches_from_mut(args)?)
+        command.try_get_matches_from_mut(args)
     }
 
     /// The form of results, which errors have, too. Works even if the arguments are invalid.
-    pub(super) fn format(&self) -> Format {
+    pub fn format(&self) -> Format {
         let value = self.value(&["-o", "--output"]);
         let is_json =
             value.as_deref() == Some("json") || self.flags().iter().any(|it| it == "-ojson");
@@ -89,7 +87,7 @@ impl CommandLine {
     }
 
     /// Whether log lines are JSON. Works even if the arguments are invalid.
-    pub(super) fn logs_json(&self) -> bool {
+    pub fn logs_json(&self) -> bool {
         let value = self.value(&["--log-format"]);
         value.or_else(|| env::var("SAGE_LOG_FORMAT").ok()).is_some_and(|value| value == "json")
     }
@@ -109,7 +107,7 @@ impl CommandLine {
 
     /// Replaces each flag in an error message that was set by an environment variable with the name
     /// of that variable.
-    pub(super) fn with_sources(&self, message: &str) -> String {
+    pub fn with_sources(&self, message: &str) -> String {
         let command = self.subcommand().map_or(&self.command, |(_, command)| command);
         let typed: Vec<_> = self.flags().iter().map(|word| word.to_string_lossy()).collect();
         let mut message = message.to_owned();
@@ -127,7 +125,7 @@ impl CommandLine {
     }
 
     /// A hint for errors that may be about data that was taken for a flag.
-    pub(super) fn hint(&self, error: &clap::Error) -> Option<&'static str> {
+    pub fn hint(&self, error: &clap::Error) -> Option<&'static str> {
         let (_, command) = self.subcommand()?;
         let takes_data = command.get_positionals().next().is_some();
         let has_dash = self.flags().iter().any(|word| word.as_encoded_bytes().starts_with(b"-"));
@@ -302,10 +300,9 @@ fn unknown_variables(command: &Command) -> BTreeSet<String> {
         .collect()
 }
 
-pub(super) fn without_unusable_variables(
-    command: Command,
-    ignored: &mut BTreeSet<String>,
-) -> Command {
+/// Makes flags ignore those of their variables that have no usable value. Adds the warnings to
+/// `ignored`.
+pub fn without_unusable_variables(command: Command, ignored: &mut BTreeSet<String>) -> Command {
     let command = command.mut_args(|arg| without_unusable_variable(arg, ignored));
     command.mut_subcommands(|command| without_unusable_variables(command, ignored))
 }
