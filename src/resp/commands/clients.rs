@@ -353,11 +353,11 @@ impl<K> RespServer<K> {
     }
 }
 
-/// Whether no further client can match, because the filters name individual clients.
+/// Whether no further client can match, because the filters name individual clients. An address
+/// doesn't: a proxy can use one source port towards several nodes.
 fn has_found_all(filters: &[ClientFilter], found: usize) -> bool {
     filters.iter().any(|filter| match filter {
         ClientFilter::Ids(ids) => found >= ids.len(),
-        ClientFilter::Address(_) => found > 0,
         _ => false,
     })
 }
