@@ -24,6 +24,7 @@ use sagedb_protocol::peer::clients::{ClientsCall, ClientsReply, ClientsRequest};
 use sagedb_protocol::peer::{Request, Response};
 use sagedb_protocol::versions::CLIENTS_LEVEL;
 use sagedb_rpc::{CallError, Caller, Dialer, RpcTarget};
+use sagedb_types::codec;
 use sagedb_types::deadline::Deadline;
 use sagedb_types::host;
 use sagedb_types::ids::ClusterId;
@@ -45,6 +46,9 @@ const PROBE_TIMEOUT: Duration = Duration::from_millis(750);
 const REDIAL_INTERVAL: Duration = Duration::from_millis(20);
 /// The most commands that collect lists at a time. Each may get [`REPLY_BYTES_MAX`].
 const LISTINGS_MAX: usize = 8;
+/// The largest request, and the largest that doesn't count as a listing, in bytes.
+const REQUEST_BYTES_MAX: usize = 8 * 1024 * 1024;
+const SMALL_REQUEST_BYTES: usize = 8 * 1024;
 /// With more other nodes, a node saves connections and updates.
 const SMALL_CLUSTER_PEERS: usize = 8;
 /// In a larger cluster, the pause after each update of a summary.
@@ -131,7 +135,16 @@ impl Peers {
             return Ok(Gathered { replies: Vec::new(), silent: Some("the cluster".into()) });
         };
 
-        let _permit = if request.is_listing() { self.listings.acquire().await.ok() } else { None };
+        // All users share the connections to the other nodes.
+        let bytes = codec::encode(request).len();
+        if bytes > REQUEST_BYTES_MAX {
+            let max = REQUEST_BYTES_MAX >> 20;
+            return Err(CommandError::error(format!(
+                "the arguments exceed {max} MiB; split the command"
+            )));
+        }
+        let is_large = request.is_listing() || bytes > SMALL_REQUEST_BYTES;
+        let _permit = if is_large { self.listings.acquire().await.ok() } else { None };
         let bytes_max = REPLY_BYTES_MAX / peers.len().max(1);
         let calls: Vec<_> =
             peers.iter().map(|peer| peer.ask(request, bytes_max, deadline)).collect();
@@ -241,6 +254,7 @@ impl Peer {
             }
 
             let update = summary.borrow().update(copied);
+            let has_more = update.upto < summary.borrow().version();
             if let Ok(ClientsReply::Version(version)) =
                 self.probe_with(ClientsRequest::Summary(update)).await
             {
@@ -251,7 +265,7 @@ impl Peer {
                 has_failed = true;
             }
 
-            if self.is_in_large_cluster.load(Relaxed) {
+            if self.is_in_large_cluster.load(Relaxed) && !has_more {
                 sleep(UPDATE_PAUSE).await;
             }
         }
