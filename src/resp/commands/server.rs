@@ -224,6 +224,14 @@ impl<K: RedisKv> Client<K> {
             return if is_unchanged() { Ok(()) } else { self.check_admin() };
         }
 
+        // A change needs every shard, but a program must start while one is down.
+        if !needs_admin {
+            kv.read_settings(self.deadline).await?;
+            if is_unchanged() && kv.settings().stored().contains_key(KEYSPACE_EVENTS) {
+                return Ok(());
+            }
+        }
+
         match kv.change_settings(changes, self.deadline).await {
             Ok(_) => {
                 let user = self.context.login.as_ref().map(|login| &*login.account.user.name);

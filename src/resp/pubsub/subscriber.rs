@@ -105,7 +105,11 @@ impl Subscriber {
                 let channel = state.channels.range(Bytes::from(EVENTS)..).next();
                 channel.is_some_and(|channel| channel.starts_with(EVENTS))
                     || state.event_patterns > 0
-                    || (!state.patterns.is_empty() && self.broker.all_patterns_get_events())
+                    || (self.broker.all_patterns_get_events()
+                        && state
+                            .patterns
+                            .values()
+                            .any(|pattern| EVENTS.starts_with(pattern.prefix())))
             }
         }
     }
