@@ -174,11 +174,11 @@ impl<K: RedisKv> RespServer<K> {
         let groups = if may_list { groups } else { None };
         let keys = |group: &GroupStatistics| sum(group.databases.iter().map(|counts| counts.keys));
 
-        let used = used_memory();
+        let allocated = used_memory();
         let fields = [
-            ("peak.allocated", Some(peak_memory(used))),
-            ("total.allocated", Some(used)),
-            ("overhead.total", Some(used.saturating_sub(footprint::total()))),
+            ("peak.allocated", Some(peak_memory(allocated))),
+            ("total.allocated", Some(allocated)),
+            ("overhead.total", Some(allocated.saturating_sub(footprint::total()))),
             ("keys.count", groups.map(|groups| sum(groups.iter().map(keys)))),
             ("dataset.bytes", Some(footprint::total())),
             ("allocator.resident", resident_memory()),

@@ -62,9 +62,11 @@ pub(super) struct Peers {
     pub(super) copies: Arc<SummaryCopies>,
     dialer: Dialer,
     /// Each node by its URL, with its task.
-    known: Mutex<BTreeMap<String, (Arc<Peer>, AbortOnDropHandle<()>)>>,
+    known: Mutex<BTreeMap<String, RunningPeer>>,
     listings: Semaphore,
 }
+
+type RunningPeer = (Arc<Peer>, AbortOnDropHandle<()>);
 
 /// What the other nodes have replied.
 #[derive(Default)]
@@ -215,7 +217,7 @@ impl Peers {
         Some(known.values().map(|(peer, _)| Arc::clone(peer)).collect())
     }
 
-    fn start(&self, url: &str, cluster: ClusterId) -> (Arc<Peer>, AbortOnDropHandle<()>) {
+    fn start(&self, url: &str, cluster: ClusterId) -> RunningPeer {
         let target = RpcTarget { url: format!("{url}{PATH_CLIENTS}"), node: None, group: None };
         let peer = Arc::new(Peer {
             url: url.to_owned(),
@@ -241,10 +243,10 @@ impl Peer {
         mut summary: watch::Receiver<Summary>,
         copies: Arc<SummaryCopies>,
     ) {
-        let mut copied = 0;
+        let mut acknowledged = 0;
         let mut has_failed = false;
         loop {
-            let is_current = summary.borrow_and_update().version() <= copied;
+            let is_current = summary.borrow_and_update().version() <= acknowledged;
             if is_current || has_failed {
                 tokio::select! {
                     biased;
@@ -253,12 +255,12 @@ impl Peer {
                 }
             }
 
-            let update = summary.borrow().update(copied);
+            let update = summary.borrow().update(acknowledged);
             let has_more = update.upto < summary.borrow().version();
             if let Ok(ClientsReply::Version(version)) =
                 self.probe_with(ClientsRequest::Summary(update)).await
             {
-                copied = version;
+                acknowledged = version;
                 has_failed = false;
             } else {
                 copies.expire_if_overdue(&self.url);

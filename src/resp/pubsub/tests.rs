@@ -192,30 +192,30 @@ fn a_copy_converges_although_updates_are_lost_repeated_and_reordered() {
     let mut summary = Summary::new(7);
     let copies = SummaryCopies::default();
     let mut delayed = Vec::new();
-    let mut copied = 0;
+    let mut acknowledged = 0;
     for round in 0..10 {
         for number in round * 1000..(round + 1) * 1000 {
             summary.add(ChannelKind::Channel, &name(number));
             summary.remove(ChannelKind::Channel, &name(number / 2));
         }
-        delayed.push(summary.update(copied));
+        delayed.push(summary.update(acknowledged));
         if round % 3 == 0 {
-            copied = copies.apply("node", summary.update(copied));
+            acknowledged = copies.apply("node", summary.update(acknowledged));
         }
     }
 
-    while copied < summary.version() || !delayed.is_empty() {
+    while acknowledged < summary.version() || !delayed.is_empty() {
         if let Some(update) = delayed.pop() {
             copies.apply("node", update);
         }
-        copied = copies.apply("node", summary.update(copied));
+        acknowledged = copies.apply("node", summary.update(acknowledged));
     }
     let mut names = copies.all()["node"].names(ChannelKind::Channel);
     names.sort();
     assert_eq!(names, (5000..10_000).map(name).collect::<Vec<_>>());
 
     // A heartbeat is empty, and a change costs one bucket.
-    assert!(summary.update(copied).buckets.is_empty());
+    assert!(summary.update(acknowledged).buckets.is_empty());
     summary.add(ChannelKind::Pattern, &"*".into());
-    assert_eq!(summary.update(copied).buckets.len(), 1);
+    assert_eq!(summary.update(acknowledged).buckets.len(), 1);
 }
