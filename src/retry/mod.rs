@@ -181,7 +181,7 @@ impl RetryState {
             None => {}
         }
 
-        // The request is still open. Give up if no time is left for another attempt.
+        // The request is still open. Fail it if no time is left for another attempt.
         let candidates = candidates();
         let timeout = self.timeout(left);
         let left = self.time_to_retry(left, candidates.outage);

@@ -160,7 +160,7 @@ fn a_frozen_node_drops_the_writes_of_departed_clients() {
     });
 }
 
-/// Cuts a node from its peers and from `also`, while clients give up writes of all kinds.
+/// Cuts a node from its peers and from `also`, while clients abandon writes of all kinds.
 async fn abandon_during_partition(router: &Router, role: Role, also: Option<Host>) {
     let cluster = RoutedCluster::start(1, Transport::Plain).await;
     for timeout in [LONG_TIMEOUT, SHORT_TIMEOUT] {

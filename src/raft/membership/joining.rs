@@ -341,7 +341,7 @@ impl RaftGroup {
                     return Ok(());
                 }
 
-                // Give up on a silent member. Silence from before this wait does not count.
+                // Time out a silent member. Silence from before this wait does not count.
                 let heartbeats = metrics.heartbeat.as_ref();
                 let heard = heartbeats.and_then(|heartbeats| heartbeats.get(&node)?.as_ref());
                 let silence = heard.map_or(started.elapsed(), |heard| heard.elapsed());

@@ -5,7 +5,7 @@
 //! the queue is ever answered.
 //!
 //! Take `SET a 1`, `GET a`, `SELECT 1`. The first two are *units*, which a leader executes. They
-//! are sent together, and each takes its result when its turn comes. `SELECT` changes the meaning
+//! are sent together, and each takes its result when it is first. `SELECT` changes the meaning
 //! of later commands. So it is a *barrier*: no other command is admitted until it has its reply.
 
 use std::collections::VecDeque;
