@@ -19,7 +19,7 @@ use sagedb_cli::command_line::without_unusable_variables;
 use self::table::Translation;
 use crate::cli::serve::node::NodeArgs;
 use crate::cli::serve::redis_files;
-use crate::server;
+use crate::server::{self, ServerOptions};
 
 /// With less, the process and its recent changes leave little for keys (`docs/capacity.md`).
 const MEMORY_BYTES_ADVISED: u64 = 512 * 1024 * 1024;
