@@ -27,6 +27,7 @@ use sagedb_types::deadline::Deadline;
 use sagedb_types::error::{Error, WriteOutcome};
 use sagedb_types::http::{CONTENT_LINES, RestoredBody};
 use sagedb_types::item::Version;
+use sagedb_types::kv::consistency::Consistency;
 use sagedb_types::kv::consistency::GroupIndex;
 use sagedb_types::kv::scan::Span;
 use sagedb_types::kv::txn::{Op, OpError, OpResult};
@@ -80,6 +81,10 @@ pub(crate) async fn backup(api: Arc<Api>, call: ApiCall) -> Result<Response, Err
         no_body()
     } else {
         let users = &api.options.users;
+        if is_whole {
+            // Another node may just have acknowledged a change.
+            users.refresh(Consistency::Linearizable, call.query.deadline.restarted()).await?;
+        }
         let has_users = is_whole && users.version() > 0;
         let user_lines = if has_users { users.table().stored_lines() } else { Vec::new() };
 

@@ -229,3 +229,14 @@ async fn a_user_sees_no_more_at_other_nodes_than_at_its_own() {
     let status = world.shell("", &upgrade).await.stdout;
     assert!(["401", "403"].contains(&&*status), "{status}");
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_backup_has_the_user_that_another_node_has_just_added() {
+    let mut world = World::new();
+    let nodes = start_nodes(&mut world, &[]).await;
+    for name in ["ann", "bob", "eve"] {
+        assert_eq!(connect(&nodes[0].url).call(&format!("ACL SETUSER {name} on")), "OK");
+        let backup = world.http.call("GET", &format!("{}/backup", nodes[1].url), "").await;
+        assert!(backup.text().contains(&format!("user {name} ")), "{name}");
+    }
+}
