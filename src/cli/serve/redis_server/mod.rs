@@ -69,8 +69,8 @@ impl RedisServerArgs {
             node.server.listen = Some(Ipv4Addr::LOCALHOST.into());
         } else if !has_password {
             tracing::warn!(
-                "no password: every client that reaches this port can read and write; set \
-                 --requirepass"
+                "no password: unless one was set at runtime, every client that reaches this port \
+                 can read and write; set --requirepass"
             );
         }
 
