@@ -19,9 +19,9 @@ use sagedb_protocol::peer::clients::{SummaryBucket, SummaryEntry, SummaryUpdate}
 use sagedb_types::deadline::Deadline;
 use sagedb_types::host;
 use sagedb_users::channels::CHANNEL_BYTES_MAX;
+use xxhash_rust::xxh3::xxh3_128_with_seed;
 
 use crate::resp::pubsub::index::{indexed_prefix, with_prefix_of};
-use crate::resp::pubsub::summary::bucket_of;
 use crate::resp::pubsub::{ChannelKind, Subscriptions, count_matching};
 
 /// A node with subscribers sends an update at least this often.
@@ -36,7 +36,7 @@ const LINGER: Duration = Duration::from_secs(60);
 /// The memory of all copies, in bytes. Further entries are left out.
 const BYTES_MAX: usize = 256 * 1024 * 1024;
 /// The memory charged for an entry besides its name, and for indexing a pattern, in bytes.
-const ENTRY_BYTES: usize = 96;
+const ENTRY_BYTES: usize = 160;
 const PATTERN_BYTES: usize = 768;
 
 /// The copies by the URLs of their nodes.
@@ -61,6 +61,9 @@ struct CopyState {
     is_truncated: bool,
     /// The buckets that have entries, by number.
     buckets: FxHashMap<usize, Vec<CopiedEntry>>,
+    /// The subscribers of each entry, by its [fingerprint](CopyState::fingerprint). A search in a
+    /// bucket would miss the processor's cache for each name.
+    counts: FxHashMap<u128, usize>,
     /// The patterns by literal prefix and by name, each with its number of subscribers.
     prefixes: BTreeMap<Bytes, BTreeMap<Bytes, (Arc<Pattern>, usize)>>,
     /// The memory of all copies.
@@ -101,6 +104,8 @@ impl SummaryCopies {
                 state.clear(number);
                 state.fill(number, entries);
             }
+            let capacity = 2 * state.counts.len();
+            state.counts.shrink_to(capacity);
         }
 
         // Once memory is free again, ask for all buckets.
@@ -125,6 +130,7 @@ impl SummaryCopies {
             lease: Deadline::sliding(LEASE),
             is_truncated: false,
             buckets: FxHashMap::default(),
+            counts: FxHashMap::default(),
             prefixes: BTreeMap::new(),
             used_bytes: Arc::clone(&self.used_bytes),
         })));
@@ -196,18 +202,22 @@ impl CopyState {
     }
 
     fn subscribers(&self, kind: ChannelKind, channel: &Bytes) -> usize {
-        let Some(bucket) = self.buckets.get(&bucket_of(channel, self.seed)) else { return 0 };
-        let mut entries = bucket.iter().map(|copied| &copied.entry);
-        match entries.find(|entry| entry.kind == kind && entry.name == channel) {
-            Some(entry) if !self.lease.has_passed() => entry.subscribers as usize,
+        match self.counts.get(&self.fingerprint(kind, channel)) {
+            Some(count) if !self.lease.has_passed() => *count,
             _ => 0,
         }
+    }
+
+    /// A hash that is long enough to identify a name. Clients don't know its seed.
+    fn fingerprint(&self, kind: ChannelKind, name: &[u8]) -> u128 {
+        xxh3_128_with_seed(name, self.seed) ^ kind as u128
     }
 
     /// Empties a bucket.
     fn clear(&mut self, number: usize) {
         for copied in self.buckets.remove(&number).unwrap_or_default() {
             self.used_bytes.fetch_sub(copied.bytes(), Relaxed);
+            self.counts.remove(&self.fingerprint(copied.entry.kind, &copied.entry.name));
 
             let Some(pattern) = copied.pattern else { continue };
             let prefix = indexed_prefix(&pattern);
@@ -237,6 +247,9 @@ impl CopyState {
         self.used_bytes.fetch_add(bytes, Relaxed);
 
         for CopiedEntry { entry, pattern } in &entries {
+            self.counts
+                .insert(self.fingerprint(entry.kind, &entry.name), entry.subscribers as usize);
+
             let Some(pattern) = pattern else { continue };
             let counted = (Arc::clone(pattern), entry.subscribers as usize);
             let patterns = self.prefixes.entry(indexed_prefix(pattern)).or_default();

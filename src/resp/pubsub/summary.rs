@@ -103,7 +103,7 @@ impl Summary {
     }
 }
 
-/// The number of a name's bucket. All nodes must compute the same, so this is part of the protocol.
-pub(super) fn bucket_of(name: &[u8], seed: u64) -> usize {
+/// The number of a name's bucket.
+fn bucket_of(name: &[u8], seed: u64) -> usize {
     usize::try_from(xxh3_64_with_seed(name, seed) % BUCKETS as u64).unwrap_or_default()
 }
