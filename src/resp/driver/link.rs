@@ -5,7 +5,7 @@
 //! wait, which reacts to the events that matter there:
 //!
 //! - [`Link::idle`] waits for the next command.
-//! - [`Link::until_done`] waits for a request, and gives up only late, if the client has left.
+//! - [`Link::until_done`] waits for a request, and aborts it only late, if the client has left.
 //! - [`Link::with_messages`] sends messages to a RESP3 subscriber during a slow request.
 //! - [`Link::while_blocked`] waits for a command like `BLPOP`, and cancels it if the client leaves.
 
