@@ -157,3 +157,15 @@ def test_a_node_with_tls_is_healthy_while_it_waits_for_others(image, processes, 
     tls = "--tls-ca /data/ca.pem --tls-cert /data/localhost.pem --tls-key /data/localhost.key"
     command = f"node --join localhost:4001,localhost:4002 --advertise localhost:4001 --insecure {tls}"
     Container(image, processes, volume).start(*command.split()).until_healthy()
+
+
+def test_an_image_for_pods_that_name_no_user_needs_neither_root_nor_capabilities(tmp_path, processes, volume):
+    image = Image(tmp_path / "image", "--build-arg", "START_USER=1000")
+    # For `runAsNonRoot`, Kubernetes needs a number other than 0.
+    assert image.config["User"] == "1000"
+    os.chown(volume, 1000, 0)
+    volume.chmod(0o700)
+
+    container = Container(image, processes, volume, "--cap-drop", "all")
+    container.start("node", "--listen", "0.0.0.0", "--insecure").until_healthy()
+    until("the node serves", lambda: container.exec("redis-cli", "-p", "4000", "set", "k", "v") == "OK")

@@ -24,7 +24,7 @@ def debian():
 
 
 class Image:
-    def __init__(self, directory):
+    def __init__(self, directory, *build_options):
         assert os.geteuid() == 0, "only root can give volumes to other users"
         storage = ["--root", directory / "root", "--runroot", directory / "run", "--storage-driver", "vfs"]
         self.buildah = ["buildah", *storage]
@@ -34,6 +34,7 @@ class Image:
         stages = ["--build-arg", "BASE=localhost/base", "--build-arg", "PROGRAM=localhost/prebuilt"]
         # Only Docker's format has health checks.
         options = ["--isolation", "chroot", "--format", "docker", "--pull-never", "--tag", "sagedb"]
+        options += build_options
         run(*self.buildah, "build", *stages, *options, "--file", ROOT / "deploy/Containerfile", ROOT)
 
         self.config = json.loads(run(*self.buildah, "inspect", "--type", "image", "sagedb"))["Docker"][
