@@ -321,7 +321,16 @@ impl<P: Peers> Dispatcher<P> {
         };
 
         let result = matching(reply.map(|response| call.accept(response)));
-        if group.observe(kind, member, &result) {
+
+        // A short deadline can pass while the connection opens. That is the request's failure, and
+        // no reason to forget the leader.
+        let is_too_short = kind != RequestKind::AnyRead
+            && matches!(result, Err(CallError::NotSent(_)))
+            && deadline.has_passed();
+        if is_too_short {
+            group.doubt();
+        }
+        if is_too_short || group.observe(kind, member, &result) {
             self.ring.refresh.notify_one();
         }
         result

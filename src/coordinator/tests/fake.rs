@@ -36,6 +36,8 @@ pub(super) enum Behavior {
     Hangs,
     /// Hangs on clients' requests only.
     Overloaded,
+    /// The connection for clients' requests doesn't open before their deadline.
+    ConnectsSlowly,
 }
 
 #[derive(Clone, Debug)]
@@ -116,7 +118,7 @@ impl Peers for Net {
     ) -> Result<Response, CallError> {
         // Yields to other tasks, as a network call would.
         tokio::task::yield_now().await;
-        let reply = {
+        let (reply, behavior) = {
             let mut groups = self.lock();
             let found = groups.iter_mut().find_map(|group| {
                 let at = group.replicas.iter().position(|r| r.member.url == target.url)?;
@@ -125,14 +127,18 @@ impl Peers for Net {
             let Some((group, at)) = found else {
                 return Err(CallError::NotSent(format!("{}: no such host", target.url)));
             };
-            group.handle(at, target, request)?
+            (group.handle(at, target, request)?, group.replicas[at].behavior)
         };
         tokio::task::yield_now().await;
         if let Some(reply) = reply {
             return Ok(reply);
         }
         tokio::time::sleep_until(deadline.instant().into()).await;
-        Err(CallError::Late(format!("{} did not answer in time", target.url)))
+        let reason = format!("{} did not answer in time", target.url);
+        match behavior {
+            Behavior::ConnectsSlowly => Err(CallError::NotSent(reason)),
+            _ => Err(CallError::Late(reason)),
+        }
     }
 
     async fn open(
@@ -169,7 +175,8 @@ impl Group {
         };
         self.replicas[at].asked += u32::from(of_client);
         self.replicas[at].polled += u32::from(matches!(request, Request::Identify));
-        if behavior == Behavior::Hangs || behavior == Behavior::Overloaded && of_client {
+        let is_slow = matches!(behavior, Behavior::Overloaded | Behavior::ConnectsSlowly);
+        if behavior == Behavior::Hangs || is_slow && of_client {
             return Ok(None);
         }
         let leads = self.leader == Some(at);

@@ -103,6 +103,16 @@ async fn a_write_that_hangs_at_an_old_leader_is_sent_to_the_new_one() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_deadline_that_passes_while_a_connection_opens_leaves_the_coordinator_ready() {
+    let (_time, net, coordinator) = cluster(1, 1).await;
+    net.behave(0, Behavior::ConnectsSlowly);
+
+    let read = Get::new(key(1), Consistency::Linearizable);
+    coordinator.get(&read, timeout(400)).await.expect_err("no connection");
+    assert!(coordinator.ready().ready);
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_slow_leader_is_asked_once_and_still_leads() {
     let (_time, net, coordinator) = cluster(1, 3).await;
     put(&coordinator, &key(1), 1000).await.expect("it opens a session");
