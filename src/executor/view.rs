@@ -189,7 +189,7 @@ impl View<'_> {
                 }
             }
             ViewRole::Reader | ViewRole::Writer { .. } | ViewRole::Participant(_) => {
-                Err(Abort::ForeignSpan(span.clone()))
+                Err(Abort::ForeignSpan(Box::new(span.clone())))
             }
         }
     }

@@ -29,6 +29,9 @@ pub enum CommandError {
     Aborted(Abort),
 }
 
+// Each command's result is moved through several layers, so an error must not make it larger.
+const _: () = assert!(size_of::<Option<Result<Reply>>>() == size_of::<Reply>());
+
 /// Why a transaction or script is rolled back.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize, thiserror::Error)]
 pub enum Abort {
@@ -40,7 +43,7 @@ pub enum Abort {
     Foreign(Key),
     /// Other groups have keys of the span. The request becomes a cross-shard transaction.
     #[error("ERR some of the keys belong to other groups")]
-    ForeignSpan(Span),
+    ForeignSpan(Box<Span>),
     /// The leader has not seen this script. The request is sent again with its text.
     #[error("NOSCRIPT No matching script. Please use EVAL.")]
     UnknownScript,

@@ -90,7 +90,7 @@ impl Gathered {
 
         // The reply counts only if the command has missed no key.
         match (reply, copies.missing.into_inner()) {
-            (Err(Abort::ForeignSpan(span)), _) => Ok(Try::NeedsSpan(span)),
+            (Err(Abort::ForeignSpan(span)), _) => Ok(Try::NeedsSpan(*span)),
             (Err(abort), _) => Err(abort),
             (Ok(reply), missing) if missing.is_empty() => Ok(Try::Done(reply, effects)),
             (Ok(_), missing) => Ok(Try::NeedsKeys(missing)),
@@ -150,7 +150,7 @@ impl Base for Copies<'_> {
                 Ok(())
             }
             Permission::List(span) if !self.gathered.spans.contains(span) => {
-                Err(Abort::ForeignSpan(span.clone()).into())
+                Err(Abort::ForeignSpan(Box::new(span.clone())).into())
             }
             _ => Ok(()),
         }
