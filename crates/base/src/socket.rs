@@ -76,12 +76,21 @@ impl MovableSocket {
 
 impl SharedSocket {
     /// The stream, registered with the runtime of this thread.
+    #[inline]
     fn registered(&mut self) -> io::Result<&mut TcpStream> {
-        if let Some(moving) = self.stream.take_if(|_| !self.has_moved && is_raft_thread()) {
+        if !self.has_moved && is_raft_thread() {
+            self.move_to_this_runtime()?;
+        }
+        self.stream.as_mut().ok_or_else(|| io::ErrorKind::NotConnected.into())
+    }
+
+    #[cold]
+    fn move_to_this_runtime(&mut self) -> io::Result<()> {
+        if let Some(moving) = self.stream.take() {
             self.stream = Some(TcpStream::from_std(moving.into_std()?)?);
             self.has_moved = true;
         }
-        self.stream.as_mut().ok_or_else(|| io::ErrorKind::NotConnected.into())
+        Ok(())
     }
 
     /// The bytes that wait in the kernel.
@@ -154,8 +163,9 @@ impl AsyncWrite for MovableSocket {
         true
     }
 
-    fn poll_flush(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        self.for_writing()?.as_mut().poll_flush(cx)
+    fn poll_flush(self: Pin<&mut Self>, _: &mut Context<'_>) -> Poll<io::Result<()>> {
+        // Each write goes straight to the kernel.
+        Poll::Ready(Ok(()))
     }
 
     fn poll_shutdown(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {

@@ -16,7 +16,7 @@ use std::future::poll_fn;
 use std::io;
 use std::mem::{self, MaybeUninit};
 use std::pin::{Pin, pin};
-use std::task::{Context, Poll, ready};
+use std::task::{Context, Poll, Waker, ready};
 use std::time::Duration;
 
 use bytes::BytesMut;
@@ -25,6 +25,7 @@ use keyspace::command::Command;
 use keyspace::redis::error::CommandError;
 use keyspace::redis::reply::Reply;
 use sagedb_base::limits::{BODY_LINGER_BYTES_MAX, LINGER_MAX, REQUEST_TIMEOUT_MAX};
+use sagedb_base::runtime::WakeFilter;
 use sagedb_base::socket::SocketProbe;
 use sagedb_types::error::Error;
 use sagedb_types::progress::UploadTimer;
@@ -63,6 +64,8 @@ pub(super) enum CommandBatch {
 
 pub(super) struct RespSocket<S> {
     socket: S,
+    /// The socket is asked for input both before and after the replies leave.
+    reads: WakeFilter,
     parser: Parser,
     limits: ParserLimits,
     /// Bytes that the parser has not seen yet.
@@ -140,6 +143,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> RespSocket<S> {
     pub(super) fn new(socket: S, limits: ParserLimits, unsent: OutputBuffers) -> Self {
         Self {
             socket,
+            reads: WakeFilter::default(),
             parser: Parser::default(),
             limits,
             backlog: VecDeque::new(),
@@ -309,13 +313,13 @@ impl<S: AsyncRead + AsyncWrite + Unpin> RespSocket<S> {
     fn read_ahead(&mut self, user: Option<&User>) -> bool {
         (READ_BYTES..READ_AHEAD_BYTES).contains(&self.burst_bytes)
             && self.has_capacity(user)
-            && self.try_read()
+            && self.try_read(&mut Context::from_waker(Waker::noop()))
     }
 
     /// Reads without waiting. Returns whether there were bytes. After an error, the next read or
     /// write fails, too.
-    fn try_read(&mut self) -> bool {
-        let has_read = matches!(poll_fn(|cx| self.poll_read(cx)).now_or_never(), Some(Ok(1..)));
+    fn try_read(&mut self, cx: &mut Context<'_>) -> bool {
+        let has_read = matches!(self.poll_read(cx), Poll::Ready(Ok(1..)));
         if !has_read {
             self.burst_bytes = 0;
         }
@@ -323,6 +327,13 @@ impl<S: AsyncRead + AsyncWrite + Unpin> RespSocket<S> {
     }
 
     fn poll_read(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<usize>> {
+        let mut reads = mem::take(&mut self.reads);
+        let read = reads.poll(cx, |cx| self.poll_socket(cx));
+        self.reads = reads;
+        read
+    }
+
+    fn poll_socket(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<usize>> {
         // A long argument is read directly into its own buffer, which saves a copy.
         let socket = &mut self.socket;
         let direct = if self.backlog.is_empty() {

@@ -56,7 +56,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> RespSocket<S> {
 
         if !self.has_input() {
             // What arrives before the replies leave belongs to the same pipeline.
-            self.try_read();
+            poll_fn(|cx| Poll::Ready(self.try_read(cx))).await;
         }
 
         let mut out = Encoded::with_capacity(std::mem::take(&mut self.pushed_bytes));

@@ -4,10 +4,9 @@
 //! allocates more, so it is for administration and background work, not for requests on keys.
 
 use std::pin::Pin;
-use std::sync::Arc;
 use std::task::{Context, Poll};
 
-use crate::runtime::{WakeFlag, waker_if_woken};
+use crate::runtime::WakeFilter;
 
 /// Runs futures concurrently, and returns their outputs in the order of the futures.
 pub fn join_all<I>(futures: I) -> JoinAll<I::Item>
@@ -17,7 +16,7 @@ where
 {
     let mut slots = Vec::new();
     for future in futures {
-        slots.push(Slot::Running(Box::pin(future), None));
+        slots.push(Slot::Running(Box::pin(future), WakeFilter::default()));
     }
     JoinAll { slots }
 }
@@ -29,7 +28,7 @@ pub struct JoinAll<F: Future> {
 }
 
 enum Slot<F: Future> {
-    Running(Pin<Box<F>>, Option<Arc<WakeFlag>>),
+    Running(Pin<Box<F>>, WakeFilter),
     Done(F::Output),
 }
 
@@ -42,10 +41,8 @@ impl<F: Future> Future for JoinAll<F> {
     fn poll(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Self::Output> {
         let slots = &mut self.get_mut().slots;
         for slot in &mut *slots {
-            let Slot::Running(future, flag) = slot else { continue };
-            let Some(waker) = waker_if_woken(flag, cx.waker()) else { continue };
-            let polled = future.as_mut().poll(&mut Context::from_waker(&waker));
-            if let Poll::Ready(output) = polled {
+            let Slot::Running(future, filter) = slot else { continue };
+            if let Poll::Ready(output) = filter.poll(cx, |cx| future.as_mut().poll(cx)) {
                 *slot = Slot::Done(output);
             }
         }

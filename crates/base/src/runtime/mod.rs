@@ -15,7 +15,7 @@ use std::io;
 use std::panic::resume_unwind;
 use std::pin::Pin;
 use std::sync::atomic::AtomicBool;
-use std::sync::atomic::Ordering::{Acquire, Release};
+use std::sync::atomic::Ordering::{Acquire, Relaxed, Release};
 use std::sync::{Arc, OnceLock};
 use std::task::{Context, Poll, Wake, Waker};
 
@@ -83,21 +83,44 @@ pub fn boxed_in_place<F>(make: impl FnOnce() -> F) -> Pin<Box<F>> {
 /// beside its socket, and each would take a lock for each request.
 pub fn when_woken<F: Future>(future: F) -> impl Future<Output = F::Output> + Unpin {
     let mut future = Box::pin(future);
-    let mut flag: Option<Arc<WakeFlag>> = None;
-    poll_fn(move |cx| {
-        let Some(waker) = waker_if_woken(&mut flag, cx.waker()) else { return Poll::Pending };
-        future.as_mut().poll(&mut Context::from_waker(&waker))
-    })
+    let mut filter = WakeFilter::default();
+    poll_fn(move |cx| filter.poll(cx, |cx| future.as_mut().poll(cx)))
 }
 
-/// The waker for the next poll of a future, or `None` if the future needs no poll.
-#[inline]
-fn waker_if_woken(flag: &mut Option<Arc<WakeFlag>>, task: &Waker) -> Option<Waker> {
-    if flag.as_ref().is_some_and(|flag| !flag.is_set.load(Acquire) && flag.task.will_wake(task)) {
-        return None;
+/// Skips the polls of one source of events, from when it returns `Pending` until it wakes its task.
+#[derive(Default)]
+pub struct WakeFilter(Option<(Arc<WakeFlag>, Waker)>);
+
+impl WakeFilter {
+    /// Calls `poll`, unless that is known to return `Pending`.
+    #[inline]
+    pub fn poll<T>(
+        &mut self,
+        cx: &Context<'_>,
+        poll: impl FnOnce(&mut Context<'_>) -> Poll<T>,
+    ) -> Poll<T> {
+        let (flag, waker) = match &self.0 {
+            Some(known) if known.0.task.will_wake(cx.waker()) => known,
+            _ => self.register(cx.waker()),
+        };
+        if !flag.is_set.load(Relaxed) {
+            return Poll::Pending;
+        }
+
+        // Clear the flag first, so that a wake-up during the poll is not lost.
+        flag.is_set.swap(false, Acquire);
+        let polled = poll(&mut Context::from_waker(waker));
+        if polled.is_ready() {
+            flag.is_set.store(true, Relaxed);
+        }
+        polled
     }
-    let new = Arc::new(WakeFlag { is_set: AtomicBool::new(false), task: task.clone() });
-    Some(Waker::from(Arc::clone(flag.insert(new))))
+
+    #[cold]
+    fn register(&mut self, task: &Waker) -> &(Arc<WakeFlag>, Waker) {
+        let flag = Arc::new(WakeFlag { is_set: AtomicBool::new(true), task: task.clone() });
+        self.0.insert((Arc::clone(&flag), flag.into()))
+    }
 }
 
 struct WakeFlag {
@@ -115,4 +138,36 @@ impl Wake for WakeFlag {
 /// Whether this is one of Raft's threads.
 pub(crate) fn is_raft_thread() -> bool {
     IS_RAFT_THREAD.get()
+}
+
+#[cfg(test)]
+mod tests {
+    use tokio::sync::mpsc;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn a_filter_skips_only_the_polls_between_pending_and_a_wake_up() {
+        let (sender, mut receiver) = mpsc::channel(2);
+        let mut filter = WakeFilter::default();
+        let mut polls = 0;
+        let task = poll_fn(|cx| Poll::Ready(cx.waker().clone())).await;
+        let mut poll = |task: &Waker| {
+            let polled = filter.poll(&Context::from_waker(task), |cx| {
+                polls += 1;
+                receiver.poll_recv(cx)
+            });
+            (polled, polls)
+        };
+
+        assert_eq!(poll(&task), (Poll::Pending, 1));
+        assert_eq!(poll(&task), (Poll::Pending, 1));
+
+        sender.try_send('a').expect("open");
+        sender.try_send('b').expect("open");
+        assert_eq!(poll(&task), (Poll::Ready(Some('a')), 2));
+        assert_eq!(poll(&task), (Poll::Ready(Some('b')), 3));
+        assert_eq!(poll(&task), (Poll::Pending, 4));
+        assert_eq!(poll(Waker::noop()), (Poll::Pending, 5), "another task must be registered");
+    }
 }
