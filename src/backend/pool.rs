@@ -62,6 +62,7 @@ impl Pool {
     ///
     /// # Errors
     /// As [`Pool::take_for`].
+    #[inline]
     pub(crate) fn hold(
         &self,
         held: &mut Option<Permit>,
@@ -70,7 +71,19 @@ impl Pool {
     ) -> Result<(), Error> {
         if bytes < COUNTED_BYTES_MIN {
             *held = None;
-        } else if let Some(permit) = held {
+            return Ok(());
+        }
+        self.hold_counted(held, user, bytes)
+    }
+
+    #[cold]
+    fn hold_counted(
+        &self,
+        held: &mut Option<Permit>,
+        user: Option<&User>,
+        bytes: usize,
+    ) -> Result<(), Error> {
+        if let Some(permit) = held {
             permit.resize(bytes)?;
         } else {
             *held = Some(self.take_for(user, bytes)?);

@@ -182,6 +182,16 @@ pub struct Argv {
 }
 
 impl Argv {
+    /// Looks up the command that the first argument names.
+    pub fn new(args: Arc<[Bytes]>) -> Self {
+        Self { command: args.first().and_then(|name| commands::find(name)), args }
+    }
+
+    /// For a caller that has looked up the command of the first argument.
+    pub fn of_command(command: &'static Command, args: Arc<[Bytes]>) -> Self {
+        Self { args, command: Some(command) }
+    }
+
     /// The command, if it exists.
     pub fn command(&self) -> Option<&'static Command> {
         self.command
@@ -190,8 +200,7 @@ impl Argv {
 
 impl FromIterator<Bytes> for Argv {
     fn from_iter<I: IntoIterator<Item = Bytes>>(args: I) -> Self {
-        let args: Arc<[Bytes]> = args.into_iter().collect();
-        Self { command: args.first().and_then(|name| commands::find(name)), args }
+        Self::new(args.into_iter().collect())
     }
 }
 

@@ -171,10 +171,11 @@ impl<S: AsyncRead + AsyncWrite + Unpin> RespSocket<S> {
     ) -> Option<CommandBatch> {
         self.limits = limits;
         self.memory.batch_bytes = 0;
-        let batch = self.parse(user);
-        if batch.is_some() {
+        if self.has_input()
+            && let Some(batch) = self.parse(user)
+        {
             self.memory.upload = None;
-            return batch;
+            return Some(batch);
         }
 
         // A large incomplete command holds shared memory, so its client must keep sending.
@@ -208,7 +209,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> RespSocket<S> {
         // Before the login, parse one command at a time: a login changes the limits for the
         // commands after it.
         let max = if self.limits.is_authenticated { BATCH_COMMANDS_MAX } else { 1 };
-        let mut commands = Vec::new();
+        let mut commands = Vec::with_capacity(IDLE_COMMANDS_MAX);
         while commands.len() < max && self.memory.batch_bytes < BATCH_BYTES_MAX {
             match self.parser.next(self.limits) {
                 Ok(Some(args)) => {
@@ -255,13 +256,13 @@ impl<S: AsyncRead + AsyncWrite + Unpin> RespSocket<S> {
     }
 
     /// Moves a chunk of the backlog to the parser. Returns whether there was one.
+    #[inline]
     fn feed_parser(&mut self) -> bool {
-        let chunk = self.backlog.pop_front();
+        let Some(chunk) = self.backlog.pop_front() else { return false };
         if self.backlog.is_empty() {
             self.backlog.shrink_to(READ_AHEAD_BYTES / READ_BYTES);
         }
 
-        let Some(chunk) = chunk else { return false };
         self.parser.received.extend_from_slice(&chunk);
         true
     }
@@ -269,7 +270,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> RespSocket<S> {
     /// Whether anything has arrived after the last batch.
     pub(super) fn has_input(&self) -> bool {
         !self.parser.is_empty()
-            || self.backlog.front().is_some_and(|chunk| !chunk.is_empty())
+            || !self.backlog.is_empty()
             || self.parse_error.is_some()
             || matches!(self.intake, Intake::Shedding { unanswered: 1.. })
     }
@@ -366,6 +367,9 @@ impl<S: AsyncRead + AsyncWrite + Unpin> RespSocket<S> {
         let used = self.backlog.back().map_or(0, |chunk| chunk.len() % READ_BYTES);
         let mut read = ReadBuf::uninit(&mut space[used..]);
         ready!(Pin::new(&mut self.socket).poll_read(cx, &mut read))?;
+        if read.filled().is_empty() {
+            return Poll::Ready(Ok(0));
+        }
 
         // The bytes go to the parser until its buffer is full, and then to the backlog.
         if self.backlog.back().unwrap_or(&self.parser.received).len() >= READ_BYTES {
@@ -431,6 +435,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> RespSocket<S> {
     ///
     /// # Errors
     /// [`Error::Overloaded`] if the budget is exhausted.
+    #[inline]
     fn charge_memory(&mut self, user: Option<&User>) -> Result<(), Error> {
         let bytes = self.memory.batch_bytes + self.parser.held_bytes() + self.backlog_bytes();
         RECEIVED.hold(&mut self.memory.permit, user, bytes)

@@ -27,6 +27,9 @@ use crate::command::Flag::{
 };
 use crate::command::{Access, Command, Keys};
 
+/// No command has a longer name.
+const NAME_BYTES_MAX: usize = 24;
+
 /// All commands, by name.
 static TABLE: LazyLock<FxHashMap<&'static [u8], &'static Command>> = LazyLock::new(|| {
     let all = [
@@ -47,6 +50,16 @@ static TABLE: LazyLock<FxHashMap<&'static [u8], &'static Command>> = LazyLock::n
         SESSION,
     ];
     all.into_iter().flatten().map(|command| (command.name.as_bytes(), command)).collect()
+});
+
+/// All commands by the two spellings that programs use: in lower and in upper case.
+static SPELLINGS: LazyLock<FxHashMap<Box<[u8]>, &'static Command>> = LazyLock::new(|| {
+    let mut spellings = FxHashMap::default();
+    for (name, command) in &*TABLE {
+        spellings.insert(Box::from(*name), *command);
+        spellings.insert(name.to_ascii_uppercase().into(), *command);
+    }
+    spellings
 });
 
 /// The subcommands of `CLIENT` that clients send when they connect.
@@ -100,12 +113,19 @@ const SESSION: &[Command] = &[
 
 /// The command with this name, in any case.
 pub fn find(name: &[u8]) -> Option<&'static Command> {
-    let mut lower = [0; 24];
-    let lower = lower.get_mut(..name.len())?;
-    for (lower, byte) in lower.iter_mut().zip(name) {
-        *lower = byte.to_ascii_lowercase();
+    match find_exact(name) {
+        Some((_, command)) => Some(command),
+        None if name.len() > NAME_BYTES_MAX => None,
+        None => TABLE.get(&name.to_ascii_lowercase()[..]).copied(),
     }
-    TABLE.get(&*lower).copied()
+}
+
+/// The command with this name in lower or upper case, and a static copy of that name.
+pub fn find_exact(name: &[u8]) -> Option<(&'static [u8], &'static Command)> {
+    if name.len() > NAME_BYTES_MAX {
+        return None;
+    }
+    SPELLINGS.get_key_value(name).map(|(name, command)| (&**name, *command))
 }
 
 /// All commands, in no order.

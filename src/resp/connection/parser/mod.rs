@@ -85,6 +85,8 @@ pub(crate) struct Parser {
     pub(crate) received: BytesMut,
     /// Each has an allocation of its own, so that a stored value keeps no larger buffer in memory.
     args: Vec<Bytes>,
+    /// The command that the first of them names, if that is known already.
+    command: Option<&'static Command>,
     /// The number of arguments still to be read.
     missing: usize,
     /// The argument that is being read: the number of its missing bytes, and its bytes so far.
@@ -164,12 +166,16 @@ impl Parser {
         }
 
         self.bytes = 0;
+        let command = self.command.take();
         if let Some(error) = self.skipping.take() {
             return Err(ParseError::Skipped(error));
         }
         let args = self.args.drain(..).collect();
         self.args.shrink_to(ARGUMENTS_KEPT);
-        check_name(args).map(Some)
+        match command {
+            Some(command) => Ok(Some(Argv::of_command(command, args))),
+            None => check_name(Argv::new(args)).map(Some),
+        }
     }
 
     /// Continues reading a bulk string. Returns whether it is complete.
@@ -181,7 +187,14 @@ impl Parser {
             if self.skipping.is_none()
                 && let Some((argument, [b'\r', b'\n', rest @ ..])) = input.split_at_checked(length)
             {
-                self.push(Box::<[u8]>::from(argument).into());
+                let known =
+                    if self.args.is_empty() { commands::find_exact(argument) } else { None };
+                if let Some((name, command)) = known {
+                    self.command = Some(command);
+                    self.push(Bytes::from_static(name));
+                } else {
+                    self.push(Box::<[u8]>::from(argument).into());
+                }
                 *input = rest;
                 return Ok(true);
             }
@@ -341,6 +354,24 @@ fn inline(input: &mut &[u8], limits: ParserLimits) -> Result<Option<Argv>, Parse
 /// The number after the first byte of a line, if the whole line has arrived.
 #[inline]
 fn number(
+    input: &mut &[u8],
+    too_long: &'static str,
+    invalid: &'static str,
+) -> Result<Option<i64>, ParseError> {
+    // Most lengths have one or two digits.
+    let short = match *input {
+        [_, ones @ b'0'..=b'9', b'\r', b'\n', rest @ ..] => Some((ones - b'0', rest)),
+        [_, tens @ b'1'..=b'9', ones @ b'0'..=b'9', b'\r', b'\n', rest @ ..] => {
+            Some((10 * (tens - b'0') + (ones - b'0'), rest))
+        }
+        _ => None,
+    };
+    let Some((number, rest)) = short else { return any_number(input, too_long, invalid) };
+    *input = rest;
+    Ok(Some(number.into()))
+}
+
+fn any_number(
     input: &mut &[u8],
     too_long: &'static str,
     invalid: &'static str,
