@@ -31,6 +31,7 @@ use crate::resp::{errors, reference};
 pub(super) struct Admission {
     args: Argv,
     command: &'static Command,
+    /// The last check that has begun.
     stage: Stage,
     /// The outcome of [`Stage::Script`]: the call with its script, or why the lookup has failed.
     /// `None` if no script was looked up for the call.
@@ -40,13 +41,13 @@ pub(super) struct Admission {
 /// The checks, in their order.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Stage {
+    Received,
     Users,
     Rights,
     Slot,
     Memory,
     Script,
     Pause,
-    Passed,
 }
 
 impl Admission {
@@ -55,16 +56,13 @@ impl Admission {
         if self.stage > Stage::Rights { Some(&self.args) } else { None }
     }
 
-    /// Moves on to the next check.
-    fn pass(&mut self) {
-        self.stage = match self.stage {
-            Stage::Users => Stage::Rights,
-            Stage::Rights => Stage::Slot,
-            Stage::Slot => Stage::Memory,
-            Stage::Memory => Stage::Script,
-            Stage::Script => Stage::Pause,
-            Stage::Pause | Stage::Passed => Stage::Passed,
-        };
+    /// Moves on to a check. Returns `false` if the command has passed that check before.
+    fn enters(&mut self, stage: Stage) -> bool {
+        let is_new = self.stage < stage;
+        if is_new {
+            self.stage = stage;
+        }
+        is_new
     }
 }
 
@@ -88,7 +86,7 @@ impl Session {
 
         match self.find(&args, node) {
             Ok(command) => {
-                self.check(Admission { args, command, stage: Stage::Users, script: None }, node);
+                self.check(Admission { args, command, stage: Stage::Received, script: None }, node);
             }
             Err(error) => self.reject(args, error.into(), node),
         }
@@ -118,32 +116,18 @@ impl Session {
             return self.reject(call.args, refusal, node);
         }
 
-        call.pass();
         self.check(call, node);
     }
 
     /// Runs the remaining checks, until one has to wait or fails, or all have passed.
     fn check(&mut self, mut call: Admission, node: &NodeView) {
-        loop {
-            let Admission { args, command, stage, .. } = &call;
-            let verdict = match stage {
-                Stage::Users if needs_users(command, args, node) => Ok(Some(Check::LoadUsers)),
-                Stage::Users => Ok(None),
-                Stage::Rights => self.check_rights(command, args, node),
-                Stage::Slot => self.check_slot(command, args, node),
-                Stage::Memory => self.check_memory(command, args),
-                Stage::Script => Ok(self.check_script(command, args)),
-                Stage::Pause => Ok(self.check_pause(&call, node)),
-                Stage::Passed => break,
-            };
-            match verdict {
-                Ok(None) => call.pass(),
-                Ok(Some(check)) => {
-                    self.admitting = Some(call);
-                    return self.decided.push_back(Action::Check(check));
-                }
-                Err(refusal) => return self.reject(call.args, refusal, node),
+        match self.pass_checks(&mut call, node) {
+            Ok(None) => {}
+            Ok(Some(check)) => {
+                self.admitting = Some(call);
+                return self.decided.push_back(Action::Check(check));
             }
+            Err(refusal) => return self.reject(call.args, refusal, node),
         }
 
         // The command is admitted.
@@ -156,6 +140,39 @@ impl Session {
             Ok((source, unit)) => self.push(args, source, unit, node),
             Err(refusal) => self.reject(args, refusal, node),
         }
+    }
+
+    /// Advances the stage of a command up to the first check that doesn't pass.
+    fn pass_checks(&mut self, call: &mut Admission, node: &NodeView) -> Verdict {
+        let command = call.command;
+
+        if call.enters(Stage::Users) && needs_users(command, &call.args, node) {
+            return Ok(Some(Check::LoadUsers));
+        }
+        if call.enters(Stage::Rights) {
+            self.check_rights(command, &call.args, node)?;
+        }
+        if call.enters(Stage::Slot)
+            && let Some(check) = self.check_slot(command, &call.args, node)?
+        {
+            return Ok(Some(check));
+        }
+        if call.enters(Stage::Memory)
+            && let Some(check) = self.check_memory(command, &call.args)?
+        {
+            return Ok(Some(check));
+        }
+        if call.enters(Stage::Script)
+            && let Some(check) = self.check_script(command, &call.args)
+        {
+            return Ok(Some(check));
+        }
+        if call.enters(Stage::Pause)
+            && let Some(check) = self.check_pause(call, node)
+        {
+            return Ok(Some(check));
+        }
+        Ok(None)
     }
 
     /// Refuses a command at a node without a quorum.
@@ -198,7 +215,12 @@ impl Session {
         Ok(command)
     }
 
-    fn check_rights(&mut self, command: &Command, args: &Argv, node: &NodeView) -> Verdict {
+    fn check_rights(
+        &mut self,
+        command: &Command,
+        args: &Argv,
+        node: &NodeView,
+    ) -> Result<(), Refusal> {
         // If no password is needed, the first command logs the client in.
         if self.context.login.is_none()
             && let Some(login) = node.users.anonymous()
@@ -215,7 +237,7 @@ impl Session {
 
         // The users of the cluster may allow what the provisional ones deny.
         let cause = if node.has_loaded_users { Cause::Client } else { Cause::Server };
-        checked.map(|()| None).map_err(|error| Refusal { cause, error })
+        checked.map_err(|error| Refusal { cause, error })
     }
 
     /// Checks a call against the rules of the client's user.
@@ -342,6 +364,7 @@ impl Session {
     }
 
     /// Adds a command to those that wait for their replies.
+    #[inline]
     fn push(&mut self, args: Argv, source: Source, unit: Option<Unit>, node: &NodeView) {
         if node.is_tracking {
             let is_in_transaction = self.queue.is_some();

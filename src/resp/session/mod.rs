@@ -405,7 +405,9 @@ impl Session {
             } else {
                 // An idle connection holds no large buffers.
                 self.received = VecDeque::new();
-                self.decided = VecDeque::new();
+                if self.decided.capacity() > 0 {
+                    self.decided = VecDeque::new();
+                }
                 self.replies.release();
                 return None;
             }
@@ -475,10 +477,14 @@ impl Session {
 
     /// Applies changes of the client's user (rule 4).
     fn follow_users(&mut self, node: &NodeView) {
-        if self.users_version == Some(node.users_version) {
-            return;
+        if self.users_version != Some(node.users_version) {
+            self.users_version = Some(node.users_version);
+            self.renew_login(node);
         }
-        self.users_version = Some(node.users_version);
+    }
+
+    #[cold]
+    fn renew_login(&mut self, node: &NodeView) {
         if self.is_closed() {
             return;
         }

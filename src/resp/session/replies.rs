@@ -76,6 +76,7 @@ impl Replies {
         self.mode.is_off
     }
 
+    #[inline]
     pub(super) fn push(&mut self, args: Argv, source: Source, unit: Option<Unit>) {
         self.pending.push_back((args, source));
         if let Some(unit) = unit {
@@ -108,8 +109,7 @@ impl Replies {
 
     /// The admitted commands that have yet to execute, including those in transactions.
     pub(super) fn unexecuted_commands(&self) -> impl Iterator<Item = &Argv> {
-        let has_result = |unit: usize| self.results.get(unit).is_some_and(Option::is_some);
-        let units = (self.next..self.units.len()).filter(move |unit| !has_result(*unit));
+        let units = (self.next..self.units.len()).filter(|unit| !self.has_result(*unit));
         let calls = units.flat_map(|unit| self.units[unit].calls()).map(|call| &call.args);
 
         let local = self.pending.iter().flat_map(|(args, source)| match source {
@@ -120,8 +120,13 @@ impl Replies {
         calls.chain(local)
     }
 
+    fn has_result(&self, unit: usize) -> bool {
+        self.results.get(unit).is_some_and(Option::is_some)
+    }
+
     /// The units that execute next: all up to the first one that has a result already. For example,
     /// if only `c` of `a b c d` has a result, these are `a b`.
+    #[inline]
     fn unexecuted(&self) -> &[Unit] {
         let executed = self.results.iter().skip(self.next).position(Option::is_some);
         let end = match executed {
@@ -146,6 +151,7 @@ impl Replies {
     }
 
     /// The result of the next unit, if it has executed.
+    #[inline]
     pub(super) fn take_result(&mut self) -> Option<UnitResult> {
         let result = self.results.get_mut(self.next)?.take()?;
         self.next += 1;
@@ -190,8 +196,13 @@ impl Session {
 
     /// Takes the next step towards the reply of the first command.
     pub(super) fn advance(&mut self) -> Option<Action> {
-        let (args, source) = self.replies.pending.pop_front()?;
+        if let (_, Source::Unit) = self.replies.pending.front()?
+            && !self.replies.has_result(self.replies.next)
+        {
+            return Some(Action::Execute);
+        }
 
+        let (args, source) = self.replies.pending.pop_front()?;
         if self.replies.is_empty() && !matches!(source, Source::Exec(_)) {
             self.replies.transaction_bytes = 0;
         }
@@ -199,10 +210,10 @@ impl Session {
         let (source, action) = match source {
             Source::Known(result) => return Some(self.answer(args, result, false)),
             Source::Done(result) => return Some(self.answer(args, result, true)),
-            Source::Unit => match self.replies.take_result() {
-                Some(result) => return Some(self.answer(args, result, true)),
-                None => (Source::Unit, Some(Action::Execute)),
-            },
+            Source::Unit => {
+                let result = self.replies.take_result().expect("the unit has executed");
+                return Some(self.answer(args, result, true));
+            }
             Source::Exec(committing) => self.commit(committing),
             Source::Watch(keys) => {
                 (Source::Watch(keys.clone()), Some(Action::Run(Request::Stamps(keys))))
@@ -289,6 +300,7 @@ impl Session {
         Some(Ok(Reply::OK))
     }
 
+    #[inline]
     fn answer(&mut self, args: Argv, result: UnitResult, was_executed: bool) -> Action {
         // Clients always get the confirmations of subscriptions. A transaction with `CLIENT REPLY`
         // has already left out what is muted.
