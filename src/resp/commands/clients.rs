@@ -66,9 +66,8 @@ pub(in crate::resp) struct ClientInfo {
     pub(in crate::resp) unblock: Option<mpsc::Sender<Reply>>,
     /// The invalidations for this client's cache, or for clients that redirect to this one.
     pub(super) invalidations: Arc<Invalidations>,
-    /// The last command, and when it came.
-    pub(super) command: &'static str,
-    pub(super) active: Instant,
+    /// The last command, and when it came. Clones share it, so that a command locks no table.
+    pub(super) last_command: Arc<Mutex<Option<(&'static str, Instant)>>>,
     pub(super) connected: Instant,
     /// Closes the connection.
     pub(in crate::resp) closing: CancellationToken,
@@ -93,8 +92,7 @@ impl ClientInfo {
             is_tracking: false,
             unblock: None,
             invalidations: Arc::default(),
-            command: "NULL",
-            active: now,
+            last_command: Arc::default(),
             connected: now,
             closing: CancellationToken::new(),
             may_be_silent,
@@ -125,10 +123,11 @@ impl ClientInfo {
 
 impl fmt::Display for ClientInfo {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Self { id, name, library, database, command, .. } = self;
+        let Self { id, name, library, database, .. } = self;
+        let (command, active) = self.last_command.lock().unwrap_or(("NULL", self.connected));
         let ClientEndpoint { remote: address, local, .. } = self.endpoint;
         let age = self.connected.elapsed().as_secs();
-        let idle = self.active.elapsed().as_secs();
+        let idle = active.elapsed().as_secs();
         let flags = if self.unblock.is_some() {
             'b'
         } else if self.is_subscribed {

@@ -125,7 +125,7 @@ impl<K: RedisKv> Client<K> {
     pub(super) fn switch_to(&mut self, login: Option<Login>) {
         match login {
             Some(login) if self.about().can_become(&login) => {
-                self.context.log_in(login.clone());
+                self.change_context(|context| context.log_in(login.clone()));
                 self.changes.push(Change::Login(login));
             }
             _ => self.changes.push(Change::Quit),

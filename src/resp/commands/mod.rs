@@ -31,6 +31,7 @@ use keyspace::redis::error::CommandError;
 use keyspace::redis::reply::{Protocol, Reply};
 use parking_lot::Mutex;
 use sagedb_protocol::peer::clients::ClientsRequest;
+use sagedb_protocol::redis::RedisClient;
 use sagedb_protocol::redis::{Argv, UnitResult};
 use sagedb_types::deadline::Deadline;
 use sagedb_types::slow_disks::request_timeout;
@@ -62,6 +63,8 @@ pub(super) use self::record::Elapsed;
 pub(super) struct Client<K> {
     pub(super) server: Arc<RespServer<K>>,
     context: Context,
+    /// The client as leaders see it. It follows `context`.
+    sender: Arc<RedisClient>,
     /// What the last command has changed about the context.
     pub(super) changes: Vec<Change>,
     /// What `CLIENT LIST` shows; see [`Client::about`].
@@ -107,6 +110,7 @@ impl<K: RedisKv> Client<K> {
         let id = server.client_id_base + server.last_client.fetch_add(1, Relaxed) + 1;
         Self {
             subscriber: Arc::new(Subscriber::new(&server.broker)),
+            sender: Self::sender_of(&server, &Context::default()),
             server,
             context: Context::default(),
             changes: Vec::new(),
@@ -124,6 +128,19 @@ impl<K: RedisKv> Client<K> {
         }
     }
 
+    fn change_context(&mut self, change: impl FnOnce(&mut Context)) {
+        change(&mut self.context);
+        self.sender = Self::sender_of(&self.server, &self.context);
+    }
+
+    fn sender_of(server: &RespServer<K>, context: &Context) -> Arc<RedisClient> {
+        Arc::new(RedisClient {
+            user: context.user().cloned(),
+            value_bytes_max: server.options.max_value_bytes,
+            is_importing: context.is_importing,
+        })
+    }
+
     /// Starts a batch of commands, and publishes the last one for `CLIENT LIST`.
     pub(super) fn begin_batch(&mut self, last: Option<&Argv>, now: Instant) {
         self.shard = self.local_shard();
@@ -138,13 +155,12 @@ impl<K: RedisKv> Client<K> {
             },
             Run::Function(_) | Run::Script => command.name,
         };
-        self.about.command = name;
-        self.about.active = now;
 
-        let mut clients = self.server.clients.lock();
-        let shown = clients.entry(self.about.id).or_insert_with(|| self.about());
-        shown.command = name;
-        shown.active = now;
+        // A client is listed from its first command on.
+        let previous = self.about.last_command.lock().replace((name, now));
+        if previous.is_none() {
+            self.publish_info();
+        }
     }
 
     /// Tells the session about the node and the client.
@@ -169,15 +185,21 @@ impl<K: RedisKv> Client<K> {
     }
 
     /// Tells the session about the users, if they have changed.
+    #[inline]
     pub(super) fn describe_users(&self, node: &mut NodeView) {
         let users = &self.server.options.users;
         node.has_loaded_users = users.is_loaded();
         let version = users.version();
         if version != node.users_version {
-            node.users_version = version;
-            node.users = users.table();
-            node.is_revoked = self.server.is_revoked(self.about.id);
+            self.describe_new_users(node, version);
         }
+    }
+
+    #[cold]
+    fn describe_new_users(&self, node: &mut NodeView, version: u64) {
+        node.users_version = version;
+        node.users = self.server.options.users.table();
+        node.is_revoked = self.server.is_revoked(self.about.id);
     }
 
     fn local_shard(&self) -> Option<LocalShard> {
@@ -187,7 +209,7 @@ impl<K: RedisKv> Client<K> {
     pub(super) fn record_notice(&mut self, notice: Notice) {
         match notice {
             Notice::Context(context) => {
-                self.context = context;
+                self.change_context(|own| *own = context);
                 self.publish_info();
             }
             Notice::Admitted(args) => {

@@ -1,13 +1,12 @@
 //! Sends a client's commands on keys to their leaders, or tells it where to send them.
 
-use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 
 use keyspace::command::Access;
 use keyspace::redis::error::CommandError;
 use keyspace::redis::reply::Reply;
 use sagedb_base::limits::ROUTE_PAUSE_MAX;
-use sagedb_protocol::redis::{RedisClient, Unit, UnitResult};
+use sagedb_protocol::redis::{Unit, UnitResult};
 use sagedb_types::deadline::Deadline;
 use sagedb_types::error::Error;
 use sagedb_types::key::Key;
@@ -33,7 +32,7 @@ impl<K: RedisKv> Client<K> {
 
         let tracked = self.track_write(units);
         let origin = Origin {
-            client: &self.sender(),
+            client: &self.sender,
             published: &self.published,
             receipt: tracked.as_ref().map(|write| &write.receipt),
             is_routed,
@@ -62,7 +61,9 @@ impl<K: RedisKv> Client<K> {
         for (unit, result) in units.iter().zip(&mut executed) {
             if let Some(Ok(reply)) = result {
                 self.receive_pop(reply);
-                self.count_receivers(unit, reply);
+                if unit.may_publish() {
+                    self.count_receivers(unit, reply);
+                }
             }
         }
         (executed, reserved.unwrap_or_default())
@@ -134,13 +135,6 @@ impl<K: RedisKv> Client<K> {
 
         self.server.forwarded.fetch_add(1, Relaxed);
         Ok(())
-    }
-
-    /// The client as leaders see it.
-    pub(super) fn sender(&self) -> Arc<RedisClient> {
-        let user = self.shared_user();
-        let value_bytes_max = self.server.options.max_value_bytes;
-        Arc::new(RedisClient { user, value_bytes_max, is_importing: self.context.is_importing })
     }
 
     /// Makes `PUBLISH` return the number of receivers, which the leader doesn't know.

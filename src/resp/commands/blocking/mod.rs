@@ -13,6 +13,7 @@ pub(in crate::resp) mod wait_queue;
 
 use std::future::pending;
 use std::pin::pin;
+use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
@@ -296,7 +297,7 @@ impl<K: RedisKv> Client<K> {
 
             tokio::select! {
                 biased;
-                outcome = self.server.kv.park(self.sender(), call, parking) => outcome,
+                outcome = self.server.kv.park(Arc::clone(&self.sender), call, parking) => outcome,
                 () = overdue => ParkOutcome::Unknown,
             }
         };
@@ -355,7 +356,8 @@ impl<K: RedisKv> Client<K> {
     pub(in crate::resp) fn authorize_again(&mut self, args: &Argv) -> Result<(), CommandError> {
         let Some(login) = &self.context.login else { return Ok(()) };
         let revoked = || CommandError::Refused("NOAUTH Authentication required.".into());
-        self.context.log_in(self.server.options.users.table().renew(login).ok_or_else(revoked)?);
+        let login = self.server.options.users.table().renew(login).ok_or_else(revoked)?;
+        self.change_context(|context| context.log_in(login));
 
         let (Some(user), Some(command)) = (self.user(), args.command()) else { return Ok(()) };
         user.check_call(command, args).map_err(|denial| self.deny(denial))
