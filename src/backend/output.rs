@@ -93,8 +93,8 @@ pub(crate) struct ReplyReader {
 
 impl ReplyReader {
     /// Records that the socket has taken more bytes.
-    pub(crate) fn progress(&self) {
-        *self.read_at.lock() = Some(Instant::now());
+    pub(crate) fn progress(&self, now: Instant) {
+        *self.read_at.lock() = Some(now);
     }
 }
 
@@ -291,7 +291,7 @@ mod tests {
         let _held = [hold(0, 10), hold(1, 80), hold(2, 70)];
         sleep(GRACE / 2).await;
         assert_eq!(disconnected(), [false; 4]);
-        clients[1].progress();
+        clients[1].progress(Instant::now());
         sleep(GRACE * 3 / 4).await;
         assert_eq!(disconnected(), [false, false, true, false]);
 

@@ -323,9 +323,13 @@ impl<P: Peers> Kv for Coordinator<P> {
 }
 
 impl<P: Peers> RedisKv for Coordinator<P> {
-    async fn execute(&self, origin: Origin<'_>, units: &[Unit]) -> Vec<Option<UnitResult>> {
-        let deadline = origin.deadline.earlier_by(ROUTE_MARGIN);
-        self.router.execute(Origin { deadline, ..origin }, units).await
+    fn execute(
+        &self,
+        origin: Origin<'_>,
+        units: &[Unit],
+    ) -> impl Future<Output = Vec<Option<UnitResult>>> + Send {
+        // No margin is needed, because no caller stops waiting at the deadline.
+        self.router.execute(origin, units)
     }
 
     async fn park(

@@ -10,6 +10,7 @@ use sagedb_base::presence::PresenceMonitor;
 use sagedb_base::tls::Tls;
 use sagedb_rpc::PeerGate;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
+use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
@@ -83,33 +84,35 @@ pub(super) struct Tracked<S> {
 }
 
 impl<S> Tracked<S> {
+    #[inline]
     fn record_sent(&self, sent: usize) {
         if let Some(connection) = self.connection.upgrade() {
-            connection.record_activity();
-            connection.reader.progress();
+            let now = Instant::now();
+            connection.record_activity(now);
+            connection.reader.progress(now);
         }
         self.traffic.sent_bytes.inc_by(sent as u64);
     }
 }
 
 impl<S: AsyncRead + Unpin> AsyncRead for Tracked<S> {
+    #[inline]
     fn poll_read(
         mut self: Pin<&mut Self>,
         cx: &mut Context<'_>,
         buf: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
         let before = buf.filled().len();
-        let polled = if self.first.is_empty() {
-            Pin::new(&mut self.socket).poll_read(cx, buf)
+        if self.first.is_empty() {
+            ready!(Pin::new(&mut self.socket).poll_read(cx, buf))?;
         } else {
             let length = self.first.len().min(buf.remaining());
             buf.put_slice(&self.first.split_to(length));
-            Poll::Ready(Ok(()))
-        };
+        }
 
         let received = buf.filled().len() - before;
         self.traffic.received_bytes.inc_by(received as u64);
-        polled
+        Poll::Ready(Ok(()))
     }
 }
 

@@ -39,6 +39,7 @@ impl Deadline {
     }
 
     /// As [`Deadline::sliding`], for a caller that has read [`host::now`] already.
+    #[inline]
     pub fn sliding_from(now: Instant, timeout: Duration) -> Self {
         Self { window_ms: whole_ms(timeout), ..Self::at(now + timeout) }
     }
@@ -84,6 +85,7 @@ impl Deadline {
 
     /// The deadline for waiting in a queue: [`SOFT_EXTENSION`] later if this one is soft.
     #[must_use]
+    #[inline]
     pub fn hard(self) -> Self {
         if !self.is_soft {
             return self;
@@ -94,15 +96,19 @@ impl Deadline {
     }
 
     /// The deadline as an instant. A sliding one may move later; `sagedb_rpc::within` follows it.
+    #[inline]
     pub fn instant(self) -> Instant {
-        if self.is_sliding()
-            && let Some(until) = progress::delayed_until()
-            && until + self.window() > self.at
-        {
-            let restart = until.min(host::now());
-            return (restart + self.window()).clamp(self.at, self.at + progress::DELAY_MAX);
+        match progress::delayed_until() {
+            Some(until) if self.is_sliding() => self.delayed(until),
+            _ => self.at,
         }
-        self.at
+    }
+
+    /// The instant of a sliding deadline, if slow transfers make progress `until` this time.
+    #[cold]
+    fn delayed(self, until: Instant) -> Instant {
+        let restart = until.min(host::now());
+        (restart + self.window()).clamp(self.at, self.at + progress::DELAY_MAX)
     }
 
     /// The remaining time; zero after the deadline.
@@ -151,6 +157,7 @@ impl Deadline {
 }
 
 /// A timeout in whole milliseconds, for another process.
+#[inline]
 pub fn whole_ms(timeout: Duration) -> u32 {
     u32::try_from(timeout.as_millis()).unwrap_or(u32::MAX)
 }

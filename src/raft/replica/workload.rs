@@ -35,7 +35,7 @@ pub(crate) struct Workload {
 
 #[derive(Default)]
 struct RateMeter {
-    window_start: Option<Instant>,
+    window_end: Option<Instant>,
     operations: u64,
     /// Operations per second in the last complete window.
     rate: u64,
@@ -61,11 +61,11 @@ impl Workload {
     /// Counts operations of clients.
     pub(crate) fn count(&self, operations: usize, now: Instant) {
         let mut meter = self.meter.lock();
-        let window_start = *meter.window_start.get_or_insert(now);
-        let elapsed = now.saturating_duration_since(window_start);
-        if elapsed >= RATE_WINDOW {
+        let window_end = *meter.window_end.get_or_insert_with(|| now + RATE_WINDOW);
+        if now >= window_end {
+            let elapsed = RATE_WINDOW + (now - window_end);
             let rate = meter.operations * 1000 / elapsed.as_millis().try_into().unwrap_or(u64::MAX);
-            *meter = RateMeter { window_start: Some(now), operations: 0, rate };
+            *meter = RateMeter { window_end: Some(now + RATE_WINDOW), operations: 0, rate };
         }
         meter.operations += operations as u64;
     }

@@ -104,7 +104,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> RespSocket<S> {
                 IoProgress::Wrote(bytes) => {
                     out.advance(bytes);
                     wrote_at = Instant::now();
-                    reader.progress();
+                    reader.progress(wrote_at);
                 }
                 IoProgress::Read(bytes) => is_open = bytes > 0,
                 IoProgress::Flushed => return Ok(()),

@@ -62,8 +62,8 @@ pub(super) struct Driver<K, S> {
     took: Elapsed,
     /// When the last request ended, or the batch began if that is later.
     now: Instant,
-    /// When the connection last yielded to other tasks.
-    yielded: Instant,
+    /// When the connection's [`TIME_SLICE`] ends.
+    yield_at: Instant,
 }
 
 impl<K: RedisKv, S: AsyncRead + AsyncWrite + Unpin> Driver<K, S> {
@@ -100,7 +100,7 @@ impl<K: RedisKv, S: AsyncRead + AsyncWrite + Unpin> Driver<K, S> {
             may_have_written: false,
             took: Elapsed::default(),
             now,
-            yielded: now,
+            yield_at: now,
         }
     }
 
@@ -210,7 +210,7 @@ impl<K: RedisKv, S: AsyncRead + AsyncWrite + Unpin> Driver<K, S> {
     ) -> io::Result<Option<Disconnect>> {
         self.now = host::now();
         self.presence().record_arrival(self.now);
-        self.yielded = self.now;
+        self.yield_at = self.now + TIME_SLICE;
         self.is_late = false;
         self.barriers = Barriers::default();
 
@@ -577,9 +577,9 @@ impl<K: RedisKv, S: AsyncRead + AsyncWrite + Unpin> Driver<K, S> {
         }
 
         // A pipeline of CPU-heavy commands, such as `HSCAN`, must not starve other tasks.
-        if self.now > self.yielded && self.now - self.yielded > TIME_SLICE {
+        if self.now > self.yield_at {
             yield_now().await;
-            self.yielded = host::now();
+            self.yield_at = host::now() + TIME_SLICE;
         }
 
         if is_muted {

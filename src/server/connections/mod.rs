@@ -15,10 +15,11 @@
 
 pub(super) mod open_files;
 
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
+use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::sync::{Arc, LazyLock, OnceLock};
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::{Instant, sleep, timeout};
 
@@ -133,7 +134,7 @@ impl ConnectionLimiter {
                     opened: Instant::now(),
                     has_request: AtomicBool::new(false),
                     is_authenticated: AtomicBool::new(false),
-                    last_active_ms: AtomicU64::new(0),
+                    last_active: Mutex::new(Instant::now()),
                     may_be_silent: Arc::default(),
                     reader: Arc::default(),
                     client: OnceLock::new(),
@@ -152,8 +153,8 @@ pub(super) struct ConnectionState {
     opened: Instant,
     has_request: AtomicBool,
     is_authenticated: AtomicBool,
-    /// When the last request came or a part of a response was sent, in milliseconds after `opened`.
-    last_active_ms: AtomicU64,
+    /// When the last request came or a part of a response was sent.
+    last_active: Mutex<Instant>,
     /// Whether the client is subscribed or blocked, and so exempt from the idle timeout.
     pub(super) may_be_silent: Arc<AtomicBool>,
     pub(super) reader: Arc<ReplyReader>,
@@ -210,13 +211,12 @@ impl ConnectionState {
     /// Records a request.
     pub(super) fn record_request(&self) {
         self.has_request.store(true, Relaxed);
-        self.record_activity();
+        self.record_activity(Instant::now());
     }
 
     /// Records activity: a request has arrived, or part of a response was sent.
-    pub(super) fn record_activity(&self) {
-        let elapsed = u64::try_from(self.opened.elapsed().as_millis()).unwrap_or(u64::MAX);
-        self.last_active_ms.store(elapsed, Relaxed);
+    pub(super) fn record_activity(&self, now: Instant) {
+        *self.last_active.lock() = now;
     }
 
     /// How long the connection has been idle.
@@ -224,8 +224,7 @@ impl ConnectionState {
         if self.may_be_silent.load(Relaxed) {
             return Duration::ZERO;
         }
-        let last_active = Duration::from_millis(self.last_active_ms.load(Relaxed));
-        self.opened.elapsed().saturating_sub(last_active)
+        self.last_active.lock().elapsed()
     }
 
     /// The time until the connection may be evicted. Activity protects only a client.
@@ -315,7 +314,7 @@ mod tests {
         assert!(!next.become_client().await, "both have been active lately");
         for _ in 0..10 {
             advance(CLIENT_SILENCE_MIN / 2).await;
-            active.record_activity();
+            active.record_activity(Instant::now());
         }
         assert!(!serving.iter().any(JoinHandle::is_finished), "no connection needs a slot");
         assert!(next.become_client().await);

@@ -20,6 +20,7 @@ use sagedb_protocol::redis::{Pipeline, Query, Unit};
 use sagedb_rpc::gather;
 use sagedb_types::deadline::Deadline;
 use sagedb_types::error::Error;
+use sagedb_types::host;
 use sagedb_types::ids::GroupId;
 use tokio::sync::oneshot;
 
@@ -87,7 +88,7 @@ impl<P: Peers> Multiplexer<P> {
 
         // A shared request has one deadline. So a client with little time left doesn't share: it
         // would make the others time out, too.
-        let is_late = deadline.left() < REQUEST_TIMEOUT_DEFAULT * 9 / 10;
+        let is_late = deadline.instant() < host::now() + REQUEST_TIMEOUT_DEFAULT * 9 / 10;
         let calls = pipeline.units.iter().flat_map(Unit::calls);
         let scripts = calls
             .filter_map(|call| call.args.command())
