@@ -4,9 +4,13 @@
 //! runs a simulated process: time is virtual, all randomness comes from one seed, and no work moves
 //! to another thread. That is no cargo feature, so that the tests don't build the program again.
 
+use std::cell::RefCell;
 use std::ops::Deref;
 use std::sync::OnceLock;
 use std::time::Instant;
+
+use rand::rngs::SmallRng;
+use rand::{Rng, SeedableRng};
 
 /// The machine of a simulated process.
 pub trait Host {
@@ -95,9 +99,12 @@ pub fn random() -> u64 {
     getrandom::u64().expect("the operating system has randomness")
 }
 
-/// 64 random bits that are cheap to draw, as a seed.
+/// 64 random bits that are cheap to draw, as a seed. They are not fit for secrets.
 pub fn seed() -> u64 {
-    if is_simulated() { random() } else { rand::random() }
+    thread_local! {
+        static SEEDS: RefCell<SmallRng> = RefCell::new(SmallRng::seed_from_u64(random()));
+    }
+    if is_simulated() { random() } else { SEEDS.with_borrow_mut(SmallRng::next_u64) }
 }
 
 /// A random number from 0 to 1, for events that should not happen everywhere at the same time.

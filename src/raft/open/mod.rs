@@ -16,7 +16,7 @@ pub(crate) mod replay;
 use std::sync::{Arc, OnceLock};
 
 use parking_lot::Mutex;
-use sagedb_base::limits::{BACKUPS_IN_FLIGHT_MAX, REQUESTS_IN_FLIGHT_MAX};
+use sagedb_base::limits::BACKUPS_IN_FLIGHT_MAX;
 use sagedb_base::runtime::on_raft_threads;
 use sagedb_types::ring::topology::Member;
 use tokio::runtime::Handle;
@@ -160,7 +160,7 @@ impl Replica {
             long_results: LongResults::within(options.max_memory),
             pop_timers: Mutex::default(),
             reads,
-            permits: Semaphore::new(REQUESTS_IN_FLIGHT_MAX),
+            requests: 0.into(),
             workload: Workload::default(),
             inline_reads: Semaphore::new(Handle::current().metrics().num_workers()),
             backups: Semaphore::new(BACKUPS_IN_FLIGHT_MAX),

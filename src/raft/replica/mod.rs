@@ -23,6 +23,7 @@ pub(crate) mod workload;
 
 use std::collections::BTreeMap;
 use std::ops::Deref;
+use std::sync::atomic::AtomicUsize;
 use std::sync::{Arc, OnceLock};
 use std::time::Instant;
 
@@ -84,8 +85,8 @@ pub(crate) struct ReplicaInner {
     pub(crate) pop_timers: Mutex<BTreeMap<Key, Instant>>,
     /// Reads that wait for the next `ReadIndex` round.
     pub(crate) reads: mpsc::Sender<ReadWaiter>,
-    /// Bounds the number of client requests.
-    pub(crate) permits: Semaphore,
+    /// The number of client requests in flight.
+    pub(crate) requests: AtomicUsize,
     /// A permit for each worker thread. Reads queue here, instead of filling the runtime's queue.
     pub(crate) inline_reads: Semaphore,
     /// Bounds the number of backups, and of moves to other groups. Each holds a state in memory and

@@ -14,12 +14,14 @@ pub(crate) mod service;
 pub(crate) mod watches;
 pub(crate) mod writes;
 
+use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
+
+use sagedb_base::limits::REQUESTS_IN_FLIGHT_MAX;
 use sagedb_protocol::command::ClientWrite;
 use sagedb_protocol::kv::{KvReply, KvRequest, WriteRequest};
 use sagedb_types::deadline::Deadline;
 use sagedb_types::error::Error;
 use sagedb_types::kv::scan::{GroupScan, Scan};
-use tokio::sync::SemaphorePermit;
 
 use crate::raft::replica::Replica;
 
@@ -68,10 +70,23 @@ impl Replica {
     }
 
     /// Counts a client's request. Fails if there are too many, or if the group has not formed.
-    pub(crate) fn permit(&self) -> Result<SemaphorePermit<'_>, Error> {
-        let full = |_| Error::Overloaded { queue: "the replica's request queue".into() };
-        let permit = self.permits.try_acquire().map_err(full)?;
+    pub(crate) fn permit(&self) -> Result<RequestPermit<'_>, Error> {
+        let others = self.requests.fetch_add(1, Relaxed);
+        let permit = RequestPermit(&self.requests);
+        if others >= REQUESTS_IN_FLIGHT_MAX {
+            return Err(Error::Overloaded { queue: "the replica's request queue".into() });
+        }
+
         self.check_formed()?;
         Ok(permit)
+    }
+}
+
+/// Counts a request until it is dropped. No request waits for one, so it needs no semaphore.
+pub(crate) struct RequestPermit<'a>(&'a AtomicUsize);
+
+impl Drop for RequestPermit<'_> {
+    fn drop(&mut self) {
+        self.0.fetch_sub(1, Relaxed);
     }
 }

@@ -205,7 +205,10 @@ impl Replica {
         deadline: Deadline,
         read: impl FnOnce(&State, &Inputs) -> T,
     ) -> Result<T, Error> {
-        let _permit = self.inline_reads.acquire().await;
+        let _permit = match self.inline_reads.try_acquire() {
+            Ok(permit) => Some(permit),
+            Err(_) => self.inline_reads.acquire().await.ok(),
+        };
         let started = host::now();
         if started > deadline.instant() {
             return Err(Error::Overloaded { queue: "the queue of reads".into() });
