@@ -21,8 +21,9 @@ pub struct SlowLog {
     ports: Arc<Mutex<SmallMap<Option<u16>, NewestFirst>>>,
 }
 
-type NewestFirst = VecDeque<Arc<SlowCommand>>;
+type NewestFirst = VecDeque<SlowCommand>;
 
+#[derive(Clone)]
 pub(crate) struct SlowCommand {
     pub(crate) id: u64,
     pub(crate) ended: TimestampMs,
@@ -44,12 +45,12 @@ impl SlowLog {
     pub(crate) fn add(&self, command: SlowCommand, kept: usize) {
         let mut ports = self.ports.lock();
         let commands = ports.entry(self.port).or_default();
-        commands.push_front(Arc::new(command));
+        commands.push_front(command);
         commands.truncate(kept);
     }
 
     /// The commands that a user may see, newest first.
-    pub(crate) fn commands(&self, user: Option<&User>) -> Vec<Arc<SlowCommand>> {
+    pub(crate) fn commands(&self, user: Option<&User>) -> Vec<SlowCommand> {
         let is_visible = visibility(user);
         let ports = self.ports.lock();
         let commands = ports.get(&self.port).into_iter().flatten();
@@ -57,7 +58,7 @@ impl SlowLog {
     }
 
     /// The commands of all ports of the node that a user may see, newest first.
-    pub(crate) fn of_all_ports(&self, user: Option<&User>) -> Vec<Arc<SlowCommand>> {
+    pub(crate) fn of_all_ports(&self, user: Option<&User>) -> Vec<SlowCommand> {
         let ports: Vec<_> = self.ports.lock().keys().map(|port| self.of_port(*port)).collect();
         let mut commands: Vec<_> = ports.iter().flat_map(|log| log.commands(user)).collect();
         commands.sort_by_key(|command| Reverse(command.ended));

@@ -63,10 +63,10 @@ impl Batches {
 
     /// Restarts the tip from the applied state, and discards the batches that were not taken.
     pub(super) fn rebase(&mut self, applied: State) {
-        let Self { last_id, expiry_debt, .. } = *self;
-        let mut tip = std::mem::take(&mut self.tip);
-        tip.rebase(applied);
-        *self = Self { tip, expiry_debt, last_id, ..Self::default() };
+        self.tip.rebase(applied);
+        self.take();
+        self.long_results.clear();
+        self.divergence_bytes = 0;
     }
 
     /// Whether the tip holds too much memory that it doesn't share with the applied state.

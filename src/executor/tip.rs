@@ -46,8 +46,14 @@ impl Tip {
 
     /// Starts anew on the applied state.
     pub(super) fn rebase(&mut self, applied: State) {
-        *self =
-            Self { state: State { changes: None, ..applied }, ..Self::new(self.history.take()) };
+        *self = Self {
+            state: State { changes: None, ..applied },
+            overlay: Overlay::default(),
+            merged_in: None,
+            oldest: 0,
+            merged: Vec::new(),
+            history: self.history.take(),
+        };
     }
 
     /// Whether a key may have got a value in entry `from` or later.
@@ -137,6 +143,7 @@ impl Tip {
     ) {
         apply_without_items(&mut self.state, command);
         let index = self.index();
+        self.overlay.reserve(items.size_hint().0);
         for (key, item) in items {
             self.overlay.insert(key, (index, item));
         }

@@ -238,11 +238,10 @@ fn shortened(args: &Argv) -> Argv {
     let kept = if args.len() > SLOW_ARGUMENTS_MAX { SLOW_ARGUMENTS_MAX - 1 } else { args.len() };
     let shown = redacted(args).take(kept).map(|arg| {
         let (start, rest) = arg.split_at(arg.len().min(SLOW_ARGUMENT_BYTES_MAX));
-        let more = if rest.is_empty() {
-            String::new()
-        } else {
-            format!("... ({} more bytes)", rest.len())
-        };
+        if rest.is_empty() {
+            return Bytes::copy_from_slice(start);
+        }
+        let more = format!("... ({} more bytes)", rest.len());
         Bytes::from([start, more.as_bytes()].concat())
     });
     let more = if kept < args.len() {

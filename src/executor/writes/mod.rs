@@ -269,15 +269,20 @@ impl Executor {
     ) -> (Result<Result<Output, Decline>, Abort>, WriteSet, bool) {
         self.redelivered.update(&self.batches.tip.state().settings);
 
-        let client =
-            if let ClientWrite::Redis(pipeline) = write { Some(&*pipeline.client) } else { None };
+        let (client, units) = match write {
+            ClientWrite::Redis(pipeline) => (Some(&*pipeline.client), pipeline.units.len()),
+            _ => (None, 0),
+        };
+        // The rest of a pipeline often pauses again after one unit.
+        let writes = WriteSet::with_capacity(if replies.is_empty() { units } else { 0 });
+
         let saw_expiry = Cell::new(false);
         let role = ViewRole::Writer { subtxns: &self.subtxns, saw_expiry: &saw_expiry };
         let tip = &self.batches.tip;
         let view = View { state: tip.state(), tip: Some(tip), role, client, now_us: self.now_us };
 
         let run = |db: &mut Keyspace<'_>| self.run(db, write, replies, inputs);
-        let (result, writes, now_us) = view.run(WriteSet::default(), (inputs.wall_ms, inputs), run);
+        let (result, writes, now_us) = view.run(writes, (inputs.wall_ms, inputs), run);
         self.now_us = now_us;
         (result, writes, saw_expiry.get())
     }

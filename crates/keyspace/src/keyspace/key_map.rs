@@ -41,6 +41,11 @@ impl<V> KeyMap<V> {
         self.values.get_mut(key)
     }
 
+    /// Makes space for this many more keys.
+    pub fn reserve(&mut self, keys: usize) {
+        self.values.reserve(keys);
+    }
+
     /// Adds a key, or replaces its value.
     pub fn insert(&mut self, key: Key, value: V) {
         if let Some(order) = self.order.get_mut() {

@@ -157,6 +157,13 @@ pub struct WriteSet {
 }
 
 impl WriteSet {
+    /// An empty set with space for changes of this many keys.
+    pub fn with_capacity(keys: usize) -> Self {
+        let mut writes = Self::default();
+        writes.items.reserve(keys);
+        writes
+    }
+
     /// The effects so far, in order.
     pub fn effects(&self) -> &[Effect] {
         &self.effects

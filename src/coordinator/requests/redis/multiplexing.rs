@@ -105,8 +105,8 @@ impl<P: Peers> Multiplexer<P> {
 
         let (result, share) = oneshot::channel();
         let presence = if pipeline.only_reads { None } else { presence::current() };
-        let senders = vec![Sharer { units: pipeline.units.len(), presence, result }];
-        if self.add(group, OpenRequest { pipeline, bytes, deadline, senders }) {
+        let sender = Sharer { units: pipeline.units.len(), presence, result };
+        if self.add(group, sender, pipeline, bytes, deadline) {
             // In a task of its own, because this client may leave.
             tokio::spawn(Arc::clone(self).flush(group));
         }
@@ -116,27 +116,34 @@ impl<P: Peers> Multiplexer<P> {
     }
 
     /// Adds the units of a client to an open request. Returns whether they are the group's first.
-    fn add(&self, group: GroupId, mut new: OpenRequest) -> bool {
+    fn add(
+        &self,
+        group: GroupId,
+        sender: Sharer,
+        mut pipeline: Pipeline,
+        bytes: usize,
+        deadline: Deadline,
+    ) -> bool {
         let mut open = self.open.lock();
         let open = open.entry(group).or_default();
         let is_first = open.is_empty();
 
-        let fitting = open.iter_mut().rfind(|OpenRequest { pipeline, bytes, .. }| {
-            pipeline.only_reads == new.pipeline.only_reads
-                && pipeline.client == new.pipeline.client
-                && pipeline.units.len() + new.pipeline.units.len() <= UNITS_MAX
-                && bytes + new.bytes <= BYTES_MAX
+        let fitting = open.iter_mut().rfind(|shared| {
+            shared.pipeline.only_reads == pipeline.only_reads
+                && shared.pipeline.client == pipeline.client
+                && shared.pipeline.units.len() + pipeline.units.len() <= UNITS_MAX
+                && shared.bytes + bytes <= BYTES_MAX
         });
 
         match fitting {
             Some(shared) => {
-                shared.pipeline.units.append(&mut new.pipeline.units);
+                shared.pipeline.units.append(&mut pipeline.units);
                 shared.pipeline.connections += 1;
-                shared.bytes += new.bytes;
-                shared.deadline = shared.deadline.min(new.deadline);
-                shared.senders.append(&mut new.senders);
+                shared.bytes += bytes;
+                shared.deadline = shared.deadline.min(deadline);
+                shared.senders.push(sender);
             }
-            None => open.push(new),
+            None => open.push(OpenRequest { pipeline, bytes, deadline, senders: vec![sender] }),
         }
         is_first
     }
