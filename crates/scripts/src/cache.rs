@@ -3,9 +3,11 @@
 //! Those of `SCRIPT LOAD` are also stored in the cluster, where every node finds them again; see
 //! `resp/session/scripts.rs`.
 
+use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::Instant;
 
+use bytes::Bytes;
 use keyspace::redis::error::{Abort, CommandError};
 use lru::LruCache;
 use parking_lot::Mutex;
@@ -39,12 +41,14 @@ pub fn find(call: &Invocation) -> Result<Arc<Script>, CommandError> {
 /// Compiled scripts by their SHA-1. The least recently used ones are evicted.
 pub struct ScriptCache {
     entries: LruCache<String, (Arc<Script>, Origin)>,
+    /// The same scripts by their texts. For `EVAL`, that is much cheaper than computing a SHA-1.
+    by_text: HashMap<Bytes, Arc<Script>>,
     bytes: usize,
 }
 
 impl Default for ScriptCache {
     fn default() -> Self {
-        Self { entries: LruCache::unbounded(), bytes: 0 }
+        Self { entries: LruCache::unbounded(), by_text: HashMap::new(), bytes: 0 }
     }
 }
 
@@ -60,13 +64,16 @@ pub enum Origin {
 impl ScriptCache {
     /// Adds a script, or changes its origin.
     pub fn add(&mut self, script: &Arc<Script>, origin: Origin) {
-        if self.entries.put(script.sha.clone(), (Arc::clone(script), origin)).is_none() {
-            self.bytes += script.text.len();
+        if let Some((old, _)) = self.entries.put(script.sha.clone(), (Arc::clone(script), origin)) {
+            self.forget(&old);
         }
+        self.bytes += script.text.len();
+        self.by_text.insert(script.text.clone(), Arc::clone(script));
+
         while (self.entries.len() > SCRIPTS_MAX || self.bytes > SCRIPT_BYTES_MAX)
             && let Some((_, (oldest, _))) = self.entries.pop_lru()
         {
-            self.bytes -= oldest.text.len();
+            self.forget(&oldest);
         }
     }
 
@@ -75,9 +82,23 @@ impl ScriptCache {
         self.entries.get(sha).cloned()
     }
 
+    /// The script with this text.
+    pub fn find_by_text(&mut self, text: &[u8]) -> Option<Arc<Script>> {
+        let script = self.by_text.get(text)?;
+        self.entries.promote(&script.sha);
+        Some(Arc::clone(script))
+    }
+
     /// Forgets a script, if it is cached.
     pub fn remove(&mut self, sha: &str) {
-        self.bytes -= self.entries.pop(sha).map_or(0, |(script, _)| script.text.len());
+        if let Some((script, _)) = self.entries.pop(sha) {
+            self.forget(&script);
+        }
+    }
+
+    fn forget(&mut self, removed: &Script) {
+        self.bytes -= removed.text.len();
+        self.by_text.remove(&removed.text);
     }
 
     /// The number of cached scripts.

@@ -116,9 +116,9 @@ impl<K: RedisKv> Client<K> {
         let script = if has_hash {
             self.find_script(&args[1]).await?.ok_or_else(sagedb_scripts::no_script)?
         } else {
-            let known = self.server.node.scripts.lock().find(&sagedb_scripts::sha1(&args[1]));
+            let known = self.server.node.scripts.lock().find_by_text(&args[1]);
             match known {
-                Some((script, _)) => script,
+                Some(script) => script,
                 None => self.compile(&args[1]).await?,
             }
         };
