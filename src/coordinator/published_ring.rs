@@ -53,6 +53,7 @@ impl Default for PublishedRing {
 
 impl PublishedRing {
     /// The current ring, or why there is none.
+    #[inline]
     pub(super) fn active(&self) -> Result<Arc<RingSnapshot>, Error> {
         let state = self.state.read();
         state.active.clone().ok_or_else(|| Error::unavailable(&state.reason))

@@ -29,6 +29,7 @@ pub(crate) fn enable(bytes: u64) {
 }
 
 /// Records a read.
+#[inline]
 pub(crate) fn touch(key: &Key, now: TimestampMs) {
     let table = TABLE.get();
     let Some((set, tag)) = set_of(&table, key) else { return };
@@ -55,6 +56,7 @@ pub(super) fn forget(key: &Key) {
 }
 
 /// The set and the tag of a key. `None` until [`enable`] is called.
+#[inline]
 fn set_of<'a>(table: &'a RecencyTable, key: &Key) -> Option<(&'a CacheSet, u64)> {
     let table = table.get()?;
     let hash = xxh3_64(key.as_bytes());

@@ -114,6 +114,7 @@ impl View<'_> {
 
     /// Fails if the key belongs to another group, or if a lock excludes this access. A cross-shard
     /// transaction may use only the keys that it has locked.
+    #[inline]
     fn check_key(&self, key: &Key, right: Right) -> Result<(), Abort> {
         let is_locked = match self.role {
             ViewRole::Participant(locked) if locked.contains(key) => return Ok(()),

@@ -81,6 +81,7 @@ impl ClientActivity {
     }
 
     /// Counts the reply to a command, which may be unknown. `status` is as in HTTP.
+    #[inline]
     pub(super) fn count(
         &self,
         name: &'static str,

@@ -16,6 +16,7 @@ thread_local! {
 struct ContainedScope;
 
 impl ContainedScope {
+    #[inline]
     fn enter() -> Self {
         DEPTH.set(DEPTH.get() + 1);
         Self
@@ -23,6 +24,7 @@ impl ContainedScope {
 }
 
 impl Drop for ContainedScope {
+    #[inline]
     fn drop(&mut self) {
         DEPTH.set(DEPTH.get() - 1);
     }
@@ -34,6 +36,7 @@ pub fn is_contained() -> bool {
 }
 
 /// Runs `work`. The process survives its panics.
+#[inline]
 pub fn contain<T>(work: impl FnOnce() -> T) -> T {
     let _scope = ContainedScope::enter();
     work()

@@ -185,6 +185,7 @@ impl Command {
     }
 
     /// Whether the command has a flag.
+    #[inline]
     pub fn has(&self, flag: Flag) -> bool {
         self.flags.contains(&flag)
     }
@@ -196,6 +197,7 @@ impl Command {
     }
 
     /// What a call can do to the data.
+    #[inline]
     pub fn access_of(&self, args: &[Bytes]) -> Access {
         self.subcommand(args).map_or(self.access, |(.., access)| *access)
     }
@@ -224,16 +226,19 @@ impl Command {
     }
 
     /// Fails if a call has too many or too few arguments, or an unknown subcommand.
+    #[inline]
     pub fn check_arity(&self, args: &[Bytes]) -> Result<()> {
-        let count = i64::try_from(args.len()).unwrap_or(i64::MAX);
-        let fits = |arity: i64| if arity < 0 { count >= -arity } else { count == arity };
+        if !fits_arity(args, self.arity) {
+            return Err(CommandError::arity(self.name));
+        }
+        if self.subcommands.is_empty() { Ok(()) } else { self.check_subcommand(args) }
+    }
+
+    fn check_subcommand(&self, args: &[Bytes]) -> Result<()> {
         match self.subcommand(args) {
-            _ if !fits(self.arity) => Err(CommandError::arity(self.name)),
-            None if !self.subcommands.is_empty() => Err(Args::new(args, 0).unknown_subcommand()),
-            Some((name, arity, _)) if !fits(*arity) => {
-                Err(CommandError::arity(&format!("{}|{name}", self.name)))
-            }
-            Some(_) | None => Ok(()),
+            Some((_, arity, _)) if fits_arity(args, *arity) => Ok(()),
+            Some((name, ..)) => Err(CommandError::arity(&format!("{}|{name}", self.name))),
+            None => Err(Args::new(args, 0).unknown_subcommand()),
         }
     }
 
@@ -301,4 +306,11 @@ impl Command {
         };
         other.into_iter().chain(range.step_by(step)).filter_map(|at| args.get(at))
     }
+}
+
+/// Whether a call has `arity` arguments; for a negative one, at least that many.
+#[inline]
+fn fits_arity(args: &[Bytes], arity: i64) -> bool {
+    let count = i64::try_from(args.len()).unwrap_or(i64::MAX);
+    if arity < 0 { count >= -arity } else { count == arity }
 }

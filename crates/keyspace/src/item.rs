@@ -131,6 +131,7 @@ impl ItemHeader {
 }
 
 /// The header, the number of the type, and the content of a packed item.
+#[inline]
 fn split(mut packed: &[u8]) -> (ItemHeader, usize, &[u8]) {
     let mut next = || varint::take(&mut packed).unwrap_or_default();
     let number = next();

@@ -252,6 +252,7 @@ impl Invocation {
     }
 
     /// The command, if it exists and the number of arguments fits.
+    #[inline]
     pub fn command(&self) -> Result<&'static Command, CommandError> {
         let command = self.args.command.ok_or_else(|| CommandError::error("unknown command"))?;
         command.check_arity(&self.args).map(|()| command)
@@ -309,6 +310,7 @@ impl Invocation {
     }
 
     /// Whether the call can publish a message.
+    #[inline]
     pub fn may_publish(&self) -> bool {
         self.args.command.is_some_and(|command| {
             command.access > Access::Read
@@ -367,6 +369,7 @@ impl Unit {
     }
 
     /// Whether one of its commands can publish a message.
+    #[inline]
     pub fn may_publish(&self) -> bool {
         self.calls().iter().any(Invocation::may_publish)
     }
@@ -384,6 +387,7 @@ impl Unit {
     }
 
     /// The most that one of its commands can do.
+    #[inline]
     pub fn access(&self) -> Access {
         if let Self::Confirm(_) | Self::Return(_) | Self::Extend(_) = self {
             return Access::Write;
@@ -393,6 +397,7 @@ impl Unit {
     }
 
     /// The approximate length of its encoding without scripts, in bytes.
+    #[inline]
     pub fn bytes(&self) -> usize {
         let mut bytes = 0;
         for call in self.calls() {

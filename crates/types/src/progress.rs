@@ -67,6 +67,7 @@ pub fn lock_grace() -> Duration {
 }
 
 /// Until when the last slow transfer delays requests.
+#[inline]
 pub(crate) fn delayed_until() -> Option<Instant> {
     Some(ANY.get().instant()? + SETTLING_TIME)
 }
@@ -93,6 +94,7 @@ impl LastProgress {
         self.at_ms.fetch_max(at_ms.max(1), Relaxed);
     }
 
+    #[inline]
     fn instant(&self) -> Option<Instant> {
         let at_ms = self.at_ms.load(Relaxed);
         (at_ms > 0).then(|| self.origin + Duration::from_millis(at_ms))

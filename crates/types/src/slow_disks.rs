@@ -39,6 +39,7 @@ pub fn record(sync_time: Duration) {
 }
 
 /// How much longer than usual a request may take. It is zero with fast disks.
+#[inline]
 pub fn allowance() -> Duration {
     let slowest = SLOWEST.get();
     if !slowest.is_set.load(Relaxed) {
@@ -50,6 +51,7 @@ pub fn allowance() -> Duration {
 }
 
 /// The timeout of a request that states none.
+#[inline]
 pub fn request_timeout() -> Duration {
     REQUEST_TIMEOUT_DEFAULT + allowance()
 }

@@ -145,6 +145,7 @@ impl Users {
     }
 
     /// A later call of [`Self::table`] returns this version or a newer one.
+    #[inline]
     pub fn version(&self) -> u64 {
         self.version.load(Ordering::Acquire)
     }
@@ -155,6 +156,7 @@ impl Users {
     }
 
     /// Whether a linearizable read of the users has succeeded.
+    #[inline]
     pub fn is_loaded(&self) -> bool {
         self.is_loaded.load(Ordering::Acquire)
     }

@@ -188,6 +188,7 @@ impl UnitRunner<'_> {
     }
 
     /// Executes one command or script.
+    #[inline]
     fn call(
         &self,
         db: &mut Keyspace<'_>,
@@ -236,6 +237,7 @@ fn is_script(call: &Invocation) -> bool {
 }
 
 /// Executes a command that is a function on the key space.
+#[inline]
 fn call_function(
     db: &mut Keyspace<'_>,
     command: &Command,

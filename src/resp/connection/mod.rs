@@ -35,6 +35,7 @@ use tokio::task::yield_now;
 use tokio::time::{Instant, timeout_at};
 
 use crate::backend::{COUNTED_BYTES_MIN, OutputBuffers, Permit, RECEIVED, Reservation};
+use crate::resp::IDLE_COMMANDS_MAX;
 use crate::resp::connection::parser::{Argv, ParseError, Parser, ParserLimits, held_bytes};
 
 /// A client that has sent nothing for this long is not in the middle of a pipeline.

@@ -37,6 +37,7 @@ enum IoProgress {
 
 impl<S: AsyncRead + AsyncWrite + Unpin> RespSocket<S> {
     /// Buffers a reply. Returns whether the buffer must be flushed before the next command.
+    #[inline]
     pub(in crate::resp) fn push(&mut self, reply: Reply) -> bool {
         self.pushed_bytes += reply.held_bytes();
         self.replies.push(reply);
@@ -138,6 +139,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> RespSocket<S> {
     }
 
     /// Writes some of `out`. If the socket is full and `may_read` is set, reads instead.
+    #[inline]
     fn poll_progress(
         &mut self,
         cx: &mut Context<'_>,

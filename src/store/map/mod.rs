@@ -107,6 +107,7 @@ impl Map {
     }
 
     /// The item of a key.
+    #[inline]
     pub fn get(&self, key: &Key) -> Option<Item> {
         match self.records.get(key.as_bytes())? {
             [] => self.large.get(key).cloned(),
@@ -180,6 +181,7 @@ impl Map {
     }
 
     /// Whether any key or field has expired by `now`.
+    #[inline]
     pub(crate) fn has_expired(&self, now: TimestampMs) -> bool {
         let is_due = |index: &Tree| index.at(0).is_some_and(|first| split_expiry(first).0 <= now);
         is_due(&self.expiries) || is_due(&self.field_expiries)

@@ -327,6 +327,7 @@ impl Presence {
     }
 
     /// Records that all commands so far have their replies.
+    #[inline]
     pub fn record_idle(&self) {
         self.is_busy.store(false, Relaxed);
     }
@@ -347,6 +348,7 @@ impl Presence {
     }
 
     /// Whether the connection was found closed after a gap. No further command may execute then.
+    #[inline]
     pub fn has_left(&self) -> bool {
         self.has_left.load(Relaxed)
     }

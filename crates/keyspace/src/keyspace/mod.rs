@@ -222,6 +222,7 @@ pub struct Keyspace<'a> {
 
 impl<'a> Keyspace<'a> {
     /// Continues `writes` on top of `base`.
+    #[inline]
     pub fn new(base: &'a dyn Base, writes: WriteSet, context: Context, budget: Budget) -> Self {
         let (predecessors, loaded, loaded_bytes, trimmed, lookups) = Default::default();
         Self {
@@ -241,6 +242,7 @@ impl<'a> Keyspace<'a> {
     }
 
     /// The changes of the request.
+    #[inline]
     pub fn finish(self) -> WriteSet {
         self.writes
     }
@@ -288,6 +290,7 @@ impl<'a> Keyspace<'a> {
     }
 
     /// The lookups of the last command.
+    #[inline]
     pub fn lookups(&self) -> Lookups {
         self.lookups.borrow().0
     }
@@ -428,6 +431,7 @@ impl<'a> Keyspace<'a> {
         Ok((!hash.is_absent()).then_some(item))
     }
 
+    #[inline]
     fn count_lookup(&self, key: &Key, exists: bool) {
         let (lookups, last) = &mut *self.lookups.borrow_mut();
         if last.as_ref() != Some(key) {
@@ -436,6 +440,7 @@ impl<'a> Keyspace<'a> {
         }
     }
 
+    #[inline]
     fn begin_read(&self, key: &Key) -> Result<()> {
         self.base.check(Permission::Read(key))?;
         self.budget.step(key.as_bytes().len())
@@ -459,6 +464,7 @@ impl<'a> Keyspace<'a> {
         item.as_ref()
     }
 
+    #[inline]
     fn unload(&mut self) {
         self.first_loaded = OnceCell::new();
         self.loaded.as_mut().clear();

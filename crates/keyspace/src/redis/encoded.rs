@@ -19,6 +19,7 @@ pub struct Encoded {
 
 impl Encoded {
     /// For replies of about this many bytes.
+    #[inline]
     pub fn with_capacity(bytes: usize) -> Self {
         Self { last: Vec::with_capacity(bytes.min(2 * SHARED_BYTES_MIN)), ..Self::default() }
     }
@@ -37,6 +38,7 @@ impl Encoded {
     }
 
     /// Records that this many of the [unsent](Self::unsent) bytes were sent.
+    #[inline]
     pub fn advance(&mut self, bytes: usize) {
         self.sent += bytes;
         while let Some(first) = self.buffers.front().filter(|first| first.len() <= self.sent) {

@@ -73,6 +73,7 @@ impl CommandError {
     }
 
     /// A call of `command` has too many or too few arguments.
+    #[cold]
     pub fn arity(command: &str) -> Self {
         Self::error(format!("wrong number of arguments for '{command}' command"))
     }

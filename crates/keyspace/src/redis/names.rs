@@ -184,6 +184,7 @@ fn all_except(numbers: RangeInclusive<u8>) -> Vec<Span> {
     vec![Span::new("", &first), Span::new(&after, "")]
 }
 
+#[inline]
 fn is_plain(text: &str) -> bool {
     text.is_ascii() || !text.contains(|character| escaped(character).is_some())
 }

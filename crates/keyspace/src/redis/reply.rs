@@ -78,6 +78,7 @@ impl Reply {
     }
 
     /// The memory of the reply.
+    #[inline]
     pub fn held_bytes(&self) -> usize {
         size_of::<Self>()
             + match self {

@@ -49,14 +49,11 @@ impl<const N: usize> Heads<N> {
             Ordering::Greater => self.len..self.len,
             Ordering::Equal => {
                 let own = head(rest);
-                let mut below = 0_u32;
-                let mut above = 0_u32;
-                for other in self.words {
-                    // Without overflow checks, the loop is vectorized.
-                    below = below.wrapping_add(u32::from(other < own));
-                    above = above.wrapping_add(u32::from(other > own));
+                let below = self.words.partition_point(|other| *other < own);
+                if self.words.get(below) != Some(&own) {
+                    return below..below;
                 }
-                below as usize..self.len.min(N - above as usize)
+                below..self.len.min(self.words.partition_point(|other| *other <= own))
             }
         }
     }

@@ -176,6 +176,7 @@ impl Leaf {
         self.summary().len
     }
 
+    #[inline]
     pub(super) fn record(&self, index: usize) -> Record<'_> {
         let mut value = self.run(index..index + 1).records;
         let name = varint::take_bytes(&mut value).unwrap_or_default();

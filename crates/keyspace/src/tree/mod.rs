@@ -70,6 +70,7 @@ impl Tree {
     }
 
     /// About the memory that the tree takes, in bytes, including the nodes that it shares.
+    #[inline]
     pub fn memory(&self) -> usize {
         self.0.as_ref().map_or(0, Node::memory)
     }
@@ -111,6 +112,7 @@ impl Tree {
     }
 
     /// The record with this rank.
+    #[inline]
     pub fn at(&self, rank: usize) -> Option<Record<'_>> {
         self.range(rank..usize::MAX).next()
     }
