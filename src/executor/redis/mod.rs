@@ -78,7 +78,9 @@ impl UnitRunner<'_> {
                 }
             }
 
-            if at % PREFETCHED_MAX == 0 {
+            // One lookup has no other to overlap with.
+            let has_several = at + 1 < units.len() || unit.borrow().calls().len() > 1;
+            if at % PREFETCHED_MAX == 0 && has_several {
                 let calls =
                     units[at..].iter().take(PREFETCHED_MAX).flat_map(|unit| unit.borrow().calls());
                 db.prefetch(calls.filter_map(Invocation::first_key));

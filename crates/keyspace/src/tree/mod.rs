@@ -43,8 +43,9 @@ pub(crate) const VISITS_PER_REMOVAL: usize = 32;
 
 /// [`Tree::prefetch`] looks up at most this many names.
 pub const PREFETCHED_MAX: usize = 16;
-/// A smaller tree is likely to be in the processor's cache, in bytes.
-const PREFETCHED_BYTES_MIN: usize = 32 * 1024 * 1024;
+/// Much of a smaller tree is in the caches of a core, in bytes. The processor's last cache doesn't
+/// count: on a server it is slow, and shared with other machines.
+const PREFETCHED_BYTES_MIN: usize = 8 * 1024 * 1024;
 
 /// Callers of [`Tree::append`] buffer at most this many records.
 pub const APPENDED_RUN: usize = 1024;

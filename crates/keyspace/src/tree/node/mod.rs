@@ -121,7 +121,9 @@ impl Node {
     pub(super) fn touch(&self) -> usize {
         match self {
             Self::Leaf(leaf) => leaf.touch().into(),
-            Self::Branch(branch) => branch.children.len() ^ branch.memory ^ branch.heads.touch(),
+            Self::Branch(branch) => {
+                branch.children.len() ^ branch.summary.len ^ branch.memory ^ branch.heads.touch()
+            }
         }
     }
 
