@@ -195,7 +195,10 @@ impl ChangeHistory {
 
     /// Encodes the newest events as a block.
     fn end_block(&mut self, last: ChangePosition) {
-        let encoded = codec::encode(&self.newest).as_slice().into();
+        let mut buffer = Vec::with_capacity(self.newest_bytes);
+        codec::encode_into(&self.newest, &mut buffer);
+        let encoded = buffer.as_slice().into();
+
         let has_only_keys = self.newest.drain(..).all(|recorded| {
             matches!(recorded.event, HistoryEvent::Change(event) if event.change.channel().is_none())
         });
