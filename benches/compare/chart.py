@@ -19,7 +19,8 @@ WORKLOADS = {
     "bullmq: work": "BullMQ jobs",
 }
 SETUPS = {
-    "SageDB, 1 group": ("SageDB", "#2e7d5b"),
+    "SageDB, at the leader": ("SageDB, clients at the leader", "#2e7d5b"),
+    "SageDB, 1 group": ("SageDB, clients spread over all nodes", "#8cc7a9"),
     "Redis, WAITAOF": ("Redis, waiting for a replica's disk (WAITAOF)", "#c8553d"),
     "Redis": ("Redis, not waiting", "#c9c9c9"),
 }
@@ -37,14 +38,14 @@ def figure(workload, setup):
 
 
 plt.rcParams.update({"svg.fonttype": "none", "svg.hashsalt": "sagedb", "font.size": 9})
-chart, axes = plt.subplots(figsize=(8, 4), layout="constrained")
+chart, axes = plt.subplots(figsize=(8, 5), layout="constrained")
 for row, workload in enumerate(WORKLOADS):
     figures = {setup: value for setup in SETUPS if (value := figure(workload, setup))}
     for at, (setup, value) in enumerate(figures.items()):
         name, colour = SETUPS[setup]
-        y = row + 0.27 * (at - (len(figures) - 1) / 2)
+        y = row + 0.21 * (at - (len(figures) - 1) / 2)
         bar = axes.barh(
-            y, value / max(figures.values()), 0.25, color=colour, label=name if row == 0 else None
+            y, value / max(figures.values()), 0.19, color=colour, label=name if row == 0 else None
         )
         axes.bar_label(bar, [f"{round(value, -2):,.0f}"], padding=3, fontsize=8)
 axes.set(yticks=range(len(WORKLOADS)), yticklabels=WORKLOADS.values(), xticks=[], xlim=(0, 1.1))
@@ -54,5 +55,5 @@ axes.set_title(
 axes.invert_yaxis()
 axes.tick_params(length=0)
 axes.spines[:].set_visible(False)
-chart.legend(loc="outside lower center", ncols=3, frameon=False)
+chart.legend(loc="outside lower center", ncols=2, frameon=False)
 chart.savefig(sys.argv[2], metadata={"Date": None} if sys.argv[2].endswith(".svg") else None)

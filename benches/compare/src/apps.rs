@@ -72,10 +72,13 @@ const SCRIPTS: [(&str, &str); 3] = [
 /// This setup ends each packet of writes with `WAITAOF 1 1 0`: the nearest that Redis comes to the
 /// durability of `SageDB`.
 const WAITAOF: &str = "Redis, WAITAOF";
+/// This setup has all clients at the leader, as those of Sentinel are. The others spread them.
+const AT_LEADER: &str = "SageDB, at the leader";
 /// Each setup, and its flags if it is `SageDB`.
-const SETUPS: [(&str, Option<&str>); 4] = [
+const SETUPS: [(&str, Option<&str>); 5] = [
     ("Redis", None),
     (WAITAOF, None),
+    (AT_LEADER, Some("--shards 1")),
     ("SageDB, 1 group", Some("--shards 1")),
     ("SageDB, 3 groups", Some("--shards 3")),
 ];
@@ -103,10 +106,13 @@ impl Apps {
         for round in 1..=lab.rounds {
             let mut clusters = Vec::new();
             for &(setup, flags) in &setups {
-                let cluster = match flags {
+                let mut cluster = match flags {
                     Some(flags) => ready(sage::start(lab, flags)?, 3).await?,
                     None => ready(redis::start(lab).await?, 1).await?,
                 };
+                if setup == AT_LEADER {
+                    cluster.addresses = vec![leader(&cluster.addresses[0]).await?];
+                }
                 clusters.push((setup, cluster));
             }
             for app in APPS.into_iter().filter(|app| is_wanted(app.0)) {
@@ -141,6 +147,14 @@ pub(crate) async fn ready<C>(cluster: Cluster<C>, servers: usize) -> Result<Clus
         fleet.until("the servers accept writes", write).await?;
     }
     Ok(Cluster { target, fleet, addresses, connect })
+}
+
+/// Asks a node for the address of its leader.
+async fn leader(node: &str) -> Result<String> {
+    let question = format!("-u redis://{node} sentinel get-master-addr-by-name mymaster");
+    let answer = run(Path::new("redis-cli"), &question).await?;
+    let (host, port) = answer.trim().split_once('\n').context("the node knows no leader")?;
+    Ok(format!("{host}:{port}"))
 }
 
 async fn measure(
