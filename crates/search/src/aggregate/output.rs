@@ -1,0 +1,106 @@
+//! The result of an aggregation, and its replies.
+//!
+//! ```text
+//! RESP2   [total, [name, value, …], …]
+//! RESP3   {attributes: [], format: STRING, results: [{extra_attributes: {name: value, …},
+//!          values: []}, …], total_results: total, warning: []}
+//! ```
+
+use std::collections::VecDeque;
+use std::iter;
+
+use bytes::Bytes;
+use keyspace::redis::budget::Budget;
+use keyspace::redis::error::Result;
+use keyspace::redis::reply::{Protocol, Reply};
+
+use super::rows::{Row, hold};
+
+/// The rows that the client has not received yet.
+#[derive(Debug)]
+pub struct Output {
+    total: usize,
+    rows: VecDeque<Reply>,
+    /// The memory of all rows at the start, in bytes.
+    pub(super) held_bytes: usize,
+}
+
+impl Output {
+    pub(super) fn new(
+        total: usize,
+        names: &[Bytes],
+        rows: Vec<Row>,
+        budget: &Budget,
+    ) -> Result<Self> {
+        let mut output = Self { total, rows: VecDeque::with_capacity(rows.len()), held_bytes: 0 };
+        for row in rows {
+            let present = row.values.iter().flatten().count();
+            let mut properties = Vec::with_capacity(present + row.others.len());
+            for (name, value) in names.iter().zip(row.values) {
+                if let Some(value) = value {
+                    properties.push((Reply::Bulk(name.clone()), value.into_reply()));
+                }
+            }
+            for (name, value) in row.others {
+                properties.push((Reply::Bulk(name), Reply::Bulk(value)));
+            }
+
+            let row = Reply::Map(properties);
+            let bytes = row.held_bytes();
+            hold(budget, bytes)?;
+            output.held_bytes += bytes;
+            output.rows.push_back(row);
+        }
+        Ok(output)
+    }
+
+    /// The reply to `FT.AGGREGATE` without a cursor.
+    pub fn into_reply(mut self, protocol: Protocol, budget: &Budget) -> Result<Reply> {
+        self.take_page(usize::MAX, protocol, budget)
+    }
+
+    pub(super) fn is_empty(&self) -> bool {
+        self.rows.is_empty()
+    }
+
+    /// Removes up to `count` rows, and returns them as a reply. An error removes nothing.
+    pub(super) fn take_page(
+        &mut self,
+        count: usize,
+        protocol: Protocol,
+        budget: &Budget,
+    ) -> Result<Reply> {
+        let count = count.min(self.rows.len());
+        let overhead = match protocol {
+            Protocol::Resp2 => 0,
+            Protocol::Resp3 => resp3_row(Reply::Nil).held_bytes() - Reply::Nil.held_bytes(),
+        };
+        for row in self.rows.range(..count) {
+            hold(budget, row.held_bytes() + overhead)?;
+        }
+
+        let total = Reply::count(self.total);
+        let rows = self.rows.drain(..count);
+        Ok(match protocol {
+            Protocol::Resp2 => Reply::Array(iter::once(total).chain(rows).collect()),
+            Protocol::Resp3 => Reply::Map(vec![
+                (status("attributes"), Reply::Array(Vec::new())),
+                (status("format"), status("STRING")),
+                (status("results"), Reply::Array(rows.map(resp3_row).collect())),
+                (status("total_results"), total),
+                (status("warning"), Reply::Array(Vec::new())),
+            ]),
+        })
+    }
+}
+
+fn resp3_row(properties: Reply) -> Reply {
+    Reply::Map(vec![
+        (status("extra_attributes"), properties),
+        (status("values"), Reply::Array(Vec::new())),
+    ])
+}
+
+fn status(text: &'static str) -> Reply {
+    Reply::Status(text.into())
+}

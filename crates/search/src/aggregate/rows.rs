@@ -1,0 +1,148 @@
+//! Rows, their order, and a heap that keeps the first `n` of them.
+
+use std::cmp::Reverse;
+use std::collections::BinaryHeap;
+
+use bytes::Bytes;
+use keyspace::redis::budget::Budget;
+use keyspace::redis::error::Result;
+use serde::{Deserialize, Serialize};
+
+use super::value::Value;
+
+/// The index of a property in [`Row::values`].
+pub(super) type Column = usize;
+
+/// A document or a group on its way through the pipeline. Rows are ordered by `order` and `key`.
+#[derive(Clone, Default, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
+pub(super) struct Row {
+    /// The order of the document, or the row's position in the output of the previous stage.
+    pub order: u64,
+    /// The key of the document. It is empty after the first stage.
+    pub key: Bytes,
+    pub values: Vec<Option<Value>>,
+    /// The names and values from `LOAD *` that have no column.
+    pub others: Vec<(Bytes, Bytes)>,
+}
+
+impl Row {
+    pub(super) fn get(&self, column: Column) -> Option<&Value> {
+        self.values.get(column)?.as_ref()
+    }
+
+    pub(super) fn set(&mut self, column: Column, value: Value) {
+        if self.values.len() <= column {
+            self.values.reserve_exact(column + 1 - self.values.len());
+            self.values.resize(column + 1, None);
+        }
+        self.values[column] = Some(value);
+    }
+}
+
+/// A property to sort by.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct SortKey {
+    pub column: Column,
+    pub is_descending: bool,
+}
+
+impl SortKey {
+    pub(super) fn of(self, row: &Row) -> SortValue {
+        match row.get(self.column).cloned() {
+            Some(value) if self.is_descending => SortValue::Descending(Reverse(value)),
+            Some(value) => SortValue::Ascending(value),
+            None => SortValue::Missing,
+        }
+    }
+}
+
+/// A row's value for a [`SortKey`]. A missing value comes last in either direction.
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
+pub(super) enum SortValue {
+    Ascending(Value),
+    Descending(Reverse<Value>),
+    Missing,
+}
+
+/// A row that is ordered by its sort values first.
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
+pub(super) struct Ranked {
+    pub by: Vec<SortValue>,
+    pub row: Row,
+}
+
+impl Ranked {
+    fn held_bytes(&self) -> usize {
+        let mut bytes = size_of::<Self>() + self.row.key.len();
+        for value in &self.by {
+            bytes += match value {
+                SortValue::Ascending(value) | SortValue::Descending(Reverse(value)) => {
+                    value.held_bytes()
+                }
+                SortValue::Missing => size_of::<SortValue>(),
+            };
+        }
+        for value in &self.row.values {
+            bytes += value.as_ref().map_or(size_of::<Value>(), Value::held_bytes);
+        }
+        for (name, value) in &self.row.others {
+            bytes += size_of::<(Bytes, Bytes)>() + name.len() + value.len();
+        }
+        bytes
+    }
+}
+
+/// The first rows of a stream in sorted order. The last of them is at the root of the heap.
+#[derive(Clone, Default, Debug, Serialize, Deserialize)]
+pub(super) struct TopRows(BinaryHeap<Ranked>);
+
+impl TopRows {
+    /// Adds a row, and keeps only the first `limit` rows.
+    pub(super) fn push(&mut self, ranked: Ranked, limit: usize, budget: &Budget) -> Result<()> {
+        let bytes = ranked.held_bytes();
+        if self.0.len() < limit {
+            hold(budget, bytes)?;
+            if self.0.is_empty() {
+                // `FIRST_VALUE` has a heap of one row in each group.
+                self.0.reserve_exact(1);
+            }
+            self.0.push(ranked);
+            return Ok(());
+        }
+
+        if let Some(mut last) = self.0.peek_mut()
+            && ranked < *last
+        {
+            budget.set_reserved(budget.reserved().saturating_sub(last.held_bytes()));
+            hold(budget, bytes)?;
+            *last = ranked;
+        }
+        budget.step(bytes)
+    }
+
+    /// Adds the rows of another shard.
+    pub(super) fn merge(&mut self, other: Self, limit: usize, budget: &Budget) -> Result<()> {
+        other.0.into_iter().try_for_each(|ranked| self.push(ranked, limit, budget))
+    }
+
+    /// The rows in order, without the first `offset`. Unlike a library's sort, this can time out.
+    pub(super) fn into_rows(mut self, offset: usize, budget: &Budget) -> Result<Vec<Row>> {
+        let mut rows = Vec::with_capacity(self.0.len().saturating_sub(offset));
+        while self.0.len() > offset
+            && let Some(last) = self.0.pop()
+        {
+            budget.step(last.held_bytes())?;
+            rows.push(last.row);
+        }
+        rows.reverse();
+        Ok(rows)
+    }
+}
+
+/// Reserves exactly this much memory, without the overhead of a reply's element.
+pub(super) fn hold(budget: &Budget, bytes: usize) -> Result<()> {
+    let before = budget.reserved();
+    budget.reserve(bytes)?;
+    budget.set_reserved(before + bytes);
+    Ok(())
+}
