@@ -7,10 +7,10 @@ from support.processes import Processes, free_ports, run
 DEBIAN = "http://deb.debian.org/debian/pool/main"
 
 
-def download(path, sha256, directory):
-    """Unpacks one of Debian's source archives, and returns its root."""
+def download(path, sha256, directory, registry=DEBIAN):
+    """Unpacks a source archive, and returns its root."""
     archive = directory / "source.tar.gz"
-    run("curl", "-sSfL", f"{DEBIAN}/{path}", "-o", archive)
+    run("curl", "-sSfL", f"{registry}/{path}", "-o", archive)
     assert hashlib.sha256(archive.read_bytes()).hexdigest() == sha256, f"{path} has changed"
 
     source = directory / "source"
