@@ -23,18 +23,20 @@ use crate::common::world::{World, port_of};
 #[path = "../examples/lock.rs"]
 pub(crate) mod lock;
 
-/// All pages. Each has a test below, or in `system/test_recipes.py` if it needs Java or Go.
-const PAGES: [&str; 15] = [
+/// All pages. Each has a test below, or in `system/test_recipes.py` for Java, Go and search.
+const PAGES: [&str; 17] = [
     "asynq",
     "backup",
     "bullmq",
     "celery",
     "django",
     "express",
+    "langgraph",
     "lock",
     "redisson",
     "redlock",
     "registry",
+    "semantic-search",
     "sidekiq",
     "spring-boot",
     "transactions",
