@@ -56,6 +56,8 @@ pub enum Workload {
     Queue,
     /// Time out and resend at another node, as go-redis does: does an old attempt execute late?
     Resend,
+    /// Write hashes and JSON documents, and read them through an index: is a search ever stale?
+    Search,
 }
 
 #[derive(Clone, Debug, Default)]
@@ -73,7 +75,9 @@ pub fn check(workload: Workload, keys_move: bool, history: &[Event]) -> Checked 
     }
     let keys = by_key(history);
     let mut checked = match workload {
-        Workload::Register | Workload::Ledger | Workload::Stale => register::check(&keys),
+        Workload::Register | Workload::Ledger | Workload::Stale | Workload::Search => {
+            register::check(&keys)
+        }
         Workload::ListAppend => {
             let check = |parts: &[Event]| lists::check(&by_key(parts));
             let anomalies = [lists::check_sets(&keys), of_parts(history, check)].concat();

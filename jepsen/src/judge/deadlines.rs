@@ -34,9 +34,11 @@ pub(super) fn check(run: &Recording) -> (u64, Vec<Anomaly>) {
     let owners = Owners::new(&run.events);
     let faults = prolonged_by_dns(&run.faults);
     let spare = usize::from((run.setup.replicas - 1) / 2);
-    // A transaction needs all groups, and locks keys that others want.
-    let has_txns =
-        matches!(run.setup.workload, Workload::Bank | Workload::ListAppend | Workload::Queue);
+    // A transaction needs all groups, and locks keys that others want. A search needs all, too.
+    let needs_all_groups = matches!(
+        run.setup.workload,
+        Workload::Bank | Workload::ListAppend | Workload::Queue | Workload::Search
+    );
     let all: Vec<String> = (0..run.setup.groups).map(|at| group_name(at.into())).collect();
     let mut outages_of: BTreeMap<(Vec<&str>, &str), Vec<Span>> = BTreeMap::new();
     let mut excused = 0;
@@ -50,7 +52,7 @@ pub(super) fn check(run: &Recording) -> (u64, Vec<Anomaly>) {
         let moves = run.faults.iter().any(|fault| {
             fault.nemesis == Nemesis::Grow && fault.begin < whole.1 && whole.0 < fault.end
         });
-        let groups: Vec<Vec<&str>> = if has_txns {
+        let groups: Vec<Vec<&str>> = if needs_all_groups {
             vec![all.iter().map(|group| &**group).collect()]
         } else {
             // A key may move through a group that never answered for it.

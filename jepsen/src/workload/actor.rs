@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use anyhow::Result;
+use checker::Workload;
 use checker::anomaly::{Anomaly, Kind};
 use checker::event::{Action, Event, Stage};
 use checker::names::is_list;
@@ -69,7 +70,7 @@ impl Actor {
             keys_move: setup.moves_keys(),
             recorder: Arc::clone(recorder),
         };
-        if !actor.methods.is_empty() {
+        if !actor.methods.is_empty() || setup.workload == Workload::Search {
             actor.speak_redis(servers)?;
         }
         Ok(actor)

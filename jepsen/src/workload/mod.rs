@@ -32,6 +32,7 @@ use crate::workload::bank::Bank;
 use crate::workload::ledger::Ledger;
 use crate::workload::lists::Lists;
 use crate::workload::queue::Queue;
+use crate::workload::redis::search::{self, KeyType, Search};
 use crate::workload::redis::{CreditBanks, RedisLists};
 use crate::workload::register::Register;
 use crate::workload::watched::Watched;
@@ -56,6 +57,7 @@ enum Script {
     Watched(Watched),
     Queue(Queue),
     Resend,
+    Search(Search),
 }
 
 impl Script {
@@ -72,6 +74,7 @@ impl Script {
             Workload::Watch => Self::Watched(Watched::new(setup.groups)),
             Workload::Queue => Self::Queue(Queue::default()),
             Workload::Resend => Self::Resend,
+            Workload::Search => Self::Search(Search::default()),
         }
     }
 
@@ -87,13 +90,16 @@ impl Script {
             Self::Watched(script) => script.step(actor).await,
             Self::Queue(script) => script.step(actor).await,
             Self::Resend => resend::step(actor).await,
+            Self::Search(script) => script.step(actor).await,
         }
     }
 }
 
 /// Reads a key of the history after the last write of the run.
 pub(crate) async fn final_read(actor: &mut Actor, key: &Arc<str>) -> Event {
-    if actor.methods.is_empty() {
+    if let Some(key_type) = KeyType::of(key) {
+        search::read(actor, Action::FinalRead, key_type.prefix(), key).await
+    } else if actor.methods.is_empty() {
         actor.read(Action::FinalRead, key).await
     } else {
         redis::read(actor, Action::FinalRead, key).await

@@ -4,9 +4,12 @@
 //! The checkers order writes by version, and Redis replies have none. So the data carries them: the
 //! version of a list is its length, and an account counts its writes. That is why these clients
 //! share no keys with HTTP clients.
+//!
+//! The workload [`search`] has only Redis clients, and needs neither transactions nor versions.
 
 mod bank;
 mod lists;
+pub(super) mod search;
 
 use std::sync::Arc;
 
