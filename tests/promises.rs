@@ -14,5 +14,6 @@ mod operations;
 mod readme;
 mod recipes;
 mod redis;
+mod search;
 mod security;
 mod sharding;

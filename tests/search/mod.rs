@@ -1,0 +1,13 @@
+//! A search sees every write that was acknowledged before it began, or fails.
+//!
+//! So these tests don't wait for an index before they search. They repeat a search only after an
+//! error that asks for a retry, and the first result must be right.
+
+mod catalog;
+mod client;
+mod failures;
+mod freshness;
+mod hostile;
+mod memory;
+mod rights;
+mod shards;
