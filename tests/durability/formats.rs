@@ -3,7 +3,7 @@
 //! `tests/releases/` has them, and the script that adds a release. They never change.
 
 use std::fs;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use redis::cmd;
 use serde_json::Value as Json;
@@ -33,6 +33,28 @@ fn items(backup: &str, without: &[&str]) -> Vec<String> {
     items
 }
 
+fn has_indexes(release: &Path) -> bool {
+    !["0.1.0", "0.2.0", "0.3.0"].iter().any(|version| release.ends_with(version))
+}
+
+/// Searches the indexes that `tests/releases/add` creates.
+fn assert_indexes_work(url: &str) {
+    let mut client = redis(url);
+    for database in [0, 1] {
+        cmd("SELECT").arg(database).exec(&mut client).expect("selected");
+        for (index, query, key) in [
+            ("documents", "@color:{red}=>[KNN 1 @point $vector]", "doc:json"),
+            ("alias", "@title:release @size:[7 7] @location:[13.4 52.5 1 km]", "doc:hash"),
+        ] {
+            let mut search = cmd("FT.SEARCH");
+            search.arg((index, query, "NOCONTENT", "DIALECT", 2));
+            search.arg(("PARAMS", 2, "vector", "12345678"));
+            let found: (usize, String) = search.query(&mut client).expect(query);
+            assert_eq!(found, (1, key.to_owned()), "database {database}");
+        }
+    }
+}
+
 #[tokio::test]
 async fn the_data_directory_of_every_release_opens_with_all_its_keys() {
     for release in releases() {
@@ -48,6 +70,12 @@ async fn the_data_directory_of_every_release_opens_with_all_its_keys() {
         let found = world.sage(&replica.url, &["backup", "-"]).await.exited(0);
         assert_eq!(items(&found, &[]), items(&expected, &[]), "{}", release.display());
         world.http.put(&replica.url, "new", "value").await.expect(200);
+
+        if has_indexes(&release) {
+            let mut coordinator = world.coordinator([replica.url.clone()]);
+            world.start(&mut coordinator).await;
+            assert_indexes_work(&coordinator.url);
+        }
     }
 }
 
@@ -62,19 +90,28 @@ async fn the_backup_of_every_release_is_restored_with_all_its_keys() {
         let expected = fs::read_to_string(&backup).expect("it is readable");
         let found = world.sage(&cluster.url, &["backup", "-"]).await.exited(0);
         assert_eq!(items(&found, &["version"]), items(&expected, &["version"]), "{backup}");
+        if has_indexes(&release) {
+            assert_indexes_work(&cluster.url);
+        }
     }
 }
 
 #[tokio::test]
 async fn the_archive_of_every_release_has_all_its_keys() {
     for release in releases().iter().filter(|release| !release.ends_with("0.1.0")) {
-        let world = World::new();
+        let mut world = World::new();
         let unpack = format!("tar xzf '{}/archive.tar.gz'", release.display());
         world.shell("", &format!("{unpack} && sage archive verify archive")).await.exited(0);
 
         let expected = fs::read_to_string(release.join("backup.jsonl")).expect("it is readable");
         let found = world.shell("", "sage restore archive --to -").await.exited(0);
         assert_eq!(items(&found, &[]), items(&expected, &[]), "{}", release.display());
+
+        if has_indexes(release) {
+            let node = start_node(&mut world, "").await;
+            world.sage(&node.url, &["restore", "archive"]).await.exited(0);
+            assert_indexes_work(&node.url);
+        }
     }
 }
 
