@@ -9,6 +9,7 @@ use std::str::FromStr;
 use std::time::Duration;
 
 use axum::extract::Request;
+use keyspace::redis::names;
 use sagedb_base::limits::{REQUEST_TIMEOUT_MAX, TTL_MAX, WATCH_FILTERS_MAX};
 use sagedb_openapi::operations::ApiOperation;
 use sagedb_protocol::watch::Filter;
@@ -124,6 +125,15 @@ impl QueryParams {
         }
     }
 
+    /// The Redis database in `db`, 0 by default.
+    pub(super) fn database(&self) -> Result<u8, Error> {
+        let database = self.number("db")?.unwrap_or(0);
+        if database >= names::DATABASES {
+            return Err(invalid("db", "out of range; 0 to 15"));
+        }
+        Ok(database)
+    }
+
     /// The `consistency` of a read.
     pub(super) fn consistency(&self) -> Result<Consistency, Error> {
         match self.text("consistency") {
@@ -194,6 +204,12 @@ impl QueryParams {
     /// Whether a parameter is present, even if it is empty.
     pub(super) fn has(&self, name: &str) -> bool {
         self.text(name).is_some()
+    }
+
+    /// All values of a repeatable parameter.
+    pub(super) fn all(&self, name: &str) -> Vec<&str> {
+        let matching = self.parameters.iter().filter(|(given, _)| *given == name);
+        matching.map(|(_, value)| value.as_str()).collect()
     }
 
     pub(super) fn text(&self, name: &str) -> Option<&str> {

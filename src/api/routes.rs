@@ -26,7 +26,7 @@ use crate::api::error::{RequestAccess, refuse};
 use crate::api::handlers::upgrade;
 use crate::api::handlers::upgrade::Rpc;
 use crate::api::handlers::{
-    backup, keys, kv, members, metrics, ring, settings, status, txn, users, watch,
+    backup, keys, kv, members, metrics, ring, search, settings, status, txn, users, watch,
 };
 use crate::api::headers::request_id;
 use crate::api::openapi;
@@ -69,6 +69,7 @@ pub fn coordinator_router<C: CoordinatorApi>(coordinator: Arc<C>, options: Optio
     let api = Api::new(coordinator, options);
     let kv = api.as_kv();
     kv_routes(&kv)
+        .add(&op::SEARCH, &kv, search::search)
         .add(&op::CONSOLE, &Arc::new(Console::new()), console::console)
         .add(&op::HEALTH, &Arc::new("coordinator".to_owned()), status::health)
         .add(&op::ROUTE, &api, status::route)

@@ -8,4 +8,5 @@ pub(crate) mod fake_kv;
 pub(crate) mod openapi;
 pub(crate) mod proxies;
 pub(crate) mod scan;
+mod search;
 pub(crate) mod watch;

@@ -8,6 +8,7 @@ use tokio::process::Command;
 
 use crate::common::group::Group;
 use crate::common::node::Node;
+use crate::common::resp::connect;
 use crate::common::tools::is_installed;
 use crate::common::world::World;
 
@@ -35,6 +36,11 @@ async fn servers(world: &mut World) -> Servers {
     let mut coordinator = world.coordinator([red.url(0), green.url(0)]);
     coordinator.launch.args.extend(flags.map(String::from));
     world.start(&mut coordinator).await;
+
+    let mut client = connect(&coordinator.url);
+    assert_eq!(client.call("FT.CREATE notes ON JSON SCHEMA $.text AS text TEXT"), "OK");
+    assert_eq!(client.call(r#"JSON.SET note $ {"text":"hello"}"#), "OK");
+
     let mut subjects = Vec::new();
     for base in [red.url(0).to_owned(), coordinator.url.clone()] {
         let document = world.http.json(&format!("{base}/openapi.json")).await;

@@ -9,7 +9,7 @@ const POLLED_GROUPS = 50;
 /** The longest wait for an answer, in milliseconds. */
 const POLL_TIMEOUT_MS = 4000;
 
-const VIEWS = { cluster: () => {}, data: showData, live: showLive };
+const VIEWS = { cluster: () => {}, data: showData, query: () => {}, live: showLive };
 
 /** The address that is shown. */
 let route = "";

@@ -33,10 +33,7 @@ pub(crate) async fn list(api: Arc<Api>, call: ApiCall) -> Result<Response, Error
     }
     let reverse = query.flag("reverse")?;
     let keys_only = query.flag("keys_only")?;
-    let database = query.number("db")?.unwrap_or(0);
-    if database >= names::DATABASES {
-        return Err(invalid("db", "out of range; 0 to 15"));
-    }
+    let database = query.database()?;
 
     let bound = |name| {
         let text = query.bound(name)?;

@@ -6,6 +6,7 @@ pub(super) mod kv;
 pub(super) mod members;
 pub(super) mod metrics;
 pub(super) mod ring;
+pub(super) mod search;
 pub(super) mod settings;
 pub(super) mod status;
 pub(super) mod txn;

@@ -1,6 +1,7 @@
 //! The operations on keys.
 
 use sagedb_types::code::Code;
+use sagedb_types::http::search::PATH_SEARCH;
 use sagedb_types::http::{
     CONTENT_EVENTS, CONTENT_LINES, PATH_BACKUP, PATH_BATCH, PATH_COUNT, PATH_INCR, PATH_KEYS,
     PATH_KV, PATH_RESTORE, PATH_TOUCH, PATH_TXN, PATH_WATCH,
@@ -169,6 +170,34 @@ pub const COUNT: ApiOperation = ApiOperation {
     ..MANY_KEYS
 };
 
+pub const SEARCH: ApiOperation = ApiOperation {
+    path: PATH_SEARCH,
+    id: "search",
+    summary: "Find keys by their content",
+    description: "Runs a query of `FT.SEARCH`, in dialect 2, on an index that `FT.CREATE` has \
+                  created. An index `ON JSON` also covers the objects of `PUT /kv`. By default, \
+                  the search sees every write that was acknowledged before it began.",
+    query: &[
+        "index",
+        "query",
+        "param",
+        "vector",
+        "blob",
+        "db",
+        "sort_by",
+        "reverse",
+        "offset",
+        "limit",
+        "field",
+        "keys_only",
+        "consistency",
+        "timeout",
+    ],
+    repeatable: &["param", "vector", "blob", "field"],
+    responses: &[(200, "the keys that match", Content::Json("SearchBody"), &[])],
+    ..MANY_KEYS
+};
+
 pub const WATCH: ApiOperation = ApiOperation {
     path: PATH_WATCH,
     id: "watch",
@@ -206,10 +235,11 @@ pub const RESTORE: ApiOperation = ApiOperation {
     description: "The body has up to 1000 keys, and 16 MiB unless there is only one. Versions and \
                   times are kept. Send the backup's header last: then keys that were deleted \
                   before the backup continue above their last versions. It is safe to send the \
-                  request again, unless others write the same keys and `merge` is `file`.",
+                  request again, unless others write the same keys and `merge` is `file`. The \
+                  header also restores the search indexes, as does a line with only its `catalog`.",
     query: &["merge", "timeout"],
     body: Content::Text(CONTENT_LINES),
     responses: &[(200, "the keys are restored", Content::Json("RestoredBody"), &[])],
-    more_errors: &[Code::OutOfMemoryBudget, Code::DiskFull],
+    more_errors: &[Code::OutOfMemoryBudget, Code::DiskFull, Code::ChangeRefused],
     ..MANY_KEYS
 };

@@ -4,6 +4,7 @@
 
 pub mod members;
 pub mod ring;
+pub mod search;
 pub mod settings;
 pub mod slowlog;
 pub mod status;

@@ -1,0 +1,148 @@
+//! `GET /search`, and the console's form for it.
+
+use serde_json::{Value as Json, json};
+
+use crate::archive::start_node;
+use crate::common::browser::Browser;
+use crate::common::http::{Response, fetch};
+use crate::common::node::Node;
+use crate::common::resp::connect;
+use crate::common::world::World;
+
+const CREATE: &str = "FT.CREATE users ON JSON PREFIX 1 user: SCHEMA $.city AS city TAG \
+    $.age AS age NUMERIC $.face AS face VECTOR FLAT 6 TYPE FLOAT32 DIM 2 DISTANCE_METRIC L2";
+
+/// A node with two shards, an index, two objects of `PUT /kv`, and a document of `JSON.SET`.
+async fn start(world: &mut World) -> Node {
+    let node = start_node(world, "--shards 2").await;
+    let mut client = connect(&node.url);
+    put(world, &node, "user:1", json!({"city": "Oslo", "age": 30, "face": [1, 0]})).await;
+    assert_eq!(client.call(CREATE), "OK");
+    put(world, &node, "user:2", json!({"city": "Rome", "age": 40, "face": [0, 1]})).await;
+    assert_eq!(client.call(r#"JSON.SET user:3 $ {"city":"Oslo","age":50,"face":[5,5]}"#), "OK");
+    node
+}
+
+async fn put(world: &World, node: &Node, key: &str, value: Json) {
+    let request = world.http.client.put(format!("{}/kv?key={key}", node.url));
+    let request = request.header("content-type", "application/json").body(format!("{value:#}"));
+    fetch(request).await.expect("a response").expect(200);
+}
+
+async fn search(world: &World, node: &Node, parameters: &str) -> Response {
+    let pairs: Vec<_> = parameters.split('&').filter_map(|pair| pair.split_once('=')).collect();
+    let request = world.http.client.get(format!("{}/search", node.url)).query(&pairs);
+    fetch(request).await.expect("a response")
+}
+
+/// The total and the keys, such as `2: user:1 user:3`.
+async fn found(world: &World, node: &Node, parameters: &str) -> String {
+    let body = search(world, node, &format!("index=users&{parameters}")).await.expect(200).json();
+    let hits = body["hits"].as_array().expect("hits");
+    let keys: Vec<_> = hits.iter().map(|hit| hit["key"].as_str().expect("a key")).collect();
+    format!("{}: {}", body["total"], keys.join(" "))
+}
+
+#[tokio::test]
+async fn an_index_on_json_covers_the_objects_of_http_clients_at_once() {
+    let mut world = World::new();
+    let node = start(&mut world).await;
+    let in_oslo = "query=@city:{Oslo}&sort_by=age";
+    assert_eq!(found(&world, &node, in_oslo).await, "2: user:1 user:3");
+
+    let moved = json!({"city": "Oslo", "age": 41});
+    put(&world, &node, "user:2", moved.clone()).await;
+    world.http.delete(&node.url, "user:1").await.expect(200);
+    // Text is not a document, even if it looks like one.
+    world.http.put(&node.url, "user:3", &moved.to_string()).await.expect(200);
+    assert_eq!(found(&world, &node, in_oslo).await, "1: user:2");
+    assert_eq!(search(&world, &node, "index=users").await.json()["hits"][0]["value"], moved);
+    assert_eq!(connect(&node.url).call("FT.SEARCH users @city:{Oslo} NOCONTENT"), "[:1 user:2]");
+}
+
+#[tokio::test]
+async fn a_search_over_http_takes_parameters_and_vectors_and_refuses_bad_ones() {
+    let mut world = World::new();
+    let node = start(&mut world).await;
+    for (parameters, expected) in [
+        ("limit=0", "3: "),
+        ("sort_by=age&reverse=true&offset=1&limit=2", "3: user:2 user:1"),
+        ("query=@age:[$min 99] @city:{$city}&param=min:35&param=city:Oslo", "1: user:3"),
+        ("query=*=>[KNN 2 @face $v AS far]&vector=v:[0.1, 0.9]&sort_by=far", "2: user:2 user:1"),
+        ("query=*=>[KNN 1 @face $v]&blob=v:AACgQAAAoEA=", "1: user:3"),
+    ] {
+        assert_eq!(found(&world, &node, parameters).await, expected, "{parameters}");
+    }
+
+    let mut client = connect(&node.url);
+    for command in ["SELECT 1", "FT.CREATE users SCHEMA city TAG", "HSET h city Rome"] {
+        client.call(command);
+    }
+    for (parameters, fields) in [
+        ("field=city&field=age", json!({"city": "Rome", "age": "40"})),
+        ("keys_only=true", json!({})),
+        ("db=1", json!({"city": "Rome"})),
+    ] {
+        let parameters = format!("index=users&query=@city:{{Rome}}&{parameters}");
+        let body = search(&world, &node, &parameters).await.expect(200).json();
+        let hit = &body["hits"][0];
+        assert_eq!((&hit["fields"], hit.get("value")), (&fields, None), "{parameters}");
+    }
+
+    for (parameters, code) in [
+        ("query=*", "invalid_parameter"),
+        ("index=missing", "invalid_parameter"),
+        ("index=users&limit=10001", "invalid_parameter"),
+        ("index=users&reverse=true", "invalid_parameter"),
+        ("index=users&param=nameless", "invalid_parameter"),
+        ("index=users&vector=v:1,2", "invalid_parameter"),
+        ("index=users&blob=v:!", "invalid_parameter"),
+        ("index=users&query=@city:{", "bad_request"),
+        ("index=users&query=*=>[KNN 1 @face $v]&vector=v:[1,2,3]", "bad_request"),
+    ] {
+        let refused = search(&world, &node, parameters).await.expect(400).json();
+        assert_eq!(refused["code"], code, "{parameters}");
+    }
+}
+
+#[tokio::test]
+async fn a_search_over_http_needs_the_command_the_database_and_all_prefixes() {
+    let mut world = World::new();
+    let node = start(&mut world).await;
+    let mut client = connect(&node.url);
+    assert_eq!([client.call("SELECT 1"), client.call(CREATE)], ["OK"; 2]);
+
+    for (rules, database, status) in [
+        ("%R~user:* +ft.search", 0, 200),
+        ("%R~user:* +ft.search", 1, 403),
+        ("%R~user:* +ft.search +select", 1, 200),
+        ("~user:1* +@read", 0, 403),
+        ("~* +@read -ft.search", 0, 403),
+    ] {
+        assert_eq!(client.call(&format!("ACL SETUSER ann reset on >pass {rules}")), "OK");
+        let url = format!("{}/search?index=users&db={database}", node.url);
+        let response = fetch(world.http.client.get(url).basic_auth("ann", Some("pass"))).await;
+        assert_eq!(response.expect("a response").status, status, "{rules}");
+    }
+}
+
+#[tokio::test]
+async fn the_console_runs_a_search_and_opens_a_hit() {
+    let mut world = World::new();
+    let Some(browser) = Browser::start(&mut world).await else { return };
+    let node = start(&mut world).await;
+    browser.open(&node.url).await;
+    browser.click("#to-query").await;
+    browser.enter("#index", "missing").await;
+    browser.click("#run-query").await;
+    browser.until_shows("#hits-state", "no such index").await;
+
+    browser.enter("#index", "users").await;
+    browser.enter("#query-text", "@city:{Rome}").await;
+    browser.click("#run-query").await;
+    browser.until_shows("#hits-state", "1 hit.").await;
+    browser.until_shows("#hits .preview", "Rome").await;
+    browser.screenshot("search").await;
+    browser.click("#hits a").await;
+    browser.until_shows("#editor-title", "user:2").await;
+}
