@@ -22,6 +22,7 @@ pub(super) const ADD: Needs = Needs(&["incrby"], Right::ReadWrite);
 pub(super) const ADD_SCORE: Needs = Needs(&["zincrby"], Right::ReadWrite);
 pub(super) const LIST_KEYS: Needs = Needs(&["scan"], Right::Read);
 pub(super) const LIST_VALUES: Needs = Needs(&["scan", "get", "dump"], Right::Read);
+pub(super) const LIST_INDEXES: Needs = Needs(&["ft.info"], Right::Read);
 pub(super) const WATCH: Needs = Needs(&["subscribe", "get", "dump"], Right::Read);
 pub(super) const DELETE_KEYS: Needs = Needs(&["flushdb", "flushall"], Right::Write);
 const RESTORE: Needs = Needs(&["restore"], Right::Write);

@@ -72,6 +72,8 @@ pub(crate) struct RecoveredCluster {
     topology: Option<Topology>,
     users: Document,
     settings: Document,
+    /// The definitions of all search indexes.
+    pub(crate) catalog: Document,
     states: Vec<ReplayedState>,
     resolution: Resolution,
 }
@@ -146,6 +148,7 @@ pub(crate) fn recover<H: GroupHistory>(
     let mut groups = Vec::new();
     let mut users = Document::default();
     let mut settings = Document::default();
+    let mut catalog = Document::default();
     for (group, history) in histories {
         let state = replay(history, cuts[group].next, options.progress)?;
         if state.group.is_some() && state.level < DEPENDENCIES_LEVEL && histories.len() > 1 {
@@ -163,6 +166,7 @@ pub(crate) fn recover<H: GroupHistory>(
         });
         users = std::cmp::max_by_key(users, state.users.clone(), |it| it.version);
         settings = std::cmp::max_by_key(settings, state.settings.clone(), |it| it.version);
+        catalog = std::cmp::max_by_key(catalog, state.catalog.clone(), |copy| copy.version);
         memory += state.map.memory();
         states.push(if memory <= options.memory_max || histories.len() == 1 {
             ReplayedState::InMemory(Box::new(state))
@@ -183,6 +187,7 @@ pub(crate) fn recover<H: GroupHistory>(
         topology,
         users,
         settings,
+        catalog,
         states,
         resolution,
     })
@@ -209,7 +214,7 @@ impl RecoveredCluster {
         })
     }
 
-    /// The header for a backup of a span, as of the time `ts`.
+    /// The header for a backup of a span, as of the time `ts`. The caller adds the indexes.
     pub(crate) fn header(&self, span: &Span, ts: TimestampMs) -> anyhow::Result<BackupHeader> {
         let describe = |state: State| state.group_state(state.span(span).count() as u64);
         let rules = self.topology.as_ref().and_then(|it| it.partitioner.rules());
@@ -229,6 +234,7 @@ impl RecoveredCluster {
                 .map(Into::into)
                 .collect(),
             settings: Settings { document, ..Settings::default() }.stored(),
+            catalog: String::new(),
         })
     }
 }

@@ -3,6 +3,7 @@
 
 mod evidence;
 mod failures;
+mod indexes;
 mod restores;
 
 use std::collections::BTreeMap;

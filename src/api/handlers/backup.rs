@@ -13,12 +13,14 @@ use axum::response::Response;
 use futures::StreamExt;
 use futures::stream::try_unfold;
 use keyspace::collections::PageBounds;
+use sagedb_base::documents::Document;
 use sagedb_base::limits::{
     PAGE_BYTES_MAX, RESTORE_TIMEOUT_DEFAULT, RESTORED_VERSION_MAX, ROUTE_PAUSE_MAX, STALL_TIMEOUT,
     TXN_BODY_BYTES_MAX, TXN_OPS_MAX,
 };
+use sagedb_migrate::backup::catalog_within;
 use sagedb_protocol::backup::{
-    BACKUP_FORMAT, BackupFooter, BackupHeader, GroupState, parse_line, parse_position,
+    BACKUP_FORMAT, BackupFooter, BackupHeader, CatalogLine, GroupState, parse_line, parse_position,
 };
 use sagedb_protocol::command::ClientWrite;
 use sagedb_protocol::settings::SettingValues;
@@ -39,12 +41,13 @@ use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
 
 use crate::api::body;
+use crate::api::handlers::search::restore_indexes;
 use crate::api::query::ApiCall;
 use crate::api::response::{json, no_body, plain, set_index, to_json};
 use crate::api::rights;
 use crate::api::sender::{acquire, current_login, current_user, log_change};
 use crate::api::state::{Api, ask};
-use crate::backend::{GroupBackup, Kv};
+use crate::backend::{GroupBackup, Kv, Search};
 use crate::backend::{Permit, Pool, RECEIVED};
 
 /// The most backups that this process sends at a time. Further ones get `503`.
@@ -71,7 +74,14 @@ pub(crate) async fn backup(api: Arc<Api>, call: ApiCall) -> Result<Response, Err
         SettingValues::new()
     };
 
-    let groups = ask(call.query.deadline, |deadline| start(&*kv, &span, deadline)).await?;
+    let sees_indexes =
+        current_user().is_none_or(|user| rights::LIST_INDEXES.on_span(&user, &span).is_ok());
+    let search = api.options.search.as_ref().filter(|_| sees_indexes);
+    let (groups, catalog) =
+        ask(call.query.deadline, |deadline| start(&*kv, search, &span, deadline)).await?;
+    let catalog = catalog_within(&catalog.text, &span)
+        .map_err(|error| Error::unavailable(error.to_string()))?;
+
     let states = groups.iter().map(|group| &group.start.state);
     let position_of =
         |state: &GroupState| GroupIndex { group: (*state.name).into(), index: state.index };
@@ -90,8 +100,8 @@ pub(crate) async fn backup(api: Arc<Api>, call: ApiCall) -> Result<Response, Err
 
         // The download ends without a footer if the user's rights change meanwhile.
         let revoked = users.until_changed(current_login());
-        let file =
-            BackupDownload::new(groups, user_lines, settings, api.options.stopping.clone(), permit);
+        let stopping = api.options.stopping.clone();
+        let file = BackupDownload::new(groups, user_lines, settings, catalog, stopping, permit);
         Body::from_stream(try_unfold(file, BackupDownload::next).take_until(revoked))
     };
 
@@ -100,10 +110,24 @@ pub(crate) async fn backup(api: Arc<Api>, call: ApiCall) -> Result<Response, Err
     Ok(response)
 }
 
-/// Starts a backup. Tries again if a leader is replaced meanwhile, or if keys move.
-async fn start(kv: &dyn Kv, span: &Span, deadline: Deadline) -> Result<Vec<GroupBackup>, Error> {
+/// Starts a backup, and returns the catalog of its point in time. Tries again if a leader is
+/// replaced meanwhile, if keys move, or if the catalog changes.
+async fn start(
+    kv: &dyn Kv,
+    search: Option<&Arc<dyn Search>>,
+    span: &Span,
+    deadline: Deadline,
+) -> Result<(Vec<GroupBackup>, Document), Error> {
     for _ in 1..START_ATTEMPTS_MAX {
-        match kv.back_up(span.clone(), deadline).await {
+        let attempt = async {
+            let catalog = read_catalog(search, deadline).await?;
+            let groups = kv.back_up(span.clone(), deadline).await?;
+            if read_catalog(search, deadline).await?.version != catalog.version {
+                return Err(Error::unavailable("the search indexes are changing; try again"));
+            }
+            Ok((groups, catalog))
+        };
+        match attempt.await {
             Err(Error::Unavailable { .. }) if deadline.left() > ROUTE_PAUSE_MAX => {}
             started => return started,
         }
@@ -111,7 +135,21 @@ async fn start(kv: &dyn Kv, span: &Span, deadline: Deadline) -> Result<Vec<Group
         // An attempt pauses writes, so let writers make progress before the next one.
         sleep(ROUTE_PAUSE_MAX).await;
     }
-    kv.back_up(span.clone(), deadline).await
+
+    // A client that keeps changing indexes must not prevent all backups. So the last attempt
+    // accepts a catalog from just before its point in time.
+    let catalog = read_catalog(search, deadline).await?;
+    Ok((kv.back_up(span.clone(), deadline).await?, catalog))
+}
+
+async fn read_catalog(
+    search: Option<&Arc<dyn Search>>,
+    deadline: Deadline,
+) -> Result<Document, Error> {
+    match search {
+        Some(search) => search.catalog(deadline).await,
+        None => Ok(Document::default()),
+    }
 }
 
 /// A backup that is being streamed to a client.
@@ -130,6 +168,7 @@ impl BackupDownload {
         groups: Vec<GroupBackup>,
         users: Vec<String>,
         settings: SettingValues,
+        catalog: String,
         stopping: CancellationToken,
         permit: Permit,
     ) -> Self {
@@ -141,6 +180,7 @@ impl BackupDownload {
             rules: groups.first().map(|group| group.start.rules.clone()).unwrap_or_default(),
             users,
             settings,
+            catalog,
         };
 
         let keys = header.groups.iter().map(|group| group.keys).sum();
@@ -209,11 +249,9 @@ async fn next_lines(
 }
 
 /// The highest version of any key that was deleted before a backup with this header.
-fn versions_of(header: &[u8]) -> Result<Version, Error> {
-    let header =
-        BackupHeader::parse(header).map_err(|error| Error::InvalidJson(error.to_string()))?;
+fn versions_of(header: &BackupHeader) -> Version {
     let floors = header.groups.iter().map(|group| group.version_floor);
-    Ok(floors.max().unwrap_or_default().min(RESTORED_VERSION_MAX))
+    floors.max().unwrap_or_default().min(RESTORED_VERSION_MAX)
 }
 
 /// The lines of a request.
@@ -221,11 +259,25 @@ struct RestoreRequest {
     ops: Vec<Op>,
     /// The version in the backup's header, if that is one of the lines.
     versions: Option<Version>,
+    /// The search indexes of the header, or of a [`CatalogLine`]; empty if there are none.
+    catalog: String,
+}
+
+impl RestoreRequest {
+    fn add_catalog(&mut self, catalog: String) -> Result<(), Error> {
+        if self.catalog.is_empty() {
+            self.catalog = catalog;
+        } else if !catalog.is_empty() {
+            return Err(Error::BadRequest("more than one line has a catalog".into()));
+        }
+        Ok(())
+    }
 }
 
 /// Parses lines of a backup into one write for each line with a key. The footer is ignored.
 fn parse(lines: &[u8], merge: Merge, max_value_bytes: usize) -> Result<RestoreRequest, Error> {
-    let mut parsed = RestoreRequest { ops: Vec::new(), versions: None };
+    let mut parsed = RestoreRequest { ops: Vec::new(), versions: None, catalog: String::new() };
+    let invalid = |error: serde_json::Error| Error::InvalidJson(error.to_string());
     let mut start = 0;
     for (number, end) in memchr::memchr_iter(b'\n', lines).chain([lines.len()]).enumerate() {
         let line = &lines[start..end];
@@ -233,7 +285,11 @@ fn parse(lines: &[u8], merge: Merge, max_value_bytes: usize) -> Result<RestoreRe
 
         let is_header = line.starts_with(br#"{"format":"#);
         if is_header {
-            parsed.versions = Some(versions_of(line)?);
+            let header = BackupHeader::parse(line).map_err(invalid)?;
+            parsed.versions = Some(versions_of(&header));
+            parsed.add_catalog(header.catalog)?;
+        } else if line.starts_with(br#"{"catalog":"#) {
+            parsed.add_catalog(CatalogLine::parse(line).map_err(invalid)?.catalog)?;
         } else if !line.is_empty() && !line.starts_with(br#"{"keys":"#) {
             let (key, restored) = parse_line(line, max_value_bytes).map_err(|error| {
                 let in_key = parse_position(line).map(|(key, _)| format!(", key {key:?}"));
@@ -262,10 +318,11 @@ fn ends_key(op: &Op) -> bool {
     restored.page.is_none_or(PageBounds::is_last)
 }
 
-/// Adds to an error how many keys the request has already written, if any.
-fn with_progress(restored: &RestoredBody, error: Error) -> Error {
+/// Adds to an error what the request has already written, if anything.
+fn with_progress(restored: &RestoredBody, catalog: &str, error: Error) -> Error {
     match restored.restored {
-        0 => error,
+        0 if catalog.is_empty() => error,
+        0 => error.after("the search indexes were restored"),
         keys => error.after(&format!("{keys} keys were written")),
     }
 }
@@ -282,7 +339,7 @@ pub(crate) async fn restore(api: Arc<Api>, call: ApiCall) -> Result<Response, Er
     let deadline =
         if deadline.is_sliding() { Deadline::sliding(RESTORE_TIMEOUT_DEFAULT) } else { deadline };
 
-    let RestoreRequest { ops, versions } = parse(&read.data, merge, max_value_bytes)?;
+    let RestoreRequest { ops, versions, catalog } = parse(&read.data, merge, max_value_bytes)?;
     let kv = api.allow(|user| {
         if versions.is_some() {
             // This raises the versions of all keys.
@@ -297,10 +354,16 @@ pub(crate) async fn restore(api: Arc<Api>, call: ApiCall) -> Result<Response, Er
         restored.max_value_bytes = Some(max_value_bytes as u64);
     }
 
+    // This comes first, so that a conflict with an index of the cluster changes nothing.
+    if !catalog.is_empty() {
+        restore_indexes(&api, &catalog, deadline).await?;
+    }
+
     let mut at = Vec::new();
     if !ops.is_empty() {
         let lines: Vec<_> = ops.iter().map(|op| (op.key().clone(), ends_key(op))).collect();
-        let batched = ask(deadline, |deadline| kv.batch(ops, None, deadline)).await?;
+        let batched = ask(deadline, |deadline| kv.batch(ops, None, deadline)).await;
+        let batched = batched.map_err(|error| with_progress(&restored, &catalog, error))?;
         at = batched.at;
 
         // Count the results. A key with several pages counts once, at its last page.
@@ -329,7 +392,7 @@ pub(crate) async fn restore(api: Arc<Api>, call: ApiCall) -> Result<Response, Er
             }
         }
         if let Some(error) = failed {
-            return Err(with_progress(&restored, error));
+            return Err(with_progress(&restored, &catalog, error));
         }
     }
 
@@ -337,7 +400,7 @@ pub(crate) async fn restore(api: Arc<Api>, call: ApiCall) -> Result<Response, Er
     if let Some(raise) = versions.map(ClientWrite::RaiseVersions) {
         log_change("many keys", &raise);
         let raised = ask(deadline, |deadline| kv.write_all(raise, deadline)).await;
-        raised.map_err(|error| with_progress(&restored, error))?;
+        raised.map_err(|error| with_progress(&restored, &catalog, error))?;
     }
 
     let mut response = json(StatusCode::OK, &restored);

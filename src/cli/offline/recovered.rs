@@ -10,7 +10,7 @@ use keyspace::value::Data;
 use sagedb_base::limits::VERSION_MAX;
 use sagedb_cli::output::{end_progress, remark};
 use sagedb_cli::progress::ProgressPrinter;
-use sagedb_migrate::backup::Renderer;
+use sagedb_migrate::backup::{Renderer, catalog_within};
 use sagedb_platform::usable_memory;
 use sagedb_types::clock::{Clock, SystemClock, TimestampMs};
 use sagedb_types::item::Item;
@@ -136,7 +136,8 @@ impl Selection {
         &self,
         write: impl FnMut(&[u8]) -> anyhow::Result<()>,
     ) -> anyhow::Result<u64> {
-        let header = self.cluster.header(&self.span, self.time)?;
+        let mut header = self.cluster.header(&self.span, self.time)?;
+        header.catalog = catalog_within(&self.cluster.catalog.text, &self.span)?;
         let total = header.groups.iter().map(|group| group.keys).sum();
         if total == 0 {
             remark("no keys were found; check --at, and that --prefix is not a pattern");

@@ -65,6 +65,9 @@ pub(crate) struct RestoreArgs {
     /// Restore the stored cluster settings, too, before the keys
     #[arg(long, conflicts_with_all = ["to", "prefix", "db"])]
     with_settings: bool,
+    /// Leave out the search indexes. Otherwise a different index of the same name is an error
+    #[arg(long, conflicts_with = "to")]
+    without_indexes: bool,
     #[command(flatten)]
     key: ArchiveKeyArgs,
     /// Which value wins if a key has one. Required if the cluster holds keys
@@ -103,6 +106,7 @@ impl RestoreArgs {
             merge: self.merge,
             with_users: self.with_users,
             with_settings: self.with_settings,
+            without_indexes: self.without_indexes,
         };
         let Some(archive) = archive else { return restore.run(self.read_file()?, None).await };
 

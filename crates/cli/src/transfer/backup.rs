@@ -16,7 +16,7 @@ use serde::Serialize;
 use tokio::time::sleep;
 
 use crate::args::{FormArgs, RemoteArgs};
-use crate::output::{end_progress, key_count, show_bytes};
+use crate::output::{end_progress, key_count, remark, show_bytes};
 use crate::progress::ProgressPrinter;
 use crate::signals::interrupted;
 
@@ -42,6 +42,8 @@ pub struct Saved {
     file: PathBuf,
     keys: u64,
     bytes: u64,
+    #[serde(skip)]
+    omits_indexes: bool,
 }
 
 impl Saved {
@@ -49,13 +51,17 @@ impl Saved {
     pub fn write(render: RenderLines<'_>, file: &Path) -> anyhow::Result<Self> {
         let mut output = BackupOutput::create(file)?;
         let keys = render(&mut |line| output.write(line))?;
-        Ok(Self { file: file.to_owned(), keys, bytes: output.finish()? })
+        let omits_indexes = output.omits_indexes;
+        Ok(Self { file: file.to_owned(), keys, bytes: output.finish()?, omits_indexes })
     }
 
     /// Prints the result, unless the backup itself has gone to stdout.
     pub fn print(&self, form: &FormArgs) -> anyhow::Result<ExitCode> {
+        if self.omits_indexes {
+            remark("search indexes are left out of an RDB file; create them again with FT.CREATE");
+        }
         if self.file != Path::new(STDIO) {
-            form.output.print(self, |Self { file, keys, bytes }| {
+            form.output.print(self, |Self { file, keys, bytes, .. }| {
                 format!("{}: {}, {}", file.display(), key_count(*keys), show_bytes(*bytes))
             })?;
         }
@@ -117,7 +123,9 @@ async fn save_once(client: &Client, file: &Path, prefix: &str) -> anyhow::Result
         show(&mut progress, &download.checker);
     }
 
-    Ok(Saved { file: file.to_owned(), keys: download.keys(), bytes: download.finish()? })
+    let keys = download.keys();
+    let omits_indexes = download.omits_indexes();
+    Ok(Saved { file: file.to_owned(), keys, bytes: download.finish()?, omits_indexes })
 }
 
 /// Shows how much of a backup `checker` has seen.

@@ -1,4 +1,4 @@
-//! Writes the keys of a verified source to a cluster, with its settings, rules and users.
+//! Writes the keys of a verified source to a cluster, with its indexes, settings, rules and users.
 
 use std::process::ExitCode;
 
@@ -7,7 +7,7 @@ use futures::future::BoxFuture;
 use sagedb_base::limits::RESTORE_TIMEOUT_DEFAULT;
 use sagedb_client::{Client, ClientError};
 use sagedb_migrate::backup::BackupSummary;
-use sagedb_protocol::backup::BackupHeader;
+use sagedb_protocol::backup::{BackupHeader, CatalogLine};
 use sagedb_types::error::WriteOutcome;
 use sagedb_types::http::RestoredBody;
 use sagedb_types::http::ring::RingChange;
@@ -21,7 +21,7 @@ use crate::output::{end_progress, key_count, remark};
 use crate::signals::interrupted;
 use crate::transfer::backup::CheckedSource;
 use crate::transfer::preflight;
-use crate::transfer::upload::Upload;
+use crate::transfer::upload::{Upload, send};
 
 /// Where and how `sage restore` writes.
 pub struct Restore<'a> {
@@ -37,6 +37,8 @@ pub struct Restore<'a> {
     pub with_users: bool,
     /// Whether the cluster settings are restored, too.
     pub with_settings: bool,
+    /// Whether the search indexes are left out.
+    pub without_indexes: bool,
 }
 
 impl Restore<'_> {
@@ -86,6 +88,16 @@ impl Restore<'_> {
             remark("the source has users; --with-users restores them, too");
         }
 
+        let settings = content.header.as_ref().map(|header| header.settings.clone());
+        let settings = settings.unwrap_or_default();
+        if self.with_settings {
+            ensure!(!settings.is_empty(), "the source has no stored settings; nothing was written");
+            // Only an administrator may change settings, or list the users.
+            client.users().await.context("--with-settings")?;
+        } else if !settings.is_empty() {
+            remark("the source has cluster settings; --with-settings restores them, too");
+        }
+
         let (merge, again) = match (self.merge, &content.header) {
             (Some(merge), _) => (merge, ""),
             (None, Some(_)) => (Merge::Cluster, " with --merge cluster"),
@@ -98,7 +110,15 @@ impl Restore<'_> {
             remark_undated(&source);
         }
 
-        self.restore_settings(&client, content.header.as_ref()).await?;
+        // The indexes come first, so that a conflict with those of the cluster changes nothing.
+        if !self.without_indexes {
+            let restored = restore_indexes(&client, content.header.as_ref()).await;
+            restored.context("no key was written; --without-indexes skips the search indexes")?;
+        }
+        if self.with_settings {
+            let changes = settings.into_iter().map(|(name, value)| (name, Some(value))).collect();
+            client.change_settings(&SettingChanges { changes }).await.context("--with-settings")?;
+        }
         if self.prefix.is_empty() {
             restore_rules(&client, content, self.merge.is_none()).await?;
         }
@@ -121,22 +141,15 @@ impl Restore<'_> {
         }
         Ok(code)
     }
+}
 
-    async fn restore_settings(
-        &self,
-        client: &Client,
-        header: Option<&BackupHeader>,
-    ) -> anyhow::Result<()> {
-        let stored = header.map(|header| header.settings.clone()).unwrap_or_default();
-        if self.with_settings {
-            ensure!(!stored.is_empty(), "the source has no stored settings; nothing was written");
-            let changes = stored.into_iter().map(|(name, value)| (name, Some(value))).collect();
-            client.change_settings(&SettingChanges { changes }).await.context("--with-settings")?;
-        } else if !stored.is_empty() {
-            remark("the source has cluster settings; --with-settings restores them, too");
-        }
-        Ok(())
-    }
+/// Creates all indexes and aliases that the cluster lacks, or none.
+async fn restore_indexes(client: &Client, header: Option<&BackupHeader>) -> anyhow::Result<()> {
+    let Some(header) = header.filter(|header| !header.catalog.is_empty()) else { return Ok(()) };
+    let line = serde_json::to_vec(&CatalogLine { catalog: header.catalog.clone() })?;
+    send(client, line.into(), Merge::Cluster).await?;
+    remark("the search indexes are restored");
+    Ok(())
 }
 
 /// Says what `--merge newest` assumes about keys without a time of writing.

@@ -119,6 +119,8 @@ impl<'a> Upload<'a> {
         let expected = self.content.items();
         ensure!(items == expected, "the cluster has confirmed {items} of {expected} items");
         let Some(mut header) = self.content.header.clone() else { return Ok(()) };
+        // The indexes were restored before the keys, unless the user has excluded them.
+        header.catalog.clear();
         // Values that have expired since are not restored, and their versions must not come back.
         if let Some(group) = header.groups.first_mut() {
             group.version_floor = group.version_floor.max(self.content.expiring);

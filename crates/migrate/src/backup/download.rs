@@ -51,6 +51,11 @@ impl Download {
         self.checker.keys.saturating_sub(self.internal)
     }
 
+    /// See [`BackupOutput::omits_indexes`].
+    pub fn omits_indexes(&self) -> bool {
+        self.output.omits_indexes
+    }
+
     /// Gives the file its name if the backup is complete. Returns its size in bytes.
     pub fn finish(self) -> anyhow::Result<u64> {
         ensure!(self.checker.header.is_some(), "the response is not a backup; check --url");

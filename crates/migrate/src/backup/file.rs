@@ -63,6 +63,8 @@ pub struct BackupOutput {
     writer: BufWriter<Box<dyn Write + Send>>,
     /// If the name ends with `.rdb`.
     exporter: Option<Exporter>,
+    /// Whether the backup has search indexes that the file lacks, because it is an RDB file.
+    pub omits_indexes: bool,
     bytes: u64,
 }
 
@@ -71,7 +73,7 @@ impl BackupOutput {
     pub fn create(path: &Path) -> anyhow::Result<Self> {
         if path == Path::new(STDIO) {
             let writer = BufWriter::new(Box::new(io::stdout()) as _);
-            return Ok(Self { file: None, writer, exporter: None, bytes: 0 });
+            return Ok(Self { file: None, writer, exporter: None, omits_indexes: false, bytes: 0 });
         }
         let context = || path.display().to_string();
         // Not the link itself, if it is one.
@@ -86,14 +88,16 @@ impl BackupOutput {
             (Some((file, target)), Box::new(handle))
         };
         let exporter = path.extension().is_some_and(|it| it == "rdb").then(Exporter::default);
-        Ok(Self { file, writer: BufWriter::new(handle), exporter, bytes: 0 })
+        Ok(Self { file, writer: BufWriter::new(handle), exporter, omits_indexes: false, bytes: 0 })
     }
 
     /// Writes a line of a backup.
     pub fn write(&mut self, line: &[u8]) -> anyhow::Result<()> {
         let converted = match &mut self.exporter {
             Some(exporter) if line.starts_with(HEADER_START) => {
-                exporter.date(BackupHeader::parse(line)?.ts);
+                let header = BackupHeader::parse(line)?;
+                exporter.date(header.ts);
+                self.omits_indexes = !header.catalog.is_empty();
                 return Ok(());
             }
             Some(_) if line.starts_with(FOOTER_START) => return Ok(()),
@@ -278,6 +282,7 @@ impl BackupInput {
             rules: Vec::new(),
             users: Vec::new(),
             settings: SettingValues::new(),
+            catalog: String::new(),
         };
         let mut lines =
             Renderer::new(&header, |line| copy.write_all(line).context("a temporary file"))?;

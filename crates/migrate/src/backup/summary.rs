@@ -12,6 +12,7 @@ use sagedb_types::key::Key;
 use sagedb_types::kv::write::Restored;
 use xxhash_rust::xxh3::xxh3_64;
 
+use crate::backup::catalog::catalog_within;
 use crate::backup::file::{BackupInput, Checker, Line, Lines};
 
 /// What a file contains.
@@ -21,7 +22,7 @@ pub struct BackupSummary {
     pub keys: u64,
     /// The other items, such as scripts and functions. Reports don't count them.
     pub internal: u64,
-    /// The first line, which the files of other programs lack.
+    /// The first line, which the files of other programs lack. It has only the selected indexes.
     pub header: Option<BackupHeader>,
     /// The highest version of a value that expires.
     pub expiring: Version,
@@ -49,7 +50,11 @@ impl BackupSummary {
             progress(&lines.checker);
         }
 
-        Ok(Self { header: lines.checker.header, ..tally.summary })
+        let mut header = lines.checker.header;
+        if let Some(header) = &mut header {
+            header.catalog = catalog_within(&header.catalog, &input.span)?;
+        }
+        Ok(Self { header, ..tally.summary })
     }
 
     fn count(&mut self, is_internal: bool) {
