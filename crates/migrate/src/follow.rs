@@ -15,6 +15,7 @@ use tokio::time::sleep;
 
 use super::cluster::moving;
 use super::connection::{Reader, RespClient, RespWriter, is_transient, strings};
+use super::indexes::{self, IndexMode};
 use super::progress::SourceCounters;
 use super::source::{MigrationSource, StreamOffset};
 use super::target::{ImportTxn, Importer};
@@ -136,6 +137,7 @@ pub(super) async fn replay(
     importer: &mut Importer<'_>,
     at: ReplayCheckpoint,
     mut received: Receiver<StreamCommand>,
+    index_mode: IndexMode,
 ) -> anyhow::Result<()> {
     let mut replay =
         Replay { importer, counters, at, open: Vec::new(), batch: Vec::new(), bytes: 0 };
@@ -161,6 +163,12 @@ pub(super) async fn replay(
                 ensure!(!is_partial, "a primary of the cluster was flushed; {RESTART}");
                 counters.writes.fetch_add(1, Relaxed);
                 replay.execute(args).await?;
+            }
+            _ if indexes::is_search_command(&name) => {
+                counters.writes.fetch_add(1, Relaxed);
+                if index_mode == IndexMode::Copy {
+                    replay.change_indexes(args).await?;
+                }
             }
             _ => {
                 let is_deletion = matches!(&name[..], b"del" | b"unlink" | b"hdel");
@@ -196,6 +204,13 @@ impl Replay<'_, '_> {
         self.counters.applied.store(self.at.position.offset, Relaxed);
         self.bytes = 0;
         Ok(())
+    }
+
+    /// Indexes can't be changed in a transaction. So this splits one of the source at a checkpoint.
+    async fn change_indexes(&mut self, args: Vec<Bytes>) -> anyhow::Result<()> {
+        self.end_transaction();
+        self.apply().await?;
+        indexes::apply(self.importer, self.at.database, args).await
     }
 
     /// Executes a command alone, right after a checkpoint. It may be executed again after a crash,

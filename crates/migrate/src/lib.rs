@@ -7,6 +7,7 @@
 //! cluster      the slots of a Redis Cluster
 //! source       Redis: its primaries, snapshots and streams
 //! target       SageDB: transactions with checkpoints
+//! indexes      the definitions of search indexes
 //! load         the first phase: the snapshot
 //! follow       the second phase: the stream
 //! progress     lag, and whether clients still write
@@ -23,6 +24,7 @@ mod connection;
 mod convert;
 mod cutover;
 mod follow;
+mod indexes;
 mod load;
 mod probe;
 mod progress;
@@ -47,6 +49,7 @@ pub use self::compare::DataComparison;
 pub use self::connection::Endpoint;
 pub use self::convert::{Exporter, import};
 use self::follow::ReplayCheckpoint;
+pub use self::indexes::IndexMode;
 pub use self::progress::Status;
 use self::progress::{Monitor, SourceCounters};
 use self::source::{MigrationSource, SourceSnapshot};
@@ -74,6 +77,7 @@ pub struct Migration {
     /// The nodes of the source, if it is a Redis Cluster.
     nodes: Mutex<Vec<Endpoint>>,
     value_bytes_max: usize,
+    index_mode: IndexMode,
     /// The unique name of a new copy; `None` if the migration is resumed.
     attempt: Option<String>,
 }
@@ -96,12 +100,13 @@ impl Migration {
     /// Resumes the target's migration, or prepares a new one.
     ///
     /// # Errors
-    /// A side is unreachable. Or `restart` is not set, and the target has keys that clients may
-    /// have written.
+    /// A side is unreachable, or an index can't be copied. Or `restart` is not set, and the target
+    /// has keys that clients may have written.
     pub async fn prepare(
         seed: &Endpoint,
         target: MigrationTarget,
         restart: bool,
+        index_mode: IndexMode,
     ) -> anyhow::Result<Self> {
         let (sources, nodes) = MigrationSource::discover(seed).await?;
         let mut connection = sources[0].connect().await?;
@@ -110,8 +115,14 @@ impl Migration {
         let value_bytes_max = target.value_bytes_max().await?;
         let sources =
             sources.into_iter().map(|source| (source, SourceCounters::default())).collect();
-        let mut migration =
-            Self { target, sources, nodes: nodes.into(), value_bytes_max, attempt: None };
+        let mut migration = Self {
+            target,
+            sources,
+            nodes: nodes.into(),
+            value_bytes_max,
+            index_mode,
+            attempt: None,
+        };
         if restart || phase.starts_with(COPYING) || phase.is_empty() {
             // A copy that was abandoned long ago may have been written to since.
             let deletes =
@@ -121,6 +132,7 @@ impl Migration {
                 "SageDB is not empty (keys: {keys}). If a migration is complete, nothing is left to do. \
                  Otherwise {RESTART}"
             );
+            migration.check_indexes(deletes).await?;
             migration.begin(deletes).await?;
         } else {
             ensure!(
@@ -153,6 +165,40 @@ impl Migration {
     fn following(&self) -> String {
         let slots: Vec<_> = self.sources.iter().map(|(source, _)| source.slots.as_str()).collect();
         format!("following {}", slots.join(" "))
+    }
+
+    /// Fails if the indexes can't be copied. Otherwise says what their copies will lack.
+    async fn check_indexes(&self, deletes: bool) -> anyhow::Result<()> {
+        let mut has_indexes = false;
+        for (source, _) in &self.sources {
+            has_indexes |= !self.index_mode.read(source).await?.is_empty();
+        }
+        if !has_indexes {
+            return Ok(());
+        }
+
+        let existing = indexes::of_target(&self.target).await?;
+        ensure!(
+            deletes || existing.is_empty(),
+            "SageDB already has search indexes; drop them, or keep them with --without-indexes"
+        );
+        tracing::warn!(
+            "search indexes are copied without what FT.INFO doesn't show, such as aliases, \
+             synonyms and EF_RUNTIME"
+        );
+        Ok(())
+    }
+
+    /// Creates the indexes that a source has now.
+    async fn copy_indexes(
+        &self,
+        source: &MigrationSource,
+        importer: &mut Importer<'_>,
+    ) -> anyhow::Result<()> {
+        for command in self.index_mode.read(source).await? {
+            indexes::apply(importer, 0, command).await?;
+        }
+        Ok(())
     }
 
     async fn begin(&mut self, deletes: bool) -> anyhow::Result<()> {
@@ -207,7 +253,7 @@ impl Migration {
             let sources = self.sources.iter().map(|(source, _)| source).collect();
             let comparison = async {
                 report(Status::Comparing);
-                compare_sources(sources, export).await
+                compare_sources(sources, &self.target, self.index_mode, export).await
             };
             tokio::select! {
                 verified = cutover::verify(&mut monitor, comparison) => verified,
@@ -268,10 +314,11 @@ impl Migration {
     ) -> anyhow::Result<()> {
         let (source, counters) = side;
         let (sender, received) = mpsc::channel(follow::BUFFER_COMMANDS);
+        let index_mode = self.index_mode;
         let follow = async |importer: &mut Importer<'_>, at: ReplayCheckpoint| {
             counters.applied.store(at.position.offset, Relaxed);
             counters.is_following.store(true, Relaxed);
-            follow::replay(side, importer, at, received).await
+            follow::replay(side, importer, at, received, index_mode).await
         };
         let Some(attempt) = &self.attempt else {
             let stored = self.target.checkpoint(&source.slots).await?;
@@ -288,6 +335,7 @@ impl Migration {
         let mut importer = Importer::new(&self.target, &source.slots, attempt.clone());
         let load = (attempt.as_str(), self.value_bytes_max);
         let Some((connection, position)) = stream else {
+            self.copy_indexes(source, &mut importer).await?;
             load::load(file, &mut importer, load, counters).await?;
             copied.wait().await;
             counters.is_following.store(true, Relaxed);
@@ -296,6 +344,7 @@ impl Migration {
         };
         let receive = follow::receive(side, Some(connection), position.clone(), sender);
         let apply = async {
+            self.copy_indexes(source, &mut importer).await?;
             let database = load::load(file, &mut importer, load, counters).await?;
             let at = ReplayCheckpoint { position, database };
             importer
@@ -314,22 +363,34 @@ impl Migration {
 /// Compares a Redis with the RDB file that `export` makes of a cluster.
 pub fn compare<'a>(
     seed: &'a Endpoint,
+    target: &'a MigrationTarget,
+    index_mode: IndexMode,
     export: BoxFuture<'a, anyhow::Result<File>>,
 ) -> BoxFuture<'a, anyhow::Result<DataComparison>> {
     Box::pin(async move {
         let (sources, _) = MigrationSource::discover(seed).await?;
-        compare_sources(sources.iter().collect(), export).await
+        compare_sources(sources.iter().collect(), target, index_mode, export).await
     })
 }
 
 async fn compare_sources(
     sources: Vec<&MigrationSource>,
+    target: &MigrationTarget,
+    index_mode: IndexMode,
     export: BoxFuture<'_, anyhow::Result<File>>,
 ) -> anyhow::Result<DataComparison> {
+    let missing_indexes = index_mode.differences(&sources, target).await?;
+
     let mut snapshots = Vec::new();
     for source in sources {
         snapshots.push(source.until_failover(async { Ok(source.snapshot(drop).await?.file) }));
     }
-    let (files, target) = tokio::try_join!(try_join_all(snapshots), export)?;
-    spawn_blocking(move || compare::compare(files, target, SystemClock.now_ms())).await?
+    let (files, exported) = tokio::try_join!(try_join_all(snapshots), export)?;
+    let mut comparison =
+        spawn_blocking(move || compare::compare(files, exported, SystemClock.now_ms())).await??;
+
+    for difference in missing_indexes {
+        comparison.add(|| difference);
+    }
+    Ok(comparison)
 }

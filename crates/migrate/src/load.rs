@@ -14,7 +14,7 @@ use sagedb_types::value::Value;
 use tokio::sync::mpsc;
 use tokio::task::spawn_blocking;
 
-use super::convert::{checked_key, warn_of_module};
+use super::convert::checked_key;
 use super::progress::SourceCounters;
 use super::target::{ImportTxn, Importer};
 use super::{BATCH_BYTES, BATCH_COMMANDS};
@@ -76,7 +76,10 @@ fn verify(file: &File, value_bytes_max: usize) -> anyhow::Result<RdbSummary> {
                 summary.database = names::database(&number).unwrap_or_default();
             }
             RdbRecord::Property(..) => {}
-            RdbRecord::SkippedModule(name) => warn_of_module(&name),
+            RdbRecord::SkippedModule(name) => tracing::warn!(
+                module_type = name.as_str(),
+                "a module's global data is skipped; it is not needed to copy search indexes"
+            ),
         }
     }
     Ok(summary)

@@ -230,7 +230,6 @@ async fn scan(
     for code in libraries(&mut connection).await? {
         writer.write(&RdbRecord::Library(code), &mut encoded);
     }
-    refuse_search_indexes(&mut connection).await?;
     let before = persistent_keys(&mut connection).await?;
     for (&database, &listed) in &before {
         if database > 0 {
@@ -301,24 +300,6 @@ async fn libraries(connection: &mut RespClient) -> anyhow::Result<Vec<Bytes>> {
     Err(error.context(format!(
         "can't read the functions (libraries: {count}); allow PSYNC or FUNCTION DUMP"
     )))
-}
-
-/// Indexes are not keys, so `SCAN` would miss them. In a snapshot, they are refused as the data of
-/// a module.
-async fn refuse_search_indexes(connection: &mut RespClient) -> anyhow::Result<()> {
-    match connection.call(&["FT._LIST"]).await {
-        Ok(Reply::Array(indexes)) if !indexes.is_empty() => {
-            bail!("search indexes are not supported, and FT._LIST shows {}", indexes.len())
-        }
-        Err(error) if is_transient(&error) => Err(error),
-        Err(error) if error.to_string().contains("NOPERM") => {
-            tracing::warn!(
-                "search indexes are not copied, and the source doesn't say if it has any"
-            );
-            Ok(())
-        }
-        Ok(_) | Err(_) => Ok(()),
-    }
 }
 
 /// Reads those of some keys that still exist.

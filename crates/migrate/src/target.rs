@@ -67,7 +67,7 @@ where
 
 impl MigrationTarget {
     /// Connects to the first node that accepts, starting at `first`.
-    async fn connect(&self, first: usize) -> anyhow::Result<RespClient> {
+    pub(super) async fn connect(&self, first: usize) -> anyhow::Result<RespClient> {
         let mut connected = Err(anyhow::anyhow!("no URL was given"));
         for endpoint in self.endpoints.iter().cycle().skip(first).take(self.endpoints.len()) {
             connected = endpoint.connect(SILENCE_MAX).await;

@@ -2,6 +2,7 @@
 //! `redis-server`.
 
 mod evidence;
+mod indexes;
 mod newer_writes;
 mod old_volume;
 mod redis_server;
@@ -267,6 +268,7 @@ async fn the_global_data_of_modules_is_skipped_with_a_warning() {
 
     let restored = world.sage(&dev.url, &["restore", "dump.rdb"]).await;
     assert!(restored.stderr.contains("scdtype00"), "{restored:?}");
+    assert!(restored.stderr.contains("search indexes, is left out"), "{restored:?}");
     restored.exited(0);
     assert_eq!(redis(&dev.url).get_del("plain"), Ok(1));
 

@@ -10,7 +10,7 @@ use anyhow::{Context, ensure};
 use clap::Args;
 use futures::FutureExt;
 use sagedb_base::tls;
-use sagedb_migrate::{DataComparison, Endpoint, Migrated, Migration, Status};
+use sagedb_migrate::{DataComparison, Endpoint, IndexMode, Migrated, Migration, Status};
 use tokio::time::Instant;
 
 use crate::args::RemoteArgs;
@@ -40,9 +40,12 @@ pub struct MigrateArgs {
     /// should be written to meanwhile
     #[arg(long)]
     compare: bool,
-    /// Delete all keys and functions in the cluster, and copy from the beginning
+    /// Delete all keys, functions and indexes in the cluster, and copy from the beginning
     #[arg(long, conflicts_with = "compare")]
     restart: bool,
+    /// Neither copy nor compare search indexes
+    #[arg(long)]
+    without_indexes: bool,
     /// The authority that signed the certificate of Redis, in PEM. By default those of the system
     #[arg(long, value_name = "FILE")]
     source_tls_ca: Option<PathBuf>,
@@ -62,12 +65,18 @@ impl MigrateArgs {
         if self.compare {
             return self.compare(&source).await;
         }
-        let migration = Migration::prepare(&source, self.remote.target()?, self.restart).await?;
+        let target = self.remote.target()?;
+        let migration =
+            Migration::prepare(&source, target, self.restart, self.index_mode()).await?;
         let migrated =
             migration.run(|| interrupted().boxed(), self.export().boxed(), &mut reporter()).await;
         end_progress();
         self.remote.form.output.print(&migrated?, conclusion)?;
         Ok(ExitCode::SUCCESS)
+    }
+
+    fn index_mode(&self) -> IndexMode {
+        if self.without_indexes { IndexMode::Ignore } else { IndexMode::Copy }
     }
 
     fn source(&self) -> anyhow::Result<Endpoint> {
@@ -90,9 +99,12 @@ impl MigrateArgs {
 
     async fn compare(&self, source: &Endpoint) -> anyhow::Result<ExitCode> {
         // Fails before Redis makes a snapshot, if the cluster is unreachable.
-        self.remote.client()?.count("").await?;
+        let target = self.remote.target()?;
+        target.client.count("").await?;
         remark("reading both sides");
-        let comparison = sagedb_migrate::compare(source, self.export().boxed()).await?;
+        let export = self.export().boxed();
+        let comparison =
+            sagedb_migrate::compare(source, &target, self.index_mode(), export).await?;
         self.remote.form.output.print(
             &comparison,
             |DataComparison { equal, different, examples }| {
