@@ -22,7 +22,8 @@ use crate::value::{Data, Value, ValueKind};
 pub(crate) const PACKED_BYTES_MAX: usize = 1024;
 /// The types of a packed item, by their numbers. Those of collections follow those of strings.
 const STRING_TYPES: [ValueKind; 3] = [ValueKind::Text, ValueKind::Json, ValueKind::Bytes];
-const COLLECTION_TYPES: [Kind; 4] = [Kind::Hash, Kind::List, Kind::Set, Kind::SortedSet];
+const COLLECTION_TYPES: [Kind; 5] =
+    [Kind::Hash, Kind::List, Kind::Set, Kind::SortedSet, Kind::Json];
 
 /// The version of a key. Every write of the key increases it, deletes included. It stays below
 /// 2^53, so that JSON numbers represent it exactly.

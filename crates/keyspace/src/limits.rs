@@ -4,6 +4,8 @@
 pub const KEY_BYTES_MAX: usize = 4 * 1024;
 /// The largest `--max-value-size`, in bytes.
 pub const VALUE_BYTES_MAX: usize = 64 * 1024 * 1024;
+/// The longest text of a JSON document, in bytes. With its blocks' headers, it fits into the above.
+pub const DOCUMENT_BYTES_MAX: usize = 60 * 1024 * 1024;
 /// The most elements in one decoded list. A limit in bytes is reached before.
 pub const ELEMENTS_MAX: usize = VALUE_BYTES_MAX / 8;
 /// A larger collection is copied in chunks of this size, in bytes: to a snapshot, or to another

@@ -29,14 +29,14 @@ const EXAMPLES_MAX: usize = 20;
 pub struct DataComparison {
     /// The keys that are equal.
     pub equal: u64,
-    /// The others, and 1 if the functions differ.
+    /// The others, the indexes that only one side has, and 1 if the functions differ.
     pub different: u64,
     /// Descriptions of the first differences.
     pub examples: Vec<String>,
 }
 
 impl DataComparison {
-    fn add(&mut self, difference: impl FnOnce() -> String) {
+    pub(super) fn add(&mut self, difference: impl FnOnce() -> String) {
         self.different += 1;
         if self.examples.len() < EXAMPLES_MAX {
             self.examples.push(difference());
@@ -147,6 +147,11 @@ fn digest(value: &Value, now: TimestampMs) -> Option<u64> {
             unordered(set.iter().map(|(member, score)| (member, (score.get() + 0.0).to_bits())))?
         }
         Some(Collection::Stream(stream)) => stream_digest(stream),
+        // Redis may reorder the members of an object when it deletes one.
+        Some(Collection::Json(document)) => {
+            let text = document.text();
+            serde_json::from_slice::<serde_json::Value>(&text).map_or_else(|_| hash(&text), hash)
+        }
     };
     Some(hash((value.type_name(), content)))
 }

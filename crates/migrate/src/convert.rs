@@ -30,19 +30,14 @@ pub(super) fn checked_key(
     value_bytes_max: usize,
 ) -> anyhow::Result<Key> {
     let check = || {
-        let len = value.data.len();
+        let len = value.limited_bytes();
         ensure!(
-            value.as_collection().is_some() || len <= value_bytes_max,
+            len <= value_bytes_max,
             "its value has {len} bytes, and the cluster's --max-value-size is {value_bytes_max}"
         );
         Ok(names::key(database, name)?)
     };
     check().with_context(|| format!("key {}", show_key(database, name)))
-}
-
-/// Only a warning, because Redis Stack saves such data even if no client has used its modules.
-pub(super) fn warn_of_module(name: &str) {
-    tracing::warn!(module_type = name, "a module's global data, such as indexes, is not copied");
 }
 
 /// The property of an RDB file that says when it was saved, in seconds since the epoch.
@@ -80,7 +75,11 @@ pub fn import(
                 ts = seconds.map_or(ts, |seconds: u32| u64::from(seconds) * 1000);
             }
             RdbRecord::Property(..) => {}
-            RdbRecord::SkippedModule(name) => warn_of_module(&name),
+            // Only a warning: Redis Stack saves such data even if no client has used its modules.
+            RdbRecord::SkippedModule(name) => tracing::warn!(
+                module_type = name.as_str(),
+                "a module's global data, such as search indexes, is left out"
+            ),
         }
     }
     if !libraries.is_empty() {

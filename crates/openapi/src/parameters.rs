@@ -8,6 +8,7 @@ use sagedb_base::limits::{
     RESTORE_TIMEOUT_DEFAULT, SCAN_LIMIT_DEFAULT, SCAN_LIMIT_MAX, TTL_MAX, VERSION_MAX,
     WATCH_FILTERS_MAX,
 };
+use sagedb_types::http::search::{PATH_SEARCH, SEARCH_LIMIT_DEFAULT};
 use sagedb_types::http::{PATH_RING, PATH_TOUCH, PATH_WATCH};
 use serde_json::{Value as Json, json};
 
@@ -33,7 +34,7 @@ static QUERY: LazyLock<Json> = LazyLock::new(|| {
     let timeout_max = REQUEST_TIMEOUT_MAX.as_secs();
     let ttl = format!("How long the value lasts, at most {}d", TTL_MAX.as_secs() / (24 * 60 * 60));
 
-    json!({
+    let mut query = json!({
         "key": [key, format!("The key: 1 to {KEY_BYTES_MAX} bytes of UTF-8.")],
         "prefix": [bound, "The prefix of the keys; empty for all keys."],
         PATH_WATCH: {
@@ -87,8 +88,28 @@ static QUERY: LazyLock<Json> = LazyLock::new(|| {
             "colocate": [text(".+"), "A colocation rule to add, such as `bull:*:`."],
             "uncolocate": [text(".+"), "A colocation rule to remove."],
         },
-    })
+    });
+    query[PATH_SEARCH] = search_parameters();
+    query
 });
+
+fn search_parameters() -> Json {
+    let string = json!({"type": "string"});
+    let named = json!({"type": "array", "items": {"type": "string", "pattern": ":"}});
+    json!({
+        "index": [string, "The name or an alias of the index."],
+        "query": [{"type": "string", "default": "*"}, "A query such as `@city:{Oslo} @age:[30 40]`."],
+        "param": [named, "`NAME:TEXT` is the value of `$NAME` in the query."],
+        "vector": [named, "`NAME:[0.1,0.2]` is the same for a vector of the type `FLOAT32`."],
+        "blob": [named, "`NAME:BASE64` is the same for the little-endian bytes of any vector."],
+        "sort_by": [string, "The field or distance by which the hits are sorted."],
+        "reverse": [{"type": "boolean", "default": false}, "With `sort_by`: in descending order."],
+        "offset": [{"type": "integer", "minimum": 0, "default": 0}, "How many hits to skip."],
+        "limit": [{"type": "integer", "minimum": 0, "maximum": SCAN_LIMIT_MAX,
+            "default": SEARCH_LIMIT_DEFAULT}, "The most hits; 0 only counts them."],
+        "field": [{"type": "array", "items": string}, "Return only these fields or JSON paths."],
+    })
+}
 
 /// The pattern and the description of each request header. One differs for `get`.
 static REQUEST_HEADERS: LazyLock<Json> = LazyLock::new(|| {
@@ -124,7 +145,7 @@ static RESPONSE_HEADERS: LazyLock<Json> = LazyLock::new(|| {
             "With `raw=true`: the time of the write, in milliseconds since the epoch."],
         "X-Sage-Page": [text("[0-9]+-[0-9]+/[0-9]+"),
             "With `raw=true`: `<from>-<to>/<of>` of a page of a large collection."],
-        "X-Sage-Type": [text("hash|list|set|zset|stream"),
+        "X-Sage-Type": [text("hash|list|set|zset|stream|document"),
             "The type of a value that Redis clients have written with elements."],
         "X-Sage-Expires": [number,
             "With `raw=true` or `304`: when the value expires, unless it lasts forever."],
@@ -157,7 +178,12 @@ fn describe(mut parameter: Json, table: &Json, scope: &str, name: &str) -> Json 
 
 /// A query parameter of the operation at `path`.
 pub(super) fn query(name: &str, path: &str) -> Json {
-    let required = (name == "key" && path != PATH_WATCH) || (name == "ttl" && path == PATH_TOUCH);
+    let required = match name {
+        "key" => path != PATH_WATCH,
+        "ttl" => path == PATH_TOUCH,
+        "index" => true,
+        _ => false,
+    };
     describe(json!({"name": name, "in": "query", "required": required}), &QUERY, path, name)
 }
 

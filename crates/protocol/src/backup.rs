@@ -66,10 +66,29 @@ pub struct BackupHeader {
     /// The stored cluster settings, on the same condition.
     #[serde(default, skip_serializing_if = "SettingValues::is_empty")]
     pub settings: SettingValues,
+    /// The encoded catalog of the search indexes that cover only keys of this backup.
+    #[serde(default, skip_serializing_if = "String::is_empty")]
+    pub catalog: String,
 }
 
 impl BackupHeader {
     /// Parses the first line of a backup.
+    pub fn parse(line: &[u8]) -> serde_json::Result<Self> {
+        serde_json::from_slice(line)
+    }
+}
+
+/// A line for `POST /restore` that restores only the indexes of a header. Unlike the header, it can
+/// be sent before the keys, and needs no administrator.
+#[derive(Debug, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct CatalogLine {
+    /// See [`BackupHeader::catalog`].
+    pub catalog: String,
+}
+
+impl CatalogLine {
+    /// Parses such a line.
     pub fn parse(line: &[u8]) -> serde_json::Result<Self> {
         serde_json::from_slice(line)
     }
@@ -291,8 +310,12 @@ pub fn parse_line(line: &[u8], max_value_bytes: usize) -> Result<(Key, Restored)
 }
 
 /// Whether a page has the records that its bounds name. That of a stream may also repeat the group
-/// and the consumer of its first record.
+/// and the consumer of its first record. A document has no pages.
 fn fills(page: &Collection, PageBounds { from, to, of }: PageBounds) -> bool {
+    if page.kind() == Kind::Json {
+        return false;
+    }
+
     let repeated_max = if page.kind() == Kind::Stream { 2 } else { 0 };
     let repeated = || page.records().checked_sub(to - from);
     from < to && to <= of && repeated().is_some_and(|repeated| repeated <= repeated_max)

@@ -91,6 +91,10 @@ impl<'a> Tokens<'a> {
                 self.all.push(Token::List(2 * pairs.len()));
                 pairs.iter().try_for_each(|pair| self.add_pair(pair))?;
             }
+            Reply::ByProtocol(forms) => match forms.get(usize::from(is_3)) {
+                Some(form) => self.add(form)?,
+                None => self.all.push(Token::Nil),
+            },
             Reply::Double(number) if is_3 => self.named("double", Token::Number(*number)),
             Reply::Double(number) => {
                 self.all.push(Token::String(show_double(*number).into_bytes().into()));

@@ -81,7 +81,7 @@ function listedItem(text) {
   const kind = JSON.parse(type);
   return {
     key: JSON.parse(key),
-    type: kind in TABLES ? kind : "string",
+    type: kind in TABLES || kind === "document" ? kind : "string",
     size: sizeOf(kind, value, JSON.parse(page).of),
     preview: `${kind === "bytes" ? "base64 " : ""}${readable(value.slice(0, PREVIEW_CHARS))}`,
     cause: JSON.parse(cause),

@@ -113,7 +113,9 @@ impl<K: RedisKv> Client<K> {
             let units: Vec<Unit> = names.iter().map(type_command).collect();
             let mut types = self.execute_all(&units).await?.into_iter();
             names.retain(|_| match types.next() {
-                Some(Reply::Status(found)) => found.as_bytes() == kind && found != "none",
+                Some(Reply::Status(found)) => {
+                    kind.eq_ignore_ascii_case(found.as_bytes()) && found != "none"
+                }
                 _ => false,
             });
         }

@@ -116,10 +116,7 @@ impl List {
                 self.0.remove_range(0..*left);
             }
             ListMutation::Splice { index, removed, elements } => {
-                self.0.remove_range(*index..index.saturating_add(*removed));
-                for (offset, element) in elements.iter().enumerate() {
-                    self.insert(index.saturating_add(offset), element);
-                }
+                self.splice(*index, *removed, elements);
             }
             ListMutation::Remove(indexes) if self.0.prefers_retain(indexes.len()) => {
                 let mut removed = indexes.iter().copied().peekable();
@@ -132,6 +129,13 @@ impl List {
                     self.0.remove_range(*index..index.saturating_add(1));
                 }
             }
+        }
+    }
+
+    pub(super) fn splice(&mut self, index: usize, removed: usize, elements: &[Element]) {
+        self.0.remove_range(index..index.saturating_add(removed));
+        for (offset, element) in elements.iter().enumerate() {
+            self.insert(index.saturating_add(offset), element);
         }
     }
 

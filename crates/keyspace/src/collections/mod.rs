@@ -1,4 +1,4 @@
-//! Hashes, lists, sets, sorted sets and streams.
+//! Hashes, lists, sets, sorted sets, streams and JSON documents.
 //!
 //! All are stored in [trees](crate::tree): a clone takes O(1) and shares its nodes. A collection
 //! changes only through its mutations. These are unconditional and deterministic, and applying one
@@ -9,6 +9,7 @@
 
 mod encoding;
 pub mod hash;
+pub mod json;
 pub mod list;
 mod patch;
 mod score;
@@ -21,6 +22,7 @@ use serde::{Deserialize, Deserializer, Serialize, Serializer, de};
 
 use self::hash::deadlines::Deadlines;
 pub use self::hash::{Hash, HashMutation};
+pub use self::json::{Json, JsonMutation};
 pub use self::list::{List, ListMutation};
 pub use self::patch::Patch;
 pub use self::score::Score;
@@ -53,10 +55,13 @@ pub enum Kind {
     SortedSet,
     /// Entries in the order of their ids, and consumer groups.
     Stream,
+    /// A JSON document.
+    #[serde(rename = "document")]
+    Json,
 }
 
 impl Kind {
-    /// The name that `TYPE` returns.
+    /// The name in the HTTP API and in backups.
     pub fn name(self) -> &'static str {
         match self {
             Self::Hash => "hash",
@@ -64,6 +69,7 @@ impl Kind {
             Self::Set => "set",
             Self::SortedSet => "zset",
             Self::Stream => "stream",
+            Self::Json => "document",
         }
     }
 }
@@ -113,7 +119,7 @@ macro_rules! collections {
                 match self { $(Self::$kind(_) => Kind::$kind,)* }
             }
 
-            /// The number of fields, members, elements or entries.
+            /// The number of fields, members, elements, entries or blocks.
             #[expect(clippy::len_without_is_empty, reason = "see `is_absent`")]
             pub fn len(&self) -> usize {
                 match self { $(Self::$kind(it) => it.len(),)* }
@@ -195,18 +201,20 @@ collections! {
     Set SetMutation,
     SortedSet SortedSetMutation,
     Stream StreamMutation,
+    Json JsonMutation,
 }
 
 /// The binary encoding of a [`Collection`], which borrows or owns the content.
 #[derive(Serialize, Deserialize)]
 #[serde(rename = "Collection")]
-enum EncodedCollection<H, L, S, Z, X> {
+enum EncodedCollection<H, L, S, Z, X, J> {
     Hash(H),
     List(L),
     Set(S),
     SortedSet(Z),
     Stream(X),
     ExtendedStream(X, Extension),
+    Json(J),
 }
 
 impl Serialize for Collection {
@@ -220,6 +228,7 @@ impl Serialize for Collection {
             Self::Set(it) => EncodedCollection::Set(it),
             Self::SortedSet(it) => EncodedCollection::SortedSet(it),
             Self::Stream(it) => EncodedCollection::Stream(it),
+            Self::Json(document) => EncodedCollection::Json(document),
         };
         encoded.serialize(serializer)
     }
@@ -233,6 +242,7 @@ impl<'de> Deserialize<'de> for Collection {
             EncodedCollection::Set(it) => Self::Set(it),
             EncodedCollection::SortedSet(it) => Self::SortedSet(it),
             EncodedCollection::Stream(it) => Self::Stream(it),
+            EncodedCollection::Json(document) => Self::Json(document),
             EncodedCollection::ExtendedStream(it, extension) => {
                 Self::Stream(extension.add_to(it).map_err(de::Error::custom)?)
             }
@@ -268,13 +278,13 @@ impl Collection {
         match self {
             Self::Hash(hash) => !hash.0.could_be_small(),
             Self::Set(set) => !set.0.could_be_small(),
-            Self::List(_) | Self::SortedSet(_) | Self::Stream(_) => true,
+            Self::List(_) | Self::SortedSet(_) | Self::Stream(_) | Self::Json(_) => true,
         }
     }
 
     /// Whether the collection is more than one page.
     pub fn has_pages(&self) -> bool {
-        self.bytes() > PAGE_BYTES
+        self.bytes() > PAGE_BYTES && self.kind() != Kind::Json
     }
 
     /// Whether the collection is within [`PAGE_BYTES_MAX`], as each page of any collection is.
@@ -313,6 +323,7 @@ impl Collection {
             Self::List(_) => "quicklist",
             Self::SortedSet(_) => "skiplist",
             Self::Stream(_) => "stream",
+            Self::Json(_) => "raw",
         }
     }
 
@@ -323,7 +334,7 @@ impl Collection {
             Self::Hash(hash) => {
                 (!hash.0.is_large() && !hash.has_deadlines()).then(|| hash.0.tree())
             }
-            Self::List(list) => Some(&list.0),
+            Self::List(list) | Self::Json(Json(list)) => Some(&list.0),
             Self::Set(set) => (!set.0.is_large()).then(|| set.0.tree()),
             Self::SortedSet(set) => set.only_tree(),
             Self::Stream(_) => None,
@@ -336,7 +347,9 @@ impl Collection {
             Self::Hash(Hash(fields, Deadlines { by_field, by_time })) => {
                 sweep.reallocate([&mut fields.records, by_field, by_time])
             }
-            Self::List(List(elements)) => sweep.reallocate([elements]),
+            Self::List(List(elements)) | Self::Json(Json(List(elements))) => {
+                sweep.reallocate([elements])
+            }
             Self::Set(Set(members)) => sweep.reallocate([&mut members.records]),
             Self::SortedSet(SortedSet { order, scores }) => {
                 sweep.reallocate(scores.iter_mut().map(|it| &mut it.records).chain([order]))
@@ -353,6 +366,7 @@ impl Collection {
             Kind::Set => Set(Table::small(tree)).into(),
             Kind::SortedSet => SortedSet::of_tree(tree).into(),
             Kind::Stream => Self::new(kind),
+            Kind::Json => Json(List(tree)).into(),
         }
     }
 }

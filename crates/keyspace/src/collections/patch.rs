@@ -3,6 +3,7 @@
 use std::collections::VecDeque;
 
 use crate::collections::hash::deadlines;
+use crate::collections::json::{BlockSplice, Json, JsonMutation};
 use crate::collections::list::End;
 use crate::collections::sorted_set::scored_member;
 use crate::collections::stream::{EntryId, Fields};
@@ -72,6 +73,11 @@ impl Patch {
         let elements: Vec<Element> = records.map(|record| record.value.into()).collect();
         let index = replaced.start;
         let removed = replaced.len();
+        if let Collection::Json(_) = self.new {
+            let splice = BlockSplice { index, removed, blocks: elements };
+            return Some(vec![JsonMutation::Splice(vec![splice]).into()]);
+        }
+
         let is_push = replaced.start == self.len;
         self.len = self.len - removed + elements.len();
         Some(vec![Mutation::List(if is_push {
@@ -82,7 +88,7 @@ impl Patch {
     }
 
     fn next_of_tree(&mut self) -> Option<Vec<Mutation>> {
-        if let Collection::List(_) = self.new {
+        if let Collection::List(_) | Collection::Json(_) = self.new {
             return self.next_of_list();
         }
         let Changes { removed, written } = self.diff.next_changes(CHUNK_BYTES)?;
@@ -111,7 +117,7 @@ impl Patch {
                 let gone = SortedSetMutation::Remove(gone.map(Element::from).collect());
                 [gone, SortedSetMutation::Insert(members)].map(Mutation::from)
             }
-            Collection::Stream(_) | Collection::List(_) => {
+            Collection::Stream(_) | Collection::List(_) | Collection::Json(_) => {
                 let id = |record: Record<'_>| EntryId::from_name(record.name);
                 let entries = written.map(|it| (id(it), Fields::stored(it.value).to_owned()));
                 let deleted = StreamMutation::Delete(removed.map(id).collect());
@@ -142,7 +148,7 @@ impl Iterator for Patch {
 fn tree(collection: &Collection) -> &Tree {
     match collection {
         Collection::Hash(hash) => hash.0.tree(),
-        Collection::List(list) => &list.0,
+        Collection::List(list) | Collection::Json(Json(list)) => &list.0,
         Collection::Set(set) => set.0.tree(),
         Collection::SortedSet(set) => &set.order,
         Collection::Stream(stream) => stream.entries(),

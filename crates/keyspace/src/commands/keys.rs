@@ -187,7 +187,11 @@ fn scan(db: &mut Keyspace<'_>, args: &mut Args<'_>) -> Result<Reply> {
     let mut last = None;
     for key in keys.by_ref().take(count) {
         let key = &*last.insert(key?);
-        if kind.as_ref().map_or(Ok(true), |kind| type_name(db, key).map(|name| kind == name))? {
+        let has_type = match &kind {
+            Some(kind) => kind.eq_ignore_ascii_case(type_name(db, key)?.as_bytes()),
+            None => true,
+        };
+        if has_type {
             found.extend(matching(db, &pattern, key)?);
         }
     }

@@ -2,6 +2,7 @@
 
 mod common;
 mod expiry;
+mod extensions;
 mod geo;
 mod hashes;
 mod keys;
@@ -20,6 +21,7 @@ use std::sync::LazyLock;
 
 use rustc_hash::FxHashMap;
 
+pub use self::extensions::{Extension, install};
 pub use self::server::wait_timeout;
 pub use self::streams::claimed_after_ms;
 use crate::command::Flag::{
@@ -36,6 +38,7 @@ static TABLE: LazyLock<FxHashMap<&'static [u8], &'static Command>> = LazyLock::n
         strings::bits::COMMANDS,
         strings::cardinality::COMMANDS,
         expiry::COMMANDS,
+        extensions::COMMANDS,
         geo::COMMANDS,
         hashes::COMMANDS,
         keys::COMMANDS,

@@ -4,7 +4,7 @@ use bytes::Bytes;
 
 use crate::Keyspace;
 use crate::collections::stream::{ConsumerGroup, GroupMutation};
-use crate::collections::{Collection, Mutation, Patch, Stream, StreamMutation};
+use crate::collections::{Collection, Kind, Mutation, Patch, Stream, StreamMutation};
 use crate::command::{Command, Keys};
 use crate::event::KeyEvent;
 use crate::item::Expiry;
@@ -60,8 +60,13 @@ fn restore(db: &mut Keyspace<'_>, args: &mut Args<'_>) -> Result<Reply> {
         problem @ RdbProblem::Unsupported(_) => CommandError::error(problem),
         RdbProblem::Io(_) | RdbProblem::Truncated | RdbProblem::Corrupt(_) => bad_format(),
     })?;
+    if value.as_document().is_some() {
+        db.check_extensions()?;
+    }
     if appends {
-        append(db, &key, value.as_collection().ok_or_else(bad_format)?)?;
+        // A document has no pages.
+        let page = value.as_collection().filter(|page| page.kind() != Kind::Json);
+        append(db, &key, page.ok_or_else(bad_format)?)?;
         return Ok(Reply::OK);
     }
     let expires = Expiry::after(if is_absolute { 0 } else { db.now() }, ttl);

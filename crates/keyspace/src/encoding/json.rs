@@ -10,7 +10,7 @@ use std::str::EncodeUtf16;
 use serde::de::{DeserializeSeed, Deserializer, Error, MapAccess, SeqAccess, Visitor};
 
 /// The deepest nesting of a value. Common parsers read 127 levels, and responses add up to 3.
-const DEPTH_MAX: usize = 120;
+pub const DEPTH_MAX: usize = 120;
 
 /// Checks that common parsers can read a JSON text: no number is beyond the range of a double, no
 /// string has half a surrogate pair, and the nesting has a limit.

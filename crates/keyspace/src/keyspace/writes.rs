@@ -3,7 +3,7 @@
 use bytes::Bytes;
 
 use crate::TimestampMs;
-use crate::collections::{Collection, HashMutation, Mutation, Patch};
+use crate::collections::{Collection, HashMutation, Mutation, Patch, json};
 use crate::effect::{Effect, EffectOp, Message};
 use crate::event::KeyEvent;
 use crate::item::{Expiry, Item, Version};
@@ -24,7 +24,7 @@ impl Keyspace<'_> {
     /// Replaces the value of a key, whatever its type.
     ///
     /// # Errors
-    /// If a string is too long.
+    /// If a string or a document is too long.
     pub fn put(
         &mut self,
         key: &Key,
@@ -34,6 +34,8 @@ impl Keyspace<'_> {
     ) -> Result<Version> {
         if value.as_collection().is_none() {
             self.check_length(value.data.len())?;
+        } else if value.limited_bytes() > self.context.value_bytes_max {
+            return Err(json::too_large(self.context.value_bytes_max));
         }
         self.record(key, EffectOp::Put { value, expires }, event.into())
     }
@@ -237,6 +239,10 @@ impl Keyspace<'_> {
             EffectOp::Mutate(Mutation::Hash(HashMutation::Expire { .. })) => Ok(()),
             EffectOp::Mutate(mutation) if self.has_other_type(&effect.key, mutation)? => {
                 Err(CommandError::wrong_type())
+            }
+            // Without the other blocks, the spliced ones would be invalid JSON.
+            EffectOp::Mutate(Mutation::Json(_)) if self.item(&effect.key)?.is_none() => {
+                Err(CommandError::no_such_key())
             }
             EffectOp::Delete => self.delete(&effect.key, effect.event).map(drop),
             op => self.record(&effect.key, op.clone(), effect.event).map(drop),

@@ -20,7 +20,7 @@ pub(super) struct RdbInput<'a, R> {
     pub(super) version: u16,
     /// Whether numbers from 22 on have the meaning that Valkey gives them.
     pub(super) is_valkey: bool,
-    budget: Option<&'a Budget>,
+    pub(super) budget: Option<&'a Budget>,
     offset: u64,
     digest: Digest<'static, u64, Table<16>>,
 }

@@ -17,6 +17,7 @@
 //! values    the encodings of strings, lists, sets, sorted sets and hashes
 //! stream    those of streams
 //! templates those of hashes that share their fields
+//! modules   that of JSON documents, and the global data of modules
 //! file      the records of a file
 //! output    lengths and strings, written
 //! ```

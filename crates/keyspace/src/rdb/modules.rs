@@ -3,7 +3,10 @@
 use std::io::Read;
 
 use super::input::RdbInput;
-use super::{RdbProblem, RdbResult};
+use super::{RdbProblem, RdbResult, output};
+use crate::collections::json::{Json, REDIS_TYPE};
+use crate::redis::budget::Budget;
+use crate::redis::error::CommandError;
 
 const END: u64 = 0;
 const SIGNED: u64 = 1;
@@ -12,16 +15,62 @@ const FLOAT: u64 = 3;
 const DOUBLE: u64 = 4;
 const STRING: u64 = 5;
 
-/// Reads the id of a module's type, which has nine characters and a version.
-pub(super) fn type_name(input: &mut RdbInput<'_, impl Read>) -> RdbResult<String> {
-    const DIGITS: &[u8] = b"ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789-_";
+/// The id of [`REDIS_TYPE`] in version 3, whose value is one string with the JSON text.
+const JSON_ID: u64 = 0x45e2_5238_df91_2c03;
+/// The bits of an id that have the version.
+const VERSION_MASK: u64 = 0x3ff;
+
+/// Reads the value of a module's type, which must be a JSON document.
+pub(super) fn read_document(input: &mut RdbInput<'_, impl Read>) -> RdbResult<Json> {
     let id = input.number()?;
-    Ok((0..9).map(|at| char::from(DIGITS[(id >> (58 - 6 * at) & 63) as usize])).collect())
+    if id != JSON_ID {
+        return Err(unsupported(id));
+    }
+
+    let corrupt = RdbProblem::Corrupt("a JSON document is not one string");
+    if input.number()? != STRING {
+        return Err(corrupt);
+    }
+    let text = input.string()?;
+    if input.number()? != END {
+        return Err(corrupt);
+    }
+
+    Json::parse(&text, input.budget.unwrap_or(&Budget::until(None))).map_err(|error| match error {
+        CommandError::Refused(text) => {
+            let reason = text.trim_start_matches("ERR ");
+            RdbProblem::Unsupported(format!("this JSON document ({reason})"))
+        }
+        error => error.into(),
+    })
+}
+
+pub(super) fn write_document(document: &Json, out: &mut Vec<u8>) {
+    output::number(JSON_ID, out);
+    output::number(STRING, out);
+    output::string(&document.text(), out);
+    output::number(END, out);
+}
+
+/// The problem with a value of the type with this id.
+pub(super) fn unsupported(id: u64) -> RdbProblem {
+    let name = type_name(id);
+    RdbProblem::Unsupported(if name == REDIS_TYPE {
+        format!("version {} of the module type {name}", id & VERSION_MASK)
+    } else {
+        format!("a value of the module type {name}")
+    })
+}
+
+/// The id of a module's type has nine characters and a version.
+fn type_name(id: u64) -> String {
+    const DIGITS: &[u8] = b"ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789-_";
+    (0..9).map(|at| char::from(DIGITS[(id >> (58 - 6 * at) & 63) as usize])).collect()
 }
 
 /// Skips the data that a module keeps outside of keys, and returns the name of its type.
 pub(super) fn skip_global_data(input: &mut RdbInput<'_, impl Read>) -> RdbResult<String> {
-    let name = type_name(input)?;
+    let name = type_name(input.number()?);
     loop {
         match input.number()? {
             END => return Ok(name),

@@ -91,7 +91,7 @@ fn a_written_file_has_the_same_records() {
 
 #[test]
 fn an_error_names_the_offset_and_the_key() {
-    let module = b"REDIS0011\x07\x03doc\x81\x45\xe2\x52\x38\xdf\x91\x2c\x03";
+    let module = b"REDIS0011\x07\x03doc\x81\x45\xe2\x52\x38\xdf\x91\x2c\x04";
     let errors = [
         &module[..],
         &module[..12],
@@ -107,7 +107,7 @@ fn an_error_names_the_offset_and_the_key() {
     assert_eq!(
         errors.map(|file| read(file).expect_err("invalid").to_string()),
         [
-            "key \"doc\" at offset 23: a value of the module type ReJSON-RL is not supported",
+            "key \"doc\" at offset 23: version 4 of the module type ReJSON-RL is not supported",
             "at offset 12: it is truncated",
             "key \"k\" at offset 12: type 35 of Redis's RDB format 16 is not supported",
             "key \"k\" at offset 12: the array type 28 of Redis's RDB format 14 is not supported",

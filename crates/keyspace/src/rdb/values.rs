@@ -19,7 +19,8 @@ const SET: u8 = 2;
 const SORTED_SET_TEXT: u8 = 3;
 const HASH: u8 = 4;
 const SORTED_SET: u8 = 5;
-const MODULE: [u8; 2] = [6, 7];
+const UNTAGGED_MODULE: u8 = 6;
+const MODULE: u8 = 7;
 const LIST_OF_ZIPLISTS: u8 = 14;
 const LIST_OF_LISTPACKS: u8 = 18;
 const VALKEY_EXPIRING_HASH: u8 = 22;
@@ -48,10 +49,8 @@ pub(super) fn read(
 ) -> RdbResult<Option<Value>> {
     let collection = match kind {
         STRING => return input.string().map(|string| Some(Value::string(string))),
-        _ if MODULE.contains(&kind) => {
-            let name = modules::type_name(input)?;
-            return Err(RdbProblem::Unsupported(format!("a value of the module type {name}")));
-        }
+        UNTAGGED_MODULE => return Err(modules::unsupported(input.number()?)),
+        MODULE => modules::read_document(input)?.into(),
         VALKEY_EXPIRING_HASH if input.is_valkey => read_hash(input, kind)?,
         VALKEY_EXPIRING_HASH.. if input.is_valkey => return Err(input.unknown("type", kind)),
         ARRAY => return Err(input.unknown("the array type", kind)),
@@ -200,6 +199,7 @@ pub(super) fn kind_of(value: &Value) -> (u8, u16) {
         Some(Collection::Hash(hash)) if hash.next_expiry(None).is_none() => (HASH, 9),
         Some(Collection::Hash(_)) => (EXPIRING_HASH, 12),
         Some(Collection::Stream(it)) => (stream::written_type(it), 11),
+        Some(Collection::Json(_)) => (MODULE, 9),
     }
 }
 
@@ -211,7 +211,7 @@ pub(super) fn write(value: &Value, out: &mut Vec<u8>) {
     if first.is_some() {
         output::time(first, out);
     }
-    if collection.kind() != Kind::Stream {
+    if !matches!(collection.kind(), Kind::Stream | Kind::Json) {
         output::number(collection.len(), out);
     }
     match collection {
@@ -235,5 +235,6 @@ pub(super) fn write(value: &Value, out: &mut Vec<u8>) {
             }
         }
         Collection::Stream(stream) => stream::write(stream, out),
+        Collection::Json(document) => modules::write_document(document, out),
     }
 }

@@ -53,6 +53,9 @@ pub enum Reply {
     Double(f64),
     /// Several replies to one command.
     Several(#[serde(deserialize_with = "nested")] Vec<Reply>),
+    /// Two forms of one reply: for RESP2, and for RESP3. A leader doesn't know which of them the
+    /// client speaks.
+    ByProtocol(#[serde(deserialize_with = "nested")] Vec<Reply>),
 }
 
 /// Only a script can return `NaN`, and nothing compares its reply.
@@ -65,6 +68,11 @@ impl Reply {
     /// A string.
     pub fn bulk(text: impl Into<String>) -> Self {
         Self::Bulk(text.into().into())
+    }
+
+    /// A reply whose structure depends on the protocol.
+    pub fn by_protocol(resp2: Self, resp3: Self) -> Self {
+        Self::ByProtocol(vec![resp2, resp3])
     }
 
     /// A length or a number of keys.
@@ -86,7 +94,8 @@ impl Reply {
                 Self::Array(items)
                 | Self::Set(items)
                 | Self::Push(items)
-                | Self::Several(items) => items.iter().map(Self::held_bytes).sum(),
+                | Self::Several(items)
+                | Self::ByProtocol(items) => items.iter().map(Self::held_bytes).sum(),
                 Self::Map(pairs) | Self::Pairs(pairs) | Self::Named(pairs) => {
                     pairs.iter().map(|(name, value)| name.held_bytes() + value.held_bytes()).sum()
                 }
@@ -104,7 +113,11 @@ impl Reply {
     pub fn share(&mut self) {
         match self {
             Self::Bulk(data) => *data = shared::share(mem::take(data)),
-            Self::Array(items) | Self::Set(items) | Self::Push(items) | Self::Several(items) => {
+            Self::Array(items)
+            | Self::Set(items)
+            | Self::Push(items)
+            | Self::Several(items)
+            | Self::ByProtocol(items) => {
                 items.iter_mut().for_each(Self::share);
             }
             Self::Map(pairs) | Self::Pairs(pairs) | Self::Named(pairs) => {
@@ -164,6 +177,9 @@ impl Reply {
                 }
             }
             Self::Several(replies) => replies.iter().for_each(|reply| reply.write(protocol, out)),
+            Self::ByProtocol(forms) => {
+                forms.get(usize::from(is_3)).unwrap_or(&Self::Nil).write(protocol, out);
+            }
             Self::Double(number) if is_3 => out.line(b',', &show_double(*number)),
             Self::Double(number) => {
                 let text = show_double(*number);
@@ -213,6 +229,7 @@ mod tests {
             (Reply::Error("ERR a\r\nb".into()), "-ERR a  b\r\n", "-ERR a  b\r\n"),
             (Reply::Nil, "$-1\r\n", "_\r\n"),
             (Reply::NilArray, "*-1\r\n", "_\r\n"),
+            (Reply::by_protocol(Reply::OK, Reply::Nil), "+OK\r\n", "_\r\n"),
             (Reply::Double(1.5), "$3\r\n1.5\r\n", ",1.5\r\n"),
             (
                 Reply::Map(vec![(bulk("a"), Reply::Integer(-1))]),

@@ -18,6 +18,7 @@ use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use serde_json::value::RawValue;
 
 pub use self::rope::Rope;
+use crate::collections::json::{Json, REDIS_TYPE};
 use crate::collections::{Collection, CollectionType, Hash, PageBounds};
 use crate::encoding::{json, number};
 use crate::tree::Sweep;
@@ -131,6 +132,20 @@ impl Value {
         self.as_collection().and_then(Hash::of)
     }
 
+    /// The JSON document, if the value is one. A string of the kind [`ValueKind::Json`] is not.
+    pub fn as_document(&self) -> Option<&Json> {
+        self.as_collection().and_then(Json::of)
+    }
+
+    /// The size that `--max-value-size` limits, in bytes: that of a string or a document. It is 0
+    /// for the other collections, which have pages instead of a limit.
+    pub fn limited_bytes(&self) -> usize {
+        match &self.data {
+            Data::String(string) => string.len(),
+            Data::Collection(collection) => Json::of(collection).map_or(0, Json::text_bytes),
+        }
+    }
+
     /// A string of a Redis client. An integer in its canonical form becomes a JSON number, and
     /// other UTF-8 becomes text, so that the HTTP API shows them well. The bytes stay the same.
     pub fn string(data: impl Into<Bytes>) -> Self {
@@ -155,11 +170,11 @@ impl Value {
     /// this is the whole value.
     pub fn page(self, from: usize) -> (Self, Option<PageBounds>) {
         match self.as_collection().filter(|collection| from > 0 || collection.has_pages()) {
+            None | Some(Collection::Json(_)) => (self, None),
             Some(collection) => {
                 let (slice, page) = collection.page(from);
                 (Self::collection(slice), Some(page).filter(|it| it.from > 0 || !it.is_last()))
             }
-            None => (self, None),
         }
     }
 
@@ -187,7 +202,11 @@ impl Value {
 
     /// The name that `TYPE` returns.
     pub fn type_name(&self) -> &'static str {
-        self.as_collection().map_or("string", |collection| collection.kind().name())
+        match self.as_collection() {
+            None => "string",
+            Some(Collection::Json(_)) => REDIS_TYPE,
+            Some(collection) => collection.kind().name(),
+        }
     }
 
     /// A JSON integer.

@@ -49,6 +49,8 @@ pub const RECEIPTS_LEVEL: u8 = 4;
 pub const READERS_LEVEL: u8 = 4;
 /// The first level at which nodes show each other their Redis clients.
 pub const CLIENTS_LEVEL: u8 = 4;
+/// The first level with JSON documents, and with the commands of extensions.
+pub const EXTENSIONS_LEVEL: u8 = 4;
 
 /// The versions that this program supports.
 pub fn versions() -> Versions {

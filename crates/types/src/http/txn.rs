@@ -86,6 +86,8 @@ pub enum TypeName {
     Zset,
     /// A stream of Redis clients: pairs of an id, and a list of alternating fields and values.
     Stream,
+    /// A JSON document of Redis clients, which the `JSON.*` commands can change: any JSON.
+    Document,
 }
 
 impl TypeName {
@@ -99,6 +101,7 @@ impl TypeName {
             Self::Set => Kind::Set.name(),
             Self::Zset => Kind::SortedSet.name(),
             Self::Stream => Kind::Stream.name(),
+            Self::Document => Kind::Json.name(),
         }
     }
 }
@@ -370,7 +373,7 @@ impl CompareBody {
     }
 }
 
-/// The value in a body. A string may have at most `max` bytes.
+/// The value in a body. A string or a document may have at most `max` bytes.
 ///
 /// # Errors
 /// The value is invalid or too long.
@@ -393,12 +396,13 @@ pub fn value_of(json: &RawValue, kind: Option<TypeName>, max: usize) -> Result<V
         Some(TypeName::Set) => elements(json, Kind::Set)?,
         Some(TypeName::Zset) => elements(json, Kind::SortedSet)?,
         Some(TypeName::Stream) => elements(json, Kind::Stream)?,
+        Some(TypeName::Document) => elements(json, Kind::Json)?,
         None => match text() {
             Some(text) => Value::text(text),
             None => checked(json.get().to_owned())?,
         },
     };
-    if value.as_collection().is_none() && value.data.len() > max {
+    if value.limited_bytes() > max {
         return Err(Error::ValueTooLarge { max: max as u64 });
     }
     Ok(value)
@@ -449,6 +453,7 @@ pub fn render_value(value: &Value, json: &mut Vec<u8>) -> Option<TypeName> {
                 Kind::Set => TypeName::Set,
                 Kind::SortedSet => TypeName::Zset,
                 Kind::Stream => TypeName::Stream,
+                Kind::Json => TypeName::Document,
             })
         }
     }
