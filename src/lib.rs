@@ -47,3 +47,8 @@ mod sim;
 pub mod store;
 mod telemetry;
 pub mod watch;
+
+/// Makes the commands of other crates work in this process. The layers don't name those crates.
+fn install_extensions() {
+    keyspace::commands::install(sagedb_json::COMMANDS);
+}

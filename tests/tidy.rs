@@ -56,6 +56,7 @@ const HOMES: &[(&str, &[&str])] = &[
     ("object_store", &["archive"]),
     ("sled", &["store"]),
     ("mlua", &["scripts"]),
+    ("sagedb_json", &["fuzz"]),
     ("reqwest", &[]),
     ("clap", &["cli"]),
     ("rustls", &["tls"]),
@@ -268,8 +269,7 @@ fn uses(code: &str, path: &str) -> bool {
 fn modules_do_not_import_each_other_in_circles() {
     let tools =
         ["jepsen/src", "jepsen/checker/src", "jepsen/differential/src", "benches/compare/src"];
-    let crates =
-        "base bench cli client keyspace migrate openapi protocol rpc scripts search types users";
+    let crates = "base bench cli client json keyspace migrate openapi protocol rpc scripts search types users";
     let crates: Vec<_> = crates.split(' ').map(|name| format!("crates/{name}/src")).collect();
     for root in crates.iter().map(String::as_str).chain(["src"]).chain(tools) {
         let files = sources(root).into_iter().map(|path| {

@@ -60,7 +60,7 @@ use sagedb_protocol::kv::{Batched, Get, Read, WriteRequest, Written};
 use sagedb_protocol::redis::{Invocation, RedisClient};
 use sagedb_protocol::redis::{Unit, UnitResult};
 use sagedb_protocol::settings::Settings;
-use sagedb_protocol::versions::NEWEST;
+use sagedb_protocol::versions::{EXTENSIONS_LEVEL, NEWEST};
 use sagedb_rpc::Dialer;
 use sagedb_types::deadline::Deadline;
 use sagedb_types::error::Error;
@@ -81,6 +81,7 @@ use sagedb_types::ring::partitioner::Partitioner;
 #[cfg(test)]
 use sagedb_types::ring::topology::Topology;
 use sagedb_users::UserStore;
+use sagedb_users::commands::extension_rule;
 use tokio::sync::watch::Sender;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::AbortOnDropHandle;
@@ -461,6 +462,14 @@ impl<P: Peers> UserStore for Coordinator<P> {
         users: Document,
         deadline: Deadline,
     ) -> BoxFuture<'_, Result<Option<Document>, Error>> {
+        // A node of 0.3.0 could no longer read the users.
+        if let Some(rule) = extension_rule(&users.text)
+            && self.level() < EXTENSIONS_LEVEL
+        {
+            let reason =
+                format!("the rule {rule} needs a newer protocol; run `sage cluster finalize`");
+            return Box::pin(std::future::ready(Err(Error::BadRequest(reason))));
+        }
         Box::pin(documents::write(&self.dispatcher, DocumentKind::Users, users, deadline))
     }
 }

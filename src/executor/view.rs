@@ -26,7 +26,7 @@ use sagedb_base::limits::{PIPELINE_UNITS_MAX, VALUE_BYTES_MAX};
 use sagedb_base::planted::{self, Bug};
 use sagedb_base::{invariants, panics};
 use sagedb_protocol::redis::RedisClient;
-use sagedb_protocol::versions::check_loggable;
+use sagedb_protocol::versions::{EXTENSIONS_LEVEL, check_loggable};
 use sagedb_types::clock::TimestampMs;
 use sagedb_types::item::{Item, Version};
 use sagedb_types::key::Key;
@@ -232,6 +232,10 @@ impl Base for View<'_> {
                 ViewRole::Writer { .. } | ViewRole::Participant(_) => Ok(()),
             },
         }?)
+    }
+
+    fn allows_extensions(&self) -> bool {
+        self.state.level >= EXTENSIONS_LEVEL
     }
 
     fn item(&self, key: &Key) -> Option<Item> {

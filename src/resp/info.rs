@@ -39,6 +39,7 @@ use crate::backend::Shard;
 use crate::resp::RespServer;
 use crate::resp::advertising::ClientEndpoint;
 use crate::resp::call::{LocalCall, map};
+use crate::resp::reference::{Module, modules};
 use crate::store::footprint;
 
 /// How long `INFO` and `ROLE` wait for the leaders.
@@ -124,7 +125,7 @@ impl<K: RedisKv> RespServer<K> {
         let sentinel = endpoint.filter(|endpoint| endpoint.is_sentinel);
 
         // Each section is a closure, so that only the wanted ones are computed.
-        let sections: [(&str, &dyn Fn() -> Option<InfoFields>); 12] = [
+        let sections: [(&str, &dyn Fn() -> Option<InfoFields>); 13] = [
             ("Server", &|| Some(self.server_fields(endpoint))),
             ("Clients", &|| Some(self.client_fields())),
             ("Memory", &|| Some(self.memory_fields())),
@@ -141,6 +142,7 @@ impl<K: RedisKv> RespServer<K> {
                 }
             }),
             ("CPU", &cpu_fields),
+            ("Modules", &|| Some(module_fields(self.kv.level()))),
             ("Commandstats", &|| Some(self.activity.command_fields().into_iter().collect())),
             ("Errorstats", &|| Some(self.activity.error_fields().into_iter().collect())),
             ("Cluster", &|| Some(self.cluster_fields(endpoint))),
@@ -465,6 +467,15 @@ fn cpu_fields() -> Option<InfoFields> {
     let cpu = cpu_time()?;
     let [user, system] = [cpu.user, cpu.system].map(|time| format!("{:.6}", time.as_secs_f64()));
     Some(fields!["used_cpu_sys": system, "used_cpu_user": user])
+}
+
+fn module_fields(level: u8) -> InfoFields {
+    let fields = modules(level).iter().map(|Module { name, version, .. }| {
+        let value =
+            format!("name={name},ver={version},api=1,filters=0,usedby=[],using=[],options=[]");
+        ("module".to_owned(), value)
+    });
+    fields.collect()
 }
 
 /// Whether a call of `INFO` asks for a section.

@@ -12,6 +12,7 @@ use keyspace::commands;
 use keyspace::redis::error::CommandError;
 use keyspace::redis::glob::{Pattern, Steps};
 use keyspace::redis::reply::Reply;
+use sagedb_protocol::versions::EXTENSIONS_LEVEL;
 use sagedb_users::Right;
 use sagedb_users::commands::{AclCommand, CATEGORIES};
 
@@ -50,6 +51,36 @@ const TIPS: &[(&str, &str, &str)] = &[
     ("multi_shard", "all_succeeded", "mset msetex"),
     ("special", "special", "scan"),
 ];
+
+/// A module of Redis whose commands are built in. Libraries check its name and version.
+pub(super) struct Module {
+    pub(super) name: &'static str,
+    /// 20803 means 2.8.3.
+    pub(super) version: i64,
+    /// The ACL category of its commands.
+    category: &'static str,
+}
+
+const MODULES: &[Module] = &[Module { name: "ReJSON", version: 20803, category: "json" }];
+
+/// The modules of a cluster with this level. Clients keep the answer, so a node that is starting,
+/// and knows no level yet, lists them.
+pub(super) fn modules(level: u8) -> &'static [Module] {
+    if (1..EXTENSIONS_LEVEL).contains(&level) { &[] } else { MODULES }
+}
+
+/// `MODULE LIST`
+pub(super) fn module_list(level: u8) -> Reply {
+    let entries = modules(level).iter().map(|module| {
+        map([
+            ("name", Reply::bulk(module.name)),
+            ("ver", Reply::Integer(module.version)),
+            ("path", Reply::bulk("")),
+            ("args", Reply::Array(Vec::new())),
+        ])
+    });
+    Reply::Array(entries.collect())
+}
 
 /// One line of `reference.txt`.
 struct CommandDoc {
@@ -167,7 +198,10 @@ fn list(call: &LocalCall<'_>, port: CommandSet) -> Result<Reply, CommandError> {
         [_, _, category] if call.is(2, "filterby") && call.is(3, "aclcat") => {
             commands_of(category).into_iter().flatten().collect()
         }
-        [_, _, _] if call.is(2, "filterby") && call.is(3, "module") => Vec::new(),
+        [_, _, _] if call.is(2, "filterby") && call.is(3, "module") => {
+            let named = MODULES.iter().filter(|module| call.is(4, module.name));
+            named.filter_map(|module| commands_of(module.category.as_bytes())).flatten().collect()
+        }
         _ => return Err(CommandError::syntax()),
     };
 

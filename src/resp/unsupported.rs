@@ -70,7 +70,7 @@ const UNSUPPORTED: &[(&[&str], &str)] = &[
         "Raft elects the primary; use `sage status`",
     ),
     (&["acl load"], "users are stored in the cluster; use ACL SETUSER"),
-    (&["module load", "module loadex", "module unload"], "it has no modules"),
+    (&["module load", "module loadex", "module unload"], "MODULE LIST shows what is built in"),
     (&["config rewrite"], "CONFIG SET stores cluster settings at once, and the rest are flags"),
     (
         &[

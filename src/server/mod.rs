@@ -386,6 +386,8 @@ pub(crate) async fn run(
     servers: Vec<ServerOptions>,
     ready: Option<Box<dyn FnOnce() + Send>>,
 ) -> anyhow::Result<()> {
+    crate::install_extensions();
+
     // `ready` is for a whole cluster in this process. When that stops, no replica is left to hand
     // over to.
     let hand_over = ready.is_none();

@@ -115,6 +115,7 @@ struct SimRun {
 
 /// Runs one seed, with faults for `faults_ms` of virtual time.
 fn run(seed: u64, faults_ms: u64) -> SimReport {
+    crate::install_extensions();
     let mut run = SimRun::new(seed);
     if run.conditions.is_slow() {
         // The checks of liveness take the other half of the CPU time.

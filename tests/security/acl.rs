@@ -26,7 +26,8 @@ fn log_in(url: &str, name: &str) -> Client<TcpStream> {
 const SPECIAL_CALLS: &str = "sort K store K,georadius K 0 0 1 m store K,georadiusbymember K a 1 m storedist K,\
     xread streams K K 0 0,xreadgroup group g c streams K >,set K v get,bitfield K get u1 0,\
     bitfield K set u1 0 1,msetex 2 K v K v,bitop or K K K,memory usage K,object encoding K,\
-    lmpop 2 K K left,blmpop 0.01 2 K K left,zunionstore K 2 K K,mset K v K v,eval return 2 K K";
+    lmpop 2 K K left,blmpop 0.01 2 K K left,zunionstore K 2 K K,mset K v K v,eval return 2 K K,\
+    json.mget K K $,json.mset K $ 1 K $ 1,json.debug memory K";
 
 /// A call of each command and subcommand, with `K` for its keys.
 fn all_calls() -> Vec<String> {
@@ -107,6 +108,8 @@ async fn rules_allow_the_same_calls_as_in_redis() {
     let rules = categories
         .trim_matches(['[', ']'])
         .split(' ')
+        // This Redis has no modules.
+        .filter(|category| *category != "json")
         .map(|category| (format!("~* +@{category}"), "own"));
     let by_key = ["read", "write"].map(|key| ("~own %R~read %W~write +@all".into(), key));
     let mut different = BTreeSet::new();

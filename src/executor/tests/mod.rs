@@ -48,6 +48,7 @@ struct Leader {
 
 impl Leader {
     fn new() -> Self {
+        crate::install_extensions();
         let inputs = Inputs { wall_ms: 1000, group_ms: 1000, ..Inputs::default() };
         let mut leader = Self { executor: Executor::new(0, None), state: State::default(), inputs };
         leader.run(&Job::Action(Action::OpenSession { session: SESSION }));

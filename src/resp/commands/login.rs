@@ -15,6 +15,7 @@ use crate::resp::call::{LocalCall, map};
 use crate::resp::commands::Client;
 use crate::resp::commands::clients::{ClientInfo, plain};
 use crate::resp::pubsub::{ChannelKind, RelaySource, may_subscribe};
+use crate::resp::reference::module_list;
 use crate::resp::session::Change;
 
 impl<K: RedisKv> Client<K> {
@@ -99,7 +100,7 @@ impl<K: RedisKv> Client<K> {
             ("id", Reply::count(self.about.id)),
             ("mode", Reply::bulk(self.about.endpoint.mode())),
             ("role", Reply::bulk(if primary.is_some() { "replica" } else { "master" })),
-            ("modules", Reply::Array(Vec::new())),
+            ("modules", module_list(self.server.kv.level())),
         ];
 
         // A Sentinel reports no role.

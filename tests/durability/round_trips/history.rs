@@ -13,12 +13,23 @@ use rand::rngs::SmallRng;
 use rand::seq::IndexedRandom;
 use redis::{Connection, Value, cmd, pipe};
 use sagedb_types::clock::{Clock, SystemClock};
+use serde_json::json;
 
 use super::syntax::{self, Syntax, Term};
 
 /// The groups of commands that have a type of their own. The others are tried on each type.
-const TYPES: [&str; 9] =
-    ["string", "bitmap", "hyperloglog", "hash", "list", "set", "sorted-set", "geo", "stream"];
+const TYPES: [&str; 10] = [
+    "string",
+    "bitmap",
+    "hyperloglog",
+    "hash",
+    "list",
+    "set",
+    "sorted-set",
+    "geo",
+    "stream",
+    "json",
+];
 /// The sizes of key `a`, in bytes, give or take two elements.
 const SIZES: [usize; 6] =
     [2 * PAGE_BYTES, 1024, PAGE_BYTES, PAGE_BYTES * 5 / 4, CHUNK_BYTES, 2 * PAGE_BYTES];
@@ -155,6 +166,10 @@ impl Family {
                     let fields: Vec<_> = elements.iter().map(|field| (field, "")).collect();
                     fill.hset_multiple(&key, &fields);
                 }
+                "json" => {
+                    let document = json!({"a": elements, "n": 1, "s": "x", "t": true});
+                    fill.cmd("JSON.SET").arg((&key, "$", document.to_string()));
+                }
                 "list" => _ = fill.rpush(&key, &elements),
                 "set" => _ = fill.sadd(&key, &elements),
                 "sorted-set" | "geo" => {
@@ -240,7 +255,12 @@ impl Family {
                 let beyond = (self.len + some).to_string();
                 return pick(random, &[&*some.to_string(), &some.to_string(), &beyond, ">"]).into();
             }
-            "score" | "increment" | "weight" if is_extreme && random.random_bool(0.5) => {
+            "path" => pick(random, &["$.*", "$.*", ".a", ".a", "$.a[1]", "$.new", "$"]),
+            "json" => pick(random, &["null", "-0", "5e-324", r#"{"n":null,"\n":[1e17]}"#]),
+            "json-string" => r#""\u0000\"é""#,
+            "score" | "increment" | "weight" | "operand"
+                if is_extreme && random.random_bool(0.5) =>
+            {
                 pick(random, &FLOATS)
             }
             _ if is_extreme => pick(random, &EXTREMES),

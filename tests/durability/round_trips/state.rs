@@ -112,6 +112,7 @@ impl Entry {
             }
             "list" => call(client, "LRANGE KEY 0 -1", key),
             "zset" => call(client, "ZRANGE KEY 0 -1 WITHSCORES", key),
+            "ReJSON-RL" => vec![call(client, "JSON.GET KEY", key)],
             "stream" => {
                 let info: Vec<Value> = call(client, "XINFO STREAM KEY FULL COUNT 0", key);
                 // These count the receipts that have not expired. A dump has all of them.

@@ -43,6 +43,7 @@ pub(super) fn split(call: &Invocation) -> Option<Split> {
     let (calls, merge) = match command.name {
         "del" | "exists" | "touch" | "unlink" => (per_key(&args[..1], &[]), ReplyMerge::Sum),
         "mget" => (per_key(&args[..1], &[]), ReplyMerge::Concat),
+        "json.mget" => (per_key(&args[..1], &args[args.len() - 1..]), ReplyMerge::Concat),
         "mset" if args.len() % 2 == 1 => {
             (args[1..].chunks(2).map(|pair| call_of(&[&args[..1], pair])).collect(), ReplyMerge::Ok)
         }

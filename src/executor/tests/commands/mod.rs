@@ -12,6 +12,7 @@ use keyspace::command::Access;
 use rand::rngs::SmallRng;
 use rand::seq::IndexedRandom;
 use rand::{RngExt, SeedableRng};
+use sagedb_protocol::versions::EXTENSIONS_LEVEL;
 use sagedb_types::codec;
 use sagedb_types::error::Space;
 
@@ -23,8 +24,18 @@ use crate::store::snapshot::tests::{decoded, encoded};
 
 const KIB: usize = 1024;
 /// The groups of commands that have a type of their own. The other groups are tried on each type.
-const TYPES: [&str; 9] =
-    ["string", "bitmap", "hyperloglog", "hash", "list", "set", "sorted-set", "geo", "stream"];
+const TYPES: [&str; 10] = [
+    "string",
+    "bitmap",
+    "hyperloglog",
+    "hash",
+    "list",
+    "set",
+    "sorted-set",
+    "geo",
+    "stream",
+    "json",
+];
 /// The commands that compute their result from whole values, as in Redis, by their prefixes.
 const AGGREGATES: [&str; 9] =
     ["sdiff", "sinter", "zdiff", "lcs", "sort", "georadius", "geosearch", "zunion", "zinter"];
@@ -32,6 +43,9 @@ const AGGREGATES: [&str; 9] =
 /// A leader whose key `a` has `len` elements of `width` bytes. `b` is a small value of that type.
 fn fixture(kind: &str, len: usize, width: usize) -> Leader {
     let mut leader = Leader::new();
+    if kind == "json" {
+        leader.run(&Job::Action(Action::RaiseLevel(EXTENSIONS_LEVEL)));
+    }
     for (key, len) in [("a", len), ("b", 2)] {
         let all = |before: &str, after: &str| {
             (0..len)
@@ -46,6 +60,10 @@ fn fixture(kind: &str, len: usize, width: usize) -> Leader {
             "hash" => vec![
                 format!("HSET {key}{}", all(" ", " 1")),
                 format!("HEXPIRE {key} 9000 FIELDS 1 {}", element(1, width)),
+            ],
+            "json" => vec![
+                format!(r#"JSON.SET {key} $ {{"a":[],"n":1,"s":"x","t":true}}"#),
+                format!("JSON.ARRAPPEND {key} .a{}", all(" \"", "\"")),
             ],
             "list" => vec![format!("RPUSH {key}{}", all(" ", ""))],
             "set" => vec![format!("SADD {key}{}", all(" ", ""))],
