@@ -8,9 +8,11 @@
 //! them with random bytes, and with the corpora in `fuzz/corpus/`, also modified. See
 //! `docs/testing.md`.
 
+mod documents;
 #[cfg(test)]
 mod tests;
 
+pub use self::documents::json;
 pub use crate::resp::fuzz::redis;
 pub use crate::store::snapshot::fuzz::snapshot;
 pub use crate::store::wal::fuzz::wal;

@@ -52,6 +52,7 @@ const TARGETS: &[(&str, FuzzTarget)] = &[
     ("cursor", cursor),
     ("redis", redis),
     ("rdb", rdb),
+    ("json", json),
 ];
 
 /// Panics if `work` ever holds more than `allowed` bytes.

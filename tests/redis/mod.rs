@@ -8,6 +8,7 @@ pub(crate) mod eviction;
 pub(crate) mod execution;
 pub(crate) mod execution_limits;
 pub(crate) mod expiry;
+pub(crate) mod json;
 pub(crate) mod large_keys;
 pub(crate) mod migration;
 pub(crate) mod one_server;
