@@ -41,6 +41,7 @@ mod offline;
 mod raft;
 mod resp;
 mod retry;
+mod search;
 mod server;
 #[cfg(test)]
 mod sim;
@@ -51,4 +52,5 @@ pub mod watch;
 /// Makes the commands of other crates work in this process. The layers don't name those crates.
 fn install_extensions() {
     keyspace::commands::install(sagedb_json::COMMANDS);
+    keyspace::commands::install(search::COMMANDS);
 }

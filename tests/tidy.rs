@@ -42,6 +42,7 @@ const LAYERS: &[&str] = &[
     "openapi",
     "api",
     "resp",
+    "search",
     "fuzz",
     "sim",
     "server",
@@ -57,6 +58,7 @@ const HOMES: &[(&str, &[&str])] = &[
     ("sled", &["store"]),
     ("mlua", &["scripts"]),
     ("sagedb_json", &["fuzz"]),
+    ("sagedb_search", &["search", "fuzz"]),
     ("reqwest", &[]),
     ("clap", &["cli"]),
     ("rustls", &["tls"]),
@@ -166,6 +168,7 @@ fn files_that_break_a_rule_are_found() {
         ("src/raft/tasks/scrub.rs", "//! H.\nraft.trigger().elect(true);", "calls `.elect(`"),
         ("src/resp/info.rs", "//! H.\nfn show(socket: RespSocket) {}", "has `RespSocket`"),
         ("src/store/wal/mod.rs", "//! H.\nuse openraft::Vote;", "uses `openraft`"),
+        ("src/executor/view.rs", "//! H.\nuse sagedb_search::Index;", "uses `sagedb_search`"),
         ("jepsen/src/run.rs", "//! H.\nuse sagedb::raft::Replica;", "uses `raft`"),
     ] {
         let found = faults(Path::new(path), text);

@@ -23,7 +23,7 @@ pub struct ConcurrencyLimit {
 }
 
 impl ConcurrencyLimit {
-    pub(super) fn new(name: &'static str, max: usize) -> Self {
+    pub(crate) fn new(name: &'static str, max: usize) -> Self {
         Self { name, max, all: Semaphore::new(max), by_user: Mutex::default() }
     }
 

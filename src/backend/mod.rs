@@ -17,6 +17,7 @@ mod limiter;
 mod options;
 mod output;
 mod pool;
+mod search;
 mod shards;
 mod slow_log;
 
@@ -60,6 +61,7 @@ pub use output::OutputBuffers;
 pub(crate) use output::{OutputGuard, ReplyReader, Reservation};
 pub use pool::Pool;
 pub(crate) use pool::{COUNTED_BYTES_MIN, Permit, RECEIVED};
+pub use search::{Search, SearchError, SearchHit, SearchHits, Searcher};
 pub use shards::{LocalShard, Shard, ShardMember, Shards};
 pub(crate) use slow_log::SlowCommand;
 pub use slow_log::SlowLog;

@@ -10,6 +10,7 @@ use crate::backend::counters::RouterCounters;
 use crate::backend::limiter::ConcurrencyLimit;
 use crate::backend::output::OutputBuffers;
 use crate::backend::pool::Pool;
+use crate::backend::search::Search;
 use crate::backend::slow_log::SlowLog;
 use crate::metrics::Measured;
 
@@ -36,6 +37,8 @@ pub struct Options {
     pub scans: Arc<ConcurrencyLimit>,
     /// The replies that clients have not read yet.
     pub unsent: OutputBuffers,
+    /// The search indexes; `None` for the router of a replica.
+    pub search: Option<Arc<dyn Search>>,
     /// Why the process is not ready although the backend is.
     pub incomplete: Arc<dyn Fn() -> Option<String> + Send + Sync>,
 }
@@ -53,6 +56,7 @@ impl Default for Options {
             watches: Pool::new("", usize::MAX),
             scans: Arc::new(ConcurrencyLimit::new("the queue of scans", SCANS_IN_FLIGHT_MAX)),
             unsent: OutputBuffers::default(),
+            search: None,
             incomplete: Arc::new(|| None),
         }
     }

@@ -51,6 +51,7 @@ struct RoutingState {
     memory: MemoryReport,
     users_version: u64,
     settings: Settings,
+    catalog_version: u64,
     level: u8,
     unreachable_since: Option<Instant>,
 }
@@ -117,6 +118,7 @@ impl GroupView {
                 memory: MemoryReport::default(),
                 users_version: 0,
                 settings: Settings::default(),
+                catalog_version: 0,
                 level: 0,
                 unreachable_since: None,
             }),
@@ -161,6 +163,7 @@ impl GroupView {
         match kind {
             DocumentKind::Users => state.users_version,
             DocumentKind::Settings => state.settings.document.version,
+            DocumentKind::Catalog => state.catalog_version,
         }
     }
 
@@ -287,6 +290,7 @@ impl GroupView {
 
         // A report may be stale, so versions and the level never go back.
         state.users_version = state.users_version.max(report.users_version);
+        state.catalog_version = state.catalog_version.max(report.catalog_version);
         if report.settings.document.version >= state.settings.document.version {
             state.settings.clone_from(&report.settings);
         }

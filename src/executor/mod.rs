@@ -58,6 +58,7 @@ use sagedb_base::planted::{self, Bug};
 use sagedb_protocol::blocking::{Cancel, Park, PollerId};
 use sagedb_protocol::command::{Action, Batch, ClientWrite, Outcome, RaftCommand};
 use sagedb_protocol::cross_shard::{RedisWork, StepReply, TxnMessage, TxnOperation, TxnStep, Work};
+use sagedb_protocol::moves::MoveStep;
 use sagedb_protocol::output::Applied;
 use sagedb_protocol::redis::{Pipeline, Unit};
 use sagedb_types::clock::TimestampMs;
@@ -146,6 +147,30 @@ impl Job {
                 Work::Lock | Work::Redis { .. } => 0,
             },
             _ => 0,
+        }
+    }
+
+    /// Whether the job is new work that may write one of some keys.
+    pub(crate) fn may_write(&self, is_selected: &dyn Fn(&Key) -> bool) -> bool {
+        // A script can use keys that it doesn't declare.
+        let uses_key = |unit: &Unit| {
+            unit.calls().iter().any(redis::is_script) || unit.keys().iter().any(is_selected)
+        };
+
+        match self {
+            Self::Write(write, _) if write.only_reads() => false,
+            Self::Write(ClientWrite::Redis(pipeline), _) | Self::FirstAttempt(pipeline, _) => {
+                pipeline.units.iter().any(uses_key)
+            }
+            Self::Write(ClientWrite::DeleteSpan { .. }, _) => true,
+            Self::Write(write, _) => write.keys().any(is_selected),
+            Self::Step(step) => step.subtxn.is_none() && step.lock.iter().any(is_selected),
+            // After the handover, no group serves the keys until they are copied.
+            Self::Action(Action::Move(MoveStep::Copy { copied, .. })) => {
+                copied.handed_over.is_none()
+                    && copied.chunks.iter().any(|(key, _)| is_selected(key))
+            }
+            _ => false,
         }
     }
 

@@ -14,9 +14,11 @@
 //! A request changes only its write set, so [`View::run`] can roll it back without touching the
 //! state. The [`ViewRole`] decides which locks stand in the request's way.
 
+use std::any::Any;
 use std::cell::Cell;
 use std::collections::BTreeSet;
 use std::panic::{self, AssertUnwindSafe};
+use std::slice;
 
 use keyspace::effect::LogPosition;
 use keyspace::redis::error::{Abort, CommandError};
@@ -236,6 +238,33 @@ impl Base for View<'_> {
 
     fn allows_extensions(&self) -> bool {
         self.state.level >= EXTENSIONS_LEVEL
+    }
+
+    fn stored_state(&self) -> Option<&dyn Any> {
+        Some(self.state)
+    }
+
+    fn begin_search(
+        &self,
+        command: &str,
+        span: &Span,
+        now: TimestampMs,
+    ) -> Result<Vec<(Key, Option<Item>)>, CommandError> {
+        if let Some(user) = self.client.and_then(|client| client.user.as_deref()) {
+            user.check_span(&[command], Right::Read, span)?;
+        }
+        self.check_span(span)?;
+
+        // As for a single key, only the executor can tell whether a key that is due expires.
+        if let ViewRole::Writer { saw_expiry, .. } = self.role {
+            saw_expiry.set(true);
+        } else if let Some(key) = self.state.unlogged_expiry(slice::from_ref(span), now) {
+            return Err(Abort::Locked(key).into());
+        }
+
+        let Some(tip) = self.tip else { return Ok(Vec::new()) };
+        let written = tip.overlay().span(span.clone());
+        Ok(written.map(|(key, (_, item))| (key.clone(), item.clone())).collect())
     }
 
     fn item(&self, key: &Key) -> Option<Item> {

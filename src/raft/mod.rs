@@ -35,9 +35,10 @@ pub(crate) use open::environment::ReplicaEnv;
 #[cfg(test)]
 pub(crate) use open::environment::ReplicaFiles;
 pub(crate) use open::loading::OpenError;
-pub(crate) use replica::Replica;
 pub(crate) use replica::options::ReplicaOptions;
 pub(crate) use replica::siblings::{NodeClients, Siblings};
 #[cfg(test)]
 pub(crate) use replica::simulation::Inspection;
+pub(crate) use replica::{Replica, SearchService};
 pub(crate) use replication::peers::PATH_PEERS;
+pub(crate) use shared::shared_state::SharedState;

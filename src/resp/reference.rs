@@ -61,7 +61,10 @@ pub(super) struct Module {
     category: &'static str,
 }
 
-const MODULES: &[Module] = &[Module { name: "ReJSON", version: 20803, category: "json" }];
+const MODULES: &[Module] = &[
+    Module { name: "ReJSON", version: 20803, category: "json" },
+    Module { name: "search", version: 21020, category: "search" },
+];
 
 /// The modules of a cluster with this level. Clients keep the answer, so a node that is starting,
 /// and knows no level yet, lists them.

@@ -1,14 +1,17 @@
 //! Answers the calls of [other nodes](super::peers) about the clients of this main port.
 
 use keyspace::redis::error::{Abort, CommandError};
-use sagedb_base::limits::REPLY_BYTES_MAX;
+use keyspace::redis::reply::Protocol;
+use sagedb_base::limits::{REPLY_BYTES_MAX, REQUEST_TIMEOUT_DEFAULT};
 use sagedb_protocol::peer::clients::{ClientsCall, ClientsReply, ClientsRequest};
 use sagedb_protocol::peer::{Hello, Lane, Request, Response};
 use sagedb_rpc::{FrameReceiver, FrameSender, Service};
 use sagedb_scripts::ScriptCache;
+use sagedb_types::deadline::Deadline;
 use sagedb_types::ids::NodeId;
+use sagedb_types::kv::consistency::Consistency;
 
-use crate::backend::RedisKv;
+use crate::backend::{RedisKv, Searcher};
 use crate::resp::RespServer;
 use crate::resp::commands::describe_running_function;
 use crate::resp::peers::Peers;
@@ -66,6 +69,20 @@ impl<K: RedisKv> RespServer<K> {
             }
             ClientsRequest::RunningFunction { viewer } => {
                 ClientsReply::Function(describe_running_function(viewer.as_deref()))
+            }
+            ClientsRequest::Cursor { user, call: command, is_resp3 } => {
+                let Some(search) = &self.options.search else {
+                    return Ok(ClientsReply::Cursor(None));
+                };
+                let searcher = Searcher {
+                    user: user.as_ref(),
+                    database: command.database,
+                    consistency: Consistency::Linearizable,
+                    deadline: Deadline::after(REQUEST_TIMEOUT_DEFAULT),
+                };
+                let protocol = if is_resp3 { Protocol::Resp3 } else { Protocol::Resp2 };
+                let result = search.command(searcher, &command.args, protocol).await;
+                ClientsReply::Cursor(result.ok())
             }
             ClientsRequest::FlushScripts => {
                 *self.node.scripts.lock() = ScriptCache::default();

@@ -6,7 +6,8 @@ use keyspace::command::Command;
 use keyspace::redis::error::CommandError;
 use sagedb_users::channels::{SENTINEL_HELLO, reserved_error};
 
-/// Commands or subcommands, and what to use instead.
+/// Commands or subcommands, and what to use instead. Libraries look for those of search in upper
+/// case.
 const UNSUPPORTED: &[(&[&str], &str)] = &[
     (
         &["save", "bgsave", "bgrewriteaof"],
@@ -87,6 +88,25 @@ const UNSUPPORTED: &[(&[&str], &str)] = &[
         "use SLOWLOG, `GET /metrics` or the log",
     ),
     (&["swapdb"], "the database is a part of each key"),
+    (&["FT.CONFIG"], "pass TIMEOUT and DIALECT with each query"),
+    (&["FT.HYBRID"], "combine text and vectors in FT.AGGREGATE"),
+    (&["FT.EXPLAIN", "FT.EXPLAINCLI", "FT.PROFILE"], "use SLOWLOG or `GET /metrics`"),
+    (&["FT.ADD", "FT.DEL", "FT.GET", "FT.MGET"], "use HSET, DEL and HGETALL"),
+    (
+        &[
+            "FT.DICTADD",
+            "FT.DICTDEL",
+            "FT.DICTDUMP",
+            "FT.SPELLCHECK",
+            "FT.SUGADD",
+            "FT.SUGDEL",
+            "FT.SUGGET",
+            "FT.SUGLEN",
+            "FT.SYNDUMP",
+            "FT.SYNUPDATE",
+        ],
+        "search for prefixes, fuzzy terms or alternatives instead",
+    ),
 ];
 
 /// The commands of a Sentinel port that every user may call. They show only the nodes.

@@ -15,6 +15,7 @@ use sagedb_protocol::kv::{Get, GetAll, KvReply, KvRequest, Read, ReadAll, WriteR
 use sagedb_protocol::output::PipelineReply;
 use sagedb_protocol::peer::{Request, Response};
 use sagedb_protocol::redis::Query;
+use sagedb_protocol::search::{GroupSearch, SearchReply};
 use sagedb_protocol::watch::{ServedBy, WatchBatch, WatchRequest};
 use sagedb_types::error::Error;
 use sagedb_types::http::members::MemberChange;
@@ -419,6 +420,22 @@ impl Call for Propose<'_> {
     }
 }
 
+impl Call for GroupSearch {
+    type Reply = SearchReply;
+
+    fn kind(&self) -> RequestKind {
+        RequestKind::read(self.consistency)
+    }
+
+    fn request(&self, attempt: Attempt) -> Request {
+        Request::Search { search: Box::new(self.clone()), timeout_ms: attempt.timeout_ms }
+    }
+
+    fn reply(response: Response) -> Option<Result<SearchReply, Error>> {
+        if let Response::Searched(result) = response { Some(result) } else { None }
+    }
+}
+
 /// Reads a document, if it is newer than a known version.
 #[derive(Clone, Copy)]
 pub(crate) struct ReadDocument {
@@ -440,6 +457,7 @@ impl Call for ReadDocument {
         match kind {
             DocumentKind::Users => Request::Users { known, consistency, timeout_ms },
             DocumentKind::Settings => Request::Settings { known, consistency, timeout_ms },
+            DocumentKind::Catalog => Request::Catalog { known, consistency, timeout_ms },
         }
     }
 

@@ -17,6 +17,7 @@ use crate::backend;
 use crate::coordinator::LocalReplica;
 use crate::forwarding::ForwardingReplica;
 use crate::raft::{self, OpenError, Replica, ReplicaEnv, ReplicaOptions};
+use crate::search;
 use crate::server::Port;
 use crate::store::datadir::check::check;
 use crate::store::datadir::meta::Meta;
@@ -137,7 +138,7 @@ async fn failure(replica: &Replica) -> anyhow::Error {
 async fn open(options: &ReplicaOptions, port: &Port) -> Result<Replica, OpenError> {
     let environment = ReplicaEnv::real(Arc::new(SystemClock), port.dialer.clone());
     let environment = ReplicaEnv { siblings: port.siblings.clone(), ..environment };
-    Replica::open(options.clone(), environment).await
+    Replica::open(options.clone(), environment).await.inspect(search::start)
 }
 
 /// Waits until the group can do without the corrupt data, sets it aside, and opens an empty replica

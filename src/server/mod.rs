@@ -41,6 +41,7 @@ use crate::backend;
 use crate::coordinator::{Coordinator, LocalReplica};
 use crate::raft::{PATH_PEERS, Replica, Siblings};
 use crate::resp;
+use crate::search::ClusterSearch;
 use crate::server::connections::ConnectionLimiter;
 use crate::server::contact::Contacts;
 use crate::server::hosted::{Hosted, OPENING};
@@ -226,6 +227,7 @@ impl RunningServer {
             // stop the next node before they are back.
             let slots = slots.clone();
             let mut api = port.api.clone();
+            api.search = Some(start_search(&coordinator, &stopping));
             let ring = Arc::clone(&coordinator);
             api.incomplete = Arc::new(move || {
                 // The replicas of a group that has left the ring are not needed.
@@ -359,6 +361,17 @@ fn bind_other_ports(
         ports.push((main.sibling(port)?, site.sentinel_port()));
     }
     Ok(ports)
+}
+
+/// Starts the search over the groups of a coordinator, until `stopping`.
+fn start_search(
+    coordinator: &Arc<Coordinator>,
+    stopping: &CancellationToken,
+) -> Arc<dyn backend::Search> {
+    let search = Arc::new(ClusterSearch::new(coordinator));
+    let expiring = Arc::clone(&search).expire_cursors();
+    runtime::spawn(stopping.clone().run_until_cancelled_owned(expiring));
+    search
 }
 
 /// Creates the telemetry of the process at `url`, and records the start as its first event.

@@ -39,6 +39,8 @@ use crate::store::open_txns::OpenTxns;
 
 /// The most that an item takes in a snapshot besides its key and value, in bytes.
 const RECORD_OVERHEAD_BYTES: u64 = 48;
+/// See [`State::unlogged_expiry`].
+const DUE_KEYS_MAX: usize = 1024;
 
 /// The state of a group after one entry. A clone takes O(1).
 #[derive(Clone, PartialEq, Debug, Default)]
@@ -74,6 +76,8 @@ pub struct State {
     pub users: Document,
     /// The stored settings of the cluster.
     pub settings: Document,
+    /// The definitions of the cluster's search indexes.
+    pub catalog: Document,
     /// The results of writes that may be retried, for deduplication.
     pub dedup: Dedup,
     /// Open cross-shard transactions and their key locks.
@@ -101,7 +105,7 @@ impl State {
     }
 
     /// What a replica keeps of this state while it loads a newer one: the position and the
-    /// metadata, with the users and the settings.
+    /// metadata, with the documents.
     pub(crate) fn unload(&self) -> Self {
         Self {
             unloaded: Some(Unloaded { hash: self.hash(), client_keys: self.client_keys() }),
@@ -212,6 +216,34 @@ impl State {
     /// has no entry with such a late time yet.
     pub fn has_overdue(&self, now: TimestampMs) -> bool {
         self.map.next_expiry(self.clock.saturating_add(1)).is_some_and(|expires| expires < now)
+    }
+
+    /// A key of these spans that expires, or has a field that does, between the time of the log and
+    /// `now`. If more than [`DUE_KEYS_MAX`] keys are due, it may be any of those.
+    pub(crate) fn unlogged_expiry(&self, spans: &[Span], now: TimestampMs) -> Option<Key> {
+        if now <= self.clock || self.owns_nothing() || !self.map.has_expired(now) {
+            return None;
+        }
+
+        let keys = self.map.expiries_after(self.clock).take_while(|(at, _)| *at <= now);
+        // A hash is listed by its first field, which may have expired before.
+        let hashes = self.map.field_expiries().take_while(|(at, _)| *at <= now);
+        let is_due = |key: &Key| {
+            let next = self.map.get(key).and_then(|item| item.next_expiry(self.clock));
+            next.is_some_and(|at| at <= now)
+        };
+
+        for (seen, (_, key)) in keys.chain(hashes).enumerate() {
+            if seen == DUE_KEYS_MAX || (spans.iter().any(|span| span.holds(&key)) && is_due(&key)) {
+                return Some(key);
+            }
+        }
+        None
+    }
+
+    /// Whether the group serves a key that is in its map.
+    pub(crate) fn serves(&self, key: &Key) -> bool {
+        !self.owns_nothing() && self.hidden().is_none_or(|hidden| !hidden.hide(self.token(key)))
     }
 
     /// Whether the group copies `key` from another group.
@@ -400,6 +432,7 @@ impl State {
             dependencies,
             users,
             settings,
+            catalog,
             dedup,
             open_txns,
             map,
@@ -418,7 +451,9 @@ impl State {
         let hash = hash_with_seed(map.hash(), &rest);
 
         // Without settings, the hash is that of 0.2.0, so replicas compare it during an upgrade.
-        StateHash(if settings.is_initial() { hash } else { hash_with_seed(hash, settings) })
+        // Without a catalog, it is that of 0.3.0.
+        let hash = if settings.is_initial() { hash } else { hash_with_seed(hash, settings) };
+        StateHash(if catalog.is_initial() { hash } else { hash_with_seed(hash, catalog) })
     }
 
     /// The number of keys that `claim` gives to other groups. Hashes every key.

@@ -109,7 +109,7 @@ async fn rules_allow_the_same_calls_as_in_redis() {
         .trim_matches(['[', ']'])
         .split(' ')
         // This Redis has no modules.
-        .filter(|category| *category != "json")
+        .filter(|category| !["json", "search"].contains(category))
         .map(|category| (format!("~* +@{category}"), "own"));
     let by_key = ["read", "write"].map(|key| ("~own %R~read %W~write +@all".into(), key));
     let mut different = BTreeSet::new();

@@ -1,4 +1,4 @@
-//! Documents: small texts that belong to the whole cluster, namely its users and its settings.
+//! Documents: small texts that belong to the whole cluster, such as its users and its settings.
 //!
 //! Each group's state has a versioned copy of each document. A change is a compare-and-set in the
 //! home group, and is then copied to the others. `docs/decisions/users.md` has the reasons.
@@ -15,6 +15,8 @@ pub enum DocumentKind {
     Users,
     /// A JSON object with the stored settings.
     Settings,
+    /// The definitions and aliases of the search indexes.
+    Catalog,
 }
 
 /// A document, as a group stores it.

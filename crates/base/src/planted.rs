@@ -207,6 +207,10 @@ bugs! {
     /// shows one instant. Visible when cross-shard transactions run during a backup: some writes of
     /// one are missing.
     UnpausedBackup = "unpaused-backup",
+    /// A search trusts the index also for keys that have changed since they were indexed. Breaks: a
+    /// search sees every acknowledged write. Visible when a search follows a write within
+    /// milliseconds.
+    StaleIndex = "stale-index",
     /// The process is of the next version of the protocol. It sends all requests, and writes all
     /// log entries, in a new encoding as soon as it may. Breaks nothing: it works together with
     /// processes of this version until the upgrade is finalized.

@@ -45,6 +45,12 @@ pub fn bytes_in_use() -> u64 {
     TOTAL.load(Relaxed).try_into().unwrap_or(0)
 }
 
+/// Counts memory that a library has taken from another allocator, or with a negative number,
+/// returned to it.
+pub fn count_external(bytes: i64) {
+    TOTAL.fetch_add(bytes, Relaxed);
+}
+
 /// The highest value that [`bytes_in_use`] has had.
 pub fn peak_bytes() -> u64 {
     PEAK.load(Relaxed).try_into().unwrap_or(0)

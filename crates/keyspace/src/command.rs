@@ -53,7 +53,7 @@ pub enum Flag {
     NoMulti,
     /// A subscriber may call it in RESP2.
     WhileSubscribed,
-    /// Outside of transactions and scripts, the node goes through all keys page by page.
+    /// Outside of transactions and scripts, the node asks all groups, and merges their results.
     AllKeys,
     /// Outside of transactions and scripts, the node answers the subcommands without arguments.
     Describes,

@@ -150,6 +150,10 @@ pub enum Action {
     Acknowledge(
         #[serde(deserialize_with = "bounded::<_, _, ACKNOWLEDGED_MAX>")] Vec<SessionWriteId>,
     ),
+    /// As [`Self::ChangeUsers`], for the catalog of search indexes. Since version 4.
+    ChangeCatalog(Document),
+    /// As [`Self::CopyUsers`], for that catalog. Since version 4.
+    CopyCatalog(Document),
     /// For `Bug::NextVersion`: another action, as a later version might encode it.
     #[cfg(feature = "planted-bugs")]
     Next(#[serde(deserialize_with = "sagedb_base::program::next")] Box<Action>),

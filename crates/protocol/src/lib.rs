@@ -9,6 +9,7 @@
 //! log, command  the entries of a log
 //! cross_shard   two-phase locking and two-phase commit
 //! moves, watch, backup   messages of moves between groups, of watches and of backups
+//! search        one group's share of a search
 //! settings      the settings of a cluster, which its groups store and report
 //! ```
 
@@ -23,6 +24,7 @@ pub mod moves;
 pub mod output;
 pub mod peer;
 pub mod redis;
+pub mod search;
 pub mod selection;
 pub mod settings;
 pub mod versions;

@@ -29,6 +29,7 @@ fn rules_that_version_0_3_0_lacks_are_found() {
         ("~json.* +@all -@write", None),
         ("+@all -JSON.DEL", Some("-json.del")),
         ("(~a +@json)", Some("+@json")),
+        ("+@read -FT.SEARCH", Some("-ft.search")),
     ] {
         let table = UserTable::parse(&format!("user ann {rules}")).expect("valid rules");
         assert_eq!(commands::extension_rule(&table.stored_text()), expected);

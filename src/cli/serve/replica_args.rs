@@ -50,6 +50,9 @@ pub(crate) struct ReplicaArgs {
     /// a machine stops
     #[arg(long, env = "SAGE_NO_LEASE_READS")]
     no_lease_reads: bool,
+    /// Build no graphs for HNSW fields. Vector searches then scan, which is exact but slower
+    #[arg(long, env = "SAGE_NO_VECTOR_GRAPHS")]
+    no_vector_graphs: bool,
     /// Take a snapshot whenever the log has grown by this size. By default half the size of the
     /// data, from 64 MiB to 2 GiB
     #[arg(long, env = "SAGE_SNAPSHOT_LOG_SIZE", value_name = "SIZE", value_parser = parse_bytes)]
@@ -122,6 +125,7 @@ impl ReplicaArgs {
             },
             leader_zones: self.leader_zones.into_iter().filter(|zone| !zone.is_empty()).collect(),
             lease_reads: !self.no_lease_reads,
+            vector_graphs: !self.no_vector_graphs,
             snapshot_log_bytes: self.snapshot_log_size,
             keep_log_entries: self.keep_log_entries,
             memory_policy: self.policy.with(max_memory)?,

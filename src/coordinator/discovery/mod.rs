@@ -78,6 +78,7 @@ pub(crate) struct RingDiscovery<P> {
     old_txns: OldTxnsTasks,
     users: DocumentRepair,
     settings: DocumentRepair,
+    catalog: DocumentRepair,
 }
 
 impl<P: Peers> RingDiscovery<P> {
@@ -98,6 +99,7 @@ impl<P: Peers> RingDiscovery<P> {
             old_txns: OldTxnsTasks::default(),
             users: DocumentRepair::new(DocumentKind::Users),
             settings: DocumentRepair::new(DocumentKind::Settings),
+            catalog: DocumentRepair::new(DocumentKind::Catalog),
             dispatcher,
         }
     }
@@ -142,10 +144,11 @@ impl<P: Peers> RingDiscovery<P> {
                 self.dispatcher.ring.publish(Arc::clone(&active));
             }
 
-            // No group gets keys before it has the users and the settings.
+            // No group gets keys before it has the users, the settings and the catalog.
             let has_users = self.users.advance(&self.dispatcher, &active);
             let has_settings = self.settings.advance(&self.dispatcher, &active);
-            if has_users && has_settings {
+            let has_catalog = self.catalog.advance(&self.dispatcher, &active);
+            if has_users && has_settings && has_catalog {
                 self.rebalancing.advance(&active, &reports, asked);
             }
             self.old_txns.advance(&self.dispatcher, &active, &reports);

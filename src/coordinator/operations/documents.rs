@@ -42,7 +42,9 @@ pub(in crate::coordinator) async fn read<P: Peers>(
         let is_up = (group.leader().is_some(), group.unreachable().len() < group.members().len());
         let is_own = dispatcher.peers.replica(group.id).is_some();
         let version = group.version(call.kind).max(call.known);
-        (is_up, version, !group.is_doubtful(), is_own, group.id == ring.topology.home)
+        // A change may have missed a group that has just joined, and has no keys yet.
+        let has_keys = ring.key_in(group.id).is_some();
+        (is_up, version, has_keys, !group.is_doubtful(), is_own, group.id == ring.topology.home)
     };
     let group = ring.groups.iter().max_by_key(rank);
     let document = dispatcher.send(group.ok_or_else(no_group)?, &call, deadline).await?;
@@ -58,7 +60,9 @@ pub(in crate::coordinator) async fn read<P: Peers>(
     match dispatcher.send(later, &stale, deadline).await {
         Ok(Some(document)) => Ok(Some(document)),
         _ if call.known > 0 => Ok(document),
-        _ => Err(Error::unavailable("no available shard has the newest users or settings")),
+        _ => {
+            Err(Error::unavailable("no available shard has the newest users, settings or indexes"))
+        }
     }
 }
 
@@ -90,6 +94,7 @@ pub(in crate::coordinator) async fn write<P: Peers>(
         let change = || match kind {
             DocumentKind::Users => Action::ChangeUsers(document.clone()),
             DocumentKind::Settings => Action::ChangeSettings(document.clone()),
+            DocumentKind::Catalog => Action::ChangeCatalog(document.clone()),
         };
         match dispatcher.propose(home, RequestKind::Write, &change, deadline).await?.1 {
             Outcome::Done => {
@@ -111,7 +116,7 @@ pub(in crate::coordinator) async fn write<P: Peers>(
 }
 
 /// Copies a change to the other groups. [`DocumentRepair`] updates those that are late. A node
-/// reads the users from any group, but the settings apply to a group only once it has them.
+/// reads the users from any group, but other documents apply to a group only once it has them.
 async fn spread<P: Peers>(
     dispatcher: &Dispatcher<P>,
     kind: DocumentKind,
@@ -119,7 +124,7 @@ async fn spread<P: Peers>(
     groups: &[Arc<GroupView>],
     deadline: Deadline,
 ) -> Result<(), Error> {
-    let needs_all = kind == DocumentKind::Settings;
+    let needs_all = kind != DocumentKind::Users;
     let deadline =
         if needs_all { deadline } else { Deadline::after(distance::timeout(COPY_TIMEOUT)) };
 
@@ -143,6 +148,7 @@ async fn copy<P: Peers>(
     let action = || match kind {
         DocumentKind::Users => Action::CopyUsers(document.clone()),
         DocumentKind::Settings => Action::CopySettings(document.clone()),
+        DocumentKind::Catalog => Action::CopyCatalog(document.clone()),
     };
     dispatcher.propose(group, RequestKind::IdempotentWrite, &action, deadline).await.map(drop)
 }

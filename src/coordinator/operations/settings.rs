@@ -51,7 +51,7 @@ impl<P: Peers> ClusterSettings<P> {
 
     /// The settings, including every change that has succeeded.
     pub(in crate::coordinator) async fn read(&self, deadline: Deadline) -> Result<Settings, Error> {
-        if self.unfinalized_group(deadline).await?.is_none() {
+        if self.group_below(SETTINGS_LEVEL, deadline).await?.is_none() {
             let call =
                 ReadDocument { kind: KIND, known: 0, consistency: Consistency::Linearizable };
             let document = documents::read(&self.dispatcher, call, deadline).await?;
@@ -66,7 +66,7 @@ impl<P: Peers> ClusterSettings<P> {
         changes: &SettingChanges,
         deadline: Deadline,
     ) -> Result<Settings, Error> {
-        if let Some(name) = self.unfinalized_group(deadline).await? {
+        if let Some(name) = self.group_below(SETTINGS_LEVEL, deadline).await? {
             let reason = format!(
                 "shard {name} can't store settings yet; upgrade all nodes, and run \
                  `sage cluster finalize`"
@@ -95,11 +95,15 @@ impl<P: Peers> ClusterSettings<P> {
         }
     }
 
-    /// The name of a group whose level is too low for settings. Reports may be older than the end
+    /// The name of a group whose level is below `level`. Reports may be older than the end
     /// of an upgrade, so this asks the leader of one such group, and then those of the others.
-    async fn unfinalized_group(&self, deadline: Deadline) -> Result<Option<Arc<str>>, Error> {
+    pub(in crate::coordinator) async fn group_below(
+        &self,
+        level: u8,
+        deadline: Deadline,
+    ) -> Result<Option<Arc<str>>, Error> {
         let ring = self.dispatcher.ring.active_by(deadline).await?;
-        let is_low = |group: &GroupView| (1..SETTINGS_LEVEL).contains(&group.level());
+        let is_low = |group: &GroupView| (1..level).contains(&group.level());
         let Some(first) = ring.groups.iter().find(|group| is_low(group)) else { return Ok(None) };
 
         self.ask_level(first, deadline).await;

@@ -6,6 +6,7 @@ mod read_txn;
 pub(crate) mod redis;
 pub(crate) mod replicas;
 pub(crate) mod scan;
+mod search;
 pub(crate) mod transact;
 mod transaction;
 pub(crate) mod two_phase;

@@ -234,7 +234,7 @@ impl UnitRunner<'_> {
     }
 }
 
-fn is_script(call: &Invocation) -> bool {
+pub(super) fn is_script(call: &Invocation) -> bool {
     matches!(call.args.command(), Some(Command { run: Run::Script, .. }))
 }
 

@@ -168,6 +168,7 @@ impl Replica {
             opening_txns: RwLock::default(),
             snapshot_receiver: SnapshotReceiver::new(snapshots, timing.stall()),
             snapshot_sends,
+            search_service: OnceLock::new(),
             counters: Arc::default(),
             stopping: CancellationToken::new(),
             tasks: TaskTracker::new(),

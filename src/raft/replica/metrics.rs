@@ -100,6 +100,9 @@ impl Replica {
 
         self.report_raft(status, report);
         self.report_storage(status, report);
+        if let Some(service) = self.search_service.get() {
+            service.report(&self.state.shared(), report);
+        }
 
         report.gauge("sage_keys", "Keys", status.keys);
         let help = "Idempotency keys that the shard remembers";

@@ -27,10 +27,13 @@ use std::sync::atomic::AtomicUsize;
 use std::sync::{Arc, OnceLock};
 use std::time::Instant;
 
+use async_trait::async_trait;
 use futures::future::BoxFuture;
 use openraft::async_runtime::watch::WatchReceiver;
 use parking_lot::Mutex;
 use sagedb_base::limits::DRAIN_TIMEOUT;
+use sagedb_protocol::search::{GroupSearch, SearchReply};
+use sagedb_types::deadline::Deadline;
 use sagedb_types::error::Error;
 use sagedb_types::ids::{GroupId, Term};
 use sagedb_types::key::Key;
@@ -39,6 +42,7 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
 use crate::archive::progress::ArchiveProgress;
+use crate::metrics::MetricsReport;
 use crate::raft::replica::group::RaftGroup;
 use crate::raft::replica::metrics::ReplicaCounters;
 use crate::raft::replica::options::ReplicaOptions;
@@ -55,6 +59,7 @@ use crate::raft::shared::mailboxes::Mailboxes;
 use crate::raft::shared::memory_budget::MemoryBudget;
 use crate::raft::shared::shared_state::SharedState;
 use crate::raft::shared::storage::ReplicaStorage;
+use crate::store::state::State;
 use crate::store::threads::on_thread;
 
 /// One member of one group. Clones share it.
@@ -98,11 +103,28 @@ pub(crate) struct ReplicaInner {
     pub(crate) opening_txns: RwLock<()>,
     pub(crate) snapshot_receiver: SnapshotReceiver,
     pub(crate) snapshot_sends: SnapshotSends,
+    /// Unset in simulations.
+    pub(crate) search_service: OnceLock<Box<dyn SearchService>>,
 
     pub(crate) counters: Arc<ReplicaCounters>,
     pub(crate) workload: Workload,
     pub(crate) stopping: CancellationToken,
     pub(crate) tasks: TaskTracker,
+}
+
+/// Reads the search indexes of a replica. A higher layer implements it.
+#[async_trait]
+pub(crate) trait SearchService: Send + Sync {
+    /// Answers a search, after [`Replica::make_fresh`].
+    async fn answer(
+        &self,
+        replica: &Replica,
+        search: &GroupSearch,
+        deadline: Deadline,
+    ) -> Result<SearchReply, Error>;
+
+    /// Adds the metrics of the indexes.
+    fn report(&self, state: &State, report: &mut MetricsReport);
 }
 
 impl Deref for Replica {

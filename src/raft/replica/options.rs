@@ -58,6 +58,8 @@ pub(crate) struct ReplicaOptions {
     pub(crate) timing: Timing,
     /// Whether the leader's lease confirms reads. Otherwise they don't depend on clocks.
     pub(crate) lease_reads: bool,
+    /// Whether vector fields of search indexes may use graphs. Otherwise all queries scan.
+    pub(crate) vector_graphs: bool,
     /// A snapshot is taken after this many bytes of log; by default, that depends on the state.
     pub(crate) snapshot_log_bytes: Option<u64>,
     /// The entries that stay in the log behind a snapshot, for followers that lag a little.
@@ -122,6 +124,7 @@ impl Default for ReplicaOptions {
             quorum: 1,
             timing: Timing::default(),
             lease_reads: true,
+            vector_graphs: true,
             snapshot_log_bytes: None,
             keep_log_entries: 50_000,
             max_memory: None,

@@ -59,6 +59,7 @@ impl Replica {
             announced: self.options.announced.clone(),
             sentinel_port: self.options.sentinel_port,
             users_version: state.users.version,
+            catalog_version: state.catalog.version,
             settings: self.settings(),
             founding_ms: self.awaits_first_leader().then(|| self.time.now().wall_ms),
             advice: self.workload.advice(&state),

@@ -10,6 +10,7 @@ mod queries;
 pub(crate) mod reads;
 mod results;
 pub(crate) mod scans;
+mod searches;
 pub(crate) mod service;
 pub(crate) mod watches;
 pub(crate) mod writes;

@@ -199,7 +199,7 @@ impl Replica {
     }
 
     /// Runs `read` on a frozen state in the caller's task, with a short time limit.
-    async fn read_inline<T>(
+    pub(crate) async fn read_inline<T>(
         &self,
         operations: usize,
         deadline: Deadline,
@@ -229,7 +229,7 @@ impl Replica {
     }
 
     /// Runs `read` on a frozen state on another thread, with a long time limit.
-    async fn read_long<T: Send + 'static>(
+    pub(crate) async fn read_long<T: Send + 'static>(
         &self,
         read: impl FnOnce(&State, &Inputs) -> T + Send + 'static,
         deadline: Deadline,

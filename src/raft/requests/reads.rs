@@ -109,6 +109,7 @@ impl Replica {
         let document = self.state.read(|state| match kind {
             DocumentKind::Users => state.users.clone(),
             DocumentKind::Settings => state.settings.clone(),
+            DocumentKind::Catalog => state.catalog.clone(),
         });
         Ok(if document.version > known { Some(document) } else { None })
     }

@@ -135,6 +135,15 @@ fn operation(request: &Request) -> Option<&'static str> {
     })
 }
 
+/// The document that a request for one names.
+fn document_kind(request: &Request) -> DocumentKind {
+    match request {
+        Request::Users { .. } => DocumentKind::Users,
+        Request::Settings { .. } => DocumentKind::Settings,
+        _ => DocumentKind::Catalog,
+    }
+}
+
 /// The HTTP status of a reply to a client's request.
 fn status(reply: &Response) -> u16 {
     let error = match reply {
@@ -211,6 +220,11 @@ impl Replica {
                 let scanned = self.with_leader(deadline, || self.scan(scan, deadline));
                 Response::Scanned(Box::pin(scanned).await)
             }
+            Request::Search { search, timeout_ms } => {
+                let deadline = deadline(timeout_ms);
+                let searched = self.with_leader(deadline, || self.search(search, deadline));
+                Response::Searched(Box::pin(searched).await)
+            }
             Request::Watch { request, timeout_ms } => {
                 let deadline = deadline(timeout_ms);
                 let watched = self.with_leader(deadline, || self.watch(request, deadline));
@@ -229,9 +243,9 @@ impl Replica {
                 Response::Proposed(Box::pin(proposed).await)
             }
             Request::Users { known, consistency, timeout_ms }
-            | Request::Settings { known, consistency, timeout_ms } => {
-                let is_users = matches!(request, Request::Users { .. });
-                let kind = if is_users { DocumentKind::Users } else { DocumentKind::Settings };
+            | Request::Settings { known, consistency, timeout_ms }
+            | Request::Catalog { known, consistency, timeout_ms } => {
+                let kind = document_kind(request);
                 let deadline = deadline(timeout_ms);
                 let read = || self.read_document(kind, *known, *consistency, deadline);
                 Response::Document(Box::pin(self.with_leader(deadline, read)).await)
@@ -292,6 +306,8 @@ impl Replica {
             | Action::ChangeRing(_)
             | Action::ChangeUsers(_)
             | Action::CopyUsers(_)
+            | Action::ChangeCatalog(_)
+            | Action::CopyCatalog(_)
             | Action::Confirm { .. }
             | Action::Release { .. }
             | Action::OpenSession { .. }

@@ -160,13 +160,18 @@ impl MemoryBudget {
         heap::bytes_in_use()
     }
 
-    /// What counts against the limit, in bytes: the memory in use, or the [`footprint`] of the data
-    /// if that is more.
+    /// What counts against the limit, in bytes: the memory in use and what the search indexes are
+    /// about to take, or the [`footprint`] of the data if that is more.
     pub(crate) fn accounted() -> u64 {
         if let Some(simulated) = host::memory_in_use() {
             return simulated;
         }
-        Self::used().max(footprint::total())
+        (Self::used() + footprint::pending()).max(footprint::total())
+    }
+
+    /// The memory that is left below the limit, in bytes.
+    pub(crate) fn free(&self) -> u64 {
+        self.max.saturating_sub(Self::accounted())
     }
 
     /// The memory that is left before puts are refused.
@@ -202,6 +207,17 @@ impl MemoryBudget {
             && self.is_exceeded.swap(false, Relaxed)
         {
             tracing::warn!(memory, max_memory, "within the memory budget again");
+        }
+        Ok(())
+    }
+
+    /// Checks that there is capacity for a new search index of this many bytes.
+    ///
+    /// # Errors
+    /// [`Error::NoCapacity`].
+    pub(crate) fn check_for_index(&self, bytes: u64) -> Result<(), Error> {
+        if Self::accounted().saturating_add(bytes) > self.ceiling() {
+            return Err(Error::NoCapacity(Space::Memory { max: self.max }));
         }
         Ok(())
     }

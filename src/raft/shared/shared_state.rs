@@ -7,12 +7,15 @@
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock, RwLock};
+use std::time::Duration;
 
 use sagedb_types::error::Error;
 use sagedb_types::ids::Index;
 use tokio::sync::{Notify, watch};
+use tokio::time::{Instant, timeout_at};
 
 use crate::store::footprint::Footprint;
+use crate::store::map::indexing::Indexing;
 use crate::store::state::State;
 
 /// A change that panicked has left the state half changed. The process must end.
@@ -36,6 +39,32 @@ struct LockedState {
     settings_changed: watch::Sender<()>,
     /// The group's name, which never changes.
     group_name: OnceLock<Arc<str>>,
+    indexer: IndexerSignals,
+}
+
+/// Connects a state with the task that updates its [search indexes](crate::store::map::indexing).
+#[derive(Debug, Default)]
+pub(crate) struct IndexerSignals {
+    /// Wakes the indexer.
+    pub(crate) work: Notify,
+    /// Notified after each step of the indexer.
+    pub(crate) progress: Notify,
+    is_behind: AtomicBool,
+}
+
+impl IndexerSignals {
+    /// See [`Indexing::is_behind`].
+    pub(crate) fn is_behind(&self) -> bool {
+        self.is_behind.load(Ordering::Relaxed)
+    }
+
+    /// Follows a change of the state.
+    fn update(&self, indexing: Option<&Indexing>) {
+        self.is_behind.store(indexing.is_some_and(Indexing::is_behind), Ordering::Relaxed);
+        if indexing.is_some_and(|indexing| indexing.backlog_bytes > 0) {
+            self.work.notify_one();
+        }
+    }
 }
 
 impl SharedState {
@@ -110,6 +139,27 @@ impl SharedState {
         self.0.settings_changed.subscribe()
     }
 
+    pub(crate) fn indexer(&self) -> &IndexerSignals {
+        &self.0.indexer
+    }
+
+    /// Waits until the indexer has made a condition true, but at most for `timeout`.
+    pub(crate) async fn wait_for_indexer(
+        &self,
+        condition: &(dyn Fn(&State) -> bool + Sync),
+        timeout: Duration,
+    ) {
+        let until = Instant::now() + timeout;
+        while Instant::now() < until {
+            // Created before the check, so that no step is missed.
+            let progress = self.0.indexer.progress.notified();
+            if self.read(condition) {
+                return;
+            }
+            timeout_at(until, progress).await.ok();
+        }
+    }
+
     /// Changes the state atomically.
     ///
     /// # Panics
@@ -118,10 +168,17 @@ impl SharedState {
         let mut state = self.0.state.write().expect(HALF_CHANGED);
         let had_open_txns = !state.open_txns.is_empty();
         let settings_version = state.settings.version;
+        let catalog_version = state.catalog.version;
+        let was_loaded = state.unloaded.is_none();
         let changed = change(Arc::make_mut(&mut state));
 
         if state.settings.version != settings_version {
             self.0.settings_changed.send_replace(());
+        }
+
+        self.0.indexer.update(state.map.indexing());
+        if state.catalog.version != catalog_version || state.unloaded.is_none() != was_loaded {
+            self.0.indexer.work.notify_one();
         }
 
         // While a snapshot loads, the old footprint stays. Other groups must not fill the memory

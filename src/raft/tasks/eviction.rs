@@ -107,7 +107,7 @@ async fn enforce(replica: &Replica, policy: MemoryPolicy, max: u64) {
         let is_migrating = replica.state.read(State::retains_expired);
         let own = replica.state.read(|state| {
             state.check_loaded().map(|()| Usage {
-                bytes: state.map.memory(),
+                bytes: state.map.memory_with_indexes(),
                 can_shrink: policy == MemoryPolicy::AllkeysLru
                     || state.map.next_expiry(0).is_some(),
             })
@@ -172,8 +172,15 @@ impl Replica {
 
         let deadline = Deadline::after(distance::timeout(EVICTION_TIMEOUT));
         let submit = |victims: &[_]| self.submit(Job::Evict(victims.to_vec()), deadline);
-        try_join_all(victims.chunks(JOB_VICTIMS_MAX).map(submit)).await.is_ok()
-            && !victims.is_empty()
+        let is_applied = try_join_all(victims.chunks(JOB_VICTIMS_MAX).map(submit)).await.is_ok();
+
+        // The search indexes shrink a moment later. The next round must not evict for them again.
+        let has_shrunk = |state: &State| match state.map.indexing() {
+            Some(indexing) => !victims.iter().any(|(key, _)| indexing.is_dirty(key)),
+            None => true,
+        };
+        self.state.wait_for_indexer(&has_shrunk, EVICTION_TIMEOUT).await;
+        is_applied && !victims.is_empty()
     }
 }
 
@@ -205,7 +212,7 @@ fn victims(
     leads_since: TimestampMs,
 ) -> Vec<(Key, Version)> {
     let map = &state.map;
-    let average = map.memory() / map.len().max(1) as u64;
+    let average = map.memory_with_indexes() / map.len().max(1) as u64;
     let wanted = usize::try_from(excess / average.max(1) + 1).unwrap_or(0).min(VICTIMS_MAX);
     let samples = (wanted * SAMPLES_PER_VICTIM).max(SAMPLES_MIN);
 
@@ -248,7 +255,8 @@ fn victims(
         if freed >= excess {
             break;
         }
-        freed += Map::memory_of(&victim) as u64;
+        let indexed = map.indexing().map_or(0, |indexing| indexing.indexes.memory_of(&victim.key));
+        freed += (Map::memory_of(&victim) + indexed) as u64;
         chosen.push((victim.key, victim.header.version));
     }
     chosen

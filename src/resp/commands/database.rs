@@ -1,17 +1,20 @@
 //! Commands on all keys of a database, outside of transactions and scripts. They go through the
 //! groups page by page, so they block no writer and have no limit of their own. On a cluster port,
 //! they cover only the group of its replica.
+//!
+//! The commands of search are the exception: an index covers all groups, at any port.
 
 use bytes::Bytes;
 use keyspace::redis::args::Args;
 use keyspace::redis::error::{Abort, CommandError};
 use keyspace::redis::glob::Steps;
 use keyspace::redis::names;
-use keyspace::redis::reply::Reply;
+use keyspace::redis::reply::{Protocol, Reply};
 use keyspace::redis::scan;
 use keyspace::redis::scan::{KeyPattern, ScanArgs};
 use sagedb_base::limits::{REPLY_BYTES_MAX, REQUEST_TIMEOUT_MAX, SCAN_LIMIT_MAX};
 use sagedb_protocol::command::ClientWrite;
+use sagedb_protocol::peer::clients::{ClientsReply, ClientsRequest};
 use sagedb_protocol::redis::{Invocation, Unit};
 use sagedb_types::deadline::Deadline;
 use sagedb_types::error::Error;
@@ -20,7 +23,7 @@ use sagedb_types::kv::consistency::Consistency;
 use sagedb_types::kv::scan::{Found, Scan, Span, Want};
 use sagedb_users::{Denial, Right, User};
 
-use crate::backend::RedisKv;
+use crate::backend::{RedisKv, SearchError, Searcher};
 use crate::resp::commands::Client;
 use crate::resp::pace::pace;
 
@@ -138,12 +141,25 @@ impl<K: RedisKv> Client<K> {
     /// `FLUSHDB [ASYNC | SYNC]`, or the same with `FLUSHALL`
     pub(super) async fn flush_keys(&self, args: &[Bytes]) -> Result<Reply, CommandError> {
         let spans = scan::flushed_spans(&mut Args::new(args, self.context.database))?;
-        for (number, span) in spans.into_iter().enumerate() {
-            if let Some(user) = self.user() {
-                user.check_flush(&span).map_err(|denial| self.deny(denial))?;
+        if let Some(user) = self.user() {
+            for span in &spans {
+                user.check_flush(span).map_err(|denial| self.deny(denial))?;
                 tracing::info!(user = user.name, from = %self.remote_ip(), ?span, "a Redis client deletes many keys");
             }
+        }
 
+        // The indexes go first, so that they need not follow the deletions. They belong to all
+        // groups, so a cluster port keeps them.
+        let mut done = None;
+        if let (Some(search), None) = (&self.server.options.search, &self.about.endpoint.replica) {
+            let is_all = args[0].eq_ignore_ascii_case(b"flushall");
+            let database = if is_all { None } else { Some(self.context.database) };
+            if search.drop_indexes(database, Deadline::after(REQUEST_TIMEOUT_MAX)).await? {
+                done = Some("the indexes were dropped");
+            }
+        }
+
+        for span in spans {
             let deadline = Deadline::after(REQUEST_TIMEOUT_MAX);
             let deleted = match &self.about.endpoint.replica {
                 Some(replica) => self.server.kv.flush_shard(replica, span, deadline).await,
@@ -151,15 +167,54 @@ impl<K: RedisKv> Client<K> {
                     self.server.kv.write_all(ClientWrite::delete(span), deadline).await.map(drop)
                 }
             };
-            if let Err(error) = deleted {
-                let error = if number > 0 { error.after("some keys were deleted") } else { error };
-                return Err(error.into());
+            match (deleted, done) {
+                (Ok(()), _) => done = Some("some keys were deleted"),
+                (Err(error), Some(earlier)) => return Err(error.after(earlier).into()),
+                (Err(error), None) => return Err(error.into()),
             }
         }
 
         // As in Redis, clients drop their whole caches. At other ports, each key is invalidated.
         self.server.broker.tracking.flush();
         Ok(Reply::OK)
+    }
+
+    /// `FT.SEARCH`, and all other `FT.*` commands. Like scans, they are never stale.
+    pub(super) async fn search(&self, name: &str, args: &[Bytes]) -> Result<Reply, CommandError> {
+        let Some(search) = &self.server.options.search else {
+            return Err(CommandError::error("this server has no search"));
+        };
+        let searcher = Searcher {
+            user: self.context.user(),
+            database: self.context.database,
+            consistency: Consistency::Linearizable,
+            deadline: self.deadline.soft(),
+        };
+
+        match search.command(searcher, args, self.context.protocol).await {
+            Ok(reply) => Ok(reply),
+            Err(SearchError::Denied(denial)) => Err(self.deny(denial)),
+            Err(SearchError::Command(error)) if name == "ft.cursor" => {
+                self.use_remote_cursor(args).await?.ok_or(error)
+            }
+            Err(error) => Err(error.into()),
+        }
+    }
+
+    /// Passes `FT.CURSOR` to the other nodes. Behind a load balancer, one of them may have it.
+    async fn use_remote_cursor(&self, args: &[Bytes]) -> Result<Option<Reply>, CommandError> {
+        let request = ClientsRequest::Cursor {
+            user: self.shared_user(),
+            call: Invocation::new(self.context.database, args.to_vec().into()),
+            is_resp3: self.context.protocol == Protocol::Resp3,
+        };
+
+        for reply in self.ask_peers(request).await?.replies {
+            if let ClientsReply::Cursor(Some(found)) = reply {
+                return Ok(Some(found));
+            }
+        }
+        Ok(None)
     }
 
     /// The key at which a scan has stopped. If this node doesn't know the cursor, it asks the

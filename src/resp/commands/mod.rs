@@ -365,6 +365,7 @@ impl<K: RedisKv> Client<K> {
             }
             "slowlog" => self.slowlog(&call),
             "wait" | "waitaof" => self.wait_briefly(args).await,
+            name if name.starts_with("ft.") => Box::pin(self.search(name, args)).await,
             // Only `SUBSCRIBE` and its relatives are left.
             name => self.listen(name, args).await,
         }

@@ -110,8 +110,12 @@ pub fn apply_command(state: &mut State, command: &RaftCommand) -> Outcome {
         Action::ChangeSettings(new) => {
             done = ring::check_home(state).and_then(|()| change_document(&mut state.settings, new));
         }
+        Action::ChangeCatalog(new) => {
+            done = ring::check_home(state).and_then(|()| change_document(&mut state.catalog, new));
+        }
         Action::CopyUsers(new) => copy_document(&mut state.users, new),
         Action::CopySettings(new) => copy_document(&mut state.settings, new),
+        Action::CopyCatalog(new) => copy_document(&mut state.catalog, new),
         Action::After(_) => {}
         Action::CreateGroup { group, name } => done = ring::create_group(state, *group, name),
         Action::Claim(claim) => done = ring::take_claim(state, claim),

@@ -3,6 +3,7 @@
 //! A small item is [packed](Item::pack) into the record of its key. For a large one, that record is
 //! empty, and the item is in a second map, where it can change in place. A clone takes O(1).
 
+pub(crate) mod indexing;
 pub(crate) mod reallocation;
 
 use std::borrow::Borrow;
@@ -21,6 +22,7 @@ use sagedb_types::key::Key;
 use sagedb_types::kv::scan::Span;
 
 use crate::store::digest::{HashSum, item_hash};
+use crate::store::map::indexing::Indexing;
 
 /// The memory of a large item besides its key and value, in bytes.
 const LARGE_OVERHEAD_BYTES: usize = 192;
@@ -41,6 +43,8 @@ pub struct Map {
     large_memory: usize,
     /// Shared with the clones since the last step of a [`reallocation`].
     generation: Arc<()>,
+    /// The search indexes of this replica, if there are any.
+    indexing: Option<Arc<Indexing>>,
 }
 
 /// A key in the map. Its value is unpacked only on demand.
@@ -175,6 +179,14 @@ impl Map {
         })
     }
 
+    /// The same for the keys that expire after `time`.
+    pub(in crate::store) fn expiries_after(
+        &self,
+        time: TimestampMs,
+    ) -> impl Iterator<Item = (TimestampMs, Key)> {
+        self.expiries(self.expiries.rank(&time.saturating_add(1).to_be_bytes()))
+    }
+
     /// The hashes with fields that expire, in the order in which their first ones do.
     pub(crate) fn field_expiries(&self) -> impl Iterator<Item = (TimestampMs, Key)> {
         self.field_expiries.iter().map(split_expiry).map(|(expires, key)| (expires, key_of(key)))
@@ -291,13 +303,15 @@ impl Map {
         reindex(&mut self.field_expiries, key, old_expiry, first_field_expiry(key, item));
         self.large_hash.add(item_hash(key, item));
         self.large_memory += large_memory(key, item);
-        self.bytes += item.value.data.len() as u64;
+        let value_bytes = item.value.data.len();
+        self.bytes += value_bytes as u64;
 
         // An item that has become small moves into its record.
         if item.pack().is_some() {
             let small = item.clone();
             self.insert(key, small);
         }
+        self.mark_dirty(key, value_bytes);
         Some(result)
     }
 
@@ -324,8 +338,10 @@ impl Map {
         Some(old.header())
     }
 
-    /// Updates the size and the index of expiries.
+    /// Updates the size, the index of expiries, and the dirty keys.
     fn account(&mut self, key: &Key, old: Option<ItemHeader>, new: Option<ItemHeader>) {
+        self.mark_dirty(key, new.map_or(0, |header| header.bytes));
+
         let bytes = |header: Option<ItemHeader>| {
             header.map_or(0, |header| key.as_bytes().len() + header.bytes)
         };

@@ -114,6 +114,9 @@ pub struct Header {
     /// The stored settings of the cluster. Without them, the header is that of 0.2.0.
     #[serde(skip_serializing_if = "Document::is_initial")]
     pub settings: Document,
+    /// The definitions of the search indexes. Without them, the header is that of 0.3.0.
+    #[serde(skip_serializing)]
+    pub catalog: Document,
 }
 
 impl Header {
@@ -137,6 +140,7 @@ impl Header {
             dependencies: Arc::clone(&state.dependencies),
             users: state.users.clone(),
             settings: state.settings.clone(),
+            catalog: state.catalog.clone(),
         }
     }
 
@@ -157,6 +161,7 @@ impl Header {
             dependencies: Arc::clone(&self.dependencies),
             users: self.users.clone(),
             settings: self.settings.clone(),
+            catalog: self.catalog.clone(),
             ..State::default()
         }
     }
@@ -166,7 +171,15 @@ impl Header {
     /// # Panics
     /// If the header is too long to be read. Nothing of that size comes through the log.
     pub(super) fn encode(&self) -> Vec<u8> {
-        let header = codec::encode(self);
+        let mut header = codec::encode(self);
+        if !self.catalog.is_initial() {
+            // Fields have no names, so only the last ones can be left out.
+            if self.settings.is_initial() {
+                codec::encode_into(&self.settings, &mut header);
+            }
+            codec::encode_into(&self.catalog, &mut header);
+        }
+
         assert!(header.len() <= SNAPSHOT_HEADER_BYTES_MAX, "header of {} bytes", header.len());
 
         let len = u32::try_from(header.len()).expect("the bound is far below");
@@ -197,10 +210,10 @@ impl Header {
         versions::check_level(level).map_err(ReadError::Unsupported)?;
 
         // Older headers are shorter: that of 0.1.0 ends before `dependencies`, and others may end
-        // before `settings`. The appended zeros decode as empty fields. Fields that later versions
-        // add are ignored. The checksum is valid, so a failure means another version, not
-        // corruption.
-        let header: Self = codec::decode_first(&[header, &[0; 5]].concat())
+        // before `settings` or `catalog`. The appended zeros decode as empty fields. Fields that
+        // later versions add are ignored. The checksum is valid, so a failure means another
+        // version, not corruption.
+        let header: Self = codec::decode_first(&[header, &[0; 7]].concat())
             .map_err(|error| ReadError::Unsupported(format!("its header is {error}")))?;
         let header = Self { level, ..header };
 

@@ -8,13 +8,17 @@ use std::sync::{LazyLock, OnceLock};
 
 use rustc_hash::FxHashMap;
 
-use crate::command::{Command, Keys};
+use crate::command::{Command, Flag, Keys};
 use crate::redis::args::Args;
 use crate::redis::error::{CommandError, Result};
 use crate::redis::reply::Reply;
 use crate::{Function, Keyspace};
 
 pub(super) const COMMANDS: &[Command] = &[
+    Command::read("ft.aggregate", -3, Keys::None, call).flagged(&[Flag::AllKeys]),
+    Command::read("ft.info", 2, Keys::None, call).flagged(&[Flag::AllKeys]),
+    Command::read("ft.search", -3, Keys::None, call).flagged(&[Flag::AllKeys]),
+    Command::read("ft.tagvals", 3, Keys::None, call).flagged(&[Flag::AllKeys]),
     Command::grow("json.arrappend", -4, Keys::FIRST, call),
     Command::read("json.arrindex", -4, Keys::FIRST, call),
     Command::grow("json.arrinsert", -5, Keys::FIRST, call),
@@ -40,6 +44,7 @@ pub(super) const COMMANDS: &[Command] = &[
     Command::read("json.strlen", -2, Keys::FIRST, call),
     Command::grow("json.toggle", 3, Keys::FIRST, call),
     Command::read("json.type", -2, Keys::FIRST, call),
+    Command::write("sage.dropdoc", 3, Keys::FIRST, call),
 ];
 
 /// The functions of one crate, by the names of their commands.

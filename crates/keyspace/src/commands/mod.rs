@@ -22,6 +22,7 @@ use std::sync::LazyLock;
 use rustc_hash::FxHashMap;
 
 pub use self::extensions::{Extension, install};
+pub use self::geo::{Point, Shape};
 pub use self::server::wait_timeout;
 pub use self::streams::claimed_after_ms;
 use crate::command::Flag::{
@@ -85,6 +86,21 @@ const SESSION: &[Command] = &[
     Command::session("exec", 1, &[Provisional, Immediate]),
     Command::script("fcall", Access::Write),
     Command::script("fcall_ro", Access::Read),
+    Command::session("ft._aliasaddifnx", 3, &[NoMulti]),
+    Command::session("ft._aliasdelifx", 2, &[NoMulti]),
+    Command::session("ft._alterifnx", -2, &[NoMulti]),
+    Command::session("ft._createifnx", -2, &[NoMulti]),
+    Command::session("ft._dropifx", -2, &[NoMulti]),
+    Command::session("ft._dropindexifx", -2, &[NoMulti]),
+    Command::session("ft._list", 1, &[]),
+    Command::session("ft.aliasadd", 3, &[NoMulti]),
+    Command::session("ft.aliasdel", 2, &[NoMulti]),
+    Command::session("ft.aliasupdate", 3, &[NoMulti]),
+    Command::session("ft.alter", -2, &[NoMulti]),
+    Command::session("ft.create", -2, &[NoMulti]),
+    Command::session("ft.cursor", -4, &[]),
+    Command::session("ft.drop", -2, &[NoMulti]),
+    Command::session("ft.dropindex", -2, &[NoMulti]),
     Command::session("function", -2, &[]),
     Command::session("hello", -1, &[NoAuth, Inspects, SetsContext, NoMulti]),
     Command::session("info", -1, &[Provisional, Inspects]),

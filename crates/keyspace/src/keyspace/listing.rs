@@ -1,10 +1,12 @@
 //! The keys of a span, with the request's own changes.
 
+use std::any::Any;
 use std::iter;
 
 use bytes::Bytes;
 
 use crate::event::KeyEvent;
+use crate::item::Item;
 use crate::key::Key;
 use crate::keyspace::{Keyspace, Permission};
 use crate::redis::error::Result;
@@ -48,6 +50,21 @@ impl Keyspace<'_> {
             return self.keys(rest)?.chain(self.keys(span)?).next().transpose();
         }
         self.keys(span)?.take(rank + 1).try_fold(None, |_, key| key.map(Some))
+    }
+
+    /// See [`Base::stored_state`](super::Base::stored_state).
+    pub fn stored_state(&self) -> Option<&dyn Any> {
+        self.base.stored_state()
+    }
+
+    /// As [`Base::begin_search`](super::Base::begin_search), followed by the request's own changes.
+    pub fn begin_search(&self, command: &str, span: &Span) -> Result<Vec<(Key, Option<Item>)>> {
+        let mut changes = self.base.begin_search(command, span, self.now())?;
+        for (key, item) in self.writes.items.span(span.clone()) {
+            self.budget.step(key.as_bytes().len())?;
+            changes.push((key.clone(), item.clone().ok()));
+        }
+        Ok(changes)
     }
 
     /// The keys of a span that the request has written, with whether each exists.

@@ -10,6 +10,7 @@ pub use self::kept::KeptPop;
 pub use self::key_map::KeyMap;
 pub use self::listing::merge_keys;
 
+use std::any::Any;
 use std::cell::{Cell, OnceCell, RefCell};
 use std::sync::Arc;
 
@@ -119,6 +120,22 @@ pub trait Base {
     /// Whether all replicas can decode the effects of [extensions](crate::commands::Extension).
     fn allows_extensions(&self) -> bool {
         true
+    }
+
+    /// The state of a replica below this base, in which an extension finds the search indexes.
+    fn stored_state(&self) -> Option<&dyn Any> {
+        None
+    }
+
+    /// Checks that a command may search a span at the time `now`. Returns the items of the span in
+    /// which this base differs from [`Base::stored_state`]; `None` is a deletion.
+    fn begin_search(
+        &self,
+        _command: &str,
+        span: &Span,
+        _now: TimestampMs,
+    ) -> Result<Vec<(Key, Option<Item>)>> {
+        Err(Abort::ForeignSpan(Box::new(span.clone())).into())
     }
 }
 

@@ -3,13 +3,17 @@
 //! None of this is logged. `docs/decisions/one-server.md` has the design.
 
 use std::collections::BTreeSet;
+use std::sync::Arc;
 
 use bytes::Bytes;
 use keyspace::effect::Message;
 use keyspace::encoding::bounded::bounded;
 use keyspace::redis::reply::Reply;
 use sagedb_types::ids::ClusterId;
+use sagedb_users::User;
 use serde::{Deserialize, Serialize};
+
+use crate::redis::Invocation;
 
 /// The number of buckets into which a summary hashes its names.
 pub const BUCKETS: usize = 16 * 1024;
@@ -63,6 +67,15 @@ pub enum ClientsRequest {
         /// The only user whose arguments may be shown; `None` for all users.
         viewer: Option<String>,
     },
+    /// `FT.CURSOR`, for a cursor that the caller doesn't have.
+    Cursor {
+        /// The owner of the cursor; `None` if the client is unrestricted.
+        user: Option<Arc<User>>,
+        /// The command.
+        call: Invocation,
+        /// Whether the client speaks RESP3.
+        is_resp3: bool,
+    },
 }
 
 impl ClientsRequest {
@@ -74,7 +87,11 @@ impl ClientsRequest {
             | Self::Subscriptions(_)
             | Self::List(_)
             | Self::RunningFunction { .. } => true,
-            Self::Kill(_) | Self::Unblock { .. } | Self::KillScripts | Self::FlushScripts => false,
+            Self::Kill(_)
+            | Self::Unblock { .. }
+            | Self::KillScripts
+            | Self::FlushScripts
+            | Self::Cursor { .. } => false,
         }
     }
 
@@ -104,6 +121,8 @@ pub enum ClientsReply {
     Refused(String),
     /// To `RunningFunction`: its description, or nil.
     Function(Reply),
+    /// To `Cursor`: the reply for the client, if this node has the cursor.
+    Cursor(Option<Reply>),
 }
 
 impl ClientsReply {

@@ -36,6 +36,7 @@ use crate::kv::{KvReply, KvRequest, Written};
 use crate::log::{Entry, StoredMembership};
 use crate::moves::Moves;
 use crate::peer::clients::{ClientsCall, ClientsReply};
+use crate::search::{GroupSearch, SearchReply};
 use crate::settings::Settings;
 use crate::watch::{WatchBatch, WatchRequest};
 
@@ -232,6 +233,22 @@ pub enum Request {
     },
     /// A call about the Redis clients of a node. Since version 4.
     Clients(Box<ClientsCall>),
+    /// Asks for the group's copy of the catalog of search indexes. Since version 4.
+    Catalog {
+        /// The version that the sender has.
+        known: u64,
+        /// How fresh the reply must be.
+        consistency: Consistency,
+        /// The remaining time, in milliseconds.
+        timeout_ms: u32,
+    },
+    /// A client's search. The replica serves it itself or refuses it. Since version 4.
+    Search {
+        /// The group's share of the search.
+        search: Box<GroupSearch>,
+        /// The remaining time, in milliseconds.
+        timeout_ms: u32,
+    },
     /// For `Bug::NextVersion`: another request, as a later version might encode it.
     #[cfg(feature = "planted-bugs")]
     Next(#[serde(deserialize_with = "sagedb_base::program::next")] Box<Request>),
@@ -251,7 +268,10 @@ impl Request {
             }
             Self::Propose { action, .. } => matches!(
                 action,
-                Action::ChangeUsers(_) | Action::ChangeSettings(_) | Action::ChangeRing(_)
+                Action::ChangeUsers(_)
+                    | Action::ChangeSettings(_)
+                    | Action::ChangeCatalog(_)
+                    | Action::ChangeRing(_)
             ),
             Self::ChangeMembers(_) => true,
             _ => false,
@@ -292,7 +312,7 @@ pub enum Response {
     Watched(Result<WatchBatch, Error>),
     /// To `ChangeMembers`: what the group waits for; `None` if the change is complete.
     MembersChanged(Result<Option<String>, Error>),
-    /// To `Users` and `Settings`; `None` if they are not newer.
+    /// To `Users`, `Settings` and `Catalog`; `None` if the document is not newer.
     Document(Result<Option<Document>, Error>),
     /// To `Ping`.
     Pong(#[serde(with = "as_json")] Pong),
@@ -305,6 +325,8 @@ pub enum Response {
     LongResult(Result<Option<Written>, Error>),
     /// To `Clients`.
     Clients(ClientsReply),
+    /// To `Search`.
+    Searched(Result<SearchReply, Error>),
 }
 
 /// The identity of a replica.
@@ -366,6 +388,9 @@ pub struct Identity {
     /// Its settings.
     #[serde(default)]
     pub settings: Settings,
+    /// The version of its catalog of search indexes.
+    #[serde(default, skip_serializing_if = "pong::is_default")]
+    pub catalog_version: u64,
     /// Its wall clock, until it has entries of its group's first leader.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub founding_ms: Option<TimestampMs>,

@@ -182,6 +182,7 @@ fn largest_move(
         let is_possible = claim.topology.has_place(target) && !busy.contains(&source.id);
         // The settings, such as `redeliver-keys`, must hold for the keys without a gap.
         let is_ready = of_target.users_version >= of_source.users_version
+            && of_target.catalog_version >= of_source.catalog_version
             && of_target.settings.document.version >= of_source.settings.document.version;
         let is_useful = !ranges.0.is_empty();
         if is_possible && is_ready && is_useful {
@@ -298,8 +299,11 @@ mod tests {
     #[test]
     fn a_new_group_gets_no_keys_before_it_has_the_users_and_the_settings() {
         let after = ring(2, "east north south");
-        let changes: [fn(&mut Identity); 2] =
-            [|report| report.users_version = 1, |report| report.settings.document.version = 1];
+        let changes: [fn(&mut Identity); 3] = [
+            |report| report.users_version = 1,
+            |report| report.settings.document.version = 1,
+            |report| report.catalog_version = 1,
+        ];
         for change in changes {
             let mut all = reports(&after, &ring(1, "east north"));
             change(all.get_mut(&EAST).expect("a shard"));

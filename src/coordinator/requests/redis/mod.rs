@@ -52,6 +52,7 @@ use sagedb_types::error::Error;
 use sagedb_types::host;
 use sagedb_types::ids::GroupId;
 use sagedb_types::key::Key;
+use sagedb_types::kv::scan::Span;
 
 use crate::backend::{Origin, ParkOutcome, Parking};
 use crate::coordinator::dispatch::Dispatcher;
@@ -410,6 +411,12 @@ impl<P: Peers> Router<P> {
                     route = key;
                     sent = vec![units[0].clone()];
                 }
+                // A unit without keys follows a hash tag, because a search works only in one group.
+                Abort::ForeignSpan(span) if !was_rerouted && follows_tag(units[0], &span) => {
+                    was_rerouted = true;
+                    route = span.tag().unwrap_or(route);
+                    sent = with_scripts(origin, &units[..1]);
+                }
                 Abort::Foreign(_) | Abort::ForeignSpan(_) => {
                     self.remember_cross_shard(units[0]);
                     return Box::pin(self.transact(origin, slice::from_ref(units[0]))).await;
@@ -510,6 +517,11 @@ impl<P: Peers> Router<P> {
 fn split_without_transaction(unit: &Unit) -> Option<Split> {
     let Unit::Call(call) = unit else { return None };
     split::split(call).filter(|split| !split.needs_transaction)
+}
+
+/// Whether a unit declares no keys, and one group has all keys of a span that it uses.
+fn follows_tag(unit: &Unit, span: &Span) -> bool {
+    span.tag().is_some() && unit.keys().is_empty()
 }
 
 /// Whether a unit pops from a list, or settles such a pop.

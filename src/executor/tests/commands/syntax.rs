@@ -51,6 +51,9 @@ pub(super) fn all() -> Vec<Syntax> {
     for Command { name, .. } in commands::all().filter(is_function) {
         assert!(all.iter().any(|syntax| syntax.command.name == *name), "{name} has no syntax");
     }
+
+    // These need an index, and a query that fits it.
+    all.retain(|syntax| syntax.group != "search");
     all
 }
 

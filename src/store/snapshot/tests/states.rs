@@ -109,6 +109,7 @@ pub(in crate::store::snapshot) fn states() -> impl Strategy<Value = State> {
         for (seq, (key, op, ts, slot)) in (10..).zip(writes) {
             let action = match slot {
                 0 => Action::Expire,
+                38 => Action::CopyCatalog(Document { version: ts, text: "[]".into() }),
                 39 => Action::CopySettings(Document { version: ts, text: "{}".into() }),
                 1..6 if is_founded => {
                     remembered(SessionWriteId { seq, ..session_write(slot) }, seq, Ok(Output::Done))

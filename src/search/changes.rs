@@ -1,0 +1,119 @@
+//! Changes the catalog, at a coordinator.
+//!
+//! A change is a compare-and-set in the home group, and succeeds once every group has a copy. So
+//! each group can tell whether a search names its index by an outdated catalog.
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use keyspace::redis::error::CommandError;
+use keyspace::redis::names;
+use keyspace::redis::reply::Reply;
+use parking_lot::Mutex;
+use sagedb_base::documents::Document;
+use sagedb_base::limits::VALUE_BYTES_MAX;
+use sagedb_protocol::redis::{Invocation, RedisClient, Unit};
+use sagedb_protocol::search::{SearchReply, SearchTask};
+use sagedb_search::{Catalog, IndexId};
+use sagedb_types::deadline::Deadline;
+use sagedb_types::error::Error;
+use sagedb_types::key::Key;
+use sagedb_types::kv::consistency::Consistency;
+use sagedb_types::kv::scan::Span;
+
+use crate::backend::{Origin, RedisKv, SearchError};
+use crate::coordinator::Coordinator;
+use crate::search::catalog::CatalogCache;
+use crate::search::transactions::DROP_DOCUMENT;
+
+/// Edits a copy of the catalog, and returns whether it has changed. It may be called several times.
+pub(super) type Edit<'a> = &'a (dyn Fn(&mut Catalog) -> Result<bool, SearchError> + Sync);
+
+/// Whether new indexes must fit into the free memory.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Admission {
+    Checked,
+    Unchecked,
+}
+
+/// Stores the next version of the catalog. Returns whether anything has changed.
+pub(super) async fn change_catalog(
+    coordinator: &Coordinator,
+    cache: &CatalogCache,
+    edit: Edit<'_>,
+    admission: Admission,
+    deadline: Deadline,
+) -> Result<bool, SearchError> {
+    let consistency = Consistency::Linearizable;
+    let mut current = cache.read(consistency, deadline).await?;
+
+    while !deadline.hard().has_passed() {
+        let mut next = Catalog::clone(&current.catalog);
+        if !edit(&mut next)? {
+            return Ok(false);
+        }
+        let document = Document { version: current.version + 1, text: next.encode().into() };
+
+        Box::pin(coordinator.check_catalog_level(deadline)).await?;
+        let grows = next.definitions().iter().any(|new| current.catalog.get(new.id()).is_none());
+        if grows && admission == Admission::Checked {
+            let task = SearchTask::CheckMemory(document.clone());
+            let all_keys = Span::default();
+            for reply in coordinator.search_groups(&all_keys, task, consistency, deadline).await? {
+                if let SearchReply::Refused(reason) = reply {
+                    return Err(CommandError::Refused(reason).into());
+                }
+            }
+        }
+
+        let written = Box::pin(coordinator.write_catalog(document.clone(), deadline)).await?;
+        let Some(concurrent) = written else {
+            cache.learn(&document)?;
+            return Ok(true);
+        };
+        current = cache.learn(&concurrent)?;
+    }
+    Err(Error::unavailable("other changes of the indexes came first").into())
+}
+
+/// Deletes those of these keys that are still documents of an index. The caller checks the rights.
+pub(super) async fn delete_documents(
+    coordinator: &Coordinator,
+    index: IndexId,
+    keys: &[Key],
+    deadline: Deadline,
+) -> Result<(), CommandError> {
+    let mut units = Vec::new();
+    for key in keys {
+        let (database, name) = names::name(key);
+        let args: Vec<Bytes> = vec![DROP_DOCUMENT.into(), name, index.0.to_string().into()];
+        units.push(Unit::Call(Invocation::new(database, args.into())));
+    }
+
+    let client =
+        Arc::new(RedisClient { user: None, value_bytes_max: VALUE_BYTES_MAX, is_importing: false });
+    let published = Mutex::default();
+    let origin = Origin {
+        client: &client,
+        published: &published,
+        receipt: None,
+        group: None,
+        is_routed: false,
+        consistency: Consistency::Linearizable,
+        deadline,
+    };
+
+    // Each round executes at least the first unit.
+    while !units.is_empty() {
+        let mut results = Box::pin(coordinator.execute(origin, &units)).await.into_iter();
+        for unit in std::mem::take(&mut units) {
+            match results.next().flatten() {
+                None => units.push(unit),
+                Some(Err(error)) => return Err(error),
+                Some(Ok(Reply::Error(text))) => return Err(CommandError::Refused(text)),
+                Some(Ok(_)) => {}
+            }
+        }
+    }
+    Ok(())
+}

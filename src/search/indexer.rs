@@ -1,0 +1,302 @@
+//! Updates the indexes of one replica in the background, a short step at a time.
+//!
+//! A step reads some unindexed items from a frozen state, updates the indexer's own copies of the
+//! indexes, and publishes them in the map. It keeps no clone of the map while it works.
+//!
+//! # Rules
+//!
+//! 1. A new index is published empty, before its scan reads any item. From then on, the map marks
+//!    its keys, so the scan can't miss a change.
+//! 2. Publishing is a compare-and-set, because the map may have been replaced: by a snapshot, which
+//!    has no indexes, or by the clone to which a large entry was applied, which has older ones.
+//! 3. After such a replacement, the indexer keeps only the indexes that the new map has, too. That
+//!    map has marked their keys without a gap, and has only missed the clearing of some marks.
+
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use sagedb_search::Catalog;
+use sagedb_search::vectors::GraphPolicy;
+use sagedb_types::item::Item;
+use sagedb_types::key::Key;
+use sagedb_types::kv::scan::Span;
+use tokio::time::{sleep, timeout};
+
+use crate::raft::SharedState;
+use crate::search::catalog::ParsedCatalog;
+use crate::search::contain;
+use crate::search::memory::{MemoryAccount, bytes_per_key};
+use crate::search::versions::{IndexVersion, Published};
+use crate::store::map::Map;
+use crate::store::map::indexing::ChangeNumber;
+use crate::store::state::State;
+use crate::store::threads::on_thread;
+
+/// A step reads at most this many dirty keys, and as many for a scan.
+const STEP_KEYS_MAX: usize = 1024;
+/// How long a step works on each of the two. One large document can take longer.
+const STEP_TIME_MAX: Duration = Duration::from_millis(10);
+/// The pause of an indexer that has caught up, so that several writes share its next step.
+const PAUSE: Duration = Duration::from_millis(5);
+/// An idle indexer takes a step at this interval, for rule 2 and for the memory of growing graphs.
+const IDLE_INTERVAL: Duration = Duration::from_secs(1);
+
+/// Indexes the keys of a replica. Ends only with the runtime.
+pub(super) async fn run(shared: SharedState, graphs: GraphPolicy) {
+    let work = &shared.indexer().work;
+    while shared.read(|state| state.catalog.is_initial()) {
+        work.notified().await;
+    }
+
+    let mut indexer = Indexer::new(graphs);
+    loop {
+        let state = shared.clone();
+        let stepped = on_thread(move || (indexer.step(&state), indexer)).await;
+        let Ok((has_more, returned)) = stepped else { return };
+        indexer = returned;
+
+        if !has_more {
+            sleep(PAUSE).await;
+            timeout(IDLE_INTERVAL, work.notified()).await.ok();
+        }
+    }
+}
+
+/// The newest versions of a replica's indexes.
+pub(super) struct Indexer {
+    graphs: GraphPolicy,
+    catalog: ParsedCatalog,
+    versions: Vec<IndexVersion>,
+    /// The union of their spans.
+    spans: Arc<[Span]>,
+    /// What the map has, unless it was replaced.
+    published: Option<Arc<Published>>,
+    /// Where the next step looks for dirty keys. They take turns, so hot keys starve no others.
+    resume: Span,
+    memory: MemoryAccount,
+}
+
+/// The result of a step, before it is published.
+pub(super) struct Update {
+    expected: Option<Arc<Published>>,
+    next: Option<Arc<Published>>,
+    /// The dirty keys that were indexed, as of a change.
+    indexed: Vec<Key>,
+    as_of: ChangeNumber,
+    has_more: bool,
+}
+
+/// Keys in ascending order, each with its item if it has one.
+struct Batch {
+    items: Vec<(Key, Option<Item>)>,
+    /// The number of these and of the keys that would follow.
+    available: usize,
+}
+
+impl Indexer {
+    pub(super) fn new(graphs: GraphPolicy) -> Self {
+        Self {
+            graphs,
+            catalog: ParsedCatalog::default(),
+            versions: Vec::new(),
+            spans: Arc::default(),
+            published: None,
+            resume: Span::default(),
+            memory: MemoryAccount::default(),
+        }
+    }
+
+    /// Takes one step. Returns whether the next one should follow at once.
+    pub(super) fn step(&mut self, shared: &SharedState) -> bool {
+        let mut has_more = false;
+        if let Some(update) = self.prepare(shared.shared(), STEP_TIME_MAX) {
+            update.publish(shared);
+            has_more = update.has_more;
+        }
+
+        self.memory.update(&self.versions, &shared.shared().map);
+        has_more
+    }
+
+    /// Does the work of a step; `None` if there is none.
+    pub(super) fn prepare(&mut self, state: Arc<State>, time_max: Duration) -> Option<Update> {
+        // The snapshot that is being loaded needs the memory.
+        if state.unloaded.is_some() {
+            *self = Self::new(self.graphs);
+            return None;
+        }
+
+        let expected = Published::of(&state.map);
+        let was_replaced = !are_same(expected.as_ref(), self.published.as_ref());
+        if was_replaced || state.catalog.version != self.catalog.version {
+            self.follow_catalog(&state, expected.as_deref());
+            let as_of = ChangeNumber::default();
+            let next = self.freeze();
+            return Some(Update { expected, next, indexed: Vec::new(), as_of, has_more: true });
+        }
+
+        // Read the items. While writes wait for the indexer, scans don't take its time.
+        let indexing = state.map.indexing()?;
+        let as_of = indexing.last_change;
+        let all_dirty = indexing.dirty(&Span::default()).len();
+        let dirty = Batch::of_keys(indexing.dirty(&self.resume), &state.map);
+        let scan = if indexing.is_behind() { None } else { self.next_scan(&state.map) };
+        drop(state);
+        if all_dirty == 0 && scan.is_none() {
+            return None;
+        }
+
+        let count = dirty.add_to(&mut self.versions, time_max);
+        self.resume = dirty.rest_after(count).unwrap_or_default();
+        if let Some((position, batch)) = scan {
+            let scanned = batch.add_to(&mut self.versions[position..=position], time_max);
+            self.versions[position].unscanned = batch.rest_after(scanned);
+        }
+
+        let is_scanning = self.versions.iter().any(|version| version.unscanned.is_some());
+        let has_more = is_scanning || count < all_dirty;
+        let indexed = dirty.items.into_iter().take(count).map(|(key, _)| key).collect();
+        Some(Update { expected, next: self.freeze(), indexed, as_of, has_more })
+    }
+
+    /// Drops and adds indexes, so that they are those of the state's catalog. `in_map` is what the
+    /// state has published (rule 3).
+    fn follow_catalog(&mut self, state: &State, in_map: Option<&Published>) {
+        let version = state.catalog.version;
+        if version != self.catalog.version {
+            self.catalog = ParsedCatalog::parse(&state.catalog).unwrap_or_else(|error| {
+                tracing::error!(version, ?error, "the catalog is invalid");
+                ParsedCatalog { version, catalog: Arc::default() }
+            });
+        }
+
+        let catalog = &self.catalog.catalog;
+        self.versions.retain(|old| {
+            let is_marked = in_map.is_some_and(|published| published.get(old.id()).is_some());
+            is_marked && catalog.get(old.id()).is_some()
+        });
+        for definition in catalog.definitions() {
+            if self.versions.iter().all(|old| old.id() != definition.id()) {
+                let mut new = IndexVersion::new(definition, self.graphs);
+                new.bytes_per_key = bytes_per_key(definition, &state.map);
+                self.versions.push(new);
+            }
+        }
+        self.spans = union_of_spans(catalog).into();
+    }
+
+    /// The position of the index whose scan is nearest to its end, and its next keys. So a small
+    /// index doesn't wait for a large one.
+    fn next_scan(&self, map: &Map) -> Option<(usize, Batch)> {
+        let all = self.versions.iter().enumerate();
+        let scanning = all.filter(|(_, version)| version.unscanned.is_some());
+        let (position, version) =
+            scanning.min_by_key(|(_, version)| version.unscanned_keys(map))?;
+
+        let unscanned = version.unscanned_ranks(map).into_iter().flat_map(|ranks| map.range(ranks));
+        let mut items = Vec::new();
+        for stored in unscanned.take(STEP_KEYS_MAX) {
+            let item = stored.item();
+            items.push((stored.key, Some(item)));
+        }
+        Some((position, Batch { items, available: version.unscanned_keys(map) }))
+    }
+
+    /// An immutable copy of the indexes, if there are any.
+    fn freeze(&mut self) -> Option<Arc<Published>> {
+        let published = Published {
+            catalog: self.catalog.clone(),
+            versions: self.versions.clone(),
+            spans: Arc::clone(&self.spans),
+            memory: self.versions.iter().map(|version| version.memory() as u64).sum(),
+        };
+        self.published = if self.versions.is_empty() { None } else { Some(Arc::new(published)) };
+        self.published.clone()
+    }
+}
+
+impl Update {
+    /// Puts the indexes into the map, unless that was replaced (rule 2). `self` keeps the old
+    /// indexes, so they are not freed under the state's lock.
+    pub(super) fn publish(&self, shared: &SharedState) {
+        shared.change(|state| {
+            if !are_same(Published::of(&state.map).as_ref(), self.expected.as_ref()) {
+                return;
+            }
+            match self.next.clone() {
+                Some(next) => state.map.set_indexes(next, &self.indexed, self.as_of),
+                None => state.map.remove_indexes(),
+            }
+        });
+        shared.indexer().progress.notify_waiters();
+    }
+}
+
+impl Batch {
+    fn of_keys(keys: impl ExactSizeIterator<Item = Key>, map: &Map) -> Self {
+        let available = keys.len();
+        let mut items = Vec::new();
+        for key in keys.take(STEP_KEYS_MAX) {
+            let item = map.get(&key);
+            items.push((key, item));
+        }
+        Self { items, available }
+    }
+
+    /// Updates indexes with the first items, at least one. Returns their number.
+    fn add_to(&self, versions: &mut [IndexVersion], time_max: Duration) -> usize {
+        let started = Instant::now();
+        for (done, (key, item)) in self.items.iter().enumerate() {
+            if done > 0 && started.elapsed() >= time_max {
+                return done;
+            }
+            for version in versions.iter_mut().filter(|version| !version.is_broken) {
+                update(version, key, item.as_ref());
+            }
+        }
+        self.items.len()
+    }
+
+    /// The span after the first `count` keys; `None` if no key is left there.
+    fn rest_after(&self, count: usize) -> Option<Span> {
+        let (last, _) = self.items[..count].last()?;
+        let reverse = false;
+        if count < self.available { Some(Span::default().behind(last, reverse)) } else { None }
+    }
+}
+
+fn update(version: &mut IndexVersion, key: &Key, item: Option<&Item>) {
+    let updated = contain(|| {
+        version.index.update(key, item);
+        Ok(())
+    });
+
+    if updated.is_err() {
+        let definition = Arc::clone(version.index.definition());
+        tracing::error!(index = definition.name(), "an index is broken; please report this bug");
+        let empty = IndexVersion::new(&definition, GraphPolicy::Disabled);
+        *version = IndexVersion { unscanned: None, is_broken: true, ..empty };
+    }
+}
+
+fn are_same(one: Option<&Arc<Published>>, other: Option<&Arc<Published>>) -> bool {
+    one.map(Arc::as_ptr) == other.map(Arc::as_ptr)
+}
+
+/// The keys that any index covers, as sorted and disjoint spans.
+fn union_of_spans(catalog: &Catalog) -> Vec<Span> {
+    let definitions = catalog.definitions().iter();
+    let mut spans: Vec<&Span> = definitions.flat_map(|definition| definition.spans()).collect();
+    spans.sort_unstable_by(|one, other| one.from.cmp(&other.from));
+
+    let mut merged: Vec<Span> = Vec::new();
+    for span in spans {
+        match merged.last_mut() {
+            Some(last) if last.to.as_ref().is_none_or(|end| span.from <= *end) => {
+                *last = last.clone().around(span.clone());
+            }
+            _ => merged.push(span.clone()),
+        }
+    }
+    merged
+}

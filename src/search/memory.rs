@@ -1,0 +1,92 @@
+//! What indexes count against `--max-memory`, besides what the allocator sees.
+//!
+//! - *Native* memory belongs to the graphs, whose library has its own allocator.
+//! - *Pending* memory is an estimate for the keys and vectors that are not indexed yet. Their
+//!   writes are acknowledged, so a full memory must refuse further writes, and never stops the
+//!   indexer.
+
+use std::ops::Range;
+
+use keyspace::redis::budget::Budget;
+use sagedb_search::{Catalog, Definition};
+
+use crate::search::contain;
+use crate::search::versions::{IndexVersion, Published};
+use crate::store::footprint::Pending;
+use crate::store::map::Map;
+
+/// An estimate looks at this many keys.
+const SAMPLES_MAX: usize = 64;
+/// A sampled key that takes more steps of a budget is assumed to be a document.
+const SAMPLE_STEPS_MAX: usize = 4096;
+
+/// The native and the pending memory of one replica's indexes. It counts until it is dropped.
+#[derive(Default)]
+pub(super) struct MemoryAccount {
+    native_bytes: i64,
+    pending: Pending,
+}
+
+impl MemoryAccount {
+    pub(super) fn update(&mut self, versions: &[IndexVersion], map: &Map) {
+        let mut native: usize = 0;
+        let mut pending = map.indexing().map_or(0, |indexing| indexing.backlog_bytes);
+        for version in versions {
+            let stats = version.index.stats();
+            native += stats.native_bytes;
+            pending += stats.pending_bytes + version.unscanned_keys(map) * version.bytes_per_key;
+        }
+
+        let native_bytes = i64::try_from(native).unwrap_or(0);
+        heap::count_external(native_bytes - self.native_bytes);
+        self.native_bytes = native_bytes;
+        self.pending.set(pending as u64);
+    }
+}
+
+impl Drop for MemoryAccount {
+    fn drop(&mut self) {
+        heap::count_external(-self.native_bytes);
+    }
+}
+
+/// About the memory that a replica with this map would need in addition for the catalog `next`.
+pub(super) fn growth(map: &Map, next: &Catalog) -> usize {
+    let published = Published::of(map);
+    let existing = published.as_deref().map_or(&[][..], |published| &published.versions[..]);
+
+    let mut added: usize = 0;
+    for definition in next.definitions() {
+        if existing.iter().all(|version| version.id() != definition.id()) {
+            let keys: usize = definition.spans().iter().map(|span| map.ranks(span).len()).sum();
+            added += keys * bytes_per_key(definition, map);
+        }
+    }
+
+    // `FT.ALTER` drops the old index before it builds the new one.
+    let dropped = existing.iter().filter(|version| next.get(version.id()).is_none());
+    added.saturating_sub(dropped.map(IndexVersion::memory).sum())
+}
+
+/// About the memory of an index for each key in its spans. It takes a sample, because many of those
+/// keys may not be documents.
+pub(super) fn bytes_per_key(definition: &Definition, map: &Map) -> usize {
+    let ranks: Vec<Range<usize>> = definition.spans().iter().map(|span| map.ranks(span)).collect();
+    let keys: usize = ranks.iter().map(ExactSizeIterator::len).sum();
+    let stride = keys.div_ceil(SAMPLES_MAX).max(1);
+
+    let mut documents = 0;
+    let mut value_bytes = 0;
+    for rank in ranks.into_iter().flatten().step_by(stride) {
+        let Some(stored) = map.range(rank..usize::MAX).next() else { continue };
+        let budget = Budget::of_steps(SAMPLE_STEPS_MAX);
+        let is_document = contain(|| definition.contains(&stored.key, &stored.item(), 0, &budget));
+        if is_document.unwrap_or(true) {
+            documents += 1;
+            value_bytes += stored.header.bytes;
+        }
+    }
+
+    let samples = keys.div_ceil(stride);
+    definition.estimate_bytes(documents, value_bytes) / samples.max(1)
+}

@@ -1,0 +1,70 @@
+//! Search in a cluster: **a search sees every write that was acknowledged before it began, or it
+//! fails.** The crate [`sagedb_search`] has the indexes and the queries, without I/O.
+//!
+//! ```text
+//! at a coordinator   cluster        the FT.* commands: scatter-gather, and cursors
+//!                    changes        FT.CREATE and the other changes of the catalog
+//!                    rights         what a user needs for an index
+//! at each replica    shard          one group's share of a search
+//!                    transactions   a search in MULTI or in a script
+//!                    indexer        updates the indexes in the background
+//!                    graphs         inserts vectors into their graphs, on a slower thread
+//!                    versions       the indexes of one state, and what they lack
+//!                    memory         what the indexes count against --max-memory
+//! at both            catalog        the parsed definitions
+//! ```
+//!
+//! # Example
+//!
+//! 1. `HSET doc:1 color red` is applied. The map marks `doc:1` as
+//!    [dirty](crate::store::map::indexing), and the client gets its reply.
+//! 2. `FT.SEARCH docs @color:{red}` reaches the leader of each group, which confirms its lease and
+//!    freezes its state. That state includes the indexes and the dirty keys.
+//! 3. The leader ignores what the index says about `doc:1`, and evaluates the query on the item.
+//! 4. The indexer updates the index, and clears the mark. That makes later searches cheaper, and
+//!    changes no result.
+//!
+//! The lower layers see this module only as trait objects. `docs/decisions/search.md` has the
+//! reasons.
+
+mod catalog;
+mod changes;
+mod cluster;
+mod graphs;
+mod indexer;
+mod memory;
+mod rights;
+mod shard;
+#[cfg(test)]
+mod tests;
+mod transactions;
+mod versions;
+
+use std::panic::{self, AssertUnwindSafe};
+
+use keyspace::redis::error::CommandError;
+use sagedb_base::{invariants, panics};
+use sagedb_search::vectors::GraphPolicy;
+
+use crate::raft::Replica;
+
+pub(crate) use self::cluster::ClusterSearch;
+pub(crate) use self::transactions::COMMANDS;
+
+/// Makes a replica build its indexes and answer searches, until it stops.
+pub(crate) fn start(replica: &Replica) {
+    let policy =
+        if replica.options.vector_graphs { GraphPolicy::default() } else { GraphPolicy::Disabled };
+    replica.search_service.set(Box::new(shard::ShardSearch)).ok();
+    replica.spawn(indexer::run(replica.state.clone(), policy));
+    replica.spawn(graphs::run(replica.clone()));
+}
+
+/// Runs `work`, and turns a panic into an error. Otherwise, a bug that a document or a query
+/// triggers would end every replica, and do so again after each restart.
+fn contain<T>(work: impl FnOnce() -> Result<T, CommandError>) -> Result<T, CommandError> {
+    panics::contain(|| panic::catch_unwind(AssertUnwindSafe(work))).unwrap_or_else(|_| {
+        invariants::count_violation();
+        Err(CommandError::error("internal error; see the server's log"))
+    })
+}

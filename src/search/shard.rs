@@ -1,0 +1,218 @@
+//! One group's share of a search, at a replica whose state is fresh enough.
+//!
+//! Like any read, a search first runs in the caller's task, and starts over on another thread if it
+//! takes long. It holds no lock, and never enters the executor.
+//!
+//! | unindexed keys | the search |
+//! |---|---|
+//! | few | evaluates them |
+//! | more | gives the indexer some steps, and evaluates what is left |
+//! | too many | waits for the indexer; after a while, the coordinator must ask again |
+
+use std::pin::pin;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use async_trait::async_trait;
+use bytes::Bytes;
+use keyspace::redis::budget::Budget;
+use keyspace::redis::error::{Abort, CommandError};
+use sagedb_base::documents::Document;
+use sagedb_base::limits::{EXECUTION_TIME_MAX, INLINE_TIME_MAX};
+use sagedb_protocol::search::{GroupSearch, IndexQuery, SearchReply, SearchTask};
+use sagedb_rpc::within;
+use sagedb_search::{Definition, IndexId, IndexStats, Request};
+use sagedb_types::deadline::Deadline;
+use sagedb_types::error::Error;
+use sagedb_types::kv::consistency::Consistency;
+
+use crate::backend::SearchError;
+use crate::metrics::MetricsReport;
+use crate::raft::{Replica, SearchService};
+use crate::search::catalog::ParsedCatalog;
+use crate::search::versions::{
+    IndexVersion, Published, SearchView, UNINDEXED_BYTES_MAX, catalog_of, is_loading,
+};
+use crate::search::{contain, memory};
+use crate::store::state::State;
+use crate::store::threads::on_thread;
+
+/// A search evaluates unindexed keys of this weight at once, in bytes.
+const CHEAP_BYTES_MAX: usize = 128 * 1024;
+/// With more, it first waits for this many steps of the indexer, whose work all searches share.
+const AWAITED_STEPS: usize = 4;
+/// How long a replica waits for its indexer before it replies [`SearchReply::Loading`].
+const WAIT_MAX: Duration = Duration::from_secs(1);
+
+/// Answers the searches of a replica.
+pub(super) struct ShardSearch;
+
+#[async_trait]
+impl SearchService for ShardSearch {
+    async fn answer(
+        &self,
+        replica: &Replica,
+        search: &GroupSearch,
+        deadline: Deadline,
+    ) -> Result<SearchReply, Error> {
+        let result = match &search.task {
+            SearchTask::Query(query) => answer_query(replica, search, query, deadline).await,
+            SearchTask::CheckMemory(catalog) => check_memory(replica, catalog.clone()).await,
+        };
+
+        match result {
+            Ok(reply) => Ok(reply),
+            Err(SearchError::Store(error)) => Err(error),
+            Err(error) => Ok(SearchReply::Refused(CommandError::from(error).into_text())),
+        }
+    }
+
+    fn report(&self, state: &State, report: &mut MetricsReport) {
+        let published = Published::of(&state.map);
+        let versions = published.as_deref().map_or(&[][..], |published| &published.versions[..]);
+        let all: Vec<IndexStats> = versions.iter().map(|version| version.index.stats()).collect();
+        let sum = |figure: fn(&IndexStats) -> usize| all.iter().map(figure).sum::<usize>() as u64;
+
+        report.gauge::<u64>("sage_search_indexes", "Search indexes", versions.len() as u64);
+        let help = "Documents in all indexes";
+        report.gauge::<u64>("sage_search_documents", help, sum(|index| index.documents));
+        let help = "Documents that are not indexed because a field is invalid";
+        report.gauge::<u64>("sage_search_failed_documents", help, sum(|index| index.failures));
+        let bytes = sum(|index| index.heap_bytes + index.native_bytes);
+        report.gauge::<u64>("sage_search_index_bytes", "Memory of all indexes", bytes);
+
+        let keys: usize = versions.iter().map(|version| version.backlog(&state.map)).sum();
+        let help = "Keys that wait for the indexer";
+        report.gauge::<u64>("sage_search_backlog_keys", help, keys as u64);
+        let vectors = sum(|index| index.graph_backlog);
+        let help = "Vectors that wait for their graphs";
+        report.gauge::<u64>("sage_search_graph_backlog_vectors", help, vectors);
+
+        let scans: u64 = all.iter().map(|index| index.vector_scans).sum();
+        let help = "Vector queries that a scan has answered";
+        report.counter::<u64>("sage_search_vector_scans_total", help, scans);
+        let searches: u64 = all.iter().map(|index| index.graph_searches).sum();
+        let help = "Vector queries that a graph has answered";
+        report.counter::<u64>("sage_search_graph_searches_total", help, searches);
+    }
+}
+
+async fn answer_query(
+    replica: &Replica,
+    search: &GroupSearch,
+    query: &IndexQuery,
+    deadline: Deadline,
+) -> Result<SearchReply, SearchError> {
+    // Find the index. A fresh catalog is good enough even if a concurrent change has replaced it.
+    let definition = {
+        let state = replica.state.shared();
+        let definition = catalog_of(&state)?.get(IndexId(query.index)).cloned();
+        let is_outdated = state.catalog.version > query.catalog_version;
+        if is_outdated && (definition.is_none() || !query.is_catalog_fresh) {
+            return Ok(SearchReply::NewerCatalog(state.catalog.clone()));
+        }
+        definition.ok_or_else(|| Error::unavailable("the shard doesn't have the index yet"))?
+    };
+
+    let request = contain(|| Request::parse(&definition, &query.args, query.seed))?;
+    if search.consistency == Consistency::Linearizable {
+        replica.settle_spans(definition.spans(), deadline).await?;
+    }
+
+    // From here on, every state of the replica has all the writes that the search must see.
+    let parsed = Arc::new(ParsedQuery { definition, request, is_only_group: search.is_only_group });
+    let wait_until = Deadline::after(WAIT_MAX.min(deadline.left() / 2));
+    let signals = replica.state.indexer();
+    let mut steps = 0;
+    loop {
+        // Created before the attempt, so that no step is missed.
+        let progress = pin!(signals.progress.notified());
+        let bytes_max = if steps < AWAITED_STEPS { CHEAP_BYTES_MAX } else { UNINDEXED_BYTES_MAX };
+        let reply = attempt(replica, &parsed, bytes_max, deadline).await?;
+        if !matches!(reply, SearchReply::Loading) {
+            return Ok(reply);
+        }
+
+        signals.work.notify_one();
+        if wait_until.has_passed() || within(wait_until, progress).await.is_err() {
+            return Ok(SearchReply::Loading);
+        }
+        steps += 1;
+    }
+}
+
+/// Runs a query inline, and again on another thread if it takes too long.
+async fn attempt(
+    replica: &Replica,
+    query: &Arc<ParsedQuery>,
+    bytes_max: usize,
+    deadline: Deadline,
+) -> Result<SearchReply, SearchError> {
+    let time_max = query.request.timeout().unwrap_or(EXECUTION_TIME_MAX).min(deadline.left());
+    let inline_max = time_max.min(INLINE_TIME_MAX);
+    let mut result = replica
+        .read_inline(1, deadline, |state, _| query.run(state, bytes_max, inline_max))
+        .await?;
+
+    if matches!(result, Err(CommandError::Aborted(Abort::Timeout))) && inline_max < time_max {
+        let own = Arc::clone(query);
+        let read = replica.read_long(move |state, _| own.run(state, bytes_max, time_max), deadline);
+        result = Box::pin(read).await?;
+    }
+
+    match result {
+        Ok(reply) => Ok(reply),
+        Err(CommandError::Aborted(Abort::Timeout)) => Ok(SearchReply::TimedOut),
+        Err(error) if is_loading(&error) => Ok(SearchReply::Loading),
+        Err(error) => Err(error.into()),
+    }
+}
+
+struct ParsedQuery {
+    definition: Arc<Definition>,
+    request: Request,
+    is_only_group: bool,
+}
+
+impl ParsedQuery {
+    /// Runs the query on a frozen state, unless the unindexed keys weigh more than `bytes_max`.
+    fn run(
+        &self,
+        state: &State,
+        bytes_max: usize,
+        time_max: Duration,
+    ) -> Result<SearchReply, CommandError> {
+        let budget = Budget::until(Some(Instant::now() + time_max));
+        let version = IndexVersion::of(&state.map, &self.definition)?;
+
+        let mut view = SearchView::new(state, Vec::new());
+        view.is_only_group = self.is_only_group;
+        match version.unindexed(&state.map, bytes_max) {
+            Some(keys) => view.dirty = keys,
+            // `FT.INFO` reports the progress of a long build.
+            None if self.request.tolerates_backlog() && bytes_max == UNINDEXED_BYTES_MAX => {
+                view.backlog = version.backlog(&state.map);
+            }
+            None => return Ok(SearchReply::Loading),
+        }
+
+        let result = contain(|| self.request.run(&version.index, &view, &budget))?;
+        Ok(SearchReply::Done { owner_since: state.owner_since(), result })
+    }
+}
+
+/// Checks that the indexes of a catalog fit, for all replicas that share this process.
+async fn check_memory(replica: &Replica, catalog: Document) -> Result<SearchReply, SearchError> {
+    let siblings = replica.siblings.running();
+    let estimate = move || -> Result<usize, CommandError> {
+        let next = ParsedCatalog::parse(&catalog)?.catalog;
+        let growth = |sibling: &Replica| memory::growth(&sibling.state.shared().map, &next);
+        Ok(siblings.iter().map(growth).sum())
+    };
+    let bytes =
+        on_thread(estimate).await.map_err(|error| Error::unavailable(error.to_string()))??;
+
+    replica.memory_budget.check_for_index(bytes as u64)?;
+    let owner_since = replica.state.read(State::owner_since);
+    Ok(SearchReply::Done { owner_since, result: Bytes::new() })
+}

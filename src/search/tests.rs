@@ -1,0 +1,196 @@
+//! Searches on a state whose indexer is paused at every point, and whose map gets replaced.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use keyspace::redis::budget::Budget;
+use proptest::collection::vec;
+use proptest::prelude::*;
+use sagedb_base::documents::Document;
+use sagedb_search::vectors::GraphPolicy;
+use sagedb_search::{Catalog, Change, Definition, Outcome, Request};
+use sagedb_types::item::{Expiry, Item};
+use sagedb_types::key::Key;
+use sagedb_types::value::{Value, ValueKind};
+
+use crate::raft::SharedState;
+use crate::search::indexer::{Indexer, Update};
+use crate::search::versions::{IndexVersion, SearchView, UNINDEXED_BYTES_MAX, catalog_of};
+use crate::store::map::indexing::{BACKLOG_BYTES_MAX, weight};
+use crate::store::state::State;
+
+#[derive(Clone, Debug)]
+enum Event {
+    /// Sets the color of a key, or deletes the key.
+    Write(String, Option<String>),
+    /// The same, on a clone that replaces the state after this many half steps of the indexer.
+    WriteAside(String, Option<String>, usize),
+    /// Creates the index of a prefix, or drops it if it exists.
+    Toggle(String),
+    /// The same as a write, as part of a snapshot.
+    Snapshot(String, Option<String>),
+    HalfStep,
+}
+
+struct Fixture {
+    shared: SharedState,
+    indexer: Indexer,
+    unpublished: Option<Update>,
+}
+
+impl Fixture {
+    fn new() -> Self {
+        let indexer = Indexer::new(GraphPolicy::Disabled);
+        Self { shared: SharedState::default(), indexer, unpublished: None }
+    }
+
+    fn apply(&mut self, event: Event) {
+        match event {
+            Event::Write(key, color) => self.shared.change(|state| write(state, &key, color)),
+            Event::WriteAside(key, color, half_steps) => {
+                let mut next = self.shared.frozen();
+                write(&mut next, &key, color);
+                for _ in 0..half_steps {
+                    self.apply(Event::HalfStep);
+                }
+                self.shared.change(|state| *state = next);
+            }
+            Event::Toggle(prefix) => self.shared.change(|state| toggle(state, &prefix)),
+            Event::Snapshot(key, color) => self.shared.change(|state| {
+                let items: Vec<_> = state.map.items().collect();
+                state.map = items.into_iter().collect();
+                write(state, &key, color);
+            }),
+            Event::HalfStep => {
+                if let Some(update) = self.unpublished.take() {
+                    update.publish(&self.shared);
+                } else {
+                    self.unpublished = self.indexer.prepare(self.shared.shared(), Duration::ZERO);
+                }
+            }
+        }
+    }
+
+    fn catch_up(&mut self) {
+        if let Some(update) = self.unpublished.take() {
+            update.publish(&self.shared);
+        }
+        while self.indexer.step(&self.shared) {}
+    }
+
+    /// Compares each index with a scan. Its unindexed keys may weigh at most `bytes_max`.
+    fn check(&self, bytes_max: usize) {
+        let state = self.shared.frozen();
+        for definition in catalog_of(&state).unwrap().definitions() {
+            let mut expected = Vec::new();
+            for (key, item) in state.map.items() {
+                if key.as_str().starts_with(definition.name()) && item.value == document("red") {
+                    expected.push(key);
+                }
+            }
+            assert_eq!(find_red(&state, definition, bytes_max), expected);
+        }
+    }
+}
+
+fn arguments(command: &str) -> Vec<Bytes> {
+    command.split(' ').map(|argument| Bytes::from(argument.to_owned())).collect()
+}
+
+fn document(color: &str) -> Value {
+    Value { kind: ValueKind::Json, data: Bytes::from(format!(r#"{{"color":"{color}"}}"#)).into() }
+}
+
+fn write(state: &mut State, key: &str, color: Option<String>) {
+    let key = Key::new(key).unwrap();
+    let Some(color) = color else { return state.map.remove(&key) };
+    let item = Item { value: document(&color), ts: 0, version: 1, expires: Expiry::NEVER };
+    state.map.insert(&key, item);
+}
+
+fn toggle(state: &mut State, prefix: &str) {
+    let mut catalog = Catalog::decode(&state.catalog.text).unwrap();
+    let command = if catalog.resolve(0, prefix.as_bytes()).is_ok() {
+        format!("FT.DROPINDEX {prefix}")
+    } else {
+        format!("FT.CREATE {prefix} ON JSON PREFIX 1 {prefix} SCHEMA $.color AS color TAG")
+    };
+
+    catalog.apply(&Change::parse(&arguments(&command), 0).unwrap()).unwrap();
+    state.catalog = Document { version: state.catalog.version + 1, text: catalog.encode().into() };
+}
+
+fn find_red(state: &State, definition: &Arc<Definition>, bytes_max: usize) -> Vec<Key> {
+    let version = IndexVersion::of(&state.map, definition).unwrap();
+    let unindexed = version.unindexed(&state.map, bytes_max).expect("the indexer has caught up");
+    let view = SearchView::new(state, unindexed);
+
+    let command = arguments("FT.SEARCH index @color:{red} NOCONTENT LIMIT 0 100");
+    let request = Request::parse(definition, &command, 0).unwrap();
+    let budget = Budget::until(None);
+    let result = request.run(&version.index, &view, &budget).unwrap();
+    let Ok(Outcome::Hits(found)) = request.merge(&[result], &budget) else { panic!("no hits") };
+
+    let mut keys: Vec<Key> = found.hits.into_iter().map(|hit| hit.key).collect();
+    keys.sort();
+    keys
+}
+
+fn event() -> impl Strategy<Value = Event> {
+    let change = || ("[ac]{1,2}", proptest::option::weighted(0.8, "red|blue"));
+    prop_oneof![
+        8 => change().prop_map(|(key, color)| Event::Write(key, color)),
+        3 => (change(), 0..8_usize)
+            .prop_map(|((key, color), half_steps)| Event::WriteAside(key, color, half_steps)),
+        2 => "a|ac|c".prop_map(Event::Toggle),
+        1 => change().prop_map(|(key, color)| Event::Snapshot(key, color)),
+        16 => Just(Event::HalfStep),
+    ]
+}
+
+proptest! {
+    #![proptest_config(ProptestConfig::with_cases(128))]
+
+    #[test]
+    fn a_search_equals_a_scan_wherever_the_indexer_is(events in vec(event(), 0..100)) {
+        let mut fixture = Fixture::new();
+        for event in events {
+            fixture.apply(event);
+            fixture.check(UNINDEXED_BYTES_MAX);
+        }
+
+        fixture.catch_up();
+        fixture.check(0);
+    }
+}
+
+#[test]
+fn only_a_backlog_of_covered_writes_delays_writes() {
+    let mut fixture = Fixture::new();
+    let shared = fixture.shared.clone();
+    let flood = |prefix: &str| {
+        shared.change(|state| {
+            for number in 0..BACKLOG_BYTES_MAX / weight(0) {
+                write(state, &format!("{prefix}{number}"), Some("red".into()));
+            }
+        });
+    };
+
+    // Neither the first scan nor other keys count.
+    flood("a");
+    for event in [Event::Toggle("a".into()), Event::HalfStep, Event::HalfStep] {
+        fixture.apply(event);
+    }
+    flood("c");
+    assert!(!shared.indexer().is_behind());
+
+    flood("a");
+    assert!(shared.indexer().is_behind());
+
+    // Without an index, nothing is left to do or to mark.
+    fixture.apply(Event::Toggle("a".into()));
+    fixture.catch_up();
+    assert!(!shared.indexer().is_behind());
+    assert!(shared.read(|state| state.map.indexing().is_none()));
+}

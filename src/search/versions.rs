@@ -1,0 +1,234 @@
+//! The indexes of one state, and the keys that they lack.
+//!
+//! A key is *unindexed* if it is dirty, or if the first scan of a new index has not reached it yet.
+//! A search evaluates its query on the items of those keys. So any version of an index gives the
+//! right result, even an empty one; a complete one only gives it sooner.
+
+use std::any::Any;
+use std::collections::BTreeMap;
+use std::ops::Range;
+use std::sync::Arc;
+
+use keyspace::redis::error::CommandError;
+use sagedb_base::planted::{self, Bug};
+use sagedb_search::vectors::GraphPolicy;
+use sagedb_search::{Catalog, Definition, Index, IndexId};
+use sagedb_types::clock::TimestampMs;
+use sagedb_types::item::Item;
+use sagedb_types::key::Key;
+use sagedb_types::kv::scan::Span;
+
+use crate::search::catalog::ParsedCatalog;
+use crate::store::map::Map;
+use crate::store::map::indexing::{BACKLOG_BYTES_MAX, Indexes, weight};
+use crate::store::state::State;
+
+/// The greatest [`weight`] of unindexed keys that a search evaluates. Writes are delayed well below
+/// this, so they can't starve searches.
+pub(super) const UNINDEXED_BYTES_MAX: usize = 2 * BACKLOG_BYTES_MAX;
+
+/// The indexes that the indexer has published in a map.
+pub(super) struct Published {
+    pub(super) catalog: ParsedCatalog,
+    pub(super) versions: Vec<IndexVersion>,
+    /// See [`Indexes::spans`].
+    pub(super) spans: Arc<[Span]>,
+    /// See [`Indexes::memory`].
+    pub(super) memory: u64,
+}
+
+/// One version of one index. A clone takes O(1).
+#[derive(Clone)]
+pub(super) struct IndexVersion {
+    pub(super) index: Index,
+    /// The keys that the first scan has yet to reach; `None` after its end.
+    pub(super) unscanned: Option<Span>,
+    /// About the memory that each of those keys will add.
+    pub(super) bytes_per_key: usize,
+    /// Whether an update has panicked. Then the index is empty, and searches fail.
+    pub(super) is_broken: bool,
+}
+
+/// A state as one search reads it.
+pub(super) struct SearchView<'a> {
+    pub(super) state: &'a State,
+    pub(super) now: TimestampMs,
+    /// The changes above the state that a transaction sees. `None` is a deletion.
+    pub(super) uncommitted: BTreeMap<Key, Option<Item>>,
+    /// The unindexed and the uncommitted keys.
+    pub(super) dirty: Vec<Key>,
+    /// The number of unindexed keys that `dirty` lacks. Only `FT.INFO` tolerates any.
+    pub(super) backlog: usize,
+    pub(super) is_only_group: bool,
+}
+
+/// The catalog of a state. Usually the indexer has parsed it already.
+pub(super) fn catalog_of(state: &State) -> Result<Arc<Catalog>, CommandError> {
+    match Published::of(&state.map) {
+        Some(published) if published.catalog.version == state.catalog.version => {
+            Ok(Arc::clone(&published.catalog.catalog))
+        }
+        _ => Ok(ParsedCatalog::parse(&state.catalog)?.catalog),
+    }
+}
+
+/// Whether the search crate has refused a search because the unindexed keys have too many terms.
+pub(super) fn is_loading(error: &CommandError) -> bool {
+    matches!(error, CommandError::Refused(text) if text.starts_with("LOADING"))
+}
+
+impl Published {
+    pub(super) fn of(map: &Map) -> Option<Arc<Self>> {
+        let indexes = Arc::clone(&map.indexing()?.indexes);
+        let any: Arc<dyn Any + Send + Sync> = indexes;
+        any.downcast().ok()
+    }
+
+    pub(super) fn get(&self, id: IndexId) -> Option<&IndexVersion> {
+        self.versions.iter().find(|version| version.id() == id)
+    }
+}
+
+impl Indexes for Published {
+    fn spans(&self) -> &[Span] {
+        &self.spans
+    }
+
+    fn memory(&self) -> u64 {
+        self.memory
+    }
+
+    fn memory_of(&self, key: &Key) -> usize {
+        self.versions.iter().map(|version| version.index.bytes_of(key)).sum()
+    }
+}
+
+impl IndexVersion {
+    /// An index that has scanned no key.
+    pub(super) fn new(definition: &Arc<Definition>, graphs: GraphPolicy) -> Self {
+        Self {
+            index: Index::new(Arc::clone(definition), graphs),
+            unscanned: Some(Span::default()),
+            bytes_per_key: 0,
+            is_broken: false,
+        }
+    }
+
+    /// The version for a search in this map. It is empty until the indexer has seen the definition.
+    pub(super) fn of(map: &Map, definition: &Arc<Definition>) -> Result<Self, CommandError> {
+        let published = Published::of(map);
+        match published.as_deref().and_then(|published| published.get(definition.id())) {
+            Some(version) if version.is_broken => Err(CommandError::error(
+                "internal error while a document was indexed; see the server's log",
+            )),
+            Some(version) => Ok(version.clone()),
+            None => Ok(Self::new(definition, GraphPolicy::Disabled)),
+        }
+    }
+
+    pub(super) fn id(&self) -> IndexId {
+        self.index.definition().id()
+    }
+
+    /// About the memory of the index once its graphs are complete and have no dead nodes.
+    pub(super) fn memory(&self) -> usize {
+        let stats = self.index.stats();
+        let bytes = stats.heap_bytes + stats.native_bytes + stats.pending_bytes;
+        bytes.saturating_sub(stats.reclaimable_bytes)
+    }
+
+    /// The ranks of the keys that the first scan has yet to reach, in ascending order.
+    pub(super) fn unscanned_ranks(&self, map: &Map) -> Vec<Range<usize>> {
+        let Some(unscanned) = &self.unscanned else { return Vec::new() };
+        let spans = self.index.definition().spans().iter();
+        spans.map(|span| map.ranks(&span.clone().within(unscanned.clone()))).collect()
+    }
+
+    /// The number of those keys.
+    pub(super) fn unscanned_keys(&self, map: &Map) -> usize {
+        self.unscanned_ranks(map).iter().map(ExactSizeIterator::len).sum()
+    }
+
+    /// About the number of unindexed keys.
+    pub(super) fn backlog(&self, map: &Map) -> usize {
+        let mut keys = self.unscanned_keys(map);
+        if let Some(indexing) = map.indexing() {
+            for span in self.index.definition().spans() {
+                keys += indexing.dirty(span).len();
+            }
+        }
+        keys
+    }
+
+    /// The unindexed keys, possibly with duplicates; `None` if they [weigh](weight) more than
+    /// `bytes_max`.
+    pub(super) fn unindexed(&self, map: &Map, bytes_max: usize) -> Option<Vec<Key>> {
+        if self.backlog(map) > bytes_max / weight(0) {
+            return None;
+        }
+
+        let mut keys = Vec::new();
+        for ranks in self.unscanned_ranks(map) {
+            keys.extend(map.range(ranks).map(|stored| stored.key));
+        }
+        if let Some(indexing) = map.indexing()
+            && !planted::bug(Bug::StaleIndex)
+        {
+            for span in self.index.definition().spans() {
+                keys.extend(indexing.dirty(span));
+            }
+        }
+
+        let sizes = keys.iter().map(|key| map.header(key).map_or(0, |header| header.bytes));
+        let bytes: usize = sizes.map(weight).sum();
+        if bytes <= bytes_max { Some(keys) } else { None }
+    }
+}
+
+impl<'a> SearchView<'a> {
+    /// A view of an applied state, at the time of its log.
+    pub(super) fn new(state: &'a State, dirty: Vec<Key>) -> Self {
+        Self {
+            state,
+            now: state.clock,
+            uncommitted: BTreeMap::new(),
+            dirty,
+            backlog: 0,
+            is_only_group: true,
+        }
+    }
+}
+
+impl sagedb_search::State for SearchView<'_> {
+    fn now(&self) -> TimestampMs {
+        self.now
+    }
+
+    /// Unlike a command's read, this doesn't count as a use of the key for eviction.
+    fn item(&self, key: &Key) -> Option<Item> {
+        match self.uncommitted.get(key) {
+            Some(item) => item.clone(),
+            None => self.state.map.get(key),
+        }
+    }
+
+    fn dirty(&self) -> &[Key] {
+        &self.dirty
+    }
+
+    fn serves(&self, key: &Key) -> bool {
+        self.state.serves(key)
+    }
+
+    fn serves_all(&self) -> bool {
+        !self.state.is_hiding() && !self.state.owns_nothing()
+    }
+
+    fn backlog(&self) -> usize {
+        self.backlog
+    }
+
+    fn is_only_shard(&self) -> bool {
+        self.is_only_group
+    }
+}
