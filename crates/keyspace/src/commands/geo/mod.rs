@@ -5,7 +5,7 @@ mod search;
 
 use bytes::Bytes;
 
-use self::point::Point;
+pub use self::point::{Point, Shape};
 use self::search::Form;
 use crate::Keyspace;
 use crate::collections::SortedSet;

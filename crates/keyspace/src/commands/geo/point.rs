@@ -17,16 +17,28 @@ const CELLS_ACROSS: f64 = 3.0;
 
 /// A point, in degrees.
 #[derive(Clone, Copy, PartialEq, Debug, Default)]
-pub(super) struct Point {
-    pub(super) longitude: f64,
-    pub(super) latitude: f64,
+pub struct Point {
+    /// East of Greenwich.
+    pub longitude: f64,
+    /// North of the equator.
+    pub latitude: f64,
 }
 
 /// An area around a point, in metres.
 #[derive(Clone, Copy, Debug)]
-pub(super) enum Shape {
-    Circle { radius: f64 },
-    Rectangle { width: f64, height: f64 },
+pub enum Shape {
+    /// A circle.
+    Circle {
+        /// The distance from its centre to its edge.
+        radius: f64,
+    },
+    /// A rectangle.
+    Rectangle {
+        /// From west to east.
+        width: f64,
+        /// From south to north.
+        height: f64,
+    },
 }
 
 /// An area whose edges are straight on a map of longitudes and latitudes, as in Valkey. So none
@@ -72,12 +84,13 @@ impl Polygon {
 #[expect(clippy::cast_possible_truncation, clippy::cast_sign_loss, reason = "rounds to a grid")]
 #[expect(clippy::cast_precision_loss, reason = "a geohash has 52 bits")]
 impl Point {
-    pub(super) fn is_valid(self) -> bool {
+    /// Whether the point has a geohash.
+    pub fn is_valid(self) -> bool {
         self.longitude.abs() <= 180.0 && self.latitude.abs() <= LATITUDE_MAX
     }
 
     /// The centre of the cell with this score.
-    pub(super) fn of_score(score: f64) -> Self {
+    pub fn of_score(score: f64) -> Self {
         let centre = |bits: u64, max: f64| {
             let index = (0..32).fold(0, |index, bit| index | (bits >> (2 * bit) & 1) << bit);
             let edge = |index: u64| -max + index as f64 / f64::from(1 << BITS) * (2.0 * max);
@@ -87,7 +100,8 @@ impl Point {
         Self { longitude: centre(bits >> 1, 180.0), latitude: centre(bits, LATITUDE_MAX) }
     }
 
-    pub(super) fn score(self) -> f64 {
+    /// The geohash, as the score of a sorted set.
+    pub fn score(self) -> f64 {
         self.geohash(LATITUDE_MAX) as f64
     }
 
@@ -105,7 +119,7 @@ impl Point {
     }
 
     /// The great-circle distance by the haversine formula, in metres.
-    pub(super) fn distance(self, other: Self) -> f64 {
+    pub fn distance(self, other: Self) -> f64 {
         let half_sine = |from: f64, to: f64| ((to.to_radians() - from.to_radians()) / 2.0).sin();
         let across = half_sine(self.longitude, other.longitude);
         if across == 0.0 {
@@ -128,7 +142,7 @@ impl Point {
     }
 
     /// The scores of a few cells that cover a shape around this point, in ascending order.
-    pub(super) fn cover(self, shape: Shape) -> Vec<Range<f64>> {
+    pub fn cover(self, shape: Shape) -> Vec<Range<f64>> {
         let [across, along] = match shape {
             Shape::Circle { radius } => [radius; 2],
             Shape::Rectangle { width, height } => [width / 2.0, height / 2.0],
