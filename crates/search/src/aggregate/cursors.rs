@@ -11,8 +11,8 @@ use keyspace::redis::budget::Budget;
 use keyspace::redis::error::{CommandError, Result};
 use keyspace::redis::reply::{Protocol, Reply};
 
-use super::arguments::{next_count, out_of_bounds};
 use super::output::Output;
+use crate::arguments::{next_count, out_of_bounds};
 
 /// The rows of a page without `COUNT`, as in Redis.
 const PAGE_ROWS_DEFAULT: usize = 1000;

@@ -26,7 +26,6 @@
 //! The next stage starts with a new reservation while it consumes the previous sink. So an
 //! aggregation holds at most two sinks and one row, each within the limit of a reply.
 
-mod arguments;
 mod cursors;
 mod execution;
 mod expression;
@@ -46,4 +45,5 @@ pub use self::expression::Expression;
 pub use self::output::Output;
 pub use self::pipeline::Pipeline;
 pub use self::plan::{Field, Inputs, Nearest, Plan};
+pub(crate) use self::rows::{SortValue, hold};
 pub use self::value::Value;

@@ -15,6 +15,7 @@ use keyspace::redis::error::Result;
 use keyspace::redis::reply::{Protocol, Reply};
 
 use super::rows::{Row, hold};
+use crate::replies::{resp3_results, status};
 
 /// The rows that the client has not received yet.
 #[derive(Debug)]
@@ -83,13 +84,7 @@ impl Output {
         let rows = self.rows.drain(..count);
         Ok(match protocol {
             Protocol::Resp2 => Reply::Array(iter::once(total).chain(rows).collect()),
-            Protocol::Resp3 => Reply::Map(vec![
-                (status("attributes"), Reply::Array(Vec::new())),
-                (status("format"), status("STRING")),
-                (status("results"), Reply::Array(rows.map(resp3_row).collect())),
-                (status("total_results"), total),
-                (status("warning"), Reply::Array(Vec::new())),
-            ]),
+            Protocol::Resp3 => resp3_results(total, rows.map(resp3_row).collect()),
         })
     }
 }
@@ -99,8 +94,4 @@ fn resp3_row(properties: Reply) -> Reply {
         (status("extra_attributes"), properties),
         (status("values"), Reply::Array(Vec::new())),
     ])
-}
-
-fn status(text: &'static str) -> Reply {
-    Reply::Status(text.into())
 }

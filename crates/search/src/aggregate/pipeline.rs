@@ -4,8 +4,8 @@ use bytes::Bytes;
 use keyspace::redis::args::Args;
 use keyspace::redis::error::{CommandError, Result};
 
-use super::arguments::{next, next_count, next_list};
 use super::cursors::CursorOptions;
+use crate::arguments::{next, next_count, next_list};
 
 /// The most clauses. This also bounds the nesting of lists, as each `GROUPBY` can add one level.
 const CLAUSES_MAX: usize = 100;

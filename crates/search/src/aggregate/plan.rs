@@ -9,13 +9,13 @@ use std::mem;
 use bytes::Bytes;
 use keyspace::redis::error::{CommandError, Result};
 
-use super::arguments::{bad_arguments, property, shown};
 use super::cursors::CursorOptions;
 use super::expression::Expression;
 use super::groups::GroupBy;
 use super::pipeline::{Clause, Pipeline, Reduce, SortAndLimit};
 use super::reducers::Reducer;
 use super::rows::{Column, SortKey};
+use crate::arguments::{bad_arguments, property, shown};
 
 /// The most named properties of a row.
 const COLUMNS_MAX: usize = 1024;

@@ -12,9 +12,9 @@ use keyspace::redis::error::{CommandError, Result};
 use serde::{Deserialize, Serialize};
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
-use super::arguments::{bad_arguments, count, out_of_bounds, shown};
 use super::rows::{Column, Ranked, Row, SortKey, SortValue, TopRows, hold};
 use super::value::Value;
+use crate::arguments::{bad_arguments, count, out_of_bounds, shown};
 
 /// The most values of a `RANDOM_SAMPLE`, as in Redis.
 const SAMPLE_VALUES_MAX: usize = 1000;

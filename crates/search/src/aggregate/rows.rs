@@ -58,7 +58,7 @@ impl SortKey {
 
 /// A row's value for a [`SortKey`]. A missing value comes last in either direction.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
-pub(super) enum SortValue {
+pub(crate) enum SortValue {
     Ascending(Value),
     Descending(Reverse<Value>),
     Missing,
@@ -140,7 +140,7 @@ impl TopRows {
 }
 
 /// Reserves exactly this much memory, without the overhead of a reply's element.
-pub(super) fn hold(budget: &Budget, bytes: usize) -> Result<()> {
+pub(crate) fn hold(budget: &Budget, bytes: usize) -> Result<()> {
     let before = budget.reserved();
     budget.reserve(bytes)?;
     budget.set_reserved(before + bytes);

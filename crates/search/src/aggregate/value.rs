@@ -50,7 +50,7 @@ impl Value {
     }
 
     /// The string, or the digits of a number. Other values are empty.
-    pub(super) fn to_text(&self) -> Bytes {
+    pub(crate) fn to_text(&self) -> Bytes {
         match self {
             Self::Number(number) => show_number(*number).into(),
             Self::Text(text) => text.clone(),
@@ -76,7 +76,7 @@ impl Value {
     }
 
     /// The memory of the value. Its encoding is not longer.
-    pub(super) fn held_bytes(&self) -> usize {
+    pub(crate) fn held_bytes(&self) -> usize {
         let content = match self {
             Self::Null | Self::Number(_) => 0,
             Self::Text(text) => text.len(),

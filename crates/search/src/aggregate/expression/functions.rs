@@ -10,8 +10,8 @@ use keyspace::redis::error::{CommandError, Result};
 use memchr::memmem::Finder;
 
 use super::time::{self, DAY_SECONDS, HOUR_SECONDS, MINUTE_SECONDS, Time, round_down};
-use crate::aggregate::arguments::shown;
 use crate::aggregate::value::Value;
+use crate::arguments::shown;
 
 /// The most arguments of `format`.
 const ARGUMENTS_MAX: usize = 1024;

@@ -15,8 +15,8 @@ use keyspace::redis::error::{CommandError, Result};
 use self::functions::Function;
 use self::operators::Operator;
 use self::parser::Node;
-use super::arguments::shown;
 use super::value::Value;
+use crate::arguments::shown;
 
 /// A parsed expression.
 #[derive(Clone, Debug)]

@@ -4,8 +4,8 @@ use std::cmp::Ordering;
 
 use keyspace::redis::error::{CommandError, Result};
 
-use crate::aggregate::arguments::shown;
 use crate::aggregate::value::Value;
+use crate::arguments::shown;
 
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Operator {

@@ -17,8 +17,8 @@ use keyspace::redis::error::{CommandError, Result};
 use super::Expression;
 use super::functions::{self, Function};
 use super::operators::{OPERATORS, Operator, Precedence};
-use crate::aggregate::arguments::shown;
 use crate::aggregate::value::Value;
+use crate::arguments::shown;
 
 /// The longest expression, in bytes.
 const EXPRESSION_BYTES_MAX: usize = 128 * 1024;

@@ -1,0 +1,247 @@
+//! Validates the values of a document's fields, and collects their terms and vectors.
+
+use std::collections::BTreeMap;
+use std::fmt::Display;
+
+use keyspace::commands::Point;
+use keyspace::encoding::{escaped, number};
+use keyspace::redis::budget::Budget;
+use keyspace::redis::error::{CommandError, Result};
+use sagedb_json::{Node, Reader, Scalar, Type};
+
+use super::Words;
+use super::record::Occurrence;
+use super::terms::{self, Dictionary, Term};
+use crate::content::Content;
+use crate::schema::{Field, FieldType, Schema};
+use crate::text::{self, Language};
+use crate::vectors::{InvalidVector, Vector};
+
+/// The most bytes of a document's indexed values, without vectors.
+const INDEXED_BYTES_MAX: usize = 4 * 1024 * 1024;
+/// The most indexed values of a document. Each element of an array is one.
+const VALUES_MAX: usize = 256 * 1024;
+/// The positions between two strings of an array, so that no phrase spans both.
+const ELEMENT_GAP: u32 = 99;
+/// As in Redis, a shorter word of a document is not stemmed.
+const STEMMED_BYTES_MIN: usize = 4;
+
+const _: () = assert!(
+    INDEXED_BYTES_MAX + VALUES_MAX * (ELEMENT_GAP as usize + 1) < Occurrence::POSITION_MAX as usize
+);
+
+pub(super) struct Analyzer<'a> {
+    schema: &'a Schema,
+    words: Words,
+    budget: &'a Budget,
+    pub terms: BTreeMap<Term, Vec<Occurrence>>,
+    pub vectors: Vec<Option<Vector>>,
+    /// The position of the last word. As in Redis, it continues from one field to the next.
+    position: u32,
+    /// The number of the field that had the last text.
+    last_text_field: Option<u16>,
+    values: usize,
+    bytes: usize,
+}
+
+impl<'a> Analyzer<'a> {
+    pub(super) fn new(schema: &'a Schema, words: Words, budget: &'a Budget) -> Self {
+        let vectors =
+            schema.fields.iter().filter(|field| matches!(field.kind, FieldType::Vector(_)));
+        Self {
+            schema,
+            words,
+            budget,
+            terms: BTreeMap::new(),
+            vectors: vec![None; vectors.count()],
+            position: 0,
+            last_text_field: None,
+            values: 0,
+            bytes: 0,
+        }
+    }
+
+    pub(super) fn add_fields(&mut self, content: &Content) -> Result<()> {
+        match content {
+            Content::Hash(hash) => {
+                for field in &self.schema.fields {
+                    self.budget.step(0)?;
+                    match hash.get(&field.identifier.text) {
+                        None => self.add_missing(field),
+                        Some(_) if field.flags.no_index => {}
+                        Some(value) => self.add_value(field, value)?,
+                    }
+                }
+            }
+            Content::Json(json) => {
+                let reader = Reader::new(json, self.budget)?;
+                for field in &self.schema.fields {
+                    let path = field.identifier.path.as_ref().expect("a field on JSON has a path");
+                    match &path.select(&reader)?[..] {
+                        nodes if nodes.iter().all(|node| node.kind() == Type::Null) => {
+                            self.add_missing(field);
+                        }
+                        _ if field.flags.no_index => {}
+                        nodes => nodes.iter().try_for_each(|node| self.add_node(field, *node))?,
+                    }
+                }
+            }
+        }
+        Ok(())
+    }
+
+    /// The weighted number of all words, and that of the most frequent word.
+    #[expect(clippy::cast_possible_truncation, clippy::cast_sign_loss, reason = "casts saturate")]
+    pub(super) fn count_words(&self) -> (u32, u32) {
+        let mut length = 0.0;
+        let mut top_frequency = 0.0_f64;
+        for (_, occurrences) in self.terms.range(Dictionary::Words.starting_with("")) {
+            let frequency: f64 =
+                occurrences.iter().map(|word| self.schema.weights[word.slot()]).sum();
+            length += frequency;
+            top_frequency = top_frequency.max(frequency);
+        }
+        (length.ceil() as u32, top_frequency.ceil() as u32)
+    }
+
+    /// Stems each distinct word once. Queries ignore the occurrences in `NOSTEM` fields.
+    pub(super) fn add_stems(&mut self, language: Language) -> Result<()> {
+        let stemmed = self.schema.text_fields(|field| !field.flags.no_stem);
+        let mut stems = BTreeMap::<Term, Vec<Occurrence>>::new();
+        for (term, occurrences) in self.terms.range(Dictionary::Words.starting_with("")) {
+            self.budget.step(term.len())?;
+            let word = terms::text_of(term);
+            if word.len() < STEMMED_BYTES_MIN || !occurrences.iter().any(|word| word.is_in(stemmed))
+            {
+                continue;
+            }
+
+            let stem = language.stem(word);
+            if stem != word {
+                stems.entry(Dictionary::Stems.text(&stem)).or_default().extend(occurrences);
+            }
+        }
+
+        self.terms.append(&mut stems);
+        Ok(())
+    }
+
+    fn add_missing(&mut self, field: &Field) {
+        if field.flags.index_missing {
+            self.add_term(Dictionary::Missing(field.number).text(""));
+        }
+    }
+
+    fn add_node(&mut self, field: &Field, node: Node<'_>) -> Result<()> {
+        match (field.kind, node.kind()) {
+            (FieldType::Vector(vector), Type::Array) => {
+                self.add_vector(field, Vector::from_json(&vector, &node.text()?))
+            }
+            (_, Type::Array) => {
+                node.children().try_for_each(|child| self.add_scalar(field, child?))
+            }
+            _ => self.add_scalar(field, node),
+        }
+    }
+
+    fn add_scalar(&mut self, field: &Field, node: Node<'_>) -> Result<()> {
+        use FieldType::{Geo, Numeric, Tag, Text};
+
+        match (field.kind, node.scalar()?) {
+            (_, Some(Scalar::Null)) => Ok(()),
+            (Text { .. } | Tag { .. } | Geo, Some(Scalar::String(text))) => {
+                self.add_value(field, text.as_bytes())
+            }
+            (Tag { .. }, Some(Scalar::Boolean(_))) | (Numeric, Some(Scalar::Number(_))) => {
+                self.add_value(field, &node.text()?)
+            }
+            _ => Err(invalid(field, format!("it has the JSON type {:?}", node.kind()))),
+        }
+    }
+
+    fn add_value(&mut self, field: &Field, value: &[u8]) -> Result<()> {
+        self.budget.step(value.len())?;
+        self.values += 1;
+        if !matches!(field.kind, FieldType::Vector(_)) {
+            self.bytes += value.len();
+        }
+        if self.values > VALUES_MAX || self.bytes > INDEXED_BYTES_MAX {
+            let mebibytes = INDEXED_BYTES_MAX >> 20;
+            let why = format!("a document can index {VALUES_MAX} values, with {mebibytes} MiB");
+            return Err(invalid(field, why));
+        }
+
+        match field.kind {
+            FieldType::Text { .. } if self.words == Words::Skipped => Ok(()),
+            FieldType::Text { .. } => self.add_text(field, &escaped::to_text(value)),
+            FieldType::Tag { separator } => {
+                self.add_tags(field, &escaped::to_text(value), separator)
+            }
+            FieldType::Numeric => self.add_number(field, number::float(value)),
+            FieldType::Geo => self.add_number(field, point(value).map(Point::score)),
+            FieldType::Vector(vector) => self.add_vector(field, Vector::from_blob(&vector, value)),
+        }
+    }
+
+    fn add_text(&mut self, field: &Field, text: &str) -> Result<()> {
+        if self.last_text_field.replace(field.number) == Some(field.number) {
+            self.position += ELEMENT_GAP;
+        }
+
+        let empty = (text.is_empty() && field.flags.index_empty).then(String::new);
+        for word in text::words(text).chain(empty) {
+            self.budget.step(word.len())?;
+            if !self.schema.is_stop_word(&word) {
+                self.position += 1;
+                let occurrence = Occurrence::new(self.position, field.slot);
+                self.terms.entry(Dictionary::Words.text(&word)).or_default().push(occurrence);
+            }
+        }
+        Ok(())
+    }
+
+    fn add_tags(&mut self, field: &Field, text: &str, separator: Option<char>) -> Result<()> {
+        for tag in text.split(|character| Some(character) == separator) {
+            self.budget.step(tag.len())?;
+            let tag = if separator.is_some() { tag.trim_ascii() } else { tag };
+            if !tag.is_empty() || field.flags.index_empty {
+                self.add_term(Dictionary::Tags(field.number).text(&field.normalize_tag(tag)));
+            }
+        }
+        Ok(())
+    }
+
+    fn add_number(&mut self, field: &Field, number: Option<f64>) -> Result<()> {
+        let number = number.ok_or_else(|| invalid(field, "it is malformed or out of range"))?;
+        self.add_term(Dictionary::Numbers(field.number).number(number));
+        Ok(())
+    }
+
+    fn add_vector(&mut self, field: &Field, vector: Result<Vector, InvalidVector>) -> Result<()> {
+        self.vectors[usize::from(field.slot)] = Some(vector.map_err(|why| invalid(field, why))?);
+        Ok(())
+    }
+
+    fn add_term(&mut self, term: Term) {
+        self.terms.insert(term, Vec::new());
+    }
+}
+
+/// Parses `longitude,latitude`.
+fn point(value: &[u8]) -> Option<Point> {
+    let text = str::from_utf8(value).ok()?.trim();
+    let (longitude, latitude) = text.split_once(',').or_else(|| text.split_once(' '))?;
+    let point = Point {
+        longitude: longitude.trim().parse().ok()?,
+        latitude: latitude.trim().parse().ok()?,
+    };
+    point.is_valid().then_some(point)
+}
+
+fn invalid(field: &Field, why: impl Display) -> CommandError {
+    CommandError::error(format!(
+        "Invalid {} value in `{:.128}`: {why}",
+        field.kind.name(),
+        field.name
+    ))
+}

@@ -1,0 +1,181 @@
+//! Analysis: turns a stored item into the terms and vectors that queries test.
+//!
+//! ```text
+//! title "Running shoes"           words  running@1 shoes@2     stems  run@1 shoe@2
+//! color "Red, blue"        ──▶    tags   blue red
+//! price "59.9"                    number 59.9
+//! ```
+//!
+//! The indexer stores the result, and a search computes it for the keys that the indexer has not
+//! seen yet. Both become the same [`Document`], so a query can't tell them apart.
+
+mod analyzer;
+mod record;
+pub(crate) mod terms;
+
+use keyspace::TimestampMs;
+use keyspace::encoding::number;
+use keyspace::item::Item;
+use keyspace::key::Key;
+use keyspace::redis::budget::Budget;
+use keyspace::redis::error::{Abort, CommandError, Result};
+use keyspace::redis::names;
+
+use self::analyzer::Analyzer;
+pub(crate) use self::record::{Entry, Header, Occurrence, Record};
+use crate::aggregate::Value;
+use crate::content::{Content, Identifier};
+use crate::schema::{Definition, Schema};
+use crate::text::Language;
+use crate::vectors::{Vector, Vectors};
+
+/// A document as a query sees it.
+#[derive(Clone, Copy)]
+pub(crate) struct Document<'a> {
+    pub record: Record<'a>,
+    pub origin: Origin<'a>,
+}
+
+/// Where a document is from, with the vectors by the slots of their fields.
+#[derive(Clone, Copy)]
+pub(crate) enum Origin<'a> {
+    Index { number: u32, vectors: &'a [Vectors] },
+    Analysis(&'a [Option<Vector>]),
+}
+
+impl<'a> Document<'a> {
+    pub(crate) fn vector(self, slot: usize) -> Option<&'a Vector> {
+        match self.origin {
+            Origin::Index { number, vectors } => vectors[slot].get(number),
+            Origin::Analysis(vectors) => vectors[slot].as_ref(),
+        }
+    }
+}
+
+/// What an item is to an index.
+pub(crate) enum Analysis {
+    /// It has another prefix or type, has expired, or fails the `FILTER`.
+    Excluded,
+    /// It can't be indexed, for this reason.
+    Invalid(String),
+    Valid(Analyzed),
+}
+
+impl Analysis {
+    pub(crate) fn valid(&self) -> Option<&Analyzed> {
+        match self {
+            Self::Valid(analyzed) => Some(analyzed),
+            Self::Excluded | Self::Invalid(_) => None,
+        }
+    }
+}
+
+pub(crate) struct Analyzed {
+    pub record: Vec<u8>,
+    pub vectors: Vec<Option<Vector>>,
+}
+
+impl Analyzed {
+    pub(crate) fn document(&self) -> Document<'_> {
+        Document { record: Record::new(&self.record), origin: Origin::Analysis(&self.vectors) }
+    }
+
+    pub(crate) fn bytes(&self) -> usize {
+        let blobs: usize = self.vectors.iter().flatten().map(|vector| vector.blob().len()).sum();
+        size_of::<Self>() + self.record.len() + size_of_val(&self.vectors[..]) + blobs
+    }
+}
+
+/// Whether to split text into words, which is most of the work. Validity doesn't depend on it.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Words {
+    Needed,
+    Skipped,
+}
+
+impl Definition {
+    /// Whether the query `*` finds an item.
+    pub fn contains(
+        &self,
+        key: &Key,
+        item: &Item,
+        now: TimestampMs,
+        budget: &Budget,
+    ) -> Result<bool> {
+        Ok(matches!(self.analyze(key, item, now, Words::Skipped, budget)?, Analysis::Valid(_)))
+    }
+
+    /// Fails only if the budget's time is over.
+    pub(crate) fn analyze(
+        &self,
+        key: &Key,
+        item: &Item,
+        now: TimestampMs,
+        words: Words,
+        budget: &Budget,
+    ) -> Result<Analysis> {
+        if !self.covers(key) {
+            return Ok(Analysis::Excluded);
+        }
+
+        // The result must not depend on the memory that the request holds.
+        let reserved = budget.reserved();
+        budget.set_reserved(0);
+        let analysis = analyze(&self.schema, key, item, now, words, budget);
+        budget.set_reserved(reserved);
+
+        match analysis {
+            Ok(_) | Err(CommandError::Aborted(Abort::Timeout)) => analysis,
+            Err(error) => {
+                Ok(Analysis::Invalid(error.into_text().trim_start_matches("ERR ").into()))
+            }
+        }
+    }
+}
+
+fn analyze(
+    schema: &Schema,
+    key: &Key,
+    item: &Item,
+    now: TimestampMs,
+    words: Words,
+    budget: &Budget,
+) -> Result<Analysis> {
+    let Some(content) = Content::open(item, schema.on, now, budget)? else {
+        return Ok(Analysis::Excluded);
+    };
+    if !passes_filter(schema, key, &content, budget)? {
+        return Ok(Analysis::Excluded);
+    }
+
+    // As in Redis, the default replaces an invalid language or score.
+    let read =
+        |field: Option<&Identifier>| field.map_or(Ok(None), |field| content.get(field, budget));
+    let language =
+        read(schema.language_field.as_ref())?.and_then(|name| Language::parse(&name).ok());
+    let score = read(schema.score_field.as_ref())?.and_then(|text| number::float(&text));
+    let score = score.filter(|score| score.is_finite()).unwrap_or(schema.score);
+
+    let mut analyzer = Analyzer::new(schema, words, budget);
+    analyzer.add_fields(&content)?;
+    let (length, top_frequency) = analyzer.count_words();
+    analyzer.add_stems(language.unwrap_or(schema.language))?;
+
+    let header = Header { written: item.ts, score, length, top_frequency };
+    let record = Record::pack(header, key, &analyzer.terms);
+    Ok(Analysis::Valid(Analyzed { record, vectors: analyzer.vectors }))
+}
+
+fn passes_filter(schema: &Schema, key: &Key, content: &Content, budget: &Budget) -> Result<bool> {
+    let Some(filter) = &schema.filter else { return Ok(true) };
+
+    let mut values = Vec::new();
+    for name in filter.expression.properties() {
+        values.push(match schema.field(name) {
+            Some(field) => content.get(&field.identifier, budget)?.map(|text| field.value(text)),
+            None if name == "__key" => Some(Value::Text(names::name(key).1)),
+            None => content.get(&Identifier::requested(name, schema.on)?, budget)?.map(Value::Text),
+        });
+    }
+    filter.expression.matches(&values, budget)
+}

@@ -1,0 +1,117 @@
+//! Queries: their syntax, and what they mean for one document.
+//!
+//! ```text
+//! running @color:{red | blue} -@price:[100 +inf]
+//!
+//! And ┬ Or ┬ Terms  word "running"
+//!     │    ├ Terms  word "run"
+//!     │    └ Terms  stem "run"
+//!     ├ Terms       tags "blue", "red"
+//!     └ Not ─ Terms numbers from 100
+//! ```
+//!
+//! The parser resolves fields, parameters, stop words and stems. So apart from vectors, every leaf
+//! asks the same question: does the document have one of these terms? [`Evaluator`] defines the
+//! answer, and knows no index.
+
+mod clauses;
+mod evaluator;
+mod parser;
+mod proximity;
+mod scanner;
+mod scoring;
+mod selector;
+mod vectors;
+
+use std::collections::BTreeMap;
+
+use bytes::Bytes;
+use keyspace::redis::budget::Budget;
+use keyspace::redis::error::Result;
+
+pub(crate) use self::evaluator::{Evaluator, sort_distinct};
+pub(crate) use self::proximity::Proximity;
+pub(crate) use self::scoring::{Corpus, Scorer, Scoring};
+pub(crate) use self::selector::Selector;
+use crate::document::Document;
+use crate::text::Language;
+use crate::vectors::VectorQuery;
+
+pub(crate) struct Query {
+    /// With `KNN`, its filter.
+    pub root: Node,
+    /// All `VECTOR_RANGE` clauses, and then `KNN`.
+    pub vectors: Vec<VectorClause>,
+    /// The number of neighbors of `KNN`.
+    pub nearest: Option<usize>,
+    /// Whether any leaf tests words.
+    pub has_text: bool,
+}
+
+pub(crate) enum Node {
+    All,
+    Terms(Selector),
+    /// `VECTOR_RANGE`, as an index in [`Query::vectors`].
+    Within(usize),
+    And(Vec<Node>, Proximity),
+    Or(Vec<Node>),
+    Not(Box<Node>),
+    /// Matches all documents, and only adds to their scores.
+    Optional(Box<Node>),
+    Weighted(f64, Box<Node>),
+}
+
+impl Node {
+    const NOTHING: Self = Self::Or(Vec::new());
+}
+
+pub(crate) struct VectorClause {
+    pub slot: usize,
+    pub query: VectorQuery,
+    /// The name of the distance in results.
+    pub name: Option<String>,
+}
+
+impl VectorClause {
+    /// `None` if the document has no vector, or one beyond the radius.
+    pub(crate) fn distance(&self, document: Document<'_>, budget: &Budget) -> Result<Option<f64>> {
+        let Some(vector) = document.vector(self.slot) else { return Ok(None) };
+        budget.step(vector.blob().len())?;
+        Ok(self.query.matches(vector))
+    }
+}
+
+impl Query {
+    /// The `KNN` clause.
+    pub(crate) fn knn(&self) -> Option<&VectorClause> {
+        self.nearest.and(self.vectors.last())
+    }
+
+    /// The names of the distances in results, with their indexes in [`Query::vectors`].
+    pub(crate) fn distances(&self) -> impl Iterator<Item = (&str, usize)> {
+        let clauses = self.vectors.iter().enumerate();
+        clauses.filter_map(|(index, clause)| Some((clause.name.as_deref()?, index)))
+    }
+}
+
+/// The options of a command that affect the meaning of its query.
+#[derive(Default)]
+pub(crate) struct QueryOptions<'a> {
+    pub dialect: Dialect,
+    pub parameters: BTreeMap<&'a [u8], &'a [u8]>,
+    pub language: Option<Language>,
+    pub is_verbatim: bool,
+    pub proximity: Proximity,
+    /// `INFIELDS`; empty for all.
+    pub fields: &'a [Bytes],
+    /// The arguments of each `FILTER` and `GEOFILTER`: a field, and what a query has in brackets.
+    pub filters: Vec<&'a [Bytes]>,
+}
+
+/// The dialects differ in the precedence of operators.
+#[derive(Clone, Copy, PartialEq, Eq, Default)]
+pub(crate) enum Dialect {
+    #[default]
+    One,
+    Two,
+}

@@ -1,0 +1,142 @@
+//! A set of terms: some ranges, and a test for the terms in them.
+//!
+//! | clause | ranges | test |
+//! |---|---|---|
+//! | `@color:{red \| bl*}` | `red`, and all that begin with `bl` | |
+//! | `*ing` | all words | the suffix |
+//! | `@at:[13.4 52.5 2 km]` | the geohashes of a few cells | the distance |
+
+use std::mem;
+use std::ops::Range;
+
+use keyspace::commands::Point;
+use keyspace::redis::budget::Budget;
+use keyspace::redis::error::Result;
+
+use crate::document::terms::{Dictionary, Term, number_of, text_of};
+use crate::document::{Entry, Record};
+use crate::schema::FieldMask;
+
+pub(crate) struct Selector {
+    pub dictionary: Dictionary,
+    /// Sorted and disjoint.
+    pub ranges: Vec<Range<Term>>,
+    test: Option<Test>,
+    /// For words and stems, the fields in which they must occur.
+    pub fields: Option<FieldMask>,
+}
+
+pub(super) enum Test {
+    Suffix(String),
+    Infix(String),
+    Wildcard(String),
+    Fuzzy {
+        word: Vec<char>,
+        edits: usize,
+    },
+    /// The radius is in metres.
+    Circle {
+        centre: Point,
+        radius: f64,
+    },
+}
+
+impl Selector {
+    pub(super) fn new(
+        dictionary: Dictionary,
+        mut ranges: Vec<Range<Term>>,
+        test: Option<Test>,
+        fields: Option<FieldMask>,
+    ) -> Self {
+        ranges.retain(|range| !range.is_empty());
+        ranges.sort_unstable_by(|left, right| left.start.cmp(&right.start));
+        ranges.dedup_by(|next, previous| {
+            let overlaps = next.start <= previous.end;
+            if overlaps && next.end > previous.end {
+                previous.end = mem::take(&mut next.end);
+            }
+            overlaps
+        });
+        Self { dictionary, ranges, test, fields }
+    }
+
+    /// The entries of a record from the first range to the last.
+    pub(super) fn entries<'a>(&self, record: Record<'a>) -> impl Iterator<Item = Entry<'a>> {
+        let start = self.ranges.first().map_or(&[][..], |first| &first.start);
+        let end = self.ranges.last().map_or(&[][..], |last| &last.end);
+        record.entries_from(start).take_while(move |entry| entry.term < end)
+    }
+
+    /// Whether a term is in the set.
+    pub(crate) fn contains(&self, term: &[u8], budget: &Budget) -> Result<bool> {
+        let index = self.ranges.partition_point(|range| *range.end <= *term);
+        if self.ranges.get(index).is_none_or(|range| *term < *range.start) {
+            return Ok(false);
+        }
+
+        Ok(match &self.test {
+            None => true,
+            Some(Test::Suffix(suffix)) => text_of(term).ends_with(suffix),
+            Some(Test::Infix(infix)) => infix.len() < term.len() && text_of(term).contains(infix),
+            Some(Test::Wildcard(pattern)) => matches_wildcard(pattern, text_of(term), budget)?,
+            Some(Test::Fuzzy { word, edits }) => is_similar(word, text_of(term), *edits, budget)?,
+            Some(Test::Circle { centre, radius }) => {
+                centre.distance(Point::of_score(number_of(term))) <= *radius
+            }
+        })
+    }
+}
+
+/// `*` matches any characters, and `?` one. After a mismatch, only the last `*` needs to grow.
+fn matches_wildcard(pattern: &str, text: &str, budget: &Budget) -> Result<bool> {
+    let mut pattern = pattern.chars();
+    let mut text = text.chars();
+    let mut last_star = None;
+    loop {
+        budget.step(0)?;
+        let is_match = match pattern.next() {
+            Some('*') => {
+                last_star = Some((pattern.clone(), text.clone()));
+                true
+            }
+            Some('?') => text.next().is_some(),
+            Some('\\') => text.next() == pattern.next().or(Some('\\')),
+            Some(literal) => text.next() == Some(literal),
+            None if text.as_str().is_empty() => return Ok(true),
+            None => false,
+        };
+        if is_match {
+            continue;
+        }
+
+        let Some((after_star, unmatched)) = &mut last_star else { return Ok(false) };
+        if unmatched.next().is_none() {
+            return Ok(false);
+        }
+        pattern = after_star.clone();
+        text = unmatched.clone();
+    }
+}
+
+/// Whether the Levenshtein distance is at most `edits` (Wagner and Fischer, 1974).
+fn is_similar(word: &[char], text: &str, edits: usize, budget: &Budget) -> Result<bool> {
+    if text.is_empty() || text.chars().count().abs_diff(word.len()) > edits {
+        return Ok(false);
+    }
+
+    let mut row: Vec<usize> = (0..=word.len()).collect();
+    for character in text.chars() {
+        budget.step(word.len())?;
+        let mut diagonal = row[0];
+        row[0] += 1;
+        for (index, wanted) in word.iter().enumerate() {
+            let replaced = diagonal + usize::from(*wanted != character);
+            diagonal = row[index + 1];
+            row[index + 1] = replaced.min(diagonal + 1).min(row[index] + 1);
+        }
+        if row.iter().all(|distance| *distance > edits) {
+            return Ok(false);
+        }
+    }
+    Ok(row[word.len()] <= edits)
+}

@@ -1,0 +1,120 @@
+//! `FT.AGGREGATE`: feeds the documents of a query into a [pipeline](crate::aggregate).
+
+use std::collections::BTreeMap;
+
+use bytes::Bytes;
+use keyspace::redis::args::Args;
+use keyspace::redis::budget::Budget;
+use keyspace::redis::error::Result;
+use keyspace::redis::names;
+
+use super::Outcome;
+use super::row::Row;
+use super::selection::{Options, Selection};
+use crate::aggregate::{
+    Aggregation, Document, Field, Inputs, Nearest, Partial, Pipeline, Plan, Value,
+};
+use crate::content::Identifier;
+use crate::schema::Schema;
+use crate::view::View;
+
+pub(super) struct Aggregate {
+    pub selection: Selection,
+    plan: Plan,
+    /// What `LOAD` reads besides the fields of the schema.
+    paths: BTreeMap<Bytes, Identifier>,
+}
+
+impl Aggregate {
+    pub(super) fn parse(args: &mut Args<'_>, schema: &Schema, seed: u64) -> Result<Self> {
+        let mut options = Options::new(args)?;
+        let mut pipeline = Pipeline::default();
+        while !args.is_empty() {
+            if args.option("ADDSCORES") {
+                options.needs_scores = true;
+            } else if !pipeline.accept(args)? {
+                options.parse_next(args)?;
+            }
+        }
+        let selection = options.finish(schema)?;
+
+        let attributes: Vec<&str> = schema.fields.iter().map(|field| field.name.as_str()).collect();
+        let mut computed: Vec<&str> = selection.query.distances().map(|(name, _)| name).collect();
+        let nearest = selection.query.nearest.map(|k| Nearest { k, distance: computed.len() - 1 });
+        if selection.scorer.is_some() {
+            computed.push("__score");
+        }
+        let inputs = Inputs { attributes: &attributes, computed: &computed, nearest, seed };
+        let plan = Plan::new(&pipeline, &inputs)?;
+
+        let mut paths = BTreeMap::new();
+        for field in plan.fields() {
+            if let Field::Path(text) = field {
+                paths.insert(text.clone(), Identifier::requested(text, schema.on)?);
+            }
+        }
+        Ok(Self { selection, plan, paths })
+    }
+
+    pub(super) fn run(&self, view: &View<'_>) -> Result<Partial> {
+        let mut aggregation = Aggregation::new(&self.plan, view.budget);
+        self.selection.visit(view, &mut |document, score| {
+            aggregation
+                .push(&Input { command: self, row: Row::new(view, document), score }, view.budget)
+        })?;
+        Ok(aggregation.into_partial())
+    }
+
+    pub(super) fn merge(
+        &self,
+        shards: impl Iterator<Item = Result<Partial>>,
+        budget: &Budget,
+    ) -> Result<Outcome> {
+        let mut aggregation = Aggregation::new(&self.plan, budget);
+        for shard in shards {
+            aggregation.merge(shard?, budget)?;
+        }
+        Ok(Outcome::Rows(aggregation.finish(budget)?, self.plan.cursor()))
+    }
+}
+
+/// A document as the pipeline sees it.
+struct Input<'a> {
+    command: &'a Aggregate,
+    row: Row<'a>,
+    score: f64,
+}
+
+impl Document for Input<'_> {
+    fn key(&self) -> Bytes {
+        Bytes::copy_from_slice(self.row.document.record.key_bytes())
+    }
+
+    fn order(&self) -> u64 {
+        // Shards break ties between neighbors by key, so the coordinator must, too.
+        match self.command.selection.query.nearest {
+            Some(_) => 0,
+            None => self.row.document.record.header.written,
+        }
+    }
+
+    fn field(&self, field: &Field, _: &Budget) -> Result<Option<Value>> {
+        let row = &self.row;
+        let query = &self.command.selection.query;
+        match field {
+            Field::Key => Ok(Some(Value::Text(names::name(&row.document.record.key()).1))),
+            Field::Attribute(index) => {
+                row.value(&row.view.index.definition().schema.fields[*index])
+            }
+            Field::Path(text) => Ok(row.get(&self.command.paths[text])?.map(Value::Text)),
+            Field::Computed(index) => match query.distances().nth(*index) {
+                Some((_, clause)) => row.distance(query, clause),
+                None => Ok(Some(Value::Number(self.score))),
+            },
+        }
+    }
+
+    fn all_fields(&self, _: &Budget) -> Result<Vec<(Bytes, Bytes)>> {
+        self.row.all()
+    }
+}

@@ -1,0 +1,116 @@
+//! The cost of queries, and hostile input.
+
+use keyspace::redis::error::Abort;
+use rand::prelude::*;
+
+use super::queries::shop;
+use super::*;
+use crate::fuzz;
+
+const CORPUS: [&[u8]; 2] = [
+    include_bytes!("../../../../fuzz/corpus/search/hashes"),
+    include_bytes!("../../../../fuzz/corpus/search/json"),
+];
+
+fn numbered(count: usize, line: fn(usize) -> String) -> String {
+    (0..count).map(line).collect::<Vec<_>>().join("\n")
+}
+
+#[test]
+fn a_selective_query_does_not_visit_the_other_documents() {
+    let shards = indexed(
+        "SCHEMA id TAG t TEXT n NUMERIC v VECTOR FLAT 6 TYPE UINT8 DIM 1 DISTANCE_METRIC L2",
+        &numbered(2000, |n| format!("k{n} id all,{n} t `all w{n}` n {n} v a")),
+    );
+    let within_100_steps = |query: &str| {
+        let command = format!("FT.SEARCH i `{query}` LIMIT 0 1 DIALECT 2 PARAMS 2 v a");
+        execute(&request(&shards, &command).unwrap(), &shards, &Budget::of_steps(100)).err()
+    };
+
+    for query in [
+        "*",
+        "@id:{7}",
+        "@id:{all} all @n:[0 inf] -@id:{8} *ll @id:{7}",
+        "\"all w7\" | w1999* | @n:[5 6]",
+        "@id:{7}=>[KNN 5 @v $v]",
+        "@v:[VECTOR_RANGE 1 $v] @id:{7}",
+    ] {
+        assert_eq!(within_100_steps(query), None, "{query}");
+    }
+    for query in ["@id:{all}", "-all", "*x", "%zzz%", "*=>[KNN 5 @v $v]"] {
+        assert_eq!(within_100_steps(query), Some(Abort::Timeout.into()), "{query}");
+    }
+
+    let [Shard { index, items, .. }] = &shards;
+    let actual = index.stats().heap_bytes;
+    let value_bytes = items.values().map(|item| item.value.data.len()).sum();
+    let freed: usize = items.keys().map(|key| index.bytes_of(key)).sum();
+    let estimate = index.definition().estimate_bytes(items.len(), value_bytes);
+    assert!((actual / 2..=actual).contains(&freed), "{freed} of {actual}");
+    assert!((actual..3 * actual).contains(&estimate), "{estimate} for {actual}");
+}
+
+#[test]
+fn huge_and_deep_queries_are_refused() {
+    let shop = shop();
+    let deepest = format!("`{}shoe{}`", "(* ".repeat(127), ")=>{$weight:1}".repeat(127));
+    assert_eq!(search(&shop, &deepest).unwrap().total, 2);
+
+    for (piece, error) in [("(", "nest"), ("-", "nest"), ("@title:", "nest"), ("$p ", "too large")]
+    {
+        let arguments = format!("`{}` PARAMS 2 p {}", piece.repeat(1000), "x".repeat(10_000));
+        assert!(search(&shop, &arguments).unwrap_err().into_text().contains(error), "{piece}");
+    }
+}
+
+#[test]
+fn schemas_documents_and_replies_are_bounded() {
+    let schema = |count| format!("SCHEMA {}", numbered(count, |n| format!("f{n} TEXT")));
+    assert!(define(&schema(129)).is_err());
+
+    let mut shards = indexed(&schema(128), "a f127 last");
+    assert_eq!(search(&shards, "@f127:last").unwrap().total, 1);
+
+    let huge = bytes::Bytes::from(vec![b'x'; 5 << 20]);
+    shards[0].write(&key("a"), item(&["f0".into(), huge.clone()]));
+    shards[0].write(&key("b"), item(&["other".into(), huge]));
+    assert_eq!(run(&shards, "FT.SEARCH i * NOCONTENT").unwrap(), "[1 b]");
+
+    let copies = format!("* RETURN 60 {}", numbered(20, |n| format!("other AS copy{n}")));
+    assert_eq!(search(&shards, &copies).err(), Some(Abort::ReplyLimit.into()));
+}
+
+#[test]
+fn a_corrupt_result_of_a_shard_causes_no_panic() {
+    let shop = shop();
+    for command in ["FT.SEARCH i * SORTBY n", "FT.INFO i", "FT.TAGVALS i tag"] {
+        let request = request(&shop, command).unwrap();
+        let valid = request.run(&shop[0].index, &shop[0], &unlimited()).unwrap();
+        for index in 0..valid.len() {
+            assert!(request.merge(&[valid.slice(..index)], &unlimited()).is_err());
+
+            let mut corrupt = valid.to_vec();
+            corrupt[index] ^= 0x81;
+            if let Ok(outcome) = request.merge(&[corrupt.into(), valid.clone()], &unlimited()) {
+                outcome.into_reply(Protocol::Resp3, &unlimited()).unwrap();
+            }
+        }
+    }
+}
+
+#[test]
+fn mutated_commands_cause_no_panic() {
+    assert_eq!(CORPUS.map(fuzz::commands), [3, 4]);
+
+    let mut random = StdRng::seed_from_u64(0);
+    for original in CORPUS.iter().cycle().take(1000) {
+        let mut script = original.to_vec();
+        for _ in 0..random.random_range(1..5) {
+            let from = random.random_range(0..original.len() - 8);
+            let inserted = &original[from..from + random.random_range(0..8)];
+            let at = random.random_range(0..script.len() - 3);
+            script.splice(at..at + random.random_range(0..3), inserted.iter().copied());
+        }
+        fuzz::commands(&script);
+    }
+}

@@ -1,0 +1,189 @@
+//! Compares lagging and sharded indexes with a scan, under random writes and queries.
+
+use keyspace::collections::{Collection, Kind};
+use keyspace::item::Item;
+use keyspace::value::Value;
+use proptest::collection::vec;
+use proptest::option::weighted;
+use proptest::prelude::*;
+use proptest::sample::select;
+use serde_json::json;
+
+use super::*;
+
+const SCHEMA: &str = "SCHEMA t TEXT WEIGHT 1.5 u TEXT NOSTEM tag TAG INDEXMISSING INDEXEMPTY
+                      n NUMERIC at GEO v VECTOR FLAT 6 TYPE UINT8 DIM 1 DISTANCE_METRIC L2";
+const TEXTS: &[&str] = &["run", "running fox", "fox the runs run", "box fox run", "foxes", ""];
+const FIELDS: [(&str, &[&str]); 6] = [
+    ("t", TEXTS),
+    ("u", TEXTS),
+    ("tag", &["a", "ab", "a,b", "B", ""]),
+    ("n", &["-inf", "-1", "-0", "0", "1", "2.5", "invalid"]),
+    ("at", &["0,0", "0.1,0", "-0.1,0.1", "180,0"]),
+    ("v", &["a", "b", "c", "d", "g"]),
+];
+const LEAVES: &[&str] = &[
+    "*",
+    "runs",
+    "fox",
+    "the",
+    "@t:run",
+    "@u:fox",
+    "\"fox run\"",
+    "ru*",
+    "*ox",
+    "%fix%",
+    "w'?o*'",
+    "@tag:{a}",
+    "@tag:{a*|b}",
+    "@tag:{*b}",
+    "@tag:{\"\"}",
+    "ismissing(@tag)",
+    "@n:[0 1]",
+    "@n:[-inf (0]",
+    "@n>1",
+    "@at:[0 0 12 km]",
+    "@v:[VECTOR_RANGE 1 $v]",
+];
+
+/// A write, and how many dirty keys the indexer processes after it.
+type Step = (u8, Option<Item>, usize);
+
+fn steps() -> impl Strategy<Value = Vec<Step>> {
+    let deadline = || weighted(0.1, 1..4_u64);
+    let fields =
+        FIELDS.map(|(name, values)| weighted(0.8, (Just(name), select(values), deadline())));
+    let item = (fields, deadline(), 0..3_u64).prop_map(|(fields, expires, ts)| {
+        let mut hash = json!({});
+        for (name, value, deadline) in fields.into_iter().flatten() {
+            hash[name] = deadline.map_or(json!(value), |at| json!({"value": value, "expires": at}));
+        }
+        let hash = Collection::parse_json(Kind::Hash, &hash.to_string());
+        let value = hash.map_or(Value::text("no hash"), Value::collection);
+        Item { value, ts, version: 1, expires: expires.into() }
+    });
+    vec((0..20_u8, weighted(0.8, item), select(&[0, 0, 1, 2][..])), 0..50)
+}
+
+fn queries() -> impl Strategy<Value = Vec<String>> {
+    let leaf = select(LEAVES).prop_map(String::from);
+    let forms = &["(X Y)", "(X|Y)", "(-X)", "(X ~Y)", "(X Y)=>{$slop:0}", "(X)=>{$weight:2}"][..];
+    let query = leaf.prop_recursive(3, 8, 2, move |inner| {
+        (select(forms), inner.clone(), inner)
+            .prop_map(|(form, left, right)| form.replace('X', &left).replace('Y', &right))
+    });
+    vec(query, 3)
+}
+
+fn replay(steps: &[Step], now: u64, stores: impl Fn(u8) -> bool) -> Shard {
+    let mut shard = Shard { now, ..Shard::new(&define(SCHEMA).unwrap()) };
+    for (number, item, progress) in steps.iter().filter(|(number, ..)| stores(*number)) {
+        shard.write(&key(&number.to_string()), item.clone());
+        shard.catch_up(*progress);
+    }
+    shard
+}
+
+fn arguments(query: &str) -> String {
+    format!("`{query}` DIALECT 2 PARAMS 2 v c")
+}
+
+fn scan(shards: &[Shard; 1], query: &str) -> Vec<Key> {
+    let request = request(shards, &format!("FT.SEARCH i {}", arguments(query))).unwrap();
+    let mut items = shards[0].items.clone();
+    items.retain(|key, item| request.matches(key, item, shards[0].now, &unlimited()).unwrap());
+    items.into_keys().collect()
+}
+
+fn keys(shards: &[Shard], query: &str, options: &str) -> Vec<Key> {
+    let hits = search(shards, &format!("{} LIMIT 0 99 {options}", arguments(query))).unwrap();
+    assert_eq!(hits.total, hits.hits.len());
+    hits.hits.into_iter().map(|hit| hit.key).collect()
+}
+
+proptest! {
+    #![proptest_config(ProptestConfig::with_cases(64))]
+
+    #[test]
+    fn an_index_with_any_lag_equals_a_scan(
+        steps in steps(),
+        queries in queries(),
+        now in 0..4_u64,
+    ) {
+        let shards = [replay(&steps, now, |_| true)];
+        for query in queries {
+            prop_assert_eq!(keys(&shards, &query, "SCORER DOCSCORE"), scan(&shards, &query));
+
+            let query = format!("{query}=>[KNN 3 @v $v AS d]");
+            let mut nearest = scan(&shards, &query);
+            nearest.sort_by_key(|key| {
+                shards[0].items[key].value.as_hash().unwrap().get(b"v").unwrap()[0].abs_diff(b'c')
+            });
+            nearest.truncate(3);
+            prop_assert_eq!(keys(&shards, &query, "SORTBY d"), nearest);
+        }
+    }
+
+    #[test]
+    fn scores_do_not_depend_on_the_lag(steps in steps(), queries in queries(), now in 0..4_u64) {
+        let lagging = [replay(&steps, now, |_| true)];
+        let mut current = lagging.clone();
+        current[0].catch_up(usize::MAX);
+
+        for (query, scorer) in queries.iter().zip(["BM25STD", "BM25", "TFIDF"]) {
+            let command = format!("FT.SEARCH i {} WITHSCORES SCORER {scorer}", arguments(query));
+            prop_assert_eq!(run(&lagging, &command).unwrap(), run(&current, &command).unwrap());
+        }
+    }
+
+    #[test]
+    fn any_split_into_shards_gives_the_same_hits(
+        steps in steps(),
+        queries in queries(),
+        owners in vec(0..3_u8, 20),
+    ) {
+        // As during a move, shard 0 also stores keys that it doesn't serve.
+        let owner = |number: u8| owners[usize::from(number)];
+        let whole = [replay(&steps, 2, |_| true)];
+        let mut shards = [0, 1, 2].map(|shard| Shard {
+            is_only: false,
+            ..replay(&steps, 2, |number| shard == 0 || owner(number) == shard)
+        });
+        let foreign = (0..20).filter(|number| owner(*number) != 0);
+        shards[0].unserved = foreign.map(|number| key(&number.to_string())).collect();
+
+        let nearest = arguments(&format!("{}=>[KNN 4 @v $v AS d]", queries[0]));
+        for command in [
+            format!("FT.SEARCH i {nearest} SORTBY n LIMIT 1 1"),
+            format!("FT.SEARCH i {nearest} SORTBY d LIMIT 1 2"),
+            format!("FT.AGGREGATE i {nearest} LOAD 1 __key"),
+            format!("FT.SEARCH i {} SORTBY t DESC LIMIT 2 3", arguments(&queries[1])),
+            format!("FT.AGGREGATE i {} GROUPBY 1 @n REDUCE COUNT 0", arguments(&queries[2])),
+            "FT.SEARCH i * LIMIT 1 2".into(),
+            "FT.TAGVALS i tag".into(),
+        ] {
+            prop_assert_eq!(run(&shards, &command).unwrap(), run(&whole, &command).unwrap());
+        }
+
+        let mut paged = Vec::new();
+        loop {
+            let command = Request::keys_command(paged.last(), 4);
+            let request = Request::parse(whole[0].index.definition(), &command, 0).unwrap();
+            match execute(&request, &shards, &unlimited()).unwrap() {
+                Outcome::Keys(page) if !page.is_empty() => paged.extend(page),
+                _ => break,
+            }
+        }
+        prop_assert_eq!(paged, scan(&whole, "*"));
+    }
+
+    #[test]
+    fn deleting_all_keys_frees_all_trees(steps in steps()) {
+        let mut index = replay(&steps, 0, |_| true).index;
+        for number in 0..20 {
+            index.update(&key(&number.to_string()), None);
+        }
+        prop_assert_eq!(index.key_bytes() + index.record_bytes() + index.posting_bytes(), 0);
+        prop_assert_eq!((index.total_length, index.vectors()[0].stats().vectors), (0, 0));
+    }
+}

@@ -1,0 +1,76 @@
+//! The order and the content of replies.
+
+use super::queries::shop;
+use super::*;
+
+#[test]
+fn hits_are_sorted_paged_and_loaded() {
+    let shop = shop();
+    let table = "
+        * LIMIT 0 0 -> [4]
+        * LIMIT 3 1e30 -> [4 d {title=fast red light}]
+        * RETURN 0 SORTBY n DESC -> [4 c b a d]
+        * NOCONTENT SORTBY title -> [4 b d a c]
+        * NOCONTENT SORTBY tag ASC -> [4 c a b d]
+        * RETURN 6 n AS m nope n n LIMIT 0 1 -> [4 a {m=-1.5 n=-1.5}]
+        * RETURN 1 nope WITHSCORES WITHPAYLOADS WITHSORTKEYS SORTBY n LIMIT 0 1 -> [4 a 1 Nil #-1.5 {}]
+        `*=>[KNN 2 @v $v]` PARAMS 2 v af RETURN 1 __v_score -> [2 c {__v_score=0} b {__v_score=9}]
+        `*=>[KNN 2 @v $v]` PARAMS 2 v af NOCONTENT SORTBY n -> [2 b c]
+        * SORTBY nope -> !not loaded nor in schema
+        * RETURN 2 n AS -> !AS needs a name
+        * LIMIT -1 1 -> !LIMIT
+    ";
+    check(table, |arguments| run(&shop, &format!("FT.SEARCH i {arguments}")));
+
+    assert_eq!(
+        show(
+            &reply(&shop, "FT.SEARCH i * WITHSCORES RETURN 1 n LIMIT 1 1", Protocol::Resp3)
+                .unwrap()
+        ),
+        "{attributes=[] format=STRING results=[{id=b score=1 extra_attributes={n=0} values=[]}] \
+         total_results=4 warning=[]}"
+    );
+}
+
+#[test]
+fn json_values_are_returned_as_in_redis() {
+    let shards = indexed("ON JSON SCHEMA $.s AS s TAG", r#"a {"s":"X","n":10.0,"b":true,"l":[1]}"#);
+    let table = r#"
+        FT.SEARCH i * -> [1 a {$={"s":"X","n":10.0,"b":true,"l":[1]}}]
+        FT.SEARCH i * RETURN 5 s n $.n $.b $.l -> [1 a {s=X $.n=10 $.b=1 $.l=[1]}]
+        FT.AGGREGATE i * LOAD 5 __key s $.l[0] AS first -> [1 {__key=a s=X first=1}]
+    "#;
+    check(table, |command| run(&shards, command));
+}
+
+#[test]
+fn aggregations_and_tag_lists_read_the_index() {
+    let shop = shop();
+    let table = "
+        FT.AGGREGATE i shoe GROUPBY 0 REDUCE SUM 1 n AS sum DIALECT 2 -> [1 {sum=-1.5}]
+        FT.AGGREGATE i `*=>[KNN 1 @v $v AS d]` ADDSCORES PARAMS 2 v ad -> [1 {d=1 __score=1}]
+        FT.TAGVALS i tag -> [ a-b dark blue red]
+        FT.TAGVALS i n -> !Not a tag field
+    ";
+    check(table, |command| run(&shop, command));
+}
+
+#[test]
+fn info_has_the_layout_of_redis_and_counts_dirty_keys() {
+    let mut shards =
+        indexed("PREFIX 1 k SCHEMA t TEXT NOSTEM SORTABLE n NUMERIC", "k1 n 1\n k2 n x");
+    shards[0].write(&key("k3"), item(&split(b"n 3")));
+    let info = run(&shards, "FT.INFO i").unwrap();
+    for part in [
+        "{index_name=i index_options=[] index_definition={key_type=HASH prefixes=[k] default_score=1}",
+        "attributes=[[identifier t attribute t type TEXT WEIGHT 1 SORTABLE NOSTEM] [",
+        " num_docs=2 ",
+        " hash_indexing_failures=1 indexing=0 percent_indexed=1 ",
+        "last indexing error key=k2",
+    ] {
+        assert!(info.contains(part), "{part} in {info}");
+    }
+
+    shards[0].backlog = 3;
+    assert!(run(&shards, "FT.INFO i").unwrap().contains(" indexing=1 percent_indexed=0.25 "));
+}
