@@ -47,8 +47,11 @@ impl<'a> Editor<'a> {
 
     /// Sorts the changes, and drops those that are repeated or nested. Returns how many remain.
     pub(crate) fn normalize(&mut self) -> usize {
+        // Emptying `[1]` has the same range as replacing its element, and must come first.
         let all = &mut self.replacements;
-        all.sort_unstable_by_key(|next| (next.range.start, Reverse(next.range.end)));
+        all.sort_unstable_by_key(|next| {
+            (next.range.start, Reverse(next.range.end), next.text.len())
+        });
         all.dedup_by(|next, kept| next.range.start < kept.range.end || next.range == kept.range);
         all.len()
     }

@@ -196,6 +196,14 @@ fn a_small_update_of_a_large_document_logs_and_moves_few_blocks() {
 }
 
 #[test]
+fn clearing_an_array_and_its_only_element_leaves_it_empty() {
+    let arrays = |array: &str| format!("[{}]", [array; 40].join(","));
+    let mut replica = Replica::with(&arrays("[1]"));
+    assert_eq!(replica.run("JSON.CLEAR k $..*"), ":40");
+    assert_eq!(replica.run("JSON.GET k"), arrays("[]"));
+}
+
+#[test]
 fn the_limits_apply_to_the_result() {
     let mut replica = Replica::with(&nested(120));
     assert!(replica.run("JSON.RESP k $").starts_with("((+[ (+["));
