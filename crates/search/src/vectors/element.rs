@@ -5,8 +5,6 @@
 
 use std::ops::{Add, Mul, Sub};
 
-use serde::{Deserialize, Serialize};
-
 /// Sums are kept in this many independent lanes, which lets the compiler use SIMD. The order of
 /// the additions is fixed, so every replica gets the same result.
 const LANES: usize = 32;
@@ -19,7 +17,7 @@ const FLOAT16_MAX: f64 = 65_504.0;
 const BFLOAT16_MAX: f32 = f32::from_bits(0x7f7f_0000);
 
 /// The `TYPE` of a vector field.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum ElementType {
     Float32,
     Float64,

@@ -4,7 +4,7 @@
 //! embedding VECTOR HNSW 8 TYPE FLOAT32 DIM 384 DISTANCE_METRIC COSINE M 32
 //! ```
 //!
-//! Each number has a type that enforces its bounds, also when a definition is deserialized.
+//! Each number has a type that enforces its bounds.
 
 use std::fmt::Display;
 
@@ -13,7 +13,6 @@ use keyspace::encoding::number;
 use keyspace::redis::args::Args;
 use keyspace::redis::error::{CommandError, Result};
 use keyspace::redis::reply::Reply;
-use serde::{Deserialize, Serialize};
 
 use super::element::ElementType;
 
@@ -32,7 +31,7 @@ const MISSING: &str = "Expected an argument, but none provided";
 const NOT_A_NUMBER: &str = "Could not convert argument to expected type";
 
 /// The definition of a vector field.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct VectorField {
     pub(super) element: ElementType,
     pub(super) dimensions: Bounded<1, DIMENSIONS_MAX>,
@@ -117,7 +116,7 @@ impl VectorField {
     }
 }
 
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Algorithm {
     Flat,
     Hnsw(Hnsw),
@@ -141,7 +140,7 @@ impl Algorithm {
 
 /// The parameters of a graph (Malkov and Yashunin, "Efficient and robust approximate nearest
 /// neighbor search using Hierarchical Navigable Small World graphs", 2016).
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) struct Hnsw {
     /// `M`.
     pub(super) links: Bounded<2, LINKS_MAX>,
@@ -160,7 +159,7 @@ impl Hnsw {
     };
 }
 
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Metric {
     /// The square of the Euclidean distance.
     L2,
@@ -183,13 +182,16 @@ impl Metric {
 }
 
 /// A number from `MIN` to `MAX`.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
-#[serde(try_from = "usize")]
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) struct Bounded<const MIN: usize, const MAX: usize>(usize);
 
 impl<const MIN: usize, const MAX: usize> Bounded<MIN, MAX> {
     pub(super) fn parse(text: &[u8]) -> Result<Self, String> {
-        parse_count(text)?.try_into()
+        let value = parse_count(text)?;
+        if !(MIN..=MAX).contains(&value) {
+            return Err(format!("Value is outside acceptable bounds ({MIN} to {MAX})"));
+        }
+        Ok(Self(value))
     }
 
     pub(super) fn get(self) -> usize {
@@ -197,20 +199,8 @@ impl<const MIN: usize, const MAX: usize> Bounded<MIN, MAX> {
     }
 }
 
-impl<const MIN: usize, const MAX: usize> TryFrom<usize> for Bounded<MIN, MAX> {
-    type Error = String;
-
-    fn try_from(value: usize) -> Result<Self, String> {
-        if !(MIN..=MAX).contains(&value) {
-            return Err(format!("Value is outside acceptable bounds ({MIN} to {MAX})"));
-        }
-        Ok(Self(value))
-    }
-}
-
 /// How far beyond its radius a range query explores the graph, as a share of the radius.
-#[derive(Clone, Copy, PartialEq, Debug, Serialize, Deserialize)]
-#[serde(try_from = "f64")]
+#[derive(Clone, Copy, PartialEq, Debug)]
 pub(super) struct Epsilon(f64);
 
 /// It is never `NaN`.
@@ -218,22 +208,15 @@ impl Eq for Epsilon {}
 
 impl Epsilon {
     pub(super) fn parse(text: &[u8]) -> Result<Self, String> {
-        number::float(text).ok_or(NOT_A_NUMBER)?.try_into()
-    }
-
-    pub(super) fn widen(self, radius: f64) -> f64 {
-        radius * (1.0 + self.0)
-    }
-}
-
-impl TryFrom<f64> for Epsilon {
-    type Error = String;
-
-    fn try_from(value: f64) -> Result<Self, String> {
+        let value = number::float(text).ok_or(NOT_A_NUMBER)?;
         if !value.is_finite() || value < 0.0 {
             return Err("Value is outside acceptable bounds (finite and not negative)".into());
         }
         Ok(Self(value))
+    }
+
+    pub(super) fn widen(self, radius: f64) -> f64 {
+        radius * (1.0 + self.0)
     }
 }
 

@@ -45,20 +45,6 @@ fn a_bad_definition_is_refused_by_name() {
 }
 
 #[test]
-fn a_stored_definition_keeps_its_encoding_and_its_bounds() {
-    let field = hnsw(ElementType::Bfloat16, 5, Metric::Cosine, "EPSILON 2");
-    let stored = [3, 5, 2, 1, 16, 200, 1, 64, 0, 0, 0, 0, 0, 0, 0, 0x40];
-    assert_eq!(postcard::to_stdvec(&field).unwrap(), stored);
-    assert_eq!(postcard::from_bytes(&stored), Ok(field));
-
-    for (name, offset, byte) in [("DIM", 1, 0), ("M", 4, 1), ("EPSILON", 15, 0xc0)] {
-        let mut corrupt = stored;
-        corrupt[offset] = byte;
-        assert!(postcard::from_bytes::<VectorField>(&corrupt).is_err(), "{name}");
-    }
-}
-
-#[test]
 fn a_bad_query_is_refused() {
     let field = hnsw(ElementType::Float32, 1, Metric::L2, "");
     let error = |blob: &[u8], goal| VectorQuery::new(&field, blob, goal).unwrap_err().into_text();
