@@ -13,9 +13,10 @@
 use std::cell::{Cell, OnceCell};
 use std::sync::atomic::AtomicUsize;
 use std::sync::atomic::Ordering::Relaxed;
+use std::time::{Duration, Instant};
 
 use keyspace::redis::budget::Budget;
-use keyspace::redis::error::{Abort, Result};
+use keyspace::redis::error::Result;
 use parking_lot::{Mutex, MutexGuard, RwLock, RwLockReadGuard, RwLockWriteGuard};
 use usearch::{Index, IndexOptions, MetricKind, ScalarKind};
 
@@ -26,6 +27,8 @@ use super::vector::Vector;
 
 /// The most searches that run in one graph at a time.
 const THREAD_CONTEXTS: usize = 16;
+/// A search scans rather than wait longer for an insertion, which a large `M` and `DIM` make slow.
+const INSERTION_WAIT_MAX: Duration = Duration::from_millis(200);
 /// Vectors with fewer dimensions are not quantized: their links are larger than they are.
 const QUANTIZED_DIMENSIONS_MIN: usize = 33;
 /// Elements are clamped to this magnitude, so that no sum of squares overflows an `f32`.
@@ -159,7 +162,8 @@ impl Graph {
     }
 
     /// Finds about the `count` nearest nodes that `accept` allows, nearest first. Returns `None` if
-    /// it finds fewer, would have to test more than `tests_max` nodes, or `usearch` fails.
+    /// it finds fewer, would have to test more than `tests_max` nodes, the graph stays locked, or
+    /// `usearch` fails.
     pub(super) fn search(
         &self,
         vector: &Vector,
@@ -169,7 +173,7 @@ impl Graph {
         budget: &Budget,
     ) -> Result<Option<Vec<Candidate>>> {
         let point = self.layout.quantize(vector);
-        let (_permit, content) = self.lock_for_search(budget).ok_or(Abort::Timeout)?;
+        let Some((_permit, content)) = self.lock_for_search(budget) else { return Ok(None) };
         let node = |key: u64| content.nodes.get(usize::try_from(key).ok()?).copied();
 
         // A traversal can't be interrupted. But once the predicate accepts every node, it ends
@@ -207,7 +211,7 @@ impl Graph {
         Ok(candidates.collect())
     }
 
-    /// Waits for a permit and for the end of an insertion; `None` at the budget's deadline.
+    /// Waits for a permit and for the end of an insertion; `None` if that takes too long.
     fn lock_for_search(
         &self,
         budget: &Budget,
@@ -219,6 +223,7 @@ impl Graph {
             return Some((free.unwrap_or_else(|| busy().lock()), self.content.read()));
         };
         let permit = free.or_else(|| busy().try_lock_until(deadline))?;
+        let deadline = deadline.min(Instant::now() + INSERTION_WAIT_MAX);
         Some((permit, self.content.try_read_until(deadline)?))
     }
 }
@@ -302,5 +307,30 @@ impl Layout {
             }
             Precision::Float32 => Point::Floats(floats.collect()),
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use bytes::Bytes;
+    use keyspace::redis::args::Args;
+
+    use super::*;
+    use crate::vectors::field::Algorithm;
+
+    #[test]
+    fn a_search_gives_up_on_the_graph_during_a_slow_insertion() {
+        let text = "VECTOR HNSW 6 TYPE UINT8 DIM 1 DISTANCE_METRIC L2";
+        let arguments: Vec<Bytes> = text.split(' ').map(Bytes::from).collect();
+        let field = VectorField::parse(&mut Args::new(&arguments, 0)).unwrap();
+        let Algorithm::Hnsw(hnsw) = field.algorithm else { panic!("{field:?}") };
+        let graph = Graph::new(Layout { field, hnsw }).unwrap();
+        let vector = Vector::from_blob(&field, b"a").unwrap();
+
+        let _insertion = graph.content.write();
+        let deadline = Instant::now() + Duration::from_secs(50);
+        let found = graph.search(&vector, 1, &|_| true, 1, &Budget::until(Some(deadline)));
+        assert!(found.unwrap().is_none());
+        assert!(Instant::now() < deadline);
     }
 }
