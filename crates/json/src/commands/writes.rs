@@ -61,12 +61,14 @@ pub(super) fn mset(db: &mut Keyspace<'_>, args: &mut Args<'_>) -> Result<Reply> 
         db.fetch(&args.key_of(name)?)?;
     }
 
+    let mut has_written_all = true;
     while !args.is_empty() {
         let target = Target::parse(args)?;
         db.budget.step(target.path.as_str().len())?;
-        set_value(db, &target, args.bytes()?, Condition::Always, KeyEvent::JsonMset)?;
+        has_written_all &=
+            set_value(db, &target, args.bytes()?, Condition::Always, KeyEvent::JsonMset)?;
     }
-    Ok(Reply::OK)
+    Ok(if has_written_all { Reply::OK } else { Reply::Nil })
 }
 
 /// Replaces all matches, or else adds a member. Returns whether it has written.
