@@ -19,6 +19,11 @@ use crate::vectors::{InvalidVector, Vector};
 
 /// The most bytes of a document's indexed values, without vectors.
 const INDEXED_BYTES_MAX: usize = 4 * 1024 * 1024;
+/// The indexed values of a document may have this many times its size. Without this bound, a schema
+/// that repeats a value under a thousand names would exhaust the memory of every replica.
+const AMPLIFICATION_MAX: usize = 8;
+/// What each field of the schema adds to that bound, in bytes.
+const ALLOWANCE_BYTES_PER_FIELD: usize = 64;
 /// The most indexed values of a document. Each element of an array is one.
 const VALUES_MAX: usize = 256 * 1024;
 /// The positions between two strings of an array, so that no phrase spans both.
@@ -42,10 +47,17 @@ pub(super) struct Analyzer<'a> {
     last_text_field: Option<u16>,
     values: usize,
     bytes: usize,
+    /// The size of the stored value.
+    stored_bytes: usize,
 }
 
 impl<'a> Analyzer<'a> {
-    pub(super) fn new(schema: &'a Schema, words: Words, budget: &'a Budget) -> Self {
+    pub(super) fn new(
+        schema: &'a Schema,
+        stored_bytes: usize,
+        words: Words,
+        budget: &'a Budget,
+    ) -> Self {
         let vectors =
             schema.fields.iter().filter(|field| matches!(field.kind, FieldType::Vector(_)));
         Self {
@@ -58,6 +70,7 @@ impl<'a> Analyzer<'a> {
             last_text_field: None,
             values: 0,
             bytes: 0,
+            stored_bytes,
         }
     }
 
@@ -168,6 +181,13 @@ impl<'a> Analyzer<'a> {
         if self.values > VALUES_MAX || self.bytes > INDEXED_BYTES_MAX {
             let mebibytes = INDEXED_BYTES_MAX >> 20;
             let why = format!("a document can index {VALUES_MAX} values, with {mebibytes} MiB");
+            return Err(invalid(field, why));
+        }
+
+        // Each value counts one more byte, because an empty one takes memory, too.
+        let allowance = ALLOWANCE_BYTES_PER_FIELD * self.schema.fields.len();
+        if self.bytes + self.values > AMPLIFICATION_MAX * self.stored_bytes + allowance {
+            let why = format!("a document can index at most {AMPLIFICATION_MAX} times its size");
             return Err(invalid(field, why));
         }
 

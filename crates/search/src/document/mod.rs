@@ -156,7 +156,7 @@ fn analyze(
     let score = read(schema.score_field.as_ref())?.and_then(|text| number::float(&text));
     let score = score.filter(|score| score.is_finite()).unwrap_or(schema.score);
 
-    let mut analyzer = Analyzer::new(schema, words, budget);
+    let mut analyzer = Analyzer::new(schema, item.value.data.len(), words, budget);
     analyzer.add_fields(&content)?;
     let (length, top_frequency) = analyzer.count_words();
     analyzer.add_stems(language.unwrap_or(schema.language))?;

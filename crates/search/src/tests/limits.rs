@@ -81,6 +81,16 @@ fn schemas_documents_and_replies_are_bounded() {
 }
 
 #[test]
+fn a_schema_cannot_multiply_a_document() {
+    let failures = |copies: usize| {
+        let schema = format!("SCHEMA {}", numbered(copies, |n| format!("f AS f{n} TAG")));
+        let [shard] = indexed(&schema, &format!("k f {}", "x".repeat(4000)));
+        shard.index.stats().failures
+    };
+    assert_eq!([8, 9].map(failures), [0, 1]);
+}
+
+#[test]
 fn a_corrupt_result_of_a_shard_causes_no_panic() {
     let shop = shop();
     for command in ["FT.SEARCH i * SORTBY n", "FT.INFO i", "FT.TAGVALS i tag"] {
