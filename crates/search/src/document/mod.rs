@@ -170,11 +170,13 @@ fn passes_filter(schema: &Schema, key: &Key, content: &Content, budget: &Budget)
     let Some(filter) = &schema.filter else { return Ok(true) };
 
     let mut values = Vec::new();
-    for name in filter.expression.properties() {
+    for property in &filter.properties {
+        let name = &property.text;
+        budget.step(name.len())?;
         values.push(match schema.field(name) {
             Some(field) => content.get(&field.identifier, budget)?.map(|text| field.value(text)),
             None if name == "__key" => Some(Value::Text(names::name(key).1)),
-            None => content.get(&Identifier::requested(name, schema.on)?, budget)?.map(Value::Text),
+            None => content.get(property, budget)?.map(Value::Text),
         });
     }
     filter.expression.matches(&values, budget)

@@ -58,6 +58,19 @@ pub(crate) struct Schema {
 pub(crate) struct Filter {
     text: Bytes,
     pub expression: Expression,
+    /// One for each property of the expression.
+    pub properties: Vec<Identifier>,
+}
+
+impl Filter {
+    fn parse(text: &Bytes, on: KeyType) -> Result<Self> {
+        let expression = Expression::parse(text)?;
+        let mut properties = Vec::new();
+        for property in expression.properties() {
+            properties.push(Identifier::requested(property, on)?);
+        }
+        Ok(Self { text: text.clone(), expression, properties })
+    }
 }
 
 impl PartialEq for Filter {
@@ -70,6 +83,7 @@ impl Schema {
     /// Consumes the arguments after the name of the index.
     fn parse(args: &mut Args<'_>) -> Result<Self> {
         let mut schema = Self { score: 1.0, ..Self::default() };
+        let mut filter = None;
         let mut language_field = None;
         let mut score_field = None;
         loop {
@@ -84,10 +98,7 @@ impl Schema {
                     let prefixes = next_list(&option, args)?.iter().map(|prefix| name(prefix));
                     schema.prefixes = prefixes.collect::<Result<_>>()?;
                 }
-                "FILTER" => {
-                    let text = next(&option, args)?.clone();
-                    schema.filter = Some(Filter { expression: Expression::parse(&text)?, text });
-                }
+                "FILTER" => filter = Some(next(&option, args)?),
                 "LANGUAGE" => schema.language = Language::parse(next(&option, args)?)?,
                 "LANGUAGE_FIELD" => language_field = Some(next(&option, args)?),
                 "SCORE" => schema.score = number_in(&option, next(&option, args)?, 0.0..=1.0)?,
@@ -116,6 +127,7 @@ impl Schema {
             schema.prefixes.push(String::new());
         }
 
+        schema.filter = filter.map(|text| Filter::parse(text, schema.on)).transpose()?;
         let identifier = |text: &Bytes| Identifier::new(text, schema.on);
         schema.language_field = language_field.map(identifier).transpose()?;
         schema.score_field = score_field.map(identifier).transpose()?;

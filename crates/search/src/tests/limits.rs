@@ -91,6 +91,18 @@ fn a_schema_cannot_multiply_a_document() {
 }
 
 #[test]
+fn the_properties_of_a_filter_are_validated_and_charged() {
+    let error = define(r"FILTER @\$\[ ON JSON SCHEMA $.n NUMERIC").unwrap_err();
+    assert!(error.into_text().contains("expected a selector"));
+
+    let unused = numbered(200, |n| format!("+ @p{n}"));
+    let definition = define(&format!("FILTER `0 && (0 {unused})` SCHEMA n NUMERIC")).unwrap();
+    let hash = item(&split(b"n 1")).unwrap();
+    let contains = definition.contains(&key("k"), &hash, 0, &Budget::of_steps(100));
+    assert_eq!(contains, Err(Abort::Timeout.into()));
+}
+
+#[test]
 fn a_corrupt_result_of_a_shard_causes_no_panic() {
     let shop = shop();
     for command in ["FT.SEARCH i * SORTBY n", "FT.INFO i", "FT.TAGVALS i tag"] {
