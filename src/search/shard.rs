@@ -120,8 +120,9 @@ async fn answer_query(
     }
 
     // From here on, every state of the replica has all the writes that the search must see.
+    let wait_max = request.timeout().unwrap_or(WAIT_MAX).min(WAIT_MAX);
     let parsed = Arc::new(ParsedQuery { definition, request, is_only_group: search.is_only_group });
-    let wait_until = Deadline::after(WAIT_MAX.min(deadline.left() / 2));
+    let wait_until = Deadline::after(wait_max.min(deadline.left() / 2));
     let signals = replica.state.indexer();
     let mut steps = 0;
     loop {
@@ -135,7 +136,8 @@ async fn answer_query(
 
         signals.work.notify_one();
         if wait_until.has_passed() || within(wait_until, progress).await.is_err() {
-            return Ok(SearchReply::Loading);
+            // An indexer with slow steps must not starve a search that can do without it.
+            return attempt(replica, &parsed, UNINDEXED_BYTES_MAX, deadline).await;
         }
         steps += 1;
     }

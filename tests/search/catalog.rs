@@ -1,8 +1,9 @@
 //! The lifetime of indexes and aliases.
 
 use crate::archive::start_node;
+use crate::common::until::until;
 use crate::common::world::World;
-use crate::search::client::{Client, IN_SCRIPT, NOTHING, sorted};
+use crate::search::client::{Client, IN_SCRIPT, NOTHING, command, sorted};
 
 #[tokio::test]
 async fn dropping_an_index_deletes_only_its_documents_and_only_on_request() {
@@ -97,4 +98,23 @@ async fn a_change_of_an_alias_holds_at_once_at_every_node() {
     writer.run("FT.DROPINDEX old");
     writer.run("FT.CREATE old SCHEMA color TAG");
     reader.assert_no_index("live");
+}
+
+#[tokio::test]
+async fn a_search_stops_waiting_for_a_build_at_its_timeout() {
+    let mut world = World::new();
+    let node = start_node(&mut world, "--shards 1").await;
+    let mut client = Client::new(&node.url);
+    client.run_all((0..40_000).map(|number| format!("HSET doc:{number} size {number}")));
+
+    until("a search arrives during a build", async || {
+        client.run("FT.CREATE docs SCHEMA size NUMERIC");
+        let reply = client.send(&command("FT.SEARCH docs * LIMIT 0 0 TIMEOUT 1"));
+        client.run("FT.DROPINDEX docs");
+        match reply {
+            Err(error) if error.contains("being built") => Ok(()),
+            other => Err(format!("{other:?}")),
+        }
+    })
+    .await;
 }
