@@ -77,16 +77,18 @@ pub(super) fn bytes_per_key(definition: &Definition, map: &Map) -> usize {
 
     let mut documents = 0;
     let mut value_bytes = 0;
+    let mut measured_bytes = 0;
     for rank in ranks.into_iter().flatten().step_by(stride) {
         let Some(stored) = map.range(rank..usize::MAX).next() else { continue };
         let budget = Budget::of_steps(SAMPLE_STEPS_MAX);
-        let is_document = contain(|| definition.contains(&stored.key, &stored.item(), 0, &budget));
-        if is_document.unwrap_or(true) {
+        let measured = contain(|| definition.measure_bytes(&stored.key, &stored.item(), &budget));
+        if let Some(bytes) = measured.unwrap_or(Some(0)) {
+            measured_bytes += bytes;
             documents += 1;
             value_bytes += stored.header.bytes;
         }
     }
 
     let samples = keys.div_ceil(stride);
-    definition.estimate_bytes(documents, value_bytes) / samples.max(1)
+    definition.estimate_bytes(documents, value_bytes).max(measured_bytes) / samples.max(1)
 }

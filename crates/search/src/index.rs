@@ -23,6 +23,7 @@ use keyspace::TimestampMs;
 use keyspace::item::Item;
 use keyspace::key::Key;
 use keyspace::redis::budget::Budget;
+use keyspace::redis::error::Result;
 use keyspace::tree::{Records, Tree};
 
 use crate::document::terms::{self, Term};
@@ -188,11 +189,9 @@ impl Index {
     /// About the memory that deleting a key frees in the index, once the graphs are rebuilt.
     pub fn bytes_of(&self, key: &Key) -> usize {
         let Some(number) = self.number_of(key) else { return 0 };
-        let packed = self.packed_record(number);
-        let postings = Record::new(packed).terms().map(|term| term.len() + POSTING_OVERHEAD_BYTES);
         let vectors = self.vectors.iter().filter(|vectors| vectors.get(number).is_some());
-        let shares: usize = postings.chain(vectors.map(Vectors::bytes_per_vector)).sum();
-        key.as_bytes().len() + packed.len() + shares
+        let shares: usize = vectors.map(Vectors::bytes_per_vector).sum();
+        key.as_bytes().len() + bytes_with_postings(self.packed_record(number)) + shares
     }
 
     pub(crate) fn key_bytes(&self) -> usize {
@@ -326,6 +325,15 @@ impl Index {
     }
 }
 
+impl Definition {
+    /// About the memory for the tags, numbers and points of an item; `None` if it is no document.
+    /// [`Definition::estimate_bytes`] can't know how many of them a field has.
+    pub fn measure_bytes(&self, key: &Key, item: &Item, budget: &Budget) -> Result<Option<usize>> {
+        let analysis = self.analyze(key, item, BEGINNING, Words::Skipped, budget)?;
+        Ok(analysis.valid().map(|analyzed| bytes_with_postings(&analyzed.record)))
+    }
+}
+
 /// An iterator over pairs of a term and a document number, in that order.
 pub(crate) struct Postings<'a> {
     tree: &'a Tree,
@@ -354,6 +362,12 @@ impl<'a> Iterator for Postings<'a> {
         let (term, number) = self.records.next()?.name.split_last_chunk()?;
         Some((term, u32::from_be_bytes(*number)))
     }
+}
+
+/// About the memory of a packed record and its postings.
+fn bytes_with_postings(packed: &[u8]) -> usize {
+    let postings = Record::new(packed).terms().map(|term| term.len() + POSTING_OVERHEAD_BYTES);
+    packed.len() + postings.sum::<usize>()
 }
 
 /// The terms that only the first record has.

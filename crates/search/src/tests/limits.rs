@@ -103,6 +103,21 @@ fn the_properties_of_a_filter_are_validated_and_charged() {
 }
 
 #[test]
+fn nested_weights_leave_a_score_finite() {
+    let query = format!("`{}shoe{}`", "(".repeat(60), ")=>{$weight:1e6}".repeat(60));
+    assert!(search(&shop(), &query).unwrap().hits[0].score.is_finite());
+}
+
+#[test]
+fn the_measured_memory_of_a_document_includes_all_its_tags() {
+    let tags = numbered(1000, |n| format!("{n},"));
+    let hash = item(&["f".into(), tags.into()]).unwrap();
+    let definition = define("SCHEMA f TAG").unwrap();
+    let measured = definition.measure_bytes(&key("k"), &hash, &unlimited()).unwrap().unwrap();
+    assert!(measured > 20_000, "{measured}");
+}
+
+#[test]
 fn a_corrupt_result_of_a_shard_causes_no_panic() {
     let shop = shop();
     for command in ["FT.SEARCH i * SORTBY n", "FT.INFO i", "FT.TAGVALS i tag"] {
