@@ -38,6 +38,7 @@ use crate::search::catalog::CatalogCache;
 use crate::search::changes::{Admission, change_catalog, delete_documents};
 use crate::search::contain;
 use crate::search::rights::check_index;
+use crate::search::transactions::index_has_changed;
 use crate::store::threads::on_thread;
 
 /// The most searches of a coordinator at a time. Each holds the results of all groups.
@@ -309,11 +310,19 @@ impl ClusterSearch {
         edit(&mut Catalog::clone(&current))?;
         let Some(definition) = current.affected(&change).into_iter().next() else { return Ok(()) };
 
+        // The name may stand for another index by the time the documents are deleted.
+        let id = definition.id();
+        let remove = |catalog: &mut Catalog| -> Result<bool, SearchError> {
+            catalog.get(id).ok_or_else(index_has_changed)?;
+            catalog.retain(&|index| index.id() != id);
+            Ok(true)
+        };
+
         // The index goes last, so that the client can repeat the command after an error.
         let dropped = async {
             self.delete_all_documents(searcher, command, &definition).await?;
             let deadline = searcher.deadline.restarted();
-            change_catalog(coordinator, cache, &edit, Admission::Unchecked, deadline).await
+            change_catalog(coordinator, cache, &remove, Admission::Unchecked, deadline).await
         };
         dropped.await.map(drop).map_err(|error| {
             let reason = CommandError::from(error).into_text();

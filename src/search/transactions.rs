@@ -76,9 +76,7 @@ fn drop_document(db: &mut Keyspace<'_>, args: &mut Args<'_>) -> Result<Reply> {
     let key = args.key()?;
     let id = IndexId(args.integer()?.cast_unsigned());
     let catalog = catalog_of(state_of(db)?)?;
-    let Some(definition) = catalog.get(id) else {
-        return Err(CommandError::error("the index was dropped or altered meanwhile"));
-    };
+    let definition = catalog.get(id).ok_or_else(index_has_changed)?;
 
     let is_document = match db.fetch(&key)? {
         Some(item) => definition.contains(&key, &item, db.now(), &db.budget)?,
@@ -86,6 +84,11 @@ fn drop_document(db: &mut Keyspace<'_>, args: &mut Args<'_>) -> Result<Reply> {
     };
     let is_deleted = is_document && db.delete(&key, KeyEvent::Del)?;
     Ok(Reply::Integer(is_deleted.into()))
+}
+
+/// The error of `FT.DROPINDEX DD` if the id of its index has left the catalog.
+pub(super) fn index_has_changed() -> CommandError {
+    CommandError::error("the index was dropped or altered meanwhile")
 }
 
 /// Fails in a cross-shard transaction, which runs the command at the coordinator.

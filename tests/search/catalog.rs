@@ -118,3 +118,28 @@ async fn a_search_stops_waiting_for_a_build_at_its_timeout() {
     })
     .await;
 }
+
+#[tokio::test]
+async fn an_alias_that_moves_while_documents_are_dropped_keeps_its_new_index() {
+    const KEYS: usize = 10_000;
+    let mut world = World::new();
+    let node = start_node(&mut world, "--shards 1").await;
+    let mut client = Client::new(&node.url);
+    for name in ["old", "new"] {
+        client.run(&format!("FT.CREATE {name} PREFIX 1 {name}: SCHEMA size NUMERIC"));
+    }
+    client.run("FT.ALIASADD live old");
+    client.run_all((0..KEYS).map(|number| format!("HSET old:{number} size 1")));
+
+    let mut other = Client::new(&node.url);
+    let dropping = tokio::task::spawn_blocking(move || other.run("FT.DROPINDEX live DD"));
+    until("the deletion has begun", async || {
+        let keys: usize = client.call("DBSIZE");
+        if keys < KEYS { Ok(()) } else { Err(keys.to_string()) }
+    })
+    .await;
+    client.run("FT.ALIASUPDATE live new");
+
+    dropping.await.expect("dropped");
+    assert_eq!(client.indexes(), ["new"]);
+}
