@@ -9,5 +9,6 @@ mod failures;
 mod freshness;
 mod hostile;
 mod memory;
+mod nodes;
 mod rights;
 mod shards;
