@@ -171,7 +171,7 @@ fn only_a_backlog_of_covered_writes_delays_writes() {
     let shared = fixture.shared.clone();
     let flood = |prefix: &str| {
         shared.change(|state| {
-            for number in 0..BACKLOG_BYTES_MAX / weight(0) {
+            for number in 0..BACKLOG_BYTES_MAX / weight(None) {
                 write(state, &format!("{prefix}{number}"), Some("red".into()));
             }
         });
@@ -193,4 +193,21 @@ fn only_a_backlog_of_covered_writes_delays_writes() {
     fixture.catch_up();
     assert!(!shared.indexer().is_behind());
     assert!(shared.read(|state| state.map.indexing().is_none()));
+}
+
+#[test]
+fn large_values_that_are_no_documents_delay_neither_writes_nor_searches() {
+    let mut fixture = Fixture::new();
+    fixture.apply(Event::Toggle("a".into()));
+    fixture.catch_up();
+
+    let value = Value::bytes(vec![0; BACKLOG_BYTES_MAX / 16]);
+    let item = Item { value, ts: 0, version: 1, expires: Expiry::NEVER };
+    for number in 0..40 {
+        let key = Key::new(format!("a{number}")).unwrap();
+        fixture.shared.change(|state| state.map.insert(&key, item.clone()));
+    }
+
+    assert!(!fixture.shared.indexer().is_behind());
+    fixture.check(UNINDEXED_BYTES_MAX);
 }

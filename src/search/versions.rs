@@ -163,7 +163,7 @@ impl IndexVersion {
     /// The unindexed keys, possibly with duplicates; `None` if they [weigh](weight) more than
     /// `bytes_max`.
     pub(super) fn unindexed(&self, map: &Map, bytes_max: usize) -> Option<Vec<Key>> {
-        if self.backlog(map) > bytes_max / weight(0) {
+        if self.backlog(map) > bytes_max / weight(None) {
             return None;
         }
 
@@ -179,8 +179,8 @@ impl IndexVersion {
             }
         }
 
-        let sizes = keys.iter().map(|key| map.header(key).map_or(0, |header| header.bytes));
-        let bytes: usize = sizes.map(weight).sum();
+        let values = keys.iter().map(|key| map.get(key).map(|item| item.value));
+        let bytes: usize = values.map(|value| weight(value.as_ref())).sum();
         if bytes <= bytes_max { Some(keys) } else { None }
     }
 }

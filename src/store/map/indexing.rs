@@ -22,6 +22,7 @@ use std::sync::Arc;
 use keyspace::tree::Tree;
 use sagedb_types::key::Key;
 use sagedb_types::kv::scan::Span;
+use sagedb_types::value::{Value, ValueKind};
 
 use super::{Map, key_of};
 
@@ -65,9 +66,18 @@ struct Mark {
     weight: usize,
 }
 
-/// The work of indexing a key whose value has this size, in bytes.
-pub(crate) fn weight(value_bytes: usize) -> usize {
-    KEY_WEIGHT_BYTES + value_bytes.min(VALUE_WEIGHT_BYTES_MAX)
+/// The work of indexing a key with this value, in bytes. No index reads a list, for example.
+pub(crate) fn weight(value: Option<&Value>) -> usize {
+    match value {
+        Some(value) if may_be_document(value) => {
+            KEY_WEIGHT_BYTES + value.data.len().min(VALUE_WEIGHT_BYTES_MAX)
+        }
+        _ => KEY_WEIGHT_BYTES,
+    }
+}
+
+fn may_be_document(value: &Value) -> bool {
+    value.kind == ValueKind::Json || value.as_hash().is_some() || value.as_document().is_some()
 }
 
 impl Map {
@@ -115,15 +125,15 @@ impl Map {
     pub(crate) fn remove_indexes(&mut self) {
         self.indexing = None;
     }
+}
 
-    /// Records a change of a key, whose value now has this size.
-    #[inline]
-    pub(super) fn mark_dirty(&mut self, key: &Key, value_bytes: usize) {
-        if let Some(indexing) = &mut self.indexing
-            && indexing.covers(key)
-        {
-            Arc::make_mut(indexing).mark(key, weight(value_bytes));
-        }
+/// Records that a key has a new value, or none.
+#[inline]
+pub(super) fn mark_dirty(indexing: &mut Option<Arc<Indexing>>, key: &Key, value: Option<&Value>) {
+    if let Some(indexing) = indexing
+        && indexing.covers(key)
+    {
+        Arc::make_mut(indexing).mark(key, weight(value));
     }
 }
 

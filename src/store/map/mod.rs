@@ -22,7 +22,7 @@ use sagedb_types::key::Key;
 use sagedb_types::kv::scan::Span;
 
 use crate::store::digest::{HashSum, item_hash};
-use crate::store::map::indexing::Indexing;
+use crate::store::map::indexing::{Indexing, mark_dirty};
 
 /// The memory of a large item besides its key and value, in bytes.
 const LARGE_OVERHEAD_BYTES: usize = 192;
@@ -267,6 +267,7 @@ impl Map {
     /// the key's record.
     fn add(&mut self, key: &Key, old: Option<ItemHeader>, item: Item, is_large: bool) {
         self.account(key, old, Some(item.header()));
+        mark_dirty(&mut self.indexing, key, Some(&item.value));
         if is_large {
             self.large_hash.add(item_hash(key, &item));
             self.large_memory += large_memory(key, &item);
@@ -303,15 +304,14 @@ impl Map {
         reindex(&mut self.field_expiries, key, old_expiry, first_field_expiry(key, item));
         self.large_hash.add(item_hash(key, item));
         self.large_memory += large_memory(key, item);
-        let value_bytes = item.value.data.len();
-        self.bytes += value_bytes as u64;
+        self.bytes += item.value.data.len() as u64;
+        mark_dirty(&mut self.indexing, key, Some(&item.value));
 
         // An item that has become small moves into its record.
         if item.pack().is_some() {
             let small = item.clone();
             self.insert(key, small);
         }
-        self.mark_dirty(key, value_bytes);
         Some(result)
     }
 
@@ -327,6 +327,7 @@ impl Map {
             None => None,
         };
         self.account(key, old, None);
+        mark_dirty(&mut self.indexing, key, None);
     }
 
     /// Removes a large item, but not its record.
@@ -338,10 +339,8 @@ impl Map {
         Some(old.header())
     }
 
-    /// Updates the size, the index of expiries, and the dirty keys.
+    /// Updates the size and the index of expiries.
     fn account(&mut self, key: &Key, old: Option<ItemHeader>, new: Option<ItemHeader>) {
-        self.mark_dirty(key, new.map_or(0, |header| header.bytes));
-
         let bytes = |header: Option<ItemHeader>| {
             header.map_or(0, |header| key.as_bytes().len() + header.bytes)
         };
