@@ -48,7 +48,7 @@ pub fn commands(script: &[u8]) -> usize {
                 execute(&request, &[shard], &budget())?.into_reply(Protocol::Resp3, &budget())
             });
             if let [Ok(lagging), Ok(current)] = replies {
-                // Sums of an aggregation round differently in another order. A score can be `NaN`.
+                // Sums of an aggregation round differently in another order.
                 if command == "FT.SEARCH" {
                     assert_eq!(format!("{lagging:?}"), format!("{current:?}"));
                 }

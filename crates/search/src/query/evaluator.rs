@@ -13,6 +13,9 @@ use crate::document::terms::Dictionary;
 use crate::document::{Document, Occurrence};
 use crate::schema::Schema;
 
+/// Nested weights must not overflow a score, because a factor of 0 would then make it `NaN`.
+const WEIGHTED_SCORE_MAX: f64 = 1e300;
+
 /// Collects the positions of the words that have matched, if an enclosing clause needs them.
 type Positions<'a> = Option<&'a mut Vec<u32>>;
 
@@ -78,7 +81,8 @@ impl Evaluator<'_> {
             Node::Optional(_) if self.scoring.is_none() => Some(0.0),
             Node::Optional(child) => self.evaluate(child, document, None)?.or(Some(0.0)),
             Node::Weighted(weight, child) => {
-                self.evaluate(child, document, positions)?.map(|score| weight * score)
+                let score = self.evaluate(child, document, positions)?;
+                score.map(|score| WEIGHTED_SCORE_MAX.min(weight * score))
             }
         })
     }
