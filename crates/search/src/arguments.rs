@@ -43,7 +43,8 @@ pub(crate) fn next_count(clause: &str, args: &mut Args<'_>) -> Result<usize> {
 #[expect(clippy::cast_possible_truncation, clippy::cast_sign_loss, reason = "the cast saturates")]
 pub(crate) fn count(clause: &str, argument: &[u8]) -> Result<usize> {
     match number::float(argument) {
-        Some(number) if number < 0.0 => Err(out_of_bounds(clause)),
+        // As in Redis, a count must fit into an `i64`.
+        Some(number) if number < 0.0 || number > 2_f64.powi(63) => Err(out_of_bounds(clause)),
         Some(number) if number.fract() == 0.0 => Ok(number as usize),
         _ => Err(bad_arguments(clause, "Could not convert argument to expected type")),
     }
