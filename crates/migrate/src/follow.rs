@@ -161,6 +161,10 @@ pub(super) async fn replay(
             b"flushall" | b"flushdb" | b"function" | b"script" => {
                 let is_partial = name.starts_with(b"flush") && !source.slots.is_empty();
                 ensure!(!is_partial, "a primary of the cluster was flushed; {RESTART}");
+                if name.starts_with(b"flush") {
+                    let only = (name == b"flushdb").then_some(replay.at.database);
+                    index_mode.check_flush(replay.importer.target, only).await?;
+                }
                 counters.writes.fetch_add(1, Relaxed);
                 replay.execute(args).await?;
             }

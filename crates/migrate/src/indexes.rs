@@ -8,8 +8,9 @@
 
 use std::collections::BTreeSet;
 
-use anyhow::{Context, anyhow};
+use anyhow::{Context, anyhow, ensure};
 use bytes::Bytes;
+use keyspace::redis::names;
 use keyspace::redis::reply::Reply;
 use sagedb_search::create_command_from_info;
 
@@ -67,6 +68,35 @@ impl IndexMode {
             // Proxies have their own texts for an unknown command.
             Err(_) => Ok(None),
         }
+    }
+
+    /// Fails if a flush of one database, or of all, would drop indexes that are to be ignored.
+    pub(super) async fn check_flush(
+        self,
+        target: &MigrationTarget,
+        only: Option<u8>,
+    ) -> anyhow::Result<()> {
+        if self == Self::Copy {
+            return Ok(());
+        }
+
+        let mut connection = target.connect(0).await?;
+        for database in only.unwrap_or(0)..=only.unwrap_or(u8::MAX) {
+            let number = Bytes::from(database.to_string());
+            if names::database(&number).is_err() {
+                break;
+            }
+
+            connection.call(&[Bytes::from("SELECT"), number]).await?;
+            let own =
+                list(&mut connection).await.context("can't list the search indexes of SageDB")?;
+            ensure!(
+                own.is_empty(),
+                "the migration must flush database {database} of SageDB, which would drop its \
+                 search indexes; drop them, run the command again, and then create them again"
+            );
+        }
+        Ok(())
     }
 
     /// Describes each index that only one side has.

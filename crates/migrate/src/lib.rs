@@ -169,6 +169,10 @@ impl Migration {
 
     /// Fails if the indexes can't be copied. Otherwise says what their copies will lack.
     async fn check_indexes(&self, deletes: bool) -> anyhow::Result<()> {
+        if deletes {
+            self.index_mode.check_flush(&self.target, None).await?;
+        }
+
         let mut has_indexes = false;
         for (source, _) in &self.sources {
             has_indexes |= !self.index_mode.read(source).await?.is_empty();

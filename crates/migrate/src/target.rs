@@ -177,7 +177,7 @@ impl MigrationTarget {
 
 /// Applies the writes of one source.
 pub(super) struct Importer<'a> {
-    target: &'a MigrationTarget,
+    pub(super) target: &'a MigrationTarget,
     name: &'a str,
     checkpoint: String,
     connection: Option<RespClient>,

@@ -129,7 +129,13 @@ async fn an_index_that_cannot_be_copied_stops_a_migration_before_any_effect() {
     world.sage(&new.url, &restart).await.refused(&["index \"zone\"", "GEOSHAPE"]);
     assert_eq!(target.call("KEYS *"), "[kept]");
 
-    world.sage(&new.url, &["migrate", &url, "--restart", "--without-indexes"]).await.exited(0);
+    // The target's own indexes are never dropped silently.
+    let only_keys = ["migrate", &url, "--restart", "--without-indexes"];
+    world.sage(&new.url, &only_keys).await.refused(&["would drop its search indexes"]);
+    assert_eq!([target.call("FT._LIST"), target.call("KEYS *")], ["[user]", "[kept]"]);
+    assert_eq!(target.call("FT.DROPINDEX user"), "OK");
+
+    world.sage(&new.url, &only_keys).await.exited(0);
     assert_eq!([target.call("FT._LIST"), target.call("HGET user:1 city")], ["[]", "Oslo"]);
 
     // Without `PSYNC`, indexes are copied, too.
