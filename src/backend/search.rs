@@ -41,6 +41,15 @@ pub trait Search: Send + Sync {
         protocol: Protocol,
     ) -> Result<Reply, SearchError>;
 
+    /// Executes `FT.CURSOR` for another node. A read changes the id of the cursor, so that a client
+    /// can't continue after a page that was lost on its way.
+    async fn forwarded_cursor(
+        &self,
+        searcher: Searcher<'_>,
+        args: &[Bytes],
+        protocol: Protocol,
+    ) -> Result<Reply, SearchError>;
+
     /// Drops the indexes of one database or of all. Returns whether there were any.
     async fn drop_indexes(
         &self,

@@ -81,7 +81,7 @@ impl<K: RedisKv> RespServer<K> {
                     deadline: Deadline::after(REQUEST_TIMEOUT_DEFAULT),
                 };
                 let protocol = if is_resp3 { Protocol::Resp3 } else { Protocol::Resp2 };
-                let result = search.command(searcher, &command.args, protocol).await;
+                let result = search.forwarded_cursor(searcher, &command.args, protocol).await;
                 ClientsReply::Cursor(result.ok())
             }
             ClientsRequest::FlushScripts => {

@@ -69,6 +69,13 @@ struct Query<'a> {
     args: &'a [Bytes],
 }
 
+/// What a read does to the id of a cursor.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum CursorId {
+    Kept,
+    Changed,
+}
+
 /// What the groups have replied together.
 enum Gathered {
     Done(Vec<Bytes>),
@@ -151,9 +158,21 @@ impl Search for ClusterSearch {
                 let names = self.indexes(searcher).await?;
                 Ok(Reply::Set(names.into_iter().map(Reply::bulk).collect()))
             }
-            "ft.cursor" => self.cursor(searcher, args, protocol).await,
+            "ft.cursor" => self.cursor(searcher, args, protocol, CursorId::Kept).await,
             name => Box::pin(self.change(searcher, name, args)).await.map(|()| Reply::OK),
         }
+    }
+
+    async fn forwarded_cursor(
+        &self,
+        searcher: Searcher<'_>,
+        args: &[Bytes],
+        protocol: Protocol,
+    ) -> Result<Reply, SearchError> {
+        if args.len() < 2 {
+            return Err(CommandError::syntax().into());
+        }
+        self.cursor(searcher, args, protocol, CursorId::Changed).await
     }
 
     async fn drop_indexes(
@@ -259,6 +278,7 @@ impl ClusterSearch {
         searcher: Searcher<'_>,
         args: &[Bytes],
         protocol: Protocol,
+        id: CursorId,
     ) -> Result<Reply, SearchError> {
         let mut rest = Args::new(args, searcher.database);
         let is_read = rest.option("read");
@@ -275,7 +295,12 @@ impl ClusterSearch {
         let reply = contain(|| {
             let mut cursors = self.cursors.lock();
             if is_read {
-                cursors.read(&owner, &mut rest, protocol, host::now(), &Budget::until(None))
+                let budget = Budget::until(None);
+                let mut page = cursors.read(&owner, &mut rest, protocol, host::now(), &budget)?;
+                if id == CursorId::Changed {
+                    cursors.renumber(&mut page);
+                }
+                Ok(page)
             } else {
                 cursors.delete(&owner, &mut rest, host::now())
             }

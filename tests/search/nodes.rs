@@ -19,14 +19,18 @@ async fn a_cursor_is_read_and_deleted_through_another_node() {
     first.run_all((0..5).map(|size| format!("HSET doc:{size} size {size}")));
 
     // A node skips another one until that has answered a probe in time.
-    let (page, cursor) = until("the second node finds a cursor", async || {
+    let (old, (page, cursor)) = until("the second node finds a cursor", async || {
         let open = "FT.AGGREGATE docs * SORTBY 2 @size ASC WITHCURSOR COUNT 1";
         let (_, cursor): (Value, u64) = first.call(open);
         let read = command(&format!("FT.CURSOR READ docs {cursor}"));
-        read.query::<(Value, u64)>(&mut second.connection).map_err(|error| error.to_string())
+        let reply = read.query::<(Value, u64)>(&mut second.connection);
+        reply.map(|reply| (cursor, reply)).map_err(|error| error.to_string())
     })
     .await;
     assert_eq!(rows(page), ["size 1"]);
+
+    // A client that has missed that reply can't skip its page.
+    first.assert_refused(&format!("FT.CURSOR READ docs {old}"), "Cursor not found");
 
     let read = format!("FT.CURSOR READ docs {cursor}");
     assert_eq!(rows(first.call::<(Value, u64)>(&read).0), ["size 2"]);

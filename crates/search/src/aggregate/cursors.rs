@@ -141,6 +141,19 @@ impl Cursors {
         Ok(reply(page, id))
     }
 
+    /// Gives the cursor in a reply of [`Cursors::read`] a new id. If that reply is lost, the next
+    /// read fails instead of skipping a page.
+    pub fn renumber(&mut self, reply: &mut Reply) {
+        if let Reply::Array(parts) = reply
+            && let [_, Reply::Integer(id)] = &mut parts[..]
+            && let Some(cursor) = self.open.remove(&id.cast_unsigned())
+        {
+            self.last_id = self.last_id % ID_MAX + 1;
+            self.open.insert(self.last_id, cursor);
+            *id = self.last_id.cast_signed();
+        }
+    }
+
     /// `FT.CURSOR DEL`, with the argument after the index: `id`.
     pub fn delete(&mut self, owner: &Owner, args: &mut Args<'_>, now: Instant) -> Result<Reply> {
         let id = parse_id(args)?;
