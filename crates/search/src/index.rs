@@ -31,8 +31,6 @@ use crate::document::{Analysis, Analyzed, Document, Origin, Record, Words};
 use crate::schema::{Definition, FieldType};
 use crate::vectors::{GraphPolicy, Vectors};
 
-/// The most steps for the analysis of one document. A path such as `$..*..*..*` can exceed them.
-const ANALYSIS_STEPS_MAX: usize = 64 * 1024 * 1024;
 /// A time at which nothing has expired.
 const BEGINNING: TimestampMs = 0;
 /// What a posting takes besides its term, in bytes.
@@ -131,9 +129,7 @@ impl Index {
         }
 
         let analysis = item.map_or(Analysis::Excluded, |item| {
-            let budget = Budget::of_steps(ANALYSIS_STEPS_MAX);
-            let analysis = self.definition.analyze(key, item, BEGINNING, Words::Needed, &budget);
-            analysis.unwrap_or_else(|_| Analysis::Invalid("its paths take too long".into()))
+            self.definition.analyze_for_index(key, item, BEGINNING)
         });
         match &analysis {
             Analysis::Invalid(why) => self.failures.insert(key.as_bytes(), why.as_bytes()),

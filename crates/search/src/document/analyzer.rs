@@ -74,7 +74,8 @@ impl<'a> Analyzer<'a> {
         }
     }
 
-    pub(super) fn add_fields(&mut self, content: &Content) -> Result<()> {
+    /// Reading JSON is charged to `paths`.
+    pub(super) fn add_fields(&mut self, content: &Content, paths: &Budget) -> Result<()> {
         match content {
             Content::Hash(hash) => {
                 for field in &self.schema.fields {
@@ -87,7 +88,7 @@ impl<'a> Analyzer<'a> {
                 }
             }
             Content::Json(json) => {
-                let reader = Reader::new(json, self.budget)?;
+                let reader = Reader::new(json, paths)?;
                 for field in &self.schema.fields {
                     let path = field.identifier.path.as_ref().expect("a field on JSON has a path");
                     match &path.select(&reader)?[..] {

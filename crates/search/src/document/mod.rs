@@ -29,6 +29,15 @@ use crate::schema::{Definition, Schema};
 use crate::text::Language;
 use crate::vectors::{Vector, Vectors};
 
+/// The most steps for the paths and the `FILTER` of a valid document. `$..*..*..*` can exceed them.
+const PATH_STEPS_MAX: usize = if cfg!(test) { 1 << 18 } else { 1 << 26 };
+/// The steps of a request's first attempt at a document.
+const PATH_STEPS_MIN: usize = 1 << 14;
+/// About the speed of those steps, to tell whether a request has the time for an attempt.
+const STEPS_PER_MICROSECOND: usize = 32;
+/// Charging this many bytes makes a budget read the clock.
+const CLOCK_CHECK_BYTES: usize = 1024 * 1024;
+
 /// A document as a query sees it.
 #[derive(Clone, Copy)]
 pub(crate) struct Document<'a> {
@@ -62,6 +71,13 @@ pub(crate) enum Analysis {
 }
 
 impl Analysis {
+    fn invalid(error: CommandError) -> Self {
+        Self::Invalid(match error {
+            CommandError::Aborted(Abort::Timeout) => "its paths take too long".into(),
+            error => error.into_text().trim_start_matches("ERR ").into(),
+        })
+    }
+
     pub(crate) fn valid(&self) -> Option<&Analyzed> {
         match self {
             Self::Valid(analyzed) => Some(analyzed),
@@ -105,7 +121,14 @@ impl Definition {
         Ok(matches!(self.analyze(key, item, now, Words::Skipped, budget)?, Analysis::Valid(_)))
     }
 
-    /// Fails only if the budget's time is over.
+    /// Analyzes the item of a covered key, without a deadline.
+    pub(crate) fn analyze_for_index(&self, key: &Key, item: &Item, now: TimestampMs) -> Analysis {
+        let paths = Budget::of_steps(PATH_STEPS_MAX);
+        analyze(&self.schema, key, item, now, Words::Needed, &paths, &Budget::until(None))
+            .unwrap_or_else(Analysis::invalid)
+    }
+
+    /// The same result for a request. Fails only if the budget's time is over.
     pub(crate) fn analyze(
         &self,
         key: &Key,
@@ -118,46 +141,53 @@ impl Definition {
             return Ok(Analysis::Excluded);
         }
 
-        // The result must not depend on the memory that the request holds.
-        let reserved = budget.reserved();
-        budget.set_reserved(0);
-        let analysis = analyze(&self.schema, key, item, now, words, budget);
-        budget.set_reserved(reserved);
-
-        match analysis {
-            Ok(_) | Err(CommandError::Aborted(Abort::Timeout)) => analysis,
-            Err(error) => {
-                Ok(Analysis::Invalid(error.into_text().trim_start_matches("ERR ").into()))
+        // Validity must not depend on the request, so the paths have a budget of their own. That
+        // has no deadline, so it starts small, and grows while the request has time.
+        let mut steps = PATH_STEPS_MIN;
+        loop {
+            let paths = Budget::of_steps(steps);
+            let result = analyze(&self.schema, key, item, now, words, &paths, budget);
+            let has_timed_out = matches!(result, Err(CommandError::Aborted(Abort::Timeout)));
+            if has_timed_out || budget.deadline().is_some() {
+                budget.step(CLOCK_CHECK_BYTES)?;
             }
+            if !has_timed_out || steps == PATH_STEPS_MAX {
+                return Ok(result.unwrap_or_else(Analysis::invalid));
+            }
+
+            steps = (steps * 4).min(PATH_STEPS_MAX);
+            budget.afford(steps / STEPS_PER_MICROSECOND)?;
         }
     }
 }
 
+/// Charges paths and expressions to `paths`. The other work has bounds of its own.
 fn analyze(
     schema: &Schema,
     key: &Key,
     item: &Item,
     now: TimestampMs,
     words: Words,
+    paths: &Budget,
     budget: &Budget,
 ) -> Result<Analysis> {
-    let Some(content) = Content::open(item, schema.on, now, budget)? else {
+    let Some(content) = Content::open(item, schema.on, now, paths)? else {
         return Ok(Analysis::Excluded);
     };
-    if !passes_filter(schema, key, &content, budget)? {
+    if !passes_filter(schema, key, &content, paths, budget)? {
         return Ok(Analysis::Excluded);
     }
 
     // As in Redis, the default replaces an invalid language or score.
     let read =
-        |field: Option<&Identifier>| field.map_or(Ok(None), |field| content.get(field, budget));
+        |field: Option<&Identifier>| field.map_or(Ok(None), |field| content.get(field, paths));
     let language =
         read(schema.language_field.as_ref())?.and_then(|name| Language::parse(&name).ok());
     let score = read(schema.score_field.as_ref())?.and_then(|text| number::float(&text));
     let score = score.filter(|score| score.is_finite()).unwrap_or(schema.score);
 
     let mut analyzer = Analyzer::new(schema, item.value.data.len(), words, budget);
-    analyzer.add_fields(&content)?;
+    analyzer.add_fields(&content, paths)?;
     let (length, top_frequency) = analyzer.count_words();
     analyzer.add_stems(language.unwrap_or(schema.language))?;
 
@@ -166,7 +196,13 @@ fn analyze(
     Ok(Analysis::Valid(Analyzed { record, vectors: analyzer.vectors }))
 }
 
-fn passes_filter(schema: &Schema, key: &Key, content: &Content, budget: &Budget) -> Result<bool> {
+fn passes_filter(
+    schema: &Schema,
+    key: &Key,
+    content: &Content,
+    paths: &Budget,
+    budget: &Budget,
+) -> Result<bool> {
     let Some(filter) = &schema.filter else { return Ok(true) };
 
     let mut values = Vec::new();
@@ -174,10 +210,10 @@ fn passes_filter(schema: &Schema, key: &Key, content: &Content, budget: &Budget)
         let name = &property.text;
         budget.step(name.len())?;
         values.push(match schema.field(name) {
-            Some(field) => content.get(&field.identifier, budget)?.map(|text| field.value(text)),
+            Some(field) => content.get(&field.identifier, paths)?.map(|text| field.value(text)),
             None if name == "__key" => Some(Value::Text(names::name(key).1)),
-            None => content.get(property, budget)?.map(Value::Text),
+            None => content.get(property, paths)?.map(Value::Text),
         });
     }
-    filter.expression.matches(&values, budget)
+    filter.expression.matches(&values, paths)
 }

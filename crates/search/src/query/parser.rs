@@ -38,6 +38,8 @@ pub(super) struct Parser<'a> {
     pub has_text: bool,
     depth: usize,
     bytes: usize,
+    /// The bytes that were left after the last search for attributes.
+    left_after_attributes: usize,
 }
 
 impl Query {
@@ -56,6 +58,7 @@ impl Query {
             has_text: false,
             depth: 0,
             bytes: 0,
+            left_after_attributes: 0,
         };
         for name in options.fields {
             parser.scope |= text_mask(parser.field(name)?)?;
@@ -231,9 +234,10 @@ impl<'a> Parser<'a> {
         let Some(mut node) = node else { return Ok(None) };
 
         let mut weight = None;
+        let inner = node.unweighted();
         for (name, value) in attributes {
             let value = value.as_bytes();
-            match (name.as_str(), node.unweighted()) {
+            match (name.as_str(), &mut *inner) {
                 ("WEIGHT", _) => weight = Some(number_in("$weight", value, 0.0..=WEIGHT_MAX)?),
                 ("SLOP", Node::And(_, proximity)) => {
                     proximity.slop = (value != b"-1").then(|| count("$slop", value)).transpose()?;
@@ -254,6 +258,11 @@ impl<'a> Parser<'a> {
 
     /// The pairs of `=>{$name: value; …}`, if that is next. The names are in upper case.
     pub(super) fn attributes(&mut self) -> Result<Vec<(String, String)>> {
+        // Nested clauses can end at the same place. Only the innermost one looks ahead.
+        if self.scanner.rest.len() == self.left_after_attributes {
+            return Ok(Vec::new());
+        }
+
         let mut attributes = Vec::new();
         while self.scanner.accept_all(&["=>", "{"]) {
             while !self.scanner.accept("}") {
@@ -264,6 +273,7 @@ impl<'a> Parser<'a> {
                 self.scanner.accept(";");
             }
         }
+        self.left_after_attributes = self.scanner.rest.len();
         Ok(attributes)
     }
 

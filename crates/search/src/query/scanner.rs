@@ -12,11 +12,19 @@ const OPERATORS: &str = "\"|(){}[]:;-~*%";
 pub(super) struct Scanner<'a> {
     pub rest: &'a str,
     total_bytes: usize,
+    /// The offset of the last `'` without an escape, or 0. Each earlier one begins a string, so
+    /// peeking need not look for its end at every level of nesting.
+    last_quote: usize,
 }
 
 impl<'a> Scanner<'a> {
     pub(super) fn new(text: &'a str) -> Self {
-        Self { rest: text, total_bytes: text.len() }
+        let mut quotes = text.rmatch_indices('\'').map(|(offset, _)| offset);
+        let last_quote = quotes.find(|&offset| {
+            let backslashes = offset - text[..offset].trim_end_matches('\\').len();
+            backslashes.is_multiple_of(2)
+        });
+        Self { rest: text, total_bytes: text.len(), last_quote: last_quote.unwrap_or(0) }
     }
 
     pub(super) fn error(&self) -> CommandError {
@@ -37,7 +45,7 @@ impl<'a> Scanner<'a> {
                 '=' => after.as_str().starts_with('>'),
                 '@' => after.as_str().starts_with(|first| !is_separator(first) || first == '$'),
                 '$' => after.as_str().starts_with(|first| !is_separator(first)),
-                '\'' => self.clone().quoted().is_some(),
+                '\'' => self.total_bytes - self.rest.len() < self.last_quote,
                 _ => !is_separator(next) || OPERATORS.contains(next),
             };
             if has_meaning {
