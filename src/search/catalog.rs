@@ -19,12 +19,18 @@ use crate::search::contain;
 pub(super) struct ParsedCatalog {
     pub(super) version: u64,
     pub(super) catalog: Arc<Catalog>,
+    /// What the groups store.
+    pub(super) document: Arc<Document>,
 }
 
 impl ParsedCatalog {
     pub(super) fn parse(document: &Document) -> Result<Self, CommandError> {
         let catalog = contain(|| Catalog::decode(&document.text))?;
-        Ok(Self { version: document.version, catalog: Arc::new(catalog) })
+        Ok(Self {
+            version: document.version,
+            catalog: Arc::new(catalog),
+            document: Arc::new(document.clone()),
+        })
     }
 }
 

@@ -50,6 +50,8 @@ pub(super) async fn change_catalog(
     while !deadline.hard().has_passed() {
         let mut next = Catalog::clone(&current.catalog);
         if !edit(&mut next)? {
+            // This may be the retry of a change that has reached only some groups.
+            Box::pin(coordinator.complete_catalog(&current.document, deadline)).await?;
             return Ok(false);
         }
         let document = Document { version: current.version + 1, text: next.encode().into() };

@@ -22,11 +22,12 @@ use sagedb_types::key::Key;
 use sagedb_types::kv::scan::Span;
 use tokio::time::{sleep, timeout};
 
-use crate::raft::SharedState;
+use crate::raft::{Replica, SharedState};
 use crate::search::catalog::ParsedCatalog;
 use crate::search::contain;
-use crate::search::memory::{MemoryAccount, bytes_per_key};
-use crate::search::versions::{IndexVersion, Published};
+use crate::search::memory::{MemoryAccount, bytes_per_key, must_give_up_index};
+use crate::search::versions::{IndexFailure, IndexVersion, Published};
+use crate::store::footprint;
 use crate::store::map::Map;
 use crate::store::map::indexing::ChangeNumber;
 use crate::store::state::State;
@@ -40,9 +41,12 @@ const STEP_TIME_MAX: Duration = Duration::from_millis(10);
 const PAUSE: Duration = Duration::from_millis(5);
 /// An idle indexer takes a step at this interval, for rule 2 and for the memory of growing graphs.
 const IDLE_INTERVAL: Duration = Duration::from_secs(1);
+/// An index that didn't fit is built again when all other data has shrunk to this percentage.
+const RETRY_PERCENT: u64 = 75;
 
 /// Indexes the keys of a replica. Ends only with the runtime.
-pub(super) async fn run(shared: SharedState, graphs: GraphPolicy) {
+pub(super) async fn run(replica: Replica, graphs: GraphPolicy) {
+    let shared = &replica.state;
     let work = &shared.indexer().work;
     while shared.read(|state| state.catalog.is_initial()) {
         work.notified().await;
@@ -50,8 +54,16 @@ pub(super) async fn run(shared: SharedState, graphs: GraphPolicy) {
 
     let mut indexer = Indexer::new(graphs);
     loop {
-        let state = shared.clone();
-        let stepped = on_thread(move || (indexer.step(&state), indexer)).await;
+        let own = replica.clone();
+        let step = move || {
+            if must_give_up_index(&own) {
+                indexer.give_up_largest(footprint::total());
+            } else {
+                indexer.retry_given_up(footprint::total());
+            }
+            (indexer.step(&own.state), indexer)
+        };
+        let stepped = on_thread(step).await;
         let Ok((has_more, returned)) = stepped else { return };
         indexer = returned;
 
@@ -71,6 +83,8 @@ pub(super) struct Indexer {
     spans: Arc<[Span]>,
     /// What the map has, unless it was replaced.
     published: Option<Arc<Published>>,
+    /// Whether `versions` was changed between two steps.
+    must_publish: bool,
     /// Where the next step looks for dirty keys. They take turns, so hot keys starve no others.
     resume: Span,
     memory: MemoryAccount,
@@ -101,9 +115,33 @@ impl Indexer {
             versions: Vec::new(),
             spans: Arc::default(),
             published: None,
+            must_publish: false,
             resume: Span::default(),
             memory: MemoryAccount::default(),
         }
+    }
+
+    /// Gives up the largest index. `used_bytes` is the footprint of the process.
+    pub(super) fn give_up_largest(&mut self, used_bytes: u64) {
+        let working = self.versions.iter_mut().filter(|version| version.failure.is_none());
+        let Some(largest) = working.max_by_key(|version| version.memory()) else { return };
+        let bytes = largest.memory() as u64;
+        let index = largest.index.definition().name();
+        tracing::error!(index, bytes, "giving up an index that doesn't fit into --max-memory");
+
+        let retry_below = used_bytes.saturating_sub(bytes) / 100 * RETRY_PERCENT;
+        largest.give_up(IndexFailure::OutOfMemory { retry_below });
+        self.must_publish = true;
+    }
+
+    /// Forgets the indexes that may fit now, so that the next step adds them like new ones.
+    pub(super) fn retry_given_up(&mut self, used_bytes: u64) {
+        let before = self.versions.len();
+        self.versions.retain(|version| match version.failure {
+            Some(IndexFailure::OutOfMemory { retry_below }) => used_bytes >= retry_below,
+            Some(IndexFailure::Panic) | None => true,
+        });
+        self.must_publish |= self.versions.len() < before;
     }
 
     /// Takes one step. Returns whether the next one should follow at once.
@@ -128,7 +166,8 @@ impl Indexer {
 
         let expected = Published::of(&state.map);
         let was_replaced = !are_same(expected.as_ref(), self.published.as_ref());
-        if was_replaced || state.catalog.version != self.catalog.version {
+        if was_replaced || self.must_publish || state.catalog.version != self.catalog.version {
+            self.must_publish = false;
             self.follow_catalog(&state, expected.as_deref());
             let as_of = ChangeNumber::default();
             let next = self.freeze();
@@ -166,7 +205,7 @@ impl Indexer {
         if version != self.catalog.version {
             self.catalog = ParsedCatalog::parse(&state.catalog).unwrap_or_else(|error| {
                 tracing::error!(version, ?error, "the catalog is invalid");
-                ParsedCatalog { version, catalog: Arc::default() }
+                ParsedCatalog { version, ..ParsedCatalog::default() }
             });
         }
 
@@ -250,7 +289,7 @@ impl Batch {
             if done > 0 && started.elapsed() >= time_max {
                 return done;
             }
-            for version in versions.iter_mut().filter(|version| !version.is_broken) {
+            for version in versions.iter_mut().filter(|version| version.failure.is_none()) {
                 update(version, key, item.as_ref());
             }
         }
@@ -274,8 +313,7 @@ fn update(version: &mut IndexVersion, key: &Key, item: Option<&Item>) {
     if updated.is_err() {
         let definition = Arc::clone(version.index.definition());
         tracing::error!(index = definition.name(), "an index is broken; please report this bug");
-        let empty = IndexVersion::new(&definition, GraphPolicy::Disabled);
-        *version = IndexVersion { unscanned: None, is_broken: true, ..empty };
+        version.give_up(IndexFailure::Panic);
     }
 }
 

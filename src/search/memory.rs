@@ -2,23 +2,29 @@
 //!
 //! - *Native* memory belongs to the graphs, whose library has its own allocator.
 //! - *Pending* memory is an estimate for the keys and vectors that are not indexed yet. Their
-//!   writes are acknowledged, so a full memory must refuse further writes, and never stops the
+//!   writes are acknowledged, so a full memory must refuse further writes, and doesn't stop the
 //!   indexer.
+//!
+//! Skewed data can make the estimates far too low. So above a hard limit, the process gives up its
+//! largest index. Otherwise every replica would run out of memory, and again after each restart.
 
 use std::ops::Range;
 
 use keyspace::redis::budget::Budget;
 use sagedb_search::{Catalog, Definition};
 
+use crate::raft::Replica;
 use crate::search::contain;
 use crate::search::versions::{IndexVersion, Published};
-use crate::store::footprint::Pending;
+use crate::store::footprint::{self, Pending};
 use crate::store::map::Map;
 
 /// An estimate looks at this many keys.
 const SAMPLES_MAX: usize = 64;
 /// A sampled key that takes more steps of a budget is assumed to be a document.
 const SAMPLE_STEPS_MAX: usize = 4096;
+/// Giving up a smaller index would not help, in bytes.
+const VICTIM_BYTES_MIN: usize = 1024 * 1024;
 
 /// The native and the pending memory of one replica's indexes. It counts until it is dropped.
 #[derive(Default)]
@@ -48,6 +54,30 @@ impl Drop for MemoryAccount {
     fn drop(&mut self) {
         heap::count_external(-self.native_bytes);
     }
+}
+
+/// Whether the process is above its hard limit, and this replica has its largest index. Only keys
+/// and indexes count, so a backup or a burst of requests costs no index.
+pub(super) fn must_give_up_index(replica: &Replica) -> bool {
+    let is_exceeded = || footprint::total() > replica.memory_budget.hard_limit();
+    if !is_exceeded() {
+        return false;
+    }
+
+    let own = largest_index_bytes(replica);
+    let siblings = replica.siblings.running();
+    if let Some(other) = siblings.iter().find(|sibling| largest_index_bytes(sibling) > own) {
+        other.state.indexer().work.notify_one();
+        return false;
+    }
+
+    // Another replica may just have given up a larger one.
+    own >= VICTIM_BYTES_MIN && is_exceeded()
+}
+
+fn largest_index_bytes(replica: &Replica) -> usize {
+    let Some(published) = replica.state.read(|state| Published::of(&state.map)) else { return 0 };
+    published.versions.iter().map(IndexVersion::memory).max().unwrap_or(0)
 }
 
 /// About the memory that a replica with this map would need in addition for the catalog `next`.

@@ -56,7 +56,7 @@ pub(crate) fn start(replica: &Replica) {
     let policy =
         if replica.options.vector_graphs { GraphPolicy::default() } else { GraphPolicy::Disabled };
     replica.search_service.set(Box::new(shard::ShardSearch)).ok();
-    replica.spawn(indexer::run(replica.state.clone(), policy));
+    replica.spawn(indexer::run(replica.clone(), policy));
     replica.spawn(graphs::run(replica.clone()));
 }
 

@@ -211,3 +211,30 @@ fn large_values_that_are_no_documents_delay_neither_writes_nor_searches() {
     assert!(!fixture.shared.indexer().is_behind());
     fixture.check(UNINDEXED_BYTES_MAX);
 }
+
+#[test]
+fn an_index_that_was_given_up_fails_its_searches_until_there_is_space() {
+    const USED_BYTES: u64 = 1 << 30;
+    let mut fixture = Fixture::new();
+    fixture.apply(Event::Toggle("a".into()));
+    fixture.apply(Event::Toggle("c".into()));
+    for number in 0..100 {
+        fixture.apply(Event::Write(format!("a{number}"), Some("red".into())));
+    }
+    fixture.catch_up();
+
+    fixture.indexer.give_up_largest(USED_BYTES);
+    fixture.apply(Event::Write("a0".into(), None));
+    fixture.indexer.retry_given_up(USED_BYTES / 10 * 9);
+    fixture.catch_up();
+
+    let state = fixture.shared.frozen();
+    let catalog = catalog_of(&state).unwrap();
+    let error = |name: &[u8]| IndexVersion::of(&state.map, catalog.resolve(0, name).unwrap()).err();
+    assert!(error(b"a").unwrap().into_text().starts_with("OOM"));
+    assert!(error(b"c").is_none());
+
+    fixture.indexer.retry_given_up(USED_BYTES / 2);
+    fixture.catch_up();
+    fixture.check(0);
+}

@@ -45,8 +45,17 @@ pub(super) struct IndexVersion {
     pub(super) unscanned: Option<Span>,
     /// About the memory that each of those keys will add.
     pub(super) bytes_per_key: usize,
-    /// Whether an update has panicked. Then the index is empty, and searches fail.
-    pub(super) is_broken: bool,
+    /// With a failure, the index is empty, and searches fail.
+    pub(super) failure: Option<IndexFailure>,
+}
+
+/// Why the indexer has given up an index.
+#[derive(Clone, Copy)]
+pub(super) enum IndexFailure {
+    /// An update has panicked.
+    Panic,
+    /// It is built again once the footprint of the process is below this many bytes.
+    OutOfMemory { retry_below: u64 },
 }
 
 /// A state as one search reads it.
@@ -110,20 +119,33 @@ impl IndexVersion {
             index: Index::new(Arc::clone(definition), graphs),
             unscanned: Some(Span::default()),
             bytes_per_key: 0,
-            is_broken: false,
+            failure: None,
         }
     }
 
     /// The version for a search in this map. It is empty until the indexer has seen the definition.
     pub(super) fn of(map: &Map, definition: &Arc<Definition>) -> Result<Self, CommandError> {
         let published = Published::of(map);
-        match published.as_deref().and_then(|published| published.get(definition.id())) {
-            Some(version) if version.is_broken => Err(CommandError::error(
+        let found = published.as_deref().and_then(|published| published.get(definition.id()));
+        let Some(version) = found else { return Ok(Self::new(definition, GraphPolicy::Disabled)) };
+
+        match version.failure {
+            None => Ok(version.clone()),
+            Some(IndexFailure::Panic) => Err(CommandError::error(
                 "internal error while a document was indexed; see the server's log",
             )),
-            Some(version) => Ok(version.clone()),
-            None => Ok(Self::new(definition, GraphPolicy::Disabled)),
+            Some(IndexFailure::OutOfMemory { .. }) => Err(CommandError::Refused(
+                "OOM the index doesn't fit into --max-memory; delete keys, raise the limit, or \
+                 use FT.DROPINDEX without DD"
+                    .into(),
+            )),
         }
+    }
+
+    /// Empties the index, and makes its searches fail.
+    pub(super) fn give_up(&mut self, failure: IndexFailure) {
+        let empty = Self::new(self.index.definition(), GraphPolicy::Disabled);
+        *self = Self { unscanned: None, failure: Some(failure), ..empty };
     }
 
     pub(super) fn id(&self) -> IndexId {

@@ -117,7 +117,7 @@ pub(in crate::coordinator) async fn write<P: Peers>(
 
 /// Copies a change to the other groups. [`DocumentRepair`] updates those that are late. A node
 /// reads the users from any group, but other documents apply to a group only once it has them.
-async fn spread<P: Peers>(
+pub(in crate::coordinator) async fn spread<P: Peers>(
     dispatcher: &Dispatcher<P>,
     kind: DocumentKind,
     document: &Document,

@@ -113,6 +113,23 @@ impl Coordinator {
         Err(Error::ChangeRefused { reason })
     }
 
+    /// Copies a stored version of the catalog to the groups that may lack it.
+    pub(crate) async fn complete_catalog(
+        &self,
+        catalog: &Document,
+        deadline: Deadline,
+    ) -> Result<(), Error> {
+        let deadline = deadline.earlier_by(ROUTE_MARGIN);
+        let ring = self.dispatcher.ring.active_by(deadline).await?;
+        let behind: Vec<_> = ring
+            .groups
+            .iter()
+            .filter(|group| group.version(KIND) < catalog.version)
+            .cloned()
+            .collect();
+        documents::spread(&self.dispatcher, KIND, catalog, &behind, deadline).await
+    }
+
     /// Stores the next version of the catalog in all groups. If another change came first, returns
     /// the current version instead.
     pub(crate) async fn write_catalog(

@@ -136,6 +136,11 @@ impl MemoryBudget {
         }
     }
 
+    /// The memory beyond which nothing is admitted under any policy, in bytes.
+    pub(crate) fn hard_limit(&self) -> u64 {
+        cache_ceiling(self.max)
+    }
+
     /// Whether writes must wait for [`MemoryBudget::caught_up`].
     pub(crate) fn is_behind(&self) -> bool {
         *self.eviction.lock() == Eviction::Behind
