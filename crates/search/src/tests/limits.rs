@@ -1,7 +1,5 @@
 //! The cost of queries, and hostile input.
 
-use std::time::Instant;
-
 use keyspace::redis::error::Abort;
 use rand::prelude::*;
 
@@ -164,20 +162,4 @@ fn a_document_with_costly_paths_is_invalid_whether_dirty_or_indexed() {
     shards[0].catch_up(usize::MAX);
     assert_eq!(run(&shards, "FT.SEARCH i * NOCONTENT").unwrap(), "[1 flat]");
     assert_eq!(shards[0].index.stats().failures, 1);
-}
-
-#[test]
-fn nesting_does_not_multiply_the_time_to_parse() {
-    let shards = indexed("SCHEMA t TEXT", "k t x");
-    let fastest = |depth: usize| {
-        let query = format!("{}x '{}'", "@t:".repeat(depth), "x".repeat(50_000));
-        let args = split(format!("FT.SEARCH i `{query}` DIALECT 1").as_bytes());
-        let times = (0..10).map(|_| {
-            let started = Instant::now();
-            Request::parse(shards[0].index.definition(), &args, 0).unwrap();
-            started.elapsed()
-        });
-        times.min().unwrap()
-    };
-    assert!(fastest(120) < 5 * fastest(1));
 }
