@@ -91,12 +91,12 @@ impl Map {
         self.memory() + self.indexing().map_or(0, |indexing| indexing.indexes.memory())
     }
 
-    /// Replaces the indexes. They must have the items that the keys `indexed` had after the change
+    /// Replaces the indexes. They must have the items that `keys` had after the change
     /// `as_of`.
     pub(crate) fn set_indexes(
         &mut self,
         indexes: Arc<dyn Indexes>,
-        indexed: &[Key],
+        keys: &[Key],
         as_of: ChangeNumber,
     ) {
         let Some(indexing) = &mut self.indexing else {
@@ -111,7 +111,7 @@ impl Map {
 
         let indexing = Arc::make_mut(indexing);
         indexing.indexes = indexes;
-        for key in indexed {
+        for key in keys {
             if let Some(mark) = indexing.dirty.get(key.as_bytes()).map(Mark::decode)
                 && mark.change <= as_of
             {
