@@ -7,8 +7,8 @@ from support.suites import Package, run_redis_py, run_suite
 
 pytestmark = pytest.mark.long(part="search")
 
-REDIS_PY_PASSES_MIN = 66
-REDISVL_PASSES_MIN = 670
+REDIS_PY_PASSES_MIN = 73
+REDISVL_PASSES_MIN = 742
 LANGGRAPH_PASSES_MIN = 59
 LIBRARY_TESTS = 10
 
