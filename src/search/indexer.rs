@@ -25,7 +25,7 @@ use tokio::time::{sleep, timeout};
 use crate::raft::{Replica, SharedState};
 use crate::search::catalog::ParsedCatalog;
 use crate::search::contain;
-use crate::search::memory::{MemoryAccount, bytes_per_key, must_give_up_index};
+use crate::search::memory::{MemoryAccount, bytes_per_key, must_disable_index};
 use crate::search::versions::{IndexFailure, IndexVersion, Published};
 use crate::store::footprint;
 use crate::store::map::Map;
@@ -56,10 +56,10 @@ pub(super) async fn run(replica: Replica, graphs: GraphPolicy) {
     loop {
         let own = replica.clone();
         let step = move || {
-            if must_give_up_index(&own) {
-                indexer.give_up_largest(footprint::total());
+            if must_disable_index(&own) {
+                indexer.disable_largest(footprint::total());
             } else {
-                indexer.retry_given_up(footprint::total());
+                indexer.retry_disabled(footprint::total());
             }
             (indexer.step(&own.state), indexer)
         };
@@ -85,7 +85,7 @@ pub(super) struct Indexer {
     published: Option<Arc<Published>>,
     /// Whether `versions` was changed between two steps.
     must_publish: bool,
-    /// Where the next step looks for dirty keys. They take turns, so hot keys starve no others.
+    /// Where the next step looks for dirty keys. It is round-robin, so hot keys starve no others.
     resume: Span,
     memory: MemoryAccount,
 }
@@ -121,21 +121,21 @@ impl Indexer {
         }
     }
 
-    /// Gives up the largest index. `used_bytes` is the footprint of the process.
-    pub(super) fn give_up_largest(&mut self, used_bytes: u64) {
+    /// Disables the largest index. `used_bytes` is the footprint of the process.
+    pub(super) fn disable_largest(&mut self, used_bytes: u64) {
         let working = self.versions.iter_mut().filter(|version| version.failure.is_none());
         let Some(largest) = working.max_by_key(|version| version.memory()) else { return };
         let bytes = largest.memory() as u64;
         let index = largest.index.definition().name();
-        tracing::error!(index, bytes, "giving up an index that doesn't fit into --max-memory");
+        tracing::error!(index, bytes, "disabling an index that doesn't fit into --max-memory");
 
         let retry_below = used_bytes.saturating_sub(bytes) / 100 * RETRY_PERCENT;
-        largest.give_up(IndexFailure::OutOfMemory { retry_below });
+        largest.disable(IndexFailure::OutOfMemory { retry_below });
         self.must_publish = true;
     }
 
     /// Forgets the indexes that may fit now, so that the next step adds them like new ones.
-    pub(super) fn retry_given_up(&mut self, used_bytes: u64) {
+    pub(super) fn retry_disabled(&mut self, used_bytes: u64) {
         let before = self.versions.len();
         self.versions.retain(|version| match version.failure {
             Some(IndexFailure::OutOfMemory { retry_below }) => used_bytes >= retry_below,
@@ -313,7 +313,7 @@ fn update(version: &mut IndexVersion, key: &Key, item: Option<&Item>) {
     if updated.is_err() {
         let definition = Arc::clone(version.index.definition());
         tracing::error!(index = definition.name(), "an index is broken; please report this bug");
-        version.give_up(IndexFailure::Panic);
+        version.disable(IndexFailure::Panic);
     }
 }
 

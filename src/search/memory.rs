@@ -5,7 +5,7 @@
 //!   writes are acknowledged, so a full memory must refuse further writes, and doesn't stop the
 //!   indexer.
 //!
-//! Skewed data can make the estimates far too low. So above a hard limit, the process gives up its
+//! Skewed data can make the estimates far too low. So above a hard limit, the process disables its
 //! largest index. Otherwise every replica would run out of memory, and again after each restart.
 
 use std::ops::Range;
@@ -23,7 +23,7 @@ use crate::store::map::Map;
 const SAMPLES_MAX: usize = 64;
 /// A sampled key that takes more steps of a budget is assumed to be a document.
 const SAMPLE_STEPS_MAX: usize = 4096;
-/// Giving up a smaller index would not help, in bytes.
+/// Disabling a smaller index would not help, in bytes.
 const VICTIM_BYTES_MIN: usize = 1024 * 1024;
 
 /// The native and the pending memory of one replica's indexes. It counts until it is dropped.
@@ -58,7 +58,7 @@ impl Drop for MemoryAccount {
 
 /// Whether the process is above its hard limit, and this replica has its largest index. Only keys
 /// and indexes count, so a backup or a burst of requests costs no index.
-pub(super) fn must_give_up_index(replica: &Replica) -> bool {
+pub(super) fn must_disable_index(replica: &Replica) -> bool {
     let is_exceeded = || footprint::total() > replica.memory_budget.hard_limit();
     if !is_exceeded() {
         return false;
@@ -71,7 +71,7 @@ pub(super) fn must_give_up_index(replica: &Replica) -> bool {
         return false;
     }
 
-    // Another replica may just have given up a larger one.
+    // Another replica may just have disabled a larger one.
     own >= VICTIM_BYTES_MIN && is_exceeded()
 }
 

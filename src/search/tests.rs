@@ -213,7 +213,7 @@ fn large_values_that_are_no_documents_delay_neither_writes_nor_searches() {
 }
 
 #[test]
-fn an_index_that_was_given_up_fails_its_searches_until_there_is_space() {
+fn an_index_that_was_disabled_fails_its_searches_until_there_is_space() {
     const USED_BYTES: u64 = 1 << 30;
     let mut fixture = Fixture::new();
     fixture.apply(Event::Toggle("a".into()));
@@ -223,9 +223,9 @@ fn an_index_that_was_given_up_fails_its_searches_until_there_is_space() {
     }
     fixture.catch_up();
 
-    fixture.indexer.give_up_largest(USED_BYTES);
+    fixture.indexer.disable_largest(USED_BYTES);
     fixture.apply(Event::Write("a0".into(), None));
-    fixture.indexer.retry_given_up(USED_BYTES / 10 * 9);
+    fixture.indexer.retry_disabled(USED_BYTES / 10 * 9);
     fixture.catch_up();
 
     let state = fixture.shared.frozen();
@@ -234,7 +234,7 @@ fn an_index_that_was_given_up_fails_its_searches_until_there_is_space() {
     assert!(error(b"a").unwrap().into_text().starts_with("OOM"));
     assert!(error(b"c").is_none());
 
-    fixture.indexer.retry_given_up(USED_BYTES / 2);
+    fixture.indexer.retry_disabled(USED_BYTES / 2);
     fixture.catch_up();
     fixture.check(0);
 }

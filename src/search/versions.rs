@@ -49,7 +49,7 @@ pub(super) struct IndexVersion {
     pub(super) failure: Option<IndexFailure>,
 }
 
-/// Why the indexer has given up an index.
+/// Why the indexer has disabled an index.
 #[derive(Clone, Copy)]
 pub(super) enum IndexFailure {
     /// An update has panicked.
@@ -143,7 +143,7 @@ impl IndexVersion {
     }
 
     /// Empties the index, and makes its searches fail.
-    pub(super) fn give_up(&mut self, failure: IndexFailure) {
+    pub(super) fn disable(&mut self, failure: IndexFailure) {
         let empty = Self::new(self.index.definition(), GraphPolicy::Disabled);
         *self = Self { unscanned: None, failure: Some(failure), ..empty };
     }

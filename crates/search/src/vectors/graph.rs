@@ -319,7 +319,7 @@ mod tests {
     use crate::vectors::field::Algorithm;
 
     #[test]
-    fn a_search_gives_up_on_the_graph_during_a_slow_insertion() {
+    fn a_search_abandons_the_graph_during_a_slow_insertion() {
         let text = "VECTOR HNSW 6 TYPE UINT8 DIM 1 DISTANCE_METRIC L2";
         let arguments: Vec<Bytes> = text.split(' ').map(Bytes::from).collect();
         let field = VectorField::parse(&mut Args::new(&arguments, 0)).unwrap();

@@ -1,7 +1,7 @@
 //! Finds a small superset of the indexed documents that match a query.
 //!
 //! ```text
-//! @user:{ann}  @year:[2000 +inf]  -draft
+//! @user:{ann}  @year:[2000 +inf]  -secret
 //! 3 postings   900,000 postings   unbounded        the candidates are those 3 documents
 //! ```
 //!
