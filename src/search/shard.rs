@@ -164,6 +164,10 @@ async fn attempt(
 
     match result {
         Ok(reply) => Ok(reply),
+        // The time may have gone into unindexed keys, of which a later attempt finds fewer.
+        Err(CommandError::Aborted(Abort::Timeout)) if bytes_max > CHEAP_BYTES_MAX => {
+            Ok(SearchReply::Loading)
+        }
         Err(CommandError::Aborted(Abort::Timeout)) => Ok(SearchReply::TimedOut),
         Err(error) if is_loading(&error) => Ok(SearchReply::Loading),
         Err(error) => Err(error.into()),

@@ -5,7 +5,7 @@ use redis::{RedisResult, pipe};
 use crate::archive::start_node;
 use crate::common::until::until;
 use crate::common::world::World;
-use crate::search::client::{Client, command, first_reply, hits, vector};
+use crate::search::client::{Client, command, first_reply, hits, is_retryable, vector};
 
 const DIMENSIONS: usize = 128;
 /// The graph is sparse, so that it is built quickly.
@@ -91,4 +91,35 @@ async fn eviction_removes_documents_from_the_index_and_does_not_empty_the_cache(
     }
     assert!((5000..45_000).contains(&most), "{most} keys fit");
     assert_found_by_vector(&mut client, 44_999);
+}
+
+#[tokio::test]
+#[ignore = "indexes millions of tags"]
+async fn an_index_that_outgrows_its_estimate_is_disabled_and_its_node_goes_on() {
+    let mut world = World::new();
+    let node = start_node(&mut world, "--max-memory 64MiB --watch-history 1MiB").await;
+    let mut client = Client::new(&node.url);
+
+    // The estimate samples 64 keys at equal distances. Only those are small.
+    let tags = (0..1000).map(|tag| tag.to_string()).collect::<Vec<_>>().join(",");
+    for batch in 0..64 {
+        let mut writes = pipe();
+        for number in 0..70 {
+            let tags = if number == 0 { "0" } else { &tags };
+            writes.hset(format!("doc:{batch:02}:{number:02}"), "tags", tags);
+        }
+        writes.exec(&mut client.connection).expect("written");
+    }
+    client.run("FT.CREATE docs SCHEMA tags TAG tags AS b TAG tags AS c TAG tags AS d TAG");
+
+    let error = until("the build has ended", async || {
+        let reply = client.send(&command(&format!("{COUNT} TIMEOUT 200")));
+        let error = reply.expect_err("the index can't be complete");
+        if is_retryable(&error) { Err(error) } else { Ok(error) }
+    })
+    .await;
+    assert!(error.starts_with("OOM"), "{error}");
+
+    until("its memory is free", async || client.send(&command("SET key value"))).await;
+    client.run("FT.DROPINDEX docs");
 }
