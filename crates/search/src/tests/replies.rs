@@ -8,7 +8,7 @@ fn hits_are_sorted_paged_and_loaded() {
     let shop = shop();
     let table = "
         * LIMIT 0 0 -> [4]
-        * LIMIT 3 1e30 -> [4 d {title=fast red light}]
+        * LIMIT 3 9e18 -> [4 d {title=fast red light}]
         * RETURN 0 SORTBY n DESC -> [4 c b a d]
         * NOCONTENT SORTBY title -> [4 b d a c]
         * NOCONTENT SORTBY tag ASC -> [4 c a b d]

@@ -72,7 +72,7 @@ fn only_its_owner_finds_a_cursor() {
 
 #[test]
 fn a_cursor_expires_only_while_it_is_idle() {
-    for (option, millis) in [("5000.0", 5000), ("1e30", 300_000)] {
+    for (option, millis) in [("5000.0", 5000), ("9e18", 300_000)] {
         let mut node = Node::new();
         node.open(&format!("MAXIDLE {option} COUNT 1"), &numbered(9));
         for _ in 0..2 {

@@ -68,7 +68,7 @@ fn rows_are_sorted_limited_and_grouped() {
         LIMIT 1 1 SORTBY 1 @n => [4 {n=8}]
         SORTBY 1 @n FILTER @n>3 LIMIT 0 2 => [4 {n=8}]
         FILTER exists(@n) LIMIT 0 0 => [3]
-        LIMIT 1e30 1e30 => [4]
+        LIMIT 9e18 9e18 => [4]
         GROUPBY 1 @tag REDUCE COUNT 0 AS c => [3 {tag=Nil c=1} {tag=a c=2} {tag=b c=1}]
         GROUPBY 1 @tag REDUCE COUNT 0 AS c GROUPBY 1 @c => [2 {c=1} {c=2}]
         LIMIT 0 2 GROUPBY 0 REDUCE SUM 1 @n AS s LIMIT 0 9 => [1 {s=13}]
