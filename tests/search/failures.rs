@@ -153,11 +153,12 @@ async fn a_search_fails_while_a_shard_is_down() {
 async fn a_retried_change_succeeds_only_once_all_shards_have_it() {
     const DROP: &str = "FT._DROPINDEXIFX docs";
     let mut world = World::new();
-    let ([_red, mut green], coordinator) = world.cluster([1, 1]).await;
+    let ([mut red, _green], coordinator) = world.cluster([1, 1]).await;
     let mut client = Client::new(&coordinator.url);
     client.run("FT.CREATE docs SCHEMA color TAG");
 
-    green.kill_all();
+    // The home shard is the first by name.
+    red.kill_all();
     until("the home shard has the change", async || {
         let error =
             Client::new(&coordinator.url).send(&command(DROP)).expect_err("a shard is down");
@@ -166,7 +167,7 @@ async fn a_retried_change_succeeds_only_once_all_shards_have_it() {
     .await;
     Client::new(&coordinator.url).assert_refused(DROP, "the change is stored");
 
-    green.start_all();
+    red.start_all();
     until("the retry succeeds", async || Client::new(&coordinator.url).send(&command(DROP))).await;
     client.assert_no_index("docs");
 }
