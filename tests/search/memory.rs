@@ -112,12 +112,10 @@ async fn an_index_that_outgrows_its_estimate_is_disabled_and_its_node_goes_on() 
     }
     client.run("FT.CREATE docs SCHEMA tags TAG tags AS b TAG tags AS c TAG tags AS d TAG");
 
-    let error = until("the build has ended", async || {
-        let reply = client.send(&command(&format!("{COUNT} TIMEOUT 200")));
-        let error = reply.expect_err("the index can't be complete");
-        if is_retryable(&error) { Err(error) } else { Ok(error) }
-    })
-    .await;
+    // Each search waits for the build, up to its timeout.
+    let search = command(&format!("{COUNT} TIMEOUT 10000"));
+    let mut errors = (0..30).map(|_| client.send(&search).expect_err("the index can't fit"));
+    let error = errors.find(|error| !is_retryable(error)).expect("the build ends");
     assert!(error.starts_with("OOM"), "{error}");
 
     until("its memory is free", async || client.send(&command("SET key value"))).await;
