@@ -93,6 +93,12 @@ impl<K: RedisKv> Client<K> {
         let number = if protocol == Protocol::Resp3 { 3 } else { 2 };
         let primary =
             self.server.node.advertising.primary_of(&*self.server.kv, &self.about.endpoint);
+        let is_sentinel = self.about.endpoint.is_sentinel;
+        let modules = if is_sentinel {
+            Reply::Array(Vec::new())
+        } else {
+            module_list(self.server.kv.level())
+        };
         let fields = [
             ("server", Reply::bulk("redis")),
             ("version", Reply::bulk(REDIS_VERSION)),
@@ -100,11 +106,10 @@ impl<K: RedisKv> Client<K> {
             ("id", Reply::count(self.about.id)),
             ("mode", Reply::bulk(self.about.endpoint.mode())),
             ("role", Reply::bulk(if primary.is_some() { "replica" } else { "master" })),
-            ("modules", module_list(self.server.kv.level())),
+            ("modules", modules),
         ];
 
         // A Sentinel reports no role.
-        let is_sentinel = self.about.endpoint.is_sentinel;
         let fields = fields.into_iter().filter(|(name, _)| !is_sentinel || *name != "role");
         let zone = self.server.node.advertising.options.zone.as_ref();
         Ok(map(fields.chain(zone.map(|zone| ("availability_zone", Reply::bulk(zone))))))
