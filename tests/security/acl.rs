@@ -172,6 +172,7 @@ const ROUTES: &[(&str, &str, &str)] = &[
     ("GET /keys?prefix=K", "", "scan get"),
     ("GET /keys?match=K*&db=1", "", "scan select"),
     ("GET /count?prefix=K", "", "scan"),
+    ("GET /search?index=K&query=*", "", "ft.search"),
     ("GET /watch?key=K", "", "subscribe get"),
     ("GET /watch?key=own&prefix=K", "", "subscribe get"),
     ("GET /backup?prefix=K", "", "scan dump"),
@@ -206,6 +207,9 @@ async fn no_http_route_bypasses_a_denied_command_or_key() {
         }
     }
     let mut root = connect(&dev.url);
+    for name in ["own", "secret"] {
+        assert_eq!(root.call(&format!("FT.CREATE {name} PREFIX 1 {name} SCHEMA color TAG")), "OK");
+    }
     for (route, body, commands) in ROUTES {
         let (method, target) = route.split_once(' ').expect("a method");
         let mut status = async |rule: &str, key| {
