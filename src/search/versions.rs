@@ -234,6 +234,10 @@ impl sagedb_search::State for SearchView<'_> {
         }
     }
 
+    fn prefetch(&self, keys: &[&[u8]]) {
+        self.state.map.prefetch(keys.iter().copied());
+    }
+
     fn dirty(&self) -> &[Key] {
         &self.dirty
     }

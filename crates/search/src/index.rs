@@ -24,7 +24,7 @@ use keyspace::item::Item;
 use keyspace::key::Key;
 use keyspace::redis::budget::Budget;
 use keyspace::redis::error::Result;
-use keyspace::tree::{Records, Tree};
+use keyspace::tree::{PREFETCHED_MAX, Records, Tree};
 
 use crate::document::terms::{self, Term};
 use crate::document::{Analysis, Analyzed, Document, Origin, Record, Words};
@@ -213,6 +213,21 @@ impl Index {
 
     pub(crate) fn document(&self, number: u32) -> Document<'_> {
         self.open(number, self.packed_record(number))
+    }
+
+    /// The documents with these numbers. Their lookups overlap: see [`Tree::prefetch`].
+    pub(crate) fn documents_of(&self, numbers: Vec<u32>) -> impl Iterator<Item = Document<'_>> {
+        (0..numbers.len()).map(move |at| {
+            if at % PREFETCHED_MAX == 0 {
+                self.records.prefetch(numbers[at..].iter().map(|number| number.to_be_bytes()));
+            }
+            self.document(numbers[at])
+        })
+    }
+
+    /// A hint that the documents of these keys are needed next.
+    pub(crate) fn prefetch(&self, keys: &[&[u8]]) {
+        self.keys.prefetch(keys.iter().copied());
     }
 
     pub(crate) fn documents(&self) -> impl Iterator<Item = Document<'_>> {

@@ -10,6 +10,7 @@ use keyspace::encoding::escaped;
 use keyspace::redis::args::Args;
 use keyspace::redis::budget::Budget;
 use keyspace::redis::error::{CommandError, Result};
+use keyspace::tree::PREFETCHED_MAX;
 use serde::{Deserialize, Serialize};
 
 use super::hits::{Hit, Hits, Shown, TopHits};
@@ -148,9 +149,8 @@ impl Search {
         let mut hits = top.into_sorted(0)?;
         if self.shown.content {
             let skipped = if view.state.is_only_shard() { self.offset } else { 0 };
-            for hit in hits.iter_mut().skip(skipped) {
-                let document = view.document_of(&hit.key).expect("the view has found the key");
-                hit.fields = self.load(&Row::new(view, document))?;
+            for chunk in hits.get_mut(skipped..).unwrap_or_default().chunks_mut(PREFETCHED_MAX) {
+                self.load_hits(view, chunk)?;
             }
         }
         Ok(ShardHits { total, hits })
@@ -221,6 +221,19 @@ impl Search {
 
         let key = row.document.record.key();
         Ok(Hit { key, score, fields: Vec::new(), sorted_by, distance: distance.map(Value::Number) })
+    }
+
+    /// Loads the fields of a few hits, so that their cache misses overlap.
+    fn load_hits(&self, view: &View<'_>, hits: &mut [Hit]) -> Result<()> {
+        let keys: Vec<&[u8]> = hits.iter().map(|hit| hit.key.as_bytes()).collect();
+        view.index.prefetch(&keys);
+        view.state.prefetch(&keys);
+
+        for hit in hits {
+            let document = view.document_of(&hit.key).expect("the view has found the key");
+            hit.fields = self.load(&Row::new(view, document))?;
+        }
+        Ok(())
     }
 
     fn load(&self, row: &Row<'_>) -> Result<Vec<(Bytes, Bytes)>> {

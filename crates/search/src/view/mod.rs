@@ -39,6 +39,9 @@ pub trait State {
     /// The stored item of a key. It may have expired, or have fields that have.
     fn item(&self, key: &Key) -> Option<Item>;
 
+    /// A hint that the items of these keys are needed next.
+    fn prefetch(&self, _keys: &[&[u8]]) {}
+
     /// All keys whose items may differ from those that [`Index::update`] has seen, in any order and
     /// possibly repeated. Each request analyzes them again. Expiry makes no key dirty.
     fn dirty(&self) -> &[Key];

@@ -57,9 +57,7 @@ impl View<'_> {
 
     fn indexed(&self, candidates: Option<Candidates>) -> Documents<'_> {
         match candidates {
-            Some(Candidates { numbers, .. }) => {
-                Box::new(numbers.into_iter().map(|number| self.index.document(number)))
-            }
+            Some(Candidates { numbers, .. }) => Box::new(self.index.documents_of(numbers)),
             None => Box::new(self.index.documents()),
         }
     }
