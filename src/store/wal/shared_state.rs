@@ -236,6 +236,8 @@ impl SharedWal {
 
         if let Some(request) = make(&mut state) {
             state.push(request);
+            // Unlock first. The writer may preempt this thread, only to wait for the lock.
+            drop(state);
             self.queued.notify_one();
         }
         Ok(())
