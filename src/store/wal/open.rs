@@ -28,7 +28,7 @@ use crate::store::wal::dump::{SegmentPiece, SegmentPieces};
 use crate::store::wal::recovery::{RecoveredSegment, Recovery, WalEnd, WalError};
 use crate::store::wal::segments::format::WalRecord;
 use crate::store::wal::segments::sync_marker::{self, SyncMarker};
-use crate::store::wal::segments::{self, Fill, START, Segment};
+use crate::store::wal::segments::{self, START, Segment};
 use crate::store::wal::shared_state::{SharedWal, StoredSegment};
 use crate::store::wal::view::LogView;
 use crate::store::wal::writer::WalWriter;
@@ -257,7 +257,7 @@ fn start(
     let (files, end) = if let Some(end) = end {
         (clean_up(options, &segments, end, last_batch)?, end)
     } else {
-        let first = Segment::create(options, 1, Fill::Reserve)?;
+        let first = Segment::create(options, 1)?;
         let position = BatchPosition { segment: 1, offset: START };
         let mut files = SegmentFiles::new();
         files.insert(1, StoredSegment { segment: Arc::new(first), end: START });

@@ -23,15 +23,12 @@ use crate::store::threads::start;
 use crate::store::wal::batch_index::BatchPosition;
 use crate::store::wal::recovery::WalEnd;
 use crate::store::wal::segments::format::{BatchBuilder, batch_len};
+use crate::store::wal::segments::next::NextSegment;
 use crate::store::wal::segments::sync_marker::SyncMarker;
-use crate::store::wal::segments::{Fill, START, Segment};
+use crate::store::wal::segments::{START, Segment};
 use crate::store::wal::shared_state::{IndexChange, SharedWal, StoredSegment, WalRequest};
 use crate::store::wal::sync_latency::SyncLatency;
 use crate::store::wal::{Done, WalOptions};
-
-/// From this mean size of a batch on, filling a segment with zeros costs more than it saves in the
-/// syncs. In bytes.
-const LARGE_BATCH_BYTES: usize = 256 * 1024;
 
 /// Writes batches.
 pub(super) struct WalWriter {
@@ -40,15 +37,13 @@ pub(super) struct WalWriter {
     marker: SyncMarker,
     segment: Arc<Segment>,
     /// The next segment, which is prepared in the background.
-    next: Option<Receiver<io::Result<Segment>>>,
+    next: Option<NextSegment>,
     /// The removal of purged segments in the background.
     removal: Option<Receiver<io::Result<()>>>,
     /// The length of the current segment.
     len: u64,
     /// The offset of the next batch.
     offset: u64,
-    /// The moving average of the size of batches, in bytes.
-    mean_batch_bytes: usize,
     sequence: u64,
     batch: BatchBuilder,
     /// What the records in `batch` change.
@@ -77,7 +72,6 @@ impl WalWriter {
             next: None,
             removal: None,
             offset: end.position.offset,
-            mean_batch_bytes: 0,
             sequence: end.sequence,
             batch: BatchBuilder::default(),
             changes: Vec::new(),
@@ -113,7 +107,7 @@ impl WalWriter {
 
         // Wait for the background work: another process may use the directory as soon as the log
         // has ended.
-        drop(wait_for(&mut self.next));
+        drop(self.next.take().map(NextSegment::finish));
         if let Some(Err(error)) = wait_for(&mut self.removal) {
             self.shared.fail(&error);
         }
@@ -185,14 +179,12 @@ impl WalWriter {
 
     /// Continues in the next segment, which gets at least this many bytes.
     fn rotate(&mut self, bytes: u64) -> io::Result<()> {
-        let segment = match wait_for(&mut self.next) {
+        let segment = match self.next.take().map(NextSegment::finish) {
             Some(Ok(segment)) => segment,
             // A full disk is not fatal yet: the attempt in the background may have been minutes
             // ago, and the disk may have space again.
             Some(Err(error)) if !disk::is_full(&error) => return Err(error),
-            Some(Err(_)) | None => {
-                Segment::create(&self.options, self.segment.number + 1, Fill::Reserve)?
-            }
+            Some(Err(_)) | None => Segment::create(&self.options, self.segment.number + 1)?,
         };
 
         // A very long record needs a larger segment.
@@ -236,7 +228,6 @@ impl WalWriter {
 
             let position = BatchPosition { segment: self.segment.number, offset: self.offset };
             self.offset += bytes as u64;
-            self.mean_batch_bytes = (7 * self.mean_batch_bytes + bytes) / 8;
             self.sequence += 1;
             self.batch.clear();
 
@@ -260,11 +251,7 @@ impl WalWriter {
     /// Prepares the next segment when the current one is half full.
     fn prepare_next(&mut self) {
         if self.next.is_none() && self.offset - START >= (self.len - START) / 2 {
-            let options = self.options.clone();
-            let number = self.segment.number + 1;
-            let is_large = self.mean_batch_bytes >= LARGE_BATCH_BYTES;
-            let fill = if is_large { Fill::Reserve } else { Fill::Zeros };
-            self.next = Some(start(move || Segment::create(&options, number, fill)));
+            self.next = Some(NextSegment::start(self.options.clone(), self.segment.number + 1));
         }
     }
 

@@ -5,6 +5,7 @@
 //! `.tmp`; recovery ignores them. Every directory change is synced. No sync is retried.
 
 pub(in crate::store::wal) mod format;
+pub(in crate::store::wal) mod next;
 pub(in crate::store::wal) mod sync_marker;
 
 use std::io::{self, ErrorKind};
@@ -16,21 +17,12 @@ use crate::store::disk::{self, Disk, OpenFile, OpenMode};
 use crate::store::wal::WalOptions;
 use crate::store::wal::segments::format::{BATCH_HEADER_BYTES, SEGMENT_START, SegmentHeader};
 
-/// A new segment is filled with zeros in steps of this many bytes, each followed by a sync, so that
+/// A segment is filled with zeros in steps of this many bytes, each followed by a sync, so that
 /// the writer's own syncs never wait behind more.
 const WAL_FILL_STEP_BYTES: usize = 256 * 1024;
 
 /// The offset of the first batch.
 pub(crate) const START: u64 = SEGMENT_START as u64;
-
-/// How a new segment is preallocated.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) enum Fill {
-    /// Only reserved, which is quick.
-    Reserve,
-    /// Written with zeros, so that later syncs have no metadata to write and take less time.
-    Zeros,
-}
 
 /// An open segment.
 #[derive(Debug)]
@@ -73,8 +65,8 @@ pub(crate) fn remove_unfinished(disk: &dyn Disk, dir: &Path) -> io::Result<()> {
 }
 
 impl Segment {
-    /// Creates a segment, durably.
-    pub(crate) fn create(options: &WalOptions, number: u64, fill: Fill) -> io::Result<Self> {
+    /// Creates a segment and reserves its space, durably.
+    pub(crate) fn create(options: &WalOptions, number: u64) -> io::Result<Self> {
         let disk = &*options.disk;
         let path = path(&options.dir, number);
         let temp = path.with_extension("tmp");
@@ -82,7 +74,7 @@ impl Segment {
         let identity = host::random().max(1);
         let segment = Self { number, identity, path: temp.clone(), file: opened };
 
-        let prepared = segment.prepare(options, fill);
+        let prepared = segment.prepare(options);
         if let Err(error) = prepared.and_then(|()| disk::replace(disk, &temp, &path)) {
             // Remove the unfinished file, because it takes space on a disk that may be full.
             drop(disk.remove(&temp));
@@ -95,11 +87,8 @@ impl Segment {
     }
 
     /// Preallocates the file and writes the header, durably.
-    fn prepare(&self, options: &WalOptions, fill: Fill) -> io::Result<()> {
+    fn prepare(&self, options: &WalOptions) -> io::Result<()> {
         self.file.allocate(options.segment_bytes)?;
-        if fill == Fill::Zeros {
-            self.zero(0, options.segment_bytes)?;
-        }
 
         let Self { number, identity, .. } = *self;
         let header = SegmentHeader { number, node: options.node, identity };

@@ -1,0 +1,98 @@
+//! Prepares the next segment in the background.
+//!
+//! A sync of reserved space has to write metadata, too. So a new segment is filled with zeros
+//! before its use. That is optional, because reserved space also reads as zeros, and it must not
+//! delay the log: it takes a small share of the disk's time, and ends when the writer needs the
+//! segment. A log that grows quickly thus gets few zeros, instead of writing each byte twice.
+
+use std::convert::Infallible;
+use std::sync::mpsc::{self, Receiver, RecvTimeoutError, SyncSender};
+use std::{io, thread};
+
+use sagedb_types::host;
+
+use crate::store::threads;
+use crate::store::wal::WalOptions;
+use crate::store::wal::segments::{START, Segment, WAL_FILL_STEP_BYTES};
+
+/// After each step, the filling pauses this many times as long as the step took.
+const PAUSE_FACTOR: u32 = 16;
+
+/// A segment that is being prepared.
+pub(crate) struct NextSegment {
+    /// Dropping this ends the filling.
+    cancel: SyncSender<Infallible>,
+    result: Receiver<io::Result<Segment>>,
+}
+
+impl NextSegment {
+    /// Starts to create the segment with this number.
+    pub(crate) fn start(options: WalOptions, number: u64) -> Self {
+        let (cancel, cancelled) = mpsc::sync_channel(0);
+        let caller = thread::current().id();
+        let result = threads::start(move || {
+            let segment = Segment::create(&options, number)?;
+
+            // Without a thread of its own, as in a simulation, the caller is waiting already.
+            let is_inline = thread::current().id() == caller;
+            let cancelled = if is_inline { mpsc::sync_channel(0).1 } else { cancelled };
+            fill(&segment, &cancelled)?;
+            Ok(segment)
+        });
+        Self { cancel, result }
+    }
+
+    /// Waits until the segment exists, and for at most one step of its filling. After that, no
+    /// other thread writes to it.
+    pub(crate) fn finish(self) -> io::Result<Segment> {
+        drop(self.cancel);
+        self.result.recv().map_err(io::Error::other)?
+    }
+}
+
+/// Writes zeros from the header to the end of the segment, or until `cancelled` is disconnected.
+fn fill(segment: &Segment, cancelled: &Receiver<Infallible>) -> io::Result<()> {
+    let end = segment.file.size()?;
+    for offset in (START..end).step_by(WAL_FILL_STEP_BYTES) {
+        let started = host::now();
+        segment.zero(offset, end.min(offset + WAL_FILL_STEP_BYTES as u64))?;
+
+        let pause = (host::now() - started) * PAUSE_FACTOR;
+        if cancelled.recv_timeout(pause) == Err(RecvTimeoutError::Disconnected) {
+            break;
+        }
+    }
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use std::fs;
+
+    use super::*;
+    use crate::store::disk::Real;
+    use crate::store::wal::segments::format::SEGMENT_START;
+    use crate::store::wal::segments::path;
+
+    #[test]
+    fn the_filling_keeps_the_header_and_ends_when_it_is_cancelled() {
+        let bytes = 3 * WAL_FILL_STEP_BYTES;
+        let zeros_after_filling = |cancelled| {
+            let dir = tempfile::tempdir().unwrap();
+            fs::write(path(dir.path(), 1), vec![1; bytes]).unwrap();
+            let segment = Segment::open(&Real, dir.path(), 1, 1).unwrap();
+            fill(&segment, &cancelled).unwrap();
+
+            let content = fs::read(segment.path()).unwrap();
+            assert!(!content[..SEGMENT_START].contains(&0));
+            content[SEGMENT_START..].iter().take_while(|&&byte| byte == 0).count()
+        };
+
+        let (_cancel, cancelled) = mpsc::sync_channel(0);
+        assert_eq!(zeros_after_filling(cancelled), bytes - SEGMENT_START);
+
+        let (cancel, cancelled) = mpsc::sync_channel(0);
+        drop(cancel);
+        assert_eq!(zeros_after_filling(cancelled), WAL_FILL_STEP_BYTES);
+    }
+}
