@@ -52,7 +52,7 @@ pub(super) async fn run(replica: Replica, graphs: GraphPolicy) {
         work.notified().await;
     }
 
-    let mut indexer = Indexer::new(graphs);
+    let mut indexer = Indexer::new(graphs, replica.memory_budget.hard_limit());
     loop {
         let own = replica.clone();
         let step = move || {
@@ -77,6 +77,8 @@ pub(super) async fn run(replica: Replica, graphs: GraphPolicy) {
 /// The newest versions of a replica's indexes.
 pub(super) struct Indexer {
     graphs: GraphPolicy,
+    /// The hard memory limit of the process, in bytes.
+    hard_limit: u64,
     catalog: ParsedCatalog,
     versions: Vec<IndexVersion>,
     /// The union of their spans.
@@ -107,10 +109,21 @@ struct Batch {
     available: usize,
 }
 
+/// The bounds of the work on a batch.
+#[derive(Clone, Copy)]
+struct StepLimits {
+    time_max: Duration,
+    /// The most memory of this replica's indexes.
+    bytes_max: u64,
+    /// The footprint of the process without them.
+    other_bytes: u64,
+}
+
 impl Indexer {
-    pub(super) fn new(graphs: GraphPolicy) -> Self {
+    pub(super) fn new(graphs: GraphPolicy, hard_limit: u64) -> Self {
         Self {
             graphs,
+            hard_limit,
             catalog: ParsedCatalog::default(),
             versions: Vec::new(),
             spans: Arc::default(),
@@ -123,14 +136,7 @@ impl Indexer {
 
     /// Disables the largest index. `used_bytes` is the footprint of the process.
     pub(super) fn disable_largest(&mut self, used_bytes: u64) {
-        let working = self.versions.iter_mut().filter(|version| version.failure.is_none());
-        let Some(largest) = working.max_by_key(|version| version.memory()) else { return };
-        let bytes = largest.memory() as u64;
-        let index = largest.index.definition().name();
-        tracing::error!(index, bytes, "disabling an index that doesn't fit into --max-memory");
-
-        let retry_below = used_bytes.saturating_sub(bytes) / 100 * RETRY_PERCENT;
-        largest.disable(IndexFailure::OutOfMemory { retry_below });
+        disable_largest(&mut self.versions, used_bytes);
         self.must_publish = true;
     }
 
@@ -160,7 +166,7 @@ impl Indexer {
     pub(super) fn prepare(&mut self, state: Arc<State>, time_max: Duration) -> Option<Update> {
         // The snapshot that is being loaded needs the memory.
         if state.unloaded.is_some() {
-            *self = Self::new(self.graphs);
+            *self = Self::new(self.graphs, self.hard_limit);
             return None;
         }
 
@@ -185,10 +191,14 @@ impl Indexer {
             return None;
         }
 
-        let count = dirty.add_to(&mut self.versions, time_max);
+        let own_bytes = expected.as_ref().map_or(0, |published| published.memory);
+        let other_bytes = footprint::total().saturating_sub(own_bytes);
+        let limits = StepLimits { time_max, bytes_max: self.hard_limit, other_bytes };
+
+        let count = dirty.add_to(&mut self.versions, limits);
         self.resume = dirty.rest_after(count).unwrap_or_default();
         if let Some((position, batch)) = scan {
-            let scanned = batch.add_to(&mut self.versions[position..=position], time_max);
+            let scanned = batch.add_to(&mut self.versions[position..=position], limits);
             self.versions[position].unscanned = batch.rest_after(scanned);
         }
 
@@ -283,14 +293,25 @@ impl Batch {
     }
 
     /// Updates indexes with the first items, at least one. Returns their number.
-    fn add_to(&self, versions: &mut [IndexVersion], time_max: Duration) -> usize {
+    fn add_to(&self, versions: &mut [IndexVersion], limits: StepLimits) -> usize {
         let started = Instant::now();
+        let is_overdue = || started.elapsed() >= limits.time_max;
         for (done, (key, item)) in self.items.iter().enumerate() {
-            if done > 0 && started.elapsed() >= time_max {
+            if done > 0 && is_overdue() {
                 return done;
             }
-            for version in versions.iter_mut().filter(|version| version.failure.is_none()) {
-                update(version, key, item.as_ref());
+
+            for position in 0..versions.len() {
+                // One document in many indexes can exhaust the memory before the step ends.
+                if position > 0 && is_overdue() {
+                    let bytes: u64 = versions.iter().map(|version| version.memory() as u64).sum();
+                    if bytes > limits.bytes_max {
+                        disable_largest(versions, limits.other_bytes + bytes);
+                    }
+                }
+                if versions[position].failure.is_none() {
+                    update(&mut versions[position], key, item.as_ref());
+                }
             }
         }
         self.items.len()
@@ -315,6 +336,17 @@ fn update(version: &mut IndexVersion, key: &Key, item: Option<&Item>) {
         tracing::error!(index = definition.name(), "an index is broken; please report this bug");
         version.disable(IndexFailure::Panic);
     }
+}
+
+fn disable_largest(versions: &mut [IndexVersion], used_bytes: u64) {
+    let working = versions.iter_mut().filter(|version| version.failure.is_none());
+    let Some(largest) = working.max_by_key(|version| version.memory()) else { return };
+    let bytes = largest.memory() as u64;
+    let index = largest.index.definition().name();
+    tracing::error!(index, bytes, "disabling an index that doesn't fit into --max-memory");
+
+    let retry_below = used_bytes.saturating_sub(bytes) / 100 * RETRY_PERCENT;
+    largest.disable(IndexFailure::OutOfMemory { retry_below });
 }
 
 fn are_same(one: Option<&Arc<Published>>, other: Option<&Arc<Published>>) -> bool {

@@ -16,7 +16,9 @@ use sagedb_types::value::{Value, ValueKind};
 
 use crate::raft::SharedState;
 use crate::search::indexer::{Indexer, Update};
-use crate::search::versions::{IndexVersion, SearchView, UNINDEXED_BYTES_MAX, catalog_of};
+use crate::search::versions::{
+    IndexVersion, Published, SearchView, UNINDEXED_BYTES_MAX, catalog_of,
+};
 use crate::store::map::indexing::{BACKLOG_BYTES_MAX, weight};
 use crate::store::state::State;
 
@@ -41,7 +43,7 @@ struct Fixture {
 
 impl Fixture {
     fn new() -> Self {
-        let indexer = Indexer::new(GraphPolicy::Disabled);
+        let indexer = Indexer::new(GraphPolicy::Disabled, u64::MAX);
         Self { shared: SharedState::default(), indexer, unpublished: None }
     }
 
@@ -237,4 +239,26 @@ fn an_index_that_was_disabled_fails_its_searches_until_there_is_space() {
     fixture.indexer.retry_disabled(USED_BYTES / 2);
     fixture.catch_up();
     fixture.check(0);
+}
+
+#[test]
+fn one_document_in_many_indexes_cannot_exhaust_the_memory_within_a_step() {
+    const INDEXES: usize = 16;
+    let memory_after_a_step = |hard_limit: u64| {
+        let mut fixture = Fixture::new();
+        fixture.indexer = Indexer::new(GraphPolicy::Disabled, hard_limit);
+        for length in 1..=INDEXES {
+            fixture.apply(Event::Toggle("a".repeat(length)));
+        }
+        fixture.catch_up();
+
+        fixture.apply(Event::Write("a".repeat(INDEXES), Some("x".repeat(4000))));
+        fixture.apply(Event::HalfStep);
+        fixture.apply(Event::HalfStep);
+        Published::of(&fixture.shared.frozen().map).unwrap().memory
+    };
+
+    let unlimited = memory_after_a_step(u64::MAX);
+    let limited = memory_after_a_step(unlimited / 4);
+    assert!((unlimited / 8..unlimited / 2).contains(&limited), "{limited} of {unlimited} bytes");
 }
