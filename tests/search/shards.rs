@@ -26,6 +26,29 @@ async fn pages_neighbors_groups_and_cursors_cover_all_shards() {
     check_cursors(&mut client);
 }
 
+#[tokio::test]
+async fn a_document_with_several_vectors_is_found_once_by_its_nearest() {
+    const NEAREST: &str = "*=>[KNN 2 @point $vector AS distance]";
+    let mut world = World::new();
+    let node = start_node(&mut world, "--shards 3").await;
+    let mut client = Client::new(&node.url);
+    let field = "$[*] AS point VECTOR HNSW 6 TYPE FLOAT32 DIM 1 DISTANCE_METRIC L2";
+    client.run(&format!("FT.CREATE chunks ON JSON SCHEMA {field}"));
+    client.run("JSON.SET a $ [[9],[1],[2]]");
+    client.run("JSON.SET b $ [null,[3]]");
+    client.run("JSON.SET c $ [[4],[5]]");
+    client.run("JSON.SET invalid $ [[0],[0,0]]");
+
+    let origin = vector(0.0, 1);
+    assert_eq!(client.nearest("chunks", NEAREST, &origin), ["a", "b"]);
+    let options = "GROUPBY 0 REDUCE SUM 1 @distance AS sum DIALECT 2 PARAMS 2 vector";
+    let mut sum = command(&format!("FT.AGGREGATE chunks '{NEAREST}' {options}"));
+    assert_eq!(rows(client.send(sum.arg(&origin)).expect("a sum")), ["sum 10"]);
+
+    client.run("JSON.ARRAPPEND c $ [0]");
+    assert_eq!(client.nearest("chunks", NEAREST, &origin), ["c", "a"]);
+}
+
 fn check_pages(client: &mut Client) {
     let (total, keys) = hits(client.call("FT.SEARCH FLAT * NOCONTENT SORTBY size DESC LIMIT 40 3"));
     assert_eq!(total, 100);

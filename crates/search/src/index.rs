@@ -28,7 +28,7 @@ use keyspace::tree::{PREFETCHED_MAX, Records, Tree};
 
 use crate::document::terms::{self, Term};
 use crate::document::{Analysis, Analyzed, Document, Origin, Record, Words};
-use crate::schema::{Definition, FieldType};
+use crate::schema::{BYTES_PER_TEXT_BYTE, Definition, FieldType};
 use crate::vectors::{GraphPolicy, Vectors};
 
 /// A time at which nothing has expired.
@@ -185,8 +185,8 @@ impl Index {
     /// About the memory that deleting a key frees in the index, once the graphs are rebuilt.
     pub fn bytes_of(&self, key: &Key) -> usize {
         let Some(number) = self.number_of(key) else { return 0 };
-        let vectors = self.vectors.iter().filter(|vectors| vectors.get(number).is_some());
-        let shares: usize = vectors.map(Vectors::bytes_per_vector).sum();
+        let shares: usize =
+            self.vectors.iter().map(|field| field.document_bytes(field.get(number).len())).sum();
         key.as_bytes().len() + bytes_with_postings(self.packed_record(number)) + shares
     }
 
@@ -308,10 +308,7 @@ impl Index {
 
         let mut vectors = analyzed.into_iter().flat_map(|analyzed| analyzed.vectors);
         for field in Arc::make_mut(&mut self.vectors) {
-            match vectors.next().flatten() {
-                Some(vector) => field.set(number, vector),
-                None => field.remove(number),
-            }
+            field.set(number, vectors.next().unwrap_or_default());
         }
     }
 
@@ -337,11 +334,20 @@ impl Index {
 }
 
 impl Definition {
-    /// About the memory for the tags, numbers and points of an item; `None` if it is no document.
-    /// [`Definition::estimate_bytes`] can't know how many of them a field has.
+    /// About the memory that an item takes in the index; `None` if it is no document.
+    /// [`Definition::estimate_bytes`] can't know how many tags, numbers or vectors a field has.
     pub fn measure_bytes(&self, key: &Key, item: &Item, budget: &Budget) -> Result<Option<usize>> {
         let analysis = self.analyze(key, item, BEGINNING, Words::Skipped, budget)?;
-        Ok(analysis.valid().map(|analyzed| bytes_with_postings(&analyzed.record)))
+        let Some(analyzed) = analysis.valid() else { return Ok(None) };
+
+        let mut bytes = bytes_with_postings(&analyzed.record);
+        for field in &self.schema.fields {
+            if let FieldType::Vector(vector) = field.kind {
+                let count = analyzed.vectors[usize::from(field.slot)].len();
+                bytes += Vectors::new(vector, GraphPolicy::default()).document_bytes(count);
+            }
+        }
+        Ok(Some(bytes + analyzed.skipped_bytes * BYTES_PER_TEXT_BYTE))
     }
 }
 

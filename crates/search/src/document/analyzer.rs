@@ -19,12 +19,14 @@ use crate::vectors::{InvalidVector, Vector};
 
 /// The most bytes of a document's indexed values, without vectors.
 const INDEXED_BYTES_MAX: usize = 4 * 1024 * 1024;
+/// The most bytes of a document's vectors, in the types of their fields.
+const VECTOR_BYTES_MAX: usize = 32 * 1024 * 1024;
 /// The indexed values of a document may have this many times its size. Without this bound, a schema
 /// that repeats a value under a thousand names would exhaust the memory of every replica.
 const AMPLIFICATION_MAX: usize = 8;
 /// What each field of the schema adds to that bound, in bytes.
 const ALLOWANCE_BYTES_PER_FIELD: usize = 64;
-/// The most indexed values of a document. Each element of an array is one.
+/// The most indexed values of a document. A vector is one, and so is each element of another array.
 const VALUES_MAX: usize = 256 * 1024;
 /// The positions between two strings of an array, so that no phrase spans both.
 const ELEMENT_GAP: u32 = 99;
@@ -40,13 +42,17 @@ pub(super) struct Analyzer<'a> {
     words: Words,
     budget: &'a Budget,
     pub terms: BTreeMap<Term, Vec<Occurrence>>,
-    pub vectors: Vec<Option<Vector>>,
+    pub vectors: Vec<Vec<Vector>>,
+    pub skipped_bytes: usize,
     /// The position of the last word. As in Redis, it continues from one field to the next.
     position: u32,
     /// The number of the field that had the last text.
     last_text_field: Option<u16>,
     values: usize,
     bytes: usize,
+    vector_bytes: usize,
+    /// The JSON text of the vectors after the first of each field. A path can repeat a match.
+    further_vector_bytes: usize,
     /// The size of the stored value.
     stored_bytes: usize,
 }
@@ -65,11 +71,14 @@ impl<'a> Analyzer<'a> {
             words,
             budget,
             terms: BTreeMap::new(),
-            vectors: vec![None; vectors.count()],
+            vectors: vec![Vec::new(); vectors.count()],
+            skipped_bytes: 0,
             position: 0,
             last_text_field: None,
             values: 0,
             bytes: 0,
+            vector_bytes: 0,
+            further_vector_bytes: 0,
             stored_bytes,
         }
     }
@@ -149,7 +158,9 @@ impl<'a> Analyzer<'a> {
     fn add_node(&mut self, field: &Field, node: Node<'_>) -> Result<()> {
         match (field.kind, node.kind()) {
             (FieldType::Vector(vector), Type::Array) => {
-                self.add_vector(field, Vector::from_json(&vector, &node.text()?))
+                let text = node.text()?;
+                self.count_value(field, &text)?;
+                self.add_vector(field, Vector::from_json(&vector, &text))
             }
             (_, Type::Array) => {
                 node.children().try_for_each(|child| self.add_scalar(field, child?))
@@ -173,11 +184,14 @@ impl<'a> Analyzer<'a> {
         }
     }
 
-    fn add_value(&mut self, field: &Field, value: &[u8]) -> Result<()> {
+    /// Charges a value to the budget, and to the bounds of a document.
+    fn count_value(&mut self, field: &Field, value: &[u8]) -> Result<()> {
         self.budget.step(value.len())?;
         self.values += 1;
         if !matches!(field.kind, FieldType::Vector(_)) {
             self.bytes += value.len();
+        } else if !self.vectors[usize::from(field.slot)].is_empty() {
+            self.further_vector_bytes += value.len();
         }
         if self.values > VALUES_MAX || self.bytes > INDEXED_BYTES_MAX {
             let mebibytes = INDEXED_BYTES_MAX >> 20;
@@ -187,13 +201,21 @@ impl<'a> Analyzer<'a> {
 
         // Each value counts one more byte, because an empty one takes memory, too.
         let allowance = ALLOWANCE_BYTES_PER_FIELD * self.schema.fields.len();
-        if self.bytes + self.values > AMPLIFICATION_MAX * self.stored_bytes + allowance {
+        let indexed = self.bytes + self.further_vector_bytes + self.values;
+        if indexed > AMPLIFICATION_MAX * self.stored_bytes + allowance {
             let why = format!("a document can index at most {AMPLIFICATION_MAX} times its size");
             return Err(invalid(field, why));
         }
+        Ok(())
+    }
 
+    fn add_value(&mut self, field: &Field, value: &[u8]) -> Result<()> {
+        self.count_value(field, value)?;
         match field.kind {
-            FieldType::Text { .. } if self.words == Words::Skipped => Ok(()),
+            FieldType::Text { .. } if self.words == Words::Skipped => {
+                self.skipped_bytes += value.len();
+                Ok(())
+            }
             FieldType::Text { .. } => self.add_text(field, &escaped::to_text(value)),
             FieldType::Tag { separator } => {
                 self.add_tags(field, &escaped::to_text(value), separator)
@@ -239,7 +261,14 @@ impl<'a> Analyzer<'a> {
     }
 
     fn add_vector(&mut self, field: &Field, vector: Result<Vector, InvalidVector>) -> Result<()> {
-        self.vectors[usize::from(field.slot)] = Some(vector.map_err(|why| invalid(field, why))?);
+        let vector = vector.map_err(|why| invalid(field, why))?;
+        self.vector_bytes += vector.blob().len();
+        if self.vector_bytes > VECTOR_BYTES_MAX {
+            let why = format!("a document can index {} MiB of vectors", VECTOR_BYTES_MAX >> 20);
+            return Err(invalid(field, why));
+        }
+
+        self.vectors[usize::from(field.slot)].push(vector);
         Ok(())
     }
 

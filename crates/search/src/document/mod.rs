@@ -49,14 +49,14 @@ pub(crate) struct Document<'a> {
 #[derive(Clone, Copy)]
 pub(crate) enum Origin<'a> {
     Index { number: u32, vectors: &'a [Vectors] },
-    Analysis(&'a [Option<Vector>]),
+    Analysis(&'a [Vec<Vector>]),
 }
 
 impl<'a> Document<'a> {
-    pub(crate) fn vector(self, slot: usize) -> Option<&'a Vector> {
+    pub(crate) fn vectors(self, slot: usize) -> &'a [Vector] {
         match self.origin {
             Origin::Index { number, vectors } => vectors[slot].get(number),
-            Origin::Analysis(vectors) => vectors[slot].as_ref(),
+            Origin::Analysis(vectors) => &vectors[slot],
         }
     }
 }
@@ -88,7 +88,9 @@ impl Analysis {
 
 pub(crate) struct Analyzed {
     pub record: Vec<u8>,
-    pub vectors: Vec<Option<Vector>>,
+    pub vectors: Vec<Vec<Vector>>,
+    /// The size of the text that [`Words::Skipped`] has left out of the record.
+    pub skipped_bytes: usize,
 }
 
 impl Analyzed {
@@ -97,8 +99,9 @@ impl Analyzed {
     }
 
     pub(crate) fn bytes(&self) -> usize {
-        let blobs: usize = self.vectors.iter().flatten().map(|vector| vector.blob().len()).sum();
-        size_of::<Self>() + self.record.len() + size_of_val(&self.vectors[..]) + blobs
+        let vectors = self.vectors.iter().flatten();
+        let vectors: usize = vectors.map(|vector| size_of::<Vector>() + vector.blob().len()).sum();
+        size_of::<Self>() + self.record.len() + size_of_val(&self.vectors[..]) + vectors
     }
 }
 
@@ -193,7 +196,11 @@ fn analyze(
 
     let header = Header { written: item.ts, score, length, top_frequency };
     let record = Record::pack(header, key, &analyzer.terms);
-    Ok(Analysis::Valid(Analyzed { record, vectors: analyzer.vectors }))
+    Ok(Analysis::Valid(Analyzed {
+        record,
+        vectors: analyzer.vectors,
+        skipped_bytes: analyzer.skipped_bytes,
+    }))
 }
 
 fn passes_filter(

@@ -73,11 +73,9 @@ pub(crate) struct VectorClause {
 }
 
 impl VectorClause {
-    /// `None` if the document has no vector, or one beyond the radius.
+    /// `None` if the document has no vector within the radius.
     pub(crate) fn distance(&self, document: Document<'_>, budget: &Budget) -> Result<Option<f64>> {
-        let Some(vector) = document.vector(self.slot) else { return Ok(None) };
-        budget.step(vector.blob().len())?;
-        Ok(self.query.matches(vector))
+        self.query.matches(document.vectors(self.slot), budget)
     }
 }
 

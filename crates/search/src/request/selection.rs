@@ -150,7 +150,7 @@ impl Selection {
     ) -> Result<bool> {
         let is_listed =
             self.keys.as_ref().is_none_or(|keys| keys.contains(document.record.key_bytes()));
-        let has_vector = self.query.knn().is_none_or(|knn| document.vector(knn.slot).is_some());
+        let has_vector = self.query.knn().is_none_or(|knn| !document.vectors(knn.slot).is_empty());
         let evaluator = Evaluator { query: &self.query, schema, scoring: None, budget };
         Ok(is_listed && has_vector && evaluator.matches(document)?)
     }

@@ -22,7 +22,7 @@ const BYTES_PER_DOCUMENT: usize = 128;
 /// The same for a tag, a number or a point.
 const BYTES_PER_FIELD: usize = 64;
 /// The same for each byte of text.
-const BYTES_PER_TEXT_BYTE: usize = 5;
+pub(crate) const BYTES_PER_TEXT_BYTE: usize = 5;
 
 /// Identifies a definition. It is never reused, and `FT.ALTER` assigns a new one.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Serialize, Deserialize)]
@@ -118,6 +118,7 @@ impl Definition {
 
     /// Estimates the memory of an index for this many keys, whose values have `value_bytes` in all.
     /// If the schema has a `TEXT` field, all bytes besides vectors are taken to be text.
+    /// If a path can match several vectors, all bytes are taken to be vectors.
     pub fn estimate_bytes(&self, keys: usize, value_bytes: usize) -> usize {
         let mut bytes = keys.saturating_mul(BYTES_PER_DOCUMENT);
         let mut text_bytes = if self.schema.weights.is_empty() { 0 } else { value_bytes };
@@ -128,8 +129,12 @@ impl Definition {
             };
 
             // Small values have no vectors. In JSON, an element of 8 bytes takes at least 2.
-            let count = keys.min(value_bytes.saturating_mul(4) / vector.blob_bytes());
-            let each = Vectors::new(vector, GraphPolicy::default()).bytes_per_vector();
+            let mut count = keys.min(value_bytes.saturating_mul(4) / vector.blob_bytes());
+            if field.identifier.path.as_ref().is_some_and(|path| !path.is_singular()) {
+                count = count.max(value_bytes / self.stored_bytes(vector));
+            }
+
+            let each = Vectors::new(vector, GraphPolicy::default()).document_bytes(1);
             bytes = bytes.saturating_add(count.saturating_mul(each));
             text_bytes = text_bytes.saturating_sub(count.saturating_mul(self.stored_bytes(vector)));
         }

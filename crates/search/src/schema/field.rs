@@ -62,9 +62,6 @@ impl Field {
             Ok("TAG") => FieldType::Tag { separator: (on == KeyType::Hash).then_some(',') },
             Ok("NUMERIC") => FieldType::Numeric,
             Ok("GEO") => FieldType::Geo,
-            Ok("VECTOR") if identifier.path.as_ref().is_some_and(|path| !path.is_singular()) => {
-                return Err(unsupported("a path to several vectors"));
-            }
             Ok("VECTOR") => FieldType::Vector(VectorField::parse(args)?),
             Ok("GEOSHAPE") => return Err(unsupported("GEOSHAPE")),
             _ => return Err(CommandError::error(format!("Invalid field type for field `{name}`"))),

@@ -15,7 +15,7 @@ use bytes::Bytes;
 use keyspace::redis::args::Args;
 use keyspace::redis::error::{CommandError, Result};
 
-pub(crate) use self::definition::Stored;
+pub(crate) use self::definition::{BYTES_PER_TEXT_BYTE, Stored};
 pub use self::definition::{Definition, IndexId};
 pub(crate) use self::field::{Field, FieldType, WEIGHT_MAX};
 pub use self::info::create_command_from_info;

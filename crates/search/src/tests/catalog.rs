@@ -149,7 +149,6 @@ fn what_a_schema_cannot_have_is_refused_by_name() {
         SCHEMA t GEOSHAPE -> !GEOSHAPE is not supported
         TEMPORARY 5 SCHEMA t TAG -> !TEMPORARY is not supported
         LANGUAGE chinese SCHEMA t TEXT -> !`chinese` is not supported
-        ON JSON SCHEMA $..v VECTOR -> !several vectors
     ";
     check(table, |schema| define(schema).map(|_| String::new()));
 }

@@ -2,6 +2,7 @@
 
 use keyspace::redis::error::Abort;
 use rand::prelude::*;
+use serde_json::json;
 
 use super::queries::shop;
 use super::*;
@@ -88,6 +89,39 @@ fn a_schema_cannot_multiply_a_document() {
         shard.index.stats().failures
     };
     assert_eq!([8, 9].map(failures), [0, 1]);
+}
+
+#[test]
+fn a_path_cannot_multiply_a_vector() {
+    let failures = |copies: usize, vectors: usize| {
+        let path = format!("$[{}][*]", vec!["0"; copies].join(","));
+        let field = "VECTOR FLAT 6 TYPE FLOAT64 DIM 1000 DISTANCE_METRIC L2";
+        let document = format!("k {}", json!([vec![vec![0; 1000]; vectors]]));
+        let [shard] = indexed(&format!("ON JSON SCHEMA {path} {field}"), &document);
+        shard.index.stats().failures
+    };
+    assert_eq!([failures(1, 40), failures(8, 4), failures(10, 4)], [0, 0, 1]);
+}
+
+#[test]
+fn each_vector_of_a_document_counts_as_time_and_memory() {
+    let schema = "ON JSON SCHEMA $[*] AS v VECTOR FLAT 6 TYPE UINT8 DIM 1 DISTANCE_METRIC L2";
+    let shards = indexed(schema, &format!("k {}", json!(vec![[97]; 5000])));
+    let command = "FT.SEARCH i `*=>[KNN 5 @v $v AS d]` RETURN 2 d v PARAMS 2 v c";
+    assert_eq!(run(&shards, command).unwrap(), "[1 k {d=4 v=[97]}]");
+
+    let hurried = request(&shards, &command.replace("RETURN 2 d v", "NOCONTENT")).unwrap();
+    let result = execute(&hurried, &shards, &Budget::of_steps(4000));
+    assert_eq!(result.err(), Some(Abort::Timeout.into()));
+
+    let [Shard { index, items, .. }] = &shards;
+    let (key, item) = items.first_key_value().unwrap();
+    let actual = index.stats().heap_bytes;
+    let measured = index.definition().measure_bytes(key, item, &unlimited()).unwrap().unwrap();
+    let estimate = index.definition().estimate_bytes(1, item.value.data.len());
+    for bytes in [index.bytes_of(key), measured, estimate] {
+        assert!((actual / 2..3 * actual).contains(&bytes), "{bytes} for {actual}");
+    }
 }
 
 #[test]

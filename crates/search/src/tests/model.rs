@@ -125,6 +125,38 @@ proptest! {
     }
 
     #[test]
+    fn the_nearest_vector_of_a_document_counts_with_any_lag_on_any_shard(
+        writes in vec((0..10_usize, vec(weighted(0.8, -1..20_i32), 0..4), 0..2_usize), 0..40),
+    ) {
+        let schema = "ON JSON SCHEMA $..v AS v VECTOR FLAT 6 TYPE UINT8 DIM 1 DISTANCE_METRIC L2";
+        let definition = define(schema).unwrap();
+        let mut shards = [0, 1].map(|_| Shard { is_only: false, ..Shard::new(&definition) });
+        let mut smallest = [None; 10];
+        for (number, elements, progress) in writes {
+            let chunks = elements.iter().map(|element| json!({"v": element.map(|x| [x])}));
+            let text = json!(chunks.collect::<Vec<_>>()).to_string();
+            shards[number % 2].write(&key(&number.to_string()), item(&[text.into()]));
+            shards[number % 2].catch_up(progress);
+
+            // A negative element makes the document invalid.
+            smallest[number] = elements.into_iter().flatten().min().filter(|x| *x >= 0);
+        }
+
+        let mut ranked: Vec<_> = (0..10).filter_map(|n| Some((smallest[n]?.pow(2), n))).collect();
+        ranked.sort_unstable();
+        let within = ranked.partition_point(|(distance, _)| *distance <= 50);
+        for (query, count) in [
+            ("*=>[KNN 3 @v $v AS d]", ranked.len().min(3)),
+            ("@v:[VECTOR_RANGE 50 $v]=>{$YIELD_DISTANCE_AS: d}", within),
+        ] {
+            let mut expected = vec![count.to_string()];
+            expected.extend(ranked[..count].iter().map(|(d, n)| format!("{n} {{d={d}}}")));
+            let command = format!("FT.SEARCH i `{query}` SORTBY d RETURN 1 d PARAMS 2 v \0");
+            prop_assert_eq!(run(&shards, &command).unwrap(), format!("[{}]", expected.join(" ")));
+        }
+    }
+
+    #[test]
     fn scores_do_not_depend_on_the_lag(steps in steps(), queries in queries(), now in 0..4_u64) {
         let lagging = [replay(&steps, now, |_| true)];
         let mut current = lagging.clone();

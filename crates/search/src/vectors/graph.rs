@@ -84,9 +84,9 @@ pub(super) struct Progress {
     pub(super) native_bytes: usize,
 }
 
-/// A document that a search has found.
+/// A node that a search has found.
 pub(super) struct Candidate {
-    pub(super) document: u32,
+    pub(super) node: Node,
     /// The distance between the quantized vectors.
     pub(super) estimate: f64,
 }
@@ -126,9 +126,12 @@ impl Graph {
         *self.progress.lock()
     }
 
-    /// Inserts the first entry of the store's backlog.
+    /// Inserts the next vector of the first entry of the store's backlog.
     pub(super) fn insert(&self, entry: &Entry, store: &Store) -> Result<(), GraphError> {
-        let point = self.layout.quantize(&entry.vector);
+        let mut progress = self.progress();
+        let serial = progress.next_serial.max(entry.serials().start);
+        let point = self.layout.quantize(entry.vector(serial));
+
         let mut content = self.content.write();
         let Content { index, nodes } = &mut *content;
 
@@ -145,13 +148,12 @@ impl Graph {
             Point::Floats(elements) => index.add(key, elements),
         };
         added.map_err(|error| GraphError(error.to_string()))?;
-        nodes.push(Node { document: entry.document, serial: entry.serial });
+        nodes.push(Node { document: entry.document, serial });
 
-        let mut progress = self.progress();
-        if entry.serial > progress.next_serial {
+        if serial > progress.next_serial {
             progress.removals_min = progress.removals_min.max(store.removals());
         }
-        progress.next_serial = entry.serial + 1;
+        progress.next_serial = serial + 1;
         progress.nodes = nodes.len();
         progress.native_bytes = native_bytes(index);
         *self.progress.lock() = progress;
@@ -205,9 +207,10 @@ impl Graph {
             return Ok(None);
         }
 
-        let candidates = found.keys.into_iter().zip(found.distances).map(|(key, estimate)| {
-            Some(Candidate { document: node(key)?.document, estimate: estimate.into() })
-        });
+        let candidates =
+            found.keys.into_iter().zip(found.distances).map(|(key, estimate)| {
+                Some(Candidate { node: node(key)?, estimate: estimate.into() })
+            });
         Ok(candidates.collect())
     }
 

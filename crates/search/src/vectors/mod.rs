@@ -12,6 +12,8 @@
 //!
 //! - **A version ([`Vectors`]) has the exact vectors,** by document. A clone takes O(1), and later
 //!   changes don't affect it. All distances in a result come from these vectors.
+//! - **A document can have several vectors.** Each is a node, and the nearest one gives the
+//!   document its distance. The document is in the backlog until the graph has all of them.
 //! - **The graph only grows,** and all versions share it. A query ignores the *dead* nodes, whose
 //!   vectors are not in its version. [`Vectors::step`] replaces a graph that has too many.
 //! - **A query scans the backlog,** so it finds a new vector at once. It scans everything if the
@@ -44,7 +46,7 @@ pub use self::graph::GraphError;
 pub use self::query::{Goal, VectorQuery};
 use self::search::Search;
 pub use self::search::{Filter, Neighbor};
-use self::store::Store;
+use self::store::{Entry, Store};
 pub use self::vector::{InvalidVector, Vector};
 
 /// One version of the vectors of a field, by dense document numbers.
@@ -66,7 +68,7 @@ struct Shared {
 /// The figures of a field, for `FT.INFO`, metrics and the memory limit.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct VectorStats {
-    /// The documents that have a vector.
+    /// The vectors of all documents.
     pub vectors: usize,
     /// About the memory of this version, which Rust's allocator counts already.
     pub heap_bytes: usize,
@@ -89,25 +91,23 @@ impl Vectors {
         Self { field, store: Store::default(), shared: Arc::new(shared) }
     }
 
-    /// The vector of a document.
-    pub fn get(&self, document: u32) -> Option<&Vector> {
-        self.store.get(document).map(|entry| &entry.vector)
+    /// The vectors of a document.
+    pub fn get(&self, document: u32) -> &[Vector] {
+        self.store.get(document).map_or(&[], Entry::vectors)
     }
 
-    /// Sets the vector of a document. If it is unchanged, the graph gets no new node.
+    /// Replaces the vectors of a document. If they are unchanged, the graph gets no new node.
+    /// An empty list removes the document, and its number can be reused at once.
     ///
     /// # Panics
-    /// If the vector was made for a field of another size.
-    pub fn set(&mut self, document: u32, vector: Vector) {
-        assert_eq!(vector.blob().len(), self.field.blob_bytes(), "vector of another field");
-        if self.get(document) != Some(&vector) {
-            self.store.insert(document, vector);
+    /// If a vector was made for a field of another size.
+    pub fn set(&mut self, document: u32, vectors: Vec<Vector>) {
+        for vector in &vectors {
+            assert_eq!(vector.blob().len(), self.field.blob_bytes(), "vector of another field");
         }
-    }
-
-    /// Removes the vector of a document, if it has one. The number can be reused at once.
-    pub fn remove(&mut self, document: u32) {
-        self.store.remove(document);
+        if self.get(document) != vectors {
+            self.store.set(document, vectors);
+        }
     }
 
     /// The documents that pass the filter and meet the query's [`Goal`], ordered by distance and
@@ -170,9 +170,9 @@ impl Vectors {
         }
     }
 
-    /// About the memory that one more vector will take, including its node in the graph.
-    pub fn bytes_per_vector(&self) -> usize {
+    /// About the memory of a document with this many vectors, including their nodes in the graph.
+    pub fn document_bytes(&self, vectors: usize) -> usize {
         let node = self.shared.builder.as_ref().map_or(0, Builder::node_bytes);
-        self.field.blob_bytes() + store::OVERHEAD_BYTES_PER_VECTOR + node
+        vectors * (self.field.blob_bytes() + node) + store::document_overhead_bytes(vectors)
     }
 }

@@ -7,18 +7,19 @@
 
 use std::fmt::Display;
 
+use keyspace::redis::budget::Budget;
 use keyspace::redis::error::{CommandError, Result};
 
 use super::field::{Algorithm, Bounded, Epsilon, VectorField, parse_count, quoted};
 use super::vector::Vector;
 
-/// Which vectors a query asks for.
+/// Which documents a query asks for.
 #[derive(Clone, Copy, PartialEq, Debug)]
 pub enum Goal {
-    /// `KNN`: this many nearest vectors, and all that tie with the last one. Document numbers
+    /// `KNN`: this many nearest documents, and all that tie with the last one. Document numbers
     /// differ between replicas, so the caller breaks ties by key.
     Nearest(usize),
-    /// `VECTOR_RANGE`: the vectors with at most this distance.
+    /// `VECTOR_RANGE`: the documents with at most this distance.
     Within(f64),
 }
 
@@ -81,15 +82,19 @@ impl VectorQuery {
         Ok(())
     }
 
-    /// The distance of a vector that need not be indexed; `None` if it is beyond the radius. A
-    /// search reports exactly the same distance.
-    pub fn matches(&self, vector: &Vector) -> Option<f64> {
-        let distance = self.distance(vector);
-        (distance <= self.radius()).then_some(distance)
+    /// The distance of a document with these vectors, which need not be indexed; `None` if none is
+    /// within the radius. A search reports exactly the same distance.
+    pub fn matches(&self, vectors: &[Vector], budget: &Budget) -> Result<Option<f64>> {
+        let mut nearest = f64::INFINITY;
+        for vector in vectors {
+            nearest = nearest.min(self.distance(vector, budget)?);
+        }
+        Ok((!vectors.is_empty() && nearest <= self.radius()).then_some(nearest))
     }
 
-    pub(super) fn distance(&self, vector: &Vector) -> f64 {
-        self.vector.distance(vector, &self.field)
+    pub(super) fn distance(&self, vector: &Vector, budget: &Budget) -> Result<f64> {
+        budget.step(vector.blob().len())?;
+        Ok(self.vector.distance(vector, &self.field))
     }
 
     pub(super) fn radius(&self) -> f64 {

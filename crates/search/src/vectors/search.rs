@@ -10,8 +10,8 @@
 //!
 //! Allowing for twice that error, no other vector should be nearer than 0.36, the *horizon*. The
 //! candidates are enough if the `k`-th distance, or the radius, is below the horizon. Otherwise the
-//! search asks for twice as many, and finally scans. This one rule covers ranges, ties, and data
-//! that quantization blurs.
+//! search asks for twice as many, and finally scans. This one rule covers ranges, ties, data that
+//! quantization blurs, and candidates that belong to fewer than `k` documents.
 
 use std::cmp::Ordering;
 
@@ -57,12 +57,12 @@ impl Filter<'_> {
         }
     }
 
-    /// Estimates how many of this many vectors pass.
-    fn estimate(self, vectors: usize) -> usize {
+    /// Estimates how many of this many vectors of the store pass.
+    fn estimate(self, vectors: usize, store: &Store) -> usize {
         match self {
             Self::All => vectors,
-            Self::Only(set) => vectors.min(set.count_ones(..)),
-            Self::Except(set) => vectors.saturating_sub(set.count_ones(..)),
+            Self::Only(set) => vectors.min(store.estimate_vectors(set.count_ones(..))),
+            Self::Except(set) => vectors.saturating_sub(store.estimate_vectors(set.count_ones(..))),
         }
     }
 }
@@ -113,16 +113,18 @@ impl Search<'_> {
             return Ok(None);
         }
 
-        let accepted = self.filter.estimate(self.store.count_below(progress.next_serial));
+        let accepted =
+            self.filter.estimate(self.store.count_below(progress.next_serial), self.store);
         if accepted < vectors_min || accepted < progress.nodes / NODES_PER_ACCEPTED_MAX {
             return Ok(None);
         }
 
-        // A node that is inserted from now on belongs to our backlog, and must not be found twice.
+        // A document that still lacks a node belongs to our backlog, and must not be found twice.
         let accept = |node: Node| {
-            node.serial < progress.next_serial
-                && self.filter.accepts(node.document)
-                && self.store.get(node.document).is_some_and(|entry| entry.serial == node.serial)
+            self.filter.accepts(node.document)
+                && self.store.get(node.document).map(Entry::serials).is_some_and(|serials| {
+                    serials.contains(&node.serial) && serials.end <= progress.next_serial
+                })
         };
         // If the accepted vectors are all far away, the traversal would take longer than a scan.
         let tests_max = accepted / 2;
@@ -136,7 +138,7 @@ impl Search<'_> {
             let Some(candidates) = found else { break };
 
             let mut best = Best::new(self.query);
-            let horizon = self.rerank(&candidates, &mut best)?;
+            let horizon = self.rerank(candidates, &mut best)?;
             let needed = match self.query.goal {
                 Goal::Nearest(_) => best.bound,
                 Goal::Within(radius) => hnsw.epsilon.widen(radius),
@@ -150,15 +152,22 @@ impl Search<'_> {
         Ok(None)
     }
 
-    /// Measures the candidates exactly, and returns the horizon.
-    fn rerank(&self, candidates: &[Candidate], best: &mut Best) -> Result<f64> {
+    /// Measures each document among the candidates once, and returns the horizon.
+    fn rerank(&self, mut candidates: Vec<Candidate>, best: &mut Best) -> Result<f64> {
+        candidates.sort_unstable_by_key(|candidate| candidate.node.document);
+
         let mut farthest = f64::MIN;
         let mut overestimate = 0.0_f64;
-        for candidate in candidates {
-            let entry = self.store.get(candidate.document).expect("the node was accepted");
-            let distance = self.measure(entry, best)?;
-            farthest = farthest.max(candidate.estimate);
-            overestimate = overestimate.max(candidate.estimate - distance);
+        let mut previous = None;
+        for Candidate { node, estimate } in candidates {
+            let entry = self.store.get(node.document).expect("the node was accepted");
+            if previous.replace(node.document) != Some(node.document) {
+                self.measure(entry, best)?;
+            }
+
+            let distance = self.query.distance(entry.vector(node.serial), self.budget)?;
+            farthest = farthest.max(estimate);
+            overestimate = overestimate.max(estimate - distance);
         }
 
         best.trim();
@@ -179,12 +188,12 @@ impl Search<'_> {
         Ok(())
     }
 
-    /// Offers an entry to the result, and returns its distance.
-    fn measure(&self, entry: &Entry, best: &mut Best) -> Result<f64> {
-        self.budget.step(entry.vector.blob().len())?;
-        let distance = self.query.distance(&entry.vector);
-        best.offer(Neighbor { document: entry.document, distance }, self.budget)?;
-        Ok(distance)
+    /// Offers a document to the result.
+    fn measure(&self, entry: &Entry, best: &mut Best) -> Result<()> {
+        let Some(distance) = self.query.matches(entry.vectors(), self.budget)? else {
+            return Ok(());
+        };
+        best.offer(Neighbor { document: entry.document, distance }, self.budget)
     }
 }
 

@@ -7,7 +7,9 @@
 //! Documents are in a persistent radix tree. After a clone, a change copies one path of pointers,
 //! and never a vector. A replaced vector is freed with the last version that has it.
 
+use std::ops::Range;
 use std::sync::Arc;
+use std::{iter, slice};
 
 use keyspace::tree::Tree;
 
@@ -20,9 +22,6 @@ const FANOUT: usize = 64;
 const ARC_BYTES: usize = 2 * size_of::<usize>();
 const ENTRY_BYTES: usize = ARC_BYTES + size_of::<Entry>();
 const SERIAL_RECORD_BYTES: usize = 16;
-/// About the memory of a vector besides its elements, if most documents have one.
-pub(super) const OVERHEAD_BYTES_PER_VECTOR: usize =
-    ENTRY_BYTES + size_of::<usize>() + SERIAL_RECORD_BYTES;
 
 /// Identifies one vector of one document. It is never reused.
 pub(super) type Serial = u64;
@@ -34,18 +33,52 @@ type Branch = [Option<Arc<Leaf>>; FANOUT];
 pub(super) struct Store {
     root: Arc<Vec<Arc<Branch>>>,
     leaves: usize,
+    documents: usize,
+    /// The sum of [`entry_bytes`].
+    entry_bytes: usize,
     /// The document of each serial number. Both are big-endian.
     by_serial: Tree,
     next_serial: Serial,
 }
 
+/// The vectors of a document. They have consecutive serial numbers.
 pub(super) struct Entry {
     pub(super) document: u32,
-    pub(super) serial: Serial,
-    pub(super) vector: Vector,
+    first_serial: Serial,
+    vectors: List,
+}
+
+/// A single vector is inline, which saves an allocation, and a cache miss in each scan.
+enum List {
+    One(Vector),
+    Several(Box<[Vector]>),
+}
+
+impl Entry {
+    pub(super) fn vectors(&self) -> &[Vector] {
+        match &self.vectors {
+            List::One(vector) => slice::from_ref(vector),
+            List::Several(vectors) => vectors,
+        }
+    }
+
+    pub(super) fn serials(&self) -> Range<Serial> {
+        self.first_serial..self.first_serial + self.vectors().len() as u64
+    }
+
+    /// The vector with one of those serial numbers.
+    pub(super) fn vector(&self, serial: Serial) -> &Vector {
+        &self.vectors()[usize::try_from(serial - self.first_serial).expect("an index fits")]
+    }
 }
 
 impl Store {
+    /// About how many vectors this many documents have.
+    pub(super) fn estimate_vectors(&self, documents: usize) -> usize {
+        documents.saturating_mul(self.len()) / self.documents.max(1)
+    }
+
+    /// The number of vectors.
     pub(super) fn len(&self) -> usize {
         self.by_serial.len()
     }
@@ -65,12 +98,22 @@ impl Store {
         leaf[in_leaf].as_deref()
     }
 
-    /// Adds or replaces a vector, under the next serial number.
-    pub(super) fn insert(&mut self, document: u32, vector: Vector) {
+    /// Replaces the vectors of a document. The new ones get the next serial numbers.
+    pub(super) fn set(&mut self, document: u32, mut vectors: Vec<Vector>) {
         self.remove(document);
-        let serial = self.next_serial;
-        self.next_serial += 1;
-        self.by_serial.insert(&serial.to_be_bytes(), &document.to_be_bytes());
+        let vectors = match vectors.len() {
+            0 => return,
+            1 => List::One(vectors.remove(0)),
+            _ => List::Several(vectors.into()),
+        };
+
+        let entry = Entry { document, first_serial: self.next_serial, vectors };
+        for serial in entry.serials() {
+            self.by_serial.insert(&serial.to_be_bytes(), &document.to_be_bytes());
+        }
+        self.next_serial = entry.serials().end;
+        self.documents += 1;
+        self.entry_bytes += entry_bytes(entry.vectors().len());
 
         let [in_root, in_branch, in_leaf] = path(document);
         let root = Arc::make_mut(&mut self.root);
@@ -82,12 +125,17 @@ impl Store {
             self.leaves += 1;
             Arc::new([const { None }; FANOUT])
         });
-        Arc::make_mut(leaf)[in_leaf] = Some(Arc::new(Entry { document, serial, vector }));
+        Arc::make_mut(leaf)[in_leaf] = Some(Arc::new(entry));
     }
 
-    pub(super) fn remove(&mut self, document: u32) {
-        let Some(&Entry { serial, .. }) = self.get(document) else { return };
-        self.by_serial.remove(&serial.to_be_bytes());
+    fn remove(&mut self, document: u32) {
+        let Some(entry) = self.get(document) else { return };
+        let serials = entry.serials();
+        self.entry_bytes -= entry_bytes(entry.vectors().len());
+        self.documents -= 1;
+        for serial in serials {
+            self.by_serial.remove(&serial.to_be_bytes());
+        }
 
         let [in_root, in_branch, in_leaf] = path(document);
         let branch = Arc::make_mut(&mut Arc::make_mut(&mut self.root)[in_root]);
@@ -105,11 +153,17 @@ impl Store {
         self.by_serial.rank(&serial.to_be_bytes())
     }
 
-    /// The entries with this serial number or a higher one, in that order.
+    /// The entries with this serial number or a higher one, each once, in that order.
     pub(super) fn since(&self, serial: Serial) -> impl Iterator<Item = &Entry> {
-        self.by_serial.range(self.count_below(serial)..self.len()).map(|record| {
-            let document = record.value.try_into().expect("a document number has four bytes");
-            self.get(u32::from_be_bytes(document)).expect("each serial number has an entry")
+        let records_from = |serial| self.by_serial.range(self.count_below(serial)..self.len());
+        let mut records = records_from(serial);
+        iter::from_fn(move || {
+            let document = records.next()?.value.try_into().expect("a number has four bytes");
+            let entry = self.get(u32::from_be_bytes(document)).expect("each record has an entry");
+            if entry.vectors().len() > 1 {
+                records = records_from(entry.serials().end);
+            }
+            Some(entry)
         })
     }
 
@@ -122,8 +176,21 @@ impl Store {
     /// About the memory besides the elements of the vectors.
     pub(super) fn overhead_bytes(&self) -> usize {
         let nodes = (self.root.len() + self.leaves) * (ARC_BYTES + size_of::<Leaf>());
-        nodes + self.len() * ENTRY_BYTES + self.by_serial.memory()
+        nodes + self.entry_bytes + self.by_serial.memory()
     }
+}
+
+/// About the memory of a document's vectors besides their elements, if most documents have some.
+pub(super) fn document_overhead_bytes(vectors: usize) -> usize {
+    if vectors == 0 {
+        return 0;
+    }
+    size_of::<usize>() + entry_bytes(vectors) + vectors * SERIAL_RECORD_BYTES
+}
+
+/// The memory of an entry with this many vectors, without their elements.
+fn entry_bytes(vectors: usize) -> usize {
+    ENTRY_BYTES + if vectors > 1 { vectors * size_of::<Vector>() } else { 0 }
 }
 
 /// A document's indexes in the root, in its branch, and in its leaf.

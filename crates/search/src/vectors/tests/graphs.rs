@@ -104,6 +104,48 @@ fn a_write_is_visible_before_the_graph_has_it() {
 }
 
 #[test]
+fn a_document_that_owns_all_nearest_nodes_is_one_neighbor() {
+    let mut version = line(3000, EARLY);
+    version.build();
+    let old = version.clone();
+    let cluster = |count| (1..=count).map(|n| 500.5 + f64::from(n) / 1024.0).collect::<Vec<_>>();
+
+    // The graph has none, some, and then all of the document's vectors.
+    version.set(7, &cluster(20));
+    let odd: FixedBitSet = (1..3000).step_by(2).collect();
+    for backlog in (0..=20).rev() {
+        version.set(7, &cluster(20));
+        assert_eq!(version.index.stats().graph.backlog, backlog, "unchanged vectors need no nodes");
+        assert_eq!(check_near(&old, 500.6), Plan::Graph);
+
+        let nearest = version.query(&[500.6], Goal::Nearest(3));
+        for filter in [Filter::All, Filter::Only(&odd), Filter::Except(&odd)] {
+            assert_eq!(check(&version, &nearest, filter), Plan::Graph);
+        }
+        let within = version.query(&[500.6], Goal::Within(4.0));
+        assert_eq!(check(&version, &within, Filter::All), Plan::Graph);
+        version.index.step(usize::MAX).unwrap();
+    }
+
+    version.set(7, &cluster(200));
+    version.build();
+    assert_eq!(check_near(&version, 500.6), Plan::Scan);
+}
+
+#[test]
+fn a_filter_of_few_documents_with_many_vectors_uses_the_graph() {
+    let mut version = line(0, EARLY);
+    for document in 0..50 {
+        let positions: Vec<f64> = (document..1000).step_by(50).map(f64::from).collect();
+        version.set(document, &positions);
+    }
+    version.build();
+
+    let query = version.query(&[510.25], Goal::Nearest(3));
+    assert_eq!(check(&version, &query, Filter::Only(&(0..40).collect())), Plan::Graph);
+}
+
+#[test]
 fn an_old_version_finds_a_vector_that_the_graph_has_skipped() {
     let mut version = line(1000, EARLY);
     let old = version.clone();
@@ -196,7 +238,7 @@ fn embeddings_take_less_than_twice_their_size_until_and_after_a_rebuild() {
         version.build();
 
         let bytes = |stats: VectorStats| stats.heap_bytes + stats.graph.native_bytes;
-        let estimate = 300 * version.index.bytes_per_vector();
+        let estimate = 300 * version.index.document_bytes(1);
         assert!(bytes(version.index.stats()).abs_diff(estimate) < estimate / 20);
 
         for document in 0..160 {

@@ -48,7 +48,8 @@ fn run(seed: usize) -> VectorStats {
             if rng.random_bool(0.1) {
                 version.remove(document);
             } else {
-                version.set(document, &numbers(&field, rng));
+                let vectors = (0..pick(&[1, 1, 1, 2], rng)).flat_map(|_| numbers(&field, rng));
+                version.set(document, &vectors.collect::<Vec<_>>());
             }
         }
 

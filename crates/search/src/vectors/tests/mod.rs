@@ -33,7 +33,7 @@ fn hnsw(element: ElementType, dimensions: usize, metric: Metric, options: &str) 
 #[derive(Clone)]
 struct Version {
     index: Vectors,
-    model: BTreeMap<u32, Vector>,
+    model: BTreeMap<u32, Vec<Vector>>,
 }
 
 impl Version {
@@ -49,15 +49,16 @@ impl Version {
         VectorQuery::new(&self.index.field, self.vector(numbers).blob(), goal).unwrap()
     }
 
+    /// `numbers` has the elements of any number of vectors.
     fn set(&mut self, document: u32, numbers: &[f64]) {
-        let vector = self.vector(numbers);
-        self.index.set(document, vector.clone());
-        self.model.insert(document, vector);
+        let chunks = numbers.chunks(self.index.field.dimensions.get());
+        let vectors: Vec<Vector> = chunks.map(|chunk| self.vector(chunk)).collect();
+        self.index.set(document, vectors.clone());
+        self.model.insert(document, vectors);
     }
 
     fn remove(&mut self, document: u32) {
-        self.index.remove(document);
-        self.model.remove(&document);
+        self.set(document, &[]);
     }
 
     fn build(&self) {
@@ -71,13 +72,16 @@ impl Version {
     /// Every document that the query may return, nearest first.
     fn matching(&self, query: &VectorQuery, filter: Filter<'_>) -> Vec<Neighbor> {
         let mut all = Vec::new();
-        for (&document, vector) in &self.model {
+        for (&document, vectors) in &self.model {
             let passes = match filter {
                 Filter::All => true,
                 Filter::Only(set) => set[document as usize],
                 Filter::Except(set) => !set[document as usize],
             };
-            if passes && let Some(distance) = query.matches(vector) {
+            let distances =
+                vectors.iter().map(|vector| query.vector.distance(vector, &query.field));
+            let nearest = distances.filter(|distance| *distance <= query.radius()).reduce(f64::min);
+            if passes && let Some(distance) = nearest {
                 all.push(Neighbor { document, distance });
             }
         }
@@ -112,7 +116,7 @@ proptest! {
         element in prop::sample::select(&ElementType::ALL[..]),
         metric in prop::sample::select(&Metric::ALL[..]),
         writes in prop::collection::vec(
-            (documents(), prop::option::weighted(0.8, points())),
+            (documents(), prop::collection::vec(points(), 0..4)),
             0..300,
         ),
         chosen in prop::collection::vec(documents(), 0..60),
@@ -126,11 +130,8 @@ proptest! {
         let mut newest = Version::new(hnsw(element, 2, metric, ""), GraphPolicy::Disabled);
         let mut versions = vec![newest.clone()];
         for batch in writes.chunks(50) {
-            for (document, point) in batch {
-                match point {
-                    Some(point) => newest.set(*document, point),
-                    None => newest.remove(*document),
-                }
+            for (document, points) in batch {
+                newest.set(*document, points.as_flattened());
             }
             versions.push(newest.clone());
         }
@@ -138,7 +139,8 @@ proptest! {
         let set: FixedBitSet = chosen.iter().map(|document| *document as usize).collect();
         let query = newest.query(&point, goal);
         for version in versions {
-            prop_assert_eq!(version.index.stats().vectors, version.model.len());
+            let vectors = version.model.values().flatten().count();
+            prop_assert_eq!(version.index.stats().vectors, vectors);
             for filter in [Filter::All, Filter::Only(&set), Filter::Except(&set)] {
                 prop_assert_eq!(version.search(&query, filter), version.expected(&query, filter));
             }
