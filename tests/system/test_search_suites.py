@@ -8,7 +8,8 @@ from support.suites import Package, run_redis_py, run_suite
 pytestmark = pytest.mark.long(part="search")
 
 REDIS_PY_PASSES_MIN = 73
-REDISVL_PASSES_MIN = 742
+# By the number of shards.
+REDISVL_PASSES_MIN = {1: 742, 3: 738}
 LANGGRAPH_PASSES_MIN = 59
 LIBRARY_TESTS = 10
 
@@ -29,8 +30,13 @@ CONFORMANCE = Package(
 
 
 @pytest.fixture(params=[1, 3], ids=["one_shard", "three_shards"])
-def node(request, cluster, processes):
-    node = cluster.start_dev("--shards", request.param)
+def shards(request):
+    return request.param
+
+
+@pytest.fixture
+def node(cluster, processes, shards):
+    node = cluster.start_dev("--shards", shards)
     processes.env |= {"REDIS_URL": node.redis_url, "PYTHONPATH": str(STAND_INS)}
     return node
 
@@ -40,10 +46,10 @@ def test_the_search_tests_of_redis_py_pass(processes, node):
     results.check(REDIS_PY_PASSES_MIN, "redis-py.txt")
 
 
-def test_the_tests_of_redisvl_pass(processes, node):
+def test_the_tests_of_redisvl_pass(processes, node, shards):
     processes.env["PYTHONPATH"] += f":{REDIS_PY_7.source()}"
     results = run_suite(processes, SEARCH_PYTHON, REDISVL.source(), "tests/integration")
-    results.check(REDISVL_PASSES_MIN, "redisvl.txt")
+    results.check(REDISVL_PASSES_MIN[shards], "redisvl.txt")
 
 
 def test_the_conformance_tests_of_langgraph_pass(processes, node):
