@@ -135,7 +135,7 @@ async fn a_killed_leader_is_replaced_long_before_its_election_timeout() {
 /// The third replica sees the streams of the old leader end, but must not stand for election.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "takes a minute or two"]
-async fn leadership_stays_with_the_successor_although_processes_stall() {
+async fn long_run_leadership_stays_with_the_successor_although_processes_stall() {
     let mut world = World::new();
     let timeouts = ["--election-timeout-min", "15s", "--election-timeout-max", "20s"];
     let mut group = world.start_group("group", 3, &timeouts).await;

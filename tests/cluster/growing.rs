@@ -245,7 +245,7 @@ async fn groups_join_and_leave_while_clients_count() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "takes minutes"]
-async fn a_million_keys_move_while_clients_count() {
+async fn long_run_a_million_keys_move_while_clients_count() {
     groups_join_and_leave([3, 3, 3], 1_000_000, 64).await;
 }
 
@@ -411,7 +411,7 @@ async fn keys_move_when_the_groups_that_get_them_can_take_them() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "takes a minute"]
-async fn keys_move_to_a_group_that_had_no_majority_for_a_minute() {
+async fn long_run_keys_move_to_a_group_that_had_no_majority_for_a_minute() {
     keys_wait_for_new_groups(Duration::from_secs(60)).await;
 }
 

@@ -122,7 +122,7 @@ async fn a_follower_reads_locally_after_readonly_while_it_is_in_contact() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "needs Linux, and processors that are not saturated"]
-async fn replica_reads_rarely_miss_a_write_that_was_just_acknowledged() {
+async fn long_run_replica_reads_rarely_miss_a_write_that_was_just_acknowledged() {
     let mut world = World::new();
     let nodes = leader_first(&mut world, &["--redis-replica-role"]).await;
     let mut writer = redis(&nodes[0].url);

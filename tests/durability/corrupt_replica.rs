@@ -198,7 +198,7 @@ async fn nodes_name_the_corrupt_replicas_of_a_group_that_can_not_repair_itself()
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "takes a minute; `store::crashes` checks every byte without servers"]
-async fn random_corruption_while_another_replica_is_down_loses_nothing() {
+async fn long_run_random_corruption_while_another_replica_is_down_loses_nothing() {
     const ROUNDS: u64 = 8;
     let mut world = World::new();
     let flags = ["--quorum", "2", "--snapshot-log-size", "64KiB", "--keep-log-entries", "50"];

@@ -79,7 +79,7 @@ async fn if_all_disks_are_slow_the_leader_stays_and_can_be_replaced() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "takes over two minutes"]
-async fn with_syncs_of_up_to_a_second_the_leader_stays_for_two_minutes() {
+async fn long_run_with_syncs_of_up_to_a_second_the_leader_stays_for_two_minutes() {
     let period = Duration::from_secs(120);
     let gaps = tokio::join!(outlast(600, period), outlast(1000, period));
     assert!(gaps.0.max(gaps.1) < Duration::from_secs(15), "{gaps:?}");

@@ -251,37 +251,37 @@ async fn trickle() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "takes 30 s"]
-async fn a_follower_forwards_24_mb_once() {
+async fn long_run_a_follower_forwards_24_mb_once() {
     through_a_follower(FULL).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "takes a minute"]
-async fn a_cross_shard_command_sends_24_mb_once() {
+async fn long_run_a_cross_shard_command_sends_24_mb_once() {
     across_shards(FULL).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "takes 40 s"]
-async fn a_move_sends_24_mb_once() {
+async fn long_run_a_move_sends_24_mb_once() {
     to_another_shard(FULL).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "takes a minute"]
-async fn a_backup_and_a_restore_send_24_mb_once() {
+async fn long_run_a_backup_and_a_restore_send_24_mb_once() {
     backup_and_restore(FULL, 3).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "takes a minute"]
-async fn the_client_sends_and_gets_24_mb_once() {
+async fn long_run_the_client_sends_and_gets_24_mb_once() {
     from_the_client(FULL).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "takes 30 s"]
-async fn a_snapshot_sends_24_mb_once() {
+async fn long_run_a_snapshot_sends_24_mb_once() {
     let mut thin = Thin::new(FULL);
     let purging = ["--snapshot-log-size", "65536", "--keep-log-entries", "0"];
     let mut group = thin.group("red", 3, &purging).await;
@@ -306,7 +306,7 @@ async fn a_snapshot_sends_24_mb_once() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "takes over a minute"]
-async fn a_migration_sends_24_mb_once() {
+async fn long_run_a_migration_sends_24_mb_once() {
     let mut thin = Thin::new(FULL);
     let Some(old) = start_redis(&mut thin.world, &[]).await else { return };
     let group = thin.group("red", 2, &[]).await;
@@ -329,7 +329,7 @@ async fn a_migration_sends_24_mb_once() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "takes 15 s"]
-async fn a_watcher_catches_up_with_24_mb_once() {
+async fn long_run_a_watcher_catches_up_with_24_mb_once() {
     let mut thin = Thin::new(FULL);
     let group = thin.group("red", 1, &[]).await;
     let coordinator = thin.coordinator(std::slice::from_ref(&group)).await;

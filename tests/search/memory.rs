@@ -95,7 +95,7 @@ async fn eviction_removes_documents_from_the_index_and_does_not_empty_the_cache(
 
 #[tokio::test]
 #[ignore = "indexes millions of tags"]
-async fn an_index_that_outgrows_its_estimate_is_disabled_and_its_node_goes_on() {
+async fn long_run_an_index_that_outgrows_its_estimate_is_disabled_and_its_node_goes_on() {
     let mut world = World::new();
     let node = start_node(&mut world, "--max-memory 64MiB --watch-history 1MiB").await;
     let mut client = Client::new(&node.url);

@@ -153,7 +153,7 @@ async fn a_planned_change_of_the_primary_leaves_no_write_without_its_reply() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "six nodes must learn of a handover in time, which needs an idle machine"]
-async fn nodes_outside_the_home_shard_announce_a_primary_before_the_pause_ends() {
+async fn long_run_nodes_outside_the_home_shard_announce_a_primary_before_the_pause_ends() {
     let mut world = World::new();
     let mut nodes = three_nodes(&mut world, &[]).await;
     let first = nodes[0].url.clone();

@@ -179,7 +179,7 @@ async fn no_job_is_lost_or_repeated_through_handovers_and_graceful_restarts() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "takes minutes"]
-async fn no_job_is_lost_or_repeated_through_20_handovers_and_20_graceful_restarts() {
+async fn long_run_no_job_is_lost_or_repeated_through_20_handovers_and_20_graceful_restarts() {
     hand_over_and_restart(20).await;
 }
 

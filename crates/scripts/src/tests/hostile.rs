@@ -252,7 +252,7 @@ fn generated_scripts_end() {
 
 #[test]
 #[ignore = "runs for SAGE_SCRIPT_MINUTES, 5 by default"]
-fn generated_scripts_end_in_a_long_run() {
+fn long_run_generated_scripts_end() {
     let minutes = env::var("SAGE_SCRIPT_MINUTES").map_or(5, |it| it.parse().expect("a number"));
     let first = u64::from(rand::random::<u32>()) << 32;
     run_generated(first..u64::MAX, Duration::from_secs(minutes * 60));

@@ -373,7 +373,7 @@ fn no_order_of_steps_loses_a_write_or_has_two_owners() {
 
 #[test]
 #[ignore = "takes minutes"]
-fn no_longer_order_does_either() {
+fn long_run_no_longer_order_of_steps_loses_a_write_or_has_two_owners() {
     explore(14, 1, 3);
     explore(18, 0, 4);
 }

@@ -21,7 +21,7 @@ fn hostile_vectors_break_no_graph() {
 
 #[test]
 #[ignore = "a long run of the fuzzer"]
-fn hostile_vectors_break_no_graph_with_many_seeds() {
+fn long_run_hostile_vectors_break_no_graph_with_many_seeds() {
     fuzz(18..360);
 }
 
