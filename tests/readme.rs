@@ -3,7 +3,6 @@
 use std::fs;
 
 use crate::common::node::{Node, url_of};
-use crate::common::tools::is_installed;
 use crate::common::world::{World, port_of};
 
 /// The ports in the README. The test uses others.
@@ -36,6 +35,7 @@ fn move_ports(text: &str, first: u16) -> String {
 }
 
 #[tokio::test]
+#[ignore = "needs curl and redis-cli"]
 async fn every_command_of_the_readme_works_after_those_before_it() {
     let mut world = World::new();
     let first = world.port();
@@ -43,8 +43,7 @@ async fn every_command_of_the_readme_works_after_those_before_it() {
     let mut servers = Vec::new();
     let mut run = 0;
     for line in commands(&page) {
-        let lacks_redis = line.starts_with("redis-cli") && !is_installed("redis-cli");
-        if lacks_redis || SKIPPED.iter().any(|skipped| line.starts_with(skipped)) {
+        if SKIPPED.iter().any(|skipped| line.starts_with(skipped)) {
             continue;
         }
         let command = move_ports(&line, first).replace("cargo run --release -- ", "sage ");

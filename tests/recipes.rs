@@ -2,11 +2,10 @@
 //!
 //! All `sh` blocks of a page run in one shell against a new cluster. The `text` block after each
 //! contains its output, in which `<n>` stands for any number. Without such a block, the commands
-//! print nothing. A `python`, `js` or `ruby` block is a file, whose name is in its first line.
+//! print nothing. A `ruby` block is a file, whose name is in its first line.
 
 use std::fs;
-use std::path::{Path, PathBuf};
-use std::process::Command;
+use std::path::PathBuf;
 
 use sagedb_client::Client;
 use serde_json::json;
@@ -15,7 +14,6 @@ use tokio::net::TcpStream;
 use crate::common::browser::Browser;
 use crate::common::node::Node;
 use crate::common::process::Process;
-use crate::common::tools::{is_installed, skip};
 use crate::common::until::until;
 use crate::common::world::{World, port_of};
 
@@ -23,7 +21,7 @@ use crate::common::world::{World, port_of};
 #[path = "../examples/lock.rs"]
 pub(crate) mod lock;
 
-/// All pages. Each has a test below, or in `system/test_recipes.py` for Java, Go and search.
+/// All pages. Each has a test below, or in `system/test_recipes.py` if it installs packages.
 const PAGES: [&str; 17] = [
     "asynq",
     "backup",
@@ -45,8 +43,6 @@ const PAGES: [&str; 17] = [
 ];
 /// The URL of the cluster on the pages.
 const PAGE_URL: &str = "http://127.0.0.1:4000";
-/// The port of a web server on the pages.
-const PAGE_PORT: &str = "3000";
 /// Separates the outputs of the blocks.
 const MARK: &str = "--- next block ---";
 
@@ -57,12 +53,6 @@ struct Block {
     line: usize,
     language: String,
     text: String,
-}
-
-impl Block {
-    fn is_file(&self) -> bool {
-        matches!(&*self.language, "python" | "js" | "ruby")
-    }
 }
 
 /// Commands and their expected output.
@@ -85,10 +75,9 @@ async fn a_backup_works_as_documented() {
 }
 
 #[tokio::test]
+#[ignore = "needs redis-cli"]
 async fn a_flush_is_undone_as_documented() {
-    if is_installed("redis-cli") {
-        follow("undo").await;
-    }
+    follow("undo").await;
 }
 
 #[tokio::test]
@@ -102,44 +91,16 @@ async fn the_registry_works_as_documented() {
 }
 
 #[tokio::test]
-async fn the_cache_of_django_works_as_documented() {
-    follow_with_packages("django").await;
-}
-
-#[tokio::test]
-async fn sessions_of_express_work_as_documented() {
-    follow_with_packages("express").await;
-}
-
-#[tokio::test]
-async fn celery_works_as_documented() {
-    follow_with_packages("celery").await;
-}
-
-#[tokio::test]
+#[ignore = "needs Sidekiq"]
 async fn sidekiq_works_as_documented() {
-    if is_installed("sidekiq") {
-        follow("sidekiq").await;
-    }
+    follow("sidekiq").await;
 }
 
 #[tokio::test]
-async fn bullmq_works_as_documented() {
-    follow_with_packages("bullmq").await;
-}
-
-#[tokio::test]
-async fn redlock_works_as_documented() {
-    follow_with_packages("redlock").await;
-}
-
-#[tokio::test]
+#[ignore = "needs nginx and Chromium"]
 async fn a_web_page_works_as_documented() {
-    if !is_installed("nginx") {
-        return;
-    }
     let mut world = World::new();
-    let Some(browser) = Browser::start(&mut world).await else { return };
+    let browser = Browser::start(&mut world).await;
     let mut node = world.dev(&["--shards", "1"]);
     world.start(&mut node).await;
     let block = |language| {
@@ -234,43 +195,8 @@ fn wrong_output_is_found() {
     assert_eq!(steps(page), [step(2, "echo a\n", "a\n"), step(8, "true\n", "")]);
 }
 
-/// Follows a page after its `pip install` or `npm install`. Skips it if that fails.
-async fn follow_with_packages(page: &str) {
-    let text = text_of(page);
-    let install =
-        text.lines().find(|line| line.contains(" install ")).expect("a page with packages");
-    if !is_installed(install.split(' ').next().unwrap_or_default()) {
-        return;
-    }
-    // The packages stay there for the next run.
-    let name = install.replace(|character: char| !character.is_ascii_alphanumeric(), "-");
-    let packages = Path::new(env!("CARGO_TARGET_TMPDIR")).join(name);
-    if !packages.exists() {
-        let new = packages.with_extension(std::process::id().to_string());
-        fs::create_dir_all(&new).expect("the directory can be created");
-        fs::write(new.join("package.json"), "{}").expect("the file can be written");
-        let script = format!("{install} && mv '{}' '{}'", new.display(), packages.display());
-        let mut command = Command::new("timeout");
-        command.args(["100", "bash", "-c", &script]).current_dir(&new).env("PIP_TARGET", &new);
-        if !command.output().is_ok_and(|ended| ended.status.success()) {
-            skip(&format!("can't {install}"));
-            return;
-        }
-    }
-    let packages = packages.display();
-    follow_after(
-        &format!("ln -s '{packages}/node_modules' .\nexport PYTHONPATH='{packages}'"),
-        page,
-    )
-    .await;
-}
-
 /// Runs the commands of a page against a new cluster, and returns a client of the cluster.
 async fn follow(page: &str) -> (World, Node, Client) {
-    follow_after("", page).await
-}
-
-async fn follow_after(setup: &str, page: &str) -> (World, Node, Client) {
     let mut world = World::new();
     let text = text_of(page);
     let flags = text.lines().filter_map(|line| line.strip_prefix("sage dev "));
@@ -281,14 +207,12 @@ async fn follow_after(setup: &str, page: &str) -> (World, Node, Client) {
     fs::write(curlrc, "silent\nwrite-out = \"\\n\"\n").expect("the file can be written");
 
     let address = |url: &str| url.trim_start_matches("http://").to_owned();
-    let port = world.port().to_string();
     let local = |text: &str| {
-        // The port comes first, because the new address may contain the old port.
-        text.replace(PAGE_PORT, &port)
-            .replace(&address(PAGE_URL), &address(&node.url))
+        text.replace(&address(PAGE_URL), &address(&node.url))
             .replace("-p 4000", &format!("-p {}", port_of(&node.url)))
     };
-    for Block { text, .. } in blocks(&text_of(page)).iter().filter(|block| block.is_file()) {
+    for Block { text, .. } in blocks(&text_of(page)).iter().filter(|block| block.language == "ruby")
+    {
         let name = text.split_whitespace().nth(1).expect("a comment with the name");
         fs::write(world.directory().join(name), local(text)).expect("the file can be written");
     }
@@ -296,7 +220,7 @@ async fn follow_after(setup: &str, page: &str) -> (World, Node, Client) {
     assert!(!steps.is_empty(), "{page}.md has no commands");
     let commands = steps.iter().map(|step| local(&step.commands));
     let commands: Vec<_> = commands.map(|text| format!("echo '{MARK}'\n{text}")).collect();
-    let script = format!("exec 2>&1\nset -euo pipefail\n{setup}\n{}", commands.concat());
+    let script = format!("exec 2>&1\nset -euo pipefail\n{}", commands.concat());
     let ended = world.shell(&node.url, &script).await;
     let printed = ended.stdout.replace(&node.url, PAGE_URL);
     let mut printed =
@@ -355,7 +279,7 @@ fn steps(page: &str) -> Vec<Step> {
             "text" if waits => {
                 steps.last_mut().expect("a step waits for its output").printed = text;
             }
-            "rust" | "console" | "python" | "js" | "ruby" => {}
+            "rust" | "console" | "ruby" => {}
             other => panic!("line {line}: no rule for a block of {other}"),
         }
         waits = steps.last().is_some_and(|step| step.line == line);

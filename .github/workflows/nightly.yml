@@ -43,5 +43,4 @@ jobs:
     steps:
       - uses: actions/checkout@v4
       - run: rustup default 1.95
-      # Without `CI`, a test that lacks a program is skipped.
-      - run: ulimit -n 10240 && env -u CI cargo test --release --workspace --locked --no-fail-fast
+      - run: ulimit -n 10240 && cargo test --release --workspace --locked --no-fail-fast

@@ -182,9 +182,8 @@ async fn a_shard_is_added_with(flags: &str, warning: &str) {
     world.start(&mut added).await;
     until_status(&world, &home, &[UNCONFIRMED, "has no snapshot", warning]).await;
     assert_eq!(metric(&world, &home, "sage_archive_failing").await, Some(1.0));
-    if flags.is_empty()
-        && let Some(browser) = Browser::start(&mut world).await
-    {
+    if flags.is_empty() {
+        let browser = Browser::start(&mut world).await;
         browser.open(&home.url).await;
         browser.until_shows("#health", "no restore point confirmed").await;
         browser.until_shows("#problems", warning).await;
@@ -204,7 +203,7 @@ async fn a_follower_has_another_key() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[cfg_attr(not(target_os = "linux"), ignore = "needs Linux: 127.0.0.2")]
+#[ignore = "needs Chromium on Linux"]
 async fn nodes_that_do_not_share_one_archive_are_reported() {
     tokio::join!(
         own_directories_with_one_shard(),

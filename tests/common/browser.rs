@@ -8,7 +8,6 @@ use serde_json::{Value as Json, json};
 use super::http::fetch;
 use super::node::url_of;
 use super::process::Process;
-use super::tools::is_installed;
 use super::until::until;
 use super::world::World;
 
@@ -25,13 +24,11 @@ pub(crate) struct Browser {
 }
 
 impl Browser {
-    /// Starts a browser, or prints that there is none.
-    pub(crate) async fn start(world: &mut World) -> Option<Self> {
-        is_installed("chromedriver").then_some(())?;
+    pub(crate) async fn start(world: &mut World) -> Self {
         let port = world.port();
         let mut driver = world.launch("browser", "chromedriver", &[&format!("--port={port}")]);
         driver.env = vec![("TMPDIR".into(), world.directory().display().to_string())];
-        let driver = Process::start(&driver).expect("the driver can be started");
+        let driver = Process::start(&driver).expect("chromedriver is installed");
         let mut browser =
             Self { http: world.http.client.clone(), session: url_of(port), _driver: driver };
         until("the driver is ready", async || browser.call("GET", "/status", &Json::Null).await)
@@ -52,7 +49,7 @@ impl Browser {
         let session = browser.call("POST", "/session", &wanted).await.expect("a session");
         let id = session["sessionId"].as_str().expect("the id of the session");
         browser.session = format!("{}/session/{id}", browser.session);
-        Some(browser)
+        browser
     }
 
     async fn call(&self, method: &str, path: &str, body: &Json) -> Result<Json, String> {

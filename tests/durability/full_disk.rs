@@ -11,6 +11,7 @@ use redis::{Commands, cmd};
 use crate::common::command::exit_code;
 use crate::common::group::Group;
 use crate::common::http::Http;
+use crate::common::tools::with_mounts;
 use crate::common::until::until;
 use crate::common::world::{World, redis};
 use crate::durability::disk::files;
@@ -77,13 +78,14 @@ async fn nearly_full_disks_refuse_puts_and_nothing_else_until_most_have_space() 
 struct Mounted(PathBuf);
 
 impl Mounted {
-    /// Mounts it, if this user may do that.
-    fn new(at: PathBuf, size: &str) -> Option<Self> {
+    /// Mounts it. Call this within [`with_mounts`].
+    fn new(at: PathBuf, size: &str) -> Self {
         std::fs::create_dir_all(&at).expect("a directory can be created");
         let mut mount = Command::new("mount");
         mount.args(["-t", "tmpfs", "-o", &format!("size={size}"), "tmpfs"]).arg(&at);
-        let mounted = mount.output().is_ok_and(|output| output.status.success());
-        mounted.then_some(Self(at))
+        let output = mount.output().expect("mount is installed");
+        assert!(output.status.success(), "{output:?}");
+        Self(at)
     }
 }
 
@@ -94,80 +96,79 @@ impl Drop for Mounted {
     }
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[cfg_attr(not(target_os = "linux"), ignore = "needs Linux: tmpfs")]
-async fn a_full_disk_corrupts_nothing_and_puts_succeed_when_it_has_capacity() {
-    let mut world = World::new();
-    let mut group = world.group("group", 1, &["--min-free-disk", "64MiB"]);
-    let Some(_mounted) = Mounted::new(group.data(0), "256m") else {
-        println!("skipped: this user may not mount a file system");
-        return;
-    };
-    group.start_all();
-    group.until_ready().await;
-    let url = group.url(0);
-    world.http.put(url, "key", "value").await.expect(200);
-    let ballast = group.data(0).join("ballast");
-    std::fs::write(&ballast, vec![1; 180 << 20]).expect("the disk has free space");
-    until_full(&world.http, url).await;
-    world.http.get(url, "key").await.expect(200);
-    world.http.delete(url, "other").await.expect(200);
+#[test]
+#[ignore = "needs mount namespaces"]
+fn a_full_disk_corrupts_nothing_and_puts_succeed_when_it_has_capacity() {
+    with_mounts(async || {
+        let mut world = World::new();
+        let mut group = world.group("group", 1, &["--min-free-disk", "64MiB"]);
+        let _mounted = Mounted::new(group.data(0), "256m");
+        group.start_all();
+        group.until_ready().await;
+        let url = group.url(0);
+        world.http.put(url, "key", "value").await.expect(200);
+        let ballast = group.data(0).join("ballast");
+        std::fs::write(&ballast, vec![1; 180 << 20]).expect("the disk has free space");
+        until_full(&world.http, url).await;
+        world.http.get(url, "key").await.expect(200);
+        world.http.delete(url, "other").await.expect(200);
 
-    let rest = group.data(0).join("rest");
-    fill_up(&rest);
-    until("deletes are refused", async || world.http.delete(url, "other").await.check(507)).await;
-    world.http.get(url, "key").await.expect(200);
-    group.kill(0);
-    group.start(0);
-    assert_eq!(exit_code(&mut group.nodes[0]).await, Some(2));
-    assert!(!group.log(0).contains("corrupt"), "{}", group.log(0));
-    std::fs::remove_file(rest).expect("the file exists");
-    group.start(0);
-    group.until_ready().await;
-    let url = group.url(0);
-    until_full(&world.http, url).await;
-    world.http.get(url, "key").await.expect(200);
+        let rest = group.data(0).join("rest");
+        fill_up(&rest);
+        until("deletes are refused", async || world.http.delete(url, "other").await.check(507))
+            .await;
+        world.http.get(url, "key").await.expect(200);
+        group.kill(0);
+        group.start(0);
+        assert_eq!(exit_code(&mut group.nodes[0]).await, Some(2));
+        assert!(!group.log(0).contains("corrupt"), "{}", group.log(0));
+        std::fs::remove_file(rest).expect("the file exists");
+        group.start(0);
+        group.until_ready().await;
+        let url = group.url(0);
+        until_full(&world.http, url).await;
+        world.http.get(url, "key").await.expect(200);
 
-    std::fs::remove_file(ballast).expect("the file exists");
-    until("puts succeed", async || world.http.put(url, "after", "v").await.check(200)).await;
+        std::fs::remove_file(ballast).expect("the file exists");
+        until("puts succeed", async || world.http.put(url, "after", "v").await.check(200)).await;
+    });
 }
 
 /// Other programs may use the space that the server keeps free.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[cfg_attr(not(target_os = "linux"), ignore = "needs Linux: tmpfs")]
-async fn a_follower_on_a_full_disk_exits_and_catches_up_when_the_disk_has_capacity() {
+#[test]
+#[ignore = "needs mount namespaces"]
+fn a_follower_on_a_full_disk_exits_and_catches_up_when_the_disk_has_capacity() {
     const FOLLOWER: usize = 2;
-    let mut world = World::new();
-    let mut group = world.group("group", 3, &["--quorum", "2", "--min-free-disk", "1MiB"]);
-    let Some(_mounted) = Mounted::new(group.data(FOLLOWER), "96m") else {
-        println!("skipped: this user may not mount a file system");
-        return;
-    };
-    group.start_all();
-    group.until_ready().await;
-    let before = group.status(FOLLOWER).await.expect("a status");
-    let leader = group.url(group.leader().await).to_owned();
-    assert_ne!(leader, group.url(FOLLOWER), "the first replica founds the shard and leads it");
-    let ballast = group.data(FOLLOWER).join("ballast");
-    fill_up(&ballast);
-    let value = "x".repeat(1 << 20);
-    for key in 0..40 {
-        world.http.put(&leader, &format!("k{key}&timeout=30s"), &value).await.expect(200);
-    }
-    assert_eq!(exit_code(&mut group.nodes[FOLLOWER]).await, Some(2));
-    let log = group.log(FOLLOWER);
-    let error = log.lines().rfind(|line| line.starts_with("error")).expect("an error line");
-    assert!(error.contains("No space left on device"), "{error}");
-    assert!(!log.contains("panicked"), "{log}");
+    with_mounts(async || {
+        let mut world = World::new();
+        let mut group = world.group("group", 3, &["--quorum", "2", "--min-free-disk", "1MiB"]);
+        let _mounted = Mounted::new(group.data(FOLLOWER), "96m");
+        group.start_all();
+        group.until_ready().await;
+        let before = group.status(FOLLOWER).await.expect("a status");
+        let leader = group.url(group.leader().await).to_owned();
+        assert_ne!(leader, group.url(FOLLOWER), "the first replica founds the shard and leads it");
+        let ballast = group.data(FOLLOWER).join("ballast");
+        fill_up(&ballast);
+        let value = "x".repeat(1 << 20);
+        for key in 0..40 {
+            world.http.put(&leader, &format!("k{key}&timeout=30s"), &value).await.expect(200);
+        }
+        assert_eq!(exit_code(&mut group.nodes[FOLLOWER]).await, Some(2));
+        let log = group.log(FOLLOWER);
+        let error = log.lines().rfind(|line| line.starts_with("error")).expect("an error line");
+        assert!(error.contains("No space left on device"), "{error}");
+        assert!(!log.contains("panicked"), "{log}");
 
-    std::fs::remove_file(ballast).expect("the file exists");
-    group.start(FOLLOWER);
-    let after = group.until_caught_up(FOLLOWER).await;
-    assert_eq!(after.node, before.node, "the replica is the same member");
-    for key in ["k0&timeout=30s", "k39&timeout=30s"] {
-        let got = world.http.get(group.url(FOLLOWER), key).await.expect(200);
-        assert_eq!(got.json()["value"], value.as_str(), "{key}");
-    }
+        std::fs::remove_file(ballast).expect("the file exists");
+        group.start(FOLLOWER);
+        let after = group.until_caught_up(FOLLOWER).await;
+        assert_eq!(after.node, before.node, "the replica is the same member");
+        for key in ["k0&timeout=30s", "k39&timeout=30s"] {
+            let got = world.http.get(group.url(FOLLOWER), key).await.expect(200);
+            assert_eq!(got.json()["value"], value.as_str(), "{key}");
+        }
+    });
 }
 
 /// Writes values that LZ4 can't compress, until the disk is full. Returns their number.
@@ -180,69 +181,67 @@ fn write_until_full(url: &str) -> usize {
     keys
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[cfg_attr(not(target_os = "linux"), ignore = "needs Linux: tmpfs")]
-async fn deleting_keys_frees_a_full_disk() {
-    for (nodes, shards, size) in [("1", "1", "300m"), ("1", "3", "400m"), ("3", "1", "500m")] {
-        let mut world = World::new();
-        let Some(_mounted) = Mounted::new(world.directory().join("dev-data"), size) else {
-            println!("skipped: this user may not mount a file system");
-            return;
-        };
-        let mut dev = world.dev(&["--nodes", nodes, "--shards", shards]);
-        world.start(&mut dev).await;
-        let until_written = || {
-            until("writes succeed again", async || {
-                redis(&dev.url).set::<_, _, ()>("after", 1).map_err(|error| error.to_string())
+#[test]
+#[ignore = "needs mount namespaces"]
+fn deleting_keys_frees_a_full_disk() {
+    with_mounts(async || {
+        for (nodes, shards, size) in [("1", "1", "300m"), ("1", "3", "400m"), ("3", "1", "500m")] {
+            let mut world = World::new();
+            let _mounted = Mounted::new(world.directory().join("dev-data"), size);
+            let mut dev = world.dev(&["--nodes", nodes, "--shards", shards]);
+            world.start(&mut dev).await;
+            let until_written = || {
+                until("writes succeed again", async || {
+                    redis(&dev.url).set::<_, _, ()>("after", 1).map_err(|error| error.to_string())
+                })
+            };
+            until_written().await;
+            let first = write_until_full(&dev.url);
+            cmd("FLUSHALL").exec(&mut redis(&dev.url)).expect("flushed");
+            until_written().await;
+            let mut keys = 0;
+            until("half as many values fit again", async || {
+                keys = write_until_full(&dev.url);
+                if keys > first / 2 { Ok(()) } else { Err(format!("{keys} of {first}")) }
             })
-        };
-        until_written().await;
-        let first = write_until_full(&dev.url);
-        cmd("FLUSHALL").exec(&mut redis(&dev.url)).expect("flushed");
-        until_written().await;
-        let mut keys = 0;
-        until("half as many values fit again", async || {
-            keys = write_until_full(&dev.url);
-            if keys > first / 2 { Ok(()) } else { Err(format!("{keys} of {first}")) }
-        })
-        .await;
-        redis(&dev.url).del::<_, ()>((0..keys).collect::<Vec<_>>()).expect("deleted");
-        until_written().await;
-    }
+            .await;
+            redis(&dev.url).del::<_, ()>((0..keys).collect::<Vec<_>>()).expect("deleted");
+            until_written().await;
+        }
+    });
 }
 
 /// Only writing a snapshot shows its size.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[cfg_attr(not(target_os = "linux"), ignore = "needs Linux: tmpfs")]
-async fn a_snapshot_that_does_not_fit_leaves_space_for_deletes() {
-    let mut world = World::new();
-    let flags = ["--min-free-disk", "64MiB", "--snapshot-log-size", "110MiB"];
-    let mut group = world.group("group", 1, &flags);
-    // Space for the log and for the reserve, but not for a snapshot of that log.
-    let Some(_mounted) = Mounted::new(group.data(0), "200m") else {
-        println!("skipped: this user may not mount a file system");
-        return;
-    };
-    group.start_all();
-    group.until_ready().await;
-    let coordinator = world.start_coordinator([&group]).await;
-    let mut client = redis(&coordinator.url);
-    let value: Vec<u8> = (0..1 << 20).map(|_| rand::random()).collect();
-    let mut key = 0;
-    until("a snapshot is aborted", async || {
-        key += usize::from(client.set::<_, _, ()>(key, &value).is_ok());
-        client.del::<_, ()>("none").expect("deletes succeed");
-        let log = group.log(0);
-        if log.contains("no space for a snapshot") { Ok(()) } else { Err(log) }
-    })
-    .await;
-    assert!(!group.log(0).contains("No space left on device"), "{}", group.log(0));
-    cmd("FLUSHALL").exec(&mut client).expect("flushed");
-    until("the log is purged", async || {
-        let segments = files(&group.data(0), "wal", "log").len();
-        if (1..=3).contains(&segments) { Ok(()) } else { Err(format!("{segments} segments")) }
-    })
-    .await;
+#[test]
+#[ignore = "needs mount namespaces"]
+fn a_snapshot_that_does_not_fit_leaves_space_for_deletes() {
+    with_mounts(async || {
+        let mut world = World::new();
+        let flags = ["--min-free-disk", "64MiB", "--snapshot-log-size", "110MiB"];
+        let mut group = world.group("group", 1, &flags);
+        // Space for the log and for the reserve, but not for a snapshot of that log.
+        let _mounted = Mounted::new(group.data(0), "200m");
+        group.start_all();
+        group.until_ready().await;
+        let coordinator = world.start_coordinator([&group]).await;
+        let mut client = redis(&coordinator.url);
+        let value: Vec<u8> = (0..1 << 20).map(|_| rand::random()).collect();
+        let mut key = 0;
+        until("a snapshot is aborted", async || {
+            key += usize::from(client.set::<_, _, ()>(key, &value).is_ok());
+            client.del::<_, ()>("none").expect("deletes succeed");
+            let log = group.log(0);
+            if log.contains("no space for a snapshot") { Ok(()) } else { Err(log) }
+        })
+        .await;
+        assert!(!group.log(0).contains("No space left on device"), "{}", group.log(0));
+        cmd("FLUSHALL").exec(&mut client).expect("flushed");
+        until("the log is purged", async || {
+            let segments = files(&group.data(0), "wal", "log").len();
+            if (1..=3).contains(&segments) { Ok(()) } else { Err(format!("{segments} segments")) }
+        })
+        .await;
+    });
 }
 
 /// Writes a file until the disk is full.
@@ -256,61 +255,60 @@ fn fill_up(path: &Path) {
     assert_eq!(full.kind(), std::io::ErrorKind::StorageFull);
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[cfg_attr(not(target_os = "linux"), ignore = "needs Linux: tmpfs")]
-async fn a_replica_without_space_for_a_snapshot_goes_on_and_takes_it_later() {
+#[test]
+#[ignore = "needs mount namespaces"]
+fn a_replica_without_space_for_a_snapshot_goes_on_and_takes_it_later() {
     const FREE: u64 = 20 << 20;
-    let mut world = World::new();
-    let flags = ["--min-free-disk", "1MiB", "--snapshot-log-size", "65536"];
-    let mut group = world.group("group", 1, &flags);
-    let Some(_mounted) = Mounted::new(group.data(0), "320m") else {
-        println!("skipped: this user may not mount a file system");
-        return;
-    };
-    group.start_all();
-    group.until_ready().await;
-    let url = group.url(0).to_owned();
-    let long_keys: Vec<String> = (0..100).map(|key| format!("{key:04000}")).collect();
-    for key in &long_keys {
-        world.http.put(&url, key, "v").await.expect(200);
-    }
-    // LZ4 does not compress it.
-    let value = Alphanumeric.sample_string(&mut rand::rng(), 1 << 20);
-    for key in 0..40 {
-        world.http.put(&url, &format!("k{key}"), &value).await.expect(200);
-    }
-    let snapshot = async || group.status(0).await.map(|status| status.snapshot_index);
-    let before = until("a snapshot has all keys", async || match snapshot().await? {
-        Some(index) if index >= 140 => Ok(index),
-        other => Err(format!("{other:?}")),
-    })
-    .await;
-    let ballast = group.data(0).join("ballast");
-    fill_up(&ballast);
-    let file = std::fs::File::options().write(true).open(&ballast).expect("the file exists");
-    let bytes = file.metadata().expect("it has a length").len();
-    file.set_len(bytes - FREE).expect("a file can be shortened");
-    drop(file);
-    until_full(&world.http, &url).await;
-    // Deletes make the log long enough for several snapshots. Then the replica checks its length
-    // several times.
-    let delete = async |key: &str| world.http.delete(&url, key).await;
-    // The replica may have measured the disk while the file was longer.
-    until("deletes succeed", async || delete("none").await.check(200)).await;
-    for key in &long_keys {
-        delete(key).await.expect(200);
-    }
-    let begun = Instant::now();
-    while begun.elapsed() < Duration::from_secs(1) {
-        delete("none").await.expect(200);
-    }
-    world.http.get(&url, "k0").await.expect(200);
+    with_mounts(async || {
+        let mut world = World::new();
+        let flags = ["--min-free-disk", "1MiB", "--snapshot-log-size", "65536"];
+        let mut group = world.group("group", 1, &flags);
+        let _mounted = Mounted::new(group.data(0), "320m");
+        group.start_all();
+        group.until_ready().await;
+        let url = group.url(0).to_owned();
+        let long_keys: Vec<String> = (0..100).map(|key| format!("{key:04000}")).collect();
+        for key in &long_keys {
+            world.http.put(&url, key, "v").await.expect(200);
+        }
+        // LZ4 does not compress it.
+        let value = Alphanumeric.sample_string(&mut rand::rng(), 1 << 20);
+        for key in 0..40 {
+            world.http.put(&url, &format!("k{key}"), &value).await.expect(200);
+        }
+        let snapshot = async || group.status(0).await.map(|status| status.snapshot_index);
+        let before = until("a snapshot has all keys", async || match snapshot().await? {
+            Some(index) if index >= 140 => Ok(index),
+            other => Err(format!("{other:?}")),
+        })
+        .await;
+        let ballast = group.data(0).join("ballast");
+        fill_up(&ballast);
+        let file = std::fs::File::options().write(true).open(&ballast).expect("the file exists");
+        let bytes = file.metadata().expect("it has a length").len();
+        file.set_len(bytes - FREE).expect("a file can be shortened");
+        drop(file);
+        until_full(&world.http, &url).await;
+        // Deletes make the log long enough for several snapshots. Then the replica checks its length
+        // several times.
+        let delete = async |key: &str| world.http.delete(&url, key).await;
+        // The replica may have measured the disk while the file was longer.
+        until("deletes succeed", async || delete("none").await.check(200)).await;
+        for key in &long_keys {
+            delete(key).await.expect(200);
+        }
+        let begun = Instant::now();
+        while begun.elapsed() < Duration::from_secs(1) {
+            delete("none").await.expect(200);
+        }
+        world.http.get(&url, "k0").await.expect(200);
 
-    std::fs::remove_file(ballast).expect("the file exists");
-    until("there is a new snapshot", async || match snapshot().await? {
-        Some(index) if index > before => Ok(()),
-        other => Err(format!("{other:?}")),
-    })
-    .await;
-    until("puts succeed", async || world.http.put(&url, "after", "v").await.check(200)).await;
+        std::fs::remove_file(ballast).expect("the file exists");
+        until("there is a new snapshot", async || match snapshot().await? {
+            Some(index) if index > before => Ok(()),
+            other => Err(format!("{other:?}")),
+        })
+        .await;
+        until("puts succeed", async || world.http.put(&url, "after", "v").await.check(200)).await;
+    });
 }

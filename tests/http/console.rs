@@ -37,9 +37,10 @@ const INDENTED: &str = r#"{
 }"#;
 
 #[tokio::test]
+#[ignore = "needs Chromium"]
 async fn keys_are_found_and_edited_and_only_what_was_edited_changes() {
     let mut world = World::new();
-    let Some(browser) = Browser::start(&mut world).await else { return };
+    let browser = Browser::start(&mut world).await;
     let ([_group], coordinator) = world.cluster([1]).await;
     let url = &coordinator.url;
     put(&world, url, "key=user:1&ttl=1h", "application/json", DOCUMENT).await;
@@ -98,9 +99,10 @@ async fn keys_are_found_and_edited_and_only_what_was_edited_changes() {
 }
 
 #[tokio::test]
+#[ignore = "needs Chromium"]
 async fn a_concurrent_change_is_never_overwritten_unseen() {
     let mut world = World::new();
-    let Some(browser) = Browser::start(&mut world).await else { return };
+    let browser = Browser::start(&mut world).await;
     let ([_group], coordinator) = world.cluster([1]).await;
     let url = &coordinator.url;
     world.http.put(url, "k", "first").await.expect(200);
@@ -143,11 +145,12 @@ async fn a_concurrent_change_is_never_overwritten_unseen() {
 }
 
 #[tokio::test]
+#[ignore = "needs Chromium"]
 async fn keys_and_values_are_never_taken_for_html() {
     const HOSTILE: &str = "</textarea></script><img src=x onerror='window.hurt=1'>\
                            <script>window.hurt=1</script>";
     let mut world = World::new();
-    let Some(browser) = Browser::start(&mut world).await else { return };
+    let browser = Browser::start(&mut world).await;
     let ([_group], coordinator) = world.cluster([1]).await;
     let url = &coordinator.url;
     browser.open(&format!("{url}/#/live")).await;
@@ -183,9 +186,10 @@ async fn keys_and_values_are_never_taken_for_html() {
 }
 
 #[tokio::test]
+#[ignore = "needs Chromium"]
 async fn the_page_shows_killed_servers_and_misses_no_change() {
     let mut world = World::new();
-    let Some(browser) = Browser::start(&mut world).await else { return };
+    let browser = Browser::start(&mut world).await;
     let ([mut group], mut coordinator) = world.cluster([3]).await;
     browser.open(&format!("{}/#/live", coordinator.url)).await;
     browser.until_shows("#watch-state", "Waiting for changes").await;
@@ -220,10 +224,10 @@ async fn the_page_shows_killed_servers_and_misses_no_change() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[cfg_attr(not(target_os = "linux"), ignore = "needs Linux: 127.0.0.2")]
+#[ignore = "needs Chromium on Linux"]
 async fn after_a_failover_every_node_shows_what_has_happened() {
     let mut world = World::new();
-    let Some(browser) = Browser::start(&mut world).await else { return };
+    let browser = Browser::start(&mut world).await;
     let mut nodes = nodes(&mut world, 3, &["--zone", "north"]).await;
     let route = world.http.json(&format!("{}/route?key=k", nodes[0].url)).await;
     let leader = route["url"].as_str().expect("a leader");
@@ -283,9 +287,10 @@ async fn after_a_failover_every_node_shows_what_has_happened() {
 }
 
 #[tokio::test]
+#[ignore = "needs Chromium"]
 async fn json_text_is_read_without_a_loss() {
     let mut world = World::new();
-    let Some(browser) = Browser::start(&mut world).await else { return };
+    let browser = Browser::start(&mut world).await;
     let ([_group], coordinator) = world.cluster([1]).await;
     browser.open(&coordinator.url).await;
     let texts = [
@@ -311,9 +316,10 @@ async fn json_text_is_read_without_a_loss() {
 }
 
 #[tokio::test]
+#[ignore = "needs Chromium"]
 async fn the_page_of_the_api_sends_requests() {
     let mut world = World::new();
-    let Some(browser) = Browser::start(&mut world).await else { return };
+    let browser = Browser::start(&mut world).await;
     let ([_group], coordinator) = world.cluster([1]).await;
     put(&world, &coordinator.url, "key=greeting", "text/plain", "hello").await;
     browser.open(&format!("{}/docs", coordinator.url)).await;
@@ -347,10 +353,10 @@ const ALL_TYPES: &str = r"
     call('rpush', 'jobs:', unpack(jobs))";
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[cfg_attr(not(target_os = "linux"), ignore = "needs Linux: /proc")]
+#[ignore = "needs Chromium on Linux"]
 async fn the_console_shows_the_load_and_the_data_of_redis_clients() {
     let mut world = World::new();
-    let Some(browser) = Browser::start(&mut world).await else { return };
+    let browser = Browser::start(&mut world).await;
     let dev = world.start_dev(3).await;
     let script = redis::Script::new(ALL_TYPES);
     for database in [0, 1] {

@@ -9,7 +9,6 @@ use tokio::process::Command;
 use crate::common::group::Group;
 use crate::common::node::Node;
 use crate::common::resp::connect;
-use crate::common::tools::is_installed;
 use crate::common::world::World;
 
 const CONFIG: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/http/schemathesis.toml");
@@ -50,10 +49,8 @@ async fn servers(world: &mut World) -> Servers {
 }
 
 #[tokio::test]
+#[ignore = "needs schemathesis"]
 async fn every_response_to_a_generated_request_is_documented() {
-    if !is_installed("schemathesis") {
-        return;
-    }
     let mut world = World::new();
     let servers = servers(&mut world).await;
     for Subject { base, .. } in &servers.subjects {

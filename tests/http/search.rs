@@ -127,9 +127,10 @@ async fn a_search_over_http_needs_the_command_the_database_and_all_prefixes() {
 }
 
 #[tokio::test]
+#[ignore = "needs Chromium"]
 async fn the_console_runs_a_search_and_opens_a_hit() {
     let mut world = World::new();
-    let Some(browser) = Browser::start(&mut world).await else { return };
+    let browser = Browser::start(&mut world).await;
     let node = start(&mut world).await;
     browser.open(&node.url).await;
     browser.click("#to-query").await;

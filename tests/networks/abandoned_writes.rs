@@ -15,7 +15,7 @@ use super::router::{Host, Router};
 use crate::cluster::nodes::nodes;
 use crate::common::metrics::Metrics;
 use crate::common::resp::{Client, connect};
-use crate::common::tools::{haproxy, is_installed};
+use crate::common::tools::haproxy;
 use crate::common::until::until;
 use crate::common::world::World;
 use crate::redis::connections::Raw;
@@ -127,6 +127,7 @@ fn links(victim: usize, others: impl Iterator<Item = Host>) -> Vec<(Host, Host)>
 }
 
 #[test]
+#[ignore = "needs network namespaces"]
 fn a_frozen_node_drops_the_writes_of_departed_clients() {
     with_router(async |_| {
         let mut cluster = RoutedCluster::start(1, Transport::Plain).await;
@@ -184,18 +185,21 @@ async fn abandon_during_partition(router: &Router, role: Role, also: Option<Host
 
 /// The writes wait in the node's retry loops.
 #[test]
+#[ignore = "needs network namespaces"]
 fn a_leader_cut_from_its_peers_drops_the_writes_of_departed_clients() {
     with_router(async |router| abandon_during_partition(router, Role::Leader, None).await);
 }
 
 /// The writes also wait in the node's kernel, on their way to the leader.
 #[test]
+#[ignore = "needs network namespaces"]
 fn a_follower_cut_from_its_peers_drops_the_writes_of_departed_clients() {
     with_router(async |router| abandon_during_partition(router, Role::Follower, None).await);
 }
 
 /// The writes wait in the clients' kernel, and may arrive when the node has recovered.
 #[test]
+#[ignore = "needs network namespaces"]
 fn a_leader_cut_from_all_hosts_drops_the_writes_of_departed_clients() {
     with_router(async |router| {
         abandon_during_partition(router, Role::Leader, Some(Host::Clients)).await;
@@ -204,6 +208,7 @@ fn a_leader_cut_from_all_hosts_drops_the_writes_of_departed_clients() {
 
 /// The writes reach the node, but the closes are retransmitted only after it has recovered.
 #[test]
+#[ignore = "needs network namespaces"]
 fn a_node_drops_the_writes_of_departed_clients_whose_closes_were_lost() {
     with_router(async |router| {
         let cluster = RoutedCluster::start(1, Transport::Plain).await;
@@ -265,20 +270,19 @@ async fn send_long_pipelines(transport: Transport) {
 }
 
 #[test]
+#[ignore = "needs HAProxy and network namespaces"]
 fn after_a_gap_a_long_pipeline_executes_only_for_a_patient_client() {
-    if is_installed("haproxy") {
-        with_router(async |_| send_long_pipelines(Transport::Plain).await);
-    }
+    with_router(async |_| send_long_pipelines(Transport::Plain).await);
 }
 
 #[test]
+#[ignore = "needs HAProxy and network namespaces"]
 fn after_a_gap_a_long_pipeline_over_tls_executes_only_for_a_patient_client() {
-    if is_installed("haproxy") {
-        with_router(async |_| send_long_pipelines(Transport::Tls).await);
-    }
+    with_router(async |_| send_long_pipelines(Transport::Tls).await);
 }
 
 #[test]
+#[ignore = "needs network namespaces"]
 fn a_dropped_write_gets_an_error_is_counted_and_ends_its_pipeline() {
     with_router(async |_| {
         let mut cluster = RoutedCluster::start(1, Transport::Plain).await;
@@ -404,6 +408,7 @@ fn has_executed(client: &mut Raw, replies: &[&str]) -> bool {
 }
 
 #[test]
+#[ignore = "needs network namespaces"]
 fn a_shared_request_executes_once_for_patient_clients_and_never_late_for_departed_ones() {
     with_router(async |router| {
         let mut cluster = RoutedCluster::start(1, Transport::Plain).await;
@@ -422,6 +427,7 @@ fn a_shared_request_executes_once_for_patient_clients_and_never_late_for_departe
 }
 
 #[test]
+#[ignore = "needs network namespaces"]
 fn a_merged_cross_shard_transaction_commits_only_for_patient_clients() {
     with_router(async |router| {
         let mut cluster = RoutedCluster::start(3, Transport::Plain).await;

@@ -2,7 +2,6 @@
 
 use std::io::{Read, Write};
 use std::net::TcpStream;
-use std::process::Command;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -14,38 +13,20 @@ use sagedb_types::http::Role;
 use super::router::{Host, Router};
 use crate::common::node::{Node, status};
 use crate::common::resp::Client;
-use crate::common::tools::skip;
+use crate::common::tools::{isolate, test_name};
 use crate::common::until::{TIMEOUT, until};
 use crate::common::world::{World, sage};
 use crate::security::tls::certificates;
 
 pub(super) const NODES: usize = 3;
 const PORT: u16 = 4000;
-/// Set in the process that [`with_router`] starts.
-const ISOLATED: &str = "TEST_ISOLATED";
 
-/// Runs the calling test again in namespaces of its own, and executes `body` there.
-pub(super) fn with_router<F: AsyncFnOnce(&Router)>(body: F) {
-    if std::env::var_os(ISOLATED).is_some() {
+/// Executes the body of the calling test in a network of its own.
+pub(super) fn with_router(body: impl AsyncFnOnce(&Router)) {
+    isolate("-rmn", test_name(&body), async || {
         let router = Router::start(NODES).expect("a router");
-        return tokio::runtime::Runtime::new().expect("a runtime").block_on(body(&router));
-    }
-
-    let probe =
-        Command::new("unshare").args(["-rmn", "ip", "link", "add", "type", "veth"]).output();
-    if !probe.is_ok_and(|probe| probe.status.success()) {
-        return skip("`unshare -rmn ip link add type veth` fails");
-    }
-
-    // The type of a closure is named after the function that contains it.
-    let (_crate, closure) = std::any::type_name::<F>().split_once("::").expect("a path");
-    let test = closure.trim_end_matches("::{{closure}}");
-    let mut command = Command::new("unshare");
-    command.arg("-rmn").arg(std::env::current_exe().expect("this program"));
-    command.args(["--exact", "--include-ignored", test]).env(ISOLATED, "1");
-    let output = command.output().expect("the test can be started");
-    let printed = String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned();
-    assert!(printed.contains("ok. 1 passed"), "{printed}");
+        body(&router).await;
+    });
 }
 
 /// A connection with or without TLS.

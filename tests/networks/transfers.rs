@@ -308,7 +308,7 @@ async fn long_run_a_snapshot_sends_24_mb_once() {
 #[ignore = "takes over a minute"]
 async fn long_run_a_migration_sends_24_mb_once() {
     let mut thin = Thin::new(FULL);
-    let Some(old) = start_redis(&mut thin.world, &[]).await else { return };
+    let old = start_redis(&mut thin.world, &[]).await;
     let group = thin.group("red", 2, &[]).await;
     let coordinator = thin.coordinator(std::slice::from_ref(&group)).await;
     let urls = thin.three_urls(&coordinator.url).await;

@@ -1,6 +1,4 @@
 //! The alert rules and the dashboard in `deploy/monitoring/` work with a real Prometheus.
-//!
-//! Tests that need the Debian package `prometheus` are skipped without it.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
@@ -11,7 +9,6 @@ use crate::cluster::nodes::nodes;
 use crate::common::group::Group;
 use crate::common::http::fetch;
 use crate::common::node::{Node, url_of};
-use crate::common::tools::is_installed;
 use crate::common::until::until;
 use crate::common::world::World;
 
@@ -33,10 +30,8 @@ fn documented(program: &str) -> String {
 }
 
 #[tokio::test]
+#[ignore = "needs Prometheus"]
 async fn each_alert_fires_on_its_condition_and_not_before() {
-    if !is_installed("promtool") {
-        return;
-    }
     let directory = format!("{}/deploy/monitoring", env!("CARGO_MANIFEST_DIR"));
     let script = format!("set -e\ncd '{directory}'\n{}", documented("promtool"));
     World::new().shell("", &script).await.exited(0);
@@ -125,11 +120,9 @@ async fn until_found(world: &World, prometheus: &Node, query: &str) {
 }
 
 #[tokio::test]
+#[ignore = "needs Prometheus"]
 async fn a_group_whose_replicas_are_down_raises_an_alert() {
     const ALERT: &str = r#"ALERTS{alertname="SageNoLeader",alertstate="firing",group="red"}"#;
-    if !is_installed("prometheus") {
-        return;
-    }
     let mut world = World::new();
     let (mut red, _coordinator, prometheus) = start(&mut world).await;
     let silent = format!("absent({ALERT})");
@@ -170,10 +163,8 @@ async fn any_node_names_the_metrics_of_all_nodes_and_replicas() {
 }
 
 #[tokio::test]
+#[ignore = "needs Prometheus"]
 async fn every_panel_of_the_dashboard_has_data() {
-    if !is_installed("prometheus") {
-        return;
-    }
     let mut world = World::new();
     let (_red, coordinator, prometheus) = start(&mut world).await;
     world.http.put(&coordinator.url, "k", "v").await.expect(200);

@@ -99,9 +99,10 @@ async fn no_command_bypasses_a_denied_command_or_key() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs Redis 8.8"]
 async fn rules_allow_the_same_calls_as_in_redis() {
     let mut world = World::new();
-    let Some(oracle) = start_redis(&mut world, &[]).await else { return };
+    let oracle = start_redis(&mut world, &[]).await;
     let dev = world.start_dev(1).await;
     let mut both = [&oracle.url, &dev.url].map(|url| connect(url));
     let categories = both[1].call("ACL CAT");
@@ -132,9 +133,10 @@ async fn rules_allow_the_same_calls_as_in_redis() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs Redis 8.8"]
 async fn a_script_checks_the_rights_of_its_user_as_in_redis() {
     let mut world = World::new();
-    let Some(oracle) = start_redis(&mut world, &[]).await else { return };
+    let oracle = start_redis(&mut world, &[]).await;
     let dev = world.start_dev(3).await;
     let calls = "'get','own' 'get','other' 'del','own' 'set','own',1 'publish','news',1 'get' \
         'unknown' 'object','unknown','own' 'get',{} ";

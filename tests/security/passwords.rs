@@ -61,6 +61,7 @@ fn log_in(url: &str, credentials: &str) -> Client<TcpStream> {
 }
 
 #[tokio::test]
+#[ignore = "needs Chromium"]
 async fn a_lone_node_with_a_password_needs_no_secret_and_refuses_all_peers() {
     let mut world = World::new();
     let [node] = start(&mut world, &["--shards", "2"], "pä$$").await;
@@ -87,7 +88,7 @@ async fn a_lone_node_with_a_password_needs_no_secret_and_refuses_all_peers() {
     world.sage_with(&format!("http://{remote}"), &["get", "a"], &token).await.exited(0);
     world.sage(&format!("redis://:p%C3%A4$$@{remote}"), &["get", "a"]).await.exited(0);
 
-    let Some(browser) = Browser::start(&mut world).await else { return };
+    let browser = Browser::start(&mut world).await;
     browser.open(&url.replace("//", "//default:p%C3%A4$$@")).await;
     browser.open(url).await;
     browser.until_shows("#charts", "Requests per second").await;

@@ -2,7 +2,6 @@
 
 use crate::common::node::{Node, url_of};
 use crate::common::resp::connect;
-use crate::common::tools::is_installed;
 use crate::common::until::until;
 use crate::common::world::{World, port_of};
 use crate::redis::connections::Raw;
@@ -69,6 +68,7 @@ async fn redirected(from: u16, to: u16) -> Raw {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs redis-cli"]
 async fn a_cluster_port_looks_like_an_instance_of_redis_cluster() {
     let mut world = World::new();
     let (nodes, ports) = start(&mut world, &[]).await;
@@ -109,10 +109,8 @@ async fn a_cluster_port_looks_like_an_instance_of_redis_cluster() {
 
     assert_eq!(client.call("FLUSHALL"), "OK");
     assert_eq!(main.call("KEYS *"), "[a c]");
-    if is_installed("redis-cli") {
-        let check = format!("redis-cli --cluster check 127.0.0.1:{leader}");
-        assert!(world.shell("", &check).await.exited(0).contains("2 keys in 3 masters"));
-    }
+    let check = format!("redis-cli --cluster check 127.0.0.1:{leader}");
+    assert!(world.shell("", &check).await.exited(0).contains("2 keys in 3 masters"));
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -1,19 +1,63 @@
-"""The recipes for Java, Go and search print what their pages show. tests/recipes.rs runs the other pages.
+"""The recipes that install packages print what their pages show. tests/recipes.rs runs the other pages.
 
-A page has one `sh` block, and its output in a `text` block. Each other block is a file, whose name
-is in its first line.
+A page has one `sh` block, and its output in a `text` block. A `console` block is not executed. Each
+other block is a file, whose name is in its first line.
 """
 
+import json
 import re
+import shlex
+import shutil
+import sys
 
 import pytest
 
 from support.nodes import SAGE
 from support.processes import ROOT, free_ports
-from support.programs import JVM_FLAGS
+from support.programs import JVM_FLAGS, SOURCES
 from support.search import SEARCH_PYTHON, STAND_INS
 
 RECIPE_SECONDS_MAX = 900
+# For each page in Python or JavaScript: the packages that it installs, and their lock file.
+PACKAGES = SOURCES / "recipes"
+
+
+@pytest.fixture
+def dev(cluster, processes):
+    """Starts `sage dev`, and sets up `sage` and `curl` as docs/recipes/README.md describes."""
+    node = cluster.start_dev()
+    (processes.directory / "sage").symlink_to(SAGE)
+    (processes.directory / ".curlrc").write_text('silent\nwrite-out = "\\n"\n')
+    processes.env["PATH"] = f"{processes.directory}:{processes.env['PATH']}"
+    processes.env["SAGE_URL"] = f"http://127.0.0.1:{node.port}"
+    processes.env["CURL_HOME"] = str(processes.directory)
+    return node
+
+
+@pytest.mark.quick
+@pytest.mark.parametrize("page", ["celery", "django"])
+def test_a_python_recipe_works_as_documented(dev, processes, page):
+    assert packages_of(page) == (PACKAGES / page / "requirements.in").read_text().split()
+
+    locked = PACKAGES / page / "requirements.txt"
+    processes.run(sys.executable, "-m", "pip", "install", "--target", "packages", "--requirement", locked)
+    processes.env["PYTHONPATH"] = "packages"
+
+    errors = follow(processes, page, {4000: dev.port})
+    assert errors == ""
+
+
+@pytest.mark.quick
+@pytest.mark.parametrize("page", ["bullmq", "express", "redlock"])
+def test_a_javascript_recipe_works_as_documented(dev, processes, page):
+    dependencies = json.loads((PACKAGES / page / "package.json").read_text())["dependencies"]
+    assert packages_of(page) == [f"{name}@{version}" for name, version in dependencies.items()]
+
+    shutil.copytree(PACKAGES / page, processes.directory, dirs_exist_ok=True)
+    processes.run("npm", "ci", "--ignore-scripts", "--no-audit")
+
+    errors = follow(processes, page, {4000: dev.port, 3000: free_ports()})
+    assert errors == ""
 
 
 @pytest.mark.long(part="libraries")
@@ -42,18 +86,25 @@ def test_a_semantic_search_finds_a_new_article_at_once(cluster, processes, searc
     follow(processes, "semantic-search", {4000: cluster.start_dev().port})
 
 
+def packages_of(page):
+    """The arguments of a page's `pip install` or `npm install`."""
+    text = (ROOT / f"docs/recipes/{page}.md").read_text()
+    [arguments] = re.findall(r"(?m)^(?:pip|npm) install (.*)", text)
+    return shlex.split(arguments)
+
+
 def follow(processes, page, ports):
-    """Runs a page. `ports` maps each port of the page to the real one."""
+    """Runs a page, and returns its standard error. `ports` maps each port of the page to the real one."""
     text = (ROOT / f"docs/recipes/{page}.md").read_text()
     for shown, real in ports.items():
-        text = text.replace(f"127.0.0.1:{shown}", f"127.0.0.1:{real}")
+        text = re.sub(rf"(127\.0\.0\.1:|listen\(){shown}\b", rf"\g<1>{real}", text)
 
     blocks = re.findall(r"(?ms)^```(\w+)\n(.*?)^```", text)
     [commands] = [block for language, block in blocks if language == "sh"]
     [expected] = [block for language, block in blocks if language == "text"]
 
     for language, block in blocks:
-        if language not in ("sh", "text"):
+        if language not in ("sh", "text", "console"):
             file = processes.directory / block.split()[1]
             file.parent.mkdir(parents=True, exist_ok=True)
             file.write_text(block)
@@ -63,3 +114,4 @@ def follow(processes, page, ports):
     shell = processes.spawn("recipe", "bash", "-ec", script)
     assert shell.wait(RECIPE_SECONDS_MAX) == 0, shell.tail()
     assert (processes.directory / "printed.txt").read_text() == expected
+    return shell.output()

@@ -9,7 +9,6 @@ use crate::cluster::nodes::node;
 use crate::common::command::stop;
 use crate::common::node::{Node, status};
 use crate::common::resp::connect;
-use crate::common::tools::is_installed;
 use crate::common::until::until;
 use crate::common::world::World;
 
@@ -46,11 +45,8 @@ async fn offset_minutes(world: &World, node: &Node, shard: &str) -> i64 {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[cfg_attr(not(target_os = "linux"), ignore = "needs Linux: LD_PRELOAD")]
+#[ignore = "needs faketime on Linux"]
 async fn a_new_shard_takes_the_median_of_its_founders_clocks() {
-    if !is_installed("faketime") {
-        return;
-    }
     let mut world = World::new();
     let port = world.port();
     let join = [1, 2, 3].map(|host| format!("127.0.0.{host}:{port}")).join(",");
@@ -77,11 +73,8 @@ async fn a_new_shard_takes_the_median_of_its_founders_clocks() {
 
 /// Follows "Clocks" in `docs/troubleshoot.md`.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[cfg_attr(not(target_os = "linux"), ignore = "needs Linux: LD_PRELOAD")]
+#[ignore = "needs faketime on Linux"]
 async fn a_shard_whose_time_is_ahead_is_reported_and_can_be_restored() {
-    if !is_installed("faketime") {
-        return;
-    }
     let mut world = World::new();
     let [mut old, mut new] = ["old", "new"].map(|data| {
         let port = world.port();

@@ -19,7 +19,7 @@ async fn until_named_once(world: &World, url: &str, topic: &str, text: &str) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[cfg_attr(not(target_os = "linux"), ignore = "needs Linux: LD_PRELOAD")]
+#[ignore = "needs Chromium on Linux"]
 async fn a_slow_or_nearly_full_disk_is_named_once() {
     let mut world = World::new();
     build_disk_faults(&world).await;
@@ -49,7 +49,7 @@ async fn a_slow_or_nearly_full_disk_is_named_once() {
     let full = format!("The disk of {} is nearly full", nodes[1].url);
     until_named_once(&world, &asked, "nearly full", &full).await;
 
-    let Some(browser) = Browser::start(&mut world).await else { return };
+    let browser = Browser::start(&mut world).await;
     browser.open(&asked).await;
     browser.until_shows("#problems", &full).await;
     browser.until_shows("#nodes", "free, syncs in").await;

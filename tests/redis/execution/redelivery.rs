@@ -9,7 +9,7 @@ use super::blocking::until_blocked;
 use super::dev;
 use crate::common::node::url_of;
 use crate::common::resp::{Client, connect};
-use crate::common::tools::{haproxy, is_installed};
+use crate::common::tools::haproxy;
 use crate::common::until::until;
 use crate::common::world::World;
 use crate::redis::connections::Raw;
@@ -189,10 +189,8 @@ async fn an_orderly_close_confirms_a_pop_if_the_worker_has_stayed_for_a_moment()
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs HAProxy"]
 async fn workers_that_give_up_on_a_frozen_node_confirm_nothing_also_behind_a_proxy() {
-    if !is_installed("haproxy") {
-        return;
-    }
     let mut world = World::new();
     let ([group], healthy) = world.cluster([1]).await;
     let mut frozen = world.start_coordinator([&group]).await;

@@ -62,9 +62,10 @@ async fn assert_fails(
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs Redis 8.8"]
 async fn a_cache_refuses_an_import_that_it_would_have_to_evict() {
     let mut world = World::new();
-    let Some(old) = start_redis(&mut world, &[]).await else { return };
+    let old = start_redis(&mut world, &[]).await;
     repeat(&old, 2000, "'set', n, string.rep('v', 20000)");
     call(&mut redis(&old.url), "SAVE");
     let flags = ["--max-memory", "32MiB", "--max-memory-policy", "allkeys-lru"];
@@ -75,11 +76,12 @@ async fn a_cache_refuses_an_import_that_it_would_have_to_evict() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs Redis 8.8"]
 async fn a_replica_is_a_source_only_while_its_primary_confirms_it() {
     let mut world = World::new();
-    let Some(mut primary) = start_redis(&mut world, &[]).await else { return };
+    let mut primary = start_redis(&mut world, &[]).await;
     let flags = ["--replicaof", "127.0.0.1", &port_of(&primary.url).to_string()];
-    let replica = start_redis(&mut world, &flags).await.expect("Redis");
+    let replica = start_redis(&mut world, &flags).await;
     let new = start_node(&mut world, &[]).await;
     let link = async |status| until_reply_has(&replica, "INFO replication", status).await;
     link("master_link_status:up").await;
@@ -102,9 +104,10 @@ async fn a_replica_is_a_source_only_while_its_primary_confirms_it() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs Redis 8.8"]
 async fn a_server_without_the_data_of_a_redis_is_refused_before_any_key_is_deleted() {
     let mut world = World::new();
-    let Some(old) = start_redis(&mut world, &[]).await else { return };
+    let old = start_redis(&mut world, &[]).await;
     repeat(&old, 10_000, "'set', n, string.rep(n, 10)");
     call(&mut redis(&old.url), "SAVE");
     fs::write(world.directory().join("sentinel.conf"), "").expect("written");
@@ -134,9 +137,10 @@ async fn a_server_without_the_data_of_a_redis_is_refused_before_any_key_is_delet
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs Redis 8.8"]
 async fn deletions_by_clients_prevent_the_cutover_but_expiry_does_not() {
     let mut world = World::new();
-    let Some(old) = start_redis(&mut world, &[]).await else { return };
+    let old = start_redis(&mut world, &[]).await;
     let mut source = redis(&old.url);
     repeat(&old, 1000, "'set', n, 'token'");
     repeat(&old, 200, "'set', 'session' .. n, 1, 'px', n * 1000");
@@ -163,9 +167,10 @@ async fn deletions_by_clients_prevent_the_cutover_but_expiry_does_not() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs Redis 8.8"]
 async fn a_migration_is_complete_only_if_both_sides_agree() {
     let mut world = World::new();
-    let Some(old) = start_redis(&mut world, &[]).await else { return };
+    let old = start_redis(&mut world, &[]).await;
     let new = start_node(&mut world, &[]).await;
     call(&mut redis(&old.url), "SET counter 1");
     let first = migrate(&world, "first", &old.url, &new.url);
@@ -177,9 +182,10 @@ async fn a_migration_is_complete_only_if_both_sides_agree() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs Redis 8.8"]
 async fn what_the_source_denies_is_named_and_is_no_success() {
     let mut world = World::new();
-    let Some(old) = start_redis(&mut world, &[]).await else { return };
+    let old = start_redis(&mut world, &[]).await;
     let new = start_node(&mut world, &[]).await;
     let mut source = redis(&old.url);
     for line in ["SET public 1", "SET secret 1", "SELECT 3", "SET public 1"] {
@@ -215,9 +221,10 @@ async fn what_the_source_denies_is_named_and_is_no_success() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs Redis 8.8"]
 async fn files_from_redis_cli_and_from_newer_versions_are_restored() {
     let mut world = World::new();
-    let Some(old) = start_redis(&mut world, &[]).await else { return };
+    let old = start_redis(&mut world, &[]).await;
     fill(&old.url);
     let piped = format!("redis-cli -p {} --rdb - > piped.rdb", port_of(&old.url));
     call(&mut redis(&old.url), "SAVE");
@@ -234,6 +241,7 @@ async fn files_from_redis_cli_and_from_newer_versions_are_restored() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs Redis 8.8"]
 async fn a_migration_follows_the_successor_of_a_frozen_primary() {
     let mut world = World::new();
     let buses = [world.port(), world.port()];
@@ -241,9 +249,9 @@ async fn a_migration_follows_the_successor_of_a_frozen_primary() {
     for bus in buses {
         let flags =
             format!("--cluster-enabled yes --cluster-port {bus} --cluster-config-file {bus}.conf");
-        nodes.extend(start_redis(&mut world, &flags.split(' ').collect::<Vec<_>>()).await);
+        nodes.push(start_redis(&mut world, &flags.split(' ').collect::<Vec<_>>()).await);
     }
-    let [primary, replica] = &mut nodes[..] else { return };
+    let [primary, replica] = &mut nodes[..] else { panic!("two nodes") };
     let mut first = redis(&primary.url);
     let mut second = redis(&replica.url);
     let id: String = cmd("CLUSTER").arg("MYID").query(&mut first).expect("an id");

@@ -9,7 +9,7 @@ use crate::archive::start_node;
 use crate::common::resp::connect;
 use crate::common::world::{World, redis};
 
-async fn start_source(world: &mut World) -> Option<Redis> {
+async fn start_source(world: &mut World) -> Redis {
     let source = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/redis/migration/search.c");
     world.shell("", &format!("cc -shared -fPIC -o search.so '{source}'")).await.exited(0);
     start_redis(world, &["--loadmodule", "./search.so"]).await
@@ -41,9 +41,10 @@ fn describe(source: &Redis, name: &str, fields: &[&str]) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs Redis 8.8"]
 async fn a_migration_copies_indexes_and_follows_their_changes_across_a_crash() {
     let mut world = World::new();
-    let Some(old) = start_source(&mut world).await else { return };
+    let old = start_source(&mut world).await;
     let new = start_node(&mut world, "--shards 2").await;
     let mut source = redis(&old.url);
     let vector = "face VECTOR algorithm HNSW data_type FLOAT32 dim 2 distance_metric L2 M 16 \
@@ -107,9 +108,10 @@ async fn a_migration_copies_indexes_and_follows_their_changes_across_a_crash() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs Redis 8.8"]
 async fn an_index_that_cannot_be_copied_stops_a_migration_before_any_effect() {
     let mut world = World::new();
-    let Some(old) = start_source(&mut world).await else { return };
+    let old = start_source(&mut world).await;
     let new = start_node(&mut world, "").await;
     let mut source = redis(&old.url);
     let mut target = connect(&new.url);

@@ -1,5 +1,4 @@
-//! Data moves from a real Redis and back: live, and as RDB files. These tests are skipped without
-//! `redis-server`.
+//! Data moves from a real Redis and back: live, and as RDB files.
 
 mod evidence;
 mod indexes;
@@ -17,7 +16,6 @@ use redis::{Commands, Connection, Value, cmd, pipe};
 use rustix::process::Signal;
 
 use crate::common::process::{Launch, Process};
-use crate::common::tools::is_installed;
 use crate::common::until::until;
 use crate::common::world::{World, redis, sage};
 
@@ -29,7 +27,7 @@ pub(crate) struct Redis {
     process: Process,
 }
 
-pub(crate) async fn start_redis(world: &mut World, flags: &[&str]) -> Option<Redis> {
+pub(crate) async fn start_redis(world: &mut World, flags: &[&str]) -> Redis {
     let port = world.port().to_string();
     let common = [
         "--port",
@@ -44,8 +42,7 @@ pub(crate) async fn start_redis(world: &mut World, flags: &[&str]) -> Option<Red
         "0",
     ];
     let launch = world.launch(&format!("redis-{port}"), "redis-server", &[&common, flags].concat());
-    is_installed("redis-server").then_some(())?;
-    let process = Process::start(&launch).expect("Redis can be started");
+    let process = Process::start(&launch).expect("redis-server is installed");
     let url = format!("redis://127.0.0.1:{port}");
     until("Redis is ready", async || {
         let mut client = redis::Client::open(&*url).and_then(|it| it.get_connection());
@@ -53,7 +50,7 @@ pub(crate) async fn start_redis(world: &mut World, flags: &[&str]) -> Option<Red
         cmd("PING").exec(pinged).map_err(|error| error.to_string())
     })
     .await;
-    Some(Redis { url, process })
+    Redis { url, process }
 }
 
 fn call(client: &mut Connection, line: &str) -> Value {
@@ -136,9 +133,10 @@ async fn keep_writing(url: String, stop: Arc<AtomicBool>) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs Redis 8.8"]
 async fn a_migration_survives_its_own_crash_and_a_failover_and_applies_each_write_once() {
     let mut world = World::new();
-    let Some(old) = start_redis(&mut world, &[]).await else { return };
+    let old = start_redis(&mut world, &[]).await;
     let ([mut red, _green], coordinator) = world.cluster([3, 1]).await;
     let (new, stop) = (&coordinator.url, Arc::new(AtomicBool::new(false)));
     fill(&old.url);
@@ -184,9 +182,10 @@ async fn a_migration_survives_its_own_crash_and_a_failover_and_applies_each_writ
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs Redis 8.8"]
 async fn a_key_whose_life_is_extended_during_a_pause_is_not_lost() {
     let mut world = World::new();
-    let Some(old) = start_redis(&mut world, &["--repl-diskless-sync", "no"]).await else { return };
+    let old = start_redis(&mut world, &["--repl-diskless-sync", "no"]).await;
     let dev = world.start_dev(1).await;
     let mut source = redis(&old.url);
     let (launch, mut first) = migrate(&world, "first", &old.url, &dev.url);
@@ -208,9 +207,10 @@ async fn a_key_whose_life_is_extended_during_a_pause_is_not_lost() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs Redis 8.8"]
 async fn a_server_that_forbids_psync_is_copied_once() {
     let mut world = World::new();
-    let Some(old) = start_redis(&mut world, &[]).await else { return };
+    let old = start_redis(&mut world, &[]).await;
     let dev = world.start_dev(1).await;
     fill(&old.url);
     call(&mut redis(&old.url), "ACL SETUSER ann on >p@ss ~* +@all -psync");
@@ -222,9 +222,10 @@ async fn a_server_that_forbids_psync_is_copied_once() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs Redis 8.8"]
 async fn rdb_files_and_dumps_work_in_both_directions_and_corrupt_files_write_nothing() {
     let mut world = World::new();
-    let Some(old) = start_redis(&mut world, &[]).await else { return };
+    let old = start_redis(&mut world, &[]).await;
     let dev = world.start_dev(3).await;
     fill(&old.url);
     call(&mut redis(&old.url), "SAVE");
@@ -242,7 +243,7 @@ async fn rdb_files_and_dumps_work_in_both_directions_and_corrupt_files_write_not
     world.sage(&dev.url, &["backup", "out.rdb"]).await.exited(0);
     world.sage(&dev.url, &["backup", "verify", "out.rdb"]).await.exited(0);
     let flags = ["--dbfilename", "out.rdb", "--sanitize-dump-payload", "yes"];
-    let back = start_redis(&mut world, &flags).await.expect("Redis");
+    let back = start_redis(&mut world, &flags).await;
     for (from, to) in [(&dev.url, &back.url), (&back.url, &dev.url)] {
         let mut from = redis(from);
         let mut to = redis(to);
@@ -257,11 +258,12 @@ async fn rdb_files_and_dumps_work_in_both_directions_and_corrupt_files_write_not
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs Redis 8.8"]
 async fn the_global_data_of_modules_is_skipped_with_a_warning() {
     let mut world = World::new();
     let source = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/redis/migration/global_data.c");
     world.shell("", &format!("cc -shared -fPIC -o module.so '{source}'")).await.exited(0);
-    let Some(old) = start_redis(&mut world, &["--loadmodule", "./module.so"]).await else { return };
+    let old = start_redis(&mut world, &["--loadmodule", "./module.so"]).await;
     let dev = world.start_dev(1).await;
     call(&mut redis(&old.url), "SET plain 1");
     call(&mut redis(&old.url), "SAVE");

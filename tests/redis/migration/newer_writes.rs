@@ -30,13 +30,13 @@ const WRITES: &[&str] = &[
 ];
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs Redis 8.8"]
 async fn the_writes_of_redis_8_8_are_migrated() {
     let mut world = World::new();
-    let Some(old) = start_redis(&mut world, &[]).await else { return };
+    let old = start_redis(&mut world, &[]).await;
     let mut source = redis(&old.url);
-    if call(&mut source, "COMMAND INFO XNACK") == Value::Array(vec![Value::Nil]) {
-        return;
-    }
+    let newest = call(&mut source, "COMMAND INFO XNACK");
+    assert_ne!(newest, Value::Array(vec![Value::Nil]), "this Redis is older than 8.8");
     let (_groups, coordinator) = world.cluster([1]).await;
     let new = &coordinator.url;
     for line in WRITES {

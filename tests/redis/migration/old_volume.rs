@@ -32,12 +32,13 @@ async fn no_server_starts_empty_beside_the_files_of_redis() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs Redis 8.8"]
 async fn the_printed_commands_import_an_rdb_file_completely_or_not_at_all() {
     let mut world = World::new();
     let flags = ["--dir", "ann's volume", "--dbfilename", "own.rdb"];
     let volume = world.directory().join(flags[1]);
     fs::create_dir(&volume).expect("created");
-    let Some(old) = start_redis(&mut world, &flags).await else { return };
+    let old = start_redis(&mut world, &flags).await;
     call(&mut redis(&old.url), "SET k v");
     call(&mut redis(&old.url), "SAVE");
     let path = volume.join("own.rdb");
@@ -55,9 +56,10 @@ async fn the_printed_commands_import_an_rdb_file_completely_or_not_at_all() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs Redis 8.8"]
 async fn the_printed_commands_import_the_writes_that_only_an_aof_has() {
     let mut world = World::new();
-    let Some(old) = start_redis(&mut world, &["--appendonly", "yes"]).await else { return };
+    let old = start_redis(&mut world, &["--appendonly", "yes"]).await;
     // Without `PSYNC`, the migration ends by itself, and needs no Ctrl-C.
     for line in ["SET k stale", "SAVE", "SET k new", "ACL SETUSER default -psync"] {
         call(&mut redis(&old.url), line);

@@ -71,9 +71,10 @@ struct Connection {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs Redis 8.8"]
 async fn connections_at_all_nodes_get_the_replies_of_one_redis() {
     let mut world = World::new();
-    let Some(redis) = start_redis(&mut world, &[]).await else { return };
+    let redis = start_redis(&mut world, &[]).await;
     let nodes = start_nodes(&mut world, &["--shards", "3"]).await;
     let mut subject = Server::new(nodes.iter().map(|node| node.url.clone()).collect());
     let mut oracle = Server::new(vec![redis.url.clone()]);

@@ -233,13 +233,14 @@ async fn until_alike(urls: [&str; 2], lines: &[&str]) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs Redis 8.8"]
 async fn a_sentinel_port_replies_as_a_real_sentinel() {
     let mut world = World::new();
-    let Some(primary) = start_redis(&mut world, &[]).await else { return };
+    let primary = start_redis(&mut world, &[]).await;
     let flags = ["--replicaof", "127.0.0.1", &port_of(&primary.url).to_string()];
     let mut replicas = Vec::new();
     for _ in 0..2 {
-        let replica = start_redis(&mut world, &flags).await.expect("installed");
+        let replica = start_redis(&mut world, &flags).await;
         until_reply(&replica.url, "INFO replication", "master_link_status:up").await;
         replicas.push(replica);
     }
