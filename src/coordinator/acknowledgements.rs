@@ -14,14 +14,13 @@ use tokio::time::sleep;
 
 use crate::coordinator::dispatch::Dispatcher;
 use crate::coordinator::group_view::GroupView;
-use crate::coordinator::peers::Peers;
 use crate::retry::RequestKind;
 
 /// The acknowledgements of this interval share a command in the log.
 const INTERVAL: Duration = Duration::from_millis(100);
 
 /// Sends the pending acknowledgements of each group once per [`INTERVAL`]. Never returns.
-pub(super) async fn run<P: Peers>(dispatcher: Arc<Dispatcher<P>>) {
+pub(super) async fn run(dispatcher: Arc<Dispatcher>) {
     loop {
         sleep(INTERVAL).await;
         let Ok(ring) = dispatcher.ring.active() else { continue };
@@ -37,8 +36,8 @@ pub(super) async fn run<P: Peers>(dispatcher: Arc<Dispatcher<P>>) {
 }
 
 /// Acknowledges writes. If that fails, the next interval includes them again.
-async fn acknowledge<P: Peers>(
-    dispatcher: Arc<Dispatcher<P>>,
+async fn acknowledge(
+    dispatcher: Arc<Dispatcher>,
     group: Arc<GroupView>,
     writes: Vec<SessionWriteId>,
 ) {

@@ -42,9 +42,9 @@ use sagedb_types::kv::write_id::WriteId;
 use sagedb_types::{host, progress, slow_disks};
 use tokio::time::{Instant, sleep, timeout};
 
+use crate::coordinator::connections::Connections;
 use crate::coordinator::group_view::GroupView;
 use crate::coordinator::long_results;
-use crate::coordinator::peers::Peers;
 use crate::coordinator::published_ring::PublishedRing;
 use crate::coordinator::reports::Announced;
 use crate::coordinator::ring_snapshot::RingSnapshot;
@@ -59,9 +59,8 @@ const RING_PAUSE_MIN: Duration = Duration::from_millis(10);
 const SESSION_OPENING: Duration = Duration::from_secs(2);
 
 /// Sends requests to groups. Requests and discovery share it, with the ring that it uses.
-#[derive(Debug)]
-pub(super) struct Dispatcher<P> {
-    pub(super) peers: P,
+pub(super) struct Dispatcher {
+    pub(super) connections: Connections,
     pub(super) ring: PublishedRing,
     /// The number of retried requests.
     pub(super) retries: Counter,
@@ -79,10 +78,10 @@ pub(super) struct RequestCounts {
     pub(super) cross_shard: Counter,
 }
 
-impl<P: Peers> Dispatcher<P> {
-    pub(super) fn new(peers: P) -> Self {
+impl Dispatcher {
+    pub(super) fn new(connections: Connections) -> Self {
         Self {
-            peers,
+            connections,
             ring: PublishedRing::default(),
             retries: Counter::default(),
             requests: RequestCounts::default(),
@@ -180,7 +179,8 @@ impl<P: Peers> Dispatcher<P> {
             slot.must_acknowledge = true;
             let mut result = self.send(group, &request, deadline).await;
             if long_results::missing(&result).is_some() {
-                let whole = long_results::recover(&self.peers, group, slot.write, result, deadline);
+                let whole =
+                    long_results::recover(&self.connections, group, slot.write, result, deadline);
                 result = Box::pin(whole).await;
             }
             slot.finish(&result);
@@ -300,7 +300,7 @@ impl<P: Peers> Dispatcher<P> {
         let target =
             if is_urgent(&request) { group.proposal_target(member) } else { group.target(member) };
 
-        let reply = pin!(self.peers.call(&target, &request, deadline));
+        let reply = pin!(self.connections.call(&target, &request, deadline));
         let reply = match call.kind() {
             // These requests are not sent again when the leader changes.
             RequestKind::AnyRead | RequestKind::Write => reply.await,
@@ -357,7 +357,7 @@ impl<P: Peers> Dispatcher<P> {
         let lost = || CallError::Lost(format!("{} no longer leads", leader.url));
         // Boxed, because few requests get here.
         let mut replaced = Box::pin(async {
-            let Some(replica) = self.peers.replica(group.id) else { return pending().await };
+            let Some(replica) = self.connections.replica(group.id) else { return pending().await };
             replica.group.leadership.wait_for_failover(&leader.url).await
         });
 
@@ -389,11 +389,11 @@ impl<P: Peers> Dispatcher<P> {
     pub(super) async fn identify(&self, url: &str, deadline: Deadline) -> Result<Identity, String> {
         let target = RpcTarget { url: url.into(), node: None, group: None };
         let sent = Instant::now();
-        match self.peers.call(&target, &Request::Identify, deadline).await {
+        match self.connections.call(&target, &Request::Identify, deadline).await {
             Ok(Response::Identity(identity)) => {
                 distance::record(url, sent.elapsed());
                 slow_disks::record(Duration::from_millis(identity.slow_sync_ms.into()));
-                if identity.is_transferring && !self.peers.is_here(url) {
+                if identity.is_transferring && !self.connections.is_here(url) {
                     progress::record_remote();
                 }
                 Ok(*identity)

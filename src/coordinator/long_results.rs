@@ -18,8 +18,8 @@ use sagedb_types::ids::Index;
 use sagedb_types::kv::write_id::SessionWriteId;
 use tokio::time::{Instant, sleep};
 
+use crate::coordinator::connections::Connections;
 use crate::coordinator::group_view::GroupView;
-use crate::coordinator::peers::Peers;
 
 /// The log index of a write that was executed, but whose result the group has not kept.
 pub(super) fn missing(result: &Result<Written, Error>) -> Option<Index> {
@@ -32,7 +32,7 @@ pub(super) fn missing(result: &Result<Written, Error>) -> Option<Index> {
 
 /// The whole result of a write. Returns `result` unchanged if it is whole, or no member has more.
 pub(super) async fn recover(
-    peers: &impl Peers,
+    connections: &Connections,
     group: &GroupView,
     write: SessionWriteId,
     result: Result<Written, Error>,
@@ -45,7 +45,7 @@ pub(super) async fn recover(
 
     let mut answers = FuturesUnordered::new();
     for member in group.recent_members() {
-        answers.push(ask(peers, group.target(&member), &request, deadline));
+        answers.push(ask(connections, group.target(&member), &request, deadline));
     }
 
     while let Some(answer) = answers.next().await {
@@ -69,7 +69,7 @@ pub(super) async fn recover(
 /// A member whose calls fail at once has probably exited, and the client should soon learn of that.
 /// One that is silent or busy may still have the result, and gets as long as a write in doubt.
 async fn ask(
-    peers: &impl Peers,
+    connections: &Connections,
     member: RpcTarget,
     request: &Request,
     deadline: Deadline,
@@ -79,7 +79,7 @@ async fn ask(
 
     loop {
         let sent = Instant::now();
-        match peers.call(&member, request, deadline).await {
+        match connections.call(&member, request, deadline).await {
             Ok(Response::LongResult(Ok(found))) => return found,
             Err(CallError::NotSent(_) | CallError::Lost(_)) if sent.elapsed() < ASK_TIMEOUT => {}
             Ok(_) | Err(_) => retry_for = IN_DOUBT_OUTAGE_MAX,

@@ -8,7 +8,7 @@
 //!   │ ring: key → group     │                │ claiming: how groups      │
 //!   │ dispatch: → a member  │─── doubts ────►│ become one ring           │
 //!   └───────────┬───────────┘                └───────────────────────────┘
-//!               ▼ peers: a connection to each member
+//!               ▼ connections: one to each member
 //! ```
 //!
 //! - **Requests.** [`dispatch`] hashes the key to a group, and sends the request to its leader.
@@ -27,12 +27,12 @@
 //! shows.
 
 mod acknowledgements;
+mod connections;
 mod discovery;
 mod dispatch;
 mod group_view;
 mod long_results;
 mod operations;
-mod peers;
 mod published_ring;
 mod reports;
 mod requests;
@@ -88,11 +88,11 @@ use tokio_util::task::AbortOnDropHandle;
 
 use crate::backend::{CoordinatorApi, GroupBackup, Kv, Origin, RedisKv};
 use crate::backend::{ParkOutcome, Parking};
+use crate::coordinator::connections::Connections;
 use crate::coordinator::discovery::RingDiscovery;
 use crate::coordinator::dispatch::{Dispatcher, RequestCounts};
 use crate::coordinator::operations::settings::ClusterSettings;
 use crate::coordinator::operations::{changing, cluster_status, documents, members, telemetry};
-use crate::coordinator::peers::PeerConnections;
 use crate::coordinator::requests::redis::Router;
 use crate::coordinator::requests::{backup, batch, scan, transact, watch, write_all};
 use crate::metrics::{Measured, MetricsReport};
@@ -100,7 +100,7 @@ use crate::retry::call::ReadDocument;
 use crate::telemetry::Telemetry;
 use crate::watch::{Channels, Hub, MessageFeed, MessageSink, Watch, Watcher};
 
-pub(crate) use self::peers::{LocalReplica, Peers};
+pub(crate) use self::connections::LocalReplica;
 #[cfg(test)]
 pub(crate) use self::topology::next_topology;
 
@@ -121,11 +121,10 @@ pub struct CoordinatorOptions {
 }
 
 /// A running coordinator. Dropping it stops it.
-#[derive(Debug)]
-pub(crate) struct Coordinator<P = PeerConnections> {
-    dispatcher: Arc<Dispatcher<P>>,
-    router: Router<P>,
-    settings: ClusterSettings<P>,
+pub(crate) struct Coordinator {
+    dispatcher: Arc<Dispatcher>,
+    router: Router,
+    settings: ClusterSettings,
     watchers: Arc<Hub>,
     telemetry: Telemetry,
     _tasks: [AbortOnDropHandle<()>; 3],
@@ -144,19 +143,21 @@ impl Coordinator {
         telemetry: Telemetry,
         shutdown: CancellationToken,
     ) -> Self {
-        Self { telemetry, ..Self::over(PeerConnections::new(dialer, local), options, shutdown) }
+        Self { telemetry, ..Self::over(Connections::new(dialer, local), options, shutdown) }
     }
 
     /// Copies the events of other nodes to the telemetry, and records problems. Never returns.
     pub(crate) async fn monitor(&self) {
         telemetry::monitor(&self.dispatcher, &self.telemetry).await;
     }
-}
 
-impl<P: Peers> Coordinator<P> {
-    /// As [`Coordinator::start`], over any connection to the groups.
-    pub(crate) fn over(peers: P, options: CoordinatorOptions, shutdown: CancellationToken) -> Self {
-        let dispatcher = Arc::new(Dispatcher::new(peers));
+    /// As [`Coordinator::start`], over the given connections and without telemetry.
+    fn over(
+        connections: Connections,
+        options: CoordinatorOptions,
+        shutdown: CancellationToken,
+    ) -> Self {
+        let dispatcher = Arc::new(Dispatcher::new(connections));
         let router = Router::new(&dispatcher, options.max_memory);
         let joining = changing::join(Arc::clone(&dispatcher), options.joining.clone());
         let discovery = RingDiscovery::new(Arc::clone(&dispatcher), options);
@@ -194,7 +195,7 @@ impl<P: Peers> Coordinator<P> {
     pub(crate) fn is_alone(&self) -> Option<bool> {
         let ring = self.dispatcher.ring.active().ok()?;
         let mut members = ring.groups.iter().flat_map(|group| group.members());
-        Some(members.all(|member| self.dispatcher.peers.is_here(&member.url)))
+        Some(members.all(|member| self.dispatcher.connections.is_here(&member.url)))
     }
 
     /// Waits until requests for every key can succeed.
@@ -213,7 +214,7 @@ impl<P: Peers> Coordinator<P> {
     }
 }
 
-impl<P: Peers> Measured for Coordinator<P> {
+impl Measured for Coordinator {
     fn report(&self, report: &mut MetricsReport) {
         report.process("coordinator");
 
@@ -237,7 +238,7 @@ impl<P: Peers> Measured for Coordinator<P> {
 }
 
 #[async_trait]
-impl<P: Peers> Kv for Coordinator<P> {
+impl Kv for Coordinator {
     async fn get(&self, get: &Get, deadline: Deadline) -> Result<Read, Error> {
         self.dispatcher.requests.single.inc();
         self.dispatcher.read(&get.key, get, deadline.earlier_by(ROUTE_MARGIN)).await
@@ -323,7 +324,7 @@ impl<P: Peers> Kv for Coordinator<P> {
     }
 }
 
-impl<P: Peers> RedisKv for Coordinator<P> {
+impl RedisKv for Coordinator {
     fn execute(
         &self,
         origin: Origin<'_>,
@@ -388,7 +389,7 @@ impl<P: Peers> RedisKv for Coordinator<P> {
 
         // A replica in this process learns of a finalized upgrade seconds before discovery does.
         for group in ring.groups.iter().filter(|group| group.level() < NEWEST) {
-            if let Some(replica) = self.dispatcher.peers.replica(group.id) {
+            if let Some(replica) = self.dispatcher.connections.replica(group.id) {
                 group.raise_level(replica.state.read(|state| state.level));
             }
         }
@@ -396,7 +397,7 @@ impl<P: Peers> RedisKv for Coordinator<P> {
     }
 }
 
-impl<P: Peers> CoordinatorApi for Coordinator<P> {
+impl CoordinatorApi for Coordinator {
     fn route(&self, key: &Key) -> Result<RouteBody, Error> {
         let active = self.dispatcher.ring.active()?;
         let token = active.token(key);
@@ -446,7 +447,7 @@ impl<P: Peers> CoordinatorApi for Coordinator<P> {
     }
 }
 
-impl<P: Peers> UserStore for Coordinator<P> {
+impl UserStore for Coordinator {
     fn read_users(
         &self,
         known: u64,

@@ -22,7 +22,6 @@ use crate::backend::{LocalShard, Shard, ShardMember, Shards};
 use crate::coordinator::Coordinator;
 use crate::coordinator::group_view::GroupView;
 use crate::coordinator::operations::changing;
-use crate::coordinator::peers::Peers;
 use crate::coordinator::requests::write_all::write_in;
 
 /// For how long a leader's report justifies redirections to it.
@@ -32,7 +31,7 @@ const CONFIRMATION_TIMEOUT: Duration = Duration::from_millis(250);
 /// After an outage of this length, a group no longer provides the primary. Longer than a failover.
 const PRIMARY_OUTAGE_MAX: Duration = Duration::from_secs(10);
 
-impl<P: Peers> Coordinator<P> {
+impl Coordinator {
     /// Waits for the ring, and switches it to slots if it has none.
     ///
     /// # Errors
@@ -54,7 +53,7 @@ impl<P: Peers> Coordinator<P> {
     /// The group of a replica in this process, even if the ring doesn't list it.
     fn group_of(&self, replica: &str) -> Result<Arc<GroupView>, Error> {
         let not_ready = || Error::unavailable("the replica of this port has not joined its shard");
-        let replica = self.dispatcher.peers.replica_at(replica).ok_or_else(not_ready)?;
+        let replica = self.dispatcher.connections.replica_at(replica).ok_or_else(not_ready)?;
         let id = replica.group.id().ok_or_else(not_ready)?;
         let listed = self.dispatcher.ring.active()?.group(id).cloned();
         Ok(listed.unwrap_or_else(|| GroupView::of(id, &replica.identity())))
@@ -74,7 +73,7 @@ impl<P: Peers> Coordinator<P> {
     /// The URL of a group's leader. A replica in this process is asked first, because it learns of
     /// an election before discovery does.
     fn leader_of(&self, group: &GroupView) -> Option<Arc<str>> {
-        if let Some(replica) = self.dispatcher.peers.replica(group.id)
+        if let Some(replica) = self.dispatcher.connections.replica(group.id)
             && let Some(leader) = replica.group.leader()
         {
             return Some(leader.url.into());
@@ -108,7 +107,7 @@ impl<P: Peers> Coordinator<P> {
     }
 }
 
-impl<P: Peers> Shards for Coordinator<P> {
+impl Shards for Coordinator {
     fn shards(&self) -> Vec<Shard> {
         let Ok(ring) = self.dispatcher.ring.active() else { return Vec::new() };
         if !ring.has_slots() && ring.groups.len() != 1 {
@@ -120,7 +119,7 @@ impl<P: Peers> Shards for Coordinator<P> {
             let mut members = group.shard_members();
             // The leader comes first, and a follower in this process last.
             small::sort_by_key(&mut members, |member| {
-                let is_here = self.dispatcher.peers.is_here(&member.url);
+                let is_here = self.dispatcher.connections.is_here(&member.url);
                 (leader.as_ref() != Some(&member.url), is_here, !member.is_up)
             });
             Shard { id: group.id, slots: Vec::new(), members }
@@ -139,7 +138,7 @@ impl<P: Peers> Shards for Coordinator<P> {
         // An old primary pauses its clients only briefly, so each node must name the next one soon.
         if let Ok(ring) = self.dispatcher.ring.active()
             && let Some(home) = ring.group(ring.topology.home)
-            && self.dispatcher.peers.replica(home.id).is_none()
+            && self.dispatcher.connections.replica(home.id).is_none()
         {
             home.doubt();
             self.dispatcher.ring.refresh.notify_one();
@@ -160,7 +159,7 @@ impl<P: Peers> Shards for Coordinator<P> {
     }
 
     fn local_shard(&self, replica: &str) -> Option<LocalShard> {
-        let local = self.dispatcher.peers.replica_at(replica)?;
+        let local = self.dispatcher.connections.replica_at(replica)?;
         let (group, claim) =
             local.state.read(|state| Some((state.group.as_ref()?.0, state.claim.clone()?)))?;
 

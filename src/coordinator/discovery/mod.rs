@@ -51,7 +51,6 @@ use crate::coordinator::discovery::unused_groups::UnusedGroups;
 use crate::coordinator::dispatch::Dispatcher;
 use crate::coordinator::group_view::GroupView;
 use crate::coordinator::operations::documents::DocumentRepair;
-use crate::coordinator::peers::Peers;
 use crate::coordinator::reports::{Announced, Reports};
 use crate::coordinator::ring_snapshot::RingSnapshot;
 
@@ -65,14 +64,14 @@ const ASK_PAUSE_MIN: Duration = Duration::from_millis(100);
 const ASK_ROUNDS_IDLE: usize = 3;
 
 /// The task that polls the members, and the components that act on their replies.
-pub(crate) struct RingDiscovery<P> {
-    dispatcher: Arc<Dispatcher<P>>,
+pub(crate) struct RingDiscovery {
+    dispatcher: Arc<Dispatcher>,
     view: ClaimView,
     zone: Option<String>,
     round: usize,
     response_times: ResponseTimes,
-    claimer: Claimer<P>,
-    rebalancing: Rebalancing<P>,
+    claimer: Claimer,
+    rebalancing: Rebalancing,
     outages: Outages,
     unused: UnusedGroups,
     old_txns: OldTxnsTasks,
@@ -81,12 +80,12 @@ pub(crate) struct RingDiscovery<P> {
     catalog: DocumentRepair,
 }
 
-impl<P: Peers> RingDiscovery<P> {
-    pub(crate) fn new(dispatcher: Arc<Dispatcher<P>>, options: CoordinatorOptions) -> Self {
+impl RingDiscovery {
+    pub(crate) fn new(dispatcher: Arc<Dispatcher>, options: CoordinatorOptions) -> Self {
         let CoordinatorOptions { shards, partitioner, zone, joining, .. } = options;
         let given: Vec<String> =
             shards.iter().map(|url| url.trim_end_matches('/').to_owned()).collect();
-        let own = given.iter().filter(|url| dispatcher.peers.is_here(url)).cloned().collect();
+        let own = given.iter().filter(|url| dispatcher.connections.is_here(url)).cloned().collect();
         Self {
             view: ClaimView { given, own, partitioner, ..ClaimView::default() },
             zone,
@@ -211,8 +210,10 @@ impl<P: Peers> RingDiscovery<P> {
 
     /// The members of the groups that are polled seldom, with whether this round polls each.
     fn remote_members(&self, ring: &RingSnapshot) -> FxHashMap<Arc<str>, bool> {
-        let mut own =
-            ring.groups.iter().filter(|group| self.dispatcher.peers.replica(group.id).is_some());
+        let mut own = ring
+            .groups
+            .iter()
+            .filter(|group| self.dispatcher.connections.replica(group.id).is_some());
         // If its own groups are in doubt, this node may be cut off from all.
         let is_idle = ring.is_settled && own.any(|group| !group.is_doubtful());
         let mut remote = FxHashMap::default();
@@ -223,8 +224,9 @@ impl<P: Peers> RingDiscovery<P> {
         for (number, group) in ring.groups.iter().enumerate() {
             let urls: Vec<Arc<str>> =
                 group.members().into_iter().map(|member| member.url).collect();
-            let is_at_other_node =
-                |url: &Arc<str>| node_of(url) != &**url && !self.dispatcher.peers.is_here(url);
+            let is_at_other_node = |url: &Arc<str>| {
+                node_of(url) != &**url && !self.dispatcher.connections.is_here(url)
+            };
             if !group.is_doubtful() && urls.iter().all(is_at_other_node) {
                 let is_due = (self.round + number).is_multiple_of(ring.groups.len());
                 remote.extend(urls.into_iter().map(|url| (url, is_due)));
@@ -279,7 +281,7 @@ impl<P: Peers> RingDiscovery<P> {
                 targets.insert(group.proposal_target(&member));
             }
         }
-        self.dispatcher.peers.keep(&targets);
+        self.dispatcher.connections.keep(&targets);
     }
 
     /// Updates the views of the groups whose members were all polled. Requests update views too, so
@@ -318,9 +320,9 @@ impl<P: Peers> RingDiscovery<P> {
 
             // Any member may lead next. A node of a large cluster prepares only for its own groups.
             let should_connect =
-                self.view.own.is_empty() || self.dispatcher.peers.replica(group.id).is_some();
+                self.view.own.is_empty() || self.dispatcher.connections.replica(group.id).is_some();
             if should_connect && !is_silent {
-                self.dispatcher.peers.connect(&group.target(member));
+                self.dispatcher.connections.connect(&group.target(member));
             }
         }
     }

@@ -14,7 +14,6 @@ use tokio_util::task::AbortOnDropHandle;
 
 use crate::coordinator::dispatch::Dispatcher;
 use crate::coordinator::group_view::GroupView;
-use crate::coordinator::peers::Peers;
 use crate::coordinator::reports::Reports;
 use crate::coordinator::requests::two_phase::{abort, end_txn};
 use crate::coordinator::ring_snapshot::RingSnapshot;
@@ -25,9 +24,9 @@ pub(crate) struct OldTxnsTasks(FxHashMap<TxnId, AbortOnDropHandle<()>>);
 
 impl OldTxnsTasks {
     /// Resolves all old transactions that the groups have reported.
-    pub(crate) fn advance<P: Peers>(
+    pub(crate) fn advance(
         &mut self,
-        dispatcher: &Arc<Dispatcher<P>>,
+        dispatcher: &Arc<Dispatcher>,
         active: &RingSnapshot,
         reports: &Reports,
     ) {

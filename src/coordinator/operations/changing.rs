@@ -30,7 +30,6 @@ use tokio::time::sleep;
 use crate::coordinator::dispatch::Dispatcher;
 use crate::coordinator::group_view::GroupView;
 use crate::coordinator::operations::cluster_status::status;
-use crate::coordinator::peers::Peers;
 use crate::coordinator::reports::{Reports, combine, ranges_with_keys};
 use crate::coordinator::ring::{Ring, share, width};
 use crate::coordinator::ring_snapshot::RingSnapshot;
@@ -41,18 +40,15 @@ use crate::retry::RequestKind;
 const JOIN_PAUSE: Duration = Duration::from_secs(1);
 
 /// Shows the groups, the moves in progress, and whether rebalancing is complete.
-pub(crate) async fn show<P: Peers>(
-    dispatcher: &Dispatcher<P>,
-    deadline: Deadline,
-) -> Result<RingBody, Error> {
+pub(crate) async fn show(dispatcher: &Dispatcher, deadline: Deadline) -> Result<RingBody, Error> {
     // A new cluster has no ring for a moment, so wait for one, for up to half of the time.
     let active = dispatcher.ring.active_by(deadline.at_most(deadline.left() / 2)).await?;
     Ok(show_since(dispatcher, &active, &active.topology, deadline).await)
 }
 
 /// As [`show`], for `known` or a newer topology.
-async fn show_since<P: Peers>(
-    dispatcher: &Dispatcher<P>,
+async fn show_since(
+    dispatcher: &Dispatcher,
     active: &RingSnapshot,
     known: &Topology,
     deadline: Deadline,
@@ -70,8 +66,8 @@ async fn show_since<P: Peers>(
 }
 
 /// Changes the topology, unless that has happened already.
-pub(crate) async fn change<P: Peers>(
-    dispatcher: &Dispatcher<P>,
+pub(crate) async fn change(
+    dispatcher: &Dispatcher,
     change: &RingChange,
     deadline: Deadline,
 ) -> Result<RingBody, Error> {
@@ -121,8 +117,8 @@ fn refused(reason: String) -> Error {
 }
 
 /// The topology after a change; `None` if it would be the same.
-async fn plan_change<P: Peers>(
-    dispatcher: &Dispatcher<P>,
+async fn plan_change(
+    dispatcher: &Dispatcher,
     topology: &Topology,
     change: &RingChange,
     deadline: Deadline,
@@ -177,8 +173,8 @@ async fn plan_change<P: Peers>(
 }
 
 /// Refuses a group that uses a newer protocol than the cluster. It would prevent a rollback.
-async fn check_level<P: Peers>(
-    dispatcher: &Dispatcher<P>,
+async fn check_level(
+    dispatcher: &Dispatcher,
     topology: &Topology,
     added: &Identity,
     deadline: Deadline,
@@ -206,8 +202,8 @@ async fn check_level<P: Peers>(
 
 /// Tells a group that has left the ring how keys are hashed now, before it joins again. So the
 /// source and the target of a move always agree on the keys of a range.
-async fn update_partitioner<P: Peers>(
-    dispatcher: &Dispatcher<P>,
+async fn update_partitioner(
+    dispatcher: &Dispatcher,
     topology: &Topology,
     report: &Identity,
     deadline: Deadline,
@@ -229,7 +225,7 @@ async fn update_partitioner<P: Peers>(
 }
 
 /// Adds the groups of these replicas to the ring, except those that have been in one before.
-pub(crate) async fn join<P: Peers>(dispatcher: Arc<Dispatcher<P>>, mut urls: Vec<String>) {
+pub(crate) async fn join(dispatcher: Arc<Dispatcher>, mut urls: Vec<String>) {
     let mut log = Waiting::since(host::now());
     while !urls.is_empty() {
         // A URL stays in the list until its replica reports a claim.
@@ -293,8 +289,8 @@ fn new_group(topology: &Topology, url: &str, replica: Identity) -> Result<Group,
 }
 
 /// Asks the leaders of all groups. Those that don't answer are left out.
-pub(crate) async fn ask_leaders<P: Peers>(
-    dispatcher: &Dispatcher<P>,
+pub(crate) async fn ask_leaders(
+    dispatcher: &Dispatcher,
     active: &RingSnapshot,
     deadline: Deadline,
 ) -> Reports {
@@ -307,8 +303,8 @@ pub(crate) async fn ask_leaders<P: Peers>(
 }
 
 /// The groups that should receive keys but lack the capacity.
-async fn full_targets<P: Peers>(
-    dispatcher: &Dispatcher<P>,
+async fn full_targets(
+    dispatcher: &Dispatcher,
     active: &RingSnapshot,
     reports: &Reports,
     deadline: Deadline,

@@ -14,7 +14,6 @@ use sagedb_types::http::{
 use crate::coordinator::dispatch::Dispatcher;
 use crate::coordinator::group_view::GroupView;
 use crate::coordinator::operations::problems::{has_archive, problems};
-use crate::coordinator::peers::Peers;
 use crate::retry::Contact;
 
 /// The least time for the replicas. With less, healthy ones might seem to be down.
@@ -22,8 +21,8 @@ const STATUS_TIME_MIN: Duration = Duration::from_millis(100);
 /// A group with fewer operations per second is never called hot.
 const HOT_RATE_MIN: u128 = 100;
 
-pub(crate) async fn cluster<P: Peers>(
-    dispatcher: &Dispatcher<P>,
+pub(crate) async fn cluster(
+    dispatcher: &Dispatcher,
     deadline: Deadline,
 ) -> Result<ClusterBody, Error> {
     let active = dispatcher.ring.active()?;
@@ -84,14 +83,14 @@ fn mark_hot(groups: &mut [GroupBody]) {
 }
 
 /// Asks one member for its status.
-pub(crate) async fn status<P: Peers>(
-    dispatcher: &Dispatcher<P>,
+pub(crate) async fn status(
+    dispatcher: &Dispatcher,
     group: &GroupView,
     member: Contact,
     deadline: Deadline,
 ) -> Result<ReplicaStatus, Unreachable> {
     let target = group.target(&member);
-    let reason = match dispatcher.peers.call(&target, &Request::Status, deadline).await {
+    let reason = match dispatcher.connections.call(&target, &Request::Status, deadline).await {
         Ok(Response::Status(status)) => return Ok(*status),
         Ok(Response::NotReady(reason)) => reason,
         Ok(other) => format!("unexpected reply {other:?}"),

@@ -20,7 +20,6 @@ use tokio_util::task::AbortOnDropHandle;
 
 use crate::coordinator::dispatch::Dispatcher;
 use crate::coordinator::group_view::GroupView;
-use crate::coordinator::peers::Peers;
 use crate::coordinator::ring_snapshot::RingSnapshot;
 use crate::retry::RequestKind;
 use crate::retry::call::ReadDocument;
@@ -30,8 +29,8 @@ const COPY_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// Reads from a group that has the newest known version. A node prefers its own groups, so that no
 /// group is polled by all nodes of a large cluster.
-pub(in crate::coordinator) async fn read<P: Peers>(
-    dispatcher: &Dispatcher<P>,
+pub(in crate::coordinator) async fn read(
+    dispatcher: &Dispatcher,
     call: ReadDocument,
     deadline: Deadline,
 ) -> Result<Option<Document>, Error> {
@@ -40,7 +39,7 @@ pub(in crate::coordinator) async fn read<P: Peers>(
     // The criteria, the most important first: availability, the version, and then locality.
     let rank = |group: &&Arc<GroupView>| {
         let is_up = (group.leader().is_some(), group.unreachable().len() < group.members().len());
-        let is_own = dispatcher.peers.replica(group.id).is_some();
+        let is_own = dispatcher.connections.replica(group.id).is_some();
         let version = group.version(call.kind).max(call.known);
         // A change may have missed a group that has just joined, and has no keys yet.
         let has_keys = ring.key_in(group.id).is_some();
@@ -68,8 +67,8 @@ pub(in crate::coordinator) async fn read<P: Peers>(
 
 /// Stores the next version of a document. If another change came first, returns the current
 /// version instead.
-pub(in crate::coordinator) async fn write<P: Peers>(
-    dispatcher: &Dispatcher<P>,
+pub(in crate::coordinator) async fn write(
+    dispatcher: &Dispatcher,
     kind: DocumentKind,
     document: Document,
     deadline: Deadline,
@@ -117,8 +116,8 @@ pub(in crate::coordinator) async fn write<P: Peers>(
 
 /// Copies a change to the other groups. [`DocumentRepair`] updates those that are late. A node
 /// reads the users from any group, but other documents apply to a group only once it has them.
-pub(in crate::coordinator) async fn spread<P: Peers>(
-    dispatcher: &Dispatcher<P>,
+pub(in crate::coordinator) async fn spread(
+    dispatcher: &Dispatcher,
     kind: DocumentKind,
     document: &Document,
     groups: &[Arc<GroupView>],
@@ -138,8 +137,8 @@ pub(in crate::coordinator) async fn spread<P: Peers>(
     }
 }
 
-async fn copy<P: Peers>(
-    dispatcher: &Dispatcher<P>,
+async fn copy(
+    dispatcher: &Dispatcher,
     kind: DocumentKind,
     document: &Document,
     group: &GroupView,
@@ -169,9 +168,9 @@ impl DocumentRepair {
     }
 
     /// Returns whether all groups with a leader have the same version.
-    pub(in crate::coordinator) fn advance<P: Peers>(
+    pub(in crate::coordinator) fn advance(
         &mut self,
-        dispatcher: &Arc<Dispatcher<P>>,
+        dispatcher: &Arc<Dispatcher>,
         ring: &RingSnapshot,
     ) -> bool {
         let kind = self.kind;
@@ -195,8 +194,8 @@ impl DocumentRepair {
 }
 
 /// Reads the document from the group `newest`, and copies it to the groups that lack it.
-async fn repair<P: Peers>(
-    dispatcher: Arc<Dispatcher<P>>,
+async fn repair(
+    dispatcher: Arc<Dispatcher>,
     kind: DocumentKind,
     newest: Arc<GroupView>,
     behind: Vec<Arc<GroupView>>,

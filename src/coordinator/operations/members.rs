@@ -17,11 +17,10 @@ use crate::coordinator::dispatch::Dispatcher;
 use crate::coordinator::group_view::GroupView;
 use crate::coordinator::operations::changing::ask_leaders;
 use crate::coordinator::operations::cluster_status::cluster;
-use crate::coordinator::peers::Peers;
 use crate::coordinator::ring_snapshot::RingSnapshot;
 
-pub(crate) async fn list<P: Peers>(
-    dispatcher: &Dispatcher<P>,
+pub(crate) async fn list(
+    dispatcher: &Dispatcher,
     deadline: Deadline,
 ) -> Result<Vec<MemberBody>, Error> {
     // A new cluster has no ring for a moment, so wait for one, for up to half of the time.
@@ -31,8 +30,8 @@ pub(crate) async fn list<P: Peers>(
 
 /// Waits for the ring, and asks the leaders who the members are. Discovery may not have noticed the
 /// last change yet.
-async fn ask_for_members<P: Peers>(
-    dispatcher: &Dispatcher<P>,
+async fn ask_for_members(
+    dispatcher: &Dispatcher,
     deadline: Deadline,
 ) -> Result<Arc<RingSnapshot>, Error> {
     let active = dispatcher.ring.active_by(deadline).await?;
@@ -64,8 +63,8 @@ fn members(group: GroupBody) -> impl Iterator<Item = MemberBody> {
 }
 
 /// Does the next step of a change in each group that it concerns.
-pub(crate) async fn change<P: Peers>(
-    dispatcher: &Dispatcher<P>,
+pub(crate) async fn change(
+    dispatcher: &Dispatcher,
     change: &MemberChange,
     group: Option<&str>,
     deadline: Deadline,

@@ -14,21 +14,19 @@ use sagedb_types::kv::consistency::Consistency;
 use crate::coordinator::dispatch::Dispatcher;
 use crate::coordinator::group_view::GroupView;
 use crate::coordinator::operations::documents;
-use crate::coordinator::peers::Peers;
 use crate::retry::call::ReadDocument;
 
 const KIND: DocumentKind = DocumentKind::Settings;
 
 /// The settings at a coordinator.
-#[derive(Debug)]
-pub(in crate::coordinator) struct ClusterSettings<P> {
-    dispatcher: Arc<Dispatcher<P>>,
+pub(in crate::coordinator) struct ClusterSettings {
+    dispatcher: Arc<Dispatcher>,
     /// The newest version that this coordinator has read or written. Reports may be older.
     newest: Mutex<Document>,
 }
 
-impl<P: Peers> ClusterSettings<P> {
-    pub(in crate::coordinator) fn new(dispatcher: &Arc<Dispatcher<P>>) -> Self {
+impl ClusterSettings {
+    pub(in crate::coordinator) fn new(dispatcher: &Arc<Dispatcher>) -> Self {
         Self { dispatcher: Arc::clone(dispatcher), newest: Mutex::default() }
     }
 
@@ -39,7 +37,7 @@ impl<P: Peers> ClusterSettings<P> {
         if let Some(group) = ring.groups.iter().max_by_key(|group| group.version(KIND)) {
             self.learn(group.settings().document);
         }
-        if let Some(replica) = self.dispatcher.peers.replica(home.id) {
+        if let Some(replica) = self.dispatcher.connections.replica(home.id) {
             self.learn(replica.settings().document);
         }
 

@@ -14,15 +14,14 @@ use tokio::time::{Instant, sleep};
 
 use crate::coordinator::dispatch::Dispatcher;
 use crate::coordinator::operations::cluster_status::cluster;
-use crate::coordinator::peers::Peers;
 use crate::telemetry::{TELEMETRY_INTERVAL, Telemetry, merge_loads};
 
 /// [`monitor`] pauses for one more interval for each this many groups.
 const GROUPS_PER_INTERVAL: usize = 50;
 
 /// The telemetry of this process and of all others that have a replica, as far as they respond.
-pub(crate) async fn gather<P: Peers>(
-    dispatcher: &Dispatcher<P>,
+pub(crate) async fn gather(
+    dispatcher: &Dispatcher,
     own: &Telemetry,
     last: Option<Duration>,
     deadline: Deadline,
@@ -37,7 +36,7 @@ pub(crate) async fn gather<P: Peers>(
         for member in group.members() {
             let node = node_of(&member.url);
             let is_better = !targets.contains_key(node) || group.silence(&member.url).is_none();
-            if is_better && !dispatcher.peers.is_here(&member.url) {
+            if is_better && !dispatcher.connections.is_here(&member.url) {
                 targets.insert(node.to_owned(), group.target(&member));
             }
         }
@@ -45,7 +44,8 @@ pub(crate) async fn gather<P: Peers>(
 
     let request = Request::Telemetry { last_ms, with_samples: true };
     let deadline = Deadline::after(deadline.left() / 2);
-    let calls = targets.values().map(|target| dispatcher.peers.call(target, &request, deadline));
+    let calls =
+        targets.values().map(|target| dispatcher.connections.call(target, &request, deadline));
     let replies = join_all(calls).await;
 
     let mut events = BTreeSet::new();
@@ -66,7 +66,7 @@ pub(crate) async fn gather<P: Peers>(
 /// Runs for as long as the coordinator does. Only the nodes of the home group do this work, so that
 /// it doesn't grow with the square of the cluster. The first that responds records problems. If
 /// that group has only separate replicas, each coordinator records problems for itself.
-pub(crate) async fn monitor<P: Peers>(dispatcher: &Dispatcher<P>, own: &Telemetry) {
+pub(crate) async fn monitor(dispatcher: &Dispatcher, own: &Telemetry) {
     // The events before this instant are copied, except those of the nodes in `unreachable`.
     let mut copied_at: Option<Instant> = None;
     let mut unreachable = Vec::new();
@@ -81,7 +81,8 @@ pub(crate) async fn monitor<P: Peers>(dispatcher: &Dispatcher<P>, own: &Telemetr
         let Some(home) = ring.group(ring.topology.home) else { continue };
         let mut nodes = home.members();
         nodes.retain(|member| node_of(&member.url) != &*member.url);
-        if !nodes.is_empty() && !nodes.iter().any(|node| dispatcher.peers.is_here(&node.url)) {
+        if !nodes.is_empty() && !nodes.iter().any(|node| dispatcher.connections.is_here(&node.url))
+        {
             continue;
         }
 
@@ -98,7 +99,7 @@ pub(crate) async fn monitor<P: Peers>(dispatcher: &Dispatcher<P>, own: &Telemetr
         // Of the nodes that respond, the one with the smallest URL records problems.
         nodes.retain(|member| !unreachable.iter().any(|node| node == node_of(&member.url)));
         let first = nodes.iter().map(|member| &member.url).min();
-        if first.is_none_or(|url| dispatcher.peers.is_here(url))
+        if first.is_none_or(|url| dispatcher.connections.is_here(url))
             && let Ok(cluster) = cluster(dispatcher, Deadline::after(TELEMETRY_INTERVAL)).await
         {
             own.record_problems(&cluster.problems);

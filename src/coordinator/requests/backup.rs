@@ -20,12 +20,11 @@ use sagedb_types::kv::scan::Span;
 
 use crate::backend::GroupBackup;
 use crate::coordinator::dispatch::Dispatcher;
-use crate::coordinator::peers::Peers;
 use crate::retry::RequestKind;
 
 /// Freezes all groups at one instant, and returns the stream of each.
-pub(crate) async fn backup<P: Peers>(
-    dispatcher: &Dispatcher<P>,
+pub(crate) async fn backup(
+    dispatcher: &Dispatcher,
     span: &Span,
     deadline: Deadline,
 ) -> Result<Vec<GroupBackup>, Error> {
@@ -35,7 +34,7 @@ pub(crate) async fn backup<P: Peers>(
     let ready = active.groups.iter().map(|group| {
         let candidates = || group.candidates(RequestKind::LeaderRead);
         let dial = async |member, deadline| {
-            dispatcher.peers.open(&group.target(&member), Lane::Backup, deadline).await
+            dispatcher.connections.open(&group.target(&member), Lane::Backup, deadline).await
         };
         GroupBackup::prepare(span, deadline, &dispatcher.retries, candidates, dial)
     });

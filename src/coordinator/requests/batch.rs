@@ -17,11 +17,10 @@ use sagedb_types::kv::write_id::WriteId;
 
 use crate::backend::Kv;
 use crate::coordinator::Coordinator;
-use crate::coordinator::peers::Peers;
 
 /// Sends each group a request with its operations.
-pub(crate) async fn batch<P: Peers>(
-    coordinator: &Coordinator<P>,
+pub(crate) async fn batch(
+    coordinator: &Coordinator,
     ops: Vec<Op>,
     write_id: Option<WriteId>,
     deadline: Deadline,

@@ -26,7 +26,6 @@ use sagedb_types::kv::txn::TxnOutcome;
 
 use crate::coordinator::dispatch::Dispatcher;
 use crate::coordinator::group_view::GroupView;
-use crate::coordinator::peers::Peers;
 use crate::coordinator::ring_snapshot::RingSnapshot;
 use crate::executor::Inputs;
 use crate::executor::read;
@@ -37,8 +36,8 @@ const ROUNDS_MAX: usize = 3;
 
 /// Executes a read-only transaction. Returns `None` if its keys keep changing, or if their values
 /// exceed the size of one reply.
-pub(super) async fn read_txn<P: Peers>(
-    dispatcher: &Dispatcher<P>,
+pub(super) async fn read_txn(
+    dispatcher: &Dispatcher,
     txn: &Txn,
     deadline: Deadline,
 ) -> Result<Option<Written>, Error> {
@@ -54,8 +53,8 @@ pub(super) async fn read_txn<P: Peers>(
 }
 
 /// Reads all keys until two consecutive rounds agree, at most [`ROUNDS_MAX`] times.
-async fn read_rounds<P: Peers>(
-    dispatcher: &Dispatcher<P>,
+async fn read_rounds(
+    dispatcher: &Dispatcher,
     active: &RingSnapshot,
     txn: &Txn,
     deadline: Deadline,
@@ -91,8 +90,8 @@ async fn read_rounds<P: Peers>(
     Ok(None)
 }
 
-async fn read_group<P: Peers>(
-    dispatcher: &Dispatcher<P>,
+async fn read_group(
+    dispatcher: &Dispatcher,
     group: &GroupView,
     keys: &[Key],
     deadline: Deadline,

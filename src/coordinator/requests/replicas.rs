@@ -24,7 +24,6 @@ use tokio::time::sleep;
 
 use crate::coordinator::dispatch::Dispatcher;
 use crate::coordinator::group_view::GroupView;
-use crate::coordinator::peers::Peers;
 use crate::retry::Contact;
 use crate::retry::call::ReadIndex;
 
@@ -32,8 +31,8 @@ use crate::retry::call::ReadIndex;
 const MEMBER_PAUSE: Duration = Duration::from_millis(500);
 
 /// See [`RedisKv::count_replicas`](crate::backend::RedisKv::count_replicas).
-pub(crate) async fn count<P: Peers>(
-    dispatcher: &Dispatcher<P>,
+pub(crate) async fn count(
+    dispatcher: &Dispatcher,
     only: Option<GroupId>,
     replicas: &watch::Sender<usize>,
 ) {
@@ -77,11 +76,7 @@ fn current_replicas(groups: &[Vec<Arc<str>>], applied: &FxHashSet<Arc<str>>) -> 
 }
 
 /// Calls `on_member` for each member that has applied all acknowledged writes. Never returns.
-async fn follow_members<P: Peers>(
-    dispatcher: &Dispatcher<P>,
-    group: &GroupView,
-    on_member: impl Fn(Arc<str>),
-) {
+async fn follow_members(dispatcher: &Dispatcher, group: &GroupView, on_member: impl Fn(Arc<str>)) {
     let index = loop {
         match dispatcher.send(group, &ReadIndex, Deadline::after(REQUEST_TIMEOUT_DEFAULT)).await {
             Ok(index) => break index,
@@ -108,12 +103,7 @@ async fn follow_members<P: Peers>(
 }
 
 /// Waits until a member has applied the entry at `index`.
-async fn until_applied<P: Peers>(
-    dispatcher: &Dispatcher<P>,
-    group: &GroupView,
-    member: Contact,
-    index: Index,
-) {
+async fn until_applied(dispatcher: &Dispatcher, group: &GroupView, member: Contact, index: Index) {
     let at_least = vec![GroupIndex { group: Arc::clone(&group.name), index }];
     loop {
         // The read needs a key of this group. If the group owns none any more, the writes have

@@ -15,7 +15,6 @@ use sagedb_types::ids::Index;
 use sagedb_types::kv::scan::{Found, GroupScan, Listed, Scan, Scanned, Want};
 
 use crate::coordinator::dispatch::Dispatcher;
-use crate::coordinator::peers::Peers;
 
 /// The least share of a page that each group may fill, in bytes. So a page of more than 64 groups
 /// may be larger than [`SCAN_PAGE_BYTES_MAX`].
@@ -24,8 +23,8 @@ const SCAN_PART_BYTES_MIN: usize = 16 * 1024;
 /// evenly.
 const SCAN_SLACK_KEYS: usize = 64;
 
-pub(crate) async fn scan<P: Peers>(
-    dispatcher: &Dispatcher<P>,
+pub(crate) async fn scan(
+    dispatcher: &Dispatcher,
     scan: Scan,
     deadline: Deadline,
 ) -> Result<Scanned, Error> {

@@ -17,14 +17,13 @@ use sagedb_types::kv::txn::{Compare, Failure, Op, OpError, Txn, TxnOutcome, TxnP
 use sagedb_types::kv::write_id::WriteId;
 
 use crate::coordinator::dispatch::Dispatcher;
-use crate::coordinator::peers::Peers;
 use crate::coordinator::requests::read_txn::read_txn;
 use crate::coordinator::requests::transaction::{GroupStep, TxnAttempt, TxnRetries, TxnStop};
 use crate::store::dedup::hash_of_write;
 
 /// Executes a transaction whose keys may belong to several groups.
-pub(crate) async fn transact<P: Peers>(
-    dispatcher: &Arc<Dispatcher<P>>,
+pub(crate) async fn transact(
+    dispatcher: &Arc<Dispatcher>,
     txn: &Txn,
     write_id: Option<&WriteId>,
     deadline: Deadline,
@@ -79,8 +78,8 @@ pub(crate) async fn transact<P: Peers>(
 }
 
 /// Evaluates the conditions, and then executes the operations of one branch.
-async fn execute<P: Peers>(
-    transaction: &mut TxnAttempt<P>,
+async fn execute(
+    transaction: &mut TxnAttempt,
     compare: &[Compare],
     then: &[Op],
     otherwise: &[Op],
@@ -122,8 +121,8 @@ async fn execute<P: Peers>(
 type Outcomes = Vec<(Vec<u16>, TxnOutcome)>;
 
 /// Sends each group its conditions or operations. If any fail, returns the first failure.
-async fn scatter<P: Peers, T: Clone>(
-    transaction: &mut TxnAttempt<P>,
+async fn scatter<T: Clone>(
+    transaction: &mut TxnAttempt,
     list: &[T],
     key_of: fn(&T) -> &Key,
     to_txn: fn(Vec<T>) -> Txn,

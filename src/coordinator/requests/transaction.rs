@@ -42,7 +42,6 @@ use sagedb_types::kv::consistency::GroupIndex;
 
 use crate::coordinator::dispatch::Dispatcher;
 use crate::coordinator::group_view::GroupView;
-use crate::coordinator::peers::Peers;
 use crate::coordinator::requests::two_phase::{abort, end_txn};
 use crate::coordinator::ring_snapshot::RingSnapshot;
 use crate::coordinator::write_ids::WriteSlot;
@@ -82,8 +81,8 @@ impl From<Error> for TxnStop {
 }
 
 /// The attempts to commit one transaction.
-pub(super) struct TxnRetries<'a, P> {
-    dispatcher: &'a Arc<Dispatcher<P>>,
+pub(super) struct TxnRetries<'a> {
+    dispatcher: &'a Arc<Dispatcher>,
     /// The keys that an attempt locks up front.
     pub(super) keys: BTreeSet<Key>,
     /// The client's idempotency key.
@@ -92,9 +91,9 @@ pub(super) struct TxnRetries<'a, P> {
     deadline: Deadline,
 }
 
-impl<'a, P: Peers> TxnRetries<'a, P> {
+impl<'a> TxnRetries<'a> {
     pub(super) fn new(
-        dispatcher: &'a Arc<Dispatcher<P>>,
+        dispatcher: &'a Arc<Dispatcher>,
         keys: BTreeSet<Key>,
         key: Option<TxnKey>,
         deadline: Deadline,
@@ -103,7 +102,7 @@ impl<'a, P: Peers> TxnRetries<'a, P> {
     }
 
     /// Starts an attempt. It sends nothing before its first step.
-    pub(super) async fn begin(&self) -> Result<TxnAttempt<P>, Error> {
+    pub(super) async fn begin(&self) -> Result<TxnAttempt, Error> {
         let dispatcher = self.dispatcher;
         let deadline = self.deadline;
         let mut ring = dispatcher.ring.active_by(deadline).await?;
@@ -176,8 +175,8 @@ impl<'a, P: Peers> TxnRetries<'a, P> {
 
 /// One attempt. It must end with [`TxnAttempt::commit`] or [`TxnAttempt::abort`]; otherwise its
 /// locks last until they time out.
-pub(super) struct TxnAttempt<P> {
-    dispatcher: Arc<Dispatcher<P>>,
+pub(super) struct TxnAttempt {
+    dispatcher: Arc<Dispatcher>,
     pub(super) ring: Arc<RingSnapshot>,
     pub(super) id: TxnId,
     /// The group that logs the decision.
@@ -207,7 +206,7 @@ pub(super) struct GroupStep {
     pub(super) work: Work,
 }
 
-impl<P: Peers> TxnAttempt<P> {
+impl TxnAttempt {
     pub(super) fn group_of(&self, key: &Key) -> GroupId {
         self.ring.owner(key).id
     }

@@ -18,7 +18,6 @@ use tokio::time::sleep_until;
 
 use crate::coordinator::dispatch::Dispatcher;
 use crate::coordinator::group_view::GroupView;
-use crate::coordinator::peers::Peers;
 use crate::retry::RequestKind;
 
 /// The timeout of each step. Discovery retries a step that fails.
@@ -31,8 +30,8 @@ const FORGET_INTERVAL: Duration = Duration::from_millis(50);
 /// Ends a transaction in all participants. `committed_by` is an entry of the deciding group as of
 /// which the transaction has committed; without it, that group is asked for the decision. If a
 /// group does not respond, discovery tries again.
-pub(crate) async fn end_txn<P: Peers>(
-    dispatcher: &Dispatcher<P>,
+pub(crate) async fn end_txn(
+    dispatcher: &Dispatcher,
     deciding: &GroupView,
     txn: TxnId,
     prepared: Vec<Arc<GroupView>>,
@@ -63,8 +62,8 @@ pub(crate) async fn end_txn<P: Peers>(
 }
 
 /// Makes all prepared participants apply their effects, and the deciding group forget the decision.
-async fn commit<P: Peers>(
-    dispatcher: &Dispatcher<P>,
+async fn commit(
+    dispatcher: &Dispatcher,
     deciding: &GroupView,
     txn: TxnId,
     committed_by: Index,
@@ -86,8 +85,8 @@ async fn commit<P: Peers>(
 }
 
 /// Sends a commit to groups that have prepared. Returns their entries, if all have it.
-async fn finish<P: Peers>(
-    dispatcher: &Dispatcher<P>,
+async fn finish(
+    dispatcher: &Dispatcher,
     txn: TxnId,
     committed_by: Index,
     prepared: &[Arc<GroupView>],
@@ -102,17 +101,13 @@ async fn finish<P: Peers>(
 }
 
 /// Tells groups to discard a transaction that can't commit any more.
-pub(crate) async fn abort<P: Peers>(
-    dispatcher: &Dispatcher<P>,
-    txn: TxnId,
-    groups: &[Arc<GroupView>],
-) {
+pub(crate) async fn abort(dispatcher: &Dispatcher, txn: TxnId, groups: &[Arc<GroupView>]) {
     let step = TxnStep::Finish { txn, decision: Decision::Abort };
     join_all(groups.iter().map(|group| propose(dispatcher, group, Action::EndTxn(step)))).await;
 }
 
-async fn propose<P: Peers>(
-    dispatcher: &Dispatcher<P>,
+async fn propose(
+    dispatcher: &Dispatcher,
     group: &GroupView,
     action: Action,
 ) -> Result<(Index, Outcome), Error> {

@@ -24,7 +24,6 @@ use sagedb_types::ring::topology::Epoch;
 
 use crate::coordinator::dispatch::Dispatcher;
 use crate::coordinator::group_view::GroupView;
-use crate::coordinator::peers::Peers;
 use crate::coordinator::ring_snapshot::RingSnapshot;
 use crate::retry::RequestKind;
 use crate::watch::{ChangeSource, ChangesFuture, Followed, Hub, Watch, Watcher};
@@ -34,9 +33,9 @@ use crate::watch::{ChangeSource, ChangesFuture, Followed, Hub, Watch, Watcher};
 const FOLLOWER_TIMEOUT: Duration = Duration::from_millis(200);
 
 /// Starts a watch on the groups that may have its keys.
-pub(crate) async fn watch<P: Peers>(
+pub(crate) async fn watch(
     hub: &Arc<Hub>,
-    dispatcher: &Dispatcher<P>,
+    dispatcher: &Dispatcher,
     watch: Watch,
     deadline: Deadline,
 ) -> Result<Watcher, Error> {
@@ -78,14 +77,14 @@ fn watched(active: &RingSnapshot) -> Option<Vec<WatchedGroup>> {
 }
 
 /// Reads the changes of the ring's groups.
-pub(crate) struct Groups<P> {
-    dispatcher: Arc<Dispatcher<P>>,
+pub(crate) struct Groups {
+    dispatcher: Arc<Dispatcher>,
     /// All groups that were watched, including those that have left the ring.
     known: Mutex<SmallMap<GroupId, Arc<GroupView>>>,
 }
 
-impl<P: Peers> Groups<P> {
-    pub(crate) fn new(dispatcher: &Arc<Dispatcher<P>>) -> Self {
+impl Groups {
+    pub(crate) fn new(dispatcher: &Arc<Dispatcher>) -> Self {
         Self { dispatcher: Arc::clone(dispatcher), known: Mutex::default() }
     }
 
@@ -113,7 +112,7 @@ impl<P: Peers> Groups<P> {
         request: WatchRequest,
         deadline: Deadline,
     ) -> Result<WatchBatch, Error> {
-        let follower = self.dispatcher.peers.replica(group.id);
+        let follower = self.dispatcher.connections.replica(group.id);
         let follower = follower
             .filter(|replica| request.from != ChangePosition::END && replica.follows_closely());
         let Some(follower) = follower else {
@@ -193,7 +192,7 @@ impl<P: Peers> Groups<P> {
     }
 }
 
-impl<P: Peers> ChangeSource for Groups<P> {
+impl ChangeSource for Groups {
     fn read(&self, group: GroupId, request: WatchRequest, deadline: Deadline) -> ChangesFuture<'_> {
         Box::pin(async move { self.read_nearest(&*self.view(group)?, request, deadline).await })
     }

@@ -20,12 +20,11 @@ use sagedb_types::ring::topology::WrongShard;
 
 use crate::coordinator::dispatch::Dispatcher;
 use crate::coordinator::group_view::GroupView;
-use crate::coordinator::peers::Peers;
 use crate::coordinator::ring_snapshot::RingSnapshot;
 
 /// Executes a write in all groups that it concerns, and starts again if keys move meanwhile.
-pub(crate) async fn write_all<P: Peers>(
-    dispatcher: &Dispatcher<P>,
+pub(crate) async fn write_all(
+    dispatcher: &Dispatcher,
     write: &ClientWrite,
     deadline: Deadline,
 ) -> Result<Deleted, Error> {
@@ -59,8 +58,8 @@ pub(crate) async fn write_all<P: Peers>(
 ///
 /// # Errors
 /// [`Error::WrongShard`] if keys move between the groups meanwhile.
-async fn write_once<P: Peers>(
-    dispatcher: &Dispatcher<P>,
+async fn write_once(
+    dispatcher: &Dispatcher,
     active: &RingSnapshot,
     write: &ClientWrite,
     deleted: &AtomicU64,
@@ -102,8 +101,8 @@ async fn write_once<P: Peers>(
 
 /// Sends the write to one group until it has nothing left to do. Returns the last entry, and adds
 /// the number of deleted keys to `deleted`.
-pub(crate) async fn write_in<P: Peers>(
-    dispatcher: &Dispatcher<P>,
+pub(crate) async fn write_in(
+    dispatcher: &Dispatcher,
     group: &GroupView,
     write: ClientWrite,
     deleted: &AtomicU64,

@@ -1,6 +1,6 @@
 //! Groups without a network. They have a real state, and fail on request.
 
-use std::collections::BTreeSet;
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use parking_lot::{Mutex, MutexGuard};
@@ -8,7 +8,7 @@ use sagedb_protocol::command::{Action, ClientWrite, Outcome};
 use sagedb_protocol::kv::{Acks, Get, KvReply, KvRequest, Read, WriteRequest, Written};
 use sagedb_protocol::output::Applied;
 use sagedb_protocol::peer::{Identity, Lane, Request, Response};
-use sagedb_rpc::{CallError, FrameReceiver, FrameSender, RpcTarget};
+use sagedb_rpc::{CallError, Connecting, Connector, Dialer, RpcTarget};
 use sagedb_types::deadline::Deadline;
 use sagedb_types::error::Error;
 use sagedb_types::http::ReplicaStatus;
@@ -19,7 +19,7 @@ use sagedb_types::kv::scan::{Found, GroupScan, Span};
 use sagedb_types::kv::write_id::WriteId;
 use sagedb_types::ring::topology::Member;
 
-use crate::coordinator::peers::Peers;
+use crate::coordinator::connections::Connections;
 use crate::executor::tests::submit;
 use crate::executor::{Inputs, Job};
 use crate::store::state::State;
@@ -62,7 +62,7 @@ pub(super) struct Group {
 }
 
 #[derive(Clone, Debug)]
-pub(super) struct Net(Arc<Mutex<Vec<Group>>>);
+pub(in crate::coordinator) struct Net(Arc<Mutex<Vec<Group>>>);
 
 impl Net {
     /// Groups with the names `shard-1`, `shard-2`, …
@@ -107,10 +107,16 @@ impl Net {
             assert!(group.state.map.keys().all(is_owned), "foreign keys in {}", group.name);
         }
     }
-}
 
-impl Peers for Net {
-    async fn call(
+    /// Connections whose calls these groups answer.
+    pub(super) fn connections(&self) -> Connections {
+        let dialer = Dialer::over(Arc::new(self.clone()), None);
+        let mut connections = Connections::new(dialer, BTreeMap::new());
+        connections.fake = Some(self.clone());
+        connections
+    }
+
+    pub(in crate::coordinator) async fn call(
         &self,
         target: &RpcTarget,
         request: &Request,
@@ -140,17 +146,12 @@ impl Peers for Net {
             _ => Err(CallError::Late(reason)),
         }
     }
+}
 
-    async fn open(
-        &self,
-        target: &RpcTarget,
-        _lane: Lane,
-        _deadline: Deadline,
-    ) -> Result<(FrameSender, FrameReceiver), CallError> {
-        Err(CallError::NotSent(format!("{} has no streams", target.url)))
+impl Connector for Net {
+    fn connect<'a>(&'a self, url: &'a str, _lane: Lane) -> Connecting<'a> {
+        Box::pin(async move { Err(format!("{url} has no streams")) })
     }
-
-    fn keep(&self, _targets: &BTreeSet<RpcTarget>) {}
 }
 
 impl Group {

@@ -44,13 +44,13 @@ fn groups(groups: u64, replicas: u64) -> (Entered, Net) {
 }
 
 /// As [`groups`], with a coordinator that is ready.
-async fn cluster(count: u64, replicas: u64) -> (Entered, Net, Coordinator<Net>) {
+async fn cluster(count: u64, replicas: u64) -> (Entered, Net, Coordinator) {
     let (time, net) = groups(count, replicas);
     let coordinator = started(&net).await;
     (time, net, coordinator)
 }
 
-fn start(net: &Net, shards: Vec<String>) -> Coordinator<Net> {
+fn start(net: &Net, shards: Vec<String>) -> Coordinator {
     let options = CoordinatorOptions {
         shards,
         partitioner: None,
@@ -58,11 +58,11 @@ fn start(net: &Net, shards: Vec<String>) -> Coordinator<Net> {
         joining: Vec::new(),
         max_memory: None,
     };
-    Coordinator::over(net.clone(), options, CancellationToken::new())
+    Coordinator::over(net.connections(), options, CancellationToken::new())
 }
 
 /// A coordinator for all groups that is ready.
-async fn started(net: &Net) -> Coordinator<Net> {
+async fn started(net: &Net) -> Coordinator {
     let coordinator = start(net, net.urls());
     coordinator.until_ready().await;
     coordinator
@@ -83,7 +83,7 @@ fn key(number: u32) -> Key {
 }
 
 /// A key that belongs to the group with this name.
-fn key_of(coordinator: &Coordinator<Net>, shard: &str) -> Key {
+fn key_of(coordinator: &Coordinator, shard: &str) -> Key {
     let belongs = |key: &Key| coordinator.route(key).expect("a ring").shard == shard;
     (0..10_000).map(key).find(belongs).expect("every shard has some")
 }
@@ -92,13 +92,13 @@ fn timeout(ms: u64) -> Deadline {
     Deadline::after(Duration::from_millis(ms))
 }
 
-async fn put(coordinator: &Coordinator<Net>, key: &Key, ms: u64) -> Result<Written, Error> {
+async fn put(coordinator: &Coordinator, key: &Key, ms: u64) -> Result<Written, Error> {
     let write = KeyWrite::put(key.clone(), Value::text("v"));
     coordinator.write(&write.into(), timeout(ms)).await
 }
 
 async fn get(
-    coordinator: &Coordinator<Net>,
+    coordinator: &Coordinator,
     key: &Key,
     consistency: Consistency,
 ) -> Result<Read, Error> {

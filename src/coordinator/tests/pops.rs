@@ -19,7 +19,7 @@ use super::*;
 use crate::backend::{Origin, RedisKv};
 use crate::coordinator::ring::Ring;
 
-async fn execute(coordinator: &Coordinator<Net>, commands: &[&[&[u8]]]) -> Vec<Option<UnitResult>> {
+async fn execute(coordinator: &Coordinator, commands: &[&[&[u8]]]) -> Vec<Option<UnitResult>> {
     let client = RedisClient { user: None, value_bytes_max: VALUE_BYTES_MAX, is_importing: false };
     let origin = Origin {
         client: &Arc::new(client),
@@ -37,7 +37,7 @@ async fn execute(coordinator: &Coordinator<Net>, commands: &[&[&[u8]]]) -> Vec<O
 }
 
 /// Sends `RPOP` until it is executed.
-async fn pop(coordinator: &Coordinator<Net>, list: &Key) -> Reply {
+async fn pop(coordinator: &Coordinator, list: &Key) -> Reply {
     match &execute(coordinator, &[&[b"rpop", list.as_bytes()]]).await[..] {
         [Some(Ok(reply))] => reply.clone(),
         other => panic!("{other:?}"),

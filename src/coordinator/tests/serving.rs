@@ -208,7 +208,7 @@ async fn a_replica_with_a_new_identity_is_found_at_its_old_url() {
 }
 
 /// Waits until the coordinator knows the current members of the only group.
-async fn until_members_are_known(net: &Net, coordinator: &Coordinator<Net>) {
+async fn until_members_are_known(net: &Net, coordinator: &Coordinator) {
     until("all members are known", || {
         let mut members: Vec<String> =
             net.lock()[0].replicas.iter().map(|replica| replica.member.url.clone()).collect();

@@ -102,7 +102,7 @@ async fn a_group_without_a_leader_keeps_no_others_out_of_the_ring() {
     let joining = shards.split_off(1);
     let options =
         CoordinatorOptions { shards, partitioner: None, zone: None, joining, max_memory: None };
-    let _coordinator = Coordinator::over(net.clone(), options, CancellationToken::new());
+    let _coordinator = Coordinator::over(net.connections(), options, CancellationToken::new());
     until("the second shard has joined", || net.lock()[1].state.claim.is_some()).await;
     assert_eq!(net.lock()[2].state.claim, None);
     net.lock()[2].leader = Some(0);

@@ -18,7 +18,6 @@ use crate::coordinator::discovery::claiming::decide::{
 use crate::coordinator::discovery::claiming::view::{ClaimView, Refused};
 use crate::coordinator::dispatch::Dispatcher;
 use crate::coordinator::group_view::GroupView;
-use crate::coordinator::peers::Peers;
 use crate::coordinator::reports::Reports;
 use crate::coordinator::ring_snapshot::RingSnapshot;
 use crate::retry::RequestKind;
@@ -27,16 +26,16 @@ use crate::retry::RequestKind;
 const CLAIM_RETRY_PAUSE: Duration = Duration::from_secs(5);
 
 /// Finds or claims the ring that this coordinator serves.
-pub(crate) struct Claimer<P> {
-    dispatcher: Arc<Dispatcher<P>>,
+pub(crate) struct Claimer {
+    dispatcher: Arc<Dispatcher>,
     /// When a refused claim may be tried again.
     retry_at: Instant,
     /// Limits the log lines about a missing ring.
     log: Waiting,
 }
 
-impl<P: Peers> Claimer<P> {
-    pub(crate) fn new(dispatcher: Arc<Dispatcher<P>>) -> Self {
+impl Claimer {
+    pub(crate) fn new(dispatcher: Arc<Dispatcher>) -> Self {
         Self { dispatcher, retry_at: Instant::now(), log: Waiting::since(host::now()) }
     }
 

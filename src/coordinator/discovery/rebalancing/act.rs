@@ -22,14 +22,13 @@ use crate::coordinator::discovery::rebalancing::decide::{
 use crate::coordinator::discovery::rebalancing::transfer::{MoveResult, transfer_keys};
 use crate::coordinator::dispatch::Dispatcher;
 use crate::coordinator::group_view::GroupView;
-use crate::coordinator::peers::Peers;
 use crate::coordinator::reports::Reports;
 use crate::coordinator::ring_snapshot::RingSnapshot;
 use crate::retry::RequestKind;
 
 /// The steps that this coordinator is taking, and the progress of all copies.
-pub(crate) struct Rebalancing<P> {
-    dispatcher: Arc<Dispatcher<P>>,
+pub(crate) struct Rebalancing {
+    dispatcher: Arc<Dispatcher>,
     /// The moves that this coordinator executes, by target.
     moves: SmallMap<GroupId, (Move, AbortOnDropHandle<()>)>,
     /// Its other proposals, by group.
@@ -37,8 +36,8 @@ pub(crate) struct Rebalancing<P> {
     copies: Copies,
 }
 
-impl<P: Peers> Rebalancing<P> {
-    pub(crate) fn new(dispatcher: Arc<Dispatcher<P>>) -> Self {
+impl Rebalancing {
+    pub(crate) fn new(dispatcher: Arc<Dispatcher>) -> Self {
         Self {
             dispatcher,
             moves: SmallMap::new(),
@@ -134,7 +133,7 @@ impl Copies {
 }
 
 /// Proposes one step. If it fails, the next round decides again.
-async fn propose<P: Peers>(dispatcher: Arc<Dispatcher<P>>, group: Arc<GroupView>, action: Action) {
+async fn propose(dispatcher: Arc<Dispatcher>, group: Arc<GroupView>, action: Action) {
     let kind = RequestKind::Write;
     let deadline = Deadline::after(distance::timeout(ASK_TIMEOUT));
     let outcome = dispatcher.propose(&group, kind, &|| action.clone(), deadline).await;
@@ -144,8 +143,8 @@ async fn propose<P: Peers>(dispatcher: Arc<Dispatcher<P>>, group: Arc<GroupView>
 }
 
 /// Executes a move, then makes discovery poll its groups again.
-async fn execute<P: Peers>(
-    dispatcher: Arc<Dispatcher<P>>,
+async fn execute(
+    dispatcher: Arc<Dispatcher>,
     source: Arc<GroupView>,
     target: Arc<GroupView>,
     ranges: Ranges,

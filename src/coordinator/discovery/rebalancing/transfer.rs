@@ -29,7 +29,6 @@ use tokio::time::{Instant, sleep, timeout};
 
 use crate::coordinator::dispatch::Dispatcher;
 use crate::coordinator::group_view::GroupView;
-use crate::coordinator::peers::Peers;
 use crate::retry::RequestKind;
 
 /// How long a target may take to accept a chunk. After that, the move is abandoned.
@@ -49,8 +48,8 @@ pub(crate) struct MoveResult {
 ///
 /// # Errors
 /// If a group refuses a step or does not respond in time. Then a new move has to start.
-pub(crate) async fn transfer_keys<P: Peers>(
-    dispatcher: &Dispatcher<P>,
+pub(crate) async fn transfer_keys(
+    dispatcher: &Dispatcher,
     source: &GroupView,
     target: &GroupView,
     ranges: Ranges,
@@ -69,8 +68,8 @@ pub(crate) async fn transfer_keys<P: Peers>(
 }
 
 /// Copies chunks from the source to the target, up to the last one.
-async fn copy_all<P: Peers>(
-    dispatcher: &Dispatcher<P>,
+async fn copy_all(
+    dispatcher: &Dispatcher,
     source: &GroupView,
     target: &GroupView,
     request: &CopyRequest,
@@ -115,15 +114,16 @@ struct CopyChunk {
 }
 
 impl CopyStream {
-    async fn open<P: Peers>(
-        dispatcher: &Dispatcher<P>,
+    async fn open(
+        dispatcher: &Dispatcher,
         source: &GroupView,
         request: &CopyRequest,
     ) -> Result<Self, Error> {
         let leader = source.leader();
         let leader = leader.ok_or_else(|| Error::unavailable("the source has no leader"))?;
         let deadline = Deadline::after(DIAL_TIMEOUT);
-        let opened = dispatcher.peers.open(&source.target(&leader), Lane::Copy, deadline).await;
+        let opened =
+            dispatcher.connections.open(&source.target(&leader), Lane::Copy, deadline).await;
         let (sender, receiver) = opened.map_err(|error| Error::unavailable(error.to_string()))?;
 
         let mut stream = Self { url: leader.url.to_string(), sender, receiver };
@@ -150,8 +150,8 @@ impl CopyStream {
 }
 
 /// The target's side of a copy.
-struct Copy<'a, P> {
-    dispatcher: &'a Dispatcher<P>,
+struct Copy<'a> {
+    dispatcher: &'a Dispatcher,
     source: &'a GroupView,
     target: &'a GroupView,
     /// The entry of `Begin` in the target's log, which identifies the move.
@@ -160,7 +160,7 @@ struct Copy<'a, P> {
     next: u64,
 }
 
-impl<P: Peers> Copy<'_, P> {
+impl Copy<'_> {
     /// Waits for the next chunk. While that arrives slowly, the target gets empty ones: otherwise,
     /// other coordinators would abandon the copy.
     async fn receive(&mut self, stream: &mut CopyStream) -> Result<CopyChunk, Error> {
@@ -220,8 +220,8 @@ impl<P: Peers> Copy<'_, P> {
 }
 
 /// Proposes one step of a move. Returns its entry.
-async fn propose<P: Peers>(
-    dispatcher: &Dispatcher<P>,
+async fn propose(
+    dispatcher: &Dispatcher,
     group: &GroupView,
     kind: RequestKind,
     step: &(dyn Fn() -> MoveStep + Sync),

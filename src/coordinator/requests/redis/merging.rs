@@ -25,7 +25,6 @@ use sagedb_types::key::Key;
 use tokio::sync::oneshot;
 
 use crate::coordinator::dispatch::Dispatcher;
-use crate::coordinator::peers::Peers;
 use crate::coordinator::requests::redis::failure;
 use crate::coordinator::requests::redis::memory::TxnMemoryPool;
 use crate::coordinator::requests::redis::program::Program;
@@ -122,15 +121,14 @@ impl MergeQueue {
 }
 
 /// Queues the cross-shard units of all connections, and runs their transactions.
-#[derive(Debug)]
-pub(super) struct Merger<P> {
-    dispatcher: Arc<Dispatcher<P>>,
+pub(super) struct Merger {
+    dispatcher: Arc<Dispatcher>,
     queue: Mutex<MergeQueue>,
     memory: TxnMemoryPool,
 }
 
-impl<P: Peers> Merger<P> {
-    pub(super) fn new(dispatcher: &Arc<Dispatcher<P>>, max_memory: Option<u64>) -> Arc<Self> {
+impl Merger {
+    pub(super) fn new(dispatcher: &Arc<Dispatcher>, max_memory: Option<u64>) -> Arc<Self> {
         let memory = TxnMemoryPool::within(max_memory);
         Arc::new(Self { dispatcher: Arc::clone(dispatcher), queue: Mutex::default(), memory })
     }
@@ -330,10 +328,7 @@ impl<P: Peers> Merger<P> {
 }
 
 /// Commits a transaction, unless the client of a waiter has left during an outage.
-async fn commit<P: Peers>(
-    transaction: TxnAttempt<P>,
-    waiters: &[TxnWaiter],
-) -> Result<Written, TxnStop> {
+async fn commit(transaction: TxnAttempt, waiters: &[TxnWaiter]) -> Result<Written, TxnStop> {
     let clients = waiters.iter().filter_map(|waiter| waiter.presence.clone()).collect();
     presence::on_behalf_of(clients, transaction.commit(None, |_| Output::Done)).await
 }

@@ -56,7 +56,6 @@ use sagedb_types::kv::scan::Span;
 
 use crate::backend::{Origin, ParkOutcome, Parking};
 use crate::coordinator::dispatch::Dispatcher;
-use crate::coordinator::peers::Peers;
 use crate::coordinator::requests::redis::merging::Merger;
 use crate::coordinator::requests::redis::multiplexing::{Multiplexer, alone};
 use crate::coordinator::requests::redis::parking::Parker;
@@ -76,12 +75,11 @@ const CROSS_SHARD_SCRIPTS_MAX: usize = 1024;
 type Replies = Vec<Option<UnitResult>>;
 
 /// Executes the units of all Redis clients of a coordinator.
-#[derive(Debug)]
-pub(crate) struct Router<P> {
-    dispatcher: Arc<Dispatcher<P>>,
-    merger: Arc<Merger<P>>,
-    multiplexer: Arc<Multiplexer<P>>,
-    parker: Arc<Parker<P>>,
+pub(crate) struct Router {
+    dispatcher: Arc<Dispatcher>,
+    merger: Arc<Merger>,
+    multiplexer: Arc<Multiplexer>,
+    parker: Arc<Parker>,
     /// When scripts last turned out to use keys of several groups, by their hashes.
     cross_shard_scripts: Mutex<HashMap<Bytes, Instant>>,
 }
@@ -95,9 +93,9 @@ struct Route {
     is_independent: bool,
 }
 
-impl<P: Peers> Router<P> {
+impl Router {
     pub(in crate::coordinator) fn new(
-        dispatcher: &Arc<Dispatcher<P>>,
+        dispatcher: &Arc<Dispatcher>,
         max_memory: Option<u64>,
     ) -> Self {
         let merger = Merger::new(dispatcher, max_memory);
@@ -286,7 +284,7 @@ impl<P: Peers> Router<P> {
 
         // Reads need no request if the replica in this process can serve them.
         if only_reads
-            && let Some(replica) = self.dispatcher.peers.replica(route.0)
+            && let Some(replica) = self.dispatcher.connections.replica(route.0)
             && let Some(result) = replica
                 .query_locally(origin.client, units, origin.consistency, origin.deadline)
                 .await

@@ -26,7 +26,6 @@ use tokio::sync::oneshot;
 
 use crate::coordinator::dispatch::Dispatcher;
 use crate::coordinator::group_view::GroupView;
-use crate::coordinator::peers::Peers;
 
 /// The limits of a shared request, in units and in bytes.
 const UNITS_MAX: usize = 256;
@@ -58,16 +57,15 @@ struct Sharer {
     result: oneshot::Sender<Share>,
 }
 
-#[derive(Debug)]
-pub(super) struct Multiplexer<P> {
-    dispatcher: Arc<Dispatcher<P>>,
+pub(super) struct Multiplexer {
+    dispatcher: Arc<Dispatcher>,
     open: Mutex<SmallMap<GroupId, Vec<OpenRequest>>>,
     /// Counts the clients that wait for a reply: each holds a clone.
     busy: Arc<()>,
 }
 
-impl<P: Peers> Multiplexer<P> {
-    pub(super) fn new(dispatcher: &Arc<Dispatcher<P>>) -> Arc<Self> {
+impl Multiplexer {
+    pub(super) fn new(dispatcher: &Arc<Dispatcher>) -> Arc<Self> {
         Arc::new(Self {
             dispatcher: Arc::clone(dispatcher),
             open: Mutex::default(),
@@ -164,11 +162,7 @@ impl<P: Peers> Multiplexer<P> {
 }
 
 /// Sends a request, and gives each of its clients a share of the result.
-async fn send_shared<P: Peers>(
-    dispatcher: Arc<Dispatcher<P>>,
-    group: GroupId,
-    request: OpenRequest,
-) {
+async fn send_shared(dispatcher: Arc<Dispatcher>, group: GroupId, request: OpenRequest) {
     let OpenRequest { pipeline, deadline, mut senders, .. } = request;
     let all_have_left = async {
         for sender in &mut senders {
@@ -190,8 +184,8 @@ async fn send_shared<P: Peers>(
 }
 
 /// Sends the pipeline of one client. It follows its keys if they move.
-pub(super) async fn alone<P: Peers>(
-    dispatcher: &Dispatcher<P>,
+pub(super) async fn alone(
+    dispatcher: &Dispatcher,
     pipeline: Pipeline,
     deadline: Deadline,
 ) -> Result<LoggedReply, Error> {
@@ -203,8 +197,8 @@ pub(super) async fn alone<P: Peers>(
 }
 
 /// Sends a shared pipeline. It must not follow the keys of one client to another group.
-async fn to_group<P: Peers>(
-    dispatcher: &Dispatcher<P>,
+async fn to_group(
+    dispatcher: &Dispatcher,
     group: GroupId,
     pipeline: Pipeline,
     deadline: Deadline,
@@ -214,8 +208,8 @@ async fn to_group<P: Peers>(
     send(dispatcher, group, Arc::new(pipeline), deadline).await
 }
 
-async fn send<P: Peers>(
-    dispatcher: &Dispatcher<P>,
+async fn send(
+    dispatcher: &Dispatcher,
     group: &GroupView,
     pipeline: Arc<Pipeline>,
     deadline: Deadline,

@@ -38,7 +38,6 @@ use crate::backend::{OutputBuffers, ParkOutcome, Parking, Reservation};
 use crate::coordinator::dispatch::Dispatcher;
 use crate::coordinator::group_view::GroupView;
 use crate::coordinator::long_results;
-use crate::coordinator::peers::Peers;
 use crate::retry::call::Counted;
 
 /// The most parked commands in one group. Each holds a slot, and writes need the others.
@@ -49,9 +48,8 @@ const SESSION_RENEWAL: Duration = Duration::from_secs(SESSION_IDLE_MAX.as_secs()
 const HEARTBEAT_INTERVAL: Duration = Duration::from_millis(200);
 
 /// The parked commands of a coordinator.
-#[derive(Debug)]
-pub(super) struct Parker<P> {
-    dispatcher: Arc<Dispatcher<P>>,
+pub(super) struct Parker {
+    dispatcher: Arc<Dispatcher>,
     pollers: Mutex<SmallMap<GroupId, Poller>>,
     /// When the session with each group was last renewed.
     renewed: Mutex<SmallMap<GroupId, Instant>>,
@@ -82,8 +80,8 @@ struct Collected {
 }
 
 /// A command from its first attempt to its outcome.
-struct Ticket<'a, P> {
-    parker: &'a Arc<Parker<P>>,
+struct Ticket<'a> {
+    parker: &'a Arc<Parker>,
     group: &'a Arc<GroupView>,
     id: SessionWriteId,
     attempts: AtomicU32,
@@ -94,7 +92,7 @@ struct Ticket<'a, P> {
     is_in_doubt: bool,
 }
 
-impl<P> Drop for Ticket<'_, P> {
+impl Drop for Ticket<'_> {
     fn drop(&mut self) {
         let mut pollers = self.parker.pollers.lock();
         if self.is_in_doubt {
@@ -107,8 +105,8 @@ impl<P> Drop for Ticket<'_, P> {
     }
 }
 
-impl<P: Peers> Parker<P> {
-    pub(super) fn new(dispatcher: &Arc<Dispatcher<P>>) -> Arc<Self> {
+impl Parker {
+    pub(super) fn new(dispatcher: &Arc<Dispatcher>) -> Arc<Self> {
         Arc::new(Self {
             dispatcher: Arc::clone(dispatcher),
             pollers: Mutex::default(),
@@ -326,7 +324,7 @@ impl Poller {
     }
 }
 
-impl<P: Peers> Ticket<'_, P> {
+impl Ticket<'_> {
     /// Parks the command until it has an outcome, at one leader after the other. Cancel-safe.
     async fn wait(
         &mut self,
@@ -431,9 +429,9 @@ impl<P: Peers> Ticket<'_, P> {
 
     /// The whole result, also if it is too long for the group to remember.
     async fn complete(&self, result: Result<Written, Error>) -> Result<Written, Error> {
-        let peers = &self.parker.dispatcher.peers;
+        let connections = &self.parker.dispatcher.connections;
         // Boxed, so that a blocked client stays small.
-        Box::pin(long_results::recover(peers, self.group, self.id, result, deadline())).await
+        Box::pin(long_results::recover(connections, self.group, self.id, result, deadline())).await
     }
 }
 

@@ -34,7 +34,6 @@ use sagedb_types::key::Key;
 use sagedb_types::kv::scan::Span;
 use tokio::task::yield_now;
 
-use crate::coordinator::peers::Peers;
 use crate::coordinator::requests::redis::gather::{self, Gathered, Try, has_hidden_keys};
 use crate::coordinator::requests::redis::memory::TxnMemory;
 use crate::coordinator::requests::redis::pushes::{Pushes, UnitIndex};
@@ -51,8 +50,8 @@ pub(super) fn check_reply(bytes: usize) -> Result<(), Abort> {
 }
 
 /// The commands of one client in one transaction.
-pub(super) struct Program<'a, P> {
-    transaction: &'a mut TxnAttempt<P>,
+pub(super) struct Program<'a> {
+    transaction: &'a mut TxnAttempt,
     client: &'a Arc<RedisClient>,
     /// Whether commands may add data although memory is full.
     allows_oom: bool,
@@ -76,9 +75,9 @@ pub(super) struct Program<'a, P> {
     pub(super) postponed: Option<UnitIndex>,
 }
 
-impl<'a, P: Peers> Program<'a, P> {
+impl<'a> Program<'a> {
     pub(super) fn new(
-        transaction: &'a mut TxnAttempt<P>,
+        transaction: &'a mut TxnAttempt,
         client: &'a Arc<RedisClient>,
         needs_threads: &'a mut bool,
         memory: &'a mut TxnMemory,

@@ -1,8 +1,6 @@
-//! Connections to the members of groups. [`Peers`] is all that the coordinator needs of the
-//! network; tests implement it without one.
+//! Connections to the members of groups. They are all that the coordinator needs of the network.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::future::Future;
 use std::sync::Arc;
 
 use parking_lot::Mutex;
@@ -15,66 +13,37 @@ use sagedb_rpc::{
 use sagedb_types::deadline::Deadline;
 use sagedb_types::ids::GroupId;
 
+#[cfg(test)]
+use crate::coordinator::tests::fake::Net;
 use crate::raft::Replica;
 
 /// The maximum number of connections. Each member has one for requests, one for proposals, and one
 /// for discovery.
 const CONNECTIONS_MAX: usize = 3 * GROUPS_MAX * MEMBERS_MAX;
 
-/// How a coordinator reaches the members of groups.
-pub(crate) trait Peers: Send + Sync + 'static {
-    /// Sends `request` at most once, and returns by `deadline`.
-    fn call(
-        &self,
-        target: &RpcTarget,
-        request: &Request,
-        deadline: Deadline,
-    ) -> impl Future<Output = Result<Response, CallError>> + Send;
-
-    /// Opens a stream to a member, as for a backup or a move.
-    fn open(
-        &self,
-        target: &RpcTarget,
-        lane: Lane,
-        deadline: Deadline,
-    ) -> impl Future<Output = Result<(FrameSender, FrameReceiver), CallError>> + Send;
-
-    /// Starts to connect, so that a later call need not wait for that.
-    fn connect(&self, _target: &RpcTarget) {}
-
-    /// Closes the connections to all other targets.
-    fn keep(&self, targets: &BTreeSet<RpcTarget>);
-
-    /// Whether the replica at this URL is in this process.
-    fn is_here(&self, _url: &str) -> bool {
-        false
-    }
-
-    /// The replica at this URL, if it is in this process and open.
-    fn replica_at(&self, _url: &str) -> Option<Replica> {
-        None
-    }
-
-    /// This process's replica of a group, if it has one.
-    fn replica(&self, _group: GroupId) -> Option<Replica> {
-        None
-    }
-}
-
 /// A replica in this process, or why it can't serve.
 pub(crate) type LocalReplica = Arc<Mutex<Result<Replica, String>>>;
 
 /// Connections over rpc, opened when they are first used. Replicas in this process need none.
-pub(crate) struct PeerConnections {
+pub(super) struct Connections {
     dialer: Dialer,
     callers: Mutex<BTreeMap<RpcTarget, Caller>>,
     /// The replicas in this process, by URL.
     local: BTreeMap<String, LocalReplica>,
+    /// Groups without a network, which answer all calls in a unit test.
+    #[cfg(test)]
+    pub(super) fake: Option<Net>,
 }
 
-impl PeerConnections {
+impl Connections {
     pub(super) fn new(dialer: Dialer, local: BTreeMap<String, LocalReplica>) -> Self {
-        Self { dialer, callers: Mutex::default(), local }
+        Self {
+            dialer,
+            callers: Mutex::default(),
+            local,
+            #[cfg(test)]
+            fake: None,
+        }
     }
 
     /// The replica at a target, if it is in this process and open.
@@ -93,15 +62,19 @@ impl PeerConnections {
         }
         callers.get(target).cloned()
     }
-}
 
-impl Peers for PeerConnections {
-    async fn call(
+    /// Sends `request` at most once, and returns by `deadline`.
+    pub(super) async fn call(
         &self,
         target: &RpcTarget,
         request: &Request,
         deadline: Deadline,
     ) -> Result<Response, CallError> {
+        #[cfg(test)]
+        if let Some(fake) = &self.fake {
+            return Box::pin(fake.call(target, request, deadline)).await;
+        }
+
         if let Some(replica) = self.local(target) {
             check_clients(request, deadline).await?;
 
@@ -118,7 +91,8 @@ impl Peers for PeerConnections {
         }
     }
 
-    async fn open(
+    /// Opens a stream to a member, as for a backup or a move.
+    pub(super) async fn open(
         &self,
         target: &RpcTarget,
         lane: Lane,
@@ -127,7 +101,8 @@ impl Peers for PeerConnections {
         self.dialer.open(target, lane, deadline).await
     }
 
-    fn connect(&self, target: &RpcTarget) {
+    /// Starts to connect, so that a later call need not wait for that.
+    pub(super) fn connect(&self, target: &RpcTarget) {
         if !self.is_here(&target.url)
             && let Some(caller) = self.caller(target)
         {
@@ -135,19 +110,23 @@ impl Peers for PeerConnections {
         }
     }
 
-    fn keep(&self, targets: &BTreeSet<RpcTarget>) {
+    /// Closes the connections to all other targets.
+    pub(super) fn keep(&self, targets: &BTreeSet<RpcTarget>) {
         self.callers.lock().retain(|target, _| targets.contains(target));
     }
 
-    fn is_here(&self, url: &str) -> bool {
+    /// Whether the replica at this URL is in this process.
+    pub(super) fn is_here(&self, url: &str) -> bool {
         self.local.contains_key(url)
     }
 
-    fn replica_at(&self, url: &str) -> Option<Replica> {
+    /// The replica at this URL, if it is in this process and open.
+    pub(super) fn replica_at(&self, url: &str) -> Option<Replica> {
         self.local.get(url)?.lock().clone().ok()
     }
 
-    fn replica(&self, group: GroupId) -> Option<Replica> {
+    /// This process's replica of a group, if it has one.
+    pub(super) fn replica(&self, group: GroupId) -> Option<Replica> {
         for local in self.local.values() {
             if let Ok(replica) = &*local.lock()
                 && replica.group.id() == Some(group)
