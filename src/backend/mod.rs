@@ -1,10 +1,10 @@
 //! The interface between the two client protocols and the store behind them.
 //!
 //! ```text
-//!      api (HTTP)      resp (Redis)
-//!           └─────┬─────┘
-//!            Kv, RedisKv
-//!           ┌─────┴─────┐
+//!         api (HTTP)    resp (Redis)
+//!              │            │
+//!              Kv           │
+//!           ┌──┴────────┐   │
 //!      forwarding    coordinator
 //!     (one replica)  (the whole ring)
 //! ```
@@ -31,7 +31,7 @@ use keyspace::effect::Predecessors;
 use parking_lot::Mutex;
 use sagedb_protocol::command::ClientWrite;
 use sagedb_protocol::kv::{Batched, Get, Read, WriteRequest, Written};
-use sagedb_protocol::redis::{Invocation, Receipt, RedisClient, Unit, UnitResult};
+use sagedb_protocol::redis::{Receipt, RedisClient, UnitResult};
 use sagedb_protocol::settings::Settings;
 use sagedb_types::deadline::Deadline;
 use sagedb_types::error::Error;
@@ -40,18 +40,15 @@ use sagedb_types::http::ring::{RingBody, RingChange};
 use sagedb_types::http::settings::SettingChanges;
 use sagedb_types::http::telemetry::TelemetryBody;
 use sagedb_types::http::{ClusterBody, ReadyBody, ReplicaStatus, RouteBody};
-use sagedb_types::ids::{ClusterId, GroupId};
+use sagedb_types::ids::GroupId;
 use sagedb_types::key::Key;
 use sagedb_types::kv::consistency::Consistency;
-use sagedb_types::kv::eviction::MemoryReport;
 use sagedb_types::kv::scan::{Deleted, Scan, Scanned, Span};
-use sagedb_types::kv::statistics::ClusterNode;
 use sagedb_types::kv::txn::Op;
 use sagedb_types::kv::write_id::WriteId;
-use tokio::sync::watch;
 
 use crate::metrics::Measured;
-use crate::watch::{Channels, MessageFeed, MessageSink, Watch, Watcher};
+use crate::watch::{Watch, Watcher};
 
 pub use backup::GroupBackup;
 pub use counters::RouterCounters;
@@ -62,7 +59,7 @@ pub(crate) use output::{OutputGuard, ReplyReader, Reservation};
 pub use pool::Pool;
 pub(crate) use pool::{COUNTED_BYTES_MIN, Permit, RECEIVED};
 pub use search::{Search, SearchError, SearchHit, SearchHits, Searcher};
-pub use shards::{LocalShard, Shard, ShardMember, Shards};
+pub(crate) use shards::{LocalShard, Shard, ShardMember};
 pub(crate) use slow_log::SlowCommand;
 pub use slow_log::SlowLog;
 
@@ -122,36 +119,36 @@ pub trait Kv: Measured + Send + Sync + 'static {
 
 /// The Redis connection that sends units, and what it asks of their execution.
 #[derive(Clone, Copy, Debug)]
-pub struct Origin<'a> {
+pub(crate) struct Origin<'a> {
     /// The client.
-    pub client: &'a Arc<RedisClient>,
+    pub(crate) client: &'a Arc<RedisClient>,
     /// The positions of the connection's earlier messages. Execution updates them.
-    pub published: &'a Mutex<Predecessors>,
+    pub(crate) published: &'a Mutex<Predecessors>,
     /// If set, execution adds the changes that the units are known to have made.
-    pub receipt: Option<&'a Mutex<Receipt>>,
+    pub(crate) receipt: Option<&'a Mutex<Receipt>>,
     /// The group that should execute units without keys.
-    pub group: Option<GroupId>,
+    pub(crate) group: Option<GroupId>,
     /// Whether the client has routed the units: that group owns the slots of their declared keys.
-    pub is_routed: bool,
+    pub(crate) is_routed: bool,
     /// How fresh reads must be.
-    pub consistency: Consistency,
+    pub(crate) consistency: Consistency,
     /// The deadline.
-    pub deadline: Deadline,
+    pub(crate) deadline: Deadline,
 }
 
 /// How a connection follows a command that it parks.
-pub struct Parking<'a> {
+pub(crate) struct Parking<'a> {
     /// Resolves when the command should end.
-    pub stop: Pin<&'a mut (dyn Future<Output = ()> + Send)>,
+    pub(crate) stop: Pin<&'a mut (dyn Future<Output = ()> + Send)>,
     /// Called once the leader has parked the command.
-    pub on_parked: &'a (dyn Fn() + Sync),
+    pub(crate) on_parked: &'a (dyn Fn() + Sync),
     /// The memory for the command's reply.
-    pub output: &'a OutputBuffers,
+    pub(crate) output: &'a OutputBuffers,
 }
 
 /// How a parked command has ended.
 #[derive(Debug)]
-pub enum ParkOutcome {
+pub(crate) enum ParkOutcome {
     /// The command has this result, which is not nil.
     Done(UnitResult),
     /// The command had no effect: it was stopped, or has to be parked again.
@@ -160,65 +157,6 @@ pub enum ParkOutcome {
     NotParked,
     /// The command may have taken effect.
     Unknown,
-}
-
-/// A store that executes the commands of Redis clients.
-pub trait RedisKv: CoordinatorApi + Shards {
-    /// Executes the first unit, and perhaps others. Returns the reply of each unit, or `None` if it
-    /// was not executed; the list may be shorter than `units`. A unit is never executed before an
-    /// earlier one with the same key.
-    fn execute(
-        &self,
-        origin: Origin<'_>,
-        units: &[Unit],
-    ) -> impl Future<Output = Vec<Option<UnitResult>>> + Send;
-
-    /// Lets a blocking command wait at the leader of its keys, through failovers, until it finds
-    /// something or is stopped.
-    fn park(
-        &self,
-        client: Arc<RedisClient>,
-        call: &Invocation,
-        parking: Parking<'_>,
-    ) -> impl Future<Output = ParkOutcome> + Send;
-
-    /// Starts to pass the messages of these channels to `sink`.
-    fn messages(
-        &self,
-        channels: Arc<Channels>,
-        sink: MessageSink,
-        deadline: Deadline,
-    ) -> impl Future<Output = Result<MessageFeed, Error>> + Send;
-
-    /// Keeps raising `replicas` to the number of followers that serve all writes that were
-    /// acknowledged before this call, in one group or in each. Runs until it is dropped.
-    fn count_replicas(
-        &self,
-        group: Option<GroupId>,
-        replicas: &watch::Sender<usize>,
-    ) -> impl Future<Output = ()> + Send;
-
-    /// Whether any group has a leader that this process knows, or responds with all its members.
-    fn reaches_a_group(&self) -> bool;
-
-    /// The memory limit and the evictions, as all groups or one have last reported them.
-    fn memory(&self, group: Option<GroupId>) -> MemoryReport;
-
-    /// The newest cluster settings that this process has read, or that a group has reported.
-    fn settings(&self) -> Settings;
-
-    /// The URL of the replica whose node is the primary: the leader of the home group, or its last
-    /// leader during an election. `None` until this process has known one.
-    fn primary(&self) -> Option<Arc<str>>;
-
-    /// The nodes that have replicas, sorted by their URLs. Separate replicas are left out.
-    fn nodes(&self) -> Vec<ClusterNode>;
-
-    /// The identity of the ring, once it is known.
-    fn cluster_id(&self) -> Option<ClusterId>;
-
-    /// The lowest level of the groups that have reported theirs; 0 if none has.
-    fn level(&self) -> u8;
 }
 
 /// What only a replica can answer.

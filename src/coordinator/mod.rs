@@ -57,8 +57,6 @@ use sagedb_base::limits::ROUTE_MARGIN;
 use sagedb_base::runtime;
 use sagedb_protocol::command::ClientWrite;
 use sagedb_protocol::kv::{Batched, Get, Read, WriteRequest, Written};
-use sagedb_protocol::redis::{Invocation, RedisClient};
-use sagedb_protocol::redis::{Unit, UnitResult};
 use sagedb_protocol::settings::Settings;
 use sagedb_protocol::versions::{EXTENSIONS_LEVEL, NEWEST};
 use sagedb_rpc::Dialer;
@@ -86,8 +84,7 @@ use tokio::sync::watch::Sender;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::AbortOnDropHandle;
 
-use crate::backend::{CoordinatorApi, GroupBackup, Kv, Origin, RedisKv};
-use crate::backend::{ParkOutcome, Parking};
+use crate::backend::{CoordinatorApi, GroupBackup, Kv};
 use crate::coordinator::connections::Connections;
 use crate::coordinator::discovery::RingDiscovery;
 use crate::coordinator::dispatch::{Dispatcher, RequestCounts};
@@ -123,7 +120,8 @@ pub struct CoordinatorOptions {
 /// A running coordinator. Dropping it stops it.
 pub(crate) struct Coordinator {
     dispatcher: Arc<Dispatcher>,
-    router: Router,
+    /// Executes the commands of Redis clients.
+    pub(crate) router: Router,
     settings: ClusterSettings,
     watchers: Arc<Hub>,
     telemetry: Telemetry,
@@ -324,26 +322,10 @@ impl Kv for Coordinator {
     }
 }
 
-impl RedisKv for Coordinator {
-    fn execute(
-        &self,
-        origin: Origin<'_>,
-        units: &[Unit],
-    ) -> impl Future<Output = Vec<Option<UnitResult>>> + Send {
-        // No margin is needed, because no caller stops waiting at the deadline.
-        self.router.execute(origin, units)
-    }
-
-    async fn park(
-        &self,
-        client: Arc<RedisClient>,
-        call: &Invocation,
-        parking: Parking<'_>,
-    ) -> ParkOutcome {
-        self.router.park(client, call, parking).await
-    }
-
-    async fn messages(
+/// What Redis connections need besides the [`Router`].
+impl Coordinator {
+    /// Starts to pass the messages of these channels to `sink`.
+    pub(crate) async fn messages(
         &self,
         channels: Arc<Channels>,
         sink: MessageSink,
@@ -353,38 +335,42 @@ impl RedisKv for Coordinator {
         MessageFeed::start(&self.watchers, channels, sink, deadline).await
     }
 
-    async fn count_replicas(&self, group: Option<GroupId>, replicas: &Sender<usize>) {
+    /// Keeps raising `replicas` to the number of followers that serve all writes that were
+    /// acknowledged before this call, in one group or in each. Runs until it is dropped.
+    pub(crate) async fn count_replicas(&self, group: Option<GroupId>, replicas: &Sender<usize>) {
         requests::replicas::count(&self.dispatcher, group, replicas).await;
     }
 
-    fn reaches_a_group(&self) -> bool {
+    /// Whether any group has a leader that this process knows, or responds with all its members.
+    pub(crate) fn reaches_a_group(&self) -> bool {
         let Ok(ring) = self.dispatcher.ring.active() else { return false };
         ring.groups.iter().any(|group| group.outage().is_none())
     }
 
-    fn memory(&self, only: Option<GroupId>) -> MemoryReport {
+    /// The memory limit and the evictions, as all groups or one have last reported them.
+    pub(crate) fn memory(&self, only: Option<GroupId>) -> MemoryReport {
         let Ok(active) = self.dispatcher.ring.active() else { return MemoryReport::default() };
         let groups = active.groups.iter().filter(|group| only.is_none_or(|id| id == group.id));
         groups.map(|group| group.memory()).reduce(MemoryReport::and).unwrap_or_default()
     }
 
-    fn settings(&self) -> Settings {
+    /// The newest cluster settings that this process has read, or that a group has reported.
+    pub(crate) fn settings(&self) -> Settings {
         self.settings.known()
     }
 
-    fn primary(&self) -> Option<Arc<str>> {
-        self.primary_replica()
-    }
-
-    fn nodes(&self) -> Vec<ClusterNode> {
+    /// The nodes that have replicas, sorted by their URLs. Separate replicas are left out.
+    pub(crate) fn nodes(&self) -> Vec<ClusterNode> {
         self.dispatcher.ring.active().map(|active| active.nodes()).unwrap_or_default()
     }
 
-    fn cluster_id(&self) -> Option<ClusterId> {
+    /// The identity of the ring, once it is known.
+    pub(crate) fn cluster_id(&self) -> Option<ClusterId> {
         Some(self.dispatcher.ring.active().ok()?.topology.cluster)
     }
 
-    fn level(&self) -> u8 {
+    /// The lowest level of the groups that have reported theirs; 0 if none has.
+    pub(crate) fn level(&self) -> u8 {
         let Ok(ring) = self.dispatcher.ring.active() else { return 0 };
 
         // A replica in this process learns of a finalized upgrade seconds before discovery does.

@@ -229,7 +229,7 @@ impl RingSnapshot {
         self.groups.iter().find(|group| group.id == id)
     }
 
-    /// See [`RedisKv::nodes`](crate::backend::RedisKv::nodes).
+    /// See [`Coordinator::nodes`](crate::coordinator::Coordinator::nodes).
     pub(super) fn nodes(&self) -> Vec<ClusterNode> {
         let leader = self.group(self.topology.home).and_then(|home| home.leader());
 

@@ -1,4 +1,6 @@
 //! What cluster ports ask of the coordinator: the slot map, and requests to one group.
+//!
+//! A parameter `replica` is the URL of a replica in this process.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -18,7 +20,7 @@ use sagedb_types::slow_disks::request_timeout;
 use sagedb_types::url::{host_and_port, node_of};
 use tokio::time::{Instant, sleep};
 
-use crate::backend::{LocalShard, Shard, ShardMember, Shards};
+use crate::backend::{LocalShard, Shard, ShardMember};
 use crate::coordinator::Coordinator;
 use crate::coordinator::group_view::GroupView;
 use crate::coordinator::operations::changing;
@@ -87,9 +89,12 @@ impl Coordinator {
         self.leader_of(group).or_else(|| group.last_leader())
     }
 
-    /// See [`RedisKv::primary`](crate::backend::RedisKv::primary). If the home group is lost or has
-    /// no nodes, the next group takes its place, so that clients still reach the other keys.
-    pub(super) fn primary_replica(&self) -> Option<Arc<str>> {
+    /// The URL of the replica whose node is the primary: the leader of the home group, or its last
+    /// leader during an election. `None` until this process has known one.
+    ///
+    /// If the home group is lost or has no nodes, the next group takes its place, so that clients
+    /// still reach the other keys.
+    pub(crate) fn primary(&self) -> Option<Arc<str>> {
         let ring = self.dispatcher.ring.active().ok()?;
         let home = ring.group(ring.topology.home)?;
 
@@ -105,10 +110,9 @@ impl Coordinator {
         }
         self.advertised_leader(home)
     }
-}
 
-impl Shards for Coordinator {
-    fn shards(&self) -> Vec<Shard> {
+    /// All groups, as last reported. Empty while the ring is unknown, or has no slots.
+    pub(crate) fn shards(&self) -> Vec<Shard> {
         let Ok(ring) = self.dispatcher.ring.active() else { return Vec::new() };
         if !ring.has_slots() && ring.groups.len() != 1 {
             return Vec::new();
@@ -132,7 +136,8 @@ impl Shards for Coordinator {
         shards
     }
 
-    fn refresh(&self) {
+    /// Asks the groups for their leaders soon, because a client looks for them.
+    pub(crate) fn refresh(&self) {
         self.dispatcher.ring.refresh_for_client();
 
         // An old primary pauses its clients only briefly, so each node must name the next one soon.
@@ -145,7 +150,8 @@ impl Shards for Coordinator {
         }
     }
 
-    fn client_address(&self, url: &str) -> (String, u16) {
+    /// The host and the main port at which Redis clients reach a node, or the node of a replica.
+    pub(crate) fn client_address(&self, url: &str) -> (String, u16) {
         let announced = self.dispatcher.announced.lock();
         let (host, port) = match announced.get(node_of(url)) {
             Some(node) => host_and_port(&node.url),
@@ -154,11 +160,13 @@ impl Shards for Coordinator {
         (host.to_owned(), port)
     }
 
-    fn sentinel_port(&self, node: &str) -> Option<u16> {
+    /// The Sentinel port of a node, if it has reported one.
+    pub(crate) fn sentinel_port(&self, node: &str) -> Option<u16> {
         self.dispatcher.announced.lock().get(node)?.sentinel_port
     }
 
-    fn local_shard(&self, replica: &str) -> Option<LocalShard> {
+    /// The state of a replica; `None` until it is open and its group is in a ring.
+    pub(crate) fn local_shard(&self, replica: &str) -> Option<LocalShard> {
         let local = self.dispatcher.connections.replica_at(replica)?;
         let (group, claim) =
             local.state.read(|state| Some((state.group.as_ref()?.0, state.claim.clone()?)))?;
@@ -176,7 +184,9 @@ impl Shards for Coordinator {
         Some(LocalShard { group, leads, is_replica, claim })
     }
 
-    async fn slot_leader(&self, slot: u16) -> Option<ShardMember> {
+    /// The replica that has just confirmed that it leads the owner of a slot. Takes at most a
+    /// fraction of a second.
+    pub(crate) async fn slot_leader(&self, slot: u16) -> Option<ShardMember> {
         let ring = self.dispatcher.ring.active().ok()?;
         let token = Token::of_slot(slot);
         let group = &ring.groups[ring.owners.owner(token)];
@@ -207,7 +217,8 @@ impl Shards for Coordinator {
         Some(ShardMember { url: report.member.url.as_str().into(), cluster_port, is_up: true })
     }
 
-    async fn scan_shard(
+    /// As [`Kv::scan`](crate::backend::Kv::scan), but only in the group of a replica.
+    pub(crate) async fn scan_shard(
         &self,
         replica: &str,
         scan: Scan,
@@ -216,7 +227,9 @@ impl Shards for Coordinator {
         Ok(self.dispatcher.send(&*self.group_of(replica)?, &scan, deadline).await?.found)
     }
 
-    async fn flush_shard(
+    /// Deletes a span in the group of a replica. Fails while keys move to or from that group: they
+    /// could reach a group that the client has flushed before.
+    pub(crate) async fn flush_shard(
         &self,
         replica: &str,
         span: Span,

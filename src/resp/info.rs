@@ -34,7 +34,7 @@ use tokio::sync::watch;
 use tokio::task::yield_now;
 use tokio::time::sleep;
 
-use crate::backend::RedisKv;
+use crate::backend::Kv;
 use crate::backend::Shard;
 use crate::resp::RespServer;
 use crate::resp::advertising::ClientEndpoint;
@@ -81,7 +81,7 @@ macro_rules! fields {
     };
 }
 
-impl<K: RedisKv> RespServer<K> {
+impl RespServer {
     /// Samples the number of commands. Never returns.
     pub(super) async fn sample(&self) {
         loop {
@@ -135,7 +135,7 @@ impl<K: RedisKv> RespServer<K> {
             ("Stats", &|| Some(self.stats_fields(endpoint, groups))),
             ("Replication", &|| {
                 let primary = endpoint
-                    .and_then(|endpoint| self.node.advertising.primary_of(&*self.kv, endpoint));
+                    .and_then(|endpoint| self.node.advertising.primary_of(&self.kv, endpoint));
                 match primary {
                     Some(primary) => Some(replica_fields(&primary, groups)),
                     None => Some(replication_fields(groups)),
@@ -194,7 +194,7 @@ impl<K: RedisKv> RespServer<K> {
         let weakest = groups.as_deref().and_then(weakest);
         let offset = Reply::count(weakest.map_or(0, |group| group.applied));
 
-        if let Some((host, port)) = self.node.advertising.primary_of(&*self.kv, endpoint) {
+        if let Some((host, port)) = self.node.advertising.primary_of(&self.kv, endpoint) {
             let link = Reply::bulk(if groups.is_some() { "connected" } else { "connecting" });
             return Reply::Array(vec![
                 Reply::bulk("slave"),
@@ -346,7 +346,7 @@ impl<K: RedisKv> RespServer<K> {
     }
 
     fn sentinel_fields(&self, endpoint: &ClientEndpoint) -> InfoFields {
-        let masters = self.node.advertising.master_summaries(&*self.kv, endpoint);
+        let masters = self.node.advertising.master_summaries(&self.kv, endpoint);
         let mut fields = fields![
             "sentinel_masters": masters.len(),
             "sentinel_tilt": 0,

@@ -11,7 +11,7 @@ use parking_lot::Mutex;
 use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
 
-use crate::backend::RedisKv;
+use crate::coordinator::Coordinator;
 
 /// Longer than an election, so that a failover disconnects no client.
 const ISOLATED_AFTER: Duration = Duration::from_secs(3);
@@ -29,7 +29,7 @@ struct IsolationState {
 
 impl Isolation {
     /// Keeps the state up to date. Never returns.
-    pub(super) async fn monitor(&self, kv: &impl RedisKv) {
+    pub(super) async fn monitor(&self, kv: &Coordinator) {
         // Counts checks, not elapsed time: a process that gets no CPU learns nothing meanwhile.
         let mut unreached = Duration::ZERO;
         loop {
@@ -51,7 +51,7 @@ impl Isolation {
     }
 
     /// Whether the node is isolated. That ends as soon as it reaches a group.
-    pub(super) fn is_isolated(&self, kv: &impl RedisKv) -> bool {
+    pub(super) fn is_isolated(&self, kv: &Coordinator) -> bool {
         let was_isolated = self.0.lock().is_isolated;
         was_isolated && !kv.reaches_a_group()
     }

@@ -27,6 +27,7 @@ use tokio::sync::{Mutex, Semaphore};
 use tokio::time::sleep;
 
 use crate::backend::Kv;
+use crate::coordinator::Coordinator;
 use crate::store::threads::on_thread;
 
 const LEASE: Duration = Duration::from_millis(50);
@@ -120,7 +121,7 @@ impl Libraries {
     /// enough while its lease lasts.
     pub(super) async fn current(
         &self,
-        kv: &impl Kv,
+        kv: &Coordinator,
         since: Option<Instant>,
         deadline: Deadline,
     ) -> Result<Arc<Catalog>, CommandError> {
@@ -130,7 +131,7 @@ impl Libraries {
     /// Updates the libraries with compare-and-set. `change` is called again after a conflict.
     pub(super) async fn update(
         &self,
-        kv: &impl Kv,
+        kv: &Coordinator,
         deadline: Deadline,
         change: impl Fn(&mut Catalog) -> Result<(), CommandError>,
     ) -> Result<(), CommandError> {
@@ -178,7 +179,7 @@ impl Libraries {
     /// [`Libraries::current`].
     async fn read(
         &self,
-        kv: &impl Kv,
+        kv: &Coordinator,
         since: Option<Instant>,
         deadline: Deadline,
     ) -> Result<Cached, CommandError> {

@@ -55,7 +55,8 @@ use sagedb_types::key::Key;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio_util::sync::CancellationToken;
 
-use crate::backend::{Options, RedisKv};
+use crate::backend::Options;
+use crate::coordinator::Coordinator;
 use crate::resp::activity::ClientActivity;
 use crate::resp::advertising::Advertiser;
 use crate::resp::commands::{Client, ClientTable, Deliveries, Pause, WaitQueue};
@@ -83,8 +84,8 @@ const ARGUMENT_BYTES_MIN: usize = 16 * 1024;
 
 /// The server of one port, with its own clients and counters. So a tool can add up the statistics
 /// of several ports, as in Redis Cluster.
-pub(crate) struct RespServer<K> {
-    kv: Arc<K>,
+pub(crate) struct RespServer {
+    kv: Arc<Coordinator>,
     options: Options,
     node: Arc<NodeState>,
     /// A main port has the servers of the node's cluster ports, by the URLs of their replicas.
@@ -122,10 +123,10 @@ struct NodeState {
     advertising: Advertiser,
 }
 
-impl<K: RedisKv> RespServer<K> {
+impl RespServer {
     /// Creates the server of a main port, with the servers of the node's other ports.
     pub(crate) fn new(
-        kv: &Arc<K>,
+        kv: &Arc<Coordinator>,
         options: &Options,
         advertising: AdvertisingOptions,
         dialer: &Dialer,
@@ -193,9 +194,8 @@ impl<K: RedisKv> RespServer<K> {
     /// Does the periodic work of all ports. Never returns.
     pub(crate) async fn maintain(&self) {
         let sentinel = self.sentinel_port.as_deref();
-        let announcing =
-            self.node.advertising.announce(&*self.kv, &sentinel.unwrap_or(self).broker);
-        let isolation = self.node.isolation.monitor(&*self.kv);
+        let announcing = self.node.advertising.announce(&self.kv, &sentinel.unwrap_or(self).broker);
+        let isolation = self.node.isolation.monitor(&self.kv);
         let deliveries = self.node.deliveries.report(&self.kv);
         let ports: Vec<_> = self.ports().chain(sentinel).map(Self::maintain_port).collect();
         let events = self.follow_event_classes();
@@ -205,7 +205,7 @@ impl<K: RedisKv> RespServer<K> {
 
     async fn maintain_peers(&self) {
         if let Some(peers) = &self.peers {
-            peers.maintain(&*self.kv, || !self.clients.lock().is_empty()).await;
+            peers.maintain(&self.kv, || !self.clients.lock().is_empty()).await;
         }
     }
 
@@ -214,7 +214,7 @@ impl<K: RedisKv> RespServer<K> {
     }
 
     fn is_isolated(&self) -> bool {
-        self.node.isolation.is_isolated(&*self.kv)
+        self.node.isolation.is_isolated(&self.kv)
     }
 
     /// The largest command that a client may send.

@@ -32,7 +32,7 @@ use tokio::sync::{Notify, Semaphore, watch};
 use tokio::time::{Instant, sleep};
 use tokio_util::task::AbortOnDropHandle;
 
-use crate::backend::RedisKv;
+use crate::coordinator::Coordinator;
 use crate::resp::pubsub::{HEARTBEAT_INTERVAL, SharedSummary, Summary, SummaryCopies};
 
 /// The path below which a node accepts these calls.
@@ -129,7 +129,7 @@ impl Peers {
     /// If the reply of a node that is up would be missing.
     pub(super) async fn ask(
         &self,
-        kv: &impl RedisKv,
+        kv: &Coordinator,
         request: &ClientsRequest,
         deadline: Deadline,
     ) -> Result<Gathered, CommandError> {
@@ -178,7 +178,7 @@ impl Peers {
     }
 
     /// Follows the members of the cluster, and triggers heartbeats. Never returns.
-    pub(super) async fn maintain(&self, kv: &impl RedisKv, has_clients: impl Fn() -> bool) {
+    pub(super) async fn maintain(&self, kv: &Coordinator, has_clients: impl Fn() -> bool) {
         loop {
             let has_subscribers = !self.summary.borrow().is_empty();
             for peer in self.refresh(kv).unwrap_or_default() {
@@ -200,7 +200,7 @@ impl Peers {
 
     /// Updates and returns the other nodes: none until an upgrade is finalized, and `None` while
     /// the ring is unknown.
-    fn refresh(&self, kv: &impl RedisKv) -> Option<Vec<Arc<Peer>>> {
+    fn refresh(&self, kv: &Coordinator) -> Option<Vec<Arc<Peer>>> {
         let cluster = kv.cluster_id()?;
         let mut nodes = if kv.level() >= CLIENTS_LEVEL { kv.nodes() } else { Vec::new() };
         nodes.retain(|node| node.url != self.url);

@@ -16,19 +16,16 @@ use sagedb_scripts::ScriptHost;
 use sagedb_users::User;
 use tokio::task::coop::unconstrained;
 
-use crate::backend::RedisKv;
 use crate::resp::RespServer;
 use crate::resp::call::LocalCall;
 use crate::resp::commands::{show_subscriptions, subscription_query};
 use crate::resp::pubsub::{Subscriptions, inspect};
 
 /// The main ports of this process: at least one, and in `sage dev` several.
-struct MainPorts<K>(Vec<Arc<RespServer<K>>>);
+struct MainPorts(Vec<Arc<RespServer>>);
 
 /// Shows the main ports of this process to its scripts, until the result is dropped.
-pub(crate) fn host_scripts<K: RedisKv>(
-    servers: Vec<Arc<RespServer<K>>>,
-) -> Option<Arc<dyn ScriptHost>> {
+pub(crate) fn host_scripts(servers: Vec<Arc<RespServer>>) -> Option<Arc<dyn ScriptHost>> {
     if servers.is_empty() {
         return None;
     }
@@ -37,7 +34,7 @@ pub(crate) fn host_scripts<K: RedisKv>(
     Some(host)
 }
 
-impl<K: RedisKv> MainPorts<K> {
+impl MainPorts {
     /// The ports of this process, and the summaries of the nodes outside it.
     fn sources(&self) -> Vec<Arc<dyn Subscriptions>> {
         let mut sources: Vec<Arc<dyn Subscriptions>> = Vec::new();
@@ -71,7 +68,7 @@ impl<K: RedisKv> MainPorts<K> {
     }
 }
 
-impl<K: RedisKv> ScriptHost for MainPorts<K> {
+impl ScriptHost for MainPorts {
     fn receivers(&self, message: &Message) -> usize {
         self.sources().iter().map(|source| source.receivers(message)).sum()
     }

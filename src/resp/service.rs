@@ -11,13 +11,13 @@ use sagedb_types::deadline::Deadline;
 use sagedb_types::ids::NodeId;
 use sagedb_types::kv::consistency::Consistency;
 
-use crate::backend::{RedisKv, Searcher};
+use crate::backend::Searcher;
 use crate::resp::RespServer;
 use crate::resp::commands::describe_running_function;
 use crate::resp::peers::Peers;
 use crate::resp::pubsub::inspect;
 
-impl<K: RedisKv> Service for RespServer<K> {
+impl Service for RespServer {
     fn welcome(&self, hello: &Hello) -> Result<(), String> {
         if hello.lane == Lane::Calls { Ok(()) } else { Err("a node has no streams".into()) }
     }
@@ -43,7 +43,7 @@ impl<K: RedisKv> Service for RespServer<K> {
     async fn stream(&self, _: Hello, _: FrameSender, _: FrameReceiver) {}
 }
 
-impl<K: RedisKv> RespServer<K> {
+impl RespServer {
     async fn answer_peer(
         &self,
         peers: &Peers,

@@ -21,7 +21,7 @@ use sagedb_types::key::Key;
 use sagedb_types::kv::consistency::Consistency;
 use sagedb_types::kv::scan::Span;
 
-use crate::backend::{Origin, RedisKv, SearchError};
+use crate::backend::{Origin, SearchError};
 use crate::coordinator::Coordinator;
 use crate::search::catalog::CatalogCache;
 use crate::search::transactions::DROP_DOCUMENT;
@@ -107,7 +107,7 @@ pub(super) async fn delete_documents(
 
     // Each round executes at least the first unit.
     while !units.is_empty() {
-        let mut results = Box::pin(coordinator.execute(origin, &units)).await.into_iter();
+        let mut results = Box::pin(coordinator.router.execute(origin, &units)).await.into_iter();
         for unit in std::mem::take(&mut units) {
             match results.next().flatten() {
                 None => units.push(unit),

@@ -5,7 +5,6 @@ use std::sync::Arc;
 
 use sagedb_base::presence::{Contact, OVERDUE_MAX};
 
-use crate::backend::RedisKv;
 use crate::coordinator::{Coordinator, LocalReplica};
 use crate::raft::Replica;
 

@@ -43,12 +43,12 @@ use crate::api::{
     AdmitClient, ClientAddress, challenge_peer, drain_unread_body, refuse_page,
     refuse_unauthenticated,
 };
-use crate::resp::ClientEndpoint;
+use crate::resp::{ClientEndpoint, RespServer};
 use crate::server::connections::{ConnectionLimiter, ConnectionState, SILENCE_MAX};
 use crate::server::listener::BoundPort;
 use crate::server::opening::{OpenedSocket, WireProtocol, open};
 use crate::server::refusal::{PortRefusal, Schedule};
-use crate::server::site::{Redis, Site};
+use crate::server::site::Site;
 use crate::server::traffic::{Tracked, Traffic};
 use crate::server::unsent;
 
@@ -316,7 +316,7 @@ async fn serve(
 
 /// Serves a client that speaks the protocol of Redis.
 async fn serve_redis(
-    redis: Arc<Redis>,
+    redis: Arc<RespServer>,
     socket: impl Transport,
     endpoint: ClientEndpoint,
     connection: &ConnectionState,

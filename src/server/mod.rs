@@ -40,7 +40,7 @@ use crate::api::{Rpc, coordinator_router, peers_router, refusing_router};
 use crate::backend;
 use crate::coordinator::{Coordinator, LocalReplica};
 use crate::raft::{PATH_PEERS, Replica, Siblings};
-use crate::resp;
+use crate::resp::{self, RespServer};
 use crate::search::ClusterSearch;
 use crate::server::connections::ConnectionLimiter;
 use crate::server::contact::Contacts;
@@ -48,7 +48,7 @@ use crate::server::hosted::{Hosted, OPENING};
 use crate::server::http::HttpServer;
 use crate::server::listener::BoundPort;
 use crate::server::peer_router::PeerRouter;
-use crate::server::site::{Redis, Site};
+use crate::server::site::Site;
 use crate::server::traffic::Traffic;
 use crate::telemetry::Telemetry;
 
@@ -153,7 +153,7 @@ pub(crate) struct RunningServer {
     http: HttpServer,
     replicas: Vec<Hosted>,
     coordinator: Option<Arc<Coordinator>>,
-    redis: Option<Arc<Redis>>,
+    redis: Option<Arc<RespServer>>,
     /// Whether the server has cluster ports, which need a ring that hashes keys to slots.
     needs_slots: bool,
     /// Ends the coordinator after its last request.
@@ -237,10 +237,10 @@ impl RunningServer {
                 used.find_map(|(url, slot)| incomplete(url, slot))
             });
 
-            let redis = resp::RespServer::new(&coordinator, &api, advertising, &port.dialer);
+            let redis = RespServer::new(&coordinator, &api, advertising, &port.dialer);
             let clients = port.rpc(Arc::clone(&redis), port.stopping().clone());
             site.mount(resp::PATH_CLIENTS, peers_router(clients));
-            port.siblings.set_clients(Arc::<Redis>::downgrade(&redis));
+            port.siblings.set_clients(Arc::<RespServer>::downgrade(&redis));
             site.add_redis(redis);
             site.mount("", coordinator_router(Arc::clone(&coordinator), api));
             tracing::info!(port = options.port, "coordinator serves");

@@ -9,18 +9,14 @@ use axum::http::uri::PathAndQuery;
 use parking_lot::RwLock;
 use sagedb_base::small::SmallMap;
 
-use crate::coordinator::Coordinator;
-use crate::resp;
-
-/// The server for Redis clients.
-pub(super) type Redis = resp::RespServer<Coordinator>;
+use crate::resp::RespServer;
 
 /// What a port serves. Clones share it.
 #[derive(Clone, Default)]
 pub(super) struct Site {
     /// The routers by their paths. A router can be replaced while the port serves.
     routers: Arc<RwLock<SmallMap<String, Router>>>,
-    redis: Arc<OnceLock<Arc<Redis>>>,
+    redis: Arc<OnceLock<Arc<RespServer>>>,
     /// For a cluster port, the URL of its replica.
     pub(super) replica: Option<Arc<str>>,
     pub(super) is_sentinel: bool,
@@ -43,12 +39,12 @@ impl Site {
     }
 
     /// Serves Redis clients, too.
-    pub(super) fn add_redis(&self, redis: Arc<Redis>) {
+    pub(super) fn add_redis(&self, redis: Arc<RespServer>) {
         drop(self.redis.set(redis));
     }
 
     /// The server for Redis clients. Only a port with a coordinator has one.
-    pub(super) fn redis(&self) -> Option<Arc<Redis>> {
+    pub(super) fn redis(&self) -> Option<Arc<RespServer>> {
         let main = self.redis.get()?;
         match &self.replica {
             Some(replica) => main.cluster_port(replica),

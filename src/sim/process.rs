@@ -212,7 +212,7 @@ async fn serve_client(
     io: Box<dyn Transport>,
     presence: Arc<Presence>,
     front: Arc<Front>,
-    redis: Arc<resp::RespServer<Coordinator>>,
+    redis: Arc<resp::RespServer>,
     closing: CancellationToken,
 ) {
     let mut io = BufReader::new(io);

@@ -30,7 +30,7 @@ use crate::retry::call::ReadIndex;
 /// The pause before a silent member is asked again, or new members are looked for.
 const MEMBER_PAUSE: Duration = Duration::from_millis(500);
 
-/// See [`RedisKv::count_replicas`](crate::backend::RedisKv::count_replicas).
+/// See [`Coordinator::count_replicas`](crate::coordinator::Coordinator::count_replicas).
 pub(crate) async fn count(
     dispatcher: &Dispatcher,
     only: Option<GroupId>,

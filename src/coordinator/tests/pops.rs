@@ -16,7 +16,7 @@ use sagedb_types::http::settings::SettingChanges;
 use sagedb_types::ring::topology::Claim;
 
 use super::*;
-use crate::backend::{Origin, RedisKv};
+use crate::backend::Origin;
 use crate::coordinator::ring::Ring;
 
 async fn execute(coordinator: &Coordinator, commands: &[&[&[u8]]]) -> Vec<Option<UnitResult>> {
@@ -33,7 +33,7 @@ async fn execute(coordinator: &Coordinator, commands: &[&[&[u8]]]) -> Vec<Option
     let unit = |args: &&[&[u8]]| {
         Unit::Call(Invocation::new(0, args.iter().copied().map(Bytes::copy_from_slice).collect()))
     };
-    coordinator.execute(origin, &commands.iter().map(unit).collect::<Vec<_>>()).await
+    coordinator.router.execute(origin, &commands.iter().map(unit).collect::<Vec<_>>()).await
 }
 
 /// Sends `RPOP` until it is executed.

@@ -10,7 +10,8 @@ use keyspace::slot::{SLOTS, slot_of};
 use sagedb_scripts::sha1;
 use sagedb_types::ids::Index;
 
-use crate::backend::{RedisKv, ShardMember};
+use crate::backend::{Kv, ShardMember};
+use crate::coordinator::Coordinator;
 use crate::resp::advertising::{AdvertisedNode, AdvertisedShard, Advertiser, ClientEndpoint};
 use crate::resp::call::{LocalCall, map};
 
@@ -18,7 +19,7 @@ impl Advertiser {
     /// `CLUSTER`
     pub(in crate::resp) fn cluster(
         &self,
-        kv: &impl RedisKv,
+        kv: &Coordinator,
         endpoint: &ClientEndpoint,
         call: &LocalCall<'_>,
     ) -> Result<Reply, CommandError> {
@@ -85,7 +86,7 @@ impl Advertiser {
 }
 
 /// The groups by their cluster ports, as the port of the replica `own` shows them.
-pub(super) fn shards(kv: &impl RedisKv, own: &str) -> Vec<AdvertisedShard> {
+pub(super) fn shards(kv: &Coordinator, own: &str) -> Vec<AdvertisedShard> {
     let node = |member: &ShardMember| {
         let (host, main_port) = kv.client_address(&member.url);
         let port = member.cluster_port.unwrap_or(main_port);

@@ -6,7 +6,7 @@ use bytes::Bytes;
 use keyspace::effect::Message;
 use tokio::time::{Instant, sleep};
 
-use crate::backend::RedisKv;
+use crate::coordinator::Coordinator;
 use crate::resp::advertising::Advertiser;
 use crate::resp::advertising::sentinel::{Instance, InstanceRole, SentinelView};
 use crate::resp::pubsub::{Broker, Subscriptions};
@@ -20,7 +20,7 @@ const SWITCH_MASTER: &str = "+switch-master";
 
 impl Advertiser {
     /// Publishes the events at the port of `broker`. Never returns.
-    pub(in crate::resp) async fn announce(&self, kv: &impl RedisKv, broker: &Broker) {
+    pub(in crate::resp) async fn announce(&self, kv: &Coordinator, broker: &Broker) {
         let Some(own) = &self.options.url else { return std::future::pending().await };
         let mut announced: Option<SentinelView> = None;
         let mut leader = None;

@@ -27,7 +27,7 @@ use sagedb_types::ids::GroupId;
 use sagedb_types::url::node_of;
 use tokio::time::Instant;
 
-use crate::backend::RedisKv;
+use crate::coordinator::Coordinator;
 use crate::resp::unsupported::CommandSet;
 
 /// How a process presents itself to Redis clients.
@@ -118,7 +118,7 @@ impl Advertiser {
     /// The address of the primary, if the port calls itself a replica; `None` if it says `master`.
     pub(super) fn primary_of(
         &self,
-        kv: &impl RedisKv,
+        kv: &Coordinator,
         endpoint: &ClientEndpoint,
     ) -> Option<(String, u16)> {
         let primary = if let Some(replica) = &endpoint.replica {
@@ -141,7 +141,7 @@ impl Advertiser {
     }
 
     /// Whether the main port says `slave`, and knows its primary.
-    pub(super) fn is_replica(&self, kv: &impl RedisKv) -> bool {
+    pub(super) fn is_replica(&self, kv: &Coordinator) -> bool {
         if !self.options.reports_replicas {
             return false;
         }

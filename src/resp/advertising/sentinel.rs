@@ -10,7 +10,8 @@ use keyspace::redis::reply::Reply;
 use sagedb_types::url::node_of;
 use tokio::time::Instant;
 
-use crate::backend::RedisKv;
+use crate::backend::Kv;
+use crate::coordinator::Coordinator;
 use crate::resp::advertising::{AdvertisedNode, Advertiser, ClientEndpoint};
 use crate::resp::call::{LocalCall, map};
 
@@ -47,7 +48,7 @@ impl Advertiser {
     /// `SENTINEL`
     pub(in crate::resp) fn sentinel(
         &self,
-        kv: &impl RedisKv,
+        kv: &Coordinator,
         endpoint: &ClientEndpoint,
         call: &LocalCall<'_>,
     ) -> Result<Reply, CommandError> {
@@ -117,7 +118,7 @@ impl Advertiser {
     /// A line of `INFO sentinel` for each master name.
     pub(in crate::resp) fn master_summaries(
         &self,
-        kv: &impl RedisKv,
+        kv: &Coordinator,
         endpoint: &ClientEndpoint,
     ) -> Vec<String> {
         let Some(view) = self.view_at(kv, endpoint) else { return Vec::new() };
@@ -134,7 +135,7 @@ impl Advertiser {
     /// The view for a client; `None` if no primary is known yet.
     pub(super) fn view_at(
         &self,
-        kv: &impl RedisKv,
+        kv: &Coordinator,
         endpoint: &ClientEndpoint,
     ) -> Option<SentinelView> {
         if let Some(own) = &self.options.url {
@@ -148,7 +149,7 @@ impl Advertiser {
     }
 
     /// The view of this node, whose URL is `own`. Also records which nodes have gone silent.
-    pub(super) fn view(&self, kv: &impl RedisKv, own: &str) -> Option<SentinelView> {
+    pub(super) fn view(&self, kv: &Coordinator, own: &str) -> Option<SentinelView> {
         let leader = kv.primary()?;
         // A separate replica serves no Redis clients, so no node is better than this one.
         let primary = if node_of(&leader) == &*leader { own } else { node_of(&leader) };
@@ -193,7 +194,7 @@ impl Advertiser {
     }
 
     /// The main port of this process.
-    fn own_node(&self, kv: &impl RedisKv, endpoint: &ClientEndpoint) -> AdvertisedNode {
+    fn own_node(&self, kv: &Coordinator, endpoint: &ClientEndpoint) -> AdvertisedNode {
         let (host, port) = match &self.options.url {
             Some(own) => kv.client_address(own),
             None => (endpoint.local.ip().to_canonical().to_string(), self.options.main_port),

@@ -17,13 +17,12 @@ use sagedb_users::denials::{DenialEntry, LOG};
 use sagedb_users::user::ADMIN_COMMAND;
 use sagedb_users::{Account, DEFAULT_USER, Selector, User, UserTable};
 
-use crate::backend::RedisKv;
 use crate::resp::call::{LocalCall, map};
 use crate::resp::commands::Client;
 use crate::resp::commands::database::check_spans;
 use crate::resp::reference;
 
-impl<K: RedisKv> Client<K> {
+impl Client {
     /// `ACL`
     pub(super) async fn acl(&mut self, call: &LocalCall<'_>) -> Result<Reply, CommandError> {
         let table = self.server.options.users.table();

@@ -20,7 +20,7 @@ use sagedb_types::kv::consistency::Consistency;
 use sagedb_types::kv::write::{Condition, KeyWrite, Lifetime, Write};
 use sagedb_types::value::Value;
 
-use crate::backend::RedisKv;
+use crate::backend::Kv;
 use crate::resp::commands::Client;
 
 /// Longer than a client needs to reach all ports, one after another.
@@ -28,7 +28,7 @@ const RECEIPT_LIFETIME: Lifetime = Lifetime::Ms(60_000);
 /// A command goes on without its receipt after this time.
 const RECEIPT_TIMEOUT: Duration = Duration::from_secs(1);
 
-impl<K: RedisKv> Client<K> {
+impl Client {
     /// Returns the number of changes that a command would make if this port had a state of its own.
     /// Call this before the command executes, with the number of `changes` that it would make now.
     /// For example, `ACL DELUSER ann` counts 1 at each port, and 0 if it is repeated at a port.

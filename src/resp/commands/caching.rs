@@ -17,7 +17,6 @@ use keyspace::redis::error::CommandError;
 use keyspace::redis::reply::Reply;
 use sagedb_protocol::redis::{Argv, Unit};
 
-use crate::backend::RedisKv;
 use crate::resp::call::{LocalCall, map};
 use crate::resp::commands::Client;
 use crate::resp::pubsub::{OwnWrites, RelaySource, TrackedWrite, Tracker};
@@ -121,7 +120,7 @@ fn check_overlaps<'a>(
     )))
 }
 
-impl<K: RedisKv> Client<K> {
+impl Client {
     /// `CLIENT TRACKING ON | OFF [option...]`
     pub(super) async fn set_tracking(
         &mut self,
@@ -287,9 +286,7 @@ impl<K: RedisKv> Client<K> {
     pub(in crate::resp) fn is_tracking(&self) -> bool {
         self.caching.is_some()
     }
-}
 
-impl<K> Client<K> {
     pub(super) fn stop_tracking(&mut self) {
         if self.caching.take().is_some() {
             self.server.broker.tracking.set(self.about.id, None);

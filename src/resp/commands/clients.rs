@@ -19,7 +19,6 @@ use sagedb_users::{DEFAULT_USER, Login};
 use tokio::sync::mpsc;
 use tokio_util::sync::CancellationToken;
 
-use crate::backend::RedisKv;
 use crate::resp::RespServer;
 use crate::resp::advertising::ClientEndpoint;
 use crate::resp::call::LocalCall;
@@ -151,7 +150,7 @@ impl fmt::Display for ClientInfo {
     }
 }
 
-impl<K: RedisKv> Client<K> {
+impl Client {
     /// `CLIENT`
     pub(super) async fn client(&mut self, call: &LocalCall<'_>) -> Result<Reply, CommandError> {
         let lowercase =
@@ -313,7 +312,7 @@ impl<K: RedisKv> Client<K> {
     }
 }
 
-impl<K> RespServer<K> {
+impl RespServer {
     /// The lines of `CLIENT LIST` for this port.
     pub(in crate::resp) fn list_clients(&self, filters: &[ClientFilter]) -> Vec<Bytes> {
         self.matching_clients(filters).iter().map(|client| client.to_string().into()).collect()

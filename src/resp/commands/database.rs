@@ -23,7 +23,7 @@ use sagedb_types::kv::consistency::Consistency;
 use sagedb_types::kv::scan::{Found, Scan, Span, Want};
 use sagedb_users::{Denial, Right, User};
 
-use crate::backend::{RedisKv, SearchError, Searcher};
+use crate::backend::{Kv, SearchError, Searcher};
 use crate::resp::commands::Client;
 use crate::resp::pace::pace;
 
@@ -41,7 +41,7 @@ pub(super) fn check_spans(user: &User, command: &str, args: &[Bytes]) -> Result<
     spans.iter().flatten().try_for_each(|span| user.check_span(&[], Right::Read, span))
 }
 
-impl<K: RedisKv> Client<K> {
+impl Client {
     /// `RANDOMKEY`
     pub(super) async fn random_key(&self) -> Result<Reply, CommandError> {
         let mut sample = (None, 0);

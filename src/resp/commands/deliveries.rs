@@ -41,7 +41,8 @@ use sagedb_types::slow_disks::request_timeout;
 use tokio::sync::Notify;
 use tokio::time::sleep;
 
-use crate::backend::{Origin, RedisKv};
+use crate::backend::Origin;
+use crate::coordinator::Coordinator;
 use crate::resp::commands::Client;
 
 /// A reply counts as delivered if its connection is still open this long after the flush.
@@ -89,7 +90,7 @@ struct Pop {
 
 impl Deliveries {
     /// Reports the fate of pops as it becomes known. Never returns.
-    pub(in crate::resp) async fn report(&self, kv: &Arc<impl RedisKv>) {
+    pub(in crate::resp) async fn report(&self, kv: &Arc<Coordinator>) {
         let mut extended_at = host::now();
         loop {
             if self.pops.lock().pending.is_empty() {
@@ -107,7 +108,7 @@ impl Deliveries {
     }
 
     /// Reports what is known now, because the node stops.
-    pub(in crate::resp) async fn flush(&self, kv: &Arc<impl RedisKv>) {
+    pub(in crate::resp) async fn flush(&self, kv: &Arc<Coordinator>) {
         let settling = Box::pin(settle(Arc::clone(kv), self.take_units()));
         tokio::time::timeout(DELIVERED_AFTER, settling).await.ok();
     }
@@ -181,14 +182,14 @@ impl PendingPops {
 }
 
 /// Settles in a task, because a group that is down must not delay those of other groups.
-fn spawn_settling(kv: &Arc<impl RedisKv>, units: Vec<Unit>) {
+fn spawn_settling(kv: &Arc<Coordinator>, units: Vec<Unit>) {
     if !units.is_empty() {
         runtime::spawn(settle(Arc::clone(kv), units));
     }
 }
 
 /// Executes units once each. After a failure, the leader returns the elements that it keeps.
-async fn settle(kv: Arc<impl RedisKv>, mut units: Vec<Unit>) {
+async fn settle(kv: Arc<Coordinator>, mut units: Vec<Unit>) {
     let client = RedisClient { user: None, value_bytes_max: VALUE_BYTES_MAX, is_importing: false };
     let origin = Origin {
         client: &Arc::new(client),
@@ -202,7 +203,7 @@ async fn settle(kv: Arc<impl RedisKv>, mut units: Vec<Unit>) {
 
     // A request may execute only some of the units. Send the others again.
     while !units.is_empty() {
-        let mut results = kv.execute(origin, &units).await.into_iter();
+        let mut results = kv.router.execute(origin, &units).await.into_iter();
         units.retain(|_| results.next().flatten().is_none());
     }
 }
@@ -241,7 +242,7 @@ fn undoing(pop: &Invocation, reply: &Reply) -> Option<Invocation> {
     Some(Invocation::new(pop.database, args.chain(popped.iter().rev().cloned()).collect()))
 }
 
-impl<K: RedisKv> Client<K> {
+impl Client {
     /// Puts back what a blocked command has taken, because its reply will never be sent.
     pub(super) async fn undo_pop(&self, pop: &Invocation, reply: &Reply) {
         // A kept pop needs no push, because the leader returns its copy.
@@ -251,9 +252,7 @@ impl<K: RedisKv> Client<K> {
             Box::pin(presence::detached(pushing)).await;
         }
     }
-}
 
-impl<K> Client<K> {
     /// If the reply is that of a kept pop, takes out the key of the copy, and records the pop as
     /// unsent.
     pub(super) fn receive_pop(&self, reply: &mut Reply) {

@@ -26,7 +26,7 @@ pub(in crate::resp) struct Feeds {
 }
 
 impl Feeds {
-    pub(in crate::resp) fn of<K>(client: &Client<K>) -> Self {
+    pub(in crate::resp) fn of(client: &Client) -> Self {
         Self {
             client: client.about.id,
             subscriber: Arc::clone(&client.subscriber),
@@ -37,7 +37,7 @@ impl Feeds {
     }
 
     /// Applies `MONITOR` and `RESET`.
-    pub(in crate::resp) fn follow<K>(&mut self, client: &Client<K>) {
+    pub(in crate::resp) fn follow(&mut self, client: &Client) {
         self.subscriber.clone_from(&client.subscriber);
         if !client.about.is_monitor {
             self.monitor = None;

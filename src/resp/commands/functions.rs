@@ -13,12 +13,11 @@ use sagedb_protocol::redis::Invocation;
 use sagedb_scripts::Library;
 use sagedb_types::host;
 
-use crate::backend::RedisKv;
 use crate::resp::call::{LocalCall, map};
 use crate::resp::commands::Client;
 use crate::resp::libraries::Catalog;
 
-impl<K: RedisKv> Client<K> {
+impl Client {
     /// `FUNCTION`
     pub(super) async fn function(&self, call: &LocalCall<'_>) -> Result<Reply, CommandError> {
         let subcommand = call.arg(1)?.to_ascii_lowercase();
@@ -114,7 +113,7 @@ impl<K: RedisKv> Client<K> {
         args: &[Bytes],
     ) -> Result<Invocation, CommandError> {
         let mut catalog =
-            self.server.node.libraries.current(&*self.server.kv, None, self.deadline).await?;
+            self.server.node.libraries.current(&self.server.kv, None, self.deadline).await?;
         if catalog.find(&args[1]).is_none() {
             // The cached copy may lack a new library, because adding one doesn't wait for the
             // lease.
@@ -179,7 +178,7 @@ impl<K: RedisKv> Client<K> {
 
     /// The newest libraries, regardless of the lease.
     async fn catalog(&self) -> Result<Arc<Catalog>, CommandError> {
-        self.server.node.libraries.current(&*self.server.kv, Some(host::now()), self.deadline).await
+        self.server.node.libraries.current(&self.server.kv, Some(host::now()), self.deadline).await
     }
 
     /// Makes a change that fails if it is done already, unless the client has just done it through
@@ -206,7 +205,7 @@ impl<K: RedisKv> Client<K> {
         &self,
         change: impl Fn(&mut Catalog) -> Result<(), CommandError>,
     ) -> Result<Reply, CommandError> {
-        self.server.node.libraries.update(&*self.server.kv, self.deadline, change).await?;
+        self.server.node.libraries.update(&self.server.kv, self.deadline, change).await?;
         Ok(Reply::OK)
     }
 }

@@ -9,7 +9,6 @@ use sagedb_types::kv::consistency::Consistency;
 use sagedb_users::denials::DenialReason;
 use sagedb_users::{DEFAULT_USER, Denial, Login, UserTable};
 
-use crate::backend::RedisKv;
 use crate::resp::RespServer;
 use crate::resp::call::{LocalCall, map};
 use crate::resp::commands::Client;
@@ -18,7 +17,7 @@ use crate::resp::pubsub::{ChannelKind, RelaySource, may_subscribe};
 use crate::resp::reference::module_list;
 use crate::resp::session::Change;
 
-impl<K: RedisKv> Client<K> {
+impl Client {
     /// `AUTH [name] token`
     pub(super) async fn auth(&mut self, call: &LocalCall<'_>) -> Result<Reply, CommandError> {
         // The provisional users may need no password, although the users of the cluster do.
@@ -92,7 +91,7 @@ impl<K: RedisKv> Client<K> {
 
         let number = if protocol == Protocol::Resp3 { 3 } else { 2 };
         let primary =
-            self.server.node.advertising.primary_of(&*self.server.kv, &self.about.endpoint);
+            self.server.node.advertising.primary_of(&self.server.kv, &self.about.endpoint);
         let is_sentinel = self.about.endpoint.is_sentinel;
         let modules = if is_sentinel {
             Reply::Array(Vec::new())
@@ -204,7 +203,7 @@ impl ClientInfo {
     }
 }
 
-impl<K> RespServer<K> {
+impl RespServer {
     /// Ends connections whenever their users are revoked. Never returns.
     pub(in crate::resp) async fn follow_users(&self) {
         let mut changes = self.options.users.changes();

@@ -38,7 +38,7 @@ use sagedb_types::slow_disks::request_timeout;
 use sagedb_users::User;
 use sagedb_users::commands::AclCommand;
 
-use crate::backend::{LocalShard, RedisKv};
+use crate::backend::LocalShard;
 use crate::resp::advertising::ClientEndpoint;
 use crate::resp::call::LocalCall;
 use crate::resp::peers::Gathered;
@@ -60,8 +60,8 @@ pub(super) use self::pubsub::{Barriers, Boundary, show_subscriptions, subscripti
 pub(super) use self::record::Elapsed;
 
 /// What a node keeps for one connection.
-pub(super) struct Client<K> {
-    pub(super) server: Arc<RespServer<K>>,
+pub(super) struct Client {
+    pub(super) server: Arc<RespServer>,
     context: Context,
     /// The client as leaders see it. It follows `context`.
     sender: Arc<RedisClient>,
@@ -92,7 +92,7 @@ pub(super) struct Client<K> {
     pub(super) deadline: Deadline,
 }
 
-impl<K> Drop for Client<K> {
+impl Drop for Client {
     fn drop(&mut self) {
         self.return_pops();
         self.stop_tracking();
@@ -101,9 +101,9 @@ impl<K> Drop for Client<K> {
     }
 }
 
-impl<K: RedisKv> Client<K> {
+impl Client {
     pub(super) fn new(
-        server: Arc<RespServer<K>>,
+        server: Arc<RespServer>,
         endpoint: ClientEndpoint,
         may_be_silent: Arc<AtomicBool>,
     ) -> Self {
@@ -133,7 +133,7 @@ impl<K: RedisKv> Client<K> {
         self.sender = Self::sender_of(&self.server, &self.context);
     }
 
-    fn sender_of(server: &RespServer<K>, context: &Context) -> Arc<RedisClient> {
+    fn sender_of(server: &RespServer, context: &Context) -> Arc<RedisClient> {
         Arc::new(RedisClient {
             user: context.user().cloned(),
             value_bytes_max: server.options.max_value_bytes,
@@ -175,7 +175,7 @@ impl<K: RedisKv> Client<K> {
         node.shard.clone_from(&self.shard);
         node.is_replica = match self.about.endpoint.replica {
             Some(_) => self.shard.as_ref().is_some_and(|shard| shard.is_replica),
-            None => server.node.advertising.is_replica(&*server.kv),
+            None => server.node.advertising.is_replica(&server.kv),
         };
     }
 
@@ -251,7 +251,7 @@ impl<K: RedisKv> Client<K> {
     /// Sends a request to the other main ports, if this is the main port of a node.
     async fn ask_peers(&self, request: ClientsRequest) -> Result<Gathered, CommandError> {
         match &self.server.peers {
-            Some(peers) => peers.ask(&*self.server.kv, &request, self.deadline).await,
+            Some(peers) => peers.ask(&self.server.kv, &request, self.deadline).await,
             None => Ok(Gathered::default()),
         }
     }
@@ -318,7 +318,7 @@ impl<K: RedisKv> Client<K> {
             "client" if call.is(1, "tracking") => self.set_tracking(&call).await,
             "client" if call.is(1, "pause") => self.pause(&call).await,
             "client" => self.client(&call).await,
-            "cluster" => server.node.advertising.cluster(&*server.kv, &self.about.endpoint, &call),
+            "cluster" => server.node.advertising.cluster(&server.kv, &self.about.endpoint, &call),
             "command" => {
                 reference::command(&call, server.node.advertising.commands(&self.about.endpoint))
             }
@@ -360,9 +360,7 @@ impl<K: RedisKv> Client<K> {
             "role" => Ok(server.role(&self.about.endpoint).await),
             "scan" => self.scan(args).await,
             "script" => self.script(&call).await,
-            "sentinel" => {
-                server.node.advertising.sentinel(&*server.kv, &self.about.endpoint, &call)
-            }
+            "sentinel" => server.node.advertising.sentinel(&server.kv, &self.about.endpoint, &call),
             "slowlog" => self.slowlog(&call),
             "wait" | "waitaof" => self.wait_briefly(args).await,
             name if name.starts_with("ft.") => Box::pin(self.search(name, args)).await,

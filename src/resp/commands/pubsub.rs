@@ -14,7 +14,6 @@ use sagedb_types::slow_disks::request_timeout;
 use sagedb_users::User;
 use tokio::task::coop::consume_budget;
 
-use crate::backend::RedisKv;
 use crate::resp::call::LocalCall;
 use crate::resp::commands::Client;
 use crate::resp::pace::pace;
@@ -54,7 +53,7 @@ impl Boundary {
 #[derive(Default)]
 pub(in crate::resp) struct Barriers([bool; 2]);
 
-impl<K: RedisKv> Client<K> {
+impl Client {
     /// Whether the client has subscriptions, which exempts it from the idle timeout.
     pub(in crate::resp) fn is_subscribed(&self) -> bool {
         !self.subscriber.is_empty()

@@ -10,7 +10,6 @@ use sagedb_types::code::Code;
 use sagedb_types::host;
 use tracing::field::display;
 
-use crate::backend::RedisKv;
 use crate::metrics::OperationLabel;
 use crate::resp::activity::CommandSender;
 use crate::resp::commands::Client;
@@ -38,7 +37,7 @@ impl Elapsed {
     }
 }
 
-impl<K: RedisKv> Client<K> {
+impl Client {
     /// Records the reply to a command.
     pub(in crate::resp) fn record(
         &self,

@@ -28,7 +28,7 @@ use sagedb_users::User;
 use tokio::sync::Semaphore;
 use tokio::time::timeout_at;
 
-use crate::backend::RedisKv;
+use crate::backend::Kv;
 use crate::resp::call::LocalCall;
 use crate::resp::commands::Client;
 use crate::store::threads::on_thread;
@@ -45,7 +45,7 @@ const READERS_BYTES_MAX: i64 = 16 * 1024 * 1024;
 /// The memory charged for a stored script besides its text, in bytes.
 const SCRIPT_OVERHEAD_BYTES: usize = 512;
 
-impl<K: RedisKv> Client<K> {
+impl Client {
     /// `SCRIPT LOAD | EXISTS | FLUSH | KILL | SHOW`
     pub(super) async fn script(&self, call: &LocalCall<'_>) -> Result<Reply, CommandError> {
         let subcommand = call.arg(1)?.to_ascii_lowercase();

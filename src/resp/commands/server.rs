@@ -21,7 +21,7 @@ use sagedb_users::denials;
 use sagedb_users::user::ADMIN_COMMAND;
 use tokio::time::sleep;
 
-use crate::backend::{RedisKv, SlowCommand};
+use crate::backend::{CoordinatorApi, Kv, SlowCommand};
 use crate::resp::RespServer;
 use crate::resp::activity::SLOW_ENTRIES_MAX;
 use crate::resp::call::{LocalCall, map};
@@ -66,7 +66,7 @@ struct ConfigChanges<'a> {
     numbers: Vec<(&'a AtomicI64, i64)>,
 }
 
-impl<K: RedisKv> Client<K> {
+impl Client {
     /// `SLOWLOG`
     pub(super) fn slowlog(&self, call: &LocalCall<'_>) -> Result<Reply, CommandError> {
         let log = &self.server.activity.slow;
@@ -247,9 +247,9 @@ impl<K: RedisKv> Client<K> {
 
 impl<'a> ConfigChanges<'a> {
     /// Adds a parameter with a name in lower case, or returns why it can't have this value.
-    fn add<K>(
+    fn add(
         &mut self,
-        server: &'a RespServer<K>,
+        server: &'a RespServer,
         current: &BTreeMap<&str, String>,
         name: &str,
         value: &'a [u8],
@@ -281,7 +281,7 @@ impl<'a> ConfigChanges<'a> {
     }
 }
 
-impl<K: RedisKv> RespServer<K> {
+impl RespServer {
     /// Applies each change of `notify-keyspace-events` at all ports of the node. Never returns.
     pub(in crate::resp) async fn follow_event_classes(&self) {
         let mut applied = None;

@@ -14,12 +14,12 @@ use sagedb_types::kv::consistency::Consistency;
 use sagedb_types::slow_disks::request_timeout;
 use tokio::time::sleep;
 
-use crate::backend::{Origin, RedisKv, Reservation, ShardMember};
+use crate::backend::{Origin, Reservation, ShardMember};
 use crate::resp::commands::Client;
 use crate::resp::pubsub::Subscriptions;
 use crate::resp::session::Execution;
 
-impl<K: RedisKv> Client<K> {
+impl Client {
     /// Executes the first unit, and perhaps others. Returns their results, and the memory that is
     /// reserved for them.
     pub(in crate::resp) async fn execute(
@@ -40,7 +40,7 @@ impl<K: RedisKv> Client<K> {
             consistency,
             deadline: self.deadline.soft(),
         };
-        let mut executed = self.server.kv.execute(origin, units).await;
+        let mut executed = self.server.kv.router.execute(origin, units).await;
 
         // If the replies don't fit into the output budget, drop them, wait for memory, and execute
         // again. That is safe only if all executed units are reads.
@@ -55,7 +55,8 @@ impl<K: RedisKv> Client<K> {
             drop(executed);
             reserved = Some(Box::pin(unsent.reserve(bytes)).await);
             let deadline = Deadline::sliding(request_timeout()).soft();
-            executed = Box::pin(self.server.kv.execute(Origin { deadline, ..origin }, reads)).await;
+            executed =
+                Box::pin(self.server.kv.router.execute(Origin { deadline, ..origin }, reads)).await;
         }
 
         for (unit, result) in units.iter().zip(&mut executed) {

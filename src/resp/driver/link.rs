@@ -28,7 +28,6 @@ use tokio::sync::Notify;
 use tokio::task::yield_now;
 use tokio::time::{Sleep, sleep, timeout};
 
-use crate::backend::RedisKv;
 use crate::resp::RespServer;
 use crate::resp::commands::{BlockSignals, Client, Feeds};
 use crate::resp::connection::RespSocket;
@@ -41,8 +40,8 @@ const PIPELINE_DRAIN_MAX: Duration = Duration::from_secs(3);
 const PUSH_DELAY_MAX: Duration = Duration::from_millis(500);
 
 /// The part of a connection that stays in use while a request is in flight.
-pub(super) struct Link<K, S> {
-    pub(super) server: Arc<RespServer<K>>,
+pub(super) struct Link<S> {
+    pub(super) server: Arc<RespServer>,
     pub(super) socket: RespSocket<S>,
     pub(super) feeds: Feeds,
     /// This field and the next two are copies from the session's context.
@@ -63,9 +62,9 @@ pub(super) struct Link<K, S> {
 
 type Signal = Pin<Box<dyn Future<Output = ()> + Send>>;
 
-impl<K: RedisKv, S: AsyncRead + AsyncWrite + Unpin> Link<K, S> {
+impl<S: AsyncRead + AsyncWrite + Unpin> Link<S> {
     pub(super) fn new(
-        client: &Client<K>,
+        client: &Client,
         socket: RespSocket<S>,
         users_version: u64,
         stopped: impl Future<Output = ()> + Send + 'static,

@@ -29,7 +29,7 @@ use tokio::task::yield_now;
 use tokio_util::sync::CancellationToken;
 
 use self::link::Link;
-use crate::backend::{Permit, RECEIVED, RedisKv};
+use crate::backend::{Permit, RECEIVED};
 use crate::executor::read::without_state;
 use crate::resp::commands::{
     Barriers, BlockSignals, Boundary, Client, DELIVERED_AFTER, Elapsed, Feeds, WritePermit,
@@ -45,11 +45,11 @@ use crate::resp::session::{
 const TIME_SLICE: Duration = Duration::from_millis(10);
 
 /// Connects the session of one connection with its socket and its node.
-pub(super) struct Driver<K, S> {
+pub(super) struct Driver<S> {
     session: Session,
     node: NodeView,
-    client: Client<K>,
-    link: Link<K, S>,
+    client: Client,
+    link: Link<S>,
     /// The share of the memory budget that covers [`Session::held_bytes`].
     memory: Option<Permit>,
     barriers: Barriers,
@@ -66,9 +66,9 @@ pub(super) struct Driver<K, S> {
     yield_at: Instant,
 }
 
-impl<K: RedisKv, S: AsyncRead + AsyncWrite + Unpin> Driver<K, S> {
+impl<S: AsyncRead + AsyncWrite + Unpin> Driver<S> {
     pub(super) fn new(
-        client: Client<K>,
+        client: Client,
         socket: S,
         stopped: impl Future<Output = ()> + Send + 'static,
     ) -> Self {

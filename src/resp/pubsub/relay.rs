@@ -41,7 +41,8 @@ use tokio::sync::{Mutex, mpsc, oneshot};
 use tokio::task::coop::consume_budget;
 use tokio::time::{sleep, timeout};
 
-use crate::backend::{Kv, RedisKv};
+use crate::backend::Kv;
+use crate::coordinator::Coordinator;
 use crate::resp::pubsub::inbox::{Inbox, LocalMessage};
 use crate::resp::pubsub::index::SubscriptionIndex;
 use crate::resp::pubsub::{Broker, ChannelKind, EVENTS};
@@ -81,7 +82,7 @@ struct KeyReader {
 }
 
 /// Watches all keys, from the last acknowledged change on.
-async fn watch_keys(kv: &impl Kv, deadline: Deadline) -> Result<Watcher, Error> {
+async fn watch_keys(kv: &Coordinator, deadline: Deadline) -> Result<Watcher, Error> {
     let filters = vec![Filter::Prefix(String::new())];
     let watch = Watch { filters, interest: Interest::Keys, since: Some(Since::Acknowledged) };
     kv.watch(watch, deadline).await
@@ -106,9 +107,9 @@ impl Broker {
     ///
     /// # Errors
     /// If a group does not answer by the deadline.
-    pub(in crate::resp) async fn follow<K: RedisKv>(
+    pub(in crate::resp) async fn follow(
         self: &Arc<Self>,
-        kv: &Arc<K>,
+        kv: &Arc<Coordinator>,
         source: RelaySource,
         deadline: Deadline,
     ) -> Result<(), CommandError> {
@@ -123,8 +124,8 @@ impl Broker {
                         RelayReader::Messages(kv.messages(channels, sink, deadline).await?)
                     }
                     RelaySource::Keys => {
-                        let watcher = watch_keys(&**kv, deadline).await?;
-                        let group = self.own_group(&**kv)?;
+                        let watcher = watch_keys(kv, deadline).await?;
+                        let group = self.own_group(kv)?;
                         RelayReader::Keys(Box::new(KeyReader { watcher, group }))
                     }
                 };
@@ -145,7 +146,7 @@ impl Broker {
     }
 
     /// The group of a cluster port.
-    fn own_group(&self, kv: &impl RedisKv) -> Result<Option<GroupId>, Error> {
+    fn own_group(&self, kv: &Coordinator) -> Result<Option<GroupId>, Error> {
         let Some(replica) = &self.replica else { return Ok(None) };
         let not_ready = || Error::unavailable("the replica of this port has not joined its shard");
         Ok(Some(kv.local_shard(replica).ok_or_else(not_ready)?.group))
@@ -246,9 +247,9 @@ impl Broker {
     }
 
     /// Delivers messages while a subscription needs them.
-    async fn relay<K: Kv>(
+    async fn relay(
         self: Arc<Self>,
-        kv: Arc<K>,
+        kv: Arc<Coordinator>,
         source: RelaySource,
         mut reader: RelayReader,
         mut queue: mpsc::Receiver<BarrierWaiter>,
@@ -260,7 +261,7 @@ impl Broker {
                     self.message_round(feed, &mut queue, &mut waiters).await
                 }
                 RelayReader::Keys(keys) => {
-                    self.key_round(&*kv, keys, &mut queue, &mut waiters).await
+                    self.key_round(&kv, keys, &mut queue, &mut waiters).await
                 }
             };
             let Err(stop) = round else { continue };
@@ -322,9 +323,9 @@ impl Broker {
 
     /// Delivers key events until a client requests a barrier, and then up to the end of the log.
     /// One round serves all requests made before it began, like a round of `ReadIndex`.
-    async fn key_round<K: Kv>(
+    async fn key_round(
         &self,
-        kv: &K,
+        kv: &Coordinator,
         reader: &mut KeyReader,
         queue: &mut mpsc::Receiver<BarrierWaiter>,
         waiters: &mut Vec<BarrierWaiter>,
@@ -417,9 +418,9 @@ impl Broker {
     ///
     /// # Errors
     /// If subscribers now need events, and a group does not answer by the deadline.
-    pub(in crate::resp) async fn update_events<K: RedisKv>(
+    pub(in crate::resp) async fn update_events(
         self: &Arc<Self>,
-        kv: &Arc<K>,
+        kv: &Arc<Coordinator>,
         deadline: Deadline,
     ) -> Result<(), CommandError> {
         let classes = kv.settings().given(KEYSPACE_EVENTS);

@@ -109,7 +109,11 @@ impl Router {
         }
     }
 
-    /// See [`RedisKv::execute`](crate::backend::RedisKv::execute).
+    /// Executes the first unit, and perhaps others. Returns the reply of each unit, or `None` if it
+    /// was not executed; the list may be shorter than `units`. A unit is never executed before an
+    /// earlier one with the same key.
+    ///
+    /// The deadline needs no margin, because no caller stops waiting at it.
     pub(crate) async fn execute(&self, origin: Origin<'_>, units: &[Unit]) -> Replies {
         let ring = match self.dispatcher.ring.active_by(origin.deadline).await {
             Ok(ring) => ring,
@@ -154,7 +158,8 @@ impl Router {
         Box::pin(self.in_ring(&ring, origin, units)).await
     }
 
-    /// See [`RedisKv::park`](crate::backend::RedisKv::park).
+    /// Lets a blocking command wait at the leader of its keys, through failovers, until it finds
+    /// something or is stopped.
     pub(crate) async fn park(
         &self,
         client: Arc<RedisClient>,

@@ -115,7 +115,7 @@ impl Parker {
         })
     }
 
-    /// See [`RedisKv::park`](crate::backend::RedisKv::park).
+    /// See [`Router::park`](super::Router::park).
     pub(super) async fn park(
         self: &Arc<Self>,
         group: &Arc<GroupView>,

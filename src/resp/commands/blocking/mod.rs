@@ -34,7 +34,7 @@ use tokio::time::{Instant, sleep, sleep_until};
 use tokio_util::sync::CancellationToken;
 
 use self::pause::WritePermit;
-use crate::backend::{ParkOutcome, Parking, RedisKv};
+use crate::backend::{ParkOutcome, Parking};
 use crate::resp::RespServer;
 use crate::resp::commands::Client;
 use crate::resp::session::{PauseMode, call_may_write};
@@ -107,7 +107,7 @@ impl Interrupts<'_> {
     }
 
     /// Waits for the next interrupt. Cancel-safe.
-    async fn next<K>(&mut self, server: &RespServer<K>, login: Option<Login>) -> Interrupt {
+    async fn next(&mut self, server: &RespServer, login: Option<Login>) -> Interrupt {
         tokio::select! {
             biased;
             () = self.cancel.cancelled() => Interrupt::End(self.last_reply()),
@@ -121,7 +121,7 @@ impl Interrupts<'_> {
     }
 }
 
-impl<K: RedisKv> Client<K> {
+impl Client {
     /// Executes a blocking command. Returns `None` if the connection must end without a reply:
     /// after [`BlockSignals::cancel`], or because the outcome is unknown. The permit is for the
     /// first attempt.
@@ -295,9 +295,10 @@ impl<K: RedisKv> Client<K> {
                 }
             };
 
+            let router = &self.server.kv.router;
             tokio::select! {
                 biased;
-                outcome = self.server.kv.park(Arc::clone(&self.sender), call, parking) => outcome,
+                outcome = router.park(Arc::clone(&self.sender), call, parking) => outcome,
                 () = overdue => ParkOutcome::Unknown,
             }
         };
@@ -364,7 +365,7 @@ impl<K: RedisKv> Client<K> {
     }
 }
 
-impl<K> RespServer<K> {
+impl RespServer {
     /// Publishes that a client is blocked, until its next [`Client::publish_info`].
     fn show_blocked(&self, client: u64, unblock: &mpsc::Sender<Reply>) {
         if let Some(client) = self.clients.lock().get_mut(&client) {

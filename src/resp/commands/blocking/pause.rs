@@ -23,7 +23,6 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 use tokio_util::task::task_tracker::TaskTrackerToken;
 
-use crate::backend::RedisKv;
 use crate::raft::{ClientPause, ClientWrites, NodeClients};
 use crate::resp::RespServer;
 use crate::resp::call::LocalCall;
@@ -147,7 +146,7 @@ impl Pause {
     }
 }
 
-impl<K: RedisKv> NodeClients for RespServer<K> {
+impl NodeClients for RespServer {
     fn writes(&self, replica: &str) -> ClientWrites {
         if self.kv.primary().as_deref() != Some(replica) {
             return ClientWrites::NotPrimary;
@@ -166,7 +165,7 @@ impl<K: RedisKv> NodeClients for RespServer<K> {
     }
 }
 
-impl<K: RedisKv> Client<K> {
+impl Client {
     /// The permit for a request; `None` if it must wait for the end of a pause.
     pub(in crate::resp) fn permit(&self, may_write: bool) -> Option<WritePermit> {
         if !may_write {

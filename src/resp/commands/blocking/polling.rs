@@ -19,7 +19,7 @@ use sagedb_types::key::Key;
 use sagedb_users::User;
 use tokio::time::{Instant, sleep};
 
-use crate::backend::{Permit, RedisKv};
+use crate::backend::{Kv, Permit};
 use crate::resp::RespServer;
 use crate::resp::commands::Client;
 use crate::resp::commands::blocking::{BlockedCommand, Interrupt};
@@ -34,7 +34,7 @@ const FAIRNESS_PAUSE: Duration = Duration::from_millis(2);
 /// How often `XREADGROUP` with `CLAIM` retries. No event tells that an entry is idle or released.
 const CLAIM_PAUSE: Duration = Duration::from_millis(100);
 
-impl<K: RedisKv> Client<K> {
+impl Client {
     /// Waits while a pop would take an element that is due to a client which polls already. Returns
     /// `None` if the command is cancelled.
     pub(super) async fn yield_to_pollers(&self, command: &BlockedCommand<'_>) -> Option<()> {
@@ -151,8 +151,8 @@ impl<K: RedisKv> Client<K> {
     }
 }
 
-async fn start_watch<K: RedisKv>(
-    server: &RespServer<K>,
+async fn start_watch(
+    server: &RespServer,
     user: Option<Arc<User>>,
     keys: &BTreeSet<Key>,
     deadline: Deadline,

@@ -15,7 +15,6 @@ use tokio::sync::{mpsc, watch};
 use tokio::time::{Instant, sleep_until};
 use tokio_util::sync::CancellationToken;
 
-use crate::backend::RedisKv;
 use crate::resp::commands::Client;
 use crate::resp::commands::blocking::{Interrupt, Interrupts};
 
@@ -26,7 +25,7 @@ const QUICK_COUNT: Duration = Duration::from_millis(100);
 /// That leaves it a part of its time for draining.
 const LAST_COUNT: Duration = Duration::from_secs(2);
 
-impl<K: RedisKv> Client<K> {
+impl Client {
     /// Executes `WAIT` or `WAITAOF` in a transaction. A call with an invalid timeout also comes
     /// here, and gets its error.
     pub(in crate::resp::commands) async fn wait_briefly(&self, args: &[Bytes]) -> UnitResult {
