@@ -7,7 +7,8 @@
 //! commands         what the node executes itself, and how commands on keys reach their leaders
 //! isolation        whether this node reaches no quorum, and sends its clients elsewhere
 //! pubsub           hands messages to subscribers, and invalidations to clients with caches
-//! peers, service   calls to and from other nodes, which make all main ports one server
+//! other_nodes      calls to the other nodes, which make all main ports one server
+//! service          answers their calls
 //! script_host      what scripts see of clients
 //! libraries        the functions of the cluster
 //! advertising      the nodes, as Sentinel and Redis Cluster describe them
@@ -29,8 +30,8 @@ pub(crate) mod fuzz;
 mod info;
 mod isolation;
 mod libraries;
+mod other_nodes;
 mod pace;
-mod peers;
 mod pubsub;
 mod reference;
 mod script_host;
@@ -65,7 +66,7 @@ use crate::resp::driver::Driver;
 use crate::resp::info::Samples;
 use crate::resp::isolation::Isolation;
 use crate::resp::libraries::Libraries;
-use crate::resp::peers::Peers;
+use crate::resp::other_nodes::OtherNodes;
 use crate::resp::pubsub::Broker;
 use crate::resp::session::COMMAND_BYTES_MAX;
 
@@ -73,7 +74,7 @@ pub(crate) use self::advertising::{AdvertisingOptions, ClientEndpoint};
 pub(crate) use self::connection::parser::{
     INLINE_BYTES_MAX, is_http_request, split as split_inline,
 };
-pub(crate) use self::peers::PATH_CLIENTS;
+pub(crate) use self::other_nodes::PATH_CLIENTS;
 pub(crate) use self::script_host::host_scripts;
 
 /// An idle connection keeps buffers for this many commands. Most clients send one at a time.
@@ -93,7 +94,7 @@ pub(crate) struct RespServer {
     /// A main port has the server of the node's Sentinel port.
     sentinel_port: Option<Arc<Self>>,
     /// The main port of a node also shows the clients of the other main ports.
-    peers: Option<Peers>,
+    others: Option<OtherNodes>,
     clients: ClientTable,
     pause: Pause,
     /// The number of clients so far.
@@ -147,7 +148,7 @@ impl RespServer {
             node: Arc::clone(&node),
             cluster_ports: BTreeMap::new(),
             sentinel_port: None,
-            peers: None,
+            others: None,
             clients: ClientTable::default(),
             pause: Pause::default(),
             last_client: AtomicU64::new(0),
@@ -162,9 +163,10 @@ impl RespServer {
             run_id: sagedb_scripts::sha1(&host::random().to_le_bytes()),
         };
 
-        let peers = node.advertising.options.url.clone().map(|url| Peers::new(url, dialer.clone()));
-        let summary = peers.as_ref().map(|peers| peers.summary.clone());
-        let mut main = Self { peers, ..port(None, Broker::for_main_port(summary)) };
+        let others =
+            node.advertising.options.url.clone().map(|url| OtherNodes::new(url, dialer.clone()));
+        let summary = others.as_ref().map(|others| others.summary.clone());
+        let mut main = Self { others, ..port(None, Broker::for_main_port(summary)) };
         for (number, replica) in &node.advertising.options.cluster_ports {
             let server = port(Some(*number), main.broker.for_cluster_port(replica));
             main.cluster_ports.insert(Arc::clone(replica), Arc::new(server));
@@ -199,13 +201,13 @@ impl RespServer {
         let deliveries = self.node.deliveries.report(&self.kv);
         let ports: Vec<_> = self.ports().chain(sentinel).map(Self::maintain_port).collect();
         let events = self.follow_event_classes();
-        let peers = self.maintain_peers();
-        tokio::join!(biased; isolation, announcing, deliveries, events, peers, join_all(ports));
+        let others = self.maintain_others();
+        tokio::join!(biased; isolation, announcing, deliveries, events, others, join_all(ports));
     }
 
-    async fn maintain_peers(&self) {
-        if let Some(peers) = &self.peers {
-            peers.maintain(&self.kv, || !self.clients.lock().is_empty()).await;
+    async fn maintain_others(&self) {
+        if let Some(others) = &self.others {
+            others.maintain(&self.kv, || !self.clients.lock().is_empty()).await;
         }
     }
 

@@ -43,9 +43,9 @@ impl MainPorts {
             sources.push(broker);
         }
 
-        let own_nodes = || self.0.iter().filter_map(|server| server.peers.as_ref());
-        let Some(peers) = own_nodes().next() else { return sources };
-        for (url, copy) in &*peers.copies.all() {
+        let own_nodes = || self.0.iter().filter_map(|server| server.others.as_ref());
+        let Some(others) = own_nodes().next() else { return sources };
+        for (url, copy) in &*others.copies.all() {
             if own_nodes().all(|own| own.url != *url) {
                 let copy = Arc::clone(copy);
                 sources.push(copy);

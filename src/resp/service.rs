@@ -1,4 +1,4 @@
-//! Answers the calls of [other nodes](super::peers) about the clients of this main port.
+//! Answers the calls of [other nodes](super::other_nodes) about the clients of this main port.
 
 use keyspace::redis::error::{Abort, CommandError};
 use keyspace::redis::reply::Protocol;
@@ -14,7 +14,7 @@ use sagedb_types::kv::consistency::Consistency;
 use crate::backend::Searcher;
 use crate::resp::RespServer;
 use crate::resp::commands::describe_running_function;
-use crate::resp::peers::Peers;
+use crate::resp::other_nodes::OtherNodes;
 use crate::resp::pubsub::inspect;
 
 impl Service for RespServer {
@@ -25,18 +25,18 @@ impl Service for RespServer {
     async fn call(&self, _: Option<NodeId>, request: Request) -> Response {
         #[cfg(feature = "planted-bugs")]
         let request = if let Request::Next(request) = request { *request } else { request };
-        let (Request::Clients(call), Some(peers)) = (request, &self.peers) else {
+        let (Request::Clients(call), Some(others)) = (request, &self.others) else {
             return Response::NotReady("not a call about the clients of a node".into());
         };
 
         // A node that is starting has no ring yet, but needs the summaries for its first clients.
         let is_foreign = self.kv.cluster_id().is_some_and(|own| own != call.cluster);
-        if is_foreign || call.to != peers.url {
+        if is_foreign || call.to != others.url {
             return Response::NotReady(format!("another node runs at {}", call.to));
         }
 
-        peers.record_call_from(&call.from);
-        let reply = self.answer_peer(peers, *call).await;
+        others.record_call_from(&call.from);
+        let reply = self.answer_node(others, *call).await;
         Response::Clients(reply.unwrap_or_else(|error| ClientsReply::Refused(error.into_text())))
     }
 
@@ -44,15 +44,15 @@ impl Service for RespServer {
 }
 
 impl RespServer {
-    async fn answer_peer(
+    async fn answer_node(
         &self,
-        peers: &Peers,
+        others: &OtherNodes,
         call: ClientsCall,
     ) -> Result<ClientsReply, CommandError> {
         let reply = match call.request {
             ClientsRequest::Probe => ClientsReply::Affected(0),
             ClientsRequest::Summary(update) => {
-                ClientsReply::Version(peers.copies.apply(&call.from, update))
+                ClientsReply::Version(others.copies.apply(&call.from, update))
             }
             ClientsRequest::Subscriptions(query) => inspect(&*self.broker, &query).await?,
             ClientsRequest::List(filters) => ClientsReply::Listed(self.list_clients(&filters)),

@@ -1,5 +1,5 @@
 //! The clients of a port: `CLIENT LIST` shows them, and `CLIENT KILL` disconnects them.
-//! At a main port, these commands also [ask the other nodes](crate::resp::peers).
+//! At a main port, these commands also [ask the other nodes](crate::resp::other_nodes).
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -209,7 +209,7 @@ impl Client {
         let mut lines = self.server.list_clients(&filters);
 
         if !has_found_all(&filters, lines.len()) {
-            for reply in self.ask_peers(ClientsRequest::List(filters)).await?.replies {
+            for reply in self.ask_others(ClientsRequest::List(filters)).await?.replies {
                 lines.extend_from_slice(reply.listed());
             }
         }
@@ -235,7 +235,7 @@ impl Client {
         if self.visible_client(id).is_some() {
             return Ok(Reply::count(self.server.unblock_client(&filters, with_error)));
         }
-        let gathered = self.ask_peers(ClientsRequest::Unblock { filters, with_error }).await?;
+        let gathered = self.ask_others(ClientsRequest::Unblock { filters, with_error }).await?;
         Ok(Reply::count(gathered.affected()))
     }
 
@@ -257,7 +257,7 @@ impl Client {
         let mut killed = self.server.kill_clients(&filters) + usize::from(kills_itself);
 
         if !has_found_all(&filters, killed) {
-            let gathered = self.ask_peers(ClientsRequest::Kill(filters.clone())).await?;
+            let gathered = self.ask_others(ClientsRequest::Kill(filters.clone())).await?;
             killed = killed.saturating_add(gathered.affected());
 
             // A count would tell the operator that no such client is left.
@@ -284,7 +284,7 @@ impl Client {
             return Ok(client);
         }
 
-        let replies = self.ask_peers(ClientsRequest::List(self.filters_for(id))).await?.replies;
+        let replies = self.ask_others(ClientsRequest::List(self.filters_for(id))).await?.replies;
         let text = if replies.iter().all(|reply| reply.listed().is_empty()) {
             "The client ID you want redirect to does not exist"
         } else {

@@ -209,7 +209,7 @@ impl Client {
             is_resp3: self.context.protocol == Protocol::Resp3,
         };
 
-        for reply in self.ask_peers(request).await?.replies {
+        for reply in self.ask_others(request).await?.replies {
             if let ClientsReply::Cursor(Some(found)) = reply {
                 return Ok(Some(found));
             }

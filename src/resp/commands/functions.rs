@@ -96,7 +96,7 @@ impl Client {
             return Ok(own);
         }
 
-        for reply in self.ask_peers(ClientsRequest::RunningFunction { viewer }).await?.replies {
+        for reply in self.ask_others(ClientsRequest::RunningFunction { viewer }).await?.replies {
             if let ClientsReply::Function(running) = reply
                 && !running.is_nil()
             {

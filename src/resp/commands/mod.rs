@@ -41,7 +41,7 @@ use sagedb_users::commands::AclCommand;
 use crate::backend::LocalShard;
 use crate::resp::advertising::ClientEndpoint;
 use crate::resp::call::LocalCall;
-use crate::resp::peers::Gathered;
+use crate::resp::other_nodes::Gathered;
 use crate::resp::pubsub::Subscriber;
 use crate::resp::session::{Change, Context, NodeView, Notice, Position};
 use crate::resp::{RespServer, reference};
@@ -249,9 +249,9 @@ impl Client {
     }
 
     /// Sends a request to the other main ports, if this is the main port of a node.
-    async fn ask_peers(&self, request: ClientsRequest) -> Result<Gathered, CommandError> {
-        match &self.server.peers {
-            Some(peers) => peers.ask(&self.server.kv, &request, self.deadline).await,
+    async fn ask_others(&self, request: ClientsRequest) -> Result<Gathered, CommandError> {
+        match &self.server.others {
+            Some(others) => others.ask(&self.server.kv, &request, self.deadline).await,
             None => Ok(Gathered::default()),
         }
     }

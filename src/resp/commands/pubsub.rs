@@ -177,7 +177,7 @@ impl Client {
         let query = subscription_query(call)?;
         let own = inspect(&*self.server.broker, &query).await?;
         let mut replies =
-            self.ask_peers(ClientsRequest::Subscriptions(query.clone())).await?.replies;
+            self.ask_others(ClientsRequest::Subscriptions(query.clone())).await?.replies;
         replies.push(own);
         Ok(show_subscriptions(&query, &replies, self.user()).await)
     }

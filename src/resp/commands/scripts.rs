@@ -69,7 +69,7 @@ impl Client {
                 let delete = ClientWrite::delete(names::scripts());
                 self.server.kv.write_all(delete, self.deadline).await?;
                 *self.server.node.scripts.lock() = ScriptCache::default();
-                self.ask_peers(ClientsRequest::FlushScripts).await?;
+                self.ask_others(ClientsRequest::FlushScripts).await?;
                 Ok(Reply::OK)
             }
             (b"kill", []) => self.kill_scripts().await,
@@ -89,7 +89,7 @@ impl Client {
             sagedb_scripts::kill();
         }
 
-        let elsewhere = self.ask_peers(ClientsRequest::KillScripts).await?.affected();
+        let elsewhere = self.ask_others(ClientsRequest::KillScripts).await?.affected();
         if !was_running && elsewhere == 0 {
             return Err(CommandError::Refused("NOTBUSY No scripts in execution right now.".into()));
         }

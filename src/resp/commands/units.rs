@@ -146,8 +146,8 @@ impl Client {
         };
         for (call, reply) in unit.calls().iter().zip(replies) {
             if let (Reply::Integer(_), Some(message)) = (&*reply, call.message()) {
-                let peers = self.server.peers.as_ref();
-                let elsewhere = peers.map_or(0, |peers| peers.copies.receivers(&message));
+                let others = self.server.others.as_ref();
+                let elsewhere = others.map_or(0, |others| others.copies.receivers(&message));
                 *reply = Reply::count(self.server.broker.receivers(&message) + elsewhere);
             }
         }

@@ -1,7 +1,7 @@
 //! Calls to the other nodes, which make all main ports one server. [`service`](super::service)
 //! answers them, and `docs/decisions/one-server.md` has the reasons.
 //!
-//! - `PUBSUB` and `CLIENT` [ask](Peers::ask) every node.
+//! - `PUBSUB` and `CLIENT` [ask](OtherNodes::ask) every node.
 //! - `PUBLISH` and scripts can't wait. For them, a task for each node pushes the changes of this
 //!   node's [`Summary`]. A cluster without subscribers sends nothing.
 //!
@@ -28,6 +28,7 @@ use sagedb_types::codec;
 use sagedb_types::deadline::Deadline;
 use sagedb_types::host;
 use sagedb_types::ids::ClusterId;
+use sagedb_types::kv::statistics::ClusterNode;
 use tokio::sync::{Notify, Semaphore, watch};
 use tokio::time::{Instant, sleep};
 use tokio_util::task::AbortOnDropHandle;
@@ -50,23 +51,23 @@ const LISTINGS_MAX: usize = 8;
 const REQUEST_BYTES_MAX: usize = 8 * 1024 * 1024;
 const SMALL_REQUEST_BYTES: usize = 8 * 1024;
 /// With more other nodes, a node saves connections and updates.
-const SMALL_CLUSTER_PEERS: usize = 8;
+const SMALL_CLUSTER_OTHER_NODES: usize = 8;
 /// In a larger cluster, the pause after each update of a summary.
 const UPDATE_PAUSE: Duration = Duration::from_millis(50);
 
 /// The other nodes of the cluster, as a main port sees them.
-pub(super) struct Peers {
+pub(super) struct OtherNodes {
     /// The URL of this node.
     pub(super) url: String,
     pub(super) summary: SharedSummary,
     pub(super) copies: Arc<SummaryCopies>,
     dialer: Dialer,
     /// Each node by its URL, with its task.
-    known: Mutex<BTreeMap<String, RunningPeer>>,
+    known: Mutex<BTreeMap<String, RunningNode>>,
     listings: Semaphore,
 }
 
-type RunningPeer = (Arc<Peer>, AbortOnDropHandle<()>);
+type RunningNode = (Arc<OtherNode>, AbortOnDropHandle<()>);
 
 /// What the other nodes have replied.
 #[derive(Default)]
@@ -77,7 +78,7 @@ pub(super) struct Gathered {
 }
 
 /// Another node.
-struct Peer {
+struct OtherNode {
     url: String,
     own_url: String,
     cluster: ClusterId,
@@ -111,7 +112,7 @@ impl Gathered {
     }
 }
 
-impl Peers {
+impl OtherNodes {
     pub(super) fn new(url: String, dialer: Dialer) -> Self {
         Self {
             url,
@@ -133,7 +134,7 @@ impl Peers {
         request: &ClientsRequest,
         deadline: Deadline,
     ) -> Result<Gathered, CommandError> {
-        let Some(peers) = self.refresh(kv) else {
+        let Some(nodes) = self.refresh(kv) else {
             return Ok(Gathered { replies: Vec::new(), silent: Some("the cluster".into()) });
         };
 
@@ -147,22 +148,22 @@ impl Peers {
         }
         let is_large = request.is_listing() || bytes > SMALL_REQUEST_BYTES;
         let _permit = if is_large { self.listings.acquire().await.ok() } else { None };
-        let bytes_max = REPLY_BYTES_MAX / peers.len().max(1);
+        let bytes_max = REPLY_BYTES_MAX / nodes.len().max(1);
         let calls: Vec<_> =
-            peers.iter().map(|peer| peer.ask(request, bytes_max, deadline)).collect();
+            nodes.iter().map(|node| node.ask(request, bytes_max, deadline)).collect();
         let results = join_all(calls).await;
 
         let mut gathered = Gathered::default();
-        for (peer, result) in peers.iter().zip(results) {
+        for (node, result) in nodes.iter().zip(results) {
             match result {
                 Ok(ClientsReply::Refused(text)) => return Err(CommandError::Refused(text)),
                 Ok(reply) => gathered.replies.push(reply),
                 Err(NoReply::Stopped) => {}
-                Err(NoReply::Silent) => gathered.silent = Some(peer.url.clone()),
+                Err(NoReply::Silent) => gathered.silent = Some(node.url.clone()),
                 Err(NoReply::Failed(error)) => {
                     return Err(CommandError::error(format!(
                         "no reply from {}: {error}",
-                        peer.url
+                        node.url
                     )));
                 }
             }
@@ -171,9 +172,9 @@ impl Peers {
     }
 
     /// Records a call from a node, so that commands stop skipping it before its next probe.
-    pub(super) fn record_call_from(&self, node: &str) {
-        if let Some((peer, _)) = self.known.lock().get(node) {
-            peer.is_silent.store(false, Relaxed);
+    pub(super) fn record_call_from(&self, url: &str) {
+        if let Some((node, _)) = self.known.lock().get(url) {
+            node.is_silent.store(false, Relaxed);
         }
     }
 
@@ -181,15 +182,15 @@ impl Peers {
     pub(super) async fn maintain(&self, kv: &Coordinator, has_clients: impl Fn() -> bool) {
         loop {
             let has_subscribers = !self.summary.borrow().is_empty();
-            for peer in self.refresh(kv).unwrap_or_default() {
-                let is_suspect = peer.is_silent.load(Relaxed) || self.copies.is_overdue(&peer.url);
+            for node in self.refresh(kv).unwrap_or_default() {
+                let is_suspect = node.is_silent.load(Relaxed) || self.copies.is_overdue(&node.url);
                 if has_subscribers || is_suspect {
-                    peer.heartbeat.notify_one();
+                    node.heartbeat.notify_one();
                 }
 
                 // Between regions, connecting takes longer than a command waits.
-                if !peer.is_in_large_cluster.load(Relaxed) || has_clients() {
-                    peer.caller.connect();
+                if !node.is_in_large_cluster.load(Relaxed) || has_clients() {
+                    node.caller.connect();
                 }
             }
 
@@ -200,26 +201,26 @@ impl Peers {
 
     /// Updates and returns the other nodes: none until an upgrade is finalized, and `None` while
     /// the ring is unknown.
-    fn refresh(&self, kv: &Coordinator) -> Option<Vec<Arc<Peer>>> {
+    fn refresh(&self, kv: &Coordinator) -> Option<Vec<Arc<OtherNode>>> {
         let cluster = kv.cluster_id()?;
         let mut nodes = if kv.level() >= CLIENTS_LEVEL { kv.nodes() } else { Vec::new() };
         nodes.retain(|node| node.url != self.url);
 
         let mut known = self.known.lock();
         let mut old = std::mem::take(&mut *known);
-        let is_large = nodes.len() > SMALL_CLUSTER_PEERS;
-        for node in nodes {
-            let kept = old.remove(&node.url).filter(|(peer, _)| peer.cluster == cluster);
-            let (peer, task) = kept.unwrap_or_else(|| self.start(&node.url, cluster));
-            peer.is_in_large_cluster.store(is_large, Relaxed);
-            known.insert(node.url, (peer, task));
+        let is_large = nodes.len() > SMALL_CLUSTER_OTHER_NODES;
+        for ClusterNode { url, .. } in nodes {
+            let kept = old.remove(&url).filter(|(node, _)| node.cluster == cluster);
+            let (node, task) = kept.unwrap_or_else(|| self.start(&url, cluster));
+            node.is_in_large_cluster.store(is_large, Relaxed);
+            known.insert(url, (node, task));
         }
-        Some(known.values().map(|(peer, _)| Arc::clone(peer)).collect())
+        Some(known.values().map(|(node, _)| Arc::clone(node)).collect())
     }
 
-    fn start(&self, url: &str, cluster: ClusterId) -> RunningPeer {
+    fn start(&self, url: &str, cluster: ClusterId) -> RunningNode {
         let target = RpcTarget { url: format!("{url}{PATH_CLIENTS}"), node: None, group: None };
-        let peer = Arc::new(Peer {
+        let node = Arc::new(OtherNode {
             url: url.to_owned(),
             own_url: self.url.clone(),
             cluster,
@@ -230,12 +231,12 @@ impl Peers {
             heartbeat: Notify::new(),
         });
 
-        let task = Arc::clone(&peer).push(self.summary.subscribe(), Arc::clone(&self.copies));
-        (peer, AbortOnDropHandle::new(runtime::spawn(task)))
+        let task = Arc::clone(&node).push(self.summary.subscribe(), Arc::clone(&self.copies));
+        (node, AbortOnDropHandle::new(runtime::spawn(task)))
     }
 }
 
-impl Peer {
+impl OtherNode {
     /// Keeps the node's copy of this node's summary up to date. One update is in flight at a time,
     /// so a burst of changes shares few updates.
     async fn push(
