@@ -157,7 +157,7 @@ fn digest(value: &Value, now: TimestampMs) -> Option<u64> {
 }
 
 /// Leaves out what Redis doesn't replicate exactly: idle times, the number of entries that a group
-/// has read, consumers that have never got an entry, and `IDMP` receipts, which expire.
+/// has read, consumers that have never got an entry, and IDMP entries, which expire.
 fn stream_digest(stream: &Stream) -> u64 {
     let entries = stream.range(EntryId::ALL).map(|(id, it)| (id, it.items().collect::<Vec<_>>()));
     let groups = stream.groups().map(|(name, group)| {

@@ -4,8 +4,8 @@
 //! DELETE` and `ACL DELUSER` take effect at each, and clients expect the same reply from all. Here,
 //! only the first copy finds something to do.
 //!
-//! So before a copy takes effect, it leaves a *receipt*: a key that soon expires. A copy that finds
-//! its work done replies as the first did, once for each port. No copy is skipped for a receipt, so
+//! So before a copy takes effect, it leaves a *marker*: a key that soon expires. A copy that finds
+//! its work done replies as the first did, once for each port. No copy is skipped for a marker, so
 //! a lost or an old one can change only a reply, and never the data.
 
 use std::time::Duration;
@@ -24,16 +24,16 @@ use crate::backend::Kv;
 use crate::resp::commands::Client;
 
 /// Longer than a client needs to reach all ports, one after another.
-const RECEIPT_LIFETIME: Lifetime = Lifetime::Ms(60_000);
-/// A command goes on without its receipt after this time.
-const RECEIPT_TIMEOUT: Duration = Duration::from_secs(1);
+const MARKER_LIFETIME: Lifetime = Lifetime::Ms(60_000);
+/// A command goes on without its marker after this time.
+const MARKER_TIMEOUT: Duration = Duration::from_secs(1);
 
 impl Client {
     /// Returns the number of changes that a command would make if this port had a state of its own.
     /// Call this before the command executes, with the number of `changes` that it would make now.
     /// For example, `ACL DELUSER ann` counts 1 at each port, and 0 if it is repeated at a port.
     ///
-    /// Concurrent copies that saw the same `version` of the state share a receipt. Without a
+    /// Concurrent copies that saw the same `version` of the state share a marker. Without a
     /// version, the last one replaces it, and only its port is sure to refuse a repetition.
     pub(super) async fn changes_at_port(
         &self,
@@ -42,12 +42,12 @@ impl Client {
         version: Option<u64>,
     ) -> usize {
         let Some(port) = &self.about.endpoint.replica else { return changes };
-        self.sign_receipt(args, port, changes, version).await.unwrap_or(changes)
+        self.add_to_marker(args, port, changes, version).await.unwrap_or(changes)
     }
 
-    /// Adds this port to the command's receipt, with compare-and-set. A receipt has the number of
+    /// Adds this port to the command's marker, with compare-and-set. A marker has the number of
     /// changes and the version, then a line for each port that has replied.
-    async fn sign_receipt(
+    async fn add_to_marker(
         &self,
         args: &[Bytes],
         port: &str,
@@ -55,7 +55,8 @@ impl Client {
         version: Option<u64>,
     ) -> Result<usize, Error> {
         let kv = &self.server.kv;
-        let deadline = self.deadline.at_most(distance::timeout(RECEIPT_TIMEOUT));
+        let deadline = self.deadline.at_most(distance::timeout(MARKER_TIMEOUT));
+        // Nodes of other versions look for this name, too.
         let key = names::internal(&format!("receipt:{}", sha1(&args.join(&b' '))));
         let head = format!("{changes} {}\n", version.unwrap_or_default());
 
@@ -70,7 +71,7 @@ impl Client {
                 return Ok(0);
             }
 
-            // Add to the receipt of another copy, or begin a new one.
+            // Add to the marker of another copy, or begin a new one.
             let is_shared = changes == 0 || (version.is_some() && old.starts_with(&head));
             let text = if is_shared { &*old } else { &head };
             let value = Value::text(format!("{text}{port}\n"));
@@ -79,7 +80,7 @@ impl Client {
                 Some(item) => Condition::Version(vec![item.version]),
                 None => Condition::Absent,
             };
-            let write = Write::Put { value, lifetime: RECEIPT_LIFETIME };
+            let write = Write::Put { value, lifetime: MARKER_LIFETIME };
             let write = KeyWrite { key: key.clone(), condition: Some(condition), write };
             match kv.write(&write.into(), deadline).await {
                 Err(Error::Declined { why: Decline::VersionMismatch { .. }, .. }) => {}

@@ -115,7 +115,7 @@ impl Entry {
             "ReJSON-RL" => vec![call(client, "JSON.GET KEY", key)],
             "stream" => {
                 let info: Vec<Value> = call(client, "XINFO STREAM KEY FULL COUNT 0", key);
-                // These count the receipts that have not expired. A dump has all of them.
+                // These count the IDMP entries that have not expired. A dump has all of them.
                 let lasts = |pair: &&[Value]| !matches!(&pair[0], Value::BulkString(name) if name.ends_with(b"-tracked"));
                 let info = info.chunks(2).filter(lasts).flatten().cloned();
                 info.chain([call(client, "DUMP KEY", key)]).collect()

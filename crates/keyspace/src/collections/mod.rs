@@ -28,7 +28,7 @@ pub use self::patch::Patch;
 pub use self::score::Score;
 pub use self::set::{Set, SetMutation};
 pub use self::sorted_set::{SortedSet, SortedSetMutation};
-use self::stream::{Consumer, Extension, GroupMutation, Receipt, ReceiptMutation};
+use self::stream::{Consumer, Extension, GroupMutation, IdmpEntry, IdmpMutation};
 pub use self::stream::{Stream, StreamMutation};
 use self::table::Table;
 pub use crate::element::Element;
@@ -267,7 +267,7 @@ impl Collection {
     }
 
     /// The number of elements. A stream also has a record for each consumer group, consumer,
-    /// pending entry and receipt.
+    /// pending entry and IDMP entry.
     pub fn records(&self) -> usize {
         if let Self::Stream(stream) = self { stream.records() } else { self.len() }
     }
@@ -384,7 +384,7 @@ impl Mutation {
         // Few estimates need the collection, so most save its lookup.
         let held = match self {
             Self::SortedSet(mutation) if mutation.removed_range() > 0 => find(),
-            Self::Stream(StreamMutation::Group(..) | StreamMutation::Receipts(_)) => find(),
+            Self::Stream(StreamMutation::Group(..) | StreamMutation::Idmp(_)) => find(),
             _ => None,
         };
 
@@ -409,11 +409,11 @@ impl Mutation {
                 .map_or(0, Consumer::pending_count),
             (Self::Stream(StreamMutation::Group(_, GroupMutation::Release(it))), _) => it.len(),
             (
-                Self::Stream(StreamMutation::Receipts(ReceiptMutation::Expire(count))),
+                Self::Stream(StreamMutation::Idmp(IdmpMutation::Expire(count))),
                 Some(Collection::Stream(stream)),
-            ) if *count < stream.receipts().count() => {
-                let expired = stream.receipts().iter().take(*count);
-                expired.map(Receipt::bytes).sum::<usize>() / BYTES_PER_MICROSECOND
+            ) if *count < stream.idmp().count() => {
+                let expired = stream.idmp().iter().take(*count);
+                expired.map(IdmpEntry::bytes).sum::<usize>() / BYTES_PER_MICROSECOND
             }
             _ => 0,
         };

@@ -13,8 +13,8 @@ use super::input::RdbInput;
 use super::packed::{Container, Listpack};
 use super::{RdbProblem, RdbResult, output};
 use crate::collections::stream::{
-    Activity, Delivery, EntryId, Fields, FieldsRef, GroupMutation, Idempotency, Metadata, Position,
-    Receipt, ReceiptMutation, Receipts, ReleasedEntry,
+    Activity, Delivery, EntryId, Fields, FieldsRef, GroupMutation, Idempotency, IdmpEntries,
+    IdmpEntry, IdmpMutation, Metadata, Position, ReleasedEntry,
 };
 use crate::collections::{Element, Stream, StreamMutation};
 use crate::encoding::number;
@@ -63,28 +63,28 @@ pub(super) fn read(input: &mut RdbInput<'_, impl Read>, kind: u8) -> RdbResult<S
         read_group(input, kind, &mut stream)?;
     }
     if kind >= PRODUCERS {
-        read_receipts(input, &mut stream)?;
+        read_idmp(input, &mut stream)?;
     }
     Ok(stream)
 }
 
-fn read_receipts(input: &mut RdbInput<'_, impl Read>, stream: &mut Stream) -> RdbResult<()> {
-    let mut apply = |mutation| stream.apply(&StreamMutation::Receipts(mutation));
+fn read_idmp(input: &mut RdbInput<'_, impl Read>, stream: &mut Stream) -> RdbResult<()> {
+    let mut apply = |mutation| stream.apply(&StreamMutation::Idmp(mutation));
     let duration_s = input.number()?;
     let max_size = input.number()?;
     for _ in 0..input.number()? {
         let producer = Element::from(&input.string()?[..]);
         for _ in 0..input.number()? {
-            input.charge(producer.len() + size_of::<Receipt>())?;
+            input.charge(producer.len() + size_of::<IdmpEntry>())?;
             let iid = Element::from(&input.string()?[..]);
-            let receipt = Receipt { id: id(input)?, producer: producer.clone(), iid };
-            apply(ReceiptMutation::Insert(receipt));
+            let entry = IdmpEntry { id: id(input)?, producer: producer.clone(), iid };
+            apply(IdmpMutation::Insert(entry));
         }
     }
     let added = input.number()?;
     let duplicates = input.number()?;
     let settings = Idempotency { duration_s, max_size, added, duplicates };
-    apply(ReceiptMutation::Configure(settings));
+    apply(IdmpMutation::Configure(settings));
     settings.is_valid().then_some(()).ok_or(INVALID)
 }
 
@@ -227,19 +227,19 @@ pub(super) fn write(stream: &Stream, out: &mut Vec<u8>) {
         }
     }
     if is_extended {
-        write_receipts(stream.receipts(), out);
+        write_idmp(stream.idmp(), out);
     }
 }
 
-fn write_receipts(receipts: &Receipts, out: &mut Vec<u8>) {
-    let Idempotency { duration_s, max_size, added, duplicates } = receipts.settings();
+fn write_idmp(idmp: &IdmpEntries, out: &mut Vec<u8>) {
+    let Idempotency { duration_s, max_size, added, duplicates } = idmp.settings();
     output::number(duration_s, out);
     output::number(max_size, out);
-    output::number(receipts.producers().len(), out);
-    for (producer, count) in receipts.producers() {
+    output::number(idmp.producers().len(), out);
+    for (producer, count) in idmp.producers() {
         output::string(producer, out);
         output::number(*count, out);
-        for Receipt { id, iid, .. } in receipts.of(producer) {
+        for IdmpEntry { id, iid, .. } in idmp.of(producer) {
             output::string(&iid, out);
             output::number(id.ms, out);
             output::number(id.sequence, out);

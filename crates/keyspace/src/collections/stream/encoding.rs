@@ -5,8 +5,8 @@ use imbl::OrdMap;
 use serde::{Deserialize, Serialize, Serializer};
 
 use super::{
-    Activity, ConsumerGroup, Delivery, EntryId, Fields, GroupMutation, Idempotency, Metadata,
-    Position, Receipt, ReceiptMutation, ReleasedEntry, Stream, StreamMutation,
+    Activity, ConsumerGroup, Delivery, EntryId, Fields, GroupMutation, Idempotency, IdmpEntry,
+    IdmpMutation, Metadata, Position, ReleasedEntry, Stream, StreamMutation,
 };
 use crate::collections::Element;
 use crate::collections::encoding::Borrowed;
@@ -45,7 +45,7 @@ pub(in crate::collections) struct Extension {
     pub(super) groups: Vec<GroupExtension>,
     pub(super) settings: Idempotency,
     #[serde(deserialize_with = "bounded::<_, _, ELEMENTS_MAX>")]
-    pub(super) receipts: Vec<Receipt>,
+    pub(super) idmp: Vec<IdmpEntry>,
 }
 
 #[derive(Default, Serialize, Deserialize)]
@@ -59,8 +59,8 @@ impl Extension {
         let groups = stream.groups.values();
         Self {
             groups: groups.map(|it| GroupExtension { released: it.released().collect() }).collect(),
-            settings: stream.receipts.settings(),
-            receipts: stream.receipts.iter().cloned().collect(),
+            settings: stream.idmp.settings(),
+            idmp: stream.idmp.iter().cloned().collect(),
         }
     }
 
@@ -68,15 +68,15 @@ impl Extension {
         if self.groups.len() != stream.groups.len() || !self.settings.is_valid() {
             return Err("a stream's groups or idempotency limits are invalid");
         }
-        let mut expected = stream.records() + self.receipts.len();
+        let mut expected = stream.records() + self.idmp.len();
         let names: Vec<_> = stream.groups.keys().cloned().collect();
         for (name, GroupExtension { released }) in names.into_iter().zip(self.groups) {
             expected += released.len();
             stream.apply(&StreamMutation::Group(name, GroupMutation::Release(released)));
         }
-        stream.apply(&StreamMutation::Receipts(ReceiptMutation::Configure(self.settings)));
-        for receipt in self.receipts {
-            stream.apply(&StreamMutation::Receipts(ReceiptMutation::Insert(receipt)));
+        stream.apply(&StreamMutation::Idmp(IdmpMutation::Configure(self.settings)));
+        for entry in self.idmp {
+            stream.apply(&StreamMutation::Idmp(IdmpMutation::Insert(entry)));
         }
         (stream.records() == expected)
             .then_some(stream)

@@ -14,7 +14,8 @@
 //! - `stream` is omitted if the entries imply it, that is, if no entry was ever removed.
 //! - Each `group` is followed by its consumers, and each `consumer` by its `pending` entries.
 //! - A group's `released` entries (`XNACK`) follow its consumers.
-//! - `idmp-limits`, `idmp-counts` and each `receipt` come last, if the stream uses `IDMP`.
+//! - `idmp-limits`, `idmp-counts` and each IDMP entry (labelled `receipt`) come last, if the stream
+//!   uses `IDMP`.
 //! - The names have a fixed order, and are those of `XINFO STREAM FULL`. Times are milliseconds
 //!   since the Unix epoch. An unknown `entries-read` or `active-time` is the empty string.
 //! - Groups and consumers are sorted by name, and pending entries by id. When parsing, only the
@@ -24,7 +25,7 @@ use std::str::FromStr;
 
 use super::encoding::{ConsumerRecord, Extension, GroupExtension, GroupRecord, StreamRecord};
 use super::{
-    Activity, Delivery, EntryId, Fields, Metadata, Position, Receipt, ReleasedEntry, Stream,
+    Activity, Delivery, EntryId, Fields, IdmpEntry, Metadata, Position, ReleasedEntry, Stream,
 };
 use crate::collections::Element;
 use crate::encoding::escaped;
@@ -41,7 +42,7 @@ const PENDING: PairLayout = ("pending", ["id", "delivery-time", "delivery-count"
 const RELEASED: PairLayout = ("released", ["id", "order", "delivery-count"]);
 const LIMITS: PairLayout<2> = ("idmp-limits", ["idmp-duration", "idmp-maxsize"]);
 const COUNTS: PairLayout<2> = ("idmp-counts", ["iids-added", "iids-duplicates"]);
-const RECEIPT: PairLayout = ("receipt", ["id", "pid", "iid"]);
+const IDMP_ENTRY: PairLayout = ("receipt", ["id", "pid", "iid"]);
 
 impl Stream {
     pub(in crate::collections) fn render_json(&self, json: &mut Vec<u8>) {
@@ -73,8 +74,8 @@ impl Stream {
                 trailer(json, RELEASED, [id.to_string(), order.to_string(), count.to_string()]);
             }
         }
-        if self.receipts.is_used() {
-            let settings = self.receipts.settings();
+        if self.idmp.is_used() {
+            let settings = self.idmp.settings();
             trailer(
                 json,
                 LIMITS,
@@ -82,8 +83,12 @@ impl Stream {
             );
             trailer(json, COUNTS, [settings.added, settings.duplicates].map(|it| it.to_string()));
         }
-        for Receipt { id, producer, iid } in self.receipts.iter() {
-            trailer(json, RECEIPT, [id.to_string(), to_text(producer).into(), to_text(iid).into()]);
+        for IdmpEntry { id, producer, iid } in self.idmp.iter() {
+            trailer(
+                json,
+                IDMP_ENTRY,
+                [id.to_string(), to_text(producer).into(), to_text(iid).into()],
+            );
         }
         json.pop_if(|last| *last == b',');
         json.push(b']');
@@ -169,9 +174,9 @@ fn parse_pair(
     } else if let Some([added, duplicates]) = values(label, items, COUNTS) {
         extension.settings.added = parse(added)?;
         extension.settings.duplicates = parse(duplicates)?;
-    } else if let Some([id, producer, iid]) = values(label, items, RECEIPT) {
-        let receipt = Receipt { id: parse(id)?, producer: element(producer), iid: element(iid) };
-        extension.receipts.push(receipt);
+    } else if let Some([id, producer, iid]) = values(label, items, IDMP_ENTRY) {
+        let entry = IdmpEntry { id: parse(id)?, producer: element(producer), iid: element(iid) };
+        extension.idmp.push(entry);
     } else {
         let items: Vec<_> = items.iter().map(|item| escaped::to_bytes(item)).collect();
         stream.entries.push((parse(label)?, Fields::new(&items)?));

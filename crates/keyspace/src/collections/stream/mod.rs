@@ -5,9 +5,9 @@
 mod encoding;
 mod entry;
 mod group;
+mod idmp;
 mod json;
 mod pending;
-mod receipts;
 mod summary;
 #[cfg(test)]
 mod tests;
@@ -24,8 +24,8 @@ pub(super) use self::encoding::Extension;
 use self::entry::entries_in;
 pub use self::entry::{EntryId, Fields, FieldsRef};
 pub use self::group::{Activity, Consumer, ConsumerGroup, GroupMutation, Position};
+pub use self::idmp::{Idempotency, IdmpEntries, IdmpEntry, IdmpMutation};
 pub use self::pending::{Delivery, PendingEntry, ReleasedEntry};
-pub use self::receipts::{Idempotency, Receipt, ReceiptMutation, Receipts};
 use self::summary::{ID_BYTES, NUMBER_BYTES, summary_of};
 use crate::collections::{ELEMENT_OVERHEAD_BYTES, Element, PageSpace};
 use crate::encoding::bounded::bounded;
@@ -39,7 +39,7 @@ const GROUP_BYTES: usize = 2560;
 
 /// Entries in the order of their ids, and consumer groups.
 ///
-/// Serialize it as a `Collection`: its own encoding lacks released entries and receipts.
+/// Serialize it as a `Collection`: its own encoding lacks released entries and IDMP entries.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 #[serde(try_from = "encoding::StreamRecord")]
 pub struct Stream {
@@ -52,7 +52,7 @@ pub struct Stream {
     #[serde(skip)]
     groups_summary: Summary,
     #[serde(skip)]
-    receipts: Arc<Receipts>,
+    idmp: Arc<IdmpEntries>,
 }
 
 /// What a stream remembers of its past entries.
@@ -83,8 +83,8 @@ pub enum StreamMutation {
     DestroyGroup(Element),
     /// Stores entries of a copy. Of the metadata, only the last id can rise.
     Insert(#[serde(deserialize_with = "bounded::<_, _, ELEMENTS_MAX>")] Vec<(EntryId, Fields)>),
-    /// Changes the receipts of idempotent producers.
-    Receipts(ReceiptMutation),
+    /// Changes the IDMP entries of idempotent producers.
+    Idmp(IdmpMutation),
 }
 
 impl Stream {
@@ -152,14 +152,14 @@ impl Stream {
         self.groups.iter()
     }
 
-    /// The receipts of idempotent producers.
-    pub fn receipts(&self) -> &Receipts {
-        &self.receipts
+    /// The IDMP entries of idempotent producers.
+    pub fn idmp(&self) -> &IdmpEntries {
+        &self.idmp
     }
 
     /// Whether the stream has state that older formats lack: of `XNACK`, `IDMP` or `XCFGSET`.
     pub(crate) fn is_extended(&self) -> bool {
-        self.receipts.is_used() || self.groups.values().any(|group| group.released_count() > 0)
+        self.idmp.is_used() || self.groups.values().any(|group| group.released_count() > 0)
     }
 
     /// The position of a group after it has read `next`, the first entry behind `position`.
@@ -209,22 +209,22 @@ impl Stream {
         // An id takes up to two more bytes in the encoding than in the tree.
         let ids = Summary { bytes: 2 * self.len(), ..Summary::default() };
         let entries = self.entries.summary() + ids;
-        summary_of(&[], numbers) + entries + self.groups_summary + self.receipts.summary()
+        summary_of(&[], numbers) + entries + self.groups_summary + self.idmp.summary()
     }
 
     pub(super) fn memory(&self) -> usize {
         let Summary { len, bytes, .. } = self.groups_summary;
         let groups = self.groups.len() * GROUP_BYTES + len * GROUP_RECORD_BYTES + bytes;
-        self.entries.memory() + groups + self.receipts.memory()
+        self.entries.memory() + groups + self.idmp.memory()
     }
 
     pub(super) fn entries(&self) -> &Tree {
         &self.entries
     }
 
-    /// The number of entries, groups, consumers, pending entries and receipts.
+    /// The number of entries, groups, consumers, pending entries and IDMP entries.
     pub(super) fn records(&self) -> usize {
-        self.len() + self.groups_summary.len + self.receipts.count()
+        self.len() + self.groups_summary.len + self.idmp.count()
     }
 
     /// The records that a page takes. It also has the metadata, and the group and consumer of each
@@ -250,11 +250,11 @@ impl Stream {
             slice.insert_group(name.clone(), group);
         }
         let skipped = from.saturating_sub(self.len() + self.groups_summary.len);
-        slice.receipts = Arc::new(self.receipts.slice(skipped, space));
+        slice.idmp = Arc::new(self.idmp.slice(skipped, space));
         slice
     }
 
-    /// The mutations that give `old` the groups, the receipts and the metadata of this stream.
+    /// The mutations that give `old` the groups, the IDMP entries and the metadata of this stream.
     pub(super) fn changes_since(&self, old: &Self) -> Vec<StreamMutation> {
         let mut mutations = Vec::new();
         for change in old.groups.diff(&self.groups) {
@@ -268,7 +268,7 @@ impl Stream {
             };
             mutations.extend(changes.into_iter().map(|it| StreamMutation::Group(name.clone(), it)));
         }
-        mutations.extend(self.receipts.changes_since(&old.receipts).map(StreamMutation::Receipts));
+        mutations.extend(self.idmp.changes_since(&old.idmp).map(StreamMutation::Idmp));
         mutations.push(StreamMutation::SetMetadata(self.metadata));
         mutations
     }
@@ -307,7 +307,7 @@ impl Stream {
                     self.groups_summary -= group.summary(name);
                 }
             }
-            StreamMutation::Receipts(mutation) => Arc::make_mut(&mut self.receipts).apply(mutation),
+            StreamMutation::Idmp(mutation) => Arc::make_mut(&mut self.idmp).apply(mutation),
             StreamMutation::Insert(entries) => {
                 for (id, fields) in entries.iter().filter(|(id, _)| *id > EntryId::MIN) {
                     self.insert(*id, fields);
@@ -342,7 +342,7 @@ impl StreamMutation {
                 Self::SetMetadata(_) => 2 * ID_BYTES + NUMBER_BYTES,
                 Self::Group(name, mutation) => name.len() + mutation.bytes(),
                 Self::DestroyGroup(name) => name.len(),
-                Self::Receipts(mutation) => mutation.bytes(),
+                Self::Idmp(mutation) => mutation.bytes(),
                 Self::Insert(entries) => {
                     entries.iter().map(|(_, fields)| ID_BYTES + NUMBER_BYTES + fields.len()).sum()
                 }

@@ -54,15 +54,15 @@ fn group_mutation() -> impl Strategy<Value = GroupMutation> {
     ]
 }
 
-fn receipt_mutation() -> impl Strategy<Value = ReceiptMutation> {
-    let receipt =
-        || (id(), name(), name()).prop_map(|(id, producer, iid)| Receipt { id, producer, iid });
+fn idmp_mutation() -> impl Strategy<Value = IdmpMutation> {
+    let entry =
+        || (id(), name(), name()).prop_map(|(id, producer, iid)| IdmpEntry { id, producer, iid });
     let settings = number().prop_map(|added| Idempotency { added, ..Idempotency::default() });
     prop_oneof![
-        4 => receipt().prop_map(ReceiptMutation::Insert),
-        1 => receipt().prop_map(ReceiptMutation::Remove),
-        1 => (0..3_usize).prop_map(ReceiptMutation::Expire),
-        1 => settings.prop_map(ReceiptMutation::Configure),
+        4 => entry().prop_map(IdmpMutation::Insert),
+        1 => entry().prop_map(IdmpMutation::Remove),
+        1 => (0..3_usize).prop_map(IdmpMutation::Expire),
+        1 => settings.prop_map(IdmpMutation::Configure),
     ]
 }
 
@@ -77,7 +77,7 @@ fn mutation() -> impl Strategy<Value = StreamMutation> {
             StreamMutation::SetMetadata(Metadata { last_id, max_deleted_id, entries_added })
         }),
         8 => (name(), group_mutation()).prop_map(|(name, it)| StreamMutation::Group(name, it)),
-        4 => receipt_mutation().prop_map(StreamMutation::Receipts),
+        4 => idmp_mutation().prop_map(StreamMutation::Idmp),
         1 => name().prop_map(StreamMutation::DestroyGroup),
     ]
 }

@@ -41,7 +41,7 @@ pub(super) fn xadd(db: &mut Keyspace<'_>, args: &mut Args<'_>) -> Result<Reply> 
     }
     let message = idmp.map(|option| option.message(args.rest()));
     // Redis replicates a new message with its id, and a duplicate with `*`. An import follows
-    // that decision, because the receipt may expire at another time here.
+    // that decision, because the IDMP entry may expire at another time here.
     if let (Some(message), NewId::Auto) = (&message, requested) {
         let original = message.entry(db, &key)?;
         if original.is_some() || db.context.is_importing {

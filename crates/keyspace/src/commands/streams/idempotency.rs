@@ -7,16 +7,16 @@ use xxhash_rust::xxh3::Xxh3Default;
 
 use super::common::{id, syntax, valued};
 use crate::Keyspace;
-use crate::collections::stream::{EntryId, Idempotency, Receipt, ReceiptMutation, Receipts};
+use crate::collections::stream::{EntryId, Idempotency, IdmpEntries, IdmpEntry, IdmpMutation};
 use crate::collections::{Element, Stream, StreamMutation};
 use crate::key::Key;
 use crate::redis::args::Args;
 use crate::redis::error::{CommandError, Result};
 use crate::redis::reply::Reply;
 
-/// A new receipt removes at most this many expired ones.
+/// A new IDMP entry removes at most this many expired ones.
 const EXPIRED_PER_WRITE_MAX: usize = 16;
-/// `XINFO STREAM` leaves at most this many expired receipts out of its counts.
+/// `XINFO STREAM` leaves at most this many expired IDMP entries out of its counts.
 const EXPIRED_PER_INFO_MAX: usize = 10_000;
 
 /// `IDMP producer iid`, or `IDMPAUTO producer`.
@@ -82,39 +82,39 @@ pub(super) struct MessageId {
 }
 
 impl MessageId {
-    /// The entry that this message has become, unless its receipt has expired.
+    /// The entry that this message has become, unless its IDMP entry has expired.
     pub(super) fn entry(&self, db: &Keyspace<'_>, key: &Key) -> Result<Option<EntryId>> {
         db.budget.step(self.producer.len() + self.iid.len())?;
-        let Some(receipts) = db.get(key)?.map(Stream::receipts) else { return Ok(None) };
-        Ok(receipts.get(&self.producer, &self.iid).filter(|id| !receipts.is_expired(*id, db.now())))
+        let Some(idmp) = db.get(key)?.map(Stream::idmp) else { return Ok(None) };
+        Ok(idmp.get(&self.producer, &self.iid).filter(|id| !idmp.is_expired(*id, db.now())))
     }
 
-    /// Adds the receipt. If the producer then has too many, its oldest one is removed.
+    /// Adds the IDMP entry. If the producer then has too many, its oldest one is removed.
     pub(super) fn record(self, db: &mut Keyspace<'_>, key: &Key, id: EntryId) -> Result<()> {
         let Self { producer, iid } = self;
-        let receipts = stream(db, key)?.receipts();
-        let mut settings = receipts.settings();
+        let idmp = stream(db, key)?.idmp();
+        let mut settings = idmp.settings();
         settings.added = settings.added.saturating_add(1);
-        let mut mutations = vec![ReceiptMutation::Configure(settings)];
+        let mut mutations = vec![IdmpMutation::Configure(settings)];
         let mut count = 0;
-        for receipt in expired(db, receipts).take(EXPIRED_PER_WRITE_MAX) {
-            db.budget.step(receipt.bytes())?;
+        for entry in expired(db, idmp).take(EXPIRED_PER_WRITE_MAX) {
+            db.budget.step(entry.bytes())?;
             count += 1;
         }
-        mutations.extend((count > 0).then_some(ReceiptMutation::Expire(count)));
-        let held = receipts.producers().get(&producer).copied().unwrap_or(0);
-        if held as u64 >= settings.max_size && receipts.get(&producer, &iid).is_none() {
-            mutations.extend(receipts.of(&producer).next().map(ReceiptMutation::Remove));
+        mutations.extend((count > 0).then_some(IdmpMutation::Expire(count)));
+        let held = idmp.producers().get(&producer).copied().unwrap_or(0);
+        if held as u64 >= settings.max_size && idmp.get(&producer, &iid).is_none() {
+            mutations.extend(idmp.of(&producer).next().map(IdmpMutation::Remove));
         }
-        mutations.push(ReceiptMutation::Insert(Receipt { id, producer, iid }));
+        mutations.push(IdmpMutation::Insert(IdmpEntry { id, producer, iid }));
         mutations.into_iter().try_for_each(|mutation| mutate(db, key, mutation))
     }
 }
 
 pub(super) fn count_duplicate(db: &mut Keyspace<'_>, key: &Key) -> Result<()> {
-    let mut settings = stream(db, key)?.receipts().settings();
+    let mut settings = stream(db, key)?.idmp().settings();
     settings.duplicates = settings.duplicates.saturating_add(1);
-    mutate(db, key, ReceiptMutation::Configure(settings))
+    mutate(db, key, IdmpMutation::Configure(settings))
 }
 
 /// `XIDMPRECORD key producer iid id`
@@ -137,10 +137,10 @@ pub(super) fn xidmprecord(db: &mut Keyspace<'_>, args: &mut Args<'_>) -> Result<
     }
 }
 
-/// `XCFGSET key [IDMP-DURATION seconds] [IDMP-MAXSIZE count]`. A change removes all receipts.
+/// `XCFGSET key [IDMP-DURATION seconds] [IDMP-MAXSIZE count]`. A change removes all IDMP entries.
 pub(super) fn xcfgset(db: &mut Keyspace<'_>, args: &mut Args<'_>) -> Result<Reply> {
     let key = args.key()?;
-    let old = stream(db, &key)?.receipts().settings();
+    let old = stream(db, &key)?.idmp().settings();
     if args.is_empty() {
         return Err(CommandError::error("At least one parameter must be specified"));
     }
@@ -169,41 +169,41 @@ pub(super) fn xcfgset(db: &mut Keyspace<'_>, args: &mut Args<'_>) -> Result<Repl
         ..old
     };
     if new != old {
-        mutate(db, &key, ReceiptMutation::Expire(usize::MAX))?;
-        mutate(db, &key, ReceiptMutation::Configure(new))?;
+        mutate(db, &key, IdmpMutation::Expire(usize::MAX))?;
+        mutate(db, &key, IdmpMutation::Configure(new))?;
     }
     Ok(Reply::OK)
 }
 
 /// The fields of `XINFO STREAM`.
-pub(super) fn info(db: &Keyspace<'_>, receipts: &Receipts) -> Result<[(&'static str, Reply); 6]> {
+pub(super) fn info(db: &Keyspace<'_>, idmp: &IdmpEntries) -> Result<[(&'static str, Reply); 6]> {
     let mut stale = BTreeMap::<&Element, usize>::new();
-    let mut producers = receipts.producers().len();
-    for Receipt { producer, .. } in expired(db, receipts).take(EXPIRED_PER_INFO_MAX) {
+    let mut producers = idmp.producers().len();
+    for IdmpEntry { producer, .. } in expired(db, idmp).take(EXPIRED_PER_INFO_MAX) {
         db.budget.step(producer.len())?;
         let count = stale.entry(producer).or_default();
         *count += 1;
-        producers -= usize::from(receipts.producers().get(producer) == Some(count));
+        producers -= usize::from(idmp.producers().get(producer) == Some(count));
     }
-    let settings = receipts.settings();
+    let settings = idmp.settings();
     Ok([
         ("idmp-duration", Reply::count(settings.duration_s)),
         ("idmp-maxsize", Reply::count(settings.max_size)),
         ("pids-tracked", Reply::count(producers)),
-        ("iids-tracked", Reply::count(receipts.count() - stale.values().sum::<usize>())),
+        ("iids-tracked", Reply::count(idmp.count() - stale.values().sum::<usize>())),
         ("iids-added", Reply::count(settings.added)),
         ("iids-duplicates", Reply::count(settings.duplicates)),
     ])
 }
 
-fn expired<'a>(db: &Keyspace<'_>, receipts: &'a Receipts) -> impl Iterator<Item = &'a Receipt> {
-    receipts.iter().take_while(|receipt| receipts.is_expired(receipt.id, db.now()))
+fn expired<'a>(db: &Keyspace<'_>, idmp: &'a IdmpEntries) -> impl Iterator<Item = &'a IdmpEntry> {
+    idmp.iter().take_while(|entry| idmp.is_expired(entry.id, db.now()))
 }
 
 fn stream<'a>(db: &'a Keyspace<'_>, key: &Key) -> Result<&'a Stream> {
     db.get(key)?.ok_or_else(CommandError::no_such_key)
 }
 
-fn mutate(db: &mut Keyspace<'_>, key: &Key, mutation: ReceiptMutation) -> Result<()> {
-    db.mutate(key, StreamMutation::Receipts(mutation), None).map(drop)
+fn mutate(db: &mut Keyspace<'_>, key: &Key, mutation: IdmpMutation) -> Result<()> {
+    db.mutate(key, StreamMutation::Idmp(mutation), None).map(drop)
 }

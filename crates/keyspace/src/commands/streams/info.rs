@@ -89,7 +89,7 @@ fn stream_info(db: &Keyspace<'_>, stream: &Stream, full_count: Option<usize>) ->
         ("entries-added", Reply::count(metadata.entries_added)),
         ("recorded-first-entry-id", id_reply(budget, stream.first_id())?),
     ];
-    fields.extend(idempotency::info(db, stream.receipts())?);
+    fields.extend(idempotency::info(db, stream.idmp())?);
     if let Some(count) = full_count {
         let groups = stream.groups().map(|group| full_group(budget, stream, group, count));
         fields.push(("entries", entries_reply(budget, stream.range(EntryId::ALL).take(count))?));

@@ -111,7 +111,7 @@ fn released_entries_are_claimed_first_and_then_the_longest_idle() {
 }
 
 #[test]
-fn receipts_expire_and_later_writes_remove_them() {
+fn idmp_entries_expire_and_later_writes_remove_them() {
     let mut db = TestDb::new();
     let first = db.run("XADD s IDMP p 1 * a b");
     db.run("XADD s IDMP q 1 * a b");
@@ -119,7 +119,7 @@ fn receipts_expire_and_later_writes_remove_them() {
     assert_eq!(db.run("XADD s IDMP p 1 * a b"), first);
     db.context.now_us += 1000;
     assert_ne!(db.run("XADD s IDMP p 1 * a b"), first);
-    assert_eq!(stream(&db).receipts().count(), 1);
+    assert_eq!(stream(&db).idmp().count(), 1);
 }
 
 #[test]
@@ -138,11 +138,11 @@ fn an_automatic_idempotent_id_is_that_of_redis() {
     let mut db = TestDb::new();
     db.run("XADD s IDMPAUTO p * g w f v");
     let expected = 0x845d_0993_5adc_e8c4_9c7b_2395_50de_2bcd_u128.to_be_bytes();
-    assert_eq!(stream(&db).receipts().iter().next().unwrap().iid[..], expected);
+    assert_eq!(stream(&db).idmp().iter().next().unwrap().iid[..], expected);
 }
 
 #[test]
-fn released_entries_and_receipts_survive_dumps_and_pages() {
+fn released_entries_and_idmp_entries_survive_dumps_and_pages() {
     let mut db = TestDb::new();
     db.run("XGROUP CREATE s g $ MKSTREAM");
     assert_eq!(rdb::dump(&db.items.values().next().unwrap().value)[0], 21, "the type of Redis 7.2");

@@ -1,7 +1,8 @@
-//! What a stream remembers to recognize a repeated `XADD IDMP`.
+//! Redis's idempotent producers. A stream keeps an *IDMP entry* for each recent message, to
+//! recognize a repeated `XADD IDMP`.
 //!
-//! A receipt expires by the time in the id of its entry, as in Redis. Commands ignore expired
-//! receipts, and each new receipt removes some of them.
+//! An IDMP entry expires by the time in the id of its stream entry, as in Redis. Commands ignore
+//! expired IDMP entries, and each new IDMP entry removes some of them.
 
 use std::mem;
 use std::ops::RangeInclusive;
@@ -16,31 +17,31 @@ use crate::collections::{Element, PageSpace};
 use crate::tree::{Record, Summary};
 use crate::{TimestampMs, free};
 
-/// About the memory of a receipt in all indexes, without its names, in bytes.
-const RECEIPT_BYTES: usize = 384;
+/// About the memory of an IDMP entry in all indexes, without its names, in bytes.
+const IDMP_ENTRY_BYTES: usize = 384;
 /// The same for the first nodes of the indexes.
 const INDEXES_BYTES: usize = 4096;
-/// More receipts are freed by another thread.
+/// More IDMP entries are freed by another thread.
 const FREED_INLINE_MAX: usize = 4096;
 
-/// The receipts of a stream.
+/// The IDMP entries of a stream.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
-pub struct Receipts {
+pub struct IdmpEntries {
     settings: Idempotency,
-    by_age: OrdSet<Receipt>,
+    by_age: OrdSet<IdmpEntry>,
     /// By producer and idempotent id.
     by_name: OrdMap<(Element, Element), EntryId>,
     /// The producer, the entry and the idempotent id.
     by_producer: OrdSet<(Element, EntryId, Element)>,
-    /// The number of receipts of each producer.
+    /// The number of IDMP entries of each producer.
     counts: OrdMap<Element, usize>,
     summary: Summary,
 }
 
-/// Records which entry a message of a producer has become.
+/// Records which stream entry a message of a producer has become.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
-pub struct Receipt {
-    /// The entry. The stream may no longer have it.
+pub struct IdmpEntry {
+    /// The stream entry. The stream may no longer have it.
     pub id: EntryId,
     /// The producer's name.
     pub producer: Element,
@@ -48,67 +49,67 @@ pub struct Receipt {
     pub iid: Element,
 }
 
-/// The limits and the counters of a stream's receipts.
+/// The limits and the counters of a stream's IDMP entries.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Idempotency {
-    /// How long a receipt is valid, in seconds.
+    /// How long an IDMP entry is valid, in seconds.
     pub duration_s: u64,
-    /// The most receipts of one producer.
+    /// The most IDMP entries of one producer.
     pub max_size: u64,
-    /// The number of receipts that were ever added.
+    /// The number of IDMP entries that were ever added.
     pub added: u64,
     /// The number of repeated messages.
     pub duplicates: u64,
 }
 
-/// A change of [`Receipts`].
+/// A change of [`IdmpEntries`].
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub enum ReceiptMutation {
+pub enum IdmpMutation {
     /// Replaces the limits and the counters.
     Configure(Idempotency),
-    /// Adds a receipt, or replaces that of the same message.
-    Insert(Receipt),
-    /// Removes a receipt.
-    Remove(Receipt),
-    /// Removes this many of the oldest receipts.
+    /// Adds an IDMP entry, or replaces that of the same message.
+    Insert(IdmpEntry),
+    /// Removes an IDMP entry.
+    Remove(IdmpEntry),
+    /// Removes this many of the oldest IDMP entries.
     Expire(usize),
 }
 
-impl Receipts {
+impl IdmpEntries {
     /// The limits and the counters.
     pub fn settings(&self) -> Idempotency {
         self.settings
     }
 
-    /// All receipts, oldest first.
-    pub fn iter(&self) -> impl Iterator<Item = &Receipt> {
+    /// All IDMP entries, oldest first.
+    pub fn iter(&self) -> impl Iterator<Item = &IdmpEntry> {
         self.by_age.iter()
     }
 
-    /// The number of receipts.
+    /// The number of IDMP entries.
     pub fn count(&self) -> usize {
         self.by_age.len()
     }
 
-    /// The producers, and their numbers of receipts.
+    /// The producers, and their numbers of IDMP entries.
     pub(crate) fn producers(&self) -> &OrdMap<Element, usize> {
         &self.counts
     }
 
-    /// The receipts of a producer, oldest first.
-    pub(crate) fn of(&self, producer: &Element) -> impl Iterator<Item = Receipt> {
+    /// The IDMP entries of a producer, oldest first.
+    pub(crate) fn of(&self, producer: &Element) -> impl Iterator<Item = IdmpEntry> {
         let first = (producer.clone(), EntryId::MIN, Element::from(&b""[..]));
         let count = self.counts.get(producer).copied().unwrap_or(0);
         let own = self.by_producer.range(first..).take(count).cloned();
-        own.map(|(producer, id, iid)| Receipt { id, producer, iid })
+        own.map(|(producer, id, iid)| IdmpEntry { id, producer, iid })
     }
 
-    /// The entry of a message, even if its receipt has expired.
+    /// The stream entry of a message, even if its IDMP entry has expired.
     pub(crate) fn get(&self, producer: &Element, iid: &Element) -> Option<EntryId> {
         self.by_name.get(&(producer.clone(), iid.clone())).copied()
     }
 
-    /// Whether a receipt for this entry has expired.
+    /// Whether an IDMP entry for this stream entry has expired.
     pub(crate) fn is_expired(&self, id: EntryId, now: TimestampMs) -> bool {
         now.saturating_sub(id.ms) / 1000 >= self.settings.duration_s
     }
@@ -128,60 +129,60 @@ impl Receipts {
 
     pub(super) fn memory(&self) -> usize {
         let Summary { len, bytes, .. } = self.summary;
-        size_of::<Self>() + len.min(1) * INDEXES_BYTES + len * RECEIPT_BYTES + bytes
+        size_of::<Self>() + len.min(1) * INDEXES_BYTES + len * IDMP_ENTRY_BYTES + bytes
     }
 
-    /// The settings, and the receipts that a page takes after `skipped` of them.
+    /// The settings, and the IDMP entries that a page takes after `skipped` of them.
     pub(super) fn slice(&self, skipped: usize, space: &mut PageSpace) -> Self {
         let mut slice = Self::default();
         slice.settings = self.settings;
-        for receipt in self.iter().skip(skipped).take_while(|it| space.takes(it.bytes())) {
-            slice.insert(receipt);
+        for entry in self.iter().skip(skipped).take_while(|it| space.takes(it.bytes())) {
+            slice.insert(entry);
         }
         slice
     }
 
-    /// The mutations that turn `old` into these receipts.
-    pub(super) fn changes_since(&self, old: &Self) -> impl Iterator<Item = ReceiptMutation> {
+    /// The mutations that turn `old` into these IDMP entries.
+    pub(super) fn changes_since(&self, old: &Self) -> impl Iterator<Item = IdmpMutation> {
         let changes = old.by_age.diff(&self.by_age).map(|change| match change {
-            DiffItem::Add(receipt) => ReceiptMutation::Insert(receipt.clone()),
-            DiffItem::Remove(receipt) => ReceiptMutation::Remove(receipt.clone()),
+            DiffItem::Add(entry) => IdmpMutation::Insert(entry.clone()),
+            DiffItem::Remove(entry) => IdmpMutation::Remove(entry.clone()),
         });
         let is_configured = self.settings != old.settings;
-        changes.chain(is_configured.then_some(ReceiptMutation::Configure(self.settings)))
+        changes.chain(is_configured.then_some(IdmpMutation::Configure(self.settings)))
     }
 
-    pub(super) fn apply(&mut self, mutation: &ReceiptMutation) {
+    pub(super) fn apply(&mut self, mutation: &IdmpMutation) {
         match mutation {
-            ReceiptMutation::Configure(settings) => self.settings = *settings,
-            ReceiptMutation::Insert(receipt) => self.insert(receipt),
-            ReceiptMutation::Remove(receipt) => self.remove(receipt),
-            ReceiptMutation::Expire(count) if *count >= self.count() => {
+            IdmpMutation::Configure(settings) => self.settings = *settings,
+            IdmpMutation::Insert(entry) => self.insert(entry),
+            IdmpMutation::Remove(entry) => self.remove(entry),
+            IdmpMutation::Expire(count) if *count >= self.count() => {
                 self.settings = mem::take(self).settings;
             }
-            ReceiptMutation::Expire(count) => {
-                for receipt in self.by_age.clone().iter().take(*count) {
-                    self.remove(receipt);
+            IdmpMutation::Expire(count) => {
+                for entry in self.by_age.clone().iter().take(*count) {
+                    self.remove(entry);
                 }
             }
         }
     }
 
-    fn insert(&mut self, receipt: &Receipt) {
-        let Receipt { id, producer, iid } = receipt.clone();
+    fn insert(&mut self, entry: &IdmpEntry) {
+        let IdmpEntry { id, producer, iid } = entry.clone();
         if let Some(id) = self.get(&producer, &iid) {
-            self.remove(&Receipt { id, ..receipt.clone() });
+            self.remove(&IdmpEntry { id, ..entry.clone() });
         }
-        self.summary += receipt.summary();
-        self.by_age.insert(receipt.clone());
+        self.summary += entry.summary();
+        self.by_age.insert(entry.clone());
         *self.counts.entry(producer.clone()).or_default() += 1;
         self.by_name.insert((producer.clone(), iid.clone()), id);
         self.by_producer.insert((producer, id, iid));
     }
 
-    fn remove(&mut self, receipt: &Receipt) {
-        let Some(Receipt { id, producer, iid }) = self.by_age.remove(receipt) else { return };
-        self.summary -= receipt.summary();
+    fn remove(&mut self, entry: &IdmpEntry) {
+        let Some(IdmpEntry { id, producer, iid }) = self.by_age.remove(entry) else { return };
+        self.summary -= entry.summary();
         match self.counts.get_mut(&producer) {
             Some(count @ 2..) => *count -= 1,
             _ => _ = self.counts.remove(&producer),
@@ -191,7 +192,7 @@ impl Receipts {
     }
 }
 
-impl Drop for Receipts {
+impl Drop for IdmpEntries {
     fn drop(&mut self) {
         if self.count() > FREED_INLINE_MAX {
             free::later((mem::take(&mut self.by_age), mem::take(&mut self.by_name)));
@@ -200,7 +201,7 @@ impl Drop for Receipts {
     }
 }
 
-impl Receipt {
+impl IdmpEntry {
     pub(crate) fn bytes(&self) -> usize {
         ID_BYTES + NUMBER_BYTES + self.producer.len() + self.iid.len()
     }
@@ -228,11 +229,11 @@ impl Default for Idempotency {
     }
 }
 
-impl ReceiptMutation {
+impl IdmpMutation {
     pub(super) fn bytes(&self) -> usize {
         match self {
             Self::Configure(_) => 4 * NUMBER_BYTES,
-            Self::Insert(receipt) | Self::Remove(receipt) => receipt.bytes(),
+            Self::Insert(entry) | Self::Remove(entry) => entry.bytes(),
             Self::Expire(_) => NUMBER_BYTES,
         }
     }
