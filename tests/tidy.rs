@@ -21,7 +21,7 @@ const LAYERS: &[&str] = &[
     "planted",
     "invariants",
     "tls",
-    "documents",
+    "metadata",
     "users",
     "protocol",
     "rpc",

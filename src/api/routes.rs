@@ -60,7 +60,7 @@ pub fn replica_router<S: ReplicaApi, R: sagedb_rpc::Service>(
         .add(&op::STATS, &api, status::status)
         .add(&op::METRICS, &kv, metrics::metrics)
         .add(&op::RPC, &Arc::new(rpc), upgrade::upgrade)
-        .document(&api.options.base)
+        .add_docs(&api.options.base)
         .finish()
 }
 
@@ -86,7 +86,7 @@ pub fn coordinator_router<C: CoordinatorApi>(coordinator: Arc<C>, options: Optio
         .add(&op::METRICS, &kv, metrics::metrics)
         .add(&op::SLOW_LOG, &kv, status::slow_log)
         .add(&op::TARGETS, &api, metrics::targets)
-        .document(&api.options.base)
+        .add_docs(&api.options.base)
         .finish()
 }
 
@@ -229,10 +229,10 @@ impl Routes {
     }
 
     /// Adds the description of all operations, including its own. They are served below `base`.
-    fn document(self, base: &str) -> Self {
+    fn add_docs(self, base: &str) -> Self {
         let own = [&op::OPENAPI, &op::DOCS];
-        let document = Arc::new(openapi::ApiDocs::new([&self.served[..], &own].concat(), base));
-        self.add(&op::OPENAPI, &document, openapi::json).add(&op::DOCS, &document, openapi::page)
+        let docs = Arc::new(openapi::ApiDocs::new([&self.served[..], &own].concat(), base));
+        self.add(&op::OPENAPI, &docs, openapi::json).add(&op::DOCS, &docs, openapi::page)
     }
 
     /// Answers unknown paths and methods in JSON, too.

@@ -6,7 +6,7 @@ use async_trait::async_trait;
 use bytes::Bytes;
 use keyspace::redis::error::CommandError;
 use keyspace::redis::reply::{Protocol, Reply};
-use sagedb_base::documents::Document;
+use sagedb_base::metadata::ClusterMetadata;
 use sagedb_types::deadline::Deadline;
 use sagedb_types::error::Error;
 use sagedb_types::key::Key;
@@ -18,7 +18,7 @@ use sagedb_users::{Denial, User};
 #[async_trait]
 pub trait Search: Send + Sync {
     /// The catalog, with every change that has succeeded.
-    async fn catalog(&self, deadline: Deadline) -> Result<Document, Error>;
+    async fn catalog(&self, deadline: Deadline) -> Result<ClusterMetadata, Error>;
 
     /// Adds the indexes and aliases of a catalog from a backup. Idempotent.
     async fn restore_catalog(&self, searcher: Searcher<'_>, text: &str) -> Result<(), SearchError>;

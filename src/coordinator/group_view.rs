@@ -8,7 +8,7 @@ use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::Duration;
 
 use parking_lot::Mutex;
-use sagedb_base::documents::DocumentKind;
+use sagedb_base::metadata::MetadataKind;
 use sagedb_base::small;
 use sagedb_protocol::peer::Identity;
 use sagedb_protocol::settings::Settings;
@@ -157,13 +157,13 @@ impl GroupView {
         self.state.lock().last_leader.clone()
     }
 
-    /// The newest version of a document that a member has reported.
-    pub(super) fn version(&self, kind: DocumentKind) -> u64 {
+    /// The newest version of cluster metadata that a member has reported.
+    pub(super) fn version(&self, kind: MetadataKind) -> u64 {
         let state = self.state.lock();
         match kind {
-            DocumentKind::Users => state.users_version,
-            DocumentKind::Settings => state.settings.document.version,
-            DocumentKind::Catalog => state.catalog_version,
+            MetadataKind::Users => state.users_version,
+            MetadataKind::Settings => state.settings.metadata.version,
+            MetadataKind::Catalog => state.catalog_version,
         }
     }
 
@@ -291,7 +291,7 @@ impl GroupView {
         // A report may be stale, so versions and the level never go back.
         state.users_version = state.users_version.max(report.users_version);
         state.catalog_version = state.catalog_version.max(report.catalog_version);
-        if report.settings.document.version >= state.settings.document.version {
+        if report.settings.metadata.version >= state.settings.metadata.version {
             state.settings.clone_from(&report.settings);
         }
         state.level = state.level.max(report.level);

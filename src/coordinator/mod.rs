@@ -52,8 +52,8 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use futures::future::BoxFuture;
-use sagedb_base::documents::{Document, DocumentKind};
 use sagedb_base::limits::ROUTE_MARGIN;
+use sagedb_base::metadata::{ClusterMetadata, MetadataKind};
 use sagedb_base::runtime;
 use sagedb_protocol::command::ClientWrite;
 use sagedb_protocol::kv::{Batched, Get, Read, WriteRequest, Written};
@@ -89,11 +89,11 @@ use crate::coordinator::connections::Connections;
 use crate::coordinator::discovery::RingDiscovery;
 use crate::coordinator::dispatch::{Dispatcher, RequestCounts};
 use crate::coordinator::operations::settings::ClusterSettings;
-use crate::coordinator::operations::{changing, cluster_status, documents, members, telemetry};
+use crate::coordinator::operations::{changing, cluster_status, members, metadata, telemetry};
 use crate::coordinator::requests::redis::Router;
 use crate::coordinator::requests::{backup, batch, scan, transact, watch, write_all};
 use crate::metrics::{Measured, MetricsReport};
-use crate::retry::call::ReadDocument;
+use crate::retry::call::ReadMetadata;
 use crate::telemetry::Telemetry;
 use crate::watch::{Channels, Hub, MessageFeed, MessageSink, Watch, Watcher};
 
@@ -439,16 +439,16 @@ impl UserStore for Coordinator {
         known: u64,
         consistency: Consistency,
         deadline: Deadline,
-    ) -> BoxFuture<'_, Result<Option<Document>, Error>> {
-        let call = ReadDocument { kind: DocumentKind::Users, known, consistency };
-        Box::pin(documents::read(&self.dispatcher, call, deadline))
+    ) -> BoxFuture<'_, Result<Option<ClusterMetadata>, Error>> {
+        let call = ReadMetadata { kind: MetadataKind::Users, known, consistency };
+        Box::pin(metadata::read(&self.dispatcher, call, deadline))
     }
 
     fn write_users(
         &self,
-        users: Document,
+        users: ClusterMetadata,
         deadline: Deadline,
-    ) -> BoxFuture<'_, Result<Option<Document>, Error>> {
+    ) -> BoxFuture<'_, Result<Option<ClusterMetadata>, Error>> {
         // A node of 0.3.0 could no longer read the users.
         if let Some(rule) = extension_rule(&users.text)
             && self.level() < EXTENSIONS_LEVEL
@@ -457,6 +457,6 @@ impl UserStore for Coordinator {
                 format!("the rule {rule} needs a newer protocol; run `sage cluster finalize`");
             return Box::pin(std::future::ready(Err(Error::BadRequest(reason))));
         }
-        Box::pin(documents::write(&self.dispatcher, DocumentKind::Users, users, deadline))
+        Box::pin(metadata::write(&self.dispatcher, MetadataKind::Users, users, deadline))
     }
 }

@@ -9,8 +9,8 @@ use std::sync::Arc;
 use async_trait::async_trait;
 use futures::future::BoxFuture;
 use parking_lot::Mutex;
-use sagedb_base::documents::{Document, DocumentKind};
 use sagedb_base::limits::ROUTE_MARGIN;
+use sagedb_base::metadata::{ClusterMetadata, MetadataKind};
 use sagedb_base::{logs, presence};
 use sagedb_protocol::command::ClientWrite;
 use sagedb_protocol::kv::{Batched, BatchedOp, Get, Read, WriteRequest, Written};
@@ -35,7 +35,7 @@ use crate::backend::{GroupBackup, Kv, ReplicaApi};
 use crate::forwarding::watches::Replicated;
 use crate::metrics::{Counter, Measured, MetricsReport};
 use crate::raft::Replica;
-use crate::retry::call::ReadDocument;
+use crate::retry::call::ReadMetadata;
 use crate::retry::call::{AnyCall, Attempt, Call, PendingCall};
 use crate::retry::{AttemptPlan, Candidates, Contact, ask_group, matching};
 use crate::watch::{Followed, Hub, Watch, Watcher};
@@ -298,16 +298,16 @@ impl UserStore for ForwardingReplica {
         known: u64,
         consistency: Consistency,
         deadline: Deadline,
-    ) -> BoxFuture<'_, Result<Option<Document>, Error>> {
-        let call = ReadDocument { kind: DocumentKind::Users, known, consistency };
+    ) -> BoxFuture<'_, Result<Option<ClusterMetadata>, Error>> {
+        let call = ReadMetadata { kind: MetadataKind::Users, known, consistency };
         Box::pin(async move { self.group.ask(&call, deadline).await })
     }
 
     fn write_users(
         &self,
-        _: Document,
+        _: ClusterMetadata,
         _: Deadline,
-    ) -> BoxFuture<'_, Result<Option<Document>, Error>> {
+    ) -> BoxFuture<'_, Result<Option<ClusterMetadata>, Error>> {
         Box::pin(async { Err(Error::BadRequest("only a coordinator changes users".into())) })
     }
 }

@@ -21,7 +21,7 @@ use std::fs::File;
 use std::io::{BufReader, BufWriter, Seek};
 
 use anyhow::{Context, bail};
-use sagedb_base::documents::Document;
+use sagedb_base::metadata::ClusterMetadata;
 use sagedb_base::small::SmallMap;
 use sagedb_protocol::backup::{BACKUP_FORMAT, BackupHeader};
 use sagedb_protocol::settings::Settings;
@@ -70,10 +70,10 @@ pub(crate) struct RecoveredCluster {
     /// The names of the ring's groups that had no history. They count as empty.
     pub(crate) missing: Vec<String>,
     topology: Option<Topology>,
-    users: Document,
-    settings: Document,
+    users: ClusterMetadata,
+    settings: ClusterMetadata,
     /// The definitions of all search indexes.
-    pub(crate) catalog: Document,
+    pub(crate) catalog: ClusterMetadata,
     states: Vec<ReplayedState>,
     resolution: Resolution,
 }
@@ -146,9 +146,9 @@ pub(crate) fn recover<H: GroupHistory>(
     let mut states = Vec::new();
     let mut memory = 0;
     let mut groups = Vec::new();
-    let mut users = Document::default();
-    let mut settings = Document::default();
-    let mut catalog = Document::default();
+    let mut users = ClusterMetadata::default();
+    let mut settings = ClusterMetadata::default();
+    let mut catalog = ClusterMetadata::default();
     for (group, history) in histories {
         let state = replay(history, cuts[group].next, options.progress)?;
         if state.group.is_some() && state.level < DEPENDENCIES_LEVEL && histories.len() > 1 {
@@ -219,7 +219,7 @@ impl RecoveredCluster {
         let describe = |state: State| state.group_state(state.span(span).count() as u64);
         let rules = self.topology.as_ref().and_then(|it| it.partitioner.rules());
         let is_whole = *span == Span::default();
-        let document = if is_whole { self.settings.clone() } else { Document::default() };
+        let metadata = if is_whole { self.settings.clone() } else { ClusterMetadata::default() };
         Ok(BackupHeader {
             format: BACKUP_FORMAT.to_owned(),
             cluster: self.topology.as_ref().map(|it| it.cluster),
@@ -233,7 +233,7 @@ impl RecoveredCluster {
                 .filter(|line| is_whole && !line.starts_with('#'))
                 .map(Into::into)
                 .collect(),
-            settings: Settings { document, ..Settings::default() }.stored(),
+            settings: Settings { metadata, ..Settings::default() }.stored(),
             catalog: String::new(),
         })
     }

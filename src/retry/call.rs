@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering::Relaxed};
 
 use parking_lot::Mutex;
-use sagedb_base::documents::{Document, DocumentKind};
+use sagedb_base::metadata::{ClusterMetadata, MetadataKind};
 use sagedb_protocol::blocking::{
     BlockingReply, BlockingRequest, Cancel, Park, Parked, Poll, Polled,
 };
@@ -436,16 +436,16 @@ impl Call for GroupSearch {
     }
 }
 
-/// Reads a document, if it is newer than a known version.
+/// Reads cluster metadata, if it is newer than a known version.
 #[derive(Clone, Copy)]
-pub(crate) struct ReadDocument {
-    pub(crate) kind: DocumentKind,
+pub(crate) struct ReadMetadata {
+    pub(crate) kind: MetadataKind,
     pub(crate) known: u64,
     pub(crate) consistency: Consistency,
 }
 
-impl Call for ReadDocument {
-    type Reply = Option<Document>;
+impl Call for ReadMetadata {
+    type Reply = Option<ClusterMetadata>;
 
     fn kind(&self) -> RequestKind {
         RequestKind::read(self.consistency)
@@ -455,14 +455,14 @@ impl Call for ReadDocument {
         let Self { kind, known, consistency } = *self;
         let timeout_ms = attempt.timeout_ms;
         match kind {
-            DocumentKind::Users => Request::Users { known, consistency, timeout_ms },
-            DocumentKind::Settings => Request::Settings { known, consistency, timeout_ms },
-            DocumentKind::Catalog => Request::Catalog { known, consistency, timeout_ms },
+            MetadataKind::Users => Request::Users { known, consistency, timeout_ms },
+            MetadataKind::Settings => Request::Settings { known, consistency, timeout_ms },
+            MetadataKind::Catalog => Request::Catalog { known, consistency, timeout_ms },
         }
     }
 
     fn reply(response: Response) -> Option<Result<Self::Reply, Error>> {
-        if let Response::Document(result) = response { Some(result) } else { None }
+        if let Response::Metadata(result) = response { Some(result) } else { None }
     }
 }
 

@@ -1,11 +1,11 @@
-//! The catalog: the definitions and aliases of all indexes. The groups store it as a
-//! [document](sagedb_base::documents), and a coordinator caches it.
+//! The catalog: the definitions and aliases of all indexes. The groups store it as
+//! [cluster metadata](sagedb_base::metadata), and a coordinator caches it.
 
 use std::sync::Arc;
 
 use keyspace::redis::error::CommandError;
 use parking_lot::Mutex;
-use sagedb_base::documents::Document;
+use sagedb_base::metadata::ClusterMetadata;
 use sagedb_search::Catalog;
 use sagedb_types::deadline::Deadline;
 use sagedb_types::kv::consistency::Consistency;
@@ -20,16 +20,16 @@ pub(super) struct ParsedCatalog {
     pub(super) version: u64,
     pub(super) catalog: Arc<Catalog>,
     /// What the groups store.
-    pub(super) document: Arc<Document>,
+    pub(super) metadata: Arc<ClusterMetadata>,
 }
 
 impl ParsedCatalog {
-    pub(super) fn parse(document: &Document) -> Result<Self, CommandError> {
-        let catalog = contain(|| Catalog::decode(&document.text))?;
+    pub(super) fn parse(metadata: &ClusterMetadata) -> Result<Self, CommandError> {
+        let catalog = contain(|| Catalog::decode(&metadata.text))?;
         Ok(Self {
-            version: document.version,
+            version: metadata.version,
             catalog: Arc::new(catalog),
-            document: Arc::new(document.clone()),
+            metadata: Arc::new(metadata.clone()),
         })
     }
 }
@@ -63,11 +63,11 @@ impl CatalogCache {
         }
     }
 
-    /// Updates the cache with a document that a group has stored, and returns it.
-    pub(super) fn learn(&self, document: &Document) -> Result<ParsedCatalog, CommandError> {
+    /// Updates the cache with a catalog that a group has stored, and returns it.
+    pub(super) fn learn(&self, metadata: &ClusterMetadata) -> Result<ParsedCatalog, CommandError> {
         let mut newest = self.newest.lock();
-        if document.version > newest.version {
-            *newest = ParsedCatalog::parse(document)?;
+        if metadata.version > newest.version {
+            *newest = ParsedCatalog::parse(metadata)?;
         }
         Ok(newest.clone())
     }

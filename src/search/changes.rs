@@ -10,8 +10,8 @@ use keyspace::redis::error::CommandError;
 use keyspace::redis::names;
 use keyspace::redis::reply::Reply;
 use parking_lot::Mutex;
-use sagedb_base::documents::Document;
 use sagedb_base::limits::VALUE_BYTES_MAX;
+use sagedb_base::metadata::ClusterMetadata;
 use sagedb_protocol::redis::{Invocation, RedisClient, Unit};
 use sagedb_protocol::search::{SearchReply, SearchTask};
 use sagedb_search::{Catalog, IndexId};
@@ -51,15 +51,15 @@ pub(super) async fn change_catalog(
         let mut next = Catalog::clone(&current.catalog);
         if !edit(&mut next)? {
             // This may be the retry of a change that has reached only some groups.
-            Box::pin(coordinator.complete_catalog(&current.document, deadline)).await?;
+            Box::pin(coordinator.complete_catalog(&current.metadata, deadline)).await?;
             return Ok(false);
         }
-        let document = Document { version: current.version + 1, text: next.encode().into() };
+        let metadata = ClusterMetadata { version: current.version + 1, text: next.encode().into() };
 
         Box::pin(coordinator.check_catalog_level(deadline)).await?;
         let grows = next.definitions().iter().any(|new| current.catalog.get(new.id()).is_none());
         if grows && admission == Admission::Checked {
-            let task = SearchTask::CheckMemory(document.clone());
+            let task = SearchTask::CheckMemory(metadata.clone());
             let all_keys = Span::default();
             for reply in coordinator.search_groups(&all_keys, task, consistency, deadline).await? {
                 if let SearchReply::Refused(reason) = reply {
@@ -68,9 +68,9 @@ pub(super) async fn change_catalog(
             }
         }
 
-        let written = Box::pin(coordinator.write_catalog(document.clone(), deadline)).await?;
+        let written = Box::pin(coordinator.write_catalog(metadata.clone(), deadline)).await?;
         let Some(concurrent) = written else {
-            cache.learn(&document)?;
+            cache.learn(&metadata)?;
             return Ok(true);
         };
         current = cache.learn(&concurrent)?;

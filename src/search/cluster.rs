@@ -16,10 +16,10 @@ use keyspace::redis::budget::Budget;
 use keyspace::redis::error::{Abort, CommandError};
 use keyspace::redis::reply::{Protocol, Reply};
 use parking_lot::Mutex;
-use sagedb_base::documents::Document;
 use sagedb_base::limits::{
     EXECUTION_TIME_MAX, INLINE_TIME_MAX, PIPELINE_UNITS_MAX, REQUEST_TIMEOUT_MAX, ROUTE_PAUSE_MAX,
 };
+use sagedb_base::metadata::ClusterMetadata;
 use sagedb_protocol::search::{IndexQuery, SearchReply, SearchTask};
 use sagedb_search::aggregate::{Cursors, Owner};
 use sagedb_search::{Catalog, Change, Definition, IndexId, Outcome, Request};
@@ -79,13 +79,13 @@ enum CursorId {
 /// What the groups have replied together.
 enum Gathered {
     Done(Vec<Bytes>),
-    NewerCatalog(Document),
+    NewerCatalog(ClusterMetadata),
     Loading,
 }
 
 #[async_trait]
 impl Search for ClusterSearch {
-    async fn catalog(&self, deadline: Deadline) -> Result<Document, Error> {
+    async fn catalog(&self, deadline: Deadline) -> Result<ClusterMetadata, Error> {
         let stored = self.coordinator.read_catalog(0, Consistency::Linearizable, deadline);
         Ok(Box::pin(stored).await?.unwrap_or_default())
     }
@@ -240,8 +240,8 @@ impl ClusterSearch {
                 Gathered::Done(results) => {
                     return Ok((definition.id(), merge(request, results).await?));
                 }
-                Gathered::NewerCatalog(document) => {
-                    current = self.cache.learn(&document)?;
+                Gathered::NewerCatalog(metadata) => {
+                    current = self.cache.learn(&metadata)?;
                     is_catalog_fresh = true;
                 }
                 Gathered::Loading => {
@@ -415,7 +415,7 @@ impl Gathered {
         for reply in replies {
             match reply {
                 SearchReply::Done { result, .. } => results.push(result),
-                SearchReply::NewerCatalog(document) => return Ok(Self::NewerCatalog(document)),
+                SearchReply::NewerCatalog(metadata) => return Ok(Self::NewerCatalog(metadata)),
                 SearchReply::Refused(text) => return Err(CommandError::Refused(text)),
                 SearchReply::TimedOut => return Err(Abort::Timeout.into()),
                 SearchReply::Loading => {}

@@ -17,8 +17,8 @@ use async_trait::async_trait;
 use bytes::Bytes;
 use keyspace::redis::budget::Budget;
 use keyspace::redis::error::{Abort, CommandError};
-use sagedb_base::documents::Document;
 use sagedb_base::limits::{EXECUTION_TIME_MAX, INLINE_TIME_MAX};
+use sagedb_base::metadata::ClusterMetadata;
 use sagedb_protocol::search::{GroupSearch, IndexQuery, SearchReply, SearchTask};
 use sagedb_rpc::within;
 use sagedb_search::{Definition, IndexId, IndexStats, Request};
@@ -208,7 +208,10 @@ impl ParsedQuery {
 }
 
 /// Checks that the indexes of a catalog fit, for all replicas that share this process.
-async fn check_memory(replica: &Replica, catalog: Document) -> Result<SearchReply, SearchError> {
+async fn check_memory(
+    replica: &Replica,
+    catalog: ClusterMetadata,
+) -> Result<SearchReply, SearchError> {
     let siblings = replica.siblings.running();
     let estimate = move || -> Result<usize, CommandError> {
         let next = ParsedCatalog::parse(&catalog)?.catalog;

@@ -7,7 +7,7 @@ use bytes::Bytes;
 use keyspace::redis::budget::Budget;
 use proptest::collection::vec;
 use proptest::prelude::*;
-use sagedb_base::documents::Document;
+use sagedb_base::metadata::ClusterMetadata;
 use sagedb_search::vectors::GraphPolicy;
 use sagedb_search::{Catalog, Change, Definition, Outcome, Request};
 use sagedb_types::item::{Expiry, Item};
@@ -120,7 +120,8 @@ fn toggle(state: &mut State, prefix: &str) {
     };
 
     catalog.apply(&Change::parse(&arguments(&command), 0).unwrap()).unwrap();
-    state.catalog = Document { version: state.catalog.version + 1, text: catalog.encode().into() };
+    state.catalog =
+        ClusterMetadata { version: state.catalog.version + 1, text: catalog.encode().into() };
 }
 
 fn find_red(state: &State, definition: &Arc<Definition>, bytes_max: usize) -> Vec<Key> {

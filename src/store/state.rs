@@ -10,8 +10,8 @@ use std::sync::Arc;
 
 use keyspace::effect::Predecessors;
 use keyspace::redis::names;
-use sagedb_base::documents::Document;
 use sagedb_base::limits::VNODES_DEFAULT;
+use sagedb_base::metadata::ClusterMetadata;
 use sagedb_base::planted::{self, Bug};
 use sagedb_protocol::backup::GroupState;
 use sagedb_protocol::command::BatchId;
@@ -73,11 +73,11 @@ pub struct State {
     /// The entries of other groups that the transactions and moves so far depend on.
     pub dependencies: Arc<Predecessors>,
     /// The users of the cluster.
-    pub users: Document,
+    pub users: ClusterMetadata,
     /// The stored settings of the cluster.
-    pub settings: Document,
+    pub settings: ClusterMetadata,
     /// The definitions of the cluster's search indexes.
-    pub catalog: Document,
+    pub catalog: ClusterMetadata,
     /// The results of writes that may be retried, for deduplication.
     pub dedup: Dedup,
     /// Open cross-shard transactions and their key locks.
@@ -105,7 +105,7 @@ impl State {
     }
 
     /// What a replica keeps of this state while it loads a newer one: the position and the
-    /// metadata, with the documents.
+    /// metadata of the group and of the cluster.
     pub(crate) fn unload(&self) -> Self {
         Self {
             unloaded: Some(Unloaded { hash: self.hash(), client_keys: self.client_keys() }),

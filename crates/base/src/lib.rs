@@ -1,11 +1,11 @@
 //! What every part of a SageDB server may use: its limits, logs, threads and TLS, and the hooks for
 //! tests. `docs/architecture.md` lists the layers.
 
-pub mod documents;
 pub mod invariants;
 pub mod knobs;
 pub mod limits;
 pub mod logs;
+pub mod metadata;
 pub mod panics;
 pub mod planted;
 pub mod presence;

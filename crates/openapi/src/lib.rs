@@ -3,8 +3,8 @@
 //! ```text
 //! operations   what each operation accepts and returns
 //! parameters   schemas and descriptions of query parameters and headers
-//! document     both, and the types of request and response bodies, as OpenAPI 3.1
-//! page         the document as a web page
+//! spec         both, and the types of request and response bodies, as OpenAPI 3.1
+//! page         the spec as a web page
 //! ```
 //!
 //! This crate is not optimized. Functions that every request calls are `#[inline]`, so they are
@@ -12,10 +12,10 @@
 
 #![recursion_limit = "256"]
 
-mod document;
 pub mod operations;
 mod page;
 mod parameters;
+mod spec;
 
 use crate::operations::ApiOperation;
 
@@ -23,7 +23,7 @@ use crate::operations::ApiOperation;
 pub struct Description {
     /// The `OpenAPI` document.
     pub json: String,
-    /// The document as a web page.
+    /// The spec as a web page.
     pub page: String,
     /// The `Content-Security-Policy` of the page.
     pub page_policy: String,
@@ -31,10 +31,6 @@ pub struct Description {
 
 /// Describes `served`, whose paths are below `base`.
 pub fn describe(served: &[&ApiOperation], base: &str) -> Description {
-    let document = document::document(served, base);
-    Description {
-        json: document.to_string(),
-        page: page::render(&document),
-        page_policy: page::policy(),
-    }
+    let spec = spec::spec(served, base);
+    Description { json: spec.to_string(), page: page::render(&spec), page_policy: page::policy() }
 }

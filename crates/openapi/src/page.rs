@@ -20,8 +20,8 @@ pub(super) fn policy() -> String {
     )
 }
 
-/// The page that shows `document`.
-pub(super) fn render(document: &Json) -> String {
+/// The page that shows `spec`.
+pub(super) fn render(spec: &Json) -> String {
     let html = html! {
         (DOCTYPE)
         html lang="en" {
@@ -32,12 +32,12 @@ pub(super) fn render(document: &Json) -> String {
                 style { (PreEscaped(STYLE)) }
             }
             body {
-                h1 { "SageDB API " small { (prose(&document["info"]["version"])) } }
-                p { (prose(&document["info"]["description"])) }
+                h1 { "SageDB API " small { (prose(&spec["info"]["version"])) } }
+                p { (prose(&spec["info"]["description"])) }
                 p { "For programs: " a href="openapi.json" { "openapi.json" } }
-                @for tag in items(&document["tags"]) {
+                @for tag in items(&spec["tags"]) {
                     h2 { (prose(&tag["name"])) }
-                    @for (path, methods) in fields(&document["paths"]) {
+                    @for (path, methods) in fields(&spec["paths"]) {
                         @for (method, described) in fields(methods) {
                             @if described["tags"][0] == tag["name"] {
                                 (operation(method, path, described))
@@ -46,7 +46,7 @@ pub(super) fn render(document: &Json) -> String {
                     }
                 }
                 h2 { "bodies" }
-                @for (name, schema) in fields(&document["components"]["schemas"]) {
+                @for (name, schema) in fields(&spec["components"]["schemas"]) {
                     details id=(name) { summary { code { (name) } } (properties(schema)) }
                 }
                 script { (PreEscaped(SCRIPT)) }

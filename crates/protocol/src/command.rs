@@ -11,9 +11,9 @@ use std::sync::Arc;
 use keyspace::Effect;
 use keyspace::effect::{LogPosition, Predecessors};
 use keyspace::encoding::bounded::bounded;
-use sagedb_base::documents::Document;
 use sagedb_base::knobs;
 use sagedb_base::limits::{BATCH_COMMANDS_MAX, EFFECTS_MAX, SESSION_SLOTS_MAX};
+use sagedb_base::metadata::ClusterMetadata;
 use sagedb_types::clock::TimestampMs;
 use sagedb_types::error::Decline;
 use sagedb_types::ids::{ClusterId, GroupId, Index, SessionId};
@@ -138,22 +138,22 @@ pub enum Action {
     /// Both of the above, as one proposal.
     EndTxnAfter(TxnStep, Predecessors),
     /// Replaces the users, if this is the home group and has the previous version.
-    ChangeUsers(Document),
+    ChangeUsers(ClusterMetadata),
     /// Takes users that the home group has accepted, if they are newer.
-    CopyUsers(Document),
+    CopyUsers(ClusterMetadata),
     /// As [`Self::ChangeUsers`], for the settings.
-    ChangeSettings(Document),
+    ChangeSettings(ClusterMetadata),
     /// As [`Self::CopyUsers`], for the settings.
-    CopySettings(Document),
+    CopySettings(ClusterMetadata),
     /// Frees the results of writes for which their coordinator no longer waits. No attempt of these
     /// writes can take effect afterwards. Since version 4.
     Acknowledge(
         #[serde(deserialize_with = "bounded::<_, _, ACKNOWLEDGED_MAX>")] Vec<SessionWriteId>,
     ),
     /// As [`Self::ChangeUsers`], for the catalog of search indexes. Since version 4.
-    ChangeCatalog(Document),
+    ChangeCatalog(ClusterMetadata),
     /// As [`Self::CopyUsers`], for that catalog. Since version 4.
-    CopyCatalog(Document),
+    CopyCatalog(ClusterMetadata),
     /// For `Bug::NextVersion`: another action, as a later version might encode it.
     #[cfg(feature = "planted-bugs")]
     Next(#[serde(deserialize_with = "sagedb_base::program::next")] Box<Action>),

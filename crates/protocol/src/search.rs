@@ -4,7 +4,7 @@
 //! messages know neither the query language nor the format of a result.
 
 use bytes::Bytes;
-use sagedb_base::documents::Document;
+use sagedb_base::metadata::ClusterMetadata;
 use sagedb_types::ids::Index;
 use sagedb_types::kv::consistency::Consistency;
 use serde::{Deserialize, Serialize};
@@ -28,7 +28,7 @@ pub enum SearchTask {
     /// Reads an index.
     Query(IndexQuery),
     /// Checks that the indexes of this catalog would fit into memory. The result is empty.
-    CheckMemory(Document),
+    CheckMemory(ClusterMetadata),
 }
 
 /// A command that reads an index, such as `FT.SEARCH`.
@@ -58,7 +58,7 @@ pub enum SearchReply {
         result: Bytes,
     },
     /// The coordinator must look up the index again, in this catalog.
-    NewerCatalog(Document),
+    NewerCatalog(ClusterMetadata),
     /// Too many keys are not indexed yet.
     Loading,
     /// The error reply for the client.

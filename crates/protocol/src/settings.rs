@@ -1,17 +1,16 @@
 //! Cluster settings: a few named values that are the same for all nodes.
 //!
-//! The stored values are one [document](sagedb_base::documents). A setting that is not stored has
-//! the value of its flag, or else its default. Stored names that this version doesn't know are
-//! kept.
-//! `docs/decisions/settings.md` has the reasons.
+//! The stored values are [cluster metadata](sagedb_base::metadata). A setting that is not stored
+//! has the value of its flag, or else its default. Stored names that this version doesn't know are
+//! kept. `docs/decisions/settings.md` has the reasons.
 //!
 //! **To add a setting**, add a row to `TABLE`.
 
 use std::collections::BTreeMap;
 
 use keyspace::redis::glob::{self, Pattern, Steps};
-use sagedb_base::documents::Document;
 use sagedb_base::limits::GROUP_NAME_BYTES_MAX;
+use sagedb_base::metadata::ClusterMetadata;
 use sagedb_types::error::Error;
 use sagedb_types::http::settings::{SettingBody, SettingChanges, SettingsBody};
 use sagedb_types::kv::eviction::MemoryPolicy;
@@ -53,8 +52,9 @@ pub type SettingValues = BTreeMap<String, String>;
 /// The settings, as one process knows them.
 #[derive(Clone, Default, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Settings {
-    /// The stored values.
-    pub document: Document,
+    /// The stored values. A replica's identity has them as JSON, so the name on the wire is fixed.
+    #[serde(rename = "document")]
+    pub metadata: ClusterMetadata,
     /// The values of the flags that were given.
     pub flags: SettingValues,
 }
@@ -62,7 +62,7 @@ pub struct Settings {
 impl Settings {
     /// The stored values, including those of later versions.
     pub fn stored(&self) -> SettingValues {
-        serde_json::from_str(&self.document.text).unwrap_or_default()
+        serde_json::from_str(&self.metadata.text).unwrap_or_default()
     }
 
     /// The value of a setting, if it is stored or given by a flag.
@@ -109,11 +109,11 @@ impl Settings {
         SettingsBody { settings: all.map(describe).collect() }
     }
 
-    /// The next version of the document.
+    /// The next version of the stored values.
     ///
     /// # Errors
     /// [`Error::BadRequest`] if a name or a value is invalid.
-    pub fn changed(&self, changes: &SettingChanges) -> Result<Document, Error> {
+    pub fn changed(&self, changes: &SettingChanges) -> Result<ClusterMetadata, Error> {
         let mut stored = self.stored();
         for (name, value) in &changes.changes {
             let invalid = |reason| Error::BadRequest(format!("{name:.64}: {reason}"));
@@ -124,7 +124,7 @@ impl Settings {
             }
         }
         let text = serde_json::json!(stored).to_string().into();
-        Ok(Document { version: self.document.version.saturating_add(1), text })
+        Ok(ClusterMetadata { version: self.metadata.version.saturating_add(1), text })
     }
 }
 
@@ -213,7 +213,10 @@ mod tests {
     use super::*;
 
     fn stored(text: &str) -> Settings {
-        Settings { document: Document { version: 1, text: text.into() }, ..Settings::default() }
+        Settings {
+            metadata: ClusterMetadata { version: 1, text: text.into() },
+            ..Settings::default()
+        }
     }
 
     #[test]
@@ -234,7 +237,7 @@ mod tests {
         ] {
             let changes = [(name.to_owned(), value.map(str::to_owned))].into();
             let result = settings.changed(&SettingChanges { changes }).ok();
-            assert_eq!(result.as_ref().map(|document| &*document.text), expected, "{name}");
+            assert_eq!(result.as_ref().map(|metadata| &*metadata.text), expected, "{name}");
         }
         assert!(settings.body().settings["later"].stored);
     }

@@ -1,8 +1,8 @@
 //! Users, with the ACL rules of Redis.
 //!
-//! All users are one [document](sagedb_base::documents), an ACL file. Each process polls one group,
-//! and authenticates from its own copy. Until it has read the users once, it serves no keys: it
-//! can't know whether clients need a password. `docs/decisions/users.md` has the reasons.
+//! All users are one ACL file in the [cluster metadata](sagedb_base::metadata). Each process polls
+//! one group, and authenticates from its own copy. Until it has read the users once, it serves no
+//! keys: it can't know whether clients need a password. `docs/decisions/users.md` has the reasons.
 
 mod account;
 pub mod channels;
@@ -22,8 +22,8 @@ use std::time::Duration;
 
 use futures::future::BoxFuture;
 use parking_lot::Mutex;
-use sagedb_base::documents::Document;
 use sagedb_base::limits::REQUEST_TIMEOUT_DEFAULT;
+use sagedb_base::metadata::ClusterMetadata;
 use sagedb_types::deadline::Deadline;
 use sagedb_types::error::Error;
 use sagedb_types::kv::consistency::Consistency;
@@ -53,14 +53,14 @@ pub trait UserStore: Send + Sync {
         known: u64,
         consistency: Consistency,
         deadline: Deadline,
-    ) -> BoxFuture<'_, Result<Option<Document>, Error>>;
+    ) -> BoxFuture<'_, Result<Option<ClusterMetadata>, Error>>;
 
     /// Stores the next version. If another change came first, returns the current users instead.
     fn write_users(
         &self,
-        users: Document,
+        users: ClusterMetadata,
         deadline: Deadline,
-    ) -> BoxFuture<'_, Result<Option<Document>, Error>>;
+    ) -> BoxFuture<'_, Result<Option<ClusterMetadata>, Error>>;
 }
 
 /// A server's copy of the users.
@@ -201,7 +201,7 @@ impl Users {
     }
 
     /// Switches to these users if they are newer.
-    pub fn adopt(&self, stored: &Document) -> Result<(), Error> {
+    pub fn adopt(&self, stored: &ClusterMetadata) -> Result<(), Error> {
         if stored.version <= self.version() {
             return Ok(());
         }
@@ -265,7 +265,7 @@ impl Users {
             let version = self.version().saturating_add(1);
             let mut table = UserTable::clone(&self.table());
             let output = edit(&mut table).map_err(Error::BadRequest)?;
-            let stored = Document { version, text: table.stored_text().into() };
+            let stored = ClusterMetadata { version, text: table.stored_text().into() };
             if stored.text.len() > TABLE_BYTES_MAX {
                 let reason = format!("all users together can have at most {TABLE_BYTES_MAX} bytes");
                 return Err(Error::BadRequest(reason));

@@ -108,7 +108,7 @@ proptest! {
 fn a_seed_does_not_bring_back_a_deleted_administrator() {
     let users = Users::new(UserTable::parse("user ann on >pass +@all").ok());
     let text = "user default on nopass\nuser bob on >pass +@all".into();
-    users.adopt(&Document { version: 2, text }).expect("valid users");
+    users.adopt(&ClusterMetadata { version: 2, text }).expect("valid users");
     assert!(users.table().get("ann").is_none());
     assert!(users.table().anonymous().is_none());
 }

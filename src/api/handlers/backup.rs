@@ -13,11 +13,11 @@ use axum::response::Response;
 use futures::StreamExt;
 use futures::stream::try_unfold;
 use keyspace::collections::PageBounds;
-use sagedb_base::documents::Document;
 use sagedb_base::limits::{
     PAGE_BYTES_MAX, RESTORE_TIMEOUT_DEFAULT, RESTORED_VERSION_MAX, ROUTE_PAUSE_MAX, STALL_TIMEOUT,
     TXN_BODY_BYTES_MAX, TXN_OPS_MAX,
 };
+use sagedb_base::metadata::ClusterMetadata;
 use sagedb_migrate::backup::catalog_within;
 use sagedb_protocol::backup::{
     BACKUP_FORMAT, BackupFooter, BackupHeader, CatalogLine, GroupState, parse_line, parse_position,
@@ -117,7 +117,7 @@ async fn start(
     search: Option<&Arc<dyn Search>>,
     span: &Span,
     deadline: Deadline,
-) -> Result<(Vec<GroupBackup>, Document), Error> {
+) -> Result<(Vec<GroupBackup>, ClusterMetadata), Error> {
     for _ in 1..START_ATTEMPTS_MAX {
         let attempt = async {
             let catalog = read_catalog(search, deadline).await?;
@@ -145,10 +145,10 @@ async fn start(
 async fn read_catalog(
     search: Option<&Arc<dyn Search>>,
     deadline: Deadline,
-) -> Result<Document, Error> {
+) -> Result<ClusterMetadata, Error> {
     match search {
         Some(search) => search.catalog(deadline).await,
-        None => Ok(Document::default()),
+        None => Ok(ClusterMetadata::default()),
     }
 }
 

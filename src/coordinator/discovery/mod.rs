@@ -6,7 +6,7 @@
 //! | [`Claimer`] | finds or claims the ring |
 //! | [`Rebalancing`] | moves keys to the groups that should own them |
 //! | [`OldTxnsTasks`] | ends transactions whose coordinator may have died |
-//! | [`DocumentRepair`] | copies the users and the settings to groups that have missed a change |
+//! | [`MetadataRepair`] | copies the users and the settings to groups that have missed a change |
 //! | [`GroupView`] of each group | routes requests to the leader |
 //! | [`Outages`], [`UnusedGroups`] | log what an operator should know |
 //!
@@ -31,8 +31,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use rustc_hash::FxHashMap;
-use sagedb_base::documents::DocumentKind;
 use sagedb_base::limits::ASK_TIMEOUT;
+use sagedb_base::metadata::MetadataKind;
 use sagedb_base::runtime::join_all;
 use sagedb_protocol::peer::Identity;
 use sagedb_rpc::RpcTarget;
@@ -50,7 +50,7 @@ use crate::coordinator::discovery::rebalancing::Rebalancing;
 use crate::coordinator::discovery::unused_groups::UnusedGroups;
 use crate::coordinator::dispatch::Dispatcher;
 use crate::coordinator::group_view::GroupView;
-use crate::coordinator::operations::documents::DocumentRepair;
+use crate::coordinator::operations::metadata::MetadataRepair;
 use crate::coordinator::reports::{Announced, Reports};
 use crate::coordinator::ring_snapshot::RingSnapshot;
 
@@ -75,9 +75,9 @@ pub(crate) struct RingDiscovery {
     outages: Outages,
     unused: UnusedGroups,
     old_txns: OldTxnsTasks,
-    users: DocumentRepair,
-    settings: DocumentRepair,
-    catalog: DocumentRepair,
+    users: MetadataRepair,
+    settings: MetadataRepair,
+    catalog: MetadataRepair,
 }
 
 impl RingDiscovery {
@@ -96,9 +96,9 @@ impl RingDiscovery {
             outages: Outages::default(),
             unused: UnusedGroups::new(joining),
             old_txns: OldTxnsTasks::default(),
-            users: DocumentRepair::new(DocumentKind::Users),
-            settings: DocumentRepair::new(DocumentKind::Settings),
-            catalog: DocumentRepair::new(DocumentKind::Catalog),
+            users: MetadataRepair::new(MetadataKind::Users),
+            settings: MetadataRepair::new(MetadataKind::Settings),
+            catalog: MetadataRepair::new(MetadataKind::Catalog),
             dispatcher,
         }
     }

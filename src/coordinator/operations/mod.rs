@@ -2,8 +2,8 @@
 
 pub(crate) mod changing;
 pub(crate) mod cluster_status;
-pub(crate) mod documents;
 pub(crate) mod members;
+pub(crate) mod metadata;
 mod problems;
 pub(crate) mod settings;
 pub(crate) mod telemetry;

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use parking_lot::Mutex;
-use sagedb_base::documents::{Document, DocumentKind};
+use sagedb_base::metadata::{ClusterMetadata, MetadataKind};
 use sagedb_base::runtime::join_all;
 use sagedb_protocol::settings::{MAXMEMORY_POLICY, SETTINGS_LEVEL, Settings};
 use sagedb_types::deadline::Deadline;
@@ -13,16 +13,16 @@ use sagedb_types::kv::consistency::Consistency;
 
 use crate::coordinator::dispatch::Dispatcher;
 use crate::coordinator::group_view::GroupView;
-use crate::coordinator::operations::documents;
-use crate::retry::call::ReadDocument;
+use crate::coordinator::operations::metadata;
+use crate::retry::call::ReadMetadata;
 
-const KIND: DocumentKind = DocumentKind::Settings;
+const KIND: MetadataKind = MetadataKind::Settings;
 
 /// The settings at a coordinator.
 pub(in crate::coordinator) struct ClusterSettings {
     dispatcher: Arc<Dispatcher>,
     /// The newest version that this coordinator has read or written. Reports may be older.
-    newest: Mutex<Document>,
+    newest: Mutex<ClusterMetadata>,
 }
 
 impl ClusterSettings {
@@ -35,25 +35,25 @@ impl ClusterSettings {
         let Ok(ring) = self.dispatcher.ring.active() else { return Settings::default() };
         let Some(home) = ring.group(ring.topology.home) else { return Settings::default() };
         if let Some(group) = ring.groups.iter().max_by_key(|group| group.version(KIND)) {
-            self.learn(group.settings().document);
+            self.learn(group.settings().metadata);
         }
         if let Some(replica) = self.dispatcher.connections.replica(home.id) {
-            self.learn(replica.settings().document);
+            self.learn(replica.settings().metadata);
         }
 
         let mut flags = home.settings().flags;
         // Replicas of 0.2.0 report this flag only here.
         flags.insert(MAXMEMORY_POLICY.into(), home.memory().policy.name().into());
-        Settings { document: self.newest.lock().clone(), flags }
+        Settings { metadata: self.newest.lock().clone(), flags }
     }
 
     /// The settings, including every change that has succeeded.
     pub(in crate::coordinator) async fn read(&self, deadline: Deadline) -> Result<Settings, Error> {
         if self.group_below(SETTINGS_LEVEL, deadline).await?.is_none() {
             let call =
-                ReadDocument { kind: KIND, known: 0, consistency: Consistency::Linearizable };
-            let document = documents::read(&self.dispatcher, call, deadline).await?;
-            self.learn(document.unwrap_or_default());
+                ReadMetadata { kind: KIND, known: 0, consistency: Consistency::Linearizable };
+            let metadata = metadata::read(&self.dispatcher, call, deadline).await?;
+            self.learn(metadata.unwrap_or_default());
         }
         Ok(self.known())
     }
@@ -76,7 +76,7 @@ impl ClusterSettings {
             // A compare-and-set: if the known version is old, the write returns the current one,
             // and the changes are applied to that.
             let next = self.known().changed(changes)?;
-            let current = documents::write(&self.dispatcher, KIND, next.clone(), deadline).await?;
+            let current = metadata::write(&self.dispatcher, KIND, next.clone(), deadline).await?;
             let Some(current) = current else {
                 self.learn(next);
                 return Ok(self.known());
@@ -86,10 +86,10 @@ impl ClusterSettings {
         Err(Error::unavailable("other changes of the settings came first"))
     }
 
-    fn learn(&self, document: Document) {
+    fn learn(&self, metadata: ClusterMetadata) {
         let mut newest = self.newest.lock();
-        if document.version > newest.version {
-            *newest = document;
+        if metadata.version > newest.version {
+            *newest = metadata;
         }
     }
 

@@ -4,8 +4,8 @@
 use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
 
 use futures::future::try_join_all;
-use sagedb_base::documents::{Document, DocumentKind};
 use sagedb_base::limits::{ROUTE_MARGIN, ROUTE_PAUSE_MAX};
+use sagedb_base::metadata::{ClusterMetadata, MetadataKind};
 use sagedb_protocol::search::{GroupSearch, SearchReply, SearchTask};
 use sagedb_protocol::versions::EXTENSIONS_LEVEL;
 use sagedb_types::deadline::Deadline;
@@ -15,13 +15,13 @@ use sagedb_types::kv::scan::Span;
 
 use crate::coordinator::Coordinator;
 use crate::coordinator::group_view::GroupView;
-use crate::coordinator::operations::documents;
-use crate::retry::call::ReadDocument;
+use crate::coordinator::operations::metadata;
+use crate::retry::call::ReadMetadata;
 
 /// The most bytes in the results of all groups together.
 const RESULTS_BYTES_MAX: usize = 256 * 1024 * 1024;
 
-const KIND: DocumentKind = DocumentKind::Catalog;
+const KIND: MetadataKind = MetadataKind::Catalog;
 
 impl Coordinator {
     /// Sends a task to each group that may have keys of a span. If all replies are
@@ -87,7 +87,7 @@ impl Coordinator {
         known: u64,
         consistency: Consistency,
         deadline: Deadline,
-    ) -> Result<Option<Document>, Error> {
+    ) -> Result<Option<ClusterMetadata>, Error> {
         let deadline = deadline.earlier_by(ROUTE_MARGIN);
 
         // During an upgrade, there is no catalog yet, and old replicas can't decode the request.
@@ -97,8 +97,8 @@ impl Coordinator {
             return Ok(None);
         }
 
-        let call = ReadDocument { kind: KIND, known, consistency };
-        documents::read(&self.dispatcher, call, deadline).await
+        let call = ReadMetadata { kind: KIND, known, consistency };
+        metadata::read(&self.dispatcher, call, deadline).await
     }
 
     /// Fails unless all groups can store a catalog.
@@ -116,7 +116,7 @@ impl Coordinator {
     /// Copies a stored version of the catalog to the groups that may lack it.
     pub(crate) async fn complete_catalog(
         &self,
-        catalog: &Document,
+        catalog: &ClusterMetadata,
         deadline: Deadline,
     ) -> Result<(), Error> {
         let deadline = deadline.earlier_by(ROUTE_MARGIN);
@@ -127,16 +127,16 @@ impl Coordinator {
             .filter(|group| group.version(KIND) < catalog.version)
             .cloned()
             .collect();
-        documents::spread(&self.dispatcher, KIND, catalog, &behind, deadline).await
+        metadata::spread(&self.dispatcher, KIND, catalog, &behind, deadline).await
     }
 
     /// Stores the next version of the catalog in all groups. If another change came first, returns
     /// the current version instead.
     pub(crate) async fn write_catalog(
         &self,
-        catalog: Document,
+        catalog: ClusterMetadata,
         deadline: Deadline,
-    ) -> Result<Option<Document>, Error> {
-        documents::write(&self.dispatcher, KIND, catalog, deadline.earlier_by(ROUTE_MARGIN)).await
+    ) -> Result<Option<ClusterMetadata>, Error> {
+        metadata::write(&self.dispatcher, KIND, catalog, deadline.earlier_by(ROUTE_MARGIN)).await
     }
 }

@@ -15,8 +15,8 @@ use keyspace::redis::glob::{Pattern, Steps};
 use keyspace::redis::names;
 use keyspace::redis::reply::Reply;
 use keyspace::{KeptPop, Keyspace};
-use sagedb_base::documents::Document;
 use sagedb_base::limits::WRITE_BYTES_MAX;
+use sagedb_base::metadata::ClusterMetadata;
 use sagedb_protocol::settings::Settings;
 use sagedb_types::error::Error;
 use sagedb_types::key::Key;
@@ -24,16 +24,16 @@ use sagedb_types::key::Key;
 /// The setting `redeliver-keys`, compiled.
 #[derive(Clone, Debug, Default)]
 pub(in crate::executor) struct RedeliveredKeys {
-    settings: Document,
+    settings: ClusterMetadata,
     pub(in crate::executor) patterns: Arc<[Pattern]>,
 }
 
 impl RedeliveredKeys {
     /// Compiles the patterns again if the settings have changed.
-    pub(in crate::executor) fn update(&mut self, settings: &Document) {
+    pub(in crate::executor) fn update(&mut self, settings: &ClusterMetadata) {
         if self.settings != *settings {
             self.settings = settings.clone();
-            let settings = Settings { document: settings.clone(), ..Settings::default() };
+            let settings = Settings { metadata: settings.clone(), ..Settings::default() };
             self.patterns = settings.redelivered_keys().into();
         }
     }

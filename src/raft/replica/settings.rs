@@ -20,8 +20,8 @@ impl Replica {
         ];
         let given = flags.into_iter().filter_map(|(name, flag)| Some((name.to_owned(), flag?)));
 
-        let document = self.state.read(|state| state.settings.clone());
-        Settings { document, flags: given.collect() }
+        let metadata = self.state.read(|state| state.settings.clone());
+        Settings { metadata, flags: given.collect() }
     }
 
     /// The zones in which leaders should be; empty for no preference.
@@ -55,7 +55,7 @@ impl Replica {
             if changes.changed().await.is_err() {
                 return;
             }
-            tracing::info!(stored = %self.settings().document.text, "the settings have changed");
+            tracing::info!(stored = %self.settings().metadata.text, "the settings have changed");
             self.record_settings(&settings);
         }
     }

@@ -4,8 +4,8 @@ use std::time::Duration;
 
 use openraft::async_runtime::watch::WatchReceiver;
 use openraft::{Instant as _, ServerState};
-use sagedb_base::documents::Document;
 use sagedb_base::invariants;
+use sagedb_base::metadata::ClusterMetadata;
 use sagedb_base::program;
 use sagedb_base::tls::Tls;
 use sagedb_protocol::peer::Identity;
@@ -79,7 +79,7 @@ impl Replica {
     }
 
     /// The users, as far as this replica has applied its log.
-    pub(crate) fn users(&self) -> Document {
+    pub(crate) fn users(&self) -> ClusterMetadata {
         self.state.read(|state| state.users.clone())
     }
 

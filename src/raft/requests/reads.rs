@@ -9,8 +9,8 @@ use std::iter;
 use std::sync::Arc;
 use std::time::Duration;
 
-use sagedb_base::documents::{Document, DocumentKind};
 use sagedb_base::limits::TXN_READ_BYTES_MAX;
+use sagedb_base::metadata::{ClusterMetadata, MetadataKind};
 use sagedb_protocol::kv::{Get, Read, ReadAll};
 use sagedb_types::deadline::Deadline;
 use sagedb_types::error::{Decline, Error};
@@ -95,23 +95,23 @@ impl Replica {
         Ok(ReadAll { at, now, items, version_floor })
     }
 
-    /// Reads a document, if its version is above `known`.
-    pub(crate) async fn read_document(
+    /// Reads cluster metadata, if its version is above `known`.
+    pub(crate) async fn read_metadata(
         &self,
-        kind: DocumentKind,
+        kind: MetadataKind,
         known: u64,
         consistency: Consistency,
         deadline: Deadline,
-    ) -> Result<Option<Document>, Error> {
+    ) -> Result<Option<ClusterMetadata>, Error> {
         self.check_formed()?;
         self.make_fresh(consistency, deadline).await?;
 
-        let document = self.state.read(|state| match kind {
-            DocumentKind::Users => state.users.clone(),
-            DocumentKind::Settings => state.settings.clone(),
-            DocumentKind::Catalog => state.catalog.clone(),
+        let metadata = self.state.read(|state| match kind {
+            MetadataKind::Users => state.users.clone(),
+            MetadataKind::Settings => state.settings.clone(),
+            MetadataKind::Catalog => state.catalog.clone(),
         });
-        Ok(if document.version > known { Some(document) } else { None })
+        Ok(if metadata.version > known { Some(metadata) } else { None })
     }
 
     /// Makes sure that the state is fresh enough for this consistency level.

@@ -7,8 +7,8 @@
 use std::io;
 use std::time::Instant;
 
-use sagedb_base::documents::DocumentKind;
 use sagedb_base::logs::{self, SlowLines};
+use sagedb_base::metadata::MetadataKind;
 use sagedb_protocol::command::{Action, Outcome};
 use sagedb_protocol::moves::MoveStep;
 use sagedb_protocol::peer::{Append, Hello, Lane, Request, Response, TransferLeader, VoteRequest};
@@ -135,12 +135,12 @@ fn operation(request: &Request) -> Option<&'static str> {
     })
 }
 
-/// The document that a request for one names.
-fn document_kind(request: &Request) -> DocumentKind {
+/// The kind of cluster metadata that a request asks for.
+fn metadata_kind(request: &Request) -> MetadataKind {
     match request {
-        Request::Users { .. } => DocumentKind::Users,
-        Request::Settings { .. } => DocumentKind::Settings,
-        _ => DocumentKind::Catalog,
+        Request::Users { .. } => MetadataKind::Users,
+        Request::Settings { .. } => MetadataKind::Settings,
+        _ => MetadataKind::Catalog,
     }
 }
 
@@ -245,10 +245,10 @@ impl Replica {
             Request::Users { known, consistency, timeout_ms }
             | Request::Settings { known, consistency, timeout_ms }
             | Request::Catalog { known, consistency, timeout_ms } => {
-                let kind = document_kind(request);
+                let kind = metadata_kind(request);
                 let deadline = deadline(timeout_ms);
-                let read = || self.read_document(kind, *known, *consistency, deadline);
-                Response::Document(Box::pin(self.with_leader(deadline, read)).await)
+                let read = || self.read_metadata(kind, *known, *consistency, deadline);
+                Response::Metadata(Box::pin(self.with_leader(deadline, read)).await)
             }
             Request::ChangeMembers(change) => {
                 Response::MembersChanged(Box::pin(self.change_group(change)).await)

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use openraft::storage::Snapshot;
-use sagedb_base::documents::Document;
+use sagedb_base::metadata::ClusterMetadata;
 use sagedb_protocol::kv::Get;
 use sagedb_types::deadline::Deadline;
 use sagedb_types::error::Error;
@@ -40,7 +40,7 @@ async fn replica() -> (TempDir, Replica) {
     replica.state.change(|state| {
         let item = Item { value: Value::text("v"), ts: 0, version: 1, expires: Expiry::NEVER };
         state.map.insert(&key(), item);
-        state.users = Document { version: 7, text: "user default off".into() };
+        state.users = ClusterMetadata { version: 7, text: "user default off".into() };
         state.settings.version = 8;
     });
     (dir, replica)
@@ -101,7 +101,7 @@ async fn a_loading_replica_refuses_stale_reads_and_keeps_its_users_and_settings(
         }
         assert!(matches!(has_key(&replica).await, Err(Error::Unavailable { .. })));
         assert_eq!(replica.users(), old.users);
-        assert_eq!(replica.settings().document, old.settings);
+        assert_eq!(replica.settings().metadata, old.settings);
         assert_eq!(replica.status().hash, old.hash());
         assert!(!replica.ready().ready);
         let written = replica.storage.snapshots.write(&replica.state.frozen());

@@ -21,7 +21,7 @@ use keyspace::collections::{CollectionType, List};
 use keyspace::effect::EffectOp;
 use keyspace::tree::PREFETCHED_MAX;
 use keyspace::{Effect, KeptPop};
-use sagedb_base::documents::Document;
+use sagedb_base::metadata::ClusterMetadata;
 use sagedb_base::planted::{self, Bug};
 use sagedb_protocol::command::{Action, Commit, Outcome, RaftCommand, Refusal};
 use sagedb_protocol::cross_shard::{Decision, TxnId, TxnStep};
@@ -105,17 +105,17 @@ pub fn apply_command(state: &mut State, command: &RaftCommand) -> Outcome {
         Action::Prepare(txn, prepared) => state.open_txns.prepare(*txn, Arc::clone(prepared)),
         Action::EndTxn(step) | Action::EndTxnAfter(step, _) => return end_txn(state, step),
         Action::ChangeUsers(new) => {
-            done = ring::check_home(state).and_then(|()| change_document(&mut state.users, new));
+            done = ring::check_home(state).and_then(|()| change_metadata(&mut state.users, new));
         }
         Action::ChangeSettings(new) => {
-            done = ring::check_home(state).and_then(|()| change_document(&mut state.settings, new));
+            done = ring::check_home(state).and_then(|()| change_metadata(&mut state.settings, new));
         }
         Action::ChangeCatalog(new) => {
-            done = ring::check_home(state).and_then(|()| change_document(&mut state.catalog, new));
+            done = ring::check_home(state).and_then(|()| change_metadata(&mut state.catalog, new));
         }
-        Action::CopyUsers(new) => copy_document(&mut state.users, new),
-        Action::CopySettings(new) => copy_document(&mut state.settings, new),
-        Action::CopyCatalog(new) => copy_document(&mut state.catalog, new),
+        Action::CopyUsers(new) => copy_metadata(&mut state.users, new),
+        Action::CopySettings(new) => copy_metadata(&mut state.settings, new),
+        Action::CopyCatalog(new) => copy_metadata(&mut state.catalog, new),
         Action::After(_) => {}
         Action::CreateGroup { group, name } => done = ring::create_group(state, *group, name),
         Action::Claim(claim) => done = ring::take_claim(state, claim),
@@ -142,8 +142,8 @@ pub fn apply_command(state: &mut State, command: &RaftCommand) -> Outcome {
     }
 }
 
-/// A compare-and-set: only the next version replaces a document.
-fn change_document(stored: &mut Document, new: &Document) -> Result<(), Refusal> {
+/// A compare-and-set: only the next version replaces cluster metadata.
+fn change_metadata(stored: &mut ClusterMetadata, new: &ClusterMetadata) -> Result<(), Refusal> {
     if stored.version.checked_add(1) != Some(new.version) {
         return Err(Refusal::NotNow);
     }
@@ -151,8 +151,8 @@ fn change_document(stored: &mut Document, new: &Document) -> Result<(), Refusal>
     Ok(())
 }
 
-/// Stores a copy of the home group's document, unless the stored one is at least as new.
-fn copy_document(stored: &mut Document, new: &Document) {
+/// Stores a copy of the home group's metadata, unless the stored version is at least as new.
+fn copy_metadata(stored: &mut ClusterMetadata, new: &ClusterMetadata) {
     if new.version > stored.version {
         stored.clone_from(new);
     }

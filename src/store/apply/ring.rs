@@ -69,7 +69,7 @@ pub(super) fn change_ring(state: &mut State, topology: &Topology) -> Result<(), 
     set_topology(state, topology)
 }
 
-/// Checks that this is the home group, whose log orders the versions of documents.
+/// Checks that this is the home group, whose log orders the versions of the cluster metadata.
 pub(super) fn check_home(state: &State) -> Result<(), Refusal> {
     if let Some(claim) = &state.claim
         && let Some((group, _)) = &state.group

@@ -8,8 +8,8 @@ use std::io;
 use std::sync::Arc;
 
 use keyspace::effect::Predecessors;
-use sagedb_base::documents::Document;
 use sagedb_base::limits::{SNAPSHOT_HEADER_BYTES_MAX, VERSION_MAX};
+use sagedb_base::metadata::ClusterMetadata;
 use sagedb_protocol::command::BatchId;
 use sagedb_protocol::log::StoredMembership;
 use sagedb_protocol::moves::Moves;
@@ -110,13 +110,13 @@ pub struct Header {
     /// The entries of other groups that the state depends on.
     pub dependencies: Arc<Predecessors>,
     /// The users of the cluster.
-    pub users: Document,
+    pub users: ClusterMetadata,
     /// The stored settings of the cluster. Without them, the header is that of 0.2.0.
-    #[serde(skip_serializing_if = "Document::is_initial")]
-    pub settings: Document,
+    #[serde(skip_serializing_if = "ClusterMetadata::is_initial")]
+    pub settings: ClusterMetadata,
     /// The definitions of the search indexes. Without them, the header is that of 0.3.0.
     #[serde(skip_serializing)]
-    pub catalog: Document,
+    pub catalog: ClusterMetadata,
 }
 
 impl Header {

@@ -12,8 +12,8 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use keyspace::encoding::bounded::bounded;
-use sagedb_base::documents::Document;
 use sagedb_base::limits::{APPEND_ENTRIES_MAX, CHECKPOINTS_MAX, MEMBERS_MAX, NODES_MAX};
+use sagedb_base::metadata::ClusterMetadata;
 use sagedb_types::clock::TimestampMs;
 use sagedb_types::codec;
 use sagedb_types::error::Error;
@@ -312,8 +312,8 @@ pub enum Response {
     Watched(Result<WatchBatch, Error>),
     /// To `ChangeMembers`: what the group waits for; `None` if the change is complete.
     MembersChanged(Result<Option<String>, Error>),
-    /// To `Users`, `Settings` and `Catalog`; `None` if the document is not newer.
-    Document(Result<Option<Document>, Error>),
+    /// To `Users`, `Settings` and `Catalog`; `None` if the metadata is not newer.
+    Metadata(Result<Option<ClusterMetadata>, Error>),
     /// To `Ping`.
     Pong(#[serde(with = "as_json")] Pong),
     /// To `Blocking`.

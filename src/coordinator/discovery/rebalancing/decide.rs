@@ -183,7 +183,7 @@ fn largest_move(
         // The settings, such as `redeliver-keys`, must hold for the keys without a gap.
         let is_ready = of_target.users_version >= of_source.users_version
             && of_target.catalog_version >= of_source.catalog_version
-            && of_target.settings.document.version >= of_source.settings.document.version;
+            && of_target.settings.metadata.version >= of_source.settings.metadata.version;
         let is_useful = !ranges.0.is_empty();
         if is_possible && is_ready && is_useful {
             Some(Move { source: source.id, target, ranges })
@@ -301,7 +301,7 @@ mod tests {
         let after = ring(2, "east north south");
         let changes: [fn(&mut Identity); 3] = [
             |report| report.users_version = 1,
-            |report| report.settings.document.version = 1,
+            |report| report.settings.metadata.version = 1,
             |report| report.catalog_version = 1,
         ];
         for change in changes {

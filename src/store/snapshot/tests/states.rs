@@ -7,7 +7,7 @@ use keyspace::effect::EffectOp;
 use keyspace::redis::reply::Reply;
 use proptest::collection::vec;
 use proptest::prelude::*;
-use sagedb_base::documents::Document;
+use sagedb_base::metadata::ClusterMetadata;
 use sagedb_protocol::command::{Action, BatchId, Commit};
 use sagedb_protocol::cross_shard::{Decided, Prepared, TxnId};
 use sagedb_protocol::log::{Entry, Membership, Payload};
@@ -109,8 +109,8 @@ pub(in crate::store::snapshot) fn states() -> impl Strategy<Value = State> {
         for (seq, (key, op, ts, slot)) in (10..).zip(writes) {
             let action = match slot {
                 0 => Action::Expire,
-                38 => Action::CopyCatalog(Document { version: ts, text: "[]".into() }),
-                39 => Action::CopySettings(Document { version: ts, text: "{}".into() }),
+                38 => Action::CopyCatalog(ClusterMetadata { version: ts, text: "[]".into() }),
+                39 => Action::CopySettings(ClusterMetadata { version: ts, text: "{}".into() }),
                 1..6 if is_founded => {
                     remembered(SessionWriteId { seq, ..session_write(slot) }, seq, Ok(Output::Done))
                 }

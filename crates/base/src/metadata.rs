@@ -1,6 +1,7 @@
-//! Documents: small texts that belong to the whole cluster, such as its users and its settings.
+//! Cluster metadata: small texts that belong to the whole cluster, such as its users and its
+//! settings.
 //!
-//! Each group's state has a versioned copy of each document. A change is a compare-and-set in the
+//! Each group's state has a versioned copy of each kind. A change is a compare-and-set in the
 //! home group, and is then copied to the others. `docs/decisions/users.md` has the reasons.
 
 use std::fmt;
@@ -8,9 +9,9 @@ use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
-/// Names a document.
+/// The kinds of cluster metadata.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum DocumentKind {
+pub enum MetadataKind {
     /// An ACL file of Redis.
     Users,
     /// A JSON object with the stored settings.
@@ -19,24 +20,24 @@ pub enum DocumentKind {
     Catalog,
 }
 
-/// A document, as a group stores it.
+/// One kind of cluster metadata, as a group stores it.
 #[derive(Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Document {
+pub struct ClusterMetadata {
     /// The number of changes so far.
     pub version: u64,
     /// Empty before the first change.
     pub text: Arc<str>,
 }
 
-impl Document {
+impl ClusterMetadata {
     /// Whether it has never been changed.
     pub fn is_initial(&self) -> bool {
         self.version == 0
     }
 }
 
-impl fmt::Debug for Document {
+impl fmt::Debug for ClusterMetadata {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Document").field("version", &self.version).finish_non_exhaustive()
+        f.debug_struct("ClusterMetadata").field("version", &self.version).finish_non_exhaustive()
     }
 }

@@ -1,15 +1,15 @@
-//! Reads and changes the documents in the groups. [`sagedb_base::documents`] has the design.
+//! Reads and changes the cluster metadata. [`sagedb_base::metadata`] has the design.
 //!
-//! A *document* is a versioned value of the whole cluster, such as the users or the settings. Each
-//! group has a copy. A change is a compare-and-set in the home group, whose log thereby orders all
-//! changes, and is then copied to the other groups. [`DocumentRepair`] updates the groups that have
-//! missed it.
+//! Each kind of metadata is a versioned value of the whole cluster, such as the users or the
+//! settings. Each group has a copy. A change is a compare-and-set in the home group, whose log
+//! thereby orders all changes, and is then copied to the other groups. [`MetadataRepair`] updates
+//! the groups that have missed it.
 
 use std::sync::Arc;
 use std::time::Duration;
 
-use sagedb_base::documents::{Document, DocumentKind};
 use sagedb_base::limits::ROUTE_PAUSE_MAX;
+use sagedb_base::metadata::{ClusterMetadata, MetadataKind};
 use sagedb_base::runtime::{self, join_all};
 use sagedb_protocol::command::{Action, Outcome, Refusal};
 use sagedb_rpc::distance;
@@ -22,7 +22,7 @@ use crate::coordinator::dispatch::Dispatcher;
 use crate::coordinator::group_view::GroupView;
 use crate::coordinator::ring_snapshot::RingSnapshot;
 use crate::retry::RequestKind;
-use crate::retry::call::ReadDocument;
+use crate::retry::call::ReadMetadata;
 
 /// How long a change of the users, or a repair, waits for the other groups.
 const COPY_TIMEOUT: Duration = Duration::from_millis(500);
@@ -31,9 +31,9 @@ const COPY_TIMEOUT: Duration = Duration::from_millis(500);
 /// group is polled by all nodes of a large cluster.
 pub(in crate::coordinator) async fn read(
     dispatcher: &Dispatcher,
-    call: ReadDocument,
+    call: ReadMetadata,
     deadline: Deadline,
-) -> Result<Option<Document>, Error> {
+) -> Result<Option<ClusterMetadata>, Error> {
     let ring = dispatcher.ring.active_by(deadline).await?;
 
     // The criteria, the most important first: availability, the version, and then locality.
@@ -46,36 +46,36 @@ pub(in crate::coordinator) async fn read(
         (is_up, version, has_keys, !group.is_doubtful(), is_own, group.id == ring.topology.home)
     };
     let group = ring.groups.iter().max_by_key(rank);
-    let document = dispatcher.send(group.ok_or_else(no_group)?, &call, deadline).await?;
+    let metadata = dispatcher.send(group.ok_or_else(no_group)?, &call, deadline).await?;
 
     // A group without a leader may have a later change. A starting node must not miss it.
-    let known = document.as_ref().map_or(call.known, |document| document.version);
+    let known = metadata.as_ref().map_or(call.known, |metadata| metadata.version);
     let later = ring.groups.iter().filter(|group| group.version(call.kind) > known);
     let Some(later) = later.max_by_key(|group| group.version(call.kind)) else {
-        return Ok(document);
+        return Ok(metadata);
     };
 
-    let stale = ReadDocument { known, consistency: Consistency::Stale, ..call };
+    let stale = ReadMetadata { known, consistency: Consistency::Stale, ..call };
     match dispatcher.send(later, &stale, deadline).await {
-        Ok(Some(document)) => Ok(Some(document)),
-        _ if call.known > 0 => Ok(document),
+        Ok(Some(metadata)) => Ok(Some(metadata)),
+        _ if call.known > 0 => Ok(metadata),
         _ => {
             Err(Error::unavailable("no available shard has the newest users, settings or indexes"))
         }
     }
 }
 
-/// Stores the next version of a document. If another change came first, returns the current
+/// Stores the next version of cluster metadata. If another change came first, returns the current
 /// version instead.
 pub(in crate::coordinator) async fn write(
     dispatcher: &Dispatcher,
-    kind: DocumentKind,
-    document: Document,
+    kind: MetadataKind,
+    metadata: ClusterMetadata,
     deadline: Deadline,
-) -> Result<Option<Document>, Error> {
+) -> Result<Option<ClusterMetadata>, Error> {
     let mut ring = dispatcher.ring.active_by(deadline).await?;
-    let known = document.version - 1;
-    let read_newer = ReadDocument { kind, known, consistency: Consistency::Linearizable };
+    let known = metadata.version - 1;
+    let read_newer = ReadMetadata { kind, known, consistency: Consistency::Linearizable };
 
     loop {
         // A former home group may have a change that its successor lacks. It stays in the ring
@@ -91,15 +91,15 @@ pub(in crate::coordinator) async fn write(
         // The log of the home group orders all changes.
         let home = ring.group(ring.topology.home).ok_or_else(no_group)?;
         let change = || match kind {
-            DocumentKind::Users => Action::ChangeUsers(document.clone()),
-            DocumentKind::Settings => Action::ChangeSettings(document.clone()),
-            DocumentKind::Catalog => Action::ChangeCatalog(document.clone()),
+            MetadataKind::Users => Action::ChangeUsers(metadata.clone()),
+            MetadataKind::Settings => Action::ChangeSettings(metadata.clone()),
+            MetadataKind::Catalog => Action::ChangeCatalog(metadata.clone()),
         };
         match dispatcher.propose(home, RequestKind::Write, &change, deadline).await?.1 {
             Outcome::Done => {
                 let others = ring.groups.iter().filter(|group| group.id != home.id);
                 let others: Vec<_> = others.cloned().collect();
-                return spread(dispatcher, kind, &document, &others, deadline).await.map(|()| None);
+                return spread(dispatcher, kind, &metadata, &others, deadline).await.map(|()| None);
             }
             Outcome::Refused(Refusal::NotHome) => {}
             _ => {
@@ -114,20 +114,20 @@ pub(in crate::coordinator) async fn write(
     }
 }
 
-/// Copies a change to the other groups. [`DocumentRepair`] updates those that are late. A node
-/// reads the users from any group, but other documents apply to a group only once it has them.
+/// Copies a change to the other groups. [`MetadataRepair`] updates those that are late. A node
+/// reads the users from any group, but the other kinds apply to a group only once it has them.
 pub(in crate::coordinator) async fn spread(
     dispatcher: &Dispatcher,
-    kind: DocumentKind,
-    document: &Document,
+    kind: MetadataKind,
+    metadata: &ClusterMetadata,
     groups: &[Arc<GroupView>],
     deadline: Deadline,
 ) -> Result<(), Error> {
-    let needs_all = kind != DocumentKind::Users;
+    let needs_all = kind != MetadataKind::Users;
     let deadline =
         if needs_all { deadline } else { Deadline::after(distance::timeout(COPY_TIMEOUT)) };
 
-    let copies = groups.iter().map(|group| copy(dispatcher, kind, document, group, deadline));
+    let copies = groups.iter().map(|group| copy(dispatcher, kind, metadata, group, deadline));
     match join_all(copies).await.into_iter().zip(groups).find(|(copied, _)| copied.is_err()) {
         Some((_, late)) if needs_all => Err(Error::outcome_unknown(format!(
             "the change is stored, but applies to shard {} only when that is available",
@@ -139,15 +139,15 @@ pub(in crate::coordinator) async fn spread(
 
 async fn copy(
     dispatcher: &Dispatcher,
-    kind: DocumentKind,
-    document: &Document,
+    kind: MetadataKind,
+    metadata: &ClusterMetadata,
     group: &GroupView,
     deadline: Deadline,
 ) -> Result<(), Error> {
     let action = || match kind {
-        DocumentKind::Users => Action::CopyUsers(document.clone()),
-        DocumentKind::Settings => Action::CopySettings(document.clone()),
-        DocumentKind::Catalog => Action::CopyCatalog(document.clone()),
+        MetadataKind::Users => Action::CopyUsers(metadata.clone()),
+        MetadataKind::Settings => Action::CopySettings(metadata.clone()),
+        MetadataKind::Catalog => Action::CopyCatalog(metadata.clone()),
     };
     dispatcher.propose(group, RequestKind::IdempotentWrite, &action, deadline).await.map(drop)
 }
@@ -156,14 +156,15 @@ fn no_group() -> Error {
     Error::unavailable("the ring has no home shard")
 }
 
-/// Anti-entropy: copies the newest version of a document to the groups that were down, or are new.
-pub(in crate::coordinator) struct DocumentRepair {
-    kind: DocumentKind,
+/// Anti-entropy: copies the newest version of cluster metadata to the groups that were down, or are
+/// new.
+pub(in crate::coordinator) struct MetadataRepair {
+    kind: MetadataKind,
     task: Option<AbortOnDropHandle<()>>,
 }
 
-impl DocumentRepair {
-    pub(in crate::coordinator) fn new(kind: DocumentKind) -> Self {
+impl MetadataRepair {
+    pub(in crate::coordinator) fn new(kind: MetadataKind) -> Self {
         Self { kind, task: None }
     }
 
@@ -193,24 +194,24 @@ impl DocumentRepair {
     }
 }
 
-/// Reads the document from the group `newest`, and copies it to the groups that lack it.
+/// Reads the metadata from the group `newest`, and copies it to the groups that lack it.
 async fn repair(
     dispatcher: Arc<Dispatcher>,
-    kind: DocumentKind,
+    kind: MetadataKind,
     newest: Arc<GroupView>,
     behind: Vec<Arc<GroupView>>,
 ) {
     let read = async |group: &GroupView, known| {
-        let call = ReadDocument { kind, known, consistency: Consistency::Linearizable };
+        let call = ReadMetadata { kind, known, consistency: Consistency::Linearizable };
         dispatcher.send(group, &call, Deadline::after(distance::timeout(COPY_TIMEOUT))).await
     };
-    let Ok(Some(document)) = read(&newest, 0).await else { return };
+    let Ok(Some(metadata)) = read(&newest, 0).await else { return };
 
     for group in behind {
-        // Usually the group has the document, and only its last report is old.
-        if let Ok(None) = read(&group, document.version - 1).await {
+        // Usually the group has the metadata, and only its last report is old.
+        if let Ok(None) = read(&group, metadata.version - 1).await {
             let deadline = Deadline::after(distance::timeout(COPY_TIMEOUT));
-            copy(&dispatcher, kind, &document, &group, deadline).await.ok();
+            copy(&dispatcher, kind, &metadata, &group, deadline).await.ok();
         }
         group.doubt();
     }

@@ -36,7 +36,7 @@ const DESCRIPTION: &str = "The HTTP API of a sharded, Raft-replicated database t
 const SECURITY: &[&str] = &["token", "name-and-token"];
 
 /// Describes `served`, whose paths are below `base`.
-pub(super) fn document(served: &[&ApiOperation], base: &str) -> Json {
+pub(super) fn spec(served: &[&ApiOperation], base: &str) -> Json {
     // A coordinator finds the right group itself. Only a replica returns `wrong_shard`.
     let is_replica = served.iter().all(|operation| operation.path != PATH_CLUSTER);
     let mut paths = json!({});
@@ -44,7 +44,7 @@ pub(super) fn document(served: &[&ApiOperation], base: &str) -> Json {
         paths[operation.path][operation.method] = describe(operation, is_replica);
     }
 
-    let document = json!({
+    let spec = json!({
         "openapi": "3.1.0",
         "info": {
             "title": "SageDB",
@@ -70,7 +70,7 @@ pub(super) fn document(served: &[&ApiOperation], base: &str) -> Json {
 
     // utoipa refers to an alias of `u64`, such as `Version`, as a schema of its own. Inline it.
     let number = r#""type":"integer","format":"int64","minimum":0"#;
-    let text = document.to_string().replace(r##""$ref":"#/components/schemas/u64""##, number);
+    let text = spec.to_string().replace(r##""$ref":"#/components/schemas/u64""##, number);
     serde_json::from_str(&text).expect("the document is still JSON")
 }
 
@@ -87,7 +87,7 @@ fn describe(operation: &ApiOperation, is_replica: bool) -> Json {
         responses[status.to_string()] = response(description, content(*body), &headers);
     }
 
-    // The document has one response for each status, so errors are grouped by status.
+    // The spec has one response for each status, so errors are grouped by status.
     let mut errors = BTreeMap::<u16, Vec<Code>>::new();
     for code in operation.errors().filter(|code| is_replica || *code != Code::WrongShard) {
         errors.entry(code.status()).or_default().push(code);
@@ -231,7 +231,7 @@ fn schemas() -> Json {
     schemas["BatchAnswer"] =
         json!({"type": "object", "properties": {"results": results}, "required": ["results"]});
 
-    // `document` inlines all references to this schema.
+    // `spec` inlines all references to this schema.
     if let Some(schemas) = schemas.as_object_mut() {
         schemas.remove("u64");
     }
@@ -256,11 +256,11 @@ mod tests {
         let one = [&op::GET_VALUE, &op::PUT_VALUE, &op::TOUCH, &op::INCR];
         let others = [&op::TXN];
         let more = [&op::WATCH, &op::CHANGE_MEMBERS, &op::RPC];
-        let document = document(&[&one[..], &others, &more].concat(), "");
-        let paths = document["paths"].as_object().into_iter().flat_map(|paths| paths.values());
+        let spec = spec(&[&one[..], &others, &more].concat(), "");
+        let paths = spec["paths"].as_object().into_iter().flat_map(|paths| paths.values());
         let operations = paths.flat_map(|path| path.as_object().expect("methods").values());
         let responses = operations.map(|operation| &operation["responses"]);
-        let responses = responses.chain([&document["components"]["responses"]]);
+        let responses = responses.chain([&spec["components"]["responses"]]);
         let mut documented = BTreeSet::new();
         for response in responses.flat_map(|all| all.as_object().expect("responses").values()) {
             let lines = response["description"].as_str().expect("text").split("; ");
@@ -290,9 +290,8 @@ mod tests {
 
     #[test]
     fn only_replicas_return_wrong_shard() {
-        let put =
-            |document: &Json| document["paths"]["/kv"]["put"]["responses"].get("421").is_some();
-        assert!(put(&document(&[&op::PUT_VALUE, &op::STATUS], "")));
-        assert!(!put(&document(&[&op::PUT_VALUE, &op::CLUSTER], "")));
+        let put = |spec: &Json| spec["paths"]["/kv"]["put"]["responses"].get("421").is_some();
+        assert!(put(&spec(&[&op::PUT_VALUE, &op::STATUS], "")));
+        assert!(!put(&spec(&[&op::PUT_VALUE, &op::CLUSTER], "")));
     }
 }
