@@ -13,15 +13,6 @@ pytestmark = [
     pytest.mark.skipif("OLD_SAGE" not in os.environ, reason="needs the program of the last release"),
 ]
 
-# The last release could not read what these commands store.
-NEW_WRITES = [
-    'JSON.SET doc:new $ {"color":"red"}',
-    "FT.CREATE hashes ON HASH PREFIX 1 doc: SCHEMA color TAG",
-    "FT.CREATE documents ON JSON PREFIX 1 doc: SCHEMA $.color AS color TAG",
-    "ACL SETUSER categories +@json +@search",
-    "ACL SETUSER commands +json.get +ft.search",
-]
-
 
 def start_last_release(cluster, *flags):
     nodes = [cluster.new_node() for _ in range(3)]
@@ -74,39 +65,39 @@ def test_a_cluster_with_passwords_and_no_tls_is_upgraded_and_then_gets_a_secret(
     assert "posing as a node" not in first.sage("status")
 
 
-def test_json_and_search_are_refused_until_the_upgrade_is_finalized(cluster):
+def test_json_and_search_work_throughout_an_upgrade_and_a_rollback(cluster):
+    old = os.environ["OLD_SAGE"]
     nodes = start_last_release(cluster, "--shards", 2)
     first = nodes[0]
-    hashes = [f"doc:{number}" for number in range(10)]
-    for key in hashes:
-        assert first.redis("hset", key, "color", "red") == "1"
+    indexes = []
+    documents = []
 
-    # The reason depends on the versions of the node and of the leader.
-    for upgraded in nodes:
-        restart(upgraded, SAGE)
+    def write_and_search():
         for node in nodes:
-            for line in NEW_WRITES:
-                assert node.redis(*line.split()).startswith("ERR"), f"{node}: {line}"
+            key = f"doc:{len(documents)}"
+            assert node.redis("json.set", key, "$", '{"color":"blue"}') == "OK"
+            assert node.redis("json.set", key, "$.color", '"red"') == "OK"
+            documents.append(key)
 
-    for line in NEW_WRITES:
-        assert "sage cluster finalize" in first.redis(*line.split()), line
-    script = "return redis.call('JSON.SET', KEYS[1], '$', '1')"
-    assert "sage cluster finalize" in first.redis("eval", script, 1, "doc:new")
-    assert first.redis("module", "list") == ""
+        for node in nodes:
+            for key in documents:
+                assert node.redis("json.get", key, "$.color") == '["red"]'
+            for index in indexes:
+                query = ["ft.search", index, "@color:{red}", "nocontent", "limit", 0, 100]
+                total, *keys = node.redis(*query).split()
+                assert (total, sorted(keys)) == (str(len(documents)), sorted(documents))
 
-    # The refused commands have left nothing that prevents a rollback.
-    restart(first, os.environ["OLD_SAGE"])
-    assert sorted(first.redis("keys", "*").split()) == hashes
-    restart(first, SAGE)
+    # Each version creates indexes, and reads the indexes and documents of the other.
+    steps = [(first, old), *((node, SAGE) for node in nodes), (first, old), (first, SAGE)]
+    for number, (node, program) in enumerate(steps):
+        restart(node, program)
+        node.sage("member", "lead", node.url)
+
+        index = f"index-{number}"
+        definition = "ON JSON PREFIX 1 doc: SCHEMA $.color AS color TAG"
+        assert node.redis("ft.create", index, *definition.split()) == "OK"
+        indexes.append(index)
+        write_and_search()
 
     first.sage("cluster", "finalize")
-    for node in nodes:
-        until(f"{node} lists the modules", lambda: "ReJSON" in node.redis("module", "list"))
-    for line in NEW_WRITES:
-        assert first.redis(*line.split()) == "OK", line
-
-    for node in nodes:
-        assert node.redis("json.get", "doc:new", "$.color") == '["red"]'
-        for index, expected in [("hashes", hashes), ("documents", ["doc:new"])]:
-            total, *keys = node.redis("ft.search", index, "@color:{red}", "nocontent").split()
-            assert (total, sorted(keys)) == (str(len(expected)), expected)
+    write_and_search()

@@ -1,18 +1,19 @@
 //! An upgrade, as the manual describes it: each process restarts with the new version, one is
 //! rolled back and upgraded again, and the upgrade is finalized. Only then may the level of the
-//! groups rise, and the old version must refuse the data.
+//! groups rise, and the old version must refuse the data. If both versions have the same protocol,
+//! the old one must still serve instead.
 
 use std::sync::Arc;
 use std::time::Duration;
 
-use anyhow::Result;
+use anyhow::{Result, bail};
 use checker::anomaly::{Anomaly, Kind};
 use futures::future::join_all;
 use rand::rngs::StdRng;
 use rand::seq::SliceRandom;
 use sagedb_client::types::http::ReplicaStatus;
 use tokio::sync::RwLock;
-use tokio::time::Instant;
+use tokio::time::{Instant, sleep};
 
 use crate::cluster::{Cluster, Version};
 use crate::model::fault::Effect;
@@ -22,6 +23,8 @@ use crate::nemesis::process::restart_one;
 
 /// How long a step may take while no other fault strikes.
 const STEP_MAX: Duration = Duration::from_secs(30);
+/// The pause before the replicas are asked again.
+const ASK_PAUSE: Duration = Duration::from_millis(100);
 /// The exit code of a server that refuses to start.
 const REFUSED: i32 = 2;
 
@@ -41,6 +44,8 @@ pub(super) async fn run(
     mut rng: StdRng,
 ) -> Result<()> {
     let cluster = &context.cluster;
+    let old_protocol = protocol(cluster).await?;
+
     let mut order: Vec<usize> = cluster.layout.all().collect();
     order.shuffle(&mut rng);
     let mut steps: Vec<Step> = order.iter().map(|at| Step::Restart(*at, Version::New)).collect();
@@ -64,7 +69,7 @@ pub(super) async fn run(
             Step::TryOld(at) => format!("try the old version on {}", cluster.name(at)),
         };
         let fault = context.begin(Nemesis::Upgrade, None, what);
-        let is_done = !context.stopped() && execute(&context, step).await?;
+        let is_done = !context.stopped() && execute(&context, step, old_protocol).await?;
         context.end(fault, if is_done { Effect::Observed } else { Effect::Unobserved });
         if !is_done {
             break;
@@ -74,14 +79,19 @@ pub(super) async fn run(
 }
 
 /// Returns whether the step is complete.
-async fn execute(context: &Context, step: Step) -> Result<bool> {
+async fn execute(context: &Context, step: Step, old_protocol: u8) -> Result<bool> {
     let cluster = &context.cluster;
     let checked = match step {
         Step::Restart(at, version) => {
             return restart_one(context, at, || cluster.use_version(at, version)).await;
         }
-        Step::Finalize => finalize(cluster).await,
-        Step::TryOld(at) => try_old(context, at).await?,
+        Step::Finalize => finalize(cluster, old_protocol).await,
+        Step::TryOld(at) => {
+            if protocol(cluster).await? == old_protocol {
+                return restart_one(context, at, || cluster.use_version(at, Version::Old)).await;
+            }
+            try_old(context, at).await?
+        }
     };
     if let Err(detail) = &checked {
         context.recorder.report(Anomaly::new(Kind::UpgradeFailed, "cluster", detail, []));
@@ -89,15 +99,28 @@ async fn execute(context: &Context, step: Step) -> Result<bool> {
     Ok(checked.is_ok())
 }
 
-async fn finalize(cluster: &Cluster) -> Result<(), String> {
-    let is_pending = |status: &ReplicaStatus| status.level < status.protocol;
-    if !until(STEP_MAX, || all_report(cluster, is_pending)).await {
+/// The newest version of the protocol that a running replica supports.
+async fn protocol(cluster: &Cluster) -> Result<u8> {
+    let deadline = Instant::now() + STEP_MAX;
+    while Instant::now() < deadline {
+        let statuses = cluster.group_status(0).await;
+        if let Some(newest) = statuses.iter().flatten().map(|status| status.protocol).max() {
+            return Ok(newest);
+        }
+        sleep(ASK_PAUSE).await;
+    }
+    bail!("no replica has reported its protocol for {STEP_MAX:?}")
+}
+
+async fn finalize(cluster: &Cluster, old_protocol: u8) -> Result<(), String> {
+    let has_old_level = |status: &ReplicaStatus| status.level == old_protocol;
+    if !until(STEP_MAX, || all_report(cluster, has_old_level)).await {
         return Err("a replica is down, or uses the new protocol before it was finalized".into());
     }
     if !until(STEP_MAX, || cluster.finalize()).await {
         return Err(format!("the upgrade is not finalized after {STEP_MAX:?}"));
     }
-    if !until(STEP_MAX, || all_report(cluster, |status| !is_pending(status))).await {
+    if !until(STEP_MAX, || all_report(cluster, |status| status.level == status.protocol)).await {
         return Err("the level of a replica has not risen".into());
     }
     Ok(())

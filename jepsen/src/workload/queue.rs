@@ -41,7 +41,6 @@ impl Queue {
         let name = &queue.name;
         let is_stream = ["queue-1-", "queue-3-", "queue-5-"].iter().any(|it| name.starts_with(it));
         if is_redelivered(name) && !self.has_setting.load(Ordering::Relaxed) {
-            // That fails until an upgrade is finalized.
             let set =
                 command(["CONFIG", "SET", "redeliver-keys", &format!("{REDELIVERED_PREFIX}*")]);
             let succeeded = actor.send_unrecorded(&set).await;
