@@ -7,7 +7,6 @@ use std::time::Duration;
 use sagedb_base::limits::REQUEST_TIMEOUT_DEFAULT;
 use sagedb_base::runtime;
 use sagedb_protocol::command::Action;
-use sagedb_protocol::versions::DELIVERY_LEVEL;
 use sagedb_types::deadline::Deadline;
 use sagedb_types::kv::write_id::SessionWriteId;
 use tokio::time::sleep;
@@ -25,7 +24,7 @@ pub(super) async fn run(dispatcher: Arc<Dispatcher>) {
         sleep(INTERVAL).await;
         let Ok(ring) = dispatcher.ring.active() else { continue };
 
-        for group in ring.groups.iter().filter(|group| group.level() >= DELIVERY_LEVEL) {
+        for group in &ring.groups {
             let writes = group.session.take_unacknowledged();
             if !writes.is_empty() {
                 // In a task, because a group that is down must not delay the others.

@@ -58,7 +58,6 @@ use sagedb_base::runtime;
 use sagedb_protocol::command::ClientWrite;
 use sagedb_protocol::kv::{Batched, Get, Read, WriteRequest, Written};
 use sagedb_protocol::settings::Settings;
-use sagedb_protocol::versions::{EXTENSIONS_LEVEL, NEWEST};
 use sagedb_rpc::Dialer;
 use sagedb_types::deadline::Deadline;
 use sagedb_types::error::Error;
@@ -79,7 +78,6 @@ use sagedb_types::ring::partitioner::Partitioner;
 #[cfg(test)]
 use sagedb_types::ring::topology::Topology;
 use sagedb_users::UserStore;
-use sagedb_users::commands::extension_rule;
 use tokio::sync::watch::Sender;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::AbortOnDropHandle;
@@ -368,19 +366,6 @@ impl Coordinator {
     pub(crate) fn cluster_id(&self) -> Option<ClusterId> {
         Some(self.dispatcher.ring.active().ok()?.topology.cluster)
     }
-
-    /// The lowest level of the groups that have reported theirs; 0 if none has.
-    pub(crate) fn level(&self) -> u8 {
-        let Ok(ring) = self.dispatcher.ring.active() else { return 0 };
-
-        // A replica in this process learns of a finalized upgrade seconds before discovery does.
-        for group in ring.groups.iter().filter(|group| group.level() < NEWEST) {
-            if let Some(replica) = self.dispatcher.connections.replica(group.id) {
-                group.raise_level(replica.state.read(|state| state.level));
-            }
-        }
-        ring.groups.iter().map(|group| group.level()).filter(|level| *level > 0).min().unwrap_or(0)
-    }
 }
 
 impl CoordinatorApi for Coordinator {
@@ -449,14 +434,6 @@ impl UserStore for Coordinator {
         users: ClusterMetadata,
         deadline: Deadline,
     ) -> BoxFuture<'_, Result<Option<ClusterMetadata>, Error>> {
-        // A node of 0.3.0 could no longer read the users.
-        if let Some(rule) = extension_rule(&users.text)
-            && self.level() < EXTENSIONS_LEVEL
-        {
-            let reason =
-                format!("the rule {rule} needs a newer protocol; run `sage cluster finalize`");
-            return Box::pin(std::future::ready(Err(Error::BadRequest(reason))));
-        }
         Box::pin(metadata::write(&self.dispatcher, MetadataKind::Users, users, deadline))
     }
 }

@@ -455,6 +455,11 @@ impl Executor {
         self.batches.expiry_debt.pay(&self.batches.tip, now).map(Job::Action)
     }
 
+    /// The group's level at the tip; 0 until the group is founded.
+    pub(crate) fn level(&self) -> u8 {
+        self.state().level
+    }
+
     /// The index of a batch that confirms the tip if it is applied. It may be empty.
     pub(crate) fn confirming_batch(&mut self) -> Index {
         self.batches.ensure_open()

@@ -28,7 +28,7 @@ use sagedb_base::limits::{PIPELINE_UNITS_MAX, VALUE_BYTES_MAX};
 use sagedb_base::planted::{self, Bug};
 use sagedb_base::{invariants, panics};
 use sagedb_protocol::redis::RedisClient;
-use sagedb_protocol::versions::{EXTENSIONS_LEVEL, check_loggable};
+use sagedb_protocol::versions::check_loggable;
 use sagedb_types::clock::TimestampMs;
 use sagedb_types::item::{Item, Version};
 use sagedb_types::key::Key;
@@ -42,9 +42,6 @@ use crate::store::state::State;
 
 /// How far the time can advance during a request: by a microsecond with each unit.
 const PIPELINE_MS_MAX: u64 = PIPELINE_UNITS_MAX.div_ceil(1000) as u64;
-
-/// Below this level, a coordinator may compare whole stamps, so they can't have a position.
-const POSITION_LEVEL: u8 = 3;
 
 /// Who uses a state.
 #[derive(Clone, Copy)]
@@ -236,10 +233,6 @@ impl Base for View<'_> {
         }?)
     }
 
-    fn allows_extensions(&self) -> bool {
-        self.state.level >= EXTENSIONS_LEVEL
-    }
-
     fn stored_state(&self) -> Option<&dyn Any> {
         Some(self.state)
     }
@@ -320,10 +313,6 @@ impl Base for View<'_> {
     }
 
     fn position(&self) -> Option<LogPosition> {
-        if self.state.level < POSITION_LEVEL {
-            return None;
-        }
-
         let index = match self.tip {
             // The last batch of the tip may still be open.
             Some(tip) => tip.index(),

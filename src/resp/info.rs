@@ -39,7 +39,7 @@ use crate::backend::Shard;
 use crate::resp::RespServer;
 use crate::resp::advertising::ClientEndpoint;
 use crate::resp::call::{LocalCall, map};
-use crate::resp::reference::{Module, modules};
+use crate::resp::reference::{MODULES, Module};
 use crate::store::footprint;
 
 /// How long `INFO` and `ROLE` wait for the leaders.
@@ -142,7 +142,7 @@ impl RespServer {
                 }
             }),
             ("CPU", &cpu_fields),
-            ("Modules", &|| Some(module_fields(self.kv.level()))),
+            ("Modules", &|| Some(module_fields())),
             ("Commandstats", &|| Some(self.activity.command_fields().into_iter().collect())),
             ("Errorstats", &|| Some(self.activity.error_fields().into_iter().collect())),
             ("Cluster", &|| Some(self.cluster_fields(endpoint))),
@@ -469,8 +469,8 @@ fn cpu_fields() -> Option<InfoFields> {
     Some(fields!["used_cpu_sys": system, "used_cpu_user": user])
 }
 
-fn module_fields(level: u8) -> InfoFields {
-    let fields = modules(level).iter().map(|Module { name, version, .. }| {
+fn module_fields() -> InfoFields {
+    let fields = MODULES.iter().map(|Module { name, version, .. }| {
         let value =
             format!("name={name},ver={version},api=1,filters=0,usedby=[],using=[],options=[]");
         ("module".to_owned(), value)

@@ -22,7 +22,6 @@ use sagedb_base::limits::REPLY_BYTES_MAX;
 use sagedb_base::runtime;
 use sagedb_protocol::peer::clients::{ClientsCall, ClientsReply, ClientsRequest};
 use sagedb_protocol::peer::{Request, Response};
-use sagedb_protocol::versions::CLIENTS_LEVEL;
 use sagedb_rpc::{CallError, Caller, Dialer, RpcTarget};
 use sagedb_types::codec;
 use sagedb_types::deadline::Deadline;
@@ -199,11 +198,10 @@ impl OtherNodes {
         }
     }
 
-    /// Updates and returns the other nodes: none until an upgrade is finalized, and `None` while
-    /// the ring is unknown.
+    /// Updates and returns the other nodes; `None` while the ring is unknown.
     fn refresh(&self, kv: &Coordinator) -> Option<Vec<Arc<OtherNode>>> {
         let cluster = kv.cluster_id()?;
-        let mut nodes = if kv.level() >= CLIENTS_LEVEL { kv.nodes() } else { Vec::new() };
+        let mut nodes = kv.nodes();
         nodes.retain(|node| node.url != self.url);
 
         let mut known = self.known.lock();

@@ -12,7 +12,6 @@ use keyspace::commands;
 use keyspace::redis::error::CommandError;
 use keyspace::redis::glob::{Pattern, Steps};
 use keyspace::redis::reply::Reply;
-use sagedb_protocol::versions::EXTENSIONS_LEVEL;
 use sagedb_users::Right;
 use sagedb_users::commands::{AclCommand, CATEGORIES};
 
@@ -61,20 +60,14 @@ pub(super) struct Module {
     category: &'static str,
 }
 
-const MODULES: &[Module] = &[
+pub(super) const MODULES: &[Module] = &[
     Module { name: "ReJSON", version: 20803, category: "json" },
     Module { name: "search", version: 21020, category: "search" },
 ];
 
-/// The modules of a cluster with this level. Clients keep the answer, so a node that is starting,
-/// and knows no level yet, lists them.
-pub(super) fn modules(level: u8) -> &'static [Module] {
-    if (1..EXTENSIONS_LEVEL).contains(&level) { &[] } else { MODULES }
-}
-
 /// `MODULE LIST`
-pub(super) fn module_list(level: u8) -> Reply {
-    let entries = modules(level).iter().map(|module| {
+pub(super) fn module_list() -> Reply {
+    let entries = MODULES.iter().map(|module| {
         map([
             ("name", Reply::bulk(module.name)),
             ("ver", Reply::Integer(module.version)),

@@ -56,7 +56,6 @@ pub(super) async fn change_catalog(
         }
         let metadata = ClusterMetadata { version: current.version + 1, text: next.encode().into() };
 
-        Box::pin(coordinator.check_catalog_level(deadline)).await?;
         let grows = next.definitions().iter().any(|new| current.catalog.get(new.id()).is_none());
         if grows && admission == Admission::Checked {
             let task = SearchTask::CheckMemory(metadata.clone());

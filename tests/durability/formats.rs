@@ -6,6 +6,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 use redis::cmd;
+use sagedb_protocol::versions::OLDEST;
 use serde_json::Value as Json;
 
 use crate::archive::start_node;
@@ -70,6 +71,10 @@ async fn the_data_directory_of_every_release_opens_with_all_its_keys() {
         let found = world.sage(&replica.url, &["backup", "-"]).await.exited(0);
         assert_eq!(items(&found, &[]), items(&expected, &[]), "{}", release.display());
         world.http.put(&replica.url, "new", "value").await.expect(200);
+
+        // A release that can't read the new entries must refuse the data by its level.
+        let status = world.http.json(&format!("{}/status", replica.url)).await;
+        assert!(status["level"].as_u64() >= Some(OLDEST.into()), "{status}");
 
         if has_indexes(&release) {
             let mut coordinator = world.coordinator([replica.url.clone()]);

@@ -82,11 +82,7 @@ async fn a_leader_whose_entries_vanish_reports_it_and_steps_down() {
     let (group, links) = linked(&mut world, 0, None).await;
     let old = group.leader().await;
     let follower = group.others(old)[0];
-    until("followers send pings", async || {
-        let levels = group.until_settled().await.into_iter().map(|status| status.level);
-        (levels.min() >= Some(3)).then_some(()).ok_or("no level yet".into())
-    })
-    .await;
+    group.until_settled().await;
     for at in group.others(old) {
         links[at].conditions.lock().mtu = Some(1400);
     }

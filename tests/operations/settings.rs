@@ -204,7 +204,7 @@ async fn an_invalid_or_forbidden_change_of_settings_changes_nothing() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn settings_wait_until_the_upgrade_is_finalized() {
+async fn the_data_of_an_old_release_takes_settings_documents_and_new_shards() {
     let mut world = World::new();
     let data = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/releases/0.2.0/data.tar.gz");
     world.shell("", &format!("tar xzf '{data}'")).await.exited(0);
@@ -216,21 +216,12 @@ async fn settings_wait_until_the_upgrade_is_finalized() {
     world.start(&mut coordinator).await;
     let url = &coordinator.url;
 
-    let refused = error(url, "CONFIG SET maxmemory-policy allkeys-lru");
-    assert!(refused.contains("run `sage cluster finalize`"), "{refused}");
-    assert_eq!(connect(url).call("CONFIG SET maxmemory-policy noeviction"), "OK");
-    assert_eq!(world.sage(url, &["config", "get", "leader-zones"]).await.exited(0), "\n");
+    let mut client = connect(url);
+    assert_eq!(client.call("CONFIG SET maxmemory-policy allkeys-lru"), "OK");
+    assert_eq!(client.call("JSON.SET new-document $ 1"), "OK");
+
     let new = world.start_group("new", 1, &[]).await;
-    let add = ["ring", "add", new.url(0)];
-    world.sage(url, &add).await.refused(&["prevent a rollback", "sage cluster finalize"]);
-    // The coordinator takes no part in this.
-    world
-        .http
-        .call("POST", &format!("{}/members?finalize=true", replica.url), "")
-        .await
-        .expect(200);
-    assert_eq!(connect(url).call("CONFIG SET maxmemory-policy allkeys-lru"), "OK");
-    world.sage(url, &add).await.exited(0);
+    world.sage(url, &["ring", "add", new.url(0)]).await.exited(0);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

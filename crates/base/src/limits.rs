@@ -234,7 +234,7 @@ pub const IDEMPOTENCY_KEYS_SPARED: usize = IDEMPOTENCY_KEYS_MAX / 2;
 /// many, and are remembered for ten minutes.
 pub const KEY_ANSWER_BYTES_MAX: u64 = 4 * 1024;
 /// The most memory of all results that a group remembers for idempotency keys, in bytes. Further
-/// results are not remembered. Below level 4, the results for coordinators have such a limit, too.
+/// results are not remembered.
 pub const TXN_ANSWERS_BYTES_MAX: u64 = 64 * 1024 * 1024;
 /// The memory that one operation's result counts for besides its value, in bytes.
 pub const RESULT_OVERHEAD_BYTES: u64 = 96;

@@ -16,8 +16,6 @@ use sagedb_types::http::settings::{SettingBody, SettingChanges, SettingsBody};
 use sagedb_types::kv::eviction::MemoryPolicy;
 use serde::{Deserialize, Serialize};
 
-/// The first level of the protocol at which groups store settings.
-pub const SETTINGS_LEVEL: u8 = 3;
 /// The longest value, in bytes. Each report of each replica carries all values.
 const VALUE_BYTES_MAX: usize = 4096;
 

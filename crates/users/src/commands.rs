@@ -137,15 +137,6 @@ impl AclCommand {
     }
 }
 
-/// The first rule in a stored ACL file that names a command or the category of an extension.
-pub fn extension_rule(users: &str) -> Option<&str> {
-    const PREFIXES: &[&str] = &["@json", "json.", "@search", "ft.", "sage.dropdoc"];
-    users.split_ascii_whitespace().map(|rule| rule.trim_matches(['(', ')'])).find(|rule| {
-        let name = rule.strip_prefix(['+', '-']).unwrap_or_default();
-        PREFIXES.iter().any(|prefix| name.starts_with(prefix))
-    })
-}
-
 /// What follows each argument that looks like one of these options. A value that looks like one
 /// counts, too, which errs on the safe side.
 fn options<'a>(

@@ -24,19 +24,6 @@ fn every_command_has_categories() {
 }
 
 #[test]
-fn rules_that_version_0_3_0_lacks_are_found() {
-    for (rules, expected) in [
-        ("~json.* +@all -@write", None),
-        ("+@all -JSON.DEL", Some("-json.del")),
-        ("(~a +@json)", Some("+@json")),
-        ("+@read -FT.SEARCH", Some("-ft.search")),
-    ] {
-        let table = UserTable::parse(&format!("user ann {rules}")).expect("valid rules");
-        assert_eq!(commands::extension_rule(&table.stored_text()), expected);
-    }
-}
-
-#[test]
 fn a_file_of_version_0_1_0_keeps_its_tokens_and_rights() {
     let token = "t".repeat(43);
     let grants = [("", "read"), ("w*", "write"), ("a", "admin")]

@@ -4,15 +4,13 @@ use std::sync::Arc;
 
 use parking_lot::Mutex;
 use sagedb_base::metadata::{ClusterMetadata, MetadataKind};
-use sagedb_base::runtime::join_all;
-use sagedb_protocol::settings::{MAXMEMORY_POLICY, SETTINGS_LEVEL, Settings};
+use sagedb_protocol::settings::Settings;
 use sagedb_types::deadline::Deadline;
 use sagedb_types::error::Error;
 use sagedb_types::http::settings::SettingChanges;
 use sagedb_types::kv::consistency::Consistency;
 
 use crate::coordinator::dispatch::Dispatcher;
-use crate::coordinator::group_view::GroupView;
 use crate::coordinator::operations::metadata;
 use crate::retry::call::ReadMetadata;
 
@@ -41,20 +39,14 @@ impl ClusterSettings {
             self.learn(replica.settings().metadata);
         }
 
-        let mut flags = home.settings().flags;
-        // Replicas of 0.2.0 report this flag only here.
-        flags.insert(MAXMEMORY_POLICY.into(), home.memory().policy.name().into());
-        Settings { metadata: self.newest.lock().clone(), flags }
+        Settings { metadata: self.newest.lock().clone(), flags: home.settings().flags }
     }
 
     /// The settings, including every change that has succeeded.
     pub(in crate::coordinator) async fn read(&self, deadline: Deadline) -> Result<Settings, Error> {
-        if self.group_below(SETTINGS_LEVEL, deadline).await?.is_none() {
-            let call =
-                ReadMetadata { kind: KIND, known: 0, consistency: Consistency::Linearizable };
-            let metadata = metadata::read(&self.dispatcher, call, deadline).await?;
-            self.learn(metadata.unwrap_or_default());
-        }
+        let call = ReadMetadata { kind: KIND, known: 0, consistency: Consistency::Linearizable };
+        let metadata = metadata::read(&self.dispatcher, call, deadline).await?;
+        self.learn(metadata.unwrap_or_default());
         Ok(self.known())
     }
 
@@ -64,14 +56,6 @@ impl ClusterSettings {
         changes: &SettingChanges,
         deadline: Deadline,
     ) -> Result<Settings, Error> {
-        if let Some(name) = self.group_below(SETTINGS_LEVEL, deadline).await? {
-            let reason = format!(
-                "shard {name} can't store settings yet; upgrade all nodes, and run \
-                 `sage cluster finalize`"
-            );
-            return Err(Error::ChangeRefused { reason });
-        }
-
         while !deadline.has_passed() {
             // A compare-and-set: if the known version is old, the write returns the current one,
             // and the changes are applied to that.
@@ -90,37 +74,6 @@ impl ClusterSettings {
         let mut newest = self.newest.lock();
         if metadata.version > newest.version {
             *newest = metadata;
-        }
-    }
-
-    /// The name of a group whose level is below `level`. Reports may be older than the end
-    /// of an upgrade, so this asks the leader of one such group, and then those of the others.
-    pub(in crate::coordinator) async fn group_below(
-        &self,
-        level: u8,
-        deadline: Deadline,
-    ) -> Result<Option<Arc<str>>, Error> {
-        let ring = self.dispatcher.ring.active_by(deadline).await?;
-        let is_low = |group: &GroupView| (1..level).contains(&group.level());
-        let Some(first) = ring.groups.iter().find(|group| is_low(group)) else { return Ok(None) };
-
-        self.ask_level(first, deadline).await;
-        if !is_low(first) {
-            let others = ring.groups.iter().filter(|group| is_low(group));
-            let asked: Vec<_> = others.map(|group| self.ask_level(group, deadline)).collect();
-            join_all(asked).await;
-        }
-
-        Ok(ring.groups.iter().find(|group| is_low(group)).map(|group| Arc::clone(&group.name)))
-    }
-
-    async fn ask_level(&self, group: &GroupView, deadline: Deadline) {
-        let deadline = deadline.at_most(deadline.left() / 2);
-        if let Some(leader) = group.leader()
-            && let Ok(identity) = self.dispatcher.identify(&leader.url, deadline).await
-            && identity.group == Some(group.id)
-        {
-            group.raise_level(identity.level);
         }
     }
 }

@@ -7,7 +7,6 @@ use futures::future::try_join_all;
 use sagedb_base::limits::{ROUTE_MARGIN, ROUTE_PAUSE_MAX};
 use sagedb_base::metadata::{ClusterMetadata, MetadataKind};
 use sagedb_protocol::search::{GroupSearch, SearchReply, SearchTask};
-use sagedb_protocol::versions::EXTENSIONS_LEVEL;
 use sagedb_types::deadline::Deadline;
 use sagedb_types::error::Error;
 use sagedb_types::kv::consistency::Consistency;
@@ -89,28 +88,8 @@ impl Coordinator {
         deadline: Deadline,
     ) -> Result<Option<ClusterMetadata>, Error> {
         let deadline = deadline.earlier_by(ROUTE_MARGIN);
-
-        // During an upgrade, there is no catalog yet, and old replicas can't decode the request.
-        let ring = self.dispatcher.ring.active_by(deadline).await?;
-        let exists = known > 0 || ring.groups.iter().any(|group| group.version(KIND) > 0);
-        if !exists && self.settings.group_below(EXTENSIONS_LEVEL, deadline).await?.is_some() {
-            return Ok(None);
-        }
-
         let call = ReadMetadata { kind: KIND, known, consistency };
         metadata::read(&self.dispatcher, call, deadline).await
-    }
-
-    /// Fails unless all groups can store a catalog.
-    pub(crate) async fn check_catalog_level(&self, deadline: Deadline) -> Result<(), Error> {
-        let Some(name) = self.settings.group_below(EXTENSIONS_LEVEL, deadline).await? else {
-            return Ok(());
-        };
-        let reason = format!(
-            "shard {name} can't store indexes yet; upgrade all nodes, and run \
-             `sage cluster finalize`"
-        );
-        Err(Error::ChangeRefused { reason })
     }
 
     /// Copies a stored version of the catalog to the groups that may lack it.

@@ -10,9 +10,6 @@ use parking_lot::Mutex;
 use sagedb_base::limits::VALUE_BYTES_MAX;
 use sagedb_protocol::command::ClientWrite;
 use sagedb_protocol::redis::{Invocation, RedisClient, Unit, UnitResult};
-use sagedb_protocol::settings::Settings;
-use sagedb_protocol::versions::QUEUES_LEVEL;
-use sagedb_types::http::settings::SettingChanges;
 use sagedb_types::ring::topology::Claim;
 
 use super::*;
@@ -60,7 +57,6 @@ fn remove_the_second(net: &Net) {
 #[tokio::test(start_paused = true)]
 async fn a_pop_is_kept_although_its_group_leaves_the_ring_meanwhile() {
     let (_time, net) = groups(2, 1);
-    net.lock().iter_mut().for_each(|group| group.state.level = QUEUES_LEVEL);
     let coordinator = started(&net).await;
     until("it is confirmed", || net.lock().iter().all(|group| group.state.confirmed)).await;
     let list = key_of(&coordinator, "shard-2");
@@ -81,24 +77,6 @@ async fn a_pop_is_kept_although_its_group_leaves_the_ring_meanwhile() {
         let ClientWrite::Redis(pipeline) = write else { panic!("{write:?}") };
         assert!(matches!(pipeline.units[..], [Unit::Pop(_)]), "{pipeline:?}");
     }
-}
-
-#[tokio::test(start_paused = true)]
-async fn a_pop_is_kept_before_its_node_has_learned_that_the_upgrade_is_finalized() {
-    let (_time, net) = groups(1, 1);
-    net.lock()[0].state.level = QUEUES_LEVEL - 1;
-    let coordinator = started(&net).await;
-    let list = key(0);
-    execute(&coordinator, &[&[b"rpush", list.as_bytes(), b"job", b"early"]]).await;
-    assert_eq!(pop(&coordinator, &list).await, Reply::bulk("early"));
-
-    // Another node finalizes the upgrade, and changes the setting.
-    let changes = [("redeliver-keys".to_owned(), Some("*".to_owned()))].into();
-    let settings = Settings::default().changed(&SettingChanges { changes }).expect("valid");
-    net.lock()[0].state.level = QUEUES_LEVEL;
-    net.lock()[0].state.settings = settings;
-    let kept = pop(&coordinator, &list).await;
-    assert!(matches!(&kept, Reply::Several(parts) if parts[0] == Reply::bulk("job")), "{kept:?}");
 }
 
 #[tokio::test(start_paused = true)]

@@ -90,12 +90,6 @@ pub(super) fn key_write(
     Ok(written.unwrap_or_else(|error| Err(Decline::Impossible(error.into()))))
 }
 
-/// Whether a batch of restored lines has staged only part of a page.
-pub(super) fn has_partial_page(outcome: &TxnOutcome) -> bool {
-    let mut results = outcome.results.iter();
-    results.any(|result| matches!(result, OpResult::Written(written) if written.value.is_some()))
-}
-
 /// Executes a transaction or batch. A transaction that fails has no effects.
 pub(super) fn txn(db: &mut Keyspace<'_>, txn: &Txn) -> Result<Result<TxnOutcome, Failure>, Abort> {
     let mut read_budget = TXN_READ_BYTES_MAX;

@@ -16,7 +16,7 @@ use std::borrow::Borrow;
 use std::time::Instant;
 
 use keyspace::collections::Stream;
-use keyspace::command::{Access, Command, Flag, Run};
+use keyspace::command::{Access, Command, Run};
 use keyspace::redis::error::{Abort, CommandError};
 use keyspace::redis::glob::Pattern;
 use keyspace::redis::reply::Reply;
@@ -131,17 +131,7 @@ impl UnitRunner<'_> {
     /// Executes one unit. The error of a command becomes its reply; only an abort is an `Err`.
     pub(super) fn unit(&self, db: &mut Keyspace<'_>, unit: &Unit) -> Result<Reply, Abort> {
         let reply = match unit {
-            Unit::Call(call) => {
-                let first_effect = db.writes().effects().len();
-                let reply = self.call(db, call, self.inputs)?;
-                if !self.redelivered.is_empty()
-                    && !self.client.is_importing
-                    && call.args.command().is_some_and(|command| command.has(Flag::Pops))
-                {
-                    redelivery::refuse_unkept(db, self.redelivered, first_effect)?;
-                }
-                return Ok(reply);
-            }
+            Unit::Call(call) => return self.call(db, call, self.inputs),
             Unit::Pop(call) => {
                 let first_effect = db.writes().effects().len();
                 let reply = self.call(db, call, self.inputs)?;

@@ -10,7 +10,7 @@ use bytes::Bytes;
 use keyspace::collections::list::End;
 use keyspace::collections::{ListMutation, Mutation};
 use keyspace::effect::EffectOp;
-use keyspace::redis::error::{Abort, CommandError};
+use keyspace::redis::error::CommandError;
 use keyspace::redis::glob::{Pattern, Steps};
 use keyspace::redis::names;
 use keyspace::redis::reply::Reply;
@@ -18,7 +18,6 @@ use keyspace::{KeptPop, Keyspace};
 use sagedb_base::limits::WRITE_BYTES_MAX;
 use sagedb_base::metadata::ClusterMetadata;
 use sagedb_protocol::settings::Settings;
-use sagedb_types::error::Error;
 use sagedb_types::key::Key;
 
 /// The setting `redeliver-keys`, compiled.
@@ -57,19 +56,6 @@ fn popped(db: &Keyspace<'_>, patterns: &[Pattern], first: usize) -> Option<(Key,
         }
     }
     None
-}
-
-/// Aborts a pop that must be kept, but was sent as an ordinary command. The coordinator then sends
-/// the pop again, to be kept. A coordinator of version 0.2.0 can't do that.
-pub(super) fn refuse_unkept(
-    db: &Keyspace<'_>,
-    patterns: &[Pattern],
-    first: usize,
-) -> Result<(), Abort> {
-    if popped(db, patterns, first).is_none() {
-        return Ok(());
-    }
-    Err(Error::unavailable("this coordinator is too old for redeliver-keys; upgrade it").into())
 }
 
 /// Keeps what a command has just popped, if a pattern matches its list. The command's effects

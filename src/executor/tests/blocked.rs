@@ -5,7 +5,6 @@ use sagedb_base::knobs;
 use sagedb_protocol::blocking::{Cancel, Park, PollerId};
 use sagedb_protocol::command::{Action, ClientWrite, Outcome};
 use sagedb_protocol::output::Output;
-use sagedb_protocol::versions::DELIVERY_LEVEL;
 use sagedb_types::kv::write_id::WriteId;
 
 use crate::executor::tests::{Leader, pipeline, redis, write_id};
@@ -60,7 +59,6 @@ fn a_cancelled_pop_takes_only_the_element_in_its_reply() {
 fn a_full_session_pops_nothing_until_it_acknowledges_and_no_acknowledged_pop_repeats() {
     const JOB_BYTES: usize = 127 * 1024;
     let mut leader = Leader::new();
-    leader.run(&Job::Action(Action::RaiseLevel(DELIVERY_LEVEL)));
     let push = redis(&format!("RPUSH queue {}", "x".repeat(JOB_BYTES)));
     let pop = |slot| Job::Write(pipeline(&["LPOP queue"]), Some(WriteId::Session(write_id(slot))));
 

@@ -43,12 +43,8 @@ use sagedb_types::ring::topology::WrongShard;
 use crate::executor::redis::UnitRunner;
 use crate::executor::view::{View, ViewRole};
 use crate::executor::{Executed, Executor, Inputs, http, recency};
-use crate::store::dedup::keyed_id;
+use crate::store::dedup::{Dedup, keyed_id};
 use crate::store::state::State;
-
-/// A restore sends a large collection in parts, called pages. Below this protocol level, a node
-/// could report a page as restored although the group has stored only some of it.
-const PARTIAL_PAGE_LEVEL: u8 = 3;
 
 /// How often one pipeline pauses for parked commands. Each pause logs its replies so far.
 const PAUSES_MAX: usize = 64;
@@ -167,8 +163,7 @@ impl Executor {
             && let Ok(output) = &result
             && output.bytes() > knobs::SMALL_ANSWER_BYTES_MAX.get() as u64
         {
-            let reason = "the node has not acknowledged its earlier replies; if it runs an older \
-                          version, upgrade it";
+            let reason = "the node has not acknowledged its earlier replies";
             return Executed::Refused(Error::unavailable(reason));
         }
 
@@ -200,7 +195,7 @@ impl Executor {
 
     /// Whether the group has no capacity to remember the result of this write, unless it is small.
     fn is_session_full(&self, write: SessionWriteId) -> bool {
-        self.state().dedup.is_full(write.session, self.state().level)
+        self.state().dedup.is_full(write.session)
     }
 
     /// Goes on with a pipeline that has paused, because a command has changed a key on which others
@@ -307,13 +302,6 @@ impl Executor {
             ClientWrite::Key(write) => http::key_write(db, write)?.map(Output::Written),
             ClientWrite::Txn(txn) => {
                 let outcome = http::txn(db, txn)?.map_err(Decline::Impossible);
-                if self.state().level < PARTIAL_PAGE_LEVEL
-                    && write.restored().next().is_some()
-                    && outcome.as_ref().is_ok_and(http::has_partial_page)
-                {
-                    let reason = "this page needs a newer protocol; run `sage cluster finalize`";
-                    return Err(Error::unavailable(reason).into());
-                }
                 outcome.map(|outcome| Output::Txn(Arc::new(outcome)))
             }
             ClientWrite::DeleteSpan { span, limit, .. } => Ok(self.delete_span(db, span, *limit)?),
@@ -453,8 +441,7 @@ impl Executor {
         // The group remembers results only up to a size. This replica keeps a longer result in its
         // own memory, for the coordinator to fetch.
         let dedup = &self.state().dedup;
-        commit.session =
-            ids.session.map(|write| (write, dedup.bound(&applied, self.state().level)));
+        commit.session = ids.session.map(|write| (write, Dedup::bound(&applied)));
         commit.keyed = ids.keyed.map(|named| Box::new((named, dedup.bound_keyed(&applied))));
         if let Some((write, remembered)) = &commit.session
             && matches!(remembered.result, Ok(Output::RepliesLost(_)) | Err(Decline::AnswerNotKept))

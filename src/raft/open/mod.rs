@@ -91,7 +91,7 @@ impl Replica {
         let (leadership, events) = LeadershipHandle::new(timing);
         let leadership = Arc::new(leadership);
         let state = machine.state().clone();
-        let peers = Arc::new(Peers::new(node, &dialer, &meta, &addresses, &state));
+        let peers = Arc::new(Peers::new(node, &dialer, &meta, &addresses));
         let net = Network {
             peers: Arc::clone(&peers),
             extras: Extras {
@@ -157,7 +157,7 @@ impl Replica {
             first_term,
             proposals,
             mailboxes: Arc::new(Mailboxes::within(options.max_memory)),
-            long_results: LongResults::within(options.max_memory),
+            long_results: LongResults::default(),
             pop_timers: Mutex::default(),
             reads,
             requests: 0.into(),

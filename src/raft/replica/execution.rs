@@ -33,6 +33,7 @@ use openraft::type_config::TypeConfigExt;
 use sagedb_base::limits::{BATCH_COMMANDS_MAX, REQUEST_TIMEOUT_MAX};
 use sagedb_base::planted::{self, Bug};
 use sagedb_protocol::command::{Action, Batch, Outcome};
+use sagedb_protocol::versions::OLDEST;
 use sagedb_rpc::Gatherer;
 use sagedb_types::deadline::{Deadline, whole_ms};
 use sagedb_types::error::Error;
@@ -379,6 +380,11 @@ impl ExecutionTask {
         } else if self.must_wait(&proposal.job, &keys) {
             Executed::Blocked(self.executor.will_wait_for(&proposal.job).cloned().collect())
         } else {
+            // Any job may log what an old release can't read. The level must say so first.
+            if (1..OLDEST).contains(&self.executor.level()) {
+                tracing::info!(level = OLDEST, "upgrading the data of an old release");
+                self.execute_now(&Arc::new(Job::Action(Action::RaiseLevel(OLDEST)))).await?;
+            }
             self.execute_now(&proposal.job).await?
         };
 

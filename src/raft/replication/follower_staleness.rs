@@ -13,7 +13,6 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 use sagedb_protocol::peer::Append;
-use sagedb_protocol::versions::READERS_LEVEL;
 use sagedb_types::clock::{Clock, TimestampMs};
 use sagedb_types::ids::Index;
 use tokio::time::Instant;
@@ -105,11 +104,10 @@ impl FollowerStaleness {
         marks.last_read = marks.last_heard;
     }
 
-    /// Whether the follower serves replica reads, and its leader can be told so.
+    /// Whether the follower serves replica reads.
     pub(crate) fn reports_readers(&self) -> bool {
         let last_read = self.marks.lock().last_read;
         last_read.is_some_and(|read| read.elapsed() < READERS_LINGER)
-            && self.state.read(|state| state.level) >= READERS_LEVEL
     }
 
     /// Whether the replica has caught up since it started or was last partitioned. A replica that

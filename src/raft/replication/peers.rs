@@ -5,12 +5,12 @@
 //!
 //! - **A connection for small calls:** votes, heartbeats, probes, transfers and pings. All replicas
 //!   of one node share their connection to another node, and each call names its group and replica
-//!   ([`Request::Routed`]). Until an upgrade from 0.2.0 is finalized, each has its own.
+//!   ([`Request::Routed`]).
 //! - **A spare stream** for entries, which it needs as soon as it leads.
 //!
 //! `raft::tasks::leadership` checks each member regularly ([`Peer::check`]).
 
-use std::sync::{Arc, OnceLock, Weak};
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use futures::FutureExt;
@@ -27,13 +27,10 @@ use tokio::sync::Notify;
 use tokio::time::Instant;
 
 use crate::raft::replication::addresses::Addresses;
-use crate::raft::shared::shared_state::SharedState;
 use crate::store::datadir::meta::Meta;
 
 /// The path below which a node accepts the connection that its replicas share.
 pub(crate) const PATH_PEERS: &str = "/peers";
-/// The level from which all members of a group know pings and routed calls.
-const PING_LEVEL: u8 = 3;
 /// The timeout of a regular ping. It outlasts [`SILENCE_MAX`], so that a dead connection ends.
 const CHECK_TIMEOUT: Duration = SILENCE_MAX.saturating_add(KEEP_ALIVE_INTERVAL.saturating_mul(2));
 
@@ -56,30 +53,16 @@ struct Local {
     dialer: Dialer,
     meta: Meta,
     addresses: Addresses,
-    state: SharedState,
-}
-
-impl Local {
-    fn knows_pings(&self) -> bool {
-        self.state.read(|state| state.level) >= PING_LEVEL
-    }
 }
 
 impl Peers {
     /// The peers of the replica `node`. No connection is open yet.
-    pub(crate) fn new(
-        node: NodeId,
-        dialer: &Dialer,
-        meta: &Meta,
-        addresses: &Addresses,
-        state: &SharedState,
-    ) -> Self {
+    pub(crate) fn new(node: NodeId, dialer: &Dialer, meta: &Meta, addresses: &Addresses) -> Self {
         let local = Local {
             node,
             dialer: dialer.clone(),
             meta: meta.clone(),
             addresses: addresses.clone(),
-            state: state.clone(),
         };
         Self { local: Arc::new(local), known: Mutex::default() }
     }
@@ -146,8 +129,6 @@ pub(crate) struct Peer {
     shared: Option<Arc<Caller>>,
     /// A connection to the replica itself. Calls use it while it exists.
     direct: Mutex<Option<Caller>>,
-    /// A connection for statuses, which are too large for that of the heartbeats.
-    statuses: OnceLock<Caller>,
     /// An open stream for entries that is not in use.
     spare: Mutex<Option<OpenStream>>,
     /// The reply to the last check, or why that has failed. `None` if there is no result yet.
@@ -168,9 +149,11 @@ impl Peer {
         } else {
             Some(shared_connection(&local.dialer, process))
         };
-        let is_routed = shared.is_some() && local.knows_pings();
-        let direct =
-            if is_routed { None } else { Some(Caller::new(local.dialer.clone(), target.clone())) };
+        let direct = if shared.is_some() {
+            None
+        } else {
+            Some(Caller::new(local.dialer.clone(), target.clone()))
+        };
 
         Self {
             local,
@@ -178,7 +161,6 @@ impl Peer {
             target,
             shared,
             direct: Mutex::new(direct),
-            statuses: OnceLock::new(),
             spare: Mutex::default(),
             health: Mutex::default(),
             has_returned: Notify::new(),
@@ -214,11 +196,9 @@ impl Peer {
 
     /// Asks for the member's health.
     pub(crate) async fn ping(&self, deadline: Deadline) -> Result<Pong, CallError> {
-        let request = if self.local.knows_pings() { Request::Ping } else { Request::Status };
         let sent = Instant::now();
-        let pong = match self.call(&request, deadline).await? {
+        let pong = match self.call(&Request::Ping, deadline).await? {
             Response::Pong(pong) => pong,
-            Response::Status(status) => Pong::from(&*status),
             Response::NotReady(reason) => {
                 return Err(CallError::NotSent(format!("{}: {reason}", self.target.url)));
             }
@@ -264,7 +244,7 @@ impl Peer {
     /// to an old address of the node, or through a proxy that knows only the paths of replicas.
     async fn choose_connection(&self) {
         let is_routed = self.direct.lock().is_none();
-        if !self.local.knows_pings() || (is_routed && !self.has_failed()) {
+        if is_routed && !self.has_failed() {
             return;
         }
 
@@ -281,24 +261,10 @@ impl Peer {
     /// Pings the member, and records its health. Returns whether it responds.
     pub(crate) async fn refresh(&self) -> bool {
         let deadline = Deadline::after(CHECK_TIMEOUT);
-        let mut health = self.ping(deadline).await.map_err(|error| error.to_string());
-
-        // SageDB 0.3.0 reports its disk and its placement only in its status.
-        if let Ok(pong @ Pong { sync_ms: None, .. }) = &mut health
-            && let Ok(Response::Status(status)) =
-                self.status_caller().call(&Request::Status, deadline).await
-        {
-            let Pong { received, is_idle, stalled, .. } = *pong;
-            *pong = Pong { received, is_idle, stalled, ..Pong::from(&*status) };
-        }
-
+        let health = self.ping(deadline).await.map_err(|error| error.to_string());
         let responds = health.is_ok();
         *self.health.lock() = Some(health);
         responds
-    }
-
-    fn status_caller(&self) -> &Caller {
-        self.statuses.get_or_init(|| Caller::new(self.local.dialer.clone(), self.target.clone()))
     }
 
     fn has_failed(&self) -> bool {

@@ -64,9 +64,9 @@ impl Replica {
         loop {
             sleep(PURGE_INTERVAL).await;
             if self.long_results.bytes_until(host::now()) > 0
-                && let Ok(State { dedup, level, .. }) = self.state.loaded()
+                && let Ok(State { dedup, .. }) = self.state.loaded()
             {
-                self.long_results.purge(&dedup, level);
+                self.long_results.purge(&dedup);
             }
         }
     }

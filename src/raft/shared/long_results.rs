@@ -15,7 +15,6 @@ use std::time::{Duration, Instant};
 use parking_lot::Mutex;
 use sagedb_protocol::command::{BatchId, Outcome};
 use sagedb_protocol::output::{Applied, Output};
-use sagedb_protocol::versions::DELIVERY_LEVEL;
 use sagedb_types::host;
 use sagedb_types::ids::Index;
 use sagedb_types::kv::write_id::SessionWriteId;
@@ -25,16 +24,12 @@ use crate::store::dedup::Dedup;
 
 /// A result that is not acknowledged is dropped after this time. Its node has probably died.
 const HELD_MAX: Duration = Duration::from_secs(60);
-/// Below [`DELIVERY_LEVEL`], no result is acknowledged. Those that were sent once may then take an
-/// eighth of `--max-memory`, and at most this many bytes.
-const SENT_BYTES_MAX: u64 = 128 * 1024 * 1024;
 
 /// The long results of one replica: at most one for each slot of a session, once they are purged.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(crate) struct LongResults {
     /// The oldest first.
     held: Mutex<Vec<LongResult>>,
-    sent_bytes_max: u64,
 }
 
 /// The whole result of one write.
@@ -61,12 +56,6 @@ impl LongResult {
 }
 
 impl LongResults {
-    /// The results of a replica whose process has this `--max-memory`.
-    pub(crate) fn within(max_memory: Option<u64>) -> Self {
-        let sent_bytes_max = SENT_BYTES_MAX.min(max_memory.unwrap_or(u64::MAX) / 8);
-        Self { held: Mutex::default(), sent_bytes_max }
-    }
-
     /// Keeps the results of a batch that is about to be proposed.
     pub(crate) fn hold(&self, batch: BatchId, results: Vec<(SessionWriteId, Applied)>) {
         for (write, applied) in results {
@@ -96,28 +85,12 @@ impl LongResults {
 
     /// Drops the results that no coordinator waits for according to `dedup`, and those that were
     /// sent long ago.
-    pub(crate) fn purge(&self, dedup: &Dedup, level: u8) {
+    pub(crate) fn purge(&self, dedup: &Dedup) {
         let now = host::now();
-        let mut held = self.held.lock();
-        held.retain(|result| {
+        self.held.lock().retain(|result| {
             let is_acknowledged = matches!(dedup.look_up(result.write), Some(Outcome::Superseded));
             let is_abandoned = result.was_sent() && now >= result.since + HELD_MAX;
             !is_acknowledged && !is_abandoned
-        });
-        if level >= DELIVERY_LEVEL {
-            return;
-        }
-
-        // Below that level, no result is acknowledged, so a size limit applies. The oldest results
-        // go first, because they have most likely arrived.
-        let sent = held.iter().filter(|result| result.was_sent());
-        let mut sent_bytes: u64 = sent.map(|result| result.bytes).sum();
-        held.retain(|result| {
-            let is_evicted = sent_bytes > self.sent_bytes_max && result.was_sent();
-            if is_evicted {
-                sent_bytes = sent_bytes.saturating_sub(result.bytes);
-            }
-            !is_evicted
         });
     }
 
@@ -139,17 +112,16 @@ mod tests {
         SessionWriteId { session: SessionId(1), slot, seq: 1 }
     }
 
-    /// Holds a result of about 1 KB, in a batch of its own. Returns it as a mailbox would have it.
-    fn hold(results: &LongResults, slot: u32) -> Applied {
+    /// Holds a result of about 1 KB, in a batch of its own.
+    fn hold(results: &LongResults, slot: u32) {
         let replies = Arc::new(vec![Reply::bulk("x".repeat(1000))]);
         let applied = Applied { index: 7, ts: 0, result: Ok(Output::Replies(replies)) };
-        results.hold(BatchId(slot.into()), vec![(write(slot), applied.clone())]);
-        applied
+        results.hold(BatchId(slot.into()), vec![(write(slot), applied)]);
     }
 
     #[test]
     fn only_the_result_of_an_applied_batch_becomes_final() {
-        let results = LongResults::within(None);
+        let results = LongResults::default();
         for slot in 0..4 {
             hold(&results, slot);
         }
@@ -160,20 +132,5 @@ mod tests {
         let is_final = |slot| Some(results.get(write(slot), 7)?.pending.is_none());
         assert_eq!([0, 1, 2, 3].map(is_final), [Some(true), None, None, Some(false)]);
         assert!(results.get(write(0), 8).is_none());
-    }
-
-    #[test]
-    fn results_are_evicted_only_if_they_were_sent_and_cannot_be_acknowledged() {
-        let results = LongResults::within(Some(8 * 2500));
-        let _in_a_mailbox = hold(&results, 0);
-        for slot in 1..5 {
-            hold(&results, slot);
-        }
-        let is_held = |slot| results.get(write(slot), 7).is_some();
-
-        results.purge(&Dedup::default(), DELIVERY_LEVEL);
-        assert_eq!([0, 1, 2, 3, 4].map(is_held), [true; 5]);
-        results.purge(&Dedup::default(), DELIVERY_LEVEL - 1);
-        assert_eq!([0, 1, 2, 3, 4].map(is_held), [true, false, false, true, true]);
     }
 }

@@ -93,11 +93,7 @@ impl Client {
         let primary =
             self.server.node.advertising.primary_of(&self.server.kv, &self.about.endpoint);
         let is_sentinel = self.about.endpoint.is_sentinel;
-        let modules = if is_sentinel {
-            Reply::Array(Vec::new())
-        } else {
-            module_list(self.server.kv.level())
-        };
+        let modules = if is_sentinel { Reply::Array(Vec::new()) } else { module_list() };
         let fields = [
             ("server", Reply::bulk("redis")),
             ("version", Reply::bulk(REDIS_VERSION)),

@@ -335,7 +335,7 @@ impl Client {
             // The allocator returns free memory by itself.
             "memory" if call.is(1, "purge") => Ok(Reply::OK),
             "memory" if call.is(1, "usage") => Err(CommandError::arity("memory|usage")),
-            "module" if call.is(1, "list") => Ok(reference::module_list(server.kv.level())),
+            "module" if call.is(1, "list") => Ok(reference::module_list()),
             "memory" | "module" => Err(call.unknown_subcommand()),
             "monitor" => {
                 self.about.is_monitor = true;

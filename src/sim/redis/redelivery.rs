@@ -42,7 +42,6 @@ struct History {
 impl Redelivery {
     /// Runs a producer and two workers until `is_ending`.
     pub(super) async fn run(&self, shared: &ClientContext, is_ending: &AtomicBool) {
-        // That never succeeds if all founders of a group restart before it has its level.
         let mut admin = SimClient::new(shared);
         while !is_ending.load(Ordering::SeqCst) {
             let set = admin.request(Method::Alone, vec!["CONFIG SET redeliver-keys kept-*".into()]);

@@ -19,7 +19,6 @@ use sagedb_base::planted::{self, Bug};
 use sagedb_protocol::command::{ClientWrite, Outcome};
 use sagedb_protocol::moves::{KeyedWrite, KeyedWriteId};
 use sagedb_protocol::output::{Applied, Output};
-use sagedb_protocol::versions::DELIVERY_LEVEL;
 use serde::{Deserialize, Serialize};
 
 use crate::store::dedup::keys::IdempotencyKeys;
@@ -89,24 +88,21 @@ impl Dedup {
     }
 
     /// Whether the session has too many unacknowledged results. Its coordinator must then
-    /// acknowledge some before the group executes a write with a large result. `level` is the
-    /// group's protocol version.
-    pub(crate) fn is_full(&self, session: SessionId, level: u8) -> bool {
-        let bytes = self.sessions.unacknowledged_bytes(session);
-        level >= DELIVERY_LEVEL && bytes > knobs::UNACKNOWLEDGED_BYTES_MAX.get() as u64
+    /// acknowledge some before the group executes a write with a large result.
+    pub(crate) fn is_full(&self, session: SessionId) -> bool {
+        self.sessions.unacknowledged_bytes(session) > knobs::UNACKNOWLEDGED_BYTES_MAX.get() as u64
     }
 
     /// The result of a coordinator's write as the group will remember it: whole, or only a marker
-    /// if the result is too large. `level` is the group's protocol version.
-    pub(crate) fn bound(&self, applied: &Applied, level: u8) -> Applied {
-        // Without acknowledgements, only forgetting results can bound their total.
-        let used = if level < DELIVERY_LEVEL { self.sessions.bytes() } else { 0 };
-        bound(applied, knobs::SESSION_ANSWER_BYTES_MAX.get() as u64, used)
+    /// if the result is too large.
+    pub(crate) fn bound(applied: &Applied) -> Applied {
+        bound(applied, knobs::SESSION_ANSWER_BYTES_MAX.get() as u64)
     }
 
     /// As [`Dedup::bound`], for a write with an idempotency key.
     pub(crate) fn bound_keyed(&self, applied: &Applied) -> Applied {
-        bound(applied, KEY_ANSWER_BYTES_MAX, self.keys.bytes())
+        let free = TXN_ANSWERS_BYTES_MAX.saturating_sub(self.keys.bytes());
+        bound(applied, KEY_ANSWER_BYTES_MAX.min(free))
     }
 
     /// Remembers the result of a write with an idempotency key, and forgets some that are too old.
@@ -188,12 +184,10 @@ impl Dedup {
     }
 }
 
-/// The result, or only a marker for it if it exceeds `max` bytes or does not fit in addition to the
-/// `used` bytes.
-fn bound(applied: &Applied, max: u64, used: u64) -> Applied {
+/// The result, or only a marker for it if it exceeds `max` bytes.
+fn bound(applied: &Applied, max: u64) -> Applied {
     // The coordinator needs the reason of an abort, which is short, to continue.
-    let is_kept = matches!(applied.result, Ok(Output::Aborted(_)))
-        || applied.bytes() <= max.min(TXN_ANSWERS_BYTES_MAX.saturating_sub(used));
+    let is_kept = matches!(applied.result, Ok(Output::Aborted(_))) || applied.bytes() <= max;
 
     let result = match &applied.result {
         result if is_kept => result.clone(),

@@ -1,4 +1,4 @@
-//! The clients of nodes that are frozen, dead, restarted, or in an upgrade.
+//! The clients of nodes that are frozen, dead or restarted, or that have old data.
 
 use std::time::{Duration, Instant};
 
@@ -78,7 +78,7 @@ async fn a_restarted_node_learns_all_subscriptions_and_its_old_ones_are_forgotte
 
 /// The archive has the directory of a `sage node --data node` of 0.3.0 that has had no request.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn main_ports_become_one_server_when_the_upgrade_is_finalized() {
+async fn main_ports_are_one_server_on_the_data_of_an_old_release() {
     let mut world = World::new();
     let [mut first, mut second] = nodes(&mut world, &[]);
     let file = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/releases/0.3.0/empty-node.tar.gz");
@@ -92,10 +92,6 @@ async fn main_ports_become_one_server_when_the_upgrade_is_finalized() {
 
     let _subscribers = [subscriber(&first.url), subscriber(&second.url)];
     let mut client = connect(&second.url);
-    assert_eq!(client.call("PUBSUB NUMSUB news"), "[news :1]");
-    assert_eq!(client.call("PUBLISH news x"), ":1");
-
-    world.sage(&first.url, &["cluster", "finalize"]).await.exited(0);
     until_reply(&mut client, "PUBSUB NUMSUB news", "[news :2]").await;
     until_reply(&mut client, "PUBLISH news x", ":2").await;
 }

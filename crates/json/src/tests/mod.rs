@@ -27,7 +27,6 @@ struct Replica {
     /// The effects of the last command.
     effects: Vec<Effect>,
     steps_max: Option<usize>,
-    is_upgrading: bool,
 }
 
 impl Replica {
@@ -107,10 +106,6 @@ impl Base for Replica {
 
     fn floor_of(&self, _: &Key) -> Version {
         0
-    }
-
-    fn allows_extensions(&self) -> bool {
-        !self.is_upgrading
     }
 }
 
@@ -265,14 +260,4 @@ fn a_dump_is_the_module_type_of_redis() {
     assert_eq!(restore(b"REPLACE"), Reply::OK);
     assert_eq!(show(&restore(b"APPEND")), "-ERR Bad data format");
     assert_eq!(replica.run("JSON.GET copy"), "[1]");
-}
-
-#[test]
-fn no_document_is_written_before_an_upgrade_is_finalized() {
-    let dump = rdb::dump(&Replica::with("1").stored().value);
-    let mut replica = Replica { is_upgrading: true, ..Replica::default() };
-    let restored = show(&replica.call(&[&b"RESTORE"[..], b"k", b"0", &dump]));
-    for reply in [restored, replica.run("JSON.SET k $ 1"), replica.run("JSON.TYPE k")] {
-        assert!(reply.contains("sage cluster finalize"), "{reply}");
-    }
 }

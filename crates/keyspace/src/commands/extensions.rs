@@ -65,7 +65,6 @@ pub fn install(extension: Extension) {
 }
 
 fn call(db: &mut Keyspace<'_>, args: &mut Args<'_>) -> Result<Reply> {
-    db.check_extensions()?;
     let command = args.all.first().and_then(|name| super::find(name));
     match command.and_then(|command| FUNCTIONS.get(command.name)?.get()) {
         Some(function) => function(db, args),

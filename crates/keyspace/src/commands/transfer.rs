@@ -60,9 +60,6 @@ fn restore(db: &mut Keyspace<'_>, args: &mut Args<'_>) -> Result<Reply> {
         problem @ RdbProblem::Unsupported(_) => CommandError::error(problem),
         RdbProblem::Io(_) | RdbProblem::Truncated | RdbProblem::Corrupt(_) => bad_format(),
     })?;
-    if value.as_document().is_some() {
-        db.check_extensions()?;
-    }
     if appends {
         // A document has no pages.
         let page = value.as_collection().filter(|page| page.kind() != Kind::Json);

@@ -117,11 +117,6 @@ pub trait Base {
         true
     }
 
-    /// Whether all replicas can decode the effects of [extensions](crate::commands::Extension).
-    fn allows_extensions(&self) -> bool {
-        true
-    }
-
     /// The state of a replica below this base, in which an extension finds the search indexes.
     fn stored_state(&self) -> Option<&dyn Any> {
         None
@@ -304,15 +299,6 @@ impl<'a> Keyspace<'a> {
     /// The [staging key](crate::redis::names::staging) with this id, in the group of `key`.
     pub fn staging_key(&self, key: &Key, id: u128) -> Key {
         names::staging(self.base.token_of(key), id)
-    }
-
-    /// Fails during an upgrade from a version without extensions. The leader would refuse their
-    /// effects anyway, but together with those of the other commands in the pipeline.
-    pub(crate) fn check_extensions(&self) -> Result<()> {
-        if self.base.allows_extensions() {
-            return Ok(());
-        }
-        Err(CommandError::error("the command needs a newer protocol; run `sage cluster finalize`"))
     }
 
     /// A hint that these keys are used next.

@@ -1,7 +1,7 @@
 //! The versions of the protocol: of the messages between processes, and of the entries of logs.
 //!
-//! A program supports its own version and the previous one, so that the processes of a cluster can
-//! be upgraded one by one, and back (`docs/decisions/upgrades.md`):
+//! A program supports its own version and that of the last release, so that the processes of a
+//! cluster can be upgraded one by one, and back (`docs/decisions/upgrades.md`):
 //!
 //! - Each connection uses the newest version that both sides support ([`Versions::common`]). A
 //!   request is sent only if the other side knows it.
@@ -21,8 +21,9 @@
 //! - What an existing action does, and what a snapshot contains, may change only from a level on
 //!   (`store::state::State::level`).
 //!
-//! SageDB 0.1.0 has version 1, 0.2.0 has version 2, and 0.3.0 has version 3. Processes below
-//! [`OLDEST`] are refused. Their data is read, and keeps its level until the upgrade is finalized.
+//! SageDB 0.1.0 to 0.4.0 have the versions 1 to 4. Processes below [`OLDEST`] are refused. Their
+//! data is read, and a leader raises its level to [`OLDEST`] before it executes anything. So only
+//! code that reads or replays files needs to know lower levels.
 //!
 //! [`ReplicaStatus`]: sagedb_types::http::ReplicaStatus
 
@@ -36,21 +37,9 @@ use crate::peer::Versions;
 use crate::versions::variants::NewVariant;
 
 /// The oldest version that this program supports.
-pub const OLDEST: u8 = 3;
+pub const OLDEST: u8 = 4;
 /// The newest version that this program supports.
 pub const NEWEST: u8 = 4;
-/// The first level at which a group parks blocking commands, and keeps popped elements.
-pub const QUEUES_LEVEL: u8 = 3;
-/// The first level at which nodes tell a group more about the delivery of its replies.
-pub const DELIVERY_LEVEL: u8 = 4;
-/// The first level at which a leader tells a node which changes are those of its client.
-pub const RECEIPTS_LEVEL: u8 = 4;
-/// The first level at which a follower tells its leader that it serves reads.
-pub const READERS_LEVEL: u8 = 4;
-/// The first level at which nodes show each other their Redis clients.
-pub const CLIENTS_LEVEL: u8 = 4;
-/// The first level with JSON documents, and with the commands of extensions.
-pub const EXTENSIONS_LEVEL: u8 = 4;
 
 /// The versions that this program supports.
 pub fn versions() -> Versions {

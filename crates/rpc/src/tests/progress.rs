@@ -21,7 +21,7 @@ const BYTES: usize = 1_000_000;
 
 /// A connection whose link carries 10 kB/s to the server, and stops after this many pieces of 1 kB.
 /// Its buffer takes half a message at once.
-async fn thin(lane: Lane, version: u8, pieces: usize) -> (FrameReader, FrameWriter) {
+async fn thin(lane: Lane, pieces: usize) -> (FrameReader, FrameWriter) {
     let (client, near) = duplex(BYTES / 2);
     let (far, server) = duplex(1000);
     let (mut requests, mut to_client) = split(near);
@@ -39,16 +39,14 @@ async fn thin(lane: Lane, version: u8, pieces: usize) -> (FrameReader, FrameWrit
     });
 
     let (mut reader, mut writer) = connection::split(client);
-    let mut hello = hello(lane);
-    hello.versions.newest = version;
-    handshake::introduce(&mut reader, &mut writer, &hello).await.unwrap().unwrap();
+    handshake::introduce(&mut reader, &mut writer, &hello(lane)).await.unwrap().unwrap();
     (reader, writer)
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_call_waits_behind_a_large_one_for_as_long_as_that_advances() {
     for (pieces, expected, seconds) in [(usize::MAX, Some(echoed(7)), 100), (700, None, 70)] {
-        let (reader, writer) = thin(Lane::Calls, 4, pieces).await;
+        let (reader, writer) = thin(Lane::Calls, pieces).await;
         let calls = CallConnection::start((reader, writer, 4), "http://there".into());
         let deadline = Deadline::after(Duration::from_secs(1000));
         let started = Instant::now();
@@ -66,7 +64,7 @@ async fn a_call_waits_behind_a_large_one_for_as_long_as_that_advances() {
 #[tokio::test(start_paused = true)]
 async fn a_stream_waits_for_a_server_that_works_and_does_not_read() {
     for (pieces, is_answered) in [(usize::MAX, true), (1700, false)] {
-        let (reader, writer) = thin(Lane::Append, 4, pieces).await;
+        let (reader, writer) = thin(Lane::Append, pieces).await;
         let (mut sender, mut receiver, writing) = stream::start(reader, writer, None);
         tokio::spawn(writing);
         for _ in 0..2 {
@@ -76,13 +74,4 @@ async fn a_stream_waits_for_a_server_that_works_and_does_not_read() {
         receiver.next_within(SILENCE_MAX).await.unwrap();
         assert_eq!(receiver.next_within(SILENCE_MAX).await.is_ok(), is_answered);
     }
-}
-
-#[tokio::test(start_paused = true)]
-async fn an_older_client_gets_no_keep_alives_on_a_stream() {
-    let (reader, writer) = thin(Lane::Append, 3, usize::MAX).await;
-    let (mut sender, mut receiver, writing) = stream::start(reader, writer, None);
-    tokio::spawn(writing);
-    sender.send(vec![0; BYTES].into()).await.unwrap();
-    receiver.next().await.expect("in this version, a keep-alive breaks the stream");
 }

@@ -41,8 +41,6 @@ type Finding = (Severity, String, String);
 pub(crate) fn problems(groups: &[GroupBody], unused: &[(String, String)]) -> Vec<Problem> {
     let most_voters = groups.iter().map(|group| voters(group).len()).max().unwrap_or_default();
     let is_archived = has_archive(groups);
-    let replicas = groups.iter().flat_map(|group| &group.replicas);
-    let highest_level = replicas.map(|replica| replica.level).max().unwrap_or_default();
     let nodes = NodeReports::new(groups);
     let down_nodes = nodes.down();
 
@@ -65,7 +63,7 @@ pub(crate) fn problems(groups: &[GroupBody], unused: &[(String, String)]) -> Vec
         add("fewer-replicas", name, fewer_replicas(group, most_voters));
         add("memory", name, memory(group));
         add("shard-time", name, shard_time(group));
-        add("upgrade", name, upgrade(group).or_else(|| outdated(group, highest_level)));
+        add("upgrade", name, upgrade(group));
         add("archive", name, archive(group, is_archived));
 
         for replica in &group.replicas {
@@ -327,26 +325,6 @@ fn upgrade(group: &GroupBody) -> Option<Finding> {
         ),
         "When you are sure that you will not go back to the previous version of sage, run \
          `sage cluster finalize`."
-            .into(),
-    ))
-}
-
-/// A group with a lower level than another. It may be unable to store the settings, and no keys
-/// move before all groups have those.
-fn outdated(group: &GroupBody, highest_level: u8) -> Option<Finding> {
-    let level = group.replicas.iter().map(|replica| replica.level).max()?;
-    if !(1..highest_level).contains(&level) {
-        return None;
-    }
-
-    Some((
-        Severity::Warning,
-        format!(
-            "Shard {} uses version {level} of the protocol, and others {highest_level}.",
-            group.name
-        ),
-        "Upgrade its replicas, and run `sage cluster finalize`. Until then, cluster settings \
-         don't reach it, and keys may not move."
             .into(),
     ))
 }

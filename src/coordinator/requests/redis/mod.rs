@@ -34,7 +34,7 @@ use bytes::Bytes;
 use futures::future::join_all;
 use keyspace::command::{Access, Flag};
 use keyspace::effect::LogPosition;
-use keyspace::redis::error::{Abort, CommandError, UNAVAILABLE};
+use keyspace::redis::error::{Abort, CommandError};
 use keyspace::redis::names;
 use keyspace::redis::reply::Reply;
 use parking_lot::Mutex;
@@ -46,7 +46,6 @@ use sagedb_base::runtime::boxed_in_place;
 use sagedb_base::small::SmallMap;
 use sagedb_protocol::output::PipelineReply;
 use sagedb_protocol::redis::{Invocation, Pipeline, RedisClient, Unit, UnitResult};
-use sagedb_protocol::versions::{DELIVERY_LEVEL, QUEUES_LEVEL, RECEIPTS_LEVEL};
 use sagedb_types::deadline::Deadline;
 use sagedb_types::error::Error;
 use sagedb_types::host;
@@ -174,7 +173,7 @@ impl Router {
 
         // A command can park only at one leader, so that leader's group must own all its keys.
         let group = ring.owner(&route);
-        if group.level() < QUEUES_LEVEL || keys.iter().any(|key| ring.owner(key).id != group.id) {
+        if keys.iter().any(|key| ring.owner(key).id != group.id) {
             return ParkOutcome::NotParked;
         }
 
@@ -191,26 +190,6 @@ impl Router {
             }
             Err(error) => ParkOutcome::Done(Err(error.into())),
         }
-    }
-
-    /// Whether the owner of a key can keep popped elements. Waits until it has reported its level.
-    async fn keeps_pops(&self, key: &Key, deadline: Deadline) -> Result<bool, Error> {
-        let mut ring = self.dispatcher.ring.active()?;
-        while ring.owner(key).level() == 0 {
-            ring = Box::pin(self.dispatcher.ring.refresh(&ring, ROUTE_PAUSE_MAX, deadline)).await?;
-        }
-        Ok(ring.owner(key).level() >= QUEUES_LEVEL)
-    }
-
-    /// Whether the owner of a key knows [`Unit::Extend`].
-    fn extends_pops(&self, key: &Key) -> bool {
-        self.dispatcher.ring.active().is_ok_and(|ring| ring.owner(key).level() >= DELIVERY_LEVEL)
-    }
-
-    /// Whether all groups know [`Unit::Receipt`]. A request may follow its keys to any of them.
-    fn issues_receipts(&self) -> bool {
-        let Ok(ring) = self.dispatcher.ring.active() else { return false };
-        ring.groups.iter().all(|group| group.level() >= RECEIPTS_LEVEL)
     }
 
     /// Executes the first units that can go out at once: those of one group, independent ones of
@@ -316,21 +295,8 @@ impl Router {
     ) -> Replies {
         let Origin { client, deadline, .. } = origin;
 
-        // Extensions come without other units. An older leader could not decode their request.
-        if matches!(units[0], Unit::Extend(_)) && !self.extends_pops(&route) {
-            let error = Error::unavailable("the upgrade of the shard is not finalized");
-            return vec![Some(Err(error.into())); units.len()];
-        }
-
-        // This holds for all attempts: later ones may go to another group, if `group` has left.
-        let mut keeps_pops = units.iter().copied().any(is_pop)
-            && match self.keeps_pops(&route, deadline).await {
-                Ok(keeps) => keeps,
-                Err(error) => return vec![Some(Err(error.into())); units.len()],
-            };
-
         // A receipt covers a whole request, so that request can't be shared.
-        let receipt = origin.receipt.filter(|_| !only_reads && self.issues_receipts());
+        let receipt = origin.receipt.filter(|_| !only_reads);
 
         // The first attempt leaves out the texts of scripts, and may share its request.
         let without_texts = || units.iter().map(|unit| without_scripts(origin, unit)).collect();
@@ -343,10 +309,8 @@ impl Router {
             if receipt.is_some() {
                 sent.push(Unit::Receipt);
             }
-            if keeps_pops {
-                for unit in &mut sent {
-                    mark_pop(client, unit);
-                }
+            for unit in &mut sent {
+                mark_pop(client, unit);
             }
             let has_texts = sent.first().is_some_and(|unit| scripts(unit).next().is_some());
             let pipeline = Pipeline {
@@ -395,13 +359,6 @@ impl Router {
             // The leader has aborted the first unit. In some cases, another attempt can succeed.
             match abort {
                 Abort::UnknownScript if !has_texts => sent = with_scripts(origin, &units),
-                // The group's level has risen, and its leader must keep this pop.
-                Abort::Failed(text)
-                    if !keeps_pops && is_pop(units[0]) && text.starts_with(UNAVAILABLE) =>
-                {
-                    keeps_pops = true;
-                    sent = without_texts();
-                }
                 // Split a pop by key, or send it to its key's group. A cross-shard transaction
                 // would store no copy of the popped elements, so they could not be redelivered.
                 Abort::Foreign(key) if is_pop(units[0]) && !was_rerouted => {
@@ -536,7 +493,7 @@ fn is_pop(unit: &Unit) -> bool {
     }
 }
 
-/// Lets the leader keep the elements of a pop. Its group needs [`QUEUES_LEVEL`].
+/// Lets the leader keep the elements of a pop.
 fn mark_pop(client: &RedisClient, unit: &mut Unit) {
     if is_pop(unit)
         && let Unit::Call(call) = unit

@@ -26,7 +26,6 @@ use sagedb_base::limits::{EXECUTION_TIME_MAX, INLINE_TIME_MAX, REPLY_BYTES_MAX};
 use sagedb_base::small::SmallMap;
 use sagedb_protocol::cross_shard::{RedisWork, Work, WorkResult};
 use sagedb_protocol::redis::{Exec, Invocation, RedisClient, Unit};
-use sagedb_protocol::versions::DELIVERY_LEVEL;
 use sagedb_scripts::{AsyncScript, SMALL_MEMORY_MAX, ScriptEvent, out_of_memory};
 use sagedb_types::host;
 use sagedb_types::ids::GroupId;
@@ -199,8 +198,7 @@ impl<'a> Program<'a> {
 
     /// Ends the attempt if a unit has used a key whose blocked clients must be served first.
     async fn check_pushes(&mut self) -> Result<(), TxnStop> {
-        let mut conflicts = self.pushes.take_conflicts();
-        conflicts.retain(|key, _| self.transaction.ring.owner(key).level() >= DELIVERY_LEVEL);
+        let conflicts = self.pushes.take_conflicts();
 
         // Ask the leaders on which of these keys a client is blocked.
         let groups = self.by_group(conflicts.keys().cloned(), |key: &Key| vec![key.clone()]);

@@ -12,7 +12,6 @@ use keyspace::command::Access;
 use rand::rngs::SmallRng;
 use rand::seq::IndexedRandom;
 use rand::{RngExt, SeedableRng};
-use sagedb_protocol::versions::EXTENSIONS_LEVEL;
 use sagedb_types::codec;
 use sagedb_types::error::Space;
 
@@ -43,9 +42,6 @@ const AGGREGATES: [&str; 9] =
 /// A leader whose key `a` has `len` elements of `width` bytes. `b` is a small value of that type.
 fn fixture(kind: &str, len: usize, width: usize) -> Leader {
     let mut leader = Leader::new();
-    if kind == "json" {
-        leader.run(&Job::Action(Action::RaiseLevel(EXTENSIONS_LEVEL)));
-    }
     for (key, len) in [("a", len), ("b", 2)] {
         let all = |before: &str, after: &str| {
             (0..len)

@@ -1,7 +1,7 @@
 //! Blocking commands that can't wait at a leader: wait for a change of a key, then try again.
 //!
-//! That is for keys of several groups, for groups whose upgrade is not finalized, and for
-//! `XREADGROUP` with `CLAIM`. Each attempt is an ordinary request.
+//! That is for keys of several groups, and for `XREADGROUP` with `CLAIM`. Each attempt is an
+//! ordinary request.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
