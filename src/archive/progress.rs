@@ -64,9 +64,6 @@ impl ArchiveProgress {
         let mut point = self.point.lock();
         *point =
             RestorePoint { time: newest.unwrap_or(point.time), is_confirmed: newest.is_some() };
-        if let Some(archived) = &mut *self.archived.lock() {
-            archived.until = newest.or(archived.until);
-        }
     }
 
     pub(crate) fn status(&self, now: TimestampMs) -> ArchiveStatus {

@@ -450,8 +450,8 @@ impl State {
             (head, membership, group, level, claim, confirmed, version_floor, clock, records);
         let hash = hash_with_seed(map.hash(), &rest);
 
-        // Without settings, the hash is that of 0.2.0, so replicas compare it during an upgrade.
-        // Without a catalog, it is that of 0.3.0.
+        // Absent settings and an absent catalog don't count. Replicas of other releases hash in
+        // the same way, and compare their hashes during an upgrade.
         let hash = if settings.is_initial() { hash } else { hash_with_seed(hash, settings) };
         StateHash(if catalog.is_initial() { hash } else { hash_with_seed(hash, catalog) })
     }

@@ -88,11 +88,8 @@ impl IndexMode {
             }
 
             connection.call(&[Bytes::from("SELECT"), number]).await?;
-            let own = match list(&mut connection).await {
-                // SageDB 0.3.0 has no search.
-                Err(error) if is_unknown_command(&error) => return Ok(()),
-                listed => listed.context("can't list the search indexes of SageDB")?,
-            };
+            let own =
+                list(&mut connection).await.context("can't list the search indexes of SageDB")?;
             ensure!(
                 own.is_empty(),
                 "the migration must flush database {database} of SageDB, which would drop its \
@@ -184,22 +181,4 @@ fn is_missing_index(error: &anyhow::Error) -> bool {
     ["no such index", "unknown index name", "index not found"]
         .iter()
         .any(|part| text.contains(part))
-}
-
-fn is_unknown_command(error: &anyhow::Error) -> bool {
-    let reply = error.downcast_ref::<ErrorReply>();
-    reply.is_some_and(|ErrorReply(text)| text.starts_with("ERR unknown command"))
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn only_an_unknown_command_means_that_the_target_has_no_search() {
-        let is_unknown = |text: &str| is_unknown_command(&ErrorReply(text.to_owned()).into());
-        assert!(is_unknown("ERR unknown command 'FT._LIST', with args beginning with: "));
-        assert!(!is_unknown("NOPERM User app has no permissions to run the 'ft._list' command"));
-        assert!(!is_unknown("UNAVAILABLE command not executed"));
-    }
 }

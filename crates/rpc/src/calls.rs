@@ -22,7 +22,6 @@ use crate::connection::{FrameReader, FrameWriter, Gatherer};
 use crate::frame::{FrameKind, PAYLOAD_BYTES_MAX};
 use crate::liveness::{TRANSFERRING, Watchdog, within};
 use crate::pending::{Closed, InFlightCalls};
-use crate::writes::STALE_WRITES_VERSION;
 
 /// An open connection for calls. Dropping it closes the connection.
 #[derive(Debug)]
@@ -73,7 +72,6 @@ impl CallConnection {
         checked: Option<Instant>,
         deadline: Deadline,
     ) -> Result<Option<Response>, CallError> {
-        let checked = checked.filter(|_| self.version >= STALE_WRITES_VERSION);
         let checked_us = checked.map(|checked| micros_since(self.opened, checked));
         let (id, mut result) = self.pending.queue(request, checked_us)?;
         let mut call = OpenCall { pending: &self.pending, id, ended: false };

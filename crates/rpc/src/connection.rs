@@ -302,7 +302,7 @@ async fn unless_stalled<T>(
         if let Ok(result) = tokio::time::timeout(timeout, &mut step).await {
             return result;
         }
-        if !activity.has_reports() || activity.received_keep_alives.load(Relaxed) == keep_alives {
+        if activity.received_keep_alives.load(Relaxed) == keep_alives {
             let text = format!("the peer read nothing for {timeout:?}");
             return Err(io::Error::new(io::ErrorKind::TimedOut, text));
         }

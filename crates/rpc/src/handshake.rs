@@ -27,9 +27,7 @@ pub(super) async fn introduce(
     writer.push(FrameKind::Hello, 0, codec::encode(hello).into());
     writer.flush().await.map_err(|error| error.to_string())?;
     match reader.next().await {
-        Ok(Some(frame)) => {
-            Ok(welcome_in(&frame)?.inspect(|version| reader.activity.set_version(*version)))
-        }
+        Ok(Some(frame)) => welcome_in(&frame),
         Ok(None) => Err("the connection was closed without a welcome".into()),
         Err(error) => Err(error.to_string()),
     }
@@ -48,9 +46,6 @@ pub(super) async fn receive(
         Ok((_, version)) => Ok(*version),
         Err(refusal) => Err(shortened(refusal)),
     };
-    if let Ok(version) = answer {
-        reader.activity.set_version(version);
-    }
     writer.push(FrameKind::Welcome, 0, codec::encode(&answer).into());
     writer.flush().await?;
     if hello.is_err() {

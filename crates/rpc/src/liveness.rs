@@ -11,15 +11,12 @@ use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering::Relaxed};
 use std::time::Duration;
 
 use parking_lot::Mutex;
-use sagedb_base::limits::{KEEP_ALIVE_INTERVAL, STALL_TIMEOUT};
+use sagedb_base::limits::KEEP_ALIVE_INTERVAL;
 use sagedb_types::deadline::Deadline;
 use tokio::sync::Notify;
 use tokio::time::error::Elapsed;
 use tokio::time::{Instant, Interval, MissedTickBehavior, interval_at, timeout_at};
 
-/// The first version of the protocol in which servers report the progress of incomplete messages,
-/// and send keep-alives on streams.
-const REPORTS_VERSION: u8 = 4;
 /// The id of a keep-alive that reports a slow transfer. Others have 0.
 pub(super) const TRANSFERRING: u64 = 1;
 /// The longest pause of a large transfer. It fills the queues of a thin link, and after each loss
@@ -50,8 +47,6 @@ pub async fn within<F: Future + Unpin>(
 /// What the two directions of a connection know about its progress.
 #[derive(Debug, Default)]
 pub(super) struct Activity {
-    /// See [`REPORTS_VERSION`].
-    has_reports: AtomicBool,
     pub(super) received_bytes: AtomicU64,
     pub(super) received_keep_alives: AtomicU64,
     /// Whether an incomplete message has grown since the last keep-alive.
@@ -65,14 +60,6 @@ pub(super) struct Activity {
 }
 
 impl Activity {
-    pub(super) fn set_version(&self, version: u8) {
-        self.has_reports.store(version >= REPORTS_VERSION, Relaxed);
-    }
-
-    pub(super) fn has_reports(&self) -> bool {
-        self.has_reports.load(Relaxed)
-    }
-
     pub(super) fn record_large(&self) {
         *self.large_at.lock() = Some(Instant::now());
     }
@@ -82,11 +69,9 @@ impl Activity {
         self.has_advanced.swap(false, Relaxed) || self.working.load(Relaxed) > 0
     }
 
-    /// Whether a large transfer may explain the peer's silence. An older server is silent until the
-    /// buffers of the sockets have drained.
+    /// Whether a large transfer may explain the peer's silence.
     fn is_congested(&self) -> bool {
-        let limit = if self.has_reports() { CONGESTION_MAX } else { STALL_TIMEOUT };
-        self.large_at.lock().is_some_and(|at| at.elapsed() < limit)
+        self.large_at.lock().is_some_and(|at| at.elapsed() < CONGESTION_MAX)
     }
 }
 

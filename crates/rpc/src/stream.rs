@@ -49,7 +49,7 @@ pub(super) fn start(
     let is_server = stopping.is_some();
     let writing = write(
         StreamWriter {
-            keep_alives: (is_server && activity.has_reports()).then(ticks),
+            keep_alives: is_server.then(ticks),
             writer,
             queued,
             capacity: Arc::clone(&capacity),
@@ -60,7 +60,7 @@ pub(super) fn start(
     );
     let sender = FrameSender { queue, capacity, broken, _dropped: dropped.drop_guard() };
     let receiver = FrameReceiver {
-        gets_keep_alives: !is_server && activity.has_reports(),
+        gets_keep_alives: !is_server,
         activity,
         reader: Some(reader),
         release: Some(release),
@@ -278,11 +278,6 @@ impl FrameReceiver {
         if let Some(reader) = &mut self.reader {
             reader.received = Some(received);
         }
-    }
-
-    /// Whether the peer sends keep-alives. Clients and older servers don't.
-    pub fn gets_keep_alives(&self) -> bool {
-        self.gets_keep_alives
     }
 
     /// A watchdog that expires after `timeout` without a byte from the peer.

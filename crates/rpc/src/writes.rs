@@ -23,9 +23,6 @@ use sagedb_types::deadline::Deadline;
 
 use crate::CallError;
 
-/// The first version of the protocol in which a server refuses stale writes.
-pub(super) const STALE_WRITES_VERSION: u8 = 4;
-
 /// If a request commits a write, checks that its clients have not left; see [`presence::check`].
 /// A [`Caller`](crate::Caller) does that itself, so only calls within a process need this.
 ///

@@ -122,7 +122,7 @@ impl Deadline {
     }
 
     /// The remaining milliseconds for a call to another process. The number is odd if the deadline
-    /// slides. That needs no new field, so SageDB 0.3.0 still reads it as a plain timeout.
+    /// slides. A field of its own would need a new version of the protocol.
     pub fn to_wire(self) -> u32 {
         (self.left_ms() & !1) | u32::from(self.is_sliding())
     }

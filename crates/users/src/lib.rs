@@ -231,7 +231,7 @@ impl Users {
         let Some(hash) = &self.startup_password else { return };
         let Some(stored) = new.get(DEFAULT_USER) else { return };
 
-        // The changes that the first read finds are older than the flag. 0.3.0 doesn't count them.
+        // The changes that the first read finds are older than the flag.
         let is_replaced = old.overridden.as_ref().is_none_or(|before| {
             self.is_loaded()
                 && (new.password_changes > old.password_changes

@@ -58,14 +58,9 @@ pub(crate) async fn cluster(
 fn restore_point(groups: &[GroupBody]) -> ArchiveStatus {
     let reports = || groups.iter().map(GroupBody::archive);
 
-    // SageDB 0.2.0, which reports no process, would report its last upload.
-    let mut replicas = groups.iter().flat_map(|group| &group.replicas);
-    let is_read_back = replicas.all(|own| own.role != Role::Leader || own.process.is_some());
-
-    // `None` is less than any restore point.
-    let confirmed_by_all = reports().map(|report| report?.newest).min().flatten();
     ArchiveStatus {
-        newest: if is_read_back { confirmed_by_all } else { None },
+        // `None` is less than any restore point.
+        newest: reports().map(|report| report?.newest).min().flatten(),
         age_ms: reports().flatten().map(|report| report.age_ms).max().unwrap_or_default(),
         error: reports().flatten().find_map(|report| report.error.clone()),
     }

@@ -125,9 +125,7 @@ impl Leader {
     ) -> Option<&'a MemberHealth> {
         let me = &health.me;
         let is_faster = |voter: &MemberHealth| {
-            // SageDB 0.3.0 reports no time, but is not fit if its disk is slow.
-            let is_known = voter.pong.sync_ms.is_some() || voter.pong.fit;
-            is_known && voter.sync_time() * FASTER_FACTOR <= me.sync_time()
+            voter.pong.sync_ms.is_some() && voter.sync_time() * FASTER_FACTOR <= me.sync_time()
         };
 
         if !me.has_slow_disk() || !health.majority(is_faster) {

@@ -94,14 +94,12 @@ pub(crate) async fn send(
         Err(io::ErrorKind::TimedOut.into())
     };
 
-    // A follower of an older version sends no keep-alives, so only the socket shows progress.
-    let is_watched = receiver.gets_keep_alives();
     let mut watchdog = receiver.watchdog(stall.max(STALL_TIMEOUT));
     let reply = tokio::select! {
         biased;
         reply = receiver.next() => reply?.ok_or(io::ErrorKind::UnexpectedEof)?,
         failed = send_then_time_out => return failed,
-        error = watchdog.expired(), if is_watched => return Err(error),
+        error = watchdog.expired() => return Err(error),
     };
     from_frame::<SnapshotReply>(&reply)?.map_err(io::Error::other)
 }

@@ -181,7 +181,7 @@ impl Replica {
     /// boxed, so that the future of each call stays small.
     async fn answer(&self, from: Option<NodeId>, request: &Request) -> Response {
         let deadline = |timeout_ms: &u32| Deadline::from_wire(*timeout_ms);
-        if let (Some(peer), Request::Ping | Request::Status) = (from, request) {
+        if let (Some(peer), Request::Ping) = (from, request) {
             self.group.peers.heard_from(peer);
         }
 

@@ -36,7 +36,6 @@ use sagedb_types::deadline::Deadline;
 use sagedb_types::error::Error;
 use sagedb_types::ids::GroupId;
 use sagedb_types::slow_disks::request_timeout;
-use sagedb_users::channels::is_reserved;
 use tokio::sync::{Mutex, mpsc, oneshot};
 use tokio::task::coop::consume_budget;
 use tokio::time::{sleep, timeout};
@@ -311,12 +310,10 @@ impl Broker {
         Ok(())
     }
 
-    /// Delivers the message of a client. A leader of 0.3.0 also logs those on reserved channels.
+    /// Delivers the message of a client.
     pub(super) fn deliver_published(&self, change: Change) {
         let is_lost = matches!(change, Change::DroppedMessage(_));
-        if let Change::Message(message) | Change::DroppedMessage(message) = change
-            && !is_reserved(&message.channel)
-        {
+        if let Change::Message(message) | Change::DroppedMessage(message) = change {
             self.deliver(LocalMessage { is_lost, ..LocalMessage::published(message) });
         }
     }

@@ -8,7 +8,6 @@ use keyspace::redis::glob::Pattern;
 use keyspace::redis::reply::Reply;
 use proptest::collection::{btree_set, vec};
 use proptest::prelude::*;
-use sagedb_protocol::watch::Change;
 use sagedb_users::channels::check_publish;
 use sagedb_users::{Right, User, UserTable};
 
@@ -56,16 +55,6 @@ fn drain(subscriber: &Subscriber) -> (Vec<Reply>, usize) {
             Some(Ok(more)) if more.is_empty() => return (pushes, yields),
             Some(more) => pushes.extend(more.expect("connected")),
         }
-    }
-}
-
-#[test]
-fn a_forged_event_in_the_log_of_an_older_leader_reaches_no_subscriber() {
-    let broker = Arc::default();
-    let subscriber = subscriber(&broker, ChannelKind::Pattern, &["*"]);
-    for (channel, pushes) in [("+switch-master", 0), ("__redis__:invalidate", 0), ("+4930", 1)] {
-        broker.deliver_published(Change::Message(message(channel, "forged")));
-        assert_eq!(drain(&subscriber).0.len(), pushes, "{channel}");
     }
 }
 

@@ -149,7 +149,7 @@ fn check_memory(replicas: &[(f64, ReplicaStatus)], content: &BackupSummary) -> a
     Ok(())
 }
 
-/// Names the process of a replica. SageDB 0.2.0 doesn't report it.
+/// Names the process of a replica.
 fn process(replica: &ReplicaStatus) -> &str {
     replica.process.as_deref().unwrap_or(&replica.url)
 }

@@ -485,8 +485,7 @@ impl Append {
 pub struct Archived {
     /// The first entry that the archive still needs.
     pub next: Index,
-    /// The last restore point that the leader has read back, in the group's time. Only followers of
-    /// version 0.2.0 report it; later ones read the archive themselves.
+    /// Unused, but part of the encoding.
     pub until: Option<TimestampMs>,
 }
 

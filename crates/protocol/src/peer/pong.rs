@@ -24,8 +24,7 @@ pub struct Pong {
     /// If it leads, the age of the oldest entry that it has not applied, in milliseconds.
     #[serde(skip_serializing_if = "is_default")]
     pub pending_write_ms: u64,
-    /// How long a sync of its log takes, in milliseconds. SageDB 0.3.0 sends neither this field nor
-    /// the later ones.
+    /// How long a sync of its log takes, in milliseconds; `None` if it has not responded.
     pub sync_ms: Option<u32>,
     /// Whether its disk has no space for puts.
     #[serde(skip_serializing_if = "is_default")]

@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use sagedb_base::limits::{CONNECT_TIMEOUT, KEEP_ALIVE_INTERVAL, SILENCE_MAX, STALL_TIMEOUT};
+use sagedb_base::limits::{CONNECT_TIMEOUT, KEEP_ALIVE_INTERVAL, SILENCE_MAX};
 use sagedb_protocol::peer::Lane;
 use sagedb_types::codec;
 use sagedb_types::deadline::Deadline;
@@ -20,7 +20,6 @@ use super::{
 };
 use crate::calls::CallConnection;
 use crate::connection::split;
-use crate::frame::FrameKind;
 use crate::{CallError, Caller, Dialer};
 
 fn url() -> String {
@@ -148,27 +147,6 @@ async fn an_idle_connection_carries_nothing() {
     assert!(timeout(long, there.read_u8()).await.is_err(), "the client is silent");
     assert!(timeout(long, idle_reader.next()).await.is_err(), "the server is silent");
     assert!(calls.closed().is_none());
-}
-
-#[tokio::test(start_paused = true)]
-async fn a_peer_that_never_reads_breaks_the_connection() {
-    let ((reader, writer), there) = pipe(64);
-    let calls = CallConnection::start((reader, writer, 1), url());
-    let (_there_reader, mut there_writer) = split(there);
-    let alive = tokio::spawn(async move {
-        loop {
-            there_writer.push(FrameKind::KeepAlive, 0, Bytes::new());
-            if there_writer.flush().await.is_err() {
-                return;
-            }
-            tokio::time::sleep(KEEP_ALIVE_INTERVAL).await;
-        }
-    });
-    let started = tokio::time::Instant::now();
-    let lost = calls.call(big(), None, long_deadline()).await;
-    assert!(is_lost(&lost), "{lost:?}");
-    assert!(started.elapsed() <= STALL_TIMEOUT + 2 * KEEP_ALIVE_INTERVAL);
-    alive.abort();
 }
 
 #[tokio::test]

@@ -167,7 +167,9 @@ async fn a_missing_or_unexpected_frame_breaks_the_stream() {
         [(FrameKind::Data, 1), (FrameKind::End, 1), (FrameKind::Call, 0), (FrameKind::KeepAlive, 0)]
     {
         let ((reader, writer), mut there) = pipe(1024);
-        let (_sender, mut receiver, _writing) = start(reader, writer, None);
+        // This side is the server, which expects no keep-alives.
+        let (_sender, mut receiver, _writing) =
+            start(reader, writer, Some(CancellationToken::new()));
         there.write_all(&frame::header(kind, id, &[b""])).await.unwrap();
         assert_eq!(receiver.next().await.unwrap_err().kind(), ErrorKind::InvalidData);
     }

@@ -131,13 +131,13 @@ pub struct ReplicaStatus {
     pub overridden_flags: BTreeMap<String, String>,
     /// Whether its disk is nearly full. If so, it refuses writes of values while it leads.
     pub disk_full: bool,
-    /// The speed and the free space of its disk; absent in version 0.3.0.
+    /// The speed and the free space of its disk.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub disk: Option<DiskStatus>,
     /// The first certificate in the chain of its process to expire; absent without TLS.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub certificate: Option<CertificateStatus>,
-    /// Whom its process authenticates; absent in version 0.3.0, and until it has read the users.
+    /// Whom its process authenticates; absent until it has read the users.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub access: Option<AccessStatus>,
     /// The ring that has claimed the shard.
@@ -155,7 +155,7 @@ pub struct ReplicaStatus {
     /// The continuous backup of its shard; absent without `--archive`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub archive: Option<ArchiveStatus>,
-    /// What decides whether it should lead; absent in version 0.2.0.
+    /// What decides whether it should lead.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub placement: Option<PlacementStatus>,
 }

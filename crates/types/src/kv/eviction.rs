@@ -44,7 +44,7 @@ impl MemoryPolicy {
 pub struct MemoryReport {
     /// `--max-memory`, in bytes; 0 without a limit.
     pub max: u64,
-    /// `--max-memory-policy`, which a cluster setting may override.
+    /// `--max-memory-policy`, which a cluster setting may override. Only SageDB 0.4.0 reads it.
     pub policy: MemoryPolicy,
     /// The evictions that the reporting replicas have applied since they started.
     pub evicted_keys: u64,
