@@ -142,28 +142,23 @@ impl Keys {
 }
 
 impl Command {
+    const fn new(name: &'static str, arity: i64, keys: Keys, access: Access, run: Run) -> Self {
+        Self { name, arity, keys, access, run, timeout: None, subcommands: &[], flags: &[] }
+    }
+
     /// A command with [`Access::Read`].
     pub const fn read(name: &'static str, arity: i64, keys: Keys, run: Function) -> Self {
-        Self {
-            name,
-            arity,
-            keys,
-            access: Access::Read,
-            run: Run::Function(run),
-            timeout: None,
-            subcommands: &[],
-            flags: &[],
-        }
+        Self::new(name, arity, keys, Access::Read, Run::Function(run))
     }
 
     /// A command with [`Access::Write`].
     pub const fn write(name: &'static str, arity: i64, keys: Keys, run: Function) -> Self {
-        Self { access: Access::Write, ..Self::read(name, arity, keys, run) }
+        Self::new(name, arity, keys, Access::Write, Run::Function(run))
     }
 
     /// A command with [`Access::Grow`].
     pub const fn grow(name: &'static str, arity: i64, keys: Keys, run: Function) -> Self {
-        Self { access: Access::Grow, ..Self::read(name, arity, keys, run) }
+        Self::new(name, arity, keys, Access::Grow, Run::Function(run))
     }
 
     /// Makes this a blocking command.
@@ -203,26 +198,11 @@ impl Command {
     }
 
     pub(crate) const fn script(name: &'static str, access: Access) -> Self {
-        Self {
-            name,
-            arity: -3,
-            keys: Keys::COUNTED,
-            access,
-            run: Run::Script,
-            timeout: None,
-            subcommands: &[],
-            flags: &[],
-        }
+        Self::new(name, -3, Keys::COUNTED, access, Run::Script)
     }
 
     pub(crate) const fn session(name: &'static str, arity: i64, flags: &'static [Flag]) -> Self {
-        Self {
-            arity,
-            keys: Keys::None,
-            run: Run::Session,
-            flags,
-            ..Self::script(name, Access::Read)
-        }
+        Self::new(name, arity, Keys::None, Access::Read, Run::Session).flagged(flags)
     }
 
     /// Fails if a call has too many or too few arguments, or an unknown subcommand.
@@ -255,6 +235,7 @@ impl Command {
             "georadius" => 6,
             _ => return None,
         };
+
         let mut target = None;
         while let Some(option) = args.get(at) {
             let is = |name: &str| option.eq_ignore_ascii_case(name.as_bytes());
@@ -277,6 +258,7 @@ impl Command {
             // With a wrong number, the command fails.
             start..start + count.filter(|count| *count <= args.len() - start).unwrap_or(0)
         };
+
         let (other, range, step) = match self.keys {
             Keys::None => (None, 0..0, 1),
             Keys::Range { first, last, step } => {
@@ -304,6 +286,7 @@ impl Command {
                 (None, start..start + (args.len() - start) / 2, 1)
             }
         };
+
         other.into_iter().chain(range.step_by(step)).filter_map(|at| args.get(at))
     }
 }

@@ -1,8 +1,8 @@
 //! What the commands of several collections share: counts, replies, random samples and scans.
 
 use std::collections::BTreeSet;
-use std::iter;
 use std::ops::Range;
+use std::time::Duration;
 
 use bytes::Bytes;
 
@@ -25,6 +25,12 @@ pub(super) fn at_least(args: &mut Args<'_>, min: usize, error: &str) -> Result<u
 pub(super) fn pop_count(args: &mut Args<'_>) -> Result<Option<usize>> {
     let error = "value is out of range, must be positive";
     (!args.is_empty()).then(|| at_least(args, 0, error)).transpose()
+}
+
+/// The timeout of a blocking command that has it as its last argument.
+pub(super) fn last_timeout(args: &mut Args<'_>) -> Result<Option<Duration>> {
+    args.take(args.rest().len().saturating_sub(1))?;
+    args.timeout().map(Some)
 }
 
 /// The next argument as a count whose sign has a meaning, so that it must have an absolute value.
@@ -55,7 +61,7 @@ pub(super) fn resolve_range(start: i64, stop: i64, len: usize) -> Range<usize> {
 pub(super) fn optional(db: &Keyspace<'_>, element: Option<&[u8]>) -> Result<Reply> {
     match element {
         Some(element) => db.budget.bulk(element),
-        None => db.budget.reserve(0).map(|()| Reply::Nil),
+        None => db.budget.reserve_empty_reply().map(|()| Reply::Nil),
     }
 }
 
@@ -80,6 +86,7 @@ pub(super) fn distinct(
             elements.push(Element::from(name));
         }
     }
+
     elements.sort_unstable();
     elements.dedup();
     Ok(elements)
@@ -95,10 +102,12 @@ pub(super) fn sample<T>(
 ) -> Result<Vec<T>> {
     let draws = if count < 0 && len > 0 { magnitude(count) } else { magnitude(count).min(len) };
     db.budget.reserve(draws.saturating_mul(size_of::<(usize, T)>()))?;
+
     let pick = |rank| db.budget.step(0).map(|()| at(rank)).transpose();
     if count < 0 {
         return (0..draws).map(|_| db.random(len)).filter_map(pick).collect();
     }
+
     // Floyd's algorithm (Bentley, "A sample of brilliance", CACM 1987).
     let mut ranks = BTreeSet::new();
     for last in len - draws..len {
@@ -121,32 +130,38 @@ pub(super) fn scan<T: CollectionType>(
     page: impl FnOnce(&T, u64, usize, Visit<'_>) -> Result<u64>,
 ) -> Result<Reply> {
     let key = args.key()?;
-    let mut cursor = parse_cursor(args)?;
+    let cursor = parse_cursor(args)?;
+    let Some(collection) = db.get::<T>(&key)? else { return Ok(scan_reply(0, Vec::new())) };
+
+    let mut pattern = &b"*"[..];
+    let mut count = 10;
+    let mut with_values = true;
+    while !args.is_empty() {
+        if args.name() == "hscan" && args.option("novalues")
+            || args.name() == "zscan" && args.option("noscores")
+        {
+            with_values = false;
+        } else {
+            parse_option(args, &mut pattern, &mut count)?;
+        }
+    }
+    let pattern = Pattern::new(pattern, &mut Steps::default())?;
+
     let mut found = Vec::new();
-    if let Some(collection) = db.get::<T>(&key)? {
-        let mut pattern = &b"*"[..];
-        let mut count = 10;
-        let mut with_values = true;
-        while !args.is_empty() {
-            if args.name() == "hscan" && args.option("novalues")
-                || args.name() == "zscan" && args.option("noscores")
-            {
-                with_values = false;
-            } else {
-                parse_option(args, &mut pattern, &mut count)?;
+    let cursor = page(collection, cursor, count, &mut |name, value| {
+        db.budget.step(pattern.steps_max(name.len()))?;
+        if pattern.matches(name, &mut Steps::default()) {
+            found.push(db.budget.bulk(name)?);
+            if with_values && let Some(value) = value {
+                found.push(db.budget.bulk(value)?);
             }
         }
-        let pattern = Pattern::new(pattern, &mut Steps::default())?;
-        cursor = page(collection, cursor, count, &mut |name, value| {
-            db.budget.step(pattern.steps_max(name.len()))?;
-            if pattern.matches(name, &mut Steps::default()) {
-                found
-                    .append(&mut bulks(db, iter::once(name).chain(value.filter(|_| with_values)))?);
-            }
-            Ok(())
-        })?;
-    } else {
-        cursor = 0;
-    }
-    Ok(Reply::Array(vec![Reply::bulk(cursor.to_string()), Reply::Array(found)]))
+        Ok(())
+    })?;
+    Ok(scan_reply(cursor, found))
+}
+
+/// One page of a scan, and the cursor of the next one. The cursor 0 ends the scan.
+pub(super) fn scan_reply(cursor: u64, found: Vec<Reply>) -> Reply {
+    Reply::Array(vec![Reply::bulk(cursor.to_string()), Reply::Array(found)])
 }

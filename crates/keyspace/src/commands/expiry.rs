@@ -38,7 +38,7 @@ impl TimeUnit {
     pub(super) fn parse(args: &mut Args<'_>) -> Option<Self> {
         let units =
             [("ex", Self::Ex), ("px", Self::Px), ("exat", Self::Exat), ("pxat", Self::Pxat)];
-        units.into_iter().find_map(|(name, unit)| args.option(name).then_some(unit))
+        args.choice(units)
     }
 
     /// The timestamp for an argument that must be positive.
@@ -93,25 +93,24 @@ pub(super) fn persist(db: &mut Keyspace<'_>, key: &Key) -> Result<bool> {
 fn expire(db: &mut Keyspace<'_>, args: &mut Args<'_>, unit: TimeUnit) -> Result<Reply> {
     let key = args.key()?;
     let time = args.bytes()?;
-    let mut flags = [false; 4];
-    while let Some(option) = args.rest().first() {
-        let Some(flag) = ["nx", "xx", "gt", "lt"].iter().position(|name| args.option(name)) else {
-            let shown = String::from_utf8_lossy(&option[..option.len().min(128)]);
-            return Err(CommandError::error(format!("Unsupported option {shown}")));
-        };
-        flags[flag] = true;
+    let [nx, xx, gt, lt] = args.flags(["nx", "xx", "gt", "lt"]);
+    if let Some(option) = args.rest().first() {
+        let shown = String::from_utf8_lossy(&option[..option.len().min(128)]);
+        return Err(CommandError::error(format!("Unsupported option {shown}")));
     }
-    let [nx, xx, gt, lt] = flags;
     if nx && (xx || gt || lt) || gt && lt {
         let options = if nx { "NX and XX, GT or LT" } else { "GT and LT" };
         return Err(CommandError::error(format!(
             "{options} options at the same time are not compatible"
         )));
     }
+
     let time = number::integer(time).ok_or_else(CommandError::not_an_integer)?;
     let at = unit.timestamp(db, time).ok_or_else(|| TimeUnit::invalid(args))?;
+
     let is_allowed = db.item(&key)?.is_some_and(|item| match item.expires.at() {
         Some(old) => !(nx || gt && at <= old || lt && at >= old),
+        // For `GT` and `LT`, a key without an expiry has an infinite one.
         None => !(xx || gt),
     });
     if is_allowed {
@@ -120,9 +119,12 @@ fn expire(db: &mut Keyspace<'_>, args: &mut Args<'_>, unit: TimeUnit) -> Result<
     Ok(Reply::count(is_allowed))
 }
 
+/// `TTL`, `PTTL`, `EXPIRETIME` and `PEXPIRETIME`: `key`
 fn ttl(db: &Keyspace<'_>, args: &mut Args<'_>, unit: TimeUnit) -> Result<Reply> {
     let Some(item) = db.item(&args.key()?)? else { return Ok(Reply::Integer(-2)) };
     let Some(at) = item.expires.at() else { return Ok(Reply::Integer(-1)) };
+
+    // Rounds to the nearest unit.
     let millis = u64::from(unit.millis());
     Ok(Reply::count(at.saturating_sub(unit.origin(db)).saturating_add(millis / 2) / millis))
 }

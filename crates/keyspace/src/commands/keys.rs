@@ -2,6 +2,7 @@
 
 use crate::Keyspace;
 use crate::command::{Command, Flag, Keys};
+use crate::commands::common::scan_reply;
 use crate::encoding::number;
 use crate::event::KeyEvent;
 use crate::key::Key;
@@ -41,6 +42,7 @@ fn type_name(db: &Keyspace<'_>, key: &Key) -> Result<&'static str> {
     Ok(db.fetch(key)?.map_or("none", |item| item.value.type_name()))
 }
 
+/// `DEL key [key ...]`
 fn del(db: &mut Keyspace<'_>, args: &mut Args<'_>) -> Result<Reply> {
     let mut deleted = 0;
     while !args.is_empty() {
@@ -50,6 +52,7 @@ fn del(db: &mut Keyspace<'_>, args: &mut Args<'_>) -> Result<Reply> {
     Ok(Reply::Integer(deleted))
 }
 
+/// `EXISTS key [key ...]`
 fn exists(db: &mut Keyspace<'_>, args: &mut Args<'_>) -> Result<Reply> {
     let mut found = 0;
     while !args.is_empty() {
@@ -70,20 +73,24 @@ fn transfer(
     db.notify(target, to)
 }
 
+/// `RENAME source target`
 fn rename(db: &mut Keyspace<'_>, args: &mut Args<'_>) -> Result<Reply> {
     let source = args.key()?;
     let target = args.key()?;
     db.item(&source)?.ok_or_else(CommandError::no_such_key)?;
+
     if source != target {
         transfer(db, &source, &target, [KeyEvent::RenameFrom, KeyEvent::RenameTo])?;
     }
     Ok(Reply::OK)
 }
 
+/// `RENAMENX source target`
 fn renamenx(db: &mut Keyspace<'_>, args: &mut Args<'_>) -> Result<Reply> {
     let source = args.key()?;
     let target = args.key()?;
     db.item(&source)?.ok_or_else(CommandError::no_such_key)?;
+
     let is_free = db.item(&target)?.is_none();
     if is_free {
         transfer(db, &source, &target, [KeyEvent::RenameFrom, KeyEvent::RenameTo])?;
@@ -102,6 +109,7 @@ fn move_key(db: &mut Keyspace<'_>, args: &mut Args<'_>) -> Result<Reply> {
     let name = args.bytes()?;
     let source = args.key_of(name)?;
     let target = target_of(&source, names::database(args.bytes()?)?, name)?;
+
     let moves = db.item(&source)?.is_some() && db.item(&target)?.is_none();
     if moves {
         transfer(db, &source, &target, [KeyEvent::MoveFrom, KeyEvent::MoveTo])?;
@@ -116,13 +124,16 @@ fn copy(db: &mut Keyspace<'_>, args: &mut Args<'_>) -> Result<Reply> {
     let mut database = args.database;
     let mut replaces = false;
     while !args.is_empty() {
-        match () {
-            () if args.option("replace") => replaces = true,
-            () if args.option("db") => database = names::database(args.bytes()?)?,
-            () => return Err(CommandError::syntax()),
+        if args.option("replace") {
+            replaces = true;
+        } else if args.option("db") {
+            database = names::database(args.bytes()?)?;
+        } else {
+            return Err(CommandError::syntax());
         }
     }
     let target = target_of(&source, database, name)?;
+
     let copies = db.item(&source)?.is_some() && (replaces || db.item(&target)?.is_none());
     if copies {
         db.copy(&source, &target, KeyEvent::CopyTo)?;
@@ -132,7 +143,7 @@ fn copy(db: &mut Keyspace<'_>, args: &mut Args<'_>) -> Result<Reply> {
 
 /// `OBJECT ENCODING | REFCOUNT key`
 fn object(db: &mut Keyspace<'_>, args: &mut Args<'_>) -> Result<Reply> {
-    let Some(subcommand) = ["encoding", "refcount"].into_iter().find(|it| args.option(it)) else {
+    let Some(subcommand) = args.one_of(["encoding", "refcount"]) else {
         return Err(CommandError::error(
             "only OBJECT ENCODING and REFCOUNT are supported: reads are not replicated, so no node \
              knows when or how often a key was used",
@@ -141,6 +152,7 @@ fn object(db: &mut Keyspace<'_>, args: &mut Args<'_>) -> Result<Reply> {
     if args.rest().len() != 1 {
         return Err(CommandError::arity(&format!("object|{subcommand}")));
     }
+
     let Some(item) = db.item(&args.key()?)? else { return Ok(Reply::Nil) };
     if subcommand == "refcount" {
         return Ok(Reply::Integer(1));
@@ -166,6 +178,7 @@ fn matching(db: &Keyspace<'_>, pattern: &KeyPattern, key: &Key) -> Result<Option
     name.map(|name| db.budget.reserve(name.len()).map(|()| Reply::Bulk(name))).transpose()
 }
 
+/// `KEYS pattern`
 fn keys(db: &mut Keyspace<'_>, args: &mut Args<'_>) -> Result<Reply> {
     let pattern = KeyPattern::new(args.database, args.bytes()?)?;
     let mut found = Vec::new();
@@ -175,6 +188,7 @@ fn keys(db: &mut Keyspace<'_>, args: &mut Args<'_>) -> Result<Reply> {
     Ok(Reply::Array(found))
 }
 
+/// `SCAN cursor [MATCH pattern] [COUNT count] [TYPE type]`
 fn scan(db: &mut Keyspace<'_>, args: &mut Args<'_>) -> Result<Reply> {
     let ScanArgs { cursor, pattern, count, kind } = ScanArgs::parse(args)?;
     let mut spans = pattern.spans();
@@ -182,6 +196,7 @@ fn scan(db: &mut Keyspace<'_>, args: &mut Args<'_>) -> Result<Reply> {
         let rest = spans.into_iter().map(|span| span.behind(&after, false));
         spans = rest.filter(|span| !span.is_empty()).collect();
     }
+
     let mut keys = keys_in(db, spans)?;
     let mut found = Vec::new();
     let mut last = None;
@@ -195,8 +210,10 @@ fn scan(db: &mut Keyspace<'_>, args: &mut Args<'_>) -> Result<Reply> {
             found.extend(matching(db, &pattern, key)?);
         }
     }
+
+    // The scan needs a cursor only if another key follows.
     let cursor = keys.next().transpose()?.and(last).map_or(0, save_cursor);
-    Ok(Reply::Array(vec![Reply::bulk(cursor.to_string()), Reply::Array(found)]))
+    Ok(scan_reply(cursor, found))
 }
 
 fn dbsize(db: &mut Keyspace<'_>, args: &mut Args<'_>) -> Result<Reply> {
@@ -207,6 +224,7 @@ fn dbsize(db: &mut Keyspace<'_>, args: &mut Args<'_>) -> Result<Reply> {
 fn randomkey(db: &mut Keyspace<'_>, args: &mut Args<'_>) -> Result<Reply> {
     let spans = names::spans(args.database, b"");
     let counts: Vec<_> = spans.iter().map(|span| db.count(span.clone())).collect::<Result<_>>()?;
+
     let mut rank = db.random(counts.iter().sum());
     for (span, count) in spans.into_iter().zip(counts) {
         if rank < count {
@@ -218,6 +236,7 @@ fn randomkey(db: &mut Keyspace<'_>, args: &mut Args<'_>) -> Result<Reply> {
     Ok(Reply::Nil)
 }
 
+/// `FLUSHDB` and `FLUSHALL`: `[ASYNC | SYNC]`
 fn flush(db: &mut Keyspace<'_>, args: &mut Args<'_>) -> Result<Reply> {
     flushed_spans(args)?.into_iter().try_for_each(|span| db.flush(span))?;
     Ok(Reply::OK)

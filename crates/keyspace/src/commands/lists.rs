@@ -12,7 +12,7 @@ use crate::collections::list::End;
 use crate::collections::{Element, List, ListMutation};
 use crate::command::{Command, Flag, Keys};
 use crate::commands::common::{
-    at_least, bulks, magnitude, optional, pop_count, resolve_range, signed_count,
+    at_least, bulks, last_timeout, magnitude, optional, pop_count, resolve_range, signed_count,
 };
 use crate::event::KeyEvent;
 use crate::key::Key;
@@ -22,11 +22,11 @@ use crate::redis::reply::Reply;
 
 pub(super) const COMMANDS: &[Command] = &[
     Command::grow("blmove", 6, Keys::TWO, |db, args| {
-        blmove_timeout(&mut { *args }).and_then(|_| lmove(db, args))
+        blmove_timeout(&mut args.lookahead()).and_then(|_| lmove(db, args))
     })
     .blocking(blmove_timeout),
     Command::write("blmpop", -5, Keys::COUNTED, |db, args| {
-        blmpop_timeout(&mut { *args })?;
+        blmpop_timeout(&mut args.lookahead())?;
         args.take(1).and_then(|_| lmpop(db, args))
     })
     .blocking(blmpop_timeout)
@@ -38,7 +38,7 @@ pub(super) const COMMANDS: &[Command] = &[
         .blocking(last_timeout)
         .flagged(&[Flag::Pops]),
     Command::grow("brpoplpush", 4, Keys::TWO, |db, args| {
-        last_timeout(&mut { *args }).and_then(|_| rpoplpush(db, args))
+        last_timeout(&mut args.lookahead()).and_then(|_| rpoplpush(db, args))
     })
     .blocking(last_timeout),
     Command::read("lindex", 3, Keys::FIRST, lindex),
@@ -71,7 +71,8 @@ fn push(db: &mut Keyspace<'_>, args: &mut Args<'_>, end: End) -> Result<Reply> {
 
 /// `LPUSHX` and `RPUSHX`: `key element [element ...]`
 fn push_if_exists(db: &mut Keyspace<'_>, args: &mut Args<'_>, end: End) -> Result<Reply> {
-    if length(db, &{ *args }.key()?)? == 0 { Ok(Reply::Integer(0)) } else { push(db, args, end) }
+    let key = args.lookahead().key()?;
+    if length(db, &key)? == 0 { Ok(Reply::Integer(0)) } else { push(db, args, end) }
 }
 
 /// `LPOP` and `RPOP`: `key [count]`
@@ -80,6 +81,7 @@ fn pop(db: &mut Keyspace<'_>, args: &mut Args<'_>, end: End) -> Result<Reply> {
     if args.rest().len() > 1 {
         return Err(CommandError::arity(&args.name()));
     }
+
     Ok(match pop_count(args)? {
         None => pop_one(db, &key, end)?.unwrap_or(Reply::Nil),
         Some(count) => pop_many(db, &key, end, count)?.unwrap_or(Reply::NilArray),
@@ -88,7 +90,7 @@ fn pop(db: &mut Keyspace<'_>, args: &mut Args<'_>, end: End) -> Result<Reply> {
 
 /// `BLPOP` and `BRPOP`: `key [key ...] timeout`
 fn blocking_pop(db: &mut Keyspace<'_>, args: &mut Args<'_>, end: End) -> Result<Reply> {
-    last_timeout(&mut { *args })?;
+    last_timeout(&mut args.lookahead())?;
     let names = args.take(args.rest().len() - 1)?;
     pop_first(db, args, names, |db, key| pop_one(db, key, end))
 }
@@ -133,6 +135,7 @@ fn lset(db: &mut Keyspace<'_>, args: &mut Args<'_>) -> Result<Reply> {
     let list = db.get::<List>(&key)?.ok_or_else(CommandError::no_such_key)?;
     let index = resolve_index(args.integer()?, list.len());
     let index = index.ok_or_else(|| CommandError::error("index out of range"))?;
+
     let elements = vec![args.bytes()?.into()];
     db.mutate(&key, ListMutation::Splice { index, removed: 1, elements }, KeyEvent::Lset)?;
     Ok(Reply::OK)
@@ -143,6 +146,7 @@ fn lrange(db: &mut Keyspace<'_>, args: &mut Args<'_>) -> Result<Reply> {
     let key = args.key()?;
     let start = args.integer()?;
     let stop = args.integer()?;
+
     let Some(list) = db.get::<List>(&key)? else { return Ok(Reply::Array(Vec::new())) };
     bulks(db, list.range(resolve_range(start, stop, list.len()))).map(Reply::Array)
 }
@@ -152,6 +156,7 @@ fn ltrim(db: &mut Keyspace<'_>, args: &mut Args<'_>) -> Result<Reply> {
     let key = args.key()?;
     let start = args.integer()?;
     let stop = args.integer()?;
+
     let Some(list) = db.get::<List>(&key)? else { return Ok(Reply::OK) };
     let kept = resolve_range(start, stop, list.len());
     let trim = ListMutation::Trim { left: kept.start, right: list.len() - kept.end };
@@ -168,9 +173,11 @@ fn linsert(db: &mut Keyspace<'_>, args: &mut Args<'_>) -> Result<Reply> {
     }
     let pivot = args.bytes()?;
     let element = args.bytes()?;
+
     let Some(list) = db.get::<List>(&key)? else { return Ok(Reply::Integer(0)) };
     let found = find(db, list, pivot, End::Left, usize::MAX).next().transpose()?;
     let Some(index) = found else { return Ok(Reply::Integer(-1)) };
+
     let len = list.len();
     let index = index + usize::from(is_after);
     let elements = vec![element.into()];
@@ -183,12 +190,15 @@ fn lrem(db: &mut Keyspace<'_>, args: &mut Args<'_>) -> Result<Reply> {
     let key = args.key()?;
     let count = signed_count(args)?;
     let element = args.bytes()?;
+
     let Some(list) = db.get::<List>(&key)? else { return Ok(Reply::Integer(0)) };
     let found = find(db, list, element, direction(count), usize::MAX);
     let mut indexes: Vec<_> = found.take(limit(magnitude(count))).collect::<Result<_>>()?;
+    // The mutation takes the indexes in ascending order.
     if count < 0 {
         indexes.reverse();
     }
+
     let removed = indexes.len();
     if removed > 0 {
         db.mutate(&key, ListMutation::Remove(indexes), KeyEvent::Lrem)?;
@@ -200,6 +210,7 @@ fn lrem(db: &mut Keyspace<'_>, args: &mut Args<'_>) -> Result<Reply> {
 fn lpos(db: &mut Keyspace<'_>, args: &mut Args<'_>) -> Result<Reply> {
     let key = args.key()?;
     let element = args.bytes()?;
+
     let mut rank = 1;
     let mut count = None;
     let mut depth = 0;
@@ -220,25 +231,22 @@ fn lpos(db: &mut Keyspace<'_>, args: &mut Args<'_>) -> Result<Reply> {
             return Err(CommandError::syntax());
         }
     }
+
     let mut indexes = Vec::new();
     if let Some(list) = db.get(&key)? {
         let skipped = magnitude(rank) - 1;
         let found = find(db, list, element, direction(rank), limit(depth));
+        // `skip` would also drop an error of the budget.
         for (at, index) in found.take(count.map_or(1, limit).saturating_add(skipped)).enumerate() {
             let index = index?;
             if at >= skipped {
-                db.budget.reserve(0)?;
+                db.budget.reserve_empty_reply()?;
                 indexes.push(Reply::count(index));
             }
         }
     }
-    Ok(if count.is_some() { Reply::Array(indexes) } else { indexes.pop().unwrap_or(Reply::Nil) })
-}
 
-/// The timeout in the last argument.
-fn last_timeout(args: &mut Args<'_>) -> Result<Option<Duration>> {
-    args.take(args.rest().len().saturating_sub(1))?;
-    args.timeout().map(Some)
+    Ok(if count.is_some() { Reply::Array(indexes) } else { indexes.pop().unwrap_or(Reply::Nil) })
 }
 
 fn blmove_timeout(args: &mut Args<'_>) -> Result<Option<Duration>> {
@@ -255,13 +263,7 @@ fn blmpop_timeout(args: &mut Args<'_>) -> Result<Option<Duration>> {
 }
 
 fn parse_end(args: &mut Args<'_>) -> Result<End> {
-    if args.option("left") {
-        Ok(End::Left)
-    } else if args.option("right") {
-        Ok(End::Right)
-    } else {
-        Err(CommandError::syntax())
-    }
+    args.choice([("left", End::Left), ("right", End::Right)]).ok_or_else(CommandError::syntax)
 }
 
 /// Moves one element. It pushes before it pops, so that a list that rotates never becomes empty,
@@ -275,6 +277,7 @@ fn transfer(
 ) -> Result<Reply> {
     let Some(element) = peek(db, source, from)?.map(Element::from) else { return Ok(Reply::Nil) };
     let reply = db.budget.bulk(&element)?;
+
     add(db, target, to, vec![element])?;
     remove(db, source, from, 1)?;
     Ok(reply)

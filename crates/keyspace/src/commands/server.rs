@@ -3,8 +3,6 @@
 
 use std::time::Duration;
 
-use bytes::Bytes;
-
 use crate::Keyspace;
 use crate::command::{Command, Flag, Keys};
 use crate::effect::Message;
@@ -46,12 +44,14 @@ fn memory(db: &mut Keyspace<'_>, args: &mut Args<'_>) -> Result<Reply> {
     if args.is_empty() {
         return Err(CommandError::arity("memory|usage"));
     }
+
     let key = args.key()?;
     while !args.is_empty() {
         if !args.option("samples") || args.integer()? < 0 {
             return Err(CommandError::syntax());
         }
     }
+
     let Some(item) = db.item(&key)? else { return Ok(Reply::Nil) };
     let value = item.pack().map_or_else(|| item.value.memory(), |packed| packed.len());
     Ok(Reply::count(ITEM_BYTES + key.as_bytes().len() + value))
@@ -59,7 +59,8 @@ fn memory(db: &mut Keyspace<'_>, args: &mut Args<'_>) -> Result<Reply> {
 
 /// The server replaces the reply with the number of receivers.
 fn publish(db: &mut Keyspace<'_>, args: &mut Args<'_>, is_sharded: bool) -> Result<Reply> {
-    let [channel, data] = [args.bytes()?, args.bytes()?].map(Bytes::clone);
+    let channel = args.bytes()?.clone();
+    let data = args.bytes()?.clone();
     db.publish(Message { channel, data, is_sharded })?;
     Ok(Reply::Integer(0))
 }

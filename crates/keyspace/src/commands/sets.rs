@@ -53,6 +53,7 @@ fn sadd(db: &mut Keyspace<'_>, args: &mut Args<'_>) -> Result<Reply> {
     let key = args.key()?;
     let set = db.get(&key)?;
     let added = distinct(db, args.rest(), |member| !contains(set, member))?;
+
     let count = added.len();
     if count > 0 {
         db.mutate(&key, SetMutation::Add(added), KeyEvent::Sadd)?;
@@ -65,6 +66,7 @@ fn srem(db: &mut Keyspace<'_>, args: &mut Args<'_>) -> Result<Reply> {
     let key = args.key()?;
     let set = db.get(&key)?;
     let removed = distinct(db, args.rest(), |member| contains(set, member))?;
+
     let count = removed.len();
     if count > 0 {
         db.mutate(&key, SetMutation::Remove(removed), KeyEvent::Srem)?;
@@ -75,8 +77,11 @@ fn srem(db: &mut Keyspace<'_>, args: &mut Args<'_>) -> Result<Reply> {
 /// `SMISMEMBER key member [member ...]`
 fn smismember(db: &mut Keyspace<'_>, args: &mut Args<'_>) -> Result<Reply> {
     let set = db.get(&args.key()?)?;
-    let check = |member| db.budget.reserve(0).map(|()| Reply::count(contains(set, member)));
-    args.rest().iter().map(|member| check(member)).collect::<Result<_>>().map(Reply::Array)
+    let replies = args.rest().iter().map(|member| {
+        db.budget.reserve_empty_reply()?;
+        Ok(Reply::count(contains(set, member)))
+    });
+    replies.collect::<Result<_>>().map(Reply::Array)
 }
 
 /// `SMOVE source destination member`
@@ -84,9 +89,11 @@ fn smove(db: &mut Keyspace<'_>, args: &mut Args<'_>) -> Result<Reply> {
     let source = args.key()?;
     let target = args.key()?;
     let member = args.bytes()?;
+
     let Some(set) = db.get::<Set>(&source)? else { return Ok(Reply::Integer(0)) };
     let is_in_source = set.contains(member);
     let is_in_target = contains(db.get(&target)?, member);
+
     if is_in_source && source != target {
         db.mutate(&source, SetMutation::Remove(vec![member.into()]), KeyEvent::Srem)?;
         if !is_in_target {
@@ -103,6 +110,7 @@ fn spop(db: &mut Keyspace<'_>, args: &mut Args<'_>) -> Result<Reply> {
         return Err(CommandError::syntax());
     }
     let count = pop_count(args)?;
+
     let set = db.get(&key)?;
     let len = set.map_or(0, Set::len);
     let chosen = random_members(db, set, count.unwrap_or(1).try_into().unwrap_or(i64::MAX))?;
@@ -110,10 +118,12 @@ fn spop(db: &mut Keyspace<'_>, args: &mut Args<'_>) -> Result<Reply> {
         None => optional(db, chosen.first().copied())?,
         Some(_) => Reply::Set(bulks(db, chosen.iter().copied())?),
     };
+
     if chosen.is_empty() {
         return Ok(reply);
     }
     if chosen.len() == len {
+        // Deleting the key keeps the members out of the log.
         db.notify(&key, KeyEvent::Spop)?;
         db.delete(&key, KeyEvent::Del)?;
     } else {
@@ -128,6 +138,7 @@ fn srandmember(db: &mut Keyspace<'_>, args: &mut Args<'_>) -> Result<Reply> {
     let key = args.key()?;
     let count = (args.rest().len() == 1).then(|| signed_count(args)).transpose()?;
     args.end()?;
+
     let set = db.get(&key)?;
     let chosen = random_members(db, set, count.unwrap_or(1))?;
     match count {
@@ -147,13 +158,15 @@ fn sscan(db: &mut Keyspace<'_>, args: &mut Args<'_>) -> Result<Reply> {
 fn sintercard(db: &mut Keyspace<'_>, args: &mut Args<'_>) -> Result<Reply> {
     let count = at_least(args, 1, "numkeys should be greater than 0")?;
     let too_many = |_| CommandError::error("Number of keys can't be greater than number of args");
-    let mut keys = *args;
+    let mut keys = args.lookahead();
     args.take(count).map_err(too_many)?;
+
     let mut limit = 0;
     while args.option("limit") {
         limit = at_least(args, 0, "LIMIT can't be negative")?;
     }
     args.end()?;
+
     let sets = lookup(db, &mut keys, count)?;
     let limit = if limit == 0 { usize::MAX } else { limit };
     Ok(Reply::count(common_members(db, &sets, limit)?.len()))
@@ -176,6 +189,7 @@ fn store(
     let members = operation(db, &lookup(db, args, args.rest().len())?)?;
     let copy = |member| db.budget.step(<[u8]>::len(member)).map(|()| member);
     let result: Set = members.into_iter().map(copy).collect::<Result<_>>()?;
+
     let count = result.len();
     db.store(&target, result, event)?;
     Ok(Reply::count(count))
@@ -218,6 +232,7 @@ fn filter_first<'a>(
 ) -> Result<Vec<&'a [u8]>> {
     let mut passed = Vec::new();
     let Some((first, others)) = sets.split_first() else { return Ok(passed) };
+
     'members: for member in members(*first) {
         db.budget.step(0)?;
         for other in others {
@@ -226,6 +241,7 @@ fn filter_first<'a>(
                 continue 'members;
             }
         }
+
         passed.push(member);
         if passed.len() == limit {
             break;
@@ -239,7 +255,7 @@ fn union<'a>(db: &Keyspace<'_>, sets: &[Option<&'a Set>]) -> Result<Vec<&'a [u8]
     for member in sets.iter().copied().flat_map(members) {
         db.budget.step(member.len())?;
         if all.insert(member) {
-            db.budget.reserve(0)?;
+            db.budget.reserve_empty_reply()?;
         }
     }
     Ok(Vec::from_iter(all))

@@ -30,6 +30,7 @@ pub(super) const COMMANDS: &[Command] = &[
 fn sort(db: &mut Keyspace<'_>, args: &mut Args<'_>, access: Access) -> Result<Reply> {
     let key = args.key()?;
     let options = SortOptions::parse(args, access)?;
+
     let elements = options.select(db, &key)?;
     let values = elements
         .into_iter()
@@ -38,11 +39,13 @@ fn sort(db: &mut Keyspace<'_>, args: &mut Args<'_>, access: Access) -> Result<Re
             let value = pattern.lookup(db, element)?;
             db.budget.reserve(value.as_deref().map_or(0, <[u8]>::len)).map(|()| value)
         });
+
     let Some(target) = &options.store else {
         let reply = |value: Cow<'_, [u8]>| Reply::Bulk(value.into_owned().into());
         let replies = values.map(|value| Ok(value?.map_or(Reply::Nil, reply)));
         return replies.collect::<Result<_>>().map(Reply::Array);
     };
+
     let list: List = values.map(|value| Ok(value?.unwrap_or_default())).collect::<Result<_>>()?;
     let count = list.len();
     db.store(target, list, KeyEvent::Sortstore)?;
@@ -73,6 +76,7 @@ impl<'a> SortOptions<'a> {
             is_alpha: false,
             store: None,
         };
+
         while !args.is_empty() {
             if args.option("asc") {
                 options.from = End::Left;
@@ -95,6 +99,7 @@ impl<'a> SortOptions<'a> {
                 return Err(CommandError::syntax());
             }
         }
+
         if options.gets.is_empty() {
             options.gets.push(SortPattern::Element);
         }
@@ -114,6 +119,7 @@ impl<'a> SortOptions<'a> {
             Some(Collection::Set(set)) => Box::new(set.iter()),
             _ => return Err(CommandError::wrong_type()),
         };
+
         let Some(by) = &self.by else { return self.limit(db, self.from.walk(elements)) };
         let weigh = |element: &'d [u8]| Ok((self.weigh(db, by.lookup(db, element)?)?, element));
         let mut weighted: Vec<_> = elements.map(weigh).collect::<Result<_>>()?;
@@ -175,6 +181,7 @@ impl<'a> SortPattern<'a> {
         let Some(star) = memchr(b'*', text) else {
             return Ok(if text == b"#" { Self::Element } else { Self::Constant });
         };
+
         let prefix = &text[..star];
         let rest = &text[star + 1..];
         let (suffix, field) = match memmem::find(rest, b"->") {
@@ -189,11 +196,13 @@ impl<'a> SortPattern<'a> {
         let &Self::Key { database, prefix, suffix, field } = self else {
             return Ok(matches!(self, Self::Element).then_some(element.into()));
         };
+
         let name = [prefix, element, suffix];
         if name.iter().map(|part| part.len()).sum::<usize>() > KEY_BYTES_MAX {
             return Ok(None);
         }
         let Ok(key) = names::key(database, &name.concat()) else { return Ok(None) };
+
         db.budget.step(field.map_or(0, <[u8]>::len))?;
         Ok(match (db.item(&key)?.map(|item| &item.value.data), field) {
             (Some(Data::String(string)), None) => Some(string.contiguous()),

@@ -1,5 +1,5 @@
-//! `replies.txt` has commands, and the replies of Redis as `redis-cli` shows them. For options that
-//! only Valkey has, they are those of Valkey.
+//! `replies.txt` has commands, and Redis's replies as `redis-cli` shows them. For options that
+//! only Valkey has, they are Valkey's.
 
 use std::fmt::Write;
 

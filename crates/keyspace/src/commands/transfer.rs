@@ -23,6 +23,7 @@ pub(super) const COMMANDS: &[Command] = &[
     Command::grow("sage.checkpoint", 4, Keys::None, checkpoint),
 ];
 
+/// `DUMP key`
 fn dump(db: &mut Keyspace<'_>, args: &mut Args<'_>) -> Result<Reply> {
     let Some(item) = db.item(&args.key()?)? else { return Ok(Reply::Nil) };
     db.budget.reserve(item.value.data.len())?;
@@ -36,22 +37,29 @@ fn dump(db: &mut Keyspace<'_>, args: &mut Args<'_>) -> Result<Reply> {
 /// collection, so that a large one can arrive in several requests.
 fn restore(db: &mut Keyspace<'_>, args: &mut Args<'_>) -> Result<Reply> {
     let key = args.key()?;
-    let mut ttl = *args;
+    // The TTL is checked after the options and the key.
+    let mut ttl = args.lookahead();
     let payload = &args.take(2)?[1];
-    let mut flags = [false; 3];
+
+    let mut replaces = false;
+    let mut appends = false;
+    let mut is_absolute = false;
     let mut hint = None;
     while !args.is_empty() {
-        match ["replace", "append", "absttl"].iter().position(|name| args.option(name)) {
-            Some(flag) => flags[flag] = true,
-            None => hint = Some(parse_hint(args, hint)?),
+        match args.one_of(["replace", "append", "absttl"]) {
+            Some("replace") => replaces = true,
+            Some("append") => appends = true,
+            Some("absttl") => is_absolute = true,
+            _ => hint = Some(parse_hint(args, hint)?),
         }
     }
-    let [replaces, appends, is_absolute] = flags;
+
     if !replaces && !appends && db.item(&key)?.is_some() {
         return Err(CommandError::Refused("BUSYKEY Target key name already exists.".into()));
     }
     let ttl = u64::try_from(ttl.integer()?);
     let ttl = ttl.map_err(|_| CommandError::error("Invalid TTL value, must be >= 0"))?;
+
     let value = rdb::restore(payload, Some(&db.budget)).map_err(|error| match error.problem {
         RdbProblem::Aborted(abort) => abort.into(),
         RdbProblem::Checksum | RdbProblem::Version(_) => {
@@ -60,12 +68,14 @@ fn restore(db: &mut Keyspace<'_>, args: &mut Args<'_>) -> Result<Reply> {
         problem @ RdbProblem::Unsupported(_) => CommandError::error(problem),
         RdbProblem::Io(_) | RdbProblem::Truncated | RdbProblem::Corrupt(_) => bad_format(),
     })?;
+
     if appends {
         // A document has no pages.
         let page = value.as_collection().filter(|page| page.kind() != Kind::Json);
         append(db, &key, page.ok_or_else(bad_format)?)?;
         return Ok(Reply::OK);
     }
+
     let expires = Expiry::after(if is_absolute { 0 } else { db.now() }, ttl);
     match expires.at().filter(|_| ttl > 0) {
         Some(at) if db.has_passed(at) => _ = db.delete(&key, KeyEvent::Del)?,
@@ -88,18 +98,21 @@ fn append(db: &mut Keyspace<'_>, key: &Key, page: &Collection) -> Result<()> {
             }
         }
     }
+
     mutations.into_iter().try_for_each(|mutation| db.mutate(key, mutation, None).map(drop))
 }
 
 /// Parses a hint for eviction, which we don't use. Returns its name.
 fn parse_hint(args: &mut Args<'_>, earlier: Option<&str>) -> Result<&'static str> {
-    let hints = [
-        ("idletime", i64::MAX, "Invalid IDLETIME value, must be >= 0"),
-        ("freq", 255, "Invalid FREQ value, must be >= 0 and <= 255"),
-    ];
-    let hint =
-        hints.into_iter().find(|it| earlier.is_none_or(|name| name == it.0) && args.option(it.0));
-    let (name, max, error) = hint.ok_or_else(CommandError::syntax)?;
+    let name = args.one_of(["idletime", "freq"]).ok_or_else(CommandError::syntax)?;
+    if earlier.is_some_and(|earlier| earlier != name) {
+        return Err(CommandError::syntax());
+    }
+
+    let (max, error) = match name {
+        "freq" => (255, "Invalid FREQ value, must be >= 0 and <= 255"),
+        _ => (i64::MAX, "Invalid IDLETIME value, must be >= 0"),
+    };
     if (0..=max).contains(&args.integer()?) { Ok(name) } else { Err(CommandError::error(error)) }
 }
 
@@ -113,6 +126,7 @@ fn checkpoint(db: &mut Keyspace<'_>, args: &mut Args<'_>) -> Result<Reply> {
     let key = names::checkpoint(args.bytes()?);
     let expected = args.bytes()?;
     let new = args.bytes()?;
+
     if db.string(&key)?.map_or(!expected.is_empty(), |held| held != expected) {
         return Err(CommandError::Refused("CHECKPOINT the checkpoint has another value".into()));
     }

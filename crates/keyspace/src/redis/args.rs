@@ -29,15 +29,19 @@ impl<'a> Args<'a> {
 
     /// The command's name in lower case, for error messages.
     pub fn name(&self) -> String {
-        self.all
-            .first()
-            .map(|name| String::from_utf8_lossy(name).to_lowercase())
-            .unwrap_or_default()
+        let name = self.all.first().map(|name| String::from_utf8_lossy(name));
+        name.unwrap_or_default().to_lowercase()
     }
 
     /// The arguments that are left, without consuming them.
     pub fn rest(&self) -> &'a [Bytes] {
         self.rest
+    }
+
+    /// A copy of the cursor, to parse arguments without consuming them.
+    #[must_use]
+    pub fn lookahead(&self) -> Self {
+        *self
     }
 
     /// Whether all arguments are consumed.
@@ -121,6 +125,28 @@ impl<'a> Args<'a> {
         let is_next =
             self.rest.first().is_some_and(|arg| arg.eq_ignore_ascii_case(name.as_bytes()));
         is_next && self.take(1).is_ok()
+    }
+
+    /// Consumes the next argument if it is one of these options, and returns that option.
+    #[inline]
+    pub fn one_of<const N: usize>(&mut self, names: [&'static str; N]) -> Option<&'static str> {
+        names.into_iter().find(|name| self.option(name))
+    }
+
+    /// As [`Args::one_of`], but returns the value that the option stands for.
+    #[inline]
+    pub fn choice<T, const N: usize>(&mut self, choices: [(&str, T); N]) -> Option<T> {
+        choices.into_iter().find_map(|(name, value)| self.option(name).then_some(value))
+    }
+
+    /// Consumes arguments as long as they are among these flags. Returns which were given.
+    #[inline]
+    pub fn flags<const N: usize>(&mut self, names: [&str; N]) -> [bool; N] {
+        let mut given = [false; N];
+        while let Some(index) = names.iter().position(|name| self.option(name)) {
+            given[index] = true;
+        }
+        given
     }
 
     /// The error for a first argument that names no subcommand.

@@ -55,6 +55,7 @@ impl Budget {
             self.steps.set(steps);
             return Err(Abort::Timeout.into());
         }
+
         self.steps.set(0);
         if self.deadline.is_some_and(|deadline| Instant::now() > deadline) {
             return Err(Abort::Timeout.into());
@@ -87,6 +88,12 @@ impl Budget {
         }
         self.reply_bytes.set(total);
         self.step(bytes)
+    }
+
+    /// [Reserves](Self::reserve) an element without data of its own, such as a number or nil.
+    #[inline]
+    pub fn reserve_empty_reply(&self) -> Result<()> {
+        self.reserve(0)
     }
 
     /// [Reserves](Self::reserve) memory for a copy of `data`, and returns it as a reply.

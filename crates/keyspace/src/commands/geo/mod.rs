@@ -39,13 +39,12 @@ pub(super) const COMMANDS: &[Command] = &[
 /// `GEOADD key [NX | XX] [CH] longitude latitude member...`
 fn geoadd(db: &mut Keyspace<'_>, args: &mut Args<'_>) -> Result<Reply> {
     let _key = args.bytes()?;
-    let mut flags = [false; 3];
-    while let Some(flag) = ["nx", "xx", "ch"].iter().position(|name| args.option(name)) {
-        flags[flag] = true;
-    }
-    if !args.rest().len().is_multiple_of(3) || flags[0] && flags[1] {
+    let [nx, xx, _ch] = args.flags(["nx", "xx", "ch"]);
+    if !args.rest().len().is_multiple_of(3) || nx && xx {
         return Err(CommandError::syntax());
     }
+
+    // `ZADD` gets the same key and flags, and a score in place of each point.
     let mut translated = args.all[..args.all.len() - args.rest().len()].to_vec();
     while !args.is_empty() {
         db.budget.step(0)?;
@@ -62,6 +61,7 @@ fn geodist(db: &mut Keyspace<'_>, args: &mut Args<'_>) -> Result<Reply> {
     let other = args.bytes()?;
     let unit = if args.rest().len() == 1 { parse_unit(args)? } else { 1.0 };
     args.end()?;
+
     let set = db.get(&key)?;
     let points = locate(set, one).zip(locate(set, other));
     Ok(points.map_or(Reply::Nil, |(one, other)| show_distance(one.distance(other) / unit)))
@@ -82,16 +82,19 @@ fn locate(set: Option<&SortedSet>, member: &[u8]) -> Option<Point> {
 }
 
 fn parse_point(args: &mut Args<'_>) -> Result<Point> {
-    let point @ Point { longitude, latitude } =
-        Point { longitude: args.float()?, latitude: args.float()? };
-    let invalid = || format!("invalid longitude,latitude pair {longitude:.6},{latitude:.6}");
-    point.is_valid().then_some(point).ok_or_else(|| CommandError::error(invalid()))
+    let longitude = args.float()?;
+    let latitude = args.float()?;
+    let point = Point { longitude, latitude };
+    if !point.is_valid() {
+        let text = format!("invalid longitude,latitude pair {longitude:.6},{latitude:.6}");
+        return Err(CommandError::error(text));
+    }
+    Ok(point)
 }
 
 /// The length of a unit, in metres.
 fn parse_unit(args: &mut Args<'_>) -> Result<f64> {
-    let units = [("m", 1.0), ("km", 1000.0), ("ft", 0.3048), ("mi", 1609.34)];
-    let unit = units.into_iter().find_map(|(name, metres)| args.option(name).then_some(metres));
+    let unit = args.choice([("m", 1.0), ("km", 1000.0), ("ft", 0.3048), ("mi", 1609.34)]);
     unit.ok_or_else(|| CommandError::error("unsupported unit provided. please use M, KM, FT, MI"))
 }
 

@@ -125,6 +125,7 @@ impl Point {
         if across == 0.0 {
             return EARTH_RADIUS * (other.latitude.to_radians() - self.latitude.to_radians()).abs();
         }
+
         let along = half_sine(self.latitude, other.latitude);
         let cosines = self.latitude.to_radians().cos() * other.latitude.to_radians().cos();
         2.0 * EARTH_RADIUS * (along * along + cosines * across * across).sqrt().min(1.0).asin()
@@ -151,6 +152,7 @@ impl Point {
         .map(|metres| ((metres + 1.0) / EARTH_RADIUS).min(PI));
         let [south, north] = [-along, along]
             .map(|by| (self.latitude + by.to_degrees()).clamp(-LATITUDE_MAX, LATITUDE_MAX));
+
         // By the haversine formula, at the latitude where meridians are closest.
         let ratio = (across / 2.0).sin() / south.abs().max(north.abs()).to_radians().cos();
         let reach = (2.0 * ratio.min(1.0).asin()).to_degrees();
@@ -166,6 +168,7 @@ fn cells([west, east]: [f64; 2], [south, north]: [f64; 2]) -> Vec<Range<f64>> {
     let bits = ((CELLS_ACROSS / fraction).log2() as u32).min(BITS);
     let columns = grid(west, 180.0, bits)..=grid(east, 180.0, bits);
     let rows = grid(south, LATITUDE_MAX, bits)..=grid(north, LATITUDE_MAX, bits);
+
     let mut cells = BTreeSet::new();
     for (x, y) in columns.flat_map(|x| rows.clone().map(move |y| (x, y))) {
         // Longitudes wrap around. Points at exactly 180° have a column of their own.
@@ -173,6 +176,7 @@ fn cells([west, east]: [f64; 2], [south, north]: [f64; 2]) -> Vec<Range<f64>> {
         let columns = [wrapped].into_iter().chain((wrapped == 0).then_some(1 << bits));
         cells.extend(columns.map(|x| interleave(x as u64, y as u64)));
     }
+
     let start = |cell: u64| (cell << (2 * (BITS - bits))) as f64;
     cells.into_iter().map(|cell| start(cell)..start(cell + 1)).collect()
 }

@@ -57,18 +57,20 @@ pub(super) fn run(db: &mut Keyspace<'_>, args: &mut Args<'_>, form: Form) -> Res
     let set = db.get::<SortedSet>(&args.key()?)?;
     let mut search = Search { target, ..Search::default() };
     search.parse(args, form, set)?;
+
     let found = search.find(db, set)?;
     let Some(target) = &search.target else {
-        return found.iter().map(|it| search.show(db, it)).collect::<Result<_>>().map(Reply::Array);
+        let replies = found.iter().map(|found| search.show(db, found));
+        return replies.collect::<Result<_>>().map(Reply::Array);
     };
+
     let mut result = SortedSet::default();
     for GeoMatch { member, score, distance } in &found {
         db.budget.reserve(member.len())?;
-        result.insert(
-            member,
-            Score::new(*distance).filter(|_| search.stores_distances).unwrap_or(*score),
-        );
+        let distance = if search.stores_distances { Score::new(*distance) } else { None };
+        result.insert(member, distance.unwrap_or(*score));
     }
+
     let count = Reply::count(result.len());
     let event =
         if form == Form::Store { KeyEvent::Geosearchstore } else { KeyEvent::Georadiusstore };
@@ -87,27 +89,26 @@ impl Search {
             }
             Form::Search | Form::Store => {}
         }
+
         while !args.is_empty() {
             self.parse_option(args, form, set)?;
         }
+
         let name = String::from_utf8_lossy(&args.all[0]);
         let is_search = matches!(form, Form::Search | Form::Store);
-        Err(CommandError::error(match () {
-            () if self.target.is_some() && self.has_details() => {
-                let what = if is_search { "GEOSEARCHSTORE" } else { "STORE option in GEORADIUS" };
-                format!("{what} is not compatible with WITHDIST, WITHHASH and WITHCOORD options")
-            }
-            () if is_search && self.centre.is_none() => {
-                format!("exactly one of FROMMEMBER or FROMLONLAT can be specified for {name}")
-            }
-            () if is_search && self.shape.is_none() && self.polygon.is_none() => {
-                format!("exactly one of BYRADIUS and BYBOX can be specified for {name}")
-            }
-            () if self.flags.contains("any") && self.count.is_none() => {
-                "the ANY argument requires COUNT argument".into()
-            }
-            () => return Ok(()),
-        }))
+        let problem = if self.target.is_some() && self.has_details() {
+            let what = if is_search { "GEOSEARCHSTORE" } else { "STORE option in GEORADIUS" };
+            format!("{what} is not compatible with WITHDIST, WITHHASH and WITHCOORD options")
+        } else if is_search && self.centre.is_none() {
+            format!("exactly one of FROMMEMBER or FROMLONLAT can be specified for {name}")
+        } else if is_search && self.shape.is_none() && self.polygon.is_none() {
+            format!("exactly one of BYRADIUS and BYBOX can be specified for {name}")
+        } else if self.flags.contains("any") && self.count.is_none() {
+            "the ANY argument requires COUNT argument".into()
+        } else {
+            return Ok(());
+        };
+        Err(CommandError::error(problem))
     }
 
     fn parse_option(
@@ -120,9 +121,12 @@ impl Search {
         let is_search = matches!(form, Form::Search | Form::Store);
         let option = args.bytes()?.to_ascii_lowercase();
         let may_store = !is_search && !args.name().ends_with("_ro");
+
+        // An option may repeat an earlier centre or shape, but not give another kind of it.
         let is_free = |name| is_search && self.centre.is_none_or(|(earlier, _)| earlier == name);
         let may_have_shape = is_search && self.polygon.is_none();
         let is_circle = self.shape.map(|shape| matches!(shape, Shape::Circle { .. }));
+
         match (&option[..], values) {
             (b"asc", _) => self.order = Some(1.0),
             (b"desc", _) => self.order = Some(-1.0),
@@ -131,7 +135,8 @@ impl Search {
                 self.count = Some(count.ok_or_else(|| CommandError::error("COUNT must be > 0"))?);
             }
             (b"store" | b"storedist", 1..) if may_store => {
-                (self.target, self.stores_distances) = (Some(args.key()?), option != b"store");
+                self.target = Some(args.key()?);
+                self.stores_distances = option == b"storedist";
             }
             (b"storedist", _) if form == Form::Store => self.stores_distances = true,
             (b"frommember", 1..) if is_free("member") => {
@@ -185,6 +190,8 @@ impl Search {
         let (Some(set), Some((_, centre))) = (set, self.centre) else { return Ok(Vec::new()) };
         let polygon = self.polygon.as_ref();
         let cells = self.shape.map(|shape| centre.cover(shape)).or(polygon.map(Polygon::cover));
+
+        // The cells cover more than the area, so each of their members is tested.
         let mut found = Vec::new();
         let takes_any = self.flags.contains("any");
         let rank = |score| Score::new(score).map_or(0, |score| set.rank(score, b""));
@@ -196,18 +203,18 @@ impl Search {
             if self.shape.is_some_and(|shape| centre.reaches(point, shape))
                 || polygon.is_some_and(|polygon| polygon.contains(point))
             {
-                db.budget.reserve(0)?;
-                found.push(GeoMatch {
-                    member,
-                    score,
-                    distance: centre.distance(point) / self.unit,
-                });
+                db.budget.reserve_empty_reply()?;
+                let distance = centre.distance(point) / self.unit;
+                found.push(GeoMatch { member, score, distance });
             }
             if takes_any && Some(found.len()) == self.count {
                 break;
             }
         }
-        if let Some(sign) = self.order.or(self.count.filter(|_| !takes_any).map(|_| 1.0)) {
+
+        // `COUNT` without `ANY` asks for the nearest members, so it implies `ASC`.
+        let implied_order = (self.count.is_some() && !takes_any).then_some(1.0);
+        if let Some(sign) = self.order.or(implied_order) {
             db.budget.afford(found.len() / 8)?;
             found.sort_by(|one, other| (sign * one.distance).total_cmp(&(sign * other.distance)));
         }
@@ -222,6 +229,7 @@ impl Search {
         if !self.has_details() {
             return Ok(member);
         }
+
         db.budget.reserve(6 * size_of::<Reply>())?;
         let details = [
             Some(member),

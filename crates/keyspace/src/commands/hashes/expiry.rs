@@ -1,6 +1,6 @@
 //! When the fields of a hash expire: `HEXPIRE` and its family.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 
 use bytes::Bytes;
 
@@ -16,7 +16,7 @@ use crate::redis::error::{CommandError, Result};
 use crate::redis::reply::Reply;
 use crate::{Keyspace, TimestampMs};
 
-/// The latest time at which a field of Redis can expire.
+/// The latest expiry that Redis accepts for a field.
 const TIME_MAX: TimestampMs = (1 << 46) - 1;
 /// The replies for a field that doesn't exist, and for one that doesn't expire.
 const NO_FIELD: Reply = Reply::Integer(-2);
@@ -27,12 +27,14 @@ pub(super) fn expire(db: &mut Keyspace<'_>, args: &mut Args<'_>, unit: TimeUnit)
     let key = args.key()?;
     let hash = db.get::<Hash>(&key)?;
     let at = time(db, args, unit)?;
+
     let mut conditions = BTreeSet::new();
     let mut fields = None;
     while !args.is_empty() {
-        if let Some(condition) = ["nx", "xx", "gt", "lt"].into_iter().find(|it| args.option(it)) {
+        if let Some(condition) = args.one_of(["nx", "xx", "gt", "lt"]) {
             conditions.insert(condition);
-        } else if begins_fields(args, fields)? {
+        } else {
+            expect_fields(args, fields)?;
             if args.rest().len() < 2 {
                 let text = "FIELDS requires at least numfields and one field argument";
                 return Err(CommandError::error(text));
@@ -44,17 +46,20 @@ pub(super) fn expire(db: &mut Keyspace<'_>, args: &mut Args<'_>, unit: TimeUnit)
     if conditions.len() > 1 {
         return Err(CommandError::error("Multiple condition flags specified"));
     }
+
     let mut changed = BTreeSet::new();
     let mut replies = Vec::new();
     let is_past = db.has_passed(at);
     for field in fields {
-        db.budget.reserve(0)?;
+        db.budget.reserve_empty_reply()?;
+        // A field that is named twice sees its own change, which is recorded only below.
         let is_repeated = changed.contains(field);
         let hash = hash.filter(|hash| hash.get(field).is_some() && !(is_repeated && is_past));
         let Some(hash) = hash else {
             replies.push(NO_FIELD);
             continue;
         };
+
         let old = if is_repeated { Some(at) } else { hash.expiry(field) };
         let is_allowed = match conditions.first().copied() {
             Some("nx") => old.is_none(),
@@ -63,9 +68,14 @@ pub(super) fn expire(db: &mut Keyspace<'_>, args: &mut Args<'_>, unit: TimeUnit)
             Some(_) => old.is_none_or(|old| at < old),
             None => true,
         };
-        changed.extend(is_allowed.then_some(field));
-        replies.push(Reply::Integer(if is_allowed { 1 + i64::from(is_past) } else { 0 }));
+        if is_allowed {
+            changed.insert(field);
+            replies.push(Reply::Integer(if is_past { 2 } else { 1 }));
+        } else {
+            replies.push(Reply::Integer(0));
+        }
     }
+
     set_expiry(db, &key, changed, Some(at))?;
     Ok(Reply::Array(replies))
 }
@@ -74,7 +84,7 @@ pub(super) fn expire(db: &mut Keyspace<'_>, args: &mut Args<'_>, unit: TimeUnit)
 pub(super) fn ttl(db: &Keyspace<'_>, args: &mut Args<'_>, unit: TimeUnit) -> Result<Reply> {
     let hash = db.get::<Hash>(&args.key()?)?;
     let replies = counted_fields(args)?.iter().map(|field| {
-        db.budget.reserve(0)?;
+        db.budget.reserve_empty_reply()?;
         let Some(hash) = hash.filter(|hash| hash.get(field).is_some()) else { return Ok(NO_FIELD) };
         let left = hash.expiry(field).map(|at| at.saturating_sub(unit.origin(db)));
         Ok(left.map_or(NO_TTL, |left| Reply::count(left.div_ceil(unit.millis().into()))))
@@ -86,18 +96,21 @@ pub(super) fn ttl(db: &Keyspace<'_>, args: &mut Args<'_>, unit: TimeUnit) -> Res
 pub(super) fn persist(db: &mut Keyspace<'_>, args: &mut Args<'_>) -> Result<Reply> {
     let key = args.key()?;
     let hash = db.get::<Hash>(&key)?;
+
     let mut changed = BTreeSet::new();
     let mut replies = Vec::new();
     for field in counted_fields(args)? {
-        db.budget.reserve(0)?;
+        db.budget.reserve_empty_reply()?;
         replies.push(match hash.filter(|hash| hash.get(field).is_some()) {
             None => NO_FIELD,
-            Some(hash) if hash.expiry(field).is_some() && changed.insert(field) => {
-                Reply::Integer(1)
+            Some(hash) if hash.expiry(field).is_none() => NO_TTL,
+            Some(_) => {
+                let is_first_mention = changed.insert(field);
+                if is_first_mention { Reply::Integer(1) } else { NO_TTL }
             }
-            Some(_) => NO_TTL,
         });
     }
+
     set_expiry(db, &key, changed, None)?;
     Ok(Reply::Array(replies))
 }
@@ -107,15 +120,19 @@ pub(super) fn getex(db: &mut Keyspace<'_>, args: &mut Args<'_>) -> Result<Reply>
     let key = args.key()?;
     let hash = db.get::<Hash>(&key)?;
     let FieldExpiryArgs { fields, at, flags } = FieldExpiryArgs::parse(db, args, 1, "PERSIST")?;
+
     let mut changed = BTreeSet::new();
     let mut values = Vec::new();
     for field in fields {
         let is_deleted = at.is_some_and(|at| db.has_passed(at)) && changed.contains(field);
         let value = hash.and_then(|hash| hash.get(field)).filter(|_| !is_deleted);
         let persists = !flags.is_empty() && hash.is_some_and(|hash| hash.expiry(field).is_some());
-        changed.extend((value.is_some() && (at.is_some() || persists)).then_some(field));
+        if value.is_some() && (at.is_some() || persists) {
+            changed.insert(field);
+        }
         values.push(optional(db, value)?);
     }
+
     set_expiry(db, &key, changed, at)?;
     Ok(Reply::Array(values))
 }
@@ -125,10 +142,12 @@ pub(super) fn getex(db: &mut Keyspace<'_>, args: &mut Args<'_>) -> Result<Reply>
 pub(super) fn setex(db: &mut Keyspace<'_>, args: &mut Args<'_>) -> Result<Reply> {
     let key = args.key()?;
     let FieldExpiryArgs { fields, at, flags } = FieldExpiryArgs::parse(db, args, 2, "KEEPTTL")?;
+
     let hash = db.get::<Hash>(&key)?;
     if flags.contains(if hash.is_some() { "nx" } else { "xx" }) {
         return Ok(Reply::Integer(0));
     }
+
     let pairs = fields.as_chunks().0;
     for [field, _] in pairs {
         db.budget.step(field.len())?;
@@ -137,6 +156,7 @@ pub(super) fn setex(db: &mut Keyspace<'_>, args: &mut Args<'_>) -> Result<Reply>
             return Ok(Reply::Integer(0));
         }
     }
+
     let owned = pairs.iter().map(|[field, value]| (field.into(), value.into())).collect();
     let set = if flags.contains("keepttl") { HashMutation::Update } else { HashMutation::Set };
     db.mutate(&key, set(owned), KeyEvent::Hset)?;
@@ -160,55 +180,60 @@ impl<'a> FieldExpiryArgs<'a> {
             CommandError::error(format!("Only one of {names} arguments can be specified"))
         };
         let conflict = || only_one(&format!("EX, PX, EXAT, PXAT or {own}"));
+
         let mut fields = None;
         let mut at = None;
-        // The flags by their classes: those of a class exclude each other.
-        let mut flags = BTreeMap::new();
+        let mut flags = BTreeSet::<&str>::new();
         while !args.is_empty() {
-            let all =
-                [("persist", 0), ("keepttl", 1), ("fnx", 2), ("fxx", 2), ("nx", 3), ("xx", 3)];
             if let Some(unit) = TimeUnit::parse(args) {
-                if at.is_some() || flags.range(..2).next().is_some() {
+                if at.is_some() || flags.contains("persist") || flags.contains("keepttl") {
                     return Err(conflict());
                 }
                 if args.is_empty() {
                     return Err(CommandError::error("missing expire time"));
                 }
                 at = Some(time(db, args, unit)?);
-            } else if let Some((flag, class)) = all.into_iter().find(|it| args.option(it.0)) {
-                if flags.insert(class, flag).is_some() || class < 2 && at.is_some() {
-                    return Err(match class {
-                        2 => only_one("FXX or FNX"),
-                        3 => only_one("XX or NX"),
-                        _ => conflict(),
-                    });
+            } else if let Some(flag) = args.one_of(["persist", "keepttl", "fnx", "fxx", "nx", "xx"])
+            {
+                let has = |name: &str| flags.contains(name);
+                match flag {
+                    "fnx" | "fxx" if has("fnx") || has("fxx") => {
+                        return Err(only_one("FXX or FNX"));
+                    }
+                    "nx" | "xx" if has("nx") || has("xx") => return Err(only_one("XX or NX")),
+                    "persist" | "keepttl" if has(flag) || at.is_some() => return Err(conflict()),
+                    _ => {}
                 }
-            } else if begins_fields(args, fields)? {
+                flags.insert(flag);
+            } else {
+                expect_fields(args, fields)?;
                 if args.is_empty() {
                     return Err(CommandError::arity(&args.name()));
                 }
                 fields = Some(take_fields(args, width, "invalid number of fields")?);
             }
         }
+
         let fields = fields.ok_or_else(no_fields)?;
-        let flags = flags.into_values().collect();
-        let options = Self { fields, at, flags };
-        if options.flags.iter().any(|flag| (*flag == "persist") != (own == "PERSIST")) {
+        // `PERSIST` is the only flag of `HGETEX`. All others belong to `HSETEX`.
+        if flags.iter().any(|flag| (*flag == "persist") != (own == "PERSIST")) {
             return Err(CommandError::error("unknown argument"));
         }
-        Ok(options)
+        Ok(Self { fields, at, flags })
     }
 }
 
 /// Consumes `FIELDS`, and fails on any other argument.
-fn begins_fields(args: &mut Args<'_>, earlier: Option<&[Bytes]>) -> Result<bool> {
+fn expect_fields(args: &mut Args<'_>, earlier: Option<&[Bytes]>) -> Result<()> {
     if !args.option("fields") {
         let unknown = args.bytes()?;
         let shown = String::from_utf8_lossy(&unknown[..unknown.len().min(128)]);
         return Err(CommandError::error(format!("unknown argument: {shown}")));
     }
-    earlier
-        .map_or(Ok(true), |_| Err(CommandError::error("FIELDS keyword specified multiple times")))
+    if earlier.is_some() {
+        return Err(CommandError::error("FIELDS keyword specified multiple times"));
+    }
+    Ok(())
 }
 
 /// Consumes a count, and `width` arguments for each field.
@@ -241,12 +266,15 @@ fn set_expiry(
     if fields.is_empty() {
         return Ok(());
     }
+
     let fields = fields.into_iter().map(Element::from);
     if at.is_some_and(|at| db.has_passed(at)) {
         return db.mutate(key, HashMutation::Remove(fields.collect()), KeyEvent::Hdel).map(drop);
     }
+
     let event = if at.is_some() { KeyEvent::Hexpire } else { KeyEvent::Hpersist };
-    db.mutate(key, HashMutation::SetExpiry(fields.map(|it| (it, at)).collect()), event).map(drop)
+    let deadlines = fields.map(|field| (field, at)).collect();
+    db.mutate(key, HashMutation::SetExpiry(deadlines), event).map(drop)
 }
 
 #[cfg(test)]

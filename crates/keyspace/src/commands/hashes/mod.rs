@@ -67,6 +67,7 @@ fn hset(db: &mut Keyspace<'_>, args: &mut Args<'_>) -> Result<Reply> {
     let (pairs, []) = args.rest().as_chunks() else {
         return Err(CommandError::arity(&args.name()));
     };
+
     let before = length(db, &key)?;
     let pairs = pairs.iter().map(|[field, value]| (field.into(), value.into())).collect();
     db.mutate(&key, HashMutation::Set(pairs), KeyEvent::Hset)?;
@@ -78,6 +79,7 @@ fn hsetnx(db: &mut Keyspace<'_>, args: &mut Args<'_>) -> Result<Reply> {
     let key = args.key()?;
     let field = args.bytes()?;
     let new = args.bytes()?;
+
     let is_new = value(db, &key, field)?.is_none();
     if is_new {
         db.mutate(&key, set(field, new), KeyEvent::Hset)?;
@@ -88,7 +90,8 @@ fn hsetnx(db: &mut Keyspace<'_>, args: &mut Args<'_>) -> Result<Reply> {
 /// `HMGET key field [field ...]`
 fn hmget(db: &mut Keyspace<'_>, args: &mut Args<'_>) -> Result<Reply> {
     let hash = db.get::<Hash>(&args.key()?)?;
-    let values = args.rest().iter().map(|field| optional(db, hash.and_then(|it| it.get(field))));
+    let values =
+        args.rest().iter().map(|field| optional(db, hash.and_then(|hash| hash.get(field))));
     values.collect::<Result<_>>().map(Reply::Array)
 }
 
@@ -97,6 +100,7 @@ fn hdel(db: &mut Keyspace<'_>, args: &mut Args<'_>) -> Result<Reply> {
     let key = args.key()?;
     let Some(hash) = db.get::<Hash>(&key)? else { return Ok(Reply::Integer(0)) };
     let fields = distinct(db, args.rest(), |field| hash.get(field).is_some())?;
+
     let count = fields.len();
     if count > 0 {
         db.mutate(&key, HashMutation::Remove(fields), KeyEvent::Hdel)?;
@@ -108,12 +112,16 @@ fn hdel(db: &mut Keyspace<'_>, args: &mut Args<'_>) -> Result<Reply> {
 fn hgetdel(db: &mut Keyspace<'_>, args: &mut Args<'_>) -> Result<Reply> {
     let key = args.key()?;
     let hash = db.get::<Hash>(&key)?;
+
     let mut values = Vec::new();
     let mut removed = BTreeSet::new();
     for field in counted_fields(args)? {
-        let value = hash.and_then(|hash| hash.get(field)).filter(|_| removed.insert(field));
-        values.push(optional(db, value)?);
+        // A field that is named twice is gone the second time.
+        let value = hash.and_then(|hash| hash.get(field));
+        let is_removed_now = value.is_some() && removed.insert(field);
+        values.push(optional(db, if is_removed_now { value } else { None })?);
     }
+
     if !removed.is_empty() {
         let fields = removed.into_iter().map(Element::from).collect();
         db.mutate(&key, HashMutation::Remove(fields), KeyEvent::Hdel)?;
@@ -126,10 +134,12 @@ fn hincrby(db: &mut Keyspace<'_>, args: &mut Args<'_>) -> Result<Reply> {
     let key = args.key()?;
     let field = args.bytes()?;
     let increment = args.integer()?;
+
     let old = value(db, &key, field)?.map_or(Some(0), number::integer);
     let old = old.ok_or_else(|| CommandError::error("hash value is not an integer"))?;
     let overflow = || CommandError::error("increment or decrement would overflow");
     let sum = old.checked_add(increment).ok_or_else(overflow)?;
+
     db.mutate(&key, set(field, sum.to_string().as_bytes()), KeyEvent::Hincrby)?;
     Ok(Reply::Integer(sum))
 }
@@ -142,11 +152,13 @@ fn hincrbyfloat(db: &mut Keyspace<'_>, args: &mut Args<'_>) -> Result<Reply> {
     if number::float(increment).ok_or_else(CommandError::not_a_float)?.is_infinite() {
         return Err(CommandError::error("value is NaN or Infinity"));
     }
+
     let old = value(db, &key, field)?.unwrap_or(b"0");
     db.budget.step(old.len())?;
     number::float(old).ok_or_else(|| CommandError::error("hash value is not a float"))?;
     let overflow = || CommandError::error("increment would produce NaN or Infinity");
     let sum = number::add_floats(old, increment).ok_or_else(overflow)?;
+
     db.mutate(&key, set(field, sum.as_bytes()), KeyEvent::Hincrbyfloat)?;
     Ok(Reply::bulk(sum))
 }
@@ -160,9 +172,11 @@ fn hrandfield(db: &mut Keyspace<'_>, args: &mut Args<'_>) -> Result<Reply> {
     if with_values && count.is_some_and(|count| count.abs() > i64::MAX / 2) {
         return Err(CommandError::error("value is out of range"));
     }
+
     let hash = db.get::<Hash>(&key)?;
     let at = |rank| hash?.range(rank..rank + 1).next();
     let chosen = sample(db, hash.map_or(0, Hash::len), count.unwrap_or(1), at)?;
+
     match count {
         None => optional(db, chosen.first().map(|(field, _)| *field)),
         Some(_) if with_values => pairs(db, chosen).map(Reply::Pairs),

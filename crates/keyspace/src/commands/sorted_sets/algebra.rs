@@ -8,7 +8,7 @@ use bytes::Bytes;
 use super::members::reply;
 use crate::Keyspace;
 use crate::collections::{Collection, Score, Set, SortedSet};
-use crate::encoding::number;
+use crate::commands::common::at_least;
 use crate::event::KeyEvent;
 use crate::redis::args::Args;
 use crate::redis::error::{CommandError, Result};
@@ -76,9 +76,10 @@ fn inputs<'a>(db: &'a Keyspace<'_>, args: &mut Args<'_>) -> Result<Vec<WeightedS
         )));
     };
     let names = args.take(count)?;
+
     let input = |name: &Bytes| {
-        let (sorted, plain) = match db.item(&args.key_of(name)?)?.map(|it| it.value.as_collection())
-        {
+        let item = db.item(&args.key_of(name)?)?;
+        let (sorted, plain) = match item.map(|item| item.value.as_collection()) {
             None => (None, None),
             Some(Some(Collection::SortedSet(set))) => (Some(set), None),
             Some(Some(Collection::Set(set))) => (None, Some(set)),
@@ -93,7 +94,8 @@ fn inputs<'a>(db: &'a Keyspace<'_>, args: &mut Args<'_>) -> Result<Vec<WeightedS
 fn common_score(
     db: &Keyspace<'_>,
     others: &[WeightedSet<'_>],
-    (member, mut score): (&[u8], f64),
+    member: &[u8],
+    mut score: f64,
     aggregate: Aggregate,
 ) -> Result<Option<f64>> {
     db.budget.step(member.len())?;
@@ -113,6 +115,7 @@ fn evaluate(
     stores: bool,
 ) -> Result<(SortedSet, bool)> {
     let mut inputs = inputs(db, args)?;
+
     let mut aggregate = sum as Aggregate;
     let mut with_scores = false;
     while !args.is_empty() {
@@ -122,22 +125,22 @@ fn evaluate(
                 input.weight = args.float().map_err(invalid)?;
             }
         } else if operator != ZsetOp::Diff && args.option("aggregate") {
-            let is_counted = args.option("count");
-            for input in &mut inputs {
-                input.is_counted = is_counted;
-            }
-            aggregate = match () {
-                () if is_counted || args.option("sum") => sum,
-                () if args.option("min") => f64::min,
-                () if args.option("max") => f64::max,
-                () => return Err(CommandError::syntax()),
+            let name = args.one_of(["sum", "min", "max", "count"]);
+            aggregate = match name.ok_or_else(CommandError::syntax)? {
+                "min" => f64::min,
+                "max" => f64::max,
+                _ => sum,
             };
+            for input in &mut inputs {
+                input.is_counted = name == Some("count");
+            }
         } else if !stores && args.option("withscores") {
             with_scores = true;
         } else {
             return Err(CommandError::syntax());
         }
     }
+
     if operator != ZsetOp::Diff {
         // The order also decides how sums are rounded.
         inputs.sort_by_key(WeightedSet::len);
@@ -158,6 +161,7 @@ fn combine(
         }
         db.budget.step(member.len())
     };
+
     let (first, others) = inputs.split_first().ok_or_else(CommandError::syntax)?;
     match operator {
         ZsetOp::Union => {
@@ -166,14 +170,17 @@ fn combine(
                 db.budget.step(member.len())?;
                 match scores.entry(member) {
                     Entry::Occupied(mut old) => _ = old.insert(aggregate(*old.get(), score)),
-                    Entry::Vacant(new) => _ = db.budget.reserve(0).map(|()| new.insert(score))?,
+                    Entry::Vacant(new) => {
+                        db.budget.reserve_empty_reply()?;
+                        new.insert(score);
+                    }
                 }
             }
             scores.into_iter().try_for_each(|(member, score)| insert(member, Some(score)))?;
         }
         ZsetOp::Inter => {
-            for member in first.iter() {
-                insert(member.0, common_score(db, others, member, aggregate)?)?;
+            for (member, score) in first.iter() {
+                insert(member, common_score(db, others, member, score, aggregate)?)?;
             }
         }
         ZsetOp::Diff => {
@@ -196,6 +203,7 @@ pub(super) fn read(db: &Keyspace<'_>, args: &mut Args<'_>, operator: ZsetOp) -> 
 pub(super) fn store(db: &mut Keyspace<'_>, args: &mut Args<'_>, operator: ZsetOp) -> Result<Reply> {
     let target = args.key()?;
     let (result, _) = evaluate(db, args, operator, true)?;
+
     let count = result.len();
     let event = match operator {
         ZsetOp::Union => KeyEvent::Zunionstore,
@@ -210,19 +218,20 @@ pub(super) fn store(db: &mut Keyspace<'_>, args: &mut Args<'_>, operator: ZsetOp
 pub(super) fn zintercard(db: &mut Keyspace<'_>, args: &mut Args<'_>) -> Result<Reply> {
     let mut inputs = inputs(db, args)?;
     let mut limit = 0;
-    let mut count = 0;
     while args.option("limit") {
-        let parsed = number::integer(args.bytes()?).filter(|limit| *limit >= 0);
-        limit = parsed.ok_or_else(|| CommandError::error("LIMIT can't be negative"))?;
+        limit = at_least(args, 0, "LIMIT can't be negative")?;
     }
     args.end()?;
+
+    // The smallest set probes the others.
     inputs.sort_by_key(WeightedSet::len);
     let (first, others) = inputs.split_first().ok_or_else(CommandError::syntax)?;
-    for member in first.iter() {
-        count += i64::from(common_score(db, others, member, sum)?.is_some());
+    let mut count = 0;
+    for (member, score) in first.iter() {
+        count += usize::from(common_score(db, others, member, score, sum)?.is_some());
         if count == limit && limit > 0 {
             break;
         }
     }
-    Ok(Reply::Integer(count))
+    Ok(Reply::count(count))
 }

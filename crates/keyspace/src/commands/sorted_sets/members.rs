@@ -14,7 +14,7 @@ pub(super) fn scored<'a>(
     members: impl Iterator<Item = ScoredMember<'a>>,
 ) -> Result<Vec<(Reply, Reply)>> {
     let pair = |(member, score): ScoredMember<'_>| {
-        db.budget.reserve(0)?;
+        db.budget.reserve_empty_reply()?;
         Ok((db.budget.bulk(member)?, Reply::Double(score.get())))
     };
     members.map(pair).collect()

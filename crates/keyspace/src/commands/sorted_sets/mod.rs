@@ -4,7 +4,7 @@ mod algebra;
 mod members;
 mod ranges;
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -13,9 +13,11 @@ use self::algebra::ZsetOp;
 use self::members::{reply, scored};
 use self::ranges::{By, Direction};
 use crate::Keyspace;
-use crate::collections::{Element, Score, SortedSet, SortedSetMutation};
+use crate::collections::{Score, SortedSet, SortedSetMutation};
 use crate::command::{Command, Keys};
-use crate::commands::common::{at_least, optional, sample, scan, signed_count};
+use crate::commands::common::{
+    at_least, distinct, last_timeout, optional, sample, scan, signed_count,
+};
 use crate::encoding::number;
 use crate::event::KeyEvent;
 use crate::key::Key;
@@ -102,19 +104,16 @@ enum ScoreEnd {
 }
 
 fn score(db: &Keyspace<'_>, set: Option<&SortedSet>, member: &[u8]) -> Result<Reply> {
-    db.budget.reserve(0)?;
-    Ok(set.and_then(|set| set.score(member)).map_or(Reply::Nil, |it| Reply::Double(it.get())))
+    db.budget.reserve_empty_reply()?;
+    let score = set.and_then(|set| set.score(member));
+    Ok(score.map_or(Reply::Nil, |score| Reply::Double(score.get())))
 }
 
 /// `ZADD key [NX | XX] [GT | LT] [CH] [INCR] score member...`
 pub(super) fn zadd(db: &mut Keyspace<'_>, args: &mut Args<'_>, increments: bool) -> Result<Reply> {
-    const FLAGS: [&str; 6] = ["nx", "xx", "gt", "lt", "ch", "incr"];
     let key = args.key()?;
-    let mut flags = [false, false, false, false, false, increments];
-    while let Some(flag) = FLAGS.iter().position(|name| args.option(name)) {
-        flags[flag] = true;
-    }
-    let [nx, xx, gt, lt, ch, incr] = flags;
+    let [nx, xx, gt, lt, ch, incr] = args.flags(["nx", "xx", "gt", "lt", "ch", "incr"]);
+    let incr = incr || increments;
     let (pairs @ [_, ..], []) = args.rest().as_chunks() else { return Err(CommandError::syntax()) };
     if nx && (xx || gt || lt) || gt && lt {
         let options = if nx && xx { "XX and NX" } else { "GT, LT, and/or NX" };
@@ -125,9 +124,11 @@ pub(super) fn zadd(db: &mut Keyspace<'_>, args: &mut Args<'_>, increments: bool)
     if incr && pairs.len() > 1 {
         return Err(CommandError::error("INCR option supports a single increment-element pair"));
     }
+
     let parse =
         |[score, _]: &[Bytes; 2]| number::float(score).ok_or_else(CommandError::not_a_float);
     let numbers: Vec<f64> = pairs.iter().map(parse).collect::<Result<_>>()?;
+
     let set = db.get::<SortedSet>(&key)?;
     // A member can occur several times.
     let mut changed = BTreeMap::<&[u8], Score>::new();
@@ -136,21 +137,24 @@ pub(super) fn zadd(db: &mut Keyspace<'_>, args: &mut Args<'_>, increments: bool)
     for ([_, member], number) in pairs.iter().zip(numbers) {
         db.budget.step(member.len())?;
         let old = changed.get(&member[..]).copied().or_else(|| set?.score(member));
-        if if old.is_some() { nx } else { xx } {
+        if nx && old.is_some() || xx && old.is_none() {
             continue;
         }
+
         let number = old.filter(|_| incr).map_or(number, |old| old.get() + number);
         let not_a_number = || CommandError::error("resulting score is not a number (NaN)");
         let new = Score::new(number).ok_or_else(not_a_number)?;
         if old.is_some_and(|old| gt && new <= old || lt && new >= old) {
             continue;
         }
+
         result = Reply::Double(number);
         if old != Some(new) {
             changed.insert(member, new);
             count += i64::from(ch || old.is_none());
         }
     }
+
     if !changed.is_empty() {
         let members = changed.into_iter().map(|(member, score)| (member.into(), score)).collect();
         let event = if incr { KeyEvent::Zincr } else { KeyEvent::Zadd };
@@ -159,17 +163,14 @@ pub(super) fn zadd(db: &mut Keyspace<'_>, args: &mut Args<'_>, increments: bool)
     Ok(if incr { result } else { Reply::Integer(count) })
 }
 
+/// `ZREM key member [member ...]`
 fn zrem(db: &mut Keyspace<'_>, args: &mut Args<'_>) -> Result<Reply> {
     let key = args.key()?;
     let Some(set) = db.get::<SortedSet>(&key)? else { return Ok(Reply::Integer(0)) };
-    let mut found = BTreeSet::new();
-    for member in args.rest() {
-        db.budget.step(member.len())?;
-        found.extend(set.score(member).map(|_| member));
-    }
-    let count = found.len();
+    let members = distinct(db, args.rest(), |member| set.score(member).is_some())?;
+
+    let count = members.len();
     if count > 0 {
-        let members = found.into_iter().map(Element::from).collect();
         db.mutate(&key, SortedSetMutation::Remove(members), KeyEvent::Zrem)?;
     }
     Ok(Reply::count(count))
@@ -184,10 +185,12 @@ fn zrank(db: &Keyspace<'_>, args: &mut Args<'_>, from: ScoreEnd) -> Result<Reply
     }
     let with_score = args.option("withscore");
     args.end()?;
+
     let found = db.get::<SortedSet>(&key)?.and_then(|set| Some((set, set.score(member)?)));
     let Some((set, score)) = found else {
         return Ok(if with_score { Reply::NilArray } else { Reply::Nil });
     };
+
     let rank = set.rank(score, member);
     let rank = Reply::count(if from == ScoreEnd::Min { rank } else { set.len() - 1 - rank });
     Ok(if with_score { Reply::Array(vec![rank, Reply::Double(score.get())]) } else { rank })
@@ -202,13 +205,14 @@ fn pop(
 ) -> Result<Vec<(Reply, Reply)>> {
     let Some(set) = db.get::<SortedSet>(key)? else { return Ok(Vec::new()) };
     let count = count.min(set.len());
-    let (popped, first, event) = match end {
-        ScoreEnd::Min => (scored(db, set.iter().take(count))?, 0, KeyEvent::Zpopmin),
-        ScoreEnd::Max => {
-            (scored(db, set.iter().rev().take(count))?, set.len() - count, KeyEvent::Zpopmax)
-        }
+    let popped = match end {
+        ScoreEnd::Min => scored(db, set.iter().take(count))?,
+        ScoreEnd::Max => scored(db, set.iter().rev().take(count))?,
     };
+
     if count > 0 {
+        let first = if end == ScoreEnd::Min { 0 } else { set.len() - count };
+        let event = if end == ScoreEnd::Min { KeyEvent::Zpopmin } else { KeyEvent::Zpopmax };
         db.mutate(key, SortedSetMutation::RemoveRange { first, count }, event)?;
     }
     Ok(popped)
@@ -227,15 +231,11 @@ fn zpop(db: &mut Keyspace<'_>, args: &mut Args<'_>, end: ScoreEnd) -> Result<Rep
     }
 }
 
-fn last_timeout(args: &mut Args<'_>) -> Result<Option<Duration>> {
-    args.take(args.rest().len().saturating_sub(1))?;
-    args.timeout().map(Some)
-}
-
 /// `BZPOPMIN key... timeout`
 fn bzpop(db: &mut Keyspace<'_>, args: &mut Args<'_>, end: ScoreEnd) -> Result<Reply> {
     let names = args.take(args.rest().len().saturating_sub(1))?;
     args.timeout()?;
+
     for name in names {
         if let Some((member, score)) = pop(db, &args.key_of(name)?, end, 1)?.pop() {
             return Ok(Reply::Array(vec![db.budget.bulk(name)?, member, score]));
@@ -255,11 +255,8 @@ impl<'a> MultiPop<'a> {
     fn parse(args: &mut Args<'a>) -> Result<Self> {
         let keys = at_least(args, 1, "numkeys should be greater than 0")?;
         let names = args.take(keys)?;
-        let end = match () {
-            () if args.option("min") => ScoreEnd::Min,
-            () if args.option("max") => ScoreEnd::Max,
-            () => return Err(CommandError::syntax()),
-        };
+        let end = args.choice([("min", ScoreEnd::Min), ("max", ScoreEnd::Max)]);
+        let end = end.ok_or_else(CommandError::syntax)?;
         let has_count = args.option("count");
         let count =
             if has_count { at_least(args, 1, "count should be greater than 0")? } else { 1 };
@@ -278,10 +275,8 @@ impl<'a> MultiPop<'a> {
             if !popped.is_empty() {
                 let pairs =
                     popped.into_iter().map(|(member, score)| Reply::Array(vec![member, score]));
-                return Ok(Reply::Array(vec![
-                    db.budget.bulk(name)?,
-                    Reply::Array(pairs.collect()),
-                ]));
+                let name = db.budget.bulk(name)?;
+                return Ok(Reply::Array(vec![name, Reply::Array(pairs.collect())]));
             }
         }
         Ok(Reply::NilArray)
@@ -297,9 +292,11 @@ fn zrandmember(db: &mut Keyspace<'_>, args: &mut Args<'_>) -> Result<Reply> {
     if with_scores && count.is_some_and(|count| count.abs() > i64::MAX / 2) {
         return Err(CommandError::error("value is out of range"));
     }
+
     let set = db.get::<SortedSet>(&key)?;
     let at = |rank| set?.range(rank..rank + 1).next();
     let chosen = sample(db, set.map_or(0, SortedSet::len), count.unwrap_or(1), at)?;
+
     match count {
         None => optional(db, chosen.first().map(|(member, _)| *member)),
         Some(_) => reply(db, chosen.into_iter(), with_scores),

@@ -83,15 +83,15 @@ impl Range {
     fn parse(by: By, min: &Bytes, max: &Bytes) -> Result<Self> {
         match by {
             By::Rank => {
-                let ranks = number::integer(min).zip(number::integer(max));
-                ranks
-                    .map(|(min, max)| Self::Rank(min, max))
-                    .ok_or_else(CommandError::not_an_integer)
+                let min = number::integer(min).ok_or_else(CommandError::not_an_integer)?;
+                let max = number::integer(max).ok_or_else(CommandError::not_an_integer)?;
+                Ok(Self::Rank(min, max))
             }
             By::Score => {
-                let ((min, excludes_min), (max, excludes_max)) = parse_score(min)
-                    .zip(parse_score(max))
-                    .ok_or_else(|| CommandError::error("min or max is not a float"))?;
+                let invalid = || CommandError::error("min or max is not a float");
+                let (min, excludes_min) = parse_score(min).ok_or_else(invalid)?;
+                let (max, excludes_max) = parse_score(max).ok_or_else(invalid)?;
+
                 let start = if excludes_min { min.next() } else { min };
                 Ok(Self::Score(start, if excludes_max { max } else { max.next() }))
             }
@@ -115,12 +115,13 @@ impl Range {
             Self::Score(start, end) => return Ok(set.rank(*start, &[])..set.rank(*end, &[])),
             Self::Rank(start, stop) => resolve_range(*start, *stop, set.len()),
             Self::Lex(start, end) => match set.iter().next().zip(set.iter().next_back()) {
+                // All scores are equal, so the members are in lexicographic order.
                 Some(((_, low), (_, high))) if low == high => {
                     return Ok(start.rank(set, low)..end.rank(set, low));
                 }
                 Some(((low, _), (high, _))) if end.is_after(low) && !start.is_after(high) => {
-                    let precedes = |it: &_| start.is_after(it);
-                    let follows = |it: &_| !end.is_after(it);
+                    let precedes = |member: &_| start.is_after(member);
+                    let follows = |member: &_| !end.is_after(member);
                     match direction {
                         Direction::Ascending => first_run(db, set.iter(), precedes, follows)?,
                         Direction::Descending => {
@@ -131,6 +132,7 @@ impl Range {
                 _ => 0..0,
             },
         };
+
         Ok(match direction {
             Direction::Ascending => ranks,
             Direction::Descending => set.len() - ranks.end..set.len() - ranks.start,
@@ -173,24 +175,28 @@ impl ZrangeQuery {
     fn parse(args: &mut Args<'_>, order: Option<(By, Direction)>, stores: bool) -> Result<Self> {
         let mut min = args.bytes()?;
         let mut max = args.bytes()?;
+
         let (mut by, mut direction) = order.unzip();
         let mut with_scores = false;
         let mut offset = 0;
         let mut count = -1;
         while !args.is_empty() {
-            match () {
-                () if !stores && args.option("withscores") => with_scores = true,
-                () if args.rest().len() > 2 && args.option("limit") => {
-                    (offset, count) = (args.integer()?, args.integer()?);
-                }
-                () if direction.is_none() && args.option("rev") => {
-                    direction = Some(Direction::Descending);
-                }
-                () if by.is_none() && args.option("bylex") => by = Some(By::Lex),
-                () if by.is_none() && args.option("byscore") => by = Some(By::Score),
-                () => return Err(CommandError::syntax()),
+            if !stores && args.option("withscores") {
+                with_scores = true;
+            } else if args.rest().len() > 2 && args.option("limit") {
+                offset = args.integer()?;
+                count = args.integer()?;
+            } else if direction.is_none() && args.option("rev") {
+                direction = Some(Direction::Descending);
+            } else if by.is_none() && args.option("bylex") {
+                by = Some(By::Lex);
+            } else if by.is_none() && args.option("byscore") {
+                by = Some(By::Score);
+            } else {
+                return Err(CommandError::syntax());
             }
         }
+
         let by = by.unwrap_or(By::Rank);
         let direction = direction.unwrap_or(Direction::Ascending);
         match by {
@@ -208,8 +214,10 @@ impl ZrangeQuery {
             _ if direction == Direction::Descending => (min, max) = (max, min),
             _ => {}
         }
+
         // A negative offset skips everything, and a negative count takes everything.
-        let [offset, count] = [offset, count].map(|it| usize::try_from(it).unwrap_or(usize::MAX));
+        let offset = usize::try_from(offset).unwrap_or(usize::MAX);
+        let count = usize::try_from(count).unwrap_or(usize::MAX);
         Ok(Self { range: Range::parse(by, min, max)?, direction, offset, count, with_scores })
     }
 
@@ -224,6 +232,7 @@ impl ZrangeQuery {
             Direction::Ascending => set.range(ranks.start.saturating_add(self.offset)..ranks.end),
             Direction::Descending => set.range(ranks.start..ranks.end.saturating_sub(self.offset)),
         });
+
         let next = move || match direction {
             Direction::Ascending => members.as_mut()?.next(),
             Direction::Descending => members.as_mut()?.next_back(),
@@ -248,11 +257,13 @@ pub(super) fn store(db: &mut Keyspace<'_>, args: &mut Args<'_>) -> Result<Reply>
     let target = args.key()?;
     let source = args.key()?;
     let query = ZrangeQuery::parse(args, None, true)?;
+
     let mut result = SortedSet::default();
     for (member, score) in query.members(db, db.get(&source)?)? {
         db.budget.step(member.len())?;
         result.insert(member, score);
     }
+
     let count = result.len();
     db.store(&target, result, KeyEvent::Zrangestore)?;
     Ok(Reply::count(count))
@@ -273,12 +284,16 @@ pub(super) fn count(db: &Keyspace<'_>, args: &mut Args<'_>, by: By) -> Result<Re
 pub(super) fn remove(db: &mut Keyspace<'_>, args: &mut Args<'_>, by: By) -> Result<Reply> {
     let key = args.key()?;
     let ranks = ranks(db, &key, args, by)?;
-    let (first, count @ 1..) = (ranks.start, ranks.len()) else { return Ok(Reply::Integer(0)) };
+    let count = ranks.len();
+    if count == 0 {
+        return Ok(Reply::Integer(0));
+    }
+
     let event = match by {
         By::Rank => KeyEvent::Zremrangebyrank,
         By::Score => KeyEvent::Zremrangebyscore,
         By::Lex => KeyEvent::Zremrangebylex,
     };
-    db.mutate(&key, SortedSetMutation::RemoveRange { first, count }, event)?;
+    db.mutate(&key, SortedSetMutation::RemoveRange { first: ranks.start, count }, event)?;
     Ok(Reply::count(count))
 }

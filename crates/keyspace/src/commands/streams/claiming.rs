@@ -24,15 +24,20 @@ const COUNT_MAX: usize = isize::MAX as usize / 16;
 /// `XAUTOCLAIM` examines at most this many pending entries for each that it may claim.
 const ATTEMPTS_PER_CLAIM: usize = 10;
 
+/// `XCLAIM key group consumer min-idle-ms id... [IDLE ms] [TIME ms] [RETRYCOUNT count] [FORCE]
+/// [JUSTID] [LASTID id]`
 pub(super) fn xclaim(db: &mut Keyspace<'_>, args: &mut Args<'_>) -> Result<Reply> {
     let target = GroupRef::parse(args)?;
     let (stream, group) = target.get(db)?;
     let mut claim = ClaimOptions::parse(args, db.now(), "XCLAIM")?;
+
+    // The options begin at the first argument that is not an id.
     let mut ids = Vec::new();
     while let Some(id) = args.rest().first().and_then(|arg| EntryId::parse(arg, 0)) {
         db.budget.step(args.bytes()?.len())?;
         ids.push(id);
     }
+
     let mut is_forced = false;
     let mut last_delivered = EntryId::MIN;
     while !args.is_empty() {
@@ -42,6 +47,7 @@ pub(super) fn xclaim(db: &mut Keyspace<'_>, args: &mut Args<'_>) -> Result<Reply
                 |_| CommandError::error(format!("Invalid {option} option argument for XCLAIM"));
             args.integer().map(|number| u64::try_from(number).ok()).map_err(invalid)
         };
+
         // A time before the epoch or in the future means now.
         let now = db.now();
         if args.option("force") {
@@ -62,24 +68,25 @@ pub(super) fn xclaim(db: &mut Keyspace<'_>, args: &mut Args<'_>) -> Result<Reply
             return Err(CommandError::error(format!("Unrecognized XCLAIM option '{option}'")));
         }
     }
+
     for id in ids {
         claim.attempt(db, stream, group, id, is_forced)?;
     }
+
     let position = group.position();
     if last_delivered > position.last_delivered {
-        target.mutate(
-            db,
-            GroupMutation::SetPosition(Position { last_delivered, ..position }),
-            None,
-        )?;
+        let position = Position { last_delivered, ..position };
+        target.mutate(db, GroupMutation::SetPosition(position), None)?;
     }
     claim.commit(db, &target)
 }
 
+/// `XAUTOCLAIM key group consumer min-idle-ms start [COUNT count] [JUSTID]`
 pub(super) fn xautoclaim(db: &mut Keyspace<'_>, args: &mut Args<'_>) -> Result<Reply> {
     let target = GroupRef::parse(args)?;
     let mut claim = ClaimOptions::parse(args, db.now(), "XAUTOCLAIM")?;
     let start = interval_start(args.bytes()?)?;
+
     let mut count = COUNT_DEFAULT;
     while !args.is_empty() {
         db.budget.step(0)?;
@@ -93,6 +100,7 @@ pub(super) fn xautoclaim(db: &mut Keyspace<'_>, args: &mut Args<'_>) -> Result<R
             return Err(CommandError::syntax());
         }
     }
+
     let (stream, group) = target.get(db)?;
     let mut cursor = EntryId::MIN;
     for (attempts, (id, _)) in group.pending(start..=EntryId::MAX).enumerate() {
@@ -104,6 +112,7 @@ pub(super) fn xautoclaim(db: &mut Keyspace<'_>, args: &mut Args<'_>) -> Result<R
         }
         claim.attempt(db, stream, group, id, false)?;
     }
+
     let deleted = array(claim.deleted.iter().map(|id| id_reply(&db.budget, *id)))?;
     Ok(Reply::Array(vec![id_reply(&db.budget, cursor)?, claim.commit(db, &target)?, deleted]))
 }
@@ -112,12 +121,13 @@ pub(super) fn xautoclaim(db: &mut Keyspace<'_>, args: &mut Args<'_>) -> Result<R
 pub(super) fn xnack(db: &mut Keyspace<'_>, args: &mut Args<'_>) -> Result<Reply> {
     let target = GroupRef::parse(args)?;
     let (stream, group) = target.get(db)?;
-    let recount: fn(u64) -> u64 = match () {
-        () if args.option("silent") => |count| count.saturating_sub(1),
-        () if args.option("fail") => |count| count,
-        () if args.option("fatal") => |_| Delivery::COUNT_MAX,
-        () => return Err(CommandError::error("mode must be SILENT, FAIL, or FATAL")),
+    let recount: fn(u64) -> u64 = match args.one_of(["silent", "fail", "fatal"]) {
+        Some("silent") => |count| count.saturating_sub(1),
+        Some("fail") => |count| count,
+        Some("fatal") => |_| Delivery::COUNT_MAX,
+        _ => return Err(CommandError::error("mode must be SILENT, FAIL, or FATAL")),
     };
+
     let mut ids = None;
     let mut retry_count = None;
     let mut is_forced = false;
@@ -140,6 +150,7 @@ pub(super) fn xnack(db: &mut Keyspace<'_>, args: &mut Args<'_>) -> Result<Reply>
         }
     }
     let ids = ids.ok_or_else(|| CommandError::error("syntax error, expected IDS keyword"))?;
+
     let first_order = group.next_release_order();
     let mut released = BTreeMap::<EntryId, ReleasedEntry>::new();
     let mut total = 0;
@@ -157,6 +168,7 @@ pub(super) fn xnack(db: &mut Keyspace<'_>, args: &mut Args<'_>) -> Result<Reply>
         released.insert(id, ReleasedEntry { id, order: first_order.saturating_add(total), count });
         total += 1;
     }
+
     if total > 0 {
         target.mutate(db, GroupMutation::Release(released.into_values().collect()), None)?;
     }
@@ -205,6 +217,7 @@ impl<'a> ClaimOptions<'a> {
             self.deleted.extend(pending.map(|_| id));
             return Ok(());
         };
+
         // An id can be repeated.
         let is_released = !self.claimed.contains_key(&id)
             && group.pending_entry(id).is_some_and(|entry| entry.consumer().is_none());
@@ -213,9 +226,12 @@ impl<'a> ClaimOptions<'a> {
             None if is_forced => 1,
             _ => return Ok(()),
         };
+
+        // `JUSTID` doesn't count as a delivery.
         let count = count.saturating_add((!self.is_just_id).into()).min(Delivery::COUNT_MAX);
         let count = self.delivery_count.unwrap_or(count);
         self.claimed.insert(id, Delivery { time: self.time, count });
+
         let budget = &db.budget;
         let reply =
             if self.is_just_id { id_reply(budget, id) } else { entry_reply(budget, id, fields) };
@@ -226,12 +242,10 @@ impl<'a> ClaimOptions<'a> {
     /// Records the effects. Returns the claimed entries.
     fn commit(self, db: &mut Keyspace<'_>, target: &GroupRef<'_>) -> Result<Reply> {
         if !self.deleted.is_empty() {
-            target.mutate(
-                db,
-                GroupMutation::Acknowledge(self.deleted.into_iter().collect()),
-                None,
-            )?;
+            let deleted = self.deleted.into_iter().collect();
+            target.mutate(db, GroupMutation::Acknowledge(deleted), None)?;
         }
+
         let before = target.join(db, self.consumer)?;
         let claimed: Vec<_> = self.claimed.into_iter().collect();
         let active_time = if claimed.is_empty() { before.active_time } else { Some(db.now()) };

@@ -78,6 +78,7 @@ impl<'a> GroupRef<'a> {
         if let Some(consumer) = self.get(db)?.1.consumer(consumer) {
             return Ok(consumer.activity);
         }
+
         let activity = Activity { seen_time: db.now(), active_time: None };
         let create =
             GroupMutation::SetConsumer { consumer: consumer.into(), activity, claimed: Vec::new() };
@@ -173,7 +174,7 @@ pub(super) fn array(items: impl Iterator<Item = Result<Reply>>) -> Result<Reply>
 }
 
 pub(super) fn entry_reply(budget: &Budget, id: EntryId, fields: FieldsRef<'_>) -> Result<Reply> {
-    budget.reserve(0)?;
+    budget.reserve_empty_reply()?;
     tuple(budget, [id_reply(budget, id)?, array(fields.items().map(|item| budget.bulk(item)))?])
 }
 
@@ -184,8 +185,7 @@ pub(super) fn entries_reply<'a>(
     array(entries.map(|(id, fields)| entry_reply(budget, id, fields)))
 }
 
-/// Consumes a subcommand, and checks its arity. Each has its name in lower case, and an arity like
-/// that of a command.
+/// Consumes a subcommand, and returns its name in lower case.
 pub(super) fn subcommand(args: &mut Args<'_>, all: &[Subcommand]) -> Result<&'static str> {
     let found = all.iter().find(|(name, ..)| args.option(name));
     found.map(|(name, ..)| *name).ok_or_else(|| args.unknown_subcommand())

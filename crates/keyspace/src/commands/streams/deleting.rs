@@ -36,8 +36,7 @@ pub(super) enum Policy {
 impl Policy {
     /// Consumes the next argument if it is a policy.
     pub(super) fn parse(args: &mut Args<'_>) -> Option<Self> {
-        let all = [("keepref", Self::KeepRef), ("delref", Self::DelRef), ("acked", Self::Acked)];
-        all.into_iter().find(|(name, _)| args.option(name)).map(|(_, policy)| policy)
+        args.choice([("keepref", Self::KeepRef), ("delref", Self::DelRef), ("acked", Self::Acked)])
     }
 }
 
@@ -47,6 +46,7 @@ pub(super) fn xdelex(db: &mut Keyspace<'_>, args: &mut Args<'_>) -> Result<Reply
     let stream = db.get::<Stream>(&key)?;
     let (policy, ids) = parse_options(&db.budget, args)?;
     let Some(stream) = stream else { return Ok(Reply::Array(vec![NOT_FOUND; ids.len()])) };
+
     let mut deleted = BTreeSet::new();
     let mut replies = Vec::new();
     for arg in ids {
@@ -60,6 +60,7 @@ pub(super) fn xdelex(db: &mut Keyspace<'_>, args: &mut Args<'_>) -> Result<Reply
             NOT_FOUND
         });
     }
+
     delete(db, &key, policy, &Vec::from_iter(deleted))?;
     Ok(Reply::Array(replies))
 }
@@ -71,6 +72,8 @@ pub(super) fn xackdel(db: &mut Keyspace<'_>, args: &mut Args<'_>) -> Result<Repl
     let (policy, ids) = parse_options(&db.budget, args)?;
     let mut replies = vec![NOT_FOUND; ids.len()];
     let Some((_, group)) = found else { return Ok(Reply::Array(replies)) };
+
+    // If an id is repeated, only its first mention finds the entry.
     let mut pending = BTreeMap::new();
     for (arg, reply) in ids.iter().zip(&mut replies) {
         let id = id(arg)?;
@@ -82,6 +85,8 @@ pub(super) fn xackdel(db: &mut Keyspace<'_>, args: &mut Args<'_>) -> Result<Repl
     if !pending.is_empty() {
         target.mutate(db, GroupMutation::Acknowledge(pending.keys().copied().collect()), None)?;
     }
+
+    // `ACKED` is checked after the acknowledgement, so this group's pending entries don't count.
     let (stream, _) = target.get(db)?;
     let mut deleted = Vec::new();
     for (id, reply) in pending {
@@ -114,27 +119,38 @@ fn parse_options<'a>(budget: &Budget, args: &mut Args<'a>) -> Result<(Policy, &'
             return Err(CommandError::syntax());
         }
     }
+
     let ids = ids.ok_or_else(|| CommandError::error("IDS option is required"))?;
     budget.reserve(ids.len() * size_of::<Reply>())?;
     Ok((policy.unwrap_or_default(), ids))
 }
 
-/// Deletes those of the entries that exist.
-fn delete(db: &mut Keyspace<'_>, key: &Key, policy: Policy, ids: &[EntryId]) -> Result<()> {
+/// Deletes those of the entries that exist. Returns their number.
+pub(super) fn delete(
+    db: &mut Keyspace<'_>,
+    key: &Key,
+    policy: Policy,
+    ids: &[EntryId],
+) -> Result<usize> {
     if policy == Policy::DelRef {
         drop_references(db, key, ids)?;
     }
-    let Some(stream) = db.get::<Stream>(key)? else { return Ok(()) };
+
+    let Some(stream) = db.get::<Stream>(key)? else { return Ok(0) };
     let mut existing = Vec::new();
     for id in ids {
         let fields = stream.get(*id);
         db.budget.step(fields.map_or(0, FieldsRef::bytes))?;
-        existing.extend(fields.map(|_| *id));
+        if fields.is_some() {
+            existing.push(*id);
+        }
     }
-    if !existing.is_empty() {
+
+    let count = existing.len();
+    if count > 0 {
         db.mutate(key, StreamMutation::Delete(existing), KeyEvent::Xdel)?;
     }
-    Ok(())
+    Ok(count)
 }
 
 /// Whether any group has yet to read or to acknowledge an id.
@@ -163,5 +179,6 @@ pub(super) fn drop_references(db: &mut Keyspace<'_>, key: &Key, ids: &[EntryId])
                 .push(StreamMutation::Group(name.clone(), GroupMutation::Acknowledge(pending)));
         }
     }
+
     mutations.into_iter().try_for_each(|mutation| db.mutate(key, mutation, None).map(drop))
 }

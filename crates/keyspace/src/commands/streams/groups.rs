@@ -35,10 +35,12 @@ pub(super) fn xgroup(db: &mut Keyspace<'_>, args: &mut Args<'_>) -> Result<Reply
     if subcommand == "help" {
         return Ok(common::help(args, HELP));
     }
+
     let target = GroupRef::parse(args)?;
     if matches!(subcommand, "create" | "setid") {
         return set_position(db, args, &target, subcommand == "create");
     }
+
     let group = db.get::<Stream>(&target.key)?.ok_or_else(key_required)?.group(target.name);
     if subcommand == "destroy" {
         let exists = group.is_some();
@@ -48,12 +50,15 @@ pub(super) fn xgroup(db: &mut Keyspace<'_>, args: &mut Args<'_>) -> Result<Reply
         }
         return Ok(Reply::count(exists));
     }
+
     let name = args.bytes()?;
     let consumer = group.ok_or_else(|| target.no_group())?.consumer(name);
     if subcommand == "createconsumer" {
         let is_new = consumer.is_none();
         return target.join(db, name).map(|_| Reply::count(is_new));
     }
+
+    // `DELCONSUMER` also drops the consumer's pending entries.
     let Some(consumer) = consumer else { return Ok(Reply::Integer(0)) };
     let pending = consumer.pending_count();
     (0..pending).try_for_each(|_| db.budget.step(name.len()))?;
@@ -86,6 +91,7 @@ fn set_position(
             return Err(subcommand_syntax(args));
         }
     }
+
     let stream = db.get::<Stream>(&target.key)?;
     if stream.is_none() && !may_create_stream {
         return Err(key_required());
@@ -98,6 +104,7 @@ fn set_position(
     if option_count > 3 {
         return Err(subcommand_syntax(args));
     }
+
     let metadata = stream.map(Stream::metadata).unwrap_or_default();
     let last_delivered = match &id[..] {
         b"$" => metadata.last_id,
@@ -107,13 +114,11 @@ fn set_position(
     if is_create && exists {
         return Err(CommandError::Refused("BUSYGROUP Consumer Group name already exists".into()));
     }
+
     let entries_read = entries_read.map(|read| read.min(metadata.entries_added));
     let event = if is_create { KeyEvent::XgroupCreate } else { KeyEvent::XgroupSetid };
-    target.mutate(
-        db,
-        GroupMutation::SetPosition(Position { last_delivered, entries_read }),
-        event,
-    )?;
+    let position = Position { last_delivered, entries_read };
+    target.mutate(db, GroupMutation::SetPosition(position), event)?;
     Ok(Reply::OK)
 }
 
@@ -124,14 +129,17 @@ fn key_required() -> CommandError {
     )
 }
 
+/// `XACK key group id [id ...]`
 pub(super) fn xack(db: &mut Keyspace<'_>, args: &mut Args<'_>) -> Result<Reply> {
     let target = GroupRef::parse(args)?;
     let Some((_, group)) = target.find(db)? else { return Ok(Reply::Integer(0)) };
+
     let mut ids = Vec::new();
     for id in distinct_ids(&db.budget, args.rest())? {
         charge_owner(&db.budget, group, id)?;
         ids.extend(group.pending_entry(id).map(|_| id));
     }
+
     let count = ids.len();
     if count > 0 {
         target.mutate(db, GroupMutation::Acknowledge(ids), None)?;
@@ -139,6 +147,7 @@ pub(super) fn xack(db: &mut Keyspace<'_>, args: &mut Args<'_>) -> Result<Reply> 
     Ok(Reply::count(count))
 }
 
+/// `XPENDING key group [[IDLE ms] start end count [consumer]]`
 pub(super) fn xpending(db: &mut Keyspace<'_>, args: &mut Args<'_>) -> Result<Reply> {
     let target = GroupRef::parse(args)?;
     let budget = &db.budget;
@@ -147,17 +156,20 @@ pub(super) fn xpending(db: &mut Keyspace<'_>, args: &mut Args<'_>) -> Result<Rep
         3..=6 => {}
         _ => return Err(CommandError::syntax()),
     }
+
     let min_idle_ms = if args.option("idle") { common::unsigned(args)? } else { 0 };
     let start = args.bytes()?;
     let end = args.bytes()?;
     let count = common::count(args)?;
     let ids = common::interval(start, end)?;
+
     let (_, group) = target.get(db)?;
     // Redis ignores arguments after the consumer.
     let pending: &mut dyn Iterator<Item = _> = match args.rest().first() {
         Some(consumer) => &mut group.pending_of(consumer, ids),
         None => &mut group.pending(ids),
     };
+
     let mut rows = Vec::new();
     while rows.len() < count
         && let Some((id, entry)) = pending.next()
@@ -181,12 +193,14 @@ fn pending_summary(budget: &Budget, group: &ConsumerGroup) -> Result<Reply> {
     let Some(((first, _), (last, _))) = ends else {
         return Ok(Reply::Array(vec![Reply::Integer(0), Reply::Nil, Reply::Nil, Reply::NilArray]));
     };
+
     group.consumers().try_for_each(|_| budget.step(0))?;
     let owners = group.consumers().filter(|(_, consumer)| consumer.pending_count() > 0);
     let owners = array(owners.map(|(name, consumer)| {
         let count = budget.bulk(consumer.pending_count().to_string().as_bytes())?;
         tuple(budget, [budget.bulk(name)?, count])
     }))?;
+
     let count = Reply::count(group.pending_count());
     tuple(budget, [count, id_reply(budget, first)?, id_reply(budget, last)?, owners])
 }

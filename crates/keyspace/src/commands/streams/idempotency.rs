@@ -36,6 +36,7 @@ impl<'a> IdmpOption<'a> {
         } else {
             return Ok(None);
         };
+
         if earlier.is_some() {
             return Err(syntax("IDMP/IDMPAUTO specified multiple times"));
         }
@@ -55,7 +56,7 @@ impl<'a> IdmpOption<'a> {
     }
 }
 
-/// The idempotent id of `IDMPAUTO`, which ignores the order of the pairs. It equals that of Redis,
+/// The idempotent id of `IDMPAUTO`, which ignores the order of the pairs. It equals Redis's,
 /// so that a producer can retry across a migration.
 fn content_hash(items: &[Bytes]) -> Element {
     let pairs = items.as_chunks().0;
@@ -71,6 +72,7 @@ fn content_hash(items: &[Bytes]) -> Element {
             xors[at] ^= u64::from_le_bytes(*half);
         }
     }
+
     let halves = [sums[0] ^ xors[1].rotate_left(1), sums[1] ^ xors[0].rotate_left(1)];
     halves.map(u64::to_le_bytes).as_flattened().into()
 }
@@ -96,16 +98,19 @@ impl MessageId {
         let mut settings = idmp.settings();
         settings.added = settings.added.saturating_add(1);
         let mut mutations = vec![IdmpMutation::Configure(settings)];
+
         let mut count = 0;
         for entry in expired(db, idmp).take(EXPIRED_PER_WRITE_MAX) {
             db.budget.step(entry.bytes())?;
             count += 1;
         }
         mutations.extend((count > 0).then_some(IdmpMutation::Expire(count)));
+
         let held = idmp.producers().get(&producer).copied().unwrap_or(0);
         if held as u64 >= settings.max_size && idmp.get(&producer, &iid).is_none() {
             mutations.extend(idmp.of(&producer).next().map(IdmpMutation::Remove));
         }
+
         mutations.push(IdmpMutation::Insert(IdmpEntry { id, producer, iid }));
         mutations.into_iter().try_for_each(|mutation| mutate(db, key, mutation))
     }
@@ -127,6 +132,7 @@ pub(super) fn xidmprecord(db: &mut Keyspace<'_>, args: &mut Args<'_>) -> Result<
             return Err(CommandError::error(format!("{name} ID must be non-empty")));
         }
     }
+
     stream(db, &key)?.get(id).ok_or_else(|| CommandError::error("No such message in stream"))?;
     match message.entry(db, &key)? {
         Some(known) if known == id => Ok(Reply::OK),
@@ -144,6 +150,7 @@ pub(super) fn xcfgset(db: &mut Keyspace<'_>, args: &mut Args<'_>) -> Result<Repl
     if args.is_empty() {
         return Err(CommandError::error("At least one parameter must be specified"));
     }
+
     let mut duration_s = None;
     let mut max_size = None;
     while !args.is_empty() {
@@ -154,6 +161,7 @@ pub(super) fn xcfgset(db: &mut Keyspace<'_>, args: &mut Args<'_>) -> Result<Repl
         } else {
             return Err(CommandError::syntax());
         };
+
         if given.is_some() {
             return Err(CommandError::error(format!("{name} specified multiple times")));
         }
@@ -163,6 +171,7 @@ pub(super) fn xcfgset(db: &mut Keyspace<'_>, args: &mut Args<'_>) -> Result<Repl
             return Err(CommandError::error(text));
         }
     }
+
     let new = Idempotency {
         duration_s: duration_s.unwrap_or(old.duration_s),
         max_size: max_size.unwrap_or(old.max_size),
@@ -183,8 +192,10 @@ pub(super) fn info(db: &Keyspace<'_>, idmp: &IdmpEntries) -> Result<[(&'static s
         db.budget.step(producer.len())?;
         let count = stale.entry(producer).or_default();
         *count += 1;
+        // A producer doesn't count if all its messages have expired.
         producers -= usize::from(idmp.producers().get(producer) == Some(count));
     }
+
     let settings = idmp.settings();
     Ok([
         ("idmp-duration", Reply::count(settings.duration_s)),

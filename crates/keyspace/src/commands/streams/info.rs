@@ -32,9 +32,11 @@ pub(super) fn xinfo(db: &mut Keyspace<'_>, args: &mut Args<'_>) -> Result<Reply>
     if subcommand == "help" {
         return Ok(common::help(args, HELP));
     }
+
     let key = args.bytes()?;
     let budget = &db.budget;
     let stream = db.get::<Stream>(&args.key_of(key)?)?.ok_or_else(CommandError::no_such_key)?;
+
     match subcommand {
         "stream" => stream_info(db, stream, full_count(args)?),
         "groups" => array(stream.groups().map(|(name, group)| {
@@ -69,6 +71,7 @@ fn full_count(args: &mut Args<'_>) -> Result<Option<usize>> {
     if args.is_empty() {
         return Ok(is_full.then_some(FULL_COUNT_DEFAULT));
     }
+
     if !(is_full && args.option("count") && args.rest().len() == 1) {
         return Err(subcommand_syntax(args));
     }
@@ -90,12 +93,15 @@ fn stream_info(db: &Keyspace<'_>, stream: &Stream, full_count: Option<usize>) ->
         ("recorded-first-entry-id", id_reply(budget, stream.first_id())?),
     ];
     fields.extend(idempotency::info(db, stream.idmp())?);
+
     if let Some(count) = full_count {
-        let groups = stream.groups().map(|group| full_group(budget, stream, group, count));
+        let groups =
+            stream.groups().map(|(name, group)| full_group(budget, stream, name, group, count));
         fields.push(("entries", entries_reply(budget, stream.range(EntryId::ALL).take(count))?));
         fields.push(("groups", array(groups)?));
     } else {
-        let entry = |id| stream.get(id).map_or(Ok(Reply::Nil), |it| entry_reply(budget, id, it));
+        let entry =
+            |id| stream.get(id).map_or(Ok(Reply::Nil), |items| entry_reply(budget, id, items));
         fields.push(("groups", Reply::count(stream.groups().len())));
         fields.push(("first-entry", entry(stream.first_id())?));
         fields.push(("last-entry", entry(stream.top_id())?));
@@ -107,7 +113,8 @@ fn stream_info(db: &Keyspace<'_>, stream: &Stream, full_count: Option<usize>) ->
 fn full_group(
     budget: &Budget,
     stream: &Stream,
-    (name, group): (&Element, &ConsumerGroup),
+    name: &Element,
+    group: &ConsumerGroup,
     count: usize,
 ) -> Result<Reply> {
     let numbers = |delivery: Delivery| [delivery.time, delivery.count].map(Reply::count);
@@ -115,6 +122,7 @@ fn full_group(
         let [time, count] = numbers(entry.delivery);
         tuple(budget, [id_reply(budget, id)?, budget.bulk(entry.owner_name())?, time, count])
     });
+
     let consumers = group.consumers().map(|(name, consumer)| {
         let pending = group.pending_of(name, EntryId::ALL).take(count).map(|(id, entry)| {
             let [time, count] = numbers(entry.delivery);
@@ -130,6 +138,7 @@ fn full_group(
         ];
         map(budget, fields)
     });
+
     let mut fields = vec![("name", budget.bulk(name)?)];
     fields.extend(position(budget, stream, group)?);
     fields.push(("pel-count", Reply::count(group.pending_count())));

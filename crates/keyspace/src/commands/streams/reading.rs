@@ -41,10 +41,13 @@ impl<'a> XreadOptions<'a> {
     fn parse(args: &mut Args<'a>, is_group_read: bool) -> Result<Self> {
         let only_in_group = |option: &str| {
             let text = "option is only supported by XREADGROUP. You called XREAD instead.";
-            is_group_read
-                .then_some(())
-                .ok_or_else(|| CommandError::error(format!("The {option} {text}")))
+            if is_group_read {
+                Ok(())
+            } else {
+                Err(CommandError::error(format!("The {option} {text}")))
+            }
         };
+
         let mut options = Self::default();
         while !common::valued(args, "streams") {
             if common::valued(args, "block") {
@@ -64,6 +67,7 @@ impl<'a> XreadOptions<'a> {
                 return Err(CommandError::syntax());
             }
         }
+
         (options.keys, options.ids) = args.rest().split_at(args.rest().len() / 2);
         if options.keys.len() != options.ids.len() {
             let expected = if is_group_read { "ID or '>'" } else { "ID, '+', or '$'" };
@@ -99,8 +103,10 @@ pub(super) fn xreadgroup_timeout(args: &mut Args<'_>) -> Result<Option<Duration>
     Ok(options.timeout.filter(|_| options.ids.iter().all(|id| id == ">")))
 }
 
+/// `XREAD [COUNT count] [BLOCK ms] STREAMS key... id...`
 pub(super) fn xread(db: &mut Keyspace<'_>, args: &mut Args<'_>) -> Result<Reply> {
     let options = XreadOptions::parse(args, false)?;
+
     let mut found = Vec::new();
     for (name, arg) in options.keys.iter().zip(options.ids) {
         let stream = db.get::<Stream>(&args.key_of(name)?)?;
@@ -115,18 +121,24 @@ pub(super) fn xread(db: &mut Keyspace<'_>, args: &mut Args<'_>) -> Result<Reply>
             }
             arg => id(arg)?,
         };
+
         if let Some(stream) = stream.filter(|stream| stream.top_id() > after) {
             let entries = stream.after(after).take(options.count.unwrap_or(usize::MAX));
             found.push((db.budget.bulk(name)?, entries_reply(&db.budget, entries)?));
         }
     }
+
     Ok(if found.is_empty() { Reply::NilArray } else { Reply::Named(found) })
 }
 
+/// `XREADGROUP GROUP group consumer [COUNT count] [BLOCK ms] [CLAIM ms] [NOACK] STREAMS key...
+/// id...`
 pub(super) fn xreadgroup(db: &mut Keyspace<'_>, args: &mut Args<'_>) -> Result<Reply> {
     let options = XreadOptions::parse(args, true)?;
     let missing = || CommandError::error("Missing GROUP option for XREADGROUP");
     let (group, consumer) = options.group.ok_or_else(missing)?;
+
+    // All streams and ids are checked before the first stream is read.
     let mut reads = Vec::new();
     for (name, arg) in options.keys.iter().zip(options.ids) {
         let target = GroupRef::new(args, name, group)?;
@@ -142,6 +154,7 @@ pub(super) fn xreadgroup(db: &mut Keyspace<'_>, args: &mut Args<'_>) -> Result<R
         db.budget.reserve(name.len())?;
         reads.push((name, target, after));
     }
+
     let mut found = Vec::new();
     for (name, target, after) in reads {
         let activity = target.join(db, consumer)?;
@@ -151,10 +164,12 @@ pub(super) fn xreadgroup(db: &mut Keyspace<'_>, args: &mut Args<'_>) -> Result<R
         } else {
             read.history(db, after)
         }?;
+        // The reply to a read of the history names the stream even if there are no entries.
         if after != EntryId::MAX || !entries.is_empty() {
             found.push((db.budget.bulk(name)?, Reply::Array(entries)));
         }
     }
+
     Ok(if found.is_empty() { Reply::NilArray } else { Reply::Named(found) })
 }
 
@@ -180,6 +195,7 @@ impl GroupRead<'_> {
     fn claim_and_deliver(&mut self, db: &mut Keyspace<'_>) -> Result<Vec<Reply>> {
         let count = self.options.count.unwrap_or(DELIVERED_DEFAULT_MAX);
         let Some(min_idle_ms) = self.options.min_idle_ms else { return self.deliver(db, count) };
+
         let (stream, group) = self.target.get(db)?;
         let mut entries = Vec::new();
         let mut claimed = Vec::new();
@@ -198,6 +214,7 @@ impl GroupRead<'_> {
                 skipped.push(id);
             }
         }
+
         if skipped.len() == SKIPPED_MAX {
             self.target.mutate(db, GroupMutation::Acknowledge(skipped), None)?;
         }
@@ -205,6 +222,7 @@ impl GroupRead<'_> {
             self.activity = Activity { seen_time: db.now(), active_time: Some(db.now()) };
             self.redeliver(db, claimed)?;
         }
+
         entries.extend(self.deliver(db, count - entries.len())?);
         Ok(entries)
     }
@@ -238,18 +256,14 @@ impl GroupRead<'_> {
         if entries.is_empty() {
             return self.redeliver(db, Vec::new()).map(|()| entries);
         }
-        let (pending, active_time) = if self.options.is_no_ack {
-            (0, self.activity.active_time)
-        } else {
-            (entries.len(), Some(db.now()))
-        };
+
+        let is_no_ack = self.options.is_no_ack;
+        let pending = if is_no_ack { 0 } else { entries.len() };
+        let active_time = if is_no_ack { self.activity.active_time } else { Some(db.now()) };
         let consumer = self.consumer.into();
         let activity = Activity { seen_time: db.now(), active_time };
-        self.target.mutate(
-            db,
-            GroupMutation::Deliver { consumer, activity, pending, position },
-            None,
-        )?;
+        let mutation = GroupMutation::Deliver { consumer, activity, pending, position };
+        self.target.mutate(db, mutation, None)?;
         Ok(entries)
     }
 
@@ -257,6 +271,7 @@ impl GroupRead<'_> {
     fn history(&self, db: &mut Keyspace<'_>, after: EntryId) -> Result<Vec<Reply>> {
         let (stream, group) = self.target.get(db)?;
         let budget = &db.budget;
+
         let mut entries = Vec::new();
         let mut claimed = Vec::new();
         let count = self.options.count.unwrap_or(usize::MAX);
@@ -269,6 +284,7 @@ impl GroupRead<'_> {
                 tuple(budget, [id_reply(budget, id)?, Reply::NilArray])?
             });
         }
+
         self.redeliver(db, claimed).map(|()| entries)
     }
 
@@ -278,6 +294,7 @@ impl GroupRead<'_> {
         if claimed.is_empty() && staleness <= SEEN_TIME_STALENESS_MS_MAX {
             return Ok(());
         }
+
         let activity = Activity { seen_time: db.now(), ..self.activity };
         let consumer = self.consumer.into();
         self.target.mutate(db, GroupMutation::SetConsumer { consumer, activity, claimed }, None)

@@ -22,6 +22,7 @@ const NODE_BYTES: usize = 4096;
 /// The default `LIMIT` of `~`, in entries, if the policy makes trimming visit each entry.
 const LIMIT_DEFAULT: usize = 100 * NODE_ENTRIES;
 
+/// `XTRIM key MAXLEN | MINID [= | ~] threshold [LIMIT count] [KEEPREF | DELREF | ACKED]`
 pub(super) fn xtrim(db: &mut Keyspace<'_>, args: &mut Args<'_>) -> Result<Reply> {
     let key = args.key()?;
     let mut trim = Trim::default();
@@ -33,6 +34,7 @@ pub(super) fn xtrim(db: &mut Keyspace<'_>, args: &mut Args<'_>) -> Result<Reply>
         return Err(syntax("XTRIM must be called with a trimming strategy"));
     }
     trim.check(db)?;
+
     trim.run(db, &key).map(Reply::count)
 }
 
@@ -59,6 +61,7 @@ impl Trim {
             let negative = |_| CommandError::error(format!("The {name} argument must be >= 0."));
             usize::try_from(args.integer()?).map_err(negative)
         };
+
         let is_max_len = valued(args, "maxlen");
         if is_max_len || valued(args, "minid") {
             if self.threshold.is_some() {
@@ -100,6 +103,7 @@ impl Trim {
     pub(super) fn run(&self, db: &mut Keyspace<'_>, key: &Key) -> Result<usize> {
         let Some(threshold) = self.threshold else { return Ok(0) };
         let Some(stream) = db.get::<Stream>(key)? else { return Ok(0) };
+
         let policy = self.policy.unwrap_or_default();
         let limit = self.limit.or((policy != Policy::KeepRef).then_some(LIMIT_DEFAULT));
         let limit = limit.filter(|limit| *limit > 0 && self.is_approximate).unwrap_or(usize::MAX);
@@ -109,10 +113,13 @@ impl Trim {
                 (stream.len() - stream.range(kept..=EntryId::MAX).len()).min(limit)
             }
         };
+
+        // `DELREF` and `ACKED` must look up each entry in the consumer groups.
         if policy != Policy::KeepRef && count > 0 {
             let ids = removable(&db.budget, stream, threshold, policy, count)?;
             return remove(db, key, policy, ids);
         }
+
         let node_len = (NODE_BYTES / stream.mean_entry_bytes().max(1)).clamp(1, NODE_ENTRIES);
         let is_rounded = self.is_approximate && count < stream.len();
         let count = count - if is_rounded { count % node_len } else { 0 };
@@ -142,6 +149,7 @@ fn removable(
             last = last.min(group.position().last_delivered);
         }
     }
+
     let mut ids = Vec::new();
     let mut entries = stream.range(EntryId::MIN..=last);
     while ids.len() < count
@@ -160,6 +168,7 @@ fn remove(db: &mut Keyspace<'_>, key: &Key, policy: Policy, ids: Vec<EntryId>) -
     if policy == Policy::DelRef {
         drop_references(db, key, &ids)?;
     }
+
     let Some((stream, last)) = db.get::<Stream>(key)?.zip(ids.last()) else { return Ok(0) };
     let count = ids.len();
     if stream.range(EntryId::MIN..=*last).len() == count {

@@ -42,16 +42,18 @@ fn mask(offset: usize) -> u8 {
 
 /// Redis accepts the offsets within 512 MiB.
 fn bit_offset(offset: Option<i64>) -> Result<usize> {
-    let offset = offset.and_then(|offset| u32::try_from(offset).ok()).map(|it| it as usize);
+    let offset = offset.and_then(|offset| u32::try_from(offset).ok()).map(|bit| bit as usize);
     offset.ok_or_else(|| CommandError::error("bit offset is not an integer or out of range"))
 }
 
+/// `SETBIT key offset bit`
 fn setbit(db: &mut Keyspace<'_>, args: &mut Args<'_>) -> Result<Reply> {
     let key = args.key()?;
     let offset = bit_offset(number::integer(args.bytes()?))?;
     let Some(bit @ 0..=1) = number::integer(args.bytes()?) else {
         return Err(CommandError::error("bit is not an integer or out of range"));
     };
+
     let value = string(db, &key)?;
     let old = value.byte(offset / 8);
     let new = if bit == 1 { old | mask(offset) } else { old & !mask(offset) };
@@ -89,10 +91,12 @@ fn bitcount(db: &mut Keyspace<'_>, args: &mut Args<'_>) -> Result<Reply> {
         2 | 3 => (args.integer()?, args.integer()?, index_unit(args)?),
         _ => return Err(CommandError::syntax()),
     };
+
     let value = string(db, &key)?;
     if start < 0 && start > end {
         return Ok(Reply::Integer(0));
     }
+
     let [head, bytes, tail] = split(bit_range(value, start, end, unit));
     db.budget.step(bytes.len())?;
     let edges = head.chain(tail).filter(|bit| value.byte(bit / 8) & mask(*bit) != 0).count();
@@ -107,7 +111,8 @@ fn count_ones(bytes: &[u8]) -> u32 {
 
 /// `BITPOS key bit [start [end [BYTE | BIT]]]`
 fn bitpos(db: &mut Keyspace<'_>, args: &mut Args<'_>) -> Result<Reply> {
-    let (key, bit @ 0..=1) = (args.key()?, args.integer()?) else {
+    let key = args.key()?;
+    let bit @ 0..=1 = args.integer()? else {
         return Err(CommandError::error("The bit argument must be 1 or 0."));
     };
     let (start, end, unit) = match args.rest().len() {
@@ -121,14 +126,18 @@ fn bitpos(db: &mut Keyspace<'_>, args: &mut Args<'_>) -> Result<Reply> {
         }
         _ => return Err(CommandError::syntax()),
     };
+
     let Some(value) = db.string(&key)? else { return Ok(Reply::Integer(-bit)) };
     let bits = bit_range(value, start, end.unwrap_or(-1), unit);
+    // Without an explicit end, the string counts as padded with zeros.
     let padding = (bit == 0 && end.is_none() && !bits.is_empty()).then_some(bits.end);
+
+    // Of the whole bytes, only the first one that has the bit is searched bit by bit.
     let [head, bytes, tail] = split(bits);
     let skipped = if bit == 0 { u8::MAX } else { 0 };
     let distance = value.pieces(bytes.clone()).flatten().position(|byte| *byte != skipped);
     db.budget.step(distance.unwrap_or(bytes.len()))?;
-    let byte = distance.map(|it| (bytes.start + it) * 8).map_or(0..0, |first| first..first + 8);
+    let byte = distance.map(|at| (bytes.start + at) * 8).map_or(0..0, |first| first..first + 8);
     let found =
         head.chain(byte).chain(tail).find(|at| (value.byte(at / 8) ^ skipped) & mask(*at) != 0);
     Ok(found.or(padding).map_or(Reply::Integer(-1), Reply::count))
@@ -137,8 +146,7 @@ fn bitpos(db: &mut Keyspace<'_>, args: &mut Args<'_>) -> Result<Reply> {
 /// `BITOP AND | OR | XOR | NOT | DIFF | DIFF1 | ANDOR | ONE target source...`
 fn bitop(db: &mut Keyspace<'_>, args: &mut Args<'_>) -> Result<Reply> {
     let operators = ["and", "or", "xor", "not", "diff", "diff1", "andor", "one"];
-    let operator = operators.into_iter().find(|name| args.option(name));
-    let operator = operator.ok_or_else(CommandError::syntax)?;
+    let operator = args.one_of(operators).ok_or_else(CommandError::syntax)?;
     let target = args.key()?;
     if operator == "not" && args.rest().len() != 1 {
         return Err(CommandError::error("BITOP NOT must be called with a single source key."));
@@ -150,9 +158,12 @@ fn bitop(db: &mut Keyspace<'_>, args: &mut Args<'_>) -> Result<Reply> {
         let text = format!("BITOP {name} must be called with at least two source keys.");
         return Err(CommandError::error(text));
     }
+
     let sources = args.rest().iter().map(|name| string(db, &args.key_of(name)?));
     let sources: Vec<&Rope> = sources.collect::<Result<_>>()?;
     let length = sources.iter().map(|source| source.len()).max().unwrap_or(0);
+
+    // `NOT` is an `XOR` with ones. A shorter source counts as padded with zeros.
     let mut result = vec![if matches!(operator, "and" | "not") { u8::MAX } else { 0 }; length];
     let mut seen = vec![0; if operator == "one" { length } else { 0 }];
     for source in &sources[is_asymmetric.into()..] {
@@ -175,6 +186,7 @@ fn bitop(db: &mut Keyspace<'_>, args: &mut Args<'_>) -> Result<Reply> {
             _ => pairs.for_each(|(result, byte)| *result |= byte),
         }
     }
+
     if is_asymmetric {
         db.budget.step(length)?;
         let mut first = sources[0].contiguous().into_owned();
@@ -186,6 +198,7 @@ fn bitop(db: &mut Keyspace<'_>, args: &mut Args<'_>) -> Result<Reply> {
             _ => pairs.for_each(|(others, first)| *others &= first),
         }
     }
+
     if length == 0 {
         db.delete(&target, KeyEvent::Del)?;
     } else {
@@ -228,8 +241,9 @@ impl BitField {
                 ));
             }
         };
+
         let start = bit_offset(match &args.bytes()?[..] {
-            [b'#', index @ ..] => number::integer(index).and_then(|it| it.checked_mul(width)),
+            [b'#', index @ ..] => number::integer(index).and_then(|index| index.checked_mul(width)),
             offset => number::integer(offset),
         })?;
         Ok(Self { bits: start..start + bit_offset(Some(width))?, is_signed })
@@ -259,11 +273,11 @@ fn parse_field_ops(args: &mut Args<'_>) -> Result<Vec<(BitField, FieldOp)>> {
         } else if left > 3 && args.option("incrby") {
             ops.push((BitField::parse(args)?, FieldOp::Increment(args.integer()?, overflow)));
         } else if left > 1 && args.option("overflow") {
-            overflow = match () {
-                () if args.option("wrap") => Overflow::Wrap,
-                () if args.option("sat") => Overflow::Saturate,
-                () if args.option("fail") => Overflow::Fail,
-                () => return Err(CommandError::error("Invalid OVERFLOW type specified")),
+            overflow = match args.one_of(["wrap", "sat", "fail"]) {
+                Some("wrap") => Overflow::Wrap,
+                Some("sat") => Overflow::Saturate,
+                Some("fail") => Overflow::Fail,
+                _ => return Err(CommandError::error("Invalid OVERFLOW type specified")),
             };
         } else {
             return Err(CommandError::syntax());
@@ -318,15 +332,17 @@ fn bitfield(db: &mut Keyspace<'_>, args: &mut Args<'_>, access: Access) -> Resul
     if length > 0 && access == Access::Read {
         return Err(CommandError::error("BITFIELD_RO only supports the GET subcommand"));
     }
+
     let stored = db.string(&key)?.cloned().unwrap_or_default();
     // The string grows even if all writes fail.
     let grows = length > stored.len();
     let written = grows.then(|| (length - 1, 0)).into_iter().collect();
     let mut overlay = BitOverlay { stored, written };
+
     let mut replies = Vec::new();
     let mut event = None;
     for (field, op) in ops {
-        db.budget.reserve(0)?;
+        db.budget.reserve_empty_reply()?;
         let old = overlay.get(&field);
         let new = match op {
             FieldOp::Get => None,
@@ -338,6 +354,7 @@ fn bitfield(db: &mut Keyspace<'_>, args: &mut Args<'_>, access: Access) -> Resul
             overlay.set(&field, new);
             event = Some(KeyEvent::Setbit);
         }
+
         let reply = match op {
             FieldOp::Get => Some(old),
             FieldOp::Set(..) => new.and(Some(old)),
@@ -345,6 +362,7 @@ fn bitfield(db: &mut Keyspace<'_>, args: &mut Args<'_>, access: Access) -> Resul
         };
         replies.push(reply.map_or(Reply::Nil, Reply::count));
     }
+
     overlay.record(db, &key, event)?;
     Ok(Reply::Array(replies))
 }

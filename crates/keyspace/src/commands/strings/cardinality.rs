@@ -25,12 +25,14 @@ pub(crate) const COMMANDS: &[Command] = &[
 fn pfadd(db: &mut Keyspace<'_>, args: &mut Args<'_>) -> Result<Reply> {
     let key = args.key()?;
     let held = load(db, &key)?;
+
     let mut has_changed = held.is_none();
     let mut sketch = held.unwrap_or_default();
     for element in args.rest() {
         db.budget.step(element.len())?;
         has_changed |= sketch.add(element);
     }
+
     if has_changed {
         store(db, &key, &sketch)?;
     }
@@ -48,7 +50,9 @@ fn pfmerge(db: &mut Keyspace<'_>, args: &mut Args<'_>) -> Result<Reply> {
 fn union(db: &Keyspace<'_>, args: &mut Args<'_>) -> Result<Sketch> {
     let mut union = load(db, &args.key()?)?.unwrap_or_default();
     while !args.is_empty() {
-        load(db, &args.key()?)?.inspect(|sketch| union.merge(sketch));
+        if let Some(sketch) = load(db, &args.key()?)? {
+            union.merge(&sketch);
+        }
     }
     Ok(union)
 }
@@ -75,6 +79,7 @@ fn store(db: &mut Keyspace<'_>, key: &Key, sketch: &Sketch) -> Result<()> {
         let expires = item.map_or(Expiry::NEVER, |item| item.expires);
         return db.put(key, Value::string(new), expires, KeyEvent::Pfadd).map(drop);
     };
+
     let differs = || iter::zip(&old[..], &new).map(|(old, new)| old != new);
     let first = differs().position(|differs| differs).unwrap_or(0);
     let last = differs().rposition(|differs| differs).unwrap_or(0);

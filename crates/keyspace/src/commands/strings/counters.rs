@@ -32,17 +32,21 @@ pub(super) fn increment(db: &mut Keyspace<'_>, key: &Key, by: i64) -> Result<Rep
     let (old, expires) = counter(db, key)?;
     let sum = number::integer(&old).ok_or_else(CommandError::not_an_integer)?.checked_add(by);
     let sum = sum.ok_or_else(|| CommandError::error("increment or decrement would overflow"))?;
+
     db.put(key, Value::integer(sum), expires, KeyEvent::Incrby)?;
     Ok(Reply::Integer(sum))
 }
 
+/// `INCRBYFLOAT key increment`
 pub(super) fn incrbyfloat(db: &mut Keyspace<'_>, args: &mut Args<'_>) -> Result<Reply> {
     let key = args.key()?;
     let by = args.bytes()?;
+
     let (old, expires) = counter(db, &key)?;
     number::float(&old).and(number::float(by)).ok_or_else(CommandError::not_a_float)?;
     let not_finite = || CommandError::error("increment would produce NaN or Infinity");
     let sum = Bytes::from(number::add_floats(&old, by).ok_or_else(not_finite)?);
+
     db.put(&key, Value::string(sum.clone()), expires, KeyEvent::Incrbyfloat)?;
     Ok(Reply::Bulk(sum))
 }
@@ -52,17 +56,15 @@ pub(super) fn incrbyfloat(db: &mut Keyspace<'_>, args: &mut Args<'_>) -> Result<
 pub(super) fn increx(db: &mut Keyspace<'_>, args: &mut Args<'_>) -> Result<Reply> {
     let key = args.key()?;
     let options = IncrexOptions::parse(db, args)?;
+
+    let (old, expires) = counter(db, &key)?;
     let (sum, event) = match options.step {
-        Step::Integer(by, bounds) => {
-            (add_integer(&counter(db, &key)?.0, by, bounds)?, KeyEvent::Incrby)
-        }
-        Step::Float(by, bounds) => {
-            (add_float(&counter(db, &key)?.0, by, bounds)?, KeyEvent::Incrbyfloat)
-        }
+        Step::Integer(by, bounds) => (add_integer(&old, by, bounds)?, KeyEvent::Incrby),
+        Step::Float(by, bounds) => (add_float(&old, by, bounds)?, KeyEvent::Incrbyfloat),
     };
     let reply = Reply::Array(sum.reply.into());
     let Some(value) = sum.value else { return Ok(reply) };
-    let expires = db.item(&key)?.map_or(Expiry::NEVER, |item| item.expires);
+
     let at = match options.expiry {
         ExpiryChange::Set(at) => Some(at),
         ExpiryChange::SetIfPersistent(at) => (expires == Expiry::NEVER).then_some(at),
@@ -71,6 +73,7 @@ pub(super) fn increx(db: &mut Keyspace<'_>, args: &mut Args<'_>) -> Result<Reply
     if at.is_some_and(|at| db.has_passed(at)) {
         return db.delete(&key, KeyEvent::Del).map(|_| reply);
     }
+
     db.put(&key, value, expires, event)?;
     if let Some(at) = at {
         expiry::expire_at(db, &key, at)?;
@@ -127,6 +130,7 @@ impl<'a> IncrexOptions<'a> {
         let mut keeps_expiry = false;
         let mut persists = false;
         let invalid = |kind| CommandError::error(format!("Increment is not {kind}"));
+
         args.rest().iter().try_for_each(|arg| db.budget.step(arg.len()))?;
         while !args.is_empty() {
             let has_step = integer.is_some() || float.is_some();
@@ -155,6 +159,7 @@ impl<'a> IncrexOptions<'a> {
                 return Err(CommandError::syntax());
             }
         }
+
         let step = if let Some(by) = float {
             let widest = Bounds { lower: f64::MIN, upper: f64::MAX, saturates };
             widest.with(bounds, number::float, A_FLOAT)?;
@@ -163,6 +168,7 @@ impl<'a> IncrexOptions<'a> {
             let widest = Bounds { lower: i64::MIN, upper: i64::MAX, saturates };
             Step::Integer(integer.unwrap_or(1), widest.with(bounds, number::integer, AN_INTEGER)?)
         };
+
         let expiry = match ttl.map(|(unit, time)| unit.positive(db, args, time)).transpose()? {
             Some(at) if keeps_expiry => ExpiryChange::SetIfPersistent(at),
             Some(at) => ExpiryChange::Set(at),
@@ -188,6 +194,7 @@ impl<T: Copy + PartialOrd> Bounds<T> {
             let bound = given.map_or(Some(default), |text| parse(text));
             bound.ok_or_else(|| CommandError::error(format!("{name} is not {kind}")))
         };
+
         let lower = bound("LBOUND", given[0], self.lower)?;
         let upper = bound("UBOUND", given[1], self.upper)?;
         if lower > upper {
@@ -203,6 +210,7 @@ fn add_integer(old: &[u8], by: i64, bounds: Bounds<i64>) -> Result<Sum> {
     if !bounds.saturates && old.checked_add(by) != Some(new) {
         return Ok(Sum { value: None, reply: [old, 0].map(Reply::Integer) });
     }
+
     let overflow = || CommandError::error("applied increment would overflow");
     let applied = new.checked_sub(old).ok_or_else(overflow)?;
     Ok(Sum { value: Some(Value::integer(new)), reply: [new, applied].map(Reply::Integer) })
@@ -214,10 +222,12 @@ fn add_float(text: &[u8], by: &[u8], bounds: Bounds<Option<&Bytes>>) -> Result<S
         let infinite = || CommandError::error("applied increment would be Infinity");
         number::add_floats(left, right).map(Bytes::from).ok_or_else(infinite)
     };
+
     let old = float(text)?;
     if old.is_infinite() {
         return Err(CommandError::error("value cannot be Infinity"));
     }
+
     let mut new = add(text, by)?;
     let mut applied = add(b"0", by)?;
     let lower = bounds.lower.filter(|lower| number::is_less(&new, lower));
@@ -229,6 +239,7 @@ fn add_float(text: &[u8], by: &[u8], bounds: Bounds<Option<&Bytes>>) -> Result<S
         new = add(b"0", bound)?;
         applied = add(&new, (-old).to_string().as_bytes())?;
     }
+
     let reply = [float(&new)?, float(&applied)?].map(Reply::Double);
     Ok(Sum { value: Some(Value::string(new)), reply })
 }

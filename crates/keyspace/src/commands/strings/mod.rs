@@ -11,7 +11,7 @@ use bytes::Bytes;
 use xxhash_rust::xxh3::xxh3_64;
 
 use crate::command::{Command, Keys};
-use crate::commands::common::at_least;
+use crate::commands::common::{at_least, magnitude};
 use crate::commands::expiry::{self, TimeUnit};
 use crate::commands::strings::counters::{incrbyfloat, increment};
 use crate::commands::strings::lcs::lcs;
@@ -82,14 +82,14 @@ enum ValueCondition<'a> {
 impl<'a> ValueCondition<'a> {
     /// Consumes the next option if it is a condition.
     fn parse(args: &mut Args<'a>) -> Result<Option<Self>> {
-        Ok(Some(match () {
-            () if args.option("nx") => Self::Absent,
-            () if args.option("xx") => Self::Present,
-            () if args.option("ifeq") => Self::Equal(args.bytes()?),
-            () if args.option("ifne") => Self::Different(args.bytes()?),
-            () if args.option("ifdeq") => Self::DigestEqual(args.bytes()?),
-            () if args.option("ifdne") => Self::DigestDifferent(args.bytes()?),
-            () => return Ok(None),
+        Ok(Some(match args.one_of(["nx", "xx", "ifeq", "ifne", "ifdeq", "ifdne"]) {
+            Some("nx") => Self::Absent,
+            Some("xx") => Self::Present,
+            Some("ifeq") => Self::Equal(args.bytes()?),
+            Some("ifne") => Self::Different(args.bytes()?),
+            Some("ifdeq") => Self::DigestEqual(args.bytes()?),
+            Some("ifdne") => Self::DigestDifferent(args.bytes()?),
+            _ => return Ok(None),
         }))
     }
 
@@ -143,6 +143,7 @@ impl<'a> ExpiryOption<'a> {
             None if args.option(flag) => Self::Flag,
             None => return Err(CommandError::syntax()),
         };
+
         match (earlier, ttl) {
             (None, _) | (Some(Self::Flag), Self::Flag) => Ok(ttl),
             (Some(Self::Time(old, _)), Self::Time(new, _)) if old == new => Ok(ttl),
@@ -191,15 +192,18 @@ fn put_until(db: &mut Keyspace<'_>, key: &Key, value: &Bytes, at: TimestampMs) -
 fn set(db: &mut Keyspace<'_>, args: &mut Args<'_>) -> Result<Reply> {
     let key = args.key()?;
     let value = args.bytes()?;
-    let mut condition = None;
+
+    let mut condition: Option<ValueCondition<'_>> = None;
     let mut ttl = None;
     let mut returns_old = false;
     while !args.is_empty() {
         if let Some(new) = ValueCondition::parse(args)? {
+            // A condition may be repeated, but not combined with another one.
             let kind = std::mem::discriminant;
-            if condition.replace(new).is_some_and(|old| kind(&old) != kind(&new)) {
+            if condition.is_some_and(|old| kind(&old) != kind(&new)) {
                 return Err(CommandError::syntax());
             }
+            condition = Some(new);
         } else if args.option("get") {
             returns_old = true;
         } else {
@@ -207,11 +211,15 @@ fn set(db: &mut Keyspace<'_>, args: &mut Args<'_>) -> Result<Reply> {
         }
     }
     let at = ExpiryOption::time(ttl, db, args)?;
+
     let old = returns_old.then(|| get_before_write(db, &key)).transpose()?;
-    if !condition.map_or(Ok(true), |condition| condition.is_met(db, &key))? {
+    if let Some(condition) = condition
+        && !condition.is_met(db, &key)?
+    {
         return Ok(old.unwrap_or(Reply::Nil));
     }
-    put_with(db, &key, value, (at, ttl))?;
+
+    put_with(db, &key, value, at, ttl)?;
     Ok(old.unwrap_or(Reply::OK))
 }
 
@@ -222,25 +230,28 @@ fn msetex(db: &mut Keyspace<'_>, args: &mut Args<'_>) -> Result<Reply> {
         i32::try_from(at_least(args, 1, invalid)?).map_err(|_| CommandError::error(invalid))?;
     let too_few = |_| CommandError::error("wrong number of key-value pairs");
     let pairs = args.take(2 * count.unsigned_abs() as usize).map_err(too_few)?.as_chunks().0;
+
     let mut must_exist = None;
     let mut ttl = None;
     while !args.is_empty() {
-        match [("nx", false), ("xx", true)].into_iter().find(|(name, _)| args.option(name)) {
-            Some((_, new)) if must_exist.replace(new) == Some(!new) => {
-                return Err(CommandError::syntax());
-            }
-            Some(_) => {}
+        match args.choice([("nx", false), ("xx", true)]) {
+            Some(new) if must_exist == Some(!new) => return Err(CommandError::syntax()),
+            Some(new) => must_exist = Some(new),
             None => ttl = Some(ExpiryOption::parse(args, "keepttl", ttl)?),
         }
     }
     let at = ExpiryOption::time(ttl, db, args)?;
-    for [name, _] in pairs.iter().filter(|_| must_exist.is_some()) {
-        if must_exist != Some(db.fetch(&args.key_of(name)?)?.is_some()) {
-            return Ok(Reply::Integer(0));
+
+    if let Some(must_exist) = must_exist {
+        for [name, _] in pairs {
+            if db.fetch(&args.key_of(name)?)?.is_some() != must_exist {
+                return Ok(Reply::Integer(0));
+            }
         }
     }
+
     for [name, value] in pairs {
-        put_with(db, &args.key_of(name)?, value, (at, ttl))?;
+        put_with(db, &args.key_of(name)?, value, at, ttl)?;
     }
     Ok(Reply::Integer(1))
 }
@@ -250,9 +261,10 @@ fn put_with(
     db: &mut Keyspace<'_>,
     key: &Key,
     value: &Bytes,
-    expiry: (Option<TimestampMs>, Option<ExpiryOption<'_>>),
+    at: Option<TimestampMs>,
+    ttl: Option<ExpiryOption<'_>>,
 ) -> Result<()> {
-    match expiry {
+    match (at, ttl) {
         (Some(at), _) => put_until(db, key, value, at),
         (None, Some(_)) => put(db, key, value, expiry_of(db.item(key)?)),
         (None, None) => put(db, key, value, Expiry::NEVER),
@@ -263,6 +275,7 @@ fn expiry_of(item: Option<&Item>) -> Expiry {
     item.map_or(Expiry::NEVER, |item| item.expires)
 }
 
+/// `SETEX` and `PSETEX`: `key time value`
 fn setex(db: &mut Keyspace<'_>, args: &mut Args<'_>, unit: TimeUnit) -> Result<Reply> {
     let key = args.key()?;
     let time = args.bytes()?;
@@ -271,6 +284,7 @@ fn setex(db: &mut Keyspace<'_>, args: &mut Args<'_>, unit: TimeUnit) -> Result<R
     Ok(Reply::OK)
 }
 
+/// `GETSET key value`
 fn getset(db: &mut Keyspace<'_>, args: &mut Args<'_>) -> Result<Reply> {
     let key = args.key()?;
     let old = get_before_write(db, &key)?;
@@ -278,6 +292,7 @@ fn getset(db: &mut Keyspace<'_>, args: &mut Args<'_>) -> Result<Reply> {
     Ok(old)
 }
 
+/// `GETDEL key`
 fn getdel(db: &mut Keyspace<'_>, args: &mut Args<'_>) -> Result<Reply> {
     let key = args.key()?;
     let old = get_before_write(db, &key)?;
@@ -292,6 +307,7 @@ fn getex(db: &mut Keyspace<'_>, args: &mut Args<'_>) -> Result<Reply> {
     while !args.is_empty() {
         ttl = Some(ExpiryOption::parse(args, "persist", ttl)?);
     }
+
     let value = get_before_write(db, &key)?;
     match ttl.filter(|_| value != Reply::Nil) {
         Some(ExpiryOption::Time(unit, time)) => {
@@ -309,6 +325,7 @@ fn delex(db: &mut Keyspace<'_>, args: &mut Args<'_>) -> Result<Reply> {
     if !matches!(args.rest().len(), 0 | 2) {
         return Err(CommandError::arity("delex"));
     }
+
     let Some(item) = db.item(&key)? else { return Ok(Reply::Integer(0)) };
     if !args.is_empty() {
         if item.value.as_collection().is_some() {
@@ -318,15 +335,17 @@ fn delex(db: &mut Keyspace<'_>, args: &mut Args<'_>) -> Result<Reply> {
         }
         let invalid = || CommandError::error("Invalid condition. Use IFEQ, IFNE, IFDEQ, or IFDNE");
         let condition = ValueCondition::parse(args)?
-            .filter(|it| !matches!(it, ValueCondition::Absent | ValueCondition::Present))
+            .filter(|given| !matches!(given, ValueCondition::Absent | ValueCondition::Present))
             .ok_or_else(invalid)?;
         if !condition.is_met(db, &key)? {
             return Ok(Reply::Integer(0));
         }
     }
+
     db.delete(&key, KeyEvent::Del).map(Reply::count)
 }
 
+/// `MGET key [key ...]`. The reply for a key of another type is nil.
 fn mget(db: &mut Keyspace<'_>, args: &mut Args<'_>) -> Result<Reply> {
     let values = args.rest().iter().map(|name| {
         let item = db.fetch(&args.key_of(name)?)?;
@@ -342,6 +361,7 @@ fn pairs<'a>(args: &Args<'a>) -> Result<&'a [[Bytes; 2]]> {
     }
 }
 
+/// `MSET key value [key value ...]`
 fn mset(db: &mut Keyspace<'_>, args: &mut Args<'_>) -> Result<Reply> {
     for [name, value] in pairs(args)? {
         put(db, &args.key_of(name)?, value, Expiry::NEVER)?;
@@ -349,6 +369,7 @@ fn mset(db: &mut Keyspace<'_>, args: &mut Args<'_>) -> Result<Reply> {
     Ok(Reply::OK)
 }
 
+/// `MSETNX key value [key value ...]`
 fn msetnx(db: &mut Keyspace<'_>, args: &mut Args<'_>) -> Result<Reply> {
     for [name, _] in pairs(args)? {
         if db.fetch(&args.key_of(name)?)?.is_some() {
@@ -358,30 +379,36 @@ fn msetnx(db: &mut Keyspace<'_>, args: &mut Args<'_>) -> Result<Reply> {
     mset(db, args).map(|_| Reply::Integer(1))
 }
 
+/// `APPEND key value`
 fn append(db: &mut Keyspace<'_>, args: &mut Args<'_>) -> Result<Reply> {
     let key = args.key()?;
     let data = args.bytes()?;
+
     let length = db.string(&key)?.map_or(0, Rope::len);
     db.splice(&key, length, data, KeyEvent::Append)?;
     Ok(Reply::count(length + data.len()))
 }
 
+/// `SETRANGE key offset value`
 fn setrange(db: &mut Keyspace<'_>, args: &mut Args<'_>) -> Result<Reply> {
     let key = args.key()?;
     let offset = args.integer()?;
     let data = args.bytes()?;
     let offset =
         usize::try_from(offset).map_err(|_| CommandError::error("offset is out of range"))?;
+
     if !data.is_empty() {
         db.splice(&key, offset, data, KeyEvent::Setrange)?;
     }
     Ok(Reply::count(db.string(&key)?.map_or(0, Rope::len)))
 }
 
+/// `GETRANGE key start end`
 fn getrange(db: &mut Keyspace<'_>, args: &mut Args<'_>) -> Result<Reply> {
     let key = args.key()?;
     let start = args.integer()?;
     let end = args.integer()?;
+
     let is_reversed = start < 0 && start > end;
     let Some(value) = db.string(&key)?.filter(|_| !is_reversed) else { return db.budget.bulk(&[]) };
     let range = clamp(start, end, value.len());
@@ -392,10 +419,7 @@ fn getrange(db: &mut Keyspace<'_>, args: &mut Args<'_>) -> Result<Reply> {
 /// The indexes from `start` to `end`, both inclusive. Negative ones count from the end, and stop at
 /// the first index.
 pub(super) fn clamp(start: i64, end: i64, length: usize) -> Range<usize> {
-    let index = |at: i64| {
-        let distance = usize::try_from(at.unsigned_abs()).unwrap_or(usize::MAX);
-        if at < 0 { length.saturating_sub(distance) } else { distance }
-    };
+    let index = |at: i64| if at < 0 { length.saturating_sub(magnitude(at)) } else { magnitude(at) };
     let end = index(end).saturating_add(1).min(length);
     index(start).min(end)..end
 }
