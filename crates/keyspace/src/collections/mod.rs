@@ -122,37 +122,38 @@ macro_rules! collections {
             /// The number of fields, members, elements, entries or blocks.
             #[expect(clippy::len_without_is_empty, reason = "see `is_absent`")]
             pub fn len(&self) -> usize {
-                match self { $(Self::$kind(it) => it.len(),)* }
+                match self { $(Self::$kind(inner) => inner.len(),)* }
             }
 
             /// About the memory that the collection takes, in bytes.
             pub fn memory(&self) -> usize {
-                size_of::<Self>() + match self { $(Self::$kind(it) => it.memory(),)* }
+                size_of::<Self>() + match self { $(Self::$kind(inner) => inner.memory(),)* }
             }
 
             /// The records from `from` on that fit into [`PAGE_BYTES`], but at least one, and their
             /// number.
             fn slice(&self, from: usize) -> (Self, usize) {
                 let mut space = PageSpace::default();
-                let slice = match self { $(Self::$kind(it) => it.slice(from, &mut space).into(),)* };
+                let slice =
+                    match self { $(Self::$kind(inner) => inner.slice(from, &mut space).into(),)* };
                 (slice, space.records)
             }
 
             fn summary(&self) -> Summary {
-                match self { $(Self::$kind(it) => it.summary(),)* }
+                match self { $(Self::$kind(inner) => inner.summary(),)* }
             }
 
             /// Applies a mutation. One for another type changes nothing.
             pub fn apply(&mut self, mutation: &Mutation) {
                 match (self, mutation) {
-                    $((Self::$kind(it), Mutation::$kind(mutation)) => it.apply(mutation),)*
+                    $((Self::$kind(inner), Mutation::$kind(mutation)) => inner.apply(mutation),)*
                     _ => {}
                 }
             }
 
             /// Appends the JSON that the HTTP API and backups show.
             pub fn render_json(&self, json: &mut Vec<u8>) {
-                match self { $(Self::$kind(it) => it.render_json(json),)* }
+                match self { $(Self::$kind(inner) => inner.render_json(json),)* }
             }
 
             /// Parses what [`Collection::render_json`] has written.
@@ -169,26 +170,26 @@ macro_rules! collections {
 
             /// The size of the elements in the mutation, in bytes. Their encoding is not longer.
             pub fn bytes(&self) -> usize {
-                match self { $(Self::$kind(it) => it.bytes(),)* }
+                match self { $(Self::$kind(inner) => inner.bytes(),)* }
             }
         }
 
         $(
             impl CollectionType for $kind {
                 fn of(collection: &Collection) -> Option<&Self> {
-                    if let Collection::$kind(it) = collection { Some(it) } else { None }
+                    if let Collection::$kind(inner) = collection { Some(inner) } else { None }
                 }
             }
 
             impl From<$kind> for Collection {
-                fn from(it: $kind) -> Self {
-                    Self::$kind(it)
+                fn from(inner: $kind) -> Self {
+                    Self::$kind(inner)
                 }
             }
 
             impl From<$mutation> for Mutation {
-                fn from(it: $mutation) -> Self {
-                    Self::$kind(it)
+                fn from(inner: $mutation) -> Self {
+                    Self::$kind(inner)
                 }
             }
         )*
@@ -220,14 +221,14 @@ enum EncodedCollection<H, L, S, Z, X, J> {
 impl Serialize for Collection {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         let encoded = match self {
-            Self::Stream(it) if it.is_extended() => {
-                EncodedCollection::ExtendedStream(it, Extension::of(it))
+            Self::Stream(stream) if stream.is_extended() => {
+                EncodedCollection::ExtendedStream(stream, Extension::of(stream))
             }
-            Self::Hash(it) => EncodedCollection::Hash(it),
-            Self::List(it) => EncodedCollection::List(it),
-            Self::Set(it) => EncodedCollection::Set(it),
-            Self::SortedSet(it) => EncodedCollection::SortedSet(it),
-            Self::Stream(it) => EncodedCollection::Stream(it),
+            Self::Hash(hash) => EncodedCollection::Hash(hash),
+            Self::List(list) => EncodedCollection::List(list),
+            Self::Set(set) => EncodedCollection::Set(set),
+            Self::SortedSet(set) => EncodedCollection::SortedSet(set),
+            Self::Stream(stream) => EncodedCollection::Stream(stream),
             Self::Json(document) => EncodedCollection::Json(document),
         };
         encoded.serialize(serializer)
@@ -237,14 +238,14 @@ impl Serialize for Collection {
 impl<'de> Deserialize<'de> for Collection {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
         Ok(match EncodedCollection::deserialize(deserializer)? {
-            EncodedCollection::Hash(it) => Self::Hash(it),
-            EncodedCollection::List(it) => Self::List(it),
-            EncodedCollection::Set(it) => Self::Set(it),
-            EncodedCollection::SortedSet(it) => Self::SortedSet(it),
-            EncodedCollection::Stream(it) => Self::Stream(it),
+            EncodedCollection::Hash(hash) => Self::Hash(hash),
+            EncodedCollection::List(list) => Self::List(list),
+            EncodedCollection::Set(set) => Self::Set(set),
+            EncodedCollection::SortedSet(set) => Self::SortedSet(set),
+            EncodedCollection::Stream(stream) => Self::Stream(stream),
             EncodedCollection::Json(document) => Self::Json(document),
-            EncodedCollection::ExtendedStream(it, extension) => {
-                Self::Stream(extension.add_to(it).map_err(de::Error::custom)?)
+            EncodedCollection::ExtendedStream(stream, extension) => {
+                Self::Stream(extension.add_to(stream).map_err(de::Error::custom)?)
             }
         })
     }
@@ -276,7 +277,7 @@ impl Collection {
     /// the same order and digest. That holds for all but collections of a bounded size.
     pub(crate) fn has_canonical_encoding(&self) -> bool {
         match self {
-            Self::Hash(hash) => !hash.0.could_be_small(),
+            Self::Hash(hash) => !hash.fields.could_be_small(),
             Self::Set(set) => !set.0.could_be_small(),
             Self::List(_) | Self::SortedSet(_) | Self::Stream(_) | Self::Json(_) => true,
         }
@@ -291,7 +292,7 @@ impl Collection {
     pub fn fits_page(&self) -> bool {
         let bytes = match self {
             // Its encoding need not repeat the field for its deadline.
-            Self::Hash(hash) if hash.len() == 1 => content_bytes(hash.0.summary()),
+            Self::Hash(hash) if hash.len() == 1 => content_bytes(hash.fields.summary()),
             _ => self.bytes(),
         };
         bytes <= PAGE_BYTES_MAX
@@ -332,7 +333,7 @@ impl Collection {
     pub(crate) fn only_tree(&self) -> Option<&Tree> {
         match self {
             Self::Hash(hash) => {
-                (!hash.0.is_large() && !hash.has_deadlines()).then(|| hash.0.tree())
+                (!hash.fields.is_large() && !hash.has_deadlines()).then(|| hash.fields.tree())
             }
             Self::List(list) | Self::Json(Json(list)) => Some(&list.0),
             Self::Set(set) => (!set.0.is_large()).then(|| set.0.tree()),
@@ -344,7 +345,7 @@ impl Collection {
     /// [Moves](Sweep::reallocate) all trees.
     pub(crate) fn reallocate(&mut self, sweep: &mut Sweep) -> bool {
         match self {
-            Self::Hash(Hash(fields, Deadlines { by_field, by_time })) => {
+            Self::Hash(Hash { fields, deadlines: Deadlines { by_field, by_time } }) => {
                 sweep.reallocate([&mut fields.records, by_field, by_time])
             }
             Self::List(List(elements)) | Self::Json(Json(List(elements))) => {
@@ -352,7 +353,7 @@ impl Collection {
             }
             Self::Set(Set(members)) => sweep.reallocate([&mut members.records]),
             Self::SortedSet(SortedSet { order, scores }) => {
-                sweep.reallocate(scores.iter_mut().map(|it| &mut it.records).chain([order]))
+                sweep.reallocate(scores.iter_mut().map(|index| &mut index.records).chain([order]))
             }
             Self::Stream(stream) => sweep.reallocate([&mut stream.entries]),
         }
@@ -361,7 +362,7 @@ impl Collection {
     /// Reverts [`Collection::only_tree`].
     pub(crate) fn of_tree(kind: Kind, tree: Tree) -> Self {
         match kind {
-            Kind::Hash => Hash(Table::small(tree), Deadlines::default()).into(),
+            Kind::Hash => Hash::of_fields(Table::small(tree)).into(),
             Kind::List => List(tree).into(),
             Kind::Set => Set(Table::small(tree)).into(),
             Kind::SortedSet => SortedSet::of_tree(tree).into(),
@@ -393,6 +394,7 @@ impl Mutation {
             (Self::SortedSet(mutation), _) => {
                 let len = held.map_or(usize::MAX, Collection::len);
                 let removed = mutation.removed_range().min(len);
+                // `SortedSet::remove_range` visits the removed members, the remaining ones, or all.
                 removed.min(len - removed).min(len / VISITS_PER_REMOVAL).saturating_mul(2)
             }
             (
@@ -405,9 +407,9 @@ impl Mutation {
                 Some(Collection::Stream(stream)),
             ) => stream
                 .group(group)
-                .and_then(|it| it.consumer(name))
+                .and_then(|group| group.consumer(name))
                 .map_or(0, Consumer::pending_count),
-            (Self::Stream(StreamMutation::Group(_, GroupMutation::Release(it))), _) => it.len(),
+            (Self::Stream(StreamMutation::Group(_, GroupMutation::Release(ids))), _) => ids.len(),
             (
                 Self::Stream(StreamMutation::Idmp(IdmpMutation::Expire(count))),
                 Some(Collection::Stream(stream)),
@@ -417,6 +419,7 @@ impl Mutation {
             }
             _ => 0,
         };
+
         (self.bytes() / BYTES_PER_MICROSECOND).saturating_add(removed.min(u32::MAX as usize))
     }
 }

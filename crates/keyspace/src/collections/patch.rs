@@ -37,7 +37,9 @@ impl Patch {
     /// The mutations from `old` to `new`; `None` if they differ in their type or encoding.
     pub fn between(old: &Collection, new: &Collection) -> Option<Self> {
         let is_possible = match (old, new) {
-            (Collection::Hash(old), Collection::Hash(new)) => old.0.is_large() && new.0.is_large(),
+            (Collection::Hash(old), Collection::Hash(new)) => {
+                old.fields.is_large() && new.fields.is_large()
+            }
             (Collection::Set(old), Collection::Set(new)) => old.0.is_large() && new.0.is_large(),
             _ => old.kind() == new.kind(),
         };
@@ -53,7 +55,7 @@ impl Patch {
         let rest = rest.into_iter().map(Mutation::from);
         let deadlines = match (old, new) {
             (Collection::Hash(old), Collection::Hash(new)) => {
-                Diff::new(&old.1.by_field, &new.1.by_field)
+                Diff::new(&old.deadlines.by_field, &new.deadlines.by_field)
             }
             _ => Diff::default(),
         };
@@ -62,9 +64,9 @@ impl Patch {
 
     fn next_of_deadlines(&mut self) -> Option<Vec<Mutation>> {
         let Changes { removed, written } = self.deadlines.next_changes(CHUNK_BYTES)?;
-        let removed = removed.into_iter().map(|it| (it.name.into(), None));
+        let removed = removed.into_iter().map(|old| (old.name.into(), None));
         let written =
-            written.into_iter().map(|it| (it.name.into(), Some(deadlines::time(it.value))));
+            written.into_iter().map(|new| (new.name.into(), Some(deadlines::time(new.value))));
         Some(vec![HashMutation::SetExpiry(removed.chain(written).collect()).into()])
     }
 
@@ -91,14 +93,17 @@ impl Patch {
         if let Collection::List(_) | Collection::Json(_) = self.new {
             return self.next_of_list();
         }
+
         let Changes { removed, written } = self.diff.next_changes(CHUNK_BYTES)?;
-        let is_needed = [!removed.is_empty(), !written.is_empty()];
+        let has_removed = !removed.is_empty();
+        let has_written = !written.is_empty();
         let removed = removed.into_iter();
         let written = written.into_iter();
         let name = |prefix: usize| move |record: Record<'_>| Element::from(&record.name[prefix..]);
-        let mutations: [Mutation; 2] = match &self.new {
+
+        let [removal, write] = match &self.new {
             Collection::Hash(hash) => {
-                let name = name(hash.0.prefix_bytes());
+                let name = name(hash.fields.prefix_bytes());
                 let pairs = written.map(|record| (name(record), record.value.into())).collect();
                 [HashMutation::Remove(removed.map(name).collect()), HashMutation::Update(pairs)]
                     .map(Mutation::from)
@@ -111,20 +116,22 @@ impl Patch {
             }
             Collection::SortedSet(set) => {
                 // The record with the new score of a member may be in an earlier chunk.
-                let gone =
-                    removed.map(|it| scored_member(it).0).filter(|it| set.score(it).is_none());
-                let members = written.map(scored_member).map(|it| (it.0.into(), it.1)).collect();
-                let gone = SortedSetMutation::Remove(gone.map(Element::from).collect());
-                [gone, SortedSetMutation::Insert(members)].map(Mutation::from)
+                let gone = removed.map(|record| scored_member(record).0);
+                let gone = gone.filter(|member| set.score(member).is_none()).map(Element::from);
+                let added = written.map(scored_member).map(|(name, score)| (name.into(), score));
+                let gone = SortedSetMutation::Remove(gone.collect());
+                [gone, SortedSetMutation::Insert(added.collect())].map(Mutation::from)
             }
             Collection::Stream(_) | Collection::List(_) | Collection::Json(_) => {
                 let id = |record: Record<'_>| EntryId::from_name(record.name);
-                let entries = written.map(|it| (id(it), Fields::stored(it.value).to_owned()));
+                let entries = written.map(|new| (id(new), Fields::stored(new.value).to_owned()));
                 let deleted = StreamMutation::Delete(removed.map(id).collect());
                 [deleted, StreamMutation::Insert(entries.collect())].map(Mutation::from)
             }
         };
-        Some(mutations.into_iter().zip(is_needed).filter_map(|(it, is)| is.then_some(it)).collect())
+
+        let mutations = [has_removed.then_some(removal), has_written.then_some(write)];
+        Some(mutations.into_iter().flatten().collect())
     }
 }
 
@@ -147,7 +154,7 @@ impl Iterator for Patch {
 /// The tree with the elements.
 fn tree(collection: &Collection) -> &Tree {
     match collection {
-        Collection::Hash(hash) => hash.0.tree(),
+        Collection::Hash(hash) => hash.fields.tree(),
         Collection::List(list) | Collection::Json(Json(list)) => &list.0,
         Collection::Set(set) => set.0.tree(),
         Collection::SortedSet(set) => &set.order,

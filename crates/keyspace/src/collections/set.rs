@@ -104,7 +104,9 @@ impl Set {
                 let mut members = members.iter().peekable();
                 // `SPOP` lists its members in the order of the table.
                 if self.0.tree().prefers_retain(members.len()) {
-                    self.0.retain(|it| members.next_if(|member| member[..] == *it.name).is_none());
+                    self.0.retain(|record| {
+                        members.next_if(|member| member[..] == *record.name).is_none()
+                    });
                 }
                 members.for_each(|member| self.0.remove(member));
             }

@@ -91,7 +91,7 @@ impl SortedSet {
             return self.iter().try_for_each(|(member, score)| visit(member, score)).map(|()| 0);
         }
         let scores = self.scores.clone().unwrap_or_else(|| self.index());
-        scores.scan(cursor, count, &mut |it| visit(it.name, Score::split_off(it.value).0))
+        scores.scan(cursor, count, &mut |found| visit(found.name, Score::split_off(found.value).0))
     }
 
     /// Adds a member, or replaces its score.
@@ -127,19 +127,21 @@ impl SortedSet {
         let Some((first, last)) = removed.clone().next().zip(removed.clone().next_back()) else {
             return;
         };
+
         match &mut self.scores {
             Some(scores) if !self.order.prefers_retain(removed.len()) => {
                 removed.for_each(|(member, _)| scores.remove(member));
             }
             Some(scores) if self.order.prefers_retain(self.order.len() - removed.len()) => {
                 let removed = (first.1.to_bytes(), first.0)..=(last.1.to_bytes(), last.0);
-                scores.retain(|it| {
-                    let position = (Score::split_off(it.value).0.to_bytes(), it.name);
+                scores.retain(|record| {
+                    let position = (Score::split_off(record.value).0.to_bytes(), record.name);
                     position < *removed.start() || position > *removed.end()
                 });
             }
             _ => self.scores = None,
         }
+
         self.order.remove_range(ranks);
     }
 
@@ -159,7 +161,7 @@ impl SortedSet {
     }
 
     pub(super) fn is_listpack(&self) -> bool {
-        is_small(&self.order) && self.iter().all(|it| it.0.len() <= LISTPACK_VALUE_BYTES_MAX)
+        is_small(&self.order) && self.iter().all(|(name, _)| name.len() <= LISTPACK_VALUE_BYTES_MAX)
     }
 
     pub(super) fn summary(&self) -> Summary {
@@ -182,11 +184,12 @@ impl SortedSet {
                     self.insert(member, *score);
                 }
             }
-            SortedSetMutation::Remove(members) => members.iter().for_each(|it| self.remove(it)),
+            SortedSetMutation::Remove(members) => members.iter().for_each(|name| self.remove(name)),
             SortedSetMutation::RemoveRange { first, count } => {
                 self.remove_range(*first..first.saturating_add(*count));
             }
         }
+
         // Half the limits, so that no series of mutations builds the index again and again.
         if self.len() <= SMALL_LEN_MAX / 2 && self.summary().bytes <= SMALL_BYTES_MAX / 2 {
             self.scores = None;
@@ -270,7 +273,8 @@ impl Eq for SortedSet {}
 
 impl fmt::Debug for SortedSet {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_map().entries(self.iter().map(|it| (Element::from(it.0), it.1))).finish()
+        let members = self.iter().map(|(member, score)| (Element::from(member), score));
+        f.debug_map().entries(members).finish()
     }
 }
 
@@ -295,11 +299,10 @@ impl<'de> Deserialize<'de> for SortedSet {
 
 impl SortedSetMutation {
     pub(super) fn bytes(&self) -> usize {
-        let plain = |member: &Element| member.len() + ELEMENT_OVERHEAD_BYTES;
-        let scored = |member: &Element| plain(member) + size_of::<Score>();
+        let scored = |member: &Element| member.len() + size_of::<Score>() + ELEMENT_OVERHEAD_BYTES;
         match self {
             Self::Insert(members) => members.iter().map(|(member, _)| scored(member)).sum(),
-            Self::Remove(members) => members.iter().map(plain).sum(),
+            Self::Remove(members) => encoding::bytes(members),
             Self::RemoveRange { .. } => 2 * ELEMENT_OVERHEAD_BYTES,
         }
     }

@@ -14,7 +14,7 @@ use smallvec::SmallVec;
 
 use crate::tree::{APPENDED_RUN, Record, Summary, Tree};
 
-/// The most records of a small table, and their most bytes. They include every listpack of Redis.
+/// The most records of a small table, and their most bytes. Every Redis listpack fits into them.
 const SMALL_LEN_MAX: usize = 512;
 const SMALL_BYTES_MAX: usize = SMALL_LEN_MAX * 2 * LISTPACK_VALUE_BYTES_MAX;
 /// The longest name or value that Redis stores in a listpack, in bytes.
@@ -50,9 +50,9 @@ impl<const SORTED: bool> Table<SORTED> {
         let mut table = Self { records: Tree::default(), is_large };
         records.clone().for_each(|record| table.set(record.name, record.value));
         table.shrink();
-        let is_valid =
-            table.is_large == is_large && table.iter().zip(records.clone()).all(|it| it.0 == it.1);
-        let is_valid = is_valid && table.len() == records.count();
+
+        let is_in_order = table.iter().zip(records.clone()).all(|(own, given)| own == given);
+        let is_valid = table.is_large == is_large && is_in_order && table.len() == records.count();
         is_valid.then_some(table).ok_or("the elements are repeated or out of order")
     }
 
@@ -88,7 +88,7 @@ impl<const SORTED: bool> Table<SORTED> {
         match (self.is_large, SORTED) {
             (true, _) => self.records.get(&hashed(name)),
             (false, true) => self.records.get(name),
-            (false, false) => self.records.iter().find(|it| it.name == name).map(|it| it.value),
+            (false, false) => Some(self.records.iter().find(|record| record.name == name)?.value),
         }
     }
 
@@ -115,6 +115,7 @@ impl<const SORTED: bool> Table<SORTED> {
                 None => self.records.insert_at(usize::MAX, Record { name, value }),
             },
         }
+
         if !self.is_large && !self.could_be_small() {
             *self = Self::large(self.iter());
         }
@@ -138,12 +139,13 @@ impl<const SORTED: bool> Table<SORTED> {
         for run in all.chunks(APPENDED_RUN) {
             let records = run.iter().map(&record);
             if !self.is_large || run.len() == 1 {
-                records.for_each(|it| self.set(it.name, it.value));
+                records.for_each(|record| self.set(record.name, record.value));
                 continue;
             }
-            let names: Vec<_> = records.clone().map(|it| hashed(it.name)).collect();
+
+            let names: Vec<_> = records.clone().map(|record| hashed(record.name)).collect();
             let records: Vec<_> =
-                records.zip(&names).map(|(it, name)| Record { name, ..it }).collect();
+                records.zip(&names).map(|(record, name)| Record { name, ..record }).collect();
             if names.is_sorted_by(|a, b| a < b) && self.records.rank(&names[0]) == self.len() {
                 self.records.append(&records);
             } else {
@@ -189,8 +191,9 @@ impl<const SORTED: bool> Table<SORTED> {
 
     /// Whether Redis would store the records in a listpack with this limit.
     pub(super) fn fits_listpack(&self, len_max: usize) -> bool {
-        let is_short =
-            |it: Record<'_>| it.name.len().max(it.value.len()) <= LISTPACK_VALUE_BYTES_MAX;
+        let is_short = |record: Record<'_>| {
+            record.name.len().max(record.value.len()) <= LISTPACK_VALUE_BYTES_MAX
+        };
         !self.is_large && self.len() <= len_max && self.iter().all(is_short)
     }
 
@@ -205,15 +208,18 @@ impl<const SORTED: bool> Table<SORTED> {
         if !self.is_large {
             return Self::large(self.iter()).scan(cursor, count, visit);
         }
+
         let [0, 0, first @ ..] = cursor.to_be_bytes() else { return Ok(0) };
-        let mut previous = None;
-        for (visited, record) in
-            self.records.range(self.records.rank(&first)..usize::MAX).enumerate()
-        {
+        let mut previous: Option<&[u8]> = None;
+        let records = self.records.range(self.records.rank(&first)..usize::MAX);
+        for (visited, record) in records.enumerate() {
+            // A cursor can't point between two records with the same hash.
             let (hash, name) = record.name.split_at(HASH_BYTES);
-            if previous.replace(hash).is_some_and(|previous| previous != hash) && visited >= count {
+            if visited >= count && previous.is_some_and(|previous| previous != hash) {
                 return Ok(hash.iter().fold(0, |number, byte| number << 8 | u64::from(*byte)));
             }
+
+            previous = Some(hash);
             visit(Record { name, ..record })?;
         }
         Ok(0)

@@ -25,7 +25,10 @@ const LISTPACK_LEN_MAX: usize = 512;
 
 /// A hash. The order of its fields doesn't count in comparisons.
 #[derive(Clone, PartialEq, Eq, Default)]
-pub struct Hash(pub(super) Table<false>, pub(super) Deadlines);
+pub struct Hash {
+    pub(super) fields: Table<false>,
+    pub(super) deadlines: Deadlines,
+}
 
 /// A change of a [`Hash`](struct@Hash).
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
@@ -80,9 +83,14 @@ enum JsonValue<T> {
 }
 
 impl Hash {
+    /// A hash whose fields do not expire.
+    pub(super) fn of_fields(fields: Table<false>) -> Self {
+        Self { fields, deadlines: Deadlines::default() }
+    }
+
     /// The number of fields.
     pub fn len(&self) -> usize {
-        self.0.len()
+        self.fields.len()
     }
 
     /// Whether there are no fields.
@@ -92,27 +100,27 @@ impl Hash {
 
     /// The value of a field.
     pub fn get(&self, field: &[u8]) -> Option<&[u8]> {
-        self.0.get(field)
+        self.fields.get(field)
     }
 
     /// When a field expires.
     pub fn expiry(&self, field: &[u8]) -> Option<TimestampMs> {
-        self.1.get(field)
+        self.deadlines.get(field)
     }
 
     /// The first deadline after a time, or the first of all.
     pub fn next_expiry(&self, after: Option<TimestampMs>) -> Option<TimestampMs> {
-        self.1.next(after)
+        self.deadlines.next(after)
     }
 
     /// The number of fields that have expired by `now`.
     pub fn count_expired(&self, now: TimestampMs) -> usize {
-        self.1.count_due(now)
+        self.deadlines.count_due(now)
     }
 
     /// The wrapping sum of a hash of each deadline with its field, in O(1).
     pub fn deadlines_digest(&self) -> u64 {
-        self.1.summary().digest
+        self.deadlines.summary().digest
     }
 
     /// All fields with their values.
@@ -122,7 +130,7 @@ impl Hash {
 
     /// Those with these ranks in [`Hash::iter`].
     pub fn range(&self, ranks: Range<usize>) -> impl Iterator<Item = (&[u8], &[u8])> {
-        self.0.range(ranks).map(|record| (record.name, record.value))
+        self.fields.range(ranks).map(|record| (record.name, record.value))
     }
 
     /// Visits about `count` fields from a cursor on, and returns the next cursor, as `HSCAN` does.
@@ -134,30 +142,29 @@ impl Hash {
     ) -> Result<u64, E> {
         let mut visit = |record: Record<'_>| visit(record.name, record.value);
         if self.is_listpack() {
-            return self.0.iter().try_for_each(visit).map(|()| 0);
+            return self.fields.iter().try_for_each(visit).map(|()| 0);
         }
-        self.0.scan(cursor, count, &mut visit)
+        self.fields.scan(cursor, count, &mut visit)
     }
 
     pub(super) fn is_listpack(&self) -> bool {
-        self.0.fits_listpack(LISTPACK_LEN_MAX)
+        self.fields.fits_listpack(LISTPACK_LEN_MAX)
     }
 
     pub(super) fn summary(&self) -> Summary {
-        self.0.summary() + self.1.summary()
+        self.fields.summary() + self.deadlines.summary()
     }
 
     pub(super) fn memory(&self) -> usize {
-        self.0.tree().memory() + self.1.memory()
+        self.fields.tree().memory() + self.deadlines.memory()
     }
 
     pub(super) fn slice(&self, from: usize, space: &mut PageSpace) -> Self {
         let mut slice = Self::default();
         for (field, value) in self.range(from..usize::MAX) {
             let at = self.expiry(field);
-            if !space
-                .takes(field.len() + value.len() + at.map_or(0, |_| field.len() + DEADLINE_BYTES))
-            {
+            let deadline_bytes = if at.is_some() { field.len() + DEADLINE_BYTES } else { 0 };
+            if !space.takes(field.len() + value.len() + deadline_bytes) {
                 break;
             }
             slice.insert(field, value, at);
@@ -167,39 +174,46 @@ impl Hash {
 
     /// Sets a field, and when it expires.
     pub(crate) fn insert(&mut self, field: &[u8], value: &[u8], at: Option<TimestampMs>) {
-        self.0.set(field, value);
-        self.1.set(field, at);
+        self.fields.set(field, value);
+        self.deadlines.set(field, at);
     }
 
     fn remove(&mut self, field: &[u8]) {
-        self.0.remove(field);
-        self.1.set(field, None);
+        self.fields.remove(field);
+        self.deadlines.set(field, None);
     }
 
     pub(super) fn apply(&mut self, mutation: &HashMutation) {
         match mutation {
-            HashMutation::Set(pairs) => pairs.iter().for_each(|it| self.insert(&it.0, &it.1, None)),
+            HashMutation::Set(pairs) => {
+                for (field, value) in pairs {
+                    self.insert(field, value, None);
+                }
+            }
             HashMutation::Update(pairs) => {
-                self.0.set_all(pairs, |(name, value)| Record { name, value });
+                self.fields.set_all(pairs, |(name, value)| Record { name, value });
             }
             HashMutation::Remove(fields) => fields.iter().for_each(|field| self.remove(field)),
             HashMutation::SetExpiry(fields) => {
-                for (field, at) in fields.iter().filter(|(field, _)| self.0.get(field).is_some()) {
-                    self.1.set(field, *at);
+                for (field, at) in fields {
+                    if self.get(field).is_some() {
+                        self.deadlines.set(field, *at);
+                    }
                 }
             }
             HashMutation::Expire { now, count } => {
                 for _ in 0..*count {
-                    let Some(field) = self.1.first_due(*now) else { break };
+                    let Some(field) = self.deadlines.first_due(*now) else { break };
                     self.remove(&field);
                 }
             }
         }
-        self.0.shrink();
+
+        self.fields.shrink();
     }
 
     pub(super) fn has_deadlines(&self) -> bool {
-        !self.1.is_empty()
+        !self.deadlines.is_empty()
     }
 
     pub(super) fn render_json(&self, json: &mut Vec<u8>) {
@@ -233,7 +247,7 @@ impl Hash {
                     };
                     hash.insert(&escaped::to_bytes(&field), &escaped::to_bytes(&value), at);
                 }
-                hash.0.shrink();
+                hash.fields.shrink();
                 Ok(hash)
             }
         }
@@ -252,7 +266,9 @@ impl HashMutation {
                 .map(|(field, value)| field.len() + value.len() + ELEMENT_OVERHEAD_BYTES)
                 .sum(),
             Self::Remove(fields) => encoding::bytes(fields),
-            Self::SetExpiry(fields) => fields.iter().map(|it| it.0.len() + DEADLINE_BYTES).sum(),
+            Self::SetExpiry(fields) => {
+                fields.iter().map(|(field, _)| field.len() + DEADLINE_BYTES).sum()
+            }
             Self::Expire { .. } => 2 * ELEMENT_OVERHEAD_BYTES,
         }
     }
@@ -265,23 +281,26 @@ impl<T: Deref<Target = [u8]>> FromIterator<(T, T)> for Hash {
             table.set(&field, &value);
         }
         table.shrink();
-        Self(table, Deadlines::default())
+        Self::of_fields(table)
     }
 }
 
 impl fmt::Debug for Hash {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let deadlines = self.1.iter().map(|(field, at)| (Element::from(field), at));
-        f.debug_set().entries(self.0.iter()).entries(deadlines).finish()
+        let deadlines = self.deadlines.iter().map(|(field, at)| (Element::from(field), at));
+        f.debug_set().entries(self.fields.iter()).entries(deadlines).finish()
     }
 }
 
 impl Serialize for Hash {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        let pairs = || self.0.iter().map(|it| (Borrowed(it.name), Borrowed(it.value)));
-        let deadlines = SerializeIter(|| self.1.iter().map(|(field, at)| (Borrowed(field), at)));
+        let pairs =
+            || self.fields.iter().map(|record| (Borrowed(record.name), Borrowed(record.value)));
+        let deadlines =
+            SerializeIter(|| self.deadlines.iter().map(|(field, at)| (Borrowed(field), at)));
+
         let is_huge_field = self.len() == 1 && content_bytes(self.summary()) > PAGE_BYTES_MAX;
-        let encoded = match (self.0.is_large(), SerializeIter(pairs), self.next_expiry(None)) {
+        let encoded = match (self.fields.is_large(), SerializeIter(pairs), self.next_expiry(None)) {
             (is_large, pairs, Some(at)) if is_huge_field => {
                 Encoded::ExpiringField { is_large, pairs, at }
             }
@@ -305,12 +324,14 @@ impl<'de> Deserialize<'de> for Hash {
                 (is_large, pairs, deadlines)
             }
         };
+
         let records = pairs.iter().map(|(name, value)| Record { name, value });
         let table = Table::decoded(is_large, records).map_err(D::Error::custom)?;
-        let mut hash = Self(table, Deadlines::default());
+
+        let mut hash = Self::of_fields(table);
         for (field, at) in deadlines {
             hash.get(&field).ok_or_else(|| D::Error::custom("a deadline has no field"))?;
-            hash.1.set(&field, Some(at));
+            hash.deadlines.set(&field, Some(at));
         }
         Ok(hash)
     }

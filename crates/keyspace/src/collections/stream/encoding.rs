@@ -57,8 +57,9 @@ pub(super) struct GroupExtension {
 impl Extension {
     pub(in crate::collections) fn of(stream: &Stream) -> Self {
         let groups = stream.groups.values();
+        let groups = groups.map(|group| GroupExtension { released: group.released().collect() });
         Self {
-            groups: groups.map(|it| GroupExtension { released: it.released().collect() }).collect(),
+            groups: groups.collect(),
             settings: stream.idmp.settings(),
             idmp: stream.idmp.iter().cloned().collect(),
         }
@@ -68,6 +69,7 @@ impl Extension {
         if self.groups.len() != stream.groups.len() || !self.settings.is_valid() {
             return Err("a stream's groups or idempotency limits are invalid");
         }
+
         let mut expected = stream.records() + self.idmp.len();
         let names: Vec<_> = stream.groups.keys().cloned().collect();
         for (name, GroupExtension { released }) in names.into_iter().zip(self.groups) {
@@ -94,8 +96,8 @@ pub(super) fn pairs<S: Serializer>(
 
 /// For `#[serde(serialize_with)]`: the entries as pairs of an id and its [`Fields`].
 pub(super) fn entries<S: Serializer>(entries: &Tree, serializer: S) -> Result<S::Ok, S::Error> {
-    serializer
-        .collect_seq(entries.iter().map(|it| (EntryId::from_name(it.name), Borrowed(it.value))))
+    let pairs = entries.iter().map(|entry| (EntryId::from_name(entry.name), Borrowed(entry.value)));
+    serializer.collect_seq(pairs)
 }
 
 impl Serialize for ConsumerGroup {
@@ -121,6 +123,7 @@ impl TryFrom<StreamRecord> for Stream {
             }
             stream.insert(id, &fields);
         }
+
         for (name, record) in sorted(record.groups)? {
             let mut group = ConsumerGroup::default();
             group.position = record.position;

@@ -126,10 +126,13 @@ impl TryFrom<Element> for Fields {
     type Error = &'static str;
 
     fn try_from(packed: Element) -> Result<Self, Self::Error> {
-        let (count, bytes) =
-            FieldsRef(&packed).items().fold((0_usize, 0), |(count, bytes), item| {
-                (count + 1, bytes + Varint::new(item.len() as u64).len() + item.len())
-            });
+        let mut count = 0_usize;
+        let mut bytes = 0;
+        for item in FieldsRef(&packed).items() {
+            count += 1;
+            bytes += Varint::new(item.len() as u64).len() + item.len();
+        }
+
         let is_valid = count > 0 && count.is_multiple_of(2) && bytes == packed.len();
         is_valid.then_some(Self(packed)).ok_or("an entry needs pairs of a field and a value")
     }

@@ -180,8 +180,6 @@ impl ConsumerGroup {
     /// The mutations that turn `old` into this group.
     pub(super) fn changes_since(&self, old: &Self) -> Vec<GroupMutation> {
         let mut mutations = Vec::new();
-        let mut acknowledged = Vec::new();
-        let mut released = Vec::new();
         let mut claims = BTreeMap::<&Element, Vec<(EntryId, Delivery)>>::new();
         for change in old.consumers.diff(&self.consumers) {
             match change {
@@ -193,6 +191,9 @@ impl ConsumerGroup {
                 }
             }
         }
+
+        let mut acknowledged = Vec::new();
+        let mut released = Vec::new();
         for change in old.pending.diff(&self.pending) {
             match change {
                 DiffItem::Remove(id, _) => acknowledged.push(*id),
@@ -204,12 +205,15 @@ impl ConsumerGroup {
                 }
             }
         }
+
         let acknowledged = acknowledged.chunks(CHUNK_ENTRIES_MAX);
         mutations.extend(acknowledged.map(|ids| GroupMutation::Acknowledge(ids.to_vec())));
         let released = released.chunks(CHUNK_ENTRIES_MAX);
         mutations.extend(released.map(|entries| GroupMutation::Release(entries.to_vec())));
+
         for (name, claimed) in claims {
-            let activity = self.consumer(name).map(|it| it.activity).unwrap_or_default();
+            let activity = self.consumer(name).map(|owner| owner.activity).unwrap_or_default();
+            // A consumer without new entries still needs one mutation, for its times.
             let chunks =
                 claimed.chunks(CHUNK_ENTRIES_MAX).chain(claimed.is_empty().then_some(&[][..]));
             mutations.extend(chunks.map(|claimed| GroupMutation::SetConsumer {
@@ -218,6 +222,7 @@ impl ConsumerGroup {
                 claimed: claimed.to_vec(),
             }));
         }
+
         mutations.push(GroupMutation::SetPosition(self.position));
         mutations
     }
@@ -227,6 +232,7 @@ impl ConsumerGroup {
         let repeated_bytes = own_name.len() / NAME_REPETITIONS_PER_BYTE;
         let mut slice = Self::default();
         slice.position = self.position;
+
         for (name, consumer) in &self.consumers {
             if let Some(left) = skipped.checked_sub(1 + consumer.pending.len()) {
                 skipped = left;
@@ -236,11 +242,13 @@ impl ConsumerGroup {
             {
                 break;
             }
+
             let ids = consumer.pending.iter().skip(mem::take(&mut skipped).saturating_sub(1));
             let ids = ids.take_while(|_| space.takes(ID_BYTES + 2 * NUMBER_BYTES));
             let pending = ids.filter_map(|id| Some((*id, self.pending.get(id)?.delivery)));
             slice.set_consumer(name, consumer.activity, pending);
         }
+
         let released = self.queue.iter().take(self.released_count).skip(skipped);
         let released = released.take_while(|_| space.takes(ID_BYTES + 2 * NUMBER_BYTES));
         for entry in released.filter_map(|(_, id)| self.pending.get(id)?.as_released(*id)) {
@@ -280,6 +288,7 @@ impl ConsumerGroup {
                 }
             }
         }
+
         self.assert_indexes();
     }
 
@@ -313,6 +322,7 @@ impl ConsumerGroup {
             self.consumers.insert(name.clone(), Consumer { activity, pending: OrdSet::new() });
         }
         self.summary += activity.summary(&name);
+
         for (id, delivery) in claimed {
             self.insert(id, PendingEntry { owner: Owner::Consumer(name.clone()), delivery });
             if let Some(consumer) = self.consumers.get_mut(&name) {
@@ -340,6 +350,7 @@ impl ConsumerGroup {
         self.summary -= entry.summary(id);
         let queued = self.queue.remove(&(entry.priority(), id));
         invariant!(queued.is_some(), "pending entry {id:?} is not in the queue");
+
         self.released_count =
             subtract(self.released_count, usize::from(entry.consumer().is_none()));
         if let Some(consumer) = entry.consumer().and_then(|name| self.consumers.get_mut(name)) {

@@ -50,21 +50,21 @@ impl Stream {
         for (id, fields) in self.range(EntryId::ALL) {
             write(json, &id.to_string(), &fields.items().map(to_text).collect::<Vec<_>>());
         }
-        let optional = |number: Option<u64>| number.map(|it| it.to_string()).unwrap_or_default();
+
+        let optional =
+            |number: Option<u64>| number.map(|number| number.to_string()).unwrap_or_default();
         if self.metadata != implied(self.top_id(), self.len()) {
             let Metadata { last_id, max_deleted_id: deleted, entries_added: added } = self.metadata;
             trailer(json, STREAM, [last_id.to_string(), deleted.to_string(), added.to_string()]);
         }
+
         for (name, group) in &self.groups {
             let Position { last_delivered: id, entries_read } = group.position;
             trailer(json, GROUP, [to_text(name).into(), id.to_string(), optional(entries_read)]);
             for (name, consumer) in group.consumers() {
                 let Activity { seen_time: seen, active_time } = consumer.activity;
-                trailer(
-                    json,
-                    CONSUMER,
-                    [to_text(name).into(), seen.to_string(), optional(active_time)],
-                );
+                let values = [to_text(name).into(), seen.to_string(), optional(active_time)];
+                trailer(json, CONSUMER, values);
                 for (id, entry) in group.pending_of(name, EntryId::ALL) {
                     let Delivery { time, count } = entry.delivery;
                     trailer(json, PENDING, [id.to_string(), time.to_string(), count.to_string()]);
@@ -76,12 +76,8 @@ impl Stream {
         }
         if self.idmp.is_used() {
             let settings = self.idmp.settings();
-            trailer(
-                json,
-                LIMITS,
-                [settings.duration_s, settings.max_size].map(|it| it.to_string()),
-            );
-            trailer(json, COUNTS, [settings.added, settings.duplicates].map(|it| it.to_string()));
+            trailer(json, LIMITS, [settings.duration_s.to_string(), settings.max_size.to_string()]);
+            trailer(json, COUNTS, [settings.added.to_string(), settings.duplicates.to_string()]);
         }
         for IdmpEntry { id, producer, iid } in self.idmp.iter() {
             trailer(
@@ -90,6 +86,7 @@ impl Stream {
                 [id.to_string(), to_text(producer).into(), to_text(iid).into()],
             );
         }
+
         json.pop_if(|last| *last == b',');
         json.push(b']');
     }
@@ -99,17 +96,18 @@ impl Stream {
         let mut metadata = None;
         let mut extension = Extension::default();
         for (label, items) in serde_json::from_str::<Vec<(String, Vec<String>)>>(json)? {
-            parse_pair(&label, &items, &mut record, &mut extension, &mut metadata).ok_or_else(
-                || {
-                    let example = r#"an entry is like ["1-0",["field","value"]]"#;
-                    serde::de::Error::custom(format!("invalid pair \"{label:.64}\"; {example}"))
-                },
-            )?;
+            if parse_pair(&label, &items, &mut record, &mut extension, &mut metadata).is_none() {
+                let example = r#"an entry is like ["1-0",["field","value"]]"#;
+                let text = format!("invalid pair \"{label:.64}\"; {example}");
+                return Err(serde::de::Error::custom(text));
+            }
         }
+
         record.entries.sort_by_key(|(id, _)| *id);
         let top_id = record.entries.last().map_or(EntryId::MIN, |(id, _)| *id);
         record.metadata = metadata.unwrap_or(implied(top_id, record.entries.len()));
-        record.try_into().and_then(|it| extension.add_to(it)).map_err(serde::de::Error::custom)
+        let stream = Self::try_from(record).and_then(|stream| extension.add_to(stream));
+        stream.map_err(serde::de::Error::custom)
     }
 }
 
@@ -150,6 +148,7 @@ fn parse_pair(
 ) -> Option<()> {
     let element = |text: &str| Element::from(&escaped::to_bytes(text)[..]);
     let optional = |text: &str| if text.is_empty() { Some(None) } else { parse(text).map(Some) };
+
     if let Some([last, deleted, added]) = values(label, items, STREAM) {
         let last_id = parse(last)?;
         let max_deleted_id = parse(deleted)?;

@@ -178,6 +178,7 @@ impl Stream {
         if position.last_delivered.max(max_deleted_id) < self.first_id() {
             return self.len().try_into().ok();
         }
+
         let read =
             self.reliable_count(position).or_else(|| self.added_up_to(position.last_delivered))?;
         (i128::from(entries_added) - i128::from(read)).try_into().ok()
@@ -197,6 +198,7 @@ impl Stream {
         if entries_added == 0 || id == last_id || (self.is_empty() && id < last_id) {
             return Some(entries_added);
         }
+
         let first = self.first_id();
         let is_known =
             id <= first && max_deleted_id < first && (id == EntryId::MIN || max_deleted_id <= id);
@@ -237,6 +239,7 @@ impl Stream {
             }
             slice.entries.insert(entry.name, entry.value);
         }
+
         let mut skipped = from.saturating_sub(self.len());
         for (name, group) in &self.groups {
             if let Some(left) = skipped.checked_sub(1 + group.records()) {
@@ -266,7 +269,9 @@ impl Stream {
                     continue;
                 }
             };
-            mutations.extend(changes.into_iter().map(|it| StreamMutation::Group(name.clone(), it)));
+            for change in changes {
+                mutations.push(StreamMutation::Group(name.clone(), change));
+            }
         }
         mutations.extend(self.idmp.changes_since(&old.idmp).map(StreamMutation::Idmp));
         mutations.push(StreamMutation::SetMetadata(self.metadata));
