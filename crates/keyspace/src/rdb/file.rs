@@ -91,6 +91,7 @@ impl<R: Read> FileReader<R> {
 
     fn read(&mut self) -> RdbResult<Option<RdbRecord>> {
         let input = &mut self.input;
+        // An expiry precedes its key.
         let mut expires = None;
         loop {
             match input.byte()? {
@@ -105,15 +106,14 @@ impl<R: Read> FileReader<R> {
                     expires = Some(u64::from(u32::from_le_bytes(input.array()?)) * 1000);
                 }
                 EXPIRY_MS => expires = Some(input.time()?.unwrap_or(0)),
+                // We don't use Redis's hints for sizing tables and for eviction.
                 DATABASE_SIZES => _ = (input.number()?, input.number()?),
                 SLOT_SIZES => _ = (input.number()?, input.number()?, input.number()?),
                 FREQUENCY => _ = input.byte()?,
                 IDLE_TIME => _ = input.number()?,
                 PROPERTY => {
-                    return Ok(Some(RdbRecord::Property(
-                        input.string()?.into(),
-                        input.string()?.into(),
-                    )));
+                    let name = input.string()?.into();
+                    return Ok(Some(RdbRecord::Property(name, input.string()?.into())));
                 }
                 LIBRARY => return Ok(Some(RdbRecord::Library(input.string()?.into()))),
                 MODULE_DATA => {
@@ -132,6 +132,7 @@ impl<R: Read> FileReader<R> {
                     let value = values::read(input, kind, &self.templates)?;
                     let database = self.database;
                     self.key = None;
+
                     match value {
                         Some(value) => {
                             return Ok(Some(RdbRecord::Key { database, name, value, expires }));
@@ -151,6 +152,7 @@ impl<R: Read> FileReader<R> {
                 return Err(RdbProblem::Checksum);
             }
         }
+
         let mut rest = Vec::new();
         let mut reader = self.input.reader.by_ref().take(EOF_MARK_BYTES as u64 + 1);
         reader.read_to_end(&mut rest).map_err(RdbProblem::Io)?;
@@ -193,6 +195,7 @@ impl FileWriter {
                     out.push(EXPIRY_MS);
                     output::time(*expires, out);
                 }
+
                 out.push(values::kind_of(value).0);
                 output::string(name, out);
                 values::write(value, out);
@@ -208,6 +211,7 @@ impl FileWriter {
             }
             RdbRecord::SkippedModule(_) => {}
         }
+
         self.digest.update(&out[start..]);
     }
 

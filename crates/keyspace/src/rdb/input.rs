@@ -8,7 +8,7 @@ use crc::{Digest, Table};
 use super::{CRC, RdbError, RdbProblem, RdbResult};
 use crate::redis::budget::Budget;
 
-/// The longest string of Redis, in bytes.
+/// The longest string that Redis stores, in bytes.
 const STRING_BYTES_MAX: u64 = 512 * 1024 * 1024;
 /// A string is read in steps of this many bytes.
 const STEP_BYTES: usize = 64 * 1024;
@@ -44,10 +44,8 @@ impl<'a, R: Read> RdbInput<'a, R> {
     /// The problem with an unknown type or opcode. It has no length, so it can't be skipped.
     pub(super) fn unknown(&self, what: &str, number: u8) -> RdbProblem {
         let server = if self.is_valkey { "Valkey" } else { "Redis" };
-        RdbProblem::Unsupported(format!(
-            "{what} {number} of {server}'s RDB format {}",
-            self.version
-        ))
+        let version = self.version;
+        RdbProblem::Unsupported(format!("{what} {number} of {server}'s RDB format {version}"))
     }
 
     pub(super) fn error(&self, key: Option<Bytes>, problem: RdbProblem) -> RdbError {
@@ -70,7 +68,8 @@ impl<'a, R: Read> RdbInput<'a, R> {
                 Ok(0) => return Err(RdbProblem::Truncated),
                 Ok(count) => {
                     self.digest.update(&buffer[..count]);
-                    (self.offset, buffer) = (self.offset + count as u64, &mut buffer[count..]);
+                    self.offset += count as u64;
+                    buffer = &mut buffer[count..];
                 }
                 Err(error) if error.kind() == ErrorKind::Interrupted => {}
                 Err(error) => return Err(RdbProblem::Io(error)),
@@ -123,13 +122,14 @@ impl<'a, R: Read> RdbInput<'a, R> {
                 let length = self.number()?;
                 let compressed = self.bytes(compressed)?;
                 let length = self.string_length(length)?;
-                let string = decompress(&compressed, length).filter(|it| it.len() == length);
+                let string = decompress(&compressed, length).filter(|plain| plain.len() == length);
                 return string.ok_or(RdbProblem::Corrupt("a compressed string is invalid"));
             }
             Prefix::Encoding(_) => {
                 return Err(RdbProblem::Corrupt("a string has an unknown encoding"));
             }
         };
+
         self.charge(0)?;
         Ok(number.to_string().into_bytes())
     }
@@ -164,6 +164,7 @@ fn decompress(mut input: &[u8], limit: usize) -> Option<Vec<u8>> {
             7 => 9 + usize::from(*input.split_off_first()?),
             short => 2 + short,
         };
+
         let distance = u16::from_be_bytes([control & 31, *input.split_off_first()?]) + 1;
         let start = output.len().checked_sub(distance.into())?;
         // The reference may overlap what it produces.

@@ -181,6 +181,7 @@ fn open<T>(
         .filter(|(rest, crc)| [0, CRC.checksum(rest)].contains(&u64::from_le_bytes(**crc)));
     let sealed = sealed.and_then(|(rest, _)| rest.split_last_chunk());
     let (body, version) = sealed.ok_or_else(|| at_start(RdbProblem::Checksum))?;
+
     let mut input = RdbInput::new(body, budget);
     input.version = u16::from_le_bytes(*version);
     input.is_valkey = VALKEY_VERSIONS.contains(&input.version);

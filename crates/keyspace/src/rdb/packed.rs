@@ -24,23 +24,26 @@ pub(super) enum Container {
 impl Container {
     /// The elements in a container of this type. After an error, nothing follows.
     pub(super) fn items(self, bytes: &[u8]) -> impl Iterator<Item = RdbResult<PackedItem<'_>>> {
+        const INVALID: RdbProblem = RdbProblem::Corrupt("a packed container is invalid");
         let mut rest = Some(self.body(bytes));
-        let mut count = 0;
+        let mut is_value = false;
         iter::from_fn(move || {
-            let item = rest.take()?.and_then(|(mut body, width)| {
-                if body.is_empty() {
-                    return Some(None);
-                }
-                let item = match self {
-                    Self::Listpack => listpack_item(&mut body),
-                    Self::Ziplist => ziplist_item(&mut body),
-                    Self::Intset => integer(&mut body, width),
-                    Self::Zipmap => zipmap_item(&mut body, count % 2 == 1),
-                }?;
-                (rest, count) = (Some(Some((body, width))), count + 1);
-                Some(Some(item))
-            });
-            item.ok_or(RdbProblem::Corrupt("a packed container is invalid")).transpose()
+            let Some((mut body, width)) = rest.take()? else { return Some(Err(INVALID)) };
+            if body.is_empty() {
+                return None;
+            }
+
+            let item = match self {
+                Self::Listpack => listpack_item(&mut body),
+                Self::Ziplist => ziplist_item(&mut body),
+                Self::Intset => integer(&mut body, width),
+                Self::Zipmap => zipmap_item(&mut body, is_value),
+            };
+            let Some(item) = item else { return Some(Err(INVALID)) };
+
+            rest = Some(Some((body, width)));
+            is_value = !is_value;
+            Some(Ok(item))
         })
     }
 
@@ -49,7 +52,7 @@ impl Container {
         let field = |at: usize| Some(u32::from_le_bytes(*bytes.get(at..)?.first_chunk()?) as usize);
         let header = match self {
             Self::Intset => {
-                let width = field(0).filter(|it| [2, 4, 8].contains(it))?;
+                let width = field(0).filter(|width| [2, 4, 8].contains(width))?;
                 let body = bytes.get(8..)?;
                 return (field(4)?.checked_mul(width)? == body.len()).then_some((body, width));
             }
@@ -69,6 +72,7 @@ fn listpack_item<'a>(rest: &mut &'a [u8]) -> Option<PackedItem<'a>> {
         small @ ..0x80 => text(small.into()),
         short @ 0x80..0xc0 => string(rest, (short & 0x3f).into())?,
         high @ 0xc0..0xe0 => {
+            // The shifts extend the sign of a 13-bit integer.
             text((i16::from_be_bytes([high, *rest.split_off_first()?]) << 3 >> 3).into())
         }
         high @ 0xe0..0xf0 => {
@@ -83,6 +87,7 @@ fn listpack_item<'a>(rest: &mut &'a [u8]) -> Option<PackedItem<'a>> {
         0xf4 => integer(rest, 8)?,
         _ => return None,
     };
+
     let length = before - rest.len();
     let is_padded = PADDED_LENGTHS.contains(&length) && rest.first() == Some(&0);
     rest.split_off(..back_length_bytes(length) + usize::from(is_padded)).map(|_| item)
@@ -93,6 +98,7 @@ fn ziplist_item<'a>(rest: &mut &'a [u8]) -> Option<PackedItem<'a>> {
     if *rest.split_off_first()? == 0xfe {
         rest.split_off(..4)?;
     }
+
     let length = match *rest.split_off_first()? {
         short @ ..0x40 => short.into(),
         high @ 0x40..0x80 => u16::from_be_bytes([high & 0x3f, *rest.split_off_first()?]).into(),
@@ -115,7 +121,9 @@ fn zipmap_item<'a>(rest: &mut &'a [u8], is_value: bool) -> Option<PackedItem<'a>
         short => short.into(),
     };
     let unused = if is_value { *rest.split_off_first()? } else { 0 };
-    string(rest, length).filter(|_| rest.split_off(..unused.into()).is_some())
+    let item = string(rest, length)?;
+    rest.split_off(..usize::from(unused))?;
+    Some(item)
 }
 
 fn array<const N: usize>(rest: &mut &[u8]) -> Option<[u8; N]> {
@@ -174,6 +182,7 @@ impl Listpack {
         let length = encoding.len() + data.len();
         self.body.extend_from_slice(encoding);
         self.body.extend_from_slice(data);
+
         let digits = back_length_bytes(length);
         for at in (0..digits).rev() {
             let digit = (length >> (7 * at)).to_le_bytes()[0] & 0x7f;

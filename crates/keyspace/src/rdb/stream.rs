@@ -10,7 +10,7 @@ use std::collections::BTreeMap;
 use std::io::Read;
 
 use super::input::RdbInput;
-use super::packed::{Container, Listpack};
+use super::packed::{Container, Listpack, PackedItem};
 use super::{RdbProblem, RdbResult, output};
 use crate::collections::stream::{
     Activity, Delivery, EntryId, Fields, FieldsRef, GroupMutation, Idempotency, IdmpEntries,
@@ -48,17 +48,20 @@ pub(super) fn read(input: &mut RdbInput<'_, impl Read>, kind: u8) -> RdbResult<S
         let node = input.string()?;
         read_node(input, base, &node, &mut stream)?;
     }
+
     let len = input.number()?;
     let last_id = id(input)?;
     let mut metadata = Metadata { last_id, max_deleted_id: EntryId::MIN, entries_added: len };
     if kind >= COUNTERS {
-        (_, metadata.max_deleted_id, metadata.entries_added) =
-            (id(input)?, id(input)?, input.number()?);
+        let _first_id = id(input)?;
+        metadata.max_deleted_id = id(input)?;
+        metadata.entries_added = input.number()?;
     }
     if len != stream.len() as u64 || last_id < stream.top_id() {
         return Err(INVALID);
     }
     stream.apply(&StreamMutation::SetMetadata(metadata));
+
     for _ in 0..input.number()? {
         read_group(input, kind, &mut stream)?;
     }
@@ -96,17 +99,19 @@ fn read_node(
 ) -> RdbResult<()> {
     let mut items = Container::Listpack.items(node);
     let mut next = || items.next().unwrap_or(Err(INVALID));
-    let integer = |item: RdbResult<_>| {
-        item.and_then(|it: std::borrow::Cow<'_, _>| number::integer(&it).ok_or(INVALID))
-    };
+    let integer = |item: RdbResult<PackedItem<'_>>| number::integer(&item?).ok_or(INVALID);
+
+    // The header counts live and deleted entries, and ends with a 0.
     let entries = integer(next())?.saturating_add(integer(next())?);
     let fields = (0..integer(next())?).map(|_| input.charge(0).and_then(|()| next()));
     let fields: Vec<_> = fields.collect::<RdbResult<_>>()?;
     next()?;
+
     for _ in 0..entries {
         let flags = integer(next())?;
         let ms = base.ms.wrapping_add_signed(integer(next())?);
         let id = EntryId { ms, sequence: base.sequence.wrapping_add_signed(integer(next())?) };
+
         let has_same = flags & SAME_FIELDS != 0;
         let count = if has_same { fields.len() } else { integer(next())?.try_into().unwrap_or(0) };
         let mut pairs = Vec::new();
@@ -115,12 +120,15 @@ fn read_node(
             input.charge(field.len())?;
             pairs.extend([field, next()?]);
         }
+        // The entry's length is only for reading backwards.
         next()?;
+
         if flags & DELETED == 0 {
             let fields = Fields::new(&pairs).filter(|_| id > stream.last_id()).ok_or(INVALID)?;
             stream.apply(&StreamMutation::Add(id, fields));
         }
     }
+
     items.next().map_or(Ok(()), |_| Err(INVALID))
 }
 
@@ -134,8 +142,11 @@ fn read_group(input: &mut RdbInput<'_, impl Read>, kind: u8, stream: &mut Stream
     if stream.group(&name).is_some() {
         return Err(INVALID);
     }
+
     let mut apply = |mutation| stream.apply(&StreamMutation::Group(name.clone(), mutation));
     apply(GroupMutation::SetPosition(Position { last_delivered, entries_read }));
+
+    // All pending entries come first. Each must then get a consumer, or be released.
     let mut unowned = BTreeMap::new();
     for _ in 0..input.number()? {
         input.charge(0)?;
@@ -143,6 +154,7 @@ fn read_group(input: &mut RdbInput<'_, impl Read>, kind: u8, stream: &mut Stream
         let time = input.time()?.unwrap_or(0);
         unowned.insert(id, Delivery { time, count: input.number()? });
     }
+
     for _ in 0..input.number()? {
         let consumer = Element::from(&input.string()?[..]);
         let seen = input.time()?;
@@ -153,6 +165,7 @@ fn read_group(input: &mut RdbInput<'_, impl Read>, kind: u8, stream: &mut Stream
         let activity = Activity { seen_time: seen.unwrap_or(0), active_time };
         apply(GroupMutation::SetConsumer { consumer, activity, claimed });
     }
+
     if kind >= RELEASED {
         for order in 0..input.number()? {
             input.charge(name.len())?;
@@ -160,6 +173,7 @@ fn read_group(input: &mut RdbInput<'_, impl Read>, kind: u8, stream: &mut Stream
             apply(GroupMutation::Release(vec![ReleasedEntry { id, order, count: delivery.count }]));
         }
     }
+
     unowned.is_empty().then_some(()).ok_or(INVALID)
 }
 
@@ -176,7 +190,13 @@ fn raw(id: EntryId) -> Vec<u8> {
     [id.ms, id.sequence].map(u64::to_be_bytes).concat()
 }
 
+fn write_id(id: EntryId, out: &mut Vec<u8>) {
+    output::number(id.ms, out);
+    output::number(id.sequence, out);
+}
+
 pub(super) fn write(stream: &Stream, out: &mut Vec<u8>) {
+    // The number of nodes precedes them, so they are buffered.
     let mut nodes = Vec::new();
     let mut count = 0;
     let mut entries = stream.range(EntryId::ALL).peekable();
@@ -193,26 +213,28 @@ pub(super) fn write(stream: &Stream, out: &mut Vec<u8>) {
     }
     output::number(count, out);
     out.append(&mut nodes);
-    let write_id =
-        |id: EntryId, out: &mut _| [id.ms, id.sequence].map(|it| output::number(it, out));
+
     let Metadata { last_id, max_deleted_id, entries_added } = stream.metadata();
     output::number(stream.len(), out);
     for id in [last_id, stream.first_id(), max_deleted_id] {
         write_id(id, out);
     }
     output::number(entries_added, out);
+
     let is_extended = stream.is_extended();
     output::number(stream.groups().len(), out);
     for (name, group) in stream.groups() {
         output::string(name, out);
         write_id(group.position().last_delivered, out);
         output::number(group.position().entries_read.unwrap_or(u64::MAX), out);
+
         output::number(group.pending_count(), out);
         for (id, entry) in group.pending(EntryId::ALL) {
             out.extend(raw(id));
             output::time(Some(entry.delivery.time), out);
             output::number(entry.delivery.count, out);
         }
+
         output::number(group.consumers().len(), out);
         for (name, consumer) in group.consumers() {
             output::string(name, out);
@@ -221,6 +243,7 @@ pub(super) fn write(stream: &Stream, out: &mut Vec<u8>) {
             output::number(consumer.pending_count(), out);
             group.pending_of(name, EntryId::ALL).for_each(|(id, _)| out.extend(raw(id)));
         }
+
         if is_extended {
             output::number(group.released_count(), out);
             group.released().for_each(|entry| out.extend(raw(entry.id)));
@@ -241,8 +264,7 @@ fn write_idmp(idmp: &IdmpEntries, out: &mut Vec<u8>) {
         output::number(*count, out);
         for IdmpEntry { id, iid, .. } in idmp.of(producer) {
             output::string(&iid, out);
-            output::number(id.ms, out);
-            output::number(id.sequence, out);
+            write_id(id, out);
         }
     }
     output::number(added, out);
@@ -253,6 +275,7 @@ fn write_node(entries: &[(EntryId, FieldsRef<'_>)]) -> Vec<u8> {
     let count = |count: usize| i64::try_from(count).unwrap_or(i64::MAX);
     let base = entries[0].0;
     let fields = entries[0].1.items().step_by(2).collect::<Vec<_>>();
+
     let mut node = Listpack::default();
     for number in [entries.len(), 0, fields.len()] {
         node.integer(count(number));
@@ -261,10 +284,13 @@ fn write_node(entries: &[(EntryId, FieldsRef<'_>)]) -> Vec<u8> {
         node.string(field);
     }
     node.integer(0);
+
     for (id, entry) in entries {
+        // An entry with the fields of the first one stores only its values.
         let has_same = entry.items().step_by(2).eq(fields.iter().copied());
         let items: Vec<_> =
             entry.items().skip(has_same.into()).step_by(1 + usize::from(has_same)).collect();
+
         node.integer(if has_same { SAME_FIELDS } else { 0 });
         node.integer(id.ms.wrapping_sub(base.ms).cast_signed());
         node.integer(id.sequence.wrapping_sub(base.sequence).cast_signed());

@@ -58,8 +58,10 @@ impl Templates {
                 (id, Some(values.collect()))
             }
         };
+
         let fields = own.as_ref().or_else(|| self.0.get(&id?));
         let fields = fields.ok_or(RdbProblem::Corrupt("the template of a hash is missing"))?;
+
         let values = values.map_or_else(|| plain(input, fields.len() as u64), Ok)?;
         if fields.is_empty() || fields.len() != values.len() {
             return Err(RdbProblem::Corrupt("a hash doesn't fit its template"));

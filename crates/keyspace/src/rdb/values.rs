@@ -1,7 +1,6 @@
 //! The encodings of values, by the numbers of their types.
 
 use std::io::Read;
-use std::iter;
 
 use super::input::RdbInput;
 use super::packed::{Container, PackedItem};
@@ -75,6 +74,7 @@ pub(super) fn read(
             add_packed(input, *container, &mut collection, false).map(|()| collection)?
         }
     };
+
     Ok((!collection.is_absent()).then(|| Value::collection(collection)))
 }
 
@@ -101,11 +101,8 @@ fn read_hash(input: &mut RdbInput<'_, impl Read>, kind: u8) -> RdbResult<Collect
         let field = input.string()?;
         let value = input.string()?;
         let at = first.zip(delay).map(|(first, delay)| first.saturating_add(delay));
-        add_field(
-            &mut hash,
-            [&field, &value],
-            if kind == VALKEY_EXPIRING_HASH { input.time()? } else { at },
-        )?;
+        let at = if kind == VALKEY_EXPIRING_HASH { input.time()? } else { at };
+        add_field(&mut hash, [&field, &value], at)?;
     }
     Ok(hash.into())
 }
@@ -140,14 +137,15 @@ fn add_packed(
         let mut next = || -> RdbResult<PackedItem<'_>> {
             items.next().unwrap_or(Err(RdbProblem::Corrupt("a packed container lacks an element")))
         };
+
         match collection {
             Collection::Hash(hash) => {
                 let value = next()?;
-                let at = has_deadlines.then(next).transpose()?;
-                let at = at.map(|at| number::integer(&at).and_then(|at| u64::try_from(at).ok()));
-                let at =
-                    at.map(|at| at.ok_or(RdbProblem::Corrupt("a time is invalid"))).transpose()?;
-                add_field(hash, [&first, &value], at.filter(|at| *at > 0))?;
+                // 0 means never.
+                let at = if has_deadlines { number::integer(&next()?) } else { Some(0) };
+                let at = at.and_then(|at| u64::try_from(at).ok());
+                let at = at.ok_or(RdbProblem::Corrupt("a time is invalid"))?;
+                add_field(hash, [&first, &value], (at > 0).then_some(at))?;
             }
             Collection::SortedSet(set) => add_member(set, &first, number::float(&next()?))?,
             _ => add_element(collection, &first)?,
@@ -177,11 +175,9 @@ fn add_field(
 }
 
 fn add_member(set: &mut SortedSet, member: &[u8], score: Option<f64>) -> RdbResult<()> {
+    let score = score.and_then(Score::new).ok_or(RdbProblem::Corrupt("a score is not a number"))?;
     let before = set.len();
-    set.insert(
-        member,
-        score.and_then(Score::new).ok_or(RdbProblem::Corrupt("a score is not a number"))?,
-    );
+    set.insert(member, score);
     has_grown(before, set.len())
 }
 
@@ -198,7 +194,7 @@ pub(super) fn kind_of(value: &Value) -> (u8, u16) {
         Some(Collection::SortedSet(_)) => (SORTED_SET, 9),
         Some(Collection::Hash(hash)) if hash.next_expiry(None).is_none() => (HASH, 9),
         Some(Collection::Hash(_)) => (EXPIRING_HASH, 12),
-        Some(Collection::Stream(it)) => (stream::written_type(it), 11),
+        Some(Collection::Stream(stream)) => (stream::written_type(stream), 11),
         Some(Collection::Json(_)) => (MODULE, 9),
     }
 }
@@ -207,6 +203,7 @@ pub(super) fn write(value: &Value, out: &mut Vec<u8>) {
     let Some(collection) = value.as_collection() else {
         return output::string(&value.data.bytes(), out);
     };
+
     let first = value.as_hash().and_then(|hash| hash.next_expiry(None));
     if first.is_some() {
         output::time(first, out);
@@ -214,6 +211,7 @@ pub(super) fn write(value: &Value, out: &mut Vec<u8>) {
     if !matches!(collection.kind(), Kind::Stream | Kind::Json) {
         output::number(collection.len(), out);
     }
+
     match collection {
         Collection::List(list) => list.iter().for_each(|element| output::string(element, out)),
         Collection::Set(set) => set.iter().for_each(|member| output::string(member, out)),
@@ -226,12 +224,11 @@ pub(super) fn write(value: &Value, out: &mut Vec<u8>) {
         Collection::Hash(hash) => {
             for (field, value) in hash.iter() {
                 if let Some(first) = first {
-                    output::number(
-                        hash.expiry(field).map_or(0, |at| (at - first).saturating_add(1)),
-                        out,
-                    );
+                    let delay = hash.expiry(field).map_or(0, |at| (at - first).saturating_add(1));
+                    output::number(delay, out);
                 }
-                iter::once(field).chain([value]).for_each(|string| output::string(string, out));
+                output::string(field, out);
+                output::string(value, out);
             }
         }
         Collection::Stream(stream) => stream::write(stream, out),
