@@ -119,12 +119,14 @@ pub struct Chunks {
 impl Chunks {
     /// The chunks of the item `new`, for a receiver that has `old`.
     pub fn new(old: Option<&Item>, new: Option<Item>) -> Self {
-        let Some((item, collection)) = new.as_ref().and_then(|it| Some((it, large(it)?))) else {
+        let Some((item, collection)) = new.as_ref().zip(new.as_ref().and_then(large)) else {
             return Self { first: Some(new.map_or(Chunk::Delete, Chunk::Put)), rest: None };
         };
+
         let Item { ts, version, expires, .. } = item.clone();
         let records = collection.records();
         let end = Chunk::End { ts, version, expires, records, bytes: collection.bytes() };
+
         let (first, patch) = match old.and_then(|old| Patch::between(large(old)?, collection)) {
             Some(patch) => (None, patch),
             None => (Some(Chunk::Begin(collection.kind())), Patch::of(collection)),
@@ -151,7 +153,8 @@ impl Iterator for Chunks {
 /// The item's collection, if that is more than one chunk. Only a [`Chunk::Put`] carries an
 /// encoding, so a collection that could have several is never split.
 fn large(item: &Item) -> Option<&Collection> {
-    item.value.as_collection().filter(|it| it.bytes() > CHUNK_BYTES && it.has_canonical_encoding())
+    let collection = item.value.as_collection()?;
+    (collection.bytes() > CHUNK_BYTES && collection.has_canonical_encoding()).then_some(collection)
 }
 
 #[cfg(test)]

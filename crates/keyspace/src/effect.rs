@@ -106,6 +106,7 @@ impl Predecessors {
         {
             return;
         }
+
         self.0.retain(|known| known.group != position.group);
         self.0.truncate(PREDECESSORS_MAX - 1);
         self.0.insert(0, position);
@@ -168,6 +169,7 @@ impl Effect {
     pub fn apply(&self, input: Option<Item>, ts: TimestampMs) -> Option<Item> {
         let version = self.version;
         let new = |value, expires| Item { value, ts, version, expires };
+
         match &self.op {
             EffectOp::Put { value, expires } => Some(new(value.clone(), *expires)),
             EffectOp::Restore(item) => Some(Item { version, ..Item::clone(item) }),
@@ -207,7 +209,8 @@ impl Effect {
             (&self.op, &mut item.value.data)
         {
             Arc::make_mut(collection).apply(mutation);
-            (item.version, item.ts) = (self.version, ts);
+            item.version = self.version;
+            item.ts = ts;
         }
     }
 }

@@ -91,11 +91,12 @@ impl Item {
         let bytes = Some(self.value.data.len()).filter(|bytes| *bytes <= PACKED_BYTES_MAX)?;
         let (number, tree) = match self.value.as_collection() {
             None => (STRING_TYPES.iter().position(|kind| *kind == self.value.kind)?, None),
-            Some(it) => {
-                let number = COLLECTION_TYPES.iter().position(|kind| *kind == it.kind())?;
-                (STRING_TYPES.len() + number, Some(it.only_tree()?))
+            Some(collection) => {
+                let number = COLLECTION_TYPES.iter().position(|kind| *kind == collection.kind())?;
+                (STRING_TYPES.len() + number, Some(collection.only_tree()?))
             }
         };
+
         packed.reserve(bytes + 48);
         for field in [number as u64, self.ts, self.version, self.expires.0.wrapping_add(1)] {
             packed.extend_from_slice(&Varint::new(field));

@@ -51,13 +51,14 @@ impl Key {
         if bytes.len() <= KEY_BYTES_MAX {
             return Ok(());
         }
+
         let width = |(at, character): (usize, char)| match escaped(character) {
             Some(1..16) if at == 0 => 0,
             Some(0x80..) => 1,
             _ => character.len_utf8(),
         };
         let length =
-            str::from_utf8(bytes).map_or(bytes.len(), |it| it.char_indices().map(width).sum());
+            str::from_utf8(bytes).map_or(bytes.len(), |text| text.char_indices().map(width).sum());
         if length > KEY_BYTES_MAX { Err(KeyError::TooLarge(length)) } else { Ok(()) }
     }
 

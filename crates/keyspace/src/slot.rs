@@ -1,4 +1,4 @@
-//! The hash slots of Redis Cluster.
+//! Redis Cluster's hash slots.
 
 use crc::{CRC_16_XMODEM, Crc};
 

@@ -89,9 +89,4 @@ impl Span {
     pub fn is_empty(&self) -> bool {
         self.to.as_ref().is_some_and(|to| *to <= self.from)
     }
-
-    /// Whether the span contains all keys.
-    pub fn is_everything(&self) -> bool {
-        self.from.is_empty() && self.to.is_none()
-    }
 }

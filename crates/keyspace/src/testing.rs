@@ -51,11 +51,13 @@ impl TestDb {
         if let Err(error) = command.check_arity(args) {
             return error.into_reply();
         }
+
         self.context.seed += 1;
         let mut db = Keyspace::new(self, WriteSet::default(), self.context, Budget::until(None));
         let reply = db.call(function, Args::new(args, 0))?;
         self.effects = db.finish().into_effects();
         assert!(self.effects.is_empty() || command.access != Access::Read, "{command:?} wrote");
+
         for effect in &self.effects {
             let encoded = postcard::to_stdvec(effect).expect("encoded");
             assert!(encoded.len() <= effect.bytes(), "{effect:?} is longer than it counts");

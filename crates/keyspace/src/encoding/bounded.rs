@@ -33,6 +33,7 @@ pub fn nested<'de, D: Deserializer<'de>, T: Deserialize<'de>>(
     if DEPTH.get() == NESTING_MAX {
         return Err(D::Error::custom("lists are nested too deeply"));
     }
+
     DEPTH.set(DEPTH.get() + 1);
     let visitor = Elements::<T, { usize::MAX }> { reserved_max: 4, element: PhantomData };
     let list = deserializer.deserialize_seq(visitor);
@@ -64,6 +65,7 @@ impl<'de, T: Deserialize<'de>, const MAX: usize> Visitor<'de> for Elements<T, MA
         if announced > MAX {
             return Err(too_many());
         }
+
         let mut elements = Vec::with_capacity(announced.min(self.reserved_max));
         while let Some(element) = list.next_element()? {
             if elements.len() == MAX {

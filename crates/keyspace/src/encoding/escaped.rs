@@ -54,6 +54,7 @@ pub fn to_bytes(text: &str) -> Vec<u8> {
     if text.is_ascii() {
         return text.into();
     }
+
     let mut bytes = Vec::with_capacity(text.len());
     for character in text.chars() {
         match escaped(character) {

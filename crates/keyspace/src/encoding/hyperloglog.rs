@@ -51,12 +51,13 @@ impl Sketch {
     pub fn parse(string: &[u8]) -> Result<Self, Invalid> {
         let (header, mut body) =
             string.split_first_chunk::<HEADER_BYTES>().ok_or(Invalid::Header)?;
+
         let mut registers = Vec::with_capacity(REGISTERS);
         match header {
             [b'H', b'Y', b'L', b'L', 0, ..] if string.len() == DENSE_BYTES => {
                 for &[a, b, c] in body.as_chunks().0 {
-                    registers
-                        .extend([a, a >> 6 | b << 2, b >> 4 | c << 4, c >> 2].map(|it| it & 63));
+                    let four = [a, a >> 6 | b << 2, b >> 4 | c << 4, c >> 2];
+                    registers.extend(four.map(|bits| bits & 63));
                 }
             }
             [b'H', b'Y', b'L', b'L', 1, ..] => {
@@ -77,6 +78,7 @@ impl Sketch {
             }
             _ => return Err(Invalid::Header),
         }
+
         let is_complete = registers.len() == REGISTERS;
         is_complete.then_some(Self { header: *header, registers }).ok_or(Invalid::Runs)
     }
@@ -92,6 +94,7 @@ impl Sketch {
         let [low, high, ..] = hash.to_le_bytes();
         let register =
             &mut self.registers[usize::from(u16::from_le_bytes([low, high])) % REGISTERS];
+
         let zeros = (hash >> INDEX_BITS | 1 << RANK_BITS).trailing_zeros();
         let old = *register;
         let rank = u8::try_from(zeros + 1).unwrap_or(u8::MAX);
@@ -112,6 +115,7 @@ impl Sketch {
     pub fn count(&self) -> i64 {
         let mut histogram = [0.0; 64];
         self.registers.iter().for_each(|value| histogram[usize::from(*value)] += 1.0);
+
         let all = REGISTERS as f64;
         let saturated = all * tau(1.0 - histogram[RANK_BITS + 1] / all);
         let middle = histogram[1..=RANK_BITS].iter().rfold(saturated, |sum, n| (sum + n) * 0.5);
@@ -126,6 +130,7 @@ impl Sketch {
         if self.header[4] == 1 && self.write_sparse(&mut string) {
             return string;
         }
+
         string.truncate(HEADER_BYTES);
         string[4] = 0;
         for &[a, b, c, d] in self.registers.as_chunks().0 {
@@ -142,7 +147,8 @@ impl Sketch {
                 (0, [0, short @ ..64]) => string.push(short),
                 (0, [high, low]) => string.extend([0x40 | high, low]),
                 (value @ ..=SPARSE_VALUE_MAX, _) => {
-                    string.extend(run.chunks(4).map(|it| 0x80 | (value - 1) << 2 | length(it)[1]));
+                    let code = |chunk: &[u8]| 0x80 | (value - 1) << 2 | length(chunk)[1];
+                    string.extend(run.chunks(4).map(code));
                 }
                 _ => return false,
             }
@@ -167,7 +173,8 @@ fn converge(mut sum: f64, mut term: impl FnMut() -> f64) -> f64 {
 fn sigma(mut x: f64) -> f64 {
     let mut weight = 0.5;
     converge(x, || {
-        (x, weight) = (x * x, weight * 2.0);
+        x *= x;
+        weight *= 2.0;
         x * weight
     })
 }
@@ -179,7 +186,8 @@ fn tau(mut x: f64) -> f64 {
     }
     let mut weight = 1.0;
     let sum = converge(1.0 - x, || {
-        (x, weight) = (x.sqrt(), weight * 0.5);
+        x = x.sqrt();
+        weight *= 0.5;
         -(1.0 - x).powi(2) * weight
     });
     sum / 3.0

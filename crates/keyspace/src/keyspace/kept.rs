@@ -63,6 +63,7 @@ impl Keyspace<'_> {
     pub fn return_kept(&mut self, kept: &Key) -> Result<usize> {
         let Some(item) = self.fetch(kept)? else { return Ok(0) };
         self.unstage(kept)?;
+
         let Some(pop) = KeptPop::of(&item) else { return Ok(0) };
         let (push, event) = pop.push();
         match self.mutate(&pop.key, push, event) {

@@ -33,6 +33,7 @@ impl Keyspace<'_> {
         let Some(mut count) = self.base.count(&span, self.expiry_time()) else {
             return self.keys(span)?.map(|key| key.map(|_| 1)).sum();
         };
+
         for (key, exists) in self.written(span) {
             self.budget.step(key.as_bytes().len())?;
             let existed =
@@ -72,7 +73,7 @@ impl Keyspace<'_> {
         let now = self.expiry_time();
         let written = self.writes.items.span(span);
         let written = written.filter(|(key, _)| names::staging_token(key).is_none());
-        written.map(move |(key, item)| (key, item.as_ref().is_ok_and(|it| !it.is_expired(now))))
+        written.map(move |(key, item)| (key, item.as_ref().is_ok_and(|item| !item.is_expired(now))))
     }
 
     /// Deletes all keys of a span, as `FLUSHDB` does.

@@ -241,20 +241,19 @@ impl<'a> Keyspace<'a> {
     /// Continues `writes` on top of `base`.
     #[inline]
     pub fn new(base: &'a dyn Base, writes: WriteSet, context: Context, budget: Budget) -> Self {
-        let (predecessors, loaded, loaded_bytes, trimmed, lookups) = Default::default();
         Self {
             context,
             budget,
-            predecessors,
+            predecessors: Predecessors::default(),
             base,
             writes,
             write_bytes_max: WRITE_BYTES_MAX,
             random: RefCell::new(None),
             first_loaded: OnceCell::new(),
-            loaded,
-            loaded_bytes,
-            trimmed,
-            lookups,
+            loaded: FrozenVec::default(),
+            loaded_bytes: Cell::new(0),
+            trimmed: FrozenVec::default(),
+            lookups: RefCell::default(),
         }
     }
 
@@ -277,7 +276,8 @@ impl<'a> Keyspace<'a> {
         let savepoint = self.savepoint();
         self.unload();
         self.lookups.take();
-        let reply = self.budget.reserve(0).and_then(|()| function(self, &mut args));
+
+        let reply = self.budget.reserve_empty_reply().and_then(|()| function(self, &mut args));
         reply.or_else(|error| {
             let reply = self.fail(error)?;
             self.roll_back(savepoint);
@@ -364,12 +364,16 @@ impl<'a> Keyspace<'a> {
         if self.loaded_bytes.get() > LOADED_BYTES_MAX {
             return Err(Abort::ReplyLimit.into());
         }
+
         let mut item = self.stored(key).filter(|item| !item.is_expired(self.expiry_time()));
-        if let Some((stale, count)) = item.and_then(|it| Some((it, self.expired_fields(key, it)?)))
+        if let Some(stale) = item
+            && let Some(count) = self.expired_fields(key, stale)
         {
-            self.loaded_bytes.update(|it| it + stale.value.data.len().min(PAGE_BYTES));
-            item = self.trim(stale.clone(), count)?.map(|it| self.trimmed.push_get(Box::new(it)));
+            self.loaded_bytes.update(|sum| sum + stale.value.data.len().min(PAGE_BYTES));
+            let trimmed = self.trim(stale.clone(), count)?;
+            item = trimmed.map(|copy| self.trimmed.push_get(Box::new(copy)));
         }
+
         self.count_lookup(key, item.is_some());
         Ok(item)
     }
@@ -378,12 +382,14 @@ impl<'a> Keyspace<'a> {
     /// [`Keyspace::item`], it retains no memory afterwards.
     pub fn fetch(&self, key: &Key) -> Result<Option<Item>> {
         self.begin_read(key)?;
+
         let written = self.writes.items.get(key);
         let item = written.map_or_else(|| self.base.item(key), |written| written.clone().ok());
         let mut item = item.filter(|item| !item.is_expired(self.expiry_time()));
         if let Some(count) = item.as_ref().and_then(|item| self.expired_fields(key, item)) {
             item = item.map(|stale| self.trim(stale, count)).transpose()?.flatten();
         }
+
         self.count_lookup(key, item.is_some());
         Ok(item)
     }
@@ -470,9 +476,10 @@ impl<'a> Keyspace<'a> {
         {
             return item.as_ref();
         }
+
         let item = self.base.item(key);
         let copied = item.as_ref().map_or(0, |item| item.value.data.len().min(PACKED_BYTES_MAX));
-        self.loaded_bytes.update(|it| it + key.as_bytes().len() + copied + LOADED_OVERHEAD_BYTES);
+        self.loaded_bytes.update(|sum| sum + key.as_bytes().len() + copied + LOADED_OVERHEAD_BYTES);
 
         let (_, item) = match self.first_loaded.get() {
             None => self.first_loaded.get_or_init(|| (key.clone(), item)),

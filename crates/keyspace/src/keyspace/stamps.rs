@@ -38,6 +38,7 @@ impl Keyspace<'_> {
         if self.stamp(key)?.get(..VERSION_BYTES) == stamp.get(..VERSION_BYTES) {
             return Ok(false);
         }
+
         let is_untouched = self.item(key)?.is_none() && self.writes.items.get(key).is_none();
         match stamp.as_chunks() {
             ([_, _, group, index], []) if is_untouched => {

@@ -73,6 +73,7 @@ impl Keyspace<'_> {
         self.budget.afford(page.records())?;
         self.write_bytes_max = PAGE_BYTES_MAX + STAGING_OVERHEAD_BYTES;
         let max = (self.writes.bytes + page.bytes() + REPEATED_BYTES_MAX).min(PAGE_BYTES_MAX);
+
         let mut mutations = Patch::of(page).flatten().skip(staged).peekable();
         let mut added = 0;
         while let Some(mutation) =
@@ -81,6 +82,7 @@ impl Keyspace<'_> {
             self.change_staging(staging, EffectOp::Mutate(mutation))?;
             added += 1;
         }
+
         self.change_staging(staging, EffectOp::SetExpiry(expires))?;
         Ok((added, mutations.count()))
     }
@@ -171,12 +173,10 @@ impl Keyspace<'_> {
         let work = self.string(key)?.map_or(0, |string| string.splice_work(data.len()));
         self.check_length(offset.saturating_add(data.len()))?;
         self.budget.step(work)?;
+
         let offset = u32::try_from(offset).map_err(|_| Abort::WriteLimit)?;
-        self.record(
-            key,
-            EffectOp::Splice { offset, data: Bytes::copy_from_slice(data) },
-            event.into(),
-        )
+        let op = EffectOp::Splice { offset, data: Bytes::copy_from_slice(data) };
+        self.record(key, op, event.into())
     }
 
     /// Changes a collection. An absent key is created first, and a collection that becomes empty is
@@ -194,9 +194,11 @@ impl Keyspace<'_> {
         if self.has_other_type(key, &mutation)? {
             return Err(CommandError::wrong_type());
         }
+
         let held = || self.stored(key).and_then(|item| item.value.as_collection());
         self.budget.afford(mutation.work(held))?;
         let version = self.record(key, EffectOp::Mutate(mutation), event.into())?;
+
         match self.stored(key).and_then(|item| item.value.as_collection()) {
             Some(collection) if !collection.is_absent() => Ok(version),
             _ => self.record(key, EffectOp::Delete, Some(KeyEvent::Del)),
@@ -211,6 +213,7 @@ impl Keyspace<'_> {
     /// Publishes a message, atomically with the other effects.
     pub fn publish(&mut self, message: Message) -> Result<()> {
         self.base.check(Permission::Publish(&message))?;
+
         // The order of the own log needs no record.
         self.predecessors.0.retain(|position| Some(position.group) != self.base.group());
         let op = if self.predecessors.0.is_empty() {
@@ -275,20 +278,27 @@ impl Keyspace<'_> {
     fn begin_write(&mut self, key: &Key) -> Result<Option<Version>> {
         self.base.check(Permission::Write(key))?;
         let Some(item) = self.stored(key) else { return Ok(None) };
-        let mut version = item.version + 1;
-        let mut event = Some(KeyEvent::Expired);
-        if !item.is_expired(self.expiry_time()) {
-            let Some(count) = self.expired_fields(key, item) else { return Ok(Some(item.version)) };
-            version = item.version + count as u64;
+
+        let mut version = item.version;
+        let event = if item.is_expired(self.expiry_time()) {
+            Some(KeyEvent::Expired)
+        } else {
+            let Some(count) = self.expired_fields(key, item) else { return Ok(Some(version)) };
+
+            // Each expired field counts as one write: see `HashMutation::Expire`.
+            version += count as u64;
             let op = EffectOp::Mutate(self.field_expiry(count)?);
-            let expired = Some(KeyEvent::Hexpired);
-            self.push(Effect { key: key.clone(), op, version, event: expired })?;
-            if self.stored(key).and_then(|it| it.value.as_hash()).is_some_and(|it| !it.is_empty()) {
+            self.push(Effect { key: key.clone(), op, version, event: Some(KeyEvent::Hexpired) })?;
+
+            let hash = self.stored(key).and_then(|item| item.value.as_hash());
+            if hash.is_some_and(|hash| !hash.is_empty()) {
                 return Ok(Some(version));
             }
-            (version, event) = (version + 1, Some(KeyEvent::Del));
-        }
-        self.push(Effect { key: key.clone(), op: EffectOp::Delete, version, event })?;
+            Some(KeyEvent::Del)
+        };
+
+        // The key has expired, or its last field has.
+        self.push(Effect { key: key.clone(), op: EffectOp::Delete, version: version + 1, event })?;
         Ok(None)
     }
 
@@ -298,6 +308,7 @@ impl Keyspace<'_> {
         if self.writes.bytes + bytes > self.write_bytes_max {
             return Err(Abort::WriteLimit.into());
         }
+
         self.budget.step(bytes)?;
         self.append(effect);
         Ok(version)
@@ -306,12 +317,10 @@ impl Keyspace<'_> {
     /// What an effect counts for in the write limit, in bytes. The zeros that pad a string and
     /// the pending entries of a delivery are not logged, but take memory on every replica.
     fn cost(&self, effect: &Effect) -> usize {
-        let implied = if let EffectOp::Mutate(it) = &effect.op {
-            it.implied_bytes()
-        } else {
-            self.padding(effect)
-        };
-        effect.bytes() + implied
+        match &effect.op {
+            EffectOp::Mutate(mutation) => effect.bytes() + mutation.implied_bytes(),
+            _ => effect.bytes() + self.padding(effect),
+        }
     }
 
     /// The number of zeros that an effect adds to a string.
@@ -338,12 +347,14 @@ impl Keyspace<'_> {
     pub(super) fn append(&mut self, effect: Effect) {
         self.writes.bytes += self.cost(&effect);
         self.writes.unallocated_bytes = self.unallocated_after(&effect);
+
         if !effect.op.is_signal() {
             let key = &effect.key;
             let ts = self.context.ts;
             if let EffectOp::Mutate(_) = effect.op
                 && let Some(Ok(item)) = self.writes.items.get_mut(key)
             {
+                // In place, so that a further mutation doesn't copy the collection again.
                 effect.mutate(item, ts);
             } else {
                 let input = match effect.op {
@@ -357,6 +368,7 @@ impl Keyspace<'_> {
                 self.writes.items.insert(key.clone(), item.ok_or(effect.version));
             }
         }
+
         self.writes.effects.push(effect);
         self.unload();
     }

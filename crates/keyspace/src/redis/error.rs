@@ -1,4 +1,4 @@
-//! Why a command fails. The texts are those of Redis, because programs compare them.
+//! Why a command fails. The texts are Redis's, because programs compare them.
 
 use std::fmt::Display;
 

@@ -1,5 +1,4 @@
-//! The keys of Redis clients, which are any bytes in one of 16 databases, as keys of SageDB, which
-//! are UTF-8.
+//! Maps Redis keys, which are any bytes in one of 16 databases, to SageDB keys, which are UTF-8.
 //!
 //! A key of database 0 that is UTF-8 stays as it is. What doesn't fit is written with the last 256
 //! characters of Unicode, U+10FF00 to U+10FFFF, which have no meaning:
@@ -49,6 +48,7 @@ pub fn database(word: &[u8]) -> Result<u8, CommandError> {
         let text = format!("value is out of range, value must between {min} and {max}");
         return Err(CommandError::error(text));
     }
+
     let number = u8::try_from(number).ok().filter(|number| *number < DATABASES);
     number.ok_or_else(|| CommandError::error("DB index is out of range"))
 }
@@ -58,6 +58,7 @@ pub fn key(database: u8, name: &[u8]) -> Result<Key, KeyError> {
     if name.len() > KEY_BYTES_MAX {
         return Err(KeyError::TooLarge(name.len()));
     }
+
     if database == 0
         && let Ok(key) = Key::new(name)
         && is_plain(key.as_str())
@@ -149,7 +150,7 @@ pub fn is_kept(key: &Key) -> bool {
 
 /// The token in a staging key; `None` for any other key.
 pub fn staging_token(key: &Key) -> Option<u64> {
-    let digits = key.as_str().strip_prefix(STAGING).filter(|it| it.len() == STAGING_DIGITS)?;
+    let digits = key.as_str().strip_prefix(STAGING).filter(|rest| rest.len() == STAGING_DIGITS)?;
     u64::from_str_radix(digits.get(..16)?, 16).ok()
 }
 
@@ -180,7 +181,8 @@ pub fn all_databases() -> Vec<Span> {
 
 /// All keys that don't begin with one of these characters.
 fn all_except(numbers: RangeInclusive<u8>) -> Vec<Span> {
-    let [first, after] = [*numbers.start(), numbers.end() + 1].map(|it| escape(it).to_string());
+    let first = escape(*numbers.start()).to_string();
+    let after = escape(numbers.end() + 1).to_string();
     vec![Span::new("", &first), Span::new(&after, "")]
 }
 
@@ -227,6 +229,7 @@ pub fn split(key: &Key) -> (u8, Cow<'_, [u8]>) {
     if is_plain(text) {
         return (0, text.as_bytes().into());
     }
+
     let mut database = 0;
     let mut name = Vec::with_capacity(text.len());
     for (at, character) in text.char_indices() {

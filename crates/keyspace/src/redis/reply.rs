@@ -152,6 +152,7 @@ impl Reply {
                 second.write(protocol, out);
             }
         };
+
         match self {
             Self::Status(text) => out.line(b'+', text),
             // A line break would end the reply.
@@ -198,6 +199,7 @@ pub fn show_double(number: f64) -> String {
     if number.fract() == 0.0 && number.abs() <= INTEGER_MAX {
         return format!("{number:.0}");
     }
+
     let text = format!("{number:e}");
     let Some((mantissa, exponent)) = text.split_once('e') else { return text.to_lowercase() };
     let exponent: i32 = exponent.parse().unwrap_or(0);

@@ -33,6 +33,7 @@ pub fn share(string: Bytes) -> Bytes {
     if string.len() < SHARED_BYTES_MIN {
         return string;
     }
+
     let fingerprint = fingerprint(&string);
     let known = STRINGS.lock().get(&fingerprint).and_then(Weak::upgrade);
     // The comparison may take milliseconds, so it runs without the lock.

@@ -44,13 +44,17 @@ impl Diff {
     /// Finds the gaps between two trees. Unrelated trees are one gap.
     pub fn new(old: &Tree, new: &Tree) -> Self {
         let mut gaps = VecDeque::new();
-        let mut next = (0, 0);
-        for (old, new, len) in shared_nodes(old, new).into_iter().chain([(old.len(), new.len(), 0)])
-        {
-            if new >= next.1 {
-                let gap = Gap { old: next.0..old, new: next.1..new };
-                gaps.extend((next != (old, new)).then_some(gap));
-                next = (old + len, new + len);
+        let mut old_end = 0;
+        let mut new_end = 0;
+        // An empty node at the end closes the last gap.
+        let shared = shared_nodes(old, new).into_iter().chain([(old.len(), new.len(), 0)]);
+        for (old_start, new_start, len) in shared {
+            if new_start >= new_end {
+                if old_start != old_end || new_start != new_end {
+                    gaps.push_back(Gap { old: old_end..old_start, new: new_end..new_start });
+                }
+                old_end = old_start + len;
+                new_end = new_start + len;
             }
         }
         Self { old: old.clone(), new: new.clone(), gaps }
@@ -60,6 +64,7 @@ impl Diff {
     /// none although more follow. Returns `None` at the end.
     pub fn next_changes(&mut self, bytes_max: usize) -> Option<Changes<'_>> {
         self.gaps.front()?;
+
         let mut changes = Changes::default();
         let mut bytes = 0;
         let mut unchanged = 0;
@@ -75,13 +80,18 @@ impl Diff {
                     (Some(old), None) => (Ordering::Less, Some(*old)),
                     (_, Some(new)) => (Ordering::Greater, Some(*new)),
                 };
+
                 let cost = change.map_or(0, |record| record.bytes() + CHANGE_OVERHEAD_BYTES);
                 if bytes > 0 && bytes + cost > bytes_max || unchanged == UNCHANGED_MAX {
                     return Some(changes);
                 }
-                (bytes, unchanged) = (bytes + cost, unchanged + usize::from(change.is_none()));
+
+                bytes += cost;
+                unchanged += usize::from(change.is_none());
                 let list = if order.is_lt() { &mut changes.removed } else { &mut changes.written };
                 list.extend(change);
+
+                // As in a merge, the side with the smaller name advances, or both for equal names.
                 gap.old.start += usize::from(order.is_le() && old.next().is_some());
                 gap.new.start += usize::from(order.is_ge() && new.next().is_some());
             }
@@ -110,6 +120,7 @@ impl Diff {
 /// The largest nodes that both trees have, in order: their first ranks in each, and their lengths.
 fn shared_nodes(old: &Tree, new: &Tree) -> Vec<(usize, usize, usize)> {
     let (Some(old), Some(new)) = (&old.0, &new.0) else { return Vec::new() };
+
     // The nodes of one height that are not below a shared one, by their addresses.
     let mut levels: [BTreeMap<usize, (usize, &Node)>; 2] = Default::default();
     let mut shared = Vec::new();
@@ -117,12 +128,15 @@ fn shared_nodes(old: &Tree, new: &Tree) -> Vec<(usize, usize, usize)> {
         for (level, root) in levels.iter_mut().zip([old, new]) {
             level.extend((root.height() == height).then(|| (root.address(), (0, root))));
         }
+
         let [old, new] = &mut levels;
         old.retain(|address, (start, node)| {
             let found = new.remove(address).map(|(new_start, _)| (*start, new_start, node.len()));
             shared.extend(found);
             found.is_none()
         });
+
+        // Descend into the nodes that are not shared.
         for level in &mut levels {
             for (mut start, parent) in mem::take(level).into_values() {
                 for child in parent.children() {
@@ -132,6 +146,7 @@ fn shared_nodes(old: &Tree, new: &Tree) -> Vec<(usize, usize, usize)> {
             }
         }
     }
+
     shared.sort_unstable();
     shared
 }

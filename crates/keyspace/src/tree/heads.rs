@@ -24,11 +24,13 @@ impl<const N: usize> Heads<N> {
         let first = separators.clone().next().unwrap_or_default();
         let last = separators.clone().next_back().unwrap_or_default();
         let common = common_prefix(first, last);
+
         let mut words = [u32::MAX; N];
         let mut len = 0;
         for (slot, separator) in words.iter_mut().zip(separators) {
             // Those of a sequence have no order, and are never searched.
-            (*slot, len) = (head(separator.get(common..).unwrap_or_default()), len + 1);
+            *slot = head(separator.get(common..).unwrap_or_default());
+            len += 1;
         }
         Self { prefix: first[..common].into(), words, len }
     }

@@ -141,6 +141,7 @@ impl Leaf {
             }
             summary += record.summary();
         }
+
         let run = RecordRun { records: &records, starts: &starts };
         Self::build(run, None, RecordRun::default(), summary)
     }
@@ -187,6 +188,7 @@ impl Leaf {
     pub(super) fn search(&self, name: &[u8]) -> Result<usize, usize> {
         // The misses of a binary search would not overlap.
         std::hint::black_box(self.touch());
+
         let RecordRun { records, starts } = self.run(0..self.len());
         let mut low = 0;
         let mut high = starts.len();
@@ -228,6 +230,7 @@ impl Leaf {
         if self.is_shared() || old.value.len() != record.value.len() || old.name != record.name {
             return false;
         }
+
         let digest = (self.summary() - old.summary() + record.summary()).digest.to_le_bytes();
         let end = HEADER_BYTES + self.run(0..index + 1).records.len();
         let Some(bytes) = Arc::get_mut(&mut self.0) else { return false };
@@ -249,12 +252,10 @@ impl Leaf {
         match kept.len() {
             0 => None,
             len if len == self.len() => Some(self.clone()),
-            _ => Some(Self::build(
-                self.run(kept.clone()),
-                None,
-                RecordRun::default(),
-                self.summary_of(kept),
-            )),
+            _ => {
+                let summary = self.summary_of(kept.clone());
+                Some(Self::build(self.run(kept), None, RecordRun::default(), summary))
+            }
         }
     }
 
@@ -265,6 +266,7 @@ impl Leaf {
         if kept.is_empty() || kept.len() == self.len() {
             return self.part(0..kept.len());
         }
+
         let mut records = Vec::with_capacity(self.0.len());
         let mut starts = Vec::with_capacity(kept.len());
         let mut summary = Summary::default();
@@ -313,7 +315,7 @@ impl Leaf {
         summary: Summary,
     ) -> Self {
         let length = record.map(|record| Varint::new(record.name.len() as u64));
-        let new = record.zip(length.as_ref()).map(|(it, length)| [length, it.name, it.value]);
+        let new = record.zip(length.as_ref()).map(|(new, length)| [length, new.name, new.value]);
         let [length, name, value] = new.unwrap_or_default();
         let content_bytes = u32::try_from(summary.bytes).expect("a record fits into a request");
         let records_bytes =

@@ -91,6 +91,7 @@ impl Tree {
         let Some(root) = self.0.as_ref().filter(|_| self.memory() >= PREFETCHED_BYTES_MIN) else {
             return;
         };
+
         let mut paths: Vec<_> = names.take(PREFETCHED_MAX).map(|name| (name, root)).collect();
         while let [(_, Node::Branch(_)), _, ..] = paths[..] {
             for (name, node) in &mut paths {
@@ -161,6 +162,8 @@ impl Tree {
                 }
             }
         }
+
+        // The remaining records fill at most one leaf.
         for record in records {
             self.insert_at(usize::MAX, *record);
         }

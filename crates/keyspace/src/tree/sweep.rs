@@ -47,6 +47,7 @@ impl Sweep {
             self.tree += 1;
             self.rank = 0;
         }
+
         self.tree = 0;
         self.rank = 0;
         true

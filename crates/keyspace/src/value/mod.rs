@@ -173,7 +173,8 @@ impl Value {
             None | Some(Collection::Json(_)) => (self, None),
             Some(collection) => {
                 let (slice, page) = collection.page(from);
-                (Self::collection(slice), Some(page).filter(|it| it.from > 0 || !it.is_last()))
+                let is_partial = page.from > 0 || !page.is_last();
+                (Self::collection(slice), is_partial.then_some(page))
             }
         }
     }
@@ -284,6 +285,7 @@ impl Serialize for Value {
         let readable = serializer.is_human_readable();
         let mut fields = serializer.serialize_struct("Value", 2)?;
         fields.serialize_field("kind", &self.kind)?;
+
         match (readable, self.kind) {
             (false, _) => match &self.data {
                 Data::String(string) => fields.serialize_field("data", string)?,

@@ -177,6 +177,7 @@ impl Rope {
                 &mut long.base
             }
         };
+
         if buffer.len() <= MOVED_BYTES_MAX {
             *buffer = Bytes::copy_from_slice(buffer);
         }
@@ -242,6 +243,7 @@ impl LongString {
         if first.len() == range.len() {
             return Cow::Borrowed(first);
         }
+
         let mut bytes = Vec::with_capacity(range.len());
         bytes.extend_from_slice(first);
         while bytes.len() < range.len() {
@@ -262,6 +264,7 @@ impl LongString {
             if block != ZEROS {
                 sums.digest = sums.digest.wrapping_add(xxh3_64_with_seed(block, index as u64));
             }
+
             // A character belongs to the block in which it begins.
             let start = if index == 0 { 0 } else { continuation_bytes(block) };
             let characters = &window[start..BLOCK_BYTES + continuation_bytes(next)];
@@ -275,6 +278,7 @@ impl LongString {
         let affected = blocks_of(offset.saturating_sub(OVERLAP_BYTES)..end);
         let all = self.sums();
         let old = self.sums_of(affected.clone());
+
         for index in blocks_of(offset..end) {
             let start = index * BLOCK_BYTES;
             let from = offset.max(start);
@@ -283,12 +287,14 @@ impl LongString {
             block[from - start..to - start].copy_from_slice(&data[from - offset..to - offset]);
             self.blocks.insert(&index.to_be_bytes(), &block);
         }
+
         let new = self.sums_of(affected);
         self.len = self.len.max(end);
         self.sums = OnceLock::from(BlockSums {
             digest: all.digest.wrapping_sub(old.digest).wrapping_add(new.digest),
             not_utf8: all.not_utf8 - old.not_utf8 + new.not_utf8,
         });
+
         if self.must_split(0) {
             for index in blocks_of(0..self.base.len()) {
                 self.blocks.insert(&index.to_be_bytes(), &self.block(index));

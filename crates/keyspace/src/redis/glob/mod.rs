@@ -1,4 +1,4 @@
-//! Patterns of Redis, as in `KEYS h[ae]llo*`.
+//! Redis's glob patterns, as in `KEYS h[ae]llo*`.
 //!
 //! | pattern | matches |
 //! |---|---|
@@ -113,12 +113,14 @@ impl Pattern {
     pub fn new(source: &[u8], steps: &mut Steps) -> Result<Self, CommandError> {
         check(source)?;
         steps.add(OVERHEAD_STEPS + source.len());
+
         let source = Bytes::copy_from_slice(source);
         let tokens: Vec<&[u8]> = tokens(&source).collect();
         let anchored = |start: usize, tokens: &[&[u8]]| {
             let bytes: usize = tokens.iter().map(|token| token.len()).sum();
             Anchored { source: source.slice(start..start + bytes), length: tokens.len() }
         };
+
         let mut segments = tokens.split(|token| *token == b"*");
         let head = anchored(0, segments.next().unwrap_or_default());
         let rest = segments.next_back().map(|tail| {
@@ -153,6 +155,7 @@ impl Pattern {
         if text.len() < self.head.length + tail.length {
             return false;
         }
+
         let (start, text) = text.split_at(self.head.length);
         let (text, end) = text.split_at(text.len() - tail.length);
         self.head.matches(start, steps) && tail.matches(end, steps) && {
@@ -238,6 +241,7 @@ impl Automaton {
         let lanes = count.div_ceil(LANE_BITS);
         let mut table = vec![0; 256 * lanes];
         let mut sticky = vec![0; lanes];
+
         let mut number = 0;
         for segment in segments {
             for (at, token) in segment.iter().enumerate() {
@@ -248,6 +252,7 @@ impl Automaton {
                 for byte in bytes.filter(|byte| match_byte(token, *byte).0) {
                     table[usize::from(byte) * lanes + lane] |= bit;
                 }
+
                 if at + 1 == segment.len() {
                     sticky[lane] |= bit;
                 }

@@ -17,6 +17,7 @@ impl Node {
                 Branch::new(branch.children.clone()).summary
             }
         };
+
         assert!(sum == self.summary() && sum.len > 0 && self.children().len() <= CHILDREN_MAX);
         for Child { len, node, .. } in self.children() {
             assert_eq!((*len, node.height() + 1), (node.len(), self.height()));

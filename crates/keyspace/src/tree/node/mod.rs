@@ -206,6 +206,7 @@ impl Node {
                 if rank == 0 {
                     *branch = Arc::new(Branch::clone(branch));
                 }
+
                 let (index, start) = branch.child_at(rank);
                 let child = &mut Arc::make_mut(branch).children[index];
                 child.separator = Element::from(&*child.separator);
@@ -220,12 +221,14 @@ impl Node {
         if let Self::Leaf(leaf) = self {
             return leaf.filter(keep).map(Self::Leaf);
         }
+
         let filter =
             |child: &Child| Some(Child::new(child.separator.clone(), child.node.filter(keep)?));
         let children: Vec<Child> = self.children().iter().filter_map(filter).collect();
         if children.is_empty() {
             return None;
         }
+
         let mut branch = Branch::new(children);
         branch.merge(0..branch.children.len());
         branch.children.shrink_to_fit();
@@ -282,23 +285,24 @@ fn put_into_leaf(
         PutTarget::Before(index) => Err(index),
         PutTarget::At(index) => Ok(index),
     };
+
     if let Ok(index) = found {
         old(leaf.record(index).value);
         if leaf.overwrite(index, record) {
             return Vec::new();
         }
     }
+
     let replaced = found.map_or_else(|index| index..index, |index| index..index + 1);
     if leaf.fits(replaced.clone(), record) {
         *leaf = leaf.splice(replaced, Some(record));
         return Vec::new();
     }
-    let parts = [
-        leaf.part(0..replaced.start),
-        Some(Leaf::new(record)),
-        leaf.part(replaced.end..leaf.len()),
-    ];
-    let parts: Vec<Leaf> = parts.into_iter().flatten().collect();
+
+    // The record gets a leaf of its own, which the parent merges with small neighbours.
+    let before = leaf.part(0..replaced.start);
+    let after = leaf.part(replaced.end..leaf.len());
+    let parts: Vec<Leaf> = [before, Some(Leaf::new(record)), after].into_iter().flatten().collect();
     *leaf = parts[0].clone();
     parts.windows(2).map(|pair| Child::after(&pair[0], &pair[1])).collect()
 }
@@ -309,6 +313,7 @@ impl Child {
     }
 
     fn after(previous: &Leaf, leaf: &Leaf) -> Self {
+        // The separator is the shortest prefix that sorts after the previous leaf.
         let first = leaf.record(0).name;
         let common = common_prefix(previous.record(previous.len() - 1).name, first);
         Self::new(first[..first.len().min(common + 1)].into(), Node::Leaf(leaf.clone()))
@@ -335,6 +340,7 @@ impl Child {
             }
             _ => return false,
         }
+
         self.len += next.len;
         true
     }
@@ -373,7 +379,8 @@ impl Branch {
         let mut index = 0;
         let mut start = 0;
         while index + 1 < self.children.len() && start + self.children[index].len <= rank {
-            (index, start) = (index + 1, start + self.children[index].len);
+            start += self.children[index].len;
+            index += 1;
         }
         (index, start)
     }
@@ -400,6 +407,7 @@ impl Branch {
         if siblings.is_empty() {
             return siblings;
         }
+
         let changed = index..index + 1 + siblings.len();
         self.children.reserve_exact(siblings.len());
         for (at, sibling) in (index + 1..).zip(siblings) {
@@ -411,6 +419,7 @@ impl Branch {
             self.reindex();
             return Vec::new();
         }
+
         let upper = Self::new(self.children.split_off(self.children.len() / 2));
         self.children.shrink_to_fit();
         self.summary -= upper.summary;
@@ -433,6 +442,7 @@ impl Branch {
             }
             start += len;
         }
+
         self.merge(first..index);
         if self.children.len() != children {
             self.reindex();
@@ -445,6 +455,7 @@ impl Branch {
         if self.edit(index, |child| child.take(name, old)) {
             self.summary -= self.children.remove(index).node.summary();
         }
+
         self.merge(index..index + 1);
         if self.children.len() != children {
             self.reindex();
@@ -456,10 +467,13 @@ impl Branch {
         let child = &mut self.children[index];
         let others = self.summary - child.node.summary();
         self.memory = subtract(self.memory, child.node.memory());
+
         let result = edit(&mut child.node);
+
         self.memory += child.node.memory();
         let own = child.node.summary();
-        (child.len, self.summary) = (own.len, others + own);
+        child.len = own.len;
+        self.summary = others + own;
         result
     }
 
@@ -484,7 +498,8 @@ fn heads_of(children: &[Child]) -> Heads<CHILDREN_MAX> {
 }
 
 fn memory_of(children: &[Child]) -> usize {
-    let below: usize = children.iter().map(|it| it.separator.memory() + it.node.memory()).sum();
+    let below: usize =
+        children.iter().map(|child| child.separator.memory() + child.node.memory()).sum();
     // The prefix in `heads` is no longer than a separator.
     let prefix = children.last().map_or(0, |last| last.separator.memory());
     size_of::<Branch>() + allocated(size_of_val(children)) + below + prefix
