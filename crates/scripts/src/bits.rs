@@ -7,40 +7,44 @@ type Functions<F, const N: usize> = [(&'static str, F); N];
 
 pub(super) fn library(lua: &Lua) -> Result<Table> {
     let bit = lua.create_table()?;
-    let one: Functions<fn(i32) -> i32, 3> =
-        [("tobit", |it| it), ("bnot", |it| !it), ("bswap", i32::swap_bytes)];
-    for (name, function) in one {
-        bit.raw_set(name, lua.create_function(move |_, it| Ok(function(bits(it))))?)?;
+
+    let unary: Functions<fn(i32) -> i32, 3> =
+        [("tobit", |number| number), ("bnot", |number| !number), ("bswap", i32::swap_bytes)];
+    for (name, function) in unary {
+        bit.raw_set(name, lua.create_function(move |_, number| Ok(function(bits(number))))?)?;
     }
-    let all: Functions<fn(i32, i32) -> i32, 3> =
+
+    let variadic: Functions<fn(i32, i32) -> i32, 3> =
         [("band", |a, b| a & b), ("bor", |a, b| a | b), ("bxor", |a, b| a ^ b)];
-    for (name, function) in all {
+    for (name, function) in variadic {
         let fold = move |_: &Lua, (first, others): (f64, Variadic<f64>)| {
-            Ok(others.iter().fold(bits(first), |result, it| function(result, bits(*it))))
+            Ok(others.iter().fold(bits(first), |result, number| function(result, bits(*number))))
         };
         bit.raw_set(name, lua.create_function(fold)?)?;
     }
+
     let shifts: Functions<fn(i32, u32) -> i32, 5> = [
         ("lshift", i32::wrapping_shl),
-        ("rshift", |it, by| it.cast_unsigned().wrapping_shr(by).cast_signed()),
+        ("rshift", |number, by| number.cast_unsigned().wrapping_shr(by).cast_signed()),
         ("arshift", i32::wrapping_shr),
         ("rol", i32::rotate_left),
         ("ror", i32::rotate_right),
     ];
     for (name, function) in shifts {
-        let shift = move |_: &Lua, (it, by): (f64, f64)| {
-            Ok(function(bits(it), bits(by).cast_unsigned() % 32))
+        let shift = move |_: &Lua, (number, by): (f64, f64)| {
+            Ok(function(bits(number), bits(by).cast_unsigned() % 32))
         };
         bit.raw_set(name, lua.create_function(shift)?)?;
     }
-    bit.raw_set("tohex", lua.create_function(|_, (it, digits)| Ok(hex(it, digits)))?)?;
+
+    bit.raw_set("tohex", lua.create_function(|_, (number, digits)| Ok(hex(number, digits)))?)?;
     Ok(bit)
 }
 
 /// A number as 32 bits, by the trick of Redis's library: the sum has the rounded number in the last
 /// bits of its mantissa. From 2^51 on, those are not the last bits of the number, but hash
 /// functions such as FNV depend on them.
-#[expect(clippy::cast_possible_truncation, reason = "it takes the last bits")]
+#[expect(clippy::cast_possible_truncation, reason = "only the last bits count")]
 fn bits(number: f64) -> i32 {
     const SHIFT: f64 = 6_755_399_441_055_744.0;
     ((number + SHIFT).to_bits() as u32).cast_signed()

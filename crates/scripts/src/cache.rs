@@ -33,6 +33,7 @@ pub fn find(call: &Invocation) -> Result<Arc<Script>, CommandError> {
     if let Some((script, _)) = EXECUTED.get().lock().find(sha) {
         return Ok(script);
     }
+
     let script = Arc::new(Script::new(call.script.as_ref().ok_or(Abort::UnknownScript)?)?);
     EXECUTED.get().lock().add(&script, Origin::Client);
     Ok(script)

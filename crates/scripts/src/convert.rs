@@ -29,8 +29,9 @@ pub(super) fn to_returned(lua: &Lua, reply: Reply) -> Result<Returned<Bytes>> {
 /// What a command returns to a script that has chosen this version of the protocol.
 pub(super) fn to_lua(lua: &Lua, reply: &Reply, protocol: Protocol) -> Result<Value> {
     let limits = &Limits::of(lua);
-    let mut tokens = Tokens { is_3: protocol == Protocol::Resp3, limits, all: Vec::new() };
+    let mut tokens = Tokens { is_resp3: protocol == Protocol::Resp3, limits, all: Vec::new() };
     tokens.add(reply)?;
+
     let mut tokens = tokens.all.iter();
     values::build(lua, |_| {
         // A reply may contain the same long string many times.
@@ -41,7 +42,7 @@ pub(super) fn to_lua(lua: &Lua, reply: &Reply, protocol: Protocol) -> Result<Val
 
 /// A reply in the form that Luau's values are built from.
 struct Tokens<'a> {
-    is_3: bool,
+    is_resp3: bool,
     limits: &'a Limits,
     all: Vec<Token<Cow<'a, [u8]>>>,
 }
@@ -49,18 +50,18 @@ struct Tokens<'a> {
 impl<'a> Tokens<'a> {
     fn add(&mut self, reply: &'a Reply) -> Result<()> {
         self.limits.check()?;
-        let is_3 = self.is_3;
+        let is_resp3 = self.is_resp3;
         match reply {
             Reply::Status(text) => self.named("ok", Token::String(text.as_bytes().into())),
             Reply::Error(text) => self.named("err", Token::String(text.as_bytes().into())),
             #[expect(clippy::cast_precision_loss, reason = "Lua has only floats")]
             Reply::Integer(number) => self.all.push(Token::Number(*number as f64)),
             Reply::Bulk(data) => self.all.push(Token::String(data[..].into())),
-            Reply::Nil | Reply::NilArray if is_3 => self.all.push(Token::Nil),
+            Reply::Nil | Reply::NilArray if is_resp3 => self.all.push(Token::Nil),
             Reply::Nil | Reply::NilArray => self.all.push(Token::Boolean(false)),
-            Reply::Boolean(is_true) if is_3 => self.all.push(Token::Boolean(*is_true)),
+            Reply::Boolean(is_true) if is_resp3 => self.all.push(Token::Boolean(*is_true)),
             Reply::Boolean(is_true) => self.all.push(Token::Number(u8::from(*is_true).into())),
-            Reply::Set(items) if is_3 => {
+            Reply::Set(items) if is_resp3 => {
                 self.named("set", Token::Map(items.len()));
                 for item in items {
                     self.add(item)?;
@@ -74,12 +75,13 @@ impl<'a> Tokens<'a> {
                 self.all.push(Token::List(items.len()));
                 items.iter().try_for_each(|item| self.add(item))?;
             }
-            Reply::Map(pairs) | Reply::Named(pairs) if is_3 => {
+            Reply::Map(pairs) | Reply::Named(pairs) if is_resp3 => {
                 self.named("map", Token::Map(pairs.len()));
                 pairs.iter().try_for_each(|pair| self.add_pair(pair))?;
             }
+            // `Pairs` is a list of pairs in RESP3, and `Named` is one in RESP2.
             Reply::Pairs(pairs) | Reply::Named(pairs)
-                if is_3 == matches!(reply, Reply::Pairs(_)) =>
+                if is_resp3 == matches!(reply, Reply::Pairs(_)) =>
             {
                 self.all.push(Token::List(pairs.len()));
                 for pair in pairs {
@@ -91,11 +93,11 @@ impl<'a> Tokens<'a> {
                 self.all.push(Token::List(2 * pairs.len()));
                 pairs.iter().try_for_each(|pair| self.add_pair(pair))?;
             }
-            Reply::ByProtocol(forms) => match forms.get(usize::from(is_3)) {
+            Reply::ByProtocol(forms) => match forms.get(usize::from(is_resp3)) {
                 Some(form) => self.add(form)?,
                 None => self.all.push(Token::Nil),
             },
-            Reply::Double(number) if is_3 => self.named("double", Token::Number(*number)),
+            Reply::Double(number) if is_resp3 => self.named("double", Token::Number(*number)),
             Reply::Double(number) => {
                 self.all.push(Token::String(show_double(*number).into_bytes().into()));
             }
@@ -179,6 +181,7 @@ impl ReplyBuilder<'_> {
         if let Value::String(text) = table.raw_get(&self.fields.ok)? {
             return Ok(Reply::Status(self.line(&text)?.into()));
         }
+
         match table.raw_get(&self.fields.double)? {
             Value::Number(number) => return Ok(Reply::Double(number)),
             #[expect(clippy::cast_precision_loss, reason = "Lua has made it from a float")]
@@ -191,6 +194,7 @@ impl ReplyBuilder<'_> {
         if let Value::Table(text) = table.raw_get(&self.fields.verbatim_string)? {
             return self.reply(&text.raw_get("string")?, depth);
         }
+
         if let Value::Table(map) = table.raw_get(&self.fields.map)? {
             let pairs = map.pairs().map(|pair| {
                 let (name, value) = pair?;
@@ -202,6 +206,8 @@ impl ReplyBuilder<'_> {
             let items = set.pairs::<Value, Value>().map(|pair| self.reply(&pair?.0, depth));
             return Ok(Reply::Set(compact(items.collect::<Result<_>>()?)));
         }
+
+        // Any other table is an array, which ends before its first `nil`.
         let mut items = Vec::new();
         loop {
             match table.raw_get(items.len() + 1)? {
@@ -253,7 +259,8 @@ pub(super) fn array_length(table: &Table) -> Result<Option<(u64, u64)>> {
     for pair in table.pairs::<Value, Value>() {
         let index = pair?.0.as_integer().and_then(|index| u64::try_from(index).ok());
         let Some(index @ 1..) = index else { return Ok(None) };
-        (length, items) = (index.max(length), items + 1);
+        length = index.max(length);
+        items += 1;
     }
     Ok(Some((length, items)))
 }
@@ -269,8 +276,10 @@ pub(super) fn to_arguments(lua: &Lua, values: &[Argument<'_>]) -> Result<CallArg
     if values.len() > VALUES_MAX {
         return Err(Error::runtime("too many arguments"));
     }
+
     let length = |value| if let &Argument::String(text) = value { text.len() } else { 0 };
     Limits::of(lua).reserve(lua, 2 * values.iter().map(length).sum::<usize>())?;
+
     let text = if values.is_empty() {
         "Please specify at least one argument for this redis.call() call"
     } else if values.iter().any(|value| matches!(value, Argument::Other)) {

@@ -44,16 +44,17 @@ pub(crate) type Execute<'a> =
 pub fn run(
     script: &Script,
     call: &Invocation,
-    environment: &ScriptContext<'_>,
+    context: &ScriptContext<'_>,
     execute: &mut Execute<'_>,
 ) -> Result<Reply, Abort> {
     let (Started { vm, function, running: _running }, mut commands) =
-        match start(script, call, environment) {
+        match start(script, call, context) {
             Ok(started) => started,
             Err(error) => return error.into_reply(),
         };
+
     let outcome = vm.run(&function, &mut |lua, args| {
-        let reply = match commands.prepare(lua, args, environment.user.map(Arc::as_ref))? {
+        let reply = match commands.prepare(lua, args, context.user.map(Arc::as_ref))? {
             PreparedCall::Reply(reply) => reply,
             PreparedCall::Call(command, call) => {
                 // The script can't catch an abort.
@@ -63,6 +64,7 @@ pub fn run(
         };
         to_returned(lua, reply)
     });
+
     end(vm, outcome, script)
 }
 
@@ -77,11 +79,11 @@ pub(super) struct Started {
 pub(super) fn start(
     script: &Script,
     call: &Invocation,
-    environment: &ScriptContext<'_>,
+    context: &ScriptContext<'_>,
 ) -> Result<(Started, Commands), CommandError> {
     let arguments = call.script_arguments()?;
     let bytecode = script.bytecode()?;
-    let ScriptContext { user, seed, deadline, memory_max } = *environment;
+    let ScriptContext { user, seed, deadline, memory_max } = *context;
 
     // Without arguments, the script of a library only lists its functions.
     let calls_function = script.is_library && !arguments[1].is_empty();
@@ -94,13 +96,15 @@ pub(super) fn start(
     let mut vm = Vm::start(deadline, memory_max, seed, user.cloned()).map_err(failed)?;
     let function = vm.pass(arguments).and_then(|()| vm.load(&script.sha, bytecode));
     let function = function.map_err(|error| aborted(&vm, &error))?;
-    let is_read_only =
-        script.flags.no_writes || call.command().is_ok_and(|it| it.access == Access::Read);
+
+    let is_read_only = script.flags.no_writes
+        || call.command().is_ok_and(|command| command.access == Access::Read);
     let commands = Commands {
         database: call.database,
         access: if is_read_only { Access::Read } else { Access::Grow },
         allows_oom: script.flags.allow_oom,
-        last: (Access::Read, None),
+        last_access: Access::Read,
+        last_message: None,
     };
     Ok((Started { vm, function, running }, commands))
 }
@@ -117,6 +121,7 @@ pub(super) fn end(
     });
     let reply = reply.map_err(|error| aborted(&vm, &error));
     let reply = Limits::of(&vm.lua).aborted().map_or(reply, Err);
+
     // Other aborts are routine, such as a timeout on a busy machine. They unwind as any error does.
     if !matches!(reply, Err(Abort::Failed(_))) {
         vm.release();
@@ -143,6 +148,7 @@ fn reply(lua: &Lua, outcome: &ScriptOutcome, script: &Script) -> mlua::Result<Re
         ScriptOutcome::Returned(value) => return to_reply(lua, value, protocol(lua)),
         ScriptOutcome::Raised(error) => error,
     };
+
     let line: Option<u32> = error.raw_get("line")?;
     let line = line.map(|line| format!(", on @user_script:{line}.")).unwrap_or_default();
     Ok(match to_reply(lua, &Value::Table(error.clone()), protocol(lua))? {
@@ -166,8 +172,10 @@ pub(super) struct Commands {
     access: Access,
     /// See [`Execute`].
     pub(super) allows_oom: bool,
-    /// What the last command on keys does, and what it publishes.
-    last: (Access, Option<Message>),
+    /// The access of the last command on keys.
+    last_access: Access,
+    /// The message that this command publishes.
+    last_message: Option<Message>,
 }
 
 impl Commands {
@@ -191,10 +199,14 @@ impl Commands {
         if matches!(reply, Reply::Error(_)) {
             return reply;
         }
-        let access = self.last.0;
-        let message = self.last.1.take();
-        self.allows_oom |= access > Access::Read && message.is_none();
-        message.and_then(|it| Some(node::current()?.receivers(&it))).map_or(reply, Reply::count)
+
+        let Some(message) = self.last_message.take() else {
+            self.allows_oom |= self.last_access > Access::Read;
+            return reply;
+        };
+
+        // The script sees the number of subscribers in this process.
+        node::current().map_or(reply, |node| Reply::count(node.receivers(&message)))
     }
 
     fn parse(
@@ -212,23 +224,29 @@ impl Commands {
         {
             return Err(CommandError::error("Unknown Redis command called from script"));
         }
+
         let text = "Wrong number of args calling Redis command from script";
         command.check_arity(&args).map_err(|_| CommandError::error(text))?;
+
         if let Some(Err(denial)) = user.map(|user| user.check_call(command, &args)) {
             denial.log("lua", format!("cmd=eval user={}", denial.user));
             return Err(CommandError::error(format!("ACL failure in script: {}", denial.brief())));
         }
+
         if !matches!(command.run, Run::Function(_)) {
             let deadline = Limits::of(lua).deadline();
             return self.execute_here(command, &args, user, deadline).map(PreparedCall::Reply);
         }
+
         let access = command.access_of(&args);
         if access > self.access {
             let text = "Write commands are not allowed from read-only scripts.";
             return Err(CommandError::error(text));
         }
+
         let call = Invocation::new(self.database, args);
-        self.last = (access, call.message());
+        self.last_access = access;
+        self.last_message = call.message();
         Ok(PreparedCall::Call(command, call))
     }
 

@@ -50,5 +50,5 @@ pub use self::node::{ScriptHost, register};
 pub use self::remote::{AsyncScript, ScriptEvent};
 pub use self::script::{Script, no_script, parse_sha, sha1};
 
-/// The version of Redis whose commands the server has.
+/// The Redis version whose commands the server has.
 pub const REDIS_VERSION: &str = "7.4.0";

@@ -54,6 +54,8 @@ impl Library {
         script
             .bytecode()
             .map_err(|error| reword(error.into(), "script (new function)", "function"))?;
+
+        // Without arguments, the script lists its functions.
         let call = Invocation::new(0, ["eval", "", "0"].into_iter().map(Bytes::from).collect());
         let deadline = Some(Instant::now() + LOAD_TIME_MAX);
         let refuse = &mut |_, _, _| {
@@ -69,15 +71,13 @@ impl Library {
             Err(Abort::Timeout) => return Err(Self::timeout()),
             Err(abort) => return Err(CommandError::Refused(abort.to_string())),
         };
-        let functions = listed
-            .iter()
-            .map(|it| LibraryFunction::parse(it).map(|it| (it.name.to_lowercase(), it)));
-        Ok(Self {
-            name,
-            code,
-            functions: functions.collect::<Result<_, _>>()?,
-            scripts: Default::default(),
-        })
+
+        let mut functions = BTreeMap::new();
+        for entry in &listed {
+            let function = LibraryFunction::parse(entry)?;
+            functions.insert(function.name.to_lowercase(), function);
+        }
+        Ok(Self { name, code, functions, scripts: Default::default() })
     }
 
     /// The error if the code runs for too long.
@@ -87,13 +87,15 @@ impl Library {
 
     /// The script that calls a function. Its last argument must be the function's name.
     pub fn script(&self, function: &LibraryFunction) -> Result<Arc<Script>, CommandError> {
-        let [no_writes, allows_oom] = [0, 1].map(|at| function.flags.contains(&FLAGS[at]));
+        let no_writes = !function.writes();
+        let allows_oom = function.flags.contains(&"allow-oom");
         let slot = &self.scripts[2 * usize::from(no_writes) + usize::from(allows_oom)];
         if let Some(script) = slot.get() {
             return Ok(Arc::clone(script));
         }
+
         let flags: Vec<_> =
-            FLAGS[..2].iter().copied().filter(|it| function.flags.contains(it)).collect();
+            FLAGS[..2].iter().copied().filter(|flag| function.flags.contains(flag)).collect();
         let script = Arc::new(Script::new(&wrap(&self.code, &flags.join(",")))?);
         Ok(Arc::clone(slot.get_or_init(|| script)))
     }
@@ -107,9 +109,11 @@ impl LibraryFunction {
         let [Reply::Bulk(name), description, Reply::Array(flags)] = &fields[..] else {
             return Err(invalid("no function"));
         };
+
         let flag = |given: &Reply| FLAGS.into_iter().find(|flag| *given == Reply::bulk(*flag));
         let flags: Option<Vec<_>> = flags.iter().map(flag).collect();
         let flags = flags.ok_or_else(|| invalid("unknown flag given"))?;
+
         Ok(Self {
             name: valid_name(name, "Function")?,
             description: if let Reply::Bulk(text) = description {
@@ -123,7 +127,7 @@ impl LibraryFunction {
 
     /// Whether the function may write.
     pub fn writes(&self) -> bool {
-        !self.flags.contains(&FLAGS[0])
+        !self.flags.contains(&"no-writes")
     }
 }
 
@@ -135,19 +139,21 @@ fn parse_header(code: &[u8]) -> Result<String, CommandError> {
     let line = &line[..end.ok_or_else(|| CommandError::error("Invalid library metadata"))?];
     let line = String::from_utf8_lossy(line);
     let (engine, rest) = line.split_once([' ', '\t', '\r']).unwrap_or((&line, ""));
+
     let mut name = None;
     for word in rest.split_ascii_whitespace() {
         let invalid = || CommandError::error(format!("Invalid metadata value given: {word:.128}"));
-        let given = word
-            .split_once('=')
-            .filter(|it| it.0.eq_ignore_ascii_case("name"))
-            .ok_or_else(invalid)?;
-        if name.replace(given.1.trim_matches('"')).is_some() {
+        let (option, value) = word.split_once('=').ok_or_else(invalid)?;
+        if !option.eq_ignore_ascii_case("name") {
+            return Err(invalid());
+        }
+        if name.replace(value.trim_matches('"')).is_some() {
             return Err(CommandError::error(
                 "Invalid metadata value, name argument was given multiple times",
             ));
         }
     }
+
     let name = name.ok_or_else(|| CommandError::error("Library name was not given"))?;
     let name = valid_name(name.as_bytes(), "Library")?;
     if !engine.eq_ignore_ascii_case("lua") {

@@ -146,10 +146,10 @@ impl Limits {
     /// watched meanwhile, because this reads the clock only once in each tick.
     pub(super) fn check(&self) -> Result<()> {
         if KILLS.load(Relaxed) != self.kills {
-            return Err(
-                self.abort(Abort::Failed("ERR Script killed by user with SCRIPT KILL...".into()))
-            );
+            let text = "ERR Script killed by user with SCRIPT KILL...";
+            return Err(self.abort(Abort::Failed(text.into())));
         }
+
         let tick = Some(luau::watchdog::ticks());
         let has_time = || self.deadline.is_none_or(|at| Instant::now() < at);
         if self.abort.get().is_none() && (self.checked.get() == tick || has_time()) {

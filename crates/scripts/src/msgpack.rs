@@ -31,6 +31,7 @@ pub(super) fn library(lua: &Lua) -> Result<Table> {
     let unpack_limit = |lua: &Lua, (data, limit, start): (LuaString, usize, Option<i64>)| {
         unpack_some(lua, &data, limit, start)
     };
+
     lua.create_table_from([
         ("pack", lua.create_function(pack)?),
         ("unpack", lua.create_function(unpack)?),
@@ -43,9 +44,10 @@ fn pack(buffer: &mut Buffer<'_>, value: &Value, depth: usize) -> Result<()> {
     buffer.limits().check()?;
     let out = buffer.grow(HEADER_BYTES_MAX)?;
     let length = |length: u64| u32::try_from(length).map_err(Error::runtime);
+
     match value {
         Value::Boolean(value) => write_bool(out, *value).map_err(Error::runtime)?,
-        // Lua has made that from 2^63.
+        // The number 2^63 arrives as this integer.
         Value::Integer(i64::MAX) => write_f32(out, 2_f32.powi(63)).map_err(Error::runtime)?,
         Value::Integer(number) => drop(write_sint(out, *number).map_err(Error::runtime)?),
         // Also -0.
@@ -96,10 +98,12 @@ fn unpack_some(
     let data = data.as_bytes();
     let start = usize::try_from(start.unwrap_or(0)).ok().filter(|start| *start <= data.len());
     let start = start.ok_or_else(|| Error::runtime("Start offset greater than input length."))?;
+
     if limit == 0 && start == 0 {
-        // Redis takes that for `unpack`.
+        // Redis treats these arguments as a call of `unpack`.
         return Ok(unpack(lua, &data, 0, None)?.1);
     }
+
     let (end, mut values) = unpack(lua, &data, start, Some(limit))?;
     let next = if end == data.len() { -1 } else { i64::try_from(end).unwrap_or(i64::MAX) };
     values.push_front(Value::Integer(next));
@@ -128,6 +132,7 @@ fn unpack(
 fn token<'a>(data: &mut &'a [u8], depth: usize) -> Result<Token<&'a [u8]>> {
     let missing = || Error::runtime("Missing bytes in input.");
     let bad = |_| Error::runtime("Bad data format in input.");
+
     let marker = Marker::from_u8(*data.first().ok_or_else(missing)?);
     let token = match marker {
         Marker::Null | Marker::True | Marker::False => {
@@ -136,7 +141,7 @@ fn token<'a>(data: &mut &'a [u8], depth: usize) -> Result<Token<&'a [u8]>> {
         }
         Marker::F32 => Token::Number(read_f32(data).map_err(|_| missing())?.into()),
         Marker::F64 => Token::Number(read_f64(data).map_err(|_| missing())?),
-        // Redis takes it for signed.
+        // Redis reads this type as signed.
         Marker::U64 => Token::Number(read_int::<u64, _>(data).map_err(bad)?.cast_signed() as f64),
         Marker::FixStr(_) | Marker::Str8 | Marker::Str16 | Marker::Str32 => {
             let length = read_str_len(data).map_err(|_| missing())?;
@@ -154,6 +159,7 @@ fn token<'a>(data: &mut &'a [u8], depth: usize) -> Result<Token<&'a [u8]>> {
         }
         _ => Token::Number(read_int(data).map_err(bad)?),
     };
+
     if depth == DEPTH_MAX && matches!(token, Token::GrowingList(_) | Token::Map(_)) {
         return Err(Error::runtime("too many tables inside each other"));
     }

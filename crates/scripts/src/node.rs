@@ -13,7 +13,7 @@ use sagedb_users::User;
 
 static NODE: RwLock<Option<Weak<dyn ScriptHost>>> = RwLock::new(None);
 
-/// The servers of Redis clients in this process.
+/// The part of this process that serves Redis clients.
 pub trait ScriptHost: Send + Sync {
     /// The number of subscriptions that a message reaches.
     fn receivers(&self, message: &Message) -> usize;

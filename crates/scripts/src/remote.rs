@@ -50,7 +50,8 @@ impl AsyncScript {
     /// Starts a script that must end by `deadline`. The caller must have reserved a `memory_max`
     /// above [`SMALL_MEMORY_MAX`].
     pub async fn start(
-        (script, call): (Arc<Script>, &Invocation),
+        script: Arc<Script>,
+        call: &Invocation,
         client: &Arc<RedisClient>,
         deadline: Option<Instant>,
         memory_max: usize,
@@ -65,35 +66,32 @@ impl AsyncScript {
         let needs_thread = needs_thread || !script.is_compiled() || memory_max > SMALL_MEMORY_MAX;
         // Simulations have no threads, and no scripts for them.
         if host::is_simulated() || !needs_thread {
-            let environment =
-                ScriptContext { user: client.user.as_ref(), seed, deadline, memory_max };
-            let started = start(&script, call, &environment);
-            return Self(started.map_or_else(ScriptRunner::Failed, |(started, commands)| {
-                let started = Some(started);
-                let thread = None;
-                let coroutine = Coroutine {
-                    started,
-                    thread,
-                    commands,
-                    script,
-                    client,
-                    deadline,
-                    _permit: permit,
-                };
-                ScriptRunner::Coroutine(Box::new(coroutine))
-            }));
+            let context = ScriptContext { user: client.user.as_ref(), seed, deadline, memory_max };
+            let (started, commands) = match start(&script, call, &context) {
+                Ok(started) => started,
+                Err(error) => return Self(ScriptRunner::Failed(error)),
+            };
+            return Self(ScriptRunner::Coroutine(Box::new(Coroutine {
+                started: Some(started),
+                thread: None,
+                commands,
+                script,
+                client,
+                deadline,
+                _permit: permit,
+            })));
         }
+
         let (sender, events) = mpsc::channel(1);
         let (replies, mut receiver) = mpsc::channel(1);
         let call = call.clone();
         tokio::task::spawn_blocking(move || {
-            let environment =
-                ScriptContext { user: client.user.as_ref(), seed, deadline, memory_max };
+            let context = ScriptContext { user: client.user.as_ref(), seed, deadline, memory_max };
             let mut execute = |_, call, allows_oom| {
                 sender.blocking_send(ScriptEvent::Call(call, allows_oom)).ok();
                 receiver.blocking_recv().ok_or(Abort::Timeout)
             };
-            let result = panics::contain(|| run(&script, &call, &environment, &mut execute));
+            let result = panics::contain(|| run(&script, &call, &context, &mut execute));
             drop(permit);
             sender.blocking_send(ScriptEvent::Ended(result)).ok();
         });
@@ -115,11 +113,12 @@ impl AsyncScript {
             }
             ScriptRunner::Failed(error) => Some(ScriptEvent::Ended(error.clone().into_reply())),
         };
+
+        // Without an event, the script has panicked, or had already ended.
         event.unwrap_or_else(|| {
             invariants::count_violation();
-            ScriptEvent::Ended(Err(Abort::Failed(
-                "ERR internal error; see the server's log".into(),
-            )))
+            let text = "ERR internal error; see the server's log";
+            ScriptEvent::Ended(Err(Abort::Failed(text.into())))
         })
     }
 }
@@ -139,8 +138,10 @@ struct Coroutine {
 impl Coroutine {
     fn resume(&mut self, reply: Option<Reply>) -> Option<ScriptEvent> {
         let started = self.started.take()?;
+        // The coroutine blocks a thread of the async runtime, so it gets only a short time slice.
         let slice_end = self.deadline.map(|at| at.min(Instant::now() + INLINE_TIME_MAX));
         Limits::set_deadline(&started.vm.lua, slice_end);
+
         let mut reply = reply.map(|reply| self.commands.finish(reply));
         let watching = started.vm.watchdog.watch();
         let outcome = loop {
@@ -161,6 +162,7 @@ impl Coroutine {
                 Err(error) => break Err(error),
             }
         };
+
         drop(watching);
         self.thread = None;
         Some(match end(started.vm, outcome, &self.script) {

@@ -22,29 +22,32 @@ pub(super) struct Flags {
 impl Flags {
     fn parse(text: &[u8]) -> Result<Self, CommandError> {
         let mut declared = Self::default();
-        if text.starts_with(b"#!") {
-            let end = text.iter().position(|byte| *byte == b'\n');
-            let end = end.ok_or_else(|| CommandError::error("Invalid script shebang"))?;
-            let line = String::from_utf8_lossy(&text[2..end]);
-            let mut tokens = line.split_ascii_whitespace();
-            let engine = tokens.next().unwrap_or_default();
-            if engine != "lua" {
-                let text = format!("Unexpected engine in script shebang: {engine}");
-                return Err(CommandError::error(text));
-            }
-            for word in tokens {
-                let flags = word.strip_prefix("flags=").ok_or_else(|| {
-                    CommandError::error(format!("Unknown lua shebang option: {word}"))
-                })?;
-                for flag in flags.split(',').filter(|flag| !flag.is_empty()) {
-                    match flag {
-                        "no-writes" => declared.no_writes = true,
-                        "allow-oom" => declared.allow_oom = true,
-                        "allow-stale" | "no-cluster" | "allow-cross-slot-keys" => {}
-                        _ => {
-                            let text = format!("Unexpected flag in script shebang: {flag}");
-                            return Err(CommandError::error(text));
-                        }
+        if !text.starts_with(b"#!") {
+            return Ok(declared);
+        }
+
+        let end = text.iter().position(|byte| *byte == b'\n');
+        let end = end.ok_or_else(|| CommandError::error("Invalid script shebang"))?;
+        let line = String::from_utf8_lossy(&text[2..end]);
+        let mut tokens = line.split_ascii_whitespace();
+        let engine = tokens.next().unwrap_or_default();
+        if engine != "lua" {
+            let text = format!("Unexpected engine in script shebang: {engine}");
+            return Err(CommandError::error(text));
+        }
+
+        for word in tokens {
+            let flags = word.strip_prefix("flags=").ok_or_else(|| {
+                CommandError::error(format!("Unknown lua shebang option: {word}"))
+            })?;
+            for flag in flags.split(',').filter(|flag| !flag.is_empty()) {
+                match flag {
+                    "no-writes" => declared.no_writes = true,
+                    "allow-oom" => declared.allow_oom = true,
+                    "allow-stale" | "no-cluster" | "allow-cross-slot-keys" => {}
+                    _ => {
+                        let text = format!("Unexpected flag in script shebang: {flag}");
+                        return Err(CommandError::error(text));
                     }
                 }
             }
@@ -100,8 +103,10 @@ impl Script {
 
     /// The text without its first line, if that is not Lua. The lines keep their numbers.
     fn code(&self) -> &[u8] {
-        let is_lua = !self.text.starts_with(b"#!");
-        let start = self.text.iter().position(|byte| *byte == b'\n').filter(|_| !is_lua);
+        if !self.text.starts_with(b"#!") {
+            return &self.text;
+        }
+        let start = self.text.iter().position(|byte| *byte == b'\n');
         &self.text[start.unwrap_or(0)..]
     }
 }

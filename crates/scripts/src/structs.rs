@@ -64,10 +64,12 @@ impl<'a> StructFormat<'a> {
                     return Err(Error::runtime(format!("invalid format option '{letter}'")));
                 }
             };
+
             if matches!(letter, b'i' | b'I') && size > INTEGER_BYTES_MAX {
                 let text = format!("integral size {size} is larger than limit of 32");
                 return Err(Error::runtime(text));
             }
+
             let align = if *letter == b'c' { 0 } else { size.min(self.align) };
             // As in Redis, also for sizes that are no power of 2.
             let gap = if align == 0 { 0 } else { (align - (at & (align - 1))) & (align - 1) };
@@ -82,14 +84,13 @@ impl<'a> StructFormat<'a> {
         let digits = self.rest.iter().take_while(|byte| byte.is_ascii_digit()).count();
         let (digits, rest) = self.rest.split_at(digits);
         self.rest = rest;
-        std::str::from_utf8(digits).ok().filter(|it| !it.is_empty()).map(|digits| {
-            digits.parse::<usize>().map_or(MEMORY_MAX, |number| number.min(MEMORY_MAX))
-        })
+        let digits = std::str::from_utf8(digits).ok().filter(|digits| !digits.is_empty())?;
+        Some(digits.parse::<usize>().map_or(MEMORY_MAX, |number| number.min(MEMORY_MAX)))
     }
 }
 
 impl StructField {
-    /// Reverses the bytes if the field's endianness differs from the given one.
+    /// Converts between little-endian bytes and the field's byte order.
     fn order<const N: usize>(&self, mut little_endian: [u8; N]) -> [u8; N] {
         if self.is_big_endian {
             little_endian.reverse();
@@ -116,6 +117,7 @@ fn pack(lua: &Lua, (format, values): (LuaString, MultiValue)) -> Result<LuaStrin
     let mut format = StructFormat::new(&format);
     let mut values = values.into_iter();
     let mut buffer = Buffer::new(lua);
+
     while let Some((gap, field)) = format.next(buffer.len())? {
         buffer.limits().check()?;
         let out = buffer.grow(gap + INTEGER_BYTES_MAX)?;
@@ -124,6 +126,7 @@ fn pack(lua: &Lua, (format, values): (LuaString, MultiValue)) -> Result<LuaStrin
             out.push(0);
             continue;
         }
+
         let value = values.next().ok_or_else(|| Error::runtime("too few values"))?;
         match field.letter {
             b's' | b'c' => {
@@ -133,7 +136,9 @@ fn pack(lua: &Lua, (format, values): (LuaString, MultiValue)) -> Result<LuaStrin
                 let text = text.get(..size).ok_or_else(|| Error::runtime("string too short"))?;
                 let out = buffer.grow(size + 1)?;
                 out.extend_from_slice(text);
-                out.extend((field.letter == b's').then_some(0));
+                if field.letter == b's' {
+                    out.push(0);
+                }
             }
             #[expect(clippy::cast_possible_truncation, reason = "the format asks for it")]
             b'f' => {
@@ -146,6 +151,7 @@ fn pack(lua: &Lua, (format, values): (LuaString, MultiValue)) -> Result<LuaStrin
                 let number: f64 = lua.convert(value)?;
                 let high = number - 2_f64.powi(63);
                 let number = if high >= 0.0 { to_long(high) ^ i64::MIN } else { to_long(number) };
+
                 let mut bytes = [0; INTEGER_BYTES_MAX];
                 bytes[..8].copy_from_slice(&number.to_le_bytes());
                 let bytes = &mut bytes[..field.size];
@@ -170,14 +176,17 @@ fn unpack(
     let mut values = MultiValue::new();
     let mut at = first.unwrap_or(1).saturating_sub(1);
     let short = || Error::runtime("data string too short");
+
     while let Some((gap, mut field)) = format.next(at)? {
         Limits::of(lua).check()?;
         at = at.saturating_add(gap);
+
         if field.letter == b'c' && field.size == 0 {
             let size = values.pop_back().as_ref().and_then(Value::as_usize);
             let text = "format 'c0' needs a previous size";
             field.size = size.ok_or_else(|| Error::runtime(text))?;
         }
+
         let rest = data.get(at..).ok_or_else(short)?;
         if field.letter == b's' {
             let end = memchr::memchr(0, rest);
@@ -186,6 +195,7 @@ fn unpack(
             at += end + 1;
             continue;
         }
+
         let bytes = rest.get(..field.size).ok_or_else(short)?;
         at += field.size;
         let value = match field.letter {
@@ -203,6 +213,7 @@ fn unpack(
         };
         push_result(&mut values, value)?;
     }
+
     values.push_back(Value::Integer(i64::try_from(at + 1).unwrap_or(i64::MAX)));
     Ok(values)
 }
@@ -212,7 +223,9 @@ fn integer(bytes: &[u8], is_big_endian: bool, letter: u8) -> Value {
     let add = |number: u64, byte: &u8| (number << 8) | u64::from(*byte);
     let number =
         if is_big_endian { bytes.iter().fold(0, add) } else { bytes.iter().rev().fold(0, add) };
+
     if letter.is_ascii_lowercase() {
+        // The two shifts extend the sign.
         let unused = 64 - 8 * u32::try_from(bytes.len().clamp(1, 8)).unwrap_or(8);
         return Value::Integer((number << unused).cast_signed() >> unused);
     }

@@ -90,6 +90,7 @@ impl Vm {
     ) -> Result<Self> {
         let idle = IDLE.lock().pop();
         let vm = idle.map_or_else(Self::new, Ok)?;
+
         // Garbage can be collected only between instructions. Until then, it needs space beside
         // what one instruction allocates.
         vm.lua.set_memory_limit(2 * memory_max)?;
@@ -106,12 +107,15 @@ impl Vm {
         let libraries = libraries | StdLib::COROUTINE | StdLib::DEBUG;
         let lua = Lua::new_with(libraries, LuaOptions::default())?;
         tracing::debug!("building a VM for scripts");
+
         // The sandbox never changes Luau's own globals, so it may call built-ins directly.
         lua.globals().set_safeenv(true);
         let sandbox = lua.load(&SANDBOX[..]).set_name("=sandbox").set_mode(ChunkMode::Binary);
         let (globals, run): (Table, Function) = sandbox.call(host(&lua)?)?;
         lua.set_globals(globals)?;
+
         lua.set_app_data(ReplyFields::new(&lua)?);
+        // Reserving nothing checks the script's time and memory.
         let watchdog = Watchdog::new(&lua, |lua| Limits::of(lua).reserve(lua, 0))?;
         Ok(Self { lua, watchdog, run, scripts: HashMap::new() })
     }
@@ -121,6 +125,7 @@ impl Vm {
         if let Some(script) = self.scripts.get(sha) {
             return Ok(script.clone());
         }
+
         let chunk = self.lua.load(bytecode).set_name("@user_script").set_mode(ChunkMode::Binary);
         let script = chunk.into_function()?;
         self.scripts.insert(sha.to_owned(), script.clone());
@@ -161,6 +166,7 @@ impl Vm {
             called = Some(args);
             Ok(Returned::Value(Value::Nil))
         };
+
         let ended = EXECUTE.set(&mut remember, || coroutine.resume(input))?;
         match called {
             Some(args) if coroutine.is_resumable() => Ok(Resumed::Called(args)),
@@ -184,6 +190,7 @@ impl Vm {
         let collect = || self.pass([&[], &[]]).and_then(|()| self.lua.gc_collect());
         let is_reusable =
             is_small(IDLE_BYTES_MAX) || collect().is_ok() && is_small(IDLE_BYTES_MAX * 3 / 4);
+
         let mut idle = IDLE.lock();
         if is_reusable && idle.len() < IDLE_MAX {
             idle.push(self);
@@ -201,19 +208,20 @@ fn host(lua: &Lua) -> Result<Table> {
     ])?;
     redis.raw_set("REDIS_VERSION", REDIS_VERSION)?;
     redis.raw_set("REDIS_VERSION_NUM", 0x0007_0400)?;
+
+    // A coroutine that times out in its time slice starts again on a thread; see `remote`.
+    let needs_thread = |lua: &Lua, (): ()| Err::<(), _>(Limits::of(lua).abort(Abort::Timeout));
     let host = lua.create_table_from([
         ("caught", lua.create_function(caught)?),
         ("collect", lua.create_function(|lua, ()| lua.gc_collect())?),
         ("execute", arguments::create_function(lua, execute)?),
         ("find", lua.create_function(|_, (text, pattern, at)| Ok(find(&text, &pattern, at)))?),
         ("loadstring", lua.create_function(load_string)?),
-        (
-            "needs_thread",
-            lua.create_function(|lua, ()| Err::<(), _>(Limits::of(lua).abort(Abort::Timeout)))?,
-        ),
+        ("needs_thread", lua.create_function(needs_thread)?),
         ("random", lua.create_function(random)?),
         ("randomseed", lua.create_function(seed)?),
     ])?;
+
     host.raw_set("MEMORY_MAX", MEMORY_MAX)?;
     host.raw_set("VALUES_MAX", VALUES_MAX)?;
     host.raw_set("redis", redis)?;
@@ -233,8 +241,10 @@ fn execute(lua: &Lua, values: &[Argument<'_>]) -> Result<Returned<Bytes>> {
 fn caught(lua: &Lua, error: Value) -> Result<Value> {
     /// The Luau messages that are translated to Redis's wording are shorter than this, in bytes.
     const MESSAGE_BYTES_MAX: usize = 256;
+
     let limits = Limits::of(lua);
     limits.check()?;
+
     let text = match &error {
         Value::Error(error) => error_text(error),
         Value::String(text) if text.as_bytes().len() < MESSAGE_BYTES_MAX => match text.to_str() {
@@ -246,6 +256,7 @@ fn caught(lua: &Lua, error: Value) -> Result<Value> {
     if text == "not enough memory" {
         return Err(limits.out_of_memory());
     }
+
     let text = text.strip_prefix("sandbox:0: ").unwrap_or(&text);
     let text = text.replace("attempt to modify a readonly", "Attempt to modify a readonly");
     lua.create_string(text).map(Value::String)
@@ -273,6 +284,7 @@ fn find(text: &LuaString, pattern: &LuaString, first: Option<f64>) -> Variadic<O
         Ok(first) => first.saturating_sub(1).min(text.len()),
         Err(_) => text.len().saturating_add_signed(first),
     };
+
     match memmem::find(&text[start..], &pattern) {
         Some(at) => Variadic::from_iter([Some(start + at + 1), Some(start + at + pattern.len())]),
         None => Variadic::from_iter([None]),
@@ -324,6 +336,7 @@ fn random(lua: &Lua, (first, last): (Option<f64>, Option<f64>)) -> Result<f64> {
     if first > last {
         return Err(Error::runtime("bad argument to 'random' (interval is empty)"));
     }
+
     let count = last.wrapping_sub(first).wrapping_add(1);
     Ok((number * f64::from(count)).floor() + f64::from(first))
 }
@@ -358,6 +371,7 @@ fn check_acl(lua: &Lua, values: &[Argument<'_>]) -> Result<bool> {
     if AclCommand::is_unknown_subcommand(command, &args) {
         return Err(invalid());
     }
+
     let text = "Wrong number of args for redis.acl_check_cmd()";
     command.check_arity(&args).map_err(|_| Error::runtime(text))?;
     let user = lua.app_data_ref::<Option<Arc<User>>>().expect("set when the script started");
@@ -376,6 +390,7 @@ fn log(lua: &Lua, (level, arguments): (i64, Variadic<Value>)) -> Result<()> {
     if !(0..=3).contains(&level) {
         return Err(Error::runtime("Invalid debug level."));
     }
+
     // Redis leaves out what is not text, too.
     let arguments = arguments.into_iter().take(LOGGED_ARGUMENTS_MAX);
     let texts = arguments.filter_map(|argument| lua.coerce_string(argument).ok().flatten());

@@ -96,6 +96,7 @@ struct Rewriter<'a> {
 pub(super) fn rewrite(code: &[u8], mut tokens: Vec<Range<usize>>) -> Vec<u8> {
     // Lua counts a vertical tab as white space.
     tokens.retain(|token| !matches!(code[token.clone()], [b'-', b'-', ..] | [0x0b]));
+
     let count = tokens.len();
     let mut rewriter = Rewriter {
         code,
@@ -108,7 +109,10 @@ pub(super) fn rewrite(code: &[u8], mut tokens: Vec<Range<usize>>) -> Vec<u8> {
         last_call: None,
         edits: Vec::new(),
     };
-    (0..count).for_each(|at| rewriter.visit(at));
+
+    for at in 0..count {
+        rewriter.visit(at);
+    }
     rewriter.end_operand(count, false);
     render(code, 0..code.len(), rewriter.edits)
 }
@@ -125,6 +129,7 @@ fn render(code: &[u8], mut rest: Range<usize>, mut edits: Vec<Replacement>) -> V
             rest.start = range.end;
         }
     }
+
     rendered.extend(&code[rest]);
     rendered
 }
@@ -139,10 +144,12 @@ impl<'a> Rewriter<'a> {
         let text = self.text(at);
         let ends_function = self.track_functions(at);
         self.track_tables(at);
+
         let is_argument = matches!(text, [b'(' | b'{' | b'"' | b'\'', ..] | [b'[', _, ..]);
         if text == b"function" || is_argument && self.level.last == LastToken::Prefix {
             self.last_call = Some(at);
         }
+
         match text {
             b".." => self.end_operand(at, true),
             b"+" | b"-" | b"*" | b"/" | b"%" | b"^" | b"#" | b"." | b":" | b"not" => {
@@ -151,10 +158,8 @@ impl<'a> Rewriter<'a> {
             }
             b"(" | b"[" | b"{" | b"function" => {
                 if self.level.last != LastToken::Prefix || text == b"function" {
-                    self.value(
-                        at,
-                        if text == b"(" { LastToken::Prefix } else { LastToken::Literal },
-                    );
+                    let kind = if text == b"(" { LastToken::Prefix } else { LastToken::Literal };
+                    self.value(at, kind);
                 }
                 self.outer.push(std::mem::take(&mut self.level));
                 if text != b"function" {
@@ -164,7 +169,8 @@ impl<'a> Rewriter<'a> {
             _ if ends_function || matches!(text, b")" | b"]" | b"}") => {
                 self.end_operand(at, false);
                 self.level = self.outer.pop().unwrap_or_default();
-                if self.functions.last().is_some_and(|it| it.body == Some(self.tokens[at].end)) {
+                let body = self.functions.last().and_then(|function| function.body);
+                if body == Some(self.tokens[at].end) {
                     // A statement follows the parameters, even if it begins with `(`.
                     self.level = Level::default();
                 }
@@ -179,7 +185,7 @@ impl<'a> Rewriter<'a> {
                 self.value(at, LastToken::Literal);
             }
             [b'a'..=b'z' | b'A'..=b'Z' | b'_', ..]
-                if !KEYWORDS.split(' ').any(|it| it.as_bytes() == text) =>
+                if !KEYWORDS.split(' ').any(|keyword| keyword.as_bytes() == text) =>
             {
                 self.value(at, LastToken::Prefix);
             }
@@ -202,12 +208,14 @@ impl<'a> Rewriter<'a> {
         let level = std::mem::replace(&mut self.level, next);
         self.level.assignment = level.assignment;
         let Some(first) = level.operand else { return };
+
         let end = self.tokens[at - 1].end;
         let is_string = first + 1 == at && matches!(self.text(first), [b'"' | b'\'' | b'[', ..]);
         if (concatenates || level.is_concatenated) && !is_string {
             self.insert(self.tokens[first].start, " __text(");
             self.insert(end, ")");
         }
+
         self.track_assignment(first..at);
         if self.text(at) == b"(" {
             // The next statement must not call the result of an inserted function.
@@ -231,6 +239,7 @@ impl<'a> Rewriter<'a> {
                 if fields < 2 || self.last_call >= Some(targets[0].start) {
                     return;
                 }
+
                 self.reverse(&targets);
                 self.insert(self.tokens[at].end, &format!(" __reverse({},", targets.len()));
                 Assignment::Values
@@ -248,11 +257,16 @@ impl<'a> Rewriter<'a> {
 
     /// Reverses the order of the last operands, which are the targets of an assignment.
     fn reverse(&mut self, targets: &[Range<usize>]) {
-        let bytes = |it: &Range<usize>| self.tokens[it.start].start..self.tokens[it.end - 1].end;
+        let bytes = |target: &Range<usize>| {
+            self.tokens[target.start].start..self.tokens[target.end - 1].end
+        };
         let mut moved = Vec::new();
         for (from, to) in targets.iter().rev().map(bytes).zip(targets.iter().map(bytes)) {
-            let within = self.edits.iter().rev().take_while(|it| it.0.start > from.start).count();
+            // The replacements within a target move with it.
+            let newest_first = self.edits.iter().rev();
+            let within = newest_first.take_while(|(range, _)| range.start > from.start).count();
             let edits = self.edits.split_off(self.edits.len() - within);
+
             // A new first target must not continue the previous statement.
             let separator: &[u8] = if moved.is_empty() { b" do end " } else { b"" };
             moved.push((to, [separator, &render(self.code, from, edits)].concat()));
@@ -260,10 +274,12 @@ impl<'a> Rewriter<'a> {
         self.edits.extend(moved);
     }
 
+    /// Wraps a key in `__key` if fields without a key precede it in its table constructor.
     fn track_tables(&mut self, at: usize) {
         let [before, text, next, second] =
             [at.wrapping_sub(1), at, at + 1, at + 2].map(|at| self.text(at));
         let depth = self.outer.len();
+
         if let Some(table) = self.tables.last_mut() {
             let begins_field = depth == table.depth && matches!(before, b"{" | b"," | b";");
             let items = table.items;
@@ -278,9 +294,11 @@ impl<'a> Rewriter<'a> {
                     self.insert(self.tokens[at].start, ")");
                 }
                 b"[" => {}
+                // `name = value` has a key, but `name == value` has none.
                 _ => table.items += usize::from(begins_field && (next != b"=" || second == b"=")),
             }
         }
+
         if text == b"{" {
             self.tables.push(OpenTable { depth: depth + 1, items: 0, checks_key: false });
         }
@@ -293,6 +311,7 @@ impl<'a> Rewriter<'a> {
         if text == b"function" {
             self.functions.push(OpenFunction::default());
         }
+
         let Some(function) = self.functions.last_mut() else { return false };
         match (text, function.body) {
             (b"...", None) => function.is_variadic = true,
@@ -325,10 +344,12 @@ impl<'a> Rewriter<'a> {
         if self.text(at).starts_with(b"[") {
             return;
         }
+
         let mut bytes = self.tokens[at].clone();
         // Luau would take a zero byte for the end of the code.
         let zeros = bytes.clone().filter(|at| self.code[*at] == 0 && self.code[at - 1] != b'\\');
         self.edits.extend(zeros.map(|at| (at..at + 1, br"\000".into())));
+
         while let Some(backslash) = bytes.find(|at| self.code[*at] == b'\\') {
             if bytes.next().is_some_and(|next| b"xuz".contains(&self.code[next])) {
                 self.edits.push((backslash..backslash + 1, Vec::new()));

@@ -17,6 +17,7 @@ pub(super) fn tokenize(code: &[u8]) -> Result<Vec<Range<usize>>, String> {
     if code.len() > CODE_BYTES_MAX {
         return Err(format!("1: a script can have at most {CODE_BYTES_MAX} bytes"));
     }
+
     let mut rest = code.trim_ascii_start();
     let mut tokens = Vec::new();
     while let Some(first) = rest.first() {
@@ -27,6 +28,7 @@ pub(super) fn tokenize(code: &[u8]) -> Result<Vec<Range<usize>>, String> {
         if tokens.len() == TOKENS_MAX {
             return Err(fail(&format!("a script can have at most {TOKENS_MAX} tokens")));
         }
+
         let run = |is_part: fn(&u8) -> bool| rest.iter().take_while(|byte| is_part(byte)).count();
         let length = match rest {
             [b'@' | b'`', ..] => return Err(fail("unexpected symbol")),
@@ -39,6 +41,7 @@ pub(super) fn tokenize(code: &[u8]) -> Result<Vec<Range<usize>>, String> {
             _ if is_word(*first) => run(|byte| is_word(*byte)),
             _ => bracketed(rest).unwrap_or(1),
         };
+
         let start = code.len() - rest.len();
         tokens.push(start..start + length);
         rest = rest[length..].trim_ascii_start();

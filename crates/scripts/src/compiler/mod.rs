@@ -28,6 +28,7 @@ const TOKEN_STACK_BYTES: usize = 2048;
 pub(super) fn compile(code: &[u8]) -> Result<Vec<u8>, String> {
     let tokens = tokenize(code)?;
     let stack_bytes = PARSER_STACK_BYTES + tokens.len() * TOKEN_STACK_BYTES;
+
     // The optimizer can turn a short text into a huge program. A comment before the first statement
     // could switch it on, so an empty statement comes first.
     let code = [b"do end ", &rewrite(code, tokens)[..]].concat();
@@ -35,6 +36,7 @@ pub(super) fn compile(code: &[u8]) -> Result<Vec<u8>, String> {
         // Luau would ignore the rest.
         return Err("1: a zero byte outside of a quoted string".into());
     }
+
     let thread = thread::Builder::new().stack_size(stack_bytes);
     let thread = thread.spawn(|| Compiler::new().set_optimization_level(0).compile(code));
     match thread.map_err(|error| format!("1: can't start the compiler: {error}"))?.join() {

@@ -39,6 +39,7 @@ impl Decoder<'_> {
     fn table(&mut self, close: u8, depth: usize) -> Result<Value> {
         self.rest.split_off_first();
         let table = self.lua.create_table()?;
+
         let mut is_closed = self.skip(close);
         while !is_closed {
             if close == b']' {
@@ -53,6 +54,7 @@ impl Decoder<'_> {
                 }
                 table.raw_set(name, self.value(depth)?)?;
             }
+
             is_closed = self.skip(close);
             if !is_closed && !self.skip(b',') {
                 let end = if close == b']' { "comma or array end" } else { "comma or object end" };
@@ -70,6 +72,8 @@ impl Decoder<'_> {
             let plain = &self.rest[..at];
             let mark = self.rest[at];
             self.rest = &self.rest[at + 1..];
+
+            // A string without escapes needs no buffer.
             if mark == b'"' && out.len() == 0 {
                 return self.lua.create_string(plain);
             }
@@ -77,9 +81,11 @@ impl Decoder<'_> {
             if mark == b'"' {
                 return out.finish();
             }
+
             let character = self.escaped().ok_or_else(|| self.expected("escape code"))?;
             out.push(character.encode_utf8(&mut [0; 4]).as_bytes())?;
         }
+
         self.rest = &[];
         Err(self.expected("the end of the string"))
     }
@@ -98,6 +104,8 @@ impl Decoder<'_> {
                 if let Some(character) = char::from_u32(first.into()) {
                     return Some(character);
                 }
+
+                // A surrogate, which needs the other half of its pair.
                 self.rest = self.rest.strip_prefix(b"\\u")?;
                 char::decode_utf16([first, self.code_unit()?]).next()?.ok()?
             }
@@ -115,6 +123,7 @@ impl Decoder<'_> {
     fn scalar(&mut self) -> Result<Value> {
         let is_part = |byte: &&u8| byte.is_ascii_alphanumeric() || b"+-.".contains(byte);
         let (token, rest) = self.rest.split_at(self.rest.iter().take_while(is_part).count());
+
         let value = match str::from_utf8(token).unwrap_or_default() {
             "null" => Some(Value::NULL),
             "true" => Some(Value::Boolean(true)),

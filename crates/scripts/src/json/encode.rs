@@ -22,11 +22,9 @@ pub(crate) struct JsonSettings {
 
 impl Default for JsonSettings {
     fn default() -> Self {
-        let encode_depth = DEPTH_MAX;
-        let decode_depth = DEPTH_MAX;
         Self {
-            encode_depth,
-            decode_depth,
+            encode_depth: DEPTH_MAX,
+            decode_depth: DEPTH_MAX,
             digits: DIGITS_MAX,
             invalid_numbers: false,
             sparse_arrays: false,
@@ -88,6 +86,7 @@ impl Encoder<'_> {
                 Value::Integer(_) | Value::Number(_) => b"\"",
                 _ => return Err(refusal("table", "table key must be a number or string")),
             };
+
             self.out.push(if count == 0 { b"" } else { b"," })?;
             self.out.push(quote)?;
             self.value(&name, depth)?;
@@ -108,6 +107,7 @@ impl Encoder<'_> {
 
     fn string(&mut self, mut text: &[u8]) -> Result<()> {
         self.out.push(b"\"")?;
+
         let is_special = |byte: &u8| matches!(byte, b'"' | b'\\' | b'/' | 0..0x20 | 0x7f);
         while let Some(at) = text.iter().position(is_special) {
             self.out.push(&text[..at])?;
@@ -122,6 +122,7 @@ impl Encoder<'_> {
             }
             text = &text[at + 1..];
         }
+
         self.out.push(text)?;
         self.out.push(b"\"")
     }
@@ -136,6 +137,7 @@ fn significant(number: f64, count: u8) -> String {
     let text = format!("{number:.*e}", usize::from(count - 1));
     let (digits, exponent) = text.split_once('e').expect("the format has an exponent");
     let exponent: i32 = exponent.parse().expect("the exponent is a number");
+
     if (-4..i32::from(count)).contains(&exponent) {
         return text.parse().unwrap_or(number).to_string();
     }

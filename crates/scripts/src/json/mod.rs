@@ -14,21 +14,28 @@ type Choose = fn(&mut JsonSettings, &Value);
 pub(super) fn library(lua: &Lua) -> Result<Table> {
     let cjson = lua.create_table()?;
     cjson.raw_set("null", Value::NULL)?;
+
     let encode = |lua: &Lua, value: Value| encode::encode(lua, &value, settings(lua));
     cjson.raw_set("encode", lua.create_function(encode)?)?;
     let decode = |lua: &Lua, text: LuaString| {
         decode::decode(lua, &text.as_bytes(), settings(lua).decode_depth)
     };
     cjson.raw_set("decode", lua.create_function(decode)?)?;
+
     let choices: [(&str, Choose); 7] = [
-        ("encode_number_precision", |it, value| {
+        ("encode_number_precision", |settings, value| {
             let digits = value.as_integer().and_then(|digits| u8::try_from(digits).ok());
-            it.digits = digits.map_or(it.digits, |digits| digits.clamp(1, encode::DIGITS_MAX));
+            settings.digits =
+                digits.map_or(settings.digits, |digits| digits.clamp(1, encode::DIGITS_MAX));
         }),
-        ("encode_max_depth", |it, value| it.encode_depth = depth(value, it.encode_depth)),
-        ("decode_max_depth", |it, value| it.decode_depth = depth(value, it.decode_depth)),
-        ("encode_invalid_numbers", |it, value| it.invalid_numbers = is_true(value)),
-        ("encode_sparse_array", |it, value| it.sparse_arrays = is_true(value)),
+        ("encode_max_depth", |settings, value| {
+            settings.encode_depth = depth(value, settings.encode_depth);
+        }),
+        ("decode_max_depth", |settings, value| {
+            settings.decode_depth = depth(value, settings.decode_depth);
+        }),
+        ("encode_invalid_numbers", |settings, value| settings.invalid_numbers = is_true(value)),
+        ("encode_sparse_array", |settings, value| settings.sparse_arrays = is_true(value)),
         // Nothing to choose: the buffer is never kept, and `nan` and `inf` are always decoded.
         ("encode_keep_buffer", |_, _| {}),
         ("decode_invalid_numbers", |_, _| {}),

@@ -264,7 +264,8 @@ impl<'a> Program<'a> {
         let queued = host::now();
         let memory_max = self.memory.script_limit();
         let running = AsyncScript::start(
-            (script, call),
+            script,
+            call,
             self.client,
             self.time_limit,
             memory_max,
