@@ -50,6 +50,7 @@ impl<T: AsRef<[u8]>> IntoLua for Returned<T> {
                 Self::String(text) => text.as_ref(),
                 Self::Value(value) => return lua.push_value(value),
             };
+
             if ffi::lua_totalbytes(state, -1) + text.len() > UNPROTECTED_BYTES_MAX {
                 return lua.push(BStr::new(text));
             }

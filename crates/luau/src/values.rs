@@ -49,12 +49,14 @@ pub fn build<'a>(
     lua: &Lua,
     mut next: impl FnMut(usize) -> Result<Token<&'a [u8]>>,
 ) -> Result<Value> {
+    // A value that allocates nothing needs no protected call.
     let first = match next(0)? {
         Token::Nil => return Ok(Value::Nil),
         Token::Boolean(is_true) => return Ok(Value::Boolean(is_true)),
         Token::Number(number) => return Ok(Value::Number(number)),
         allocated => allocated,
     };
+
     let mut failure = None;
     // A panic must not unwind through Luau.
     let mut next = |depth| match panic::catch_unwind(AssertUnwindSafe(|| next(depth))) {
@@ -64,6 +66,7 @@ pub fn build<'a>(
             None
         }
     };
+
     // SAFETY: the call is protected, and its closure owns only references.
     let value = unsafe { lua.exec_raw((), |state| _ = push(state, first, 0, &mut next)) };
     match failure {
@@ -85,6 +88,7 @@ unsafe fn push<'a>(
     next: &mut impl FnMut(usize) -> Option<Token<&'a [u8]>>,
 ) -> Option<()> {
     let count = |length: usize| c_int::try_from(length).unwrap_or(c_int::MAX);
+
     // SAFETY: each table makes space for a key and a value before it pushes them.
     unsafe {
         match token {

@@ -66,6 +66,7 @@ impl Watchdog {
     /// If the ticker thread can't be started.
     pub fn new(lua: &Lua, check: fn(&Lua) -> Result<()>) -> Result<Self> {
         lua.set_interrupt(move |lua| check(lua).map(|()| VmState::Continue));
+
         let mut callbacks = ptr::null_mut();
         let mut dispatch = None;
         // SAFETY: `state` is valid and locked during the call. Nothing here fails or uses its
@@ -78,6 +79,7 @@ impl Watchdog {
                 (*callbacks).onallocate = Some(allocated);
             })?;
         }
+
         DISPATCH.get_or_init(|| {
             let ticker = thread::Builder::new().name("watchdog".into()).spawn(tick);
             ticker.expect("a thread can be started");
@@ -152,7 +154,9 @@ fn tick() {
         #[expect(clippy::disallowed_methods, reason = "a ticker waits for time")]
         thread::sleep(TICK);
         TICKS.fetch_add(1, Relaxed);
-        WATCHED.lock().iter().for_each(|hooks| hooks.arm());
+        for hooks in &*WATCHED.lock() {
+            hooks.arm();
+        }
     }
 }
 
@@ -162,6 +166,7 @@ unsafe extern "C-unwind" fn interrupt(state: *mut ffi::lua_State, collector_phas
     if collector_phase >= 0 {
         return;
     }
+
     // SAFETY: this is the thread of `state`, at a point where a hook may raise an error.
     unsafe {
         for hook in hooks(ffi::lua_callbacks(state)) {
