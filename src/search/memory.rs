@@ -2,8 +2,8 @@
 //!
 //! - *Native* memory belongs to the graphs, whose library has its own allocator.
 //! - *Pending* memory is an estimate for the keys and vectors that are not indexed yet. Their
-//!   writes are acknowledged, so a full memory must refuse further writes, and doesn't stop the
-//!   indexer.
+//!   writes are acknowledged, so a node whose memory is full refuses further writes, but doesn't
+//!   stop the indexer.
 //!
 //! Skewed data can make the estimates far too low. So above a hard limit, the process disables its
 //! largest index. Otherwise every replica would run out of memory, and again after each restart.

@@ -146,6 +146,7 @@ impl Catalog {
             if stored.id.0 <= catalog.last_id || stored.id.0 > encoded.last_id {
                 return Err(invalid("its ids are out of order"));
             }
+            // `add` assigns the next id, which must be the stored one.
             catalog.last_id = stored.id.0 - 1;
             catalog.add(Definition::new(stored)?)?;
         }
@@ -216,6 +217,7 @@ impl Catalog {
         }
 
         let Change { database, ref name, .. } = *change;
+        // The change goes to a copy, because it can fail halfway.
         let mut next = self.clone();
         match &change.action {
             Action::Create(definition) => next.add(Definition::clone(definition))?,
@@ -242,6 +244,7 @@ impl Catalog {
                 next.remove_alias(database, name);
             }
         }
+
         self.replace(next)
     }
 

@@ -170,6 +170,7 @@ impl Index {
             heap_bytes: self.key_bytes() + self.record_bytes() + self.posting_bytes(),
             ..IndexStats::default()
         };
+
         for field in self.vectors.iter().map(Vectors::stats) {
             stats.heap_bytes += field.heap_bytes;
             stats.native_bytes += field.graph.native_bytes;

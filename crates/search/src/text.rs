@@ -14,7 +14,7 @@ use crate::arguments::shown;
 /// A longer word is its own stem. Some stemmers take quadratic time.
 const STEMMED_BYTES_MAX: usize = 64;
 
-/// The default stop words of Redis, sorted.
+/// Redis's default stop words, sorted.
 pub(crate) const STOP_WORDS: [&str; 33] = [
     "a", "an", "and", "are", "as", "at", "be", "but", "by", "for", "if", "in", "into", "is", "it",
     "no", "not", "of", "on", "or", "such", "that", "the", "their", "then", "there", "these",

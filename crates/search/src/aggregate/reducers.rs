@@ -100,6 +100,7 @@ impl Reducer {
             }
             _ => return Err(CommandError::error(format!("No such reducer: {name}"))),
         };
+
         Ok(Self { function, column: arguments.first().map(resolve).transpose()? })
     }
 

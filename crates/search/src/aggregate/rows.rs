@@ -48,11 +48,7 @@ pub(super) struct SortKey {
 
 impl SortKey {
     pub(super) fn of(self, row: &Row) -> SortValue {
-        match row.get(self.column).cloned() {
-            Some(value) if self.is_descending => SortValue::Descending(Reverse(value)),
-            Some(value) => SortValue::Ascending(value),
-            None => SortValue::Missing,
-        }
+        SortValue::new(row.get(self.column).cloned(), self.is_descending)
     }
 }
 
@@ -62,6 +58,23 @@ pub(crate) enum SortValue {
     Ascending(Value),
     Descending(Reverse<Value>),
     Missing,
+}
+
+impl SortValue {
+    pub(crate) fn new(value: Option<Value>, is_descending: bool) -> Self {
+        match value {
+            Some(value) if is_descending => Self::Descending(Reverse(value)),
+            Some(value) => Self::Ascending(value),
+            None => Self::Missing,
+        }
+    }
+
+    pub(crate) fn value(&self) -> Option<&Value> {
+        match self {
+            Self::Ascending(value) | Self::Descending(Reverse(value)) => Some(value),
+            Self::Missing => None,
+        }
+    }
 }
 
 /// A row that is ordered by its sort values first.
@@ -74,13 +87,8 @@ pub(super) struct Ranked {
 impl Ranked {
     fn held_bytes(&self) -> usize {
         let mut bytes = size_of::<Self>() + self.row.key.len();
-        for value in &self.by {
-            bytes += match value {
-                SortValue::Ascending(value) | SortValue::Descending(Reverse(value)) => {
-                    value.held_bytes()
-                }
-                SortValue::Missing => size_of::<SortValue>(),
-            };
+        for sorted_by in &self.by {
+            bytes += sorted_by.value().map_or(size_of::<SortValue>(), Value::held_bytes);
         }
         for value in &self.row.values {
             bytes += value.as_ref().map_or(size_of::<Value>(), Value::held_bytes);

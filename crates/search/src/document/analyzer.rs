@@ -193,6 +193,7 @@ impl<'a> Analyzer<'a> {
         } else if !self.vectors[usize::from(field.slot)].is_empty() {
             self.further_vector_bytes += value.len();
         }
+
         if self.values > VALUES_MAX || self.bytes > INDEXED_BYTES_MAX {
             let mebibytes = INDEXED_BYTES_MAX >> 20;
             let why = format!("a document can index {VALUES_MAX} values, with {mebibytes} MiB");

@@ -69,12 +69,14 @@ impl Parser<'_> {
             let (range, affix) = word.into_terms(Dictionary::Words);
             return self.select(Dictionary::Words, vec![range], affix).map(Some);
         }
+
         if word.text.is_empty() {
             if self.scope & self.schema.text_fields(|field| field.flags.index_empty) == 0 {
                 return Err(needs_index_empty());
             }
             return self.exactly(Dictionary::Words, "").map(Some);
         }
+
         match quoted {
             Some(phrase) => self.phrase(phrase).map(Some),
             // The value of a parameter must not remove a condition.
@@ -148,11 +150,8 @@ impl Parser<'_> {
 
     fn wildcard(&mut self, dictionary: Dictionary, pattern: String) -> Result<Node> {
         let prefix = pattern.split(['*', '?', '\\']).next().unwrap_or_default();
-        self.select(
-            dictionary,
-            vec![dictionary.starting_with(prefix)],
-            Some(Test::Wildcard(pattern)),
-        )
+        let range = dictionary.starting_with(prefix);
+        self.select(dictionary, vec![range], Some(Test::Wildcard(pattern)))
     }
 
     /// What follows `@field:{`.

@@ -47,6 +47,7 @@ impl Query {
         if text.len() > QUERY_BYTES_MAX {
             return Err(too_large());
         }
+
         let text = escaped::to_text(text);
         let mut parser = Parser {
             schema,
@@ -77,6 +78,7 @@ impl Query {
                 "phrases, SLOP and INORDER need an index without NOOFFSETS",
             ));
         }
+
         if !options.filters.is_empty() {
             let mut clauses = vec![root];
             for arguments in &options.filters {
@@ -155,6 +157,7 @@ impl<'a> Parser<'a> {
             self.scanner.expect(")")?;
             return Ok(node);
         }
+
         if self.scanner.adjacent("-") {
             // As in Redis, this is a negative number, and no negation.
             if let Ok(digits) = self.scanner.clone().word()
@@ -168,6 +171,7 @@ impl<'a> Parser<'a> {
         if self.scanner.adjacent("~") {
             return Ok(self.prefixed("~")?.map(|node| Node::Optional(node.into())));
         }
+
         if self.scanner.accept_all(&["ismissing", "(", "@"]) {
             return self.missing().map(Some);
         }
@@ -250,6 +254,7 @@ impl<'a> Parser<'a> {
                 _ => return Err(unsupported(&format!("the attribute ${name}"))),
             }
         }
+
         Ok(Some(match weight {
             Some(weight) => Node::Weighted(weight, node.into()),
             None => node,
@@ -286,6 +291,7 @@ impl<'a> Parser<'a> {
 
         let value = escaped::to_text(self.parameter(&unescape(name))?);
         let prefix = &operand[..operand.len() - bare.len()];
+        // Two minus signs cancel each other.
         Ok(match (prefix.strip_suffix('-'), value.strip_prefix('-')) {
             (Some(prefix), Some(value)) => format!("{prefix}{value}"),
             _ => format!("{}{value}", prefix.trim_end_matches('+')),

@@ -1,4 +1,4 @@
-//! The scoring functions of Redis. `docs/search-queries.md` has their formulas.
+//! Redis's scoring functions. `docs/search-queries.md` has their formulas.
 
 use keyspace::redis::error::Result;
 

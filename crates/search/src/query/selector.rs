@@ -50,6 +50,8 @@ impl Selector {
     ) -> Self {
         ranges.retain(|range| !range.is_empty());
         ranges.sort_unstable_by(|left, right| left.start.cmp(&right.start));
+
+        // Merge the ranges that overlap or touch.
         ranges.dedup_by(|next, previous| {
             let overlaps = next.start <= previous.end;
             if overlaps && next.end > previous.end {

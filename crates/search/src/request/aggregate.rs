@@ -59,8 +59,8 @@ impl Aggregate {
     pub(super) fn run(&self, view: &View<'_>) -> Result<Partial> {
         let mut aggregation = Aggregation::new(&self.plan, view.budget);
         self.selection.visit(view, &mut |document, score| {
-            aggregation
-                .push(&Input { command: self, row: Row::new(view, document), score }, view.budget)
+            let input = Input { command: self, row: Row::new(view, document), score };
+            aggregation.push(&input, view.budget)
         })?;
         Ok(aggregation.into_partial())
     }

@@ -5,7 +5,7 @@
 //! RESP3   {…, results: [{id: key, score, extra_attributes: {name: value, …}, values: []}, …]}
 //! ```
 
-use std::cmp::{Ordering, Reverse};
+use std::cmp::Ordering;
 use std::collections::BinaryHeap;
 
 use bytes::Bytes;
@@ -88,6 +88,7 @@ impl Hit {
             // No index has a `PAYLOAD_FIELD`.
             entries.push(("payload", Reply::Nil));
         }
+
         if shown.sort_keys {
             let sort_key = match self.sort_value() {
                 Some(Value::Number(number)) => Reply::bulk(format!("#{}", show_double(*number))),
@@ -96,21 +97,17 @@ impl Hit {
             };
             entries.push(("sortkey", sort_key));
         }
+
         if shown.content {
-            let fields = self
-                .fields
-                .into_iter()
-                .map(|(name, value)| (Reply::Bulk(name), Reply::Bulk(value)));
+            let fields = self.fields.into_iter();
+            let fields = fields.map(|(name, value)| (Reply::Bulk(name), Reply::Bulk(value)));
             entries.push(("extra_attributes", Reply::Map(fields.collect())));
         }
         entries
     }
 
     fn sort_value(&self) -> Option<&Value> {
-        match self.sorted_by.as_ref()? {
-            SortValue::Ascending(value) | SortValue::Descending(Reverse(value)) => Some(value),
-            SortValue::Missing => None,
-        }
+        self.sorted_by.as_ref()?.value()
     }
 
     fn held_bytes(&self) -> usize {

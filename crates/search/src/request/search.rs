@@ -3,8 +3,6 @@
 //! With `KNN`, the coordinator first keeps the nearest `k` of all shards, and then sorts those. So
 //! a shard sends all of its neighbors, unless they are sorted by their distance anyway.
 
-use std::cmp::Reverse;
-
 use bytes::Bytes;
 use keyspace::encoding::escaped;
 use keyspace::redis::args::Args;
@@ -73,6 +71,7 @@ impl Search {
         let mut sort_by = None;
         let mut is_descending = false;
         let mut return_list = None;
+
         while !args.is_empty() {
             if args.option("NOCONTENT") {
                 shown.content = false;
@@ -113,6 +112,7 @@ impl Search {
             Some(list) => parse_returned(list, query, schema)?,
             None => query.distances().map(distance).collect(),
         };
+
         Ok(Self {
             selection,
             sort: sort_by.map(|by| Sort { by, is_descending }),
@@ -276,11 +276,7 @@ impl Sort {
                 value => value,
             },
         };
-        Ok(match value {
-            Some(value) if self.is_descending => SortValue::Descending(Reverse(value)),
-            Some(value) => SortValue::Ascending(value),
-            None => SortValue::Missing,
-        })
+        Ok(SortValue::new(value, self.is_descending))
     }
 }
 
@@ -321,8 +317,8 @@ fn parse_returned(
     while let Some(source) = list.split_off_first() {
         let mut name = source;
         if list.first().is_some_and(|next| next.eq_ignore_ascii_case(b"AS")) {
-            name =
-                &list.split_off(..2).ok_or_else(|| bad_arguments("RETURN", "AS needs a name"))?[1];
+            name = list.get(1).ok_or_else(|| bad_arguments("RETURN", "AS needs a name"))?;
+            list = &list[2..];
         }
         if !returned.iter().any(|(taken, _)| taken == name) {
             returned.push((name.clone(), Source::new(source, query, schema)?));

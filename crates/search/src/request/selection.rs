@@ -60,6 +60,7 @@ impl<'a> Options<'a> {
         let argument = args.bytes()?;
         let option = keyword(argument);
         let query = &mut self.query;
+
         match option.as_str() {
             "VERBATIM" => query.is_verbatim = true,
             "LANGUAGE" => query.language = Some(Language::parse(next(&option, args)?)?),
@@ -77,10 +78,8 @@ impl<'a> Options<'a> {
                 };
                 for [name, value] in pairs {
                     if query.parameters.insert(name, value).is_some() {
-                        return Err(CommandError::error(format!(
-                            "Duplicate parameter `{}`",
-                            shown(name)
-                        )));
+                        let text = format!("Duplicate parameter `{}`", shown(name));
+                        return Err(CommandError::error(text));
                     }
                 }
             }

@@ -1,6 +1,6 @@
 //! A definition in the reply to `FT.INFO`, and the way back to `FT.CREATE`.
 //!
-//! Client libraries read this reply by position, so its order is that of Redis.
+//! Client libraries read this reply by position, so it keeps Redis's order.
 
 use bytes::Bytes;
 use keyspace::redis::error::{CommandError, Result};
@@ -54,8 +54,8 @@ fn describe_field(field: &Field, protocol: Protocol) -> Reply {
     match field.kind {
         FieldType::Text { weight } => entries.push(("WEIGHT", Reply::Double(weight))),
         FieldType::Tag { separator } => {
-            entries
-                .push(("SEPARATOR", Reply::bulk(separator.map(String::from).unwrap_or_default())));
+            let separator = separator.map(String::from).unwrap_or_default();
+            entries.push(("SEPARATOR", Reply::bulk(separator)));
         }
         FieldType::Vector(vector) => entries.extend(vector.attributes()),
         FieldType::Numeric | FieldType::Geo => {}
@@ -102,6 +102,7 @@ pub fn create_command_from_info(info: &Reply) -> Result<Vec<Bytes>> {
         push_field(&mut command, field)?;
     }
 
+    // The definition is built only to validate the command.
     let command: Vec<Bytes> = command.into_iter().map(Bytes::from).collect();
     let name = name(&command[1])?;
     let create = Stored::texts(&command[2..])?;

@@ -86,6 +86,7 @@ impl Schema {
         let mut filter = None;
         let mut language_field = None;
         let mut score_field = None;
+
         loop {
             let argument = args.bytes().map_err(|_| CommandError::error("No schema found"))?;
             let option = keyword(argument);
@@ -127,6 +128,7 @@ impl Schema {
             schema.prefixes.push(String::new());
         }
 
+        // These options depend on `ON`, which may follow them.
         schema.filter = filter.map(|text| Filter::parse(text, schema.on)).transpose()?;
         let identifier = |text: &Bytes| Identifier::new(text, schema.on);
         schema.language_field = language_field.map(identifier).transpose()?;

@@ -51,6 +51,7 @@ impl VectorField {
         for [name, value] in parameters(args)? {
             let name = quoted(name).to_uppercase();
             let bad = |why: String| bad_argument(&format!("{algorithm_name} index `{name}`"), why);
+
             match (name.as_str(), &mut algorithm) {
                 ("TYPE", _) => {
                     let chosen = choose(value, &ElementType::ALL, ElementType::name);
@@ -95,7 +96,7 @@ impl VectorField {
         })
     }
 
-    /// The attributes that follow `type VECTOR` in `FT.INFO`, in the order of Redis.
+    /// The attributes that follow `type VECTOR` in `FT.INFO`, in Redis's order.
     pub fn attributes(&self) -> Vec<(&'static str, Reply)> {
         let mut attributes = vec![
             ("algorithm", Reply::Status(self.algorithm.name().into())),
@@ -150,7 +151,7 @@ pub(super) struct Hnsw {
 }
 
 impl Hnsw {
-    /// The defaults of Redis, except that its `EF_RUNTIME` of 10 misses too many neighbors.
+    /// Redis's defaults, except that its `EF_RUNTIME` of 10 misses too many neighbors.
     const DEFAULT: Self = Self {
         links: Bounded(16),
         ef_construction: Bounded(200),

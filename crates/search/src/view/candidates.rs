@@ -56,9 +56,8 @@ impl<'a> Planner<'a> {
         for clause in plan.ranges {
             let clause = &self.query.vectors[clause];
             let reserved = self.budget.reserved();
-            for neighbor in
-                self.index.vectors[clause.slot].search(&clause.query, Filter::All, self.budget)?
-            {
+            let vectors = &self.index.vectors[clause.slot];
+            for neighbor in vectors.search(&clause.query, Filter::All, self.budget)? {
                 self.add(neighbor.document, &mut numbers)?;
             }
             self.budget.set_reserved(reserved);

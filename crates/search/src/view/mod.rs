@@ -117,16 +117,12 @@ impl<'a> View<'a> {
             self.outdated.insert(number, record);
         }
 
+        let definition = self.index.definition();
         let analysis = match self.state.item(&key) {
-            Some(item) => self.index.definition().analyze(
-                &key,
-                &item,
-                self.state.now(),
-                words,
-                self.budget,
-            )?,
+            Some(item) => definition.analyze(&key, &item, self.state.now(), words, self.budget)?,
             None => Analysis::Excluded,
         };
+
         let mut bytes = size_of::<Analysis>() + key.as_bytes().len();
         if let Analysis::Valid(analyzed) = &analysis {
             self.documents += 1;
