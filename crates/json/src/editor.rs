@@ -77,6 +77,7 @@ impl<'a> Editor<'a> {
             joins
         });
 
+        // Each removal takes the comma after it, or else the one before it.
         for removal in self.replacements.iter_mut().filter(|next| next.text.is_empty()) {
             if is_comma(removal.range.end) {
                 removal.range.end += 1;

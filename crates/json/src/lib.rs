@@ -1,4 +1,4 @@
-//! Paths into JSON documents, and the `JSON.*` commands of Redis.
+//! Paths into JSON documents, and Redis's `JSON.*` commands.
 //!
 //! A document is stored as [text in blocks](keyspace::collections::json), and never becomes a tree.
 //! A [`Path`] selects [`Node`]s, which are ranges of that text. A command that writes collects

@@ -1,4 +1,4 @@
-//! The errors that several commands share. Programs compare their texts with those of Redis.
+//! The errors that several commands share. Programs compare their texts with Redis's.
 
 use keyspace::redis::args::Args;
 use keyspace::redis::error::{CommandError, Result};

@@ -54,7 +54,11 @@ fn push_by_path(output: &mut Output<'_>, reader: &Reader<'_>, paths: &[&[u8]]) -
     let mut seen = HashSet::new();
 
     output.push(b"{")?;
-    for path in paths.iter().filter(|path| seen.insert(**path)) {
+    for &path in paths {
+        if !seen.insert(path) {
+            continue;
+        }
+
         let path = Path::parse(path)?;
         output.begin_member(&quote(path.as_str()))?;
         if !push_matches(output, &path.select(reader)?, is_legacy)? {

@@ -26,7 +26,11 @@ enum Condition {
 
 impl Condition {
     fn allows(self, exists: bool) -> bool {
-        self != if exists { Self::IfAbsent } else { Self::IfPresent }
+        match self {
+            Self::Always => true,
+            Self::IfAbsent => !exists,
+            Self::IfPresent => exists,
+        }
     }
 }
 

@@ -1,4 +1,4 @@
-//! Paths, in both syntaxes of Redis.
+//! Paths, in both Redis syntaxes.
 //!
 //! ```text
 //! $.books[?(@.price < 10)].title      JSONPath: a command replies for each match

@@ -50,6 +50,7 @@ impl<'a> Parser<'a> {
         loop {
             let is_recursive = self.accept("..");
             let has_dot = is_recursive || self.accept(".");
+
             let selector = if self.accept("[") {
                 let selector = self.selector()?;
                 self.expect("]")?;
@@ -85,6 +86,7 @@ impl<'a> Parser<'a> {
         if self.accept(":") {
             return self.slice(first.unwrap_or(0));
         }
+
         let mut indexes = vec![first.ok_or_else(|| self.error("expected a selector"))?];
         while self.accept(",") {
             indexes.push(self.integer()?.ok_or_else(|| self.error("expected an index"))?);
