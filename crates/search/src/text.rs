@@ -91,6 +91,8 @@ pub(crate) fn take_until<'a>(text: &mut &'a str, is_end: impl Fn(char) -> bool) 
     });
 
     let (taken, rest) = text.split_at(end.unwrap_or(text.len()));
+    #[cfg(test)]
+    crate::tests::count_scanned(taken.len());
     *text = rest;
     taken
 }

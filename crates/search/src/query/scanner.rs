@@ -33,6 +33,8 @@ impl<'a> Scanner<'a> {
     }
 
     pub(super) fn skip_space(&mut self) {
+        #[cfg(test)]
+        crate::tests::count_scanned(self.rest.len() - self.rest.trim_ascii_start().len());
         self.rest = self.rest.trim_ascii_start();
     }
 

@@ -197,3 +197,27 @@ fn a_document_with_costly_paths_is_invalid_whether_dirty_or_indexed() {
     assert_eq!(run(&shards, "FT.SEARCH i * NOCONTENT").unwrap(), "[1 flat]");
     assert_eq!(shards[0].index.stats().failures, 1);
 }
+
+#[test]
+fn nesting_does_not_multiply_the_work_to_parse() {
+    const TAIL_BYTES: usize = 50_000;
+
+    let schema = "SCHEMA t TEXT v VECTOR FLAT 6 TYPE UINT8 DIM 1 DISTANCE_METRIC L2";
+    let shards = indexed(schema, "k t x");
+    let scanned_bytes = |depth: usize, tail: &str| {
+        let query = format!("{}x {tail}", "@t:".repeat(depth));
+        SCANNED_BYTES.set(0);
+        request(&shards, &format!("FT.SEARCH i `{query}` DIALECT 1 PARAMS 2 v a")).unwrap();
+        SCANNED_BYTES.get()
+    };
+
+    // All levels end before the tail, and each looks ahead for an operator and for attributes.
+    let string = format!("'{}'", "x".repeat(TAIL_BYTES));
+    let arrow = format!("=>{}[KNN 1 @v $v]", " ".repeat(TAIL_BYTES));
+    for tail in [string, arrow] {
+        let shallow = scanned_bytes(1, &tail);
+        let deep = scanned_bytes(120, &tail);
+        assert!(deep < 2 * shallow, "`{tail:.4}`: {deep} bytes, but {shallow} without nesting");
+        assert!((TAIL_BYTES..5 * TAIL_BYTES).contains(&shallow), "`{tail:.4}`: {shallow} bytes");
+    }
+}

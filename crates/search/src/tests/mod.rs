@@ -6,6 +6,7 @@ mod model;
 mod queries;
 mod replies;
 
+use std::cell::Cell;
 use std::sync::Arc;
 
 use keyspace::key::Key;
@@ -15,6 +16,16 @@ use keyspace::redis::reply::{Protocol, Reply};
 
 use crate::fuzz::{Shard, execute, item, split};
 use crate::{Catalog, Change, Definition, Hits, Outcome, Request};
+
+thread_local! {
+    /// The bytes of words, strings and white space that this thread has scanned.
+    static SCANNED_BYTES: Cell<usize> = const { Cell::new(0) };
+}
+
+/// Counts the parser's work. Its lookahead has no budget, and allocates nothing.
+pub(crate) fn count_scanned(bytes: usize) {
+    SCANNED_BYTES.set(SCANNED_BYTES.get() + bytes);
+}
 
 fn unlimited() -> Budget {
     Budget::until(None)
