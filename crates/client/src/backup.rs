@@ -45,6 +45,7 @@ impl Client {
                 Some(Err(error)) => Err(ClientError::lost(error, &url, false, limit)),
                 None => Err(ClientError::late(&url, false, limit)),
             };
+
             failure = match response.and_then(HttpResponse::accepted) {
                 Ok(response) => response.invalid("not a backup"),
                 Err(error) => error,

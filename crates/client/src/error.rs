@@ -119,6 +119,17 @@ impl ClientError {
         may_succeed && self.outcome() == WriteOutcome::NotApplied
     }
 
+    /// Whether the same request may succeed later. It may have taken effect already, so repeat it
+    /// only if it is idempotent.
+    pub fn is_transient(&self) -> bool {
+        self.may_try_another() || self.outcome() == WriteOutcome::Unknown
+    }
+
+    /// Whether this is a [`ClientError::Api`] with the code `expected`.
+    pub fn has_code(&self, expected: Code) -> bool {
+        matches!(self, Self::Api { code, .. } if code == expected.as_str())
+    }
+
     pub(super) fn config(reason: impl Display) -> Self {
         Self::Config { reason: reason.to_string() }
     }
@@ -157,6 +168,7 @@ impl ClientError {
             let reason = body.error.strip_prefix("the outcome of the write is unknown: ");
             return Self::OutcomeUnknown { reason: reason.unwrap_or(&body.error).to_owned() };
         }
+
         let ErrorBody { code, error, version, .. } = body;
         Self::Api { status, code, error, outcome, version }
     }

@@ -193,6 +193,7 @@ impl Client {
             let reason = format!("{url} needs the certificate of its authority (--tls-ca)");
             return Err(ClientError::config(reason));
         }
+
         let (servers, builder) = proxy::servers(urls, http(authority)?);
         let http = builder
             .user_agent(concat!("sage/", env!("CARGO_PKG_VERSION")))
@@ -203,12 +204,11 @@ impl Client {
             .retry(reqwest::retry::never())
             .build()
             .map_err(|error| ClientError::config(error::reason(error)))?;
-        let servers = servers.into();
-        let preferred = Arc::default();
+
         Ok(Self {
             http,
-            servers,
-            preferred,
+            servers: servers.into(),
+            preferred: Arc::default(),
             timeout: REQUEST_TIMEOUT_DEFAULT,
             has_deadline: false,
             session: None,
@@ -396,6 +396,7 @@ impl Client {
         let is_unknown = |failure: &Option<ClientError>| {
             failure.as_ref().is_some_and(|failure| failure.outcome() == WriteOutcome::Unknown)
         };
+
         let mut failure = None;
         for tried in 0..count {
             let at = (first + tried) % count;
@@ -405,6 +406,7 @@ impl Client {
             if let Ok(response) = &response {
                 self.note_positions(response);
             }
+
             let error = match response.and_then(HttpResponse::accepted) {
                 Ok(mut response) => {
                     self.preferred.store(at, Ordering::Relaxed);
@@ -416,6 +418,7 @@ impl Client {
             if error.is_final() {
                 return Err(error);
             }
+
             let is_safe = error.may_try_another();
             // A later error says nothing about an attempt that may have been applied, and a server
             // that can't be reached says less than one that has responded.
@@ -423,6 +426,7 @@ impl Client {
             if !is_unknown(&failure) && !says_less {
                 failure = Some(error);
             }
+
             let may_continue = is_safe || is_repeatable && is_unknown(&failure);
             if !may_continue || deadline.is_some_and(Deadline::has_passed) {
                 break;
@@ -483,6 +487,7 @@ impl Client {
             };
             builder = builder.header(CONTENT_TYPE, content_type).body(value.content());
         }
+
         if let Some(key) = &options.idempotency_key {
             builder = builder.header(&HEADER_IDEMPOTENCY_KEY, key.as_str());
         }
@@ -490,6 +495,7 @@ impl Client {
             let at_least: Vec<_> = at_least.iter().map(GroupIndex::to_string).collect();
             builder = builder.header(&HEADER_MIN_INDEX, at_least.join(", "));
         }
+
         match &options.condition {
             None => builder,
             Some(Condition::Absent) => builder.header(IF_NONE_MATCH, "*"),

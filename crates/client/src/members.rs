@@ -26,6 +26,7 @@ impl Client {
         let mut set = |name, value: Option<&String>| {
             request.query.extend(value.map(|value| (name, value.clone())));
         };
+
         match change {
             MemberChange::Voters { add, remove, force } => {
                 set("add", add.as_ref());

@@ -34,6 +34,7 @@ pub(super) fn servers(urls: Vec<String>, builder: ClientBuilder) -> (Vec<Server>
         None => Server { name: url.clone(), url },
     };
     let servers = urls.into_iter().map(server).collect();
+
     let mut rule = Proxy::custom(move |url| Some(proxy(&matcher, url.as_str())?.uri().to_string()));
     if let Some(auth) = auth {
         rule = rule.custom_http_auth(auth);

@@ -31,9 +31,11 @@ impl Client {
             self.add_positions(&mut at_least);
             // Too many groups for one header. A linearizable read needs no positions.
             if at_least.len() > MIN_INDEXES_MAX {
-                (consistency, at_least) = (Consistency::Linearizable, options.at_least.clone());
+                consistency = Consistency::Linearizable;
+                at_least.clone_from(&options.at_least);
             }
         }
+
         let read = |from: usize| {
             let from = from.to_string();
             let query = [
@@ -47,9 +49,11 @@ impl Client {
                 ..HttpRequest::get(PATH_KV, query)
             })
         };
+
         let mut response = read(0).await?;
         let Some(first) = response.item()? else { return Ok(None) };
         let Some((mut whole, mut next)) = page(&response, &first)? else { return Ok(Some(first)) };
+
         while let Some(from) = next {
             response = read(from).await?;
             let item = response.item()?.filter(|item| item.version == first.version);
@@ -59,6 +63,7 @@ impl Client {
             whole.append(&elements);
             next = to;
         }
+
         let value =
             Value { kind: ValueKind::Json, data: Value::collection(whole).content().into() };
         Ok(Some(Item { value, ..first }))

@@ -43,6 +43,7 @@ impl HttpResponse {
     ) -> Result<Self, ClientError> {
         let status = response.status().as_u16();
         let headers = response.headers().clone();
+
         let mut body = Vec::new();
         let lost = |error| ClientError::lost(error, url, is_write, timeout);
         let stall = timeout.max(STALL_TIMEOUT);
@@ -56,6 +57,7 @@ impl HttpResponse {
             }
             body.extend_from_slice(&chunk);
         }
+
         let url = url.to_owned();
         let body = body.into();
         Ok(Self { url, is_write, status, headers, body, follows_unknown: false })
@@ -91,6 +93,7 @@ impl HttpResponse {
         if self.status == 404 {
             return Ok(None);
         }
+
         // Proxies may change the charset.
         let content_type = self.header(&CONTENT_TYPE).and_then(|text| text.split(';').next());
         let kind = match content_type {
@@ -99,6 +102,7 @@ impl HttpResponse {
             Some(CONTENT_BYTES) => ValueKind::Bytes,
             _ => return Err(self.invalid("a value of an unknown type")),
         };
+
         let version = self.header(&ETAG).and_then(|tag| version_of_tag(tag.split('"').nth(1)?));
         let number = |name| self.header(name).map(str::parse).transpose();
         let (Some(version), Ok(Some(ts)), Ok(expires)) =
@@ -106,6 +110,7 @@ impl HttpResponse {
         else {
             return Err(self.invalid("a value without a valid version or time"));
         };
+
         match Value::new(kind, self.body.clone()) {
             Ok(value) => Ok(Some(Item { value, ts, version, expires: expires.into() })),
             Err(error) => Err(self.invalid(error)),

@@ -74,6 +74,7 @@ impl Client {
             ("consistency", options.consistency.name()),
             ("cursor", cursor.unwrap_or_default()),
         ];
+
         let response = self.send(HttpRequest::get(PATH_KEYS, query)).await?;
         let page: PageBody = response.body()?;
         let items = page.items.into_iter().map(parse_item).collect::<Result<_, _>>();

@@ -92,14 +92,9 @@ impl Client {
         let body = Some(Value { kind: ValueKind::Json, data: json.into() });
         let options =
             WriteOptions { idempotency_key: idempotency_key.cloned(), ..WriteOptions::default() };
-        self.send(HttpRequest {
-            method: Method::POST,
-            path,
-            body,
-            options,
-            ..HttpRequest::default()
-        })
-        .await
+        let request =
+            HttpRequest { method: Method::POST, path, body, options, ..HttpRequest::default() };
+        self.send(request).await
     }
 
     async fn run(
@@ -116,11 +111,13 @@ impl Client {
             version: Index,
             results: Vec<Box<RawValue>>,
         }
+
         let body = body.ok_or_else(|| ClientError::Config {
             reason: "only Redis clients can ask for one of the operations".into(),
         })?;
         let json = serde_json::to_vec(&body).expect("a body with a JSON form");
         let response = self.post(path, json, idempotency_key).await?;
+
         let ResultsBody { succeeded, version, results } = response.body()?;
         let results = results.iter().map(|json| parse_result(json, response.follows_unknown));
         let results =
@@ -137,9 +134,11 @@ fn parse_result(json: &RawValue, follows_unknown: bool) -> Result<OpAnswer, Stri
         found: Option<bool>,
         code: Option<String>,
     }
+
     fn parse<'a, T: Deserialize<'a>>(json: &'a RawValue) -> Result<T, String> {
         serde_json::from_str(json.get()).map_err(|error| error.to_string())
     }
+
     let Kind { status, found, code } = parse(json)?;
     if let Some(code) = code {
         let ErrorBody { error, outcome, .. } = parse(json)?;
@@ -153,6 +152,7 @@ fn parse_result(json: &RawValue, follows_unknown: bool) -> Result<OpAnswer, Stri
         };
         return Ok(OpAnswer::Failed { status, code, error, outcome });
     }
+
     match found {
         None => parse(json).map(OpAnswer::Written),
         Some(false) => Ok(OpAnswer::Read(None)),

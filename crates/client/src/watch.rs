@@ -187,6 +187,7 @@ impl WatchConnection {
                 }
                 continue;
             };
+
             let progress = stream.next().await;
             if !matches!(progress, Ok(Some(_))) {
                 self.stream = None;
@@ -201,13 +202,15 @@ impl WatchConnection {
     /// Opens a stream at the first server that responds, and saves its position: a stream that is
     /// lost before its first change resumes from there.
     async fn reopen(&mut self) -> Result<(), ClientError> {
-        let is_compacted = |error: &ClientError| matches!(error, ClientError::Api { code, .. } if code == Code::Compacted.as_str());
+        let is_compacted = |error: &ClientError| error.has_code(Code::Compacted);
+
         let mut failure = ClientError::config("no URL was given");
         let client = self.client.clone();
         for server in client.servers_to_try() {
             match self.open(server).await {
                 Ok((stream, id)) => {
-                    (self.stream, self.options.since) = (Some(stream), Some(id));
+                    self.stream = Some(stream);
+                    self.options.since = Some(id);
                     return Ok(());
                 }
                 // Another server may have a longer history.
@@ -228,6 +231,7 @@ impl WatchConnection {
         let url = server.name.clone();
         let unreachable =
             |reason: &str| ClientError::Connect { url: server.name.clone(), reason: reason.into() };
+
         let keys = self.options.keys.iter().map(|keys| match keys {
             Watched::Key(key) => ("key", key),
             Watched::Prefix(prefix) => ("prefix", prefix),
@@ -242,6 +246,7 @@ impl WatchConnection {
         if let Some(since) = &self.options.since {
             request = request.header(&HEADER_LAST_EVENT_ID, since);
         }
+
         let response = tokio::select! {
             biased;
             response = request.send() => response,
@@ -253,12 +258,14 @@ impl WatchConnection {
             }
         };
         let response = response.map_err(|error| ClientError::lost(error, &url, false, limit))?;
+
         let kind = response.headers().get(CONTENT_TYPE).map_or(&b""[..], HeaderValue::as_bytes);
         if response.status() != 200 || !kind.starts_with(CONTENT_EVENTS.as_bytes()) {
             let response = timeout(limit, HttpResponse::read(response, &url, false, limit)).await;
             let response = response.map_err(|_| unreachable("no response in time"))??.accepted()?;
             return Err(response.invalid("not an event stream"));
         }
+
         let mut stream = EventStream {
             url,
             response,
@@ -316,9 +323,11 @@ impl EventStream {
         let kind = std::mem::take(&mut self.kind);
         let data = self.data.take();
         let Some(id) = self.id.take() else { return Ok(None) };
+
         // A newer server may send other kinds.
         let kind = EventKind::ALL.into_iter().find(|known| known.name() == kind);
         let (Some(kind), Some(data)) = (kind, data) else { return Ok(Some((id, None))) };
+
         let item = serde_json::from_str(&data).map_err(|error| self.invalid(error))?;
         let item = parse_item(item).map_err(|reason| self.invalid(reason))?;
         let event = WatchEvent { kind, item, id: id.clone() };
