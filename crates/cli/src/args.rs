@@ -181,9 +181,11 @@ impl RemoteArgs {
     pub(crate) fn target(&self) -> anyhow::Result<MigrationTarget> {
         let client = self.client()?;
         let token = self.token()?;
-        let login = token.as_deref().map(|it| it.split_once(':').unwrap_or((DEFAULT_USER, it)));
+        let login =
+            token.as_deref().map(|text| text.split_once(':').unwrap_or((DEFAULT_USER, text)));
         let (user, password) =
             login.map(|(name, password)| (name.to_owned(), password.to_owned())).unzip();
+
         let tls = tls::trusting(self.tls_ca.as_deref())?;
         let endpoints = self.urls()?.into_iter().map(|url| {
             let (host, port) = host_and_port(&url);
@@ -210,6 +212,7 @@ impl RemoteArgs {
             self.timeout.is_none_or(|timeout| !timeout.is_zero() && timeout <= REQUEST_TIMEOUT_MAX),
             "--timeout must be more than 0 and at most {REQUEST_TIMEOUT_MAX:?}"
         );
+
         let client = match &self.tls_ca {
             Some(authority) => Client::trusting(urls, authority)?,
             None => Client::new(urls)?,
@@ -232,9 +235,11 @@ fn from_redis(given: &str) -> anyhow::Result<(String, Option<String>)> {
         Some(("rediss", _)) => "https",
         _ => return Ok((given.to_owned(), None)),
     };
+
     let url = url::Url::parse(given).context("--url")?;
     ensure!(matches!(url.path(), "" | "/" | "/0"), "--url: name the database with --db");
     ensure!(url.query().is_none(), "--url: options after `?` are not supported");
+
     let name = if url.username().is_empty() { DEFAULT_USER } else { url.username() };
     let login = url.password().map(|password| {
         percent_decode_str(&format!("{name}:{password}")).decode_utf8_lossy().into_owned()
@@ -267,6 +272,7 @@ pub fn urls(flag: &str, given: &[String]) -> anyhow::Result<Vec<String>> {
     if matches!(given, [only] if only.trim().is_empty()) {
         return Ok(Vec::new());
     }
+
     let mut urls = Vec::with_capacity(given.len());
     for text in given {
         let url = url(flag, text)?;

@@ -62,6 +62,7 @@ impl CommandLine {
         let mut line = Self { args: env::args_os().collect(), command, ignored: BTreeSet::new() };
         let mut ignored = line.variables_without_effect();
         line.command = without_unusable_variables(line.command, &mut ignored);
+
         let overview = overview(&line.command);
         line.command = line.command.help_template(format!(
             "{{about}}\n\n{{usage-heading}} {{usage}}\n\n{overview}\nOptions:\n{{options}}{{after-help}}"
@@ -82,7 +83,7 @@ impl CommandLine {
     pub fn format(&self) -> Format {
         let value = self.value(&["-o", "--output"]);
         let is_json =
-            value.as_deref() == Some("json") || self.flags().iter().any(|it| it == "-ojson");
+            value.as_deref() == Some("json") || self.flags().iter().any(|flag| flag == "-ojson");
         if is_json { Format::Json } else { Format::Text }
     }
 
@@ -110,6 +111,7 @@ impl CommandLine {
     pub fn with_sources(&self, message: &str) -> String {
         let command = self.subcommand().map_or(&self.command, |(_, command)| command);
         let typed: Vec<_> = self.flags().iter().map(|word| word.to_string_lossy()).collect();
+
         let mut message = message.to_owned();
         for arg in command.get_arguments() {
             let (Some(flag), Some(variable)) = (arg.get_long(), arg.get_env()) else { continue };
@@ -138,6 +140,7 @@ impl CommandLine {
     fn variables_without_effect(&self) -> BTreeSet<String> {
         let Some((_, command)) = self.subcommand() else { return BTreeSet::new() };
         let name = command.get_name();
+
         let mut ignored = BTreeSet::new();
         for flag in command.get_arguments().filter(|arg| arg.get_env().is_none()) {
             let Some(flag) = flag.get_long() else { continue };
@@ -147,6 +150,7 @@ impl CommandLine {
                 ignored.insert(warning);
             }
         }
+
         // A server with a misspelt `SAGE_QUORM=3` is less safe than its operator believes.
         if ["dev", "node", "redis-server", "shard", "coordinator"].contains(&name) {
             ignored.extend(unknown_variables(&self.command));
@@ -180,13 +184,14 @@ impl CommandLine {
         if expected == 0 {
             return Ok(self.args.clone());
         }
+
         let name = command.get_name();
         let mut flags = self.args[..=at].to_vec();
         let mut data = Vec::new();
         let mut wants_help = false;
         let mut args = self.args[at + 1..].iter().cloned().peekable();
 
-        // The flags of Redis have a syntax of their own.
+        // Redis's flags have a syntax of their own.
         let is_ours =
             |word: &OsString| matches!(word.to_str(), Some("-h" | "--help" | "-V" | "--version"));
         if name == "redis-server" && !args.peek().is_some_and(is_ours) {
@@ -215,6 +220,7 @@ impl CommandLine {
                 }
             }
         }
+
         if wants_help && !data.is_empty() {
             return Err(format!("for help, run `sage {name} --help` alone; {HINT}"));
         }
@@ -244,6 +250,7 @@ fn classify(command: &Command, word: &OsStr, may_be_data: bool) -> Result<Word, 
     let Some(dashed) = word.to_str().filter(|word| word.len() > 1 && word.starts_with('-')) else {
         return Ok(Word::Data);
     };
+
     let takes_value = |arg: &Arg| arg.get_action().takes_values();
     let mut flags = command.get_arguments().filter(|arg| !arg.is_positional());
     let Some(long) = dashed.strip_prefix("--") else {
@@ -258,6 +265,7 @@ fn classify(command: &Command, word: &OsStr, may_be_data: bool) -> Result<Word, 
             _ => Ok(Word::Flag { takes_value: false }),
         };
     };
+
     match long.split_once('=') {
         None if long.is_empty() => Ok(Word::Separator),
         // clap reports unknown flags.
@@ -289,6 +297,7 @@ fn unknown_variables(command: &Command) -> BTreeSet<String> {
         .map(variable_of)
         .chain([planted::VARIABLE, "SAGE_VERIFY", TOKEN, LOCK_VERSION].map(Into::into))
         .collect();
+
     // Kubernetes describes each service in variables: SAGE_SERVICE_HOST, SAGE_PORT_4000_TCP_ADDR.
     let is_service = |name: &str| {
         name.contains("_SERVICE_") || name.contains("_PORT_") || name.ends_with("_PORT")
@@ -313,6 +322,7 @@ fn without_unusable_variable(arg: Arg, ignored: &mut BTreeSet<String>) -> Arg {
     let Some(value) = env::var_os(variable) else { return arg };
     let variable = variable.to_string_lossy();
     let value = value.to_string_lossy();
+
     // With a service called `sage`, every pod has SAGE_PORT=tcp://10.96.0.12:4000.
     let is_service = variable.ends_with("_PORT") && value.contains("://");
     if is_service {

@@ -121,6 +121,7 @@ pub fn complain(message: &str, error: Option<&ClientError>, format: Format) {
         let hint = if needs_token { "; set --token-file or SAGE_TOKEN" } else { "" };
         return logs::write_last(&logs::line(Level::ERROR, &(message + hint)));
     }
+
     let code = match error {
         Some(ClientError::Api { code, .. }) => code,
         Some(ClientError::OutcomeUnknown { .. }) => Code::OutcomeUnknown.as_str(),
@@ -164,12 +165,13 @@ pub(crate) fn progress_interval() -> Duration {
     Duration::from_secs(if io::stderr().is_terminal() { 1 } else { 5 })
 }
 
-/// The error message of clap in one line, with its tip and `hint`.
+/// clap's error message in one line, with its tip and `hint`.
 pub fn usage_line(error: &clap::Error, hint: Option<&str>) -> String {
     let text = error.render().to_string();
     let mut paragraphs = text.strip_prefix("error: ").unwrap_or(&text).split("\n\n");
     let message = paragraphs.next().unwrap_or_default();
     let mut line = message.split_whitespace().collect::<Vec<_>>().join(" ");
+
     let tip = paragraphs.map(str::trim).find(|paragraph| paragraph.starts_with("tip: "));
     for part in tip.into_iter().chain(hint) {
         if !line.contains(part) {
@@ -189,6 +191,7 @@ pub fn table(rows: &[Vec<String>]) -> String {
             *width = cell.chars().count().max(*width);
         }
     }
+
     let mut text = String::new();
     for row in rows {
         let mut line = String::new();
@@ -209,8 +212,10 @@ pub fn show_bytes(bytes: u64) -> String {
     while tenths >= 10_240
         && let Some(next) = units.next()
     {
-        (tenths, unit) = (tenths / 1024, *next);
+        tenths /= 1024;
+        unit = *next;
     }
+
     match unit {
         "B" => format!("{bytes} B"),
         _ => format!("{}.{} {unit}", tenths / 10, tenths % 10),

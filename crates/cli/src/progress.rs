@@ -46,12 +46,9 @@ impl ProgressPrinter {
         if !self.is_due() {
             return;
         }
-        show_progress(&progress_line(
-            keys,
-            total,
-            Some(self.bytes).filter(|it| *it > 0),
-            self.begun.elapsed(),
-        ));
+
+        let bytes = (self.bytes > 0).then_some(self.bytes);
+        show_progress(&progress_line(keys, total, bytes, self.begun.elapsed()));
     }
 }
 
@@ -66,6 +63,7 @@ pub(crate) fn progress_line(
     let Some(total) = total.filter(|total| *total > 0) else {
         return format!("{keys} keys{bytes}");
     };
+
     let keys = keys.min(total);
     let done = usize::try_from(keys * BAR as u64 / total).unwrap_or(BAR);
     let left = elapsed.as_secs() * (total - keys) / keys.max(1);

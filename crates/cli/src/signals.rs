@@ -11,6 +11,7 @@ pub(crate) async fn interrupted() -> io::Result<()> {
     static IS_ATTACHED: LazyLock<bool> = LazyLock::new(|| !is_ignored(SignalKind::hangup()));
     // A handler for SIGHUP would hide whether the signal was ignored.
     let is_attached = *IS_ATTACHED;
+
     let mut interrupt = signal(SignalKind::interrupt())?;
     let mut terminate = signal(SignalKind::terminate())?;
     let mut hang_up = signal(SignalKind::hangup())?;

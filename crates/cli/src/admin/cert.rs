@@ -66,6 +66,8 @@ impl CertArgs {
     pub(crate) fn run(self) -> anyhow::Result<ExitCode> {
         let CertCommand::New(NewArgs { dir, hosts, also }) = self.command;
         fs::create_dir_all(&dir).with_context(|| dir.display().to_string())?;
+
+        // Reuse an existing authority, so that the running servers accept the new certificates.
         let cert = dir.join("ca.pem");
         let key = dir.join("ca.key");
         let authority = if key.exists() {
@@ -78,6 +80,7 @@ impl CertArgs {
             pair
         };
         let issuer = Issuer::new(authority_params(&authority), authority);
+
         for host in &hosts {
             let pair = new_key()?;
             let signed = server_params(host, &also)?.signed_by(&pair, &issuer)?;
@@ -88,10 +91,12 @@ impl CertArgs {
                 authority: cert.clone(),
                 public: None,
             };
+
             create(&files.key, &pair.serialize_pem(), OWNER)?;
             create(&files.cert, &signed.pem(), EVERYBODY)?;
             Tls::load(&files).context("the authority was not made by `sage cert`")?;
         }
+
         let made = hosts.iter().map(|host| format!("{host}.pem {host}.key")).collect::<Vec<_>>();
         print_line(&format!(
             "{}: {}\nGive each server its own two files and ca.pem. Keep ca.key in a safe place.",
@@ -146,6 +151,7 @@ fn server_params(host: &str, also: &[String]) -> anyhow::Result<CertificateParam
     let names = ["localhost", "127.0.0.1", "::1", host].map(str::to_owned);
     let names: BTreeSet<_> = names.iter().chain(also).cloned().collect();
     let params = CertificateParams::new(Vec::from_iter(names))?;
+
     let mut params = valid_for(params, SERVER_DAYS);
     params.distinguished_name.push(DnType::CommonName, host);
     params.use_authority_key_identifier_extension = true;

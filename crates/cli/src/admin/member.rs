@@ -8,7 +8,6 @@ use anyhow::bail;
 use clap::{Args, Subcommand};
 use futures::future::join_all;
 use sagedb_client::Client;
-use sagedb_types::error::WriteOutcome;
 use sagedb_types::http::ReplicaStatus;
 use sagedb_types::http::members::{ChangeBody, MemberBody, MemberChange, SILENT};
 use sagedb_types::url::node_of;
@@ -136,10 +135,12 @@ impl ClusterArgs {
         let ClusterCommand::Finalize(FinalizeArgs { remote }) = self.command;
         let client = remote.client()?;
         let format = remote.form.output;
+
         let cluster = client.cluster().await?;
         let replicas = || cluster.groups.iter().flat_map(|group| &group.replicas);
         let newest = replicas().map(|replica| replica.protocol).max().unwrap_or_default();
         let is_done = replicas().all(|replica| replica.level == newest);
+
         let done = complete(&client, &MemberChange::Finalize, None, &remote).await?;
         format.print(&done, |_| {
             if is_done {
@@ -190,10 +191,12 @@ impl MemberArgs {
                 (MemberChange::Lead(change.remote.peer(&leader)?), change)
             }
         };
+
         let client = args.remote.client()?;
         let format = args.remote.form.output;
         let mut members = client.members().await?;
         members.retain(|member| args.group.as_ref().is_none_or(|group| member.group == *group));
+
         let unknown = change.member().filter(|old| !is_member(&members, old));
         // A command that is repeated after a complete replacement must succeed.
         let joined = change.joiner().filter(|new| is_member(&members, new));
@@ -202,6 +205,7 @@ impl MemberArgs {
             complain(&format!("{old} is not a member{group}"), None, format);
             return Ok(ExitCode::FAILURE);
         }
+
         let done = complete(&client, &change, args.group.as_deref(), &args.remote).await?;
         format.print(&done, |done| {
             // The operator may have confused the URLs, and must not stop the wrong machine.
@@ -211,12 +215,14 @@ impl MemberArgs {
             let groups: Vec<&str> = done.groups.iter().map(|group| &*group.group).collect();
             format!("done: {}", groups.join(", "))
         })?;
+
         let members = client.members().await?;
         let new = change.joiner().filter(|_| args.group.is_none());
         let left_out = new.and_then(|new| left_out(&members, new));
         for warning in crowded(&members).into_iter().chain(left_out) {
             tracing::warn!("{warning}");
         }
+
         if matches!(change, MemberChange::Lead(_)) {
             let moves = forecast(&statuses(&client, &members, &args.remote).await);
             for warning in undone(&moves, &done) {
@@ -245,19 +251,17 @@ async fn statuses(
 
 /// A warning for each shard of a change whose leader will not stay.
 fn undone(moves: &[LeaderMove], change: &ChangeBody) -> Vec<String> {
-    let first_moves = change
-        .groups
-        .iter()
-        .filter_map(|changed| moves.iter().find(|next| next.group == changed.group));
-    let warnings = first_moves.map(|next| {
-        format!(
+    let mut warnings = Vec::new();
+    for changed in &change.groups {
+        let Some(next) = moves.iter().find(|next| next.group == changed.group) else { continue };
+        warnings.push(format!(
             "the leader of {} will move again, to {}, because {}",
             next.group,
             node_of(&next.to),
             next.reason
-        )
-    });
-    warnings.collect()
+        ));
+    }
+    warnings
 }
 
 /// Whether a replica, or any replica of a node, is a member.
@@ -273,11 +277,13 @@ fn left_out(members: &[MemberBody], new: &str) -> Option<String> {
     for member in members {
         groups.entry(&member.group).or_default().insert(node_of(&member.url));
     }
+
     let (joined, others): (Vec<_>, Vec<_>) =
         groups.into_iter().partition(|(_, nodes)| nodes.contains(new));
     let is_near = |nodes| joined.iter().any(|(_, joined)| !joined.is_disjoint(nodes));
     let left_out = others.iter().filter(|(_, nodes)| is_near(nodes)).map(|(group, _)| *group);
     let left_out: Vec<&str> = left_out.collect();
+
     (!left_out.is_empty()).then(|| {
         format!(
             "{new} has no replica of {}, unlike nodes that it shares shards with; `sage member add \
@@ -293,14 +299,18 @@ fn crowded(members: &[MemberBody]) -> Vec<String> {
     for member in members.iter().filter(|member| member.role.is_some()) {
         groups.entry(&member.group).or_default().push(member.zone.as_deref().unwrap_or_default());
     }
-    let warning = |(group, zones): (&str, Vec<&str>)| {
-        let most = |zone: &&&str| {
-            !zone.is_empty() && zones.iter().filter(|other| other == zone).count() > zones.len() / 2
-        };
-        let zone = zones.iter().find(most).filter(|_| zones.len() > 1)?;
-        Some(format!("{group} does not survive the loss of zone {zone}, which has most of it"))
-    };
-    groups.into_iter().filter_map(warning).collect()
+
+    let mut warnings = Vec::new();
+    for (group, zones) in groups.into_iter().filter(|(_, zones)| zones.len() > 1) {
+        let count = |zone: &str| zones.iter().filter(|other| **other == zone).count();
+        let majority = zones.iter().find(|zone| !zone.is_empty() && count(zone) > zones.len() / 2);
+        if let Some(zone) = majority {
+            warnings.push(format!(
+                "{group} does not survive the loss of zone {zone}, which has most of it"
+            ));
+        }
+    }
+    warnings
 }
 
 /// Repeats a change until it is complete, and shows what it waits for.
@@ -323,8 +333,9 @@ async fn complete(
             Ok(body) => {
                 let groups = body.groups.into_iter();
                 let waiting =
-                    groups.filter_map(|it| Some(format!("{}: {}", it.group, it.waiting?)));
+                    groups.filter_map(|group| Some(format!("{}: {}", group.group, group.waiting?)));
                 let waiting = waiting.collect::<Vec<_>>().join("; ");
+
                 // Data may take long to copy. But if the replica doesn't respond, the URL may be
                 // wrong.
                 if !waiting.contains(SILENT) {
@@ -336,14 +347,10 @@ async fn complete(
                 waiting
             }
             // A leadership transfer, or a server that restarts.
-            Err(error)
-                if !is_late
-                    && (error.may_try_another() || error.outcome() == WriteOutcome::Unknown) =>
-            {
-                error.to_string()
-            }
+            Err(error) if !is_late && error.is_transient() => error.to_string(),
             Err(error) => return Err(error.into()),
         };
+
         if waiting != shown && remote.form.output == Format::Text {
             show_progress(&waiting);
             shown = waiting;

@@ -7,7 +7,6 @@ use std::time::Duration;
 use anyhow::Context;
 use clap::{Args, Subcommand};
 use sagedb_client::{Client, ClientError};
-use sagedb_types::error::WriteOutcome;
 use sagedb_types::http::ring::{RingBody, RingChange, RingMove, ShardingAdvice};
 use sagedb_types::ring::colocation::ColocationRule;
 use tokio::time::{Instant, sleep};
@@ -126,8 +125,10 @@ impl RingArgs {
             ),
             RingCommand::UseSlots(RingUseSlotsArgs { remote }) => (RingChange::UseSlots, remote),
         };
+
         let client = remote.client()?;
         let format = remote.form.output;
+
         if let RingChange::Remove(name) = &change
             && !client.ring().await?.groups.iter().any(|group| group.name == *name)
         {
@@ -140,6 +141,7 @@ impl RingArgs {
             complain(&format!("the ring has no rule {rule}"), None, format);
             return Ok(ExitCode::FAILURE);
         }
+
         let ring = complete(&client, &change, &remote).await?;
         format.print(&ring, show)?;
         Ok(ExitCode::SUCCESS)
@@ -154,10 +156,12 @@ async fn complete(
 ) -> anyhow::Result<RingBody> {
     let begun = Instant::now();
     let mut heard = Instant::now();
+
     // Requested only once: other operators may request another change meanwhile.
     let first = client.change_ring(change).await?;
     let epoch = first.epoch;
     let all = left(&first);
+
     let mut least = 1.0;
     let mut shown = String::new();
     let mut ring = Ok::<_, ClientError>(first);
@@ -174,10 +178,7 @@ async fn complete(
                 progress(&ring, least, begun.elapsed())
             }
             // A server that restarts, or a group without a leader.
-            Err(error)
-                if heard.elapsed() < remote.timeout()
-                    && (error.may_try_another() || error.outcome() == WriteOutcome::Unknown) =>
-            {
+            Err(error) if heard.elapsed() < remote.timeout() && error.is_transient() => {
                 error.to_string()
             }
             Err(error) => {
@@ -186,10 +187,12 @@ async fn complete(
                 return Err(error).context(hint);
             }
         };
+
         if progress != shown && remote.form.output == Format::Text {
             show_progress(&progress);
             shown = progress;
         }
+
         sleep(PAUSE).await;
         ring = client.ring().await;
     }
@@ -199,7 +202,7 @@ async fn complete(
 fn left(ring: &RingBody) -> f64 {
     let missing =
         ring.groups.iter().map(|group| (group.planned - group.share.unwrap_or(0.0)).max(0.0));
-    let copied = ring.moves.iter().map(|it| it.share * part(it.keys, it.total));
+    let copied = ring.moves.iter().map(|moving| moving.share * part(moving.keys, moving.total));
     missing.sum::<f64>() - copied.sum::<f64>()
 }
 
@@ -243,7 +246,8 @@ fn show(ring: &RingBody) -> String {
             leaving.to_owned(),
         ]
     }));
-    let moves = ring.moves.iter().map(|it| format!("moving from {}", show_move(it)));
+
+    let moves = ring.moves.iter().map(|moving| format!("moving from {}", show_move(moving)));
     let mut lines = vec![table(&rows), format!("partitioner: {}", ring.partitioner)];
     lines.extend(ring.rules.iter().map(|rule| format!("colocation rule: {rule}")));
     lines.extend(moves.chain(show_waiting(ring)));
@@ -259,7 +263,10 @@ fn show_advice(
         "with more shards, up to {}% of recent writes would be cross-shard ({sampled} sampled)",
         percent(cross_shard)
     )];
-    let mut suggestions: Vec<_> = suggestions.iter().filter(|it| !it.0.contains('\'')).collect();
+
+    // A rule with a quote would break the quoting of the suggested command.
+    let mut suggestions: Vec<_> =
+        suggestions.iter().filter(|(rule, _)| !rule.contains('\'')).collect();
     suggestions.sort_by_key(|(_, count)| Reverse(**count));
     for (rule, count) in suggestions.into_iter().take(SUGGESTIONS_MAX) {
         lines.push(format!(

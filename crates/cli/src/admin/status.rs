@@ -60,6 +60,7 @@ impl StatusArgs {
             return watch(format, || async { Ok(state(&client, format, self.replicas).await?.0) })
                 .await;
         }
+
         let (text, failures) = state(&client, format, self.replicas).await?;
         print_line(&text)?;
         if failures.is_empty() {
@@ -161,7 +162,8 @@ fn replica_rows(groups: &[GroupBody]) -> Vec<Vec<String>> {
 fn group_rows(groups: &[GroupBody]) -> Vec<Vec<String>> {
     let mut rows = vec![GROUP_COLUMNS.map(str::to_owned).to_vec()];
     for group in groups {
-        let leader = group.replicas.iter().find(|it| Some(&it.url) == group.leader.as_ref());
+        let leader =
+            group.replicas.iter().find(|replica| Some(&replica.url) == group.leader.as_ref());
         rows.push(vec![
             group.name.clone(),
             group.leader.as_deref().map_or("no leader known", node_of).to_owned(),
@@ -183,17 +185,19 @@ fn show_cluster(body: &ClusterBody, lists_replicas: bool) -> String {
             format!("{count} shards{vnodes}\n{}", show_share(*transactions))
         }
     };
+
     let is_brief = !lists_replicas && groups.len() > DETAILED_GROUPS_MAX;
     let rows = if is_brief { group_rows(groups) } else { replica_rows(groups) };
+
     let shown = if is_brief { BRIEF_PROBLEMS_MAX } else { problems.len() };
     let mut notes: Vec<String> = problems.iter().take(shown).map(show_problem).collect();
     if problems.len() > shown {
         notes.push(format!("and {} more problems; see --replicas\n\n", problems.len() - shown));
     }
-    let hot = groups.iter().filter(|group| group.hot);
-    notes.extend(
-        hot.map(|it| format!("{} is hot: {} operations per second\n\n", it.name, it.ops_per_sec)),
-    );
+    for GroupBody { name, ops_per_sec, .. } in groups.iter().filter(|group| group.hot) {
+        notes.push(format!("{name} is hot: {ops_per_sec} operations per second\n\n"));
+    }
+
     let archive = match archive {
         None => String::new(),
         Some(point) if point.newest.is_none() => "archive: no restore point is confirmed\n".into(),

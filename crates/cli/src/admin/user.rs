@@ -113,8 +113,8 @@ impl UserArgs {
             }
             UserCommand::Token { name, drop_old: true, store } => {
                 let table = store.read().await?;
-                let old =
-                    table.get(&name).into_iter().flat_map(|it| it.passwords.iter().rev().skip(1));
+                let passwords = table.get(&name).into_iter().flat_map(|user| user.passwords.iter());
+                let old = passwords.rev().skip(1);
                 let rules = old.map(|hash| format!("!{hash}")).collect();
                 store.apply(UserChange { rules, ..existing(name) }).await?;
             }
@@ -137,11 +137,13 @@ impl UserAddArgs {
         ensure!(self.all || !self.prefix.is_empty(), "use --prefix for some keys, or --all");
         // An empty prefix is usually a variable that was not set.
         ensure!(!self.prefix.contains(&String::new()), "--prefix is empty; use --all for all keys");
+
         let role = match (self.admin, self.write) {
             (true, _) => UserRole::Admin,
             (false, true) => UserRole::Write,
             (false, false) => UserRole::Read,
         };
+
         let prefixes = self.prefix.iter().cloned().chain(self.all.then(String::new));
         let mut rules =
             seed::rules(&prefixes.map(|prefix| Grant { prefix, role }).collect::<Vec<_>>());
@@ -173,14 +175,19 @@ impl StoreArgs {
             Some(file) => change_file(file, &change)?,
             None => parse(self.remote.client()?.change_users(std::slice::from_ref(&change)).await)?,
         };
+
         if self.users.is_none() && !table.has_admin() {
             remark("warning: no administrator is left; --reseed-users of a node recovers one");
         }
+
+        // Show the rules without the hashes of the passwords.
         if let Some(account) = table.get(&change.name) {
             let line = account.to_string();
-            let rules = line.split(' ').map(|it| if it.starts_with('#') { "#..." } else { it });
+            let rules =
+                line.split(' ').map(|rule| if rule.starts_with('#') { "#..." } else { rule });
             remark(&rules.collect::<Vec<_>>().join(" "));
         }
+
         if self.users.is_some() {
             remark(
                 "this file only seeds a new cluster; to change a running one, leave out --users",

@@ -106,6 +106,7 @@ impl BenchArgs {
     pub(crate) async fn run(self) -> anyhow::Result<ExitCode> {
         let urls = self.remote.urls()?;
         let settings = self.settings()?;
+
         let mut format = self.remote.form.output;
         let mut file = None;
         match &self.json {
@@ -116,12 +117,15 @@ impl BenchArgs {
             }
             None => (),
         }
+
         let stop = CancellationToken::new();
         let stopped = stop.clone();
         tokio::spawn(async move { interrupted().await.map(|()| stopped.cancel()) });
+
         let runs = self.measure(&urls, &settings, &stop).await;
         // Also if the run failed.
         let deleted = if self.cleanup { self.delete_keys(&settings).await } else { Ok(()) };
+
         let version = env!("CARGO_PKG_VERSION");
         let consistency = self.read.consistency.name();
         let report = BenchReport { version, urls, consistency, settings, runs: runs? };
@@ -133,6 +137,8 @@ impl BenchArgs {
             Format::Text => print_line(show(&report.runs).trim_end())?,
             Format::Json => print_json(&report)?,
         }
+
+        // A failed cleanup must not hide the results, so it is reported after them.
         deleted.context("--cleanup")?;
         if stop.is_cancelled() || report.runs.iter().any(|run| run.total.ops > 0) {
             return Ok(ExitCode::SUCCESS);
@@ -190,25 +196,31 @@ impl BenchArgs {
         }
         let connect = Arc::new(connect);
         probe(&connect, urls.len(), settings.timeout).await?;
+
         let needs_keys = self.workload.iter().any(|workload| workload.read_percent() > 0);
         if needs_keys && !self.no_load {
             let progress = Arc::new(LiveCounters::default());
             let line = |_| format!("loading: {} of {} keys", progress.ops(), settings.keys);
             with_progress(line, connect.load(settings, &progress, stop)).await?;
         }
+
         let mut runs = Vec::new();
         for workload in &self.workload {
             if stop.is_cancelled() {
                 break;
             }
+
             let progress = Arc::new(LiveCounters::default());
-            let mut last = (Duration::ZERO, 0);
+            let mut last_elapsed = Duration::ZERO;
+            let mut last_ops = 0;
             let line = |elapsed: Duration| {
                 let ops = progress.ops();
                 let errors = progress.errors();
-                let ms = elapsed.saturating_sub(last.0).as_millis().max(1);
-                let rate = u128::from(ops - last.1) * 1000 / ms;
-                last = (elapsed, ops);
+                let ms = elapsed.saturating_sub(last_elapsed).as_millis().max(1);
+                let rate = u128::from(ops - last_ops) * 1000 / ms;
+                last_elapsed = elapsed;
+                last_ops = ops;
+
                 let phase = match elapsed.checked_sub(settings.warmup) {
                     None => "warming up".to_owned(),
                     Some(measured) => {
@@ -217,6 +229,7 @@ impl BenchArgs {
                 };
                 format!("{workload}: {phase}, {rate} ops/s, {errors} errors")
             };
+
             let run = connect.measure(settings, *workload, &progress, stop);
             runs.push(with_progress(line, run).await?);
         }
@@ -234,6 +247,7 @@ async fn with_progress<T>(
     let mut ticks = interval_at(start + interval, interval);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Skip);
     let mut work = std::pin::pin!(work);
+
     loop {
         tokio::select! {
             result = &mut work => {
@@ -253,18 +267,19 @@ fn show(runs: &[RunReport]) -> String {
     let mut notes = String::new();
     for run in runs {
         let total = (run.operations.len() > 1).then_some(&run.total);
-        for it in run.operations.iter().chain(total) {
+        for op in run.operations.iter().chain(total) {
             let mut row = vec![
                 run.workload.to_string(),
-                it.operation.to_owned(),
-                format!("{:.0}", it.ops_per_s),
-                it.errors.to_string(),
-                it.not_found.to_string(),
+                op.operation.to_owned(),
+                format!("{:.0}", op.ops_per_s),
+                op.errors.to_string(),
+                op.not_found.to_string(),
             ];
-            let latencies = [it.p50_us, it.p95_us, it.p99_us, it.p999_us, it.max_us];
+            let latencies = [op.p50_us, op.p95_us, op.p99_us, op.p999_us, op.max_us];
             row.extend(latencies.map(|us| format!("{:.3}", us / 1000.0)));
             rows.push(row);
         }
+
         for note in notes_of(run) {
             writeln!(notes, "{}: {note}", run.workload).expect("a String accepts any text");
         }
@@ -275,13 +290,14 @@ fn show(runs: &[RunReport]) -> String {
 /// What the table does not show.
 fn notes_of(run: &RunReport) -> Vec<String> {
     let failures =
-        run.operations.iter().map(|it| (format!("{}s", it.operation), &it.errors_by_kind));
+        run.operations.iter().map(|op| (format!("{}s", op.operation), &op.errors_by_kind));
     let failures = failures.chain([("connections".to_owned(), &run.connect_errors)]);
     let mut notes = Vec::new();
     for (what, kinds) in failures.filter(|(_, kinds)| !kinds.is_empty()) {
         let kinds: Vec<_> = kinds.iter().map(|(kind, count)| format!("{kind} {count}")).collect();
         notes.push(format!("{what} failed: {}", kinds.join(", ")));
     }
+
     if let Some(first) = &run.first_error {
         notes.push(format!("first failure: {first}"));
     }

@@ -18,7 +18,6 @@ use rustix::process::{Pid, Signal, kill_process};
 use sagedb_client::{
     Client, ClientError, EventKind, WatchOptions, WatchStream, Watched, WriteOptions,
 };
-use sagedb_types::error::WriteOutcome;
 use sagedb_types::item::Version;
 use sagedb_types::kv::write::Condition;
 use sagedb_types::kv::write_id::IdempotencyKey;
@@ -93,6 +92,7 @@ impl LockArgs {
         ensure!(self.ttl >= TTL_MIN, "--ttl must be at least {TTL_MIN:?}");
         let client =
             self.remote.client()?.with_timeout(self.remote.request_timeout().min(self.ttl / 2));
+
         let (version, expires) = loop {
             match self.take(&client).await? {
                 None => return Ok(ExitCode::from(EXIT_HELD)),
@@ -101,6 +101,7 @@ impl LockArgs {
                 Some(taken) => break taken,
             }
         };
+
         // The handlers exist before the command, so that no signal ends only this process. A signal
         // that `nohup` ignores gets none, so that the command ignores it, too.
         let kinds = [SignalKind::hangup(), SignalKind::interrupt(), SignalKind::terminate()];
@@ -112,6 +113,7 @@ impl LockArgs {
                 return Err(error);
             }
         };
+
         Ok(match ending {
             CommandEnd::ByItself if self.release(&client, version).await => exit_code(status),
             CommandEnd::ByItself => {
@@ -159,6 +161,7 @@ impl LockArgs {
         let own = format!("{host} pid {}", std::process::id());
         let mut timed_out = pin!(sleep(self.wait.unwrap_or(Duration::MAX)));
         let mut absent = self.write(Condition::Absent);
+
         loop {
             let attempt = match self.attempt(client, &own, &mut absent).await {
                 Ok(LockAttempt::Taken(version, expires)) => {
@@ -166,18 +169,16 @@ impl LockArgs {
                     return Ok(Some((version, expires)));
                 }
                 Ok(LockAttempt::Held(holder, watch)) => Ok((escaped(&holder), watch)),
-                Err(error)
-                    if error.may_try_another() || error.outcome() == WriteOutcome::Unknown =>
-                {
-                    Err(error)
-                }
+                Err(error) if error.is_transient() => Err(error),
                 Err(error) => return Err(error.into()),
             };
+
             let reason = match &attempt {
                 Ok((holder, _)) => format!("held by {holder}"),
                 Err(error) => error.to_string(),
             };
             show_progress(&format!("waiting for the lock {}, {reason}", self.name));
+
             let (ended, error) = match attempt {
                 Ok((_, watch)) => (until_changed(watch).right_future(), None),
                 Err(error) => (sleep(PAUSE).left_future(), Some(error)),
@@ -210,6 +211,7 @@ impl LockArgs {
             // lock.
             let keys = vec![Watched::Key(self.name.clone())];
             let watch = client.watch(WatchOptions { keys, since: None }).await?;
+
             let taken = match client.put_with(&self.name, Value::text(own), absent).await {
                 Ok(written) => {
                     // An earlier attempt may have put the lock, and it may have expired since.
@@ -221,6 +223,8 @@ impl LockArgs {
                 }
                 Err(error) => Err(error),
             };
+
+            // A declined write has used up its idempotency key, so the next one needs a new key.
             match taken {
                 Err(error) if error.is_final() => *absent = self.write(Condition::Absent),
                 taken => return taken,
@@ -243,6 +247,7 @@ impl LockArgs {
         let mut lost = pin!(self.renew(client, version, expires));
         let mut killed = pin!(sleep(Duration::MAX));
         let mut ending = CommandEnd::ByItself;
+
         loop {
             let mut reason = None;
             let signal = tokio::select! {
@@ -259,7 +264,8 @@ impl LockArgs {
                 }
                 why = &mut lost, if ending != CommandEnd::Lost => {
                     killed.set(sleep(self.ttl / 4));
-                    (ending, reason) = (CommandEnd::Lost, Some(why));
+                    ending = CommandEnd::Lost;
+                    reason = Some(why);
                     Signal::TERM
                 }
                 () = &mut killed => {
@@ -267,6 +273,7 @@ impl LockArgs {
                     Signal::KILL
                 }
             };
+
             if ending == CommandEnd::ByItself {
                 ending = CommandEnd::Signalled;
             }
@@ -291,11 +298,15 @@ impl LockArgs {
             if timeout_at(deadline, sleep(pause)).await.is_err() {
                 return "no server has renewed it in time";
             }
+
             let asked = Instant::now();
             let options = self.write(Condition::Version(vec![version]));
             let touch = client.touch(&self.name, Some(self.ttl), &options);
             match timeout_at(deadline.min(asked + self.ttl / 4), touch).await {
-                Ok(Ok(_)) => (expires, pause) = (asked + self.ttl, self.ttl / 4),
+                Ok(Ok(_)) => {
+                    expires = asked + self.ttl;
+                    pause = self.ttl / 4;
+                }
                 Ok(Err(error)) if error.is_final() => return "it expired or was changed",
                 Ok(Err(_)) | Err(_) => pause = self.ttl / 16,
             }

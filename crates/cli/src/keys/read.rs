@@ -54,6 +54,7 @@ impl GetArgs {
             }
             return Ok(ExitCode::FAILURE);
         };
+
         let mut line = match format {
             Format::Json => GetBody::render(&item, None),
             Format::Text => item.value.content().to_vec(),
@@ -139,12 +140,14 @@ impl ScanKeysArgs {
             consistency: self.read.consistency,
             ..ScanOptions::default()
         };
+
         let mut exit = ExitCode::FAILURE;
         let mut cursor = None;
         while left > 0 {
             options.limit = u32::try_from(left).unwrap_or(u32::MAX).min(SCAN_LIMIT_MAX);
             let page = client.scan(&options, cursor.as_deref()).await?;
             left -= page.items.len() as u64;
+
             let mut lines = Vec::new();
             for item in &page.items {
                 write_item(item, self.remote.form.output, &mut lines);
@@ -156,6 +159,7 @@ impl ScanKeysArgs {
                 break;
             }
         }
+
         if exit == ExitCode::FAILURE && options.prefix.ends_with('*') {
             let message =
                 format!("no key begins with {}; give the prefix without *", self.prefix.text());
@@ -182,6 +186,7 @@ fn write_item(item: &Listed, format: Format, line: &mut Vec<u8>) {
                 }
             }
         }
+
         if let Some(page) = item.page {
             line.extend(format!("\t(the first {} of {} elements)", page.to, page.of).into_bytes());
         }
@@ -246,6 +251,7 @@ impl WatchArgs {
         for prefix in &self.prefix {
             keys.push(Watched::Prefix(self.database.prefix(prefix)?));
         }
+
         let client = self.remote.client()?;
         let mut watch = client.watch(WatchOptions { keys, since: self.since }).await?;
         for _ in 0..self.limit.unwrap_or(u64::MAX) {
@@ -273,12 +279,14 @@ fn event_line(event: &WatchEvent, format: Format) -> anyhow::Result<Vec<u8>> {
         /// As in `GET /keys`.
         item: &'a RawValue,
     }
+
     let mut item = Vec::new();
     write_item(&event.item, format, &mut item);
     let name = event.kind.name();
     if format == Format::Text {
         return Ok([name.as_bytes(), b"\t", &item].concat());
     }
+
     let item: &RawValue = serde_json::from_slice(&item)?;
     let mut line = serde_json::to_vec(&EventBody { event: name, id: &event.id, item })?;
     line.push(b'\n');

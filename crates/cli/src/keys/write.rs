@@ -68,6 +68,7 @@ impl WriteArgs {
             }
             Err(error) => return Err(error.into()),
         };
+
         match format {
             Format::Json => {
                 let mut body = serde_json::json!({"ok": false, "code": code});
@@ -155,6 +156,7 @@ impl PutArgs {
             }
             (None, _) => read(io::stdin().lock(), "stdin", VALUE_BYTES_MAX)?,
         };
+
         let kind = match (self.json, self.bytes) {
             (true, _) => ValueKind::Json,
             (false, true) => ValueKind::Bytes,
@@ -250,8 +252,9 @@ impl IncrArgs {
         let options = WriteOptions { ttl: self.ttl, ..self.write.options(self.once) };
         let key = self.write.database.key(&self.key);
         let written = client.incr(&key, self.by, &options).await;
-        if let Err(error @ ClientError::Api { code, .. }) = &written
-            && code == Code::NotAnInteger.as_str()
+
+        if let Err(error) = &written
+            && error.has_code(Code::NotAnInteger)
             && let Ok(Some(item)) = client.get(&key).await
             && item.value.kind == ValueKind::Text
         {
@@ -306,6 +309,7 @@ impl DelArgs {
                 Some(true) | None => "ok (deleted)".into(),
             });
         }
+
         let prefix = self.prefix.unwrap_or_default();
         ensure!(
             self.all || !prefix.is_empty(),
@@ -315,6 +319,7 @@ impl DelArgs {
         if self.all && !self.yes {
             confirm(&client, &prefix).await?;
         }
+
         let deleted = if prefix.is_empty() {
             client.delete_all().await?
         } else {
@@ -330,6 +335,7 @@ impl DelArgs {
 async fn confirm(client: &Client, prefix: &str) -> anyhow::Result<()> {
     let can_ask = io::stdin().is_terminal() && io::stderr().is_terminal();
     ensure!(can_ask, "--all deletes every key; without a terminal, confirm with --yes");
+
     let keys = client.count(prefix).await?;
     let answer = tokio::task::spawn_blocking(move || {
         write!(io::stderr(), "Delete all {keys} keys? Type yes to continue: ")?;
@@ -414,15 +420,18 @@ impl BatchArgs {
         struct BatchResult {
             results: Vec<OperationResult>,
         }
+
         #[derive(Deserialize)]
         struct OperationResult {
             /// Why the operation failed.
             code: Option<String>,
         }
+
         let response: BatchResult = self.body.send(PATH_BATCH).await?;
         let codes = response.results.into_iter().filter_map(|result| result.code);
         let (missing, failed): (Vec<String>, Vec<String>) =
             codes.partition(|code| code == Code::KeyNotFound.as_str());
+
         ensure!(
             failed.is_empty(),
             "{} operations failed, or may have: see their codes",

@@ -94,6 +94,7 @@ async fn save_with_retries(
             }
         };
         end_progress();
+
         match saved {
             Ok(saved) => return Ok(saved),
             // A second attempt can't take back what was written to stdout.
@@ -144,6 +145,7 @@ impl VerifyArgs {
             since: String,
             header: BackupHeader,
         }
+
         let source = CheckedSource::of_file(&self.file, Span::default())?;
         let BackupSummary { keys, header, .. } = source.content;
         if source.is_rdb {
@@ -151,10 +153,12 @@ impl VerifyArgs {
             self.form.output.print(&verified, |_| format!("{}, all intact", key_count(keys)))?;
             return Ok(ExitCode::SUCCESS);
         }
+
         let header = header.context("it is not a backup: its first line is missing")?;
         let positions = header.groups.iter().map(|group| format!("{}:{}", group.name, group.index));
         let since = positions.collect::<Vec<_>>().join(",");
         let verified = Verified { keys, since, header };
+
         self.form.output.print(&verified, |Verified { keys, since, .. }| {
             format!(
                 "{}, all intact\nchanges since then: sage watch --prefix '' --since {since}",

@@ -65,6 +65,7 @@ impl MigrateArgs {
         if self.compare {
             return self.compare(&source).await;
         }
+
         let target = self.remote.target()?;
         let migration =
             Migration::prepare(&source, target, self.restart, self.index_mode()).await?;
@@ -101,10 +102,12 @@ impl MigrateArgs {
         // Fails before Redis makes a snapshot, if the cluster is unreachable.
         let target = self.remote.target()?;
         target.client.count("").await?;
+
         remark("reading both sides");
         let export = self.export().boxed();
         let comparison =
             sagedb_migrate::compare(source, &target, self.index_mode(), export).await?;
+
         self.remote.form.output.print(
             &comparison,
             |DataComparison { equal, different, examples }| {
@@ -141,12 +144,15 @@ fn reporter() -> impl FnMut(Status) {
     let mut shown = Instant::now();
     let mut begun = Instant::now();
     move |status| {
-        if last.replace(discriminant(&status)) != Some(discriminant(&status)) {
+        let kind = Some(discriminant(&status));
+        if kind != last {
+            last = kind;
             begun = Instant::now();
         } else if shown.elapsed() < progress_interval() {
             return;
         }
         shown = Instant::now();
+
         show_progress(&match status {
             Status::Downloading(bytes) => {
                 format!("reading a snapshot of Redis: {}", show_bytes(bytes))

@@ -74,6 +74,7 @@ async fn check_rights(
         Err(error) if is_forbidden(&error) => {}
         Err(error) => return Err(error.into()),
     }
+
     let mut lines = Lines::open(input)?;
     let keys = std::iter::from_fn(|| lines.next_line().map(|line| Some(line?.key)).transpose());
     probe_keys(client, keys).await
@@ -127,10 +128,12 @@ fn is_leader(replica: &ReplicaStatus) -> bool {
 )]
 fn check_memory(replicas: &[(f64, ReplicaStatus)], content: &BackupSummary) -> anyhow::Result<()> {
     let leaders = || replicas.iter().map(|(_, replica)| replica).filter(|own| is_leader(own));
+    // The replicas of one process share its memory limit.
     let mut shares = BTreeMap::<&str, f64>::new();
     for (share, replica) in replicas {
         *shares.entry(process(replica)).or_default() += share;
     }
+
     let needed = |leader: &ReplicaStatus| {
         let spread = (content.memory as f64 * shares[process(leader)]) as u64;
         spread.max(content.largest_memory)
@@ -138,6 +141,7 @@ fn check_memory(replicas: &[(f64, ReplicaStatus)], content: &BackupSummary) -> a
     let is_too_small = |leader: &ReplicaStatus| {
         leader.max_memory.is_some_and(|max| needed(leader) / 100 * CERTAIN_MEMORY_PERCENT > max)
     };
+
     if let Some(leader) = leaders().next().filter(|_| leaders().all(is_too_small)) {
         bail!(
             "the keys need about {} at {}, whose --max-memory is {}; raise it, add shards, or choose a --prefix",

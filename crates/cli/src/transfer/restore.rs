@@ -175,6 +175,7 @@ async fn restore_rules(
             }
             continue;
         }
+
         match client.change_ring(&RingChange::Colocate(rule.clone())).await {
             Err(error @ ClientError::Api { .. }) => {
                 tracing::warn!(
@@ -196,6 +197,7 @@ async fn restore_users(client: &Client, lines: &[String]) -> anyhow::Result<()> 
     };
     let mut changes: Vec<_> =
         lines.iter().filter(|line| !line.starts_with('#')).map(change).collect();
+
     let is_open = |lines: &[String]| {
         UserTable::parse(&lines.join("\n")).is_ok_and(|table| table.anonymous().is_some())
     };
@@ -203,6 +205,7 @@ async fn restore_users(client: &Client, lines: &[String]) -> anyhow::Result<()> 
         remark("the default user is not restored, because it would need no password");
         changes.retain(|change| change.name != DEFAULT_USER);
     }
+
     client.change_users(&changes).await?;
     remark("the users are restored, with the passwords that they had then");
     Ok(())
@@ -222,6 +225,7 @@ async fn write(
     };
     end_progress();
     upload.discard_incomplete().await;
+
     let confirmed = upload.confirmed;
     let RestoredBody { restored, kept, expired, .. } = confirmed.keys;
     // The error describes only the last request, not what the command has done.
@@ -232,8 +236,10 @@ async fn write(
         *outcome = WriteOutcome::Unknown;
     }
     written.with_context(|| format!("{restored} keys are written"))?;
+
     confirmed.remark();
     preflight::remark_if_full(client).await;
+
     let counts = RestoredBody { ok: true, restored, kept, expired, ..RestoredBody::default() };
     remote.form.output.print(&counts, |_| {
         let more = [(kept, "kept the value of the cluster"), (expired, "had expired")];

@@ -13,7 +13,6 @@ use sagedb_client::{Client, ClientError};
 use sagedb_migrate::backup::{BackupInput, BackupSummary, RestoreChunk, RestoreChunks};
 use sagedb_protocol::backup::is_internal;
 use sagedb_types::code::Code;
-use sagedb_types::error::WriteOutcome;
 use sagedb_types::http::RestoredBody;
 use sagedb_types::key::Key;
 use sagedb_types::kv::write::Merge;
@@ -53,6 +52,7 @@ impl Confirmed {
             self.keeps_functions |= sent.kept_keys.iter().any(|key| key == functions.as_str());
             return;
         }
+
         self.keys.restored += sent.restored;
         self.keys.kept += sent.kept;
         self.keys.expired += sent.expired;
@@ -78,6 +78,7 @@ impl Confirmed {
                 remark(&format!("not restored ({reason}): {}{more}", shown.join(", ")));
             }
         }
+
         if self.keeps_functions {
             remark("not restored: the functions, because the cluster has others");
         }
@@ -115,9 +116,11 @@ impl<'a> Upload<'a> {
         if let Some((_, error)) = lost.pop_first() {
             return Err(error.into());
         }
+
         let items = self.items;
         let expected = self.content.items();
         ensure!(items == expected, "the cluster has confirmed {items} of {expected} items");
+
         let Some(mut header) = self.content.header.clone() else { return Ok(()) };
         // The indexes were restored before the keys, unless the user has excluded them.
         header.catalog.clear();
@@ -125,6 +128,7 @@ impl<'a> Upload<'a> {
         if let Some(group) = header.groups.first_mut() {
             group.version_floor = group.version_floor.max(self.content.expiring);
         }
+
         // The header comes last, because it would raise the versions of the restored keys, too.
         match send(self.client, serde_json::to_vec(&header)?.into(), self.merge).await {
             Err(error) if is_forbidden(&error) => {
@@ -150,7 +154,9 @@ impl<'a> Upload<'a> {
         let mut running = FuturesUnordered::new();
         let mut next = chunks.next_chunk()?;
         let Self { client, merge, .. } = *self;
+
         loop {
+            // Start as many requests as the limit allows, and only then wait for a response.
             let limit = |chunk: &RestoreChunk| if chunk.must_wait { 1 } else { RESTORES_IN_FLIGHT };
             if let Some(RestoreChunk { lines, page, .. }) =
                 next.take_if(|chunk| running.len() < limit(chunk))
@@ -166,10 +172,11 @@ impl<'a> Upload<'a> {
                 next = chunks.next_chunk()?;
                 continue;
             }
+
             let Some((sent, page, is_internal)) = running.next().await else { return Ok(lost) };
             match (sent, page) {
                 // The page is valid, so the earlier ones are missing.
-                (Err(error), Some((key, _))) if has_code(&error, Code::BadRequest) => {
+                (Err(error), Some((key, _))) if error.has_code(Code::BadRequest) => {
                     lost.insert(key, error);
                 }
                 (sent, page) => {
@@ -194,6 +201,7 @@ impl<'a> Upload<'a> {
                               "ts": 0, "version": 1, "expires": 0});
             format!("{line}\n")
         };
+
         let lines: String = self.incomplete.iter().take(TXN_OPS_MAX).map(expired_page).collect();
         if !lines.is_empty() {
             let client = self.client.clone().with_timeout(REQUEST_TIMEOUT_DEFAULT);
@@ -229,9 +237,10 @@ async fn send_once(
             Ok(restored) => return Ok(restored),
             Err(error) => error,
         };
-        let timeout = if error.may_try_another() || error.outcome() == WriteOutcome::Unknown {
+
+        let timeout = if error.is_transient() {
             RESTORE_TIMEOUT
-        } else if has_code(&error, Code::OutOfMemoryBudget) {
+        } else if error.has_code(Code::OutOfMemoryBudget) {
             FULL_MEMORY_TIMEOUT
         } else {
             Duration::ZERO
@@ -239,6 +248,7 @@ async fn send_once(
         if first_failure.get_or_insert_with(Instant::now).elapsed() >= timeout {
             return Err(error);
         }
+
         tracing::debug!(%error, "sending the lines again");
         sleep(pause).await;
         pause = (pause * 2).min(Duration::from_secs(2));
@@ -247,9 +257,5 @@ async fn send_once(
 
 /// Whether the user lacks a right.
 pub(super) fn is_forbidden(error: &ClientError) -> bool {
-    has_code(error, Code::Forbidden)
-}
-
-fn has_code(error: &ClientError, expected: Code) -> bool {
-    matches!(error, ClientError::Api { code, .. } if code == expected.as_str())
+    error.has_code(Code::Forbidden)
 }
