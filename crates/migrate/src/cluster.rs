@@ -37,6 +37,7 @@ impl SlotMap {
         let info = String::from_utf8_lossy(&info);
         let field = |name| info.lines().find_map(|line| line.strip_prefix(name));
         let lines = string(connection.call(&["CLUSTER", "NODES"]).await?)?;
+
         let mut ranges = BTreeMap::new();
         let mut nodes = BTreeMap::new();
         for range in array(connection.call(&["CLUSTER", "SLOTS"]).await?)? {
@@ -52,16 +53,19 @@ impl SlotMap {
             }
         }
         ensure!(!ranges.is_empty(), "the cluster has no slots");
+
         let mut slots = BTreeMap::<_, String>::new();
         for ((first, last), primary) in ranges {
             _ = write!(slots.entry(primary).or_default(), "{first}-{last},");
         }
+
         Ok(Self {
             primaries: slots.into_iter().map(|(at, slots)| (slots, nodes[&at].clone())).collect(),
             nodes: nodes.into_values().collect(),
             is_up: field("cluster_state:") != Some("fail"),
-            epoch: field("cluster_current_epoch:").and_then(|it| it.parse().ok()).unwrap_or(0),
-            is_migrating: lines.windows(3).any(|it| it == b"->-"),
+            epoch: field("cluster_current_epoch:").and_then(|text| text.parse().ok()).unwrap_or(0),
+            // `CLUSTER NODES` shows a migrating slot as `[slot->-node]`.
+            is_migrating: lines.windows(3).any(|bytes| bytes == b"->-"),
         })
     }
 

@@ -63,6 +63,7 @@ pub(super) fn compare(
     let mut target = read(vec![target], now)?;
     let mut comparison = DataComparison::default();
     let lives = |expires: TimestampMs| expires > now + TOLERANCE_MS;
+
     for (key, (digest, expires)) in source.keys {
         let difference = match target.keys.remove(&key) {
             None if !lives(expires) => continue,
@@ -81,11 +82,13 @@ pub(super) fn compare(
         };
         comparison.add(|| format!("{} {difference}", show_key(key.0, &key.1)));
     }
-    for ((database, name), _) in
-        target.keys.into_iter().filter(|(_, it)| lives(it.1.saturating_sub(source.lag_ms)))
-    {
-        comparison.add(|| format!("{} is missing in Redis", show_key(database, &name)));
+
+    for ((database, name), (_, expires)) in target.keys {
+        if lives(expires.saturating_sub(source.lag_ms)) {
+            comparison.add(|| format!("{} is missing in Redis", show_key(database, &name)));
+        }
     }
+
     if source.libraries != target.libraries {
         comparison.add(|| "the functions differ".into());
     }
@@ -101,10 +104,8 @@ fn read(files: Vec<File>, now: TimestampMs) -> anyhow::Result<RdbDigests> {
                 RdbRecord::Key { database, name, value, expires }
                     if expires.is_none_or(|at| at > now) =>
                 {
-                    content.keys.extend(
-                        digest(&value, now + TOLERANCE_MS)
-                            .map(|it| ((database, name), (it, expires.unwrap_or(u64::MAX)))),
-                    );
+                    let Some(digest) = digest(&value, now + TOLERANCE_MS) else { continue };
+                    content.keys.insert((database, name), (digest, expires.unwrap_or(u64::MAX)));
                 }
                 RdbRecord::Library(code) => _ = content.libraries.insert(code),
                 RdbRecord::Property(name, version)
@@ -135,10 +136,10 @@ fn digest(value: &Value, now: TimestampMs) -> Option<u64> {
     let content = match value.as_collection() {
         // A sketch has two encodings, and caches its count.
         None => Sketch::parse(&value.content())
-            .map_or_else(|_| hash(value.content()), |it| hash(it.registers())),
+            .map_or_else(|_| hash(value.content()), |sketch| hash(sketch.registers())),
         Some(Collection::Hash(fields)) => {
             let fields = fields.iter().map(|(field, value)| (field, value, fields.expiry(field)));
-            unordered(fields.filter(|field| field.2.is_none_or(|at| at > now)))?
+            unordered(fields.filter(|(.., expires)| expires.is_none_or(|at| at > now)))?
         }
         Some(Collection::List(list)) => unordered(list.iter().enumerate())?,
         Some(Collection::Set(set)) => unordered(set.iter())?,
@@ -159,9 +160,10 @@ fn digest(value: &Value, now: TimestampMs) -> Option<u64> {
 /// Leaves out what Redis doesn't replicate exactly: idle times, the number of entries that a group
 /// has read, consumers that have never got an entry, and IDMP entries, which expire.
 fn stream_digest(stream: &Stream) -> u64 {
-    let entries = stream.range(EntryId::ALL).map(|(id, it)| (id, it.items().collect::<Vec<_>>()));
+    let entries =
+        stream.range(EntryId::ALL).map(|(id, entry)| (id, entry.items().collect::<Vec<_>>()));
     let groups = stream.groups().map(|(name, group)| {
-        let pending = group.pending(EntryId::ALL).map(|(id, it)| (id, it.owner_name()));
+        let pending = group.pending(EntryId::ALL).map(|(id, entry)| (id, entry.owner_name()));
         (&name[..], group.position().last_delivered, unordered(pending))
     });
     hash((stream.last_id(), unordered(entries), unordered(groups)))

@@ -57,6 +57,7 @@ impl Endpoint {
             matches!(url.path(), "" | "/") && url.query().is_none(),
             "all databases are copied, so the URL must end after the port"
         );
+
         let decode = |text: &str| percent_decode_str(text).decode_utf8_lossy().into_owned();
         Ok(Self {
             host: url.host_str().context("it has no host")?.trim_matches(['[', ']']).to_owned(),
@@ -73,24 +74,21 @@ impl Endpoint {
             let socket = TcpStream::connect((self.host.as_str(), self.port));
             let socket = timeout(CONNECT_TIMEOUT, socket).await.map_err(io::Error::from)??;
             socket.set_nodelay(true)?;
+
             let mut socket = TimeoutStream::new(socket);
             socket.set_read_timeout(Some(silence));
             socket.set_write_timeout(Some(silence));
+
             let socket: Socket = match &self.tls {
                 Some(config) => {
-                    let handshake = timeout(
-                        CONNECT_TIMEOUT,
-                        tls::connect(config, &self.host, Box::pin(socket)),
-                    )
-                    .await;
-                    Box::pin(
-                        handshake
-                            .map_err(io::Error::from)
-                            .context("no TLS handshake; does it expect plain text?")??,
-                    )
+                    let handshake = tls::connect(config, &self.host, Box::pin(socket));
+                    let secured =
+                        timeout(CONNECT_TIMEOUT, handshake).await.map_err(io::Error::from);
+                    Box::pin(secured.context("no TLS handshake; does it expect plain text?")??)
                 }
                 None => Box::pin(socket),
             };
+
             let (reader, writer) = tokio::io::split(socket);
             let reader = Reader { input: BufReader::with_capacity(64 * 1024, reader), bytes: 0 };
             let mut connection = RespClient { reader, writer: RespWriter(writer) };
@@ -120,7 +118,7 @@ pub(super) fn is_transient(error: &anyhow::Error) -> bool {
     const CODES: [&str; 5] = ["LOADING", "NOMASTERLINK", "TRYAGAIN", "CLUSTERDOWN", "BUSY "];
     let reply = error.downcast_ref::<ErrorReply>();
     error.is::<io::Error>()
-        || reply.is_some_and(|it| CODES.iter().any(|code| it.0.starts_with(code)))
+        || reply.is_some_and(|reply| CODES.iter().any(|code| reply.0.starts_with(code)))
 }
 
 pub(super) trait RespTransport: AsyncRead + AsyncWrite + Send {}
@@ -168,6 +166,7 @@ impl RespClient {
             overdue.await;
             Err(io::ErrorKind::TimedOut.into())
         };
+
         let replies = async {
             let mut replies = Vec::with_capacity(count);
             while replies.len() < count {
@@ -181,6 +180,7 @@ impl RespClient {
             }
             Ok(replies)
         };
+
         tokio::select! {
             biased;
             replies = replies => replies,
@@ -243,7 +243,7 @@ impl Reader {
     }
 
     pub(super) async fn reply(&mut self) -> io::Result<Reply> {
-        // The arrays that are incomplete, with their lengths.
+        // The incomplete arrays, each with the number of items that it still lacks.
         let mut open = Vec::<(Vec<Reply>, i64)>::new();
         loop {
             let line = self.line().await?;
@@ -262,6 +262,8 @@ impl Reader {
                 }
                 _ => return Err(invalid()),
             };
+
+            // The reply may complete its array, which may complete the enclosing one.
             loop {
                 let Some((mut items, left)) = open.pop() else { return Ok(reply) };
                 items.push(reply);
@@ -278,6 +280,7 @@ impl Reader {
         if len > STRING_BYTES_MAX {
             return Err(invalid());
         }
+
         let mut string = Vec::with_capacity((len + 2).min(LINE_BYTES_MAX) as usize);
         if (&mut self.input).take(len + 2).read_to_end(&mut string).await? as u64 != len + 2 {
             return Err(closed());

@@ -63,6 +63,7 @@ pub fn import(
         version: 1,
         expires: expires.into(),
     };
+
     while let Some(record) = reader.next_record()? {
         match record {
             RdbRecord::Key { database, name, value, expires } => {
@@ -82,6 +83,7 @@ pub fn import(
             ),
         }
     }
+
     if !libraries.is_empty() {
         let payload = rdb::dump_libraries(libraries.iter().map(Bytes::as_ref));
         each(&names::functions(), item(Value::bytes(payload), ts, None))?;
@@ -124,6 +126,7 @@ impl Exporter {
             }
             value = Value::collection(whole);
         }
+
         if key == names::functions() {
             for code in rdb::restore_libraries(&value.content()).context("the functions")? {
                 self.writer.write(&RdbRecord::Library(code), &mut self.encoded);

@@ -25,6 +25,8 @@ pub(super) async fn verify(
 ) -> anyhow::Result<u64> {
     drain(monitor).await.context(TOO_EARLY)?;
     let last_write = monitor.last_write();
+
+    // A write during the comparison invalidates its result.
     let written = async {
         while monitor.last_write() == last_write {
             sleep(STATUS_INTERVAL).await;
@@ -35,8 +37,10 @@ pub(super) async fn verify(
         compared = comparison => compared.context("can't compare both sides; run the command again")?,
         () = written => bail!("{TOO_EARLY}: {STILL_WRITTEN}"),
     };
+
     drain(monitor).await.context(TOO_EARLY)?;
     ensure!(monitor.last_write() == last_write, "{TOO_EARLY}: {STILL_WRITTEN}");
+
     if let Some(example) = comparison.examples.first() {
         bail!(
             "the two sides differ (keys: {}): {example}. --compare lists more. Correct them in \

@@ -82,6 +82,7 @@ pub(super) async fn receive(
                 failed = acknowledge(&mut writer, counters) => failed,
             }
         };
+
         match source.until_failover(attempt).await {
             Err(error) if is_transient(&error) => {
                 tracing::warn!("connecting to {} again: {error:#}", source.primary());
@@ -102,9 +103,11 @@ async fn read(
         let start = reader.bytes;
         let args = strings(reader.reply().await?)?;
         let len = reader.bytes - start;
+
         let held = (len + 64 * (args.len() as u64 + 1)).min(BUFFER_BYTES.into());
         let memory = Arc::clone(memory).acquire_many_owned(held.try_into()?).await?;
         let slot = sender.reserve().await.ok().context("stopped")?;
+
         // This may be cancelled at any await, so none must come between these two steps.
         position.offset += len;
         slot.send(StreamCommand { args, position: position.clone(), memory });
@@ -181,8 +184,11 @@ pub(super) async fn replay(
                 replay.open.push((replay.at.database, args));
             }
         }
+
         replay.at.position = position;
         replay.bytes += memory.num_permits();
+
+        // A source transaction stays in one batch, unless it is too large.
         if !is_in_multi || replay.bytes >= TRANSACTION_BYTES_MAX {
             replay.end_transaction();
             if received.is_empty()
@@ -222,18 +228,20 @@ impl Replay<'_, '_> {
     async fn execute(&mut self, mut args: Vec<Bytes>) -> anyhow::Result<()> {
         self.end_transaction();
         self.apply().await?;
+
         let name =
-            args.iter().take(2).map(|it| it.to_ascii_uppercase()).collect::<Vec<_>>().join(&b' ');
+            args.iter().take(2).map(|arg| arg.to_ascii_uppercase()).collect::<Vec<_>>().join(&b' ');
         match (&name[..], &args[..]) {
             (b"FUNCTION LOAD", [_, _, _]) => args.insert(2, "REPLACE".into()),
             (b"FUNCTION RESTORE", [_, _, _, policy @ ..])
-                if !policy.iter().any(|it| it.eq_ignore_ascii_case(b"flush")) =>
+                if !policy.iter().any(|arg| arg.eq_ignore_ascii_case(b"flush")) =>
             {
                 args.truncate(3);
                 args.push("REPLACE".into());
             }
             _ => {}
         }
+
         match self.importer.execute(self.at.database, &args).await {
             Err(error) if error.to_string() == "ERR Library not found" => Ok(()),
             executed => executed.with_context(|| format!("can't apply {}", name.escape_ascii())),

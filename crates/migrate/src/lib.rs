@@ -1,4 +1,4 @@
-//! Moves the data of a Redis into a cluster, as a replica would: a snapshot, and then the stream of
+//! Moves Redis data into a cluster, as a replica would: a snapshot, and then the stream of
 //! writes. `docs/decisions/migration.md` explains the design.
 //!
 //! ```text
@@ -51,7 +51,7 @@ pub use self::convert::{Exporter, import};
 use self::follow::ReplayCheckpoint;
 pub use self::indexes::IndexMode;
 pub use self::progress::Status;
-use self::progress::{Monitor, SourceCounters};
+use self::progress::{Monitor, NO_STREAM, SourceCounters};
 use self::source::{MigrationSource, SourceSnapshot};
 pub use self::target::MigrationTarget;
 use self::target::{ImportTxn, Importer};
@@ -113,6 +113,7 @@ impl Migration {
         let keys = target.keys().await?;
         let phase = target.checkpoint(PHASE).await?;
         let value_bytes_max = target.value_bytes_max().await?;
+
         let sources =
             sources.into_iter().map(|source| (source, SourceCounters::default())).collect();
         let mut migration = Self {
@@ -123,6 +124,7 @@ impl Migration {
             index_mode,
             attempt: None,
         };
+
         if restart || phase.starts_with(COPYING) || phase.is_empty() {
             // A copy that was abandoned long ago may have been written to since.
             let deletes =
@@ -145,6 +147,7 @@ impl Migration {
             );
         }
         migration.target.retain_expired().await?;
+
         let backlog = connection.number("replication", "repl_backlog_size").await?;
         if backlog.is_some_and(|bytes| bytes < BACKLOG_BYTES_MIN) {
             tracing::warn!(
@@ -211,6 +214,7 @@ impl Migration {
         for (source, _) in &self.sources {
             self.target.set_checkpoint(&source.slots, &attempt).await?;
         }
+
         if deletes {
             let mut importer = Importer::new(&self.target, PHASE, attempt.clone());
             importer.execute(0, &["FLUSHALL"]).await?;
@@ -243,9 +247,11 @@ impl Migration {
     ) -> anyhow::Result<Migrated> {
         let mut monitor = Monitor::new(&self.sources);
         let copied = Barrier::new(self.sources.len());
+
         let supervise = async {
+            // Only the user ends a migration that follows a stream.
             let watch = async {
-                while self.sources.iter().any(|(_, it)| it.applied.load(Relaxed) != u64::MAX) {
+                while self.sources.iter().any(|(_, own)| own.applied.load(Relaxed) != NO_STREAM) {
                     report(monitor.status().await);
                     sleep(STATUS_INTERVAL).await;
                 }
@@ -254,6 +260,7 @@ impl Migration {
                 () = watch => {}
                 stopped = interrupted() => stopped?,
             }
+
             let sources = self.sources.iter().map(|(source, _)| source).collect();
             let comparison = async {
                 report(Status::Comparing);
@@ -264,21 +271,24 @@ impl Migration {
                 _ = interrupted() => bail!("interrupted before both sides were compared; run the command again to go on"),
             }
         };
-        let sources = try_join_all(self.sources.iter().map(|it| self.migrate(it, &copied)));
+
+        let sources = try_join_all(self.sources.iter().map(|side| self.migrate(side, &copied)));
         let equal = tokio::select! {
             Err(error) = sources => return Err(error),
             Err(error) = self.target.keep_retaining() => return Err(error),
             Err(error) = self.watch_slots() => return Err(error),
             verified = Box::pin(supervise) => verified?,
         };
+
         ensure!(
             self.check_slots().await?,
             "the Redis Cluster has changed or doesn't respond; run the command again"
         );
         self.target.end_migration().await?;
+
         let cluster = self.is_cluster();
         let urls = self.target.urls(cluster).await;
-        Ok(Migrated { copied: monitor.sum(|it| &it.copied), equal, cluster, urls })
+        Ok(Migrated { copied: monitor.sum(|source| &source.copied), equal, cluster, urls })
     }
 
     fn is_cluster(&self) -> bool {
@@ -298,6 +308,7 @@ impl Migration {
         let nodes = self.nodes.lock().clone();
         let Some(mut map) = SlotMap::newest(&nodes).await? else { return Ok(nodes.is_empty()) };
         ensure!(map.primaries.len() == self.sources.len(), moving());
+
         let mut is_confirmed = true;
         for (source, _) in &self.sources {
             let primary = map.primaries.remove(&source.slots).with_context(moving)?;
@@ -319,11 +330,14 @@ impl Migration {
         let (source, counters) = side;
         let (sender, received) = mpsc::channel(follow::BUFFER_COMMANDS);
         let index_mode = self.index_mode;
+
         let follow = async |importer: &mut Importer<'_>, at: ReplayCheckpoint| {
             counters.applied.store(at.position.offset, Relaxed);
             counters.is_following.store(true, Relaxed);
             follow::replay(side, importer, at, received, index_mode).await
         };
+
+        // A resumed migration has its copy already, and continues at the stored checkpoint.
         let Some(attempt) = &self.attempt else {
             let stored = self.target.checkpoint(&source.slots).await?;
             let at = ReplayCheckpoint::parse(&stored)
@@ -332,28 +346,33 @@ impl Migration {
             let receive = follow::receive(side, None, at.position.clone(), sender);
             return tokio::try_join!(receive, follow(&mut importer, at)).map(drop);
         };
+
         let progress = |bytes| _ = counters.downloaded.fetch_add(bytes as u64, Relaxed);
         let snapshot = source.until_failover(source.snapshot(progress)).await;
         let SourceSnapshot { file, stream } =
             snapshot.with_context(|| source.primary().to_string())?;
+
         let mut importer = Importer::new(&self.target, &source.slots, attempt.clone());
-        let load = (attempt.as_str(), self.value_bytes_max);
         let Some((connection, position)) = stream else {
             self.copy_indexes(source, &mut importer).await?;
-            load::load(file, &mut importer, load, counters).await?;
+            load::load(file, &mut importer, attempt, self.value_bytes_max, counters).await?;
             copied.wait().await;
             counters.is_following.store(true, Relaxed);
-            counters.applied.store(u64::MAX, Relaxed);
+            counters.applied.store(NO_STREAM, Relaxed);
             return Ok(());
         };
+
+        // Receive the stream while the snapshot loads, so that the source buffers less of it.
         let receive = follow::receive(side, Some(connection), position.clone(), sender);
         let apply = async {
             self.copy_indexes(source, &mut importer).await?;
-            let database = load::load(file, &mut importer, load, counters).await?;
+            let database =
+                load::load(file, &mut importer, attempt, self.value_bytes_max, counters).await?;
             let at = ReplayCheckpoint { position, database };
-            importer
-                .apply(&[ImportTxn { commands: Vec::new(), checkpoint: at.to_string() }])
-                .await?;
+            let loaded = ImportTxn { commands: Vec::new(), checkpoint: at.to_string() };
+            importer.apply(&[loaded]).await?;
+
+            // Once all snapshots are loaded, one task records that the migration can be resumed.
             if copied.wait().await.is_leader() {
                 let phase = ImportTxn { commands: Vec::new(), checkpoint: self.following() };
                 Importer::new(&self.target, PHASE, attempt.clone()).apply(&[phase]).await?;

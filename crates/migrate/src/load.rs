@@ -34,16 +34,19 @@ struct RdbSummary {
 pub(super) async fn load(
     file: File,
     importer: &mut Importer<'_>,
-    (attempt, value_bytes_max): (&str, usize),
+    attempt: &str,
+    value_bytes_max: usize,
     counters: &SourceCounters,
 ) -> anyhow::Result<u8> {
     let (summary, mut file) =
         spawn_blocking(move || (verify(&file, value_bytes_max), file)).await?;
     let summary = summary.context("the snapshot")?;
     counters.keys.store(summary.keys, Relaxed);
+
     for command in &summary.code {
         importer.execute(0, command).await.context("can't load a function or script")?;
     }
+
     file.rewind()?;
     let (sender, mut batches) = mpsc::channel(2);
     let attempt = attempt.to_owned();
@@ -96,6 +99,7 @@ fn read(
     let mut bytes = 0;
     let mut keys = 0;
     let mut sequence = 0_u64;
+
     while let Some(record) = reader.next_record()? {
         let RdbRecord::Key { database, name, value, expires } = record else { continue };
         for command in commands(name, value, expires) {
@@ -103,6 +107,7 @@ fn read(
                 batches.blocking_send((mem::take(&mut batch), keys)).ok().context("stopped")?;
                 bytes = 0;
             }
+
             bytes += command.iter().map(Bytes::len).sum::<usize>();
             sequence += 1;
             let checkpoint = format!("{attempt} {sequence}");
@@ -125,19 +130,14 @@ fn commands(
         let from = next?;
         let (slice, page) = value.clone().page(from);
         next = page.filter(|page| !page.is_last()).map(|page| page.to);
+
         let name = name.clone();
         let expires = expires.clone();
         Some(if slice.as_collection().is_some() {
             let ttl = expires.unwrap_or("0".into());
             let mode = if from == 0 { "REPLACE" } else { "APPEND" };
-            vec![
-                "RESTORE".into(),
-                name,
-                ttl,
-                rdb::dump(&slice).into(),
-                "ABSTTL".into(),
-                mode.into(),
-            ]
+            let payload = rdb::dump(&slice).into();
+            vec!["RESTORE".into(), name, ttl, payload, "ABSTTL".into(), mode.into()]
         } else {
             let expiry = expires.into_iter().flat_map(|at| ["PXAT".into(), at]);
             ["SET".into(), name, slice.content()].into_iter().chain(expiry).collect()

@@ -1,4 +1,4 @@
-//! Checks that a server has the current data of a Redis, and how far its writes have got.
+//! Checks that a Redis server has the current data, and how far its writes have got.
 //!
 //! A replica can't tell what it lacks: it reports its link as up for `repl-timeout` after the link
 //! has failed. So the position of the writes always comes from the primary.
@@ -69,11 +69,10 @@ pub(super) async fn write_position(
     for _ in 0..CHAIN_MAX {
         if !info.is_replica() {
             let offset = info.number("master_repl_offset").unwrap_or(0);
-            return Ok(WritePosition {
-                offset,
-                changes: info.number("rdb_changes_since_last_save"),
-            });
+            let changes = info.number("rdb_changes_since_last_save");
+            return Ok(WritePosition { offset, changes });
         }
+
         let port = info.text("master_port").parse().map_err(|_| invalid())?;
         let primary = Endpoint { host: info.text("master_host").into(), port, ..server.clone() };
         let upstream = async {

@@ -14,6 +14,8 @@ use super::source::MigrationSource;
 
 /// How long the source must be without writes before its writers count as stopped.
 const QUIET: Duration = Duration::from_secs(2);
+/// The applied offset of a source that refuses `PSYNC`, once its copy is complete.
+pub(super) const NO_STREAM: u64 = u64::MAX;
 
 /// The progress of one source.
 #[derive(Default)]
@@ -24,7 +26,7 @@ pub(super) struct SourceCounters {
     pub(super) keys: AtomicU64,
     pub(super) copied: AtomicU64,
     pub(super) is_following: AtomicBool,
-    /// The offset up to which the stream is durable in the target; `u64::MAX` without a stream.
+    /// The offset up to which the stream is durable in the target; [`NO_STREAM`] without a stream.
     pub(super) applied: AtomicU64,
     /// The commands in the stream, except for deletions, which expiry causes too.
     pub(super) writes: AtomicU64,
@@ -100,6 +102,7 @@ impl<'a> Monitor<'a> {
                     Some((connected, connection)) if connected == address => connection,
                     _ => server.connect(PROBE_TIMEOUT).await?,
                 };
+
                 let position = write_position(&server, &mut connection).await;
                 let position = position.with_context(|| address.clone())?;
                 *slot = Some((address, connection));
@@ -116,10 +119,11 @@ impl<'a> Monitor<'a> {
 
     /// Records new positions, and whether clients have written since the last ones.
     fn advance(&mut self, positions: Vec<WritePosition>) {
-        let mut writes = self.sum(|it| &it.writes);
+        let mut writes = self.sum(|source| &source.writes);
         if positions.iter().any(|at| at.changes.is_none()) {
-            writes += self.sum(|it| &it.deletions);
+            writes += self.sum(|source| &source.deletions);
         }
+
         // A save resets the count of changes.
         let is_unchanged = self.positions.as_ref().is_some_and(|old| {
             old.iter()
@@ -134,12 +138,13 @@ impl<'a> Monitor<'a> {
     }
 
     pub(super) async fn status(&mut self) -> Status {
-        let copied = self.sum(|it| &it.copied);
-        let keys = self.sum(|it| &it.keys);
+        let copied = self.sum(|source| &source.copied);
+        let keys = self.sum(|source| &source.keys);
         if !self.is_following() {
-            let downloading = Status::Downloading(self.sum(|it| &it.downloaded));
+            let downloading = Status::Downloading(self.sum(|source| &source.downloaded));
             return if keys == 0 { downloading } else { Status::Copying { copied, keys } };
         }
+
         let keeps_up = self.positions.as_ref().is_some_and(|last| self.lag(last) == 0);
         let positions = match self.poll().await {
             Ok(positions) => positions,
@@ -147,6 +152,7 @@ impl<'a> Monitor<'a> {
         };
         let lag = self.lag(&positions);
         self.advance(positions);
+
         match keeps_up {
             true if self.is_quiet() => Status::Quiet,
             false if lag > 0 => Status::Behind(lag),

@@ -62,6 +62,7 @@ impl MigrationSource {
         let mut connection = seed.connect(PROBE_TIMEOUT).await.context("can't read from Redis")?;
         let refused = |server: &Endpoint| format!("can't read from {server}");
         let info = SourceInfo::read(&mut connection).await.with_context(|| refused(seed))?;
+
         let (primaries, nodes) = if info.number("cluster_enabled") == Some(1) {
             let map = SlotMap::read(seed).await.with_context(|| refused(seed))?;
             ensure!(map.is_up, "{seed} says that its cluster is down; try again when it is up");
@@ -69,6 +70,7 @@ impl MigrationSource {
         } else {
             ([(String::new(), seed.clone())].into(), Vec::new())
         };
+
         let mut sources = Vec::new();
         for (slots, primary) in primaries {
             let mut connection = primary.connect(PROBE_TIMEOUT).await?;
@@ -117,6 +119,7 @@ impl MigrationSource {
             connection.writer.send(args).await?;
             connection.reader.reply().await?;
         }
+
         let Reply::Status(reply) = connection.call(&["PSYNC", history, offset]).await? else {
             bail!(invalid());
         };
@@ -150,6 +153,7 @@ impl MigrationSource {
             progress(bytes.len());
             file.write_all(bytes).context("a temporary file; TMPDIR says where")
         };
+
         let stream = match self.psync("?", "-1").await {
             Ok((mut connection, reply)) => {
                 let [_, history, offset] = &reply[..] else { bail!(invalid()) };
@@ -168,6 +172,7 @@ impl MigrationSource {
             }
             Err(error) => return Err(error),
         };
+
         let mut file = file.into_inner()?;
         file.rewind()?;
         Ok(SourceSnapshot { file, stream })
@@ -185,7 +190,7 @@ fn is_forbidden(error: &anyhow::Error) -> bool {
         "not available",
         "restricted",
     ];
-    let reply = error.downcast_ref::<ErrorReply>().map(|it| it.0.to_lowercase());
+    let reply = error.downcast_ref::<ErrorReply>().map(|reply| reply.0.to_lowercase());
     reply.is_some_and(|reply| PHRASES.iter().any(|phrase| reply.contains(phrase)))
 }
 
@@ -200,6 +205,7 @@ async fn download(
         Some(mark) => (mark, usize::MAX),
         None => (&[][..], str::from_utf8(header.strip_prefix(b"$").ok_or_else(invalid)?)?.parse()?),
     };
+
     let mut unwritten = Vec::new();
     while left > 0 && (mark.is_empty() || unwritten != mark) {
         let chunk = reader.input.fill_buf().await?;
@@ -208,6 +214,8 @@ async fn download(
         unwritten.extend_from_slice(&chunk[..len]);
         reader.input.consume(len);
         left -= len;
+
+        // Hold back the last bytes, which may be the closing mark.
         let certain = unwritten.len().saturating_sub(mark.len());
         write(unwritten.drain(..certain).as_slice())?;
     }
@@ -225,17 +233,20 @@ async fn scan(
     // Without the stream, nothing shows how far a replica lags.
     let is_replica = SourceInfo::read(&mut connection).await?.is_replica();
     ensure!(!is_replica, "it is a replica that refuses PSYNC; give the URL of its primary");
+
     let mut encoded = Vec::new();
     let mut writer = FileWriter::new(&mut encoded);
     for code in libraries(&mut connection).await? {
         writer.write(&RdbRecord::Library(code), &mut encoded);
     }
+
     let before = persistent_keys(&mut connection).await?;
     for (&database, &listed) in &before {
         if database > 0 {
             let selected = connection.call(&["SELECT", &database.to_string()]).await;
             selected.with_context(|| format!("can't read database {database}"))?;
         }
+
         let mut found = 0;
         let mut cursor = Some(Bytes::from("0"));
         while let Some(next) = cursor {
@@ -250,6 +261,8 @@ async fn scan(
             write(&std::mem::take(&mut encoded))?;
             cursor = Some(string(next)?).filter(|next| next != "0");
         }
+
+        // Keys may be added or deleted during the scan, so expect the smaller count.
         let after = persistent_keys(&mut connection).await?.get(&database).copied();
         let expected = listed.min(after.unwrap_or(0));
         ensure!(
@@ -258,6 +271,7 @@ async fn scan(
              only {found}; stop the writers, and log in as a user who may read all keys"
         );
     }
+
     writer.finish(&mut encoded);
     write(&encoded)
 }
@@ -271,6 +285,7 @@ async fn persistent_keys(connection: &mut RespClient) -> anyhow::Result<BTreeMap
         let Some(number) = name.strip_prefix("db") else { continue };
         let database = names::database(number.as_bytes()).ok();
         let database = database.with_context(|| format!("database {number} is not supported"))?;
+
         let field = |name: &str| {
             fields.split(',').find_map(|field| field.strip_prefix(name)?.parse::<u64>().ok())
         };
@@ -290,12 +305,14 @@ async fn libraries(connection: &mut RespClient) -> anyhow::Result<Vec<Bytes>> {
         Err(error) if is_transient(&error) => return Err(error),
         Err(error) => error,
     };
+
     let count = connection.number("memory", "number_of_libraries").await?;
     // Before version 7, Redis has neither the command nor the count.
     let is_unknown = error.to_string().to_lowercase().contains("unknown command");
     if count.map_or(is_unknown, |count| count == 0) {
         return Ok(Vec::new());
     }
+
     let count = count.map_or("unknown".into(), |count| count.to_string());
     Err(error.context(format!(
         "can't read the functions (libraries: {count}); allow PSYNC or FUNCTION DUMP"
@@ -316,8 +333,10 @@ async fn dump(
         encode(&[b"DUMP", &**key], &mut commands);
         encode(&[expiry.as_bytes(), key], &mut commands);
     }
+
     let mut replies = connection.pipeline(&commands, 2 * keys.len()).await?.into_iter();
     let now = if is_absolute { 0 } else { SystemClock.now_ms() };
+
     let mut records = Vec::new();
     for name in keys {
         let mut next = || succeeded(replies.next().unwrap_or(Reply::Nil));

@@ -10,7 +10,6 @@ use keyspace::redis::error::UNAVAILABLE;
 use keyspace::redis::names;
 use sagedb_base::limits::REQUEST_TIMEOUT_DEFAULT;
 use sagedb_client::{Client, ClientError};
-use sagedb_types::error::WriteOutcome;
 use sagedb_types::key::Key;
 use sagedb_types::kv::write::Merge;
 use sagedb_types::value::Value;
@@ -54,10 +53,7 @@ where
     let begun = Instant::now();
     loop {
         match request().await {
-            Err(error)
-                if (error.may_try_another() || error.outcome() == WriteOutcome::Unknown)
-                    && begun.elapsed() < PAUSE_MAX / 2 =>
-            {
+            Err(error) if error.is_transient() && begun.elapsed() < PAUSE_MAX / 2 => {
                 sleep(RETRY_INTERVAL).await;
             }
             done => return Ok(done?),
@@ -97,7 +93,7 @@ impl MigrationTarget {
         Ok(str::from_utf8(&limit)?.parse()?)
     }
 
-    /// The URLs for the clients of a standalone Redis, or of a Redis Cluster. The latter are
+    /// The URLs for standalone Redis clients, or for Redis Cluster clients. The latter are
     /// missing for nodes that have no cluster ports, or don't respond.
     pub(super) async fn urls(&self, for_cluster: bool) -> Vec<String> {
         let mut urls = Vec::new();
@@ -107,6 +103,7 @@ impl MigrationTarget {
                 connection.number("cluster", "sagedb_first_shard_port").await.ok()?
             };
             let port = if for_cluster { cluster_port.await } else { Some(endpoint.port.into()) };
+
             let scheme = if endpoint.tls.is_some() { "rediss" } else { "redis" };
             let host = &endpoint.host;
             let host = if host.contains(':') { format!("[{host}]") } else { host.clone() };
@@ -153,6 +150,7 @@ impl MigrationTarget {
                 let ttl = format!("{seconds}s");
                 writeln!(lines, "{}", json!({ "key": key.as_str(), "value": "", "ttl": ttl }))?;
             }
+
             let lines = Bytes::from(lines);
             retry(|| self.client.restore(lines.clone(), Merge::File)).await?;
         }
@@ -204,13 +202,15 @@ impl<'a> Importer<'a> {
 
     async fn commit(&mut self, batch: &[ImportTxn]) -> anyhow::Result<()> {
         let Some(ImportTxn { checkpoint: next, .. }) = batch.last() else { return Ok(()) };
+
         let mut encoded = Vec::new();
-        let mut count = 3;
+        let mut count = 3; // `MULTI`, `SAGE.CHECKPOINT` and `EXEC`
         let mut selected = None;
         encode(&["MULTI"], &mut encoded);
         encode(&["SAGE.CHECKPOINT", self.name, &self.checkpoint, next], &mut encoded);
-        for (database, args) in batch.iter().flat_map(|it| &it.commands) {
-            if selected.replace(database) != Some(database) {
+        for (database, args) in batch.iter().flat_map(|txn| &txn.commands) {
+            if selected != Some(database) {
+                selected = Some(database);
                 encode(&["SELECT", &database.to_string()], &mut encoded);
                 count += 1;
             }
@@ -218,6 +218,8 @@ impl<'a> Importer<'a> {
             count += 1;
         }
         encode(&["EXEC"], &mut encoded);
+
+        // The transaction includes its checkpoint, which shows whether a failed attempt committed.
         while let Err(error) = self.send(&encoded, count).await {
             let stored = self.target.checkpoint(self.name).await?;
             if stored == *next {
@@ -239,6 +241,7 @@ impl<'a> Importer<'a> {
         let mut encoded = Vec::new();
         encode(&["SELECT", &database.to_string()], &mut encoded);
         encode(args, &mut encoded);
+
         loop {
             let stored = self.target.checkpoint(self.name).await?;
             ensure!(stored == self.checkpoint, "another `sage migrate` has taken over");
@@ -256,6 +259,7 @@ impl<'a> Importer<'a> {
             connection.call(&["CLIENT", "IMPORT-SOURCE", "ON"]).await?;
             connection
         };
+
         for reply in connection.pipeline_until(commands, count, self.target.until_stalled()).await?
         {
             succeeded(reply)?;
@@ -268,11 +272,12 @@ impl<'a> Importer<'a> {
     async fn prepare_retry(&mut self, error: anyhow::Error, pause: Duration) -> anyhow::Result<()> {
         let starts = [UNAVAILABLE, "ERR the outcome of the write", "ERR command partially applied"];
         let reply = error.downcast_ref::<ErrorReply>();
-        if !is_transient(&error)
-            && !reply.is_some_and(|it| starts.iter().any(|s| it.0.starts_with(s)))
-        {
+        let is_retryable =
+            reply.is_some_and(|reply| starts.iter().any(|start| reply.0.starts_with(start)));
+        if !is_transient(&error) && !is_retryable {
             return Err(error);
         }
+
         tracing::warn!("writing to SageDB again: {error:#}");
         self.failures += 1;
         sleep(pause).await;

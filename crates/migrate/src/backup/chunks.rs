@@ -52,6 +52,7 @@ impl RestoreChunks {
             if self.only.as_ref().is_some_and(|only| !only.contains(&key)) {
                 continue;
             }
+
             let fits = page.is_none()
                 && chunk.lines.len() + text.len() <= RESTORE_CHUNK_BYTES
                 && is_internal(text) == is_internal(&chunk.lines);
@@ -60,10 +61,13 @@ impl RestoreChunks {
                 self.held = Some(RestoreChunk { lines: text.into(), page, must_wait: false });
                 break;
             }
+
             chunk.lines.extend_from_slice(text);
             chunk.page = page;
             keys += 1;
         }
+
+        // Order matters for later pages, and for a file without a header, which may repeat a key.
         chunk.must_wait = self.lines.checker.header.is_none()
             || chunk.page.as_ref().is_some_and(|(_, page)| page.from > 0);
         Ok((!chunk.lines.is_empty()).then_some(chunk))

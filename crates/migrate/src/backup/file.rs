@@ -75,6 +75,7 @@ impl BackupOutput {
             let writer = BufWriter::new(Box::new(io::stdout()) as _);
             return Ok(Self { file: None, writer, exporter: None, omits_indexes: false, bytes: 0 });
         }
+
         let context = || path.display().to_string();
         // Not the link itself, if it is one.
         let target = fs::canonicalize(path).unwrap_or_else(|_| path.to_owned());
@@ -87,7 +88,9 @@ impl BackupOutput {
             let handle = Synced { file: file.reopen().with_context(context)?, unsynced: 0 };
             (Some((file, target)), Box::new(handle))
         };
-        let exporter = path.extension().is_some_and(|it| it == "rdb").then(Exporter::default);
+
+        let exporter =
+            path.extension().is_some_and(|suffix| suffix == "rdb").then(Exporter::default);
         Ok(Self { file, writer: BufWriter::new(handle), exporter, omits_indexes: false, bytes: 0 })
     }
 
@@ -101,7 +104,7 @@ impl BackupOutput {
                 return Ok(());
             }
             Some(_) if line.starts_with(FOOTER_START) => return Ok(()),
-            exporter => exporter.as_mut().map(|it| it.push(line)).transpose()?,
+            exporter => exporter.as_mut().map(|exporter| exporter.push(line)).transpose()?,
         };
         self.append(converted.as_deref().unwrap_or(line))
     }
@@ -117,6 +120,7 @@ impl BackupOutput {
             self.append(&exporter.finish()?)?;
         }
         self.writer.flush()?;
+
         if let Some((file, path)) = self.file {
             let context = || path.display().to_string();
             file.as_file().sync_all().with_context(context)?;
@@ -191,6 +195,7 @@ impl Checker {
     /// Whether the next line, which ends with a line break, belongs to a key.
     pub(crate) fn is_key(&mut self, line: &[u8]) -> anyhow::Result<bool> {
         ensure!(self.footer.is_none(), "there is more after its last line");
+
         if self.header.is_none() && self.keys == 0 && line.starts_with(HEADER_START) {
             let header = BackupHeader::parse(line).context("its first line")?;
             let format = &header.format;
@@ -199,6 +204,7 @@ impl Checker {
             self.digest.update(line);
             return Ok(false);
         }
+
         if self.header.is_some() && line.starts_with(FOOTER_START) {
             let footer: BackupFooter = serde_json::from_slice(line).context("its last line")?;
             let sha256 = self.digest.hex();
@@ -209,6 +215,7 @@ impl Checker {
             self.footer = Some(footer);
             return Ok(false);
         }
+
         self.digest.update(line);
         self.bytes += line.len() as u64;
         self.keys += u64::from(!is_continuation(line));
@@ -268,12 +275,14 @@ impl BackupInput {
     pub fn convert(&self, progress: &mut dyn FnMut(u64)) -> anyhow::Result<Self> {
         let mut copy = BufWriter::new(tempfile::tempfile()?);
         let format = BACKUP_FORMAT.to_owned();
+
         // Each attempt of a restore should give the keys the same time.
         let modified = fs::metadata(&self.path).and_then(|file| file.modified()).ok();
         let modified = modified.filter(|_| self.copy.is_none());
         let since_epoch = modified.and_then(|time| time.duration_since(UNIX_EPOCH).ok());
         let ts = since_epoch.and_then(|time| time.as_millis().try_into().ok());
         let ts = ts.unwrap_or_else(|| SystemClock.now_ms());
+
         let header = BackupHeader {
             format,
             cluster: None,
@@ -284,6 +293,7 @@ impl BackupInput {
             settings: SettingValues::new(),
             catalog: String::new(),
         };
+
         let mut lines =
             Renderer::new(&header, |line| copy.write_all(line).context("a temporary file"))?;
         import(self.open()?, ts, |key, item| {
@@ -349,6 +359,7 @@ impl Lines {
             self.number += 1;
             let max = BACKUP_LINE_BYTES_MAX as u64;
             (&mut self.reader).take(max + 1).read_until(b'\n', &mut self.line)?;
+
             if self.line.is_empty() {
                 self.checker.finish()?;
                 if let Some(key) = self.incomplete.keys().next() {
@@ -356,6 +367,7 @@ impl Lines {
                 }
                 return Ok(None);
             }
+
             if self.line.len() > BACKUP_LINE_BYTES_MAX {
                 bail!("line {} is longer than any value", self.number);
             }
@@ -364,15 +376,19 @@ impl Lines {
                 ensure!(!is_cut, "it is incomplete: it ends within line {}", self.number);
                 self.line.push(b'\n');
             }
+
             if self.line != b"\n" && self.checker.is_key(&self.line)? {
                 let parsed = parse_position(&self.line);
                 let (key, page) = parsed.with_context(|| format!("line {}", self.number))?;
+
+                // The pages of a collection must come in order, without gaps.
                 let expected = self.incomplete.remove(&key).unwrap_or(0);
                 let is_next = page.map_or(0, |page| page.from) == expected;
                 ensure!(is_next, "line {}: a page of key {key:?} is missing", self.number);
                 if let Some(page) = page.filter(|page| !page.is_last()) {
                     self.incomplete.insert(key.clone(), page.to);
                 }
+
                 if self.span.holds(&key) {
                     return Ok(Some(Line { text: &self.line, key, page }));
                 }

@@ -108,6 +108,7 @@ impl Tally {
             self.incomplete.insert(key, (id, memory));
             return Ok(());
         }
+
         summary.count(names::internal_keys().holds(&key));
         if memory > 0 && (!may_repeat || self.seen.insert(xxh3_64(key.as_bytes()))) {
             let memory = memory + key.as_bytes().len() as u64;
