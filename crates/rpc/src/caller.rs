@@ -129,6 +129,7 @@ impl Inner {
         if deadline.has_passed() {
             return Err(CallError::NotSent(format!("no time was left for a call to {url}")));
         }
+
         let (attempt, started) = self.attempt()?;
         let until = Instant::from(deadline.instant()).min(started + DIAL_WAIT);
         match timeout_at(until, attempt).await {
@@ -148,6 +149,8 @@ impl Inner {
             else {
                 return Ok((last.attempt.clone(), last.started));
             };
+
+            // Back off further, unless the last connection has stayed open for a while.
             if closed.at.duration_since(since) < RECONNECT_BACKOFF_MAX {
                 if Instant::now() < closed.at + last.pause {
                     return Err(CallError::NotSent(closed.reason));
@@ -155,6 +158,7 @@ impl Inner {
                 number = last.number.saturating_add(1);
             }
         }
+
         let attempt = dial(self.dialer.clone(), self.target.clone());
         let pause = backoff(number, host::jitter());
         let started = Instant::now();
@@ -208,6 +212,7 @@ fn dial(dialer: Dialer, target: RpcTarget) -> ConnectAttempt {
             connected.map(|connection| Arc::new(CallConnection::start(connection, target.url)));
         ConnectOutcome { result, at: Instant::now() }
     };
+
     let dialing =
         if is_peer { tokio::spawn(on_raft_threads(dialing)) } else { tokio::spawn(dialing) };
     let cancelled = |_| {

@@ -77,6 +77,7 @@ impl CallConnection {
         let mut call = OpenCall { pending: &self.pending, id, ended: false };
         self.signals.queued.notify_one();
         self.signals.opened.notify_one();
+
         let reply = match within(deadline, &mut result).await {
             Ok(reply) => {
                 call.ended = true;
@@ -84,9 +85,11 @@ impl CallConnection {
             }
             Err(_late) => match call.pending.withdraw(id) {
                 Some(error) => return Err(error),
+                // The result has arrived just after the deadline.
                 None => result.await,
             },
         };
+
         let reply = reply.expect("a call in the table gets a result or is withdrawn")?;
         let Some(reply) = reply else { return Ok(None) };
         codec::decode(&reply, PAYLOAD_BYTES_MAX)
@@ -133,6 +136,7 @@ async fn drive(
     let CloseOnDrop(pending) = &pending;
     reader.delays_requests = true;
     let watchdog = Watchdog::new(&reader.activity, SILENCE_MAX);
+
     let ended = tokio::select! {
         biased;
         ended = read(&mut reader, pending, &signals) => ended,
@@ -198,6 +202,7 @@ async fn read(
                 }
             }
         }
+
         if pending.has_ended() || reader.fill().await? == 0 {
             return Ok(());
         }

@@ -46,6 +46,7 @@ const PROBE_INTERVAL: u64 = 16;
 pub(super) fn split(io: impl Transport) -> (FrameReader, FrameWriter) {
     let (read, write) = tokio::io::split(io);
     let activity = Arc::<Activity>::default();
+
     let reader = FrameReader {
         io: Box::new(read),
         buffer: BytesMut::new(),
@@ -55,6 +56,7 @@ pub(super) fn split(io: impl Transport) -> (FrameReader, FrameWriter) {
         waits_since: None,
         waits: WaitMeter::default(),
     };
+
     let writer = FrameWriter {
         io: Box::new(write),
         buffer: BytesMut::new(),
@@ -104,9 +106,11 @@ impl FrameReader {
     pub(super) fn buffered(&mut self) -> io::Result<Option<Frame>> {
         let frame = frame::decode(&mut self.buffer)
             .map_err(|error| io::Error::new(io::ErrorKind::InvalidData, error))?;
+        // The rest of the buffer would keep the allocation of a large frame alive.
         if frame.as_ref().is_some_and(|frame| frame.payload.len() > KEPT_BYTES_MAX) {
             self.buffer = BytesMut::from(&self.buffer[..]);
         }
+
         if let Some(Frame { kind: FrameKind::KeepAlive, id, .. }) = &frame {
             self.activity.received_keep_alives.fetch_add(1, Relaxed);
             if *id == TRANSFERRING {
@@ -198,6 +202,7 @@ impl FrameWriter {
         let header = frame::header(kind, id, parts);
         self.bytes += header.len();
         self.buffer.extend_from_slice(&header);
+
         for part in parts {
             self.bytes += part.len();
             if part.len() < COPY_BYTES_MAX {
@@ -220,6 +225,7 @@ impl FrameWriter {
         let pieces = self.full.iter().filter(|piece| !piece.is_empty());
         let mut slices: Vec<_> = pieces.map(|piece| IoSlice::new(piece)).collect();
         let mut rest = &mut slices[..];
+
         while !rest.is_empty() {
             match unless_stalled(&self.activity, self.timeout, self.io.write_vectored(rest)).await?
             {
@@ -230,6 +236,7 @@ impl FrameWriter {
                 self.activity.record_large();
             }
         }
+
         self.has_large = false;
         self.full.clear();
         self.bytes = 0;

@@ -37,15 +37,19 @@ pub fn record(url: &str, round_trip: Duration) {
     let table = DISTANCES.get();
     let Distances { samples, farthest } = &mut *table.write();
     let now = host::now();
+
     samples.retain(|_, (newest, _)| now - *newest < SAMPLE_AGE_MAX);
     if samples.len() >= PROCESSES_MAX {
         samples.pop_first();
     }
+
     let (newest, last) =
         samples.entry(process_of(url).to_owned()).or_insert((now, VecDeque::new()));
     *newest = now;
     last.truncate(SAMPLES_MAX - 1);
     last.push_front(round_trip.min(SAMPLE_MAX));
+
+    // The distance of a process is its fastest sample, which has the least queueing delay.
     let distances = samples.values().filter_map(|(_, last)| last.iter().min());
     *farthest = distances.max().copied().unwrap_or_default();
 }

@@ -118,6 +118,7 @@ pub(super) fn header(kind: FrameKind, id: u64, parts: &[impl AsRef<[u8]>]) -> [u
     let max = kind.payload_max();
     assert!(len <= max, "{kind:?} frame of {len} bytes, at most {max}");
     let length = u32::try_from(len).expect("frames are bounded below 4 GiB");
+
     let mut header = [0; HEADER_BYTES];
     header[..4].copy_from_slice(&length.to_le_bytes());
     header[4] = kind as u8;
@@ -132,6 +133,7 @@ pub(super) fn decode(buffer: &mut BytesMut) -> Result<Option<Frame>, FrameError>
     let Some((fields, _)) = buffer.split_first_chunk::<HEADER_BYTES>() else {
         return Ok(None);
     };
+
     let mut header = &fields[..];
     let length = header.get_u32_le();
     let kind = header.get_u8();
@@ -139,6 +141,8 @@ pub(super) fn decode(buffer: &mut BytesMut) -> Result<Option<Frame>, FrameError>
     let id = header.get_u64_le();
     let crc = header.get_u32_le();
     let checked = crc32c::crc32c(&fields[..13]);
+
+    // Check the length before waiting for the payload, so that the buffer stays bounded.
     let len = usize::try_from(length).unwrap_or(usize::MAX);
     let max = kind.payload_max();
     if len > max {
@@ -147,6 +151,7 @@ pub(super) fn decode(buffer: &mut BytesMut) -> Result<Option<Frame>, FrameError>
     if buffer.len() < HEADER_BYTES + len {
         return Ok(None);
     }
+
     buffer.advance(HEADER_BYTES);
     let payload = buffer.split_to(len).freeze();
     if sagedb_protocol::is_intact(crc, crc32c::crc32c_append(checked, &payload)) {

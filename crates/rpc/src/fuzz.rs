@@ -25,8 +25,9 @@ pub fn frame(bytes: &[u8], watch: AllocationGuard<'_>) -> Option<Decoded> {
 }
 
 fn encode(frames: &[Frame]) -> Vec<u8> {
-    let frame =
-        |it: &Frame| [&frame::header(it.kind, it.id, &[&it.payload])[..], &it.payload].concat();
+    let frame = |one: &Frame| {
+        [&frame::header(one.kind, one.id, &[&one.payload])[..], &one.payload].concat()
+    };
     frames.iter().flat_map(frame).collect()
 }
 

@@ -46,6 +46,7 @@ pub(super) async fn receive(
         Ok((_, version)) => Ok(*version),
         Err(refusal) => Err(shortened(refusal)),
     };
+
     writer.push(FrameKind::Welcome, 0, codec::encode(&answer).into());
     writer.flush().await?;
     if hello.is_err() {
@@ -59,17 +60,20 @@ pub(super) fn hello_in(frame: &Frame) -> Result<(Hello, u8), String> {
     if frame.kind != FrameKind::Hello {
         return Err(format!("expected a hello, not a {:?} frame", frame.kind));
     }
+
     let malformed = |error| format!("the hello is {error}");
     let mine = versions::versions();
-    let theirs = codec::decode_first(&frame.payload);
-    let theirs: Versions = theirs.map_err(malformed)?;
-    let version = mine.common(theirs).ok_or_else(|| {
-        format!(
+    let theirs: Versions = codec::decode_first(&frame.payload).map_err(malformed)?;
+    let Some(version) = mine.common(theirs) else {
+        let reason = format!(
             "this process supports versions {} to {} of the protocol, and the other one {} to {}; \
              they can't run in one cluster: stop the older one, and upgrade it",
             mine.oldest, mine.newest, theirs.oldest, theirs.newest
-        )
-    }).inspect_err(|reason| log_mixed_cluster(reason))?;
+        );
+        log_mixed_cluster(&reason);
+        return Err(reason);
+    };
+
     // Later versions may add fields.
     Ok((codec::decode_first(&frame.payload).map_err(malformed)?, version))
 }

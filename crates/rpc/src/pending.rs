@@ -157,6 +157,7 @@ impl InFlightCalls {
     pub(super) fn go_away(&self, first: u64, reason: &str) {
         let mut table = self.table.lock();
         table.refuse(format!("{}: {reason}", self.url));
+
         let calls = std::mem::take(&mut table.calls).into_iter();
         let (refused, accepted): (Vec<_>, Vec<_>) =
             calls.partition(|(id, call)| call.queued.is_some() || *id >= first);
@@ -172,6 +173,7 @@ impl InFlightCalls {
         let mut table = self.table.lock();
         let url = &self.url;
         table.refuse(format!("the connection to {url} was lost: {reason}"));
+
         for (_, call) in std::mem::take(&mut table.calls) {
             let error = if call.queued.is_some() {
                 CallError::NotSent(format!("the call was not sent to {url}: {reason}"))

@@ -57,12 +57,14 @@ pub async fn serve<S: Service>(
         shaken = timeout(CONNECT_TIMEOUT, shaking) => shaken,
         () = shutdown.cancelled() => return,
     };
+
     let hello = match shaken {
         Ok(Ok(Ok(hello))) => hello,
         Ok(Ok(Err(refusal))) => return debug!(refusal, "connection refused"),
         Ok(Err(error)) => return debug!(%error, "connection failed during the handshake"),
         Err(_late) => return debug!("no handshake in time"),
     };
+
     let from = hello.from;
     let lane = hello.lane;
     let serving = async move {
@@ -74,6 +76,7 @@ pub async fn serve<S: Service>(
             }
         }
     };
+
     // Only Raft peers name themselves.
     let ended =
         if from.is_some() { on_raft_threads(contained(serving)).await } else { serving.await };
@@ -94,11 +97,13 @@ async fn serve_stream<S: Service>(
         // A backup reads its groups one at a time, at the pace of its client.
         writer.timeout = BACKUP_TIMEOUT;
     }
+
     let (sender, receiver, writing) = stream::start(reader, writer, Some(shutdown.clone()));
     let overdue = async {
         shutdown.cancelled().await;
         sleep(DRAIN_TIMEOUT).await;
     };
+
     let serving = async {
         tokio::select! {
             biased;
@@ -137,11 +142,13 @@ async fn serve_calls<S: Service>(
         next_id: 0,
         writes: StaleWrites::new(host::now()),
     };
+
     // Writing has its own task, because every call that ends wakes this one: see
     // `connection::gather`.
     let writing = spawn_writer(writer, outgoing);
     let written = async { writing.await.map_err(io::Error::other)? };
     tokio::try_join!(take(&mut reader, calls, shutdown), written)?;
+
     // Both the peer's end and the timeout end the connection.
     timeout(LINGER_MAX, reader.discard()).await.ok();
     Ok(())
@@ -155,12 +162,14 @@ async fn take<S: Service>(
 ) -> io::Result<()> {
     let stopping = shutdown.cancelled();
     tokio::pin!(stopping);
+
     loop {
         while calls.has_capacity()
             && let Some(frame) = reader.buffered()?
         {
             calls.take(frame)?;
         }
+
         let has_capacity = calls.has_capacity();
         tokio::select! {
             biased;
@@ -178,10 +187,12 @@ async fn take<S: Service>(
                 calls.writes.record_read(host::now());
             }
         }
+
         if !has_capacity {
             calls.writes.record_backpressure(host::now());
         }
     }
+
     let text = "the calls in flight did not end in time";
     timeout(DRAIN_TIMEOUT, calls.drain()).await.unwrap_or_else(|_| Err(io::Error::other(text)))
 }
@@ -217,11 +228,13 @@ async fn write(
                 None => return writer.close().await,
             },
         }
+
         // Each running call has a sender, and the reader of calls has one. Without running calls,
         // no further reply will follow soon.
         if outgoing.sender_strong_count() > 1 {
             gatherer.gather(|| outgoing.len()).await;
         }
+
         while writer.pushed_bytes() < WRITE_BATCH_BYTES
             && let Ok(next) = outgoing.try_recv()
         {
@@ -322,14 +335,19 @@ impl<S: Service> RunningCalls<S> {
         let service = Arc::clone(&self.service);
         let answers = self.answers.clone();
         let memory = Arc::clone(&self.memory);
+
         self.running.spawn(contained(async move {
             let bytes = payload.len();
             let request = codec::decode(&payload, PAYLOAD_BYTES_MAX)
                 .map_err(|error| malformed(format!("the call is {error}")))?;
             drop(payload);
+
             let is_query = matches!(request, Request::Kv { request: KvRequest::Query(_), .. });
             let query = is_query.then(|| request.clone());
             let mut reply = service.call(from, request).await;
+
+            // A reply must not wait for memory while it occupies some. A query has no effects, so
+            // drop its reply, wait, and execute it again.
             let mut permits = None;
             if let Some((query, held)) = query.zip(counted_bytes(&reply)) {
                 permits = Arc::clone(&memory).try_acquire_many_owned(held).ok();
@@ -339,6 +357,7 @@ impl<S: Service> RunningCalls<S> {
                     reply = Box::pin(service.call(from, query)).await;
                 }
             }
+
             // The receiver is gone if the connection has ended.
             answers.send(ServerFrame::Answer(id, reply, permits)).await.ok();
             Ok(bytes)

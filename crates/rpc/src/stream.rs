@@ -47,17 +47,16 @@ pub(super) fn start(
     let (release, released) = oneshot::channel();
     let activity = Arc::clone(&reader.activity);
     let is_server = stopping.is_some();
-    let writing = write(
-        StreamWriter {
-            keep_alives: is_server.then(ticks),
-            writer,
-            queued,
-            capacity: Arc::clone(&capacity),
-            broken: Arc::clone(&broken),
-        },
-        dropped.clone(),
-        released,
-    );
+
+    let outgoing = StreamWriter {
+        keep_alives: is_server.then(ticks),
+        writer,
+        queued,
+        capacity: Arc::clone(&capacity),
+        broken: Arc::clone(&broken),
+    };
+    let writing = write(outgoing, dropped.clone(), released);
+
     let sender = FrameSender { queue, capacity, broken, _dropped: dropped.drop_guard() };
     let receiver = FrameReceiver {
         gets_keep_alives: !is_server,
@@ -109,6 +108,8 @@ impl FrameSender {
             let text = format!("message of {len} bytes, at most {PAYLOAD_BYTES_MAX} are possible");
             return Err(io::Error::new(io::ErrorKind::InvalidInput, text));
         }
+
+        // A message that is larger than the queue takes all of its capacity.
         let bytes = u32::try_from(len.min(knobs::STREAM_QUEUE_BYTES_MAX.get())).unwrap_or(u32::MAX);
         let permit = Arc::clone(&self.capacity).acquire_many_owned(bytes).await;
         let permit = permit.map_err(|_closed| self.why())?;
@@ -162,6 +163,7 @@ async fn write(
         ended = outgoing.write() => ended,
         () = overdue => Ok(false),
     };
+
     match ended {
         Ok(true) => {
             let linger = async {
@@ -187,6 +189,7 @@ impl StreamWriter {
         let mut gatherer = Gatherer::default();
         while let Some(first) = self.next_queued().await? {
             gatherer.gather(|| self.queued.len()).await;
+
             let mut next = Some(first);
             let mut end = None;
             while let Some(item) = next.take() {
@@ -205,6 +208,7 @@ impl StreamWriter {
                     next = self.queued.try_recv().ok();
                 }
             }
+
             let is_long = self.writer.pushed_bytes() >= WRITE_BATCH_BYTES;
             self.writer.flush().await?;
             permits.clear();
@@ -212,6 +216,7 @@ impl StreamWriter {
                 // A snapshot or a backup must not starve other tasks.
                 yield_now().await;
             }
+
             if let Some(done) = end {
                 // The socket stays open for the other direction, because some proxies close a
                 // connection that is half closed. The receiver is gone if `finish` was cancelled.
@@ -219,6 +224,7 @@ impl StreamWriter {
                 return Ok(true);
             }
         }
+
         self.writer.close().await?;
         Ok(false)
     }
@@ -233,6 +239,7 @@ impl StreamWriter {
                 () = self.writer.activity.slow.notified() => TRANSFERRING,
                 _ = ticks.tick() => 0,
             };
+
             if self.writer.activity.take_keep_alive() || id == TRANSFERRING {
                 self.writer.push(FrameKind::KeepAlive, id, Bytes::new());
                 self.writer.flush().await?;
@@ -337,6 +344,7 @@ impl FrameReceiver {
         if self.stopping.is_cancelled() {
             return broken(io::ErrorKind::ConnectionAborted, "this process is stopping");
         }
+
         let frame = tokio::select! {
             biased;
             frame = reader.next() => frame?,
@@ -348,6 +356,7 @@ impl FrameReceiver {
             let text = "the peer closed the connection before the end of the stream";
             return broken(io::ErrorKind::UnexpectedEof, text);
         };
+
         match frame.kind {
             FrameKind::Data if frame.id == self.received => Ok(StreamEvent::Message(frame.payload)),
             FrameKind::End if frame.id == self.received => Ok(StreamEvent::End),

@@ -69,8 +69,10 @@ impl Names {
         } else if known.len() >= NAMES_MAX {
             known.pop_first();
         }
+
         let result = (self.look_up)(name.to_owned());
         let result = result.map(|found| found.map_err(|error| error.to_string())).boxed().shared();
+        // The lookup completes even if all its callers time out.
         tokio::spawn(result.clone());
         let lookup = Lookup { started: Instant::now(), result, earlier };
         known.insert(name.to_owned(), lookup.clone());
