@@ -37,7 +37,8 @@ pub struct Login {
 impl Account {
     /// A user who is off, and has no rights.
     pub(super) fn new(name: &str) -> Result<Self, String> {
-        if name.is_empty() || name.contains(|it: char| it.is_whitespace() || it == '\0') {
+        if name.is_empty() || name.contains(|letter: char| letter.is_whitespace() || letter == '\0')
+        {
             return Err("Usernames can't contain spaces or null characters, or be empty".into());
         }
         let user = Arc::new(User::new(name.into(), vec![Selector::default()]));
@@ -50,10 +51,12 @@ impl Account {
         if rules.iter().map(|rule| rule.as_ref().len() + 1).sum::<usize>() > RULES_BYTES_MAX {
             return Err(too_long());
         }
+
         let mut account = self.clone();
         let mut selectors = self.user.selectors.clone();
         let mut rules = rules.iter().map(AsRef::as_ref);
         while let Some(first) = rules.next() {
+            // A selector in parentheses may span several arguments.
             let mut rule = first.to_vec();
             while rule.starts_with(b"(") && !rule.ends_with(b")") {
                 let text = "Unmatched parenthesis in acl selector starting at";
@@ -62,11 +65,14 @@ impl Account {
                 rule.push(b' ');
                 rule.extend(next);
             }
+
             account.apply(&rule, &mut selectors).map_err(|reason| {
+                // The error must not repeat a password.
                 let shown = if rule.starts_with(b"<") { b"<..." } else { &rule[..] };
                 format!("Error in ACL SETUSER modifier '{}': {reason}", shown.escape_ascii())
             })?;
         }
+
         account.user = Arc::new(User::new(self.user.name.clone(), selectors));
         if account.to_string().len() > RULES_BYTES_MAX { Err(too_long()) } else { Ok(account) }
     }
@@ -176,7 +182,7 @@ impl Login {
             !new.has_password(password)
         } else {
             // The client has replaced its own password, and may know any of the new ones.
-            self.account.passwords.iter().any(|it| !new.has_password(Some(it)))
+            self.account.passwords.iter().any(|hash| !new.has_password(Some(hash)))
         };
         is_removed || self.account.is_on && !new.is_on
     }

@@ -1,4 +1,4 @@
-//! The channels on which the server publishes. Those of Sentinel and of invalidations are
+//! The channels on which the server publishes. The Sentinel and invalidation channels are
 //! [reserved](is_reserved) for it. As in Redis, clients may publish keyspace events. But each is
 //! about one key, and needs a right on it besides that on its channel:
 //!
@@ -29,7 +29,7 @@ pub const INVALIDATIONS: &str = "__redis__:invalidate";
 /// The channel on which Sentinels find each other.
 pub const SENTINEL_HELLO: &str = "__sentinel__:hello";
 
-/// The events of Sentinel, without their sign. Clients also act on those that we never publish.
+/// The Sentinel events, without their sign. Clients also act on those that we never publish.
 const SENTINEL_EVENTS: &str = "config-update-from convert-to-slave dup-sentinel elected-leader \
     fix-slave-config monitor new-epoch odown promoted-slave reboot replica-reconf-done \
     reset-master role-change script-child script-error script-timeout sdown selected-slave \
@@ -54,6 +54,7 @@ impl<'a> Subject<'a> {
             let (number, rest) = rest.split_at(rest.iter().position(|byte| *byte == b'_')?);
             Some((names::database(number).ok()?, rest.strip_prefix(b"__:")?))
         };
+
         if let Some((database, name)) = event(b"__keyspace@") {
             Self::Name(database, name)
         } else if let Some((database, _)) = event(b"__keyevent@") {
@@ -97,6 +98,7 @@ pub fn check_message(user: &User, right: Right, message: &Message) -> Result<(),
     if !message.channel.starts_with(EVENTS) {
         return Ok(());
     }
+
     let key = match Subject::of(&message.channel) {
         Subject::Name(database, name) => names::key(database, name).ok(),
         Subject::Payload(database) if message.data.len() <= KEY_BYTES_MAX => {

@@ -79,7 +79,7 @@ static COMMANDS: LazyLock<FxHashMap<&'static str, AclCommand>> = LazyLock::new(|
 
 /// The names of all categories.
 pub static CATEGORIES: LazyLock<BTreeSet<&'static str>> =
-    LazyLock::new(|| COMMANDS.values().flat_map(|it| &it.categories).copied().collect());
+    LazyLock::new(|| COMMANDS.values().flat_map(|command| &command.categories).copied().collect());
 
 impl AclCommand {
     /// The command with this name, in lower case.
@@ -98,7 +98,7 @@ impl AclCommand {
 
     /// Whether a command has subcommands, and the call names another one.
     pub fn is_unknown_subcommand(command: &Command, args: &[Bytes]) -> bool {
-        args.len() > 1 && Self::of(command, args).is_some_and(|it| !it.subcommands.is_empty())
+        args.len() > 1 && Self::of(command, args).is_some_and(|known| !known.subcommands.is_empty())
     }
 
     /// The keys that a call names, with the right that it needs on each.
@@ -115,6 +115,7 @@ impl AclCommand {
             "bitfield" if has(2, &["set", "incrby"]) => first = Right::ReadWrite,
             _ => {}
         }
+
         let rights = std::iter::once(first).chain(std::iter::repeat(self.other_keys));
         let target = command.store_target(args).map(|key| (key, Right::Write));
         command.keys_of(args).zip(rights).chain(target)
@@ -123,7 +124,7 @@ impl AclCommand {
     /// Whether a call is a `SORT` that reads keys which it doesn't name.
     pub(super) fn has_lookups(&self, args: &[Bytes]) -> bool {
         matches!(self.name, "sort" | "sort_ro")
-            && options(args, 2, &["by", "get"]).flatten().any(|it| it.contains(&b'*'))
+            && options(args, 2, &["by", "get"]).flatten().any(|pattern| pattern.contains(&b'*'))
     }
 
     /// The channels or patterns that a call names.

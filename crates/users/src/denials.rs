@@ -114,8 +114,9 @@ impl Denial {
         let now = SystemClock.now_ms();
         let log = &mut *LOG.lock();
         log.counts[self.reason as usize] += 1;
-        let is_same = |it: &DenialEntry| {
-            it.denial == *self && it.context == context && now < it.updated + GROUPING_MS
+
+        let is_same = |old: &DenialEntry| {
+            old.denial == *self && old.context == context && now < old.updated + GROUPING_MS
         };
         let same = log.entries.iter().take(GROUPING_ENTRIES).position(is_same);
         let entry = if let Some(old) = same.and_then(|at| log.entries.remove(at)) {
@@ -126,6 +127,7 @@ impl Denial {
             let denial = self.clone();
             DenialEntry { id, denial, context, client, count: 1, created: now, updated: now }
         };
+
         log.entries.push_front(entry);
         log.entries.truncate(LOG_ENTRIES.load(Relaxed).try_into().unwrap_or(0));
     }

@@ -1,4 +1,4 @@
-//! Users, with the ACL rules of Redis.
+//! Users, with Redis's ACL rules.
 //!
 //! All users are one ACL file in the [cluster metadata](sagedb_base::metadata). Each process polls
 //! one group, and authenticates from its own copy. Until it has read the users once, it serves no
@@ -177,6 +177,7 @@ impl Users {
         {
             self.adopt(&stored)?;
         }
+
         if consistency == Consistency::Linearizable {
             self.is_loaded.store(true, Ordering::Release);
             self.loaded.cancel();
@@ -190,12 +191,14 @@ impl Users {
         if let Some(login) = self.table().log_in(name, password) {
             return Ok(Some(login));
         }
+
         if self.is_loaded() {
             let deadline = Deadline::after(POLL_INTERVAL);
             if let Ok(_turn) = timeout(POLL_INTERVAL, self.rechecking.lock()).await {
                 Box::pin(self.refresh(Consistency::Linearizable, deadline)).await.ok();
             }
         }
+
         self.load(Consistency::Linearizable, Deadline::after(REQUEST_TIMEOUT_DEFAULT)).await?;
         Ok(self.table().log_in(name, password))
     }
@@ -205,12 +208,19 @@ impl Users {
         if stored.version <= self.version() {
             return Ok(());
         }
+
         let mut new = UserTable::parse(&stored.text).map_err(|reason| {
             tracing::error!(reason, "the stored users are invalid; upgrade this node");
             Error::unavailable("this version can't read the users of the cluster")
         })?;
+
+        // With a seed, the default user must not be open, whatever the cluster has stored.
         let seed = self.seed.as_ref().filter(|_| new.anonymous().is_some());
-        seed.inspect(|seed| new.close_with(seed));
+        if let Some(seed) = seed {
+            new.close_with(seed);
+        }
+
+        // Compare the versions again under the lock: another task may have adopted newer users.
         self.table.send_if_modified(|table| {
             let is_newer =
                 self.version.fetch_max(stored.version, Ordering::AcqRel) < stored.version;
@@ -260,12 +270,14 @@ impl Users {
     ) -> Result<T, Error> {
         let _changing = self.changing.lock().await;
         self.refresh(Consistency::Linearizable, deadline).await?;
+
         while !deadline.has_passed() {
             // If the table is newer than this version, the write conflicts.
             let version = self.version().saturating_add(1);
             let mut table = UserTable::clone(&self.table());
             let output = edit(&mut table).map_err(Error::BadRequest)?;
             let stored = ClusterMetadata { version, text: table.stored_text().into() };
+
             if stored.text.len() > TABLE_BYTES_MAX {
                 let reason = format!("all users together can have at most {TABLE_BYTES_MAX} bytes");
                 return Err(Error::BadRequest(reason));
@@ -275,6 +287,7 @@ impl Users {
                 let reason = "with --requirepass or --users, the default user must be off or have a password";
                 return Err(Error::BadRequest(reason.into()));
             }
+
             match self.store()?.write_users(stored.clone(), deadline).await? {
                 Some(current) => self.adopt(&current)?,
                 None => return self.adopt(&stored).map(|()| output),
@@ -306,6 +319,7 @@ impl Users {
         if !is_forced && !self.is_seed_pending.load(Ordering::Acquire) && *seed != *self.table() {
             tracing::info!("the cluster has its own users; --users only seeds a new one");
         }
+
         while is_forced || self.is_seed_pending.load(Ordering::Acquire) {
             let edit = |table: &mut UserTable| {
                 if is_forced {

@@ -52,17 +52,19 @@ struct LegacyUser {
 /// The rules for some grants.
 pub fn rules(grants: &[Grant]) -> Vec<String> {
     let split = |rules: &str| rules.split(' ').map(String::from).collect::<Vec<_>>();
-    if grants.iter().any(|it| it.role == UserRole::Admin && it.prefix.is_empty()) {
+    if grants.iter().any(|grant| grant.role == UserRole::Admin && grant.prefix.is_empty()) {
         return split("~* &* +@all");
     }
+
     let patterns = |marker: &str, role| {
         let granted = grants.iter().filter(|grant| grant.role >= role);
         let mut rules: Vec<_> =
-            granted.map(|it| format!("{marker}{}", pattern(&it.prefix))).collect();
+            granted.map(|grant| format!("{marker}{}", pattern(&grant.prefix))).collect();
         // No pattern may follow `*`.
         rules.sort_by_key(|rule| rule.len() == marker.len() + 1);
         rules
     };
+
     let mut rules = [
         patterns("%R~", UserRole::Read),
         patterns("~", UserRole::Write),
@@ -71,6 +73,9 @@ pub fn rules(grants: &[Grant]) -> Vec<String> {
         split(APPLICATION),
     ]
     .concat();
+
+    // These commands need a higher role. If only some grants have it, a selector confines the
+    // commands to their prefixes.
     for (role, marker, [one, other]) in [
         (UserRole::Write, "&", ["publish", "spublish"]),
         (UserRole::Admin, "~", ["flushall", "flushdb"]),
@@ -87,8 +92,14 @@ pub fn rules(grants: &[Grant]) -> Vec<String> {
 }
 
 fn pattern(prefix: &str) -> String {
-    let escaped = |it| "*?[]\\".contains(it).then_some('\\').into_iter().chain([it]);
-    prefix.chars().flat_map(escaped).chain(['*']).collect()
+    let mut pattern = String::new();
+    for character in prefix.chars() {
+        if "*?[]\\".contains(character) {
+            pattern.push('\\');
+        }
+        pattern.push(character);
+    }
+    pattern + "*"
 }
 
 /// Reads an ACL file, or the JSON of version 0.1.0.
@@ -101,6 +112,7 @@ pub(super) fn parse(text: &str) -> Result<UserTable, String> {
     if !text.trim_start().starts_with('[') {
         return UserTable::parse(text);
     }
+
     let mut table = UserTable::parse("")?;
     for user in serde_json::from_str::<Vec<LegacyUser>>(text).map_err(|error| error.to_string())? {
         let mut rules = rules(&user.grants);
@@ -120,6 +132,7 @@ pub fn write(path: &Path, table: &UserTable) -> io::Result<()> {
     let mut file = NamedTempFile::new_in(dir.unwrap_or(Path::new(".")))?;
     file.write_all(table.to_string().as_bytes())?;
     file.as_file().sync_all()?;
+
     if let Ok(old) = fs::metadata(path) {
         chown(file.path(), Some(old.uid()), Some(old.gid()))?;
         file.as_file().set_permissions(old.permissions())?;

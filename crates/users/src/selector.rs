@@ -49,9 +49,10 @@ impl Selector {
     /// Applies a rule of `ACL SETUSER`.
     pub(super) fn apply(&mut self, rule: &str) -> Result<(), &'static str> {
         // Such a rule would be read back as another one.
-        if rule.contains(|it: char| it.is_whitespace() || it == '\0') {
+        if rule.contains(|character: char| character.is_whitespace() || character == '\0') {
             return Err(SYNTAX);
         }
+
         match &*rule.to_ascii_lowercase() {
             "allkeys" | "~*" => self.keys = vec![(Glob::new("*")?, Right::ReadWrite)],
             "resetkeys" => self.keys.clear(),
@@ -89,6 +90,7 @@ impl Selector {
     fn add_command(&mut self, allows: bool, name: &str) -> Result<(), &'static str> {
         let is_category = name.strip_prefix('@').is_some_and(|name| CATEGORIES.contains(name));
         if !is_category && AclCommand::find(name).is_none() {
+            // The only other valid form is `+command|argument`, which allows one first argument.
             let (command, argument) = name.rsplit_once('|').ok_or(UNKNOWN)?;
             let command = AclCommand::find(command).ok_or(UNKNOWN)?;
             if !allows || !command.subcommands.is_empty() {
@@ -101,6 +103,8 @@ impl Selector {
                 return Err(SYNTAX);
             }
         }
+
+        // The new rule supersedes the earlier ones that it covers.
         self.commands.retain(|old| !is_within(&old.name, name));
         self.commands.push(CommandRule { allows, name: name.into() });
         Ok(())
@@ -110,6 +114,7 @@ impl Selector {
         if self.has_all_keys(Right::ReadWrite) {
             return Err(AFTER_ALL_KEYS);
         }
+
         match self.keys.iter_mut().find(|(known, _)| known.0.source() == pattern) {
             Some((_, known)) => *known = known.and(right),
             None => self.keys.push((Glob::new(pattern)?, right)),
@@ -143,7 +148,7 @@ impl Selector {
 
     /// As [`Self::has_command`], by name.
     pub(super) fn may_call(&self, command: &str, first_argument: &[u8]) -> bool {
-        AclCommand::find(command).is_some_and(|it| self.has_command(it, first_argument))
+        AclCommand::find(command).is_some_and(|known| self.has_command(known, first_argument))
     }
 
     fn patterns(&self, right: Right) -> impl Iterator<Item = &Glob> {
@@ -186,7 +191,7 @@ impl Selector {
     pub fn command_rules(&self) -> String {
         let rule = |allows, name: &str| format!("{}{name}", if allows { '+' } else { '-' });
         let mut rules = vec![rule(self.allows_all, "@all")];
-        rules.extend(self.commands.iter().map(|it| rule(it.allows, &it.name)));
+        rules.extend(self.commands.iter().map(|command| rule(command.allows, &command.name)));
         rules.join(" ")
     }
 
@@ -239,9 +244,8 @@ impl Glob {
 
     /// Whether all keys of a span match. Only patterns like `prefix*` can tell.
     fn covers(&self, span: &Span) -> bool {
-        let own = (0..names::DATABASES).flat_map(|it| names::spans(it, self.0.prefix()));
-        self.is_all()
-            || self.0.is_prefix() && own.into_iter().any(|own| span.clone().within(own) == *span)
+        let mut own = (0..names::DATABASES).flat_map(|db| names::spans(db, self.0.prefix()));
+        self.is_all() || self.0.is_prefix() && own.any(|own| span.clone().within(own) == *span)
     }
 }
 

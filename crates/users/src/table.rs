@@ -1,4 +1,4 @@
-//! All users of a cluster. Its text is an ACL file of Redis.
+//! All users of a cluster. Its text is a Redis ACL file.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -49,6 +49,8 @@ impl UserTable {
             };
             parsed.map_err(|reason| format!("line {number}: {reason}"))?;
         }
+
+        // An empty rule creates the default user if it is missing, and changes nothing otherwise.
         table.set(DEFAULT_USER, &[""])?;
         Ok(Self { password_changes, ..table })
     }
@@ -141,8 +143,9 @@ impl UserTable {
     /// Replaces an open default user by that of a seed. The seed's other users are added only if
     /// no administrator would be left: they may have been revoked.
     pub(super) fn close_with(&mut self, seed: &Self) {
-        self.accounts
-            .extend(seed.get(DEFAULT_USER).map(|it| (DEFAULT_USER.into(), Arc::clone(it))));
+        if let Some(account) = seed.get(DEFAULT_USER) {
+            self.accounts.insert(DEFAULT_USER.into(), Arc::clone(account));
+        }
         if !self.has_admin() {
             self.merge(seed);
         }
@@ -150,7 +153,8 @@ impl UserTable {
 
     /// Whether some user can change users.
     pub fn has_admin(&self) -> bool {
-        self.accounts().any(|it| it.is_on && it.user.check_command(ADMIN_COMMAND).is_ok())
+        self.accounts()
+            .any(|account| account.is_on && account.user.check_command(ADMIN_COMMAND).is_ok())
     }
 
     /// The login of a client without credentials, if the default user needs none.
@@ -166,11 +170,12 @@ impl UserTable {
         let mut account = self.get(name);
         if name == DEFAULT_USER && password.len() >= TOKEN_BYTES_MIN {
             let mut owners =
-                self.accounts().filter(|it| it.accepts(Some(&hash)) && !it.accepts(None));
+                self.accounts().filter(|owner| owner.accepts(Some(&hash)) && !owner.accepts(None));
             if let (Some(owner), None) = (owners.next(), owners.next()) {
                 account = Some(owner);
             }
         }
+
         let account = Arc::clone(account.filter(|account| account.accepts(Some(&hash)))?);
         Some(Login::new(account, Some(hash.into())))
     }

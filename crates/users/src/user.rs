@@ -61,10 +61,15 @@ impl User {
         let Some(called) = AclCommand::of(command, args) else {
             return Err(self.denial(DenialReason::Command, command.name.as_bytes()));
         };
+
         // The error names the argument at which the selector that got furthest has failed.
         let mut denied = (0, DenialReason::Command, called.name.as_bytes());
         let first_argument = args.get(1).map_or(&[][..], |arg| arg);
-        for selector in self.selectors.iter().filter(|it| it.has_command(called, first_argument)) {
+        for selector in &self.selectors {
+            if !selector.has_command(called, first_argument) {
+                continue;
+            }
+
             let keys = called.keys(command, args);
             let keys = keys.map(|(key, right)| (selector.has_key(right, key), &key[..]));
             let reads_all = called.name == "monitor" || called.has_lookups(args);
@@ -76,6 +81,7 @@ impl User {
                 };
                 (is_allowed, &name[..])
             });
+
             let mut checks = keys.chain(all).chain(channels).enumerate();
             let Some((at, (_, name))) = checks.find(|(_, (is_allowed, _))| !is_allowed) else {
                 return Ok(());
@@ -119,7 +125,8 @@ impl User {
 
     /// Checks that the user could get to a database. Connections start in database 0.
     pub fn check_database(&self, database: u8) -> Result<(), Denial> {
-        let may_select = |it: &Selector| it.may_call("select", database.to_string().as_bytes());
+        let may_select =
+            |selector: &Selector| selector.may_call("select", database.to_string().as_bytes());
         if database == 0 || self.selectors.iter().any(may_select) {
             return Ok(());
         }
@@ -157,6 +164,7 @@ impl User {
                 None => denied = Some((DenialReason::Key, name)),
             }
         }
+
         let (reason, object) = denied.unwrap_or((DenialReason::Key, name));
         Err(self.denial(reason, object))
     }
