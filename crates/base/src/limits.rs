@@ -190,7 +190,7 @@ pub const BACKUP_LINE_BYTES_MAX: usize = 6 * PAGE_BYTES_MAX + 1024 * 1024;
 
 /// The most commands in one entry of the log.
 pub const BATCH_COMMANDS_MAX: usize = 1024;
-/// The most commands and transactions of Redis clients in one request.
+/// The most Redis commands and transactions in one request.
 pub const PIPELINE_UNITS_MAX: usize = 1024;
 /// The longest time that a script, a command or a transaction executes. The rest of a request's
 /// time is for its commit.

@@ -12,7 +12,7 @@ use serde::{Deserialize, Serialize};
 /// The kinds of cluster metadata.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum MetadataKind {
-    /// An ACL file of Redis.
+    /// A Redis ACL file.
     Users,
     /// A JSON object with the stored settings.
     Settings,

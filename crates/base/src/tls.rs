@@ -56,9 +56,9 @@ const DAY: Duration = Duration::from_secs(24 * 60 * 60);
 
 /// Whether a client that connects to `host` accepts the names in this certificate.
 pub fn is_valid_for(certificate: &CertificateDer<'_>, host: &str) -> bool {
-    let certificate = ParsedCertificate::try_from(certificate);
-    let host = ServerName::try_from(host);
-    certificate.is_ok_and(|it| host.is_ok_and(|host| verify_server_name(&it, &host).is_ok()))
+    let Ok(certificate) = ParsedCertificate::try_from(certificate) else { return false };
+    let Ok(host) = ServerName::try_from(host) else { return false };
+    verify_server_name(&certificate, &host).is_ok()
 }
 
 /// The files of a process, in PEM.
@@ -144,6 +144,7 @@ pub fn for_other_systems(
         .with_safe_default_protocol_versions()
         .expect("the provider supports the default versions")
         .with_root_certificates(authority.map_or_else(of_system, authorities)?);
+
     let Some((cert, path)) = identity else { return Ok(builder.with_no_client_auth()) };
     let key = PrivateKeyDer::from_pem_file(path).map_err(|error| TlsError::new(path, error))?;
     builder
@@ -201,7 +202,9 @@ impl WatchedFiles {
                     let ca = self.files.authority.display();
                     tracing::info!(%cert, %ca, "the certificates were reloaded");
                     self.warn_of_expiry(&credentials);
-                    (current.credentials, current.read) = (Arc::new(credentials), changed);
+
+                    current.credentials = Arc::new(credentials);
+                    current.read = changed;
                 }
                 // Perhaps only some of the files are new, or one is not complete. The next
                 // connection reads them again.
@@ -224,6 +227,7 @@ impl WatchedFiles {
         let Some(expiry) = credentials.expiry().filter(CertificateStatus::needs_renewal) else {
             return;
         };
+
         let file = match (expiry.kind, &self.files.public) {
             (CertificateKind::Public, Some((cert, _))) => cert,
             (CertificateKind::Authority, _) => &self.files.authority,

@@ -114,6 +114,7 @@ async fn open(
         Some(config) => Either::Right(tls::connect(config, host, socket).await?),
         None => Either::Left(socket),
     };
+
     let (sender, connection) = handshake(TokioIo::new(stream)).await?;
     tokio::spawn(connection);
     Ok(sender)
@@ -167,6 +168,7 @@ impl HttpConnection {
             request = request.header(CONTENT_TYPE, kind);
         }
         let request = request.body(Full::new(body.unwrap_or_default().1));
+
         let exchange = async {
             if self.sender.ready().await.is_err() {
                 self.sender = open(&self.address, self.tls.as_deref()).await?;
@@ -190,6 +192,7 @@ impl Connection for HttpConnection {
                 ("PUT", key, &self.queries.update, Some((CONTENT_TEXT, value.clone())))
             }
         };
+
         let response = self.send(method, &path_of(key, query), body).await?;
         match (operation, response.status()) {
             (_, StatusCode::OK) => Ok(BenchOutcome::Done),
@@ -203,15 +206,18 @@ impl Connection for HttpConnection {
         struct BatchResponse {
             results: Vec<OperationResult>,
         }
+
         #[derive(Deserialize)]
         struct OperationResult {
             status: u16,
             error: Option<String>,
         }
+
         // A value may be too large for a batch, but not for a request of its own.
         if let [operation] = operations {
             return self.run(operation).await.map(drop);
         }
+
         let ops = operations.iter().map(|operation| match operation {
             BenchOperation::Read(key) => json!({"op": "get", "key": key}),
             BenchOperation::Update(key, value) => {
@@ -219,6 +225,7 @@ impl Connection for HttpConnection {
             }
         });
         let body = self.post(PATH_BATCH, &json!({ "ops": ops.collect::<Vec<_>>() })).await?;
+
         let parsed: BatchResponse = serde_json::from_slice(&body).map_err(|error| {
             BenchFailure::Broken(format!("invalid response to a batch: {error}"))
         })?;

@@ -55,6 +55,7 @@ pub async fn load<C: Connect>(
         next: Cell::new(0),
         progress: Arc::clone(progress),
     };
+
     let stop = stop.clone();
     // One thread sends faster than the servers respond.
     let loaded = on_thread(move || async move {
@@ -87,10 +88,12 @@ impl<C: Connect> Loading<C> {
                 return Ok(());
             }
             self.next.set(end);
+
             let mut rng = SmallRng::seed_from_u64(first);
             let update =
                 |key| BenchOperation::Update(self.settings.key(key), self.values.draw(&mut rng));
             let updates: Vec<_> = (first..end).map(update).collect();
+
             let mut attempts = 1;
             let mut pause = BENCH_PAUSE_MIN;
             while let Err(failure) = self.send(&mut connection, loader, &updates).await {
@@ -120,6 +123,7 @@ impl<C: Connect> Loading<C> {
             open.run_all(updates).await?;
             Ok(open)
         };
+
         let sent = timeout(self.settings.timeout, sending).await;
         *connection = Some(sent.unwrap_or(Err(BenchFailure::Timeout))?);
         Ok(())

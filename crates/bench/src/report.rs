@@ -136,6 +136,7 @@ impl ThreadCounts {
             BenchOperation::Read(_) => &mut self.reads,
             BenchOperation::Update(..) => &mut self.updates,
         };
+
         match result {
             Ok(outcome) => {
                 let nanos = u64::try_from(latency.as_nanos()).unwrap_or(u64::MAX);
@@ -178,6 +179,7 @@ impl ThreadCounts {
             100 => &[("read", &self.reads)],
             _ => &[("read", &self.reads), ("update", &self.updates)],
         };
+
         RunReport {
             workload,
             elapsed_s: elapsed.as_secs_f64(),
@@ -205,6 +207,7 @@ impl Tally {
         let ops = self.latencies_ns.len();
         let seconds = elapsed.as_secs_f64();
         let in_time = to_f64(ops - self.late);
+
         OperationReport {
             operation,
             ops,

@@ -54,15 +54,18 @@ pub async fn measure<C: Connect>(
     stop: &CancellationToken,
 ) -> Result<RunReport, BenchError> {
     let run = Arc::new(BenchRun::new(connect, settings, workload, progress, stop)?);
+
     // The pacer ends when `running` is dropped, also together with this future.
     let (running, stopped) = sync_channel(1);
     let schedule = Arc::clone(&run);
     let pacer = spawn_blocking(move || pace(&schedule.phases, &stopped));
+
     let threads = (0..settings.threads).map(|thread| {
         let run = Arc::clone(&run);
         on_thread(move || run.run_thread(thread))
     });
     let counts = try_join_all(threads).await?;
+
     drop(running);
     pacer.await.map_err(io::Error::other)?;
     Ok(run.report(counts))
@@ -112,6 +115,7 @@ impl<C: Connect> BenchRun<C> {
             let run = Arc::clone(&self).run_client(client, operations, Rc::clone(&counts));
             clients.spawn_local(run);
         }
+
         self.stop.run_until_cancelled(clients.join_all()).await;
         counts.take()
     }
@@ -144,6 +148,8 @@ impl<C: Connect> BenchRun<C> {
                     }
                     continue;
                 };
+
+                // Latency counts from when the request was due, to avoid coordinated omission.
                 let Some(due) = phase.next().await else { break };
                 let operation = operations.next();
                 let result = timeout(limit, open.run(&operation)).await;
@@ -152,6 +158,7 @@ impl<C: Connect> BenchRun<C> {
                     let now = Instant::now();
                     counts.borrow_mut().add(&operation, &result, now - due, now > phase.end);
                 }
+
                 match result {
                     Ok(_) => {
                         self.progress.add_ops(1);

@@ -7,7 +7,7 @@
 //! coordinated omission (Gil Tene, "How NOT to Measure Latency"); wrk2 avoids it in the same way.
 //!
 //! Operations that are due wait for the next free client. A thread of its own releases them,
-//! because the timers of tokio tick in milliseconds.
+//! because tokio's timers tick in milliseconds.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::mpsc::{Receiver, RecvTimeoutError};

@@ -239,6 +239,7 @@ pub fn render_line(key: &Key, (item, page): ItemPage, line: &mut Vec<u8>) {
         render_page(page, line);
         line.push(b',');
     }
+
     line.extend_from_slice(br#""key":"#);
     render_text(key.as_str(), line);
     line.extend_from_slice(br#","value":"#);
@@ -269,6 +270,7 @@ pub fn parse_line(line: &[u8], max_value_bytes: usize) -> Result<(Key, Restored)
         serde_json::from_slice(line).map_err(|error| Error::InvalidJson(error.to_string()))?;
     let BackupLine { key, value, kind, ts, version, expires, ttl, page } = line;
     let key = Key::new(key.as_bytes())?;
+
     // Lines of `SageDB` have versions. Their times may be those of a machine without a clock, and
     // commands accept any deadline.
     let is_own = version.is_some();
@@ -281,6 +283,7 @@ pub fn parse_line(line: &[u8], max_value_bytes: usize) -> Result<(Key, Restored)
     if expires.is_some() && ttl.is_some() {
         return Err(invalid("ttl", "can't be combined with expires"));
     }
+
     let max_value_bytes = if names::is_internal(&key) { VALUE_BYTES_MAX } else { max_value_bytes };
     let mut restored = Restored {
         value: value_of(value, kind, max_value_bytes)?,
@@ -290,6 +293,7 @@ pub fn parse_line(line: &[u8], max_value_bytes: usize) -> Result<(Key, Restored)
         ttl_ms: ttl.as_deref().map(ttl_ms).transpose()?,
         page,
     };
+
     if let Some(page) = page {
         let elements = restored.value.as_collection().filter(|_| ts.is_some() && ttl.is_none());
         if !elements.is_some_and(|elements| fills(elements, page)) {
@@ -297,6 +301,7 @@ pub fn parse_line(line: &[u8], max_value_bytes: usize) -> Result<(Key, Restored)
             return Err(invalid("page", expected));
         }
     }
+
     let elements = restored.value.as_collection();
     if let Some(large) = elements.filter(|elements| elements.bytes() > VALUE_BYTES_MAX) {
         if !large.fits_page() {

@@ -207,7 +207,7 @@ pub enum ClientWrite {
     /// Gives keys without a value higher versions than this one when they are written again, as if
     /// a key with this version had been deleted.
     RaiseVersions(Version),
-    /// Executes commands of a Redis client.
+    /// Executes a Redis client's commands.
     Redis(Arc<Pipeline>),
 }
 

@@ -108,7 +108,7 @@ pub enum Work {
     Lock,
     /// Conditions or operations of an HTTP client.
     Txn(Txn),
-    /// Work of a Redis client.
+    /// A Redis client's work.
     Redis {
         /// The client.
         client: Arc<RedisClient>,

@@ -79,12 +79,14 @@ pub fn allowed(len: usize) -> usize {
 pub fn rdb(bytes: &[u8], watch: AllocationGuard<'_>) -> Option<Decoded> {
     /// LZF expands a byte to at most 88, and a listpack needs two bytes for an element.
     const BYTES_PER_BYTE: usize = 8192;
+
     let decode = |bytes: &[u8]| {
         let mut reader =
             FileReader::new(bytes.split_last_chunk::<8>()?.0.chain(&[0; 8][..])).ok()?;
         let records = iter::from_fn(|| reader.next_record().transpose());
         records.collect::<Result<Vec<_>, _>>().ok()
     };
+
     let encode = |records: &Vec<_>| {
         let mut file = Vec::new();
         let mut writer = FileWriter::new(&mut file);
@@ -94,6 +96,7 @@ pub fn rdb(bytes: &[u8], watch: AllocationGuard<'_>) -> Option<Decoded> {
         writer.finish(&mut file);
         file
     };
+
     round_trip(bytes, watch, (1 << 20) + BYTES_PER_BYTE * bytes.len(), decode, encode)
 }
 

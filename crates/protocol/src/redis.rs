@@ -1,4 +1,4 @@
-//! Commands of Redis clients on their way to a leader.
+//! Redis commands on their way to a leader.
 
 use std::fmt;
 use std::ops::Deref;
@@ -288,6 +288,7 @@ impl Invocation {
             // The target of a move.
             keys.truncate(1);
         }
+
         let awaited = match command.name {
             "bzmpop" | "bzpopmax" | "bzpopmin" => Awaited::Members,
             "xread" => Awaited::Entries { reader },

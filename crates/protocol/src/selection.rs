@@ -98,9 +98,12 @@ impl NameFilter {
         if self.is_empty() {
             return false;
         }
+
         let has = |name: NameHash| {
             name.bits(self.bits.len()).all(|(index, mask)| self.bits[index] & mask != 0)
         };
+
+        // Each set bit is the length of some prefix. Try them from the shortest.
         let mut lengths = self.prefix_lengths;
         while lengths != 0
             && let Some(prefix) = name.get(..lengths.trailing_zeros() as usize)

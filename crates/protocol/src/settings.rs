@@ -121,6 +121,7 @@ impl Settings {
                 return Err(invalid(unknown()));
             }
         }
+
         let text = serde_json::json!(stored).to_string().into();
         Ok(ClusterMetadata { version: self.metadata.version.saturating_add(1), text })
     }
@@ -134,7 +135,7 @@ pub fn names() -> impl Iterator<Item = &'static str> {
 /// The canonical form of a setting's value.
 ///
 /// # Errors
-/// Why the name or the value is invalid, in the words of Redis where it has some.
+/// Why the name or the value is invalid, with Redis's error text where it has one.
 pub fn normalize(name: &str, value: &str) -> Result<String, String> {
     let setting = find(name).ok_or_else(unknown)?;
     if value.len() > VALUE_BYTES_MAX {
@@ -176,7 +177,7 @@ fn zones(value: &str) -> Result<String, String> {
 fn patterns(value: &str) -> Result<String, String> {
     let patterns: Vec<&str> = value.split_ascii_whitespace().collect();
     if patterns.len() > PATTERNS_MAX
-        || patterns.iter().any(|it| glob::check(it.as_bytes()).is_err())
+        || patterns.iter().any(|pattern| glob::check(pattern.as_bytes()).is_err())
     {
         return Err(format!("at most {PATTERNS_MAX} patterns of 1024 bytes each are allowed"));
     }

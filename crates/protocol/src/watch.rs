@@ -298,7 +298,9 @@ impl WatchBatch {
     pub fn truncate(&mut self, end: ChangePosition) {
         if self.next > end {
             self.events.retain(|(position, _)| *position < end);
-            (self.moved, self.next, self.is_over) = (None, end, false);
+            self.moved = None;
+            self.next = end;
+            self.is_over = false;
         }
     }
 

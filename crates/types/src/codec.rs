@@ -60,6 +60,7 @@ pub fn encode_into<T: Serialize + ?Sized>(value: &T, buffer: &mut Vec<u8>) {
         if skipped == 0 {
             return;
         }
+
         let bytes = buffer.len() - start + skipped;
         buffer.truncate(start);
         buffer.reserve(bytes);

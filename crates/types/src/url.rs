@@ -36,6 +36,7 @@ pub fn base_url(text: &str) -> Result<String, UrlError> {
         Some((_, place)) => format!("***@{}", place.chars().take(200).collect::<String>()),
         None => text.chars().take(200).collect(),
     };
+
     if text.is_empty() {
         return Err(UrlError::Empty);
     }
@@ -46,17 +47,21 @@ pub fn base_url(text: &str) -> Result<String, UrlError> {
     if !["http", "https"].contains(&scheme.as_str()) {
         return Err(UrlError::Scheme(shown()));
     }
+
     let rest = rest.strip_suffix('/').unwrap_or(rest);
     let (place, path) = rest.split_at(rest.find(['/', '?', '#']).unwrap_or(rest.len()));
     if !path.is_empty() && !is_path(path) {
         return Err(UrlError::Trailing(shown()));
     }
+
     let Some((host, port)) = place.rsplit_once(':') else {
         return Err(UrlError::Port(shown()));
     };
+    // `parse` alone would accept a leading `+`.
     let digits = port.bytes().all(|byte| byte.is_ascii_digit());
     let port = port.parse::<u16>().ok().filter(|&port| digits && port > 0);
     let port = port.ok_or_else(|| UrlError::Port(shown()))?;
+
     if !is_host(host) {
         return Err(UrlError::Host(shown()));
     }

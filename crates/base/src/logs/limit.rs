@@ -30,7 +30,8 @@ impl Limit {
         let mut left_out = 0;
         if self.since.is_none_or(|since| now.duration_since(since) >= self.window) {
             left_out = self.due.saturating_sub(LINES_MAX);
-            (self.due, self.since) = (0, Some(now));
+            self.due = 0;
+            self.since = Some(now);
         }
         self.due += 1;
         (self.due <= LINES_MAX).then_some(left_out)
@@ -56,7 +57,8 @@ impl Waiting {
         let pause = if is_new { WAITING_LOG_INTERVAL_MIN } else { OUTAGE_LOG_INTERVAL };
         let is_due = now.duration_since(self.at) >= pause;
         if is_due {
-            (self.logged, self.at) = (reason.to_owned(), now);
+            reason.clone_into(&mut self.logged);
+            self.at = now;
         }
         is_due
     }

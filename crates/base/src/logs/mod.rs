@@ -54,6 +54,7 @@ pub fn line(level: Level, message: &str) -> String {
     if !IS_JSON.load(Ordering::Relaxed) {
         return format!("{}: {message}\n", level.as_str().to_lowercase());
     }
+
     let mut timestamp = String::new();
     SystemTime.format_time(&mut Writer::new(&mut timestamp)).ok();
     let level = level.as_str();

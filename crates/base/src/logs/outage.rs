@@ -43,17 +43,21 @@ impl Outage {
         for url in unreachable {
             self.unreachable.entry(url.clone()).or_insert(now);
         }
+
         if led {
             let began = self.began.take()?;
+            // Report the end of an outage only if the outage itself was reported.
             self.logged.take()?;
             return Some(Notice::Over { lasted: whole_seconds(now - began) });
         }
+
         let began = *self.began.get_or_insert(now);
         let due = self.logged.map_or(began + OUTAGE_BEFORE_LOG, |at| at + OUTAGE_LOG_INTERVAL);
         if now < due {
             return None;
         }
         self.logged = Some(now);
+
         let unreachable = self.unreachable.iter();
         let unreachable =
             unreachable.map(|(url, since)| format!("{url} for {:?}", whole_seconds(now - *since)));

@@ -205,6 +205,7 @@ impl PresenceMonitor {
                 keep_alive: KeepAlive::NORMAL,
             }),
         });
+
         self.clients.lock().insert(presence.id, Arc::downgrade(&presence));
         presence
     }
@@ -234,20 +235,18 @@ impl PresenceMonitor {
         loop {
             sleep(SAMPLE_INTERVAL).await;
             let is_cut_off = self.detector.lock().contact == Contact::Lost;
-            if !std::mem::replace(&mut was_cut_off, is_cut_off) && !is_cut_off {
+            if !was_cut_off && !is_cut_off {
                 continue;
             }
+            was_cut_off = is_cut_off;
 
             let all: Vec<_> = self.clients.lock().values().filter_map(Weak::upgrade).collect();
             let mut waiting = Vec::new();
             for client in all {
                 let is_waiting = client.is_busy.load(Relaxed);
                 let is_urgent = is_cut_off && is_waiting;
-                client.set_keep_alive(if is_urgent {
-                    KeepAlive::URGENT
-                } else {
-                    KeepAlive::NORMAL
-                });
+                let keep_alive = if is_urgent { KeepAlive::URGENT } else { KeepAlive::NORMAL };
+                client.set_keep_alive(keep_alive);
                 if is_waiting {
                     waiting.push(client);
                 }
@@ -259,8 +258,8 @@ impl PresenceMonitor {
             let silent = spawn_blocking(sagedb_platform::silent_sockets).await.unwrap_or_default();
             for client in waiting {
                 let inode = client.socket.inode();
-                client
-                    .record_sample(inode.is_some_and(|inode| silent.binary_search(&inode).is_ok()));
+                let is_silent = inode.is_some_and(|inode| silent.binary_search(&inode).is_ok());
+                client.record_sample(is_silent);
             }
         }
     }

@@ -23,6 +23,7 @@ fn limit(groups: &str, mounted: &Path) -> Option<u64> {
             "memory" => (mounted.join("memory"), &["memory.limit_in_bytes"][..]),
             _ => return None,
         };
+
         // A container may see its own group at the root, whatever its path is.
         let groups = Path::new(group.trim_start_matches('/')).ancestors();
         let files = groups.flat_map(|group| files.iter().map(move |file| group.join(file)));

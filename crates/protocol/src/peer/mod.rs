@@ -370,7 +370,7 @@ pub struct Identity {
     pub level: u8,
     /// Its memory limit.
     pub memory: MemoryReport,
-    /// Its port for clients of Redis Cluster, on the host of its URL.
+    /// Its port for Redis Cluster clients, on the host of its URL.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub cluster_port: Option<u16>,
     /// The URL at which Redis clients reach its node, unless that is the node's own.

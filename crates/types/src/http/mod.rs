@@ -324,12 +324,14 @@ impl PageBody {
         let bytes = items.iter().map(Listed::bytes).sum::<usize>();
         let mut body = Vec::with_capacity(bytes + bytes / 8 + 128);
         body.extend_from_slice(br#"{"items":["#);
+
         for (at, item) in items.iter().enumerate() {
             if at > 0 {
                 body.push(b',');
             }
             ItemBody::render(item, &mut body);
         }
+
         body.extend_from_slice(br#"],"cursor":"#);
         match cursor {
             Some(cursor) => render_text(cursor, &mut body),

@@ -132,7 +132,7 @@ pub struct OpBody {
 }
 
 /// A condition on one key: exactly one of `version`, `exists`, `value`, `min` and `max`.
-#[derive(Debug, Serialize, Deserialize, ToSchema)]
+#[derive(Debug, Default, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct CompareBody {
     /// The key.
@@ -221,6 +221,7 @@ impl TxnBody {
         if compare.is_empty() && then.is_empty() && otherwise.is_empty() {
             return Err(invalid("then", "at least one condition or operation"));
         }
+
         let compare = compare.into_iter().enumerate();
         let compare = compare.map(|(at, compare)| {
             compare.parse(max_value_bytes).map_err(|error| within("if", at, error))
@@ -251,6 +252,7 @@ impl OpBody {
     fn parse(self, max_value_bytes: usize) -> Result<Op, Error> {
         let Self { op, key, value, kind, ttl, by } = self;
         let key = Key::new(key)?;
+
         let only = |field: &'static str, given: bool, belongs: bool| {
             if given && !belongs {
                 Err(invalid(field, format!("not supported by {}", name(op))))
@@ -258,10 +260,12 @@ impl OpBody {
                 Ok(())
             }
         };
+
         only("value", value.is_some(), op == OpName::Put)?;
         only("type", kind.is_some(), op == OpName::Put)?;
         only("ttl", ttl.is_some(), !matches!(op, OpName::Get | OpName::Delete))?;
         only("by", by.is_some(), op == OpName::Incr)?;
+
         let write = match op {
             OpName::Get => return Ok(Op::Get { key }),
             OpName::Delete => Write::Delete,
@@ -294,11 +298,13 @@ impl OpBody {
             by: None,
         };
         let text = |ttl_ms: u64| format!("{ttl_ms}ms");
+
         let (key, write) = match op {
             Op::Get { key } => return Some(bare(OpName::Get, key)),
             Op::Write { key, write } => (key, write),
             Op::Top { .. } => return None,
         };
+
         Some(match write {
             Write::Put { value, lifetime } => {
                 let (value, kind) = in_json(value);
@@ -338,6 +344,7 @@ impl CompareBody {
         if kind.is_some() && value.is_none() {
             return Err(invalid("type", "requires value"));
         }
+
         let value = value.map(|value| value_of(&value, kind, max_value_bytes)).transpose()?;
         let given = [
             version.map(Predicate::Version),
@@ -346,6 +353,7 @@ impl CompareBody {
             min.map(Predicate::Min),
             max.map(Predicate::Max),
         ];
+
         let mut given = given.into_iter().flatten();
         match (given.next(), given.next()) {
             (Some(predicate), None) => Ok(Compare { key, predicate }),
@@ -358,8 +366,7 @@ impl CompareBody {
 
     fn of(compare: &Compare) -> Self {
         let key = compare.key.as_str().to_owned();
-        let (version, exists, value, kind, min, max) = Default::default();
-        let bare = Self { key, version, exists, value, kind, min, max };
+        let bare = Self { key, ..Self::default() };
         match &compare.predicate {
             Predicate::Version(version) => Self { version: Some(*version), ..bare },
             Predicate::Exists(exists) => Self { exists: Some(*exists), ..bare },
@@ -383,6 +390,7 @@ pub fn value_of(json: &RawValue, kind: Option<TypeName>, max: usize) -> Result<V
         let value = Value::new(ValueKind::Json, json.into());
         value.map_err(|error| invalid("value", error.to_string()))
     };
+
     let value = match kind {
         Some(TypeName::Json) => {
             checked(text().ok_or_else(|| invalid("value", "expected a string with JSON"))?)?
@@ -402,6 +410,7 @@ pub fn value_of(json: &RawValue, kind: Option<TypeName>, max: usize) -> Result<V
             None => checked(json.get().to_owned())?,
         },
     };
+
     if value.limited_bytes() > max {
         return Err(Error::ValueTooLarge { max: max as u64 });
     }

@@ -133,6 +133,7 @@ impl Found {
         let mut page = Vec::new();
         let mut left = bytes;
         for item in items {
+            // The first item always fits, so that a scan makes progress.
             let fits = page.is_empty() || item.bytes() <= left;
             if page.len() == limit || !fits {
                 return Self::Page { items: page, more: true };

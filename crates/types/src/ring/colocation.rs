@@ -46,7 +46,8 @@ impl TryFrom<String> for ColocationRule {
     type Error = String;
 
     fn try_from(text: String) -> Result<Self, String> {
-        let is_reserved = |it: &char| it.is_control() || "?[]\\{},".contains(*it);
+        let is_reserved =
+            |character: &char| character.is_control() || "?[]\\{},".contains(*character);
         if text.is_empty() || text.len() > RULE_BYTES_MAX {
             return Err(format!("a rule has 1 to {RULE_BYTES_MAX} bytes, as in 'bull:*:'"));
         }

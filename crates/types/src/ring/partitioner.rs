@@ -132,7 +132,7 @@ mod tests {
         let slot = |name| partitioner.token(&Key::new(name).expect("a key")).slot();
         assert_eq!(slot("bull:mail:17"), slot("{bull:mail:}"));
         assert_ne!(slot("bull:mail:17"), slot("bull:sms:17"));
-        // As `CLUSTER KEYSLOT foo` of Redis says.
+        // As Redis's `CLUSTER KEYSLOT foo` says.
         assert_eq!([slot("foo"), slot("bull:mail:{foo}")], [12_182; 2]);
     }
 

@@ -37,6 +37,7 @@ fn combine(a: &[HashRange], b: &[HashRange], keep: impl Fn(bool, bool) -> bool) 
         a.iter().chain(b).flat_map(|range| [range.after, range.upto]).collect();
     ends.sort_unstable();
     ends.dedup();
+
     let mut kept: Vec<HashRange> = Vec::new();
     // Between two neighbouring ends, all tokens are alike. The first part wraps around.
     let Some(mut after) = ends.last().copied() else { return kept };
@@ -49,6 +50,8 @@ fn combine(a: &[HashRange], b: &[HashRange], keep: impl Fn(bool, bool) -> bool) 
         }
         after = upto;
     }
+
+    // Join the last range and the first one if they meet across the end of the ring.
     if let [first, .., last] = &mut kept[..]
         && last.upto == first.after
     {
