@@ -78,6 +78,7 @@ impl Bucket {
                 [Arc::clone(&files), files]
             }
         };
+
         let directory = (!location.contains("://")).then(|| fs::canonicalize(location));
         Ok(Self { store, uploads, directory: directory.transpose()?, key: key.map(Arc::new) })
     }
@@ -107,6 +108,7 @@ fn open_s3(path: &str, silence: Option<Duration>) -> anyhow::Result<impl ObjectS
         !bucket.is_empty() && bucket.bytes().all(is_valid),
         "s3://{path} names no valid bucket"
     );
+
     // The library panics if these are not valid in a request.
     for name in ["AWS_ENDPOINT", "AWS_ENDPOINT_URL", "AWS_ENDPOINT_URL_S3"] {
         let is_url = |text: &str| text.parse::<http::Uri>().is_ok_and(|uri| uri.scheme().is_some());
@@ -122,6 +124,7 @@ fn open_s3(path: &str, silence: Option<Duration>) -> anyhow::Result<impl ObjectS
             "{name} contains a space or a line break"
         );
     }
+
     tls::install_provider();
     let backoff = BackoffConfig { max_backoff: BACKOFF_MAX, ..BackoffConfig::default() };
     let retry = RetryConfig { backoff, retry_timeout: RETRY_TIMEOUT, ..RetryConfig::default() };
@@ -242,6 +245,7 @@ impl ClusterArchive {
             });
             return listed.await?;
         }
+
         let prefix = Path::from(self.path(folder));
         let offset = after.map(|after| Path::from(self.path(after)));
         let mut objects: Vec<ArchiveObject> = retrying(|| {
@@ -252,6 +256,7 @@ impl ClusterArchive {
             listing.try_filter_map(|meta| ready(Ok(parse(&meta)))).try_collect()
         })
         .await?;
+
         Ok(on_thread(move || {
             ArchiveObject::sort_by_name(&mut objects);
             objects
@@ -302,6 +307,7 @@ fn list_files(path: &std::path::Path, folder: &str, after: &str) -> io::Result<V
         Err(error) if error.kind() == NotFound => return Ok(Vec::new()),
         entries => entries?,
     };
+
     let mut objects = Vec::new();
     for entry in entries {
         let entry = entry?;
@@ -311,12 +317,14 @@ fn list_files(path: &std::path::Path, folder: &str, after: &str) -> io::Result<V
         else {
             continue;
         };
+
         match fs::metadata(entry.path()) {
             Ok(metadata) => objects.push(listed(name, metadata.len(), metadata.modified()?)),
             Err(error) if error.kind() == NotFound => {}
             Err(error) => return Err(error),
         }
     }
+
     ArchiveObject::sort_by_name(&mut objects);
     Ok(objects)
 }
@@ -341,6 +349,7 @@ fn redacted(error: object_store::Error) -> anyhow::Error {
     if !text.contains(&cause) {
         text = format!("{text}: {cause}");
     }
+
     let secrets = SECRET_VARIABLES.iter().filter_map(|name| env::var(name).ok());
     let secrets = secrets.filter(|secret| secret.len() >= SECRET_BYTES_MIN);
     anyhow!(secrets.fold(redact(&text), |text, secret| text.replace(&secret, "…")))

@@ -49,8 +49,14 @@ pub(crate) fn chains(objects: &[ArchiveObject]) -> Vec<Chain> {
     let exists = |name| objects.binary_search_by_key(&name, |object| object.name).is_ok();
     let snapshots = objects.iter().filter_map(ArchiveObject::snapshot);
     let mut segments = objects.iter().filter_map(ArchiveObject::segment).peekable();
+
     let mut chains: Vec<Chain> = Vec::new();
-    for snapshot in snapshots.filter(|it| (0..it.parts).all(|number| exists(it.part(number)))) {
+    for snapshot in snapshots {
+        if !(0..snapshot.parts).all(|number| exists(snapshot.part(number))) {
+            continue;
+        }
+
+        // A snapshot within the last chain is only a later starting point of that chain.
         let timeline = snapshot.timeline;
         if let Some(chain) = chains.last_mut()
             && chain.snapshots[0].timeline == timeline
@@ -59,6 +65,8 @@ pub(crate) fn chains(objects: &[ArchiveObject]) -> Vec<Chain> {
             chain.snapshots.push(snapshot);
             continue;
         }
+
+        // Begin a chain, and follow the log up to its first hole. Segments may overlap.
         let mut chain = Chain {
             snapshots: vec![snapshot],
             segments: Vec::new(),
@@ -67,7 +75,7 @@ pub(crate) fn chains(objects: &[ArchiveObject]) -> Vec<Chain> {
             after_hole: None,
         };
         while let Some(segment) =
-            segments.next_if(|it| (it.timeline, it.first) <= (timeline, chain.next))
+            segments.next_if(|segment| (segment.timeline, segment.first) <= (timeline, chain.next))
         {
             if segment.timeline == timeline && segment.next >= chain.next {
                 chain.next = segment.next;
@@ -75,7 +83,8 @@ pub(crate) fn chains(objects: &[ArchiveObject]) -> Vec<Chain> {
                 chain.segments.push(segment);
             }
         }
-        chain.after_hole = segments.peek().copied().filter(|it| it.timeline == timeline);
+
+        chain.after_hole = segments.peek().copied().filter(|next| next.timeline == timeline);
         chains.push(chain);
     }
     chains
@@ -89,7 +98,8 @@ impl Chain {
     /// A chain from the empty state also covers the time before its group existed.
     pub(super) fn period(&self) -> Period {
         let first = self.snapshots[0];
-        (if first.next == 0 { 0 } else { first.time })..=self.until
+        let start = if first.next == 0 { 0 } else { first.time };
+        start..=self.until
     }
 }
 
@@ -97,6 +107,7 @@ impl Catalog {
     /// Lists an archive, and reads its topologies.
     pub(crate) async fn load(archive: ClusterArchive) -> anyhow::Result<Self> {
         let objects = archive.list("", None).await?;
+
         let mut rings = SmallMap::new();
         for object in &objects {
             let ObjectName::Ring { time, .. } = object.name else { break };
@@ -145,12 +156,14 @@ impl Catalog {
         if let Some((_, ring)) = self.rings.iter().rfind(|(since, _)| **since <= time) {
             return ring.groups.iter().map(|group| group.id).collect();
         }
+
         let existing =
             self.chains.iter().filter(|chain| chain.snapshots[0].time <= time).map(Chain::group);
         let mut groups: BTreeSet<GroupId> = existing.collect();
-        if !groups.is_empty() {
-            groups
-                .extend(self.rings.values().take(1).flat_map(|ring| &ring.groups).map(|it| it.id));
+        if !groups.is_empty()
+            && let Some(first_ring) = self.rings.values().next()
+        {
+            groups.extend(first_ring.groups.iter().map(|group| group.id));
         }
         groups
     }
@@ -166,7 +179,9 @@ impl Catalog {
         group: GroupId,
         time: TimestampMs,
     ) -> impl Iterator<Item = &Chain> {
-        self.chains.iter().filter(move |it| it.group() == group && it.period().contains(&time))
+        self.chains
+            .iter()
+            .filter(move |chain| chain.group() == group && chain.period().contains(&time))
     }
 
     pub(crate) fn is_restorable(&self, time: TimestampMs) -> bool {
@@ -177,8 +192,10 @@ impl Catalog {
 
     /// All restorable times, the oldest first.
     pub(crate) fn periods(&self) -> Vec<Period> {
+        // Whether a time is restorable changes only where a chain begins or ends, or a ring begins.
         let ends = self.chains.iter().flat_map(|chain| [chain.snapshots[0].time, chain.until + 1]);
         let changes: BTreeSet<TimestampMs> = ends.chain(self.rings.keys().copied()).collect();
+
         let mut periods = Vec::new();
         let mut start = None;
         for time in changes {
@@ -193,32 +210,35 @@ impl Catalog {
 
     /// The objects that others refer to, but that don't exist.
     pub(crate) fn missing(&self) -> Vec<String> {
-        let exists =
-            |name: &ObjectName| self.objects.binary_search_by_key(name, |it| it.name).is_ok();
-        let snapshots = self.objects.iter().filter_map(ArchiveObject::snapshot);
-        let parts = snapshots.filter_map(|it| {
-            (0..it.parts).map(|number| it.part(number)).find(|part| !exists(part))
-        });
-        let holes = self.chains.iter().filter_map(|chain| {
-            let after = chain.after_hole?;
+        let exists = |name: &ObjectName| {
+            self.objects.binary_search_by_key(name, |object| object.name).is_ok()
+        };
+        let mut missing = Vec::new();
+
+        for snapshot in self.objects.iter().filter_map(ArchiveObject::snapshot) {
+            let mut parts = (0..snapshot.parts).map(|number| snapshot.part(number));
+            if let Some(part) = parts.find(|part| !exists(part)) {
+                missing.push(format!("{}: it is missing", self.archive.path(part)));
+            }
+        }
+
+        for chain in &self.chains {
+            let Some(after) = chain.after_hole else { continue };
             let path = self.archive.path(after.timeline.segment_prefix(after.first));
-            Some(format!("{path}-…: entries {} to {} are missing", chain.next, after.first - 1))
-        });
-        let baseless = self
-            .last_segments()
-            .into_values()
-            .map(|segment| segment.timeline)
-            .filter(|newest| self.chains.iter().all(|it| it.snapshots[0].timeline != *newest));
-        let baseless = baseless.map(|timeline| {
-            let path =
-                self.archive.path(format_args!("{}/snapshots/{:014}", timeline.group, timeline.id));
-            format!("{path}-…: it is missing, or its upload is not complete")
-        });
-        parts
-            .map(|part| format!("{}: it is missing", self.archive.path(part)))
-            .chain(holes)
-            .chain(baseless)
-            .collect()
+            let last = after.first - 1;
+            missing.push(format!("{path}-…: entries {} to {last} are missing", chain.next));
+        }
+
+        // The newest timeline of each group needs a snapshot to start from.
+        for SegmentName { timeline, .. } in self.last_segments().into_values() {
+            if self.chains.iter().all(|chain| chain.snapshots[0].timeline != timeline) {
+                let prefix = format!("{}/snapshots/{:014}", timeline.group, timeline.id);
+                let path = self.archive.path(prefix);
+                missing.push(format!("{path}-…: it is missing, or its upload is not complete"));
+            }
+        }
+
+        missing
     }
 
     pub(crate) fn flushes(&self) -> Vec<Deletion> {
@@ -237,7 +257,7 @@ impl Catalog {
         let mut all = SmallMap::new();
         for segment in self.segments() {
             let last = all.entry(segment.timeline.group).or_insert(segment);
-            *last = std::cmp::max_by_key(*last, segment, |it| it.until);
+            *last = std::cmp::max_by_key(*last, segment, |segment| segment.until);
         }
         all
     }

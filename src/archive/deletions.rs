@@ -62,10 +62,12 @@ impl DeletionCounter {
                 _ => continue,
             };
             let count = |event| {
-                let deletions = effects.iter().filter(|it| matches!(it.op, EffectOp::Delete));
-                deletions.filter(|it| it.event == event && !names::is_internal(&it.key)).count()
-                    as u64
+                let deletions = effects.iter().filter(|effect| {
+                    matches!(effect.op, EffectOp::Delete) && effect.event == event
+                });
+                deletions.filter(|effect| !names::is_internal(&effect.key)).count() as u64
             };
+
             let deleted = count(Some(KeyEvent::Del));
             self.flushed.add(command.group_ms(), count(None));
             self.deleted.add(command.group_ms(), deleted);
@@ -77,18 +79,17 @@ impl DeletionCounter {
     }
 
     pub(super) fn finish(&self) -> Deletions {
-        let prevail = 3 * self.deleted.keys > 2 * self.effects;
-        Deletions {
-            flushed: self.flushed,
-            deleted: if prevail { self.deleted } else { self.in_bulk },
-        }
+        let is_mostly_deletions = 3 * self.deleted.keys > 2 * self.effects;
+        let deleted = if is_mostly_deletions { self.deleted } else { self.in_bulk };
+        Deletions { flushed: self.flushed, deleted }
     }
 }
 
 /// Merges the deletions of all segments and groups into events, the oldest first.
 pub(super) fn events(deletions: impl Iterator<Item = Deletion>) -> Vec<Deletion> {
-    let mut deletions: Vec<Deletion> = deletions.filter(|it| it.keys > 0).collect();
+    let mut deletions: Vec<Deletion> = deletions.filter(|deletion| deletion.keys > 0).collect();
     deletions.sort_unstable();
+
     let mut events: Vec<Deletion> = Vec::new();
     for deletion in deletions {
         match events.last_mut() {

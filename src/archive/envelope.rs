@@ -55,6 +55,7 @@ pub(super) fn seal(
 ) -> anyhow::Result<Vec<u8>> {
     let mut object = [MAGIC, &[FORMAT_VERSION, key.is_some().into()], &name_hash(name)].concat();
     let mut body = lz4_flex::block::compress_prepend_size(content);
+
     if let Some(ArchiveKey(key)) = key {
         let mut nonce = [0; NONCE_LEN];
         getrandom::fill(&mut nonce).map_err(|error| anyhow!("no random numbers: {error}"))?;
@@ -65,6 +66,7 @@ pub(super) fn seal(
         )?;
         object.extend(nonce);
     }
+
     object.reserve_exact(body.len() + size_of::<u32>());
     object.extend(body);
     object.extend(crc32c::crc32c(&object).to_le_bytes());
@@ -85,6 +87,7 @@ pub(super) fn open(
     if !checked.starts_with(MAGIC) || crc32c::crc32c(checked).to_le_bytes() != *checksum {
         return Err(corrupt());
     }
+
     let (head, body) = checked.split_first_chunk_mut::<HEAD_BYTES>().ok_or_else(corrupt)?;
     let [_, _, _, _, _, _, _, _, version, is_encrypted, hash @ ..] = *head;
     ensure!(version == FORMAT_VERSION, "{name} has format version {version}; use a newer sage");
@@ -94,6 +97,7 @@ pub(super) fn open(
             "it was written under another name, or by another cluster",
         ));
     }
+
     let body = match (is_encrypted != 0, key) {
         (false, None) => body,
         (true, Some(ArchiveKey(key))) => {
@@ -104,6 +108,8 @@ pub(super) fn open(
         (true, None) => bail!("{name} is encrypted; name its key file with --archive-key"),
         (false, Some(_)) => bail!("{name} is not encrypted, but --archive-key is given"),
     };
+
+    // Check the declared size before it is allocated.
     let (size, packed) = lz4_flex::block::uncompressed_size(body).map_err(|_| corrupt())?;
     if size > OBJECT_BYTES_MAX {
         return Err(corrupt());

@@ -79,6 +79,13 @@ pub(crate) struct SegmentName {
     pub(crate) deletions: Deletions,
 }
 
+impl SegmentName {
+    /// Whether it has entries that the snapshot lacks. A watermark has none.
+    pub(super) fn has_entries_after(self, snapshot: SnapshotName) -> bool {
+        self.next > snapshot.next.max(self.first)
+    }
+}
+
 impl Timeline {
     /// The beginning of the names of the segments that end before the entry `next`.
     pub(crate) fn segment_prefix(self, next: Index) -> String {
@@ -135,6 +142,7 @@ impl ObjectName {
         let numbers: Vec<u64> = file.split('-').map(number).collect::<Option<_>>()?;
         let (group, kind) = folder.split_once('/').unwrap_or(("", folder));
         let timeline = group.parse().ok().map(|group| Timeline { group, id: numbers[0] });
+
         let name = match (kind, &numbers[..]) {
             (RINGS, &[time, epoch]) => Self::Ring { time, epoch },
             ("snapshots", &[_, next, time, id, parts, level]) => Self::Snapshot(SnapshotName {
@@ -158,6 +166,8 @@ impl ObjectName {
             }
             _ => return None,
         };
+
+        // This rejects other spellings of the numbers, and surplus ones.
         (name.to_string() == text).then_some(name)
     }
 }
@@ -166,21 +176,20 @@ impl fmt::Display for ObjectName {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match *self {
             Self::Ring { time, epoch } => write!(f, "{RINGS}/{time:014}-{epoch}"),
-            Self::Snapshot(SnapshotName { timeline, next, time, id, parts, level }) => {
-                write!(f, "{}/snapshots/{:014}", timeline.group, timeline.id)?;
-                write!(f, "-{next:020}-{time}-{id}-{parts}-{level}")
+            Self::Snapshot(snapshot @ SnapshotName { time, id, parts, level, .. }) => {
+                write!(f, "{}-{time}-{id}-{parts}-{level}", snapshot.prefix())
             }
             Self::Part { timeline, id, number } => {
                 write!(f, "{}/parts/{:014}-{id}-{number:06}", timeline.group, timeline.id)
             }
             Self::Log(SegmentName { timeline, first, next, until, deletions }) => {
                 write!(f, "{}-{first}-{until}", timeline.segment_prefix(next))?;
-                if deletions == Deletions::default() {
-                    return Ok(());
+                if deletions != Deletions::default() {
+                    for Deletion { at, last, keys } in [deletions.flushed, deletions.deleted] {
+                        write!(f, "-{at}-{last}-{keys}")?;
+                    }
                 }
-                [deletions.flushed, deletions.deleted]
-                    .iter()
-                    .try_for_each(|Deletion { at, last, keys }| write!(f, "-{at}-{last}-{keys}"))
+                Ok(())
             }
         }
     }

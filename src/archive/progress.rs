@@ -16,9 +16,9 @@ use crate::archive::read_back::Audit;
 #[derive(Clone, Debug)]
 pub(crate) struct ArchiveOptions {
     pub(crate) bucket: Bucket,
-    /// How long restore points are kept.
     /// The value of `--archive`.
     pub(crate) location: String,
+    /// How long restore points are kept.
     pub(crate) retention: Duration,
 }
 

@@ -108,13 +108,17 @@ impl ReadBack {
         archive: &ClusterArchive,
         from: &Viewpoint<'_>,
     ) -> Evidence {
+        // Each replica reads its own group. The home group's leader reads all groups.
         let reads_ring = from.uploaded.is_some() && from.topology.home == from.group;
-        let ring = from.topology.groups.iter().map(|group| group.id).filter(|_| reads_ring);
-        let groups: Vec<GroupId> = ring.filter(|group| *group != from.group).collect();
-        self.groups.retain(|group, _| *group == from.group || groups.contains(group));
-        for group in groups.into_iter().chain([from.group]) {
+        let mut groups = vec![from.group];
+        if reads_ring {
+            groups.extend(from.topology.groups.iter().map(|group| group.id));
+        }
+        self.groups.retain(|group, _| groups.contains(group));
+        for group in groups {
             self.groups.entry(group).or_default();
         }
+
         let mut objects = Vec::new();
         let mut problems = Vec::new();
         let mut readers: Vec<_> = self.groups.iter_mut().collect();
@@ -133,6 +137,8 @@ impl ReadBack {
                 problems.extend(problem.map(|problem| format!("{name}: {problem:#}")));
             }
         }
+
+        // Plan a restore from the objects that the readers have found.
         let is_complete = self.groups.values().all(|reader| reader.snapshot.is_some());
         let mut audit = self.groups.get_mut(&from.group).and_then(|own| own.audit.take());
         let planned = async {
@@ -145,6 +151,7 @@ impl ReadBack {
                 ensure!(ring.is_some(), "the current topology is missing in {RINGS}/");
             }
             ensure!(is_complete, "the archive has no restorable point");
+
             ArchiveObject::sort_by_name(&mut objects);
             let since = ring.as_ref().map_or(0, |(time, _)| *time);
             let catalog = Catalog::new(archive.clone(), objects, ring.into_iter().collect());
@@ -153,6 +160,7 @@ impl ReadBack {
             Ok(newest)
         };
         let planned = planned.await;
+
         problems.extend(planned.as_ref().err().map(|error| format!("{error:#}")));
         Evidence { newest: planned.ok(), problem: problems.into_iter().next(), audit }
     }
@@ -183,6 +191,8 @@ impl GroupReader {
         // A failed check leaves nothing that the next one would trust.
         let known = self.snapshot.take();
         let known_chain = self.chain.take().filter(|_| uploaded.is_none());
+
+        // A follower continues from its last check. A leader always starts at the newest snapshot.
         let (snapshot, mut objects) = if let Some((snapshot, chain)) = known.zip(known_chain) {
             (snapshot, condensed(snapshot, chain))
         } else {
@@ -198,6 +208,7 @@ impl GroupReader {
             }
             (snapshot, objects)
         };
+
         let next = known_chain.map_or(snapshot.next, |chain| chain.next);
         let since = *self.until.get_or_insert(from.now.saturating_sub(LOOKBACK_MS));
         let after = snapshot.timeline.watermark(next, since.saturating_sub(1));
@@ -207,6 +218,7 @@ impl GroupReader {
         objects.extend(log.into_iter().filter(|object| object.segment().is_some_and(is_settled)));
         ArchiveObject::sort_by_name(&mut objects);
 
+        // An unreachable archive says nothing about its objects, so it yields no audit.
         let verified = self.verify(archive, snapshot, &objects, uploaded).await;
         let is_readable = verified.as_ref().err().is_none_or(anyhow::Error::is::<BadObject>);
         if uploaded.is_some() && is_readable {
@@ -219,6 +231,7 @@ impl GroupReader {
             });
         }
         let Chain { next, until, .. } = verified?;
+
         // Segments after a hole, or of a timeline whose first snapshot is being uploaded. A
         // timeline that a deposed leader has begun ends earlier than the one that goes on.
         let mut segments = objects.iter().filter_map(ArchiveObject::segment);
@@ -228,6 +241,7 @@ impl GroupReader {
             let missing = Catalog::new(archive.clone(), objects, SmallMap::new()).missing();
             bail!(missing.into_iter().next().unwrap_or_else(|| "its log has a gap".into()));
         }
+
         let chain = SegmentName {
             timeline: snapshot.timeline,
             first: snapshot.next,
@@ -263,6 +277,8 @@ impl GroupReader {
         archive.get(name).await?;
         let incomplete = || BadObject::error(&archive.path(name), "some of its parts are missing");
         let chain = chains(objects).pop().ok_or_else(incomplete)?;
+
+        // Only the leader knows where the log must end, and only it reads the contents.
         let Some(uploaded) = uploaded else {
             self.stamps.clear();
             return Ok(chain);
@@ -271,11 +287,12 @@ impl GroupReader {
             let path = archive.path(format_args!("{}/log", snapshot.timeline.group));
             return Err(BadObject::error(&path, format!("entry {} is missing", chain.next)));
         }
+
         let is_needed = |object: &&ArchiveObject| match object.name {
             ObjectName::Part { timeline, id, .. } => {
                 (timeline, id) == (snapshot.timeline, snapshot.id)
             }
-            ObjectName::Log(segment) => segment.next > snapshot.next.max(segment.first),
+            ObjectName::Log(segment) => segment.has_entries_after(snapshot),
             ObjectName::Ring { .. } | ObjectName::Snapshot(_) => false,
         };
         self.read_contents(archive, objects.iter().filter(is_needed).collect()).await?;
@@ -298,11 +315,14 @@ impl GroupReader {
             (key(object), (object.stamp, content))
         };
         self.stamps = objects.iter().map(classify).collect();
+
         let content = |object: &ArchiveObject| self.stamps.get(&key(object)).map(|known| known.1);
         objects.retain(|object| content(object) != Some(Content::Intact));
         objects.sort_by_key(|object| content(object));
+
         let mut bytes: u64 = 0;
         for object in objects.into_iter().rev().take(CONTENT_OBJECTS_MAX) {
+            // The object stays suspect if the read fails, so the next check reads it first.
             self.stamps.insert(key(object), (object.stamp, Content::Suspect));
             archive.get(object.name).await?;
             self.stamps.insert(key(object), (object.stamp, Content::Intact));
@@ -324,15 +344,18 @@ async fn newest_snapshot(
     before: TimestampMs,
 ) -> anyhow::Result<Option<SnapshotName>> {
     let folder = format!("{group}/snapshots");
-    for after in known.map(SnapshotName::prefix).into_iter().map(Some).chain([None]) {
+    let mut after = known.map(SnapshotName::prefix);
+    loop {
         let listed = archive.list(&folder, after.as_deref()).await;
         let listed = listed.context("can't list the archive")?;
         let snapshots = listed.iter().filter_map(ArchiveObject::snapshot);
-        if let Some(newest) = snapshots.max_by_key(|name| (name.time <= before, *name)) {
-            return Ok(Some(newest));
+        let newest = snapshots.max_by_key(|name| (name.time <= before, *name));
+        if newest.is_some() || after.is_none() {
+            return Ok(newest);
         }
+
+        after = None;
     }
-    Ok(None)
 }
 
 /// The objects of a complete snapshot, and one segment that stands for all that continue it.

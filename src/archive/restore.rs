@@ -49,12 +49,14 @@ pub(crate) fn restore(
     if options.until.is_none() && !options.allows_partial {
         warn_of_lag(&catalog);
     }
+
     let mut reasons = catalog.missing();
     while catalog.is_restorable(time) || options.allows_partial {
         let histories = choose_histories(&catalog, time, options.allows_partial);
         if histories.is_empty() {
             break;
         }
+
         let error = match recover(&histories, RecoveryOptions { until: Some(time), ..options }) {
             Ok(recovered) => {
                 for history in histories.values().filter(|history| history.chain.until < time) {
@@ -68,6 +70,8 @@ pub(crate) fn restore(
             }
             Err(error) => error,
         };
+
+        // Try again without the object that has failed. An older snapshot may replace it.
         let unusable = if let Some(bad) = error.downcast_ref::<BadObject>() {
             tracing::warn!("{bad}");
             reasons.push(bad.to_string());
@@ -84,6 +88,7 @@ pub(crate) fn restore(
         };
         ensure!(catalog.discard(&unusable), error);
     }
+
     Err(unrestorable(&catalog, time, reasons))
 }
 
@@ -104,17 +109,19 @@ fn unrestorable(catalog: &Catalog, time: TimestampMs, mut reasons: Vec<String>) 
         Some(nearest) => format!("the nearest restorable point is --at {}", show_time(nearest)),
         None => "the archive has no restorable point".into(),
     };
+
     if reasons.is_empty() {
         let lacking = catalog
             .groups_at(time)
             .into_iter()
-            .find(|it| catalog.covering(*it, time).next().is_none());
+            .find(|group| catalog.covering(*group, time).next().is_none());
         let of_group = lacking.map(|group| format!(" of {}", catalog.name_of(group)));
         reasons.push(format!("it is outside the archive{}", of_group.unwrap_or_default()));
         if catalog.periods().last().is_some_and(|last| *last.end() < time) {
             reasons.push("the archive of an idle cluster lags by up to 11 s".into());
         }
     }
+
     anyhow!("{} can't be restored: {}; {advice}", show_time(time), reasons.join("; "))
 }
 
@@ -122,16 +129,14 @@ fn unrestorable(catalog: &Catalog, time: TimestampMs, mut reasons: Vec<String>) 
 /// are missing, because an earlier point must not pass for the newest.
 fn newest(catalog: &Catalog, of_any_group: bool) -> TimestampMs {
     let ends = catalog.last_segments();
-    let latest = ends.values().map(|it| it.until).max().unwrap_or_default();
+    let latest = ends.values().map(|end| end.until).max().unwrap_or_default();
     if of_any_group {
         return latest;
     }
-    let uploaded = catalog
-        .groups_at(latest)
-        .iter()
-        .map(|group| ends.get(group).map(|it| it.until))
-        .min()
-        .flatten();
+
+    // `None` is the minimum, so there is no such time if a group has no segment.
+    let groups = catalog.groups_at(latest);
+    let uploaded = groups.iter().map(|group| Some(ends.get(group)?.until)).min().flatten();
     uploaded.max(catalog.periods().last().map(|last| *last.end())).unwrap_or(latest)
 }
 
@@ -163,8 +168,8 @@ fn choose_histories(
     let mut histories = SmallMap::new();
     for chains in catalog.chains.chunk_by(|a, b| a.group() == b.group()) {
         let group = chains[0].group();
-        let earlier =
-            chains.iter().rfind(|it| allows_earlier && ring.contains(&group) && it.until < time);
+        let may_end_earlier = allows_earlier && ring.contains(&group);
+        let earlier = chains.iter().rfind(|chain| may_end_earlier && chain.until < time);
         let mut covering = catalog.covering(group, time);
         let Some(chain) = covering.next().or(earlier) else { continue };
         if covering.any(|other| other.snapshots[0].timeline != chain.snapshots[0].timeline) {
@@ -173,8 +178,9 @@ fn choose_histories(
                 catalog.name_of(group)
             );
         }
-        let snapshot =
-            *chain.snapshots.iter().rfind(|it| it.time <= time).unwrap_or(&chain.snapshots[0]);
+
+        let snapshot = chain.snapshots.iter().rfind(|snapshot| snapshot.time <= time);
+        let snapshot = *snapshot.unwrap_or(&chain.snapshots[0]);
         histories.insert(group, ArchivedHistory { catalog, chain, snapshot, until: Some(time) });
     }
     histories
@@ -192,18 +198,21 @@ pub(crate) fn verify(catalog: &mut Catalog, progress: Progress<'_>) -> anyhow::R
         bad.insert(found.name.clone(), found.to_string());
         anyhow::Ok(())
     };
+
     let names = catalog.objects.iter().map(|object| object.name);
     for (number, content) in download(catalog, names, DOWNLOADS).enumerate() {
         progress(format_args!("checking object {number} of {}", catalog.objects.len()));
         content.map(drop).or_else(&mut record)?;
     }
+
     for chain in &catalog.chains {
-        let ends = chain.snapshots.iter().skip(1).map(|it| it.next).chain([chain.next]);
+        let ends = chain.snapshots.iter().skip(1).map(|snapshot| snapshot.next).chain([chain.next]);
         for (snapshot, next) in chain.snapshots.iter().zip(ends) {
             let history = ArchivedHistory { catalog, chain, snapshot: *snapshot, until: None };
             replay(&history, next, progress).map(drop).or_else(&mut record)?;
         }
     }
+
     let mut problems = catalog.missing();
     for (path, problem) in bad {
         catalog.discard(&path);
@@ -249,6 +258,7 @@ impl ArchivedHistory<'_> {
         if next == 0 {
             return Ok(State::default());
         }
+
         let names = (0..parts).map(|number| {
             progress(format_args!(
                 "{}: reading part {number} of {parts} of a snapshot",
@@ -258,6 +268,8 @@ impl ArchivedHistory<'_> {
         });
         let parts = download(self.catalog, names, concurrent);
         let mut file = PartReader { parts, current: Cursor::default(), error: None };
+
+        // A failed download looks like the end of the file to `read`, so its error comes first.
         let state = read(&mut file, codec::decode_first(&manifest)?);
         state.map_err(|error| file.error.unwrap_or_else(|| BadObject::error(&path, error)))
     }
@@ -271,7 +283,9 @@ impl GroupHistory for ArchivedHistory<'_> {
     }
 
     fn header(&self) -> anyhow::Result<State> {
-        self.read_file(1, &|_| (), |file, bytes| read_header(file, bytes).map(|it| it.to_state()))
+        self.read_file(1, &|_| (), |file, bytes| {
+            read_header(file, bytes).map(|header| header.to_state())
+        })
     }
 
     fn snapshot(&self, progress: Progress<'_>) -> anyhow::Result<State> {
@@ -280,9 +294,10 @@ impl GroupHistory for ArchivedHistory<'_> {
 
     fn log(&self) -> impl Iterator<Item = anyhow::Result<LogChunk>> {
         let all = &self.chain.segments;
-        let last = all.iter().position(|it| self.until.is_some_and(|until| it.until >= until));
+        let last = all.iter().position(|name| self.until.is_some_and(|until| name.until >= until));
         let needed = all.iter().take(last.map_or(all.len(), |last| last + 1)).copied();
-        let needed = needed.filter(|it: &SegmentName| it.next > self.snapshot.next.max(it.first));
+        let needed = needed.filter(|name: &SegmentName| name.has_entries_after(self.snapshot));
+
         let contents = download(self.catalog, needed.clone().map(ObjectName::Log), DOWNLOADS);
         needed.zip(contents).map(|(name, content)| {
             segment::decode(self.catalog.archive.path(ObjectName::Log(name)), name, &content?)

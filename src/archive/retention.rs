@@ -18,17 +18,21 @@ pub(crate) fn obsolete(
     let chains = chains(objects);
     let newest = chains.iter().map(|chain| chain.until).max().filter(|_| is_in_ring);
     let horizon = newest.map_or(horizon, |newest| newest.min(horizon));
+
+    // A restore to the horizon starts at the last snapshot before it.
     let mut needed = FxHashSet::default();
     for chain in chains.iter().filter(|chain| chain.until >= horizon) {
-        let base = chain.snapshots.iter().rposition(|it| it.time <= horizon).unwrap_or(0);
+        let base =
+            chain.snapshots.iter().rposition(|snapshot| snapshot.time <= horizon).unwrap_or(0);
         for snapshot in &chain.snapshots[base..] {
             needed.insert(ObjectName::Snapshot(*snapshot));
             needed.extend((0..snapshot.parts).map(|number| snapshot.part(number)));
         }
         let after_base =
-            chain.segments.iter().filter(|it| it.next > chain.snapshots[base].next.max(it.first));
+            chain.segments.iter().filter(|name| name.has_entries_after(chain.snapshots[base]));
         needed.extend(after_base.copied().map(ObjectName::Log));
     }
+
     let is_old = |name: &ObjectName| match name {
         ObjectName::Ring { .. } => false,
         ObjectName::Snapshot(snapshot) => snapshot.time < horizon,

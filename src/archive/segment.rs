@@ -96,17 +96,18 @@ impl SegmentBuilder {
         timeline: Timeline,
         applied: AppliedPosition,
     ) -> (SegmentName, Vec<u8>) {
-        let applied = Some(applied).filter(|it| it.next == self.end.next());
-        let hash = applied.map(|it| (digest::VERSION, it.hash));
+        let applied = Some(applied).filter(|applied| applied.next == self.end.next());
+        let hash = applied.map(|applied| (digest::VERSION, applied.hash));
         let footer =
             codec::encode(&SegmentFooter { previous: self.previous.entry, end: self.end, hash });
         self.content.extend(&footer);
         self.content.push(footer.len().try_into().expect("a footer is short"));
+
         let name = SegmentName {
             timeline,
             first: self.previous.next(),
             next: self.end.next(),
-            until: applied.map_or(self.time, |it| it.until),
+            until: applied.map_or(self.time, |applied| applied.until),
             deletions: self.deletions.finish(),
         };
         (name, self.content)
@@ -128,6 +129,7 @@ pub(crate) fn end_of(content: &[u8]) -> Option<Anchor> {
 pub(super) fn decode(path: String, name: SegmentName, content: &[u8]) -> anyhow::Result<LogChunk> {
     let malformed = || BadObject::error(&path, "it is malformed, or from a newer version of sage");
     let (mut rest, footer) = split(content).ok_or_else(malformed)?;
+
     let mut entries = Vec::new();
     for index in name.first..name.next {
         let decoded = postcard::take_from_bytes::<Entry>(rest).ok();
@@ -136,6 +138,7 @@ pub(super) fn decode(path: String, name: SegmentName, content: &[u8]) -> anyhow:
         entries.push(entry);
         rest = after;
     }
+
     let hash = footer.hash.filter(|(version, _)| *version == digest::VERSION).map(|(_, hash)| hash);
     Ok(LogChunk { name: path, previous: footer.previous, entries, hash })
 }

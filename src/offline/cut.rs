@@ -72,6 +72,7 @@ impl GroupCut {
         };
         let mut head = base.head;
         cut.depend(None, base.clock, &base.dependencies.0);
+
         for chunk in history.log() {
             progress(format_args!("{}: reading entry {}", history.name(), cut.next));
             let first = cut.next;
@@ -80,11 +81,14 @@ impl GroupCut {
                     return Ok(cut);
                 }
                 cut.next = entry.id.index + 1;
+
+                // A batch that was computed on another state is rejected, and has no effect.
                 let Payload::Batch(batch) = &entry.payload else { continue };
                 if (batch.parent, batch.index) != (head, entry.id.index) {
                     continue;
                 }
                 head = batch.id;
+
                 for command in &batch.commands {
                     cut.depend(
                         Some(entry.id.index),
@@ -119,15 +123,14 @@ impl GroupCut {
                 return;
             }
             Action::Release { cluster } if !self.is_confirmed => {
-                return drop(self.topology.take_if(|ours| ours.cluster == *cluster));
+                self.topology.take_if(|ours| ours.cluster == *cluster);
+                return;
             }
             _ => return,
         };
-        if self
-            .topology
-            .as_ref()
-            .is_none_or(|ours| ours.cluster == new.cluster && ours.epoch < new.epoch)
-        {
+
+        let is_older = |ours: &Topology| ours.cluster == new.cluster && ours.epoch < new.epoch;
+        if self.topology.as_ref().is_none_or(is_older) {
             self.topology = Some(new.clone());
         }
     }
@@ -142,9 +145,10 @@ impl GroupCut {
     fn first_unmet(&self, cuts: &SmallMap<GroupId, Self>) -> Option<Dependency> {
         let unmet = self.dependencies.iter().filter_map(|(group, all)| {
             let next = cuts.get(group)?.next;
-            all.get(all.partition_point(|it| it.needs < next))
+            all.get(all.partition_point(|dependency| dependency.needs < next))
         });
-        unmet.filter(|it| it.entry < Some(self.next)).min_by_key(|it| it.entry).copied()
+        let within_cut = unmet.filter(|dependency| dependency.entry < Some(self.next));
+        within_cut.min_by_key(|dependency| dependency.entry).copied()
     }
 }
 

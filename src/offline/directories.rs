@@ -47,6 +47,7 @@ pub(crate) fn open(directories: &[PathBuf]) -> anyhow::Result<SmallMap<GroupId, 
             }
         }
     }
+
     ensure!(!best.is_empty(), "no replica has intact data; see sage check");
     Ok(best)
 }
@@ -56,6 +57,7 @@ fn replicas_in(directory: &Path) -> anyhow::Result<Vec<PathBuf>> {
     if is_replica(directory) {
         return Ok(vec![directory.to_owned()]);
     }
+
     let children = fs::read_dir(directory)?.map(|entry| entry.map(|entry| entry.path()));
     let mut replicas = children.collect::<Result<Vec<_>, _>>()?;
     replicas.retain(|path| is_replica(path));

@@ -68,6 +68,7 @@ pub(crate) fn replay(
     let mut state = history.snapshot(progress)?;
     let mut log = history.log();
     let mut result = None;
+
     while state.next_index() < next
         && let Some(chunk) = log.next().transpose()?
     {
@@ -76,6 +77,7 @@ pub(crate) fn replay(
             history.name(),
             state.next_index()
         ));
+
         let foreign =
             |what| BadObject::error(&chunk.name, format!("it belongs to another history: {what}"));
         let contradicts =
@@ -83,6 +85,7 @@ pub(crate) fn replay(
         if chunk.entries.iter().map(|entry| entry.id).chain(chunk.previous).any(contradicts) {
             return Err(foreign("it follows another entry"));
         }
+
         let first = state.next_index();
         for entry in chunk.entries.iter().skip_while(|entry| entry.id.index < first) {
             if entry.id.index != state.next_index() {
@@ -95,10 +98,12 @@ pub(crate) fn replay(
             apply(&mut state, entry);
             check_level(state.level).map_err(anyhow::Error::msg)?;
         }
+
         let is_at_end = chunk.entries.last().map(|last| last.id) == state.applied;
         if is_at_end && chunk.hash.is_some_and(|hash| hash != state.hash()) {
             return Err(foreign("the replayed state has another hash"));
         }
     }
+
     Ok(result.unwrap_or(state))
 }

@@ -113,6 +113,8 @@ pub(crate) fn recover<H: GroupHistory>(
         }
         cuts.insert(*group, cut);
     }
+
+    // The log of a stopped replica may end with entries that a later leader has overwritten.
     if !H::IS_COMMITTED && histories.len() > 1 {
         for (group, first) in overwritten::find(histories, options.progress)? {
             if let Some(cut) = cuts.get_mut(&group) {
@@ -120,18 +122,21 @@ pub(crate) fn recover<H: GroupHistory>(
             }
         }
     }
+
+    // A group of the newest ring that has no history counts as an empty log.
     let topologies = || cuts.values().filter_map(|cut| cut.topology.as_ref());
-    let topology = topologies().max_by_key(|it| it.epoch).cloned();
+    let topology = topologies().max_by_key(|topology| topology.epoch).cloned();
     let mut missing = Vec::new();
     if let Some(newest) = &topology {
-        if let Some(other) = topologies().find(|it| it.cluster != newest.cluster) {
+        if let Some(other) = topologies().find(|other| other.cluster != newest.cluster) {
             bail!("the shards belong to two clusters, {} and {}", newest.cluster, other.cluster);
         }
-        for group in newest.groups.iter().filter(|it| !histories.contains_key(&it.id)) {
+        for group in newest.groups.iter().filter(|group| !histories.contains_key(&group.id)) {
             missing.push(group.name.clone());
             cuts.insert(group.id, GroupCut::default());
         }
     }
+
     let explain = |error: anyhow::Error| match &missing[..] {
         [] => error,
         names => error.context(format!("there is no data of {}", names.join(", "))),
@@ -142,6 +147,7 @@ pub(crate) fn recover<H: GroupHistory>(
         return Err(explain(SnapshotTooNew { group, name: histories[&group].name() }.into()));
     }
 
+    // Replay each group up to its cut.
     let mut resolution = Resolution::default();
     let mut states = Vec::new();
     let mut memory = 0;
@@ -157,6 +163,7 @@ pub(crate) fn recover<H: GroupHistory>(
                 history.name()
             );
         }
+
         resolution.add(*group, &state);
         groups.push(RecoveredGroup {
             name: history.name(),
@@ -164,9 +171,12 @@ pub(crate) fn recover<H: GroupHistory>(
             left_out: cuts[group].left_out,
             is_torn: cuts[group].is_torn(&cuts),
         });
-        users = std::cmp::max_by_key(users, state.users.clone(), |it| it.version);
-        settings = std::cmp::max_by_key(settings, state.settings.clone(), |it| it.version);
+
+        // The groups' copies may differ, and the newest one counts.
+        users = std::cmp::max_by_key(users, state.users.clone(), |copy| copy.version);
+        settings = std::cmp::max_by_key(settings, state.settings.clone(), |copy| copy.version);
         catalog = std::cmp::max_by_key(catalog, state.catalog.clone(), |copy| copy.version);
+
         memory += state.map.memory();
         states.push(if memory <= options.memory_max || histories.len() == 1 {
             ReplayedState::InMemory(Box::new(state))
@@ -176,6 +186,7 @@ pub(crate) fn recover<H: GroupHistory>(
             ReplayedState::Spilled(spilled.context("a temporary file; set TMPDIR")?)
         });
     }
+
     let ownership_error = match resolution.check_ownership() {
         Err(error) if !options.allows_partial => return Err(explain(error)),
         checked => checked.err(),
@@ -217,22 +228,20 @@ impl RecoveredCluster {
     /// The header for a backup of a span, as of the time `ts`. The caller adds the indexes.
     pub(crate) fn header(&self, span: &Span, ts: TimestampMs) -> anyhow::Result<BackupHeader> {
         let describe = |state: State| state.group_state(state.span(span).count() as u64);
-        let rules = self.topology.as_ref().and_then(|it| it.partitioner.rules());
+        let rules = self.topology.as_ref().and_then(|topology| topology.partitioner.rules());
+
+        // Only a backup of all keys has the users and the settings.
         let is_whole = *span == Span::default();
         let metadata = if is_whole { self.settings.clone() } else { ClusterMetadata::default() };
+        let users = self.users.text.lines().filter(|line| is_whole && !line.starts_with('#'));
+
         Ok(BackupHeader {
             format: BACKUP_FORMAT.to_owned(),
-            cluster: self.topology.as_ref().map(|it| it.cluster),
+            cluster: self.topology.as_ref().map(|topology| topology.cluster),
             ts,
             groups: self.states().map(|state| state.map(describe)).collect::<Result<_, _>>()?,
             rules: rules.unwrap_or_default().to_vec(),
-            users: self
-                .users
-                .text
-                .lines()
-                .filter(|line| is_whole && !line.starts_with('#'))
-                .map(Into::into)
-                .collect(),
+            users: users.map(Into::into).collect(),
             settings: Settings { metadata, ..Settings::default() }.stored(),
             catalog: String::new(),
         })

@@ -55,12 +55,15 @@ pub(super) fn find(
     for (group, history) in histories {
         logs.insert(*group, TxnLog::read(*group, history, progress)?);
     }
+
     let mut overwritten = SmallMap::new();
     let mut add = |group: GroupId, index: Index| {
         let first = overwritten.entry(group).or_insert(index);
         *first = index.min(*first);
     };
+
     for (group, log) in &logs {
+        // A step depends on an entry of another log, but that log has no such step.
         for (at, txn, step) in &log.needs {
             if let Some(other) = logs.get(&GroupId(at.group))
                 && (other.first..other.next).contains(&at.index)
@@ -69,6 +72,8 @@ pub(super) fn find(
                 add(GroupId(at.group), at.index);
             }
         }
+
+        // This log decides to commit a transaction that a participant has aborted.
         for (index, txn, prepares) in &log.decisions {
             let decide = LogPosition { group: group.0, index: *index };
             let is_aborted = |prepare: &LogPosition| {
@@ -83,6 +88,7 @@ pub(super) fn find(
             }
         }
     }
+
     Ok(overwritten)
 }
 
@@ -106,6 +112,7 @@ impl TxnLog {
         };
         let mut head = base.head;
         drop(base);
+
         // A `Decide` follows the `After` that names its `Prepare`s.
         let mut after = Vec::new();
         for chunk in history.log() {
@@ -113,11 +120,14 @@ impl TxnLog {
             for entry in chunk?.entries.iter().skip_while(|entry| entry.id.index < first) {
                 let index = entry.id.index;
                 log.next = index + 1;
+
+                // A batch that was computed on another state is rejected, and has no effect.
                 let Payload::Batch(batch) = &entry.payload else { continue };
                 if (batch.parent, batch.index) != (head, index) {
                     continue;
                 }
                 head = batch.id;
+
                 for command in &batch.commands {
                     log.add(group, index, &command.action, &after);
                     after = command.action.dependencies().to_vec();
@@ -131,6 +141,7 @@ impl TxnLog {
         let mut need = |positions: &[LogPosition], txn, step| {
             self.needs.extend(positions.iter().map(|at| (*at, txn, step)));
         };
+
         match (action, action.txn_step()) {
             (Action::Prepare(txn, _), _) => {
                 self.steps.insert((*txn, Step::Prepare));

@@ -44,12 +44,14 @@ impl Resolution {
     pub(super) fn check_ownership(&self) -> anyhow::Result<()> {
         let mut covered = Vec::new();
         for (group, claim) in &self.claims {
-            for ranges in self.incomplete_moves(*group).map(|it| &it.ranges.0).chain([&claim.owned])
-            {
+            let taken_back = self.incomplete_moves(*group).map(|handed| &handed.ranges.0);
+            for ranges in taken_back.chain([&claim.owned]) {
                 ensure!(intersection(&covered, ranges).is_empty(), "two shards own the same keys");
                 covered = union(&covered, ranges);
             }
         }
+
+        // A range that ends where it begins is the whole ring.
         let is_whole = matches!(covered[..], [only] if only.after == only.upto);
         ensure!(is_whole || self.claims.is_empty(), "some keys belong to none of these shards");
         Ok(())
@@ -61,18 +63,21 @@ impl Resolution {
             let commits = self.committed.contains(&txn);
             finish(&mut state, txn, if commits { Decision::Commit } else { Decision::Abort });
         }
+
         for &HandedOver { target, started, .. } in self.incomplete_moves(group) {
             let action = Action::Move(MoveStep::TakeBack { target, started });
             apply_command(&mut state, &RaftCommand { ts: 0, offset_ms: 0, action });
         }
+
         return_kept(&mut state);
         state
     }
 
     fn incomplete_moves(&self, source: GroupId) -> impl Iterator<Item = &HandedOver> {
-        let handed_over = self.moves.get(&source).into_iter().flat_map(|it| &it.handed_over);
+        let handed_over = self.moves.get(&source).into_iter().flat_map(|moves| &moves.handed_over);
         handed_over.filter(move |handed| {
-            let mut taken = self.moves.get(&handed.target).into_iter().flat_map(|it| &it.taken);
+            let mut taken =
+                self.moves.get(&handed.target).into_iter().flat_map(|moves| &moves.taken);
             !taken.any(|taken| taken.source == source && taken.started == handed.started)
         })
     }
