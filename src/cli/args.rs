@@ -71,6 +71,7 @@ pub(super) fn max_value_bytes(
         let share = max_memory.and_then(|max| usize::try_from(max / 16).ok());
         return Ok(share.unwrap_or(usize::MAX).clamp(VALUE_BYTES_DEFAULT, VALUE_BYTES_MAX));
     };
+
     let bytes = usize::try_from(given).unwrap_or(usize::MAX);
     ensure!(
         (1..=VALUE_BYTES_MAX).contains(&bytes),

@@ -130,12 +130,14 @@ fn forecast(statuses: &[Vec<ReplicaStatus>]) -> Vec<LeaderMove> {
 pub fn run() -> ExitCode {
     exit_on_panic();
     keyspace::invariants::report_to(sagedb_base::invariants::violated);
+
     let line = CommandLine::new(Cli::command());
     logs::set_json(line.logs_json());
     let cli = match line.parse().and_then(|matches| Cli::from_arg_matches(&matches)) {
         Ok(cli) => cli,
         Err(error) => return explain(&line, &error),
     };
+
     let ended = start(cli, &line);
     logs::flush();
     ended.unwrap_or_else(|error| {
@@ -154,6 +156,7 @@ fn exit_on_panic() {
             tracing::error!(%panic, "a request or a library failed because of a bug");
             return;
         }
+
         complain(&format!("this process ends because of a bug in it: {panic}"), None, Format::Text);
         #[expect(clippy::exit, reason = "other threads must not continue without this one")]
         std::process::exit(2);
@@ -170,14 +173,19 @@ fn start(cli: Cli, line: &CommandLine) -> anyhow::Result<ExitCode> {
     let filter: Targets = log.parse().with_context(|| format!("--log {log} is not a filter"))?;
     // Its lines can contain credentials.
     let filter = filter.with_target("object_store", tracing::level_filters::LevelFilter::OFF);
+
     let lines = tracing_subscriber::fmt::layer().with_writer(|| logs::Stderr);
     let lines = match cli.log_format {
         LogFormat::Text => lines.with_ansi(io::stderr().is_terminal()).boxed(),
         LogFormat::Json => lines.json().flatten_event(true).with_span_list(false).boxed(),
     };
     tracing_subscriber::registry().with(filter).with(lines).init();
+
     planted::plant().map_err(anyhow::Error::msg)?;
-    line.ignored.iter().for_each(|ignored| tracing::warn!("{ignored}"));
+    for ignored in &line.ignored {
+        tracing::warn!("{ignored}");
+    }
+
     let mut runtime = tokio::runtime::Builder::new_multi_thread();
     let threads = match &cli.command {
         CliCommand::Node(node) => Some(args::threads(node.server.threads)),
@@ -189,6 +197,8 @@ fn start(cli: Cli, line: &CommandLine) -> anyhow::Result<ExitCode> {
     if let Some(threads) = threads {
         runtime.worker_threads(threads);
     }
+
+    // A process with replicas has a second runtime, for Raft.
     let _raft = match &cli.command {
         CliCommand::Node(_)
         | CliCommand::RedisServer(_)
@@ -199,6 +209,7 @@ fn start(cli: Cli, line: &CommandLine) -> anyhow::Result<ExitCode> {
         _ => None,
     };
     let runtime = runtime.enable_all().build().context("can't start the runtime")?;
+
     // The command runs as a task: `block_on` alone would wake this thread for each of its events.
     let ended = runtime.block_on(async { tokio::spawn(cli.command.run()).await });
     ended.unwrap_or_else(|error| match error.try_into_panic() {
@@ -215,6 +226,7 @@ fn explain(line: &CommandLine, error: &clap::Error) -> ExitCode {
         drop(error.print());
         return if is_requested { ExitCode::SUCCESS } else { ExitCode::from(2) };
     }
+
     complain(&line.with_sources(&usage_line(error, line.hint(error))), None, line.format());
     ExitCode::from(2)
 }

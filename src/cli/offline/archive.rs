@@ -41,7 +41,7 @@ pub(super) struct ArchiveKeyArgs {
 
 impl ArchivingArgs {
     pub(crate) fn options(&self) -> anyhow::Result<Option<ArchiveOptions>> {
-        let Some(location) = self.archive.as_deref().filter(|it| !it.is_empty()) else {
+        let Some(location) = self.archive.as_deref().filter(|given| !given.is_empty()) else {
             ensure!(self.key.archive_key.is_none(), "--archive-key needs --archive");
             return Ok(None);
         };
@@ -49,6 +49,7 @@ impl ArchivingArgs {
             self.archive_retention >= RETENTION_MIN,
             "--archive-retention must be at least {RETENTION_MIN:?}"
         );
+
         if !location.contains("://") {
             fs::create_dir_all(location).with_context(|| format!("--archive {location}"))?;
         }
@@ -71,6 +72,7 @@ impl ArchiveKeyArgs {
             location.trim_end_matches('/').rsplit_once('/').unwrap_or((".", location));
         let chosen = last.parse().ok().filter(|id: &ClusterId| id.to_string() == last);
         let bucket = self.open(if chosen.is_some() { parent } else { location })?;
+
         let mut catalogs = Vec::new();
         for cluster in bucket.clusters().await? {
             if chosen.is_none_or(|chosen| chosen == cluster) {
@@ -88,8 +90,9 @@ pub(super) fn parse_time(text: &str) -> anyhow::Result<TimestampMs> {
         let ago = parse_duration(duration.trim())?.as_millis().try_into()?;
         return Ok(SystemClock.now_ms().saturating_sub(ago));
     }
+
     let time = DateTime::parse_from_rfc3339(text)
         .ok()
-        .and_then(|it| it.timestamp_millis().try_into().ok());
+        .and_then(|time| time.timestamp_millis().try_into().ok());
     time.context("write a time with its zone, such as 2027-01-31T09:30:00Z, or '10m ago'")
 }

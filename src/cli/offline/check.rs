@@ -52,7 +52,8 @@ fn show(report: &CheckReport) -> String {
         ("committed", show_id(log.committed)),
         ("vote", or_dash(vote)),
     ];
-    rows.extend(report.snapshots.iter().map(|snapshot| {
+
+    for snapshot in &report.snapshots {
         let keys = snapshot.keys;
         let bytes = show_bytes(snapshot.bytes);
         let state = if snapshot.ok {
@@ -60,16 +61,17 @@ fn show(report: &CheckReport) -> String {
         } else {
             format!("{} is corrupt", snapshot.file.display())
         };
-        ("snapshot", state)
-    }));
+        rows.push(("snapshot", state));
+    }
+
     let rows: Vec<_> = rows.into_iter().map(|(name, value)| vec![name.to_owned(), value]).collect();
     let mut text = table(&rows);
     text.extend(report.notes.iter().map(|note| format!("note     {note}\n")));
     text.extend(report.problems.iter().map(|problem| format!("problem  {problem}\n")));
-    text + &if report.ok {
-        "ok: every byte of log and snapshots is as it was written\n".into()
+    if report.ok {
+        text + "ok: every byte of log and snapshots is as it was written\n"
     } else {
-        format!("corrupt: {}\n", report.cure())
+        format!("{text}corrupt: {}\n", report.cure())
     }
 }
 

@@ -63,6 +63,7 @@ fn dump_segment(file: &Path, format: Format) -> anyhow::Result<ExitCode> {
         show_bytes(bytes),
         show_bytes(WAL_SEGMENT_BYTES_MAX)
     );
+
     let bytes = std::fs::read(file).with_context(name)?;
     let mut exit = ExitCode::SUCCESS;
     for piece in SegmentPieces::new(&bytes) {
@@ -109,6 +110,7 @@ fn payload(payload: &Payload) -> String {
     let Payload::Batch(batch) = payload else { return short(payload) };
     let commands = batch.commands.iter().map(|RaftCommand { ts, action, .. }| {
         let Action::Commit(commit) = action else { return format!("at {ts}  {}", short(action)) };
+
         let once = commit.keyed.as_ref().map(|keyed| short(&keyed.0.key));
         let once = once.or_else(|| commit.session.as_ref().map(|(write, _)| short(write)));
         let once = once.map(|id| format!("  once {id}")).unwrap_or_default();
@@ -118,15 +120,16 @@ fn payload(payload: &Payload) -> String {
 }
 
 /// The beginning of a record or value as JSON, which is usually all of it.
-fn short(it: &impl Serialize) -> String {
+fn short(value: &impl Serialize) -> String {
     const SHOWN: usize = 300;
-    let json = serde_json::to_string(it).unwrap_or_else(|error| error.to_string());
+    let json = serde_json::to_string(value).unwrap_or_else(|error| error.to_string());
     let begin: String = json.chars().take(SHOWN).collect();
     let more = if begin.len() < json.len() { "…" } else { "" };
     escaped(begin.as_bytes()) + more
 }
 
 fn dump_snapshot(file: &Path, format: Format) -> anyhow::Result<ExitCode> {
+    // The callback can't fail, so it keeps the first error and prints nothing after that.
     let mut printed = Ok(());
     let print = |part: SnapshotElement<'_>| {
         if printed.is_ok() {
@@ -135,6 +138,7 @@ fn dump_snapshot(file: &Path, format: Format) -> anyhow::Result<ExitCode> {
     };
     let shown = snapshot::show(&Real, file, print);
     printed?;
+
     match shown {
         Ok(_) => Ok(ExitCode::SUCCESS),
         Err(error @ snapshot::SnapshotError::Corrupt { .. }) => {
@@ -150,6 +154,7 @@ fn print_part(part: &SnapshotElement<'_>, format: Format) -> anyhow::Result<()> 
     if format == Format::Text {
         return print_line(&show_part(part));
     }
+
     let (name, mut body) = match part {
         SnapshotElement::Header(head) => ("head", serde_json::to_value(head)?),
         SnapshotElement::Chunk(key, Chunk::Put(item)) => {

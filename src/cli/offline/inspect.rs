@@ -96,6 +96,7 @@ impl ArchiveArgs {
     pub(crate) async fn run(self) -> anyhow::Result<ExitCode> {
         let (ArchiveCommand::Status(args) | ArchiveCommand::Verify(args)) = &self.command;
         let verifies = matches!(self.command, ArchiveCommand::Verify(_));
+
         let mut reports = Vec::new();
         for catalog in args.key.catalogs(&args.archive).await? {
             reports.push(if verifies {
@@ -108,6 +109,7 @@ impl ArchiveArgs {
                 ArchiveReport::of(&catalog, problems)
             });
         }
+
         let restores = reports.iter().all(|report| report.restored.is_some());
         let verdict = if !restores {
             "a restore fails"
@@ -116,6 +118,7 @@ impl ArchiveArgs {
         } else {
             "the newest point restores, but earlier ones may not"
         };
+
         args.form.output.print(&reports, |reports| {
             let verdict = verifies.then(|| verdict.to_owned());
             reports.iter().map(ArchiveReport::show).chain(verdict).collect::<Vec<_>>().join("\n")
@@ -137,6 +140,7 @@ impl ArchiveReport {
         let restored = restore_into_nothing(catalog.clone());
         let problems = verify(&mut catalog, &ProgressPrinter::lines());
         end_progress();
+
         let mut report = Self::of(&catalog, problems?);
         match restored {
             Ok(restored) => report.restored = Some(restored),
@@ -150,6 +154,7 @@ impl ArchiveReport {
             let rings = catalog.archive.path(RINGS);
             problems.push(format!("{rings}: the topology is missing, so whole shards may be, too"));
         }
+
         let report = |kind| {
             move |Deletion { at, keys, .. }| DeletionReport {
                 before: show_time(at.saturating_sub(1)),
@@ -161,14 +166,16 @@ impl ArchiveReport {
         let mut deletions: Vec<_> = catalog.flushes().into_iter().map(report("flush")).collect();
         deletions.extend(catalog.mass_deletions().into_iter().map(report("mass deletion")));
         deletions.sort();
-        let periods = catalog.periods().into_iter();
+
+        let periods = catalog.periods().into_iter().map(|period| PeriodReport {
+            from: show_time(*period.start()),
+            to: show_time(*period.end()),
+        });
         Self {
             cluster: catalog.archive.cluster,
             objects: catalog.objects.len(),
             bytes: catalog.objects.iter().map(|object| object.bytes).fold(0, u64::saturating_add),
-            periods: periods
-                .map(|it| PeriodReport { from: show_time(*it.start()), to: show_time(*it.end()) })
-                .collect(),
+            periods: periods.collect(),
             deletions,
             problems,
             restored: None,
@@ -182,20 +189,22 @@ impl ArchiveReport {
             self.objects,
             show_bytes(self.bytes)
         )];
-        let periods: Vec<_> = self
-            .periods
-            .iter()
-            .map(|it| format!("restorable from {} to {}", it.from, it.to))
-            .collect();
-        lines.push(if periods.is_empty() {
-            "nothing is restorable".into()
-        } else {
-            periods.join("\nthen a gap\n")
-        });
+
+        if self.periods.is_empty() {
+            lines.push("nothing is restorable".into());
+        }
+        for (number, PeriodReport { from, to }) in self.periods.iter().enumerate() {
+            if number > 0 {
+                lines.push("then a gap".into());
+            }
+            lines.push(format!("restorable from {from} to {to}"));
+        }
+
         lines.extend(self.problems.iter().map(|problem| format!("PROBLEM: {problem}")));
         if let Some(RestoredReport { at, keys }) = &self.restored {
             lines.push(format!("a restore --at {at} has {}", key_count(*keys)));
         }
+
         let hidden = self.deletions.len().saturating_sub(DELETIONS_SHOWN);
         if hidden > 0 {
             lines.push(format!("{hidden} earlier deletions are shown only with -o json"));

@@ -50,6 +50,7 @@ fn remark_omissions(cluster: &RecoveredCluster) {
     if let Some(error) = &cluster.ownership_error {
         remark(&format!("keys may be missing or outdated: {error}"));
     }
+
     for RecoveredGroup { name, left_out, is_torn, .. } in &cluster.groups {
         if let Some(LeftOut { entries, since }) = left_out {
             remark(&format!(
@@ -64,6 +65,7 @@ fn remark_omissions(cluster: &RecoveredCluster) {
             ));
         }
     }
+
     let undecided = cluster.undecided_txns();
     if undecided > 0 {
         remark(&format!(
@@ -101,6 +103,7 @@ impl Selection {
             RecoveryOptions { allows_partial, ..options(&ProgressPrinter::lines()) },
         );
         end_progress();
+
         let advice = "add the directories of more nodes, or accept missing keys and torn transactions with --allow-partial";
         let cluster = recovered.map_err(|error| anyhow::anyhow!("{error:#}; {advice}"))?;
         ensure!(
@@ -108,6 +111,7 @@ impl Selection {
             "there is no data of {}; {advice}",
             cluster.missing.join(", ")
         );
+
         for RecoveredGroup { name, clock, .. } in &cluster.groups {
             if *clock == 0 {
                 remark(&format!("{name}: it has no writes, so its age is unknown"));
@@ -121,6 +125,7 @@ impl Selection {
             "these directories can't tell whether other replicas had later writes, nor whether \
              their own last writes were acknowledged",
         );
+
         let time = cluster.groups.iter().map(|group| group.clock).max().unwrap_or_default();
         Ok(Self { cluster, span, time, expiry_shift_ms: 0 })
     }
@@ -142,6 +147,7 @@ impl Selection {
         if total == 0 {
             remark("no keys were found; check --at, and that --prefix is not a pattern");
         }
+
         let mut lines = Renderer::new(&header, write)?;
         let mut progress = ProgressPrinter::start();
         let mut keys = 0;
@@ -152,6 +158,7 @@ impl Selection {
                 progress.show(keys, Some(total));
             }
         }
+
         end_progress();
         lines.finish()?;
         Ok(keys)
@@ -161,6 +168,8 @@ impl Selection {
         let shift =
             |at: TimestampMs| at.saturating_add(self.expiry_shift_ms).min(at.max(VERSION_MAX));
         item.expires = item.expires.at().map(shift).into();
+
+        // The fields of a hash have expiry times of their own.
         let Some(hash) = item.value.as_hash().filter(|_| self.expiry_shift_ms > 0) else {
             return item;
         };

@@ -88,12 +88,13 @@ fn merges() -> impl clap::builder::TypedValueParser<Value = Merge> {
 impl RestoreArgs {
     pub(crate) async fn run(mut self) -> anyhow::Result<ExitCode> {
         self.prefix = self.database.prefix(&self.prefix)?;
-        let archive = self.file.to_str().filter(|it| it.contains("://") || self.file.is_dir());
+        let archive = self.file.to_str().filter(|path| path.contains("://") || self.file.is_dir());
         ensure!(
             archive.is_some() || self.at.is_none() && self.to.is_none() && !self.shift_expiry,
             "--at, --to and --shift-expiry need an archive, but {} is neither a directory nor s3://bucket/prefix",
             self.file.display()
         );
+
         if let (Some(archive), Some(file)) = (archive, &self.to) {
             let selection = self.recover(archive).await?;
             return Saved::write(&|write| selection.render(write), file)?.print(&self.remote.form);
@@ -122,28 +123,24 @@ impl RestoreArgs {
     async fn recover(&self, location: &str) -> anyhow::Result<Selection> {
         let mut catalogs = self.key.catalogs(location).await?;
         if catalogs.len() > 1 {
-            let choices = catalogs.iter().map(|catalog| {
-                let until = catalog
-                    .periods()
-                    .last()
-                    .map(|last| format!(" (until {})", show_time(*last.end())));
-                format!(
-                    "{}/{}{}",
-                    location.trim_end_matches('/'),
-                    catalog.archive.cluster,
-                    until.unwrap_or_default()
-                )
-            });
-            bail!(
-                "the archive has several clusters; name one: {}",
-                choices.collect::<Vec<_>>().join(", ")
-            );
+            let location = location.trim_end_matches('/');
+            let mut choices = Vec::new();
+            for catalog in &catalogs {
+                let path = format!("{location}/{}", catalog.archive.cluster);
+                choices.push(match catalog.periods().last() {
+                    Some(last) => format!("{path} (until {})", show_time(*last.end())),
+                    None => path,
+                });
+            }
+            bail!("the archive has several clusters; name one: {}", choices.join(", "));
         }
+
         let span = Span::of_prefix(self.prefix.as_bytes());
         let mut selection = block_in_place(|| {
             Selection::from_archive(catalogs.remove(0), span, self.at, self.allow_partial)
         })?;
         selection.remark_point();
+
         if self.shift_expiry {
             selection.expiry_shift_ms = SystemClock.now_ms().saturating_sub(selection.time);
         }

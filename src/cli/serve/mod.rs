@@ -91,6 +91,7 @@ impl DevArgs {
         let archive = self.archiving.options()?;
         let Self { shards, nodes, port, data, max_memory, policy, advertising, sharding, .. } =
             self;
+
         let Some(last) = port.checked_add(nodes - 1) else {
             bail!("--port {port} is too high for {nodes} nodes");
         };
@@ -98,11 +99,13 @@ impl DevArgs {
             let fits = first.checked_add(nodes - 1).is_some();
             ensure!(fits, "--sentinel-port {first} is too high for {nodes} nodes");
         }
+
         let max_memory = args::max_memory(max_memory)?;
         let memory_policy = policy.with(max_memory)?;
         let max_value_bytes =
             args::max_value_bytes(None, max_memory.map(|max| max / u64::from(nodes)))?;
         let defaults = ReplicaOptions::sharing(max_memory, shards * u32::from(nodes));
+
         let url = |port| format!("http://127.0.0.1:{port}");
         let first_port = sharding.first_port(shards * u32::from(nodes))?;
         let mut cluster_ports =
@@ -120,6 +123,7 @@ impl DevArgs {
                 archive: archive.clone(),
                 ..defaults.clone()
             };
+
             let sentinel_port = advertising.sentinel_port.map(|first| first + (own - port));
             let server = ServerOptions {
                 port: own,
@@ -132,6 +136,7 @@ impl DevArgs {
                 ..ServerOptions::default()
             };
             let mut server = with_node(server, &replica, shards, None, sharding.colocate.clone());
+
             // The directory of a whole node may get lost, too.
             for replica in &mut server.replicas {
                 let name = format!("node-{number}-{}", replica.default_name);
@@ -140,9 +145,11 @@ impl DevArgs {
             server
         };
         let servers: Vec<ServerOptions> = (1..).zip(port..=last).map(node).collect();
+
+        // Refuse to start without data that an earlier start had, or that Redis has left here.
         let entries = std::fs::read_dir(&data).into_iter().flatten().flatten();
-        let directories: Vec<PathBuf> = entries.map(|it| it.path()).collect();
-        let replicas: Vec<_> = servers.iter().flat_map(|it| it.replicas.clone()).collect();
+        let directories: Vec<PathBuf> = entries.map(|entry| entry.path()).collect();
+        let replicas: Vec<_> = servers.iter().flat_map(|server| server.replicas.clone()).collect();
         check_data(&format!("--shards {shards} and --nodes {nodes}"), &directories, &replicas)?;
         check_lost(&replicas)?;
         redis_files::check(&data, &replicas)?;
@@ -163,6 +170,7 @@ fn greet(urls: &[String], needs_login: bool) {
     } else {
         ""
     };
+
     let text = format!(
         "SageDB is ready at {url}\n{others}Open {url} in a browser, or try it in another \
          terminal:\n  curl -X PUT '{url}/kv?key=greeting' -d hello\n  curl \
@@ -219,6 +227,7 @@ impl CoordinatorArgs {
         let most = GROUPS_MAX * MEMBERS_MAX;
         ensure!(shards.len() <= most, "--shards lists more than {most} URLs");
         self.server.check_peer_access()?;
+
         // It doesn't know the memory of its shards.
         let server = self.server.options(self.port, &shards.iter().collect::<Vec<_>>(), Some(0))?;
         let coordinator = Some(CoordinatorOptions {
@@ -280,6 +289,7 @@ impl ShardArgs {
         if !replica.peers.is_empty() {
             self.server.check_peer_access()?;
         }
+
         let urls = replica.peers.iter().chain([&replica.url]).collect::<Vec<_>>();
         let server = self.server.options(self.port, &urls, replica.max_memory)?;
         let replica = ReplicaOptions {
@@ -288,6 +298,7 @@ impl ShardArgs {
             default_name: format!("shard-{}", self.port),
             ..replica
         };
+
         redis_files::check(&replica.data, slice::from_ref(&replica))?;
         Ok(ServerOptions { replicas: vec![replica], ..server })
     }

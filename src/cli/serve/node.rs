@@ -76,35 +76,42 @@ impl NodeArgs {
 
     pub(super) fn options(mut self) -> anyhow::Result<ServerOptions> {
         let scheme = self.server.scheme();
-        let place = |text: &String| args::with_scheme(scheme, text);
-        let join = args::urls("--join", &self.join.iter().map(place).collect::<Vec<_>>())?;
+        let with_scheme = |text: &String| args::with_scheme(scheme, text);
+        let join = args::urls("--join", &self.join.iter().map(with_scheme).collect::<Vec<_>>())?;
         let own = match &self.advertise {
-            Some(own) => args::url("--advertise", &place(own))?,
+            Some(own) => args::url("--advertise", &with_scheme(own))?,
             None if join.is_empty() => self.server.url(self.port.unwrap_or(4000)),
             None => find_own(&join, self.server.listen)?,
         };
         ensure!(path_of(&own).is_empty(), "{own} has a path; a node is HOST:PORT");
+
         let (host, port) = host_and_port(&own);
         // A name may have other addresses here than elsewhere. `::` includes those of IPv4.
         let listen = host.parse().unwrap_or(IpAddr::V6(Ipv6Addr::UNSPECIFIED));
         self.server.listen.get_or_insert(listen);
+
         let mut node = self.replica.options("--join", own, join, self.shards)?;
         node.cluster_port = self.sharding.first_port(self.shards)?;
         if let Some(given) = self.redis_announce.as_ref().filter(|given| !given.is_empty()) {
-            let url = args::url("--redis-announce", &place(given))?;
+            let url = args::url("--redis-announce", &with_scheme(given))?;
             ensure!(path_of(&url).is_empty(), "--redis-announce has a path; expected HOST:PORT");
             node.announced = Some(url);
         }
         node.zone.clone_from(&self.server.zone);
-        let into = self.into.as_ref().map(|into| args::url("--into", &place(into))).transpose()?;
+
+        let into =
+            self.into.as_ref().map(|into| args::url("--into", &with_scheme(into))).transpose()?;
         if !node.peers.is_empty() || into.is_some() {
             self.server.check_peer_access()?;
         }
+
         let urls = node.peers.iter().chain([&node.url]).chain(&into).collect::<Vec<_>>();
         let server = self.server.options(self.port.unwrap_or(port), &urls, node.max_memory)?;
         let server =
             ServerOptions { advertising: self.sharding.advertising(&self.advertising), ..server };
         let server = with_node(server, &node, self.shards, into.as_ref(), self.sharding.colocate);
+
+        // Refuse to start without data that an earlier start had, or that Redis has left here.
         let flags = format!("--shards {} and --into", self.shards);
         check_data(&flags, slice::from_ref(&node.data), &server.replicas)?;
         check_lost(&server.replicas)?;
@@ -121,17 +128,18 @@ pub(crate) fn check_data(
     replicas: &[ReplicaOptions],
 ) -> anyhow::Result<()> {
     let entries = nodes.iter().filter_map(|node| std::fs::read_dir(node).ok()).flatten().flatten();
-    let with_data = entries.map(|it| it.path()).filter(|path| path.join("wal").exists());
-    let left_out = with_data.filter(|path| replicas.iter().all(|it| it.data != *path));
+    let with_data = entries.map(|entry| entry.path()).filter(|path| path.join("wal").exists());
+    let left_out = with_data.filter(|path| replicas.iter().all(|replica| replica.data != *path));
     // A replica that has never joined its group has no entries.
     let left_out = left_out.filter(|path| {
-        check(path).map_or(true, |it| it.log.last.is_some() || !it.snapshots.is_empty())
+        check(path).map_or(true, |report| report.log.last.is_some() || !report.snapshots.is_empty())
     });
     let mut left_out: Vec<String> = left_out.map(|path| path.display().to_string()).collect();
     left_out.sort();
+
     // The name of a group's directory ends with its number.
     let number = |path: &str| path.rsplit('-').next()?.parse::<u32>().ok();
-    let started = replicas.iter().filter_map(|it| number(it.data.to_str()?)).max();
+    let started = replicas.iter().filter_map(|replica| number(replica.data.to_str()?)).max();
     let needed =
         left_out.iter().filter_map(|path| number(path)).max().filter(|n| Some(*n) > started);
     let needed = needed.map_or_else(String::new, |groups| format!(" (--shards {groups})"));
@@ -152,6 +160,7 @@ pub(crate) fn check_lost(replicas: &[ReplicaOptions]) -> anyhow::Result<()> {
         marker::is_lost(marker, &replica.data).then_some((replica, marker))
     });
     let lost: Vec<_> = lost.collect();
+
     for (replica, marker) in &lost {
         let data = replica.data.display();
         let is_lost = |url: &String| lost.iter().any(|(other, _)| other.url == *url);
@@ -173,15 +182,23 @@ fn find_own(join: &[String], listen: Option<IpAddr>) -> anyhow::Result<String> {
         Some(listen) if !listen.is_unspecified() => address == listen,
         _ => UdpSocket::bind((address, 0)).is_ok(),
     };
+
     let mut unknown = None;
-    let own = join.iter().filter(|url| match host_and_port(url).to_socket_addrs() {
-        Ok(mut addresses) => addresses.any(|address| is_own(address.ip())),
-        Err(error) => {
-            unknown.get_or_insert(format!("can't look up {}: {error}", host_and_port(url).0));
-            false
+    let mut own = Vec::new();
+    for url in join {
+        match host_and_port(url).to_socket_addrs() {
+            Ok(mut addresses) => {
+                if addresses.any(|address| is_own(address.ip())) {
+                    own.push(url);
+                }
+            }
+            Err(error) => {
+                unknown.get_or_insert(format!("can't look up {}: {error}", host_and_port(url).0));
+            }
         }
-    });
-    match own.collect::<Vec<_>>()[..] {
+    }
+
+    match own[..] {
         [own] => Ok(own.clone()),
         [] => bail!(
             "{}; name this node with --advertise",

@@ -1,4 +1,4 @@
-//! Refuses to start empty in a directory that has the data of Redis, and says how to import that.
+//! Refuses to start empty in a directory that has Redis data, and says how to import that.
 //!
 //! Redis's files are only ever read. Beside an append-only file (AOF), the RDB file may be stale.
 //! Only Redis can load an AOF, so that data must come from a running Redis.
@@ -12,13 +12,13 @@ use sagedb_cli::output::remark;
 
 use crate::server::ReplicaOptions;
 
-/// The newest data of Redis in a directory.
+/// The newest Redis data in a directory.
 enum RedisData {
     Rdb(PathBuf),
     Aof(PathBuf),
 }
 
-/// Fails if `replicas` would start without data, although `dir` has that of Redis.
+/// Fails if `replicas` would start without data, although `dir` has Redis data.
 pub(super) fn check(dir: &Path, replicas: &[ReplicaOptions]) -> anyhow::Result<()> {
     let Some(data) = RedisData::find(dir, &BTreeMap::new()) else { return Ok(()) };
     if replicas.iter().any(|replica| was_used(&replica.data)) {

@@ -93,6 +93,7 @@ impl ReplicaArgs {
         shards: u32,
     ) -> anyhow::Result<ReplicaOptions> {
         self.check_times()?;
+
         peers.retain(|peer| *peer != url);
         let members = peers.len() + 1;
         ensure!(
@@ -105,11 +106,13 @@ impl ReplicaArgs {
             "--quorum {} is more than the shard has: with {flag} it has {members}",
             self.quorum
         );
+
         ensure!(
             self.snapshot_log_size.is_none_or(|size| size >= SNAPSHOT_LOG_BYTES_MIN),
             "--snapshot-log-size must be at least 64KiB"
         );
         ensure!(!self.data.as_os_str().is_empty(), "--data must name a directory");
+
         let max_memory = args::max_memory(self.max_memory)?;
         let defaults = ReplicaOptions::sharing(max_memory, shards);
         Ok(ReplicaOptions {

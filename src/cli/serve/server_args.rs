@@ -160,6 +160,7 @@ impl ServerArgs {
             ensure!(secure.is_none(), "{} needs --tls-cert", secure.map_or("", |url| url));
             return Ok(None);
         };
+
         let plain = urls.iter().find(|url| url.starts_with("http:"));
         ensure!(plain.is_none(), "with --tls-cert, {} must be https", plain.map_or("", |url| url));
         let public = self.tls_public_cert.clone().zip(self.tls_public_key.clone());

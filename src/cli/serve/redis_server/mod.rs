@@ -1,4 +1,4 @@
-//! `sage redis-server`: a lone node with the command line of Redis, for the container image.
+//! `sage redis-server`: a lone node with Redis's command line, for the container image.
 //!
 //! [`directives`] reads the arguments, and [`table`] turns them into flags of `sage node`. So the
 //! variables of `sage node`, such as `SAGE_ARCHIVE`, apply too.
@@ -104,7 +104,7 @@ fn note_needless(Translation { persistence, tuning, .. }: &Translation) {
     }
 }
 
-/// Parses the translated flags as `sage node` does, but with the defaults of Redis.
+/// Parses the translated flags as `sage node` does, but with Redis's defaults.
 fn node_args(translation: &Translation) -> Result<NodeArgs, clap::Error> {
     let mut command = NodeArgs::augment_args(Command::new("node")).no_binary_name(true);
     for (flag, default) in [("port", "6379"), ("listen", "::"), ("data", ".")] {

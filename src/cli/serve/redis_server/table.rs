@@ -1,4 +1,4 @@
-//! What each directive of Redis means here. `docs/container.md` has the same table.
+//! What each Redis directive means here. `docs/container.md` has the same table.
 //!
 //! A directive that is not listed is refused, because it may protect data or restrict clients.
 
@@ -53,7 +53,7 @@ enum Meaning {
     Only(&'static str),
     /// It is needless, because every write is durable.
     Persistence,
-    /// It concerns internals of Redis that SageDB doesn't have.
+    /// It concerns Redis internals that SageDB doesn't have.
     Tuning,
 }
 
