@@ -97,10 +97,12 @@ impl MetricsReport {
         let version = program::version().to_owned();
         let labels = [("role", role.to_owned()), ("version", version)];
         self.gauges("sage_build_info", "Always 1", [(labels, 1)]);
+
         let help = "Log lines that could not be written";
         self.counter("sage_log_lines_lost_total", help, logs::lost_lines());
         let help = "Violations of invariants, each of which is a bug";
         self.counter("sage_invariant_violations_total", help, invariants::violations());
+
         let help = "Processor time of the process";
         let cpu = Duration::try_from(clock_gettime(ClockId::ProcessCPUTime)).ok();
         self.counter::<f64>("process_cpu_seconds_total", help, cpu.map(|cpu| cpu.as_secs_f64()));
@@ -108,10 +110,12 @@ impl MetricsReport {
         self.gauge::<u64>("process_resident_memory_bytes", help, platform::resident_memory());
         let help = "Virtual memory of the process";
         self.gauge::<u64>("process_virtual_memory_bytes", help, platform::virtual_memory());
+
         self.gauge::<u64>("process_open_fds", "Open files and sockets", platform::open_files());
         let limit = getrlimit(Resource::Nofile).current;
         self.gauge::<u64>("process_max_fds", "Limit of open files and sockets", limit);
         self.gauge::<u64>("process_threads", "Threads", platform::thread_count());
+
         let help = "Start of the process, in seconds since the epoch";
         let started = program::started().duration_since(UNIX_EPOCH).ok();
         self.gauge::<u64>("process_start_time_seconds", help, started.map(|time| time.as_secs()));

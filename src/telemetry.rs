@@ -163,6 +163,7 @@ fn problem_events(
             latest.insert(key, event);
         }
     }
+
     let event = |kind, key: ProblemKey, text: &str| ClusterEvent {
         // The last event may be from a node whose clock is ahead.
         ts: latest.get(&key).map_or(now, |last| now.max(last.ts.saturating_add(1))),
@@ -171,6 +172,7 @@ fn problem_events(
         node: node.map(str::to_owned),
         problem: Some(key),
     };
+
     let mut open = latest.clone();
     open.retain(|_, last| last.kind == ClusterEventKind::Problem);
     let capacity = OPEN_PROBLEMS_MAX.saturating_sub(open.len());
@@ -181,6 +183,8 @@ fn problem_events(
             new.push(event(ClusterEventKind::Problem, key, text));
         }
     }
+
+    // The open problems that remain are no longer reported.
     for (key, began) in open {
         new.push(event(ClusterEventKind::Resolved, key.clone(), &began.text));
     }

@@ -174,7 +174,7 @@ async fn accept(
 
                 let site = site.clone();
                 let traffic = traffic.clone();
-                // A socket of IPv6 shows addresses of IPv4 as `::ffff:a.b.c.d`.
+                // An IPv6 socket shows IPv4 addresses as `::ffff:a.b.c.d`.
                 let addresses = [address, socket.local_addr().unwrap_or(address)]
                     .map(|address| SocketAddr::new(address.ip().to_canonical(), address.port()));
                 let from = ClientAddress(addresses[0].ip());
@@ -314,7 +314,7 @@ async fn serve(
     }
 }
 
-/// Serves a client that speaks the protocol of Redis.
+/// Serves a client that speaks the Redis protocol.
 async fn serve_redis(
     redis: Arc<RespServer>,
     socket: impl Transport,

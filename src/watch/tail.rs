@@ -198,13 +198,8 @@ impl Tail {
             for (looked, (position, reported)) in state.events.range(skipped..).enumerate() {
                 let event = match reported {
                     _ if *position < from => None,
-                    TailEvent::Change(event) => {
-                        if matches(filters, &event.key) {
-                            Some(event)
-                        } else {
-                            None
-                        }
-                    }
+                    TailEvent::Change(event) if matches(filters, &event.key) => Some(event),
+                    TailEvent::Change(_) => None,
                     TailEvent::Moved(moved) if events.is_empty() => {
                         entry.first.store(first + looked as u64, Ordering::Relaxed);
                         return TailRead::Moved(Arc::clone(moved), position.next());

@@ -47,7 +47,7 @@ pub(super) struct ConnectionLimiter {
     /// For clients, and for new connections.
     http: SlotPool,
     clients: SlotPool,
-    /// Has a clone for each client that speaks the protocol of Redis.
+    /// Has a clone for each client that speaks the Redis protocol.
     redis: Arc<()>,
     /// The most peers of one replica.
     peers_max: usize,
@@ -115,7 +115,7 @@ impl ConnectionLimiter {
         (clients, self.http.taken().saturating_sub(clients))
     }
 
-    /// The number of clients that speak the protocol of Redis.
+    /// The number of clients that speak the Redis protocol.
     pub(super) fn redis_count(&self) -> usize {
         Arc::strong_count(&self.redis) - 1
     }
@@ -160,7 +160,7 @@ pub(super) struct ConnectionState {
     pub(super) reader: Arc<ReplyReader>,
     /// The client slot, once the connection has one.
     client: OnceLock<OwnedSemaphorePermit>,
-    /// Counts a client that speaks the protocol of Redis.
+    /// Counts a client that speaks the Redis protocol.
     redis: OnceLock<Arc<()>>,
     _slot: OwnedSemaphorePermit,
 }
@@ -189,7 +189,7 @@ impl ConnectionState {
         !self.is_client() && self.all.clients.free.available_permits() == 0
     }
 
-    /// As [`Self::become_client`], for a client that speaks the protocol of Redis.
+    /// As [`Self::become_client`], for a client that speaks the Redis protocol.
     pub(super) async fn become_redis_client(&self) -> bool {
         self.record_request();
         self.become_client().await && self.redis.set(Arc::clone(&self.all.redis)).is_ok()
