@@ -49,6 +49,7 @@ fn execute(arguments: Arguments) -> Result<Verdict> {
     if arguments.command.needs_namespaces() {
         net::namespace::isolate()?;
     }
+
     let runtime = tokio::runtime::Runtime::new()?;
     let verdict = runtime.block_on(async {
         // In a task, so that a panic is a failure like any other.
@@ -62,6 +63,7 @@ fn execute(arguments: Arguments) -> Result<Verdict> {
         };
         ended?
     });
+
     // Drops the run's tasks, and with them every process. A checker that still searches is left
     // behind.
     runtime.shutdown_timeout(SAVE_MAX);

@@ -18,6 +18,7 @@ pub(super) fn check(bank: &str, operations: &[Operation<'_>]) -> Vec<Anomaly> {
         _ => None,
     });
     let payments: HashMap<u64, (Payment, Stage)> = payments.collect();
+
     // The first reply that showed each version, and each payment, of an account.
     let mut by_version: HashMap<(usize, u64), (Account, usize)> = HashMap::new();
     let mut by_payment: HashMap<(usize, u64), (Account, usize)> = HashMap::new();
@@ -30,6 +31,7 @@ pub(super) fn check(bank: &str, operations: &[Operation<'_>]) -> Vec<Anomaly> {
             let (same_version, first) =
                 *by_version.entry((account, version)).or_insert((state, at));
             let (same_payment, other) = *by_payment.entry((account, by)).or_insert((state, at));
+
             let writer = payments.get(&by).filter(|(it, _)| [it.from, it.to].contains(&account));
             let is_initial = state == Account::default();
             let (kind, detail, earlier) = if !is_initial && (writer.is_none() || version == 0) {
@@ -51,6 +53,7 @@ pub(super) fn check(bank: &str, operations: &[Operation<'_>]) -> Vec<Anomaly> {
             } else {
                 continue;
             };
+
             let events = operation.positions().chain([earlier]);
             anomalies.push(Anomaly::new(kind, bank, detail, events));
         }

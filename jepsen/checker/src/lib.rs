@@ -73,6 +73,7 @@ pub fn check(workload: Workload, keys_move: bool, history: &[Event]) -> Checked 
     for (at, event) in history.iter().enumerate() {
         online.observe(at, event);
     }
+
     let keys = by_key(history);
     let mut checked = match workload {
         Workload::Register | Workload::Ledger | Workload::Stale | Workload::Search => {
@@ -94,6 +95,7 @@ pub fn check(workload: Workload, keys_move: bool, history: &[Event]) -> Checked 
         Workload::Resend => Checked { anomalies: resend::check(&keys), unknown: Vec::new() },
         Workload::Watch => Checked { anomalies: watch::check(history), unknown: Vec::new() },
     };
+
     checked.anomalies.extend_from_slice(online.anomalies());
     // A key that is wrong by itself has a clearer name.
     if checked.anomalies.is_empty() {

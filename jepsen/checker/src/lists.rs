@@ -23,12 +23,14 @@ fn check_set(set: &str, operations: &[Operation<'_>]) -> Vec<Anomaly> {
         _ => None,
     });
     let appends: HashMap<u64, &Vec<Append>> = appends.collect();
+
     let mut anomalies = Vec::new();
     for operation in operations {
         let Value::Lists(lists) = &operation.last_event().value else { continue };
         let lists: Vec<HashSet<u64>> =
             lists.iter().map(|list| list.numbers.iter().copied().collect()).collect();
         let numbers: HashSet<u64> = lists.iter().flatten().copied().collect();
+
         let has = |number: u64, append: &Append| {
             lists.get(append.list).is_some_and(|list| list.contains(&number))
         };
@@ -53,6 +55,7 @@ fn check_key(key: &str, operations: &[Operation<'_>]) -> Vec<Anomaly> {
     let mut report = |kind, detail, operation: &Operation<'_>| {
         anomalies.push(Anomaly::new(kind, key, detail, operation.positions()));
     };
+
     let mut appends: HashMap<u64, &Operation<'_>> = HashMap::new();
     let mut reads: Vec<(&[u64], &Operation<'_>)> = Vec::new();
     for operation in operations {
@@ -67,6 +70,8 @@ fn check_key(key: &str, operations: &[Operation<'_>]) -> Vec<Anomaly> {
             (_, None) => {}
         }
     }
+
+    // The longest read gives the order of the appends.
     let Some((order, longest)) = reads.iter().max_by_key(|(list, _)| list.len()) else {
         return anomalies;
     };
@@ -74,6 +79,7 @@ fn check_key(key: &str, operations: &[Operation<'_>]) -> Vec<Anomaly> {
     for (list, read) in reads.iter().filter(|(list, _)| !order.starts_with(list)) {
         report(Kind::ListBroken, format!("{list:?} is no prefix of {order:?}"), read);
     }
+
     let mut present = HashSet::new();
     for number in *order {
         if !present.insert(number) {
@@ -87,6 +93,7 @@ fn check_key(key: &str, operations: &[Operation<'_>]) -> Vec<Anomaly> {
             Some(_) => {}
         }
     }
+
     let last_read = reads.iter().map(|(_, read)| read.invoked_at).max();
     for (number, append) in appends.iter().filter(|(number, _)| !present.contains(number)) {
         if append.ok().is_some_and(|(at, _)| Some(at) < last_read) {

@@ -39,12 +39,14 @@ pub fn history(steps: &str) -> Vec<Event> {
             Some(b'?') => Stage::Info,
             _ => Stage::Ok,
         };
+
         let step = step.trim_end_matches(['-', '?']);
         let number = |text: &str| text.parse().expect("a number");
         let (step, lag_ms) = step.split_once('@').map_or((step, None), |(s, n)| (s, Some(n)));
         let (step, version) = step.split_once('v').map_or((step, None), |(s, n)| (s, Some(n)));
         let finds_nothing = step.ends_with('n');
         let (action, value) = step.trim_end_matches('n').split_at(1);
+
         let value = match (value.strip_prefix('['), value.split_once('>')) {
             (Some(list), _) => Value::List(
                 list.bytes().filter(|b| *b != b']').map(|b| (b - b'0').into()).collect(),
@@ -53,6 +55,7 @@ pub fn history(steps: &str) -> Vec<Event> {
             _ if value == "*" => Value::Foreign("never written".into()),
             _ => Value::Number(value.parse().unwrap_or(0)),
         };
+
         let (action, existed) = match action {
             "w" => (Action::Write, None),
             "d" => (Action::Delete, Some(true)),
@@ -69,6 +72,7 @@ pub fn history(steps: &str) -> Vec<Event> {
             "e" => (Action::Finish, Some(!finds_nothing)),
             _ => panic!("no such step: {step}"),
         };
+
         let process = process.parse().expect("a process");
         let mut push = |stage, value| {
             let time = history.len() as u64 * 10 * NS_PER_MS;

@@ -69,6 +69,7 @@ impl Online {
         if let Value::Bank(accounts) = &event.value {
             self.check_sum(at, event, accounts);
         }
+
         match event.stage {
             Stage::Invoke => {
                 let key = self.keys.entry(Arc::clone(&event.key)).or_default();
@@ -117,6 +118,7 @@ impl Online {
         let has_no_value = event.action.is_read() && number == 0 && !key.deletes;
         // A key that was never deleted has version 0 as long as it has no value.
         let Some(version) = event.version.or(has_no_value.then_some(0)) else { return };
+
         // A delete of nothing reports the version of an earlier write.
         let finds_nothing = event.action == Action::Delete && event.existed != Some(true);
         let writes = event.action.is_write() && !finds_nothing;
@@ -124,6 +126,7 @@ impl Online {
         if version > key.newest.version {
             key.newest = seen;
         }
+
         let mut report = |kind, detail, other: Sighting| {
             let events = [other.at, invocation.at, at];
             self.anomalies.push(Anomaly::new(kind, &event.key, detail, events));
@@ -143,12 +146,14 @@ impl Online {
             let detail = format!("{value} has version {version}{lag} after {newer} was seen");
             report(kind, detail, floor);
         }
+
         if let Value::Cas { from, .. } = event.value
             && let Some(first) = key.by_number.get(&from).filter(|seen| seen.version + 1 != version)
         {
             let detail = format!("{} replaced version {} by {version}", event.value, first.version);
             report(Kind::NotLinearizable, detail, *first);
         }
+
         if writes {
             let last = key.acknowledged.last().map(|(_, last)| *last);
             let newest = last.filter(|last| last.version > version).unwrap_or(seen);
@@ -158,12 +163,14 @@ impl Online {
         if finds_nothing || (number == 0 && !writes) {
             return;
         }
+
         let first = *key.by_version.entry(version).or_insert(seen);
         let both_delete = writes && number == 0 && first.at != at;
         if first.number != number || both_delete {
             let detail = format!("{} and {number} both have version {version}", first.number);
             report(Kind::VersionReused, detail, first);
         }
+
         if number > 0 {
             let first = *key.by_number.entry(number).or_insert(seen);
             if first.version != version {

@@ -38,6 +38,7 @@ struct Version {
 
 pub(super) fn check(history: &[Event]) -> Option<Anomaly> {
     let (transactions, mut later) = in_real_time(history);
+    // A writer follows the previous writer and its readers. A reader follows its writer.
     for versions in versions(history, &transactions).values() {
         let mut writer = None::<usize>;
         let mut readers = Vec::new();
@@ -56,6 +57,7 @@ pub(super) fn check(history: &[Event]) -> Option<Anomaly> {
             }
         }
     }
+
     let cycle = shortest_cycle(&later)?;
     // Some of its members are only moments.
     let cycle: Vec<&Transaction> = cycle.iter().filter_map(|at| transactions.get(*at)).collect();
@@ -97,17 +99,21 @@ fn in_real_time(history: &[Event]) -> (Vec<Transaction>, Graph) {
             current.insert(event.process, number);
             number
         });
+
         let transaction = &mut transactions[number];
         transaction.events.push(at);
         if event.stage == Stage::Invoke {
             transaction.open += 1;
             continue;
         }
+
         transaction.open = transaction.open.saturating_sub(1);
         if event.stage == Stage::Ok && transaction.open == 0 {
             moments.push((number, Vec::new()));
         }
     }
+
+    // The moments form a chain, so real time needs no edge for each pair of transactions.
     let mut graph = vec![Vec::new(); transactions.len()];
     for (before, mut later) in moments {
         let moment = graph.len();
@@ -128,11 +134,13 @@ fn versions<'a>(
         let all = transactions.iter().enumerate();
         all.flat_map(|(number, it)| it.events.iter().map(move |at| (number, &history[*at])))
     };
+
     let invocations = events().filter(|(_, event)| event.stage == Stage::Invoke);
     let writer_of: HashMap<(&str, u64), usize> = invocations
         .filter(|(_, event)| event.action.writes_its_key())
         .map(|(number, event)| ((&*event.key, event.value.number()), number))
         .collect();
+
     let mut keys: HashMap<&str, BTreeMap<u64, Version>> = HashMap::new();
     for (number, event) in events().filter(|(_, event)| event.stage == Stage::Ok) {
         let (Some(version), Value::Number(_) | Value::Cas { .. } | Value::List(_)) =
@@ -147,6 +155,7 @@ fn versions<'a>(
             action if action.writes_its_key() => true,
             _ => continue,
         };
+
         let version = keys.entry(&event.key).or_default().entry(version).or_default();
         if is_write {
             version.writer = Some(number);
@@ -164,6 +173,7 @@ fn versions<'a>(
 fn shortest_cycle(later: &Graph) -> Option<Vec<usize>> {
     let mut earlier = vec![0_usize; later.len()];
     later.iter().flatten().for_each(|next| earlier[*next] += 1);
+
     // What has nothing before it is in no cycle.
     let mut first: Vec<usize> = (0..later.len()).filter(|at| earlier[*at] == 0).collect();
     while let Some(at) = first.pop() {
@@ -174,6 +184,7 @@ fn shortest_cycle(later: &Graph) -> Option<Vec<usize>> {
             }
         }
     }
+
     let left = (0..later.len()).filter(|at| earlier[*at] > 0);
     left.filter_map(|at| cycle_through(at, later)).min_by_key(Vec::len)
 }
@@ -191,6 +202,7 @@ fn cycle_through(start: usize, later: &Graph) -> Option<Vec<usize>> {
                 cycle.reverse();
                 return Some(cycle);
             }
+
             if !came_from.contains_key(next) {
                 came_from.insert(*next, at);
                 queue.push_back(*next);

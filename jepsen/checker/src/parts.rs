@@ -26,6 +26,7 @@ pub(crate) fn take_apart(history: &[Event]) -> Vec<(usize, Event)> {
                 events.extend(done.into_iter().map(|part| (at, part)));
             }
         }
+
         let read = completion.filter(|(_, event)| event.value.is_whole());
         if let Some((at, event)) = read {
             let process = event.process + if sent.is_some() { READER } else { 0 };
@@ -43,6 +44,7 @@ pub(crate) fn take_apart(history: &[Event]) -> Vec<(usize, Event)> {
             events.extend(completion.map(|(at, event)| (at, event.clone())));
         }
     }
+
     events.sort_by_key(|(at, _)| *at);
     events
 }
@@ -53,6 +55,7 @@ fn parts(event: &Event) -> Option<Vec<Event>> {
         let key = part_key(&event.key, part).into();
         Event { key, value, version, ..event.clone() }
     };
+
     Some(match &event.value {
         Value::Transfer { id, puts } => {
             let put = |put: &Put| part((put.account, Value::Number(*id), put.version));

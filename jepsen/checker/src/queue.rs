@@ -34,6 +34,8 @@ fn check_queue(queue: &str, operations: &[Operation<'_>]) -> Vec<Anomaly> {
     let mut report = |kind, detail, operation: &Operation<'_>| {
         anomalies.push(Anomaly::new(kind, queue, detail, operation.positions()));
     };
+
+    // Collect what has happened to each job.
     let mut jobs: HashMap<u64, Job<'_>> = HashMap::new();
     let mut last_read = None;
     let is_once = !is_redelivered(queue);
@@ -73,6 +75,7 @@ fn check_queue(queue: &str, operations: &[Operation<'_>]) -> Vec<Anomaly> {
             _ => {}
         }
     }
+
     let mut present = HashSet::new();
     if let Some(read) = last_read {
         let Value::List(list) = &read.last_event().value else {
@@ -85,6 +88,8 @@ fn check_queue(queue: &str, operations: &[Operation<'_>]) -> Vec<Anomaly> {
             }
         }
     }
+
+    // Compare each job with the final read.
     for (number, job) in &jobs {
         let seen = job.taken.or(last_read.filter(|_| present.contains(number)));
         match (job.added, seen) {
@@ -96,9 +101,12 @@ fn check_queue(queue: &str, operations: &[Operation<'_>]) -> Vec<Anomaly> {
             }
             _ => {}
         }
+
         if let Some(removed) = job.removed.filter(|_| present.contains(number)) {
             report(Kind::QueueBroken, format!("{number} is there after its removal"), removed);
         }
+
+        // Each pop with an unknown outcome excuses one missing job.
         let is_lost = last_read.is_some() && !present.contains(number) && !job.ended;
         if let Some(added) = job.added.filter(|added| is_lost && added.ok().is_some()) {
             if unknown_pops == 0 {
@@ -107,6 +115,7 @@ fn check_queue(queue: &str, operations: &[Operation<'_>]) -> Vec<Anomaly> {
             unknown_pops -= u32::from(unknown_pops > 0);
         }
     }
+
     let foreign = present.iter().filter(|number| !jobs.contains_key(number));
     for (number, read) in foreign.zip(last_read.into_iter().cycle()) {
         report(Kind::ForeignValue, format!("{number} was never added"), read);

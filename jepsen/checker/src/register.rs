@@ -20,6 +20,7 @@ pub(super) fn check(keys: &Keys<'_>) -> Checked {
     let keys: Vec<_> = keys.iter().collect();
     let cores = std::thread::available_parallelism().map_or(1, usize::from);
     let share = keys.len().div_ceil(cores).max(1);
+
     let checked: Vec<Checked> = std::thread::scope(|scope| {
         let check = |(key, operations): &(&&str, &Vec<_>)| check_key(key, operations);
         let shares = keys.chunks(share);
@@ -28,6 +29,7 @@ pub(super) fn check(keys: &Keys<'_>) -> Checked {
             .collect();
         workers.into_iter().flat_map(|worker| worker.join().expect("no checker panics")).collect()
     });
+
     checked.into_iter().fold(Checked::default(), |mut all, one| {
         all.anomalies.extend(one.anomalies);
         all.unknown.extend(one.unknown);
@@ -47,6 +49,7 @@ fn check_key(key: &str, operations: &[Operation<'_>]) -> Checked {
             }
         }
     }
+
     let mut ops = Vec::new();
     let mut sources = Vec::new();
     for operation in operations {
@@ -61,6 +64,7 @@ fn check_key(key: &str, operations: &[Operation<'_>]) -> Checked {
                 continue;
             }
         };
+
         let ret = operation.ok().map(|(at, _)| at);
         if let Some(seen) = input.observes().filter(|seen| ret.is_some() && refused.contains(seen))
         {
@@ -74,6 +78,7 @@ fn check_key(key: &str, operations: &[Operation<'_>]) -> Checked {
             report(Kind::ReadFromFuture, format!("{seen} was read before it was sent"));
         }
     }
+
     match wgl::check(&ops, STEPS_MAX) {
         Verdict::Linearizable => {}
         Verdict::Unknown => checked.unknown.push(format!("{key} has too many possible orders")),

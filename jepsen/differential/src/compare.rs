@@ -63,6 +63,7 @@ impl Pair {
     fn run_steps(&mut self, episode: &Episode, from: usize, findings: &mut Findings) -> Result<()> {
         self.oracle.reset(episode.resp3).context("the oracle failed")?;
         self.subject.reset(episode.resp3)?;
+
         for (index, step) in episode.steps.iter().enumerate() {
             findings.step = index;
             let expected = self.oracle.execute(step).context("the oracle failed")?;
@@ -81,10 +82,12 @@ impl Pair {
         let reads = self.state_reads()?;
         let expected = self.oracle.inspector.pipeline(&reads)?;
         let actual = self.subject.inspector.pipeline(&reads)?;
+
         for (read, (expected, actual)) in reads.iter().zip(expected.iter().zip(&actual)) {
             if known::compare(read, expected, actual) == Verdict::Same {
                 continue;
             }
+
             let reader = known::name(read);
             let title = format!("{name}: state, seen by {reader}");
             // Few commands depend on these counters, so the episode goes on to find more.
@@ -96,6 +99,7 @@ impl Pair {
                 return Ok(());
             }
         }
+
         if self.compare_events {
             let expected = self.oracle.events(0)?;
             let actual = self.subject.events(expected.len())?;
@@ -116,6 +120,7 @@ impl Pair {
             let mut keys = oracle.pipeline(&listing)?[1].items().to_vec();
             keys.sort();
             reads.extend(listing);
+
             let types: Vec<_> =
                 keys.iter().map(|key| vec!["TYPE".into(), key.text().into()]).collect();
             for (key, key_type) in keys.iter().map(Reply::text).zip(oracle.pipeline(&types)?) {
@@ -149,9 +154,11 @@ impl Findings {
         if matches!(step.mode, Mode::Plain | Mode::Second) {
             return self.compare_each(&requests, &expected, &actual);
         }
+
         // The last reply holds the results of a transaction or script.
         let last = requests.len() - 1;
         self.compare_each(&requests[..last], &expected, &actual);
+
         let expected = &mut expected[last];
         let actual = &mut actual[last];
         let script = matches!(step.mode, Mode::Script { .. });
@@ -159,6 +166,7 @@ impl Findings {
             known::normalize_script_result(expected);
             known::normalize_script_result(actual);
         }
+
         if [&expected, &actual].iter().all(|reply| reply.items().len() == step.commands.len()) {
             let results = |reply: &Reply| -> Vec<Reply> {
                 let unwrap =

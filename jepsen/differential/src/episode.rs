@@ -54,6 +54,8 @@ impl Episode {
         if step.mode != Mode::Plain {
             variants.push(EpisodeStep { mode: Mode::Plain, ..step.clone() });
         }
+
+        // Leave out one or two arguments, but never the first one.
         for (at, command) in step.commands.iter().enumerate() {
             let ranges = (2..command.len()).flat_map(|from| [from..from + 2, from..from + 1]);
             for range in ranges.filter(|range| range.end <= command.len()).rev() {
@@ -64,6 +66,7 @@ impl Episode {
                 }
             }
         }
+
         let replace = |variant| {
             let mut episode = self.clone();
             episode.steps[index] = variant;
@@ -78,6 +81,7 @@ impl Display for Episode {
         if self.resp3 {
             writeln!(f, "    HELLO 3")?;
         }
+
         for step in &self.steps {
             let note = match step.mode {
                 Mode::Second => "  # second connection",

@@ -68,10 +68,12 @@ impl Generator {
         self.stream_time = 3;
         let resp3 = self.rng.random();
         let focus = self.pick(&FAMILIES);
+
         let mut seeds = self.table["seed"].clone();
         seeds.retain(|_| self.rng.random_bool(0.85));
         let commands = seeds.into_iter().map(|template| self.instantiate(template)).collect();
         let mut steps = vec![EpisodeStep { mode: Mode::Plain, commands }];
+
         for _ in 0..self.rng.random_range(10..50) {
             let several = self.rng.random_range(1..=5);
             let (mode, count) = match self.rng.random_range(0..40) {
@@ -102,6 +104,7 @@ impl Generator {
             };
             steps.push(self.step(mode, count, focus));
         }
+
         Episode { resp3, steps }
     }
 
@@ -111,6 +114,7 @@ impl Generator {
             self.command(family)
         });
         let mut commands: Vec<_> = commands.collect();
+
         let is_excluded = |command: &&mut Command| match mode {
             Mode::Plain | Mode::Second => false,
             Mode::Script { eval: "EVAL_RO", .. } if known::is_read_only_here(command) => true,
@@ -128,6 +132,8 @@ impl Generator {
         loop {
             let template = self.entry(family);
             let mut command = self.instantiate(template);
+
+            // Some commands are malformed, so that the errors are compared, too.
             let at = self.rng.random_range(1..=command.len());
             match self.rng.random_range(0..50) {
                 0 => command.truncate(at),
@@ -139,6 +145,7 @@ impl Generator {
                 }
                 _ => {}
             }
+
             if !known::excluded(&command) {
                 return command;
             }
@@ -150,6 +157,7 @@ impl Generator {
         for options in tokens.chunk_by_mut(|a, b| a.starts_with('?') && b.starts_with('?')) {
             options.shuffle(&mut self.rng);
         }
+
         let mut command = Vec::new();
         for token in tokens {
             let (times, token) = match token.split_at(1) {

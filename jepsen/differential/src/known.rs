@@ -34,6 +34,7 @@ pub(crate) fn excluded(command: &Command) -> bool {
     let large = |arg: &str| within(arg, 100_000, (1 << 32) - 1);
     let recent = |arg: &str| within(arg, 1, 100_000);
     let mixed_scores = |at| !matches!(arg(at), "LEX" | "SEQ" | "NONE");
+
     match arg(0) {
         // The command would block for long.
         "BLPOP" | "BRPOP" | "BLMOVE" | "BRPOPLPUSH" | "BZPOPMIN" | "BZPOPMAX" => {
@@ -50,14 +51,14 @@ pub(crate) fn excluded(command: &Command) -> bool {
         // Valkey has these forms, and Redis refuses them.
         "BITCOUNT" => args.len() == 3,
         "HSETEX" | "HGETEX" => has("NX") || has("XX"),
-        // The overflow check of Redis itself overflows, and then saturates upwards.
+        // Redis's overflow check itself overflows, and then saturates upwards.
         "BITFIELD" if has("SAT") && args.iter().any(|arg| within(arg, i64::MIN, -(1 << 62))) => {
             true
         }
         "BITFIELD" => {
             args.windows(2).any(|pair| pair[0].starts_with(['I', 'U']) && large(&pair[1]))
         }
-        // Numbers are doubles, and those of Redis have a wider range.
+        // Numbers are doubles, and Redis's numbers have a wider range.
         "INCRBYFLOAT" | "HINCRBYFLOAT" => has("1E400"),
         // A change of a consumer group counts as a change of its stream.
         "WATCH" => args[1..].iter().any(|key| key.starts_with('X') || key == "AUTO"),
@@ -75,7 +76,7 @@ pub(crate) fn excluded(command: &Command) -> bool {
         // A key must not expire during the episode, and `GT` or `LT` must not see a near tie.
         "EXPIRE" | "PEXPIRE" | "SETEX" | "PSETEX" => short(arg(2)),
         "SET" | "GETEX" | "INCREX" if after("EX").chain(after("PX")).any(short) => true,
-        // The reply has doubles, which have fewer digits than the numbers of Redis.
+        // The reply has doubles, which have fewer digits than Redis's numbers.
         "INCREX" if has("BYFLOAT") => arg(1) != "REAL" || args.iter().any(|arg| arg.len() > 10),
         // Redis 8.8 accepts these after a comparison, but not before one.
         "SET" => args.iter().any(|arg| arg.starts_with("IF")) && (has("NX") || has("XX")),
@@ -147,6 +148,7 @@ pub(crate) fn compare(command: &Command, expected: &Reply, actual: &Reply) -> Ve
     if expected == actual {
         return Verdict::Same;
     }
+
     let name = name(command);
     let same = match (&*name, expected, actual) {
         // Redis computes with the platform's long double, and stores all of its digits.
@@ -183,6 +185,7 @@ fn normalize(command: &Command, mut reply: Reply) -> Reply {
     let arg = |at: usize| command.get(at).map_or("", String::as_str);
     let everything = arg(2).parse().is_ok_and(|count: i64| count >= 100);
     let name = name(command);
+
     if name.starts_with('Z') || name.starts_with("BZ") {
         normalize_scores(&mut reply, name == "ZSCAN");
     }
@@ -190,6 +193,7 @@ fn normalize(command: &Command, mut reply: Reply) -> Reply {
         normalize_times(&mut reply);
     }
     normalize_error(&mut reply);
+
     match (&*name, &mut reply) {
         // The reply is random or depends on time, so only its shape is compared.
         // The bytes of a dump depend on the encoding of the value.

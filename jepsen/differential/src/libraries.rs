@@ -53,6 +53,7 @@ pub(crate) fn compare(
     let eval = |script: &str, args: &[&str]| {
         [&["EVAL", script, "0"], args].concat().into_iter().map(Into::into).collect()
     };
+
     let mut calls = 0;
     let mut differences = Vec::new();
     for script in REPLIES {
@@ -62,6 +63,7 @@ pub(crate) fn compare(
             differences.push(format!("{script}\nRedis:  {expected}\nSageDB: {actual}"));
         }
     }
+
     let seed = (seed % 1_000_000 * 1999 + 1).to_string();
     for function in oracle.call(eval(SCRIPT, &[]))?.items() {
         for args in [&[function.text()][..], &[function.text(), &seed]] {
@@ -75,12 +77,14 @@ pub(crate) fn compare(
                 actual.text()
             );
             calls += count;
+
             let is_random = args.len() > 1;
             let mut pairs = expected.items().iter().zip(actual.items());
             let different = pairs.find(|(a, b)| !agree(a.text(), b.text(), is_random));
             differences.extend(different.map(|(a, b)| format!("Redis:  {a}\nSageDB: {b}")));
         }
     }
+
     ensure!(calls > 0, "Redis has not listed the functions");
     Ok((calls, differences))
 }

@@ -56,17 +56,20 @@ fn main() -> Result<ExitCode> {
     let options = Options::parse();
     let seed = options.seed.unwrap_or_else(rand::random);
     println!("seed {seed}");
+
     let redis = Program::Redis(options.redis);
     let sage = options.sage.map(|path| Program::Sage { path, shards: options.shards });
     let subject = Server::start(sage.unwrap_or_else(|| redis.clone()))?;
     let mut pair =
         Pair { oracle: Server::start(redis)?, subject, compare_events: !options.no_events };
+
     let (calls, differences) =
         libraries::compare(&mut pair.oracle.inspector, &mut pair.subject.inspector, seed)?;
     println!("{calls} calls of Lua's libraries, {} functions differ", differences.len());
     for difference in &differences {
         println!("{difference}");
     }
+
     let mut test = Test { pair, reported: BTreeSet::new() };
     let mut generator = Generator::new(seed);
     let start = Instant::now();
@@ -74,11 +77,13 @@ fn main() -> Result<ExitCode> {
     let mut commands = 0;
     let mut episodes = 0;
     let mut failed = 0;
+
     while commands < options.commands {
         let episode = generator.episode();
         commands += episode.steps.iter().map(|step| step.commands.len()).sum::<usize>();
         episodes += 1;
         failed += usize::from(!test.check(&episode)?);
+
         if start.elapsed() >= next_progress || commands >= options.commands {
             next_progress = start.elapsed() + PROGRESS_INTERVAL;
             let seconds = start.elapsed().as_secs();
@@ -89,6 +94,7 @@ fn main() -> Result<ExitCode> {
             );
         }
     }
+
     Ok(if failed == 0 && differences.is_empty() { ExitCode::SUCCESS } else { ExitCode::FAILURE })
 }
 
@@ -104,6 +110,7 @@ impl Test {
         if found.iter().all(|d| d.scope == Scope::Command && self.reported.contains(&d.title)) {
             return Ok(found.is_empty());
         }
+
         // Find the cause: send each command alone, and inspect the state after each.
         let flat = episode.flatten();
         let alone = self.pair.run(&flat, 0)?;
@@ -117,6 +124,7 @@ impl Test {
             }
             return Ok(false);
         }
+
         // A transaction or script is not to blame if one of its commands may be.
         batched.retain(|difference| difference.scope == Scope::Command || alone.is_empty());
         self.report(&flat, alone)?;

@@ -129,6 +129,7 @@ impl Connection {
         let [marker, rest @ .., b'\r', b'\n'] = &line[..] else { bail!("connection closed") };
         let marker = char::from(*marker);
         let rest = latin1(rest);
+
         Ok(match marker {
             '$' | '*' if rest == "-1" => Reply::Scalar('_', format!("{marker}-1")),
             '+' | '-' | ':' | ',' | '#' | '(' | '_' => Reply::Scalar(marker, rest),

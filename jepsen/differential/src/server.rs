@@ -78,6 +78,7 @@ impl Server {
     /// The keyspace events since the last call as (database and key, event), in order per key.
     pub(crate) fn events(&mut self, expected: usize) -> Result<Vec<(String, String)>> {
         self.inspector.call(command("PUBLISH __keyevent@0__:marker end"))?;
+
         let mut events = Vec::new();
         let mut marked = false;
         while !marked || (events.len() < expected && self.subscriber.poll(EVENT_GRACE)?) {
@@ -91,6 +92,7 @@ impl Server {
                 None => bail!("invalid event: {message}"),
             }
         }
+
         events.sort_by(|a, b| a.0.cmp(&b.0));
         Ok(events)
     }
@@ -108,6 +110,7 @@ impl Process {
                 (path, format!("dev --nodes 1 --shards {shards} --data"))
             }
         };
+
         let mut process = process::Command::new(path);
         process.args(args.split(' ')).arg(directory.path().join("data"));
         fs::create_dir(directory.path().join("data"))?;
@@ -115,6 +118,7 @@ impl Process {
             // `SORT ALPHA` uses the collation of the locale.
             process.args(["--save", ""]).env("LC_ALL", "C");
         }
+
         let log = File::create(directory.path().join("log"))?;
         process.args(["--port", &port.to_string()]).stdout(log.try_clone()?).stderr(log);
         let child = process.spawn().with_context(|| format!("cannot start {}", path.display()))?;

@@ -64,7 +64,7 @@ pub(crate) enum Request {
         if_version: Option<u64>,
     },
     Txn(Txn),
-    /// Only for clients that speak the protocol of Redis. It writes.
+    /// Only for clients that speak the Redis protocol. It writes.
     Command(Vec<String>),
 }
 
@@ -137,11 +137,13 @@ impl Client {
             reason if error.is_connect() || !request.writes() => Outcome::Failed(reason),
             reason => Outcome::Unknown(reason),
         };
+
         let http = self.http_request(&server.url, request).query(&[("timeout", &self.timeout)]);
         let response = match http.send().await {
             Ok(response) => response,
             Err(error) => return broken(&error),
         };
+
         let status = response.status();
         let headers = response.headers().clone();
         match response.bytes().await {

@@ -50,6 +50,7 @@ impl RedisPort {
             .iter()
             .fold(RedisConnectionInfo::default(), RedisConnectionInfo::set_password);
         let url = url.set_redis_settings(login);
+
         let client = match &access.authority {
             Some(authority) => {
                 let root_cert = Some(std::fs::read(authority)?);
@@ -126,10 +127,12 @@ impl RedisClient {
             keys.push(key.clone());
             expected.push(Value::BulkString(text(value).into()));
         }
+
         let reads = keys.iter().map(|key| cmd("GET").arg(key).take()).collect();
         if self.watch(&keys, reads).await? != expected {
             return mismatch();
         }
+
         let commands = txn.then.iter().map(|op| match op {
             Op::Get { key } => cmd("GET").arg(key).take(),
             Op::Put { key, value } => cmd("SET").arg(key).arg(text(value)).take(),
@@ -203,11 +206,14 @@ impl RedisClient {
         for command in commands {
             pipeline.add_command(command);
         }
+
         if self.ports[self.current].connection.is_none() {
             self.current = (self.current + 1) % self.ports.len();
         }
+
         for _ in 0..REDIRECTS_MAX {
             let replies = self.exchange(&pipeline, writes).await?;
+
             let mut errors = replies.iter().filter_map(|reply| match reply {
                 Value::ServerError(error) => Some(error),
                 _ => None,
@@ -223,6 +229,7 @@ impl RedisClient {
                     return Err(Outcome::Invalid(format!("unexpected replies {replies:?}")));
                 }
             };
+
             self.current = self.redirection(error).ok_or_else(|| refusal(error, writes))?;
         }
         Err(Outcome::Invalid("a loop of redirections".into()))
@@ -247,6 +254,7 @@ impl RedisClient {
             let opened = port.client.get_multiplexed_async_connection_with_config(&self.config);
             opened.await.map_err(|error| Outcome::Failed(format!("no connection: {error}")))?
         };
+
         match pipeline.query_async(&mut connection).await {
             Ok(replies) => {
                 port.connection = Some(connection);

@@ -59,6 +59,7 @@ impl ResendingClient {
         if discovery == Discovery::Sentinel {
             subscriber.spawn(subscribe(nodes.clone(), sender));
         }
+
         Self {
             nodes,
             discovery,

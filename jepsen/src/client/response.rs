@@ -72,6 +72,7 @@ pub(super) fn interpret(
             Err(reason) => Outcome::Invalid(format!("{reason}: {text}")),
         };
     };
+
     let is_get = matches!(request, Request::Get { .. });
     match error.outcome {
         Some(WriteOutcome::Unknown) if status == 504 && request.writes() => Outcome::Unknown(text),
@@ -102,6 +103,7 @@ fn reply(
     let position = header(&HEADER_INDEX).and_then(|position| position.rsplit_once(':'));
     let (group, _) = position.ok_or("the response names no group")?;
     let mut reply = Reply { group: Some(group.into()), ..Reply::default() };
+
     match request {
         Request::Get { .. } => {
             let read = read(status, body)?;
@@ -129,6 +131,7 @@ fn reply(
             if !succeeded && txn.compare.is_empty() {
                 return Err("there was no comparison that could fail".into());
             }
+
             let results = ops.iter().zip(&results).map(|(op, result)| {
                 let json = result.get().as_bytes();
                 let OpStatus { status } = parse(json)?;

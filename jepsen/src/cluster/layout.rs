@@ -48,6 +48,7 @@ impl Layout {
         let separate = |coordinators| setup.groups * setup.replicas + coordinators;
         let count = setup.coordinators.map_or(setup.replicas, separate);
         let with_ports = 0..if setup.cluster_ports { count } else { 0 };
+
         Self {
             groups: setup.groups.into(),
             replicas: setup.replicas.into(),
@@ -169,6 +170,7 @@ impl Layout {
         let port = self.ports[at];
         let url = |at: usize| self.url(at);
         let mut flags = LOG_FLAGS.map(String::from).to_vec();
+
         if self.has_nodes {
             let join: Vec<String> = self.all().map(url).collect();
             let mut args = vec!["node".into(), "--join".into(), join.join(",")];
@@ -194,10 +196,12 @@ impl Layout {
             let launch = Launch { name, program, args, directory, env: Vec::new() };
             return Node { launch, url: url(at), process: None };
         }
+
         let Some(Replica { group, .. }) = self.replicas_in(at).next() else {
             let replicas: Vec<String> = self.replica_hosts().map(url).collect();
             return Node::coordinator(program, directory, &name, port, &replicas);
         };
+
         let peers: Vec<String> = self.group(group).filter(|peer| *peer != at).map(url).collect();
         flags.extend(["--id".into(), group_name(group)]);
         Node::shard(program, directory, &name, port, &peers, &flags)

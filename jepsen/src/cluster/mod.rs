@@ -104,6 +104,7 @@ impl Cluster {
         let program = &*programs.usual;
         let mut nodes: Vec<Node> =
             layout.all().map(|at| layout.process(at, program, directory)).collect();
+
         let mut access = Access::default();
         if setup.tls {
             access = secured::secure(program, directory)?;
@@ -111,10 +112,12 @@ impl Cluster {
                 node.secure(secured::CERTIFICATES, secured::HOST, Some(secured::USERS));
             }
         }
+
         for (at, node) in nodes.iter_mut().enumerate() {
             node.launch.env = environment(at, &node.launch.name)?;
         }
         let disks = set_limits(setup, &mut nodes[layout.replica_hosts()]);
+
         let names = nodes.iter().map(|node| node.launch.name.clone()).collect();
         let urls = nodes.iter().map(|node| node.url.clone()).collect();
         let http = access.http()?.timeout(REQUEST_TIMEOUT).build()?;
@@ -122,6 +125,7 @@ impl Cluster {
         let state = Mutex::new(state);
         let deadline = setup.deadline;
         let cluster = Self { http, access, programs, layout, deadline, names, urls, state, disks };
+
         cluster.resume_all()?;
         Ok(cluster)
     }
@@ -175,6 +179,7 @@ impl Cluster {
             url: self.replica_url(replica),
         };
         let replicas = (0..layout.groups()).flat_map(|group| layout.replicas_of(group));
+
         let mut cluster_ports = Vec::new();
         for (Server { name, url }, ports) in
             layout.all().filter_map(coordinator).zip(&layout.cluster_ports)
@@ -187,6 +192,7 @@ impl Cluster {
                 }),
             );
         }
+
         Servers {
             cluster_ports,
             coordinators: layout.all().filter_map(coordinator).collect(),
@@ -420,9 +426,11 @@ fn set_limits(setup: &Setup, nodes: &mut [Node]) -> Vec<Disk> {
             node.launch.args.extend(MEMORY_FLAGS.map(String::from));
         }
     }
+
     if !nemeses.contains(&Nemesis::FullDisk) {
         return Vec::new();
     }
+
     let mount = |node: &Node| Disk::mount(node.launch.directory.join(&node.launch.name));
     let disks: Vec<Disk> = nodes.iter().map(mount).collect::<Result<_>>().unwrap_or_default();
     for (node, disk) in nodes.iter_mut().zip(&disks) {

@@ -91,6 +91,7 @@ async fn all(options: Options) -> Result<Verdict> {
             worst = worst.max(results.verdict);
         }
     }
+
     say(&format!("\n{}", rows.join("\n")));
     Ok(worst)
 }

@@ -97,6 +97,7 @@ pub(super) async fn find_all(options: Options) -> Result<Verdict> {
         let known: BTreeSet<&str> = BUGS.iter().map(|(bug, ..)| *bug).collect();
         bail!("there is no bug {unknown}; there are {}", Vec::from_iter(known).join(", "));
     }
+
     let program = program::find(sage.as_deref(), SAGE_PLANTED)?;
     let mut verdict = Verdict::Valid;
     let mut rows = Vec::new();
@@ -104,6 +105,7 @@ pub(super) async fn find_all(options: Options) -> Result<Verdict> {
         if !bugs.is_empty() && !bugs.iter().any(|name| name == bug) {
             continue;
         }
+
         let start = Instant::now();
         let mut seeds = first_seed..;
         let mut found = None;
@@ -115,6 +117,7 @@ pub(super) async fn find_all(options: Options) -> Result<Verdict> {
             let proves = |kind| kinds.split(' ').any(|name| name == name_of(&kind));
             found = anomalies.into_iter().find(|anomaly| proves(anomaly.kind));
         }
+
         let after = start.elapsed().as_secs_f32();
         if found.is_none() {
             verdict = Verdict::Void;
@@ -122,6 +125,7 @@ pub(super) async fn find_all(options: Options) -> Result<Verdict> {
         let found = found.map_or_else(|| "NOT FOUND".into(), |anomaly| anomaly.to_string());
         rows.push(format!("{bug:<18} {flags:<54} {after:>6.1} s  {found}"));
     }
+
     say(&format!("\n{}", rows.join("\n")));
     Ok(verdict)
 }

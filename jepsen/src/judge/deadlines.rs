@@ -40,6 +40,7 @@ pub(super) fn check(run: &Recording) -> (u64, Vec<Anomaly>) {
         Workload::Bank | Workload::ListAppend | Workload::Queue | Workload::Search
     );
     let all: Vec<String> = (0..run.setup.groups).map(|at| group_name(at.into())).collect();
+
     let mut outages_of: BTreeMap<(Vec<&str>, &str), Vec<Span>> = BTreeMap::new();
     let mut excused = 0;
     let mut anomalies = Vec::new();
@@ -48,6 +49,7 @@ pub(super) fn check(run: &Recording) -> (u64, Vec<Anomaly>) {
         else {
             continue;
         };
+
         let whole = (operation.invocation.time, event.time);
         let moves = run.faults.iter().any(|fault| {
             fault.nemesis == Nemesis::Grow && fault.begin < whole.1 && whole.0 < fault.end
@@ -60,6 +62,8 @@ pub(super) fn check(run: &Recording) -> (u64, Vec<Anomaly>) {
             let groups = if moves { owners.groups.clone() } else { during() };
             groups.into_iter().map(|group| vec![group]).collect()
         };
+
+        // Find the longest time during the operation in which its groups could serve.
         let windows = groups.into_iter().map(|groups| {
             let outages = outages_of.entry((groups.clone(), &event.node)).or_insert_with(|| {
                 let all = groups.iter();
@@ -75,6 +79,7 @@ pub(super) fn check(run: &Recording) -> (u64, Vec<Anomaly>) {
             excused += 1;
             continue;
         };
+
         // Redis clients can't give the servers another timeout.
         let is_http = event.error.as_ref().is_some_and(|it| it.starts_with(char::is_numeric));
         let deadline = if is_http { run.setup.deadline } else { REQUEST_TIMEOUT_DEFAULT };
@@ -88,6 +93,7 @@ pub(super) fn check(run: &Recording) -> (u64, Vec<Anomaly>) {
             excused += 1;
             continue;
         }
+
         let detail = format!(
             "{} failed after {took_ms} of {deadline_ms} ms, although {group} could serve for {} ms: {}",
             event.node,
@@ -158,7 +164,7 @@ fn hash_part(key: &str) -> Vec<u8> {
 fn is_unavailable(event: &Event) -> bool {
     let error = event.error.as_deref().unwrap_or_default();
     let starts_with = |codes: &[&str]| codes.iter().any(|code| error.starts_with(code));
-    // The codes of HTTP and of Redis.
+    // The HTTP and Redis codes.
     let unavailable =
         starts_with(&["503 ", "LOADING ", "UNAVAILABLE "]) && !error.contains("overloaded");
     event.node.starts_with("coordinator") && (starts_with(&["504 ", "ERR "]) || unavailable)
@@ -175,6 +181,7 @@ fn outages(group: &str, coordinator: &str, spare: usize, faults: &[Fault]) -> Ve
         if fault.group.as_ref().is_some_and(|struck| struck != group) {
             continue;
         }
+
         let back = fault.end + RESUME;
         let Some(down) = &fault.down else {
             outages.push((fault.begin, back + ELECTION));
@@ -188,6 +195,7 @@ fn outages(group: &str, coordinator: &str, spare: usize, faults: &[Fault]) -> Ve
             steps.extend([(fault.begin, 1, &**name), (back, -1, &**name)]);
         }
     }
+
     steps.sort_unstable();
     // Two faults of the same replica take only one down.
     let mut faults_of: BTreeMap<&str, i32> = BTreeMap::new();
@@ -201,6 +209,7 @@ fn outages(group: &str, coordinator: &str, spare: usize, faults: &[Fault]) -> Ve
             outages.push((begin, time + ELECTION));
         }
     }
+
     outages.sort_unstable();
     outages
 }

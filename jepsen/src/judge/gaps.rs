@@ -53,6 +53,7 @@ impl Gaps {
                 Stage::Fail | Stage::Info => {}
             }
         }
+
         groups.retain(|_, group| !group.gaps.is_empty());
         for group in groups.values_mut() {
             group.acknowledge(end);
@@ -88,11 +89,13 @@ impl Gaps {
                 let (from, to) = longest_free(*gap, &broken);
                 let count = |time: u64| group.tries.partition_point(|tried| *tried < time);
                 let tries = count(to) - count(from);
+
                 let drops = |fault: &Fault| {
                     fault.nemesis == Nemesis::LargePackets && fault.begin < to && from < fault.end
                 };
                 let is_allowed = faults.iter().any(drops)
                     && Duration::from_nanos(to - from) <= LARGE_PACKETS_GAP_MAX;
+
                 if to - from > STALL && tries >= TRIES_MIN && !is_allowed {
                     let from = from / NS_PER_MS;
                     let to = to / NS_PER_MS;

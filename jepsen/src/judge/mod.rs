@@ -36,16 +36,19 @@ pub(crate) fn judge(run: &Recording) -> Results {
         Evidence { healed, ..Evidence::default() }
     });
     anomalies.extend(evidence.anomalies);
+
     let gaps = Gaps::new(events, evidence.healed);
     anomalies.extend(gaps.stalls(&deadlines::prolonged_by_dns(faults)));
     let (excused, unexcused) = deadlines::check(run);
     anomalies.extend(unexcused);
+
     let mut actions: BTreeMap<Action, Counts> = BTreeMap::new();
     let mut counts = Counts::default();
     for event in events.iter().filter(|event| event.action != Action::FinalRead) {
         counts.add(event.stage);
         actions.entry(event.action).or_default().add(event.stage);
     }
+
     let void = [quiet(counts, &actions, events), harmless(setup, faults)].concat();
     let (verdict, reasons) = if !anomalies.is_empty() {
         (Verdict::Anomaly, Vec::new())
@@ -56,6 +59,7 @@ pub(crate) fn judge(run: &Recording) -> Results {
     } else {
         (Verdict::Valid, Vec::new())
     };
+
     Results {
         setup: setup.clone(),
         verdict,
@@ -84,6 +88,7 @@ fn quiet(counts: Counts, actions: &BTreeMap<Action, Counts>, events: &[Event]) -
             reasons.push(format!("only {} of {total} operations {name} succeeded", counts.ok));
         }
     }
+
     // A stale read that does not say how stale it may be promises nothing.
     let is_stale = |event: &&Event| (event.action, event.stage) == (Action::StaleRead, Stage::Ok);
     let stale: Vec<&Event> = events.iter().filter(is_stale).collect();
@@ -91,6 +96,7 @@ fn quiet(counts: Counts, actions: &BTreeMap<Action, Counts>, events: &[Event]) -
     if stale.len() as u64 >= ACTION_TRIES_MIN && dated < stale.len() / 2 {
         reasons.push(format!("only {dated} of {} stale reads told their lag", stale.len()));
     }
+
     let written = events.iter().filter(|event| event.action.writes_its_key());
     let mut unread: BTreeSet<&str> = written.map(|event| &*event.key).collect();
     for event in events {
@@ -119,6 +125,7 @@ fn harmless(setup: &Setup, faults: &[Fault]) -> Vec<String> {
             *effects.entry(*nemesis).or_default() |= *effect == Effect::Observed;
         }
     }
+
     let mut reasons: Vec<String> = effects
         .iter()
         .filter(|(_, observed)| !**observed)
@@ -127,11 +134,13 @@ fn harmless(setup: &Setup, faults: &[Fault]) -> Vec<String> {
     if effects.is_empty() && !setup.nemeses().is_empty() {
         reasons.push("nothing was broken".into());
     }
+
     let is_left_out =
         |fault: &&Fault| (fault.nemesis, fault.effect) == (Nemesis::Upgrade, Effect::Unobserved);
     if let Some(step) = faults.iter().find(is_left_out) {
         reasons.push(format!("the upgrade ended before the step: {}", step.what));
     }
+
     let mut of_leaders = faults.iter().filter(|fault| fault.leader).peekable();
     if of_leaders.peek().is_some() && of_leaders.all(|fault| fault.failover_ms.is_none()) {
         reasons.push("no leader was replaced".into());
@@ -163,11 +172,13 @@ fn figures(faults: &[Fault], gaps: &Gaps) -> BTreeMap<Nemesis, FaultFigures> {
                 continue;
             }
         }
+
         let gap = gaps.longest_during(fault);
         figures.gaps_ms.push(gap);
         figures.leader_gaps_ms.extend(fault.leader.then_some(gap));
         figures.failovers_ms.extend(fault.failover_ms);
     }
+
     for FaultFigures { gaps_ms, leader_gaps_ms, failovers_ms, .. } in figures.values_mut() {
         for figures in [gaps_ms, leader_gaps_ms, failovers_ms] {
             figures.sort_unstable();

@@ -63,6 +63,7 @@ impl Recording {
         let mut faults = vec![];
         let mut events = vec![];
         let mut evidence = None;
+
         for (number, line) in (1..).zip(BufReader::new(file).lines()) {
             let line = serde_json::from_str(&line?).with_context(|| format!("line {number}"))?;
             match line {
@@ -72,6 +73,7 @@ impl Recording {
                 Line::Evidence(line) => evidence = Some(line),
             }
         }
+
         let setup = setup.context("no setup: this is not the history of a run")?;
         Ok(Self { setup, faults, events, evidence })
     }

@@ -214,6 +214,7 @@ impl Setup {
         let ports = if self.cluster_ports { " --cluster-ports" } else { "" };
         let tls = if self.tls { " --tls" } else { "" };
         let bug = self.bug.as_ref().map(|bug| format!(" --bug {bug} --bug-on={bug_on}"));
+
         format!(
             "cargo run --release -p jepsen -- test --workload {workload} --nemesis {nemesis} \
              --target {target} --groups {groups} --replicas {replicas}{separate}{ports} \

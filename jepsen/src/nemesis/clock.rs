@@ -23,6 +23,7 @@ pub(super) async fn skew(context: &Context, mut rng: StdRng) -> Result<()> {
     let name = cluster.name(victim);
     let time = rng.random_range(WRONG);
     let ahead = rng.random_bool(0.5);
+
     let Some(clocks) = &context.clocks else {
         context.skip(Nemesis::Clock, group, "libfaketime is not installed".into());
         return Ok(());
@@ -31,6 +32,7 @@ pub(super) async fn skew(context: &Context, mut rng: StdRng) -> Result<()> {
     if context.stopped() {
         return Ok(());
     }
+
     let (what, clock) = if jumps(victim) {
         let seconds: u32 = rng.random_range(2..=60);
         let jump = format!("{}{seconds}", if ahead { '+' } else { '-' });
@@ -41,6 +43,7 @@ pub(super) async fn skew(context: &Context, mut rng: StdRng) -> Result<()> {
         let clock = format!("+0 x{}.{:02}", percent / 100, percent % 100);
         (format!("{name} restarts with clocks at {percent} %"), clock)
     };
+
     let fault = context.begin(Nemesis::Clock, cluster.layout.affected(group), what);
     let set = |clock: &str| {
         if jumps(victim) {
@@ -50,10 +53,12 @@ pub(super) async fn skew(context: &Context, mut rng: StdRng) -> Result<()> {
         clocks.set(name, clock)?;
         cluster.start_one(victim)
     };
+
     set(&clock)?;
     context.stopped_within(time).await;
     let loaded = cluster.has_loaded(victim, "libfaketime");
     set(CORRECT)?;
+
     let effect = match (loaded, jumps(victim)) {
         (true, _) => Effect::Observed,
         (false, true) => Effect::Skipped,

@@ -34,6 +34,7 @@ pub(super) async fn distance(context: &Context, mut rng: StdRng) -> Result<()> {
     let farthest_ms = rng.random_range(ROUND_TRIP_MS_MAX / 5..=ROUND_TRIP_MS_MAX);
     let what = format!("round trips of {} to {farthest_ms} ms", farthest_ms / 2);
     let fault = context.begin(Nemesis::Distance, None, what);
+
     let mut imposed = Vec::new();
     for one in context.cluster.layout.all() {
         for other in 0..one {
@@ -42,10 +43,12 @@ pub(super) async fn distance(context: &Context, mut rng: StdRng) -> Result<()> {
             imposed.push(context.net.impose(vec![(one, other), (other, one)], link));
         }
     }
+
     context.stopped_within(rng.random_range(FAR)).await;
     let has_slowed = imposed.iter().any(LinkFault::has_slowed);
     drop(imposed);
     context.end(fault, if has_slowed { Effect::Observed } else { Effect::Skipped });
+
     context.stopped_within(rng.random_range(REST)).await;
     Ok(())
 }
@@ -56,6 +59,7 @@ pub(super) async fn dns(context: &Context, mut rng: StdRng) -> Result<()> {
         context.skip(Nemesis::Dns, 0, "the harness has no DNS server".into());
         return Ok(());
     };
+
     let (health, what) = if rng.random() {
         (Health::Hanging, "DNS hangs")
     } else {
@@ -63,10 +67,12 @@ pub(super) async fn dns(context: &Context, mut rng: StdRng) -> Result<()> {
     };
     let mut fault = context.begin(Nemesis::Dns, None, what.into());
     fault.down = Some(Vec::new());
+
     let before = dns.failed_queries();
     dns.set(health);
     context.stopped_within(rng.random_range(DNS_FAILS)).await;
     dns.set(Health::Healthy);
+
     let was_asked = dns.failed_queries() > before;
     context.end(fault, if was_asked { Effect::Observed } else { Effect::Skipped });
     context.stopped_within(rng.random_range(REST)).await;
@@ -79,6 +85,7 @@ pub(super) async fn large_packets(context: &Context, mut rng: StdRng) -> Result<
     let cluster = &context.cluster;
     let group = rng.random_range(0..cluster.layout.groups());
     let replicas = cluster.layout.group(group);
+
     let alone = context.injecting.write().await;
     let can_fail_over = replicas.len() >= 3 && context.are_whole(replicas.start, WHOLE_MAX).await;
     let leader = cluster.leader(group).await.filter(|_| can_fail_over && !context.stopped());
@@ -86,6 +93,7 @@ pub(super) async fn large_packets(context: &Context, mut rng: StdRng) -> Result<
         context.skip(Nemesis::LargePackets, group, "no other replica could lead".into());
         return Ok(());
     };
+
     let victim = context.describe(leader.process, group, Some(leader));
     let what = format!("drop packets above {PACKET_BYTES_MAX} bytes from {victim}");
     let fault = context.begin(Nemesis::LargePackets, cluster.layout.affected(group), what);
@@ -93,15 +101,18 @@ pub(super) async fn large_packets(context: &Context, mut rng: StdRng) -> Result<
     let links = others.map(|to| (leader.process, to)).collect();
     let link = Link { packet_bytes_max: Some(PACKET_BYTES_MAX), ..Link::default() };
     let imposed = context.net.impose(links, link);
+
     let within = LARGE_PACKETS_GAP_MAX + AFTER_FAILOVER;
     let (failover_ms, written) =
         tokio::join!(context.failover_within(group, leader, within), write_large_values(context));
     written?;
     drop(alone);
+
     context.stopped_within(AFTER_FAILOVER).await;
     let effect = if imposed.has_held() { Effect::Observed } else { Effect::Skipped };
     drop(imposed);
     context.end_failover(fault, context.recorder.now(), Some(leader), failover_ms, effect);
+
     context.stopped_within(rng.random_range(REST) * 2).await;
     Ok(())
 }

@@ -39,6 +39,7 @@ pub(super) async fn corrupt(context: &Context, mut rng: StdRng) -> Result<()> {
     let Some((replica, mut fault)) = begin(context, Nemesis::Corrupt, &mut rng).await else {
         return Ok(());
     };
+
     let cluster = &context.cluster;
     let victim = replica.process;
     let data = cluster.replica_data(replica);
@@ -48,10 +49,12 @@ pub(super) async fn corrupt(context: &Context, mut rng: StdRng) -> Result<()> {
         context.end(fault, Effect::Unobserved);
         return Ok(());
     };
+
     // An operator deletes this file after checking the disk. With it, the fourth rejoin is refused.
     std::fs::remove_file(data.join("REJOINED")).ok();
     fault.what = format!("{}: {}: {corruption}", fault.what, group_name(replica.group));
     context.recorder.fault_begins(&fault);
+
     cluster.allow_exit(victim);
     cluster.start_one(victim)?;
     let mut back = false;
@@ -59,6 +62,8 @@ pub(super) async fn corrupt(context: &Context, mut rng: StdRng) -> Result<()> {
         exit = cluster.until_exit(victim, CATCH_UP_MAX) => exit,
         caught_up = caught_up(context, victim) => { back = caught_up; None }
     };
+
+    // A server may refuse its corrupt disk. It then starts again with an empty one.
     if let Some(status) = exit {
         if status.code() != Some(2) {
             let detail =
@@ -68,6 +73,7 @@ pub(super) async fn corrupt(context: &Context, mut rng: StdRng) -> Result<()> {
         }
         back = start_wiped(context, victim).await?;
     }
+
     cluster.forbid_exit(victim);
     context.end(fault, if back { Effect::Observed } else { Effect::Unobserved });
     Ok(())
@@ -79,6 +85,7 @@ async fn begin(context: &Context, nemesis: Nemesis, rng: &mut StdRng) -> Option<
     let (victim, leader) = context.victim(group, rng).await;
     let verb = if nemesis == Nemesis::Wipe { "wipe" } else { "corrupt" };
     let what = format!("{verb} {}", context.describe(victim, group, leader));
+
     let large = context.cluster.layout.group(group).len() >= REPLICAS_MIN;
     if !large || !context.are_whole(victim, WHOLE_MAX).await || context.stopped() {
         if !context.stopped() {
@@ -86,6 +93,7 @@ async fn begin(context: &Context, nemesis: Nemesis, rng: &mut StdRng) -> Option<
         }
         return None;
     }
+
     let fault = context.begin(nemesis, context.cluster.layout.affected(group), what);
     context.cluster.kill(victim);
     Some((Replica { group, process: victim }, fault))
@@ -108,12 +116,14 @@ fn corrupt_file(data: &Path, rng: &mut StdRng) -> Result<Option<String>> {
     let log = newest(&data.join("wal"), "log");
     let snapshot = newest(&data.join("snapshot"), "snap").filter(|_| rng.random_bool(0.4));
     let Some(file) = snapshot.or(log) else { return Ok(None) };
+
     let mut bytes = std::fs::read(&file).with_context(|| file.display().to_string())?;
     // The log is preallocated: its tail is zeros.
     let length = bytes.iter().rposition(|byte| *byte != 0).map_or(0, |last| last + 1);
     if length == 0 {
         return Ok(None);
     }
+
     let at = rng.random_range(0..length);
     let corruption = if rng.random_bool(0.3) {
         bytes.truncate(at);
@@ -122,6 +132,7 @@ fn corrupt_file(data: &Path, rng: &mut StdRng) -> Result<Option<String>> {
         bytes[at] ^= 1 << rng.random_range(0..8);
         format!("one bit of byte {at} of {length} flipped")
     };
+
     std::fs::write(&file, bytes)?;
     let name = file.file_name().unwrap_or_default().to_string_lossy();
     Ok(Some(format!("{name} {corruption}")))

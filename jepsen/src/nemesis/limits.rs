@@ -43,6 +43,7 @@ pub(super) async fn fill_memory(context: &Context, mut rng: StdRng) -> Result<()
     let mut clients = clients(context)?;
     let mut fault =
         Exhaustion::begin(context, alone, Nemesis::FullMemory, "fill the memory".into(), &mut rng);
+
     let mut written = 0;
     while fault.goes_on(fault.has_refused("OOM ")) {
         // Each group has its own leader, and must be filled even if another one refuses.
@@ -54,6 +55,7 @@ pub(super) async fn fill_memory(context: &Context, mut rng: StdRng) -> Result<()
             sleep(POLL_INTERVAL).await;
         }
     }
+
     delete_ballast(context, &mut clients, 1..written + 1).await;
     fault.end(&[]);
     Ok(())
@@ -68,6 +70,7 @@ pub(super) async fn fill_disks(context: &Context, mut rng: StdRng) -> Result<()>
         context.skip(Nemesis::FullDisk, group, "no disks are mounted".into());
         return Ok(());
     }
+
     let alone = context.injecting.write().await;
     let fills_all = rng.random_bool(0.7);
     let is_complete = rng.random_bool(0.4);
@@ -76,6 +79,7 @@ pub(super) async fn fill_disks(context: &Context, mut rng: StdRng) -> Result<()>
     let (free_bytes, down) =
         if is_complete { (0, &victims[..]) } else { (NEARLY_FULL_BYTES, &[][..]) };
     let _locks = context.lock(down).await;
+
     let what =
         format!("leave {} MiB of disk to {}", free_bytes >> 20, context.names(&victims).join(", "));
     let mut fault = Exhaustion::begin(context, alone, Nemesis::FullDisk, what, &mut rng);
@@ -83,6 +87,7 @@ pub(super) async fn fill_disks(context: &Context, mut rng: StdRng) -> Result<()>
         cluster.allow_exit(*at);
     }
     victims.iter().try_for_each(|at| cluster.disks[*at].fill(free_bytes))?;
+
     let mut has_reacted = false;
     while fault.goes_on(has_reacted) {
         sleep(POLL_INTERVAL).await;
@@ -96,6 +101,7 @@ pub(super) async fn fill_disks(context: &Context, mut rng: StdRng) -> Result<()>
             has_reacted |= has_stopped(context, *at).await;
         }
     }
+
     victims.iter().try_for_each(|at| cluster.disks[*at].free())?;
     for at in down {
         cluster.kill(*at);
@@ -129,6 +135,7 @@ pub(super) async fn read_slowly(context: &Context, mut rng: StdRng) -> Result<()
     let lock = context.lock(&[process]).await;
     let what = format!("slow readers at {}", context.cluster.name(process));
     let mut fault = Exhaustion::begin(context, alone, Nemesis::SlowReaders, what, &mut rng);
+
     let readers_max =
         if context.cluster.layout.has_nodes() { NODE_READERS } else { COORDINATOR_READERS };
     // Equal replies would share their memory.
@@ -138,12 +145,14 @@ pub(super) async fn read_slowly(context: &Context, mut rng: StdRng) -> Result<()
         let script = "return string.rep(redis.call('GET', KEYS[1]), ARGV[1]) .. ARGV[2]";
         cmd("EVAL_RO").arg((script, 1, ballast(0), UNREAD_VALUES, unique)).take()
     };
+
     let mut readers = Vec::new();
     let mut has_value = false;
     let mut is_disconnected = false;
     let mut control = None;
     let ping = cmd("PING").get_packed_command();
     let is_open = |reader: &mut redis::Connection| reader.send_packed_command(&ping).is_ok();
+
     while fault.goes_on(is_disconnected) {
         has_value = has_value || clients[at].command(write_ballast(0), true).await.is_ok();
         if control.is_none() {
@@ -152,6 +161,7 @@ pub(super) async fn read_slowly(context: &Context, mut rng: StdRng) -> Result<()
         } else if has_value && readers.len() < readers_max {
             readers.extend(clients[at].send_without_reading(&next_read()).await);
         }
+
         let count = readers.len();
         readers.retain_mut(is_open);
         // A node without a quorum closes all connections, also one with small replies. Only the
@@ -162,6 +172,7 @@ pub(super) async fn read_slowly(context: &Context, mut rng: StdRng) -> Result<()
         }
         is_disconnected = readers.len() < count && control.is_some();
     }
+
     drop((readers, lock));
     delete_ballast(context, &mut clients, 0..1).await;
     fault.end(&[]);
@@ -196,7 +207,7 @@ impl<'a> Exhaustion<'a> {
         }
     }
 
-    /// Whether a client of the workload has got this error of Redis, or its equivalent in HTTP.
+    /// Whether a client of the workload has got this Redis error, or its equivalent in HTTP.
     fn has_refused(&self, code: &str) -> bool {
         self.context.recorder.has_error_since(self.fault.begin, &[code, "507 "])
     }
@@ -236,6 +247,7 @@ async fn delete_ballast(context: &Context, clients: &mut [RedisClient], numbers:
     if numbers.is_empty() {
         return;
     }
+
     let delete = cmd("DEL").arg(numbers.map(ballast).collect::<Vec<_>>()).take();
     let until = Instant::now() + DELETE_MAX;
     for at in (0..clients.len()).cycle() {

@@ -27,11 +27,13 @@ pub(super) async fn partition(context: &Context, mut rng: StdRng) -> Result<()> 
     let replicas: Vec<usize> = cluster.layout.group(group).collect();
     let nodes = cluster.layout.group_and_coordinators(group);
     let affected = cluster.layout.affected(group);
+
     context.until_recovered(group).await;
     let (victim, leader) = context.victim(group, &mut rng).await;
     if context.stopped() || context.lacks_leader(Nemesis::Partition, group, leader) {
         return Ok(());
     }
+
     let (cut, how) =
         if rng.random_bool(0.7) { (Cut::Silent, "silently") } else { (Cut::Reset, "by resets") };
     let choice = if context.target == Target::Leader { 9 } else { rng.random_range(0..10) };
@@ -47,6 +49,7 @@ pub(super) async fn partition(context: &Context, mut rng: StdRng) -> Result<()> 
         }
         _ => (format!("cut {victim_name} off"), partitions::isolate(victim, &replicas)),
     };
+
     // A leader must be replaced only if it is cut off from all other replicas.
     let isolates = choice > 5;
     let leader = leader.filter(|_| isolates && replicas.len() > 1);
@@ -66,6 +69,7 @@ pub(super) async fn partition(context: &Context, mut rng: StdRng) -> Result<()> 
         Some(router) => (Some(router.cut(hosts(&links, cuts_clients.then_some(victim)))?), None),
         None => (None, Some(context.net.impose(links, Link { cut, ..Link::default() }))),
     };
+
     let heal = async {
         context.stopped_within(time).await;
         // The router does not count the packets that it drops.
@@ -74,6 +78,7 @@ pub(super) async fn partition(context: &Context, mut rng: StdRng) -> Result<()> 
         drop((routed, proxied));
         (effect, context.recorder.now())
     };
+
     let (failover_ms, (effect, end)) = context.failover_until(group, leader, heal).await;
     context.end_failover(fault, end, leader, failover_ms, effect);
     Ok(())
@@ -102,6 +107,7 @@ pub(super) async fn slow(context: &Context, mut rng: StdRng) -> Result<()> {
     let affected = cluster.layout.affected(group);
     let (victim, leader) = context.victim(group, &mut rng).await;
     let time = rng.random_range(SLOW);
+
     let mut link = Link::default();
     let how = match rng.random_range(0..3) {
         0 => {
@@ -118,14 +124,17 @@ pub(super) async fn slow(context: &Context, mut rng: StdRng) -> Result<()> {
             format!("limited to {rate} kB/s")
         }
     };
+
     let (whose, links) = if rng.random_bool(0.4) {
         (scope(affected), partitions::all_links(&nodes))
     } else {
         (context.describe(victim, group, leader), partitions::isolate(victim, &nodes))
     };
+
     if context.stopped() {
         return Ok(());
     }
+
     let fault = context.begin(Nemesis::Slow, affected, format!("links of {whose} {how}"));
     let imposed = context.net.impose(links, link);
     context.stopped_within(time).await;

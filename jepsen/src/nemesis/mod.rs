@@ -57,6 +57,7 @@ pub(crate) async fn run(context: Context, setup: Setup) -> Result<()> {
     let (conditions, nemeses): (Vec<_>, Vec<_>) =
         nemeses.into_iter().partition(|nemesis| nemesis.is_condition());
     let nemeses: Arc<[Nemesis]> = nemeses.into();
+
     // Faults of disks hold the lock for writing, all others for reading.
     let disks = Arc::new(RwLock::new(()));
     let mut tasks = JoinSet::new();
@@ -65,6 +66,7 @@ pub(crate) async fn run(context: Context, setup: Setup) -> Result<()> {
         let rng = StdRng::seed_from_u64(seed ^ (0x5eed << (8 * task)));
         tasks.spawn(inject(Arc::clone(&context), Arc::clone(&nemeses), Arc::clone(&disks), rng));
     }
+
     if upgrades {
         let rng = StdRng::seed_from_u64(seed);
         tasks.spawn(upgrade::run(Arc::clone(&context), Arc::clone(&disks), setup.duration, rng));
@@ -74,6 +76,7 @@ pub(crate) async fn run(context: Context, setup: Setup) -> Result<()> {
         tasks.spawn(cycle(Arc::clone(&context), vec![condition], Arc::clone(&disks), rng));
     }
     tasks.spawn(cycle(context, limits, disks, StdRng::seed_from_u64(seed)));
+
     while let Some(ended) = tasks.join_next().await {
         ended??;
     }
@@ -127,6 +130,7 @@ async fn strike(context: &Context, nemesis: Nemesis, rng: StdRng) -> Result<()> 
     if context.stopped() {
         return Ok(());
     }
+
     match nemesis {
         Nemesis::Kill => process::kill(context, rng).await,
         Nemesis::Pause => process::pause(context, rng).await,

@@ -28,6 +28,7 @@ pub(super) async fn kill(context: &Context, mut rng: StdRng) -> Result<()> {
     let down = rng.random_range(DOWN);
     context.until_recovered(group).await;
     let (victim, leader) = context.victim(group, &mut rng).await;
+
     let size = cluster.layout.group(group).len();
     let choice = match context.target {
         Target::All => 0,
@@ -45,12 +46,14 @@ pub(super) async fn kill(context: &Context, mut rng: StdRng) -> Result<()> {
         _ => (affected, vec![victim]),
     };
     let strikes_one = choice > 2;
+
     let _guards = context.lock(&victims).await;
     let now = cluster.leader(group).await;
     let leader = leader.filter(|leader| now == Some(*leader) && strikes_one);
     if context.stopped() || context.lacks_leader(Nemesis::Kill, group, leader) {
         return Ok(());
     }
+
     let names = context.names(&victims);
     let what = if strikes_one { context.describe(victim, group, leader) } else { names.join(" ") };
     let mut fault = context.begin(Nemesis::Kill, struck, format!("kill {what}"));
@@ -58,6 +61,7 @@ pub(super) async fn kill(context: &Context, mut rng: StdRng) -> Result<()> {
     let killed = victims.iter().filter(|at| cluster.kill(**at)).count();
     let effect = if killed == 0 { Effect::Skipped } else { Effect::Observed };
     let leader = leader.filter(|_| size > 1 && killed > 0);
+
     let restart = async {
         context.stopped_within(down).await;
         victims.iter().try_for_each(|at| cluster.start_one(*at))?;
@@ -74,6 +78,7 @@ pub(super) async fn pause(context: &Context, mut rng: StdRng) -> Result<()> {
     let cluster = &context.cluster;
     let group = rng.random_range(0..cluster.layout.groups());
     let time = context.outage(PAUSED, &mut rng);
+
     context.until_recovered(group).await;
     let (victim, leader) = context.victim(group, &mut rng).await;
     let _guards = context.lock(&[victim]).await;
@@ -82,17 +87,20 @@ pub(super) async fn pause(context: &Context, mut rng: StdRng) -> Result<()> {
     if context.stopped() || context.lacks_leader(Nemesis::Pause, group, leader) {
         return Ok(());
     }
+
     let what = format!("pause {}", context.describe(victim, group, leader));
     let mut fault = context.begin(Nemesis::Pause, cluster.layout.affected(group), what);
     fault.down = Some(context.servers_in(&[victim]));
     let paused = cluster.signal(victim, Signal::STOP);
     let leader = leader.filter(|_| cluster.layout.group(group).len() > 1 && paused);
+
     let resume = async {
         let cut_short = context.stopped_within(time).await;
         cluster.signal(victim, Signal::CONT);
         (cut_short, context.recorder.now())
     };
     let (failover_ms, (cut_short, end)) = context.failover_until(group, leader, resume).await;
+
     let effect = match (paused, cut_short) {
         (false, _) => Effect::Skipped,
         (true, true) => Effect::Unobserved,
@@ -110,10 +118,12 @@ pub(super) async fn coordinator(context: &Context, mut rng: StdRng) -> Result<()
     let kills = rng.random_bool(0.6);
     let time = rng.random_range(DOWN);
     let victims: Vec<usize> = if all { cluster.layout.coordinators().collect() } else { vec![one] };
+
     let _guards = context.lock(&victims).await;
     if context.stopped() {
         return Ok(());
     }
+
     let names = context.names(&victims);
     let what = format!("{} {}", if kills { "kill" } else { "pause" }, names.join(" "));
     let mut fault = context.begin(Nemesis::Coordinator, None, what);
@@ -121,6 +131,7 @@ pub(super) async fn coordinator(context: &Context, mut rng: StdRng) -> Result<()
     let strike =
         |at: &&usize| if kills { cluster.kill(**at) } else { cluster.signal(**at, Signal::STOP) };
     let struck = victims.iter().filter(strike).count();
+
     context.stopped_within(time).await;
     for at in victims {
         cluster.signal(at, Signal::CONT);
@@ -159,6 +170,7 @@ pub(super) async fn restart_one(
     if context.stopped() || !until(SERVE_MAX, || cluster.is_alive(at)).await {
         return Ok(false);
     }
+
     cluster.allow_exit(at);
     cluster.signal(at, Signal::TERM);
     let problem = match cluster.until_exit(at, STOP_MAX).await {
@@ -170,10 +182,12 @@ pub(super) async fn restart_one(
         let name = cluster.name(at);
         context.recorder.report(Anomaly::new(Kind::ServerDied, name, detail, []));
     }
+
     cluster.kill(at);
     change();
     cluster.start_one(at)?;
     cluster.forbid_exit(at);
+
     // If another fault keeps it from being ready, the next one is restarted nevertheless.
     cluster.until_ready(at..at + 1, READY_MAX).await.ok();
     Ok(true)

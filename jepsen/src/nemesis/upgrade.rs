@@ -53,12 +53,14 @@ pub(super) async fn run(
     steps.extend([Version::Old, Version::New].map(|version| Step::Restart(order[0], version)));
     let host = order.iter().find(|at| cluster.layout.replica_hosts().contains(at));
     steps.extend([Step::Finalize, Step::TryOld(*host.expect("a process has a replica"))]);
+
     let interval = duration * 3 / 4 / u32::try_from(steps.len())?;
     let mut due = Instant::now();
     for step in steps {
         due += interval;
         context.stopped_within(due.saturating_duration_since(Instant::now())).await;
         let _shared = disks.read().await;
+
         // Kills and partitions would make the checks of the last steps fail.
         let is_restart = matches!(step, Step::Restart(..));
         let _alone = if is_restart { None } else { Some(context.injecting.write().await) };
@@ -68,6 +70,7 @@ pub(super) async fn run(
             Step::Finalize => "finalize the upgrade".into(),
             Step::TryOld(at) => format!("try the old version on {}", cluster.name(at)),
         };
+
         let fault = context.begin(Nemesis::Upgrade, None, what);
         let is_done = !context.stopped() && execute(&context, step, old_protocol).await?;
         context.end(fault, if is_done { Effect::Observed } else { Effect::Unobserved });
@@ -140,10 +143,12 @@ async fn try_old(context: &Context, at: usize) -> Result<Result<(), String>> {
     if !until(STEP_MAX, || all_report(cluster, |status| !status.members.is_empty())).await {
         return Ok(Err("a replica is down before the old version is tried".into()));
     }
+
     let groups = join_all((0..cluster.layout.groups()).map(|at| cluster.group_status(at))).await;
     let statuses = groups.iter().flatten().flatten();
     let members: Vec<_> =
         statuses.flat_map(|status| &status.members).map(|member| member.node).collect();
+
     let restart = |version| {
         cluster.kill(at);
         cluster.use_version(at, version);
@@ -155,6 +160,7 @@ async fn try_old(context: &Context, at: usize) -> Result<Result<(), String>> {
     let line = cluster.last_output(at);
     restart(Version::New)?;
     cluster.forbid_exit(at);
+
     if code != Some(REFUSED) || !line.contains("version of sage") {
         return Ok(Err(format!("the old version has not refused the data: exit {code:?}: {line}")));
     }

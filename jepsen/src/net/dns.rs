@@ -75,6 +75,7 @@ async fn serve(socket: UdpSocket, health: watch::Receiver<Health>, failed: Arc<A
         let now = *health.borrow();
         failed.fetch_add(u64::from(now != Health::Healthy), Ordering::Relaxed);
         let Some(answer) = answer(&query[..length], now) else { continue };
+
         let socket = Arc::clone(&socket);
         let mut health = health.clone();
         replies.spawn(async move {

@@ -126,11 +126,13 @@ async fn serve(mut client: TcpStream, from: usize, wires: &Wires) {
         client.write_all(BAD_GATEWAY).await.ok();
         return;
     };
+
     let there = wires.link(from, to);
     let back = wires.link(to, from);
     if !passable(&client, [there, back]).await {
         return reset(&client);
     }
+
     let round_trip = there.state().delay + back.state().delay;
     if !round_trip.is_zero() {
         sleep(round_trip).await;
@@ -142,6 +144,7 @@ async fn serve(mut client: TcpStream, from: usize, wires: &Wires) {
     if head.is_empty() && client.write_all(CONNECTED).await.is_err() {
         return;
     }
+
     let both = async {
         tokio::try_join!(
             pipe::pump(&client, &target, head, wires, there),
@@ -153,6 +156,7 @@ async fn serve(mut client: TcpStream, from: usize, wires: &Wires) {
         () = there.until_reset() => {}
         () = back.until_reset() => {}
     }
+
     reset(&client);
     reset(&target);
 }
@@ -213,10 +217,12 @@ fn route(head: &[u8], ports: &[u16]) -> Option<(usize, Vec<u8>)> {
     let method = fields.next()?;
     let url = fields.next()?;
     let version = fields.next()?;
+
     let address = url.trim_start_matches("http://").strip_prefix("127.0.0.1:")?;
     let (port, path) = address.split_once('/').unwrap_or((address, ""));
     let port: u16 = port.parse().ok()?;
     let to = ports.iter().position(|known| *known == port)?;
+
     let head = match method {
         "CONNECT" => String::new(),
         _ => format!("{method} /{path} {version}\r\n{rest}"),

@@ -52,12 +52,14 @@ async fn read(
     loop {
         from.ready(Interest::READABLE).await?;
         wire.until_passable().await;
+
         let link = wire.state();
         let length = match from.try_read(&mut buffer[..piece_length(link)]) {
             Ok(length) => length,
             Err(error) if error.kind() == io::ErrorKind::WouldBlock => continue,
             Err(error) => return Err(error),
         };
+
         let piece = Piece { due: wires.due(link), bytes: buffer[..length].to_vec() };
         pieces.send(piece).await.map_err(broken)?;
         if length == 0 {
@@ -72,12 +74,14 @@ async fn write(to: &TcpStream, mut pieces: mpsc::Receiver<Piece>, wire: &Wire) -
             wire.count_delay();
             sleep_until(due).await;
         }
+
         wire.until_passable().await;
         if bytes.is_empty() {
             return socket2::SockRef::from(to).shutdown(std::net::Shutdown::Write);
         }
         wire.until_fits(bytes.len()).await;
         wire.until_passed(bytes.len()).await;
+
         let mut rest = &bytes[..];
         while !rest.is_empty() {
             to.writable().await?;

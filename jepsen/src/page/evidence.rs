@@ -53,10 +53,12 @@ pub(super) fn bars<'a>(anomaly: &Anomaly, operations: &[Operation<'a>]) -> Vec<B
     let hits = hits(anomaly, operations);
     let has_key = |at: &usize| operations[*at].invocation.key == anomaly.key;
     let of_key: Vec<usize> = (0..operations.len()).filter(has_key).collect();
+
     let mut shown: BTreeSet<usize> = hits.iter().copied().take(BARS_MAX).collect();
     if hits.is_empty() {
         shown.extend(of_key.iter().rev().take(LAST));
     }
+
     for hit in &hits {
         let place = of_key.partition_point(|at| at < hit);
         let neighbours = of_key.iter().skip(place.saturating_sub(NEIGHBOURS));
@@ -66,6 +68,7 @@ pub(super) fn bars<'a>(anomaly: &Anomaly, operations: &[Operation<'a>]) -> Vec<B
             }
         }
     }
+
     shown.into_iter().map(|at| bar(&operations[at], hits.contains(&at))).collect()
 }
 

@@ -27,6 +27,7 @@ pub(super) fn head(results: &Results) -> Markup {
         Verdict::Unknown => "A checker reached its step limit, or the run was interrupted.",
         Verdict::Void => "Too little happened to prove anything.",
     };
+
     html! {
         header class=(name_of(&results.verdict)) {
             p.project { "SageDB fault injection" }
@@ -73,6 +74,7 @@ fn figures(results: &Results) -> Markup {
     let rate = u128::from(total) * 1_000 / results.setup.duration.as_millis().max(1);
     let observed: u64 = results.faults.values().map(|figures| figures.observed).sum();
     let recovered = results.recovered_ms.map_or_else(|| "never".into(), milliseconds);
+
     let mut tiles = vec![
         ("Operations", grouped(total), format!("{}/s", grouped(rate))),
         ("Succeeded", percent(counts.ok), grouped(counts.ok)),
@@ -82,6 +84,7 @@ fn figures(results: &Results) -> Markup {
         ("Longest gap", milliseconds(results.longest_gap_ms), "without a write".into()),
         ("Recovered in", recovered, "after healing".into()),
     ];
+
     if results.excused > 0 {
         let excused = grouped(results.excused);
         tiles.push(("Excused errors", excused, "while a group could not serve".into()));
@@ -91,6 +94,7 @@ fn figures(results: &Results) -> Markup {
         tiles.push(("Changes", grouped(watches.changes), "received by watchers".into()));
         tiles.push(("Watchers", grouped(watches.watchers), restarts));
     }
+
     html! {
         dl.tiles {
             @for (name, figure, more) in tiles {

@@ -54,6 +54,7 @@ pub(crate) fn render(run: &Recording, results: &Results) -> String {
     let last = run.events.iter().map(|event| event.time).max().unwrap_or(0);
     let anomalies = &results.anomalies[..results.anomalies.len().min(TIMELINES_MAX)];
     let attack_end = u64::try_from(run.setup.duration.as_micros()).unwrap_or(u64::MAX);
+
     let data = Data {
         end: last / 1_000,
         attack_end,
@@ -63,6 +64,7 @@ pub(crate) fn render(run: &Recording, results: &Results) -> String {
         timelines: anomalies.iter().map(|anomaly| bars(anomaly, &operations)).collect(),
     };
     let json = serde_json::to_string(&data).expect("the data have a JSON form");
+
     let shown = data.points.len();
     let total = operations.len();
     let page = html! {

@@ -56,8 +56,10 @@ fn select(operations: &[Operation<'_>], last: u64) -> Vec<usize> {
     latencies.sort_unstable();
     let slow = latencies.len() - latencies.len() / SLOW_ONE_IN;
     let slow = latencies.get(slow).copied().unwrap_or(u64::MAX);
+
     let (ordinary, others): (Vec<usize>, Vec<usize>) = (0..operations.len())
         .partition(|at| is_ok(&&operations[*at]) && latency(&operations[*at], last) < slow);
+
     let thin = |all: Vec<usize>| {
         let shown = all.len().min(POINTS_MAX);
         (0..shown).map(move |at| all[at * all.len() / shown])

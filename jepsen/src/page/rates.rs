@@ -31,6 +31,7 @@ pub(super) fn rates(operations: &[Operation<'_>], last: u64) -> Rates {
     let step_ms = STEP_MS.into_iter().find(|step| last_ms / step <= STEPS);
     let step_ms = step_ms.unwrap_or(last_ms / STEPS);
     let steps = usize::try_from(last_ms / step_ms + 1).expect("about as many as `STEPS`");
+
     let mut ok: BTreeMap<Action, Vec<u64>> = BTreeMap::new();
     let mut fail = vec![0; steps];
     let mut info = vec![0; steps];
@@ -48,6 +49,7 @@ pub(super) fn rates(operations: &[Operation<'_>], last: u64) -> Rates {
             Stage::Info | Stage::Invoke => info[at] += 1,
         }
     }
+
     for step in &mut latencies {
         step.sort_unstable();
     }

@@ -52,6 +52,7 @@ pub(super) async fn check(
     let mut not_recovered = |detail: String| {
         anomalies.push(Anomaly::new(Kind::NotRecovered, "cluster", detail, []));
     };
+
     let start = Instant::now();
     let served =
         timeout(SETTLE_MAX, until_served(&servers, PROBES * cluster.layout.groups())).await;
@@ -61,10 +62,12 @@ pub(super) async fn check(
     }
     let recovered = served.is_ok().then_some(recovered);
     let recovered_ms = recovered.and_then(|time| u64::try_from(time.as_millis()).ok());
+
     if let Err(error) = cluster.until_ready(cluster.layout.all(), SETTLE_MAX).await {
         not_recovered(format!("{error:#}"));
         return Ok((recovered_ms, anomalies));
     }
+
     let keys: Arc<[Arc<str>]> = recorder.written_keys().into();
     // Every watcher must receive a last change of each key. A watcher whose position the last fault
     // has compacted may start again only after these writes, so they are repeated for it.
@@ -78,6 +81,7 @@ pub(super) async fn check(
             break;
         }
     }
+
     let mut readers = JoinSet::new();
     for reader in 0..READERS {
         // Numbers above those of all other processes.
@@ -89,6 +93,7 @@ pub(super) async fn check(
             not_recovered(unreadable);
         }
     }
+
     let groups = (0..cluster.layout.groups()).map(|group| converge(cluster, group));
     anomalies.extend(join_all(groups).await.into_iter().flatten());
     Ok((recovered_ms, anomalies))
@@ -126,6 +131,7 @@ async fn read(mut actor: Actor, keys: Arc<[Arc<str>]>, reader: usize) -> Option<
     if keys.iter().any(|key| checker::names::is_redelivered(key)) {
         sleep(REDELIVERY_MAX).await;
     }
+
     let mut unreadable = None;
     for key in keys.iter().skip(reader).step_by(READERS as usize) {
         let end = Instant::now() + READ_MAX;
@@ -157,6 +163,7 @@ async fn converge(cluster: &Cluster, group: usize) -> Option<Anomaly> {
         if agree && hashes.len() == 1 {
             return None;
         }
+
         if agree || Instant::now() > end {
             let states = present.iter().map(|status| {
                 let applied = status.applied.map(|id| id.to_string()).unwrap_or_default();

@@ -66,6 +66,7 @@ pub(crate) async fn run(options: Options) -> Result<Results> {
     let attack = interruptible(run.attack(fail_fast)).await;
     let recorder = Arc::clone(&run.recorder);
     drop(run);
+
     let (evidence, failure) = match attack {
         Ok(evidence) => (Some(evidence), None),
         Err(error) => (None, Some(error)),
@@ -83,6 +84,7 @@ pub(crate) async fn run(options: Options) -> Result<Results> {
         (page::render(&recording, &results), results)
     });
     let (report, results) = judged.await.context("a checker panicked")?;
+
     std::fs::write(folder.join("results.json"), serde_json::to_string_pretty(&results)?)?;
     std::fs::write(folder.join("report.html"), report)?;
     if results.anomalies.is_empty() && !options.keep {
@@ -107,6 +109,7 @@ impl Run {
         let layout = Layout::new(setup);
         let servers = folder.join("servers");
         std::fs::create_dir_all(&servers)?;
+
         let breaks_dns = setup.nemeses().contains(&Nemesis::Dns);
         let dns = if breaks_dns { Dns::start(&servers).await? } else { None };
         if breaks_dns && dns.is_none() {
@@ -115,13 +118,16 @@ impl Run {
         let net = Net::start(layout.ports.clone(), dns, setup.seed).await?;
         let router = setup.is_routed().then(|| Router::start(layout.ports.len()));
         let router = router.transpose()?.map(Arc::new);
+
         let sets_clocks = setup.nemeses().contains(&Nemesis::Clock);
         let clocks = Clocks::find(&servers).filter(|_| sets_clocks);
         if sets_clocks && clocks.is_none() {
             say("libfaketime is not installed: clocks are left alone");
         }
+
         let slows_disks = setup.nemeses().contains(&Nemesis::SlowDisks);
         let sync_delays = slows_disks.then(|| SyncDelays::build(&servers)).transpose()?;
+
         let replica_hosts = layout.replica_hosts();
         let environment = |at: usize, name: &str| -> Result<Vec<(String, String)>> {
             let mut environment = vec![("SAGE_VERIFY".to_string(), "1".to_string())];
@@ -139,12 +145,14 @@ impl Run {
             }
             Ok(environment)
         };
+
         let cluster = Cluster::start(setup, layout, programs, &servers, environment)?;
         if setup.nemeses().contains(&Nemesis::FullDisk) && cluster.disks.is_empty() {
             say("a tmpfs can't be mounted, so no disk is filled; run this under `unshare -rm`");
         }
         let ready = cluster.until_ready(cluster.layout.all(), START_MAX).await;
         ready.with_context(|| format!("no cluster, see {}", servers.display()))?;
+
         let recorder = Recorder::new(setup.nemeses().contains(&Nemesis::Grow));
         let setup = setup.clone();
         let cluster = cluster.into();
@@ -159,6 +167,7 @@ impl Run {
         let (stop, stopped) = watch::channel(false);
         let mut tasks = JoinSet::new();
         workload::start(&mut tasks, setup, &servers, recorder, &stopped)?;
+
         let context = Context {
             cluster: Arc::clone(cluster),
             net: self.net.clone(),
@@ -174,6 +183,7 @@ impl Run {
             locks: cluster.layout.all().map(|_| Arc::default()).collect(),
         };
         tasks.spawn(nemesis::run(context, setup.clone()));
+
         let watchers = Watchers::start(setup, &servers, recorder)?;
         let (stop_monitor, monitor_stopped) = watch::channel(false);
         let monitor =
@@ -186,19 +196,23 @@ impl Run {
         while let Some(ended) = tasks.join_next().await {
             ended.context("a client or a nemesis panicked")??;
         }
+
         self.net.heal();
         cluster.resume_all()?;
+
         let mut recovered_ms = None;
         let mut anomalies = Vec::new();
         if cluster.crashed().is_empty() {
             say("healed, checking the cluster");
             (recovered_ms, anomalies) = healing::check(cluster, setup, recorder, &watchers).await?;
         }
+
         anomalies.extend(watchers.finish(recorder).await?);
         stop_monitor.send_replace(true);
         while let Some(ended) = monitor.join_next().await {
             ended.context("the monitor panicked")?;
         }
+
         let crashed = cluster.crashed().into_iter();
         anomalies.extend(crashed.map(|crash| Anomaly::new(Kind::ServerDied, "cluster", crash, [])));
         anomalies.extend(recorder.reported());
@@ -211,6 +225,7 @@ impl Run {
         let mut interval = tokio::time::interval(PROGRESS_INTERVAL);
         interval.tick().await;
         let mut before = self.recorder.counts();
+
         loop {
             tokio::select! {
                 () = &mut end => return Ok(()),

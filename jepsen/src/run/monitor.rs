@@ -50,17 +50,20 @@ impl Monitor {
         let Report { replica, node, term, differs, state, hash } = report;
         let mut anomalies = Vec::new();
         let mut report = |kind, detail| anomalies.push(Anomaly::new(kind, replica, detail, []));
+
         let applied_term = state.as_ref().map_or(0, |(_, applied)| applied.term);
         let durable = if self.has_slow_disks { applied_term } else { term };
         if let Some(before) = self.terms.insert(node, durable).filter(|before| *before > term) {
             report(Kind::TermWentBack, format!("from term {before} to {term}"));
         }
+
         if let Some(index) = differs
             && self.reporters.insert(node, index).is_none()
         {
             let detail = format!("it reports a replica with another state after {index}");
             report(Kind::ReplicasDiffer, detail);
         }
+
         if let Some((group, applied)) = state {
             if self.states.len() >= STATES_MAX {
                 self.states.clear();
@@ -73,6 +76,7 @@ impl Monitor {
                 report(Kind::ReplicasDiffer, detail);
             }
         }
+
         anomalies
     }
 }
@@ -86,6 +90,7 @@ pub(super) async fn run(
 ) {
     let has_slow_disks = setup.nemeses().contains(&Nemesis::SlowDisks);
     let mut monitor = Monitor { has_slow_disks, ..Monitor::default() };
+
     while !*stop.borrow() {
         for group in 0..cluster.layout.groups() {
             let statuses = cluster.group_status(group).await;

@@ -18,6 +18,7 @@ pub(crate) fn find(path: Option<&Path>, name: &str) -> Result<PathBuf> {
     if let Some(path) = path {
         return path.canonicalize().with_context(|| path.display().to_string());
     }
+
     let harness = std::env::current_exe().context("the harness does not find itself")?;
     let directory = harness.parent().context("the harness is in no directory")?;
     if let (Some(cargo), Some(package)) =
@@ -25,6 +26,7 @@ pub(crate) fn find(path: Option<&Path>, name: &str) -> Result<PathBuf> {
     {
         build(Path::new(&cargo), Path::new(&package), directory, name)?;
     }
+
     let program = directory.join(name);
     if !program.is_file() {
         let program = program.display();
@@ -37,6 +39,7 @@ fn build(cargo: &Path, package: &Path, directory: &Path, name: &str) -> Result<(
     let target = directory.parent().context("the harness is in no target directory")?;
     let mut command = Command::new(cargo);
     command.args(["build", "--package", "sagedb", "--bin", name]);
+
     // `cargo run` has set these. The build script of `ring` depends on them, so cargo would build
     // the server again, and once more for the next command in a shell.
     for (variable, _) in std::env::vars_os() {
@@ -45,6 +48,7 @@ fn build(cargo: &Path, package: &Path, directory: &Path, name: &str) -> Result<(
             command.env_remove(variable);
         }
     }
+
     if name != SAGE {
         command.args(["--features", "planted-bugs"]);
     }
@@ -53,6 +57,7 @@ fn build(cargo: &Path, package: &Path, directory: &Path, name: &str) -> Result<(
     if directory.file_name().is_some_and(|profile| profile != "debug") {
         command.arg("--profile").args(directory.file_name());
     }
+
     ensure!(command.status().context("cargo can't be started")?.success(), "{name} can't be built");
     Ok(())
 }

@@ -24,8 +24,10 @@ pub(crate) fn summary(results: &Results) -> String {
     if results.anomalies.len() > SHOWN_MAX {
         line("", format!("and {} more", results.anomalies.len() - SHOWN_MAX));
     }
+
     let Counts { ok, failed, unknown } = results.counts;
     line("operations", format!("{ok} ok, {failed} failed, {unknown} with unknown outcome"));
+
     for (nemesis, figures) in &results.faults {
         let FaultFigures { observed, skipped, unobserved, .. } = figures;
         let nemesis = name_of(nemesis);
@@ -43,6 +45,7 @@ pub(crate) fn summary(results: &Results) -> String {
             }
         }
     }
+
     line("longest gap", format!("{} ms without an acknowledged write", results.longest_gap_ms));
     if let Some(recovered) = results.recovered_ms {
         line("recovered", format!("{recovered} ms after healing"));
@@ -54,6 +57,7 @@ pub(crate) fn summary(results: &Results) -> String {
         let moves = format!("{resumed} times resumed, {restarted} times restarted");
         line("watches", format!("{watchers} watchers received {changes} changes; {moves}"));
     }
+
     line("verdict", verdict(results));
     lines.join("\n")
 }

@@ -32,7 +32,7 @@ pub(crate) struct Actor {
     /// The last number that it wrote.
     number: u64,
     client: Client,
-    /// The client for everything, if this one speaks the protocol of Redis.
+    /// The client for everything, if this one speaks the Redis protocol.
     redis: Option<RedisClient>,
     /// The client for its writes, if it resends them.
     pub(super) resending: Option<ResendingClient>,
@@ -70,13 +70,14 @@ impl Actor {
             keys_move: setup.moves_keys(),
             recorder: Arc::clone(recorder),
         };
+
         if !actor.methods.is_empty() || setup.workload == Workload::Search {
             actor.speak_redis(servers)?;
         }
         Ok(actor)
     }
 
-    /// Lets the client speak the protocol of Redis from now on, which only coordinators understand.
+    /// Lets the client speak the Redis protocol from now on, which only coordinators understand.
     pub(super) fn speak_redis(&mut self, servers: &Servers) -> Result<()> {
         let ports = match &servers.cluster_ports[..] {
             [] => std::slice::from_ref(&self.coordinator),
@@ -109,6 +110,7 @@ impl Actor {
                 otherwise: Vec::new(),
             }),
         };
+
         match known {
             None => self.write(Action::Write, key, Value::Number(number), request).await,
             Some((from, _)) => {
@@ -160,9 +162,11 @@ impl Actor {
             None => self.client.send(&server, &request).await,
         };
         let Outcome::Ok(reply) = outcome else { return self.complete_unsuccessful(event, outcome) };
+
         event.stage = if reply.mismatch { Stage::Fail } else { Stage::Ok };
         event.error = reply.mismatch.then(|| "a comparison did not hold".into());
         event.value = result(&reply).unwrap_or(event.value);
+
         let is_txn = matches!(request, Request::Txn(_));
         // The other transactions concern any groups.
         let has_group = !is_txn || action == Action::WritePair;
@@ -172,6 +176,7 @@ impl Actor {
         event.group = reply.group.filter(|_| has_group && !is_list(key));
         event.existed = reply.existed;
         event.lag_ms = reply.lag_ms.filter(|_| self.recorder.clocks_agree());
+
         self.complete(event)
     }
 

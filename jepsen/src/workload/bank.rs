@@ -54,6 +54,7 @@ impl Bank {
                 actor.read(Action::Read, &self.names[bank]).await
             }
         };
+
         if let Value::Bank(accounts) = &event.value {
             self.known = Some((Arc::clone(&event.key), accounts.clone()));
         }
@@ -80,6 +81,7 @@ async fn transfer(actor: &mut Actor, bank: &Arc<str>, puts: Vec<Put>, seen: &[Ac
     let id = actor.next_number();
     let txn = transaction(bank, id, &puts, seen, actor.rng.random_bool(0.5));
     let sent = Value::Transfer { id, puts: puts.clone() };
+
     let result = |reply: &Reply| {
         if reply.mismatch {
             return Some(decode(bank, reply));
@@ -106,6 +108,7 @@ fn transaction(bank: &str, id: u64, puts: &[Put], seen: &[Account], by_version: 
             Compare::Value { key, value: holding(balance, by) }
         }
     });
+
     let write =
         |put: &Put| Op::Put { key: part_key(bank, put.account), value: holding(put.balance, id) };
     Txn {

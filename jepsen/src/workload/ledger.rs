@@ -39,6 +39,7 @@ impl Ledger {
             }
             return event.stage == Stage::Ok;
         }
+
         if choice >= 8 {
             let at = actor.rng.random_range(0..RECENT_MAX);
             let recent = self.recent.lock().expect("no client panics here").get(at).cloned();
@@ -46,6 +47,7 @@ impl Ledger {
                 return actor.read(self.read, &key).await.stage == Stage::Ok;
             }
         }
+
         let register = self.registers.draw(&mut actor.rng);
         let event = match choice {
             2..5 => actor.put(&register.name, None).await,

@@ -64,6 +64,7 @@ pub(super) fn draw_lists(rng: &mut StdRng) -> Vec<usize> {
 async fn append(actor: &mut Actor, set: &Arc<str>, known: Vec<List>) -> Event {
     let number = actor.next_number();
     let lists = draw_lists(&mut actor.rng);
+
     let compare = |list: &usize| Compare::Version {
         key: part_key(set, *list),
         version: known[*list].version,
@@ -77,6 +78,7 @@ async fn append(actor: &mut Actor, set: &Arc<str>, known: Vec<List>) -> Event {
         then: lists.iter().map(put).collect(),
         otherwise: read_all(set).unwrap_or_default().then,
     };
+
     let appends = |versions: &dyn Fn(usize) -> Option<u64>| {
         let append = |(at, list): (usize, &usize)| Append { list: *list, version: versions(at) };
         Value::Appends { number, to: lists.iter().enumerate().map(append).collect() }
@@ -90,6 +92,7 @@ async fn append(actor: &mut Actor, set: &Arc<str>, known: Vec<List>) -> Event {
             Some(OpResult::Read(_)) | None => None,
         }))
     };
+
     actor.perform(Action::Append, set, appends(&|_| None), Request::Txn(txn), result).await
 }
 

@@ -125,6 +125,7 @@ pub(crate) fn start(
         if setup.workload == Workload::Resend {
             resend::equip(&mut actor, client.into(), servers)?;
         }
+
         let mut script = shared.clone();
         let stop = stop.clone();
         tasks.spawn(async move {

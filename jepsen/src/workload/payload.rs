@@ -58,6 +58,7 @@ impl Queue {
             Self::List(jobs) => return jobs,
             Self::Stream(pairs) => pairs,
         };
+
         let id = |text: &str| {
             let (ms, sequence) = text.split_once('-')?;
             ms.parse::<u64>().ok().zip(sequence.parse::<u64>().ok())
@@ -67,6 +68,7 @@ impl Queue {
             let labelled = pairs.iter().filter(move |(name, _)| name == label);
             labelled.filter_map(move |(_, fields)| id(fields.get(at)?))
         };
+
         let passed = ids("group", 3).next();
         let pending = ids("pending", 1).collect::<BTreeSet<_>>();
         let is_left = |entry| Some(entry) > passed || pending.contains(&entry);
@@ -96,6 +98,7 @@ pub(super) fn decode(key: &str, reply: &Reply) -> Value {
         OpResult::Read(Some((json, version))) => Some((&**json, *version)),
         OpResult::Read(None) | OpResult::Written(_) => None,
     });
+
     if is_bank(key) {
         let accounts = found.map(account).collect::<Result<_, _>>();
         return accounts.map_or_else(Value::Foreign, Value::Bank);
@@ -104,6 +107,7 @@ pub(super) fn decode(key: &str, reply: &Reply) -> Value {
         let lists = found.map(list).collect::<Result<_, _>>();
         return lists.map_or_else(Value::Foreign, Value::Lists);
     }
+
     if is_queue(key) {
         let jobs = found.flatten().map(|(json, _)| {
             let queue: Queue = serde_json::from_str(json).map_err(|_| json.to_owned())?;
@@ -112,6 +116,7 @@ pub(super) fn decode(key: &str, reply: &Reply) -> Value {
         let jobs: Result<Vec<Vec<u64>>, String> = jobs.collect();
         return jobs.map_or_else(Value::Foreign, |jobs| Value::List(jobs.concat()));
     }
+
     let found = found.flatten().next();
     if is_list(key) {
         return list(found).map_or_else(Value::Foreign, |list| Value::List(list.numbers));

@@ -40,6 +40,7 @@ impl Queue {
         let queue = self.queues.draw(&mut actor.rng);
         let name = &queue.name;
         let is_stream = ["queue-1-", "queue-3-", "queue-5-"].iter().any(|it| name.starts_with(it));
+
         if is_redelivered(name) && !self.has_setting.load(Ordering::Relaxed) {
             let set =
                 command(["CONFIG", "SET", "redeliver-keys", &format!("{REDELIVERED_PREFIX}*")]);
@@ -47,6 +48,7 @@ impl Queue {
             self.has_setting.fetch_or(succeeded, Ordering::Relaxed);
             return succeeded;
         }
+
         if actor.rng.random_bool(0.5) {
             let job = Value::Number(actor.next_number());
             let number = job.number().to_string();
@@ -57,6 +59,7 @@ impl Queue {
             };
             return queue.completed(&actor.write(Action::Push, name, job, push).await);
         }
+
         let taken = taken_key(name);
         let take = if is_stream {
             let consumer = format!("worker-{}", actor.rng.random_range(0..20));
@@ -67,6 +70,7 @@ impl Queue {
         } else {
             command(["BLMOVE", name, &taken, "RIGHT", "LEFT", TIMEOUT])
         };
+
         // What removes the job.
         let mut held = String::new();
         let found = |reply: &Reply| {
@@ -79,10 +83,12 @@ impl Queue {
             Some(number.map_or_else(|| Value::Foreign(json.clone()), Value::Number))
         };
         let event = actor.perform(Action::Take, name, Value::None, take, found).await;
+
         if event.error.as_ref().is_some_and(|error| error.starts_with("NOGROUP")) {
             let create = command(["XGROUP", "CREATE", name, GROUP, "0", "MKSTREAM"]);
             return queue.completed(&actor.write(Action::Read, name, Value::None, create).await);
         }
+
         let succeeded = queue.completed(&event);
         let job = event.value;
         // Some workers fail before their job is done.

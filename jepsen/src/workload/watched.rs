@@ -43,6 +43,7 @@ impl Watched {
         let conditional = actor.rng.random_bool(0.3);
         let known = self.known.remove(key).filter(|_| conditional);
         let version = known.map(|(_, version)| version);
+
         let event = match actor.rng.random_range(0..100) {
             0..45 => actor.put(key, known).await,
             // There is nothing to delete at version 0.
@@ -50,6 +51,7 @@ impl Watched {
             60..80 => write_pair(actor, &pair, version).await,
             _ => actor.read(Action::Read, key).await,
         };
+
         if event.stage == Stage::Ok {
             self.learn(&event);
         }
@@ -85,6 +87,7 @@ async fn write_pair(actor: &mut Actor, keys: &[Arc<str>; 2], if_version: Option<
         then: keys.iter().map(put).collect(),
         otherwise: Vec::new(),
     };
+
     let pair = |versions: [Option<u64>; 2]| {
         let write =
             |at: usize| KeyWrite { key: Arc::clone(&keys[at]), number, version: versions[at] };
@@ -96,6 +99,7 @@ async fn write_pair(actor: &mut Actor, keys: &[Arc<str>; 2], if_version: Option<
         }
         _ => None,
     };
+
     let (name, _) = keys[0].rsplit_once('-').expect("a key ends in its letter");
     actor.perform(Action::WritePair, &name.into(), pair([None; 2]), Request::Txn(txn), result).await
 }

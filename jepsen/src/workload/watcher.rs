@@ -65,6 +65,7 @@ impl Watchers {
         let (goal, goals) = watch::channel(None);
         let mut tasks = JoinSet::new();
         let mut all = Vec::new();
+
         if setup.workload == Workload::Watch {
             for (process, (scope, group, watched)) in (FIRST_PROCESS..).zip(scopes(setup, servers))
             {
@@ -84,6 +85,7 @@ impl Watchers {
                 tasks.spawn(watcher.run(goals.clone()));
             }
         }
+
         Ok(Self { goal, tasks, received: all })
     }
 
@@ -126,6 +128,7 @@ fn scopes(setup: &Setup, servers: &Servers) -> Vec<Scope> {
         turned.rotate_left(first);
         scopes.push((WATCH_ALL.into(), None, turned));
     }
+
     // A replica says nothing of keys that are in another group.
     let watched = if setup.moves_keys() { &[][..] } else { &servers.replicas[..] };
     for (group, replicas) in watched.chunks(setup.replicas.into()).enumerate() {
@@ -133,6 +136,7 @@ fn scopes(setup: &Setup, servers: &Servers) -> Vec<Scope> {
         let scope = format!("{WATCH_ALL} of {group}").into();
         scopes.push((scope, Some(group.into()), replicas.to_vec()));
     }
+
     let single = pairs(setup.groups).flatten().step_by(4).take(SINGLE);
     scopes.extend(single.map(|key| (key, None, coordinators.clone())));
     scopes
@@ -161,12 +165,14 @@ impl Received {
             }
             self.group.is_none() || self.group == *group
         });
+
         let seen = self.seen();
         let mut missing = mine.filter(|(key, (version, _))| match (version, seen.get(*key)) {
             (Some(version), Some((seen, _))) => seen < version,
             (None, Some((_, has_value))) => *has_value,
             (_, None) => true,
         });
+
         let (key, (version, _)) = missing.next()?;
         let seen = seen.get(key).map(|(seen, _)| *seen);
         Some(format!("{key} has version {version:?} in the end, version {seen:?} was received"))
@@ -198,10 +204,12 @@ impl Watcher {
                     return self.end(missing.clone());
                 }
             }
+
             let Some(watch) = open.take() else {
                 open = self.open().await;
                 continue;
             };
+
             let wait = if missing.is_some() { POLL_MORE * 10 } else { POLL };
             open = self.poll(watch, wait, &mut goal).await;
             if self.position.is_some() && self.actor.rng.random_range(0..100) < LEAVE_PERCENT {
@@ -228,6 +236,7 @@ impl Watcher {
         if !starts {
             self.servers.rotate_left(1);
         }
+
         let event = self.invoke(if starts { Action::WatchStart } else { Action::WatchResume });
         let opened = self.request().await;
         let (stage, group) = match &opened {
@@ -236,6 +245,7 @@ impl Watcher {
         };
         let error = opened.as_ref().err().map(ToString::to_string);
         self.actor.recorder.record(Event { stage, group, error, ..event });
+
         match opened {
             Ok(watch) => {
                 self.compacted = 0;
@@ -285,6 +295,7 @@ impl Watcher {
             first = timeout(wait, watch.next()) => first.ok(),
             _ = goal.changed() => None,
         };
+
         let until = Instant::now() + POLL_MORE;
         let failed = loop {
             match next {
@@ -297,10 +308,12 @@ impl Watcher {
             }
             next = timeout_at(until, watch.next()).await.ok();
         };
+
         self.position = watch.since().map(str::to_owned).or(self.position.take());
         let value = Value::Changes(changes);
         let error = failed.as_ref().map(ToString::to_string);
         self.actor.recorder.record(Event { stage: Stage::Ok, value, error, ..event });
+
         if let Some(error) = failed {
             self.handle(&error);
             return None;

@@ -24,6 +24,7 @@ pub(super) fn check(bank: &str, operations: &[Operation<'_>]) -> Vec<Anomaly> {
             _ => None,
         })
         .collect();
+
     let mut anomalies = Vec::new();
     for operation in operations {
         let found = match &operation.last_event().value {
@@ -35,6 +36,7 @@ pub(super) fn check(bank: &str, operations: &[Operation<'_>]) -> Vec<Anomaly> {
             anomalies.push(Anomaly::new(kind, bank, detail, operation.positions()));
         }
     }
+
     anomalies.extend(check_versions(bank, operations));
     anomalies.extend(check_successors(bank, operations, &transfers));
     anomalies
@@ -62,6 +64,8 @@ fn check_balances(
             return Err((Kind::FailedWriteSeen, format!("{by} at {name} was refused")));
         }
     }
+
+    // No account may still be in the state that a visible transfer has replaced.
     for (by, put) in accounts
         .iter()
         .filter_map(|one| {
@@ -74,6 +78,7 @@ fn check_balances(
             return Err((Kind::NotSerializable, format!("only a part of {by} was read")));
         }
     }
+
     // A transfer that fails because an account has changed must show such an account.
     if let Value::Transfer { id, puts } = &read.invocation.value
         && puts.iter().all(|put| accounts.get(put.account).is_some_and(|one| one.by == put.after))
@@ -88,6 +93,7 @@ fn check_versions(bank: &str, operations: &[Operation<'_>]) -> Vec<Anomaly> {
     let mut versions: HashMap<(usize, u64), (u64, usize)> = HashMap::new();
     let mut transfers: HashMap<(usize, u64), (u64, usize)> = HashMap::new();
     let mut anomalies = Vec::new();
+
     for operation in operations {
         let Some((at, event)) = operation.completion else { continue };
         let seen: Vec<(usize, u64, u64)> = match &event.value {
@@ -100,6 +106,7 @@ fn check_versions(bank: &str, operations: &[Operation<'_>]) -> Vec<Anomaly> {
             }
             _ => continue,
         };
+
         for (account, id, version) in seen {
             let name = letter(account);
             if let Some((other, first)) = versions.insert((account, id), (version, at))
@@ -134,6 +141,8 @@ fn check_successors(
             _ => {}
         }
     }
+
+    // A transfer proves those that it has replaced, and each state has only one successor.
     let mut applied: HashSet<u64> = HashSet::new();
     let mut successors: HashMap<(usize, u64), u64> = HashMap::new();
     let mut anomalies = Vec::new();

@@ -37,6 +37,7 @@ pub(super) fn check(history: &[Event]) -> Vec<Anomaly> {
             watcher.observe(at, event);
         }
     }
+
     for (process, watcher) in &watchers {
         checker.check_watcher(*process, watcher);
     }
@@ -164,12 +165,14 @@ impl<'a> Checker<'a> {
             }
             _ => return,
         };
+
         for (name, number, version) in writes {
             let key = self.keys.entry(name).or_default();
             self.keys_move |= key.group.is_some_and(|group| event.group.as_deref() != Some(group))
                 && event.group.is_some();
             key.group = key.group.or(event.group.as_deref());
             key.sent.insert(number, operation.stage() == Stage::Fail);
+
             match (operation.ok(), version) {
                 // A delete of nothing is no change.
                 (Some((at, _)), Some(version)) if number > 0 || event.existed == Some(true) => {
@@ -192,6 +195,7 @@ impl<'a> Checker<'a> {
                 let detail = format!("watcher {process} received {detail}");
                 self.report(kind, key, detail, &[*at]);
             }
+
             if let Some((last, before)) = newest.insert(key, (*version, *at))
                 && *version <= last
             {
@@ -200,6 +204,7 @@ impl<'a> Checker<'a> {
             }
             received.insert((key, *version));
         }
+
         for (at, session) in watcher.sessions.iter().enumerate() {
             let is_last = at + 1 == watcher.sessions.len();
             let finished = watcher.finished.filter(|_| is_last);
@@ -223,10 +228,12 @@ impl<'a> Checker<'a> {
             (_, Value::Foreign(_)) => return Err((Kind::ForeignValue, value.to_string())),
             _ => return Err((Kind::WatchBroken, format!("{kind} {value}"))),
         };
+
         let key = self.keys.entry(name).or_default();
         if !watcher.watches(name, key) {
             return Err((Kind::WatchBroken, format!("it, but watches {}", watcher.scope)));
         }
+
         // Deletes are identified by their version, see `check_deletes`.
         let refused = if number > 0 { key.sent.get(&number) } else { Some(&false) };
         match refused {
@@ -236,6 +243,7 @@ impl<'a> Checker<'a> {
             }
             Some(false) => {}
         }
+
         let (first_number, first_version) = key.note(number, *version);
         if first_number != number {
             let detail = format!("{number} as version {version}, which is that of {first_number}");
@@ -271,6 +279,7 @@ impl<'a> Checker<'a> {
             let from = read.into_iter().chain(first.map(|change| change.version)).min();
             // A watcher does not wait for keys without a final read.
             let finished = finished.filter(|_| key.last.is_some());
+
             for (version, change) in &key.acknowledged {
                 let is_due =
                     change.invoked_at > session.started || from.is_some_and(|from| *version > from);
@@ -282,6 +291,7 @@ impl<'a> Checker<'a> {
                     found.push((name.to_string(), detail, vec![change.invoked_at, change.at]));
                 }
             }
+
             if let (Some(_), Some((number, version, at))) = (finished, key.last)
                 && !is_current(key, last.copied(), (number, version))
             {
@@ -291,6 +301,7 @@ impl<'a> Checker<'a> {
                 found.push((name.to_string(), detail, vec![at]));
             }
         }
+
         for (key, detail, events) in found {
             self.report(Kind::WatchBroken, &key, detail, &events);
         }
@@ -303,10 +314,12 @@ impl<'a> Checker<'a> {
             let group = self.keys.get(&*received.1.key).and_then(|key| key.group);
             groups.entry(group).or_default().push(received);
         }
+
         for changes in groups.values() {
             for (place, (at, Change { key, value, .. })) in changes.iter().enumerate() {
                 let Value::Number(number) = value else { continue };
                 let Some([first, second]) = self.pairs.get(number).copied() else { continue };
+
                 let is = |place: usize, key: &str| {
                     changes.get(place).map(|(_, next)| *next.key == *key && next.value == *value)
                 };
@@ -336,6 +349,7 @@ impl<'a> Checker<'a> {
                 strange.entry(&change.key).or_default().insert(change.version);
             }
         }
+
         for (name, versions) in strange {
             let possible = self.keys.get(name).map_or(0, |key| key.unknown_deletes);
             if versions.len() > possible {

@@ -171,6 +171,8 @@ impl<'a> Search<'a> {
                 usage.missing += usize::from(op.ret.is_some());
             }
         }
+
+        // An open operation may never take effect, so it matters only if its value is observed.
         let matters = |op: &Op| {
             let observed = |value: u64| values[&value].observers > 0;
             op.ret.is_some() || op.input.writes().is_some_and(observed)
@@ -181,6 +183,7 @@ impl<'a> Search<'a> {
             events.extend(op.ret.map(|ret| (ret, at, false)));
         }
         events.sort_unstable();
+
         Self {
             ops,
             nodes: list(ops.len(), events),
@@ -201,10 +204,12 @@ impl<'a> Search<'a> {
         let mut at = self.nodes[HEAD].next;
         // Open deletes are interchangeable, so only the first one in the list is ever tried.
         let mut delete_seen = false;
+
         for _ in 0..steps_max {
             if self.missing == 0 {
                 return Some(true);
             }
+
             let node = self.nodes[at];
             if at == HEAD || !node.is_call {
                 // An operation has returned, and nothing that may come before it fits.
@@ -213,6 +218,7 @@ impl<'a> Search<'a> {
                 delete_seen = self.open_delete_before(at);
                 continue;
             }
+
             let op = self.ops[node.op];
             let pointless = op.is_open_delete() && (delete_seen || self.value == 0);
             delete_seen |= op.is_open_delete();
@@ -257,6 +263,7 @@ impl<'a> Search<'a> {
         let value_before = self.value;
         let last_before = self.last;
         let input = self.ops[self.nodes[choice].op].input;
+
         let mut nodes = Vec::new();
         if matches!(input, Input::Write(_)) {
             nodes = self.unobserved_writes(choice);
@@ -264,11 +271,13 @@ impl<'a> Search<'a> {
                 self.take(*at);
             }
         }
+
         self.take(choice);
         nodes.push(choice);
         self.value = input.writes().expect("a read is never chosen");
         nodes.extend(self.take_reads());
         self.stack.push(SearchFrame { nodes, choice, value_before, last_before });
+
         let memo = self.memo();
         if self.memo.insert(memo) {
             return true;
@@ -317,12 +326,14 @@ impl<'a> Search<'a> {
             self.nodes[before].next = next;
             self.nodes[next].before = before;
         }
+
         self.taken[at / 64] |= 1 << (at % 64);
         self.last = self.last.max(at);
         if self.ops[at].ret.is_none() {
             self.open.insert(at);
             return;
         }
+
         self.missing -= 1;
         if let Some(usage) = self.observed(at) {
             usage.missing -= 1;
@@ -337,11 +348,13 @@ impl<'a> Search<'a> {
             self.nodes[before].next = node;
             self.nodes[next].before = node;
         }
+
         self.taken[at / 64] &= !(1 << (at % 64));
         if self.ops[at].ret.is_none() {
             self.open.remove(&at);
             return;
         }
+
         self.missing += 1;
         if let Some(usage) = self.observed(at) {
             usage.missing += 1;
@@ -388,6 +401,7 @@ fn list(ops: usize, events: Vec<(usize, usize, bool)>) -> Vec<Node> {
     let head = Node { op: 0, is_call: false, ret: HEAD, next: HEAD, before: HEAD };
     let mut nodes = vec![head];
     let mut calls = vec![HEAD; ops];
+
     for (_, op, is_call) in events {
         let at = nodes.len();
         nodes.push(Node { op, is_call, ret: at, next: HEAD, before: at - 1 });
@@ -398,6 +412,7 @@ fn list(ops: usize, events: Vec<(usize, usize, bool)>) -> Vec<Node> {
             nodes[calls[op]].ret = at;
         }
     }
+
     nodes[HEAD].before = nodes.len() - 1;
     nodes
 }

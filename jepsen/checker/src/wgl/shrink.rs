@@ -15,6 +15,7 @@ pub(super) fn shrink(ops: &[Op], steps_max: u64) -> Vec<usize> {
         let part: Vec<Op> = kept.iter().map(|at| ops[*at]).collect();
         Search::new(&part).run(steps_max) == Some(false)
     };
+
     // Find the shortest non-linearizable prefix, by bisection.
     let mut fine = 0;
     let mut enough = ops.len();
@@ -28,15 +29,19 @@ pub(super) fn shrink(ops: &[Op], steps_max: u64) -> Vec<usize> {
             fine = middle;
         }
     }
+
     // Deletes all write the same value: a single one can be left out only if none was observed.
     let unobserved = without_observers_of_nothing(ops, &kept);
     if broken(&unobserved) {
         kept = unobserved;
     }
+
+    // Leave out each operation that the violation doesn't need, from the last to the first.
     for at in kept.clone().into_iter().rev() {
         if !kept.contains(&at) {
             continue;
         }
+
         let nothing_observed = kept.iter().all(|at| ops[*at].input.observes() != Some(0));
         let without = match ops[at].input {
             Input::Write(value) | Input::Cas { to: value, .. }
@@ -98,6 +103,7 @@ fn without_value(ops: &[Op], kept: &[usize], value: u64) -> Vec<usize> {
             break;
         }
     }
+
     let stays = |at: &&usize| {
         let input = ops[**at].input;
         let touched = [input.observes(), input.writes()];

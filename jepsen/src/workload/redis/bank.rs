@@ -57,10 +57,12 @@ impl CreditBanks {
         if actor.rng.random_bool(0.4) {
             return read(actor, Action::Read, bank).await.stage == Stage::Ok;
         }
+
         let from = actor.rng.random_range(0..ACCOUNTS);
         let to = (from + actor.rng.random_range(1..ACCOUNTS)) % ACCOUNTS;
         let amount = actor.rng.random_range(1..=100);
         let payment = Payment { id: actor.next_number(), from, to, amount };
+
         let method = actor.draw_method();
         let (event, redis) = actor.invoke_redis(Action::Transfer, bank, Value::Payment(payment));
         let puts = match method {
@@ -68,6 +70,7 @@ impl CreditBanks {
             Method::Watch => pay_by_watch(redis, bank, payment).await,
             Method::Script => pay_by_script(redis, bank, payment).await,
         };
+
         let result = puts.map(|puts| (Value::Transfer { id: payment.id, puts }, None));
         complete(actor, event, result).stage == Stage::Ok
     }
@@ -88,8 +91,10 @@ async fn pay_by_multi(
             cmd("HSET").arg((&key, "by", payment.id)).take(),
         ]
     });
+
     let replies = redis.exec(commands.collect(), true).await?;
     let replies = replies.ok_or_else(|| aborted(Method::Multi))?;
+
     let put = |((account, _), replies): ((usize, i64), &[Reply])| {
         let (balance, version, after, _): (i64, u64, Option<u64>, u8) =
             parse(Reply::Array(replies.into()))?;

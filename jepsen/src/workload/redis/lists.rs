@@ -64,6 +64,7 @@ async fn append(actor: &mut Actor, set: &Arc<str>) -> Event {
             |(at, list): (usize, &usize)| Append { list: *list, version: lengths.get(at).copied() };
         Value::Appends { number, to: lists.iter().enumerate().map(append).collect() }
     };
+
     let method = actor.draw_method();
     let (event, redis) = actor.invoke_redis(Action::Append, set, appends(&[]));
     let lengths = match method {
@@ -75,6 +76,7 @@ async fn append(actor: &mut Actor, set: &Arc<str>) -> Event {
             redis.command(script, true).await.and_then(parse)
         }
     };
+
     let result = lengths.and_then(|lengths| {
         if lengths.len() != lists.len() {
             return Err(Outcome::Invalid(format!("lengths {lengths:?} for the lists {lists:?}")));

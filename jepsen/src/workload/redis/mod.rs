@@ -79,6 +79,7 @@ async fn read_all(
             return redis.command(script, false).await;
         }
     };
+
     let replies = replies.ok_or_else(|| aborted(method))?;
     Ok(redis::Value::Array(replies))
 }
