@@ -103,6 +103,7 @@ impl KvClients {
         let dialer = Dialer::over(connect, None);
         let target = |node| RpcTarget { url: net::url(node), node: None, group: None };
         let callers = (0..addr).map(|node| Caller::new(dialer.clone(), target(node))).collect();
+
         Arc::new(Self {
             net: net.clone(),
             conditions: conditions.clone(),
@@ -152,6 +153,7 @@ impl KvClients {
         let mut leader = 0;
         while !self.is_done.load(Ordering::SeqCst) {
             tokio::time::sleep(Duration::from_millis(host::random() % PAUSE_MS_MAX)).await;
+
             let first = below(KEYS);
             let count = if below(100) < TXN_PERCENT { 2 + below(TXN_KEYS_MAX - 1) } else { 1 };
             let keys = (first..first + count).map(|key| key % KEYS);
@@ -159,6 +161,7 @@ impl KvClients {
             let ops =
                 keys.map(|key| (key, if only_reads { KvOpKind::Read } else { self.kind(key) }));
             let ops: Vec<_> = ops.collect();
+
             let claimed = self.claimed.load(Ordering::SeqCst);
             let direct = self.coordinators.is_empty() || (claimed && below(100) < DIRECT_PERCENT);
             let (usual, all) = if direct {
@@ -167,6 +170,7 @@ impl KvClients {
                 (&mut coordinator, &self.coordinators)
             };
             let node = if below(100) < WANDER_PERCENT { one_of(all) } else { *usual };
+
             match self.request(node, &ops).await {
                 Next::Same => {}
                 Next::Leader(leader) => *usual = leader,
@@ -195,6 +199,7 @@ impl KvClients {
         let mut events = self.history().begin(ops);
         let id = events[0].process;
         let mut request = request(id, ops);
+
         let mut repeats = 0;
         if let KvRequest::Write(WriteRequest { write_id, .. }) = &mut request
             && below(100) < NAMED_PERCENT
@@ -203,6 +208,7 @@ impl KvClients {
             (*write_id, repeats) = (Some(WriteId::Key(key)), REPEATS_MAX);
         }
         self.net.record(format_args!("{id} {ops:?} at {node}, repeats {repeats}"));
+
         let mut is_lost = false;
         let (stage, next) = loop {
             let (result, next) = self.attempt(id, node, &request, self.timeout(ops)).await;
@@ -219,6 +225,8 @@ impl KvClients {
                 Err(WriteOutcome::NotApplied) => Stage::Fail,
                 Err(WriteOutcome::Unknown) => Stage::Info,
             };
+
+            // After an unknown outcome, a refusal says nothing about the earlier attempt.
             is_lost |= stage == Stage::Info;
             if !is_lost || matches!(next, Next::Same) {
                 break (stage, next);
@@ -226,6 +234,7 @@ impl KvClients {
             if repeats == 0 {
                 break (Stage::Info, next);
             }
+
             repeats -= 1;
             let is_direct = self.replicas.contains(&node);
             node = match next {
@@ -234,6 +243,7 @@ impl KvClients {
             };
             tokio::time::sleep(Duration::from_millis(PAUSE_MS_MAX)).await;
         };
+
         for event in events {
             self.history().record(Event { stage, ..event });
         }
@@ -263,11 +273,13 @@ impl KvClients {
             id: None,
             is_first_attempt: false,
         };
+
         let answer = self.callers[node].call(&request, deadline).await;
         self.net.record(format_args!("{id} {}", shown(&answer)));
         if matches!(answer, Ok(Response::Kv(Ok(_)))) && self.coordinators.contains(&node) {
             self.claimed.store(true, Ordering::SeqCst);
         }
+
         match answer {
             Ok(Response::Kv(Ok(reply))) => (Ok(results(reply)), Next::Same),
             Ok(Response::Kv(Err(error))) => {
@@ -422,6 +434,7 @@ fn request(id: u32, ops: &[(usize, KvOpKind)]) -> KvRequest {
         };
         then.push(write.map_or(Op::Get { key: key.clone() }, |write| Op::write(key, write)));
     }
+
     if then.len() > 1 {
         return KvRequest::Write(Txn::Atomic { compare, then, otherwise: Vec::new() }.into());
     }

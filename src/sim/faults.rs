@@ -160,6 +160,7 @@ impl Faults {
         if now < self.next {
             return;
         }
+
         self.next = now + self.rng.random_range(20..self.pause_max);
         let kind = self.mix[self.rng.random_range(0..self.mix.len())];
         let at = self.rng.random_range(0..nodes.len());
@@ -167,6 +168,7 @@ impl Faults {
         {
             return;
         }
+
         self.count += 1;
         net.record(format_args!("fault {kind:?} at {at}"));
         self.execute(kind, at, (now, net, nodes));
@@ -178,6 +180,7 @@ impl Faults {
         let ends = nodes.len() + usize::from(self.rng.random::<bool>());
         let others = (0..ends).filter(|other| *other != at);
         let others: Vec<HostAddr> = others.collect();
+
         match kind {
             FaultKind::Kill => self.end(now, &mut nodes[at], CrashKind::Killed),
             FaultKind::Stop => nodes[at].stop(),
@@ -365,6 +368,7 @@ impl Faults {
         let (due, rest) = undo.into_iter().partition(|(at, _)| *at <= now);
         self.undo = rest;
         let due: Vec<(u64, Undo)> = due;
+
         for (_, undo) in due {
             net.record(format_args!("{undo:?}"));
             match undo {
@@ -387,6 +391,7 @@ fn cut_off_leader(kind: FaultKind, group: Option<usize>, net: &Net, nodes: &[Sim
     let Some(leader) = members().find(|node| node.inspect(None).is_some_and(|it| it.leads)) else {
         return;
     };
+
     for follower in members().filter(|node| node.addr != leader.addr) {
         let leader = leader.addr;
         let follower = follower.addr;
@@ -403,6 +408,7 @@ fn cut_off_leader(kind: FaultKind, group: Option<usize>, net: &Net, nodes: &[Sim
             }
         }
     }
+
     if kind == FaultKind::HandOver {
         leader.hand_over();
     }

@@ -68,9 +68,11 @@ impl KvHistory {
             KvOpKind::Delete => (Action::Delete, Value::Number(0)),
             KvOpKind::Read => (Action::Read, Value::None),
         };
+
         let key: Arc<str> = name(key).into();
         let invocation = Event { process: self.requests, action, value, key, ..Event::default() };
         self.record(invocation.clone());
+
         if matches!(action, Action::Write | Action::Cas) {
             let ttl_ms = if let KvOpKind::PutFor(ttl_ms) = kind { Some(ttl_ms) } else { None };
             let process = EXPIRY;
@@ -113,6 +115,7 @@ impl KvHistory {
             }
         }
         events.sort_by_key(|event| (event.time, event.process != EXPIRY));
+
         let checked = checker::check(Workload::Register, true, &events);
         let anomalies = checked.anomalies.iter().map(|anomaly| {
             let requests: BTreeSet<_> =

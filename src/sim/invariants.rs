@@ -79,11 +79,13 @@ impl Invariants {
         let before = before.filter(|before| before.incarnation == node.incarnation);
         let known = before.as_ref().map(|before| &before.inspection);
         let Some(now) = node.inspect(known) else { return Ok(()) };
+
         self.check_vote(before.as_ref(), &now)?;
         if let Some(before) = &before {
             goes_on("what is committed", before.inspection.committed, now.committed)?;
             goes_on("what is applied", before.inspection.applied, now.applied)?;
         }
+
         let unchanged = before.as_ref().is_some_and(|before| {
             before.inspection.last == now.last && before.inspection.cuts == now.cuts
         });
@@ -92,6 +94,7 @@ impl Invariants {
             let cut = before.as_ref().is_none_or(|before| before.inspection.cuts != now.cuts);
             checked = self.check_log(node, if cut { None } else { checked })?;
         }
+
         if before.as_ref().is_none_or(|before| before.inspection.applied != now.applied) {
             self.check_state(&now)?;
         }
@@ -99,6 +102,7 @@ impl Invariants {
         if now.leads {
             self.check_leader(node, &now, led)?;
         }
+
         let seen = Seen { incarnation: node.incarnation, inspection: now, checked };
         self.seen.insert(node.addr, seen);
         Ok(())
@@ -110,12 +114,14 @@ impl Invariants {
         // A new process may not have read its vote yet.
         let started = before.is_some_and(|before| before.inspection.vote.term > 0);
         let kept = self.votes.get(&now.node).filter(|_| started || now.vote.term > 0);
+
         for earlier in known.iter().chain(kept) {
             if rank(&now.vote) < rank(earlier) {
                 let node = now.node;
                 return Err(format!("the vote of {node} goes back: {earlier:?}, {:?}", now.vote));
             }
         }
+
         if now.vote.term > 0 {
             // A crash may forget that the candidate has won, which is no promise.
             self.votes.insert(now.node, Vote { committed: false, ..now.vote });
@@ -135,6 +141,7 @@ impl Invariants {
             let mut hasher = DefaultHasher::new();
             hasher.write(&codec::encode(&entry.payload));
             let content = hasher.finish();
+
             let known = self.entries.entry(entry_id(&entry.id)).or_insert_with(|| {
                 self.evicted.extend(evicted_keys(&entry));
                 (content, before)
@@ -142,6 +149,7 @@ impl Invariants {
             if known.0 != content {
                 return Err(format!("log matching: two entries are {}", entry.id));
             }
+
             // The predecessor of the first entry in a log is unknown.
             match (known.1, before) {
                 (Some(one), Some(other)) if one != other => {
@@ -162,6 +170,7 @@ impl Invariants {
         if id != applied {
             return Err(format!("state machine safety: {id} and {applied} are applied"));
         }
+
         if hash != now.hash {
             let node = now.node;
             return Err(format!(
@@ -169,6 +178,7 @@ impl Invariants {
                 now.hash
             ));
         }
+
         self.committed = self.committed.max(Some(applied));
         Ok(())
     }
@@ -178,6 +188,7 @@ impl Invariants {
         if now.vote.node != now.node || !now.vote.committed {
             return Ok(()); // It has just voted for another candidate.
         }
+
         let me = (node.addr, node.incarnation);
         let holder = *self.leaders.entry(leadership).or_insert_with(|| {
             self.elected += 1;
@@ -186,10 +197,12 @@ impl Invariants {
         if holder != me {
             return Err(format!("election safety: {holder:?} and {me:?} lead as {leadership:?}"));
         }
+
         let Some(committed) = self.committed else { return Ok(()) };
         if led || (committed.term, committed.leader) >= leadership {
             return Ok(());
         }
+
         let held = node.entries_from(committed.index).first().map(|entry| entry.id);
         let has = match held {
             Some(held) if held.index == committed.index => held == committed,
@@ -237,8 +250,10 @@ impl Owners {
         if known.is_some_and(|known| since(known) >= since(claim)) {
             return Ok(());
         }
+
         self.changes += u64::from(known.is_some());
         self.claims.insert(group, Arc::clone(claim));
+
         let others = self.claims.iter().filter(|(other, _)| **other != group);
         let mut others =
             others.filter(|(_, other)| other.topology.cluster == claim.topology.cluster);

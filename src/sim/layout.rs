@@ -52,6 +52,7 @@ impl ClusterLayout {
             }));
             groups.push(members);
         }
+
         for _ in 0..self.coordinators {
             let told = groups.iter().flat_map(|members| {
                 let one = members[rng.random_range(0..members.len())];

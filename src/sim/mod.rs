@@ -117,6 +117,7 @@ struct SimRun {
 fn run(seed: u64, faults_ms: u64) -> SimReport {
     crate::install_extensions();
     let mut run = SimRun::new(seed);
+
     if run.conditions.is_slow() {
         // The checks of liveness take the other half of the CPU time.
         let checked = run.run_slowly(faults_ms / 2);
@@ -130,6 +131,7 @@ fn run(seed: u64, faults_ms: u64) -> SimReport {
         run.run_faults(faults_ms);
         run.heal();
     }
+
     run.unlock();
     run.report()
 }
@@ -150,12 +152,14 @@ impl SimRun {
         let mut rng = StdRng::seed_from_u64(seed);
         let (layout, config, conditions) = draw(&mut rng);
         let net = Net::new(rng.next_u64());
+
         let roles = layout.roles(&mut rng).into_iter().enumerate();
         let mut nodes: Vec<SimNode> = roles
             .map(|(addr, role)| SimNode::new(&net, addr, role, config, rng.next_u64()))
             .collect();
         conditions.impose(&net, &nodes);
         nodes.iter_mut().for_each(SimNode::start);
+
         let clients = KvClients::new(&net, layout.replicas(), layout.coordinators, &conditions);
         let steps = SteppedRuntime::new(&Machine::new(rng.next_u64()));
         // The clients and the operator share an address in the network.
@@ -163,12 +167,14 @@ impl SimRun {
         net.set_distances(config.distances, addr);
         let redis = RedisClients::new(&net, layout.replicas()..addr, config);
         let operator = SimOperator::new(&net, addr, layout.groups, config, &conditions);
+
         let faults = if config.is_planned {
             Faults::planned(rng.next_u64())
         } else {
             Faults::new(rng.next_u64())
         };
         net.record(format_args!("{layout}, {config:?}, {conditions:?}, {faults:?}"));
+
         let invariants = layout.groups.iter().map(|_| Invariants::default()).collect();
         let (rings, owners, violations) = Default::default();
         Self {
@@ -217,6 +223,7 @@ impl SimRun {
         self.now += 1;
         self.clients.history().now = self.now;
         self.net.advance(self.now);
+
         if hostile {
             let changing = *self.operator.changes.lock();
             self.faults.act(self.now, &self.net, &mut self.nodes, changing);
@@ -226,6 +233,7 @@ impl SimRun {
             self.faults.end(self.now, &mut self.nodes[addr], CrashKind::Killed);
             self.nodes[addr].wipe();
         }
+
         for node in &mut self.nodes {
             let Some(ended) = node.step() else { continue };
             // In its last step, a leader may have handed over ranges and told their new owner.
@@ -234,6 +242,7 @@ impl SimRun {
             {
                 self.violations.extend(self.owners.check(group, &claim).err());
             }
+
             let addr = node.addr;
             match ended {
                 ProcessExit::NoPower => {
@@ -262,7 +271,10 @@ impl SimRun {
                 }
             }
         }
+
         self.steps.step(1.0);
+
+        // Check the invariants after every step.
         for node in &self.nodes {
             let checked = if let Some(group) = node.group() {
                 let checked = self.invariants[group].check(node);
@@ -282,6 +294,7 @@ impl SimRun {
                 self.violations.push(violation);
             }
         }
+
         self.redis.set_moves(self.owners.changes);
     }
 
@@ -290,6 +303,7 @@ impl SimRun {
     fn heal(&mut self) {
         self.end_faults();
         self.redis.may_read_all.store(true, Ordering::SeqCst);
+
         let until = self.now + HEALING_MS_MAX;
         let served = Arc::new(AtomicBool::new(false));
         self.steps.spawn(Arc::clone(&self.clients).read_all(Arc::clone(&served)));
@@ -299,6 +313,7 @@ impl SimRun {
             // The operator's last change may still take a replica out of its group.
             let back = back && self.operator.changes.lock().is_none();
             let served = [&*served, &self.redis.has_ended].map(|it| it.load(Ordering::SeqCst));
+
             if served == [true; 2] && back {
                 if self.conditions.is_slow() {
                     return; // Its liveness is checked already.
@@ -308,6 +323,7 @@ impl SimRun {
                 self.net.set_distances([0; ZONES], self.nodes.len());
                 return self.check_expiry();
             }
+
             if self.now >= until {
                 let what = match served {
                     [true, true] => "not all replicas are back",
@@ -318,6 +334,7 @@ impl SimRun {
                 self.violations.push(what);
                 return;
             }
+
             // A machine may have lost its power since.
             if self.nodes.iter().any(|node| !node.is_up()) {
                 self.faults.stop(&self.net, &mut self.nodes);
@@ -338,11 +355,13 @@ impl SimRun {
             let before = members(self);
             let leader = before.iter().find(|(_, seen)| seen.leads).filter(|_| before.len() >= 3);
             let Some((leader, old)) = leader else { continue };
+
             self.net.record(format_args!("the leader {leader} goes silent"));
             for other in 0..=self.nodes.len() {
                 self.net.block(*leader, other, true);
                 self.net.block(other, *leader, true);
             }
+
             let until = self.now + bound_ms;
             let is_new = |id: LogId| id.term >= old.vote.term && id.leader != old.node;
             while !members(self).iter().any(|(_, seen)| seen.committed.is_some_and(is_new)) {
@@ -356,6 +375,7 @@ impl SimRun {
                     break;
                 }
             }
+
             self.faults.stop(&self.net, &mut self.nodes);
         }
     }
@@ -383,12 +403,14 @@ impl SimRun {
         if !self.violations.is_empty() {
             return;
         }
+
         self.net.record(format_args!("the clients stop, and the coordinators are killed"));
         self.clients.is_done.store(true, Ordering::SeqCst);
         for node in self.nodes.iter_mut().filter(|node| node.group().is_none()) {
             self.faults.end(self.now, node, CrashKind::Killed);
         }
         self.faults.stop(&self.net, &mut self.nodes);
+
         let until = self.now + UNLOCKING_MS_MAX;
         while self.violations.is_empty() {
             self.advance(false);
@@ -397,6 +419,7 @@ impl SimRun {
             if replicas.clone().all(has_ended) {
                 return;
             }
+
             // A machine may have lost its power since.
             if self.nodes.iter().any(|node| !node.is_up()) {
                 self.faults.stop(&self.net, &mut self.nodes);
@@ -437,6 +460,7 @@ impl SimRun {
              succeeded, {} faults, {elected} leaders, {} moves, {compared} states compared",
             history.requests, self.faults.count, self.owners.changes
         ));
+
         let (hash, trace) = self.net.trace();
         SimReport {
             hash,

@@ -110,6 +110,7 @@ impl SimNode {
         let machine = Machine::new(seed);
         machine.steps_max.set(config.steps_max);
         machine.knobs.set(config.knobs);
+
         Self {
             addr,
             incarnation: 0,
@@ -170,6 +171,7 @@ impl SimNode {
         self.incarnation += 1;
         self.net.listen(self.addr, Arc::clone(&off));
         self.mark = mark(&disk);
+
         let handles = Arc::<Mutex<Handles>>::default();
         let stop = CancellationToken::new();
         let outside = Outside {
@@ -180,6 +182,7 @@ impl SimNode {
         };
         let connect = Arc::new(net::From { net: self.net.clone(), addr: self.addr });
         let dialer = Dialer::over(connect, None);
+
         let steps = SteppedRuntime::new(&self.machine);
         match self.role.clone() {
             NodeRole::Replica { group, peers } => {
@@ -208,6 +211,7 @@ impl SimNode {
                 steps.spawn(process::coordinator(options, max_memory, dialer, outside));
             }
         }
+
         let had_disk_limit = self.disk_bytes.is_some();
         self.process =
             Some(Process { steps, disk, off, handles, stop, paused: None, had_disk_limit });
@@ -221,6 +225,7 @@ impl SimNode {
             *paused += self.rate;
             return None;
         }
+
         process.steps.step(self.rate);
         for step in process.disk.take_steps() {
             self.media.take(&step);
@@ -228,10 +233,12 @@ impl SimNode {
         if process.off.load(Ordering::SeqCst) {
             return Some(ProcessExit::NoPower);
         }
+
         let handles = process.handles.lock();
         self.corrupt &= handles.replica.is_none();
         let map = handles.replica.as_ref().map_or(0, Replica::map_memory);
         self.machine.memory.set(self.overhead.map_or(0, |overhead| map + overhead));
+
         match handles.ended.clone()? {
             ProcessExit::ByItself(reason)
                 if process.had_disk_limit
@@ -247,11 +254,13 @@ impl SimNode {
     pub(in crate::sim) fn end(&mut self, end: CrashKind) {
         let Some(process) = self.process.take() else { return };
         self.net.end(self.addr, matches!(end, CrashKind::PowerLoss(_)));
+
         let _entered = host::enter(Rc::clone(&self.machine) as Rc<dyn Host>);
         // Writes during the drop don't count.
         process.off.store(true, Ordering::SeqCst);
         drop(process);
         self.machine.locals.clear();
+
         if let CrashKind::PowerLoss(loss) = end {
             self.wall.power_off();
             // Corruption can be distinguished from a crash only by the file that records how much
@@ -287,6 +296,7 @@ impl SimNode {
     /// not yet recorded how much of its log is synced.
     pub(in crate::sim) fn corrupt(&mut self, mut draw: impl FnMut(usize) -> usize) {
         assert!(self.process.is_none(), "the machine has no process");
+
         let files = self.media.contents();
         let used = |bytes: &[u8]| bytes.iter().rposition(|byte| *byte != 0).map_or(0, |at| at + 1);
         // Without its record of the group's time, a replica would use its clock, which may be
@@ -297,12 +307,14 @@ impl SimNode {
         if files.is_empty() || mark(&Simulated::on(&self.media)) == self.mark {
             return;
         }
+
         let (path, used) = files[draw(files.len())];
         let at = draw(used);
         let cut = draw(3) == 0;
         let what = if cut { "cut" } else { "flipped" };
         let name = path.display();
         self.net.record(format_args!("{name} of {} is {what} at {at} of {used}", self.addr));
+
         if cut {
             self.media.cut(path, at);
         } else {

@@ -62,16 +62,19 @@ impl SimOperator {
     ) -> Arc<Self> {
         let connect = Arc::new(net::From { net: net.clone(), addr });
         let dialer = Dialer::over(connect, None);
+
         let mut groups = Vec::new();
         for size in sizes {
             let first = groups.last().map_or(0, |before: &Range<HostAddr>| before.end);
             groups.push(first..first + size);
         }
+
         let replicas = groups.last().map_or(0, |last| last.end);
         let target = |addr| RpcTarget { url: net::url(addr), node: None, group: None };
         let callers = (0..replicas).map(|addr| Caller::new(dialer.clone(), target(addr)));
         let commit = Duration::from_millis(conditions.commit_ms());
         let transfer = Duration::from_millis(conditions.transfer_ms());
+
         Arc::new(Self {
             callers: callers.collect(),
             groups,
@@ -98,12 +101,14 @@ impl SimOperator {
                 self.look_again().await;
                 return self.has_ended.store(true, Ordering::SeqCst);
             }
+
             let number = usize::try_from(host::random()).unwrap_or_default() % self.groups.len();
             let group = self.groups[number].clone();
             if self.groups.len() > 1 && host::random().is_multiple_of(3) {
                 self.change_ring(&group).await;
                 continue;
             }
+
             let at = usize::try_from(host::random()).unwrap_or_default() % group.len();
             let replica = group.start + at;
             let url = net::url(group.start + at);
@@ -112,12 +117,15 @@ impl SimOperator {
                 drop(timeout(self.change_timeout, self.complete(&group, &lead)).await);
                 continue;
             }
+
+            // Remove the replica from its group, and add it again with an empty disk.
             *self.changes.lock() = Some(number);
             let voters = |add, remove| MemberChange::Voters { add, remove, force: true };
             let leave = voters(None, Some(url.clone()));
             let join = voters(Some(url), None);
             let mut left =
                 timeout(self.change_timeout, self.complete(&group, &leave)).await == Ok(true);
+
             loop {
                 if left {
                     *self.left.lock() = Some(replica);
@@ -167,6 +175,7 @@ impl SimOperator {
             }
         });
         let answers = join_all(asked).await;
+
         let claims = answers.iter().flatten().filter(|it| it.confirmed);
         let topologies = claims.filter_map(|it| Some(&it.claim.as_ref()?.topology));
         let Some(topology) = topologies.max_by_key(|it| it.epoch) else { return };
@@ -174,6 +183,7 @@ impl SimOperator {
         let Some(Identity { group: Some(id), name: Some(name), members, .. }) = replica else {
             return;
         };
+
         let mut groups = topology.groups.clone();
         if let Some(group) = groups.iter_mut().find(|group| group.id == *id) {
             group.leaving = !group.leaving;
@@ -182,6 +192,7 @@ impl SimOperator {
             groups.push(Group { id: *id, name: name.clone(), urls, leaving: false });
         }
         let Ok(next) = next_topology(topology, groups) else { return };
+
         let action = Action::ChangeRing(Box::new(next));
         for (caller, answer) in self.callers.iter().zip(&answers) {
             if answer.as_ref().is_some_and(|it| it.group == Some(topology.home)) {
@@ -210,6 +221,7 @@ impl SimOperator {
                 }
                 _ => None,
             };
+
             let next = if ask + 1 < group.end { ask + 1 } else { group.start };
             ask = leader.unwrap_or(next);
             sleep(AGAIN).await;

@@ -92,6 +92,7 @@ pub(in crate::sim) async fn shard(
     let timing = options.timing;
     let dialer = environment.dialer.clone();
     let meta = environment.files.meta.clone();
+
     let replica = match Replica::open(options, environment).await {
         Ok(replica) => replica,
         Err(corruption) if corruption.is_corruption() && !peers.is_empty() => {
@@ -107,6 +108,7 @@ pub(in crate::sim) async fn shard(
             return;
         }
     };
+
     outside.handles().replica = Some(replica.clone());
     let service = Arc::new(Duplicating {
         replica: replica.clone(),
@@ -115,6 +117,7 @@ pub(in crate::sim) async fn shard(
     });
     let listener =
         SimListener::open(&outside, move |io, closing| serve(io, Arc::clone(&service), closing));
+
     let former = replica.clone();
     let mut forming = tokio::spawn(async move { former.form().await });
     let refused = async {
@@ -123,6 +126,7 @@ pub(in crate::sim) async fn shard(
             Ok(Ok(())) | Err(_) => std::future::pending().await,
         }
     };
+
     let reason = tokio::select! {
         biased;
         reason = replica.wait_for_failure() => Some(reason),
@@ -135,6 +139,8 @@ pub(in crate::sim) async fn shard(
         outside.handles().ended = Some(ProcessExit::ByItself(reason));
         return;
     }
+
+    // The process was asked to stop, so it shuts down gracefully.
     forming.abort();
     replica.group.leadership.retire();
     replica.transfer_leadership().await;
@@ -186,6 +192,7 @@ pub(in crate::sim) async fn coordinator(
         resp::AdvertisingOptions::default(),
         &dialer,
     );
+
     let front = Arc::new(Front(coordinator));
     let monitored = Arc::clone(&redis);
     tokio::spawn(async move { monitored.maintain().await });
@@ -193,6 +200,7 @@ pub(in crate::sim) async fn coordinator(
     let monitor = Arc::clone(&presence);
     tokio::spawn(async move { monitor.run(|| Contact::Majority).await });
     outside.handles().coordinator = Some(Arc::clone(&front));
+
     let listener = SimListener::open(&outside, move |io, closing| {
         // Some clients seem to have closed their sending side. After a gap, their writes are
         // dropped, and the checkers see whether that harms the clients that share a request.
@@ -201,6 +209,7 @@ pub(in crate::sim) async fn coordinator(
         let client = presence.add(socket, host::now());
         serve_client(io, client, Arc::clone(&front), Arc::clone(&redis), closing)
     });
+
     outside.stop.cancelled().await;
     listener.close(&outside).await;
     stopping.cancel();
@@ -217,6 +226,7 @@ async fn serve_client(
 ) {
     let mut io = BufReader::new(io);
     let Some(Ok(first)) = closing.run_until_cancelled(io.fill_buf()).await else { return };
+
     if let [b'*', b'0'..=b'9', ..] = first {
         let address = SocketAddr::from((Ipv4Addr::LOCALHOST, 0));
         let port = (ready(true), ready(()));
@@ -266,6 +276,7 @@ impl Service for Duplicating {
                 }
                 | Request::Propose { action: Action::EndTxn(_) | Action::EndTxnAfter(..), .. }
         );
+
         let delay = is_retried.then(|| self.net.duplicate_after()).flatten();
         let duplicate = delay.map(|delay| (request.clone(), delay));
         if let Request::Kv { is_first_attempt, .. } = &mut request {
@@ -282,6 +293,7 @@ impl Service for Duplicating {
             }
             _ => {}
         }
+
         let reply = Service::call(&self.replica, from, request).await;
         // After a refusal, a sender that knows of no other attempt assumes that there is no effect.
         if matches!(
@@ -322,6 +334,7 @@ impl Front {
             let group = group.map_err(io::Error::from).flatten();
             items.extend(group.map_err(|error| Error::unavailable(error.to_string()))?);
         }
+
         let results = gets.iter().map(|get| OpResult::Read(items.get(get.key()).cloned()));
         let outcome = TxnOutcome {
             now: 0,
@@ -345,6 +358,7 @@ impl Service for Front {
             return Response::NotReady("a coordinator serves only keys".into());
         };
         let deadline = Deadline::after(Duration::from_millis(u64::from(timeout_ms)));
+
         // A backup must show what a read-only transaction could have seen.
         if let KvRequest::Write(WriteRequest { write, .. }) = &request
             && let ClientWrite::Txn(Txn::Atomic { then, .. }) = write
@@ -353,6 +367,7 @@ impl Service for Front {
         {
             return Response::Kv(self.read_backup(then, deadline).await);
         }
+
         Response::Kv(match request {
             KvRequest::Get(get) => self.0.get(&get, deadline).await.map(KvReply::Read),
             KvRequest::Write(write) => self.0.write(&write, deadline).await.map(KvReply::Written),

@@ -79,6 +79,7 @@ impl Conn {
         let gone = self.ways[1 - side].closed;
         let mut reset = false;
         let way = &mut self.ways[side];
+
         while delivered < quota && way.is_due(now) {
             match way.flight.pop_front() {
                 // A closed end resets the connection when more data arrives.
@@ -99,6 +100,7 @@ impl Conn {
                 reader.wake();
             }
         }
+
         if reset {
             trace.bytes(now, id, side, b"reset");
             self.reset();

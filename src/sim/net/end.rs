@@ -35,6 +35,7 @@ impl AsyncRead for SimSocket {
         let mut state = self.net.lock();
         let Some(conn) = state.conns.get_mut(&self.conn) else { return Poll::Ready(Err(broken())) };
         let way = &mut conn.ways[1 - self.side];
+
         let bytes = buf.remaining().min(way.arrived.len());
         if bytes > 0 {
             io::Read::read_exact(&mut way.arrived, buf.initialize_unfilled_to(bytes))?;
@@ -45,12 +46,14 @@ impl AsyncRead for SimSocket {
             }
             return Poll::Ready(Ok(()));
         }
+
         if way.ended {
             return Poll::Ready(Ok(()));
         }
         if way.broken {
             return Poll::Ready(Err(broken()));
         }
+
         way.reader = Some(cx.waker().clone());
         Poll::Pending
     }
@@ -68,11 +71,13 @@ impl AsyncWrite for SimSocket {
         if way.broken || way.closed {
             return Poll::Ready(Err(broken()));
         }
+
         let free = WINDOW_BYTES.saturating_sub(way.held);
         if free == 0 {
             way.writer = Some(cx.waker().clone());
             return Poll::Pending;
         }
+
         let taken = bytes.len().min(free);
         way.held += taken;
         state.send(self.conn, self.side, Packet::Bytes(bytes[..taken].to_vec()));
@@ -152,6 +157,7 @@ impl Net {
             });
             conn
         };
+
         let mut dialing = Dialing { net: self, conn, done: false };
         let accepted = std::future::poll_fn(|cx| {
             let mut state = self.lock();
@@ -168,6 +174,7 @@ impl Net {
             }
         })
         .await;
+
         dialing.done = true;
         drop(dialing);
         if accepted {

@@ -140,9 +140,11 @@ impl NetState {
         if self.is_off(from) {
             return;
         }
+
         let due = self.now + self.delay(from, to);
         if let Some(conn) = self.conns.get_mut(&conn) {
             let way = &mut conn.ways[side];
+            // TCP keeps the order, so a packet never overtakes an earlier one.
             let due = way.flight.back().map_or(due, |(last, _)| due.max(*last));
             match packet {
                 Packet::Bytes(bytes) if self.thin.contains_key(&(from, to)) => {
@@ -213,6 +215,7 @@ impl Net {
         } else {
             host.off = Arc::default(); // The host still sends resets.
         }
+
         state.dials.retain(|dial| dial.from != addr);
         for (conn, side) in state.ends_at(addr) {
             if !silently {
@@ -334,6 +337,7 @@ impl Net {
         let mut state = self.lock();
         state.now = now;
         state.answer_dials();
+
         let NetState { conns, blocked, hosts, thin, trace, .. } = &mut *state;
         let off =
             |addr: &HostAddr| hosts.get(addr).is_some_and(|host| host.off.load(Ordering::SeqCst));
@@ -350,6 +354,7 @@ impl Net {
                 }
             }
         }
+
         for link in thin.values_mut() {
             link.deliver(conns, now, trace);
         }
@@ -392,18 +397,21 @@ impl NetState {
             if due > self.now {
                 continue;
             }
+
             if answer.is_some() {
                 if let Some(waker) = self.dials[at].waker.take() {
                     waker.wake();
                 }
                 continue;
             }
+
             if self.blocked.contains(&(from, to))
                 || self.blocked.contains(&(to, from))
                 || self.is_off(to)
             {
                 continue; // TCP repeats the attempt.
             }
+
             let delay = self.delay(to, from);
             let host = self.hosts.entry(to).or_default();
             let accepted = host.listens && !self.refused.contains(&(from, to));
@@ -412,6 +420,7 @@ impl NetState {
                 self.dials[at].due = self.now + delay + self.delay(from, to);
                 continue;
             }
+
             if accepted {
                 host.backlog.push_back(conn);
                 let acceptor = host.acceptor.take();
@@ -421,6 +430,7 @@ impl NetState {
                     waker.wake();
                 }
             }
+
             let now = self.now;
             self.trace.record(now, format_args!("dial {from} -> {to}: {conn} {accepted}"));
             self.dials[at].due = now + delay;

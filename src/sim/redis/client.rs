@@ -149,6 +149,7 @@ impl<'a> SimClient<'a> {
     pub(super) async fn subscribe(&mut self, channels: &[&str]) -> bool {
         self.connect().await;
         let Some(stream) = &mut self.stream else { return false };
+
         let subscribe = async {
             for command in ["SUBSCRIBE", "SSUBSCRIBE"] {
                 let args = [command].iter().chain(channels).map(ToString::to_string).collect();
@@ -189,11 +190,13 @@ impl<'a> SimClient<'a> {
         let Some(stream) = &mut self.stream else {
             return vec![SimOutcome::Failed; requests.len()];
         };
+
         let net = &self.shared.net;
         let until = Instant::now() + self.read_delay + self.timeout;
         for request in requests {
             net.record(format_args!("{request} at {}", self.node));
         }
+
         let wires: Vec<_> = requests.iter().map(SimRequest::wire).collect();
         let mut replies = Vec::new();
         let exchanged =
@@ -201,6 +204,7 @@ impl<'a> SimClient<'a> {
         if !matches!(exchanged, Ok(Ok(()))) {
             self.disconnect();
         }
+
         let mut replies = replies.into_iter();
         requests.iter().map(|request| self.outcome(request, replies.next())).collect()
     }
@@ -235,6 +239,7 @@ impl<'a> SimClient<'a> {
             }
             Some(reply) => net.record(format_args!("r{id} {reply:?}")),
         }
+
         if let Some(Reply::Error(text)) = &reply {
             self.shared.check_error(request, text);
         }
@@ -262,6 +267,7 @@ async fn exchange(
         }
     }
     stream.write_all(text.as_bytes()).await?;
+
     if !read_delay.is_zero() {
         sleep(read_delay).await;
     }
@@ -281,6 +287,7 @@ fn read(stream: &mut RespStream) -> BoxFuture<'_, io::Result<Reply>> {
         stream.read_line(&mut line).await?;
         let line = line.strip_suffix("\r\n").ok_or(io::ErrorKind::UnexpectedEof)?;
         let (kind, rest) = line.split_at(1);
+
         Ok(match (kind, rest.parse::<usize>()) {
             ("+", _) => Reply::Status(rest.to_owned().into()),
             ("-", _) => Reply::Error(rest.into()),

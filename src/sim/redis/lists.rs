@@ -93,6 +93,7 @@ impl Lists {
         for (plan, request) in plans.iter().zip(&requests) {
             self.record(plan, request.id, None);
         }
+
         let outcomes = client.send(&requests).await;
         let mut lengths = Vec::new();
         for ((plan, request), outcome) in plans.iter().zip(&requests).zip(&outcomes) {
@@ -121,11 +122,13 @@ impl Lists {
             seen.append(&mut replies);
         }
         let (before, read) = seen[1..].split_at(plan.appends.len());
+
         let id = client.shared.next_id();
         let commands = ListTxn { reads: Vec::new(), ..plan.clone() }.commands(id);
         let exec = [SimRequest { id, method: Method::Multi, commands }];
         self.record(&plan, id, None);
         let mut outcome = client.send_connected(&exec).await.remove(0);
+
         if let SimOutcome::Done(replies) = &mut outcome {
             for ((key, length), before) in plan.lengths(replies).into_iter().zip(before) {
                 if length != numbers(before).len() as u64 + 1 {
@@ -136,6 +139,7 @@ impl Lists {
         } else {
             client.disconnect();
         }
+
         self.record(&plan, id, Some(&outcome));
     }
 
@@ -152,11 +156,13 @@ impl Lists {
             let numbers = numbers(replies.get(plan.appends.len() + at)?);
             Some(List { version: numbers.len() as u64, numbers })
         };
+
         let events = &mut self.0.lock().events;
         if plan.reads.iter().copied().eq(0..LISTS) {
             let lists = (0..LISTS).map(list).collect::<Option<_>>();
             return events.push(Event { value: lists.map_or(Value::None, Value::Lists), ..event });
         }
+
         for (at, read) in plan.reads.iter().enumerate() {
             let key = plan.key(*read).into();
             let list = list(at);
@@ -164,6 +170,7 @@ impl Lists {
             let value = list.map_or(Value::None, |list| Value::List(list.numbers));
             events.push(Event { key, value, version, ..event.clone() });
         }
+
         if !plan.appends.is_empty() {
             let mut lengths = plan.lengths(replies).into_iter().map(|(_, length)| length);
             let to = plan.appends.iter().map(|&list| Append { list, version: lengths.next() });

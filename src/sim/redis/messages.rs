@@ -42,6 +42,7 @@ impl Messages {
                 self.publish(&mut client).await;
             }
         };
+
         let listen = async {
             while !is_ending.load(Ordering::SeqCst) {
                 sleep(PAUSE).await;
@@ -54,6 +55,7 @@ impl Messages {
                 self.received.lock().push(received);
             }
         };
+
         tokio::join!(biased; publish, listen);
     }
 
@@ -83,15 +85,18 @@ impl Messages {
             if !request.commands.is_empty() {
                 request.method = [Method::Multi, Method::Script(request.commands.len())][below(2)];
             }
+
             // A message that no subscriber selects must not break the chain of predecessors.
             let channel = if below(5) == 0 { "unheard" } else { name() };
             let command = ["PUBLISH", "SPUBLISH"][below(2)];
             request.commands.push(format!("{command} {channel} {}", request.id));
             (request, channel != "unheard")
         };
+
         let (requests, are_heard): (Vec<_>, Vec<_>) =
             (0..=below(PIPELINE_MAX)).map(request).unzip();
         let outcomes = client.send(&requests).await;
+
         let mut heard = Vec::new();
         for ((request, outcome), is_heard) in requests.iter().zip(outcomes).zip(are_heard) {
             if let SimOutcome::Done(_) = outcome {
@@ -108,6 +113,7 @@ impl Messages {
         let acknowledged = self.acknowledged.lock();
         let refused = self.refused.lock();
         let mut violations = Vec::new();
+
         for received in self.received.lock().iter() {
             let mut seen = BTreeSet::new();
             let mut last = BTreeMap::new();
@@ -116,6 +122,7 @@ impl Messages {
                     violations
                         .push(format!("message-unexpected: r{id} is repeated, or was refused"));
                 }
+
                 let before =
                     acknowledged.get(id).and_then(|connection| last.insert(connection, id));
                 if let Some(before) = before.filter(|before| *before > id) {

@@ -125,6 +125,7 @@ impl RedisClients {
             while !self.may_read_all.load(Ordering::SeqCst) {
                 sleep(Duration::from_millis(PAUSE_MS_MAX as u64)).await;
             }
+
             let mut client = SimClient::patient(&self.shared);
             if has_backlog {
                 self.backlog.read_all(&mut client).await;
@@ -148,6 +149,7 @@ impl RedisClients {
     async fn work(&self, units_percent: u128, has_backlog: bool) {
         let mut client = SimClient::new(&self.shared);
         let started = Instant::now();
+
         while !self.is_ending.load(Ordering::SeqCst) {
             sleep(Duration::from_millis(below(PAUSE_MS_MAX) as u64)).await;
             let period_percent = started.elapsed().as_millis() % PERIOD_MS * 100 / PERIOD_MS;
@@ -169,6 +171,7 @@ impl RedisClients {
             sleep(Duration::from_millis(one_of(&UNREAD_MS) as u64) / 4).await;
             let unread_ms = one_of(&UNREAD_MS);
             let read_delay = Duration::from_millis(unread_ms as u64);
+
             let readers = (0..SLOW_READERS).map(|reader| async move {
                 let mut client = SimClient::new(&self.shared);
                 client.read_delay = read_delay;
@@ -179,6 +182,7 @@ impl RedisClients {
                 (self.units.act(&mut client, Some(read)).await, client.node)
             });
             let outcomes = join_all(readers).await;
+
             // A crash or a partition would have hit all clients of the coordinator.
             let mut served = outcomes.iter().filter(|it| matches!(it.0, Some(SimOutcome::Done(_))));
             if served.any(|(_, node)| outcomes.contains(&(Some(SimOutcome::Unknown), *node))) {

@@ -75,6 +75,7 @@ impl Queues {
         let id = client.shared.next_id();
         let queue = below(MOVED.end);
         let invoked = self.tick();
+
         if percent(45) {
             let commands = vec![format!("RPUSH {} {id}", name(queue))];
             let outcome =
@@ -83,6 +84,7 @@ impl Queues {
             self.0.lock().pushes.insert(id.into(), push);
             return;
         }
+
         let source = name(queue);
         let block_ms = if percent(50) { BLOCK_MS } else { SHORT_BLOCK_MS };
         let seconds = format!("0.{:03}", one_of(&block_ms));
@@ -100,6 +102,7 @@ impl Queues {
             }
             (false, false) => format!("LPOP {source}"),
         };
+
         let method = if blocks && percent(80) { Method::Alone } else { Method::draw(1) };
         let outcome = client.send_one(SimRequest { id, method, commands: vec![command] }).await;
         let (taken, is_done) = match outcome {
@@ -107,6 +110,7 @@ impl Queues {
             SimOutcome::Failed => (Some(Vec::new()), false),
             SimOutcome::Unknown => (None, false),
         };
+
         let target = MOVED.contains(&queue).then_some(target);
         let during = invoked..self.tick();
         self.0.lock().takes.push(Take { id, queues, target, during, taken, is_done, blocks });
@@ -126,6 +130,7 @@ impl Queues {
         let reads: Vec<_> = keys.map(|key| format!("LRANGE {key} 0 -1")).collect();
         let replies = client.insist(Method::Multi, &reads).await;
         let (queues, targets) = replies.split_at(MOVED.end);
+
         let mut history = self.0.lock();
         history.is_planned = client.shared.config.is_planned;
         history.left = Some(queues.iter().flat_map(numbers).collect());
@@ -164,6 +169,8 @@ impl QueueHistory {
                 found.push(format!("{element} was never pushed"));
             }
         }
+
+        // A take must not skip an element that was in its queue all the time.
         let pushed =
             || self.pushes.iter().filter(|(_, it)| matches!(it.outcome, SimOutcome::Done(_)));
         let mut held = BTreeSet::new();
@@ -185,6 +192,8 @@ impl QueueHistory {
                 found.push(format!("r{} has missed {element}", take.id));
             }
         }
+
+        // Each pop with an unknown outcome excuses one lost element, unless all faults are planned.
         for queues in [POPPED, MOVED].into_iter().filter(|_| self.left.is_some()) {
             let lost = pushed().filter(|(_, push)| queues.contains(&push.queue));
             let lost: Vec<_> = lost.map(|it| it.0).filter(|it| !stayed.contains_key(it)).collect();
@@ -195,6 +204,7 @@ impl QueueHistory {
                 found.push(format!("{lost:?} are lost, with {unknown} unknown pops"));
             }
         }
+
         found
     }
 }
@@ -211,11 +221,13 @@ pub(super) async fn check_wake_up(shared: &ClientContext) {
     let key = format!("wake-{}", shared.next_id());
     let seconds = (2 * WAKE_UP_MAX).as_secs();
     let pop = waiter.request(Method::Alone, vec![format!("BLPOP {key} {seconds}")]);
+
     let push = async {
         sleep(Duration::from_millis(one_of(&BLOCK_MS) as u64)).await;
         pusher.insist(Method::Alone, &[format!("RPUSH {key} 1")]).await;
         Instant::now()
     };
+
     let (popped, pushed_at) = tokio::join!(biased; waiter.send_one(pop), push);
     if popped == SimOutcome::Done(vec![Reply::Nil]) && pushed_at.elapsed() > WAKE_UP_MAX {
         shared.report(format!("queue-broken: a push to {key} has not woken its client"));

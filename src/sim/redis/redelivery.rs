@@ -50,6 +50,7 @@ impl Redelivery {
             }
             sleep(millis(&PAUSE_MS)).await;
         }
+
         let act = async |is_producer| {
             let mut client = SimClient::new(shared);
             while !is_ending.load(Ordering::SeqCst) {
@@ -78,6 +79,7 @@ impl Redelivery {
             1 => format!("BRPOP {queue} {seconds}"),
             _ => format!("BRPOP {} {seconds}", QUEUES.join(" ")),
         };
+
         let timeout = client.timeout;
         let is_impatient = client.is_connected() && percent(15);
         let before: Vec<_> =
@@ -90,6 +92,7 @@ impl Redelivery {
             client.send_one(pop).await
         };
         client.timeout = timeout;
+
         match outcome {
             SimOutcome::Done(replies) => self.0.lock().received.extend(numbers(&replies[0])),
             SimOutcome::Failed => {}
@@ -114,6 +117,7 @@ impl Redelivery {
                 let lost = pushed.difference(received).filter(|element| !queued.contains(element));
                 (lost.copied().collect::<Vec<_>>(), *excused)
             };
+
             if lost.len() <= excused {
                 return;
             }

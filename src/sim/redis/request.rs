@@ -91,6 +91,7 @@ impl SimRequest {
                 ("EVAL", declared, format!("error('{PLANNED_ERROR}')"))
             }
         };
+
         let allows_oom = matches!(self.method, Method::AllowOomScript(_));
         let flags = if allows_oom { "#!lua flags=allow-oom\n" } else { "" };
         let text = format!("{flags}{SCRIPT} {end} -- {}", below(SCRIPT_VARIANTS));

@@ -42,6 +42,7 @@ impl Times {
         let commands: Vec<String> = SCRIPTS[script].iter().copied().map(String::from).collect();
         let request = |_| client.request(Method::Script(commands.len()), commands.clone());
         let requests: Vec<_> = (0..=below(PIPELINE_MAX)).map(request).collect();
+
         for (request, outcome) in requests.iter().zip(client.send(&requests).await) {
             if let SimOutcome::Done(replies) = outcome
                 && let [count, .., seconds, us] =

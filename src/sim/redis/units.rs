@@ -221,6 +221,7 @@ impl UnitHistory {
         if self.mix.types.is_empty() || percent(NEW_MIX_PERCENT) {
             self.mix = UnitMix::draw();
         }
+
         let units = (0..=below(self.mix.pipeline_max)).map(|_| {
             let ops = (0..=below(COMMANDS_MAX)).map(|at| {
                 let index =
@@ -239,6 +240,7 @@ impl UnitHistory {
         let Some(oldest) = self.idle.iter().position(has_type).filter(|_| percent(50)) else {
             return self.draw_add(data_type);
         };
+
         let id = self.idle.remove(oldest);
         let element = &self.elements[id];
         let finds = Some(id);
@@ -313,6 +315,7 @@ impl UnitHistory {
             0 | 1 => Ok(Some(count == 1)),
             _ => Err(format!("applied-twice: {} of r{id}", self.elements[element].name)),
         };
+
         let replies = if let SimOutcome::Done(replies) = outcome { &replies[..] } else { &[] };
         for (op, reply) in ops.iter().zip(replies) {
             if let Some(element) = op.finds
@@ -321,6 +324,7 @@ impl UnitHistory {
                 return Err(format!("lost-write: r{id} finds nothing with {}", op.command));
             }
         }
+
         let mut applied = Vec::new();
         let mut missing = Vec::new();
         for op in ops {
@@ -336,6 +340,7 @@ impl UnitHistory {
                 }
             }
         }
+
         match outcome {
             SimOutcome::Done(_) if !missing.is_empty() => {
                 Err(format!("lost-write: r{id} was acknowledged without {missing:?}"))
