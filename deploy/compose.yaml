@@ -7,7 +7,7 @@ x-node: &node
   stop_grace_period: 30s
   mem_limit: 1g # the server uses half of it
 
-# Clients of Sentinel in other containers need the internal names: remove --redis-announce for them.
+# Sentinel clients in other containers need the internal names: remove --redis-announce for them.
 # For Sentinel ports, give each node another --sentinel-port, and publish it under the same number.
 services:
   m1:

@@ -98,7 +98,7 @@ const PURE: (&[&str], &[&str]) = (
     ],
 );
 
-/// The driver of leadership, and the calls of openraft that only it may make.
+/// The driver of leadership, and the openraft calls that only it may make.
 const LEADERSHIP_DRIVER: (&str, &[&str]) =
     ("src/raft/tasks/leadership/mod.rs", &[".elect(", ".transfer_leader(", ".runtime_config("]);
 

@@ -16,9 +16,9 @@ imagePullSecrets: [] # such as [{name: registry}]
 # The number of nodes: 1, 3, 5 or 7. Each has a replica of every shard.
 replicas: 3
 shards: 1
-# The first port for clients of Redis Cluster, such as 7000; 0 for none. Each shard takes one port.
+# The first port for Redis Cluster clients, such as 7000; 0 for none. Each shard takes one port.
 clusterPort: 0
-# The port for clients of Sentinel, such as 26379. Port 4000 answers SENTINEL only while this is 0.
+# The port for Sentinel clients, such as 26379. Port 4000 answers SENTINEL only while this is 0.
 sentinelPort: 0
 
 # Disables TLS and users. Any client that reaches a pod may then read and write.
@@ -36,7 +36,7 @@ service:
   loadBalancerClass: ""
   loadBalancerSourceRanges: []
 
-# For clients of Sentinel and Redis Cluster outside of Kubernetes. Each pod gets a LoadBalancer, and announces <pod>.<domain>.
+# For Sentinel and Redis Cluster clients outside Kubernetes. Each pod gets a LoadBalancer, and announces <pod>.<domain>.
 external:
   domain: ""
   annotations: {}

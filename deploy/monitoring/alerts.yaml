@@ -157,7 +157,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: Prometheus has no targets with "sage" in the name of their job
-          description: None of the other alerts can work. Correct the scrape configuration of Prometheus.
+          description: None of the other alerts can work. Correct the Prometheus scrape configuration.
 
       # Data is in danger.
 

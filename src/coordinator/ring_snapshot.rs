@@ -198,7 +198,7 @@ impl RingSnapshot {
         self.topology.partitioner.rules().is_some()
     }
 
-    /// Whether each key has the slot that a client of Redis Cluster computes.
+    /// Whether each key has the slot that a Redis Cluster client computes.
     pub(super) fn hashes_like_clients(&self) -> bool {
         self.topology.partitioner.rules().is_some_and(<[_]>::is_empty)
     }

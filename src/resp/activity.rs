@@ -254,7 +254,7 @@ fn shortened(args: &Argv) -> Argv {
     shown.chain(more).collect()
 }
 
-/// The parameters of Redis, Valkey and Sentinel whose values are passwords.
+/// The Redis, Valkey and Sentinel parameters whose values are passwords.
 const SECRET_PARAMETERS: &[&str] = &[
     "auth-pass",
     "masterauth",

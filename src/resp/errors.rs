@@ -31,7 +31,7 @@ pub(super) fn is_timeout(error: &CommandError) -> bool {
 }
 
 /// The code that an error has in metrics, as over HTTP. Error replies of commands and scripts have
-/// only the code of Redis.
+/// only the Redis error code.
 pub(super) fn code(result: &UnitResult) -> Option<Code> {
     let text = match result {
         Ok(Reply::Error(text))

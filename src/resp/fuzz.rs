@@ -1,4 +1,4 @@
-//! The fuzz target for commands of Redis clients.
+//! The fuzz target for Redis commands.
 
 use sagedb_protocol::fuzz::{AllocationGuard, Decoded, allowed, round_trip};
 

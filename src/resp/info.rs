@@ -318,7 +318,7 @@ impl RespServer {
         let uptime = self.node.started.elapsed().as_secs();
         fields![
             "redis_version": REDIS_VERSION,
-            // Parsers expect it. As in a release of Redis, it is not known.
+            // Parsers expect it. As in a Redis release, it is not known.
             "redis_git_sha1": "00000000",
             "server_name": "sagedb",
             "sagedb_version": program::version(),

@@ -1,4 +1,4 @@
-//! Redis clients: the commands of Redis, on the port that serves HTTP.
+//! Serves Redis clients, on the port that serves HTTP.
 //!
 //! ```text
 //! driver           runs a connection: the only user of its socket

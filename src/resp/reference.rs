@@ -18,8 +18,8 @@ use sagedb_users::commands::{AclCommand, CATEGORIES};
 use crate::resp::call::{LocalCall, map};
 use crate::resp::unsupported::CommandSet;
 
-/// Where cluster clients send a command, and how they combine the replies. These are the tips of
-/// Redis, so clients treat cluster ports as they treat its instances.
+/// Where cluster clients send a command, and how they combine the replies. These are Redis's
+/// command tips, so clients treat cluster ports as they treat its instances.
 const TIPS: &[(&str, &str, &str)] = &[
     ("all_nodes", "", "slowlog|get"),
     ("all_nodes", "agg_sum", "slowlog|len"),
@@ -51,7 +51,7 @@ const TIPS: &[(&str, &str, &str)] = &[
     ("special", "special", "scan"),
 ];
 
-/// A module of Redis whose commands are built in. Libraries check its name and version.
+/// A Redis module whose commands are built in. Libraries check its name and version.
 pub(super) struct Module {
     pub(super) name: &'static str,
     /// 20803 means 2.8.3.

@@ -1,4 +1,4 @@
-//! The commands of Redis and Valkey that `SageDB` leaves out, and why. `docs/redis.md` lists them.
+//! The Redis and Valkey commands that `SageDB` leaves out, and why. `docs/redis.md` lists them.
 //! Each kind of port also lacks those that its kind of Redis lacks.
 
 use bytes::Bytes;

@@ -345,7 +345,7 @@ async fn serve_redis(
         }
     };
     if let Err(error) = ended {
-        tracing::debug!(%error, "the connection of a Redis client broke");
+        tracing::debug!(%error, "a Redis client's connection broke");
     }
 }
 

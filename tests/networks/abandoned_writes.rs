@@ -24,7 +24,7 @@ use crate::redis::connections::Raw;
 const GAP: Duration = Duration::from_secs(1);
 /// A client's timeout that ends before a node without a quorum disconnects its clients.
 const SHORT_TIMEOUT: Duration = Duration::from_secs(2);
-/// The default timeout of go-redis, which ends after that.
+/// go-redis's default timeout, which ends after that.
 const LONG_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The write of a departed client.

@@ -43,7 +43,7 @@ fn while_others_send<T>(command: &str, url: &str, work: impl FnOnce() -> T) -> T
     })
 }
 
-/// Schedulers ask for the next few jobs that are due, as those of Sidekiq and `BullMQ` do.
+/// Schedulers ask for the next few jobs that are due, as in Sidekiq and `BullMQ`.
 #[tokio::test(flavor = "multi_thread")]
 async fn the_first_due_job_is_found_although_all_would_not_fit_into_a_reply() {
     let mut world = World::new();

@@ -1,4 +1,4 @@
-//! Connections of Redis clients: long pipelines, large commands, logins, and other protocols.
+//! Redis client connections: long pipelines, large commands, logins, and other protocols.
 
 use std::io::{BufRead, BufReader, Read, Write};
 use std::net::{Shutdown, TcpStream};
@@ -115,7 +115,7 @@ async fn a_large_command_is_executed_or_refused_but_keeps_its_connection() {
     }
 }
 
-/// The replies are those of Redis.
+/// The replies are Redis's.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_server_without_users_knows_only_the_default_user() {
     let mut world = World::new();

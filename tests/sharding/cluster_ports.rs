@@ -1,4 +1,4 @@
-//! What clients of Redis Cluster see.
+//! What Redis Cluster clients see.
 
 use crate::common::node::{Node, url_of};
 use crate::common::resp::connect;

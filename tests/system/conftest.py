@@ -25,7 +25,7 @@ SIZES = {
 def pytest_addoption(parser):
     for flag, (default, meaning) in SIZES.items():
         parser.addoption(flag, type=int, default=default, help=f"{meaning} (default: {default})")
-    parser.addoption("--unit", action="append", help="only this unit of Redis or Valkey, such as type/list")
+    parser.addoption("--unit", action="append", help="only this Redis or Valkey unit, such as type/list")
     parser.addoption("--on-redis", action="store_true", help="run test_client_faults.py against Redis")
 
 

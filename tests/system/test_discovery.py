@@ -1,4 +1,4 @@
-"""Clients of Redis Cluster and of Sentinel find the new leader while the old one is down."""
+"""Redis Cluster and Sentinel clients find the new leader while the old one is down."""
 
 import itertools
 import re

@@ -1,4 +1,4 @@
-"""Clients of Sentinel resend commands without telling the application."""
+"""Sentinel clients resend commands without telling the application."""
 
 import random
 

@@ -1,4 +1,4 @@
-"""The container image replaces that of Redis in Compose files, and still runs the nodes of a cluster."""
+"""The container image replaces the Redis image in Compose files, and still runs the nodes of a cluster."""
 
 import os
 import shlex
@@ -20,7 +20,7 @@ REDIS_USER = 999
 
 @dataclass
 class Service:
-    """A service of a Compose file."""
+    """A service in a Compose file."""
 
     command: str
     health_check: str

@@ -1,4 +1,4 @@
-"""The tests of redis-py for the `JSON.*` commands."""
+"""The redis-py tests for the `JSON.*` commands."""
 
 import pytest
 

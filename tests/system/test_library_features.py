@@ -1,4 +1,4 @@
-"""Features of Java and Go libraries that depend on details of Redis."""
+"""Features of Java and Go libraries that depend on details of Redis's behaviour."""
 
 import json
 

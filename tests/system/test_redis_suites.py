@@ -1,4 +1,4 @@
-"""The tests of Redis and of redis-py, against three shards. The numbers that pass must not fall."""
+"""The Redis and redis-py tests, against three shards. The numbers that pass must not fall."""
 
 import re
 
@@ -96,7 +96,7 @@ def test_the_tests_of_redis_pass(cluster, source, options):
         print(f"{unit}: {passed} passed", *re.findall(r"(?m)^\[err\].*", output), sep="\n")
         passes += passed
 
-    print(f"{passes} tests of Redis passed")
+    print(f"{passes} Redis tests passed")
     if options.unit:
         pytest.skip("the minimum applies to all units together")
     assert passes >= REDIS_PASSES_MIN
@@ -117,5 +117,5 @@ def test_the_tests_of_redis_py_pass(cluster, processes):
 
     passes = len(re.findall(r"(?m)^PASSED", output))
     print(*re.findall(r"(?m)^(?:FAILED|ERROR) .*", output), sep="\n")
-    print(f"{passes} tests of redis-py passed")
+    print(f"{passes} redis-py tests passed")
     assert passes >= REDIS_PY_PASSES_MIN

@@ -1,4 +1,4 @@
-"""The tests of redis-py, RedisVL and LangGraph for search, and our own for libraries that build on them."""
+"""The redis-py, RedisVL and LangGraph tests for search, and our own for libraries that build on them."""
 
 import pytest
 

@@ -1,4 +1,4 @@
-"""The tests of Valkey, against Redis and against `sage dev`, with several databases."""
+"""The Valkey tests, against Redis and against `sage dev`, with several databases."""
 
 import os
 import re
@@ -58,7 +58,7 @@ def test_each_test_that_passes_only_with_redis_has_a_known_reason(cluster, sourc
     if not options.unit:
         for name in sorted(expected - failures):
             print(f"passes now: {name}")
-    print(f"of {tests} tests of Valkey that pass with Redis, {len(failures)} fail")
+    print(f"of {tests} Valkey tests that pass with Redis, {len(failures)} fail")
 
     assert tests > 0
     assert failures <= expected

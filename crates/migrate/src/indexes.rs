@@ -88,11 +88,10 @@ impl IndexMode {
             }
 
             connection.call(&[Bytes::from("SELECT"), number]).await?;
-            let own =
-                list(&mut connection).await.context("can't list the search indexes of SageDB")?;
+            let own = list(&mut connection).await.context("can't list SageDB's search indexes")?;
             ensure!(
                 own.is_empty(),
-                "the migration must flush database {database} of SageDB, which would drop its \
+                "the migration must flush SageDB's database {database}, which would drop its \
                  search indexes; drop them, run the command again, and then create them again"
             );
         }
@@ -124,7 +123,7 @@ impl IndexMode {
 /// The names of the cluster's indexes.
 pub(super) async fn of_target(target: &MigrationTarget) -> anyhow::Result<BTreeSet<Bytes>> {
     let mut connection = target.connect(0).await?;
-    list(&mut connection).await.context("can't list the search indexes of SageDB")
+    list(&mut connection).await.context("can't list SageDB's search indexes")
 }
 
 async fn list(connection: &mut RespClient) -> anyhow::Result<BTreeSet<Bytes>> {

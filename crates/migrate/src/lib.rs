@@ -157,7 +157,7 @@ impl Migration {
         }
         if migration.is_cluster() && migration.target.urls(true).await.is_empty() {
             tracing::warn!(
-                "the clients of a Redis Cluster need cluster ports; before they switch, restart the \
+                "Redis Cluster clients need cluster ports; before they switch, restart the \
                  nodes one by one with --redis-cluster-port"
             );
         }

@@ -84,7 +84,7 @@ static QUERY: LazyLock<Json> = LazyLock::new(|| {
             "add": [text(&format!("{URL}(,{URL})*")),
                 "The URL of any replica of each new shard, separated by commas."],
             "remove": [text(".+"), "The name of the shard to remove."],
-            "partitioner": [text("slots"), "Switches to the slots of Redis Cluster."],
+            "partitioner": [text("slots"), "Switches to Redis Cluster's slots."],
             "colocate": [text(".+"), "A colocation rule to add, such as `bull:*:`."],
             "uncolocate": [text(".+"), "A colocation rule to remove."],
         },

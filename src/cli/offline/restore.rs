@@ -17,7 +17,7 @@ use crate::archive::restore::show_time;
 use crate::cli::offline::archive::{ArchiveKeyArgs, parse_time};
 use crate::cli::offline::recovered::Selection;
 
-/// Write an archive, a backup or an RDB file of Redis to a cluster
+/// Write an archive, a backup or a Redis RDB file to a cluster
 ///
 /// The cluster may have other shards and replicas than the one that was saved. Keys keep their
 /// versions, times and types. Nothing is written if the source is corrupt or incomplete, if the

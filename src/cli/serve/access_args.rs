@@ -15,7 +15,7 @@ pub(crate) struct AccessArgs {
     /// to all servers, at each start. Prefer the variable, because other users can see flags
     #[arg(long, env = "SAGE_REQUIREPASS", hide_env_values = true, value_name = "PASSWORD")]
     requirepass: Option<String>,
-    /// The first users of the cluster: a file of `sage user --users`, or an ACL file of Redis.
+    /// The first users of the cluster: a file of `sage user --users`, or a Redis ACL file.
     /// Without users or a password, everybody may do everything
     #[arg(long, env = "SAGE_USERS", value_name = "FILE")]
     users: Option<PathBuf>,

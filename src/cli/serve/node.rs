@@ -42,7 +42,7 @@ pub(crate) struct NodeArgs {
     /// belongs to this machine
     #[arg(long, env = "SAGE_ADVERTISE", value_name = "URL")]
     advertise: Option<String>,
-    /// The address that clients of Sentinel and Redis Cluster are told, if they can't reach that of
+    /// The address that Sentinel and Redis Cluster clients are told, if they can't reach that of
     /// --advertise. Cluster ports and the Sentinel port keep their numbers
     #[arg(long, env = "SAGE_REDIS_ANNOUNCE", value_name = "HOST:PORT")]
     redis_announce: Option<String>,

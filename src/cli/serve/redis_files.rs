@@ -22,7 +22,7 @@ enum RedisData {
 pub(super) fn check(dir: &Path, replicas: &[ReplicaOptions]) -> anyhow::Result<()> {
     let Some(data) = RedisData::find(dir, &BTreeMap::new()) else { return Ok(()) };
     if replicas.iter().any(|replica| was_used(&replica.data)) {
-        tracing::warn!(path = %data.path().display(), "this data of Redis is not used");
+        tracing::warn!(path = %data.path().display(), "this Redis data is not used");
         return Ok(());
     }
 
@@ -87,7 +87,7 @@ impl RedisData {
     }
 
     fn refusal(&self) -> String {
-        format!("{} has data of Redis, and SageDB would start without it", self.path().display())
+        format!("{} has Redis data, and SageDB would start without it", self.path().display())
     }
 
     fn preparation(&self) -> &'static str {

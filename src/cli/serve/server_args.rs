@@ -22,14 +22,14 @@ pub(crate) struct SlowRequestArgs {
     pub(crate) slow_request: Duration,
 }
 
-/// How a server presents itself to clients of Sentinel.
+/// How a server presents itself to Sentinel clients.
 #[derive(Args, Debug)]
 pub(crate) struct DiscoveryArgs {
     /// Open a port that is only a Sentinel, such as 26379. The main port then refuses SENTINEL. In
     /// `sage dev`, the other nodes have the next ports
     #[arg(long, env = "SAGE_SENTINEL_PORT", value_name = "PORT", value_parser = value_parser!(u16).range(1..))]
     pub(crate) sentinel_port: Option<u16>,
-    /// The master names that clients of Sentinel use. A node lists another name, and publishes its
+    /// The master names that Sentinel clients use. A node lists another name, and publishes its
     /// events, only after a client has asked that node for it
     #[arg(long, env = "SAGE_SENTINEL_NAMES", value_name = "NAME,NAME", value_delimiter = ',', default_value = "mymaster", value_parser = args::name)]
     sentinel_names: Vec<String>,
@@ -53,7 +53,7 @@ pub(crate) struct ShardingArgs {
     /// ring colocate`
     #[arg(long, env = "SAGE_COLOCATE", value_name = "RULE,RULE", value_delimiter = ',')]
     pub(crate) colocate: Vec<ColocationRule>,
-    /// Give each replica a port for clients of Redis Cluster, from this one upwards. These clients
+    /// Give each replica a port for Redis Cluster clients, from this one upwards. These clients
     /// can't use the main port. Use it on all nodes
     #[arg(long, env = "SAGE_REDIS_CLUSTER_PORT", value_name = "PORT", value_parser = value_parser!(u16).range(1..))]
     redis_cluster_port: Option<u16>,
@@ -82,8 +82,8 @@ impl ShardingArgs {
 /// What replicas and coordinators have in common.
 #[derive(Args, Debug)]
 pub(crate) struct ServerArgs {
-    /// The address to listen on; `::` for all of IPv4 and IPv6. By default 127.0.0.1. A node with
-    /// --join uses its IP address there, or `::` if it has a name there
+    /// The address to listen on; `::` for all IPv4 and IPv6 addresses. By default 127.0.0.1. A
+    /// node with --join uses its IP address there, or `::` if it has a name there
     #[arg(long, env = "SAGE_LISTEN", value_name = "ADDR")]
     pub(crate) listen: Option<IpAddr>,
     /// Connect to other servers through this HTTP proxy, even on the same machine

@@ -1,4 +1,4 @@
-//! Pipelines, transactions and scripts of Redis clients, on one key space.
+//! Redis pipelines, transactions and scripts, on one key space.
 //!
 //! A *unit* is what executes atomically: one command, one script, or `MULTI` … `EXEC`. A *pipeline*
 //! is a sequence of units. A unit can go wrong in two ways:

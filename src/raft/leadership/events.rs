@@ -64,7 +64,7 @@ pub(crate) struct Stance {
     pub(crate) is_muted: bool,
     /// The replica waits for its successor to take over.
     pub(crate) is_handing_over: bool,
-    /// The node holds back the writes of Redis clients, because the primary changes.
+    /// The node holds back Redis clients' writes, because the primary changes.
     pub(crate) client_pause: Option<ClientPause>,
     /// A handover has failed, and only a new term lets this leader take writes again.
     pub(crate) resigns: bool,

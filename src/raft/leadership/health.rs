@@ -21,7 +21,7 @@ pub(crate) const LAG_MAX: Index = 1000;
 /// A disk whose sync takes this long is not slow, but hangs. No timeout waits for it.
 const HUNG_SYNC: Duration = Duration::from_secs(5);
 
-/// The table, and the state of Raft beside it.
+/// The table, and the Raft state beside it.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Health {
     pub(crate) raft: RaftState,

@@ -2,7 +2,7 @@
 //!
 //! 1. It is outside the preferred zones.
 //! 2. Its node leads at least two more groups than the node of another voter. The home group never
-//!    moves for this reason, because clients of Sentinel follow its leader.
+//!    moves for this reason, because Sentinel clients follow its leader.
 //!
 //! The successor is fit, up to date, and in a preferred zone. Without such a voter, the leader
 //! stays.

@@ -38,7 +38,7 @@ pub(crate) struct ReplicaOptions {
     pub(crate) moved: bool,
     /// The URLs of the other members, for a group that is forming or has moved.
     pub(crate) peers: Vec<String>,
-    /// Its port for clients of Redis Cluster.
+    /// Its port for Redis Cluster clients.
     pub(crate) cluster_port: Option<u16>,
     /// The URL at which Redis clients reach its node, unless that is the node's own.
     pub(crate) announced: Option<String>,

@@ -98,7 +98,7 @@ impl FollowerStaleness {
         }
     }
 
-    /// Records a replica read of a Redis client.
+    /// Records a replica read by a Redis client.
     pub(crate) fn record_read(&self) {
         let mut marks = self.marks.lock();
         marks.last_read = marks.last_heard;

@@ -102,7 +102,7 @@ impl Replica {
     }
 
     /// Gives a follower a moment to apply an entry of its log. The leader may have acknowledged
-    /// that entry already, and clients of Redis are used to finding their writes at a replica.
+    /// that entry already, and Redis clients are used to finding their writes at a replica.
     async fn wait_briefly_for(&self, index: Index, deadline: Deadline) {
         // Far from the leader, most reads would wait in vain.
         let round_trip = self.group.leader().and_then(|leader| distance::to(&leader.url));

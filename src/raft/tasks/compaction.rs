@@ -13,7 +13,7 @@
 //!
 //! A full disk stops the log from growing, and deleting keys frees no space by itself. So while a
 //! disk is full or nearly so, a snapshot is due as soon as it would free space, and the log before
-//! it is purged once followers and the archive have it. A full disk waits only
+//! it is purged once followers and the archive have it. With a full disk, the replica waits only
 //! [`FULL_DISK_GRACE`] for them.
 
 use std::time::Duration;
@@ -48,7 +48,8 @@ const HELD_SHARE: u64 = 2;
 /// For the archive, the log may exceed its usual size by this many times the limit.
 const ARCHIVE_SHARE: u64 = 16;
 
-/// How long a full disk keeps entries of the newest snapshot for followers and the archive.
+/// How long a replica with a full disk keeps the newest snapshot's entries for followers and the
+/// archive.
 const FULL_DISK_GRACE: Duration = Duration::from_secs(10);
 /// On a full disk, a snapshot is due only if it frees `1 / FREED_RATIO` of the state's size.
 const FREED_RATIO: u64 = 16;

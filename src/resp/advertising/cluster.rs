@@ -1,4 +1,4 @@
-//! `CLUSTER`: the slot map in the formats of Redis Cluster. Only cluster ports show it.
+//! `CLUSTER`: the slot map in Redis Cluster's formats. Only cluster ports show it.
 
 use std::fmt::Write;
 use std::ops::RangeInclusive;

@@ -1,4 +1,4 @@
-//! The events of Sentinel: each node publishes the changes of its own view to its own subscribers.
+//! Sentinel events: each node publishes the changes of its own view to its own subscribers.
 
 use std::time::Duration;
 

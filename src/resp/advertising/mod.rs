@@ -1,11 +1,11 @@
-//! Service discovery, so that clients of Sentinel and Redis Cluster fail over automatically.
+//! Service discovery, so that Sentinel and Redis Cluster clients fail over automatically.
 //!
 //! Each node is a [`sentinel`], on its Sentinel port or else on its main port. Every main port
 //! serves every key, so the answer is only advice. It names one *primary*: the node that leads the
 //! home group. With one group, that saves clients a hop. During an election it stays the last
 //! leader, and a node that has never known one names none.
 //!
-//! A cluster port is an instance of Redis Cluster, and names each group's leader ([`cluster`]).
+//! A cluster port is a Redis Cluster instance, and names each group's leader ([`cluster`]).
 //! `docs/decisions/discovery.md` has the reasons.
 
 mod cluster;

@@ -1,4 +1,4 @@
-//! The nodes in the formats of Sentinel. Replies and [events](super::events) come from the same
+//! The nodes in Sentinel's formats. Replies and [events](super::events) come from the same
 //! [`SentinelView`], so a client that asks after an event finds what the event has said.
 //!
 //! Clients parse fields that mean nothing under Raft. These have Sentinel's defaults, or 0.

@@ -188,7 +188,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Driver<S> {
             let disconnect = disconnect.await?;
             drop(executing);
 
-            // Other ready connections execute first, as in the event loop of Redis. So none of them
+            // Other ready connections execute first, as in Redis's event loop. So none of them
             // starves, and replies leave in bursts, which wake their clients less often.
             if !has_waited {
                 yield_now().await;

@@ -111,10 +111,10 @@ pub struct Header {
     pub dependencies: Arc<Predecessors>,
     /// The users of the cluster.
     pub users: ClusterMetadata,
-    /// The stored settings of the cluster. Without them, the header is that of 0.2.0.
+    /// The stored settings of the cluster. Without them, the header is as in 0.2.0.
     #[serde(skip_serializing_if = "ClusterMetadata::is_initial")]
     pub settings: ClusterMetadata,
-    /// The definitions of the search indexes. Without them, the header is that of 0.3.0.
+    /// The definitions of the search indexes. Without them, the header is as in 0.3.0.
     #[serde(skip_serializing)]
     pub catalog: ClusterMetadata,
 }
@@ -209,7 +209,7 @@ impl Header {
         let level = prefix[10];
         versions::check_level(level).map_err(ReadError::Unsupported)?;
 
-        // Older headers are shorter: that of 0.1.0 ends before `dependencies`, and others may end
+        // Older headers are shorter: a 0.1.0 header ends before `dependencies`, and others may end
         // before `settings` or `catalog`. The appended zeros decode as empty fields. Fields that
         // later versions add are ignored. The checksum is valid, so a failure means another
         // version, not corruption.

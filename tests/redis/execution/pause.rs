@@ -1,4 +1,4 @@
-//! `CLIENT PAUSE WRITE` is a barrier. The expected replies are those of Redis 8.8.
+//! `CLIENT PAUSE WRITE` is a barrier. The expected replies are Redis 8.8's.
 
 use super::blocking::until_blocked;
 use super::dev;

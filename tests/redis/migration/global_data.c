@@ -1,4 +1,4 @@
-// A Redis module that saves global data before and after the keys, as those of Redis Stack do.
+// A Redis module that saves global data before and after the keys, as Redis Stack's modules do.
 #include <stddef.h>
 #include <stdint.h>
 

@@ -1,4 +1,4 @@
-//! A server doesn't start empty beside the files of Redis, and the commands that it prints work.
+//! A server doesn't start empty beside Redis files, and the commands that it prints work.
 
 use std::fs;
 
@@ -10,7 +10,7 @@ use crate::common::world::{World, redis};
 /// The commands that a refused `sage redis-server` prints.
 async fn advice(world: &World, flags: &[&str], named: &str) -> String {
     let ended = world.sage("", &[&["redis-server", "--bind", "127.0.0.1"], flags].concat()).await;
-    ended.refused(&[named, "data of Redis"]);
+    ended.refused(&[named, "Redis data"]);
     ended.stderr.split_inclusive('\n').filter(|line| line.starts_with("  ")).collect()
 }
 

@@ -89,7 +89,7 @@ async fn noloop_never_hides_a_concurrent_write_of_another_client() {
 async fn client_reply_in_a_transaction_sends_the_bytes_of_redis() {
     let mut world = World::new();
     let (_groups, coordinator) = world.cluster([1]).await;
-    // The replies are those of Redis 8.8, without `+QUEUED`.
+    // The replies are Redis 8.8's, without `+QUEUED`.
     for (commands, expected) in [
         ("MULTI INCR OFF EXEC ON", "+OK *2 :1 +OK"),
         ("MULTI INCR OFF INCR EXEC INCR ON", "+OK *3 :1 +OK"),

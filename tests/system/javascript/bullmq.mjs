@@ -1,4 +1,4 @@
-// Adds and runs jobs of BullMQ. Each job appends its number to the file `done`.
+// Adds and runs BullMQ jobs. Each job appends its number to the file `done`.
 
 import { appendFileSync } from "node:fs";
 import { Queue, Worker } from "bullmq";

@@ -1,4 +1,4 @@
-// Reports the answers of Socket.IO and BullMQ that count other connections. See test_load_balancer.py.
+// Reports the Socket.IO and BullMQ answers that count other connections. See test_load_balancer.py.
 
 import { once } from "node:events";
 import { createServer } from "node:http";
@@ -18,7 +18,7 @@ async function connect() {
   return redis;
 }
 
-// Three servers of Socket.IO, with one client each.
+// Three Socket.IO servers, with one client each.
 const servers = [];
 let handled = 0;
 while (servers.length < 3) {

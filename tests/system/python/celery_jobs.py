@@ -1,4 +1,4 @@
-"""A task of Celery that appends its number to the file `done`. As a program, this adds the tasks."""
+"""A Celery task that appends its number to the file `done`. As a program, this adds the tasks."""
 
 import os
 import sys

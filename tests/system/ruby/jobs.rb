@@ -1,4 +1,4 @@
-# A job of Sidekiq that appends its number to the file `done`.
+# A Sidekiq job that appends its number to the file `done`.
 # As a program, this adds the jobs: one by one, or with the argument `bulk` in batches.
 
 require "sidekiq"

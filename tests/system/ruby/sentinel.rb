@@ -1,4 +1,4 @@
-# A job of Sidekiq, through Sentinel, that prints its time. As a program, this adds jobs forever.
+# A Sidekiq job, through Sentinel, that prints its time. As a program, this adds jobs forever.
 
 require "sidekiq"
 

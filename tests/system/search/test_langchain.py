@@ -27,7 +27,7 @@ def test_the_vector_store_finds_texts_by_meaning_and_metadata(url, embeddings, s
 
 
 def test_each_session_has_its_own_history_in_order(url):
-    # This class cannot read FT.INFO in RESP3, which is the default of redis-py 8.
+    # This class cannot read FT.INFO in RESP3, which is the default in redis-py 8.
     url += "?protocol=2"
     ann = RedisChatMessageHistory("session-ann", redis_url=url)
     bob = RedisChatMessageHistory("session-bob", redis_url=url)

@@ -1,4 +1,4 @@
-"""The models of Redis OM, which sends its queries in dialect 1."""
+"""Redis OM models. The library sends its queries in dialect 1."""
 
 import pytest
 from redis_om import EmbeddedJsonModel, Field, HashModel, JsonModel, SchemaDetector

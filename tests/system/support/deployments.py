@@ -9,7 +9,7 @@ from support.nodes import Endpoint, Loopback
 from support.processes import free_ports, run, until
 
 MACHINES = 3
-# Redis's defaults are 30 s for Sentinel and 15 s for Redis Cluster. This is closer to an election of SageDB.
+# Redis's defaults are 30 s for Sentinel and 15 s for Redis Cluster. This is closer to a SageDB election.
 DETECTION_MILLIS = 2000
 ONLY_THE_MASTER = r"""option tcp-check
   tcp-check send "INFO replication\r\n"

@@ -123,7 +123,7 @@ class Cluster:
         return [node.sentinel.address for node in self.nodes]
 
     def cluster_seeds(self):
-        """The addresses for clients of Redis Cluster."""
+        """The addresses for Redis Cluster clients."""
         return [node.cluster_endpoint().address for node in self.nodes]
 
     def primary(self):

@@ -50,7 +50,7 @@ enum RingCommand {
 /// `sage ring status` suggests some.
 #[derive(Args, Debug)]
 #[command(after_help = "\
-Example: each queue of BullMQ in one shard
+Example: each BullMQ queue in one shard
   sage ring colocate 'bull:*:'")]
 struct RingColocateArgs {
     /// The pattern of the prefix
@@ -62,7 +62,7 @@ struct RingColocateArgs {
     remote: RemoteArgs,
 }
 
-/// Switch a ring of one shard from SHA-256 to the slots of Redis Cluster. No key moves
+/// Switch a ring of one shard from SHA-256 to Redis Cluster's slots. No key moves
 #[derive(Args, Debug)]
 struct RingUseSlotsArgs {
     #[command(flatten)]

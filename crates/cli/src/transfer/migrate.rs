@@ -46,7 +46,8 @@ pub struct MigrateArgs {
     /// Neither copy nor compare search indexes
     #[arg(long)]
     without_indexes: bool,
-    /// The authority that signed the certificate of Redis, in PEM. By default those of the system
+    /// The authority that signed the Redis server's certificate, in PEM. By default those of
+    /// the system
     #[arg(long, value_name = "FILE")]
     source_tls_ca: Option<PathBuf>,
     /// The certificate to show to Redis, in PEM
@@ -83,7 +84,7 @@ impl MigrateArgs {
     fn source(&self) -> anyhow::Result<Endpoint> {
         let identity = self.source_tls_cert.as_deref().zip(self.source_tls_key.as_deref());
         let tls = || Ok(tls::for_other_systems(self.source_tls_ca.as_deref(), identity)?);
-        let mut source = Endpoint::parse(&self.source, tls).context("the URL of Redis")?;
+        let mut source = Endpoint::parse(&self.source, tls).context("the Redis URL")?;
         let has_files = identity.is_some() || self.source_tls_ca.is_some();
         ensure!(source.tls.is_some() || !has_files, "for TLS, the URL must begin with rediss://");
         source.password = source.password.or_else(|| env::var("SAGE_SOURCE_PASSWORD").ok());
@@ -155,7 +156,7 @@ fn reporter() -> impl FnMut(Status) {
 
         show_progress(&match status {
             Status::Downloading(bytes) => {
-                format!("reading a snapshot of Redis: {}", show_bytes(bytes))
+                format!("reading a Redis snapshot: {}", show_bytes(bytes))
             }
             Status::Copying { copied, keys } => {
                 progress_line(copied, Some(keys), None, begun.elapsed())

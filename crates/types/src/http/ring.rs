@@ -15,7 +15,7 @@ pub enum RingChange {
     Add(Vec<String>),
     /// Moves all keys out of the shard with this name, and takes it out of the ring.
     Remove(String),
-    /// Switches a ring of one shard to the slots of Redis Cluster.
+    /// Switches a ring of one shard to Redis Cluster's slots.
     UseSlots,
     /// Adds a colocation rule to a ring of one shard, and switches it to slots.
     Colocate(ColocationRule),

@@ -47,7 +47,7 @@ pub struct LoadSample {
     pub p99_us: Option<u64>,
     /// The resident memory of the process, in bytes.
     pub memory: u64,
-    /// The connections of Redis clients.
+    /// The number of Redis client connections.
     pub clients: u64,
 }
 

@@ -76,17 +76,17 @@ pub enum TypeName {
     /// The text of a JSON value. Only a JSON string, or JSON that must keep its line breaks, needs
     /// this form.
     Json,
-    /// A hash of Redis clients: an object whose values are strings.
+    /// A Redis hash: an object whose values are strings.
     Hash,
-    /// A list of Redis clients: strings.
+    /// A Redis list: strings.
     List,
-    /// A set of Redis clients: different strings.
+    /// A Redis set: different strings.
     Set,
-    /// A sorted set of Redis clients: pairs of a string and a number, its score.
+    /// A Redis sorted set: pairs of a string and a number, its score.
     Zset,
-    /// A stream of Redis clients: pairs of an id, and a list of alternating fields and values.
+    /// A Redis stream: pairs of an id, and a list of alternating fields and values.
     Stream,
-    /// A JSON document of Redis clients, which the `JSON.*` commands can change: any JSON.
+    /// A Redis JSON document, which the `JSON.*` commands can change: any JSON.
     Document,
 }
 

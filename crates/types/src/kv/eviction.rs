@@ -3,7 +3,7 @@
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
-/// Which keys a leader deletes to stay within `--max-memory`. The names are those of Redis.
+/// Which keys a leader deletes to stay within `--max-memory`. The names are Redis's.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "kebab-case")]
 pub enum MemoryPolicy {

@@ -24,14 +24,14 @@ use crate::server::{self, ServerOptions};
 /// With less, the process and its recent changes leave little for keys (`docs/capacity.md`).
 const MEMORY_BYTES_ADVISED: u64 = 512 * 1024 * 1024;
 
-/// Run one durable node with the flags of redis-server
+/// Run one durable node with redis-server's flags
 ///
 /// It listens on port 6379 of all addresses, and keeps its data in the current directory. Flags
 /// with a counterpart apply. Those about persistence or Redis's internals are needless, and all
 /// others are refused. The variables of `sage node` apply too.
 #[derive(Args, Debug)]
 #[command(version = program::version(), after_help = "\
-Example: a node with a password; and one with a configuration file of Redis
+Example: a node with a password; and one with a Redis configuration file
   sage redis-server --requirepass secret --maxmemory 1gb --dir /var/lib/sage
   sage redis-server redis.conf --port 6380")]
 struct RawArgs {
@@ -100,7 +100,7 @@ fn note_needless(Translation { persistence, tuning, .. }: &Translation) {
         tracing::warn!(?options, "needless: every write is on disk before it is acknowledged");
     }
     if !tuning.is_empty() {
-        tracing::warn!(options = ?tuning, "no effect: these tune the internals of Redis");
+        tracing::warn!(options = ?tuning, "no effect: these tune Redis's internals");
     }
 }
 

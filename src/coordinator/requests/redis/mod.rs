@@ -1,4 +1,4 @@
-//! Sends the commands of Redis clients to their groups.
+//! Sends Redis commands to their groups.
 //!
 //! A unit whose keys belong to one group executes on that group's leader, and the units of a
 //! pipeline share a request, also with other clients ([`multiplexing`]). Reads need no request if a

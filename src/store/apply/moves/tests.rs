@@ -278,7 +278,7 @@ impl World {
         }
     }
 
-    /// A hash that identifies the world, like a fingerprint of TLC.
+    /// A hash that identifies the world, like a TLC fingerprint.
     fn fingerprint(&self) -> u64 {
         let driver = |driver: &Driver| {
             let left = codec::encode(&driver.copying.clone().next_part(1));

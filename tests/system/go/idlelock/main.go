@@ -1,4 +1,4 @@
-// Holds a lock of rueidis for 10 seconds, and fails if it loses the lock. Its argument is an address.
+// Holds a rueidis lock for 10 seconds, and fails if it loses the lock. Its argument is an address.
 package main
 
 import (

@@ -1,4 +1,4 @@
-// Enqueues a task of asynq, and prints the statistics of its queue as JSON. Its argument is an address.
+// Enqueues an asynq task, and prints the statistics of its queue as JSON. Its argument is an address.
 package main
 
 import (

@@ -17,7 +17,7 @@ import org.redisson.api.RedissonClient;
 import org.redisson.api.map.event.EntryExpiredListener;
 import org.redisson.config.Config;
 
-/** Reports the answers of Redisson that depend on the reply of PUBLISH. See test_load_balancer.py. */
+/** Reports the Redisson answers that depend on the reply of PUBLISH. See test_load_balancer.py. */
 public class RedissonCounts {
     private static final int ENTRIES = 50;
     /** A sum that waits for too few clients is often right by chance. */
