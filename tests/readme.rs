@@ -1,21 +1,38 @@
-//! The commands of the README work in their order, and so does the Compose example.
+//! The README's commands work in their order. So do the guide's failover and the Compose example.
 
 use std::fs;
 
 use crate::common::node::{Node, url_of};
-use crate::common::world::{World, port_of};
+use crate::common::world::World;
 
 /// The ports in the README. The test uses others.
 const PORTS: std::ops::Range<u16> = 4000..4200;
 /// Commands that the test skips: they take minutes, and CI has steps for them.
-const SKIPPED: [&str; 5] = [
+const SKIPPED: [&str; 4] = [
     "docker ",
     // For three machines.
     "sage node --join m1:4000",
-    "cargo build --release && export PATH=",
     "cargo test --release --workspace",
     "cargo run --release -p jepsen -- test",
 ];
+
+/// Precedes a failover script, in which `kill_leader` stands for `kill -9`. That function fails
+/// unless the process is the leader, and waits until the process has ended.
+const FAILOVER_SETUP: &str = r#"
+set -euo pipefail
+trap 'kill -9 $(jobs -p) || true' EXIT
+kill_leader() {
+    local url
+    url=$(sage member list --url $nodes | awk '$3 == "leader" { print $2 }')
+    url=${url%/shards/*}
+    if [ "$1" != "$(cat "data-${url##*:}/shard-1/LOCK")" ]; then
+        echo "process $1 is not the leader at $url"
+        exit 1
+    fi
+    kill -9 "$1"
+    wait "$1" || echo "the leader exited with $?"
+}
+"#;
 
 /// The lines of all `sh` blocks of a page.
 fn commands(page: &str) -> Vec<String> {
@@ -29,9 +46,46 @@ fn move_ports(text: &str, first: u16) -> String {
     PORTS.fold(text.to_owned(), |text, port| {
         let moved = first + port - PORTS.start;
         let text = text.replace(&format!(":{port}"), &format!(":{moved}"));
-        let text = text.replace(&format!("-p {port}"), &format!("-p {moved}"));
-        text.replace(&format!("--port {port}"), &format!("--port {moved}"))
+        text.replace(&format!(" {port}"), &format!(" {moved}"))
     })
+}
+
+/// The section of a page that demonstrates a failover.
+fn failover_section(page: &str) -> &str {
+    let section = page.split("\n## ").find(|section| section.starts_with("Kill the leader\n"));
+    section.expect("the page shows a failover")
+}
+
+/// Runs a page's failover in one shell. Returns what it prints after the leader has died.
+async fn output_after_failover(path: &str) -> String {
+    let mut world = World::new();
+    let page = fs::read_to_string(path).expect("the page exists");
+    let script = commands(failover_section(&page)).join("\n");
+    let script = move_ports(&script, world.port()).replace("kill -9 ", "kill_leader ");
+    let file = world.directory().join("failover.sh");
+    fs::write(file, format!("{FAILOVER_SETUP}{script}\n")).expect("the file can be written");
+
+    // Unlike the test's own time limit, `timeout` also ends the nodes that the script has started.
+    let printed = world.shell("", "timeout 50 bash failover.sh").await.exited(0);
+
+    // A shell reports SIGKILL as 128 + 9.
+    let Some((_, after)) = printed.split_once("the leader exited with 137\n") else {
+        panic!("{path} kills no leader: {printed}");
+    };
+    after.to_owned()
+}
+
+#[tokio::test]
+async fn the_readme_reads_its_write_after_killing_the_leader() {
+    assert_eq!(output_after_failover("README.md").await.trim_end(), "hello");
+}
+
+#[tokio::test]
+async fn the_guide_reads_its_write_after_killing_the_leader_and_restarts_the_node() {
+    let printed = output_after_failover("docs/get-started.md").await;
+    assert_eq!(printed.lines().next(), Some("hello"), "{printed}");
+    assert!(printed.contains(" is down"), "{printed}");
+    assert_eq!(printed.lines().last(), Some("hello again"), "{printed}");
 }
 
 #[tokio::test]
@@ -40,6 +94,8 @@ async fn every_command_of_the_readme_works_after_those_before_it() {
     let mut world = World::new();
     let first = world.port();
     let page = fs::read_to_string("README.md").expect("the README exists");
+    // The failover has its own test.
+    let page = page.replace(failover_section(&page), "");
     let mut servers = Vec::new();
     let mut run = 0;
     for line in commands(&page) {
@@ -48,10 +104,9 @@ async fn every_command_of_the_readme_works_after_those_before_it() {
         }
         let command = move_ports(&line, first).replace("cargo run --release -- ", "sage ");
         let argv: Vec<&str> = command.trim_end_matches(" &").split_whitespace().collect();
-        if let ["sage", kind @ ("dev" | "node" | "shard" | "coordinator"), ..] = argv[..] {
+        if let ["sage", kind @ ("dev" | "shard" | "coordinator"), ..] = argv[..] {
             let flag = |name| argv.iter().position(|word| *word == name).map(|at| argv[at + 1]);
-            let port = flag("--port").map(|port| port.parse().expect("a port"));
-            let port = port.or(flag("--advertise").map(port_of)).unwrap_or(first);
+            let port = flag("--port").map_or(first, |port| port.parse().expect("a port"));
             // `sage dev` uses its default port in the README.
             let default = ["--port".to_owned(), port.to_string()];
             let mut server = world.server(port, &argv[1..]);
@@ -64,13 +119,17 @@ async fn every_command_of_the_readme_works_after_those_before_it() {
             }
             continue;
         }
-        let is_bench = argv.starts_with(&["sage", "bench"]);
-        let short = if is_bench { " --duration 1s --warmup 0s --keys 100" } else { "" };
-        let printed = world.shell(&url_of(first), &format!("{command}{short}")).await.exited(0);
+
+        // Without `-e`, redis-cli exits with 0 after an error reply.
+        let command = command.replace("redis-cli ", "redis-cli -e ");
+        let printed = world.shell(&url_of(first), &command).await.exited(0);
         assert!(!printed.contains("\"error\""), "{command}: {printed}");
+        if command.contains("ft.search") {
+            assert!(printed.contains("Running shoes"), "{command}: {printed}");
+        }
         run += 1;
     }
-    assert!(run >= 10 && servers.len() == 9, "{run} commands, {} servers", servers.len());
+    assert!(run >= 6 && servers.len() == 5, "{run} commands, {} servers", servers.len());
 }
 
 /// The quick start of the SageDB for Node.js, whose interface this one keeps.
