@@ -62,6 +62,15 @@ async fn nodes_are_upgraded_and_downgraded_without_a_failed_request() {
         }
     }
     assert_eq!(levels(&world, &nodes[0].url).await, [u64::from(NEWEST); 6]);
+
+    // A new shard starts at the newest level.
+    let mut added = world.group("added", 1, &[]);
+    added.nodes[0].launch.env = next.to_vec();
+    added.start_all();
+    added.until_ready().await;
+    let early = world.sage(&nodes[0].url, &["ring", "add", added.url(0)]).await;
+    early.refused(&["prevent a rollback", "sage cluster finalize"]);
+
     let done = world.sage(&nodes[0].url, &["cluster", "finalize"]).await.exited(0);
     assert!(done.starts_with(&format!("done: all shards use version {}", NEWEST + 1)), "{done}");
     writers.until_more(100).await;

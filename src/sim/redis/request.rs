@@ -127,7 +127,6 @@ impl SimRequest {
 
 fn is_refusal(error: &str) -> bool {
     [UNAVAILABLE, "LOADING", "EXECABORT"].iter().any(|code| error.starts_with(code))
-        || error.contains("can't store settings yet")
         || Limit::of_error(error).is_some()
 }
 

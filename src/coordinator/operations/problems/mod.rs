@@ -41,6 +41,8 @@ type Finding = (Severity, String, String);
 pub(crate) fn problems(groups: &[GroupBody], unused: &[(String, String)]) -> Vec<Problem> {
     let most_voters = groups.iter().map(|group| voters(group).len()).max().unwrap_or_default();
     let is_archived = has_archive(groups);
+    let replicas = groups.iter().flat_map(|group| &group.replicas);
+    let highest_level = replicas.map(|replica| replica.level).max().unwrap_or_default();
     let nodes = NodeReports::new(groups);
     let down_nodes = nodes.down();
 
@@ -63,7 +65,7 @@ pub(crate) fn problems(groups: &[GroupBody], unused: &[(String, String)]) -> Vec
         add("fewer-replicas", name, fewer_replicas(group, most_voters));
         add("memory", name, memory(group));
         add("shard-time", name, shard_time(group));
-        add("upgrade", name, upgrade(group));
+        add("upgrade", name, upgrade(group).or_else(|| outdated(group, highest_level)));
         add("archive", name, archive(group, is_archived));
 
         for replica in &group.replicas {
@@ -326,6 +328,23 @@ fn upgrade(group: &GroupBody) -> Option<Finding> {
         "When you are sure that you will not go back to the previous version of sage, run \
          `sage cluster finalize`."
             .into(),
+    ))
+}
+
+/// A group with a lower level than another, such as an old one that has joined after an upgrade.
+fn outdated(group: &GroupBody, highest_level: u8) -> Option<Finding> {
+    let level = group.replicas.iter().map(|replica| replica.level).max()?;
+    if !(1..highest_level).contains(&level) {
+        return None;
+    }
+
+    Some((
+        Severity::Warning,
+        format!(
+            "Shard {} uses version {level} of the protocol, and others {highest_level}.",
+            group.name
+        ),
+        "Upgrade its replicas, and run `sage cluster finalize`.".into(),
     ))
 }
 

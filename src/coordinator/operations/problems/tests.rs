@@ -214,6 +214,16 @@ fn a_quorum_beyond_the_majority_counts() {
 }
 
 #[test]
+fn a_group_with_a_lower_level_than_another_is_a_problem() {
+    let at_level = |level| GroupBody {
+        replicas: vec![ReplicaStatus { protocol: level, level, ..replica(0, 1) }],
+        ..group(1, 0)
+    };
+    let found = problems(&[at_level(2), at_level(3)], &[]);
+    assert!(matches!(&found[..], [one] if one.text.contains("and others 3")), "{found:?}");
+}
+
+#[test]
 fn each_problem_has_a_sentence_with_its_figures() {
     let leaderless = GroupBody { leader: None, ..group(3, 0) };
     let cases = [

@@ -129,9 +129,11 @@ fn a_leader_moves_only_for_its_zone_or_for_balance() {
 #[test]
 fn a_leader_stays_unless_its_successor_is_known_to_be_ready() {
     type Change = fn(&mut Vec<ReplicaStatus>);
-    let changes: [(&str, Change); 4] = [
+    let changes: [(&str, Change); 6] = [
         ("is silent", |group| group.truncate(1)),
         ("is a learner", |group| group[0].members[1].voter = false),
+        ("reports no placement", |group| group[1].placement = None),
+        ("follows a leader that reports no placement", |group| group[0].placement = None),
         ("is in a later term", |group| group[1].term += 1),
         ("would hand the group back", |group| {
             group[1].placement.as_mut().expect("a placement").leader_zones = vec!["a".into()];
