@@ -14,7 +14,7 @@
 //!
 //! - Never change a message or an action that a release has, or anything in it. Append a variant
 //!   to an enum, at any depth: [`check_variants`] finds it. `src/fuzz/messages.txt` has samples
-//!   of all; after a release, its lines never change.
+//!   of all; after a release, their bytes never change.
 //! - A reply contains nothing that its request could not have got in the version of the request,
 //!   such as a new kind of error. Descriptions like [`ReplicaStatus`] are JSON, and can get new
 //!   fields at any time.
