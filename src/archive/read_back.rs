@@ -192,7 +192,7 @@ impl GroupReader {
         let known = self.snapshot.take();
         let known_chain = self.chain.take().filter(|_| uploaded.is_none());
 
-        // A follower continues from its last check. A leader always starts at the newest snapshot.
+        // The group's own leader starts at the newest snapshot. Others continue their last check.
         let (snapshot, mut objects) = if let Some((snapshot, chain)) = known.zip(known_chain) {
             (snapshot, condensed(snapshot, chain))
         } else {

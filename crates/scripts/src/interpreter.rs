@@ -174,7 +174,7 @@ pub(super) struct Commands {
     pub(super) allows_oom: bool,
     /// The access of the last command on keys.
     last_access: Access,
-    /// The message that this command publishes.
+    /// The message that the last command on keys publishes.
     last_message: Option<Message>,
 }
 

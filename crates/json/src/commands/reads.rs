@@ -92,7 +92,7 @@ pub(super) fn mget(db: &mut Keyspace<'_>, args: &mut Args<'_>) -> Result<Reply> 
 
     let mut replies = Vec::new();
     for name in names {
-        db.budget.reserve(0)?;
+        db.budget.reserve_empty_reply()?;
         let mut output = Output::new(&db.budget);
         if let Some(item) = db.fetch(&args.key_of(name)?)?
             && let Some(document) = document_of(&item.value, &db.budget)?
@@ -168,7 +168,7 @@ fn to_resp(node: Node<'_>) -> Result<Reply> {
         Some(Scalar::Boolean(is_true)) => return Ok(Reply::Status(is_true.to_string().into())),
         Some(Scalar::Number(number)) => return Ok(number_reply(&number)),
         Some(Scalar::String(string)) => return budget.bulk(string.as_bytes()),
-        None => budget.reserve(0)?,
+        None => budget.reserve_empty_reply()?,
     }
 
     let is_object = node.kind() == Type::Object;

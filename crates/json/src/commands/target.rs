@@ -72,7 +72,7 @@ impl Target {
 
         let mut replies = Vec::new();
         for node in matches {
-            db.budget.reserve(0)?;
+            db.budget.reserve_empty_reply()?;
             replies.push(if is_wanted(node) { reply_to(node)? } else { Reply::Nil });
         }
         Ok(Found::Reply(Reply::Array(replies)))
@@ -122,7 +122,7 @@ impl Target {
         let mut results = Vec::new();
         self.write(db, event, &mut |editor, matches| {
             for node in matches {
-                editor.reader.budget.reserve(0)?;
+                editor.reader.budget.reserve_empty_reply()?;
                 let result = if node.kind() == wanted { Some(change(editor, node)?) } else { None };
                 results.push(result);
             }

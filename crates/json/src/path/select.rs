@@ -52,7 +52,7 @@ impl Selector {
         let budget = node.reader.budget;
         budget.step(0)?;
         let mut add = |found: Option<Node<'a>>| match found {
-            Some(found) => budget.reserve(0).map(|()| matches.push(found)),
+            Some(found) => budget.reserve_empty_reply().map(|()| matches.push(found)),
             None => budget.step(0),
         };
 

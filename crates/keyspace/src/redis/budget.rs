@@ -91,6 +91,7 @@ impl Budget {
     }
 
     /// [Reserves](Self::reserve) an element without data of its own, such as a number or nil.
+    /// An entry of an intermediate result counts as such an element, too.
     #[inline]
     pub fn reserve_empty_reply(&self) -> Result<()> {
         self.reserve(0)

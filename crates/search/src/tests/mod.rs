@@ -22,7 +22,7 @@ thread_local! {
     static SCANNED_BYTES: Cell<usize> = const { Cell::new(0) };
 }
 
-/// Counts the parser's work. Its lookahead has no budget, and allocates nothing.
+/// Counts the parser's work, because its lookahead charges no budget.
 pub(crate) fn count_scanned(bytes: usize) {
     SCANNED_BYTES.set(SCANNED_BYTES.get() + bytes);
 }
