@@ -2,6 +2,9 @@
 
 use std::fs;
 
+use reqwest::Method;
+
+use crate::common::http::fetch;
 use crate::common::node::{Node, url_of};
 use crate::common::world::World;
 
@@ -129,7 +132,7 @@ async fn every_command_of_the_readme_works_after_those_before_it() {
         }
         run += 1;
     }
-    assert!(run >= 6 && servers.len() == 5, "{run} commands, {} servers", servers.len());
+    assert!(run >= 10 && servers.len() == 5, "{run} commands, {} servers", servers.len());
 }
 
 /// The quick start of the SageDB for Node.js, whose interface this one keeps.
@@ -151,19 +154,27 @@ async fn the_original_quick_start_works() {
         start(4103, "shard --port 4103 --data data3").await,
         start(4000, &format!("coordinator --port 4000 {shards} --vnodes 100")).await,
     ];
-    let json = r#"-H 'Content-Type: application/json' -d '{"name":"Ann"}'"#;
-    for (options, path, expected) in [
-        ("-X PUT -d hello", "kv?key=text", r#""ok":true"#),
-        ("", "kv?key=text", r#""found":true,"value":"hello""#),
-        (&format!("-X PUT {json}"), "kv?key=user:1", r#""ok":true"#),
-        ("", "kv?key=user:1", r#""found":true,"value":{"name":"Ann"}"#),
-        ("-X DELETE", "kv?key=text", r#""ok":true"#),
-        ("", "kv?key=text", r#""found":false"#),
-        ("", "route?key=user:1", r#""url":"http://127.0.0.1:"#),
+
+    // The first is what `curl -d` sends by default.
+    let text = Some(("application/x-www-form-urlencoded", "hello"));
+    let json = Some(("application/json", r#"{"name":"Ann"}"#));
+    for (method, body, path, expected) in [
+        (Method::PUT, text, "kv?key=text", r#""ok":true"#),
+        (Method::GET, None, "kv?key=text", r#""found":true,"value":"hello""#),
+        (Method::PUT, json, "kv?key=user:1", r#""ok":true"#),
+        (Method::GET, None, "kv?key=user:1", r#""found":true,"value":{"name":"Ann"}"#),
+        (Method::DELETE, None, "kv?key=text", r#""ok":true"#),
+        (Method::GET, None, "kv?key=text", r#""found":false"#),
+        (Method::GET, None, "route?key=user:1", r#""url":"http://127.0.0.1:"#),
     ] {
-        let command = move_ports(&format!("curl {options} 'http://127.0.0.1:4000/{path}'"), first);
-        let printed = world.shell("", &command).await.exited(0);
-        assert!(printed.contains(expected), "{command}: {printed}");
+        let url = format!("{}/{path}", url_of(first));
+        let mut request = world.http.client.request(method.clone(), url);
+        if let Some((content_type, body)) = body {
+            request = request.header("content-type", content_type).body(body);
+        }
+
+        let printed = fetch(request).await.expect("a response").text();
+        assert!(printed.contains(expected), "{method} {path}: {printed}");
     }
 }
 

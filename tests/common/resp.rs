@@ -8,6 +8,7 @@ use redis::{Parser, Value};
 use rustls::{ClientConnection, StreamOwned};
 use sagedb_base::tls::trusting;
 
+use super::http::Http;
 use super::until::{TIMEOUT, until};
 use super::world::{World, port_of};
 
@@ -88,12 +89,10 @@ impl<S: Read + Write> Client<S> {
 
 /// Waits until a server with TLS is ready.
 pub(crate) async fn until_secure(world: &World, url: &str) {
-    let probe = format!("curl -sSf --cacert {AUTHORITY} {url}/ready");
-    until("the server is ready", async || {
-        let ended = world.shell(url, &probe).await;
-        if ended.code == Some(0) { Ok(()) } else { Err(format!("{ended:?}")) }
-    })
-    .await;
+    let builder = sagedb_client::http(Some(&world.directory().join(AUTHORITY)));
+    let client = builder.expect("an authority").no_proxy().timeout(TIMEOUT).build();
+    let http = Http { client: client.expect("the client can be built") };
+    until("the server is ready", async || http.ready(url).await).await;
 }
 
 /// A client of a server with TLS and users. It speaks RESP3.
