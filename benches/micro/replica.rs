@@ -2,10 +2,9 @@
 
 use std::sync::Arc;
 
-use async_trait::async_trait;
 use axum::Router;
 use sagedb::api::{Rpc, replica_router};
-use sagedb::backend::{GroupBackup, Kv, Options, ReplicaApi};
+use sagedb::backend::{GroupBackup, Kv, Options, ReplicaApi, ResultFuture};
 use sagedb::metrics::{Measured, MetricsReport};
 use sagedb::watch::{Watch, Watcher};
 use sagedb_protocol::command::ClientWrite;
@@ -76,60 +75,63 @@ impl Measured for Replica {
     fn report(&self, _: &mut MetricsReport) {}
 }
 
-#[async_trait]
 impl Kv for Replica {
-    async fn get(&self, _get: &Get, _deadline: Deadline) -> Result<Read, Error> {
-        Ok(self.read.clone())
+    fn get<'a>(&'a self, _get: &'a Get, _deadline: Deadline) -> ResultFuture<'a, Read> {
+        Box::pin(async move { Ok(self.read.clone()) })
     }
 
-    async fn write(&self, _request: &WriteRequest, _deadline: Deadline) -> Result<Written, Error> {
-        Ok(self.written.clone())
+    fn write<'a>(
+        &'a self,
+        _request: &'a WriteRequest,
+        _deadline: Deadline,
+    ) -> ResultFuture<'a, Written> {
+        Box::pin(async move { Ok(self.written.clone()) })
     }
 
-    async fn scan(&self, _scan: Scan, _deadline: Deadline) -> Result<Scanned, Error> {
-        Err(not_here())
+    fn scan(&self, _scan: Scan, _deadline: Deadline) -> ResultFuture<'_, Scanned> {
+        Box::pin(async move { Err(not_here()) })
     }
 
-    async fn batch(
+    fn batch(
         &self,
         _ops: Vec<Op>,
         _once: Option<WriteId>,
         _deadline: Deadline,
-    ) -> Result<Batched, Error> {
-        Err(not_here())
+    ) -> ResultFuture<'_, Batched> {
+        Box::pin(async move { Err(not_here()) })
     }
 
-    async fn watch(&self, _watch: Watch, _deadline: Deadline) -> Result<Watcher, Error> {
-        Err(not_here())
+    fn watch(&self, _watch: Watch, _deadline: Deadline) -> ResultFuture<'_, Watcher> {
+        Box::pin(async move { Err(not_here()) })
     }
 
-    async fn back_up(&self, _span: Span, _deadline: Deadline) -> Result<Vec<GroupBackup>, Error> {
-        Err(not_here())
+    fn back_up(&self, _span: Span, _deadline: Deadline) -> ResultFuture<'_, Vec<GroupBackup>> {
+        Box::pin(async move { Err(not_here()) })
     }
 
-    async fn write_all(&self, _write: ClientWrite, _deadline: Deadline) -> Result<Deleted, Error> {
-        Err(not_here())
+    fn write_all(&self, _write: ClientWrite, _deadline: Deadline) -> ResultFuture<'_, Deleted> {
+        Box::pin(async move { Err(not_here()) })
     }
 
     fn ready(&self) -> ReadyBody {
         ReadyBody { ready: true, reason: None }
     }
 
-    async fn read_settings(&self, _deadline: Deadline) -> Result<Settings, Error> {
-        Err(not_here())
+    fn read_settings(&self, _deadline: Deadline) -> ResultFuture<'_, Settings> {
+        Box::pin(async move { Err(not_here()) })
     }
 
-    async fn members(&self, _deadline: Deadline) -> Result<Vec<MemberBody>, Error> {
-        Err(Error::UnknownPath)
+    fn members(&self, _deadline: Deadline) -> ResultFuture<'_, Vec<MemberBody>> {
+        Box::pin(async move { Err(Error::UnknownPath) })
     }
 
-    async fn change_members(
+    fn change_members(
         &self,
         _change: MemberChange,
         _group: Option<String>,
         _deadline: Deadline,
-    ) -> Result<Vec<GroupChange>, Error> {
-        Err(Error::UnknownPath)
+    ) -> ResultFuture<'_, Vec<GroupChange>> {
+        Box::pin(async move { Err(Error::UnknownPath) })
     }
 }
 

@@ -26,7 +26,7 @@ use std::pin::Pin;
 use std::sync::Arc;
 use std::time::Duration;
 
-use async_trait::async_trait;
+use futures::future::BoxFuture;
 use keyspace::effect::Predecessors;
 use parking_lot::Mutex;
 use sagedb_protocol::command::ClientWrite;
@@ -63,58 +63,66 @@ pub(crate) use shards::{LocalShard, Shard, ShardMember};
 pub(crate) use slow_log::SlowCommand;
 pub use slow_log::SlowLog;
 
+/// What an asynchronous method of a trait object returns.
+///
+/// `#[async_trait]` would hide this type, but is very slow to compile (`docs/decisions/build.md`).
+pub type ResultFuture<'a, T, E = Error> = BoxFuture<'a, Result<T, E>>;
+
 /// A key-value store: a replica of one group, or a coordinator over all groups.
 ///
 /// Every method returns before its deadline, unless that is soft. [`Error::outcome`] tells whether
 /// a failed write may have taken effect.
 ///
 /// Its futures are boxed, so that the HTTP handlers are compiled once for both stores.
-#[async_trait]
 pub trait Kv: Measured + Send + Sync + 'static {
     /// Reads one key.
-    async fn get(&self, get: &Get, deadline: Deadline) -> Result<Read, Error>;
+    fn get<'a>(&'a self, get: &'a Get, deadline: Deadline) -> ResultFuture<'a, Read>;
 
     /// Writes keys of one group, or executes a transaction on any keys.
-    async fn write(&self, request: &WriteRequest, deadline: Deadline) -> Result<Written, Error>;
+    fn write<'a>(
+        &'a self,
+        request: &'a WriteRequest,
+        deadline: Deadline,
+    ) -> ResultFuture<'a, Written>;
 
     /// Lists or counts the keys of a span.
-    async fn scan(&self, scan: Scan, deadline: Deadline) -> Result<Scanned, Error>;
+    fn scan(&self, scan: Scan, deadline: Deadline) -> ResultFuture<'_, Scanned>;
 
     /// Executes operations on keys of any groups. The operations of one group share one log entry.
     /// Each operation has its own result.
-    async fn batch(
+    fn batch(
         &self,
         ops: Vec<Op>,
         write_id: Option<WriteId>,
         deadline: Deadline,
-    ) -> Result<Batched, Error>;
+    ) -> ResultFuture<'_, Batched>;
 
     /// Starts to watch keys. The watcher gets every change that is acknowledged after this returns.
-    async fn watch(&self, watch: Watch, deadline: Deadline) -> Result<Watcher, Error>;
+    fn watch(&self, watch: Watch, deadline: Deadline) -> ResultFuture<'_, Watcher>;
 
     /// Starts to read all keys of a span, each group's from one state.
-    async fn back_up(&self, span: Span, deadline: Deadline) -> Result<Vec<GroupBackup>, Error>;
+    fn back_up(&self, span: Span, deadline: Deadline) -> ResultFuture<'_, Vec<GroupBackup>>;
 
     /// Executes a write without a key, in several steps: the deletion of a span, or
     /// [`ClientWrite::RaiseVersions`].
-    async fn write_all(&self, write: ClientWrite, deadline: Deadline) -> Result<Deleted, Error>;
+    fn write_all(&self, write: ClientWrite, deadline: Deadline) -> ResultFuture<'_, Deleted>;
 
     /// Whether requests can succeed now.
     fn ready(&self) -> ReadyBody;
 
     /// Reads the cluster settings. A replica returns those that it has applied.
-    async fn read_settings(&self, deadline: Deadline) -> Result<Settings, Error>;
+    fn read_settings(&self, deadline: Deadline) -> ResultFuture<'_, Settings>;
 
     /// The members of all groups that this process knows, sorted by group and URL.
-    async fn members(&self, deadline: Deadline) -> Result<Vec<MemberBody>, Error>;
+    fn members(&self, deadline: Deadline) -> ResultFuture<'_, Vec<MemberBody>>;
 
     /// Does the next step of a change in each group that it concerns, or only in `group`.
-    async fn change_members(
+    fn change_members(
         &self,
         change: MemberChange,
         group: Option<String>,
         deadline: Deadline,
-    ) -> Result<Vec<GroupChange>, Error>;
+    ) -> ResultFuture<'_, Vec<GroupChange>>;
 }
 
 /// The Redis connection that sends units, and what it asks of their execution.

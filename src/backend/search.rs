@@ -2,7 +2,6 @@
 
 use std::sync::Arc;
 
-use async_trait::async_trait;
 use bytes::Bytes;
 use keyspace::redis::error::CommandError;
 use keyspace::redis::reply::{Protocol, Reply};
@@ -13,49 +12,54 @@ use sagedb_types::key::Key;
 use sagedb_types::kv::consistency::Consistency;
 use sagedb_users::{Denial, User};
 
+use crate::backend::ResultFuture;
+
 /// The search indexes of a cluster. Methods with a [`Searcher`] check the user's rights on the keys
 /// that an index covers.
-#[async_trait]
 pub trait Search: Send + Sync {
     /// The catalog, with every change that has succeeded.
-    async fn catalog(&self, deadline: Deadline) -> Result<ClusterMetadata, Error>;
+    fn catalog(&self, deadline: Deadline) -> ResultFuture<'_, ClusterMetadata>;
 
     /// Adds the indexes and aliases of a catalog from a backup. Idempotent.
-    async fn restore_catalog(&self, searcher: Searcher<'_>, text: &str) -> Result<(), SearchError>;
+    fn restore_catalog<'a>(
+        &'a self,
+        searcher: Searcher<'a>,
+        text: &'a str,
+    ) -> ResultFuture<'a, (), SearchError>;
 
     /// The names of the indexes of a database that the user may read.
-    async fn indexes(&self, searcher: Searcher<'_>) -> Result<Vec<String>, SearchError>;
+    fn indexes<'a>(&'a self, searcher: Searcher<'a>) -> ResultFuture<'a, Vec<String>, SearchError>;
 
     /// Executes `FT.SEARCH`. The arguments begin with that name.
-    async fn search(
-        &self,
-        searcher: Searcher<'_>,
-        args: &[Bytes],
-    ) -> Result<SearchHits, SearchError>;
+    fn search<'a>(
+        &'a self,
+        searcher: Searcher<'a>,
+        args: &'a [Bytes],
+    ) -> ResultFuture<'a, SearchHits, SearchError>;
 
     /// Executes any `FT.*` command.
-    async fn command(
-        &self,
-        searcher: Searcher<'_>,
-        args: &[Bytes],
+    fn command<'a>(
+        &'a self,
+        searcher: Searcher<'a>,
+        args: &'a [Bytes],
         protocol: Protocol,
-    ) -> Result<Reply, SearchError>;
+    ) -> ResultFuture<'a, Reply, SearchError>;
 
     /// Executes `FT.CURSOR` for another node. A read changes the id of the cursor, so that a client
     /// can't continue after a page that was lost on its way.
-    async fn forwarded_cursor(
-        &self,
-        searcher: Searcher<'_>,
-        args: &[Bytes],
+    fn forwarded_cursor<'a>(
+        &'a self,
+        searcher: Searcher<'a>,
+        args: &'a [Bytes],
         protocol: Protocol,
-    ) -> Result<Reply, SearchError>;
+    ) -> ResultFuture<'a, Reply, SearchError>;
 
     /// Drops the indexes of one database or of all. Returns whether there were any.
-    async fn drop_indexes(
+    fn drop_indexes(
         &self,
         database: Option<u8>,
         deadline: Deadline,
-    ) -> Result<bool, SearchError>;
+    ) -> ResultFuture<'_, bool, SearchError>;
 }
 
 /// The client that uses an index.

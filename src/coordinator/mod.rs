@@ -50,7 +50,6 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use async_trait::async_trait;
 use futures::future::BoxFuture;
 use sagedb_base::limits::ROUTE_MARGIN;
 use sagedb_base::metadata::{ClusterMetadata, MetadataKind};
@@ -82,7 +81,7 @@ use tokio::sync::watch::Sender;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::AbortOnDropHandle;
 
-use crate::backend::{CoordinatorApi, GroupBackup, Kv};
+use crate::backend::{CoordinatorApi, GroupBackup, Kv, ResultFuture};
 use crate::coordinator::connections::Connections;
 use crate::coordinator::discovery::RingDiscovery;
 use crate::coordinator::dispatch::{Dispatcher, RequestCounts};
@@ -233,59 +232,72 @@ impl Measured for Coordinator {
     }
 }
 
-#[async_trait]
 impl Kv for Coordinator {
-    async fn get(&self, get: &Get, deadline: Deadline) -> Result<Read, Error> {
-        self.dispatcher.requests.single.inc();
-        self.dispatcher.read(&get.key, get, deadline.earlier_by(ROUTE_MARGIN)).await
+    fn get<'a>(&'a self, get: &'a Get, deadline: Deadline) -> ResultFuture<'a, Read> {
+        Box::pin(async move {
+            self.dispatcher.requests.single.inc();
+            self.dispatcher.read(&get.key, get, deadline.earlier_by(ROUTE_MARGIN)).await
+        })
     }
 
-    async fn write(&self, request: &WriteRequest, deadline: Deadline) -> Result<Written, Error> {
-        let deadline = deadline.earlier_by(ROUTE_MARGIN);
-        let result = self.dispatcher.write(request, deadline).await;
+    fn write<'a>(
+        &'a self,
+        request: &'a WriteRequest,
+        deadline: Deadline,
+    ) -> ResultFuture<'a, Written> {
+        Box::pin(async move {
+            let deadline = deadline.earlier_by(ROUTE_MARGIN);
+            let result = self.dispatcher.write(request, deadline).await;
 
-        // A transaction needs two-phase commit only if its keys turn out to span groups.
-        match (result, request) {
-            (
-                Err(Error::CrossShard),
-                WriteRequest { write: ClientWrite::Txn(txn @ Txn::Atomic { .. }), write_id },
-            ) => {
-                let transact =
-                    transact::transact(&self.dispatcher, txn, write_id.as_ref(), deadline);
-                self.dispatcher.requests.cross_shard.inc();
-                Box::pin(transact).await
+            // A transaction needs two-phase commit only if its keys turn out to span groups.
+            match (result, request) {
+                (
+                    Err(Error::CrossShard),
+                    WriteRequest { write: ClientWrite::Txn(txn @ Txn::Atomic { .. }), write_id },
+                ) => {
+                    let transact =
+                        transact::transact(&self.dispatcher, txn, write_id.as_ref(), deadline);
+                    self.dispatcher.requests.cross_shard.inc();
+                    Box::pin(transact).await
+                }
+                (result, _) => {
+                    self.dispatcher.requests.single.inc();
+                    result
+                }
             }
-            (result, _) => {
-                self.dispatcher.requests.single.inc();
-                result
-            }
-        }
+        })
     }
 
-    async fn batch(
+    fn batch(
         &self,
         ops: Vec<Op>,
         write_id: Option<WriteId>,
         deadline: Deadline,
-    ) -> Result<Batched, Error> {
-        batch::batch(self, ops, write_id, deadline).await
+    ) -> ResultFuture<'_, Batched> {
+        Box::pin(batch::batch(self, ops, write_id, deadline))
     }
 
-    async fn scan(&self, scan: Scan, deadline: Deadline) -> Result<Scanned, Error> {
-        scan::scan(&self.dispatcher, scan, deadline.earlier_by(ROUTE_MARGIN)).await
+    fn scan(&self, scan: Scan, deadline: Deadline) -> ResultFuture<'_, Scanned> {
+        Box::pin(scan::scan(&self.dispatcher, scan, deadline.earlier_by(ROUTE_MARGIN)))
     }
 
-    async fn watch(&self, watch: Watch, deadline: Deadline) -> Result<Watcher, Error> {
-        let deadline = deadline.earlier_by(ROUTE_MARGIN);
-        watch::watch(&self.watchers, &self.dispatcher, watch, deadline).await
+    fn watch(&self, watch: Watch, deadline: Deadline) -> ResultFuture<'_, Watcher> {
+        Box::pin(async move {
+            let deadline = deadline.earlier_by(ROUTE_MARGIN);
+            watch::watch(&self.watchers, &self.dispatcher, watch, deadline).await
+        })
     }
 
-    async fn back_up(&self, span: Span, deadline: Deadline) -> Result<Vec<GroupBackup>, Error> {
-        backup::backup(&self.dispatcher, &span, deadline.earlier_by(ROUTE_MARGIN)).await
+    fn back_up(&self, span: Span, deadline: Deadline) -> ResultFuture<'_, Vec<GroupBackup>> {
+        Box::pin(async move {
+            backup::backup(&self.dispatcher, &span, deadline.earlier_by(ROUTE_MARGIN)).await
+        })
     }
 
-    async fn write_all(&self, write: ClientWrite, deadline: Deadline) -> Result<Deleted, Error> {
-        write_all::write_all(&self.dispatcher, &write, deadline.earlier_by(ROUTE_MARGIN)).await
+    fn write_all(&self, write: ClientWrite, deadline: Deadline) -> ResultFuture<'_, Deleted> {
+        Box::pin(async move {
+            write_all::write_all(&self.dispatcher, &write, deadline.earlier_by(ROUTE_MARGIN)).await
+        })
     }
 
     fn ready(&self) -> ReadyBody {
@@ -301,22 +313,24 @@ impl Kv for Coordinator {
         }
     }
 
-    async fn read_settings(&self, deadline: Deadline) -> Result<Settings, Error> {
-        self.settings.read(deadline.earlier_by(ROUTE_MARGIN)).await
+    fn read_settings(&self, deadline: Deadline) -> ResultFuture<'_, Settings> {
+        Box::pin(self.settings.read(deadline.earlier_by(ROUTE_MARGIN)))
     }
 
-    async fn members(&self, deadline: Deadline) -> Result<Vec<MemberBody>, Error> {
-        members::list(&self.dispatcher, deadline).await
+    fn members(&self, deadline: Deadline) -> ResultFuture<'_, Vec<MemberBody>> {
+        Box::pin(members::list(&self.dispatcher, deadline))
     }
 
-    async fn change_members(
+    fn change_members(
         &self,
         change: MemberChange,
         group: Option<String>,
         deadline: Deadline,
-    ) -> Result<Vec<GroupChange>, Error> {
-        let deadline = deadline.earlier_by(ROUTE_MARGIN);
-        members::change(&self.dispatcher, &change, group.as_deref(), deadline).await
+    ) -> ResultFuture<'_, Vec<GroupChange>> {
+        Box::pin(async move {
+            let deadline = deadline.earlier_by(ROUTE_MARGIN);
+            members::change(&self.dispatcher, &change, group.as_deref(), deadline).await
+        })
     }
 }
 

@@ -6,7 +6,6 @@ mod watches;
 use std::collections::HashMap;
 use std::sync::Arc;
 
-use async_trait::async_trait;
 use futures::future::BoxFuture;
 use parking_lot::Mutex;
 use sagedb_base::limits::ROUTE_MARGIN;
@@ -31,7 +30,7 @@ use sagedb_types::ring::topology::Member;
 use sagedb_users::UserStore;
 use tokio_util::sync::CancellationToken;
 
-use crate::backend::{GroupBackup, Kv, ReplicaApi};
+use crate::backend::{GroupBackup, Kv, ReplicaApi, ResultFuture};
 use crate::forwarding::watches::Replicated;
 use crate::metrics::{Counter, Measured, MetricsReport};
 use crate::raft::Replica;
@@ -156,133 +155,154 @@ impl Measured for ForwardingReplica {
     }
 }
 
-#[async_trait]
 impl Kv for ForwardingReplica {
-    async fn get(&self, get: &Get, deadline: Deadline) -> Result<Read, Error> {
-        self.group.ask(get, deadline.earlier_by(ROUTE_MARGIN)).await
+    fn get<'a>(&'a self, get: &'a Get, deadline: Deadline) -> ResultFuture<'a, Read> {
+        Box::pin(self.group.ask(get, deadline.earlier_by(ROUTE_MARGIN)))
     }
 
-    async fn write(&self, request: &WriteRequest, deadline: Deadline) -> Result<Written, Error> {
-        self.group.ask(request, deadline.earlier_by(ROUTE_MARGIN)).await
+    fn write<'a>(
+        &'a self,
+        request: &'a WriteRequest,
+        deadline: Deadline,
+    ) -> ResultFuture<'a, Written> {
+        Box::pin(self.group.ask(request, deadline.earlier_by(ROUTE_MARGIN)))
     }
 
-    async fn scan(&self, scan: Scan, deadline: Deadline) -> Result<Scanned, Error> {
-        self.group.ask(&scan, deadline.earlier_by(ROUTE_MARGIN)).await.map(Scanned::from)
+    fn scan(&self, scan: Scan, deadline: Deadline) -> ResultFuture<'_, Scanned> {
+        Box::pin(async move {
+            self.group.ask(&scan, deadline.earlier_by(ROUTE_MARGIN)).await.map(Scanned::from)
+        })
     }
 
-    async fn batch(
+    fn batch(
         &self,
         ops: Vec<Op>,
         write_id: Option<WriteId>,
         deadline: Deadline,
-    ) -> Result<Batched, Error> {
-        let write = ClientWrite::Txn(Txn::Batch { ops });
-        let Written { at, ts, output, acks } =
-            self.write(&WriteRequest { write, write_id }, deadline).await?.typed()?;
-        Ok(Batched { at: vec![at], results: BatchedOp::split(output, ts, acks).map(Ok).collect() })
+    ) -> ResultFuture<'_, Batched> {
+        Box::pin(async move {
+            let write = ClientWrite::Txn(Txn::Batch { ops });
+            let Written { at, ts, output, acks } =
+                self.write(&WriteRequest { write, write_id }, deadline).await?.typed()?;
+            Ok(Batched {
+                at: vec![at],
+                results: BatchedOp::split(output, ts, acks).map(Ok).collect(),
+            })
+        })
     }
 
-    async fn watch(&self, watch: Watch, deadline: Deadline) -> Result<Watcher, Error> {
-        let groups = vec![self.group.replica.watched(&watch.filters)?];
-        let followed = Followed { scope: Scope::Group, groups };
-        let watching =
-            self.watchers.watch(watch.clone(), followed, deadline.earlier_by(ROUTE_MARGIN));
-        let watcher = watching.await?;
+    fn watch(&self, watch: Watch, deadline: Deadline) -> ResultFuture<'_, Watcher> {
+        Box::pin(async move {
+            let groups = vec![self.group.replica.watched(&watch.filters)?];
+            let followed = Followed { scope: Scope::Group, groups };
+            let watching =
+                self.watchers.watch(watch.clone(), followed, deadline.earlier_by(ROUTE_MARGIN));
+            let watcher = watching.await?;
 
-        // This replica may have lagged behind, and keys may have moved before the watch began.
-        self.group.replica.watched(&watch.filters)?;
-        Ok(watcher)
+            // This replica may have lagged behind, and keys may have moved before the watch began.
+            self.group.replica.watched(&watch.filters)?;
+            Ok(watcher)
+        })
     }
 
-    async fn back_up(&self, span: Span, deadline: Deadline) -> Result<Vec<GroupBackup>, Error> {
-        let group = &self.group;
-        // The request uses a connection even if this replica is the leader.
-        let dial = async |member: Contact, deadline| {
-            let url = member.url.to_string();
-            let node = member.node;
-            let target = RpcTarget { url, node, group: group.replica.group.id() };
-            group.dialer.of(None).open(&target, Lane::Backup, deadline).await
-        };
+    fn back_up(&self, span: Span, deadline: Deadline) -> ResultFuture<'_, Vec<GroupBackup>> {
+        Box::pin(async move {
+            let group = &self.group;
+            // The request uses a connection even if this replica is the leader.
+            let dial = async |member: Contact, deadline| {
+                let url = member.url.to_string();
+                let node = member.node;
+                let target = RpcTarget { url, node, group: group.replica.group.id() };
+                group.dialer.of(None).open(&target, Lane::Backup, deadline).await
+            };
 
-        let deadline = deadline.earlier_by(ROUTE_MARGIN);
-        let candidates = || group.candidates();
-        let ready = GroupBackup::prepare(&span, deadline, &group.retries, candidates, dial).await?;
-        GroupBackup::start(vec![ready], deadline).await
+            let deadline = deadline.earlier_by(ROUTE_MARGIN);
+            let candidates = || group.candidates();
+            let ready =
+                GroupBackup::prepare(&span, deadline, &group.retries, candidates, dial).await?;
+            GroupBackup::start(vec![ready], deadline).await
+        })
     }
 
-    async fn write_all(&self, write: ClientWrite, deadline: Deadline) -> Result<Deleted, Error> {
-        let request = WriteRequest { write, write_id: None };
+    fn write_all(&self, write: ClientWrite, deadline: Deadline) -> ResultFuture<'_, Deleted> {
+        Box::pin(async move {
+            let request = WriteRequest { write, write_id: None };
 
-        // Each write does one bounded step, so repeat the write until no keys are left.
-        let mut deleted = 0;
-        loop {
-            match self.write(&request, deadline).await.and_then(Written::typed) {
-                Ok(Written { at, output: SpanProgress { keys, more }, .. }) => {
-                    deleted += u64::from(keys);
-                    if !more {
-                        return Ok(Deleted { at: vec![at], keys: deleted });
+            // Each write does one bounded step, so repeat the write until no keys are left.
+            let mut deleted = 0;
+            loop {
+                match self.write(&request, deadline).await.and_then(Written::typed) {
+                    Ok(Written { at, output: SpanProgress { keys, more }, .. }) => {
+                        deleted += u64::from(keys);
+                        if !more {
+                            return Ok(Deleted { at: vec![at], keys: deleted });
+                        }
+                        presence::record_progress();
                     }
-                    presence::record_progress();
+                    Err(error) if deleted > 0 => {
+                        return Err(error.after(&format!("{deleted} keys were deleted")));
+                    }
+                    Err(error) => return Err(error),
                 }
-                Err(error) if deleted > 0 => {
-                    return Err(error.after(&format!("{deleted} keys were deleted")));
-                }
-                Err(error) => return Err(error),
             }
-        }
+        })
     }
 
     fn ready(&self) -> ReadyBody {
         self.group.replica.ready()
     }
 
-    async fn read_settings(&self, _deadline: Deadline) -> Result<Settings, Error> {
-        Ok(self.group.replica.settings())
+    fn read_settings(&self, _deadline: Deadline) -> ResultFuture<'_, Settings> {
+        Box::pin(async move { Ok(self.group.replica.settings()) })
     }
 
-    async fn members(&self, _deadline: Deadline) -> Result<Vec<MemberBody>, Error> {
-        let status = self.group.replica.status();
-        let group = status.name.clone().unwrap_or_default();
+    fn members(&self, _deadline: Deadline) -> ResultFuture<'_, Vec<MemberBody>> {
+        Box::pin(async move {
+            let status = self.group.replica.status();
+            let group = status.name.clone().unwrap_or_default();
 
-        // This replica knows only its own zone, version and lag.
-        let members = status.members.iter().map(|member| {
-            let is_self = member.node == status.node;
-            let leads = Some(member.node) == status.leader;
-            MemberBody {
-                group: group.clone(),
-                url: member.url.clone(),
-                node: Some(member.node),
-                role: Some(match (leads, member.voter) {
-                    (true, _) => Role::Leader,
-                    (false, true) => Role::Follower,
-                    (false, false) => Role::Learner,
-                }),
-                zone: if is_self { status.zone.clone() } else { None },
-                version: if is_self { Some(status.version.clone()) } else { None },
-                lag_ms: if is_self { status.lag_ms } else { None },
-                unreachable: None,
-            }
-        });
-        Ok(members.collect())
+            // This replica knows only its own zone, version and lag.
+            let members = status.members.iter().map(|member| {
+                let is_self = member.node == status.node;
+                let leads = Some(member.node) == status.leader;
+                MemberBody {
+                    group: group.clone(),
+                    url: member.url.clone(),
+                    node: Some(member.node),
+                    role: Some(match (leads, member.voter) {
+                        (true, _) => Role::Leader,
+                        (false, true) => Role::Follower,
+                        (false, false) => Role::Learner,
+                    }),
+                    zone: if is_self { status.zone.clone() } else { None },
+                    version: if is_self { Some(status.version.clone()) } else { None },
+                    lag_ms: if is_self { status.lag_ms } else { None },
+                    unreachable: None,
+                }
+            });
+            Ok(members.collect())
+        })
     }
 
-    async fn change_members(
+    fn change_members(
         &self,
         change: MemberChange,
         group: Option<String>,
         deadline: Deadline,
-    ) -> Result<Vec<GroupChange>, Error> {
-        let name = self.group.replica.group_name().unwrap_or_default();
-        if let Some(other) = group.filter(|group| **group != *name) {
-            let reason = format!("this is a replica of {name}, not of {other}");
-            return Err(Error::ChangeRefused { reason });
-        }
+    ) -> ResultFuture<'_, Vec<GroupChange>> {
+        Box::pin(async move {
+            let name = self.group.replica.group_name().unwrap_or_default();
+            if let Some(other) = group.filter(|group| **group != *name) {
+                let reason = format!("this is a replica of {name}, not of {other}");
+                return Err(Error::ChangeRefused { reason });
+            }
 
-        let members = self.group.replica.status().members;
-        let change = change.within(&name, members.iter().map(|member| &*member.url));
-        let deadline = deadline.earlier_by(ROUTE_MARGIN);
-        let waiting = self.group.ask(&change, deadline).await?;
-        Ok(vec![GroupChange { group: name.to_string(), waiting }])
+            let members = self.group.replica.status().members;
+            let change = change.within(&name, members.iter().map(|member| &*member.url));
+            let deadline = deadline.earlier_by(ROUTE_MARGIN);
+            let waiting = self.group.ask(&change, deadline).await?;
+            Ok(vec![GroupChange { group: name.to_string(), waiting }])
+        })
     }
 }
 

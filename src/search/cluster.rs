@@ -8,7 +8,6 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use async_trait::async_trait;
 use bytes::Bytes;
 use keyspace::commands;
 use keyspace::redis::args::Args;
@@ -32,7 +31,9 @@ use sagedb_types::kv::scan::Span;
 use sagedb_users::Right;
 use tokio::time::sleep;
 
-use crate::backend::{ConcurrencyLimit, Search, SearchError, SearchHit, SearchHits, Searcher};
+use crate::backend::{
+    ConcurrencyLimit, ResultFuture, Search, SearchError, SearchHit, SearchHits, Searcher,
+};
 use crate::coordinator::Coordinator;
 use crate::search::catalog::CatalogCache;
 use crate::search::changes::{Admission, change_catalog, delete_documents};
@@ -83,105 +84,125 @@ enum Gathered {
     Loading,
 }
 
-#[async_trait]
 impl Search for ClusterSearch {
-    async fn catalog(&self, deadline: Deadline) -> Result<ClusterMetadata, Error> {
-        let stored = self.coordinator.read_catalog(0, Consistency::Linearizable, deadline);
-        Ok(Box::pin(stored).await?.unwrap_or_default())
+    fn catalog(&self, deadline: Deadline) -> ResultFuture<'_, ClusterMetadata> {
+        Box::pin(async move {
+            let stored = self.coordinator.read_catalog(0, Consistency::Linearizable, deadline);
+            Ok(Box::pin(stored).await?.unwrap_or_default())
+        })
     }
 
-    async fn restore_catalog(&self, searcher: Searcher<'_>, text: &str) -> Result<(), SearchError> {
-        let restored = contain(|| Catalog::decode(text))?;
-        for definition in restored.definitions() {
-            check_index(searcher, &["ft.create"], Right::ReadWrite, definition)?;
-            if let Some(user) = searcher.user {
-                user.check_database(definition.database())?;
+    fn restore_catalog<'a>(
+        &'a self,
+        searcher: Searcher<'a>,
+        text: &'a str,
+    ) -> ResultFuture<'a, (), SearchError> {
+        Box::pin(async move {
+            let restored = contain(|| Catalog::decode(text))?;
+            for definition in restored.definitions() {
+                check_index(searcher, &["ft.create"], Right::ReadWrite, definition)?;
+                if let Some(user) = searcher.user {
+                    user.check_database(definition.database())?;
+                }
             }
-        }
 
-        // What has filled one cluster must fit into another, whatever the estimate says.
-        let edit = |catalog: &mut Catalog| catalog.merge(&restored).map_err(SearchError::Command);
-        let Self { coordinator, cache, .. } = self;
-        change_catalog(coordinator, cache, &edit, Admission::Unchecked, searcher.deadline).await?;
-        Ok(())
+            // What has filled one cluster must fit into another, whatever the estimate says.
+            let edit =
+                |catalog: &mut Catalog| catalog.merge(&restored).map_err(SearchError::Command);
+            let Self { coordinator, cache, .. } = self;
+            change_catalog(coordinator, cache, &edit, Admission::Unchecked, searcher.deadline)
+                .await?;
+            Ok(())
+        })
     }
 
-    async fn indexes(&self, searcher: Searcher<'_>) -> Result<Vec<String>, SearchError> {
-        let current = self.cache.read(searcher.consistency, searcher.deadline).await?;
+    fn indexes<'a>(&'a self, searcher: Searcher<'a>) -> ResultFuture<'a, Vec<String>, SearchError> {
+        Box::pin(async move {
+            let current = self.cache.read(searcher.consistency, searcher.deadline).await?;
 
-        let mut names = Vec::new();
-        for definition in current.catalog.definitions() {
-            if definition.database() == searcher.database
-                && check_index(searcher, &[], Right::Read, definition).is_ok()
-            {
-                names.push(definition.name().to_owned());
+            let mut names = Vec::new();
+            for definition in current.catalog.definitions() {
+                if definition.database() == searcher.database
+                    && check_index(searcher, &[], Right::Read, definition).is_ok()
+                {
+                    names.push(definition.name().to_owned());
+                }
             }
-        }
-        Ok(names)
+            Ok(names)
+        })
     }
 
-    async fn search(
-        &self,
-        searcher: Searcher<'_>,
-        args: &[Bytes],
-    ) -> Result<SearchHits, SearchError> {
-        let index = args.get(1).ok_or_else(CommandError::syntax)?;
-        let query = Query { searcher, command: "ft.search", index, args };
-        let (_, Outcome::Hits(found)) = self.query(query).await? else {
-            return Err(CommandError::syntax().into());
-        };
+    fn search<'a>(
+        &'a self,
+        searcher: Searcher<'a>,
+        args: &'a [Bytes],
+    ) -> ResultFuture<'a, SearchHits, SearchError> {
+        Box::pin(async move {
+            let index = args.get(1).ok_or_else(CommandError::syntax)?;
+            let query = Query { searcher, command: "ft.search", index, args };
+            let (_, Outcome::Hits(found)) = self.query(query).await? else {
+                return Err(CommandError::syntax().into());
+            };
 
-        let mut hits = Vec::new();
-        for hit in found.hits {
-            hits.push(SearchHit { key: hit.key, score: hit.score, fields: hit.fields });
-        }
-        Ok(SearchHits { total: found.total, hits })
+            let mut hits = Vec::new();
+            for hit in found.hits {
+                hits.push(SearchHit { key: hit.key, score: hit.score, fields: hit.fields });
+            }
+            Ok(SearchHits { total: found.total, hits })
+        })
     }
 
-    async fn command(
-        &self,
-        searcher: Searcher<'_>,
-        args: &[Bytes],
+    fn command<'a>(
+        &'a self,
+        searcher: Searcher<'a>,
+        args: &'a [Bytes],
         protocol: Protocol,
-    ) -> Result<Reply, SearchError> {
-        let command = args.first().and_then(|name| commands::find(name));
-        let command = command.ok_or_else(|| CommandError::error("unknown command"))?;
-        command.check_arity(args)?;
+    ) -> ResultFuture<'a, Reply, SearchError> {
+        Box::pin(async move {
+            let command = args.first().and_then(|name| commands::find(name));
+            let command = command.ok_or_else(|| CommandError::error("unknown command"))?;
+            command.check_arity(args)?;
 
-        match command.name {
-            "ft.aggregate" | "ft.info" | "ft.search" | "ft.tagvals" => {
-                let query = Query { searcher, command: command.name, index: &args[1], args };
-                let (index, outcome) = self.query(query).await?;
-                Ok(contain(|| self.reply(owner(searcher, index), outcome, protocol))?)
+            match command.name {
+                "ft.aggregate" | "ft.info" | "ft.search" | "ft.tagvals" => {
+                    let query = Query { searcher, command: command.name, index: &args[1], args };
+                    let (index, outcome) = self.query(query).await?;
+                    Ok(contain(|| self.reply(owner(searcher, index), outcome, protocol))?)
+                }
+                "ft._list" => {
+                    let names = self.indexes(searcher).await?;
+                    Ok(Reply::Set(names.into_iter().map(Reply::bulk).collect()))
+                }
+                "ft.cursor" => self.cursor(searcher, args, protocol, CursorId::Kept).await,
+                name => Box::pin(self.change(searcher, name, args)).await.map(|()| Reply::OK),
             }
-            "ft._list" => {
-                let names = self.indexes(searcher).await?;
-                Ok(Reply::Set(names.into_iter().map(Reply::bulk).collect()))
-            }
-            "ft.cursor" => self.cursor(searcher, args, protocol, CursorId::Kept).await,
-            name => Box::pin(self.change(searcher, name, args)).await.map(|()| Reply::OK),
-        }
+        })
     }
 
-    async fn forwarded_cursor(
-        &self,
-        searcher: Searcher<'_>,
-        args: &[Bytes],
+    fn forwarded_cursor<'a>(
+        &'a self,
+        searcher: Searcher<'a>,
+        args: &'a [Bytes],
         protocol: Protocol,
-    ) -> Result<Reply, SearchError> {
-        if args.len() < 2 {
-            return Err(CommandError::syntax().into());
-        }
-        self.cursor(searcher, args, protocol, CursorId::Changed).await
+    ) -> ResultFuture<'a, Reply, SearchError> {
+        Box::pin(async move {
+            if args.len() < 2 {
+                return Err(CommandError::syntax().into());
+            }
+            self.cursor(searcher, args, protocol, CursorId::Changed).await
+        })
     }
 
-    async fn drop_indexes(
+    fn drop_indexes(
         &self,
         database: Option<u8>,
         deadline: Deadline,
-    ) -> Result<bool, SearchError> {
-        let edit = |catalog: &mut Catalog| Ok::<_, SearchError>(catalog.flush(database));
-        change_catalog(&self.coordinator, &self.cache, &edit, Admission::Unchecked, deadline).await
+    ) -> ResultFuture<'_, bool, SearchError> {
+        Box::pin(async move {
+            let edit = |catalog: &mut Catalog| Ok::<_, SearchError>(catalog.flush(database));
+            change_catalog(&self.coordinator, &self.cache, &edit, Admission::Unchecked, deadline)
+                .await
+        })
     }
 }
 

@@ -13,8 +13,8 @@ use std::pin::pin;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use async_trait::async_trait;
 use bytes::Bytes;
+use futures::future::BoxFuture;
 use keyspace::redis::budget::Budget;
 use keyspace::redis::error::{Abort, CommandError};
 use sagedb_base::limits::{EXECUTION_TIME_MAX, INLINE_TIME_MAX};
@@ -47,24 +47,25 @@ const WAIT_MAX: Duration = Duration::from_secs(1);
 /// Answers the searches of a replica.
 pub(super) struct ShardSearch;
 
-#[async_trait]
 impl SearchService for ShardSearch {
-    async fn answer(
-        &self,
-        replica: &Replica,
-        search: &GroupSearch,
+    fn answer<'a>(
+        &'a self,
+        replica: &'a Replica,
+        search: &'a GroupSearch,
         deadline: Deadline,
-    ) -> Result<SearchReply, Error> {
-        let result = match &search.task {
-            SearchTask::Query(query) => answer_query(replica, search, query, deadline).await,
-            SearchTask::CheckMemory(catalog) => check_memory(replica, catalog.clone()).await,
-        };
+    ) -> BoxFuture<'a, Result<SearchReply, Error>> {
+        Box::pin(async move {
+            let result = match &search.task {
+                SearchTask::Query(query) => answer_query(replica, search, query, deadline).await,
+                SearchTask::CheckMemory(catalog) => check_memory(replica, catalog.clone()).await,
+            };
 
-        match result {
-            Ok(reply) => Ok(reply),
-            Err(SearchError::Store(error)) => Err(error),
-            Err(error) => Ok(SearchReply::Refused(CommandError::from(error).into_text())),
-        }
+            match result {
+                Ok(reply) => Ok(reply),
+                Err(SearchError::Store(error)) => Err(error),
+                Err(error) => Ok(SearchReply::Refused(CommandError::from(error).into_text())),
+            }
+        })
     }
 
     fn report(&self, state: &State, report: &mut MetricsReport) {

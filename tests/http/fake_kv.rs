@@ -4,9 +4,8 @@ use std::future::pending;
 use std::sync::Arc;
 use std::time::Duration;
 
-use async_trait::async_trait;
 use sagedb::api::{Rpc, coordinator_router, replica_router};
-use sagedb::backend::{CoordinatorApi, GroupBackup, Kv, Options, ReplicaApi};
+use sagedb::backend::{CoordinatorApi, GroupBackup, Kv, Options, ReplicaApi, ResultFuture};
 use sagedb::metrics::{Measured, MetricsReport};
 use sagedb::watch::{Watch, Watcher};
 use sagedb_protocol::command::ClientWrite;
@@ -58,46 +57,53 @@ impl Measured for Fake {
     fn report(&self, _: &mut MetricsReport) {}
 }
 
-#[async_trait]
 impl Kv for Fake {
-    async fn get(&self, _get: &Get, _deadline: Deadline) -> Result<Read, Error> {
-        self.fail().await
+    fn get<'a>(&'a self, _get: &'a Get, _deadline: Deadline) -> ResultFuture<'a, Read> {
+        Box::pin(self.fail())
     }
 
-    async fn write(&self, _request: &WriteRequest, _deadline: Deadline) -> Result<Written, Error> {
-        let Self::Confused = self else { return self.fail().await };
-        let at = GroupIndex { group: "fake".into(), index: 1 };
-        Ok(Written { at, ts: 1, output: Output::Done, acks: Acks::default() })
+    fn write<'a>(
+        &'a self,
+        _request: &'a WriteRequest,
+        _deadline: Deadline,
+    ) -> ResultFuture<'a, Written> {
+        Box::pin(async move {
+            let Self::Confused = self else { return self.fail().await };
+            let at = GroupIndex { group: "fake".into(), index: 1 };
+            Ok(Written { at, ts: 1, output: Output::Done, acks: Acks::default() })
+        })
     }
 
-    async fn scan(&self, scan: Scan, _deadline: Deadline) -> Result<Scanned, Error> {
-        let Self::Confused = self else { return self.fail().await };
-        let found = match scan.want {
-            Want::Count => Found::page(std::iter::empty(), 1, 1),
-            _ => Found::Count(1),
-        };
-        Ok(Scanned { at: Vec::new(), lag_ms: None, found })
+    fn scan(&self, scan: Scan, _deadline: Deadline) -> ResultFuture<'_, Scanned> {
+        Box::pin(async move {
+            let Self::Confused = self else { return self.fail().await };
+            let found = match scan.want {
+                Want::Count => Found::page(std::iter::empty(), 1, 1),
+                _ => Found::Count(1),
+            };
+            Ok(Scanned { at: Vec::new(), lag_ms: None, found })
+        })
     }
 
-    async fn batch(
+    fn batch(
         &self,
         _ops: Vec<Op>,
         _once: Option<WriteId>,
         _deadline: Deadline,
-    ) -> Result<Batched, Error> {
-        self.fail().await
+    ) -> ResultFuture<'_, Batched> {
+        Box::pin(self.fail())
     }
 
-    async fn watch(&self, _watch: Watch, _deadline: Deadline) -> Result<Watcher, Error> {
-        self.fail().await
+    fn watch(&self, _watch: Watch, _deadline: Deadline) -> ResultFuture<'_, Watcher> {
+        Box::pin(self.fail())
     }
 
-    async fn back_up(&self, _span: Span, _deadline: Deadline) -> Result<Vec<GroupBackup>, Error> {
-        self.fail().await
+    fn back_up(&self, _span: Span, _deadline: Deadline) -> ResultFuture<'_, Vec<GroupBackup>> {
+        Box::pin(self.fail())
     }
 
-    async fn write_all(&self, _write: ClientWrite, _deadline: Deadline) -> Result<Deleted, Error> {
-        self.fail().await
+    fn write_all(&self, _write: ClientWrite, _deadline: Deadline) -> ResultFuture<'_, Deleted> {
+        Box::pin(self.fail())
     }
 
     fn ready(&self) -> ReadyBody {
@@ -105,21 +111,21 @@ impl Kv for Fake {
         ReadyBody { ready: false, reason: Some(reason) }
     }
 
-    async fn read_settings(&self, _deadline: Deadline) -> Result<Settings, Error> {
-        self.fail().await
+    fn read_settings(&self, _deadline: Deadline) -> ResultFuture<'_, Settings> {
+        Box::pin(self.fail())
     }
 
-    async fn members(&self, _deadline: Deadline) -> Result<Vec<MemberBody>, Error> {
-        self.fail().await
+    fn members(&self, _deadline: Deadline) -> ResultFuture<'_, Vec<MemberBody>> {
+        Box::pin(self.fail())
     }
 
-    async fn change_members(
+    fn change_members(
         &self,
         _change: MemberChange,
         _group: Option<String>,
         _deadline: Deadline,
-    ) -> Result<Vec<GroupChange>, Error> {
-        self.fail().await
+    ) -> ResultFuture<'_, Vec<GroupChange>> {
+        Box::pin(self.fail())
     }
 }
 

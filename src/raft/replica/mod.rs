@@ -27,7 +27,6 @@ use std::sync::atomic::AtomicUsize;
 use std::sync::{Arc, OnceLock};
 use std::time::Instant;
 
-use async_trait::async_trait;
 use futures::future::BoxFuture;
 use openraft::async_runtime::watch::WatchReceiver;
 use parking_lot::Mutex;
@@ -113,15 +112,14 @@ pub(crate) struct ReplicaInner {
 }
 
 /// Reads the search indexes of a replica. A higher layer implements it.
-#[async_trait]
 pub(crate) trait SearchService: Send + Sync {
     /// Answers a search, after [`Replica::make_fresh`].
-    async fn answer(
-        &self,
-        replica: &Replica,
-        search: &GroupSearch,
+    fn answer<'a>(
+        &'a self,
+        replica: &'a Replica,
+        search: &'a GroupSearch,
         deadline: Deadline,
-    ) -> Result<SearchReply, Error>;
+    ) -> BoxFuture<'a, Result<SearchReply, Error>>;
 
     /// Adds the metrics of the indexes.
     fn report(&self, state: &State, report: &mut MetricsReport);
