@@ -13,9 +13,6 @@ const LIMITS: ParserLimits =
 /// # Panics
 /// If the parser breaks a rule.
 pub fn redis(bytes: &[u8], watch: AllocationGuard<'_>) -> Option<Decoded> {
-    // The first lookup builds the command table. That memory is not the input's.
-    keyspace::commands::find_exact(b"get");
-
     let decode = |bytes: &[u8]| {
         let mut parser = Parser::default();
         let mut commands = Vec::new();

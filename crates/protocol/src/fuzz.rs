@@ -57,6 +57,9 @@ pub fn round_trip<T: PartialEq + Debug + 'static>(
     decode: impl Fn(&[u8]) -> Option<T>,
     encode: impl Fn(&T) -> Vec<u8>,
 ) -> Option<Decoded> {
+    // Decoders look up commands, and the first lookup builds the table. That memory is not theirs.
+    keyspace::commands::find_exact(b"get");
+
     let mut decoded = None;
     IS_FUZZING.set(true);
     watch(allowed, &mut || decoded = decode(bytes));
