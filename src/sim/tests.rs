@@ -11,6 +11,7 @@ const FAULTS_MS: u64 = 5_000;
 const COVERING_SEEDS: u64 = 200;
 
 #[test]
+#[cfg_attr(not(feature = "simulate"), ignore = "slow")]
 fn the_same_seed_gives_the_same_run() {
     let cases = [(&[3][..], 0, true), (&[3], 1, false), (&[1, 3, 1], 2, false)];
     for (groups, coordinators, is_slow) in cases {
@@ -34,6 +35,7 @@ fn the_same_seed_gives_the_same_run() {
 
 /// `SAGE_SEEDS=1..2000` chooses other seeds. A single one, such as `7..8`, prints all its events.
 #[test]
+#[cfg_attr(not(feature = "simulate"), ignore = "slow")]
 fn no_seed_finds_a_violation() {
     planted::plant().expect("SAGE_BUG names a planted bug");
     let seeds = std::env::var("SAGE_SEEDS").unwrap_or_else(|_| "1000..1006".into());
