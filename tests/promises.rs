@@ -1,7 +1,7 @@
 //! Black-box tests over real servers. Each module tests one promise.
 //!
 //! They use the command line, the HTTP API and the Rust client. `cargo test --test promises
-//! failover` runs one module.
+//! failover` runs the quick tests of one module. `docs/testing.md` describes the other tiers.
 
 mod common;
 

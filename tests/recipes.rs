@@ -64,6 +64,7 @@ struct Step {
 }
 
 #[tokio::test]
+#[ignore = "needs curl"]
 async fn the_lock_works_as_documented() {
     let (_world, _node, client) = follow("lock").await;
     lock::run(&client).await.expect("the example runs");
@@ -86,6 +87,7 @@ async fn transactions_work_as_documented() {
 }
 
 #[tokio::test]
+#[ignore = "needs curl"]
 async fn the_registry_works_as_documented() {
     follow("registry").await;
 }

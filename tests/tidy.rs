@@ -392,6 +392,27 @@ fn every_promise_has_a_test() {
     assert!(faults.is_empty(), "\n{}", faults.join("\n"));
 }
 
+/// The README's test command checks the README's promises.
+#[test]
+fn the_promises_of_the_readme_have_quick_tests() {
+    let contract = read("docs/contract.md");
+    let section = contract.split("\n## ").find(|section| section.starts_with("The README\n"));
+    let section = section.expect("the contract has the README's promises");
+
+    let code: String = ["src", "crates", "tests"].iter().flat_map(sources).map(read).collect();
+    let mut is_ignored = false;
+    for line in code.lines().map(str::trim) {
+        is_ignored |= line.starts_with("#[ignore") || line.ends_with(r#"ignore = "slow")]"#);
+        if is_ignored && !line.starts_with("#[") {
+            // The line is a function, or only its name in a macro's list.
+            let rest = line.split_once("fn ").map_or(line, |(_, rest)| rest);
+            let name = rest.split(['(', ',']).next().unwrap_or_default();
+            assert!(!section.contains(&format!("`{name}`")), "{name} is ignored");
+            is_ignored = false;
+        }
+    }
+}
+
 #[test]
 fn a_promise_without_a_test_is_found() {
     let code = "#[test]\nfn a_test() {}\nfn no_test() {}\nfn of_the_suite() {}\n\

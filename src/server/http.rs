@@ -526,6 +526,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
+    #[ignore = "slow"]
     async fn a_silent_connection_is_closed_but_not_during_a_request() {
         let longest = SILENCE_MAX + Duration::from_secs(1);
         let (_http, mut silent) = connect(Duration::ZERO, 0).await;

@@ -96,6 +96,7 @@ async fn hangs() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn lost_objects_are_reported_and_replaced_in_an_idle_cluster() {
     let faults = [
         ("mv archive deleted", "has no snapshot"),
@@ -108,6 +109,7 @@ async fn lost_objects_are_reported_and_replaced_in_an_idle_cluster() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn an_archive_that_is_emptied_during_a_restart_is_a_loss_but_a_new_one_is_not() {
     let mut world = World::new();
     let mut node = start_node(&mut world, "--archive first").await;
@@ -128,6 +130,7 @@ async fn an_archive_that_is_emptied_during_a_restart_is_a_loss_but_a_new_one_is_
 
 /// A leader may upload log of a new timeline, and be deposed before its first snapshot.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn the_log_of_an_abandoned_timeline_is_no_problem() {
     let mut world = World::new();
     let mut node = start_node(&mut world, "--archive archive").await;

@@ -45,7 +45,7 @@ async fn until_output(world: &World, url: &str, script: &str) {
 
 /// tikv/tikv#14099
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[cfg_attr(not(target_os = "linux"), ignore = "needs Linux: 127.0.0.2")]
+#[ignore = "slow; needs Linux: 127.0.0.2"]
 async fn a_leader_without_a_quorum_does_not_declare_the_archive_complete() {
     let mut world = World::new();
     let mut nodes = nodes(&mut world, 3, &["--archive", "archive", "--no-lease-reads"]).await;
@@ -63,7 +63,7 @@ async fn a_leader_without_a_quorum_does_not_declare_the_archive_complete() {
 
 /// tikv/tikv#16469, pgbackrest/pgbackrest#626
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[cfg_attr(not(target_os = "linux"), ignore = "needs Linux: 127.0.0.2")]
+#[ignore = "slow; needs Linux: 127.0.0.2"]
 async fn a_stall_is_reported_and_a_failover_during_it_leaves_no_hole() {
     let mut world = World::new();
     let mut nodes = nodes(&mut world, 3, &SHORT_LOG.split(' ').collect::<Vec<_>>()).await;
@@ -102,6 +102,7 @@ async fn a_stall_is_reported_and_a_failover_during_it_leaves_no_hole() {
 
 /// apple/foundationdb#2428
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn in_a_long_outage_the_log_stays_bounded_and_the_gap_is_listed() {
     let mut world = World::new();
     let node = start_node(&mut world, SHORT_LOG).await;
@@ -128,6 +129,7 @@ async fn in_a_long_outage_the_log_stays_bounded_and_the_gap_is_listed() {
 
 /// wal-g/wal-g#1590, Litestream #771 and #1084
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn retention_passes_a_hole_and_keeps_its_oldest_point_for_a_while() {
     let mut world = World::new();
     let node = start_node(&mut world, "--archive archive --archive-retention 12s").await;
@@ -160,6 +162,7 @@ async fn retention_passes_a_hole_and_keeps_its_oldest_point_for_a_while() {
 
 /// Litestream #781
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn a_cluster_from_old_disks_or_from_a_restore_is_archived_beside_the_original() {
     let mut world = World::new();
     let mut node = start_node(&mut world, "--archive archive").await;

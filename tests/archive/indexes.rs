@@ -29,6 +29,7 @@ fn fill(url: &str) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn every_kind_of_restore_brings_back_the_indexes_of_its_point_in_time() {
     let mut world = World::new();
     let mut old = start_node(&mut world, "--shards 2 --archive archive").await;

@@ -15,6 +15,7 @@ use crate::common::until::until;
 use crate::common::world::{World, redis};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn a_flush_is_listed_and_undone_in_a_cluster_of_another_shape() {
     let mut world = World::new();
     world
@@ -84,6 +85,7 @@ async fn a_flush_is_listed_and_undone_in_a_cluster_of_another_shape() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn a_bad_object_is_named_with_the_nearest_point_and_nothing_is_written() {
     let mut world = World::new();
     let mut node = start_node(&mut world, "--archive intact").await;
@@ -124,7 +126,7 @@ async fn a_bad_object_is_named_with_the_nearest_point_and_nothing_is_written() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[cfg_attr(not(target_os = "linux"), ignore = "needs Linux: 127.0.0.2")]
+#[ignore = "slow; needs Linux: 127.0.0.2"]
 async fn transfers_are_whole_in_the_archive_and_on_the_disks_of_replicas_that_lag() {
     let mut world = World::new();
     let mut nodes = nodes(&mut world, 3, &["--shards", "3", "--archive", "archive"]).await;

@@ -95,6 +95,7 @@ async fn pay(http: &Http, url: &str, value: &'static str) -> Response {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn every_server_knows_an_idempotency_key_even_after_restarts() {
     let mut world = World::new();
     let mut group = world.start_group("group", 3, &["--snapshot-log-size", "64KiB"]).await;

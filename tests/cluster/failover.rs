@@ -167,6 +167,7 @@ async fn long_run_leadership_stays_with_the_successor_although_processes_stall()
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn broken_connections_do_not_depose_a_leader() {
     let mut world = World::new();
     let mut group = world.group("group", 3, &[]);
@@ -192,6 +193,7 @@ async fn broken_connections_do_not_depose_a_leader() {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn a_leader_does_not_flood_a_follower_that_is_down() {
     const CONNECTIONS: u32 = 50;
     let mut world = World::new();
@@ -216,7 +218,7 @@ async fn a_leader_does_not_flood_a_follower_that_is_down() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[cfg_attr(not(target_os = "linux"), ignore = "needs Linux: LD_PRELOAD")]
+#[ignore = "slow; needs Linux: LD_PRELOAD"]
 async fn the_status_shows_one_leader_and_warns_of_one_that_was_replaced_on_a_stalled_disk() {
     let mut world = World::new();
     build_disk_faults(&world).await;

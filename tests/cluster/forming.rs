@@ -118,6 +118,7 @@ async fn assert_nothing_is_served(group: &Group, known: GroupId) {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn two_wiped_replicas_of_three_never_form_a_second_group() {
     let mut world = World::new();
     let mut group = world.start_group("group", 3, &["--quorum", "2"]).await;

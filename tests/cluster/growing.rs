@@ -239,6 +239,7 @@ async fn groups_join_and_leave<const N: usize>(replicas: [usize; N], keys: usize
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn groups_join_and_leave_while_clients_count() {
     groups_join_and_leave([1, 1], KEYS, 8).await;
 }
@@ -309,6 +310,7 @@ async fn until_waiting(http: &Http, url: &str, reason: &str) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn a_full_group_can_be_taken_out_again() {
     let mut world = World::new();
     let (groups, cluster) = world.cluster([1, 1]).await;
@@ -334,6 +336,7 @@ async fn a_full_group_can_be_taken_out_again() {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn a_group_that_leaves_can_stay_after_all_if_the_others_lack_capacity_for_its_keys() {
     let mut world = World::new();
     let (groups, cluster) = world.cluster([1]).await;
@@ -405,6 +408,7 @@ async fn keys_wait_for_new_groups(outage: Duration) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn keys_move_when_the_groups_that_get_them_can_take_them() {
     keys_wait_for_new_groups(Duration::ZERO).await;
 }
@@ -416,7 +420,7 @@ async fn long_run_keys_move_to_a_group_that_had_no_majority_for_a_minute() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[cfg_attr(not(target_os = "linux"), ignore = "needs Linux: 127.0.0.2")]
+#[ignore = "slow; needs Linux: 127.0.0.2"]
 async fn more_machines_bring_groups_of_their_own_into_a_cluster() {
     let mut world = World::new();
     let port = world.port();

@@ -76,7 +76,7 @@ async fn commands_without_effects_are_logged_only_without_a_lease() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[cfg_attr(not(target_os = "linux"), ignore = "needs Linux: 127.0.0.2")]
+#[ignore = "slow; needs Linux: 127.0.0.2"]
 async fn a_follower_reads_locally_after_readonly_while_it_is_in_contact() {
     let mut world = World::new();
     let mut nodes = leader_first(&mut world, &["--zone", "east", "--redis-replica-role"]).await;

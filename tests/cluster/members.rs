@@ -41,6 +41,7 @@ fn urls(status: &ReplicaStatus) -> Vec<&str> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn a_copied_data_directory_never_takes_the_place_of_the_original() {
     let mut world = World::new();
     let mut group = world.start_group("group", 3, &["--quorum", "2"]).await;
@@ -128,6 +129,7 @@ async fn a_copy_from_before_a_replica_moved_never_takes_its_place() {
 /// The originals run while some of their copies, which were started with `--moved`, look for the
 /// others.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn a_group_whose_members_have_all_moved_serves_its_data_and_forgets_the_old_urls() {
     let mut world = World::new();
     let mut old = world.start_group("group", 3, &["--quorum", "2"]).await;

@@ -110,6 +110,7 @@ async fn a_follower_without_a_majority_serves_only_stale_reads() {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn a_leader_without_a_majority_serves_only_stale_reads() {
     let mut world = World::new();
     let mut group = world.start_group("group", 3, &[]).await;
@@ -131,6 +132,7 @@ async fn a_leader_without_a_majority_serves_only_stale_reads() {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn a_coordinator_serves_the_other_groups_while_one_is_down() {
     let mut world = World::new();
     let ([mut red, green], first) = world.cluster([1, 1]).await;

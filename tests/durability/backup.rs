@@ -54,6 +54,7 @@ async fn fill(http: &Http, url: &str) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn a_backup_restores_every_key_into_a_cluster_of_another_shape() {
     let mut world = World::new();
     let ([mut red, green], coordinator) = world.cluster([3, 1]).await;
@@ -233,6 +234,7 @@ async fn a_value_that_has_expired_since_replaces_nothing_and_its_version_never_c
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn a_restore_that_stops_halfway_does_not_deny_what_it_has_written() {
     let mut world = World::new();
     let group = world.start_group("red", 1, &["--max-memory", "48MiB"]).await;
@@ -341,6 +343,7 @@ async fn lines_of_another_program_can_be_restored() {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn a_backup_that_is_cut_off_leaves_no_file() {
     let mut world = World::new();
     let (_groups, cluster) = world.cluster([1]).await;

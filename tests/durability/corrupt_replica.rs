@@ -88,6 +88,7 @@ async fn rejoin(flags: &[&str], corruptions: &[fn(&Path)]) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn a_replica_with_a_corrupt_or_missing_log_rejoins_and_gets_everything() {
     rejoin(&[], &[corrupt_log, delete_log]).await;
 }
@@ -99,6 +100,7 @@ async fn a_replica_with_a_corrupt_snapshot_rejoins_and_gets_everything() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn a_replica_that_is_corrupted_repeatedly_exits_with_advice() {
     const REJOINS_MAX: usize = 3;
     let mut world = World::new();
@@ -138,6 +140,7 @@ async fn a_replica_that_is_corrupted_repeatedly_exits_with_advice() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn corrupt_data_is_kept_until_the_group_does_not_need_it() {
     let mut world = World::new();
     let mut group = world.start_group("group", 3, &["--quorum", "2"]).await;

@@ -58,6 +58,7 @@ async fn a_server_works_although_its_log_is_on_a_full_disk_or_its_reader_has_end
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn a_server_works_although_the_reader_of_its_log_is_stuck() {
     let mut world = World::new();
     let group = world.group("stuck", 1, &["--max-memory", "1MiB", "--log", "trace"]);

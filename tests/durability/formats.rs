@@ -85,6 +85,7 @@ async fn the_data_directory_of_every_release_opens_with_all_its_keys() {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn the_backup_of_every_release_is_restored_with_all_its_keys() {
     for release in releases() {
         let mut world = World::new();

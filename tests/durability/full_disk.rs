@@ -289,8 +289,8 @@ fn a_replica_without_space_for_a_snapshot_goes_on_and_takes_it_later() {
         file.set_len(bytes - FREE).expect("a file can be shortened");
         drop(file);
         until_full(&world.http, &url).await;
-        // Deletes make the log long enough for several snapshots. Then the replica checks its length
-        // several times.
+        // Deletes make the log long enough for several snapshots. Then the replica checks its
+        // length several times.
         let delete = async |key: &str| world.http.delete(&url, key).await;
         // The replica may have measured the disk while the file was longer.
         until("deletes succeed", async || delete("none").await.check(200)).await;

@@ -56,6 +56,7 @@ async fn a_leader_without_its_disk_rejoins_as_a_new_member() {
 
 /// The leader writes snapshots and purges its log faster than a snapshot reaches the replica.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn a_wiped_replica_on_a_slow_link_catches_up_while_the_log_is_purged() {
     const SLOW: usize = 2;
     let mut world = World::new();
@@ -187,6 +188,7 @@ async fn group_with_a_dead_learner(world: &mut World) -> (Group, Link) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn a_learner_is_removed_if_the_member_returns_to_its_url() {
     let mut world = World::new();
     let (mut group, _link) = group_with_a_dead_learner(&mut world).await;
@@ -197,6 +199,7 @@ async fn a_learner_is_removed_if_the_member_returns_to_its_url() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn a_new_member_that_never_responds_does_not_block_the_next() {
     let mut world = World::new();
     let (mut group, _link) = group_with_a_dead_learner(&mut world).await;
@@ -206,6 +209,7 @@ async fn a_new_member_that_never_responds_does_not_block_the_next() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn adding_a_replica_that_has_ended_says_that_it_does_not_respond() {
     let mut world = World::new();
     let group = world.start_group("group", 1, &[]).await;

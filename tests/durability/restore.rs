@@ -60,6 +60,7 @@ async fn until_reply(node: &Node, command: &str, expected: &str) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn fields_that_have_expired_and_the_latest_deadlines_stop_no_restore() {
     let mut world = World::new();
     let source = start_node(&mut world, "--archive archive").await;
@@ -161,6 +162,7 @@ async fn a_retry_of_a_large_collection_stages_no_second_copy() {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn a_retry_stages_no_second_copy_of_a_hash_whose_fields_expire() {
     let mut world = World::new();
     let node = start_node(&mut world, "").await;
@@ -214,6 +216,7 @@ async fn a_collection_that_differs_only_in_a_later_page_is_replaced() {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn a_restore_that_fails_frees_its_pages() {
     let mut world = World::new();
     let node = start_node(&mut world, "--max-memory 64MiB").await;
@@ -238,6 +241,7 @@ async fn a_restore_that_fails_frees_its_pages() {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn many_consumers_of_a_group_with_a_long_name_are_restored() {
     let mut world = World::new();
     let source = start_node(&mut world, "").await;
@@ -257,6 +261,7 @@ async fn many_consumers_of_a_group_with_a_long_name_are_restored() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn names_that_fit_into_a_log_entry_only_once_are_restored() {
     let mut world = World::new();
     let name = "n".repeat(33 << 20);
@@ -317,6 +322,7 @@ async fn a_restore_of_an_rdb_file_can_be_repeated_without_a_change() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn what_would_fail_halfway_is_refused_before_the_first_write() {
     let mut world = World::new();
     let source = start_node(&mut world, "").await;
@@ -354,6 +360,7 @@ async fn what_would_fail_halfway_is_refused_before_the_first_write() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn a_cluster_at_its_memory_limit_fits_into_one_of_the_same_size() {
     for policy in ["noeviction", "allkeys-lru"] {
         let mut world = World::new();

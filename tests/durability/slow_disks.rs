@@ -72,7 +72,7 @@ async fn outlast(sync_ms: usize, period: Duration) -> Duration {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[cfg_attr(not(target_os = "linux"), ignore = "needs Linux: LD_PRELOAD")]
+#[ignore = "slow; needs Linux: LD_PRELOAD"]
 async fn if_all_disks_are_slow_the_leader_stays_and_can_be_replaced() {
     outlast(600, Duration::from_secs(8)).await;
 }
@@ -86,7 +86,7 @@ async fn long_run_with_syncs_of_up_to_a_second_the_leader_stays_for_two_minutes(
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[cfg_attr(not(target_os = "linux"), ignore = "needs Linux: LD_PRELOAD")]
+#[ignore = "slow; needs Linux: LD_PRELOAD"]
 async fn a_slow_follower_that_lacks_the_last_write_helps_to_elect_a_leader() {
     let mut world = World::new();
     let mut group = start(&mut world, 0).await;
@@ -103,7 +103,7 @@ async fn a_slow_follower_that_lacks_the_last_write_helps_to_elect_a_leader() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[cfg_attr(not(target_os = "linux"), ignore = "needs Linux: LD_PRELOAD")]
+#[ignore = "slow; needs Linux: LD_PRELOAD"]
 async fn a_leader_yields_if_only_its_own_disk_is_slow() {
     let mut world = World::new();
     let group = start(&mut world, 0).await;
@@ -122,7 +122,7 @@ async fn a_leader_yields_if_only_its_own_disk_is_slow() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[cfg_attr(not(target_os = "linux"), ignore = "needs Linux: LD_PRELOAD")]
+#[ignore = "slow; needs Linux: LD_PRELOAD"]
 async fn a_slow_follower_takes_over_on_request() {
     let mut world = World::new();
     let group = start(&mut world, 0).await;
@@ -150,7 +150,7 @@ async fn a_slow_follower_takes_over_on_request() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[cfg_attr(not(target_os = "linux"), ignore = "needs Linux: LD_PRELOAD")]
+#[ignore = "slow; needs Linux: LD_PRELOAD"]
 async fn heartbeats_and_reads_go_on_while_the_queue_of_the_log_is_full() {
     let mut world = World::new();
     let group = start(&mut world, 0).await;
@@ -176,7 +176,7 @@ async fn heartbeats_and_reads_go_on_while_the_queue_of_the_log_is_full() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[cfg_attr(not(target_os = "linux"), ignore = "needs Linux: LD_PRELOAD")]
+#[ignore = "slow; needs Linux: LD_PRELOAD"]
 async fn a_shard_forms_on_slow_disks() {
     let mut world = World::new();
     let group = start(&mut world, 400).await;

@@ -38,7 +38,7 @@ async fn restart_behind(group: &mut Group) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[cfg_attr(not(target_os = "linux"), ignore = "needs Linux: /proc")]
+#[ignore = "slow; needs Linux: /proc"]
 async fn a_follower_never_holds_its_data_twice() {
     const KEYS: usize = 800;
     let mut world = World::new();
@@ -60,6 +60,7 @@ async fn a_follower_never_holds_its_data_twice() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn a_follower_that_is_killed_during_a_snapshot_recovers_as_the_same_member() {
     let mut world = World::new();
     let mut group = filled_group(&mut world, 200).await;

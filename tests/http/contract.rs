@@ -170,6 +170,7 @@ async fn a_request_ends_at_its_timeout_even_if_the_store_hangs() {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn the_default_timeout_is_four_seconds() {
     time_out("", [Duration::from_millis(3900), Duration::from_secs(8)]).await;
 }

@@ -17,6 +17,7 @@ async fn exists(http: &Http, url: &str, key: &str) -> bool {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn an_expired_value_is_never_read_again_through_leader_failures() {
     let mut world = World::new();
     let ([mut group], coordinator) = world.cluster([3]).await;

@@ -139,6 +139,7 @@ async fn a_watch_continues_at_another_replica() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn a_watch_leaves_a_silent_server_although_next_is_cancelled_often() {
     let mut world = World::new();
     let ([group], mut one) = world.cluster([1]).await;

@@ -51,6 +51,7 @@ async fn until_logged_change(group: &Group, at: usize, previous: &str, reason: &
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn far_replicas_form_a_group_hand_over_and_replace_a_silent_leader() {
     let mut world = World::new();
     let (mut group, links) = linked(&mut world, 280, None).await;
@@ -77,6 +78,7 @@ async fn far_replicas_form_a_group_hand_over_and_replace_a_silent_leader() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn a_leader_whose_entries_vanish_reports_it_and_steps_down() {
     let mut world = World::new();
     let (group, links) = linked(&mut world, 0, None).await;
@@ -110,6 +112,7 @@ async fn a_leader_whose_entries_vanish_reports_it_and_steps_down() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn a_slow_transfer_does_not_depose_a_leader() {
     let mut world = World::new();
     let (group, _links) = linked(&mut world, 0, Some(200_000)).await;
@@ -123,6 +126,7 @@ async fn a_slow_transfer_does_not_depose_a_leader() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn a_replica_without_a_leader_says_why() {
     let mut world = World::new();
     let mut group = world.start_group("group", 3, &[]).await;

@@ -220,6 +220,7 @@ async fn from_the_client(scale: Scale) {
 
 /// The paths run at the same time, because they mostly wait.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn a_transfer_outlasts_the_default_timeouts_and_is_sent_once() {
     tokio::join!(
         Box::pin(through_a_follower(SMALL)),

@@ -58,6 +58,7 @@ async fn every_workload_has_its_rows_and_the_figures_of_the_file_add_up() {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn clients_are_spread_over_all_urls_and_keep_a_given_rate() {
     let mut world = World::new();
     let group = world.start_group("group", 3, &[]).await;

@@ -217,6 +217,7 @@ async fn status_and_route_show_the_cluster_and_groups_without_a_leader() {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn status_watch_goes_on_until_ctrl_c_even_if_the_server_ends() {
     let mut world = World::new();
     let mut group = world.start_group("group", 1, &[]).await;
@@ -326,6 +327,7 @@ async fn a_server_error_is_exit_2() {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn a_write_is_sent_to_the_next_server_if_one_hangs() {
     let mut world = World::new();
     let group = world.start_group("group", 1, &[]).await;

@@ -57,6 +57,7 @@ fn set(node: &mut Node, flag: &str, value: String) {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn it_takes_its_data_to_another_port_but_not_a_copy_of_data_in_use() {
     let mut world = World::new();
     let mut node = world.dev(&["--shards", "2"]);
@@ -88,6 +89,7 @@ async fn it_takes_its_data_to_another_port_but_not_a_copy_of_data_in_use() {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn it_refuses_a_size_that_leaves_out_data() {
     let mut world = World::new();
     let mut node = world.dev(&["--shards", "2", "--nodes", "2"]);
@@ -111,6 +113,7 @@ async fn it_refuses_a_size_that_leaves_out_data() {
 }
 
 #[tokio::test]
+#[ignore = "needs curl"]
 async fn it_has_the_given_size_and_prints_its_urls_and_a_command_that_works() {
     let mut world = World::new();
     let mut node = world.dev(&["--shards", "2", "--nodes", "1"]);

@@ -82,6 +82,7 @@ async fn holders_of_a_lock_run_one_after_the_other() {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn the_lock_of_a_killed_holder_expires() {
     let mut world = World::new();
     let group = world.start_group("group", 1, &[]).await;
@@ -96,6 +97,7 @@ async fn the_lock_of_a_killed_holder_expires() {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn a_command_ends_with_its_lock_and_with_signals() {
     let mut world = World::new();
     let mut group = world.start_group("group", 1, &[]).await;

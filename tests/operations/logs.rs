@@ -16,6 +16,7 @@ fn lines(log: &str, words: &[&str]) -> Vec<String> {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn a_slow_write_is_followed_from_the_coordinator_to_the_leader() {
     let mut world = World::new();
     let group = world.start_group("red", 1, &SLOW).await;

@@ -94,6 +94,7 @@ async fn deletes_free_memory_for_puts() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow"]
 async fn the_recent_changes_of_many_shards_leave_memory_after_a_flush() {
     let mut world = World::new();
     let nodes = nodes(&mut world, 1, &["--shards", "8", "--max-memory", "160MiB"]).await;
@@ -114,7 +115,7 @@ async fn the_recent_changes_of_many_shards_leave_memory_after_a_flush() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[cfg_attr(not(target_os = "linux"), ignore = "needs Linux: /proc")]
+#[ignore = "slow; needs Linux: /proc"]
 async fn resident_memory_stays_within_its_margin_when_larger_values_replace_scattered_ones() {
     const LIMIT_MIB: usize = 256;
     const MARGIN_MIB: usize = 128;
@@ -146,7 +147,7 @@ async fn resident_memory_stays_within_its_margin_when_larger_values_replace_scat
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[cfg_attr(not(target_os = "linux"), ignore = "needs Linux: /proc")]
+#[ignore = "slow; needs Linux: /proc"]
 async fn values_of_the_largest_default_size_cause_no_election_and_stay_within_the_margin() {
     const LIMIT_MIB: usize = 1024;
     let mut world = World::new();

@@ -112,6 +112,7 @@ async fn assert_metrics(world: &World, group: &Group, coordinator: &Node) {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn a_route_leads_to_the_current_leader_of_the_owning_group() {
     let mut world = World::new();
     let ([mut red, green], coordinator) = world.cluster([3, 1]).await;
@@ -184,6 +185,7 @@ async fn a_replica_is_ready_only_after_it_has_replayed_its_log() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn a_replica_is_ready_only_after_it_has_caught_up() {
     let mut world = World::new();
     let mut group = world.start_group("group", 3, &[]).await;

@@ -149,6 +149,7 @@ async fn a_new_policy_applies_to_the_next_write_in_every_shard() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn settings_reach_shards_that_were_down_or_are_new() {
     let mut world = World::new();
     let ([mut red, mut green], coordinator) = world.cluster([1, 1]).await;

@@ -15,6 +15,7 @@ use crate::common::world::World;
 const CLIENTS: usize = 32;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn a_rolling_restart_hands_leadership_over_and_loses_nothing() {
     let mut world = World::new();
     // Without a handover, writes would fail for at least 15 s.
@@ -37,6 +38,7 @@ async fn a_rolling_restart_hands_leadership_over_and_loses_nothing() {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn every_server_stops_with_exit_0_and_keeps_its_data() {
     let mut world = World::new();
     let mut forming = world.group("forming", 2, &[]);

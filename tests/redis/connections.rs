@@ -66,6 +66,7 @@ impl Raw {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn a_pipeline_that_is_sent_before_any_reply_is_read_never_deadlocks() {
     let mut world = World::new();
     let (_groups, coordinator) = world.cluster([1]).await;

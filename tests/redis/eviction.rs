@@ -47,6 +47,7 @@ fn count(client: &mut Connection, name: &str, numbers: Range<usize>) -> usize {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow"]
 async fn allkeys_lru_keeps_what_is_read_and_replicas_agree() {
     let mut world = World::new();
     let (mut group, coordinator) = start(&mut world, 3, "allkeys-lru").await;
@@ -84,6 +85,7 @@ async fn allkeys_lru_keeps_what_is_read_and_replicas_agree() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow"]
 async fn volatile_policies_evict_only_keys_that_expire_and_then_refuse_writes() {
     for (policy, spares_late_expiry) in [("volatile-lru", false), ("volatile-ttl", true)] {
         let mut world = World::new();

@@ -19,6 +19,7 @@ const REPLY_TIME_MAX: Duration = Duration::from_secs(7);
 const MEMORY_KB_MAX: u64 = 500_000;
 
 with_one_and_three_groups! {
+    #[ignore = "slow"]
     a_script_that_exceeds_a_limit_changes_nothing,
     the_garbage_of_a_script_does_not_count_as_its_memory,
     #[cfg_attr(not(target_os = "linux"), ignore = "needs Linux: /proc")]

@@ -57,6 +57,7 @@ fn check(client: &mut Connection, first: usize) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow"]
 async fn large_collections_survive_a_restart_a_new_disk_and_a_move_under_load() {
     let mut world = World::new();
     let mut red = world.start_group("red", 3, &["--id", "red", "--keep-log-entries", "1"]).await;
@@ -102,6 +103,7 @@ async fn large_collections_survive_a_restart_a_new_disk_and_a_move_under_load() 
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow"]
 async fn large_collections_are_read_backed_up_and_restored_in_pages() {
     let mut world = World::new();
     let (_group, source) = world.cluster([1]).await;

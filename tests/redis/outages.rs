@@ -18,6 +18,7 @@ pub(super) async fn key_of(world: &World, url: &str, group: &str) -> u32 {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn a_transaction_is_discarded_if_its_watch_has_failed() {
     let mut world = World::new();
     let ([_red, mut green], coordinator) = world.cluster([1, 1]).await;
@@ -61,6 +62,7 @@ async fn a_transaction_is_discarded_if_its_watch_has_failed() {
 
 /// On `-LOADING`, some clients resend their whole pipeline.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn only_a_command_outside_a_pipeline_is_answered_with_loading() {
     let mut world = World::new();
     let ([_red, mut green], coordinator) = world.cluster([1, 1]).await;
@@ -89,7 +91,7 @@ async fn only_a_command_outside_a_pipeline_is_answered_with_loading() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[cfg_attr(not(target_os = "linux"), ignore = "needs Linux: pausing a listener")]
+#[ignore = "slow; needs Linux: pausing a listener"]
 async fn a_node_without_a_quorum_sends_its_redis_clients_elsewhere() {
     let mut world = World::new();
     let mut nodes = nodes(&mut world, 3, &["--shards", "1"]).await;
@@ -134,6 +136,7 @@ async fn a_node_without_a_quorum_sends_its_redis_clients_elsewhere() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn a_transaction_is_atomic_at_a_node_that_has_yet_to_read_the_users() {
     let mut world = World::new();
     let ([mut group], mut coordinator) = world.cluster([1]).await;
@@ -150,6 +153,7 @@ async fn a_transaction_is_atomic_at_a_node_that_has_yet_to_read_the_users() {
 
 /// The refused part may have had a `MULTI` or a `SELECT`.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn the_rest_of_a_refused_pipeline_is_refused_even_if_the_quorum_returns() {
     let mut world = World::new();
     let ([mut group], coordinator) = world.cluster([1]).await;

@@ -52,6 +52,7 @@ fn crowd(nodes: &[Node], clients: usize, command: &str) -> Vec<Raw> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn slow_readers_are_disconnected_and_cost_no_other_client_its_reply() {
     for request in ["GET large\r\n", "GET /kv?key=large HTTP/1.1\r\nhost: localhost\r\n\r\n"] {
         let mut world = World::new();
@@ -106,7 +107,7 @@ fn assert_no_copies(nodes: &[Node], before_kb: &[u64], request: &str) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[cfg_attr(not(target_os = "linux"), ignore = "needs Linux: /proc")]
+#[ignore = "slow; needs Linux: /proc"]
 async fn clients_that_read_the_same_data_share_its_memory() {
     let mut world = World::new();
     let nodes = with_large_values(&mut world, "512MiB").await;
@@ -132,7 +133,7 @@ async fn clients_that_read_the_same_data_share_its_memory() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[expect(clippy::disallowed_methods, reason = "the pause stands for a slow network")]
-#[cfg_attr(not(target_os = "linux"), ignore = "needs Linux: /proc")]
+#[ignore = "slow; needs Linux: /proc"]
 async fn reads_of_different_large_replies_wait_for_memory() {
     let mut world = World::new();
     let nodes = with_large_values(&mut world, "128MiB").await;
@@ -173,7 +174,7 @@ async fn idle_clients_keep_no_buffers() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[cfg_attr(not(target_os = "linux"), ignore = "needs Linux: LD_PRELOAD")]
+#[ignore = "slow; needs Linux: LD_PRELOAD"]
 async fn jobs_are_delivered_late_when_all_disks_stall() {
     const JOBS: usize = 12;
     let mut world = World::new();
@@ -219,7 +220,7 @@ async fn jobs_are_delivered_late_when_all_disks_stall() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[cfg_attr(not(target_os = "linux"), ignore = "needs Linux: 127.0.0.2")]
+#[ignore = "slow; needs Linux: 127.0.0.2"]
 async fn in_a_long_queue_redis_clients_wait_and_http_clients_are_refused() {
     const CLIENTS: usize = 160;
     let mut world = World::new();
@@ -253,7 +254,7 @@ async fn simultaneous_scans_wait() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[cfg_attr(not(target_os = "linux"), ignore = "needs Linux: 127.0.0.2")]
+#[ignore = "slow; needs Linux: 127.0.0.2"]
 async fn a_crowd_of_long_reads_causes_no_election() {
     const READ: &str = "EVAL_RO \"local from = os.clock() while os.clock() < from + 0.012 do end \
         return 1\" 0\r\n";

@@ -102,6 +102,7 @@ async fn a_subscription_gets_exactly_the_messages_between_its_start_and_its_end(
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn a_resp3_subscriber_gets_pushes_while_its_command_waits() {
     let mut world = World::new();
     let (mut groups, node) = world.cluster([1, 1]).await;

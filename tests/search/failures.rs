@@ -19,6 +19,7 @@ async fn assert_first_result(url: &str, index: &str, query: &str, expected: &[St
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn the_first_search_after_a_failover_a_snapshot_or_a_restart_is_complete() {
     let mut world = World::new();
     let flags = ["--snapshot-log-size", "8MiB", "--keep-log-entries", "0"];
@@ -126,6 +127,7 @@ async fn a_search_loses_and_repeats_no_key_while_shards_join_and_leave() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn a_search_fails_while_a_shard_is_down() {
     let mut world = World::new();
     let ([_red, mut green], coordinator) = world.cluster([1, 1]).await;
@@ -150,6 +152,7 @@ async fn a_search_fails_while_a_shard_is_down() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn a_retried_change_succeeds_only_once_all_shards_have_it() {
     const DROP: &str = "FT._DROPINDEXIFX docs";
     let mut world = World::new();

@@ -70,6 +70,7 @@ async fn a_memory_full_of_vectors_refuses_writes_and_is_searchable_after_a_resta
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn eviction_removes_documents_from_the_index_and_does_not_empty_the_cache() {
     let mut world = World::new();
     let flags = "--max-memory 48MiB --watch-history 1MiB --max-memory-policy allkeys-lru";

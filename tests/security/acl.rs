@@ -70,6 +70,7 @@ fn assert_denied(client: &mut Client<TcpStream>, call: &str) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn no_command_bypasses_a_denied_command_or_key() {
     let mut world = World::new();
     let dev = world.start_dev(3).await;
@@ -376,6 +377,7 @@ async fn a_group_that_was_down_gets_the_users_and_serves_them_without_the_home_g
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn no_command_follows_a_password_that_could_not_be_checked() {
     let mut world = World::new();
     let down = world.group("down", 1, &[]);

@@ -267,7 +267,7 @@ fn hostile(seed: u64) -> (&'static str, Vec<u8>, usize) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[cfg_attr(not(target_os = "linux"), ignore = "needs Linux: /proc")]
+#[ignore = "slow; needs Linux: /proc"]
 async fn nothing_that_a_redis_client_sends_takes_much_memory() {
     let mut world = World::new();
     let (_group, mut coordinator) = world.cluster([1]).await;

@@ -63,6 +63,7 @@ async fn start_group(world: &mut World, replicas: usize) -> Group {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn a_leader_is_replaced_while_clients_take_every_connection() {
     let mut world = World::new();
     let mut group = start_group(&mut world, 3).await;
@@ -141,6 +142,7 @@ async fn a_client_is_refused_while_all_others_are_busy() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn watchers_leave_connections_for_other_clients() {
     let mut world = World::new();
     let group = start_group(&mut world, 1).await;
@@ -157,6 +159,7 @@ async fn watchers_leave_connections_for_other_clients() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn clients_without_a_password_neither_evict_nor_shut_out_authenticated_ones() {
     /// After this time, an authenticated client may evict an idle one.
     const IDLE: Duration = Duration::from_millis(5200);

@@ -61,7 +61,7 @@ fn log_in(url: &str, credentials: &str) -> Client<TcpStream> {
 }
 
 #[tokio::test]
-#[ignore = "needs Chromium"]
+#[ignore = "needs Chromium and curl"]
 async fn a_lone_node_with_a_password_needs_no_secret_and_refuses_all_peers() {
     let mut world = World::new();
     let [node] = start(&mut world, &["--shards", "2"], "pä$$").await;

@@ -150,6 +150,7 @@ async fn clients_get_the_public_certificate_and_its_authority_admits_no_peer() {
 }
 
 #[tokio::test]
+#[ignore = "needs curl"]
 async fn a_public_certificate_that_clients_would_refuse_is_not_used() {
     let mut world = World::new();
     certificates(&world, "certs", "a").await;

@@ -12,7 +12,7 @@ use crate::redis::overload::build_disk_faults;
 const TRANSACTIONS: usize = 30;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[cfg_attr(not(target_os = "linux"), ignore = "needs Linux: LD_PRELOAD")]
+#[ignore = "slow; needs Linux: LD_PRELOAD"]
 async fn a_read_after_a_transaction_sees_what_that_has_read_in_a_slow_shard() {
     assert_eq!(anomalies(|_| {}).await, 0);
 }

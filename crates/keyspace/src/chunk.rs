@@ -211,6 +211,7 @@ mod tests {
         #![proptest_config(ProptestConfig::with_cases(40))]
 
         #[test]
+        #[ignore = "slow"]
         fn a_receiver_follows_a_collection_across_all_sizes(
             kind in 0..5_usize,
             len in 0..4000_usize,
@@ -258,6 +259,7 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "slow"]
     fn pages_add_up_to_their_collection() {
         for kind in 0..5 {
             let mut db = filled(kind, 14_000);

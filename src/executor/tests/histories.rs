@@ -265,6 +265,7 @@ impl Model {
 
 proptest! {
     #[test]
+    #[ignore = "slow"]
     fn the_same_inputs_give_the_same_state_and_outcomes(history in history()) {
         let mut one = State::default();
         let mut two = State::default();
@@ -280,6 +281,7 @@ proptest! {
     }
 
     #[test]
+    #[ignore = "slow"]
     fn versions_rise_through_deletes_and_values_are_the_last_written(history in history()) {
         let mut state = State::default();
         let mut model = Model::default();
@@ -348,6 +350,7 @@ proptest! {
     }
 
     #[test]
+    #[ignore = "slow"]
     fn bytes_are_exact_and_every_key_is_owned(history in history()) {
         let mut state = State::default();
         for (index, input) in (0_u64..).zip(&history) {

@@ -327,6 +327,7 @@ fn explore(first: World, depth: usize) -> (usize, i64) {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_transaction_takes_effect_in_all_groups_or_in_none_whatever_fails() {
     planted::plant().expect("SAGE_BUG names a planted bug");
     for (groups, clients, faults, depth, commits) in [

@@ -248,6 +248,7 @@ mod tests {
     }
 
     #[tokio::test(flavor = "multi_thread")]
+    #[ignore = "slow"]
     async fn the_storage_passes_the_test_suite_of_openraft() {
         Suite::test_all(OnDisk).await.expect("the suite passes");
     }

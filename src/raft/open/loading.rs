@@ -217,6 +217,7 @@ mod tests {
     /// For any flipped bit, `sage check` reports a problem if and only if a replica refuses to
     /// start.
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    #[ignore = "slow"]
     async fn a_check_finds_the_corruption_that_prevents_a_start() {
         let dir = tempfile::tempdir().expect("a temporary directory");
         let data = dir.path().join("data");

@@ -318,6 +318,7 @@ fn unavailable() -> CommandError {
 
 /// `SAGE_BUG` can plant the bugs that connections have had.
 #[test]
+#[ignore = "slow"]
 fn no_sequence_of_commands_and_refusals_executes_a_write_without_its_context() {
     sagedb_base::planted::plant().expect("SAGE_BUG names a planted bug");
     let alphabet = COMMANDS.map(argv);

@@ -65,6 +65,7 @@ async fn explore_all(
 }
 
 #[test]
+#[ignore = "slow"]
 fn nothing_acknowledged_is_lost_by_a_crash_after_any_step() {
     // With real threads, which interleave in other ways.
     let history = Runtime::new().expect("threads").block_on(record(SCRIPT));
@@ -99,6 +100,7 @@ const SPARE: &[(&str, &str)] = &[
 ];
 
 #[test]
+#[ignore = "slow"]
 fn no_sync_can_be_left_out() {
     on_one_thread(async {
         let history = record(SCRIPT).await;

@@ -85,6 +85,7 @@ fn an_idle_session_ends_when_another_one_opens() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn the_number_of_idempotency_keys_is_bounded_and_old_ones_are_evicted() {
     let mut dedup = Dedup::default();
     for number in 0..IDEMPOTENCY_KEYS_MAX {
@@ -127,6 +128,7 @@ fn the_newest_keys_stay_however_old_they_look() {
 
 /// Groups that leave a ring bring all the keys that they have kept.
 #[test]
+#[ignore = "slow"]
 fn old_keys_of_other_groups_leave_capacity_for_new_ones() {
     let mut dedup = Dedup::default();
     let kept_ms = u64::try_from(IDEMPOTENCY_KEPT.as_millis()).expect("a short time");

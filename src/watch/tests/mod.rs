@@ -307,6 +307,7 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(64))]
 
     #[test]
+    #[ignore = "slow"]
     fn every_change_is_reported_once_and_in_the_order_of_its_group(
         steps in vec((0..2_usize, vec("[ab][ab]?", 1..4), 0..40_usize, any::<bool>()), 1..40),
         prefixes in vec("[ab]?[ab]?", 1..4),
@@ -345,6 +346,7 @@ proptest! {
     }
 
     #[test]
+    #[ignore = "slow"]
     fn keys_that_move_take_their_watchers_along(
         steps in vec((0..KEYS.len(), 0..7_usize, 0..9_usize, any::<bool>()), 1..60),
     ) {

@@ -98,7 +98,7 @@ async fn restart(world: &World, servers: [&mut Node; 2]) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[cfg_attr(not(target_os = "linux"), ignore = "needs Linux: 127.0.0.2")]
+#[ignore = "slow; needs Linux: 127.0.0.2"]
 async fn servers_restart_whatever_answers_at_the_address_of_a_dead_node() {
     let mut world = World::new();
     let mut nodes = nodes(&mut world, 3, &["--shards", "1"]).await;
@@ -184,7 +184,7 @@ async fn redis_clients_learn_that_a_cluster_is_starting() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[cfg_attr(not(target_os = "linux"), ignore = "needs Linux: 127.0.0.2")]
+#[ignore = "slow; needs Linux: 127.0.0.2"]
 async fn a_node_is_not_ready_while_its_replicas_do_not_hear_their_leader() {
     let mut world = World::new();
     // The member with the smallest URL leads, and the others reach the last one through a link.
@@ -231,7 +231,7 @@ async fn a_node_is_not_ready_while_its_replicas_do_not_hear_their_leader() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[cfg_attr(not(target_os = "linux"), ignore = "needs Linux: 127.0.0.2")]
+#[ignore = "slow; needs Linux: 127.0.0.2"]
 async fn a_new_node_is_ready_without_the_groups_that_have_left_the_ring() {
     let mut world = World::new();
     let mut nodes = nodes(&mut world, 3, &["--shards", "2"]).await;
@@ -297,7 +297,7 @@ async fn members(world: &World, url: &str) -> Vec<(String, String)> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[cfg_attr(not(target_os = "linux"), ignore = "needs Linux: 127.0.0.2")]
+#[ignore = "slow; needs Linux: 127.0.0.2"]
 async fn nodes_join_leave_and_replace_each_other_while_the_cluster_serves() {
     let mut world = World::new();
     let mut nodes = nodes(&mut world, 3, &["--shards", "2"]).await;
@@ -401,7 +401,7 @@ fn start_on(world: &World, host: u8, port: u16, command: &str) -> Node {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[cfg_attr(not(target_os = "linux"), ignore = "needs Linux: 127.0.0.2")]
+#[ignore = "slow; needs Linux: 127.0.0.2"]
 async fn the_manual_builds_a_secure_cluster_and_replaces_a_machine() {
     let mut world = World::new();
     let port = world.port();

@@ -92,7 +92,7 @@ fn host(number: usize) -> String {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[cfg_attr(not(target_os = "linux"), ignore = "needs Linux: 127.0.0.2")]
+#[ignore = "slow; needs Linux: 127.0.0.2"]
 async fn a_restarted_node_causes_no_change_of_leader() {
     let mut world = World::new();
     let mut nodes = nodes(&mut world, 3, &[&["--shards", "1"][..], &STABLE].concat()).await;
@@ -108,7 +108,7 @@ async fn a_restarted_node_causes_no_change_of_leader() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[cfg_attr(not(target_os = "linux"), ignore = "needs Linux: 127.0.0.2")]
+#[ignore = "slow; needs Linux: 127.0.0.2"]
 async fn leaders_return_to_the_leader_zones() {
     let mut world = World::new();
     let flags = ["--shards", "2", "--leader-zones", "near,unused"];
@@ -129,7 +129,7 @@ async fn leaders_return_to_the_leader_zones() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[cfg_attr(not(target_os = "linux"), ignore = "needs Linux: 127.0.0.2")]
+#[ignore = "slow; needs Linux: 127.0.0.2"]
 async fn a_leader_that_stops_hands_over_within_the_leader_zones() {
     // Twice, because a choice that ignores zones is right half of the time.
     for zones in [["near", "near", "far"], ["near", "far", "near"]] {
@@ -144,7 +144,7 @@ async fn a_leader_that_stops_hands_over_within_the_leader_zones() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[cfg_attr(not(target_os = "linux"), ignore = "needs Linux: 127.0.0.2")]
+#[ignore = "slow; needs Linux: 127.0.0.2"]
 async fn leaders_are_balanced_again_and_the_primary_stays() {
     let mut world = World::new();
     let mut nodes = nodes(&mut world, 3, &[&["--shards", "3"][..], &STABLE].concat()).await;
@@ -162,7 +162,7 @@ async fn leaders_are_balanced_again_and_the_primary_stays() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[cfg_attr(not(target_os = "linux"), ignore = "needs Linux: 127.0.0.2")]
+#[ignore = "slow; needs Linux: 127.0.0.2"]
 async fn no_node_names_itself_as_the_primary_for_lack_of_a_leader() {
     let mut world = World::new();
     let mut nodes = nodes(&mut world, 3, &[&["--redis-replica-role"][..], &STABLE].concat()).await;
@@ -189,7 +189,7 @@ async fn no_node_names_itself_as_the_primary_for_lack_of_a_leader() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[cfg_attr(not(target_os = "linux"), ignore = "needs Linux: 127.0.0.2")]
+#[ignore = "slow; needs Linux: 127.0.0.2"]
 async fn a_crash_switches_the_primary_once_and_the_return_of_the_node_never() {
     let mut world = World::new();
     let mut nodes = nodes(&mut world, 3, &STABLE).await;

@@ -132,6 +132,7 @@ async fn until_clients_have_left(node: &Node) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn a_planned_change_of_the_primary_leaves_no_write_without_its_reply() {
     let mut world = World::new();
     let mut nodes = three_nodes(&mut world, &[]).await;
@@ -213,6 +214,7 @@ async fn a_switchover_only_delays_the_clients_that_stay() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn a_graceful_stop_answers_all_of_a_pipeline_that_has_written() {
     let mut world = World::new();
     let mut nodes = three_nodes(&mut world, &[]).await;

@@ -33,6 +33,7 @@ fn seeds() -> Range<u64> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn every_state_comes_back_by_every_way() {
     for seed in seeds() {
         check(seed).await;

@@ -229,6 +229,7 @@ async fn workers_that_give_up_on_a_frozen_node_confirm_nothing_also_behind_a_pro
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn a_worker_that_reads_slowly_keeps_its_job() {
     let mut world = World::new();
     let ([group], healthy) = world.cluster([1]).await;

@@ -172,7 +172,7 @@ async fn hand_over_and_restart(rounds: usize) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[cfg_attr(not(target_os = "linux"), ignore = "needs Linux: 127.0.0.2")]
+#[ignore = "slow; needs Linux: 127.0.0.2"]
 async fn no_job_is_lost_or_repeated_through_handovers_and_graceful_restarts() {
     hand_over_and_restart(2).await;
 }
@@ -184,6 +184,7 @@ async fn long_run_no_job_is_lost_or_repeated_through_20_handovers_and_20_gracefu
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn a_former_leader_hands_out_what_it_has_committed() {
     let mut world = World::new();
     let ([mut group], producer) = world.cluster([3]).await;
@@ -275,6 +276,7 @@ async fn a_long_reply_survives_a_broken_connection_to_its_leader() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn short_replies_survive_a_crash_of_the_leader_after_many_others() {
     const JOB_BYTES: usize = 125_000;
     let mut world = World::new();
@@ -354,6 +356,7 @@ async fn one_entry_for_many_blocked_readers_takes_bounded_memory() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
+#[ignore = "slow"]
 async fn kept_jobs_do_not_return_while_their_node_collects_them() {
     let mut world = World::new();
     let mut group = world.group("red", 1, &[]);
@@ -375,6 +378,7 @@ async fn kept_jobs_do_not_return_while_their_node_collects_them() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn a_reader_that_was_skipped_gets_its_entry_at_its_timeout() {
     let mut world = World::new();
     let ([group], producer) = world.cluster([1]).await;

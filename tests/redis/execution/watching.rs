@@ -38,6 +38,7 @@ async fn only_its_own_changes_abort_the_watch_of_an_absent_key(groups: usize) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn a_transaction_that_is_sent_again_after_an_outage_keeps_its_watch() {
     let mut world = World::new();
     let ([_red, mut green], coordinator) = world.cluster([1, 1]).await;

@@ -184,6 +184,7 @@ async fn every_node_kills_and_flushes_the_scripts_of_all() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs curl"]
 async fn a_user_sees_no_more_at_other_nodes_than_at_its_own() {
     let mut world = World::new();
     let [root, shop] = ["root", "shop"].map(|name| name.repeat(8));

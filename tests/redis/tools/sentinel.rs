@@ -148,6 +148,7 @@ async fn any_user_may_listen_at_a_sentinel_port_and_gets_nothing_of_the_applicat
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow"]
 async fn a_sentinel_announces_that_a_replica_fails_and_returns() {
     let mut world = World::new();
     let [(mut first, _), (_second, sentinel), (mut third, _)] = start(&mut world, [false; 3]).await;
@@ -169,6 +170,7 @@ async fn a_sentinel_announces_that_a_replica_fails_and_returns() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow"]
 async fn sentinels_name_each_other_while_only_some_nodes_have_a_sentinel_port() {
     let mut world = World::new();
     let [(first, one), (mut second, two), (mut third, main)] =

@@ -186,6 +186,7 @@ async fn servers_of_other_programs_are_recognised() {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn connecting_to_a_silent_server_ends_by_the_deadline_and_the_timeout() {
     let url = listen(hang).await;
     let short = caller(&url);

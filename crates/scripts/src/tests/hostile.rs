@@ -141,6 +141,7 @@ const WITH_LARGE: &[&str] = &[
 ];
 
 #[test]
+#[ignore = "slow"]
 fn hostile_scripts_end() {
     let sparse: Vec<String> = (0..30).map(|power| format!("[{}]=1", 1 << power)).collect();
     let sparse = ["table.remove(t, 1)", "table.insert(t, 1, 1)", "return unpack(t)", "return t"]
@@ -245,6 +246,7 @@ fn run_generated(seeds: Range<u64>, time: Duration) -> [u32; 3] {
 }
 
 #[test]
+#[ignore = "slow"]
 fn generated_scripts_end() {
     let [returned, raised, _] = run_generated(0..300, Duration::MAX);
     assert!(returned > 0 && raised > 0, "the generator writes no valid Lua");

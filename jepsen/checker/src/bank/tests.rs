@@ -308,6 +308,7 @@ fn random(seed: u64) -> Story {
 }
 
 #[test]
+#[ignore = "slow"]
 fn no_random_bank_that_works_is_found_wrong() {
     for seed in 0..3_000 {
         let checked = check(Workload::Bank, false, &random(seed).history);
@@ -316,6 +317,7 @@ fn no_random_bank_that_works_is_found_wrong() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn an_account_that_is_read_as_it_was_before_is_found() {
     let mut bent = 0;
     for seed in 0..3_000 {

@@ -22,6 +22,7 @@ const CONDITIONS: [Condition; 7] = [Silent, Exited, Stalled, SLOW, FullDisk, Wro
 const SECOND: Duration = Duration::from_secs(1);
 
 #[test]
+#[ignore = "slow"]
 fn under_each_pair_of_conditions_leadership_settles_and_then_stays() {
     let faults = (0..3).flat_map(|at| CONDITIONS.map(|condition| (at, condition)));
     let faults: Vec<_> = faults.collect();

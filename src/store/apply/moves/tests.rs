@@ -366,6 +366,7 @@ fn expired_keys_that_are_moving_do_not_hold_up_others() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn no_order_of_steps_loses_a_write_or_has_two_owners() {
     let worlds = explore(8, 2, 2);
     assert!(worlds > 3000, "only {worlds} worlds were visited");

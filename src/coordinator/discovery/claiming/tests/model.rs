@@ -373,6 +373,7 @@ fn another_coordinator_resumes_after_a_crash_at_any_step() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn lost_late_and_old_messages_never_make_two_rings() {
     for faults in [[0, 1, 1, 0], [1, 0, 1, 0], [0, 0, 0, 2], [0, 0, 1, 1]] {
         explore(World::new(2, &[&[0, 1], &[0, 1]], faults));
@@ -380,6 +381,7 @@ fn lost_late_and_old_messages_never_make_two_rings() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn overlapping_lists_end_with_one_ring() {
     for lists in [[&[0, 1][..], &[1, 2]], [&[0, 1, 2], &[1, 2]], [&[0, 2], &[1, 2]]] {
         explore(World::new(3, &lists, [1, 0, 0, 0]));
@@ -387,6 +389,7 @@ fn overlapping_lists_end_with_one_ring() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_refused_claim_is_released_in_every_order() {
     for (refusing, faults) in [(0, [0, 0, 1, 0]), (1, [0; 4])] {
         let world = World::new(2, &[&[0, 1], &[0, 1]], faults);
