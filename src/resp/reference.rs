@@ -439,7 +439,10 @@ mod tests {
         let all: BTreeSet<_> = commands::all().map(|command| command.name).collect();
         assert_eq!(listed.symmetric_difference(&all).collect::<Vec<_>>(), Vec::<&&str>::new());
         for CommandDoc { name, syntax, .. } in &*ENTRIES {
-            assert!(name.starts_with("sentinel|") || AclCommand::find(name).is_some(), "{name}");
+            assert!(
+                name.starts_with("sentinel|") || AclCommand::find(name).is_some(),
+                "{name} is missing in crates/users/src/commands.txt"
+            );
             assert_eq!(
                 syntax.matches(['[', '<']).count(),
                 syntax.matches([']', '>']).count(),
