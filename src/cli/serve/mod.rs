@@ -321,7 +321,11 @@ mod tests {
     }
 
     fn dev(flags: &str) -> Result<Vec<ServerOptions>, String> {
-        let CliCommand::Dev(args) = parse(&format!("dev {flags}"))? else { panic!("not dev") };
+        let CliCommand::Dev(mut args) = parse(&format!("dev {flags}"))? else { panic!("not dev") };
+
+        // The options depend on existing data, and the README's first command leaves some here.
+        let empty = tempfile::tempdir().expect("a directory");
+        args.data = empty.path().join(&args.data);
         args.options().map_err(|error| format!("{error:#}"))
     }
 
@@ -354,7 +358,7 @@ mod tests {
         let replicas = &nodes[1].replicas;
         let max_memory = args::max_memory(None).expect("valid");
         assert_eq!((replicas.len(), replicas[0].max_memory), (1, max_memory));
-        assert_eq!(replicas[0].data, PathBuf::from("./sage-data/node-2/shard-1"));
+        assert!(replicas[0].data.ends_with("sage-data/node-2/shard-1"), "{replicas:?}");
         let alone = dev("--max-memory 64MiB --port 65535 --nodes 1").expect("the last port");
         assert_eq!(alone[0].replicas[0].max_memory, Some(64 << 20));
     }

@@ -219,7 +219,11 @@ mod tests {
     use crate::cli::{Cli, CliCommand};
 
     fn node(flags: &str) -> Result<ServerOptions, String> {
-        let line = ["sage", "node"].into_iter().chain(flags.split_whitespace());
+        // The options depend on existing data, and a developer may have some in `./data`.
+        let empty = tempfile::tempdir().expect("a directory");
+        let data = format!("--data={}", empty.path().display());
+
+        let line = ["sage", "node", &data].into_iter().chain(flags.split_whitespace());
         let cli = Cli::try_parse_from(line).map_err(|error| error.to_string())?;
         let CliCommand::Node(args) = cli.command else { panic!("not a node") };
         args.options().map_err(|error| format!("{error:#}"))
