@@ -20,6 +20,7 @@
 //! south.
 
 use std::collections::VecDeque;
+use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -105,6 +106,10 @@ struct GroupCursor {
     /// The last entry in which the group got keys, by the logs of other groups. A tail before this
     /// entry may still say that the group owns nothing.
     last_arrival: Index,
+    /// The entry at which a move has added this cursor; 0 if the watch began with the cursor.
+    added_at: Index,
+    /// What the client had received before each [rewind](Watcher::rewind), the latest rewind last.
+    received: Vec<Range<ChangePosition>>,
     /// A read of old changes, and the position at which it begins. It is a task, because a slow
     /// transfer must outlast the reports of progress to the client.
     reading: Option<(ChangePosition, AbortOnDropHandle<Result<OldChanges, Error>>)>,
@@ -265,17 +270,22 @@ impl Watcher {
         moved: &KeysMoved,
         next: ChangePosition,
     ) -> Result<bool, String> {
-        let at = |index| ChangePosition { index, part: 0 };
+        // Each range that a rewound cursor must skip begins with an arrival.
+        if let Some(received) = self.cursors[number].received.pop_if(|range| range.start < next) {
+            self.cursors[number].next = received.end;
+            return Ok(true);
+        }
+
         match (self.scope, moved) {
             // The client must first get all changes that the source has of these keys.
             (Scope::Ring, KeysMoved::Arrived { source, first, last }) => {
-                let at_source = self.cursors.iter().find(|cursor| cursor.feed.group == *source);
-                let Some(at_source) = at_source else {
-                    // The source was not in the ring when the watch began.
-                    self.cursors.push(self.hub.cursor(&self.watch, *source, at(*first)));
+                if self.follow(*source, *first) {
                     return Ok(true);
+                }
+                let is_behind = |cursor: &GroupCursor| {
+                    cursor.feed.group == *source && cursor.next.index <= *last
                 };
-                if at_source.next.index <= *last {
+                if self.cursors.iter().any(is_behind) {
                     self.retry_at = Some(Instant::now() + WATCH_PAUSE);
                     return Ok(false);
                 }
@@ -283,9 +293,7 @@ impl Watcher {
 
             // The target owns keys now, so the watcher must follow the target.
             (Scope::Ring, KeysMoved::Departed { target, first, completed, .. }) => {
-                if self.cursors.iter().all(|cursor| cursor.feed.group != *target) {
-                    self.cursors.push(self.hub.cursor(&self.watch, *target, at(*first)));
-                }
+                self.follow(*target, *first);
                 for cursor in self.cursors.iter_mut().filter(|cursor| cursor.feed.group == *target)
                 {
                     cursor.last_arrival = cursor.last_arrival.max(*completed);
@@ -297,7 +305,7 @@ impl Watcher {
             (Scope::Token(_), KeysMoved::Departed { target, completed, .. })
                 if self.watch.filters.iter().all(|filter| moved.takes_away(filter)) =>
             {
-                let cursor = self.hub.cursor(&self.watch, *target, at(*completed));
+                let cursor = self.hub.cursor(&self.watch, *target, start_of(*completed));
                 let left = std::mem::replace(&mut self.cursors[number], cursor);
                 self.former.insert(left.feed.group, next);
                 left.leave(&self.watch);
@@ -320,6 +328,37 @@ impl Watcher {
         self.cursors[number].next = next;
         self.cursors[number].is_over = false;
         Ok(true)
+    }
+
+    /// Makes sure that the watcher follows a group that has had keys since its entry `first`. The
+    /// group may have joined the ring after the watch began. Returns whether a cursor has changed.
+    fn follow(&mut self, group: GroupId, first: Index) -> bool {
+        match self.cursors.iter().position(|cursor| cursor.feed.group == group) {
+            Some(number) if first < self.cursors[number].added_at => self.rewind(number, first),
+            Some(_) => return false,
+            None => {
+                let cursor = self.hub.cursor(&self.watch, group, start_of(first));
+                self.cursors.push(GroupCursor { added_at: first, ..cursor });
+            }
+        }
+        true
+    }
+
+    /// Sets a cursor back to the entry `first`, because a later move was passed first.
+    ///
+    /// For example, west gets keys from north at its entry 1, gives all back, and gets others from
+    /// south at entry 5. A watcher that lags may read south's log before north's. It then follows
+    /// west from entry 5, and still needs entries 1 to 4.
+    fn rewind(&mut self, number: usize, first: Index) {
+        let later = &mut self.cursors[number];
+        let mut earlier = self.hub.cursor(&self.watch, later.feed.group, start_of(first));
+        earlier.added_at = first;
+        earlier.last_arrival = later.last_arrival.max(later.added_at);
+        earlier.received = std::mem::take(&mut later.received);
+        earlier.received.push(start_of(later.added_at)..later.next);
+
+        later.leave(&self.watch);
+        *later = earlier;
     }
 
     /// Reports the current position, or ends a watch whose only group has left the ring.
@@ -478,6 +517,11 @@ impl Watcher {
     }
 }
 
+/// The position before all changes of an entry.
+fn start_of(index: Index) -> ChangePosition {
+    ChangePosition { index, part: 0 }
+}
+
 impl Hub {
     /// Reads changes for a watcher that catches up, within the limits on such reads and on their
     /// memory.
@@ -514,6 +558,8 @@ impl Hub {
             silent_since: None,
             is_over: false,
             last_arrival: 0,
+            added_at: 0,
+            received: Vec::new(),
             reading: None,
         }
     }
