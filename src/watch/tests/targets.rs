@@ -48,7 +48,7 @@ async fn a_lagging_watcher_gets_each_change_once_from_a_group_that_has_joined_tw
     let position = |version| seen.iter().position(|other| *other == version);
     assert!(position(102) < position(101), "the second visit was not read first: {seen:?}");
     seen.sort_unstable();
-    assert_eq!(seen, Vec::from_iter(1..=102));
+    assert_eq!(seen, (1..=102).collect::<Vec<_>>());
 }
 
 proptest! {
