@@ -84,7 +84,7 @@ pub(super) async fn read(
     }
 
     if let Some(client) = presence::current() {
-        client.record_arrival(host::now());
+        client.record_arrival(None, host::now());
     }
     data.shrink_to_fit();
     Ok(ReadBody { data: data.into(), permit, deadline: deadline.restarted() })

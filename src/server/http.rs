@@ -25,7 +25,7 @@ use sagedb_base::limits::DRAIN_TIMEOUT;
 use sagedb_base::panics::contained;
 use sagedb_base::presence::{self, GAP_MIN, Presence};
 use sagedb_base::runtime::when_woken;
-use sagedb_base::socket::{KeepAlive, has_backlog};
+use sagedb_base::socket::{KeepAlive, SocketProbe, has_backlog};
 use sagedb_base::tls::Tls;
 use sagedb_rpc::{Transport, is_upgrade};
 use sagedb_types::host;
@@ -268,8 +268,8 @@ async fn serve(
     };
     let service = service_fn(async |mut request: Request<Incoming>| {
         request.extensions_mut().insert(from);
-        while_present(&presence, respond(&site, &connection, remote, local, &traffic, request))
-            .await
+        let responding = respond(&site, &connection, remote, local, &traffic, request);
+        while_present(&presence, &probe, responding).await
     });
 
     let http = http1::Builder::new()
@@ -358,12 +358,17 @@ fn prepare(socket: &TcpStream) -> io::Result<()> {
 /// Responds to a request, whose write is dropped if the client leaves during an outage.
 async fn while_present(
     client: &Arc<Presence>,
+    probe: &SocketProbe,
     responding: impl Future<Output = Result<Response, Infallible>>,
 ) -> Result<Response, Infallible> {
-    client.record_arrival(host::now());
+    // A request that has needed no read was pipelined, so the connection was not idle.
+    let now = host::now();
+    client.record_arrival(probe.take_was_read().then_some(now), now);
+
     let mut response = presence::on_behalf_of(vec![Arc::clone(client)], responding).await?;
     client.record_progress(host::now());
-    client.record_idle();
+    client.record_answered();
+    probe.take_was_read();
 
     if client.has_left() {
         response.headers_mut().insert(CONNECTION, HeaderValue::from_static("close"));

@@ -22,7 +22,7 @@ use crate::runtime::is_raft_thread;
 
 /// The most bytes that are read ahead from one socket. That is more than the kernels of a client
 /// and of a load balancer hold back.
-const READ_AHEAD_BYTES_MAX: usize = 16 * 1024 * 1024;
+pub(crate) const READ_AHEAD_BYTES_MAX: usize = 16 * 1024 * 1024;
 /// A permit for each byte that all sockets together may read ahead.
 static READ_AHEAD_MEMORY: Semaphore = Semaphore::const_new(8 * READ_AHEAD_BYTES_MAX);
 
@@ -39,6 +39,8 @@ struct SharedSocket {
     /// `None` if the move has failed.
     stream: Option<TcpStream>,
     has_moved: bool,
+    /// See [`SocketProbe::take_was_read`].
+    was_read: bool,
     /// Input that a probe has taken from the kernel. It is read first.
     read_ahead: VecDeque<ReadAhead>,
     /// The task that waits for input. The kernel doesn't wake it for bytes that a probe has taken.
@@ -58,6 +60,7 @@ impl MovableSocket {
         Self(Arc::new(Mutex::new(SharedSocket {
             stream: Some(socket),
             has_moved: false,
+            was_read: false,
             read_ahead: VecDeque::new(),
             reader: Waker::noop().clone(),
         })))
@@ -98,10 +101,10 @@ impl SharedSocket {
         usize::try_from(ioctl_fionread(self.stream.as_ref()?).ok()?).ok()
     }
 
-    fn drain(&mut self) -> Option<usize> {
+    fn drain(&mut self, held_max: usize) -> Option<usize> {
         // Reading no more than this leaves an error of the socket to its own task.
         let held: usize = self.read_ahead.iter().map(|chunk| chunk.bytes.len()).sum();
-        let length = self.unread_bytes()?.min(READ_AHEAD_BYTES_MAX - held);
+        let length = self.unread_bytes()?.min(held_max.saturating_sub(held));
         if length == 0 {
             return Some(0);
         }
@@ -137,6 +140,8 @@ impl AsyncRead for MovableSocket {
         let polled = Pin::new(socket.registered()?).poll_read(cx, buf);
         if polled.is_pending() {
             socket.reader.clone_from(cx.waker());
+        } else {
+            socket.was_read = true;
         }
         polled
     }
@@ -197,11 +202,22 @@ impl SocketProbe {
         self.with(|socket| socket.unread_bytes()).unwrap_or(0)
     }
 
-    /// Moves those bytes to a bounded buffer of the socket: a close can't arrive while the kernel
-    /// has no space for the bytes before it. Returns their number, or `None` if other sockets have
-    /// taken all memory for that.
-    pub fn drain(&self) -> Option<usize> {
-        if self.0.is_none() { Some(0) } else { self.with(SharedSocket::drain) }
+    /// Moves those bytes to a buffer of the socket, until that has `held_max` bytes: a close can't
+    /// arrive while the kernel has no space for the bytes before it. Returns their number, or `None`
+    /// if other sockets have taken all memory for that.
+    pub(crate) fn drain(&self, held_max: usize) -> Option<usize> {
+        if self.0.is_none() { Some(0) } else { self.with(|socket| socket.drain(held_max)) }
+    }
+
+    /// Whether bytes wait in the kernel or in that buffer.
+    pub(crate) fn has_input(&self) -> bool {
+        self.with(|socket| Some(!socket.read_ahead.is_empty() || socket.unread_bytes()? > 0))
+            .unwrap_or(false)
+    }
+
+    /// Whether the socket was read since the last call of this method.
+    pub fn take_was_read(&self) -> bool {
+        self.with(|socket| Some(std::mem::take(&mut socket.was_read))).unwrap_or(false)
     }
 
     /// Identifies the socket among [`sagedb_platform::silent_sockets`].

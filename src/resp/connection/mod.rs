@@ -80,6 +80,8 @@ pub(super) struct RespSocket<S> {
     memory: InputMemory,
     /// See [`RespSocket::take_silence`].
     silence: Option<Duration>,
+    /// See [`RespSocket::take_idle_until`].
+    idle_until: Option<Instant>,
     read_at: Instant,
     /// The bytes that were read without waiting for the client in between.
     burst_bytes: usize,
@@ -154,6 +156,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> RespSocket<S> {
             end: None,
             memory: InputMemory::default(),
             silence: None,
+            idle_until: None,
             read_at: Instant::now(),
             burst_bytes: 0,
             replies: Vec::new(),
@@ -254,6 +257,11 @@ impl<S: AsyncRead + AsyncWrite + Unpin> RespSocket<S> {
     /// For how long the client was idle before the last batch, unless that continues a burst.
     pub(super) fn take_silence(&mut self) -> Option<Duration> {
         self.silence.take()
+    }
+
+    /// When the first byte of the last batch has arrived, if the client was idle until then.
+    pub(super) fn take_idle_until(&mut self) -> Option<std::time::Instant> {
+        self.idle_until.take().map(Instant::into_std)
     }
 
     /// Moves a chunk of the backlog to the parser. Returns whether there was one.
@@ -357,6 +365,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> RespSocket<S> {
         }
         if let Activity::Idle { since } = self.activity {
             self.silence = self.silence.max(Some(self.read_at - since));
+            self.idle_until = Some(self.read_at);
         }
         self.activity = Activity::Busy;
         Poll::Ready(Ok(bytes))

@@ -19,6 +19,7 @@ use std::time::{Duration, Instant};
 use futures::poll;
 use keyspace::redis::reply::{Protocol, Reply};
 use sagedb_base::limits::REQUEST_TIMEOUT_MAX;
+use sagedb_base::presence::Presence;
 use sagedb_base::runtime::when_woken;
 use sagedb_protocol::redis::UnitResult;
 use sagedb_types::host;
@@ -44,6 +45,7 @@ pub(super) struct Link<S> {
     pub(super) server: Arc<RespServer>,
     pub(super) socket: RespSocket<S>,
     pub(super) feeds: Feeds,
+    presence: Arc<Presence>,
     /// This field and the next two are copies from the session's context.
     pub(super) protocol: Protocol,
     login: Option<Login>,
@@ -73,6 +75,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Link<S> {
             server: Arc::clone(&client.server),
             socket,
             feeds: Feeds::of(client),
+            presence: Arc::clone(&client.about.endpoint.presence),
             protocol: Protocol::default(),
             login: None,
             user: None,
@@ -158,7 +161,8 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Link<S> {
     }
 
     /// Waits for a request. After [`REQUEST_TIMEOUT_MAX`], the request is abandoned if its client
-    /// has disconnected. Not sooner: a client may close its sending side after its last command.
+    /// has waited and then disconnected. Not sooner: a client may close its sending side after its
+    /// last command.
     pub(super) async fn until_done<T>(
         &mut self,
         mut request: Pin<&mut impl Future<Output = T>>,
@@ -175,7 +179,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Link<S> {
                 return Ok(output);
             }
 
-            if self.socket.has_closed() {
+            if self.socket.has_closed() && !self.presence.has_closed_early() {
                 return Err(io::ErrorKind::ConnectionAborted.into());
             }
         }

@@ -209,7 +209,8 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Driver<S> {
         admit: &mut Option<impl Future<Output = bool>>,
     ) -> io::Result<Option<Disconnect>> {
         self.now = host::now();
-        self.presence().record_arrival(self.now);
+        let idle_until = self.link.socket.take_idle_until();
+        self.presence().record_arrival(idle_until, self.now);
         self.yield_at = self.now + TIME_SLICE;
         self.is_late = false;
         self.barriers = Barriers::default();
@@ -281,7 +282,9 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Driver<S> {
             }
         }
 
-        self.presence().record_idle();
+        if !self.link.socket.has_input() {
+            self.presence().record_answered();
+        }
         self.release_memory();
         if self.node.is_tracking {
             Box::pin(self.append_invalidations()).await?;
@@ -297,7 +300,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Driver<S> {
         Ok(())
     }
 
-    fn presence(&self) -> &Presence {
+    fn presence(&self) -> &Arc<Presence> {
         &self.client.about.endpoint.presence
     }
 

@@ -30,6 +30,8 @@ pub enum Contact {
 pub(super) struct Gap {
     /// When the gap has ended; while it lasts, when it has begun.
     pub(super) seen_at: Instant,
+    /// When the gap was last seen to go on.
+    lasted_until: Instant,
     /// Until when input that was sent during the gap can still arrive.
     aftermath_end: Instant,
 }
@@ -38,6 +40,12 @@ impl Gap {
     /// Whether a connection that was last known to be open at `open_at` must be probed.
     pub(super) fn affects(self, open_at: Instant, now: Instant) -> bool {
         open_at < self.seen_at && now < self.aftermath_end
+    }
+
+    /// Whether the gap may have delayed the input that such a connection has got at `input_at`:
+    /// before its arrival, or since then.
+    pub(super) fn may_have_delayed(self, open_at: Instant, input_at: Instant) -> bool {
+        self.affects(open_at, input_at) || input_at <= self.lasted_until
     }
 }
 
@@ -57,6 +65,11 @@ pub(super) struct GapDetector {
 impl GapDetector {
     pub(super) fn new(contact: Contact, now: Instant) -> Self {
         Self { contact, lost_since: None, running_at: now, last: None, late_connects_until: now }
+    }
+
+    /// Whether the server has never had contact with its peers.
+    pub(super) fn is_starting(&self) -> bool {
+        self.contact == Contact::Lost && self.lost_since.is_none()
     }
 
     /// Records that the process runs. That must happen much more often than [`GAP_MIN`].
@@ -92,7 +105,8 @@ impl GapDetector {
         // within the length of the gap, which has begun a little before it was noticed.
         let aftermath_end = now + (now - begun).min(RETRANSMISSION_MAX) + GAP_MIN * 4;
 
-        let last = self.last.get_or_insert(Gap { seen_at, aftermath_end });
+        let last = self.last.get_or_insert(Gap { seen_at, lasted_until: now, aftermath_end });
+        last.lasted_until = last.lasted_until.max(now);
         last.seen_at = last.seen_at.max(seen_at);
         last.aftermath_end = last.aftermath_end.max(aftermath_end);
     }

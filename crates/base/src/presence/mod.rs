@@ -11,6 +11,10 @@
 //!   and close at once.
 //! - *Open* means that the input is drained, and that no close has followed it for [`CLOSE_WAIT`].
 //!
+//! A client has given up only if it has waited in vain. One that closes within [`EARLY_CLOSE`] after
+//! its connection was idle has not waited at all. After such an *early close*, the wait of a write
+//! is no gap, so the write executes however busy the cluster is.
+//!
 //! Each connection has a [`Presence`], and its task runs [`on_behalf_of`] that client. A task that
 //! sends the writes of several clients runs on behalf of all. Each attempt to send a write begins
 //! with [`check`]. The server's own writes have no clients, and are never dropped.
@@ -30,13 +34,20 @@ use parking_lot::Mutex;
 use sagedb_types::deadline::Deadline;
 use sagedb_types::error::Error;
 use sagedb_types::host;
+use tokio::sync::Notify;
 use tokio::task::spawn_blocking;
 use tokio::time::sleep;
 
 pub use self::gaps::{Contact, GAP_MIN, OVERDUE_MAX};
 use self::gaps::{Gap, GapDetector};
-use crate::socket::{KeepAlive, SocketProbe};
+use crate::socket::{KeepAlive, READ_AHEAD_BYTES_MAX, SocketProbe};
 
+/// No timeout has caused a close that comes this soon after the connection was idle.
+const EARLY_CLOSE: Duration = Duration::from_millis(50);
+/// The most unread bytes behind which an early close is found.
+const EARLY_CLOSE_BYTES_MAX: usize = 1024 * 1024;
+/// The interval at which a server looks for early closes. Quicker requests cost no system call.
+const WATCH_INTERVAL: Duration = Duration::from_millis(25);
 /// A close that a kernel or a load balancer has held back follows its data within this time.
 const CLOSE_WAIT: Duration = Duration::from_millis(100);
 /// This many bytes may have filled a buffer, with more of them behind it. Fewer don't restart the
@@ -168,6 +179,9 @@ fn judge(clients: &[Arc<Presence>], begun: Instant, now: Instant) -> Result<Verd
 pub struct PresenceMonitor {
     detector: Mutex<GapDetector>,
     clients: Mutex<BTreeMap<u64, Weak<Presence>>>,
+    /// The connections that may be [watched](Watch::Open) for an early close.
+    watched: Mutex<Vec<Weak<Presence>>>,
+    has_watched: Notify,
     next_id: AtomicU64,
     dropped: AtomicU64,
 }
@@ -177,6 +191,8 @@ impl Default for PresenceMonitor {
         Self {
             detector: Mutex::new(GapDetector::new(Contact::Alone, host::now())),
             clients: Mutex::default(),
+            watched: Mutex::default(),
+            has_watched: Notify::new(),
             next_id: AtomicU64::new(0),
             dropped: AtomicU64::new(0),
         }
@@ -195,6 +211,9 @@ impl PresenceMonitor {
             is_busy: AtomicBool::new(false),
             has_left: AtomicBool::new(false),
             evidence: Mutex::new(Evidence {
+                busy_since: now,
+                watch: Watch::Over,
+                is_in_watch_list: false,
                 open_at: opened,
                 input_at: now,
                 drained_bytes: 0,
@@ -224,7 +243,36 @@ impl PresenceMonitor {
                 sleep(MONITOR_INTERVAL).await;
             }
         };
-        tokio::join!(biased; detecting, self.find_unreachable_clients());
+        tokio::join!(biased; detecting, self.find_early_closes(), self.find_unreachable_clients());
+    }
+
+    /// Watches the connections that have just become busy. Their own tasks can't do that: they
+    /// read no input while a command executes. Never returns.
+    async fn find_early_closes(&self) {
+        loop {
+            if self.watched.lock().is_empty() {
+                self.has_watched.notified().await;
+            }
+            sleep(WATCH_INTERVAL).await;
+
+            let now = host::now();
+            let is_starting = self.detector.lock().is_starting();
+            let clients = std::mem::take(&mut *self.watched.lock());
+            for client in clients.iter().filter_map(Weak::upgrade) {
+                let mut evidence = client.evidence.lock();
+                evidence.is_in_watch_list = false;
+                if evidence.watch != Watch::Open || !client.is_busy.load(Relaxed) {
+                    continue;
+                }
+
+                evidence.watch = if is_starting {
+                    Watch::Over
+                } else {
+                    Watch::probe(&client.socket, evidence.busy_since, now)
+                };
+                client.keep_watching(&mut evidence);
+            }
+        }
     }
 
     /// A server that is cut off from its peers may be cut off from its clients, too. Their closes
@@ -279,6 +327,11 @@ pub struct Presence {
 
 #[derive(Debug)]
 struct Evidence {
+    /// When the connection has stopped being idle.
+    busy_since: Instant,
+    watch: Watch,
+    /// Whether the connection is in [`PresenceMonitor::watched`].
+    is_in_watch_list: bool,
     /// When the connection was last known to be open.
     open_at: Instant,
     /// When the current commands, or [`BULK_BYTES`] after them, have arrived.
@@ -296,6 +349,39 @@ struct Evidence {
     keep_alive: KeepAlive,
 }
 
+/// Whether a client has closed early. That is decided once, each time that its connection stops
+/// being idle.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+enum Watch {
+    /// A close would still be early.
+    Open,
+    ClosedEarly,
+    /// The client has waited, or the time of its close is unknown.
+    Over,
+    /// As `Over`, and the socket was not empty when the last command ended. So the connection has
+    /// not become idle.
+    Backlogged,
+}
+
+impl Watch {
+    /// Looks for the close of a connection that is being watched.
+    fn probe(socket: &SocketProbe, busy_since: Instant, now: Instant) -> Self {
+        if now < busy_since + WATCH_INTERVAL {
+            return Self::Open;
+        }
+
+        while socket.is_open() {
+            if socket.drain(EARLY_CLOSE_BYTES_MAX).is_none_or(|bytes| bytes == 0) {
+                return if now < busy_since + EARLY_CLOSE { Self::Open } else { Self::Over };
+            }
+        }
+
+        // A busy server may look later than it should. That is harmless until a client can have
+        // timed out. The clock is read again, because the process may have hung just now.
+        if host::now() < busy_since + GAP_MIN { Self::ClosedEarly } else { Self::Over }
+    }
+}
+
 impl Drop for Presence {
     fn drop(&mut self) {
         self.server.clients.lock().remove(&self.id);
@@ -303,21 +389,47 @@ impl Drop for Presence {
 }
 
 impl Presence {
-    /// Records that a request, or a batch of commands, has arrived completely.
-    pub fn record_arrival(&self, now: Instant) {
+    /// Records that a request, or a batch of commands, has arrived completely. If the connection
+    /// was idle before, `idle_until` is the time of the first byte.
+    ///
+    /// A connection is *idle* if it has no unread input and no command in progress. A later command
+    /// of a busy connection must not count as a new start: a client that shares its connection among
+    /// threads goes on sending until its first command times out.
+    pub fn record_arrival(self: &Arc<Self>, idle_until: Option<Instant>, now: Instant) {
         self.is_busy.store(true, Relaxed);
         let mut evidence = self.evidence.lock();
+        if let Some(idle_until) = idle_until
+            && matches!(evidence.watch, Watch::Open | Watch::Over)
+        {
+            evidence.busy_since = idle_until;
+            evidence.watch = Watch::Open;
+            // The commands that have waited were answered long ago.
+            if evidence.has_waited && idle_until >= evidence.waiting_since + GAP_MIN {
+                evidence.has_waited = false;
+            }
+        }
+        self.keep_watching(&mut evidence);
+
         evidence.input_at = now;
         evidence.drained_bytes = 0;
         evidence.silent_samples = 0;
         evidence.waiting_since = now;
     }
 
+    /// Has the server look at this connection soon, if a close would still be early.
+    fn keep_watching(self: &Arc<Self>, evidence: &mut Evidence) {
+        if evidence.watch == Watch::Open && !evidence.is_in_watch_list {
+            evidence.is_in_watch_list = true;
+            self.server.watched.lock().push(Arc::downgrade(self));
+            self.server.has_watched.notify_one();
+        }
+    }
+
     /// Records the end of a request, or of one of its steps. If that has taken as long as a gap,
     /// the commands behind it have waited, too.
     pub fn record_progress(&self, now: Instant) {
         let mut evidence = self.evidence.lock();
-        if now >= evidence.waiting_since + GAP_MIN {
+        if now >= evidence.waiting_since + GAP_MIN && !self.has_closed_early_by(&evidence) {
             // With slow disks, each request gets here. The next one should not wait for a close.
             evidence.has_waited |=
                 !self.socket.is_open() || self.socket.unread_bytes() >= BULK_BYTES;
@@ -325,10 +437,14 @@ impl Presence {
         evidence.waiting_since = now;
     }
 
-    /// Records that all commands so far have their replies.
-    #[inline]
-    pub fn record_idle(&self) {
+    /// Records that all commands that were read have their replies. Call this before the last reply
+    /// is sent: afterwards, the client's next command would look as if it had waited.
+    pub fn record_answered(&self) {
         self.is_busy.store(false, Relaxed);
+        let watch = &mut self.evidence.lock().watch;
+        if matches!(watch, Watch::Over | Watch::Backlogged) {
+            *watch = if self.socket.has_input() { Watch::Backlogged } else { Watch::Over };
+        }
     }
 
     /// Records that commands were held by a pause. It counts as a gap, however short it was.
@@ -352,11 +468,24 @@ impl Presence {
         self.has_left.load(Relaxed)
     }
 
+    /// Whether the client has closed early, and the server has had no gap that concerns it.
+    pub fn has_closed_early(&self) -> bool {
+        self.has_closed_early_by(&self.evidence.lock())
+    }
+
+    fn has_closed_early_by(&self, evidence: &Evidence) -> bool {
+        if evidence.watch != Watch::ClosedEarly {
+            return false;
+        }
+        let gap = self.server.detector.lock().last;
+        !gap.is_some_and(|gap| gap.may_have_delayed(evidence.open_at, evidence.busy_since))
+    }
+
     fn is_suspect(&self, gap: Option<Gap>, now: Instant) -> bool {
         let evidence = self.evidence.lock();
         self.has_left()
             || evidence.has_waited
-            || now >= evidence.waiting_since + GAP_MIN
+            || (now >= evidence.waiting_since + GAP_MIN && !self.has_closed_early_by(&evidence))
             || gap.is_some_and(|gap| gap.affects(evidence.open_at, now))
     }
 
@@ -376,7 +505,7 @@ impl Presence {
 
         // Without memory, nothing shows that the connection is open. That drops its commands after
         // an outage, but not under mere overload.
-        let Some(bytes) = self.socket.drain() else {
+        let Some(bytes) = self.socket.drain(READ_AHEAD_BYTES_MAX) else {
             if follows_outage && !has_time {
                 self.record_left();
             }
