@@ -77,6 +77,7 @@ pub(super) struct RespSocket<S> {
     activity: Activity,
     /// How the input has ended. This is stored, because only the first read after a reset fails.
     end: Option<InputEnd>,
+    is_reset: bool,
     memory: InputMemory,
     /// See [`RespSocket::take_silence`].
     silence: Option<Duration>,
@@ -154,6 +155,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> RespSocket<S> {
             intake: Intake::Executing,
             activity: Activity::Busy,
             end: None,
+            is_reset: false,
             memory: InputMemory::default(),
             silence: None,
             idle_until: None,
@@ -406,16 +408,36 @@ impl<S: AsyncRead + AsyncWrite + Unpin> RespSocket<S> {
         self.end == Some(InputEnd::Orderly)
     }
 
-    /// Buffers input until the client closes the connection. Cancel-safe.
+    /// Whether replies can't be sent. A client's kernel resets a closed socket that gets a reply.
+    pub(super) fn is_reset(&self) -> bool {
+        self.is_reset
+    }
+
+    /// Records a reset, and passes any other error on.
+    #[cold]
+    fn tolerate_reset(&mut self, error: io::Error) -> io::Result<()> {
+        if !matches!(error.kind(), io::ErrorKind::BrokenPipe | io::ErrorKind::ConnectionReset) {
+            return Err(error);
+        }
+        self.is_reset = true;
+        self.end.get_or_insert(InputEnd::Broken);
+        Ok(())
+    }
+
+    /// Buffers input until the client closes or resets the connection. Cancel-safe.
     ///
     /// # Errors
-    /// If the connection breaks.
+    /// If the connection breaks in another way.
     pub(super) async fn until_closed(&mut self, user: Option<&User>) -> io::Result<()> {
         loop {
             let is_full = !self.has_capacity(user);
-            if poll_fn(|cx| self.poll_read(cx)).await? == 0 {
-                return Ok(());
+            match poll_fn(|cx| self.poll_read(cx)).await {
+                Ok(1..) => {}
+                _ if self.has_ended_orderly() => return Ok(()),
+                Ok(0) => return Ok(()),
+                Err(error) => return self.tolerate_reset(error),
             }
+
             // If the server stopped reading instead, it would not notice that the client has left.
             if is_full || self.is_shedding() {
                 self.shed_backlog().await?;

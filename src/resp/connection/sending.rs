@@ -44,7 +44,8 @@ impl<S: AsyncRead + AsyncWrite + Unpin> RespSocket<S> {
         self.pushed_bytes >= SEND_BYTES
     }
 
-    /// Sends the buffered replies.
+    /// Sends the buffered replies. If the client has [reset](Self::is_reset) the connection, they
+    /// are discarded. That is no error, because the commands that have arrived must still execute.
     pub(in crate::resp) async fn flush(
         &mut self,
         protocol: Protocol,
@@ -52,6 +53,11 @@ impl<S: AsyncRead + AsyncWrite + Unpin> RespSocket<S> {
     ) -> io::Result<()> {
         let reserved = std::mem::take(&mut self.reserved);
         if self.replies.is_empty() {
+            return Ok(());
+        }
+        if self.is_reset {
+            self.replies.clear();
+            self.pushed_bytes = 0;
             return Ok(());
         }
 
@@ -73,10 +79,11 @@ impl<S: AsyncRead + AsyncWrite + Unpin> RespSocket<S> {
         while let Poll::Ready(progress) =
             poll_fn(|cx| Poll::Ready(self.poll_progress(cx, &out, may_read))).await
         {
-            match progress? {
-                IoProgress::Wrote(bytes @ 1..) => out.advance(bytes),
-                IoProgress::Flushed => return Ok(()),
-                IoProgress::Wrote(0) | IoProgress::Read(_) => break,
+            match progress {
+                Ok(IoProgress::Wrote(bytes @ 1..)) => out.advance(bytes),
+                Ok(IoProgress::Flushed) => return Ok(()),
+                Ok(IoProgress::Wrote(0) | IoProgress::Read(_)) => break,
+                Err(error) => return self.tolerate_reset(error),
             }
         }
 
@@ -85,7 +92,8 @@ impl<S: AsyncRead + AsyncWrite + Unpin> RespSocket<S> {
         let _counted = self.unsent.hold(out.share(), &reader);
         drop(reserved);
         let sending = Box::pin(reader.too_slow.run_until_cancelled(self.send(out, &reader, user)));
-        sending.await.ok_or_else(|| io::Error::other("the client reads too slowly"))?
+        let sent = sending.await.ok_or_else(|| io::Error::other("the client reads too slowly"))?;
+        sent.or_else(|error| self.tolerate_reset(error))
     }
 
     /// Sends the bytes of replies. While the client doesn't read them, its commands are read.

@@ -89,7 +89,11 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Link<S> {
 
     /// Waits until the client has read the replies so far.
     pub(super) async fn flush(&mut self) -> io::Result<()> {
-        self.socket.flush(self.protocol, self.user.as_deref()).await
+        self.socket.flush(self.protocol, self.user.as_deref()).await?;
+        if self.socket.is_reset() {
+            self.presence.record_reset(host::now());
+        }
+        Ok(())
     }
 
     pub(super) fn log_in(&mut self, login: Option<Login>) {

@@ -296,7 +296,9 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Driver<S> {
     async fn flush(&mut self) -> io::Result<()> {
         self.client.return_unsent_if_closed();
         self.link.flush().await?;
-        self.client.record_sent();
+        if !self.link.socket.is_reset() {
+            self.client.record_sent();
+        }
         Ok(())
     }
 
@@ -389,7 +391,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Driver<S> {
         // If the node stops during a pause, a pipeline that has written still needs its replies.
         let is_cut_off =
             waited.is_err() && !signals.client_left.is_cancelled() && self.client.has_written();
-        if is_cut_off || self.link.socket.has_ended_orderly() {
+        if is_cut_off || self.link.socket.has_ended_orderly() || self.link.socket.is_reset() {
             self.presence().record_left();
             return Ok(());
         }

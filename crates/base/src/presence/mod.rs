@@ -447,6 +447,15 @@ impl Presence {
         }
     }
 
+    /// Records that the client takes no more replies. If it may have timed out on its pipeline, the
+    /// rest of that has waited, however quick each of its steps was.
+    pub fn record_reset(&self, now: Instant) {
+        let mut evidence = self.evidence.lock();
+        if now >= evidence.busy_since + GAP_MIN && !self.has_closed_early_by(&evidence) {
+            evidence.has_waited = true;
+        }
+    }
+
     /// Records that commands were held by a pause. It counts as a gap, however short it was.
     pub fn record_pause(&self) {
         self.evidence.lock().has_waited = true;
