@@ -38,7 +38,7 @@ pub async fn check_clients(
     match presence::check(deadline).await.map_err(|_| CallError::Abandoned)? {
         Verdict::Exempt => Ok(None),
         Verdict::Present(checked) => Ok(Some(checked)),
-        Verdict::Undecided => Err(CallError::NotSent("no time was left after an outage".into())),
+        Verdict::Undecided => Err(CallError::NotSent(presence::UNDECIDED.into())),
     }
 }
 

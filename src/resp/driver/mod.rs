@@ -16,11 +16,12 @@ use keyspace::command::Command;
 use keyspace::redis::error::CommandError;
 use keyspace::redis::reply::Reply;
 use sagedb_base::limits::REQUEST_TIMEOUT_DEFAULT;
-use sagedb_base::presence::{self, Presence};
+use sagedb_base::presence::{self, ClientLeft, Presence, UNDECIDED, Verdict};
 use sagedb_base::runtime::boxed_in_place;
 use sagedb_protocol::redis::{Argv, Unit, UnitResult};
 use sagedb_types::clock::SystemClock;
 use sagedb_types::deadline::Deadline;
+use sagedb_types::error::Error;
 use sagedb_types::host;
 use sagedb_types::slow_disks::request_timeout;
 use tokio::io::{AsyncRead, AsyncWrite};
@@ -38,7 +39,7 @@ use crate::resp::connection::{CommandBatch, RespSocket};
 use crate::resp::errors;
 use crate::resp::session::{
     Action, Answer, Check, Disconnect, Input, NodeView, Notice, PauseMode, Position, Request,
-    Session, call_may_write, command_may_write,
+    Session, call_may_write, command_has_effect, command_may_write,
 };
 
 /// After this time, a connection lets other tasks run before it executes more commands.
@@ -520,6 +521,15 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Driver<S> {
         position: Position,
         sends_messages: bool,
     ) -> io::Result<UnitResult> {
+        // A command such as `CLIENT KILL` takes effect here, so no request to a leader checks it.
+        if command_has_effect(args) {
+            match presence::check(self.client.deadline).await {
+                Ok(Verdict::Exempt | Verdict::Present(_)) => {}
+                Ok(Verdict::Undecided) => return Ok(Err(Error::unavailable(UNDECIDED).into())),
+                Err(ClientLeft) => return Ok(Err(self.drop_error())),
+            }
+        }
+
         // As in Redis, a pause doesn't hold the rest of the transaction that has begun it.
         let is_exempt = position != Position::Alone && self.client.has_begun_pause;
         let may_write = command_may_write(args) && !is_exempt;

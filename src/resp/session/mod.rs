@@ -51,7 +51,7 @@ use self::redirects::Redirects;
 use self::refuse::{Cause, Refusal};
 use self::replies::Replies;
 use self::transaction::{Committing, Queue, Watch};
-pub(super) use self::writes::{call_may_write, command_may_write};
+pub(super) use self::writes::{call_may_write, command_has_effect, command_may_write};
 use crate::backend::LocalShard;
 use crate::resp::unsupported::CommandSet;
 

@@ -1,9 +1,40 @@
-//! Which commands count as writes for `CLIENT PAUSE WRITE`.
+//! Which commands count as writes for `CLIENT PAUSE WRITE`, and which have any effect.
 
 use keyspace::command::{Access, Run};
 use sagedb_protocol::redis::{Argv, Invocation};
 use sagedb_scripts::Script;
 use sagedb_users::commands::AclCommand;
+
+/// The commands that change more than their own connection, but are not in the category `write`.
+const OTHER_EFFECTS: &[&str] = &[
+    "acl|deluser",
+    "acl|setuser",
+    "client|kill",
+    "client|pause",
+    "client|unblock",
+    "client|unpause",
+    "config|resetstat",
+    "config|set",
+    "function|kill",
+    "script|flush",
+    "script|kill",
+    "script|load",
+    "slowlog|reset",
+];
+
+/// Whether a command can change what other clients see, as far as its arguments show.
+pub(in crate::resp) fn command_has_effect(args: &Argv) -> bool {
+    let Some(command) = args.command() else { return false };
+    if !matches!(command.run, Run::Session) {
+        return command_may_write(args);
+    }
+
+    let Some(called) = AclCommand::of(command, args) else { return false };
+    if called.name == "acl|log" {
+        return args.get(2).is_some_and(|arg| arg.eq_ignore_ascii_case(b"reset"));
+    }
+    called.categories.contains(&"write") || OTHER_EFFECTS.contains(&called.name)
+}
 
 /// Whether a command can write, as far as its arguments show.
 pub(in crate::resp) fn command_may_write(args: &Argv) -> bool {

@@ -66,6 +66,9 @@ const SAMPLE_INTERVAL: Duration = Duration::from_millis(250);
 /// A client is unreachable after this many samples in a row, which is longer than a round trip.
 const SILENT_SAMPLES_MAX: u8 = 3;
 
+/// Why a write is refused whose check was still [undecided](Verdict::Undecided) at its deadline.
+pub const UNDECIDED: &str = "no time was left after an outage";
+
 tokio::task_local! {
     static CLIENTS: Vec<Arc<Presence>>;
 }

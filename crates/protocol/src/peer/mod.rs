@@ -35,7 +35,7 @@ use crate::cross_shard::{OldTxns, Phase, StepReply, TxnOperation};
 use crate::kv::{KvReply, KvRequest, Written};
 use crate::log::{Entry, StoredMembership};
 use crate::moves::Moves;
-use crate::peer::clients::{ClientsCall, ClientsReply};
+use crate::peer::clients::{ClientsCall, ClientsReply, ClientsRequest};
 use crate::search::{GroupSearch, SearchReply};
 use crate::settings::Settings;
 use crate::watch::{WatchBatch, WatchRequest};
@@ -274,6 +274,12 @@ impl Request {
                     | Action::ChangeRing(_)
             ),
             Self::ChangeMembers(_) => true,
+            Self::Clients(call) => matches!(
+                call.request,
+                ClientsRequest::Kill(_)
+                    | ClientsRequest::Unblock { .. }
+                    | ClientsRequest::KillScripts
+            ),
             _ => false,
         }
     }
