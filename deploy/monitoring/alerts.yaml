@@ -289,6 +289,16 @@ groups:
             While it leads its shard, the cluster gets no new restore points. Start all nodes with the same
             --archive (see "Continuous backup" in docs/backup.md).
 
+      - alert: SageWritesDropped
+        expr: increase(sage_abandoned_writes_total{instance!~".+/shards/.+"}[10m]) > 0
+        labels: {severity: warning}
+        annotations:
+          summary: '{{ $labels.instance }} has dropped {{ $value | printf "%.0f" }} writes of clients that had left'
+          description: >-
+            None of them was acknowledged, and a client that has timed out usually resends its write. But a
+            program that doesn't read its replies has lost it. The node's log has the clients' addresses
+            (see "Timeouts and resends" in docs/redis.md).
+
       # Something is set up wrong.
 
       - alert: SageClockOffset

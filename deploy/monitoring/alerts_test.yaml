@@ -395,3 +395,16 @@ tests:
         exp_samples:
           - labels: ALERTS{alertname="SageNotArchived",alertstate="firing",severity="critical",job="sage",group="blue",instance="b1"}
             value: 1
+
+  - interval: 1m
+    input_series:
+      - {series: 'sage_abandoned_writes_total{job="sage",instance="n1"}', values: 0x9 3x19}
+      - {series: 'sage_abandoned_writes_total{job="sage",instance="n1/shards/red"}', values: 0x9 3x19}
+    promql_expr_test:
+      - {eval_time: 9m, expr: *firing}
+      - eval_time: 10m
+        expr: *firing
+        exp_samples:
+          - labels: ALERTS{alertname="SageWritesDropped",alertstate="firing",severity="warning",job="sage",instance="n1"}
+            value: 1
+      - {eval_time: 25m, expr: *firing}

@@ -260,7 +260,7 @@ async fn serve(
         return Box::pin(serving).await;
     }
 
-    let [_, local] = addresses;
+    let [address, local] = addresses;
     let remote = match (is_member, is_local) {
         (false, _) => RemoteKind::Client,
         (true, true) => RemoteKind::Local,
@@ -269,7 +269,7 @@ async fn serve(
     let service = service_fn(async |mut request: Request<Incoming>| {
         request.extensions_mut().insert(from);
         let responding = respond(&site, &connection, remote, local, &traffic, request);
-        while_present(&presence, &probe, responding).await
+        while_present(&presence, address, &probe, responding).await
     });
 
     let http = http1::Builder::new()
@@ -358,6 +358,7 @@ fn prepare(socket: &TcpStream) -> io::Result<()> {
 /// Responds to a request, whose write is dropped if the client leaves during an outage.
 async fn while_present(
     client: &Arc<Presence>,
+    address: SocketAddr,
     probe: &SocketProbe,
     responding: impl Future<Output = Result<Response, Infallible>>,
 ) -> Result<Response, Infallible> {
@@ -373,7 +374,7 @@ async fn while_present(
     if client.has_left() {
         response.headers_mut().insert(CONNECTION, HeaderValue::from_static("close"));
         if response.status().is_server_error() {
-            client.record_dropped();
+            client.record_dropped(address);
         }
     }
     Ok(response)

@@ -44,7 +44,7 @@ impl Measured for Traffic {
         let help = "Bytes sent on the server's port";
         report.add("sage_sent_bytes_total", help, self.sent_bytes.clone());
         let help =
-            "Commands and requests that were dropped, because their client left in an outage";
+            "Writes that were dropped, because their client had left while they were delayed";
         report.counter("sage_abandoned_writes_total", help, self.presence.dropped());
 
         if let Some(expiry) = self.tls.as_ref().and_then(Tls::expiry) {

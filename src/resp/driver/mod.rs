@@ -312,6 +312,15 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Driver<S> {
         if self.link.close_by.is_some() { errors::closing() } else { errors::client_left() }
     }
 
+    /// Counts a dropped command, unless it would only have read.
+    #[cold]
+    fn record_dropped(&self, args: &Argv) {
+        let is_exec = args.command().is_some_and(|command| command.name == "exec");
+        if is_exec || command_has_effect(args) {
+            self.presence().record_dropped(self.client.about.endpoint.remote);
+        }
+    }
+
     /// Returns the memory that the session no longer holds to the budget.
     fn release_memory(&mut self) {
         if self.memory.is_some() {
@@ -573,7 +582,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Driver<S> {
         let Answer { args, result, was_executed, is_muted, is_alone } = answer;
         let code = errors::code(&result);
         if matches!(result, Err(CommandError::Unavailable(_))) && self.presence().has_left() {
-            self.presence().record_dropped();
+            self.record_dropped(&args);
         }
 
         // `-LOADING` makes a client resend its whole pipeline. So only a command that was sent

@@ -26,6 +26,7 @@ mod gaps;
 mod tests;
 
 use std::collections::BTreeMap;
+use std::net::SocketAddr;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
 use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
@@ -40,6 +41,7 @@ use tokio::time::sleep;
 
 pub use self::gaps::{Contact, GAP_MIN, OVERDUE_MAX};
 use self::gaps::{Gap, GapDetector};
+use crate::logs::Limit;
 use crate::socket::{KeepAlive, READ_AHEAD_BYTES_MAX, SocketProbe};
 
 /// No timeout has caused a close that comes this soon after the connection was idle.
@@ -65,6 +67,8 @@ const MONITOR_INTERVAL: Duration = Duration::from_millis(100);
 const SAMPLE_INTERVAL: Duration = Duration::from_millis(250);
 /// A client is unreachable after this many samples in a row, which is longer than a round trip.
 const SILENT_SAMPLES_MAX: u8 = 3;
+/// The window of the [`Limit`] on warnings about dropped writes.
+const WARNING_WINDOW: Duration = Duration::from_secs(10);
 
 /// Why a write is refused whose check was still [undecided](Verdict::Undecided) at its deadline.
 pub const UNDECIDED: &str = "no time was left after an outage";
@@ -187,6 +191,7 @@ pub struct PresenceMonitor {
     has_watched: Notify,
     next_id: AtomicU64,
     dropped: AtomicU64,
+    warnings: Mutex<Limit>,
 }
 
 impl Default for PresenceMonitor {
@@ -198,6 +203,7 @@ impl Default for PresenceMonitor {
             has_watched: Notify::new(),
             next_id: AtomicU64::new(0),
             dropped: AtomicU64::new(0),
+            warnings: Mutex::new(Limit::new(WARNING_WINDOW)),
         }
     }
 }
@@ -213,6 +219,7 @@ impl PresenceMonitor {
             socket,
             is_busy: AtomicBool::new(false),
             has_left: AtomicBool::new(false),
+            has_dropped: AtomicBool::new(false),
             evidence: Mutex::new(Evidence {
                 busy_since: now,
                 watch: Watch::Over,
@@ -325,6 +332,8 @@ pub struct Presence {
     /// Whether the client waits for a reply.
     is_busy: AtomicBool,
     has_left: AtomicBool,
+    /// Whether a write of this client was dropped.
+    has_dropped: AtomicBool,
     evidence: Mutex<Evidence>,
 }
 
@@ -469,9 +478,16 @@ impl Presence {
         self.has_left.store(true, Relaxed);
     }
 
-    /// Counts a command that was not executed, because the client has left.
-    pub fn record_dropped(&self) {
+    /// Counts a write that was not executed, because the client has left. Logs the first one of each
+    /// connection, at a bounded rate.
+    pub fn record_dropped(&self, client: SocketAddr) {
         self.server.dropped.fetch_add(1, Relaxed);
+        if self.has_dropped.swap(true, Relaxed) {
+            return;
+        }
+
+        let Some(left_out) = self.server.warnings.lock().admit(host::now()) else { return };
+        tracing::warn!(%client, left_out, "dropped the writes of a client that has left");
     }
 
     /// Whether the connection was found closed after a gap. No further command may execute then.
