@@ -13,6 +13,7 @@ use bytes::Bytes;
 use futures::future::{BoxFuture, FutureExt, Shared};
 use parking_lot::Mutex;
 use sagedb_base::limits::{DIAL_TIMEOUT, DIAL_WAIT};
+use sagedb_base::presence::DeferredCheck;
 use sagedb_base::runtime::on_raft_threads;
 use sagedb_protocol::peer::{Lane, Request, Response};
 use sagedb_protocol::versions;
@@ -25,7 +26,7 @@ use crate::calls::CallConnection;
 use crate::dial::Dialer;
 use crate::frame::PAYLOAD_BYTES_MAX;
 use crate::pending::Closed;
-use crate::writes::check_clients;
+use crate::writes::WriteCheck;
 use crate::{CallError, RpcTarget};
 
 /// The first backoff before a connection is opened again. It doubles.
@@ -88,10 +89,11 @@ impl Caller {
 
         for refusals in 0..=REFUSALS_MAX {
             let encoded = encode(request, url)?;
-            // As late as possible: connecting may have taken seconds.
-            let checked = check_clients(request, deadline).await?;
-            let checked = checked.filter(|_| refusals < REFUSALS_MAX);
-            if let Some(reply) = calls.call(encoded, checked, deadline).await? {
+            let check = request.commits_write().then(|| WriteCheck {
+                clients: DeferredCheck::of_task(),
+                is_refusable: refusals < REFUSALS_MAX,
+            });
+            if let Some(reply) = calls.call(encoded, check, deadline).await? {
                 return Ok(reply);
             }
         }

@@ -7,28 +7,29 @@
 use std::io;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
-use std::time::Instant;
 
 use bytes::Bytes;
 use sagedb_base::limits::{SILENCE_MAX, WRITE_BATCH_BYTES};
+use sagedb_base::presence::DRAIN_INTERVAL;
 use sagedb_protocol::peer::Response;
 use sagedb_types::deadline::Deadline;
 use sagedb_types::{codec, host, progress};
 use tokio::sync::Notify;
+use tokio::time::timeout;
 use tokio_util::task::AbortOnDropHandle;
 
 use crate::CallError;
 use crate::connection::{FrameReader, FrameWriter, Gatherer};
 use crate::frame::{FrameKind, PAYLOAD_BYTES_MAX};
 use crate::liveness::{TRANSFERRING, Watchdog, within};
-use crate::pending::{Closed, InFlightCalls};
+use crate::pending::{Closed, InFlightCalls, Ticket};
+use crate::writes::WriteCheck;
 
 /// An open connection for calls. Dropping it closes the connection.
 #[derive(Debug)]
 pub(super) struct CallConnection {
     /// The version of the protocol that both sides use.
     pub(super) version: u8,
-    opened: Instant,
     pending: Arc<InFlightCalls>,
     signals: Arc<Signals>,
     _driver: AbortOnDropHandle<()>,
@@ -40,7 +41,7 @@ struct Signals {
     /// For the writer.
     queued: Notify,
     /// For [`silence`].
-    opened: Notify,
+    sent: Notify,
     /// Whether the server has refused a write as stale since the last clock frame.
     owes_clock: AtomicBool,
 }
@@ -51,39 +52,30 @@ impl CallConnection {
         (reader, writer, version): (FrameReader, FrameWriter, u8),
         url: String,
     ) -> Self {
-        let pending = Arc::new(InFlightCalls::new(url));
+        let pending = Arc::new(InFlightCalls::new(url, writer.opened));
         let signals = Arc::new(Signals::default());
-        let opened = writer.opened;
         let driver = drive(reader, writer, CloseOnDrop(Arc::clone(&pending)), Arc::clone(&signals));
-        Self {
-            version,
-            opened,
-            pending,
-            signals,
-            _driver: AbortOnDropHandle::new(tokio::spawn(driver)),
-        }
+        Self { version, pending, signals, _driver: AbortOnDropHandle::new(tokio::spawn(driver)) }
     }
 
-    /// Sends an encoded request and waits for its reply until `deadline`. A client's write has the
-    /// time of its check, and gets `None` if it is [stale](crate::writes).
+    /// Sends an encoded request and waits for its reply until `deadline`. A client's write has a
+    /// check, and gets `None` if it is [stale](crate::writes).
     pub(super) async fn call(
         &self,
         request: Bytes,
-        checked: Option<Instant>,
+        check: Option<WriteCheck>,
         deadline: Deadline,
     ) -> Result<Option<Response>, CallError> {
-        let checked_us = checked.map(|checked| micros_since(self.opened, checked));
-        let (id, mut result) = self.pending.queue(request, checked_us)?;
-        let mut call = OpenCall { pending: &self.pending, id, ended: false };
+        let (ticket, mut result) = self.pending.queue(request, check)?;
+        let mut call = OpenCall { pending: &self.pending, ticket, ended: false };
         self.signals.queued.notify_one();
-        self.signals.opened.notify_one();
 
         let reply = match within(deadline, &mut result).await {
             Ok(reply) => {
                 call.ended = true;
                 reply
             }
-            Err(_late) => match call.pending.withdraw(id) {
+            Err(_late) => match call.pending.withdraw(ticket) {
                 Some(error) => return Err(error),
                 // The result has arrived just after the deadline.
                 None => result.await,
@@ -106,14 +98,14 @@ impl CallConnection {
 /// Cancels a call when its future is dropped.
 struct OpenCall<'a> {
     pending: &'a InFlightCalls,
-    id: u64,
+    ticket: Ticket,
     ended: bool,
 }
 
 impl Drop for OpenCall<'_> {
     fn drop(&mut self) {
         if !self.ended {
-            self.pending.withdraw(self.id);
+            self.pending.withdraw(self.ticket);
         }
     }
 }
@@ -141,7 +133,7 @@ async fn drive(
         biased;
         ended = read(&mut reader, pending, &signals) => ended,
         ended = write(&mut writer, pending, &signals) => ended,
-        ended = silence(pending, &signals.opened, watchdog) => ended,
+        ended = silence(pending, &signals.sent, watchdog) => ended,
     };
     match ended {
         Ok(()) => pending.close("closed by the peer"),
@@ -150,15 +142,11 @@ async fn drive(
 }
 
 /// Fails when calls have waited for [`SILENCE_MAX`] without any bytes from the server.
-async fn silence(
-    pending: &InFlightCalls,
-    opened: &Notify,
-    mut watchdog: Watchdog,
-) -> io::Result<()> {
+async fn silence(pending: &InFlightCalls, sent: &Notify, mut watchdog: Watchdog) -> io::Result<()> {
     loop {
-        opened.notified().await;
+        sent.notified().await;
         watchdog.restart();
-        while pending.open() > 0 {
+        while pending.is_owed_replies() {
             watchdog.tick().await?;
         }
     }
@@ -203,6 +191,10 @@ async fn read(
             }
         }
 
+        // The replies may have opened the window.
+        if pending.queued() > 0 {
+            signals.queued.notify_one();
+        }
         if pending.has_ended() || reader.fill().await? == 0 {
             return Ok(());
         }
@@ -216,30 +208,35 @@ async fn write(
 ) -> io::Result<()> {
     let mut batch = Vec::new();
     let mut gatherer = Gatherer::default();
+    let mut has_undecided = false;
     loop {
-        signals.queued.notified().await;
+        if has_undecided {
+            timeout(DRAIN_INTERVAL, signals.queued.notified()).await.ok();
+        } else {
+            signals.queued.notified().await;
+        }
+
         // A single caller waits for its reply, so no further call will follow soon.
         if pending.open() > 1 {
             gatherer.gather(|| pending.queued().saturating_sub(1)).await;
         }
+
         loop {
             if signals.owes_clock.swap(false, Relaxed) {
-                let now_us = micros_since(writer.opened, host::now());
+                let now_us = pending.clock_us(host::now());
                 writer.push(FrameKind::Clock, now_us, Bytes::new());
             }
 
-            pending.take(&mut batch);
+            has_undecided = pending.take(&mut batch);
             for frame in batch.drain(..) {
                 writer.push(frame.kind, frame.id, frame.payload);
             }
             if writer.pushed_bytes() == 0 {
                 break;
             }
+
+            signals.sent.notify_one();
             writer.flush().await?;
         }
     }
-}
-
-fn micros_since(opened: Instant, time: Instant) -> u64 {
-    u64::try_from((time - opened).as_micros()).unwrap_or_default()
 }

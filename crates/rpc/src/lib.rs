@@ -9,7 +9,7 @@
 //! - **Calls.** [`Caller::call`] queues a request under an id ([`pending`]). Calls are multiplexed:
 //!   one task writes all queued requests together and returns the replies, which arrive in any
 //!   order ([`calls`]). The connection opens with the first call, and again after it was lost
-//!   ([`caller`]).
+//!   ([`caller`]). On a thin link, calls wait in that queue, and not in the socket ([`window`]).
 //! - **Append** and **Snapshot.** [`Dialer::open`] opens a stream of messages in both directions
 //!   ([`stream`]).
 //!
@@ -36,6 +36,7 @@ mod pending;
 mod serve;
 mod stream;
 mod upgrade;
+mod window;
 mod writes;
 
 #[cfg(test)]

@@ -6,19 +6,26 @@
 //! ([`CallError::NotSent`]). Any other call without a reply may have been ([`CallError::Lost`],
 //! [`CallError::Late`]). Ids increase from call to call and are sent in this order. So a server
 //! that stops can name the first call that it will not serve.
+//!
+//! The writer takes calls only while the [window](crate::window) is open, and checks the clients of
+//! each write as it takes it. A write whose check is undecided keeps its position, and later calls
+//! pass it meanwhile.
 
 use std::collections::{BTreeMap, VecDeque};
-use std::time::Duration;
+use std::time::Instant;
 
 use bytes::Bytes;
 use parking_lot::Mutex;
 use sagedb_base::limits::{CALLS_IN_FLIGHT_MAX, WRITE_BATCH_BYTES};
-use sagedb_base::presence::GAP_MIN;
+use sagedb_base::presence::{ClientLeft, Verdict};
+use sagedb_protocol::peer::Request;
+use sagedb_types::{codec, host};
 use tokio::sync::oneshot;
-use tokio::time::Instant;
 
-use crate::CallError;
 use crate::frame::{Frame, FrameKind};
+use crate::window::{Offset, SendWindow};
+use crate::writes::WriteCheck;
+use crate::{CallError, distance};
 
 /// The most bytes in the send queue of one connection. One larger frame may be queued alone.
 const SEND_QUEUE_BYTES_MAX: usize = 128 * 1024 * 1024;
@@ -31,6 +38,8 @@ pub(super) type CallResult = Result<Option<Bytes>, CallError>;
 #[derive(Debug)]
 pub(super) struct InFlightCalls {
     url: String,
+    /// When the hello was sent.
+    opened: Instant,
     table: Mutex<CallTable>,
 }
 
@@ -40,65 +49,72 @@ pub(super) struct Closed {
     /// The human-readable reason.
     pub(super) reason: String,
     /// When it ended.
-    pub(super) at: Instant,
+    pub(super) at: tokio::time::Instant,
 }
+
+/// Identifies a call for its caller. The call gets its id only when it is sent.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+pub(super) struct Ticket(u64);
 
 #[derive(Debug, Default)]
 struct CallTable {
-    calls: BTreeMap<u64, InFlightCall>,
-    queue: VecDeque<u64>,
+    /// In the order of the tickets.
+    queue: VecDeque<QueuedCall>,
     queued_bytes: usize,
+    next_ticket: u64,
+    /// By id.
+    sent: BTreeMap<u64, SentCall>,
     next_id: u64,
+    window: SendWindow,
     closed: Option<Closed>,
 }
 
 #[derive(Debug)]
-struct InFlightCall {
-    /// The encoded request, until the writer takes it.
-    queued: Option<Bytes>,
-    kind: FrameKind,
+struct QueuedCall {
+    ticket: Ticket,
+    request: Bytes,
+    check: Option<WriteCheck>,
+    /// Whether the call has had its turn, but its check was undecided.
+    was_passed: bool,
+    result: oneshot::Sender<CallResult>,
+}
+
+#[derive(Debug)]
+struct SentCall {
+    ticket: Ticket,
+    end: Offset,
     result: oneshot::Sender<CallResult>,
 }
 
 impl InFlightCalls {
-    /// A connection to `url` without calls.
-    pub(super) fn new(url: String) -> Self {
-        Self { url, table: Mutex::default() }
+    /// A connection to `url` without calls, whose hello was sent at `opened`.
+    pub(super) fn new(url: String, opened: Instant) -> Self {
+        Self { url, opened, table: Mutex::default() }
     }
 
-    /// Queues a call. The receiver gets its result. A client's write has the time of its check, in
-    /// microseconds since the hello.
+    /// Queues a call. The receiver gets its result. A client's write has a check.
     pub(super) fn queue(
         &self,
         request: Bytes,
-        checked_us: Option<u64>,
-    ) -> Result<(u64, oneshot::Receiver<CallResult>), CallError> {
+        check: Option<WriteCheck>,
+    ) -> Result<(Ticket, oneshot::Receiver<CallResult>), CallError> {
         let mut table = self.table.lock();
         if let Some(closed) = &table.closed {
             return Err(CallError::NotSent(closed.reason.clone()));
         }
         let bytes = table.queued_bytes + request.len();
-        if table.calls.len() >= CALLS_IN_FLIGHT_MAX
+        if table.open() >= CALLS_IN_FLIGHT_MAX
             || (bytes > SEND_QUEUE_BYTES_MAX && !table.queue.is_empty())
         {
             return Err(CallError::Overloaded(self.url.clone()));
         }
 
         let (result, receiver) = oneshot::channel();
-        let id = table.next_id.max(checked_us.unwrap_or(0));
-        table.next_id = id + 1;
-        // After a pause of this thread, newer writes may have overtaken this one. Its id would then
-        // hide its age from the server.
-        if checked_us.is_some_and(|checked| Duration::from_micros(id - checked) >= GAP_MIN) {
-            result.send(Ok(None)).ok();
-            return Ok((id, receiver));
-        }
-
-        let kind = if checked_us.is_some() { FrameKind::Write } else { FrameKind::Call };
+        let ticket = Ticket(table.next_ticket);
+        table.next_ticket += 1;
         table.queued_bytes = bytes;
-        table.queue.push_back(id);
-        table.calls.insert(id, InFlightCall { queued: Some(request), kind, result });
-        Ok((id, receiver))
+        table.queue.push_back(QueuedCall { ticket, request, check, was_passed: false, result });
+        Ok((ticket, receiver))
     }
 
     /// The number of calls that wait to be sent.
@@ -108,63 +124,107 @@ impl InFlightCalls {
 
     /// The number of calls without a result.
     pub(super) fn open(&self) -> usize {
-        self.table.lock().calls.len()
+        self.table.lock().open()
     }
 
-    /// Takes queued calls, oldest first, up to about [`WRITE_BATCH_BYTES`]. From now on they may
-    /// have been sent.
-    pub(super) fn take(&self, batch: &mut Vec<Frame>) {
-        let mut table = self.table.lock();
+    /// Whether a call or a ping was sent, and waits for its reply.
+    pub(super) fn is_owed_replies(&self) -> bool {
+        let table = self.table.lock();
+        !table.sent.is_empty() || table.window.has_pings()
+    }
+
+    /// A time as the server gets it: in microseconds since the hello.
+    pub(super) fn clock_us(&self, time: Instant) -> u64 {
+        u64::try_from((time - self.opened).as_micros()).unwrap_or_default()
+    }
+
+    /// Takes queued calls, oldest first, while the window is open and up to about
+    /// [`WRITE_BATCH_BYTES`]. From now on they may have been sent. Returns whether the check of a
+    /// write is undecided, and must be repeated soon.
+    pub(super) fn take(&self, batch: &mut Vec<Frame>) -> bool {
+        let table = &mut *self.table.lock();
+        if table.queue.is_empty() {
+            return false;
+        }
+
+        // This precedes the checks, so a pause of the process makes no write look newer than it is.
+        let now = host::now();
+        let mut has_undecided = false;
         let mut bytes = 0;
-        while bytes < WRITE_BATCH_BYTES {
-            let Some(id) = table.queue.pop_front() else { return };
-            let call = table.calls.get_mut(&id).expect("a queued call is in the table");
-            let request = call.queued.take().expect("a call in the queue is queued");
-            let frame = Frame { kind: call.kind, id, payload: request };
-            table.queued_bytes -= frame.payload.len();
-            bytes += frame.payload.len();
-            batch.push(frame);
+        let mut index = 0;
+
+        while let Some(call) = table.queue.get_mut(index) {
+            // A check that has begun goes on, because it drains the client's socket.
+            let has_capacity = bytes < WRITE_BATCH_BYTES && table.window.is_open(now);
+            if !has_capacity && !call.was_passed {
+                break;
+            }
+
+            match call.check_clients(now) {
+                Err(ClientLeft) => {
+                    table.dequeue(index).result.send(Err(CallError::Abandoned)).ok();
+                }
+                Ok(None) => {
+                    call.was_passed = true;
+                    has_undecided = true;
+                    index += 1;
+                }
+                Ok(Some(_)) if !has_capacity => index += 1,
+                Ok(Some(kind)) => {
+                    if kind == FrameKind::Write {
+                        table.next_id = table.next_id.max(self.clock_us(now));
+                    }
+                    bytes += call.request.len();
+                    batch.push(table.send(index, kind));
+                }
+            }
         }
+
+        if table.window.needs_ping() {
+            batch.push(table.ping(now));
+        }
+        has_undecided
     }
 
-    /// Passes a reply to its caller. Does nothing if the call was cancelled.
+    /// Passes a reply to its caller, unless the call was cancelled.
     pub(super) fn reply(&self, id: u64, reply: Option<Bytes>) {
-        let call = self.table.lock().calls.remove(&id);
-        if let Some(call) = call {
-            // The receiver may have been dropped meanwhile.
-            call.result.send(Ok(reply)).ok();
-        }
+        let mut table = self.table.lock();
+        let Some(call) = table.sent.remove(&id) else {
+            let round_trip = distance::to(&self.url).unwrap_or_default();
+            return table.window.record_pong(id, round_trip, host::now());
+        };
+        table.window.record_reply(call.end);
+        drop(table);
+
+        // The receiver may have been dropped meanwhile.
+        call.result.send(Ok(reply)).ok();
     }
 
     /// Removes a call whose caller no longer waits, and returns its error. Returns `None` if the
     /// call already has a result.
-    pub(super) fn withdraw(&self, id: u64) -> Option<CallError> {
+    pub(super) fn withdraw(&self, ticket: Ticket) -> Option<CallError> {
         let mut table = self.table.lock();
-        let call = table.calls.remove(&id)?;
-        if let Some(request) = &call.queued {
-            table.queued_bytes -= request.len();
-            let at = table.queue.binary_search(&id).expect("a queued call is in the queue");
-            table.queue.remove(at);
+        if let Ok(index) = table.queue.binary_search_by_key(&ticket, |call| call.ticket) {
+            table.dequeue(index);
             let text = format!("the call to {} could not be sent in time", self.url);
-            Some(CallError::NotSent(text))
-        } else {
-            Some(CallError::Late(format!("no reply from {} in time", self.url)))
+            return Some(CallError::NotSent(text));
         }
+
+        // The search is short, because the oldest calls time out first.
+        let (&id, _) = table.sent.iter().find(|(_, call)| call.ticket == ticket)?;
+        table.sent.remove(&id);
+        Some(CallError::Late(format!("no reply from {} in time", self.url)))
     }
 
     /// Ends the calls from `first` on, which the server has not read and will not read. It will
     /// still reply to those before.
     pub(super) fn go_away(&self, first: u64, reason: &str) {
         let mut table = self.table.lock();
-        table.refuse(format!("{}: {reason}", self.url));
+        let not_sent = self.not_sent(reason);
+        table.refuse(format!("{}: {reason}", self.url), &not_sent);
 
-        let calls = std::mem::take(&mut table.calls).into_iter();
-        let (refused, accepted): (Vec<_>, Vec<_>) =
-            calls.partition(|(id, call)| call.queued.is_some() || *id >= first);
-        table.calls.extend(accepted);
-        for (_, call) in refused {
-            let text = format!("the call was not sent to {}: {reason}", self.url);
-            call.result.send(Err(CallError::NotSent(text))).ok();
+        for call in table.sent.split_off(&first).into_values() {
+            call.result.send(Err(not_sent.clone())).ok();
         }
     }
 
@@ -172,14 +232,10 @@ impl InFlightCalls {
     pub(super) fn close(&self, reason: &str) {
         let mut table = self.table.lock();
         let url = &self.url;
-        table.refuse(format!("the connection to {url} was lost: {reason}"));
+        table.refuse(format!("the connection to {url} was lost: {reason}"), &self.not_sent(reason));
 
-        for (_, call) in std::mem::take(&mut table.calls) {
-            let error = if call.queued.is_some() {
-                CallError::NotSent(format!("the call was not sent to {url}: {reason}"))
-            } else {
-                CallError::Lost(format!("the reply from {url} was lost: {reason}"))
-            };
+        for call in std::mem::take(&mut table.sent).into_values() {
+            let error = CallError::Lost(format!("the reply from {url} was lost: {reason}"));
             call.result.send(Err(error)).ok();
         }
     }
@@ -192,15 +248,65 @@ impl InFlightCalls {
     /// Whether the connection accepts no more calls and all calls have a result.
     pub(super) fn has_ended(&self) -> bool {
         let table = self.table.lock();
-        table.closed.is_some() && table.calls.is_empty()
+        table.closed.is_some() && table.sent.is_empty()
+    }
+
+    fn not_sent(&self, reason: &str) -> CallError {
+        CallError::NotSent(format!("the call was not sent to {}: {reason}", self.url))
+    }
+}
+
+impl QueuedCall {
+    /// The kind of frame in which the call may be sent now; `None` while its check is undecided.
+    fn check_clients(&mut self, now: Instant) -> Result<Option<FrameKind>, ClientLeft> {
+        let Some(check) = &mut self.check else { return Ok(Some(FrameKind::Call)) };
+        Ok(match check.clients.poll(now)? {
+            Verdict::Present if check.is_refusable => Some(FrameKind::Write),
+            Verdict::Present | Verdict::Exempt => Some(FrameKind::Call),
+            Verdict::Undecided => None,
+        })
     }
 }
 
 impl CallTable {
-    fn refuse(&mut self, reason: String) {
-        self.closed.get_or_insert_with(|| Closed { reason, at: Instant::now() });
-        self.queue.clear();
+    fn open(&self) -> usize {
+        self.queue.len() + self.sent.len()
+    }
+
+    fn dequeue(&mut self, index: usize) -> QueuedCall {
+        let call = self.queue.remove(index).expect("the call is in the queue");
+        self.queued_bytes -= call.request.len();
+        call
+    }
+
+    /// Gives a queued call its id, and returns its frame.
+    fn send(&mut self, index: usize, kind: FrameKind) -> Frame {
+        let QueuedCall { ticket, request, result, .. } = self.dequeue(index);
+        let id = self.take_id();
+        let end = self.window.record_call(request.len());
+        self.sent.insert(id, SentCall { ticket, end, result });
+        Frame { kind, id, payload: request }
+    }
+
+    /// A call that each server answers at once, if only with a refusal.
+    fn ping(&mut self, now: Instant) -> Frame {
+        let id = self.take_id();
+        self.window.record_ping(id, now);
+        Frame { kind: FrameKind::Call, id, payload: codec::encode(&Request::Ping).into() }
+    }
+
+    fn take_id(&mut self) -> u64 {
+        self.next_id += 1;
+        self.next_id - 1
+    }
+
+    /// Accepts no more calls, and ends the queued ones with this error.
+    fn refuse(&mut self, reason: String, error: &CallError) {
+        self.closed.get_or_insert_with(|| Closed { reason, at: tokio::time::Instant::now() });
         self.queued_bytes = 0;
+        for call in self.queue.drain(..) {
+            call.result.send(Err(error.clone())).ok();
+        }
     }
 }
 
@@ -209,7 +315,7 @@ mod tests {
     use super::*;
 
     fn pending() -> InFlightCalls {
-        InFlightCalls::new("http://there".into())
+        InFlightCalls::new("http://there".into(), Instant::now())
     }
 
     fn queue(pending: &InFlightCalls, count: u64) -> Vec<oneshot::Receiver<CallResult>> {
@@ -253,15 +359,15 @@ mod tests {
     fn a_withdrawn_call_is_never_sent_and_its_reply_is_ignored() {
         let pending = pending();
         let mut calls = queue(&pending, 3);
-        assert!(matches!(pending.withdraw(1), Some(CallError::NotSent(_))));
+        assert!(matches!(pending.withdraw(Ticket(1)), Some(CallError::NotSent(_))));
         assert_eq!(take(&pending), [0, 2]);
         assert_eq!(pending.open(), 2);
-        assert!(matches!(pending.withdraw(0), Some(CallError::Late(_))));
+        assert!(matches!(pending.withdraw(Ticket(0)), Some(CallError::Late(_))));
         pending.reply(0, Some(Bytes::new()));
         pending.reply(1, Some(Bytes::new()));
         pending.reply(99, Some(Bytes::new()));
         assert_eq!(pending.open(), 1);
-        assert_eq!(pending.withdraw(0), None);
+        assert_eq!(pending.withdraw(Ticket(0)), None);
         assert_eq!(results(&mut calls), "...");
     }
 
@@ -275,7 +381,7 @@ mod tests {
         assert_eq!(results(&mut calls), "..nn");
         assert!(!pending.has_ended());
         pending.reply(0, Some(Bytes::new()));
-        assert!(matches!(pending.withdraw(1), Some(CallError::Late(_))));
+        assert!(matches!(pending.withdraw(Ticket(1)), Some(CallError::Late(_))));
         assert!(pending.has_ended());
     }
 
@@ -285,16 +391,20 @@ mod tests {
         let mut calls = queue(&pending, 2);
         pending.go_away(u64::MAX, "stopping");
         assert_eq!(results(&mut calls), "nn");
-        assert_eq!(pending.withdraw(1), None);
+        assert_eq!(pending.withdraw(Ticket(1)), None);
     }
 
     #[test]
-    fn the_id_of_a_write_never_hides_a_gap() {
+    fn calls_stay_queued_until_a_large_one_has_arrived() {
         let pending = pending();
-        let write = |checked_us| pending.queue(Bytes::new(), Some(checked_us)).unwrap().1;
-        let [_, _, mut overtaken] = [9_000_000, 8_999_000, 1_000_000].map(write);
-        assert_eq!(take(&pending), [9_000_000, 9_000_001]);
-        assert_eq!(overtaken.try_recv(), Ok(Ok(None)));
+        let _large = pending.queue(vec![0; WRITE_BATCH_BYTES / 2].into(), None).unwrap();
+        let _small = queue(&pending, 2);
+        assert_eq!(take(&pending), [0, 1], "the large call and a ping");
+        assert!(take(&pending).is_empty());
+        assert!(matches!(pending.withdraw(Ticket(1)), Some(CallError::NotSent(_))));
+
+        pending.reply(1, Some(Bytes::new()));
+        assert_eq!(take(&pending), [2]);
     }
 
     #[test]
@@ -304,12 +414,11 @@ mod tests {
         pending.queue(half.clone(), None).unwrap();
         pending.queue(half.clone(), None).unwrap();
         assert!(matches!(pending.queue(half, None), Err(CallError::Overloaded(_))));
-        assert_eq!(take(&pending), [0], "a large call is a batch of its own");
-        assert_eq!(take(&pending), [1]);
+        assert_eq!(take(&pending), [0, 1], "a large call and its ping are a batch of their own");
         let rest = u64::try_from(CALLS_IN_FLIGHT_MAX).unwrap() - 2;
         let _calls = queue(&pending, rest);
         assert!(matches!(pending.queue(Bytes::new(), None), Err(CallError::Overloaded(_))));
-        pending.withdraw(0);
+        pending.withdraw(Ticket(0));
         pending.queue(Bytes::new(), None).unwrap();
     }
 }

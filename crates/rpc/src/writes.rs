@@ -1,8 +1,9 @@
 //! Keeps the write of a client from arriving after that client has left.
 //!
-//! The sender [checks](check_clients) the client just before it queues a write. But its process can
-//! hang right after that, or the link can fail. So the id of a write is the time of its check, and
-//! the server refuses a write that a gap has delayed since then:
+//! The sender checks the client when the write leaves its [queue](crate::pending), which is when the
+//! link [has capacity](crate::window) for it. But its process can hang right after that, or the link
+//! can fail. So the id of a write is the time of its check, and the server refuses a write that a
+//! gap has delayed since then:
 //!
 //! ```text
 //! sender                             server
@@ -17,7 +18,7 @@
 
 use std::time::{Duration, Instant};
 
-use sagedb_base::presence::{self, GAP_MIN, Verdict};
+use sagedb_base::presence::{self, DeferredCheck, GAP_MIN, Verdict};
 use sagedb_protocol::peer::Request;
 use sagedb_types::deadline::Deadline;
 
@@ -28,18 +29,22 @@ use crate::CallError;
 ///
 /// # Errors
 /// [`CallError::Abandoned`], or [`CallError::NotSent`] if there is no answer by the deadline.
-pub async fn check_clients(
-    request: &Request,
-    deadline: Deadline,
-) -> Result<Option<Instant>, CallError> {
+pub async fn check_clients(request: &Request, deadline: Deadline) -> Result<(), CallError> {
     if !request.commits_write() {
-        return Ok(None);
+        return Ok(());
     }
     match presence::check(deadline).await.map_err(|_| CallError::Abandoned)? {
-        Verdict::Exempt => Ok(None),
-        Verdict::Present(checked) => Ok(Some(checked)),
+        Verdict::Exempt | Verdict::Present => Ok(()),
         Verdict::Undecided => Err(CallError::NotSent(presence::UNDECIDED.into())),
     }
+}
+
+/// The sender's side: what a queued write needs when its turn comes.
+#[derive(Debug)]
+pub(super) struct WriteCheck {
+    pub(super) clients: DeferredCheck,
+    /// Whether the server may refuse the write as stale.
+    pub(super) is_refusable: bool,
 }
 
 /// The server's side: finds the writes that a gap has delayed.

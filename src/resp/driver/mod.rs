@@ -533,7 +533,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Driver<S> {
         // A command such as `CLIENT KILL` takes effect here, so no request to a leader checks it.
         if command_has_effect(args) {
             match presence::check(self.client.deadline).await {
-                Ok(Verdict::Exempt | Verdict::Present(_)) => {}
+                Ok(Verdict::Exempt | Verdict::Present) => {}
                 Ok(Verdict::Undecided) => return Ok(Err(Error::unavailable(UNDECIDED).into())),
                 Err(ClientLeft) => return Ok(Err(self.drop_error())),
             }

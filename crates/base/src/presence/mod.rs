@@ -60,7 +60,7 @@ const DRAIN_TIME_MAX: Duration = Duration::from_secs(1);
 /// Such a client is not held up again while its checks follow each other within this time.
 const STREAMING_VALID: Duration = Duration::from_secs(3);
 /// The interval between two reads of a connection that is being drained.
-const DRAIN_INTERVAL: Duration = Duration::from_millis(10);
+pub const DRAIN_INTERVAL: Duration = Duration::from_millis(10);
 /// The interval at which a server looks for gaps.
 const MONITOR_INTERVAL: Duration = Duration::from_millis(100);
 /// The interval at which a server that is cut off looks for clients that don't answer its kernel.
@@ -123,8 +123,8 @@ pub fn record_progress() {
 pub enum Verdict {
     /// The write can't be abandoned: it has no client, or the server is alone.
     Exempt,
-    /// The write may be sent, as of this time.
-    Present(Instant),
+    /// The write may be sent.
+    Present,
     /// A close may still be on its way.
     Undecided,
 }
@@ -147,6 +147,28 @@ pub async fn check(deadline: Deadline) -> Result<Verdict, ClientLeft> {
         // Boxed, so that the future of each write stays small.
         Box::pin(sleep(DRAIN_INTERVAL)).await;
         now = host::now();
+    }
+}
+
+/// A [`check`] that another task makes later, when it is about to send the write.
+#[derive(Debug)]
+pub struct DeferredCheck {
+    clients: Vec<Arc<Presence>>,
+    begun: Option<Instant>,
+}
+
+impl DeferredCheck {
+    /// The check for the clients of this task.
+    pub fn of_task() -> Self {
+        Self { clients: CLIENTS.try_with(Vec::clone).unwrap_or_default(), begun: None }
+    }
+
+    /// Decides without waiting. After [`Verdict::Undecided`], ask again in [`DRAIN_INTERVAL`].
+    ///
+    /// # Errors
+    /// One of the clients has left.
+    pub fn poll(&mut self, now: Instant) -> Result<Verdict, ClientLeft> {
+        judge(&self.clients, *self.begun.get_or_insert(now), now)
     }
 }
 
@@ -178,7 +200,7 @@ fn judge(clients: &[Arc<Presence>], begun: Instant, now: Instant) -> Result<Verd
     for client in suspects {
         client.record_open(now);
     }
-    Ok(Verdict::Present(now))
+    Ok(Verdict::Present)
 }
 
 /// The gaps and the connections of one server.

@@ -55,10 +55,7 @@ async fn a_close_is_found_behind_full_buffers() {
 async fn the_check_loses_no_input_of_a_patient_client() {
     let (client, mut socket, presence) = after_gap(Contact::Majority).await;
     let sent = fill(&client);
-    assert!(matches!(
-        on_behalf_of(vec![presence], check(deadline())).await,
-        Ok(Verdict::Present(_))
-    ));
+    assert!(matches!(on_behalf_of(vec![presence], check(deadline())).await, Ok(Verdict::Present)));
 
     drop(client);
     let mut received = Vec::new();

@@ -128,6 +128,10 @@ impl Service for FakeService {
     }
 
     async fn call(&self, _: Option<NodeId>, request: Request) -> Response {
+        if request == Request::Ping {
+            return Response::NotReady("pong".into());
+        }
+
         self.begun.send_modify(|begun| *begun += 1);
         match request {
             HELD => {
