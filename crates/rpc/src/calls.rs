@@ -11,11 +11,12 @@ use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use bytes::Bytes;
 use sagedb_base::limits::{SILENCE_MAX, WRITE_BATCH_BYTES};
 use sagedb_base::presence::DRAIN_INTERVAL;
+use sagedb_base::runtime::when_woken;
 use sagedb_protocol::peer::Response;
 use sagedb_types::deadline::Deadline;
 use sagedb_types::{codec, host, progress};
 use tokio::sync::Notify;
-use tokio::time::timeout;
+use tokio::time::sleep;
 use tokio_util::task::AbortOnDropHandle;
 
 use crate::CallError;
@@ -42,6 +43,8 @@ struct Signals {
     queued: Notify,
     /// For [`silence`].
     sent: Notify,
+    /// For [`recheck`].
+    undecided: Notify,
     /// Whether the server has refused a write as stale since the last clock frame.
     owes_clock: AtomicBool,
 }
@@ -134,6 +137,7 @@ async fn drive(
         ended = read(&mut reader, pending, &signals) => ended,
         ended = write(&mut writer, pending, &signals) => ended,
         ended = silence(pending, &signals.sent, watchdog) => ended,
+        ended = when_woken(recheck(pending, &signals)) => ended,
     };
     match ended {
         Ok(()) => pending.close("closed by the peer"),
@@ -149,6 +153,19 @@ async fn silence(pending: &InFlightCalls, sent: &Notify, mut watchdog: Watchdog)
         while pending.is_owed_replies() {
             watchdog.tick().await?;
         }
+    }
+}
+
+/// Repeats the undecided checks of queued writes. They drain their clients' sockets, so they must go
+/// on while the writer waits for the link. Never returns.
+async fn recheck(pending: &InFlightCalls, signals: &Signals) -> io::Result<()> {
+    loop {
+        signals.undecided.notified().await;
+        sleep(DRAIN_INTERVAL).await;
+        if pending.recheck() {
+            signals.undecided.notify_one();
+        }
+        signals.queued.notify_one();
     }
 }
 
@@ -208,14 +225,8 @@ async fn write(
 ) -> io::Result<()> {
     let mut batch = Vec::new();
     let mut gatherer = Gatherer::default();
-    let mut has_undecided = false;
     loop {
-        if has_undecided {
-            timeout(DRAIN_INTERVAL, signals.queued.notified()).await.ok();
-        } else {
-            signals.queued.notified().await;
-        }
-
+        signals.queued.notified().await;
         // A single caller waits for its reply, so no further call will follow soon.
         if pending.open() > 1 {
             gatherer.gather(|| pending.queued().saturating_sub(1)).await;
@@ -227,7 +238,10 @@ async fn write(
                 writer.push(FrameKind::Clock, now_us, Bytes::new());
             }
 
-            has_undecided = pending.take(&mut batch);
+            let needs_recheck = pending.take(&mut batch);
+            if needs_recheck {
+                signals.undecided.notify_one();
+            }
             for frame in batch.drain(..) {
                 writer.push(frame.kind, frame.id, frame.payload);
             }

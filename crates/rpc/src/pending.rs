@@ -8,8 +8,8 @@
 //! that stops can name the first call that it will not serve.
 //!
 //! The writer takes calls only while the [window](crate::window) is open, and checks the clients of
-//! each write as it takes it. A write whose check is undecided keeps its position, and later calls
-//! pass it meanwhile.
+//! each write as it takes it. Small calls pass large ones, but each batch includes the oldest call,
+//! so none starves. A write whose check is undecided keeps its position, and holds no other call up.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Instant;
@@ -29,6 +29,8 @@ use crate::{CallError, distance};
 
 /// The most bytes in the send queue of one connection. One larger frame may be queued alone.
 const SEND_QUEUE_BYTES_MAX: usize = 128 * 1024 * 1024;
+/// Calls of at most this many bytes are sent ahead of larger ones.
+const SMALL_BYTES_MAX: usize = 16 * 1024;
 
 /// The result of a call: the encoded reply, or the reason why there is none. `None` for a write
 /// that is [stale](crate::writes), and was not executed.
@@ -74,8 +76,8 @@ struct QueuedCall {
     ticket: Ticket,
     request: Bytes,
     check: Option<WriteCheck>,
-    /// Whether the call has had its turn, but its check was undecided.
-    was_passed: bool,
+    /// Whether the call waits for [`InFlightCalls::recheck`].
+    is_undecided: bool,
     result: oneshot::Sender<CallResult>,
 }
 
@@ -113,7 +115,7 @@ impl InFlightCalls {
         let ticket = Ticket(table.next_ticket);
         table.next_ticket += 1;
         table.queued_bytes = bytes;
-        table.queue.push_back(QueuedCall { ticket, request, check, was_passed: false, result });
+        table.queue.push_back(QueuedCall { ticket, request, check, is_undecided: false, result });
         Ok((ticket, receiver))
     }
 
@@ -138,9 +140,8 @@ impl InFlightCalls {
         u64::try_from((time - self.opened).as_micros()).unwrap_or_default()
     }
 
-    /// Takes queued calls, oldest first, while the window is open and up to about
-    /// [`WRITE_BATCH_BYTES`]. From now on they may have been sent. Returns whether the check of a
-    /// write is undecided, and must be repeated soon.
+    /// Takes queued calls while the window is open, up to about [`WRITE_BATCH_BYTES`]. From now on
+    /// they may have been sent. Returns whether a write needs a [recheck](Self::recheck).
     pub(super) fn take(&self, batch: &mut Vec<Frame>) -> bool {
         let table = &mut *self.table.lock();
         if table.queue.is_empty() {
@@ -149,39 +150,38 @@ impl InFlightCalls {
 
         // This precedes the checks, so a pause of the process makes no write look newer than it is.
         let now = host::now();
-        let mut has_undecided = false;
+        if !table.window.is_open(now) {
+            return false;
+        }
+
+        // First the small calls, and then all others. Each pass takes at least its oldest call.
+        let now_us = self.clock_us(now);
         let mut bytes = 0;
-        let mut index = 0;
-
-        while let Some(call) = table.queue.get_mut(index) {
-            // A check that has begun goes on, because it drains the client's socket.
-            let has_capacity = bytes < WRITE_BATCH_BYTES && table.window.is_open(now);
-            if !has_capacity && !call.was_passed {
-                break;
-            }
-
-            match call.check_clients(now) {
-                Err(ClientLeft) => {
-                    table.dequeue(index).result.send(Err(CallError::Abandoned)).ok();
-                }
-                Ok(None) => {
-                    call.was_passed = true;
-                    has_undecided = true;
-                    index += 1;
-                }
-                Ok(Some(_)) if !has_capacity => index += 1,
-                Ok(Some(kind)) => {
-                    if kind == FrameKind::Write {
-                        table.next_id = table.next_id.max(self.clock_us(now));
-                    }
-                    bytes += call.request.len();
-                    batch.push(table.send(index, kind));
+        for call_bytes_max in [SMALL_BYTES_MAX, usize::MAX] {
+            let mut index = 0;
+            while let Some(kind) = table.find_sendable(&mut index, call_bytes_max, now) {
+                let frame = table.send(index, kind, now_us);
+                bytes += frame.payload.len();
+                batch.push(frame);
+                if bytes >= WRITE_BATCH_BYTES || !table.window.is_open(now) {
+                    break;
                 }
             }
         }
 
         if table.window.needs_ping() {
             batch.push(table.ping(now));
+        }
+        table.queue.iter().any(|call| call.is_undecided)
+    }
+
+    /// Repeats the checks that were undecided. Returns whether some still are.
+    pub(super) fn recheck(&self) -> bool {
+        let now = host::now();
+        let mut has_undecided = false;
+        for call in self.table.lock().queue.iter_mut().filter(|call| call.is_undecided) {
+            call.is_undecided = call.check_clients(now) == Ok(None);
+            has_undecided |= call.is_undecided;
         }
         has_undecided
     }
@@ -279,8 +279,37 @@ impl CallTable {
         call
     }
 
-    /// Gives a queued call its id, and returns its frame.
-    fn send(&mut self, index: usize, kind: FrameKind) -> Frame {
+    /// Advances `index` to the next queued call of at most this size that may be sent, and returns
+    /// the kind of its frame. On the way, drops the writes of clients that have left.
+    fn find_sendable(
+        &mut self,
+        index: &mut usize,
+        bytes_max: usize,
+        now: Instant,
+    ) -> Option<FrameKind> {
+        loop {
+            let call = self.queue.get_mut(*index)?;
+            if call.is_undecided || call.request.len() > bytes_max {
+                *index += 1;
+                continue;
+            }
+
+            match call.check_clients(now) {
+                Ok(Some(kind)) => return Some(kind),
+                Ok(None) => call.is_undecided = true,
+                Err(ClientLeft) => {
+                    self.dequeue(*index).result.send(Err(CallError::Abandoned)).ok();
+                }
+            }
+        }
+    }
+
+    /// Gives a queued call its id, and returns its frame. The id of a write is the time of its check.
+    fn send(&mut self, index: usize, kind: FrameKind, checked_us: u64) -> Frame {
+        if kind == FrameKind::Write {
+            self.next_id = self.next_id.max(checked_us);
+        }
+
         let QueuedCall { ticket, request, result, .. } = self.dequeue(index);
         let id = self.take_id();
         let end = self.window.record_call(request.len());
@@ -360,11 +389,10 @@ mod tests {
         let pending = pending();
         let mut calls = queue(&pending, 3);
         assert!(matches!(pending.withdraw(Ticket(1)), Some(CallError::NotSent(_))));
-        assert_eq!(take(&pending), [0, 2]);
+        assert_eq!(take(&pending), [0, 1]);
         assert_eq!(pending.open(), 2);
         assert!(matches!(pending.withdraw(Ticket(0)), Some(CallError::Late(_))));
         pending.reply(0, Some(Bytes::new()));
-        pending.reply(1, Some(Bytes::new()));
         pending.reply(99, Some(Bytes::new()));
         assert_eq!(pending.open(), 1);
         assert_eq!(pending.withdraw(Ticket(0)), None);
@@ -395,16 +423,22 @@ mod tests {
     }
 
     #[test]
-    fn calls_stay_queued_until_a_large_one_has_arrived() {
+    fn calls_stay_queued_until_a_large_one_has_arrived_and_then_small_ones_go_first() {
+        const LARGE: usize = WRITE_BATCH_BYTES / 2;
         let pending = pending();
-        let _large = pending.queue(vec![0; WRITE_BATCH_BYTES / 2].into(), None).unwrap();
+        let _large =
+            [1, 3, 3].map(|size| pending.queue(vec![0; size * LARGE].into(), None).unwrap());
+        assert_eq!(take(&pending), [0, 1], "a large call and a ping");
+
         let _small = queue(&pending, 2);
-        assert_eq!(take(&pending), [0, 1], "the large call and a ping");
         assert!(take(&pending).is_empty());
-        assert!(matches!(pending.withdraw(Ticket(1)), Some(CallError::NotSent(_))));
+        assert!(matches!(pending.withdraw(Ticket(3)), Some(CallError::NotSent(_))));
 
         pending.reply(1, Some(Bytes::new()));
-        assert_eq!(take(&pending), [2]);
+        let mut batch = Vec::new();
+        pending.take(&mut batch);
+        let sizes: Vec<_> = batch.iter().map(|frame| frame.payload.len()).collect();
+        assert_eq!(sizes, [4, 3 * LARGE, 1]);
     }
 
     #[test]

@@ -97,10 +97,14 @@ impl SendWindow {
         let target = round_trip + QUEUE_TIME;
         let took = (now - ping.sent_at).max(target / 2);
         let window_bytes = u128::from(ping.bytes_ahead) * target.as_micros() / took.as_micros();
-        self.measured = Some(Measurement {
-            window_bytes: u64::try_from(window_bytes).unwrap_or(u64::MAX),
-            expires_at: now + target * 2,
-        });
+        let window_bytes = u64::try_from(window_bytes).unwrap_or(u64::MAX);
+
+        // A quick ping behind few bytes doesn't show that the link has become slower.
+        let is_larger =
+            |last: Measurement| last.window_bytes > window_bytes && now < last.expires_at;
+        if took > target || !self.measured.is_some_and(is_larger) {
+            self.measured = Some(Measurement { window_bytes, expires_at: now + target * 2 });
+        }
     }
 
     fn in_flight(&self) -> u64 {
