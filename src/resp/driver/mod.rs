@@ -312,12 +312,15 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Driver<S> {
         if self.link.close_by.is_some() { errors::closing() } else { errors::client_left() }
     }
 
-    /// Counts a dropped command, unless it would only have read.
+    /// Counts a refused write as dropped if its client has closed, and so may never see the error.
     #[cold]
-    fn record_dropped(&self, args: &Argv) {
+    fn record_refusal(&self, args: &Argv) {
+        let presence = self.presence();
+        let has_closed =
+            presence.has_left() || presence.has_closed_early() || self.link.socket.is_reset();
         let is_exec = args.command().is_some_and(|command| command.name == "exec");
-        if is_exec || command_has_effect(args) {
-            self.presence().record_dropped(self.client.about.endpoint.remote);
+        if has_closed && (is_exec || command_has_effect(args)) {
+            presence.record_dropped(self.client.about.endpoint.remote);
         }
     }
 
@@ -359,6 +362,11 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Driver<S> {
         }
 
         let may_write = execution.units.iter().flat_map(Unit::calls).any(call_may_write);
+        if !may_write && self.link.socket.is_reset() && execution.units.iter().all(is_call) {
+            // The client can't get the replies, so reading would only cost others their time.
+            return Ok(Input::Executed(vec![Some(Ok(Reply::Nil)); execution.units.len()]));
+        }
+
         let Some(permit) = self.client.permit(may_write) else {
             // The session then checks the user's rights, and asks again.
             Box::pin(self.wait_until_unpaused(PauseMode::Write)).await?;
@@ -581,8 +589,8 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Driver<S> {
     async fn reply(&mut self, answer: Answer) -> io::Result<()> {
         let Answer { args, result, was_executed, is_muted, is_alone } = answer;
         let code = errors::code(&result);
-        if matches!(result, Err(CommandError::Unavailable(_))) && self.presence().has_left() {
-            self.record_dropped(&args);
+        if matches!(result, Err(CommandError::Unavailable(_))) {
+            self.record_refusal(&args);
         }
 
         // `-LOADING` makes a client resend its whole pipeline. So only a command that was sent
@@ -624,4 +632,8 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Driver<S> {
         let pushes = self.link.feeds.take_invalidations(self.link.protocol);
         self.link.buffer_messages(pushes)
     }
+}
+
+fn is_call(unit: &Unit) -> bool {
+    matches!(unit, Unit::Call(_))
 }

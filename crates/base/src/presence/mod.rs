@@ -481,12 +481,14 @@ impl Presence {
         }
     }
 
-    /// Records that the client takes no more replies. If it may have timed out on its pipeline, the
-    /// rest of that has waited, however quick each of its steps was.
+    /// Records that the client takes no more replies. If it may have timed out on its pipeline, it
+    /// has left, however quick each step of that pipeline was.
     pub fn record_reset(&self, now: Instant) {
-        let mut evidence = self.evidence.lock();
-        if now >= evidence.busy_since + GAP_MIN && !self.has_closed_early_by(&evidence) {
-            evidence.has_waited = true;
+        let evidence = self.evidence.lock();
+        let has_waited =
+            now >= evidence.busy_since + GAP_MIN && !self.has_closed_early_by(&evidence);
+        if has_waited && self.server.detector.lock().contact != Contact::Alone {
+            self.record_left();
         }
     }
 
