@@ -109,6 +109,11 @@ impl SharedSocket {
             return Some(0);
         }
 
+        // Long pipelines leave memory for the drains with a lower limit.
+        if READ_AHEAD_MEMORY.available_permits() < length + held_max {
+            return None;
+        }
+
         let memory = READ_AHEAD_MEMORY.try_acquire_many(u32::try_from(length).ok()?).ok()?;
         let mut bytes = vec![0; length];
         let length = read(self.stream.as_ref()?, &mut bytes[..]).ok().filter(|read| *read > 0)?;
