@@ -337,6 +337,40 @@ async fn without_a_gap_a_client_may_send_and_close() {
     }
 }
 
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow; needs Linux: 127.0.0.2"]
+async fn a_frozen_node_drops_abandoned_commands_that_write_no_key() {
+    let mut world = World::new();
+    let mut nodes = nodes(&mut world, 3, &[]).await;
+    let url = nodes[0].url.clone();
+    let process = nodes[0].process.as_mut().expect("it runs");
+    let commands = [
+        "CLIENT KILL TYPE pubsub",
+        "CLIENT PAUSE 1 WRITE",
+        "CLIENT UNBLOCK 1",
+        "CLIENT UNPAUSE",
+        "SCRIPT KILL",
+        "SCRIPT FLUSH",
+        "FUNCTION KILL",
+        "CONFIG RESETSTAT",
+        "CONFIG SET slowlog-max-len 1",
+        "SLOWLOG RESET",
+        "ACL LOG RESET",
+        "PUBLISH channel late",
+    ];
+
+    process.signal(Signal::STOP);
+    let mut clients = commands.map(|command| Raw::sending(&url, format!("{command}\r\n")));
+    sleep(GAP).await;
+    clients.iter_mut().for_each(Raw::half_close);
+    process.signal(Signal::CONT);
+
+    let replies = commands.into_iter().zip(clients.iter_mut().map(Raw::line));
+    let executed: Vec<_> =
+        replies.filter(|(_, reply)| !reply.starts_with("-UNAVAILABLE ")).collect();
+    assert!(executed.is_empty(), "{executed:?}");
+}
+
 /// Its clients can't have written at another node.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_frozen_lone_node_executes_the_writes_of_departed_clients() {

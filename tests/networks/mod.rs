@@ -2,6 +2,7 @@
 //! real packets, TLS and DNS, and measures the gaps.
 
 mod abandoned_writes;
+mod closing_clients;
 mod routed;
 mod router;
 mod transfers;

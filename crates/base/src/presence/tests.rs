@@ -11,6 +11,12 @@ use crate::socket::MovableSocket;
 
 /// Both ends of a connection whose commands have waited.
 async fn after_gap(contact: Contact) -> (TcpStream, MovableSocket, Arc<Presence>) {
+    let (client, socket, presence) = connect(contact).await;
+    presence.record_pause();
+    (client, socket, presence)
+}
+
+async fn connect(contact: Contact) -> (TcpStream, MovableSocket, Arc<Presence>) {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let client = TcpStream::connect(listener.local_addr().unwrap()).unwrap();
     let socket = MovableSocket::new(listener.accept().await.unwrap().0);
@@ -18,7 +24,6 @@ async fn after_gap(contact: Contact) -> (TcpStream, MovableSocket, Arc<Presence>
     let monitor = Arc::<PresenceMonitor>::default();
     monitor.detector.lock().record_contact(contact, host::now());
     let presence = monitor.add(socket.probe(), host::now());
-    presence.record_pause();
     (client, socket, presence)
 }
 
@@ -68,4 +73,45 @@ async fn a_lone_server_drops_nothing() {
     let (client, _socket, presence) = after_gap(Contact::Alone).await;
     drop(client);
     assert_eq!(on_behalf_of(vec![presence], check(deadline())).await, Ok(Verdict::Exempt));
+}
+
+#[tokio::test]
+async fn an_early_close_excuses_a_wait_but_no_outage_and_no_pause() {
+    // Each character is 250 ms: `+` with contact, `-` without, `z` hung, `p` paused. `c` marks the
+    // input and its early close.
+    for (history, is_dropped) in [
+        ("+c++++++++", false),
+        ("+c+-++++", false),
+        ("zz++++++++++++c++++", false),
+        ("zz+c++++++++++++++++", true),
+        ("+c+zz++++++++++++++++", true),
+        ("+c+---", true),
+        ("+c+p", true),
+    ] {
+        let (client, socket, presence) = connect(Contact::Majority).await;
+        drop(client);
+        while socket.probe().is_open() {
+            tokio::task::yield_now().await;
+        }
+
+        let mut now = host::now();
+        let detector = &presence.server.detector;
+        for event in history.chars() {
+            if event == 'c' {
+                presence.record_arrival(Some(now), now);
+                presence.evidence.lock().watch = Watch::ClosedEarly;
+                continue;
+            }
+            now += GAP_MIN / 2;
+            match event {
+                '+' => detector.lock().record_contact(Contact::Majority, now),
+                '-' => detector.lock().record_contact(Contact::Lost, now),
+                'p' => presence.record_pause(),
+                _ => {}
+            }
+        }
+
+        presence.record_progress(now);
+        assert_eq!(judge(&[presence], now, now).is_err(), is_dropped, "{history}");
+    }
 }
