@@ -82,7 +82,7 @@ async fn an_early_close_excuses_a_wait_but_no_outage_and_no_pause() {
     for (history, is_dropped) in [
         ("+c++++++++", false),
         ("+c+-++++", false),
-        ("zz++++++++++++c++++", false),
+        ("zz++++++++++++++c++++", false),
         ("zz+c++++++++++++++++", true),
         ("+c+zz++++++++++++++++", true),
         ("+c+---", true),

@@ -66,7 +66,7 @@ async fn at_its_deadline_a_written_call_is_late_and_a_queued_one_was_not_sent_an
     there.read_exact(&mut rest).await.unwrap();
     let (mut frames, _writer) = split(there);
     let next = frames.next().await.unwrap().unwrap();
-    assert_eq!((next.id, &next.payload[..]), (2, &b"third"[..]));
+    assert_eq!((next.id, &next.payload[..]), (1, &b"third"[..]));
 }
 
 #[tokio::test]

@@ -52,6 +52,8 @@ async fn a_call_waits_behind_a_large_one_for_as_long_as_that_advances() {
         let started = Instant::now();
         let mut ahead = Box::pin(calls.call(codec::encode(&large(BYTES)).into(), None, deadline));
         assert!(futures::poll!(&mut ahead).is_pending());
+        // The writer takes it now, so that no smaller call passes it.
+        tokio::task::yield_now().await;
 
         assert_eq!(
             calls.call(codec::encode(&echo(7)).into(), None, deadline).await.ok().flatten(),

@@ -103,6 +103,8 @@ async fn a_write_behind_a_large_call_is_checked_when_its_turn_comes() {
     stall_for_a_gap(stall);
     let mut ahead = Box::pin(calls.call(request.into(), None, long_deadline()));
     assert!(futures::poll!(&mut ahead).is_pending());
+    // The writer takes it now, so that no smaller call passes it.
+    tokio::task::yield_now().await;
 
     let results = tokio::join!(write(&calls, &departed), write(&calls, &patient));
     assert_eq!(results, (Err(CallError::Abandoned), Ok(Some(echoed(1)))));
