@@ -13,15 +13,19 @@ use crate::redis::overload::build_disk_faults;
 
 /// A group of three whose syncs take this many milliseconds from the start.
 async fn start(world: &mut World, sync_ms: usize) -> Group {
+    start_replicas(world, 3, sync_ms).await
+}
+
+async fn start_replicas(world: &mut World, replicas: usize, sync_ms: usize) -> Group {
     build_disk_faults(world).await;
-    let mut group = world.group("red", 3, &[]);
+    let mut group = world.group("red", replicas, &[]);
     for (at, node) in group.nodes.iter_mut().enumerate() {
         node.launch.directory = world.directory().join(format!("home-{at}"));
         fs::create_dir(&node.launch.directory).expect("a directory");
         node.launch.env.push(("LD_PRELOAD".into(), "../stall.so".into()));
     }
 
-    slow_down(&group, 0..3, sync_ms);
+    slow_down(&group, 0..replicas, sync_ms);
     group.start_all();
     group.until_all_vote().await;
     group
@@ -181,4 +185,30 @@ async fn a_shard_forms_on_slow_disks() {
     let mut world = World::new();
     let group = start(&mut world, 400).await;
     until_written(&group, 0).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow; needs Linux: LD_PRELOAD"]
+async fn a_torn_write_adds_few_syncs_to_a_start() {
+    let mut world = World::new();
+    let mut group = start_replicas(&mut world, 1, 0).await;
+    until_written(&group, 0).await;
+    group.kill(0);
+
+    // The header of the first batch, without its records, looks like the remains of a torn batch.
+    let data = world.directory().join(&group.nodes[0].launch.name);
+    let segment = data.join("wal/00000000000000000001.log");
+    let mut bytes = fs::read(&segment).expect("a segment");
+    bytes.copy_within(4096..4096 + 24, 1 << 20);
+    fs::write(&segment, bytes).expect("written");
+
+    slow_down(&group, [0], 300);
+    let started = Instant::now();
+    group.start(0);
+    group.until_ready().await;
+    let took = started.elapsed();
+
+    assert!(took < Duration::from_secs(15), "{took:?}");
+    assert!(group.log(0).contains("cutting a batch that was never acknowledged"));
+    world.http.get(group.url(0), "k").await.expect(200);
 }

@@ -17,8 +17,8 @@ use crate::store::disk::{self, Disk, OpenFile, OpenMode};
 use crate::store::wal::WalOptions;
 use crate::store::wal::segments::format::{BATCH_HEADER_BYTES, SEGMENT_START, SegmentHeader};
 
-/// A segment is filled with zeros in steps of this many bytes, each followed by a sync, so that
-/// the writer's own syncs never wait behind more.
+/// The next segment is filled with zeros in steps of this many bytes, each followed by a sync, so
+/// that the writer's own syncs never wait behind more.
 const WAL_FILL_STEP_BYTES: usize = 256 * 1024;
 
 /// The offset of the first batch.
@@ -112,17 +112,17 @@ impl Segment {
         &self.path
     }
 
-    /// Overwrites everything between two offsets with zeros, durably.
+    /// Overwrites everything between two offsets with zeros, durably, in one sync. A crash may
+    /// keep any of the old bytes.
     pub(crate) fn zero(&self, from: u64, until: u64) -> io::Result<()> {
         let zeros = vec![0; WAL_FILL_STEP_BYTES];
         let mut offset = from;
         while offset < until {
             let step = zeros.len().min(usize::try_from(until - offset).unwrap_or(usize::MAX));
             self.file.write_at(&zeros[..step], offset)?;
-            self.file.sync()?;
             offset += step as u64;
         }
-        Ok(())
+        self.file.sync()
     }
 
     /// Reads and checks the batch at `offset`. Returns all of its bytes.
