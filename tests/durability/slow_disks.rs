@@ -7,8 +7,9 @@ use sagedb_types::ids::Term;
 
 use crate::common::group::Group;
 use crate::common::load::Load;
+use crate::common::process::Process;
 use crate::common::until::until;
-use crate::common::world::World;
+use crate::common::world::{World, sage};
 use crate::redis::overload::build_disk_faults;
 
 /// A group of three whose syncs take this many milliseconds from the start.
@@ -211,4 +212,37 @@ async fn a_torn_write_adds_few_syncs_to_a_start() {
     assert!(took < Duration::from_secs(15), "{took:?}");
     assert!(group.log(0).contains("cutting a batch that was never acknowledged"));
     world.http.get(group.url(0), "k").await.expect(200);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow; needs Linux: LD_PRELOAD"]
+async fn a_slow_bystander_does_not_prolong_a_failed_handover() {
+    let mut world = World::new();
+    let group = start_replicas(&mut world, 5, 0).await;
+    let leader = group.leader().await;
+    let [slow, successor, ..] = group.others(leader)[..] else { panic!("four followers") };
+
+    // After two syncs, the follower reports their time. The others learn it during the third.
+    slow_down(&group, [slow], 3000);
+    let began = Instant::now();
+    let load = Load::start("w", vec![group.url(leader).to_owned()], 1);
+    while began.elapsed() < Duration::from_secs(8) {
+        load.until_more(1).await;
+    }
+    load.stop().await;
+
+    fs::write(group.nodes[successor].launch.directory.join("stall"), "").expect("a file");
+    let args = ["member", "lead", group.url(successor), "--url", group.url(leader)];
+    let mut request = Process::start(&world.launch("lead", sage(), &args)).expect("started");
+    until("the handover has begun", async || {
+        let log = group.log(leader);
+        if log.contains("handing over leadership") { Ok(()) } else { Err(log) }
+    })
+    .await;
+    request.kill();
+
+    let began = Instant::now();
+    until_written(&group, leader).await;
+    let took = began.elapsed();
+    assert!(took < Duration::from_secs(9), "{took:?}");
 }

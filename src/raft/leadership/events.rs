@@ -17,7 +17,7 @@ pub(crate) enum Event {
     /// An [`Action::Probe`] has found that this leadership is over.
     LeaderEnded { leader: Vote, end: LeaderEnd },
     /// The leader of this term has named a successor.
-    HandoverBegun { term: Term },
+    HandoverBegun { term: Term, successor: NodeId },
     /// If this replica leads, it should hand over: to this voter, or else to the best one.
     HandOver { to: Option<NodeId>, reason: Reason },
 }

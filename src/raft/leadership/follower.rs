@@ -20,7 +20,7 @@
 
 use std::time::Duration;
 
-use sagedb_types::ids::Vote;
+use sagedb_types::ids::{NodeId, Vote};
 
 use crate::raft::leadership::Step;
 use crate::raft::leadership::events::{Action, Event, LeaderEnd};
@@ -40,6 +40,8 @@ pub(super) struct Follower {
     since: Time,
     /// How long the replica waits for a message from a leader.
     timeout: Duration,
+    /// The replica to which the leader hands over.
+    successor: Option<NodeId>,
     /// The end of the head start of the leader's successor.
     head_start_until: Option<Time>,
     /// When the replica found that its leader is gone.
@@ -68,6 +70,7 @@ impl Follower {
         Self {
             since: step.now,
             timeout,
+            successor: None,
             head_start_until: None,
             abandoned_at: None,
             has_ended_lease: false,
@@ -117,7 +120,10 @@ impl Follower {
         }
 
         match event {
-            Event::HandoverBegun { term } if term == leader.term => self.give_head_start(step),
+            Event::HandoverBegun { term, successor } if term == leader.term => {
+                self.successor = Some(successor);
+                self.give_head_start(step);
+            }
             Event::LeaderEnded { leader: ended, end } if ended == leader => {
                 self.abandoned_at = Some(step.now);
                 self.has_ended_lease = true;
@@ -135,7 +141,8 @@ impl Follower {
     /// Lets the leader's successor stand first. Otherwise this replica could stand in the same term
     /// as the successor, and depose the successor.
     fn give_head_start(&mut self, step: &Step<'_>) {
-        let head_start = step.timing.election_timeout_min / 2 + step.health.handover_time();
+        let head_start =
+            step.timing.election_timeout_min / 2 + step.health.handover_time(self.successor);
         self.head_start_until.get_or_insert(step.now + head_start);
     }
 

@@ -193,10 +193,15 @@ impl Health {
     /// The time within which a majority completes a sync: 40 ms if three voters take 2, 40 and 900
     /// ms. Without a majority that responds, this replica's own time counts.
     pub(super) fn sync_time(&self) -> Duration {
-        let suffices =
-            |time: &Duration| self.majority(|voter| voter.responds() && voter.sync_time() <= *time);
-        let time = self.all().map(MemberHealth::sync_time).filter(suffices).min();
+        let time = self.majority_time(MemberHealth::sync_time);
         time.unwrap_or(self.me.sync_time()).min(HUNG_SYNC)
+    }
+
+    /// The least time that suffices for a majority, if a majority responds.
+    fn majority_time(&self, time_of: fn(&MemberHealth) -> Duration) -> Option<Duration> {
+        let suffices =
+            |time: &Duration| self.majority(|voter| voter.responds() && time_of(voter) <= *time);
+        self.all().map(time_of).filter(suffices).min()
     }
 
     /// The time that an election spends on the network and on disks: the candidate syncs its vote,
@@ -206,13 +211,20 @@ impl Health {
     }
 
     /// The time that a handover spends on the network and on disks. Before the election, the
-    /// successor completes its sync in progress, and then syncs the last entries. An operator may
-    /// have named the slowest follower.
-    pub(crate) fn handover_time(&self) -> Duration {
-        let leader = self.raft.leader().map(|leader| leader.node);
-        let followers =
-            self.all().filter(|voter| Some(voter.member.node) != leader && !voter.has_hung_disk());
-        let slowest = followers.map(MemberHealth::sync_time).fold(self.sync_time(), Duration::max);
-        2 * self.round_trip() + 4 * slowest
+    /// successor completes its sync in progress, and then syncs the last entries. Only the
+    /// successor, if it is known, and the fastest majority count.
+    pub(crate) fn handover_time(&self, successor: Option<NodeId>) -> Duration {
+        let farthest = self.round_trip();
+        let mut round_trip = self.majority_time(|voter| voter.distance).unwrap_or(farthest);
+        let mut sync_time = self.sync_time();
+
+        if let Some(successor) = successor.and_then(|node| self.of(node)) {
+            // The successor's way to that majority is no longer than the way via this replica.
+            round_trip = farthest.min(round_trip + successor.distance);
+            if !successor.has_hung_disk() {
+                sync_time = sync_time.max(successor.sync_time());
+            }
+        }
+        2 * round_trip + 4 * sync_time
     }
 }

@@ -199,7 +199,7 @@ impl Leadership {
     fn record_evidence(&mut self, event: Event) {
         let (term, end) = match event {
             Event::LeaderEnded { leader, end } => (leader.term, end),
-            Event::HandoverBegun { term } => (term, LeaderEnd::HandedOver),
+            Event::HandoverBegun { term, .. } => (term, LeaderEnd::HandedOver),
             Event::Tick | Event::LeaderSuspected | Event::HandOver { .. } => return,
         };
         if self.last_leader.is_some_and(|last| last.term == term) {
@@ -289,7 +289,7 @@ impl Leadership {
         }
 
         self.handover = Some(Handover { successor, repeat_at: step.now, deadline: None });
-        self.switchover = Switchover::begin(step);
+        self.switchover = Switchover::begin(successor, step);
         self.end = Some(LeaderEnd::HandedOver);
         step.actions.push(Action::ReportHandover { successor, reason });
     }
@@ -304,7 +304,8 @@ impl Leadership {
         // The time for the transfer starts only when the wait for the clients' writes is over.
         let is_drained = self.switchover.drain(step);
         if is_drained {
-            let time = self.timing.election_timeout_max + step.health.handover_time();
+            let time =
+                self.timing.election_timeout_max + step.health.handover_time(Some(successor));
             handover.deadline.get_or_insert(step.now + time);
         }
 

@@ -16,6 +16,8 @@
 
 use std::time::Duration;
 
+use sagedb_types::ids::NodeId;
+
 use crate::raft::leadership::Step;
 use crate::raft::leadership::events::ClientPause;
 use crate::raft::leadership::health::{ClientWrites, Role};
@@ -62,7 +64,7 @@ enum Phase {
 
 impl Switchover {
     /// The state at the start of a handover.
-    pub(super) fn begin(step: &Step<'_>) -> Self {
+    pub(super) fn begin(successor: NodeId, step: &Step<'_>) -> Self {
         if step.health.clients == ClientWrites::NotPrimary {
             return Self::default();
         }
@@ -72,7 +74,7 @@ impl Switchover {
             phase,
             began: step.now,
             is_stopping: step.health.me.pong.stopping,
-            allowance: step.health.handover_time(),
+            allowance: step.health.handover_time(Some(successor)),
         }
     }
 

@@ -104,10 +104,9 @@ impl Replica {
 
         // A new leader has not heard from all members yet, and a busy replica may answer late.
         let timing = self.group.timing;
-        let deadline = Instant::now()
-            + timing.election_timeout_min
-            + timing.heartbeat
-            + self.health().handover_time() / 2;
+        let health = self.health();
+        let usual = Instant::now() + timing.election_timeout_min + timing.heartbeat;
+        let due = |member: &Member| usual + health.handover_time(Some(member.node)) / 2;
 
         loop {
             self.check_formed()?;
@@ -123,7 +122,10 @@ impl Replica {
             }
 
             let is_silent = |member: &Member| !group.responding.contains(&member.node);
-            let may_respond_soon = group.members.iter().any(is_silent) && Instant::now() < deadline;
+            let may_respond_soon = group
+                .members
+                .iter()
+                .any(|member| is_silent(member) && Instant::now() < due(member));
 
             let mut step = group.next_step(change);
             let adds = matches!(step, MemberStep::Find(_) | MemberStep::Promote(..));

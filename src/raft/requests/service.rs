@@ -284,7 +284,8 @@ impl Replica {
 
     /// Handles a leader's announcement that it hands over to a successor.
     async fn handle_transfer(&self, transfer: &TransferLeader) -> Response {
-        self.group.leadership.notify(Event::HandoverBegun { term: transfer.from.term });
+        let begun = Event::HandoverBegun { term: transfer.from.term, successor: transfer.to };
+        self.group.leadership.notify(begun);
         if transfer.is_released {
             self.group.lease.released_by(transfer.from);
         }
@@ -339,7 +340,8 @@ impl Replica {
         // The request of the successor may overtake the transfer.
         if request.leadership_transfer {
             let term = request.vote.term.saturating_sub(1);
-            self.group.leadership.notify(Event::HandoverBegun { term });
+            let successor = request.vote.node;
+            self.group.leadership.notify(Event::HandoverBegun { term, successor });
         }
 
         let request = convert::raft_vote_request(request, self.storage.wal.vote());

@@ -276,7 +276,7 @@ impl Group {
                 for other in others(at) {
                     if self.reaches(at, other) && !self.has(other, Condition::MissesTransfers) {
                         self.replicas[other].has_lease = false;
-                        self.replicas[other].events.push(Event::HandoverBegun { term });
+                        self.replicas[other].events.push(Event::HandoverBegun { term, successor });
                         let is_current = self.replicas[other].vote == self.replicas[at].vote;
                         if id(other) == successor && is_current && !self.has(at, Condition::Stalled)
                         {
