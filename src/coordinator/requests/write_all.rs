@@ -106,7 +106,7 @@ pub(crate) async fn write_in(
     group: &GroupView,
     write: ClientWrite,
     deleted: &AtomicU64,
-    deadline: Deadline,
+    mut deadline: Deadline,
 ) -> Result<GroupIndex, Error> {
     let request = WriteRequest { write, write_id: None };
     loop {
@@ -117,5 +117,10 @@ pub(crate) async fn write_in(
             return Ok(at);
         }
         presence::record_progress();
+
+        // Each batch of a long `FLUSHALL` may wait for a failover, as any command may.
+        if deadline.is_soft() {
+            deadline = deadline.restarted();
+        }
     }
 }

@@ -12,11 +12,10 @@ use keyspace::redis::names;
 use keyspace::redis::reply::{Protocol, Reply};
 use keyspace::redis::scan;
 use keyspace::redis::scan::{KeyPattern, ScanArgs};
-use sagedb_base::limits::{REPLY_BYTES_MAX, REQUEST_TIMEOUT_MAX, SCAN_LIMIT_MAX};
+use sagedb_base::limits::{REPLY_BYTES_MAX, SCAN_LIMIT_MAX};
 use sagedb_protocol::command::ClientWrite;
 use sagedb_protocol::peer::clients::{ClientsReply, ClientsRequest};
 use sagedb_protocol::redis::{Invocation, Unit};
-use sagedb_types::deadline::Deadline;
 use sagedb_types::error::Error;
 use sagedb_types::key::Key;
 use sagedb_types::kv::consistency::Consistency;
@@ -154,13 +153,13 @@ impl Client {
         if let (Some(search), None) = (&self.server.options.search, &self.about.endpoint.replica) {
             let is_all = args[0].eq_ignore_ascii_case(b"flushall");
             let database = if is_all { None } else { Some(self.context.database) };
-            if search.drop_indexes(database, Deadline::after(REQUEST_TIMEOUT_MAX)).await? {
+            if search.drop_indexes(database, self.deadline.soft()).await? {
                 done = Some("the indexes were dropped");
             }
         }
 
         for span in spans {
-            let deadline = Deadline::after(REQUEST_TIMEOUT_MAX);
+            let deadline = self.deadline.restarted().soft();
             let deleted = match &self.about.endpoint.replica {
                 Some(replica) => self.server.kv.flush_shard(replica, span, deadline).await,
                 None => {
