@@ -392,7 +392,8 @@ impl Dispatcher {
         match self.connections.call(&target, &Request::Identify, deadline).await {
             Ok(Response::Identity(identity)) => {
                 distance::record(url, sent.elapsed());
-                slow_disks::record(Duration::from_millis(identity.slow_sync_ms.into()));
+                let sync_time = Duration::from_millis(identity.slow_sync_ms.into());
+                slow_disks::record(identity.group.unwrap_or_default(), sync_time);
                 if identity.is_transferring && !self.connections.is_here(url) {
                     progress::record_remote();
                 }
@@ -440,7 +441,10 @@ impl Dispatcher {
         };
 
         loop {
-            let deadline = if group.outage().is_none() { deadline.hard() } else { deadline };
+            let deadline = match group.outage() {
+                Some(outage) => deadline.during_outage(group.id, outage),
+                None => deadline.hard(),
+            };
             // Other writes wait for the session, so an unresponsive member must not use up the
             // deadline.
             let soon = deadline.at_most(distance::timeout(SESSION_OPENING));

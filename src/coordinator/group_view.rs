@@ -259,6 +259,7 @@ impl GroupView {
         }
 
         Candidates {
+            id: self.id,
             group: Arc::clone(&self.name),
             outage: state.outage(),
             leader: state.leader.clone(),

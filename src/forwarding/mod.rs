@@ -109,7 +109,7 @@ impl GroupClient {
     fn candidates(&self) -> Candidates {
         let leader = self.other_leader().map(Contact::from);
         let group = self.replica.group_name().unwrap_or_default();
-        Candidates { group, leader, members: vec![self.here.clone()], outage: None }
+        Candidates { group, leader, members: vec![self.here.clone()], ..Candidates::default() }
     }
 
     /// The leader, if it is another replica.

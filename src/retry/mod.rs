@@ -48,7 +48,7 @@ pub(crate) use crate::retry::call::RequestKind;
 use sagedb_rpc::CallError;
 use sagedb_types::deadline::{Deadline, SOFT_EXTENSION};
 use sagedb_types::error::Error;
-use sagedb_types::ids::NodeId;
+use sagedb_types::ids::{GroupId, NodeId};
 use sagedb_types::ring::topology::Member;
 
 /// The first pause before a request is sent to the members of a group again. It doubles.
@@ -70,6 +70,7 @@ impl From<Member> for Contact {
 /// The members of a group to which a request can be sent.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub(crate) struct Candidates {
+    pub(crate) id: GroupId,
     pub(crate) group: Arc<str>,
     /// The leader, as far as it is known.
     pub(crate) leader: Option<Contact>,
@@ -339,6 +340,9 @@ where
             RetryStep::Wait(time) => {
                 // No member has taken the request, so it waits for no transfer.
                 deadline = deadline.fixed();
+                if let Candidates { id, outage: Some(outage), .. } = candidates() {
+                    deadline = deadline.min(original.during_outage(id, outage));
+                }
                 pause(time).await.map_err(|error| state.failed(error))?;
             }
             RetryStep::Done(result) => return result,

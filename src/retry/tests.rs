@@ -55,6 +55,7 @@ fn overloaded() -> AttemptResult<&'static str> {
 impl Script {
     fn new(kind: RequestKind, leader: Option<&str>) -> Self {
         let candidates = Candidates {
+            id: GroupId(1),
             group: "g".into(),
             leader: leader.map(contact),
             members: ["a", "b", "c"].map(contact).to_vec(),

@@ -6,8 +6,9 @@
 use std::time::{Duration, Instant};
 
 use crate::host;
+use crate::ids::GroupId;
 use crate::limits::{REQUEST_TIMEOUT_DEFAULT, REQUEST_TIMEOUT_MAX};
-use crate::progress;
+use crate::{progress, slow_disks};
 
 /// The time by which a request must have ended.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
@@ -65,6 +66,24 @@ impl Deadline {
     #[must_use]
     pub fn fixed(self) -> Self {
         Self { at: self.instant(), window_ms: 0, ..self }
+    }
+
+    /// The deadline of a request whose group has been unreachable for the time `outage`. Transfers
+    /// and the disks of other groups don't help that request. So its timeout runs from its own
+    /// start or from that of the outage, whichever is later.
+    #[must_use]
+    pub fn during_outage(self, group: GroupId, outage: Duration) -> Self {
+        if !self.is_sliding() {
+            return self;
+        }
+
+        let own = slow_disks::allowance_of(group);
+        let added = self.window().saturating_sub(REQUEST_TIMEOUT_DEFAULT + own);
+        let for_others = slow_disks::allowance().saturating_sub(own).min(added);
+
+        let since_outage = (host::now() + self.window()).checked_sub(outage).unwrap_or(self.at);
+        let at = self.at.max(since_outage).checked_sub(for_others).unwrap_or(self.at);
+        Self { at: at.min(self.instant()), window_ms: 0, ..self }
     }
 
     fn window(self) -> Duration {
@@ -187,6 +206,17 @@ mod tests {
         assert!(!sliding.has_passed() && stated.has_passed() && stated.restarted().has_passed());
         assert!(sliding.earlier_by(timeout).instant() < sliding.instant());
         assert!(sliding.instant() + SOFT_EXTENSION <= sliding.soft().hard().instant());
+    }
+
+    #[test]
+    fn an_unreachable_group_gets_more_time_only_for_its_own_disks() {
+        let slow = GroupId(1);
+        slow_disks::record(slow, Duration::from_secs(5));
+        let deadline = Deadline::sliding(slow_disks::request_timeout());
+
+        let left = |group| deadline.during_outage(group, Duration::ZERO).left();
+        assert!(left(GroupId(2)) <= REQUEST_TIMEOUT_DEFAULT);
+        assert!(left(slow) > REQUEST_TIMEOUT_DEFAULT);
     }
 
     #[test]

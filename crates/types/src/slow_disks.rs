@@ -2,52 +2,70 @@
 //!
 //! A request may need several commits: one for its session, and two more across shards. Each waits
 //! for the sync in progress, and then for its own. Replicas and coordinators record how long the
-//! groups' syncs take, and the slowest group counts for the whole process.
+//! groups' syncs take. A new request has not been routed yet, so its timeout allows for the slowest
+//! group. A wait for a known group allows only for that group.
 
-use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
+use std::collections::BTreeMap;
+use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
 use crate::host::{self, ProcessLocal};
+use crate::ids::GroupId;
 use crate::limits::REQUEST_TIMEOUT_DEFAULT;
 
 /// The syncs that one request may wait for.
 const REQUEST_SYNCS: u32 = 6;
-/// A sample counts for this long, unless a slower one follows.
+/// A sample counts for at most this long.
 const SAMPLE_AGE_MAX: Duration = Duration::from_secs(10);
 /// A longer sync counts as this.
 const SAMPLE_MAX: Duration = Duration::from_secs(5);
 
-static SLOWEST: ProcessLocal<Slowest> = ProcessLocal::new(Slowest::default);
+static SLOW_GROUPS: ProcessLocal<SlowGroups> = ProcessLocal::new(SlowGroups::default);
 
 #[derive(Default)]
-struct Slowest {
-    /// Whether there is a sample. With fast disks, a request reads only this.
-    is_set: AtomicBool,
-    sample: Mutex<Option<(Instant, Duration)>>,
+struct SlowGroups {
+    /// The greatest allowance, in milliseconds. Each request reads it, so it has no lock.
+    greatest_ms: AtomicU64,
+    samples: Mutex<BTreeMap<GroupId, Sample>>,
+}
+
+struct Sample {
+    at: Instant,
+    allowance: Duration,
 }
 
 /// Records how long a majority of a group needs for a sync; zero if that is not slow.
-pub fn record(sync_time: Duration) {
-    let slowest = SLOWEST.get();
-    let mut sample = slowest.sample.lock().unwrap_or_else(PoisonError::into_inner);
+pub fn record(group: GroupId, sync_time: Duration) {
+    let groups = SLOW_GROUPS.get();
+    let mut samples = groups.samples.lock().unwrap_or_else(PoisonError::into_inner);
     let now = host::now();
-    if sample.is_none_or(|(at, known)| sync_time >= known || now - at >= SAMPLE_AGE_MAX) {
-        *sample = (!sync_time.is_zero()).then_some((now, sync_time.min(SAMPLE_MAX)));
-        slowest.is_set.store(sample.is_some(), Relaxed);
+    samples.retain(|_, sample| now - sample.at < SAMPLE_AGE_MAX);
+
+    let allowance = sync_time.min(SAMPLE_MAX) * REQUEST_SYNCS;
+    if !allowance.is_zero() {
+        let sample = samples.entry(group).or_insert(Sample { at: now, allowance });
+        // Replace an aging sample before it expires, so that a slow group always has one.
+        if allowance >= sample.allowance || now - sample.at >= SAMPLE_AGE_MAX / 2 {
+            *sample = Sample { at: now, allowance };
+        }
     }
+
+    let greatest = samples.values().map(|sample| sample.allowance).max().unwrap_or_default();
+    groups.greatest_ms.store(u64::try_from(greatest.as_millis()).unwrap_or_default(), Relaxed);
 }
 
-/// How much longer than usual a request may take. It is zero with fast disks.
+/// How much longer than usual a request to any group may take. It is zero with fast disks.
 #[inline]
 pub fn allowance() -> Duration {
-    let slowest = SLOWEST.get();
-    if !slowest.is_set.load(Relaxed) {
-        return Duration::ZERO;
-    }
+    Duration::from_millis(SLOW_GROUPS.get().greatest_ms.load(Relaxed))
+}
 
-    let sample = slowest.sample.lock().unwrap_or_else(PoisonError::into_inner);
-    sample.map_or(Duration::ZERO, |(_, sync_time)| sync_time * REQUEST_SYNCS)
+/// How much longer than usual a request to this group may take.
+pub fn allowance_of(group: GroupId) -> Duration {
+    let groups = SLOW_GROUPS.get();
+    let samples = groups.samples.lock().unwrap_or_else(PoisonError::into_inner);
+    samples.get(&group).map_or(Duration::ZERO, |sample| sample.allowance)
 }
 
 /// The timeout of a request that states none.

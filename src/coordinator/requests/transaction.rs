@@ -143,7 +143,10 @@ impl<'a> TxnRetries<'a> {
                 });
             }
 
-            ring = dispatcher.ring.refresh(&ring, ROUTE_PAUSE_MAX, deadline).await?;
+            let limits =
+                groups.filter_map(|group| Some(deadline.during_outage(group.id, group.outage()?)));
+            let until = limits.min().unwrap_or(deadline);
+            ring = dispatcher.ring.refresh(&ring, ROUTE_PAUSE_MAX, until).await?;
         }
     }
 

@@ -105,7 +105,7 @@ impl Driver {
         }
 
         group.leadership.publish(stance);
-        slow_disks::record(stance.slow_sync);
+        slow_disks::record(group.id().unwrap_or_default(), stance.slow_sync);
         self.replica.storage.reserve.set_group_full(stance.refuses_puts);
 
         // Dropping the senders wakes the callers that wait for the end of the handover.
