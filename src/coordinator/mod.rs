@@ -34,6 +34,7 @@ mod group_view;
 mod long_results;
 mod operations;
 mod published_ring;
+mod renewer;
 mod reports;
 mod requests;
 pub mod ring;

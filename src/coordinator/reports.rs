@@ -63,7 +63,14 @@ fn combine_group(reports: &[&Identity]) -> Identity {
     let leader = votes.into_iter().max_by_key(|(_, vote)| *vote);
     let leader = leader.map(|(leader, _)| leader.clone());
 
-    Identity { members, leader, ..(*best).clone() }
+    // Only the leader knows which transactions their coordinators have renewed.
+    let mut combined = Identity { members, leader, ..(*best).clone() };
+    if let Some(leader) =
+        reports.iter().find(|report| Some(&report.member) == combined.leader.as_ref())
+    {
+        combined.old_txns.prepared.retain(|txn| leader.old_txns.prepared.contains(txn));
+    }
+    combined
 }
 
 /// The ranges whose keys a group stores, although it may have handed some of them over.

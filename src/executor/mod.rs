@@ -42,6 +42,7 @@ mod participant;
 pub(crate) mod read;
 pub(crate) mod recency;
 mod redis;
+pub(crate) mod renewals;
 mod subtxns;
 #[cfg(test)]
 pub(crate) mod tests;
@@ -57,7 +58,9 @@ use keyspace::redis::budget::Budget;
 use sagedb_base::planted::{self, Bug};
 use sagedb_protocol::blocking::{Cancel, Park, PollerId};
 use sagedb_protocol::command::{Action, Batch, ClientWrite, Outcome, RaftCommand};
-use sagedb_protocol::cross_shard::{RedisWork, StepReply, TxnMessage, TxnOperation, TxnStep, Work};
+use sagedb_protocol::cross_shard::{
+    RedisWork, StepReply, TxnId, TxnMessage, TxnOperation, TxnStep, Work,
+};
 use sagedb_protocol::moves::MoveStep;
 use sagedb_protocol::output::Applied;
 use sagedb_protocol::redis::{Pipeline, Unit};
@@ -498,6 +501,11 @@ impl Executor {
             _ => None,
         };
         keys.into_iter().flatten()
+    }
+
+    /// The transaction that has locked a key, unless it has prepared.
+    pub(crate) fn subtxn_holding(&self, key: &Key) -> Option<&TxnId> {
+        self.subtxns.holder(key)
     }
 
     /// Ends the subtransactions that have timed out at the group's time `now` and lock one of these

@@ -8,6 +8,7 @@ use std::time::{Duration, Instant};
 
 use parking_lot::RwLock;
 use sagedb_types::host::{self, ProcessLocal};
+use sagedb_types::ids::GroupId;
 use sagedb_types::slow_disks;
 use sagedb_types::url::path_of;
 
@@ -73,4 +74,9 @@ pub fn farthest() -> Duration {
 /// The timeout of a request to a group, if `nearby` is enough within one site, with fast disks.
 pub fn timeout(nearby: Duration) -> Duration {
     nearby + farthest() * REQUEST_ROUND_TRIPS + slow_disks::allowance()
+}
+
+/// As [`timeout`], but allows only for the disks of this group.
+pub fn timeout_of(group: GroupId, nearby: Duration) -> Duration {
+    nearby + farthest() * REQUEST_ROUND_TRIPS + slow_disks::allowance_of(group)
 }

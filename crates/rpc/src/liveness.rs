@@ -13,15 +13,13 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use sagedb_base::limits::KEEP_ALIVE_INTERVAL;
 use sagedb_types::deadline::Deadline;
+use sagedb_types::progress::CONGESTION_MAX;
 use tokio::sync::Notify;
 use tokio::time::error::Elapsed;
 use tokio::time::{Instant, Interval, MissedTickBehavior, interval_at, timeout_at};
 
 /// The id of a keep-alive that reports a slow transfer. Others have 0.
 pub(super) const TRANSFERRING: u64 = 1;
-/// The longest pause of a large transfer. It fills the queues of a thin link, and after each loss
-/// TCP delivers nothing until a retransmission has passed them.
-const CONGESTION_MAX: Duration = Duration::from_secs(5);
 /// A transfer is slow once its receiver has waited this long within twice the time.
 const SLOW_WAIT: Duration = Duration::from_millis(200);
 /// Fewer waits show a lost packet or a pause of a process, not a thin link.

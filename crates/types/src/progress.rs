@@ -20,8 +20,6 @@ use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::time::{Duration, Instant};
 
 use crate::host::{self, ProcessLocal};
-use crate::limits::REQUEST_TIMEOUT_MAX;
-use crate::slow_disks;
 
 /// A client that sends less, in bytes per second, only holds memory.
 pub const BYTES_PER_SECOND_MIN: u32 = 16 * 1024;
@@ -29,6 +27,9 @@ pub const BYTES_PER_SECOND_MIN: u32 = 16 * 1024;
 pub const DELAY_MAX: Duration = Duration::from_secs(10 * 60);
 /// A message of this many bytes can spend seconds in the buffers of a thin link.
 pub const LARGE_BYTES: usize = 256 * 1024;
+/// The longest pause of a large transfer. It fills the queues of a thin link, and after each loss
+/// TCP delivers nothing until a retransmission has passed them.
+pub const CONGESTION_MAX: Duration = Duration::from_secs(5);
 /// A transfer counts as active for this long after its last progress.
 const ACTIVE_FOR: Duration = Duration::from_secs(2);
 /// A transfer delays requests for this long after its last progress: TCP may be recovering from a
@@ -58,12 +59,6 @@ pub fn is_transferring() -> bool {
 /// Whether a slow transfer may delay requests, in this process or in one that it talks to.
 pub fn is_delayed() -> bool {
     ANY.get().is_within(SETTLING_TIME)
-}
-
-/// How much longer than usual a coordinator that holds locks may be silent. It may be waiting for
-/// a transfer or a disk. The limit is low, because it may have died instead.
-pub fn lock_grace() -> Duration {
-    if is_delayed() { REQUEST_TIMEOUT_MAX } else { slow_disks::allowance() }
 }
 
 /// Until when the last slow transfer delays requests.

@@ -4,12 +4,9 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use rustc_hash::FxHashMap;
-use sagedb_base::limits::ROUTE_PAUSE_MAX;
 use sagedb_base::runtime;
 use sagedb_protocol::cross_shard::TxnId;
 use sagedb_types::ids::Index;
-use sagedb_types::progress;
-use tokio::time::{Instant, sleep};
 use tokio_util::task::AbortOnDropHandle;
 
 use crate::coordinator::dispatch::Dispatcher;
@@ -37,12 +34,6 @@ impl OldTxnsTasks {
                 let dispatcher = Arc::clone(dispatcher);
                 let deciding = active.group(txn.decides).cloned();
                 AbortOnDropHandle::new(runtime::spawn(async move {
-                    // Another participant may still be replicating its share.
-                    let reported = Instant::now();
-                    while committed_by.is_none() && reported.elapsed() < progress::lock_grace() {
-                        sleep(ROUTE_PAUSE_MAX).await;
-                    }
-
                     match &deciding {
                         Some(deciding) => {
                             end_txn(&dispatcher, deciding, txn, groups.clone(), committed_by).await;

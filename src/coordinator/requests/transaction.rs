@@ -23,7 +23,7 @@ use futures::future::join_all;
 use keyspace::effect::{LogPosition, Predecessors};
 use keyspace::redis::error::Abort;
 use keyspace::redis::names;
-use sagedb_base::limits::ROUTE_PAUSE_MAX;
+use sagedb_base::limits::{REQUEST_TIMEOUT_MAX, ROUTE_PAUSE_MAX};
 use sagedb_base::planted::{self, Bug};
 use sagedb_base::runtime;
 use sagedb_base::small::SmallMap;
@@ -42,6 +42,7 @@ use sagedb_types::kv::consistency::GroupIndex;
 
 use crate::coordinator::dispatch::Dispatcher;
 use crate::coordinator::group_view::GroupView;
+use crate::coordinator::renewer::Renewer;
 use crate::coordinator::requests::two_phase::{abort, end_txn};
 use crate::coordinator::ring_snapshot::RingSnapshot;
 use crate::coordinator::write_ids::WriteSlot;
@@ -125,9 +126,11 @@ impl<'a> TxnRetries<'a> {
                 let mut slot = dispatcher.slot(&deciding, deadline).await?;
                 // Only with an idempotency key does the decision contain the result.
                 slot.must_acknowledge = self.key.is_some();
+                let id = TxnId { decides: deciding.id, write: slot.write };
                 return Ok(TxnAttempt {
                     dispatcher: Arc::clone(dispatcher),
-                    id: TxnId { decides: deciding.id, write: slot.write },
+                    id,
+                    renewer: Renewer::start(dispatcher, id, REQUEST_TIMEOUT_MAX),
                     key: self.key.clone(),
                     timeout_ms: self.timeout_ms,
                     subtxns: SmallMap::new(),
@@ -185,6 +188,7 @@ pub(super) struct TxnAttempt {
     /// The group that logs the decision.
     deciding: Arc<GroupView>,
     slot: WriteSlot,
+    renewer: Renewer,
     /// The client's idempotency key.
     key: Option<TxnKey>,
     /// The declared keys that are not locked yet.
@@ -261,6 +265,12 @@ impl TxnAttempt {
         GroupStep { lock, work }: GroupStep,
         waits: bool,
     ) -> Arc<TxnOperation> {
+        if !self.subtxns.contains_key(&group)
+            && let Some(view) = self.ring.group(group)
+        {
+            self.renewer.include(view);
+        }
+
         let subtxn = *self.subtxns.entry(group).or_default();
         Arc::new(TxnOperation {
             txn: self.id,
@@ -300,6 +310,7 @@ impl TxnAttempt {
             }
         };
 
+        self.renewer.record_step();
         self.subtxns.insert(group, Some(done.subtxn));
         self.ts.get_or_insert(done.ts);
         self.has_effects = self.has_effects || done.has_effects;

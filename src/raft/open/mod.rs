@@ -25,6 +25,7 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
 use crate::archive::progress::ArchiveProgress;
+use crate::executor::renewals::Renewals;
 use crate::raft::adapter::config::config;
 use crate::raft::adapter::log_store::LogStore;
 use crate::raft::adapter::server_changes;
@@ -159,6 +160,7 @@ impl Replica {
             mailboxes: Arc::new(Mailboxes::within(options.max_memory)),
             long_results: LongResults::default(),
             pop_timers: Mutex::default(),
+            renewals: Renewals::default(),
             reads,
             requests: 0.into(),
             workload: Workload::default(),

@@ -35,12 +35,12 @@ use sagedb_base::planted::{self, Bug};
 use sagedb_protocol::command::{Action, Batch, Outcome};
 use sagedb_protocol::versions::OLDEST;
 use sagedb_rpc::Gatherer;
-use sagedb_types::deadline::{Deadline, whole_ms};
+use sagedb_types::deadline::Deadline;
 use sagedb_types::error::Error;
 use sagedb_types::host;
 use sagedb_types::ids::Index;
 use sagedb_types::key::Key;
-use sagedb_types::{progress, slow_disks};
+use sagedb_types::slow_disks;
 use tokio::sync::{mpsc, oneshot};
 use tokio::task::yield_now;
 use tokio::time::{MissedTickBehavior, interval, sleep_until, timeout};
@@ -528,9 +528,15 @@ impl ExecutionTask {
     /// has passed.
     fn expire(&mut self) {
         self.parked.may_be_free = true;
-        let grace_ms = whole_ms(progress::lock_grace()).into();
-        let due = self.replica.time.now().group_ms().saturating_sub(grace_ms);
-        self.executor.expire_subtxns(self.parked.wanted.iter(), due);
+        let now = self.replica.time.now().group_ms();
+        let mut wanted = Vec::new();
+        for key in &self.parked.wanted {
+            let Some(holder) = self.executor.subtxn_holding(key) else { continue };
+            if !self.replica.renewals.is_renewed(holder) {
+                wanted.push(key);
+            }
+        }
+        self.executor.expire_subtxns(wanted.into_iter(), now);
 
         // Refuse a job shortly before its deadline, while its sender still waits. The sender then
         // knows that the job had no effect.

@@ -41,6 +41,7 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
 use crate::archive::progress::ArchiveProgress;
+use crate::executor::renewals::Renewals;
 use crate::metrics::MetricsReport;
 use crate::raft::replica::group::RaftGroup;
 use crate::raft::replica::metrics::ReplicaCounters;
@@ -87,6 +88,7 @@ pub(crate) struct ReplicaInner {
     /// When this leader first saw each [kept pop](keyspace::KeptPop), or was last asked for more
     /// time to deliver it.
     pub(crate) pop_timers: Mutex<BTreeMap<Key, Instant>>,
+    pub(crate) renewals: Renewals,
     /// Reads that wait for the next `ReadIndex` round.
     pub(crate) reads: mpsc::Sender<ReadWaiter>,
     /// The number of client requests in flight.

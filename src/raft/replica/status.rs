@@ -37,6 +37,8 @@ impl Replica {
     pub(crate) fn identity(&self) -> Identity {
         let state = self.state.frozen();
         let name = state.group.as_ref().map(|(_, name)| name.to_string());
+        let mut old_txns = state.open_txns.old(self.time.now().group_ms());
+        old_txns.prepared.retain(|txn| !self.renewals.is_renewed(txn));
 
         Identity {
             member: self.group.me.clone(),
@@ -49,7 +51,7 @@ impl Replica {
             claim: state.claim.clone(),
             confirmed: state.confirmed,
             moves: state.moves.as_deref().cloned().unwrap_or_default(),
-            old_txns: state.open_txns.old(self.time.now().group_ms()),
+            old_txns,
             keys: state.client_keys(),
             applied: state.applied.map(|id| id.index),
             zone: self.options.zone.clone(),

@@ -9,7 +9,7 @@ use std::pin::pin;
 use std::time::Duration;
 
 use sagedb_protocol::command::{Action, Outcome};
-use sagedb_protocol::cross_shard::TxnId;
+use sagedb_protocol::cross_shard::{StepReply, TxnId, TxnOperation};
 use sagedb_protocol::moves::MoveStep;
 use sagedb_rpc::{distance, within};
 use sagedb_types::deadline::Deadline;
@@ -27,6 +27,18 @@ use crate::store::state::State;
 const LOCK_TIMEOUT: Duration = Duration::from_millis(300);
 
 impl Replica {
+    /// Handles a [renewal](TxnOperation::renewal). It bypasses the executor, which may be busy.
+    pub(super) fn renew(&self, step: &TxnOperation) -> StepReply {
+        self.renewals.record(step.txn, Duration::from_millis(step.timeout_ms.into()));
+        StepReply::Lost
+    }
+
+    /// Whether the coordinator of a move to this group is known to be alive.
+    pub(super) fn is_move_renewed(&self, started: Index) -> bool {
+        let target = self.group.id().unwrap_or_default();
+        self.renewals.is_renewed(&TxnId::of_move(target, started))
+    }
+
     /// Waits for the open transactions that a reader of these keys would miss.
     ///
     /// # Errors

@@ -210,6 +210,9 @@ impl Replica {
                         .await,
                 )
             }
+            Request::Step { step, .. } if step.is_renewal() => {
+                Response::Stepped(Ok(self.renew(step)))
+            }
             Request::Step { step, timeout_ms } => {
                 let deadline = deadline(timeout_ms);
                 let stepped = self.with_leader(deadline, || self.step(step, deadline));
@@ -303,6 +306,9 @@ impl Replica {
         deadline: Deadline,
     ) -> Result<(Index, Outcome), Error> {
         match action {
+            Action::Move(MoveStep::Abandon { started }) if self.is_move_renewed(started) => {
+                Err(Error::unavailable("the coordinator of the move is still waiting for a chunk"))
+            }
             Action::Claim(_)
             | Action::ChangeRing(_)
             | Action::ChangeUsers(_)

@@ -12,7 +12,6 @@ use sagedb_protocol::moves::{Incoming, Ranges};
 use sagedb_rpc::distance;
 use sagedb_types::deadline::Deadline;
 use sagedb_types::ids::GroupId;
-use sagedb_types::progress;
 use tokio::time::Instant;
 use tokio_util::task::AbortOnDropHandle;
 
@@ -61,12 +60,10 @@ impl Rebalancing {
         });
         self.proposals.retain(|_, task| !task.is_finished());
 
-        // Find the copies of other coordinators that make no progress.
+        // Find the copies of other coordinators that make no progress. If such a coordinator only
+        // waits for a slow link or disk, it renews its move, and the target refuses to abandon it.
         let mut idle_copies = self.copies.idle(reports, asked);
         idle_copies.retain(|target, _| !self.moves.contains_key(target));
-        // Progress shows only once a chunk is committed. So while transfers are delayed, a copy may
-        // only look idle, and gets more time.
-        idle_copies.retain(|_, idle| !progress::is_delayed() || *idle >= progress::DELAY_MAX);
         for target in self.copies.0.keys() {
             // Poll again soon, to notice progress.
             if let Some(group) = active.group(*target) {

@@ -86,7 +86,7 @@ impl RebalanceView<'_> {
         });
 
         let limit = if is_handed_over { HAND_OVER_STALLED_AFTER } else { COPY_STALLED_AFTER };
-        *idle >= distance::timeout(limit)
+        *idle >= distance::timeout_of(target, limit)
     }
 }
 

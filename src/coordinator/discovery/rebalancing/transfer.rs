@@ -9,15 +9,17 @@
 //!
 //! After an error, the coordinator logs `Abandon` at the target, so that the source can take the
 //! ranges back. Other coordinators do the same if a copy makes no progress. So a slow copy logs
-//! empty chunks as a sign of life.
+//! empty chunks as a sign of life, and a [`Renewer`] covers the time until a chunk is committed.
 
 use std::io;
 use std::pin::pin;
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
 use sagedb_base::limits::{DIAL_TIMEOUT, KEEP_ALIVE_INTERVAL, STALL_TIMEOUT};
 use sagedb_protocol::command::{Action, Outcome};
+use sagedb_protocol::cross_shard::TxnId;
 use sagedb_protocol::moves::{Copied, CopyReply, CopyRequest, MoveStep, Ranges};
 use sagedb_protocol::peer::Lane;
 use sagedb_rpc::{FrameReceiver, FrameSender, from_frame, to_frame};
@@ -29,6 +31,7 @@ use tokio::time::{Instant, sleep, timeout};
 
 use crate::coordinator::dispatch::Dispatcher;
 use crate::coordinator::group_view::GroupView;
+use crate::coordinator::renewer::Renewer;
 use crate::retry::RequestKind;
 
 /// How long a target may take to accept a chunk. After that, the move is abandoned.
@@ -49,9 +52,9 @@ pub(crate) struct MoveResult {
 /// # Errors
 /// If a group refuses a step or does not respond in time. Then a new move has to start.
 pub(crate) async fn transfer_keys(
-    dispatcher: &Dispatcher,
-    source: &GroupView,
-    target: &GroupView,
+    dispatcher: &Arc<Dispatcher>,
+    source: &Arc<GroupView>,
+    target: &Arc<GroupView>,
     ranges: Ranges,
 ) -> Result<MoveResult, Error> {
     let first = MoveStep::Begin { source: source.id, ranges: ranges.clone() };
@@ -69,11 +72,16 @@ pub(crate) async fn transfer_keys(
 
 /// Copies chunks from the source to the target, up to the last one.
 async fn copy_all(
-    dispatcher: &Dispatcher,
-    source: &GroupView,
-    target: &GroupView,
+    dispatcher: &Arc<Dispatcher>,
+    source: &Arc<GroupView>,
+    target: &Arc<GroupView>,
     request: &CopyRequest,
 ) -> Result<MoveResult, Error> {
+    let id = TxnId::of_move(target.id, request.started);
+    let renewer = Renewer::start(dispatcher, id, progress::DELAY_MAX);
+    renewer.include(source);
+    renewer.include(target);
+
     let mut stream = CopyStream::open(dispatcher, source, request).await?;
     let mut copy = Copy { dispatcher, source, target, started: request.started, next: 0 };
     let mut keys = 0;
@@ -89,6 +97,7 @@ async fn copy_all(
         }
 
         copy.store(&chunk).await?;
+        renewer.record_step();
         if chunk.copied.last.is_some() {
             let pause = handing_over.unwrap_or(asked).elapsed();
             return Ok(MoveResult { keys, pause });

@@ -1,0 +1,37 @@
+//! The transactions and moves whose coordinators have shown this leader that they are alive.
+//!
+//! Safety doesn't depend on this table: without a renewal, a transaction or a move starts again.
+
+use std::collections::BTreeMap;
+use std::time::{Duration, Instant};
+
+use parking_lot::Mutex;
+use sagedb_base::limits::OPEN_TXNS_MAX;
+use sagedb_protocol::cross_shard::TxnId;
+use sagedb_types::host;
+use sagedb_types::progress::CONGESTION_MAX;
+
+/// When the renewal of each transaction or move expires.
+#[derive(Default)]
+pub(crate) struct Renewals(Mutex<BTreeMap<TxnId, Instant>>);
+
+impl Renewals {
+    /// Records a renewal, unless there are too many.
+    pub(crate) fn record(&self, txn: TxnId, timeout: Duration) {
+        let now = host::now();
+        let mut renewals = self.0.lock();
+        if !renewals.contains_key(&txn) && renewals.len() >= OPEN_TXNS_MAX {
+            renewals.retain(|_, expires| *expires > now);
+            if renewals.len() >= OPEN_TXNS_MAX {
+                return;
+            }
+        }
+
+        let expires = renewals.entry(txn).or_insert(now);
+        *expires = (now + timeout.min(CONGESTION_MAX)).max(*expires);
+    }
+
+    pub(crate) fn is_renewed(&self, txn: &TxnId) -> bool {
+        self.0.lock().get(txn).is_some_and(|expires| *expires > host::now())
+    }
+}
