@@ -15,6 +15,7 @@ use crate::{progress, slow_disks};
 pub struct Deadline {
     at: Instant,
     is_soft: bool,
+    is_for_leader: bool,
     /// The timeout of a [sliding](Deadline::sliding) deadline, in milliseconds; 0 for a fixed one.
     window_ms: u32,
 }
@@ -30,7 +31,7 @@ impl Deadline {
 
     /// A deadline at an instant of [`host::now`].
     pub fn at(at: Instant) -> Self {
-        Self { at, is_soft: false, window_ms: 0 }
+        Self { at, is_soft: false, is_for_leader: false, window_ms: 0 }
     }
 
     /// A *sliding* deadline, for a timeout that no caller has stated. The timeout starts again
@@ -53,7 +54,16 @@ impl Deadline {
     /// A deadline `timeout` from now that slides if this one does. The result is not soft.
     #[must_use]
     pub fn with_timeout(self, timeout: Duration) -> Self {
-        if self.is_sliding() { Self::sliding(timeout) } else { Self::after(timeout) }
+        let new = if self.is_sliding() { Self::sliding(timeout) } else { Self::after(timeout) };
+        Self { is_for_leader: self.is_for_leader, ..new }
+    }
+
+    /// The deadline for a leader's wait for a commit or a lock. The request has arrived, so it
+    /// slides only with the [peers of leaders](progress::record_at_leader).
+    #[must_use]
+    #[inline]
+    pub fn for_leader(self) -> Self {
+        Self { is_for_leader: true, ..self }
     }
 
     /// A sliding deadline with its whole timeout from now. A fixed deadline stays as it is.
@@ -111,7 +121,7 @@ impl Deadline {
         }
         let window_ms =
             if self.is_sliding() { whole_ms(self.window() + SOFT_EXTENSION) } else { 0 };
-        Self { at: self.at + SOFT_EXTENSION, is_soft: false, window_ms }
+        Self { at: self.at + SOFT_EXTENSION, is_soft: false, window_ms, ..self }
     }
 
     /// The deadline as an instant. A sliding one may move later; `sagedb_rpc::within` follows it.
@@ -126,7 +136,11 @@ impl Deadline {
     /// The instant of a sliding deadline, if slow transfers make progress `until` this time.
     #[cold]
     fn delayed(self, until: Instant) -> Instant {
-        let restart = until.min(host::now());
+        let mut restart = until.min(host::now());
+        if self.is_for_leader {
+            let Some(until) = progress::leader_delayed_until() else { return self.at };
+            restart = restart.min(until);
+        }
         (restart + self.window()).clamp(self.at, self.at + progress::DELAY_MAX)
     }
 

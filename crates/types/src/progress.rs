@@ -12,9 +12,12 @@
 //! | a server, for the bytes of a client | [`UploadTimer`] |
 //! | a request, for slow transfers | a sliding [`Deadline`](crate::deadline::Deadline) |
 //!
-//! A request can wait behind the bytes of others in a socket, in a log, or for a lock. So progress
-//! is recorded for the whole process. Only *slow transfers* count: those whose receiver spends most
-//! of its time waiting for the rest of a message. See `docs/decisions/transfers.md`.
+//! Only *slow transfers* count: those whose receiver spends most of its time waiting for the rest
+//! of a message. A request can wait behind the bytes of others in a socket, in a log, or for a
+//! lock, and its sender can't tell which. So the sender allows for all of them, and the wait ends
+//! where its cause is known: at the [leader](crate::deadline::Deadline::for_leader), or when the
+//! group is [unreachable](crate::deadline::Deadline::during_outage). See
+//! `docs/decisions/transfers.md`.
 
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::time::{Duration, Instant};
@@ -38,6 +41,7 @@ const SETTLING_TIME: Duration = Duration::from_secs(8);
 
 static OWN: ProcessLocal<LastProgress> = ProcessLocal::new(LastProgress::new);
 static ANY: ProcessLocal<LastProgress> = ProcessLocal::new(LastProgress::new);
+static AT_LEADER: ProcessLocal<LastProgress> = ProcessLocal::new(LastProgress::new);
 
 /// Records that a slow transfer of this process, for which requests wait, has advanced.
 pub fn record() {
@@ -48,6 +52,12 @@ pub fn record() {
 /// Records that another process has reported [`is_transferring`].
 pub fn record_remote() {
     ANY.get().record();
+}
+
+/// Records progress of a peer for which a leader in this process waits: a follower that a commit
+/// needs, or a coordinator that holds locks.
+pub fn record_at_leader() {
+    AT_LEADER.get().record();
 }
 
 /// Whether a slow transfer of this process is active. Those of other processes don't count, or two
@@ -65,6 +75,11 @@ pub fn is_delayed() -> bool {
 #[inline]
 pub(crate) fn delayed_until() -> Option<Instant> {
     Some(ANY.get().instant()? + SETTLING_TIME)
+}
+
+/// Until when the peers of this process's leaders delay requests.
+pub(crate) fn leader_delayed_until() -> Option<Instant> {
+    Some(AT_LEADER.get().instant()? + SETTLING_TIME)
 }
 
 /// The time that this many bytes take at [`BYTES_PER_SECOND_MIN`].

@@ -40,7 +40,7 @@ use sagedb_types::error::Error;
 use sagedb_types::host;
 use sagedb_types::ids::Index;
 use sagedb_types::key::Key;
-use sagedb_types::slow_disks;
+use sagedb_types::{progress, slow_disks};
 use tokio::sync::{mpsc, oneshot};
 use tokio::task::yield_now;
 use tokio::time::{MissedTickBehavior, interval, sleep_until, timeout};
@@ -532,7 +532,9 @@ impl ExecutionTask {
         let mut wanted = Vec::new();
         for key in &self.parked.wanted {
             let Some(holder) = self.executor.subtxn_holding(key) else { continue };
-            if !self.replica.renewals.is_renewed(holder) {
+            if self.replica.renewals.is_renewed(holder) {
+                progress::record_at_leader();
+            } else {
                 wanted.push(key);
             }
         }

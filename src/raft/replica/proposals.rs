@@ -211,6 +211,7 @@ impl Replica {
         pause: Option<Pause>,
         deadline: Deadline,
     ) -> Result<JobAnswer, Error> {
+        let deadline = deadline.for_leader();
         let start_by = deadline.at_most(deadline.left() * 3 / 4);
         let overloaded = || Error::Overloaded { queue: "the queue of writes".into() };
         let queue = if job.is_urgent() { &self.proposals.urgent } else { &self.proposals.normal };

@@ -212,6 +212,7 @@ impl<S: Stream<Item = AppendEntriesRequest<TypeConfig>> + Unpin> AppendPipeline<
         self.appended_at_report = appended;
         if committed < arriving || is_stuck {
             progress::record();
+            progress::record_at_leader();
         }
     }
 

@@ -16,6 +16,7 @@ use sagedb_types::deadline::Deadline;
 use sagedb_types::error::Error;
 use sagedb_types::ids::Index;
 use sagedb_types::key::Key;
+use sagedb_types::progress;
 use sagedb_types::ring::hash::HashRange;
 use tokio::time::timeout;
 
@@ -30,6 +31,9 @@ impl Replica {
     /// Handles a [renewal](TxnOperation::renewal). It bypasses the executor, which may be busy.
     pub(super) fn renew(&self, step: &TxnOperation) -> StepReply {
         self.renewals.record(step.txn, Duration::from_millis(step.timeout_ms.into()));
+        if self.state.read(|state| state.open_txns.has_prepared(&step.txn)) {
+            progress::record_at_leader();
+        }
         StepReply::Lost
     }
 
@@ -60,6 +64,8 @@ impl Replica {
 
         let has_finished =
             |state: &State| open.iter().all(|txn| !state.open_txns.has_prepared(txn)).then_some(());
+        // A follower gets no renewals, so it can't tell what the transactions wait for.
+        let deadline = if self.group.leads() { deadline.for_leader() } else { deadline };
         wait_for_locks(deadline, self.state.after_txns(has_finished)).await
     }
 
