@@ -2,6 +2,7 @@
 //! real packets, TLS and DNS, and measures the gaps.
 
 mod abandoned_writes;
+mod bystanders;
 mod closing_clients;
 mod routed;
 mod router;
