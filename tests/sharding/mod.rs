@@ -4,6 +4,7 @@ mod cluster_ports;
 mod colocation;
 mod messages;
 mod port_kinds;
+mod recovery;
 pub(crate) mod slow_shard;
 
 use serde_json::Value as Json;

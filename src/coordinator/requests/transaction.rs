@@ -18,6 +18,7 @@ use std::collections::BTreeSet;
 use std::mem;
 use std::pin::pin;
 use std::sync::Arc;
+use std::time::{Duration, Instant};
 
 use futures::future::join_all;
 use keyspace::effect::{LogPosition, Predecessors};
@@ -25,6 +26,7 @@ use keyspace::redis::error::Abort;
 use keyspace::redis::names;
 use sagedb_base::limits::{REQUEST_TIMEOUT_MAX, ROUTE_PAUSE_MAX};
 use sagedb_base::planted::{self, Bug};
+use sagedb_base::presence::{self, ClientLeft};
 use sagedb_base::runtime;
 use sagedb_base::small::SmallMap;
 use sagedb_protocol::cross_shard::{
@@ -32,10 +34,11 @@ use sagedb_protocol::cross_shard::{
 };
 use sagedb_protocol::kv::Written;
 use sagedb_protocol::output::Output;
-use sagedb_rpc::within;
+use sagedb_rpc::{distance, within};
 use sagedb_types::clock::TimestampMs;
 use sagedb_types::deadline::Deadline;
 use sagedb_types::error::{Decline, Error};
+use sagedb_types::host;
 use sagedb_types::ids::GroupId;
 use sagedb_types::key::Key;
 use sagedb_types::kv::consistency::GroupIndex;
@@ -138,6 +141,7 @@ impl<'a> TxnRetries<'a> {
                     ts: None,
                     instant: 0,
                     now_us: 0,
+                    clients_checked_at: None,
                     ring,
                     deciding,
                     slot,
@@ -201,6 +205,8 @@ pub(super) struct TxnAttempt {
     pub(super) instant: u32,
     /// The time of the group that has replied last, in microseconds.
     pub(super) now_us: u64,
+    /// When all clients were found present, while their declared keys were locked.
+    pub(super) clients_checked_at: Option<Instant>,
     timeout_ms: u32,
     pub(super) deadline: Deadline,
 }
@@ -349,6 +355,11 @@ impl TxnAttempt {
         }
 
         let writes = self.has_effects && failure.is_none();
+        if writes && self.must_check_clients() && presence::any_has_given_up() {
+            // After the votes, an abort would keep the keys locked for as long as a commit does.
+            return Err(self.abort(TxnStop::Failed(ClientLeft.into())));
+        }
+
         let others = self.participants(|id| id != self.id.decides);
         if !writes && !others.is_empty() && !planted::bug(Bug::UnlockEarly) {
             // Steps read writes that are not committed yet. If one group unlocked before another
@@ -402,6 +413,14 @@ impl TxnAttempt {
         }
     }
 
+    /// Whether a client that leaves still aborts the attempt. After a check under locks it doesn't,
+    /// because the client's resend waits for those locks. But if the attempt stalls, its clients
+    /// time out, and each resend would take effect twice.
+    fn must_check_clients(&self) -> bool {
+        let timeout = Duration::from_millis(self.timeout_ms.into());
+        self.clients_checked_at.is_none_or(|at| host::now() >= at + distance::timeout(timeout))
+    }
+
     /// Logs the decision in the deciding group. The prepared groups learn it in the background.
     async fn decide(
         &self,
@@ -415,8 +434,13 @@ impl TxnAttempt {
         assert!(self.declared.is_empty(), "a decision before {:?} are locked", self.declared);
 
         let keyed = self.key.clone().map(|key| (key, result.clone()));
-        let reply =
-            self.end_subtxn(&self.deciding, Phase::Decide { prepared: positions, keyed }).await;
+        let deciding =
+            self.end_subtxn(&self.deciding, Phase::Decide { prepared: positions, keyed });
+        let reply = if self.must_check_clients() {
+            deciding.await
+        } else {
+            presence::detached(deciding).await
+        };
         if let Err(Error::NoSession) = reply {
             self.deciding.session.forget(&self.slot);
         }

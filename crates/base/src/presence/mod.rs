@@ -111,6 +111,11 @@ pub fn any_has_left() -> bool {
     CLIENTS.try_with(|clients| clients.iter().any(|client| client.has_left())).unwrap_or(false)
 }
 
+/// Whether a client of this task [has given up](Presence::has_given_up).
+pub fn any_has_given_up() -> bool {
+    CLIENTS.try_with(|clients| clients.iter().any(Presence::has_given_up)).unwrap_or(false)
+}
+
 /// [Records](Presence::record_progress) that a request of this task has completed a step.
 pub fn record_progress() {
     if let Some(client) = current() {
@@ -500,6 +505,17 @@ impl Presence {
     /// Records that the client has closed its connection during a gap.
     pub fn record_left(&self) {
         self.has_left.store(true, Relaxed);
+    }
+
+    /// Whether a [`check`] would fail now, so that work for the client would be wasted. This never
+    /// waits for a close, and so doesn't replace the check.
+    pub fn has_given_up(self: &Arc<Self>) -> bool {
+        if self.socket.is_open() {
+            return self.has_left();
+        }
+
+        let now = host::now();
+        self.has_left() || judge(std::slice::from_ref(self), now, now).is_err()
     }
 
     /// Counts a write that was not executed, because the client has left. Logs the first one of each

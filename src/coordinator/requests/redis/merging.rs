@@ -4,16 +4,28 @@
 //! hundred transactions per second. So this coordinator runs one transaction per key at a time, and
 //! the next one absorbs all units that queue up behind it until it commits. It ends earlier if a
 //! blocked client must be served in between ([`pushes`](super::pushes)).
+//!
+//! The queue drains only as long as units share commits. So no failure may end the merging, or a
+//! backlog would sustain itself (Bronson et al., "Metastable Failures", HotOS 2021):
+//!
+//! - A client that has [given up](presence) is dropped when its turn comes. If it leaves later and
+//!   aborts the transaction, the others start again together.
+//! - In a backlog, some client leaves during every attempt. So a delayed transaction locks its keys
+//!   first, checks its clients then, and commits even if one of them leaves afterwards.
+//! - After any other failure, the waiters return to the queue, [split](split_failed) into at most
+//!   three transactions. They keep their order.
 
 use std::collections::{BTreeSet, VecDeque};
 use std::mem;
 use std::sync::Arc;
+use std::time::{Duration, Instant};
 
+use keyspace::command::Access;
 use keyspace::effect::LogPosition;
 use keyspace::redis::error::Abort;
 use parking_lot::Mutex;
 use sagedb_base::limits::{EXECUTION_TIME_MAX, WRITE_BYTES_MAX};
-use sagedb_base::presence::{self, ClientLeft, Presence};
+use sagedb_base::presence::{self, ClientLeft, GAP_MIN, Presence, Verdict};
 use sagedb_base::runtime;
 use sagedb_protocol::kv::Written;
 use sagedb_protocol::output::Output;
@@ -21,6 +33,7 @@ use sagedb_protocol::redis::{RedisClient, Unit, UnitResult};
 use sagedb_rpc::within;
 use sagedb_types::deadline::Deadline;
 use sagedb_types::error::Error;
+use sagedb_types::host;
 use sagedb_types::key::Key;
 use tokio::sync::oneshot;
 
@@ -28,6 +41,7 @@ use crate::coordinator::dispatch::Dispatcher;
 use crate::coordinator::requests::redis::failure;
 use crate::coordinator::requests::redis::memory::TxnMemoryPool;
 use crate::coordinator::requests::redis::program::Program;
+use crate::coordinator::requests::redis::pushes::UnitIndex;
 use crate::coordinator::requests::transaction::{TxnAttempt, TxnRetries, TxnStop};
 
 /// A transaction takes no further units once it has this many.
@@ -40,12 +54,29 @@ type TxnReplies = (Vec<UnitResult>, Option<LogPosition>);
 #[derive(Debug)]
 struct TxnWaiter {
     client: Arc<RedisClient>,
+    /// `None` for reads, and for the node's own writes.
     presence: Option<Arc<Presence>>,
     units: Vec<Unit>,
     /// Their declared keys.
     keys: BTreeSet<Key>,
     deadline: Deadline,
+    queued_at: Instant,
+    /// The most units of a transaction with this waiter. Failures lower it.
+    units_max: usize,
+    /// [`Program::is_stepwise`] for a transaction that begins with this waiter.
+    is_stepwise: bool,
     sender: oneshot::Sender<TxnReplies>,
+}
+
+impl TxnWaiter {
+    fn has_given_up(&self) -> bool {
+        self.presence.as_ref().is_some_and(Presence::has_given_up)
+    }
+
+    /// Answers all units with an error, without executing them.
+    fn refuse(self, why: Error) {
+        self.sender.send((vec![error(why); self.units.len()], None)).ok();
+    }
 }
 
 #[derive(Debug, Default)]
@@ -76,14 +107,14 @@ impl MergeQueue {
     }
 
     /// Adds waiters to the running transactions in `ready`, and appends those that can start now.
-    /// No waiter overtakes one with the same key. Waiters that have timed out are refused.
+    /// No waiter overtakes one with the same key. Waiters that have timed out or left are refused.
     fn take_ready(&mut self, ready: &mut Vec<Merged>) {
         // The keys of the waiters that stay in the queue.
         let mut blocked = BTreeSet::new();
         for waiter in mem::take(&mut self.waiters) {
             if waiter.deadline.hard().has_passed() || waiter.sender.is_closed() {
                 let late = Error::unavailable("other transactions have kept the keys for too long");
-                waiter.sender.send((vec![error(late); waiter.units.len()], None)).ok();
+                waiter.refuse(late);
                 continue;
             }
 
@@ -91,31 +122,40 @@ impl MergeQueue {
             // same rights, and stays within the limits.
             let busy_keys = || waiter.keys.iter().filter(|key| self.busy.contains(*key));
             let accepts = |(others, keys): &Merged| {
-                let units = || others.iter().chain([&waiter]).flat_map(|queued| &queued.units);
+                let all = || others.iter().chain([&waiter]);
+                let units = || all().flat_map(|queued| &queued.units);
                 busy_keys().all(|key| keys.contains(key))
-                    && others[0].client == waiter.client
-                    && units().count() <= UNITS_MAX
+                    && others.first().is_some_and(|first| first.client == waiter.client)
+                    && Some(units().count()) <= all().map(|queued| queued.units_max).min()
                     && units().map(Unit::bytes).sum::<usize>() <= WRITE_BYTES_MAX
             };
 
             let index = if !waiter.keys.is_disjoint(&blocked) {
                 None
             } else if busy_keys().next().is_none() {
-                ready.push(Merged::default());
-                Some(ready.len() - 1)
+                Some(ready.len())
             } else {
                 ready.iter().position(accepts)
             };
-
-            if let Some(index) = index {
-                self.busy.extend(waiter.keys.iter().cloned());
-                let (waiters, keys) = &mut ready[index];
-                keys.extend(waiter.keys.iter().cloned());
-                waiters.push(waiter);
-            } else {
+            let Some(index) = index else {
                 blocked.extend(waiter.keys.iter().cloned());
                 self.waiters.push_back(waiter);
+                continue;
+            };
+
+            // This takes a system call, so it is not repeated for the waiters that stay.
+            if waiter.has_given_up() {
+                waiter.refuse(ClientLeft.into());
+                continue;
             }
+
+            if index == ready.len() {
+                ready.push(Merged::default());
+            }
+            self.busy.extend(waiter.keys.iter().cloned());
+            let (waiters, keys) = &mut ready[index];
+            keys.extend(waiter.keys.iter().cloned());
+            waiters.push(waiter);
         }
     }
 }
@@ -147,16 +187,20 @@ impl Merger {
             .filter(|key| client.may_lock(key))
             .collect::<BTreeSet<_>>();
         let count = units.len();
+        let only_reads = units.iter().all(|unit| unit.access() == Access::Read);
 
         {
             let mut queue = self.queue.lock();
             let is_blocked = !keys.is_disjoint(&queue.busy);
             queue.waiters.push_back(TxnWaiter {
                 client: Arc::clone(client),
-                presence: presence::current(),
+                presence: if only_reads { None } else { presence::current() },
                 units,
                 keys,
                 deadline,
+                queued_at: host::now(),
+                units_max: UNITS_MAX,
+                is_stepwise: false,
                 sender,
             });
             // A blocked waiter is picked up when a running transaction takes more units, or ends.
@@ -198,14 +242,12 @@ impl Merger {
         running
     }
 
-    /// Executes all units in one transaction. If that aborts, the culprit is unknown, so each
-    /// waiter gets a transaction of its own, for its first unit.
+    /// Executes all units in one transaction. If that fails, they return to the queue, because only
+    /// a unit that has failed alone is known to be the cause.
     async fn run(self: &Arc<Self>, merged: &mut Merged) {
-        let take_more = |merged: &mut Merged| {
-            *merged = self.start(&mut self.queue.lock(), vec![mem::take(merged)]).remove(0);
-        };
-        let result = self.transact(merged, take_more).await;
-        let waiters = mem::take(&mut merged.0);
+        let mut suspect = None;
+        let result = self.transact(merged, &mut suspect).await;
+        let mut waiters = mem::take(&mut merged.0);
         let units = || waiters.iter().flat_map(|waiter| &waiter.units);
 
         let (replies, at) = match result {
@@ -215,19 +257,9 @@ impl Merger {
                 (units().map(|unit| failure(unit, unknown.clone())).collect(), None)
             }
             Err(stop) if units().count() == 1 => (vec![failed(stop)], None),
-            Err(_) => {
-                for mut waiter in waiters {
-                    if waiter.presence.as_ref().is_some_and(|client| client.has_left()) {
-                        waiter.sender.send((vec![error(ClientLeft.into())], None)).ok();
-                        continue;
-                    }
-
-                    waiter.units.truncate(1);
-                    let mut alone = (vec![waiter], BTreeSet::new());
-                    let result = self.transact(&mut alone, |_| ()).await;
-                    let replies = result.unwrap_or_else(|stop| (vec![failed(stop)], None));
-                    alone.0.remove(0).sender.send(replies).ok();
-                }
+            Err(stop) => {
+                split_failed(&mut waiters, &stop, suspect);
+                self.queue.lock().put_back(&mut waiters, 0);
                 return;
             }
         };
@@ -239,13 +271,13 @@ impl Merger {
         }
     }
 
-    /// Commits the units of all waiters, and of those that `take_more` adds during the first
-    /// attempt. Later attempts take no more waiters: their keys may be locked, so each could cause
-    /// another restart.
+    /// Commits the units of all waiters, and of those that join during the first attempt. Later
+    /// attempts take no more waiters: their keys may be locked, so each could cause another
+    /// restart. After a failure, `suspect` is the [`Program::suspect`] of the last attempt.
     async fn transact(
-        &self,
+        self: &Arc<Self>,
         merged: &mut Merged,
-        take_more: impl Fn(&mut Merged),
+        suspect: &mut Option<UnitIndex>,
     ) -> Result<TxnReplies, TxnStop> {
         // The transaction gets the earliest deadline of its initial waiters. Waiters that join
         // later don't shorten it.
@@ -254,6 +286,7 @@ impl Merger {
         };
         let client = Arc::clone(&first.client);
         let deadline = first.deadline;
+        let is_delayed = host::now() >= first.queued_at + GAP_MIN;
 
         let mut needs_threads = false;
         let mut memory = self.memory.small();
@@ -261,7 +294,7 @@ impl Merger {
         let mut attempts = TxnRetries::new(&self.dispatcher, keys, None, deadline);
         let mut is_first = true;
 
-        loop {
+        while let Some(is_stepwise) = merged.0.first().map(|first| first.is_stepwise) {
             memory.reserve(deadline).await?;
             let mut transaction = attempts.begin().await?;
             let group = transaction.id.decides.0;
@@ -270,22 +303,31 @@ impl Merger {
             // group, and all others would have to wait for that group, too.
             let is_open =
                 is_first && transaction.ring.groups.iter().all(|group| group.leader().is_some());
+            let locks_first = merged.0.len() > 1 && (is_delayed || !is_first);
             is_first = false;
 
             // Execute the waiters' units, then those of waiters that have joined meanwhile.
             let mut program =
                 Program::new(&mut transaction, &client, &mut needs_threads, &mut memory);
+            program.is_stepwise = is_stepwise;
+            let mut checks = Vec::new();
             let executed = async {
                 let mut replies = Vec::new();
                 let mut done = 0;
                 while done < merged.0.len() {
+                    if locks_first {
+                        program.lock().await?;
+                        checks.push(check_clients(&mut merged.0, done, deadline).await);
+                    }
+
                     let units: Vec<_> =
                         merged.0[done..].iter().flat_map(|queued| &queued.units).collect();
                     replies.append(&mut program.execute_units(&units).await?);
                     done = merged.0.len();
 
                     if is_open {
-                        take_more(merged);
+                        let running = vec![mem::take(merged)];
+                        *merged = self.start(&mut self.queue.lock(), running).remove(0);
                     }
                     // The keys of newcomers are locked by the next step, and by later attempts.
                     let keys = merged.0[done..].iter().flat_map(|waiter| &waiter.keys);
@@ -294,6 +336,7 @@ impl Merger {
                 Ok(replies)
             };
             let executed = executed.await;
+            *suspect = program.suspect;
 
             // The next attempt leaves out the units that must wait for a blocked client.
             if let Some(kept) = program.postponed {
@@ -301,12 +344,14 @@ impl Merger {
             }
 
             let stop = match executed {
-                Ok(replies) => match commit(transaction, &merged.0).await {
+                Ok(_) if merged.0.is_empty() => transaction.abort(TxnStop::Lost),
+                Ok(replies) => match commit(transaction, &merged.0, &checks).await {
                     Ok(decided) => {
                         self.dispatcher.requests.cross_shard.inc_by(replies.len() as u64);
                         let at = LogPosition { group, index: decided.at.index };
                         return Ok((replies.into_iter().map(Ok).collect(), Some(at)));
                     }
+                    Err(TxnStop::Failed(why)) if why == ClientLeft.into() => TxnStop::Lost,
                     Err(stop) => stop,
                 },
                 // The timeout is due to the cluster, not to the commands.
@@ -323,14 +368,90 @@ impl Merger {
                 Err(stop) => transaction.abort(stop),
             };
             attempts.retry(stop).await?;
+            drop_departed(&mut merged.0, 0);
+        }
+        Ok((Vec::new(), None))
+    }
+}
+
+/// Limits how the waiters of a failed transaction merge again. A unit that fails on its own costs
+/// the others one more commit: those before it share one, and so do those after it.
+fn split_failed(waiters: &mut [TxnWaiter], stop: &TxnStop, suspect: Option<UnitIndex>) {
+    let count: usize = waiters.iter().map(|waiter| waiter.units.len()).sum();
+    let was_stepwise = waiters.first().is_some_and(|first| first.is_stepwise);
+    let is_due_to_unit =
+        matches!(stop, TxnStop::Aborted(_) | TxnStop::Failed(Error::NoCapacity(_)));
+
+    match suspect {
+        // The suspect gets another try, because all units together may have exceeded a limit.
+        Some(suspect) if is_due_to_unit => {
+            let mut start = 0;
+            for waiter in waiters {
+                let Some(before) = suspect.checked_sub(start) else { break };
+                start += waiter.units.len();
+
+                waiter.units_max = if before == 0 { 1 } else { suspect };
+                waiter.units.truncate(before.max(1));
+                waiter.is_stepwise = false;
+            }
+        }
+        None if is_due_to_unit && !was_stepwise => {
+            for waiter in waiters {
+                waiter.is_stepwise = true;
+            }
+        }
+        // Bisect, because only some waiters may need a group that is down, or be out of time.
+        Some(_) | None => {
+            for waiter in waiters {
+                waiter.units_max = count.div_ceil(2);
+                waiter.units.truncate(waiter.units_max);
+            }
         }
     }
 }
 
-/// Commits a transaction, unless the client of a waiter has left during an outage.
-async fn commit(transaction: TxnAttempt, waiters: &[TxnWaiter]) -> Result<Written, TxnStop> {
-    let clients = waiters.iter().filter_map(|waiter| waiter.presence.clone()).collect();
-    presence::on_behalf_of(clients, transaction.commit(None, |_| Output::Done)).await
+/// Refuses the waiters whose clients have given up, except for the first `executed` ones.
+fn drop_departed(waiters: &mut Vec<TxnWaiter>, executed: usize) {
+    for waiter in waiters.extract_if(executed.., |waiter| waiter.has_given_up()) {
+        waiter.refuse(ClientLeft.into());
+    }
+}
+
+/// As [`drop_departed`], but returns when the other clients were present, if that is certain.
+async fn check_clients(
+    waiters: &mut Vec<TxnWaiter>,
+    executed: usize,
+    deadline: Deadline,
+) -> Option<Instant> {
+    // The keys are locked, so an attempt waits for closes only once, and not for each newcomer.
+    let deadline = if executed == 0 { deadline.hard() } else { Deadline::after(Duration::ZERO) };
+
+    loop {
+        let begun = host::now();
+        let clients = clients(&waiters[executed..]);
+        match presence::on_behalf_of(clients, presence::check(deadline)).await {
+            Ok(Verdict::Present | Verdict::Exempt) => return Some(begun),
+            Ok(Verdict::Undecided) => return None,
+            Err(ClientLeft) => drop_departed(waiters, executed),
+        }
+    }
+}
+
+/// Commits a transaction, unless the client of a waiter has left during an outage. `checks` has the
+/// results of [`check_clients`], for all waiters or for none.
+async fn commit(
+    mut transaction: TxnAttempt,
+    waiters: &[TxnWaiter],
+    checks: &[Option<Instant>],
+) -> Result<Written, TxnStop> {
+    if checks.iter().all(Option::is_some) {
+        transaction.clients_checked_at = checks.first().copied().flatten();
+    }
+    presence::on_behalf_of(clients(waiters), transaction.commit(None, |_| Output::Done)).await
+}
+
+fn clients(waiters: &[TxnWaiter]) -> Vec<Arc<Presence>> {
+    waiters.iter().filter_map(|waiter| waiter.presence.clone()).collect()
 }
 
 fn error(error: Error) -> UnitResult {

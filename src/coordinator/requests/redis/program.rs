@@ -65,13 +65,17 @@ pub(super) struct Program<'a> {
     yielded: Instant,
     /// The size of all replies so far.
     reply_bytes: usize,
-    /// The number of units that earlier calls of [`Program::execute_units`] have executed.
+    /// The number of units that earlier calls of [`Program::execute_batch`] have executed.
     executed: usize,
     /// The unit that is executing.
     unit: UnitIndex,
     pushes: Pushes,
     /// The first unit that must wait for another transaction, if that has ended the attempt.
     pub(super) postponed: Option<UnitIndex>,
+    /// Whether each unit gets steps of its own, so that a failure has a suspect.
+    pub(super) is_stepwise: bool,
+    /// The unit at which the attempt has failed, unless several units shared that step.
+    pub(super) suspect: Option<UnitIndex>,
 }
 
 impl<'a> Program<'a> {
@@ -96,6 +100,8 @@ impl<'a> Program<'a> {
             unit: 0,
             pushes: Pushes::default(),
             postponed: None,
+            is_stepwise: false,
+            suspect: None,
         }
     }
 
@@ -107,11 +113,30 @@ impl<'a> Program<'a> {
         }
     }
 
+    /// Locks the declared keys, unless that has happened.
+    pub(super) async fn lock(&mut self) -> Result<(), TxnStop> {
+        self.send(SmallMap::new()).await.map(drop)
+    }
+
     /// Executes units in order, and returns their replies.
-    pub(super) async fn execute_units(
-        &mut self,
-        mut units: &[&Unit],
-    ) -> Result<Vec<Reply>, TxnStop> {
+    pub(super) async fn execute_units(&mut self, units: &[&Unit]) -> Result<Vec<Reply>, TxnStop> {
+        let is_stepwise = self.is_stepwise;
+        let shares_steps =
+            |unit: &Unit| !is_stepwise && unit.calls().iter().all(|call| call.script.is_none());
+        let batches: Vec<_> =
+            units.chunk_by(|unit, next| shares_steps(unit) && shares_steps(next)).collect();
+
+        let mut replies = Vec::new();
+        for batch in batches {
+            self.suspect = (batch.len() == 1).then_some(self.executed);
+            replies.append(&mut self.execute_batch(batch).await?);
+        }
+        self.suspect = None;
+        Ok(replies)
+    }
+
+    /// Executes units in as few steps as possible.
+    async fn execute_batch(&mut self, mut units: &[&Unit]) -> Result<Vec<Reply>, TxnStop> {
         let watched = |unit: &Unit| {
             if let Unit::Exec(exec) = unit { exec.watched.clone() } else { Vec::new() }
         };
@@ -259,7 +284,7 @@ impl<'a> Program<'a> {
         self.transaction.instant += 1;
 
         // The script must not run before its declared keys are locked, which may take long.
-        self.send(SmallMap::new()).await?;
+        self.lock().await?;
 
         let queued = host::now();
         let memory_max = self.memory.script_limit();
