@@ -6,7 +6,7 @@
 
 use std::collections::BTreeMap;
 use std::pin::pin;
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
@@ -23,7 +23,7 @@ use sagedb_types::item::Version;
 use sagedb_types::kv::consistency::Consistency;
 use sagedb_types::kv::write::{Condition, KeyWrite};
 use sagedb_types::value::Value;
-use tokio::sync::{Mutex, Semaphore};
+use tokio::sync::Mutex;
 use tokio::time::sleep;
 
 use crate::backend::Kv;
@@ -45,7 +45,12 @@ pub(super) struct Catalog {
 
 /// A node's cached copy of the libraries.
 #[derive(Default)]
-pub(super) struct Libraries(Mutex<Cached>);
+pub(super) struct Libraries {
+    cached: Mutex<Cached>,
+    /// When this node's last write of the key ended. The lock serializes its updates: otherwise,
+    /// each write would make all other updates start again.
+    written_at: Mutex<Option<Instant>>,
+}
 
 #[derive(Clone, Default)]
 struct Cached {
@@ -96,9 +101,16 @@ impl Catalog {
         rdb::dump_libraries(self.libraries.values().map(|library| &library.code[..])).into()
     }
 
-    /// Loads libraries, except for those that this catalog has already.
+    /// The code that the cluster stores.
+    fn codes(&self) -> Vec<&[u8]> {
+        let codes = self.libraries.values().map(|library| &library.code).chain(&self.invalid);
+        codes.map(|code| &code[..]).collect()
+    }
+
+    /// Loads libraries, except for those that this catalog or another client has already.
     pub(super) async fn load(&self, codes: Vec<Bytes>) -> Result<Vec<Arc<Library>>, CommandError> {
-        static LOADING: Semaphore = Semaphore::const_new(1);
+        /// The libraries in use in this process. The lock admits one load at a time.
+        static LOADED: Mutex<Vec<Weak<Library>>> = Mutex::const_new(Vec::new());
         check_size(codes.iter().map(Bytes::len).sum())?;
 
         let mut libraries = Vec::new();
@@ -108,9 +120,21 @@ impl Catalog {
                 continue;
             }
 
-            let _permit = LOADING.acquire().await;
+            let mut in_use = LOADED.lock().await;
+            in_use.retain(|library| library.strong_count() > 0);
+            if let Some(known) =
+                in_use.iter().filter_map(Weak::upgrade).find(|known| known.code == code)
+            {
+                libraries.push(known);
+                continue;
+            }
+
+            // A slice of a connection's buffer would keep all of the buffer in the catalog.
+            let code = Bytes::copy_from_slice(&code);
             let loaded = on_thread(|| Library::load(code)).await.map_err(CommandError::error)?;
-            libraries.push(Arc::new(loaded?));
+            let library = Arc::new(loaded?);
+            in_use.push(Arc::downgrade(&library));
+            libraries.push(library);
         }
         Ok(libraries)
     }
@@ -135,17 +159,25 @@ impl Libraries {
         deadline: Deadline,
         change: impl Fn(&mut Catalog) -> Result<(), CommandError>,
     ) -> Result<(), CommandError> {
-        loop {
-            let Cached { catalog: old, version, .. } =
-                self.read(kv, Some(host::now()), deadline).await?;
+        let called = host::now();
+        let busy = |_| Error::unavailable("other changes of the functions came first");
+        let mut written_at = within(deadline, pin!(self.written_at.lock())).await.map_err(busy)?;
+
+        let may_have_replaced = loop {
+            let since = written_at.map_or(called, |at| at.max(called));
+            let Cached { catalog: old, version, .. } = self.read(kv, Some(since), deadline).await?;
             let mut new = Catalog::clone(&old);
             change(&mut new)?;
 
-            let codes = new.libraries.values().map(|library| &library.code).chain(&new.invalid);
-            let codes: Vec<&[u8]> = codes.map(|code| &code[..]).collect();
+            let codes = new.codes();
             check_size(codes.iter().map(|code| code.len()).sum())?;
             if codes.is_empty() && version.is_none() {
                 return Ok(());
+            }
+
+            // Another client has made the same change, perhaps a moment ago.
+            if !codes.is_empty() && codes == old.codes() {
+                break true;
             }
 
             let key = names::functions();
@@ -158,21 +190,23 @@ impl Libraries {
                 Some(version) => Some(Condition::Version(vec![version])),
                 None => Some(Condition::Absent),
             };
-            match kv.write(&KeyWrite { condition, ..write }.into(), deadline).await {
+            let written = kv.write(&KeyWrite { condition, ..write }.into(), deadline).await;
+            *written_at = Some(host::now());
+            match written {
                 Err(Error::Declined { why: Decline::VersionMismatch { .. }, .. }) => continue,
                 written => written?,
             };
 
-            // Nodes may call replaced or removed code until their leases end.
-            let stays = |old: &Arc<Library>| {
-                new.libraries.get(&old.name).is_some_and(|new| new.code == old.code)
-            };
-            if !old.libraries.values().all(stays) {
-                // The margin allows for clock drift.
-                sleep(LEASE + LEASE / 10).await;
-            }
-            return Ok(());
+            break !old.libraries.values().all(|library| new.has(library));
+        };
+        drop(written_at);
+
+        // Nodes may call replaced or removed code until their leases end. The margin allows for
+        // clock drift.
+        if may_have_replaced {
+            sleep(LEASE + LEASE / 10).await;
         }
+        Ok(())
     }
 
     /// Returns the cached copy, and first refreshes it if it is too old; see
@@ -185,7 +219,7 @@ impl Libraries {
     ) -> Result<Cached, CommandError> {
         let called = host::now();
         let busy = |_| Error::unavailable("the functions could not be read in time");
-        let mut cached = within(deadline, pin!(self.0.lock())).await.map_err(busy)?;
+        let mut cached = within(deadline, pin!(self.cached.lock())).await.map_err(busy)?;
 
         let is_fresh = match (cached.read_at, since) {
             (Some(read_at), Some(since)) => read_at > since,

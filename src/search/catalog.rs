@@ -38,11 +38,13 @@ impl ParsedCatalog {
 pub(super) struct CatalogCache {
     coordinator: Arc<Coordinator>,
     newest: Mutex<ParsedCatalog>,
+    /// Serializes this coordinator's changes. Otherwise, each would make all others start again.
+    pub(super) changing: tokio::sync::Mutex<()>,
 }
 
 impl CatalogCache {
     pub(super) fn new(coordinator: Arc<Coordinator>) -> Self {
-        Self { coordinator, newest: Mutex::default() }
+        Self { coordinator, newest: Mutex::default(), changing: tokio::sync::Mutex::default() }
     }
 
     /// The cached catalog, which may be outdated.

@@ -3,6 +3,7 @@
 //! A change is a compare-and-set in the home group, and succeeds once every group has a copy. So
 //! each group can tell whether a search names its index by an outdated catalog.
 
+use std::pin::pin;
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -14,6 +15,7 @@ use sagedb_base::limits::VALUE_BYTES_MAX;
 use sagedb_base::metadata::ClusterMetadata;
 use sagedb_protocol::redis::{Invocation, RedisClient, Unit};
 use sagedb_protocol::search::{SearchReply, SearchTask};
+use sagedb_rpc::within;
 use sagedb_search::{Catalog, IndexId};
 use sagedb_types::deadline::Deadline;
 use sagedb_types::error::Error;
@@ -45,11 +47,17 @@ pub(super) async fn change_catalog(
     deadline: Deadline,
 ) -> Result<bool, SearchError> {
     let consistency = Consistency::Linearizable;
-    let mut current = cache.read(consistency, deadline).await?;
+    cache.read(consistency, deadline).await?;
+
+    let late = || Error::unavailable("other changes of the indexes came first");
+    let changing =
+        within(deadline.hard(), pin!(cache.changing.lock())).await.map_err(|_| late())?;
+    let mut current = cache.known();
 
     while !deadline.hard().has_passed() {
         let mut next = Catalog::clone(&current.catalog);
         if !edit(&mut next)? {
+            drop(changing);
             // This may be the retry of a change that has reached only some groups.
             Box::pin(coordinator.complete_catalog(&current.metadata, deadline)).await?;
             return Ok(false);
@@ -74,7 +82,7 @@ pub(super) async fn change_catalog(
         };
         current = cache.learn(&concurrent)?;
     }
-    Err(Error::unavailable("other changes of the indexes came first").into())
+    Err(late().into())
 }
 
 /// Deletes those of these keys that are still documents of an index. The caller checks the rights.

@@ -2,6 +2,7 @@
 
 mod cluster_ports;
 mod colocation;
+mod crowds;
 mod messages;
 mod port_kinds;
 mod recovery;

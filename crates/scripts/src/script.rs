@@ -1,10 +1,12 @@
 //! The text of a script, its flags and its bytecode.
 
 use std::sync::OnceLock;
+use std::time::Instant;
 
 use bytes::Bytes;
 use ring::digest::{SHA1_FOR_LEGACY_USE_ONLY, digest};
 use sagedb_types::ring::hash::hex;
+use tokio::sync::Mutex;
 
 use crate::compiler::compile;
 use keyspace::redis::error::CommandError;
@@ -63,6 +65,9 @@ pub struct Script {
     pub text: Bytes,
     /// The hash of the text, by which clients call the script.
     pub sha: String,
+    /// When the last `SCRIPT LOAD` began that left the script stored in the cluster. The lock lets
+    /// concurrent loads share one write.
+    pub stored_at: Mutex<Option<Instant>>,
     pub(super) flags: Flags,
     /// Whether it wraps a library of functions.
     pub(super) is_library: bool,
@@ -78,7 +83,14 @@ impl Script {
         // A slice of a connection's buffer would keep all of the buffer in the cache.
         let text = Bytes::copy_from_slice(text);
         let is_library = text.ends_with(LIBRARY_END);
-        Ok(Self { text, sha, flags, is_library, compiled: OnceLock::new() })
+        Ok(Self {
+            text,
+            sha,
+            stored_at: Mutex::default(),
+            flags,
+            is_library,
+            compiled: OnceLock::new(),
+        })
     }
 
     /// Whether the first line of a text has the flag `no-writes`.

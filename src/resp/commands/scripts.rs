@@ -4,6 +4,7 @@
 //! after a restart or an eviction from its cache. A hash always names the same text, so a cached
 //! copy is never wrong. A node rereads the key now and then only to notice `SCRIPT FLUSH`.
 
+use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -16,7 +17,7 @@ use sagedb_protocol::command::ClientWrite;
 use sagedb_protocol::kv::Get;
 use sagedb_protocol::peer::clients::ClientsRequest;
 use sagedb_protocol::redis::{Argv, Invocation};
-use sagedb_rpc::distance;
+use sagedb_rpc::{distance, within};
 use sagedb_scripts::{Origin, Script, ScriptCache};
 use sagedb_types::deadline::Deadline;
 use sagedb_types::error::Error;
@@ -131,10 +132,12 @@ impl Client {
         Ok(Invocation { script: Some(script.text.clone()), ..call })
     }
 
-    /// Checks the syntax of a script, and caches it.
+    /// Checks the syntax of a script, and caches it. A cached script is not compiled again.
     pub(in crate::resp) async fn compile(&self, text: &[u8]) -> Result<Arc<Script>, CommandError> {
         static COMPILING: Semaphore = Semaphore::const_new(1);
-        let script = Arc::new(Script::new(text)?);
+        if let Some(script) = self.reuse_compiled(text) {
+            return Ok(script);
+        }
 
         let busy = |_| Error::unavailable("too many scripts are being compiled");
         // Simulations share this process, and must not depend on each other.
@@ -142,10 +145,24 @@ impl Client {
         let permit = timeout_at(self.deadline.instant().into(), COMPILING.acquire_many(permits));
         let _permit = permit.await.map_err(busy)?;
 
+        // Another client may have compiled the same text meanwhile.
+        if let Some(script) = self.reuse_compiled(text) {
+            return Ok(script);
+        }
+
+        let script = Arc::new(Script::new(text)?);
         let compiled = on_thread(move || script.bytecode().map(drop).map(|()| script)).await;
         let script = compiled.map_err(CommandError::error)??;
         self.server.node.scripts.lock().add(&script, Origin::Client);
         Ok(script)
+    }
+
+    /// Caches a script as one that a client has sent, if the cache has its bytecode.
+    fn reuse_compiled(&self, text: &[u8]) -> Option<Arc<Script>> {
+        let mut scripts = self.server.node.scripts.lock();
+        let script = scripts.find_by_text(text).filter(|script| script.is_compiled())?;
+        scripts.add(&script, Origin::Client);
+        Some(script)
     }
 
     /// The script with a hash, from this node's script cache or from the cluster.
@@ -186,7 +203,7 @@ impl Client {
 
     async fn load_script(&self, text: &[u8]) -> Result<Reply, CommandError> {
         let script = self.compile(text).await?;
-        let origin = match self.store_script(&script).await {
+        let origin = match self.store_script_once(&script).await {
             Ok(origin) => origin,
             // Workers need their scripts to drain a server that is out of memory.
             Err(Error::NoCapacity(_)) => Origin::Client,
@@ -195,6 +212,24 @@ impl Client {
 
         self.server.node.scripts.lock().add(&script, origin);
         Ok(Reply::bulk(script.sha.clone()))
+    }
+
+    /// Stores a script, unless another client does so during this call.
+    async fn store_script_once(&self, script: &Script) -> Result<Origin, Error> {
+        let called = host::now();
+        let late = |_| Error::unavailable("the script could not be stored in time");
+        let mut stored_at =
+            within(self.deadline, pin!(script.stored_at.lock())).await.map_err(late)?;
+        if let Some(at) = stored_at.filter(|at| *at > called) {
+            return Ok(Origin::Cluster(at));
+        }
+
+        let begun = host::now();
+        let origin = self.store_script(script).await?;
+        if let Origin::Cluster(_) = origin {
+            *stored_at = Some(begun);
+        }
+        Ok(origin)
     }
 
     /// Stores a script, unless its user may only read and such users have exhausted their quota.
