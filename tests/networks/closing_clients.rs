@@ -273,3 +273,25 @@ async fn patient_clients_make_progress_on_a_long_link_that_is_always_full() {
         assert_eq!(patient.next(), format!(":{round}"));
     }
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
+async fn a_small_transaction_does_not_wait_for_a_large_one_that_follows_it() {
+    let cluster = LinkedCluster::start(&["red", "green"], Some(THIN_SPEED)).await;
+    let url = &cluster.coordinator.url;
+    let carried = || cluster.links.iter().map(|link| link.bytes.load(Relaxed)).sum::<usize>();
+    for link in &cluster.links {
+        link.conditions.lock().round_trip = Duration::from_millis(300);
+    }
+
+    let mut pairs: Vec<_> = (0..12).map(|key| (key, vec![b'x'])).collect();
+    let small = Cmd::mset(&pairs).get_packed_command();
+    pairs[0].1 = vec![b'x'; BULK_BYTES];
+    let large = Cmd::mset(&pairs).get_packed_command();
+
+    // The large one arrives during the first round trip of the small one.
+    let mut client = Raw::sending(url, small);
+    let _importer = Raw::sending(url, large);
+    client.expect("+OK");
+    assert!(carried() < BULK_BYTES, "{} bytes went first", carried());
+}

@@ -35,6 +35,7 @@ use sagedb_types::deadline::Deadline;
 use sagedb_types::error::Error;
 use sagedb_types::host;
 use sagedb_types::key::Key;
+use sagedb_types::progress::LARGE_BYTES;
 use tokio::sync::oneshot;
 
 use crate::coordinator::dispatch::Dispatcher;
@@ -69,6 +70,16 @@ struct TxnWaiter {
 }
 
 impl TxnWaiter {
+    /// Whether both have the same rights, and a similar size. On a thin link, a small write would
+    /// share the time in transit of a large one, and its client would time out.
+    fn may_merge_with(&self, other: &Self) -> bool {
+        self.client == other.client && self.is_large() == other.is_large()
+    }
+
+    fn is_large(&self) -> bool {
+        self.units.iter().map(Unit::bytes).sum::<usize>() >= LARGE_BYTES
+    }
+
     fn has_given_up(&self) -> bool {
         self.presence.as_ref().is_some_and(Presence::has_given_up)
     }
@@ -125,7 +136,7 @@ impl MergeQueue {
                 let all = || others.iter().chain([&waiter]);
                 let units = || all().flat_map(|queued| &queued.units);
                 busy_keys().all(|key| keys.contains(key))
-                    && others.first().is_some_and(|first| first.client == waiter.client)
+                    && others.first().is_some_and(|first| first.may_merge_with(&waiter))
                     && Some(units().count()) <= all().map(|queued| queued.units_max).min()
                     && units().map(Unit::bytes).sum::<usize>() <= WRITE_BYTES_MAX
             };
