@@ -11,7 +11,7 @@
 //!   and close at once.
 //! - *Open* means that the input is drained, and that no close has followed it for [`CLOSE_WAIT`].
 //!
-//! A client has given up only if it has waited in vain. One that closes within [`EARLY_CLOSE`] after
+//! A client has given up only if it has waited in vain. One that closes within 50 ms after
 //! its connection was idle has not waited at all. After such an *early close*, the wait of a write
 //! is no gap, so the write executes however busy the cluster is.
 //!
@@ -21,6 +21,7 @@
 //!
 //! `docs/decisions/abandoned-writes.md` has the reasons.
 
+mod early_close;
 mod gaps;
 #[cfg(test)]
 mod tests;
@@ -39,17 +40,12 @@ use tokio::sync::Notify;
 use tokio::task::spawn_blocking;
 use tokio::time::sleep;
 
+use self::early_close::{WATCH_INTERVAL, Watch};
 pub use self::gaps::{Contact, GAP_MIN, OVERDUE_MAX};
 use self::gaps::{Gap, GapDetector};
 use crate::logs::Limit;
 use crate::socket::{KeepAlive, READ_AHEAD_BYTES_MAX, SocketProbe};
 
-/// No timeout has caused a close that comes this soon after the connection was idle.
-const EARLY_CLOSE: Duration = Duration::from_millis(50);
-/// The most unread bytes behind which an early close is found.
-const EARLY_CLOSE_BYTES_MAX: usize = 1024 * 1024;
-/// The interval at which a server looks for early closes. Quicker requests cost no system call.
-const WATCH_INTERVAL: Duration = Duration::from_millis(25);
 /// A close that a kernel or a load balancer has held back follows its data within this time.
 const CLOSE_WAIT: Duration = Duration::from_millis(100);
 /// This many bytes may have filled a buffer, with more of them behind it. Fewer don't restart the
@@ -386,39 +382,6 @@ struct Evidence {
     /// Once this is [`SILENT_SAMPLES_MAX`], a close may be lost, until the next command arrives.
     silent_samples: u8,
     keep_alive: KeepAlive,
-}
-
-/// Whether a client has closed early. That is decided once, each time that its connection stops
-/// being idle.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-enum Watch {
-    /// A close would still be early.
-    Open,
-    ClosedEarly,
-    /// The client has waited, or the time of its close is unknown.
-    Over,
-    /// As `Over`, and the socket was not empty when the last command ended. So the connection has
-    /// not become idle.
-    Backlogged,
-}
-
-impl Watch {
-    /// Looks for the close of a connection that is being watched.
-    fn probe(socket: &SocketProbe, busy_since: Instant, now: Instant) -> Self {
-        if now < busy_since + WATCH_INTERVAL {
-            return Self::Open;
-        }
-
-        while socket.is_open() {
-            if socket.drain(EARLY_CLOSE_BYTES_MAX).is_none_or(|bytes| bytes == 0) {
-                return if now < busy_since + EARLY_CLOSE { Self::Open } else { Self::Over };
-            }
-        }
-
-        // A busy server may look later than it should. That is harmless until a client can have
-        // timed out. The clock is read again, because the process may have hung just now.
-        if host::now() < busy_since + GAP_MIN { Self::ClosedEarly } else { Self::Over }
-    }
 }
 
 impl Drop for Presence {
