@@ -26,7 +26,7 @@ use keyspace::redis::error::Abort;
 use keyspace::redis::names;
 use sagedb_base::limits::{REQUEST_TIMEOUT_MAX, ROUTE_PAUSE_MAX};
 use sagedb_base::planted::{self, Bug};
-use sagedb_base::presence::{self, ClientLeft};
+use sagedb_base::presence::{self, ClientLeft, PresenceLease};
 use sagedb_base::runtime;
 use sagedb_base::small::SmallMap;
 use sagedb_protocol::cross_shard::{
@@ -38,7 +38,6 @@ use sagedb_rpc::{distance, within};
 use sagedb_types::clock::TimestampMs;
 use sagedb_types::deadline::Deadline;
 use sagedb_types::error::{Decline, Error};
-use sagedb_types::host;
 use sagedb_types::ids::GroupId;
 use sagedb_types::key::Key;
 use sagedb_types::kv::consistency::GroupIndex;
@@ -141,7 +140,6 @@ impl<'a> TxnRetries<'a> {
                     ts: None,
                     instant: 0,
                     now_us: 0,
-                    clients_checked_at: None,
                     ring,
                     deciding,
                     slot,
@@ -205,8 +203,6 @@ pub(super) struct TxnAttempt {
     pub(super) instant: u32,
     /// The time of the group that has replied last, in microseconds.
     pub(super) now_us: u64,
-    /// When all clients were found present, while their declared keys were locked.
-    pub(super) clients_checked_at: Option<Instant>,
     timeout_ms: u32,
     pub(super) deadline: Deadline,
 }
@@ -355,7 +351,7 @@ impl TxnAttempt {
         }
 
         let writes = self.has_effects && failure.is_none();
-        if writes && self.must_check_clients() && presence::any_has_given_up() {
+        if writes && presence::any_has_given_up() {
             // After the votes, an abort would keep the keys locked for as long as a commit does.
             return Err(self.abort(TxnStop::Failed(ClientLeft.into())));
         }
@@ -413,12 +409,12 @@ impl TxnAttempt {
         }
     }
 
-    /// Whether a client that leaves still aborts the attempt. After a check under locks it doesn't,
-    /// because the client's resend waits for those locks. But if the attempt stalls, its clients
-    /// time out, and each resend would take effect twice.
-    fn must_check_clients(&self) -> bool {
-        let timeout = Duration::from_millis(self.timeout_ms.into());
-        self.clients_checked_at.is_none_or(|at| host::now() >= at + distance::timeout(timeout))
+    /// The lease for clients that were present while this attempt had their keys locked. It is
+    /// short: the clients of a stalled attempt time out, and each resend would take effect twice.
+    pub(super) fn lease(&self, checked_at: Instant) -> PresenceLease {
+        let nearby = Duration::from_millis(TIMEOUT_MS_MIN.into());
+        let timeouts = self.subtxns.keys().map(|group| distance::timeout_of(*group, nearby));
+        PresenceLease { checked_at, until: checked_at + timeouts.max().unwrap_or(nearby) }
     }
 
     /// Logs the decision in the deciding group. The prepared groups learn it in the background.
@@ -434,13 +430,8 @@ impl TxnAttempt {
         assert!(self.declared.is_empty(), "a decision before {:?} are locked", self.declared);
 
         let keyed = self.key.clone().map(|key| (key, result.clone()));
-        let deciding =
-            self.end_subtxn(&self.deciding, Phase::Decide { prepared: positions, keyed });
-        let reply = if self.must_check_clients() {
-            deciding.await
-        } else {
-            presence::detached(deciding).await
-        };
+        let reply =
+            self.end_subtxn(&self.deciding, Phase::Decide { prepared: positions, keyed }).await;
         if let Err(Error::NoSession) = reply {
             self.deciding.session.forget(&self.slot);
         }

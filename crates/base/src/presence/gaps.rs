@@ -31,7 +31,7 @@ pub(super) struct Gap {
     /// When the gap has ended; while it lasts, when it has begun.
     pub(super) seen_at: Instant,
     /// When the gap was last seen to go on.
-    lasted_until: Instant,
+    pub(super) lasted_until: Instant,
     /// Until when input that was sent during the gap can still arrive.
     aftermath_end: Instant,
 }

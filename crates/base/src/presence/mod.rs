@@ -71,6 +71,7 @@ pub const UNDECIDED: &str = "no time was left after an outage";
 
 tokio::task_local! {
     static CLIENTS: Vec<Arc<Presence>>;
+    static LEASE: Option<PresenceLease>;
 }
 
 /// A write was not sent, because one of its clients has left.
@@ -97,6 +98,41 @@ pub fn detached<F: Future>(work: F) -> impl Future<Output = F::Output> {
     on_behalf_of(Vec::new(), work)
 }
 
+/// A time in which clients count as present, even if they leave. That is safe for a write that has
+/// held all its locks since their check, because their later writes wait for those locks.
+#[derive(Clone, Copy, Debug)]
+pub struct PresenceLease {
+    /// When the clients were found present. Any later gap of the server ends the lease.
+    pub checked_at: Instant,
+    /// When the lease ends at the latest.
+    pub until: Instant,
+}
+
+impl PresenceLease {
+    fn of_task() -> Option<Self> {
+        LEASE.try_with(|lease| *lease).ok()?
+    }
+
+    /// Whether the lease of these clients is in force. A lone server needs none.
+    pub fn covers(self, clients: &[Arc<Presence>], now: Instant) -> bool {
+        let Some(first) = clients.first() else { return false };
+        let mut detector = first.server.detector.lock();
+        detector.record_running(now);
+
+        now < self.until
+            && detector.contact != Contact::Alone
+            && detector.last.is_none_or(|gap| gap.lasted_until <= self.checked_at)
+    }
+}
+
+/// Runs `work`, whose checks pass while `lease` is in force.
+pub fn with_lease<F: Future>(
+    lease: Option<PresenceLease>,
+    work: F,
+) -> impl Future<Output = F::Output> {
+    LEASE.scope(lease, work)
+}
+
 /// The client of this task, if it serves one connection.
 pub fn current() -> Option<Arc<Presence>> {
     CLIENTS.try_with(|clients| clients.first().cloned()).ok()?
@@ -107,9 +143,14 @@ pub fn any_has_left() -> bool {
     CLIENTS.try_with(|clients| clients.iter().any(|client| client.has_left())).unwrap_or(false)
 }
 
-/// Whether a client of this task [has given up](Presence::has_given_up).
+/// Whether a client of this task [has given up](Presence::has_given_up), and has no lease.
 pub fn any_has_given_up() -> bool {
-    CLIENTS.try_with(|clients| clients.iter().any(Presence::has_given_up)).unwrap_or(false)
+    let has_given_up = CLIENTS.try_with(|clients| {
+        let is_covered =
+            PresenceLease::of_task().is_some_and(|lease| lease.covers(clients, host::now()));
+        !is_covered && clients.iter().any(Presence::has_given_up)
+    });
+    has_given_up.unwrap_or(false)
 }
 
 /// [Records](Presence::record_progress) that a request of this task has completed a step.
@@ -139,7 +180,8 @@ pub async fn check(deadline: Deadline) -> Result<Verdict, ClientLeft> {
     let begun = host::now();
     let mut now = begun;
     loop {
-        let verdict = CLIENTS.try_with(|clients| judge(clients, begun, now));
+        let verdict =
+            CLIENTS.try_with(|clients| judge(clients, PresenceLease::of_task(), begun, now));
         let verdict = verdict.unwrap_or(Ok(Verdict::Exempt))?;
         if verdict != Verdict::Undecided || deadline.left() <= DRAIN_INTERVAL {
             return Ok(verdict);
@@ -155,13 +197,25 @@ pub async fn check(deadline: Deadline) -> Result<Verdict, ClientLeft> {
 #[derive(Debug)]
 pub struct DeferredCheck {
     clients: Vec<Arc<Presence>>,
+    lease: Option<PresenceLease>,
     begun: Option<Instant>,
 }
 
 impl DeferredCheck {
+    /// The check for these clients.
+    pub fn new(clients: Vec<Arc<Presence>>) -> Self {
+        Self { clients, lease: None, begun: None }
+    }
+
     /// The check for the clients of this task.
     pub fn of_task() -> Self {
-        Self { clients: CLIENTS.try_with(Vec::clone).unwrap_or_default(), begun: None }
+        let clients = CLIENTS.try_with(Vec::clone).unwrap_or_default();
+        Self { clients, lease: PresenceLease::of_task(), begun: None }
+    }
+
+    /// Continues the check without the clients that have left. Its wait does not start again.
+    pub fn remove_departed(&mut self) {
+        self.clients.retain(|client| !client.has_left());
     }
 
     /// Decides without waiting. After [`Verdict::Undecided`], ask again in [`DRAIN_INTERVAL`].
@@ -169,13 +223,22 @@ impl DeferredCheck {
     /// # Errors
     /// One of the clients has left.
     pub fn poll(&mut self, now: Instant) -> Result<Verdict, ClientLeft> {
-        judge(&self.clients, *self.begun.get_or_insert(now), now)
+        judge(&self.clients, self.lease, *self.begun.get_or_insert(now), now)
     }
 }
 
 /// Probes those clients that have had a gap. `now` precedes the probes, so a pause of the process
 /// makes the evidence no newer than it is.
-fn judge(clients: &[Arc<Presence>], begun: Instant, now: Instant) -> Result<Verdict, ClientLeft> {
+fn judge(
+    clients: &[Arc<Presence>],
+    lease: Option<PresenceLease>,
+    begun: Instant,
+    now: Instant,
+) -> Result<Verdict, ClientLeft> {
+    if lease.is_some_and(|lease| lease.covers(clients, now)) {
+        return Ok(Verdict::Present);
+    }
+
     let Some(first) = clients.first() else { return Ok(Verdict::Exempt) };
     let mut detector = first.server.detector.lock();
     if detector.contact == Contact::Alone {
@@ -478,7 +541,7 @@ impl Presence {
         }
 
         let now = host::now();
-        self.has_left() || judge(std::slice::from_ref(self), now, now).is_err()
+        self.has_left() || judge(std::slice::from_ref(self), None, now, now).is_err()
     }
 
     /// Counts a write that was not executed, because the client has left. Logs the first one of each

@@ -112,6 +112,40 @@ async fn an_early_close_excuses_a_wait_but_no_outage_and_no_pause() {
         }
 
         presence.record_progress(now);
-        assert_eq!(judge(&[presence], now, now).is_err(), is_dropped, "{history}");
+        assert_eq!(judge(&[presence], None, now, now).is_err(), is_dropped, "{history}");
+    }
+}
+
+#[tokio::test]
+async fn a_lease_ends_after_its_time_and_with_any_gap() {
+    // Each character is 250 ms of a lease of 2 s: `+` with contact, `-` without, `z` hung.
+    for (history, expected) in [
+        ("+++++++", Ok(Verdict::Present)),
+        ("++++++++", Err(ClientLeft)),
+        ("+zz", Err(ClientLeft)),
+        ("+---", Err(ClientLeft)),
+    ] {
+        let (client, socket, presence) = after_gap(Contact::Majority).await;
+        drop(client);
+        while socket.probe().is_open() {
+            tokio::task::yield_now().await;
+        }
+
+        let mut now = host::now();
+        let lease = PresenceLease { checked_at: now, until: now + GAP_MIN * 4 };
+        let detector = &presence.server.detector;
+        detector.lock().record_running(now);
+        for event in history.chars() {
+            now += GAP_MIN / 2;
+            match event {
+                '+' => detector.lock().record_contact(Contact::Majority, now),
+                '-' => detector.lock().record_contact(Contact::Lost, now),
+                _ => {}
+            }
+        }
+
+        let queueing = with_lease(Some(lease), async { DeferredCheck::of_task() });
+        let mut check = on_behalf_of(vec![presence], queueing).await;
+        assert_eq!(check.poll(now), expected, "{history}");
     }
 }

@@ -11,7 +11,8 @@
 //! - A client that has [given up](presence) is dropped when its turn comes. If it leaves later and
 //!   aborts the transaction, the others start again together.
 //! - In a backlog, some client leaves during every attempt. So a delayed transaction locks its keys
-//!   first, checks its clients then, and commits even if one of them leaves afterwards.
+//!   first, checks its clients then, and gets a short [lease](presence::PresenceLease) in which
+//!   none of them can abort it. If it uses further keys, it checks again before the votes.
 //! - After any other failure, the waiters return to the queue, [split](split_failed) into at most
 //!   three transactions. They keep their order.
 
@@ -25,7 +26,9 @@ use keyspace::effect::LogPosition;
 use keyspace::redis::error::Abort;
 use parking_lot::Mutex;
 use sagedb_base::limits::{EXECUTION_TIME_MAX, WRITE_BYTES_MAX};
-use sagedb_base::presence::{self, ClientLeft, GAP_MIN, Presence, Verdict};
+use sagedb_base::presence::{
+    self, ClientLeft, DRAIN_INTERVAL, DeferredCheck, GAP_MIN, Presence, Verdict,
+};
 use sagedb_base::runtime;
 use sagedb_protocol::kv::Written;
 use sagedb_protocol::output::Output;
@@ -37,6 +40,7 @@ use sagedb_types::host;
 use sagedb_types::key::Key;
 use sagedb_types::progress::LARGE_BYTES;
 use tokio::sync::oneshot;
+use tokio::time::sleep;
 
 use crate::coordinator::dispatch::Dispatcher;
 use crate::coordinator::requests::redis::failure;
@@ -328,6 +332,7 @@ impl Merger {
                 while done < merged.0.len() {
                     if locks_first {
                         program.lock().await?;
+                        program.checked_keys.clone_from(&attempts.keys);
                         checks.push(check_clients(&mut merged.0, done, deadline).await);
                     }
 
@@ -348,6 +353,9 @@ impl Merger {
             };
             let executed = executed.await;
             *suspect = program.suspect;
+            if program.needs_recheck {
+                checks.fill(None);
+            }
 
             // The next attempt leaves out the units that must wait for a blocked client.
             if let Some(kept) = program.postponed {
@@ -362,7 +370,6 @@ impl Merger {
                         let at = LogPosition { group, index: decided.at.index };
                         return Ok((replies.into_iter().map(Ok).collect(), Some(at)));
                     }
-                    Err(TxnStop::Failed(why)) if why == ClientLeft.into() => TxnStop::Lost,
                     Err(stop) => stop,
                 },
                 // The timeout is due to the cluster, not to the commands.
@@ -378,7 +385,13 @@ impl Merger {
                 }
                 Err(stop) => transaction.abort(stop),
             };
-            attempts.retry(stop).await?;
+
+            // A departure is no reason for a longer timeout. Each such restart has fewer waiters.
+            let is_abandoned = matches!(&stop, TxnStop::Failed(why) if *why == ClientLeft.into())
+                && merged.0.iter().any(TxnWaiter::has_given_up);
+            if !is_abandoned {
+                attempts.retry(stop).await?;
+            }
             drop_departed(&mut merged.0, 0);
         }
         Ok((Vec::new(), None))
@@ -437,28 +450,42 @@ async fn check_clients(
     // The keys are locked, so an attempt waits for closes only once, and not for each newcomer.
     let deadline = if executed == 0 { deadline.hard() } else { Deadline::after(Duration::ZERO) };
 
+    let mut check = DeferredCheck::new(clients(&waiters[executed..]));
     loop {
-        let begun = host::now();
-        let clients = clients(&waiters[executed..]);
-        match presence::on_behalf_of(clients, presence::check(deadline)).await {
-            Ok(Verdict::Present | Verdict::Exempt) => return Some(begun),
-            Ok(Verdict::Undecided) => return None,
-            Err(ClientLeft) => drop_departed(waiters, executed),
+        let now = host::now();
+        match check.poll(now) {
+            Ok(Verdict::Present | Verdict::Exempt) => return Some(now),
+            Ok(Verdict::Undecided) if deadline.left() <= DRAIN_INTERVAL => return None,
+            Ok(Verdict::Undecided) => sleep(DRAIN_INTERVAL).await,
+            Err(ClientLeft) => {
+                check.remove_departed();
+                drop_departed(waiters, executed);
+            }
         }
     }
 }
 
 /// Commits a transaction, unless the client of a waiter has left during an outage. `checks` has the
-/// results of [`check_clients`], for all waiters or for none.
+/// results of [`check_clients`], for all waiters or for none. `None` asks for another check.
 async fn commit(
-    mut transaction: TxnAttempt,
+    transaction: TxnAttempt,
     waiters: &[TxnWaiter],
     checks: &[Option<Instant>],
 ) -> Result<Written, TxnStop> {
-    if checks.iter().all(Option::is_some) {
-        transaction.clients_checked_at = checks.first().copied().flatten();
+    let clients = clients(waiters);
+    let now = host::now();
+
+    // The oldest check counts, and `None` sorts first.
+    let checked_at = checks.iter().min().copied().flatten();
+    let mut lease = checked_at.map(|at| transaction.lease(at));
+    if !checks.is_empty() && !lease.is_some_and(|lease| lease.covers(&clients, now)) {
+        // By now, the transaction has all its locks.
+        let verdict = DeferredCheck::new(clients.clone()).poll(now);
+        lease = (verdict == Ok(Verdict::Present)).then(|| transaction.lease(now));
     }
-    presence::on_behalf_of(clients(waiters), transaction.commit(None, |_| Output::Done)).await
+
+    let committing = presence::with_lease(lease, transaction.commit(None, |_| Output::Done));
+    presence::on_behalf_of(clients, committing).await
 }
 
 fn clients(waiters: &[TxnWaiter]) -> Vec<Arc<Presence>> {

@@ -76,6 +76,11 @@ pub(super) struct Program<'a> {
     pub(super) is_stepwise: bool,
     /// The unit at which the attempt has failed, unless several units shared that step.
     pub(super) suspect: Option<UnitIndex>,
+    /// The keys that were locked when the clients were checked.
+    pub(super) checked_keys: BTreeSet<Key>,
+    /// Whether a command has used another key, or has published. Its client may have left before
+    /// that, and written something newer.
+    pub(super) needs_recheck: bool,
 }
 
 impl<'a> Program<'a> {
@@ -102,6 +107,8 @@ impl<'a> Program<'a> {
             postponed: None,
             is_stepwise: false,
             suspect: None,
+            checked_keys: BTreeSet::new(),
+            needs_recheck: false,
         }
     }
 
@@ -557,6 +564,9 @@ impl<'a> Program<'a> {
 
     /// Executes units that each have the keys of one group, in one step.
     async fn scatter(&mut self, units: Vec<Unit>) -> Result<Vec<Reply>, TxnStop> {
+        self.needs_recheck =
+            self.needs_recheck || units.iter().flat_map(Unit::calls).any(Invocation::may_publish);
+
         let order: Vec<GroupId> = units.iter().map(|unit| self.group_of(&unit.keys())).collect();
         let groups = self.by_group(units, Unit::keys);
 
@@ -609,6 +619,7 @@ impl<'a> Program<'a> {
         }
 
         let steps = groups.into_iter().map(|(group, (lock, own))| {
+            self.needs_recheck |= !lock.is_subset(&self.checked_keys);
             let work = Work::Redis { client: Arc::clone(self.client), allows_oom, work: work(own) };
             (group, GroupStep { lock, work })
         });
