@@ -175,6 +175,14 @@ impl MergeQueue {
     }
 }
 
+/// What is known about the cause if a transaction fails.
+struct Diagnosis {
+    /// The [`Program::suspect`] of the last attempt.
+    suspect: Option<UnitIndex>,
+    /// Whether it ever had several waiters. It keeps the keys and the deadline of those that left.
+    was_shared: bool,
+}
+
 /// Queues the cross-shard units of all connections, and runs their transactions.
 pub(super) struct Merger {
     dispatcher: Arc<Dispatcher>,
@@ -260,8 +268,8 @@ impl Merger {
     /// Executes all units in one transaction. If that fails, they return to the queue, because only
     /// a unit that has failed alone is known to be the cause.
     async fn run(self: &Arc<Self>, merged: &mut Merged) {
-        let mut suspect = None;
-        let result = self.transact(merged, &mut suspect).await;
+        let mut diagnosis = Diagnosis { suspect: None, was_shared: merged.0.len() > 1 };
+        let result = self.transact(merged, &mut diagnosis).await;
         let mut waiters = mem::take(&mut merged.0);
         let units = || waiters.iter().flat_map(|waiter| &waiter.units);
 
@@ -271,9 +279,11 @@ impl Merger {
             Err(TxnStop::Failed(unknown @ Error::OutcomeUnknown { .. })) => {
                 (units().map(|unit| failure(unit, unknown.clone())).collect(), None)
             }
-            Err(stop) if units().count() == 1 => (vec![failed(stop)], None),
+            Err(stop) if units().count() == 1 && !diagnosis.was_shared => {
+                (vec![failed(stop)], None)
+            }
             Err(stop) => {
-                split_failed(&mut waiters, &stop, suspect);
+                split_failed(&mut waiters, &stop, diagnosis.suspect);
                 self.queue.lock().put_back(&mut waiters, 0);
                 return;
             }
@@ -288,11 +298,11 @@ impl Merger {
 
     /// Commits the units of all waiters, and of those that join during the first attempt. Later
     /// attempts take no more waiters: their keys may be locked, so each could cause another
-    /// restart. After a failure, `suspect` is the [`Program::suspect`] of the last attempt.
+    /// restart.
     async fn transact(
         self: &Arc<Self>,
         merged: &mut Merged,
-        suspect: &mut Option<UnitIndex>,
+        diagnosis: &mut Diagnosis,
     ) -> Result<TxnReplies, TxnStop> {
         // The transaction gets the earliest deadline of its initial waiters. Waiters that join
         // later don't shorten it.
@@ -344,6 +354,7 @@ impl Merger {
                     if is_open {
                         let running = vec![mem::take(merged)];
                         *merged = self.start(&mut self.queue.lock(), running).remove(0);
+                        diagnosis.was_shared |= merged.0.len() > 1;
                     }
                     // The keys of newcomers are locked by the next step, and by later attempts.
                     let keys = merged.0[done..].iter().flat_map(|waiter| &waiter.keys);
@@ -352,7 +363,7 @@ impl Merger {
                 Ok(replies)
             };
             let executed = executed.await;
-            *suspect = program.suspect;
+            diagnosis.suspect = program.suspect;
             if program.needs_recheck {
                 checks.fill(None);
             }
@@ -409,6 +420,10 @@ fn split_failed(waiters: &mut [TxnWaiter], stop: &TxnStop, suspect: Option<UnitI
     match suspect {
         // The suspect gets another try, because all units together may have exceeded a limit.
         Some(suspect) if is_due_to_unit => {
+            for waiter in &mut *waiters {
+                waiter.is_stepwise = false;
+            }
+
             let mut start = 0;
             for waiter in waiters {
                 let Some(before) = suspect.checked_sub(start) else { break };
@@ -416,7 +431,6 @@ fn split_failed(waiters: &mut [TxnWaiter], stop: &TxnStop, suspect: Option<UnitI
 
                 waiter.units_max = if before == 0 { 1 } else { suspect };
                 waiter.units.truncate(before.max(1));
-                waiter.is_stepwise = false;
             }
         }
         None if is_due_to_unit && !was_stepwise => {
