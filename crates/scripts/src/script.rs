@@ -65,9 +65,9 @@ pub struct Script {
     pub text: Bytes,
     /// The hash of the text, by which clients call the script.
     pub sha: String,
-    /// When the last `SCRIPT LOAD` began that left the script stored in the cluster. The lock lets
-    /// concurrent loads share one write.
-    pub stored_at: Mutex<Option<Instant>>,
+    /// When the last `SCRIPT LOAD` began, and whether it left the script stored in the cluster. The
+    /// lock lets concurrent loads share one write.
+    pub last_load: Mutex<Option<(Instant, bool)>>,
     pub(super) flags: Flags,
     /// Whether it wraps a library of functions.
     pub(super) is_library: bool,
@@ -86,7 +86,7 @@ impl Script {
         Ok(Self {
             text,
             sha,
-            stored_at: Mutex::default(),
+            last_load: Mutex::default(),
             flags,
             is_library,
             compiled: OnceLock::new(),

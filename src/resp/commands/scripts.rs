@@ -218,18 +218,24 @@ impl Client {
     async fn store_script_once(&self, script: &Script) -> Result<Origin, Error> {
         let called = host::now();
         let late = |_| Error::unavailable("the script could not be stored in time");
-        let mut stored_at =
-            within(self.deadline, pin!(script.stored_at.lock())).await.map_err(late)?;
-        if let Some(at) = stored_at.filter(|at| *at > called) {
-            return Ok(Origin::Cluster(at));
+        let mut last_load =
+            within(self.deadline, pin!(script.last_load.lock())).await.map_err(late)?;
+        if let Some((at, is_stored)) = last_load.filter(|(at, _)| *at > called) {
+            // A refusal may not apply to this user. The waiting clients find that out in parallel.
+            drop(last_load);
+            return if is_stored {
+                Ok(Origin::Cluster(at))
+            } else {
+                self.store_script(script).await
+            };
         }
 
         let begun = host::now();
-        let origin = self.store_script(script).await?;
-        if let Origin::Cluster(_) = origin {
-            *stored_at = Some(begun);
+        let result = self.store_script(script).await;
+        if let Ok(_) | Err(Error::NoCapacity(_)) = result {
+            *last_load = Some((begun, matches!(result, Ok(Origin::Cluster(_)))));
         }
-        Ok(origin)
+        result
     }
 
     /// Stores a script, unless its user may only read and such users have exhausted their quota.
