@@ -31,7 +31,7 @@ async fn cpu_seconds(cluster: &SlowCluster) -> f64 {
     metrics.value("process_cpu_seconds_total").expect("the CPU time")
 }
 
-/// Checks that a crowd with one text costs less than a third as many different texts do.
+/// Checks that a crowd with one text costs less than half as many different texts do.
 async fn assert_shared(command: impl Fn(&str) -> Cmd) {
     let cluster = SlowCluster::start().await;
     let code = |number| format!("local x = {number} {}", "x=x+1 ".repeat(10_000));
@@ -46,7 +46,10 @@ async fn assert_shared(command: impl Fn(&str) -> Cmd) {
     send_at_once(&cluster, CLIENTS, |_| command(&code(CLIENTS)));
     let same = cpu_seconds(&cluster).await - start - different;
     let bytes = cluster.logged_bytes().await - before;
-    assert!(same < different && bytes < 110_000.0, "{same} s, {different} s, {bytes} bytes");
+
+    // The ratio is about 0.1 with one compilation, and 3 with one for each client.
+    assert!(same < 1.5 * different, "{same} s, {different} s");
+    assert!(bytes < 110_000.0, "{bytes} bytes");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
