@@ -47,7 +47,7 @@ async fn assert_shared(command: impl Fn(&str) -> Cmd) {
     let same = cpu_seconds(&cluster).await - start - different;
     let bytes = cluster.logged_bytes().await - before;
 
-    // The ratio is about 0.1 with one compilation, and 3 with one for each client.
+    // With one compilation for each client, the ratio would be 2 to 3.
     assert!(same < 1.5 * different, "{same} s, {different} s");
     assert!(bytes < 110_000.0, "{bytes} bytes");
 }
