@@ -120,6 +120,11 @@ impl Recorder {
             && state.clock_corrected.is_none_or(|at| at.elapsed() > CLOCK_SETTLES_WITHIN)
     }
 
+    /// Whether a fault of this nemesis has begun, and not ended.
+    pub(crate) fn is_active(&self, nemesis: Nemesis) -> bool {
+        self.lock().active.values().any(|fault| fault.nemesis == nemesis)
+    }
+
     /// The faults that have not ended.
     pub(crate) fn active_faults(&self) -> String {
         let active: Vec<String> = self.lock().active.values().map(|it| it.what.clone()).collect();

@@ -23,6 +23,8 @@ pub struct Anomaly {
 pub enum Kind {
     /// An acknowledged write is missing at the end, or an older one has replaced it.
     LostWrite,
+    /// A healthy cluster did not execute a write whose client sent it and closed at once.
+    DroppedWrite,
     /// A read missed a write that had been acknowledged or read before.
     StaleRead,
     /// A refused write was read.

@@ -45,6 +45,9 @@ pub enum Action {
     Swap,
     /// Adds 1 to a counter, and returns the count.
     Increment,
+    /// Sends writes that raise a new counter to the value, and closes the connection. `ok` only
+    /// says that all of them have left the client.
+    SendAndClose,
     Append,
     /// A transaction that moves money between two accounts, or opens a bank.
     Transfer,
@@ -75,6 +78,7 @@ impl Action {
                 | Self::Cas
                 | Self::Swap
                 | Self::Increment
+                | Self::SendAndClose
                 | Self::Append
                 | Self::Transfer
                 | Self::WritePair

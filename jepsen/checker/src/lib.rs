@@ -56,6 +56,8 @@ pub enum Workload {
     Queue,
     /// Time out and resend at another node, as go-redis does: does an old attempt execute late?
     Resend,
+    /// Crowd two keys with cross-shard transactions, and time out: does throughput recover?
+    HotKeys,
     /// Write hashes and JSON documents, and read them through an index: is a search ever stale?
     Search,
 }
@@ -93,6 +95,9 @@ pub fn check(workload: Workload, keys_move: bool, history: &[Event]) -> Checked 
         }
         Workload::Queue => Checked { anomalies: queue::check(&keys), unknown: Vec::new() },
         Workload::Resend => Checked { anomalies: resend::check(&keys), unknown: Vec::new() },
+        Workload::HotKeys => {
+            Checked { anomalies: resend::check_hot_keys(&keys), unknown: Vec::new() }
+        }
         Workload::Watch => Checked { anomalies: watch::check(history), unknown: Vec::new() },
     };
 

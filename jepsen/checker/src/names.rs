@@ -14,6 +14,10 @@ pub const REDELIVERED_PREFIX: &str = "queue-2-";
 pub const RISING_PREFIX: &str = "rising-";
 /// What the key of every client that increments starts with.
 pub const COUNTER_PREFIX: &str = "counter-";
+/// What the key of every burst of a client that sends and closes starts with.
+pub const BURST_PREFIX: &str = "burst-";
+/// The counters that every transaction of `hot-keys` increments. They belong to different groups.
+pub const HOT_KEYS: [&str; 2] = ["counter-{a}", "counter-{b}"];
 
 /// An enum variant as the command line, the files and the report spell it: `list-append`.
 pub fn name_of(variant: &impl Serialize) -> String {

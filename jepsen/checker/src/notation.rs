@@ -5,6 +5,7 @@
 //! | `w1`, `d`, `x` | write 1; delete a value; delete nothing |
 //! | `c1>2`, `a1` | replace 1 by 2; append 1 to a list |
 //! | `g1>2`, `i3` | write 2 and get the previous 1; increment to 3 |
+//! | `b3` | send a burst of 3 increments, and close |
 //! | `r1`, `f1`, `s1@30` | read 1; at the end; stale, at most 30 ms old |
 //! | `r[12]`, `r*` | read the list 1, 2; read a value that was never written |
 //! | `p1`, `t1`, `e1`, `e1n` | add the job 1; take it; remove it; find nothing to remove |
@@ -63,6 +64,7 @@ pub fn history(steps: &str) -> Vec<Event> {
             "c" => (Action::Cas, None),
             "g" => (Action::Swap, None),
             "i" => (Action::Increment, None),
+            "b" => (Action::SendAndClose, None),
             "a" => (Action::Append, None),
             "r" => (Action::Read, None),
             "f" => (Action::FinalRead, None),

@@ -1,21 +1,32 @@
-//! Checks keys that have one writer each.
+//! Checks the workloads with impatient clients. In `resend`, each key has one writer.
 //!
 //! A client that resends writes rising numbers, and reads the previous number with each write. It
 //! may read its own number, from an earlier attempt, but none below an acknowledged one.
 //!
 //! A patient client increments a counter. The count is exact, except that each increment with an
 //! unknown outcome may take effect once, at any later time.
+//!
+//! A client that sends and closes has a new counter for each burst. Whether a burst may be dropped
+//! depends on the faults, so the harness judges that.
+
+use std::collections::BTreeSet;
 
 use crate::Keys;
 use crate::anomaly::{Anomaly, Kind};
 use crate::event::{Action, Operation, Stage};
-use crate::names::COUNTER_PREFIX;
+use crate::names::{BURST_PREFIX, COUNTER_PREFIX};
 use crate::value::Value;
 
 pub(super) fn check(keys: &Keys<'_>) -> Vec<Anomaly> {
     let mut anomalies = Vec::new();
     for (key, operations) in keys {
-        let check = if key.starts_with(COUNTER_PREFIX) { check_counter } else { check_rising };
+        let check = if key.starts_with(COUNTER_PREFIX) {
+            check_counter
+        } else if key.starts_with(BURST_PREFIX) {
+            check_burst
+        } else {
+            check_rising
+        };
         anomalies.extend(check(key, operations));
     }
     anomalies
@@ -74,6 +85,53 @@ fn check_counter(key: &str, operations: &[Operation<'_>]) -> Vec<Anomaly> {
     anomalies
 }
 
+/// The count of a burst never falls, and never exceeds what was sent.
+fn check_burst(key: &str, operations: &[Operation<'_>]) -> Vec<Anomaly> {
+    let Some((burst, reads)) = operations.split_first() else { return Vec::new() };
+    let sent = burst.invocation.value.number();
+
+    let mut anomalies = Vec::new();
+    let mut seen = 0;
+    for (at, event) in reads.iter().filter_map(Operation::ok) {
+        let count = event.value.number();
+        if !(seen..=sent).contains(&count) {
+            let kind = if count < seen { Kind::LostWrite } else { Kind::AppliedTwice };
+            let detail = format!("{} after {seen} was read, with {sent} sent", event.value);
+            anomalies.push(Anomaly::new(kind, key, detail, [burst.invoked_at, at]));
+        }
+        seen = count;
+    }
+    anomalies
+}
+
+/// Each transaction increments all keys, whichever its events name. So no count is acknowledged
+/// twice, and the final counts include all acknowledged transactions.
+pub(super) fn check_hot_keys(keys: &Keys<'_>) -> Vec<Anomaly> {
+    let (increments, reads): (Vec<&Operation<'_>>, Vec<_>) =
+        keys.values().flatten().partition(|operation| operation.invocation.action.is_write());
+
+    let mut anomalies = Vec::new();
+    let mut counts = BTreeSet::new();
+    for (at, event) in increments.iter().copied().filter_map(Operation::ok) {
+        if !counts.insert(event.value.number()) {
+            let detail = format!("two transactions have counted to {}", event.value);
+            anomalies.push(Anomaly::new(Kind::LostWrite, &event.key, detail, [at]));
+        }
+    }
+
+    let highest = counts.last().copied().unwrap_or(0);
+    let sent = increments.len() as u64;
+    for (at, event) in reads.into_iter().filter_map(Operation::ok) {
+        let count = event.value.number();
+        if !(highest..=sent).contains(&count) {
+            let kind = if count < highest { Kind::LostWrite } else { Kind::AppliedTwice };
+            let detail = format!("{count} after {highest} was acknowledged, with {sent} sent");
+            anomalies.push(Anomaly::new(kind, &event.key, detail, [at]));
+        }
+    }
+    anomalies
+}
+
 #[cfg(test)]
 mod tests {
     use crate::anomaly::Kind;
@@ -100,6 +158,31 @@ mod tests {
             ("g0>1 f*", Some(Kind::ForeignValue)),
         ] {
             assert_eq!(kinds("rising-0", steps), Vec::from_iter(expected), "{steps}");
+        }
+    }
+
+    #[test]
+    fn a_burst_is_neither_doubled_nor_taken_back() {
+        for (steps, expected) in [
+            ("b3 r3 f3", None),
+            ("b3 r0 f2", None),
+            ("b3 r3 f2", Some(Kind::LostWrite)),
+            ("b3? f4", Some(Kind::AppliedTwice)),
+        ] {
+            assert_eq!(kinds("burst-0", steps), Vec::from_iter(expected), "{steps}");
+        }
+    }
+
+    #[test]
+    fn hot_keys_count_each_transaction_once() {
+        for (steps, expected) in [
+            ("a/i1 b/i2 a/i? a/f3 b/f3", None),
+            ("a/i1 b/i1", Some(Kind::LostWrite)),
+            ("a/i1 b/i2 a/f1", Some(Kind::LostWrite)),
+            ("a/i1 b/i? a/f3", Some(Kind::AppliedTwice)),
+        ] {
+            let found = check(Workload::HotKeys, false, &history(steps)).anomalies;
+            assert_eq!(found.first().map(|anomaly| anomaly.kind), expected, "{steps}");
         }
     }
 

@@ -6,6 +6,7 @@
 //! the harness does not use the client library, which hides such details.
 
 mod access;
+mod connection;
 mod redis;
 mod resending;
 mod response;
@@ -22,8 +23,9 @@ use serde::Serialize;
 use serde_json::Value as Json;
 
 pub(crate) use crate::client::access::Access;
+pub(crate) use crate::client::connection::Connection;
 pub(crate) use crate::client::redis::RedisClient;
-pub(crate) use crate::client::resending::{Discovery, ResendingClient};
+pub(crate) use crate::client::resending::{Discovery, ResendingClient, Timing};
 pub(crate) use crate::client::response::{OpResult, Outcome, Reply};
 
 /// A server that takes this much longer than its deadline hangs.

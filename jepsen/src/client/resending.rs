@@ -3,17 +3,16 @@
 //!
 //! It owns its sockets, because a library would close them in the background, after the resend.
 
-use std::net::{Ipv4Addr, SocketAddr};
+use std::net::Ipv4Addr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use anyhow::{Context, Result, bail, ensure};
-use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader};
-use tokio::net::{TcpSocket, TcpStream};
+use anyhow::{Context, Result, bail};
 use tokio::sync::watch;
 use tokio::task::JoinSet;
-use tokio::time::{sleep, timeout};
+use tokio::time::{Instant, sleep, timeout};
 
+use crate::client::connection::Connection;
 use crate::client::{Outcome, Server};
 
 /// The defaults of go-redis.
@@ -22,6 +21,21 @@ const RETRIES_MAX: usize = 3;
 const BACKOFF: Duration = Duration::from_millis(8);
 /// A silent Sentinel must not keep the client from resending until the outage has ended.
 const SENTINEL_TIMEOUT: Duration = Duration::from_millis(300);
+
+/// When a client gives a connection up, and when it resends.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Timing {
+    pub(crate) timeout: Duration,
+    /// The time from a close until the next attempt.
+    pub(crate) backoff: Duration,
+    /// An older connection is replaced before the next command.
+    pub(crate) connection_age_max: Duration,
+}
+
+impl Timing {
+    pub(crate) const GO_REDIS: Self =
+        Self { timeout: TIMEOUT, backoff: BACKOFF, connection_age_max: Duration::MAX };
+}
 
 /// How a client chooses the node for a new connection.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -40,6 +54,7 @@ pub(crate) struct ResendingClient {
     /// The node of the last attempt.
     current: usize,
     connection: Option<Connection>,
+    connected_at: Instant,
     /// The primary in the last `+switch-master`.
     announced: watch::Receiver<usize>,
     _subscriber: JoinSet<()>,
@@ -65,6 +80,7 @@ impl ResendingClient {
             discovery,
             current: first,
             connection: None,
+            connected_at: Instant::now(),
             announced,
             _subscriber: subscriber,
         }
@@ -75,21 +91,29 @@ impl ResendingClient {
         &self.nodes.servers[self.current]
     }
 
-    /// Sends an inline command until it gets a reply that is no error. Nil is `None`.
-    pub(crate) async fn send(&mut self, command: &str) -> Result<Option<String>, Outcome> {
+    /// Sends an inline command until it gets a reply that is no error. Nil is `None`. The timing
+    /// may change meanwhile.
+    pub(crate) async fn send(
+        &mut self,
+        command: &str,
+        timing: impl Fn() -> Timing,
+    ) -> Result<Option<String>, Outcome> {
         let mut errors = Vec::new();
         for _ in 0..=RETRIES_MAX {
-            match self.attempt(command).await {
+            match self.attempt(command, timing()).await {
                 Ok(mut reply) => return Ok(reply.pop()),
                 Err(error) => errors.push(error.to_string()),
             }
-            sleep(BACKOFF).await;
+            sleep(timing().backoff).await;
         }
         Err(Outcome::Unknown(format!("all attempts failed: {}", errors.join("; "))))
     }
 
-    /// A failure closes the connection.
-    async fn attempt(&mut self, command: &str) -> Result<Vec<String>> {
+    /// Sends inline commands once, and returns the last reply. A failure closes the connection.
+    pub(crate) async fn attempt(&mut self, commands: &str, timing: Timing) -> Result<Vec<String>> {
+        if self.connected_at.elapsed() > timing.connection_age_max {
+            self.connection = None;
+        }
         let mut connection = match self.connection.take() {
             Some(connection) => connection,
             None => self.connect().await?,
@@ -106,7 +130,7 @@ impl ResendingClient {
         let reply = tokio::select! {
             biased;
             () = switched => bail!("+switch-master"),
-            reply = timeout(TIMEOUT, connection.call(command)) => reply??,
+            reply = timeout(timing.timeout, connection.call(commands)) => reply??,
         };
 
         self.connection = Some(connection);
@@ -115,6 +139,7 @@ impl ResendingClient {
 
     async fn connect(&mut self) -> Result<Connection> {
         self.announced.mark_unchanged();
+        self.connected_at = Instant::now();
         self.current = match self.discovery {
             Discovery::RoundRobin => self.nodes.rotate(),
             Discovery::Sentinel => timeout(SENTINEL_TIMEOUT, self.nodes.primary()).await??,
@@ -175,45 +200,6 @@ impl Nodes {
     }
 
     async fn connect(&self, at: usize) -> Result<Connection> {
-        let address: SocketAddr = self.servers[at].url.trim_start_matches("http://").parse()?;
-        let socket = TcpSocket::new_v4()?;
-        socket.bind((self.source, 0).into())?;
-        let stream = timeout(TIMEOUT, socket.connect(address)).await??;
-        Ok(Connection(BufReader::new(stream)))
-    }
-}
-
-#[derive(Debug)]
-struct Connection(BufReader<TcpStream>);
-
-impl Connection {
-    async fn call(&mut self, command: &str) -> Result<Vec<String>> {
-        self.0.write_all(format!("{command}\r\n").as_bytes()).await?;
-        self.reply().await
-    }
-
-    /// The strings and numbers of the next reply. They must not contain line breaks.
-    async fn reply(&mut self) -> Result<Vec<String>> {
-        let mut items = Vec::new();
-        let mut missing = 1;
-        while missing > 0 {
-            missing -= 1;
-            let line = self.line().await?;
-            match line.split_at_checked(1) {
-                Some(("*" | "$", "-1")) => {}
-                Some(("*", count)) => missing += count.parse::<usize>()?,
-                Some(("$", _)) => items.push(self.line().await?),
-                Some(("+" | ":", item)) => items.push(item.into()),
-                _ => bail!("{line}"),
-            }
-        }
-        Ok(items)
-    }
-
-    async fn line(&mut self) -> Result<String> {
-        let mut line = String::new();
-        self.0.read_line(&mut line).await?;
-        ensure!(line.ends_with("\r\n"), "the connection was closed");
-        Ok(line.trim_end().into())
+        Connection::open(&self.servers[at], self.source).await
     }
 }

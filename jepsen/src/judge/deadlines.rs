@@ -17,8 +17,8 @@ use checker::names::group_name;
 use sagedb_client::types::key::Key;
 use sagedb_client::types::limits::REQUEST_TIMEOUT_DEFAULT;
 
-use crate::judge::gaps::{Span, longest_free};
-use crate::model::fault::{Effect, Fault};
+use crate::judge::gaps::longest_free;
+use crate::model::fault::{Effect, Fault, Span};
 use crate::model::recording::Recording;
 use crate::model::setup::Nemesis;
 

@@ -6,13 +6,10 @@ use std::collections::{BTreeMap, HashMap};
 use std::time::Duration;
 
 use checker::anomaly::{Anomaly, Kind};
-use checker::event::{Event, NS_PER_MS, Stage};
+use checker::event::{Action, Event, NS_PER_MS, Stage};
 
-use crate::model::fault::{Effect, Fault, LARGE_PACKETS_GAP_MAX};
+use crate::model::fault::{Effect, Fault, LARGE_PACKETS_GAP_MAX, Span};
 use crate::model::setup::Nemesis;
-
-/// From and to, in nanoseconds since the run started.
-pub(super) type Span = (u64, u64);
 
 /// Without a fault, a group must acknowledge a write within this time, in nanoseconds. Elections
 /// and recoveries are much faster.
@@ -44,7 +41,8 @@ impl Gaps {
     pub(super) fn new(events: &[Event], end: u64) -> Self {
         let owners = groups_of_keys(events);
         let mut groups: BTreeMap<String, Group> = BTreeMap::new();
-        for event in events.iter().filter(|event| event.action.is_write()) {
+        let writes = events.iter().filter(|event| event.action.is_write());
+        for event in writes.filter(|event| event.action != Action::SendAndClose) {
             let owner = owners.get(&*event.key).copied().unwrap_or(ALL);
             let group = groups.entry(owner.into()).or_default();
             match event.stage {

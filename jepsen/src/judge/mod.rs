@@ -1,7 +1,9 @@
 //! Decides the verdict of a run from its recording.
 
+mod bursts;
 mod deadlines;
 mod gaps;
+mod recovery;
 #[cfg(test)]
 mod tests;
 
@@ -10,7 +12,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use checker::event::{Action, Counts, Event, Stage};
 use checker::names::name_of;
 use checker::value::Value;
-use checker::{self, Checked};
+use checker::{self, Checked, Workload};
 
 use crate::judge::gaps::Gaps;
 use crate::model::fault::{Effect, Fault};
@@ -35,7 +37,7 @@ pub(crate) fn judge(run: &Recording) -> Results {
         let healed = events.last().map_or(0, |event| event.time);
         Evidence { healed, ..Evidence::default() }
     });
-    anomalies.extend(evidence.anomalies);
+    anomalies.extend_from_slice(&evidence.anomalies);
 
     let gaps = Gaps::new(events, evidence.healed);
     anomalies.extend(gaps.stalls(&deadlines::prolonged_by_dns(faults)));
@@ -49,7 +51,24 @@ pub(crate) fn judge(run: &Recording) -> Results {
         actions.entry(event.action).or_default().add(event.stage);
     }
 
-    let void = [quiet(counts, &actions, events), harmless(setup, faults)].concat();
+    let mut void = [quiet(counts, &actions, events), harmless(setup, faults)].concat();
+
+    let mut bursts = None;
+    if setup.workload == Workload::Resend {
+        let (figures, dropped) = bursts::check(run, &evidence.disruptions);
+        anomalies.extend(dropped);
+        void.extend(bursts::unproven(setup, &figures));
+        bursts = Some(figures);
+    }
+
+    let mut recoveries = Vec::new();
+    if setup.workload == Workload::HotKeys {
+        let (measured, collapses) = recovery::check(run, &evidence);
+        anomalies.extend(collapses);
+        void.extend(recovery::unproven(run, &measured));
+        recoveries = measured;
+    }
+
     let (verdict, reasons) = if !anomalies.is_empty() {
         (Verdict::Anomaly, Vec::new())
     } else if !unknown.is_empty() {
@@ -70,6 +89,8 @@ pub(crate) fn judge(run: &Recording) -> Results {
         recovered_ms: evidence.recovered_ms,
         excused,
         watches: watches(events),
+        bursts,
+        recoveries,
         anomalies,
     }
 }

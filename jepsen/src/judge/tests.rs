@@ -3,10 +3,11 @@
 use checker::Workload;
 use checker::anomaly::{Anomaly, Kind};
 use checker::event::NS_PER_MS;
-use checker::notation::event;
+use checker::notation::{event, history};
 use checker::value::Change;
 
 use super::*;
+use crate::model::recording::Disruptions;
 use crate::model::setup::setup;
 
 fn fault(effect: Effect, (begin, end): (u64, u64)) -> Fault {
@@ -298,4 +299,71 @@ fn what_watchers_received_is_counted() {
     let events = steps.map(|(action, stage, value)| event(0, 1, stage, action, value));
     let expected = WatchFigures { watchers: 1, changes: 2, resumed: 1, restarted: 1 };
     assert_eq!((watches(&events), watches(&[])), (Some(expected), None));
+}
+
+#[test]
+fn only_an_outage_or_a_late_close_excuses_a_dropped_burst() {
+    // The burst is sent at 30 s. Returns the numbers of checked and of dropped bursts.
+    let judged = |steps, nemesis, span, disruptions: &Disruptions| {
+        let mut events = history(steps);
+        for event in &mut events {
+            event.time += 30_000 * NS_PER_MS;
+        }
+        let faults = vec![Fault { nemesis, ..fault(Effect::Observed, span) }];
+        let setup = Setup { nemesis: vec![nemesis], ..setup(Workload::Resend) };
+        let run = Recording { setup, faults, events, evidence: None };
+
+        let (figures, dropped) = bursts::check(&run, disruptions);
+        assert_eq!(bursts::unproven(&run.setup, &figures).is_empty(), figures.checked > 0);
+        (figures.checked, dropped.len())
+    };
+
+    let during = (20_000, 40_000);
+    for (steps, nemesis, span, expected) in [
+        ("b3 r1 f3", Nemesis::SlowDisks, during, (1, 0)),
+        ("b3 r1 f2", Nemesis::SlowDisks, during, (1, 1)),
+        ("b3 r0 f0", Nemesis::BusyNeighbors, during, (1, 1)),
+        ("b3( a/w1 b3) r0 f0", Nemesis::SlowDisks, during, (0, 0)),
+        ("b3 r0 f0", Nemesis::Kill, (5_000, 10_000), (1, 1)),
+        ("b3 r0 f0", Nemesis::Kill, (20_000, 28_000), (0, 0)),
+        ("b3 r0 f0", Nemesis::Kill, (32_000, 33_000), (0, 0)),
+        ("b3 r0 f0", Nemesis::Kill, (50_000, 51_000), (1, 1)),
+    ] {
+        let found = judged(steps, nemesis, span, &Disruptions::default());
+        assert_eq!(found, expected, "{steps} with {nemesis:?} at {span:?}");
+    }
+
+    let spans = vec![(31_000 * NS_PER_MS, 32_000 * NS_PER_MS)];
+    let election = Disruptions { elections: spans.clone(), ..Disruptions::default() };
+    let hang = Disruptions { hangs: spans, ..Disruptions::default() };
+    for disruptions in [election, hang] {
+        assert_eq!(judged("b3 r0 f0", Nemesis::SlowDisks, during, &disruptions), (0, 0));
+    }
+}
+
+#[test]
+fn throughput_must_be_back_ten_seconds_after_a_fault_and_its_election() {
+    // The fault lasts from 5 to 9 s. Its backlog commits at once, and then little until `back_ms`.
+    for (back_ms, leader_ms, end_ms, expected) in [
+        (18_500, 9_000, 30_000, (1, 0)),
+        (19_500, 9_000, 30_000, (1, 1)),
+        (19_500, 12_000, 30_000, (1, 0)),
+        (19_500, 9_000, 15_000, (0, 0)),
+    ] {
+        let times = (0..5_000).step_by(10).chain(9_000..10_000);
+        let times =
+            times.chain((10_000..back_ms).step_by(500)).chain((back_ms..end_ms).step_by(10));
+        let commit = |ms: u64| event(ms * NS_PER_MS, 0, Stage::Ok, Action::Increment, Value::None);
+        let run = run(times.map(commit).collect(), vec![fault(Effect::Observed, (5_000, 9_000))]);
+        let mut evidence = Evidence { healed: end_ms * NS_PER_MS, ..Evidence::default() };
+        evidence.disruptions.leaderless.push((5_000 * NS_PER_MS, leader_ms * NS_PER_MS));
+
+        let (measured, collapses) = recovery::check(&run, &evidence);
+        assert_eq!((measured.len(), collapses.len()), expected, "{back_ms} {leader_ms} {end_ms}");
+        assert_eq!(recovery::unproven(&run, &measured).is_empty(), !measured.is_empty());
+
+        // A handover at the deadline postpones the measurement.
+        evidence.disruptions.elections.push((19_000 * NS_PER_MS, 19_500 * NS_PER_MS));
+        assert_eq!(recovery::check(&run, &evidence).1, []);
+    }
 }

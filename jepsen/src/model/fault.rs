@@ -6,6 +6,11 @@ use serde::{Deserialize, Serialize};
 
 use crate::model::setup::Nemesis;
 
+/// From and to, in nanoseconds since the run started.
+pub(crate) type Span = (u64, u64);
+
+/// A client that has sent and closed stops watching a burst that makes no progress for this long.
+pub(crate) const BURST_STALL_MAX: Duration = Duration::from_secs(8);
 /// How long a group may acknowledge no write while the large packets of its leader are lost.
 pub(crate) const LARGE_PACKETS_GAP_MAX: Duration = Duration::from_secs(30);
 

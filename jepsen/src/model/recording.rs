@@ -10,7 +10,7 @@ use checker::anomaly::Anomaly;
 use checker::event::Event;
 use serde::{Deserialize, Serialize};
 
-use crate::model::fault::Fault;
+use crate::model::fault::{Fault, Span};
 use crate::model::setup::Setup;
 
 #[derive(Clone, PartialEq, Debug)]
@@ -31,6 +31,19 @@ pub(crate) struct Evidence {
     pub(crate) recovered_ms: Option<u64>,
     /// What the monitor, a nemesis or the final checks of the healed cluster found.
     pub(crate) anomalies: Vec<Anomaly>,
+    #[serde(default)]
+    pub(crate) disruptions: Disruptions,
+}
+
+/// What the monitor saw of the cluster, whether or not a nemesis caused it. Each list is in order.
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+pub(crate) struct Disruptions {
+    /// When a group had no leader.
+    pub(crate) leaderless: Vec<Span>,
+    /// When a replica changed its term or its leader, or knew no leader.
+    pub(crate) elections: Vec<Span>,
+    /// When a process was slow to respond, as on an overloaded machine.
+    pub(crate) hangs: Vec<Span>,
 }
 
 #[derive(Serialize, Deserialize)]

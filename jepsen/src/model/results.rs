@@ -47,6 +47,27 @@ pub(crate) struct WatchFigures {
     pub(crate) restarted: u64,
 }
 
+/// The bursts of clients that send and close.
+#[derive(Clone, Debug, Default, Serialize)]
+pub(crate) struct BurstFigures {
+    /// The bursts that had to execute completely, and their writes.
+    pub(crate) checked: u64,
+    pub(crate) checked_writes: u64,
+    /// How many of those were sent during the faults of each nemesis.
+    pub(crate) checked_under: BTreeMap<Nemesis, u64>,
+    /// The bursts that a node was allowed to drop, and those of them that are incomplete.
+    pub(crate) excused: u64,
+    pub(crate) excused_incomplete: u64,
+}
+
+/// The commits a second before a fault, and at the deadline for the recovery from it.
+#[derive(Clone, Copy, Debug, Serialize)]
+pub(crate) struct Recovery {
+    pub(crate) nemesis: Nemesis,
+    pub(crate) before: u64,
+    pub(crate) after: u64,
+}
+
 #[derive(Clone, Debug, Serialize)]
 pub(crate) struct Results {
     pub(crate) setup: Setup,
@@ -63,6 +84,8 @@ pub(crate) struct Results {
     /// The number of `503` and `504` while the group could not serve.
     pub(crate) excused: u64,
     pub(crate) watches: Option<WatchFigures>,
+    pub(crate) bursts: Option<BurstFigures>,
+    pub(crate) recoveries: Vec<Recovery>,
     pub(crate) anomalies: Vec<Anomaly>,
 }
 

@@ -54,6 +54,10 @@ pub(crate) enum Nemesis {
     SlowDisks,
     /// Limit one, several or all processes to a few Mbit/s (needs `unshare`, `ip` and `tc`).
     ThinLinks,
+    /// Run imports, large values and slow scripts beside the workload `resend`.
+    BusyNeighbors,
+    /// Let all disks hang for longer than the clients of `hot-keys` wait (needs `cc`).
+    HungDisks,
     /// Break nothing.
     None,
 }
@@ -64,9 +68,16 @@ impl Nemesis {
         matches!(self, Self::Distance | Self::Dns | Self::LargePackets)
     }
 
-    /// Whether its faults need no proxies, and strike one at a time.
-    fn suits_resend(self) -> bool {
-        self == Self::None || (self < Self::Mix && self != Self::Slow)
+    /// Whether it can strike a setup. Behind a router, its faults must need no proxies, and strike
+    /// one at a time.
+    fn suits(self, setup: &Setup) -> bool {
+        match self {
+            Self::None => true,
+            Self::BusyNeighbors => setup.workload == Workload::Resend,
+            Self::HungDisks => setup.workload == Workload::HotKeys,
+            Self::SlowDisks | Self::ThinLinks => setup.workload != Workload::HotKeys,
+            _ => !setup.is_routed() || (self < Self::Mix && self != Self::Slow),
+        }
     }
 }
 
@@ -165,22 +176,24 @@ impl Setup {
 
     /// Whether each node has a network namespace behind a router, instead of a proxy.
     pub(crate) fn is_routed(&self) -> bool {
-        self.workload == Workload::Resend
+        matches!(self.workload, Workload::Resend | Workload::HotKeys)
+    }
+
+    /// Whether the servers' syncs are ever delayed.
+    pub(crate) fn delays_syncs(&self) -> bool {
+        self.workload == Workload::HotKeys || self.nemeses().contains(&Nemesis::SlowDisks)
     }
 
     /// An option that can't be used with the workload.
     pub(crate) fn unsupported_option(&self) -> Option<String> {
-        if !self.is_routed() {
-            return None;
-        }
-        if self.tls {
+        if self.is_routed() && self.tls {
             return Some("--tls".into());
         }
-        if self.coordinators.is_some() {
+        if self.is_routed() && self.coordinators.is_some() {
             return Some("--coordinators".into());
         }
 
-        let nemesis = self.nemesis.iter().find(|nemesis| !nemesis.suits_resend())?;
+        let nemesis = self.nemesis.iter().find(|nemesis| !nemesis.suits(self))?;
         Some(format!("--nemesis {}", name_of(nemesis)))
     }
 

@@ -5,8 +5,9 @@ use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
 
+use checker::Workload;
 use checker::anomaly::{Anomaly, Kind};
-use checker::names::group_name;
+use checker::names::{BURST_PREFIX, group_name};
 use futures::future::join_all;
 use rand::RngExt;
 use rand::rngs::StdRng;
@@ -40,8 +41,7 @@ pub(crate) struct Context {
     pub(crate) net: Net,
     /// If present, the servers use no proxies of `net`.
     pub(crate) router: Option<Arc<Router>>,
-    /// Whether clients time out and resend. Faults are then longer, and strike one at a time.
-    pub(crate) clients_resend: bool,
+    pub(crate) workload: Workload,
     pub(crate) recorder: Arc<Recorder>,
     pub(crate) target: Target,
     /// Missing if clocks can't be set.
@@ -71,7 +71,7 @@ impl Context {
 
     /// Draws the duration of an outage. If clients resend, most outlast their timeout.
     pub(super) fn outage(&self, usual: Range<Duration>, rng: &mut StdRng) -> Duration {
-        let is_long = self.clients_resend && rng.random_bool(0.75);
+        let is_long = self.workload == Workload::Resend && rng.random_bool(0.75);
         rng.random_range(if is_long { LONG_OUTAGE } else { usual })
     }
 
@@ -80,6 +80,7 @@ impl Context {
         let healed = self.recorder.now();
         let end = Instant::now() + PROGRESS_MAX;
         let mut stalled = self.recorder.written_keys();
+        stalled.retain(|key| !key.starts_with(BURST_PREFIX));
         while !stalled.is_empty() && Instant::now() < end {
             if self.stopped_within(POLL_INTERVAL).await {
                 return;

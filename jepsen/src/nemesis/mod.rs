@@ -12,6 +12,7 @@ mod context;
 mod disk;
 mod faketime;
 mod grow;
+mod impatient;
 mod limits;
 mod links;
 mod members;
@@ -25,7 +26,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::Result;
+use checker::Workload;
 use rand::rngs::StdRng;
+use rand::seq::SliceRandom;
 use rand::{RngExt, SeedableRng};
 use tokio::sync::RwLock;
 use tokio::task::JoinSet;
@@ -37,6 +40,10 @@ pub(crate) use crate::nemesis::slow_sync::SyncDelays;
 
 /// The pause between two faults.
 const PAUSE: Range<Duration> = Duration::from_millis(300)..Duration::from_secs(2);
+/// The time for the throughput of `hot-keys` to reach its level.
+const WARM_UP: Duration = Duration::from_secs(6);
+/// The time after a fault for an election, for that throughput to recover, and to measure it.
+const RECOVERY: Duration = Duration::from_secs(19);
 /// The nemeses that limit a resource. One is active at a time, so that a reaction has one cause.
 const LIMITS: [Nemesis; 5] = [
     Nemesis::FullMemory,
@@ -48,6 +55,10 @@ const LIMITS: [Nemesis; 5] = [
 
 /// Injects faults until the attack ends.
 pub(crate) async fn run(context: Context, setup: Setup) -> Result<()> {
+    if setup.is_routed() {
+        return take_turns(&context, &setup).await;
+    }
+
     let seed = setup.seed;
     let mut nemeses = setup.nemeses();
     let upgrades = nemeses.remove(&Nemesis::Upgrade);
@@ -61,8 +72,7 @@ pub(crate) async fn run(context: Context, setup: Setup) -> Result<()> {
     // Faults of disks hold the lock for writing, all others for reading.
     let disks = Arc::new(RwLock::new(()));
     let mut tasks = JoinSet::new();
-    let overlapping = if context.clients_resend { 1 } else { 2 };
-    for task in 0..nemeses.len().min(overlapping) {
+    for task in 0..nemeses.len().min(2) {
         let rng = StdRng::seed_from_u64(seed ^ (0x5eed << (8 * task)));
         tasks.spawn(inject(Arc::clone(&context), Arc::clone(&nemeses), Arc::clone(&disks), rng));
     }
@@ -79,6 +89,34 @@ pub(crate) async fn run(context: Context, setup: Setup) -> Result<()> {
 
     while let Some(ended) = tasks.join_next().await {
         ended??;
+    }
+    Ok(())
+}
+
+/// Injects one fault at a time, so that impatient clients must recover from each. Every round has
+/// one fault of each nemesis.
+async fn take_turns(context: &Context, setup: &Setup) -> Result<()> {
+    let measures_recovery = setup.workload == Workload::HotKeys;
+    if measures_recovery {
+        impatient::delay_syncs(context, impatient::HOT_KEYS_SYNC)?;
+        context.stopped_within(WARM_UP).await;
+    }
+
+    let mut rng = StdRng::seed_from_u64(setup.seed);
+    let mut round = Vec::new();
+    while !context.stopped_within(rng.random_range(PAUSE)).await {
+        if round.is_empty() {
+            round.extend(setup.nemeses());
+            round.shuffle(&mut rng);
+        }
+        let Some(nemesis) = round.pop() else { break };
+        strike(context, nemesis, StdRng::seed_from_u64(rng.random())).await?;
+
+        if measures_recovery {
+            context.stopped_within(RECOVERY).await;
+        } else {
+            context.check_progress().await;
+        }
     }
     Ok(())
 }
@@ -100,10 +138,6 @@ async fn inject(
             let _shared = disks.read().await;
             let _injecting = context.injecting.read().await;
             strike(&context, drawn, rng_of_fault).await?;
-        }
-
-        if context.clients_resend {
-            context.check_progress().await;
         }
     }
     Ok(())
@@ -131,6 +165,7 @@ async fn strike(context: &Context, nemesis: Nemesis, rng: StdRng) -> Result<()> 
         return Ok(());
     }
 
+    let resends = context.workload == Workload::Resend;
     match nemesis {
         Nemesis::Kill => process::kill(context, rng).await,
         Nemesis::Pause => process::pause(context, rng).await,
@@ -149,6 +184,13 @@ async fn strike(context: &Context, nemesis: Nemesis, rng: StdRng) -> Result<()> 
         Nemesis::Distance => conditions::distance(context, rng).await,
         Nemesis::Dns => conditions::dns(context, rng).await,
         Nemesis::LargePackets => conditions::large_packets(context, rng).await,
+        Nemesis::BusyNeighbors => {
+            impatient::busy_neighbors(context, rng).await;
+            Ok(())
+        }
+        Nemesis::HungDisks => impatient::hung_disks(context, rng).await,
+        Nemesis::SlowDisks if resends => impatient::slow_disks(context, rng).await,
+        Nemesis::ThinLinks if resends => impatient::thin_link(context, rng).await,
         Nemesis::SlowDisks => slowness::slow_disks(context, rng).await,
         Nemesis::ThinLinks => slowness::thin_links(context, rng).await,
         Nemesis::Upgrade => unreachable!("an upgrade has a task of its own"),

@@ -1,5 +1,6 @@
 // For LD_PRELOAD: delays each sync by the milliseconds in the file $SYNC_DELAY_FILE.
 // After each delay, it appends a space to that file, as evidence.
+// While the file starts with "h", syncs hang.
 #include <fcntl.h>
 #include <stdlib.h>
 #include <sys/syscall.h>
@@ -10,6 +11,9 @@ static int delayed(long call, int file) {
     int control = path ? open(path, O_RDWR | O_APPEND | O_CLOEXEC) : -1;
     if (control >= 0) {
         char text[16] = {0};
+        while (pread(control, text, 1, 0) > 0 && text[0] == 'h') {
+            usleep(10000);
+        }
         if (read(control, text, sizeof text - 1) > 0) {
             usleep(1000 * atoi(text));
             (void)!write(control, " ", 1);

@@ -42,6 +42,11 @@ impl SyncDelays {
         Ok(fs::write(self.file(name), delay.as_millis().to_string())?)
     }
 
+    /// Blocks each sync of a process until a delay is [imposed](Self::impose) again.
+    pub(super) fn hang(&self, name: &str) -> Result<()> {
+        Ok(fs::write(self.file(name), "hang")?)
+    }
+
     /// Ends the delay, and returns the number of syncs that it has hit.
     pub(super) fn lift(&self, name: &str) -> Result<usize> {
         let syncs = fs::read_to_string(self.file(name))?.matches(' ').count();

@@ -15,7 +15,7 @@
 //!
 //! If several faults affect one link, the worst value of each property counts.
 //!
-//! The workload `resend` uses a [`router`] instead, which drops real packets.
+//! The workloads `resend` and `hot-keys` use a [`router`] instead, which drops real packets.
 
 pub(crate) mod dns;
 mod link;
@@ -41,7 +41,8 @@ use tokio::time::{sleep, timeout};
 use crate::net::dns::Dns;
 pub(crate) use crate::net::link::{Cut, Link, LinkFault};
 use crate::net::link::{Wire, Wires};
-use crate::net::shaping::{PROXY_SOURCE, Shaping};
+use crate::net::shaping::PROXY_SOURCE;
+pub(crate) use crate::net::shaping::Shaping;
 
 const HEAD_BYTES_MAX: usize = 16 * 1024;
 const HEAD_TIMEOUT: Duration = Duration::from_secs(10);
@@ -90,7 +91,7 @@ impl Net {
         processes: &[usize],
         mbit_per_second: usize,
     ) -> anyhow::Result<Shaping> {
-        let mut shaping = Shaping::new()?;
+        let mut shaping = Shaping::new(None)?;
         for at in processes {
             shaping.limit(self.wires.ports[*at], self.proxies[*at], mbit_per_second)?;
         }

@@ -19,6 +19,7 @@ const report = (() => {
     coordinator: "#8273d6", restart: "#4f9a56", wipe: "#b4558f", corrupt: "#98942f", clock: "#9a7b6a",
     "full-memory": "#d9823b", "full-disk": "#5f7fa8", "slow-readers": "#6fae8f",
     distance: "#4d8fb3", dns: "#a66fc4", "large-packets": "#c4703f", "slow-disks": "#8a6d3b", "thin-links": "#3f8f8f",
+    "busy-neighbors": "#7f8f3f", "hung-disks": "#8f4f5f",
   };
   const actions = {
     read: "#8cc3ea", write: "#2f7fca", cas: "#2a9d8f", delete: "#7a8794", append: "#5b8e3e", transfer: "#b0722e",

@@ -8,7 +8,7 @@ use std::time::Duration;
 use anyhow::{Context, Result};
 use checker::anomaly::{Anomaly, Kind};
 use checker::event::{Event, Stage};
-use checker::names::{WATCH_PREFIX, group_name};
+use checker::names::{BURST_PREFIX, WATCH_PREFIX, group_name};
 use futures::future::join_all;
 use sagedb_client::types::http::{ReplicaStatus, Role};
 use tokio::task::JoinSet;
@@ -29,6 +29,8 @@ const SETTLE_MAX: Duration = Duration::from_secs(30);
 const READ_MAX: Duration = Duration::from_secs(5);
 /// Popped jobs whose node has died must be back after this time.
 const REDELIVERY_MAX: Duration = Duration::from_secs(10);
+/// The last writes of clients that have sent and closed must have executed after this time.
+const BACKLOG_MAX: Duration = Duration::from_secs(5);
 /// Keys for each group that are written to find out whether the cluster serves: once in a million
 /// times a group is missed.
 const PROBES: usize = 20;
@@ -130,6 +132,9 @@ async fn write_watched(writer: &mut Actor, keys: &[Arc<str>]) -> Vec<Event> {
 async fn read(mut actor: Actor, keys: Arc<[Arc<str>]>, reader: usize) -> Option<String> {
     if keys.iter().any(|key| checker::names::is_redelivered(key)) {
         sleep(REDELIVERY_MAX).await;
+    }
+    if keys.iter().any(|key| key.starts_with(BURST_PREFIX)) {
+        sleep(BACKLOG_MAX).await;
     }
 
     let mut unreadable = None;

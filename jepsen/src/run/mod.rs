@@ -12,7 +12,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, bail, ensure};
-use checker::Workload;
 use checker::anomaly::{Anomaly, Kind};
 use checker::names::name_of;
 use sagedb_client::types::clock::{Clock, SystemClock};
@@ -22,7 +21,7 @@ use tokio::task::JoinSet;
 
 use crate::cluster::{Cluster, Layout, Programs};
 use crate::judge::judge;
-use crate::model::recording::{Evidence, Recording};
+use crate::model::recording::{Disruptions, Evidence, Recording};
 use crate::model::results::Results;
 use crate::model::setup::{Nemesis, Setup};
 use crate::nemesis::{self, Clocks, Context, SyncDelays};
@@ -125,8 +124,7 @@ impl Run {
             say("libfaketime is not installed: clocks are left alone");
         }
 
-        let slows_disks = setup.nemeses().contains(&Nemesis::SlowDisks);
-        let sync_delays = slows_disks.then(|| SyncDelays::build(&servers)).transpose()?;
+        let sync_delays = setup.delays_syncs().then(|| SyncDelays::build(&servers)).transpose()?;
 
         let replica_hosts = layout.replica_hosts();
         let environment = |at: usize, name: &str| -> Result<Vec<(String, String)>> {
@@ -172,7 +170,7 @@ impl Run {
             cluster: Arc::clone(cluster),
             net: self.net.clone(),
             router: self.router.clone(),
-            clients_resend: setup.workload == Workload::Resend,
+            workload: setup.workload,
             recorder: Arc::clone(recorder),
             target: setup.target,
             clocks: self.clocks.clone(),
@@ -209,14 +207,15 @@ impl Run {
 
         anomalies.extend(watchers.finish(recorder).await?);
         stop_monitor.send_replace(true);
+        let mut disruptions = Disruptions::default();
         while let Some(ended) = monitor.join_next().await {
-            ended.context("the monitor panicked")?;
+            disruptions = ended.context("the monitor panicked")?;
         }
 
         let crashed = cluster.crashed().into_iter();
         anomalies.extend(crashed.map(|crash| Anomaly::new(Kind::ServerDied, "cluster", crash, [])));
         anomalies.extend(recorder.reported());
-        Ok(Evidence { healed, recovered_ms, anomalies })
+        Ok(Evidence { healed, recovered_ms, anomalies, disruptions })
     }
 
     /// Prints the progress until the attack ends, or until the first anomaly if `fail_fast`.

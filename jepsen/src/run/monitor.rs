@@ -4,20 +4,28 @@
 //! group that have applied the same entry have the same state. They compare their states
 //! themselves, too, and a replica that is wrong replaces its own; so what they report of that
 //! counts as well.
+//!
+//! The monitor also records elections and hangs, which excuse some failures.
 
 use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::Duration;
 
 use checker::anomaly::{Anomaly, Kind};
+use checker::event::NS_PER_MS;
+use sagedb_client::types::http::Role;
 use sagedb_client::types::ids::{Index, LogId, NodeId, StateHash, Term};
 use tokio::sync::watch;
 
 use crate::cluster::Cluster;
-use crate::model::setup::{Nemesis, Setup};
+use crate::model::fault::Span;
+use crate::model::recording::Disruptions;
+use crate::model::setup::Setup;
 use crate::recorder::Recorder;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
+/// If a round of polls takes this many nanoseconds, a process may have hung for as long as a gap.
+const HANG_MIN: u64 = 400 * NS_PER_MS;
 /// States that are remembered for comparison.
 const STATES_MAX: usize = 100_000;
 
@@ -87,15 +95,25 @@ pub(super) async fn run(
     cluster: Arc<Cluster>,
     recorder: Arc<Recorder>,
     stop: watch::Receiver<bool>,
-) {
-    let has_slow_disks = setup.nemeses().contains(&Nemesis::SlowDisks);
-    let mut monitor = Monitor { has_slow_disks, ..Monitor::default() };
+) -> Disruptions {
+    let mut monitor = Monitor { has_slow_disks: setup.delays_syncs(), ..Monitor::default() };
+    let mut disruptions = Disruptions::default();
+    let mut leaders = HashMap::new();
+    let mut polled = recorder.now();
 
     while !*stop.borrow() {
+        let mut is_leaderless = false;
+        let mut has_election = false;
         for group in 0..cluster.layout.groups() {
             let statuses = cluster.group_status(group).await;
+            is_leaderless |= !statuses.iter().flatten().any(|status| status.role == Role::Leader);
+
             for (replica, status) in cluster.layout.replicas_of(group).zip(statuses) {
                 let Some(status) = status else { continue };
+                let known = (status.term, status.leader);
+                let before = leaders.insert((group, replica.process), known).unwrap_or(known);
+                has_election |= before != known || status.leader.is_none();
+
                 let report = Report {
                     replica: &cluster.layout.replica_name(replica),
                     node: status.node,
@@ -107,6 +125,27 @@ pub(super) async fn run(
                 monitor.observe(report).into_iter().for_each(|anomaly| recorder.report(anomaly));
             }
         }
+
+        let now = recorder.now();
+        if is_leaderless {
+            add_span(&mut disruptions.leaderless, (polled, now));
+        }
+        if is_leaderless || has_election {
+            add_span(&mut disruptions.elections, (polled, now));
+        }
+        if now - polled >= HANG_MIN {
+            add_span(&mut disruptions.hangs, (polled, now));
+        }
+        polled = now;
         tokio::time::sleep(POLL_INTERVAL).await;
+    }
+    disruptions
+}
+
+/// Appends a span, or extends the last one if the two adjoin.
+fn add_span(spans: &mut Vec<Span>, (from, to): Span) {
+    match spans.last_mut() {
+        Some((_, end)) if *end == from => *end = to,
+        _ => spans.push((from, to)),
     }
 }

@@ -5,7 +5,9 @@ use std::time::Duration;
 use checker::event::Counts;
 use checker::names::name_of;
 
-use crate::model::results::{FaultFigures, Results, Verdict, WatchFigures, median_and_longest};
+use crate::model::results::{
+    FaultFigures, Recovery, Results, Verdict, WatchFigures, median_and_longest,
+};
 
 /// Anomalies that are printed.
 const SHOWN_MAX: usize = 10;
@@ -56,6 +58,21 @@ pub(crate) fn summary(results: &Results) -> String {
     if let Some(WatchFigures { watchers, changes, resumed, restarted }) = results.watches {
         let moves = format!("{resumed} times resumed, {restarted} times restarted");
         line("watches", format!("{watchers} watchers received {changes} changes; {moves}"));
+    }
+
+    if let Some(bursts) = &results.bursts {
+        line(
+            "bursts",
+            format!("{} checked, with {} writes", bursts.checked, bursts.checked_writes),
+        );
+        for (nemesis, count) in &bursts.checked_under {
+            line("", format!("{count} of them under {}", name_of(nemesis)));
+        }
+        let incomplete = bursts.excused_incomplete;
+        line("", format!("{} excused, of which {incomplete} are incomplete", bursts.excused));
+    }
+    for Recovery { nemesis, before, after } in &results.recoveries {
+        line("recovery", format!("{before}/s before {}, {after}/s after", name_of(nemesis)));
     }
 
     line("verdict", verdict(results));

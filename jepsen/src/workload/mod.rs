@@ -3,6 +3,8 @@
 
 pub(crate) mod actor;
 mod bank;
+mod bursts;
+mod hot_keys;
 mod keys;
 mod ledger;
 mod lists;
@@ -57,6 +59,7 @@ enum Script {
     Watched(Watched),
     Queue(Queue),
     Resend,
+    HotKeys,
     Search(Search),
 }
 
@@ -74,6 +77,7 @@ impl Script {
             Workload::Watch => Self::Watched(Watched::new(setup.groups)),
             Workload::Queue => Self::Queue(Queue::default()),
             Workload::Resend => Self::Resend,
+            Workload::HotKeys => Self::HotKeys,
             Workload::Search => Self::Search(Search::default()),
         }
     }
@@ -90,6 +94,7 @@ impl Script {
             Self::Watched(script) => script.step(actor).await,
             Self::Queue(script) => script.step(actor).await,
             Self::Resend => resend::step(actor).await,
+            Self::HotKeys => hot_keys::step(actor).await,
             Self::Search(script) => script.step(actor).await,
         }
     }
@@ -114,6 +119,10 @@ pub(crate) fn start(
     recorder: &Arc<Recorder>,
     stop: &Receiver<bool>,
 ) -> Result<()> {
+    if setup.workload == Workload::Resend {
+        bursts::start(tasks, setup, servers, recorder, stop)?;
+    }
+
     let shared = Script::new(setup);
     for client in 0..setup.clients {
         let mut actor = Actor::new(client.into(), setup, servers, recorder)?;
@@ -124,6 +133,9 @@ pub(crate) fn start(
         }
         if setup.workload == Workload::Resend {
             resend::equip(&mut actor, client.into(), servers)?;
+        }
+        if setup.workload == Workload::HotKeys {
+            hot_keys::equip(&mut actor, client.into(), servers);
         }
 
         let mut script = shared.clone();

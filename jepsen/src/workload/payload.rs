@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use checker::names::{
-    COUNTER_PREFIX, RISING_PREFIX, is_bank, is_list, is_list_set, is_queue, taken_key,
+    BURST_PREFIX, COUNTER_PREFIX, RISING_PREFIX, is_bank, is_list, is_list_set, is_queue, taken_key,
 };
 use checker::value::{ACCOUNTS, Account, LISTS, List, Value, part_key};
 use serde::{Deserialize, Serialize};
@@ -122,7 +122,7 @@ pub(super) fn decode(key: &str, reply: &Reply) -> Value {
         return list(found).map_or_else(Value::Foreign, |list| Value::List(list.numbers));
     }
     let Some((json, _)) = found else { return Value::Number(0) };
-    if key.starts_with(RISING_PREFIX) || key.starts_with(COUNTER_PREFIX) {
+    if [RISING_PREFIX, COUNTER_PREFIX, BURST_PREFIX].iter().any(|prefix| key.starts_with(prefix)) {
         return json.parse().map_or_else(|_| Value::Foreign(json.into()), Value::Number);
     }
     match serde_json::from_str::<String>(json) {

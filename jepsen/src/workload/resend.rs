@@ -2,6 +2,7 @@
 //! of its own.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use anyhow::Result;
 use checker::event::{Action, Event, Stage};
@@ -9,9 +10,19 @@ use checker::names::{COUNTER_PREFIX, RISING_PREFIX};
 use checker::value::Value;
 use redis::cmd;
 
-use crate::client::{Discovery, Outcome, ResendingClient, Servers};
+use crate::client::{Discovery, Outcome, ResendingClient, Servers, Timing};
+use crate::model::setup::Nemesis;
 use crate::net::router::Host;
 use crate::workload::actor::Actor;
+
+/// A write that leaves its node just before the close may be late by its time in transit. So the
+/// backoff outlasts that time. Together with the timeout, it is shorter than the queue of a full
+/// link. Clients also keep changing nodes, or none would return to the one with the thin link.
+const ON_THIN_LINKS: Timing = Timing {
+    timeout: Duration::from_millis(1_500),
+    backoff: Duration::from_millis(2_500),
+    connection_age_max: Duration::from_secs(3),
+};
 
 /// Gives each node clients of all three kinds.
 pub(super) fn equip(actor: &mut Actor, client: usize, servers: &Servers) -> Result<()> {
@@ -40,7 +51,10 @@ async fn swap(actor: &mut Actor, client: &mut ResendingClient) -> Event {
     let key = format!("{RISING_PREFIX}{}", actor.index()).into();
     let number = actor.next_number();
     let mut event = actor.invoke(client.server(), Action::Swap, &key, Value::Number(number));
-    let reply = client.send(&format!("SET {key} {number} GET")).await;
+    let recorder = &actor.recorder;
+    let timing =
+        || if recorder.is_active(Nemesis::ThinLinks) { ON_THIN_LINKS } else { Timing::GO_REDIS };
+    let reply = client.send(&format!("SET {key} {number} GET"), timing).await;
     event.node = Arc::clone(&client.server().name);
 
     let previous = match reply {
