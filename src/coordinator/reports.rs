@@ -63,13 +63,15 @@ fn combine_group(reports: &[&Identity]) -> Identity {
     let leader = votes.into_iter().max_by_key(|(_, vote)| *vote);
     let leader = leader.map(|(leader, _)| leader.clone());
 
-    // Only the leader knows which transactions their coordinators have renewed.
+    // Only the leader knows which transactions their coordinators have renewed, and only it can
+    // unlock their keys. Recovery relies on a claim that is not older than this list.
     let mut combined = Identity { members, leader, ..(*best).clone() };
-    if let Some(leader) =
-        reports.iter().find(|report| Some(&report.member) == combined.leader.as_ref())
-    {
-        combined.old_txns.prepared.retain(|txn| leader.old_txns.prepared.contains(txn));
-    }
+    let epoch = |report: &Identity| report.claim.as_ref().map(|claim| claim.topology.epoch);
+    let of_leader = reports.iter().find(|report| Some(&report.member) == combined.leader.as_ref());
+    combined.old_txns.prepared = match of_leader {
+        Some(report) if epoch(report) <= epoch(best) => report.old_txns.prepared.clone(),
+        _ => Vec::new(),
+    };
     combined
 }
 

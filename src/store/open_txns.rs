@@ -95,7 +95,7 @@ impl OpenTxns {
     }
 
     /// The transactions whose coordinator may have died by the time `now`.
-    pub(crate) fn old(&self, now: TimestampMs) -> OldTxns {
+    pub(crate) fn old(&self, now: TimestampMs, is_renewed: impl Fn(&TxnId) -> bool) -> OldTxns {
         let prepared = self.prepared.iter().filter(|(_, prepared)| prepared.timeout_at < now);
         let decided = self.decided.iter().filter(|(_, decided)| decided.timeout_at < now);
         let mut old = OldTxns {
@@ -108,7 +108,7 @@ impl OpenTxns {
 
         // There is a limit per deciding group, so that an unresponsive one does not starve the
         // others. The transactions of one group are adjacent, so only the last few are counted.
-        for (txn, _) in prepared {
+        for (txn, _) in prepared.filter(|(txn, _)| !is_renewed(txn)) {
             let last = old.prepared.iter().rev().take(OLD_TXNS_OF_GROUP_MAX);
             let of_group = last.filter(|last| last.decides == txn.decides).count();
             if of_group < OLD_TXNS_OF_GROUP_MAX && old.prepared.len() < OLD_TXNS_MAX {

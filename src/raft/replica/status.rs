@@ -37,8 +37,8 @@ impl Replica {
     pub(crate) fn identity(&self) -> Identity {
         let state = self.state.frozen();
         let name = state.group.as_ref().map(|(_, name)| name.to_string());
-        let mut old_txns = state.open_txns.old(self.time.now().group_ms());
-        old_txns.prepared.retain(|txn| !self.renewals.is_renewed(txn));
+        let now = self.time.now().group_ms();
+        let old_txns = state.open_txns.old(now, |txn| self.renewals.is_renewed(txn));
 
         Identity {
             member: self.group.me.clone(),
