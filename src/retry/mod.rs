@@ -333,7 +333,10 @@ where
                 }
 
                 // An attempt outlives a fixed deadline by much only if it waits for a transfer.
-                if host::now() > deadline.instant() + KEEP_ALIVE_INTERVAL {
+                // But a leader knows what the request waits for, so its timeout stands.
+                let is_interrupted =
+                    matches!(result, Some(Err(_) | Ok(Err(Error::NotLeader { .. }))));
+                if is_interrupted && host::now() > deadline.instant() + KEEP_ALIVE_INTERVAL {
                     deadline = original;
                 }
             }
