@@ -242,7 +242,7 @@ impl Coordinator {
         // group's ranges change meanwhile.
         let flushed = async {
             let mut ring = self.dispatcher.ring.active()?;
-            let settled_by = deadline.at_most(REQUEST_TIMEOUT_DEFAULT);
+            let settled_by = deadline.at_most(REQUEST_TIMEOUT_DEFAULT).fixed();
             while ring.group(group.id).is_some() {
                 if let Some(since) = ring.settled_since(group.id) {
                     let write = ClientWrite::DeleteSpan {

@@ -30,6 +30,8 @@ pub(crate) async fn write_all(
 ) -> Result<Deleted, Error> {
     let mut active = dispatcher.ring.active_by(deadline).await?;
     let deleted = AtomicU64::new(0);
+    // `FLUSHALL` already waits a minute for moves to end. Transfers don't prolong that.
+    let settled_by = if deadline.is_soft() { deadline.fixed() } else { deadline };
 
     loop {
         let result = write_once(dispatcher, &active, write, &deleted, deadline).await;
@@ -38,7 +40,7 @@ pub(crate) async fn write_all(
             Ok(at) => return Ok(Deleted { at, keys }),
             // Keys may have moved to a group that had already deleted its keys.
             Err(Error::WrongShard(_)) => {
-                match dispatcher.ring.refresh(&active, ROUTE_PAUSE_MAX, deadline).await {
+                match dispatcher.ring.refresh(&active, ROUTE_PAUSE_MAX, settled_by).await {
                     Ok(newer) => {
                         active = newer;
                         continue;
