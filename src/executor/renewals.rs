@@ -16,10 +16,15 @@ use sagedb_types::progress::CONGESTION_MAX;
 pub(crate) struct Renewals(Mutex<BTreeMap<TxnId, Instant>>);
 
 impl Renewals {
-    /// Records a renewal, unless there are too many.
+    /// Records a renewal, unless there are too many. A timeout of zero revokes the earlier ones.
     pub(crate) fn record(&self, txn: TxnId, timeout: Duration) {
         let now = host::now();
         let mut renewals = self.0.lock();
+        if timeout.is_zero() {
+            renewals.remove(&txn);
+            return;
+        }
+
         if !renewals.contains_key(&txn) && renewals.len() >= OPEN_TXNS_MAX {
             renewals.retain(|_, expires| *expires > now);
             if renewals.len() >= OPEN_TXNS_MAX {

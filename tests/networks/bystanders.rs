@@ -1,6 +1,7 @@
 //! One client's slow transfers prolong no wait for a peer that has failed.
 
 use std::fs;
+use std::path::PathBuf;
 use std::sync::atomic::Ordering::Relaxed;
 use std::thread;
 use std::time::{Duration, Instant};
@@ -33,11 +34,20 @@ struct Shard {
 impl Shard {
     async fn start(world: &mut World, name: &str) -> Self {
         let mut group = world.group(name, 1, &["--id", name]);
-        group.nodes[0].launch.env.push(("LD_PRELOAD".into(), "./stall.so".into()));
+        let launch = &mut group.nodes[0].launch;
+        launch.directory = world.directory().join(format!("home-{name}"));
+        fs::create_dir(&launch.directory).expect("a directory");
+        launch.env.push(("LD_PRELOAD".into(), "../stall.so".into()));
+
         let link = world.link(&mut group, 0, Some(2_000_000)).await;
         group.start_all();
         group.until_ready().await;
         Self { group, link, key: String::new() }
+    }
+
+    /// The disk hangs while this file exists.
+    fn stall_file(&self) -> PathBuf {
+        self.group.nodes[0].launch.directory.join("stall")
     }
 
     async fn last_index(&self) -> Option<u64> {
@@ -109,8 +119,9 @@ async fn a_coordinator_that_is_killed_or_frozen_loses_its_locks() {
         }
 
         // One shard prepares, and the other has its lock only in memory.
-        let stall = world.directory().join("stall");
-        fs::write(&stall, "").expect("a file");
+        for shard in [red, green] {
+            fs::write(shard.stall_file(), "").expect("a file");
+        }
         let logs = async || (red.last_index().await, green.last_index().await);
         let before = logs().await;
         let mut client = connect(&victim.url);
@@ -120,7 +131,9 @@ async fn a_coordinator_that_is_killed_or_frozen_loses_its_locks() {
         })
         .await;
         victim.process.as_mut().expect("it runs").signal(signal);
-        fs::remove_file(stall).expect("removed");
+        for shard in [red, green] {
+            fs::remove_file(shard.stall_file()).expect("removed");
+        }
 
         cluster.call(cluster.set_both()).await.expect("the keys are unlocked");
     }
@@ -169,10 +182,34 @@ async fn commands_for_an_unreachable_shard_fail_in_time() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "slow; needs Linux: LD_PRELOAD"]
+async fn a_participant_whose_disk_hangs_does_not_keep_the_locks_of_others() {
+    let cluster = Cluster::start().await;
+    let Cluster { red, green, coordinator, world } = &cluster;
+    for shard in [red, green] {
+        world.http.put(&coordinator.url, &shard.key, "opens a session").await.expect(200);
+    }
+
+    // The shard with the higher id prepares, and the other has its lock only in memory.
+    let id = async |shard: &Shard| shard.group.status(0).await.expect("a status").group;
+    let (hung, healthy) = if id(red).await > id(green).await { (red, green) } else { (green, red) };
+    fs::write(hung.stall_file(), "").expect("a file");
+    let before = hung.last_index().await;
+    let mut client = connect(&coordinator.url);
+    client.send(&cluster.set_both());
+    until("the shard prepares", async || {
+        if hung.last_index().await == before { Err("no new entry".into()) } else { Ok(()) }
+    })
+    .await;
+
+    cluster.call(format!("SET {} w", healthy.key)).await.expect("the key is unlocked");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow; needs Linux: LD_PRELOAD"]
 async fn a_write_to_a_hung_disk_times_out() {
     let Cluster { red, coordinator, world, .. } = &Cluster::start().await;
     world.http.put(&coordinator.url, &red.key, "opens a session").await.expect(200);
-    fs::write(world.directory().join("stall"), "").expect("a file");
+    fs::write(red.stall_file(), "").expect("a file");
 
     let put = timeout(WAIT_MAX, world.http.put(&coordinator.url, &red.key, "v")).await;
     put.expect("a response in time").expect(504);

@@ -113,8 +113,8 @@ impl TxnOperation {
     const RENEWAL: Subtxn = Subtxn { id: 0, steps: u32::MAX };
 
     /// A step that only shows that the coordinator is alive: others must not end the transaction
-    /// for `timeout_ms`. The reply is [`StepReply::Lost`], also from a leader that knows no
-    /// renewals. A request of its own would need a new version of the protocol.
+    /// for `timeout_ms`; 0 revokes earlier renewals. The reply is [`StepReply::Lost`], also from a
+    /// leader that knows no renewals. A request of its own would need a new protocol version.
     pub fn renewal(txn: TxnId, timeout_ms: u32) -> Self {
         Self {
             txn,

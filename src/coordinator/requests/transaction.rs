@@ -365,12 +365,14 @@ impl TxnAttempt {
             if let Some(error) = join_all(barriers).await.into_iter().find_map(Result::err) {
                 return Err(self.abort(not_applied(error).into()));
             }
+            self.renewer.record_step();
         }
 
         // All groups but the deciding one vote. Without effects, they only validate and unlock.
         let phase = if writes { Phase::Prepare } else { Phase::Validate };
         let ended =
             join_all(others.iter().map(|group| self.end_subtxn(group, phase.clone()))).await;
+        self.renewer.record_step();
         let mut positions = Vec::new();
         if writes {
             for (group, written) in others.iter().zip(ended.iter().flatten()) {

@@ -197,6 +197,11 @@ impl Health {
         time.unwrap_or(self.me.sync_time()).min(HUNG_SYNC)
     }
 
+    /// Whether each majority has a disk that hangs.
+    pub(crate) fn is_blocked_by_disks(&self) -> bool {
+        !self.majority(|voter| !voter.has_hung_disk())
+    }
+
     /// The least time that suffices for a majority, if a majority responds.
     fn majority_time(&self, time_of: fn(&MemberHealth) -> Duration) -> Option<Duration> {
         let suffices =

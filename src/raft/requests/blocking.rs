@@ -100,7 +100,7 @@ impl Replica {
 
     /// Fails unless this replica leads, and has a quorum. Parking and polls need none, but a
     /// coordinator takes their success as evidence that the group is up.
-    fn check_leads(&self) -> Result<(), Error> {
+    pub(super) fn check_leads(&self) -> Result<(), Error> {
         match self.group.leader() {
             Some(leader) if leader.node == self.group.me.node => Ok(()),
             leader => Err(Error::NotLeader { leader }),

@@ -29,12 +29,19 @@ const LOCK_TIMEOUT: Duration = Duration::from_millis(300);
 
 impl Replica {
     /// Handles a [renewal](TxnOperation::renewal). It bypasses the executor, which may be busy.
-    pub(super) fn renew(&self, step: &TxnOperation) -> StepReply {
+    ///
+    /// # Errors
+    /// [`Error::Unavailable`] if hung disks prevent commits, or else [`Error::NotLeader`].
+    pub(super) fn renew(&self, step: &TxnOperation) -> Result<StepReply, Error> {
+        if self.health().is_blocked_by_disks() {
+            return Err(Error::unavailable("the disks of the shard hang"));
+        }
+
         self.renewals.record(step.txn, Duration::from_millis(step.timeout_ms.into()));
         if self.state.read(|state| state.open_txns.has_prepared(&step.txn)) {
             progress::record_at_leader();
         }
-        StepReply::Lost
+        self.check_leads().map(|()| StepReply::Lost)
     }
 
     /// Whether the coordinator of a move to this group is known to be alive.

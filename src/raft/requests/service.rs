@@ -210,9 +210,7 @@ impl Replica {
                         .await,
                 )
             }
-            Request::Step { step, .. } if step.is_renewal() => {
-                Response::Stepped(Ok(self.renew(step)))
-            }
+            Request::Step { step, .. } if step.is_renewal() => Response::Stepped(self.renew(step)),
             Request::Step { step, timeout_ms } => {
                 let deadline = deadline(timeout_ms);
                 let stepped = self.with_leader(deadline, || self.step(step, deadline));

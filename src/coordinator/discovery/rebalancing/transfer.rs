@@ -60,9 +60,17 @@ pub(crate) async fn transfer_keys(
     let first = MoveStep::Begin { source: source.id, ranges: ranges.clone() };
     let started = propose(dispatcher, target, RequestKind::Write, &|| first.clone()).await?;
 
+    let renewer =
+        Renewer::start(dispatcher, TxnId::of_move(target.id, started), progress::DELAY_MAX);
+    renewer.include(source);
+    renewer.include(target);
+    renewer.record_step();
+
     let request = CopyRequest { target: target.id, started, ranges };
-    let result = copy_all(dispatcher, source, target, &request).await;
+    let result = copy_all(dispatcher, source, target, &request, &renewer).await;
     if result.is_err() {
+        renewer.revoke(dispatcher, target).await;
+
         // If the source has handed the ranges over, it can take them back after this.
         let abandon = || MoveStep::Abandon { started };
         drop(propose(dispatcher, target, RequestKind::IdempotentWrite, &abandon).await);
@@ -72,16 +80,12 @@ pub(crate) async fn transfer_keys(
 
 /// Copies chunks from the source to the target, up to the last one.
 async fn copy_all(
-    dispatcher: &Arc<Dispatcher>,
-    source: &Arc<GroupView>,
-    target: &Arc<GroupView>,
+    dispatcher: &Dispatcher,
+    source: &GroupView,
+    target: &GroupView,
     request: &CopyRequest,
+    renewer: &Renewer,
 ) -> Result<MoveResult, Error> {
-    let id = TxnId::of_move(target.id, request.started);
-    let renewer = Renewer::start(dispatcher, id, progress::DELAY_MAX);
-    renewer.include(source);
-    renewer.include(target);
-
     let mut stream = CopyStream::open(dispatcher, source, request).await?;
     let mut copy = Copy { dispatcher, source, target, started: request.started, next: 0 };
     let mut keys = 0;
