@@ -1,4 +1,4 @@
-//! In a healthy but slow cluster, a client has given up only if it has waited in vain.
+//! In a healthy but slow cluster, a client has abandoned a write only if it has waited in vain.
 //!
 //! A client that sends and closes at once loses no write. The write of a client that times out is
 //! not late. [`abandoned_writes`](super::abandoned_writes) has the tests with outages.

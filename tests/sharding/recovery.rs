@@ -16,7 +16,7 @@ use crate::common::resp::{Client, connect};
 use crate::common::world::{World, port_of};
 use crate::redis::overload::build_disk_faults;
 
-/// A client that closes after this time has given up.
+/// A client that closes after this time has timed out.
 const CLIENT_TIMEOUT: Duration = Duration::from_millis(1500);
 
 /// Two shards with syncs of 50 ms, a coordinator, and a key in each shard.

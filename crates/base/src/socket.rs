@@ -208,8 +208,8 @@ impl SocketProbe {
     }
 
     /// Moves those bytes to a buffer of the socket, until that has `held_max` bytes: a close can't
-    /// arrive while the kernel has no space for the bytes before it. Returns their number, or `None`
-    /// if other sockets have taken all memory for that.
+    /// arrive while the kernel has no space for the bytes before it. Returns their number, or
+    /// `None` if other sockets have taken all memory for that.
     pub(crate) fn drain(&self, held_max: usize) -> Option<usize> {
         if self.0.is_none() { Some(0) } else { self.with(|socket| socket.drain(held_max)) }
     }

@@ -156,8 +156,8 @@ async fn silence(pending: &InFlightCalls, sent: &Notify, mut watchdog: Watchdog)
     }
 }
 
-/// Repeats the undecided checks of queued writes. They drain their clients' sockets, so they must go
-/// on while the writer waits for the link. Never returns.
+/// Repeats the undecided checks of queued writes. They drain their clients' sockets, so they must
+/// go on while the writer waits for the link. Never returns.
 async fn recheck(pending: &InFlightCalls, signals: &Signals) -> io::Result<()> {
     loop {
         signals.undecided.notified().await;

@@ -9,7 +9,8 @@
 //!
 //! The writer takes calls only while the [window](crate::window) is open, and checks the clients of
 //! each write as it takes it. Small calls pass large ones, but each batch includes the oldest call,
-//! so none starves. A write whose check is undecided keeps its position, and holds no other call up.
+//! so none starves. A write whose check is undecided keeps its position, and holds no other call
+//! up.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Instant;
@@ -304,7 +305,8 @@ impl CallTable {
         }
     }
 
-    /// Gives a queued call its id, and returns its frame. The id of a write is the time of its check.
+    /// Gives a queued call its id, and returns its frame. The id of a write is the time of its
+    /// check.
     fn send(&mut self, index: usize, kind: FrameKind, checked_us: u64) -> Frame {
         if kind == FrameKind::Write {
             self.next_id = self.next_id.max(checked_us);

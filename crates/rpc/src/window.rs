@@ -1,14 +1,14 @@
 //! Bounds the bytes that are on their way to the server, so that calls wait at their sender.
 //!
-//! Sockets, routers and proxies buffer megabytes, which take seconds on a thin link. A write in such
-//! a buffer can't be [taken back](crate::writes) when its client leaves. So a connection sends a
-//! further call only while its *window* is open: while the bytes in flight would arrive within a
+//! Sockets, routers and proxies buffer megabytes, which take seconds on a thin link. A write in
+//! such a buffer can't be [taken back](crate::writes) when its client leaves. So a connection sends
+//! a further call only while its *window* is open: while the bytes in flight would arrive within a
 //! round trip and [`QUEUE_TIME`]. A call is never split, so the last one may exceed the window.
 //!
 //! The server reads calls in order, so a reply acknowledges all bytes up to its call. But a reply
 //! may wait for a disk or a lock. So bulk data is followed by a ping, which is answered at once. It
-//! also measures the bandwidth, as in gRPC's estimation of the bandwidth-delay product. For example,
-//! if 12 MB and their ping take 5 s within one site, the window becomes 600 KB.
+//! also measures the bandwidth, as in gRPC's estimation of the bandwidth-delay product. For
+//! example, if 12 MB and their ping take 5 s within one site, the window becomes 600 KB.
 
 use std::collections::VecDeque;
 use std::time::{Duration, Instant};

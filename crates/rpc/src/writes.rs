@@ -1,9 +1,9 @@
 //! Keeps the write of a client from arriving after that client has left.
 //!
-//! The sender checks the client when the write leaves its [queue](crate::pending), which is when the
-//! link [has capacity](crate::window) for it. But its process can hang right after that, or the link
-//! can fail. So the id of a write is the time of its check, and the server refuses a write that a
-//! gap has delayed since then:
+//! The sender checks the client when the write leaves its [queue](crate::pending), which is when
+//! the link [has capacity](crate::window) for it. But its process can hang right after that, or the
+//! link can fail. So the id of a write is the time of its check, and the server refuses a write
+//! that a gap has delayed since then:
 //!
 //! ```text
 //! sender                             server
@@ -39,7 +39,7 @@ pub async fn check_clients(request: &Request, deadline: Deadline) -> Result<(), 
     }
 }
 
-/// The sender's side: what a queued write needs when its turn comes.
+/// The sender's side: what a queued write needs when it is dequeued.
 #[derive(Debug)]
 pub(super) struct WriteCheck {
     pub(super) clients: DeferredCheck,

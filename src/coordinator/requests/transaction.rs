@@ -351,7 +351,7 @@ impl TxnAttempt {
         }
 
         let writes = self.has_effects && failure.is_none();
-        if writes && presence::any_has_given_up() {
+        if writes && presence::any_has_timed_out() {
             // After the votes, an abort would keep the keys locked for as long as a commit does.
             return Err(self.abort(TxnStop::Failed(ClientLeft.into())));
         }

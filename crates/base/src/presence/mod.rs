@@ -11,7 +11,7 @@
 //!   and close at once.
 //! - *Open* means that the input is drained, and that no close has followed it for [`CLOSE_WAIT`].
 //!
-//! A client has given up only if it has waited in vain. One that closes within 50 ms after
+//! A client has abandoned a write only if it has waited in vain. One that closes within 50 ms after
 //! its connection was idle has not waited at all. After such an *early close*, the wait of a write
 //! is no gap, so the write executes however busy the cluster is.
 //!
@@ -143,14 +143,14 @@ pub fn any_has_left() -> bool {
     CLIENTS.try_with(|clients| clients.iter().any(|client| client.has_left())).unwrap_or(false)
 }
 
-/// Whether a client of this task [has given up](Presence::has_given_up), and has no lease.
-pub fn any_has_given_up() -> bool {
-    let has_given_up = CLIENTS.try_with(|clients| {
+/// Whether a client of this task [has timed out](Presence::has_timed_out), and has no lease.
+pub fn any_has_timed_out() -> bool {
+    let has_timed_out = CLIENTS.try_with(|clients| {
         let is_covered =
             PresenceLease::of_task().is_some_and(|lease| lease.covers(clients, host::now()));
-        !is_covered && clients.iter().any(Presence::has_given_up)
+        !is_covered && clients.iter().any(Presence::has_timed_out)
     });
-    has_given_up.unwrap_or(false)
+    has_timed_out.unwrap_or(false)
 }
 
 /// [Records](Presence::record_progress) that a request of this task has completed a step.
@@ -458,8 +458,8 @@ impl Presence {
     /// was idle before, `idle_until` is the time of the first byte.
     ///
     /// A connection is *idle* if it has no unread input and no command in progress. A later command
-    /// of a busy connection must not count as a new start: a client that shares its connection among
-    /// threads goes on sending until its first command times out.
+    /// of a busy connection must not count as a new start: a client that shares its connection
+    /// among threads goes on sending until its first command times out.
     pub fn record_arrival(self: &Arc<Self>, idle_until: Option<Instant>, now: Instant) {
         self.is_busy.store(true, Relaxed);
         let mut evidence = self.evidence.lock();
@@ -535,7 +535,7 @@ impl Presence {
 
     /// Whether a [`check`] would fail now, so that work for the client would be wasted. This never
     /// waits for a close, and so doesn't replace the check.
-    pub fn has_given_up(self: &Arc<Self>) -> bool {
+    pub fn has_timed_out(self: &Arc<Self>) -> bool {
         if self.socket.is_open() {
             return self.has_left();
         }
@@ -544,8 +544,8 @@ impl Presence {
         self.has_left() || judge(std::slice::from_ref(self), None, now, now).is_err()
     }
 
-    /// Counts a write that was not executed, because the client has left. Logs the first one of each
-    /// connection, at a bounded rate.
+    /// Counts a write that was not executed, because the client has left. Logs the first one of
+    /// each connection, at a bounded rate.
     pub fn record_dropped(&self, client: SocketAddr) {
         self.server.dropped.fetch_add(1, Relaxed);
         if self.has_dropped.swap(true, Relaxed) {

@@ -94,7 +94,7 @@ async fn a_write_that_is_delayed_after_its_check_is_refused_while_other_calls_go
 }
 
 #[tokio::test]
-async fn a_write_behind_a_large_call_is_checked_when_its_turn_comes() {
+async fn a_write_behind_a_large_call_is_checked_when_it_is_dequeued() {
     let (calls, stall) = connect(&FakeService::new()).await;
     let request = codec::encode(&large(1_000_000));
     let departed = client(SocketProbe::CLOSED).await;

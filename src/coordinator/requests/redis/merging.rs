@@ -8,7 +8,7 @@
 //! The queue drains only as long as units share commits. So no failure may end the merging, or a
 //! backlog would sustain itself (Bronson et al., "Metastable Failures", HotOS 2021):
 //!
-//! - A client that has [given up](presence) is dropped when its turn comes. If it leaves later and
+//! - A client that has [timed out](presence) is dropped when it is dequeued. If it leaves later and
 //!   aborts the transaction, the others start again together.
 //! - In a backlog, some client leaves during every attempt. So a delayed transaction locks its keys
 //!   first, checks its clients then, and gets a short [lease](presence::PresenceLease) in which
@@ -84,8 +84,8 @@ impl TxnWaiter {
         self.units.iter().map(Unit::bytes).sum::<usize>() >= LARGE_BYTES
     }
 
-    fn has_given_up(&self) -> bool {
-        self.presence.as_ref().is_some_and(Presence::has_given_up)
+    fn has_timed_out(&self) -> bool {
+        self.presence.as_ref().is_some_and(Presence::has_timed_out)
     }
 
     /// Answers all units with an error, without executing them.
@@ -159,7 +159,7 @@ impl MergeQueue {
             };
 
             // This takes a system call, so it is not repeated for the waiters that stay.
-            if waiter.has_given_up() {
+            if waiter.has_timed_out() {
                 waiter.refuse(ClientLeft.into());
                 continue;
             }
@@ -399,7 +399,7 @@ impl Merger {
 
             // A departure is no reason for a longer timeout. Each such restart has fewer waiters.
             let is_abandoned = matches!(&stop, TxnStop::Failed(why) if *why == ClientLeft.into())
-                && merged.0.iter().any(TxnWaiter::has_given_up);
+                && merged.0.iter().any(TxnWaiter::has_timed_out);
             if !is_abandoned {
                 attempts.retry(stop).await?;
             }
@@ -448,9 +448,9 @@ fn split_failed(waiters: &mut [TxnWaiter], stop: &TxnStop, suspect: Option<UnitI
     }
 }
 
-/// Refuses the waiters whose clients have given up, except for the first `executed` ones.
+/// Refuses the waiters whose clients have timed out, except for the first `executed` ones.
 fn drop_departed(waiters: &mut Vec<TxnWaiter>, executed: usize) {
-    for waiter in waiters.extract_if(executed.., |waiter| waiter.has_given_up()) {
+    for waiter in waiters.extract_if(executed.., |waiter| waiter.has_timed_out()) {
         waiter.refuse(ClientLeft.into());
     }
 }
