@@ -56,7 +56,7 @@ const LIMITS: [Nemesis; 5] = [
 /// Injects faults until the attack ends.
 pub(crate) async fn run(context: Context, setup: Setup) -> Result<()> {
     if setup.is_routed() {
-        return take_turns(&context, &setup).await;
+        return inject_serially(&context, &setup).await;
     }
 
     let seed = setup.seed;
@@ -95,7 +95,7 @@ pub(crate) async fn run(context: Context, setup: Setup) -> Result<()> {
 
 /// Injects one fault at a time, so that impatient clients must recover from each. Every round has
 /// one fault of each nemesis.
-async fn take_turns(context: &Context, setup: &Setup) -> Result<()> {
+async fn inject_serially(context: &Context, setup: &Setup) -> Result<()> {
     let measures_recovery = setup.workload == Workload::HotKeys;
     if measures_recovery {
         impatient::delay_syncs(context, impatient::HOT_KEYS_SYNC)?;
