@@ -8,6 +8,32 @@ use sagedb_types::clock::TimestampMs;
 use crate::archive::catalog::chains;
 use crate::archive::names::{ArchiveObject, ObjectName};
 
+/// The most that the time between two segments counts, in milliseconds. A group that runs uploads
+/// one at least every 10 s.
+const GAP_MS_MAX: u64 = 15_000;
+
+/// The time `kept_ms` before `now`, by the segments among the objects of a group.
+///
+/// A long gap between them is a step of the group's time, or a time in which the group didn't run.
+/// It hardly counts. Otherwise a clock that jumps a week ahead would delete all restore points.
+pub(crate) fn horizon(objects: &[ArchiveObject], now: TimestampMs, kept_ms: u64) -> TimestampMs {
+    let segments = objects.iter().filter_map(ArchiveObject::segment);
+    let mut times: Vec<_> = segments.map(|segment| segment.until.min(now)).collect();
+    times.sort_unstable();
+
+    let mut reached = now;
+    let mut left_ms = kept_ms;
+    for time in times.into_iter().rev() {
+        let counted_ms = (reached - time).min(GAP_MS_MAX);
+        if counted_ms >= left_ms {
+            return time + (counted_ms - left_ms);
+        }
+        left_ms -= counted_ms;
+        reached = time;
+    }
+    reached.saturating_sub(left_ms)
+}
+
 /// The obsolete ones among the sorted objects of a group; snapshots before their parts. A group
 /// that `is_in_ring` keeps its newest restore point, however old.
 pub(crate) fn obsolete(

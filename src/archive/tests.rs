@@ -10,7 +10,7 @@ use super::catalog::chains;
 use super::deletions::Deletions;
 use super::envelope::{ArchiveKey, open, seal};
 use super::names::{ArchiveObject, ObjectName, SegmentName, SnapshotName, Timeline};
-use super::retention::obsolete;
+use super::retention::{self, obsolete};
 use super::segment;
 
 /// An archive with one step per unit of time: segments, watermarks, snapshots, new timelines,
@@ -45,6 +45,34 @@ fn history(steps: &[u8]) -> Vec<ArchiveObject> {
 
 fn covers(objects: &[ArchiveObject], time: u64) -> bool {
     chains(objects).iter().any(|chain| chain.period().contains(&time))
+}
+
+#[test]
+fn a_gap_between_segments_hardly_counts_towards_the_retention() {
+    const WEEK: u64 = 604_800;
+    let timeline = Timeline { group: GroupId(1), id: 0 };
+    let watermark = |seconds: u64| {
+        let until = seconds * 1000;
+        let name =
+            SegmentName { timeline, first: 1, next: 1, until, deletions: Deletions::default() };
+        ArchiveObject::named(ObjectName::Log(name))
+    };
+    let before = (100..=1000).step_by(10);
+    let objects: Vec<_> = before.chain([WEEK, WEEK + 10]).map(watermark).collect();
+
+    for (now, kept, expected, case) in [
+        (1000, 305, 695, "no step yet"),
+        (1000, 950, 50, "the archive is younger than the retention"),
+        (WEEK + 10, 5, WEEK + 5, "only the time after the step"),
+        (WEEK + 10, 325, 700, "the step counts as 15 s"),
+        (2 * WEEK, 340, 700, "a second step, without a segment yet"),
+    ] {
+        assert_eq!(
+            retention::horizon(&objects, now * 1000, kept * 1000),
+            expected * 1000,
+            "{case}"
+        );
+    }
 }
 
 proptest! {

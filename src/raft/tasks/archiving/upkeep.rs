@@ -17,7 +17,7 @@ use tokio::time::{Instant, sleep};
 use crate::archive::envelope::OBJECT_BYTES;
 use crate::archive::names::{ObjectName, SnapshotName};
 use crate::archive::read_back::Audit;
-use crate::archive::retention::obsolete;
+use crate::archive::retention::{horizon, obsolete};
 use crate::raft::adapter::state_machine::on_disk;
 use crate::raft::tasks::archiving::{Archiver, READ_BYTES, ROLE_INTERVAL, UPLOAD_INTERVAL, report};
 use crate::store::disk::{FileStream, OpenFile};
@@ -164,19 +164,24 @@ impl Archiver<'_> {
     /// Applies the retention to this group. The home group also does so for those that have left.
     async fn delete_obsolete(&self) -> anyhow::Result<()> {
         let kept = self.options.retention.saturating_add(self.round());
-        let horizon = self.now().saturating_sub(kept.as_millis().try_into().unwrap_or(u64::MAX));
+        let kept_ms = kept.as_millis().try_into().unwrap_or(u64::MAX);
+        let now = self.now();
 
         let own = self.timeline.group;
-        let mut groups = vec![own];
-        let claim = self.replica.state.read(|state| state.claim.clone());
-        if let Some(claim) = claim.filter(|claim| claim.topology.home == own) {
-            let archived = self.archive.groups().await?.into_iter();
-            groups.extend(archived.filter(|group| claim.topology.group(*group).is_none()));
-        }
+        let objects = self.archive.list(&own.to_string(), None).await?;
+        let (horizon, names) = on_thread(move || {
+            let horizon = horizon(&objects, now, kept_ms);
+            (horizon, obsolete(&objects, horizon, true))
+        })
+        .await?;
+        self.archive.delete(names).await?;
 
-        for group in groups {
+        let claim = self.replica.state.read(|state| state.claim.clone());
+        let Some(claim) = claim.filter(|claim| claim.topology.home == own) else { return Ok(()) };
+        let archived = self.archive.groups().await?.into_iter();
+        for group in archived.filter(|group| claim.topology.group(*group).is_none()) {
             let objects = self.archive.list(&group.to_string(), None).await?;
-            let names = on_thread(move || obsolete(&objects, horizon, group == own)).await?;
+            let names = on_thread(move || obsolete(&objects, horizon, false)).await?;
             self.archive.delete(names).await?;
         }
         Ok(())
