@@ -1,12 +1,9 @@
 //! Turns an archive, or the data of stopped nodes, into the lines of a backup.
 
 use std::path::PathBuf;
-use std::sync::Arc;
 
 use anyhow::ensure;
-use keyspace::collections::HashMutation;
 use keyspace::redis::names;
-use keyspace::value::Data;
 use sagedb_base::limits::VERSION_MAX;
 use sagedb_cli::output::{end_progress, remark};
 use sagedb_cli::progress::ProgressPrinter;
@@ -170,15 +167,8 @@ impl Selection {
         item.expires = item.expires.at().map(shift).into();
 
         // The fields of a hash have expiry times of their own.
-        let Some(hash) = item.value.as_hash().filter(|_| self.expiry_shift_ms > 0) else {
-            return item;
-        };
-        let fields = hash
-            .iter()
-            .filter_map(|(field, _)| Some((field.into(), Some(shift(hash.expiry(field)?)))));
-        let mutation = HashMutation::SetExpiry(fields.collect());
-        if let Data::Collection(collection) = &mut item.value.data {
-            Arc::make_mut(collection).apply(&mutation.into());
+        if self.expiry_shift_ms > 0 {
+            item.value = item.value.map_deadlines(shift);
         }
         item
     }

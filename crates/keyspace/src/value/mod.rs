@@ -18,8 +18,9 @@ use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use serde_json::value::RawValue;
 
 pub use self::rope::Rope;
+use crate::TimestampMs;
 use crate::collections::json::{Json, REDIS_TYPE};
-use crate::collections::{Collection, CollectionType, Hash, PageBounds};
+use crate::collections::{Collection, CollectionType, Hash, HashMutation, PageBounds};
 use crate::encoding::{json, number};
 use crate::tree::Sweep;
 
@@ -130,6 +131,23 @@ impl Value {
     /// The hash, if the value is one.
     pub fn as_hash(&self) -> Option<&Hash> {
         self.as_collection().and_then(Hash::of)
+    }
+
+    /// The same value with other deadlines, if it is a hash with fields that expire. Takes O(n).
+    #[must_use]
+    pub fn map_deadlines(mut self, map: impl Fn(TimestampMs) -> TimestampMs) -> Self {
+        let Some(hash) = self.as_hash().filter(|hash| hash.next_expiry(None).is_some()) else {
+            return self;
+        };
+
+        let fields = hash
+            .iter()
+            .filter_map(|(field, _)| Some((field.into(), Some(map(hash.expiry(field)?)))));
+        let mutation = HashMutation::SetExpiry(fields.collect());
+        if let Data::Collection(collection) = &mut self.data {
+            Arc::make_mut(collection).apply(&mutation.into());
+        }
+        self
     }
 
     /// The JSON document, if the value is one. A string of the kind [`ValueKind::Json`] is not.
