@@ -308,8 +308,8 @@ groups:
         annotations:
           summary: "The clock of {{ $labels.instance }} is {{ $value | humanizeDuration }} off"
           description: >-
-            Make sure that NTP runs. If the clock is right, the shard's time is off, and keys with an absolute
-            expiry (EXAT, EXPIREAT) expire early or late by as much. `sage status` says what to do
+            Make sure that NTP runs. If the clock is right, the shard's time is off. While it is behind, keys with
+            an absolute expiry (EXAT, EXPIREAT) expire late by as much. `sage status` says what to do
             (see "Clocks" in docs/troubleshoot.md).
 
       - alert: SageLogLinesLost

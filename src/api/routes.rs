@@ -77,6 +77,7 @@ pub fn coordinator_router<C: CoordinatorApi>(coordinator: Arc<C>, options: Optio
         .add(&op::TELEMETRY, &api, status::telemetry)
         .add(&op::LIST_MEMBERS, &kv, members::list)
         .add(&op::CHANGE_MEMBERS, &kv, members::change)
+        .add(&op::STEP_TIME, &api, members::step_time)
         .add(&op::LIST_USERS, &kv, users::list)
         .add(&op::CHANGE_USERS, &kv, users::change)
         .add(&op::LIST_SETTINGS, &kv, settings::list)

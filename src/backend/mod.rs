@@ -198,6 +198,13 @@ pub trait CoordinatorApi: Kv {
         deadline: Deadline,
     ) -> impl Future<Output = Result<Settings, Error>> + Send;
 
+    /// Steps the time of each group that is behind the wall clocks of most of its voters. A group
+    /// waits until those clocks have agreed for 30 s. Call this again until no group waits.
+    fn step_time(
+        &self,
+        deadline: Deadline,
+    ) -> impl Future<Output = Result<Vec<GroupChange>, Error>> + Send;
+
     /// The topology, and the status of every replica that answers before `deadline`.
     fn cluster(
         &self,

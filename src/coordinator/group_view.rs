@@ -7,6 +7,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::Duration;
 
+use keyspace::dates::DateConversion;
 use parking_lot::Mutex;
 use sagedb_base::metadata::MetadataKind;
 use sagedb_base::small;
@@ -49,6 +50,7 @@ struct RoutingState {
     /// The member that was removed last.
     removed: Option<Contact>,
     memory: MemoryReport,
+    dates: DateConversion,
     users_version: u64,
     settings: Settings,
     catalog_version: u64,
@@ -116,6 +118,7 @@ impl GroupView {
                 members,
                 removed: None,
                 memory: MemoryReport::default(),
+                dates: DateConversion::default(),
                 users_version: 0,
                 settings: Settings::default(),
                 catalog_version: 0,
@@ -193,6 +196,11 @@ impl GroupView {
     /// What the group has last reported about its memory.
     pub(super) fn memory(&self) -> MemoryReport {
         self.state.lock().memory
+    }
+
+    /// How the group converts dates, as it has last reported.
+    pub(super) fn dates(&self) -> DateConversion {
+        self.state.lock().dates
     }
 
     /// Waits until a member other than `old` leads.
@@ -288,6 +296,7 @@ impl GroupView {
         }
 
         state.memory = report.memory;
+        state.dates = report.dates;
 
         // A report may be stale, so versions and the level never go back.
         state.users_version = state.users_version.max(report.users_version);

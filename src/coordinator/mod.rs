@@ -424,6 +424,10 @@ impl CoordinatorApi for Coordinator {
         self.settings.change(changes, deadline.earlier_by(ROUTE_MARGIN)).await
     }
 
+    async fn step_time(&self, deadline: Deadline) -> Result<Vec<GroupChange>, Error> {
+        operations::time::step(&self.dispatcher, deadline.earlier_by(ROUTE_MARGIN)).await
+    }
+
     async fn cluster(&self, deadline: Deadline) -> Result<ClusterBody, Error> {
         cluster_status::cluster(&self.dispatcher, deadline).await
     }

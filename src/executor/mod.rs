@@ -53,6 +53,7 @@ mod writes;
 use std::sync::Arc;
 use std::time::Instant;
 
+use keyspace::dates::DateConversion;
 use keyspace::effect::Predecessors;
 use keyspace::redis::budget::Budget;
 use sagedb_base::planted::{self, Bug};
@@ -79,6 +80,7 @@ use crate::executor::redis::redelivery::RedeliveredKeys;
 use crate::executor::subtxns::Subtxns;
 use crate::executor::writes::Logging;
 use crate::executor::writes::blocked::Blocked;
+use crate::executor::writes::time_steps::KeysBeforeStep;
 use crate::store::apply::moves;
 use crate::store::apply::work::{self, INLINE_WORK_MAX};
 use crate::store::history::SharedHistory;
@@ -218,6 +220,10 @@ pub(crate) struct Inputs {
     pub(crate) wall_ms: TimestampMs,
     /// The group's time.
     pub(crate) group_ms: TimestampMs,
+    /// How often this replica has stepped that time forward.
+    pub(crate) forward_steps: u64,
+    /// Converts the deadlines that clients give or read as dates.
+    pub(crate) dates: DateConversion,
     /// Seeds the job's random numbers.
     pub(crate) seed: u64,
     /// What is full, so that writes which add data are refused.
@@ -289,6 +295,7 @@ pub(crate) struct Executor {
     reservations: Reservations,
     blocked: Blocked,
     redelivered: RedeliveredKeys,
+    keys_before_step: KeysBeforeStep,
     /// The time of the last command, in microseconds.
     now_us: u64,
 }
@@ -305,6 +312,7 @@ impl Executor {
             // Subtransactions have read another history, and its leader may have used any
             // microsecond.
             self.subtxns = Subtxns::default();
+            self.keys_before_step.forget();
             self.now_us = self.now_us.max(applied.clock.saturating_mul(1000).saturating_add(999));
 
             // That leader may also have served commands that are still parked here.
@@ -379,6 +387,7 @@ impl Executor {
         if planted::bug(Bug::RepeatTime) {
             self.now_us -= self.now_us % 1000;
         }
+        self.keys_before_step.update(&self.batches.tip.state().dedup, inputs);
 
         match job {
             Job::Write(write, write_id) => {

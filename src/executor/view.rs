@@ -84,8 +84,9 @@ impl View<'_> {
     ) -> (Result<T, Abort>, WriteSet, u64) {
         let value_bytes_max = self.client.map_or(VALUE_BYTES_MAX, |client| client.value_bytes_max);
         let is_importing = self.client.is_some_and(|client| client.is_importing);
+        let Inputs { dates, seed, .. } = *inputs;
         let context =
-            Context { now_us: self.now_us, ts, seed: inputs.seed, value_bytes_max, is_importing };
+            Context { now_us: self.now_us, dates, ts, seed, value_bytes_max, is_importing };
         let mut db = Keyspace::new(self, writes, context, inputs.limit.budget());
         let savepoint = db.savepoint();
         let earlier = db.writes().effects().len();

@@ -164,6 +164,10 @@ impl CoordinatorApi for Fake {
         self.fail().await
     }
 
+    async fn step_time(&self, _deadline: Deadline) -> Result<Vec<GroupChange>, Error> {
+        self.fail().await
+    }
+
     async fn change_ring(
         &self,
         _change: RingChange,

@@ -121,15 +121,20 @@ async fn every_request_needs_the_right_for_its_keys() {
         let response = request.send().await.map_err(|error| format!("{error:?}"))?;
         Ok::<_, String>(response.status().as_u16())
     };
-    let own = [["/status", "/stats"], ["/cluster", "/route?key=ci:k"]];
+    let of_shard = [("GET", "/status", "", User), ("GET", "/stats", "", User)];
+    let of_coordinator = [
+        ("GET", "/cluster", "", User),
+        ("GET", "/route?key=ci:k", "", User),
+        ("POST", "/time/step", "", Admin),
+    ];
+    let own = [&of_shard[..], &of_coordinator];
     for (node, own) in [&shard, &coordinator].into_iter().zip(own) {
         until("the server is ready", async || {
             let ready = status("GET", format!("{}/ready", node.url), "", None).await?;
             if ready == 200 { Ok(()) } else { Err(format!("{ready}")) }
         })
         .await;
-        let own = own.map(|path| ("GET", path, "", User));
-        for (method, path, body, needed) in DOORS.iter().chain(&own) {
+        for (method, path, body, needed) in DOORS.iter().chain(own) {
             for (token, level) in &users {
                 let url = format!("{}{path}", node.url);
                 let status = status(method, url, body, token.as_ref()).await.expect("a response");

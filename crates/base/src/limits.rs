@@ -204,6 +204,12 @@ pub const INLINE_TIME_MAX: Duration = Duration::from_millis(10);
 pub const EXPIRIES_MAX: usize = 1024;
 /// The longest interval at which a leader checks for expired values.
 pub const EXPIRY_LOOK_INTERVAL: Duration = Duration::from_millis(50);
+/// Clocks that differ by at most this many milliseconds agree.
+pub const CLOCK_OFFSET_MS_MAX: u64 = 1000;
+/// A group's time is off once most wall clocks have differed from it for this many milliseconds.
+pub const CLOCKS_OFF_AFTER_MS: u64 = 30_000;
+/// The longest step of a group's time without an operator, in milliseconds: seven days.
+pub const AUTOMATIC_STEP_MS_MAX: u64 = 7 * 24 * 60 * 60 * 1000;
 
 // Transactions and batches.
 

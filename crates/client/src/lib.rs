@@ -60,8 +60,8 @@ use sagedb_types::error::WriteOutcome;
 use sagedb_types::http::{
     CONTENT_BYTES, CONTENT_JSON, CONTENT_TEXT, ClusterBody, HEADER_IDEMPOTENCY_KEY,
     HEADER_MIN_INDEX, HealthBody, PATH_CLUSTER, PATH_HEALTH, PATH_INCR, PATH_KV, PATH_MEMBERS,
-    PATH_READY, PATH_RESTORE, PATH_RING, PATH_ROUTE, PATH_STATUS, PATH_TOUCH, ReadyBody,
-    ReplicaStatus, RouteBody, WriteBody,
+    PATH_READY, PATH_RESTORE, PATH_RING, PATH_ROUTE, PATH_STATUS, PATH_STEP_TIME, PATH_TOUCH,
+    ReadyBody, ReplicaStatus, RouteBody, WriteBody,
 };
 use sagedb_types::ids::Index;
 use sagedb_types::kv::consistency::{Consistency, GroupIndex};
@@ -157,7 +157,7 @@ impl HttpRequest {
         let is_named = self.options.idempotency_key.is_some();
         self.method.is_safe()
             || is_named
-            || [PATH_MEMBERS, PATH_RING, PATH_RESTORE].contains(&self.path)
+            || [PATH_MEMBERS, PATH_RING, PATH_RESTORE, PATH_STEP_TIME].contains(&self.path)
     }
 }
 

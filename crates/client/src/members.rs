@@ -5,7 +5,7 @@ use reqwest::Method;
 use crate::{Client, ClientError, HttpRequest};
 use sagedb_types::http::members::{ChangeBody, MemberBody, MemberChange, MembersBody};
 use sagedb_types::http::ring::{RingBody, RingChange};
-use sagedb_types::http::{PATH_MEMBERS, PATH_RING};
+use sagedb_types::http::{PATH_MEMBERS, PATH_RING, PATH_STEP_TIME};
 
 impl Client {
     /// The members of all shards; those of one shard if the server is a replica.
@@ -38,6 +38,13 @@ impl Client {
         }
         set("group", group.map(str::to_owned).as_ref());
         self.send(request).await?.body()
+    }
+
+    /// Steps the time of each shard that is behind the clocks of its machines. Keys whose expiry
+    /// the step passes expire at once. Repeat it until [`ChangeBody::done`].
+    pub async fn step_time(&self) -> Result<ChangeBody, ClientError> {
+        let request = HttpRequest::get(PATH_STEP_TIME, []);
+        self.send(HttpRequest { method: Method::POST, ..request }).await?.body()
     }
 
     /// The shards of the ring, and keys that move between them.

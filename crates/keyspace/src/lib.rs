@@ -16,6 +16,7 @@ pub mod chunk;
 pub mod collections;
 pub mod command;
 pub mod commands;
+pub mod dates;
 pub mod effect;
 mod element;
 pub mod encoding;

@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 
 use crate::command::{Access, Run};
+use crate::dates::DateConversion;
 use crate::item::{Item, Version};
 use crate::key::Key;
 use crate::redis::args::Args;
@@ -27,6 +28,7 @@ impl TestDb {
     pub(crate) fn new() -> Self {
         let context = Context {
             now_us: 1_700_000_000_000_000,
+            dates: DateConversion::default(),
             ts: 1,
             seed: 1,
             value_bytes_max: 8 << 20,

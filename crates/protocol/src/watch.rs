@@ -129,6 +129,16 @@ impl Change {
         }
     }
 
+    /// When the new value expires, if it does.
+    pub fn expires_mut(&mut self) -> Option<&mut TimestampMs> {
+        match self {
+            Self::Put { expires, .. }
+            | Self::Collection { expires }
+            | Self::Written { expires } => expires.as_mut(),
+            _ => None,
+        }
+    }
+
     /// The name in the `event:` line of a watch.
     pub fn name(&self) -> &'static str {
         match self {

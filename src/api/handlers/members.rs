@@ -1,4 +1,4 @@
-//! `/members`: lists and changes the members of the groups.
+//! `/members` lists and changes the members of the groups. `/time/step` steps their time.
 
 use std::sync::Arc;
 
@@ -14,6 +14,7 @@ use crate::api::response::json;
 use crate::api::rights;
 use crate::api::sender::{acquire, log_change};
 use crate::api::state::{Api, ask};
+use crate::backend::CoordinatorApi;
 
 pub(crate) async fn list(api: Arc<Api>, call: ApiCall) -> Result<Response, Error> {
     let _permit = acquire(&api.requests, 1)?;
@@ -31,6 +32,20 @@ pub(crate) async fn change(api: Arc<Api>, call: ApiCall) -> Result<Response, Err
     log_change("the members", &change);
     let changing = ask(call.query.deadline, |deadline| kv.change_members(change, group, deadline));
     let groups = changing.await?;
+
+    let done = groups.iter().all(|group| group.waiting.is_none());
+    Ok(json(StatusCode::OK, &ChangeBody { done, groups }))
+}
+
+pub(crate) async fn step_time<C: CoordinatorApi>(
+    api: Arc<Api<C>>,
+    call: ApiCall,
+) -> Result<Response, Error> {
+    let kv = api.allow(rights::admin)?;
+    let _permit = acquire(&api.requests, 1)?;
+
+    log_change("the time", &"step");
+    let groups = ask(call.query.deadline, |deadline| kv.step_time(deadline)).await?;
 
     let done = groups.iter().all(|group| group.waiting.is_none());
     Ok(json(StatusCode::OK, &ChangeBody { done, groups }))

@@ -7,3 +7,4 @@ pub(crate) mod metadata;
 mod problems;
 pub(crate) mod settings;
 pub(crate) mod telemetry;
+pub(crate) mod time;

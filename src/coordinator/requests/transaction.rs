@@ -21,6 +21,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use futures::future::join_all;
+use keyspace::dates::DateConversion;
 use keyspace::effect::{LogPosition, Predecessors};
 use keyspace::redis::error::Abort;
 use keyspace::redis::names;
@@ -218,6 +219,11 @@ pub(super) struct GroupStep {
 impl TxnAttempt {
     pub(super) fn group_of(&self, key: &Key) -> GroupId {
         self.ring.owner(key).id
+    }
+
+    /// How the deciding group converts dates.
+    pub(super) fn dates(&self) -> DateConversion {
+        self.deciding.dates()
     }
 
     /// Whether a step was sent.

@@ -176,7 +176,7 @@ fn operation(
     if let Some(item) = &item {
         charge(db, read_budget, item)?;
     }
-    Ok(OpResult::Read(item))
+    Ok(OpResult::Read(item.map(|item| db.context.dates.export(item))))
 }
 
 /// Reads the `count` highest-ranked members of a sorted set, as an item with a JSON value.
@@ -203,7 +203,8 @@ fn change(db: &mut Keyspace<'_>, key: &Key, write: &Write) -> Result<KeyWritten,
     let item = db.item(key)?;
     let existed = item.is_some();
     let held_expiry = item.map(|item| item.expires);
-    let written = |version, expires| written(version, existed, expires);
+    let dates = db.context.dates;
+    let written = |version, expires| written(version, existed, dates.show(expires));
 
     Ok(match write {
         Write::Put { value, lifetime } => {

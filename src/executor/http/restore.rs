@@ -47,12 +47,14 @@ pub(super) fn restore(
     restored: &Restored,
     merge: Merge,
 ) -> Restoration {
+    let dates = db.context.dates;
     let ttl = restored.ttl_ms.map(|ttl_ms| Expiry::after(db.now(), ttl_ms));
+    let value = dates.import_fields(restored.value.clone());
     let item = Item {
-        value: restored.value.clone(),
+        value: value.clone(),
         ts: restored.ts.unwrap_or(db.context.ts),
         version: restored.version.unwrap_or_default(),
-        expires: ttl.unwrap_or(restored.expires.into()),
+        expires: ttl.unwrap_or(restored.expires.map(|date| dates.deadline(date)).into()),
     };
 
     // An expired value replaces nothing (rule 3).
@@ -65,13 +67,16 @@ pub(super) fn restore(
         return Ok(Err(OpError::Expired));
     }
 
-    let Some(bounds) = restored.page else { return restore_whole(db, key, item, merge) };
-    let (Some(elements), Some(id)) = (restored.value.as_collection(), CollectionId::of(restored))
-    else {
-        return Ok(Err(OpError::WrongType));
+    let result = match (restored.page, value.as_collection(), CollectionId::of(restored)) {
+        (None, ..) => restore_whole(db, key, item, merge)?,
+        (Some(bounds), Some(elements), Some(id)) => {
+            let [collected, progress] = staging_keys(db, key);
+            Page { key, item, elements, bounds, id, merge, collected, progress }.restore(db)?
+        }
+        (Some(_), ..) => Err(OpError::WrongType),
     };
-    let [collected, progress] = staging_keys(db, key);
-    Page { key, item, elements, bounds, id, merge, collected, progress }.restore(db)
+    Ok(result
+        .map(|written| KeyWritten { expires: written.expires.map(|at| dates.date(at)), ..written }))
 }
 
 /// Restores a value that is not split into pages.

@@ -4,8 +4,8 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use keyspace::redis::error::Abort;
-use sagedb_base::limits::BATCH_COMMANDS_MAX;
-use sagedb_types::kv::write::KeyWrite;
+use sagedb_base::limits::{BATCH_COMMANDS_MAX, IDEMPOTENCY_KEYS_SPARED};
+use sagedb_types::kv::write::{KeyWrite, Write};
 use sagedb_types::value::Value;
 
 use super::*;
@@ -232,4 +232,30 @@ fn a_batch_never_has_more_commands_than_a_replica_decodes() {
     let sizes = leader.executor.take_batches().into_iter().map(|batch| batch.commands.len());
     let sizes: Vec<usize> = sizes.collect();
     assert!(sizes.len() == 2 && sizes[0] <= BATCH_COMMANDS_MAX, "{sizes:?}");
+}
+
+/// The group keeps the newest keys at any age, so only a table with more of them evicts any.
+#[test]
+#[ignore = "slow"]
+fn a_step_of_the_time_forgets_no_idempotency_key_early() {
+    let keyed = |number: usize| {
+        let id = IdempotencyKey::new(&number.to_string()).expect("a key");
+        let write = Write::Add { by: 1, ttl_ms: None };
+        let write = KeyWrite { key: key("n"), condition: None, write };
+        Job::Write(ClientWrite::Key(write), Some(WriteId::Key(id)))
+    };
+    let mut leader = Leader::new();
+    let first = result(leader.run(&keyed(0)));
+    for number in 1..=IDEMPOTENCY_KEYS_SPARED {
+        leader.execute(&keyed(number));
+    }
+    leader.commit();
+
+    leader.inputs.group_ms += 3_600_000;
+    leader.inputs.forward_steps += 1;
+    leader.run(&keyed(usize::MAX));
+    assert_eq!(result(leader.run(&keyed(0))), first);
+
+    leader.inputs.group_ms += 600_001;
+    assert_ne!(result(leader.run(&keyed(0))), first, "the key has reached its age");
 }

@@ -14,6 +14,7 @@
 //! leader answers the retry with 6 instead of counting to 7.
 
 pub(super) mod blocked;
+pub(super) mod time_steps;
 
 use std::cell::Cell;
 use std::sync::Arc;
@@ -400,7 +401,8 @@ impl Executor {
     pub(super) fn recall(&mut self, Ids { session, keyed, .. }: &Ids) -> Option<Executed> {
         let dedup = &self.state().dedup;
         let outcome = session.and_then(|write| dedup.look_up(write));
-        let outcome = outcome.or_else(|| dedup.look_up_key(keyed.as_ref()?, self.now_ms()))?;
+        let outcome = outcome.or_else(|| dedup.look_up_key(keyed.as_ref()?, self.now_ms()));
+        let outcome = outcome.or_else(|| self.keys_before_step.look_up(keyed.as_ref()?))?;
         Some(Executed::Logged(self.batches.ensure_open(), outcome))
     }
 

@@ -59,8 +59,8 @@ use crate::raft::shared::storage::ReplicaStorage;
 use crate::raft::tasks::redelivery;
 use crate::raft::tasks::scrub::{self, Scrub};
 use crate::raft::tasks::{
-    archiving, compaction, comparison, defragmentation, disk_space, eviction, expiry, leadership,
-    shedding,
+    archiving, clocks, compaction, comparison, defragmentation, disk_space, eviction, expiry,
+    leadership, shedding,
 };
 
 impl Replica {
@@ -113,6 +113,7 @@ impl Replica {
         // replica's data must never vote.
         replay(&mut machine, &mut log, wal.committed()).await.map_err(OpenError::internal)?;
         elsewhere::check(node, &options, machine.state(), &wal, &dialer, &addresses).await?;
+        time.resume_conversion(state.read(|state| state.clock));
 
         // Start Raft, which takes the log and the state machine.
         let changes = machine.changes().clone();
@@ -217,6 +218,7 @@ impl Replica {
             self.tasks.spawn(archiving::run(self.clone(), archive));
         }
 
+        self.spawn(clocks::run(self.clone()));
         self.spawn(compaction::run(self.clone()));
         self.spawn(comparison::run(group(), comparison, storage()));
         self.spawn(defragmentation::run(self.clone()));

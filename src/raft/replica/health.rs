@@ -67,6 +67,7 @@ impl Replica {
             zone: self.options.zone.clone(),
             leader_zones,
             node_leads,
+            clock_offset_ms: Some(self.time.now().offset_ms),
         }
     }
 

@@ -264,6 +264,8 @@ impl Replica {
         Inputs {
             wall_ms: now.wall_ms,
             group_ms: now.group_ms(),
+            forward_steps: now.forward_steps,
+            dates: now.dates,
             seed: host::seed(),
             full,
             headroom: self.memory_budget.headroom(),

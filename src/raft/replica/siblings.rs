@@ -3,6 +3,7 @@
 use std::sync::{Arc, OnceLock, Weak};
 
 use parking_lot::Mutex;
+use sagedb_types::host::ProcessLocal;
 use sagedb_types::ids::NodeId;
 
 use crate::raft::leadership::events::ClientPause;
@@ -37,11 +38,19 @@ impl Siblings {
         self.clients.get()?.upgrade()
     }
 
-    /// Adds a replica that has just been opened.
+    /// The replicas of all nodes in this process. `sage dev` has several.
+    pub(crate) fn of_process() -> Self {
+        static PROCESS: ProcessLocal<Siblings> = ProcessLocal::new(Siblings::default);
+        PROCESS.get().clone()
+    }
+
+    /// Adds a replica that has just been opened, also to those of the process.
     pub(crate) fn add(&self, replica: &Replica) {
-        let mut all = self.replicas.lock();
-        all.retain(|other| other.strong_count() > 0);
-        all.push(Arc::downgrade(&replica.0));
+        for replicas in [&self.replicas, &Self::of_process().replicas] {
+            let mut all = replicas.lock();
+            all.retain(|other| other.strong_count() > 0);
+            all.push(Arc::downgrade(&replica.0));
+        }
     }
 
     /// The replicas that have not been shut down.

@@ -18,6 +18,7 @@ use std::time::Duration;
 use std::{io, iter};
 
 use bytes::Bytes;
+use keyspace::dates::DateConversion;
 use sagedb_base::limits::{BACKUP_CHUNK_BYTES, CONNECT_TIMEOUT};
 use sagedb_base::planted::{self, Bug};
 use sagedb_protocol::backup::{
@@ -80,7 +81,8 @@ impl Replica {
                 let ready_max =
                     if host::is_simulated() { usize::from(u16::MAX) } else { CHUNKS_READY_MAX };
                 let (chunks, rendered) = mpsc::channel(ready_max);
-                let rendering = in_background(move || render(&state, &span, &chunks));
+                let dates = self.time.now().dates;
+                let rendering = in_background(move || render(&state, &span, dates, &chunks));
                 let sending = async {
                     // Moved here, so that the thread ends if sending fails.
                     let mut rendered = rendered;
@@ -184,15 +186,15 @@ impl Replica {
 
 /// Renders the lines of all keys. Runs on a thread of its own, because it would delay other
 /// requests on the runtime's threads.
-fn render(state: &State, span: &Span, chunks: &mpsc::Sender<Bytes>) {
+fn render(state: &State, span: &Span, dates: DateConversion, chunks: &mpsc::Sender<Bytes>) {
     let mut lines = Vec::new();
     let items = state
         .span(span)
         .flat_map(|stored| iter::repeat(stored.key.clone()).zip(pages(stored.item())));
     let mut items = items.peekable();
 
-    while let Some((key, page)) = items.next() {
-        render_line(&key, page, &mut lines);
+    while let Some((key, (item, page))) = items.next() {
+        render_line(&key, (dates.export(item), page), &mut lines);
         if lines.len() < BACKUP_CHUNK_BYTES && items.peek().is_some() {
             continue;
         }

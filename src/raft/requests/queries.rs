@@ -268,7 +268,13 @@ impl Replica {
     }
 
     fn read_inputs(&self, limit: TimeLimit) -> Inputs {
-        let group_ms = self.time.now().group_ms();
-        Inputs { group_ms, seed: host::seed(), limit, ..Inputs::default() }
+        let now = self.time.now();
+        Inputs {
+            group_ms: now.group_ms(),
+            dates: now.dates,
+            seed: host::seed(),
+            limit,
+            ..Inputs::default()
+        }
     }
 }

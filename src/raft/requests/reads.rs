@@ -47,7 +47,9 @@ impl Replica {
             Box::pin(self.wait_for_txns(iter::once(key), timeout)).await?;
         }
 
-        Ok(self.look_up(key, consistency)?.paged(from))
+        let read = self.look_up(key, consistency)?.paged(from);
+        let dates = self.time.now().dates;
+        Ok(Read { item: read.item.map(|item| dates.export(item)), ..read })
     }
 
     /// Reads several keys of this group atomically.
@@ -67,7 +69,8 @@ impl Replica {
         }
 
         let mut budget = TXN_READ_BYTES_MAX;
-        let now = self.time.now().group_ms();
+        let time = self.time.now();
+        let now = time.group_ms();
         let mut items = Vec::new();
         for key in keys {
             let item = state.read(key)?;
@@ -78,7 +81,7 @@ impl Replica {
             let bytes = item.as_ref().map_or(0, |item| item.value.data.len());
             let too_long = || Decline::Impossible(OpError::TooLong.into()).at(at.clone());
             budget = budget.checked_sub(bytes).ok_or_else(too_long)?;
-            items.push(item);
+            items.push(item.map(|item| time.dates.export(item)));
         }
 
         // The floor of the state does not include expired values until an entry removes them.

@@ -47,7 +47,7 @@ impl Replica {
         let state = self.state.loaded()?;
         let at = position(&state)?;
 
-        let found = match scan.want {
+        let mut found = match scan.want {
             Want::Count => Found::Count(count(&state, &scan.span, deadline).await?),
             Want::Page { limit, bytes, reverse, keys_only } => {
                 let items = state.span(&scan.span);
@@ -73,6 +73,14 @@ impl Replica {
                 Found::Statistics(vec![Box::pin(self.statistics(&state, deadline)).await?])
             }
         };
+
+        let dates = self.time.now().dates;
+        if let Found::Page { items, .. } = &mut found {
+            for item in items {
+                item.expires = item.expires.map(|at| dates.date(at));
+                item.value = item.value.take().map(|value| dates.export_fields(value));
+            }
+        }
 
         self.check_trusted()?;
         Ok(GroupScan { at, owner_since: state.owner_since(), lag_ms, found })

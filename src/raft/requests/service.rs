@@ -324,6 +324,7 @@ impl Replica {
                 }
                 self.propose(action, deadline).await
             }
+            Action::Expire => self.step_time(deadline).await,
             Action::Acknowledge(_) => {
                 self.admit()?;
                 self.propose(action, deadline).await

@@ -158,11 +158,18 @@ impl Replica {
         self.check_trusted()?;
 
         match batch {
-            Ok(batch) => {
+            Ok(mut batch) => {
+                let now = self.time.now();
+                for (_, event) in &mut batch.events {
+                    if let Some(expires) = event.change.expires_mut() {
+                        *expires = now.dates.date(*expires);
+                    }
+                }
+
                 // A group that has given away all its keys has no changes after its final move.
                 let is_over =
                     batch.is_empty() && final_move.is_some_and(|last| batch.next.index > last);
-                Ok(WatchBatch { owner_since, is_over, wall_ms: self.time.now().wall_ms, ..batch })
+                Ok(WatchBatch { owner_since, is_over, wall_ms: now.wall_ms, ..batch })
             }
             Err(Compacted { oldest }) => {
                 let oldest = GroupIndex { group: at.group, index: oldest.saturating_sub(1) };

@@ -1,6 +1,7 @@
 //! Tasks that run in the background for as long as a replica does.
 
 pub(crate) mod archiving;
+pub(crate) mod clocks;
 pub(crate) mod compaction;
 pub(crate) mod comparison;
 pub(crate) mod defragmentation;

@@ -1,11 +1,12 @@
-//! Keys expire after their time to live, whatever happens to the clocks.
+//! Keys expire after their time to live, and a time that is off heals.
 
 use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
-use sagedb_base::limits::EXPIRY_LOOK_INTERVAL;
+use sagedb_base::limits::{CLOCKS_OFF_AFTER_MS, EXPIRY_LOOK_INTERVAL};
+use sagedb_protocol::command::{Outcome, Refusal};
 use sagedb_protocol::kv::{Get, KvReply, KvRequest, Written};
 use sagedb_protocol::output::Output;
 use sagedb_types::clock::{Clock, TimestampMs};
@@ -17,6 +18,7 @@ use sagedb_types::value::Value;
 
 use super::{alone, machine};
 use crate::raft::Replica;
+use crate::raft::shared::group_time::wall_clocks::TimeVerdict;
 
 const HOUR: u64 = 3_600_000;
 const DAY: i64 = 24 * 3_600_000;
@@ -168,9 +170,10 @@ async fn a_long_expired_value_is_never_read() {
     replica.shutdown().await;
 }
 
+/// The step forward is too long for the replica to follow by itself.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_clock_step_changes_no_time_to_live() {
-    for step in [DAY, -DAY] {
+    for step in [8 * DAY, -DAY] {
         let dir = tempfile::tempdir().expect("a temporary directory");
         let clocks = Clocks::at(1000 * HOUR);
         let replica = open(dir.path(), &clocks).await;
@@ -201,6 +204,67 @@ async fn a_clock_step_changes_no_time_to_live() {
         until_gone(&replica, "hour").await;
         replica.shutdown().await;
     }
+}
+
+/// Lets 30 s pass, in which the replica sees its clock differ.
+async fn until_off(replica: &Replica, clocks: &Clocks) {
+    let offset_ms = Some(replica.status().clock_offset_ms);
+    assert_eq!(replica.time.compare(offset_ms), TimeVerdict::Unknown);
+    clocks.pass(CLOCKS_OFF_AFTER_MS);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_lone_replica_follows_a_step_of_up_to_seven_days() {
+    let dir = tempfile::tempdir().expect("a temporary directory");
+    let clocks = Clocks::at(1000 * HOUR);
+    let replica = open(dir.path(), &clocks).await;
+    put_for(&replica, "session", HOUR).await;
+    put_for(&replica, "month", 720 * HOUR).await;
+
+    clocks.step(&replica, 7 * DAY).await;
+    assert!(has(&replica, "session").await);
+    until_off(&replica, &clocks).await;
+    until_gone(&replica, "session").await;
+    assert_eq!(put_for(&replica, "new", 1000).await, clocks.now_ms() + 1000);
+    assert!(has(&replica, "month").await);
+
+    // A longer step needs an operator.
+    clocks.step(&replica, 30 * DAY).await;
+    let waits = replica.step_time(soon()).await.expect("a reply").1;
+    assert_eq!(waits, Outcome::Refused(Refusal::NotNow));
+    clocks.pass(CLOCKS_OFF_AFTER_MS);
+    assert!(has(&replica, "month").await);
+    for _ in 0..2 {
+        assert_eq!(replica.step_time(soon()).await.expect("a reply").1, Outcome::Done);
+        assert_eq!(replica.status().clock_offset_ms, 0);
+    }
+    assert!(!has(&replica, "month").await);
+    replica.shutdown().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_replica_that_is_ahead_shows_dates_also_right_after_a_restart() {
+    let dir = tempfile::tempdir().expect("a temporary directory");
+    let clocks = Clocks::at(1000 * HOUR);
+    let error_ms = async |replica: &Replica| {
+        put_for(replica, "k", 1000).await.abs_diff(clocks.now_ms() + 1000)
+    };
+
+    let mut replica = open(dir.path(), &clocks).await;
+    clocks.step(&replica, -DAY).await;
+    assert!(error_ms(&replica).await > HOUR);
+    until_off(&replica, &clocks).await;
+    until(async || error_ms(&replica).await < 10).await;
+    replica.time.persist().await;
+
+    for boot in [0, 1] {
+        replica.shutdown().await;
+        clocks.pass(HOUR);
+        clocks.boot.store(boot, Ordering::SeqCst);
+        replica = open(dir.path(), &clocks).await;
+        assert!(error_ms(&replica).await < 100, "boot {boot}");
+    }
+    replica.shutdown().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -22,7 +22,8 @@ pub(crate) struct Relation {
     pub(crate) boot: u128,
     /// The group's time minus the monotonic clock, in milliseconds.
     pub(crate) over_steady_ms: i64,
-    /// The group's time minus the wall clock, in milliseconds.
+    /// The group's time minus the wall clock, in milliseconds. It is positive only while the group
+    /// converts dates.
     pub(crate) over_wall_ms: i64,
 }
 

@@ -87,6 +87,11 @@ impl Dedup {
         self.keys.look_up(named, now)
     }
 
+    /// Only the idempotency keys, in O(1).
+    pub(crate) fn without_sessions(&self) -> Self {
+        Self { keys: self.keys.clone(), ..Self::default() }
+    }
+
     /// Whether the session has too many unacknowledged results. Its coordinator must then
     /// acknowledge some before the group executes a write with a large result.
     pub(crate) fn is_full(&self, session: SessionId) -> bool {

@@ -1,10 +1,11 @@
-//! Nodes that found a shard while their wall clocks are wrong.
+//! Nodes whose wall clocks are wrong when they found a shard, or step later.
 
 use std::fs;
 
 use rustix::process::Signal;
 use sagedb_types::clock::{Clock, SystemClock};
 
+use crate::archive::until_archived;
 use crate::cluster::nodes::node;
 use crate::common::command::stop;
 use crate::common::node::{Node, status};
@@ -26,14 +27,6 @@ fn set_clock(node: &mut Node, offset: &str) {
         ("FAKETIME_DONT_FAKE_MONOTONIC", "1"),
     ];
     node.launch.env = env.map(|(name, value)| (name.into(), value.into())).into();
-}
-
-/// Whether a key exists after it was set to expire at a date ten minutes from now.
-fn keeps_absolute_expiry(node: &Node) -> bool {
-    let mut client = connect(&node.url);
-    let expires = SystemClock.now_ms() / 1000 + 600;
-    assert_eq!(client.call(&format!("SET k v EXAT {expires}")), "OK");
-    client.call("GET k") == "v"
 }
 
 /// The time of a shard minus the clock of a node, rounded to minutes.
@@ -64,40 +57,180 @@ async fn a_new_shard_takes_the_median_of_its_founders_clocks() {
             world.until_ready(&node.url).await;
             assert_eq!(offset_minutes(&world, node, &format!("shard-{shards}")).await, expected);
         }
-        assert!(keeps_absolute_expiry(&nodes[0]));
+        check_date(&nodes[0], 0).expect("dates are right");
 
         // libfaketime leaves shared memory behind if its process is killed.
         futures::future::join_all(nodes.iter_mut().map(|node| stop(node, Signal::TERM))).await;
     }
 }
 
+/// The only node of a cluster with two shards. It is not started yet.
+fn lone_node(world: &mut World, flags: &[&str]) -> Node {
+    let port = world.port();
+    node(world, 1, port, &format!("127.0.0.1:{port}"), &[&["--shards", "2"], flags].concat())
+}
+
+/// Checks the time to live of a key that is set to expire at a date 600 s from now, by a clock that
+/// is `ahead` seconds ahead of this machine's.
+fn check_date(node: &Node, ahead: u64) -> Result<(), String> {
+    let mut client = connect(&node.url);
+    let expires = SystemClock.now_ms() / 1000 + ahead + 600;
+    assert_eq!(client.call(&format!("SET k v EXAT {expires}")), "OK");
+
+    let ttl = client.call("TTL k");
+    let is_right = ttl[1..].parse().is_ok_and(|seconds: i64| (590..=601).contains(&seconds));
+    if is_right { Ok(()) } else { Err(format!("TTL {ttl}")) }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs faketime on Linux"]
+async fn a_cluster_of_one_process_follows_a_lasting_step_and_keeps_its_archive() {
+    let mut world = World::new();
+    let mut node = lone_node(&mut world, &["--archive", "archive", "--archive-retention", "60s"]);
+    set_clock(&mut node, "+0");
+    world.start(&mut node).await;
+
+    let mut client = connect(&node.url);
+    client.call("SET kept old");
+    let before = until_archived(&world, "archive").await;
+    client.call("SET kept new");
+    let sessions: Vec<_> = (0..20).map(|number| format!("session:{number}")).collect();
+    for session in &sessions {
+        client.call(&format!("SET {session} v EX 3600"));
+    }
+
+    // The counter shows whether a write is lost or executed twice.
+    set_clock(&mut node, "+8h");
+    let mut counted = 0;
+    until("the sessions expire in all shards", async || {
+        counted += 1;
+        assert_eq!(client.call("INCR counter"), format!(":{counted}"));
+        let left = client.call(&format!("EXISTS {}", sessions.join(" ")));
+        if left == ":0" { Ok(()) } else { Err(left) }
+    })
+    .await;
+    check_date(&node, 8 * 3600).expect("dates are right");
+
+    // A start applies the retention at once. Then the new snapshot is in the archive, too.
+    stop(&mut node, Signal::TERM).await;
+    world.start(&mut node).await;
+    connect(&node.url).call("SET later 1");
+    until("the archive has the time after the step", async || {
+        let restored = world.shell("", "sleep 0.5; sage restore archive --to -").await;
+        if restored.stdout.contains("later") { Ok(()) } else { Err(restored.stderr) }
+    })
+    .await;
+    let restored = world.sage("", &["restore", "archive", "--at", &before, "--to", "-"]).await;
+    assert!(restored.exited(0).contains(r#""value":"old""#));
+    stop(&mut node, Signal::TERM).await;
+}
+
 /// Follows "Clocks" in `docs/troubleshoot.md`.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "needs faketime on Linux"]
-async fn a_shard_whose_time_is_ahead_is_reported_and_can_be_restored() {
+async fn a_cluster_of_several_processes_steps_only_when_an_operator_says_so() {
     let mut world = World::new();
-    let [mut old, mut new] = ["old", "new"].map(|data| {
-        let port = world.port();
-        world.server(port, &["node", "--join", &format!("127.0.0.1:{port}"), "--data", data])
-    });
-    set_clock(&mut old, "+1h");
-    world.start(&mut old).await;
-    assert_eq!(connect(&old.url).call("SET session v EX 600"), "OK");
+    let port = world.port();
+    let join = [1, 2, 3].map(|host| format!("127.0.0.{host}:{port}")).join(",");
+    let mut nodes = [1, 2, 3].map(|host| node(&world, host, port, &join, &["--shards", "2"]));
+    for node in &mut nodes {
+        set_clock(node, "+0");
+        node.start().expect("the node can be started");
+    }
+    for node in &nodes {
+        world.until_ready(&node.url).await;
+    }
+    let mut client = connect(&nodes[0].url);
+    client.call("SET session v EX 3600");
+    let mut blocked = connect(&nodes[1].url);
+    blocked.send("BLPOP jobs 0");
 
-    set_clock(&mut old, "+0");
-    until("the status names the effect", async || {
-        let text = world.sage(&old.url, &["status"]).await.stdout;
-        if text.contains("EXPIREAT") && text.contains("early") { Ok(()) } else { Err(text) }
+    // The third clock is outvoted.
+    set_clock(&mut nodes[0], "+8h");
+    set_clock(&mut nodes[1], "+8h");
+    until("the status names the command for both shards", async || {
+        let text = world.sage(&nodes[0].url, &["status"]).await.stdout;
+        if text.matches("sage cluster step-time").count() == 2 { Ok(()) } else { Err(text) }
     })
     .await;
-    assert!(!keeps_absolute_expiry(&old));
 
-    world.start(&mut new).await;
-    world.sage(&old.url, &["backup", "keys.jsonl"]).await.exited(0);
-    world.sage(&new.url, &["restore", "keys.jsonl"]).await.exited(0);
-    assert!(keeps_absolute_expiry(&new));
-    let expires = |node: &Node| connect(&node.url).call("PEXPIRETIME session");
-    assert_eq!(expires(&new), expires(&old));
-    assert_eq!(connect(&new.url).call("GET session"), "v");
-    stop(&mut old, Signal::TERM).await;
+    // The shards' time shows that a cluster of one process would have stepped by now.
+    client.call("SET timer v EX 34");
+    until("34 s have passed", async || match &*client.call("EXISTS timer") {
+        ":0" => Ok(()),
+        exists => Err(exists.into()),
+    })
+    .await;
+    assert_eq!(client.call("GET session"), "v");
+
+    for _ in 0..2 {
+        world.sage(&nodes[2].url, &["cluster", "step-time"]).await.exited(0);
+        assert_eq!(client.call("EXISTS session"), ":0");
+        check_date(&nodes[2], 8 * 3600).expect("dates are right");
+    }
+    assert_eq!(client.call("RPUSH jobs a b"), ":2");
+    assert_eq!(blocked.next(), "[jobs a]");
+    assert_eq!(client.call("LLEN jobs"), ":1");
+    futures::future::join_all(nodes.iter_mut().map(|node| stop(node, Signal::TERM))).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs faketime on Linux"]
+async fn a_shard_whose_time_is_ahead_converts_the_dates_of_expiries() {
+    let mut world = World::new();
+    let mut node = lone_node(&mut world, &[]);
+    set_clock(&mut node, "+2h");
+    world.start(&mut node).await;
+
+    set_clock(&mut node, "+0");
+    let date = SystemClock.now_ms() / 1000 + 900;
+    let keys: Vec<_> = (0..20).map(|number| format!("k{number}")).collect();
+    let mut client = connect(&node.url);
+    until("a write across shards keeps its date", async || {
+        client.call(&format!("MSETEX 20 {} v EXAT {date}", keys.join(" v ")));
+        let dates: Vec<_> =
+            keys.iter().map(|key| client.call(&format!("EXPIRETIME {key}"))).collect();
+        if dates.iter().all(|shown| *shown == format!(":{date}")) {
+            Ok(())
+        } else {
+            Err(dates.join(" "))
+        }
+    })
+    .await;
+    check_date(&node, 0).expect("dates are right");
+    assert!(world.sage(&node.url, &["status"]).await.stdout.contains("stream ids"));
+
+    // The fields of a hash keep their dates in a dump, and a key keeps that of `ABSTTL`.
+    client.call(&format!("HSETEX hash EXAT {date} FIELDS 1 f v"));
+    let dump = "redis.call('dump', KEYS[1])";
+    let copy = format!("return redis.call('restore', KEYS[2], '{date}000', {dump}, 'absttl')");
+    assert_eq!(client.eval(&copy, &["hash", "copy"]), "OK");
+
+    // HTTP and backups show dates, and a restore takes them.
+    let shows_date = |text: String| {
+        let shown = text.split(r#""expires":"#).skip(1).map(|rest| rest[..13].parse::<u64>());
+        let shown: Vec<_> = shown.map(|shown| shown.expect("milliseconds")).collect();
+        assert!(
+            !shown.is_empty() && shown.iter().all(|ms| ms.abs_diff(date * 1000) < 500),
+            "{text}"
+        );
+    };
+    client.call("DEL k");
+    for path in ["kv?key=k1", "kv?key=copy", "keys", "backup"] {
+        shows_date(world.http.call("GET", &format!("{}/{path}", node.url), "").await.text());
+    }
+    let reads = keys.iter().map(|key| format!(r#"{{"op":"get","key":"{key}"}}"#));
+    let txn = format!(r#"{{"then":[{}]}}"#, reads.collect::<Vec<_>>().join(","));
+    shows_date(world.http.call("POST", &format!("{}/txn", node.url), txn).await.text());
+
+    world.sage(&node.url, &["backup", "keys.jsonl"]).await.exited(0);
+    client.call("FLUSHALL");
+    world.sage(&node.url, &["restore", "keys.jsonl"]).await.exited(0);
+    shows_date(world.http.call("GET", &format!("{}/backup", node.url), "").await.text());
+
+    // The conversion doesn't wait for another 30 s after a restart.
+    stop(&mut node, Signal::TERM).await;
+    world.start(&mut node).await;
+    check_date(&node, 0).expect("dates are right");
+    stop(&mut node, Signal::TERM).await;
 }

@@ -7,7 +7,7 @@ use std::time::Duration;
 use anyhow::bail;
 use clap::{Args, Subcommand};
 use futures::future::join_all;
-use sagedb_client::Client;
+use sagedb_client::{Client, ClientError};
 use sagedb_types::http::ReplicaStatus;
 use sagedb_types::http::members::{ChangeBody, MemberBody, MemberChange, SILENT};
 use sagedb_types::url::node_of;
@@ -119,6 +119,7 @@ pub struct ClusterArgs {
 #[derive(Subcommand, Debug)]
 enum ClusterCommand {
     Finalize(FinalizeArgs),
+    StepTime(StepTimeArgs),
 }
 
 /// End an upgrade: use all new features. There is no way back to the previous version then
@@ -130,9 +131,39 @@ struct FinalizeArgs {
     remote: RemoteArgs,
 }
 
+/// Step the time of shards that are behind the clocks of their machines
+///
+/// Check the clocks first: keys whose expiry the step passes expire at once, also locks, and that
+/// can't be undone. A shard steps once most of its clocks have agreed for 30 s. If there are users,
+/// it needs an admin.
+#[derive(Args, Debug)]
+struct StepTimeArgs {
+    #[command(flatten)]
+    remote: RemoteArgs,
+}
+
 impl ClusterArgs {
     pub(crate) async fn run(self) -> anyhow::Result<ExitCode> {
-        let ClusterCommand::Finalize(FinalizeArgs { remote }) = self.command;
+        match self.command {
+            ClusterCommand::Finalize(args) => args.run().await,
+            ClusterCommand::StepTime(args) => args.run().await,
+        }
+    }
+}
+
+impl StepTimeArgs {
+    async fn run(self) -> anyhow::Result<ExitCode> {
+        let client = self.remote.client()?;
+        let done = complete(|| client.step_time(), &self.remote).await?;
+        let text = "done: no shard is behind the clocks of its machines";
+        self.remote.form.output.print(&done, |_| text.to_owned())?;
+        Ok(ExitCode::SUCCESS)
+    }
+}
+
+impl FinalizeArgs {
+    async fn run(self) -> anyhow::Result<ExitCode> {
+        let Self { remote } = self;
         let client = remote.client()?;
         let format = remote.form.output;
 
@@ -141,7 +172,8 @@ impl ClusterArgs {
         let newest = replicas().map(|replica| replica.protocol).max().unwrap_or_default();
         let is_done = replicas().all(|replica| replica.level == newest);
 
-        let done = complete(&client, &MemberChange::Finalize, None, &remote).await?;
+        let step = || client.change_members(&MemberChange::Finalize, None);
+        let done = complete(step, &remote).await?;
         format.print(&done, |_| {
             if is_done {
                 return format!("nothing to do: all shards use version {newest} of the protocol");
@@ -206,7 +238,8 @@ impl MemberArgs {
             return Ok(ExitCode::FAILURE);
         }
 
-        let done = complete(&client, &change, args.group.as_deref(), &args.remote).await?;
+        let step = || client.change_members(&change, args.group.as_deref());
+        let done = complete(step, &args.remote).await?;
         format.print(&done, |done| {
             // The operator may have confused the URLs, and must not stop the wrong machine.
             if let (Some(old), Some(new)) = (unknown, joined) {
@@ -314,16 +347,14 @@ fn crowded(members: &[MemberBody]) -> Vec<String> {
 }
 
 /// Repeats a change until it is complete, and shows what it waits for.
-async fn complete(
-    client: &Client,
-    change: &MemberChange,
-    group: Option<&str>,
+async fn complete<F: Future<Output = Result<ChangeBody, ClientError>>>(
+    step: impl Fn() -> F,
     remote: &RemoteArgs,
 ) -> anyhow::Result<ChangeBody> {
     let mut shown = String::new();
     let mut heard = Instant::now();
     loop {
-        let response = client.change_members(change, group).await;
+        let response = step().await;
         let is_late = heard.elapsed() > remote.timeout();
         let waiting = match response {
             Ok(body) if body.done => {

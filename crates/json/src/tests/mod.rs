@@ -8,6 +8,7 @@ use std::iter;
 use bytes::Bytes;
 use keyspace::chunk::Chunks;
 use keyspace::command::{Access, Run};
+use keyspace::dates::DateConversion;
 use keyspace::item::{Expiry, Item, Version};
 use keyspace::key::Key;
 use keyspace::redis::args::Args;
@@ -52,7 +53,9 @@ impl Replica {
         }
 
         let value_bytes_max = VALUE_BYTES_MAX;
-        let context = Context { now_us: 1, ts: 1, seed: 1, value_bytes_max, is_importing: false };
+        let dates = DateConversion::default();
+        let context =
+            Context { now_us: 1, dates, ts: 1, seed: 1, value_bytes_max, is_importing: false };
         let budget = self.steps_max.map_or(Budget::until(None), Budget::of_steps);
         let mut db = Keyspace::new(self, WriteSet::default(), context, budget);
         let reply = match db.call(function, Args::new(&args, 0)) {

@@ -54,16 +54,23 @@ impl TimeUnit {
 
     /// `None` if the timestamp needs more than 63 bits. A time before the epoch becomes 0.
     pub(super) fn timestamp(self, db: &Keyspace<'_>, time: i64) -> Option<TimestampMs> {
-        let at = time.checked_mul(self.millis().into())?.checked_add_unsigned(self.origin(db))?;
-        Some(at.try_into().unwrap_or(0))
+        let time_ms = time.checked_mul(self.millis().into())?;
+        Some(match self {
+            Self::Ex | Self::Px => time_ms.checked_add_unsigned(db.now())?.try_into().unwrap_or(0),
+            Self::Exat | Self::Pxat => db.context.dates.deadline(time_ms.try_into().unwrap_or(0)),
+        })
+    }
+
+    /// The time until a deadline, or its date, in milliseconds.
+    pub(super) fn show_ms(self, db: &Keyspace<'_>, at: TimestampMs) -> u64 {
+        match self {
+            Self::Ex | Self::Px => at.saturating_sub(db.now()),
+            Self::Exat | Self::Pxat => db.context.dates.date(at),
+        }
     }
 
     pub(super) fn millis(self) -> u32 {
         if matches!(self, Self::Ex | Self::Exat) { 1000 } else { 1 }
-    }
-
-    pub(super) fn origin(self, db: &Keyspace<'_>) -> TimestampMs {
-        if matches!(self, Self::Ex | Self::Px) { db.now() } else { 0 }
     }
 
     /// The error for a time that is out of range.
@@ -126,5 +133,5 @@ fn ttl(db: &Keyspace<'_>, args: &mut Args<'_>, unit: TimeUnit) -> Result<Reply> 
 
     // Rounds to the nearest unit.
     let millis = u64::from(unit.millis());
-    Ok(Reply::count(at.saturating_sub(unit.origin(db)).saturating_add(millis / 2) / millis))
+    Ok(Reply::count(unit.show_ms(db, at).saturating_add(millis / 2) / millis))
 }

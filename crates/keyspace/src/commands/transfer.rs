@@ -28,7 +28,8 @@ fn dump(db: &mut Keyspace<'_>, args: &mut Args<'_>) -> Result<Reply> {
     let Some(item) = db.item(&args.key()?)? else { return Ok(Reply::Nil) };
     db.budget.reserve(item.value.data.len())?;
     db.budget.afford(item.value.data.len() / 256)?;
-    Ok(Reply::Bulk(rdb::dump(&item.value).into()))
+    let value = db.context.dates.export_fields(item.value.clone());
+    Ok(Reply::Bulk(rdb::dump(&value).into()))
 }
 
 /// `RESTORE key ttl payload [REPLACE | APPEND] [ABSTTL] [IDLETIME seconds | FREQ count]`
@@ -68,6 +69,7 @@ fn restore(db: &mut Keyspace<'_>, args: &mut Args<'_>) -> Result<Reply> {
         problem @ RdbProblem::Unsupported(_) => CommandError::error(problem),
         RdbProblem::Io(_) | RdbProblem::Truncated | RdbProblem::Corrupt(_) => bad_format(),
     })?;
+    let value = db.context.dates.import_fields(value);
 
     if appends {
         // A document has no pages.
@@ -76,7 +78,11 @@ fn restore(db: &mut Keyspace<'_>, args: &mut Args<'_>) -> Result<Reply> {
         return Ok(Reply::OK);
     }
 
-    let expires = Expiry::after(if is_absolute { 0 } else { db.now() }, ttl);
+    let expires = if is_absolute {
+        Some(db.context.dates.deadline(ttl)).into()
+    } else {
+        Expiry::after(db.now(), ttl)
+    };
     match expires.at().filter(|_| ttl > 0) {
         Some(at) if db.has_passed(at) => _ = db.delete(&key, KeyEvent::Del)?,
         at => _ = db.put(&key, value, at.into(), KeyEvent::Restore)?,

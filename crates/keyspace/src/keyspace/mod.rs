@@ -20,6 +20,7 @@ use rand::{RngExt, SeedableRng};
 
 use crate::TimestampMs;
 use crate::collections::{CollectionType, HashMutation, Mutation};
+use crate::dates::DateConversion;
 use crate::effect::{Effect, LogPosition, Message, Predecessors};
 use crate::item::{Item, PACKED_BYTES_MAX, Version};
 use crate::key::Key;
@@ -139,6 +140,8 @@ pub trait Base {
 pub struct Context {
     /// The group's time, in microseconds since the Unix epoch. Keys expire by it.
     pub now_us: u64,
+    /// Converts the deadlines that clients give or read as dates.
+    pub dates: DateConversion,
     /// The time that written items get.
     pub ts: TimestampMs,
     /// Decides the request's random numbers.

@@ -15,7 +15,7 @@ use sagedb_types::http::users::PATH_USERS;
 use sagedb_types::http::{
     CONTENT_HTML, CONTENT_METRICS, PATH_CLUSTER, PATH_DOCS, PATH_HEALTH, PATH_INDEX, PATH_MEMBERS,
     PATH_METRICS, PATH_OPENAPI, PATH_READY, PATH_RING, PATH_ROUTE, PATH_RPC, PATH_STATS,
-    PATH_STATUS, PATH_TARGETS,
+    PATH_STATUS, PATH_STEP_TIME, PATH_TARGETS,
 };
 
 pub use self::keys::*;
@@ -236,6 +236,18 @@ pub const CHANGE_MEMBERS: ApiOperation = ApiOperation {
         Code::Overloaded,
     ],
     ..PROCESS
+};
+
+pub const STEP_TIME: ApiOperation = ApiOperation {
+    path: PATH_STEP_TIME,
+    id: "stepTime",
+    summary: "Step the time of shards that are behind their machines' clocks",
+    description: "Keys whose expiry the step passes expire at once, and that can't be undone. A \
+                  shard steps once the clocks of most of its replicas have agreed for 30 s; send \
+                  the request again until `done`. A shard that is not behind stays as it is.",
+    query: &["timeout"],
+    more_errors: CHANGE_SETTINGS.more_errors,
+    ..CHANGE_MEMBERS
 };
 
 pub const LIST_USERS: ApiOperation = ApiOperation {

@@ -11,6 +11,7 @@ mod pong;
 use std::sync::Arc;
 
 use bytes::Bytes;
+use keyspace::dates::DateConversion;
 use keyspace::encoding::bounded::bounded;
 use sagedb_base::limits::{APPEND_ENTRIES_MAX, CHECKPOINTS_MAX, MEMBERS_MAX, NODES_MAX};
 use sagedb_base::metadata::ClusterMetadata;
@@ -400,6 +401,9 @@ pub struct Identity {
     /// Its wall clock, until it has entries of its group's first leader.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub founding_ms: Option<TimestampMs>,
+    /// How its group converts dates.
+    #[serde(default, skip_serializing_if = "pong::is_default")]
+    pub dates: DateConversion,
     /// See [`sagedb_types::progress::is_transferring`].
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_transferring: bool,

@@ -45,6 +45,9 @@ pub struct Pong {
     pub leader_zones: Vec<String>,
     /// The number of groups of the ring that its node leads.
     pub node_leads: u32,
+    /// The group's time minus its wall clock, in milliseconds. 0.4.0 doesn't report it.
+    #[serde(skip_serializing_if = "is_default")]
+    pub clock_offset_ms: Option<i64>,
 }
 
 impl From<&ReplicaStatus> for Pong {

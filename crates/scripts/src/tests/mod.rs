@@ -7,6 +7,7 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use keyspace::command::Run;
+use keyspace::dates::DateConversion;
 use keyspace::redis::budget::Budget;
 use keyspace::redis::error::{Abort, CommandError};
 use keyspace::redis::reply::{Protocol, Reply};
@@ -66,6 +67,7 @@ fn try_run(code: &str, time: Duration) -> Result<Reply, Abort> {
     let deadline = Some(Instant::now() + time);
     let context = Context {
         now_us: 5_000_000,
+        dates: DateConversion::default(),
         ts: 1,
         seed: 0,
         value_bytes_max: 8 << 20,

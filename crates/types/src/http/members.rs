@@ -88,7 +88,7 @@ pub struct GroupChange {
     pub waiting: Option<String>,
 }
 
-/// Body of `POST /members`.
+/// Body of `POST /members` and `POST /time/step`.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize, ToSchema)]
 pub struct ChangeBody {
     /// Whether the change is complete. If not, send the request again.

@@ -78,6 +78,8 @@ pub const PATH_CLUSTER: &str = "/cluster";
 pub const PATH_MEMBERS: &str = "/members";
 /// Shows and changes the shards of the ring.
 pub const PATH_RING: &str = "/ring";
+/// Steps the time of the shards forward.
+pub const PATH_STEP_TIME: &str = "/time/step";
 /// The API of this process as an `OpenAPI` document.
 pub const PATH_OPENAPI: &str = "/openapi.json";
 /// The API of this process as a web page.

@@ -139,7 +139,7 @@ pub struct Restored {
     pub ts: Option<TimestampMs>,
     /// The version. The key gets a higher one if it has had this one.
     pub version: Option<Version>,
-    /// When the value expires, in the group's time. A value that has expired changes nothing.
+    /// The date at which the value expires. A value that has expired changes nothing.
     pub expires: Option<TimestampMs>,
     /// The time to live from now on, in milliseconds, instead of `expires`.
     pub ttl_ms: Option<u64>,
@@ -166,7 +166,7 @@ pub struct KeyWritten {
     /// Whether the key had a value before; after [`Write::Restore`], whether it has stayed as it
     /// was.
     pub existed: bool,
-    /// When the value expires, in the group's time.
+    /// The date at which the value expires.
     pub expires: Option<TimestampMs>,
     /// The new value of a counter. After [`Write::Restore`] of a page that needs further requests,
     /// the number of its mutations that remain.

@@ -9,6 +9,7 @@ mod voters;
 
 use std::collections::BTreeSet;
 
+use sagedb_base::limits::CLOCK_OFFSET_MS_MAX;
 use sagedb_rpc::SECRET_MISMATCH;
 use sagedb_types::http::{
     CertificateStatus, DATA_CORRUPT, DISK_REPLACED, GroupBody, Problem, ReplicaStatus, Role,
@@ -26,8 +27,6 @@ const LAG_MS_MAX: u64 = 5_000;
 const LAG_ENTRIES_MAX: u64 = 1_000;
 /// The longest time that a replaced leader normally takes to step down, in milliseconds.
 const STEP_DOWN_MS_MAX: u64 = 1_000;
-/// The largest offset of a clock that is normal, in milliseconds.
-const CLOCK_OFFSET_MS_MAX: u64 = 1_000;
 /// The greatest age of the newest restore point that is normal, in milliseconds.
 const ARCHIVE_AGE_MS_MAX: u64 = 60_000;
 /// The share of the memory limit that can be used without a warning, in percent.
@@ -446,19 +445,28 @@ fn majority_offset_ms(group: &GroupBody) -> Option<i64> {
 fn shard_time(group: &GroupBody) -> Option<Finding> {
     let offset = majority_offset_ms(group)?;
     let amount = show_duration(offset.unsigned_abs());
-    let (direction, effect) =
-        if offset > 0 { ("ahead of", "early, or at once") } else { ("behind", "late") };
-    Some((
-        Severity::Warning,
-        format!(
-            "The time of shard {} is {amount} {direction} the clocks of its machines, so keys with \
-             an absolute expiry (EXAT, EXPIREAT) expire {amount} {effect}.",
-            group.name
-        ),
-        "If the clocks are wrong, correct them. Otherwise the offset shrinks by 43 s a day; if that \
-         is too slow, restore a backup into a new cluster (see \"Clocks\" in docs/troubleshoot.md)."
-            .into(),
-    ))
+    let (direction, effect, cure) = if offset > 0 {
+        (
+            "ahead of",
+            "and so are new stream ids, TIME in scripts and restore points",
+            "If the clocks are wrong, correct them. Otherwise the offset shrinks by 43 s a day. From \
+             30 s after it began, keys expire at the right dates (EXAT, EXPIREAT).",
+        )
+    } else {
+        (
+            "behind",
+            "so keys with an absolute expiry (EXAT, EXPIREAT) expire late by as much",
+            "If the clocks are wrong, correct them. Otherwise run `sage cluster step-time`, which \
+             expires the keys that are due by the clocks. A cluster of one process steps by itself \
+             after 30 s, by up to 7 days.",
+        )
+    };
+
+    let name = &group.name;
+    let text = format!(
+        "The time of shard {name} is {amount} {direction} the clocks of its machines, {effect}."
+    );
+    Some((Severity::Warning, text, format!("{cure} See \"Clocks\" in docs/troubleshoot.md.")))
 }
 
 /// A replica whose clock agrees neither with the group's time nor with most other clocks.

@@ -295,7 +295,7 @@ fn a_group_should_survive_as_many_failures_as_the_others() {
 
 #[test]
 fn a_shard_whose_time_is_off_is_one_problem_that_names_the_effect() {
-    for (offset, effect) in [(7_200_000, "expire 2 h early"), (-7_200_000, "expire 2 h late")] {
+    for (offset, effect) in [(7_200_000, "new stream ids"), (-7_200_000, "expire late")] {
         let mut group = changed(|replica| replica.clock_offset_ms = offset);
         group.replicas[2].clock_offset_ms = offset + 20;
         let found = sentences(group);

@@ -8,6 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Instant;
 
 use keyspace::command::Run;
+use keyspace::dates::DateConversion;
 use keyspace::redis::budget::Budget;
 use keyspace::redis::error::{Abort, CommandError};
 use keyspace::redis::reply::Reply;
@@ -31,6 +32,8 @@ pub(super) struct Gathered {
     /// The spans that were listed, and all their keys.
     pub(super) spans: Vec<Span>,
     pub(super) listed: BTreeSet<Key>,
+    /// How the groups convert dates.
+    pub(super) dates: DateConversion,
 }
 
 /// The result of one execution: the reply and the effects, or what must be fetched first.
@@ -79,7 +82,8 @@ impl Gathered {
 
         let RedisClient { value_bytes_max, is_importing, .. } = *client;
         // `ts` stamps only the copies. The real items get the time of the transaction.
-        let context = Context { now_us, ts: 0, seed, value_bytes_max, is_importing };
+        let context =
+            Context { now_us, dates: self.dates, ts: 0, seed, value_bytes_max, is_importing };
         let mut db = Keyspace::new(&copies, WriteSet::default(), context, Budget::until(deadline));
         let reply = match call.command().map(|command| command.run) {
             Ok(Run::Function(function)) => db.call(function, call.cursor()),

@@ -470,7 +470,7 @@ impl<'a> Program<'a> {
 
     /// Executes a command on copies of its keys, and sends its effects to their groups.
     async fn execute_on_copies(&mut self, call: &Invocation) -> Result<Reply, TxnStop> {
-        let mut gathered = Gathered::default();
+        let mut gathered = Gathered { dates: self.transaction.dates(), ..Gathered::default() };
         let seed = host::seed();
 
         // Each execution may reveal more keys. All use the same seed, to make the same choices.

@@ -86,7 +86,7 @@ pub(super) fn ttl(db: &Keyspace<'_>, args: &mut Args<'_>, unit: TimeUnit) -> Res
     let replies = counted_fields(args)?.iter().map(|field| {
         db.budget.reserve_empty_reply()?;
         let Some(hash) = hash.filter(|hash| hash.get(field).is_some()) else { return Ok(NO_FIELD) };
-        let left = hash.expiry(field).map(|at| at.saturating_sub(unit.origin(db)));
+        let left = hash.expiry(field).map(|at| unit.show_ms(db, at));
         Ok(left.map_or(NO_TTL, |left| Reply::count(left.div_ceil(unit.millis().into()))))
     });
     replies.collect::<Result<_>>().map(Reply::Array)

@@ -21,22 +21,26 @@
 //! A candidate may have missed the heartbeats of the last leader, and its clock may be ahead. But
 //! one of its voters has heard them, because two majorities share a member. So a candidate sets its
 //! time back to the earliest of its voters.
+//!
+//! If most wall clocks differ from the group's time for long, that time is *off* ([`wall_clocks`]).
+//! A time that is behind can [step forward](GroupTime::step_forward). A time that is ahead never
+//! goes back, so [dates are converted](keyspace::dates) instead.
+
+pub(crate) mod wall_clocks;
 
 use std::ops::RangeInclusive;
 use std::sync::Arc;
 
+use keyspace::dates::{DateConversion, SLEW_INTERVAL_MS};
 use parking_lot::Mutex;
 use sagedb_types::clock::{Clock, TimestampMs};
 
+use crate::raft::shared::group_time::wall_clocks::{TimeVerdict, WallClocks};
 use crate::store::datadir::time_file::{Relation, TimeFile};
 use crate::store::threads::on_thread;
 
 /// Two clocks that differ by less agree. The difference is drift, or the time that a message took.
 const STEP_MS: u64 = 500;
-
-/// The interval at which the group's time approaches the wall clock by 1 ms. That is 500 ppm, or
-/// 1.8 s an hour, as fast as `adjtime` corrects a clock.
-const SLEW_INTERVAL_MS: u64 = 2000;
 
 /// A reading of the group's time.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -47,6 +51,10 @@ pub(crate) struct ClockReading {
     pub(crate) offset_ms: i64,
     /// Steps of the wall clock since the process started.
     pub(crate) steps: u64,
+    /// How often this replica has stepped the group's time forward.
+    pub(crate) forward_steps: u64,
+    /// Converts the deadlines that clients give or read as dates.
+    pub(crate) dates: DateConversion,
     steady_ms: u64,
     /// The steady clock and the group's time at one earlier moment. The next reading adds the
     /// steady time that has elapsed since then.
@@ -62,7 +70,9 @@ impl ClockReading {
     /// one, so that no key expires too soon.
     fn first(wall_ms: u64, steady_ms: u64, boot: Option<u128>, last: Option<Relation>) -> Self {
         let from = (steady_ms, wall_ms);
-        let first = Self { wall_ms, offset_ms: 0, steps: 0, steady_ms, from };
+        let dates = DateConversion::default();
+        let first =
+            Self { wall_ms, offset_ms: 0, steps: 0, forward_steps: 0, dates, steady_ms, from };
         match last {
             Some(last) if boot == Some(last.boot) => {
                 first.corrected(steady_ms.saturating_add_signed(last.over_steady_ms))
@@ -95,7 +105,7 @@ impl ClockReading {
 
         // Carry over the rest of the slew interval, or frequent readings would never slew.
         let from = (steady_ms - rest, group_ms.saturating_sub(rest));
-        Self { wall_ms, offset_ms, steps, steady_ms, from }
+        Self { wall_ms, offset_ms, steps, steady_ms, from, ..self }
     }
 
     /// The same moment, if the group's time is `group_ms`. Small differences are ignored.
@@ -116,12 +126,13 @@ impl ClockReading {
     /// that were persisted last.
     fn relation(self, boot: Option<u128>, before: Option<Relation>) -> Relation {
         // A wall clock that was set back says nothing about how far the correct time is ahead of
-        // the group's. So the earlier offset is kept.
+        // the group's. So the earlier offset is kept, until the group's time counts as ahead.
         let known = before.map_or(0, |before| before.over_wall_ms.min(0));
+        let is_unconfirmed = self.offset_ms > 0 && !self.dates.is_active();
         Relation {
             boot: boot.unwrap_or_default(),
             over_steady_ms: difference(self.group_ms(), self.steady_ms),
-            over_wall_ms: if self.offset_ms > 0 { known } else { self.offset_ms },
+            over_wall_ms: if is_unconfirmed { known } else { self.offset_ms },
         }
     }
 }
@@ -157,6 +168,7 @@ pub(crate) struct GroupTime {
     file: TimeFile,
     last: Mutex<ClockReading>,
     written: Mutex<Option<Relation>>,
+    wall_clocks: Mutex<WallClocks>,
 }
 
 impl GroupTime {
@@ -164,12 +176,75 @@ impl GroupTime {
     pub(crate) fn new(clock: Arc<dyn Clock>, file: TimeFile) -> Self {
         let written = file.read();
         let first = ClockReading::first(clock.now_ms(), clock.steady_ms(), clock.boot(), written);
-        Self { clock, file, last: Mutex::new(first), written: Mutex::new(written) }
+        let last = Mutex::new(first);
+        Self { clock, file, last, written: Mutex::new(written), wall_clocks: Mutex::default() }
+    }
+
+    /// Continues to convert dates if the previous process did. Otherwise keys would expire early
+    /// for 30 s after each start. `logged_ms` is the time of the last entry applied.
+    pub(crate) fn resume_conversion(&self, logged_ms: TimestampMs) {
+        let over_wall_ms = self.written.lock().map_or(0, |written| written.over_wall_ms);
+        let Ok(confirmed_ms) = u64::try_from(over_wall_ms) else { return };
+
+        // After a reboot, the offset is smaller by the time since the last entry.
+        let mut last = self.last.lock();
+        let ahead_ms = last.group_ms().max(logged_ms).saturating_sub(last.wall_ms);
+        let ahead_ms = ahead_ms.min(confirmed_ms);
+        if ahead_ms > STEP_MS {
+            last.dates = DateConversion::new(last.wall_ms, ahead_ms);
+        }
+    }
+
+    /// Records the offset on which a majority's wall clocks agree, if they do. Starts, adjusts or
+    /// ends the conversion of dates.
+    pub(crate) fn compare(&self, majority_ms: Option<i64>) -> TimeVerdict {
+        let now = self.now();
+        let verdict = self.wall_clocks.lock().observe(majority_ms, now.steady_ms);
+
+        let dates = match verdict {
+            TimeVerdict::Unknown => now.dates,
+            TimeVerdict::Right | TimeVerdict::Behind(_) => DateConversion::default(),
+            TimeVerdict::Ahead(ahead_ms) => {
+                // Keep a conversion that is still right, so that keys keep showing the same dates.
+                let date = now.group_ms().saturating_sub(ahead_ms);
+                let is_right = now.dates.deadline(date).abs_diff(now.group_ms()) <= STEP_MS;
+                if is_right { now.dates } else { DateConversion::new(date, ahead_ms) }
+            }
+        };
+
+        if dates.is_active() && !now.dates.is_active() {
+            let ahead_ms = majority_ms;
+            tracing::warn!(ahead_ms, "the shard's time is ahead; converting the dates of expiries");
+        }
+        self.last.lock().dates = dates;
+        verdict
+    }
+
+    /// Steps the group's time forward to `group_ms`, unless it is there already. Only a leader may
+    /// do that, and only if the time is behind.
+    pub(crate) fn step_forward(&self, group_ms: TimestampMs) {
+        // The other replicas still report their offsets from before the step.
+        *self.wall_clocks.lock() = WallClocks::default();
+
+        let mut last = self.last.lock();
+        let by_ms = group_ms.saturating_sub(last.group_ms());
+        if by_ms > STEP_MS {
+            let forward_steps = last.forward_steps + 1;
+            let dates = DateConversion::default();
+            *last = ClockReading { forward_steps, dates, ..last.corrected(group_ms) };
+            tracing::warn!(by_ms, "stepped the shard's time forward to the wall clock");
+        }
     }
 
     /// Reads the clocks.
     pub(crate) fn now(&self) -> ClockReading {
         self.correct(|group_ms| group_ms)
+    }
+
+    /// Reads the clocks without any effect, for a simulation's checks.
+    #[cfg(test)]
+    pub(crate) fn peek(&self) -> ClockReading {
+        self.last.lock().next(self.clock.now_ms(), self.clock.steady_ms())
     }
 
     /// Sets the time of a group without timestamps, given the wall clocks of its other founders.
