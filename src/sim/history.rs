@@ -46,6 +46,8 @@ pub(in crate::sim) struct KvHistory {
     deletions: Vec<(Event, Option<u64>)>,
     /// The number of requests.
     pub(in crate::sim) requests: u32,
+    /// When a group has stepped its time forward. Keys may expire early then.
+    pub(in crate::sim) time_steps: Vec<u64>,
     /// The time, in milliseconds since the start.
     pub(in crate::sim) now: u64,
 }
@@ -110,7 +112,8 @@ impl KvHistory {
             let written = deletion.time / NS_PER_MS;
             let expires = ttl_ms.map(|ttl_ms| written + ttl_ms - EARLY_MS_MAX);
             let evicted = evictions.first_since(&deletion.key, ttl_ms.is_some(), written);
-            if let Some(at) = expires.into_iter().chain(evicted).min() {
+            let stepped = ttl_ms.and(self.time_steps.iter().copied().find(|at| *at >= written));
+            if let Some(at) = expires.into_iter().chain(evicted).chain(stepped).min() {
                 events.push(Event { time: at * NS_PER_MS, ..deletion.clone() });
             }
         }

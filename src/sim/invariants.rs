@@ -61,6 +61,8 @@ pub(in crate::sim) struct Invariants {
     pub(in crate::sim) compared: u64,
     /// The number of leaders.
     pub(in crate::sim) elected: u64,
+    /// How often a replica has stepped the group's time forward.
+    pub(in crate::sim) forward_steps: u64,
 }
 
 fn entry_id(id: &LogId) -> LogEntryKey {
@@ -84,6 +86,8 @@ impl Invariants {
         if let Some(before) = &before {
             goes_on("what is committed", before.inspection.committed, now.committed)?;
             goes_on("what is applied", before.inspection.applied, now.applied)?;
+            let known = before.inspection.time.forward_steps;
+            self.forward_steps += now.time.forward_steps.saturating_sub(known);
         }
 
         let unchanged = before.as_ref().is_some_and(|before| {

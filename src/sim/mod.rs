@@ -10,6 +10,7 @@
 //! process     the real replica or coordinator on a machine
 //! net         connections that behave like TCP: delayed, blocked or reset; the trace of a run
 //! faults      what goes wrong, and when
+//! clocks      steps of wall clocks that last, and how groups heal their time
 //! slowness    slow disks and thin links that last, and liveness under them
 //! clients     requests                   history    their results, for the harness's checker
 //! redis       Redis clients, and the checks of their replies
@@ -26,6 +27,7 @@
 //! failure can be repeated. This module is compiled only for tests.
 
 mod clients;
+mod clocks;
 mod config;
 mod faults;
 mod history;
@@ -51,6 +53,7 @@ use rand::{Rng, SeedableRng};
 use sagedb_types::ids::LogId;
 
 use crate::sim::clients::KvClients;
+use crate::sim::clocks::LastingStep;
 use crate::sim::config::{Evictions, Limit, SimConfig};
 use crate::sim::faults::Faults;
 use crate::sim::invariants::{Invariants, Owners, Rings};
@@ -104,6 +107,9 @@ struct SimRun {
     operator: Arc<SimOperator>,
     faults: Faults,
     conditions: Conditions,
+    lasting_step: Option<LastingStep>,
+    /// Whether the operator has asked the groups to step their time.
+    is_step_requested: bool,
     /// One for each group.
     invariants: Vec<Invariants>,
     rings: Rings,
@@ -130,6 +136,7 @@ fn run(seed: u64, faults_ms: u64) -> SimReport {
     } else {
         run.run_faults(faults_ms);
         run.heal();
+        run.check_lasting_step();
     }
 
     run.unlock();
@@ -187,6 +194,8 @@ impl SimRun {
             operator,
             faults,
             conditions,
+            lasting_step: LastingStep::draw(&mut rng, layout.replicas()),
+            is_step_requested: false,
             invariants,
             rings,
             owners,
@@ -296,6 +305,7 @@ impl SimRun {
         }
 
         self.redis.set_moves(self.owners.changes);
+        self.record_time_steps();
     }
 
     /// Ends all faults, and checks that the cluster serves all keys again and that all replicas are

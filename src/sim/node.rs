@@ -18,6 +18,7 @@ use parking_lot::Mutex;
 use sagedb_protocol::log::Entry;
 use sagedb_rpc::Dialer;
 use sagedb_types::clock::Clock;
+use sagedb_types::deadline::Deadline;
 use sagedb_types::host::{self, Host};
 use sagedb_types::ring::partitioner::Partitioner;
 use sagedb_types::ring::topology::Topology;
@@ -396,6 +397,17 @@ impl SimNode {
             && let Some(replica) = process.handles.lock().replica.clone()
         {
             process.steps.spawn(async move { replica.transfer_leadership().await });
+        }
+    }
+
+    /// Asks the replica to step its group's time, as an operator's command does.
+    pub(in crate::sim) fn step_time(&self) {
+        if let Some(process) = &self.process
+            && let Some(replica) = process.handles.lock().replica.clone()
+        {
+            process.steps.spawn(async move {
+                replica.step_time(Deadline::after(Duration::from_secs(2))).await.ok();
+            });
         }
     }
 

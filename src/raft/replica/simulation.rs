@@ -10,6 +10,7 @@ use sagedb_types::ring::topology::Claim;
 
 use crate::raft::adapter::convert;
 use crate::raft::replica::Replica;
+use crate::raft::shared::group_time::ClockReading;
 use crate::store::state::State;
 
 /// The internal state of a replica.
@@ -38,6 +39,8 @@ pub(crate) struct Inspection {
     pub(crate) moves: bool,
     /// Whether cross-shard transactions are open in its group.
     pub(crate) has_open_txns: bool,
+    /// Its clocks.
+    pub(crate) time: ClockReading,
 }
 
 impl Replica {
@@ -68,6 +71,7 @@ impl Replica {
             claim: state.claim.clone(),
             moves: state.is_hiding(),
             has_open_txns: !state.open_txns.is_empty(),
+            time: self.time.peek(),
         }
     }
 

@@ -1,0 +1,154 @@
+//! Lasting steps of wall clocks: of one machine or of all, in either direction, under load.
+//!
+//! Half a minute later, each group must have done what `docs/decisions/expiry.md` promises:
+//!
+//! - It has stepped forward only if it is behind by up to seven days, and its cluster has no other
+//!   replica. The time of any other group has kept the pace of the steady clocks.
+//! - Once an operator has asked for the remaining steps, a key that is set to expire at the current
+//!   date is due now.
+
+use rand::RngExt;
+use rand::rngs::StdRng;
+use sagedb_base::limits::{AUTOMATIC_STEP_MS_MAX, CLOCKS_OFF_AFTER_MS};
+
+use crate::raft::Inspection;
+use crate::sim::SimRun;
+use crate::sim::node::SimNode;
+
+/// The sizes of steps, in milliseconds. The last one is too long to be followed automatically.
+const STEPS_MS: [i64; 5] = [10_000, 7_200_000, 28_800_000, 604_000_000, 900_000_000];
+/// The time for replicas to hear of each other's clocks, and for a step to be logged.
+const REACTION_MS: u64 = 5_000;
+/// How much a group's time may differ from the expected one, in milliseconds.
+const ERROR_MS_MAX: u64 = 2_500;
+/// One of this many runs has a lasting step. It takes as much CPU time as the rest of the run.
+const RUNS_ONE_IN: u32 = 3;
+
+/// A step of wall clocks that is not corrected.
+#[derive(Clone, Copy, Debug)]
+pub(in crate::sim) struct LastingStep {
+    by_ms: i64,
+    /// The only machine whose clock steps; `None` for all.
+    only: Option<usize>,
+}
+
+impl LastingStep {
+    /// A random step in a cluster of this many replicas, or none.
+    pub(in crate::sim) fn draw(rng: &mut StdRng, replicas: usize) -> Option<Self> {
+        let size_ms = STEPS_MS[rng.random_range(0..STEPS_MS.len())];
+        let by_ms = if rng.random() { size_ms } else { -size_ms };
+        let only = rng.random_bool(0.4).then(|| rng.random_range(0..replicas));
+        rng.random_ratio(1, RUNS_ONE_IN).then_some(Self { by_ms, only })
+    }
+}
+
+impl SimRun {
+    /// Executes the lasting step of this run, if it has one, and checks how the groups react.
+    pub(super) fn check_lasting_step(&mut self) {
+        let Some(step) = self.lasting_step.filter(|_| self.violations.is_empty()) else { return };
+
+        // Earlier faults may have left a group's time off. That adds to the step.
+        self.faults.stop(&self.net, &mut self.nodes);
+        self.run_for(REACTION_MS);
+        self.net.record(format_args!("{step:?}"));
+        for node in self.nodes.iter().filter(|node| step.only.is_none_or(|at| at == node.addr)) {
+            node.step_clock(step.by_ms);
+        }
+
+        let Some(before) = self.group_offsets() else { return };
+        let began = self.incarnations();
+        self.run_for(CLOCKS_OFF_AFTER_MS + REACTION_MS);
+        let Some(after) = self.group_offsets() else { return };
+
+        // A machine may have lost its power since, and has booted with another clock.
+        if began != self.incarnations() {
+            return;
+        }
+
+        let is_alone = self.nodes.iter().filter(|node| node.group().is_some()).count() == 1;
+        for (group, (before_ms, after_ms)) in before.into_iter().zip(after).enumerate() {
+            let steps =
+                is_alone && before_ms < 0 && before_ms.unsigned_abs() <= AUTOMATIC_STEP_MS_MAX;
+            let expected_ms = if steps { 0 } else { before_ms };
+            if after_ms.abs_diff(expected_ms) > ERROR_MS_MAX {
+                let what = format!("group {group} has the offset {after_ms}, not {expected_ms}");
+                self.violations.push(format!("lasting step: {what}"));
+            }
+        }
+
+        self.net.record(format_args!("the operator steps the time"));
+        self.is_step_requested = true;
+        for _ in 0..REACTION_MS / 1000 {
+            self.nodes.iter().for_each(SimNode::step_time);
+            self.run_for(1000);
+        }
+        self.run_for(REACTION_MS);
+        if began == self.incarnations() {
+            self.check_dates();
+        }
+    }
+
+    /// Checks that every replica maps the current date to about the group's time.
+    fn check_dates(&mut self) {
+        for group in 0..self.invariants.len() {
+            let replicas = self.replicas_of(group);
+            let Some(date) = median(replicas.iter().map(|seen| seen.time.wall_ms)) else {
+                continue;
+            };
+
+            for Inspection { node, time, .. } in replicas {
+                let error_ms = time.dates.deadline(date).abs_diff(time.group_ms());
+                if error_ms > ERROR_MS_MAX {
+                    self.violations
+                        .push(format!("lasting step: dates at {node} are {error_ms} ms off"));
+                }
+            }
+        }
+    }
+
+    /// Records the steps of the groups' times, which excuse early expiries. Without an operator,
+    /// only the single replica of a cluster may step.
+    pub(super) fn record_time_steps(&mut self) {
+        let steps: u64 = self.invariants.iter().map(|group| group.forward_steps).sum();
+        let mut history = self.clients.history();
+        if steps <= history.time_steps.len() as u64 {
+            return;
+        }
+
+        history.time_steps.push(self.now);
+        self.net.record(format_args!("a group steps its time"));
+        let replicas = self.nodes.iter().filter(|node| node.group().is_some()).count();
+        if replicas > 1 && !self.is_step_requested {
+            self.violations.push(format!("a cluster of {replicas} replicas has stepped by itself"));
+        }
+    }
+
+    /// For each group, the median of its time minus its replicas' wall clocks. `None` if a group
+    /// has no replica that runs.
+    fn group_offsets(&self) -> Option<Vec<i64>> {
+        let offset = |group| median(self.replicas_of(group).iter().map(|seen| seen.time.offset_ms));
+        (0..self.invariants.len()).map(offset).collect()
+    }
+
+    fn replicas_of(&self, group: usize) -> Vec<Inspection> {
+        let members = self.nodes.iter().filter(|node| node.group() == Some(group));
+        members.filter_map(|node| node.inspect(None)).collect()
+    }
+
+    /// The number of each machine's process, if it has one.
+    fn incarnations(&self) -> Vec<Option<u64>> {
+        self.nodes.iter().map(|node| node.is_up().then_some(node.incarnation)).collect()
+    }
+
+    fn run_for(&mut self, ms: u64) {
+        for _ in 0..ms {
+            self.advance(false);
+        }
+    }
+}
+
+fn median<T: Ord + Copy>(values: impl Iterator<Item = T>) -> Option<T> {
+    let mut values: Vec<T> = values.collect();
+    values.sort_unstable();
+    values.get(values.len() / 2).copied()
+}
