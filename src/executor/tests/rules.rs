@@ -4,12 +4,13 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use keyspace::redis::error::Abort;
-use sagedb_base::limits::{BATCH_COMMANDS_MAX, IDEMPOTENCY_KEYS_SPARED};
+use sagedb_base::limits::BATCH_COMMANDS_MAX;
 use sagedb_types::kv::write::{KeyWrite, Write};
 use sagedb_types::value::Value;
 
 use super::*;
 use crate::executor::TimeLimit;
+use crate::store::dedup::Dedup;
 
 fn put(name: &str) -> Job {
     Job::Write(ClientWrite::Key(KeyWrite::put(key(name), Value::text("v"))), None)
@@ -234,28 +235,24 @@ fn a_batch_never_has_more_commands_than_a_replica_decodes() {
     assert!(sizes.len() == 2 && sizes[0] <= BATCH_COMMANDS_MAX, "{sizes:?}");
 }
 
-/// The group keeps the newest keys at any age, so only a table with more of them evicts any.
 #[test]
-#[ignore = "slow"]
 fn a_step_of_the_time_forgets_no_idempotency_key_early() {
-    let keyed = |number: usize| {
-        let id = IdempotencyKey::new(&number.to_string()).expect("a key");
-        let write = Write::Add { by: 1, ttl_ms: None };
-        let write = KeyWrite { key: key("n"), condition: None, write };
-        Job::Write(ClientWrite::Key(write), Some(WriteId::Key(id)))
-    };
+    let id = WriteId::Key(IdempotencyKey::new("once").expect("a key"));
+    let write = Write::Add { by: 1, ttl_ms: None };
+    let write = KeyWrite { key: key("n"), condition: None, write };
+    let add = Job::Write(ClientWrite::Key(write), Some(id));
     let mut leader = Leader::new();
-    let first = result(leader.run(&keyed(0)));
-    for number in 1..=IDEMPOTENCY_KEYS_SPARED {
-        leader.execute(&keyed(number));
-    }
-    leader.commit();
+    let first = result(leader.run(&add));
 
     leader.inputs.group_ms += 3_600_000;
     leader.inputs.forward_steps += 1;
-    leader.run(&keyed(usize::MAX));
-    assert_eq!(result(leader.run(&keyed(0))), first);
+    leader.run(&Job::Action(Action::Expire));
+
+    // A group with many newer keys would evict this one now.
+    leader.state.dedup = Dedup::default();
+    leader.commit();
+    assert_eq!(result(leader.run(&add)), first);
 
     leader.inputs.group_ms += 600_001;
-    assert_ne!(result(leader.run(&keyed(0))), first, "the key has reached its age");
+    assert_ne!(result(leader.run(&add)), first, "the key has reached its age");
 }

@@ -47,6 +47,7 @@ impl Replica {
         let leadership = &self.group.leadership;
         let stance = leadership.stance();
         let wal = &self.storage.wal;
+        let time = self.time.now();
         let PlacementStatus { fit, leader_zones, node_leads, .. } = self.placement_status();
 
         Pong {
@@ -67,7 +68,8 @@ impl Replica {
             zone: self.options.zone.clone(),
             leader_zones,
             node_leads,
-            clock_offset_ms: Some(self.time.now().offset_ms),
+            clock_offset_ms: Some(time.offset_ms),
+            dates: Some(time.dates),
         }
     }
 

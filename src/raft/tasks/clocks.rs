@@ -1,11 +1,10 @@
 //! Compares the group's time with the wall clocks of its voters, and heals it if it is off
 //! (`docs/decisions/expiry.md`).
 //!
-//! | the group's time is | what happens |
-//! |---|---|
-//! | ahead | every replica [converts dates](keyspace::dates) |
-//! | behind by up to seven days, and all replicas of the cluster are in one process | the leader steps forward |
-//! | behind otherwise | nothing, until an operator asks for the step |
+//! - If it is ahead, the group [converts dates](keyspace::dates).
+//! - If it is behind by up to seven days, and all replicas of the cluster are in one process, the
+//!   leader steps it forward.
+//! - If it is behind otherwise, an operator has to ask for the step.
 //!
 //! A step makes keys expire, and can't be undone. The machines of a larger cluster usually share an
 //! NTP server, so their agreement doesn't prove that they are right.
@@ -106,7 +105,9 @@ impl Replica {
             }
         }
 
-        self.time.compare(majority_offset(&offsets, voters.len()))
+        let leader_pong = leader.and_then(|leader| group.peers.health(leader)?.ok());
+        let leader_dates = leader_pong.and_then(|pong| pong.dates);
+        self.time.compare(majority_offset(&offsets, voters.len()), leader_dates)
     }
 
     /// All replicas of all groups of the ring, unless one of them is in another process.

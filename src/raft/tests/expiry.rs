@@ -209,7 +209,7 @@ async fn a_clock_step_changes_no_time_to_live() {
 /// Lets 30 s pass, in which the replica sees its clock differ.
 async fn until_off(replica: &Replica, clocks: &Clocks) {
     let offset_ms = Some(replica.status().clock_offset_ms);
-    assert_eq!(replica.time.compare(offset_ms), TimeVerdict::Unknown);
+    assert_eq!(replica.time.compare(offset_ms, None), TimeVerdict::Unknown);
     clocks.pass(CLOCKS_OFF_AFTER_MS);
 }
 

@@ -1,5 +1,6 @@
 //! What the members of a group tell each other about their health.
 
+use keyspace::dates::DateConversion;
 use sagedb_types::http::ReplicaStatus;
 use sagedb_types::ids::NodeId;
 use serde::{Deserialize, Serialize};
@@ -48,6 +49,9 @@ pub struct Pong {
     /// The group's time minus its wall clock, in milliseconds. 0.4.0 doesn't report it.
     #[serde(skip_serializing_if = "is_default")]
     pub clock_offset_ms: Option<i64>,
+    /// How it converts dates. 0.4.0 doesn't report that either.
+    #[serde(skip_serializing_if = "is_default")]
+    pub dates: Option<DateConversion>,
 }
 
 impl From<&ReplicaStatus> for Pong {

@@ -197,11 +197,18 @@ impl GroupTime {
 
     /// Records the offset on which a majority's wall clocks agree, if they do. Starts, adjusts or
     /// ends the conversion of dates.
-    pub(crate) fn compare(&self, majority_ms: Option<i64>) -> TimeVerdict {
+    ///
+    /// A follower takes the conversion of its `leader` instead. So it has the right one when it
+    /// takes over, even if it has only just started.
+    pub(crate) fn compare(
+        &self,
+        majority_ms: Option<i64>,
+        leader: Option<DateConversion>,
+    ) -> TimeVerdict {
         let now = self.now();
         let verdict = self.wall_clocks.lock().observe(majority_ms, now.steady_ms);
 
-        let dates = match verdict {
+        let own = match verdict {
             TimeVerdict::Unknown => now.dates,
             TimeVerdict::Right | TimeVerdict::Behind(_) => DateConversion::default(),
             TimeVerdict::Ahead(ahead_ms) => {
@@ -212,6 +219,7 @@ impl GroupTime {
             }
         };
 
+        let dates = leader.unwrap_or(own);
         if dates.is_active() && !now.dates.is_active() {
             let ahead_ms = majority_ms;
             tracing::warn!(ahead_ms, "the shard's time is ahead; converting the dates of expiries");
