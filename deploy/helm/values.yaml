@@ -21,6 +21,10 @@ clusterPort: 0
 # The port for Sentinel clients, such as 26379. Port 4000 answers SENTINEL only while this is 0.
 sentinelPort: 0
 
+# An upgrade that restarts pods is refused while one is not ready. The upgrade with this revision number
+# passes, and restarts only the pods that you delete. The refusal names the number.
+repairRevision: 0
+
 # Disables TLS and users. Any client that reaches a pod may then read and write.
 insecure: false
 tls:

@@ -55,3 +55,12 @@ loadBalancerSourceRanges: {{ toJson .loadBalancerSourceRanges }}
 loadBalancerClass: {{ . }}
 {{- end }}
 {{- end }}
+
+{{/* Takes a pod from `lookup`. Empty if the pod is missing, terminating or not ready. */}}
+{{- define "sagedb.isReady" -}}
+{{- if not (dig "metadata" "deletionTimestamp" "" .) }}
+  {{- range dig "status" "conditions" list . }}
+    {{- if and (eq .type "Ready") (eq .status "True") }}true{{ end }}
+  {{- end }}
+{{- end }}
+{{- end }}

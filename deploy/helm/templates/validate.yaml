@@ -44,4 +44,27 @@
   {{- if lt (int $.Values.shards) $shards }}
     {{- fail (printf "shards cannot decrease from %d; use `sage ring remove` instead" $shards) }}
   {{- end }}
+
+  {{- /* With podManagementPolicy Parallel, a rollout deletes the last pod even if another one is not ready. */}}
+  {{- $changesPods := ne (dig "annotations" "sagedb/pod-hash" "" .metadata) (include "sagedb.pod" $ | sha256sum) }}
+  {{- $endsRepair := eq (dig "updateStrategy" "type" "" .spec) "OnDelete" }}
+  {{- $isRepair := eq (int $.Values.repairRevision) $.Release.Revision }}
+  {{- if and (or $changesPods $endsRepair) (not $isRepair) }}
+    {{- $ready := list }}
+    {{- $unready := list }}
+    {{- /* Pods that this upgrade adds or removes are no members, and so are not ready. */}}
+    {{- range until (min $.Values.replicas .spec.replicas | int) }}
+      {{- $pod := printf "%s-%d" $name . }}
+      {{- if include "sagedb.isReady" (lookup "v1" "Pod" $.Release.Namespace $pod) }}
+        {{- $ready = append $ready $pod }}
+      {{- else }}
+        {{- $unready = append $unready $pod }}
+      {{- end }}
+    {{- end }}
+    {{- /* If no pod is ready, a rollout has nothing to interrupt. */}}
+    {{- if and $ready $unready }}
+      {{- $problem := printf "not ready: %s; a rollout could stop a majority" (join ", " $unready) }}
+      {{- fail (printf "%s; wait, or if this upgrade is the repair, add --set repairRevision=%d and then delete the pods that are not ready; see docs/kubernetes.md" $problem $.Release.Revision) }}
+    {{- end }}
+  {{- end }}
 {{- end }}
