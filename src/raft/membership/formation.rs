@@ -349,12 +349,16 @@ pub(crate) async fn stay_voter(replica: Replica) {
     let mut metrics = replica.group.changes.clone();
     loop {
         metrics.borrow_and_update();
-        let is_voter = replica.group.voters().contains(&replica.group.me.node);
+        let voters = replica.group.voters();
         let mut has_lost_vote = false;
-        if !is_voter {
+        {
             let mut progress = replica.group.formation.lock();
-            has_lost_vote = progress.is_voter;
-            progress.is_voter = false;
+            if voters.contains(&replica.group.me.node) {
+                progress.most_voters = progress.most_voters.max(voters.len());
+            } else {
+                has_lost_vote = progress.is_voter;
+                progress.is_voter = false;
+            }
         }
 
         if has_lost_vote {

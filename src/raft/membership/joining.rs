@@ -21,6 +21,7 @@ use openraft::Instant as _;
 use openraft::async_runtime::watch::WatchReceiver;
 use openraft::impls::BasicNode;
 use sagedb_base::limits::DIAL_TIMEOUT;
+use sagedb_types::host;
 use sagedb_types::ids::NodeId;
 use sagedb_types::ring::topology::Member;
 use tokio::time::Instant;
@@ -168,7 +169,10 @@ impl Replica {
 
         let group = &self.group;
         let decide = || decide_change(joiner, moved, &group.configured_members(), &group.voters());
-        if decide()?.is_none() || group.changes_members.load(Ordering::Acquire) {
+        let change = decide().inspect_err(|_| {
+            group.formation.lock().refused_joins.record(&joiner.url, host::now());
+        })?;
+        if change.is_none() || group.changes_members.load(Ordering::Acquire) {
             return Ok(());
         }
         group.check_url(joiner).await?;

@@ -5,15 +5,16 @@
 //! [`RaftGroup::leader_id`] is Raft's, and [`RaftGroup::leader`] also demands recent contact.
 //! Neither is proof enough for a linearizable read, which needs the lease or a quorum.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use openraft::Instant as _;
 use openraft::async_runtime::watch::WatchReceiver;
 use openraft::errors::ForwardToLeader;
 use parking_lot::Mutex;
+use sagedb_base::limits::{DIAL_TIMEOUT, MEMBERS_MAX};
 use sagedb_base::runtime::join_all;
 use sagedb_base::small;
 use sagedb_rpc::Dialer;
@@ -39,6 +40,9 @@ use crate::store::datadir::meta::Meta;
 /// The longest wait for the health of a voter, however long the election timeout is. A graceful
 /// stop waits for it.
 const POLL_TIMEOUT_MAX: Duration = Duration::from_secs(2);
+/// A replica that has not asked to join for this long has stopped. Between two requests, it may
+/// wait for a listed member that is down.
+const JOIN_SILENCE_MAX: Duration = DIAL_TIMEOUT.saturating_mul(2);
 
 /// The group of one replica.
 pub(crate) struct RaftGroup {
@@ -83,6 +87,31 @@ pub(crate) struct FormationProgress {
     pub(crate) is_voter: bool,
     /// Whether this replica is founding a group now.
     pub(crate) creates_group: bool,
+    /// The most voters that the group has had since this replica started.
+    pub(crate) most_voters: usize,
+    /// The replicas that this one has refused to add, as the leader.
+    pub(crate) refused_joins: RefusedJoins,
+}
+
+/// The replicas that ask to join although they are no members: when each has last asked, by its
+/// URL. Their nodes serve clients without a copy of the data, and only the leader hears from them.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct RefusedJoins(BTreeMap<String, Instant>);
+
+impl RefusedJoins {
+    /// Records that the replica at `url` was refused, unless [`MEMBERS_MAX`] others wait.
+    pub(crate) fn record(&mut self, url: &str, now: Instant) {
+        self.0.retain(|_, asked| now - *asked < JOIN_SILENCE_MAX);
+        if self.0.len() < MEMBERS_MAX || self.0.contains_key(url) {
+            self.0.insert(url.to_owned(), now);
+        }
+    }
+
+    /// The URLs of the replicas that still ask, sorted.
+    pub(crate) fn recent(&self, now: Instant) -> Vec<String> {
+        let recent = self.0.iter().filter(|(_, asked)| now - **asked < JOIN_SILENCE_MAX);
+        recent.map(|(url, _)| url.clone()).collect()
+    }
 }
 
 impl RaftGroup {
@@ -258,5 +287,28 @@ impl RaftGroup {
             .leader()
             .filter(|leader| Some(leader.node) == forward.leader_id && leader.node != self.me.node);
         Error::NotLeader { leader }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use sagedb_types::host;
+
+    use super::*;
+
+    #[test]
+    fn only_a_bounded_number_of_recent_requests_is_kept() {
+        let start = host::now();
+        let mut refused = RefusedJoins::default();
+        for number in 0..2 * MEMBERS_MAX {
+            refused.record(&format!("http://{number}"), start);
+        }
+        assert_eq!(refused.recent(start).len(), MEMBERS_MAX);
+
+        refused.record("http://0", start + JOIN_SILENCE_MAX / 2);
+        assert_eq!(refused.recent(start + JOIN_SILENCE_MAX), ["http://0"]);
+
+        refused.record("http://new", start + JOIN_SILENCE_MAX);
+        assert_eq!(refused.recent(start + JOIN_SILENCE_MAX), ["http://0", "http://new"]);
     }
 }

@@ -248,6 +248,8 @@ impl Replica {
             invariant_violations: Some(invariants::violations()).filter(|count| *count > 0),
             clock_steps: time.steps,
             members,
+            listed_members: self.listed_members(),
+            waiting_to_join: self.waiting_to_join(),
             quorum,
             pending_write_ms,
             keys: state.client_keys(),
@@ -271,6 +273,24 @@ impl Replica {
             archive: self.options.archive.as_ref().map(|_| self.archive.status(time.group_ms())),
             placement,
         }
+    }
+
+    /// See [`ReplicaStatus::listed_members`]. Once the group has had that many voters, it has fewer
+    /// only because an operator has removed some, which overrules the list.
+    fn listed_members(&self) -> Option<u32> {
+        let listed = self.options.peers.len() + 1;
+        if self.group.formation.lock().most_voters >= listed {
+            return None;
+        }
+        listed.try_into().ok()
+    }
+
+    /// See [`ReplicaStatus::waiting_to_join`].
+    fn waiting_to_join(&self) -> Vec<String> {
+        let mut urls = self.group.formation.lock().refused_joins.recent(host::now());
+        let members = self.group.members();
+        urls.retain(|url| members.iter().all(|member| member.url != *url));
+        urls
     }
 
     fn access_status(&self) -> Option<AccessStatus> {

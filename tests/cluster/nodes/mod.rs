@@ -1,6 +1,7 @@
 //! `sage node`: one process for each machine, and any of them may fail.
 
 mod clocks;
+mod one_to_three;
 mod placement;
 mod problems;
 mod switchover;
@@ -378,7 +379,7 @@ fn documented(page: &str, section: &str, port: u16) -> Vec<String> {
     let commands = blocks
         .flat_map(|block| block.replace("\\\n", "").lines().map(String::from).collect::<Vec<_>>());
     let local = |command: String| {
-        let command = command.replace("s3://backups/sage", "archive");
+        let command = command.replace("s3://backups/sage", "archive").replace(":6379", ":4000");
         (1..=5).fold(command.replace(":4000", &format!(":{port}")), |command, host| {
             command.replace(&format!("m{host}"), &format!("127.0.0.{host}"))
         })

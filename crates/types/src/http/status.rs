@@ -104,6 +104,15 @@ pub struct ReplicaStatus {
     /// The shard's members.
     #[serde(deserialize_with = "bounded::<_, _, NODES_MAX>")]
     pub members: Vec<MemberStatus>,
+    /// The number of members that its `--join` or `--replicas` asks for; absent once the shard has
+    /// had that many voters since this replica started.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub listed_members: Option<u32>,
+    /// The URLs of running replicas that have asked it to join the shard, and wait for an operator
+    /// to add them; absent if there are none.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    #[serde(deserialize_with = "bounded::<_, _, NODES_MAX>")]
+    pub waiting_to_join: Vec<String>,
     /// The number of voters that must have a write on disk before it is acknowledged.
     pub quorum: u32,
     /// The age of the oldest write that the leader has logged but not applied, in milliseconds.

@@ -4,6 +4,7 @@
 //! sentences.
 
 mod access;
+mod copies;
 mod nodes;
 mod voters;
 
@@ -38,7 +39,6 @@ type Finding = (Severity, String, String);
 /// The problems of all groups, the worst first. `unused` has the names of groups outside the ring,
 /// each with the URL of a replica.
 pub(crate) fn problems(groups: &[GroupBody], unused: &[(String, String)]) -> Vec<Problem> {
-    let most_voters = groups.iter().map(|group| voters(group).len()).max().unwrap_or_default();
     let is_archived = has_archive(groups);
     let replicas = groups.iter().flat_map(|group| &group.replicas);
     let highest_level = replicas.map(|replica| replica.level).max().unwrap_or_default();
@@ -61,7 +61,6 @@ pub(crate) fn problems(groups: &[GroupBody], unused: &[(String, String)]) -> Vec
         add("stuck-writes", name, stuck_writes(group));
         add("stalled-leader", name, stalled_leader(group));
         add("leader-zones", name, leader_zones(group));
-        add("fewer-replicas", name, fewer_replicas(group, most_voters));
         add("memory", name, memory(group));
         add("shard-time", name, shard_time(group));
         add("upgrade", name, upgrade(group).or_else(|| outdated(group, highest_level)));
@@ -86,6 +85,8 @@ pub(crate) fn problems(groups: &[GroupBody], unused: &[(String, String)]) -> Vec
 
     let mut problems = nodes.problems();
     problems.extend(groups.iter().flat_map(of_group));
+    problems.extend(copies::fewer_replicas(groups));
+    problems.extend(copies::non_members(groups));
     problems.extend(access::open_to_peers(groups));
     problems.extend(access::open_to_clients(groups));
     problems.extend(unused.iter().map(|(name, url)| Problem {
@@ -267,25 +268,6 @@ fn leader_zones(group: &GroupBody) -> Option<Finding> {
         ),
         "Correct leader-zones, or the --zone of the nodes. `sage member list` shows their zones."
             .into(),
-    ))
-}
-
-/// A group that survives fewer failures than one with `most_voters` replicas.
-fn fewer_replicas(group: &GroupBody, most_voters: usize) -> Option<Finding> {
-    let name = &group.name;
-    let all = voters(group).len();
-    let spare = |voters: usize| voters.saturating_sub(1) / 2;
-    if spare(all) >= spare(most_voters) {
-        return None;
-    }
-
-    let replicas = if all == 1 { "1 replica" } else { &format!("{all} replicas") };
-    Some((
-        Severity::Warning,
-        format!(
-            "Shard {name} has {replicas} instead of {most_voters}, and survives fewer failures."
-        ),
-        "Add replicas with `sage member add`.".into(),
     ))
 }
 

@@ -294,6 +294,36 @@ fn a_group_should_survive_as_many_failures_as_the_others() {
 }
 
 #[test]
+fn a_group_should_survive_as_many_failures_as_its_flags_ask_for() {
+    for (members, listed, warns) in [(1, 3, true), (2, 3, true), (3, 5, true), (3, 4, false)] {
+        let mut group = group(members, 0);
+        group.replicas[0].listed_members = Some(listed);
+
+        let found = sentences(group);
+        assert_eq!(found.len(), usize::from(warns), "{found:?}");
+        for sentence in found {
+            assert!(sentence.contains(&format!("instead of {listed},")), "{sentence}");
+            assert!(sentence.ends_with("--replicas of http://a."), "{sentence}");
+        }
+    }
+}
+
+#[test]
+fn a_node_that_waits_to_join_is_one_problem() {
+    let groups = ["red", "blue"].map(|name| {
+        let mut group = GroupBody { name: name.into(), ..group(3, 0) };
+        for replica in &mut group.replicas[..2] {
+            replica.waiting_to_join = vec![format!("http://d/shards/{name}")];
+        }
+        group
+    });
+
+    let found = problems(&groups, &[]);
+    let text = "http://d runs, but keeps no copy of 2 shards, because it is no member.";
+    assert!(matches!(&found[..], [one] if one.text == text), "{found:?}");
+}
+
+#[test]
 fn a_shard_whose_time_is_off_is_one_problem_that_names_the_effect() {
     for (offset, effect) in [(7_200_000, "new stream ids"), (-7_200_000, "expire late")] {
         let mut group = changed(|replica| replica.clock_offset_ms = offset);

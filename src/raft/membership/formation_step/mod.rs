@@ -12,7 +12,7 @@
 //!    `http://c`.
 //!
 //! A replica with data ignores answers from outside its group ([`FormationView::answers`]), and
-//! only the leader of the group can make its process end.
+//! only the leader of the group, or a copy of its only member, can make its process end.
 
 use sagedb_base::small::SmallMap;
 use sagedb_protocol::peer::Identity;
@@ -203,6 +203,19 @@ fn next_voter_step(view: &FormationView, answered: &[&Identity]) -> FormationSte
 
     if !me.moved && me.members.contains(&me.member) {
         return FormationStep::Done;
+    }
+
+    // Each copy of a group's only member would elect itself, and accept writes of its own.
+    let mut peers = view.answers().filter_map(|(_, answer)| answer.ok());
+    if me.members.len() == 1
+        && let Some(copy) =
+            peers.find(|peer| peer.member.node == me.member.node && peer.member != me.member)
+    {
+        return FormationStep::Refuse(format!(
+            "{} has a copy of this data directory; keep the data on one node, start the others with \
+             empty directories, and add them with `sage member add`",
+            copy.member.url
+        ));
     }
 
     let is_of_other_group = |answer: &Result<Identity, String>| {

@@ -107,6 +107,21 @@ fn a_fresh_replica_joins_wherever_one_peer_is_not_fresh() {
 }
 
 #[test]
+fn the_only_member_does_not_move_beside_a_copy_of_itself() {
+    let at = |url: &str| Member { url: url.into(), ..member(1) };
+    for (answering, is_copy) in [("http://c", true), ("http://b", false)] {
+        let peer = Identity { member: at(answering), leader: None, ..formed(1, &[1]) };
+        let mut moved = view(1, vec![Ok(peer)]);
+        moved.me.member = at("http://b");
+        moved.me.moved = true;
+        moved.me.standing = Standing::Voter;
+        moved.me.members = vec![member(1)];
+        moved.me.group = Some(GroupId(7));
+        assert_eq!(matches!(step(&moved), FormationStep::Refuse(_)), is_copy, "{answering}");
+    }
+}
+
+#[test]
 fn a_voter_is_done_unless_its_url_has_changed() {
     let mut voter = view(1, vec![Err("down".into()), Ok(formed(2, &[1, 2, 3]))]);
     voter.me.standing = Standing::Voter;
