@@ -41,6 +41,19 @@ pub struct Options {
     pub search: Option<Arc<dyn Search>>,
     /// Why the process is not ready although the backend is.
     pub incomplete: Arc<dyn Fn() -> Option<String> + Send + Sync>,
+    /// How far the process is with its start.
+    pub load_stage: Arc<dyn Fn() -> LoadStage + Send + Sync>,
+}
+
+/// How far a process is with its start.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum LoadStage {
+    /// One of its replicas reads its data, from its disk or from its leader.
+    ReadsData,
+    /// It has its data, but knows no leader of some group.
+    AwaitsLeaders,
+    /// The start is over. The process never returns to another stage.
+    Done,
 }
 
 impl Default for Options {
@@ -58,6 +71,7 @@ impl Default for Options {
             unsent: OutputBuffers::default(),
             search: None,
             incomplete: Arc::new(|| None),
+            load_stage: Arc::new(|| LoadStage::Done),
         }
     }
 }

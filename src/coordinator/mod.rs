@@ -187,6 +187,13 @@ impl Coordinator {
         ring.groups.iter().any(|group| *group.name == *name)
     }
 
+    /// The names of the groups without a known leader; `None` while there is no ring.
+    pub(crate) fn leaderless_groups(&self) -> Option<Vec<String>> {
+        let ring = self.dispatcher.ring.active().ok()?;
+        let leaderless = ring.groups.iter().filter(|group| group.leader().is_none());
+        Some(leaderless.map(|group| group.name.to_string()).collect())
+    }
+
     /// Whether all replicas of the ring are in this process; `None` while there is no ring.
     pub(crate) fn is_alone(&self) -> Option<bool> {
         let ring = self.dispatcher.ring.active().ok()?;

@@ -7,11 +7,20 @@ use sagedb_protocol::redis::UnitResult;
 use sagedb_types::code::Code;
 use sagedb_types::error::Error;
 
+/// Redis's reason for `-LOADING`. Some health checks compare the whole reply.
+const STILL_LOADING: &str = "Redis is loading the dataset in memory";
+
 /// Converts `-UNAVAILABLE` to `-LOADING`; `None` for other errors. On `-LOADING`, clients resend
 /// their whole pipeline; see [`pipelining`](super::session::pipelining).
 pub(super) fn as_loading(error: &CommandError) -> Option<Reply> {
     let CommandError::Unavailable(reason) = error else { return None };
-    Some(Reply::Error(format!("LOADING command not executed: {reason}")))
+    let prefix = if reason == STILL_LOADING { "" } else { "command not executed: " };
+    Some(Reply::Error(format!("LOADING {prefix}{reason}")))
+}
+
+/// The error of `PING` at a node that has yet to finish its start.
+pub(super) fn still_loading() -> CommandError {
+    CommandError::Unavailable(STILL_LOADING.into())
 }
 
 /// The error of the commands of a client that has closed its connection during an outage. It may

@@ -49,9 +49,6 @@ const STATISTICS_LIFETIME: Duration = Duration::from_secs(10);
 /// The backoff with which `WAITAOF` polls the leaders.
 const WAIT_PAUSE_MIN: Duration = Duration::from_millis(2);
 const WAIT_PAUSE_MAX: Duration = Duration::from_secs(1);
-/// How long after its start a server may say that it is loading. After that, a group without a
-/// leader must not keep clients away from the others.
-const LOADING_SECS_MAX: u64 = 60;
 /// The sections that need the leaders, and those that are shown only on request.
 const CLUSTER_SECTIONS: [&str; 3] = ["Stats", "Replication", "Keyspace"];
 const LONG_SECTIONS: [&str; 1] = ["Commandstats"];
@@ -305,13 +302,6 @@ impl RespServer {
         let mut last = self.samples.groups.lock();
         let (_, groups) = last.insert((host::now(), groups.into()));
         Ok(Arc::clone(groups))
-    }
-
-    /// Whether `INFO` says `loading:1`. Some clients wait until that ends before they subscribe,
-    /// and they must not wait at an isolated node.
-    fn is_loading(&self) -> bool {
-        let is_new = self.node.started.elapsed().as_secs() < LOADING_SECS_MAX;
-        is_new && !self.is_isolated() && self.kv.ready().reason.is_some()
     }
 
     fn server_fields(&self, endpoint: Option<&ClientEndpoint>) -> InfoFields {

@@ -3,7 +3,8 @@
 //! A node is *isolated* once it has known no leader of any group for [`ISOLATED_AFTER`]. A replica
 //! names a leader only while that has a quorum. If just some groups are down, the node keeps its
 //! clients: the other nodes can most likely do no better. The same holds if all members of a group
-//! respond, as while their disks stall.
+//! respond, as while their disks stall. A node that still reads its data is loading, not isolated:
+//! it may be the quorum itself.
 
 use std::time::Duration;
 
@@ -11,6 +12,7 @@ use parking_lot::Mutex;
 use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
 
+use crate::backend::{LoadStage, Options};
 use crate::coordinator::Coordinator;
 
 /// Longer than an election, so that a failover disconnects no client.
@@ -29,13 +31,16 @@ struct IsolationState {
 
 impl Isolation {
     /// Keeps the state up to date. Never returns.
-    pub(super) async fn monitor(&self, kv: &Coordinator) {
+    pub(super) async fn monitor(&self, kv: &Coordinator, options: &Options) {
         // Counts checks, not elapsed time: a process that gets no CPU learns nothing meanwhile.
         let mut unreached = Duration::ZERO;
         loop {
             sleep(CHECK_INTERVAL).await;
-            unreached =
-                if kv.reaches_a_group() { Duration::ZERO } else { unreached + CHECK_INTERVAL };
+            if (options.load_stage)() == LoadStage::ReadsData || kv.reaches_a_group() {
+                unreached = Duration::ZERO;
+            } else {
+                unreached += CHECK_INTERVAL;
+            }
             let is_isolated = unreached >= ISOLATED_AFTER;
 
             let mut state = self.0.lock();

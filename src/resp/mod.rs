@@ -56,7 +56,7 @@ use sagedb_types::key::Key;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio_util::sync::CancellationToken;
 
-use crate::backend::Options;
+use crate::backend::{LoadStage, Options};
 use crate::coordinator::Coordinator;
 use crate::resp::activity::ClientActivity;
 use crate::resp::advertising::Advertiser;
@@ -197,7 +197,7 @@ impl RespServer {
     pub(crate) async fn maintain(&self) {
         let sentinel = self.sentinel_port.as_deref();
         let announcing = self.node.advertising.announce(&self.kv, &sentinel.unwrap_or(self).broker);
-        let isolation = self.node.isolation.monitor(&self.kv);
+        let isolation = self.node.isolation.monitor(&self.kv, &self.options);
         let deliveries = self.node.deliveries.report(&self.kv);
         let ports: Vec<_> = self.ports().chain(sentinel).map(Self::maintain_port).collect();
         let events = self.follow_event_classes();
@@ -217,6 +217,12 @@ impl RespServer {
 
     fn is_isolated(&self) -> bool {
         self.node.isolation.is_isolated(&self.kv)
+    }
+
+    /// Whether `INFO` says `loading:1`, and `PING` gets `-LOADING`. Some clients wait until that
+    /// ends before they subscribe, and they must not wait at an isolated node.
+    fn is_loading(&self) -> bool {
+        (self.options.load_stage)() != LoadStage::Done && !self.is_isolated()
     }
 
     /// The largest command that a client may send.

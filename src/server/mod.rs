@@ -10,6 +10,7 @@ mod contact;
 mod hosted;
 mod http;
 mod listener;
+mod loading;
 mod node;
 mod opening;
 mod peer_router;
@@ -47,6 +48,7 @@ use crate::server::contact::Contacts;
 use crate::server::hosted::{Hosted, OPENING};
 use crate::server::http::HttpServer;
 use crate::server::listener::BoundPort;
+use crate::server::loading::LoadProgress;
 use crate::server::peer_router::PeerRouter;
 use crate::server::site::Site;
 use crate::server::traffic::Traffic;
@@ -223,19 +225,9 @@ impl RunningServer {
             let coordinator = Arc::new(coordinator);
             users.set_store(Arc::<Coordinator>::downgrade(&coordinator));
 
-            // `/ready` waits for the replicas of this process. Otherwise, a rolling restart could
-            // stop the next node before they are back.
-            let slots = slots.clone();
             let mut api = port.api.clone();
             api.search = Some(start_search(&coordinator, &stopping));
-            let ring = Arc::clone(&coordinator);
-            api.incomplete = Arc::new(move || {
-                // The replicas of a group that has left the ring are not needed.
-                let is_used =
-                    |url: &str| url.rsplit('/').next().is_some_and(|name| ring.has_group(name));
-                let mut used = slots.iter().filter(|(url, _)| is_used(url));
-                used.find_map(|(url, slot)| incomplete(url, slot))
-            });
+            add_health_checks(&mut api, &coordinator, slots.clone());
 
             let redis = RespServer::new(&coordinator, &api, advertising, &port.dialer);
             let clients = port.rpc(Arc::clone(&redis), port.stopping().clone());
@@ -381,6 +373,29 @@ fn start_telemetry(url: Option<String>) -> Telemetry {
     let telemetry = Telemetry::new(url);
     telemetry.record(ClusterEventKind::Start, text);
     telemetry
+}
+
+/// Makes `/ready` and `PING` wait for the replicas of this process. Otherwise, a rolling restart
+/// could stop the next node before they are back.
+fn add_health_checks(
+    api: &mut backend::Options,
+    coordinator: &Arc<Coordinator>,
+    slots: BTreeMap<String, LocalReplica>,
+) {
+    let progress = LoadProgress::new(Arc::clone(coordinator), slots.clone());
+    api.load_stage = Arc::new(move || progress.stage());
+
+    let load_stage = Arc::clone(&api.load_stage);
+    let ring = Arc::clone(coordinator);
+    api.incomplete = Arc::new(move || {
+        // Record the end of the load now, so that `PING` agrees even if a leader fails at once.
+        load_stage();
+
+        // The replicas of a group that has left the ring are not needed.
+        let is_used = |url: &str| url.rsplit('/').next().is_some_and(|name| ring.has_group(name));
+        let mut used = slots.iter().filter(|(url, _)| is_used(url));
+        used.find_map(|(url, slot)| incomplete(url, slot))
+    });
 }
 
 /// Why `/ready` still has to wait for the replica at `url`, if it does.

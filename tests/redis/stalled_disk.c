@@ -1,14 +1,26 @@
 // For LD_PRELOAD: syncs hang while the working directory has a file named "stall". If it has one
 // named "slow", each sync takes a millisecond longer for each byte of that file.
 // With the environment variable SLOW_DISK, each takes 20 ms longer.
+// With STALL_ONLY, only the syncs of files whose paths contain its value hang.
+#include <stdio.h>
 #include <stdlib.h>
+#include <string.h>
 #include <sys/stat.h>
 #include <sys/syscall.h>
 #include <unistd.h>
 
+static int is_selected(int file) {
+    const char *only = getenv("STALL_ONLY");
+    if (!only) return 1;
+
+    char link[32], path[4096] = "";
+    snprintf(link, sizeof link, "/proc/self/fd/%d", file);
+    return readlink(link, path, sizeof path - 1) > 0 && strstr(path, only);
+}
+
 static int stalled(long call, int file) {
     struct stat slow;
-    while (access("stall", F_OK) == 0) usleep(10000);
+    while (access("stall", F_OK) == 0 && is_selected(file)) usleep(10000);
     if (stat("slow", &slow) == 0) usleep(slow.st_size * 1000);
     if (getenv("SLOW_DISK")) usleep(20000);
     return syscall(call, file);

@@ -163,7 +163,7 @@ impl Replica {
 
     /// Why this replica may lack committed entries, after a start or an outage. Until it has them,
     /// another replica must not stop.
-    fn catching_up(&self) -> Option<String> {
+    pub(crate) fn catching_up(&self) -> Option<String> {
         if self.state.read(|state| state.unloaded.is_some()) {
             return Some("loading a snapshot".into());
         }

@@ -167,6 +167,8 @@ impl Client {
     pub(super) fn describe_node(&self, node: &mut NodeView) {
         let server = &self.server;
         node.is_isolated = server.is_isolated();
+        // A Sentinel has no data to load.
+        node.is_loading = server.is_loading() && !self.about.endpoint.is_sentinel;
         node.has_monitors = server.activity.has_monitors();
         self.describe_pause(node);
         node.is_subscribed = self.is_subscribed();

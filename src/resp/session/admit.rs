@@ -130,6 +130,11 @@ impl Session {
             Err(refusal) => return self.reject(call.args, refusal, node),
         }
 
+        // Other commands wait for their leaders. In a transaction, `PING` is no health check.
+        if node.is_loading && call.command.name == "ping" && self.queue.is_none() {
+            return self.fail_health_check(call.args, node);
+        }
+
         // The command is admitted.
         let Admission { args, command, script, .. } = call;
         if node.has_monitors {
@@ -194,6 +199,18 @@ impl Session {
         } else {
             self.close(Disconnect::Close(reply));
         }
+    }
+
+    /// Refuses `PING` at a node that is loading.
+    fn fail_health_check(&mut self, args: Argv, node: &NodeView) {
+        let error = errors::still_loading();
+        if self.may_have_written || !self.received.is_empty() {
+            return self.reject(args, error.into(), node);
+        }
+
+        // A probe may time out in the pause that rules out a pipeline (see `pipelining`). If the
+        // connection ends here, no command of it takes effect, so the reply need not wait.
+        self.close(Disconnect::Close(errors::as_loading(&error)));
     }
 
     /// Looks up a command, and checks that this port and this connection accept the call.

@@ -139,6 +139,8 @@ pub(super) struct NodeView {
     /// Whether the client has lost its login, or the right to something that it listens to.
     pub(super) is_revoked: bool,
     pub(super) is_isolated: bool,
+    /// Whether the node has yet to finish its start, so that health checks must fail.
+    pub(super) is_loading: bool,
     /// Whether the connection will be closed after its current pipeline.
     pub(super) is_draining: bool,
     pub(super) commands: CommandSet,

@@ -1,6 +1,7 @@
 //! `sage node`: one process for each machine, and any of them may fail.
 
 mod clocks;
+mod loading;
 mod one_to_three;
 mod placement;
 mod problems;
@@ -15,6 +16,7 @@ use crate::common::link::Link;
 use crate::common::node::{Node, status};
 use crate::common::until::until;
 use crate::common::world::{World, port_of, redis};
+use crate::redis::connections::Raw;
 
 /// A cluster of nodes at 127.0.0.1, 127.0.0.2 and so on. All of them are ready.
 pub(crate) async fn nodes(world: &mut World, count: u8, flags: &[&str]) -> Vec<Node> {
@@ -172,7 +174,8 @@ async fn redis_clients_learn_that_a_cluster_is_starting() {
     let port = world.port();
     let join = format!("127.0.0.1:{port},127.0.0.2:{port}");
     let mut nodes = [1, 2].map(|host| node(&world, host, port, &join, &["--shards", "1"]));
-    for (at, expected) in ["loading:1", "loading:0"].into_iter().enumerate() {
+    let stages = [("loading:1", "-LOADING "), ("loading:0", "+PONG")];
+    for (at, (expected, pong)) in stages.into_iter().enumerate() {
         nodes[at].start().expect("the node can be started");
         until("the first node says so", async || {
             TcpStream::connect(("127.0.0.1", port)).await.map_err(|error| error.to_string())?;
@@ -181,6 +184,7 @@ async fn redis_clients_learn_that_a_cluster_is_starting() {
             if info.contains(expected) { Ok(()) } else { Err(info) }
         })
         .await;
+        Raw::sending(&nodes[0].url, "PING\r\n").expect(pong);
     }
 }
 
