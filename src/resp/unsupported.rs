@@ -149,7 +149,10 @@ impl CommandSet {
                 }
                 CommandError::error("Only HELLO messages are accepted by Sentinel instances.")
             }
-            _ => unknown_command(args),
+            (Self::WithoutSentinel, [name, ..]) if name.eq_ignore_ascii_case(b"sentinel") => {
+                unknown_command(args)
+            }
+            _ => explain(args).unwrap_or_else(|| unknown_command(args)),
         }
     }
 }
@@ -174,17 +177,13 @@ pub(super) fn explain(args: &[Bytes]) -> Option<CommandError> {
 }
 
 fn unknown_command(args: &[Bytes]) -> CommandError {
-    if let Some(explained) = explain(args) {
-        return explained;
-    }
-
     let shown = |arg: &Bytes| format!("'{}'", arg[..arg.len().min(128)].escape_ascii());
-    let rest: Vec<String> = args.iter().skip(1).take(8).map(shown).collect();
+    let rest: String = args.iter().skip(1).take(8).map(|arg| shown(arg) + " ").collect();
     let name = args.first().map(shown).unwrap_or_default();
-    CommandError::error(format!(
-        "unknown command {name}, with args beginning with: {}",
-        rest.join(" ")
-    ))
+    if rest.is_empty() {
+        return CommandError::error(format!("unknown command {name}"));
+    }
+    CommandError::error(format!("unknown command {name}, with args beginning with: {rest}"))
 }
 
 #[cfg(test)]
