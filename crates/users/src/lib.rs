@@ -74,7 +74,9 @@ pub struct Users {
     is_loaded: AtomicBool,
     /// The users of `--users`. They apply while the cluster admits clients without a password.
     seed: Option<UserTable>,
-    /// Whether `table` includes the seed, which the cluster lacks.
+    /// The users in a lone node's configuration, which may be none; see [`UserTable::configure`].
+    configured: Option<UserTable>,
+    /// Whether `table` includes the seed or a change of the configuration, which the cluster lacks.
     is_seed_pending: AtomicBool,
     /// The hash of `--requirepass`.
     startup_password: Option<String>,
@@ -108,6 +110,7 @@ impl Users {
             is_loaded: false.into(),
             is_seed_pending: seed.is_some().into(),
             seed,
+            configured: None,
             startup_password: None,
             store: Mutex::default(),
             changing: tokio::sync::Mutex::default(),
@@ -122,6 +125,17 @@ impl Users {
         table.override_password(&hash);
         let table = watch::Sender::new(Arc::new(table));
         Self { table, startup_password: Some(hash), ..Self::new(None) }
+    }
+
+    /// Adds the users that a lone node's configuration defines. What has changed in it since the
+    /// last start applies before the first client is served.
+    #[must_use]
+    pub fn with_configured(self, configured: UserTable) -> Self {
+        self.table.send_modify(|table| {
+            let has_changed = Arc::make_mut(table).configure(&configured);
+            self.is_seed_pending.fetch_or(has_changed, Ordering::AcqRel);
+        });
+        Self { configured: Some(configured), ..self }
     }
 
     /// Whether the server runs with `--requirepass`.
@@ -214,6 +228,8 @@ impl Users {
             Error::unavailable("this version can't read the users of the cluster")
         })?;
 
+        let is_reconfigured = self.configured.as_ref().is_some_and(|users| new.configure(users));
+
         // With a seed, the default user must not be open, whatever the cluster has stored.
         let seed = self.seed.as_ref().filter(|_| new.anonymous().is_some());
         if let Some(seed) = seed {
@@ -226,7 +242,7 @@ impl Users {
                 self.version.fetch_max(stored.version, Ordering::AcqRel) < stored.version;
             if is_newer {
                 tracing::info!(version = stored.version, "the users have changed");
-                self.is_seed_pending.store(seed.is_some(), Ordering::Release);
+                self.is_seed_pending.store(seed.is_some() || is_reconfigured, Ordering::Release);
                 self.keep_startup_password(table, &mut new);
                 *table = Arc::new(new);
             }
@@ -282,7 +298,9 @@ impl Users {
                 let reason = format!("all users together can have at most {TABLE_BYTES_MAX} bytes");
                 return Err(Error::BadRequest(reason));
             }
-            let requires_password = self.seed.is_some() || self.startup_password.is_some();
+            let requires_password = self.seed.is_some()
+                || self.startup_password.is_some()
+                || self.configured.as_ref().is_some_and(UserTable::closes_default_user);
             if requires_password && table.anonymous().is_some() {
                 let reason = "with --requirepass or --users, the default user must be off or have a password";
                 return Err(Error::BadRequest(reason.into()));
@@ -312,26 +330,37 @@ impl Users {
         }
     }
 
-    /// Stores the seed if the cluster has no users yet, or if that is forced.
+    /// Stores the seed if the cluster has no users yet, or if that is forced. Stores the changes of
+    /// the configuration, too.
     pub async fn store_seed(&self, is_forced: bool) {
-        let Some(seed) = &self.seed else { return };
         self.loaded.cancelled().await;
-        if !is_forced && !self.is_seed_pending.load(Ordering::Acquire) && *seed != *self.table() {
+        let differs = self.seed.as_ref().is_some_and(|seed| *seed != *self.table());
+        if differs && !is_forced && !self.is_seed_pending.load(Ordering::Acquire) {
             tracing::info!("the cluster has its own users; --users only seeds a new one");
         }
+        self.warn_of_differences();
 
         while is_forced || self.is_seed_pending.load(Ordering::Acquire) {
             let edit = |table: &mut UserTable| {
-                if is_forced {
+                if is_forced && let Some(seed) = &self.seed {
                     table.merge(seed);
                 }
                 Ok(())
             };
             match self.change(Deadline::after(REQUEST_TIMEOUT_DEFAULT), edit).await {
-                Ok(()) => return tracing::info!("the users of --users are stored in the cluster"),
-                Err(error) => tracing::warn!(%error, "the users of --users are not stored yet"),
+                Ok(()) => return tracing::info!("the given users are stored in the cluster"),
+                Err(error) => tracing::warn!(%error, "the given users are not stored yet"),
             }
             sleep(REQUEST_TIMEOUT_DEFAULT).await;
+        }
+    }
+
+    /// Redis would forget these changes at a restart, so its operators don't expect them.
+    fn warn_of_differences(&self) {
+        let Some(configured) = &self.configured else { return };
+        let users = self.table().differences(configured);
+        if configured.accounts().next().is_some() && !users.is_empty() {
+            tracing::warn!(?users, "changed at runtime: these users differ from the configuration");
         }
     }
 

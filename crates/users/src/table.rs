@@ -1,8 +1,8 @@
 //! All users of a cluster. Its text is a Redis ACL file.
 
 use std::collections::BTreeMap;
-use std::fmt;
 use std::sync::Arc;
+use std::{fmt, mem};
 
 use sagedb_types::http::users::UserChange;
 
@@ -13,6 +13,8 @@ use crate::user::{ADMIN_COMMAND, sha256};
 const TOKEN_BYTES_MIN: usize = 32;
 /// Begins the comment that has [`UserTable::password_changes`] in the stored text.
 const PASSWORD_CHANGES: &str = "#password-changes";
+/// Begins a comment that has an entry of [`UserTable::configured`] in the stored text.
+const CONFIGURED: &str = "#configured";
 
 /// Accounts by name.
 #[derive(Clone, Default)]
@@ -23,6 +25,8 @@ pub struct UserTable {
     pub(super) password_changes: u64,
     /// The stored default user, while `--requirepass` overrides its passwords.
     pub(super) overridden: Option<Arc<Account>>,
+    /// The users that a lone node's configuration has defined, with the hash of each definition.
+    configured: BTreeMap<String, String>,
 }
 
 impl UserTable {
@@ -40,6 +44,10 @@ impl UserTable {
                 [] => Ok(()),
                 [PASSWORD_CHANGES, count] => {
                     password_changes = count.parse().unwrap_or(0);
+                    Ok(())
+                }
+                [CONFIGURED, name, hash] => {
+                    table.configured.insert((*name).into(), (*hash).into());
                     Ok(())
                 }
                 [comment, ..] if comment.starts_with('#') => Ok(()),
@@ -62,10 +70,14 @@ impl UserTable {
             table.replace_default_passwords(stored.passwords.clone(), stored.accepts_any_password);
         }
 
-        match self.password_changes {
-            0 => table.to_string(),
-            count => format!("{table}{PASSWORD_CHANGES} {count}\n"),
+        let mut lines = table.lines();
+        if self.password_changes > 0 {
+            lines.push(format!("{PASSWORD_CHANGES} {}", self.password_changes));
         }
+        for (name, hash) in &self.configured {
+            lines.push(format!("{CONFIGURED} {name} {hash}"));
+        }
+        lines.join("\n") + "\n"
     }
 
     /// The line of each user as the cluster stores it, which is without `--requirepass`.
@@ -151,6 +163,47 @@ impl UserTable {
         }
     }
 
+    /// Applies what has changed in a configuration since it was last applied to this table, and
+    /// returns whether anything has. `configured` may lack the default user.
+    ///
+    /// For example, the configuration defines ann and bob, and clients change both and add eve. If
+    /// the next configuration has the same line for ann and none for bob, then ann keeps her
+    /// change, bob is deleted, and eve stays.
+    pub(super) fn configure(&mut self, configured: &Self) -> bool {
+        let mut last = mem::take(&mut self.configured);
+        if configured.closes_default_user() && self.anonymous().is_some() {
+            last.remove(DEFAULT_USER);
+        }
+
+        for (name, account) in &configured.accounts {
+            let hash = sha256(account.to_string().as_bytes());
+            if last.get(name) != Some(&hash) {
+                self.accounts.insert(name.clone(), Arc::clone(account));
+            }
+            self.configured.insert(name.clone(), hash);
+        }
+
+        self.accounts.retain(|name, _| configured.get(name).is_some() || !last.contains_key(name));
+        if self.get(DEFAULT_USER).is_none() {
+            self.merge(&Self::open());
+        }
+        self.configured != last
+    }
+
+    /// The users that clients have added, changed or deleted, compared with a configuration.
+    pub(super) fn differences(&self, configured: &Self) -> Vec<String> {
+        let is_added = |name: &&String| *name != DEFAULT_USER && configured.get(name).is_none();
+        let added = self.accounts.keys().filter(is_added);
+        let changed = configured.accounts.keys();
+        let changed = changed.filter(|name| self.get(name) != configured.get(name));
+        added.chain(changed).cloned().collect()
+    }
+
+    /// Whether the table defines a default user who is off, or needs a password.
+    pub fn closes_default_user(&self) -> bool {
+        self.get(DEFAULT_USER).is_some() && self.anonymous().is_none()
+    }
+
     /// Whether some user can change users.
     pub fn has_admin(&self) -> bool {
         self.accounts()
@@ -207,6 +260,12 @@ impl PartialEq for UserTable {
 }
 
 impl Eq for UserTable {}
+
+impl fmt::Debug for UserTable {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_set().entries(self.accounts.keys()).finish()
+    }
+}
 
 impl fmt::Display for UserTable {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
