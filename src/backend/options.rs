@@ -1,5 +1,6 @@
 //! The settings that both client protocols share.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use sagedb_base::limits::{SCANS_IN_FLIGHT_MAX, VALUE_BYTES_DEFAULT};
@@ -31,6 +32,8 @@ pub struct Options {
     pub counters: RouterCounters,
     /// The slow Redis commands.
     pub slow_log: SlowLog,
+    /// The numeric Redis parameters that the process has started with, by their names.
+    pub parameters: BTreeMap<String, i64>,
     /// Limits the watches of the process, so that connections remain for other clients.
     pub watches: Pool,
     /// Limits concurrent scans, counts and deletions of spans.
@@ -66,6 +69,7 @@ impl Default for Options {
             users: Arc::default(),
             counters: RouterCounters::default(),
             slow_log: SlowLog::default(),
+            parameters: BTreeMap::new(),
             watches: Pool::new("", usize::MAX),
             scans: Arc::new(ConcurrencyLimit::new("the queue of scans", SCANS_IN_FLIGHT_MAX)),
             unsent: OutputBuffers::default(),

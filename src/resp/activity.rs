@@ -24,7 +24,7 @@ const ERROR_CODES_MAX: usize = 128;
 const SLOW_ARGUMENTS_MAX: usize = 32;
 const SLOW_ARGUMENT_BYTES_MAX: usize = 128;
 /// The highest `slowlog-max-len`.
-pub(super) const SLOW_ENTRIES_MAX: i64 = 10_000;
+pub(crate) const SLOW_ENTRIES_MAX: i64 = 10_000;
 /// A monitor that falls behind by more lines is disconnected.
 const MONITOR_LINES_MAX: usize = 8192;
 /// A line shows this many bytes of a command.

@@ -70,6 +70,7 @@ use crate::resp::other_nodes::OtherNodes;
 use crate::resp::pubsub::Broker;
 use crate::resp::session::COMMAND_BYTES_MAX;
 
+pub(crate) use self::activity::SLOW_ENTRIES_MAX;
 pub(crate) use self::advertising::{AdvertisingOptions, ClientEndpoint};
 pub(crate) use self::connection::parser::{
     INLINE_BYTES_MAX, is_http_request, split as split_inline,
@@ -175,6 +176,7 @@ impl RespServer {
             let server = port(Some(number), Broker::for_sentinel_port());
             main.sentinel_port = Some(Arc::new(server));
         }
+        main.ports().for_each(Self::apply_parameters);
         Arc::new(main)
     }
 

@@ -32,6 +32,10 @@ pub(crate) struct AccessOptions {
     pub(crate) users: Option<PathBuf>,
     /// Whether the users in that file also replace the cluster's users of the same names.
     pub(crate) reseeds_users: bool,
+    /// The users in the configuration of `sage redis-server`, which may lack the default user.
+    pub(crate) configured: Option<UserTable>,
+    /// The ACL file from which they were read.
+    pub(crate) acl_file: Option<PathBuf>,
     pub(crate) peer_secret: Option<PathBuf>,
     /// Whether the server can never have peers. It refuses them then, also without a password.
     pub(crate) is_alone: bool,
@@ -40,16 +44,26 @@ pub(crate) struct AccessOptions {
 impl AccessOptions {
     /// Whether the server never admits a client without a password.
     pub(crate) fn requires_password(&self) -> bool {
-        self.password_hash.is_some() || self.users.is_some()
+        self.password_hash.is_some()
+            || self.users.is_some()
+            || self.configured.as_ref().is_some_and(UserTable::closes_default_user)
     }
 
     /// The files that other users of the machine should not read.
     pub(super) fn files(&self) -> impl Iterator<Item = &PathBuf> {
-        self.users.iter().chain(&self.peer_secret)
+        self.users.iter().chain(&self.acl_file).chain(&self.peer_secret)
     }
 
     /// The users until those of the cluster are loaded.
     pub(super) fn read_users(&self) -> anyhow::Result<Users> {
+        let users = self.read_password_or_seed()?;
+        Ok(match self.configured.clone() {
+            Some(configured) => users.with_configured(configured),
+            None => users,
+        })
+    }
+
+    fn read_password_or_seed(&self) -> anyhow::Result<Users> {
         if let Some(hash) = &self.password_hash {
             return Ok(Users::with_password(hash.clone()));
         }

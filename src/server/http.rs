@@ -331,12 +331,13 @@ async fn serve_redis(
     let mut serving =
         pin!(redis.serve(socket, endpoint, (admit, refuse), idle.clone(), may_be_silent));
 
+    let idle_timeout = traffic.idle_timeout.unwrap_or(Duration::MAX);
     let ended = tokio::select! {
         biased;
         ended = serving.as_mut() => ended,
-        // Redis keeps idle connections, and programs rely on that. The kernel finds hosts that are
-        // gone. If another client needs the slot, a command in flight still ends.
-        () = when_woken(connection.silent_too_long(Duration::MAX)) => {
+        // By default, Redis keeps idle connections, and programs rely on that. The kernel finds
+        // hosts that are gone. If another client needs the slot, a command in flight still ends.
+        () = when_woken(connection.silent_too_long(idle_timeout)) => {
             if !connection.is_client() {
                 return tracing::debug!("closed an unauthenticated connection");
             }

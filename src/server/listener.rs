@@ -14,7 +14,7 @@ use sagedb_rpc::{Dialer, PeerSecret};
 use tokio::net::{TcpListener, TcpSocket};
 
 use crate::server::ServerOptions;
-use crate::server::connections::open_files;
+use crate::server::connections::{ConnectionLimiter, open_files};
 
 /// The length of the accept queue: enough for all clients at once. Linux caps it at
 /// `net.core.somaxconn`. A client that finds it full retries after a second.
@@ -33,6 +33,9 @@ impl BoundPort {
     /// Listens on a port, with as many open files as the system allows.
     pub(super) fn bind(options: &ServerOptions) -> anyhow::Result<Self> {
         open_files::raise_limit();
+        if let Some(max) = options.clients_max {
+            ConnectionLimiter::limit_process(max);
+        }
 
         let tls = options.tls.as_ref().map(Tls::load).transpose()?;
         let secrets = options.tls.iter().flat_map(TlsFiles::keys).chain(options.access.files());

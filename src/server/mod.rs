@@ -24,6 +24,7 @@ use std::collections::BTreeMap;
 use std::future::pending;
 use std::net::{IpAddr, Ipv4Addr};
 use std::sync::{Arc, LazyLock};
+use std::time::Duration;
 
 use futures::future::select_all;
 use parking_lot::Mutex;
@@ -62,10 +63,8 @@ pub(crate) use crate::resp::AdvertisingOptions;
 
 /// Limits the watches of this process, so that other clients find a connection.
 static WATCHES: LazyLock<backend::Pool> = LazyLock::new(|| {
-    backend::Pool::new(
-        "the list of watches",
-        ConnectionLimiter::of_process().clients_max() / 16 * 15,
-    )
+    let clients = ConnectionLimiter::of_process().clients_max();
+    backend::Pool::new("the list of watches", clients - clients.div_ceil(16))
 });
 
 /// What a process serves on one port.
@@ -81,6 +80,12 @@ pub(crate) struct ServerOptions {
     /// Whether a server without users and TLS may be addressed by any name.
     pub(crate) any_host: bool,
     pub(crate) max_value_bytes: usize,
+    /// Lowers the number of clients that the process admits.
+    pub(crate) clients_max: Option<usize>,
+    /// Closes the connections of Redis clients that are idle for this long.
+    pub(crate) idle_timeout: Option<Duration>,
+    /// See [`backend::Options::parameters`].
+    pub(crate) parameters: BTreeMap<String, i64>,
     pub(crate) advertising: AdvertisingOptions,
     /// Each is served at the path of its URL.
     pub(crate) replicas: Vec<ReplicaOptions>,
@@ -98,6 +103,9 @@ impl Default for ServerOptions {
             access: AccessOptions::default(),
             any_host: false,
             max_value_bytes: VALUE_BYTES_DEFAULT,
+            clients_max: None,
+            idle_timeout: None,
+            parameters: BTreeMap::new(),
             advertising: AdvertisingOptions::default(),
             replicas: Vec::new(),
             coordinator: None,
@@ -172,10 +180,7 @@ impl RunningServer {
         let peer_gate = secret.clone().map(gate);
 
         let listener = BoundPort::bind(&options)?;
-        let max_memory = options.replicas.first().and_then(|replica| replica.max_memory);
-        let unsent = backend::OutputBuffers::within(max_memory);
-        let traffic =
-            Traffic { tls: listener.tls.clone(), peer_gate, unsent, ..Traffic::default() };
+        let traffic = Traffic { peer_gate, ..traffic_of(&options, &listener) };
         let stopping = CancellationToken::new();
         let site = Site::default();
         let other_ports = bind_other_ports(&options, &listener, &site)?;
@@ -196,6 +201,7 @@ impl RunningServer {
                 server: Arc::new(traffic.clone()),
                 unsent: traffic.unsent.clone(),
                 users: Arc::clone(&users),
+                parameters: options.parameters,
                 ..backend::Options::default()
             },
             traffic: traffic.clone(),
@@ -334,6 +340,17 @@ impl RunningServer {
         self.http.stop().await;
         self.stopping.cancel();
         join_all(replicas.iter().map(Replica::shutdown)).await;
+    }
+}
+
+/// The traffic of a server that has just bound its port, with its limits.
+fn traffic_of(options: &ServerOptions, listener: &BoundPort) -> Traffic {
+    let max_memory = options.replicas.first().and_then(|replica| replica.max_memory);
+    Traffic {
+        unsent: backend::OutputBuffers::within(max_memory),
+        idle_timeout: options.idle_timeout,
+        tls: listener.tls.clone(),
+        ..Traffic::default()
     }
 }
 

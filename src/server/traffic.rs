@@ -4,6 +4,7 @@ use std::io::{self, IoSlice};
 use std::pin::Pin;
 use std::sync::{Arc, Weak};
 use std::task::{Context, Poll, ready};
+use std::time::Duration;
 
 use bytes::Bytes;
 use sagedb_base::presence::PresenceMonitor;
@@ -32,6 +33,8 @@ pub(super) struct Traffic {
     pub(super) refusal: PortRefusal,
     pub(super) unsent: OutputBuffers,
     pub(super) presence: Arc<PresenceMonitor>,
+    /// For Redis clients.
+    pub(super) idle_timeout: Option<Duration>,
     pub(super) tls: Option<Tls>,
     /// Set if peers must prove a secret.
     pub(super) peer_gate: Option<Arc<PeerGate>>,
@@ -112,6 +115,14 @@ impl<S: AsyncRead + Unpin> AsyncRead for Tracked<S> {
 
         let received = buf.filled().len() - before;
         self.traffic.received_bytes.inc_by(received as u64);
+
+        // A Redis client that gets no replies, as after `CLIENT REPLY OFF`, is not idle.
+        if self.traffic.idle_timeout.is_some()
+            && let Some(connection) = self.connection.upgrade()
+            && connection.is_redis_client()
+        {
+            connection.record_activity(Instant::now());
+        }
         Poll::Ready(Ok(()))
     }
 }

@@ -39,11 +39,11 @@ impl AccessArgs {
         );
 
         Ok(AccessOptions {
-            is_alone: false,
             password_hash: password.map(|password| sha256(password.as_bytes())),
             users: self.users.clone(),
             reseeds_users: self.reseed_users,
             peer_secret: self.peer_secret_file.clone(),
+            ..AccessOptions::default()
         })
     }
 }

@@ -38,6 +38,8 @@ pub(crate) struct AdvertisingOptions {
     pub(crate) main_port: u16,
     /// Without one, the main port is the Sentinel.
     pub(crate) sentinel_port: Option<u16>,
+    /// Whether the main port is no Sentinel even then, as in a standalone Redis.
+    pub(crate) is_standalone: bool,
     /// The cluster ports of this node, each with the URL of its replica.
     pub(crate) cluster_ports: Vec<(u16, Arc<str>)>,
     /// Whether the main port says `slave` while another node is the primary.
@@ -106,9 +108,10 @@ impl Advertiser {
 
     /// The commands of a client's port.
     pub(super) fn commands(&self, endpoint: &ClientEndpoint) -> CommandSet {
+        let AdvertisingOptions { sentinel_port, is_standalone, .. } = self.options;
         if endpoint.is_sentinel {
             CommandSet::Sentinel
-        } else if endpoint.replica.is_some() || self.options.sentinel_port.is_some() {
+        } else if endpoint.replica.is_some() || sentinel_port.is_some() || is_standalone {
             CommandSet::WithoutSentinel
         } else {
             CommandSet::All

@@ -150,7 +150,9 @@ impl Client {
             ("maxmemory", server.kv.memory(None).max.to_string()),
             ("proto-max-bulk-len", server.options.max_value_bytes.to_string()),
         ];
-        constants.chain(variables).chain(cluster).collect()
+        let given = |name| Some((name, server.options.parameters.get(name)?.to_string()));
+        let limits = ["maxclients", "timeout"].into_iter().filter_map(given);
+        constants.chain(limits).chain(variables).chain(cluster).collect()
     }
 
     /// `CONFIG SET`. An invalid argument or a missing right changes nothing. The changes that can
@@ -282,6 +284,20 @@ impl<'a> ConfigChanges<'a> {
 }
 
 impl RespServer {
+    /// Gives the parameters of this port the values that the process has started with.
+    pub(in crate::resp) fn apply_parameters(&self) {
+        for (name, parameter) in [
+            (DENIAL_ENTRIES, &denials::LOG_ENTRIES),
+            (SLOW_MICROS, &self.activity.slow_micros),
+            (SLOW_ENTRIES, &self.activity.slow_entries),
+            (TRACKED_KEYS, &self.broker.tracking.keys_max),
+        ] {
+            if let Some(value) = self.options.parameters.get(name) {
+                parameter.store(*value, Relaxed);
+            }
+        }
+    }
+
     /// Applies each change of `notify-keyspace-events` at all ports of the node. Never returns.
     pub(in crate::resp) async fn follow_event_classes(&self) {
         let mut applied = None;

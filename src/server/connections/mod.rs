@@ -16,7 +16,7 @@
 pub(super) mod open_files;
 
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
-use std::sync::{Arc, LazyLock, OnceLock};
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use parking_lot::Mutex;
@@ -40,6 +40,8 @@ const FIRST_REQUEST_MIN: Duration = Duration::from_millis(100);
 /// How long a connection waits for an idle one to be evicted. This is short, because waiting
 /// clients occupy the slots that peers need for their first request.
 const SLOT_TIMEOUT: Duration = Duration::from_millis(10);
+
+static OF_PROCESS: OnceLock<Arc<ConnectionLimiter>> = OnceLock::new();
 
 /// All HTTP connections of a process, on all its ports.
 #[derive(Debug)]
@@ -99,9 +101,14 @@ impl ConnectionLimiter {
 
     /// The connections of this process.
     pub(super) fn of_process() -> Arc<Self> {
-        static ALL: LazyLock<Arc<ConnectionLimiter>> =
-            LazyLock::new(|| ConnectionLimiter::new(open_files::shares()));
-        Arc::clone(&ALL)
+        Arc::clone(OF_PROCESS.get_or_init(|| Self::new(open_files::shares())))
+    }
+
+    /// Lowers the number of clients of this process. Must precede [`Self::of_process`].
+    pub(super) fn limit_process(clients_max: usize) {
+        let shares = open_files::shares();
+        let limiter = Self::new(Shares { clients: shares.clients.min(clients_max), ..shares });
+        assert!(OF_PROCESS.set(limiter).is_ok(), "the limiter of the process is in use already");
     }
 
     /// The most connections of clients.
@@ -168,6 +175,10 @@ pub(super) struct ConnectionState {
 impl ConnectionState {
     pub(super) fn is_client(&self) -> bool {
         self.client.get().is_some()
+    }
+
+    pub(super) fn is_redis_client(&self) -> bool {
+        self.redis.get().is_some()
     }
 
     /// Whether the connection has sent a whole request.
@@ -240,9 +251,13 @@ impl ConnectionState {
     /// slot. (Hyper's own timeout would set a timer for each request, and can't evict on demand.)
     pub(super) async fn silent_too_long(&self, silence_max: Duration) {
         loop {
+            let left = silence_max.saturating_sub(self.silence());
+            if left.is_zero() {
+                return;
+            }
             let grace_period = self.grace_period();
             if !grace_period.is_zero() {
-                sleep(grace_period).await;
+                sleep(grace_period.min(left)).await;
                 continue;
             }
 
@@ -253,15 +268,13 @@ impl ConnectionState {
             } else {
                 (&self.all.http, FIRST_REQUEST_POLL)
             };
-            let left = silence_max.saturating_sub(self.silence()).min(recheck_after);
-            match timeout(left, slots.needed.acquire()).await {
+            match timeout(left.min(recheck_after), slots.needed.acquire()).await {
                 // During the wait, the connection may have become a client, or active again.
                 Ok(Ok(needed))
                     if self.is_client() == is_client && self.grace_period().is_zero() =>
                 {
                     return needed.forget();
                 }
-                Err(_) if self.silence() >= silence_max => return,
                 // If there is a permit, it passes to the next idle connection.
                 Ok(_) | Err(_) => {}
             }

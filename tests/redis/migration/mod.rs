@@ -1,5 +1,6 @@
 //! Data moves from a real Redis and back: live, and as RDB files.
 
+mod configured_users;
 mod evidence;
 mod indexes;
 mod newer_writes;

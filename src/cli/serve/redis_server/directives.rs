@@ -3,12 +3,14 @@
 use std::fs::File;
 use std::io::{self, Read};
 
-use anyhow::{Context, ensure};
+use anyhow::{Context, bail, ensure};
 
 use crate::resp::split_inline;
 
 /// The longest configuration file. The example that comes with Redis has about 120 KiB.
 const FILE_BYTES_MAX: u64 = 4 * 1024 * 1024;
+/// The most `include` directives of all files together. This also ends a cycle.
+const INCLUDES_MAX: usize = 32;
 
 /// A line of the file, or a flag with its values.
 pub(super) struct Directive {
@@ -22,7 +24,7 @@ pub(super) fn read(args: &[String]) -> anyhow::Result<Vec<Directive>> {
     let mut args = args.iter().peekable();
     let mut directives = match args.next_if(|arg| !arg.starts_with("--")) {
         Some(path) if path == "-" => read_file(io::stdin())?,
-        Some(path) => read_file(File::open(path).with_context(|| format!("can't read {path}"))?)?,
+        Some(path) => read_path(path)?,
         None => Vec::new(),
     };
 
@@ -40,7 +42,25 @@ pub(super) fn read(args: &[String]) -> anyhow::Result<Vec<Directive>> {
         }
         directives.push(directive);
     }
-    Ok(directives)
+    expand_includes(directives)
+}
+
+/// Replaces each `include` by the directives of its file.
+fn expand_includes(mut directives: Vec<Directive>) -> anyhow::Result<Vec<Directive>> {
+    for _ in 0..=INCLUDES_MAX {
+        let Some(at) = directives.iter().position(|directive| directive.name == "include") else {
+            return Ok(directives);
+        };
+        let [path] = &directives[at].values[..] else { bail!("--include: expected one file") };
+        let included = read_path(path)?;
+        directives.splice(at..=at, included);
+    }
+    bail!("--include: more than {INCLUDES_MAX} files; does one include itself?")
+}
+
+fn read_path(path: &str) -> anyhow::Result<Vec<Directive>> {
+    let file = File::open(path).with_context(|| format!("can't read {path}"))?;
+    read_file(file).with_context(|| path.to_owned())
 }
 
 fn read_file(file: impl Read) -> anyhow::Result<Vec<Directive>> {

@@ -8,18 +8,21 @@ mod table;
 
 use std::collections::BTreeSet;
 use std::net::Ipv4Addr;
+use std::path::PathBuf;
 use std::process::ExitCode;
+use std::time::Duration;
 
-use anyhow::ensure;
+use anyhow::{anyhow, ensure};
 use clap::error::ErrorKind;
 use clap::{ArgMatches, Args, Command, FromArgMatches};
 use sagedb_base::{logs, program};
 use sagedb_cli::command_line::without_unusable_variables;
+use sagedb_users::{DEFAULT_USER, seed};
 
 use self::table::Translation;
 use crate::cli::serve::node::NodeArgs;
 use crate::cli::serve::redis_files;
-use crate::server::{self, ServerOptions};
+use crate::server::{self, AccessOptions, ServerOptions};
 
 /// With less, the process and its recent changes leave little for keys (`docs/capacity.md`).
 const MEMORY_BYTES_ADVISED: u64 = 512 * 1024 * 1024;
@@ -27,17 +30,16 @@ const MEMORY_BYTES_ADVISED: u64 = 512 * 1024 * 1024;
 /// Run one durable node with redis-server's flags
 ///
 /// It listens on port 6379 of all addresses, and keeps its data in the current directory. Flags
-/// with a counterpart apply. Those about persistence or Redis's internals are needless, and all
-/// others are refused. The variables of `sage node` apply too.
+/// with a counterpart apply. Those that only tune get the nearest behaviour, with a warning, and
+/// all others are refused. The variables of `sage node` apply too.
 #[derive(Args, Debug)]
 #[command(version = program::version(), after_help = "\
 Example: a node with a password; and one with a Redis configuration file
   sage redis-server --requirepass secret --maxmemory 1gb --dir /var/lib/sage
   sage redis-server redis.conf --port 6380")]
 struct RawArgs {
-    /// A configuration file or - for stdin, and then flags: --port, --bind, --dir, --requirepass,
-    /// --aclfile, --maxmemory, --maxmemory-policy, --notify-keyspace-events, --loglevel,
-    /// --protected-mode
+    /// A configuration file or - for stdin, and then flags such as --port, --bind, --dir,
+    /// --requirepass, --user, --aclfile, --maxmemory, --maxmemory-policy and --maxclients
     #[arg(value_name = "ARGUMENT")]
     args: Vec<String>,
 }
@@ -58,25 +60,40 @@ impl RedisServerArgs {
     pub(crate) async fn run(self) -> anyhow::Result<ExitCode> {
         let Self { mut node, translation } = self;
         ensure!(node.join.is_empty(), "SAGE_JOIN needs `sage node`; this command runs a lone node");
-        redis_files::check_volume(&node.replica.data, &translation.persistence)?;
         logs::set_slow_request(node.server.slow.slow_request);
-        note_needless(&translation);
 
-        let has_password = node.server.access()?.requires_password();
+        let access = with_users(node.server.access()?, &translation)?;
+        let has_password = access.requires_password();
         let is_protected = translation.other.get("protected-mode").is_some_and(|on| on == "yes");
         if is_protected && !has_password {
             tracing::warn!("protected mode without a password: listening only on 127.0.0.1");
             node.server.listen = Some(Ipv4Addr::LOCALHOST.into());
-        } else if !has_password {
+        }
+
+        redis_files::check_volume(&node.replica.data, &translation.persistence)?;
+
+        warn_of_differences(&translation);
+        if !is_protected && !has_password {
             tracing::warn!(
                 "no password: unless one was set at runtime, every client that reaches this port \
                  can read and write; set --requirepass"
             );
         }
 
-        // Unlike `sage node --insecure`, keep the guard against DNS rebinding.
-        let mut options = ServerOptions { any_host: false, ..node.options()? };
-        options.access.is_alone = true;
+        let positive = |name: &str| {
+            let number = translation.numbers.get(name).filter(|number| **number > 0)?;
+            Some(number.unsigned_abs())
+        };
+        let mut options = ServerOptions {
+            access: AccessOptions { is_alone: true, ..access },
+            // Unlike `sage node --insecure`, keep the guard against DNS rebinding.
+            any_host: false,
+            clients_max: positive("maxclients").and_then(|max| usize::try_from(max).ok()),
+            idle_timeout: positive("timeout").map(Duration::from_secs),
+            parameters: translation.numbers,
+            ..node.options()?
+        };
+        options.advertising.is_standalone = true;
 
         let max_memory = options.replicas.first().and_then(|replica| replica.max_memory);
         if let Some(bytes) = max_memory.filter(|bytes| *bytes < MEMORY_BYTES_ADVISED) {
@@ -94,13 +111,43 @@ impl RedisServerArgs {
     }
 }
 
-fn note_needless(Translation { persistence, tuning, .. }: &Translation) {
+/// Adds the users of the `user` directives or of `aclfile`.
+fn with_users(mut access: AccessOptions, given: &Translation) -> anyhow::Result<AccessOptions> {
+    let acl_file = given.other.get("aclfile").map(PathBuf::from);
+    let sources =
+        [given.users.accounts().next().is_some(), acl_file.is_some(), access.users.is_some()];
+    ensure!(
+        sources.into_iter().filter(|is_given| *is_given).count() <= 1,
+        "define users with only one of --user, --aclfile and SAGE_USERS"
+    );
+    let users = match &acl_file {
+        Some(path) => seed::read(path).map_err(|reason| anyhow!("--aclfile {reason}"))?,
+        None => given.users.clone(),
+    };
+
+    // Redis silently prefers the definition. `CONFIG REWRITE` writes both, with the same password.
+    if let Some(default) = users.get(DEFAULT_USER)
+        && let Some(hash) = access.password_hash.take()
+    {
+        ensure!(
+            default.passwords.contains(&hash),
+            "--requirepass is not a password of the default user that --user or --aclfile \
+             defines; remove it, and write a line such as `user default on >PASSWORD ~* &* +@all`"
+        );
+    }
+    Ok(AccessOptions { configured: Some(users), acl_file, ..access })
+}
+
+fn warn_of_differences(Translation { approximations, persistence, tuning, .. }: &Translation) {
+    for approximation in approximations {
+        tracing::warn!("{approximation}");
+    }
     if !persistence.is_empty() {
         let options = persistence.keys();
         tracing::warn!(?options, "needless: every write is on disk before it is acknowledged");
     }
     if !tuning.is_empty() {
-        tracing::warn!(options = ?tuning, "no effect: these tune Redis's internals");
+        tracing::warn!(options = ?tuning, "no effect: these tune Redis's internals or its log");
     }
 }
 

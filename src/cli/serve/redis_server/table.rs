@@ -1,6 +1,8 @@
 //! What each Redis directive means here. `docs/container.md` has the same table.
 //!
-//! A directive that is not listed is refused, because it may protect data or restrict clients.
+//! A directive with a counterpart applies. One that only tunes gets the nearest behaviour, with a
+//! warning. One that protects data or restricts clients is applied or refused, and never ignored.
+//! So a directive that is not listed is refused.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv6Addr, ToSocketAddrs};
@@ -8,37 +10,71 @@ use std::net::{IpAddr, Ipv6Addr, ToSocketAddrs};
 use anyhow::{Context, anyhow, bail, ensure};
 use keyspace::redis::glob::{Pattern, Steps};
 use keyspace::redis::names::DATABASES;
+use sagedb_base::limits::{CLIENT_CONNECTIONS_MAX, VALUE_BYTES_MAX};
 use sagedb_protocol::settings::{self, MAXMEMORY_POLICY};
 use sagedb_types::units::parse_bytes;
+use sagedb_users::UserTable;
 
-use self::Meaning::{Flag, Only, Other, Persistence, Tuning};
+use self::Meaning::{Flag, Number, Only, Other, Persistence, Refused, Tuning, User};
 use super::directives::Directive;
+use crate::resp::SLOW_ENTRIES_MAX;
 
-/// Patterns of names, and their meaning.
+/// Patterns of names, and their meaning. The first match counts.
 const TABLE: &[(&str, Meaning)] = &[
     ("port", Flag("port", text)),
     ("bind", Flag("listen", address)),
     ("dir", Flag("data", text)),
     ("requirepass", Flag("requirepass", text)),
-    ("aclfile", Flag("users", text)),
     ("maxmemory", Flag("max-memory", size)),
     ("maxmemory-policy", Flag("max-memory-policy", policy)),
+    ("proto-max-bulk-len", Flag("max-value-size", size)),
     ("notify-keyspace-events", Flag("notify-keyspace-events", text)),
+    ("availability-zone", Flag("zone", text)),
+    ("user", User),
+    ("aclfile", Other(text)),
     ("loglevel", Other(log_filter)),
     ("protected-mode", Other(yes_or_no)),
     ("databases", Other(databases)),
-    ("daemonize cluster-enabled", Only("no")),
-    ("timeout latency-monitor-threshold", Only("0")),
-    ("logfile", Only("")),
-    ("slowlog-log-slower-than", Only("10000")),
-    ("slowlog-max-len acllog-max-len", Only("128")),
+    ("loadmodule", Other(built_in_module)),
+    ("maxclients", Number { min: 1 }),
+    ("timeout slowlog-max-len acllog-max-len tracking-table-max-keys", Number { min: 0 }),
+    ("slowlog-log-slower-than", Number { min: -1 }),
+    ("daemonize cluster-enabled hide-user-data-from-log", Only("no")),
+    ("min-*-to-write socket-mark-id", Only("0")),
+    ("bind-source-addr", Only("")),
+    ("acl-pubsub-default", Only("resetchannels")),
+    ("stream-idmp-duration stream-idmp-maxsize", Only("100")),
+    ("tls-port", Other(no_tls_port)),
+    ("replicaof slaveof", Refused("for replicas, run three nodes with `sage node`")),
+    ("rename-command", Refused("deny the command in a `user` line instead, as with -flushall")),
+    ("unixsocket", Refused("SageDB has no Unix socket, so connect over TCP")),
     ("save dbfilename rdb* stop-writes-on-bgsave-error *append* *aof-*", Persistence),
+    // Encodings, memory and threads.
     ("*-max-listpack-* *-max-ziplist-* *-max-intset-* list-compress-depth", Tuning),
-    ("hll-* stream-node-* array-* lazyfree-* maxmemory-samples active* jemalloc-*", Tuning),
-    ("*hz io-threads* tcp-* client-output-buffer-limit disable-thp oom-score-*", Tuning),
-    ("lua-time-limit busy-reply-threshold repl-* replica-* masterauth", Tuning),
+    ("hll-* stream-node-* array-* vset-* lazyfree-* active* jemalloc-* lfu-*", Tuning),
+    ("maxmemory-samples maxmemory-eviction-tenacity disable-thp oom-score-*", Tuning),
+    ("*hz io-threads* *cpulist lookahead prefetch-* max-new-* tcp-* shutdown-*", Tuning),
+    // SageDB has its own limits for these.
+    ("client-*-buffer-limit maxmemory-clients lua-* busy-reply-threshold", Tuning),
+    // SageDB always behaves as with the strictest value.
+    ("enable-debug-command enable-module-command enable-protected-configs", Tuning),
+    ("sanitize-dump-payload", Tuning),
+    // These depend on a directive that is refused above.
+    (
+        "repl-* replica-* slave-* masterauth masteruser primaryauth primaryuser dual-channel-*",
+        Tuning,
+    ),
+    ("min-*-max-lag propagation-error-behavior cluster-* tls-* unixsocketperm", Tuning),
+    // Logs and diagnostics.
+    ("logfile syslog-* crash-* latency-* key-memory-histograms ignore-warnings", Tuning),
+    ("slowlog-entry-* commandlog-* log-format log-timestamp-format", Tuning),
     ("pidfile supervised always-show-logo *proc-title* locale-collate", Tuning),
 ];
+
+/// Each of these directives adds to the earlier ones of its name.
+const REPEATABLE: [&str; 2] = ["user", "loadmodule"];
+/// The files of the Redis modules whose commands are built in.
+const MODULES: [&str; 3] = ["rejson.so", "redisearch.so", "rediscompat.so"];
 
 /// Checks the values of a directive, and converts them to ours.
 type Convert = fn(&[String]) -> anyhow::Result<String>;
@@ -49,11 +85,17 @@ enum Meaning {
     Flag(&'static str, Convert),
     /// It applies, but not through a flag of `sage node`.
     Other(Convert),
+    /// It sets the numeric parameter of the same name.
+    Number { min: i64 },
+    /// It defines a user.
+    User,
     /// SageDB behaves as Redis does with this value, and refuses any other.
     Only(&'static str),
+    /// It has no counterpart. The text says what to do instead.
+    Refused(&'static str),
     /// It is needless, because every write is durable.
     Persistence,
-    /// It concerns Redis internals that SageDB doesn't have.
+    /// It has no effect, and SageDB is as safe without it.
     Tuning,
 }
 
@@ -63,6 +105,11 @@ pub(super) struct Translation {
     /// The flags of `sage node`, without dashes.
     pub(super) flags: BTreeMap<&'static str, String>,
     pub(super) other: BTreeMap<String, String>,
+    pub(super) numbers: BTreeMap<String, i64>,
+    /// Has a default user only if a `user` directive defines one.
+    pub(super) users: UserTable,
+    /// What was used in place of the values that SageDB doesn't have.
+    pub(super) approximations: Vec<String>,
     pub(super) persistence: BTreeMap<String, String>,
     pub(super) tuning: BTreeSet<String>,
 }
@@ -70,12 +117,26 @@ pub(super) struct Translation {
 /// Looks up each directive. The error names all that are refused.
 pub(super) fn translate(directives: Vec<Directive>) -> anyhow::Result<Translation> {
     // The last directive of a name counts, so a flag overrides the file.
-    let last: BTreeMap<_, _> =
-        directives.into_iter().map(|Directive { name, values }| (name, values)).collect();
+    let mut last = BTreeMap::new();
+    for (at, Directive { name, values }) in directives.into_iter().enumerate() {
+        let occurrence = REPEATABLE.contains(&&*name).then_some(at);
+        last.insert((name, occurrence), values);
+    }
 
     let mut translation = Translation::default();
     let mut refused = Vec::new();
-    for (name, values) in last {
+    for ((name, _), mut values) in last {
+        if let [value] = &mut values[..]
+            && let Some(used) = nearest(&name, &value.to_ascii_lowercase())
+        {
+            let shown = if used.is_empty() { "its default" } else { &used };
+            translation.approximations.push(format!("--{name} {value}: SageDB uses {shown}"));
+            if used.is_empty() {
+                continue;
+            }
+            *value = used;
+        }
+
         if let Err(reason) = translation.add(name.clone(), &values) {
             // `--requirepass=secret` is a common mistake, and the log must not have its value.
             let shown = name.split_inclusive('=').next().unwrap_or_default();
@@ -86,6 +147,7 @@ pub(super) fn translate(directives: Vec<Directive>) -> anyhow::Result<Translatio
 
     // An empty value, such as the password of an unset variable, means none.
     translation.flags.retain(|_, value| !value.is_empty());
+    translation.other.retain(|_, value| !value.is_empty());
     // Redis accepts a policy without a limit.
     if translation.flags.get("max-memory").is_some_and(|bytes| bytes == "0") {
         translation.flags.remove("max-memory-policy");
@@ -99,6 +161,17 @@ impl Translation {
         match meaning_of(&name).context("SageDB has no such option, so remove it")? {
             Flag(flag, convert) => _ = self.flags.insert(flag, convert(values)?),
             Other(convert) => _ = self.other.insert(name, convert(values)?),
+            Number { min } => {
+                let number = text(values)?.parse().ok().filter(|number| *number >= min);
+                let number = number.with_context(|| format!("expected at least {min}"))?;
+                self.numbers.insert(name, number);
+            }
+            User => {
+                let [user, rules @ ..] = values else { bail!("expected a name and rules") };
+                ensure!(self.users.get(user).is_none(), "{user} is defined twice");
+                self.users.set(user, rules).map_err(|reason| anyhow!(reason))?;
+            }
+            Refused(advice) => bail!(advice),
             Only(value) => {
                 ensure!(text(values)?.eq_ignore_ascii_case(value), "only {value:?} is supported");
             }
@@ -123,6 +196,22 @@ fn meaning_of(name: &str) -> Option<Meaning> {
     Some(*meaning)
 }
 
+/// The nearest value that SageDB has, if it lacks this one. An empty one stands for the default.
+fn nearest(name: &str, value: &str) -> Option<String> {
+    let at_most = |max: u64| (value.parse::<u64>().ok()? > max).then(|| max.to_string());
+    match name {
+        "maxmemory-policy" => match value.split_once('-')? {
+            (keys, "lfu" | "lrm" | "random") => Some(format!("{keys}-lru")),
+            _ => None,
+        },
+        "maxclients" => at_most(CLIENT_CONNECTIONS_MAX as u64),
+        "slowlog-max-len" | "acllog-max-len" => at_most(SLOW_ENTRIES_MAX.unsigned_abs()),
+        // The default is the largest value that is safe with the memory limit.
+        "proto-max-bulk-len" => (bytes(value).ok()? > VALUE_BYTES_MAX as u64).then(String::new),
+        _ => None,
+    }
+}
+
 fn text(values: &[String]) -> anyhow::Result<String> {
     let [value] = values else { bail!("expected one value, not {}", values.len()) };
     Ok(value.clone())
@@ -141,19 +230,38 @@ fn databases(values: &[String]) -> anyhow::Result<String> {
     Ok(value)
 }
 
+fn built_in_module(values: &[String]) -> anyhow::Result<String> {
+    let path = values.first().context("expected a file")?;
+    let is_built_in = MODULES.iter().any(|module| path.ends_with(module));
+    ensure!(is_built_in, "{path} can't be loaded; only JSON and search are built in");
+    Ok(path.clone())
+}
+
+/// Redis's certificates are no counterpart of ours: a client certificate of the same authority
+/// would make its holder a peer, to whom no user's rules apply.
+fn no_tls_port(values: &[String]) -> anyhow::Result<String> {
+    let port = text(values)?;
+    ensure!(port == "0", "use --port, with SAGE_TLS_CERT, SAGE_TLS_KEY and SAGE_TLS_CA");
+    Ok(port)
+}
+
 fn policy(values: &[String]) -> anyhow::Result<String> {
     settings::normalize(MAXMEMORY_POLICY, &text(values)?).map_err(|reason| anyhow!(reason))
 }
 
-/// A number of bytes. In Redis, `1k` is 1,000, and `1kb` is 1,024.
 fn size(values: &[String]) -> anyhow::Result<String> {
-    let mut size = text(values)?.to_ascii_lowercase();
+    Ok(bytes(&text(values)?)?.to_string())
+}
+
+/// A number of bytes. In Redis, `1k` is 1,000, and `1kb` is 1,024.
+fn bytes(size: &str) -> anyhow::Result<u64> {
+    let mut size = size.to_ascii_lowercase();
     for (unit, zeros) in [('k', "000"), ('m', "000000"), ('g', "000000000")] {
         if let Some(number) = size.strip_suffix(unit) {
             size = format!("{number}{zeros}");
         }
     }
-    Ok(parse_bytes(&size)?.to_string())
+    Ok(parse_bytes(&size)?)
 }
 
 fn log_filter(values: &[String]) -> anyhow::Result<String> {
