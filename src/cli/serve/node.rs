@@ -48,7 +48,7 @@ pub(crate) struct NodeArgs {
     redis_announce: Option<String>,
     /// The port to listen on. By default the one in --advertise
     #[arg(long, env = "SAGE_PORT", value_parser = value_parser!(u16).range(1..))]
-    port: Option<u16>,
+    pub(super) port: Option<u16>,
     /// The number of shards, the same for all nodes. Several shards use more cores, but make
     /// transactions slower. A higher number later brings new shards for `sage ring add`
     #[arg(long, value_name = "N", default_value_t = 1, value_parser = value_parser!(u32).range(1..=GROUPS_MAX as i64))]

@@ -42,11 +42,12 @@ pub(super) fn check_volume(
 ) -> anyhow::Result<()> {
     let dir = path::absolute(dir)?;
     let Some(data) = RedisData::find(&dir, directives) else { return Ok(()) };
-    if was_used(&dir.join("shard-1")) || dir.join("shard-1.created").exists() {
+    if has_node(&dir) {
         return Ok(());
     }
 
-    // The shard moves into place last, so an incomplete import is never served.
+    // The shard moves into place last, so an incomplete import is never served. The empty
+    // configuration file stands in for a mounted one, which would be refused as unused.
     let staging = quoted(&dir.join("sage-import"));
     let dir = quoted(&dir);
     let port = TcpListener::bind((Ipv4Addr::LOCALHOST, 0))?.local_addr()?.port();
@@ -54,7 +55,7 @@ pub(super) fn check_volume(
     let import = data.import_command();
     remark(&format!(
         r#"  rm -rf {staging}
-  env -i PATH="$PATH" SAGE_LOG=error sage redis-server --dir {staging} --bind 127.0.0.1 --port {port} &
+  env -i PATH="$PATH" SAGE_LOG=error sage redis-server /dev/null --dir {staging} --bind 127.0.0.1 --port {port} &
   while kill -0 $! && ! sage count {url} >/dev/null 2>&1; do sleep 1; done
   {import} {url} && kill $! && wait $! &&
     mv {staging}/shard-1 {dir} && rm -r {staging} || {{ kill $!; false; }}"#
@@ -65,6 +66,11 @@ pub(super) fn check_volume(
         data.refusal(),
         data.preparation()
     )
+}
+
+/// Whether `sage redis-server` has run in this directory.
+pub(super) fn has_node(dir: &Path) -> bool {
+    was_used(&dir.join("shard-1")) || dir.join("shard-1.created").exists()
 }
 
 impl RedisData {

@@ -5,6 +5,7 @@ mod evidence;
 mod indexes;
 mod newer_writes;
 mod old_volume;
+mod other_images;
 mod redis_server;
 
 use std::fs;

@@ -45,6 +45,12 @@ pub(super) fn read(args: &[String]) -> anyhow::Result<Vec<Directive>> {
     expand_includes(directives)
 }
 
+/// Whether the arguments name a configuration file.
+pub(super) fn name_a_file(args: &[String]) -> bool {
+    args.first().is_some_and(|arg| !arg.starts_with("--"))
+        || args.iter().any(|arg| arg.starts_with("--include"))
+}
+
 /// Replaces each `include` by the directives of its file.
 fn expand_includes(mut directives: Vec<Directive>) -> anyhow::Result<Vec<Directive>> {
     for _ in 0..=INCLUDES_MAX {

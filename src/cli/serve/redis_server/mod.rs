@@ -1,9 +1,11 @@
 //! `sage redis-server`: a lone node with Redis's command line, for the container image.
 //!
 //! [`directives`] reads the arguments, and [`table`] turns them into flags of `sage node`. So the
-//! variables of `sage node`, such as `SAGE_ARCHIVE`, apply too.
+//! variables of `sage node`, such as `SAGE_ARCHIVE`, apply too. [`other_images`] finds the volumes
+//! and variables that were meant for another image. `docs/decisions/container.md` has the reasons.
 
 mod directives;
+mod other_images;
 mod table;
 
 use std::collections::BTreeSet;
@@ -19,6 +21,7 @@ use sagedb_base::{logs, program};
 use sagedb_cli::command_line::without_unusable_variables;
 use sagedb_users::{DEFAULT_USER, seed};
 
+use self::other_images::Start;
 use self::table::Translation;
 use crate::cli::serve::node::NodeArgs;
 use crate::cli::serve::redis_files;
@@ -49,6 +52,8 @@ struct RawArgs {
 pub(crate) struct RedisServerArgs {
     pub(crate) node: NodeArgs,
     translation: Translation,
+    /// Whether the arguments name a configuration file.
+    has_file: bool,
 }
 
 impl RedisServerArgs {
@@ -58,7 +63,7 @@ impl RedisServerArgs {
     }
 
     pub(crate) async fn run(self) -> anyhow::Result<ExitCode> {
-        let Self { mut node, translation } = self;
+        let Self { mut node, translation, has_file } = self;
         ensure!(node.join.is_empty(), "SAGE_JOIN needs `sage node`; this command runs a lone node");
         logs::set_slow_request(node.server.slow.slow_request);
 
@@ -70,6 +75,16 @@ impl RedisServerArgs {
             node.server.listen = Some(Ipv4Addr::LOCALHOST.into());
         }
 
+        other_images::check(&Start {
+            data: &node.replica.data,
+            has_data: redis_files::has_node(&node.replica.data),
+            has_file,
+            has_password,
+            has_acl_file: access.acl_file.is_some() || access.users.is_some(),
+            has_tls: node.server.scheme() == "https://",
+            is_loopback: node.server.listen.is_some_and(|address| address.is_loopback()),
+            port: node.port,
+        })?;
         redis_files::check_volume(&node.replica.data, &translation.persistence)?;
 
         warn_of_differences(&translation);
@@ -171,7 +186,8 @@ impl FromArgMatches for RedisServerArgs {
         let translation = directives::read(&args)
             .and_then(table::translate)
             .map_err(|error| clap::Error::raw(ErrorKind::InvalidValue, format!("{error:#}")))?;
-        Ok(Self { node: node_args(&translation)?, translation })
+        let has_file = directives::name_a_file(&args);
+        Ok(Self { node: node_args(&translation)?, translation, has_file })
     }
 
     fn update_from_arg_matches(&mut self, matches: &ArgMatches) -> Result<(), clap::Error> {
