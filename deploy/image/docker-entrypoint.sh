@@ -1,5 +1,5 @@
 #!/bin/bash
-# Starts SageDB without root's rights. `sage`, `redis-server` and `valkey-server` link to this
+# Starts SageDB without root's rights. `sage`, `redis-server` and its relatives link to this
 # script, so that `sh -c 'redis-server …'` and a pod's `command` get here, too.
 set -eu
 
@@ -28,6 +28,11 @@ owner() {
 # Turn the arguments into those of `sage`.
 case ${0##*/} in
     sage) ;;
+    redis-stack-server)
+        # Redis Stack's script overrides these two directives of the file.
+        [ ! -f "${1:-}" ] || set -- "$1" --daemonize no --protected-mode no "${@:2}"
+        set -- redis-server "$@"
+        ;;
     *-server) set -- redis-server "$@" ;;
     *)
         case ${1:-} in
@@ -44,8 +49,8 @@ if [ "${1:-}" = redis-server ]; then
     [ "$PWD" != / ] || cd /data
     default_data=$PWD
     [ ! -f "${2:-}" ] || config=$2
-    # The Valkey and Redis Stack images take flags from these, often the password.
-    read -rd '' -a more <<<"${VALKEY_EXTRA_FLAGS:-} ${REDIS_ARGS:-}" || true
+    # The images of Valkey, Bitnami and Redis Stack take flags from these, often the password.
+    read -rd '' -a more <<<"${VALKEY_EXTRA_FLAGS:-} ${REDIS_EXTRA_FLAGS:-} ${REDIS_ARGS:-}" || true
     set -- "$@" "${more[@]}"
 fi
 [ "$EUID" = 0 ] || exec "$sage" "$@"

@@ -60,6 +60,34 @@ SERVICES = {
         client_flags="-p 6380 -a secret",
         directory="db",
     ),
+    "FastGPT": Service(
+        "redis-server --requirepass mypassword --loglevel warning --maxclients 10000 --appendonly yes"
+        " --save 60 10 --maxmemory 4gb --maxmemory-policy noeviction",
+        "redis-cli -a mypassword ping",
+        ROOT_USER,
+        client_flags="-a mypassword",
+    ),
+    "Penpot": Service(
+        "",
+        "valkey-cli config get maxmemory-policy | grep volatile-lru",
+        None,
+        options="--env 'VALKEY_EXTRA_FLAGS=--maxmemory 128mb --maxmemory-policy volatile-lfu'",
+    ),
+    "mailcow": Service(
+        r"""sh -c 'echo requirepass secret >/redis.conf
+        echo "user quota_notify on nopass ~QW_* -@all +get +hget +ping" >>/redis.conf
+        exec redis-server /redis.conf'""",
+        "redis-cli --user quota_notify --pass any get starts | grep NOPERM",
+        None,
+        client_flags="-a secret",
+    ),
+    "Redis Stack": Service(
+        r"""sh -c 'echo daemonize yes >/stack.conf; exec redis-stack-server /stack.conf --appendonly yes'""",
+        "redis-cli ping | grep NOAUTH",
+        ROOT_USER,
+        options="--env 'REDIS_ARGS=--requirepass secret'",
+        client_flags="-a secret",
+    ),
     "node": Service("node --listen 0.0.0.0 --insecure", "sage status", None, client_flags="-p 4000"),
     "pod of any user": Service(
         "sage node --data=/data --listen=:: --insecure",
@@ -94,7 +122,7 @@ def test_a_service_is_healthy_without_root_and_survives_a_kill(image, processes,
 
     # Each container has another host name.
     for starts, signal in [(1, "KILL"), (2, "TERM")]:
-        container = Container(image, processes, volume, *service.options.split())
+        container = Container(image, processes, volume, *shlex.split(service.options))
         container.start(*shlex.split(service.command)).until_healthy()
         until(
             "its own check passes", lambda: container.exec("sh", "-c", f"{service.health_check} && echo ok")
@@ -132,6 +160,47 @@ def test_the_printed_commands_import_an_old_volume(image, processes, volume, own
     assert container.exec("redis-cli", "get", "greeting").startswith("NOAUTH")
     assert container.exec("redis-cli", "-a", "secret", "get", "greeting") == "hello"
     assert dump.stat().st_ctime_ns == changed
+
+
+@pytest.mark.parametrize(
+    "mount_point, directory, owner, options",
+    [
+        ("/bitnami/redis/data", "/bitnami/redis/data", 1001, ""),
+        ("/bitnami", "/bitnami/redis/data", ROOT_USER, ""),
+        ("/var/lib/redis", "/var/lib/redis", REDIS_USER, "--cap-drop CAP_DAC_OVERRIDE,CAP_FOWNER"),
+    ],
+)
+def test_the_volume_of_another_image_is_refused_until_it_is_used(
+    image, processes, volume, mount_point, directory, owner, options
+):
+    os.chown(volume, owner, owner)
+
+    def container():
+        return Container(image, processes, volume, *options.split(), mount_point=mount_point)
+
+    refused = container().start()
+    assert refused.main.wait(TIMEOUT) == 2
+    assert f"add `--dir {directory}`" in refused.main.output()
+
+    for starts in "12":
+        running = container().start("--dir", directory).until_healthy()
+        assert running.exec("redis-cli", "incr", "starts") == starts
+        running.signal("KILL")
+
+
+def test_the_password_and_the_file_of_bitnami_are_not_ignored(image, processes, volume, tmp_path):
+    overrides = "/opt/bitnami/redis/mounted-etc/overrides.conf"
+    (tmp_path / "overrides.conf").write_text("requirepass secret\n")
+    options = ["--volume", f"{tmp_path}/overrides.conf:{overrides}", "--env", "REDIS_PASSWORD=secret"]
+
+    refused = Container(image, processes, volume, *options).start()
+    assert refused.main.wait(TIMEOUT) == 2
+    assert overrides in refused.main.output()
+    assert "REDIS_PASSWORD" in refused.main.output()
+
+    options += ["--env", f"REDIS_EXTRA_FLAGS=--include {overrides}"]
+    container = Container(image, processes, volume, *options).start().until_healthy()
+    assert container.exec("redis-cli", "get", "greeting").startswith("NOAUTH")
 
 
 def test_a_volume_that_root_has_copied_is_served_without_root(image, processes, volume):

@@ -55,7 +55,7 @@ class Image:
 class Container:
     """Has its own network, processes and host name. `options` are those of `buildah run`."""
 
-    def __init__(self, image, processes, volume, *options):
+    def __init__(self, image, processes, volume, *options, mount_point="/data"):
         self.image = image
         self.processes = processes
         self.name = f"host-{len(processes.started)}"
@@ -68,7 +68,7 @@ class Container:
         self.init = int(Path(f"/proc/{self.holder.pid}/task/{self.holder.pid}/children").read_text())
 
         self.enter = ["nsenter", "--target", self.init, "--net", "--pid", "--mount"]
-        common = ["--isolation", "chroot", "--hostname", self.name, "--volume", f"{volume}:/data"]
+        common = ["--isolation", "chroot", "--hostname", self.name, "--volume", f"{volume}:{mount_point}"]
         self.prefix = [*self.enter, *image.buildah, "run", *common, *options, image.instance, "--"]
 
     def start(self, *command):
