@@ -228,6 +228,8 @@ pub(crate) struct Inputs {
     pub(crate) seed: u64,
     /// What is full, so that writes which add data are refused.
     pub(crate) full: Option<Space>,
+    /// Whether writes that add data must wait; see [`headroom::PACING_KEY`].
+    pub(crate) is_paced: bool,
     /// The memory that copies and padding may add.
     pub(crate) headroom: Headroom,
     /// How long the job may execute.

@@ -37,6 +37,7 @@ use sagedb_types::ids::GroupId;
 use sagedb_types::key::Key;
 use sagedb_types::ring::topology::WrongShard;
 
+use crate::executor::headroom::PACING_KEY;
 use crate::executor::redis::UnitRunner;
 use crate::executor::subtxns::SubtxnState;
 use crate::executor::subtxns::expiring_fields::ExpiringFields;
@@ -96,6 +97,10 @@ impl Executor {
 
         if self.subtxns.bytes() > SUBTXNS_BYTES_MAX {
             return Executed::Refused(too_many_txns());
+        }
+
+        if inputs.is_paced && inputs.full.is_none() && grows(&step.work) {
+            return Executed::Blocked(vec![PACING_KEY.clone()]);
         }
 
         // Time stands still during a script: it advances only when a step names a new instant.
@@ -420,6 +425,19 @@ fn too_many_txns() -> Error {
     Error::Overloaded { queue: "the shard's list of transactions".into() }
 }
 
+/// Whether the work of a step can add data.
+fn grows(work: &Work) -> bool {
+    match work {
+        Work::Lock => false,
+        Work::Txn(txn) => txn.writes().any(|(_, write)| write.grows()),
+        Work::Redis { work, .. } => match work {
+            RedisWork::Units(units) => units.iter().flat_map(Unit::calls).any(Invocation::grows),
+            RedisWork::Record(_) => true,
+            RedisWork::Fetch(_) | RedisWork::List(_) | RedisWork::Awaited(_) => false,
+        },
+    }
+}
+
 /// Executes the work of a step, unless the work adds data while memory or the disk is full.
 fn execute_work(
     db: &mut Keyspace<'_>,
@@ -427,33 +445,22 @@ fn execute_work(
     blocked: &Blocked,
     inputs: &Inputs,
 ) -> Result<WorkResult, Abort> {
-    let (client, allows_oom, work) = match work {
-        Work::Lock => return Ok(WorkResult::None),
-        Work::Txn(txn) => {
-            if let Some(space) = inputs.full
-                && txn.writes().any(|(_, write)| write.grows())
-            {
-                return Ok(WorkResult::Full(space));
-            }
-            return http::txn(db, txn).map(WorkResult::Txn);
-        }
-        Work::Redis { client, allows_oom, work } => (client, *allows_oom, work),
-    };
-
-    let grows = match work {
-        RedisWork::Units(units) => units.iter().flat_map(Unit::calls).any(Invocation::grows),
-        RedisWork::Record(_) => true,
-        RedisWork::Fetch(_) | RedisWork::List(_) | RedisWork::Awaited(_) => false,
-    };
     if let Some(space) = inputs.full
-        && grows
-        && !allows_oom
+        && grows(work)
+        && !matches!(work, Work::Redis { allows_oom: true, .. })
     {
         return Ok(WorkResult::Full(space));
     }
 
-    // The step is admitted as a whole, so its commands don't check `full` again.
-    let runner = UnitRunner { client, inputs: &Inputs { full: None, ..*inputs }, redelivered: &[] };
+    let (client, work) = match work {
+        Work::Lock => return Ok(WorkResult::None),
+        Work::Txn(txn) => return http::txn(db, txn).map(WorkResult::Txn),
+        Work::Redis { client, work, .. } => (client, work),
+    };
+
+    // The step is admitted as a whole, so its commands are neither refused nor paced.
+    let inputs = &Inputs { full: None, is_paced: false, ..*inputs };
+    let runner = UnitRunner { client, inputs, redelivered: &[] };
     execute_redis_work(db, work, blocked, &runner).map_err(Abort::from)
 }
 

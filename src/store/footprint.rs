@@ -2,8 +2,13 @@
 //!
 //! The heap doesn't show it: `COPY` shares a value, but a snapshot has each copy in full. So
 //! `--max-memory` limits both (`docs/decisions/state.md`).
+//!
+//! The heap also shows too much: the replaced values that a snapshot, a backup or a move still
+//! reads. This [`retained`] memory doesn't count against the limit.
 
-use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
+
+use parking_lot::Mutex;
 
 use crate::store::map::Map;
 
@@ -11,6 +16,9 @@ use crate::store::map::Map;
 static TOTAL: AtomicU64 = AtomicU64::new(0);
 /// The sum of all [`Pending`] memory, in bytes.
 static PENDING: AtomicU64 = AtomicU64::new(0);
+static RETENTIONS: Mutex<Retentions> = Mutex::new(Retentions { count: 0, overhead: 0 });
+/// Whether memory may be retained. It changes only while [`RETENTIONS`] is locked.
+static IS_RETAINING: AtomicBool = AtomicBool::new(false);
 
 /// The memory of one replica's map. It counts in [`total`] until it is dropped.
 #[derive(Debug, Default)]
@@ -59,4 +67,66 @@ impl Drop for Pending {
 /// The pending memory of all replicas, in bytes. Like [`total`], it is 0 in unit tests.
 pub(crate) fn pending() -> u64 {
     if cfg!(test) { 0 } else { PENDING.load(Relaxed) }
+}
+
+/// Guard for a frozen state that is read for long. Create it before the state is frozen, and drop
+/// it after the state.
+#[derive(Debug)]
+pub(crate) struct Retention(());
+
+struct Retentions {
+    /// The number of guards.
+    count: usize,
+    /// The memory in use besides the maps before the first of them, in bytes.
+    overhead: u64,
+}
+
+impl Retention {
+    pub(crate) fn begin() -> Self {
+        // If earlier retentions are over, this ends them, so that the overhead is measured again.
+        overhead_before();
+
+        let mut all = RETENTIONS.lock();
+        all.count += 1;
+        if !IS_RETAINING.swap(true, Relaxed) {
+            all.overhead = heap::bytes_in_use().saturating_sub(total());
+        }
+        Self(())
+    }
+}
+
+impl Drop for Retention {
+    fn drop(&mut self) {
+        RETENTIONS.lock().count -= 1;
+    }
+}
+
+/// An estimate of the memory that only frozen states use, in bytes: by how much the memory besides
+/// the maps has grown since the first [`Retention`]. Like [`total`], it is 0 in unit tests.
+pub(crate) fn retained() -> u64 {
+    let Some(overhead) = overhead_before() else { return 0 };
+    heap::bytes_in_use().saturating_sub(total() + overhead)
+}
+
+/// The memory in use that is not [`retained`], in bytes.
+pub(crate) fn live() -> u64 {
+    match overhead_before() {
+        Some(overhead) => heap::bytes_in_use().min(total() + overhead),
+        None => heap::bytes_in_use(),
+    }
+}
+
+/// [`Retentions::overhead`], if memory may be retained.
+fn overhead_before() -> Option<u64> {
+    if cfg!(test) || !IS_RETAINING.load(Relaxed) {
+        return None;
+    }
+
+    // A dropped state takes memory until another thread has freed its large values.
+    let all = RETENTIONS.lock();
+    if all.count == 0 && matches!(keyspace::lazy_frees(), [0, _]) {
+        IS_RETAINING.store(false, Relaxed);
+        return None;
+    }
+    Some(all.overhead)
 }

@@ -29,6 +29,7 @@ use sagedb_protocol::redis::{Exec, Invocation, Receipt, RedisClient, Unit};
 use sagedb_scripts::ScriptContext;
 use sagedb_types::error::Error;
 
+use crate::executor::headroom::PACING_KEY;
 use crate::executor::{Inputs, lookups};
 
 /// Executes the units of one client.
@@ -238,6 +239,9 @@ fn call_function(
 ) -> Result<Reply, Abort> {
     match (command.run, inputs.full) {
         (Run::Function(_), Some(space)) if call.grows() => db.fail(Error::NoCapacity(space).into()),
+        (Run::Function(_), None) if inputs.is_paced && call.grows() => {
+            Err(Abort::Locked(PACING_KEY.clone()))
+        }
         (Run::Function(function), _) => {
             let unallocated = db.writes().unallocated_bytes();
             let reply = db.call(function, call.cursor())?;

@@ -41,6 +41,7 @@ use sagedb_types::kv::scan::Span;
 use sagedb_types::kv::write_id::{SessionWriteId, WriteId};
 use sagedb_types::ring::topology::WrongShard;
 
+use crate::executor::headroom::PACING_KEY;
 use crate::executor::redis::UnitRunner;
 use crate::executor::view::{View, ViewRole};
 use crate::executor::{Executed, Executor, Inputs, http, recency};
@@ -131,6 +132,13 @@ impl Executor {
             && (space == Space::Disk || !restores)
         {
             return Executed::Refused(Error::NoCapacity(space));
+        }
+
+        // A blocking command isn't paced: it only moves an element, and has a queue of its own.
+        let inputs =
+            &Inputs { is_paced: inputs.is_paced && logging != Logging::IfFound, ..*inputs };
+        if inputs.is_paced && write.grows() {
+            return Executed::Blocked(vec![PACING_KEY.clone()]);
         }
 
         // Execute on a write set of its own. Nothing reaches the tip before the commit below.

@@ -6,6 +6,7 @@
 use std::io;
 use std::mem;
 use std::panic::{self, AssertUnwindSafe};
+use std::sync::Arc;
 use std::time::Duration;
 
 use futures::{Stream, TryStreamExt};
@@ -25,7 +26,7 @@ use crate::raft::adapter::convert;
 use crate::raft::adapter::type_config::{LogIdOf, SnapshotMetaOf, StoredMembershipOf, TypeConfig};
 use crate::raft::shared::change_feed::ChangeFeed;
 use crate::raft::shared::checkpoints::RecentCheckpoints;
-use crate::raft::shared::fragmentation;
+use crate::raft::shared::memory_budget::MemoryBudget;
 use crate::raft::shared::shared_state::SharedState;
 use crate::store::apply::work::{self, INLINE_WORK_MAX};
 use crate::store::apply::{ApplyVerdict, apply};
@@ -78,6 +79,8 @@ pub(crate) struct StateMachine {
     snapshots: Snapshots,
     /// The space that a new snapshot leaves free, in bytes.
     pub(crate) snapshot_margin: u64,
+    /// Paces the writes during a snapshot. By default, it has no limit.
+    pub(crate) memory_budget: Arc<MemoryBudget>,
     /// For openraft's storage test suite, which leaves gaps in the log.
     #[cfg(test)]
     pub(crate) allows_holes: bool,
@@ -100,6 +103,7 @@ impl StateMachine {
             changes,
             snapshots: snapshots.clone(),
             snapshot_margin: 0,
+            memory_budget: Arc::new(MemoryBudget::new(None)),
             #[cfg(test)]
             allows_holes: false,
         }
@@ -250,8 +254,6 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
 
             let mut chunk = chunk.into_iter();
             while !chunk.as_slice().is_empty() {
-                fragmentation::throttle().await;
-
                 let (results, keys) = self.apply_some(&mut chunk)?;
                 for (responder, verdict) in results {
                     responder.send(verdict);
@@ -275,8 +277,12 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
     }
 
     async fn get_snapshot_builder(&mut self) -> SnapshotBuilder {
-        let margin = self.snapshot_margin;
-        SnapshotBuilder { state: self.state.clone(), snapshots: self.snapshots.clone(), margin }
+        SnapshotBuilder {
+            state: self.state.clone(),
+            snapshots: self.snapshots.clone(),
+            memory_budget: Arc::clone(&self.memory_budget),
+            margin: self.snapshot_margin,
+        }
     }
 
     async fn install_snapshot(
@@ -308,11 +314,34 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
 }
 
 /// Writes a frozen state to a file while the state machine continues.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub(crate) struct SnapshotBuilder {
-    state: SharedState,
-    snapshots: Snapshots,
-    margin: u64,
+    pub(crate) state: SharedState,
+    pub(crate) snapshots: Snapshots,
+    pub(crate) memory_budget: Arc<MemoryBudget>,
+    /// The space that the snapshot leaves free, in bytes.
+    pub(crate) margin: u64,
+}
+
+impl SnapshotBuilder {
+    /// Writes the current state as the newest snapshot, and paces the writes meanwhile.
+    pub(crate) async fn write(&self) -> Result<SnapshotFile, SnapshotError> {
+        let Self { state, snapshots, memory_budget, margin } = self.clone();
+        let may_pace = memory_budget.may_pace(state.read(|state| state.map.memory()));
+        let write = move || {
+            let _others_wait = WRITING.lock();
+
+            // Freeze the state only after the wait for the lock, because a frozen state keeps
+            // overwritten values alive.
+            let pacer = memory_budget.begin_snapshot();
+            let frozen = state.frozen();
+            let total = frozen.map.bytes();
+            snapshots.write_leaving(frozen, margin, &|written| pacer.record(written, total))
+        };
+
+        // Clients must not wait for a thread with a low priority (priority inversion).
+        if may_pace { on_thread(write).await? } else { in_background(write).await? }
+    }
 }
 
 impl RaftSnapshotBuilder<TypeConfig> for SnapshotBuilder {
@@ -320,18 +349,8 @@ impl RaftSnapshotBuilder<TypeConfig> for SnapshotBuilder {
 
     async fn build_snapshot(&mut self) -> io::Result<SnapshotOf> {
         let snapshot = loop {
-            let state = self.state.clone();
-            let snapshots = self.snapshots.clone();
-            let margin = self.margin;
             let state_bytes = self.state.read(State::snapshot_bytes_max);
-            let write = move || {
-                let _others_wait = WRITING.lock();
-                // Freeze the state only after the wait for the lock, because a frozen state keeps
-                // overwritten values alive.
-                snapshots.write_leaving(&state.frozen(), margin)
-            };
-
-            match in_background(write).await? {
+            match self.write().await {
                 // An error would stop the replica, but it can work without a new snapshot.
                 Err(SnapshotError::Io(error)) if disk::is_full(&error) => {
                     tracing::warn!(%error, "the disk has no space for a snapshot");
@@ -370,8 +389,6 @@ pub(crate) async fn on_disk<T: Send + 'static>(
 
 #[cfg(test)]
 mod tests {
-    use std::sync::Arc;
-
     use sagedb_protocol::command::Action;
     use sagedb_protocol::log::Entry;
     use sagedb_types::ids::NodeId;

@@ -87,7 +87,9 @@ impl Replica {
 
         let mut log = LogStore::new(wal.clone(), Arc::clone(&lease));
         let mut machine = StateMachine::new(state, &snapshots, options.watch_history);
+        let memory_budget = Arc::new(MemoryBudget::new(options.max_memory));
         machine.snapshot_margin = snapshot_margin(options.min_free_disk);
+        machine.memory_budget = Arc::clone(&memory_budget);
 
         let (leadership, events) = LeadershipHandle::new(timing);
         let leadership = Arc::new(leadership);
@@ -167,7 +169,7 @@ impl Replica {
             workload: Workload::default(),
             inline_reads: Semaphore::new(Handle::current().metrics().num_workers()),
             backups: Semaphore::new(BACKUPS_IN_FLIGHT_MAX),
-            memory_budget: MemoryBudget::new(options.max_memory),
+            memory_budget,
             opening_txns: RwLock::default(),
             snapshot_receiver: SnapshotReceiver::new(snapshots, timing.stall()),
             snapshot_sends,
@@ -238,7 +240,9 @@ impl Replica {
 
         let raft = self.group.raft.clone();
         let stopping = stopping.clone();
-        let scrub = Scrub { storage: storage(), state: state(), raft, counters, stopping };
+        let memory_budget = Arc::clone(&self.memory_budget);
+        let scrub =
+            Scrub { storage: storage(), state: state(), memory_budget, raft, counters, stopping };
         self.spawn(scrub::run(scrub, options.scrub_interval));
     }
 }

@@ -1,5 +1,5 @@
 //! The task that drives the [executor](crate::executor): it feeds it jobs, parks those that are
-//! blocked by a lock, proposes the batches to Raft, and releases the replies.
+//! blocked by a lock or paced, proposes the batches to Raft, and releases the replies.
 //!
 //! Group commit: a round executes all queued jobs, so that they share an entry, a sync and a
 //! message to each follower. On a saturated CPU, the entry stays open for a few more rounds
@@ -45,7 +45,8 @@ use tokio::sync::{mpsc, oneshot};
 use tokio::task::yield_now;
 use tokio::time::{MissedTickBehavior, interval, sleep_until, timeout};
 
-use crate::executor::{Executed, Executor, Job, Woken};
+use crate::executor::headroom::PACING_KEY;
+use crate::executor::{Executed, Executor, Inputs, Job, Woken};
 use crate::raft::adapter::type_config::{ResultSender, TypeConfig};
 use crate::raft::replica::Replica;
 use crate::raft::replica::chain::{Chain, ChainState};
@@ -98,7 +99,7 @@ struct ExecutionTask {
     is_loaded: bool,
 }
 
-/// The jobs that wait for locked keys.
+/// The jobs that wait for locked keys, or for the [`PACING_KEY`].
 #[derive(Default)]
 struct ParkedJobs {
     /// In FIFO order, each with the keys that it has waited for.
@@ -371,12 +372,15 @@ impl ExecutionTask {
             return Ok(());
         }
 
+        let was_paced = keys.remove(&*PACING_KEY);
         let group = &self.replica.group;
         let executed = if !group.leads() || !self.is_loaded {
             let leader = group.leader().filter(|leader| leader.node != group.me.node);
             self.executor.resign();
             self.answer_woken();
             Executed::Refused(Error::NotLeader { leader })
+        } else if was_paced && self.is_pacing() {
+            Executed::Blocked(vec![PACING_KEY.clone()])
         } else if self.must_wait(&proposal.job, &keys) {
             Executed::Blocked(self.executor.will_wait_for(&proposal.job).cloned().collect())
         } else {
@@ -417,6 +421,11 @@ impl ExecutionTask {
     fn must_wait(&self, job: &Job, keys: &BTreeSet<Key>) -> bool {
         keys.iter().any(|key| self.executor.is_locked(key))
             || self.executor.will_wait_for(job).any(|key| self.parked.wanted.contains(key))
+    }
+
+    /// Whether jobs that add data must wait. New ones don't overtake those that wait already.
+    fn is_pacing(&self) -> bool {
+        self.parked.wanted.contains(&*PACING_KEY) || self.replica.memory_budget.must_pace()
     }
 
     /// Answers a job, now or when its batch is applied.
@@ -504,7 +513,9 @@ impl ExecutionTask {
 
     /// Executes a job in this task, or on another thread if the job turns out to be slow.
     async fn execute_now(&mut self, job: &Arc<Job>) -> Result<Executed, Stopped> {
-        let executed = self.executor.execute(job, &self.replica.inputs(inline_limit()));
+        let is_paced = self.is_pacing();
+        let inputs = Inputs { is_paced, ..self.replica.inputs(inline_limit()) };
+        let executed = self.executor.execute(job, &inputs);
         self.answer_woken();
         if !matches!(executed, Executed::Slow) {
             return Ok(executed);
@@ -515,7 +526,7 @@ impl ExecutionTask {
         self.submit().await?;
         let mut executor = mem::take(&mut self.executor);
         let job = Arc::clone(job);
-        let inputs = self.replica.inputs(thread_limit());
+        let inputs = Inputs { is_paced, ..self.replica.inputs(thread_limit()) };
         let (executed, executor) = on_thread(move || (executor.execute(&job, &inputs), executor))
             .await
             .map_err(|_| Stopped)?;
@@ -546,7 +557,11 @@ impl ExecutionTask {
             if proposal.deadline.left() > 2 * TICK {
                 self.parked.jobs.push_back((proposal, keys));
             } else {
-                let late = Error::unavailable("a transaction has locked the key for too long");
+                let late = Error::unavailable(if keys.contains(&*PACING_KEY) {
+                    "the write has waited too long for a snapshot or for defragmentation"
+                } else {
+                    "a transaction has locked the key for too long"
+                });
                 proposal.sender.send(Err(late)).ok();
             }
         }

@@ -98,7 +98,7 @@ pub(crate) struct ReplicaInner {
     /// Bounds the number of backups, and of moves to other groups. Each holds a state in memory and
     /// a connection of a peer.
     pub(crate) backups: Semaphore,
-    pub(crate) memory_budget: MemoryBudget,
+    pub(crate) memory_budget: Arc<MemoryBudget>,
     /// Steps that open a transaction take this lock shared. A move takes it exclusively while it
     /// waits for keys to be unlocked, so that new transactions can't starve it.
     pub(crate) opening_txns: RwLock<()>,

@@ -268,6 +268,7 @@ impl Replica {
             dates: now.dates,
             seed: host::seed(),
             full,
+            is_paced: false,
             headroom: self.memory_budget.headroom(),
             limit,
         }

@@ -13,6 +13,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures::{Stream, StreamExt, stream};
+use openraft::EntryPayload;
 use openraft::errors::{NetworkError, RPCError};
 use openraft::raft::{AppendEntriesRequest, AppendResult};
 use sagedb_base::limits::APPEND_ENTRIES_MAX;
@@ -36,10 +37,14 @@ use crate::raft::replication::leadership_handle::LeadershipHandle;
 use crate::raft::replication::peers::{OpenStream, Peer};
 use crate::raft::shared::group_time::GroupTime;
 use crate::raft::shared::lease::{self, LeaderLease, SendStamp};
+use crate::raft::shared::memory_budget::MemoryBudget;
+use crate::store::apply::work;
 use crate::store::wal::{WAL_CACHE_BYTES_MAX, Wal};
 
 /// The most messages in flight to one follower.
 const APPENDS_IN_FLIGHT_MAX: usize = 64;
+/// How often a follower checks whether a paced message may pass.
+const PACING_INTERVAL: Duration = Duration::from_millis(5);
 
 /// A message in flight.
 struct Sent {
@@ -263,6 +268,7 @@ fn may_follow(sent: &VecDeque<Sent>) -> bool {
 pub(crate) async fn serve(
     raft: &Raft,
     wal: Wal,
+    memory_budget: Arc<MemoryBudget>,
     staleness: &FollowerStaleness,
     (mut sender, receiver): (FrameSender, FrameReceiver),
 ) -> io::Result<()> {
@@ -283,10 +289,15 @@ pub(crate) async fn serve(
     });
 
     // If the queue of the log is full, the stream waits here. If openraft waited instead, it would
-    // answer no heartbeats.
+    // answer no heartbeats. Pacing waits here, too: openraft reads committed entries into memory
+    // ahead of the state machine, so delaying them there would save none.
     let requests = requests.then(move |request| {
         let wal = wal.clone();
+        let memory_budget = Arc::clone(&memory_budget);
         async move {
+            while memory_budget.must_pace() && adds_data(&request) {
+                sleep(PACING_INTERVAL).await;
+            }
             wal.until_capacity().await;
             request
         }
@@ -307,6 +318,13 @@ pub(crate) async fn serve(
         sender.send(to_frame(&reply)).await?;
     }
     sender.finish().await
+}
+
+fn adds_data(request: &AppendEntriesRequest<TypeConfig>) -> bool {
+    request.entries.iter().any(|entry| match &entry.payload {
+        EntryPayload::Normal(batch) => work::adds_data(batch),
+        EntryPayload::Blank | EntryPayload::Membership(_) => false,
+    })
 }
 
 fn network(error: &(impl std::error::Error + 'static)) -> RPCError<TypeConfig> {

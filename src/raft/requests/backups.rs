@@ -40,15 +40,15 @@ use crate::executor::Job;
 use crate::raft::replica::Replica;
 use crate::raft::requests::reads::position;
 use crate::raft::requests::scans::count;
-use crate::raft::shared::memory_budget::MemoryBudget;
 use crate::store::apply::{finish, return_kept};
+use crate::store::footprint::Retention;
 use crate::store::state::State;
 use crate::store::threads::in_background;
 
 /// The most messages that wait to be sent.
 const CHUNKS_READY_MAX: usize = 16;
 /// How often a backup whose reader is slow checks for memory pressure.
-const MEMORY_CHECK_INTERVAL: Duration = Duration::from_millis(100);
+const MEMORY_CHECK_INTERVAL: Duration = Duration::from_millis(20);
 
 impl Replica {
     /// Serves one backup stream: freezes the state, and sends its keys in chunks.
@@ -62,7 +62,7 @@ impl Replica {
         let BackupRequest { span, timeout_ms } = from_frame(&request)?;
         let deadline = Deadline::from_wire(timeout_ms);
 
-        let memory_before = MemoryBudget::used();
+        let _retention = Retention::begin();
         let permit = self.backups.try_acquire();
         let mut stream = (sender, receiver);
         let frozen = match permit {
@@ -87,7 +87,7 @@ impl Replica {
                     // Moved here, so that the thread ends if sending fails.
                     let mut rendered = rendered;
                     while let Some(chunk) = rendered.recv().await {
-                        self.send_within_budget(&mut sender, chunk, memory_before).await?;
+                        self.send_within_budget(&mut sender, chunk).await?;
                     }
                     io::Result::Ok(())
                 };
@@ -102,20 +102,14 @@ impl Replica {
         sender.finish().await
     }
 
-    /// Sends a chunk of a backup that began when the process used `before` bytes of memory. The
-    /// reader may be slow.
+    /// Sends a chunk of a backup. The reader may be slow.
     ///
     /// # Errors
     /// If memory gets short meanwhile.
-    async fn send_within_budget(
-        &self,
-        sender: &mut FrameSender,
-        chunk: Bytes,
-        before: u64,
-    ) -> io::Result<()> {
+    async fn send_within_budget(&self, sender: &mut FrameSender, chunk: Bytes) -> io::Result<()> {
         let mut sent = pin!(sender.send(chunk));
         loop {
-            if self.memory_budget.must_end_backup(before) {
+            if self.memory_budget.must_end_backup() {
                 tracing::warn!(
                     "ended a backup: its reader is too slow for the memory that replaced values take"
                 );

@@ -23,6 +23,7 @@ use crate::raft::replica::Replica;
 use crate::raft::shared::memory_budget::MemoryBudget;
 use crate::raft::shared::pause::pause_after;
 use crate::store::copying::Copying;
+use crate::store::footprint::Retention;
 use crate::store::state::State;
 use crate::store::threads::{in_background, on_thread};
 
@@ -60,13 +61,14 @@ impl Replica {
             return sender.finish().await;
         };
 
+        let retention = Retention::begin();
         let state = self.state.loaded().map_err(io::Error::other)?;
         let ranges = request.ranges.clone();
         let mut copying = on_thread(move || Copying::new(state, ranges)).await?;
         let served = self.send_chunks(&request, &mut copying, sender, receiver).await;
 
         // Dropping the copy can take long: it may be the last owner of many replaced values.
-        drop(runtime::spawn(in_background(move || drop(copying))));
+        drop(runtime::spawn(in_background(move || drop((copying, retention)))));
         served
     }
 

@@ -5,6 +5,7 @@
 //! that is forming. They may send requests like a client, but no Raft messages.
 
 use std::io;
+use std::sync::Arc;
 use std::time::Instant;
 
 use sagedb_base::logs::{self, SlowLines};
@@ -83,6 +84,7 @@ impl Service for Replica {
                 let ended = append_stream::serve(
                     &group.raft,
                     self.storage.wal.clone(),
+                    Arc::clone(&self.memory_budget),
                     heard,
                     (sender, receiver),
                 )

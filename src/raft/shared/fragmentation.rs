@@ -1,18 +1,19 @@
 //! What fragmentation demands of the writes in this process. Its replicas share one heap, so the
 //! strongest demand of their [defragmentation](crate::raft::tasks::defragmentation) tasks counts.
 
+use std::sync::LazyLock;
 use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
-use tokio::time::{Instant, sleep};
+/// Throttled writes pass for [`OPEN_TIME`] in each [`PERIOD`].
+const PERIOD: Duration = Duration::from_millis(200);
+const OPEN_TIME: Duration = Duration::from_millis(25);
 
-/// The longest delay of one batch of entries. Reads and deletes wait for it, too.
-const DELAY_MAX: Duration = Duration::from_millis(200);
-const POLL_INTERVAL: Duration = Duration::from_millis(5);
-
-/// Writes have outrun defragmentation, so replicas delay their entries.
+/// Writes have outrun defragmentation, so replicas throttle those that add data.
 pub(crate) static DELAY: Demand = Demand(AtomicUsize::new(0));
-/// The margin of resident memory is nearly used up, so leaders refuse puts.
+/// The margin of resident memory is nearly used up, so those writes wait for defragmentation.
+pub(crate) static STALL: Demand = Demand(AtomicUsize::new(0));
+/// The margin is nearly used up, and waiting would not help. So leaders refuse puts.
 pub(crate) static REFUSE: Demand = Demand(AtomicUsize::new(0));
 
 /// A condition that holds while it has any [`DemandGuard`].
@@ -38,11 +39,8 @@ impl Drop for DemandGuard {
     }
 }
 
-/// Waits while [`DELAY`] is raised, for at most [`DELAY_MAX`].
-pub(crate) async fn throttle() {
-    // The clock is read only if there is a delay.
-    let mut begun = None;
-    while DELAY.is_raised() && begun.get_or_insert_with(Instant::now).elapsed() < DELAY_MAX {
-        sleep(POLL_INTERVAL).await;
-    }
+/// Whether [`DELAY`] is raised, and this is not the part of a [`PERIOD`] in which writes pass.
+pub(crate) fn is_throttling() -> bool {
+    static START: LazyLock<Instant> = LazyLock::new(Instant::now);
+    DELAY.is_raised() && START.elapsed().as_millis() % PERIOD.as_millis() >= OPEN_TIME.as_millis()
 }

@@ -1,9 +1,12 @@
 //! Keeps this process within `--max-memory`: while it uses more, the leader refuses puts before it
 //! appends them to the log, unless it [evicts](crate::raft::tasks::eviction) keys instead.
 //!
-//! All memory on the heap counts: keys and values, old values that a backup still reads, the log
-//! cache, the change history, requests and connections. Only the leader decides, because every
-//! replica applies every committed entry.
+//! All memory on the heap counts: keys and values, the log cache, the change history, requests and
+//! connections. Only the leader decides, because every replica applies every committed entry.
+//!
+//! The exception is *retained* memory: replaced values that a snapshot, a backup or a move still
+//! reads. It may use the free memory and a quarter of the [margin](resident_margin). A snapshot
+//! [paces](MemoryBudget::must_pace) the writes to stay within that, and a backup is aborted.
 //!
 //! Example: `--max-memory` is 1000 MiB, and a group has the leader A and the followers B and C.
 //!
@@ -11,10 +14,11 @@
 //!   900 MiB.
 //! - A uses 1001 MiB. A refuses puts, and still serves reads and deletes. B and C are not
 //!   consulted.
-//! - A backup began when A used 940 MiB, and A uses 980 MiB now. A aborts the backup, because it
-//!   may hold 40 MiB of values that were replaced since, and puts would soon fail.
+//! - B uses 900 MiB, and begins a snapshot. It may retain 100 MiB plus 62 MiB of the margin: half
+//!   of that at once, and the rest in proportion to its progress. If it retains more, B delays the
+//!   entries that add data. During a snapshot of its own, A would delay the requests instead.
 
-use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
@@ -26,18 +30,23 @@ use tokio::sync::{Notify, watch};
 
 use crate::executor::headroom::Headroom;
 use crate::raft::shared::fragmentation;
-use crate::store::footprint;
+use crate::store::footprint::{self, Retention};
 
 /// The percentage of the limit that must be free before the log reports that memory is available
 /// again (hysteresis). So a server that stays full is reported once.
 const MEMORY_FREE_PERCENT: u64 = 5;
-/// The memory that replaced values may take while a backup or a move still reads an old state, in
-/// bytes.
+/// The memory that replaced values may take while a move still reads an old state, in bytes.
 const OLD_VALUES_BYTES_MAX: u64 = 32 * 1024 * 1024;
 /// See [`cache_ceiling`].
 const CACHE_MARGIN_BYTES_MIN: u64 = 128 * 1024 * 1024;
 /// See [`resident_margin`].
 const RESIDENT_MARGIN_BYTES_MIN: u64 = 128 * 1024 * 1024;
+/// Retained memory may use this fraction of the margin. The rest is for the binary, for holes in
+/// pages, and for the writes in flight.
+const RETAINED_MARGIN_DIVISOR: u64 = 4;
+/// The unit of a snapshot's progress, and the value without a snapshot.
+const PERMILLE: u64 = 1000;
+const NO_SNAPSHOT: u64 = u64::MAX;
 /// A restore has ended if none of its requests has arrived for this long.
 const RESTORE_GAP_MAX: Duration = Duration::from_secs(5);
 
@@ -54,8 +63,8 @@ pub(crate) enum Eviction {
 }
 
 /// The memory beyond which a server that evicts keys (one that is used as a cache) refuses puts.
-/// This is well above its limit of `max` bytes, because evicting frees nothing that a snapshot, a
-/// backup or a move still reads.
+/// This is well above its limit of `max` bytes. A cache is always full, so its snapshots would
+/// otherwise have to pace most writes.
 pub(crate) fn cache_ceiling(max: u64) -> u64 {
     max.saturating_add((max / 2).max(CACHE_MARGIN_BYTES_MIN))
 }
@@ -96,6 +105,8 @@ pub(crate) struct MemoryBudget {
     is_exceeded: AtomicBool,
     eviction: Mutex<Eviction>,
     eviction_changed: Notify,
+    /// How much of this replica's snapshot is written, in [`PERMILLE`], or [`NO_SNAPSHOT`].
+    snapshot_progress: AtomicU64,
     /// The policy by which the eviction task has last decided.
     pub(crate) policy: watch::Sender<Option<MemoryPolicy>>,
 }
@@ -109,6 +120,7 @@ impl MemoryBudget {
             is_exceeded: AtomicBool::new(false),
             eviction,
             eviction_changed: Notify::new(),
+            snapshot_progress: AtomicU64::new(NO_SNAPSHOT),
             policy: watch::Sender::new(None),
         }
     }
@@ -165,13 +177,18 @@ impl MemoryBudget {
         heap::bytes_in_use()
     }
 
-    /// What counts against the limit, in bytes: the memory in use and what the search indexes are
+    /// The same without the memory that only frozen states retain.
+    pub(crate) fn live() -> u64 {
+        host::memory_in_use().unwrap_or_else(footprint::live)
+    }
+
+    /// What counts against the limit, in bytes: the live memory and what the search indexes are
     /// about to take, or the [`footprint`] of the data if that is more.
     pub(crate) fn accounted() -> u64 {
         if let Some(simulated) = host::memory_in_use() {
             return simulated;
         }
-        (Self::used() + footprint::pending()).max(footprint::total())
+        (Self::live() + footprint::pending()).max(footprint::total())
     }
 
     /// The memory that is left below the limit, in bytes.
@@ -269,17 +286,72 @@ impl MemoryBudget {
         Self::used() > before + OLD_VALUES_BYTES_MAX
     }
 
-    /// Whether a backup that began when the process used `before` bytes must be aborted: puts would
-    /// soon fail because of the old values that it holds. A full server without writes can still be
+    /// The most memory that frozen states may retain, in bytes.
+    fn retained_max(&self) -> u64 {
+        let free = self.ceiling().saturating_sub(Self::accounted());
+        free.saturating_add(resident_margin(self.max) / RETAINED_MARGIN_DIVISOR)
+    }
+
+    /// Whether backups must be aborted, because they retain too much. Writes never wait for a
+    /// backup, whose reader may be arbitrarily slow. A full server without writes can still be
     /// backed up.
-    pub(crate) fn must_end_backup(&self, before: u64) -> bool {
+    pub(crate) fn must_end_backup(&self) -> bool {
         // Defragmentation can't run during a backup. So the backup must end when defragmentation
         // becomes urgent.
-        if fragmentation::DELAY.is_raised() {
+        fragmentation::DELAY.is_raised() || footprint::retained() > self.retained_max()
+    }
+
+    /// Whether the snapshot of a map with this much memory may have to pace the writes.
+    pub(crate) fn may_pace(&self, map_bytes: u64) -> bool {
+        map_bytes > retention_allowance(self.retained_max(), 0)
+    }
+
+    /// Paces this replica's writes for a snapshot, until the result is dropped.
+    pub(crate) fn begin_snapshot(&self) -> SnapshotPacer<'_> {
+        let retention = Retention::begin();
+        self.snapshot_progress.store(0, Relaxed);
+        SnapshotPacer { budget: self, _retention: retention }
+    }
+
+    /// Whether this replica's writes that add data must wait, because they have outrun its snapshot
+    /// or the defragmentation.
+    pub(crate) fn must_pace(&self) -> bool {
+        if fragmentation::STALL.is_raised() {
             return true;
         }
 
-        let is_nearly_full = Self::used() > self.ceiling().saturating_sub(OLD_VALUES_BYTES_MAX);
-        is_nearly_full && Self::has_grown(before)
+        // Defragmentation waits for the snapshot, so only one of them needs the time.
+        match self.snapshot_progress.load(Relaxed) {
+            NO_SNAPSHOT => fragmentation::is_throttling(),
+            progress => footprint::retained() > retention_allowance(self.retained_max(), progress),
+        }
+    }
+}
+
+/// How much of `max` bytes a snapshot may retain at this progress, in [`PERMILLE`].
+///
+/// The allowance grows with the progress, so that writes slow down evenly. With a fixed one, writes
+/// to the last keys would use it up at once, and then wait for the whole snapshot.
+fn retention_allowance(max: u64, progress: u64) -> u64 {
+    max / 2 + max / 2 / PERMILLE * progress
+}
+
+/// See [`MemoryBudget::begin_snapshot`].
+pub(crate) struct SnapshotPacer<'a> {
+    budget: &'a MemoryBudget,
+    _retention: Retention,
+}
+
+impl SnapshotPacer<'_> {
+    /// Records that `written` of `total` bytes are in the snapshot.
+    pub(crate) fn record(&self, written: u64, total: u64) {
+        let progress = written.saturating_mul(PERMILLE) / total.max(1);
+        self.budget.snapshot_progress.store(progress.min(PERMILLE), Relaxed);
+    }
+}
+
+impl Drop for SnapshotPacer<'_> {
+    fn drop(&mut self) {
+        self.budget.snapshot_progress.store(NO_SNAPSHOT, Relaxed);
     }
 }

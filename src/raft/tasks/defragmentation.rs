@@ -6,8 +6,8 @@
 //! | resident memory | reaction |
 //! |---|---|
 //! | well above the memory in use | a pass in the background |
-//! | above the limit by 3/8 of the margin | the pass runs at full speed, and entries are delayed |
-//! | above it by 5/8 | a leader also refuses puts |
+//! | above the limit by 3/8 of the margin | the pass runs at full speed, and puts are delayed |
+//! | above it by 5/8 | puts wait for the pass; if it has not helped, a leader refuses them |
 //!
 //! The rest is for the binary, and for writes in flight. `docs/decisions/state.md` has the
 //! reasons.
@@ -20,15 +20,16 @@ use tokio::task::yield_now;
 use tokio::time::{Instant, sleep};
 
 use crate::raft::replica::Replica;
-use crate::raft::shared::fragmentation::{DELAY, DemandGuard, REFUSE};
+use crate::raft::shared::fragmentation::{DELAY, DemandGuard, REFUSE, STALL};
 use crate::raft::shared::memory_budget::{cache_ceiling, resident_margin};
 use crate::raft::shared::pause::pause_after;
 use crate::raft::shared::shared_state::SharedState;
+use crate::store::footprint;
 use crate::store::map::reallocation::Reallocation;
 
-/// The parts of the margin beyond which entries are delayed, and puts are refused.
+/// The parts of the margin beyond which puts are delayed, and stopped.
 const DELAY_EIGHTHS: u64 = 3;
-const REFUSE_EIGHTHS: u64 = 5;
+const STOP_EIGHTHS: u64 = 5;
 /// Resident memory counts as wasted beyond the memory in use, 1/16 of that, and this many bytes.
 const PROGRAM_BYTES: u64 = 16 * 1024 * 1024;
 /// The resident memory is measured often enough for writes at this rate.
@@ -62,7 +63,7 @@ pub(crate) async fn run(replica: Replica) {
         gauge.limit = limit();
         gauge.measure();
 
-        // While entries are delayed, a pass starts without waiting for the end of the pause.
+        // While puts are delayed, a pass starts without waiting for the end of the pause.
         if gauge.delay.is_none() && (gauge.wasted == 0 || Instant::now() < due) {
             continue;
         }
@@ -89,7 +90,7 @@ pub(crate) async fn run(replica: Replica) {
     }
 }
 
-/// Reallocates the whole map in steps. Pauses between the steps, unless entries are delayed.
+/// Reallocates the whole map in steps. Pauses between the steps, unless puts are delayed.
 async fn pass(state: &SharedState, gauge: &mut ResidentGauge) {
     let mut pass = Reallocation::default();
     let mut measured = Instant::now();
@@ -120,9 +121,10 @@ struct ResidentGauge {
     resident: u64,
     /// The resident memory that is not in use; 0 if it is little.
     wasted: u64,
-    /// The waste that a pass has failed to free. Delaying entries for it would not help.
+    /// The waste that a pass has failed to free. Delaying puts for it would not help.
     irreducible: u64,
     delay: Option<DemandGuard>,
+    stall: Option<DemandGuard>,
     refusal: Option<DemandGuard>,
 }
 
@@ -156,6 +158,7 @@ impl ResidentGauge {
 
     /// Records a measurement, and raises or withdraws the demands.
     fn record(&mut self, resident: u64) {
+        let is_retaining = footprint::retained() > 0;
         let used = heap::bytes_in_use();
         self.resident = resident;
         self.wasted = resident.saturating_sub(used + used / 16 + PROGRAM_BYTES);
@@ -163,8 +166,11 @@ impl ResidentGauge {
 
         let can_help = self.wasted > self.irreducible + self.margin / 16;
         let must_delay = can_help && resident > self.threshold(DELAY_EIGHTHS);
-        let must_refuse = resident > self.threshold(REFUSE_EIGHTHS);
+        let must_stop = resident > self.threshold(STOP_EIGHTHS);
+        // Retained memory is about to be freed, and has a bound of its own.
+        let must_refuse = must_stop && !can_help && !is_retaining;
         self.delay = if must_delay { Some(DELAY.raise()) } else { None };
+        self.stall = if must_stop && can_help { Some(STALL.raise()) } else { None };
         self.refusal = if must_refuse { Some(REFUSE.raise()) } else { None };
     }
 }

@@ -4,7 +4,8 @@
 //!
 //! The limit is for the whole heap, but evicting until the heap shrinks would delete every key:
 //! while a snapshot is written, deleted keys stay in memory. So the maps get a budget, the limit
-//! minus the least that everything else has lately needed. The replicas of a process share it.
+//! minus the least that everything else has lately needed, apart from such retained memory. The
+//! replicas of a process share the budget.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -32,10 +33,8 @@ use crate::store::threads::on_thread;
 
 const CHECK_INTERVAL: Duration = Duration::from_millis(20);
 const EVICTION_TIMEOUT: Duration = Duration::from_secs(2);
-/// Memory besides the maps counts once it has outlasted a snapshot, which is written at least this
-/// fast, and takes up to [`SNAPSHOT_TIME_MIN`] longer.
-const SNAPSHOT_BYTES_PER_SECOND: u64 = 32 * 1024 * 1024;
-const SNAPSHOT_TIME_MIN: Duration = Duration::from_secs(2);
+/// Memory besides the maps counts once it has lasted this long, unlike a burst of requests.
+const OVERHEAD_WINDOW: Duration = Duration::from_secs(4);
 /// Writes wait while the map is this many bytes too large.
 const EXCESS_BYTES_MAX: u64 = 8 * 1024 * 1024;
 /// A sample has this many keys for each victim, but at least [`SAMPLES_MIN`].
@@ -94,8 +93,7 @@ pub(crate) async fn run(replica: Replica) {
 /// Keeps the process within `max` bytes, until the policy changes.
 async fn enforce(replica: &Replica, policy: MemoryPolicy, max: u64) {
     let registration = Registration(replica.group.me.node);
-    let window = SNAPSHOT_TIME_MIN + Duration::from_secs(max / SNAPSHOT_BYTES_PER_SECOND);
-    let mut overhead = Minimum { window, candidates: VecDeque::new() };
+    let mut overhead = Minimum { window: OVERHEAD_WINDOW, candidates: VecDeque::new() };
     let mut leads_since = None;
     // A new leader may not have applied the last change of the policy yet.
     let is_current = || replica.knows_all_writes() && replica.memory_policy() == policy;
@@ -119,7 +117,7 @@ async fn enforce(replica: &Replica, policy: MemoryPolicy, max: u64) {
         };
         let all = registration.update(own);
 
-        let used = MemoryBudget::used();
+        let used = MemoryBudget::live();
         if used < max / 2 {
             // The caches for watchers and followers may not have filled yet.
             overhead.candidates.clear();

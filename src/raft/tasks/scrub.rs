@@ -20,8 +20,9 @@ use tokio::runtime::Handle;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
-use crate::raft::adapter::state_machine::Raft;
+use crate::raft::adapter::state_machine::{Raft, SnapshotBuilder};
 use crate::raft::replica::metrics::{CorruptFile, ReplicaCounters};
+use crate::raft::shared::memory_budget::MemoryBudget;
 use crate::raft::shared::shared_state::SharedState;
 use crate::raft::shared::storage::ReplicaStorage;
 use crate::raft::tasks::compaction;
@@ -49,6 +50,7 @@ enum ScrubAbort {
 pub(crate) struct Scrub {
     pub(crate) storage: Arc<ReplicaStorage>,
     pub(crate) state: SharedState,
+    pub(crate) memory_budget: Arc<MemoryBudget>,
     pub(crate) raft: Raft,
     pub(crate) counters: Arc<ReplicaCounters>,
     pub(crate) stopping: CancellationToken,
@@ -153,11 +155,13 @@ async fn replace_segment(scrub: &Scrub, segment: &Scrubbed, why: &str) -> Result
 
 /// Writes the state as the newest snapshot.
 async fn write_state(scrub: &Scrub) -> Result<SnapshotFile, ScrubAbort> {
-    let snapshots = scrub.storage.snapshots.clone();
-    let state = scrub.state.frozen();
-    let write =
-        move || snapshots.write(&state).map_err(|error| ScrubAbort::Failed(error.to_string()));
-    blocking(write).await
+    let builder = SnapshotBuilder {
+        state: scrub.state.clone(),
+        snapshots: scrub.storage.snapshots.clone(),
+        memory_budget: Arc::clone(&scrub.memory_budget),
+        margin: 0,
+    };
+    builder.write().await.map_err(|error| ScrubAbort::Failed(error.to_string()))
 }
 
 /// Replaces a corrupt snapshot.

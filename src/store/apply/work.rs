@@ -3,6 +3,7 @@
 
 use keyspace::Effect;
 use keyspace::chunk::Chunk;
+use keyspace::collections::{HashMutation, ListMutation, Mutation, SetMutation, SortedSetMutation};
 use keyspace::effect::EffectOp;
 use keyspace::value::Rope;
 use sagedb_base::limits::EXPIRIES_MAX;
@@ -48,6 +49,38 @@ pub(crate) fn of_action(state: &State, action: &Action) -> usize {
 /// The work of storing an item whose string may not be hashed yet.
 pub(crate) fn of_item(item: &Item) -> usize {
     1 + item.value.as_string().map_or(0, Rope::len) / STRING_BYTES_PER_UNIT
+}
+
+/// Whether a batch may add data, as opposed to deleting it or changing when it expires.
+pub(crate) fn adds_data(batch: &Batch) -> bool {
+    batch.commands.iter().any(|command| match &command.action {
+        Action::Commit(commit) => commit.effects.iter().any(effect_adds_data),
+        Action::Prepare(_, prepared) => prepared.effects.iter().any(effect_adds_data),
+        Action::Move(MoveStep::Copy { .. }) => true,
+        _ => false,
+    })
+}
+
+fn effect_adds_data(effect: &Effect) -> bool {
+    !matches!(
+        effect.op,
+        EffectOp::Delete
+            | EffectOp::SetExpiry(_)
+            | EffectOp::Publish(_)
+            | EffectOp::PublishAfter(..)
+            | EffectOp::Notify
+            | EffectOp::Mutate(
+                Mutation::Hash(
+                    HashMutation::Remove(_)
+                        | HashMutation::SetExpiry(_)
+                        | HashMutation::Expire { .. }
+                ) | Mutation::List(ListMutation::Trim { .. } | ListMutation::Remove(_))
+                    | Mutation::Set(SetMutation::Remove(_))
+                    | Mutation::SortedSet(
+                        SortedSetMutation::Remove(_) | SortedSetMutation::RemoveRange { .. }
+                    )
+            )
+    )
 }
 
 fn of_chunk(chunk: &Chunk) -> usize {

@@ -7,6 +7,7 @@ pub(crate) mod indexing;
 pub(crate) mod reallocation;
 
 use std::borrow::Borrow;
+use std::iter;
 use std::ops::Range;
 use std::sync::Arc;
 
@@ -26,6 +27,8 @@ use crate::store::map::indexing::{Indexing, mark_dirty};
 
 /// The memory of a large item besides its key and value, in bytes.
 const LARGE_OVERHEAD_BYTES: usize = 192;
+/// [`Map::into_items`] removes this many keys at a time.
+const RELEASED_RUN: usize = 256;
 
 /// Keys in the order of their bytes, including expired ones that were not removed yet.
 #[derive(Clone, Debug, Default)]
@@ -169,6 +172,30 @@ impl Map {
     /// All keys with their items.
     pub fn items(&self) -> impl Iterator<Item = (Key, Item)> {
         self.after(None).map(|stored| (stored.key.clone(), stored.item()))
+    }
+
+    /// As [`Map::items`], but releases each item that it has returned, and the indexes at once. So
+    /// a clone that is consumed this way retains only the replaced values of the remaining keys.
+    pub(in crate::store) fn into_items(self) -> impl Iterator<Item = (Key, Item)> {
+        let Self { records, large, generation, .. } = self;
+        let mut rest = Self { records, large, generation, ..Self::default() };
+        iter::from_fn(move || rest.take_first_items()).flatten()
+    }
+
+    /// Removes the first keys, if there are any. Updates neither the totals nor the indexes.
+    fn take_first_items(&mut self) -> Option<Vec<(Key, Item)>> {
+        let mut items = Vec::with_capacity(RELEASED_RUN);
+        for Record { name, value: packed } in self.records.range(0..RELEASED_RUN) {
+            let key = key_of(name);
+            let item = match packed {
+                [] => self.large.remove(&key).expect("an empty record has a large item"),
+                packed => Item::unpack(packed),
+            };
+            items.push((key, item));
+        }
+
+        self.records.remove_range(0..items.len());
+        if items.is_empty() { None } else { Some(items) }
     }
 
     /// The keys that expire, in the order in which they do, from this rank on.
@@ -534,6 +561,24 @@ mod tests {
                 prop_assert!(changed.into_iter().eq((map != before).then_some(key)));
             }
         }
+    }
+
+    #[test]
+    fn a_consumed_clone_releases_the_items_that_it_has_returned() {
+        let item = |at: usize| {
+            let data = bytes::Bytes::from(vec![1; [5, 5000][at % 2]]);
+            let value = Value::bytes(data.clone());
+            let item = Item { value, ts: 1, version: 1, expires: None.into() };
+            (data, (Key::new(format!("{at:05}")).unwrap(), item))
+        };
+        let (buffers, map): (Vec<_>, Vec<_>) = (0..3 * RELEASED_RUN + 7).map(item).unzip();
+        let map: Map = map.into_iter().collect();
+        assert!(map.clone().into_items().eq(map.items()));
+
+        let mut items = map.into_items();
+        items.nth(RELEASED_RUN + 1);
+        assert!(buffers[..=RELEASED_RUN + 1].iter().all(bytes::Bytes::is_unique));
+        assert!(!buffers[RELEASED_RUN + 3].is_unique());
     }
 
     #[test]

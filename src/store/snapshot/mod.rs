@@ -210,29 +210,44 @@ impl Snapshots {
     ///
     /// If a newer snapshot was installed meanwhile, stops early and returns that one.
     pub fn write(&self, state: &State) -> Result<SnapshotFile, SnapshotError> {
-        self.write_leaving(state, 0)
+        self.write_leaving(state.clone(), 0, &|_| {})
     }
 
     /// As [`Snapshots::write`], but fails as on a full disk once less than `margin` bytes are free.
     /// A smaller file only has to leave its own size free: with a margin of 64 MiB, a file of 2 MiB
     /// must leave 2 MiB.
-    pub fn write_leaving(&self, state: &State, margin: u64) -> Result<SnapshotFile, SnapshotError> {
-        let written = self.write_file(state, margin);
-        written.or_else(|error| self.shared.newer_than(state.applied).ok_or(error))
+    ///
+    /// Releases each item once it is written, and calls `report` with the size of the keys and
+    /// values so far, in bytes.
+    pub fn write_leaving(
+        &self,
+        state: State,
+        margin: u64,
+        report: &dyn Fn(u64),
+    ) -> Result<SnapshotFile, SnapshotError> {
+        let last = state.applied;
+        let written = self.write_file(state, margin, report);
+        written.or_else(|error| self.shared.newer_than(last).ok_or(error))
     }
 
-    fn write_file(&self, state: &State, margin: u64) -> Result<SnapshotFile, SnapshotError> {
+    fn write_file(
+        &self,
+        state: State,
+        margin: u64,
+        report: &dyn Fn(u64),
+    ) -> Result<SnapshotFile, SnapshotError> {
         state.check_loaded().map_err(io::Error::other)?;
 
         let begun = host::now();
+        let header = Header::of(&state);
         let mut file = TempFile::create(&self.shared)?;
         file.margin = margin;
         file.last = state.applied;
-        write_state(state, BufWriter::new(&mut file))?;
+        write::write_releasing(state, BufWriter::new(&mut file), report)?;
         file.sync()?;
         self.shared.write_seconds.observe((host::now() - begun).as_secs_f64());
 
-        self.publish(file, &Header::of(state))
+        self.publish(file, &header)
     }
 
     /// Reads a snapshot and checks every byte.

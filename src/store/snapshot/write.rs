@@ -13,13 +13,27 @@ use crate::store::state::State;
 
 /// Writes all of `state` to `out`. The caller syncs.
 pub(crate) fn write_state(state: &State, out: impl Write) -> io::Result<()> {
+    write_releasing(state.clone(), out, &|_| {})
+}
+
+/// As [`write_state`], but releases each item once it is written. `report` is called with the
+/// approximate size of the keys and values so far, which ends near that of the map.
+pub(super) fn write_releasing(
+    state: State,
+    out: impl Write,
+    report: &dyn Fn(u64),
+) -> io::Result<()> {
     let mut file = SectionWriter::new(out);
-    file.section(&[&Header::of(state).encode()])?;
+    file.section(&[&Header::of(&state).encode()])?;
 
     // Records have no type tag, so the reader relies on this order.
-    for (key, item) in state.map.items() {
+    let mut written = 0;
+    for (key, item) in state.map.into_items() {
+        written += key.as_bytes().len() as u64;
         for chunk in Chunks::new(None, Some(item)) {
+            written += chunk.bytes() as u64;
             file.record(&(&key, chunk))?;
+            report(written);
         }
     }
     for record in state.dedup.remembered() {
