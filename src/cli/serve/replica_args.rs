@@ -54,7 +54,7 @@ pub(crate) struct ReplicaArgs {
     #[arg(long, env = "SAGE_NO_VECTOR_GRAPHS")]
     no_vector_graphs: bool,
     /// Take a snapshot whenever the log has grown by this size. By default half the size of the
-    /// data, from 64 MiB to 2 GiB
+    /// data if the disk has space for that, and at least 64 MiB
     #[arg(long, env = "SAGE_SNAPSHOT_LOG_SIZE", value_name = "SIZE", value_parser = parse_bytes)]
     snapshot_log_size: Option<u64>,
     /// The number of log entries to keep after a snapshot, for slow followers

@@ -96,6 +96,11 @@ impl DiskReserve {
         self.free.load(Ordering::Relaxed)
     }
 
+    /// The free space beyond the reserve, in bytes.
+    pub(crate) fn spare(&self) -> u64 {
+        self.free().saturating_sub(self.reserve)
+    }
+
     /// Whether `bytes` more fit on the disk without using the reserve.
     pub(crate) fn has_space_for(&self, bytes: u64) -> bool {
         self.free() >= self.reserve.saturating_add(bytes)

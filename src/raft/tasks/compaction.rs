@@ -7,7 +7,9 @@
 //! A follower that receives a snapshot needs the log after it next. If another snapshot replaced
 //! that log in the meantime, the follower would have to start again, perhaps for ever. So a leader
 //! takes no snapshot until that follower has caught up, or until the log is [`HELD_SHARE`] times as
-//! long as the snapshot.
+//! long as the data.
+//!
+//! Both bounds grow with the data, and each may take half of the [space for the log](log_space).
 //!
 //! All replicas keep what is not archived yet, up to a bound. Beyond that, the archive gets a gap.
 //!
@@ -19,7 +21,7 @@
 use std::time::Duration;
 
 use openraft::async_runtime::watch::WatchReceiver;
-use sagedb_base::limits::WAL_SEGMENT_BYTES_DEFAULT;
+use sagedb_base::limits::{CLIENT_CONNECTIONS_MAX, WAL_SEGMENT_BYTES_DEFAULT};
 use sagedb_types::host;
 use sagedb_types::ids::{Index, NodeId};
 use tokio::time::{Instant, MissedTickBehavior};
@@ -31,22 +33,22 @@ use crate::raft::shared::disk_reserve::DiskReserve;
 use crate::raft::shared::storage::ReplicaStorage;
 use crate::store::state::State;
 
-/// The most log that a leader keeps beyond its limit for a follower that receives a snapshot, in
-/// bytes. A restart reads all of it.
-const LOG_HELD_BYTES_MAX: u64 = 4 * 1024 * 1024 * 1024;
-
-/// The range of [`default_limit`].
+/// The least [`default_limit`], in bytes.
 const LOG_BYTES_MIN: u64 = 64 * 1024 * 1024;
-const LOG_BYTES_MAX: u64 = 2 * 1024 * 1024 * 1024;
+/// Each segment of the log is an open file. The log may always have this many.
+const SEGMENTS_MIN: u64 = 512;
 
 /// How often the length of the log is checked.
 const CHECK_INTERVAL: Duration = Duration::from_millis(250);
-/// For a follower that receives a snapshot, the log may become this many times as long as the
-/// snapshot.
+/// For a follower that receives a snapshot, the log may exceed its usual size by this many times
+/// the data.
 const HELD_SHARE: u64 = 2;
 
 /// For the archive, the log may exceed its usual size by this many times the limit.
 const ARCHIVE_SHARE: u64 = 16;
+/// A restart reads all of that. So it is also bounded as for a follower, of at least this much
+/// data, in bytes.
+const ARCHIVE_DATA_BYTES_MIN: u64 = 2 * 1024 * 1024 * 1024;
 
 /// How long a replica with a full disk keeps the newest snapshot's entries for followers and the
 /// archive.
@@ -60,7 +62,10 @@ const SHRUNK_BYTES_MIN: u64 = 1024 * 1024;
 pub(crate) async fn run(replica: Replica) {
     let ReplicaInner { group, storage, state, snapshot_sends: sends, options, .. } = &*replica;
     let ReplicaStorage { wal, snapshots, .. } = &**storage;
-    let limit = || options.snapshot_log_bytes.unwrap_or_else(|| state.read(default_limit));
+    let limit_for = |data_bytes| {
+        options.snapshot_log_bytes.unwrap_or_else(|| default_limit(data_bytes, log_space(storage)))
+    };
+    let limit = || limit_for(state.read(State::snapshot_bytes_max));
     let mut ticks = tokio::time::interval(CHECK_INTERVAL);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Skip);
 
@@ -86,6 +91,8 @@ pub(crate) async fn run(replica: Replica) {
             schedule.record_completion();
             full_since = None;
         }
+        // Other files may have taken the space meanwhile.
+        schedule.shorten(limit_for(u64::MAX));
 
         if !DiskReserve::is_any_full() {
             full_since = None;
@@ -100,15 +107,15 @@ pub(crate) async fn run(replica: Replica) {
         let bytes_max = schedule.limit.saturating_add(WAL_SEGMENT_BYTES_DEFAULT).saturating_mul(2);
         let needs_log =
             group.leads() && sends.need_log(applied.unwrap_or(0), |node| matched(group, node));
-        let held = if needs_log { held_bytes(storage, schedule.bytes) } else { 0 };
+        // The next snapshot must fit even if the whole log since the newest one has added data.
+        let grown_bytes = storage.snapshot_bytes().saturating_add(schedule.bytes).min(state_bytes);
+        let may_hold = needs_log && storage.reserve.has_space_for(grown_bytes);
+        let held = if may_hold { held_bytes(state_bytes, log_space(storage)) } else { 0 };
 
         // The next snapshot is about as large as the newest one, or smaller if keys were deleted.
         let next_bytes = storage.snapshot_bytes().min(state_bytes);
         let is_due = schedule.is_due(held) && storage.reserve.has_space_for_snapshot(next_bytes);
 
-        // On a full disk, the snapshot must fit even if the whole log since the newest one has
-        // added data.
-        let grown_bytes = storage.snapshot_bytes().saturating_add(schedule.bytes).min(state_bytes);
         let frees_space = is_tight
             && (held == 0 || full_since.is_some())
             && schedule.frees_space(storage.snapshot_bytes())
@@ -159,15 +166,28 @@ fn held_for_archive(replica: &Replica, excess: u64, limit: u64) -> Option<Index>
     let has_space = storage
         .reserve
         .has_space_for(storage.snapshot_bytes().saturating_add(limit).saturating_mul(2));
-    let excess_max = limit.saturating_mul(ARCHIVE_SHARE).min(LOG_HELD_BYTES_MAX);
+    let data_bytes = replica.state.read(State::snapshot_bytes_max).max(ARCHIVE_DATA_BYTES_MIN);
+    let excess_max =
+        limit.saturating_mul(ARCHIVE_SHARE).min(held_bytes(data_bytes, log_space(storage)));
     let is_affordable = excess == 0 || (has_space && excess <= excess_max);
     if is_affordable && needed >= first { Some(needed) } else { None }
 }
 
-/// The log between snapshots grows with the state, so that writing snapshots takes a bounded share
-/// of the time (Raft thesis §5.1.3).
-fn default_limit(state: &State) -> u64 {
-    (state.snapshot_bytes_max() / 2).clamp(LOG_BYTES_MIN, LOG_BYTES_MAX)
+/// The most bytes that the log can take without filling the disk, and without using the file
+/// descriptors that connections need.
+fn log_space(storage: &ReplicaStorage) -> u64 {
+    let unwritten = storage.snapshot_bytes().saturating_sub(storage.snapshots.temp_bytes());
+    let on_disk = storage.reserve.spare().saturating_add(storage.wal.bytes());
+
+    let files = sagedb_platform::open_files_max().unwrap_or(u64::MAX);
+    let segments = files.saturating_sub(2 * CLIENT_CONNECTIONS_MAX as u64).max(SEGMENTS_MIN);
+    on_disk.saturating_sub(unwritten).min(segments.saturating_mul(WAL_SEGMENT_BYTES_DEFAULT))
+}
+
+/// The log between snapshots grows with the data, which bounds the write amplification of snapshots
+/// (Raft thesis §5.1.3). The log usually has up to twice this size.
+fn default_limit(data_bytes: u64, log_space: u64) -> u64 {
+    (data_bytes / 2).min(log_space / 4).max(LOG_BYTES_MIN)
 }
 
 /// The last entry that a follower has. A node that is no longer a follower lacks none.
@@ -190,15 +210,8 @@ fn first_unreplicated(group: &RaftGroup) -> Option<Index> {
 }
 
 /// The bytes of log that a leader keeps beyond its limit for a follower that receives a snapshot.
-/// `uncovered` is the length of the log since the newest snapshot: the next one may be larger by
-/// that much, and must fit on the disk.
-fn held_bytes(storage: &ReplicaStorage, uncovered: u64) -> u64 {
-    let snapshot = storage.snapshot_bytes();
-    if storage.reserve.has_space_for(snapshot.saturating_add(uncovered)) {
-        snapshot.saturating_mul(HELD_SHARE).min(LOG_HELD_BYTES_MAX)
-    } else {
-        0
-    }
+fn held_bytes(data_bytes: u64, log_space: u64) -> u64 {
+    data_bytes.saturating_mul(HELD_SHARE).min(log_space / 2)
 }
 
 /// Decides when a snapshot is due.
@@ -247,6 +260,12 @@ impl SnapshotSchedule {
 
         shrunk >= least_freed.max(SHRUNK_BYTES_MIN)
             || self.bytes.saturating_sub(grown) >= least_freed.max(WAL_SEGMENT_BYTES_DEFAULT)
+    }
+
+    /// Lowers the limit until the next snapshot, if it is above this one.
+    fn shorten(&mut self, limit: u64) {
+        self.limit = self.limit.min(limit);
+        self.due = self.due.min(limit);
     }
 
     /// Whether a snapshot is due if `held` more bytes of log are kept for a follower.
@@ -316,6 +335,21 @@ mod tests {
         schedule.record_completion();
         assert_eq!(schedule.bytes, 0, "the leader sent a snapshot");
         assert!(SnapshotSchedule::new(LIMIT, 7 * LIMIT).is_due(0));
+    }
+
+    #[test]
+    fn the_log_grows_with_the_data_as_far_as_its_space_allows() {
+        const GIB: u64 = 1024 * 1024 * 1024;
+        // The data and the space; the log between snapshots, and what is held for a follower.
+        for (data, space, limit, held) in [
+            (0, 1000 * GIB, LOG_BYTES_MIN, 0),
+            (2 * GIB, 1000 * GIB, GIB, 4 * GIB),
+            (50 * GIB, 1000 * GIB, 25 * GIB, 100 * GIB),
+            (50 * GIB, 40 * GIB, 10 * GIB, 20 * GIB),
+            (50 * GIB, 0, LOG_BYTES_MIN, 0),
+        ] {
+            assert_eq!((default_limit(data, space), held_bytes(data, space)), (limit, held));
+        }
     }
 
     #[test]
