@@ -9,10 +9,7 @@ use sagedb_users::channels::{SENTINEL_HELLO, reserved_error};
 /// Commands or subcommands, and what to use instead. Libraries look for those of search in upper
 /// case.
 const UNSUPPORTED: &[(&[&str], &str)] = &[
-    (
-        &["save", "bgsave", "bgrewriteaof"],
-        "every write is on disk already; `sage backup out.rdb` writes a file",
-    ),
+    (&["save", "bgsave"], "every write is on disk already; `sage backup out.rdb` writes a file"),
     (
         &["migrate", "psync", "sync", "replconf", "replicaof", "slaveof"],
         "Raft replicates the data; to copy it, use `sage migrate` or `sage backup`",

@@ -64,6 +64,13 @@ impl Batch {
         });
         keys.sum()
     }
+
+    /// Whether the batch has the commit of [`ClientWrite::SNAPSHOT`].
+    pub fn requests_snapshot(&self) -> bool {
+        self.commands.iter().any(|command| {
+            matches!(&command.action, Action::Commit(commit) if commit.version_floor == Some(0))
+        })
+    }
 }
 
 impl fmt::Display for Batch {
@@ -213,6 +220,10 @@ pub enum ClientWrite {
 }
 
 impl ClientWrite {
+    /// Asks each replica that applies it to take a snapshot. It raises no version, so releases that
+    /// don't know this meaning log and apply it, too.
+    pub const SNAPSHOT: Self = Self::RaiseVersions(0);
+
     /// The number of clients that wait for it.
     pub fn clients(&self) -> usize {
         if let Self::Redis(pipeline) = self { pipeline.connections.max(1).into() } else { 1 }

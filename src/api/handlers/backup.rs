@@ -397,7 +397,7 @@ pub(crate) async fn restore(api: Arc<Api>, call: ApiCall) -> Result<Response, Er
     }
 
     // This comes last, because it would raise the versions of the restored keys, too.
-    if let Some(raise) = versions.map(ClientWrite::RaiseVersions) {
+    if let Some(raise) = versions.filter(|floor| *floor > 0).map(ClientWrite::RaiseVersions) {
         log_change("many keys", &raise);
         let raised = ask(deadline, |deadline| kv.write_all(raise, deadline)).await;
         raised.map_err(|error| with_progress(&restored, &catalog, error))?;

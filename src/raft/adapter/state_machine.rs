@@ -7,6 +7,7 @@ use std::io;
 use std::mem;
 use std::panic::{self, AssertUnwindSafe};
 use std::sync::Arc;
+use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
 use futures::{Stream, TryStreamExt};
@@ -95,6 +96,7 @@ impl StateMachine {
     pub(crate) fn new(state: State, snapshots: &Snapshots, watch_history: u64) -> Self {
         let changes = ChangeFeed::new(watch_history, state.next_index());
         let shared = SharedState::default();
+        shared.snapshot_demand().loaded_bytes.store(state.snapshot_bytes_max(), Relaxed);
         shared.change(|empty| *empty = State { changes: Some(EntryChanges::default()), ..state });
 
         Self {
@@ -141,6 +143,7 @@ impl StateMachine {
     /// Applies one large entry to a clone of the state, on another thread.
     async fn apply_aside(&self, (entry, responder): EntryResponder<TypeConfig>) -> io::Result<()> {
         let entry = convert::entry(entry);
+        self.state.snapshot_demand().observe(&entry);
 
         // Readers keep using the current state meanwhile.
         let mut next = self.state.frozen();
@@ -214,6 +217,7 @@ impl StateMachine {
 
             let verdict = apply(state, &entry);
             self.checkpoints.record(state);
+            self.state.snapshot_demand().observe(&entry);
             changes.push((entry.id.index, state.take_changes()));
             if let Some(responder) = responder {
                 results.push((responder, verdict));

@@ -11,6 +11,9 @@
 //!
 //! Both bounds grow with the data, and each may take half of the [space for the log](log_space).
 //!
+//! A snapshot is also due when most of the data is gone, or a client has sent `BGREWRITEAOF`. The
+//! log before such a snapshot is purged as soon as followers and the archive have it.
+//!
 //! All replicas keep what is not archived yet, up to a bound. Beyond that, the archive gets a gap.
 //!
 //! A full disk stops the log from growing, and deleting keys frees no space by itself. So while a
@@ -18,6 +21,7 @@
 //! it is purged once followers and the archive have it. With a full disk, the replica waits only
 //! [`FULL_DISK_GRACE`] for them.
 
+use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
 use openraft::async_runtime::watch::WatchReceiver;
@@ -58,6 +62,9 @@ const FREED_RATIO: u64 = 16;
 /// The state must also have shrunk by this many bytes, unless a whole log segment would be freed.
 const SHRUNK_BYTES_MIN: u64 = 1024 * 1024;
 
+/// A state that has lost most of its data gets a snapshot only if it has lost this many bytes.
+const DELETED_BYTES_MIN: u64 = 2 * WAL_SEGMENT_BYTES_DEFAULT;
+
 /// Takes snapshots and purges the log for as long as the replica runs.
 pub(crate) async fn run(replica: Replica) {
     let ReplicaInner { group, storage, state, snapshot_sends: sends, options, .. } = &*replica;
@@ -71,11 +78,13 @@ pub(crate) async fn run(replica: Replica) {
 
     // The log of the previous process counts, too, once it is applied.
     let mut schedule = SnapshotSchedule::new(limit(), wal.bytes());
+    schedule.peak_bytes = state.snapshot_demand().loaded_bytes.load(Relaxed);
     let newest = || snapshots.newest()?.last.map(|id| id.index);
     let mut snapshot_last = newest();
     let mut appended_before = wal.bytes_appended();
     // Since when a disk is full, or since the newest snapshot if that is later.
     let mut full_since: Option<Instant> = None;
+    let mut had_excess = false;
 
     loop {
         ticks.tick().await;
@@ -101,6 +110,7 @@ pub(crate) async fn run(replica: Replica) {
         }
         let is_tight = full_since.is_some() || storage.reserve.is_tight(storage.snapshot_bytes());
         let state_bytes = state.read(State::snapshot_bytes_max);
+        let is_shrinking = state_bytes < schedule.state_bytes;
         schedule.observe(state_bytes);
 
         // The log may exceed its usual size for a follower that receives a snapshot.
@@ -114,7 +124,11 @@ pub(crate) async fn run(replica: Replica) {
 
         // The next snapshot is about as large as the newest one, or smaller if keys were deleted.
         let next_bytes = storage.snapshot_bytes().min(state_bytes);
-        let is_due = schedule.is_due(held) && storage.reserve.has_space_for_snapshot(next_bytes);
+        let is_requested = state.snapshot_demand().requested_at() > snapshot_last;
+        // A snapshot in the middle of `FLUSHALL` would be obsolete at once.
+        let frees_log = held == 0 && (is_requested || (schedule.is_mostly_gone() && !is_shrinking));
+        let is_due = (frees_log || schedule.is_due(held))
+            && storage.reserve.has_space_for_snapshot(next_bytes);
 
         let frees_space = is_tight
             && (held == 0 || full_since.is_some())
@@ -128,19 +142,23 @@ pub(crate) async fn run(replica: Replica) {
             if group.raft.trigger().snapshot().await.is_err() {
                 return;
             }
-            schedule.record_start();
+            schedule.record_start(frees_log);
             sends.stop_retaining();
         }
 
         // Purge the log, except for the snapshot's last `keep` entries and those from `needed` on.
         let excess = wal.bytes().saturating_sub(bytes_max.saturating_add(held));
         let unarchived = held_for_archive(&replica, excess, schedule.limit);
+        // A follower may lag because of a snapshot of its own. It loses its entries only if purging
+        // the others has not been enough.
+        let has_lasting_excess = had_excess && excess > 0;
+        had_excess = excess > 0;
         let (keep, needed) = if full_since.is_some_and(|at| at.elapsed() >= FULL_DISK_GRACE) {
             // Purge no further than the snapshot that has had its grace period.
             (0, Some(snapshot_last.map_or(0, |last| last + 1)))
-        } else if excess > 0 {
+        } else if has_lasting_excess {
             (0, unarchived)
-        } else if is_tight {
+        } else if excess > 0 || is_tight || schedule.frees_log {
             (0, unarchived.into_iter().chain(first_unreplicated(group)).min())
         } else if options.archive.is_some() {
             (options.keep_log_entries, unarchived)
@@ -227,6 +245,10 @@ struct SnapshotSchedule {
     /// The size of the state now, and its least and greatest size since the newest snapshot began.
     state_bytes: u64,
     state_range: Option<(u64, u64)>,
+    /// As the greatest size, but including the time before the replica has started.
+    peak_bytes: u64,
+    /// Whether the last snapshot was started in order to purge the log before it.
+    frees_log: bool,
 }
 
 impl SnapshotSchedule {
@@ -239,6 +261,8 @@ impl SnapshotSchedule {
             due: randomized(limit),
             state_bytes: 0,
             state_range: None,
+            peak_bytes: 0,
+            frees_log: false,
         }
     }
 
@@ -247,6 +271,14 @@ impl SnapshotSchedule {
         let (least, greatest) = self.state_range.unwrap_or((bytes, bytes));
         self.state_bytes = bytes;
         self.state_range = Some((least.min(bytes), greatest.max(bytes)));
+        self.peak_bytes = self.peak_bytes.max(bytes);
+    }
+
+    /// Whether the state has lost more than half of its data since the newest snapshot began. The
+    /// next snapshot then writes less than it frees.
+    fn is_mostly_gone(&self) -> bool {
+        let deleted = self.peak_bytes - self.state_bytes;
+        deleted > self.state_bytes.max(DELETED_BYTES_MIN)
     }
 
     /// Whether a snapshot would free space, if the newest one has `snapshot_bytes`: the state has
@@ -274,10 +306,12 @@ impl SnapshotSchedule {
     }
 
     /// Records that a snapshot was started, unless one is in progress.
-    fn record_start(&mut self) {
+    fn record_start(&mut self, frees_log: bool) {
         if self.covered.is_none() {
             self.covered = Some(self.bytes);
             self.state_range = Some((self.state_bytes, self.state_bytes));
+            self.peak_bytes = self.state_bytes;
+            self.frees_log = frees_log;
         }
     }
 
@@ -326,15 +360,31 @@ mod tests {
         assert!(!schedule.is_due(0), "three quarters of the limit are needed at least");
         schedule.bytes += LIMIT / 2;
         assert!(schedule.is_due(0) && !schedule.is_due(LIMIT), "a follower may need the log");
-        schedule.record_start();
+        schedule.record_start(false);
         schedule.bytes += LIMIT / 2;
-        schedule.record_start();
+        schedule.record_start(false);
         assert!(schedule.is_due(0), "until the snapshot is complete");
         schedule.record_completion();
         assert_eq!(schedule.bytes, LIMIT / 2, "the snapshot does not cover later entries");
         schedule.record_completion();
         assert_eq!(schedule.bytes, 0, "the leader sent a snapshot");
         assert!(SnapshotSchedule::new(LIMIT, 7 * LIMIT).is_due(0));
+    }
+
+    #[test]
+    fn a_snapshot_is_due_once_when_most_of_much_data_is_gone() {
+        const MIB: u64 = 1024 * 1024;
+        for (sizes, is_gone) in
+            [(&[600, 0][..], true), (&[0, 600, 299], true), (&[600, 300], false), (&[20, 0], false)]
+        {
+            let mut schedule = SnapshotSchedule::new(LIMIT, 0);
+            for size in sizes {
+                schedule.observe(size * MIB);
+            }
+            assert_eq!(schedule.is_mostly_gone(), is_gone, "{sizes:?}");
+            schedule.record_start(is_gone);
+            assert!(!schedule.is_mostly_gone());
+        }
     }
 
     #[test]

@@ -178,6 +178,12 @@ impl Client {
         Ok(Reply::OK)
     }
 
+    /// `BGREWRITEAOF`. At any port, the replicas of all groups take snapshots and purge their logs.
+    pub(super) async fn request_snapshots(&self) -> Result<Reply, CommandError> {
+        self.server.kv.write_all(ClientWrite::SNAPSHOT, self.deadline.soft()).await?;
+        Ok(Reply::Status("Background append only file rewriting started".into()))
+    }
+
     /// `FT.SEARCH`, and all other `FT.*` commands. Like scans, they are never stale.
     pub(super) async fn search(&self, name: &str, args: &[Bytes]) -> Result<Reply, CommandError> {
         let Some(search) = &self.server.options.search else {

@@ -317,6 +317,7 @@ impl Client {
             "asking" if is_cluster_port => Ok(Reply::OK),
             "asking" => Err(server.node.advertising.refuse_cluster(&self.about.endpoint)),
             "auth" => self.auth(&call).await,
+            "bgrewriteaof" => self.request_snapshots().await,
             "client" if call.is(1, "tracking") => self.set_tracking(&call).await,
             "client" if call.is(1, "pause") => self.pause(&call).await,
             "client" => self.client(&call).await,

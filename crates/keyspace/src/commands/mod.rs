@@ -74,6 +74,7 @@ const SESSION: &[Command] = &[
     Command::session("acl", -2, &[Inspects]),
     Command::session("asking", 1, &[]),
     Command::session("auth", -2, &[NoAuth, Inspects, SetsContext, NoMulti]),
+    Command::session("bgrewriteaof", 1, &[]),
     Command::session("client", -2, &[ProvisionalFor(HANDSHAKE), Inspects]),
     Command::session("cluster", -2, &[]),
     Command::session("command", -1, &[Provisional, Inspects]),
