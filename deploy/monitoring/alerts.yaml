@@ -199,7 +199,7 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} has only {{ $value | humanize1024 }}B of free disk space"
           description: >-
-            A leader refuses puts when less than sage_disk_reserve_bytes is free, and its log can grow by 4 GiB
+            A leader refuses puts when less than sage_disk_reserve_bytes is free, and its log grows
             while another replica catches up. Free some space, or use a larger disk
             (see "Disk" in docs/capacity.md).
 

@@ -1,7 +1,7 @@
 //! The state of a group: an ordered map of keys, and the group's metadata.
 //!
 //! Only `store::apply` changes a state; a snapshot replaces it as a whole. A clone takes O(1) and
-//! shares its content, so a snapshot or a long scan works on a frozen clone and delays no write.
+//! shares its content, so a snapshot or a long scan works on a frozen clone and takes no lock.
 //!
 //! Clients are answered from [`State::read`] and [`State::span`] only: these check that the group
 //! owns the key and that the value has not expired.

@@ -30,7 +30,7 @@ async fn overwritten_values_do_not_fill_the_disk() {
     assert_eq!(status.keys, 4);
 }
 
-fn disk_bytes(path: &Path) -> u64 {
+pub(crate) fn disk_bytes(path: &Path) -> u64 {
     let entries = std::fs::read_dir(path).into_iter().flatten().flatten();
     // A file may be deleted in the meantime.
     let sizes = entries.map(|entry| match entry.metadata() {

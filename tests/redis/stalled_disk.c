@@ -2,6 +2,7 @@
 // named "slow", each sync takes a millisecond longer for each byte of that file.
 // With the environment variable SLOW_DISK, each takes 20 ms longer.
 // With STALL_ONLY, only the syncs of files whose paths contain its value hang.
+// The file "stall-snapshots" and the variable SLOW_SNAPSHOTS stall and slow only snapshots.
 #include <stdio.h>
 #include <stdlib.h>
 #include <string.h>
@@ -9,13 +10,19 @@
 #include <sys/syscall.h>
 #include <unistd.h>
 
-static int is_selected(int file) {
-    const char *only = getenv("STALL_ONLY");
-    if (!only) return 1;
-
+static int path_contains(int file, const char *text) {
     char link[32], path[4096] = "";
     snprintf(link, sizeof link, "/proc/self/fd/%d", file);
-    return readlink(link, path, sizeof path - 1) > 0 && strstr(path, only);
+    return readlink(link, path, sizeof path - 1) > 0 && strstr(path, text);
+}
+
+static int is_selected(int file) {
+    const char *only = getenv("STALL_ONLY");
+    return !only || path_contains(file, only);
+}
+
+static int is_snapshot(int file) {
+    return path_contains(file, "/snapshot/");
 }
 
 static int stalled(long call, int file) {
@@ -23,6 +30,8 @@ static int stalled(long call, int file) {
     while (access("stall", F_OK) == 0 && is_selected(file)) usleep(10000);
     if (stat("slow", &slow) == 0) usleep(slow.st_size * 1000);
     if (getenv("SLOW_DISK")) usleep(20000);
+    while (access("stall-snapshots", F_OK) == 0 && is_snapshot(file)) usleep(10000);
+    if (getenv("SLOW_SNAPSHOTS") && is_snapshot(file)) usleep(20000);
     return syscall(call, file);
 }
 

@@ -1,5 +1,7 @@
 //! A server that uses more memory than `--max-memory` refuses puts and nothing else.
 
+mod housekeeping;
+
 use redis::Commands;
 
 use crate::cluster::nodes::nodes;
