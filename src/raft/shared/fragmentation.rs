@@ -10,11 +10,11 @@ const PERIOD: Duration = Duration::from_millis(200);
 const OPEN_TIME: Duration = Duration::from_millis(25);
 
 /// Writes have outrun defragmentation, so replicas throttle those that add data.
-pub(crate) static DELAY: Demand = Demand(AtomicUsize::new(0));
+pub(crate) static DELAY: Demand = Demand::new();
 /// The margin of resident memory is nearly used up, so those writes wait for defragmentation.
-pub(crate) static STALL: Demand = Demand(AtomicUsize::new(0));
+pub(crate) static STALL: Demand = Demand::new();
 /// The margin is nearly used up, and waiting would not help. So leaders refuse puts.
-pub(crate) static REFUSE: Demand = Demand(AtomicUsize::new(0));
+pub(crate) static REFUSE: Demand = Demand::new();
 
 /// A condition that holds while it has any [`DemandGuard`].
 pub(crate) struct Demand(AtomicUsize);
@@ -23,6 +23,11 @@ pub(crate) struct Demand(AtomicUsize);
 pub(crate) struct DemandGuard(&'static Demand);
 
 impl Demand {
+    /// A condition that doesn't hold yet.
+    pub(crate) const fn new() -> Self {
+        Self(AtomicUsize::new(0))
+    }
+
     pub(crate) fn raise(&'static self) -> DemandGuard {
         self.0.fetch_add(1, Relaxed);
         DemandGuard(self)

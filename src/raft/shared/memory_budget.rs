@@ -29,7 +29,7 @@ use sagedb_types::kv::eviction::MemoryPolicy;
 use tokio::sync::{Notify, watch};
 
 use crate::executor::headroom::Headroom;
-use crate::raft::shared::fragmentation;
+use crate::raft::shared::fragmentation::{self, Demand, DemandGuard};
 use crate::store::footprint::{self, Retention};
 
 /// The percentage of the limit that must be free before the log reports that memory is available
@@ -49,6 +49,9 @@ const PERMILLE: u64 = 1000;
 const NO_SNAPSHOT: u64 = u64::MAX;
 /// A restore has ended if none of its requests has arrived for this long.
 const RESTORE_GAP_MAX: Duration = Duration::from_secs(5);
+
+/// Raised while a replica of this process writes a snapshot.
+static SNAPSHOTS: Demand = Demand::new();
 
 /// Whether eviction frees enough memory for writes.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -292,13 +295,27 @@ impl MemoryBudget {
         free.saturating_add(resident_margin(self.max) / RETAINED_MARGIN_DIVISOR)
     }
 
+    /// Whether more than [`Self::retained_max`] is retained. During a long move, all growth besides
+    /// the maps looks retained, and nothing else bounds it.
+    fn retains_too_much(&self) -> bool {
+        let retained = footprint::retained();
+        retained > 0 && retained > self.retained_max()
+    }
+
     /// Whether backups must be aborted, because they retain too much. Writes never wait for a
     /// backup, whose reader may be arbitrarily slow. A full server without writes can still be
     /// backed up.
     pub(crate) fn must_end_backup(&self) -> bool {
         // Defragmentation can't run during a backup. So the backup must end when defragmentation
         // becomes urgent.
-        fragmentation::DELAY.is_raised() || footprint::retained() > self.retained_max()
+        if fragmentation::DELAY.is_raised() {
+            return true;
+        }
+
+        // A snapshot would pace the writes for what the backup retains, too.
+        let max = self.retained_max();
+        footprint::retained()
+            > if SNAPSHOTS.is_raised() { retention_allowance(max, 0) } else { max }
     }
 
     /// Whether the snapshot of a map with this much memory may have to pace the writes.
@@ -310,7 +327,7 @@ impl MemoryBudget {
     pub(crate) fn begin_snapshot(&self) -> SnapshotPacer<'_> {
         let retention = Retention::begin();
         self.snapshot_progress.store(0, Relaxed);
-        SnapshotPacer { budget: self, _retention: retention }
+        SnapshotPacer { budget: self, _retention: retention, _running: SNAPSHOTS.raise() }
     }
 
     /// Whether this replica's writes that add data must wait, because they have outrun its snapshot
@@ -322,7 +339,7 @@ impl MemoryBudget {
 
         // Defragmentation waits for the snapshot, so only one of them needs the time.
         match self.snapshot_progress.load(Relaxed) {
-            NO_SNAPSHOT => fragmentation::is_throttling(),
+            NO_SNAPSHOT => fragmentation::is_throttling() || self.retains_too_much(),
             progress => footprint::retained() > retention_allowance(self.retained_max(), progress),
         }
     }
@@ -340,6 +357,7 @@ fn retention_allowance(max: u64, progress: u64) -> u64 {
 pub(crate) struct SnapshotPacer<'a> {
     budget: &'a MemoryBudget,
     _retention: Retention,
+    _running: DemandGuard,
 }
 
 impl SnapshotPacer<'_> {
