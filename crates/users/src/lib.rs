@@ -358,9 +358,20 @@ impl Users {
     /// Redis would forget these changes at a restart, so its operators don't expect them.
     fn warn_of_differences(&self) {
         let Some(configured) = &self.configured else { return };
-        let users = self.table().differences(configured);
+        let table = self.table();
+        let users = table.differences(configured);
         if configured.accounts().next().is_some() && !users.is_empty() {
             tracing::warn!(?users, "changed at runtime: these users differ from the configuration");
+        }
+
+        let is_off = table.get(DEFAULT_USER).is_some_and(|account| !account.is_on);
+        let has_password = table.anonymous().is_none() && self.startup_password.is_none();
+        let is_defined = configured.get(DEFAULT_USER).is_some() || self.seed.is_some();
+        if !is_defined && (is_off || has_password) {
+            tracing::warn!(
+                "the default user stays closed, as it is stored; to open it, start once with the \
+                 line `user default on nopass ~* &* +@all`"
+            );
         }
     }
 

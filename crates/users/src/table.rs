@@ -164,7 +164,8 @@ impl UserTable {
     }
 
     /// Applies what has changed in a configuration since it was last applied to this table, and
-    /// returns whether anything has. `configured` may lack the default user.
+    /// returns whether anything has. `configured` may lack the default user, which then stays as it
+    /// is: removing a line never opens a node.
     ///
     /// For example, the configuration defines ann and bob, and clients change both and add eve. If
     /// the next configuration has the same line for ann and none for bob, then ann keeps her
@@ -183,10 +184,9 @@ impl UserTable {
             self.configured.insert(name.clone(), hash);
         }
 
-        self.accounts.retain(|name, _| configured.get(name).is_some() || !last.contains_key(name));
-        if self.get(DEFAULT_USER).is_none() {
-            self.merge(&Self::open());
-        }
+        self.accounts.retain(|name, _| {
+            name == DEFAULT_USER || configured.get(name).is_some() || !last.contains_key(name)
+        });
         self.configured != last
     }
 

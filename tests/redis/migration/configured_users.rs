@@ -5,13 +5,24 @@ use std::fs;
 use super::redis_server::{log_of, start};
 use crate::common::node::Node;
 use crate::common::resp::connect;
+use crate::common::until::until;
 use crate::common::world::World;
+
+const OPEN: &str = "user default on nopass ~* &* +@all";
 
 /// Starts a node on the test's data, with these contents of `redis.conf` and `users.acl`.
 async fn start_configured(world: &mut World, conf: &str, acl: &str) -> Node {
     fs::write(world.directory().join("redis.conf"), conf).expect("written");
     fs::write(world.directory().join("users.acl"), acl).expect("written");
     start(world, &["redis.conf"]).await
+}
+
+async fn until_logged(node: &Node, text: &str) {
+    until("the warning is logged", async || match log_of(node) {
+        log if log.contains(text) => Ok(()),
+        log => Err(log),
+    })
+    .await;
 }
 
 /// Checks the replies to commands, which each row sends on a new connection.
@@ -87,13 +98,29 @@ async fn an_edit_of_the_acl_file_applies_and_leaves_the_runtime_changes_of_other
     );
     assert!(log_of(&node).contains(r#"["eve", "ann", "bob"]"#));
 
-    // Without a line, the default user is off. It comes back with `requirepass`.
+    // Without a line, the default user is off. It stays so without the file.
     node.kill();
     let mut node = start_configured(&mut world, "aclfile users.acl", "user cy on >c +@all").await;
     expect(&node, &[("AUTH second", "WRONGPASS"), ("AUTH cy c; ACL SETUSER eve off", "OK OK")]);
     node.kill();
-    let node = start_configured(&mut world, "requirepass third", "").await;
-    expect(&node, &[("GET k", "NOAUTH"), ("AUTH third; ACL USERS", "OK [default eve]")]);
+    let mut node = start_configured(&mut world, "", "").await;
+    expect(&node, &[("GET k", "NOAUTH"), ("AUTH cy c", "WRONGPASS")]);
+    until_logged(&node, OPEN).await;
+
+    node.kill();
+    let node = start_configured(&mut world, OPEN, "").await;
+    expect(&node, &[("ACL USERS", "[default eve]")]);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn removing_the_line_of_the_default_user_keeps_its_password() {
+    let mut world = World::new();
+    let mut node = start_configured(&mut world, OPEN, "").await;
+    expect(&node, &[("CONFIG SET requirepass secret", "OK")]);
+
+    node.kill();
+    let node = start_configured(&mut world, "", "").await;
+    expect(&node, &[("GET k", "NOAUTH"), ("AUTH secret; SET k v", "OK OK")]);
 }
 
 #[tokio::test(flavor = "multi_thread")]
