@@ -58,7 +58,7 @@ impl AccessOptions {
     pub(super) fn read_users(&self) -> anyhow::Result<Users> {
         let users = self.read_password_or_seed()?;
         Ok(match self.configured.clone() {
-            Some(configured) => users.with_configured(configured),
+            Some(configured) => users.with_configured(configured, self.acl_file.is_some()),
             None => users,
         })
     }

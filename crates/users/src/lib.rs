@@ -76,6 +76,8 @@ pub struct Users {
     seed: Option<UserTable>,
     /// The users in a lone node's configuration, which may be none; see [`UserTable::configure`].
     configured: Option<UserTable>,
+    /// Whether they come from an ACL file; see [`UserTable::configure_from_file`].
+    is_acl_file: bool,
     /// Whether `table` includes the seed or a change of the configuration, which the cluster lacks.
     is_seed_pending: AtomicBool,
     /// The hash of `--requirepass`.
@@ -111,6 +113,7 @@ impl Users {
             is_seed_pending: seed.is_some().into(),
             seed,
             configured: None,
+            is_acl_file: false,
             startup_password: None,
             store: Mutex::default(),
             changing: tokio::sync::Mutex::default(),
@@ -130,12 +133,12 @@ impl Users {
     /// Adds the users that a lone node's configuration defines. What has changed in it since the
     /// last start applies before the first client is served.
     #[must_use]
-    pub fn with_configured(self, configured: UserTable) -> Self {
+    pub fn with_configured(self, configured: UserTable, is_acl_file: bool) -> Self {
         self.table.send_modify(|table| {
             let has_changed = Arc::make_mut(table).configure(&configured);
             self.is_seed_pending.fetch_or(has_changed, Ordering::AcqRel);
         });
-        Self { configured: Some(configured), ..self }
+        Self { configured: Some(configured), is_acl_file, ..self }
     }
 
     /// Whether the server runs with `--requirepass`.
@@ -228,7 +231,11 @@ impl Users {
             Error::unavailable("this version can't read the users of the cluster")
         })?;
 
-        let is_reconfigured = self.configured.as_ref().is_some_and(|users| new.configure(users));
+        let is_reconfigured = match &self.configured {
+            Some(file) if self.is_acl_file => new.configure_from_file(file),
+            Some(lines) => new.configure(lines),
+            None => false,
+        };
 
         // With a seed, the default user must not be open, whatever the cluster has stored.
         let seed = self.seed.as_ref().filter(|_| new.anonymous().is_some());
@@ -361,7 +368,11 @@ impl Users {
         let table = self.table();
         let users = table.differences(configured);
         if configured.accounts().next().is_some() && !users.is_empty() {
-            tracing::warn!(?users, "changed at runtime: these users differ from the configuration");
+            tracing::warn!(
+                ?users,
+                "these users differ from the configuration, and stay as they are stored; change \
+                 their lines, or use ACL SETUSER"
+            );
         }
 
         let is_off = table.get(DEFAULT_USER).is_some_and(|account| !account.is_on);

@@ -1,8 +1,8 @@
 //! All users of a cluster. Its text is a Redis ACL file.
 
 use std::collections::BTreeMap;
+use std::fmt;
 use std::sync::Arc;
-use std::{fmt, mem};
 
 use sagedb_types::http::users::UserChange;
 
@@ -14,6 +14,7 @@ const TOKEN_BYTES_MIN: usize = 32;
 /// Begins the comment that has [`UserTable::password_changes`] in the stored text.
 const PASSWORD_CHANGES: &str = "#password-changes";
 /// Begins a comment that has an entry of [`UserTable::configured`] in the stored text.
+/// Alone, it says that the configuration defined no users.
 const CONFIGURED: &str = "#configured";
 
 /// Accounts by name.
@@ -26,7 +27,8 @@ pub struct UserTable {
     /// The stored default user, while `--requirepass` overrides its passwords.
     pub(super) overridden: Option<Arc<Account>>,
     /// The users that a lone node's configuration has defined, with the hash of each definition.
-    configured: BTreeMap<String, String>,
+    /// `None` if no configuration was ever applied, as in the data of 0.4.0.
+    configured: Option<BTreeMap<String, String>>,
 }
 
 impl UserTable {
@@ -47,7 +49,12 @@ impl UserTable {
                     Ok(())
                 }
                 [CONFIGURED, name, hash] => {
-                    table.configured.insert((*name).into(), (*hash).into());
+                    let hashes = table.configured.get_or_insert_default();
+                    hashes.insert((*name).into(), (*hash).into());
+                    Ok(())
+                }
+                [CONFIGURED] => {
+                    table.configured.get_or_insert_default();
                     Ok(())
                 }
                 [comment, ..] if comment.starts_with('#') => Ok(()),
@@ -74,7 +81,10 @@ impl UserTable {
         if self.password_changes > 0 {
             lines.push(format!("{PASSWORD_CHANGES} {}", self.password_changes));
         }
-        for (name, hash) in &self.configured {
+        if self.configured.as_ref().is_some_and(BTreeMap::is_empty) {
+            lines.push(CONFIGURED.into());
+        }
+        for (name, hash) in self.configured.iter().flatten() {
             lines.push(format!("{CONFIGURED} {name} {hash}"));
         }
         lines.join("\n") + "\n"
@@ -171,23 +181,45 @@ impl UserTable {
     /// the next configuration has the same line for ann and none for bob, then ann keeps her
     /// change, bob is deleted, and eve stays.
     pub(super) fn configure(&mut self, configured: &Self) -> bool {
-        let mut last = mem::take(&mut self.configured);
+        let mut last = self.configured.take().unwrap_or_default();
         if configured.closes_default_user() && self.anonymous().is_some() {
             last.remove(DEFAULT_USER);
         }
 
+        let hashes = configured.hashes();
         for (name, account) in &configured.accounts {
-            let hash = sha256(account.to_string().as_bytes());
-            if last.get(name) != Some(&hash) {
+            if last.get(name) != hashes.get(name) {
                 self.accounts.insert(name.clone(), Arc::clone(account));
             }
-            self.configured.insert(name.clone(), hash);
         }
 
         self.accounts.retain(|name, _| {
             name == DEFAULT_USER || configured.get(name).is_some() || !last.contains_key(name)
         });
-        self.configured != last
+        let has_changed = hashes != last;
+        self.configured = Some(hashes);
+        has_changed
+    }
+
+    /// As [`Self::configure`], for stored users and an ACL file. Version 0.4.0 took the file as a
+    /// seed, and stored no hashes. Clients may have revoked its lines since, so they count as
+    /// applied.
+    pub(super) fn configure_from_file(&mut self, file: &Self) -> bool {
+        if self.configured.is_some() {
+            return self.configure(file);
+        }
+
+        if file.closes_default_user() && self.anonymous().is_some() {
+            self.close_with(file);
+        }
+        self.configured = Some(file.hashes());
+        true
+    }
+
+    /// The hash of each user's definition, by name.
+    fn hashes(&self) -> BTreeMap<String, String> {
+        let hash = |account: &Account| sha256(account.to_string().as_bytes());
+        self.accounts.iter().map(|(name, account)| (name.clone(), hash(account))).collect()
     }
 
     /// The users that clients have added, changed or deleted, compared with a configuration.

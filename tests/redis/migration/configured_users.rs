@@ -135,6 +135,49 @@ async fn a_configured_password_replaces_one_that_was_set_at_runtime() {
     assert!(!log_of(&node).contains("no password"));
 }
 
+#[tokio::test(flavor = "multi_thread")]
+async fn an_acl_file_that_was_a_seed_brings_back_nothing_that_was_revoked() {
+    const ACL: &str = "user default on >old ~* +@all\nuser ann on >a +@all\n";
+    let mut world = World::new();
+    fs::write(world.directory().join("users.acl"), ACL).expect("written");
+
+    // `--users` stores what `--aclfile` did in 0.4.0.
+    let port = world.port();
+    let line = format!("node --data . --listen 127.0.0.1 --port {port} --users users.acl");
+    let mut node = world.server(port, &line.split(' ').collect::<Vec<_>>());
+    world.start(&mut node).await;
+    expect(&node, &[("AUTH old; ACL DELUSER ann; ACL SETUSER default >new <old", "OK :1 OK")]);
+
+    node.kill();
+    let mut node = start_configured(&mut world, "aclfile users.acl", ACL).await;
+
+    // Until the node has read its users, it may accept an old password, but serves no keys.
+    let mut early = connect(&node.url);
+    early.call("AUTH old");
+    let reply = early.call("SET k v");
+    assert!(reply == "NOAUTH" || reply == "closed", "{reply}");
+    expect(&node, &[("AUTH new; ACL USERS", "OK [default]"), ("AUTH old", "WRONGPASS")]);
+    until_logged(&node, r#"["ann", "default"]"#).await;
+    until_logged(&node, "the given users are stored").await;
+
+    // Later edits apply.
+    node.kill();
+    let acl = format!("{ACL}user bob on >b +@all");
+    let node = start_configured(&mut world, "aclfile users.acl", &acl).await;
+    expect(&node, &[("AUTH new; ACL USERS", "OK [bob default]")]);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_new_acl_file_applies_to_a_node_that_has_stored_users() {
+    let mut world = World::new();
+    let mut node = start_configured(&mut world, "", "").await;
+    expect(&node, &[("CONFIG SET requirepass old", "OK")]);
+
+    node.kill();
+    let node = start_configured(&mut world, "aclfile users.acl", "user ann on >a +@all").await;
+    expect(&node, &[("AUTH old", "WRONGPASS"), ("AUTH ann a", "OK")]);
+}
+
 #[tokio::test]
 async fn definitions_that_contradict_each_other_are_refused() {
     let world = World::new();
