@@ -206,6 +206,23 @@ async fn a_lone_node_refuses_sentinel_as_a_standalone_redis_does() {
 }
 
 #[tokio::test]
+async fn with_tls_a_restriction_that_would_not_apply_is_refused() {
+    let world = World::new();
+    let tls = [("SAGE_TLS_CERT", "no.pem"), ("SAGE_TLS_KEY", "no.pem"), ("SAGE_TLS_CA", "no.pem")];
+    for (flag, value, is_refused) in [
+        ("--tls-auth-clients", "YES", true),
+        ("--tls-auth-clients", "optional", false),
+        ("--tls-protocols", "TLSv1.3", true),
+        ("--tls-protocols", "TLSv1.2 TLSv1.3", false),
+        ("--tls-ciphersuites", "TLS_AES_256_GCM_SHA384", true),
+    ] {
+        // An accepted value gets as far as the missing certificate.
+        let args = ["redis-server", "--bind", "127.0.0.1", flag, value];
+        world.sage_with("", &args, &tls).await.refused(&[if is_refused { flag } else { "no.pem" }]);
+    }
+}
+
+#[tokio::test]
 async fn flags_of_redis_without_a_counterpart_are_refused_by_name() {
     let world = World::new();
     fs::write(world.directory().join("loop.conf"), "include loop.conf").expect("written");

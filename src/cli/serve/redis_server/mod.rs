@@ -65,6 +65,13 @@ impl RedisServerArgs {
     pub(crate) async fn run(self) -> anyhow::Result<ExitCode> {
         let Self { mut node, translation, has_file } = self;
         ensure!(node.join.is_empty(), "SAGE_JOIN needs `sage node`; this command runs a lone node");
+        let has_tls = node.server.scheme() == "https://";
+        ensure!(
+            !has_tls || translation.unmet_with_tls.is_empty(),
+            "{}: SageDB requires no client certificate, and accepts TLS 1.2 and 1.3 with its own \
+             ciphers; restrict clients with passwords, and remove these options",
+            translation.unmet_with_tls.join(", ")
+        );
         logs::set_slow_request(node.server.slow.slow_request);
 
         let access = with_users(node.server.access()?, &translation)?;
@@ -81,7 +88,7 @@ impl RedisServerArgs {
             has_file,
             has_password,
             has_acl_file: access.acl_file.is_some() || access.users.is_some(),
-            has_tls: node.server.scheme() == "https://",
+            has_tls,
             is_loopback: node.server.listen.is_some_and(|address| address.is_loopback()),
             port: node.port,
         })?;

@@ -15,7 +15,7 @@ use sagedb_protocol::settings::{self, MAXMEMORY_POLICY};
 use sagedb_types::units::parse_bytes;
 use sagedb_users::UserTable;
 
-use self::Meaning::{Flag, Number, Only, Other, Persistence, Refused, Tuning, User};
+use self::Meaning::{Flag, Number, Only, Other, Persistence, Refused, Tls, Tuning, User};
 use super::directives::Directive;
 use crate::resp::SLOW_ENTRIES_MAX;
 
@@ -45,6 +45,9 @@ const TABLE: &[(&str, Meaning)] = &[
     ("acl-pubsub-default", Only("resetchannels")),
     ("stream-idmp-duration stream-idmp-maxsize", Only("100")),
     ("tls-port", Other(no_tls_port)),
+    ("tls-auth-clients", Tls(|value| matches!(value, "no" | "optional"))),
+    ("tls-protocols", Tls(allows_our_protocols)),
+    ("tls-ciphers tls-ciphersuites", Tls(str::is_empty)),
     ("replicaof slaveof", Refused("for replicas, run three nodes with `sage node`")),
     ("rename-command", Refused("deny the command in a `user` line instead, as with -flushall")),
     ("unixsocket", Refused("SageDB has no Unix socket, so connect over TCP")),
@@ -93,6 +96,9 @@ enum Meaning {
     Only(&'static str),
     /// It has no counterpart. The text says what to do instead.
     Refused(&'static str),
+    /// It restricts TLS clients, and has no effect. The function says whether SageDB is as strict
+    /// as a value in lower case demands.
+    Tls(fn(&str) -> bool),
     /// It is needless, because every write is durable.
     Persistence,
     /// It has no effect, and SageDB is as safe without it.
@@ -112,6 +118,8 @@ pub(super) struct Translation {
     pub(super) approximations: Vec<String>,
     pub(super) persistence: BTreeMap<String, String>,
     pub(super) tuning: BTreeSet<String>,
+    /// The flags that must be refused if TLS is on.
+    pub(super) unmet_with_tls: Vec<String>,
 }
 
 /// Looks up each directive. The error names all that are refused.
@@ -176,8 +184,14 @@ impl Translation {
                 ensure!(text(values)?.eq_ignore_ascii_case(value), "only {value:?} is supported");
             }
             // In `--appendonly $UNSET --requirepass secret`, the password must not be ignored.
-            Persistence | Tuning if values.iter().any(|value| value.starts_with("--")) => {
+            Persistence | Tuning | Tls(_) if values.iter().any(|value| value.starts_with("--")) => {
                 bail!("its value is missing");
+            }
+            Tls(is_met) => {
+                if !is_met(&values.join(" ").to_ascii_lowercase()) {
+                    self.unmet_with_tls.push(format!("--{name}"));
+                }
+                self.tuning.insert(name);
             }
             Persistence => _ = self.persistence.insert(name, values.join(" ")),
             Tuning => _ = self.tuning.insert(name),
@@ -243,6 +257,12 @@ fn no_tls_port(values: &[String]) -> anyhow::Result<String> {
     let port = text(values)?;
     ensure!(port == "0", "use --port, with SAGE_TLS_CERT, SAGE_TLS_KEY and SAGE_TLS_CA");
     Ok(port)
+}
+
+/// SageDB speaks TLS 1.2 and 1.3, which is also what an empty list means in Redis.
+fn allows_our_protocols(list: &str) -> bool {
+    let allows = |version| list.split_whitespace().any(|allowed| allowed == version);
+    list.is_empty() || (allows("tlsv1.2") && allows("tlsv1.3"))
 }
 
 fn policy(values: &[String]) -> anyhow::Result<String> {
