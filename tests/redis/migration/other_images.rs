@@ -84,3 +84,24 @@ fn an_unused_volume_refuses_a_first_start_and_never_changes_the_directory() {
         assert!(!log_of(&node).contains("is not used"));
     });
 }
+
+#[test]
+#[ignore = "needs mount namespaces"]
+fn a_mounted_directory_with_an_unread_configuration_refuses_a_first_start() {
+    with_mounts(async || {
+        // A file in a mount of the system's, and a volume without a configuration.
+        let mut world = World::new();
+        let script = "mount -t tmpfs none /etc && mkdir /etc/redis old new \
+            && touch /etc/redis.conf && mount -t tmpfs none /etc/redis";
+        world.shell("", script).await.exited(0);
+        start(&mut world, &["--dir", "old"]).await.kill();
+
+        world.shell("", "echo requirepass secret >/etc/redis/redis.conf").await.exited(0);
+        let port = world.port().to_string();
+        let args = ["redis-server", "--bind", "127.0.0.1", "--port", &port, "--dir", "new"];
+        world.sage("", &args).await.refused(&["/etc/redis/redis.conf is not read"]);
+
+        let node = start(&mut world, &["/etc/redis/redis.conf", "--dir", "new"]).await;
+        assert_eq!(connect(&node.url).call("GET k"), "NOAUTH");
+    });
+}

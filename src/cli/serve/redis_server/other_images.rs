@@ -133,13 +133,23 @@ fn unused_configuration(start: &Start<'_>, mounts: &[PathBuf]) -> Option<String>
         return None;
     }
 
-    let is_configuration =
-        |mount: &&PathBuf| CONFIGURATIONS.iter().any(|path| mount.starts_with(path));
-    let mount = mounts.iter().find(is_configuration)?.display();
+    let path = mounts.iter().find_map(|mount| configuration_in(mount))?.display();
     Some(format!(
-        "the configuration at {mount} is not read: name the file in the command, as in \
+        "the configuration at {path} is not read: name the file in the command, as in \
          `redis-server FILE`, or remove the mount"
     ))
+}
+
+/// The configuration that this mount is, is a part of, or contains.
+fn configuration_in(mount: &Path) -> Option<&Path> {
+    let mut all = CONFIGURATIONS.iter().map(|path| Path::new(*path));
+    if all.clone().any(|path| mount.starts_with(path)) {
+        return Some(mount);
+    }
+
+    // A mount such as `/` or `/etc` is not meant for one program.
+    mount.parent()?.parent()?;
+    all.find(|path| path.starts_with(mount) && path.exists())
 }
 
 /// What happens because a variable is ignored, and what to do. `None` if it makes no difference.
