@@ -49,8 +49,8 @@ if [ "${1:-}" = redis-server ]; then
     [ "$PWD" != / ] || cd /data
     default_data=$PWD
     [ ! -f "${2:-}" ] || config=$2
-    # The images of Valkey, Bitnami and Redis Stack take flags from these, often the password.
-    read -rd '' -a more <<<"${VALKEY_EXTRA_FLAGS:-} ${REDIS_EXTRA_FLAGS:-} ${REDIS_ARGS:-}" || true
+    # The images of Valkey and Redis Stack take flags from these, often the password.
+    read -rd '' -a more <<<"${VALKEY_EXTRA_FLAGS:-} ${REDIS_ARGS:-}" || true
     set -- "$@" "${more[@]}"
 fi
 [ "$EUID" = 0 ] || exec "$sage" "$@"

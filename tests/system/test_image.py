@@ -198,7 +198,7 @@ def test_the_password_and_the_file_of_bitnami_are_not_ignored(image, processes, 
     assert overrides in refused.main.output()
     assert "REDIS_PASSWORD" in refused.main.output()
 
-    options += ["--env", f"REDIS_EXTRA_FLAGS=--include {overrides}"]
+    options += ["--env", f"REDIS_ARGS=--include {overrides}"]
     container = Container(image, processes, volume, *options).start().until_healthy()
     assert container.exec("redis-cli", "get", "greeting").startswith("NOAUTH")
 

@@ -20,6 +20,7 @@ async fn an_ignored_variable_refuses_a_first_start_and_is_a_warning_later() {
         ("ALLOW_EMPTY_PASSWORD", "no", "--requirepass"),
         ("REDIS_ACLFILE", "/users.acl", "--aclfile"),
         ("REDIS_OVERRIDES_FILE", "/more.conf", "--include"),
+        ("REDIS_EXTRA_FLAGS", "--dir /srv --requirepass secret", "in the command"),
         ("REDIS_DISABLE_COMMANDS", "FLUSHDB,FLUSHALL", "--user"),
         ("VALKEY_TLS_ENABLED", "yes", "SAGE_TLS_CERT"),
         ("REDIS_REPLICATION_MODE", "slave", "sage node"),
@@ -34,6 +35,7 @@ async fn an_ignored_variable_refuses_a_first_start_and_is_a_warning_later() {
     let harmless = [
         ("REDIS_PASSWORD", "secret"),
         ("REDIS_ACLFILE", ""),
+        ("VALKEY_EXTRA_FLAGS", "--hz 20"),
         ("REDIS_TLS_ENABLED", "no"),
         ("REDIS_REPLICATION_MODE", "master"),
         ("REDIS_ALLOW_REMOTE_CONNECTIONS", "no"),

@@ -183,6 +183,11 @@ fn advice_for_variable(
         "OVERRIDES" if !start.has_file => {
             "so its directives would not apply: pass --include, or remove the variable"
         }
+        // The entrypoint applies Valkey's. 0.4.0 ignored the others, which may have a `--dir`.
+        "EXTRA_FLAGS" if name != "VALKEY_EXTRA_FLAGS" => {
+            "so its flags would not apply: pass them in the command, but --dir only at the first \
+             start, and remove the variable"
+        }
         "DISABLE_COMMANDS" => {
             "so the commands would be allowed: deny them, as with `--user default on >PASSWORD ~* \
              &* +@all -flushall`, and remove the variable"
