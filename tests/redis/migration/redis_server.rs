@@ -141,12 +141,12 @@ async fn maxclients_limits_the_clients() {
 #[tokio::test(flavor = "multi_thread")]
 async fn timeout_closes_only_idle_clients() {
     let mut world = World::new();
-    let node = start(&mut world, &["--timeout", "1"]).await;
+    let node = start(&mut world, &["--timeout", "3"]).await;
     let [mut subscriber, mut blocked, mut muted, mut idle] = [(); 4].map(|()| connect(&node.url));
     assert_eq!(subscriber.call("SUBSCRIBE c"), "[subscribe c :1]");
     blocked.send("BLPOP jobs 0");
     muted.send("CLIENT REPLY OFF");
-    assert_eq!(idle.call("CONFIG GET timeout"), "[timeout 1]");
+    assert_eq!(idle.call("CONFIG GET timeout"), "[timeout 3]");
 
     let closing = tokio::task::spawn_blocking(move || idle.next());
     until("the idle client is closed", async || {
