@@ -45,6 +45,9 @@ async fn a_corrupt_segment_is_found_and_replaced_by_a_snapshot() {
         if segments.contains(&corrupt) { Err(format!("{segments:?}")) } else { Ok(()) }
     })
     .await;
+    let purged = group.status(victim).await.expect("a status").purged;
+    let applied = before.applied.map(|id| id.index);
+    assert!(purged < applied, "the intact entries after the segment were purged, too");
     restart_repaired(&world, &mut group, victim, &before).await;
     for key in 0..20 {
         let got = world.http.get(group.url(victim), &format!("k{key}")).await.expect(200);

@@ -142,7 +142,9 @@ async fn replace_segment(scrub: &Scrub, segment: &Scrubbed, why: &str) -> Result
         }
 
         if snapshot.is_some_and(|snapshot| snapshot.index >= last) {
-            compaction::purge(&scrub.raft, 0, None).await.map_err(|()| ScrubAbort::Stopping)?;
+            // Keep the later entries, which the archive or a follower may still lack.
+            let purged = compaction::purge(&scrub.raft, 0, Some(last + 1)).await;
+            purged.map_err(|()| ScrubAbort::Stopping)?;
         } else if applied >= Some(last) && asked != applied {
             asked = applied;
             scrub.raft.trigger().snapshot().await.map_err(|_| ScrubAbort::Stopping)?;
