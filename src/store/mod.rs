@@ -10,6 +10,7 @@
 //!                  locks of transactions           open_txns
 //!                  the latest changes              history
 //!                  keys that move to another group copying
+//!                  what a corrupt snapshot lacks   lost
 //! ```
 //!
 //! An entry is first written to the log and synced. Once it is committed, [`apply::apply`] changes
@@ -31,6 +32,7 @@ pub mod disk;
 pub mod floors;
 pub(crate) mod footprint;
 pub mod history;
+pub mod lost;
 pub mod map;
 pub(crate) mod open_txns;
 mod small_file;

@@ -220,7 +220,7 @@ impl OpenTxns {
     }
 
     /// Restores a record from a snapshot. Refuses one that no group could have written.
-    pub(in crate::store) fn restore(&mut self, record: OpenTxn) -> Result<(), &'static str> {
+    pub(crate) fn restore(&mut self, record: OpenTxn) -> Result<(), &'static str> {
         if self.is_full() {
             return Err("too many open transactions");
         }

@@ -34,6 +34,7 @@ use crate::store::dedup::Dedup;
 use crate::store::digest::hash_with_seed;
 use crate::store::floors::Floors;
 use crate::store::history::EntryChanges;
+use crate::store::lost::Lost;
 use crate::store::map::{Map, Stored};
 use crate::store::open_txns::OpenTxns;
 
@@ -89,6 +90,9 @@ pub struct State {
     pub changes: Option<EntryChanges>,
     /// If the state has dropped its keys to load a snapshot, what it still reports about them.
     pub unloaded: Option<Unloaded>,
+    /// If the state was salvaged from a corrupt snapshot, what it lacks. No replica serves such a
+    /// state: it only becomes a backup.
+    pub lost: Option<Arc<Lost>>,
 }
 
 /// The figures that a state had before it dropped its keys.
@@ -123,6 +127,11 @@ impl State {
             None => Ok(()),
             Some(_) => Err(Error::unavailable("this replica is loading a snapshot")),
         }
+    }
+
+    /// Whether the state was salvaged from a snapshot whose header is corrupt.
+    pub(crate) fn lacks_header(&self) -> bool {
+        self.lost.as_ref().is_some_and(|lost| lost.lacks_header())
     }
 
     /// Takes the changes since the last call, for watchers. Call it after each entry.
@@ -438,6 +447,7 @@ impl State {
             map,
             changes: _,
             unloaded,
+            lost: _,
         } = self;
         if let Some(Unloaded { hash, .. }) = unloaded {
             return *hash;

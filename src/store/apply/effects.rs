@@ -21,6 +21,13 @@ pub(super) fn apply(state: &mut State, effect: &Effect, ts: TimestampMs) {
     let ts = if planted::bug(Bug::OwnClock) { SystemClock.now_ms() } else { ts };
     let Effect { key, op, version, event } = effect;
 
+    if let Some(lost) = &mut state.lost
+        && !Arc::make_mut(lost).admit(effect)
+    {
+        state.map.remove(key);
+        return;
+    }
+
     // Change the map, and find out what watchers should see.
     let (mut change, ts) = match op {
         EffectOp::Publish(message) | EffectOp::PublishAfter(message, _) => {

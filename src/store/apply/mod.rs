@@ -223,7 +223,10 @@ fn apply_records(state: &mut State, commit: &Commit) {
 
     // Remember the result, so that a retry gets the same result and has no effect.
     if let Some((write, applied)) = session {
-        state.dedup.sessions.keep(*write, applied.clone(), state.clock);
+        // A salvaged state lacks the sessions.
+        if state.lost.is_none() {
+            state.dedup.sessions.keep(*write, applied.clone(), state.clock);
+        }
         if let Some(decided) = decided {
             state.open_txns.decide(*write, decided.clone());
         }
@@ -274,6 +277,9 @@ pub(crate) fn return_kept(state: &mut State) {
         let Some(item) = state.map.get(&kept) else { continue };
         state.map.remove(&kept);
         let Some(pop) = KeptPop::of(&item) else { continue };
+        if state.lost.as_ref().is_some_and(|lost| lost.contains(&pop.key)) {
+            continue;
+        }
 
         // Since the pop, the list may have expired, or another type may have replaced it. In the
         // second case, the elements are dropped.

@@ -31,6 +31,12 @@ pub fn inspect(disk: &dyn Disk, dir: &Path) -> Result<Vec<Inspected>, SnapshotEr
     Ok(inspected)
 }
 
+/// Reads the header of a snapshot. The rest of the file remains unchecked.
+pub fn header(disk: &dyn Disk, path: &Path) -> Result<Header, SnapshotError> {
+    let (file, bytes) = open_file(disk, path)?;
+    read::read_header(file, bytes).map_err(|error| SnapshotError::read(path, error))
+}
+
 /// Visits the elements of a snapshot, checks every byte, and returns the header. What was visited
 /// before an error is valid but incomplete.
 pub fn show(

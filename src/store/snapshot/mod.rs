@@ -19,6 +19,7 @@ pub(crate) mod fuzz;
 mod inspect;
 mod read;
 mod receive;
+mod salvage;
 mod temp_file;
 mod write;
 
@@ -38,10 +39,11 @@ use crate::store::snapshot::temp_file::TempFile;
 use crate::store::state::State;
 
 pub use crate::store::snapshot::format::Header;
-pub use crate::store::snapshot::inspect::{Inspected, inspect, show};
+pub use crate::store::snapshot::inspect::{Inspected, header, inspect, show};
 pub use crate::store::snapshot::read::SnapshotElement;
 pub(crate) use crate::store::snapshot::read::{read_header, read_state, visit};
 pub use crate::store::snapshot::receive::{IncomingSnapshot, ReceivedSnapshot};
+pub(crate) use crate::store::snapshot::salvage::salvage;
 pub(crate) use crate::store::snapshot::write::write_state;
 
 const EXTENSION: &str = "snap";
@@ -319,7 +321,7 @@ fn file_name(last: Option<LogId>) -> String {
 }
 
 /// The position encoded in a file name, or `None` if the file is not a snapshot.
-fn position_in_name(path: &Path) -> Option<SnapshotPosition> {
+pub(crate) fn position_in_name(path: &Path) -> Option<SnapshotPosition> {
     let name = path.file_name()?.to_str()?;
     if name == EMPTY_NAME {
         return Some(None);

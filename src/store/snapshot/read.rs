@@ -149,7 +149,7 @@ pub(crate) fn visit(
 }
 
 /// Decodes one record from a block whose checksum was verified.
-fn take<T: DeserializeOwned>(block: &mut &[u8]) -> Result<T, ReadError> {
+pub(super) fn take<T: DeserializeOwned>(block: &mut &[u8]) -> Result<T, ReadError> {
     let (record, rest) = postcard::take_from_bytes(block).map_err(|error| {
         ReadError::Unsupported(format!("a record is {}", DecodeError::from(error)))
     })?;

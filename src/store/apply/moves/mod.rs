@@ -19,7 +19,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use keyspace::chunk::CorruptChunks;
+use keyspace::chunk::{Chunk, CorruptChunks};
 use keyspace::effect::Predecessors;
 use sagedb_base::invariant;
 use sagedb_base::limits::{DELETED_KEYS_MAX, GROUPS_MAX, LOOKED_KEYS_MAX};
@@ -33,6 +33,7 @@ use sagedb_types::key::Key;
 use sagedb_types::ring::hash::HashRange;
 use sagedb_types::ring::ranges::{contains, difference, intersection, union};
 
+use crate::store::lost::Lost;
 use crate::store::map::Stored;
 use crate::store::state::State;
 
@@ -208,6 +209,8 @@ fn copy(
     }
 
     // Do all that can fail before the map changes.
+    let salvaged = state.lost.as_mut().map(|lost| without_lost(Arc::make_mut(lost), copied));
+    let copied = salvaged.as_ref().unwrap_or(copied);
     let items = assemble(state, copied, incoming.ahead_ms).map_err(|_| Refusal::NotNow)?;
     if !state.dedup.copy(&copied.named, current_index(state), state.clock, incoming.ahead_ms) {
         return Err(Refusal::NotNow);
@@ -245,6 +248,17 @@ fn copy(
         state.report_move(KeysMoved::Arrived { source, first, last });
     }
     Ok(())
+}
+
+/// The part for a salvaged state: it deletes each key whose chunks build on a lost item.
+fn without_lost(lost: &mut Lost, copied: &Copied) -> Copied {
+    let mut copied = copied.clone();
+    for (key, chunk) in &mut copied.chunks {
+        if !lost.admit_chunk(key, chunk) {
+            *chunk = Chunk::Delete;
+        }
+    }
+    copied
 }
 
 /// Computes the new item of each key in a part; `None` deletes the key. The group serves none of

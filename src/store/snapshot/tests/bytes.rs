@@ -49,7 +49,7 @@ fn a_file_of_another_length_is_detected() {
 }
 
 /// The offsets of all sections, and the end of the file.
-fn sections(file: &[u8]) -> Vec<usize> {
+pub(super) fn sections(file: &[u8]) -> Vec<usize> {
     let len = |at: usize| u32::from_le_bytes(file[at..at + 4].try_into().unwrap()) as usize;
     let mut starts = vec![0, 16 + len(12) + 4];
     while let Some(&at) = starts.last().filter(|&&at| at < file.len()) {

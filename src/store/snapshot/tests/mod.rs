@@ -3,6 +3,7 @@
 
 mod bytes;
 mod files;
+mod salvaged;
 mod states;
 
 use proptest::prelude::*;
