@@ -14,11 +14,13 @@ pub(crate) mod directories;
 pub(crate) mod history;
 mod overwritten;
 mod resolve;
+mod salvage;
 #[cfg(test)]
 mod tests;
 
 use std::fs::File;
 use std::io::{BufReader, BufWriter, Seek};
+use std::sync::Arc;
 
 use anyhow::{Context, bail};
 use sagedb_base::metadata::ClusterMetadata;
@@ -33,6 +35,7 @@ use sagedb_types::ring::topology::Topology;
 use crate::offline::cut::{GroupCut, LeftOut, move_back};
 use crate::offline::history::{GroupHistory, Progress, replay};
 use crate::offline::resolve::Resolution;
+use crate::store::lost::Lost;
 use crate::store::snapshot::{read_state, write_state};
 use crate::store::state::State;
 
@@ -86,11 +89,26 @@ pub(crate) struct RecoveredGroup {
     pub(crate) left_out: Option<LeftOut>,
     /// Whether it has parts of transactions or moves that other groups lack.
     pub(crate) is_torn: bool,
+    /// What it lacks because its snapshot is corrupt.
+    pub(crate) lost: Option<Arc<Lost>>,
 }
 
 enum ReplayedState {
     InMemory(Box<State>),
     Spilled(File),
+}
+
+impl ReplayedState {
+    /// Spills a state unless it `fits` into memory. A file can't say what a salvaged state lacks.
+    fn new(state: State, fits: bool) -> anyhow::Result<Self> {
+        if fits || state.lost.is_some() {
+            return Ok(Self::InMemory(Box::new(state)));
+        }
+
+        let spilled = tempfile::tempfile()
+            .and_then(|file| write_state(&state, BufWriter::new(&file)).map(|()| file));
+        Ok(Self::Spilled(spilled.context("a temporary file; set TMPDIR")?))
+    }
 }
 
 /// Finds the latest consistent cut of these histories, and replays them up to it. Blocks.
@@ -157,7 +175,8 @@ pub(crate) fn recover<H: GroupHistory>(
     let mut catalog = ClusterMetadata::default();
     for (group, history) in histories {
         let state = replay(history, cuts[group].next, options.progress)?;
-        if state.group.is_some() && state.level < DEPENDENCIES_LEVEL && histories.len() > 1 {
+        let is_old = state.level < DEPENDENCIES_LEVEL && !state.lacks_header();
+        if state.group.is_some() && is_old && histories.len() > 1 {
             tracing::warn!(
                 "{} has data of version 0.1.0, whose last cross-shard transactions may be torn",
                 history.name()
@@ -170,6 +189,7 @@ pub(crate) fn recover<H: GroupHistory>(
             clock: state.clock,
             left_out: cuts[group].left_out,
             is_torn: cuts[group].is_torn(&cuts),
+            lost: state.lost.clone(),
         });
 
         // The groups' copies may differ, and the newest one counts.
@@ -178,13 +198,8 @@ pub(crate) fn recover<H: GroupHistory>(
         catalog = std::cmp::max_by_key(catalog, state.catalog.clone(), |copy| copy.version);
 
         memory += state.map.memory();
-        states.push(if memory <= options.memory_max || histories.len() == 1 {
-            ReplayedState::InMemory(Box::new(state))
-        } else {
-            let spilled = tempfile::tempfile()
-                .and_then(|file| write_state(&state, BufWriter::new(&file)).map(|()| file));
-            ReplayedState::Spilled(spilled.context("a temporary file; set TMPDIR")?)
-        });
+        let fits = memory <= options.memory_max || histories.len() == 1;
+        states.push(ReplayedState::new(state, fits)?);
     }
 
     let ownership_error = match resolution.check_ownership() {
@@ -208,6 +223,12 @@ impl RecoveredCluster {
     /// The number of cross-shard transactions that are rolled back, because they have no decision.
     pub(crate) fn undecided_txns(&self) -> usize {
         self.resolution.undecided_txns()
+    }
+
+    /// Whether the users, the settings and the indexes are lost. Each group has a copy of them, in
+    /// the header of its snapshot.
+    pub(crate) fn lacks_metadata(&self) -> bool {
+        self.groups.iter().all(|group| group.lost.as_ref().is_some_and(|lost| lost.lacks_header()))
     }
 
     /// The state of each group. Together, their [spans](State::span) have each key once.
@@ -242,6 +263,7 @@ impl RecoveredCluster {
             groups: self.states().map(|state| state.map(describe)).collect::<Result<_, _>>()?,
             rules: rules.unwrap_or_default().to_vec(),
             users: users.map(Into::into).collect(),
+            users_lost: self.lacks_metadata(),
             settings: Settings { metadata, ..Settings::default() }.stored(),
             catalog: String::new(),
         })

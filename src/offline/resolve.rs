@@ -12,10 +12,10 @@ use sagedb_protocol::command::{Action, RaftCommand};
 use sagedb_protocol::cross_shard::{Decision, TxnId};
 use sagedb_protocol::moves::{HandedOver, MoveStep, Moves};
 use sagedb_types::ids::GroupId;
-use sagedb_types::ring::ranges::{intersection, union};
+use sagedb_types::ring::ranges::{contains, intersection, union};
 use sagedb_types::ring::topology::Claim;
 
-use crate::store::apply::{apply_command, finish, return_kept};
+use crate::store::apply::{apply_command, finish, return_kept, set_item};
 use crate::store::state::State;
 
 /// What the groups need to know of each other.
@@ -32,7 +32,8 @@ impl Resolution {
         let open = state.open_txns.frozen(group);
         self.prepared.extend(open.prepared);
         self.committed.extend(open.decided);
-        self.claims.extend(state.claim.clone().map(|claim| (group, claim)));
+        let claim = state.claim.clone().filter(|_| !state.lacks_header());
+        self.claims.extend(claim.map(|claim| (group, claim)));
         self.moves.extend(state.moves.clone().map(|moves| (group, moves)));
     }
 
@@ -69,8 +70,27 @@ impl Resolution {
             apply_command(&mut state, &RaftCommand { ts: 0, offset_ms: 0, action });
         }
 
+        if state.lacks_header() {
+            self.drop_foreign_keys(&mut state);
+        }
         return_kept(&mut state);
         state
+    }
+
+    /// A group without its header doesn't know its ranges, and a move may have left outdated or
+    /// incomplete keys in it. So it keeps only the keys that no other group owns.
+    fn drop_foreign_keys(&self, state: &mut State) {
+        state.claim = None;
+        for (group, claim) in &self.claims {
+            let taken_back = self.incomplete_moves(*group).map(|handed| &handed.ranges.0);
+            let owned = taken_back.fold(claim.owned.clone(), |all, ranges| union(&all, ranges));
+
+            for key in state.map.clone().keys() {
+                if contains(&owned, claim.topology.partitioner.token(&key)) {
+                    set_item(state, &key, None);
+                }
+            }
+        }
     }
 
     fn incomplete_moves(&self, source: GroupId) -> impl Iterator<Item = &HandedOver> {

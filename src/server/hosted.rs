@@ -1,5 +1,6 @@
 //! One replica of a server: opens its data, serves it at the path of its URL, and rejoins its group
-//! as a new member if its data is corrupt or quarantined.
+//! as a new member if its data is corrupt or quarantined. Without peers, it repairs corruption that
+//! has cost no data.
 
 use std::future::pending;
 use std::sync::Arc;
@@ -10,17 +11,19 @@ use sagedb_base::runtime;
 use sagedb_types::clock::{Clock, SystemClock};
 use sagedb_types::http::DATA_CORRUPT;
 use sagedb_types::url::path_of;
+use tokio::runtime::Handle;
 use tokio::task::JoinHandle;
 
 use crate::api::replica_router;
 use crate::backend;
 use crate::coordinator::LocalReplica;
 use crate::forwarding::ForwardingReplica;
-use crate::raft::{self, OpenError, Replica, ReplicaEnv, ReplicaOptions};
+use crate::raft::{self, CorruptFile, OpenError, Replica, ReplicaEnv, ReplicaOptions};
 use crate::search;
 use crate::server::Port;
 use crate::store::datadir::check::check;
 use crate::store::datadir::meta::Meta;
+use crate::store::datadir::repair::repair;
 use crate::store::datadir::{marker, rejoins, set_aside};
 use crate::store::threads::on_thread;
 
@@ -77,6 +80,9 @@ async fn run(
     loop {
         let replica = match opened {
             Ok(replica) => replica,
+            Err(error) if error.is_corruption() && options.peers.is_empty() => {
+                repair_alone(&options, &port, error).await?
+            }
             Err(error) if error.is_corruption() => rejoin(&options, &port, &current, error).await?,
             // The text of the error includes its cause, which would be printed again.
             Err(error) => bail!("{error}"),
@@ -141,6 +147,36 @@ async fn open(options: &ReplicaOptions, port: &Port) -> Result<Replica, OpenErro
     Replica::open(options.clone(), environment).await.inspect(search::start)
 }
 
+/// Repairs and opens the only copy of a group's data, if that loses nothing. Otherwise fails with
+/// the operator's options.
+async fn repair_alone(
+    options: &ReplicaOptions,
+    port: &Port,
+    corruption: OpenError,
+) -> anyhow::Result<Replica> {
+    let data = options.data.clone();
+    let checked = on_thread(move || check(&data)).await?;
+    let report = checked.map_err(|error| anyhow!("{corruption}; {error}"))?;
+    let keep = report.loss.as_ref().and_then(|loss| loss.keep);
+    let Some(keep) = keep.filter(|_| report.is_alone() && report.is_lossless()) else {
+        bail!("{corruption}; {}", report.cure());
+    };
+
+    tracing::error!(%corruption, "the data is corrupt on disk, but nothing is lost; repairing it");
+    let runtime = Handle::current();
+    let repaired = on_thread(move || runtime.block_on(repair(&report, keep))).await?;
+    let aside =
+        repaired.map_err(|error| anyhow!("{corruption}; the repair has failed: {error}"))?;
+    tracing::warn!(aside = %aside.display(), "the corrupt data is replaced; check the disk");
+
+    let replica = open(options, port).await.map_err(|error| anyhow!("{error}"))?;
+    let in_snapshot = matches!(corruption, OpenError::Snapshot(_));
+    let file = if in_snapshot { CorruptFile::Snapshot } else { CorruptFile::Log };
+    replica.counters.corruption_found(file);
+    replica.counters.corruption_repaired(file);
+    Ok(replica)
+}
+
 /// Waits until the group can do without the corrupt data, sets it aside, and opens an empty replica
 /// that joins the group.
 async fn rejoin(
@@ -151,12 +187,6 @@ async fn rejoin(
 ) -> anyhow::Result<Replica> {
     let data = options.data.clone();
     let now = SystemClock.now_ms();
-    if options.peers.is_empty() {
-        // No other replica has the data.
-        let checked = on_thread(move || check(&data)).await?;
-        let cure = checked.map_or_else(|error| error.to_string(), |report| report.cure());
-        bail!("{corruption}; {cure}");
-    }
 
     // Repeated corruption has a cause that another rejoin would not fix.
     if on_thread(move || rejoins::too_often(&data, now)).await?? {

@@ -9,6 +9,7 @@ pub(crate) mod differing_replica;
 mod disk;
 mod formats;
 pub(crate) mod full_disk;
+mod lone_node;
 pub(crate) mod offline_tools;
 pub(crate) mod rejoining;
 mod restore;

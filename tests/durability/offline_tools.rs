@@ -35,7 +35,7 @@ async fn killed(world: &mut World, keys: usize) -> Group {
 }
 
 /// The offset in a segment of the batch that contains the entry at `index`, from `sage dump`.
-async fn batch_of(world: &World, segment: &Path, index: u64) -> u64 {
+pub(super) async fn batch_of(world: &World, segment: &Path, index: u64) -> u64 {
     let dump = world.sage("", &["dump", "wal", text(segment), "-o", "json"]).await.exited(0);
     let mut pieces = dump.lines().map(|line| serde_json::from_str::<Json>(line).expect("JSON"));
     let contains = |piece: &Json| {

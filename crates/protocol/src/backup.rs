@@ -63,7 +63,11 @@ pub struct BackupHeader {
     /// The lines of `ACL LIST`, if an administrator has saved all keys.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub users: Vec<String>,
-    /// The stored cluster settings, on the same condition.
+    /// Whether the source may have had users, but has lost them to corruption. `sage restore` then
+    /// refuses a cluster that needs no password.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub users_lost: bool,
+    /// The stored cluster settings, on the same condition as the users.
     #[serde(default, skip_serializing_if = "SettingValues::is_empty")]
     pub settings: SettingValues,
     /// The encoded catalog of the search indexes that cover only keys of this backup.

@@ -179,6 +179,7 @@ impl BackupDownload {
             groups: groups.iter().map(|group| group.start.state.clone()).collect(),
             rules: groups.first().map(|group| group.start.rules.clone()).unwrap_or_default(),
             users,
+            users_lost: false,
             settings,
             catalog,
         };

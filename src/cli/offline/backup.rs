@@ -43,7 +43,8 @@ pub(crate) struct BackupArgs {
     /// For a cluster that has lost most of its disks. Each shard needs at least one replica
     #[arg(long, value_name = "DIR,DIR", value_delimiter = ',')]
     data: Vec<PathBuf>,
-    /// With --data, save all that is there, even if shards are missing or transactions are torn
+    /// With --data, save all that is intact, even if files are corrupt, shards are missing or
+    /// transactions are torn. Lists what is lost
     #[arg(long, requires = "data")]
     allow_partial: bool,
     #[command(flatten)]

@@ -98,9 +98,13 @@ pub(crate) struct RepairArgs {
 
 impl RepairArgs {
     pub(crate) async fn run(self) -> anyhow::Result<ExitCode> {
-        let corrupt = repair(&self.dir, self.lose_after).await?;
+        let report = check(&self.dir)?;
+        let corrupt = repair(&report, self.lose_after).await?;
         print_line(&format!("repaired: everything up to entry {} is kept", self.lose_after))?;
         print_line(&format!("the corrupt data is in {}", corrupt.display()))?;
+        if !report.is_lossless() {
+            print_line("a lost entry may have changed users or passwords; check them")?;
+        }
         Ok(ExitCode::SUCCESS)
     }
 }

@@ -5,20 +5,22 @@ use std::path::PathBuf;
 use anyhow::ensure;
 use keyspace::redis::names;
 use sagedb_base::limits::VERSION_MAX;
-use sagedb_cli::output::{end_progress, remark};
+use sagedb_cli::output::{end_progress, key_count, remark};
 use sagedb_cli::progress::ProgressPrinter;
 use sagedb_migrate::backup::{Renderer, catalog_within};
 use sagedb_platform::usable_memory;
 use sagedb_types::clock::{Clock, SystemClock, TimestampMs};
 use sagedb_types::item::Item;
+use sagedb_types::key::Key;
 use sagedb_types::kv::scan::Span;
 use sagedb_types::units::show_duration;
 
 use crate::archive::catalog::Catalog;
 use crate::archive::restore::{restore, show_time};
 use crate::offline::cut::LeftOut;
-use crate::offline::history::Progress;
+use crate::offline::history::{GroupHistory, Progress};
 use crate::offline::{RecoveredCluster, RecoveredGroup, RecoveryOptions, directories, recover};
+use crate::store::lost::Lost;
 
 /// The keys of a recovered cluster that the user wants.
 pub(super) struct Selection {
@@ -48,7 +50,14 @@ fn remark_omissions(cluster: &RecoveredCluster) {
         remark(&format!("keys may be missing or outdated: {error}"));
     }
 
-    for RecoveredGroup { name, left_out, is_torn, .. } in &cluster.groups {
+    if cluster.lacks_metadata() {
+        remark("the users, the settings, the search indexes and the colocation rules are lost");
+    }
+
+    for RecoveredGroup { name, left_out, is_torn, lost, .. } in &cluster.groups {
+        for line in lost.iter().flat_map(|lost| describe_loss(lost)) {
+            remark(&format!("{name}: {line}"));
+        }
         if let Some(LeftOut { entries, since }) = left_out {
             remark(&format!(
                 "{name}: the writes from {} on are left out to keep transactions whole \
@@ -69,6 +78,32 @@ fn remark_omissions(cluster: &RecoveredCluster) {
             "cross-shard transactions without a decision are rolled back: {undecided}"
         ));
     }
+}
+
+/// Lists what a corrupt snapshot has cost, one line for each range and for each known name.
+fn describe_loss(lost: &Lost) -> Vec<String> {
+    let quote = |key: &Key| format!("{:?}", names::show(key));
+    let mut lines = vec![match lost.count {
+        Some(count) => format!("the snapshot is corrupt, and has lost {}", key_count(count)),
+        None => "the header of the snapshot is corrupt".to_owned(),
+    }];
+
+    for range in &lost.ranges {
+        let after = range.after.as_ref().map_or("the start".into(), quote);
+        let before = range.before.as_ref().map_or("the end".into(), quote);
+        lines.push(format!("lost, unless written again: the keys between {after} and {before}"));
+    }
+    let named = lost.named.iter().filter(|key| !names::is_internal(key));
+    lines.extend(named.map(|key| format!("lost: {}", quote(key))));
+
+    let functions = names::functions();
+    if lost.contains(&functions) && lost.ranges.iter().any(|range| range.contains(&functions)) {
+        lines.push("lost, if there were any: the functions".into());
+    }
+    if lost.txns > 0 {
+        lines.push("open cross-shard transactions are lost, so keys may lack their writes".into());
+    }
+    lines
 }
 
 impl Selection {
@@ -94,7 +129,7 @@ impl Selection {
         span: Span,
         allows_partial: bool,
     ) -> anyhow::Result<Self> {
-        let replicas = directories::open(paths)?;
+        let replicas = directories::open(paths, allows_partial)?;
         let recovered = recover(
             &replicas,
             RecoveryOptions { allows_partial, ..options(&ProgressPrinter::lines()) },
@@ -115,6 +150,12 @@ impl Selection {
             } else {
                 let time = show_time(*clock);
                 remark(&format!("{name}: its last write is of {time} ({} ago)", show_age(*clock)));
+            }
+        }
+        for replica in replicas.values() {
+            if let Some(first) = replica.first_lost() {
+                let name = replica.name();
+                remark(&format!("{name}: the log is corrupt, so entries from {first} on are lost"));
             }
         }
         remark_omissions(&cluster);

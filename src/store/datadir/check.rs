@@ -13,10 +13,10 @@ use serde::Serialize;
 
 use crate::store::datadir::meta::{Meta, StoredIdentity};
 use crate::store::datadir::parts::{DataDirParts, PartsError};
-use crate::store::datadir::{self, DataDirError, new_data};
+use crate::store::datadir::{self, DataDirError, marker, new_data};
 use crate::store::disk::Real;
 use crate::store::snapshot::{self, Inspected, SnapshotError};
-use crate::store::wal::{ReadLog, WalError};
+use crate::store::wal::{ReadLog, WalError, Why};
 
 /// Why a data directory can't be checked.
 #[derive(Debug, thiserror::Error)]
@@ -62,6 +62,9 @@ pub(crate) struct CheckReport {
     pub(crate) notes: Vec<String>,
     /// What a repair would lose, if it is possible.
     pub(crate) loss: Option<RepairLoss>,
+    /// Whether a copy of a running server's directory can have these problems.
+    #[serde(skip)]
+    may_be_copy: bool,
 }
 
 /// The content of a log, up to the corruption if there is any.
@@ -106,6 +109,8 @@ pub(crate) struct RepairLoss {
     pub(crate) known_last: Option<Index>,
     /// Entries that can be read but not used, because earlier ones are lost.
     pub(crate) readable: Vec<Range<Index>>,
+    /// Whether a repair provably keeps every entry.
+    pub(crate) lossless: bool,
 }
 
 /// Checks everything in `dir`. Refuses a directory that a process uses.
@@ -129,34 +134,40 @@ pub(crate) fn check(dir: &Path) -> Result<CheckReport, CheckError> {
     let reports = snapshots.iter().map(SnapshotReport::of).collect();
     let log = ReadLog::new(Arc::new(Real), &wal)?;
 
-    // A replica would start from the newest snapshot only.
+    // A replica would start from the newest snapshot only. A corrupt one may have an intact header.
     let has_snapshot = !snapshots.is_empty();
-    let newest = snapshots.pop().map(|(_, header)| header);
-    let header = newest.as_ref().and_then(|header| header.as_ref().ok());
+    let (newest, inspected) = snapshots.pop().unzip();
+    let header = newest.as_ref().and_then(|file| snapshot::header(&Real, file).ok());
+    let header = header.as_ref();
+    let snapshot_error = inspected.and_then(Result::err);
     let parts = DataDirParts {
         identity,
         log: &log,
         has_snapshot,
-        applied: header.and_then(|header| header.last),
+        applied: header.and_then(|header| header.last).filter(|_| snapshot_error.is_none()),
         group: header.and_then(|header| header.group.as_ref()).map(|(group, _)| *group),
     };
 
     // Find the problems. A repair helps with corrupt or missing data, but not with data of another
     // version or another replica, or with quarantined data.
     let mut repairable = true;
-    if let Some(Err(error)) = &newest {
+    let mut may_be_copy = false;
+    if let Some(error) = &snapshot_error {
         problems.push(format!("snapshot: {error}"));
         repairable &= matches!(error, SnapshotError::Corrupt { .. });
     }
     if let Some(error) = &log.corruption {
         problems.push(format!("log: {error}"));
         repairable &= matches!(error, WalError::Corrupt { .. });
+        may_be_copy = matches!(error, WalError::Corrupt { why, .. } if why.may_be_copy());
     }
-    if problems.is_empty()
-        && let Err(error) = parts.check()
-    {
-        repairable = !matches!(error, PartsError::Mixed { .. });
-        problems.push(error.to_string());
+    if let Err(error) = parts.check() {
+        let is_mixed = matches!(error, PartsError::Mixed { .. });
+        repairable &= !is_mixed;
+        if problems.is_empty() || is_mixed {
+            may_be_copy = matches!(error, PartsError::SnapshotMissing { .. });
+            problems.push(error.to_string());
+        }
     }
     if let Some(reason) = datadir::quarantined(dir)? {
         problems.push(format!("its shard quarantined the data: {reason}"));
@@ -172,12 +183,13 @@ pub(crate) fn check(dir: &Path) -> Result<CheckReport, CheckError> {
 
     // The newest membership may be in the snapshot or in the log.
     let in_snapshot = header.map(|header| &*header.membership);
-    let newest = in_snapshot.into_iter().chain(log.membership()).max_by_key(|stored| stored.id);
-    let members = newest.map(|stored| stored.membership.urls.values().cloned().collect());
+    let stored = in_snapshot.into_iter().chain(log.membership()).max_by_key(|stored| stored.id);
+    let members = stored.map(|stored| stored.membership.urls.values().cloned().collect());
     let name = header.and_then(|header| header.group.as_ref()).or(log.group());
 
     let loss = if !problems.is_empty() && repairable {
-        Some(RepairLoss::of(&log, parts.applied))
+        let named = newest.and_then(|file| snapshot::position_in_name(&file).flatten());
+        Some(RepairLoss::of(&log, parts.applied, named.map(|(index, _)| index)))
     } else {
         None
     };
@@ -193,6 +205,7 @@ pub(crate) fn check(dir: &Path) -> Result<CheckReport, CheckError> {
         loss,
         problems,
         notes,
+        may_be_copy,
     })
 }
 
@@ -238,64 +251,104 @@ impl CheckReport {
         self.members.len() == 1
     }
 
-    /// Describes the data loss and the operator's options.
+    /// Whether the data has problems, but still every entry, in the snapshot or in the log.
+    pub(crate) fn is_lossless(&self) -> bool {
+        self.loss.as_ref().is_some_and(|loss| loss.lossless)
+    }
+
+    /// Whether only the intact blocks of a corrupt snapshot can be saved, with the log after them.
+    pub(crate) fn needs_salvage(&self) -> bool {
+        self.loss.as_ref().is_some_and(|loss| loss.keep.is_none())
+            && self.snapshots.last().is_some_and(|newest| !newest.ok)
+    }
+
+    /// The last entry of the newest snapshot, if that is intact.
+    pub(crate) fn intact_snapshot(&self) -> Option<LogId> {
+        self.snapshots.last()?.last
+    }
+
+    /// The name of the group, or else that of its directory.
+    pub(crate) fn group_name(&self) -> String {
+        let directory = || self.dir.file_name().unwrap_or_default().to_string_lossy().into_owned();
+        self.name.clone().unwrap_or_else(directory)
+    }
+
+    /// Describes the data loss and the operator's options. A command comes last.
     pub(crate) fn cure(&self) -> String {
+        let options = self.options();
+        if !self.may_be_copy || self.is_lossless() {
+            return options;
+        }
+        format!(
+            "the cause is a failing disk, or a copy that was made while the server ran (back up \
+             with sage backup instead); {options}"
+        )
+    }
+
+    fn options(&self) -> String {
         let dir = self.dir.display();
         let members = self.members.len();
         let Some(loss) = &self.loss else {
             return "this can't be repaired; see the problem above".into();
         };
+        let ask_others = format!(
+            "{dir} doesn't say who its shard is. If the shard has other members, start the \
+             replica, and it gets its data from them. Otherwise"
+        );
 
         match loss.keep {
             _ if members > 1 => format!(
                 "its shard has {members} members; start it with --replicas, and it gets its data \
                  from the others"
             ),
-            Some(keep) if self.is_alone() => format!(
-                "{loss}; restore {dir} from a copy, or continue without them: sage repair {dir} \
+            Some(keep) if self.is_alone() && loss.lossless => format!(
+                "nothing is lost; a start repairs the data, and so does: sage repair {dir} \
                  --lose-after {keep}"
             ),
-            Some(_) | None if members == 0 => format!(
-                "{dir} doesn't say who its shard is. If the shard has other members, start the \
-                 replica, and it gets its data from them. Otherwise restore {dir} from a copy"
+            Some(keep) if self.is_alone() => format!(
+                "{loss}; restore a backup, or continue without them: sage repair {dir} \
+                 --lose-after {keep}"
             ),
+            _ if self.needs_salvage() => format!(
+                "{} restore a backup, or save the intact keys for sage restore: sage backup \
+                 saved.jsonl --data {} --allow-partial",
+                if members == 0 { &ask_others } else { "the log can't replace the snapshot;" },
+                marker::node_of(&self.dir).unwrap_or(&self.dir).display()
+            ),
+            Some(_) | None if members == 0 => format!("{ask_others} restore a backup"),
             Some(_) | None => format!(
-                "{dir} can't be repaired; restore it from a copy, look with sage dump at what can \
-                 be read, or remove it to start with no data"
+                "{dir} can't be repaired; restore a backup, look with sage dump at what can be \
+                 read, or remove it to start with no data"
             ),
         }
     }
 }
 
 impl RepairLoss {
-    fn of(log: &ReadLog, snapshot: Option<LogId>) -> Self {
-        let view = log.view();
-        let snapshot = snapshot.map(|last| last.index);
-        let entries = view.span();
+    /// `snapshot` is the last entry of the newest snapshot if that is intact, and `named` the index
+    /// in the name of its file.
+    fn of(log: &ReadLog, snapshot: Option<LogId>, named: Option<Index>) -> Self {
+        // The entries of the log can be kept only if they follow the snapshot without a hole. In
+        // place of a corrupt snapshot, they must reach at least as far.
+        let end = log.run_at(snapshot.map_or(0, |last| last.index + 1)).end;
+        let keep = end.checked_sub(1).filter(|keep| Some(*keep) >= named);
 
-        // The entries of the log can be kept only if they follow the snapshot without a hole.
-        let follows = match snapshot {
-            Some(snapshot) => entries.start <= snapshot + 1,
-            None => view.purged().is_none() && entries.start == 0,
-        };
-        let last = if entries.is_empty() { None } else { Some(entries.end - 1) };
-        let keep = if follows { snapshot.max(last) } else { snapshot };
-
-        // Entries after a hole or after the corruption are lost, even if they can be read.
-        let after = keep.map_or(0, |keep| keep + 1);
-        let after_hole = if follows { None } else { Some(&entries) };
-        let readable = log.beyond_corruption.iter().chain(after_hole);
-        let readable: Vec<Range<Index>> = readable
-            .map(|range| range.start.max(after)..range.end)
-            .filter(|range| !range.is_empty())
-            .collect();
+        // Entries after a hole are lost, even if they can be read.
+        let readable = log.readable.runs.iter().filter(|run| run.start > end);
+        let readable: Vec<Range<Index>> = readable.cloned().collect();
 
         // The commit position and the purge position also prove that an entry has existed.
-        let committed = view.committed.map(|id| id.index);
-        let purged = view.purged().map(|id| id.index);
-        let last_readable = readable.iter().map(|range| range.end - 1).max();
-        let known_last = keep.max(last).max(committed).max(purged).max(last_readable);
-        Self { keep, known_last, readable }
+        let committed = log.view().committed.map(|id| id.index);
+        let purged = log.view().purged().map(|id| id.index);
+        let last_readable = log.readable.runs.last().map(|run| run.end - 1);
+        let known_last = named.max(committed).max(purged).max(last_readable);
+
+        // A batch that passes its checksum but can't be decoded needs another version of sage.
+        let is_malformed =
+            matches!(log.corruption, Some(WalError::Corrupt { why: Why::Malformed(_), .. }));
+        let lossless =
+            keep.is_some() && keep == known_last && log.readable.has_end && !is_malformed;
+        Self { keep, known_last, readable, lossless }
     }
 }
 

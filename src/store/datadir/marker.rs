@@ -7,7 +7,7 @@
 use std::io;
 use std::path::{Path, PathBuf};
 
-use crate::store::disk::Real;
+use crate::store::disk::{self, Real};
 use crate::store::small_file;
 
 const ARCHIVE_FILE: &str = "ARCHIVED";
@@ -16,6 +16,12 @@ const CONTENT: &[u8] = b"This shard had data here. Delete this file to let it st
 /// The marker of a group in the directory of `--data`.
 pub(crate) fn path(root: &Path, group: &str) -> PathBuf {
     root.join(format!("{group}.created"))
+}
+
+/// The directory of `--data` that has the replica in `data`, if that is a replica of a node.
+pub(crate) fn node_of(data: &Path) -> Option<&Path> {
+    let root = disk::parent(data);
+    path(root, data.file_name()?.to_str()?).exists().then_some(root)
 }
 
 /// Creates a marker durably, unless it exists.

@@ -1,4 +1,4 @@
-//! Replaces all data of a replica atomically, even across a crash.
+//! Replaces the log of a replica, and perhaps its snapshots, atomically, even across a crash.
 //!
 //! The new data is written to `new-data.tmp` and, when complete, renamed to `new-data`. That rename
 //! is the commit point: from then on, each start first moves the new data into place. The old data
@@ -10,70 +10,61 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use sagedb_base::limits::WAL_SEGMENT_BYTES_DEFAULT;
-use sagedb_types::ids::{GroupId, NodeId, Vote};
+use sagedb_types::ids::{LogId, NodeId, Vote};
 
 use crate::store::datadir::DataDirError;
-use crate::store::datadir::meta::Meta;
 use crate::store::disk::{self, Real, at};
-use crate::store::snapshot::Snapshots;
-use crate::store::state::State;
-use crate::store::threads::on_thread;
+use crate::store::snapshot::{SnapshotError, Snapshots};
 use crate::store::wal::{Wal, WalOptions};
 
 const UNFINISHED: &str = "new-data.tmp";
 const COMPLETE: &str = "new-data";
 const OLD: &str = "old-data";
 
-/// Writes `state` as the new data of the directory `data`, whose lock the caller holds. Returns
-/// where the old data is now.
-pub(crate) async fn write(
-    data: &Path,
-    node: NodeId,
-    group: Option<GroupId>,
-    vote: Option<Vote>,
-    state: &State,
-) -> io::Result<PathBuf> {
-    let last = state.applied.ok_or_else(|| io::Error::other("there is no entry to keep"))?;
+/// New data that is not in place yet. The caller holds the directory's lock. All methods block.
+pub(super) struct NewData {
+    data: PathBuf,
+    /// The new log, which is empty at first.
+    pub(super) wal: Wal,
+}
 
-    // Write the metadata, a snapshot of the state and an empty log to the temporary directory.
-    let new = data.join(UNFINISHED);
-    let dir = new.clone();
-    let state = state.clone();
-    let wal = on_thread(move || {
-        if dir.exists() {
-            at(&dir, fs::remove_dir_all(&dir))?;
+impl NewData {
+    /// Begins new data for the replica `node` in the directory `data`.
+    pub(super) fn create(data: &Path, node: NodeId) -> io::Result<Self> {
+        let new = data.join(UNFINISHED);
+        if new.exists() {
+            at(&new, fs::remove_dir_all(&new))?;
         }
-        disk::make_dir(&Real, &dir)?;
-
-        let meta = Meta::open(&dir.join("meta"))?;
-        if let Some(group) = group {
-            meta.set_group(group)?;
-        }
-
-        let snapshots = Snapshots::open(Arc::new(Real), &dir.join("snapshot"));
-        snapshots.and_then(|snapshots| snapshots.write(&state)).map_err(io::Error::other)?;
+        disk::make_dir(&Real, &new)?;
 
         let disk = Arc::new(Real);
-        let dir = dir.join("wal");
         let segment_bytes = WAL_SEGMENT_BYTES_DEFAULT;
-        Wal::open(WalOptions { disk, dir, node, segment_bytes }).map_err(io::Error::other)
-    })
-    .await??;
+        let wal = Wal::open(WalOptions { disk, dir: new.join("wal"), node, segment_bytes });
+        Ok(Self { data: data.to_owned(), wal: wal.map_err(io::Error::other)? })
+    }
 
-    // The vote may be lost. It must not be older than the entries, or the next leader would begin
-    // in an old term and could commit nothing.
-    let vote_of_last = Vote { term: last.term, node: last.leader, committed: true };
-    let newer = vote.filter(|vote| (vote.term, vote.node) > (last.term, last.leader));
-    wal.save_vote(newer.unwrap_or(vote_of_last)).await?;
+    /// Creates the new snapshots, none at first. Without this call, the old ones stay.
+    pub(super) fn replace_snapshots(&self) -> Result<Snapshots, SnapshotError> {
+        Snapshots::open(Arc::new(Real), &self.data.join(UNFINISHED).join("snapshot"))
+    }
 
-    // The log begins after the snapshot.
-    wal.purge(last).await?;
-    wal.close().await?;
+    /// Ends the log at the committed entry `last`, and puts the data in place. Returns where the
+    /// old data is now.
+    pub(super) async fn commit(self, last: LogId, vote: Option<Vote>) -> io::Result<PathBuf> {
+        // The vote may be lost. It must not be older than the entries, or the next leader would
+        // begin in an old term and could commit nothing.
+        let vote_of_last = Vote { term: last.term, node: last.leader, committed: true };
+        let newer = vote.filter(|vote| (vote.term, vote.node) > (last.term, last.leader));
+        self.wal.save_committed(Some(last))?;
+        self.wal.save_vote(newer.unwrap_or(vote_of_last)).await?;
+        self.wal.close().await?;
 
-    // This rename is the commit point.
-    disk::replace(&Real, &new, &data.join(COMPLETE))?;
-    put_in_place(data).map_err(io::Error::other)?;
-    Ok(data.join(OLD))
+        // This rename is the commit point.
+        let data = &self.data;
+        disk::replace(&Real, &data.join(UNFINISHED), &data.join(COMPLETE))?;
+        put_in_place(data).map_err(io::Error::other)?;
+        Ok(data.join(OLD))
+    }
 }
 
 /// The path of `meta`, `snapshot` or `wal`, even if [`put_in_place`] was interrupted.
@@ -93,7 +84,7 @@ pub(crate) fn put_in_place(data: &Path) -> Result<(), DataDirError> {
     disk::make_dir(&Real, &old)?;
 
     for name in ["meta", "snapshot", "wal"] {
-        // An interrupted call may have put this part in place already.
+        // This part may stay as it is, or an interrupted call has put it in place already.
         if !new.join(name).exists() {
             continue;
         }

@@ -1,20 +1,22 @@
-//! Continues without corrupt data, for a replica that is the only member of its group.
+//! Continues without corrupt data, for a replica that is the only member of its group. A member of
+//! a larger group gets its data from the others instead.
 //!
-//! The operator must name the last entry to keep, and so accepts the loss that `sage check` has
-//! shown. A member of a larger group gets its data from the others instead.
+//! **If nothing is lost,** as when the snapshot covers the corrupt entries, a start repairs the
+//! data by itself. The readable entries are copied to a new log, because the archive may lack them.
 //!
-//! The newest snapshot and the readable part of the log become a new snapshot, which replaces the
-//! corrupt data atomically.
+//! **Otherwise** the operator must name the last entry to keep, and so accepts the loss that
+//! `sage check` has shown. The state as of that entry becomes a new snapshot.
 
 use std::io;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::sync::Arc;
 
-use sagedb_types::ids::{Index, NodeId};
+use sagedb_types::ids::{Index, LogId, NodeId};
 
 use crate::store::apply::apply;
-use crate::store::datadir::check::{CheckError, CheckReport, LogReport, check};
-use crate::store::datadir::{DataDir, DataDirError, new_data};
+use crate::store::datadir::check::{CheckError, CheckReport, LogReport};
+use crate::store::datadir::new_data::{self, NewData};
+use crate::store::datadir::{DataDir, DataDirError};
 use crate::store::disk::Real;
 use crate::store::snapshot::Snapshots;
 use crate::store::state::State;
@@ -57,23 +59,91 @@ impl From<DataDirError> for RepairError {
     }
 }
 
-/// Repairs the data directory `dir` and loses every entry after `lose_after`. Returns where the
-/// corrupt data is now.
-pub(crate) async fn repair(dir: &Path, lose_after: Index) -> Result<PathBuf, RepairError> {
-    let report = check(dir)?;
-    let node = accepted(&report, lose_after)?;
+/// Repairs the data directory of `report`, and loses every entry after `lose_after`. Returns where
+/// the corrupt data is now. Blocks.
+pub(crate) async fn repair(
+    report: &CheckReport,
+    lose_after: Index,
+) -> Result<PathBuf, RepairError> {
+    let node = accepted(report, lose_after)?;
 
     // An earlier replacement of the data may have been interrupted. Complete that one first.
-    let _locked = DataDir::open(dir)?;
-    new_data::put_in_place(dir)?;
+    let _locked = DataDir::open(&report.dir)?;
+    new_data::put_in_place(&report.dir)?;
 
-    // Rebuild the state as of the last entry to keep.
-    let mut state = read_snapshot(&report)?;
-    for (entry, _) in read_log(&report)?.view().cached(state.next_index()..lose_after + 1) {
-        apply(&mut state, entry);
+    let log = read_log(report)?;
+    let new = NewData::create(&report.dir, node)?;
+    let last = if report.is_lossless() {
+        copy_log(report, &log, &new).await?
+    } else {
+        write_snapshot(report, &log, &new).await?
+    };
+
+    let last = last.ok_or_else(|| RepairError::Unstable(report.dir.clone()))?;
+    Ok(new.commit(last, report.log.vote).await?)
+}
+
+/// Copies the run of entries that continues the snapshot. Returns the last entry of both.
+async fn copy_log(
+    report: &CheckReport,
+    log: &ReadLog,
+    new: &NewData,
+) -> Result<Option<LogId>, RepairError> {
+    // Without an intact snapshot, the run begins with the first entry of the group.
+    let snapshot = report.intact_snapshot();
+    if snapshot.is_none() {
+        new.replace_snapshots().map_err(CheckError::from)?;
     }
 
-    Ok(new_data::write(dir, node, report.group, report.log.vote, &state).await?)
+    let run = log.run_at(snapshot.map_or(0, |last| last.index + 1));
+    let mut first = None;
+    for entries in log.entries(run.clone()) {
+        let entries = entries?;
+        first = first.or(entries.first().map(|entry| entry.id));
+        new.wal.until_capacity().await;
+        // A failed write fails all later calls, too.
+        new.wal.append(entries, Box::new(drop))?;
+    }
+
+    // A purge needs the id of an entry. If that before the run is lost, the first one goes, too.
+    if run.start > 0 {
+        let mut known = [snapshot, report.log.purged].into_iter().flatten();
+        if let Some(purged) = known.find(|id| id.index + 1 == run.start).or(first) {
+            new.wal.purge(purged).await?;
+        }
+    }
+    Ok(new.wal.last())
+}
+
+/// Writes the state at the end of the usable entries as a snapshot. Returns its last entry.
+async fn write_snapshot(
+    report: &CheckReport,
+    log: &ReadLog,
+    new: &NewData,
+) -> Result<Option<LogId>, RepairError> {
+    let mut state = read_snapshot(report)?;
+    let next = state.next_index();
+    for entries in log.entries(next..log.run_at(next).end) {
+        for entry in entries? {
+            apply(&mut state, &entry);
+        }
+    }
+    keep_newest_users(&mut state, log);
+
+    let written = new.replace_snapshots().and_then(|snapshots| snapshots.write(&state));
+    written.map_err(CheckError::from)?;
+    if let Some(last) = state.applied {
+        new.wal.purge(last).await?;
+    }
+    Ok(state.applied)
+}
+
+/// Takes the users from entries that are lost, but can be read. Otherwise, a password that was set
+/// there would be gone, and a user who was deleted would be back.
+pub(crate) fn keep_newest_users(state: &mut State, log: &ReadLog) {
+    if log.readable.users.version > state.users.version {
+        state.users.clone_from(&log.readable.users);
+    }
 }
 
 /// Returns the identity of the replica, if the operator has accepted the loss of every entry after
@@ -101,9 +171,9 @@ pub(crate) fn read_snapshot(report: &CheckReport) -> Result<State, CheckError> {
     Ok(snapshots.read(&newest)?)
 }
 
-/// Reads the log again, with all its entries in memory. Fails if the log differs from the report.
+/// Reads the log again. Fails if the log differs from the report.
 pub(crate) fn read_log(report: &CheckReport) -> Result<ReadLog, RepairError> {
-    let log = ReadLog::with_cache(Arc::new(Real), &new_data::part(&report.dir, "wal"), usize::MAX);
+    let log = ReadLog::new(Arc::new(Real), &new_data::part(&report.dir, "wal"));
     let log = log.map_err(CheckError::from)?;
     if LogReport::of(&log) != report.log {
         return Err(RepairError::Unstable(report.dir.clone()));

@@ -4,7 +4,8 @@ use sagedb_types::ids::NodeId;
 use serde::Serialize;
 
 use crate::store::wal::segments::format::{
-    HeaderError, SEGMENT_START, SegmentHeader, WalRecord, WalRecords, batch_at, find_batches,
+    HeaderError, SEGMENT_START, SegmentHeader, WalRecord, WalRecords, batch_at, claimed_identity,
+    find_batches,
 };
 
 /// A part of a segment file.
@@ -46,8 +47,8 @@ pub enum SegmentPiece {
 #[derive(Debug)]
 pub struct SegmentPieces<'a> {
     bytes: &'a [u8],
-    /// `None` before the header was read.
-    header: Option<SegmentHeader>,
+    /// The identity that batches repeat; `None` before the header was read.
+    identity: Option<u64>,
     /// The offset of the next piece, or `None` at the end.
     offset: Option<usize>,
     /// The sequence number of the last batch that was returned.
@@ -57,27 +58,35 @@ pub struct SegmentPieces<'a> {
 impl<'a> SegmentPieces<'a> {
     /// Reads a whole file.
     pub fn new(bytes: &'a [u8]) -> Self {
-        Self { bytes, header: None, offset: Some(0), sequence: 0 }
+        Self { bytes, identity: None, offset: Some(0), sequence: 0 }
     }
 
     fn header(&mut self) -> SegmentPiece {
-        // Batches are recognized by the identity in the header, so a bad header ends the iteration.
-        self.offset = None;
-
-        let why = match SegmentHeader::decode(self.bytes) {
-            Ok(header) => {
-                self.header = Some(header);
+        let (identity, why) = match SegmentHeader::decode(self.bytes) {
+            Ok(SegmentHeader { number, node, identity }) => {
+                self.identity = Some(identity);
                 self.offset = Some(SEGMENT_START);
-                let SegmentHeader { number, node, identity } = header;
                 return SegmentPiece::Header { number, node, identity: format!("{identity:016x}") };
             }
-            Err(HeaderError::Corrupt) => "the segment header can't be read".to_owned(),
+            Err(HeaderError::Corrupt) => {
+                // The first batch repeats the identity, at an offset that no stored value can have.
+                let claimed = claimed_identity(self.bytes, SEGMENT_START);
+                let is_right = |id: &u64| batch_at(self.bytes, SEGMENT_START, *id).is_some();
+                (claimed.filter(is_right), "the segment header can't be read".to_owned())
+            }
             Err(HeaderError::Version(version)) => {
-                format!("this version of sage can't read format version {version}")
+                (None, format!("this version of sage can't read format version {version}"))
             }
         };
 
-        SegmentPiece::Unreadable { offset: 0, end: self.bytes.len() as u64, why }
+        // Batches are recognized by the identity, so the iteration ends without it.
+        self.identity = identity;
+        self.offset = identity.and(Some(SEGMENT_START));
+        SegmentPiece::Unreadable {
+            offset: 0,
+            end: self.offset.unwrap_or(self.bytes.len()) as u64,
+            why,
+        }
     }
 
     /// Returns the batch at `offset`, or the unreadable bytes from there to the next valid batch.
@@ -122,9 +131,9 @@ impl Iterator for SegmentPieces<'_> {
 
     fn next(&mut self) -> Option<SegmentPiece> {
         let offset = self.offset?;
-        match self.header {
+        match self.identity {
             None => Some(self.header()),
-            Some(header) => self.batch(offset, header.identity),
+            Some(identity) => self.batch(offset, identity),
         }
     }
 }

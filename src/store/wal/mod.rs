@@ -19,6 +19,7 @@ mod dump;
 pub(crate) mod fuzz;
 mod metrics;
 mod open;
+mod readable;
 mod reader;
 mod recovery;
 mod segments;
@@ -52,6 +53,7 @@ use crate::store::wal::view::index_after;
 
 pub use crate::store::wal::dump::{SegmentPiece, SegmentPieces};
 pub use crate::store::wal::open::ReadLog;
+pub use crate::store::wal::readable::Readable;
 pub use crate::store::wal::reader::Scrubbed;
 pub use crate::store::wal::recovery::{WalError, Why};
 #[doc(hidden)] // For benches/micro/.

@@ -18,15 +18,14 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use sagedb_base::limits::WAL_SEGMENT_BYTES_MAX;
-use sagedb_protocol::log::StoredMembership;
+use sagedb_protocol::log::{Entry, StoredMembership};
 use sagedb_types::ids::{GroupId, Index, NodeId};
 use tracing::{info, warn};
 
 use crate::store::disk::{self, Disk, FileStream, OpenMode};
 use crate::store::wal::batch_index::BatchPosition;
-use crate::store::wal::dump::{SegmentPiece, SegmentPieces};
+use crate::store::wal::readable::Readable;
 use crate::store::wal::recovery::{RecoveredSegment, Recovery, WalEnd, WalError};
-use crate::store::wal::segments::format::WalRecord;
 use crate::store::wal::segments::sync_marker::{self, SyncMarker};
 use crate::store::wal::segments::{self, START, Segment};
 use crate::store::wal::shared_state::{SharedWal, StoredSegment};
@@ -46,40 +45,26 @@ pub struct ReadLog {
     pub bytes: u64,
     /// Why the log can't be opened.
     pub corruption: Option<WalError>,
-    /// The readable entries after the corruption.
-    pub beyond_corruption: Vec<Range<Index>>,
+    /// The readable entries, also those after the corruption.
+    pub readable: Readable,
 }
 
 impl ReadLog {
     /// Reads the log in `dir`. Fails only if the disk does. Keeps no entry in memory.
     pub fn new(disk: Arc<dyn Disk>, dir: &Path) -> Result<Self, WalError> {
-        Self::with_cache(disk, dir, 0)
-    }
-
-    /// As [`ReadLog::new`], with the newest entries in memory, up to about this many bytes.
-    pub fn with_cache(
-        disk: Arc<dyn Disk>,
-        dir: &Path,
-        cache_bytes_max: usize,
-    ) -> Result<Self, WalError> {
-        Self::read(disk, dir, cache_bytes_max, usize::MAX)
+        Self::read(disk, dir, usize::MAX)
     }
 
     /// As [`ReadLog::new`], for a replica that decodes the entries anyway when it applies them. All
     /// checksums are verified, but commands are decoded only at the end of the log, where those of
     /// a newer version would be. That means two segments, because the last one may still be empty.
     pub fn for_replay(disk: Arc<dyn Disk>, dir: &Path) -> Result<Self, WalError> {
-        Self::read(disk, dir, 0, 2)
+        Self::read(disk, dir, 2)
     }
 
     /// Reads all segments. Decodes every command in the last `decoded_segments`, and skims the
     /// rest.
-    fn read(
-        disk: Arc<dyn Disk>,
-        dir: &Path,
-        cache_bytes_max: usize,
-        decoded_segments: usize,
-    ) -> Result<Self, WalError> {
+    fn read(disk: Arc<dyn Disk>, dir: &Path, decoded_segments: usize) -> Result<Self, WalError> {
         let mut log = Self {
             disk,
             dir: dir.to_owned(),
@@ -87,9 +72,8 @@ impl ReadLog {
             segments: 0,
             bytes: 0,
             corruption: None,
-            beyond_corruption: Vec::new(),
+            readable: Readable::default(),
         };
-        log.recovery.view.set_cache_limit(cache_bytes_max);
 
         let mut bytes = Vec::new();
         let files = segments::list(&*log.disk, dir)?;
@@ -101,26 +85,45 @@ impl ReadLog {
             log.bytes += bytes.len() as u64;
 
             // Replay the segments up to the first corruption. From there on, only record what is
-            // still readable, so that `sage check` can report the loss.
-            let mut start = 0;
+            // still readable, for `sage check` and a repair.
             if log.corruption.is_none() {
                 let Err(error) = log.recovery.segment(number, &bytes) else { continue };
-                if let WalError::Corrupt { segment, offset, .. } = &error
-                    && *segment == path
-                {
-                    start = *offset;
-                }
                 log.corruption = Some(error);
+                log.readable = Readable::of(&log.recovery);
             }
-            log.look_beyond_corruption(&bytes, start);
+            log.readable.add_segment(&mut log.recovery, number, &bytes);
         }
 
         // Finally, check that the log has lost neither its start nor its end.
+        let synced = sync_marker::read(&*log.disk, dir)?;
         if log.corruption.is_none() {
-            let synced = sync_marker::read(&*log.disk, dir)?;
             log.corruption = log.recovery.finish(synced).err();
+            log.readable = Readable::of(&log.recovery);
+            log.readable.has_end = log.segments > 0;
         }
+        log.readable.finish(synced);
         Ok(log)
+    }
+
+    /// The run of readable entries that continues a state whose next entry is `next`. It may begin
+    /// earlier, and ends at `next` if that entry can't be read.
+    pub fn run_at(&self, next: Index) -> Range<Index> {
+        let mut runs = self.readable.runs.iter();
+        runs.find(|run| run.start <= next && next <= run.end).cloned().unwrap_or(next..next)
+    }
+
+    /// Reads a part of one [run](Self::run_at) from disk, and returns the entries of one batch at a
+    /// time. Blocks.
+    pub fn entries(&self, range: Range<Index>) -> impl Iterator<Item = io::Result<Vec<Entry>>> {
+        let batches_max = if range.is_empty() { 0 } else { usize::MAX };
+        let batches = self.recovery.index.lookup(range.start, range.end, batches_max);
+        let mut next = range.start;
+
+        batches.into_iter().map(move |(BatchPosition { segment, offset }, until)| {
+            let wanted = std::mem::replace(&mut next, until)..until;
+            let segment = Segment::of_batch(&*self.disk, &self.dir, segment, offset)?;
+            segment.read_entries(offset, &wanted)
+        })
     }
 
     /// The node that wrote the log.
@@ -186,46 +189,6 @@ impl ReadLog {
         let options = WalOptions { disk, dir, node, segment_bytes };
         let shared = start(&options, self.recovery, cache_bytes_max)?;
         Ok(Wal::new(shared))
-    }
-
-    /// Records the readable entries of a segment from the offset `start` on, the newest membership,
-    /// and the newest vote.
-    fn look_beyond_corruption(&mut self, bytes: &[u8], start: u64) {
-        for piece in SegmentPieces::new(bytes) {
-            let records = match piece {
-                SegmentPiece::Batch { offset, records, .. } if offset >= start => records,
-                SegmentPiece::Header { node, .. } => {
-                    self.recovery.node.get_or_insert(node);
-                    continue;
-                }
-                SegmentPiece::Batch { .. } | SegmentPiece::Unreadable { .. } => continue,
-            };
-
-            for record in records {
-                match record {
-                    WalRecord::Entry(entry) => {
-                        self.recovery.note_membership(&entry);
-                        self.note_entry(entry.id.index);
-                    }
-                    WalRecord::Vote(vote) => {
-                        let last = &mut self.recovery.view.vote;
-                        if last.as_ref().is_none_or(|last| last.term <= vote.term) {
-                            *last = Some(vote);
-                        }
-                    }
-                    WalRecord::Committed(_) | WalRecord::Truncate(_) | WalRecord::Purge(_) => {}
-                }
-            }
-        }
-    }
-
-    /// Adds an entry to the ranges that are readable after the corruption.
-    fn note_entry(&mut self, index: Index) {
-        match self.beyond_corruption.last_mut() {
-            Some(last) if last.end == index => last.end += 1,
-            Some(last) if last.contains(&index) => {}
-            Some(_) | None => self.beyond_corruption.push(index..index.saturating_add(1)),
-        }
     }
 }
 

@@ -105,6 +105,14 @@ pub enum Why {
     },
 }
 
+impl Why {
+    /// Whether a copy of a log can have this defect if the log was written meanwhile. For example,
+    /// `tar --sort=name` copies the sync marker after the segments, so the marker is ahead of them.
+    pub(crate) fn may_be_copy(&self) -> bool {
+        !matches!(self, Self::Header | Self::Renumbered(_) | Self::Malformed(_))
+    }
+}
+
 /// The end of a log.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) struct WalEnd {

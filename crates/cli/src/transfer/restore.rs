@@ -80,6 +80,10 @@ impl Restore<'_> {
         };
 
         let content = &source.content;
+        if content.header.as_ref().is_some_and(|header| header.users_lost) {
+            check_protected(&client).await?;
+        }
+
         let users = content.header.as_ref().map(|header| header.users.clone()).unwrap_or_default();
         if self.with_users {
             ensure!(!users.is_empty(), "the source has no users; only an administrator saves them");
@@ -188,6 +192,24 @@ async fn restore_rules(
     Ok(())
 }
 
+/// Whether these lines of `ACL LIST` admit a client without a password.
+fn is_open(lines: &[String]) -> bool {
+    UserTable::parse(&lines.join("\n")).is_ok_and(|table| table.anonymous().is_some())
+}
+
+/// Checks that the cluster needs a password, for a source that has lost its users.
+async fn check_protected(client: &Client) -> anyhow::Result<()> {
+    let users =
+        client.users().await.context("the source has lost its users; nothing was written")?;
+    ensure!(
+        !is_open(&users.users),
+        "the source has lost its users, and this cluster admits clients without a password; start \
+         it with --requirepass or --users, and restore again; nothing was written"
+    );
+    remark("the source has lost its users; create them again");
+    Ok(())
+}
+
 async fn restore_users(client: &Client, lines: &[String]) -> anyhow::Result<()> {
     let change = |line: &String| {
         let mut words = line.split(' ').skip(1).map(String::from);
@@ -198,9 +220,6 @@ async fn restore_users(client: &Client, lines: &[String]) -> anyhow::Result<()> 
     let mut changes: Vec<_> =
         lines.iter().filter(|line| !line.starts_with('#')).map(change).collect();
 
-    let is_open = |lines: &[String]| {
-        UserTable::parse(&lines.join("\n")).is_ok_and(|table| table.anonymous().is_some())
-    };
     if is_open(lines) && !is_open(&client.users().await?.users) {
         remark("the default user is not restored, because it would need no password");
         changes.retain(|change| change.name != DEFAULT_USER);

@@ -290,6 +290,7 @@ impl BackupInput {
             groups: Vec::new(),
             rules: Vec::new(),
             users: Vec::new(),
+            users_lost: false,
             settings: SettingValues::new(),
             catalog: String::new(),
         };

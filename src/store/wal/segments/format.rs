@@ -329,6 +329,11 @@ pub(crate) fn claimed_len(header: &[u8], identity: u64) -> Option<usize> {
     Some(batch_len(len))
 }
 
+/// The identity of the segment that the batch at `offset` claims to belong to.
+pub(crate) fn claimed_identity(bytes: &[u8], offset: usize) -> Option<u64> {
+    u64_at(bytes, offset + IDENTITY_AT)
+}
+
 /// Finds the offsets from `start` on where a batch of this segment starts, intact or corrupt.
 pub(crate) fn find_batches(bytes: &[u8], start: usize, identity: u64) -> Vec<usize> {
     const ZEROS: [u8; 4096] = [0; 4096];

@@ -9,13 +9,18 @@ pub(in crate::store::wal) mod next;
 pub(in crate::store::wal) mod sync_marker;
 
 use std::io::{self, ErrorKind};
+use std::ops::Range;
 use std::path::{Path, PathBuf};
 
+use sagedb_protocol::log::Entry;
 use sagedb_types::host;
+use sagedb_types::ids::Index;
 
 use crate::store::disk::{self, Disk, OpenFile, OpenMode};
 use crate::store::wal::WalOptions;
-use crate::store::wal::segments::format::{BATCH_HEADER_BYTES, SEGMENT_START, SegmentHeader};
+use crate::store::wal::segments::format::{
+    BATCH_HEADER_BYTES, SEGMENT_START, SegmentHeader, WalRecords,
+};
 
 /// The next segment is filled with zeros in steps of this many bytes, each followed by a sync, so
 /// that the writer's own syncs never wait behind more.
@@ -108,6 +113,22 @@ impl Segment {
         Ok(Self { number, identity, path, file })
     }
 
+    /// Opens a segment for reading, with the identity in the batch at `offset`. So its header may
+    /// be corrupt.
+    pub(crate) fn of_batch(
+        disk: &dyn Disk,
+        dir: &Path,
+        number: u64,
+        offset: u64,
+    ) -> io::Result<Self> {
+        let path = path(dir, number);
+        let file = disk.open(&path, OpenMode::Read)?;
+        let mut header = [0; BATCH_HEADER_BYTES];
+        file.read_exact_at(&mut header, offset)?;
+        let identity = format::claimed_identity(&header, 0).unwrap_or_default();
+        Ok(Self { number, identity, path, file })
+    }
+
     pub(crate) fn path(&self) -> &Path {
         &self.path
     }
@@ -136,6 +157,21 @@ impl Segment {
         self.file.read_exact_at(&mut bytes, offset)?;
         format::batch_at(&bytes, 0, self.identity).ok_or_else(|| self.corrupt(offset))?;
         Ok(bytes)
+    }
+
+    /// Reads the batch at `offset`, which must have all `wanted` entries, and returns those.
+    pub(crate) fn read_entries(
+        &self,
+        offset: u64,
+        wanted: &Range<Index>,
+    ) -> io::Result<Vec<Entry>> {
+        let bytes = self.read_batch(offset)?;
+        let batch = format::batch_at(&bytes, 0, self.identity);
+        let all = batch.and_then(|batch| format::entries(WalRecords(batch.records)).ok());
+        let mut all = all.unwrap_or_default();
+
+        let entries = wanted.clone().map(|index| all.remove(&index).map(|(entry, _)| entry));
+        entries.collect::<Option<_>>().ok_or_else(|| self.corrupt(offset))
     }
 
     /// Reads everything up to `end` from the disk itself, not from the page cache.
