@@ -62,6 +62,8 @@ use crate::raft::tasks::{
     archiving, clocks, compaction, comparison, defragmentation, disk_space, eviction, expiry,
     leadership, shedding,
 };
+use crate::store::snapshot::Snapshots;
+use crate::store::state::State;
 
 impl Replica {
     /// Opens the data directory and starts Raft. The replica serves nothing until its group has
@@ -86,10 +88,8 @@ impl Replica {
         let lease = Arc::new(LeaderLease::new(node, Arc::clone(&clock)));
 
         let mut log = LogStore::new(wal.clone(), Arc::clone(&lease));
-        let mut machine = StateMachine::new(state, &snapshots, options.watch_history);
-        let memory_budget = Arc::new(MemoryBudget::new(options.max_memory));
-        machine.snapshot_margin = snapshot_margin(options.min_free_disk);
-        machine.memory_budget = Arc::clone(&memory_budget);
+        let mut machine = state_machine(state, &snapshots, &options);
+        let memory_budget = Arc::clone(&machine.memory_budget);
 
         let (leadership, events) = LeadershipHandle::new(timing);
         let leadership = Arc::new(leadership);
@@ -115,7 +115,6 @@ impl Replica {
         // replica's data must never vote.
         replay(&mut machine, &mut log, wal.committed()).await.map_err(OpenError::internal)?;
         elsewhere::check(node, &options, machine.state(), &wal, &dialer, &addresses).await?;
-        time.resume_conversion(state.read(|state| state.clock));
 
         // Start Raft, which takes the log and the state machine.
         let changes = machine.changes().clone();
@@ -192,6 +191,7 @@ impl Replica {
         commands: JobQueues<mpsc::Receiver<QueuedJob>>,
         waiters: mpsc::Receiver<ReadWaiter>,
     ) {
+        self.time.resume_conversion(self.state.read(|state| state.clock));
         self.spawn(execution::run(self.clone(), commands));
 
         let replica = self.clone();
@@ -245,4 +245,12 @@ impl Replica {
             Scrub { storage: storage(), state: state(), memory_budget, raft, counters, stopping };
         self.spawn(scrub::run(scrub, options.scrub_interval));
     }
+}
+
+/// A state machine within the replica's limits of memory and disk space.
+fn state_machine(state: State, snapshots: &Snapshots, options: &ReplicaOptions) -> StateMachine {
+    let mut machine = StateMachine::new(state, snapshots, options.watch_history);
+    machine.snapshot_margin = snapshot_margin(options.min_free_disk);
+    machine.memory_budget = Arc::new(MemoryBudget::new(options.max_memory));
+    machine
 }

@@ -74,7 +74,7 @@ impl Replica {
         match self.check_clocks() {
             TimeVerdict::Unknown => return Ok((0, Outcome::Refused(Refusal::NotNow))),
             TimeVerdict::Behind(behind_ms) => {
-                self.time.step_forward(before_ms.saturating_add(behind_ms))
+                self.time.step_forward(before_ms.saturating_add(behind_ms));
             }
             TimeVerdict::Right | TimeVerdict::Ahead(_) => {}
         }

@@ -207,7 +207,7 @@ async fn a_clock_step_changes_no_time_to_live() {
 }
 
 /// Lets 30 s pass, in which the replica sees its clock differ.
-async fn until_off(replica: &Replica, clocks: &Clocks) {
+fn pass_until_off(replica: &Replica, clocks: &Clocks) {
     let offset_ms = Some(replica.status().clock_offset_ms);
     assert_eq!(replica.time.compare(offset_ms, None), TimeVerdict::Unknown);
     clocks.pass(CLOCKS_OFF_AFTER_MS);
@@ -223,7 +223,7 @@ async fn a_lone_replica_follows_a_step_of_up_to_seven_days() {
 
     clocks.step(&replica, 7 * DAY).await;
     assert!(has(&replica, "session").await);
-    until_off(&replica, &clocks).await;
+    pass_until_off(&replica, &clocks);
     until_gone(&replica, "session").await;
     assert_eq!(put_for(&replica, "new", 1000).await, clocks.now_ms() + 1000);
     assert!(has(&replica, "month").await);
@@ -253,7 +253,7 @@ async fn a_replica_that_is_ahead_shows_dates_also_right_after_a_restart() {
     let mut replica = open(dir.path(), &clocks).await;
     clocks.step(&replica, -DAY).await;
     assert!(error_ms(&replica).await > HOUR);
-    until_off(&replica, &clocks).await;
+    pass_until_off(&replica, &clocks);
     until(async || error_ms(&replica).await < 10).await;
     replica.time.persist().await;
 
