@@ -78,7 +78,8 @@ fn is_complete(report: &CheckReport) -> bool {
 }
 
 fn last_entry(report: &CheckReport) -> Option<LogId> {
-    report.log.last.max(report.intact_snapshot())
+    let in_log = if report.is_lossless() { report.last_readable } else { report.log.last };
+    in_log.max(report.intact_snapshot())
 }
 
 fn replicas_in(directory: &Path) -> anyhow::Result<Vec<PathBuf>> {

@@ -103,7 +103,9 @@ impl RepairArgs {
         print_line(&format!("repaired: everything up to entry {} is kept", self.lose_after))?;
         print_line(&format!("the corrupt data is in {}", corrupt.display()))?;
         if !report.is_lossless() {
-            print_line("a lost entry may have changed users or passwords; check them")?;
+            print_line(
+                "if a lost entry had set a password, clients now get in without it; check the users",
+            )?;
         }
         Ok(ExitCode::SUCCESS)
     }

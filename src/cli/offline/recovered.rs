@@ -14,6 +14,7 @@ use sagedb_types::item::Item;
 use sagedb_types::key::Key;
 use sagedb_types::kv::scan::Span;
 use sagedb_types::units::show_duration;
+use sagedb_users::UserTable;
 
 use crate::archive::catalog::Catalog;
 use crate::archive::restore::{restore, show_time};
@@ -30,6 +31,8 @@ pub(super) struct Selection {
     pub(super) time: TimestampMs,
     /// Keys and fields expire this much later, in milliseconds.
     pub(super) expiry_shift_ms: u64,
+    /// Whether a log has lost entries to corruption.
+    lacks_entries: bool,
 }
 
 fn options(progress: Progress<'_>) -> RecoveryOptions<'_> {
@@ -121,7 +124,7 @@ impl Selection {
         end_progress();
         let (cluster, time) = restored?;
         remark_omissions(&cluster);
-        Ok(Self { cluster, span, time, expiry_shift_ms: 0 })
+        Ok(Self { cluster, span, time, expiry_shift_ms: 0, lacks_entries: false })
     }
 
     pub(super) fn from_directories(
@@ -165,7 +168,8 @@ impl Selection {
         );
 
         let time = cluster.groups.iter().map(|group| group.clock).max().unwrap_or_default();
-        Ok(Self { cluster, span, time, expiry_shift_ms: 0 })
+        let lacks_entries = replicas.values().any(|replica| replica.first_lost().is_some());
+        Ok(Self { cluster, span, time, expiry_shift_ms: 0, lacks_entries })
     }
 
     /// Says which point of an archive this is.
@@ -181,6 +185,12 @@ impl Selection {
     ) -> anyhow::Result<u64> {
         let mut header = self.cluster.header(&self.span, self.time)?;
         header.catalog = catalog_within(&self.cluster.catalog.text, &self.span)?;
+
+        // A lost entry may have set the password.
+        let users = UserTable::parse(&header.users.join("\n"));
+        let is_open = header.users.is_empty() || users.is_ok_and(|all| all.anonymous().is_some());
+        header.users_lost |= self.lacks_entries && is_open;
+
         let total = header.groups.iter().map(|group| group.keys).sum();
         if total == 0 {
             remark("no keys were found; check --at, and that --prefix is not a pattern");

@@ -65,6 +65,9 @@ pub(crate) struct CheckReport {
     /// Whether a copy of a running server's directory can have these problems.
     #[serde(skip)]
     may_be_copy: bool,
+    /// The last entry that can be read, even after the corruption.
+    #[serde(skip)]
+    pub(crate) last_readable: Option<LogId>,
 }
 
 /// The content of a log, up to the corruption if there is any.
@@ -206,6 +209,7 @@ pub(crate) fn check(dir: &Path) -> Result<CheckReport, CheckError> {
         problems,
         notes,
         may_be_copy,
+        last_readable: log.readable.last,
     })
 }
 
@@ -334,7 +338,7 @@ impl RepairLoss {
         let keep = end.checked_sub(1).filter(|keep| Some(*keep) >= named);
 
         // Entries after a hole are lost, even if they can be read.
-        let readable = log.readable.runs.iter().filter(|run| run.start > end);
+        let readable = log.readable.runs.iter().filter(|run| run.start >= end);
         let readable: Vec<Range<Index>> = readable.cloned().collect();
 
         // The commit position and the purge position also prove that an entry has existed.

@@ -16,7 +16,7 @@ use std::ops::Range;
 use sagedb_base::metadata::ClusterMetadata;
 use sagedb_protocol::command::Action;
 use sagedb_protocol::log::{Entry, Payload};
-use sagedb_types::ids::Index;
+use sagedb_types::ids::{Index, LogId};
 
 use crate::store::wal::batch_index::BatchPosition;
 use crate::store::wal::dump::{SegmentPiece, SegmentPieces};
@@ -34,6 +34,10 @@ pub struct Readable {
     pub has_end: bool,
     /// The newest users in the entries after the corruption.
     pub users: ClusterMetadata,
+    /// The last readable entry.
+    pub last: Option<LogId>,
+    /// The number of batches that are lost since that entry.
+    lost_batches: u64,
     /// The sequence number of the next batch.
     next_sequence: u64,
 }
@@ -44,6 +48,7 @@ impl Readable {
         let span = recovery.view.span();
         Self {
             runs: if span.is_empty() { Vec::new() } else { vec![span] },
+            last: recovery.view.last(),
             next_sequence: recovery.end.map_or(1, |end| end.sequence),
             ..Self::default()
         }
@@ -65,6 +70,7 @@ impl Readable {
                         continue;
                     }
                     self.has_end &= sequence == self.next_sequence;
+                    self.lost_batches += sequence - self.next_sequence;
                     self.next_sequence = sequence.saturating_add(1);
 
                     for record in records {
@@ -93,11 +99,19 @@ impl Readable {
                 // The record that has truncated the log before this entry may be lost.
                 let index = entry.id.index;
                 self.retain(0..index);
+
+                // A truncation is synced before the entries that replace the old ones. So two lost
+                // batches can hide that another leader has overwritten the end of the run.
+                let leader = |id: LogId| (id.term, id.leader);
+                let follows =
+                    self.lost_batches < 2 || self.last.map(leader) == Some(leader(entry.id));
                 match self.runs.last_mut() {
-                    Some(run) if run.end == index => run.end += 1,
+                    Some(run) if run.end == index && follows => run.end += 1,
                     Some(_) | None => self.runs.push(index..index + 1),
                 }
                 self.has_end = true;
+                self.last = Some(entry.id);
+                self.lost_batches = 0;
 
                 self.note_users(&entry);
                 recovery.note_membership(&entry);
@@ -105,7 +119,10 @@ impl Readable {
             }
             WalRecord::Vote(vote) => recovery.view.vote = Some(vote),
             WalRecord::Committed(committed) => recovery.view.committed = committed,
-            WalRecord::Truncate(last) => self.retain(0..index_after(last)),
+            WalRecord::Truncate(last) => {
+                self.retain(0..index_after(last));
+                self.last = last;
+            }
             WalRecord::Purge(upto) => {
                 self.retain(upto.index + 1..Index::MAX);
                 recovery.view.purge(upto);

@@ -62,6 +62,7 @@ async fn a_second_corruption_after_the_snapshot_needs_the_operator() {
     lone.shell("sage backup - --data data").await.refused(&["no replica has intact data"]);
     let saved = lone.shell("sage backup - --data data --allow-partial").await;
     assert!(saved.stderr.contains("the log is corrupt, so entries from"), "{saved:?}");
+    assert!(saved.stdout.contains(r#""users_lost":true"#), "{saved:?}");
     assert!(keys.keys().all(|key| saved.stdout.contains(key)), "{saved:?}");
 
     lone.follow(&error).await;
