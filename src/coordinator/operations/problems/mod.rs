@@ -440,7 +440,7 @@ fn shard_time(group: &GroupBody) -> Option<Finding> {
             "so keys with an absolute expiry (EXAT, EXPIREAT) expire late by as much",
             "If the clocks are wrong, correct them. Otherwise run `sage cluster step-time`, which \
              expires the keys that are due by the clocks. A cluster of one process steps by itself \
-             after 30 s, by up to 7 days.",
+             after 30 s, if it is less than 7 days behind.",
         )
     };
 
