@@ -49,6 +49,8 @@ const STEADY_PAUSE_MS_MAX: u64 = 1000;
 const TIMEOUT: Duration = Duration::from_millis(1500);
 /// The longest pause of a client, in milliseconds.
 const PAUSE_MS_MAX: u64 = 25;
+/// The same while the clients are [quiet](KvClients::is_quiet).
+const QUIET_PAUSE_MS_MAX: u64 = 1000;
 /// Times to live, in milliseconds.
 const TTL_MS: Range<u64> = 2000..8000;
 /// The percentage of requests that are transactions. Some are cross-shard.
@@ -76,6 +78,8 @@ pub(in crate::sim) struct KvClients {
     claimed: AtomicBool,
     /// Whether the clients send no further requests.
     pub(in crate::sim) is_done: AtomicBool,
+    /// Whether the clients send only few requests, so that a long wait takes little CPU time.
+    pub(in crate::sim) is_quiet: AtomicBool,
     history: Mutex<KvHistory>,
 }
 
@@ -112,6 +116,7 @@ impl KvClients {
             coordinators: replicas..addr,
             claimed: AtomicBool::new(false),
             is_done: AtomicBool::new(false),
+            is_quiet: AtomicBool::new(false),
             history: Mutex::default(),
         })
     }
@@ -135,7 +140,7 @@ impl KvClients {
     async fn probe(self: Arc<Self>, replica: HostAddr) {
         let mut was_leader = false;
         while !self.is_done.load(Ordering::SeqCst) {
-            tokio::time::sleep(Duration::from_millis(PAUSE_MS_MAX)).await;
+            tokio::time::sleep(Duration::from_millis(self.pause_ms_max())).await;
             let key = below(KEYS);
             let next = self.request(replica, &[(key, KvOpKind::Read)]).await;
             let is_leader = matches!(next, Next::Same);
@@ -152,7 +157,7 @@ impl KvClients {
         let mut coordinator = one_of(&self.coordinators);
         let mut leader = 0;
         while !self.is_done.load(Ordering::SeqCst) {
-            tokio::time::sleep(Duration::from_millis(host::random() % PAUSE_MS_MAX)).await;
+            tokio::time::sleep(Duration::from_millis(host::random() % self.pause_ms_max())).await;
 
             let first = below(KEYS);
             let count = if below(100) < TXN_PERCENT { 2 + below(TXN_KEYS_MAX - 1) } else { 1 };
@@ -177,6 +182,10 @@ impl KvClients {
                 Next::Another => *usual = one_of(all),
             }
         }
+    }
+
+    fn pause_ms_max(&self) -> u64 {
+        if self.is_quiet.load(Ordering::SeqCst) { QUIET_PAUSE_MS_MAX } else { PAUSE_MS_MAX }
     }
 
     /// A random operation on a key.

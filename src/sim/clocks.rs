@@ -1,4 +1,4 @@
-//! Lasting steps of wall clocks: of one machine or of all, in either direction, under load.
+//! Lasting steps of wall clocks: of one machine or of all, in either direction.
 //!
 //! Half a minute later, each group must have done what `docs/decisions/expiry.md` promises:
 //!
@@ -6,6 +6,8 @@
 //!   replica. The time of any other group has kept the pace of the steady clocks.
 //! - Once an operator has asked for the remaining steps, a key that is set to expire at the current
 //!   date is due now.
+
+use std::sync::atomic::Ordering;
 
 use rand::RngExt;
 use rand::rngs::StdRng;
@@ -19,9 +21,11 @@ use crate::sim::node::SimNode;
 const STEPS_MS: [i64; 5] = [10_000, 7_200_000, 28_800_000, 604_000_000, 900_000_000];
 /// The time for replicas to hear of each other's clocks, and for a step to be logged.
 const REACTION_MS: u64 = 5_000;
+/// How often the operator asks for the step. A repetition must change nothing.
+const OPERATOR_REQUESTS: u32 = 2;
 /// How much a group's time may differ from the expected one, in milliseconds.
 const ERROR_MS_MAX: u64 = 2_500;
-/// One of this many runs has a lasting step. It takes as much CPU time as the rest of the run.
+/// One of this many runs has a lasting step. It takes longer than all faults of the run.
 const RUNS_ONE_IN: u32 = 3;
 
 /// A step of wall clocks that is not corrected.
@@ -49,6 +53,7 @@ impl SimRun {
 
         // Earlier faults may have left a group's time off. That adds to the step.
         self.faults.stop(&self.net, &mut self.nodes);
+        self.clients.is_quiet.store(true, Ordering::SeqCst);
         self.run_for(REACTION_MS);
         self.net.record(format_args!("{step:?}"));
         for node in self.nodes.iter().filter(|node| step.only.is_none_or(|at| at == node.addr)) {
@@ -78,10 +83,14 @@ impl SimRun {
 
         self.net.record(format_args!("the operator steps the time"));
         self.is_step_requested = true;
-        for _ in 0..REACTION_MS / 1000 {
-            self.nodes.iter().for_each(SimNode::step_time);
+
+        // Requests are in flight during the step.
+        self.clients.is_quiet.store(false, Ordering::SeqCst);
+        for _ in 0..OPERATOR_REQUESTS {
             self.run_for(1000);
+            self.nodes.iter().for_each(SimNode::step_time);
         }
+        self.clients.is_quiet.store(true, Ordering::SeqCst);
         self.run_for(REACTION_MS);
         if began == self.incarnations() {
             self.check_dates();
