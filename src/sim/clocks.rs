@@ -7,6 +7,7 @@
 //! - Once an operator has asked for the remaining steps, a key that is set to expire at the current
 //!   date is due now.
 
+use std::mem;
 use std::sync::atomic::Ordering;
 
 use rand::RngExt;
@@ -70,10 +71,10 @@ impl SimRun {
             return;
         }
 
-        let is_alone = self.nodes.iter().filter(|node| node.group().is_some()).count() == 1;
         for (group, (before_ms, after_ms)) in before.into_iter().zip(after).enumerate() {
-            let steps =
-                is_alone && before_ms < 0 && before_ms.unsigned_abs() <= AUTOMATIC_STEP_MS_MAX;
+            let steps = self.is_alone(group)
+                && before_ms < 0
+                && before_ms.unsigned_abs() <= AUTOMATIC_STEP_MS_MAX;
             let expected_ms = if steps { 0 } else { before_ms };
             if after_ms.abs_diff(expected_ms) > ERROR_MS_MAX {
                 let what = format!("group {group} has the offset {after_ms}, not {expected_ms}");
@@ -118,18 +119,26 @@ impl SimRun {
     /// Records the steps of the groups' times, which excuse early expiries. Without an operator,
     /// only the single replica of a cluster may step.
     pub(super) fn record_time_steps(&mut self) {
-        let steps: u64 = self.invariants.iter().map(|group| group.forward_steps).sum();
-        let mut history = self.clients.history();
-        if steps <= history.time_steps.len() as u64 {
-            return;
-        }
+        for group in 0..self.invariants.len() {
+            if !mem::take(&mut self.invariants[group].has_stepped) {
+                continue;
+            }
 
-        history.time_steps.push(self.now);
-        self.net.record(format_args!("a group steps its time"));
-        let replicas = self.nodes.iter().filter(|node| node.group().is_some()).count();
-        if replicas > 1 && !self.is_step_requested {
-            self.violations.push(format!("a cluster of {replicas} replicas has stepped by itself"));
+            self.clients.history().time_steps.push(self.now);
+            self.net.record(format_args!("group {group} steps its time"));
+            if !self.is_alone(group) && !self.is_step_requested {
+                self.violations.push(format!("group {group} has stepped by itself"));
+            }
         }
+    }
+
+    /// Whether a group has one replica, and its ring no other group. The others may have left.
+    fn is_alone(&self, group: usize) -> bool {
+        let members = self.nodes.iter().filter(|node| node.group() == Some(group));
+        let [node] = members.collect::<Vec<_>>()[..] else { return false };
+
+        let Some(claim) = self.invariants[group].claim(node.addr) else { return true };
+        matches!(&claim.topology.groups[..], [only] if only.name == format!("sim-{group}"))
     }
 
     /// For each group, the median of its time minus its replicas' wall clocks. `None` if a group

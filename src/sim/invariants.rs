@@ -61,8 +61,8 @@ pub(in crate::sim) struct Invariants {
     pub(in crate::sim) compared: u64,
     /// The number of leaders.
     pub(in crate::sim) elected: u64,
-    /// How often a replica has stepped the group's time forward.
-    pub(in crate::sim) forward_steps: u64,
+    /// Whether a replica has stepped the group's time forward, until the run takes note.
+    pub(in crate::sim) has_stepped: bool,
 }
 
 fn entry_id(id: &LogId) -> LogEntryKey {
@@ -86,8 +86,7 @@ impl Invariants {
         if let Some(before) = &before {
             goes_on("what is committed", before.inspection.committed, now.committed)?;
             goes_on("what is applied", before.inspection.applied, now.applied)?;
-            let known = before.inspection.time.forward_steps;
-            self.forward_steps += now.time.forward_steps.saturating_sub(known);
+            self.has_stepped |= now.time.forward_steps > before.inspection.time.forward_steps;
         }
 
         let unchanged = before.as_ref().is_some_and(|before| {
