@@ -18,6 +18,21 @@ const AUTHORITY: &str = "certs/ca.pem";
 /// A client that shows replies and pushes in the order in which they arrive.
 pub(crate) struct Client<S>(S, Parser);
 
+/// Repeats a read that a signal has interrupted. The kernel doesn't if the socket has a timeout, and
+/// each server that is frozen or resumed sends a `SIGCHLD`.
+struct Uninterrupted<'a, S>(&'a mut S);
+
+impl<S: Read> Read for Uninterrupted<'_, S> {
+    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+        loop {
+            match self.0.read(buffer) {
+                Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
+                result => return result,
+            }
+        }
+    }
+}
+
 pub(crate) fn connect(url: &str) -> Client<TcpStream> {
     let socket = TcpStream::connect(("127.0.0.1", port_of(url))).expect("a connection");
     socket.set_read_timeout(Some(TIMEOUT)).expect("a timeout");
@@ -68,7 +83,7 @@ impl<S: Read + Write> Client<S> {
                 other => format!("{other:?}"),
             }
         }
-        match self.1.parse_value(&mut self.0) {
+        match self.1.parse_value(Uninterrupted(&mut self.0)) {
             Ok(value) => show(&value),
             Err(error) if error.is_timeout() => panic!("nothing has arrived"),
             Err(_) => "closed".into(),
