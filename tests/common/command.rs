@@ -1,13 +1,15 @@
 //! Runs commands to their end, and stops servers.
 
+use std::pin::pin;
 use std::process::Stdio;
 
-use rustix::process::Signal;
+use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value as Json;
+use tokio::time::timeout;
 
 use super::node::Node;
 use super::process::Launch;
-use super::until::{in_time, until};
+use super::until::{TIMEOUT, in_time, until};
 
 /// The exit code and the output of a command.
 #[derive(Debug)]
@@ -46,11 +48,20 @@ impl Ended {
     }
 }
 
-/// Runs a command to its end.
+/// Runs a command to its end. If it takes too long, fails with what it has printed.
 pub(crate) async fn run(launch: &Launch) -> Ended {
     let mut command = tokio::process::Command::from(launch.command());
     command.stdout(Stdio::piped()).stderr(Stdio::piped()).kill_on_drop(true);
-    let output = in_time(command.output()).await.expect("the command can be started");
+    let child = command.spawn().expect("the command can be started");
+    let pid = child.id().and_then(|id| Pid::from_raw(id.cast_signed())).expect("it has an id");
+
+    let mut ended = pin!(child.wait_with_output());
+    let Ok(output) = timeout(TIMEOUT, &mut ended).await else {
+        kill_process(pid, Signal::KILL).ok();
+        panic!("{:?} has not ended in time: {:?}", launch.args, in_time(ended).await);
+    };
+
+    let output = output.expect("the output can be read");
     let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
     Ended { code: output.status.code(), stdout: text(&output.stdout), stderr: text(&output.stderr) }
 }
