@@ -14,6 +14,7 @@ mod serve;
 
 use std::io::{self, IsTerminal};
 use std::process::ExitCode;
+use std::time::Duration;
 
 use anyhow::Context;
 use args::one_of;
@@ -72,6 +73,8 @@ enum LogFormat {
 const LOG_DEFAULT: &str = "info,openraft=error";
 /// A user who tries a cluster wants to read its greeting.
 const LOG_DEFAULT_DEV: &str = "warn,openraft=error";
+/// How long a process whose command has ended waits for the threads of a runtime.
+const EXIT_TIMEOUT: Duration = Duration::from_secs(2);
 
 #[derive(Subcommand, Debug)]
 enum CliCommand {
@@ -199,7 +202,7 @@ fn start(cli: Cli, line: &CommandLine) -> anyhow::Result<ExitCode> {
     }
 
     // A process with replicas has a second runtime, for Raft.
-    let _raft = match &cli.command {
+    let raft = match &cli.command {
         CliCommand::Node(_)
         | CliCommand::RedisServer(_)
         | CliCommand::Shard(_)
@@ -212,6 +215,14 @@ fn start(cli: Cli, line: &CommandLine) -> anyhow::Result<ExitCode> {
 
     // The command runs as a task: `block_on` alone would wake this thread for each of its events.
     let ended = runtime.block_on(async { tokio::spawn(cli.command.run()).await });
+
+    // Dropping a runtime would wait without a limit for work that is no longer needed, such as the
+    // load of a replica. All that was acknowledged is on disk by now.
+    runtime.shutdown_timeout(EXIT_TIMEOUT);
+    if let Some(raft) = raft {
+        raft.shutdown_timeout(EXIT_TIMEOUT);
+    }
+
     ended.unwrap_or_else(|error| match error.try_into_panic() {
         Ok(panic) => std::panic::resume_unwind(panic),
         Err(error) => Err(error.into()),

@@ -50,6 +50,19 @@ async fn ctrl_c_stops_it_and_a_second_start_finds_the_data() {
     assert_eq!(stop(&mut node, Signal::TERM).await, Some(0));
 }
 
+#[tokio::test]
+async fn ctrl_c_stops_it_while_a_replica_is_stuck_in_reading_its_data() {
+    let mut world = World::new();
+    let mut node = world.dev(&[]);
+    start(&mut node).await;
+    assert_eq!(stop(&mut node, Signal::INT).await, Some(0));
+
+    // Opening a pipe without a writer never ends.
+    world.shell("", "cd dev-data/node-3/shard-1/meta && rm db && mkfifo db").await.exited(0);
+    world.start(&mut node).await;
+    assert_eq!(stop(&mut node, Signal::INT).await, Some(0));
+}
+
 /// Replaces the value of a flag.
 fn set(node: &mut Node, flag: &str, value: String) {
     let at = node.launch.args.iter().position(|arg| arg == flag).expect("the flag is there");
