@@ -52,6 +52,18 @@ impl Hosted {
         (&mut self.running).await.unwrap_or_else(|error| anyhow!("the replica panicked: {error}"))
     }
 
+    /// Waits until the replica, if it is open by then, has its URL in the log. Before that, a copy of
+    /// its data would look for it at its old URL, and start beside it.
+    pub(super) fn until_move_is_committed(&self) -> impl Future<Output = ()> + use<> {
+        let slot = Arc::clone(&self.replica);
+        async move {
+            let replica = slot.lock().clone();
+            if let Ok(replica) = replica {
+                replica.until_move_is_committed().await;
+            }
+        }
+    }
+
     /// Stops the tasks around the replica, and returns it if it is open. The coordinator keeps
     /// it for the last requests, because the port soon accepts no more connections.
     pub(super) fn release(self) -> Option<Replica> {

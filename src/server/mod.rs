@@ -301,13 +301,16 @@ impl RunningServer {
         }
     }
 
-    /// Waits until requests for every key can succeed. Returns at once without a coordinator.
+    /// Waits until requests for every key can succeed, and replicas that have moved are known at
+    /// their new URLs.
     pub(crate) fn ready(&self) -> impl Future<Output = ()> + use<> {
         let coordinator = self.coordinator.clone();
+        let moves = join_all(self.replicas.iter().map(Hosted::until_move_is_committed));
         async move {
             if let Some(coordinator) = coordinator {
                 coordinator.until_ready().await;
             }
+            moves.await;
         }
     }
 

@@ -93,6 +93,12 @@ async fn it_takes_its_data_to_another_port_but_not_a_copy_of_data_in_use() {
         node.kill();
     }
 
+    // The move is complete as soon as the cluster says that it is ready.
+    let third = (0..3).map(|_| world.port()).last().expect("a port");
+    set(&mut node, "--port", third.to_string());
+    start(&mut node).await;
+    node.kill();
+
     world.shell("", "cp -r dev-data copy").await.exited(0);
     start(&mut node).await;
     // Far enough from the ports in use.

@@ -205,6 +205,13 @@ impl Replica {
         self.time.begin(&clocks.into_values().collect::<Vec<_>>());
     }
 
+    /// Waits until the group has committed this replica's URL, if the replica has moved.
+    pub(crate) async fn until_move_is_committed(&self) {
+        while self.me().moved {
+            tokio::time::sleep(ASK_INTERVAL).await;
+        }
+    }
+
     /// What this replica knows about itself.
     fn me(&self) -> Me {
         let members = self.group.configured_members();

@@ -172,7 +172,10 @@ impl Replica {
         let change = decide().inspect_err(|_| {
             group.formation.lock().refused_joins.record(&joiner.url, host::now());
         })?;
-        if change.is_none() || group.changes_members.load(Ordering::Acquire) {
+
+        // Raft refuses a change until the leader has committed an entry of its own.
+        let must_wait = group.changes_members.load(Ordering::Acquire) || !self.knows_all_writes();
+        if change.is_none() || must_wait {
             return Ok(());
         }
         group.check_url(joiner).await?;
