@@ -45,12 +45,19 @@ impl Budget {
     ///
     /// # Errors
     /// [`Abort::Timeout`].
+    #[inline]
     pub fn step(&self, bytes: usize) -> Result<()> {
         let steps = self.steps.get() + 1 + bytes / BYTES_PER_STEP;
         if steps <= self.steps_max.unwrap_or(STEPS_PER_CHECK) {
             self.steps.set(steps);
             return Ok(());
         }
+        self.check(steps)
+    }
+
+    /// Ends a budget of steps, or reads the clock.
+    #[cold]
+    fn check(&self, steps: usize) -> Result<()> {
         if self.steps_max.is_some() {
             self.steps.set(steps);
             return Err(Abort::Timeout.into());
@@ -81,6 +88,7 @@ impl Budget {
     ///
     /// # Errors
     /// [`Abort::Timeout`] or [`Abort::ReplyLimit`].
+    #[inline]
     pub fn reserve(&self, bytes: usize) -> Result<()> {
         let total = self.reply_bytes.get().saturating_add(bytes).saturating_add(size_of::<Reply>());
         if total > REPLY_BYTES_MAX {
