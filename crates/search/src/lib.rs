@@ -20,6 +20,7 @@
 pub mod aggregate;
 mod arguments;
 mod catalog;
+mod column;
 mod content;
 mod document;
 #[cfg(any(test, feature = "fuzzing"))]

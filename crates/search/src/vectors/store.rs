@@ -1,11 +1,7 @@
 //! The vectors of one version, by document and by serial number.
 //!
-//! ```text
-//! root ──▶ branch ──▶ leaf ──▶ entry        document = (root · 64 + branch) · 64 + leaf
-//! ```
-//!
-//! Documents are in a persistent radix tree. After a clone, a change copies one path of pointers,
-//! and never a vector. A replaced vector is freed with the last version that has it.
+//! After a clone, a change copies one path of pointers, and never a vector. A replaced vector is
+//! freed with the last version that has it.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -14,25 +10,17 @@ use std::{iter, slice};
 use keyspace::tree::Tree;
 
 use super::vector::Vector;
+use crate::column::{ARC_BYTES, Column};
 
-/// The children of a branch or a leaf. For a million documents, the root has 245.
-const FANOUT: usize = 64;
-
-/// The reference counts in front of the content of an [`Arc`].
-const ARC_BYTES: usize = 2 * size_of::<usize>();
 const ENTRY_BYTES: usize = ARC_BYTES + size_of::<Entry>();
 const SERIAL_RECORD_BYTES: usize = 16;
 
 /// Identifies one vector of one document. It is never reused.
 pub(super) type Serial = u64;
 
-type Leaf = [Option<Arc<Entry>>; FANOUT];
-type Branch = [Option<Arc<Leaf>>; FANOUT];
-
 #[derive(Clone, Default)]
 pub(super) struct Store {
-    root: Arc<Vec<Arc<Branch>>>,
-    leaves: usize,
+    entries: Column<Arc<Entry>>,
     documents: usize,
     /// The sum of [`entry_bytes`].
     entry_bytes: usize,
@@ -93,9 +81,7 @@ impl Store {
     }
 
     pub(super) fn get(&self, document: u32) -> Option<&Entry> {
-        let [in_root, in_branch, in_leaf] = path(document);
-        let leaf = self.root.get(in_root)?[in_branch].as_ref()?;
-        leaf[in_leaf].as_deref()
+        self.entries.get(document).map(Arc::as_ref)
     }
 
     /// Replaces the vectors of a document. The new ones get the next serial numbers.
@@ -114,37 +100,15 @@ impl Store {
         self.next_serial = entry.serials().end;
         self.documents += 1;
         self.entry_bytes += entry_bytes(entry.vectors().len());
-
-        let [in_root, in_branch, in_leaf] = path(document);
-        let root = Arc::make_mut(&mut self.root);
-        if root.len() <= in_root {
-            root.resize(in_root + 1, Arc::new([const { None }; FANOUT]));
-        }
-
-        let leaf = Arc::make_mut(&mut root[in_root])[in_branch].get_or_insert_with(|| {
-            self.leaves += 1;
-            Arc::new([const { None }; FANOUT])
-        });
-        Arc::make_mut(leaf)[in_leaf] = Some(Arc::new(entry));
+        self.entries.insert(document, Arc::new(entry));
     }
 
     fn remove(&mut self, document: u32) {
-        let Some(entry) = self.get(document) else { return };
-        let serials = entry.serials();
+        let Some(entry) = self.entries.remove(document) else { return };
         self.entry_bytes -= entry_bytes(entry.vectors().len());
         self.documents -= 1;
-        for serial in serials {
+        for serial in entry.serials() {
             self.by_serial.remove(&serial.to_be_bytes());
-        }
-
-        let [in_root, in_branch, in_leaf] = path(document);
-        let branch = Arc::make_mut(&mut Arc::make_mut(&mut self.root)[in_root]);
-        let leaf = Arc::make_mut(branch[in_branch].as_mut().expect("the entry is in a leaf"));
-        leaf[in_leaf] = None;
-
-        if leaf.iter().all(Option::is_none) {
-            branch[in_branch] = None;
-            self.leaves -= 1;
         }
     }
 
@@ -169,14 +133,12 @@ impl Store {
 
     /// All entries, in the order of their documents.
     pub(super) fn entries(&self) -> impl Iterator<Item = &Entry> {
-        let leaves = self.root.iter().flat_map(|branch| branch.iter().flatten());
-        leaves.flat_map(|leaf| leaf.iter().filter_map(Option::as_deref))
+        self.entries.values().map(Arc::as_ref)
     }
 
     /// About the memory besides the elements of the vectors.
     pub(super) fn overhead_bytes(&self) -> usize {
-        let nodes = (self.root.len() + self.leaves) * (ARC_BYTES + size_of::<Leaf>());
-        nodes + self.entry_bytes + self.by_serial.memory()
+        self.entries.memory() + self.entry_bytes + self.by_serial.memory()
     }
 }
 
@@ -191,10 +153,4 @@ pub(super) fn document_overhead_bytes(vectors: usize) -> usize {
 /// The memory of an entry with this many vectors, without their elements.
 fn entry_bytes(vectors: usize) -> usize {
     ENTRY_BYTES + if vectors > 1 { vectors * size_of::<Vector>() } else { 0 }
-}
-
-/// A document's indexes in the root, in its branch, and in its leaf.
-fn path(document: u32) -> [usize; 3] {
-    let document = document as usize;
-    [document / FANOUT / FANOUT, document / FANOUT % FANOUT, document % FANOUT]
 }
