@@ -11,12 +11,17 @@
 //!    has no indexes, or by the clone to which a large entry was applied, which has older ones.
 //! 3. After such a replacement, the indexer keeps only the indexes that the new map has, too. That
 //!    map has marked their keys without a gap, and has only missed the clearing of some marks.
+//! 4. Indexes take turns, with their dirty keys and with their scans. A step that runs out of time
+//!    ends the turn, so costly documents of one index don't hold up the others.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use sagedb_search::Catalog;
+use keyspace::redis::budget::Budget;
+use keyspace::redis::error::CommandError;
 use sagedb_search::vectors::GraphPolicy;
+use sagedb_search::{Catalog, Index};
 use sagedb_types::item::Item;
 use sagedb_types::key::Key;
 use sagedb_types::kv::scan::Span;
@@ -25,18 +30,21 @@ use tokio::time::{sleep, timeout};
 use crate::raft::{Replica, SharedState};
 use crate::search::catalog::ParsedCatalog;
 use crate::search::contain;
-use crate::search::memory::{MemoryAccount, bytes_per_key, must_disable_index};
+use crate::search::memory::{MemoryAccount, must_disable_index, renew_estimate};
 use crate::search::versions::{IndexFailure, IndexVersion, Published};
 use crate::store::footprint;
 use crate::store::map::Map;
-use crate::store::map::indexing::ChangeNumber;
+use crate::store::map::indexing::{ChangeNumber, Indexing};
 use crate::store::state::State;
 use crate::store::threads::on_thread;
 
 /// A step reads at most this many dirty keys, and as many for a scan.
-const STEP_KEYS_MAX: usize = 1024;
-/// How long a step works on each of the two. One large document can take longer.
-const STEP_TIME_MAX: Duration = Duration::from_millis(10);
+const STEP_KEYS_MAX: usize = 4096;
+/// How long a step analyzes each of the two. One large document can take longer.
+const STEP_TIME_MAX: Duration = Duration::from_millis(40);
+/// A step changes at most one term for this many bytes of the memory limit. Until it is published,
+/// each can take another KiB.
+const LIMIT_BYTES_PER_TERM: u64 = 32 * 1024;
 /// The pause of an indexer that has caught up, so that several writes share its next step.
 const PAUSE: Duration = Duration::from_millis(5);
 /// An idle indexer takes a step at this interval, for rule 2 and for the memory of growing graphs.
@@ -61,7 +69,12 @@ pub(super) async fn run(replica: Replica, graphs: GraphPolicy) {
             } else {
                 indexer.retry_disabled(footprint::total());
             }
-            (indexer.step(&own.state), indexer)
+
+            // The new catalog may have dropped the index that takes so long.
+            let catalog = || own.state.read(|state| state.catalog.version);
+            let before = catalog();
+            let is_cancelled = || own.stopping.is_cancelled() || catalog() != before;
+            (indexer.step(&own.state, &is_cancelled), indexer)
         };
         let stepped = on_thread(step).await;
         let Ok((has_more, returned)) = stepped else { return };
@@ -87,8 +100,9 @@ pub(super) struct Indexer {
     published: Option<Arc<Published>>,
     /// Whether `versions` was changed between two steps.
     must_publish: bool,
-    /// Where the next step looks for dirty keys. It is round-robin, so hot keys starve no others.
-    resume: Span,
+    /// The positions in `versions` whose turns are next, for dirty keys and for a scan.
+    dirty_turn: usize,
+    scan_turn: usize,
     memory: MemoryAccount,
 }
 
@@ -102,17 +116,20 @@ pub(super) struct Update {
     has_more: bool,
 }
 
-/// Keys in ascending order, each with its item if it has one.
-struct Batch {
-    items: Vec<(Key, Option<Item>)>,
-    /// The number of these and of the keys that would follow.
-    available: usize,
+/// A key that waits for the indexer, with its item if it has one.
+struct Unindexed {
+    key: Key,
+    item: Option<Item>,
+    /// The position of the index in whose turn it was read.
+    turn: usize,
 }
 
 /// The bounds of the work on a batch.
 #[derive(Clone, Copy)]
-struct StepLimits {
+struct StepLimits<'a> {
     time_max: Duration,
+    /// Whether an overdue step must end at once.
+    is_cancelled: &'a dyn Fn() -> bool,
     /// The most memory of this replica's indexes.
     bytes_max: u64,
     /// The footprint of the process without them.
@@ -129,7 +146,8 @@ impl Indexer {
             spans: Arc::default(),
             published: None,
             must_publish: false,
-            resume: Span::default(),
+            dirty_turn: 0,
+            scan_turn: 0,
             memory: MemoryAccount::default(),
         }
     }
@@ -151,9 +169,9 @@ impl Indexer {
     }
 
     /// Takes one step. Returns whether the next one should follow at once.
-    pub(super) fn step(&mut self, shared: &SharedState) -> bool {
+    pub(super) fn step(&mut self, shared: &SharedState, is_cancelled: &dyn Fn() -> bool) -> bool {
         let mut has_more = false;
-        if let Some(update) = self.prepare(shared.shared(), STEP_TIME_MAX) {
+        if let Some(update) = self.prepare(shared.shared(), STEP_TIME_MAX, is_cancelled) {
             update.publish(shared);
             has_more = update.has_more;
         }
@@ -163,7 +181,12 @@ impl Indexer {
     }
 
     /// Does the work of a step; `None` if there is none.
-    pub(super) fn prepare(&mut self, state: Arc<State>, time_max: Duration) -> Option<Update> {
+    pub(super) fn prepare(
+        &mut self,
+        state: Arc<State>,
+        time_max: Duration,
+        is_cancelled: &dyn Fn() -> bool,
+    ) -> Option<Update> {
         // The snapshot that is being loaded needs the memory.
         if state.unloaded.is_some() {
             *self = Self::new(self.graphs, self.hard_limit);
@@ -180,12 +203,12 @@ impl Indexer {
             return Some(Update { expected, next, indexed: Vec::new(), as_of, has_more: true });
         }
 
-        // Read the items. While writes wait for the indexer, scans don't take its time.
+        // Read the items.
         let indexing = state.map.indexing()?;
         let as_of = indexing.last_change;
         let all_dirty = indexing.dirty(&Span::default()).len();
-        let dirty = Batch::of_keys(indexing.dirty(&self.resume), &state.map);
-        let scan = if indexing.is_behind() { None } else { self.next_scan(&state.map) };
+        let mut dirty = self.next_dirty(indexing, &state.map);
+        let scan = self.next_scan(&state.map);
         drop(state);
         if all_dirty == 0 && scan.is_none() {
             return None;
@@ -193,18 +216,28 @@ impl Indexer {
 
         let own_bytes = expected.as_ref().map_or(0, |published| published.memory);
         let other_bytes = footprint::total().saturating_sub(own_bytes);
-        let limits = StepLimits { time_max, bytes_max: self.hard_limit, other_bytes };
+        let limits = StepLimits { time_max, is_cancelled, bytes_max: self.hard_limit, other_bytes };
 
-        let count = dirty.add_to(&mut self.versions, limits);
-        self.resume = dirty.rest_after(count).unwrap_or_default();
+        dirty.truncate(add_batch(&dirty, &mut self.versions, limits));
+        if let Some(last) = dirty.last() {
+            self.versions[last.turn].resume = behind(&last.key);
+            self.dirty_turn = last.turn + 1;
+        }
+
         if let Some((position, batch)) = scan {
-            let scanned = batch.add_to(&mut self.versions[position..=position], limits);
-            self.versions[position].unscanned = batch.rest_after(scanned);
+            let count = add_batch(&batch, &mut self.versions[position..=position], limits);
+            let version = &mut self.versions[position];
+            if version.failure.is_some() || (count == batch.len() && count < STEP_KEYS_MAX) {
+                version.unscanned = None;
+            } else if let Some(last) = batch[..count].last() {
+                version.unscanned = Some(behind(&last.key));
+            }
+            self.scan_turn = position + 1;
         }
 
         let is_scanning = self.versions.iter().any(|version| version.unscanned.is_some());
-        let has_more = is_scanning || count < all_dirty;
-        let indexed = dirty.items.into_iter().take(count).map(|(key, _)| key).collect();
+        let has_more = is_scanning || dirty.len() < all_dirty;
+        let indexed = dirty.into_iter().map(|indexed| indexed.key).collect();
         Some(Update { expected, next: self.freeze(), indexed, as_of, has_more })
     }
 
@@ -227,28 +260,60 @@ impl Indexer {
         for definition in catalog.definitions() {
             if self.versions.iter().all(|old| old.id() != definition.id()) {
                 let mut new = IndexVersion::new(definition, self.graphs);
-                new.bytes_per_key = bytes_per_key(definition, &state.map);
+                renew_estimate(&mut new, &state.map);
                 self.versions.push(new);
             }
         }
         self.spans = union_of_spans(catalog).into();
     }
 
-    /// The position of the index whose scan is nearest to its end, and its next keys. So a small
-    /// index doesn't wait for a large one.
-    fn next_scan(&self, map: &Map) -> Option<(usize, Batch)> {
-        let all = self.versions.iter().enumerate();
-        let scanning = all.filter(|(_, version)| version.unscanned.is_some());
-        let (position, version) =
-            scanning.min_by_key(|(_, version)| version.unscanned_keys(map))?;
+    /// The positions of all indexes, in the order of their turns.
+    fn turns(&self, first: usize) -> impl Iterator<Item = usize> + use<> {
+        let count = self.versions.len();
+        (first..first + count).map(move |position| position % count)
+    }
+
+    /// The next dirty keys, by the turns of their indexes.
+    fn next_dirty(&self, indexing: &Indexing, map: &Map) -> Vec<Unindexed> {
+        let mut spans = Vec::new();
+        for turn in self.turns(self.dirty_turn) {
+            let IndexVersion { index, resume, .. } = &self.versions[turn];
+            let own = index.definition().spans().iter();
+            spans.extend(own.clone().map(|span| (turn, span.clone().within(resume.clone()))));
+            spans.extend(own.map(|span| (turn, span.clone())));
+        }
+        // The keys of a dropped index only need to be cleared.
+        spans.push((0, Span::default()));
+
+        let wanted = indexing.dirty(&Span::default()).len().min(STEP_KEYS_MAX);
+        let mut seen = BTreeSet::new();
+        let mut batch = Vec::new();
+        for (turn, span) in spans {
+            for key in indexing.dirty(&span) {
+                if batch.len() == wanted {
+                    return batch;
+                }
+                if seen.insert(key.clone()) {
+                    batch.push(Unindexed { item: map.get(&key), key, turn });
+                }
+            }
+        }
+        batch
+    }
+
+    /// The position of the index whose scan is next, and its next keys in ascending order.
+    fn next_scan(&mut self, map: &Map) -> Option<(usize, Vec<Unindexed>)> {
+        let is_scanning = |turn: &usize| self.versions[*turn].unscanned.is_some();
+        let turn = self.turns(self.scan_turn).find(is_scanning)?;
+        let version = &mut self.versions[turn];
+        renew_estimate(version, map);
 
         let unscanned = version.unscanned_ranks(map).into_iter().flat_map(|ranks| map.range(ranks));
-        let mut items = Vec::new();
+        let mut batch = Vec::new();
         for stored in unscanned.take(STEP_KEYS_MAX) {
-            let item = stored.item();
-            items.push((stored.key, Some(item)));
+            batch.push(Unindexed { item: Some(stored.item()), key: stored.key, turn });
         }
-        Some((position, Batch { items, available: version.unscanned_keys(map) }))
+        Some((turn, batch))
     }
 
     /// An immutable copy of the indexes, if there are any.
@@ -281,57 +346,62 @@ impl Update {
     }
 }
 
-impl Batch {
-    fn of_keys(keys: impl ExactSizeIterator<Item = Key>, map: &Map) -> Self {
-        let available = keys.len();
-        let mut items = Vec::new();
-        for key in keys.take(STEP_KEYS_MAX) {
-            let item = map.get(&key);
-            items.push((key, item));
-        }
-        Self { items, available }
-    }
-
-    /// Updates indexes with the first items, at least one. Returns their number.
-    fn add_to(&self, versions: &mut [IndexVersion], limits: StepLimits) -> usize {
-        let started = Instant::now();
-        let is_overdue = || started.elapsed() >= limits.time_max;
-        for (done, (key, item)) in self.items.iter().enumerate() {
-            if done > 0 && is_overdue() {
-                return done;
-            }
-
-            for position in 0..versions.len() {
-                // One document in many indexes can exhaust the memory before the step ends.
-                if position > 0 && is_overdue() {
-                    let bytes: u64 = versions.iter().map(|version| version.memory() as u64).sum();
-                    if bytes > limits.bytes_max {
-                        disable_largest(versions, limits.other_bytes + bytes);
-                    }
-                }
-                if versions[position].failure.is_none() {
-                    update(&mut versions[position], key, item.as_ref());
-                }
-            }
-        }
-        self.items.len()
-    }
-
-    /// The span after the first `count` keys; `None` if no key is left there.
-    fn rest_after(&self, count: usize) -> Option<Span> {
-        let (last, _) = self.items[..count].last()?;
-        let reverse = false;
-        if count < self.available { Some(Span::default().behind(last, reverse)) } else { None }
-    }
+/// Updates indexes with the first keys of a batch, and returns their number. That is at least one,
+/// unless the step is cancelled.
+fn add_batch(batch: &[Unindexed], versions: &mut [IndexVersion], limits: StepLimits<'_>) -> usize {
+    let count = add_unflushed(batch, versions, limits);
+    versions.iter_mut().for_each(flush);
+    count
 }
 
-fn update(version: &mut IndexVersion, key: &Key, item: Option<&Item>) {
-    let updated = contain(|| {
-        version.index.update(key, item);
-        Ok(())
-    });
+fn add_unflushed(
+    batch: &[Unindexed],
+    versions: &mut [IndexVersion],
+    limits: StepLimits<'_>,
+) -> usize {
+    let started = Instant::now();
+    let is_overdue = || started.elapsed() >= limits.time_max;
+    for (done, Unindexed { key, item, .. }) in batch.iter().enumerate() {
+        let terms: usize = versions.iter().map(|version| version.index.unflushed_terms()).sum();
+        if done > 0 && (is_overdue() || terms as u64 > limits.bytes_max / LIMIT_BYTES_PER_TERM) {
+            return done;
+        }
 
-    if updated.is_err() {
+        for position in 0..versions.len() {
+            // One document in many indexes can take long, and exhaust the memory meanwhile.
+            if position > 0 && is_overdue() {
+                if (limits.is_cancelled)() {
+                    return done;
+                }
+
+                flush(&mut versions[position - 1]);
+                let bytes: u64 = versions.iter().map(|version| version.memory() as u64).sum();
+                if bytes > limits.bytes_max {
+                    disable_largest(versions, limits.other_bytes + bytes);
+                }
+            }
+
+            change(&mut versions[position], |index| {
+                index.update(key, item.as_ref());
+                Ok(())
+            });
+        }
+    }
+    batch.len()
+}
+
+fn behind(key: &Key) -> Span {
+    let reverse = false;
+    Span::default().behind(key, reverse)
+}
+
+fn flush(version: &mut IndexVersion) {
+    change(version, |index| index.flush(&Budget::until(None)));
+}
+
+/// Changes an index unless it is disabled, and disables it if that panics.
+fn change(version: &mut IndexVersion, work: impl FnOnce(&mut Index) -> Result<(), CommandError>) {
+    if version.failure.is_none() && contain(|| work(&mut version.index)).is_err() {
         let definition = Arc::clone(version.index.definition());
         tracing::error!(index = definition.name(), "an index is broken; please report this bug");
         version.disable(IndexFailure::Panic);

@@ -8,10 +8,8 @@
 //! Skewed data can make the estimates far too low. So above a hard limit, the process disables its
 //! largest index. Otherwise every replica would run out of memory, and again after each restart.
 
-use std::ops::Range;
-
-use keyspace::redis::budget::Budget;
-use sagedb_search::{Catalog, Definition};
+use sagedb_search::Catalog;
+use sagedb_search::vectors::GraphPolicy;
 
 use crate::raft::Replica;
 use crate::search::contain;
@@ -21,8 +19,8 @@ use crate::store::map::Map;
 
 /// An estimate looks at this many keys.
 const SAMPLES_MAX: usize = 64;
-/// A sampled key that takes more steps of a budget is assumed to be a document.
-const SAMPLE_STEPS_MAX: usize = 4096;
+/// It is renewed when the keys to scan have shrunk to this percentage.
+const RENEWAL_PERCENT: usize = 85;
 /// Disabling a smaller index would not help, in bytes.
 const VICTIM_BYTES_MIN: usize = 1024 * 1024;
 
@@ -88,8 +86,9 @@ pub(super) fn growth(map: &Map, next: &Catalog) -> usize {
     let mut added: usize = 0;
     for definition in next.definitions() {
         if existing.iter().all(|version| version.id() != definition.id()) {
-            let keys: usize = definition.spans().iter().map(|span| map.ranks(span).len()).sum();
-            added += keys * bytes_per_key(definition, map);
+            let mut new = IndexVersion::new(definition, GraphPolicy::default());
+            renew_estimate(&mut new, map);
+            added += new.unscanned_keys(map) * new.bytes_per_key;
         }
     }
 
@@ -98,27 +97,22 @@ pub(super) fn growth(map: &Map, next: &Catalog) -> usize {
     added.saturating_sub(dropped.map(IndexVersion::memory).sum())
 }
 
-/// About the memory of an index for each key in its spans. It takes a sample, because many of those
-/// keys may not be documents.
-pub(super) fn bytes_per_key(definition: &Definition, map: &Map) -> usize {
-    let ranks: Vec<Range<usize>> = definition.spans().iter().map(|span| map.ranks(span)).collect();
-    let keys: usize = ranks.iter().map(ExactSizeIterator::len).sum();
-    let stride = keys.div_ceil(SAMPLES_MAX).max(1);
-
-    let mut documents = 0;
-    let mut value_bytes = 0;
-    let mut measured_bytes = 0;
-    for rank in ranks.into_iter().flatten().step_by(stride) {
-        let Some(stored) = map.range(rank..usize::MAX).next() else { continue };
-        let budget = Budget::of_steps(SAMPLE_STEPS_MAX);
-        let measured = contain(|| definition.measure_bytes(&stored.key, &stored.item(), &budget));
-        if let Some(bytes) = measured.unwrap_or(Some(0)) {
-            measured_bytes += bytes;
-            documents += 1;
-            value_bytes += stored.header.bytes;
-        }
+/// Updates [`IndexVersion::bytes_per_key`] if the scan has come far enough. It takes a sample of the
+/// remaining keys, because many of them may not be documents.
+pub(super) fn renew_estimate(version: &mut IndexVersion, map: &Map) {
+    let keys = version.unscanned_keys(map);
+    if keys >= version.renew_estimate_below {
+        return;
     }
 
-    let samples = keys.div_ceil(stride);
-    definition.estimate_bytes(documents, value_bytes).max(measured_bytes) / samples.max(1)
+    let stride = keys.div_ceil(SAMPLES_MAX).max(1);
+    let mut sample = Vec::new();
+    for rank in version.unscanned_ranks(map).into_iter().flatten().step_by(stride) {
+        sample.extend(map.range(rank..rank + 1).map(|stored| (stored.key.clone(), stored.item())));
+    }
+
+    let estimate = contain(|| Ok(version.index.estimate_bytes_per_key(&sample, keys)));
+    version.bytes_per_key = estimate.unwrap_or(version.bytes_per_key);
+    version.renew_estimate_below =
+        if keys > SAMPLES_MAX { keys * RENEWAL_PERCENT / 100 } else { 0 };
 }

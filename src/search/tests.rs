@@ -33,6 +33,8 @@ enum Event {
     /// The same as a write, as part of a snapshot.
     Snapshot(String, Option<String>),
     HalfStep,
+    /// A step that ends after the first index, unless another step is half done.
+    CancelledStep,
 }
 
 struct Fixture {
@@ -64,11 +66,18 @@ impl Fixture {
                 state.map = items.into_iter().collect();
                 write(state, &key, color);
             }),
+            Event::CancelledStep => {
+                if self.unpublished.is_none() {
+                    self.unpublished =
+                        self.indexer.prepare(self.shared.shared(), Duration::ZERO, &|| true);
+                }
+            }
             Event::HalfStep => {
                 if let Some(update) = self.unpublished.take() {
                     update.publish(&self.shared);
                 } else {
-                    self.unpublished = self.indexer.prepare(self.shared.shared(), Duration::ZERO);
+                    self.unpublished =
+                        self.indexer.prepare(self.shared.shared(), Duration::ZERO, &|| false);
                 }
             }
         }
@@ -78,7 +87,7 @@ impl Fixture {
         if let Some(update) = self.unpublished.take() {
             update.publish(&self.shared);
         }
-        while self.indexer.step(&self.shared) {}
+        while self.indexer.step(&self.shared, &|| false) {}
     }
 
     /// Compares each index with a scan. Its unindexed keys may weigh at most `bytes_max`.
@@ -149,6 +158,7 @@ fn event() -> impl Strategy<Value = Event> {
         2 => "a|ac|c".prop_map(Event::Toggle),
         1 => change().prop_map(|(key, color)| Event::Snapshot(key, color)),
         16 => Just(Event::HalfStep),
+        2 => Just(Event::CancelledStep),
     ]
 }
 
@@ -262,4 +272,54 @@ fn one_document_in_many_indexes_cannot_exhaust_the_memory_within_a_step() {
     let unlimited = memory_after_a_step(u64::MAX);
     let limited = memory_after_a_step(unlimited / 4);
     assert!((unlimited / 8..unlimited / 2).contains(&limited), "{limited} of {unlimited} bytes");
+}
+
+/// The number of documents in each published index.
+fn documents(fixture: &Fixture) -> Vec<usize> {
+    let published = Published::of(&fixture.shared.frozen().map).unwrap();
+    published.versions.iter().map(|version| version.index.stats().documents).collect()
+}
+
+#[test]
+fn indexes_take_turns_with_their_scans_and_with_their_dirty_keys() {
+    let mut fixture = Fixture::new();
+    let write_all = |fixture: &mut Fixture, color: Option<&str>| {
+        for number in 0..30 {
+            let prefix = if number < 10 { "a" } else { "c" };
+            fixture.apply(Event::Write(format!("{prefix}{number}"), color.map(String::from)));
+        }
+    };
+    // Each document uses up the time of a step.
+    let take_steps = |fixture: &mut Fixture, steps: usize| {
+        for _ in 0..2 * steps {
+            fixture.apply(Event::HalfStep);
+        }
+    };
+
+    write_all(&mut fixture, Some("red"));
+    fixture.apply(Event::Toggle("a".into()));
+    fixture.apply(Event::Toggle("c".into()));
+    take_steps(&mut fixture, 1 + 6);
+    assert_eq!(documents(&fixture), [3, 3]);
+
+    fixture.catch_up();
+    write_all(&mut fixture, None);
+    take_steps(&mut fixture, 6);
+    assert_eq!(documents(&fixture), [10 - 3, 20 - 3]);
+}
+
+#[test]
+fn a_cancelled_step_does_not_finish_a_document_in_further_indexes() {
+    let mut fixture = Fixture::new();
+    fixture.apply(Event::Toggle("a".into()));
+    fixture.apply(Event::Toggle("ac".into()));
+    fixture.catch_up();
+
+    fixture.apply(Event::Write("ac".into(), Some("red".into())));
+    fixture.apply(Event::CancelledStep);
+    fixture.apply(Event::HalfStep);
+    assert_eq!(documents(&fixture), [1, 0]);
+
+    fixture.catch_up();
+    assert_eq!(documents(&fixture), [1, 1]);
 }

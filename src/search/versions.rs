@@ -45,6 +45,10 @@ pub(super) struct IndexVersion {
     pub(super) unscanned: Option<Span>,
     /// About the memory that each of those keys will add.
     pub(super) bytes_per_key: usize,
+    /// With fewer such keys, that estimate is outdated.
+    pub(super) renew_estimate_below: usize,
+    /// Where the index's next turn looks for dirty keys first, so that hot keys starve no others.
+    pub(super) resume: Span,
     /// With a failure, the index is empty, and searches fail.
     pub(super) failure: Option<IndexFailure>,
 }
@@ -52,7 +56,7 @@ pub(super) struct IndexVersion {
 /// Why the indexer has disabled an index.
 #[derive(Clone, Copy)]
 pub(super) enum IndexFailure {
-    /// An update has panicked.
+    /// A change of the index has panicked. A panic in the analysis only fails its document.
     Panic,
     /// It is built again once the footprint of the process is below this many bytes.
     OutOfMemory { retry_below: u64 },
@@ -119,6 +123,8 @@ impl IndexVersion {
             index: Index::new(Arc::clone(definition), graphs),
             unscanned: Some(Span::default()),
             bytes_per_key: 0,
+            renew_estimate_below: usize::MAX,
+            resume: Span::default(),
             failure: None,
         }
     }

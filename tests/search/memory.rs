@@ -70,6 +70,28 @@ async fn a_memory_full_of_vectors_refuses_writes_and_is_searchable_after_a_resta
 }
 
 #[tokio::test]
+async fn unindexed_fields_need_no_memory_for_an_index_or_for_its_rebuild() {
+    let mut world = World::new();
+    let mut node = start_node(&mut world, "--max-memory 64MiB --watch-history 1MiB").await;
+    let mut client = Client::new(&node.url);
+    let rest = "x".repeat(10_000);
+    for batch in 0..25 {
+        let mut writes = pipe();
+        for number in 0..BATCH {
+            let fields = [("title", "a short title"), ("rest", &rest)];
+            writes.hset_multiple(format!("doc:{batch}:{number}"), &fields);
+        }
+        writes.exec(&mut client.connection).expect("written");
+    }
+    client.run("FT.CREATE docs SCHEMA title TEXT");
+
+    node.kill();
+    world.start(&mut node).await;
+    let (mut client, _) = first_reply(&node.url, &command("SET key value")).await;
+    assert_eq!(hits(client.call(COUNT)).0, 2500);
+}
+
+#[tokio::test]
 #[ignore = "slow"]
 async fn eviction_removes_documents_from_the_index_and_does_not_empty_the_cache() {
     let mut world = World::new();

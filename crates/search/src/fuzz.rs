@@ -126,6 +126,7 @@ impl Shard {
         for key in self.dirty.drain(..count.min(self.dirty.len())) {
             self.index.update(&key, self.items.get(&key));
         }
+        self.index.flush(&Budget::until(None)).expect("the budget has no end");
     }
 }
 

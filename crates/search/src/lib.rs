@@ -9,10 +9,11 @@
 //! ```
 //!
 //! **A result doesn't depend on how far the index lags.** The [`State`] lists the keys that have
-//! changed since, and each request analyzes those itself.
+//! changed since, and each request builds a small index of those.
 //!
-//! To read the code, start with [`document`] and [`query`], which define what matches. [`index`]
-//! and [`view`] make that fast. `docs/search-queries.md` is the user's reference, and
+//! To read the code, start with [`document`] and [`query`], which turn items and queries into
+//! terms. [`index`] stores those, and [`view`] finds the matches.
+//! `docs/search-queries.md` is the user's reference, and
 //! `docs/decisions/indexes.md` has the reasons.
 //!
 //! This crate opens no files or sockets, and starts no threads.

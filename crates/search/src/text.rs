@@ -4,6 +4,7 @@
 //! The user_id of ann\@mail, Running!   ──▶   user_id   ann@mail   running (stem: run)
 //! ```
 
+use std::borrow::Cow;
 use std::iter;
 
 use keyspace::redis::error::{CommandError, Result};
@@ -13,13 +14,6 @@ use crate::arguments::shown;
 
 /// A longer word is its own stem. Some stemmers take quadratic time.
 const STEMMED_BYTES_MAX: usize = 64;
-
-/// Redis's default stop words, sorted.
-pub(crate) const STOP_WORDS: [&str; 33] = [
-    "a", "an", "and", "are", "as", "at", "be", "but", "by", "for", "if", "in", "into", "is", "it",
-    "no", "not", "of", "on", "or", "such", "that", "the", "their", "then", "there", "these",
-    "they", "this", "to", "was", "will", "with",
-];
 
 /// Greek is left out, because its stemmer panics on some words (snowballstem/snowball#204).
 const LANGUAGES: &[(&str, Algorithm)] = &[
@@ -61,20 +55,37 @@ impl Language {
     }
 
     /// The stem of a word in lower case.
-    pub(crate) fn stem(self, word: &str) -> String {
+    pub(crate) fn stem(self, word: &str) -> Cow<'_, str> {
         if word.len() > STEMMED_BYTES_MAX {
             return word.into();
         }
-        Stemmer::create(LANGUAGES[self.0].1).stem(word).into_owned()
+        Stemmer::create(LANGUAGES[self.0].1).stem(word)
     }
 }
 
 /// The words of a text, in lower case.
-pub(crate) fn words(mut text: &str) -> impl Iterator<Item = String> {
+pub(crate) fn words(mut text: &str) -> impl Iterator<Item = Cow<'_, str>> {
     iter::from_fn(move || {
         text = text.trim_start_matches(is_separator);
-        (!text.is_empty()).then(|| lowercase(&unescape(take_until(&mut text, is_separator))))
+        if text.is_empty() {
+            return None;
+        }
+
+        let word = take_until(&mut text, is_separator);
+        let is_plain = word.bytes().all(|byte| byte.is_ascii_lowercase() || byte.is_ascii_digit());
+        Some(if is_plain { word.into() } else { lowercase(&unescape(word)).into() })
     })
+}
+
+/// Whether a word is one of Redis's default stop words.
+#[rustfmt::skip]
+pub(crate) fn is_default_stop_word(word: &str) -> bool {
+    matches!(
+        word,
+        "a" | "an" | "and" | "are" | "as" | "at" | "be" | "but" | "by" | "for" | "if" | "in"
+            | "into" | "is" | "it" | "no" | "not" | "of" | "on" | "or" | "such" | "that" | "the"
+            | "their" | "then" | "there" | "these" | "they" | "this" | "to" | "was" | "will" | "with"
+    )
 }
 
 pub(crate) fn is_separator(character: char) -> bool {

@@ -1,5 +1,7 @@
 //! Runs a plan: the first stage on each shard, and the others on the coordinator.
 
+use std::borrow::Cow;
+
 use bytes::Bytes;
 use keyspace::redis::budget::Budget;
 use keyspace::redis::error::Result;
@@ -9,12 +11,12 @@ use super::groups::Groups;
 use super::output::Output;
 use super::plan::{Field, Plan, Sink, Stage};
 use super::reducers::other_plan;
-use super::rows::{Ranked, Row, TopRows};
+use super::rows::{Column, Ranked, Row, RowRef, SortValue, TopRows, Values};
 use super::value::Value;
 
 /// A document that the query has found. Memory that its methods reserve in the budget is released
 /// after each document.
-pub trait Document {
+pub trait Document<'a> {
     /// The document's key.
     fn key(&self) -> Bytes;
 
@@ -24,6 +26,11 @@ pub trait Document {
 
     /// The value of a field, unless it is missing. A `NUMERIC` attribute is a [`Value::Number`].
     fn field(&self, field: &Field, budget: &Budget) -> Result<Option<Value>>;
+
+    /// The same value, if the index has it in a column. That takes no time or memory to account.
+    fn in_column(&self, _field: &Field) -> Option<Cow<'a, Value>> {
+        None
+    }
 
     /// The names and values for `LOAD *`: all fields of a hash, or `$` and the text of JSON.
     fn all_fields(&self, budget: &Budget) -> Result<Vec<(Bytes, Bytes)>>;
@@ -37,6 +44,9 @@ pub trait Document {
 #[derive(Debug)]
 pub struct Aggregation<'a> {
     plan: &'a Plan,
+    loads: Vec<(Column, &'a Field)>,
+    /// The values of the current document. Each is loaded or computed before it is read.
+    values: Values<'a>,
     state: Partial,
     /// The bytes that the request had reserved before.
     reserved_before: usize,
@@ -56,16 +66,34 @@ pub struct Partial {
 impl<'a> Aggregation<'a> {
     /// An aggregation that has no rows yet.
     pub fn new(plan: &'a Plan, budget: &Budget) -> Self {
-        Self { plan, state: Partial::default(), reserved_before: budget.reserved() }
+        let loads = plan.loads.iter().map(|(column, field)| (*column, field)).collect();
+        let width = plan.loads.last_key_value().map_or(0, |(column, _)| column + 1);
+        Self {
+            plan,
+            loads,
+            values: vec![None; width],
+            state: Partial::default(),
+            reserved_before: budget.reserved(),
+        }
     }
 
     /// Adds a document. Documents may arrive in any order.
-    pub fn push(&mut self, document: &dyn Document, budget: &Budget) -> Result<()> {
-        let reserved = budget.reserved();
-        let row = self.load(document, budget)?;
-        budget.set_reserved(reserved);
+    pub fn push(&mut self, document: &impl Document<'a>, budget: &Budget) -> Result<()> {
+        let plan = self.plan;
+        let stage = &plan.stages[0];
+        self.load(document, budget)?;
+        if !stage.steps.is_empty() && !transform(stage, &mut self.values, budget)? {
+            return Ok(());
+        }
 
-        self.state.push(&self.plan.stages[0], row, budget)
+        let others = || {
+            let mut fields = if plan.loads_all { document.all_fields(budget)? } else { Vec::new() };
+            fields.retain(|(name, _)| plan.columns.find(name).is_none());
+            Ok(fields)
+        };
+        let row =
+            RowRef { values: &self.values, order: &|| document.order(), key: &|| document.key() };
+        self.state.push(&stage.sink, &row, others, budget)
     }
 
     /// The result of this shard.
@@ -91,8 +119,12 @@ impl<'a> Aggregation<'a> {
         for stage in &self.plan.stages[1..] {
             budget.set_reserved(self.reserved_before);
             let mut state = Partial::default();
-            for (order, row) in (0..).zip(rows) {
-                state.push(stage, Row { order, key: Bytes::new(), ..row }, budget)?;
+            for (order, Row { values, others, .. }) in (0..).zip(rows) {
+                let mut values = values.into_iter().map(|value| value.map(Cow::Owned)).collect();
+                if transform(stage, &mut values, budget)? {
+                    let row = RowRef { values: &values, order: &|| order, key: &Bytes::new };
+                    state.push(&stage.sink, &row, || Ok(others), budget)?;
+                }
             }
             rows = state.into_rows(stage, &mut total, budget)?;
         }
@@ -104,44 +136,58 @@ impl<'a> Aggregation<'a> {
         output
     }
 
-    fn load(&self, document: &dyn Document, budget: &Budget) -> Result<Row> {
-        let width = self.plan.loads.last_key_value().map_or(0, |(column, _)| column + 1);
-        let mut values = vec![None; width];
-        for (column, field) in &self.plan.loads {
+    /// Loads the values of a document, if they fit beside the sink.
+    fn load(&mut self, document: &impl Document<'a>, budget: &Budget) -> Result<()> {
+        let reserved = budget.reserved();
+        for &(column, field) in &self.loads {
+            let slot = &mut self.values[column];
+            *slot = document.in_column(field);
+            if slot.is_some() {
+                continue;
+            }
+
             // A value counts once, whether or not the document has reserved it.
-            let reserved = budget.reserved();
+            let before = budget.reserved();
             let value = document.field(field, budget)?;
-            budget.set_reserved(reserved);
+            budget.set_reserved(before);
             budget.reserve(value.as_ref().map_or(0, Value::held_bytes))?;
-            values[*column] = value;
+            *slot = value.map(Cow::Owned);
         }
 
-        let mut others = Vec::new();
-        if self.plan.loads_all {
-            others = document.all_fields(budget)?;
-            others.retain(|(name, _)| self.plan.columns.find(name).is_none());
-        }
-        Ok(Row { order: document.order(), key: document.key(), values, others })
+        budget.set_reserved(reserved);
+        budget.step(size_of_val(&self.values[..]))
     }
 }
 
 impl Partial {
-    /// Passes a row through the steps of a stage, and into its sink.
-    fn push(&mut self, stage: &Stage, row: Row, budget: &Budget) -> Result<()> {
-        // The sink reserves what it keeps. All other values are temporary.
-        let reserved = budget.reserved();
-        let row = transform(stage, row, budget)?;
-        budget.set_reserved(reserved);
-        let Some(row) = row else { return Ok(()) };
-
+    /// Passes a row into a sink, which reserves what it keeps. `others` loads [`Row::others`].
+    fn push(
+        &mut self,
+        sink: &Sink,
+        row: &RowRef<'_>,
+        others: impl FnOnce() -> Result<Vec<(Bytes, Bytes)>>,
+        budget: &Budget,
+    ) -> Result<()> {
         self.arrived = self.arrived.saturating_add(1);
-        match &stage.sink {
-            Sink::GroupBy(clause) => self.groups.push(clause, &row, budget),
-            Sink::Sort(sort) => {
-                let by = sort.keys.iter().map(|key| key.of(&row)).collect();
-                self.rows.push(Ranked { by, row }, sort.end, budget)
-            }
+        let sort = match sink {
+            Sink::GroupBy(clause) => return self.groups.push(clause, row, budget),
+            Sink::Sort(sort) => sort,
+        };
+
+        let by: Vec<_> = sort.keys.iter().map(|key| key.of(row)).collect();
+        let order = (row.order)();
+        if !self.rows.admits(&by, order, sort.end) {
+            return budget
+                .step(by.iter().filter_map(SortValue::value).map(Value::held_bytes).sum());
         }
+
+        let reserved = budget.reserved();
+        let others = others()?;
+        budget.set_reserved(reserved);
+
+        let values = row.values.iter().map(|value| value.as_deref().cloned()).collect();
+        let row = Row { order, key: (row.key)(), values, others };
+        self.rows.push(Ranked { by, row }, sort.end, budget)
     }
 
     /// The output of a stage. Updates `total`, the number of rows that a `LIMIT` has chosen from.
@@ -166,16 +212,22 @@ impl Partial {
     }
 }
 
-/// Executes each `APPLY` and `FILTER` of a stage. Returns the row unless it is filtered out.
-fn transform(stage: &Stage, mut row: Row, budget: &Budget) -> Result<Option<Row>> {
+/// Executes each `APPLY` and `FILTER` of a stage. Returns whether the row passes.
+fn transform(stage: &Stage, values: &mut Values<'_>, budget: &Budget) -> Result<bool> {
+    let reserved = budget.reserved();
+    let mut passes = true;
     for step in &stage.steps {
-        let value =
-            step.expression.evaluate(&|property| row.get(step.columns[property]), budget)?;
-        match step.target {
-            Some(column) => row.set(column, value),
-            None if value.is_true() => {}
-            None => return Ok(None),
+        let lookup = |property: usize| values.get(step.columns[property])?.as_deref();
+        let value = step.expression.evaluate(&lookup, budget)?;
+        if let Some(column) = step.target {
+            values.resize(values.len().max(column + 1), None);
+            values[column] = Some(Cow::Owned(value));
+        } else if !value.is_true() {
+            passes = false;
+            break;
         }
     }
-    Ok(Some(row))
+
+    budget.set_reserved(reserved);
+    Ok(passes)
 }

@@ -12,7 +12,7 @@ use keyspace::redis::error::{CommandError, Result};
 use serde::{Deserialize, Serialize};
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
-use super::rows::{Column, Ranked, Row, SortKey, SortValue, TopRows, hold};
+use super::rows::{Column, Ranked, Row, RowRef, SortKey, SortValue, TopRows, hold};
 use super::value::Value;
 use crate::arguments::{bad_arguments, count, out_of_bounds, shown};
 
@@ -119,14 +119,27 @@ impl Reducer {
         }
     }
 
-    /// Adds a row to the state of its group.
-    pub(super) fn add(&self, state: &mut State, row: &Row, budget: &Budget) -> Result<()> {
+    /// Adds a row to the state of its group. The caller charges the time for a single number.
+    #[inline]
+    pub(super) fn add(&self, state: &mut State, row: &RowRef<'_>, budget: &Budget) -> Result<()> {
+        match (state, self.column.map(|column| row.get(column))) {
+            (State::Summary(summary), None) => summary.count += 1.0,
+            (State::Summary(summary), Some(Some(Value::Number(number)))) => {
+                summary.add(*number, self.function)
+            }
+            (state, _) => self.add_operands(state, row, budget)?,
+        }
+        Ok(())
+    }
+
+    #[inline(never)]
+    fn add_operands(&self, state: &mut State, row: &RowRef<'_>, budget: &Budget) -> Result<()> {
         for value in self.operands(row) {
             budget.step(value.held_bytes())?;
             match state {
                 State::Summary(summary) => {
                     if let Some(number) = value.to_number() {
-                        summary.merge(&Summary::of(number));
+                        summary.add(number, self.function);
                     }
                 }
                 State::Numbers(numbers) => {
@@ -139,7 +152,7 @@ impl Reducer {
                 State::First(top) => top.push(self.rank(row, value), self.rows_kept(), budget)?,
             }
         }
-        budget.step(0)
+        Ok(())
     }
 
     /// Adds another shard's state of the same group.
@@ -195,9 +208,8 @@ impl Reducer {
     }
 
     /// The values that a row contributes. As in Redis, only some reducers look into lists.
-    fn operands<'a>(&self, row: &'a Row) -> &'a [Value] {
+    fn operands<'a>(&self, row: &RowRef<'a>) -> &'a [Value] {
         match (self.function, self.column.and_then(|column| row.get(column))) {
-            (Function::Count, _) => &[Value::Number(1.0)],
             (Function::FirstValue(_), None) => &[Value::Null],
             (Function::CountDistinct, Some(Value::Null)) | (_, None) => &[],
             (Function::Deviation | Function::Quantile(_) | Function::ToList, Some(value)) => {
@@ -208,7 +220,7 @@ impl Reducer {
     }
 
     /// A candidate for `FIRST_VALUE` or `RANDOM_SAMPLE`.
-    fn rank(&self, row: &Row, value: &Value) -> Ranked {
+    fn rank(&self, row: &RowRef<'_>, value: &Value) -> Ranked {
         let by = match self.function {
             Function::FirstValue(Some(key)) if row.get(key.column) == Some(&Value::Null) => {
                 vec![SortValue::Missing]
@@ -216,15 +228,16 @@ impl Reducer {
             Function::FirstValue(Some(key)) => vec![key.of(row)],
             _ => Vec::new(),
         };
+        let key = (row.key)();
         let order = match self.function {
             Function::Sample { seed, .. } => {
-                xxh3_64_with_seed(&row.order.to_le_bytes(), xxh3_64_with_seed(&row.key, seed))
+                xxh3_64_with_seed(&(row.order)().to_le_bytes(), xxh3_64_with_seed(&key, seed))
             }
-            _ => row.order,
+            _ => (row.order)(),
         };
 
         let values = vec![Some(value.clone())];
-        Ranked { by, row: Row { order, key: row.key.clone(), values, others: Vec::new() } }
+        Ranked { by, row: Row { order, key, values, others: Vec::new() } }
     }
 
     fn rows_kept(&self) -> usize {
@@ -281,6 +294,17 @@ impl Summary {
 
     const fn of(number: f64) -> Self {
         Self { count: 1.0, sum: number, min: number, max: number, mean: number, squares: 0.0 }
+    }
+
+    /// Updates the statistics that a function needs. The others would take most of the time.
+    #[inline]
+    fn add(&mut self, number: f64, function: Function) {
+        if matches!(function, Function::Sum | Function::Average) {
+            self.count += 1.0;
+            self.sum += number;
+        } else {
+            self.merge(&Self::of(number));
+        }
     }
 
     /// The variance follows Chan et al. (1979), which avoids cancellation.

@@ -1,5 +1,6 @@
 //! Rows, their order, and a heap that keeps the first `n` of them.
 
+use std::borrow::Cow;
 use std::cmp::Reverse;
 use std::collections::BinaryHeap;
 
@@ -13,7 +14,7 @@ use super::value::Value;
 /// The index of a property in [`Row::values`].
 pub(super) type Column = usize;
 
-/// A document or a group on its way through the pipeline. Rows are ordered by `order` and `key`.
+/// A document or a group that a sink has kept. Rows are ordered by `order` and `key`.
 #[derive(Clone, Default, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
 pub(super) struct Row {
     /// The order of the document, or the row's position in the output of the previous stage.
@@ -25,17 +26,20 @@ pub(super) struct Row {
     pub others: Vec<(Bytes, Bytes)>,
 }
 
-impl Row {
-    pub(super) fn get(&self, column: Column) -> Option<&Value> {
-        self.values.get(column)?.as_ref()
-    }
+/// The values of a row on its way to a sink. Those from the columns of an index are borrowed.
+pub(super) type Values<'a> = Vec<Option<Cow<'a, Value>>>;
 
-    pub(super) fn set(&mut self, column: Column, value: Value) {
-        if self.values.len() <= column {
-            self.values.reserve_exact(column + 1 - self.values.len());
-            self.values.resize(column + 1, None);
-        }
-        self.values[column] = Some(value);
+/// A row that arrives at a sink, which copies only what it keeps.
+pub(super) struct RowRef<'a> {
+    pub values: &'a [Option<Cow<'a, Value>>],
+    /// See [`Row::order`] and [`Row::key`]. Most rows are never asked for them.
+    pub order: &'a dyn Fn() -> u64,
+    pub key: &'a dyn Fn() -> Bytes,
+}
+
+impl<'a> RowRef<'a> {
+    pub(super) fn get(&self, column: Column) -> Option<&'a Value> {
+        self.values.get(column)?.as_deref()
     }
 }
 
@@ -47,7 +51,7 @@ pub(super) struct SortKey {
 }
 
 impl SortKey {
-    pub(super) fn of(self, row: &Row) -> SortValue {
+    pub(super) fn of(self, row: &RowRef<'_>) -> SortValue {
         SortValue::new(row.get(self.column).cloned(), self.is_descending)
     }
 }
@@ -105,6 +109,12 @@ impl Ranked {
 pub(super) struct TopRows(BinaryHeap<Ranked>);
 
 impl TopRows {
+    /// Whether a row with these sort values and this order may be among the first `limit`.
+    pub(super) fn admits(&self, by: &[SortValue], order: u64, limit: usize) -> bool {
+        self.0.len() < limit
+            || self.0.peek().is_some_and(|last| (by, order) <= (&last.by, last.row.order))
+    }
+
     /// Adds a row, and keeps only the first `limit` rows.
     pub(super) fn push(&mut self, ranked: Ranked, limit: usize, budget: &Budget) -> Result<()> {
         let bytes = ranked.held_bytes();

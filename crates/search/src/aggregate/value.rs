@@ -1,7 +1,7 @@
 //! The value of a property or an expression: its conversions, its order and its text.
 
 use std::cmp::Ordering;
-use std::slice;
+use std::{ptr, slice};
 
 use bytes::Bytes;
 use keyspace::encoding::bounded::nested;
@@ -76,11 +76,12 @@ impl Value {
     }
 
     /// The memory of the value. Its encoding is not longer.
+    #[inline]
     pub(crate) fn held_bytes(&self) -> usize {
         let content = match self {
             Self::Null | Self::Number(_) => 0,
             Self::Text(text) => text.len(),
-            Self::List(list) => list.iter().map(Self::held_bytes).sum(),
+            Self::List(list) => held_bytes(list),
         };
         size_of::<Self>() + content
     }
@@ -125,12 +126,23 @@ impl PartialOrd for Value {
 }
 
 impl PartialEq for Value {
+    #[inline]
     fn eq(&self, other: &Self) -> bool {
+        // The cells of a column share their texts.
+        if let (Self::Text(left), Self::Text(right)) = (self, other) {
+            return ptr::eq(&raw const **left, &raw const **right) || left == right;
+        }
         self.cmp(other).is_eq()
     }
 }
 
 impl Eq for Value {}
+
+/// The memory of some values.
+#[inline(never)]
+fn held_bytes(values: &[Value]) -> usize {
+    values.iter().map(Value::held_bytes).sum()
+}
 
 /// As in Redis, an integer of 64 bits has all its digits, and any other number is C's `%.12g`.
 fn show_number(number: f64) -> String {

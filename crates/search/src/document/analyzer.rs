@@ -1,17 +1,20 @@
 //! Validates the values of a document's fields, and collects their terms and vectors.
 
-use std::collections::BTreeMap;
+use std::borrow::Cow;
 use std::fmt::Display;
+use std::sync::Arc;
 
+use keyspace::TimestampMs;
 use keyspace::commands::Point;
 use keyspace::encoding::{escaped, number};
 use keyspace::redis::budget::Budget;
 use keyspace::redis::error::{CommandError, Result};
 use sagedb_json::{Node, Reader, Scalar, Type};
 
-use super::Words;
-use super::record::Occurrence;
-use super::terms::{self, Dictionary, Term};
+use super::terms::{self, Dictionary};
+use super::tokens::{Occurrence, Tokens};
+use super::{Analyzed, Cell, Header, Words};
+use crate::aggregate::Value;
 use crate::content::Content;
 use crate::schema::{Field, FieldType, Schema};
 use crate::text::{self, Language};
@@ -30,8 +33,8 @@ const ALLOWANCE_BYTES_PER_FIELD: usize = 64;
 const VALUES_MAX: usize = 256 * 1024;
 /// The positions between two strings of an array, so that no phrase spans both.
 const ELEMENT_GAP: u32 = 99;
-/// As in Redis, a shorter word of a document is not stemmed.
-const STEMMED_BYTES_MIN: usize = 4;
+/// A longer text is not copied into a column.
+const CELL_BYTES_MAX: usize = if cfg!(test) { 12 } else { 256 };
 
 const _: () = assert!(
     INDEXED_BYTES_MAX + VALUES_MAX * (ELEMENT_GAP as usize + 1) < Occurrence::POSITION_MAX as usize
@@ -41,9 +44,12 @@ pub(super) struct Analyzer<'a> {
     schema: &'a Schema,
     words: Words,
     budget: &'a Budget,
-    pub terms: BTreeMap<Term, Vec<Occurrence>>,
-    pub vectors: Vec<Vec<Vector>>,
-    pub skipped_bytes: usize,
+    pub language: Language,
+    pub score: f64,
+    tokens: Tokens,
+    cells: Vec<Option<Cell>>,
+    vectors: Vec<Vec<Vector>>,
+    text_bytes: usize,
     /// The position of the last word. As in Redis, it continues from one field to the next.
     position: u32,
     /// The number of the field that had the last text.
@@ -70,9 +76,12 @@ impl<'a> Analyzer<'a> {
             schema,
             words,
             budget,
-            terms: BTreeMap::new(),
+            language: schema.language,
+            score: schema.score,
+            tokens: Tokens::default(),
+            cells: vec![None; schema.fields.len()],
             vectors: vec![Vec::new(); vectors.count()],
-            skipped_bytes: 0,
+            text_bytes: 0,
             position: 0,
             last_text_field: None,
             values: 0,
@@ -113,45 +122,48 @@ impl<'a> Analyzer<'a> {
         Ok(())
     }
 
-    /// The weighted number of all words, and that of the most frequent word.
-    #[expect(clippy::cast_possible_truncation, clippy::cast_sign_loss, reason = "casts saturate")]
-    pub(super) fn count_words(&self) -> (u32, u32) {
-        let mut length = 0.0;
-        let mut top_frequency = 0.0_f64;
-        for (_, occurrences) in self.terms.range(Dictionary::Words.starting_with("")) {
-            let frequency: f64 =
-                occurrences.iter().map(|word| self.schema.weights[word.slot()]).sum();
-            length += frequency;
-            top_frequency = top_frequency.max(frequency);
-        }
-        (length.ceil() as u32, top_frequency.ceil() as u32)
-    }
-
-    /// Stems each distinct word once. Queries ignore the occurrences in `NOSTEM` fields.
-    pub(super) fn add_stems(&mut self, language: Language) -> Result<()> {
-        let stemmed = self.schema.text_fields(|field| !field.flags.no_stem);
-        let mut stems = BTreeMap::<Term, Vec<Occurrence>>::new();
-        for (term, occurrences) in self.terms.range(Dictionary::Words.starting_with("")) {
-            self.budget.step(term.len())?;
-            let word = terms::text_of(term);
-            if word.len() < STEMMED_BYTES_MIN || !occurrences.iter().any(|word| word.is_in(stemmed))
-            {
+    /// Copies the values of the `SORTABLE` fields, as far as `paths` allows. Call it last, so that
+    /// it takes no steps on which the document's validity depends.
+    pub(super) fn add_sortable_values(&mut self, content: &Content, paths: &Budget) {
+        for (field, cell) in self.schema.fields.iter().zip(&mut self.cells) {
+            if !field.flags.sortable || field.has_numbers() {
                 continue;
             }
 
-            let stem = language.stem(word);
-            if stem != word {
-                stems.entry(Dictionary::Stems.text(&stem)).or_default().extend(occurrences);
-            }
+            *cell = match field.read(content, paths) {
+                Ok(None) => None,
+                Ok(Some(Value::Number(number))) => Some(Cell::Number(number)),
+                Ok(Some(Value::Text(text))) if text.len() <= CELL_BYTES_MAX => {
+                    Some(Cell::Text(Arc::new(Value::Text(text))))
+                }
+                Ok(Some(_)) | Err(_) => Some(Cell::InItem),
+            };
+        }
+    }
+
+    /// Fails only if the budget's time is over.
+    #[expect(clippy::cast_possible_truncation, clippy::cast_sign_loss, reason = "casts saturate")]
+    pub(super) fn finish(self, written: TimestampMs) -> Result<Analyzed> {
+        let Self { schema, mut tokens, cells, vectors, text_bytes, score, .. } = self;
+        let stemmed = schema.text_fields(|field| !field.flags.no_stem);
+        tokens.sort_and_stem(self.language, stemmed, self.budget)?;
+
+        let mut length = 0.0;
+        let mut top_frequency = 0.0_f64;
+        for (_, occurrences) in tokens.entries().filter(|(term, _)| terms::is_word(term)) {
+            let frequency: f64 = occurrences.map(|word| schema.weights[word.slot()]).sum();
+            length += frequency;
+            top_frequency = top_frequency.max(frequency);
         }
 
-        self.terms.append(&mut stems);
-        Ok(())
+        let length = length.ceil() as u32;
+        let header = Header { score, length, top_frequency: top_frequency.ceil() as u32 };
+        Ok(Analyzed { written, header, tokens, cells, vectors, text_bytes })
     }
 
     fn add_missing(&mut self, field: &Field) {
         if field.flags.index_missing {
-            self.add_term(Dictionary::Missing(field.number).text(""));
+            self.tokens.push_text(Dictionary::Missing(field.number), "", None);
         }
     }
 
@@ -213,11 +225,7 @@ impl<'a> Analyzer<'a> {
     fn add_value(&mut self, field: &Field, value: &[u8]) -> Result<()> {
         self.count_value(field, value)?;
         match field.kind {
-            FieldType::Text { .. } if self.words == Words::Skipped => {
-                self.skipped_bytes += value.len();
-                Ok(())
-            }
-            FieldType::Text { .. } => self.add_text(field, &escaped::to_text(value)),
+            FieldType::Text { .. } => self.add_text(field, value),
             FieldType::Tag { separator } => {
                 self.add_tags(field, &escaped::to_text(value), separator)
             }
@@ -227,18 +235,23 @@ impl<'a> Analyzer<'a> {
         }
     }
 
-    fn add_text(&mut self, field: &Field, text: &str) -> Result<()> {
+    fn add_text(&mut self, field: &Field, value: &[u8]) -> Result<()> {
+        self.text_bytes += value.len();
+        if self.words == Words::Skipped {
+            return Ok(());
+        }
         if self.last_text_field.replace(field.number) == Some(field.number) {
             self.position += ELEMENT_GAP;
         }
 
-        let empty = (text.is_empty() && field.flags.index_empty).then(String::new);
-        for word in text::words(text).chain(empty) {
+        let text = escaped::to_text(value);
+        let empty = (text.is_empty() && field.flags.index_empty).then(Cow::default);
+        for word in text::words(&text).chain(empty) {
             self.budget.step(word.len())?;
             if !self.schema.is_stop_word(&word) {
                 self.position += 1;
                 let occurrence = Occurrence::new(self.position, field.slot);
-                self.terms.entry(Dictionary::Words.text(&word)).or_default().push(occurrence);
+                self.tokens.push_text(Dictionary::Words, &word, Some(occurrence));
             }
         }
         Ok(())
@@ -249,7 +262,8 @@ impl<'a> Analyzer<'a> {
             self.budget.step(tag.len())?;
             let tag = if separator.is_some() { tag.trim_ascii() } else { tag };
             if !tag.is_empty() || field.flags.index_empty {
-                self.add_term(Dictionary::Tags(field.number).text(&field.normalize_tag(tag)));
+                let tag = field.normalize_tag(tag);
+                self.tokens.push_text(Dictionary::Tags(field.number), &tag, None);
             }
         }
         Ok(())
@@ -257,7 +271,14 @@ impl<'a> Analyzer<'a> {
 
     fn add_number(&mut self, field: &Field, number: Option<f64>) -> Result<()> {
         let number = number.ok_or_else(|| invalid(field, "it is malformed or out of range"))?;
-        self.add_term(Dictionary::Numbers(field.number).number(number));
+        self.tokens.push_number(Dictionary::Numbers(field.number), number);
+
+        // Adding zero removes the sign of -0.
+        if field.has_numbers() {
+            let cell = &mut self.cells[usize::from(field.number)];
+            let first = cell.as_ref().and_then(Cell::number);
+            *cell = Some(first.map_or(Cell::Number(number + 0.0), Cell::FirstNumber));
+        }
         Ok(())
     }
 
@@ -271,10 +292,6 @@ impl<'a> Analyzer<'a> {
 
         self.vectors[usize::from(field.slot)].push(vector);
         Ok(())
-    }
-
-    fn add_term(&mut self, term: Term) {
-        self.terms.insert(term, Vec::new());
     }
 }
 

@@ -6,12 +6,16 @@
 //! price "59.9"                    number 59.9
 //! ```
 //!
-//! The indexer stores the result, and a search computes it for the keys that the indexer has not
-//! seen yet. Both become the same [`Document`], so a query can't tell them apart.
+//! The result depends only on the item and the schema. So all replicas agree on which documents are
+//! valid, and so do the indexer and a search that finds the key dirty.
 
 mod analyzer;
-mod record;
 pub(crate) mod terms;
+mod tokens;
+
+use std::borrow::Cow;
+use std::panic::{self, AssertUnwindSafe};
+use std::sync::Arc;
 
 use keyspace::TimestampMs;
 use keyspace::encoding::number;
@@ -22,41 +26,68 @@ use keyspace::redis::error::{Abort, CommandError, Result};
 use keyspace::redis::names;
 
 use self::analyzer::Analyzer;
-pub(crate) use self::record::{Entry, Header, Occurrence, Record};
+pub(crate) use self::tokens::{Occurrence, Tokens};
 use crate::aggregate::Value;
 use crate::content::{Content, Identifier};
 use crate::schema::{Definition, Schema};
 use crate::text::Language;
-use crate::vectors::{Vector, Vectors};
+use crate::vectors::Vector;
 
-/// The most steps for the paths and the `FILTER` of a valid document. `$..*..*..*` can exceed them.
-const PATH_STEPS_MAX: usize = if cfg!(test) { 1 << 18 } else { 1 << 26 };
+/// The steps for the paths and the `FILTER` of a valid document, for each of its bytes. `$..*..*..*`
+/// can exceed them.
+const PATH_STEPS_PER_BYTE: usize = 32;
+/// Each field of the schema adds this many. A path such as `$..name` usually takes fewer.
+const FIELD_STEPS_PER_BYTE: usize = 2;
+/// For that budget, a document counts as this many bytes larger.
+const PATH_ALLOWANCE_BYTES: usize = 256;
+/// The greatest such budget.
+const PATH_STEPS_MAX: usize = 1 << 26;
 /// The steps of a request's first attempt at a document.
 const PATH_STEPS_MIN: usize = 1 << 14;
 /// About the speed of those steps, to tell whether a request has the time for an attempt.
-const STEPS_PER_MICROSECOND: usize = 32;
+const STEPS_PER_MICROSECOND: usize = 16;
 /// Charging this many bytes makes a budget read the clock.
 const CLOCK_CHECK_BYTES: usize = 1024 * 1024;
 
-/// A document as a query sees it.
+/// The figures of a document that affect its score.
 #[derive(Clone, Copy)]
-pub(crate) struct Document<'a> {
-    pub record: Record<'a>,
-    pub origin: Origin<'a>,
+pub(crate) struct Header {
+    /// From `SCORE` or `SCORE_FIELD`.
+    pub score: f64,
+    /// The number of words. Each counts with the weight of its field.
+    pub length: u32,
+    /// The same for the most frequent word.
+    pub top_frequency: u32,
 }
 
-/// Where a document is from, with the vectors by the slots of their fields.
-#[derive(Clone, Copy)]
-pub(crate) enum Origin<'a> {
-    Index { number: u32, vectors: &'a [Vectors] },
-    Analysis(&'a [Vec<Vector>]),
+/// A document's value in the column of a field.
+#[derive(Clone, PartialEq)]
+pub(crate) enum Cell {
+    Number(f64),
+    /// An array is sorted by the first of its numbers.
+    FirstNumber(f64),
+    Text(Arc<Value>),
+    /// The value is too long for a column, and must be read from the item.
+    InItem,
 }
 
-impl<'a> Document<'a> {
-    pub(crate) fn vectors(self, slot: usize) -> &'a [Vector] {
-        match self.origin {
-            Origin::Index { number, vectors } => vectors[slot].get(number),
-            Origin::Analysis(vectors) => &vectors[slot],
+impl Cell {
+    /// The value, unless it is in the item.
+    #[inline]
+    pub(crate) fn value(&self) -> Option<Cow<'_, Value>> {
+        match self {
+            Self::Number(number) | Self::FirstNumber(number) => {
+                Some(Cow::Owned(Value::Number(*number)))
+            }
+            Self::Text(text) => Some(Cow::Borrowed(text)),
+            Self::InItem => None,
+        }
+    }
+
+    pub(crate) fn number(&self) -> Option<f64> {
+        match self {
+            Self::Number(number) | Self::FirstNumber(number) => Some(*number),
+            Self::Text(_) | Self::InItem => None,
         }
     }
 }
@@ -77,32 +108,18 @@ impl Analysis {
             error => error.into_text().trim_start_matches("ERR ").into(),
         })
     }
-
-    pub(crate) fn valid(&self) -> Option<&Analyzed> {
-        match self {
-            Self::Valid(analyzed) => Some(analyzed),
-            Self::Excluded | Self::Invalid(_) => None,
-        }
-    }
 }
 
 pub(crate) struct Analyzed {
-    pub record: Vec<u8>,
+    pub written: TimestampMs,
+    pub header: Header,
+    pub tokens: Tokens,
+    /// By the numbers of their fields.
+    pub cells: Vec<Option<Cell>>,
+    /// By the slots of their fields.
     pub vectors: Vec<Vec<Vector>>,
-    /// The size of the text that [`Words::Skipped`] has left out of the record.
-    pub skipped_bytes: usize,
-}
-
-impl Analyzed {
-    pub(crate) fn document(&self) -> Document<'_> {
-        Document { record: Record::new(&self.record), origin: Origin::Analysis(&self.vectors) }
-    }
-
-    pub(crate) fn bytes(&self) -> usize {
-        let vectors = self.vectors.iter().flatten();
-        let vectors: usize = vectors.map(|vector| size_of::<Vector>() + vector.blob().len()).sum();
-        size_of::<Self>() + self.record.len() + size_of_val(&self.vectors[..]) + vectors
-    }
+    /// The size of the `TEXT` fields, also if their words were skipped.
+    pub text_bytes: usize,
 }
 
 /// Whether to split text into words, which is most of the work. Validity doesn't depend on it.
@@ -124,14 +141,7 @@ impl Definition {
         Ok(matches!(self.analyze(key, item, now, Words::Skipped, budget)?, Analysis::Valid(_)))
     }
 
-    /// Analyzes the item of a covered key, without a deadline.
-    pub(crate) fn analyze_for_index(&self, key: &Key, item: &Item, now: TimestampMs) -> Analysis {
-        let paths = Budget::of_steps(PATH_STEPS_MAX);
-        analyze(&self.schema, key, item, now, Words::Needed, &paths, &Budget::until(None))
-            .unwrap_or_else(Analysis::invalid)
-    }
-
-    /// The same result for a request. Fails only if the budget's time is over.
+    /// Analyzes an item. Fails only if the budget's time is over.
     pub(crate) fn analyze(
         &self,
         key: &Key,
@@ -146,61 +156,88 @@ impl Definition {
 
         // Validity must not depend on the request, so the paths have a budget of their own. That
         // has no deadline, so it starts small, and grows while the request has time.
-        let mut steps = PATH_STEPS_MIN;
-        loop {
-            let paths = Budget::of_steps(steps);
-            let result = analyze(&self.schema, key, item, now, words, &paths, budget);
-            let has_timed_out = matches!(result, Err(CommandError::Aborted(Abort::Timeout)));
-            if has_timed_out || budget.deadline().is_some() {
-                budget.step(CLOCK_CHECK_BYTES)?;
-            }
-            if !has_timed_out || steps == PATH_STEPS_MAX {
-                return Ok(result.unwrap_or_else(Analysis::invalid));
-            }
+        let steps_max = path_steps_max(&self.schema, item);
+        let mut steps = if budget.deadline().is_some() { PATH_STEPS_MIN } else { steps_max };
+        invalid_on_panic(|| {
+            loop {
+                let paths = Budget::of_steps(steps.min(steps_max));
+                let result = read(&self.schema, key, item, now, words, &paths, budget);
+                let has_timed_out = matches!(result, Err(CommandError::Aborted(Abort::Timeout)));
+                if has_timed_out || budget.deadline().is_some() {
+                    budget.step(CLOCK_CHECK_BYTES)?;
+                }
 
-            steps = (steps * 4).min(PATH_STEPS_MAX);
-            budget.afford(steps / STEPS_PER_MICROSECOND)?;
+                match result {
+                    Ok(Some(analyzer)) => return analyzer.finish(item.ts).map(Analysis::Valid),
+                    Ok(None) => return Ok(Analysis::Excluded),
+                    Err(_) if has_timed_out && steps < steps_max => steps *= 4,
+                    Err(error) => return Ok(Analysis::invalid(error)),
+                }
+                budget.afford(steps.min(steps_max) / STEPS_PER_MICROSECOND)?;
+            }
+        })
+    }
+
+    /// Analyzes an item without its words, and charges all work to the budget. `None` if the item is
+    /// no valid document.
+    pub(crate) fn skim(&self, key: &Key, item: &Item, budget: &Budget) -> Result<Option<Analyzed>> {
+        match read(&self.schema, key, item, 0, Words::Skipped, budget, budget) {
+            Ok(Some(analyzer)) => analyzer.finish(item.ts).map(Some),
+            Err(timeout @ CommandError::Aborted(Abort::Timeout)) => Err(timeout),
+            Ok(None) | Err(_) => Ok(None),
         }
     }
 }
 
-/// Charges paths and expressions to `paths`. The other work has bounds of its own.
-fn analyze(
-    schema: &Schema,
+/// The budget for the paths and the `FILTER` of a document. It follows the document's size, so that
+/// a small write can't cause much work.
+fn path_steps_max(schema: &Schema, item: &Item) -> usize {
+    let filter_bytes = schema.filter.as_ref().map_or(0, |filter| filter.text.len());
+    let bytes = item.value.data.len() + filter_bytes + PATH_ALLOWANCE_BYTES;
+    let steps_per_byte = PATH_STEPS_PER_BYTE + FIELD_STEPS_PER_BYTE * schema.fields.len();
+    bytes.saturating_mul(steps_per_byte).min(PATH_STEPS_MAX)
+}
+
+/// An analysis changes nothing, so a bug that one document triggers need only cost that document.
+fn invalid_on_panic(analyze: impl FnOnce() -> Result<Analysis>) -> Result<Analysis> {
+    panic::catch_unwind(AssertUnwindSafe(analyze))
+        .unwrap_or_else(|_| Ok(Analysis::Invalid("internal error; see the server's log".into())))
+}
+
+/// Reads the fields of an item, unless it is excluded. Charges paths and expressions to `paths`.
+/// The other work has bounds of its own.
+fn read<'a>(
+    schema: &'a Schema,
     key: &Key,
     item: &Item,
     now: TimestampMs,
     words: Words,
     paths: &Budget,
-    budget: &Budget,
-) -> Result<Analysis> {
-    let Some(content) = Content::open(item, schema.on, now, paths)? else {
-        return Ok(Analysis::Excluded);
-    };
+    budget: &'a Budget,
+) -> Result<Option<Analyzer<'a>>> {
+    #[cfg(test)]
+    assert_ne!(key.as_str(), crate::tests::PANICKING_KEY);
+
+    let Some(content) = Content::open(item, schema.on, now, paths)? else { return Ok(None) };
     if !passes_filter(schema, key, &content, paths, budget)? {
-        return Ok(Analysis::Excluded);
+        return Ok(None);
     }
 
     // As in Redis, the default replaces an invalid language or score.
-    let read =
-        |field: Option<&Identifier>| field.map_or(Ok(None), |field| content.get(field, paths));
-    let language =
-        read(schema.language_field.as_ref())?.and_then(|name| Language::parse(&name).ok());
-    let score = read(schema.score_field.as_ref())?.and_then(|text| number::float(&text));
-    let score = score.filter(|score| score.is_finite()).unwrap_or(schema.score);
-
     let mut analyzer = Analyzer::new(schema, item.value.data.len(), words, budget);
-    analyzer.add_fields(&content, paths)?;
-    let (length, top_frequency) = analyzer.count_words();
-    analyzer.add_stems(language.unwrap_or(schema.language))?;
+    let get =
+        |field: Option<&Identifier>| field.map_or(Ok(None), |field| content.get(field, paths));
+    if let Some(name) = get(schema.language_field.as_ref())? {
+        analyzer.language = Language::parse(&name).unwrap_or(schema.language);
+    }
+    if let Some(text) = get(schema.score_field.as_ref())? {
+        let score = number::float(&text).filter(|score| score.is_finite());
+        analyzer.score = score.unwrap_or(schema.score);
+    }
 
-    let header = Header { written: item.ts, score, length, top_frequency };
-    let record = Record::pack(header, key, &analyzer.terms);
-    Ok(Analysis::Valid(Analyzed {
-        record,
-        vectors: analyzer.vectors,
-        skipped_bytes: analyzer.skipped_bytes,
-    }))
+    analyzer.add_fields(&content, paths)?;
+    analyzer.add_sortable_values(&content, paths);
+    Ok(Some(analyzer))
 }
 
 fn passes_filter(

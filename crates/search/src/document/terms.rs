@@ -1,29 +1,35 @@
 //! Terms: the searchable values of all types of fields, as bytes in one order.
 //!
 //! ```text
-//! WORD    │ 0     │ text │ 0xff        one term for all TEXT fields
-//! STEM    │ 0     │ text │ 0xff        only for words that differ from their stems
 //! TAG     │ field │ text │ 0xff
 //! NUMBER  │ field │ 8 bytes            ordered like the numbers; a point is its geohash
 //! MISSING │ field │ 0xff
+//! WORD    │ text │ 0xff                one term for all TEXT fields
+//! STEM    │ text │ 0xff                only for words that differ from their stems
 //! ```
 //!
 //! UTF-8 never contains 0xff, so no term is a prefix of another. Bytes that are appended to terms
 //! therefore don't change their order. This layout exists only in memory.
 
+use std::array;
 use std::ops::Range;
 
-const WORD: u8 = 0;
-const STEM: u8 = 1;
-const TAG: u8 = 2;
-const NUMBER: u8 = 3;
-const MISSING: u8 = 4;
+use smallvec::SmallVec;
 
+const TAG: u8 = 0;
+const NUMBER: u8 = 1;
+const MISSING: u8 = 2;
+const WORD: u8 = 3;
+const STEM: u8 = 4;
+
+/// The type and the field.
 const HEADER_BYTES: usize = 3;
 const TERMINATOR: u8 = 0xff;
 const SIGN_BIT: u64 = 1 << 63;
 
 pub(crate) type Term = Vec<u8>;
+/// A term that needs no allocation, unless it is long.
+pub(crate) type InlineTerm = SmallVec<[u8; 24]>;
 
 /// The terms of one type and field.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -37,14 +43,27 @@ pub(crate) enum Dictionary {
 
 impl Dictionary {
     pub(crate) fn text(self, text: &str) -> Term {
-        [&self.header(), text.as_bytes(), &[TERMINATOR]].concat()
+        let mut term = Term::with_capacity(HEADER_BYTES + text.len() + 1);
+        self.append_text(text, &mut term);
+        term
     }
 
-    pub(crate) fn number(self, number: f64) -> Term {
+    pub(crate) fn append_text(self, text: &str, terms: &mut Vec<u8>) {
+        let header = self.header();
+        terms.extend_from_slice(&header[..header_bytes(&header)]);
+        terms.extend_from_slice(text.as_bytes());
+        terms.push(TERMINATOR);
+    }
+
+    pub(crate) fn number(self, number: f64) -> [u8; HEADER_BYTES + size_of::<f64>()] {
         // Adding zero removes the sign of -0.
         let bits = (number + 0.0).to_bits();
         let ordered = if bits & SIGN_BIT == 0 { bits | SIGN_BIT } else { !bits };
-        [&self.header()[..], &ordered.to_be_bytes()].concat()
+
+        let mut term = [0; _];
+        term[..HEADER_BYTES].copy_from_slice(&self.header());
+        term[HEADER_BYTES..].copy_from_slice(&ordered.to_be_bytes());
+        term
     }
 
     /// The range that contains one text.
@@ -56,7 +75,8 @@ impl Dictionary {
 
     /// The range of the terms that begin with a text.
     pub(crate) fn starting_with(self, prefix: &str) -> Range<Term> {
-        let start = [&self.header(), prefix.as_bytes()].concat();
+        let header = self.header();
+        let start = [&header[..header_bytes(&header)], prefix.as_bytes()].concat();
         let end = after(&start);
         start..end
     }
@@ -74,6 +94,19 @@ impl Dictionary {
     }
 }
 
+fn header_bytes(term: &[u8]) -> usize {
+    if matches!(term[0], WORD | STEM) { 1 } else { HEADER_BYTES }
+}
+
+pub(crate) fn is_word(term: &[u8]) -> bool {
+    term[0] == WORD
+}
+
+/// The first bytes of a term as a number. Most terms differ in them, and compare faster that way.
+pub(crate) fn head(term: &[u8]) -> u64 {
+    u64::from_be_bytes(array::from_fn(|at| term.get(at).copied().unwrap_or(0)))
+}
+
 /// The smallest bytes above all that begin with a term, or with a part of one.
 pub(crate) fn after(prefix: &[u8]) -> Term {
     let last =
@@ -83,18 +116,14 @@ pub(crate) fn after(prefix: &[u8]) -> Term {
     end
 }
 
-/// Splits bytes into a term, and what was appended to it.
-pub(crate) fn split(bytes: &[u8]) -> (&[u8], &[u8]) {
-    let length = match bytes[0] {
-        NUMBER => size_of::<f64>(),
-        _ => 1 + memchr::memchr(TERMINATOR, &bytes[HEADER_BYTES..]).expect("a text is terminated"),
-    };
-    bytes.split_at(HEADER_BYTES + length)
+/// The beginning of a term, up to this many bytes of its text.
+pub(crate) fn prefix(term: &[u8], text_bytes: usize) -> &[u8] {
+    &term[..header_bytes(term) + text_bytes]
 }
 
 /// Reverts [`Dictionary::text`].
 pub(crate) fn text_of(term: &[u8]) -> &str {
-    str::from_utf8(&term[HEADER_BYTES..term.len() - 1]).expect("the term was made of a text")
+    str::from_utf8(&term[header_bytes(term)..term.len() - 1]).expect("the term was made of a text")
 }
 
 /// Reverts [`Dictionary::number`].

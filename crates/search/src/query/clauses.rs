@@ -255,10 +255,11 @@ impl Parser<'_> {
 
     fn range(&mut self, field: &Field, values: &[&[u8]]) -> Result<Node> {
         let numbers = Dictionary::Numbers(field.number);
+        let term = |number| numbers.number(number).to_vec();
         match (field.kind, values) {
             (FieldType::Numeric, [value]) => self.range(field, &[value, value]),
             (FieldType::Numeric, [min, max]) => {
-                let mut range = numbers.number(bound(min)?)..numbers.number(bound(max)?);
+                let mut range = term(bound(min)?)..term(bound(max)?);
                 if min.starts_with(b"(") {
                     range.start = terms::after(&range.start);
                 }
@@ -275,7 +276,7 @@ impl Parser<'_> {
                 let radius = number_in("the radius", radius, 0.0..=f64::MAX)? * metres(unit)?;
 
                 let cells = centre.cover(Shape::Circle { radius }).into_iter();
-                let ranges = cells.map(|cell| numbers.number(cell.start)..numbers.number(cell.end));
+                let ranges = cells.map(|cell| term(cell.start)..term(cell.end));
                 self.select(numbers, ranges.collect(), Some(Test::Circle { centre, radius }))
             }
             (_, [_] | [_, _]) => Err(wrong_type(field, "NUMERIC")),

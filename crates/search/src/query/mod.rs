@@ -1,4 +1,4 @@
-//! Queries: their syntax, and what they mean for one document.
+//! Queries: their syntax, and the rules for terms, distances and scores.
 //!
 //! ```text
 //! running @color:{red | blue} -@price:[100 +inf]
@@ -11,11 +11,9 @@
 //! ```
 //!
 //! The parser resolves fields, parameters, stop words and stems. So apart from vectors, every leaf
-//! asks the same question: does the document have one of these terms? [`Evaluator`] defines the
-//! answer, and knows no index.
+//! asks the same question: does the document have one of these terms?
 
 mod clauses;
-mod evaluator;
 mod parser;
 mod proximity;
 mod scanner;
@@ -29,11 +27,10 @@ use bytes::Bytes;
 use keyspace::redis::budget::Budget;
 use keyspace::redis::error::Result;
 
-pub(crate) use self::evaluator::{Evaluator, sort_distinct};
-pub(crate) use self::proximity::Proximity;
-pub(crate) use self::scoring::{Corpus, Scorer, Scoring};
-pub(crate) use self::selector::Selector;
-use crate::document::Document;
+pub(crate) use self::proximity::{Proximity, penalty};
+pub(crate) use self::scoring::{Scorer, Scoring};
+pub(crate) use self::selector::{Selector, Verdict};
+use crate::index::Document;
 use crate::text::Language;
 use crate::vectors::VectorQuery;
 

@@ -14,7 +14,7 @@ pub(crate) struct Proximity {
 }
 
 impl Proximity {
-    pub(super) fn holds(self, lists: &[Vec<u32>], budget: &Budget) -> Result<bool> {
+    pub(crate) fn holds(self, lists: &[Vec<u32>], budget: &Budget) -> Result<bool> {
         if lists.len() < 2 {
             return Ok(true);
         }
@@ -49,7 +49,7 @@ impl Proximity {
 }
 
 /// The divisor of Redis's older scorers: the root of the squared distances of adjacent clauses.
-pub(super) fn penalty(lists: &[Vec<u32>]) -> f64 {
+pub(crate) fn penalty(lists: &[Vec<u32>]) -> f64 {
     let squares = lists.windows(2).map(|pair| f64::from(distance(&pair[0], &pair[1])).powi(2));
     squares.sum::<f64>().sqrt().floor().max(1.0)
 }

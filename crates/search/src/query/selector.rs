@@ -13,8 +13,7 @@ use keyspace::commands::Point;
 use keyspace::redis::budget::Budget;
 use keyspace::redis::error::Result;
 
-use crate::document::terms::{Dictionary, Term, number_of, text_of};
-use crate::document::{Entry, Record};
+use crate::document::terms::{self, Dictionary, Term, number_of, text_of};
 use crate::schema::FieldMask;
 
 pub(crate) struct Selector {
@@ -41,6 +40,15 @@ pub(super) enum Test {
     },
 }
 
+/// Whether a term passes the test of a selector.
+#[derive(PartialEq, Eq)]
+pub(crate) enum Verdict<'a> {
+    Passes,
+    Fails,
+    /// It fails, and so does each other term with this prefix.
+    PrefixFails(&'a [u8]),
+}
+
 impl Selector {
     pub(super) fn new(
         dictionary: Dictionary,
@@ -62,30 +70,31 @@ impl Selector {
         Self { dictionary, ranges, test, fields }
     }
 
-    /// The entries of a record from the first range to the last.
-    pub(super) fn entries<'a>(&self, record: Record<'a>) -> impl Iterator<Item = Entry<'a>> {
-        let start = self.ranges.first().map_or(&[][..], |first| &first.start);
-        let end = self.ranges.last().map_or(&[][..], |last| &last.end);
-        record.entries_from(start).take_while(move |entry| entry.term < end)
-    }
-
     /// Whether a term is in the set.
     pub(crate) fn contains(&self, term: &[u8], budget: &Budget) -> Result<bool> {
         let index = self.ranges.partition_point(|range| *range.end <= *term);
         if self.ranges.get(index).is_none_or(|range| *term < *range.start) {
             return Ok(false);
         }
+        Ok(self.test(term, budget)? == Verdict::Passes)
+    }
 
-        Ok(match &self.test {
+    /// Tests a term from one of the ranges.
+    #[inline]
+    pub(crate) fn test<'a>(&self, term: &'a [u8], budget: &Budget) -> Result<Verdict<'a>> {
+        let passes = match &self.test {
             None => true,
             Some(Test::Suffix(suffix)) => text_of(term).ends_with(suffix),
             Some(Test::Infix(infix)) => infix.len() < term.len() && text_of(term).contains(infix),
             Some(Test::Wildcard(pattern)) => matches_wildcard(pattern, text_of(term), budget)?,
-            Some(Test::Fuzzy { word, edits }) => is_similar(word, text_of(term), *edits, budget)?,
+            Some(Test::Fuzzy { word, edits }) => {
+                return test_similarity(word, term, *edits, budget);
+            }
             Some(Test::Circle { centre, radius }) => {
                 centre.distance(Point::of_score(number_of(term))) <= *radius
             }
-        })
+        };
+        Ok(if passes { Verdict::Passes } else { Verdict::Fails })
     }
 }
 
@@ -121,13 +130,15 @@ fn matches_wildcard(pattern: &str, text: &str, budget: &Budget) -> Result<bool> 
 }
 
 /// Whether the Levenshtein distance is at most `edits` (Wagner and Fischer, 1974).
-fn is_similar(word: &[char], text: &str, edits: usize, budget: &Budget) -> Result<bool> {
-    if text.is_empty() || text.chars().count().abs_diff(word.len()) > edits {
-        return Ok(false);
-    }
-
+fn test_similarity<'a>(
+    word: &[char],
+    term: &'a [u8],
+    edits: usize,
+    budget: &Budget,
+) -> Result<Verdict<'a>> {
+    let text = text_of(term);
     let mut row: Vec<usize> = (0..=word.len()).collect();
-    for character in text.chars() {
+    for (start, character) in text.char_indices() {
         budget.step(word.len())?;
         let mut diagonal = row[0];
         row[0] += 1;
@@ -136,9 +147,13 @@ fn is_similar(word: &[char], text: &str, edits: usize, budget: &Budget) -> Resul
             diagonal = row[index + 1];
             row[index + 1] = replaced.min(diagonal + 1).min(row[index] + 1);
         }
+
+        // No further character can lower the least distance of a row.
         if row.iter().all(|distance| *distance > edits) {
-            return Ok(false);
+            return Ok(Verdict::PrefixFails(terms::prefix(term, start + character.len_utf8())));
         }
     }
-    Ok(row[word.len()] <= edits)
+
+    let passes = !text.is_empty() && row[word.len()] <= edits;
+    Ok(if passes { Verdict::Passes } else { Verdict::Fails })
 }

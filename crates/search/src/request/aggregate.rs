@@ -1,5 +1,6 @@
 //! `FT.AGGREGATE`: feeds the documents of a query into a [pipeline](crate::aggregate).
 
+use std::borrow::Cow;
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
@@ -85,16 +86,16 @@ struct Input<'a> {
     score: f64,
 }
 
-impl Document for Input<'_> {
+impl<'a> Document<'a> for Input<'a> {
     fn key(&self) -> Bytes {
-        Bytes::copy_from_slice(self.row.document.record.key_bytes())
+        Bytes::copy_from_slice(self.row.document.key().as_bytes())
     }
 
     fn order(&self) -> u64 {
         // Shards break ties between neighbors by key, so the coordinator must, too.
         match self.command.selection.query.nearest {
             Some(_) => 0,
-            None => self.row.document.record.header.written,
+            None => self.row.document.written(),
         }
     }
 
@@ -102,7 +103,7 @@ impl Document for Input<'_> {
         let row = &self.row;
         let query = &self.command.selection.query;
         match field {
-            Field::Key => Ok(Some(Value::Text(names::name(&row.document.record.key()).1))),
+            Field::Key => Ok(Some(Value::Text(names::name(row.document.key()).1))),
             Field::Attribute(index) => {
                 row.value(&row.view.index.definition().schema.fields[*index])
             }
@@ -112,6 +113,12 @@ impl Document for Input<'_> {
                 None => Ok(Some(Value::Number(self.score))),
             },
         }
+    }
+
+    #[inline]
+    fn in_column(&self, field: &Field) -> Option<Cow<'a, Value>> {
+        let Field::Attribute(index) = field else { return None };
+        self.row.document.cell(u16::try_from(*index).ok()?)?.value()
     }
 
     fn all_fields(&self, _: &Budget) -> Result<Vec<(Bytes, Bytes)>> {

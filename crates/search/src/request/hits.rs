@@ -17,6 +17,7 @@ use keyspace::redis::reply::{Protocol, Reply, show_double};
 use serde::{Deserialize, Serialize};
 
 use crate::aggregate::{SortValue, Value, hold};
+use crate::index::Document;
 use crate::replies::{map, resp3_results};
 
 /// The result of a search.
@@ -78,7 +79,30 @@ impl Hits {
     }
 }
 
+/// What orders a hit, before its key. Most matches lose against the hits so far, and never become one.
+pub(super) struct Order<'a> {
+    pub sorted_by: Option<&'a SortValue>,
+    pub score: f64,
+    pub distance: Option<&'a Value>,
+}
+
+impl Order<'_> {
+    #[inline]
+    fn compare(&self, other: &Self) -> Ordering {
+        let first = match (self.sorted_by, other.sorted_by) {
+            (None, None) => other.score.total_cmp(&self.score),
+            (ours, theirs) => ours.cmp(&theirs),
+        };
+        first.then_with(|| self.distance.cmp(&other.distance))
+    }
+}
+
 impl Hit {
+    fn order(&self) -> Order<'_> {
+        let Self { score, sorted_by, distance, .. } = self;
+        Order { sorted_by: sorted_by.as_ref(), score: *score, distance: distance.as_ref() }
+    }
+
     fn into_entries(self, shown: Shown) -> Vec<(&'static str, Reply)> {
         let mut entries = vec![("id", Reply::Bulk(names::name(&self.key).1))];
         if shown.scores {
@@ -123,11 +147,7 @@ impl Hit {
 
 impl Ord for Hit {
     fn cmp(&self, other: &Self) -> Ordering {
-        let first = match (&self.sorted_by, &other.sorted_by) {
-            (None, None) => other.score.total_cmp(&self.score),
-            (ours, theirs) => ours.cmp(theirs),
-        };
-        first.then_with(|| (&self.distance, &self.key).cmp(&(&other.distance, &other.key)))
+        self.order().compare(&other.order()).then_with(|| self.key.cmp(&other.key))
     }
 }
 
@@ -151,6 +171,24 @@ pub(super) struct TopHits<'a, R> {
     heap: BinaryHeap<(R, Hit)>,
     limit: usize,
     budget: &'a Budget,
+}
+
+impl TopHits<'_, ()> {
+    /// Whether there are enough hits, and the last has a higher score.
+    #[inline]
+    pub(super) fn outscores(&self, score: f64) -> bool {
+        self.heap.len() == self.limit
+            && self.heap.peek().is_some_and(|((), last)| last.score > score)
+    }
+
+    /// Whether a hit with this order would be kept for now.
+    #[inline]
+    pub(super) fn admits(&self, order: &Order<'_>, document: Document<'_>) -> bool {
+        self.heap.len() < self.limit
+            || self.heap.peek().is_some_and(|((), last)| {
+                order.compare(&last.order()).then_with(|| document.key().cmp(&last.key)).is_lt()
+            })
+    }
 }
 
 impl<'a, R: Ord> TopHits<'a, R> {

@@ -48,7 +48,7 @@ impl Figures {
             postings: stats.postings,
             key_bytes: index.key_bytes(),
             record_bytes: index.record_bytes(),
-            posting_bytes: index.posting_bytes(),
+            posting_bytes: index.postings.memory(),
             vector_bytes: 0,
             backlog: view.state.backlog(),
             done: stats.documents,

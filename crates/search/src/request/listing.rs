@@ -10,30 +10,26 @@ use keyspace::redis::budget::Budget;
 use keyspace::redis::error::Result;
 
 use crate::document::terms::{self, Dictionary};
+use crate::index::END;
 use crate::view::View;
 
 /// The distinct tags of a field in one shard.
 pub(super) fn tags(view: &View<'_>, field: u16) -> Result<Vec<Bytes>> {
     let mut tags = BTreeSet::new();
-    let mut add = |term| {
-        if tags.insert(terms::text_of(term)) {
-            view.budget.reserve(term.len())
-        } else {
-            view.budget.step(term.len())
-        }
-    };
-
     let range = Dictionary::Tags(field).starting_with("");
-    let mut postings = view.index.postings(&range);
-    while let Some((term, number)) = postings.next() {
-        view.budget.step(0)?;
-        if view.shows(view.index.document(number)) {
-            add(term)?;
-            postings.skip_term(term);
+    for segment in view.segments() {
+        for mut cursor in segment.index.postings.cursors(&range) {
+            view.budget.step(cursor.term.len())?;
+            while cursor.number() != END && !segment.shows(segment.index.document(cursor.number()))
+            {
+                view.budget.step(0)?;
+                cursor.advance();
+            }
+
+            if cursor.number() != END && tags.insert(terms::text_of(cursor.term)) {
+                view.budget.reserve(cursor.term.len())?;
+            }
         }
-    }
-    for document in view.fresh().filter(|document| view.shows(*document)) {
-        document.record.terms_in(&range).try_for_each(&mut add)?;
     }
     Ok(tags.into_iter().map(|tag| escaped::to_bytes(tag).into()).collect())
 }
@@ -42,8 +38,8 @@ pub(super) fn tags(view: &View<'_>, field: u16) -> Result<Vec<Bytes>> {
 pub(super) fn keys(view: &View<'_>, after: &[u8], count: usize) -> Result<Vec<Key>> {
     let mut keys = Vec::new();
     view.visit_first(after, count, &mut |document| {
-        view.budget.reserve(document.record.key_bytes().len())?;
-        keys.push(document.record.key());
+        view.budget.reserve(document.key().as_bytes().len())?;
+        keys.push(document.key().clone());
         Ok(())
     })?;
     Ok(keys)

@@ -21,8 +21,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use keyspace::TimestampMs;
-use keyspace::item::Item;
 use keyspace::key::Key;
 use keyspace::limits::REPLY_BYTES_MAX;
 use keyspace::redis::args::Args;
@@ -165,18 +163,9 @@ impl Request {
         outcome
     }
 
-    /// Whether the query accepts one item, without an index. With `KNN`, it is then a candidate.
-    pub fn matches(
-        &self,
-        key: &Key,
-        item: &Item,
-        now: TimestampMs,
-        budget: &Budget,
-    ) -> Result<bool> {
-        let analysis = self.definition.analyze(key, item, now, Words::Needed, budget)?;
-        let Some(analyzed) = analysis.valid() else { return Ok(false) };
-        let Some(selection) = self.selection() else { return Ok(true) };
-        selection.matches(analyzed.document(), &self.definition.schema, budget)
+    #[cfg(test)]
+    pub(crate) fn query(&self) -> Option<&crate::query::Query> {
+        Some(&self.selection()?.query)
     }
 
     fn selection(&self) -> Option<&Selection> {

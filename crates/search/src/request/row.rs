@@ -7,10 +7,10 @@ use keyspace::redis::error::Result;
 
 use crate::aggregate::Value;
 use crate::content::{Content, Identifier};
-use crate::document::Document;
-use crate::document::terms::{self, Dictionary};
+use crate::document::Cell;
+use crate::index::Document;
 use crate::query::Query;
-use crate::schema::{Field, FieldType};
+use crate::schema::Field;
 use crate::view::View;
 
 pub(super) struct Row<'a> {
@@ -32,21 +32,13 @@ impl<'a> Row<'a> {
 
     /// The value of a field of the schema, for sorting and for expressions.
     pub(super) fn value(&self, field: &Field) -> Result<Option<Value>> {
-        // The record has a single number, but not the order of several.
-        if field.kind == FieldType::Numeric {
-            let range = Dictionary::Numbers(field.number).starting_with("");
-            let mut numbers = self.document.record.terms_in(&range);
-            if let (Some(only), None) = (numbers.next(), numbers.next()) {
-                return Ok(Some(Value::Number(terms::number_of(only))));
+        match self.document.cell(field.number).map(Cell::value) {
+            Some(Some(value)) => Ok(Some(value.into_owned())),
+            None if field.has_column() => Ok(None),
+            Some(None) | None => {
+                self.content()?.map_or(Ok(None), |content| field.read(content, self.view.budget))
             }
         }
-
-        let Some(content) = self.content()? else { return Ok(None) };
-        let text = match field.kind {
-            FieldType::Numeric => content.first(&field.identifier, self.view.budget)?,
-            _ => content.get(&field.identifier, self.view.budget)?,
-        };
-        Ok(text.map(|text| field.value(text)))
     }
 
     pub(super) fn get(&self, identifier: &Identifier) -> Result<Option<Bytes>> {
@@ -63,7 +55,7 @@ impl<'a> Row<'a> {
         }
 
         let View { index, state, budget, .. } = self.view;
-        let content = match state.item(&self.document.record.key()) {
+        let content = match state.item(self.document.key()) {
             Some(item) => Content::open(&item, index.definition().schema.on, state.now(), budget)?,
             None => None,
         };

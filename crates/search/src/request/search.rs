@@ -11,13 +11,14 @@ use keyspace::redis::error::{CommandError, Result};
 use keyspace::tree::PREFETCHED_MAX;
 use serde::{Deserialize, Serialize};
 
-use super::hits::{Hit, Hits, Shown, TopHits};
+use super::hits::{Hit, Hits, Order, Shown, TopHits};
 use super::row::Row;
 use super::selection::{Options, Selection};
 use crate::aggregate::{SortValue, Value};
 use crate::arguments::{bad_arguments, next, next_count, next_list, property, shown};
 use crate::content::{Identifier, copy};
-use crate::document::{Document, Words};
+use crate::document::Words;
+use crate::index::Document;
 use crate::query::{Node, Query};
 use crate::schema::{Field, Schema};
 use crate::text::lowercase;
@@ -129,18 +130,13 @@ impl Search {
         let mut total = 0;
         let mut add = |document: Document<'_>, score| {
             total += 1;
-            if self.end == 0 {
-                Ok(())
-            } else {
-                top.push((), self.rank(&Row::new(view, document), score)?)
+            if self.end == 0 || (self.sort.is_none() && top.outscores(score)) {
+                return Ok(());
             }
+            self.offer(view, document, score, &mut top)
         };
 
-        if self.lists_all_by_key(&view.index.definition().schema) {
-            let evaluator = self.selection.evaluator(view);
-            view.visit_first(&[], self.end, &mut |document| {
-                add(document, evaluator.score(document)?.unwrap_or(0.0))
-            })?;
+        if self.visit_first(view, &mut add)? {
             total = view.count()?;
         } else {
             self.selection.visit(view, &mut add)?;
@@ -200,27 +196,65 @@ impl Search {
         }
     }
 
-    /// Whether all documents match and tie, so that only the first keys need a visit.
-    fn lists_all_by_key(&self, schema: &Schema) -> bool {
-        let Selection { query, keys, .. } = &self.selection;
-        let matches_all =
-            matches!(query.root, Node::All) && query.nearest.is_none() && keys.is_none();
+    /// If all documents match, and the index has them in the order of the result, visits only the
+    /// first ones. Returns whether it could.
+    fn visit_first(
+        &self,
+        view: &View<'_>,
+        visit: &mut dyn FnMut(Document<'_>, f64) -> Result<()>,
+    ) -> Result<bool> {
+        let Selection { query, keys, scorer, .. } = &self.selection;
+        if !matches!(query.root, Node::All) || query.nearest.is_some() || keys.is_some() {
+            return Ok(false);
+        }
+
+        let scoring = scorer.map(|scorer| view.scoring(scorer));
+        let visit = &mut |document: Document<'_>| {
+            let score = scoring.map(|scoring| scoring.finish(scoring.tag(), || document.header()));
+            visit(document, score.unwrap_or(0.0))
+        };
+
+        let schema = &view.index.definition().schema;
         let scores_tie = schema.score_field.is_none() && self.selection.words() == Words::Skipped;
-        matches_all && (self.end == 0 || self.sort.is_none() && scores_tie)
+        match &self.sort {
+            _ if self.end == 0 => {}
+            None if scores_tie => view.visit_first(&[], self.end, visit)?,
+            Some(Sort { by: Source::Field(field), is_descending }) if field.has_numbers() => {
+                view.visit_first_by(field, *is_descending, self.end, visit)?;
+            }
+            _ => return Ok(false),
+        }
+        Ok(true)
     }
 
-    /// A hit without its fields.
-    fn rank(&self, row: &Row<'_>, score: f64) -> Result<Hit> {
+    /// Makes a match a hit without fields, if it is among the first so far.
+    #[inline(never)]
+    fn offer(
+        &self,
+        view: &View<'_>,
+        document: Document<'_>,
+        score: f64,
+        top: &mut TopHits<'_, ()>,
+    ) -> Result<()> {
         let query = &self.selection.query;
-        let budget = row.view.budget;
-        let distance = query.knn().map_or(Ok(None), |knn| knn.distance(row.document, budget))?;
+        let mut distance = None;
+        if let Some(knn) = query.knn() {
+            distance = knn.distance(document, view.budget)?.map(Value::Number);
+        }
 
-        let reserved = budget.reserved();
-        let sorted_by = self.sort.as_ref().map(|sort| sort.value(row, query)).transpose()?;
-        budget.set_reserved(reserved);
+        let mut sorted_by = None;
+        if let Some(sort) = &self.sort {
+            let reserved = view.budget.reserved();
+            sorted_by = Some(sort.value(&Row::new(view, document), query)?);
+            view.budget.set_reserved(reserved);
+        }
 
-        let key = row.document.record.key();
-        Ok(Hit { key, score, fields: Vec::new(), sorted_by, distance: distance.map(Value::Number) })
+        let order = Order { sorted_by: sorted_by.as_ref(), score, distance: distance.as_ref() };
+        if top.admits(&order, document) {
+            let key = document.key().clone();
+            top.push((), Hit { key, score, fields: Vec::new(), sorted_by, distance })?;
+        }
+        Ok(())
     }
 
     /// Loads the fields of a few hits, so that their cache misses overlap.

@@ -5,17 +5,16 @@ use std::time::Duration;
 
 use keyspace::key::Key;
 use keyspace::redis::args::Args;
-use keyspace::redis::budget::Budget;
 use keyspace::redis::error::{CommandError, Result};
 
 use crate::arguments::{
     bad_arguments, keyword, next, next_count, next_list, shown, unknown_argument, unsupported,
 };
-use crate::document::{Document, Words};
-use crate::query::{Dialect, Evaluator, Query, QueryOptions, Scorer, Scoring};
+use crate::document::Words;
+use crate::query::{Dialect, Query, QueryOptions, Scorer};
 use crate::schema::Schema;
 use crate::text::Language;
-use crate::view::View;
+use crate::view::{View, Visit};
 
 /// The most arguments of a command. Parsing has no budget, so this bounds its time.
 const ARGUMENTS_MAX: usize = 64 * 1024;
@@ -123,34 +122,8 @@ impl Selection {
         }
     }
 
-    pub(super) fn evaluator<'a>(&'a self, view: &'a View<'_>) -> Evaluator<'a> {
-        Evaluator {
-            query: &self.query,
-            schema: &view.index.definition().schema,
-            scoring: self.scorer.map(|scorer| Scoring { scorer, corpus: view }),
-            budget: view.budget,
-        }
-    }
-
     /// Visits each selected document with its score.
-    pub(super) fn visit(
-        &self,
-        view: &View<'_>,
-        visit: &mut dyn FnMut(Document<'_>, f64) -> Result<()>,
-    ) -> Result<()> {
-        view.search(&self.evaluator(view), self.keys.as_ref(), visit)
-    }
-
-    pub(super) fn matches(
-        &self,
-        document: Document<'_>,
-        schema: &Schema,
-        budget: &Budget,
-    ) -> Result<bool> {
-        let is_listed =
-            self.keys.as_ref().is_none_or(|keys| keys.contains(document.record.key_bytes()));
-        let has_vector = self.query.knn().is_none_or(|knn| !document.vectors(knn.slot).is_empty());
-        let evaluator = Evaluator { query: &self.query, schema, scoring: None, budget };
-        Ok(is_listed && has_vector && evaluator.matches(document)?)
+    pub(super) fn visit<'a>(&self, view: &'a View<'_>, visit: Visit<'_, 'a>) -> Result<()> {
+        view.search(&self.query, self.scorer, self.keys.as_ref(), visit)
     }
 }

@@ -10,19 +10,10 @@ use keyspace::redis::names;
 use keyspace::span::Span;
 use serde::{Deserialize, Serialize};
 
-use super::{FieldType, Schema};
-use crate::content::KeyType;
-use crate::vectors::{GraphPolicy, VectorField, Vectors};
+use super::Schema;
 
 /// The most bytes of `FT.CREATE` or `FT.ALTER`, with a separator for each argument.
 const COMMAND_BYTES_MAX: usize = 128 * 1024;
-
-/// The assumed index memory of a document without fields, in bytes.
-const BYTES_PER_DOCUMENT: usize = 128;
-/// The same for a tag, a number or a point.
-const BYTES_PER_FIELD: usize = 64;
-/// The same for each byte of text.
-pub(crate) const BYTES_PER_TEXT_BYTE: usize = 5;
 
 /// Identifies a definition. It is never reused, and `FT.ALTER` assigns a new one.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Serialize, Deserialize)]
@@ -114,38 +105,5 @@ impl Definition {
     /// Whether a key has one of the prefixes, and belongs to a client.
     pub fn covers(&self, key: &Key) -> bool {
         self.spans.iter().any(|span| span.holds(key)) && !names::is_internal(key)
-    }
-
-    /// Estimates the memory of an index for this many keys, whose values have `value_bytes` in all.
-    /// If the schema has a `TEXT` field, all bytes besides vectors are taken to be text.
-    /// If a path can match several vectors, all bytes are taken to be vectors.
-    pub fn estimate_bytes(&self, keys: usize, value_bytes: usize) -> usize {
-        let mut bytes = keys.saturating_mul(BYTES_PER_DOCUMENT);
-        let mut text_bytes = if self.schema.weights.is_empty() { 0 } else { value_bytes };
-        for field in &self.schema.fields {
-            let FieldType::Vector(vector) = field.kind else {
-                bytes = bytes.saturating_add(keys.saturating_mul(BYTES_PER_FIELD));
-                continue;
-            };
-
-            // Small values have no vectors. In JSON, an element of 8 bytes takes at least 2.
-            let mut count = keys.min(value_bytes.saturating_mul(4) / vector.blob_bytes());
-            if field.identifier.path.as_ref().is_some_and(|path| !path.is_singular()) {
-                count = count.max(value_bytes / self.stored_bytes(vector));
-            }
-
-            let each = Vectors::new(vector, GraphPolicy::default()).document_bytes(1);
-            bytes = bytes.saturating_add(count.saturating_mul(each));
-            text_bytes = text_bytes.saturating_sub(count.saturating_mul(self.stored_bytes(vector)));
-        }
-        bytes.saturating_add(text_bytes.saturating_mul(BYTES_PER_TEXT_BYTE))
-    }
-
-    /// The usual size of a vector in a value. As text, a `FLOAT32` has about 20 characters.
-    fn stored_bytes(&self, vector: VectorField) -> usize {
-        match self.schema.on {
-            KeyType::Hash => vector.blob_bytes(),
-            KeyType::Json => 5 * vector.blob_bytes(),
-        }
     }
 }

@@ -3,11 +3,12 @@
 use bytes::Bytes;
 use keyspace::encoding::number;
 use keyspace::redis::args::Args;
+use keyspace::redis::budget::Budget;
 use keyspace::redis::error::{CommandError, Result};
 
 use crate::aggregate::Value;
 use crate::arguments::{bad_arguments, keyword, name, next, number_in, unsupported};
-use crate::content::{Identifier, KeyType};
+use crate::content::{Content, Identifier, KeyType};
 use crate::text::lowercase;
 use crate::vectors::VectorField;
 
@@ -111,6 +112,25 @@ impl Field {
     /// A tag in the form in which this field compares it.
     pub(crate) fn normalize_tag(&self, tag: &str) -> String {
         if self.flags.case_sensitive { tag.into() } else { lowercase(tag) }
+    }
+
+    /// Whether the field has numbers in the postings.
+    pub(crate) fn has_numbers(&self) -> bool {
+        self.kind == FieldType::Numeric && !self.flags.no_index
+    }
+
+    /// Whether an index keeps the field's values by document number.
+    pub(crate) fn has_column(&self) -> bool {
+        self.flags.sortable || self.has_numbers()
+    }
+
+    /// Reads the [value](Self::value) of the field. Its copy is reserved in the budget.
+    pub(crate) fn read(&self, content: &Content, budget: &Budget) -> Result<Option<Value>> {
+        let text = match self.kind {
+            FieldType::Numeric => content.first(&self.identifier, budget)?,
+            _ => content.get(&self.identifier, budget)?,
+        };
+        Ok(text.map(|text| self.value(text)))
     }
 
     /// The value of the field for sorting and for expressions.

@@ -15,7 +15,7 @@ use bytes::Bytes;
 use keyspace::redis::args::Args;
 use keyspace::redis::error::{CommandError, Result};
 
-pub(crate) use self::definition::{BYTES_PER_TEXT_BYTE, Stored};
+pub(crate) use self::definition::Stored;
 pub use self::definition::{Definition, IndexId};
 pub(crate) use self::field::{Field, FieldType, WEIGHT_MAX};
 pub use self::info::create_command_from_info;
@@ -24,7 +24,7 @@ use crate::arguments::{
     bad_arguments, keyword, name, next, next_list, number_in, unknown_argument, unsupported,
 };
 use crate::content::{Identifier, KeyType};
-use crate::text::{Language, STOP_WORDS, lowercase};
+use crate::text::{Language, is_default_stop_word, lowercase};
 
 const FIELDS_MAX: u16 = 1024;
 /// A [`FieldMask`] has a bit for each.
@@ -56,7 +56,7 @@ pub(crate) struct Schema {
 /// The condition under which a key is indexed.
 #[derive(Clone, Debug)]
 pub(crate) struct Filter {
-    text: Bytes,
+    pub text: Bytes,
     pub expression: Expression,
     /// One for each property of the expression.
     pub properties: Vec<Identifier>,
@@ -189,7 +189,7 @@ impl Schema {
     pub(crate) fn is_stop_word(&self, word: &str) -> bool {
         match &self.stop_words {
             Some(words) => words.contains(word),
-            None => STOP_WORDS.binary_search(&word).is_ok(),
+            None => is_default_stop_word(word),
         }
     }
 }

@@ -17,6 +17,13 @@ fn numbered(count: usize, line: fn(usize) -> String) -> String {
     (0..count).map(line).collect::<Vec<_>>().join("\n")
 }
 
+/// The estimated memory of an index of a shard's items, before any of them is indexed.
+fn estimate_bytes(shard: &Shard) -> usize {
+    let items: Vec<_> = shard.items.clone().into_iter().collect();
+    let empty = Shard::new(shard.index.definition()).index;
+    empty.estimate_bytes_per_key(&items, items.len()) * items.len()
+}
+
 #[test]
 fn a_selective_query_does_not_visit_the_other_documents() {
     let shards = indexed(
@@ -30,6 +37,8 @@ fn a_selective_query_does_not_visit_the_other_documents() {
 
     for query in [
         "*",
+        "%zzz%",
+        "*` SORTBY n `DESC",
         "@id:{7}",
         "@id:{all} all @n:[0 inf] -@id:{8} *ll @id:{7}",
         "\"all w7\" | w1999* | @n:[5 6]",
@@ -38,17 +47,16 @@ fn a_selective_query_does_not_visit_the_other_documents() {
     ] {
         assert_eq!(within_100_steps(query), None, "{query}");
     }
-    for query in ["@id:{all}", "-all", "*x", "%zzz%", "*=>[KNN 5 @v $v]"] {
+    for query in ["@id:{all}", "-all", "*x", "*=>[KNN 5 @v $v]"] {
         assert_eq!(within_100_steps(query), Some(Abort::Timeout.into()), "{query}");
     }
 
     let [Shard { index, items, .. }] = &shards;
     let actual = index.stats().heap_bytes;
-    let value_bytes = items.values().map(|item| item.value.data.len()).sum();
     let freed: usize = items.keys().map(|key| index.bytes_of(key)).sum();
-    let estimate = index.definition().estimate_bytes(items.len(), value_bytes);
+    let estimate = estimate_bytes(&shards[0]);
     assert!((actual / 2..=actual).contains(&freed), "{freed} of {actual}");
-    assert!((actual..3 * actual).contains(&estimate), "{estimate} for {actual}");
+    assert!((actual / 2..2 * actual).contains(&estimate), "{estimate} for {actual}");
 }
 
 #[test]
@@ -114,12 +122,8 @@ fn each_vector_of_a_document_counts_as_time_and_memory() {
     let result = execute(&hurried, &shards, &Budget::of_steps(4000));
     assert_eq!(result.err(), Some(Abort::Timeout.into()));
 
-    let [Shard { index, items, .. }] = &shards;
-    let (key, item) = items.first_key_value().unwrap();
-    let actual = index.stats().heap_bytes;
-    let measured = index.definition().measure_bytes(key, item, &unlimited()).unwrap().unwrap();
-    let estimate = index.definition().estimate_bytes(1, item.value.data.len());
-    for bytes in [index.bytes_of(key), measured, estimate] {
+    let actual = shards[0].index.stats().heap_bytes;
+    for bytes in [shards[0].index.bytes_of(&key("k")), estimate_bytes(&shards[0])] {
         assert!((actual / 2..3 * actual).contains(&bytes), "{bytes} for {actual}");
     }
 }
@@ -143,12 +147,38 @@ fn nested_weights_leave_a_score_finite() {
 }
 
 #[test]
-fn the_measured_memory_of_a_document_includes_all_its_tags() {
-    let tags = numbered(1000, |n| format!("{n},"));
-    let hash = item(&["f".into(), tags.into()]).unwrap();
-    let definition = define("SCHEMA f TAG").unwrap();
-    let measured = definition.measure_bytes(&key("k"), &hash, &unlimited()).unwrap().unwrap();
-    assert!(measured > 20_000, "{measured}");
+fn the_estimate_of_a_document_includes_all_its_tags_and_no_unindexed_field() {
+    let estimate = |fields: String| {
+        estimate_bytes(
+            &indexed("SCHEMA title TEXT tags TAG", &format!("k title short {fields}"))[0],
+        )
+    };
+    let tags = numbered(1000, |n| format!("{n},")).replace('\n', "");
+    assert!(estimate(format!("tags {tags}")) > 10_000);
+    assert_eq!(estimate(format!("rest {tags}")), estimate(String::new()));
+}
+
+#[test]
+fn the_estimate_learns_from_the_indexed_documents() {
+    // Stop words take no memory.
+    let documents = numbered(500, |n| format!("k{n} t `{}`", "their ".repeat(100)));
+    let [shard] = indexed("SCHEMA t TEXT", &documents);
+    let actual = shard.index.stats().heap_bytes;
+    assert!(estimate_bytes(&shard) > 5 * actual);
+
+    let sample: Vec<_> = shard.items.into_iter().take(5).collect();
+    let learned = shard.index.estimate_bytes_per_key(&sample, sample.len()) * 500;
+    assert!((actual / 2..2 * actual).contains(&learned), "{learned} for {actual}");
+}
+
+#[test]
+fn sorting_and_grouping_by_sortable_fields_read_no_items() {
+    let mut shards = indexed("SCHEMA tag TAG SORTABLE n NUMERIC", "a tag y n 1\nb tag x n 2");
+    shards[0].items.clear();
+    let table = "
+        FT.SEARCH i * NOCONTENT SORTBY tag -> [2 b a]
+        FT.AGGREGATE i * GROUPBY 1 @tag REDUCE SUM 1 @n AS n -> [2 {tag=x n=2} {tag=y n=1}]";
+    check(table, |command| run(&shards, command));
 }
 
 #[test]
@@ -187,15 +217,27 @@ fn mutated_commands_cause_no_panic() {
 }
 
 #[test]
-fn a_document_with_costly_paths_is_invalid_whether_dirty_or_indexed() {
-    let mut shards = indexed("ON JSON SCHEMA $..*..*..*..*..x AS x TAG", "flat [1]");
-    let deep = format!("{}1{}", "[".repeat(40), "]".repeat(40));
-    shards[0].write(&key("deep"), item(&[deep.into()]));
-    assert_eq!(run(&shards, "FT.SEARCH i * NOCONTENT").unwrap(), "[1 flat]");
+fn a_document_that_is_costly_for_its_size_or_panics_is_invalid_whether_dirty_or_indexed() {
+    let deep = |depth| format!("{}1{}", "[".repeat(depth), "]".repeat(depth));
+    let repetitive = json!({"a": vec!["y"; 5000], "s": "x".repeat(100_000)}).to_string();
+    for (path, name, text) in [
+        ("$..*..*..*..*..x", "deep", deep(20)),
+        ("$..[?(@..[?(@..[?(@..x)])])]", "nested", deep(30)),
+        ("$.a[?(@==$.s)]", "repetitive", repetitive),
+        ("$.x", PANICKING_KEY, deep(1)),
+    ] {
+        let mut shards = indexed(&format!("ON JSON SCHEMA {path} AS x TAG"), "flat [1]");
+        shards[0].write(&key(name), item(&[text.into()]));
+        assert_eq!(run(&shards, "FT.SEARCH i * NOCONTENT").unwrap(), "[1 flat]", "{name}");
 
-    shards[0].catch_up(usize::MAX);
-    assert_eq!(run(&shards, "FT.SEARCH i * NOCONTENT").unwrap(), "[1 flat]");
-    assert_eq!(shards[0].index.stats().failures, 1);
+        shards[0].catch_up(usize::MAX);
+        assert_eq!(run(&shards, "FT.SEARCH i * NOCONTENT").unwrap(), "[1 flat]");
+        assert_eq!(shards[0].index.stats().failures, 1);
+
+        shards[0].write(&key(name), None);
+        shards[0].catch_up(usize::MAX);
+        assert_eq!(shards[0].index.stats().failures, 0);
+    }
 }
 
 #[test]

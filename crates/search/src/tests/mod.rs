@@ -3,6 +3,7 @@
 mod catalog;
 mod limits;
 mod model;
+mod oracle;
 mod queries;
 mod replies;
 
@@ -16,6 +17,9 @@ use keyspace::redis::reply::{Protocol, Reply};
 
 use crate::fuzz::{Shard, execute, item, split};
 use crate::{Catalog, Change, Definition, Hits, Outcome, Request};
+
+/// The analysis of this key panics.
+pub(crate) const PANICKING_KEY: &str = "panicking";
 
 thread_local! {
     /// The bytes of words, strings and white space that this thread has scanned.

@@ -10,8 +10,10 @@ use proptest::sample::select;
 use serde_json::json;
 
 use super::*;
+use crate::query::Scorer;
 
-const SCHEMA: &str = "SCHEMA t TEXT WEIGHT 1.5 u TEXT NOSTEM tag TAG INDEXMISSING INDEXEMPTY
+const SCHEMA: &str = "SCHEMA t TEXT WEIGHT 1.5 SORTABLE u TEXT NOSTEM
+                      tag TAG INDEXMISSING INDEXEMPTY SORTABLE tag AS stored TAG t AS text TAG
                       n NUMERIC at GEO v VECTOR FLAT 6 TYPE UINT8 DIM 1 DISTANCE_METRIC L2";
 const TEXTS: &[&str] = &["run", "running fox", "fox the runs run", "box fox run", "foxes", ""];
 const FIELDS: [(&str, &[&str]); 6] = [
@@ -32,6 +34,9 @@ const LEAVES: &[&str] = &[
     "\"fox run\"",
     "ru*",
     "*ox",
+    "@u:*n*",
+    "@n:[-inf inf]",
+    "absent",
     "%fix%",
     "w'?o*'",
     "@tag:{a}",
@@ -88,11 +93,13 @@ fn arguments(query: &str) -> String {
     format!("`{query}` DIALECT 2 PARAMS 2 v c")
 }
 
-fn scan(shards: &[Shard; 1], query: &str) -> Vec<Key> {
+fn scan_with_scores(shards: &[Shard; 1], query: &str, scorer: &str) -> Vec<(Key, f64)> {
     let request = request(shards, &format!("FT.SEARCH i {}", arguments(query))).unwrap();
-    let mut items = shards[0].items.clone();
-    items.retain(|key, item| request.matches(key, item, shards[0].now, &unlimited()).unwrap());
-    items.into_keys().collect()
+    oracle::scan(&shards[0], request.query().unwrap(), Scorer::parse(scorer.as_bytes()).unwrap())
+}
+
+fn scan(shards: &[Shard; 1], query: &str) -> Vec<Key> {
+    scan_with_scores(shards, query, "DOCSCORE").into_iter().map(|(key, _)| key).collect()
 }
 
 fn keys(shards: &[Shard], query: &str, options: &str) -> Vec<Key> {
@@ -113,6 +120,11 @@ proptest! {
         let shards = [replay(&steps, now, |_| true)];
         for query in queries {
             prop_assert_eq!(keys(&shards, &query, "SCORER DOCSCORE"), scan(&shards, &query));
+
+            // Without scores, the planner chooses other clauses.
+            let mut unscored = keys(&shards, &query, "SORTBY n");
+            unscored.sort();
+            prop_assert_eq!(unscored, scan(&shards, &query));
 
             let query = format!("{query}=>[KNN 3 @v $v AS d]");
             let mut nearest = scan(&shards, &query);
@@ -157,14 +169,56 @@ proptest! {
     }
 
     #[test]
-    fn scores_do_not_depend_on_the_lag(steps in steps(), queries in queries(), now in 0..4_u64) {
-        let lagging = [replay(&steps, now, |_| true)];
-        let mut current = lagging.clone();
-        current[0].catch_up(usize::MAX);
+    fn scores_with_any_lag_equal_those_of_a_scan(
+        steps in steps(),
+        queries in queries(),
+        now in 0..4_u64,
+        scorer in select(&["BM25STD", "BM25", "TFIDF", "TFIDF.DOCNORM", "DISMAX"][..]),
+    ) {
+        let shards = [replay(&steps, now, |_| true)];
+        for query in queries {
+            let mut expected = scan_with_scores(&shards, &query, scorer);
+            expected.sort_by(|(_, one), (_, other)| other.total_cmp(one));
 
-        for (query, scorer) in queries.iter().zip(["BM25STD", "BM25", "TFIDF"]) {
-            let command = format!("FT.SEARCH i {} WITHSCORES SCORER {scorer}", arguments(query));
-            prop_assert_eq!(run(&lagging, &command).unwrap(), run(&current, &command).unwrap());
+            // With few keys, the planner probes their records.
+            for (count, listed) in [(99, ""), (2, ""), (99, "INKEYS 2 1 2")] {
+                let options = format!("SCORER {scorer} LIMIT 0 {count} {listed}");
+                let hits = search(&shards, &format!("{} {options}", arguments(&query))).unwrap();
+                let found: Vec<_> = hits.hits.into_iter().map(|hit| (hit.key, hit.score)).collect();
+                expected.retain(|(key, _)| listed.is_empty() || ["1", "2"].contains(&key.as_str()));
+                prop_assert_eq!(found, &expected[..count.min(expected.len())]);
+            }
+        }
+    }
+
+    #[test]
+    fn columns_have_the_values_of_the_items(steps in steps(), now in 0..4_u64) {
+        let shards = [replay(&steps, now, |_| true)];
+        let load = |field| run(&shards, &format!("FT.AGGREGATE i * LOAD 4 __key @{field} AS value"));
+        prop_assert_eq!(load("tag").unwrap(), load("stored").unwrap());
+        prop_assert_eq!(load("t").unwrap(), load("text").unwrap());
+    }
+
+    #[test]
+    fn walking_the_numbers_equals_sorting_all_documents(
+        writes in vec((0..12_u8, vec(0..8_u8, 0..3), 0..3_usize), 0..30),
+        options in "(ASC|DESC) LIMIT [0-3] [1-9]",
+    ) {
+        let mut shards = [Shard::new(&define("ON JSON SCHEMA $.n AS n NUMERIC").unwrap())];
+        for (number, values, progress) in writes {
+            let text = json!({"n": values}).to_string();
+            shards[0].write(&key(&number.to_string()), item(&[text.into()]));
+            shards[0].catch_up(progress);
+        }
+
+        let sorted = |query| run(&shards, &format!("FT.SEARCH i `{query}` SORTBY n {options}"));
+        prop_assert_eq!(sorted("*").unwrap(), sorted("-@n:[9 9]").unwrap());
+
+        // With one key, the planner probes the column, which has only the first number.
+        for (key, item) in &shards[0].items {
+            let found = search(&shards, &format!("`@n:[2 9]` INKEYS 1 {key}")).unwrap().total;
+            let matches = scan(&shards, "@n:[2 9]").contains(key);
+            prop_assert_eq!(found, usize::from(matches), "{:?}", item);
         }
     }
 
@@ -215,7 +269,8 @@ proptest! {
         for number in 0..20 {
             index.update(&key(&number.to_string()), None);
         }
-        prop_assert_eq!(index.key_bytes() + index.record_bytes() + index.posting_bytes(), 0);
+        index.flush(&unlimited()).unwrap();
+        prop_assert_eq!(index.stats(), crate::IndexStats::default());
         prop_assert_eq!((index.total_length, index.vectors()[0].stats().vectors), (0, 0));
     }
 }

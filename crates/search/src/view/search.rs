@@ -6,150 +6,155 @@ use fixedbitset::FixedBitSet;
 use keyspace::key::Key;
 use keyspace::redis::error::Result;
 
-use super::View;
-use super::candidates::{Candidates, Planner};
-use crate::aggregate::Value;
-use crate::document::{Document, Origin};
-use crate::query::{Evaluator, Node, VectorClause};
-use crate::vectors::{Filter, Neighbor};
+use super::planner::Planner;
+use super::{Segment, View};
+use crate::aggregate::{Value, hold};
+use crate::index::{Document, END};
+use crate::query::{Node, Query, Scorer, VectorClause};
+use crate::vectors::Filter;
 
 /// About this many neighbors can be ranked in a microsecond.
 const RANKED_PER_MICROSECOND: usize = 10;
 
-type Documents<'a> = Box<dyn Iterator<Item = Document<'a>> + 'a>;
+/// Receives a matching document, with its score.
+pub(crate) type Visit<'a, 'view> = &'a mut dyn FnMut(Document<'view>, f64) -> Result<()>;
+
+/// A match of the filter of `KNN`.
+struct Neighbor<'a> {
+    distance: f64,
+    document: Document<'a>,
+    score: f64,
+}
 
 impl View<'_> {
-    /// Visits each matching document once, with its score, in any order. `keys` is `INKEYS`.
-    pub(crate) fn search(
-        &self,
-        evaluator: &Evaluator<'_>,
+    /// Visits each matching document once, in any order. `keys` is `INKEYS`. Without a scorer, all
+    /// scores are 0.
+    pub(crate) fn search<'a>(
+        &'a self,
+        query: &Query,
+        scorer: Option<Scorer>,
         keys: Option<&BTreeSet<Key>>,
-        visit: &mut dyn FnMut(Document<'_>, f64) -> Result<()>,
+        visit: Visit<'_, 'a>,
     ) -> Result<()> {
-        let knn = evaluator.query.knn();
-        let mut documents: Documents<'_> = match (keys, knn) {
-            (Some(keys), _) => Box::new(keys.iter().filter_map(|key| self.document_of(key))),
-            (None, Some(knn)) => {
-                let neighbors = self.indexed_neighbors(evaluator, knn)?.into_iter();
-                let indexed = neighbors.map(|neighbor| self.index.document(neighbor.document));
-                Box::new(indexed.chain(self.fresh()))
-            }
-            (None, None) => Box::new(self.indexed(self.candidates(evaluator)?).chain(self.fresh())),
+        let visit_all = |visit: Visit<'_, 'a>| {
+            self.segments().try_for_each(|segment| {
+                let only = match (keys, query.knn()) {
+                    (Some(keys), _) => Some(self.numbers_of(segment, keys)?),
+                    (None, Some(knn)) => Some(self.neighbors(segment, query, knn)?),
+                    (None, None) => None,
+                };
+                self.search_segment(segment, query, scorer, only, visit)
+            })
         };
-        if let (Some(knn), Some(count)) = (knn, evaluator.query.nearest) {
-            documents = self.nearest(documents, evaluator, knn, count)?;
-        }
-
-        for document in documents {
-            self.budget.step(0)?;
-            if self.shows(document)
-                && let Some(score) = evaluator.score(document)?
-            {
-                visit(document, score)?;
-            }
-        }
-        Ok(())
-    }
-
-    fn candidates(&self, evaluator: &Evaluator<'_>) -> Result<Option<Candidates>> {
-        Planner { index: self.index, query: evaluator.query, budget: self.budget }.candidates()
-    }
-
-    fn indexed(&self, candidates: Option<Candidates>) -> Documents<'_> {
-        match candidates {
-            Some(Candidates { numbers, .. }) => Box::new(self.index.documents_of(numbers)),
-            None => Box::new(self.index.documents()),
-        }
-    }
-
-    /// The nearest documents in the index. Hidden ones are masked first, and displace none.
-    fn indexed_neighbors(
-        &self,
-        evaluator: &Evaluator<'_>,
-        knn: &VectorClause,
-    ) -> Result<Vec<Neighbor>> {
-        let accepts_all = matches!(evaluator.query.root, Node::All | Node::Optional(_));
-        let set;
-        let filter = if accepts_all && self.state.serves_all() {
-            set = bitset(self.outdated.keys().copied());
-            Filter::Except(&set)
-        } else {
-            set = bitset(self.indexed_matches(evaluator)?.into_iter());
-            Filter::Only(&set)
+        let (Some(knn), Some(count)) = (query.knn(), query.nearest) else {
+            return visit_all(visit);
         };
 
-        let reserved = self.budget.reserved();
-        let neighbors = self.index.vectors[knn.slot].search(&knn.query, filter, self.budget);
-        self.budget.set_reserved(reserved);
-        neighbors
-    }
-
-    /// The sorted numbers of the documents that match, and are not hidden.
-    fn indexed_matches(&self, evaluator: &Evaluator<'_>) -> Result<Vec<u32>> {
-        let candidates = match self.candidates(evaluator)? {
-            Some(Candidates { mut numbers, are_exact: true }) if self.state.serves_all() => {
-                numbers.retain(|number| !self.outdated.contains_key(number));
-                return Ok(numbers);
-            }
-            candidates => candidates,
-        };
-
-        let mut numbers = Vec::new();
-        for document in self.indexed(candidates) {
-            self.budget.step(0)?;
-            if let Origin::Index { number, .. } = document.origin
-                && self.shows(document)
-                && evaluator.matches(document)?
-            {
-                numbers.push(number);
-            }
-        }
-        Ok(numbers)
-    }
-
-    /// The nearest of some documents that match. Ties go by key.
-    fn nearest<'a>(
-        &self,
-        documents: Documents<'a>,
-        evaluator: &Evaluator<'_>,
-        knn: &VectorClause,
-        count: usize,
-    ) -> Result<Documents<'a>> {
+        // Keep the nearest of both segments. Any number of documents can tie.
         let reserved = self.budget.reserved();
         let mut found = Vec::new();
-        for document in documents {
-            if self.shows(document)
-                && evaluator.matches(document)?
-                && let Some(distance) = knn.distance(document, self.budget)?
-            {
-                self.budget.reserve(size_of_val(&document))?;
-                found.push((distance, document));
+        visit_all(&mut |document, score| {
+            if let Some(distance) = knn.distance(document, self.budget)? {
+                hold(self.budget, size_of::<Neighbor<'_>>())?;
+                found.push(Neighbor { distance, document, score });
             }
-            // Any number of documents can tie.
             if found.len() / 2 > count {
                 self.keep_nearest(&mut found, count)?;
                 self.budget.set_reserved(reserved + size_of_val(&found[..]));
             }
-        }
+            Ok(())
+        })?;
 
         self.keep_nearest(&mut found, count)?;
         self.budget.set_reserved(reserved);
-        Ok(Box::new(found.into_iter().map(|(_, document)| document)))
+        found.into_iter().try_for_each(|neighbor| visit(neighbor.document, neighbor.score))
     }
 
-    fn keep_nearest(&self, found: &mut Vec<(f64, Document<'_>)>, count: usize) -> Result<()> {
+    /// Visits the matches of a segment, or `only` those with these numbers. Ignores `KNN`.
+    fn search_segment<'a>(
+        &self,
+        segment: Segment<'a>,
+        query: &Query,
+        scorer: Option<Scorer>,
+        only: Option<Vec<u32>>,
+        visit: Visit<'_, 'a>,
+    ) -> Result<()> {
+        let scoring = scorer.map(|scorer| self.scoring(scorer));
+        let index = segment.index;
+        let planner = Planner::new(self, index, query);
+        let mut evaluator = planner.plan(scoring, only.as_ref().map(Vec::len))?;
+
+        let mut only = only.map(|mut numbers| {
+            numbers.sort_unstable();
+            numbers.into_iter()
+        });
+        let mut from = 0;
+        loop {
+            self.budget.step(0)?;
+            let number = match &mut only {
+                Some(numbers) => numbers.next().unwrap_or(END),
+                None => evaluator.next_candidate(from)?,
+            };
+            if number == END {
+                return Ok(());
+            }
+
+            let document = index.document(number);
+            if segment.shows(document)
+                && let Some(score) = evaluator.score(document)?
+            {
+                visit(document, score)?;
+            }
+            from = number + 1;
+        }
+    }
+
+    fn numbers_of(&self, segment: Segment<'_>, keys: &BTreeSet<Key>) -> Result<Vec<u32>> {
+        let mut numbers = Vec::new();
+        for key in keys {
+            self.budget.step(key.as_bytes().len())?;
+            numbers.extend(segment.index.document_of(key).map(|document| document.number));
+        }
+        Ok(numbers)
+    }
+
+    /// The nearest matches in a segment. Hidden documents are masked first, and displace none.
+    fn neighbors(
+        &self,
+        segment: Segment<'_>,
+        query: &Query,
+        knn: &VectorClause,
+    ) -> Result<Vec<u32>> {
+        let accepts_all = matches!(query.root, Node::All | Node::Optional(_));
+        let mut set;
+        let filter = if accepts_all && segment.partial.is_none() {
+            // The highest number comes first, so that the set grows only once.
+            set = segment.outdated.iter().rev().map(|number| *number as usize).collect();
+            Filter::Except(&set)
+        } else {
+            set = FixedBitSet::with_capacity(segment.index.end() as usize);
+            self.search_segment(segment, query, None, None, &mut |document, _| {
+                set.insert(document.number as usize);
+                Ok(())
+            })?;
+            Filter::Only(&set)
+        };
+
+        let reserved = self.budget.reserved();
+        let neighbors = segment.index.vectors[knn.slot].search(&knn.query, filter, self.budget)?;
+        self.budget.set_reserved(reserved);
+        Ok(neighbors.into_iter().map(|neighbor| neighbor.document).collect())
+    }
+
+    /// Ties go by key.
+    fn keep_nearest(&self, found: &mut Vec<Neighbor<'_>>, count: usize) -> Result<()> {
         if found.len() > count {
             self.budget.afford(found.len() / RANKED_PER_MICROSECOND)?;
-            found.select_nth_unstable_by_key(count, |(distance, document)| {
-                (Value::Number(*distance), document.record.key_bytes())
+            found.select_nth_unstable_by_key(count, |neighbor| {
+                (Value::Number(neighbor.distance), neighbor.document.key())
             });
             found.truncate(count);
         }
         Ok(())
     }
-}
-
-/// A set of ascending numbers. The last one comes first, so that the set grows only once.
-fn bitset(numbers: impl DoubleEndedIterator<Item = u32>) -> FixedBitSet {
-    numbers.rev().map(|number| number as usize).collect()
 }

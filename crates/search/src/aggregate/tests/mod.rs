@@ -34,7 +34,7 @@ impl Hash {
     }
 }
 
-impl Document for Hash {
+impl Document<'_> for Hash {
     fn key(&self) -> Bytes {
         self.key.clone()
     }
