@@ -3,7 +3,7 @@
 use std::fmt::Write;
 
 use chrono::format::{Parsed, StrftimeItems, parse_and_remainder};
-use chrono::{DateTime, Utc};
+use chrono::{DateTime, Datelike, NaiveDate, Utc};
 
 use crate::aggregate::value::Value;
 
@@ -41,6 +41,12 @@ pub(super) fn parse(text: &[u8], format: &[u8]) -> Option<Value> {
     parse_and_remainder(&mut parsed, str::from_utf8(text).ok()?, items(format)?).ok()?;
     if let Some(seconds) = parsed.timestamp() {
         return Some(to_value(seconds));
+    }
+
+    // chrono adds 1 or -1 to an ISO year before it checks the range, and that can overflow.
+    let years = NaiveDate::MIN.year()..=NaiveDate::MAX.year();
+    if parsed.isoyear().is_some_and(|year| !years.contains(&year)) {
+        return None;
     }
 
     // The format may lack any field of the date and of the time.

@@ -100,6 +100,8 @@ fn each_function_returns_its_documented_result() {
         timefmt(0, '%!') => Nil
         parsetime('2024-02-29T13:14:15Z', '%FT%TZ') => 1709212455
         parsetime('1970-02', '%Y-%m') => 2678400
+        parsetime('1970-W02-1', '%G-W%V-%u') => 345600
+        parsetime('-2147483648-W01-1', '%G-W%V-%u') => Nil
         parsetime('soon', '%F') => Nil
         geodistance('13.361389,38.115556', 15.087269, 37.502669) => 166274.26
         geodistance(0, 0, '0, 1') == geodistance(0, 0, 1, 0) => 1
@@ -136,6 +138,26 @@ fn no_expression_overflows_the_stack() {
     assert_eq!(evaluate(&format!("{}1{}", "abs(".repeat(62), ")*1".repeat(62))), "1");
     assert_eq!(evaluate(&format!("{}0", "1+".repeat(30_000))), "30000");
     assert!(evaluate(&"1".repeat(200_000)).contains("at most 128 KiB"));
+}
+
+#[test]
+fn no_extreme_time_causes_a_panic() {
+    let numbers = "-2147483648 -262144 -262143 -1 0 99 +262142 +262143 +2147483647 \
+        -8334601228800 8210266876799 9223372036854775807 -9223372036854775808";
+    let days =
+        [("%V %u", "1 1,52 7,53 7"), ("%U %w", "0 0,53 6"), ("%W %u", "0 1,53 7"), ("%j", "1,366")];
+
+    for number in numbers.split(' ') {
+        for letter in ('A'..='z').filter(char::is_ascii_alphabetic).chain(['+']) {
+            evaluate(&format!("timefmt({number}, '%{letter}')"));
+            evaluate(&format!("parsetime('{number}', '%{letter}')"));
+            for (format, texts) in days {
+                for text in texts.split(',') {
+                    evaluate(&format!("parsetime('{number} {text}', '%{letter} {format}')"));
+                }
+            }
+        }
+    }
 }
 
 proptest! {
