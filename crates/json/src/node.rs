@@ -23,6 +23,10 @@ use serde_json::Number;
 
 /// A loop over bytes charges the budget after this many.
 const STEP_BYTES: usize = 1024;
+/// Parsing a byte takes about as long as copying this many, which is what a budget counts.
+const PARSING_COST: usize = 16;
+/// The search for a delimiter parses only its first and its last block: at most this many bytes.
+const DELIMITER_BYTES_MAX: usize = 2048;
 
 /// The document in a value; `None` for other types. An object or array from the HTTP API counts,
 /// too. That is stored as a string, so each call parses it.
@@ -60,6 +64,17 @@ impl<'a> Reader<'a> {
     fn text(&self, range: Range<usize>) -> Result<Cow<'a, [u8]>> {
         self.budget.step(range.len())?;
         Ok(self.blocks.text(range))
+    }
+
+    /// Charges work that inspects this many bytes one by one.
+    fn charge_parsing(&self, bytes: usize) -> Result<()> {
+        self.budget.step(bytes * PARSING_COST)
+    }
+
+    /// A string without its quotes and escapes.
+    fn unquote(&self, range: Range<usize>) -> Result<String> {
+        self.charge_parsing(range.len())?;
+        serde_json::from_slice(&self.text(range)?).map_err(|_| corrupt())
     }
 
     fn bytes(&self, range: Range<usize>) -> impl Iterator<Item = u8> {
@@ -148,7 +163,7 @@ impl<'a> Node<'a> {
             Type::Null => Scalar::Null,
             Type::Boolean => Scalar::Boolean(self.is_true()),
             Type::Number => Scalar::Number(self.number()?),
-            Type::String => Scalar::String(unquote(&self.text()?)?),
+            Type::String => Scalar::String(self.reader.unquote(self.range())?),
             Type::Array | Type::Object => return Ok(None),
         }))
     }
@@ -195,7 +210,7 @@ impl<'a> Node<'a> {
 
     /// The name of a member.
     pub(crate) fn name(self) -> Result<String> {
-        unquote(&self.quoted_name()?)
+        self.reader.unquote(self.name_range())
     }
 
     /// The name of a member as a canonical JSON string.
@@ -225,6 +240,7 @@ impl<'a> Node<'a> {
     }
 
     pub(crate) fn number(self) -> Result<Number> {
+        self.reader.charge_parsing(self.range().len())?;
         serde_json::from_slice(&self.text()?).map_err(|_| corrupt())
     }
 
@@ -292,7 +308,11 @@ impl<'a> Node<'a> {
         if usize::from(self.depth) >= DEPTH_MAX {
             return Err(corrupt());
         }
-        self.reader.blocks.find_delimiter(from, self.depth + 1, skip, self.reader.budget)
+
+        let reader = self.reader;
+        let found = reader.blocks.find_delimiter(from, self.depth + 1, skip, reader.budget)?;
+        reader.charge_parsing(found.offset.saturating_sub(from).min(DELIMITER_BYTES_MAX))?;
+        Ok(found)
     }
 }
 
@@ -314,7 +334,7 @@ impl<'a> Children<'a> {
             let mut lexer = Lexer::default();
             let quote = reader.bytes(start..end).position(|byte| lexer.advance(byte));
             start += quote.ok_or_else(corrupt)? + b"\":".len();
-            reader.budget.step(start - self.next)?;
+            reader.charge_parsing(start - self.next)?;
         }
         Ok(Node { reader, name_start: self.next, start, end, depth: self.parent.depth + 1 })
     }
@@ -344,10 +364,6 @@ pub(crate) fn quote(text: &str) -> Vec<u8> {
     let mut quoted = Vec::with_capacity(text.len() + 2);
     keyspace::encoding::json::render_text(text, &mut quoted);
     quoted
-}
-
-fn unquote(text: &[u8]) -> Result<String> {
-    serde_json::from_slice(text).map_err(|_| corrupt())
 }
 
 fn corrupt() -> CommandError {

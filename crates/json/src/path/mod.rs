@@ -65,8 +65,11 @@ enum Operand {
     Literal(Scalar),
     /// A path from `@`.
     Relative(Vec<Segment>),
-    /// A path from `$`.
-    Absolute(Vec<Segment>),
+    /// A path from `$`. Its `id` is unique within the whole path.
+    Absolute {
+        id: usize,
+        segments: Vec<Segment>,
+    },
 }
 
 impl Path {

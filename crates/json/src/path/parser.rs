@@ -148,7 +148,7 @@ impl<'a> Parser<'a> {
             return self.segments().map(Operand::Relative);
         }
         if self.accept("$") {
-            return self.segments().map(Operand::Absolute);
+            return Ok(Operand::Absolute { id: self.rest.len(), segments: self.segments()? });
         }
         if let Some(string) = self.string()? {
             return Ok(Operand::Literal(Scalar::String(string)));

@@ -5,14 +5,27 @@
 
 use std::borrow::Cow;
 use std::cmp::Ordering;
+use std::collections::BTreeMap;
 
 use keyspace::redis::error::Result;
 
 use super::{Filter, Operand, Segment, Selector};
 use crate::node::{Node, Scalar, Type, clamp_index};
 
+/// The values of the operands that begin with `$`, by their ids. Each is evaluated only once,
+/// because it doesn't depend on the node that a filter tests.
+type Cache<'a> = BTreeMap<usize, Option<Node<'a>>>;
+
 /// The matches of some segments, from the node `start`.
 pub(super) fn select<'a>(segments: &[Segment], start: Node<'a>) -> Result<Vec<Node<'a>>> {
+    select_with(segments, start, &mut Cache::new())
+}
+
+fn select_with<'a>(
+    segments: &[Segment],
+    start: Node<'a>,
+    cache: &mut Cache<'a>,
+) -> Result<Vec<Node<'a>>> {
     let budget = start.reader.budget;
     let reserved = budget.reserved();
 
@@ -20,9 +33,9 @@ pub(super) fn select<'a>(segments: &[Segment], start: Node<'a>) -> Result<Vec<No
         budget.step(0)?;
         let mut matches = Vec::new();
         for node in nodes {
-            segment.selector.apply(node, &mut matches)?;
+            segment.selector.apply(node, &mut matches, cache)?;
             if segment.is_recursive {
-                segment.selector.apply_to_descendants(node, &mut matches)?;
+                segment.selector.apply_to_descendants(node, &mut matches, cache)?;
             }
         }
         Ok(matches)
@@ -34,11 +47,16 @@ pub(super) fn select<'a>(segments: &[Segment], start: Node<'a>) -> Result<Vec<No
 
 impl Selector {
     /// Visits the descendants in the order of the text.
-    fn apply_to_descendants<'a>(&self, node: Node<'a>, matches: &mut Vec<Node<'a>>) -> Result<()> {
+    fn apply_to_descendants<'a>(
+        &self,
+        node: Node<'a>,
+        matches: &mut Vec<Node<'a>>,
+        cache: &mut Cache<'a>,
+    ) -> Result<()> {
         let mut ancestors = vec![node.children()];
         while let Some(children) = ancestors.last_mut() {
             if let Some(child) = children.next().transpose()? {
-                self.apply(child, matches)?;
+                self.apply(child, matches, cache)?;
                 ancestors.push(child.children());
             } else {
                 ancestors.pop();
@@ -48,7 +66,12 @@ impl Selector {
     }
 
     /// Adds the selected children of a node to `matches`.
-    fn apply<'a>(&self, node: Node<'a>, matches: &mut Vec<Node<'a>>) -> Result<()> {
+    fn apply<'a>(
+        &self,
+        node: Node<'a>,
+        matches: &mut Vec<Node<'a>>,
+        cache: &mut Cache<'a>,
+    ) -> Result<()> {
         let budget = node.reader.budget;
         budget.step(0)?;
         let mut add = |found: Option<Node<'a>>| match found {
@@ -85,23 +108,23 @@ impl Selector {
             Self::Filter(filter) if node.is_container() => {
                 for child in node.children() {
                     let child = child?;
-                    add(filter.accepts(child)?.then_some(child))?;
+                    add(filter.accepts(child, cache)?.then_some(child))?;
                 }
             }
             // As in Redis, a filter on a scalar tests the scalar itself.
-            Self::Filter(filter) => add(filter.accepts(node)?.then_some(node))?,
+            Self::Filter(filter) => add(filter.accepts(node, cache)?.then_some(node))?,
         }
         Ok(())
     }
 }
 
 impl Filter {
-    fn accepts(&self, node: Node<'_>) -> Result<bool> {
+    fn accepts<'a>(&self, node: Node<'a>, cache: &mut Cache<'a>) -> Result<bool> {
         node.reader.budget.step(0)?;
         match self {
             Self::Or(filters) => {
                 for filter in filters {
-                    if filter.accepts(node)? {
+                    if filter.accepts(node, cache)? {
                         return Ok(true);
                     }
                 }
@@ -109,15 +132,15 @@ impl Filter {
             }
             Self::And(filters) => {
                 for filter in filters {
-                    if !filter.accepts(node)? {
+                    if !filter.accepts(node, cache)? {
                         return Ok(false);
                     }
                 }
                 Ok(true)
             }
-            Self::Exists(operand) => Ok(operand.evaluate(node)?.is_some()),
+            Self::Exists(operand) => Ok(operand.evaluate(node, cache)?.is_some()),
             Self::Compare(left, holds, right) => {
-                let order = match (left.evaluate(node)?, right.evaluate(node)?) {
+                let order = match (left.evaluate(node, cache)?, right.evaluate(node, cache)?) {
                     (Some(left), Some(right)) => left.compare(right)?,
                     _ => None,
                 };
@@ -136,13 +159,27 @@ enum Term<'a> {
 
 impl Operand {
     /// As in Redis, a path has a value only if it has exactly one match.
-    fn evaluate<'a>(&'a self, current: Node<'a>) -> Result<Option<Term<'a>>> {
-        let matches = match self {
+    fn evaluate<'term, 'a: 'term>(
+        &'term self,
+        current: Node<'a>,
+        cache: &mut Cache<'a>,
+    ) -> Result<Option<Term<'term>>> {
+        // A literal pays for its comparison here, and a node when its text is read.
+        let bytes = if let Self::Literal(Scalar::String(text)) = self { text.len() } else { 0 };
+        current.reader.budget.step(bytes)?;
+
+        let only = |matches: Vec<Node<'a>>| (matches.len() == 1).then(|| matches[0]);
+        let node = match self {
             Self::Literal(scalar) => return Ok(Some(Term::Literal(scalar))),
-            Self::Relative(segments) => select(segments, current)?,
-            Self::Absolute(segments) => select(segments, current.reader.root())?,
+            Self::Relative(segments) => only(select_with(segments, current, cache)?),
+            Self::Absolute { id, .. } if cache.contains_key(id) => cache[id],
+            Self::Absolute { id, segments } => {
+                let node = only(select_with(segments, current.reader.root(), cache)?);
+                cache.insert(*id, node);
+                node
+            }
         };
-        Ok(if let [only] = matches[..] { Some(Term::Node(only)) } else { None })
+        Ok(node.map(Term::Node))
     }
 }
 

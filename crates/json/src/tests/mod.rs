@@ -236,9 +236,34 @@ fn hostile_paths_end_with_an_error() {
         ("[?@".repeat(10_000), "nested too deeply"),
         ("..*".repeat(20), "took too long"),
         ("[0,0]".repeat(90), "took too long"),
-        ("..[?$".repeat(32) + &"]".repeat(32), "took too long"),
+        ("..[?@".repeat(32) + &"]".repeat(32), "took too long"),
     ] {
         assert!(replica.run(&format!("JSON.DEL k ${path}")).contains(error), "{error}");
+    }
+}
+
+#[test]
+fn a_filter_evaluates_each_path_from_the_root_once() {
+    let mut replica = Replica::with(&format!(r#"{{"a":[{}1,2],"s":1,"t":2}}"#, "0,".repeat(1000)));
+    replica.steps_max = Some(100_000);
+    assert_eq!(replica.run("JSON.GET k $.a[?(@==$..s||@==$..t)]"), "[1,2]");
+}
+
+#[test]
+fn a_path_pays_for_the_bytes_that_it_parses_and_compares() {
+    let text = "x".repeat(30_000);
+    let zeros = "0,".repeat(400);
+    let document = format!(r#"{{"a":[{zeros}0],"b":["a","b"],"s":"{text}","o":{{"{text}":1}}}}"#);
+    let mut replica = Replica::with(&document);
+
+    replica.steps_max = Some(3000);
+    for path in [
+        "$.b[?(@==$.s)]".into(),
+        "$.o['y','z']".into(),
+        format!("$.a[{}0]", "400,".repeat(100)),
+        format!("$.a[:40][?('{text}'<'{text}')]"),
+    ] {
+        assert!(replica.run(&format!("JSON.GET k {path}")).contains("took too long"), "{path:.20}");
     }
 }
 
