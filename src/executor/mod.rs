@@ -249,7 +249,7 @@ pub(crate) enum TimeLimit {
 }
 
 impl TimeLimit {
-    fn budget(self) -> Budget {
+    pub(crate) fn budget(self) -> Budget {
         /// In a simulation, a job gets this many times fewer steps inline.
         const INLINE_STEPS_DIVISOR: usize = 4;
 

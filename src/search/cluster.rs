@@ -23,7 +23,6 @@ use sagedb_protocol::search::{IndexQuery, SearchReply, SearchTask};
 use sagedb_search::aggregate::{Cursors, Owner};
 use sagedb_search::{Catalog, Change, Definition, IndexId, Outcome, Request};
 use sagedb_types::deadline::Deadline;
-use sagedb_types::error::Error;
 use sagedb_types::host;
 use sagedb_types::key::Key;
 use sagedb_types::kv::consistency::Consistency;
@@ -37,10 +36,10 @@ use crate::backend::{
 use crate::coordinator::Coordinator;
 use crate::search::catalog::CatalogCache;
 use crate::search::changes::{Admission, change_catalog, delete_documents};
-use crate::search::contain;
 use crate::search::rights::check_index;
 use crate::search::transactions::index_has_changed;
-use crate::store::threads::on_thread;
+use crate::search::{contain, has_timed_out};
+use crate::store::long_reads;
 
 /// The most searches of a coordinator at a time. Each holds the results of all groups.
 const SEARCHES_IN_FLIGHT_MAX: usize = 64;
@@ -259,7 +258,7 @@ impl ClusterSearch {
 
             match Gathered::of(replies)? {
                 Gathered::Done(results) => {
-                    return Ok((definition.id(), merge(request, results).await?));
+                    return Ok((definition.id(), merge(request, results, deadline).await?));
                 }
                 Gathered::NewerCatalog(metadata) => {
                     current = self.cache.learn(&metadata)?;
@@ -447,7 +446,11 @@ impl Gathered {
 }
 
 /// Merges the results of the groups: inline, or on another thread if that takes too long.
-async fn merge(request: Request, results: Vec<Bytes>) -> Result<Outcome, SearchError> {
+async fn merge(
+    request: Request,
+    results: Vec<Bytes>,
+    deadline: Deadline,
+) -> Result<Outcome, SearchError> {
     let bytes: usize = results.iter().map(Bytes::len).sum();
     let time_max = request.timeout().unwrap_or(EXECUTION_TIME_MAX).min(REQUEST_TIMEOUT_MAX);
     let merge_within = move |time: Duration| {
@@ -456,15 +459,17 @@ async fn merge(request: Request, results: Vec<Bytes>) -> Result<Outcome, SearchE
 
     if bytes <= INLINE_MERGE_BYTES_MAX {
         let merged = merge_within(INLINE_TIME_MAX);
-        if !matches!(merged, Err(CommandError::Aborted(Abort::Timeout))) {
+        if !has_timed_out(&merged) {
             return Ok(merged?);
         }
     }
 
-    match on_thread(move || merge_within(time_max)).await {
-        Ok(merged) => Ok(merged?),
-        Err(error) => Err(Error::unavailable(error.to_string()).into()),
-    }
+    let merge_within = Arc::new(merge_within);
+    let prepare = |time| {
+        let merge_within = Arc::clone(&merge_within);
+        Ok(move || merge_within(time))
+    };
+    Ok(Box::pin(long_reads::run(time_max, deadline.hard(), prepare, has_timed_out)).await??)
 }
 
 /// Unrestricted users have no name here, so they share their cursors.

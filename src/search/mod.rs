@@ -42,7 +42,7 @@ mod versions;
 
 use std::panic::{self, AssertUnwindSafe};
 
-use keyspace::redis::error::CommandError;
+use keyspace::redis::error::{Abort, CommandError};
 use sagedb_base::{invariants, panics};
 use sagedb_search::vectors::GraphPolicy;
 
@@ -58,6 +58,10 @@ pub(crate) fn start(replica: &Replica) {
     replica.search_service.set(Box::new(shard::ShardSearch)).ok();
     replica.spawn(indexer::run(replica.clone(), policy));
     replica.spawn(graphs::run(replica.clone()));
+}
+
+fn has_timed_out<T>(result: &Result<T, CommandError>) -> bool {
+    matches!(result, Err(CommandError::Aborted(Abort::Timeout)))
 }
 
 /// Runs `work`, and turns a panic into an error. Otherwise, a bug that a document or a query

@@ -27,13 +27,14 @@ use sagedb_types::error::Error;
 use sagedb_types::kv::consistency::Consistency;
 
 use crate::backend::SearchError;
+use crate::executor::Inputs;
 use crate::metrics::MetricsReport;
 use crate::raft::{Replica, SearchService};
 use crate::search::catalog::ParsedCatalog;
 use crate::search::versions::{
     IndexVersion, Published, SearchView, UNINDEXED_BYTES_MAX, catalog_of, is_loading,
 };
-use crate::search::{contain, memory};
+use crate::search::{contain, has_timed_out, memory};
 use crate::store::state::State;
 use crate::store::threads::on_thread;
 
@@ -154,13 +155,16 @@ async fn attempt(
     let time_max = query.request.timeout().unwrap_or(EXECUTION_TIME_MAX).min(deadline.left());
     let inline_max = time_max.min(INLINE_TIME_MAX);
     let mut result = replica
-        .read_inline(1, deadline, |state, _| query.run(state, bytes_max, inline_max))
+        .read_inline(1, deadline, |state, _| {
+            query.run(state, bytes_max, &Budget::until(Some(Instant::now() + inline_max)))
+        })
         .await?;
 
-    if matches!(result, Err(CommandError::Aborted(Abort::Timeout))) && inline_max < time_max {
+    if has_timed_out(&result) && inline_max < time_max {
         let own = Arc::clone(query);
-        let read = replica.read_long(move |state, _| own.run(state, bytes_max, time_max), deadline);
-        result = Box::pin(read).await?;
+        let read =
+            move |state: &State, inputs: &Inputs| own.run(state, bytes_max, &inputs.limit.budget());
+        result = Box::pin(replica.read_long(time_max, deadline, read, has_timed_out)).await?;
     }
 
     match result {
@@ -187,9 +191,8 @@ impl ParsedQuery {
         &self,
         state: &State,
         bytes_max: usize,
-        time_max: Duration,
+        budget: &Budget,
     ) -> Result<SearchReply, CommandError> {
-        let budget = Budget::until(Some(Instant::now() + time_max));
         let version = IndexVersion::of(&state.map, &self.definition)?;
 
         let mut view = SearchView::new(state, Vec::new());
@@ -203,7 +206,7 @@ impl ParsedQuery {
             None => return Ok(SearchReply::Loading),
         }
 
-        let result = contain(|| self.request.run(&version.index, &view, &budget))?;
+        let result = contain(|| self.request.run(&version.index, &view, budget))?;
         Ok(SearchReply::Done { owner_since: state.owner_since(), result })
     }
 }

@@ -32,6 +32,7 @@ pub mod disk;
 pub mod floors;
 pub(crate) mod footprint;
 pub mod history;
+pub(crate) mod long_reads;
 pub mod lost;
 pub mod map;
 pub(crate) mod open_txns;

@@ -8,6 +8,7 @@ mod client;
 mod failures;
 mod freshness;
 mod hostile;
+mod isolation;
 mod memory;
 mod nodes;
 mod rights;

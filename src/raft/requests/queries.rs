@@ -5,8 +5,8 @@
 //! next place:
 //!
 //! 1. *Inline*: in the caller's task, on a frozen clone of the state, with a short time limit.
-//! 2. On another thread, if it exceeds that limit. So a long script doesn't hold up the other tasks
-//!    of the runtime.
+//! 2. On [another thread](long_reads), if it exceeds that limit. So a long script doesn't hold up
+//!    the other tasks of the runtime.
 //! 3. In the executor, if it meets a key that a cross-shard transaction has locked. There, the read
 //!    queues for the lock. The executor also takes a read that depends on an expiry that is not
 //!    logged yet, or on the change history.
@@ -15,11 +15,11 @@
 
 use std::borrow::Borrow;
 use std::sync::Arc;
-use std::thread::available_parallelism;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use keyspace::redis::error::{Abort, CommandError};
 use keyspace::redis::reply::Reply;
+use sagedb_base::limits::EXECUTION_TIME_MAX;
 use sagedb_base::planted::{self, Bug};
 use sagedb_protocol::command::ClientWrite;
 use sagedb_protocol::kv::{Acks, Written};
@@ -29,21 +29,20 @@ use sagedb_rpc::distance;
 use sagedb_types::clock::TimestampMs;
 use sagedb_types::deadline::Deadline;
 use sagedb_types::error::{Decline, Error};
-use sagedb_types::host::{self, ProcessLocal};
+use sagedb_types::host;
 use sagedb_types::ids::Index;
 use sagedb_types::kv::consistency::{Consistency, GroupIndex};
 use sagedb_types::kv::txn::Txn;
-use tokio::sync::Semaphore;
 use tokio::task::yield_now;
-use tokio::time::{timeout, timeout_at};
+use tokio::time::timeout;
 
 use crate::executor::{Inputs, Job, TimeLimit, read};
 use crate::raft::replica::Replica;
-use crate::raft::replica::proposals::{inline_limit, thread_limit};
+use crate::raft::replica::proposals::inline_limit;
 use crate::raft::requests::reads::position;
 use crate::raft::requests::writes::applied;
+use crate::store::long_reads;
 use crate::store::state::State;
-use crate::store::threads::on_thread;
 
 /// The time of the write in the reply to a request that only reads.
 const READ_ONLY_TS: TimestampMs = 0;
@@ -53,11 +52,6 @@ const SHORT_READ_MAX: Duration = Duration::from_millis(1);
 
 /// How long a replica read waits for the commit of entries that its follower already has.
 const COMMIT_WAIT_MAX: Duration = Duration::from_millis(5);
-
-/// Long reads of all groups in this process leave half of the processors free.
-static LONG_READS: ProcessLocal<Arc<Semaphore>> = ProcessLocal::new(|| {
-    Arc::new(Semaphore::new((available_parallelism().map_or(1, usize::from) / 2).max(1)))
-});
 
 impl Replica {
     /// Executes the first units of a client of this process, if that needs no other replica: this
@@ -153,7 +147,10 @@ impl Replica {
         let read =
             move |state: &State, inputs: &Inputs| (position(state), read::txn(state, &own, inputs));
         let (at, result) = match self.read_inline(1, deadline, &read).await? {
-            (_, Err(Abort::Timeout)) => self.read_long(read, deadline).await?,
+            (_, Err(Abort::Timeout)) => {
+                let has_timed_out = |ended: &_| matches!(ended, (_, Err(Abort::Timeout)));
+                self.read_long(EXECUTION_TIME_MAX, deadline, read, has_timed_out).await?
+            }
             done => done,
         };
         if matches!(result, Err(Abort::Locked(_))) || planted::bug(Bug::ReadTip) {
@@ -195,7 +192,8 @@ impl Replica {
         let units: Vec<Unit> = units.iter().map(|unit| unit.borrow().clone()).collect();
         let read =
             move |state: &State, inputs: &Inputs| read::units(state, &client, &units, inputs);
-        Box::pin(self.read_long(read, deadline)).await
+        let has_timed_out = |result: &_| matches!(result, Err(Abort::Timeout));
+        Box::pin(self.read_long(EXECUTION_TIME_MAX, deadline, read, has_timed_out)).await
     }
 
     /// Runs `read` on a frozen state in the caller's task, with a short time limit.
@@ -228,23 +226,26 @@ impl Replica {
         self.check_trusted().map(|()| result)
     }
 
-    /// Runs `read` on a frozen state on another thread, with a long time limit.
+    /// Runs `read` on a frozen state on another thread. It must obey the limit in its inputs, and
+    /// runs again if it times out with less than `time_max`.
     pub(crate) async fn read_long<T: Send + 'static>(
         &self,
-        read: impl FnOnce(&State, &Inputs) -> T + Send + 'static,
+        time_max: Duration,
         deadline: Deadline,
+        read: impl Fn(&State, &Inputs) -> T + Send + Sync + 'static,
+        has_timed_out: fn(&T) -> bool,
     ) -> Result<T, Error> {
-        let busy = |_| Error::Overloaded { queue: "the queue of long reads".into() };
-        let permit = Arc::clone(&LONG_READS.get()).acquire_owned();
-        let permit = timeout_at(deadline.instant().into(), permit).await.map_err(busy)?;
+        let read = Arc::new(read);
 
         // Freeze the state only after the wait, because a frozen state keeps replaced values alive.
-        let state = self.state.loaded()?;
-        let inputs = self.read_inputs(thread_limit());
+        let prepare = |time| {
+            let state = self.state.loaded()?;
+            let inputs = self.read_inputs(TimeLimit::OnThread(Instant::now() + time));
+            let read = Arc::clone(&read);
+            Ok(move || read(&state, &inputs))
+        };
 
-        // The thread holds the permit, because the read goes on even if the caller gives up.
-        let ended = on_thread(move || (read(&state, &inputs), permit)).await;
-        let (result, _permit) = ended.map_err(|error| Error::unavailable(error.to_string()))?;
+        let result = long_reads::run(time_max, deadline, prepare, has_timed_out).await?;
         self.check_trusted().map(|()| result)
     }
 

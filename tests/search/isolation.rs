@@ -1,0 +1,49 @@
+//! The searches of one client don't hold up other clients.
+
+use std::thread::available_parallelism;
+use std::time::Duration;
+
+use crate::archive::start_node;
+use crate::common::world::World;
+use crate::search::client::{Client, command, rows};
+
+/// Creates an index with one document, whose text has this many letters.
+fn write_letters(client: &mut Client, letters: usize) {
+    client.run("FT.CREATE docs PREFIX 1 doc: SCHEMA size NUMERIC");
+    client.run(&format!("HSET doc:1 size 1 text {}", "a".repeat(letters)));
+}
+
+/// An aggregation that counts those letters several times. No index can make it faster.
+fn count_letters(times: usize) -> String {
+    let sum = vec![r#"contains(@text,"a")"#; times].join("+");
+    format!("FT.AGGREGATE docs * LOAD 1 text APPLY {sum} AS sum GROUPBY 1 @sum")
+}
+
+#[tokio::test]
+async fn searches_and_long_reads_overtake_an_aggregation_with_a_long_timeout() {
+    const SCRIPT: &str =
+        "EVAL_RO 'local from = os.clock() while os.clock() < from + 0.05 do end' 0";
+    let mut world = World::new();
+    let node = start_node(&mut world, "--shards 1").await;
+    let mut client = Client::new(&node.url);
+    write_letters(&mut client, 2_000_000);
+
+    // These are more than the threads for ordinary reads.
+    let endless = command(&format!("{} TIMEOUT 60000", count_letters(6000))).get_packed_command();
+    let mut readers = Vec::new();
+    for _ in 0..=available_parallelism().map_or(1, usize::from).min(64) / 2 {
+        let mut reader = Client::new(&node.url).connection;
+        reader.send_packed_command(&endless).expect("sent");
+        readers.push(reader);
+    }
+
+    for _ in 0..5 {
+        assert_eq!(rows(client.call(&count_letters(1))), ["sum 2000000"]);
+        client.run(SCRIPT);
+    }
+
+    for mut reader in readers {
+        reader.set_read_timeout(Some(Duration::from_millis(1))).expect("a timeout");
+        assert!(reader.recv_response().expect_err("it still runs").is_timeout());
+    }
+}
