@@ -16,7 +16,7 @@ use keyspace::redis::error::{Abort, CommandError};
 use keyspace::redis::reply::{Protocol, Reply};
 use parking_lot::Mutex;
 use sagedb_base::limits::{
-    EXECUTION_TIME_MAX, INLINE_TIME_MAX, PIPELINE_UNITS_MAX, REQUEST_TIMEOUT_MAX, ROUTE_PAUSE_MAX,
+    EXECUTION_TIME_MAX, PIPELINE_UNITS_MAX, REQUEST_TIMEOUT_MAX, ROUTE_PAUSE_MAX,
 };
 use sagedb_base::metadata::ClusterMetadata;
 use sagedb_protocol::search::{IndexQuery, SearchReply, SearchTask};
@@ -38,7 +38,7 @@ use crate::search::catalog::CatalogCache;
 use crate::search::changes::{Admission, change_catalog, delete_documents};
 use crate::search::rights::check_index;
 use crate::search::transactions::index_has_changed;
-use crate::search::{contain, has_timed_out};
+use crate::search::{INLINE_TIME_MAX, contain, has_timed_out};
 use crate::store::long_reads;
 
 /// The most searches of a coordinator at a time. Each holds the results of all groups.
@@ -46,7 +46,7 @@ const SEARCHES_IN_FLIGHT_MAX: usize = 64;
 /// The most memory of the arguments of a search, in bytes. Each group gets a copy.
 const ARGUMENTS_BYTES_MAX: usize = 16 * 1024 * 1024;
 /// Larger results are merged on another thread, in bytes.
-const INLINE_MERGE_BYTES_MAX: usize = 1024 * 1024;
+const INLINE_MERGE_BYTES_MAX: usize = 64 * 1024;
 /// The interval at which idle cursors are freed.
 const CURSOR_CHECK_INTERVAL: Duration = Duration::from_secs(10);
 

@@ -41,6 +41,7 @@ mod transactions;
 mod versions;
 
 use std::panic::{self, AssertUnwindSafe};
+use std::time::Duration;
 
 use keyspace::redis::error::{Abort, CommandError};
 use sagedb_base::{invariants, panics};
@@ -51,11 +52,15 @@ use crate::raft::Replica;
 pub(crate) use self::cluster::ClusterSearch;
 pub(crate) use self::transactions::COMMANDS;
 
+/// How long a search or its merging may run on a thread of the runtime, where other clients wait
+/// for it. That is several times the cost of a handoff to another thread.
+const INLINE_TIME_MAX: Duration = Duration::from_micros(250);
+
 /// Makes a replica build its indexes and answer searches, until it stops.
 pub(crate) fn start(replica: &Replica) {
     let policy =
         if replica.options.vector_graphs { GraphPolicy::default() } else { GraphPolicy::Disabled };
-    replica.search_service.set(Box::new(shard::ShardSearch)).ok();
+    replica.search_service.set(Box::new(shard::ShardSearch::new())).ok();
     replica.spawn(indexer::run(replica.clone(), policy));
     replica.spawn(graphs::run(replica.clone()));
 }

@@ -1,7 +1,8 @@
 //! One group's share of a search, at a replica whose state is fresh enough.
 //!
 //! Like any read, a search first runs in the caller's task, and starts over on another thread if it
-//! takes long. It holds no lock, and never enters the executor.
+//! takes long. If a similar search took long the last time, it skips the first attempt. It holds no
+//! lock, and never enters the executor.
 //!
 //! | unindexed keys | the search |
 //! |---|---|
@@ -9,15 +10,17 @@
 //! | more | gives the indexer some steps, and evaluates what is left |
 //! | too many | waits for the indexer; after a while, the coordinator must ask again |
 
+use std::hash::{DefaultHasher, Hash, Hasher};
 use std::pin::pin;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use futures::future::BoxFuture;
 use keyspace::redis::budget::Budget;
 use keyspace::redis::error::{Abort, CommandError};
-use sagedb_base::limits::{EXECUTION_TIME_MAX, INLINE_TIME_MAX};
+use sagedb_base::limits::EXECUTION_TIME_MAX;
 use sagedb_base::metadata::ClusterMetadata;
 use sagedb_protocol::search::{GroupSearch, IndexQuery, SearchReply, SearchTask};
 use sagedb_rpc::within;
@@ -34,7 +37,7 @@ use crate::search::catalog::ParsedCatalog;
 use crate::search::versions::{
     IndexVersion, Published, SearchView, UNINDEXED_BYTES_MAX, catalog_of, is_loading,
 };
-use crate::search::{contain, has_timed_out, memory};
+use crate::search::{INLINE_TIME_MAX, contain, has_timed_out, memory};
 use crate::store::state::State;
 use crate::store::threads::on_thread;
 
@@ -46,7 +49,24 @@ const AWAITED_STEPS: usize = 4;
 const WAIT_MAX: Duration = Duration::from_secs(1);
 
 /// Answers the searches of a replica.
-pub(super) struct ShardSearch;
+pub(super) struct ShardSearch {
+    /// Whether the last query took more than [`INLINE_TIME_MAX`], by one byte of its hash. A wrong
+    /// prediction costs only that time, or a handoff to another thread.
+    was_slow: [Arc<AtomicBool>; 256],
+}
+
+impl ShardSearch {
+    pub(super) fn new() -> Self {
+        Self { was_slow: std::array::from_fn(|_| Arc::default()) }
+    }
+
+    /// Queries are similar if they have the same command, index, text and number of arguments.
+    fn prediction(&self, query: &IndexQuery) -> Arc<AtomicBool> {
+        let mut hasher = DefaultHasher::new();
+        (query.args.get(..3), query.args.len()).hash(&mut hasher);
+        Arc::clone(&self.was_slow[usize::from(hasher.finish().to_le_bytes()[0])])
+    }
+}
 
 impl SearchService for ShardSearch {
     fn answer<'a>(
@@ -57,7 +77,9 @@ impl SearchService for ShardSearch {
     ) -> BoxFuture<'a, Result<SearchReply, Error>> {
         Box::pin(async move {
             let result = match &search.task {
-                SearchTask::Query(query) => answer_query(replica, search, query, deadline).await,
+                SearchTask::Query(query) => {
+                    answer_query(replica, search, query, self.prediction(query), deadline).await
+                }
                 SearchTask::CheckMemory(catalog) => check_memory(replica, catalog.clone()).await,
             };
 
@@ -103,6 +125,7 @@ async fn answer_query(
     replica: &Replica,
     search: &GroupSearch,
     query: &IndexQuery,
+    was_slow: Arc<AtomicBool>,
     deadline: Deadline,
 ) -> Result<SearchReply, SearchError> {
     // Find the index. A fresh catalog is good enough even if a concurrent change has replaced it.
@@ -123,7 +146,12 @@ async fn answer_query(
 
     // From here on, every state of the replica has all the writes that the search must see.
     let wait_max = request.timeout().unwrap_or(WAIT_MAX).min(WAIT_MAX);
-    let parsed = Arc::new(ParsedQuery { definition, request, is_only_group: search.is_only_group });
+    let parsed = Arc::new(ParsedQuery {
+        definition,
+        request,
+        is_only_group: search.is_only_group,
+        was_slow,
+    });
     let wait_until = Deadline::after(wait_max.min(deadline.left() / 2));
     let signals = replica.state.indexer();
     let mut steps = 0;
@@ -153,14 +181,15 @@ async fn attempt(
     deadline: Deadline,
 ) -> Result<SearchReply, SearchError> {
     let time_max = query.request.timeout().unwrap_or(EXECUTION_TIME_MAX).min(deadline.left());
-    let inline_max = time_max.min(INLINE_TIME_MAX);
-    let mut result = replica
-        .read_inline(1, deadline, |state, _| {
-            query.run(state, bytes_max, &Budget::until(Some(Instant::now() + inline_max)))
-        })
-        .await?;
+    let inline = |state: &State, _: &Inputs| {
+        if query.was_slow.load(Relaxed) {
+            return Err(Abort::Timeout.into());
+        }
+        query.run(state, bytes_max, &Budget::until(Some(Instant::now() + INLINE_TIME_MAX)))
+    };
+    let mut result = replica.read_inline(1, deadline, inline).await?;
 
-    if has_timed_out(&result) && inline_max < time_max {
+    if has_timed_out(&result) {
         let own = Arc::clone(query);
         let read =
             move |state: &State, inputs: &Inputs| own.run(state, bytes_max, &inputs.limit.budget());
@@ -183,6 +212,8 @@ struct ParsedQuery {
     definition: Arc<Definition>,
     request: Request,
     is_only_group: bool,
+    /// An entry of [`ShardSearch::was_slow`].
+    was_slow: Arc<AtomicBool>,
 }
 
 impl ParsedQuery {
@@ -206,8 +237,11 @@ impl ParsedQuery {
             None => return Ok(SearchReply::Loading),
         }
 
-        let result = contain(|| self.request.run(&version.index, &view, budget))?;
-        Ok(SearchReply::Done { owner_since: state.owner_since(), result })
+        let started = Instant::now();
+        let result = contain(|| self.request.run(&version.index, &view, budget));
+        self.was_slow.store(started.elapsed() > INLINE_TIME_MAX, Relaxed);
+
+        Ok(SearchReply::Done { owner_since: state.owner_since(), result: result? })
     }
 }
 

@@ -1,5 +1,8 @@
 //! The searches of one client don't hold up other clients.
 
+use std::collections::BTreeMap;
+use std::fs;
+use std::path::PathBuf;
 use std::thread::available_parallelism;
 use std::time::Duration;
 
@@ -46,4 +49,51 @@ async fn searches_and_long_reads_overtake_an_aggregation_with_a_long_timeout() {
         reader.set_read_timeout(Some(Duration::from_millis(1))).expect("a timeout");
         assert!(reader.recv_response().expect_err("it still runs").is_timeout());
     }
+}
+
+#[tokio::test]
+#[cfg_attr(not(target_os = "linux"), ignore = "needs Linux: /proc")]
+async fn a_repeated_search_leaves_the_thread_of_the_clients_free() {
+    let mut world = World::new();
+    let node = start_node(&mut world, "--shards 1 --threads 1").await;
+    let pid = node.process.as_ref().expect("it runs").child.id();
+    let mut client = Client::new(&node.url);
+    write_letters(&mut client, 120_000);
+
+    let ticks = ticks_of_repeating(pid, &mut client, "GET key");
+    let (thread, _) = ticks.iter().max_by_key(|(_, ticks)| **ticks).expect("a thread");
+
+    let ticks = ticks_of_repeating(pid, &mut client, &count_letters(1));
+    assert!(ticks[thread] < ticks.values().sum::<u64>() * 2 / 3, "{thread:?} in {ticks:?}");
+}
+
+/// Repeats a command until the server has used 50 ticks, and returns each thread's share. Unlike a
+/// latency, that doesn't depend on the load of the machine.
+fn ticks_of_repeating(pid: u32, client: &mut Client, line: &str) -> BTreeMap<PathBuf, u64> {
+    let before = ticks_by_thread(pid);
+    loop {
+        for _ in 0..50 {
+            client.run(line);
+        }
+
+        let mut used = ticks_by_thread(pid);
+        for (thread, ticks) in &mut used {
+            *ticks -= before.get(thread).unwrap_or(&0);
+        }
+        if used.values().sum::<u64>() >= 50 {
+            return used;
+        }
+    }
+}
+
+/// The processor time of each thread: `utime` and `stime` of proc(5).
+fn ticks_by_thread(pid: u32) -> BTreeMap<PathBuf, u64> {
+    let mut ticks = BTreeMap::new();
+    for thread in fs::read_dir(format!("/proc/{pid}/task")).expect("it runs").flatten() {
+        let stat = fs::read_to_string(thread.path().join("stat")).unwrap_or_default();
+        let Some((_, fields)) = stat.rsplit_once(") ") else { continue };
+        let times = fields.split(' ').skip(11).take(2);
+        ticks.insert(thread.path(), times.map(|time| time.parse::<u64>().expect("ticks")).sum());
+    }
+    ticks
 }
