@@ -20,7 +20,7 @@ use sagedb_base::limits::{
 };
 use sagedb_base::metadata::ClusterMetadata;
 use sagedb_protocol::search::{IndexQuery, SearchReply, SearchTask};
-use sagedb_search::aggregate::{Cursors, Owner};
+use sagedb_search::aggregate::{Cursors, Owner, Page};
 use sagedb_search::{Catalog, Change, Definition, IndexId, Outcome, Request};
 use sagedb_types::deadline::Deadline;
 use sagedb_types::host;
@@ -39,7 +39,7 @@ use crate::search::changes::{Admission, change_catalog, delete_documents};
 use crate::search::rights::check_index;
 use crate::search::transactions::index_has_changed;
 use crate::search::{INLINE_TIME_MAX, contain, has_timed_out};
-use crate::store::long_reads;
+use crate::store::{footprint, long_reads};
 
 /// The most searches of a coordinator at a time. Each holds the results of all groups.
 const SEARCHES_IN_FLIGHT_MAX: usize = 64;
@@ -165,6 +165,12 @@ impl Search for ClusterSearch {
             match command.name {
                 "ft.aggregate" | "ft.info" | "ft.search" | "ft.tagvals" => {
                     let query = Query { searcher, command: command.name, index: &args[1], args };
+                    if args.iter().any(|arg| arg.eq_ignore_ascii_case(b"WITHCURSOR"))
+                        && let Some(page) = Box::pin(self.open_deferred(query, protocol)).await?
+                    {
+                        return Ok(page);
+                    }
+
                     let (index, outcome) = self.query(query).await?;
                     Ok(contain(|| self.reply(owner(searcher, index), outcome, protocol))?)
                 }
@@ -206,12 +212,12 @@ impl Search for ClusterSearch {
 }
 
 impl ClusterSearch {
-    pub(crate) fn new(coordinator: &Arc<Coordinator>) -> Self {
+    pub(crate) fn new(coordinator: &Arc<Coordinator>, cursor_bytes_max: usize) -> Self {
         Self {
             coordinator: Arc::clone(coordinator),
             cache: CatalogCache::new(Arc::clone(coordinator)),
             searches: ConcurrencyLimit::new("the queue of searches", SEARCHES_IN_FLIGHT_MAX),
-            cursors: Mutex::new(Cursors::new(host::random())),
+            cursors: Mutex::new(Cursors::new(host::random(), cursor_bytes_max)),
         }
     }
 
@@ -219,8 +225,16 @@ impl ClusterSearch {
     pub(crate) async fn expire_cursors(self: Arc<Self>) {
         loop {
             sleep(CURSOR_CHECK_INTERVAL).await;
-            self.cursors.lock().expire(host::now());
+            self.with_cursors(|cursors| cursors.expire(host::now()));
         }
+    }
+
+    /// Changes the cursors, and records their memory.
+    fn with_cursors<T>(&self, change: impl FnOnce(&mut Cursors) -> T) -> T {
+        let mut cursors = self.cursors.lock();
+        let result = change(&mut cursors);
+        footprint::set_cursors(cursors.held_bytes() as u64);
+        result
     }
 
     /// Reads an index in all its groups. Returns the id of the index, and the merged result.
@@ -285,10 +299,63 @@ impl ClusterSearch {
     ) -> Result<Reply, CommandError> {
         let budget = Budget::until(None);
         match outcome {
-            Outcome::Rows(output, Some(options)) => {
-                self.cursors.lock().open(owner, output, options, protocol, host::now(), &budget)
-            }
+            Outcome::Rows(output, Some(options)) => self.with_cursors(|cursors| {
+                cursors.open(owner, output, options, protocol, host::now(), &budget)
+            }),
             outcome => outcome.into_reply(protocol, &budget),
+        }
+    }
+
+    /// Opens a cursor that keeps only keys, and returns its first page. `None` if the query loads
+    /// no documents, or only one page of them.
+    async fn open_deferred(
+        &self,
+        query: Query<'_>,
+        protocol: Protocol,
+    ) -> Result<Option<Reply>, SearchError> {
+        let current = self.cache.read(query.searcher.consistency, query.searcher.deadline).await?;
+        let (_, request) = query.parse(&current.catalog, 0)?;
+        let Some(args) = request.listing_command() else { return Ok(None) };
+
+        let (index, listed) = self.query(Query { args, ..query }).await?;
+        let Outcome::Rows(keys, Some(options)) = listed else { return Ok(None) };
+        if options.is_one_page(&keys) {
+            return Ok(None);
+        }
+
+        let owner = owner(query.searcher, index);
+        let first = self.with_cursors(|cursors| {
+            contain(|| cursors.open_deferred(owner, query.args, keys, options, host::now()))
+        })?;
+        let id = first.id;
+        let page = self.load_page(query, index, Page::Deferred(first), protocol).await;
+        if page.is_err() {
+            self.with_cursors(|cursors| cursors.discard(id));
+        }
+        page.map(Some)
+    }
+
+    /// Runs the queries that a page of a cursor on `index` needs.
+    async fn load_page(
+        &self,
+        query: Query<'_>,
+        index: IndexId,
+        mut page: Page,
+        protocol: Protocol,
+    ) -> Result<Reply, SearchError> {
+        loop {
+            let next = match page {
+                Page::Ready(reply) => return Ok(reply),
+                Page::Deferred(next) => next,
+            };
+            let rows = match Box::pin(self.query(Query { args: &next.command, ..query })).await? {
+                (id, Outcome::Rows(rows, _)) if id == index => rows,
+                _ => return Err(index_has_changed().into()),
+            };
+            page = self.with_cursors(|cursors| {
+                let budget = Budget::until(None);
+                contain(|| cursors.complete(&next, rows, protocol, host::now(), &budget))
+            })?;
         }
     }
 
@@ -310,22 +377,25 @@ impl ClusterSearch {
         let index = rest.bytes()?;
         let current = self.cache.read(searcher.consistency, searcher.deadline).await?;
         let query = Query { searcher, command: "ft.cursor", index, args };
-        let owner = owner(searcher, query.resolve(&current.catalog)?.id());
+        let index = query.resolve(&current.catalog)?.id();
+        let owner = owner(searcher, index);
+        let now = host::now();
+        if !is_read {
+            return Ok(self.with_cursors(|cursors| cursors.delete(&owner, &mut rest, now))?);
+        }
 
-        let reply = contain(|| {
-            let mut cursors = self.cursors.lock();
-            if is_read {
-                let budget = Budget::until(None);
-                let mut page = cursors.read(&owner, &mut rest, protocol, host::now(), &budget)?;
-                if id == CursorId::Changed {
-                    cursors.renumber(&mut page);
-                }
-                Ok(page)
-            } else {
-                cursors.delete(&owner, &mut rest, host::now())
-            }
-        });
-        Ok(reply?)
+        let page = self.with_cursors(|cursors| {
+            contain(|| cursors.read(&owner, &mut rest, protocol, now, &Budget::until(None)))
+        })?;
+        let loaded = self.load_page(query, index, page, protocol).await;
+        if id == CursorId::Kept {
+            return loaded;
+        }
+
+        // To the other node, an `Err` would mean that this one doesn't have the cursor.
+        let mut reply = loaded.unwrap_or_else(|error| CommandError::from(error).into());
+        self.cursors.lock().renumber(&mut reply);
+        Ok(reply)
     }
 
     /// `FT.CREATE`, and the other commands that change the catalog.

@@ -41,7 +41,7 @@ use tokio_util::task::AbortOnDropHandle;
 use crate::api::{Rpc, coordinator_router, peers_router, refusing_router};
 use crate::backend;
 use crate::coordinator::{Coordinator, LocalReplica};
-use crate::raft::{PATH_PEERS, Replica, Siblings};
+use crate::raft::{PATH_PEERS, Replica, Siblings, memory_for_cursors};
 use crate::resp::{self, RespServer};
 use crate::search::ClusterSearch;
 use crate::server::connections::ConnectionLimiter;
@@ -232,7 +232,7 @@ impl RunningServer {
             users.set_store(Arc::<Coordinator>::downgrade(&coordinator));
 
             let mut api = port.api.clone();
-            api.search = Some(start_search(&coordinator, &stopping));
+            api.search = Some(start_search(&coordinator, &options.replicas, &stopping));
             add_health_checks(&mut api, &coordinator, slots.clone());
 
             let redis = RespServer::new(&coordinator, &api, advertising, &port.dialer);
@@ -378,9 +378,11 @@ fn bind_other_ports(
 /// Starts the search over the groups of a coordinator, until `stopping`.
 fn start_search(
     coordinator: &Arc<Coordinator>,
+    replicas: &[ReplicaOptions],
     stopping: &CancellationToken,
 ) -> Arc<dyn backend::Search> {
-    let search = Arc::new(ClusterSearch::new(coordinator));
+    let max_memory = replicas.first().and_then(|replica| replica.max_memory);
+    let search = Arc::new(ClusterSearch::new(coordinator, memory_for_cursors(max_memory)));
     let expiring = Arc::clone(&search).expire_cursors();
     runtime::spawn(stopping.clone().run_until_cancelled_owned(expiring));
     search

@@ -4,7 +4,7 @@
 //! `--max-memory` limits both (`docs/decisions/state.md`).
 //!
 //! The heap also shows too much: the replaced values that a snapshot, a backup or a move still
-//! reads. This [`retained`] memory doesn't count against the limit.
+//! reads. This [`retained`] memory doesn't count against the limit, and neither do cursors.
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
 
@@ -16,6 +16,8 @@ use crate::store::map::Map;
 static TOTAL: AtomicU64 = AtomicU64::new(0);
 /// The sum of all [`Pending`] memory, in bytes.
 static PENDING: AtomicU64 = AtomicU64::new(0);
+/// See [`set_cursors`].
+static CURSORS: AtomicU64 = AtomicU64::new(0);
 static RETENTIONS: Mutex<Retentions> = Mutex::new(Retentions { count: 0, overhead: 0 });
 /// Whether memory may be retained. It changes only while [`RETENTIONS`] is locked.
 static IS_RETAINING: AtomicBool = AtomicBool::new(false);
@@ -69,6 +71,16 @@ pub(crate) fn pending() -> u64 {
     if cfg!(test) { 0 } else { PENDING.load(Relaxed) }
 }
 
+/// Records the memory of the cursors of searches, in bytes. They have a limit of their own, so that
+/// a reader can cause neither refused writes nor evictions.
+pub(crate) fn set_cursors(bytes: u64) {
+    CURSORS.store(bytes, Relaxed);
+}
+
+fn counted_heap() -> u64 {
+    heap::bytes_in_use().saturating_sub(CURSORS.load(Relaxed))
+}
+
 /// Guard for a frozen state that is read for long. Create it before the state is frozen, and drop
 /// it after the state.
 #[derive(Debug)]
@@ -89,7 +101,7 @@ impl Retention {
         let mut all = RETENTIONS.lock();
         all.count += 1;
         if !IS_RETAINING.swap(true, Relaxed) {
-            all.overhead = heap::bytes_in_use().saturating_sub(total());
+            all.overhead = counted_heap().saturating_sub(total());
         }
         Self(())
     }
@@ -105,14 +117,14 @@ impl Drop for Retention {
 /// the maps has grown since the first [`Retention`]. Like [`total`], it is 0 in unit tests.
 pub(crate) fn retained() -> u64 {
     let Some(overhead) = overhead_before() else { return 0 };
-    heap::bytes_in_use().saturating_sub(total() + overhead)
+    counted_heap().saturating_sub(total() + overhead)
 }
 
 /// The memory in use that is not [`retained`], in bytes.
 pub(crate) fn live() -> u64 {
     match overhead_before() {
-        Some(overhead) => heap::bytes_in_use().min(total() + overhead),
-        None => heap::bytes_in_use(),
+        Some(overhead) => counted_heap().min(total() + overhead),
+        None => counted_heap(),
     }
 }
 

@@ -5,6 +5,7 @@
 
 mod catalog;
 mod client;
+mod cursors;
 mod failures;
 mod freshness;
 mod hostile;

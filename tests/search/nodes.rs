@@ -20,7 +20,7 @@ async fn a_cursor_is_read_and_deleted_through_another_node() {
 
     // A node skips another one until that has answered a probe in time.
     let (old, (page, cursor)) = until("the second node finds a cursor", async || {
-        let open = "FT.AGGREGATE docs * SORTBY 2 @size ASC WITHCURSOR COUNT 1";
+        let open = "FT.AGGREGATE docs * LOAD 1 @size SORTBY 2 @size ASC WITHCURSOR COUNT 1";
         let (_, cursor): (Value, u64) = first.call(open);
         let read = command(&format!("FT.CURSOR READ docs {cursor}"));
         let reply = read.query::<(Value, u64)>(&mut second.connection);

@@ -7,6 +7,7 @@
 //! The exception is *retained* memory: replaced values that a snapshot, a backup or a move still
 //! reads. It may use the free memory and a quarter of the [margin](resident_margin). A snapshot
 //! [paces](MemoryBudget::must_pace) the writes to stay within that, and a backup is aborted.
+//! The [cursors of searches](memory_for_cursors) don't count either.
 //!
 //! Example: `--max-memory` is 1000 MiB, and a group has the leader A and the followers B and C.
 //!
@@ -75,6 +76,11 @@ pub(crate) fn cache_ceiling(max: u64) -> u64 {
 /// By how many bytes the resident memory may exceed a limit of `max` bytes.
 pub(crate) fn resident_margin(max: u64) -> u64 {
     (max / 4).max(RESIDENT_MARGIN_BYTES_MIN)
+}
+
+/// The bytes that the cursors of searches may hold beyond a limit of `max` bytes.
+pub(crate) fn memory_for_cursors(max: Option<u64>) -> usize {
+    max.and_then(|max| usize::try_from(resident_margin(max) / 4).ok()).unwrap_or(usize::MAX)
 }
 
 /// The restores that write to the replicas of this process.

@@ -1,11 +1,12 @@
 //! The cursors of one node, for `WITHCURSOR` and `FT.CURSOR`.
 //!
-//! A cursor is a complete result that the client fetches page by page. It holds nothing on any
-//! shard, so later writes, moves and failovers can't make it skip or repeat a row.
+//! A cursor has all rows of a result, or [their keys](super::deferred). It holds nothing on any
+//! shard, so moves and failovers can't make it skip or repeat a row.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
+use bytes::Bytes;
 use keyspace::redis::args::Args;
 use keyspace::redis::budget::Budget;
 use keyspace::redis::error::{CommandError, Result};
@@ -14,13 +15,17 @@ use keyspace::redis::reply::{Protocol, Reply};
 use super::output::Output;
 use crate::arguments::{next_count, out_of_bounds};
 
+/// The property of a listing that has the key. The client's own clauses may overwrite `__key`.
+pub(super) const LISTED_KEY: &[u8] = b"__cursor_key";
 /// The rows of a page without `COUNT`, as in Redis.
 const PAGE_ROWS_DEFAULT: usize = 1000;
 /// The default and the maximum of `MAXIDLE`, as in Redis.
 const IDLE_MAX: Duration = Duration::from_secs(300);
-/// The most that the cursors of one user may hold. It leaves space for other users.
-const USER_MAX: Usage = Usage { cursors: 256, bytes: 128 << 20 };
-/// The most that all cursors may hold.
+/// The most documents that one page loads. Their keys must fit into the arguments of a search.
+const PAGE_KEYS_MAX: usize = 10_000;
+/// The most cursors of one user. With half of the node's bytes, that leaves space for other users.
+const USER_CURSORS_MAX: usize = 256;
+/// The most that all cursors may hold, however much memory the node has.
 const NODE_MAX: Usage = Usage { cursors: 1024, bytes: 256 << 20 };
 /// Clients in JavaScript and Lua would round much larger ids.
 const ID_MAX: u64 = 1 << 46;
@@ -33,6 +38,11 @@ pub struct CursorOptions {
 }
 
 impl CursorOptions {
+    /// Whether the first page has all these rows.
+    pub fn is_one_page(self, output: &Output) -> bool {
+        output.len() <= self.page_rows
+    }
+
     pub(super) fn parse(args: &mut Args<'_>) -> Result<Self> {
         let positive = |option, args: &mut Args<'_>| match next_count(option, args)? {
             0 => Err(out_of_bounds(option)),
@@ -63,17 +73,45 @@ pub struct Owner {
     pub index: u64,
 }
 
+/// The result of reading a cursor.
+#[derive(Debug)]
+pub enum Page {
+    /// The reply to the client.
+    Ready(Reply),
+    /// The caller runs this query, and passes its result to [`Cursors::complete`]. The cursor
+    /// advances only then, so a failed query skips nothing.
+    Deferred(PageQuery),
+}
+
+/// The query that loads the documents of a page.
+#[derive(Debug)]
+pub struct PageQuery {
+    /// An `FT.AGGREGATE`.
+    pub command: Vec<Bytes>,
+    /// The id of the cursor.
+    pub id: u64,
+    /// The number of keys in the page.
+    keys: usize,
+    /// The number of keys that the cursor had left, which identifies its position.
+    keys_left: usize,
+}
+
 /// The open cursors of a node.
 #[derive(Debug)]
 pub struct Cursors {
     open: BTreeMap<u64, Cursor>,
     last_id: u64,
+    bytes_max: usize,
 }
 
 #[derive(Debug)]
 struct Cursor {
     owner: Owner,
     output: Output,
+    /// The client's command, if `output` has only keys.
+    command: Option<Vec<Bytes>>,
+    /// The memory of `command`, in bytes.
+    command_bytes: usize,
     options: CursorOptions,
     last_read: Instant,
 }
@@ -86,9 +124,9 @@ struct Usage {
 
 impl Cursors {
     /// An empty table. Its ids begin at a random `seed`, so that the id of another node or an
-    /// earlier process finds no cursor.
-    pub fn new(seed: u64) -> Self {
-        Self { open: BTreeMap::new(), last_id: seed }
+    /// earlier process finds no cursor. All cursors together hold at most `bytes_max`.
+    pub fn new(seed: u64, bytes_max: usize) -> Self {
+        Self { open: BTreeMap::new(), last_id: seed, bytes_max: bytes_max.min(NODE_MAX.bytes) }
     }
 
     /// The reply to `FT.AGGREGATE` with `WITHCURSOR`. Keeps the rows after the first page.
@@ -106,11 +144,29 @@ impl Cursors {
             return Ok(reply(page, 0));
         }
 
-        self.expire(now);
-        self.check_space(&owner.user, output.held_bytes)?;
-        self.last_id = self.last_id % ID_MAX + 1;
-        self.open.insert(self.last_id, Cursor { owner, output, options, last_read: now });
-        Ok(reply(page, self.last_id))
+        let cursor =
+            Cursor { owner, output, command: None, command_bytes: 0, options, last_read: now };
+        Ok(reply(page, self.insert(cursor)?))
+    }
+
+    /// Opens a cursor on the result of the [listing](crate::Request::listing_command) of `command`.
+    /// Returns the query for its first page.
+    pub fn open_deferred(
+        &mut self,
+        owner: Owner,
+        command: &[Bytes],
+        mut output: Output,
+        options: CursorOptions,
+        now: Instant,
+    ) -> Result<PageQuery> {
+        output.project(LISTED_KEY);
+
+        // A clone would keep the buffer of the connection alive.
+        let command_bytes = command.iter().map(|arg| size_of::<Bytes>() + arg.len()).sum();
+        let command = Some(command.iter().map(|arg| Bytes::copy_from_slice(arg)).collect());
+        let id =
+            self.insert(Cursor { owner, output, command, command_bytes, options, last_read: now })?;
+        Ok(self.open[&id].next_query(id))
     }
 
     /// `FT.CURSOR READ`, with the arguments after the index: `id [COUNT rows]`.
@@ -121,24 +177,56 @@ impl Cursors {
         protocol: Protocol,
         now: Instant,
         budget: &Budget,
-    ) -> Result<Reply> {
+    ) -> Result<Page> {
         let id = parse_id(args)?;
         let count = if args.option("COUNT") { next_count("COUNT", args)? } else { 0 };
         args.end()?;
 
-        let Some(cursor) = self.find(owner, id, now) else {
-            return Err(CommandError::error(format!("Cursor not found, id: {id}")));
-        };
-        let page_rows = if count == 0 { cursor.options.page_rows } else { count };
-        let page = cursor.output.take_page(page_rows, protocol, budget)?;
-        cursor.options.page_rows = page_rows;
+        let cursor = self.find(owner, id, now).ok_or_else(|| not_found(id))?;
         cursor.last_read = now;
-
-        if cursor.output.is_empty() {
-            self.open.remove(&id);
-            return Ok(reply(page, 0));
+        if count > 0 {
+            cursor.options.page_rows = count;
         }
-        Ok(reply(page, id))
+        if cursor.command.is_some() {
+            return Ok(Page::Deferred(cursor.next_query(id)));
+        }
+
+        let page = cursor.output.take_page(cursor.options.page_rows, protocol, budget)?;
+        Ok(self.end_read(id, page))
+    }
+
+    /// Continues a read with the rows that its query has found.
+    pub fn complete(
+        &mut self,
+        query: &PageQuery,
+        mut rows: Output,
+        protocol: Protocol,
+        now: Instant,
+        budget: &Budget,
+    ) -> Result<Page> {
+        let id = query.id;
+        let cursor = self.open.get_mut(&id).ok_or_else(|| not_found(id))?;
+        cursor.last_read = now;
+        if cursor.output.len() != query.keys_left {
+            // A concurrent read has returned these rows.
+            return Ok(Page::Deferred(cursor.next_query(id)));
+        }
+
+        let is_empty = rows.is_empty();
+        rows.total = cursor.output.total;
+        let page = rows.into_reply(protocol, budget)?;
+        cursor.output.remove(query.keys);
+
+        // A client could mistake an empty page for the end.
+        if is_empty && !cursor.output.is_empty() {
+            return Ok(Page::Deferred(cursor.next_query(id)));
+        }
+        Ok(self.end_read(id, page))
+    }
+
+    /// Frees a cursor whose id the client has not received.
+    pub fn discard(&mut self, id: u64) {
+        self.open.remove(&id);
     }
 
     /// Gives the cursor in a reply of [`Cursors::read`] a new id. If that reply is lost, the next
@@ -178,6 +266,27 @@ impl Cursors {
         self.open.len()
     }
 
+    /// The memory of the open cursors, in bytes.
+    pub fn held_bytes(&self) -> usize {
+        self.open.values().map(Cursor::held_bytes).sum()
+    }
+
+    fn insert(&mut self, cursor: Cursor) -> Result<u64> {
+        self.expire(cursor.last_read);
+        self.check_space(&cursor.owner.user, cursor.held_bytes())?;
+        self.last_id = self.last_id % ID_MAX + 1;
+        self.open.insert(self.last_id, cursor);
+        Ok(self.last_id)
+    }
+
+    fn end_read(&mut self, id: u64, page: Reply) -> Page {
+        if self.open[&id].output.is_empty() {
+            self.open.remove(&id);
+            return Page::Ready(reply(page, 0));
+        }
+        Page::Ready(reply(page, id))
+    }
+
     fn find(&mut self, owner: &Owner, id: u64, now: Instant) -> Option<&mut Cursor> {
         self.expire(now);
         self.open.get_mut(&id).filter(|cursor| cursor.owner == *owner)
@@ -193,15 +302,33 @@ impl Cursors {
             }
         }
 
-        of_user.check(USER_MAX, "user")?;
-        of_node.check(NODE_MAX, "node")
+        of_user.check(Usage { cursors: USER_CURSORS_MAX, bytes: self.bytes_max / 2 }, "user")?;
+        of_node.check(Usage { bytes: self.bytes_max, ..NODE_MAX }, "node")
+    }
+}
+
+impl Cursor {
+    fn held_bytes(&self) -> usize {
+        self.output.held_bytes + self.command_bytes
+    }
+
+    fn next_query(&self, id: u64) -> PageQuery {
+        let keys_left = self.output.len();
+        let keys = keys_left.min(self.options.page_rows).min(PAGE_KEYS_MAX);
+
+        // These options override those of the client.
+        let count = Bytes::from(keys.to_string());
+        let mut command = self.command.clone().unwrap_or_default();
+        command.extend(["LIMIT".into(), "0".into(), count.clone(), "INKEYS".into(), count]);
+        command.extend(self.output.strings(keys));
+        PageQuery { command, id, keys, keys_left }
     }
 }
 
 impl Usage {
     fn add(&mut self, cursor: &Cursor) {
         self.cursors += 1;
-        self.bytes += cursor.output.held_bytes;
+        self.bytes += cursor.held_bytes();
     }
 
     fn check(self, limit: Self, holder: &str) -> Result<()> {
@@ -214,6 +341,10 @@ impl Usage {
             limit.bytes >> 20
         )))
     }
+}
+
+fn not_found(id: u64) -> CommandError {
+    CommandError::error(format!("Cursor not found, id: {id}"))
 }
 
 fn parse_id(args: &mut Args<'_>) -> Result<u64> {

@@ -27,6 +27,7 @@
 //! aggregation holds at most two sinks and one row, each within the limit of a reply.
 
 mod cursors;
+mod deferred;
 mod execution;
 mod expression;
 mod groups;
@@ -39,7 +40,8 @@ mod rows;
 mod tests;
 mod value;
 
-pub use self::cursors::{CursorOptions, Cursors, Owner};
+pub use self::cursors::{CursorOptions, Cursors, Owner, Page, PageQuery};
+pub(crate) use self::deferred::listing_command;
 pub use self::execution::{Aggregation, Document, Partial};
 pub use self::expression::Expression;
 pub use self::output::Output;

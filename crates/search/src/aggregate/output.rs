@@ -20,9 +20,9 @@ use crate::replies::{resp3_results, status};
 /// The rows that the client has not received yet.
 #[derive(Debug)]
 pub struct Output {
-    total: usize,
+    pub(super) total: usize,
     rows: VecDeque<Reply>,
-    /// The memory of all rows at the start, in bytes.
+    /// The memory of the rows, in bytes.
     pub(super) held_bytes: usize,
 }
 
@@ -64,6 +64,39 @@ impl Output {
         self.rows.is_empty()
     }
 
+    pub(super) fn len(&self) -> usize {
+        self.rows.len()
+    }
+
+    /// Replaces each row with the value of one property.
+    pub(super) fn project(&mut self, property: &'static [u8]) {
+        let property = Reply::Bulk(property.into());
+        for row in &mut self.rows {
+            if let Reply::Map(properties) = row {
+                let found = properties.drain(..).find(|(name, _)| *name == property);
+                *row = found.map_or(Reply::Nil, |(_, value)| value);
+            }
+        }
+        self.held_bytes = self.rows.iter().map(Reply::held_bytes).sum();
+    }
+
+    /// The strings in the first `count` rows, after [`Self::project`].
+    pub(super) fn strings(&self, count: usize) -> Vec<Bytes> {
+        let string =
+            |row: &Reply| if let Reply::Bulk(text) = row { Some(text.clone()) } else { None };
+        self.rows.range(..count).filter_map(string).collect()
+    }
+
+    /// Removes the first `count` rows.
+    pub(super) fn remove(&mut self, count: usize) -> Vec<Reply> {
+        self.held_bytes -= self.rows.range(..count).map(Reply::held_bytes).sum::<usize>();
+        let removed = self.rows.drain(..count).collect();
+        if self.rows.len() < self.rows.capacity() / 2 {
+            self.rows.shrink_to_fit();
+        }
+        removed
+    }
+
     /// Removes up to `count` rows, and returns them as a reply. An error removes nothing.
     pub(super) fn take_page(
         &mut self,
@@ -81,7 +114,7 @@ impl Output {
         }
 
         let total = Reply::count(self.total);
-        let rows = self.rows.drain(..count);
+        let rows = self.remove(count).into_iter();
         Ok(match protocol {
             Protocol::Resp2 => Reply::Array(iter::once(total).chain(rows).collect()),
             Protocol::Resp3 => resp3_results(total, rows.map(resp3_row).collect()),

@@ -1,5 +1,7 @@
 //! Splits the arguments of `FT.AGGREGATE` into clauses, before the index is known.
 
+use std::ops::Range;
+
 use bytes::Bytes;
 use keyspace::redis::args::Args;
 use keyspace::redis::error::{CommandError, Result};
@@ -19,6 +21,8 @@ const PIPELINE_BYTES_MAX: usize = 256 * 1024;
 pub struct Pipeline<'a> {
     pub(super) clauses: Vec<Clause<'a>>,
     pub(super) cursor: Option<CursorOptions>,
+    /// The indexes of the arguments of each `LOAD` clause in the command.
+    pub(super) loads: Vec<Range<usize>>,
     bytes: usize,
 }
 
@@ -59,6 +63,7 @@ impl<'a> Pipeline<'a> {
             } else {
                 self.clauses.push(Clause::Load(next_list("LOAD", args)?));
             }
+            self.loads.push(args.all.len() - before.len()..args.all.len() - args.rest().len());
         } else if args.option("APPLY") {
             let expression = next("APPLY", args)?;
             self.clauses.push(Clause::Apply { expression, alias: alias(args)? });

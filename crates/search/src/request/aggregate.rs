@@ -13,7 +13,7 @@ use super::Outcome;
 use super::row::Row;
 use super::selection::{Options, Selection};
 use crate::aggregate::{
-    Aggregation, Document, Field, Inputs, Nearest, Partial, Pipeline, Plan, Value,
+    Aggregation, Document, Field, Inputs, Nearest, Partial, Pipeline, Plan, Value, listing_command,
 };
 use crate::content::Identifier;
 use crate::schema::Schema;
@@ -21,6 +21,8 @@ use crate::view::View;
 
 pub(super) struct Aggregate {
     pub selection: Selection,
+    /// See [`super::Request::listing_command`].
+    pub listing: Option<Vec<Bytes>>,
     plan: Plan,
     /// What `LOAD` reads besides the fields of the schema.
     paths: BTreeMap<Bytes, Identifier>,
@@ -47,6 +49,7 @@ impl Aggregate {
         }
         let inputs = Inputs { attributes: &attributes, computed: &computed, nearest, seed };
         let plan = Plan::new(&pipeline, &inputs)?;
+        let listing = listing_command(args.all, &pipeline, &plan, &attributes);
 
         let mut paths = BTreeMap::new();
         for field in plan.fields() {
@@ -54,7 +57,7 @@ impl Aggregate {
                 paths.insert(text.clone(), Identifier::requested(text, schema.on)?);
             }
         }
-        Ok(Self { selection, plan, paths })
+        Ok(Self { selection, listing, plan, paths })
     }
 
     pub(super) fn run(&self, view: &View<'_>) -> Result<Partial> {

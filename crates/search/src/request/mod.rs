@@ -113,6 +113,13 @@ impl Request {
         vec![KEYS_COMMAND.into(), Bytes::new(), after, count.to_string().into()]
     }
 
+    /// The arguments of a request for the keys of the rows, if this one opens a cursor that loads
+    /// its documents page by page.
+    pub fn listing_command(&self) -> Option<&[Bytes]> {
+        let Command::Aggregate(aggregate) = &self.command else { return None };
+        aggregate.listing.as_deref()
+    }
+
     /// The client's `TIMEOUT`, unless it is 0. The caller applies it to the budget.
     pub fn timeout(&self) -> Option<Duration> {
         self.selection()?.timeout

@@ -3,7 +3,7 @@
 use std::time::{Duration, Instant};
 
 use super::*;
-use crate::aggregate::{Cursors, Owner};
+use crate::aggregate::{Cursors, Owner, Page, PageQuery};
 
 struct Node {
     cursors: Cursors,
@@ -14,7 +14,7 @@ struct Node {
 impl Node {
     fn new() -> Self {
         let owner = Owner { user: "ann".into(), index: 1 };
-        Self { cursors: Cursors::new(41), owner, now: Instant::now() }
+        Self { cursors: Cursors::new(41, usize::MAX), owner, now: Instant::now() }
     }
 
     fn open(&mut self, options: &str, documents: &[Hash]) -> String {
@@ -33,12 +33,38 @@ impl Node {
     fn read_within(&mut self, arguments: &str, budget: &Budget) -> String {
         let command = command(arguments);
         let args = &mut Args::new(&command, 0);
-        show_result(self.cursors.read(&self.owner, args, Protocol::Resp2, self.now, budget))
+        show_page(self.cursors.read(&self.owner, args, Protocol::Resp2, self.now, budget))
+    }
+
+    fn complete(&mut self, query: &PageQuery, documents: &[Hash]) -> String {
+        let rows = on_one_shard(&plan("LOAD *", &INPUTS).unwrap(), documents).unwrap();
+        show_page(self.cursors.complete(query, rows, Protocol::Resp2, self.now, &unlimited()))
     }
 
     fn delete(&mut self, id: &str) -> String {
         show_result(self.cursors.delete(&self.owner, &mut Args::new(&command(id), 0), self.now))
     }
+}
+
+fn show_page(page: Result<Page>) -> String {
+    show_result(page.map(|page| match page {
+        Page::Ready(reply) => reply,
+        Page::Deferred(query) => Reply::Bulk(query.command.join(&b' ').into()),
+    }))
+}
+
+#[test]
+fn failed_and_concurrent_loads_of_a_page_skip_and_repeat_nothing() {
+    let mut node = Node::new();
+    let listing = plan("LOAD 3 __key AS __cursor_key WITHCURSOR COUNT 2", &INPUTS).unwrap();
+    let keys = on_one_shard(&listing, &numbered(3)).unwrap();
+    let options = listing.cursor().unwrap();
+    let first =
+        node.cursors.open_deferred(node.owner.clone(), &[], keys, options, node.now).unwrap();
+
+    assert_eq!(node.read("42"), "LIMIT 0 2 INKEYS 2 doc:0 doc:1");
+    assert_eq!(node.complete(&first, &numbered(2)), "[[3 {n=0} {n=1}] 42]");
+    assert_eq!(node.complete(&first, &numbered(2)), "LIMIT 0 1 INKEYS 1 doc:2");
 }
 
 #[test]
