@@ -46,6 +46,7 @@ pub(crate) mod renewals;
 mod subtxns;
 #[cfg(test)]
 pub(crate) mod tests;
+pub(crate) mod throttle;
 mod tip;
 mod view;
 mod writes;
@@ -78,6 +79,7 @@ use crate::executor::batches::Batches;
 use crate::executor::headroom::{Headroom, Reservations};
 use crate::executor::redis::redelivery::RedeliveredKeys;
 use crate::executor::subtxns::Subtxns;
+use crate::executor::throttle::{Allowance, Backlog, THROTTLE_KEY, Throttle, least_weight};
 use crate::executor::writes::Logging;
 use crate::executor::writes::blocked::Blocked;
 use crate::executor::writes::time_steps::KeysBeforeStep;
@@ -155,30 +157,6 @@ impl Job {
         }
     }
 
-    /// Whether the job is new work that may write one of some keys.
-    pub(crate) fn may_write(&self, is_selected: &dyn Fn(&Key) -> bool) -> bool {
-        // A script can use keys that it doesn't declare.
-        let uses_key = |unit: &Unit| {
-            unit.calls().iter().any(redis::is_script) || unit.keys().iter().any(is_selected)
-        };
-
-        match self {
-            Self::Write(write, _) if write.only_reads() => false,
-            Self::Write(ClientWrite::Redis(pipeline), _) | Self::FirstAttempt(pipeline, _) => {
-                pipeline.units.iter().any(uses_key)
-            }
-            Self::Write(ClientWrite::DeleteSpan { .. }, _) => true,
-            Self::Write(write, _) => write.keys().any(is_selected),
-            Self::Step(step) => step.subtxn.is_none() && step.lock.iter().any(is_selected),
-            // After the handover, no group serves the keys until they are copied.
-            Self::Action(Action::Move(MoveStep::Copy { copied, .. })) => {
-                copied.handed_over.is_none()
-                    && copied.chunks.iter().any(|(key, _)| is_selected(key))
-            }
-            _ => false,
-        }
-    }
-
     /// The number of clients that wait for the job.
     pub(crate) fn clients(&self) -> usize {
         match self {
@@ -230,6 +208,10 @@ pub(crate) struct Inputs {
     pub(crate) full: Option<Space>,
     /// Whether writes that add data must wait; see [`headroom::PACING_KEY`].
     pub(crate) is_paced: bool,
+    /// The work that waits for the search indexer.
+    pub(crate) backlog: Backlog,
+    /// What the job may add to that. The executor fills this in.
+    pub(crate) allowance: Allowance,
     /// The memory that copies and padding may add.
     pub(crate) headroom: Headroom,
     /// How long the job may execute.
@@ -295,6 +277,7 @@ pub(crate) struct Executor {
     batches: Batches,
     subtxns: Subtxns,
     reservations: Reservations,
+    throttle: Throttle,
     blocked: Blocked,
     redelivered: RedeliveredKeys,
     keys_before_step: KeysBeforeStep,
@@ -323,12 +306,14 @@ impl Executor {
         }
 
         self.reservations.release_before(Index::MAX);
+        self.throttle.release_before(Index::MAX);
         self.batches.rebase(applied);
     }
 
     /// Continues on top of the batches in flight. The tip borrows the map of the applied state.
     pub(crate) fn resume(&mut self, applied: &State) {
         self.reservations.release_before(applied.next_index());
+        self.throttle.release_before(applied.next_index());
         self.batches.tip.borrow_items(applied);
     }
 
@@ -361,8 +346,10 @@ impl Executor {
         let txn = if let Job::Step(step) = job { Some(step.txn) } else { None };
         let groups = self.state().claim.as_ref().map_or(1, |claim| claim.topology.groups.len());
         let headroom = self.reservations.deduct(inputs.headroom, groups, txn);
-        let full = inputs.full.or_else(|| headroom.full_for(job.data_bytes()));
-        let inputs = Inputs { full, headroom, ..*inputs };
+        let data_bytes = job.data_bytes();
+        let full = inputs.full.or_else(|| headroom.full_for(data_bytes));
+        let allowance = self.throttle.begin_job(data_bytes, inputs.backlog, inputs.group_ms);
+        let inputs = Inputs { full, allowance, headroom, ..*inputs };
 
         let executed = self.dispatch(job, &inputs);
         self.serve_after_job(&inputs);
@@ -378,6 +365,7 @@ impl Executor {
         let is_open =
             |txn: &_| subtxns.get(txn).is_some() || tip.state().open_txns.has_prepared(txn);
         self.reservations.end_txns(tip.index(), is_open);
+        self.throttle.end_job(allowance, tip.index(), is_open);
 
         executed
     }
@@ -421,6 +409,18 @@ impl Executor {
                 self.batches.push_commit(command, std::iter::empty());
                 self.blocked.resume();
                 Executed::Logged(index, Outcome::Done)
+            }
+            // After the handover, a move must not wait: no group serves its keys meanwhile. Nor
+            // must its first chunk, whose time the group compares with its own.
+            Job::Action(Action::Move(MoveStep::Copy { number: 1.., copied, .. }))
+                if inputs.allowance != Allowance::Request
+                    && copied.handed_over.is_none()
+                    && least_weight(
+                        &self.batches.tip,
+                        copied.chunks.iter().map(|(key, _)| key),
+                    ) > 0 =>
+            {
+                Executed::Blocked(vec![THROTTLE_KEY.clone()])
             }
             Job::Action(action) if self.is_slow(inputs, work::of_action(self.state(), action)) => {
                 Executed::Slow
@@ -498,6 +498,12 @@ impl Executor {
     /// Whether a transaction has locked a key, in memory or in the log.
     pub(crate) fn is_locked(&self, key: &Key) -> bool {
         self.subtxns.holder(key).is_some() || self.state().open_txns.locks(key)
+    }
+
+    /// Whether a job that waits for the [`THROTTLE_KEY`] must go on waiting, at the group's time
+    /// `now`.
+    pub(crate) fn is_throttling(&self, backlog: Backlog, now: TimestampMs) -> bool {
+        self.throttle.is_full(backlog, now)
     }
 
     /// The keys that a job will lock, if it is a step that may wait for them.

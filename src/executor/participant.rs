@@ -41,6 +41,7 @@ use crate::executor::headroom::PACING_KEY;
 use crate::executor::redis::UnitRunner;
 use crate::executor::subtxns::SubtxnState;
 use crate::executor::subtxns::expiring_fields::ExpiringFields;
+use crate::executor::throttle::{Meter, THROTTLE_KEY};
 use crate::executor::view::{View, ViewRole};
 use crate::executor::writes::Ids;
 use crate::executor::writes::blocked::Blocked;
@@ -131,11 +132,18 @@ impl Executor {
         let view = View { state: tip.state(), tip: Some(tip), role, client, now_us };
         let writes = mem::take(&mut held.writes);
         let locked_bytes = held.locked_bytes;
+        let mut meter = Meter::new(tip, writes.effects().len());
         let (result, writes, _) = view.run(writes, (held.ts, inputs), |db| {
             let result = execute_work(db, &step.work, &self.blocked, inputs)?;
             assert!(step.work.is_answered_by(&result), "a step has skipped some of its work");
             let fits = db.writes().bytes() + locked_bytes <= WRITE_BYTES_MAX + LOCKED_BYTES_EXTRA;
-            if fits && has_few_locks { Ok(result) } else { Err(Abort::WriteLimit) }
+            if !fits || !has_few_locks {
+                return Err(Abort::WriteLimit);
+            }
+
+            let bytes = meter.weigh_step(step, db)?;
+            self.throttle.admit_step(txn, bytes, inputs.allowance, inputs.group_ms)?;
+            Ok(result)
         });
 
         if result.is_ok() {
@@ -149,6 +157,13 @@ impl Executor {
         let subtxn = Subtxn { steps: steps_done.saturating_add(1), ..held.subtxn };
         let reply = match result {
             Err(Abort::Timeout) if inputs.limit.is_inline() => return Executed::Slow,
+            Err(Abort::Locked(key)) if key == *THROTTLE_KEY => {
+                // A first step has revealed nothing yet, so it waits without its locks.
+                if step.subtxn.is_none() {
+                    self.subtxns.remove(&txn);
+                }
+                return Executed::Blocked(vec![key]);
+            }
             Err(abort) => StepReply::Aborted(abort),
             Ok(result) => StepReply::Executed(Box::new(Provisional {
                 subtxn,

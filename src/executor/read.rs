@@ -30,7 +30,14 @@ pub(crate) fn units(
 ) -> Result<Vec<Reply>, Abort> {
     run(state, Some(client), inputs, |db| {
         let runner = UnitRunner { client, inputs, redelivered: &[] };
-        runner.pipeline(db, units, Access::Read, Vec::with_capacity(units.len()), |_| false)
+        runner.pipeline(
+            db,
+            units,
+            Access::Read,
+            Vec::with_capacity(units.len()),
+            |_| false,
+            |_| Ok(()),
+        )
     })
 }
 

@@ -196,15 +196,15 @@ fn only_a_backlog_of_covered_writes_delays_writes() {
         fixture.apply(event);
     }
     flood("c");
-    assert!(!shared.indexer().is_behind());
+    assert!(shared.indexer().backlog_bytes() <= BACKLOG_BYTES_MAX);
 
     flood("a");
-    assert!(shared.indexer().is_behind());
+    assert!(shared.indexer().backlog_bytes() > BACKLOG_BYTES_MAX);
 
     // Without an index, nothing is left to do or to mark.
     fixture.apply(Event::Toggle("a".into()));
     fixture.catch_up();
-    assert!(!shared.indexer().is_behind());
+    assert!(shared.indexer().backlog_bytes() <= BACKLOG_BYTES_MAX);
     assert!(shared.read(|state| state.map.indexing().is_none()));
 }
 
@@ -221,7 +221,7 @@ fn large_values_that_are_no_documents_delay_neither_writes_nor_searches() {
         fixture.shared.change(|state| state.map.insert(&key, item.clone()));
     }
 
-    assert!(!fixture.shared.indexer().is_behind());
+    assert!(fixture.shared.indexer().backlog_bytes() <= BACKLOG_BYTES_MAX);
     fixture.check(UNINDEXED_BYTES_MAX);
 }
 

@@ -43,7 +43,7 @@ pub(super) struct UnitRunner<'a> {
 impl UnitRunner<'_> {
     /// Continues a pipeline that has these `replies` so far. Stops when a unit aborts, when the
     /// replies get too long, or after an effect for which `pauses` is true. The coordinator sends
-    /// the remaining units again.
+    /// the remaining units again. `admit` can abort each unit after its execution.
     ///
     /// # Errors
     /// If the first unit aborts.
@@ -54,6 +54,7 @@ impl UnitRunner<'_> {
         access: Access,
         mut replies: Vec<Reply>,
         pauses: impl Fn(&Effect) -> bool,
+        mut admit: impl FnMut(&Keyspace<'_>) -> Result<(), Abort>,
     ) -> Result<Vec<Reply>, Abort> {
         let only_reads = access == Access::Read;
         // The group must be able to remember the replies to writes.
@@ -91,6 +92,11 @@ impl UnitRunner<'_> {
             let savepoint = db.savepoint();
             db.budget.set_reserved(bytes);
             let mut reply = self.unit(db, unit.borrow());
+            if reply.is_ok()
+                && let Err(abort) = admit(db)
+            {
+                reply = Err(abort);
+            }
             let held = reply.as_ref().map_or(0, Reply::held_bytes);
             if let Ok(reply) = &mut reply
                 && held >= SHARED_BYTES_MIN
@@ -225,7 +231,7 @@ impl UnitRunner<'_> {
     }
 }
 
-pub(super) fn is_script(call: &Invocation) -> bool {
+fn is_script(call: &Invocation) -> bool {
     matches!(call.args.command(), Some(Command { run: Run::Script, .. }))
 }
 

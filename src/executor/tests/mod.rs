@@ -8,6 +8,7 @@ mod rules;
 mod script;
 mod strategies;
 mod subtxns;
+mod throttle;
 mod two_phase;
 
 use std::sync::Arc;

@@ -15,7 +15,7 @@ fn txn(slot: u32) -> TxnId {
 }
 
 /// A step that locks the keys of a command, and executes it. Only a first step waits.
-fn step(slot: u32, subtxn: Option<Subtxn>, command: &str) -> Job {
+pub(super) fn step(slot: u32, subtxn: Option<Subtxn>, command: &str) -> Job {
     let unit = Unit::Call(call(command));
     let txn = txn(slot);
     let lock = unit.keys().into_iter().collect();

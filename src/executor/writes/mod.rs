@@ -43,6 +43,7 @@ use sagedb_types::ring::topology::WrongShard;
 
 use crate::executor::headroom::PACING_KEY;
 use crate::executor::redis::UnitRunner;
+use crate::executor::throttle::{Allowance, Meter};
 use crate::executor::view::{View, ViewRole};
 use crate::executor::{Executed, Executor, Inputs, http, recency};
 use crate::store::dedup::{Dedup, keyed_id};
@@ -134,9 +135,10 @@ impl Executor {
             return Executed::Refused(Error::NoCapacity(space));
         }
 
-        // A blocking command isn't paced: it only moves an element, and has a queue of its own.
-        let inputs =
-            &Inputs { is_paced: inputs.is_paced && logging != Logging::IfFound, ..*inputs };
+        // A blocking command is neither paced nor throttled: it only moves an element, and has a
+        // queue of its own.
+        let exempt = Inputs { is_paced: false, allowance: Allowance::Request, ..*inputs };
+        let inputs = if logging == Logging::IfFound { &exempt } else { inputs };
         if inputs.is_paced && write.grows() {
             return Executed::Blocked(vec![PACING_KEY.clone()]);
         }
@@ -285,28 +287,40 @@ impl Executor {
         let tip = &self.batches.tip;
         let view = View { state: tip.state(), tip: Some(tip), role, client, now_us: self.now_us };
 
-        let run = |db: &mut Keyspace<'_>| self.run(db, write, replies, inputs);
+        let mut meter = Meter::new(tip, 0);
+        let mut admitted = 0;
+        let admit = |db: &Keyspace<'_>| {
+            let bytes = meter.weigh(db)?;
+            inputs.allowance.admit(admitted, bytes)?;
+            admitted += bytes;
+            Ok(())
+        };
+
+        let run = |db: &mut Keyspace<'_>| self.run(db, write, replies, inputs, admit);
         let (result, writes, now_us) = view.run(writes, (inputs.wall_ms, inputs), run);
         self.now_us = now_us;
+        self.throttle.job_bytes += admitted;
         (result, writes, saw_expiry.get())
     }
 
-    /// Passes a write to the function that implements it.
+    /// Passes a write to the function that implements it. `admit` checks the effects of each unit.
     fn run(
         &self,
         db: &mut Keyspace<'_>,
         write: &ClientWrite,
         replies: Vec<Reply>,
         inputs: &Inputs,
+        mut admit: impl FnMut(&Keyspace<'_>) -> Result<(), Abort>,
     ) -> Result<Result<Output, Decline>, Abort> {
-        Ok(match write {
+        let result = match write {
             ClientWrite::Redis(pipeline) => {
                 let access = if pipeline.only_reads { Access::Read } else { Access::Write };
                 let redelivered = &self.redelivered.patterns;
                 let runner = UnitRunner { client: &pipeline.client, inputs, redelivered };
                 let pauses = |effect: &_| self.blocked.may_wake(effect);
-                let replies = runner.pipeline(db, &pipeline.units, access, replies, pauses)?;
-                Ok(Output::Replies(Arc::new(replies)))
+                let replies =
+                    runner.pipeline(db, &pipeline.units, access, replies, pauses, admit)?;
+                return Ok(Ok(Output::Replies(Arc::new(replies))));
             }
             ClientWrite::Key(write) => http::key_write(db, write)?.map(Output::Written),
             ClientWrite::Txn(txn) => {
@@ -324,7 +338,10 @@ impl Executor {
                 }
                 Ok(Output::Deleted { keys: 0, more: false })
             }
-        })
+        };
+
+        admit(db)?;
+        Ok(result)
     }
 
     /// Deletes the first keys of a span, up to the first locked one. A flush also frees the pages

@@ -1,5 +1,5 @@
 //! The task that drives the [executor](crate::executor): it feeds it jobs, parks those that are
-//! blocked by a lock or paced, proposes the batches to Raft, and releases the replies.
+//! blocked by a lock, paced or throttled, proposes the batches to Raft, and releases the replies.
 //!
 //! Group commit: a round executes all queued jobs, so that they share an entry, a sync and a
 //! message to each follower. On a saturated CPU, the entry stays open for a few more rounds
@@ -46,6 +46,7 @@ use tokio::task::yield_now;
 use tokio::time::{MissedTickBehavior, interval, sleep_until, timeout};
 
 use crate::executor::headroom::PACING_KEY;
+use crate::executor::throttle::{Backlog, THROTTLE_KEY};
 use crate::executor::{Executed, Executor, Inputs, Job, Woken};
 use crate::raft::adapter::type_config::{ResultSender, TypeConfig};
 use crate::raft::replica::Replica;
@@ -99,7 +100,7 @@ struct ExecutionTask {
     is_loaded: bool,
 }
 
-/// The jobs that wait for locked keys, or for the [`PACING_KEY`].
+/// The jobs that wait for locked keys, the [`PACING_KEY`] or the [`THROTTLE_KEY`].
 #[derive(Default)]
 struct ParkedJobs {
     /// In FIFO order, each with the keys that it has waited for.
@@ -373,6 +374,7 @@ impl ExecutionTask {
         }
 
         let was_paced = keys.remove(&*PACING_KEY);
+        let was_throttled = keys.remove(&*THROTTLE_KEY);
         let group = &self.replica.group;
         let executed = if !group.leads() || !self.is_loaded {
             let leader = group.leader().filter(|leader| leader.node != group.me.node);
@@ -381,6 +383,8 @@ impl ExecutionTask {
             Executed::Refused(Error::NotLeader { leader })
         } else if was_paced && self.is_pacing() {
             Executed::Blocked(vec![PACING_KEY.clone()])
+        } else if was_throttled && self.is_throttling() {
+            Executed::Blocked(vec![THROTTLE_KEY.clone()])
         } else if self.must_wait(&proposal.job, &keys) {
             Executed::Blocked(self.executor.will_wait_for(&proposal.job).cloned().collect())
         } else {
@@ -426,6 +430,18 @@ impl ExecutionTask {
     /// Whether jobs that add data must wait. New ones don't overtake those that wait already.
     fn is_pacing(&self) -> bool {
         self.parked.wanted.contains(&*PACING_KEY) || self.replica.memory_budget.must_pace()
+    }
+
+    /// Whether jobs that have waited for the search indexer must go on waiting.
+    fn is_throttling(&self) -> bool {
+        self.executor.is_throttling(self.backlog(), self.replica.time.now().group_ms())
+    }
+
+    fn backlog(&self) -> Backlog {
+        Backlog {
+            bytes: self.replica.state.indexer().backlog_bytes(),
+            has_queue: self.parked.wanted.contains(&*THROTTLE_KEY),
+        }
     }
 
     /// Answers a job, now or when its batch is applied.
@@ -514,7 +530,8 @@ impl ExecutionTask {
     /// Executes a job in this task, or on another thread if the job turns out to be slow.
     async fn execute_now(&mut self, job: &Arc<Job>) -> Result<Executed, Stopped> {
         let is_paced = self.is_pacing();
-        let inputs = Inputs { is_paced, ..self.replica.inputs(inline_limit()) };
+        let backlog = self.backlog();
+        let inputs = Inputs { is_paced, backlog, ..self.replica.inputs(inline_limit()) };
         let executed = self.executor.execute(job, &inputs);
         self.answer_woken();
         if !matches!(executed, Executed::Slow) {
@@ -526,7 +543,7 @@ impl ExecutionTask {
         self.submit().await?;
         let mut executor = mem::take(&mut self.executor);
         let job = Arc::clone(job);
-        let inputs = Inputs { is_paced, ..self.replica.inputs(thread_limit()) };
+        let inputs = Inputs { is_paced, backlog, ..self.replica.inputs(thread_limit()) };
         let (executed, executor) = on_thread(move || (executor.execute(&job, &inputs), executor))
             .await
             .map_err(|_| Stopped)?;
@@ -559,6 +576,8 @@ impl ExecutionTask {
             } else {
                 let late = Error::unavailable(if keys.contains(&*PACING_KEY) {
                     "the write has waited too long for a snapshot or for defragmentation"
+                } else if keys.contains(&*THROTTLE_KEY) {
+                    "the write has waited too long for the search indexer"
                 } else {
                     "a transaction has locked the key for too long"
                 });

@@ -13,7 +13,7 @@
 use std::pin::pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use sagedb_base::limits::{EXECUTION_TIME_MAX, INLINE_TIME_MAX};
 use sagedb_base::logs::SlowLines;
@@ -30,13 +30,9 @@ use tokio::sync::{mpsc, oneshot};
 use crate::executor::{Inputs, Job, TimeLimit};
 use crate::raft::adapter::type_config::CommitTimes;
 use crate::raft::replica::Replica;
-use crate::store::map::indexing::Indexing;
-use crate::store::state::State;
 
 /// The capacity of the queue to the executor. Callers wait while it is full (backpressure).
 const PROPOSALS_MAX: usize = 1024;
-/// The longest time that a write waits for the indexer.
-const INDEXER_WAIT_MAX: Duration = Duration::from_secs(1);
 
 /// A job queued for the executor.
 pub(crate) struct QueuedJob {
@@ -145,9 +141,6 @@ impl Replica {
                 let late = |_| Error::Overloaded { queue: "the queue of evictions".into() };
                 within(deadline, Box::pin(self.memory_budget.caught_up())).await.map_err(late)?;
             }
-            if self.state.indexer().is_behind() {
-                Box::pin(self.delay_for_indexer(&job, deadline)).await;
-            }
 
             let answer = self.enqueue(&job, pause.take(), deadline).await?;
             // The outcome in a wrong state says nothing about the outcome on the other replicas.
@@ -168,19 +161,6 @@ impl Replica {
                 return Ok(answer);
             }
         }
-    }
-
-    /// Backpressure: delays a job that would add to the backlog of the search indexes.
-    async fn delay_for_indexer(&self, job: &Job, deadline: Deadline) {
-        let is_covered = |indexing: &Indexing| job.may_write(&|key| indexing.covers(key));
-        let adds_work = self.state.shared().map.indexing().is_some_and(is_covered);
-        if !adds_work || !self.group.leads() {
-            return;
-        }
-
-        let has_caught_up = |state: &State| !state.map.indexing().is_some_and(Indexing::is_behind);
-        let timeout = INDEXER_WAIT_MAX.min(deadline.left() / 4);
-        self.state.wait_for_indexer(&has_caught_up, timeout).await;
     }
 
     /// Fails if the group may have members that can't read the action.
@@ -268,9 +248,9 @@ impl Replica {
             dates: now.dates,
             seed: host::seed(),
             full,
-            is_paced: false,
             headroom: self.memory_budget.headroom(),
             limit,
+            ..Inputs::default()
         }
     }
 }

@@ -5,7 +5,7 @@
 //! frozen clone, held by a scan or a snapshot, still uses that node.
 //! `docs/decisions/measurements.md` has the figures.
 
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, OnceLock, RwLock};
 use std::time::Duration;
 
@@ -76,19 +76,20 @@ pub(crate) struct IndexerSignals {
     pub(crate) work: Notify,
     /// Notified after each step of the indexer.
     pub(crate) progress: Notify,
-    is_behind: AtomicBool,
+    backlog_bytes: AtomicUsize,
 }
 
 impl IndexerSignals {
-    /// See [`Indexing::is_behind`].
-    pub(crate) fn is_behind(&self) -> bool {
-        self.is_behind.load(Ordering::Relaxed)
+    /// See [`Indexing::backlog_bytes`].
+    pub(crate) fn backlog_bytes(&self) -> usize {
+        self.backlog_bytes.load(Ordering::Relaxed)
     }
 
     /// Follows a change of the state.
     fn update(&self, indexing: Option<&Indexing>) {
-        self.is_behind.store(indexing.is_some_and(Indexing::is_behind), Ordering::Relaxed);
-        if indexing.is_some_and(|indexing| indexing.backlog_bytes > 0) {
+        let bytes = indexing.map_or(0, |indexing| indexing.backlog_bytes);
+        self.backlog_bytes.store(bytes, Ordering::Relaxed);
+        if bytes > 0 {
             self.work.notify_one();
         }
     }
