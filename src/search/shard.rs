@@ -35,15 +35,15 @@ use crate::metrics::MetricsReport;
 use crate::raft::{Replica, SearchService};
 use crate::search::catalog::ParsedCatalog;
 use crate::search::versions::{
-    IndexVersion, Published, SearchView, UNINDEXED_BYTES_MAX, catalog_of, is_loading,
+    CHEAP_BYTES_MAX, IndexVersion, Published, SearchView, UNINDEXED_BYTES_MAX, catalog_of,
+    is_loading,
 };
 use crate::search::{INLINE_TIME_MAX, contain, has_timed_out, memory};
 use crate::store::state::State;
 use crate::store::threads::on_thread;
 
-/// A search evaluates unindexed keys of this weight at once, in bytes.
-const CHEAP_BYTES_MAX: usize = 128 * 1024;
-/// With more, it first waits for this many steps of the indexer, whose work all searches share.
+/// Above [`CHEAP_BYTES_MAX`], a search first waits for this many steps of the indexer, whose work
+/// all searches share.
 const AWAITED_STEPS: usize = 4;
 /// How long a replica waits for its indexer before it replies [`SearchReply::Loading`].
 const WAIT_MAX: Duration = Duration::from_secs(1);
@@ -231,11 +231,10 @@ impl ParsedQuery {
         match version.unindexed(&state.map, bytes_max) {
             Some(keys) => view.dirty = keys,
             // `FT.INFO` reports the progress of a long build.
-            None if self.request.tolerates_backlog() && bytes_max == UNINDEXED_BYTES_MAX => {
-                view.backlog = version.backlog(&state.map);
-            }
+            None if self.request.tolerates_backlog() && bytes_max == UNINDEXED_BYTES_MAX => {}
             None => return Ok(SearchReply::Loading),
         }
+        view.backlog = version.reported_backlog(&state.map, &self.request);
 
         let started = Instant::now();
         let result = contain(|| self.request.run(&version.index, &view, budget));

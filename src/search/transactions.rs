@@ -58,7 +58,8 @@ fn query(db: &mut Keyspace<'_>, args: &mut Args<'_>) -> Result<Reply> {
     let mut dirty = version.unindexed(&state.map, UNINDEXED_BYTES_MAX).ok_or_else(loading)?;
     dirty.extend(uncommitted.keys().cloned());
 
-    let view = SearchView { now: db.now(), uncommitted, ..SearchView::new(state, dirty) };
+    let backlog = version.reported_backlog(&state.map, &request);
+    let view = SearchView { now: db.now(), uncommitted, backlog, ..SearchView::new(state, dirty) };
     let results = match request.run(&version.index, &view, &db.budget) {
         Ok(result) => [result],
         Err(error) if is_loading(&error) => return Err(loading()),

@@ -12,7 +12,7 @@ use std::sync::Arc;
 use keyspace::redis::error::CommandError;
 use sagedb_base::planted::{self, Bug};
 use sagedb_search::vectors::GraphPolicy;
-use sagedb_search::{Catalog, Definition, Index, IndexId};
+use sagedb_search::{Catalog, Definition, Index, IndexId, Request};
 use sagedb_types::clock::TimestampMs;
 use sagedb_types::item::Item;
 use sagedb_types::key::Key;
@@ -23,6 +23,8 @@ use crate::store::map::Map;
 use crate::store::map::indexing::{BACKLOG_BYTES_MAX, Indexes, weight};
 use crate::store::state::State;
 
+/// A search evaluates unindexed keys of this [`weight`] at once, in bytes.
+pub(super) const CHEAP_BYTES_MAX: usize = 128 * 1024;
 /// The greatest [`weight`] of unindexed keys that a search evaluates. Writes are delayed well below
 /// this, so they can't starve searches.
 pub(super) const UNINDEXED_BYTES_MAX: usize = 2 * BACKLOG_BYTES_MAX;
@@ -70,7 +72,7 @@ pub(super) struct SearchView<'a> {
     pub(super) uncommitted: BTreeMap<Key, Option<Item>>,
     /// The unindexed and the uncommitted keys.
     pub(super) dirty: Vec<Key>,
-    /// The number of unindexed keys that `dirty` lacks. Only `FT.INFO` tolerates any.
+    /// See [`IndexVersion::reported_backlog`].
     pub(super) backlog: usize,
     pub(super) is_only_group: bool,
 }
@@ -186,6 +188,14 @@ impl IndexVersion {
             }
         }
         keys
+    }
+
+    /// The backlog that `FT.INFO` shows. A few keys delay no search and don't count, or an index
+    /// with steady writes would never look complete.
+    pub(super) fn reported_backlog(&self, map: &Map, request: &Request) -> usize {
+        let is_shown =
+            request.tolerates_backlog() && self.unindexed(map, CHEAP_BYTES_MAX).is_none();
+        if is_shown { self.backlog(map) } else { 0 }
     }
 
     /// The unindexed keys, possibly with duplicates; `None` if they [weigh](weight) more than
