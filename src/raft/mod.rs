@@ -43,4 +43,4 @@ pub(crate) use replica::simulation::Inspection;
 pub(crate) use replica::{Replica, SearchService};
 pub(crate) use replication::peers::PATH_PEERS;
 pub(crate) use shared::memory_budget::memory_for_cursors;
-pub(crate) use shared::shared_state::SharedState;
+pub(crate) use shared::shared_state::{IndexStartup, SharedState};

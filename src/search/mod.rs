@@ -11,6 +11,7 @@
 //!                    graphs         inserts vectors into their graphs, on a slower thread
 //!                    versions       the indexes of one state, and what they lack
 //!                    memory         what the indexes count against --max-memory
+//!                    readiness      a restarted node is ready once it has its indexes
 //! at both            catalog        the parsed definitions
 //! ```
 //!
@@ -33,6 +34,7 @@ mod cluster;
 mod graphs;
 mod indexer;
 mod memory;
+mod readiness;
 mod rights;
 mod shard;
 #[cfg(test)]
@@ -47,7 +49,7 @@ use keyspace::redis::error::{Abort, CommandError};
 use sagedb_base::{invariants, panics};
 use sagedb_search::vectors::GraphPolicy;
 
-use crate::raft::Replica;
+use crate::raft::{IndexStartup, Replica};
 
 pub(crate) use self::cluster::ClusterSearch;
 pub(crate) use self::transactions::COMMANDS;
@@ -61,7 +63,14 @@ pub(crate) fn start(replica: &Replica) {
     let policy =
         if replica.options.vector_graphs { GraphPolicy::default() } else { GraphPolicy::Disabled };
     replica.search_service.set(Box::new(shard::ShardSearch::new())).ok();
-    replica.spawn(indexer::run(replica.clone(), policy));
+    *replica.state.indexer().startup.lock() = IndexStartup::CatchingUp;
+
+    let own = replica.clone();
+    replica.spawn(async move {
+        readiness::until_replayed(&own).await;
+        indexer::run(own, policy).await;
+    });
+    replica.spawn(readiness::run(replica.clone()));
     replica.spawn(graphs::run(replica.clone()));
 }
 

@@ -22,6 +22,7 @@ use keyspace::redis::budget::Budget;
 use keyspace::redis::error::{Abort, CommandError};
 use sagedb_base::limits::EXECUTION_TIME_MAX;
 use sagedb_base::metadata::ClusterMetadata;
+use sagedb_protocol::peer::IndexHealth;
 use sagedb_protocol::search::{GroupSearch, IndexQuery, SearchReply, SearchTask};
 use sagedb_rpc::within;
 use sagedb_search::{Definition, IndexId, IndexStats, Request};
@@ -38,7 +39,7 @@ use crate::search::versions::{
     CHEAP_BYTES_MAX, IndexVersion, Published, SearchView, UNINDEXED_BYTES_MAX, catalog_of,
     is_loading,
 };
-use crate::search::{INLINE_TIME_MAX, contain, has_timed_out, memory};
+use crate::search::{INLINE_TIME_MAX, contain, has_timed_out, memory, readiness};
 use crate::store::state::State;
 use crate::store::threads::on_thread;
 
@@ -89,6 +90,10 @@ impl SearchService for ShardSearch {
                 Err(error) => Ok(SearchReply::Refused(CommandError::from(error).into_text())),
             }
         })
+    }
+
+    fn health(&self, state: &State) -> IndexHealth {
+        readiness::health(state)
     }
 
     fn report(&self, state: &State, report: &mut MetricsReport) {

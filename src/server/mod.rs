@@ -424,7 +424,7 @@ fn add_health_checks(
 fn incomplete(url: &str, slot: &LocalReplica) -> Option<String> {
     let reason = match &*slot.lock() {
         Ok(replica) if replica.group.leadership.is_retiring() => "the replica is stopping".into(),
-        Ok(replica) => replica.incomplete()?,
+        Ok(replica) => replica.incomplete().or_else(|| replica.rebuilding())?,
         Err(reason) => reason.clone(),
     };
     Some(format!("the replica at {url}: {reason}"))

@@ -13,5 +13,6 @@ mod imports;
 mod isolation;
 mod memory;
 mod nodes;
+mod restarts;
 mod rights;
 mod shards;

@@ -4,8 +4,8 @@
 //! 2. Its node leads at least two more groups than the node of another voter. The home group never
 //!    moves for this reason, because Sentinel clients follow its leader.
 //!
-//! The successor is fit, up to date, and in a preferred zone. Without such a voter, the leader
-//! stays.
+//! The successor is fit, up to date, in a preferred zone, and has the leader's search indexes.
+//! Without such a voter, the leader stays.
 //!
 //! The moves come to an end. Rule 1 reduces the number of leaders outside the zones, and no move
 //! raises it: the successor must be in its own preferred zones, too, in case the nodes disagree.
@@ -202,7 +202,10 @@ impl Group {
     fn next_move(&self) -> Option<(Move, i64)> {
         let leader = self.voters.iter().find(|voter| voter.member == self.leader)?;
         let reason = |voter: &MemberHealth| reason(leader, voter, self.is_balanced);
-        let better = self.voters.iter().filter(|voter| voter.pong.fit && reason(voter).is_some());
+        let is_able = |voter: &&MemberHealth| {
+            voter.pong.fit && voter.pong.indexes.rank() >= leader.pong.indexes.rank()
+        };
+        let better = self.voters.iter().filter(is_able).filter(|voter| reason(voter).is_some());
         let successor = successor::pick(leader, better)?;
 
         let next = Move {

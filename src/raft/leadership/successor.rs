@@ -20,9 +20,10 @@ pub(super) fn pick<'a>(
         let pong = &voter.pong;
         let can_win = (voter.contact, !voter.has_hung_disk());
         let can_serve = (!pong.disk_full, !pong.stalled, voter.is_up_to_date());
-        let will_stay = (!voter.has_slow_disk(), pong.fit, is_preferred(voter, leader));
+        let is_fast = (!voter.has_slow_disk(), pong.indexes.rank());
+        let will_stay = (pong.fit, is_preferred(voter, leader));
         let cost = (voter.lag.unwrap_or(u64::MAX), pong.node_leads, voter.distance);
-        (can_win, can_serve, will_stay, Reverse(cost), &voter.member.url)
+        (can_win, can_serve, is_fast, will_stay, Reverse(cost), &voter.member.url)
     })
 }
 

@@ -7,7 +7,7 @@ use std::time::Duration;
 use openraft::ServerState;
 use openraft::async_runtime::watch::WatchReceiver;
 use sagedb_base::limits::DRAIN_TIMEOUT;
-use sagedb_protocol::peer::Pong;
+use sagedb_protocol::peer::{IndexHealth, Pong};
 use sagedb_rpc::distance;
 use sagedb_types::http::PlacementStatus;
 use sagedb_types::ids::{Index, NodeId, Vote};
@@ -21,6 +21,7 @@ use crate::raft::leadership::health::{
 };
 use crate::raft::leadership::switchover::ALLOWANCE_MAX;
 use crate::raft::replica::Replica;
+use crate::raft::shared::shared_state::IndexStartup;
 
 impl Replica {
     /// The health of all voters, from their last replies. Sends nothing.
@@ -70,6 +71,51 @@ impl Replica {
             node_leads,
             clock_offset_ms: Some(time.offset_ms),
             dates: Some(time.dates),
+            indexes: self.index_health(),
+        }
+    }
+
+    /// Readiness belongs to a node, so all its replicas count. Otherwise two nodes could stay
+    /// unready, each because the other has the indexes of one group.
+    fn index_health(&self) -> IndexHealth {
+        let startup = |replica: &Self| *replica.state.indexer().startup.lock();
+        let rebuilds = |replica: &Self| matches!(startup(replica), IndexStartup::Rebuilding { .. });
+        let is_starting =
+            startup(self) != IndexStartup::Done || self.siblings.running().iter().any(rebuilds);
+
+        let service = self.search_service.get().filter(|_| self.has_catalog());
+        let health = service.map(|service| service.health(&self.state.shared()));
+        IndexHealth { is_starting, ..health.unwrap_or_default() }
+    }
+
+    fn has_catalog(&self) -> bool {
+        self.state.read(|state| !state.catalog.is_initial())
+    }
+
+    /// Whether another voter is ready and has a search index, or has yet to answer a first ping.
+    pub(crate) fn has_peer_with_index(&self, id: u64) -> bool {
+        self.health().others.iter().any(|voter| {
+            let Pong { stopping, indexes, .. } = voter.pong;
+            let is_ready =
+                voter.contact != Contact::Unreachable && !stopping && !indexes.is_starting;
+            is_ready && indexes.first_missing.is_none_or(|missing| missing > id)
+        })
+    }
+
+    /// Why a replica that has caught up is still unready after its start, if it is.
+    pub(crate) fn rebuilding(&self) -> Option<String> {
+        let has_catalog = self.has_catalog();
+        let mut startup = self.state.indexer().startup.lock();
+        match *startup {
+            IndexStartup::CatchingUp if has_catalog => Some("building its search indexes".into()),
+            IndexStartup::Rebuilding { keys_left } => {
+                Some(format!("building its search indexes: {keys_left} keys are left"))
+            }
+            // A client may create the first index as soon as it has seen the replica ready.
+            IndexStartup::CatchingUp | IndexStartup::Done => {
+                *startup = IndexStartup::Done;
+                None
+            }
         }
     }
 

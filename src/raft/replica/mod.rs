@@ -31,6 +31,7 @@ use futures::future::BoxFuture;
 use openraft::async_runtime::watch::WatchReceiver;
 use parking_lot::Mutex;
 use sagedb_base::limits::DRAIN_TIMEOUT;
+use sagedb_protocol::peer::IndexHealth;
 use sagedb_protocol::search::{GroupSearch, SearchReply};
 use sagedb_types::deadline::Deadline;
 use sagedb_types::error::Error;
@@ -122,6 +123,9 @@ pub(crate) trait SearchService: Send + Sync {
         search: &'a GroupSearch,
         deadline: Deadline,
     ) -> BoxFuture<'a, Result<SearchReply, Error>>;
+
+    /// What the indexes lack.
+    fn health(&self, state: &State) -> IndexHealth;
 
     /// Adds the metrics of the indexes.
     fn report(&self, state: &State, report: &mut MetricsReport);

@@ -110,7 +110,7 @@ impl Replica {
                     why => format!("no leader is known: {why}"),
                 }))
             }
-            Ok(()) => self.catching_up().or_else(|| self.hangs()),
+            Ok(()) => self.catching_up().or_else(|| self.hangs()).or_else(|| self.rebuilding()),
         };
         ReadyBody { ready: reason.is_none(), reason }
     }

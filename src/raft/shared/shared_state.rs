@@ -9,6 +9,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, OnceLock, RwLock};
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use sagedb_protocol::log::{Entry, Payload};
 use sagedb_types::error::Error;
 use sagedb_types::ids::Index;
@@ -76,7 +77,21 @@ pub(crate) struct IndexerSignals {
     pub(crate) work: Notify,
     /// Notified after each step of the indexer.
     pub(crate) progress: Notify,
+    pub(crate) startup: Mutex<IndexStartup>,
     backlog_bytes: AtomicUsize,
+}
+
+/// Whether a replica that has started is still unready because of its search indexes.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+pub(crate) enum IndexStartup {
+    /// The replica doesn't know yet which indexes exist.
+    CatchingUp,
+    Rebuilding {
+        keys_left: usize,
+    },
+    /// This is final.
+    #[default]
+    Done,
 }
 
 impl IndexerSignals {

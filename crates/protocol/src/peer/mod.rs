@@ -41,7 +41,7 @@ use crate::search::{GroupSearch, SearchReply};
 use crate::settings::Settings;
 use crate::watch::{WatchBatch, WatchRequest};
 
-pub use crate::peer::pong::Pong;
+pub use crate::peer::pong::{IndexHealth, Pong};
 
 /// The versions of the protocol that a process supports.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]

@@ -52,6 +52,28 @@ pub struct Pong {
     /// How it converts dates. 0.4.0 doesn't report that either.
     #[serde(skip_serializing_if = "is_default")]
     pub dates: Option<DateConversion>,
+    /// Its search indexes. 0.4.0 doesn't report them, and so counts as having all.
+    #[serde(skip_serializing_if = "is_default")]
+    pub indexes: IndexHealth,
+}
+
+/// What a replica lacks to answer searches at once.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct IndexHealth {
+    /// The lowest id of an index that is incomplete or disabled. Older indexes have lower ids.
+    pub first_missing: Option<u64>,
+    /// Whether many vectors are not in their graphs yet.
+    pub lacks_graphs: bool,
+    /// Whether it is catching up after a start, or its node is unready because of any indexes.
+    pub is_starting: bool,
+}
+
+impl IndexHealth {
+    /// A replica with a higher rank serves searches better.
+    pub fn rank(self) -> impl Ord {
+        (self.first_missing.unwrap_or(u64::MAX), !self.is_starting, !self.lacks_graphs)
+    }
 }
 
 impl From<&ReplicaStatus> for Pong {

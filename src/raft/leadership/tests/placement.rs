@@ -4,10 +4,14 @@ use std::collections::BTreeSet;
 
 use proptest::prelude::*;
 use proptest::sample::{Index, subsequence};
+use sagedb_protocol::peer::{IndexHealth, Pong};
 use sagedb_types::http::{MemberStatus, PlacementStatus, ReplicaStatus, Role};
-use sagedb_types::ids::{ClusterId, NodeId};
+use sagedb_types::ids::{ClusterId, NodeId, Vote};
+use sagedb_types::ring::topology::Member;
 
+use crate::raft::leadership::health::{self, Contact, Health, MemberHealth};
 use crate::raft::leadership::placement::{Layout, Move};
+use crate::raft::leadership::successor;
 
 /// Each node is a letter, and is alone in the zone of that name. Each group is the letters of its
 /// voters, with the leader first. Group 0 is the home group.
@@ -123,6 +127,42 @@ fn a_leader_moves_only_for_its_zone_or_for_balance() {
         let statuses = Cluster::new(groups, leader_zones, unfit).statuses();
         let next = show(layout(&statuses).next_move());
         assert_eq!(next, expected, "{groups}, zones {leader_zones:?}, unfit {unfit:?}");
+    }
+}
+
+#[test]
+fn a_voter_without_its_search_indexes_takes_over_only_as_a_last_resort() {
+    let voter = |node: u64, node_leads: u32, indexes: IndexHealth| MemberHealth {
+        member: Member { node: NodeId(node), url: format!("http://{node}:1") },
+        contact: Contact::Follows,
+        pong: Pong { leader: Some(NodeId(1)), fit: true, node_leads, indexes, ..Pong::default() },
+        ..MemberHealth::default()
+    };
+
+    let complete = IndexHealth::default();
+    for (indexes, expected) in [
+        (complete, 2),
+        (IndexHealth { first_missing: Some(1), ..complete }, 3),
+        (IndexHealth { lacks_graphs: true, ..complete }, 3),
+        (IndexHealth { is_starting: true, ..complete }, 3),
+    ] {
+        // For balance, only voter 2 is better than the leader.
+        let mut group = Health {
+            me: voter(1, 2, complete),
+            others: vec![voter(2, 0, indexes), voter(3, 1, complete)],
+            ..Health::default()
+        };
+        group.raft.vote = Some(Vote { term: 1, node: NodeId(1), committed: true });
+        group.raft.role = health::Role::Leader;
+        group.raft.is_balanced = true;
+
+        let picked = successor::pick(&group.me, group.others.iter()).expect("a successor");
+        assert_eq!(picked.member.node, NodeId(expected), "{indexes:?}");
+        assert!(successor::pick(&group.me, group.others[..1].iter()).is_some());
+
+        let mut layout = Layout::default();
+        layout.add("group", true, &group);
+        assert_eq!(layout.next_move().is_some(), indexes == complete, "{indexes:?}");
     }
 }
 
