@@ -11,6 +11,7 @@
 //! 3. Small requests overtake the queue, on an overdraft. Only the indexer's progress renews it, so
 //!    they can't starve the queue.
 //! 4. A cross-shard transaction waits at most once in each group, and never for its commit.
+//! 5. Each search evaluates the dirty keys again. So while searches wait, the bound is lower.
 
 use std::collections::VecDeque;
 use std::mem;
@@ -29,6 +30,8 @@ use sagedb_types::key::Key;
 use crate::executor::tip::Tip;
 use crate::store::map::indexing::{BACKLOG_BYTES_MAX, weight};
 
+/// The bound while searches wait for the indexer, in bytes.
+const AWAITED_BYTES_MAX: usize = BACKLOG_BYTES_MAX / 8;
 /// The weight that one request may add, in bytes.
 const REQUEST_BYTES_MAX: usize = BACKLOG_BYTES_MAX / 2;
 /// A request is small if its arguments have at most this many bytes.
@@ -49,6 +52,8 @@ pub(crate) struct Backlog {
     pub(crate) bytes: usize,
     /// Whether earlier requests are throttled.
     pub(crate) has_queue: bool,
+    /// Whether a search has recently waited for the indexer.
+    pub(crate) is_awaited: bool,
 }
 
 /// What a job may add to the backlog.
@@ -76,9 +81,10 @@ pub(super) struct Throttle {
 }
 
 impl Throttle {
-    /// Whether a throttled request must go on waiting (rule 1).
+    /// Whether a throttled request must go on waiting (rules 1 and 5).
     pub(super) fn is_full(&self, backlog: Backlog, now: TimestampMs) -> bool {
-        backlog.has_queue || backlog.bytes + self.in_flight(now) > BACKLOG_BYTES_MAX
+        let bytes_max = if backlog.is_awaited { AWAITED_BYTES_MAX } else { BACKLOG_BYTES_MAX };
+        backlog.has_queue || backlog.bytes + self.in_flight(now) > bytes_max
     }
 
     /// Begins a job whose arguments have `data_bytes`.

@@ -169,7 +169,7 @@ async fn answer_query(
             return Ok(reply);
         }
 
-        signals.work.notify_one();
+        signals.record_waiting_search();
         if wait_until.has_passed() || within(wait_until, progress).await.is_err() {
             // An indexer with slow steps must not starve a search that can do without it.
             return attempt(replica, &parsed, UNINDEXED_BYTES_MAX, deadline).await;

@@ -58,6 +58,15 @@ fn writes_in_flight_fill_the_backlog_and_a_hot_key_counts_once() {
 }
 
 #[test]
+fn waiting_searches_lower_the_bound() {
+    for is_awaited in [false, true] {
+        let mut leader = leader(BACKLOG_BYTES_MAX / 2);
+        leader.inputs.backlog.is_awaited = is_awaited;
+        assert_eq!(waits(&mut leader, &redis(&large(0))), is_awaited);
+    }
+}
+
+#[test]
 fn a_pipeline_stops_at_its_share_but_a_transaction_is_admitted_whole() {
     let mut leader = leader(0);
     leader.run(&redis(&large(0)));

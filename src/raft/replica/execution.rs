@@ -440,6 +440,7 @@ impl ExecutionTask {
     fn backlog(&self) -> Backlog {
         Backlog {
             bytes: self.replica.state.indexer().backlog_bytes(),
+            is_awaited: self.replica.state.indexer().is_awaited(),
             has_queue: self.parked.wanted.contains(&*THROTTLE_KEY),
         }
     }

@@ -22,6 +22,8 @@ use crate::store::state::State;
 
 /// A change that panicked has left the state half changed. The process must end.
 const HALF_CHANGED: &str = "no panic while the state was changed";
+/// The indexer counts as awaited for this long after a search has waited for it.
+const AWAITED_TIME: Duration = Duration::from_secs(10);
 
 /// The state of one replica. Clones share it.
 #[derive(Clone, Debug, Default)]
@@ -79,6 +81,7 @@ pub(crate) struct IndexerSignals {
     pub(crate) progress: Notify,
     pub(crate) startup: Mutex<IndexStartup>,
     backlog_bytes: AtomicUsize,
+    awaited_at: Mutex<Option<Instant>>,
 }
 
 /// Whether a replica that has started is still unready because of its search indexes.
@@ -98,6 +101,17 @@ impl IndexerSignals {
     /// See [`Indexing::backlog_bytes`].
     pub(crate) fn backlog_bytes(&self) -> usize {
         self.backlog_bytes.load(Ordering::Relaxed)
+    }
+
+    /// Records that a search waits for the indexer, and wakes the indexer.
+    pub(crate) fn record_waiting_search(&self) {
+        *self.awaited_at.lock() = Some(Instant::now());
+        self.work.notify_one();
+    }
+
+    /// Whether a search has recently waited.
+    pub(crate) fn is_awaited(&self) -> bool {
+        self.awaited_at.lock().is_some_and(|at| at.elapsed() < AWAITED_TIME)
     }
 
     /// Follows a change of the state.
