@@ -156,11 +156,6 @@ impl Indexing {
         self.dirty.get(key.as_bytes()).is_some()
     }
 
-    /// Whether writes have outrun the indexer.
-    pub(crate) fn is_behind(&self) -> bool {
-        self.backlog_bytes > BACKLOG_BYTES_MAX
-    }
-
     fn mark(&mut self, key: &Key, weight: usize) {
         self.last_change.0 += 1;
         let mark = Mark { change: self.last_change, weight };
