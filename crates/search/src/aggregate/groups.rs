@@ -63,7 +63,7 @@ impl Groups {
         budget: &Budget,
     ) -> Result<()> {
         let values = clause.columns.iter().map(|column| row.get(*column).unwrap_or(&Value::Null));
-        match self.find(clause, values, budget)? {
+        match self.find(clause, &values, budget)? {
             Some(index) if !self.has_lists => {
                 clause.reduce(&mut self.list[index].states, row, budget)
             }
@@ -137,7 +137,7 @@ impl Groups {
     fn find<'a>(
         &self,
         clause: &GroupBy,
-        values: impl Iterator<Item = &'a Value> + Clone,
+        values: &(impl Iterator<Item = &'a Value> + Clone),
         budget: &Budget,
     ) -> Result<Option<usize>> {
         let (hash, bytes) = hash_all(&self.hasher, values.clone());
@@ -156,7 +156,7 @@ impl Groups {
         values: impl Iterator<Item = &'a Value> + Clone,
         budget: &Budget,
     ) -> Result<&mut [State]> {
-        if let Some(index) = self.find(clause, values.clone(), budget)? {
+        if let Some(index) = self.find(clause, &values, budget)? {
             return Ok(&mut self.list[index].states);
         }
 

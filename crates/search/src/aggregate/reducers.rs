@@ -125,7 +125,7 @@ impl Reducer {
         match (state, self.column.map(|column| row.get(column))) {
             (State::Summary(summary), None) => summary.count += 1.0,
             (State::Summary(summary), Some(Some(Value::Number(number)))) => {
-                summary.add(*number, self.function)
+                summary.add(*number, self.function);
             }
             (state, _) => self.add_operands(state, row, budget)?,
         }

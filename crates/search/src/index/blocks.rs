@@ -37,7 +37,7 @@ pub(super) struct Posting<'a> {
 }
 
 /// An iterator over packed postings.
-#[derive(Clone, Copy)]
+#[derive(Clone)]
 pub(super) struct Decoder<'a> {
     pub rest: &'a [u8],
     /// The number of the previous posting.
@@ -77,14 +77,14 @@ impl Encoder {
 
     /// Moves the postings below `end` here. Only the first needs a new distance.
     pub(super) fn take_below(&mut self, end: u32, from: &mut Decoder<'_>) {
-        let mut ahead = *from;
+        let mut ahead = from.clone();
         let Some(first) = ahead.next().filter(|first| first.number < end) else { return };
         self.push(first);
 
         let others = ahead.rest;
-        *from = ahead;
+        *from = ahead.clone();
         while ahead.next().is_some_and(|next| next.number < end) {
-            *from = ahead;
+            *from = ahead.clone();
         }
         self.packed.extend_from_slice(&others[..others.len() - from.rest.len()]);
         self.number = from.number;

@@ -209,7 +209,7 @@ fn merge(block: &[u8], changes: &[Change], occurrences: &[u8], merged: &mut Enco
     for &Change { number, offset } in changes {
         merged.take_below(number, &mut old);
 
-        let mut rest = old;
+        let mut rest = old.clone();
         if rest.next().is_some_and(|replaced| replaced.number == number) {
             old = rest;
             growth -= 1;

@@ -23,8 +23,8 @@ pub(super) fn scan(shard: &Shard, query: &Query, scorer: Scorer) -> Vec<(Key, f6
     let lengths = documents.iter().map(|(_, document)| u64::from(document.header.length));
     let scoring = Scoring::new(scorer, &definition.schema, documents.len(), lengths.sum());
     let oracle = Oracle { query, schema: &definition.schema, scoring, documents: &documents };
-    let scored = |(key, document): &(Key, Analyzed)| Some((key.clone(), oracle.score(document)?));
-    documents.iter().filter_map(scored).collect()
+    let hit = |(key, document): &(Key, Analyzed)| Some((key.clone(), oracle.score(document)?));
+    documents.iter().filter_map(hit).collect()
 }
 
 struct Oracle<'a> {

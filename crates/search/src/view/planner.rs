@@ -109,7 +109,7 @@ impl<'a> Planner<'a> {
             }
             Node::Or(children) => {
                 let mut children = clauses(children, needs)?;
-                children.retain(|child| !matches!(child, Clause::Or(none, _) if none.is_empty()));
+                children.retain(|child| !matches!(child, Clause::Or(inner, _) if inner.is_empty()));
                 match <[_; 1]>::try_from(children) {
                     Ok([only]) => only,
                     Err(children) => Clause::Or(children, needs.scoring),
