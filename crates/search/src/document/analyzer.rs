@@ -122,9 +122,10 @@ impl<'a> Analyzer<'a> {
         Ok(())
     }
 
-    /// Copies the values of the `SORTABLE` fields, as far as `paths` allows. Call it last, so that
-    /// it takes no steps on which the document's validity depends.
+    /// Copies the values of the `SORTABLE` fields, as far as `paths` and [`AMPLIFICATION_MAX`] allow.
+    /// Call it last, so that it takes no steps on which the document's validity depends.
     pub(super) fn add_sortable_values(&mut self, content: &Content, paths: &Budget) {
+        let mut bytes_left = AMPLIFICATION_MAX * self.stored_bytes;
         for (field, cell) in self.schema.fields.iter().zip(&mut self.cells) {
             if !field.flags.sortable || field.has_numbers() {
                 continue;
@@ -133,7 +134,10 @@ impl<'a> Analyzer<'a> {
             *cell = match field.read(content, paths) {
                 Ok(None) => None,
                 Ok(Some(Value::Number(number))) => Some(Cell::Number(number)),
-                Ok(Some(Value::Text(text))) if text.len() <= CELL_BYTES_MAX => {
+                Ok(Some(Value::Text(text)))
+                    if text.len() <= CELL_BYTES_MAX.min(bytes_left) && bytes_left > 0 =>
+                {
+                    bytes_left = bytes_left.saturating_sub(size_of::<Value>() + text.len());
                     Some(Cell::Text(Arc::new(Value::Text(text))))
                 }
                 Ok(Some(_)) | Err(_) => Some(Cell::InItem),

@@ -84,6 +84,11 @@ impl Cell {
         }
     }
 
+    /// The memory of the cell, unless it shares its text.
+    pub(crate) fn bytes(&self) -> usize {
+        size_of::<Self>() + if let Self::Text(text) = self { text.held_bytes() } else { 0 }
+    }
+
     pub(crate) fn number(&self) -> Option<f64> {
         match self {
             Self::Number(number) | Self::FirstNumber(number) => Some(*number),

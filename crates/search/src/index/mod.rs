@@ -519,7 +519,7 @@ fn estimate_bytes(key: &Key, analyzed: &Analyzed) -> usize {
     let terms = analyzed.tokens.entries().map(|(term, _)| term);
     let others = terms.take_while(|term| !terms::is_word(term));
     let term_bytes: usize = others.map(|term| term.len() + BYTES_PER_TERM).sum();
-    let cell_bytes = analyzed.cells.iter().flatten().count() * size_of::<Cell>();
+    let cell_bytes: usize = analyzed.cells.iter().flatten().map(Cell::bytes).sum();
     let text_bytes = analyzed.text_bytes * BYTES_PER_TEXT_BYTE;
     BYTES_PER_DOCUMENT + key.as_bytes().len() + term_bytes + cell_bytes + text_bytes
 }

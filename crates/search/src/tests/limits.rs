@@ -100,6 +100,28 @@ fn a_schema_cannot_multiply_a_document() {
 }
 
 #[test]
+fn sortable_fields_cannot_multiply_a_value() {
+    let schema = format!("SCHEMA {}", numbered(100, |n| format!("f AS f{n} TAG SORTABLE NOINDEX")));
+    let shards = indexed(&schema, &numbered(256, |n| format!("k{n} f {}", 999 - n)));
+    let bytes_per_cell = shards[0].index.stats().heap_bytes / 256 / 100;
+    assert!(bytes_per_cell < 32, "{bytes_per_cell}");
+    assert_eq!(run(&shards, "FT.SEARCH i * NOCONTENT SORTBY f99 LIMIT 0 1").unwrap(), "[256 k255]");
+}
+
+#[test]
+fn the_widest_schema_has_enough_steps_for_its_paths() {
+    let schema = format!("ON JSON SCHEMA {}", numbered(1024, |n| format!("$.field{n} NUMERIC")));
+    for members in [1, 30, 1024] {
+        let object: serde_json::Value = (0..members).map(|n| (format!("field{n}"), n)).collect();
+        assert_eq!(
+            indexed(&schema, &format!("k {object}"))[0].index.stats().documents,
+            1,
+            "{members}"
+        );
+    }
+}
+
+#[test]
 fn a_path_cannot_multiply_a_vector() {
     let failures = |copies: usize, vectors: usize| {
         let path = format!("$[{}][*]", vec!["0"; copies].join(","));
