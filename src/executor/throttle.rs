@@ -100,7 +100,7 @@ impl Throttle {
         }
 
         let bytes = backlog.bytes + self.in_flight(now);
-        if self.overdrawn_bytes == 0 || bytes + OVERDRAFT_BYTES <= self.overdrawn_from {
+        if self.overdrawn_bytes == 0 || bytes < self.overdrawn_from {
             self.overdrawn_bytes = 0;
             self.overdrawn_from = bytes;
         }

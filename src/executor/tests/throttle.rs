@@ -87,7 +87,8 @@ fn small_writes_overtake_only_while_the_indexer_makes_progress() {
     let first_waiting = (0..2000).find(|number| waits(&mut leader, &small(*number)));
     assert_eq!(first_waiting, Some(BACKLOG_BYTES_MAX / 8 / weight(None)));
 
-    leader.inputs.backlog.bytes = 3 * BACKLOG_BYTES_MAX;
+    leader.inputs.backlog.bytes -= 1;
+    leader.commit();
     assert!(!waits(&mut leader, &small(2000)));
     assert!(waits(&mut leader, &redis(&large(0))));
 }
