@@ -61,13 +61,13 @@ pub(super) async fn run(replica: Replica) {
 }
 
 async fn until_rebuilt(replica: &Replica) {
-    let newest = survey(&replica.state.shared()).newest;
+    let newest = survey(&replica.state.shared(), u64::MAX).newest;
     let mut fewest_keys = usize::MAX;
     let mut progress_at = Instant::now();
 
     while progress_at.elapsed() < STALL_MAX {
-        let Survey { first_building, keys_left, .. } = survey(&replica.state.shared());
-        if !first_building.is_some_and(|id| id <= newest && replica.has_peer_with_index(id)) {
+        let Survey { first_building, keys_left, .. } = survey(&replica.state.shared(), newest);
+        if !first_building.is_some_and(|id| replica.has_peer_with_index(id)) {
             return;
         }
         if keys_left < fewest_keys {
@@ -86,10 +86,11 @@ async fn until_rebuilt(replica: &Replica) {
 
 /// What a state lacks to answer searches at once.
 pub(super) fn health(state: &State) -> IndexHealth {
-    survey(state).health
+    survey(state, u64::MAX).health
 }
 
-fn survey(state: &State) -> Survey {
+/// Ignores the indexes with ids above `newest`.
+fn survey(state: &State, newest: u64) -> Survey {
     let mut survey = Survey::default();
     let Ok(catalog) = catalog_of(state) else { return survey };
     let map = &state.map;
@@ -97,6 +98,7 @@ fn survey(state: &State) -> Survey {
     let lags = map.indexing().is_some_and(|indexing| indexing.backlog_bytes > UNINDEXED_BYTES_MAX);
 
     let mut definitions: Vec<_> = catalog.definitions().iter().collect();
+    definitions.retain(|definition| definition.id().0 <= newest);
     definitions.sort_unstable_by_key(|definition| definition.id());
     for definition in definitions {
         let id = definition.id();
