@@ -90,6 +90,8 @@ pub struct PageQuery {
     pub command: Vec<Bytes>,
     /// The id of the cursor.
     pub id: u64,
+    /// The `COUNT`, which applies to later pages if this one succeeds.
+    page_rows: usize,
     /// The number of keys in the page.
     keys: usize,
     /// The number of keys that the cursor had left, which identifies its position.
@@ -166,7 +168,7 @@ impl Cursors {
         let command = Some(command.iter().map(|arg| Bytes::copy_from_slice(arg)).collect());
         let id =
             self.insert(Cursor { owner, output, command, command_bytes, options, last_read: now })?;
-        Ok(self.open[&id].next_query(id))
+        Ok(self.open[&id].next_query(id, options.page_rows))
     }
 
     /// `FT.CURSOR READ`, with the arguments after the index: `id [COUNT rows]`.
@@ -184,14 +186,13 @@ impl Cursors {
 
         let cursor = self.find(owner, id, now).ok_or_else(|| not_found(id))?;
         cursor.last_read = now;
-        if count > 0 {
-            cursor.options.page_rows = count;
-        }
+        let rows = if count > 0 { count } else { cursor.options.page_rows };
         if cursor.command.is_some() {
-            return Ok(Page::Deferred(cursor.next_query(id)));
+            return Ok(Page::Deferred(cursor.next_query(id, rows)));
         }
 
-        let page = cursor.output.take_page(cursor.options.page_rows, protocol, budget)?;
+        let page = cursor.output.take_page(rows, protocol, budget)?;
+        cursor.options.page_rows = rows;
         Ok(self.end_read(id, page))
     }
 
@@ -209,17 +210,18 @@ impl Cursors {
         cursor.last_read = now;
         if cursor.output.len() != query.keys_left {
             // A concurrent read has returned these rows.
-            return Ok(Page::Deferred(cursor.next_query(id)));
+            return Ok(Page::Deferred(cursor.next_query(id, query.page_rows)));
         }
 
         let is_empty = rows.is_empty();
         rows.total = cursor.output.total;
         let page = rows.into_reply(protocol, budget)?;
         cursor.output.remove(query.keys);
+        cursor.options.page_rows = query.page_rows;
 
         // A client could mistake an empty page for the end.
         if is_empty && !cursor.output.is_empty() {
-            return Ok(Page::Deferred(cursor.next_query(id)));
+            return Ok(Page::Deferred(cursor.next_query(id, query.page_rows)));
         }
         Ok(self.end_read(id, page))
     }
@@ -312,16 +314,16 @@ impl Cursor {
         self.output.held_bytes + self.command_bytes
     }
 
-    fn next_query(&self, id: u64) -> PageQuery {
+    fn next_query(&self, id: u64, page_rows: usize) -> PageQuery {
         let keys_left = self.output.len();
-        let keys = keys_left.min(self.options.page_rows).min(PAGE_KEYS_MAX);
+        let keys = keys_left.min(page_rows).min(PAGE_KEYS_MAX);
 
         // These options override those of the client.
         let count = Bytes::from(keys.to_string());
         let mut command = self.command.clone().unwrap_or_default();
         command.extend(["LIMIT".into(), "0".into(), count.clone(), "INKEYS".into(), count]);
         command.extend(self.output.strings(keys));
-        PageQuery { command, id, keys, keys_left }
+        PageQuery { command, id, page_rows, keys, keys_left }
     }
 }
 
