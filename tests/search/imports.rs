@@ -16,7 +16,7 @@ const IMPORTERS: usize = 32;
 const COUNT: &str = "FT.SEARCH index-0 * LIMIT 0 0";
 
 /// Creates `index-0` and so on.
-pub(super) fn create_indexes(client: &mut Client, count: usize) {
+pub(super) fn create_indexes(client: &mut Client, count: u32) {
     let create = |number| format!("FT.CREATE index-{number} PREFIX 1 doc: SCHEMA text TEXT");
     client.run_all((0..count).map(create));
 }
@@ -33,6 +33,15 @@ pub(super) async fn backlog(world: &World, replica: &str) -> f64 {
     Metrics::of(&world.http, replica).await.value("sage_search_backlog_keys").expect("a metric")
 }
 
+/// Waits until a replica's indexer has all indexes. Before that, writes add nothing to its backlog.
+async fn until_published(world: &World, replica: &str, count: u32) {
+    until("the indexer has seen the indexes", async || {
+        let indexes = Metrics::of(&world.http, replica).await.value("sage_search_indexes");
+        if indexes >= Some(count.into()) { Ok(()) } else { Err(format!("{indexes:?}")) }
+    })
+    .await;
+}
+
 /// Sends a pipeline on a new connection, in the background.
 fn send(url: &str, pipeline: Pipeline) -> JoinHandle<RedisResult<()>> {
     let mut client = Client::new(url);
@@ -41,17 +50,13 @@ fn send(url: &str, pipeline: Pipeline) -> JoinHandle<RedisResult<()>> {
 
 #[tokio::test]
 async fn a_full_backlog_holds_back_only_the_writes_that_would_add_much_to_it() {
-    const INDEXES: usize = 64;
+    const INDEXES: u32 = 64;
     let mut world = World::new();
     let ([group], coordinator) = world.cluster([1]).await;
     let url = &coordinator.url;
     let mut client = Client::new(url);
     create_indexes(&mut client, INDEXES);
-    until("the indexer has seen an index", async || {
-        let indexes = Metrics::of(&world.http, group.url(0)).await.value("sage_search_indexes");
-        if indexes > Some(0.0) { Ok(()) } else { Err(format!("{indexes:?}")) }
-    })
-    .await;
+    until_published(&world, group.url(0), INDEXES).await;
 
     // This is work for minutes.
     write_long_documents(&mut client, 1000);
@@ -83,20 +88,24 @@ async fn a_full_backlog_holds_back_only_the_writes_that_would_add_much_to_it() {
 #[tokio::test]
 async fn pipelines_scripts_and_cross_shard_transactions_never_outrun_the_indexer() {
     const DOCUMENTS: usize = 40;
-    // A search evaluates 8 MiB of unindexed documents. These have 32 KiB, and are in 4 indexes.
-    const BACKLOG_MAX: f64 = 256.0 * 4.0;
+    // Of a shard's 640 documents, 128 fill the backlog. One pipeline may add to that, and so may the
+    // transactions that have waited in the other shard. Each document is in 4 indexes.
+    const BACKLOG_MAX: f64 = 300.0 * 4.0;
 
     let mut world = World::new();
     let (groups, coordinator) = world.cluster([1, 1]).await;
     let mut client = Client::new(&coordinator.url);
     create_indexes(&mut client, 4);
+    for group in &groups {
+        until_published(&world, group.url(0), 4).await;
+    }
 
-    let fields = format!("text '{}' rest {}", "x ".repeat(512), "x".repeat(31 * 1024));
+    let fields = format!("text '{}' rest {}", "x ".repeat(4096), "x".repeat(24 * 1024));
     let script = "EVAL 'return redis.call(\"HSET\", KEYS[1], unpack(ARGV))' 1";
     let mut importers = Vec::new();
     for importer in 0..IMPORTERS {
         let mut pipeline = pipe();
-        if importer % 2 == 0 {
+        if importer % 8 == 0 {
             pipeline.atomic();
         }
         let write = if importer % 4 == 1 { script } else { "HSET" };

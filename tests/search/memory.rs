@@ -127,13 +127,14 @@ async fn long_run_an_index_that_outgrows_its_estimate_is_disabled_and_its_node_g
     let tags = (0..1000).map(|tag| tag.to_string()).collect::<Vec<_>>().join(",");
     for batch in 0..64 {
         let mut writes = pipe();
-        for number in 0..70 {
+        for number in 0..100 {
             let tags = if number == 0 { "0" } else { &tags };
             writes.hset(format!("doc:{batch:02}:{number:02}"), "tags", tags);
         }
         writes.exec(&mut client.connection).expect("written");
     }
-    client.run("FT.CREATE docs SCHEMA tags TAG tags AS b TAG tags AS c TAG tags AS d TAG");
+    let fields: Vec<_> = (0..7).map(|copy| format!("tags AS copy{copy} TAG")).collect();
+    client.run(&format!("FT.CREATE docs SCHEMA {}", fields.join(" ")));
 
     // Each search waits for the build, up to its timeout.
     let search = command(&format!("{COUNT} TIMEOUT 10000"));

@@ -26,14 +26,14 @@ async fn a_restarted_node_is_ready_only_with_its_indexes() {
     let mut nodes = nodes(&mut world, 3, &["--shards", "1"]).await;
     let mut client = Client::new(&nodes[0].url);
     write_long_documents(&mut client, 30);
-    create_indexes(&mut client, 1);
+    create_indexes(&mut client, 10);
     for node in &nodes {
-        until("the indexes are built", async || has_indexed(&world, node, 30.0).await).await;
+        until("the indexes are built", async || has_indexed(&world, node, 300.0).await).await;
     }
 
     nodes[2].kill();
     world.start(&mut nodes[2]).await;
-    has_indexed(&world, &nodes[2], 30.0).await.expect("a ready node has its indexes");
+    has_indexed(&world, &nodes[2], 300.0).await.expect("a ready node has its indexes");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
