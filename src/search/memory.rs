@@ -97,8 +97,8 @@ pub(super) fn growth(map: &Map, next: &Catalog) -> usize {
     added.saturating_sub(dropped.map(IndexVersion::memory).sum())
 }
 
-/// Updates [`IndexVersion::bytes_per_key`] if the scan has come far enough. It takes a sample of the
-/// remaining keys, because many of them may not be documents.
+/// Updates [`IndexVersion::bytes_per_key`] if the scan has come far enough. It takes a sample of
+/// the remaining keys, because many of them may not be documents.
 pub(super) fn renew_estimate(version: &mut IndexVersion, map: &Map) {
     let keys = version.unscanned_keys(map);
     if keys >= version.renew_estimate_below {

@@ -52,8 +52,8 @@ impl Hosted {
         (&mut self.running).await.unwrap_or_else(|error| anyhow!("the replica panicked: {error}"))
     }
 
-    /// Waits until the replica, if it is open by then, has its URL in the log. Before that, a copy of
-    /// its data would look for it at its old URL, and start beside it.
+    /// Waits until the replica, if it is open by then, has its URL in the log. Before that, a copy
+    /// of its data would look for it at its old URL, and start beside it.
     pub(super) fn until_move_is_committed(&self) -> impl Future<Output = ()> + use<> {
         let slot = Arc::clone(&self.replica);
         async move {

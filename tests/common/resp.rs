@@ -18,8 +18,8 @@ const AUTHORITY: &str = "certs/ca.pem";
 /// A client that shows replies and pushes in the order in which they arrive.
 pub(crate) struct Client<S>(S, Parser);
 
-/// Repeats a read that a signal has interrupted. The kernel doesn't if the socket has a timeout, and
-/// each server that is frozen or resumed sends a `SIGCHLD`.
+/// Repeats a read that a signal has interrupted. The kernel doesn't if the socket has a timeout,
+/// and each server that is frozen or resumed sends a `SIGCHLD`.
 struct Uninterrupted<'a, S>(&'a mut S);
 
 impl<S: Read> Read for Uninterrupted<'_, S> {

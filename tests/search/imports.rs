@@ -88,8 +88,8 @@ async fn a_full_backlog_holds_back_only_the_writes_that_would_add_much_to_it() {
 #[tokio::test]
 async fn pipelines_scripts_and_cross_shard_transactions_never_outrun_the_indexer() {
     const DOCUMENTS: usize = 40;
-    // Of a shard's 640 documents, 128 fill the backlog. One pipeline may add to that, and so may the
-    // transactions that have waited in the other shard. Each document is in 4 indexes.
+    // Of a shard's 640 documents, 128 fill the backlog. One pipeline may add to that, and so may
+    // the transactions that have waited in the other shard. Each document is in 4 indexes.
     const BACKLOG_MAX: f64 = 300.0 * 4.0;
 
     let mut world = World::new();

@@ -122,8 +122,8 @@ impl<'a> Analyzer<'a> {
         Ok(())
     }
 
-    /// Copies the values of the `SORTABLE` fields, as far as `paths` and [`AMPLIFICATION_MAX`] allow.
-    /// Call it last, so that it takes no steps on which the document's validity depends.
+    /// Copies the values of the `SORTABLE` fields, as far as `paths` and [`AMPLIFICATION_MAX`]
+    /// allow. Call it last, so that it takes no steps on which the document's validity depends.
     pub(super) fn add_sortable_values(&mut self, content: &Content, paths: &Budget) {
         let mut bytes_left = AMPLIFICATION_MAX * self.stored_bytes;
         for (field, cell) in self.schema.fields.iter().zip(&mut self.cells) {

@@ -33,8 +33,8 @@ use crate::schema::{Definition, Schema};
 use crate::text::Language;
 use crate::vectors::Vector;
 
-/// The steps for the paths and the `FILTER` of a valid document, for each of its bytes. `$..*..*..*`
-/// can exceed them.
+/// The steps for the paths and the `FILTER` of a valid document, for each of its bytes.
+/// `$..*..*..*` can exceed them.
 const PATH_STEPS_PER_BYTE: usize = 32;
 /// Each field of the schema adds this many. A path such as `$..name` usually takes fewer.
 const FIELD_STEPS_PER_BYTE: usize = 2;
@@ -183,8 +183,8 @@ impl Definition {
         })
     }
 
-    /// Analyzes an item without its words, and charges all work to the budget. `None` if the item is
-    /// no valid document.
+    /// Analyzes an item without its words, and charges all work to the budget. `None` if the item
+    /// is no valid document.
     pub(crate) fn skim(&self, key: &Key, item: &Item, budget: &Budget) -> Result<Option<Analyzed>> {
         match read(&self.schema, key, item, 0, Words::Skipped, budget, budget) {
             Ok(Some(analyzer)) => analyzer.finish(item.ts).map(Some),

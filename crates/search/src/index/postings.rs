@@ -202,7 +202,8 @@ impl Postings {
     }
 }
 
-/// Appends the postings of a block to `merged`, with sorted changes. Returns how many more they are.
+/// Appends the postings of a block to `merged`, with sorted changes. Returns how many more they
+/// are.
 fn merge(block: &[u8], changes: &[Change], occurrences: &[u8], merged: &mut Encoder) -> i32 {
     let mut old = Decoder::new(block);
     let mut growth = 0;

@@ -79,7 +79,8 @@ impl Hits {
     }
 }
 
-/// What orders a hit, before its key. Most matches lose against the hits so far, and never become one.
+/// What orders a hit, before its key. Most matches lose against the hits so far, and never become
+/// one.
 pub(super) struct Order<'a> {
     pub sorted_by: Option<&'a SortValue>,
     pub score: f64,

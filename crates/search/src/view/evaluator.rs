@@ -8,9 +8,9 @@
 //! small            9                 2. evaluate   checks positions and negations, and scores
 //! ```
 //!
-//! Cursors only move forward, so documents must be evaluated in ascending order. Seeking never moves
-//! a cursor under a negation or an optional clause. Other cursors only pass documents that their
-//! enclosing clause doesn't match.
+//! Cursors only move forward, so documents must be evaluated in ascending order. Seeking never
+//! moves a cursor under a negation or an optional clause. Other cursors only pass documents that
+//! their enclosing clause doesn't match.
 
 use std::slice;
 

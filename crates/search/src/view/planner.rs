@@ -5,7 +5,7 @@
 //!
 //! | clause | when | example |
 //! |---|---|---|
-//! | `Term`, `Union` | it has few terms, or their scores or positions are needed | `shoes`, `run*` |
+//! | `Term`, `Union` | it has few terms, or scores or positions are needed | `shoes`, `run*` |
 //! | `Set` | it has many terms, and only the match counts | `@year:[2000 +inf]` |
 //! | `Probe` | another clause leaves few candidates | that range, beside `@user:{ann}` |
 //!
