@@ -11,7 +11,7 @@
 //!    has no indexes, or by the clone to which a large entry was applied, which has older ones.
 //! 3. After such a replacement, the indexer keeps only the indexes that the new map has, too. That
 //!    map has marked their keys without a gap, and has only missed the clearing of some marks.
-//! 4. Indexes take turns, with their dirty keys and with their scans. A step that runs out of time
+//! 4. Indexes are served round-robin, for dirty keys and for scans. A step that runs out of time
 //!    ends the turn, so costly documents of one index don't hold up the others.
 
 use std::collections::BTreeSet;

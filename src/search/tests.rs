@@ -281,7 +281,7 @@ fn documents(fixture: &Fixture) -> Vec<usize> {
 }
 
 #[test]
-fn indexes_take_turns_with_their_scans_and_with_their_dirty_keys() {
+fn scans_and_dirty_keys_of_several_indexes_are_served_round_robin() {
     let mut fixture = Fixture::new();
     let write_all = |fixture: &mut Fixture, color: Option<&str>| {
         for number in 0..30 {
