@@ -120,11 +120,11 @@ async fn eviction_removes_documents_from_the_index_and_does_not_empty_the_cache(
 #[ignore = "indexes millions of tags"]
 async fn long_run_an_index_that_outgrows_its_estimate_is_disabled_and_its_node_goes_on() {
     let mut world = World::new();
-    let node = start_node(&mut world, "--max-memory 64MiB --watch-history 1MiB").await;
+    let node = start_node(&mut world, "--max-memory 96MiB --watch-history 1MiB").await;
     let mut client = Client::new(&node.url);
 
     // The estimate samples 64 keys at equal distances. Only those are small.
-    let tags = (0..1000).map(|tag| tag.to_string()).collect::<Vec<_>>().join(",");
+    let tags = (0..100).map(|tag| format!("{tag:x<50}")).collect::<Vec<_>>().join(",");
     for batch in 0..64 {
         let mut writes = pipe();
         for number in 0..100 {
