@@ -267,7 +267,7 @@ impl Indexer {
         self.spans = union_of_spans(catalog).into();
     }
 
-    /// The positions of all indexes, in the order of their turns.
+    /// The positions of all indexes, round-robin from `first`.
     fn turns(&self, first: usize) -> impl Iterator<Item = usize> + use<> {
         let count = self.versions.len();
         (first..first + count).map(move |position| position % count)

@@ -73,7 +73,7 @@ pub(crate) async fn run<T: Send + 'static, Attempt: FnOnce() -> T + Send + 'stat
             timeout_at(deadline.instant().into(), select_all(queued)).await.map_err(busy)?;
         drop(others);
 
-        // The thread holds the permit, because the read goes on even if the caller gives up.
+        // The thread holds the permit, because the read goes on even if the caller times out.
         let (_, time) = levels[level];
         let attempt = prepare(time)?;
         let ended = on_thread(move || (attempt(), permit)).await;

@@ -182,7 +182,7 @@ impl TopHits<'_, ()> {
             && self.heap.peek().is_some_and(|((), last)| last.score > score)
     }
 
-    /// Whether a hit with this order would be kept for now.
+    /// Whether a hit with this order is among the first so far.
     #[inline]
     pub(super) fn admits(&self, order: &Order<'_>, document: Document<'_>) -> bool {
         self.heap.len() < self.limit
