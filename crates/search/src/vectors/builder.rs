@@ -14,10 +14,11 @@
 
 use std::sync::Arc;
 
+use distance::ElementType;
 use parking_lot::Mutex;
 
 use super::field::{Algorithm, VectorField};
-use super::graph::{Graph, GraphError, Layout, Precision};
+use super::graph::{Graph, GraphError, Layout};
 use super::store::Store;
 
 /// By default, fewer vectors than this are scanned.
@@ -168,10 +169,8 @@ impl Builder {
     /// The limits keep an index of `FLOAT32` embeddings below twice the size of its vectors.
     fn has_too_many_dead(&self, nodes: usize, live: usize) -> bool {
         let dead = nodes.saturating_sub(live);
-        match self.layout.precision() {
-            Precision::Int8 | Precision::Float32 => dead > nodes / 3,
-            Precision::Bfloat16 => dead > nodes / 5,
-        }
+        let nodes_per_dead = if self.layout.precision() == ElementType::Bfloat16 { 5 } else { 3 };
+        dead > nodes / nodes_per_dead
     }
 
     pub(super) fn stats(&self, store: &Store) -> GraphStats {

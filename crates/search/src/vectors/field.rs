@@ -9,12 +9,11 @@
 use std::fmt::Display;
 
 use bytes::Bytes;
+use distance::ElementType;
 use keyspace::encoding::number;
 use keyspace::redis::args::Args;
 use keyspace::redis::error::{CommandError, Result};
 use keyspace::redis::reply::Reply;
-
-use super::element::ElementType;
 
 const DIMENSIONS_MAX: usize = 32_768;
 /// The most links of a node in an upper layer of the graph. The base layer has twice as many.

@@ -1,12 +1,11 @@
-//! An HNSW graph that only grows. This is the only file that calls `usearch`.
+//! An HNSW graph that only grows. Only this file uses `usearch`, through [`PointGraph`].
 //!
 //! That library is C++, and a crash in it would repeat on every replica. So these rules hold:
 //!
 //! - **It gets only vectors whose distances are finite.** It is compiled with `-ffast-math`.
-//! - **An insertion excludes searches.** A search reads the links of the base layer without a lock.
-//!   They are not aligned, so a concurrent write could tear one.
+//! - **An insertion excludes searches.** See [`PointGraph::insert`].
 //! - **Each search holds a permit.** `usearch` fails if it has no free thread context.
-//! - **The predicate never panics.** Unwinding into C++ would abort the process.
+//! - **The predicate and the distance never panic.** Unwinding into C++ would abort the process.
 //!
 //! Exceptions arrive as errors.
 
@@ -15,12 +14,11 @@ use std::sync::atomic::AtomicUsize;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::{Duration, Instant};
 
+use distance::{ElementType, PointGraph, Term};
 use keyspace::redis::budget::Budget;
 use keyspace::redis::error::Result;
 use parking_lot::{Mutex, MutexGuard, RwLock, RwLockReadGuard, RwLockWriteGuard};
-use usearch::{Index, IndexOptions, MetricKind, ScalarKind};
 
-use super::element::{from_bfloat16, to_bfloat16};
 use super::field::{Hnsw, Metric, VectorField};
 use super::store::{Entry, Serial, Store};
 use super::vector::Vector;
@@ -58,7 +56,7 @@ pub(super) struct Graph {
 }
 
 struct Content {
-    index: Index,
+    index: PointGraph,
     /// By their key in `index`.
     nodes: Vec<Node>,
 }
@@ -93,25 +91,11 @@ pub(super) struct Candidate {
 
 impl Graph {
     pub(super) fn new(layout: Layout) -> Result<Self, GraphError> {
-        let options = IndexOptions {
-            dimensions: layout.field.dimensions.get(),
-            metric: match layout.field.metric {
-                Metric::L2 => MetricKind::L2sq,
-                Metric::InnerProduct => MetricKind::IP,
-                Metric::Cosine => MetricKind::Cos,
-            },
-            quantization: match layout.precision() {
-                Precision::Int8 => ScalarKind::I8,
-                Precision::Bfloat16 => ScalarKind::BF16,
-                Precision::Float32 => ScalarKind::F32,
-            },
-            connectivity: layout.hnsw.links.get(),
-            expansion_add: layout.hnsw.ef_construction.get().max(layout.hnsw.links.get()),
-            // A search uses the larger of this and its count, so each can have its own `ef`.
-            expansion_search: 1,
-            multi: false,
-        };
-        let index = Index::new(&options).map_err(|error| GraphError(error.to_string()))?;
+        let Hnsw { links, ef_construction, .. } = layout.hnsw;
+        let estimate = move |left: &[u8], right: &[u8]| layout.estimate(left, right);
+        let index =
+            PointGraph::new(layout.point_bytes(), links.get(), ef_construction.get(), estimate)
+                .map_err(GraphError)?;
 
         Ok(Self {
             layout,
@@ -137,17 +121,11 @@ impl Graph {
 
         if nodes.len() >= index.capacity() {
             let capacity = store.len().max(nodes.len() + nodes.len() / 4 + 1);
-            let reserved = index.reserve_capacity_and_threads(capacity, THREAD_CONTEXTS);
-            reserved.map_err(|error| GraphError(error.to_string()))?;
+            index.reserve(capacity, THREAD_CONTEXTS).map_err(GraphError)?;
             nodes.reserve_exact(capacity - nodes.len());
         }
 
-        let key = nodes.len() as u64;
-        let added = match &point {
-            Point::Integers(elements) => index.add(key, elements),
-            Point::Floats(elements) => index.add(key, elements),
-        };
-        added.map_err(|error| GraphError(error.to_string()))?;
+        index.insert(nodes.len() as u64, &point).map_err(GraphError)?;
         nodes.push(Node { document: entry.document, serial });
 
         if serial > progress.next_serial {
@@ -155,7 +133,7 @@ impl Graph {
         }
         progress.next_serial = serial + 1;
         progress.nodes = nodes.len();
-        progress.native_bytes = native_bytes(index);
+        progress.native_bytes = index.node_memory() + index.capacity() * TABLE_BYTES_PER_NODE;
         *self.progress.lock() = progress;
 
         // Waiting searches run before the next insertion.
@@ -194,23 +172,19 @@ impl Graph {
             let is_abandoned = timeout.get().is_some() || tests.get() > tests_max;
             is_abandoned || node(key).is_some_and(accept)
         };
-        let found = match &point {
-            Point::Integers(elements) => content.index.filtered_search(elements, count, predicate),
-            Point::Floats(elements) => content.index.filtered_search(elements, count, predicate),
-        };
+        let found = content.index.search(&point, count, predicate);
 
         if let Some(error) = timeout.into_inner() {
             return Err(error);
         }
         let Ok(found) = found else { return Ok(None) };
-        if tests.get() > tests_max || found.keys.len() < count {
+        if tests.get() > tests_max || found.len() < count {
             return Ok(None);
         }
 
-        let candidates =
-            found.keys.into_iter().zip(found.distances).map(|(key, estimate)| {
-                Some(Candidate { node: node(key)?, estimate: estimate.into() })
-            });
+        let candidates = found
+            .into_iter()
+            .map(|(key, estimate)| Some(Candidate { node: node(key)?, estimate: estimate.into() }));
         Ok(candidates.collect())
     }
 
@@ -231,55 +205,32 @@ impl Graph {
     }
 }
 
-/// `usearch` maps large arenas. What it calls reserved is untouched, and so is not resident.
-fn native_bytes(index: &Index) -> usize {
-    let memory = index.memory_stats();
-    let mapped = memory.graph_allocated + memory.vectors_allocated;
-    let untouched = memory.graph_reserved + memory.vectors_reserved;
-    mapped.saturating_sub(untouched) + index.capacity() * TABLE_BYTES_PER_NODE
-}
-
 /// How the graphs of a field store their nodes.
+///
+/// A *point* is a quantized vector. For `COSINE`, the inverse of its norm follows as an `f32`, so
+/// that a distance takes one sum instead of three.
 #[derive(Clone, Copy)]
 pub(super) struct Layout {
     pub(super) field: VectorField,
     pub(super) hnsw: Hnsw,
 }
 
-/// The type of the elements in a graph.
-#[derive(Clone, Copy)]
-pub(super) enum Precision {
-    Int8,
-    Bfloat16,
-    Float32,
-}
-
-/// A vector as `usearch` gets it.
-enum Point {
-    Integers(Vec<i8>),
-    Floats(Vec<f32>),
-}
-
 impl Layout {
-    pub(super) fn precision(&self) -> Precision {
+    /// The type of the elements in a graph.
+    pub(super) fn precision(&self) -> ElementType {
         if self.field.dimensions.get() < QUANTIZED_DIMENSIONS_MIN {
-            return Precision::Float32;
+            return ElementType::Float32;
         }
         match self.field.metric {
             // Only an angle stays the same if each vector is scaled to the range of an integer.
-            Metric::Cosine => Precision::Int8,
-            Metric::L2 | Metric::InnerProduct => Precision::Bfloat16,
+            Metric::Cosine => ElementType::Int8,
+            Metric::L2 | Metric::InnerProduct => ElementType::Bfloat16,
         }
     }
 
     /// About the memory of one node.
     pub(super) fn node_bytes(&self) -> usize {
-        let element_bytes = match self.precision() {
-            Precision::Int8 => 1,
-            Precision::Bfloat16 => 2,
-            Precision::Float32 => 4,
-        };
-        let point = self.field.dimensions.get() * element_bytes;
+        let point = self.point_bytes();
         let links = NODE_HEADER_BYTES + self.base_links() * size_of::<u32>();
         point + links.next_multiple_of(CACHE_LINE_BYTES) + TABLE_BYTES_PER_NODE + size_of::<Node>()
     }
@@ -288,12 +239,19 @@ impl Layout {
         2 * self.hnsw.links.get()
     }
 
-    /// Rounds a vector to the graph's precision. `usearch` itself would truncate, and would scale
-    /// by the norm, which leaves only a few levels for each element of a long vector.
-    #[expect(clippy::cast_possible_truncation, reason = "the elements are scaled or clamped")]
-    fn quantize(&self, vector: &Vector) -> Point {
+    fn point_bytes(&self) -> usize {
+        let norm_bytes = if self.field.metric == Metric::Cosine { size_of::<f32>() } else { 0 };
+        self.field.dimensions.get() * self.precision().bytes() + norm_bytes
+    }
+
+    /// Makes a vector a point.
+    fn quantize(&self, vector: &Vector) -> Vec<u8> {
+        let precision = self.precision();
+        let is_cosine = self.field.metric == Metric::Cosine;
+
+        // Scaling by the norm would leave only a few levels for each element of a long vector.
         let mut numbers = self.field.element.decode(vector.blob());
-        if self.field.metric == Metric::Cosine {
+        if is_cosine {
             let largest =
                 numbers.iter().map(|number| number.abs()).fold(f64::MIN_POSITIVE, f64::max);
             for number in &mut numbers {
@@ -301,16 +259,39 @@ impl Layout {
             }
         }
 
-        let floats =
-            numbers.iter().map(|number| number.clamp(-MAGNITUDE_MAX, MAGNITUDE_MAX) as f32);
-        match self.precision() {
-            Precision::Int8 => Point::Integers(floats.map(|float| float.round() as i8).collect()),
-            Precision::Bfloat16 => {
-                Point::Floats(floats.map(to_bfloat16).map(from_bfloat16).collect())
+        let mut point = Vec::with_capacity(self.point_bytes());
+        for number in numbers {
+            precision.encode(number.clamp(-MAGNITUDE_MAX, MAGNITUDE_MAX), &mut point);
+        }
+
+        if is_cosine {
+            // After the scaling, only a zero vector has a norm below 1.
+            let norm = precision.sum(Term::Product, &point, &point).sqrt();
+            ElementType::Float32.encode(norm.max(1.0).recip(), &mut point);
+        }
+        point
+    }
+
+    /// The distance between two points. It is finite.
+    #[expect(clippy::cast_possible_truncation, reason = "the elements are scaled or clamped")]
+    fn estimate(&self, left: &[u8], right: &[u8]) -> f32 {
+        let sum = |term, left, right| self.precision().sum(term, left, right) as f32;
+        match self.field.metric {
+            Metric::L2 => sum(Term::SquaredDifference, left, right),
+            Metric::InnerProduct => 1.0 - sum(Term::Product, left, right),
+            Metric::Cosine => {
+                let (left, left_scale) = split_inverse_norm(left);
+                let (right, right_scale) = split_inverse_norm(right);
+                1.0 - sum(Term::Product, left, right) * (left_scale * right_scale)
             }
-            Precision::Float32 => Point::Floats(floats.collect()),
         }
     }
+}
+
+/// The elements of a point for `COSINE`, and the inverse of their norm.
+fn split_inverse_norm(point: &[u8]) -> (&[u8], f32) {
+    let (elements, inverse) = point.split_last_chunk().unwrap_or((&[], &[0; _]));
+    (elements, f32::from_le_bytes(*inverse))
 }
 
 #[cfg(test)]

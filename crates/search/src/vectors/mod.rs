@@ -22,7 +22,6 @@
 //! See `docs/decisions/vectors.md` for the reasons.
 
 mod builder;
-mod element;
 mod field;
 mod graph;
 mod query;

@@ -1,6 +1,7 @@
 //! A validated vector, and the exact distance between two.
 
-use super::element::Term;
+use distance::Term;
+
 use super::field::{Metric, VectorField};
 
 /// A vector that has the size of its field, and only finite elements.

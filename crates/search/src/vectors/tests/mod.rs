@@ -8,11 +8,11 @@ mod values;
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
+use distance::ElementType;
 use fixedbitset::FixedBitSet;
 use keyspace::redis::args::Args;
 use proptest::prelude::*;
 
-use super::element::ElementType;
 use super::field::Metric;
 use super::*;
 

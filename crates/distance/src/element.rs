@@ -1,15 +1,9 @@
-//! The types of a vector's elements, and the loops that distances are made of.
+//! The types of a vector's elements.
 //!
 //! Vectors stay in the format that clients send: an array of little-endian elements.
 #![expect(clippy::cast_possible_truncation, reason = "narrowing is the purpose of these casts")]
 
-use std::ops::{Add, Mul, Sub};
-
-/// Sums are kept in this many independent lanes, which lets the compiler use SIMD. The order of
-/// the additions is fixed, so every replica gets the same result.
-const LANES: usize = 32;
-/// A smaller sum in single precision may have lost terms to underflow.
-const SINGLE_SUM_MIN: f32 = 1e-30;
+use crate::sums::Term;
 
 /// Up to this magnitude, the product of two squared norms is finite.
 const FLOAT64_MAX: f64 = 1e64;
@@ -18,20 +12,28 @@ const BFLOAT16_MAX: f32 = f32::from_bits(0x7f7f_0000);
 
 /// The `TYPE` of a vector field.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(super) enum ElementType {
+pub enum ElementType {
+    /// IEEE 754 single precision.
     Float32,
+    /// Double precision.
     Float64,
+    /// Half precision.
     Float16,
+    /// The upper half of single precision.
     Bfloat16,
+    /// An integer from -128 to 127.
     Int8,
+    /// An integer from 0 to 255.
     Uint8,
 }
 
 impl ElementType {
-    pub(super) const ALL: [Self; 6] =
+    /// All types.
+    pub const ALL: [Self; 6] =
         [Self::Float32, Self::Float64, Self::Float16, Self::Bfloat16, Self::Int8, Self::Uint8];
 
-    pub(super) fn name(self) -> &'static str {
+    /// The name in `FT.CREATE`.
+    pub fn name(self) -> &'static str {
         match self {
             Self::Float32 => "FLOAT32",
             Self::Float64 => "FLOAT64",
@@ -42,7 +44,8 @@ impl ElementType {
         }
     }
 
-    pub(super) fn bytes(self) -> usize {
+    /// The size of an element.
+    pub fn bytes(self) -> usize {
         match self {
             Self::Float64 => 8,
             Self::Float32 => 4,
@@ -52,7 +55,7 @@ impl ElementType {
     }
 
     /// Whether a number is in the range of this type. `NaN` and infinities never are.
-    pub(super) fn contains(self, number: f64) -> bool {
+    pub fn contains(self, number: f64) -> bool {
         match self {
             Self::Float32 => (number as f32).is_finite(),
             Self::Float64 => number.abs() <= FLOAT64_MAX,
@@ -64,18 +67,18 @@ impl ElementType {
     }
 
     /// Appends the element that is nearest to a number [in range](Self::contains).
-    pub(super) fn encode(self, number: f64, blob: &mut Vec<u8>) {
+    pub fn encode(self, number: f64, blob: &mut Vec<u8>) {
         match self {
             Self::Float32 => blob.extend((number as f32).to_le_bytes()),
             Self::Float64 => blob.extend(number.to_le_bytes()),
             Self::Float16 => blob.extend(to_float16(number)),
             Self::Bfloat16 => blob.extend(to_bfloat16(number as f32)),
-            Self::Int8 | Self::Uint8 => blob.push((number as i16).to_le_bytes()[0]),
+            Self::Int8 | Self::Uint8 => blob.push((number.round() as i16).to_le_bytes()[0]),
         }
     }
 
     /// The elements of a blob.
-    pub(super) fn decode(self, blob: &[u8]) -> Vec<f64> {
+    pub fn decode(self, blob: &[u8]) -> Vec<f64> {
         fn each<const N: usize, T: Into<f64>>(
             blob: &[u8],
             decode: impl Fn([u8; N]) -> T,
@@ -94,75 +97,21 @@ impl ElementType {
     }
 
     /// Adds up a term over the elements of two blobs. The result is finite if they are in range.
-    pub(super) fn sum(self, term: Term, left: &[u8], right: &[u8]) -> f64 {
+    pub fn sum(self, term: Term, left: &[u8], right: &[u8]) -> f64 {
         match self {
             Self::Float32 => term.sum_single(left, right, f32::from_le_bytes),
             Self::Float64 => term.sum(left, right, f64::from_le_bytes),
             Self::Float16 => term.sum_single(left, right, from_float16),
             Self::Bfloat16 => term.sum_single(left, right, from_bfloat16),
-            Self::Int8 => term.sum_single(left, right, |[byte]| byte.cast_signed().into()),
-            Self::Uint8 => term.sum_single(left, right, |[byte]| byte.into()),
+            Self::Int8 => term.sum_bytes(left, right, |byte| byte.cast_signed().into()),
+            Self::Uint8 => term.sum_bytes(left, right, i32::from),
         }
     }
 
     /// Rounds a distance or a radius as Redis does: to single precision, except for `FLOAT64`.
-    pub(super) fn round_distance(self, distance: f64) -> f64 {
+    pub fn round_distance(self, distance: f64) -> f64 {
         if self == Self::Float64 { distance } else { f64::from(distance as f32) }
     }
-}
-
-/// What a sum adds for each pair of elements.
-#[derive(Clone, Copy)]
-pub(super) enum Term {
-    Product,
-    SquaredDifference,
-}
-
-impl Term {
-    /// Sums in single precision, and again in double precision after an overflow or underflow.
-    fn sum_single<const N: usize>(
-        self,
-        left: &[u8],
-        right: &[u8],
-        decode: impl Fn([u8; N]) -> f32 + Copy,
-    ) -> f64 {
-        let sum = self.sum(left, right, decode);
-        if sum.is_finite() && sum.abs() >= SINGLE_SUM_MIN {
-            return f64::from(sum);
-        }
-        self.sum(left, right, |element| f64::from(decode(element)))
-    }
-
-    fn sum<const N: usize, F>(self, left: &[u8], right: &[u8], decode: impl Fn([u8; N]) -> F) -> F
-    where
-        F: Copy + Default + Add<Output = F> + Sub<Output = F> + Mul<Output = F>,
-    {
-        match self {
-            Self::Product => sum_in_lanes(left, right, |left, right| decode(left) * decode(right)),
-            Self::SquaredDifference => sum_in_lanes(left, right, |left, right| {
-                let difference = decode(left) - decode(right);
-                difference * difference
-            }),
-        }
-    }
-}
-
-fn sum_in_lanes<const N: usize, F: Copy + Default + Add<Output = F>>(
-    left: &[u8],
-    right: &[u8],
-    term: impl Fn([u8; N], [u8; N]) -> F,
-) -> F {
-    let (left, _) = left.as_chunks();
-    let (right, _) = right.as_chunks();
-
-    // At optimization level 2, an inner loop of constant length may be unrolled into scalar code.
-    let mut lanes = [F::default(); LANES];
-    for (left, right) in left.chunks(LANES).zip(right.chunks(LANES)) {
-        for ((lane, left), right) in lanes.iter_mut().zip(left).zip(right) {
-            *lane = *lane + term(*left, *right);
-        }
-    }
-    lanes.into_iter().fold(F::default(), F::add)
 }
 
 /// Decodes IEEE 754 half precision: a sign, 5 bits of exponent, and 10 of fraction. `NaN` and
@@ -193,12 +142,12 @@ fn to_float16(number: f64) -> [u8; 2] {
 }
 
 /// A `bfloat16` is the upper half of an `f32`.
-pub(super) fn from_bfloat16(element: [u8; 2]) -> f32 {
+fn from_bfloat16(element: [u8; 2]) -> f32 {
     f32::from_bits(u32::from(u16::from_le_bytes(element)) << 16)
 }
 
 /// Rounds a finite number to the nearest `bfloat16`, with ties to even.
-pub(super) fn to_bfloat16(number: f32) -> [u8; 2] {
+fn to_bfloat16(number: f32) -> [u8; 2] {
     let bits = number.to_bits();
     let odd = (bits >> 16) & 1;
     (((bits + 0x7fff + odd) >> 16) as u16).to_le_bytes()
