@@ -42,8 +42,8 @@ use crate::store::threads::on_thread;
 const STEP_KEYS_MAX: usize = 4096;
 /// How long a step analyzes each of the two. One large document can take longer.
 const STEP_TIME_MAX: Duration = Duration::from_millis(40);
-/// A step changes at most one term for this many bytes of the memory limit. Until it is published,
-/// each can take another KiB.
+/// After its first document, a step changes at most one more term for this many bytes of the memory
+/// limit. Until it is published, each can take another KiB.
 const LIMIT_BYTES_PER_TERM: u64 = 32 * 1024;
 /// The pause of an indexer that has caught up, so that several writes share its next step.
 const PAUSE: Duration = Duration::from_millis(5);
@@ -361,9 +361,13 @@ fn add_unflushed(
 ) -> usize {
     let started = Instant::now();
     let is_overdue = || started.elapsed() >= limits.time_max;
+    let mut terms_max = limits.bytes_max / LIMIT_BYTES_PER_TERM;
     for (done, Unindexed { key, item, .. }) in batch.iter().enumerate() {
         let terms: usize = versions.iter().map(|version| version.index.unflushed_terms()).sum();
-        if done > 0 && (is_overdue() || terms as u64 > limits.bytes_max / LIMIT_BYTES_PER_TERM) {
+        if done == 1 {
+            terms_max += terms as u64;
+        }
+        if done > 0 && (is_overdue() || terms as u64 > terms_max) {
             return done;
         }
 

@@ -125,7 +125,9 @@ fn toggle(state: &mut State, prefix: &str) {
     let command = if catalog.resolve(0, prefix.as_bytes()).is_ok() {
         format!("FT.DROPINDEX {prefix}")
     } else {
-        format!("FT.CREATE {prefix} ON JSON PREFIX 1 {prefix} SCHEMA $.color AS color TAG")
+        format!(
+            "FT.CREATE {prefix} ON JSON PREFIX 1 {prefix} SCHEMA $.color AS color TAG SEPARATOR ,"
+        )
     };
 
     catalog.apply(&Change::parse(&arguments(&command), 0).unwrap()).unwrap();
@@ -322,4 +324,22 @@ fn a_cancelled_step_does_not_finish_a_document_in_further_indexes() {
 
     fixture.catch_up();
     assert_eq!(documents(&fixture), [1, 1]);
+}
+
+#[test]
+fn a_small_memory_limit_ends_a_step_only_for_new_terms() {
+    for (shift, expected) in [(0, 10), (100, 2)] {
+        let mut fixture = Fixture::new();
+        fixture.indexer = Indexer::new(GraphPolicy::Disabled, 1024 * 1024);
+        fixture.apply(Event::Toggle("a".into()));
+        fixture.catch_up();
+
+        for number in 0..10 {
+            let tags: Vec<_> = (0..100).map(|tag| (number * shift + tag).to_string()).collect();
+            fixture.apply(Event::Write(format!("a{number}"), Some(tags.join(","))));
+        }
+        let update = fixture.indexer.prepare(fixture.shared.shared(), Duration::MAX, &|| false);
+        update.unwrap().publish(&fixture.shared);
+        assert_eq!(documents(&fixture), [expected]);
+    }
 }
