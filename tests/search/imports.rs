@@ -34,10 +34,10 @@ pub(super) async fn backlog(world: &World, replica: &str) -> f64 {
 }
 
 /// Waits until a replica's indexer has all indexes. Before that, writes add nothing to its backlog.
-async fn until_published(world: &World, replica: &str, count: u32) {
+pub(super) async fn until_published(world: &World, replica: &str, count: u32) {
     until("the indexer has seen the indexes", async || {
         let indexes = Metrics::of(&world.http, replica).await.value("sage_search_indexes");
-        if indexes >= Some(count.into()) { Ok(()) } else { Err(format!("{indexes:?}")) }
+        if indexes == Some(count.into()) { Ok(()) } else { Err(format!("{indexes:?}")) }
     })
     .await;
 }

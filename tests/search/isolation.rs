@@ -6,9 +6,16 @@ use std::path::PathBuf;
 use std::thread::available_parallelism;
 use std::time::Duration;
 
+use rustix::process::Signal;
+use serde_json::json;
+
 use crate::archive::start_node;
+use crate::common::command::stop;
+use crate::common::until::until;
 use crate::common::world::World;
 use crate::search::client::{Client, command, rows};
+use crate::search::imports::{backlog, until_published};
+use crate::search::restarts::has_indexed;
 
 /// Creates an index with one document, whose text has this many letters.
 fn write_letters(client: &mut Client, letters: usize) {
@@ -49,6 +56,43 @@ async fn searches_and_long_reads_overtake_an_aggregation_with_a_long_timeout() {
         reader.set_read_timeout(Some(Duration::from_millis(1))).expect("a timeout");
         assert!(reader.recv_response().expect_err("it still runs").is_timeout());
     }
+}
+
+#[tokio::test]
+async fn costly_documents_hold_up_neither_other_indexes_nor_a_drop_nor_a_shutdown() {
+    const CREATE: &str = "FT.CREATE costly ON JSON PREFIX 1 costly: SCHEMA $.a[?(@==$.s)] AS a TAG";
+    let mut world = World::new();
+    let mut node = start_node(&mut world, "--shards 1").await;
+    let replica = format!("{}/shards/shard-1", node.url);
+    let mut client = Client::new(&node.url);
+
+    // The path compares each short string with the long one.
+    let document = json!({"a": vec!["y"; 5000], "s": "x".repeat(100_000)}).to_string();
+    client.send(command("JSON.SET costly:0 $").arg(document)).expect("written");
+    client.run_all((1..10).map(|number| format!("COPY costly:0 costly:{number}")));
+    client.run(CREATE);
+    until_published(&world, &replica, 1).await;
+
+    client.run("FT.CREATE docs PREFIX 1 doc: SCHEMA size NUMERIC");
+    client.run("HSET doc:1 size 1");
+    until("the other index has its document", async || has_indexed(&world, &node, 1.0).await).await;
+
+    client.run("FT.DROPINDEX costly");
+    until_published(&world, &replica, 1).await;
+
+    // Each document soon exceeds its budget.
+    client.run(CREATE);
+    until_published(&world, &replica, 2).await;
+    until("the index is built", async || {
+        let keys = backlog(&world, &replica).await;
+        if keys < 1.0 { Ok(()) } else { Err(keys.to_string()) }
+    })
+    .await;
+    assert_eq!(client.info::<usize>("costly", "hash_indexing_failures"), 10);
+
+    client.run(&CREATE.replacen("costly", "another", 1));
+    until_published(&world, &replica, 3).await;
+    assert_eq!(stop(&mut node, Signal::TERM).await, Some(0));
 }
 
 #[tokio::test]

@@ -14,7 +14,7 @@ fn replica(node: &Node) -> String {
 }
 
 /// Checks that a node's indexes have this many documents together.
-async fn has_indexed(world: &World, node: &Node, documents: f64) -> Result<(), String> {
+pub(super) async fn has_indexed(world: &World, node: &Node, documents: f64) -> Result<(), String> {
     let indexed = Metrics::of(&world.http, &replica(node)).await.value("sage_search_documents");
     if indexed >= Some(documents) { Ok(()) } else { Err(format!("{indexed:?} of {documents}")) }
 }
