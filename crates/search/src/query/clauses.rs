@@ -47,13 +47,17 @@ impl Parser<'_> {
         if self.scanner.rest.starts_with('%') {
             return self.fuzzy().map(Some);
         }
-        if let Some(pattern) = self.pattern()? {
+        if !self.scanner.is_at_word_w()
+            && let Some(pattern) = self.pattern()?
+        {
             return self.wildcard(Dictionary::Words, lowercase(&pattern)).map(Some);
         }
 
         let has_star_before = self.scanner.adjacent("*");
-        let begins_word = |next| !is_separator(next) || "$\"'".contains(next);
-        if has_star_before && !self.scanner.rest.starts_with(begins_word) {
+        let begins_word = |next| !is_separator(next) || "$\"".contains(next);
+        let has_word =
+            self.scanner.rest.starts_with(begins_word) || self.scanner.is_at_single_quoted_phrase();
+        if has_star_before && !has_word {
             return Ok(Some(Node::All));
         }
 

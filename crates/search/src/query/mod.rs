@@ -103,7 +103,7 @@ pub(crate) struct QueryOptions<'a> {
     pub filters: Vec<&'a [Bytes]>,
 }
 
-/// The dialects differ in the precedence of operators.
+/// The dialects differ in the precedence of operators, and in the meaning of single quotes.
 #[derive(Clone, Copy, PartialEq, Eq, Default)]
 pub(crate) enum Dialect {
     #[default]

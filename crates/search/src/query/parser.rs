@@ -52,7 +52,7 @@ impl Query {
         let mut parser = Parser {
             schema,
             options,
-            scanner: Scanner::new(&text),
+            scanner: Scanner::new(&text, options.dialect),
             scope: if options.fields.is_empty() { FieldMask::MAX } else { 0 },
             stemmed: schema.text_fields(|field| !field.flags.no_stem),
             vectors: Vec::new(),

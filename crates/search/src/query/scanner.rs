@@ -3,6 +3,7 @@
 
 use keyspace::redis::error::{CommandError, Result};
 
+use super::Dialect;
 use crate::text::{is_separator, take_until, unescape};
 
 /// Outside of brackets, all other punctuation is white space, as in Redis.
@@ -15,16 +16,17 @@ pub(super) struct Scanner<'a> {
     /// The offset of the last `'` without an escape, or 0. Each earlier one begins a string, so
     /// peeking need not look for its end at every level of nesting.
     last_quote: usize,
+    dialect: Dialect,
 }
 
 impl<'a> Scanner<'a> {
-    pub(super) fn new(text: &'a str) -> Self {
+    pub(super) fn new(text: &'a str, dialect: Dialect) -> Self {
         let mut quotes = text.rmatch_indices('\'').map(|(offset, _)| offset);
         let last_quote = quotes.find(|&offset| {
             let backslashes = offset - text[..offset].trim_end_matches('\\').len();
             backslashes.is_multiple_of(2)
         });
-        Self { rest: text, total_bytes: text.len(), last_quote: last_quote.unwrap_or(0) }
+        Self { rest: text, total_bytes: text.len(), last_quote: last_quote.unwrap_or(0), dialect }
     }
 
     pub(super) fn error(&self) -> CommandError {
@@ -47,7 +49,7 @@ impl<'a> Scanner<'a> {
                 '=' => after.as_str().starts_with('>'),
                 '@' => after.as_str().starts_with(|first| !is_separator(first) || first == '$'),
                 '$' => after.as_str().starts_with(|first| !is_separator(first)),
-                '\'' => self.total_bytes - self.rest.len() < self.last_quote,
+                '\'' => self.is_at_single_quoted_phrase(),
                 _ => !is_separator(next) || OPERATORS.contains(next),
             };
             if has_meaning {
@@ -55,6 +57,12 @@ impl<'a> Scanner<'a> {
             }
             self.rest = after.as_str();
         }
+    }
+
+    /// Whether a phrase in single quotes is next. In dialect 1, they only separate words.
+    pub(super) fn is_at_single_quoted_phrase(&self) -> bool {
+        let is_closed = self.total_bytes - self.rest.len() < self.last_quote;
+        self.dialect == Dialect::Two && self.rest.starts_with('\'') && is_closed
     }
 
     /// Consumes a token, in any case, if it follows without white space.
@@ -119,6 +127,11 @@ impl<'a> Scanner<'a> {
         let text = take_until(&mut rest, |next| next == quote);
         self.rest = rest.strip_prefix(quote)?;
         Some(text)
+    }
+
+    /// Whether the word `w` is next, and only looks like a pattern: `@a:'plan w' @b:'x'`.
+    pub(super) fn is_at_word_w(mut self) -> bool {
+        self.dialect == Dialect::One && self.wildcard().is_some_and(|text| text.contains(' '))
     }
 
     /// The pattern in `w'…'`, if that is next.

@@ -276,7 +276,7 @@ fn nesting_does_not_multiply_the_work_to_parse() {
     };
 
     // All levels end before the tail. They must not each scan it for an operator or attributes.
-    let string = format!("'{}'", "x".repeat(TAIL_BYTES));
+    let string = format!("\"{}\"", "x".repeat(TAIL_BYTES));
     let arrow = format!("=>{}[KNN 1 @v $v]", " ".repeat(TAIL_BYTES));
     for tail in [string, arrow] {
         let shallow = scanned_bytes(1, &tail);

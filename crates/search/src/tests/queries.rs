@@ -169,6 +169,24 @@ fn options_and_dialects_change_the_meaning_of_a_query() {
 }
 
 #[test]
+fn single_quotes_make_a_phrase_only_in_dialect_2() {
+    let shop = shop();
+    let table = "
+        `@title:'light fast'` -> d
+        `@title:'light fast'` DIALECT 2 ->
+        `@title:'red light'` DIALECT 2 -> d
+        @title:'runn*' -> a
+        @title:'runs' -> a b
+        `( (@title:'the shoes') (-@body:'fast light') )` -> b
+        `(@title:'plan w') | (@body:'walking')` -> b
+        '*' -> a b c d
+        w'?pf*l' -> c
+        `@tag:{'dark blue'}` -> a
+    ";
+    check(table, |arguments| found(&shop, arguments));
+}
+
+#[test]
 fn options_of_the_schema_apply_to_each_document() {
     let shards = indexed(
         "PREFIX 1 k FILTER `@n > 1 && @__key != 'k4'` LANGUAGE_FIELD in SCORE 0.5 SCORE_FIELD rank
