@@ -474,7 +474,7 @@ impl ClusterSearch {
 impl Query<'_> {
     /// Looks up the index, if the user may read it.
     fn resolve(&self, catalog: &Catalog) -> Result<Arc<Definition>, SearchError> {
-        let found = catalog.resolve(self.searcher.database, self.index);
+        let found = catalog.resolve_for(self.command, self.searcher.database, self.index);
         let definition = found.map_err(SearchError::NoIndex)?;
         check_index(self.searcher, &[self.command], Right::Read, definition)?;
         Ok(Arc::clone(definition))

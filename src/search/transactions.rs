@@ -36,10 +36,10 @@ fn query(db: &mut Keyspace<'_>, args: &mut Args<'_>) -> Result<Reply> {
     let state = state_of(db)?;
     let catalog = catalog_of(state)?;
     let name = args.bytes()?;
-    let definition = catalog.resolve(args.database, name)?;
+    let command = args.name();
+    let definition = catalog.resolve_for(&command, args.database, name)?;
 
     // This also checks the rights, the ownership and the locks.
-    let command = args.name();
     let mut uncommitted = BTreeMap::new();
     for span in definition.spans() {
         match db.begin_search(&command, span) {

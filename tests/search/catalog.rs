@@ -143,3 +143,36 @@ async fn an_alias_that_moves_while_documents_are_dropped_keeps_its_new_index() {
     dropping.await.expect("dropped");
     assert_eq!(client.indexes(), ["new"]);
 }
+
+/// The texts are those of Redis Stack 7.4.
+#[tokio::test]
+async fn errors_begin_with_the_texts_that_libraries_compare() {
+    let mut world = World::new();
+    let node = start_node(&mut world, "--shards 1").await;
+    let mut client = Client::new(&node.url);
+    client.run("FT.CREATE docs SCHEMA title TEXT");
+
+    let in_script = format!("{IN_SCRIPT} FT.SEARCH nope *");
+    let mut differences = Vec::new();
+    for (line, expected) in [
+        ("FT.SEARCH nope *", "nope: no such index"),
+        (in_script.as_str(), "nope: no such index"),
+        ("FT.AGGREGATE nope *", "nope: no such index"),
+        ("FT.DROPINDEX nope", "Unknown Index name"),
+        ("FT.DROPINDEX nope DD", "Unknown Index name"),
+        ("FT.TAGVALS nope color", "Unknown Index name"),
+        ("FT.INFO nope", "Unknown index name"),
+        ("FT.ALTER nope SCHEMA ADD color TAG", "Unknown index name"),
+        ("FT.ALIASADD alias nope", "Unknown index name (or name is an alias itself)"),
+        ("FT.ALTER docs SCHEMA ADD title TAG", "Duplicate field in schema - title"),
+        ("FT.SEARCH docs (open", "Syntax error at offset"),
+        ("FT.CURSOR READ docs 1", "Cursor not found"),
+        ("FT.CURSOR DEL docs 1", "Cursor does not exist"),
+    ] {
+        let error = client.send(&command(line)).expect_err(line);
+        if !error.starts_with(expected) {
+            differences.push(format!("{line}: {error}"));
+        }
+    }
+    assert!(differences.is_empty(), "{differences:#?}");
+}

@@ -78,11 +78,11 @@ impl Client {
         assert!(error.contains(text) && !error.starts_with(NO_REPLY), "{line:.200}: {error}");
     }
 
-    /// Checks that a name is neither an index nor an alias. Libraries match either text.
+    /// Checks that a name is neither an index nor an alias.
     #[track_caller]
     pub(super) fn assert_no_index(&mut self, name: &str) {
-        let error = self.send(&search(name, "*")).expect_err(name).to_lowercase();
-        assert!(error.contains("no such index") || error.contains("unknown index name"), "{error}");
+        let error = self.send(&search(name, "*")).expect_err(name);
+        assert_eq!(error, format!("{name}: no such index"));
     }
 
     /// All keys that a query finds, sorted.

@@ -18,6 +18,11 @@ pub(crate) fn shown(text: &[u8]) -> Cow<'_, str> {
     String::from_utf8_lossy(&text[..text.len().min(SHOWN_BYTES_MAX)])
 }
 
+/// An error without a code, as in Redis. Client libraries compare its whole text.
+pub(crate) fn plain(text: impl Into<String>) -> CommandError {
+    CommandError::Refused(text.into())
+}
+
 /// The error for invalid arguments of a clause or a reducer.
 pub(crate) fn bad_arguments(clause: &str, reason: &str) -> CommandError {
     CommandError::error(format!("Bad arguments for {clause}: {reason}"))

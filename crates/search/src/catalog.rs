@@ -16,7 +16,7 @@ use keyspace::redis::args::Args;
 use keyspace::redis::error::{CommandError, Result};
 use serde::{Deserialize, Serialize};
 
-use crate::arguments::{keyword, name, unknown_argument, unsupported};
+use crate::arguments::{keyword, name, plain, shown, unknown_argument, unsupported};
 use crate::schema::{Definition, IndexId, Stored};
 
 /// The longest encoding of a catalog, in bytes.
@@ -197,6 +197,21 @@ impl Catalog {
         self.index(database, name)
     }
 
+    /// The same, with the error that Redis has for a `command` in lower case. Libraries compare its
+    /// text, down to the case.
+    pub fn resolve_for(
+        &self,
+        command: &str,
+        database: u8,
+        name: &[u8],
+    ) -> Result<&Arc<Definition>> {
+        self.resolve(database, name).map_err(|error| match command {
+            "ft.aggregate" | "ft.search" => plain(format!("{}: no such index", shown(name))),
+            "ft.dropindex" | "ft.tagvals" => plain("Unknown Index name"),
+            _ => error,
+        })
+    }
+
     /// The definitions on which a client needs rights for a change.
     pub fn affected(&self, change: &Change) -> Vec<Arc<Definition>> {
         let mut names = vec![&change.name];
@@ -228,7 +243,7 @@ impl Catalog {
                 next.add(Definition::new(stored)?)?;
             }
             Action::Drop { .. } => {
-                let dropped = self.resolve(database, name.as_bytes())?;
+                let dropped = self.resolve_for("ft.dropindex", database, name.as_bytes())?;
                 next.definitions.retain(|definition| definition.id() != dropped.id());
                 next.aliases
                     .retain(|alias| alias.database != database || alias.index != dropped.name());
@@ -338,7 +353,9 @@ impl Catalog {
     }
 
     fn add_alias(&mut self, database: u8, name: &str, index: &str) -> Result<()> {
-        self.index(database, index.as_bytes())?;
+        if self.index(database, index.as_bytes()).is_err() {
+            return Err(plain("Unknown index name (or name is an alias itself)"));
+        }
         if self.resolve(database, name.as_bytes()).is_ok() {
             return Err(plain("Alias already exists"));
         }
@@ -366,11 +383,6 @@ impl Catalog {
             .iter()
             .find(|alias| alias.database == database && alias.name.as_bytes() == name)
     }
-}
-
-/// An error without a code, as in Redis. Client libraries compare its whole text.
-fn plain(text: &str) -> CommandError {
-    CommandError::Refused(text.into())
 }
 
 fn full() -> CommandError {

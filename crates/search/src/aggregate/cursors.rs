@@ -13,7 +13,7 @@ use keyspace::redis::error::{CommandError, Result};
 use keyspace::redis::reply::{Protocol, Reply};
 
 use super::output::Output;
-use crate::arguments::{next_count, out_of_bounds};
+use crate::arguments::{next_count, out_of_bounds, plain};
 
 /// The property of a listing that has the key. The client's own clauses may overwrite `__key`.
 pub(super) const LISTED_KEY: &[u8] = b"__cursor_key";
@@ -250,7 +250,7 @@ impl Cursors {
         args.end()?;
 
         if self.find(owner, id, now).is_none() {
-            return Err(CommandError::error("Cursor does not exist"));
+            return Err(plain("Cursor does not exist"));
         }
         self.open.remove(&id);
         Ok(Reply::OK)
@@ -346,7 +346,7 @@ impl Usage {
 }
 
 fn not_found(id: u64) -> CommandError {
-    CommandError::error(format!("Cursor not found, id: {id}"))
+    plain(format!("Cursor not found, id: {id}"))
 }
 
 fn parse_id(args: &mut Args<'_>) -> Result<u64> {

@@ -10,7 +10,7 @@ use keyspace::redis::error::{CommandError, Result};
 use super::parser::{Parser, wrong_type};
 use super::selector::{Selector, Test};
 use super::{Node, Proximity};
-use crate::arguments::{bad_arguments, keyword, number_in, shown};
+use crate::arguments::{bad_arguments, keyword, number_in, plain, shown};
 use crate::document::terms::{self, Dictionary, Term};
 use crate::schema::{Field, FieldMask, FieldType};
 use crate::text::{self, is_separator, lowercase, unescape};
@@ -318,9 +318,7 @@ fn trim_unescaped_space(text: &str) -> &str {
 /// A number, which may follow the `(` of an exclusive bound.
 fn bound(text: &[u8]) -> Result<f64> {
     let number = number::float(text.strip_prefix(b"(").unwrap_or(text));
-    number.ok_or_else(|| {
-        CommandError::error(format!("Syntax error: `{}` is not a number", shown(text)))
-    })
+    number.ok_or_else(|| plain(format!("Syntax error: `{}` is not a number", shown(text))))
 }
 
 fn metres(unit: &[u8]) -> Result<f64> {

@@ -13,7 +13,7 @@ use keyspace::redis::error::{CommandError, Result};
 
 use super::scanner::Scanner;
 use super::{Dialect, Node, Proximity, Query, QueryOptions, VectorClause};
-use crate::arguments::{bad_arguments, count, keyword, number_in, shown, unsupported};
+use crate::arguments::{bad_arguments, count, keyword, number_in, plain, shown, unsupported};
 use crate::document::terms::Dictionary;
 use crate::schema::{Field, FieldMask, FieldType, Schema, WEIGHT_MAX};
 use crate::text::unescape;
@@ -359,10 +359,7 @@ fn text_mask(field: &Field) -> Result<FieldMask> {
 
 pub(super) fn wrong_type(field: &Field, expected: &str) -> CommandError {
     let Field { name, kind, .. } = field;
-    CommandError::error(format!(
-        "Syntax error: expected a {expected} field, but `{name}` is {}",
-        kind.name()
-    ))
+    plain(format!("Syntax error: expected a {expected} field, but `{name}` is {}", kind.name()))
 }
 
 fn boolean(value: &[u8]) -> Result<bool> {

@@ -4,6 +4,7 @@
 use keyspace::redis::error::{CommandError, Result};
 
 use super::Dialect;
+use crate::arguments::plain;
 use crate::text::{is_separator, take_until, unescape};
 
 /// Outside of brackets, all other punctuation is white space, as in Redis.
@@ -31,7 +32,7 @@ impl<'a> Scanner<'a> {
 
     pub(super) fn error(&self) -> CommandError {
         let offset = self.total_bytes - self.rest.len();
-        CommandError::error(format!("Syntax error at offset {offset} near `{:.32}`", self.rest))
+        plain(format!("Syntax error at offset {offset} near `{:.32}`", self.rest))
     }
 
     pub(super) fn skip_space(&mut self) {

@@ -21,7 +21,7 @@ pub(crate) use self::field::{Field, FieldType, WEIGHT_MAX};
 pub use self::info::create_command_from_info;
 use crate::aggregate::Expression;
 use crate::arguments::{
-    bad_arguments, keyword, name, next, next_list, number_in, unknown_argument, unsupported,
+    bad_arguments, keyword, name, next, next_list, number_in, plain, unknown_argument, unsupported,
 };
 use crate::content::{Identifier, KeyType};
 use crate::text::{Language, is_default_stop_word, lowercase};
@@ -150,7 +150,7 @@ impl Schema {
 
     fn add_field(&mut self, mut field: Field) -> Result<()> {
         if self.field(field.name.as_bytes()).is_some() {
-            return Err(CommandError::error(format!("Duplicate field in schema - {}", field.name)));
+            return Err(plain(format!("Duplicate field in schema - {}", field.name)));
         }
 
         let previous = self.fields.iter().rfind(|other| other.kind.name() == field.kind.name());

@@ -87,8 +87,8 @@ fn only_its_owner_finds_a_cursor() {
     let owner = node.owner.clone();
     for (user, index) in [("bob", 1), ("ann", 2)] {
         node.owner = Owner { user: user.into(), index };
-        assert_eq!(node.read("42"), "ERR Cursor not found, id: 42");
-        assert_eq!(node.delete("42"), "ERR Cursor does not exist");
+        assert_eq!(node.read("42"), "Cursor not found, id: 42");
+        assert_eq!(node.delete("42"), "Cursor does not exist");
     }
 
     node.owner = owner;
@@ -107,7 +107,7 @@ fn a_cursor_expires_only_while_it_is_idle() {
         }
 
         node.now += Duration::from_millis(millis);
-        assert_eq!(node.read("42"), "ERR Cursor not found, id: 42");
+        assert_eq!(node.read("42"), "Cursor not found, id: 42");
     }
 }
 
