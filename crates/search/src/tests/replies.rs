@@ -65,7 +65,7 @@ fn info_has_the_layout_of_redis_and_counts_dirty_keys() {
         "{index_name=i index_options=[] index_definition={key_type=HASH prefixes=[k] default_score=1}",
         "attributes=[[identifier t attribute t type TEXT WEIGHT 1 SORTABLE NOSTEM] [",
         " num_docs=2 ",
-        " hash_indexing_failures=1 indexing=0 percent_indexed=1 ",
+        " hash_indexing_failures=1 total_indexing_time=0 indexing=0 percent_indexed=1 ",
         "last indexing error key=k2",
     ] {
         assert!(info.contains(part), "{part} in {info}");
@@ -73,4 +73,21 @@ fn info_has_the_layout_of_redis_and_counts_dirty_keys() {
 
     shards[0].backlog = 3;
     assert!(run(&shards, "FT.INFO i").unwrap().contains(" indexing=1 percent_indexed=0.25 "));
+}
+
+#[test]
+fn info_has_all_entries_of_redis_in_their_order() {
+    let expected = "index_name index_options index_definition attributes num_docs max_doc_id \
+        num_terms num_records inverted_sz_mb vector_index_sz_mb total_inverted_index_blocks \
+        offset_vectors_sz_mb doc_table_size_mb sortable_values_size_mb key_table_size_mb \
+        tag_overhead_sz_mb text_overhead_sz_mb total_index_memory_sz_mb geoshapes_sz_mb \
+        records_per_doc_avg bytes_per_record_avg offsets_per_term_avg offset_bits_per_record_avg \
+        hash_indexing_failures total_indexing_time indexing percent_indexed number_of_uses \
+        cleaning gc_stats cursor_stats dialect_stats Index Errors field statistics";
+
+    let info = reply(&indexed("SCHEMA t TAG", ""), "FT.INFO i", Protocol::Resp2).unwrap();
+    let Reply::Map(entries) = &info else { panic!("{info:?}") };
+    let names: Vec<_> = entries.iter().map(|(name, _)| show(name)).collect();
+    assert_eq!(names.join(" "), expected);
+    assert!(!show(&info).contains("NaN"));
 }
