@@ -47,7 +47,7 @@ pub(crate) fn listing_command(
             Some(Field::Key) => KEY_PROPERTY,
             Some(Field::Attribute(index)) => attributes[*index].as_bytes(),
             Some(Field::Path(path)) => path,
-            Some(Field::Computed(_)) | None => continue,
+            Some(Field::Computed(_) | Field::Normalized(_)) | None => continue,
         };
         let name = plan.columns.names[column].clone();
         fields.extend([[b"@", path].concat().into(), "AS".into(), name]);

@@ -55,10 +55,22 @@ pub enum Field {
     Key,
     /// An index in [`Inputs::attributes`].
     Attribute(usize),
+    /// The same for an attribute without `LOAD`. Redis reads that from the index, which has
+    /// `SORTABLE` text in lower case.
+    Normalized(usize),
     /// An index in [`Inputs::computed`].
     Computed(usize),
     /// The name of a field of a hash, or a JSON path.
     Path(Bytes),
+}
+
+impl Field {
+    /// Applies a `LOAD` to a field that an earlier clause has used.
+    fn keep_case(&mut self) {
+        if let Self::Normalized(index) = *self {
+            *self = Self::Attribute(index);
+        }
+    }
 }
 
 /// A validated aggregation.
@@ -189,6 +201,7 @@ impl Planner<'_> {
             }
             Clause::LoadAll => {
                 self.loads_all = true;
+                self.loads.values_mut().for_each(Field::keep_case);
                 Ok(())
             }
             Clause::Load(arguments) => self.add_load(arguments),
@@ -213,8 +226,10 @@ impl Planner<'_> {
             }
 
             // Libraries list fields twice, and list distances among the fields.
-            let existing = self.columns.find(name).and_then(|column| self.loads.get(&column));
-            if existing.is_none() {
+            let existing = self.columns.find(name).and_then(|column| self.loads.get_mut(&column));
+            if let Some(field) = existing {
+                field.keep_case();
+            } else {
                 self.load(name.clone(), self.field(&path))?;
             }
         }
@@ -311,6 +326,9 @@ impl Planner<'_> {
         let searched = match field {
             _ if self.is_grouped => "pipeline",
             Field::Path(_) if !self.loads_all => "schema",
+            Field::Attribute(index) if !self.loads_all => {
+                return self.load(name.clone(), Field::Normalized(index));
+            }
             _ => return self.load(name.clone(), field),
         };
         Err(CommandError::error(format!("Property `{}` not loaded nor in {searched}", shown(name))))

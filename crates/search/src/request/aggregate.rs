@@ -105,11 +105,11 @@ impl<'a> Document<'a> for Input<'a> {
     fn field(&self, field: &Field, _: &Budget) -> Result<Option<Value>> {
         let row = &self.row;
         let query = &self.command.selection.query;
+        let attributes = &row.view.index.definition().schema.fields;
         match field {
             Field::Key => Ok(Some(Value::Text(names::name(row.document.key()).1))),
-            Field::Attribute(index) => {
-                row.value(&row.view.index.definition().schema.fields[*index])
-            }
+            Field::Attribute(index) => row.value(&attributes[*index]),
+            Field::Normalized(index) => row.normalized(&attributes[*index]),
             Field::Path(text) => Ok(row.get(&self.command.paths[text])?.map(Value::Text)),
             Field::Computed(index) => match query.distances().nth(*index) {
                 Some((_, clause)) => row.distance(query, clause),
@@ -120,8 +120,12 @@ impl<'a> Document<'a> for Input<'a> {
 
     #[inline]
     fn in_column(&self, field: &Field) -> Option<Cow<'a, Value>> {
-        let Field::Attribute(index) = field else { return None };
-        self.row.document.cell(u16::try_from(*index).ok()?)?.value()
+        let (Field::Attribute(index) | Field::Normalized(index)) = field else { return None };
+        let value = self.row.document.cell(u16::try_from(*index).ok()?)?.value()?;
+        if matches!(field, Field::Attribute(_)) {
+            return Some(value);
+        }
+        Some(self.row.view.index.definition().schema.fields[*index].normalize(value))
     }
 
     fn all_fields(&self, _: &Budget) -> Result<Vec<(Bytes, Bytes)>> {

@@ -1,5 +1,6 @@
 //! Loads the values of a matching document, from the same state in which it was found.
 
+use std::borrow::Cow;
 use std::cell::OnceCell;
 
 use bytes::Bytes;
@@ -39,6 +40,11 @@ impl<'a> Row<'a> {
                 self.content()?.map_or(Ok(None), |content| field.read(content, self.view.budget))
             }
         }
+    }
+
+    /// The same value, [normalized](Field::normalize).
+    pub(super) fn normalized(&self, field: &Field) -> Result<Option<Value>> {
+        Ok(self.value(field)?.map(|value| field.normalize(Cow::Owned(value)).into_owned()))
     }
 
     pub(super) fn get(&self, identifier: &Identifier) -> Result<Option<Bytes>> {

@@ -4,7 +4,6 @@
 //! a shard sends all of its neighbors, unless they are sorted by their distance anyway.
 
 use bytes::Bytes;
-use keyspace::encoding::escaped;
 use keyspace::redis::args::Args;
 use keyspace::redis::budget::Budget;
 use keyspace::redis::error::{CommandError, Result};
@@ -21,7 +20,6 @@ use crate::document::Words;
 use crate::index::Document;
 use crate::query::{Node, Query};
 use crate::schema::{Field, Schema};
-use crate::text::lowercase;
 use crate::view::View;
 
 const COUNT_DEFAULT: usize = 10;
@@ -303,12 +301,7 @@ impl Sort {
         let value = match &self.by {
             Source::Distance(clause) => row.distance(query, *clause)?,
             Source::Other(identifier) => row.get(identifier)?.map(Value::Text),
-            Source::Field(field) => match row.value(field)? {
-                Some(Value::Text(text)) if field.flags.sortable && !field.flags.unnormalized => {
-                    Some(Value::Text(lowercase(&escaped::to_text(&text)).into()))
-                }
-                value => value,
-            },
+            Source::Field(field) => row.normalized(field)?,
         };
         Ok(SortValue::new(value, self.is_descending))
     }

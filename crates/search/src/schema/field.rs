@@ -1,7 +1,9 @@
 //! One field of a schema, such as `$.title AS title TEXT WEIGHT 2 SORTABLE`.
 
+use std::borrow::Cow;
+
 use bytes::Bytes;
-use keyspace::encoding::number;
+use keyspace::encoding::{escaped, number};
 use keyspace::redis::args::Args;
 use keyspace::redis::budget::Budget;
 use keyspace::redis::error::{CommandError, Result};
@@ -42,7 +44,7 @@ pub(crate) enum FieldType {
 pub(crate) struct Flags {
     pub case_sensitive: bool,
     pub sortable: bool,
-    /// `UNF`: `SORTBY` doesn't convert the field to lower case.
+    /// `UNF`: sorting and grouping don't convert the field to lower case.
     pub unnormalized: bool,
     pub no_stem: bool,
     pub no_index: bool,
@@ -73,8 +75,8 @@ impl Field {
         while field.accept_option(args)? {}
 
         let flags = &mut field.flags;
-        flags.unnormalized |=
-            flags.sortable && (flags.case_sensitive || kind == FieldType::Numeric);
+        let keeps_case = flags.case_sensitive || kind == FieldType::Numeric || on == KeyType::Json;
+        flags.unnormalized |= flags.sortable && keeps_case;
         Ok(field)
     }
 
@@ -112,6 +114,23 @@ impl Field {
     /// A tag in the form in which this field compares it.
     pub(crate) fn normalize_tag(&self, tag: &str) -> String {
         if self.flags.case_sensitive { tag.into() } else { lowercase(tag) }
+    }
+
+    /// A value for sorting and grouping: in lower case, if the field is `SORTABLE` without `UNF`.
+    pub(crate) fn normalize<'a>(&self, value: Cow<'a, Value>) -> Cow<'a, Value> {
+        let Value::Text(text) = &*value else { return value };
+        let ignores_case = self.flags.sortable && !self.flags.unnormalized;
+        let may_change = |byte: &u8| byte.is_ascii_uppercase() || !byte.is_ascii();
+        if !ignores_case || !text.iter().any(may_change) {
+            return value;
+        }
+
+        let lowered = if text.is_ascii() {
+            text.to_ascii_lowercase()
+        } else {
+            escaped::to_bytes(&lowercase(&escaped::to_text(text)))
+        };
+        Cow::Owned(Value::Text(lowered.into()))
     }
 
     /// Whether the field has numbers in the postings.

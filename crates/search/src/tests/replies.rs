@@ -91,3 +91,39 @@ fn info_has_all_entries_of_redis_in_their_order() {
     assert_eq!(names.join(" "), expected);
     assert!(!show(&info).contains("NaN"));
 }
+
+#[test]
+fn sortable_text_of_hashes_is_in_lower_case_unless_it_is_loaded() {
+    let schema = "SCHEMA c TAG SORTABLE c AS unf TAG SORTABLE UNF c AS plain TAG";
+    let shards = indexed(schema, "a c Red\n b c red\n c c blÜ");
+    let table = "
+        GROUPBY 1 @c REDUCE COUNT 0 AS n -> [2 {c=blü n=1} {c=red n=2}]
+        SORTBY 1 @c -> [3 {c=blü} {c=red} {c=red}]
+        FILTER @c=='red' -> [2 {c=red} {c=red}]
+        GROUPBY 1 @unf -> [3 {unf=Red} {unf=blÜ} {unf=red}]
+        GROUPBY 1 @plain -> [3 {plain=Red} {plain=blÜ} {plain=red}]
+        LOAD 1 @c GROUPBY 1 @c -> [3 {c=Red} {c=blÜ} {c=red}]
+        LOAD * GROUPBY 1 @c -> [3 {c=Red} {c=blÜ} {c=red}]
+        FILTER exists(@c) LOAD 1 @c -> [3 {c=Red} {c=red} {c=blÜ}]
+        FILTER exists(@c) LOAD * -> [3 {c=Red} {c=red} {c=blÜ}]
+    ";
+    check(table, |clauses| run(&shards, &format!("FT.AGGREGATE i * {clauses}")));
+
+    // These values are too long for a column.
+    let tail = "x".repeat(1000);
+    let shards = indexed(schema, &format!("a c A{tail}\n b c a{tail}"));
+    assert_eq!(run(&shards, "FT.AGGREGATE i * GROUPBY 1 @c LIMIT 0 0").unwrap(), "[1]");
+}
+
+#[test]
+fn sortable_text_of_json_keeps_its_case() {
+    let documents = r#"a {"c":"blue"}
+                       b {"c":"Red"}"#;
+    let shards = indexed("ON JSON SCHEMA $.c AS c TAG SORTABLE", documents);
+    let table = "
+        FT.SEARCH i * NOCONTENT SORTBY c -> [2 b a]
+        FT.AGGREGATE i * GROUPBY 1 @c -> [2 {c=Red} {c=blue}]
+    ";
+    check(table, |command| run(&shards, command));
+    assert!(run(&shards, "FT.INFO i").unwrap().contains("SORTABLE UNF"));
+}

@@ -50,10 +50,12 @@ impl Document<'_> for Hash {
         };
         Ok(match field {
             Field::Key => Some(Value::Text(self.key())),
-            Field::Attribute(0) | Field::Computed(_) => {
+            Field::Attribute(0) | Field::Normalized(0) | Field::Computed(_) => {
                 find(b"n").and_then(|text| text.to_number()).map(Value::Number)
             }
-            Field::Attribute(index) => find(INPUTS.attributes[*index].as_bytes()),
+            Field::Attribute(index) | Field::Normalized(index) => {
+                find(INPUTS.attributes[*index].as_bytes())
+            }
             Field::Path(name) => find(name),
         })
     }

@@ -97,7 +97,7 @@ fn a_semantic_router_can_have_a_thousand_routes() {
         routes.join("||")
     );
     let plan = plan(&clauses, &Inputs { computed: &["distance"], ..INPUTS }).unwrap();
-    assert_eq!(plan.fields(), [&Field::Computed(0), &Field::Attribute(1)]);
+    assert_eq!(plan.fields(), [&Field::Computed(0), &Field::Normalized(1)]);
 
     let documents = hashes(&["n=0.1 tag=r999", "n=0.2 tag=r999", "n=0.7 tag=r1"]);
     assert_eq!(show_output(on_one_shard(&plan, &documents)), "[2 {tag=r999 d=0.15}]");
