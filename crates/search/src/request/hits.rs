@@ -37,8 +37,8 @@ pub struct Hit {
     pub key: Key,
     /// The score; 0 with `SORTBY` but without `WITHSCORES`.
     pub score: f64,
-    /// The values of `RETURN`. By default the distances, and then all fields of a hash, or `$` with
-    /// the text of JSON.
+    /// The values of `RETURN`. By default the distances, the field of `SORTBY`, and then all fields
+    /// of a hash, or `$` with the text of JSON.
     pub fields: Vec<(Bytes, Bytes)>,
     /// The value of `SORTBY`.
     pub(super) sorted_by: Option<SortValue>,

@@ -107,10 +107,17 @@ impl Search {
         let sort_by = sort_by.map(|name| Source::sortable(&name, query, schema)).transpose()?;
         let distance =
             |(name, clause): (&str, usize)| (name.to_owned().into(), Source::Distance(clause));
-        let returned = match return_list {
+        let mut returned = match return_list {
             Some(list) => parse_returned(list, query, schema)?,
             None => query.distances().map(distance).collect(),
         };
+
+        // Redis lists values as it computes them: distances, the field of `SORTBY`, and the rest.
+        returned.sort_by_key(|(name, source)| match (source, &sort_by) {
+            (Source::Distance(_), _) => 0,
+            (_, Some(Source::Field(field))) if *name == field.name => 1,
+            _ => 2,
+        });
 
         Ok(Self {
             selection,
@@ -290,7 +297,23 @@ impl Search {
         // A stored field must not pass for a distance.
         if self.returns_all {
             let is_taken = |name: &Bytes| self.returned.iter().any(|(taken, _)| taken == name);
-            fields.extend(row.all()?.into_iter().filter(|(name, _)| !is_taken(name)));
+            fields.extend(self.load_all(row)?.into_iter().filter(|(name, _)| !is_taken(name)));
+        }
+        Ok(fields)
+    }
+
+    /// The whole document. As in Redis, the field of `SORTBY` comes first, even if the document has
+    /// its value under another name.
+    fn load_all(&self, row: &Row<'_>) -> Result<Vec<(Bytes, Bytes)>> {
+        let mut fields = row.all()?;
+        let Some(Sort { by: Source::Field(field), .. }) = &self.sort else { return Ok(fields) };
+
+        let budget = row.view.budget;
+        if let Some(index) = fields.iter().position(|(name, _)| *name == field.name) {
+            fields[..=index].rotate_right(1);
+        } else if let Some(value) = row.normalized(field)? {
+            let name = copy(field.name.as_bytes(), budget)?;
+            fields.insert(0, (name, copy(&value.to_text(), budget)?));
         }
         Ok(fields)
     }

@@ -127,3 +127,25 @@ fn sortable_text_of_json_keeps_its_case() {
     check(table, |command| run(&shards, command));
     assert!(run(&shards, "FT.INFO i").unwrap().contains("SORTABLE UNF"));
 }
+
+#[test]
+fn a_hit_begins_with_its_distances_and_the_field_of_sortby() {
+    let documents = r#"a {"n":2,"v":[97]}
+                       b {}"#;
+    let schema = "ON JSON SCHEMA $.n AS n NUMERIC
+                  $.v AS v VECTOR FLAT 6 TYPE UINT8 DIM 1 DISTANCE_METRIC L2";
+    let shards = indexed(schema, documents);
+    let table = r#"
+        * SORTBY n -> [2 a {n=2 $={"n":2,"v":[97]}} b {$={}}]
+        * SORTBY n RETURN 1 v -> [2 a {v=[97]} b {}]
+        `*=>[KNN 1 @v $v AS d]` PARAMS 2 v a SORTBY n RETURN 3 v n d -> [1 a {d=0 n=2 v=[97]}]
+    "#;
+    check(table, |arguments| run(&shards, &format!("FT.SEARCH i {arguments}")));
+
+    let shards = indexed("SCHEMA t TEXT SORTABLE t AS alias TAG SORTABLE", "a n 1 t Red");
+    let table = "
+        * SORTBY t -> [1 a {t=Red n=1}]
+        * SORTBY alias -> [1 a {alias=red n=1 t=Red}]
+    ";
+    check(table, |arguments| run(&shards, &format!("FT.SEARCH i {arguments}")));
+}
