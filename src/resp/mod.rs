@@ -12,6 +12,7 @@
 //! script_host      what scripts see of clients
 //! libraries        the functions of the cluster
 //! advertising      the nodes, as Sentinel and Redis Cluster describe them
+//! glide            how searches differ for valkey-glide
 //! info, activity   statistics, the slow log, and monitors
 //! reference, unsupported   what commands exist, and at which port
 //! ```
@@ -27,6 +28,7 @@ mod driver;
 mod errors;
 #[cfg(any(test, feature = "fuzzing"))]
 pub(crate) mod fuzz;
+mod glide;
 mod info;
 mod isolation;
 mod libraries;

@@ -5,6 +5,7 @@ use redis::{Value, pipe};
 use crate::archive::start_node;
 use crate::common::metrics::Metrics;
 use crate::common::node::url_of;
+use crate::common::resp::connect;
 use crate::common::until::until;
 use crate::common::world::{World, port_of};
 use crate::search::client::{Client, command, documents, rows, vector};
@@ -86,4 +87,31 @@ async fn without_vector_graphs_a_large_index_is_scanned() {
     let found = client.nearest("docs", "*=>[KNN 2 @point $vector AS distance]", &vector(50.25, 2));
     assert_eq!(found, ["doc:50", "doc:51"]);
     assert_eq!(metric("sage_search_graph_searches_total").await, Some(0.0));
+}
+
+#[tokio::test]
+async fn only_valkey_glide_gets_the_replies_and_defaults_of_valkey() {
+    let mut world = World::new();
+    let node = start_node(&mut world, "--shards 1").await;
+    let mut client = connect(&node.url);
+    client.call("HELLO 3");
+    client.call("FT.CREATE docs SCHEMA t TAG");
+    client.call("HSET a t x");
+    client.call("HSET b t y");
+
+    client.call("CLIENT SETINFO LIB-NAME redis-py");
+    assert!(client.call("FT.SEARCH docs *").starts_with("map"));
+
+    client.call("CLIENT SETINFO LIB-NAME GlidePy(haystack)");
+    for (line, expected) in [
+        ("FT.SEARCH docs @t:{x} WITHSCORES", "[:1 a 1 [t x]]"),
+        ("FT.AGGREGATE docs @t:{x} LOAD 1 t", "[:1 [t x]]"),
+        ("FT._LIST", "[docs]"),
+        ("FT.SEARCH docs -@t:{x}@t:{y} NOCONTENT", "[:1 b]"),
+        ("FT.SEARCH docs -@t:{x}@t:{y} NOCONTENT DIALECT 1", "[:2 a b]"),
+    ] {
+        assert_eq!(client.call(line), expected, "{line}");
+    }
+    assert!(client.call("FT.INFO docs").starts_with("[index_name docs "));
+    assert!(client.call("HGETALL a").starts_with("map"));
 }

@@ -24,6 +24,7 @@ use sagedb_users::{Denial, Right, User};
 
 use crate::backend::{Kv, SearchError, Searcher};
 use crate::resp::commands::Client;
+use crate::resp::glide;
 use crate::resp::pace::pace;
 
 /// For `ACL DRYRUN`: checks the rights on the keys that a command here would list or delete.
@@ -186,6 +187,21 @@ impl Client {
 
     /// `FT.SEARCH`, and all other `FT.*` commands. Like scans, they are never stale.
     pub(super) async fn search(&self, name: &str, args: &[Bytes]) -> Result<Reply, CommandError> {
+        let [library, _version] = &self.about.library;
+        if glide::is_glide(library) {
+            let args = glide::with_defaults(name, args);
+            return self.search_in(Protocol::Resp2, name, &args).await.map(glide::flatten);
+        }
+        self.search_in(self.context.protocol, name, args).await
+    }
+
+    /// Executes such a command. Its reply has the structure for `protocol`.
+    async fn search_in(
+        &self,
+        protocol: Protocol,
+        name: &str,
+        args: &[Bytes],
+    ) -> Result<Reply, CommandError> {
         let Some(search) = &self.server.options.search else {
             return Err(CommandError::error("this server has no search"));
         };
@@ -196,22 +212,26 @@ impl Client {
             deadline: self.deadline.soft(),
         };
 
-        match search.command(searcher, args, self.context.protocol).await {
+        match search.command(searcher, args, protocol).await {
             Ok(reply) => Ok(reply),
             Err(SearchError::Denied(denial)) => Err(self.deny(denial)),
             Err(SearchError::Command(error)) if name == "ft.cursor" => {
-                self.use_remote_cursor(args).await?.ok_or(error)
+                self.use_remote_cursor(protocol, args).await?.ok_or(error)
             }
             Err(error) => Err(error.into()),
         }
     }
 
     /// Passes `FT.CURSOR` to the other nodes. Behind a load balancer, one of them may have it.
-    async fn use_remote_cursor(&self, args: &[Bytes]) -> Result<Option<Reply>, CommandError> {
+    async fn use_remote_cursor(
+        &self,
+        protocol: Protocol,
+        args: &[Bytes],
+    ) -> Result<Option<Reply>, CommandError> {
         let request = ClientsRequest::Cursor {
             user: self.shared_user(),
             call: Invocation::new(self.context.database, args.to_vec().into()),
-            is_resp3: self.context.protocol == Protocol::Resp3,
+            is_resp3: protocol == Protocol::Resp3,
         };
 
         for reply in self.ask_others(request).await?.replies {
