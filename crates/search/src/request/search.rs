@@ -374,5 +374,15 @@ fn parse_returned(
             returned.push((name.clone(), Source::new(source, query, schema)?));
         }
     }
+
+    // Valkey ignores the `AS` of a distance, so Haystack renames one and then reads its old name.
+    for (name, clause) in query.distances() {
+        let mut sources = returned.iter().map(|(_, source)| source);
+        let is_wanted =
+            sources.any(|source| matches!(source, Source::Distance(of) if *of == clause));
+        if is_wanted && !returned.iter().any(|(taken, _)| taken == name) {
+            returned.push((name.to_owned().into(), Source::Distance(clause)));
+        }
+    }
     Ok(returned)
 }

@@ -16,6 +16,7 @@ fn hits_are_sorted_paged_and_loaded() {
         * RETURN 1 nope WITHSCORES WITHPAYLOADS WITHSORTKEYS SORTBY n LIMIT 0 1 -> [4 a 1 Nil #-1.5 {}]
         `*=>[KNN 2 @v $v]` PARAMS 2 v af RETURN 1 __v_score -> [2 c {__v_score=0} b {__v_score=9}]
         `*=>[KNN 2 @v $v]` PARAMS 2 v af NOCONTENT SORTBY n -> [2 b c]
+        `*=>[KNN 1 @v $v AS d]` PARAMS 2 v af RETURN 3 d AS e -> [1 c {e=0 d=0}]
         * SORTBY nope -> !not loaded nor in schema
         * RETURN 2 n AS -> !AS needs a name
         * LIMIT -1 1 -> !LIMIT
