@@ -6,6 +6,9 @@ use keyspace::command::Command;
 use keyspace::redis::error::CommandError;
 use sagedb_users::channels::{SENTINEL_HELLO, reserved_error};
 
+/// An error quotes at most this many bytes of an argument.
+const SHOWN_BYTES_MAX: usize = 128;
+
 /// Commands or subcommands, and what to use instead. Libraries look for those of search in upper
 /// case.
 const UNSUPPORTED: &[(&[&str], &str)] = &[
@@ -104,6 +107,54 @@ const UNSUPPORTED: &[(&[&str], &str)] = &[
         ],
         "search for prefixes, fuzzy terms or alternatives instead",
     ),
+    (
+        &[
+            "vadd",
+            "vcard",
+            "vdim",
+            "vemb",
+            "vgetattr",
+            "vinfo",
+            "vismember",
+            "vlinks",
+            "vrandmember",
+            "vrange",
+            "vrem",
+            "vsetattr",
+            "vsim",
+        ],
+        "there are no vector sets; use a VECTOR field of FT.CREATE",
+    ),
+    (
+        &[
+            "arcount",
+            "ardel",
+            "ardelrange",
+            "arget",
+            "argetrange",
+            "argrep",
+            "arinfo",
+            "arinsert",
+            "arlastitems",
+            "arlen",
+            "armget",
+            "armset",
+            "arnext",
+            "arop",
+            "arring",
+            "arscan",
+            "arseek",
+            "arset",
+        ],
+        "there are no arrays; use a list or a hash",
+    ),
+];
+
+/// The prefixes of modules that are left out as a whole, and what to use instead.
+const UNSUPPORTED_MODULES: &[(&[&str], &str)] = &[
+    (&["BF.", "CF."], "there are no Bloom or cuckoo filters; use a set or a bitmap"),
+    (&["CMS.", "TDIGEST.", "TOPK."], "there are no such sketches; use a sorted set"),
+    (&["TS."], "there are no time series; use a sorted set or a stream"),
 ];
 
 /// The commands of a Sentinel port that every user may call. They show only the nodes.
@@ -154,7 +205,7 @@ impl CommandSet {
     }
 }
 
-/// The error for a call, if it is one of [`UNSUPPORTED`].
+/// The error for a call, if it is one of [`UNSUPPORTED`] or [`UNSUPPORTED_MODULES`].
 pub(super) fn explain(args: &[Bytes]) -> Option<CommandError> {
     let is_called = |name: &str| {
         let mut args = args.iter();
@@ -164,17 +215,29 @@ pub(super) fn explain(args: &[Bytes]) -> Option<CommandError> {
 
     for (names, reason) in UNSUPPORTED {
         if let Some(name) = names.iter().find(|name| is_called(name)) {
-            // Clients recognize the beginning of this text, and fall back to other commands.
             let what = if name.contains(' ') { "subcommand" } else { "command" };
-            let text = format!("unknown {what} '{name}', which SageDB leaves out: {reason}");
-            return Some(CommandError::error(text));
+            return Some(left_out(what, name, reason));
+        }
+    }
+
+    let name = args.first()?;
+    let name = name[..name.len().min(SHOWN_BYTES_MAX)].escape_ascii().to_string();
+    let upper_case = name.to_ascii_uppercase();
+    for (prefixes, reason) in UNSUPPORTED_MODULES {
+        if prefixes.iter().any(|prefix| upper_case.starts_with(prefix)) {
+            return Some(left_out("command", &name, reason));
         }
     }
     None
 }
 
+/// Clients recognize the beginning of this text, and fall back to other commands.
+fn left_out(what: &str, name: &str, reason: &str) -> CommandError {
+    CommandError::error(format!("unknown {what} '{name}', which SageDB leaves out: {reason}"))
+}
+
 fn unknown_command(args: &[Bytes]) -> CommandError {
-    let shown = |arg: &Bytes| format!("'{}'", arg[..arg.len().min(128)].escape_ascii());
+    let shown = |arg: &Bytes| format!("'{}'", arg[..arg.len().min(SHOWN_BYTES_MAX)].escape_ascii());
     let rest: String = args.iter().skip(1).take(8).map(|arg| shown(arg) + " ").collect();
     let name = args.first().map(shown).unwrap_or_default();
     if rest.is_empty() {
@@ -190,7 +253,7 @@ mod tests {
     #[test]
     fn each_is_documented() {
         let docs = include_str!("../../docs/redis.md");
-        let names = UNSUPPORTED.iter().flat_map(|(names, _)| *names);
+        let names = UNSUPPORTED.iter().chain(UNSUPPORTED_MODULES).flat_map(|(names, _)| *names);
         // The subcommands of `CLUSTER` are described as a whole.
         for name in names.filter(|name| !name.starts_with("cluster ")) {
             assert!(name.to_uppercase().split(' ').all(|word| docs.contains(word)), "{name}");

@@ -115,3 +115,14 @@ async fn only_valkey_glide_gets_the_replies_and_defaults_of_valkey() {
     assert!(client.call("FT.INFO docs").starts_with("[index_name docs "));
     assert!(client.call("HGETALL a").starts_with("map"));
 }
+
+#[tokio::test]
+async fn the_commands_of_other_modules_are_refused_with_an_alternative() {
+    let mut world = World::new();
+    let node = start_node(&mut world, "--shards 1").await;
+    let mut client = Client::new(&node.url);
+    for name in ["BF.ADD", "cf.add", "TOPK.ADD", "TS.ADD", "vadd", "arset"] {
+        let expected = format!("ERR unknown command '{name}', which SageDB leaves out: ");
+        client.assert_refused(&format!("{name} key 1"), &expected);
+    }
+}
