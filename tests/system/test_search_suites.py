@@ -2,6 +2,7 @@
 
 import pytest
 
+from support.programs import javascript
 from support.search import SEARCH, SEARCH_PYTHON, STAND_INS
 from support.suites import Package, run_redis_py, run_suite
 
@@ -61,3 +62,14 @@ def test_the_conformance_tests_of_langgraph_pass(processes, node):
 def test_libraries_for_agents_and_models_work(processes, node):
     files = ["test_langgraph_store.py", "test_langchain.py", "test_redis_om.py"]
     run_suite(processes, SEARCH_PYTHON, SEARCH, *files).check(LIBRARY_TESTS)
+
+
+def test_libraries_for_valkey_work(processes, node):
+    files = ["test_glide.py", "test_haystack.py"]
+    run_suite(processes, SEARCH_PYTHON, SEARCH, *files).check(len(files))
+
+
+@pytest.mark.parametrize("library", ["redis-om", "langchain"])
+def test_libraries_for_node_work(processes, node, library):
+    # These need node-redis 4, and the other modules a later version.
+    processes.run(*javascript(library, SEARCH / "javascript"))

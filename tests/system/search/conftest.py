@@ -1,6 +1,7 @@
 """Tests that `test_search_suites.py` runs in another environment, against the server at `REDIS_URL`."""
 
 import os
+from urllib.parse import urlsplit
 
 import pytest
 import redis
@@ -9,6 +10,8 @@ from sentence_transformers import SentenceTransformer
 
 # Redis OM reads this when it is imported.
 os.environ["REDIS_OM_URL"] = os.environ["REDIS_URL"]
+# Otherwise Haystack reports its use to its makers.
+os.environ["HAYSTACK_TELEMETRY_ENABLED"] = "False"
 
 
 class MiniLM(Embeddings):
@@ -31,3 +34,10 @@ def url():
     with redis.Redis.from_url(url) as client:
         client.flushdb()
     return url
+
+
+@pytest.fixture
+def address(url):
+    """The host and the port of that server."""
+    parts = urlsplit(url)
+    return parts.hostname, parts.port

@@ -51,10 +51,10 @@ def build_java():
 
 
 @functools.cache
-def javascript(name):
-    """The command that runs a module of `javascript/`."""
+def javascript(name, folder=SOURCES / "javascript"):
+    """The command that runs a module of `folder`, with the packages of that folder."""
     # Node.js looks for packages beside the module, and they don't belong in the source tree.
-    copy = shutil.copytree(SOURCES / "javascript", BUILT / "javascript" / name, dirs_exist_ok=True)
+    copy = shutil.copytree(folder, BUILT / "javascript" / name, dirs_exist_ok=True)
     run("npm", "ci", "--ignore-scripts", "--no-audit", cwd=copy)
     return ["node", copy / f"{name}.mjs"]
 
