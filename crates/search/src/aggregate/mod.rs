@@ -46,6 +46,7 @@ pub use self::execution::{Aggregation, Document, Partial};
 pub use self::expression::Expression;
 pub use self::output::Output;
 pub use self::pipeline::Pipeline;
+pub(crate) use self::plan::KEY_PROPERTY;
 pub use self::plan::{Field, Inputs, Nearest, Plan};
 pub(crate) use self::rows::{SortValue, hold};
 pub use self::value::Value;

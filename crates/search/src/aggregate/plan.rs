@@ -24,7 +24,7 @@ const SORT_KEYS_MAX: usize = 8;
 /// The rows that `SORTBY` keeps without `MAX` or `LIMIT`, as in Redis.
 const SORTED_ROWS_DEFAULT: usize = 10;
 /// The property that has a document's key.
-pub(super) const KEY_PROPERTY: &[u8] = b"__key";
+pub(crate) const KEY_PROPERTY: &[u8] = b"__key";
 
 /// What the index and the query contribute to a plan.
 #[derive(Clone, Copy, Default, Debug)]

@@ -7,13 +7,14 @@ use bytes::Bytes;
 use keyspace::redis::args::Args;
 use keyspace::redis::budget::Budget;
 use keyspace::redis::error::{CommandError, Result};
+use keyspace::redis::names;
 use keyspace::tree::PREFETCHED_MAX;
 use serde::{Deserialize, Serialize};
 
 use super::hits::{Hit, Hits, Order, Shown, TopHits};
 use super::row::Row;
 use super::selection::{Options, Selection};
-use crate::aggregate::{SortValue, Value};
+use crate::aggregate::{KEY_PROPERTY, SortValue, Value};
 use crate::arguments::{bad_arguments, next, next_count, next_list, property, shown};
 use crate::content::{Identifier, copy};
 use crate::document::Words;
@@ -285,7 +286,12 @@ impl Search {
                     let distance = row.distance(&self.selection.query, *clause)?;
                     distance.map(|distance| copy(&distance.to_text(), budget)).transpose()?
                 }
-                Source::Field(field) => row.get(&field.identifier)?,
+                Source::Field(field) => {
+                    row.get(&field.identifier)?.map(|text| field.returned(text))
+                }
+                Source::Other(identifier) if identifier.text == KEY_PROPERTY => {
+                    Some(copy(&names::name(row.document.key()).1, budget)?)
+                }
                 Source::Other(identifier) => row.get(identifier)?,
             };
             if let Some(value) = value {

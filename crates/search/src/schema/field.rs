@@ -7,6 +7,7 @@ use keyspace::encoding::{escaped, number};
 use keyspace::redis::args::Args;
 use keyspace::redis::budget::Budget;
 use keyspace::redis::error::{CommandError, Result};
+use keyspace::redis::reply::show_double;
 
 use crate::aggregate::Value;
 use crate::arguments::{bad_arguments, keyword, name, next, number_in, unsupported};
@@ -150,6 +151,18 @@ impl Field {
             _ => content.get(&self.identifier, budget)?,
         };
         Ok(text.map(|text| self.value(text)))
+    }
+
+    /// The field as `RETURN` shows it. As in Redis, `1.0` becomes `1`, which clients parse as an
+    /// integer. Integers stay as they are, because a float may lack their last digits.
+    pub(crate) fn returned(&self, text: Bytes) -> Bytes {
+        if self.kind == FieldType::Numeric
+            && text.contains(&b'.')
+            && let Some(number) = number::float(&text)
+        {
+            return show_double(number).into();
+        }
+        text
     }
 
     /// The value of the field for sorting and for expressions.

@@ -150,3 +150,13 @@ fn a_hit_begins_with_its_distances_and_the_field_of_sortby() {
     ";
     check(table, |arguments| run(&shards, &format!("FT.SEARCH i {arguments}")));
 }
+
+#[test]
+fn return_has_the_key_and_numbers_without_trailing_zeros() {
+    let shards = indexed("SCHEMA n NUMERIC id NUMERIC t TAG", "a n 1.0 id 9007199254740993 t 1.0");
+    let table = "
+        RETURN 4 __key __key AS k -> [1 a {__key=a k=a}]
+        RETURN 3 n id t -> [1 a {n=1 id=9007199254740993 t=1.0}]
+    ";
+    check(table, |options| run(&shards, &format!("FT.SEARCH i * {options}")));
+}
