@@ -26,7 +26,7 @@ use crate::api::error::{RequestAccess, refuse};
 use crate::api::handlers::upgrade;
 use crate::api::handlers::upgrade::Rpc;
 use crate::api::handlers::{
-    backup, keys, kv, members, metrics, ring, search, settings, status, txn, users, watch,
+    backup, indexes, keys, kv, members, metrics, ring, search, settings, status, txn, users, watch,
 };
 use crate::api::headers::request_id;
 use crate::api::openapi;
@@ -70,6 +70,7 @@ pub fn coordinator_router<C: CoordinatorApi>(coordinator: Arc<C>, options: Optio
     let kv = api.as_kv();
     kv_routes(&kv)
         .add(&op::SEARCH, &kv, search::search)
+        .add(&op::LIST_INDEXES, &kv, indexes::list)
         .add(&op::CONSOLE, &Arc::new(Console::new()), console::console)
         .add(&op::HEALTH, &Arc::new("coordinator".to_owned()), status::health)
         .add(&op::ROUTE, &api, status::route)

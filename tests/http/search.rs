@@ -7,6 +7,7 @@ use crate::common::browser::Browser;
 use crate::common::http::{Response, fetch};
 use crate::common::node::Node;
 use crate::common::resp::connect;
+use crate::common::until::until;
 use crate::common::world::World;
 
 const CREATE: &str = "FT.CREATE users ON JSON PREFIX 1 user: SCHEMA $.city AS city TAG \
@@ -124,6 +125,44 @@ async fn a_search_over_http_needs_the_command_the_database_and_all_prefixes() {
         let response = fetch(world.http.client.get(url).basic_auth("ann", Some("pass"))).await;
         assert_eq!(response.expect("a response").status, status, "{rules}");
     }
+}
+
+#[tokio::test]
+async fn the_list_of_indexes_describes_those_that_the_user_may_read() {
+    let mut world = World::new();
+    let node = start(&mut world).await;
+    let mut client = connect(&node.url);
+    assert_eq!(client.call("FT.CREATE all FILTER @age>1 SCHEMA age NUMERIC SORTABLE"), "OK");
+    put(&world, &node, "user:4", json!({"age": "old"})).await;
+
+    let url = format!("{}/indexes", node.url);
+    let indexes = until("the index is built", async || {
+        let indexes = world.http.call("GET", &url, "").await.expect(200).json()["indexes"].take();
+        if indexes[1]["info"]["progress"] == 1.0 { Ok(indexes) } else { Err(indexes.to_string()) }
+    })
+    .await;
+    for (pointer, expected) in [
+        ("/0/name", json!("all")),
+        ("/0/info/filter", json!("@age>1")),
+        ("/0/info/prefixes", json!([""])),
+        ("/0/info/fields/0/flags/0", json!("SORTABLE")),
+        ("/1/info/on", json!("JSON")),
+        ("/1/info/documents", json!(3)),
+        ("/1/info/fields/2/identifier", json!("$.face")),
+        ("/1/info/fields/2/options/dim", json!("2")),
+        ("/1/info/failures", json!(1)),
+        ("/1/info/last_failure/key", json!("user:4")),
+    ] {
+        assert_eq!(indexes.pointer(pointer), Some(&expected), "{pointer} of {indexes}");
+    }
+    assert!(indexes[1]["info"]["memory"].as_u64() > Some(0), "{indexes}");
+    assert_eq!(indexes[0]["info"].get("last_failure"), None);
+    assert_eq!(world.http.json(&format!("{url}?db=1")).await, json!({"indexes": []}));
+
+    assert_eq!(client.call("ACL SETUSER ann on >pass %R~user:* +@read"), "OK");
+    let response = fetch(world.http.client.get(url).basic_auth("ann", Some("pass"))).await;
+    let readable = response.expect("a response").expect(200).json()["indexes"].take();
+    assert_eq!((&readable[0]["name"], readable.get(1)), (&json!("users"), None));
 }
 
 #[tokio::test]

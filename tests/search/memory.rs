@@ -141,6 +141,8 @@ async fn long_run_an_index_that_outgrows_its_estimate_is_disabled_and_its_node_g
     let mut errors = (0..30).map(|_| client.send(&search).expect_err("the index can't fit"));
     let error = errors.find(|error| !is_retryable(error)).expect("the build ends");
     assert!(error.starts_with("OOM"), "{error}");
+    let listed = world.http.json(&format!("{}/indexes?timeout=60s", node.url)).await;
+    assert!(listed["indexes"][0]["error"].to_string().contains("OOM"), "{listed}");
 
     until("its memory is free", async || client.send(&command("SET key value"))).await;
     client.run("FT.DROPINDEX docs");

@@ -176,6 +176,7 @@ const ROUTES: &[(&str, &str, &str)] = &[
     ("GET /keys?match=K*&db=1", "", "scan select"),
     ("GET /count?prefix=K", "", "scan"),
     ("GET /search?index=K&query=*", "", "ft.search"),
+    ("GET /indexes?db=1", "", "ft._list ft.info select"),
     ("GET /watch?key=K", "", "subscribe get"),
     ("GET /watch?key=own&prefix=K", "", "subscribe get"),
     ("GET /backup?prefix=K", "", "scan dump"),

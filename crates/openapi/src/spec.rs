@@ -9,7 +9,7 @@ use sagedb_base::limits::VERSION_MAX;
 use sagedb_types::code::Code;
 use sagedb_types::http::members::{ChangeBody, MembersBody};
 use sagedb_types::http::ring::RingBody;
-use sagedb_types::http::search::{PATH_SEARCH, SearchBody};
+use sagedb_types::http::search::{IndexesBody, PATH_INDEXES, PATH_SEARCH, SearchBody};
 use sagedb_types::http::settings::{SettingChanges, SettingsBody};
 use sagedb_types::http::slowlog::SlowLogBody;
 use sagedb_types::http::telemetry::TelemetryBody;
@@ -78,7 +78,7 @@ fn describe(operation: &ApiOperation, is_replica: bool) -> Json {
     let mut responses = json!({});
     for (status, description, body, headers) in operation.responses {
         let mut headers = headers.to_vec();
-        if operation.is_on_keys() && operation.path != PATH_SEARCH {
+        if operation.is_on_keys() && ![PATH_SEARCH, PATH_INDEXES].contains(&operation.path) {
             headers.push("X-Sage-Index");
         }
         if operation.query.contains(&"consistency") {
@@ -178,6 +178,7 @@ fn response(description: &str, content: Option<Json>, headers: &[&str]) -> Json 
     PageBody,
     CountBody,
     SearchBody,
+    IndexesBody,
     DeletedBody,
     RestoredBody,
     ErrorBody,

@@ -1,6 +1,7 @@
 //! The handlers of the HTTP API, with one file for each group of paths.
 
 pub(super) mod backup;
+pub(super) mod indexes;
 pub(super) mod keys;
 pub(super) mod kv;
 pub(super) mod members;

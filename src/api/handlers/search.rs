@@ -72,7 +72,8 @@ pub(super) async fn restore_indexes(
     restored.await
 }
 
-fn service(api: &Api) -> Result<&Arc<dyn Search>, Error> {
+/// The search indexes, which only a coordinator has.
+pub(super) fn service(api: &Api) -> Result<&Arc<dyn Search>, Error> {
     let reason = "search indexes need the URL of a node or coordinator, not that of a replica";
     api.options.search.as_ref().ok_or_else(|| Error::BadRequest(reason.into()))
 }
@@ -165,7 +166,7 @@ fn hit_body(hit: &SearchHit) -> HitBody {
     HitBody { key: hit.key.as_str().to_owned(), score: hit.score, value, fields }
 }
 
-fn http_error(error: SearchError) -> Error {
+pub(super) fn http_error(error: SearchError) -> Error {
     match error {
         SearchError::Denied(denial) => {
             log_denial(&denial);

@@ -1,7 +1,7 @@
 //! The operations on keys.
 
 use sagedb_types::code::Code;
-use sagedb_types::http::search::PATH_SEARCH;
+use sagedb_types::http::search::{PATH_INDEXES, PATH_SEARCH};
 use sagedb_types::http::{
     CONTENT_EVENTS, CONTENT_LINES, PATH_BACKUP, PATH_BATCH, PATH_COUNT, PATH_INCR, PATH_KEYS,
     PATH_KV, PATH_RESTORE, PATH_TOUCH, PATH_TXN, PATH_WATCH,
@@ -195,6 +195,17 @@ pub const SEARCH: ApiOperation = ApiOperation {
     ],
     repeatable: &["param", "vector", "blob", "field"],
     responses: &[(200, "the keys that match", Content::Json("SearchBody"), &[])],
+    ..MANY_KEYS
+};
+
+pub const LIST_INDEXES: ApiOperation = ApiOperation {
+    path: PATH_INDEXES,
+    id: "listIndexes",
+    summary: "List the search indexes",
+    description: "The indexes of one database that the user may read, each with its schema, size, \
+                  progress and last indexing error, as in `FT.INFO`.",
+    query: &["db", "timeout"],
+    responses: &[(200, "the indexes", Content::Json("IndexesBody"), &[])],
     ..MANY_KEYS
 };
 
