@@ -82,6 +82,49 @@ async function readValue(key, query = {}) {
   };
 }
 
+/** When a key expires; 0 if it never does, or has no value. */
+async function readExpiry(key) {
+  const response = await send("HEAD", "kv", { key, raw: true }, { accept: [404] });
+  return Number(response.headers.get("x-sage-expires") ?? 0);
+}
+
+/**
+ * Writes a value if the key still has this version. `lifetime` has the `ttl`, if there is one.
+ * Returns the value as it is stored, or null after a conflict.
+ */
+async function writeValue(key, version, value, lifetime) {
+  const put = value.type === "document" ? putDocument : putString;
+  const stored = await put(key, version, value, lifetime);
+  if (!stored) return null;
+
+  const { text, ts, expires = 0 } = stored;
+  const bytes = new TextEncoder().encode(text);
+  return { key, type: value.type, text, bytes, version: stored.version, written: ts, expires };
+}
+
+async function putString(key, version, { type, text }, lifetime) {
+  const [, contentType] = VALUE_TYPES.find(([name]) => name === type);
+  const headers = { ...ifStill(version), "Content-Type": contentType };
+  const response = await send("PUT", "kv", { key, ...lifetime }, { accept: [412], headers, body: text });
+  return response.status === 412 ? null : { ...(await response.json()), text };
+}
+
+/** `text` must be valid JSON. The transaction reads it back, because the server normalizes it. */
+async function putDocument(key, version, { type, text }, lifetime) {
+  // The text is spliced in, because parsing it would round big numbers and reorder members.
+  const members = JSON.stringify({ op: "put", key, type, ...lifetime }).slice(1, -1);
+  const put = `{${members},"value":${text}}`;
+  const get = JSON.stringify({ op: "get", key });
+  const body = `{"if":[${JSON.stringify({ key, version })}],"then":[${put},${get}]}`;
+
+  const response = await send("POST", "txn", {}, { body });
+  const { succeeded, results } = jsonMembers(await response.text());
+  if (succeeded !== "true") return null;
+
+  const [written, stored] = jsonParts(results);
+  return { ...JSON.parse(written), text: jsonMembers(stored).value };
+}
+
 /** The condition that the key still has a version; 0 means that it has no value. */
 function ifStill(version) {
   return version ? { "If-Match": `"${version}"` } : { "If-None-Match": "*" };

@@ -18,6 +18,8 @@ let form = textForm(opened);
 let savedText = "";
 /** What another client has written in the meantime. */
 let theirs = null;
+/** The key for which the conflict is shown. */
+let conflictKey;
 /** The write in progress. Another key is opened only after it has ended. */
 let writing = Promise.resolve();
 
@@ -80,7 +82,7 @@ function settle(text) {
 }
 
 function isEditable({ type, bytes }) {
-  return ["json", "text"].includes(type) && bytes.length <= EDIT_BYTES_MAX;
+  return ["document", "json", "text"].includes(type) && bytes.length <= EDIT_BYTES_MAX;
 }
 
 function shownText(value) {
@@ -92,6 +94,7 @@ function shownText(value) {
  * as it is, apart from its line breaks, which text fields change.
  */
 function textForm({ type, text }) {
+  if (type === "document") return { show: indentJson, store: (shown) => joinJson(shown, JSON_STYLES[0]) };
   const style = type === "json" && text ? jsonStyle(text) : undefined;
   if (style) return { show: indentJson, store: (shown) => joinJson(shown, style) };
   if (text.includes("\r\n")) {
@@ -120,7 +123,7 @@ function excerpt({ type, bytes, text }) {
 function showFacts() {
   const { version, type, bytes, written, expires, page } = opened;
   const exists = version > 0;
-  const names = { json: "JSON", text: "Text", bytes: "Bytes", zset: "Sorted set" };
+  const names = { document: "JSON document", json: "JSON string", text: "Text", bytes: "Bytes", zset: "Sorted set" };
   const name = names[type] ?? `${type[0].toUpperCase()}${type.slice(1)}`;
   const size = collection ? sizeOf(type, opened.text, page?.[2]) : formatBytes(bytes.length);
   const facts = [
@@ -152,15 +155,19 @@ function note() {
     const link = element("a", { href: `kv?${query}`, download: "value" }, "Download it");
     return ["This value can't be edited here. ", link, "."];
   }
+  if (opened.type === "document") return ["Integers of 64 bits are exact. Other numbers become doubles."];
   const isIndented = opened.type === "json" && form.show(opened.text) !== opened.text;
   return isIndented ? ["Indented for reading. It is saved on one line, as it was."] : [];
 }
 
 /** The `ttl` to save with: what was typed, or what is left of the current one. */
-function timeToLive() {
+async function timeToLive(key, version) {
   const typed = byId("ttl").value.trim();
   if (typed) return typed === "none" ? {} : { ttl: typed };
-  return opened.expires ? { ttl: `${Math.max(1, opened.expires - serverNow())}ms` } : {};
+
+  // Another client may have touched the key, which doesn't change the version.
+  const expires = version > 0 ? await readExpiry(key) : 0;
+  return expires ? { ttl: `${Math.max(1, expires - serverNow())}ms` } : {};
 }
 
 /** Runs a write after the previous one, and shows its error. */
@@ -175,25 +182,22 @@ function typedKey() {
 }
 
 async function save() {
-  const exists = opened.version > 0;
-  const key = exists ? openedKey : typedKey();
-  const type = exists ? opened.type : byId("new-type").value;
+  if (opened.version === 0) return saveOver(typedKey(), 0);
+  if (!isEdited()) return say("Everything is saved.");
+  return field.value === savedText ? touch() : saveOver(openedKey, opened.version);
+}
+
+/** Saves the text of the field if the key has this version; 0 means that it has no value. */
+async function saveOver(key, version) {
+  const type = opened.version > 0 ? opened.type : byId("new-type").value;
   const shown = field.value;
-  if (exists && !isEdited()) return say("Everything is saved.");
-  if (exists && shown === savedText) return touch();
-  const fault = type === "json" && jsonError(shown);
+  const fault = type !== "text" && jsonError(shown);
   if (fault) return say(`This is not JSON: ${fault}`, "error");
 
   say("Saving…", "late");
-  const text = form.store(shown);
-  const [, contentType] = VALUE_TYPES.find(([name]) => name === type);
-  const headers = { ...ifStill(opened.version), "Content-Type": contentType };
-  const options = { accept: [412], headers, body: text };
-  const response = await send("PUT", "kv", { key, ...timeToLive() }, options);
-  if (response.status === 412) return showConflict(key, { type, text });
-  const { version, ts, expires = 0 } = await response.json();
-  const bytes = new TextEncoder().encode(text);
-  return saved(key, { type, text, bytes, version, written: ts, expires }, shown);
+  const mine = { type, text: form.store(shown) };
+  const stored = await writeValue(key, version, mine, await timeToLive(key, version));
+  return stored ? saved(key, stored, shown) : showConflict(key, mine);
 }
 
 /** Changes only the time to live. */
@@ -211,7 +215,12 @@ function saved(key, value, shown) {
   const isNew = key !== openedKey;
   openedKey = key;
   opened = value;
-  settle(shown);
+
+  // The server normalizes a document: `1.10` becomes `1.1`. Show that, unless the user has typed on.
+  const isNormalized = value.type === "document" && textForm(value).store(shown) !== value.text;
+  if (isNormalized && field.value === shown) load(value);
+  else settle(shown);
+
   say(`Saved as version ${value.version}.`);
   if (isNew) replaceRoute(dataRoute({ key }));
   loadKeys();
@@ -220,6 +229,7 @@ function saved(key, value, shown) {
 /** Shows what another client has saved since the key was opened, beside the user's text. */
 async function showConflict(key, mine) {
   theirs = await readValue(key);
+  conflictKey = key;
   if (theirs?.type === mine.type && theirs.text === mine.text) {
     // Both have written the same, or the response to an earlier attempt was lost.
     saved(key, theirs, field.value);
@@ -237,13 +247,11 @@ async function showConflict(key, mine) {
 
 /** Saves over the version that the conflict has shown, but over no later one. */
 function keepMine() {
-  const { version, expires } = theirs ?? noValue();
-  opened = { ...opened, version, expires };
-  return save();
+  return saveOver(conflictKey, theirs?.version ?? 0);
 }
 
 function takeTheirs() {
-  openedKey ??= typedKey();
+  openedKey = conflictKey;
   load(theirs ?? noValue());
   replaceRoute(dataRoute({ key: openedKey }));
 }
@@ -291,6 +299,8 @@ byId("editor").addEventListener("keydown", (event) => {
 byId("delete").addEventListener("click", async () => {
   if (await confirmed(`Delete ${fullNameOf(openedKey)}? This can't be undone.`, "Delete")) write(remove);
 });
+// A conflict is about the name that was typed before.
+byId("new-key").addEventListener("input", () => (byId("conflict").hidden = true));
 byId("keep-mine").addEventListener("click", () => write(keepMine));
 byId("take-theirs").addEventListener("click", takeTheirs);
 window.addEventListener("beforeunload", (event) => {

@@ -23,7 +23,10 @@ function jsonStyle(text) {
   return JSON_STYLES.find((style) => joinJson(text, style) === text);
 }
 
-/** Writes each member and element on a line of its own. */
+/** A longer array of numbers counts as a vector. */
+const SHORT_ARRAY_MAX = 8;
+
+/** Writes each member and element on a line of its own, but a vector on one line. */
 function indentJson(text) {
   let lines = "";
   let depth = 0;
@@ -38,7 +41,11 @@ function indentJson(text) {
     if (token === "{" || token === "[") depth += 1;
     before = token;
   }
-  return lines;
+
+  // This can't match within a string, which has no line breaks.
+  return lines.replace(/\[\n[-+.,\deE\s]+\]/g, (array) =>
+    array.split(",").length > SHORT_ARRAY_MAX ? joinJson(array, JSON_STYLES[1]) : array,
+  );
 }
 
 /** The elements of an array, or the names and values of an object alternating, each as text. */
