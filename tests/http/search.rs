@@ -1,9 +1,8 @@
-//! `GET /search`, and the console's form for it.
+//! `GET /search` and `GET /indexes`.
 
 use serde_json::{Value as Json, json};
 
 use crate::archive::start_node;
-use crate::common::browser::Browser;
 use crate::common::http::{Response, fetch};
 use crate::common::node::Node;
 use crate::common::resp::connect;
@@ -163,26 +162,4 @@ async fn the_list_of_indexes_describes_those_that_the_user_may_read() {
     let response = fetch(world.http.client.get(url).basic_auth("ann", Some("pass"))).await;
     let readable = response.expect("a response").expect(200).json()["indexes"].take();
     assert_eq!((&readable[0]["name"], readable.get(1)), (&json!("users"), None));
-}
-
-#[tokio::test]
-#[ignore = "needs Chromium"]
-async fn the_console_runs_a_search_and_opens_a_hit() {
-    let mut world = World::new();
-    let browser = Browser::start(&mut world).await;
-    let node = start(&mut world).await;
-    browser.open(&node.url).await;
-    browser.click("#to-query").await;
-    browser.enter("#index", "missing").await;
-    browser.click("#run-query").await;
-    browser.until_shows("#hits-state", "no such index").await;
-
-    browser.enter("#index", "users").await;
-    browser.enter("#query-text", "@city:{Rome}").await;
-    browser.click("#run-query").await;
-    browser.until_shows("#hits-state", "1 hit.").await;
-    browser.until_shows("#hits .preview", "Rome").await;
-    browser.screenshot("search").await;
-    browser.click("#hits a").await;
-    browser.until_shows("#editor-title", "user:2").await;
 }

@@ -19,9 +19,9 @@ function graphic(name, attributes = {}, ...children) {
   return fill(document.createElementNS(SVG, name), attributes, children);
 }
 
-/** A table with these headings, and a list of cells for each row. */
+/** A table with these headings, as text or `th` elements, and a list of cells for each row. */
 function table(columns, rows) {
-  const head = columns.map((name) => element("th", { scope: "col" }, name));
+  const head = columns.map((column) => (column instanceof Node ? column : element("th", { scope: "col" }, column)));
   const body = rows.map((row) => element("tr", {}, row.map((cell) => element("td", {}, cell))));
   const parts = [element("thead", {}, element("tr", {}, head)), element("tbody", {}, body)];
   return element("table", { class: "rows" }, parts);

@@ -9,7 +9,7 @@ const POLLED_GROUPS = 50;
 /** The longest wait for an answer, in milliseconds. */
 const POLL_TIMEOUT_MS = 4000;
 
-const VIEWS = { cluster: () => {}, data: showData, query: () => {}, live: showLive };
+const VIEWS = { cluster: () => {}, data: showData, query: showSearch, live: showLive };
 
 /** The address that is shown. */
 let route = "";
@@ -57,6 +57,7 @@ async function poll() {
 /** Shows the current state, and returns the number of groups. */
 async function pollOnce() {
   const options = { signal: AbortSignal.timeout(POLL_TIMEOUT_MS) };
+  pollIndexes();
   const [cluster] = await Promise.allSettled([
     send("GET", "cluster", { timeout: "2s" }, options).then((response) => response.json()),
     pollTelemetry(options),

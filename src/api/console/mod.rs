@@ -14,6 +14,8 @@
 //! elements.js  a collection as a table with pages
 //! data.js      the Data view: the list of keys
 //! editor.js    the editor of one key beside it
+//! indexes.js   the list of indexes in the Search view, and the schema of one
+//! hits.js      the hits in that view, as a table
 //! search.js    the Search view: a query on an index
 //! live.js      the Live view: changes as they happen
 //! main.js      the address bar, and the regular requests
@@ -41,7 +43,7 @@ use crate::api::response::{json, plain, set};
 const PAGE: &str = include_str!("index.html");
 const STYLE: (&str, &str) = ("console.css", include_str!("console.css"));
 /// In the order in which the page runs them.
-const SCRIPTS: [(&str, &str); 14] = [
+const SCRIPTS: [(&str, &str); 16] = [
     ("dom.js", include_str!("dom.js")),
     ("format.js", include_str!("format.js")),
     ("names.js", include_str!("names.js")),
@@ -53,6 +55,8 @@ const SCRIPTS: [(&str, &str); 14] = [
     ("elements.js", include_str!("elements.js")),
     ("data.js", include_str!("data.js")),
     ("editor.js", include_str!("editor.js")),
+    ("indexes.js", include_str!("indexes.js")),
+    ("hits.js", include_str!("hits.js")),
     ("search.js", include_str!("search.js")),
     ("live.js", include_str!("live.js")),
     ("main.js", include_str!("main.js")),

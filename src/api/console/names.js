@@ -12,6 +12,18 @@ function readable(text) {
   return text.replace(/[\0-\x08\x0e-\x1f\u{10ff80}-\u{10ffff}]/gu, hex);
 }
 
+/** The bytes that a text with escapes stands for. */
+function bytesOf(text) {
+  const encoder = new TextEncoder();
+  const bytes = [];
+  for (const letter of text) {
+    const escaped = letter.codePointAt(0) - ESCAPES;
+    if (escaped >= 0) bytes.push(escaped);
+    else bytes.push(...encoder.encode(letter));
+  }
+  return Uint8Array.from(bytes);
+}
+
 function databaseOf(key) {
   const number = key.codePointAt(0) - ESCAPES;
   return number > 0 && number < DATABASES ? number : 0;
