@@ -141,10 +141,15 @@ function nodeTable(groups) {
   const hosts = [...replicasOf.keys()].sort();
   // A large cluster shows only the longest distance of each node.
   const others = hosts.length <= DISTANCES_MAX ? hosts : [null];
-  const distances = others.map((host) => (host ? `RTT to ${host}` : "Longest RTT"));
-  const columns = ["Node", "Zone", "Leads", "Data", "Process memory", "Disk", ...distances];
-  return table(columns, hosts.map((host) => [host, ...nodeCells(replicasOf.get(host), others)]));
+  // The headings refer to nodes by number, because their names can be long.
+  const distances = others.map((host, at) => (host ? `RTT to\u00a0#${at + 1}` : "Longest RTT"));
+  const columns = ["#", "Node", "Zone", "Leads", "Data", "Process memory", "Free disk", "Disk sync", ...distances];
+  const row = (host, at) => [String(at + 1), wrapping(host), ...nodeCells(replicasOf.get(host), others)];
+  return table(columns, hosts.map(row));
 }
+
+/** Text that wraps if its table would be too wide. */
+const wrapping = (text) => element("span", { class: "wrapping" }, text);
 
 function nodeCells(replicas, others) {
   if (!replicas.length) return [element("span", { class: "missing" }, "no response")];
@@ -154,19 +159,20 @@ function nodeCells(replicas, others) {
     const to = measured.filter(({ url }) => host === null || hostOf(url) === host);
     return to.length ? formatLatency(Math.max(...to.map((member) => member.round_trip_us)) / 1e6) : "–";
   };
+  const usage = limit ? [formatBytes(memory), `of ${formatBytes(limit)}`] : [formatBytes(memory)];
   return [
-    zone ?? "–",
+    wrapping(zone ?? "–"),
     plural(replicas.filter(({ role }) => role === "leader").length, "shard"),
     formatBytes(replicas.reduce((sum, { bytes }) => sum + bytes, 0)),
-    limit ? `${formatBytes(memory)} of ${formatBytes(limit)}` : formatBytes(memory),
-    diskFacts(replicas.flatMap(({ disk }) => disk ?? [])),
+    wrapping(usage.map((part) => part.replaceAll(" ", "\u00a0")).join(" ")),
+    ...diskCells(replicas.flatMap(({ disk }) => disk ?? [])),
     ...others.map(distance),
   ];
 }
 
 /** The free space and the slowest sync among the replicas of a node. */
-function diskFacts(disks) {
-  if (!disks.length) return "–";
+function diskCells(disks) {
+  if (!disks.length) return ["–", "–"];
   const sync = Math.max(...disks.map((disk) => disk.sync_us)) / 1e6;
-  return `${figure(disks[0].free_bytes, formatBytes)} free, syncs in ${formatLatency(sync)}`;
+  return [figure(disks[0].free_bytes, formatBytes), formatLatency(sync)];
 }

@@ -52,7 +52,9 @@ async fn a_slow_or_nearly_full_disk_is_named_once() {
     let browser = Browser::start(&mut world).await;
     browser.open(&asked).await;
     browser.until_shows("#problems", &full).await;
-    browser.until_shows("#nodes", "free, syncs in").await;
+    // The columns of the free space and of the sync time have figures with units.
+    browser.until_shows("#nodes td:nth-child(7)", "iB").await;
+    browser.until_shows("#nodes td:nth-child(8)", "s").await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
