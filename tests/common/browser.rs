@@ -68,6 +68,36 @@ impl Browser {
         self.call("POST", "/url", &json!({"url": url})).await.expect("the page opens");
     }
 
+    /// Sends a command of the Chrome `DevTools` protocol.
+    async fn devtools(&self, command: &str, parameters: Json) {
+        let body = json!({"cmd": command, "params": parameters});
+        self.call("POST", "/goog/cdp/execute", &body).await.expect(command);
+    }
+
+    /// Sends these credentials with all further requests.
+    pub(crate) async fn log_in(&self, user: &str, password: &str) {
+        let credentials = BASE64_STANDARD.encode(format!("{user}:{password}"));
+        let headers = json!({"Authorization": format!("Basic {credentials}")});
+        self.devtools("Network.enable", json!({})).await;
+        self.devtools("Network.setExtraHTTPHeaders", json!({"headers": headers})).await;
+    }
+
+    /// Shows the page as a phone in dark mode does.
+    pub(crate) async fn emulate_dark_phone(&self) {
+        let screen = json!({"width": 390, "height": 1000, "deviceScaleFactor": 1, "mobile": false});
+        self.devtools("Emulation.setDeviceMetricsOverride", screen).await;
+        let dark = json!({"name": "prefers-color-scheme", "value": "dark"});
+        self.devtools("Emulation.setEmulatedMedia", json!({"features": [dark]})).await;
+    }
+
+    /// Checks that no matching element has content that is wider than the element.
+    pub(crate) async fn assert_fits(&self, selector: &str) {
+        let overflowing = "return [...document.querySelectorAll(arguments[0])]
+            .filter((node) => node.scrollWidth > node.clientWidth)
+            .map((node) => `${node.cloneNode().outerHTML}: ${node.scrollWidth} px`)";
+        assert_eq!(self.run(overflowing, json!([selector])).await, json!([]));
+    }
+
     /// Saves a picture of the page, if `SAGE_SCREENSHOTS` names a directory.
     pub(crate) async fn screenshot(&self, name: &str) {
         let Ok(directory) = std::env::var("SAGE_SCREENSHOTS") else { return };

@@ -146,6 +146,102 @@ async fn a_concurrent_change_is_never_overwritten_unseen() {
 
 #[tokio::test]
 #[ignore = "needs Chromium"]
+async fn a_json_document_is_created_and_edited_without_losing_a_change() {
+    const CREATED: &str = r#"{"id":9007199254740993,"2":"</textarea>","1":0.1,"stock":5}"#;
+    let mut world = World::new();
+    let browser = Browser::start(&mut world).await;
+    let ([_group], coordinator) = world.cluster([1]).await;
+    let url = &coordinator.url;
+    let mut client = connect(url);
+    let create = async |text: &str| {
+        browser.click("#new").await;
+        browser.enter("#new-key", "doc").await;
+        browser.click("#new-type option:nth-child(2)").await;
+        browser.enter("#value", text).await;
+        browser.click("#save").await;
+    };
+    let edit = async |old: &str, new: &str| {
+        let shown = browser.run("return byId('value').value", json!([])).await;
+        browser.enter("#value", &shown.as_str().expect("text").replace(old, new)).await;
+        browser.click("#save").await;
+    };
+
+    browser.open(&format!("{url}/#/data")).await;
+    create(CREATED).await;
+    browser.until_shows("#editor-state", "Saved as version 1").await;
+    assert_eq!(client.call("JSON.GET doc"), CREATED);
+    assert_eq!(client.call("JSON.SET doc $.stock 4"), "OK");
+    browser.until_shows("#keys", "document").await;
+    browser.assert_fits("#keys .kind").await;
+
+    // The editor has not seen that change.
+    let changed = CREATED.replace(":5", ":4");
+    edit("0.1", "0.2").await;
+    browser.until_shows("#theirs", r#""stock": 4"#).await;
+    browser.screenshot("document").await;
+    assert_eq!(client.call("JSON.GET doc"), changed);
+    browser.click("#take-theirs").await;
+
+    // An edit keeps big numbers, the order of members, and even an expiry that was set meanwhile.
+    world.http.call("POST", &format!("{url}/kv/touch?key=doc&ttl=1h"), "").await.expect(200);
+    let edited = changed.replace("0.1", "0.3");
+    edit("0.1", "0.3").await;
+    browser.until_shows("#editor-state", "Saved as version 3").await;
+    assert_eq!(client.call("JSON.GET doc"), edited);
+    let seconds: i64 = redis::cmd("TTL").arg("doc").query(&mut redis(url)).expect("a number");
+    assert!((3000..3700).contains(&seconds), "{seconds}");
+
+    // Text can't add operations to the transaction.
+    edit("}", r#"}},{"op":"delete","key":"doc""#).await;
+    browser.until_shows("#editor-state", "This is not JSON").await;
+
+    // The editor shows what the server has made of a number.
+    browser.enter("#value", "1.50").await;
+    browser.click("#save").await;
+    browser.until_has("#value", "1.5").await;
+
+    // A new key replaces an existing one only on request.
+    create("[]").await;
+    browser.until_shows("#conflict", "exists already").await;
+    assert_eq!(client.call("JSON.GET doc"), "1.5");
+    browser.click("#keep-mine").await;
+    browser.until_shows("#editor-state", "Saved").await;
+    assert_eq!(client.call("JSON.ARRAPPEND doc $ 1"), "[:1]");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs Chromium"]
+async fn the_tables_of_the_cluster_fit_the_window() {
+    let mut world = World::new();
+    let browser = Browser::start(&mut world).await;
+    let dev = world.start_dev(1).await;
+    browser.open(&dev.url).await;
+    browser.until_shows("#nodes", "1 shard").await;
+    browser.screenshot("nodes").await;
+    browser.assert_fits("html, #nodes, .group").await;
+
+    // The widest table: five nodes with long names, and all their distances.
+    let widest = "const [cluster] = arguments, [group] = cluster.groups;
+        const urlOf = (at) => `http://sagedb${at}.sagedb.production.svc.cluster.local:4000`;
+        group.members = [0, 1, 2, 3, 4].map(urlOf);
+        const members = group.members.map((url) => ({ url, round_trip_us: 12300 }));
+        const replica = { ...group.replicas[0], members, zone: 'ap-southeast-2a', bytes: 5e8 };
+        group.replicas = group.members.map((url) => ({ ...replica, url }));
+        showCluster(cluster);
+        showCluster = () => {};";
+    let cluster = world.http.json(&format!("{}/cluster", dev.url)).await;
+    browser.run(widest, json!([cluster])).await;
+    browser.screenshot("nodes-widest").await;
+    browser.assert_fits("html, #nodes, .group").await;
+
+    // On a phone, the table scrolls, but the page doesn't.
+    browser.emulate_dark_phone().await;
+    browser.screenshot("nodes-phone").await;
+    browser.assert_fits("html, .group").await;
+}
+
+#[tokio::test]
+#[ignore = "needs Chromium"]
 async fn keys_and_values_are_never_taken_for_html() {
     const HOSTILE: &str = "</textarea></script><img src=x onerror='window.hurt=1'>\
                            <script>window.hurt=1</script>";
