@@ -10,12 +10,14 @@
 //! standard, we follow Redis.
 
 mod parser;
+mod pattern;
 mod select;
 
 use std::cmp::Ordering;
 
 use keyspace::redis::error::{CommandError, Result};
 
+use self::parser::Parsed;
 use crate::node::{Node, Reader, Scalar};
 
 /// The longest path, in bytes.
@@ -26,6 +28,7 @@ const PATH_BYTES_MAX: usize = 64 * 1024;
 pub struct Path {
     text: String,
     segments: Vec<Segment>,
+    has_pattern: bool,
 }
 
 #[derive(Clone, Debug)]
@@ -55,6 +58,11 @@ enum Filter {
     And(Vec<Filter>),
     Exists(Operand),
     Compare(Operand, Comparison, Operand),
+    /// `text =~ pattern`
+    Matches {
+        text: Operand,
+        pattern: Operand,
+    },
 }
 
 /// Whether an operator holds for operands in this order; `None` if they have no order.
@@ -81,9 +89,9 @@ impl Path {
         }
         let text = str::from_utf8(text).map_err(|_| CommandError::error("a path must be UTF-8"))?;
 
-        let mut path = Self { text: text.into(), segments: Vec::new() };
-        path.segments = parser::parse(&path.rooted())?;
-        Ok(path)
+        let path = Self { text: text.into(), segments: Vec::new(), has_pattern: false };
+        let Parsed { segments, has_pattern } = parser::parse(&path.rooted())?;
+        Ok(Self { segments, has_pattern, ..path })
     }
 
     /// The path as it was given.
@@ -94,6 +102,11 @@ impl Path {
     /// Whether the path has the syntax without `$`.
     pub fn is_legacy(&self) -> bool {
         is_legacy(self.text.as_bytes())
+    }
+
+    /// Whether a filter of the path has the operator `=~`.
+    pub fn has_pattern(&self) -> bool {
+        self.has_pattern
     }
 
     /// Whether the path is `$` or `.`.

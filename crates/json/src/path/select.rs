@@ -7,18 +7,23 @@ use std::borrow::Cow;
 use std::cmp::Ordering;
 use std::collections::BTreeMap;
 
-use keyspace::redis::error::Result;
+use keyspace::redis::error::{CommandError, Result};
 
+use super::pattern::Patterns;
 use super::{Filter, Operand, Segment, Selector};
 use crate::node::{Node, Scalar, Type, clamp_index};
 
-/// The values of the operands that begin with `$`, by their ids. Each is evaluated only once,
-/// because it doesn't depend on the node that a filter tests.
-type Cache<'a> = BTreeMap<usize, Option<Node<'a>>>;
+/// What an evaluation computes only once, because it doesn't depend on the tested node.
+#[derive(Default)]
+struct Cache<'a> {
+    /// The values of the operands that begin with `$`, by their ids.
+    operands: BTreeMap<usize, Option<Node<'a>>>,
+    patterns: Patterns,
+}
 
 /// The matches of some segments, from the node `start`.
 pub(super) fn select<'a>(segments: &[Segment], start: Node<'a>) -> Result<Vec<Node<'a>>> {
-    select_with(segments, start, &mut Cache::new())
+    select_with(segments, start, &mut Cache::default())
 }
 
 fn select_with<'a>(
@@ -146,7 +151,28 @@ impl Filter {
                 };
                 Ok(holds(order))
             }
+            Self::Matches { text, pattern } => matches_pattern(text, pattern, node, cache),
         }
+    }
+}
+
+/// `=~` holds only for two strings.
+fn matches_pattern<'a>(
+    text: &Operand,
+    pattern: &Operand,
+    node: Node<'a>,
+    cache: &mut Cache<'a>,
+) -> Result<bool> {
+    let is_literal = matches!(pattern, Operand::Literal(_));
+    let text = text.evaluate(node, cache)?.map_or(Ok(None), Term::scalar)?;
+    let pattern = pattern.evaluate(node, cache)?.map_or(Ok(None), Term::scalar)?;
+    let Some(Scalar::String(text)) = text.as_deref() else { return Ok(false) };
+    let Some(Scalar::String(pattern)) = pattern.as_deref() else { return Ok(false) };
+
+    match cache.patterns.is_match(pattern, text, node.reader.budget) {
+        // As in Redis, an invalid pattern in the document matches nothing.
+        Err(CommandError::Refused(_)) if !is_literal => Ok(false),
+        result => result,
     }
 }
 
@@ -172,10 +198,10 @@ impl Operand {
         let node = match self {
             Self::Literal(scalar) => return Ok(Some(Term::Literal(scalar))),
             Self::Relative(segments) => only(select_with(segments, current, cache)?),
-            Self::Absolute { id, .. } if cache.contains_key(id) => cache[id],
+            Self::Absolute { id, .. } if cache.operands.contains_key(id) => cache.operands[id],
             Self::Absolute { id, segments } => {
                 let node = only(select_with(segments, current.reader.root(), cache)?);
-                cache.insert(*id, node);
+                cache.operands.insert(*id, node);
                 node
             }
         };

@@ -13,7 +13,7 @@ use keyspace::item::{Expiry, Item, Version};
 use keyspace::key::Key;
 use keyspace::redis::args::Args;
 use keyspace::redis::budget::Budget;
-use keyspace::redis::error::Result;
+use keyspace::redis::error::{Abort, Result};
 use keyspace::redis::reply::Reply;
 use keyspace::span::Span;
 use keyspace::value::{Value, ValueKind};
@@ -199,6 +199,21 @@ fn clearing_an_array_and_its_only_element_leaves_it_empty() {
     let mut replica = Replica::with(&arrays("[1]"));
     assert_eq!(replica.run("JSON.CLEAR k $..*"), ":40");
     assert_eq!(replica.run("JSON.GET k"), arrays("[]"));
+}
+
+#[test]
+fn a_regular_expression_has_a_bounded_size_and_pays_for_its_steps() {
+    let mut replica = Replica::with(&format!(r#"["{}"]"#, "a".repeat(10_000)));
+    replica.steps_max = Some(100_000);
+    let mut filter = |pattern: &str| replica.run(&format!("JSON.GET k $[?(@=~'{pattern}')]"));
+
+    // With backtracking, this would take exponential time.
+    assert_eq!(filter("(a+)+b"), "[]");
+    assert_eq!(filter("a{200}b"), format!("-{}", Abort::Timeout));
+    for pattern in ["((a{999}){999}){999}", &"a".repeat(5000), &"()".repeat(65), &"(".repeat(4000)]
+    {
+        assert!(filter(pattern).starts_with("-ERR invalid regular expression"), "{pattern:.30}");
+    }
 }
 
 #[test]

@@ -67,7 +67,7 @@ impl Filter {
         let expression = Expression::parse(text)?;
         let mut properties = Vec::new();
         for property in expression.properties() {
-            properties.push(Identifier::requested(property, on)?);
+            properties.push(Identifier::requested(property, on)?.for_schema()?);
         }
         Ok(Self { text: text.clone(), expression, properties })
     }

@@ -152,3 +152,18 @@ fn what_a_schema_cannot_have_is_refused_by_name() {
     ";
     check(table, |schema| define(schema).map(|_| String::new()));
 }
+
+/// 0.4.0 could not decode such a catalog.
+#[test]
+fn a_query_may_have_a_regular_expression_but_a_definition_may_not() {
+    let table = r"
+        SCHEMA $.a[?(@[?(@=~'x')])] AS a TAG -> !=~ in the definition of an index
+        SCORE_FIELD $.a[?(@=~'x')] SCHEMA $.a TAG -> !=~ in the definition of an index
+        FILTER @\$\[\?\@\=\~\@\] SCHEMA $.a TAG -> !=~ in the definition of an index
+        SCHEMA $['=~'] AS a TAG -> valid";
+    check(table, |schema| define(&format!("ON JSON {schema}")).map(|_| "valid".into()));
+
+    let shards = indexed("ON JSON SCHEMA $[*] AS a TAG", r#"k ["ab","xy"]"#);
+    let found = run(&shards, "FT.SEARCH i * RETURN 3 $[?(@=~'x')] AS x").unwrap();
+    assert_eq!(found, "[1 k {x=xy}]");
+}
