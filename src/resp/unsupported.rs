@@ -89,7 +89,6 @@ const UNSUPPORTED: &[(&[&str], &str)] = &[
     ),
     (&["swapdb"], "the database is a part of each key"),
     (&["FT.CONFIG"], "pass TIMEOUT and DIALECT with each query"),
-    (&["FT.HYBRID"], "combine text and vectors in FT.AGGREGATE"),
     (&["FT.EXPLAIN", "FT.EXPLAINCLI", "FT.PROFILE"], "use SLOWLOG or `GET /metrics`"),
     (&["FT.ADD", "FT.DEL", "FT.GET", "FT.MGET"], "use HSET, DEL and HGETALL"),
     (

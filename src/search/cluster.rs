@@ -163,7 +163,7 @@ impl Search for ClusterSearch {
             command.check_arity(args)?;
 
             match command.name {
-                "ft.aggregate" | "ft.info" | "ft.search" | "ft.tagvals" => {
+                "ft.aggregate" | "ft.hybrid" | "ft.info" | "ft.search" | "ft.tagvals" => {
                     let query = Query { searcher, command: command.name, index: &args[1], args };
                     if args.iter().any(|arg| arg.eq_ignore_ascii_case(b"WITHCURSOR"))
                         && let Some(page) = Box::pin(self.open_deferred(query, protocol)).await?

@@ -63,8 +63,10 @@ impl ShardSearch {
 
     /// Queries are similar if they have the same command, index, text and number of arguments.
     fn prediction(&self, query: &IndexQuery) -> Arc<AtomicBool> {
+        // The text is the third argument, or the fourth of `FT.HYBRID`.
+        let head = &query.args[..query.args.len().min(4)];
         let mut hasher = DefaultHasher::new();
-        (query.args.get(..3), query.args.len()).hash(&mut hasher);
+        (head, query.args.len()).hash(&mut hasher);
         Arc::clone(&self.was_slow[usize::from(hasher.finish().to_le_bytes()[0])])
     }
 }

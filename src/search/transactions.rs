@@ -25,6 +25,7 @@ pub(super) const DROP_DOCUMENT: &str = "sage.dropdoc";
 /// The functions of the commands.
 pub(crate) const COMMANDS: Extension = &[
     ("ft.aggregate", query),
+    ("ft.hybrid", query),
     ("ft.info", query),
     ("ft.search", query),
     ("ft.tagvals", query),

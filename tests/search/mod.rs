@@ -9,6 +9,7 @@ mod cursors;
 mod failures;
 mod freshness;
 mod hostile;
+mod hybrid;
 mod imports;
 mod isolation;
 mod memory;

@@ -59,8 +59,9 @@ fn check_reads(ann: &mut Client) {
         ann.assert_refused(&format!("FT.SEARCH {index} @unknown:{{a}} DIALECT 2"), "NOPERM");
 
         // These only count, so they load no key that could be denied.
-        for name in ["FT.SEARCH", "FT.AGGREGATE"] {
-            let line = format!("{name} {index} * LIMIT 0 0");
+        let hybrid = ("FT.HYBRID", "SEARCH * VSIM @unknown a");
+        for (name, query) in [("FT.SEARCH", "*"), ("FT.AGGREGATE", "*"), hybrid] {
+            let line = format!("{name} {index} {query} LIMIT 0 0");
             ann.assert_refused(&line, "NOPERM");
             let error = ann.multi(&[&line]).expect_err(&line);
             assert!(error.contains("NOPERM"), "{line}: {error}");

@@ -206,7 +206,11 @@ impl Catalog {
         name: &[u8],
     ) -> Result<&Arc<Definition>> {
         self.resolve(database, name).map_err(|error| match command {
-            "ft.aggregate" | "ft.search" => plain(format!("{}: no such index", shown(name))),
+            // Clients take the first word for a code, such as `MOVED`.
+            _ if name.iter().any(u8::is_ascii_whitespace) => error,
+            "ft.aggregate" | "ft.hybrid" | "ft.search" => {
+                plain(format!("{}: no such index", shown(name)))
+            }
             "ft.dropindex" | "ft.tagvals" => plain("Unknown Index name"),
             _ => error,
         })

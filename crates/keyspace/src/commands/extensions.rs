@@ -16,6 +16,7 @@ use crate::{Function, Keyspace};
 
 pub(super) const COMMANDS: &[Command] = &[
     Command::read("ft.aggregate", -3, Keys::None, call).flagged(&[Flag::AllKeys]),
+    Command::read("ft.hybrid", -7, Keys::None, call).flagged(&[Flag::AllKeys]),
     Command::read("ft.info", 2, Keys::None, call).flagged(&[Flag::AllKeys]),
     Command::read("ft.search", -3, Keys::None, call).flagged(&[Flag::AllKeys]),
     Command::read("ft.tagvals", 3, Keys::None, call).flagged(&[Flag::AllKeys]),

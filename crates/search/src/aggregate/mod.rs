@@ -48,5 +48,5 @@ pub use self::output::Output;
 pub use self::pipeline::Pipeline;
 pub(crate) use self::plan::KEY_PROPERTY;
 pub use self::plan::{Field, Inputs, Nearest, Plan};
-pub(crate) use self::rows::{SortValue, hold};
+pub(crate) use self::rows::{Ranked, Row, SortValue, TopRows, hold};
 pub use self::value::Value;

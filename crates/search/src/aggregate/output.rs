@@ -20,7 +20,7 @@ use crate::replies::{resp3_results, status};
 /// The rows that the client has not received yet.
 #[derive(Debug)]
 pub struct Output {
-    pub(super) total: usize,
+    pub(crate) total: usize,
     rows: VecDeque<Reply>,
     /// The memory of the rows, in bytes.
     pub(super) held_bytes: usize,
@@ -58,6 +58,12 @@ impl Output {
     /// The reply to `FT.AGGREGATE` without a cursor.
     pub fn into_reply(mut self, protocol: Protocol, budget: &Budget) -> Result<Reply> {
         self.take_page(usize::MAX, protocol, budget)
+    }
+
+    /// Each row as a map of its properties. They are reserved in the budget.
+    pub(crate) fn into_rows(self, budget: &Budget) -> Result<Vec<Reply>> {
+        hold(budget, self.held_bytes)?;
+        Ok(self.rows.into())
     }
 
     pub(super) fn is_empty(&self) -> bool {

@@ -92,6 +92,21 @@ impl<'a> Pipeline<'a> {
         Ok(true)
     }
 
+    /// Loads these fields first, unless the pipeline has a `LOAD`.
+    pub(crate) fn load_by_default(&mut self, fields: &'a [Bytes]) {
+        if self.loads.is_empty() {
+            self.clauses.insert(0, Clause::Load(fields));
+        }
+    }
+
+    /// Limits the result to `count` rows, unless it has a limit.
+    pub(crate) fn limit_by_default(&mut self, count: usize) -> Result<()> {
+        self.change_sort(|sort| {
+            sort.count.get_or_insert(count);
+            Ok(())
+        })
+    }
+
     /// As in Redis, `SORTBY` and `LIMIT` are one clause unless a `GROUPBY` stands between them.
     fn change_sort(
         &mut self,

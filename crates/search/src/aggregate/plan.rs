@@ -49,7 +49,7 @@ pub struct Nearest {
 }
 
 /// A value that a shard loads for each document.
-#[derive(Clone, PartialEq, Eq, Debug)]
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub enum Field {
     /// The document's key, as clients name it.
     Key,
@@ -78,7 +78,7 @@ impl Field {
 pub struct Plan {
     pub(super) loads: BTreeMap<Column, Field>,
     /// Whether the result has whole documents.
-    pub(super) loads_all: bool,
+    pub(crate) loads_all: bool,
     /// Never empty.
     pub(super) stages: Vec<Stage>,
     /// The columns of the result.

@@ -16,7 +16,7 @@ pub(super) type Column = usize;
 
 /// A document or a group that a sink has kept. Rows are ordered by `order` and `key`.
 #[derive(Clone, Default, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
-pub(super) struct Row {
+pub(crate) struct Row {
     /// The order of the document, or the row's position in the output of the previous stage.
     pub order: u64,
     /// The key of the document. It is empty after the first stage.
@@ -83,7 +83,7 @@ impl SortValue {
 
 /// A row that is ordered by its sort values first.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
-pub(super) struct Ranked {
+pub(crate) struct Ranked {
     pub by: Vec<SortValue>,
     pub row: Row,
 }
@@ -106,7 +106,7 @@ impl Ranked {
 
 /// The first rows of a stream in sorted order. The last of them is at the root of the heap.
 #[derive(Clone, Default, Debug, Serialize, Deserialize)]
-pub(super) struct TopRows(BinaryHeap<Ranked>);
+pub(crate) struct TopRows(BinaryHeap<Ranked>);
 
 impl TopRows {
     /// Whether a row with these sort values and this order may be among the first `limit`.
@@ -116,7 +116,7 @@ impl TopRows {
     }
 
     /// Adds a row, and keeps only the first `limit` rows.
-    pub(super) fn push(&mut self, ranked: Ranked, limit: usize, budget: &Budget) -> Result<()> {
+    pub(crate) fn push(&mut self, ranked: Ranked, limit: usize, budget: &Budget) -> Result<()> {
         let bytes = ranked.held_bytes();
         if self.0.len() < limit {
             hold(budget, bytes)?;
@@ -139,21 +139,26 @@ impl TopRows {
     }
 
     /// Adds the rows of another shard.
-    pub(super) fn merge(&mut self, other: Self, limit: usize, budget: &Budget) -> Result<()> {
+    pub(crate) fn merge(&mut self, other: Self, limit: usize, budget: &Budget) -> Result<()> {
         other.0.into_iter().try_for_each(|ranked| self.push(ranked, limit, budget))
     }
 
     /// The rows in order, without the first `offset`. Unlike a library's sort, this can time out.
-    pub(super) fn into_rows(mut self, offset: usize, budget: &Budget) -> Result<Vec<Row>> {
+    pub(crate) fn into_sorted(mut self, offset: usize, budget: &Budget) -> Result<Vec<Ranked>> {
         let mut rows = Vec::with_capacity(self.0.len().saturating_sub(offset));
         while self.0.len() > offset
             && let Some(last) = self.0.pop()
         {
             budget.step(last.held_bytes())?;
-            rows.push(last.row);
+            rows.push(last);
         }
         rows.reverse();
         Ok(rows)
+    }
+
+    /// The same, without their sort values.
+    pub(super) fn into_rows(self, offset: usize, budget: &Budget) -> Result<Vec<Row>> {
+        Ok(self.into_sorted(offset, budget)?.into_iter().map(|ranked| ranked.row).collect())
     }
 }
 

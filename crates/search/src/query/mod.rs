@@ -25,7 +25,7 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 use keyspace::redis::budget::Budget;
-use keyspace::redis::error::Result;
+use keyspace::redis::error::{CommandError, Result};
 
 pub(crate) use self::proximity::{Proximity, penalty};
 pub(crate) use self::scoring::{Scorer, Scoring};
@@ -101,6 +101,14 @@ pub(crate) struct QueryOptions<'a> {
     pub fields: &'a [Bytes],
     /// The arguments of each `FILTER` and `GEOFILTER`: a field, and what a query has in brackets.
     pub filters: Vec<&'a [Bytes]>,
+}
+
+impl<'a> QueryOptions<'a> {
+    /// The value that `PARAMS` has for a name.
+    pub(crate) fn parameter(&self, name: &str) -> Result<&'a [u8]> {
+        let missing = || CommandError::error(format!("No such parameter `{name:.128}`"));
+        self.parameters.get(name.as_bytes()).copied().ok_or_else(missing)
+    }
 }
 
 /// The dialects differ in the precedence of operators, and in the meaning of single quotes.

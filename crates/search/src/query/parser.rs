@@ -305,9 +305,7 @@ impl<'a> Parser<'a> {
     }
 
     pub(super) fn parameter(&mut self, name: &str) -> Result<&'a [u8]> {
-        let Some(&value) = self.options.parameters.get(name.as_bytes()) else {
-            return Err(CommandError::error(format!("No such parameter `{name:.128}`")));
-        };
+        let value = self.options.parameter(name)?;
         self.charge(value.len())?;
         Ok(value)
     }

@@ -8,7 +8,7 @@
 use keyspace::redis::error::{CommandError, Result};
 
 use super::parser::{Parser, wrong_type};
-use super::{Node, VectorClause};
+use super::{Node, Proximity, Query, VectorClause};
 use crate::arguments::{count, keyword, name, number_in};
 use crate::schema::{Field, FieldType};
 use crate::vectors::{Goal, VectorQuery};
@@ -75,17 +75,40 @@ impl Parser<'_> {
 
     /// Consumes the parameter with the vector, and returns the index of the new clause.
     fn add_vector_clause(&mut self, field: &Field, goal: Goal) -> Result<usize> {
-        let FieldType::Vector(vector) = &field.kind else {
-            return Err(wrong_type(field, "VECTOR"));
-        };
         if self.vectors.len() == VECTOR_CLAUSES_MAX {
             let text = format!("a query can have at most {VECTOR_CLAUSES_MAX} vector clauses");
             return Err(CommandError::error(text));
         }
 
         self.scanner.expect("$")?;
-        let query = VectorQuery::new(vector, self.next_parameter()?, goal)?;
-        self.vectors.push(VectorClause { slot: field.slot.into(), query, name: None });
+        let clause = VectorClause::new(field, self.next_parameter()?, goal)?;
+        self.vectors.push(clause);
         Ok(self.vectors.len() - 1)
+    }
+}
+
+impl VectorClause {
+    /// A clause whose distance has no name yet.
+    pub(crate) fn new(field: &Field, blob: &[u8], goal: Goal) -> Result<Self> {
+        let FieldType::Vector(vector) = &field.kind else {
+            return Err(wrong_type(field, "VECTOR"));
+        };
+        let query = VectorQuery::new(vector, blob, goal)?;
+        Ok(Self { slot: field.slot.into(), query, name: None })
+    }
+}
+
+impl Query {
+    /// Makes a query without `KNN` the filter of a vector clause that has this goal.
+    pub(crate) fn with_vector(mut self, clause: VectorClause, goal: Goal) -> Self {
+        match goal {
+            Goal::Nearest(count) => self.nearest = Some(count),
+            Goal::Within(_) => {
+                let within = Node::Within(self.vectors.len());
+                self.root = Node::And(vec![within, self.root], Proximity::default());
+            }
+        }
+        self.vectors.push(clause);
+        self
     }
 }

@@ -1,21 +1,18 @@
 //! `FT.AGGREGATE`: feeds the documents of a query into a [pipeline](crate::aggregate).
 
 use std::borrow::Cow;
-use std::collections::BTreeMap;
 
 use bytes::Bytes;
 use keyspace::redis::args::Args;
 use keyspace::redis::budget::Budget;
 use keyspace::redis::error::Result;
-use keyspace::redis::names;
 
 use super::Outcome;
-use super::row::Row;
+use super::row::{Paths, Row, compile_paths};
 use super::selection::{Options, Selection};
 use crate::aggregate::{
     Aggregation, Document, Field, Inputs, Nearest, Partial, Pipeline, Plan, Value, listing_command,
 };
-use crate::content::Identifier;
 use crate::schema::Schema;
 use crate::view::View;
 
@@ -24,8 +21,7 @@ pub(super) struct Aggregate {
     /// See [`super::Request::listing_command`].
     pub listing: Option<Vec<Bytes>>,
     plan: Plan,
-    /// What `LOAD` reads besides the fields of the schema.
-    paths: BTreeMap<Bytes, Identifier>,
+    paths: Paths,
 }
 
 impl Aggregate {
@@ -51,12 +47,7 @@ impl Aggregate {
         let plan = Plan::new(&pipeline, &inputs)?;
         let listing = listing_command(args.all, &pipeline, &plan, &attributes);
 
-        let mut paths = BTreeMap::new();
-        for field in plan.fields() {
-            if let Field::Path(text) = field {
-                paths.insert(text.clone(), Identifier::requested(text, schema.on)?);
-            }
-        }
+        let paths = compile_paths(&plan, schema)?;
         Ok(Self { selection, listing, plan, paths })
     }
 
@@ -105,12 +96,10 @@ impl<'a> Document<'a> for Input<'a> {
     fn field(&self, field: &Field, _: &Budget) -> Result<Option<Value>> {
         let row = &self.row;
         let query = &self.command.selection.query;
-        let attributes = &row.view.index.definition().schema.fields;
         match field {
-            Field::Key => Ok(Some(Value::Text(names::name(row.document.key()).1))),
-            Field::Attribute(index) => row.value(&attributes[*index]),
-            Field::Normalized(index) => row.normalized(&attributes[*index]),
-            Field::Path(text) => Ok(row.get(&self.command.paths[text])?.map(Value::Text)),
+            Field::Key | Field::Attribute(_) | Field::Normalized(_) | Field::Path(_) => {
+                row.stored(field, &self.command.paths)
+            }
             Field::Computed(index) => match query.distances().nth(*index) {
                 Some((_, clause)) => row.distance(query, clause),
                 None => Ok(Some(Value::Number(self.score))),

@@ -11,6 +11,7 @@
 
 mod aggregate;
 mod hits;
+mod hybrid;
 mod info;
 mod listing;
 mod row;
@@ -33,6 +34,7 @@ use serde::de::DeserializeOwned;
 
 use self::aggregate::Aggregate;
 pub use self::hits::{Hit, Hits};
+use self::hybrid::Hybrid;
 pub use self::info::Info;
 use self::search::Search;
 use self::selection::Selection;
@@ -55,6 +57,7 @@ pub struct Request {
 enum Command {
     Search(Search),
     Aggregate(Aggregate),
+    Hybrid(Box<Hybrid>),
     Info,
     Tags { field: u16 },
     Keys { after: Bytes, count: usize },
@@ -67,6 +70,8 @@ pub enum Outcome {
     Hits(Hits),
     /// Of `FT.AGGREGATE`. If the client wants a cursor, the caller opens it.
     Rows(Output, Option<CursorOptions>),
+    /// Of `FT.HYBRID`, with the time since the request was parsed.
+    Fused(Output, Duration),
     /// Of `FT.INFO`.
     Info(Info),
     /// Of `FT.TAGVALS`, sorted.
@@ -87,6 +92,7 @@ impl Request {
         let command = match name.as_str() {
             "FT.SEARCH" => Command::Search(Search::parse(&mut args, schema)?),
             "FT.AGGREGATE" => Command::Aggregate(Aggregate::parse(&mut args, schema, seed)?),
+            "FT.HYBRID" => Command::Hybrid(Hybrid::parse(&mut args, schema, seed)?.into()),
             "FT.INFO" => Command::Info,
             "FT.TAGVALS" => match schema.field(next(&name, &mut args)?) {
                 Some(field) if matches!(field.kind, FieldType::Tag { .. }) => {
@@ -137,13 +143,17 @@ impl Request {
     /// If the index has another definition than the request.
     pub fn run(&self, index: &Index, state: &dyn State, budget: &Budget) -> Result<Bytes> {
         assert_eq!(index.definition().id(), self.definition.id(), "request for another index");
-        let words = self.selection().map_or(Words::Skipped, Selection::words);
+        let words = match &self.command {
+            Command::Hybrid(hybrid) => hybrid.words(),
+            _ => self.selection().map_or(Words::Skipped, Selection::words),
+        };
         let view = View::new(index, state, words, budget)?;
 
         let reserved = budget.reserved();
         let result = match &self.command {
             Command::Search(search) => encode(search.run(&view)),
             Command::Aggregate(aggregate) => encode(aggregate.run(&view)),
+            Command::Hybrid(hybrid) => encode(hybrid.run(&view)),
             Command::Info => encode(info::Figures::of(&view)),
             Command::Tags { field } => encode(listing::tags(&view, *field)),
             Command::Keys { after, count } => encode(listing::keys(&view, after, *count)),
@@ -158,6 +168,7 @@ impl Request {
         let outcome = match &self.command {
             Command::Search(search) => search.merge(decode(shards), budget).map(Outcome::Hits),
             Command::Aggregate(aggregate) => aggregate.merge(decode(shards), budget),
+            Command::Hybrid(hybrid) => hybrid.merge(decode(shards), budget),
             Command::Info => Info::merge(&self.definition, decode(shards)).map(Outcome::Info),
             Command::Tags { .. } => {
                 listing::merge(decode(shards), usize::MAX, budget).map(Outcome::Tags)
@@ -179,6 +190,7 @@ impl Request {
         match &self.command {
             Command::Search(search) => Some(&search.selection),
             Command::Aggregate(aggregate) => Some(&aggregate.selection),
+            Command::Hybrid(hybrid) => Some(&hybrid.text),
             Command::Info | Command::Tags { .. } | Command::Keys { .. } => None,
         }
     }
@@ -192,6 +204,7 @@ impl Outcome {
             Self::Rows(output, None) => output.into_reply(protocol, budget),
             Self::Rows(_, Some(_)) => Err(CommandError::error("WITHCURSOR is not allowed here")),
             Self::Info(info) => Ok(info.into_reply(protocol)),
+            Self::Fused(output, elapsed) => hybrid::reply(output, elapsed, budget),
             Self::Tags(tags) => {
                 tags.iter().map(|tag| budget.bulk(tag)).collect::<Result<_>>().map(Reply::Set)
             }

@@ -2,16 +2,18 @@
 
 use std::borrow::Cow;
 use std::cell::OnceCell;
+use std::collections::BTreeMap;
 
 use bytes::Bytes;
 use keyspace::redis::error::Result;
+use keyspace::redis::names;
 
-use crate::aggregate::Value;
+use crate::aggregate::{self, Plan, Value};
 use crate::content::{Content, Identifier};
 use crate::document::Cell;
 use crate::index::Document;
 use crate::query::Query;
-use crate::schema::Field;
+use crate::schema::{Field, Schema};
 use crate::view::View;
 
 pub(super) struct Row<'a> {
@@ -47,6 +49,18 @@ impl<'a> Row<'a> {
         Ok(self.value(field)?.map(|value| field.normalize(Cow::Owned(value)).into_owned()))
     }
 
+    /// A field that a pipeline loads. A computed one is not stored, and so has no value here.
+    pub(super) fn stored(&self, field: &aggregate::Field, paths: &Paths) -> Result<Option<Value>> {
+        let attributes = &self.view.index.definition().schema.fields;
+        match field {
+            aggregate::Field::Key => Ok(Some(Value::Text(names::name(self.document.key()).1))),
+            aggregate::Field::Attribute(index) => self.value(&attributes[*index]),
+            aggregate::Field::Normalized(index) => self.normalized(&attributes[*index]),
+            aggregate::Field::Path(text) => Ok(self.get(&paths[text])?.map(Value::Text)),
+            aggregate::Field::Computed(_) => Ok(None),
+        }
+    }
+
     pub(super) fn get(&self, identifier: &Identifier) -> Result<Option<Bytes>> {
         self.content()?.map_or(Ok(None), |content| content.get(identifier, self.view.budget))
     }
@@ -67,4 +81,17 @@ impl<'a> Row<'a> {
         };
         Ok(self.content.get_or_init(|| content).as_ref())
     }
+}
+
+/// What `LOAD` reads besides the fields of the schema.
+pub(super) type Paths = BTreeMap<Bytes, Identifier>;
+
+pub(super) fn compile_paths(plan: &Plan, schema: &Schema) -> Result<Paths> {
+    let mut paths = Paths::new();
+    for field in plan.fields() {
+        if let aggregate::Field::Path(text) = field {
+            paths.insert(text.clone(), Identifier::requested(text, schema.on)?);
+        }
+    }
+    Ok(paths)
 }

@@ -206,7 +206,8 @@ fn sorting_and_grouping_by_sortable_fields_read_no_items() {
 #[test]
 fn a_corrupt_result_of_a_shard_causes_no_panic() {
     let shop = shop();
-    for command in ["FT.SEARCH i * SORTBY n", "FT.INFO i", "FT.TAGVALS i tag"] {
+    let hybrid = "FT.HYBRID i SEARCH shoe VSIM @v aa";
+    for command in ["FT.SEARCH i * SORTBY n", hybrid, "FT.INFO i", "FT.TAGVALS i tag"] {
         let request = request(&shop, command).unwrap();
         let valid = request.run(&shop[0].index, &shop[0], &unlimited()).unwrap();
         for index in 0..valid.len() {
@@ -223,7 +224,7 @@ fn a_corrupt_result_of_a_shard_causes_no_panic() {
 
 #[test]
 fn mutated_commands_cause_no_panic() {
-    assert_eq!(CORPUS.map(fuzz::commands), [3, 4]);
+    assert_eq!(CORPUS.map(fuzz::commands), [5, 4]);
 
     let mut random = StdRng::seed_from_u64(0);
     for original in CORPUS.iter().cycle().take(1000) {

@@ -1,6 +1,7 @@
 //! Tests of the catalog, of indexes and of queries, through the crate's public interface.
 
 mod catalog;
+mod hybrid;
 mod limits;
 mod model;
 mod oracle;

@@ -251,6 +251,14 @@ proptest! {
             prop_assert_eq!(run(&shards, &command).unwrap(), run(&whole, &command).unwrap());
         }
 
+        // The scores of `DISMAX` need no statistics.
+        for goal in ["KNN 2 K 3", "RANGE 2 RADIUS 9"] {
+            let search = format!("SEARCH `{}` SCORER DISMAX", queries[1]);
+            let vsim = format!("VSIM @v $v {goal} FILTER 1 `{}`", queries[2]);
+            let clauses = format!("{search} {vsim} COMBINE RRF 2 WINDOW 4");
+            prop_assert_eq!(hybrid::hybrid(&shards, &clauses), hybrid::hybrid(&whole, &clauses));
+        }
+
         let mut paged = Vec::new();
         loop {
             let command = Request::keys_command(paged.last(), 4);

@@ -10,7 +10,7 @@ use std::fmt::Display;
 use keyspace::redis::budget::Budget;
 use keyspace::redis::error::{CommandError, Result};
 
-use super::field::{Algorithm, Bounded, Epsilon, VectorField, parse_count, quoted};
+use super::field::{Algorithm, Bounded, Epsilon, Metric, VectorField, parse_count, quoted};
 use super::vector::Vector;
 
 /// Which documents a query asks for.
@@ -90,6 +90,14 @@ impl VectorQuery {
             nearest = nearest.min(self.distance(vector, budget)?);
         }
         Ok((!vectors.is_empty() && nearest <= self.radius()).then_some(nearest))
+    }
+
+    /// A distance as a score of `FT.HYBRID`: 1 for a distance of 0, and less for a greater one.
+    pub fn similarity(&self, distance: f64) -> f64 {
+        match self.field.metric {
+            Metric::L2 => 1.0 / (1.0 + distance),
+            Metric::InnerProduct | Metric::Cosine => 1.0 - distance / 2.0,
+        }
     }
 
     pub(super) fn distance(&self, vector: &Vector, budget: &Budget) -> Result<f64> {

@@ -110,6 +110,7 @@ pub(super) fn has_hidden_keys(call: &Invocation) -> bool {
         "flushall",
         "flushdb",
         "ft.aggregate",
+        "ft.hybrid",
         "ft.info",
         "ft.search",
         "ft.tagvals",
