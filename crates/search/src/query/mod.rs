@@ -96,6 +96,8 @@ pub(crate) struct QueryOptions<'a> {
     pub parameters: BTreeMap<&'a [u8], &'a [u8]>,
     pub language: Option<Language>,
     pub is_verbatim: bool,
+    /// Tags add nothing to the score, as in Redis's `FT.HYBRID`.
+    pub tags_only_filter: bool,
     pub proximity: Proximity,
     /// `INFIELDS`; empty for all.
     pub fields: &'a [Bytes],

@@ -204,7 +204,11 @@ impl<'a> Parser<'a> {
     fn field_clause(&mut self) -> Result<Option<Node>> {
         let field = self.next_field()?;
         if self.scanner.accept_all(&[":", "{"]) {
-            return self.tags(field).map(Some);
+            let mut tags = self.tags(field)?;
+            if self.options.tags_only_filter {
+                tags = Node::Weighted(0.0, tags.into());
+            }
+            return Ok(Some(tags));
         }
         if self.scanner.accept_all(&[":", "[", "VECTOR_RANGE"]) {
             return self.within(field).map(Some);

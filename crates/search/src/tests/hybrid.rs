@@ -53,6 +53,28 @@ fn rankings_are_fused_by_ranks_or_by_scores() {
 }
 
 #[test]
+fn an_inline_vector_may_look_like_a_parameter_and_have_an_infinite_distance() {
+    let schema = "SCHEMA t TEXT v VECTOR FLAT 6 TYPE FLOAT32 DIM 1 DISTANCE_METRIC IP";
+    let clauses = format!("{SEARCH} VSIM @v $zzz COMBINE LINEAR 4 ALPHA 1 BETA 0");
+    let found = hybrid(&indexed(schema, "a t red v zzzz"), &clauses).unwrap();
+    assert_eq!(found, "1 [{__key=a __score=1}]");
+}
+
+#[test]
+fn a_clause_can_use_the_score_without_loading_it() {
+    check_after_vsim(
+        "COMBINE RRF 2 CONSTANT 1 LOAD 1 @g SORTBY 1 @__score LIMIT 0 1 -> 4 [{g=x __score=0.25}]",
+    );
+}
+
+#[test]
+fn a_tag_adds_nothing_to_the_text_score() {
+    let clauses = "SEARCH `red @g:{y}` SCORER DISMAX VSIM @v $v COMBINE LINEAR 4 ALPHA 1 BETA 0";
+    let found = hybrid(&documents(), &format!("{clauses} LIMIT 0 1")).unwrap();
+    assert_eq!(found, "3 [{__key=b __score=2}]");
+}
+
+#[test]
 fn the_vector_ranking_has_the_nearest_documents_that_pass_its_filter() {
     let shards = documents();
     let table = "

@@ -120,6 +120,7 @@ fn parse_search<'a>(args: &mut Args<'a>, aliases: &mut Aliases) -> Result<Option
 
     let mut search = Options::new(args)?;
     search.query.dialect = Dialect::Two;
+    search.query.tags_only_filter = true;
     search.needs_scores = true;
 
     while !args.option("VSIM") {
@@ -201,17 +202,19 @@ impl<'a> Vsim<'a> {
             return Err(CommandError::error(format!("Unknown field `{}`", shown(self.field))));
         };
 
-        // Some clients send the vector itself, whose first byte can be a `$`, too.
-        let blob = match self.vector.strip_prefix(b"$").map(str::from_utf8) {
-            Some(Ok(name)) => options.parameter(name)?,
-            _ => self.vector,
-        };
-
         let (goal, count) = match self.goal {
             Goal::Nearest(count) => (Goal::Nearest(count.min(window)), count.min(window)),
             Goal::Within(_) => (self.goal, window),
         };
-        let mut clause = VectorClause::new(field, blob, goal)?;
+
+        // Some clients send the vector itself, whose first byte can be a `$`, too.
+        let name = self.vector.strip_prefix(b"$").and_then(|name| str::from_utf8(name).ok());
+        let clause_for = |blob| VectorClause::new(field, blob, goal);
+        let mut clause = match name.map(|name| options.parameter(name)) {
+            Some(Ok(blob)) => clause_for(blob)?,
+            Some(Err(missing)) => clause_for(self.vector).map_err(|_| missing)?,
+            None => clause_for(self.vector)?,
+        };
         for (option, value) in self.options {
             clause.query.set_option(option.as_bytes(), value)?;
         }
