@@ -232,10 +232,17 @@ impl LongString {
         let piece = match self.blocks.get(&index.to_be_bytes()) {
             Some(block) => &block[within..],
             None if base.is_empty() => &ZEROS[within..],
-            None if self.blocks.is_empty() => base,
-            None => &base[..base.len().min(BLOCK_BYTES - within)],
+            None if within + range.len() <= BLOCK_BYTES => base,
+            None => &base[..base.len().min(self.next_written(index) - range.start)],
         };
         &piece[..piece.len().min(range.len())]
+    }
+
+    /// The offset of the first written block from this index on, or else `usize::MAX`.
+    fn next_written(&self, index: usize) -> usize {
+        let next = self.blocks.at(self.blocks.rank(&index.to_be_bytes()));
+        let name = next.and_then(|block| block.name.first_chunk());
+        name.map_or(usize::MAX, |name| usize::from_be_bytes(*name) * BLOCK_BYTES)
     }
 
     fn read(&self, range: Range<usize>) -> Cow<'_, [u8]> {

@@ -135,12 +135,26 @@ fn bitpos(db: &mut Keyspace<'_>, args: &mut Args<'_>) -> Result<Reply> {
     // Of the whole bytes, only the first one that has the bit is searched bit by bit.
     let [head, bytes, tail] = split(bits);
     let skipped = if bit == 0 { u8::MAX } else { 0 };
-    let distance = value.pieces(bytes.clone()).flatten().position(|byte| *byte != skipped);
+    let distance = find_other(value.pieces(bytes.clone()), skipped);
     db.budget.step(distance.unwrap_or(bytes.len()))?;
     let byte = distance.map(|at| (bytes.start + at) * 8).map_or(0..0, |first| first..first + 8);
     let found =
         head.chain(byte).chain(tail).find(|at| (value.byte(at / 8) ^ skipped) & mask(*at) != 0);
     Ok(found.or(padding).map_or(Reply::Integer(-1), Reply::count))
+}
+
+/// The offset of the first byte that differs from `skipped`.
+fn find_other<'a>(pieces: impl Iterator<Item = &'a [u8]>, skipped: u8) -> Option<usize> {
+    // Comparing slices is much faster than a loop over their bytes.
+    let pattern = [skipped; 512];
+    let mut start = 0;
+    for chunk in pieces.flat_map(|piece| piece.chunks(pattern.len())) {
+        if *chunk != pattern[..chunk.len()] {
+            return Some(start + chunk.iter().position(|byte| *byte != skipped)?);
+        }
+        start += chunk.len();
+    }
+    None
 }
 
 /// `BITOP AND | OR | XOR | NOT | DIFF | DIFF1 | ANDOR | ONE target source...`
