@@ -56,10 +56,11 @@ impl SortedSet {
 
     /// The score of a member.
     pub fn score(&self, member: &[u8]) -> Option<Score> {
-        match &self.scores {
-            Some(scores) => scores.get(member).map(|score| Score::split_off(score).0),
-            None => self.iter().find(|(other, _)| *other == member).map(|(_, score)| score),
+        if let Some(scores) = &self.scores {
+            return scores.get(member).map(|score| Score::split_off(score).0);
         }
+        let (_, record) = self.order.find(size_of::<Score>(), member)?;
+        Some(scored_member(record).1)
     }
 
     /// The number of members that sort before this score and member.

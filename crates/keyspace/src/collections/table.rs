@@ -88,7 +88,7 @@ impl<const SORTED: bool> Table<SORTED> {
         match (self.is_large, SORTED) {
             (true, _) => self.records.get(&hashed(name)),
             (false, true) => self.records.get(name),
-            (false, false) => Some(self.records.iter().find(|record| record.name == name)?.value),
+            (false, false) => self.records.find(0, name).map(|(_, record)| record.value),
         }
     }
 
@@ -226,7 +226,7 @@ impl<const SORTED: bool> Table<SORTED> {
     }
 
     fn position(&self, name: &[u8]) -> Option<usize> {
-        self.records.iter().position(|record| record.name == name)
+        self.records.find(0, name).map(|(rank, _)| rank)
     }
 
     fn is_within(&self, len: usize, bytes: usize) -> bool {

@@ -204,6 +204,17 @@ impl Leaf {
         Err(low)
     }
 
+    /// The index of the first record whose name is `name` after `skipped` bytes.
+    pub(super) fn position(&self, skipped: usize, name: &[u8]) -> Option<usize> {
+        let RecordRun { records, starts } = self.run(0..self.len());
+        let len = skipped + name.len();
+        starts.iter().position(|start| {
+            let found = varint::take_bytes(&mut &records[offset(*start)..]).unwrap_or_default();
+            // Names such as `item:17` mostly differ at their ends.
+            found.len() == len && tail(&found[skipped..]) == tail(name) && found[skipped..] == *name
+        })
+    }
+
     /// Reads a byte of each cache line, so that their misses overlap. The result has no meaning.
     #[inline]
     pub(super) fn touch(&self) -> u8 {

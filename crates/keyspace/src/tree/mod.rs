@@ -16,7 +16,8 @@
 //! - **Counted.** Access by rank, and the removal of any range, take O(log n).
 //!
 //! A tree is either *sorted* by name, if it is filled by [`Tree::insert`], or a *sequence*, if it
-//! is filled by [`Tree::insert_at`]. Methods that take a name need a sorted tree.
+//! is filled by [`Tree::insert_at`]. Methods that take a name need a sorted tree, except for
+//! [`Tree::find`].
 
 mod diff;
 mod heads;
@@ -106,6 +107,12 @@ impl Tree {
         let mut start = 0;
         let leaf = self.0.as_ref().ok_or(0_usize)?.leaf_of(name, |skipped| start += skipped);
         leaf.search(name).map(|index| start + index).map_err(|index| start + index)
+    }
+
+    /// The first record whose name is `name` after `skipped` bytes, with its rank. This takes
+    /// linear time, but much less than an iterator.
+    pub(crate) fn find(&self, skipped: usize, name: &[u8]) -> Option<(usize, Record<'_>)> {
+        self.0.as_ref()?.find(skipped, name)
     }
 
     /// The number of records with a smaller name.

@@ -139,6 +139,22 @@ impl Node {
         }
     }
 
+    /// See [`Tree::find`](super::Tree::find).
+    pub(super) fn find(&self, skipped: usize, name: &[u8]) -> Option<(usize, Record<'_>)> {
+        if let Self::Leaf(leaf) = self {
+            return leaf.position(skipped, name).map(|index| (index, leaf.record(index)));
+        }
+
+        let mut start = 0;
+        for child in self.children() {
+            if let Some((rank, record)) = child.node.find(skipped, name) {
+                return Some((start + rank, record));
+            }
+            start += child.len;
+        }
+        None
+    }
+
     /// Stores a record. Returns the nodes that must follow this one, if it was split.
     pub(super) fn put(
         &mut self,
