@@ -29,6 +29,11 @@ pub enum SetMutation {
 }
 
 impl Set {
+    /// A set of distinct members. That is faster than adding them one by one.
+    pub(crate) fn of_distinct(members: &[&[u8]]) -> Self {
+        Self(Table::of_distinct(members.iter().map(|name| Record { name, value: &[] })))
+    }
+
     /// The number of members.
     pub fn len(&self) -> usize {
         self.0.len()

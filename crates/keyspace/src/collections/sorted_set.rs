@@ -44,6 +44,16 @@ pub enum SortedSetMutation {
 }
 
 impl SortedSet {
+    /// A set of distinct members, which must be in its order. That is faster than inserting them.
+    pub(crate) fn of_sorted<'a>(members: impl Iterator<Item = (&'a [u8], Score)>) -> Self {
+        let order = Tree::of(members.map(|(member, score)| (position(score, member), &[][..])));
+        let mut set = Self::of_tree(order);
+        if !is_small(&set.order) {
+            set.scores = Some(set.index());
+        }
+        set
+    }
+
     /// The number of members.
     pub fn len(&self) -> usize {
         self.order.len()
@@ -290,11 +300,18 @@ impl<'de> Deserialize<'de> for SortedSet {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
         let members: Vec<(Element, Score)> = encoding::decode(deserializer)?;
         let members = || members.iter().map(|(member, score)| (&**member, *score));
-        let set: Self = members().collect();
-        if !set.iter().eq(members()) {
-            return Err(Error::custom("the members of a sorted set are repeated or out of order"));
+        let invalid = || Error::custom("the members of a sorted set are repeated or out of order");
+        if !members().map(|(member, score)| (score, member)).is_sorted_by(|one, next| one < next) {
+            return Err(invalid());
         }
-        Ok(set)
+
+        // A repeated member has two scores, and a lookup finds only one of them.
+        let set = Self::of_sorted(members());
+        let are_distinct = match &set.scores {
+            Some(scores) => scores.len() == set.len(),
+            None => members().all(|(member, score)| set.score(member) == Some(score)),
+        };
+        if are_distinct { Ok(set) } else { Err(invalid()) }
     }
 }
 
@@ -361,5 +378,20 @@ mod tests {
         let set = SortedSet::parse_json(r#"[["a",12.5],["b","-inf"],["c",1]]"#).expect("valid");
         let json = SortedSet::ranking_json(set.iter());
         assert_eq!(String::from_utf8_lossy(&json), r#"[["b","-inf"],["c",1.0],["a",12.5]]"#);
+    }
+
+    #[test]
+    fn a_repeated_or_unordered_member_is_refused_with_and_without_an_index() {
+        for len in [3, 300] {
+            for (member, score, is_valid) in
+                [("new", 999.0, true), ("1", 999.0, false), ("new", 0.5, false)]
+            {
+                let mut members: Vec<_> =
+                    (0..len).map(|rank| (rank.to_string(), f64::from(rank))).collect();
+                members.push((member.into(), score));
+                let encoded = postcard::to_stdvec(&members).expect("encoded");
+                assert_eq!(postcard::from_bytes::<SortedSet>(&encoded).is_ok(), is_valid);
+            }
+        }
     }
 }

@@ -35,9 +35,23 @@ impl<const SORTED: bool> Table<SORTED> {
         Self { records, is_large: false }
     }
 
-    /// A table that has the large encoding until [`Table::shrink`] is called.
+    /// A table that has the large encoding until [`Table::shrink`] is called. Of several records
+    /// with one name, it keeps one.
     pub(super) fn large<'a>(records: impl Iterator<Item = Record<'a>>) -> Self {
-        let mut table = Self { records: Tree::default(), is_large: true };
+        let mut records = in_large_order(records);
+        records.dedup_by_key(|(hash, record)| (*hash, record.name));
+
+        let named = records.iter().map(|(hash, record)| (behind(*hash, record.name), record.value));
+        Self { records: Tree::of(named), is_large: true }
+    }
+
+    /// The table that results from setting records with distinct names.
+    pub(super) fn of_distinct<'a>(records: impl Iterator<Item = Record<'a>> + Clone) -> Self {
+        if records.clone().nth(SMALL_LEN_MAX).is_some() {
+            return Self::large(records);
+        }
+
+        let mut table = Self::default();
         records.for_each(|record| table.set(record.name, record.value));
         table
     }
@@ -47,8 +61,11 @@ impl<const SORTED: bool> Table<SORTED> {
         is_large: bool,
         records: impl Iterator<Item = Record<'a>> + Clone,
     ) -> Result<Self, &'static str> {
-        let mut table = Self { records: Tree::default(), is_large };
-        records.clone().for_each(|record| table.set(record.name, record.value));
+        let mut table = if is_large {
+            Self::large(records.clone())
+        } else {
+            Self::of_distinct(records.clone())
+        };
         table.shrink();
 
         let is_in_order = table.iter().zip(records.clone()).all(|(own, given)| own == given);
@@ -206,23 +223,17 @@ impl<const SORTED: bool> Table<SORTED> {
         visit: &mut impl FnMut(Record<'_>) -> Result<(), E>,
     ) -> Result<u64, E> {
         if !self.is_large {
-            return Self::large(self.iter()).scan(cursor, count, visit);
+            let records = in_large_order(self.iter()).into_iter();
+            return visit_some(records.skip_while(|(hash, _)| *hash < cursor), count, visit);
         }
 
         let [0, 0, first @ ..] = cursor.to_be_bytes() else { return Ok(0) };
-        let mut previous: Option<&[u8]> = None;
-        let records = self.records.range(self.records.rank(&first)..usize::MAX);
-        for (visited, record) in records.enumerate() {
-            // A cursor can't point between two records with the same hash.
+        let records = self.records.range(self.records.rank(&first)..usize::MAX).map(|record| {
             let (hash, name) = record.name.split_at(HASH_BYTES);
-            if visited >= count && previous.is_some_and(|previous| previous != hash) {
-                return Ok(hash.iter().fold(0, |number, byte| number << 8 | u64::from(*byte)));
-            }
-
-            previous = Some(hash);
-            visit(Record { name, ..record })?;
-        }
-        Ok(0)
+            let hash = hash.iter().fold(0, |number, byte| number << 8 | u64::from(*byte));
+            (hash, Record { name, ..record })
+        });
+        visit_some(records, count, visit)
     }
 
     fn position(&self, name: &[u8]) -> Option<usize> {
@@ -244,10 +255,50 @@ impl<const SORTED: bool> PartialEq for Table<SORTED> {
 
 impl<const SORTED: bool> Eq for Table<SORTED> {}
 
-/// A name behind its hash. With `SipHash`, a client can't construct many names with one hash, which
-/// one call of a scan would have to return together.
+/// Visits about `count` of these records, and returns the hash of the next one, or else 0.
+fn visit_some<'a, E>(
+    records: impl Iterator<Item = (u64, Record<'a>)>,
+    count: usize,
+    visit: &mut impl FnMut(Record<'_>) -> Result<(), E>,
+) -> Result<u64, E> {
+    let mut previous = None;
+    for (visited, (hash, record)) in records.enumerate() {
+        // A cursor can't point between two records with the same hash.
+        if visited >= count && previous.is_some_and(|previous| previous != hash) {
+            return Ok(hash);
+        }
+
+        previous = Some(hash);
+        visit(record)?;
+    }
+    Ok(0)
+}
+
+/// Records with their hashes, in the order of a large table.
+fn in_large_order<'a>(records: impl Iterator<Item = Record<'a>>) -> Vec<(u64, Record<'a>)> {
+    // Not generic, so that the program has one copy of it.
+    fn sort(records: &mut [(u64, Record<'_>)]) {
+        records.sort_unstable_by_key(|(hash, record)| (*hash, record.name));
+    }
+
+    let mut records: Vec<_> = records.map(|record| (hash_of(record.name), record)).collect();
+    sort(&mut records);
+    records
+}
+
+/// With `SipHash`, a client can't construct many names with one hash, which one call of a scan
+/// would have to return together.
+fn hash_of(name: &[u8]) -> u64 {
+    SipHasher13::new().hash(name) >> (8 * (size_of::<u64>() - HASH_BYTES))
+}
+
+/// A name behind its hash.
 fn hashed(name: &[u8]) -> RecordName {
-    prefixed(&SipHasher13::new().hash(name).to_be_bytes()[..HASH_BYTES], name)
+    behind(hash_of(name), name)
+}
+
+fn behind(hash: u64, name: &[u8]) -> RecordName {
+    prefixed(&hash.to_be_bytes()[size_of::<u64>() - HASH_BYTES..], name)
 }
 
 /// The name of a record, for one lookup. A short one is on the stack.
@@ -265,6 +316,20 @@ mod tests {
     use std::collections::BTreeMap;
 
     use super::*;
+
+    #[test]
+    fn a_table_that_is_built_at_once_equals_one_that_has_grown() {
+        for (len, width) in [(0, 1), (100, 1000), (512, 1), (513, 1), (3000, 70)] {
+            let names: Vec<_> = (0..len).map(|number| format!("{number:width$}")).collect();
+            let records = names.iter().map(|name| Record { name: name.as_bytes(), value: b"v" });
+            let mut grown = Table::<true>::default();
+            records.clone().for_each(|record| grown.set(record.name, record.value));
+
+            let built = Table::<true>::of_distinct(records.clone());
+            assert!(grown == built && grown.records == built.records, "{len} records");
+            assert_eq!(Table::<true>::large(records.clone().chain(records)).len(), len);
+        }
+    }
 
     #[test]
     fn a_scan_visits_each_lasting_record_once_while_the_table_grows_and_shrinks() {

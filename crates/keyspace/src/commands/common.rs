@@ -165,3 +165,18 @@ pub(super) fn scan<T: CollectionType>(
 pub(super) fn scan_reply(cursor: u64, found: Vec<Reply>) -> Reply {
     Reply::Array(vec![Reply::bulk(cursor.to_string()), Reply::Array(found)])
 }
+
+/// Checks that a collection of these members can be built in time. That can't be interrupted.
+pub(super) fn afford_members<'a>(
+    db: &Keyspace<'_>,
+    members: impl Iterator<Item = &'a [u8]>,
+) -> Result<()> {
+    const BYTES_PER_MICROSECOND: usize = 256;
+
+    let mut micros = 0;
+    for member in members {
+        db.budget.step(0)?;
+        micros += 1 + member.len() / BYTES_PER_MICROSECOND;
+    }
+    db.budget.afford(micros)
+}

@@ -6,7 +6,7 @@ use crate::Keyspace;
 use crate::collections::{Element, Set, SetMutation};
 use crate::command::{Command, Keys};
 use crate::commands::common::{
-    at_least, bulks, distinct, optional, pop_count, sample, scan, signed_count,
+    afford_members, at_least, bulks, distinct, optional, pop_count, sample, scan, signed_count,
 };
 use crate::event::KeyEvent;
 use crate::redis::args::Args;
@@ -187,8 +187,8 @@ fn store(
 ) -> Result<Reply> {
     let target = args.key()?;
     let members = operation(db, &lookup(db, args, args.rest().len())?)?;
-    let copy = |member| db.budget.step(<[u8]>::len(member)).map(|()| member);
-    let result: Set = members.into_iter().map(copy).collect::<Result<_>>()?;
+    afford_members(db, members.iter().copied())?;
+    let result = Set::of_distinct(&members);
 
     let count = result.len();
     db.store(&target, result, event)?;

@@ -56,6 +56,18 @@ pub const APPENDED_RUN: usize = 1024;
 pub struct Tree(Option<Node>);
 
 impl Tree {
+    /// A tree with records in this order, which is built a whole leaf at a time.
+    pub(crate) fn of<'a, N: AsRef<[u8]>>(records: impl Iterator<Item = (N, &'a [u8])>) -> Self {
+        let mut tree = Self::default();
+        let mut records = records.peekable();
+        while records.peek().is_some() {
+            let run: Vec<_> = records.by_ref().take(APPENDED_RUN).collect();
+            let run = run.iter().map(|(name, value)| Record { name: name.as_ref(), value });
+            tree.append(&run.collect::<Vec<_>>());
+        }
+        tree
+    }
+
     /// The number of records.
     pub fn len(&self) -> usize {
         self.0.as_ref().map_or(0, Node::len)

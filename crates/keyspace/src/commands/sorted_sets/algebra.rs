@@ -8,7 +8,7 @@ use bytes::Bytes;
 use super::members::reply;
 use crate::Keyspace;
 use crate::collections::{Collection, Score, Set, SortedSet};
-use crate::commands::common::at_least;
+use crate::commands::common::{afford_members, at_least};
 use crate::event::KeyEvent;
 use crate::redis::args::Args;
 use crate::redis::error::{CommandError, Result};
@@ -24,6 +24,9 @@ pub(super) enum ZsetOp {
 
 /// Combines two scores of a member.
 type Aggregate = fn(f64, f64) -> f64;
+
+/// Distinct members in the order of a sorted set.
+type Ranking<'a> = Vec<(&'a [u8], Score)>;
 
 /// The collection at one key, if any, and the factor of its scores.
 struct WeightedSet<'a> {
@@ -108,12 +111,12 @@ fn common_score(
 
 /// Parses `numkeys key... [WEIGHTS weight...] [AGGREGATE SUM | MIN | MAX | COUNT] [WITHSCORES]`.
 /// Returns the result, and whether its scores are wanted.
-fn evaluate(
-    db: &Keyspace<'_>,
+fn evaluate<'a>(
+    db: &'a Keyspace<'_>,
     args: &mut Args<'_>,
     operator: ZsetOp,
     stores: bool,
-) -> Result<(SortedSet, bool)> {
+) -> Result<(Ranking<'a>, bool)> {
     let mut inputs = inputs(db, args)?;
 
     let mut aggregate = sum as Aggregate;
@@ -148,16 +151,16 @@ fn evaluate(
     Ok((combine(db, &inputs, operator, aggregate)?, with_scores))
 }
 
-fn combine(
+fn combine<'a>(
     db: &Keyspace<'_>,
-    inputs: &[WeightedSet<'_>],
+    inputs: &[WeightedSet<'a>],
     operator: ZsetOp,
     aggregate: Aggregate,
-) -> Result<SortedSet> {
-    let mut result = SortedSet::default();
-    let mut insert = |member: &[u8], score: Option<f64>| {
+) -> Result<Ranking<'a>> {
+    let mut result = Vec::new();
+    let mut insert = |member: &'a [u8], score: Option<f64>| {
         if let Some(score) = score.and_then(Score::new) {
-            result.insert(member, score);
+            result.push((member, score));
         }
         db.budget.step(member.len())
     };
@@ -190,19 +193,23 @@ fn combine(
             }
         }
     }
+
+    afford_members(db, result.iter().map(|(member, _)| *member))?;
+    result.sort_unstable_by_key(|(member, score)| (*score, *member));
     Ok(result)
 }
 
 /// `ZUNION`, `ZINTER` and `ZDIFF`
 pub(super) fn read(db: &Keyspace<'_>, args: &mut Args<'_>, operator: ZsetOp) -> Result<Reply> {
     let (result, with_scores) = evaluate(db, args, operator, false)?;
-    reply(db, result.iter(), with_scores)
+    reply(db, result.into_iter(), with_scores)
 }
 
 /// `ZUNIONSTORE`, `ZINTERSTORE` and `ZDIFFSTORE`
 pub(super) fn store(db: &mut Keyspace<'_>, args: &mut Args<'_>, operator: ZsetOp) -> Result<Reply> {
     let target = args.key()?;
     let (result, _) = evaluate(db, args, operator, true)?;
+    let result = SortedSet::of_sorted(result.into_iter());
 
     let count = result.len();
     let event = match operator {

@@ -8,7 +8,7 @@ use bytes::Bytes;
 use super::members::{ScoredMember, reply};
 use crate::Keyspace;
 use crate::collections::{Element, Score, SortedSet, SortedSetMutation};
-use crate::commands::common::resolve_range;
+use crate::commands::common::{afford_members, resolve_range};
 use crate::encoding::number;
 use crate::event::KeyEvent;
 use crate::key::Key;
@@ -258,11 +258,16 @@ pub(super) fn store(db: &mut Keyspace<'_>, args: &mut Args<'_>) -> Result<Reply>
     let source = args.key()?;
     let query = ZrangeQuery::parse(args, None, true)?;
 
-    let mut result = SortedSet::default();
-    for (member, score) in query.members(db, db.get(&source)?)? {
-        db.budget.step(member.len())?;
-        result.insert(member, score);
+    let mut members = Vec::new();
+    for scored in query.members(db, db.get(&source)?)? {
+        db.budget.step(0)?;
+        members.push(scored);
     }
+
+    // With `REV`, they descend.
+    afford_members(db, members.iter().map(|(member, _)| *member))?;
+    members.sort_unstable_by_key(|(member, score)| (*score, *member));
+    let result = SortedSet::of_sorted(members.into_iter());
 
     let count = result.len();
     db.store(&target, result, KeyEvent::Zrangestore)?;
