@@ -197,7 +197,10 @@ pub fn show_double(number: f64) -> String {
     /// Redis shows all digits of an integer up to 2^62.
     const INTEGER_MAX: f64 = 4_611_686_018_427_387_904.0;
     if number.fract() == 0.0 && number.abs() <= INTEGER_MAX {
-        return format!("{number:.0}");
+        // Formatting it as a float would calculate with big integers.
+        #[expect(clippy::cast_possible_truncation, reason = "it is whole, and in range")]
+        let whole = number as i64;
+        return if whole == 0 { number.to_string() } else { whole.to_string() };
     }
 
     let text = format!("{number:e}");
