@@ -92,9 +92,10 @@ impl KeyPattern {
 
     /// The name of a key, if it matches.
     pub fn name_of(&self, key: &Key, steps: &mut Steps) -> Option<Bytes> {
-        let (database, name) = names::name(key);
+        let (database, name) = names::split(key);
         steps.add(name.len());
-        (database == self.database && self.pattern.matches(&name, steps)).then_some(name)
+        let is_match = database == self.database && self.pattern.matches(&name, steps);
+        is_match.then(|| name.into_owned().into())
     }
 
     /// The most steps of matching a key.
