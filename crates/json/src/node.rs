@@ -51,13 +51,14 @@ pub struct Reader<'a> {
 }
 
 impl<'a> Reader<'a> {
-    /// Opens a document. That takes a step for each block.
+    /// Opens a document. That takes one step.
     pub fn new(document: &'a Json, budget: &'a Budget) -> Result<Self> {
-        Ok(Self { blocks: Blocks::new(document, budget)?, budget })
+        budget.step(0)?;
+        Ok(Self { blocks: Blocks::new(document), budget })
     }
 
     /// The whole document.
-    pub fn root(&self) -> Node<'_> {
+    pub fn root(&'a self) -> Node<'a> {
         Node { reader: self, name_start: 0, start: 0, end: self.blocks.text_bytes(), depth: 0 }
     }
 

@@ -49,7 +49,11 @@ pub(super) fn get(db: &mut Keyspace<'_>, args: &mut Args<'_>) -> Result<Reply> {
 }
 
 /// Writes an object with the matches of each path. If one path has `$`, none counts as legacy.
-fn push_by_path(output: &mut Output<'_>, reader: &Reader<'_>, paths: &[&[u8]]) -> Result<()> {
+fn push_by_path<'a>(
+    output: &mut Output<'_>,
+    reader: &'a Reader<'a>,
+    paths: &[&[u8]],
+) -> Result<()> {
     let is_legacy = paths.iter().all(|path| path::is_legacy(path));
     let mut seen = HashSet::new();
 

@@ -178,18 +178,18 @@ fn matches_pattern<'a>(
 
 /// The value of an operand.
 #[derive(Clone, Copy)]
-enum Term<'a> {
-    Literal(&'a Scalar),
+enum Term<'path, 'a> {
+    Literal(&'path Scalar),
     Node(Node<'a>),
 }
 
 impl Operand {
     /// As in Redis, a path has a value only if it has exactly one match.
-    fn evaluate<'term, 'a: 'term>(
-        &'term self,
+    fn evaluate<'a>(
+        &self,
         current: Node<'a>,
         cache: &mut Cache<'a>,
-    ) -> Result<Option<Term<'term>>> {
+    ) -> Result<Option<Term<'_, 'a>>> {
         // A literal pays for its comparison here, and a node when its text is read.
         let bytes = if let Self::Literal(Scalar::String(text)) = self { text.len() } else { 0 };
         current.reader.budget.step(bytes)?;
@@ -209,7 +209,7 @@ impl Operand {
     }
 }
 
-impl<'a> Term<'a> {
+impl<'path> Term<'path, '_> {
     /// Arrays and objects are either equal, or have no order.
     fn compare(self, other: Self) -> Result<Option<Ordering>> {
         if let (Some(left), Some(right)) = (self.scalar()?, other.scalar()?) {
@@ -219,7 +219,7 @@ impl<'a> Term<'a> {
         Ok(left.equals(right)?.then_some(Ordering::Equal))
     }
 
-    fn scalar(self) -> Result<Option<Cow<'a, Scalar>>> {
+    fn scalar(self) -> Result<Option<Cow<'path, Scalar>>> {
         match self {
             Self::Literal(scalar) => Ok(Some(Cow::Borrowed(scalar))),
             Self::Node(node) => Ok(node.scalar()?.map(Cow::Owned)),

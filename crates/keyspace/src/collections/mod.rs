@@ -335,7 +335,7 @@ impl Collection {
             Self::Hash(hash) => {
                 (!hash.fields.is_large() && !hash.has_deadlines()).then(|| hash.fields.tree())
             }
-            Self::List(list) | Self::Json(Json(list)) => Some(&list.0),
+            Self::List(list) | Self::Json(Json { blocks: list, .. }) => Some(&list.0),
             Self::Set(set) => (!set.0.is_large()).then(|| set.0.tree()),
             Self::SortedSet(set) => set.only_tree(),
             Self::Stream(_) => None,
@@ -348,7 +348,7 @@ impl Collection {
             Self::Hash(Hash { fields, deadlines: Deadlines { by_field, by_time } }) => {
                 sweep.reallocate([&mut fields.records, by_field, by_time])
             }
-            Self::List(List(elements)) | Self::Json(Json(List(elements))) => {
+            Self::List(List(elements)) | Self::Json(Json { blocks: List(elements), .. }) => {
                 sweep.reallocate([elements])
             }
             Self::Set(Set(members)) => sweep.reallocate([&mut members.records]),
@@ -367,7 +367,7 @@ impl Collection {
             Kind::Set => Set(Table::small(tree)).into(),
             Kind::SortedSet => SortedSet::of_tree(tree).into(),
             Kind::Stream => Self::new(kind),
-            Kind::Json => Json(List(tree)).into(),
+            Kind::Json => Json::from(List(tree)).into(),
         }
     }
 }

@@ -155,7 +155,7 @@ impl Iterator for Patch {
 fn tree(collection: &Collection) -> &Tree {
     match collection {
         Collection::Hash(hash) => hash.fields.tree(),
-        Collection::List(list) | Collection::Json(Json(list)) => &list.0,
+        Collection::List(list) | Collection::Json(Json { blocks: list, .. }) => &list.0,
         Collection::Set(set) => set.0.tree(),
         Collection::SortedSet(set) => &set.order,
         Collection::Stream(stream) => stream.entries(),

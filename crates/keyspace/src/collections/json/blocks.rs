@@ -13,13 +13,14 @@
 //! valid. A corrupt block causes wrong results, but no panic.
 
 use std::borrow::Cow;
+use std::cell::Cell;
 use std::ops::Range;
 
 use bytes::Bytes;
 
 use super::canonical::{TOO_DEEP, too_large};
 use super::{BlockSplice, Json, JsonMutation};
-use crate::collections::{ELEMENT_OVERHEAD_BYTES, Element};
+use crate::collections::{ELEMENT_OVERHEAD_BYTES, Element, List};
 use crate::encoding::json::DEPTH_MAX;
 use crate::limits::{DOCUMENT_BYTES_MAX, VALUE_BYTES_MAX};
 use crate::redis::budget::Budget;
@@ -38,18 +39,63 @@ const _: () = assert!(DOCUMENT_BYTES_MAX + OVERHEAD_BYTES_MAX <= VALUE_BYTES_MAX
 
 /// The text of a document, addressed by byte offsets.
 pub struct Blocks<'a> {
-    blocks: Vec<Block<'a>>,
+    stored: &'a List,
+    headers: Cow<'a, [Header]>,
     text_bytes: usize,
+    /// The index and the text of the block that was read last.
+    recent: Cell<Option<(usize, &'a [u8])>>,
 }
 
-/// A decoded block.
-struct Block<'a> {
-    /// The offset of its text in the document.
-    start: usize,
-    text: &'a [u8],
+/// The decoded header of a block, and where its text is.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(super) struct Header {
+    /// The offset of the text in the document, and its length.
+    start: u32,
+    len: u32,
     lexer: Lexer,
     lowest_depth: u8,
     commas: u16,
+}
+
+impl Header {
+    /// The headers of all blocks.
+    pub(super) fn decode_all(blocks: &List) -> Vec<Self> {
+        let mut headers: Vec<_> = blocks.iter().map(Self::decode).collect();
+        Self::set_starts(&mut headers);
+        headers
+    }
+
+    /// Changes the headers of all blocks as a splice changes the blocks.
+    pub(super) fn splice(headers: &mut Vec<Self>, splice: &BlockSplice) {
+        let end = splice.index.saturating_add(splice.removed).min(headers.len());
+        headers
+            .splice(splice.index.min(end)..end, splice.blocks.iter().map(|new| Self::decode(new)));
+        Self::set_starts(headers);
+    }
+
+    fn decode(block: &[u8]) -> Self {
+        let (header, text) = block.split_first_chunk().unwrap_or((&[0; HEADER_BYTES], &[]));
+        let [depth, mode, lowest_depth, commas @ ..] = *header;
+        Self {
+            start: 0,
+            len: u32::try_from(text.len()).unwrap_or(u32::MAX),
+            lexer: Lexer { depth, mode: Mode::decode(mode) },
+            lowest_depth,
+            commas: u16::from_le_bytes(commas),
+        }
+    }
+
+    fn set_starts(headers: &mut [Self]) {
+        let mut start = 0;
+        for header in headers {
+            header.start = start;
+            start = start.saturating_add(header.len);
+        }
+    }
+
+    fn start(self) -> usize {
+        self.start as usize
+    }
 }
 
 /// The comma or closing bracket that [`Blocks::find_delimiter`] has found.
@@ -71,19 +117,14 @@ pub struct Replacement {
 }
 
 impl<'a> Blocks<'a> {
-    /// Decodes the header of each block.
-    pub fn new(document: &'a Json, budget: &Budget) -> Result<Self> {
-        let mut blocks = Vec::with_capacity(document.len());
-        let mut start = 0;
-        for (header, text) in document.0.iter().filter_map(<[u8]>::split_first_chunk) {
-            budget.step(0)?;
-            let [depth, mode, lowest_depth, commas @ ..]: [u8; HEADER_BYTES] = *header;
-            let lexer = Lexer { depth, mode: Mode::decode(mode) };
-            let commas = u16::from_le_bytes(commas);
-            blocks.push(Block { start, text, lexer, lowest_depth, commas });
-            start += text.len();
-        }
-        Ok(Self { blocks, text_bytes: start })
+    /// Opens a document. The time doesn't depend on its size.
+    pub fn new(document: &'a Json) -> Self {
+        let headers = match &document.headers {
+            Some(headers) => Cow::Borrowed(&headers[..]),
+            None => Cow::Owned(Header::decode_all(&document.blocks)),
+        };
+        let text_bytes = headers.last().map_or(0, |last| last.start() + last.len as usize);
+        Self { stored: &document.blocks, headers, text_bytes, recent: Cell::new(None) }
     }
 
     /// The length of the text, in bytes.
@@ -93,16 +134,17 @@ impl<'a> Blocks<'a> {
 
     /// The byte at an offset.
     pub fn byte(&self, offset: usize) -> Option<u8> {
-        let block = self.blocks.get(self.index_of(offset))?;
-        block.text.get(offset - block.start).copied()
+        let index = self.index_of(offset);
+        self.text_of(index).get(offset - self.start_of(index)).copied()
     }
 
     /// A range of the text, as far as it exists: one slice for each block.
     pub fn slices(&self, range: Range<usize>) -> impl Iterator<Item = &'a [u8]> {
-        self.blocks[self.index_of(range.start)..].iter().map_while(move |block| {
-            let start = range.start.saturating_sub(block.start);
-            let end = range.end.checked_sub(block.start)?.min(block.text.len());
-            block.text.get(start..end)
+        (self.index_of(range.start)..self.headers.len()).map_while(move |index| {
+            let start = range.start.saturating_sub(self.start_of(index));
+            let end = range.end.checked_sub(self.start_of(index))?;
+            let text = self.text_of(index);
+            text.get(start..end.min(text.len()))
         })
     }
 
@@ -124,19 +166,20 @@ impl<'a> Blocks<'a> {
         budget: &Budget,
     ) -> Result<Delimiter> {
         let mut skipped = 0;
-        for block in &self.blocks[self.index_of(from)..] {
-            let is_first = block.start <= from;
+        let first = self.index_of(from);
+        for (index, block) in self.headers.iter().enumerate().skip(first) {
             let commas = if block.lowest_depth == depth { usize::from(block.commas) } else { 0 };
-            if !is_first && block.lowest_depth >= depth && skipped + commas <= skip {
-                budget.step(0)?;
+            if index > first && block.lowest_depth >= depth && skipped + commas <= skip {
                 skipped += commas;
                 continue;
             }
 
-            budget.step(block.text.len())?;
-            let mut lexer = if is_first { Lexer { depth, mode: Mode::Plain } } else { block.lexer };
-            let start = from.max(block.start);
-            let text = block.text.get(start - block.start..).unwrap_or_default();
+            let text = self.text_of(index);
+            budget.step(text.len() + (index - first) * size_of::<Header>())?;
+            let mut lexer =
+                if index == first { Lexer { depth, mode: Mode::Plain } } else { block.lexer };
+            let start = from.max(block.start());
+            let text = text.get(start - block.start()..).unwrap_or_default();
             for (at, &byte) in text.iter().enumerate() {
                 let is_comma = lexer.advance(byte) && byte == b',' && lexer.depth == depth;
                 if lexer.depth < depth || (is_comma && skipped == skip) {
@@ -201,23 +244,37 @@ impl<'a> Blocks<'a> {
             copied = self.start_of(end);
 
             // A block that has become too short merges with the next one.
-            if text.len() >= BLOCK_BYTES_MIN || end >= self.blocks.len() {
+            if text.len() >= BLOCK_BYTES_MIN || end >= self.headers.len() {
                 break;
             }
             end += 1;
         }
 
-        let lexer = self.blocks.get(index).map(|block| block.lexer).unwrap_or_default();
+        let lexer = self.headers.get(index).map(|block| block.lexer).unwrap_or_default();
         Ok(BlockSplice { index, removed: end - index, blocks: split(&text, lexer, budget)? })
     }
 
     /// The block that contains an offset, or else the last one.
     fn index_of(&self, offset: usize) -> usize {
-        self.blocks.partition_point(|block| block.start <= offset).saturating_sub(1)
+        self.headers.partition_point(|block| block.start() <= offset).saturating_sub(1)
     }
 
     fn start_of(&self, index: usize) -> usize {
-        self.blocks.get(index).map_or(self.text_bytes, |block| block.start)
+        self.headers.get(index).map_or(self.text_bytes, |block| block.start())
+    }
+
+    /// The text of a block. Most reads are from the same block as the previous one.
+    fn text_of(&self, index: usize) -> &'a [u8] {
+        if let Some((recent, text)) = self.recent.get()
+            && recent == index
+        {
+            return text;
+        }
+
+        let text =
+            self.stored.get(index).and_then(|block| block.get(HEADER_BYTES..)).unwrap_or_default();
+        self.recent.set(Some((index, text)));
+        text
     }
 }
 
@@ -251,13 +308,13 @@ pub(super) fn split(mut text: &[u8], mut lexer: Lexer, budget: &Budget) -> Resul
 }
 
 /// Follows the brackets and strings of JSON text, byte by byte.
-#[derive(Clone, Copy, Debug, Default)]
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct Lexer {
     depth: u8,
     mode: Mode,
 }
 
-#[derive(Clone, Copy, Debug, Default)]
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 enum Mode {
     #[default]
     Plain = 0,

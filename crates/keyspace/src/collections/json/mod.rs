@@ -16,10 +16,13 @@
 mod blocks;
 mod canonical;
 
+use std::fmt;
+use std::sync::Arc;
+
 use serde::{Deserialize, Serialize, de};
 
-use self::blocks::HEADER_BYTES;
 pub use self::blocks::{Blocks, Delimiter, Lexer, Replacement};
+use self::blocks::{HEADER_BYTES, Header};
 pub use self::canonical::canonical;
 pub(crate) use self::canonical::too_large;
 use crate::collections::{ELEMENT_OVERHEAD_BYTES, Element, List, PageSpace, encoding};
@@ -30,9 +33,19 @@ use crate::tree::Summary;
 /// The name of the type in Redis: in `TYPE`, and in RDB files.
 pub const REDIS_TYPE: &str = "ReJSON-RL";
 
+/// A document with more blocks keeps their headers decoded.
+const FEW_BLOCKS_MAX: usize = 8;
+/// After more splices, decoding all headers again is faster than following each splice.
+const FEW_SPLICES_MAX: usize = 16;
+
 /// A JSON document.
-#[derive(Clone, Eq, Debug, Default, Serialize, Deserialize)]
-pub struct Json(pub(super) List);
+#[derive(Clone, Eq, Default, Serialize, Deserialize)]
+#[serde(from = "List", into = "List")]
+pub struct Json {
+    pub(super) blocks: List,
+    /// The headers of a large document, side by side. A path skips blocks without loading them.
+    headers: Option<Arc<[Header]>>,
+}
 
 /// A change of a [`Json`].
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
@@ -57,7 +70,7 @@ impl Json {
     /// As [`canonical()`].
     pub fn parse(text: &[u8], budget: &Budget) -> Result<Self> {
         let blocks = blocks::split(&canonical(text, budget)?, Lexer::default(), budget)?;
-        Ok(Self(blocks.into_iter().collect()))
+        Ok(List::from_iter(blocks).into())
     }
 
     /// The canonical text.
@@ -74,15 +87,15 @@ impl Json {
 
     /// The number of blocks.
     pub(super) fn len(&self) -> usize {
-        self.0.len()
+        self.blocks.len()
     }
 
     pub(super) fn summary(&self) -> Summary {
-        self.0.summary()
+        self.blocks.summary()
     }
 
     pub(super) fn memory(&self) -> usize {
-        self.0.memory()
+        self.blocks.memory() + self.headers.as_deref().map_or(0, size_of_val)
     }
 
     /// A page is always the whole document, because a range of blocks is not valid JSON.
@@ -93,8 +106,19 @@ impl Json {
 
     pub(super) fn apply(&mut self, JsonMutation::Splice(splices): &JsonMutation) {
         for splice in splices {
-            self.0.splice(splice.index, splice.removed, &splice.blocks);
+            self.blocks.splice(splice.index, splice.removed, &splice.blocks);
         }
+
+        self.headers = match &self.headers {
+            Some(old) if splices.len() <= FEW_SPLICES_MAX && self.len() > FEW_BLOCKS_MAX => {
+                let mut headers = old.to_vec();
+                for splice in splices {
+                    Header::splice(&mut headers, splice);
+                }
+                Some(headers.into())
+            }
+            _ => headers_if_large(&self.blocks),
+        };
     }
 
     pub(super) fn render_json(&self, json: &mut Vec<u8>) {
@@ -110,7 +134,29 @@ impl Json {
     }
 
     fn texts(&self) -> impl Iterator<Item = &[u8]> {
-        self.0.iter().map(|block| block.get(HEADER_BYTES..).unwrap_or_default())
+        self.blocks.iter().map(|block| block.get(HEADER_BYTES..).unwrap_or_default())
+    }
+}
+
+fn headers_if_large(blocks: &List) -> Option<Arc<[Header]>> {
+    (blocks.len() > FEW_BLOCKS_MAX).then(|| Header::decode_all(blocks).into())
+}
+
+impl From<List> for Json {
+    fn from(blocks: List) -> Self {
+        Self { headers: headers_if_large(&blocks), blocks }
+    }
+}
+
+impl From<Json> for List {
+    fn from(document: Json) -> Self {
+        document.blocks
+    }
+}
+
+impl fmt::Debug for Json {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_tuple("Json").field(&self.blocks).finish()
     }
 }
 
@@ -118,7 +164,7 @@ impl Json {
 impl PartialEq for Json {
     fn eq(&self, other: &Self) -> bool {
         self.text_bytes() == other.text_bytes()
-            && (self.0 == other.0 || self.texts().flatten().eq(other.texts().flatten()))
+            && (self.blocks == other.blocks || self.texts().flatten().eq(other.texts().flatten()))
     }
 }
 
@@ -127,5 +173,30 @@ impl JsonMutation {
         let Self::Splice(splices) = self;
         let blocks: usize = splices.iter().map(|splice| encoding::bytes(&splice.blocks)).sum();
         blocks + splices.len() * 3 * ELEMENT_OVERHEAD_BYTES
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::collection::vec;
+    use proptest::prelude::*;
+
+    use super::*;
+
+    fn splice() -> impl Strategy<Value = BlockSplice> {
+        let block = vec(any::<u8>(), 0..12).prop_map(|bytes| Element::from(&bytes[..]));
+        (0..30_usize, 0..5_usize, vec(block, 0..5))
+            .prop_map(|(index, removed, blocks)| BlockSplice { index, removed, blocks })
+    }
+
+    proptest! {
+        #[test]
+        fn the_headers_follow_any_splices(mutations in vec(vec(splice(), 0..20), 0..6)) {
+            let mut document = Json::default();
+            for splices in mutations {
+                document.apply(&JsonMutation::Splice(splices));
+                prop_assert_eq!(&document.headers, &headers_if_large(&document.blocks));
+            }
+        }
     }
 }
