@@ -130,8 +130,8 @@ impl Session {
             Err(refusal) => return self.reject(call.args, refusal, node),
         }
 
-        // Other commands wait for their leaders. In a transaction, `PING` is no health check.
-        if node.is_loading && call.command.name == "ping" && self.queue.is_none() {
+        // Other commands wait for their leaders.
+        if node.is_loading && call.command.name == "ping" && self.is_ping_a_health_check() {
             return self.fail_health_check(call.args, node);
         }
 
@@ -199,6 +199,12 @@ impl Session {
         } else {
             self.close(Disconnect::Close(reply));
         }
+    }
+
+    /// In a transaction, or behind the data commands of a pipeline, `PING` only marks a position.
+    fn is_ping_a_health_check(&self) -> bool {
+        let follows_data = self.may_have_written && !self.replies.is_empty();
+        self.queue.is_none() && !follows_data
     }
 
     /// Refuses `PING` at a node that is loading.

@@ -94,6 +94,9 @@ async fn a_node_is_loading_although_the_others_serve_its_clients() {
         client.send(format!("{command}\r\n"));
         client.expect(reply);
     }
+    client.send("INCR k\r\nPING\r\n");
+    client.expect(":4");
+    client.expect("+PONG");
     assert_is_loading(&world, &nodes[2]).await;
 
     finish_load(&world, &nodes[2]).await;
