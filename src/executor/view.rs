@@ -120,7 +120,9 @@ impl View<'_> {
             ViewRole::Participant(locked) if locked.contains(key) => return Ok(()),
             ViewRole::Participant(_) | ViewRole::Lister => return Err(Abort::Foreign(key.clone())),
             ViewRole::Reader if right == Right::Read => {
-                self.state.is_undecided(key, self.state.clock) || self.is_expiring(key)
+                // A renewal may be in flight, so only the executor can tell whether a key expires.
+                self.state.is_undecided(key, self.state.clock)
+                    || self.state.is_expiring(key, self.now_us / 1000)
             }
             ViewRole::Writer { .. } if right == Right::Read => {
                 self.state.is_undecided(key, self.now_us / 1000)
@@ -135,22 +137,6 @@ impl View<'_> {
             return Err(Abort::Foreign(key.clone()));
         }
         if is_locked { Err(Abort::Locked(key.clone())) } else { Ok(()) }
-    }
-
-    /// Whether a key or field is due, but the log doesn't say so yet. A renewal may be in flight,
-    /// so only the executor can tell whether the key expires.
-    fn is_expiring(&self, key: &Key) -> bool {
-        let logged = self.state.clock;
-        let now = self.now_us / 1000;
-        now > logged
-            && self.state.map.has_expired(now)
-            && self.item(key).is_some_and(|item| self.expires_by(&item, now))
-    }
-
-    /// Whether an item, or one of its fields, expires between the time of the log and `now`.
-    fn expires_by(&self, item: &Item, now: TimestampMs) -> bool {
-        let logged = self.state.clock;
-        !item.is_expired(logged) && item.next_expiry(logged).is_some_and(|at| at <= now)
     }
 
     /// The time by which listed keys expire. For a reader, only the log decides that.
@@ -175,6 +161,7 @@ impl View<'_> {
     }
 
     /// Fails if other groups may own keys of the span, or a prepared transaction has locked one.
+    /// As for a single key, a reader also fails if a key is due.
     fn check_span(&self, span: &Span) -> Result<(), Abort> {
         let is_only_group =
             self.state.claim.as_ref().is_none_or(|claim| claim.topology.groups.len() == 1);
@@ -184,10 +171,11 @@ impl View<'_> {
         match self.role {
             ViewRole::Lister => Ok(()),
             ViewRole::Reader | ViewRole::Writer { .. } if owns_all => {
-                match self.state.open_txns.first_locked(span) {
-                    Some(key) => Err(Abort::Locked(key.clone())),
-                    None => Ok(()),
+                let mut locked = self.state.open_txns.first_locked(span).cloned();
+                if locked.is_none() && matches!(self.role, ViewRole::Reader) {
+                    locked = self.state.expiring_key(span, self.now_us / 1000);
                 }
+                locked.map_or(Ok(()), |key| Err(Abort::Locked(key)))
             }
             ViewRole::Reader | ViewRole::Writer { .. } | ViewRole::Participant(_) => {
                 Err(Abort::ForeignSpan(Box::new(span.clone())))
@@ -270,7 +258,7 @@ impl Base for View<'_> {
         // Time advances during a pipeline, so an item that is about to expire counts, too.
         if let ViewRole::Writer { saw_expiry, .. } = self.role
             && let Some(item) = &item
-            && self.expires_by(item, self.now_us / 1000 + PIPELINE_MS_MAX)
+            && self.state.expires_by(item, self.now_us / 1000 + PIPELINE_MS_MAX)
         {
             saw_expiry.set(true);
         }

@@ -227,6 +227,30 @@ impl State {
         self.map.next_expiry(self.clock.saturating_add(1)).is_some_and(|expires| expires < now)
     }
 
+    /// Whether a key expires, or has a field that does, between the time of the log and `now`.
+    #[inline]
+    pub(crate) fn is_expiring(&self, key: &Key, now: TimestampMs) -> bool {
+        now > self.clock
+            && self.map.has_expired(now)
+            && self.map.get(key).is_some_and(|item| self.expires_by(&item, now))
+    }
+
+    /// The same for an item.
+    pub(crate) fn expires_by(&self, item: &Item, now: TimestampMs) -> bool {
+        !item.is_expired(self.clock) && item.next_expiry(self.clock).is_some_and(|at| at <= now)
+    }
+
+    /// As [`State::unlogged_expiry`], for a read that only lists keys, and so sees no fields.
+    pub(crate) fn expiring_key(&self, span: &Span, now: TimestampMs) -> Option<Key> {
+        let due = self.map.expiries_after(self.clock).take_while(|(at, _)| *at <= now);
+        for (seen, (_, key)) in due.enumerate() {
+            if seen == DUE_KEYS_MAX || span.holds(&key) {
+                return Some(key);
+            }
+        }
+        None
+    }
+
     /// A key of these spans that expires, or has a field that does, between the time of the log and
     /// `now`. If more than [`DUE_KEYS_MAX`] keys are due, it may be any of those.
     pub(crate) fn unlogged_expiry(&self, spans: &[Span], now: TimestampMs) -> Option<Key> {

@@ -167,6 +167,7 @@ impl Replica {
             requests: 0.into(),
             workload: Workload::default(),
             inline_reads: Semaphore::new(Handle::current().metrics().num_workers()),
+            time_entries: Semaphore::new(1),
             backups: Semaphore::new(BACKUPS_IN_FLIGHT_MAX),
             memory_budget,
             opening_txns: RwLock::default(),

@@ -96,6 +96,8 @@ pub(crate) struct ReplicaInner {
     pub(crate) requests: AtomicUsize,
     /// A permit for each worker thread. Reads queue here, instead of filling the runtime's queue.
     pub(crate) inline_reads: Semaphore,
+    /// One permit, for the read that [logs the time](Replica::log_time).
+    pub(crate) time_entries: Semaphore,
     /// Bounds the number of backups, and of moves to other groups. Each holds a state in memory and
     /// a connection of a peer.
     pub(crate) backups: Semaphore,

@@ -14,6 +14,7 @@ use sagedb_base::limits::REQUESTS_IN_FLIGHT_MAX;
 use sagedb_base::planted::{self, Bug};
 use sagedb_protocol::command::Action;
 use sagedb_rpc::within;
+use sagedb_types::clock::TimestampMs;
 use sagedb_types::deadline::Deadline;
 use sagedb_types::error::Error;
 use sagedb_types::ids::Index;
@@ -22,8 +23,8 @@ use tokio::sync::{mpsc, oneshot};
 use crate::raft::adapter::type_config::TypeConfig;
 use crate::raft::replica::Replica;
 
-/// Normally the leader's expiry task removes keys within milliseconds. Reads trigger the expiry
-/// only for keys that are overdue by this much.
+/// A read logs the time if it meets a key that is due. Any read does so if keys are overdue by this
+/// much, as after an outage.
 const EXPIRY_LATE_MS: u64 = 1000;
 
 /// A read that waits for a round.
@@ -140,8 +141,25 @@ impl Replica {
             return Ok(index);
         }
 
-        let expired = Box::pin(self.propose(Action::Expire, deadline)).await;
-        match expired {
+        self.log_time(late, deadline).await
+    }
+
+    /// Makes the log reach a time that has passed, for a read that has met a key that is due. Only
+    /// the log decides that a key has expired, because a renewal may be in flight. Returns the
+    /// index of an applied entry with at least that time.
+    pub(crate) async fn log_time(
+        &self,
+        time: TimestampMs,
+        deadline: Deadline,
+    ) -> Result<Index, Error> {
+        // Concurrent reads share an entry. Each entry may remove many keys, ahead of all writes.
+        let _permit =
+            within(deadline, pin!(self.time_entries.acquire())).await.map_err(|_| late())?;
+        if self.state.read(|state| state.clock >= time) {
+            return Ok(self.state.applied_index().unwrap_or(0));
+        }
+
+        match Box::pin(self.propose(Action::Expire, deadline)).await {
             Ok((index, _)) => Ok(index),
             Err(error @ Error::NotLeader { .. }) => Err(error),
             // The read has no answer, whether the entry is committed or not.

@@ -5,9 +5,9 @@
 //!   (`raft::replica::read_index`).
 //! - **Stale** reads contact no other replica, and report a bound on their staleness.
 
-use std::iter;
 use std::sync::Arc;
 use std::time::Duration;
+use std::{iter, slice};
 
 use sagedb_base::limits::TXN_READ_BYTES_MAX;
 use sagedb_base::metadata::{ClusterMetadata, MetadataKind};
@@ -35,6 +35,7 @@ impl Replica {
 
         if consistency != Consistency::Stale {
             self.check_at_least(at_least)?;
+            self.expire_if_due(slice::from_ref(key), deadline).await?;
             if self.state.has_open_txns() {
                 Box::pin(self.wait_for_txns(iter::once(key), deadline)).await?;
             }
@@ -59,6 +60,7 @@ impl Replica {
         deadline: Deadline,
     ) -> Result<ReadAll, Error> {
         self.make_fresh(Consistency::Linearizable, deadline).await?;
+        self.expire_if_due(keys, deadline).await?;
         self.wait_for_txns(keys, deadline).await?;
 
         let state = self.state.loaded()?;
@@ -96,6 +98,17 @@ impl Replica {
 
         self.check_trusted()?;
         Ok(ReadAll { at, now, items, version_floor })
+    }
+
+    /// Logs the time if one of these keys is due, but the log doesn't say so yet.
+    async fn expire_if_due(&self, keys: &[Key], deadline: Deadline) -> Result<(), Error> {
+        let now = self.time.now().group_ms();
+        let state = self.state.shared();
+        if keys.iter().any(|key| state.is_expiring(key, now)) {
+            drop(state);
+            Box::pin(self.log_time(now, deadline)).await?;
+        }
+        Ok(())
     }
 
     /// Reads cluster metadata, if its version is above `known`.

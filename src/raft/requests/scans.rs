@@ -8,6 +8,7 @@ use keyspace::redis::names;
 use keyspace::redis::names::DATABASES;
 use keyspace::redis::scan::{share_cursor, use_cursor};
 use sagedb_base::limits::{SCAN_PAGE_BYTES_MAX, SCAN_PART_KEYS_MAX};
+use sagedb_types::clock::TimestampMs;
 use sagedb_types::deadline::Deadline;
 use sagedb_types::error::Error;
 use sagedb_types::host;
@@ -34,6 +35,24 @@ impl Replica {
     ) -> Result<GroupScan, Error> {
         self.make_fresh(scan.consistency, deadline).await?;
 
+        let now = self.time.now().group_ms();
+        let (result, state) = self.scan_applied(scan, deadline).await?;
+        if scan.consistency == Consistency::Stale || !has_expiring(&result.found, scan, &state, now)
+        {
+            return Ok(result);
+        }
+
+        drop((result, state));
+        self.log_time(now, deadline).await?;
+        self.scan_applied(scan, deadline).await.map(|(result, _)| result)
+    }
+
+    /// Scans the applied state, and returns that, too.
+    async fn scan_applied(
+        &self,
+        scan: &Scan,
+        deadline: Deadline,
+    ) -> Result<(GroupScan, State), Error> {
         // A transaction that is only prepared here may have committed in another group, and its
         // client may have the reply. The scan must not miss those writes, so it waits for them.
         if scan.consistency != Consistency::Stale && scan.want != Want::Statistics {
@@ -83,7 +102,7 @@ impl Replica {
         }
 
         self.check_trusted()?;
-        Ok(GroupScan { at, owner_since: state.owner_since(), lag_ms, found })
+        Ok((GroupScan { at, owner_since: state.owner_since(), lag_ms, found }, state))
     }
 
     async fn statistics(
@@ -109,6 +128,16 @@ impl Replica {
             followers: self.connected_followers(),
             copies: (self.quorum() as usize).saturating_sub(1),
         })
+    }
+}
+
+/// Whether the result of a scan includes a key that is due by `now`. Statistics may lag.
+fn has_expiring(found: &Found, scan: &Scan, state: &State, now: TimestampMs) -> bool {
+    match found {
+        Found::Count(_) => state.expiring_key(&scan.span, now).is_some(),
+        Found::Page { items, .. } => items.iter().any(|item| state.is_expiring(&item.key, now)),
+        Found::Sample(Some(key), _) => scan.want == Want::Random && state.is_expiring(key, now),
+        Found::Sample(None, _) | Found::Statistics(_) => false,
     }
 }
 

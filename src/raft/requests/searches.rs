@@ -1,7 +1,6 @@
 //! Searches are reads, like [scans](super::scans). This makes the state fresh enough for one; the
 //! replica's [`SearchService`](crate::raft::SearchService) does the rest.
 
-use sagedb_protocol::command::Action;
 use sagedb_protocol::search::{GroupSearch, SearchReply};
 use sagedb_types::deadline::Deadline;
 use sagedb_types::error::Error;
@@ -33,15 +32,10 @@ impl Replica {
         spans: &[Span],
         deadline: Deadline,
     ) -> Result<(), Error> {
-        // Only the log decides that a key has expired, because a renewal may be in flight.
         let now = self.time.now().group_ms();
         let is_due = self.state.shared().unlogged_expiry(spans, now).is_some();
         if is_due {
-            match Box::pin(self.propose(Action::Expire, deadline)).await {
-                Ok(_) => {}
-                Err(error @ Error::NotLeader { .. }) => return Err(error),
-                Err(error) => return Err(Error::unavailable(error.to_string())),
-            }
+            self.log_time(now, deadline).await?;
         }
 
         // A transaction that is only prepared here may have committed in another group.

@@ -13,6 +13,7 @@ use sagedb_types::clock::{Clock, TimestampMs};
 use sagedb_types::deadline::Deadline;
 use sagedb_types::key::Key;
 use sagedb_types::kv::consistency::Consistency;
+use sagedb_types::kv::scan::{Found, Scan, Span, Want};
 use sagedb_types::kv::write::{KeyWrite, Lifetime, Write};
 use sagedb_types::value::Value;
 
@@ -166,6 +167,37 @@ async fn a_long_expired_value_is_never_read() {
         assert!(has(&replica, &key).await);
         clocks.pass(2001);
         assert!(!has(&replica, &key).await, "{key}");
+    }
+    replica.shutdown().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn no_read_finds_a_key_that_is_due() {
+    let dir = tempfile::tempdir().expect("a temporary directory");
+    let clocks = Clocks::at(10 * HOUR);
+    let replica = open(dir.path(), &clocks).await;
+    let make_due = async || {
+        put_for(&replica, "key", 100).await;
+        clocks.pass(100);
+    };
+
+    for _ in 0..5 {
+        make_due().await;
+        assert!(!has(&replica, "key").await);
+
+        make_due().await;
+        let all = replica.read_all(&[Key::new("key").expect("a key")], soon()).await;
+        assert_eq!(all.expect("it leads").items, [None]);
+
+        for (want, expected) in [
+            (Want::Count, Found::Count(0)),
+            (Want::Step(10), Found::Page { items: Vec::new(), more: false }),
+            (Want::Random, Found::Sample(None, 0)),
+        ] {
+            make_due().await;
+            let scan = Scan { span: Span::default(), want, consistency: Consistency::Linearizable };
+            assert_eq!(replica.scan(&scan, soon()).await.expect("it leads").found, expected);
+        }
     }
     replica.shutdown().await;
 }
