@@ -4,7 +4,8 @@
 //! Each entry carries the group's time. Keys that are due by then count as absent from this entry
 //! on, whichever entry it is. So the expiry of a key is ordered among all writes, is the same on
 //! every replica, and is final, even if the leader changes. The entry that this task proposes also
-//! removes the keys. Until the next entry is applied, a key can still be read after it was due.
+//! removes the keys. A read that meets a due key logs the time itself, so this task can wait until
+//! several keys share its entry.
 
 use std::time::Duration;
 
@@ -15,10 +16,15 @@ use tokio::time::{Instant, sleep};
 
 use crate::raft::replica::Replica;
 use crate::raft::shared::pause::pause_after;
+use crate::store::state::State;
 
 /// How long the leader waits for the entry that removes expired values before it checks whether it
 /// still leads.
 const EXPIRY_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// The least time between two entries, unless one can't remove all due keys. Events can be late by
+/// this much.
+const BATCH_INTERVAL: Duration = Duration::from_millis(80);
 
 /// Expires keys for as long as the replica runs.
 pub(crate) async fn run(replica: Replica) {
@@ -53,11 +59,13 @@ impl Replica {
         }
 
         let started = Instant::now();
+        let has_backlog = || self.state.read(State::next_expiry).is_some_and(|next| next <= now);
         match self.propose(Action::Expire, Deadline::after(EXPIRY_TIMEOUT)).await {
             Ok(_) if has_keys_to_delete => pause_after(started),
             // Expired keys that this group does not serve stay for a while.
             Ok(_) if is_hiding => EXPIRY_LOOK_INTERVAL,
-            Ok(_) => Duration::ZERO,
+            Ok(_) if has_backlog() => Duration::ZERO,
+            Ok(_) => BATCH_INTERVAL.saturating_sub(started.elapsed()),
             // The next leader will do it.
             Err(_) => EXPIRY_LOOK_INTERVAL,
         }

@@ -202,6 +202,30 @@ async fn no_read_finds_a_key_that_is_due() {
     replica.shutdown().await;
 }
 
+#[tokio::test(flavor = "multi_thread")]
+async fn keys_that_expire_one_after_the_other_share_their_entries() {
+    const KEYS: u64 = 200;
+    let dir = tempfile::tempdir().expect("a temporary directory");
+    let clocks = Clocks::at(10 * HOUR);
+    let replica = open(dir.path(), &clocks).await;
+    for number in 1..=KEYS {
+        put_for(&replica, &number.to_string(), 5 * number).await;
+    }
+
+    let started = Instant::now();
+    let before = replica.state.next_index();
+    until(async || {
+        clocks.pass(5);
+        replica.status().keys == 0
+    })
+    .await;
+
+    // A slow machine only raises the bound.
+    let entries = u128::from(replica.state.next_index() - before);
+    assert!(entries <= 2 + started.elapsed().as_millis() / 70, "{entries} entries");
+    replica.shutdown().await;
+}
+
 /// The step forward is too long for the replica to follow by itself.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_clock_step_changes_no_time_to_live() {
