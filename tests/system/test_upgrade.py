@@ -101,3 +101,34 @@ def test_json_and_search_work_throughout_an_upgrade_and_a_rollback(cluster):
 
     first.sage("cluster", "finalize")
     write_and_search()
+
+
+def test_collections_at_the_limits_of_their_encodings_survive_an_upgrade_and_a_rollback(cluster):
+    old = os.environ["OLD_SAGE"]
+    nodes = start_last_release(cluster)
+    first = nodes[0]
+
+    # The hash is still small, so it keeps the order of its fields. The sets are large.
+    pairs = [text for number in range(500) for text in (f"field{number}", f"{number:0100}")]
+    assert first.redis("hset", "hash", *pairs) == "500"
+    assert first.redis("sadd", "set", *range(2000)) == "2000"
+    assert first.redis("pfadd", "sketch", *range(1000)) == "1"
+
+    def store(node):
+        assert node.redis("sunionstore", "union", "set", "absent") == "2000"
+        assert node.redis("zunionstore", "ranking", 1, "set") == "2000"
+        assert node.redis("pfadd", "sketch", *range(1000)) == "0"
+
+    def read(node):
+        reads = ["hgetall hash", "hget hash field400", "hscan hash 0", "smembers union", "zscan ranking 0"]
+        return [node.redis(*command.split()) for command in [*reads, "pfcount sketch"]]
+
+    store(first)
+    expected = read(first)
+
+    # Each leader reads what the previous one has stored.
+    for node, program in [(first, SAGE), (nodes[1], old), (nodes[2], SAGE), (first, old)]:
+        restart(node, program)
+        node.sage("member", "lead", node.url)
+        assert read(node) == expected
+        store(node)
