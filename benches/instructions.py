@@ -45,12 +45,15 @@ class Workload:
     command: list[str]
     pipeline: int
     packets: int
+    clients: int = CLIENTS
 
 
 WORKLOADS = {
     "GET": Workload(["GET", "k:{key:08}"], pipeline=1, packets=200),
     "GET, pipelined": Workload(["GET", "k:{key:08}"], pipeline=16, packets=30),
     "SET": Workload(["SET", "k:{key:08}", VALUE], pipeline=1, packets=100),
+    # Each write has a log entry of its own, so this shows the fixed cost of an entry.
+    "SET, one client": Workload(["SET", "k:{key:08}", VALUE], pipeline=1, packets=500, clients=1),
     "SET, pipelined": Workload(["SET", "k:{key:08}", VALUE], pipeline=16, packets=20),
     "HSET, pipelined": Workload(["HSET", "h:{some:08}", "a", VALUE, "b", "{key}"], pipeline=16, packets=20),
     "LPUSH, pipelined": Workload(["LPUSH", "l:{few:08}", VALUE], pipeline=16, packets=20),
@@ -96,7 +99,7 @@ def count_workloads(program, profiles=None):
             for _ in range(ROUNDS):
                 instructions, seconds = node.count(node.execute, workload)
                 totals.append(instructions - idle_instructions * seconds / idle_seconds)
-            counts[name] = min(totals) / (CLIENTS * workload.pipeline * workload.packets)
+            counts[name] = min(totals) / (workload.clients * workload.pipeline * workload.packets)
 
             if profiles:
                 profiles.mkdir(parents=True, exist_ok=True)
@@ -125,10 +128,11 @@ class CountedNode:
             receive(self.clients[0], 500)
 
     def execute(self, workload):
+        clients = self.clients[: workload.clients]
         for _ in range(workload.packets):
-            for client in self.clients:
+            for client in clients:
                 send(client, workload.command, random.choices(range(KEYS), k=workload.pipeline))
-            for client in self.clients:
+            for client in clients:
                 receive(client, workload.pipeline)
 
     def count(self, work, argument):
