@@ -2,7 +2,6 @@
 
 pub mod bounded;
 pub mod escaped;
-pub mod hyperloglog;
 pub mod json;
 pub mod number;
 pub(crate) mod varint;

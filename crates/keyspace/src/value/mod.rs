@@ -3,6 +3,7 @@
 //! JSON is stored as the text that the client sent, byte for byte. So numbers beyond 2^53, the
 //! order of names and duplicate names survive. JSON that common parsers refuse is refused.
 
+pub mod hyperloglog;
 mod rope;
 
 use std::borrow::Cow;

@@ -1,4 +1,4 @@
-//! The commands of [`HyperLogLog` sketches](crate::encoding::hyperloglog).
+//! The commands of [`HyperLogLog` sketches](crate::value::hyperloglog).
 
 use std::iter;
 use std::num::NonZeroUsize;
@@ -11,13 +11,13 @@ use xxhash_rust::xxh3::xxh3_128;
 
 use crate::Keyspace;
 use crate::command::{Command, Keys};
-use crate::encoding::hyperloglog::{self, Invalid, Sketch, Update};
 use crate::event::KeyEvent;
 use crate::item::Expiry;
 use crate::key::Key;
 use crate::redis::args::Args;
 use crate::redis::error::{CommandError, Result};
 use crate::redis::reply::Reply;
+use crate::value::hyperloglog::{self, Invalid, Sketch, Update};
 use crate::value::{Rope, Value};
 
 pub(crate) const COMMANDS: &[Command] = &[

@@ -17,7 +17,7 @@
 use std::iter;
 use std::ops::Range;
 
-use crate::value::Rope;
+use super::rope::Rope;
 
 const INDEX_BITS: u32 = 14;
 const REGISTERS: usize = 1 << INDEX_BITS;
