@@ -44,7 +44,7 @@ const FEW_SPLICES_MAX: usize = 16;
 pub struct Json {
     pub(super) blocks: List,
     /// The headers of a large document, side by side. A path skips blocks without loading them.
-    headers: Option<Arc<[Header]>>,
+    headers: Option<Arc<Vec<Header>>>,
 }
 
 /// A change of a [`Json`].
@@ -95,7 +95,8 @@ impl Json {
     }
 
     pub(super) fn memory(&self) -> usize {
-        self.blocks.memory() + self.headers.as_deref().map_or(0, size_of_val)
+        self.blocks.memory()
+            + self.headers.as_deref().map_or(0, |headers| size_of_val(&headers[..]))
     }
 
     /// A page is always the whole document, because a range of blocks is not valid JSON.
@@ -111,11 +112,13 @@ impl Json {
 
         self.headers = match &self.headers {
             Some(old) if splices.len() <= FEW_SPLICES_MAX && self.len() > FEW_BLOCKS_MAX => {
-                let mut headers = old.to_vec();
+                let mut headers = Vec::with_capacity(old.len().max(self.len()));
+                headers.extend_from_slice(old);
                 for splice in splices {
                     Header::splice(&mut headers, splice);
                 }
-                Some(headers.into())
+                headers.shrink_to(2 * self.len());
+                Some(Arc::new(headers))
             }
             _ => headers_if_large(&self.blocks),
         };
@@ -138,7 +141,7 @@ impl Json {
     }
 }
 
-fn headers_if_large(blocks: &List) -> Option<Arc<[Header]>> {
+fn headers_if_large(blocks: &List) -> Option<Arc<Vec<Header>>> {
     (blocks.len() > FEW_BLOCKS_MAX).then(|| Header::decode_all(blocks).into())
 }
 
