@@ -13,6 +13,7 @@ use super::selection::{Options, Selection};
 use crate::aggregate::{
     Aggregation, Document, Field, Inputs, Nearest, Partial, Pipeline, Plan, Value, listing_command,
 };
+use crate::document::Cell;
 use crate::schema::Schema;
 use crate::view::View;
 
@@ -110,11 +111,14 @@ impl<'a> Document<'a> for Input<'a> {
     #[inline]
     fn in_column(&self, field: &Field) -> Option<Cow<'a, Value>> {
         let (Field::Attribute(index) | Field::Normalized(index)) = field else { return None };
-        let value = self.row.document.cell(u16::try_from(*index).ok()?)?.value()?;
-        if matches!(field, Field::Attribute(_)) {
-            return Some(value);
+        let cell = self.row.document.cell(u16::try_from(*index).ok()?)?;
+        if let (Field::Normalized(_), Cell::Text(text)) = (field, cell) {
+            let attribute = &self.row.view.index.definition().schema.fields[*index];
+            if !attribute.is_normalized(text) {
+                return Some(attribute.normalize(Cow::Borrowed(text)));
+            }
         }
-        Some(self.row.view.index.definition().schema.fields[*index].normalize(value))
+        cell.value()
     }
 
     fn all_fields(&self, _: &Budget) -> Result<Vec<(Bytes, Bytes)>> {

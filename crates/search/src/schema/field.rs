@@ -117,12 +117,18 @@ impl Field {
         if self.flags.case_sensitive { tag.into() } else { lowercase(tag) }
     }
 
+    /// Whether [`Field::normalize`] certainly leaves a value as it is.
+    #[inline]
+    pub(crate) fn is_normalized(&self, value: &Value) -> bool {
+        let Value::Text(text) = value else { return true };
+        let ignores_case = self.flags.sortable && !self.flags.unnormalized;
+        !ignores_case || text.iter().all(|byte| byte.is_ascii() && !byte.is_ascii_uppercase())
+    }
+
     /// A value for sorting and grouping: in lower case, if the field is `SORTABLE` without `UNF`.
     pub(crate) fn normalize<'a>(&self, value: Cow<'a, Value>) -> Cow<'a, Value> {
         let Value::Text(text) = &*value else { return value };
-        let ignores_case = self.flags.sortable && !self.flags.unnormalized;
-        let may_change = |byte: &u8| byte.is_ascii_uppercase() || !byte.is_ascii();
-        if !ignores_case || !text.iter().any(may_change) {
+        if self.is_normalized(&value) {
             return value;
         }
 
