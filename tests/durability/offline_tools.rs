@@ -186,7 +186,14 @@ async fn a_corrupt_snapshot_loses_nothing_while_the_log_is_complete() {
     fill(&group).await;
     group.kill(0);
     let data = group.data(0);
-    let snapshot = files(&data, "snapshot", "snap").remove(0);
+
+    // The kill may have come before the replica could remove its previous snapshot.
+    let mut snapshots = files(&data, "snapshot", "snap");
+    let snapshot = snapshots.pop().expect("a snapshot");
+    for older in snapshots {
+        std::fs::remove_file(older).expect("removed");
+    }
+
     let dump = world.sage("", &["dump", "snapshot", text(&snapshot)]).await.exited(0);
     assert!(dump.contains("\"k0\"  version 1, at "), "{dump}");
     flip(&snapshot, 200);
