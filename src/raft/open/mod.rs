@@ -44,7 +44,7 @@ use crate::raft::replication::addresses::Addresses;
 use crate::raft::replication::append_stream::Extras;
 use crate::raft::replication::follower_staleness::FollowerStaleness;
 use crate::raft::replication::leader_staleness::LeaderStaleness;
-use crate::raft::replication::leadership_handle::LeadershipHandle;
+use crate::raft::replication::leadership_handle::{LeadershipHandle, QueuedEvent};
 use crate::raft::replication::network::Network;
 use crate::raft::replication::peers::Peers;
 use crate::raft::replication::snapshot_stream::{SnapshotReceiver, SnapshotSends};
@@ -181,17 +181,18 @@ impl Replica {
         }));
 
         replica.siblings.add(&replica);
-        replica.spawn(on_raft_threads(leadership::run(replica.clone(), events)));
-        replica.start(commands, waiters);
+        replica.start(events, commands, waiters);
         Ok(replica)
     }
 
     /// Starts the tasks that pass requests to Raft, and the background tasks.
     fn start(
         &self,
+        events: mpsc::Receiver<QueuedEvent>,
         commands: JobQueues<mpsc::Receiver<QueuedJob>>,
         waiters: mpsc::Receiver<ReadWaiter>,
     ) {
+        self.spawn(on_raft_threads(leadership::run(self.clone(), events)));
         self.time.resume_conversion(self.state.read(|state| state.clock));
         self.spawn(execution::run(self.clone(), commands));
 
