@@ -4,8 +4,8 @@
 pub(crate) mod config;
 pub(crate) mod convert;
 pub(crate) mod log_store;
-#[cfg(test)]
 pub(crate) mod runtime;
 pub(crate) mod server_changes;
 pub(crate) mod state_machine;
 pub(crate) mod type_config;
+pub(crate) mod watch;

@@ -19,6 +19,7 @@ use sagedb_types::host;
 use sagedb_types::ids::NodeId;
 use tokio::sync::oneshot;
 
+use crate::raft::adapter::runtime::RaftRuntime;
 use crate::store::apply::ApplyVerdict;
 
 /// openraft's type configuration. openraft's macro for it does not accept a responder.
@@ -37,10 +38,7 @@ impl RaftTypeConfig for TypeConfig {
     type MembershipEdit = ChangeMembers<NodeId, BasicNode>;
     type Payload = EntryPayload<Batch, MembershipOf>;
     type Entry = Entry<<Self::LeaderId as RaftLeaderId>::Committed, Self::Payload>;
-    #[cfg(not(test))]
-    type AsyncRuntime = openraft::impls::TokioRuntime;
-    #[cfg(test)]
-    type AsyncRuntime = crate::raft::adapter::runtime::Deterministic;
+    type AsyncRuntime = RaftRuntime;
     type Responder<T>
         = ResultSender<T>
     where

@@ -355,7 +355,7 @@ pub(crate) async fn found(replica: Replica) {
 pub(crate) async fn stay_voter(replica: Replica) {
     let mut metrics = replica.group.changes.clone();
     loop {
-        metrics.borrow_and_update();
+        drop(metrics.borrow_and_update());
         let voters = replica.group.voters();
         let mut has_lost_vote = false;
         {

@@ -235,7 +235,7 @@ impl RaftGroup {
     pub(crate) async fn leadership_changed(&self) {
         let mut metrics = self.changes.clone();
         // A new receiver reports the current value as a change.
-        metrics.borrow_and_update();
+        drop(metrics.borrow_and_update());
         if metrics.changed().await.is_err() {
             // Raft has stopped. Callers would otherwise retry without a pause.
             std::future::pending::<()>().await;

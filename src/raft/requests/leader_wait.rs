@@ -59,8 +59,8 @@ impl Replica {
         let mut data = self.group.raft.data_metrics();
         loop {
             // Mark the current values as seen, so that only later changes end the wait below.
-            server.borrow_and_update();
-            data.borrow_and_update();
+            drop(server.borrow_and_update());
+            drop(data.borrow_and_update());
             tokio::time::sleep(LEADER_RECHECK).await;
             if self.group.leader().is_some() {
                 return;
