@@ -74,13 +74,18 @@ const SCRIPTS: [(&str, &str); 3] = [
 const WAITAOF: &str = "Redis, WAITAOF";
 /// This setup has all clients at the leader, as those of Sentinel are. The others spread them.
 const AT_LEADER: &str = "SageDB, at the leader";
-/// Each setup, and its flags if it is `SageDB`.
-const SETUPS: [(&str, Option<&str>); 5] = [
-    ("Redis", None),
-    (WAITAOF, None),
-    (AT_LEADER, Some("--shards 1")),
-    ("SageDB, 1 group", Some("--shards 1")),
-    ("SageDB, 3 groups", Some("--shards 3")),
+/// This setup keeps each queue of `BullMQ` in one shard. It runs no other workload.
+const COLOCATED: &str = "SageDB, 3 groups, colocated";
+/// Each setup, its processes, and its flags if it is `SageDB`.
+const SETUPS: [(&str, usize, Option<&str>); 8] = [
+    ("Redis", 3, None),
+    (WAITAOF, 3, None),
+    (AT_LEADER, 3, Some("--shards 1")),
+    ("SageDB, 1 group", 3, Some("--shards 1")),
+    ("SageDB, 3 groups", 3, Some("--shards 3")),
+    (COLOCATED, 3, Some("--shards 3 --colocate bull:*:")),
+    ("Redis, one node", 1, None),
+    ("SageDB, one node", 1, Some("--shards 1")),
 ];
 
 /// What to run.
@@ -102,12 +107,13 @@ impl Apps {
             bullmq.inspect_err(|error| show(&format!("bullmq is left out: {error:#}"))).ok();
         let mut setups = SETUPS.to_vec();
         let has_redis = lab.is_installed(Target::Redis);
-        setups.retain(|(_, flags)| flags.is_some() || has_redis);
+        setups.retain(|(.., flags)| flags.is_some() || has_redis);
         for round in 1..=lab.rounds {
             let mut clusters = Vec::new();
-            for &(setup, flags) in &setups {
+            for &(setup, nodes, flags) in &setups {
                 let mut cluster = match flags {
-                    Some(flags) => ready(sage::start(lab, flags)?, 3).await?,
+                    Some(flags) => ready(sage::start_nodes(lab, nodes, flags)?, nodes).await?,
+                    None if nodes == 1 => ready(redis::start_alone(lab)?, 1).await?,
                     None => ready(redis::start(lab).await?, 1).await?,
                 };
                 if setup == AT_LEADER {
@@ -116,7 +122,8 @@ impl Apps {
                 clusters.push((setup, cluster));
             }
             for app in APPS.into_iter().filter(|app| is_wanted(app.0)) {
-                for (setup, cluster) in &mut clusters {
+                for (setup, cluster) in clusters.iter_mut().filter(|(setup, _)| *setup != COLOCATED)
+                {
                     runs.push(measure(lab, round, (setup, cluster), app).await?);
                 }
             }

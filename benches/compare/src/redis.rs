@@ -99,6 +99,15 @@ pub(crate) async fn start(lab: &Lab) -> Result<Cluster<RedisConnect<Client>>> {
     Ok(Cluster { target: Target::Redis, fleet, addresses, connect })
 }
 
+/// Starts a master without replicas.
+pub(crate) fn start_alone(lab: &Lab) -> Result<Cluster<RedisConnect<Client>>> {
+    let mut fleet = Fleet::new(&lab.data)?;
+    let addresses = fleet.addresses(1);
+    start_server(&mut fleet, &addresses[0], "")?;
+    let connect = RedisConnect(Client::open(format!("redis://{}", addresses[0]))?).into();
+    Ok(Cluster { target: Target::Redis, fleet, addresses, connect })
+}
+
 /// Starts Redis Cluster with this many masters, which are the first servers.
 pub(crate) async fn start_cluster(
     lab: &Lab,

@@ -22,8 +22,12 @@ impl Transact for HttpConnection {
 
 /// Starts three nodes. Clients are spread over them.
 pub(crate) fn start(lab: &Lab, flags: &str) -> Result<Cluster<HttpConnect>> {
+    start_nodes(lab, 3, flags)
+}
+
+pub(crate) fn start_nodes(lab: &Lab, nodes: usize, flags: &str) -> Result<Cluster<HttpConnect>> {
     let mut fleet = Fleet::new(&lab.data)?;
-    let addresses = fleet.addresses(3);
+    let addresses = fleet.addresses(nodes);
     let join = addresses.join(",");
     for address in &addresses {
         fleet.start(&lab.sage, &format!("node --join {join} --advertise {address} {flags}"))?;
