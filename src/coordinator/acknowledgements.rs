@@ -5,11 +5,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use sagedb_base::limits::REQUEST_TIMEOUT_DEFAULT;
-use sagedb_base::runtime;
+use sagedb_base::runtime::{self, next_tick};
 use sagedb_protocol::command::Action;
 use sagedb_types::deadline::Deadline;
 use sagedb_types::kv::write_id::SessionWriteId;
-use tokio::time::sleep;
 
 use crate::coordinator::dispatch::Dispatcher;
 use crate::coordinator::group_view::GroupView;
@@ -21,7 +20,7 @@ const INTERVAL: Duration = Duration::from_millis(100);
 /// Sends the pending acknowledgements of each group once per [`INTERVAL`]. Never returns.
 pub(super) async fn run(dispatcher: Arc<Dispatcher>) {
     loop {
-        sleep(INTERVAL).await;
+        next_tick(INTERVAL).await;
         let Ok(ring) = dispatcher.ring.active() else { continue };
 
         for group in &ring.groups {

@@ -67,8 +67,6 @@ pub(super) struct Dispatcher {
     pub(super) requests: RequestCounts,
     /// Where Redis clients reach each node, by the node's URL.
     pub(super) announced: Mutex<SmallMap<String, Announced>>,
-    /// See [`Dispatcher::next_tick`].
-    tick: Mutex<Option<Instant>>,
 }
 
 /// Commands, scripts and transactions of clients, by the number of their groups.
@@ -86,17 +84,7 @@ impl Dispatcher {
             retries: Counter::default(),
             requests: RequestCounts::default(),
             announced: Mutex::default(),
-            tick: Mutex::default(),
         }
-    }
-
-    /// An instant at most `interval` from now. All callers get the same instant until it has
-    /// passed, so that their requests go out together.
-    pub(super) fn next_tick(&self, interval: Duration) -> Instant {
-        let mut tick = self.tick.lock();
-        let now = Instant::now();
-        let next = tick.filter(|tick| *tick > now).unwrap_or(now + interval);
-        *tick.insert(next)
     }
 
     /// Sends a read to the group that owns `key`.

@@ -17,6 +17,7 @@ use keyspace::redis::reply::Reply;
 use parking_lot::Mutex;
 use sagedb_base::limits::REQUEST_TIMEOUT_DEFAULT;
 use sagedb_base::program;
+use sagedb_base::runtime::next_tick;
 use sagedb_base::small::SmallMap;
 use sagedb_platform::{cpu_time, resident_memory, usable_memory};
 use sagedb_rpc::distance;
@@ -82,7 +83,7 @@ impl RespServer {
     /// Samples the number of commands. Never returns.
     pub(super) async fn sample(&self) {
         loop {
-            sleep(SAMPLE_INTERVAL).await;
+            next_tick(SAMPLE_INTERVAL).await;
             let mut samples = self.samples.commands.lock();
             samples.push_back((host::now(), self.activity.totals()[0]));
             if samples.len() > SAMPLES_MAX {

@@ -9,7 +9,7 @@
 use std::time::Duration;
 
 use parking_lot::Mutex;
-use tokio::time::sleep;
+use sagedb_base::runtime::next_tick;
 use tokio_util::sync::CancellationToken;
 
 use crate::backend::{LoadStage, Options};
@@ -35,7 +35,7 @@ impl Isolation {
         // Counts checks, not elapsed time: a process that gets no CPU learns nothing meanwhile.
         let mut unreached = Duration::ZERO;
         loop {
-            sleep(CHECK_INTERVAL).await;
+            next_tick(CHECK_INTERVAL).await;
             if (options.load_stage)() == LoadStage::ReadsData || kv.reaches_a_group() {
                 unreached = Duration::ZERO;
             } else {

@@ -19,7 +19,7 @@ use futures::future::join_all;
 use keyspace::redis::error::CommandError;
 use parking_lot::Mutex;
 use sagedb_base::limits::REPLY_BYTES_MAX;
-use sagedb_base::runtime;
+use sagedb_base::runtime::{self, next_tick};
 use sagedb_protocol::peer::clients::{ClientsCall, ClientsReply, ClientsRequest};
 use sagedb_protocol::peer::{Request, Response};
 use sagedb_rpc::{CallError, Caller, Dialer, RpcTarget};
@@ -194,7 +194,7 @@ impl OtherNodes {
             }
 
             self.copies.drop_unused();
-            sleep(HEARTBEAT_INTERVAL).await;
+            next_tick(HEARTBEAT_INTERVAL).await;
         }
     }
 

@@ -24,6 +24,7 @@ use futures::future::BoxFuture;
 use parking_lot::Mutex;
 use sagedb_base::limits::REQUEST_TIMEOUT_DEFAULT;
 use sagedb_base::metadata::ClusterMetadata;
+use sagedb_base::runtime::next_tick;
 use sagedb_types::deadline::Deadline;
 use sagedb_types::error::Error;
 use sagedb_types::kv::consistency::Consistency;
@@ -333,7 +334,7 @@ impl Users {
             if failures == POLLS_PER_LONG_ONE && self.version() > 0 {
                 tracing::warn!("the users can't be read; changes of them don't reach this node");
             }
-            sleep(POLL_INTERVAL).await;
+            next_tick(POLL_INTERVAL).await;
         }
     }
 

@@ -9,12 +9,12 @@ use std::time::Duration;
 use futures::future::join_all;
 use keyspace::effect::{LogPosition, Predecessors};
 use sagedb_base::planted::{self, Bug};
+use sagedb_base::runtime::next_tick;
 use sagedb_protocol::command::{Action, Outcome};
 use sagedb_protocol::cross_shard::{Decided, Decision, TxnId, TxnStep};
 use sagedb_types::deadline::Deadline;
 use sagedb_types::error::Error;
 use sagedb_types::ids::Index;
-use tokio::time::sleep_until;
 
 use crate::coordinator::dispatch::Dispatcher;
 use crate::coordinator::group_view::GroupView;
@@ -79,7 +79,7 @@ async fn commit(
 
     // The decision must stay until all have finished. Without it, `Resolve` would abort the rest.
     if let Some(finished) = finish(dispatcher, txn, committed_by, prepared).await {
-        sleep_until(dispatcher.next_tick(FORGET_INTERVAL)).await;
+        next_tick(FORGET_INTERVAL).await;
         forget(finished).await;
     }
 }

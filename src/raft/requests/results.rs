@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use sagedb_base::limits::{DRAIN_TIMEOUT, REQUEST_TIMEOUT_DEFAULT};
 use sagedb_base::planted::{self, Bug};
+use sagedb_base::runtime::next_tick;
 use sagedb_protocol::kv::Written;
 use sagedb_protocol::output::Applied;
 use sagedb_types::deadline::Deadline;
@@ -62,7 +63,7 @@ impl Replica {
     /// Frees the long results that are no longer needed. Never returns.
     pub(crate) async fn purge_long_results(self) {
         loop {
-            sleep(PURGE_INTERVAL).await;
+            next_tick(PURGE_INTERVAL).await;
             if self.long_results.bytes_until(host::now()) > 0
                 && let Ok(State { dedup, .. }) = self.state.loaded()
             {

@@ -26,9 +26,10 @@ use std::time::Duration;
 
 use openraft::async_runtime::watch::WatchReceiver;
 use sagedb_base::limits::{CLIENT_CONNECTIONS_MAX, WAL_SEGMENT_BYTES_DEFAULT};
+use sagedb_base::runtime::next_tick;
 use sagedb_types::host;
 use sagedb_types::ids::{Index, NodeId};
-use tokio::time::{Instant, MissedTickBehavior};
+use tokio::time::Instant;
 
 use crate::raft::adapter::state_machine::Raft;
 use crate::raft::replica::group::RaftGroup;
@@ -73,8 +74,6 @@ pub(crate) async fn run(replica: Replica) {
         options.snapshot_log_bytes.unwrap_or_else(|| default_limit(data_bytes, log_space(storage)))
     };
     let limit = || limit_for(state.read(State::snapshot_bytes_max));
-    let mut ticks = tokio::time::interval(CHECK_INTERVAL);
-    ticks.set_missed_tick_behavior(MissedTickBehavior::Skip);
 
     // The log of the previous process counts, too, once it is applied.
     let mut schedule = SnapshotSchedule::new(limit(), wal.bytes());
@@ -87,7 +86,7 @@ pub(crate) async fn run(replica: Replica) {
     let mut had_excess = false;
 
     loop {
-        ticks.tick().await;
+        next_tick(CHECK_INTERVAL).await;
 
         // Account for the growth of the log, and for a snapshot that has been completed.
         let appended = wal.bytes_appended();

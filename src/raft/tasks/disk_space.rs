@@ -4,6 +4,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use sagedb_base::runtime::next_tick;
 use tokio::time::sleep;
 
 use crate::raft::shared::storage::ReplicaStorage;
@@ -55,6 +56,6 @@ pub(crate) async fn run(storage: Arc<ReplicaStorage>) {
         }
 
         let is_scarce = !storage.reserve.is_full() && !storage.reserve.has_space_for(SCARCE_BYTES);
-        sleep(if is_scarce { SCARCE_CHECK_INTERVAL } else { DISK_CHECK_INTERVAL }).await;
+        next_tick(if is_scarce { SCARCE_CHECK_INTERVAL } else { DISK_CHECK_INTERVAL }).await;
     }
 }

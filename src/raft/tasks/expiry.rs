@@ -10,6 +10,7 @@
 use std::time::Duration;
 
 use sagedb_base::limits::EXPIRY_LOOK_INTERVAL;
+use sagedb_base::runtime::next_tick;
 use sagedb_protocol::command::Action;
 use sagedb_types::deadline::Deadline;
 use tokio::time::{Instant, sleep};
@@ -29,18 +30,21 @@ const BATCH_INTERVAL: Duration = Duration::from_millis(80);
 /// Expires keys for as long as the replica runs.
 pub(crate) async fn run(replica: Replica) {
     loop {
-        sleep(replica.expire().await).await;
+        match replica.expire().await {
+            Some(pause) => sleep(pause).await,
+            None => next_tick(EXPIRY_LOOK_INTERVAL).await,
+        }
     }
 }
 
 impl Replica {
     /// Proposes the entry that removes expired keys if this replica leads; `store::apply` removes
-    /// them. Returns the time until the next check.
-    pub(crate) async fn expire(&self) -> Duration {
+    /// them. Returns the time until the next check, or `None` for the regular one.
+    pub(crate) async fn expire(&self) -> Option<Duration> {
         // Followers do this, too: clock steps are detected only if the clocks are read regularly.
         self.time.persist().await;
         if !self.group.leads() {
-            return EXPIRY_LOOK_INTERVAL;
+            return None;
         }
 
         // Keys that have moved to another group are due at once.
@@ -52,22 +56,21 @@ impl Replica {
         });
 
         let now = self.time.at_least(clock);
-        let Some(next) = next else { return EXPIRY_LOOK_INTERVAL };
-        let left = next.saturating_sub(now);
-        if left > 0 {
-            return Duration::from_millis(left).min(EXPIRY_LOOK_INTERVAL);
+        let left = Duration::from_millis(next?.saturating_sub(now));
+        if !left.is_zero() {
+            return (left < EXPIRY_LOOK_INTERVAL).then_some(left);
         }
 
         let started = Instant::now();
         let has_backlog = || self.state.read(State::next_expiry).is_some_and(|next| next <= now);
         match self.propose(Action::Expire, Deadline::after(EXPIRY_TIMEOUT)).await {
-            Ok(_) if has_keys_to_delete => pause_after(started),
+            Ok(_) if has_keys_to_delete => Some(pause_after(started)),
             // Expired keys that this group does not serve stay for a while.
-            Ok(_) if is_hiding => EXPIRY_LOOK_INTERVAL,
-            Ok(_) if has_backlog() => Duration::ZERO,
-            Ok(_) => BATCH_INTERVAL.saturating_sub(started.elapsed()),
+            Ok(_) if is_hiding => None,
+            Ok(_) if has_backlog() => Some(Duration::ZERO),
+            Ok(_) => Some(BATCH_INTERVAL.saturating_sub(started.elapsed())),
             // The next leader will do it.
-            Err(_) => EXPIRY_LOOK_INTERVAL,
+            Err(_) => None,
         }
     }
 }

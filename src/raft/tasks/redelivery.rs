@@ -11,6 +11,7 @@ use std::time::{Duration, Instant};
 use keyspace::redis::names;
 use keyspace::redis::reply::Reply;
 use sagedb_base::limits::VALUE_BYTES_MAX;
+use sagedb_base::runtime::next_tick;
 use sagedb_protocol::command::ClientWrite;
 use sagedb_protocol::kv::WriteRequest;
 use sagedb_protocol::output::Output;
@@ -19,7 +20,6 @@ use sagedb_types::deadline::Deadline;
 use sagedb_types::host;
 use sagedb_types::key::Key;
 use sagedb_types::slow_disks::request_timeout;
-use tokio::time::sleep;
 
 use crate::raft::replica::Replica;
 
@@ -39,7 +39,7 @@ pub(crate) async fn run(replica: Replica) {
     }
 
     loop {
-        sleep(CHECK_INTERVAL).await;
+        next_tick(CHECK_INTERVAL).await;
         if !replica.group.leads() {
             replica.pop_timers.lock().clear();
             continue;

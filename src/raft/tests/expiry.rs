@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
-use sagedb_base::limits::{CLOCKS_OFF_AFTER_MS, EXPIRY_LOOK_INTERVAL};
+use sagedb_base::limits::CLOCKS_OFF_AFTER_MS;
 use sagedb_protocol::command::{Outcome, Refusal};
 use sagedb_protocol::kv::{Get, KvReply, KvRequest, Written};
 use sagedb_protocol::output::Output;
@@ -333,7 +333,7 @@ async fn a_group_without_times_to_live_proposes_nothing() {
     )
     .await;
     let before = replica.status().last_index;
-    assert_eq!(replica.expire().await, EXPIRY_LOOK_INTERVAL);
+    assert_eq!(replica.expire().await, None);
     assert_eq!(replica.status().last_index, before);
     replica.shutdown().await;
 }

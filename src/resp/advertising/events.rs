@@ -4,7 +4,8 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use keyspace::effect::Message;
-use tokio::time::{Instant, sleep};
+use sagedb_base::runtime::next_tick;
+use tokio::time::Instant;
 
 use crate::coordinator::Coordinator;
 use crate::resp::advertising::Advertiser;
@@ -27,7 +28,7 @@ impl Advertiser {
         let mut surveyed = Instant::now();
 
         loop {
-            sleep(CHECK_INTERVAL).await;
+            next_tick(CHECK_INTERVAL).await;
             if has_listeners(broker) {
                 kv.refresh();
             }

@@ -28,7 +28,7 @@ use bytes::Bytes;
 use keyspace::effect::Message;
 use keyspace::redis::error::CommandError;
 use keyspace::redis::{glob, names};
-use sagedb_base::runtime;
+use sagedb_base::runtime::{self, next_tick};
 use sagedb_protocol::settings::KEYSPACE_EVENTS;
 use sagedb_protocol::watch::{Change, Event, Filter, Since};
 use sagedb_rpc::distance;
@@ -38,7 +38,7 @@ use sagedb_types::ids::GroupId;
 use sagedb_types::slow_disks::request_timeout;
 use tokio::sync::{Mutex, mpsc, oneshot};
 use tokio::task::coop::consume_budget;
-use tokio::time::{sleep, timeout};
+use tokio::time::timeout;
 
 use crate::backend::Kv;
 use crate::coordinator::Coordinator;
@@ -237,7 +237,7 @@ impl Broker {
     /// group. Never returns.
     pub(in crate::resp) async fn monitor_tracking(&self) {
         loop {
-            sleep(TRACKING_CHECK_INTERVAL).await;
+            next_tick(TRACKING_CHECK_INTERVAL).await;
             if self.tracking.is_used() {
                 self.tracking.release_overdue();
                 self.sync_tracking(Deadline::after(distance::timeout(TRACKING_TIMEOUT))).await;

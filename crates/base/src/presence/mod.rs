@@ -44,6 +44,7 @@ use self::early_close::{WATCH_INTERVAL, Watch};
 pub use self::gaps::{Contact, GAP_MIN, OVERDUE_MAX};
 use self::gaps::{Gap, GapDetector};
 use crate::logs::Limit;
+use crate::runtime::next_tick;
 use crate::socket::{KeepAlive, READ_AHEAD_BYTES_MAX, SocketProbe};
 
 /// A close that a kernel or a load balancer has held back follows its data within this time.
@@ -336,7 +337,7 @@ impl PresenceMonitor {
             loop {
                 let contact = contact();
                 self.detector.lock().record_contact(contact, host::now());
-                sleep(MONITOR_INTERVAL).await;
+                next_tick(MONITOR_INTERVAL).await;
             }
         };
         tokio::join!(biased; detecting, self.find_early_closes(), self.find_unreachable_clients());

@@ -1,4 +1,4 @@
-//! Raft's own threads, [`spawn`], [`join_all`] and [`when_woken`].
+//! Raft's own threads, [`spawn`], [`join_all`], [`next_tick`] and [`when_woken`].
 //!
 //! A server has two Tokio runtimes. The main one serves clients, and executes their commands. The
 //! other one runs openraft and the connections between the replicas of a group. No code of a client
@@ -8,6 +8,7 @@
 //! Without [`start`], as in simulations, Raft runs on the runtime of its caller.
 
 mod join;
+mod ticks;
 
 use std::cell::Cell;
 use std::future::{pending, poll_fn};
@@ -24,6 +25,7 @@ use tokio::task::{JoinError, JoinHandle};
 use tokio_util::task::AbortOnDropHandle;
 
 pub use self::join::{JoinAll, join_all};
+pub use self::ticks::next_tick;
 
 static RAFT: OnceLock<Handle> = OnceLock::new();
 
