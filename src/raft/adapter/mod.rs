@@ -4,6 +4,7 @@
 pub(crate) mod config;
 pub(crate) mod convert;
 pub(crate) mod log_store;
+pub(crate) mod mpsc;
 pub(crate) mod runtime;
 pub(crate) mod server_changes;
 pub(crate) mod state_machine;

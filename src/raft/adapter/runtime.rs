@@ -1,7 +1,7 @@
 //! The async runtime that openraft uses, in production and in simulations alike.
 //!
 //! It is Tokio, with two changes. Election timeouts are drawn from a generator that [`host::seed`]
-//! seeds, and the `watch` channel is [`FifoWatch`].
+//! seeds, and the channels are cheaper: [`FifoWatch`] and [`FilteredMpsc`].
 
 use std::io;
 use std::time::Duration;
@@ -13,9 +13,10 @@ use rand::rngs::StdRng;
 use sagedb_base::runtime;
 use sagedb_types::host;
 
+use crate::raft::adapter::mpsc::FilteredMpsc;
 use crate::raft::adapter::watch::FifoWatch;
 
-/// Tokio with a seeded random generator and [`FifoWatch`].
+/// Tokio with a seeded random generator and other channels.
 #[derive(Debug)]
 pub(crate) struct RaftRuntime(TokioRuntime);
 
@@ -29,7 +30,7 @@ impl AsyncRuntime for RaftRuntime {
     type TimeoutError = <Tokio as AsyncRuntime>::TimeoutError;
     type Timeout<R, T: Future<Output = R> + OptionalSend> = <Tokio as AsyncRuntime>::Timeout<R, T>;
     type ThreadLocalRng = StdRng;
-    type Mpsc = <Tokio as AsyncRuntime>::Mpsc;
+    type Mpsc = FilteredMpsc;
     type Watch = FifoWatch;
     type Oneshot = <Tokio as AsyncRuntime>::Oneshot;
     type Mutex<T: OptionalSend + 'static> = <Tokio as AsyncRuntime>::Mutex<T>;
