@@ -17,7 +17,6 @@ use sagedb_base::logs;
 use sagedb_protocol::command::Batch;
 use sagedb_types::host;
 use sagedb_types::ids::NodeId;
-use tokio::sync::oneshot;
 
 use crate::raft::adapter::runtime::RaftRuntime;
 use crate::store::apply::ApplyVerdict;
@@ -40,7 +39,7 @@ impl RaftTypeConfig for TypeConfig {
     type Entry = Entry<<Self::LeaderId as RaftLeaderId>::Committed, Self::Payload>;
     type AsyncRuntime = RaftRuntime;
     type Responder<T>
-        = ResultSender<T>
+        = ResultCallback<T>
     where
         T: OptionalSend + 'static;
     type Batch<T>
@@ -71,10 +70,10 @@ impl CommitTimes {
     }
 }
 
-/// Sends the result of a batch to the executor. openraft keeps the sender until the entry is
-/// applied or removed from the log, or until openraft ends, even if the proposer no longer waits.
-pub(crate) struct ResultSender<T> {
-    sender: oneshot::Sender<(T, CommitTimes)>,
+/// Takes the result of a batch. openraft keeps the callback until the entry is applied or removed
+/// from the log, or until openraft ends. It runs on one of Raft's threads, so it must be short.
+pub(crate) struct ResultCallback<T> {
+    call: Box<dyn FnOnce(T, CommitTimes) + Send + Sync>,
     progress: CommitTimes,
 }
 
@@ -89,23 +88,21 @@ pub(crate) struct CommitTimes {
     pub(crate) applied: Instant,
 }
 
-impl<T> ResultSender<T> {
-    /// A sender and its receiver.
-    pub(crate) fn new() -> (Self, oneshot::Receiver<(T, CommitTimes)>) {
-        let (sender, receiver) = oneshot::channel();
+impl<T> ResultCallback<T> {
+    pub(crate) fn new(call: impl FnOnce(T, CommitTimes) + Send + Sync + 'static) -> Self {
         let now = host::now();
         let progress = CommitTimes { submitted: now, committed: now, applied: now };
-        (Self { sender, progress }, receiver)
+        Self { call: Box::new(call), progress }
     }
 }
 
-impl<T: OptionalSend + 'static> Responder<TypeConfig, T> for ResultSender<T> {
+impl<T: OptionalSend + 'static> Responder<TypeConfig, T> for ResultCallback<T> {
     fn on_commit(&mut self, _: LogIdOf) {
         self.progress.committed = host::now();
     }
 
     fn on_complete(self, result: T) {
         let progress = CommitTimes { applied: host::now(), ..self.progress };
-        drop(self.sender.send((result, progress)));
+        (self.call)(result, progress);
     }
 }

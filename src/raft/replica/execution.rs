@@ -29,6 +29,7 @@ use futures::future::OptionFuture;
 use openraft::alias::WatchSenderOf;
 use openraft::async_runtime::watch::{WatchReceiver, WatchSender};
 use openraft::errors::ClientWriteError;
+use openraft::raft::ClientWriteResult;
 use openraft::type_config::TypeConfigExt;
 use sagedb_base::limits::{BATCH_COMMANDS_MAX, REQUEST_TIMEOUT_MAX};
 use sagedb_base::planted::{self, Bug};
@@ -48,7 +49,7 @@ use tokio::time::{MissedTickBehavior, interval, sleep_until, timeout};
 use crate::executor::headroom::PACING_KEY;
 use crate::executor::throttle::{Backlog, THROTTLE_KEY};
 use crate::executor::{Executed, Executor, Inputs, Job, Woken};
-use crate::raft::adapter::type_config::{ResultSender, TypeConfig};
+use crate::raft::adapter::type_config::{ResultCallback, TypeConfig};
 use crate::raft::replica::Replica;
 use crate::raft::replica::chain::{Chain, ChainState};
 use crate::raft::replica::proposals::{
@@ -81,6 +82,7 @@ struct BatchWaiter {
 }
 
 type AnswerSender = oneshot::Sender<Result<JobAnswer, Error>>;
+type BatchResult = ClientWriteResult<TypeConfig>;
 
 /// Raft has stopped, and so the task ends.
 struct Stopped;
@@ -612,9 +614,6 @@ impl ExecutionTask {
             let count =
                 self.waiters.iter().take_while(|waiter| waiter.index == batch.index).count();
             let mut waiters: Vec<BatchWaiter> = self.waiters.drain(..count).collect();
-            let clients = waiters.iter().map(|waiter| waiter.clients).sum();
-            let in_flight = self.window.track(clients);
-            let (sender, result) = ResultSender::new();
 
             if planted::bug(Bug::EarlyReply) && has_no_effects(&batch) {
                 for BatchWaiter { index, outcome, sender: early, .. } in waiters.drain(..) {
@@ -624,49 +623,53 @@ impl ExecutionTask {
             #[cfg(feature = "planted-bugs")]
             let batch = self.replica.planted_next(batch);
 
-            let Batch { id, index, .. } = batch;
-            self.replica.long_results.hold(id, self.executor.take_long_results(&batch));
+            self.replica.long_results.hold(batch.id, self.executor.take_long_results(&batch));
             self.chain.send_if_modified(|chain| {
                 chain.record_proposal();
                 true
             });
-            let proposed = self.replica.group.raft.client_write_ff(batch, Some(sender));
+            let callback = self.on_result(&batch, waiters);
+            let proposed = self.replica.group.raft.client_write_ff(batch, Some(callback));
             proposed.await.map_err(|_| Stopped)?;
-
-            let replica = self.replica.clone();
-            let chain = self.chain.clone();
-            // Another task waits for the result, because this task may itself be waiting for the
-            // chain, or for a slow job.
-            self.replica.spawn(async move {
-                let Ok((result, progress)) = result.await else { return };
-                let verdict =
-                    result.map(|written| written.data).map_err(|error| replica.write_failed(error));
-
-                // Update the chain before the answers go out, so that the next jobs of their
-                // clients find the batch ended.
-                chain.send_if_modified(|chain| {
-                    chain.record_verdict(index, &verdict);
-                    true
-                });
-                replica.long_results.settle(id, verdict.as_ref().ok().copied());
-                drop(in_flight);
-
-                for BatchWaiter { index, outcome, is_spanning, sender, .. } in waiters {
-                    let answer = match &verdict {
-                        Ok(ApplyVerdict::Applied) => {
-                            Ok(JobAnswer::Applied(index, outcome, Some(progress)))
-                        }
-                        _ if is_spanning => {
-                            Err(Error::outcome_unknown("a part of it was not logged"))
-                        }
-                        Ok(ApplyVerdict::Rejected) => Ok(JobAnswer::Rejected),
-                        Err(error) => Err(error.clone()),
-                    };
-                    sender.send(answer).ok();
-                }
-            });
         }
         Ok(())
+    }
+
+    /// What happens once a batch has its result. This task can't wait for that, because it may
+    /// itself be waiting for the chain, or for a slow job.
+    fn on_result(&self, batch: &Batch, waiters: Vec<BatchWaiter>) -> ResultCallback<BatchResult> {
+        let Batch { id, index, .. } = *batch;
+        let in_flight = self.window.track(waiters.iter().map(|waiter| waiter.clients).sum());
+        let chain = self.chain.clone();
+        // The replica owns Raft, which owns the callback.
+        let replica = Arc::downgrade(&self.replica.0);
+
+        ResultCallback::new(move |result: BatchResult, progress| {
+            let Some(replica) = replica.upgrade().map(Replica) else { return };
+            let verdict =
+                result.map(|written| written.data).map_err(|error| replica.write_failed(error));
+
+            // Update the chain before the answers go out, so that the next jobs of their
+            // clients find the batch ended.
+            chain.send_if_modified(|chain| {
+                chain.record_verdict(index, &verdict);
+                true
+            });
+            replica.long_results.settle(id, verdict.as_ref().ok().copied());
+            drop(in_flight);
+
+            for BatchWaiter { index, outcome, is_spanning, sender, .. } in waiters {
+                let answer = match &verdict {
+                    Ok(ApplyVerdict::Applied) => {
+                        Ok(JobAnswer::Applied(index, outcome, Some(progress)))
+                    }
+                    _ if is_spanning => Err(Error::outcome_unknown("a part of it was not logged")),
+                    Ok(ApplyVerdict::Rejected) => Ok(JobAnswer::Rejected),
+                    Err(error) => Err(error.clone()),
+                };
+                sender.send(answer).ok();
+            }
+        })
     }
 }
 
