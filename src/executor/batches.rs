@@ -74,6 +74,12 @@ impl Batches {
         self.divergence_bytes > knobs::DIVERGENCE_BYTES_MAX.get()
     }
 
+    /// Whether the tip is in use, and is still far from [having diverged](Self::has_diverged).
+    pub(super) fn is_tip_recent(&self) -> bool {
+        (1..knobs::REUSED_TIP_BYTES_MAX.get()).contains(&self.divergence_bytes)
+            && !self.has_diverged()
+    }
+
     /// Opens a batch unless one is open, and returns the log index of the open batch.
     pub(super) fn ensure_open(&mut self) -> Index {
         if self.open_bytes.is_none() {

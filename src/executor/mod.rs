@@ -9,7 +9,7 @@
 //! ```
 //!
 //! The [**tip**](tip) is the applied state plus all batches in flight. It shares everything
-//! unchanged with the state, and starts anew whenever no batch is in flight.
+//! unchanged with the state, and starts anew from time to time, when no batch is in flight.
 //!
 //! # Rules
 //!
@@ -315,6 +315,18 @@ impl Executor {
         self.reservations.release_before(applied.next_index());
         self.throttle.release_before(applied.next_index());
         self.batches.tip.borrow_items(applied);
+    }
+
+    /// Replaces [`Executor::rebase`] if the applied state has caught up with a recent tip. Returns
+    /// whether it did. With few clients, each write would otherwise pay for a new tip.
+    pub(crate) fn reuse_tip(&mut self, applied: &State) -> bool {
+        let tip = self.state();
+        let is_same = applied.head == tip.head && applied.next_index() == tip.next_index();
+        let can_reuse = is_same && applied.unloaded.is_none() && self.batches.is_tip_recent();
+        if can_reuse {
+            self.resume(applied);
+        }
+        can_reuse
     }
 
     /// Lets the applied state change in place. [`Executor::resume`] or [`Executor::rebase`] must

@@ -59,6 +59,8 @@ knobs! {
     BATCH_BYTES_MAX = 256 * KIB, tiny: 128;
     /// The most memory that the executor's tip may hold on its own, in bytes.
     DIVERGENCE_BYTES_MAX = 32 * MIB, tiny: 16 * KIB;
+    /// Without batches in flight, the tip starts anew once it differs by this much.
+    REUSED_TIP_BYTES_MAX = 256 * KIB, tiny: 8 * KIB;
     /// An append message takes no further entries once it has this many bytes.
     APPEND_BYTES_MAX = 4 * MIB, tiny: KIB;
     /// The most bytes in the buffer of one stream. One larger message may be queued alone.

@@ -256,3 +256,28 @@ fn a_step_of_the_time_forgets_no_idempotency_key_early() {
     leader.inputs.group_ms += 600_001;
     assert_ne!(result(leader.run(&add)), first, "the key has reached its age");
 }
+
+#[test]
+fn the_tip_is_reused_only_if_it_equals_the_applied_state() {
+    let incr = |slot| {
+        let write = pipeline_of(vec![Unit::Call(call("INCR n"))]);
+        Job::Write(write, Some(WriteId::Session(write_id(slot))))
+    };
+    let mut leader = Leader::new();
+    for job in [incr(0), Job::Action(Action::Expire), incr(1)] {
+        leader.execute(&job);
+        leader.executor.suspend();
+        assert!(!leader.executor.reuse_tip(&leader.state), "a batch is in flight");
+
+        apply_all(&mut leader.state, leader.executor.take_batches());
+        assert!(leader.executor.reuse_tip(&leader.state));
+        let tip = State { applied: leader.state.applied, ..leader.executor.state().clone() };
+        assert_eq!(tip, leader.state);
+    }
+
+    // Another leader has filled the index of the next batch.
+    let mut successor = leader.successor();
+    successor.run(&incr(2));
+    leader.execute(&incr(3));
+    assert!(!leader.executor.reuse_tip(&successor.state));
+}

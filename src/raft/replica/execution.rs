@@ -352,6 +352,10 @@ impl ExecutionTask {
         if chain.borrow_watched().state() != ChainState::Applied {
             self.chain = new_chain();
         }
+        if self.is_loaded && self.replica.state.read(|applied| self.executor.reuse_tip(applied)) {
+            return Ok(());
+        }
+
         let applied = self.replica.state.frozen();
         self.is_loaded = applied.unloaded.is_none();
         self.executor.rebase(applied);
