@@ -34,7 +34,10 @@ pub(in crate::store) fn read(
 
 /// Prefixes a value with a magic number and appends the CRC-32C of both.
 pub(in crate::store) fn seal(magic: [u8; 8], value: &[u8]) -> Vec<u8> {
-    let mut sealed = [&magic, value].concat();
+    let mut sealed = Vec::with_capacity(magic.len() + value.len() + size_of::<u32>());
+    sealed.extend(magic);
+    sealed.extend(value);
+
     let checksum = crc32c::crc32c(&sealed);
     sealed.extend(checksum.to_le_bytes());
     sealed

@@ -73,26 +73,19 @@ impl RaftLogReader<TypeConfig> for LogStore {
     where
         RB: RangeBounds<u64> + Clone + Debug + OptionalSend,
     {
-        // `rest` is the range that is still to be read, or `None` after an error.
-        let store = self.clone();
-        let chunks = stream::unfold(Some(indexes(&range)), move |rest| {
-            let store = store.clone();
-            async move {
-                let rest = rest.filter(|rest| !rest.is_empty())?;
-                match store.read(rest.clone(), knobs::APPEND_BYTES_MAX.get()).await {
-                    // The end of the log. `apply` checks that no entry is missing.
-                    Ok(entries) if entries.is_empty() => None,
-                    Ok(entries) => {
-                        let next = rest.start + entries.len() as u64;
-                        let chunk: Vec<_> = entries.into_iter().map(Ok).collect();
-                        Some((chunk, Some(next..rest.end)))
-                    }
-                    Err(error) => Some((vec![Err(error)], None)),
-                }
+        let wal = &self.wal;
+        let start = (indexes(&range), Vec::new().into_iter());
+        Box::pin(stream::try_unfold(start, move |(mut unread, mut chunk)| async move {
+            if chunk.as_slice().is_empty() && !unread.is_empty() {
+                let entries = wal.entries(unread.clone(), knobs::APPEND_BYTES_MAX.get()).await?;
+                unread.start += entries.len() as u64;
+                chunk = entries.into_iter();
             }
-        });
 
-        Box::pin(futures::StreamExt::flat_map(chunks, stream::iter))
+            // The log may end before the range. `apply` checks that no entry is missing.
+            let Some(entry) = chunk.next() else { return Ok(None) };
+            Ok(Some((convert::raft_entry(entry)?, (unread, chunk))))
+        }))
     }
 
     async fn read_vote(&mut self) -> io::Result<Option<VoteOf>> {

@@ -247,7 +247,9 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
     where
         S: Stream<Item = io::Result<EntryResponder<TypeConfig>>> + Unpin + OptionalSend,
     {
-        let mut chunks = entries.try_ready_chunks(KEYS_PER_LOCK);
+        // Each chunk is allocated at its full size, and there is often only one entry.
+        let count = entries.size_hint().1.unwrap_or(KEYS_PER_LOCK);
+        let mut chunks = entries.try_ready_chunks(count.clamp(1, KEYS_PER_LOCK));
         loop {
             // Entries that were read before an error are applied; then the error is returned.
             let (chunk, failure) = match chunks.try_next().await {

@@ -64,8 +64,6 @@ pub use crate::store::wal::view::LogView;
 /// The bytes of written entries that stay in memory for replication. Followers that lag further
 /// behind are served from disk.
 pub const WAL_CACHE_BYTES_MAX: usize = 16 * 1024 * 1024;
-/// The initial capacity for the record of an entry, in bytes. A single small write fits.
-const RECORD_BYTES: usize = 256;
 
 /// How a log is opened.
 #[derive(Clone, Debug)]
@@ -174,7 +172,7 @@ impl Wal {
         // Encode and check all entries before the log is locked and changed.
         let mut records = Vec::with_capacity(entries.len());
         for entry in &entries {
-            let mut record = Vec::with_capacity(RECORD_BYTES);
+            let mut record = Vec::new();
             let bytes = WalRecord::Entry(entry).encode(&mut record);
             if bytes > WAL_RECORD_BYTES_MAX {
                 let what =

@@ -99,6 +99,9 @@ impl SegmentHeader {
     }
 }
 
+/// The initial capacity for a record, in bytes. An entry with a single small write fits.
+const SMALL_RECORD_BYTES: usize = 256;
+
 /// One change of the log. A record that is written borrows its entry: `WalRecord<&Entry>`.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize)]
 #[serde(rename_all = "lowercase")]
@@ -135,6 +138,7 @@ impl WalRecord<&Entry> {
     pub fn encode(&self, buffer: &mut Vec<u8>) -> usize {
         // The header has four bytes of length and one for the kind. Both are filled in afterwards.
         let start = buffer.len();
+        buffer.reserve(SMALL_RECORD_BYTES);
         buffer.extend([0; RECORD_HEADER_BYTES]);
         buffer[start + 4] = match self {
             Self::Entry(entry) => encode_body(KIND_ENTRY, entry, buffer),
