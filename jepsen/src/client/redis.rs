@@ -5,7 +5,7 @@
 //! connection, the next call opens another. Replies name no versions, so the client compares
 //! values.
 
-use std::sync::Arc;
+use std::sync::{Arc, LazyLock};
 use std::time::Duration;
 
 use anyhow::Result;
@@ -15,6 +15,8 @@ use redis::{
     TlsCertificates, Value, cmd,
 };
 use serde_json::Value as Json;
+use tokio::runtime::{Builder, Runtime};
+use tokio::task::JoinSet;
 
 use crate::client::{Access, Compare, OVERDUE, Op, OpResult, Outcome, Reply, Request, Server, Txn};
 
@@ -251,11 +253,18 @@ impl RedisClient {
         let mut connection = if let Some(connection) = port.connection.take() {
             connection
         } else {
-            let opened = port.client.get_multiplexed_async_connection_with_config(&self.config);
+            let client = port.client.clone();
+            let config = self.config.clone();
+            let opened = on_library_thread(async move {
+                client.get_multiplexed_async_connection_with_config(&config).await
+            });
             opened.await.map_err(|error| Outcome::Failed(format!("no connection: {error}")))?
         };
 
-        match pipeline.query_async(&mut connection).await {
+        let pipeline = pipeline.clone();
+        let query = async move { (pipeline.query_async(&mut connection).await, connection) };
+        let (result, connection) = on_library_thread(query).await;
+        match result {
             Ok(replies) => {
                 port.connection = Some(connection);
                 Ok(replies)
@@ -267,6 +276,21 @@ impl RedisClient {
             Err(error) => Err(Outcome::Failed(error.to_string())),
         }
     }
+}
+
+/// Runs a call of the library on the one thread that has the tasks of all its connections.
+///
+/// If another thread queued a command just while such a task ends, the command would get neither a
+/// reply nor an error (<https://github.com/tokio-rs/tokio/issues/7714>). A killed server would then
+/// seem to hang.
+async fn on_library_thread<T: Send + 'static>(call: impl Future<Output = T> + Send + 'static) -> T {
+    static RUNTIME: LazyLock<Runtime> = LazyLock::new(|| {
+        Builder::new_multi_thread().worker_threads(1).enable_all().build().expect("a runtime")
+    });
+
+    let mut task = JoinSet::new();
+    task.spawn_on(call, RUNTIME.handle());
+    task.join_all().await.remove(0)
 }
 
 /// What an error proves. A valid command of a user with all rights may fail only in these ways.
@@ -313,4 +337,50 @@ fn json(reply: &Value) -> Option<Json> {
 /// A text as Redis clients send it. They have no other values.
 fn text(value: &Json) -> &str {
     value.as_str().unwrap_or_default()
+}
+
+#[cfg(test)]
+mod tests {
+    use std::io::{BufRead, BufReader, Write};
+    use std::net::TcpListener;
+    use std::time::Instant;
+
+    use tokio::time::timeout;
+
+    use super::*;
+
+    /// A server that closes each connection soon after its reply to a `PING`.
+    #[expect(clippy::disallowed_methods, reason = "the server has a thread of its own")]
+    fn closing_server() -> Server {
+        let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+        let url = format!("http://{}", listener.local_addr().unwrap());
+        std::thread::spawn(move || {
+            for socket in listener.incoming().flatten() {
+                socket.set_nodelay(true).unwrap();
+                for line in BufReader::new(&socket).lines().map_while(Result::ok) {
+                    if line.starts_with('*') {
+                        (&socket).write_all(b"+OK\r\n").ok();
+                    } else if line == "PING" {
+                        break;
+                    }
+                }
+                std::thread::sleep(Duration::from_micros(20));
+            }
+        });
+        Server { name: "closing".into(), url }
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    #[ignore = "slow"]
+    async fn a_call_ends_if_its_connection_closes_just_then() {
+        let mut client = RedisClient::new(&closing_server(), &Access::default()).unwrap();
+        for call in 0..10_000 {
+            let ended = timeout(OVERDUE, client.command(cmd("PING"), false)).await;
+            assert!(ended.is_ok(), "call {call} hangs");
+
+            // Try all distances from the close. They are too short for a timer.
+            let until = Instant::now() + Duration::from_micros(call % 121);
+            while Instant::now() < until {}
+        }
+    }
 }
