@@ -25,7 +25,7 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot};
 use tokio::task::yield_now;
-use tokio::time::{Interval, sleep, timeout};
+use tokio::time::{Interval, timeout};
 use tokio_util::sync::{CancellationToken, DropGuard};
 
 use crate::connection::{FrameReader, FrameWriter, Gatherer};
@@ -44,6 +44,7 @@ pub(super) fn start(
     let capacity = Arc::new(Semaphore::new(knobs::STREAM_QUEUE_BYTES_MAX.get()));
     let broken = Arc::new(OnceLock::new());
     let dropped = CancellationToken::new();
+    let aborted = CancellationToken::new();
     let (release, released) = oneshot::channel();
     let activity = Arc::clone(&reader.activity);
     let is_server = stopping.is_some();
@@ -55,9 +56,9 @@ pub(super) fn start(
         capacity: Arc::clone(&capacity),
         broken: Arc::clone(&broken),
     };
-    let writing = write(outgoing, dropped.clone(), released);
+    let writing = write(outgoing, dropped.clone(), aborted.clone(), released);
 
-    let sender = FrameSender { queue, capacity, broken, _dropped: dropped.drop_guard() };
+    let sender = FrameSender { queue, capacity, broken, aborted, _dropped: dropped.drop_guard() };
     let receiver = FrameReceiver {
         gets_keep_alives: !is_server,
         activity,
@@ -88,6 +89,7 @@ pub struct FrameSender {
     queue: mpsc::Sender<QueuedFrame>,
     capacity: Arc<Semaphore>,
     broken: Arc<OnceLock<io::Error>>,
+    aborted: CancellationToken,
     _dropped: DropGuard,
 }
 
@@ -128,6 +130,16 @@ impl FrameSender {
         written.await.map_err(|_dropped| self.why())
     }
 
+    /// Breaks the stream without waiting for the peer to read. Returns when the buffer is freed.
+    pub async fn abort(self) {
+        let capacity = Arc::clone(&self.capacity);
+        self.aborted.cancel();
+        drop(self);
+
+        let all = u32::try_from(knobs::STREAM_QUEUE_BYTES_MAX.get()).unwrap_or(u32::MAX);
+        drop(capacity.acquire_many(all).await);
+    }
+
     fn why(&self) -> io::Error {
         self.broken.get().map_or_else(|| io::ErrorKind::BrokenPipe.into(), copy)
     }
@@ -152,11 +164,12 @@ struct StreamWriter {
 async fn write(
     mut outgoing: StreamWriter,
     dropped: CancellationToken,
+    aborted: CancellationToken,
     released: oneshot::Receiver<FrameReader>,
 ) {
     let overdue = async {
         dropped.cancelled().await;
-        sleep(STALL_TIMEOUT).await;
+        timeout(STALL_TIMEOUT, aborted.cancelled()).await.ok();
     };
     let ended = tokio::select! {
         biased;

@@ -92,7 +92,11 @@ impl Replica {
                     io::Result::Ok(())
                 };
                 let (rendering, sent) = tokio::join!(rendering, sending);
-                rendering.and(sent)?;
+                if let Err(error) = rendering.and(sent) {
+                    // Unsent chunks would count against the memory limit once the retention ends.
+                    sender.abort().await;
+                    return Err(error);
+                }
 
                 // The replica may have been quarantined meanwhile. Then the backup must fail.
                 self.check_trusted().map_err(io::Error::other)?;

@@ -248,6 +248,10 @@ async fn a_backup_that_is_not_read_refuses_no_write() {
     overwrite(url, keys, LARGE_BYTES, &AtomicUsize::new(0));
     let log = fs::read_to_string(nodes[0].launch.log()).expect("a log");
     assert!(log.contains("ended a backup"), "{log}");
+
+    // These 5 MiB fit only if the node has freed the chunks that it could not send.
+    let more: Vec<usize> = (keys..).take(5 * MIB / LARGE_BYTES).collect();
+    write(url, &more, LARGE_BYTES, &AtomicUsize::new(0)).expect("no write is refused");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
