@@ -71,6 +71,14 @@ impl SnapshotSends {
         self.needs_log.lock().insert(follower, last);
     }
 
+    /// Records that the leader has completed a snapshot that ends with entry `last`. The log before
+    /// it may be purged, so a follower that receives an older snapshot may need this one, too.
+    pub(crate) fn supersede(&self, last: Index) {
+        for snapshot in self.needs_log.lock().values_mut() {
+            *snapshot = last.max(*snapshot);
+        }
+    }
+
     /// Stops retaining the log for any follower, because it has become too long.
     pub(crate) fn stop_retaining(&self) {
         self.needs_log.lock().clear();
@@ -253,5 +261,14 @@ mod tests {
         sends.begin(NodeId(3), 100);
         sends.stop_retaining();
         assert!(!sends.need_log(far, |_| 0));
+    }
+
+    #[test]
+    fn a_follower_has_not_caught_up_with_a_superseded_snapshot() {
+        let sends = SnapshotSends::new(0);
+        sends.begin(NodeId(2), 37);
+        sends.supersede(41);
+        assert!(sends.need_log(252, |_| 37), "it lacks few entries, but some are purged");
+        assert!(!sends.need_log(252, |_| 41));
     }
 }

@@ -114,6 +114,7 @@ pub(crate) async fn run(replica: Replica) {
 
         // The log may exceed its usual size for a follower that receives a snapshot.
         let bytes_max = schedule.limit.saturating_add(WAL_SEGMENT_BYTES_DEFAULT).saturating_mul(2);
+        sends.supersede(snapshot_last.unwrap_or(0));
         let needs_log =
             group.leads() && sends.need_log(applied.unwrap_or(0), |node| matched(group, node));
         // The next snapshot must fit even if the whole log since the newest one has added data.
