@@ -3,6 +3,7 @@
 mod blocked;
 mod commands;
 mod histories;
+mod leading_reads;
 mod replication;
 mod rules;
 mod script;

@@ -33,6 +33,7 @@ macro_rules! with_one_and_three_groups {
 pub(crate) use with_one_and_three_groups;
 
 mod blocking;
+mod leading_reads;
 mod pause;
 mod redelivery;
 mod replies;
