@@ -4,7 +4,6 @@
 use std::future::poll_fn;
 use std::ops::RangeInclusive;
 
-use futures::TryFutureExt;
 use openraft::OptionalSend;
 use openraft::rt::{Mpsc, MpscReceiver, MpscSender, MpscWeakSender, SendError, TryRecvError};
 use sagedb_base::runtime::WakeFilter;
@@ -47,8 +46,15 @@ impl<T: OptionalSend> MpscReceiver<T> for FilteredReceiver<T> {
 }
 
 impl<T: OptionalSend> MpscSender<FilteredMpsc, T> for mpsc::Sender<T> {
-    fn send(&self, message: T) -> impl Future<Output = Result<(), SendError<T>>> + OptionalSend {
-        Self::send(self, message).map_err(|error| SendError(error.0))
+    async fn send(&self, message: T) -> Result<(), SendError<T>> {
+        // There is nearly always capacity, and this way to take it is shorter.
+        let permit = match self.try_reserve() {
+            Ok(permit) => Ok(permit),
+            Err(_) => Box::pin(self.reserve()).await,
+        };
+        let Ok(permit) = permit else { return Err(SendError(message)) };
+        permit.send(message);
+        Ok(())
     }
 
     fn downgrade(&self) -> mpsc::WeakSender<T> {

@@ -3,10 +3,14 @@
 //! It is Tokio, with two changes. Election timeouts are drawn from a generator that [`host::seed`]
 //! seeds, and the channels are cheaper: [`FifoWatch`] and [`FilteredMpsc`].
 
+use std::future::poll_fn;
 use std::io;
+use std::task::Poll;
 use std::time::Duration;
 
+use futures::pin_mut;
 use openraft::impls::TokioRuntime;
+use openraft::rt::Select4;
 use openraft::{AsyncRuntime, OptionalSend};
 use rand::SeedableRng;
 use rand::rngs::StdRng;
@@ -63,6 +67,35 @@ impl AsyncRuntime for RaftRuntime {
         future: F,
     ) -> Self::Timeout<R, F> {
         Tokio::timeout_at(deadline, future)
+    }
+
+    /// The default nests three futures, and copies each message out of all of them.
+    async fn select4<A, B, C, D>(
+        first: A,
+        second: B,
+        third: C,
+        fourth: D,
+    ) -> Select4<A::Output, B::Output, C::Output, D::Output>
+    where
+        A: Future + OptionalSend,
+        B: Future + OptionalSend,
+        C: Future + OptionalSend,
+        D: Future + OptionalSend,
+    {
+        pin_mut!(first, second, third, fourth);
+        poll_fn(|cx| {
+            if let Poll::Ready(output) = first.as_mut().poll(cx) {
+                return Poll::Ready(Select4::First(output));
+            }
+            if let Poll::Ready(output) = second.as_mut().poll(cx) {
+                return Poll::Ready(Select4::Second(output));
+            }
+            if let Poll::Ready(output) = third.as_mut().poll(cx) {
+                return Poll::Ready(Select4::Third(output));
+            }
+            fourth.as_mut().poll(cx).map(Select4::Fourth)
+        })
+        .await
     }
 
     fn is_panic(join_error: &Self::JoinError) -> bool {
