@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use parking_lot::Mutex;
 use sagedb_base::limits::{GROUPS_MAX, MEMBERS_MAX};
+use sagedb_base::runtime::boxed_in_place;
 use sagedb_protocol::peer::{Lane, Request, Response};
 use sagedb_rpc::{
     CallError, Caller, Dialer, FrameReceiver, FrameSender, RpcTarget, Service, check_clients,
@@ -79,7 +80,7 @@ impl Connections {
             check_clients(request, deadline).await?;
 
             // Boxed, because most calls go to other processes, and their futures would be as large.
-            let reply = Box::pin(Service::call(&replica, None, request.clone()));
+            let reply = boxed_in_place(|| Service::call(&replica, None, request.clone()));
             let reply = within(deadline, reply).await;
             return reply
                 .map_err(|_late| CallError::Late(format!("no reply from {} in time", target.url)));

@@ -142,7 +142,7 @@ impl GroupView {
 
     /// The address of a member. Another process at that URL refuses the connection.
     pub(super) fn target(&self, member: &Contact) -> RpcTarget {
-        RpcTarget { url: member.url.to_string(), node: member.node, group: Some(self.id) }
+        RpcTarget { url: String::from(&*member.url), node: member.node, group: Some(self.id) }
     }
 
     /// The same member over a second connection. Requests that wait for a transaction can fill the

@@ -21,7 +21,9 @@
 
 use std::collections::{BTreeSet, VecDeque};
 use std::convert::Infallible;
+use std::future::poll_fn;
 use std::sync::Arc;
+use std::task::Poll;
 use std::time::{Duration, Instant};
 use std::{iter, mem};
 
@@ -33,6 +35,7 @@ use openraft::raft::ClientWriteResult;
 use openraft::type_config::TypeConfigExt;
 use sagedb_base::limits::{BATCH_COMMANDS_MAX, REQUEST_TIMEOUT_MAX};
 use sagedb_base::planted::{self, Bug};
+use sagedb_base::runtime::WakeFilter;
 use sagedb_protocol::command::{Action, Batch, Outcome};
 use sagedb_protocol::versions::OLDEST;
 use sagedb_rpc::Gatherer;
@@ -145,18 +148,6 @@ fn new_chain() -> WatchSenderOf<TypeConfig, Chain> {
     TypeConfig::watch_channel(Chain::default()).0
 }
 
-/// Waits for a job, and prefers an urgent one.
-async fn next_job(
-    urgent: &mut mpsc::Receiver<QueuedJob>,
-    normal: &mut mpsc::Receiver<QueuedJob>,
-) -> Result<QueuedJob, Stopped> {
-    tokio::select! {
-        biased;
-        job = urgent.recv() => job.ok_or(Stopped),
-        job = normal.recv() => job.ok_or(Stopped),
-    }
-}
-
 /// Takes the jobs that are in a queue now, at most [`BATCH_COMMANDS_MAX`].
 fn take_queued(queue: &mut mpsc::Receiver<QueuedJob>) -> impl Iterator<Item = QueuedJob> {
     let count = queue.len().min(BATCH_COMMANDS_MAX);
@@ -184,6 +175,8 @@ impl ExecutionTask {
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let mut round = Vec::new();
         let mut gatherer = Gatherer::default();
+        let mut tick_filter = WakeFilter::default();
+        let mut urgent_filter = WakeFilter::default();
 
         loop {
             // Wait for a job, for the next check of timeouts, or for the end of the batch window.
@@ -191,11 +184,16 @@ impl ExecutionTask {
                 Phase::Batching { until } => Some(until),
                 Phase::Idle | Phase::Active => None,
             };
+            let tick = poll_fn(|cx| tick_filter.poll(cx, |cx| ticks.poll_tick(cx)));
+            let job = poll_fn(|cx| match urgent_filter.poll(cx, |cx| urgent.poll_recv(cx)) {
+                Poll::Ready(job) => Poll::Ready(job),
+                Poll::Pending => normal.poll_recv(cx),
+            });
             tokio::select! {
                 biased;
-                _ = ticks.tick(), if self.phase != Phase::Idle => self.expire(),
-                first = next_job(&mut urgent, &mut normal) => {
-                    let first = first?;
+                _ = tick, if self.phase != Phase::Idle => self.expire(),
+                first = job => {
+                    let first = first.ok_or(Stopped)?;
                     // Let more jobs arrive, so that they share the batch. A step of a transaction
                     // gains nothing from that: its reply waits for no batch.
                     if !matches!(*first.job, Job::Step(_)) {
@@ -606,7 +604,11 @@ impl ExecutionTask {
     /// refuses the next batch, which then needs no capacity.
     async fn until_log_has_capacity(&mut self) {
         let wal = &self.replica.storage.wal;
-        while timeout(TICK, wal.until_capacity()).await.is_err() && self.has_quorum() {}
+        while !wal.has_capacity() {
+            if timeout(TICK, wal.until_capacity()).await.is_ok() || !self.has_quorum() {
+                break;
+            }
+        }
     }
 
     /// Proposes all batches to Raft.

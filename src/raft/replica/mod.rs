@@ -31,6 +31,7 @@ use futures::future::BoxFuture;
 use openraft::async_runtime::watch::WatchReceiver;
 use parking_lot::Mutex;
 use sagedb_base::limits::DRAIN_TIMEOUT;
+use sagedb_base::runtime::when_woken;
 use sagedb_protocol::peer::IndexHealth;
 use sagedb_protocol::search::{GroupSearch, SearchReply};
 use sagedb_types::deadline::Deadline;
@@ -201,11 +202,11 @@ impl Replica {
 
     /// Not generic, because tokio's code for a task is compiled again for each type of future.
     fn spawn_boxed(&self, task: BoxFuture<'static, ()>) {
-        let stopping = self.stopping.clone();
+        let stopping = when_woken(self.stopping.clone().cancelled_owned());
         self.tasks.spawn(async move {
             tokio::select! {
                 biased;
-                () = stopping.cancelled() => {}
+                () = stopping => {}
                 () = task => {}
             }
         });

@@ -10,7 +10,6 @@
 //! caller takes it to withdraw a job that has waited too long. If the caller wins, the job never
 //! runs, and the client can safely retry.
 
-use std::pin::pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::time::Instant;
@@ -195,7 +194,12 @@ impl Replica {
         let start_by = deadline.at_most(deadline.left() * 3 / 4);
         let overloaded = || Error::Overloaded { queue: "the queue of writes".into() };
         let queue = if job.is_urgent() { &self.proposals.urgent } else { &self.proposals.normal };
-        let slot = within(start_by, pin!(queue.reserve())).await.map_err(|_| overloaded())?;
+        let slot = match queue.try_reserve() {
+            Ok(slot) => Ok(slot),
+            Err(_) => {
+                within(start_by, Box::pin(queue.reserve())).await.map_err(|_| overloaded())?
+            }
+        };
         let slot = slot.map_err(|_| Error::unavailable("the replica is stopping"))?;
 
         let (sender, mut answer) = oneshot::channel();

@@ -160,6 +160,11 @@ impl Wal {
         self.shared().until_capacity().await;
     }
 
+    /// Whether [`Wal::until_capacity`] would return at once.
+    pub(crate) fn has_capacity(&self) -> bool {
+        self.shared().has_capacity()
+    }
+
     /// Appends entries. They can be read when this returns, and are on disk when `done` is called.
     /// An error means that nothing was appended, and `done` is dropped.
     ///

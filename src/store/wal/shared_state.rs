@@ -204,12 +204,16 @@ impl SharedWal {
         }
     }
 
+    pub(super) fn has_capacity(&self) -> bool {
+        self.lock().queue_bytes < WAL_QUEUE_BYTES_MAX
+    }
+
     /// Waits while the queue is full.
     pub(super) async fn until_capacity(&self) {
         loop {
             // Subscribe before the check, so that no wake-up in between is lost.
             let emptied = self.emptied.notified();
-            if self.lock().queue_bytes < WAL_QUEUE_BYTES_MAX {
+            if self.has_capacity() {
                 return;
             }
             emptied.await;

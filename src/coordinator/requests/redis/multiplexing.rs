@@ -12,6 +12,7 @@ use keyspace::effect::LogPosition;
 use parking_lot::Mutex;
 use sagedb_base::limits::REQUEST_TIMEOUT_DEFAULT;
 use sagedb_base::presence::{self, ClientLeft, Presence};
+use sagedb_base::runtime::boxed_in_place;
 use sagedb_base::small::SmallMap;
 use sagedb_protocol::command::ClientWrite;
 use sagedb_protocol::kv::WriteRequest;
@@ -101,7 +102,7 @@ impl Multiplexer {
         let is_only_client = Arc::strong_count(&busy) == 2;
         if is_only_client || is_late || is_large {
             // Boxed, so that the future of each shared request stays small.
-            return Some(Box::pin(alone(&self.dispatcher, pipeline, deadline)).await);
+            return Some(boxed_in_place(|| alone(&self.dispatcher, pipeline, deadline)).await);
         }
 
         let (result, share) = oneshot::channel();
@@ -138,18 +139,15 @@ impl Multiplexer {
                 && shared.bytes + bytes <= BYTES_MAX
         });
 
-        match fitting {
-            Some(shared) => {
-                shared.pipeline.units.append(&mut pipeline.units);
-                shared.pipeline.connections += 1;
-                shared.bytes += bytes;
-                shared.deadline = shared.deadline.min(deadline);
-                shared.senders.push(sender);
-            }
-            None => {
-                let senders = vec![sender];
-                open.push(OpenRequest { pipeline, reads_first, bytes, deadline, senders });
-            }
+        if let Some(shared) = fitting {
+            shared.pipeline.units.append(&mut pipeline.units);
+            shared.pipeline.connections += 1;
+            shared.bytes += bytes;
+            shared.deadline = shared.deadline.min(deadline);
+            shared.senders.push(sender);
+        } else {
+            let senders = vec![sender];
+            open.push(OpenRequest { pipeline, reads_first, bytes, deadline, senders });
         }
         is_first
     }
