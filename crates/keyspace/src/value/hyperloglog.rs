@@ -14,15 +14,17 @@
 //! An [`Update`] works on the encoded string, and touches one register. Unions and counts need all
 //! registers, so they decode a [`Sketch`].
 
-use std::iter;
 use std::ops::Range;
+use std::{array, iter};
 
 use super::rope::Rope;
 
 const INDEX_BITS: u32 = 14;
-const REGISTERS: usize = 1 << INDEX_BITS;
+pub(crate) const REGISTERS: usize = 1 << INDEX_BITS;
 /// The bits of a hash whose trailing zeros are counted.
 const RANK_BITS: usize = 64 - INDEX_BITS as usize;
+/// A [`Sketch`] has eight registers in each of this many words.
+const WORDS: usize = REGISTERS / 8;
 const HEADER_BYTES: usize = 16;
 const DENSE_BYTES: usize = HEADER_BYTES + REGISTERS * 6 / 8;
 /// The default of `hll-sparse-max-bytes` in Redis, and the greatest value of a sparse register.
@@ -46,9 +48,39 @@ pub enum Invalid {
     Runs,
 }
 
+/// How a string stores its registers.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) enum Encoding {
+    Dense,
+    Sparse,
+}
+
 /// Checks the header and the length of a string.
-pub(crate) fn check_header(string: &Rope) -> Result<(), Invalid> {
-    header_of(&string.slice(0..HEADER_BYTES), string.len()).map(drop)
+pub(crate) fn check_header(string: &Rope) -> Result<Encoding, Invalid> {
+    let header = header_of(&string.slice(0..HEADER_BYTES), string.len())?;
+    Ok(if header[ENCODING] == DENSE { Encoding::Dense } else { Encoding::Sparse })
+}
+
+/// The splice that applies updates to a dense string: its offset and its bytes. There must be at
+/// least one update.
+pub(crate) fn dense_splice(string: &Rope, updates: &[Update]) -> (usize, Vec<u8>) {
+    let has_count = string.byte(HEADER_BYTES - 1) & STALE == 0;
+    let mut start = if has_count { HEADER_BYTES - 1 } else { DENSE_BYTES };
+    let mut end = 0;
+    for update in updates {
+        let (at, _) = update.dense_position();
+        start = start.min(at);
+        end = end.max(at + 2);
+    }
+
+    let mut bytes = string.slice(start..end).into_owned();
+    if has_count {
+        bytes[0] |= STALE;
+    }
+    for update in updates {
+        update.apply_dense(&mut bytes, start);
+    }
+    (start, bytes)
 }
 
 /// The header at the start of a string of this length.
@@ -85,13 +117,13 @@ impl Update {
     }
 
     /// Whether the update would change a sketch.
-    pub(crate) fn changes(self, string: &Rope) -> Result<bool, Invalid> {
-        if string.byte(ENCODING) == SPARSE {
+    pub(crate) fn changes(self, string: &Rope, encoding: Encoding) -> Result<bool, Invalid> {
+        if encoding == Encoding::Sparse {
             return Ok(self.find_run(&string.contiguous())?.run.value < self.rank);
         }
 
         let (at, shift) = self.dense_position();
-        let bits = u16::from_le_bytes([string.byte(at), string.byte(at + 1)]);
+        let bits = first_bits(&string.slice(at..at + 2));
         Ok(bits >> shift & 63 < self.rank.into())
     }
 
@@ -99,7 +131,7 @@ impl Update {
     pub(crate) fn apply(self, string: &mut Vec<u8>) -> Result<(), Invalid> {
         string[HEADER_BYTES - 1] |= STALE;
         if string[ENCODING] == DENSE {
-            self.apply_dense(string);
+            self.apply_dense(string, 0);
             return Ok(());
         }
 
@@ -110,18 +142,19 @@ impl Update {
             let mut sketch = Sketch::parse(string)?;
             sketch.header[ENCODING] = DENSE;
             *string = sketch.to_bytes();
-            self.apply_dense(string);
+            self.apply_dense(string, 0);
         }
         Ok(())
     }
 
-    fn apply_dense(self, string: &mut [u8]) {
-        // The last register ends with the string, so it has no second byte.
+    /// Changes the part of a dense string that begins at the offset `start`.
+    fn apply_dense(self, part: &mut [u8], start: usize) {
         let (at, shift) = self.dense_position();
-        let old = u16::from_le_bytes([string[at], string.get(at + 1).copied().unwrap_or(0)]);
+        let bytes = &mut part[at - start..];
+        let old = first_bits(bytes);
         let value = (old >> shift & 63).max(self.rank.into());
         let new = old & !(63 << shift) | value << shift;
-        for (byte, new) in iter::zip(&mut string[at..], new.to_le_bytes()) {
+        for (byte, new) in iter::zip(bytes, new.to_le_bytes()) {
             *byte = new;
         }
     }
@@ -180,6 +213,11 @@ impl Update {
     }
 }
 
+/// The first 16 bits. The last register ends with the string, so it has no second byte.
+fn first_bits(bytes: &[u8]) -> u16 {
+    u16::from_le_bytes([bytes[0], bytes.get(1).copied().unwrap_or(0)])
+}
+
 /// The run of a register, with its neighbours. A neighbour that doesn't exist is empty.
 struct FoundRun {
     previous: Run,
@@ -228,16 +266,17 @@ impl Run {
     }
 }
 
-/// A sketch with a byte for each register.
+/// A decoded sketch.
 #[derive(Clone, Debug)]
 pub struct Sketch {
     header: [u8; HEADER_BYTES],
-    registers: Vec<u8>,
+    /// Each has six bytes of the dense encoding.
+    words: Vec<u64>,
 }
 
 impl Default for Sketch {
     fn default() -> Self {
-        Self { header: *b"HYLL\x01\0\0\0\0\0\0\0\0\0\0\0", registers: vec![0; REGISTERS] }
+        Self { header: *b"HYLL\x01\0\0\0\0\0\0\0\0\0\0\0", words: vec![0; WORDS] }
     }
 }
 
@@ -246,38 +285,50 @@ impl Sketch {
     pub fn parse(string: &[u8]) -> Result<Self, Invalid> {
         let header = header_of(string, string.len())?;
         let mut body = &string[HEADER_BYTES..];
-        let mut registers = vec![0; REGISTERS];
+        let mut words = vec![0; WORDS];
 
         if header[ENCODING] == DENSE {
-            for (eight, packed) in iter::zip(registers.as_chunks_mut().0, body.as_chunks().0) {
-                *eight = unpack(*packed);
+            // Whole words load much faster than six bytes, and three of them make four.
+            let (triples, _) = body.as_chunks().0.as_chunks::<3>();
+            for (four, [first, second, third]) in iter::zip(words.as_chunks_mut().0, triples) {
+                let first = u64::from_le_bytes(*first);
+                let second = u64::from_le_bytes(*second);
+                let third = u64::from_le_bytes(*third);
+                *four = [
+                    first & 0xffff_ffff_ffff,
+                    first >> 48 | (second & 0xffff_ffff) << 16,
+                    second >> 32 | (third & 0xffff) << 32,
+                    third >> 16,
+                ];
             }
-            return Ok(Self { header, registers });
+            return Ok(Self { header, words });
         }
 
-        let mut rest = &mut registers[..];
+        let mut next = 0;
         while let Some(run) = Run::take(&mut body) {
-            let own = rest.split_off_mut(..run.len).ok_or(Invalid::Runs)?;
             if run.value > 0 {
-                own.fill(run.value);
+                for register in next..REGISTERS.min(next + run.len) {
+                    words[register / 8] |= u64::from(run.value) << (register % 8 * 6);
+                }
             }
+            next += run.len;
         }
-        if !rest.is_empty() || !body.is_empty() {
+        if next != REGISTERS || !body.is_empty() {
             return Err(Invalid::Runs);
         }
-        Ok(Self { header, registers })
+        Ok(Self { header, words })
     }
 
     /// The registers, which don't depend on the encoding.
-    pub fn registers(&self) -> &[u8] {
-        &self.registers
+    pub fn registers(&self) -> Vec<u8> {
+        self.words.iter().copied().flat_map(unpack).collect()
     }
 
     /// Adds all elements of another sketch. The result is dense if one of them is.
     pub fn merge(&mut self, other: &Self) {
         self.header[ENCODING] &= other.header[ENCODING];
-        for (own, other) in iter::zip(&mut self.registers, &other.registers) {
-            *own = (*own).max(*other);
+        for (own, other) in iter::zip(&mut self.words, &other.words) {
+            *own = maxima(*own, *other);
         }
     }
 
@@ -285,10 +336,11 @@ impl Sketch {
     #[expect(clippy::cast_precision_loss, clippy::cast_possible_truncation, reason = "an estimate")]
     pub fn count(&self) -> i64 {
         // Neighbours are often equal. With one table, each increment would wait for the last.
-        let mut tables = [[0_u32; 4]; 64];
-        for four in self.registers.as_chunks::<4>().0 {
-            for (table, value) in four.iter().enumerate() {
-                tables[usize::from(value & 63)][table] += 1;
+        let mut tables = [[0_u32; 8]; 64];
+        for word in &self.words {
+            for (table, value) in unpack(*word).into_iter().enumerate() {
+                let count = &mut tables[usize::from(value)][table];
+                *count = count.wrapping_add(1);
             }
         }
         let histogram = tables.map(|counts| f64::from(counts.iter().sum::<u32>()));
@@ -310,44 +362,52 @@ impl Sketch {
 
         string[ENCODING] = DENSE;
         string.resize(DENSE_BYTES, 0);
-        let (body, _) = string[HEADER_BYTES..].as_chunks_mut();
-        for (packed, eight) in iter::zip(body, self.registers.as_chunks().0) {
-            *packed = pack(*eight);
+        let (body, _) = string[HEADER_BYTES..].as_chunks_mut::<6>();
+        for (packed, word) in iter::zip(body, &self.words) {
+            packed.copy_from_slice(&word.to_le_bytes()[..6]);
         }
         string
     }
 
     /// Appends the runs. Returns whether they are within their limits.
     fn write_sparse(&self, string: &mut Vec<u8>) -> bool {
-        for equal in self.registers.chunk_by(u8::eq) {
-            if equal[0] > SPARSE_VALUE_MAX {
-                return false;
+        let mut run = Run::default();
+        for word in &self.words {
+            if *word == 0 && run.value == 0 {
+                run.len += 8;
+                continue;
             }
-            Run { value: equal[0], len: equal.len() }.write(string);
+
+            for value in unpack(*word) {
+                if value > SPARSE_VALUE_MAX {
+                    return false;
+                }
+                if value != run.value {
+                    run.write(string);
+                    run = Run { value, len: 0 };
+                }
+                run.len += 1;
+            }
         }
+        run.write(string);
         string.len() <= SPARSE_BYTES_MAX
     }
 }
 
-/// Gives each of eight registers a byte. Each step moves the upper halves apart, within one word.
-fn unpack(packed: [u8; 6]) -> [u8; 8] {
-    let mut word = [0; 8];
-    word[..6].copy_from_slice(&packed);
-
-    let all = u64::from_le_bytes(word);
-    let fours = all & 0x0000_0000_00ff_ffff | (all & 0x0000_ffff_ff00_0000) << 8;
-    let pairs = fours & 0x0000_0fff_0000_0fff | (fours & 0x00ff_f000_00ff_f000) << 4;
-    (pairs & 0x003f_003f_003f_003f | (pairs & 0x0fc0_0fc0_0fc0_0fc0) << 2).to_le_bytes()
+/// The registers of a word.
+fn unpack(word: u64) -> [u8; 8] {
+    array::from_fn(|index| (word >> (6 * index)).to_le_bytes()[0] & 63)
 }
 
-/// Reverts [`unpack`].
-fn pack(registers: [u8; 8]) -> [u8; 6] {
-    let ones = u64::from_le_bytes(registers);
-    let pairs = ones & 0x003f_003f_003f_003f | (ones >> 2) & 0x0fc0_0fc0_0fc0_0fc0;
-    let fours = pairs & 0x0000_0fff_0000_0fff | (pairs >> 4) & 0x00ff_f000_00ff_f000;
-    let all = fours & 0x0000_0000_00ff_ffff | (fours >> 8) & 0x0000_ffff_ff00_0000;
-    let [packed @ .., _, _] = all.to_le_bytes();
-    packed
+/// The greater of each pair of registers in two words (Knuth, TAOCP 4A, §7.1.3).
+fn maxima(one: u64, other: u64) -> u64 {
+    const HIGH_BITS: u64 = 0x8208_2082_0820;
+
+    // Where the high bits are equal, the others decide. Their difference borrows only a high bit.
+    let low_is_kept = (one | HIGH_BITS).wrapping_sub(other & !HIGH_BITS);
+    let is_kept = (one & !other | (one | !other) & low_is_kept) & HIGH_BITS;
+    let kept = (is_kept << 1).wrapping_sub(is_kept >> 5);
+    one & kept | other & !kept
 }
 
 /// The sum of a series, once its terms no longer change it.
@@ -440,12 +500,33 @@ mod tests {
             for update in updates {
                 let old = model[update.register];
                 let rope = Rope::from(bytes::Bytes::from(string.clone()));
-                prop_assert_eq!(update.changes(&rope), Ok(old < update.rank));
+                let encoding = check_header(&rope).unwrap();
+                prop_assert_eq!(update.changes(&rope, encoding), Ok(old < update.rank));
 
                 model[update.register] = old.max(update.rank);
                 update.apply(&mut string).unwrap();
             }
             prop_assert!(Sketch::parse(&string).unwrap().registers() == model);
+        }
+
+        #[test]
+        fn a_merge_keeps_the_greater_registers(one in 0..1_u64 << 48, other in 0..1_u64 << 48) {
+            let expected = iter::zip(unpack(one), unpack(other)).map(|(a, b)| a.max(b));
+            prop_assert!(expected.eq(unpack(maxima(one, other))));
+        }
+
+        #[test]
+        fn a_splice_equals_updates_of_the_whole_string(fill: u8, updates in vec(update(), 1..4)) {
+            let mut string = b"HYLL\0".to_vec();
+            string.resize(DENSE_BYTES, fill);
+            let mut rope = Rope::from(bytes::Bytes::from(string.clone()));
+            let (offset, bytes) = dense_splice(&rope, &updates);
+            rope.splice(offset, &bytes);
+
+            for update in updates {
+                update.apply(&mut string).unwrap();
+            }
+            prop_assert!(rope.contiguous() == string);
         }
 
         #[test]

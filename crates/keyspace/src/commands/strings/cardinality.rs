@@ -17,7 +17,7 @@ use crate::key::Key;
 use crate::redis::args::Args;
 use crate::redis::error::{CommandError, Result};
 use crate::redis::reply::Reply;
-use crate::value::hyperloglog::{self, Invalid, Sketch, Update};
+use crate::value::hyperloglog::{self, Encoding, Invalid, REGISTERS, Sketch, Update};
 use crate::value::{Rope, Value};
 
 pub(crate) const COMMANDS: &[Command] = &[
@@ -48,31 +48,39 @@ struct CachedCount {
 /// `PFADD key [element...]`
 fn pfadd(db: &mut Keyspace<'_>, args: &mut Args<'_>) -> Result<Reply> {
     let key = args.key()?;
-    let mut elements = args.rest();
+    let old = db.string(&key)?;
+    let encoding = old.map_or(Ok(Encoding::Sparse), hyperloglog::check_header)?;
 
-    let mut new = match db.string(&key)? {
-        None => hyperloglog::EMPTY.to_vec(),
-        Some(old) => {
-            // Most elements change nothing, so the string is copied only for the first that does.
-            hyperloglog::check_header(old)?;
-            while let [first, rest @ ..] = elements
-                && !Update::new(first).changes(old)?
-            {
-                db.budget.step(first.len() + old.len())?;
-                elements = rest;
-            }
-            if elements.is_empty() {
-                return Ok(Reply::Integer(0));
-            }
-            old.contiguous().into_owned()
+    // Most elements change nothing. Checking a sparse string takes as long as changing it, so
+    // those checks end with the first change.
+    let mut updates = Vec::new();
+    for element in args.rest() {
+        db.budget.step(element.len() + old.map_or(0, Rope::len))?;
+        let update = Update::new(element);
+        if let Some(old) = old
+            && (encoding == Encoding::Dense || updates.is_empty())
+            && !update.changes(old, encoding)?
+        {
+            continue;
         }
-    };
-
-    for element in elements {
-        db.budget.step(element.len() + new.len())?;
-        Update::new(element).apply(&mut new)?;
+        updates.push(update);
     }
-    store(db, &key, new)?;
+
+    match old {
+        Some(_) if updates.is_empty() => return Ok(Reply::Integer(0)),
+        Some(old) if encoding == Encoding::Dense => {
+            let (offset, bytes) = hyperloglog::dense_splice(old, &updates);
+            db.splice(&key, offset, &bytes, KeyEvent::Pfadd)?;
+        }
+        _ => {
+            let mut new = old.map_or(hyperloglog::EMPTY.into(), Rope::contiguous).into_owned();
+            for update in updates {
+                db.budget.step(new.len())?;
+                update.apply(&mut new)?;
+            }
+            store(db, &key, new)?;
+        }
+    }
     Ok(Reply::Integer(1))
 }
 
@@ -121,7 +129,7 @@ fn load(db: &Keyspace<'_>, key: &Key) -> Result<Option<Sketch>> {
 
 fn decode(db: &Keyspace<'_>, string: &Rope) -> Result<Sketch> {
     let sketch = Sketch::parse(&string.contiguous())?;
-    db.budget.step(sketch.registers().len() * DECODING_COST)?;
+    db.budget.step(REGISTERS * DECODING_COST)?;
     Ok(sketch)
 }
 
