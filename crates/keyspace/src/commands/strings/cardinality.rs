@@ -203,4 +203,19 @@ mod tests {
             "{effect:?}"
         );
     }
+
+    #[test]
+    fn counts_stay_correct_with_more_sketches_than_the_cache_holds() {
+        let mut db = TestDb::new();
+        let sketches = 0..COUNTS_MAX.get() + 100;
+        for number in sketches.clone() {
+            db.run(&format!("pfadd sketch{number} {}", ["a", "a b", "a b c"][number % 3]));
+        }
+
+        // The way back finds the cached counts first, and then the evicted ones.
+        for number in sketches.clone().chain(sketches.rev()) {
+            assert_eq!(db.run(&format!("pfcount sketch{number}")), Reply::count(number % 3 + 1));
+        }
+        assert_eq!(COUNTS.lock().len(), COUNTS_MAX.get());
+    }
 }
