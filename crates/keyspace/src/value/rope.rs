@@ -62,6 +62,24 @@ struct BlockSums {
     not_utf8: usize,
 }
 
+impl BlockSums {
+    /// The terms of one block, given its [window](LongString::window).
+    fn of(index: usize, window: &[u8]) -> Self {
+        let (block, next) = window.split_at(BLOCK_BYTES);
+        let digest = if block == ZEROS { 0 } else { xxh3_64_with_seed(block, index as u64) };
+
+        // A character belongs to the block in which it begins.
+        let start = if index == 0 { 0 } else { continuation_bytes(block) };
+        let characters = &window[start..BLOCK_BYTES + continuation_bytes(next)];
+        Self { digest, not_utf8: str::from_utf8(characters).is_err().into() }
+    }
+
+    fn replace(&mut self, old: Self, new: Self) {
+        self.digest = self.digest.wrapping_sub(old.digest).wrapping_add(new.digest);
+        self.not_utf8 = self.not_utf8 - old.not_utf8 + new.not_utf8;
+    }
+}
+
 impl Rope {
     /// The empty string.
     pub const fn new() -> Self {
@@ -260,60 +278,48 @@ impl LongString {
     }
 
     fn sums(&self) -> BlockSums {
-        *self.sums.get_or_init(|| self.sums_of(blocks_of(0..self.len)))
+        *self.sums.get_or_init(|| {
+            let mut sums = BlockSums::default();
+            for index in blocks_of(0..self.len) {
+                sums.replace(BlockSums::default(), BlockSums::of(index, &self.window(index)));
+            }
+            sums
+        })
     }
 
-    fn sums_of(&self, indexes: Range<usize>) -> BlockSums {
-        let mut sums = BlockSums::default();
-        for index in indexes {
-            let window = self.read(index * BLOCK_BYTES..(index + 1) * BLOCK_BYTES + OVERLAP_BYTES);
-            let (block, next) = window.split_at(BLOCK_BYTES);
-            if block != ZEROS {
-                sums.digest = sums.digest.wrapping_add(xxh3_64_with_seed(block, index as u64));
-            }
-
-            // A character belongs to the block in which it begins.
-            let start = if index == 0 { 0 } else { continuation_bytes(block) };
-            let characters = &window[start..BLOCK_BYTES + continuation_bytes(next)];
-            sums.not_utf8 += usize::from(str::from_utf8(characters).is_err());
-        }
-        sums
+    /// A block, and the first bytes of the next one.
+    fn window(&self, index: usize) -> Cow<'_, [u8]> {
+        self.read(index * BLOCK_BYTES..(index + 1) * BLOCK_BYTES + OVERLAP_BYTES)
     }
 
     fn splice(&mut self, offset: usize, data: &[u8]) {
         let end = offset + data.len();
-        let affected = blocks_of(offset.saturating_sub(OVERLAP_BYTES)..end);
-        let all = self.sums();
-        let old = self.sums_of(affected.clone());
+        let mut sums = self.sums();
 
-        for index in blocks_of(offset..end) {
+        // The blocks ascend, so each window is read before any of its bytes change.
+        for index in blocks_of(offset.saturating_sub(OVERLAP_BYTES)..end) {
+            let mut window = self.window(index).into_owned();
+            let old = BlockSums::of(index, &window);
+
             let start = index * BLOCK_BYTES;
             let from = offset.max(start);
-            let to = end.min(start + BLOCK_BYTES);
-            let mut block = self.block(index);
-            block[from - start..to - start].copy_from_slice(&data[from - offset..to - offset]);
-            self.blocks.insert(&index.to_be_bytes(), &block);
+            let to = end.min(start + window.len());
+            window[from - start..to - start].copy_from_slice(&data[from - offset..to - offset]);
+            sums.replace(old, BlockSums::of(index, &window));
+            if from < start + BLOCK_BYTES {
+                self.blocks.insert(&index.to_be_bytes(), &window[..BLOCK_BYTES]);
+            }
         }
-
-        let new = self.sums_of(affected);
         self.len = self.len.max(end);
-        self.sums = OnceLock::from(BlockSums {
-            digest: all.digest.wrapping_sub(old.digest).wrapping_add(new.digest),
-            not_utf8: all.not_utf8 - old.not_utf8 + new.not_utf8,
-        });
+        self.sums = OnceLock::from(sums);
 
         if self.must_split(0) {
             for index in blocks_of(0..self.base.len()) {
-                self.blocks.insert(&index.to_be_bytes(), &self.block(index));
+                let block = self.read(index * BLOCK_BYTES..(index + 1) * BLOCK_BYTES).into_owned();
+                self.blocks.insert(&index.to_be_bytes(), &block);
             }
             self.base = Bytes::new();
         }
-    }
-
-    fn block(&self, index: usize) -> [u8; BLOCK_BYTES] {
-        let mut block = ZEROS;
-        block.copy_from_slice(&self.read(index * BLOCK_BYTES..(index + 1) * BLOCK_BYTES));
-        block
     }
 
     /// Whether the base must be split once `more` of its blocks are hidden.
