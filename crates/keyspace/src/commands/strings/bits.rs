@@ -100,13 +100,14 @@ fn bitcount(db: &mut Keyspace<'_>, args: &mut Args<'_>) -> Result<Reply> {
     let [head, bytes, tail] = split(bit_range(value, start, end, unit));
     db.budget.step(bytes.len())?;
     let edges = head.chain(tail).filter(|bit| value.byte(bit / 8) & mask(*bit) != 0).count();
-    Ok(Reply::count(edges + value.pieces(bytes).map(count_ones).sum::<u32>() as usize))
+    Ok(Reply::count(edges + value.pieces(bytes).map(count_ones).sum::<usize>()))
 }
 
-fn count_ones(bytes: &[u8]) -> u32 {
+fn count_ones(bytes: &[u8]) -> usize {
     let (words, rest) = bytes.as_chunks();
-    let ones = words.iter().map(|word| u64::from_ne_bytes(*word).count_ones());
-    ones.chain(rest.iter().map(|byte| byte.count_ones())).sum()
+    let ones = words.iter().map(|word| u64::from_ne_bytes(*word).count_ones() as usize);
+    // A sum that checks for overflow is not vectorized.
+    ones.chain(rest.iter().map(|byte| byte.count_ones() as usize)).fold(0, usize::wrapping_add)
 }
 
 /// `BITPOS key bit [start [end [BYTE | BIT]]]`
