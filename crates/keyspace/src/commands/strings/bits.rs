@@ -264,6 +264,16 @@ impl BitField {
         Ok(Self { bits: start..start + bit_offset(Some(width))?, is_signed })
     }
 
+    /// The bytes with the field's bits: at most nine.
+    fn bytes(&self) -> Range<usize> {
+        self.bits.start / 8..self.bits.end.div_ceil(8)
+    }
+
+    /// The number of bits after the field in its last byte.
+    fn padding(&self) -> usize {
+        self.bytes().end * 8 - self.bits.end
+    }
+
     /// The value that the field stores for a number.
     fn fit(&self, number: i128, overflow: Overflow) -> Option<i128> {
         let values = 1 << self.bits.len();
@@ -312,17 +322,21 @@ impl BitOverlay {
         self.written.get(&index).copied().unwrap_or_else(|| self.stored.byte(index))
     }
 
+    /// The bytes of a field, as a big-endian number.
+    fn word(&self, field: &BitField) -> i128 {
+        field.bytes().fold(0, |word, index| word << 8 | i128::from(self.byte(index)))
+    }
+
     fn get(&self, field: &BitField) -> i128 {
-        let is_set = |bit| self.byte(bit / 8) & mask(bit) != 0;
-        let sign = -i128::from(field.is_signed && is_set(field.bits.start));
-        field.bits.clone().fold(sign, |number, bit| number << 1 | i128::from(is_set(bit)))
+        let values = 1 << field.bits.len();
+        let number = (self.word(field) >> field.padding()) & (values - 1);
+        if field.is_signed && number >= values / 2 { number - values } else { number }
     }
 
     fn set(&mut self, field: &BitField, number: i128) {
-        for (shift, bit) in field.bits.clone().rev().enumerate() {
-            let new = if number >> shift & 1 == 1 { mask(bit) } else { 0 };
-            self.written.insert(bit / 8, self.byte(bit / 8) & !mask(bit) | new);
-        }
+        let mask = ((1 << field.bits.len()) - 1) << field.padding();
+        let word: i128 = self.word(field) & !mask | (number << field.padding()) & mask;
+        self.written.extend(field.bytes().rev().zip(word.to_le_bytes()));
     }
 
     /// Records one effect for each run of nearby bytes. The last one has the event.
@@ -380,4 +394,35 @@ fn bitfield(db: &mut Keyspace<'_>, args: &mut Args<'_>, access: Access) -> Resul
 
     overlay.record(db, &key, event)?;
     Ok(Reply::Array(replies))
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+
+    use super::*;
+
+    proptest! {
+        #[test]
+        fn a_field_has_exactly_its_bits(
+            old: [u8; 12], start in 0..24_usize, width in prop_oneof![1..3_usize, 1..=64_usize],
+            is_signed: bool, number: i64,
+        ) {
+            let field = BitField { bits: start..start + width, is_signed };
+            let number = field.fit(number.into(), Overflow::Wrap).unwrap();
+            let stored = bytes::Bytes::copy_from_slice(&old).into();
+            let mut overlay = BitOverlay { stored, written: BTreeMap::new() };
+            overlay.set(&field, number);
+            prop_assert_eq!(overlay.get(&field), number);
+
+            for bit in 0..8 * old.len() {
+                let is_set = if field.bits.contains(&bit) {
+                    (number >> (field.bits.end - 1 - bit)) & 1 == 1
+                } else {
+                    old[bit / 8] & mask(bit) != 0
+                };
+                prop_assert_eq!(overlay.byte(bit / 8) & mask(bit) != 0, is_set);
+            }
+        }
+    }
 }
