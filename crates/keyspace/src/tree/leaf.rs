@@ -124,6 +124,32 @@ struct RecordRun<'a> {
     starts: &'a [Start],
 }
 
+/// A name for a linear search. Names such as `item:17` mostly differ at their ends, so one word
+/// rules out most records, without decoding them.
+pub(super) struct Needle<'a> {
+    /// The number of bytes that precede `name` in the name of a record.
+    skipped: usize,
+    name: &'a [u8],
+    /// Where a leaf has the word that ends with the name, if its first record matches.
+    word_offset: usize,
+    /// The bits of that word that belong to the name, and their values.
+    mask: u64,
+    word: u64,
+}
+
+impl<'a> Needle<'a> {
+    pub(super) fn new(skipped: usize, name: &'a [u8]) -> Self {
+        let len = skipped + name.len();
+        let word_offset = HEADER_BYTES + Varint::new(len as u64).len() + len - size_of::<u64>();
+        let mut needle = Self { skipped, name, word_offset, mask: 0, word: 0 };
+        for byte in &name[name.len().saturating_sub(size_of::<u64>())..] {
+            needle.mask = needle.mask >> 8 | 0xff << 56;
+            needle.word = needle.word >> 8 | u64::from(*byte) << 56;
+        }
+        needle
+    }
+}
+
 impl Leaf {
     pub(super) fn new(record: Record<'_>) -> Self {
         Self::build(RecordRun::default(), Some(record), RecordRun::default(), record.summary())
@@ -204,15 +230,20 @@ impl Leaf {
         Err(low)
     }
 
-    /// The index of the first record whose name is `name` after `skipped` bytes.
-    pub(super) fn position(&self, skipped: usize, name: &[u8]) -> Option<usize> {
-        let RecordRun { records, starts } = self.run(0..self.len());
-        let len = skipped + name.len();
-        starts.iter().position(|start| {
-            let found = varint::take_bytes(&mut &records[offset(*start)..]).unwrap_or_default();
-            // Names such as `item:17` mostly differ at their ends.
-            found.len() == len && tail(&found[skipped..]) == tail(name) && found[skipped..] == *name
-        })
+    /// The index of the first record that matches.
+    #[inline]
+    pub(super) fn position(&self, needle: &Needle<'_>) -> Option<usize> {
+        let (starts, _) = self.0[self.0.len() - self.len() * size_of::<Start>()..].as_chunks();
+        let words = self.0.get(needle.word_offset..)?;
+        for (index, start) in starts.iter().enumerate() {
+            let word = words.get(offset(*start)..offset(*start) + size_of::<u64>())?;
+            if u64::from_le_bytes(*word.first_chunk()?) & needle.mask == needle.word
+                && self.record(index).name.get(needle.skipped..) == Some(needle.name)
+            {
+                return Some(index);
+            }
+        }
+        None
     }
 
     /// Reads a byte of each cache line, so that their misses overlap. The result has no meaning.

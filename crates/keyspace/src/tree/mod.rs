@@ -33,7 +33,7 @@ use std::hint::black_box;
 use std::ops::Range;
 
 pub use self::diff::{Changes, Diff};
-use self::leaf::Leaf;
+use self::leaf::{Leaf, Needle};
 pub(crate) use self::leaf::{MOVED_BYTES_MAX, allocated, compare};
 pub use self::leaf::{Record, Summary};
 use self::node::{Node, PutTarget};
@@ -124,7 +124,7 @@ impl Tree {
     /// The first record whose name is `name` after `skipped` bytes, with its rank. This takes
     /// linear time, but much less than an iterator.
     pub(crate) fn find(&self, skipped: usize, name: &[u8]) -> Option<(usize, Record<'_>)> {
-        self.0.as_ref()?.find(skipped, name)
+        self.0.as_ref()?.find(&Needle::new(skipped, name))
     }
 
     /// The number of records with a smaller name.

@@ -43,6 +43,11 @@ fn record(number: usize, length: usize) -> Owned {
     )
 }
 
+/// Its length takes one or two bytes in a record.
+fn long_name() -> impl Strategy<Value = Vec<u8>> {
+    vec(any::<u8>(), 245..251)
+}
+
 fn owned<'a>(records: impl IntoIterator<Item = Record<'a>>) -> Vec<Owned> {
     records.into_iter().map(|record| (record.name.to_vec(), record.value.to_vec())).collect()
 }
@@ -63,6 +68,19 @@ proptest! {
     fn names_are_compared_like_bytes(start in vec(0..2_u8, 0..20), ends in [vec(0..2_u8, 0..9), vec(0..2_u8, 0..9)]) {
         let [one, other] = ends.map(|end| [&start[..], &end].concat());
         prop_assert_eq!(compare(&one, &other), one.cmp(&other));
+    }
+
+    #[test]
+    fn a_linear_search_finds_the_first_match(
+        names in vec(prop_oneof![9 => vec(0..2_u8, 0..12), 1 => long_name()], 0..200),
+        skipped in 0..3_usize,
+    ) {
+        let tree = Tree::of(names.iter().step_by(2).map(|name| (name, &name[..name.len() % 3])));
+        for name in &names {
+            let matches = |record: Record<'_>| record.name.get(skipped..) == Some(name);
+            let expected = tree.iter().enumerate().find(|(_, record)| matches(*record));
+            prop_assert_eq!(tree.find(skipped, name), expected);
+        }
     }
 
     #[test]

@@ -8,7 +8,9 @@ use std::ops::{Add, Range};
 use std::sync::Arc;
 
 use super::heads::{Heads, common_prefix};
-use super::leaf::{LEAF_BYTES_MAX, Leaf, MOVED_BYTES_MAX, Record, Summary, allocated, compare};
+use super::leaf::{
+    LEAF_BYTES_MAX, Leaf, MOVED_BYTES_MAX, Needle, Record, Summary, allocated, compare,
+};
 use crate::element::Element;
 use crate::free;
 use crate::invariants::subtract;
@@ -140,14 +142,14 @@ impl Node {
     }
 
     /// See [`Tree::find`](super::Tree::find).
-    pub(super) fn find(&self, skipped: usize, name: &[u8]) -> Option<(usize, Record<'_>)> {
+    pub(super) fn find(&self, needle: &Needle<'_>) -> Option<(usize, Record<'_>)> {
         if let Self::Leaf(leaf) = self {
-            return leaf.position(skipped, name).map(|index| (index, leaf.record(index)));
+            return leaf.position(needle).map(|index| (index, leaf.record(index)));
         }
 
         let mut start = 0;
         for child in self.children() {
-            if let Some((rank, record)) = child.node.find(skipped, name) {
+            if let Some((rank, record)) = child.node.find(needle) {
                 return Some((start + rank, record));
             }
             start += child.len;
