@@ -7,6 +7,9 @@
 //! it again and again. All replicas have the same encoding, because it is serialized too.
 //! Mutations don't carry it: see [`Table::could_be_small`].
 
+use std::cmp::Reverse;
+use std::collections::BinaryHeap;
+use std::iter;
 use std::ops::Range;
 
 use siphasher::sip::SipHasher13;
@@ -223,8 +226,15 @@ impl<const SORTED: bool> Table<SORTED> {
         visit: &mut impl FnMut(Record<'_>) -> Result<(), E>,
     ) -> Result<u64, E> {
         if !self.is_large {
-            let records = in_large_order(self.iter()).into_iter();
-            return visit_some(records.skip_while(|(hash, _)| *hash < cursor), count, visit);
+            // A heap sorts only the records that this call visits.
+            let hashes = self.iter().map(|record| hash_of(record.name)).zip(0..);
+            let mut rest: BinaryHeap<_> =
+                hashes.filter(|(hash, _)| *hash >= cursor).map(Reverse).collect();
+            let records = iter::from_fn(|| {
+                let Reverse((hash, rank)) = rest.pop()?;
+                Some((hash, self.records.at(rank)?))
+            });
+            return visit_some(records, count, visit);
         }
 
         let [0, 0, first @ ..] = cursor.to_be_bytes() else { return Ok(0) };
