@@ -109,18 +109,24 @@ impl<'a> SortOptions<'a> {
     /// The elements within the limit, in their final order.
     fn select<'d>(&self, db: &'d Keyspace<'_>, key: &Key) -> Result<Vec<&'d [u8]>> {
         let Some(item) = db.item(key)? else { return Ok(Vec::new()) };
-        let elements: Box<dyn DoubleEndedIterator<Item = _>> = match item.value.as_collection() {
-            Some(Collection::List(list)) => Box::new(list.iter()),
-            Some(Collection::SortedSet(set)) => Box::new(set.iter().map(|(member, _)| member)),
-            // A set has no order to reverse. Redis sorts it as text if the result is stored.
-            Some(Collection::Set(set)) if self.by.is_none() && self.store.is_none() => {
-                return self.limit(db, set.iter());
-            }
-            Some(Collection::Set(set)) => Box::new(set.iter()),
+        let collection = item.value.as_collection().ok_or_else(CommandError::wrong_type)?;
+
+        // A set has no order to reverse. Redis sorts it as text if the result is stored.
+        let is_unordered = matches!(collection, Collection::Set(_)) && self.store.is_none();
+        let from = if is_unordered { End::Left } else { self.from };
+        let ranks = match (&self.by, from) {
+            (Some(_), _) => 0..usize::MAX,
+            (None, End::Left) => self.offset..usize::MAX,
+            (None, End::Right) => 0..collection.len().saturating_sub(self.offset),
+        };
+        let elements: Box<dyn DoubleEndedIterator<Item = _>> = match collection {
+            Collection::List(list) => Box::new(list.range(ranks)),
+            Collection::SortedSet(set) => Box::new(set.range(ranks).map(|(member, _)| member)),
+            Collection::Set(set) => Box::new(set.range(ranks)),
             _ => return Err(CommandError::wrong_type()),
         };
 
-        let Some(by) = &self.by else { return self.limit(db, self.from.walk(elements)) };
+        let Some(by) = &self.by else { return self.limit(db, from.walk(elements)) };
         let weigh = |element: &'d [u8]| Ok((self.weigh(db, by.lookup(db, element)?)?, element));
         let mut weighted: Vec<_> = elements.map(weigh).collect::<Result<_>>()?;
         weighted.sort_by(|(one, element), (other, other_element)| {
@@ -130,7 +136,7 @@ impl<'a> SortOptions<'a> {
             }
             if self.from == End::Left { order } else { order.reverse() }
         });
-        self.limit(db, weighted.into_iter().map(|(_, element)| element))
+        self.limit(db, weighted.into_iter().skip(self.offset).map(|(_, element)| element))
     }
 
     fn weigh<'d>(&self, db: &Keyspace<'_>, value: Option<Cow<'d, [u8]>>) -> Result<Weight<'d>> {
@@ -146,14 +152,7 @@ impl<'a> SortOptions<'a> {
     }
 
     fn limit<T>(&self, db: &Keyspace<'_>, items: impl Iterator<Item = T>) -> Result<Vec<T>> {
-        let mut selected = Vec::new();
-        for (index, item) in items.take(self.offset.saturating_add(self.count)).enumerate() {
-            db.budget.step(0)?;
-            if index >= self.offset {
-                selected.push(item);
-            }
-        }
-        Ok(selected)
+        items.take(self.count).map(|item| db.budget.step(0).map(|()| item)).collect()
     }
 }
 
@@ -244,6 +243,18 @@ mod tests {
         assert!(matches!(db.run("sort l get h*->f limit 0 1"), Reply::Array(_)));
         for command in ["sort l get h*->f", "sort l get h*->f store m", "sort l by h*->f alpha"] {
             assert_eq!(db.run(command), Reply::Error(Abort::ReplyLimit.to_string()), "{command}");
+        }
+    }
+
+    #[test]
+    fn an_offset_without_sorting_counts_from_either_end() {
+        let mut db = TestDb::new();
+        db.run("rpush l c a d b e");
+        for (options, expected) in
+            [("1 2", "ad"), ("1 2 desc", "bd"), ("4 9 desc", "c"), ("6 1", "")]
+        {
+            let expected = Reply::Array(expected.chars().map(Reply::bulk).collect());
+            assert_eq!(db.run(&format!("sort l by nosort limit {options}")), expected, "{options}");
         }
     }
 }
