@@ -181,26 +181,36 @@ impl Reply {
             Self::ByProtocol(forms) => {
                 forms.get(usize::from(is_3)).unwrap_or(&Self::Nil).write(protocol, out);
             }
-            Self::Double(number) if is_3 => out.line(b',', &show_double(*number)),
-            Self::Double(number) => {
-                let text = show_double(*number);
-                out.number(b'$', text.len());
-                out.raw(text.as_bytes());
-                out.raw(b"\r\n");
-            }
+            Self::Double(number) => match as_integer(*number) {
+                Some(whole) => write_double(itoa::Buffer::new().format(whole), protocol, out),
+                None => write_double(&show_double(*number), protocol, out),
+            },
         }
     }
 }
 
+fn write_double(text: &str, protocol: Protocol, out: &mut Encoded) {
+    if protocol == Protocol::Resp3 {
+        return out.line(b',', text);
+    }
+    out.number(b'$', text.len());
+    out.raw(text.as_bytes());
+    out.raw(b"\r\n");
+}
+
+/// The number, if Redis shows it as an integer: up to 2^62, except for -0. Formatting it as a float
+/// would take much longer.
+#[expect(clippy::cast_possible_truncation, clippy::cast_precision_loss, reason = "it is checked")]
+pub fn as_integer(number: f64) -> Option<i64> {
+    let whole = number as i64;
+    let is_exact = (whole as f64).to_bits() == number.to_bits();
+    (is_exact && whole.unsigned_abs() <= 1 << 62).then_some(whole)
+}
+
 /// The shortest text of a number, with an exponent where Redis has one.
 pub fn show_double(number: f64) -> String {
-    /// Redis shows all digits of an integer up to 2^62.
-    const INTEGER_MAX: f64 = 4_611_686_018_427_387_904.0;
-    if number.fract() == 0.0 && number.abs() <= INTEGER_MAX {
-        // Formatting it as a float would calculate with big integers.
-        #[expect(clippy::cast_possible_truncation, reason = "it is whole, and in range")]
-        let whole = number as i64;
-        return if whole == 0 { number.to_string() } else { whole.to_string() };
+    if let Some(whole) = as_integer(number) {
+        return whole.to_string();
     }
 
     let text = format!("{number:e}");
@@ -235,6 +245,7 @@ mod tests {
             (Reply::Nil, "$-1\r\n", "_\r\n"),
             (Reply::NilArray, "*-1\r\n", "_\r\n"),
             (Reply::by_protocol(Reply::OK, Reply::Nil), "+OK\r\n", "_\r\n"),
+            (Reply::Double(-20.0), "$3\r\n-20\r\n", ",-20\r\n"),
             (Reply::Double(1.5), "$3\r\n1.5\r\n", ",1.5\r\n"),
             (
                 Reply::Map(vec![(bulk("a"), Reply::Integer(-1))]),
