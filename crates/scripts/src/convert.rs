@@ -256,7 +256,7 @@ fn compact<T>(mut items: Vec<T>) -> Vec<T> {
 pub(super) fn array_length(table: &Table) -> Result<Option<(u64, u64)>> {
     let mut length = 0;
     let mut items = 0;
-    for pair in table.pairs::<Value, Value>() {
+    for pair in table.pairs::<Value, bool>() {
         let index = pair?.0.as_integer().and_then(|index| u64::try_from(index).ok());
         let Some(index @ 1..) = index else { return Ok(None) };
         length = index.max(length);

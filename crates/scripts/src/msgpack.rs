@@ -74,13 +74,17 @@ fn pack(buffer: &mut Buffer<'_>, value: &Value, depth: usize) -> Result<()> {
                 }
             }
             _ => {
-                let count = table.pairs::<Value, Value>().count();
-                write_map_len(out, length(count as u64)?).map_err(Error::runtime)?;
-                for pair in table.pairs::<Value, Value>() {
-                    let (name, value) = pair?;
+                // A conversion to `bool` takes no reference to the value.
+                let mut count = 0;
+                table.for_each(|_: bool, _: bool| {
+                    count += 1;
+                    Ok(())
+                })?;
+                write_map_len(out, length(count)?).map_err(Error::runtime)?;
+                table.for_each(|name: Value, value: Value| {
                     pack(buffer, &name, depth + 1)?;
-                    pack(buffer, &value, depth + 1)?;
-                }
+                    pack(buffer, &value, depth + 1)
+                })?;
             }
         },
         _ => write_nil(out).map_err(Error::runtime)?,

@@ -1,5 +1,6 @@
 //! `cjson.encode`
 
+use keyspace::redis::reply::as_integer;
 use mlua::{Error, Lua, LuaString, Result, Table, Value};
 
 use crate::convert::array_length;
@@ -79,21 +80,22 @@ impl Encoder<'_> {
 
     fn object(&mut self, table: &Table, depth: usize) -> Result<()> {
         self.out.push(b"{")?;
-        for (count, pair) in table.pairs::<Value, Value>().enumerate() {
-            let (name, value) = pair?;
+        let mut separator: &[u8] = b"";
+        table.for_each(|name: Value, value: Value| {
             let quote: &[u8] = match name {
                 Value::String(_) => b"",
                 Value::Integer(_) | Value::Number(_) => b"\"",
                 _ => return Err(refusal("table", "table key must be a number or string")),
             };
 
-            self.out.push(if count == 0 { b"" } else { b"," })?;
+            self.out.push(separator)?;
+            separator = b",";
             self.out.push(quote)?;
             self.value(&name, depth)?;
             self.out.push(quote)?;
             self.out.push(b":")?;
-            self.value(&value, depth + 1)?;
-        }
+            self.value(&value, depth + 1)
+        })?;
         self.out.push(b"}")
     }
 
@@ -134,6 +136,12 @@ fn refusal(what: &str, why: &str) -> Error {
 
 /// A finite number with at most `count` significant digits, as C's `%g` writes it.
 fn significant(number: f64, count: u8) -> String {
+    if let Some(whole) = as_integer(number)
+        && whole.abs() < 10_i64.pow(count.into())
+    {
+        return whole.to_string();
+    }
+
     let text = format!("{number:.*e}", usize::from(count - 1));
     let (digits, exponent) = text.split_once('e').expect("the format has an exponent");
     let exponent: i32 = exponent.parse().expect("the exponent is a number");

@@ -272,6 +272,7 @@ fn libraries_do_what_they_do_in_redis() {
             r#"return cjson.encode({1, 1.5, 1e20, 'a/"\\\1', true, cjson.null})"#,
             r#"$39 [1,1.5,1e+20,"a\/\"\\\u0001",true,null]"#,
         ),
+        ("return cjson.encode({1e14 - 1, -1e14})", "$23 [99999999999999,-1e+14]"),
         (r"return cjson.encode({[1] = 1, [3] = 2})", "$10 [1,null,2]"),
         (r#"return cjson.encode(cjson.decode('[1,null,{"b":[]}]'))"#, r#"$17 [1,null,{"b":{}}]"#),
         ("return cjson.decode('{\"a\":[1,2]}').a", "*2 :1 :2"),
