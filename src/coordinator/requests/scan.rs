@@ -97,6 +97,10 @@ fn merge(parts: Vec<GroupScan>, want: Want) -> Result<Scanned, Error> {
         Want::Page { limit, bytes, reverse, .. } => {
             merge_pages(pages, (limit as usize, bytes as usize), reverse)
         }
+        Want::Step(_) if pages.len() == 1 => {
+            let (items, more) = pages.remove(0);
+            Found::Page { items, more }
+        }
         Want::Step(_) => merge_pages(pages, (usize::MAX, usize::MAX), false),
         Want::Cursor(_) | Want::Random => Found::Sample(sample.0, sample.1),
     };
