@@ -328,9 +328,14 @@ impl State {
             return None;
         }
 
+        let stored = self.map.ranks(span).len();
+        if stored == 0 {
+            return Some(0);
+        }
+
         let is_staging = |key: &Key| names::staging_token(key).is_some();
         let expired = self.map.expired(now).filter(|key| span.holds(key) && !is_staging(key));
-        Some(self.map.ranks(span).len() - expired.count() - self.staging_keys(span).count())
+        Some(stored - expired.count() - self.staging_keys(span).count())
     }
 
     /// The [staging keys](names::staging) of a span.

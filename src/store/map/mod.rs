@@ -148,7 +148,11 @@ impl Map {
 
     /// The ranks of the keys in a span. The rank of a key is the number of keys before it.
     pub fn ranks(&self, span: &Span) -> Range<usize> {
-        let start = self.records.rank(&span.from);
+        if span.is_empty() {
+            return 0..0;
+        }
+
+        let start = if span.from.is_empty() { 0 } else { self.records.rank(&span.from) };
         let end = span.to.as_ref().map_or(self.len(), |to| self.records.rank(to));
         start..end
     }

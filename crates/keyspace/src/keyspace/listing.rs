@@ -48,7 +48,10 @@ impl Keyspace<'_> {
         const COUNTED_MAX: usize = 64;
         if let Some(near) = self.base.key_near(&span, rank).filter(|_| rank > COUNTED_MAX) {
             let rest = Span { from: Bytes::copy_from_slice(near.as_bytes()), ..span.clone() };
-            return self.keys(rest)?.chain(self.keys(span)?).next().transpose();
+            return match self.keys(rest)?.next() {
+                Some(key) => key.map(Some),
+                None => self.keys(span)?.next().transpose(),
+            };
         }
         self.keys(span)?.take(rank + 1).try_fold(None, |_, key| key.map(Some))
     }

@@ -16,7 +16,6 @@
 //! too.
 
 use std::borrow::Cow;
-use std::ops::RangeInclusive;
 
 use bytes::Bytes;
 use xxhash_rust::xxh3::xxh3_64;
@@ -156,7 +155,7 @@ pub fn staging_token(key: &Key) -> Option<u64> {
 
 /// A span that contains all staging keys.
 pub fn staging_keys() -> Span {
-    Span::of_prefix(STAGING.as_bytes())
+    Span { from: STAGING.into(), to: Some("\u{10FF13}".into()) }
 }
 
 /// Whether a key belongs to SageDB itself, and not to a client.
@@ -176,14 +175,15 @@ pub fn internal_keys() -> Span {
 
 /// The keys of all databases.
 pub fn all_databases() -> Vec<Span> {
-    all_except(INTERNAL..=INTERNAL)
+    all_except("\u{10FF11}")
 }
 
-/// All keys that don't begin with one of these characters.
-fn all_except(numbers: RangeInclusive<u8>) -> Vec<Span> {
-    let first = escape(*numbers.start()).to_string();
-    let after = escape(numbers.end() + 1).to_string();
-    vec![Span::new("", &first), Span::new(&after, "")]
+/// All keys, except those from `first` to the last one of [`internal`].
+fn all_except(first: &'static str) -> Vec<Span> {
+    vec![
+        Span { from: Bytes::new(), to: Some(first.into()) },
+        Span { from: STAGING.into(), to: None },
+    ]
 }
 
 #[inline]
@@ -247,11 +247,10 @@ pub fn split(key: &Key) -> (u8, Cow<'_, [u8]>) {
 pub fn spans(database: u8, name: &[u8]) -> Vec<Span> {
     // The name may end within a character.
     let whole = name.utf8_chunks().next().map_or("", |chunk| chunk.valid());
-    let all = Span::of_prefix(prefix(database, whole.as_bytes()).as_bytes());
     if database > 0 || !whole.is_empty() {
-        return vec![all];
+        return vec![Span::of_prefix(prefix(database, whole.as_bytes()).as_bytes())];
     }
-    all_except(1..=INTERNAL)
+    all_except("\u{10FF01}")
 }
 
 #[cfg(test)]
