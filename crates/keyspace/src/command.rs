@@ -55,6 +55,9 @@ pub enum Flag {
     WhileSubscribed,
     /// Outside of transactions and scripts, the node asks all groups, and merges their results.
     AllKeys,
+    /// With [`Flag::AllKeys`]: its work doesn't grow with the number of keys. So if one group has
+    /// them all, the command can execute there, within its pipeline.
+    Summary,
     /// Outside of transactions and scripts, the node answers the subcommands without arguments.
     Describes,
     /// It takes elements from a list, and returns them last in its reply.

@@ -3,7 +3,7 @@
 use std::sync::atomic::Ordering::Relaxed;
 
 use keyspace::command::Access;
-use keyspace::redis::error::CommandError;
+use keyspace::redis::error::{Abort, CommandError};
 use keyspace::redis::reply::Reply;
 use sagedb_base::limits::ROUTE_PAUSE_MAX;
 use sagedb_protocol::redis::{Unit, UnitResult};
@@ -57,6 +57,18 @@ impl Client {
             let deadline = Deadline::sliding(request_timeout()).soft();
             executed =
                 Box::pin(self.server.kv.router.execute(Origin { deadline, ..origin }, reads)).await;
+        }
+
+        // No single group could answer. The later units have not executed yet.
+        if let [Some(result @ Err(CommandError::Aborted(Abort::ForeignSpan(_)))), ..] =
+            &mut executed[..]
+            && let Unit::Call(call) = &units[0]
+        {
+            match call.args.command().map(|command| command.name) {
+                Some("dbsize") => *result = Box::pin(self.count()).await,
+                Some("randomkey") => *result = Box::pin(self.random_key()).await,
+                _ => {}
+            }
         }
 
         for (unit, result) in units.iter().zip(&mut executed) {

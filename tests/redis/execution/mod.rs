@@ -47,6 +47,7 @@ with_one_and_three_groups! {
     watch_notices_a_change_that_was_undone,
     keyspace_events_have_the_names_of_redis,
     scripts_and_transactions_can_use_commands_without_keys,
+    a_count_sees_exactly_the_earlier_writes_of_its_pipeline,
     a_script_takes_effect_once_wherever_it_calls_commands,
     concurrent_clients_get_their_own_replies,
     a_script_notices_the_type_of_a_key_that_it_only_writes,
@@ -326,6 +327,17 @@ async fn scripts_and_transactions_can_use_commands_without_keys(groups: usize) {
             }
         }
     }
+}
+
+async fn a_count_sees_exactly_the_earlier_writes_of_its_pipeline(groups: usize) {
+    let mut world = World::new();
+    let dev = dev(&mut world, groups).await;
+    let mut pipeline = redis::pipe();
+    for key in 0..20 {
+        pipeline.cmd("DBSIZE").set(key, 1).ignore();
+    }
+    let counts: Vec<usize> = pipeline.query(&mut redis(&dev.url)).expect("replies");
+    assert_eq!(counts, (0..20).collect::<Vec<_>>());
 }
 
 /// A cross-shard script starts again on a thread if it can't be suspended, or takes long.

@@ -19,7 +19,7 @@ const EMBEDDED_BYTES_MAX: usize = 44;
 
 pub(super) const COMMANDS: &[Command] = &[
     Command::grow("copy", -3, Keys::TWO, copy),
-    Command::read("dbsize", 1, Keys::None, dbsize).flagged(&[Flag::AllKeys]),
+    Command::read("dbsize", 1, Keys::None, dbsize).flagged(&[Flag::AllKeys, Flag::Summary]),
     Command::write("del", -2, Keys::ALL, del),
     Command::read("exists", -2, Keys::ALL, exists),
     Command::write("flushall", -1, Keys::None, flush).flagged(&[Flag::AllKeys]),
@@ -27,7 +27,7 @@ pub(super) const COMMANDS: &[Command] = &[
     Command::read("keys", 2, Keys::None, keys).flagged(&[Flag::AllKeys]),
     Command::write("move", 3, Keys::FIRST, move_key),
     Command::read("object", -2, Keys::SECOND, object),
-    Command::read("randomkey", 1, Keys::None, randomkey).flagged(&[Flag::AllKeys]),
+    Command::read("randomkey", 1, Keys::None, randomkey).flagged(&[Flag::AllKeys, Flag::Summary]),
     Command::write("rename", 3, Keys::TWO, rename),
     Command::write("renamenx", 3, Keys::TWO, renamenx),
     Command::read("scan", -2, Keys::None, scan).flagged(&[Flag::AllKeys]),
