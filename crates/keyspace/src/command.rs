@@ -55,8 +55,8 @@ pub enum Flag {
     WhileSubscribed,
     /// Outside of transactions and scripts, the node asks all groups, and merges their results.
     AllKeys,
-    /// With [`Flag::AllKeys`]: its work doesn't grow with the number of keys. So if one group has
-    /// them all, the command can execute there, within its pipeline.
+    /// With [`Flag::AllKeys`]: its work doesn't grow with the number of keys. So a node that leads
+    /// the only group can answer it like any read.
     Summary,
     /// Outside of transactions and scripts, the node answers the subcommands without arguments.
     Describes,

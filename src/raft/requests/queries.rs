@@ -95,6 +95,12 @@ impl Replica {
         }
     }
 
+    /// Whether the map has neither hidden nor expired keys, which a count would have to visit.
+    pub(crate) fn counts_quickly(&self) -> bool {
+        self.state
+            .read(|state| !state.is_hiding() && state.map.expired(state.clock).next().is_none())
+    }
+
     /// Gives a follower a moment to apply an entry of its log. The leader may have acknowledged
     /// that entry already, and Redis clients are used to finding their writes at a replica.
     async fn wait_briefly_for(&self, index: Index, deadline: Deadline) {

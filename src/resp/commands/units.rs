@@ -59,7 +59,7 @@ impl Client {
                 Box::pin(self.server.kv.router.execute(Origin { deadline, ..origin }, reads)).await;
         }
 
-        // No single group could answer. The later units have not executed yet.
+        // No local replica could answer a summary. The later units have not executed yet.
         if let [Some(result @ Err(CommandError::Aborted(Abort::ForeignSpan(_)))), ..] =
             &mut executed[..]
             && let Unit::Call(call) = &units[0]

@@ -16,7 +16,6 @@ use keyspace::redis::error::CommandError;
 use keyspace::redis::reply::Protocol;
 use sagedb_protocol::redis::{Argv, Invocation, Unit};
 use sagedb_types::error::Error;
-use sagedb_types::kv::consistency::Consistency;
 use sagedb_users::commands::AclCommand;
 
 use crate::resp::session::refuse::{Cause, Refusal};
@@ -364,11 +363,8 @@ impl Session {
         // The node answers some commands itself. All others go to a leader, as a unit.
         let describes_node = command.has(Flag::Describes) && args.len() == 2;
         if matches!(command.run, Run::Session) || command.has(Flag::AllKeys) || describes_node {
-            // Unlike a scan, a unit can be stale, and its denial is missing from `ACL LOG`.
-            if command.has(Flag::Summary)
-                && self.context.consistency != Consistency::Stale
-                && self.context.user().is_none()
-            {
+            // The denial of a unit would be missing from `ACL LOG`.
+            if command.has(Flag::Summary) && self.context.user().is_none() {
                 return Ok((Source::Unit, Some(Unit::Call(call))));
             }
             return Ok((Source::Local(command), None));

@@ -23,6 +23,7 @@ mod parking;
 mod program;
 mod pushes;
 mod split;
+mod summaries;
 
 use std::borrow::Borrow;
 use std::collections::HashMap;
@@ -122,6 +123,14 @@ impl Router {
             Err(error) => return vec![Some(Err(error.into())); units.len()],
         };
 
+        let units = match units.iter().position(summaries::is_summary) {
+            Some(0) => {
+                return Box::pin(summaries::read(&self.dispatcher, &ring, origin, units)).await;
+            }
+            Some(first) => &units[..first],
+            None => units,
+        };
+
         // The connection forgets its positions in groups that have left the ring long ago.
         // Subscribers have read those groups, and new subscribers would look for them.
         if units.iter().any(Unit::may_publish) && ring.created.elapsed() > WATCH_SILENCE_MAX {
@@ -148,9 +157,6 @@ impl Router {
         // A wrong route only costs time, because a group refuses the keys of others.
         let only_group = match &ring.groups[..] {
             [only] => Some(only.id),
-            _ if is_summary(&units[0]) => {
-                return vec![Some(Err(Abort::ForeignSpan(Box::default()).into()))];
-            }
             _ if origin.is_routed && ring.hashes_like_clients() => origin.group,
             _ => None,
         };
@@ -416,7 +422,7 @@ impl Router {
                     route = span.tag().unwrap_or(route);
                     sent = with_scripts(origin, &units[..1]);
                 }
-                Abort::Foreign(_) | Abort::ForeignSpan(_) if !is_summary(units[0]) => {
+                Abort::Foreign(_) | Abort::ForeignSpan(_) => {
                     self.remember_cross_shard(units[0]);
                     return Box::pin(self.transact(origin, slice::from_ref(units[0]))).await;
                 }
@@ -521,13 +527,6 @@ fn split_without_transaction(unit: &Unit) -> Option<Split> {
 /// Whether a unit declares no keys, and one group has all keys of a span that it uses.
 fn follows_tag(unit: &Unit, span: &Span) -> bool {
     span.tag().is_some() && unit.keys().is_empty()
-}
-
-/// Whether a unit is a command such as `DBSIZE`. A cross-shard transaction would list all keys for
-/// it, so the caller gets [`Abort::ForeignSpan`] instead, and asks each group.
-fn is_summary(unit: &Unit) -> bool {
-    let Unit::Call(call) = unit else { return false };
-    call.args.command().is_some_and(|command| command.has(Flag::Summary))
 }
 
 /// Whether a unit pops from a list, or settles such a pop.
