@@ -72,6 +72,8 @@ const PAUSE_MAX: Duration = Duration::from_millis(250);
 const BATCH_TIME_MAX: Duration = Duration::from_millis(2);
 /// The interval at which timeouts are checked, while there are any.
 const TICK: Duration = Duration::from_millis(20);
+/// The task is idle after this many checks without work. One can fall between any two requests.
+const IDLE_TICKS: u32 = 2;
 
 /// A job that waits for its batch.
 struct BatchWaiter {
@@ -103,6 +105,8 @@ struct ExecutionTask {
     parked: ParkedJobs,
     /// Whether the tip has the keys. A replica can be elected while it loads a snapshot.
     is_loaded: bool,
+    /// The checks of timeouts since the last round with work.
+    idle_ticks: u32,
 }
 
 /// The jobs that wait for locked keys, the [`PACING_KEY`] or the [`THROTTLE_KEY`].
@@ -139,6 +143,7 @@ pub(crate) async fn run(replica: Replica, queues: JobQueues<mpsc::Receiver<Queue
         waiters: VecDeque::new(),
         parked: ParkedJobs::default(),
         is_loaded: true,
+        idle_ticks: 0,
         replica,
     };
     let Err(Stopped) = task.serve(queues).await;
@@ -191,7 +196,10 @@ impl ExecutionTask {
             });
             tokio::select! {
                 biased;
-                _ = tick, if self.phase != Phase::Idle => self.expire(),
+                _ = tick, if self.phase != Phase::Idle => {
+                    self.idle_ticks = self.idle_ticks.saturating_add(1);
+                    self.expire();
+                }
                 first = job => {
                     let first = first.ok_or(Stopped)?;
                     // Let more jobs arrive, so that they share the batch. A step of a transaction
@@ -206,18 +214,17 @@ impl ExecutionTask {
 
             // Execute all jobs that have arrived, as one round.
             round.extend(take_queued(&mut urgent).chain(take_queued(&mut normal)));
-            let has_work = !round.is_empty() || !self.parked.jobs.is_empty();
-            if has_work {
+            if !round.is_empty() || !self.parked.jobs.is_empty() {
+                self.idle_ticks = 0;
                 self.round(&mut round, &mut urgent).await?;
             }
-            self.phase = self.end_round(has_work, &mut is_saturated).await?;
+            self.phase = self.end_round(&mut is_saturated).await?;
         }
     }
 
     /// Proposes the batch, unless it should wait for more jobs. Returns the next phase.
     async fn end_round(
         &mut self,
-        had_work: bool,
         mut is_saturated: impl FnMut() -> bool,
     ) -> Result<Phase, Stopped> {
         // The batch does not stay open while jobs are parked: they may be waiting for a transaction
@@ -231,7 +238,7 @@ impl ExecutionTask {
 
         self.submit().await?;
         let has_batches = self.chain.borrow_watched().is_busy() && self.replica.group.leads();
-        if had_work || has_batches {
+        if self.idle_ticks < IDLE_TICKS || has_batches {
             return Ok(Phase::Active);
         }
 
