@@ -361,7 +361,8 @@ impl ExecutionTask {
             return Ok(());
         }
 
-        let applied = self.replica.state.frozen();
+        let mut applied = self.replica.state.frozen();
+        applied.dedup.skip_hashes();
         self.is_loaded = applied.unloaded.is_none();
         self.executor.rebase(applied);
         Ok(())

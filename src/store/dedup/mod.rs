@@ -187,6 +187,11 @@ impl Dedup {
     pub(in crate::store) fn hash(&self) -> (u64, u64) {
         (self.sessions.hash(), self.keys.hash())
     }
+
+    /// Stops hashing the results of sessions, in a clone that is never compared, such as the tip.
+    pub(crate) fn skip_hashes(&mut self) {
+        self.sessions.skips_hashes = true;
+    }
 }
 
 /// The result, or only a marker for it if it exceeds `max` bytes.

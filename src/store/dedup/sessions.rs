@@ -37,6 +37,8 @@ pub(in crate::store) struct Sessions {
     /// The memory that the results take beyond a fixed size, in bytes.
     bytes: u64,
     hash: HashSum,
+    /// See [`Dedup::skip_hashes`](super::Dedup::skip_hashes).
+    pub(super) skips_hashes: bool,
 }
 
 #[derive(Clone, PartialEq, Debug, Default)]
@@ -60,8 +62,12 @@ struct Slot {
 }
 
 impl Slot {
-    fn new(write: SessionWriteId, applied: Applied) -> Self {
-        let hash = hash_of(&Remembered::Slot { write, applied: applied.clone() });
+    fn new(write: SessionWriteId, applied: Applied, skips_hash: bool) -> Self {
+        let hash = if skips_hash {
+            0
+        } else {
+            hash_of(&Remembered::Slot { write, applied: applied.clone() })
+        };
         Self { seq: write.seq, bytes: applied.bytes(), applied, hash }
     }
 
@@ -131,7 +137,7 @@ impl Sessions {
             session.used_min = now_min;
         }
 
-        let slot = Slot::new(write, applied);
+        let slot = Slot::new(write, applied, self.skips_hashes);
         self.hash.add(slot.hash);
         self.bytes += slot.bytes;
         session.unacknowledged_bytes += slot.unacknowledged_bytes();
@@ -234,7 +240,7 @@ impl Sessions {
             return Err("a slot that does not exist, or two results in one slot");
         }
 
-        let slot = Slot::new(write, applied);
+        let slot = Slot::new(write, applied, self.skips_hashes);
         self.hash.add(slot.hash);
         self.bytes += slot.bytes;
         session.unacknowledged_bytes += slot.unacknowledged_bytes();
