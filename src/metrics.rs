@@ -5,6 +5,7 @@
 //! metrics.
 
 use std::fmt::{self, Debug, Display};
+use std::hash::{Hash, Hasher};
 use std::mem;
 use std::time::{Duration, UNIX_EPOCH};
 
@@ -20,6 +21,7 @@ use rustix::process::{Resource, getrlimit};
 use rustix::time::{ClockId, clock_gettime};
 use sagedb_base::{invariants, logs, program};
 use sagedb_platform as platform;
+use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 pub(crate) use prometheus_client::metrics::counter::Counter;
 pub(crate) use prometheus_client::metrics::family::Family;
@@ -177,10 +179,18 @@ impl EncodeLabelValue for OperationLabel {
     }
 }
 
-#[derive(Clone, PartialEq, Eq, Hash, Debug, EncodeLabelSet)]
+#[derive(Clone, PartialEq, Eq, Debug, EncodeLabelSet)]
 struct RequestLabels {
     operation: OperationLabel,
     status: u16,
+}
+
+/// The library uses a slow hash function for each request, so it gets only one short input.
+impl Hash for RequestLabels {
+    fn hash<H: Hasher>(&self, hasher: &mut H) {
+        let (OperationLabel::Http(name) | OperationLabel::Redis(name)) = self.operation;
+        hasher.write_u64(xxh3_64_with_seed(name.as_bytes(), self.status.into()));
+    }
 }
 
 impl Default for RequestDurations {

@@ -81,6 +81,11 @@ impl Connections {
 
             // Boxed, because most calls go to other processes, and their futures would be as large.
             let reply = boxed_in_place(|| Service::call(&replica, None, request.clone()));
+
+            // Each wait of a write ends at the deadline in its request, so it needs no other timer.
+            if matches!(request, Request::Kv { request, .. } if request.is_write()) {
+                return Ok(reply.await);
+            }
             let reply = within(deadline, reply).await;
             return reply
                 .map_err(|_late| CallError::Late(format!("no reply from {} in time", target.url)));

@@ -250,7 +250,8 @@ impl GroupView {
     /// The members that a request can be sent to.
     pub(super) fn candidates(&self, kind: RequestKind) -> Candidates {
         let mut state = self.state.lock();
-        let mut members = state.members.clone();
+        let outage = state.outage();
+        let mut members: Vec<&MemberState> = state.members.iter().collect();
 
         // Stale reads go round-robin, but prefer the members in this zone.
         if kind == RequestKind::AnyRead {
@@ -269,9 +270,9 @@ impl GroupView {
         Candidates {
             id: self.id,
             group: Arc::clone(&self.name),
-            outage: state.outage(),
+            outage,
             leader: state.leader.clone(),
-            members: members.into_iter().map(|member| member.contact).collect(),
+            members: members.into_iter().map(|member| member.contact.clone()).collect(),
         }
     }
 

@@ -208,7 +208,10 @@ impl RingSnapshot {
     }
 
     pub(super) fn owner(&self, key: &Key) -> &Arc<GroupView> {
-        &self.groups[self.owners.owner(self.token(key))]
+        match &self.groups[..] {
+            [only] => only,
+            groups => &groups[self.owners.owner(self.token(key))],
+        }
     }
 
     /// A key that routes a request to a group; `None` if the group has reported no ranges.

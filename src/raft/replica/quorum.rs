@@ -44,6 +44,11 @@ impl Replica {
         index: Index,
         deadline: Deadline,
     ) -> Result<Acks, Error> {
+        let known = self.acks(index);
+        if known.acks >= known.quorum {
+            return Ok(known);
+        }
+
         let mut metrics = self.group.raft.data_metrics();
         loop {
             // Only a leader has a report of the replication.
