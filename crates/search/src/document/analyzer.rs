@@ -13,7 +13,7 @@ use sagedb_json::{Node, Reader, Scalar, Type};
 
 use super::terms::{self, Dictionary};
 use super::tokens::{Occurrence, Tokens};
-use super::{Analyzed, Cell, Header, Words};
+use super::{Analyzed, Cell, Header, SortableText, Words};
 use crate::aggregate::Value;
 use crate::content::Content;
 use crate::schema::{Field, FieldType, Schema};
@@ -138,7 +138,7 @@ impl<'a> Analyzer<'a> {
                     if text.len() <= CELL_BYTES_MAX.min(bytes_left) && bytes_left > 0 =>
                 {
                     bytes_left = bytes_left.saturating_sub(size_of::<Value>() + text.len());
-                    Some(Cell::Text(Arc::new(Value::Text(text))))
+                    Some(Cell::Text(Arc::new(SortableText::new(Value::Text(text), field))))
                 }
                 Ok(Some(_)) | Err(_) => Some(Cell::InItem),
             };

@@ -10,12 +10,11 @@
 //! valid, and so do the indexer and a search that finds the key dirty.
 
 mod analyzer;
+mod cell;
 pub(crate) mod terms;
 mod tokens;
 
-use std::borrow::Cow;
 use std::panic::{self, AssertUnwindSafe};
-use std::sync::Arc;
 
 use keyspace::TimestampMs;
 use keyspace::encoding::number;
@@ -26,6 +25,7 @@ use keyspace::redis::error::{Abort, CommandError, Result};
 use keyspace::redis::names;
 
 use self::analyzer::Analyzer;
+pub(crate) use self::cell::{Cell, Form, SortableText};
 pub(crate) use self::tokens::{Occurrence, Tokens};
 use crate::aggregate::Value;
 use crate::content::{Content, Identifier};
@@ -58,43 +58,6 @@ pub(crate) struct Header {
     pub length: u32,
     /// The same for the most frequent word.
     pub top_frequency: u32,
-}
-
-/// A document's value in the column of a field.
-#[derive(Clone, PartialEq)]
-pub(crate) enum Cell {
-    Number(f64),
-    /// An array is sorted by the first of its numbers.
-    FirstNumber(f64),
-    Text(Arc<Value>),
-    /// The value is too long for a column, and must be read from the item.
-    InItem,
-}
-
-impl Cell {
-    /// The value, unless it is in the item.
-    #[inline]
-    pub(crate) fn value(&self) -> Option<Cow<'_, Value>> {
-        match self {
-            Self::Number(number) | Self::FirstNumber(number) => {
-                Some(Cow::Owned(Value::Number(*number)))
-            }
-            Self::Text(text) => Some(Cow::Borrowed(text)),
-            Self::InItem => None,
-        }
-    }
-
-    /// The memory of the cell, unless it shares its text.
-    pub(crate) fn bytes(&self) -> usize {
-        size_of::<Self>() + if let Self::Text(text) = self { text.held_bytes() } else { 0 }
-    }
-
-    pub(crate) fn number(&self) -> Option<f64> {
-        match self {
-            Self::Number(number) | Self::FirstNumber(number) => Some(*number),
-            Self::Text(_) | Self::InItem => None,
-        }
-    }
 }
 
 /// What an item is to an index.

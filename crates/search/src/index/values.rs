@@ -4,9 +4,8 @@ use std::sync::Arc;
 
 use imbl::OrdMap;
 
-use crate::aggregate::Value;
 use crate::column::{ARC_BYTES, Column};
-use crate::document::Cell;
+use crate::document::{Cell, SortableText};
 
 /// What a distinct text takes besides its value, in bytes.
 const TEXT_OVERHEAD_BYTES: usize = ARC_BYTES + 32;
@@ -15,7 +14,7 @@ const TEXT_OVERHEAD_BYTES: usize = ARC_BYTES + 32;
 pub(super) struct Values {
     pub cells: Column<Cell, 256>,
     /// The number of cells with each text. They share one copy, which so stays in the CPU's cache.
-    texts: OrdMap<Arc<Value>, usize>,
+    texts: OrdMap<Arc<SortableText>, usize>,
     text_bytes: usize,
 }
 
@@ -43,7 +42,7 @@ impl Values {
         self.cells.memory() + self.text_bytes
     }
 
-    fn share(&mut self, text: Arc<Value>) -> Arc<Value> {
+    fn share(&mut self, text: Arc<SortableText>) -> Arc<SortableText> {
         if let Some((shared, count)) = self.texts.get_key_value_mut(&text) {
             *count += 1;
             return Arc::clone(shared);
@@ -54,7 +53,7 @@ impl Values {
         text
     }
 
-    fn release(&mut self, text: &Arc<Value>) {
+    fn release(&mut self, text: &Arc<SortableText>) {
         let count = self.texts.get_mut(text).expect("the text of a cell is counted");
         *count -= 1;
         if *count == 0 {

@@ -13,7 +13,7 @@ use super::selection::{Options, Selection};
 use crate::aggregate::{
     Aggregation, Document, Field, Inputs, Nearest, Partial, Pipeline, Plan, Value, listing_command,
 };
-use crate::document::Cell;
+use crate::document::Form;
 use crate::schema::Schema;
 use crate::view::View;
 
@@ -110,15 +110,12 @@ impl<'a> Document<'a> for Input<'a> {
 
     #[inline]
     fn in_column(&self, field: &Field) -> Option<Cow<'a, Value>> {
-        let (Field::Attribute(index) | Field::Normalized(index)) = field else { return None };
-        let cell = self.row.document.cell(u16::try_from(*index).ok()?)?;
-        if let (Field::Normalized(_), Cell::Text(text)) = (field, cell) {
-            let attribute = &self.row.view.index.definition().schema.fields[*index];
-            if !attribute.is_normalized(text) {
-                return Some(attribute.normalize(Cow::Borrowed(text)));
-            }
-        }
-        cell.value()
+        let (index, form) = match *field {
+            Field::Attribute(index) => (index, Form::Original),
+            Field::Normalized(index) => (index, Form::Normalized),
+            Field::Key | Field::Computed(_) | Field::Path(_) => return None,
+        };
+        self.row.document.cell(u16::try_from(index).ok()?)?.value(form)
     }
 
     fn all_fields(&self, _: &Budget) -> Result<Vec<(Bytes, Bytes)>> {

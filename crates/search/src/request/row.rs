@@ -1,6 +1,5 @@
 //! Loads the values of a matching document, from the same state in which it was found.
 
-use std::borrow::Cow;
 use std::cell::OnceCell;
 use std::collections::BTreeMap;
 
@@ -10,7 +9,7 @@ use keyspace::redis::names;
 
 use crate::aggregate::{self, Plan, Value};
 use crate::content::{Content, Identifier};
-use crate::document::Cell;
+use crate::document::Form;
 use crate::index::Document;
 use crate::query::Query;
 use crate::schema::{Field, Schema};
@@ -34,19 +33,22 @@ impl<'a> Row<'a> {
     }
 
     /// The value of a field of the schema, for sorting and for expressions.
-    pub(super) fn value(&self, field: &Field) -> Result<Option<Value>> {
-        match self.document.cell(field.number).map(Cell::value) {
+    #[inline]
+    pub(super) fn value(&self, field: &Field, form: Form) -> Result<Option<Value>> {
+        match self.document.cell(field.number).map(|cell| cell.value(form)) {
             Some(Some(value)) => Ok(Some(value.into_owned())),
             None if field.has_column() => Ok(None),
-            Some(None) | None => {
-                self.content()?.map_or(Ok(None), |content| field.read(content, self.view.budget))
-            }
+            Some(None) | None => self.value_in_item(field, form),
         }
     }
 
-    /// The same value, [normalized](Field::normalize).
-    pub(super) fn normalized(&self, field: &Field) -> Result<Option<Value>> {
-        Ok(self.value(field)?.map(|value| field.normalize(Cow::Owned(value)).into_owned()))
+    fn value_in_item(&self, field: &Field, form: Form) -> Result<Option<Value>> {
+        let Some(content) = self.content()? else { return Ok(None) };
+        let value = field.read(content, self.view.budget)?;
+        Ok(match form {
+            Form::Original => value,
+            Form::Normalized => value.map(|value| field.normalize(&value).unwrap_or(value)),
+        })
     }
 
     /// A field that a pipeline loads. A computed one is not stored, and so has no value here.
@@ -54,8 +56,10 @@ impl<'a> Row<'a> {
         let attributes = &self.view.index.definition().schema.fields;
         match field {
             aggregate::Field::Key => Ok(Some(Value::Text(names::name(self.document.key()).1))),
-            aggregate::Field::Attribute(index) => self.value(&attributes[*index]),
-            aggregate::Field::Normalized(index) => self.normalized(&attributes[*index]),
+            aggregate::Field::Attribute(index) => self.value(&attributes[*index], Form::Original),
+            aggregate::Field::Normalized(index) => {
+                self.value(&attributes[*index], Form::Normalized)
+            }
             aggregate::Field::Path(text) => Ok(self.get(&paths[text])?.map(Value::Text)),
             aggregate::Field::Computed(_) => Ok(None),
         }

@@ -17,6 +17,7 @@ use super::selection::{Options, Selection};
 use crate::aggregate::{KEY_PROPERTY, SortValue, Value};
 use crate::arguments::{bad_arguments, next, next_count, next_list, property, shown};
 use crate::content::{Identifier, copy};
+use crate::document::Form;
 use crate::document::Words;
 use crate::index::Document;
 use crate::query::{Node, Query};
@@ -317,7 +318,7 @@ impl Search {
         let budget = row.view.budget;
         if let Some(index) = fields.iter().position(|(name, _)| *name == field.name) {
             fields[..=index].rotate_right(1);
-        } else if let Some(value) = row.normalized(field)? {
+        } else if let Some(value) = row.value(field, Form::Normalized)? {
             let name = copy(field.name.as_bytes(), budget)?;
             fields.insert(0, (name, copy(&value.to_text(), budget)?));
         }
@@ -330,7 +331,7 @@ impl Sort {
         let value = match &self.by {
             Source::Distance(clause) => row.distance(query, *clause)?,
             Source::Other(identifier) => row.get(identifier)?.map(Value::Text),
-            Source::Field(field) => row.normalized(field)?,
+            Source::Field(field) => row.value(field, Form::Normalized)?,
         };
         Ok(SortValue::new(value, self.is_descending))
     }

@@ -1,7 +1,5 @@
 //! One field of a schema, such as `$.title AS title TEXT WEIGHT 2 SORTABLE`.
 
-use std::borrow::Cow;
-
 use bytes::Bytes;
 use keyspace::encoding::{escaped, number};
 use keyspace::redis::args::Args;
@@ -117,19 +115,12 @@ impl Field {
         if self.flags.case_sensitive { tag.into() } else { lowercase(tag) }
     }
 
-    /// Whether [`Field::normalize`] certainly leaves a value as it is.
-    #[inline]
-    pub(crate) fn is_normalized(&self, value: &Value) -> bool {
-        let Value::Text(text) = value else { return true };
-        let ignores_case = self.flags.sortable && !self.flags.unnormalized;
-        !ignores_case || text.iter().all(|byte| byte.is_ascii() && !byte.is_ascii_uppercase())
-    }
-
     /// A value for sorting and grouping: in lower case, if the field is `SORTABLE` without `UNF`.
-    pub(crate) fn normalize<'a>(&self, value: Cow<'a, Value>) -> Cow<'a, Value> {
-        let Value::Text(text) = &*value else { return value };
-        if self.is_normalized(&value) {
-            return value;
+    /// `None` if that is the value itself.
+    pub(crate) fn normalize(&self, value: &Value) -> Option<Value> {
+        let Value::Text(text) = value else { return None };
+        if !self.flags.sortable || self.flags.unnormalized {
+            return None;
         }
 
         let lowered = if text.is_ascii() {
@@ -137,7 +128,7 @@ impl Field {
         } else {
             escaped::to_bytes(&lowercase(&escaped::to_text(text)))
         };
-        Cow::Owned(Value::Text(lowered.into()))
+        (lowered != *text).then(|| Value::text(&lowered))
     }
 
     /// Whether the field has numbers in the postings.
