@@ -33,8 +33,14 @@ impl<T, const LEAF: usize> Default for Column<T, LEAF> {
 impl<T: Clone, const LEAF: usize> Column<T, LEAF> {
     #[inline]
     pub(crate) fn get(&self, number: u32) -> Option<&T> {
-        let [in_root, in_branch, in_leaf] = path(number, LEAF);
-        self.root.get(in_root)?[in_branch].as_ref()?[in_leaf].as_ref()
+        self.leaf(number)?[number as usize % LEAF].as_ref()
+    }
+
+    /// The values of all numbers with the same quotient by `LEAF`, if there are any.
+    #[inline]
+    pub(crate) fn leaf(&self, number: u32) -> Option<&Leaf<T, LEAF>> {
+        let [in_root, in_branch, _] = path(number, LEAF);
+        self.root.get(in_root)?[in_branch].as_deref()
     }
 
     /// Sets a value, and returns the one that it replaces.

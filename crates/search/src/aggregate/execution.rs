@@ -27,8 +27,9 @@ pub trait Document<'a> {
     /// The value of a field, unless it is missing. A `NUMERIC` attribute is a [`Value::Number`].
     fn field(&self, field: &Field, budget: &Budget) -> Result<Option<Value>>;
 
-    /// The same value, if the index has it in a column. That takes no time or memory to account.
-    fn in_column(&self, _field: &Field) -> Option<Cow<'a, Value>> {
+    /// The value of the field at this position in [`Plan::fields`], if the index has it in a
+    /// column. That takes no time or memory to account.
+    fn in_column(&self, _position: usize) -> Option<Cow<'a, Value>> {
         None
     }
 
@@ -139,9 +140,9 @@ impl<'a> Aggregation<'a> {
     /// Loads the values of a document, if they fit beside the sink.
     fn load(&mut self, document: &impl Document<'a>, budget: &Budget) -> Result<()> {
         let reserved = budget.reserved();
-        for &(column, field) in &self.loads {
+        for (position, &(column, field)) in self.loads.iter().enumerate() {
             let slot = &mut self.values[column];
-            *slot = document.in_column(field);
+            *slot = document.in_column(position);
             if slot.is_some() {
                 continue;
             }

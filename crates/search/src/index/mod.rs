@@ -37,6 +37,7 @@ use keyspace::tree::Tree;
 pub(crate) use self::blocks::{Cursor, END};
 use self::postings::Postings;
 use self::record::Record;
+pub(crate) use self::values::CellReader;
 use self::values::Values;
 use crate::column::{ARC_BYTES, Column};
 use crate::document::terms;

@@ -14,6 +14,7 @@ use crate::aggregate::{
     Aggregation, Document, Field, Inputs, Nearest, Partial, Pipeline, Plan, Value, listing_command,
 };
 use crate::document::Form;
+use crate::index::CellReader;
 use crate::schema::Schema;
 use crate::view::View;
 
@@ -54,8 +55,10 @@ impl Aggregate {
 
     pub(super) fn run(&self, view: &View<'_>) -> Result<Partial> {
         let mut aggregation = Aggregation::new(&self.plan, view.budget);
+        let readers: Vec<_> = self.plan.fields().into_iter().map(reader).collect();
         self.selection.visit(view, &mut |document, score| {
-            let input = Input { command: self, row: Row::new(view, document), score };
+            let row = Row::new(view, document);
+            let input = Input { command: self, readers: &readers, row, score };
             aggregation.push(&input, view.budget)
         })?;
         Ok(aggregation.into_partial())
@@ -75,13 +78,15 @@ impl Aggregate {
 }
 
 /// A document as the pipeline sees it.
-struct Input<'a> {
+struct Input<'a, 'readers> {
     command: &'a Aggregate,
+    /// For each field of the plan, the result of [`reader`].
+    readers: &'readers [Option<(CellReader<'a>, Form)>],
     row: Row<'a>,
     score: f64,
 }
 
-impl<'a> Document<'a> for Input<'a> {
+impl<'a> Document<'a> for Input<'a, '_> {
     fn key(&self) -> Bytes {
         Bytes::copy_from_slice(self.row.document.key().as_bytes())
     }
@@ -109,16 +114,21 @@ impl<'a> Document<'a> for Input<'a> {
     }
 
     #[inline]
-    fn in_column(&self, field: &Field) -> Option<Cow<'a, Value>> {
-        let (index, form) = match *field {
-            Field::Attribute(index) => (index, Form::Original),
-            Field::Normalized(index) => (index, Form::Normalized),
-            Field::Key | Field::Computed(_) | Field::Path(_) => return None,
-        };
-        self.row.document.cell(u16::try_from(index).ok()?)?.value(form)
+    fn in_column(&self, position: usize) -> Option<Cow<'a, Value>> {
+        let (reader, form) = self.readers[position].as_ref()?;
+        reader.read(self.row.document)?.value(*form)
     }
 
     fn all_fields(&self, _: &Budget) -> Result<Vec<(Bytes, Bytes)>> {
         self.row.all()
+    }
+}
+
+/// How a field is read from a column, if it is one of the schema.
+fn reader<'a>(field: &Field) -> Option<(CellReader<'a>, Form)> {
+    match *field {
+        Field::Attribute(index) => Some((CellReader::new(index), Form::Original)),
+        Field::Normalized(index) => Some((CellReader::new(index), Form::Normalized)),
+        Field::Key | Field::Computed(_) | Field::Path(_) => None,
     }
 }

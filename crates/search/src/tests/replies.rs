@@ -160,3 +160,17 @@ fn return_has_the_key_and_numbers_without_trailing_zeros() {
     ";
     check(table, |options| run(&shards, &format!("FT.SEARCH i * {options}")));
 }
+
+#[test]
+fn an_aggregation_reads_columns_across_leaves_and_segments() {
+    let sum = "FT.AGGREGATE i * GROUPBY 0 REDUCE SUM 1 @n AS sum";
+    for count in [10, 1000] {
+        let documents: Vec<_> = (1..=count).map(|n| format!("k{n} n {n}")).collect();
+        let mut shards = indexed("SCHEMA n NUMERIC", &documents.join("\n"));
+        // In its own segment, this document has the same number as `k1`.
+        shards[0].write(&key("dirty"), item(&split(b"n 7")));
+
+        let expected = count * (count + 1) / 2 + 7;
+        assert_eq!(run(&shards, sum).unwrap(), format!("[1 {{sum={expected}}}]"));
+    }
+}
