@@ -21,6 +21,7 @@ use std::panic::{self, AssertUnwindSafe};
 use std::slice;
 
 use keyspace::effect::LogPosition;
+use keyspace::redis::budget::Budget;
 use keyspace::redis::error::{Abort, CommandError};
 use keyspace::redis::names;
 use keyspace::{Base, Context, Keyspace, Permission, WriteSet, merge_keys};
@@ -283,17 +284,23 @@ impl Base for View<'_> {
         Box::new(merge_keys(written, stored))
     }
 
-    fn count(&self, span: &Span, now: TimestampMs) -> Option<usize> {
+    fn count(
+        &self,
+        span: &Span,
+        now: TimestampMs,
+        budget: &Budget,
+    ) -> Result<Option<usize>, CommandError> {
         let now = self.listing_time(now);
-        let mut count = self.state.count(span, now)?;
+        let Some(mut count) = self.state.count(span, now, budget)? else { return Ok(None) };
 
         // Correct the count for the keys that the overlay creates or deletes.
         for (key, exists) in self.written(span.clone(), now) {
+            budget.step(key.as_bytes().len())?;
             let header = self.state.map.header(key);
             let existed = header.is_some_and(|header| !header.expires.has_passed(now));
             count = count + usize::from(exists) - usize::from(existed);
         }
-        Some(count)
+        Ok(Some(count))
     }
 
     fn key_near(&self, span: &Span, rank: usize) -> Option<Key> {

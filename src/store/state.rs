@@ -9,6 +9,8 @@
 use std::sync::Arc;
 
 use keyspace::effect::Predecessors;
+use keyspace::redis::budget::Budget;
+use keyspace::redis::error::CommandError;
 use keyspace::redis::names;
 use sagedb_base::limits::VNODES_DEFAULT;
 use sagedb_base::metadata::ClusterMetadata;
@@ -323,19 +325,30 @@ impl State {
 
     /// The number of keys in [`State::range`] that have not expired by `now`; `None` if a move
     /// hides keys or the group owns nothing. Takes O(log n), and O(n) of the expired keys.
-    pub fn count(&self, span: &Span, now: TimestampMs) -> Option<usize> {
+    ///
+    /// # Errors
+    /// A timeout of the budget.
+    pub fn count(
+        &self,
+        span: &Span,
+        now: TimestampMs,
+        budget: &Budget,
+    ) -> Result<Option<usize>, CommandError> {
         if self.is_hiding() || self.owns_nothing() {
-            return None;
+            return Ok(None);
         }
 
         let stored = self.map.ranks(span).len();
         if stored == 0 {
-            return Some(0);
+            return Ok(Some(0));
         }
 
-        let is_staging = |key: &Key| names::staging_token(key).is_some();
-        let expired = self.map.expired(now).filter(|key| span.holds(key) && !is_staging(key));
-        Some(stored - expired.count() - self.staging_keys(span).count())
+        let mut expired = 0;
+        for key in self.map.expired(now) {
+            budget.step(key.as_bytes().len())?;
+            expired += usize::from(span.holds(&key) && names::staging_token(&key).is_none());
+        }
+        Ok(Some(stored - expired - self.staging_keys(span).count()))
     }
 
     /// The [staging keys](names::staging) of a span.
@@ -510,6 +523,20 @@ mod tests {
     use sagedb_types::value::Value;
 
     use super::*;
+
+    #[test]
+    fn counting_charges_the_budget_only_for_expired_keys() {
+        let mut state = State::default();
+        for at in 1..=1000 {
+            let item =
+                Item { value: Value::text("v"), ts: 0, version: 1, expires: Some(at).into() };
+            state.map.insert(&Key::new(at.to_string()).expect("a key"), item);
+        }
+
+        let count = |now| state.count(&Span::default(), now, &Budget::of_steps(100)).ok();
+        assert_eq!(count(50), Some(Some(950)));
+        assert_eq!(count(500), None);
+    }
 
     proptest! {
         #[test]

@@ -3,6 +3,7 @@
 
 use std::collections::BTreeMap;
 
+use keyspace::redis::budget::Budget;
 use proptest::collection::vec;
 use proptest::prelude::*;
 use sagedb_protocol::log::Membership;
@@ -306,7 +307,8 @@ proptest! {
                 .span(&Span::default())
                 .map(|stored| (stored.key.clone(), (stored.item().value, stored.header.ts, stored.header.expires.at())))
                 .collect();
-            prop_assert!(state.count(&Span::default(), state.clock).is_none_or(|keys| keys == held.len()));
+            let count = state.count(&Span::default(), state.clock, &Budget::until(None));
+            prop_assert!(count.expect("the budget has no end").is_none_or(|keys| keys == held.len()));
             prop_assert_eq!(&held, &model.values);
         }
     }

@@ -4,6 +4,7 @@
 //! The work of one call is bounded: a page by its keys and bytes, and a count yields after every
 //! [`COUNT_STEP_KEYS`] keys.
 
+use keyspace::redis::budget::Budget;
 use keyspace::redis::names;
 use keyspace::redis::names::DATABASES;
 use keyspace::redis::scan::{share_cursor, use_cursor};
@@ -177,7 +178,7 @@ fn sample(key: Option<Key>, keys: usize) -> Found {
 
 /// Counts the keys of a span that have not expired.
 pub(crate) async fn count(state: &State, span: &Span, deadline: Deadline) -> Result<u64, Error> {
-    if let Some(keys) = state.count(span, state.clock) {
+    if let Ok(Some(keys)) = state.count(span, state.clock, &Budget::until(None)) {
         return Ok(keys as u64);
     }
 

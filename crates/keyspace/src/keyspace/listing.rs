@@ -30,7 +30,7 @@ impl Keyspace<'_> {
     /// The number of keys in a span.
     pub fn count(&self, span: Span) -> Result<usize> {
         self.base.check(Permission::List(&span))?;
-        let Some(mut count) = self.base.count(&span, self.expiry_time()) else {
+        let Some(mut count) = self.base.count(&span, self.expiry_time(), &self.budget)? else {
             return self.keys(span)?.map(|key| key.map(|_| 1)).sum();
         };
 

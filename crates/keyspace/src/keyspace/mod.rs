@@ -73,9 +73,9 @@ pub trait Base {
     fn keys(&self, span: Span, now: TimestampMs) -> Box<dyn Iterator<Item = (Key, bool)> + '_>;
 
     /// The number of keys of a span that have not expired by `now`, if that is known without
-    /// listing them.
-    fn count(&self, _span: &Span, _now: TimestampMs) -> Option<usize> {
-        None
+    /// listing them. Fails only if the budget's time is over.
+    fn count(&self, _span: &Span, _now: TimestampMs, _: &Budget) -> Result<Option<usize>> {
+        Ok(None)
     }
 
     /// A key with about this rank in a span, if it can be found without listing the others. It may
