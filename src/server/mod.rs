@@ -35,6 +35,7 @@ use sagedb_base::tls::TlsFiles;
 use sagedb_rpc::{Dialer, PeerGate};
 use sagedb_types::http::telemetry::ClusterEventKind;
 use sagedb_types::url::path_of;
+use tokio::signal::unix::{SignalKind, signal};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::AbortOnDropHandle;
 
@@ -461,6 +462,9 @@ pub(crate) async fn run(
         () = stop => None,
     };
 
+    runtime::spawn(exit_on_ctrl_c()?);
+    tracing::info!("stopping after the requests in flight; Ctrl-C exits at once");
+
     // No server stops before all have delivered their results, which needs a quorum.
     let retired = join_all(servers.iter_mut().map(|server| server.retire(hand_over))).await;
     let servers = servers.into_iter().zip(retired);
@@ -472,13 +476,25 @@ pub(crate) async fn run(
     }
 }
 
+/// Ends a process that is stopping at its next Ctrl-C. As in Redis, the exit code is 1.
+fn exit_on_ctrl_c() -> anyhow::Result<impl Future<Output = ()>> {
+    let mut interrupt = signal(SignalKind::interrupt())?;
+    Ok(async move {
+        interrupt.recv().await;
+        tracing::warn!("exiting without waiting for the requests in flight");
+        sagedb_base::logs::flush();
+
+        #[expect(clippy::exit, reason = "each acknowledged write is durable already")]
+        std::process::exit(1);
+    })
+}
+
 /// Handles signals from now on. The future waits for Ctrl-C or SIGTERM.
 ///
 /// Programs that renew certificates or rotate logs send other signals, which are only logged.
 /// SIGHUP also comes when a terminal is closed: that ends the process unless it
 /// `outlives_terminal`.
 fn stop_requested(outlives_terminal: bool) -> anyhow::Result<impl Future<Output = ()>> {
-    use tokio::signal::unix::{SignalKind, signal};
     let mut terminate = signal(SignalKind::terminate())?;
     let mut interrupt = signal(SignalKind::interrupt())?;
     let mut hang_up = if outlives_terminal { Some(signal(SignalKind::hangup())?) } else { None };

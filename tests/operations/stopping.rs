@@ -96,3 +96,29 @@ async fn a_server_that_stops_answers_all_requests_on_open_connections() {
     assert_eq!(stop(&mut group.nodes[leader], Signal::TERM).await, Some(0));
     clients.join_all().await;
 }
+
+#[tokio::test]
+async fn a_second_ctrl_c_does_not_wait_for_a_request_in_flight() {
+    let mut world = World::new();
+    let mut group = world.start_group("group", 1, &[]).await;
+    let url = group.url(0).to_owned();
+    world.http.put(&url, "k", "v").await.expect(200);
+
+    // The body of this request never comes.
+    let headers = [("content-length", "1"), ("expect", "100-continue")];
+    let mut connection = Connection::open(&url).await;
+    connection.send((head(&url, "PUT", "/kv?key=k", &headers) + "\r\n").as_bytes()).await;
+    assert_eq!(connection.response(true).await.status, 100);
+
+    group.signal(0, Signal::INT);
+    until("the server says that it is stopping", async || {
+        let log = std::fs::read_to_string(group.nodes[0].launch.log()).unwrap_or_default();
+        if log.contains("Ctrl-C exits at once") { Ok(()) } else { Err(log) }
+    })
+    .await;
+    assert_eq!(stop(&mut group.nodes[0], Signal::INT).await, Some(1));
+
+    group.start(0);
+    group.until_ready().await;
+    world.http.get(&url, "k").await.expect(200);
+}
