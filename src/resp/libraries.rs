@@ -59,6 +59,8 @@ struct Cached {
     version: Option<Version>,
     /// When the last read of the key began.
     read_at: Option<Instant>,
+    /// When this node first saw the version. All leases on older versions began before.
+    seen_at: Option<Instant>,
 }
 
 impl Catalog {
@@ -163,9 +165,10 @@ impl Libraries {
         let busy = |_| Error::unavailable("other changes of the functions came first");
         let mut written_at = within(deadline, pin!(self.written_at.lock())).await.map_err(busy)?;
 
-        let may_have_replaced = loop {
+        let replaced_at = loop {
             let since = written_at.map_or(called, |at| at.max(called));
-            let Cached { catalog: old, version, .. } = self.read(kv, Some(since), deadline).await?;
+            let Cached { catalog: old, version, seen_at, .. } =
+                self.read(kv, Some(since), deadline).await?;
             let mut new = Catalog::clone(&old);
             change(&mut new)?;
 
@@ -177,7 +180,7 @@ impl Libraries {
 
             // Another client has made the same change, perhaps a moment ago.
             if !codes.is_empty() && codes == old.codes() {
-                break true;
+                break seen_at;
             }
 
             let key = names::functions();
@@ -197,14 +200,17 @@ impl Libraries {
                 written => written?,
             };
 
-            break !old.libraries.values().all(|library| new.has(library));
+            let only_adds = old.libraries.values().all(|library| new.has(library));
+            break if only_adds { None } else { *written_at };
         };
         drop(written_at);
 
         // Nodes may call replaced or removed code until their leases end. The margin allows for
         // clock drift.
-        if may_have_replaced {
-            sleep(LEASE + LEASE / 10).await;
+        if let Some(at) = replaced_at
+            && let Some(left) = (at + LEASE + LEASE / 10).checked_duration_since(host::now())
+        {
+            sleep(left).await;
         }
         Ok(())
     }
@@ -258,6 +264,7 @@ impl Libraries {
             }
             cached.catalog = Arc::new(catalog);
             cached.version = version;
+            cached.seen_at = Some(host::now());
         }
 
         cached.read_at = Some(read_at);
