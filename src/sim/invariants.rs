@@ -10,6 +10,7 @@
 //! - **Leader completeness**: a leader has all entries that were committed before its election.
 //! - **State machine safety**: all replicas apply the same entry at an index, and have the same
 //!   state after it.
+//! - **Lease safety**: a read under a lease would see every entry that any replica has applied.
 //! - A replica's vote never goes back, not even after a restart. Its commit index and its applied
 //!   index never go back while its process runs.
 
@@ -105,6 +106,7 @@ impl Invariants {
         if now.leads {
             self.check_leader(node, &now, led)?;
         }
+        self.check_lease(&now)?;
 
         let seen = Seen { incarnation: node.incarnation, inspection: now, checked };
         self.seen.insert(node.addr, seen);
@@ -183,6 +185,17 @@ impl Invariants {
         }
 
         self.committed = self.committed.max(Some(applied));
+        Ok(())
+    }
+
+    /// Clients seldom notice a wrong lease: one must read the right key within milliseconds.
+    fn check_lease(&self, now: &Inspection) -> Result<(), String> {
+        if let (Some(index), Some(committed)) = (now.lease_index, self.committed)
+            && index < committed.index
+        {
+            let node = now.node;
+            return Err(format!("lease safety: {node} would read at {index}, before {committed}"));
+        }
         Ok(())
     }
 

@@ -24,6 +24,8 @@ pub(crate) struct Inspection {
     /// The last entry that it knows to be committed.
     pub(crate) committed: Option<LogId>,
     pub(crate) applied: Option<LogId>,
+    /// If it has a valid lease, the entry that a read under that lease waits for.
+    pub(crate) lease_index: Option<Index>,
     /// The hash of its state.
     pub(crate) hash: StateHash,
     pub(crate) last: Option<LogId>,
@@ -63,6 +65,7 @@ impl Replica {
             vote: convert::vote(&metrics.vote),
             committed: metrics.local_committed.as_ref().map(convert::log_id),
             applied: state.applied,
+            lease_index: self.group.lease.read_index(state).filter(|_| !self.tasks.is_closed()),
             hash: hashed.map_or_else(|| state.hash(), |hashed| hashed.hash),
             last: self.storage.wal.last(),
             voter: is_final && membership.membership.is_voter(node),
