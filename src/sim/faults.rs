@@ -400,7 +400,6 @@ fn cut_off_leader(kind: FaultKind, group: Option<usize>, net: &Net, nodes: &[Sim
             FaultKind::FirewallLeader => {
                 net.refuse(follower, leader);
                 net.refuse(leader, follower);
-                net.reset(leader, follower);
             }
             _ => {
                 net.block(leader, follower, true);

@@ -265,9 +265,11 @@ impl Net {
         }
     }
 
-    /// Refuses new connections from one host to another.
+    /// Refuses connections from one host to another, and resets those that it has opened.
     pub(in crate::sim) fn refuse(&self, from: HostAddr, to: HostAddr) {
-        self.lock().refused.insert((from, to));
+        let mut state = self.lock();
+        state.refused.insert((from, to));
+        state.conns.values_mut().filter(|conn| conn.ends == [from, to]).for_each(Conn::reset);
     }
 
     /// Sets the delay of the link from one host to another.
