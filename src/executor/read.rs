@@ -2,7 +2,7 @@
 
 use std::borrow::Borrow;
 
-use keyspace::command::Run;
+use keyspace::command::{Access, Run};
 use keyspace::redis::error::Abort;
 use keyspace::redis::reply::Reply;
 use keyspace::{Keyspace, WriteSet};
@@ -10,7 +10,7 @@ use sagedb_protocol::redis::{Invocation, RedisClient, Unit};
 use sagedb_types::error::Decline;
 use sagedb_types::kv::txn::{Txn, TxnOutcome};
 
-use crate::executor::redis::{PipelineKind, UnitRunner};
+use crate::executor::redis::UnitRunner;
 use crate::executor::view::{View, ViewRole};
 use crate::executor::{Inputs, http};
 use crate::store::state::State;
@@ -33,7 +33,7 @@ pub(crate) fn units(
         runner.pipeline(
             db,
             units,
-            PipelineKind::OnlyReads,
+            Access::Read,
             Vec::with_capacity(units.len()),
             |_| false,
             |_| Ok(()),

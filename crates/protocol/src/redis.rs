@@ -59,15 +59,6 @@ pub struct Pipeline {
     pub connections: u16,
 }
 
-impl Pipeline {
-    /// Whether the pipeline may write, but begins with a read. The leader answers large reads of
-    /// such a pipeline without its writes.
-    #[inline]
-    pub fn reads_first(&self) -> bool {
-        self.units.len() > 1 && !self.only_reads && self.units[0].access() == Access::Read
-    }
-}
-
 /// A pipeline that only reads. It needs neither a write id nor an entry in the log.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Query(pub Arc<Pipeline>);

@@ -10,7 +10,6 @@
 //! For example, `b` is locked in the pipeline `SET a 1`, `SET b 2`, `SET c 3`. Only the first unit
 //! takes effect. The coordinator gets one reply, and sends the other two units again.
 
-mod leading_reads;
 pub(super) mod redelivery;
 
 use std::borrow::Borrow;
@@ -26,32 +25,12 @@ use keyspace::tree::PREFETCHED_MAX;
 use keyspace::{Effect, Keyspace};
 use sagedb_base::knobs;
 use sagedb_base::planted::{self, Bug};
-use sagedb_protocol::redis::{Exec, Invocation, Pipeline, Receipt, RedisClient, Unit};
+use sagedb_protocol::redis::{Exec, Invocation, Receipt, RedisClient, Unit};
 use sagedb_scripts::ScriptContext;
 use sagedb_types::error::Error;
 
 use crate::executor::headroom::PACING_KEY;
-use crate::executor::redis::leading_reads::LeadingReads;
 use crate::executor::{Inputs, lookups};
-
-/// Decides which replies end a pipeline early.
-pub(super) enum PipelineKind<'a> {
-    OnlyReads,
-    ReadsFirst(LeadingReads<'a>),
-    WritesFirst,
-}
-
-impl<'a> PipelineKind<'a> {
-    pub(super) fn of(pipeline: &'a Pipeline) -> Self {
-        if pipeline.only_reads {
-            Self::OnlyReads
-        } else if pipeline.reads_first() {
-            Self::ReadsFirst(LeadingReads::new(pipeline))
-        } else {
-            Self::WritesFirst
-        }
-    }
-}
 
 /// Executes the units of one client.
 pub(super) struct UnitRunner<'a> {
@@ -72,12 +51,12 @@ impl UnitRunner<'_> {
         &self,
         db: &mut Keyspace<'_>,
         units: &[impl Borrow<Unit>],
-        mut kind: PipelineKind<'_>,
+        access: Access,
         mut replies: Vec<Reply>,
         pauses: impl Fn(&Effect) -> bool,
         mut admit: impl FnMut(&Keyspace<'_>) -> Result<(), Abort>,
     ) -> Result<Vec<Reply>, Abort> {
-        let only_reads = matches!(kind, PipelineKind::OnlyReads);
+        let only_reads = access == Access::Read;
         // The group must be able to remember the replies to writes.
         let bytes_max = if only_reads {
             knobs::READ_REPLY_BYTES.get()
@@ -137,12 +116,6 @@ impl UnitRunner<'_> {
                     db.roll_back(savepoint);
                     break;
                 }
-            }
-            if let PipelineKind::ReadsFirst(reads) = &mut kind
-                && let Some(count) = reads.record(replies.len() - 1, held)
-            {
-                replies.truncate(count);
-                break;
             }
             if bytes > bytes_max {
                 break;

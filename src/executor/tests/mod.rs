@@ -3,7 +3,6 @@
 mod blocked;
 mod commands;
 mod histories;
-mod leading_reads;
 mod replication;
 mod rules;
 mod script;

@@ -19,6 +19,7 @@ pub(super) mod time_steps;
 use std::cell::Cell;
 use std::sync::Arc;
 
+use keyspace::command::Access;
 use keyspace::event::KeyEvent;
 use keyspace::redis::error::{Abort, CommandError};
 use keyspace::redis::names;
@@ -41,7 +42,7 @@ use sagedb_types::kv::write_id::{SessionWriteId, WriteId};
 use sagedb_types::ring::topology::WrongShard;
 
 use crate::executor::headroom::PACING_KEY;
-use crate::executor::redis::{PipelineKind, UnitRunner};
+use crate::executor::redis::UnitRunner;
 use crate::executor::throttle::{Allowance, Meter};
 use crate::executor::view::{View, ViewRole};
 use crate::executor::{Executed, Executor, Inputs, http, recency};
@@ -313,11 +314,12 @@ impl Executor {
     ) -> Result<Result<Output, Decline>, Abort> {
         let result = match write {
             ClientWrite::Redis(pipeline) => {
-                let kind = PipelineKind::of(pipeline);
+                let access = if pipeline.only_reads { Access::Read } else { Access::Write };
                 let redelivered = &self.redelivered.patterns;
                 let runner = UnitRunner { client: &pipeline.client, inputs, redelivered };
                 let pauses = |effect: &_| self.blocked.may_wake(effect);
-                let replies = runner.pipeline(db, &pipeline.units, kind, replies, pauses, admit)?;
+                let replies =
+                    runner.pipeline(db, &pipeline.units, access, replies, pauses, admit)?;
                 return Ok(Ok(Output::Replies(Arc::new(replies))));
             }
             ClientWrite::Key(write) => http::key_write(db, write)?.map(Output::Written),

@@ -33,7 +33,6 @@ macro_rules! with_one_and_three_groups {
 pub(crate) use with_one_and_three_groups;
 
 mod blocking;
-mod leading_reads;
 mod pause;
 mod redelivery;
 mod replies;
@@ -51,6 +50,7 @@ with_one_and_three_groups! {
     a_script_takes_effect_once_wherever_it_calls_commands,
     concurrent_clients_get_their_own_replies,
     a_script_notices_the_type_of_a_key_that_it_only_writes,
+    a_pipeline_that_reads_and_deletes_a_large_hash_loses_no_increment,
 }
 
 /// `sage dev` with one node, ready.
@@ -415,4 +415,37 @@ async fn a_script_notices_the_type_of_a_key_that_it_only_writes(groups: usize) {
     assert_eq!(client.eval(STORE, &[]), "[OK WRONGTYPE OK OK WRONGTYPE OK OK OK 8]");
     assert_eq!(client.call("MGET stored job:2 job:5"), "[1 text text]");
     assert_eq!(client.call("HGET job:1 a"), "1");
+}
+
+async fn a_pipeline_that_reads_and_deletes_a_large_hash_loses_no_increment(groups: usize) {
+    const CLIENTS: usize = 4;
+    const INCREMENTS: usize = 200;
+    let mut world = World::new();
+    let node = dev(&mut world, groups).await;
+
+    // One long field makes the reply large, but keeps the pipeline far from any time limit.
+    let increment = format!("HINCRBY counters {} 1", "x".repeat(10_000));
+    let count = || {
+        let mut client = connect(&node.url);
+        for _ in 0..INCREMENTS {
+            assert!(client.call(&increment).starts_with(':'));
+        }
+    };
+
+    let mut reader = redis(&node.url);
+    let mut drain = || -> usize {
+        let mut pipeline = redis::pipe();
+        pipeline.hgetall("counters").del("counters").ignore();
+        let (counters,): (Vec<(String, usize)>,) = pipeline.query(&mut reader).expect("replies");
+        counters.iter().map(|(_, count)| count).sum()
+    };
+
+    let mut drained = 0;
+    thread::scope(|scope| {
+        let clients = [(); CLIENTS].map(|()| scope.spawn(count));
+        while !clients.iter().all(thread::ScopedJoinHandle::is_finished) {
+            drained += drain();
+        }
+    });
+    assert_eq!(drained + drain(), CLIENTS * INCREMENTS);
 }

@@ -39,7 +39,6 @@ use keyspace::redis::error::{Abort, CommandError};
 use keyspace::redis::names;
 use keyspace::redis::reply::Reply;
 use parking_lot::Mutex;
-use sagedb_base::knobs;
 use sagedb_base::limits::{
     PIPELINE_UNITS_MAX, REQUEST_TIMEOUT_DEFAULT, ROUTE_PAUSE_MAX, WATCH_SILENCE_MAX,
     WRITE_BYTES_MAX,
@@ -71,8 +70,6 @@ const REQUEST_BYTES: usize = 1024 * 1024;
 const CROSS_SHARD_SCRIPT_TIME: Duration = Duration::from_secs(1);
 /// The most such scripts that are remembered.
 const CROSS_SHARD_SCRIPTS_MAX: usize = 1024;
-/// The most requests that large reads make of a pipeline: before them, for them, and after them.
-const REQUESTS_PER_GROUP_MAX: usize = 3;
 
 /// The replies to the first units; `None` for one that was not executed.
 type Replies = Vec<Option<UnitResult>>;
@@ -232,43 +229,10 @@ impl Router {
         let mut replies = vec![None; groups.values().map(|(_, indexes)| indexes.len()).sum()];
         let requests = groups.into_iter().map(async |(group, (key, indexes))| {
             let own: Vec<&Unit> = indexes.iter().map(|index| &units[*index]).collect();
-            indexes.into_iter().zip(self.past_leading_reads(origin, (group, key), &own).await)
+            indexes.into_iter().zip(self.in_group(origin, (group, key), &own).await)
         });
         for (index, reply) in join_all(requests).await.into_iter().flatten() {
             replies[index] = reply;
-        }
-        replies
-    }
-
-    /// As [`Router::in_group`], but sends the remaining writes if the leader stops a request that
-    /// begins with a read, as it does for large replies. The connection resends only consecutive
-    /// units together. So if they alternate with units of other groups, each write would wait for a
-    /// commit of its own.
-    async fn past_leading_reads(
-        &self,
-        origin: Origin<'_>,
-        route: (GroupId, Key),
-        units: &[&Unit],
-    ) -> Replies {
-        let may_write = |unit: &&Unit| unit.access() > Access::Read;
-        let mut replies = self.in_group(origin, route.clone(), units).await;
-        let mut sent = units;
-
-        for _ in 1..REQUESTS_PER_GROUP_MAX {
-            let rest = &units[replies.len()..];
-            if !rest.iter().any(may_write) || may_write(&sent[0]) {
-                break;
-            }
-
-            // The connection must first handle an error, or reserve memory for many replies.
-            let has_failed = !replies.iter().all(|reply| matches!(reply, Some(Ok(_))));
-            let bytes: usize = replies.iter().flatten().flatten().map(Reply::held_bytes).sum();
-            if has_failed || bytes > knobs::SESSION_ANSWER_BYTES_MAX.get() {
-                break;
-            }
-
-            replies.extend(self.in_group(origin, route.clone(), rest).await);
-            sent = rest;
         }
         replies
     }

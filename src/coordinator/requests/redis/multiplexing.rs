@@ -43,9 +43,6 @@ type Share<T = LoggedReply> = Option<Result<T, Error>>;
 #[derive(Debug)]
 struct OpenRequest {
     pipeline: Pipeline,
-    /// [`Pipeline::reads_first`] of all its clients. The leader stops such a request at a large
-    /// read, which must not delay the clients that begin with a write.
-    reads_first: bool,
     bytes: usize,
     deadline: Deadline,
     senders: Vec<Sharer>,
@@ -130,24 +127,22 @@ impl Multiplexer {
         let open = open.entry(group).or_default();
         let is_first = open.is_empty();
 
-        let reads_first = pipeline.reads_first();
         let fitting = open.iter_mut().rfind(|shared| {
             shared.pipeline.only_reads == pipeline.only_reads
-                && shared.reads_first == reads_first
                 && shared.pipeline.client == pipeline.client
                 && shared.pipeline.units.len() + pipeline.units.len() <= UNITS_MAX
                 && shared.bytes + bytes <= BYTES_MAX
         });
 
-        if let Some(shared) = fitting {
-            shared.pipeline.units.append(&mut pipeline.units);
-            shared.pipeline.connections += 1;
-            shared.bytes += bytes;
-            shared.deadline = shared.deadline.min(deadline);
-            shared.senders.push(sender);
-        } else {
-            let senders = vec![sender];
-            open.push(OpenRequest { pipeline, reads_first, bytes, deadline, senders });
+        match fitting {
+            Some(shared) => {
+                shared.pipeline.units.append(&mut pipeline.units);
+                shared.pipeline.connections += 1;
+                shared.bytes += bytes;
+                shared.deadline = shared.deadline.min(deadline);
+                shared.senders.push(sender);
+            }
+            None => open.push(OpenRequest { pipeline, bytes, deadline, senders: vec![sender] }),
         }
         is_first
     }
