@@ -8,15 +8,12 @@
 //! A very large request needs free memory, too: for the copies that are made after its admission.
 
 use std::collections::VecDeque;
-use std::sync::LazyLock;
 
 use keyspace::redis::error::Abort;
-use keyspace::redis::names;
 use sagedb_base::small::SmallMap;
 use sagedb_protocol::cross_shard::TxnId;
 use sagedb_types::error::{Error, Space};
 use sagedb_types::ids::Index;
-use sagedb_types::key::Key;
 
 use crate::store::wal::WAL_CACHE_BYTES_MAX;
 
@@ -26,10 +23,6 @@ const OVERDRAFT_BYTES: u64 = 1024 * 1024;
 /// The copies of a value that a snapshot holds, encoded and compressed. A read of its log entry
 /// from the disk holds as many.
 const TEMPORARY_COPIES: u64 = 2;
-
-/// While writes are paced, a request that would add data waits as if this key were locked. So it
-/// has no effect yet, and delays neither deletes nor the clients that share its pipeline.
-pub(crate) static PACING_KEY: LazyLock<Key> = LazyLock::new(|| names::internal("pacing"));
 
 /// The memory that a request may add. The default is no limit.
 #[derive(Clone, Copy, Debug)]

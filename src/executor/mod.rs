@@ -26,6 +26,7 @@
 //!    that holds across leaders, too.
 //! 7. A request that aborts leaves nothing behind, because its effects reach the tip only at its
 //!    end.
+//! 8. A client's new write doesn't overtake a waiting one that has the same key ([`order`]).
 //!
 //! [`invariants`] asserts what these rules mean for each commit and each prepared transaction.
 //!
@@ -38,6 +39,7 @@ pub(crate) mod headroom;
 mod http;
 mod invariants;
 pub(crate) mod lookups;
+mod order;
 mod participant;
 pub(crate) mod read;
 pub(crate) mod recency;
@@ -57,6 +59,7 @@ use std::time::Instant;
 use keyspace::dates::DateConversion;
 use keyspace::effect::Predecessors;
 use keyspace::redis::budget::Budget;
+use keyspace::redis::error::{Ticket, Wait};
 use sagedb_base::planted::{self, Bug};
 use sagedb_protocol::blocking::{Cancel, Park, PollerId};
 use sagedb_protocol::command::{Action, Batch, ClientWrite, Outcome, RaftCommand};
@@ -77,9 +80,10 @@ use sagedb_types::kv::write_id::{SessionWriteId, WriteId};
 
 use crate::executor::batches::Batches;
 use crate::executor::headroom::{Headroom, Reservations};
+use crate::executor::order::{KeySet, WriteOrder};
 use crate::executor::redis::redelivery::RedeliveredKeys;
 use crate::executor::subtxns::Subtxns;
-use crate::executor::throttle::{Allowance, Backlog, THROTTLE_KEY, Throttle, least_weight};
+use crate::executor::throttle::{Allowance, Backlog, Throttle, least_weight};
 use crate::executor::writes::Logging;
 use crate::executor::writes::blocked::Blocked;
 use crate::executor::writes::time_steps::KeysBeforeStep;
@@ -206,7 +210,9 @@ pub(crate) struct Inputs {
     pub(crate) seed: u64,
     /// What is full, so that writes which add data are refused.
     pub(crate) full: Option<Space>,
-    /// Whether writes that add data must wait; see [`headroom::PACING_KEY`].
+    /// The job's rank in the order of arrival. A job without one may overtake waiting writes.
+    pub(crate) ticket: Option<Ticket>,
+    /// Whether writes that add data must wait for [`Wait::Memory`].
     pub(crate) is_paced: bool,
     /// The work that waits for the search indexer.
     pub(crate) backlog: Backlog,
@@ -266,6 +272,8 @@ pub(crate) enum Executed {
     Refused(Error),
     /// The job was not executed, and must wait until these keys are unlocked.
     Blocked(Vec<Key>),
+    /// The job was not executed, and must wait for something else.
+    Waiting(Wait),
     /// The job was not executed, and needs [`TimeLimit::OnThread`].
     Slow,
 }
@@ -278,6 +286,7 @@ pub(crate) struct Executor {
     subtxns: Subtxns,
     reservations: Reservations,
     throttle: Throttle,
+    order: WriteOrder,
     blocked: Blocked,
     redelivered: RedeliveredKeys,
     keys_before_step: KeysBeforeStep,
@@ -352,7 +361,8 @@ impl Executor {
         self.batches.has_diverged()
     }
 
-    /// Executes a job on the tip.
+    /// Executes a job on the tip. Call [`Executor::release`] unless the job waits for another
+    /// attempt.
     pub(crate) fn execute(&mut self, job: &Job, inputs: &Inputs) -> Executed {
         // Memory that is reserved for earlier writes is not available to this job.
         let txn = if let Job::Step(step) = job { Some(step.txn) } else { None };
@@ -364,6 +374,11 @@ impl Executor {
         let inputs = Inputs { full, allowance, headroom, ..*inputs };
 
         let executed = self.dispatch(job, &inputs);
+        if matches!(executed, Executed::Blocked(_) | Executed::Waiting(_))
+            && let Some(ticket) = inputs.ticket
+        {
+            self.reserve_keys(job, ticket, &executed);
+        }
         self.serve_after_job(&inputs);
 
         // A transaction keeps its reservation until the batch that ends the transaction is applied.
@@ -380,6 +395,33 @@ impl Executor {
         self.throttle.end_job(allowance, tip.index(), is_open);
 
         executed
+    }
+
+    /// Makes later writes wait behind a job that has to wait (rule 8).
+    fn reserve_keys(&mut self, job: &Job, ticket: Ticket, executed: &Executed) {
+        let declared = match job {
+            Job::Write(write, _) if !write.only_reads() => KeySet::declared_by(write),
+            Job::FirstAttempt(pipeline, _) => {
+                KeySet::declared_by(&ClientWrite::Redis(Arc::clone(pipeline)))
+            }
+            Job::Step(step) if matches!(executed, Executed::Waiting(_)) => KeySet::of(&step.lock),
+            _ => return,
+        };
+
+        self.order.reserve(ticket, declared);
+        if let Executed::Blocked(locked) = executed {
+            self.order.reserve(ticket, KeySet::of(locked));
+        }
+    }
+
+    /// Lets the writes go on that wait for a job, which has now executed or never will.
+    pub(crate) fn release(&mut self, job: Ticket) {
+        self.order.release(job);
+    }
+
+    /// Whether the writes that wait for a job must go on waiting.
+    pub(crate) fn is_waiting(&self, job: Ticket) -> bool {
+        self.order.is_waiting(job)
     }
 
     /// Advances the time (rule 6), and passes the job to its handler.
@@ -432,7 +474,7 @@ impl Executor {
                         copied.chunks.iter().map(|(key, _)| key),
                     ) > 0 =>
             {
-                Executed::Blocked(vec![THROTTLE_KEY.clone()])
+                Executed::Waiting(Wait::Indexer)
             }
             Job::Action(action) if self.is_slow(inputs, work::of_action(self.state(), action)) => {
                 Executed::Slow
@@ -512,7 +554,7 @@ impl Executor {
         self.subtxns.holder(key).is_some() || self.state().open_txns.locks(key)
     }
 
-    /// Whether a job that waits for the [`THROTTLE_KEY`] must go on waiting, at the group's time
+    /// Whether a job that waits for [`Wait::Indexer`] must go on waiting, at the group's time
     /// `now`.
     pub(crate) fn is_throttling(&self, backlog: Backlog, now: TimestampMs) -> bool {
         self.throttle.is_full(backlog, now)

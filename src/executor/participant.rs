@@ -18,7 +18,7 @@ use std::collections::BTreeSet;
 use std::mem;
 use std::sync::Arc;
 
-use keyspace::redis::error::{Abort, CommandError};
+use keyspace::redis::error::{Abort, CommandError, Wait};
 use keyspace::redis::reply::Reply;
 use keyspace::{Keyspace, WriteSet};
 use sagedb_base::limits::{EFFECTS_MAX, WRITE_BYTES_MAX};
@@ -37,11 +37,10 @@ use sagedb_types::ids::GroupId;
 use sagedb_types::key::Key;
 use sagedb_types::ring::topology::WrongShard;
 
-use crate::executor::headroom::PACING_KEY;
 use crate::executor::redis::UnitRunner;
 use crate::executor::subtxns::SubtxnState;
 use crate::executor::subtxns::expiring_fields::ExpiringFields;
-use crate::executor::throttle::{Meter, THROTTLE_KEY};
+use crate::executor::throttle::Meter;
 use crate::executor::view::{View, ViewRole};
 use crate::executor::writes::Ids;
 use crate::executor::writes::blocked::Blocked;
@@ -100,8 +99,8 @@ impl Executor {
             return Executed::Refused(too_many_txns());
         }
 
-        if inputs.is_paced && inputs.full.is_none() && grows(&step.work) {
-            return Executed::Blocked(vec![PACING_KEY.clone()]);
+        if let Some(wait) = self.wait_before(step, inputs) {
+            return Executed::Waiting(wait);
         }
 
         // Time stands still during a script: it advances only when a step names a new instant.
@@ -157,12 +156,12 @@ impl Executor {
         let subtxn = Subtxn { steps: steps_done.saturating_add(1), ..held.subtxn };
         let reply = match result {
             Err(Abort::Timeout) if inputs.limit.is_inline() => return Executed::Slow,
-            Err(Abort::Locked(key)) if key == *THROTTLE_KEY => {
+            Err(Abort::Wait(wait)) => {
                 // A first step has revealed nothing yet, so it waits without its locks.
                 if step.subtxn.is_none() {
                     self.subtxns.remove(&txn);
                 }
-                return Executed::Blocked(vec![key]);
+                return Executed::Waiting(wait);
             }
             Err(abort) => StepReply::Aborted(abort),
             Ok(result) => StepReply::Executed(Box::new(Provisional {
@@ -176,6 +175,23 @@ impl Executor {
         held.subtxn = subtxn;
         held.last_reply = Some(kept_for_retry(&reply));
         Executed::Provisional(reply)
+    }
+
+    /// What a step must wait for before it locks its keys.
+    fn wait_before(&self, step: &TxnOperation, inputs: &Inputs) -> Option<Wait> {
+        if inputs.is_paced && inputs.full.is_none() && grows(&step.work) {
+            return Some(Wait::Memory);
+        }
+
+        // An earlier write may be waiting for this transaction, here or in another group. A step
+        // with a timestamp follows one that has taken locks.
+        let holds_locks = step.ts.is_some() || self.subtxns.get(&step.txn).is_some();
+        if holds_locks || self.order.is_empty() {
+            return None;
+        }
+        let ticket = inputs.ticket?;
+        let earlier = step.lock.iter().filter_map(|key| self.order.predecessor(ticket, key));
+        earlier.max().map(Wait::Write)
     }
 
     /// Locks all keys of a step, or none. Opens the subtransaction if there is none.
@@ -475,7 +491,7 @@ fn execute_work(
 
     // The step is admitted as a whole, so its commands are neither refused nor paced.
     let inputs = &Inputs { full: None, is_paced: false, ..*inputs };
-    let runner = UnitRunner { client, inputs, redelivered: &[] };
+    let runner = UnitRunner::new(client, inputs, &[]);
     execute_redis_work(db, work, blocked, &runner).map_err(Abort::from)
 }
 

@@ -29,14 +29,14 @@ pub(crate) fn units(
     inputs: &Inputs,
 ) -> Result<Vec<Reply>, Abort> {
     run(state, Some(client), inputs, |db| {
-        let runner = UnitRunner { client, inputs, redelivered: &[] };
+        let runner = UnitRunner::new(client, inputs, &[]);
         runner.pipeline(
             db,
             units,
             Access::Read,
             Vec::with_capacity(units.len()),
             |_| false,
-            |_| Ok(()),
+            |_, _| Ok(()),
         )
     })
 }

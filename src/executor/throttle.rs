@@ -1,7 +1,7 @@
 //! Backpressure for the search indexer: bounds the [weight] of the dirty keys.
 //!
 //! A unit is judged by its effects, so it doesn't matter who sent it or which keys it declared.
-//! If the effects don't fit, the unit is rolled back, and waits as if [`THROTTLE_KEY`] were locked.
+//! If the effects don't fit, the unit is rolled back, and waits for [`Wait::Indexer`].
 //! The clients that share its request go on without it.
 //!
 //! # Rules
@@ -9,16 +9,14 @@
 //! 1. The backlog includes the writes in flight. While it is full, requests wait in FIFO order.
 //! 2. An admitted pipeline stops at [`REQUEST_BYTES_MAX`]. A single unit may weigh more.
 //! 3. Small requests overtake the queue, on an overdraft. Only the indexer's progress renews it, so
-//!    they can't starve the queue.
+//!    they can't starve the queue. They still wait for requests with [the same keys](super::order).
 //! 4. A cross-shard transaction waits at most once in each group, and never for its commit.
 //! 5. Each search evaluates the dirty keys again. So while searches wait, the bound is lower.
 
 use std::collections::VecDeque;
 use std::mem;
-use std::sync::LazyLock;
 
-use keyspace::redis::error::{Abort, CommandError};
-use keyspace::redis::names;
+use keyspace::redis::error::{Abort, CommandError, Wait};
 use keyspace::{KeyMap, Keyspace};
 use sagedb_base::small::SmallMap;
 use sagedb_protocol::cross_shard::{TxnId, TxnOperation, Work};
@@ -41,9 +39,6 @@ const OVERDRAFT_BYTES: usize = BACKLOG_BYTES_MAX / 8;
 /// An open transaction counts for this long after its last step. Without a limit, two of them
 /// could wait for each other's capacity in different groups.
 const TXN_IDLE_MS_MAX: TimestampMs = 1000;
-
-/// The key for which throttled requests wait.
-pub(crate) static THROTTLE_KEY: LazyLock<Key> = LazyLock::new(|| names::internal("throttle"));
 
 /// The work that waits for the indexer outside of the executor.
 #[derive(Clone, Copy, Debug, Default)]
@@ -178,7 +173,7 @@ impl Allowance {
             Self::Request => before == 0 || before + bytes <= REQUEST_BYTES_MAX,
             Self::Overdraft(left) => before + bytes <= left,
         };
-        if fits || bytes == 0 { Ok(()) } else { Err(Abort::Locked(THROTTLE_KEY.clone())) }
+        if fits || bytes == 0 { Ok(()) } else { Err(Abort::Wait(Wait::Indexer)) }
     }
 }
 

@@ -36,6 +36,7 @@ use sagedb_types::key::Key;
 use sagedb_types::kv::scan::Span;
 use sagedb_users::{Right, User, channels};
 
+use crate::executor::order::OrderCheck;
 use crate::executor::subtxns::Subtxns;
 use crate::executor::tip::Tip;
 use crate::executor::{Inputs, recency};
@@ -55,6 +56,8 @@ pub(super) enum ViewRole<'a> {
         subtxns: &'a Subtxns,
         /// Set if the result may depend on an expiry that the log doesn't show yet.
         saw_expiry: &'a Cell<bool>,
+        /// Set if the request may have to wait behind others, or others behind it.
+        order: Option<&'a OrderCheck<'a>>,
     },
     /// A cross-shard transaction that has locked these keys.
     Participant(&'a BTreeSet<Key>),
@@ -210,6 +213,9 @@ pub(crate) fn check_rights(
 impl Base for View<'_> {
     fn check(&self, permission: Permission<'_>) -> Result<(), CommandError> {
         check_rights(self.client.and_then(|client| client.user.as_deref()), permission)?;
+        if let ViewRole::Writer { order: Some(order), .. } = self.role {
+            order.record(permission);
+        }
 
         Ok(match permission {
             Permission::Read(key) => self.check_key(key, Right::Read),

@@ -37,6 +37,13 @@ impl Raw {
         self.0.get_ref().shutdown(Shutdown::Write).expect("connected");
     }
 
+    /// Waits a second for a reply that must not come, and closes, like a client with that timeout.
+    pub(crate) fn time_out(mut self) {
+        self.0.get_ref().set_read_timeout(Some(Duration::from_secs(1))).expect("a timeout");
+        let mut reply = String::new();
+        assert!(self.0.read_line(&mut reply).is_err(), "the command has not waited: {reply}");
+    }
+
     /// The next line, which is empty if the server has closed the connection.
     pub(crate) fn line(&mut self) -> String {
         let mut line = String::new();

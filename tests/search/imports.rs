@@ -10,6 +10,7 @@ use crate::archive::start_node;
 use crate::common::metrics::Metrics;
 use crate::common::until::until;
 use crate::common::world::World;
+use crate::redis::connections::Raw;
 use crate::search::client::{Client, IN_SCRIPT, command, hits};
 
 const IMPORTERS: usize = 32;
@@ -83,6 +84,28 @@ async fn a_full_backlog_holds_back_only_the_writes_that_would_add_much_to_it() {
         importer.join().expect("no panic").expect("the write succeeds");
     }
     assert_eq!(client.call::<usize>("EXISTS doc:plain doc:multi doc:script"), 3);
+}
+
+#[tokio::test]
+async fn a_delete_does_not_overtake_a_document_that_waits_for_the_indexer() {
+    const INDEXES: u32 = 64;
+    let mut world = World::new();
+    let ([group], coordinator) = world.cluster([1]).await;
+    let url = &coordinator.url;
+    let mut client = Client::new(url);
+    create_indexes(&mut client, INDEXES);
+    until_published(&world, group.url(0), INDEXES).await;
+    write_long_documents(&mut client, 1000);
+
+    let write = |key: &str| format!("HSET {key} text {}\r\n", "x".repeat(20_000));
+    Raw::sending(url, write("doc:abandoned")).time_out();
+    let mut deleter = Raw::sending(url, "DEL doc:abandoned\r\n");
+    let mut last_in_queue = Raw::sending(url, write("doc:last"));
+
+    client.run_all((0..INDEXES).map(|number| format!("FT.DROPINDEX index-{number}")));
+    deleter.expect(":");
+    last_in_queue.expect(":1");
+    assert_eq!(client.call::<usize>("EXISTS doc:abandoned"), 0);
 }
 
 #[tokio::test]

@@ -173,6 +173,9 @@ bugs! {
     /// A request that aborts keeps its writes. Breaks: an abort leaves nothing behind. Visible when
     /// a script writes and then meets a key of another group: its restart repeats the writes.
     KeepAborted = "keep-aborted",
+    /// A write overtakes a waiting one with the same key. Breaks: a leader executes the writes of a
+    /// key in their order of arrival. Visible under backpressure: a deleted key comes back.
+    OvertakeWrite = "overtake-write",
     /// A transaction whose subtransaction has ended continues with a new one. Breaks: a transaction
     /// takes effect as a whole. Visible when leaders change during a cross-shard script.
     IgnoreSubtxn = "ignore-subtxn",

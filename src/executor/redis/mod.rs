@@ -13,11 +13,12 @@
 pub(super) mod redelivery;
 
 use std::borrow::Borrow;
+use std::cell::Cell;
 use std::time::Instant;
 
 use keyspace::collections::Stream;
 use keyspace::command::{Access, Command, Run};
-use keyspace::redis::error::{Abort, CommandError};
+use keyspace::redis::error::{Abort, CommandError, Wait};
 use keyspace::redis::glob::Pattern;
 use keyspace::redis::reply::Reply;
 use keyspace::redis::shared::SHARED_BYTES_MIN;
@@ -29,18 +30,28 @@ use sagedb_protocol::redis::{Exec, Invocation, Receipt, RedisClient, Unit};
 use sagedb_scripts::ScriptContext;
 use sagedb_types::error::Error;
 
-use crate::executor::headroom::PACING_KEY;
 use crate::executor::{Inputs, lookups};
 
 /// Executes the units of one client.
 pub(super) struct UnitRunner<'a> {
-    pub(super) client: &'a RedisClient,
-    pub(super) inputs: &'a Inputs,
+    client: &'a RedisClient,
+    inputs: &'a Inputs,
     /// The lists for which the group keeps a copy of each pop, until its delivery is confirmed.
-    pub(super) redelivered: &'a [Pattern],
+    redelivered: &'a [Pattern],
+    /// Whether the current unit has added data although writes are paced. It is rolled back only at
+    /// its end, so that it can [reserve](crate::executor::order) the keys that it has not declared.
+    must_wait: Cell<bool>,
 }
 
-impl UnitRunner<'_> {
+impl<'a> UnitRunner<'a> {
+    pub(super) fn new(
+        client: &'a RedisClient,
+        inputs: &'a Inputs,
+        redelivered: &'a [Pattern],
+    ) -> Self {
+        Self { client, inputs, redelivered, must_wait: Cell::new(false) }
+    }
+
     /// Continues a pipeline that has these `replies` so far. Stops when a unit aborts, when the
     /// replies get too long, or after an effect for which `pauses` is true. The coordinator sends
     /// the remaining units again. `admit` can abort each unit after its execution.
@@ -54,7 +65,7 @@ impl UnitRunner<'_> {
         access: Access,
         mut replies: Vec<Reply>,
         pauses: impl Fn(&Effect) -> bool,
-        mut admit: impl FnMut(&Keyspace<'_>) -> Result<(), Abort>,
+        mut admit: impl FnMut(&Keyspace<'_>, &Unit) -> Result<(), Abort>,
     ) -> Result<Vec<Reply>, Abort> {
         let only_reads = access == Access::Read;
         // The group must be able to remember the replies to writes.
@@ -92,8 +103,10 @@ impl UnitRunner<'_> {
             let savepoint = db.savepoint();
             db.budget.set_reserved(bytes);
             let mut reply = self.unit(db, unit.borrow());
-            if reply.is_ok()
-                && let Err(abort) = admit(db)
+            if self.must_wait.get() {
+                reply = Err(Abort::Wait(Wait::Memory));
+            } else if reply.is_ok()
+                && let Err(abort) = admit(db, unit.borrow())
             {
                 reply = Err(abort);
             }
@@ -197,7 +210,7 @@ impl UnitRunner<'_> {
         db.predecessors.0.clone_from(&call.after.0);
         match call.command() {
             Ok(Command { run: Run::Script, .. }) => self.script(db, call),
-            Ok(command) => call_function(db, command, call, inputs),
+            Ok(command) => self.function(db, command, call, inputs),
             Err(error) => error.into_reply(),
         }
     }
@@ -226,42 +239,46 @@ impl UnitRunner<'_> {
             // The interpreter limits the memory of the replies that the script keeps.
             db.budget.set_reserved(reserved);
             let full = if allows_oom { None } else { self.inputs.full };
-            call_function(db, command, &call, &Inputs { full, ..*self.inputs })
+            self.function(db, command, &call, &Inputs { full, ..*self.inputs })
         })
+    }
+
+    /// Executes a command that is a function on the key space.
+    #[inline]
+    fn function(
+        &self,
+        db: &mut Keyspace<'_>,
+        command: &Command,
+        call: &Invocation,
+        inputs: &Inputs,
+    ) -> Result<Reply, Abort> {
+        match (command.run, inputs.full) {
+            (Run::Function(_), Some(space)) if call.grows() => {
+                db.fail(Error::NoCapacity(space).into())
+            }
+            (Run::Function(function), _) => {
+                if inputs.is_paced && call.grows() {
+                    self.must_wait.set(true);
+                }
+
+                let unallocated = db.writes().unallocated_bytes();
+                let reply = db.call(function, call.cursor())?;
+
+                if command.access == Access::Grow {
+                    inputs.headroom.admit(unallocated, db.writes().unallocated_bytes())?;
+                }
+                if command.access == Access::Read {
+                    lookups::add(db.lookups());
+                }
+                Ok(reply)
+            }
+            (Run::Script | Run::Session, _) => {
+                CommandError::error(format!("'{}' can't be used here", command.name)).into_reply()
+            }
+        }
     }
 }
 
 fn is_script(call: &Invocation) -> bool {
     matches!(call.args.command(), Some(Command { run: Run::Script, .. }))
-}
-
-/// Executes a command that is a function on the key space.
-#[inline]
-fn call_function(
-    db: &mut Keyspace<'_>,
-    command: &Command,
-    call: &Invocation,
-    inputs: &Inputs,
-) -> Result<Reply, Abort> {
-    match (command.run, inputs.full) {
-        (Run::Function(_), Some(space)) if call.grows() => db.fail(Error::NoCapacity(space).into()),
-        (Run::Function(_), None) if inputs.is_paced && call.grows() => {
-            Err(Abort::Locked(PACING_KEY.clone()))
-        }
-        (Run::Function(function), _) => {
-            let unallocated = db.writes().unallocated_bytes();
-            let reply = db.call(function, call.cursor())?;
-
-            if command.access == Access::Grow {
-                inputs.headroom.admit(unallocated, db.writes().unallocated_bytes())?;
-            }
-            if command.access == Access::Read {
-                lookups::add(db.lookups());
-            }
-            Ok(reply)
-        }
-        (Run::Script | Run::Session, _) => {
-            CommandError::error(format!("'{}' can't be used here", command.name)).into_reply()
-        }
-    }
 }

@@ -3,6 +3,7 @@
 mod blocked;
 mod commands;
 mod histories;
+mod order;
 mod replication;
 mod rules;
 mod script;
@@ -14,7 +15,7 @@ mod two_phase;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use keyspace::redis::error::Abort;
+use keyspace::redis::error::{Abort, Wait};
 use keyspace::redis::reply::Reply;
 use sagedb_base::limits::VALUE_BYTES_MAX;
 use sagedb_protocol::command::{Action, Batch, ClientWrite, Outcome};

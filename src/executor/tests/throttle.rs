@@ -6,7 +6,6 @@ use sagedb_types::kv::scan::Span;
 
 use super::subtxns::step;
 use super::*;
-use crate::executor::throttle::THROTTLE_KEY;
 use crate::store::map::indexing::{BACKLOG_BYTES_MAX, ChangeNumber, Indexes, weight};
 
 /// An index on all keys.
@@ -41,7 +40,7 @@ fn large(number: u32) -> String {
 }
 
 fn waits(leader: &mut Leader, job: &Job) -> bool {
-    leader.execute(job) == Executed::Blocked(vec![THROTTLE_KEY.clone()])
+    leader.execute(job) == Executed::Waiting(Wait::Indexer)
 }
 
 #[test]

@@ -21,16 +21,17 @@ use std::sync::Arc;
 
 use keyspace::command::Access;
 use keyspace::event::KeyEvent;
-use keyspace::redis::error::{Abort, CommandError};
+use keyspace::redis::error::{Abort, CommandError, Wait};
 use keyspace::redis::names;
 use keyspace::redis::reply::Reply;
-use keyspace::{KeptPop, Keyspace, WriteSet};
+use keyspace::{KeptPop, Keyspace, Permission, WriteSet};
 use sagedb_base::knobs;
 use sagedb_base::limits::WRITE_BYTES_MAX;
 use sagedb_base::planted::{self, Bug};
 use sagedb_protocol::command::{Action, ClientWrite, Commit, Outcome};
 use sagedb_protocol::moves::KeyedWriteId;
 use sagedb_protocol::output::{Applied, Output};
+use sagedb_protocol::redis::Unit;
 use sagedb_protocol::versions::check_loggable;
 use sagedb_types::clock::TimestampMs;
 use sagedb_types::error::{Decline, Error, Space};
@@ -41,7 +42,7 @@ use sagedb_types::kv::scan::Span;
 use sagedb_types::kv::write_id::{SessionWriteId, WriteId};
 use sagedb_types::ring::topology::WrongShard;
 
-use crate::executor::headroom::PACING_KEY;
+use crate::executor::order::OrderCheck;
 use crate::executor::redis::UnitRunner;
 use crate::executor::throttle::{Allowance, Meter};
 use crate::executor::view::{View, ViewRole};
@@ -135,12 +136,13 @@ impl Executor {
             return Executed::Refused(Error::NoCapacity(space));
         }
 
-        // A blocking command is neither paced nor throttled: it only moves an element, and has a
-        // queue of its own.
-        let exempt = Inputs { is_paced: false, allowance: Allowance::Request, ..*inputs };
+        // A blocking command waits only for locks: it only moves an element, and has a queue of its
+        // own.
+        let exempt =
+            Inputs { ticket: None, is_paced: false, allowance: Allowance::Request, ..*inputs };
         let inputs = if logging == Logging::IfFound { &exempt } else { inputs };
         if inputs.is_paced && write.grows() {
-            return Executed::Blocked(vec![PACING_KEY.clone()]);
+            return Executed::Waiting(Wait::Memory);
         }
 
         // Execute on a write set of its own. Nothing reaches the tip before the commit below.
@@ -148,6 +150,7 @@ impl Executor {
         let result = match conclude(result, write, inputs) {
             Ok(result) => result,
             Err(Abort::Locked(key)) => return Executed::Blocked(vec![key]),
+            Err(Abort::Wait(wait)) => return Executed::Waiting(wait),
             Err(_) => return Executed::Slow,
         };
 
@@ -283,14 +286,19 @@ impl Executor {
         let writes = WriteSet::with_capacity(if replies.is_empty() { units } else { 0 });
 
         let saw_expiry = Cell::new(false);
-        let role = ViewRole::Writer { subtxns: &self.subtxns, saw_expiry: &saw_expiry };
+        let check = self.order_check(write, inputs);
+        let order = check.as_ref();
+        let role = ViewRole::Writer { subtxns: &self.subtxns, saw_expiry: &saw_expiry, order };
         let tip = &self.batches.tip;
         let view = View { state: tip.state(), tip: Some(tip), role, client, now_us: self.now_us };
 
         let mut meter = Meter::new(tip, 0);
         let mut admitted = 0;
-        let admit = |db: &Keyspace<'_>| {
+        let admit = |db: &Keyspace<'_>, unit: Option<&Unit>| {
             let bytes = meter.weigh(db)?;
+            if let Some(order) = order {
+                order.admit(unit)?;
+            }
             inputs.allowance.admit(admitted, bytes)?;
             admitted += bytes;
             Ok(())
@@ -298,9 +306,31 @@ impl Executor {
 
         let run = |db: &mut Keyspace<'_>| self.run(db, write, replies, inputs, admit);
         let (result, writes, now_us) = view.run(writes, (inputs.wall_ms, inputs), run);
+        if let (Some(check), Some(ticket)) = (check, inputs.ticket)
+            && matches!(result, Err(Abort::Locked(_) | Abort::Wait(_)))
+        {
+            let written = check.into_written();
+            self.order.reserve(ticket, written);
+        }
+
         self.now_us = now_us;
         self.throttle.job_bytes += admitted;
         (result, writes, saw_expiry.get())
+    }
+
+    /// The check of a write's keys. Usually it needs none, because no job waits or is about to.
+    #[inline]
+    fn order_check(&self, write: &ClientWrite, inputs: &Inputs) -> Option<OrderCheck<'_>> {
+        let has_backpressure = inputs.is_paced || inputs.allowance != Allowance::Request;
+        if (self.order.is_empty() && !has_backpressure) || write.only_reads() {
+            return None;
+        }
+
+        let check = OrderCheck::new(&self.order, inputs.ticket?);
+        if let ClientWrite::DeleteSpan { span, .. } = write {
+            check.record(Permission::Flush(span));
+        }
+        Some(check)
     }
 
     /// Passes a write to the function that implements it. `admit` checks the effects of each unit.
@@ -310,13 +340,13 @@ impl Executor {
         write: &ClientWrite,
         replies: Vec<Reply>,
         inputs: &Inputs,
-        mut admit: impl FnMut(&Keyspace<'_>) -> Result<(), Abort>,
+        mut admit: impl FnMut(&Keyspace<'_>, Option<&Unit>) -> Result<(), Abort>,
     ) -> Result<Result<Output, Decline>, Abort> {
         let result = match write {
             ClientWrite::Redis(pipeline) => {
                 let access = if pipeline.only_reads { Access::Read } else { Access::Write };
-                let redelivered = &self.redelivered.patterns;
-                let runner = UnitRunner { client: &pipeline.client, inputs, redelivered };
+                let runner = UnitRunner::new(&pipeline.client, inputs, &self.redelivered.patterns);
+                let admit = |db: &Keyspace<'_>, unit: &Unit| admit(db, Some(unit));
                 let pauses = |effect: &_| self.blocked.may_wake(effect);
                 let replies =
                     runner.pipeline(db, &pipeline.units, access, replies, pauses, admit)?;
@@ -340,7 +370,7 @@ impl Executor {
             }
         };
 
-        admit(db)?;
+        admit(db, None)?;
         Ok(result)
     }
 
@@ -397,7 +427,8 @@ impl Executor {
     /// Deletes the victims that still have the given version.
     pub(super) fn evict(&mut self, victims: &[(Key, Version)], inputs: &Inputs) -> Executed {
         let saw_expiry = Cell::new(false);
-        let role = ViewRole::Writer { subtxns: &self.subtxns, saw_expiry: &saw_expiry };
+        let role =
+            ViewRole::Writer { subtxns: &self.subtxns, saw_expiry: &saw_expiry, order: None };
         let view = View {
             state: self.state(),
             tip: Some(&self.batches.tip),
@@ -507,8 +538,8 @@ fn check_owned(state: &State, write: &ClientWrite) -> Result<(), WrongShard> {
 /// The result that the client gets, also after an abort.
 ///
 /// # Errors
-/// If the request must be executed again: [`Abort::Locked`], or [`Abort::Timeout`] of an inline
-/// limit.
+/// If the request must be executed again: [`Abort::Locked`], [`Abort::Wait`], or [`Abort::Timeout`]
+/// of an inline limit.
 fn conclude(
     result: Result<Result<Output, Decline>, Abort>,
     write: &ClientWrite,
@@ -518,7 +549,11 @@ fn conclude(
     let may_wait = !matches!(write, ClientWrite::Redis(pipeline) if pipeline.connections > 1);
     match result {
         Ok(result) => Ok(result),
-        Err(abort @ Abort::Locked(_)) if may_wait => Err(abort),
+        Err(abort @ (Abort::Locked(_) | Abort::Wait(_))) if may_wait => Err(abort),
+        // After any abort of a shared request, each of its clients sends its own.
+        Err(wait @ Abort::Wait(_)) => {
+            Ok(Ok(Output::Aborted(Box::new(Abort::Failed(wait.to_string())))))
+        }
         Err(Abort::Timeout) if may_wait && inputs.limit.is_inline() => Err(Abort::Timeout),
         Err(abort) if matches!(write, ClientWrite::Redis(_)) => {
             Ok(Ok(Output::Aborted(Box::new(abort))))

@@ -28,6 +28,7 @@ use std::time::{Duration, Instant};
 use std::{iter, mem};
 
 use futures::future::OptionFuture;
+use keyspace::redis::error::{Ticket, Wait};
 use openraft::alias::WatchSenderOf;
 use openraft::async_runtime::watch::{WatchReceiver, WatchSender};
 use openraft::errors::ClientWriteError;
@@ -49,12 +50,12 @@ use tokio::sync::{mpsc, oneshot};
 use tokio::task::yield_now;
 use tokio::time::{MissedTickBehavior, interval, sleep_until, timeout};
 
-use crate::executor::headroom::PACING_KEY;
-use crate::executor::throttle::{Backlog, THROTTLE_KEY};
+use crate::executor::throttle::Backlog;
 use crate::executor::{Executed, Executor, Inputs, Job, Woken};
 use crate::raft::adapter::type_config::{ResultCallback, TypeConfig};
 use crate::raft::replica::Replica;
 use crate::raft::replica::chain::{Chain, ChainState};
+use crate::raft::replica::parked::{ParkedJobs, PendingJob};
 use crate::raft::replica::proposals::{
     JobAnswer, JobQueues, QueuedJob, inline_limit, thread_limit,
 };
@@ -103,22 +104,14 @@ struct ExecutionTask {
     /// The jobs of the batches that are not proposed to Raft yet.
     waiters: VecDeque<BatchWaiter>,
     parked: ParkedJobs,
+    /// Whether timeouts were checked since the parked jobs were last tried.
+    must_retry_parked: bool,
+    /// The ticket of the newest job.
+    last_ticket: Ticket,
     /// Whether the tip has the keys. A replica can be elected while it loads a snapshot.
     is_loaded: bool,
     /// The checks of timeouts since the last round with work.
     idle_ticks: u32,
-}
-
-/// The jobs that wait for locked keys, the [`PACING_KEY`] or the [`THROTTLE_KEY`].
-#[derive(Default)]
-struct ParkedJobs {
-    /// In FIFO order, each with the keys that it has waited for.
-    jobs: VecDeque<(QueuedJob, BTreeSet<Key>)>,
-    /// All those keys. A transaction that would lock one waits behind the jobs, so that none of
-    /// them starves.
-    wanted: BTreeSet<Key>,
-    /// Whether subtransactions may have timed out since the jobs were last tried.
-    may_be_free: bool,
 }
 
 /// What the task waits for between two rounds, besides new jobs.
@@ -142,6 +135,8 @@ pub(crate) async fn run(replica: Replica, queues: JobQueues<mpsc::Receiver<Queue
         chain: new_chain(),
         waiters: VecDeque::new(),
         parked: ParkedJobs::default(),
+        must_retry_parked: false,
+        last_ticket: Ticket::default(),
         is_loaded: true,
         idle_ticks: 0,
         replica,
@@ -257,7 +252,7 @@ impl ExecutionTask {
         self.rebase().await?;
 
         let may_unlock =
-            mem::take(&mut self.parked.may_be_free) || proposals.iter().any(holds_locks);
+            mem::take(&mut self.must_retry_parked) || proposals.iter().any(holds_locks);
         let mut started = host::now();
         let mut expired_at = started;
 
@@ -265,13 +260,15 @@ impl ExecutionTask {
             // A round of long scripts can take many seconds. Other jobs must not wait for its end.
             if started - expired_at > TICK && !proposal.job.is_urgent() {
                 for proposal in take_queued(urgent) {
-                    self.run(proposal, BTreeSet::new(), &mut started).await?;
+                    let job = self.admit(proposal);
+                    self.run(job, &mut started).await?;
                 }
                 self.expire();
                 self.run_parked(&mut started).await?;
                 expired_at = started;
             }
-            self.run(proposal, BTreeSet::new(), &mut started).await?;
+            let job = self.admit(proposal);
+            self.run(job, &mut started).await?;
         }
 
         // A transaction may have ended or timed out, and so have unlocked keys for parked jobs.
@@ -282,30 +279,34 @@ impl ExecutionTask {
         Ok(())
     }
 
+    /// Gives a new job its ticket.
+    fn admit(&mut self, proposal: QueuedJob) -> PendingJob {
+        self.last_ticket.0 += 1;
+        PendingJob { proposal, ticket: self.last_ticket, locks: BTreeSet::new(), wait: None }
+    }
+
     /// Tries all parked jobs again, in their order. Those that are still blocked are parked again.
     async fn run_parked(&mut self, started: &mut Instant) -> Result<(), Stopped> {
-        self.parked.wanted.clear();
-        for (proposal, keys) in mem::take(&mut self.parked.jobs) {
-            self.run(proposal, keys, started).await?;
+        for job in self.parked.take() {
+            self.run(job, started).await?;
         }
         Ok(())
     }
 
-    /// Executes a job that has waited for `keys`, and then the follow-up jobs that writes have left
-    /// in the executor ([`Executor::owed_job`]).
-    async fn run(
-        &mut self,
-        proposal: QueuedJob,
-        keys: BTreeSet<Key>,
-        started: &mut Instant,
-    ) -> Result<(), Stopped> {
+    /// Executes or parks a job. Then executes the follow-up jobs that writes have left in the
+    /// executor ([`Executor::owed_job`]).
+    async fn run(&mut self, job: PendingJob, started: &mut Instant) -> Result<(), Stopped> {
         self.pace(started).await?;
-        self.execute(proposal, keys).await?;
+        let ticket = job.ticket;
+        match self.execute(job).await? {
+            Some(waiting) => self.parked.push(waiting),
+            None => self.executor.release(ticket),
+        }
 
         while let Some(job) = self.executor.owed_job() {
             self.pace(started).await?;
             if self.replica.group.leads() && self.is_loaded {
-                self.execute_now(&Arc::new(job)).await?;
+                self.execute_now(&Arc::new(job), None).await?;
             }
         }
         Ok(())
@@ -368,56 +369,51 @@ impl ExecutionTask {
         Ok(())
     }
 
-    /// Executes a job, or parks the job if a key is locked. The job has waited for `keys` before.
-    async fn execute(
-        &mut self,
-        mut proposal: QueuedJob,
-        mut keys: BTreeSet<Key>,
-    ) -> Result<(), Stopped> {
+    /// Executes a job. Returns the job if it must wait.
+    async fn execute(&mut self, job: PendingJob) -> Result<Option<PendingJob>, Stopped> {
+        let PendingJob { mut proposal, ticket, mut locks, wait } = job;
+
         // Skip a job whose sender no longer waits, or has withdrawn the job. Once the executor has
         // won the claim, the sender can't withdraw the job any more.
         if proposal.sender.is_closed() {
-            return Ok(());
+            return Ok(None);
         }
         if let Some(claim) = proposal.claim.take()
             && !claim.take()
         {
-            return Ok(());
+            return Ok(None);
         }
 
-        let was_paced = keys.remove(&*PACING_KEY);
-        let was_throttled = keys.remove(&*THROTTLE_KEY);
         let group = &self.replica.group;
         let executed = if !group.leads() || !self.is_loaded {
             let leader = group.leader().filter(|leader| leader.node != group.me.node);
             self.executor.resign();
             self.answer_woken();
             Executed::Refused(Error::NotLeader { leader })
-        } else if was_paced && self.is_pacing() {
-            Executed::Blocked(vec![PACING_KEY.clone()])
-        } else if was_throttled && self.is_throttling() {
-            Executed::Blocked(vec![THROTTLE_KEY.clone()])
-        } else if self.must_wait(&proposal.job, &keys) {
+        } else if let Some(wait) = wait.filter(|wait| self.lasts(*wait)) {
+            Executed::Waiting(wait)
+        } else if self.must_wait(&proposal.job, &locks) {
             Executed::Blocked(self.executor.will_wait_for(&proposal.job).cloned().collect())
         } else {
             // Any job may log what an old release can't read. The level must say so first.
             if (1..OLDEST).contains(&self.executor.level()) {
                 tracing::info!(level = OLDEST, "upgrading the data of an old release");
-                self.execute_now(&Arc::new(Job::Action(Action::RaiseLevel(OLDEST)))).await?;
+                self.execute_now(&Arc::new(Job::Action(Action::RaiseLevel(OLDEST))), None).await?;
             }
-            self.execute_now(&proposal.job).await?
+            self.execute_now(&proposal.job, Some(ticket)).await?
         };
 
         let QueuedJob { job, sender, pause, .. } = match executed {
             Executed::Blocked(more) => {
-                keys.extend(more);
-                self.parked.wanted.extend(keys.iter().cloned());
-                self.parked.jobs.push_back((proposal, keys));
-                return Ok(());
+                locks.extend(more);
+                return Ok(Some(PendingJob { proposal, ticket, locks, wait: None }));
+            }
+            Executed::Waiting(wait) => {
+                return Ok(Some(PendingJob { proposal, ticket, locks, wait: Some(wait) }));
             }
             Executed::Logged(index, outcome) if reads_tip(&proposal.job) => {
                 proposal.sender.send(Ok(JobAnswer::Applied(index, outcome, None))).ok();
-                return Ok(());
+                return Ok(None);
             }
             _ => proposal,
         };
@@ -429,7 +425,7 @@ impl ExecutionTask {
             self.submit().await?;
             timeout(PAUSE_MAX + slow_disks::allowance(), pause).await.ok();
         }
-        Ok(())
+        Ok(None)
     }
 
     /// Whether a job must be parked without an attempt: one of the `keys` that it has waited for is
@@ -441,19 +437,25 @@ impl ExecutionTask {
 
     /// Whether jobs that add data must wait. New ones don't overtake those that wait already.
     fn is_pacing(&self) -> bool {
-        self.parked.wanted.contains(&*PACING_KEY) || self.replica.memory_budget.must_pace()
+        self.parked.has_paced || self.replica.memory_budget.must_pace()
     }
 
-    /// Whether jobs that have waited for the search indexer must go on waiting.
-    fn is_throttling(&self) -> bool {
-        self.executor.is_throttling(self.backlog(), self.replica.time.now().group_ms())
+    /// Whether a parked job must go on waiting, so that another attempt would be wasted.
+    fn lasts(&self, wait: Wait) -> bool {
+        match wait {
+            Wait::Memory => self.is_pacing(),
+            Wait::Indexer => {
+                self.executor.is_throttling(self.backlog(), self.replica.time.now().group_ms())
+            }
+            Wait::Write(earlier) => self.executor.is_waiting(earlier),
+        }
     }
 
     fn backlog(&self) -> Backlog {
         Backlog {
             bytes: self.replica.state.indexer().backlog_bytes(),
             is_awaited: self.replica.state.indexer().is_awaited(),
-            has_queue: self.parked.wanted.contains(&*THROTTLE_KEY),
+            has_queue: self.parked.has_throttled,
         }
     }
 
@@ -474,7 +476,7 @@ impl ExecutionTask {
             Executed::Provisional(reply) => Ok(JobAnswer::Provisional(reply)),
             Executed::Parked => Ok(JobAnswer::Parked),
             Executed::Refused(error) => Err(error),
-            Executed::Blocked(_) | Executed::Slow => {
+            Executed::Blocked(_) | Executed::Waiting(_) | Executed::Slow => {
                 Err(Error::unavailable("the request took too long"))
             }
         };
@@ -541,10 +543,14 @@ impl ExecutionTask {
     }
 
     /// Executes a job in this task, or on another thread if the job turns out to be slow.
-    async fn execute_now(&mut self, job: &Arc<Job>) -> Result<Executed, Stopped> {
+    async fn execute_now(
+        &mut self,
+        job: &Arc<Job>,
+        ticket: Option<Ticket>,
+    ) -> Result<Executed, Stopped> {
         let is_paced = self.is_pacing();
         let backlog = self.backlog();
-        let inputs = Inputs { is_paced, backlog, ..self.replica.inputs(inline_limit()) };
+        let inputs = Inputs { ticket, is_paced, backlog, ..self.replica.inputs(inline_limit()) };
         let executed = self.executor.execute(job, &inputs);
         self.answer_woken();
         if !matches!(executed, Executed::Slow) {
@@ -556,7 +562,7 @@ impl ExecutionTask {
         self.submit().await?;
         let mut executor = mem::take(&mut self.executor);
         let job = Arc::clone(job);
-        let inputs = Inputs { is_paced, backlog, ..self.replica.inputs(thread_limit()) };
+        let inputs = Inputs { ticket, is_paced, backlog, ..self.replica.inputs(thread_limit()) };
         let (executed, executor) = on_thread(move || (executor.execute(&job, &inputs), executor))
             .await
             .map_err(|_| Stopped)?;
@@ -568,7 +574,7 @@ impl ExecutionTask {
     /// Ends the subtransactions that block parked jobs for too long, and the jobs whose deadline
     /// has passed.
     fn expire(&mut self) {
-        self.parked.may_be_free = true;
+        self.must_retry_parked = true;
         let now = self.replica.time.now().group_ms();
         let mut wanted = Vec::new();
         for key in &self.parked.wanted {
@@ -583,23 +589,13 @@ impl ExecutionTask {
 
         // Refuse a job shortly before its deadline, while its sender still waits. The sender then
         // knows that the job had no effect.
-        for (proposal, keys) in mem::take(&mut self.parked.jobs) {
-            if proposal.deadline.left() > 2 * TICK {
-                self.parked.jobs.push_back((proposal, keys));
+        for job in self.parked.take() {
+            if job.proposal.deadline.left() > 2 * TICK {
+                self.parked.push(job);
             } else {
-                let late = Error::unavailable(if keys.contains(&*PACING_KEY) {
-                    "the write has waited too long for a snapshot or for defragmentation"
-                } else if keys.contains(&*THROTTLE_KEY) {
-                    "the write has waited too long for the search indexer"
-                } else {
-                    "a transaction has locked the key for too long"
-                });
-                proposal.sender.send(Err(late)).ok();
+                self.executor.release(job.ticket);
+                job.refuse();
             }
-        }
-
-        if self.parked.jobs.is_empty() {
-            self.parked.wanted.clear();
         }
     }
 

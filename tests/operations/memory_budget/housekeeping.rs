@@ -16,6 +16,7 @@ use crate::common::resp::connect;
 use crate::common::until::until;
 use crate::common::world::{World, port_of, redis};
 use crate::durability::bounded_disk::disk_bytes;
+use crate::redis::connections::Raw;
 use crate::redis::overload::build_disk_faults;
 
 const MIB: usize = 1024 * 1024;
@@ -189,6 +190,35 @@ async fn puts_wait_for_a_stalled_snapshot_but_deletes_and_changes_of_expiry_do_n
     fs::remove_file(world.directory().join(STALL)).expect("the snapshot goes on");
     writer.join().expect("all puts succeed");
     assert_eq!(script.next(), ":1");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow; needs Linux: LD_PRELOAD"]
+async fn a_delete_waits_for_a_paced_put_of_its_key_but_consumers_drain_their_list() {
+    let mut world = World::new();
+    let nodes = start(&mut world, &["--max-memory 96MiB --snapshot-log-size 8MiB"]).await;
+    let url = &nodes[0].url;
+    let keys = fill(&world, &nodes[0], LARGE_BYTES).await;
+    let mut client = connect(url);
+    assert_eq!(client.call("CONFIG SET redeliver-keys jobs"), "OK");
+    assert_eq!(client.call("RPUSH jobs 1 2 3"), ":3");
+    stall_snapshot(&world, &nodes[0]).await;
+    let writer = overwrite_until_paced(&nodes[0], keys).await;
+
+    let mut producer = Raw::sending(url, "RPUSH jobs 4\r\n");
+    Raw::sending(url, "SET k old\r\n").time_out();
+    let mut deleter = Raw::sending(url, "DEL k\r\n");
+
+    assert_eq!(client.call("LPOP jobs"), "1");
+    assert_eq!(client.call("BLPOP jobs 0"), "[jobs 2]");
+    assert_eq!(client.call("LMPOP 1 jobs LEFT"), "[jobs [3]]");
+    assert_eq!(client.call("EXISTS jobs k"), ":0");
+
+    fs::remove_file(world.directory().join(STALL)).expect("the snapshot goes on");
+    writer.join().expect("all puts succeed");
+    producer.expect(":1");
+    deleter.expect(":");
+    assert_eq!(client.call("GET k"), "nil");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

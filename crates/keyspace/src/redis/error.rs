@@ -59,7 +59,29 @@ pub enum Abort {
     /// Any other reason, as an error reply with its code.
     #[error("{0}")]
     Failed(String),
+    /// The request waits at its leader, and is executed again. This is never sent or logged.
+    #[error("ERR the write must wait for {0}")]
+    #[serde(skip)]
+    Wait(Wait),
 }
+
+/// What a write can wait for, besides a lock.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
+pub enum Wait {
+    /// The write adds data, and such writes are *paced*.
+    #[error("a snapshot or for defragmentation")]
+    Memory,
+    /// The write changes indexed keys, and such writes are *throttled*.
+    #[error("the search indexer")]
+    Indexer,
+    /// The write uses a key of this earlier request, which is waiting, too.
+    #[error("an earlier write of the same key")]
+    Write(Ticket),
+}
+
+/// The rank of a request in the order of arrival at its leader.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Default)]
+pub struct Ticket(pub u64);
 
 impl CommandError {
     /// An error with the usual code, `ERR`.
