@@ -177,8 +177,12 @@ impl ExecutionTask {
         let mut gatherer = Gatherer::default();
         let mut tick_filter = WakeFilter::default();
         let mut urgent_filter = WakeFilter::default();
+        let memory_budget = Arc::clone(&self.replica.memory_budget);
 
         loop {
+            // While eviction lags behind the writes, new requests stay in their queue, in order.
+            let awaits_eviction = memory_budget.is_behind();
+
             // Wait for a job, for the next check of timeouts, or for the end of the batch window.
             let open_until = match self.phase {
                 Phase::Batching { until } => Some(until),
@@ -187,6 +191,7 @@ impl ExecutionTask {
             let tick = poll_fn(|cx| tick_filter.poll(cx, |cx| ticks.poll_tick(cx)));
             let job = poll_fn(|cx| match urgent_filter.poll(cx, |cx| urgent.poll_recv(cx)) {
                 Poll::Ready(job) => Poll::Ready(job),
+                Poll::Pending if awaits_eviction => Poll::Pending,
                 Poll::Pending => normal.poll_recv(cx),
             });
             tokio::select! {
@@ -205,10 +210,14 @@ impl ExecutionTask {
                     round.push(first);
                 }
                 Some(()) = OptionFuture::from(open_until.map(sleep_until)) => {}
+                () = memory_budget.caught_up(), if awaits_eviction => {}
             }
 
             // Execute all jobs that have arrived, as one round.
-            round.extend(take_queued(&mut urgent).chain(take_queued(&mut normal)));
+            round.extend(take_queued(&mut urgent));
+            if !awaits_eviction {
+                round.extend(take_queued(&mut normal));
+            }
             if !round.is_empty() || !self.parked.jobs.is_empty() {
                 self.idle_ticks = 0;
                 self.round(&mut round, &mut urgent).await?;

@@ -16,6 +16,7 @@ use std::time::Instant;
 
 use sagedb_base::limits::{EXECUTION_TIME_MAX, INLINE_TIME_MAX};
 use sagedb_base::logs::SlowLines;
+use sagedb_base::presence::GAP_MIN;
 use sagedb_protocol::command::{Action, Outcome};
 use sagedb_protocol::cross_shard::StepReply;
 use sagedb_protocol::versions;
@@ -135,12 +136,6 @@ impl Replica {
         loop {
             self.check_trusted()?;
 
-            // New requests wait while eviction lags behind the writes.
-            if job.begins_request() && self.memory_budget.is_behind() {
-                let late = |_| Error::Overloaded { queue: "the queue of evictions".into() };
-                within(deadline, Box::pin(self.memory_budget.caught_up())).await.map_err(late)?;
-            }
-
             let answer = self.enqueue(&job, pause.take(), deadline).await?;
             // The outcome in a wrong state says nothing about the outcome on the other replicas.
             if self.is_quarantined() {
@@ -158,6 +153,12 @@ impl Replica {
             // A rejected batch has changed nothing, so the job can safely execute again.
             if !matches!(answer, JobAnswer::Rejected) {
                 return Ok(answer);
+            }
+
+            // The job has lost its place in the queue. If its client may have timed out meanwhile,
+            // a newer write may be ahead of it. So its node must check the client first.
+            if job.begins_request() && host::now() >= started + GAP_MIN {
+                return Err(Error::unavailable("the batch of the write was rejected"));
             }
         }
     }
