@@ -10,6 +10,7 @@ use std::time::Duration;
 use redis::Cmd;
 use tokio::time::sleep;
 
+use crate::cluster::nodes::node;
 use crate::common::group::Group;
 use crate::common::link::Link;
 use crate::common::metrics::Metrics;
@@ -79,6 +80,25 @@ async fn with_slow_disk(world: &mut World, sync_ms: usize) -> (Group, Node) {
     assert_eq!(connect(&coordinator.url).call("SET warm up"), "OK");
     fs::write(world.directory().join("slow"), vec![0; sync_ms]).expect("a file");
     (group, coordinator)
+}
+
+/// A cluster of one node, whose syncs hang during [`stall_disk`].
+async fn lone_node(world: &mut World) -> Node {
+    build_disk_faults(world).await;
+    let port = world.port();
+    let mut node = node(world, 1, port, &format!("127.0.0.1:{port}"), &[]);
+    node.launch.env.push(("LD_PRELOAD".into(), "./stall.so".into()));
+    world.start(&mut node).await;
+    assert_eq!(connect(&node.url).call("SET warm up"), "OK");
+    node
+}
+
+/// Lets all syncs hang while `clients` runs.
+async fn stall_disk(world: &World, clients: impl Future<Output = ()>) {
+    let stall = world.directory().join("stall");
+    fs::write(&stall, "").expect("a file");
+    clients.await;
+    fs::remove_file(stall).expect("the disk goes on");
 }
 
 async fn dropped(world: &World, url: &str) -> f64 {
@@ -294,4 +314,37 @@ async fn a_small_transaction_does_not_wait_for_a_large_one_that_follows_it() {
     let _importer = Raw::sending(url, large);
     client.expect("+OK");
     assert!(carried() < BULK_BYTES, "{} bytes went first", carried());
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow; needs Linux: LD_PRELOAD"]
+async fn a_lone_node_with_a_stalled_disk_drops_writes_only_if_their_client_has_timed_out() {
+    let mut world = World::new();
+    let node = lone_node(&mut world).await;
+    let url = &node.url;
+
+    // Like ioredis, the client has several commands in flight, and reconnects to the same node.
+    let mut old = Raw::connect(url).expect("connected");
+    let mut new = Raw::connect(url).expect("connected");
+    stall_disk(&world, async {
+        old.send("SET first 1\r\n");
+        sleep(TIMEOUT).await;
+        old.send("SET k old\r\n");
+        old.half_close();
+        new.send("SET k new\r\n");
+    })
+    .await;
+    new.expect("+OK");
+    old.expect("+OK");
+    old.expect("-UNAVAILABLE ");
+    assert_eq!(connect(url).call("GET k"), "new");
+
+    assert_all_execute(&world, url, 3000, async || {
+        stall_disk(&world, async {
+            drop(Raw::sending(url, pushes(3000)));
+            sleep(TIMEOUT).await;
+        })
+        .await;
+    })
+    .await;
 }

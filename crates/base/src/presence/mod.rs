@@ -7,8 +7,9 @@
 //! **After a gap, a write leaves its node only if its connection is still open.**
 //!
 //! - A *gap* is at least [`GAP_MIN`] in which the process hung, the node had no contact with a
-//!   majority, or the write waited. A lone node has none. Without a gap, a client may send a write
-//!   and close at once.
+//!   majority, or the write waited. At a lone node, only the wait counts. Without a gap, a client
+//!   may send a write and close at once.
+//! - A failover is a gap for the writes that meet it, even if it is shorter. A handover is not.
 //! - *Open* means that the input is drained, and that no close has followed it for [`CLOSE_WAIT`].
 //!
 //! A client has abandoned a write only if it has waited in vain. One that closes within 50 ms after
@@ -114,15 +115,13 @@ impl PresenceLease {
         LEASE.try_with(|lease| *lease).ok()?
     }
 
-    /// Whether the lease of these clients is in force. A lone server needs none.
+    /// Whether the lease of these clients is in force.
     pub fn covers(self, clients: &[Arc<Presence>], now: Instant) -> bool {
         let Some(first) = clients.first() else { return false };
         let mut detector = first.server.detector.lock();
         detector.record_running(now);
 
-        now < self.until
-            && detector.contact != Contact::Alone
-            && detector.last.is_none_or(|gap| gap.lasted_until <= self.checked_at)
+        now < self.until && detector.last.is_none_or(|gap| gap.lasted_until <= self.checked_at)
     }
 }
 
@@ -164,7 +163,7 @@ pub fn record_progress() {
 /// The result of a [`check`] that has found no close.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Verdict {
-    /// The write can't be abandoned: it has no client, or the server is alone.
+    /// The write can't be abandoned, because it has no client.
     Exempt,
     /// The write may be sent.
     Present,
@@ -242,9 +241,6 @@ fn judge(
 
     let Some(first) = clients.first() else { return Ok(Verdict::Exempt) };
     let mut detector = first.server.detector.lock();
-    if detector.contact == Contact::Alone {
-        return Ok(Verdict::Exempt);
-    }
     detector.record_running(now);
     let gap = detector.last;
     drop(detector);
@@ -517,9 +513,7 @@ impl Presence {
     /// has left, however quick each step of that pipeline was.
     pub fn record_reset(&self, now: Instant) {
         let evidence = self.evidence.lock();
-        let has_waited =
-            now >= evidence.busy_since + GAP_MIN && !self.has_closed_early_by(&evidence);
-        if has_waited && self.server.detector.lock().contact != Contact::Alone {
+        if now >= evidence.busy_since + GAP_MIN && !self.has_closed_early_by(&evidence) {
             self.record_left();
         }
     }

@@ -69,10 +69,18 @@ async fn the_check_loses_no_input_of_a_patient_client() {
 }
 
 #[tokio::test]
-async fn a_lone_server_drops_nothing() {
-    let (client, _socket, presence) = after_gap(Contact::Alone).await;
+async fn at_a_lone_server_a_hang_is_no_gap_but_the_wait_of_a_write_is() {
+    let (client, socket, presence) = connect(Contact::Alone).await;
     drop(client);
-    assert_eq!(on_behalf_of(vec![presence], check(deadline())).await, Ok(Verdict::Exempt));
+    while socket.probe().is_open() {
+        tokio::task::yield_now().await;
+    }
+
+    let after_hang = host::now() + GAP_MIN * 4;
+    presence.record_arrival(Some(after_hang), after_hang);
+    let mut check = DeferredCheck::new(vec![presence]);
+    assert_eq!(check.poll(after_hang), Ok(Verdict::Present));
+    assert_eq!(check.poll(after_hang + GAP_MIN), Err(ClientLeft));
 }
 
 #[tokio::test]
