@@ -357,7 +357,7 @@ impl GroupView {
         let needs_leader = kind != RequestKind::AnyRead;
         let (silent, leads) = match result {
             Ok(Ok(_)) if needs_leader => (Some(false), Some(true)),
-            Ok(Err(Error::NotLeader { .. })) => (Some(false), Some(false)),
+            Ok(Err(Error::NotLeader { .. } | Error::Failover { .. })) => (Some(false), Some(false)),
             Ok(_) => (Some(false), None),
             // The call has not left this process. That says nothing about the member.
             Err(CallError::Overloaded(_) | CallError::Abandoned) => (None, None),
@@ -378,7 +378,9 @@ impl GroupView {
         {
             state.set_leader(match result {
                 Ok(Ok(_)) => Some(member.clone()),
-                Ok(Err(Error::NotLeader { leader })) => leader.clone().map(Contact::from),
+                Ok(Err(Error::NotLeader { leader } | Error::Failover { leader })) => {
+                    leader.clone().map(Contact::from)
+                }
                 _ => None,
             });
             self.leader_changed.notify_waiters();

@@ -10,7 +10,7 @@
 //!   happened. If there is none in time, the request ends with `OutcomeUnknown`, whatever the last
 //!   attempt returned (`docs/decisions/writes.md`).
 //! - **A write whose client has left** during an outage is not sent again
-//!   ([`presence`](sagedb_base::presence)).
+//!   ([`presence`]). A failover counts as an outage, however short it is.
 //! - **`WrongShard`** ends a request: no member of this group can answer it. The coordinator
 //!   redirects it to the group that owns the key now.
 //! - **Overload** ends a request at once, so that retries don't add to it. So does a leader without
@@ -40,7 +40,7 @@ use sagedb_base::limits::{
     ROUTE_PAUSE_MAX,
 };
 use sagedb_base::planted::{self, Bug};
-use sagedb_base::presence::ClientLeft;
+use sagedb_base::presence::{self, ClientLeft};
 use sagedb_types::host;
 
 use crate::metrics::Counter;
@@ -115,6 +115,10 @@ struct RetryState {
     hint: Option<Contact>,
     /// The members that were tried since the last pause.
     asked: Vec<Contact>,
+    /// The URLs of those that could not be reached.
+    unreachable: Vec<Arc<str>>,
+    /// Whether the request has found that its group has lost its leader.
+    has_met_failover: bool,
     attempts: u32,
     pause: Duration,
     last_error: Option<Error>,
@@ -143,6 +147,8 @@ impl RetryState {
             has_soft_deadline: false,
             hint: None,
             asked: Vec::new(),
+            unreachable: Vec::new(),
+            has_met_failover: false,
             attempts: 0,
             pause: ROUTE_PAUSE_MIN,
             last_error: None,
@@ -163,6 +169,10 @@ impl RetryState {
         candidates: impl FnOnce() -> Candidates,
         left: Duration,
     ) -> RetryStep<T> {
+        if let Some(result) = &result {
+            self.detect_failover(result);
+        }
+
         let verdict =
             result.map(|result| self.keep_unknown_outcome(judge_attempt(self.kind, result)));
         match verdict {
@@ -201,6 +211,29 @@ impl RetryState {
             Some(pause) => RetryStep::Wait(pause),
             None => RetryStep::Done(Err(self.final_error(&candidates))),
         }
+    }
+
+    /// Records whether an attempt shows a failover. Either a member says so, or it has not noticed
+    /// yet, and names a leader that can't be reached.
+    fn detect_failover<T>(&mut self, result: &AttemptResult<T>) {
+        let named = match result {
+            Ok(Err(Error::Failover { leader })) => {
+                self.has_met_failover = true;
+                // The member may have become the leader itself.
+                if let Some(leader) = leader {
+                    self.asked.retain(|asked| *asked.url != *leader.url);
+                }
+                return;
+            }
+            Ok(Err(Error::NotLeader { leader: Some(leader) })) => Some(leader.url.as_str()),
+            // A connection can also break while its member is alive, so only a new one counts.
+            Err(CallError::NotSent(_)) => {
+                self.unreachable.extend(self.asked.last().map(|asked| Arc::clone(&asked.url)));
+                self.hint.as_ref().map(|hint| &*hint.url)
+            }
+            _ => None,
+        };
+        self.has_met_failover |= self.unreachable.iter().any(|url| Some(&**url) == named);
     }
 
     /// For how long further attempts may begin, with `left` until the hard deadline.
@@ -282,6 +315,7 @@ impl RetryState {
     fn take_pause(&mut self, left: Duration) -> Option<Duration> {
         let pause = self.pause;
         self.asked.clear();
+        self.unreachable.clear();
         self.pause = (pause * 2).min(ROUTE_PAUSE_MAX);
         if pause < left { Some(pause) } else { None }
     }
@@ -323,6 +357,9 @@ where
                 if state.is_retry() {
                     retries.inc();
                 }
+                if state.has_met_failover {
+                    presence::record_failover();
+                }
 
                 let is_in_doubt = state.lost.is_some();
                 let plan = AttemptPlan { timeout, is_first: !state.is_retry(), is_in_doubt };
@@ -334,8 +371,10 @@ where
 
                 // An attempt outlives a fixed deadline by much only if it waits for a transfer.
                 // But a leader knows what the request waits for, so its timeout stands.
-                let is_interrupted =
-                    matches!(result, Some(Err(_) | Ok(Err(Error::NotLeader { .. }))));
+                let is_interrupted = matches!(
+                    result,
+                    Some(Err(_) | Ok(Err(Error::NotLeader { .. } | Error::Failover { .. })))
+                );
                 if is_interrupted && host::now() > deadline.instant() + KEEP_ALIVE_INTERVAL {
                     deadline = original;
                 }
@@ -372,7 +411,9 @@ fn judge_attempt<T>(kind: RequestKind, result: AttemptResult<T>) -> AttemptVerdi
     match result {
         Ok(Ok(reply)) => AttemptVerdict::Done(Ok(reply)),
         Ok(Err(error)) => match error {
-            Error::NotLeader { leader } => AttemptVerdict::NotLeader(leader),
+            Error::NotLeader { leader } | Error::Failover { leader } => {
+                AttemptVerdict::NotLeader(leader)
+            }
             Error::OutcomeUnknown { reason } => lost(reason),
             error @ Error::Unavailable { .. } => AttemptVerdict::Another(error),
             error @ (Error::WrongShard(_)

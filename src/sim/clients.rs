@@ -293,7 +293,8 @@ impl KvClients {
             Ok(Response::Kv(Ok(reply))) => (Ok(results(reply)), Next::Same),
             Ok(Response::Kv(Err(error))) => {
                 let next = match &error {
-                    Error::NotLeader { leader: Some(leader) } => {
+                    Error::NotLeader { leader: Some(leader) }
+                    | Error::Failover { leader: Some(leader) } => {
                         net::addr_of(&leader.url).map_or(Next::Another, Next::Leader)
                     }
                     error if error.is_settled() => Next::Same,

@@ -371,6 +371,77 @@ async fn a_frozen_node_drops_abandoned_commands_that_write_no_key() {
     assert!(executed.is_empty(), "{executed:?}");
 }
 
+/// The client has a very short deadline, and the failover is much shorter than half a second.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_write_that_finds_no_leader_is_dropped_if_its_client_closes() {
+    let mut world = World::new();
+    let ([mut group], coordinator) = world.cluster([3]).await;
+    group.until_all_vote().await;
+    let url = &coordinator.url;
+    let mut patient = connect(url);
+    assert_eq!(patient.call("SET k first"), "OK");
+
+    let retries = async || Metrics::of(&world.http, url).await.value("sage_retries_total");
+    let retries_before = retries().await;
+
+    // The election can't end before the client has closed.
+    let leader = group.leader().await;
+    let voter = group.others(leader)[0];
+    group.signal(voter, Signal::STOP);
+    group.kill(leader);
+    let mut departed = Raw::sending(url, "SET k old\r\n");
+    until("the write has missed the leader", async || {
+        if retries().await > retries_before { Ok(()) } else { Err("no retry".to_owned()) }
+    })
+    .await;
+    departed.half_close();
+    patient.send("SET k new");
+    group.signal(voter, Signal::CONT);
+
+    departed.expect("-UNAVAILABLE ");
+    assert_eq!(patient.next(), "OK");
+    assert_eq!(patient.call("GET k"), "new");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
+async fn a_client_may_send_and_close_during_a_handover() {
+    let mut world = World::new();
+    let ([group], coordinator) = world.cluster([3]).await;
+    group.until_all_vote().await;
+
+    // A busy machine has gaps of its own, so a round with a drop is repeated, but only twice.
+    for _ in 0..3 {
+        let mut clients = Vec::new();
+        let sending = async {
+            loop {
+                let mut client = Raw::sending(&coordinator.url, "INCR sent\r\n");
+                client.half_close();
+                clients.push(client);
+                sleep(Duration::from_millis(2)).await;
+                if clients.len() > 100 && !clients.remove(0).line().starts_with(':') {
+                    break;
+                }
+            }
+        };
+        let handing_over = async {
+            for _ in 0..3 {
+                let next = group.url(group.follower().await);
+                world.sage(next, &["member", "lead", next]).await.exited(0);
+            }
+        };
+
+        let has_dropped = tokio::select! {
+            () = sending => true,
+            () = handing_over => clients.iter_mut().any(|client| !client.line().starts_with(':')),
+        };
+        if !has_dropped {
+            return;
+        }
+    }
+    panic!("each round of handovers has dropped a write");
+}
+
 /// Its clients can't have written at another node.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_frozen_lone_node_executes_the_writes_of_departed_clients() {

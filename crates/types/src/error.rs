@@ -234,6 +234,13 @@ pub enum Error {
     /// `415`: the body is not of a type or encoding that can be stored.
     #[error("{0}")]
     UnsupportedMediaType(String),
+    /// `503`: the write has found no leader, and no handover explains that. It was not executed.
+    /// Clients get [`Error::Unavailable`] instead.
+    #[error("the shard has lost its leader")]
+    Failover {
+        /// The leader that was elected while the write waited.
+        leader: Option<Member>,
+    },
 }
 
 /// Why a user may not do something.
@@ -298,7 +305,7 @@ impl Error {
             Self::ValueTooLarge { .. } => Code::ValueTooLarge,
             Self::UnsupportedMediaType(_) => Code::UnsupportedMediaType,
             Self::WrongShard(_) => Code::WrongShard,
-            Self::NotLeader { .. } => Code::NoLeader,
+            Self::NotLeader { .. } | Self::Failover { .. } => Code::NoLeader,
             Self::Unavailable { .. }
             | Self::CrossShard
             | Self::NoSession
@@ -347,6 +354,7 @@ impl Error {
             | Self::UnsupportedMediaType(_)
             | Self::WrongShard(_)
             | Self::NotLeader { .. }
+            | Self::Failover { .. }
             | Self::Unavailable { .. }
             | Self::Overloaded { .. }
             | Self::CrossShard

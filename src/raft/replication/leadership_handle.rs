@@ -5,7 +5,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use parking_lot::Mutex;
-use sagedb_types::ids::{NodeId, Vote};
+use sagedb_types::ids::{NodeId, Term, Vote};
 use sagedb_types::ring::topology::Member;
 use tokio::sync::{Notify, mpsc, oneshot};
 use tokio::time::Instant;
@@ -30,6 +30,8 @@ pub(crate) struct LeadershipHandle {
     events: mpsc::Sender<QueuedEvent>,
     stance: Mutex<Stance>,
     is_retiring: AtomicBool,
+    /// The last term whose leader has begun a handover.
+    handover_term: Mutex<Option<Term>>,
     /// The last change of leader, unless it was a handover.
     failover: Mutex<Option<Failover>>,
     failed_over: Notify,
@@ -52,6 +54,7 @@ impl LeadershipHandle {
             events,
             stance: Mutex::default(),
             is_retiring: false.into(),
+            handover_term: Mutex::default(),
             failover: Mutex::default(),
             failed_over: Notify::new(),
         };
@@ -66,6 +69,9 @@ impl LeadershipHandle {
     /// Queues an event. If the queue is full, the event is dropped, and a timeout has to make up
     /// for the loss.
     pub(crate) fn notify(&self, event: Event) {
+        if let Event::HandoverBegun { term, .. } = event {
+            self.record_handover(term);
+        }
         self.events.try_send(QueuedEvent { event, waiter: None }).ok();
     }
 
@@ -76,6 +82,21 @@ impl LeadershipHandle {
         let queued = QueuedEvent { event: Event::HandOver { to, reason }, waiter: Some(waiter) };
         self.events.send(queued).await.ok();
         ended.await.ok();
+    }
+
+    /// Records that the leader of a term hands over.
+    pub(crate) fn record_handover(&self, term: Term) {
+        let mut last = self.handover_term.lock();
+        *last = Some(term).max(*last);
+    }
+
+    /// Whether a handover explains why this replica knows no leader in a term: either the leader of
+    /// that term is leaving, or its successor is being elected in it.
+    pub(crate) fn is_in_handover(&self, term: Term) -> bool {
+        let Some(begun) = *self.handover_term.lock() else { return false };
+        let Stance { vote, is_leader_gone, .. } = self.stance();
+        let has_successor_failed = is_leader_gone && vote.is_some_and(|vote| vote.term > begun);
+        term <= begun.saturating_add(1) && !has_successor_failed
     }
 
     /// Records that the process is about to stop.

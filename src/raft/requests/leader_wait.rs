@@ -1,9 +1,13 @@
 //! Queues requests that arrive while the group has no leader. A failover takes less time than
 //! another round trip from the coordinator.
+//!
+//! After a failover, a client's write still returns to its node, because the client may have timed
+//! out meanwhile. Only that node can [find out](sagedb_base::presence).
 
 use std::time::Duration;
 
 use openraft::async_runtime::watch::WatchReceiver;
+use sagedb_protocol::peer::Request;
 use sagedb_types::deadline::Deadline;
 use sagedb_types::error::Error;
 
@@ -21,8 +25,22 @@ impl Replica {
     /// Runs `call`. If the call fails because the group has no leader, waits for a leader and
     /// retries. Waits at most [`LEADER_WAIT`], and returns before the deadline, so that the caller
     /// still learns that nothing was done.
-    pub(crate) async fn with_leader<T, F>(
+    pub(crate) fn with_leader<T, F>(
         &self,
+        deadline: Deadline,
+        call: impl Fn() -> F,
+    ) -> impl Future<Output = Result<T, Error>>
+    where
+        F: Future<Output = Result<T, Error>>,
+    {
+        self.with_leader_for(None, deadline, call)
+    }
+
+    /// As [`Replica::with_leader`], but retries a request that commits a client's write only during
+    /// a handover. Otherwise, the wait ends with [`Error::Failover`].
+    pub(crate) async fn with_leader_for<T, F>(
+        &self,
+        request: Option<&Request>,
         deadline: Deadline,
         call: impl Fn() -> F,
     ) -> Result<T, Error>
@@ -40,13 +58,16 @@ impl Replica {
             let timeout = *timeout.get_or_insert_with(|| {
                 deadline.fixed().earlier_by(LEADER_WAIT_MARGIN).at_most(LEADER_WAIT)
             });
-            if timeout.has_passed() {
-                return result;
-            }
+            let must_return = request.is_some_and(Request::commits_write)
+                && !self.group.leadership.is_in_handover(self.group.term());
 
             let known = Box::pin(self.leader_known());
             let waited = tokio::time::timeout_at(timeout.instant().into(), known);
-            if waited.await.is_err() {
+            let has_leader = !timeout.has_passed() && waited.await.is_ok();
+            if must_return {
+                return Err(Error::Failover { leader: self.group.leader().filter(|_| has_leader) });
+            }
+            if !has_leader {
                 return result;
             }
         }

@@ -205,12 +205,10 @@ impl Replica {
             }
 
             // Requests of coordinators, and of replicas that act for a client.
-            Request::Kv { request, timeout_ms, is_first_attempt, .. } => {
+            Request::Kv { request: kv, timeout_ms, is_first_attempt, .. } => {
                 let deadline = deadline(timeout_ms);
-                Response::Kv(
-                    self.with_leader(deadline, || self.serve(request, *is_first_attempt, deadline))
-                        .await,
-                )
+                let serve = || self.serve(kv, *is_first_attempt, deadline);
+                Response::Kv(self.with_leader_for(Some(request), deadline, serve).await)
             }
             Request::Step { step, .. } if step.is_renewal() => Response::Stepped(self.renew(step)),
             Request::Step { step, timeout_ms } => {
@@ -233,9 +231,10 @@ impl Replica {
                 let watched = self.with_leader(deadline, || self.watch(request, deadline));
                 Response::Watched(Box::pin(watched).await)
             }
-            Request::Blocking { request, timeout_ms } => {
+            Request::Blocking { request: blocking, timeout_ms } => {
                 let deadline = deadline(timeout_ms);
-                let served = self.with_leader(deadline, || self.serve_blocking(request, deadline));
+                let serve = || self.serve_blocking(blocking, deadline);
+                let served = self.with_leader_for(Some(request), deadline, serve);
                 Response::Blocking(Box::pin(served).await)
             }
             Request::LongResult { write, index } => {

@@ -10,6 +10,7 @@
 //!   majority, or the write waited. At a lone node, only the wait counts. Without a gap, a client
 //!   may send a write and close at once.
 //! - A failover is a gap for the writes that meet it, even if it is shorter. A handover is not.
+//! - A failover is a gap for the writes that meet it, even if it is shorter. A handover is not.
 //! - *Open* means that the input is drained, and that no close has followed it for [`CLOSE_WAIT`].
 //!
 //! A client has abandoned a write only if it has waited in vain. One that closes within 50 ms after
@@ -157,6 +158,15 @@ pub fn any_has_timed_out() -> bool {
 pub fn record_progress() {
     if let Some(client) = current() {
         client.record_progress(host::now());
+    }
+}
+
+/// Records that a request of this task has found its group without a leader. A lone server has no
+/// failovers: its groups only lack a leader while it starts.
+pub fn record_failover() {
+    for client in CLIENTS.try_with(Vec::clone).unwrap_or_default() {
+        let is_alone = client.server.detector.lock().contact == Contact::Alone;
+        client.evidence.lock().has_met_failover |= !is_alone;
     }
 }
 
@@ -312,6 +322,7 @@ impl PresenceMonitor {
                 drained_bytes: 0,
                 waiting_since: now,
                 has_waited: may_be_late,
+                has_met_failover: false,
                 is_streaming: false,
                 silent_samples: 0,
                 keep_alive: KeepAlive::NORMAL,
@@ -437,6 +448,9 @@ struct Evidence {
     waiting_since: Instant,
     /// Whether commands have waited behind an earlier request, or for the end of a pause.
     has_waited: bool,
+    /// Whether the current request has found no leader. That delays no close, so a check need not
+    /// wait for one.
+    has_met_failover: bool,
     /// Whether the client was still sending at `open_at`.
     is_streaming: bool,
     /// Once this is [`SILENT_SAMPLES_MAX`], a close may be lost, until the next command arrives.
@@ -495,6 +509,9 @@ impl Presence {
             // With slow disks, each request gets here. The next one should not wait for a close.
             evidence.has_waited |=
                 !self.socket.is_open() || self.socket.unread_bytes() >= BULK_BYTES;
+        }
+        if evidence.has_met_failover && self.socket.is_open() {
+            evidence.has_met_failover = false;
         }
         evidence.waiting_since = now;
     }
@@ -574,6 +591,7 @@ impl Presence {
         let evidence = self.evidence.lock();
         self.has_left()
             || evidence.has_waited
+            || (evidence.has_met_failover && !self.socket.is_open())
             || (now >= evidence.waiting_since + GAP_MIN && !self.has_closed_early_by(&evidence))
             || gap.is_some_and(|gap| gap.affects(evidence.open_at, now))
     }

@@ -142,6 +142,8 @@ impl Driver {
                 raft.trigger().elect(pre_vote).await.ok();
             }
             Action::Transfer { successor } => {
+                let group = &self.replica.group;
+                group.leadership.record_handover(group.term());
                 raft.trigger().transfer_leader(successor).await.ok();
             }
             Action::Announce { leader, end } => self.reports.new_leader(leader, end),
