@@ -348,3 +348,30 @@ async fn a_lone_node_with_a_stalled_disk_drops_writes_only_if_their_client_has_t
     })
     .await;
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow; needs Linux: LD_PRELOAD"]
+async fn a_close_during_a_stall_is_early_only_if_replies_are_off_at_the_end() {
+    let mut world = World::new();
+    let (_group, coordinator) = with_slow_disk(&mut world, 0).await;
+    let url = &coordinator.url;
+
+    // The last command is several batches behind the one that stalls.
+    let log_and_close = async |last: &str| {
+        let mut logger = Raw::connect(url).expect("connected");
+        stall_disk(&world, async {
+            logger.send("CLIENT REPLY OFF\r\nRPUSH list x\r\n");
+            sleep(TIMEOUT).await;
+            logger.send("RPUSH list x\r\n".repeat(2499) + last);
+            logger.half_close();
+        })
+        .await;
+        logger.rest();
+    };
+
+    for last in ["CLIENT REPLY ON\r\n", "RESET\r\n", "RPUSH list cut-o"] {
+        log_and_close(last).await;
+        assert_eq!(connect(url).call("LPOP list 2"), "[x]", "{last}");
+    }
+    assert_all_execute(&world, url, 2500, async || log_and_close("").await).await;
+}

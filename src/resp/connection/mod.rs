@@ -403,6 +403,35 @@ impl<S: AsyncRead + AsyncWrite + Unpin> RespSocket<S> {
         false
     }
 
+    /// Reads the rest of the input of a client that has closed, and shows its commands to `visit`
+    /// without consuming them. Returns `false` if they are invalid, cut off, or too many to buffer.
+    pub(super) async fn peek_to_end(
+        &mut self,
+        user: Option<&User>,
+        mut visit: impl FnMut(&Argv),
+    ) -> bool {
+        while let Ok(1..) = poll_fn(|cx| self.poll_read(cx)).await {
+            if !self.has_capacity(user) {
+                return false;
+            }
+        }
+
+        let mut parser = self.parser.clone();
+        let mut chunks = self.backlog.iter();
+        loop {
+            match parser.next(self.limits) {
+                Ok(Some(args)) => visit(&args),
+                Ok(None) => {
+                    let Some(chunk) = chunks.next() else { return parser.is_empty() };
+                    parser.received.extend_from_slice(chunk);
+                    yield_now().await;
+                }
+                Err(ParseError::Skipped(_)) => {}
+                Err(_) => return false,
+            }
+        }
+    }
+
     /// Whether a read has found an orderly close, and not a reset.
     pub(super) fn has_ended_orderly(&self) -> bool {
         self.end == Some(InputEnd::Orderly)

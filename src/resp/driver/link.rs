@@ -45,7 +45,9 @@ pub(super) struct Link<S> {
     pub(super) server: Arc<RespServer>,
     pub(super) socket: RespSocket<S>,
     pub(super) feeds: Feeds,
-    presence: Arc<Presence>,
+    pub(super) presence: Arc<Presence>,
+    /// See [`Link::classify_close`].
+    pub(super) is_close_classified: bool,
     /// This field and the next two are copies from the session's context.
     pub(super) protocol: Protocol,
     login: Option<Login>,
@@ -76,6 +78,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Link<S> {
             socket,
             feeds: Feeds::of(client),
             presence: Arc::clone(&client.about.endpoint.presence),
+            is_close_classified: false,
             protocol: Protocol::default(),
             login: None,
             user: None,

@@ -4,6 +4,7 @@
 //! client's messages, and notices if the client leaves.
 
 mod link;
+mod muted;
 
 use std::future::poll_fn;
 use std::io;
@@ -377,8 +378,15 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Driver<S> {
         }
 
         let (results, reserved) = {
-            let executing = pin!(self.client.execute(execution).inspect(|_| drop(permit)));
-            self.link.until_done(executing, self.node.is_subscribed).await?
+            let mut executing = pin!(self.client.execute(execution).inspect(|_| drop(permit)));
+            if self.link.follow_muting(&self.session)
+                && let Some(executed) =
+                    Box::pin(self.link.while_muted(&self.session, executing.as_mut())).await
+            {
+                executed
+            } else {
+                self.link.until_done(executing, self.node.is_subscribed).await?
+            }
         };
 
         self.link.socket.reserved = reserved;
@@ -473,6 +481,9 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Driver<S> {
     async fn request(&mut self, request: Request) -> io::Result<Input> {
         // Some commands never await. A thousand of them must not starve other tasks.
         consume_budget().await;
+        if self.link.follow_muting(&self.session) {
+            Box::pin(self.link.classify_close(&self.session)).await;
+        }
 
         // Commands such as `UNSUBSCRIBE` reply only after all earlier messages; see `Boundary`.
         let boundary = match &request {
@@ -562,8 +573,17 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Driver<S> {
             self.client.open_pipeline();
         }
 
-        let running = self.client.run(command, args, position).inspect(|_| drop(permit));
-        let result = self.link.with_messages(pin!(running), sends_messages).await?;
+        let result = {
+            let mut running =
+                pin!(self.client.run(command, args, position).inspect(|_| drop(permit)));
+            if self.link.follow_muting(&self.session)
+                && let Some(result) = self.link.while_muted(&self.session, running.as_mut()).await
+            {
+                result
+            } else {
+                self.link.with_messages(running, sends_messages).await?
+            }
+        };
 
         // The command may have changed what the client listens to.
         self.link.feeds.follow(&self.client);

@@ -426,6 +426,16 @@ impl Session {
         matches!(self.phase, Phase::Refusing(_))
     }
 
+    /// Whether `CLIENT REPLY OFF` is in force.
+    pub(super) fn is_muted(&self) -> bool {
+        self.replies.are_off()
+    }
+
+    /// The commands that the session has received, and has yet to execute.
+    pub(super) fn unanswered(&self) -> impl Iterator<Item = &Argv> {
+        self.replies.unexecuted_commands().chain(&self.received)
+    }
+
     /// The memory of transactions and watched keys, in bytes.
     pub(super) fn held_bytes(&self) -> usize {
         let queued_bytes = match &self.queue {

@@ -10,12 +10,12 @@
 //!   majority, or the write waited. At a lone node, only the wait counts. Without a gap, a client
 //!   may send a write and close at once.
 //! - A failover is a gap for the writes that meet it, even if it is shorter. A handover is not.
-//! - A failover is a gap for the writes that meet it, even if it is shorter. A handover is not.
 //! - *Open* means that the input is drained, and that no close has followed it for [`CLOSE_WAIT`].
 //!
 //! A client has abandoned a write only if it has waited in vain. One that closes within 50 ms after
 //! its connection was idle has not waited at all. After such an *early close*, the wait of a write
-//! is no gap, so the write executes however busy the cluster is.
+//! is no gap, so the write executes however busy the cluster is. Any close counts as early if the
+//! client has switched its replies off for good.
 //!
 //! Each connection has a [`Presence`], and its task runs [`on_behalf_of`] that client. A task that
 //! sends the writes of several clients runs on behalf of all. Each attempt to send a write begins
@@ -255,10 +255,14 @@ fn judge(
     let gap = detector.last;
     drop(detector);
 
-    let suspects: Vec<_> = clients.iter().filter(|client| client.is_suspect(gap, now)).collect();
+    let mut suspects = Vec::new();
     let mut must_wait = false;
-    for client in &suspects {
-        must_wait |= client.probe(gap, begun, now);
+    for client in clients {
+        let mut evidence = client.evidence.lock();
+        if client.is_suspect(&evidence, gap, now) {
+            must_wait |= client.probe(&mut evidence, gap, begun, now);
+            suspects.push(client);
+        }
     }
 
     if suspects.iter().any(|client| client.has_left()) {
@@ -311,6 +315,7 @@ impl PresenceMonitor {
             id: self.next_id.fetch_add(1, Relaxed),
             socket,
             is_busy: AtomicBool::new(false),
+            is_muted: AtomicBool::new(false),
             has_left: AtomicBool::new(false),
             has_dropped: AtomicBool::new(false),
             evidence: Mutex::new(Evidence {
@@ -321,7 +326,8 @@ impl PresenceMonitor {
                 input_at: now,
                 drained_bytes: 0,
                 waiting_since: now,
-                has_waited: may_be_late,
+                has_waited: false,
+                was_held: may_be_late,
                 has_met_failover: false,
                 is_streaming: false,
                 silent_samples: 0,
@@ -425,6 +431,8 @@ pub struct Presence {
     socket: SocketProbe,
     /// Whether the client waits for a reply.
     is_busy: AtomicBool,
+    /// See [`Presence::set_muted`].
+    is_muted: AtomicBool,
     has_left: AtomicBool,
     /// Whether a write of this client was dropped.
     has_dropped: AtomicBool,
@@ -446,8 +454,10 @@ struct Evidence {
     drained_bytes: usize,
     /// Since when the current request has made no progress.
     waiting_since: Instant,
-    /// Whether commands have waited behind an earlier request, or for the end of a pause.
+    /// Whether commands have waited behind an earlier request.
     has_waited: bool,
+    /// Whether a pause or a partition has held commands. An early close doesn't excuse that.
+    was_held: bool,
     /// Whether the current request has found no leader. That delays no close, so a check need not
     /// wait for one.
     has_met_failover: bool,
@@ -480,8 +490,10 @@ impl Presence {
             evidence.busy_since = idle_until;
             evidence.watch = Watch::Open;
             // The commands that have waited were answered long ago.
-            if evidence.has_waited && idle_until >= evidence.waiting_since + GAP_MIN {
+            let was_delayed = evidence.has_waited || evidence.was_held;
+            if was_delayed && idle_until >= evidence.waiting_since + GAP_MIN {
                 evidence.has_waited = false;
+                evidence.was_held = false;
             }
         }
         self.keep_watching(&mut evidence);
@@ -537,7 +549,28 @@ impl Presence {
 
     /// Records that commands were held by a pause. It counts as a gap, however short it was.
     pub fn record_pause(&self) {
-        self.evidence.lock().has_waited = true;
+        self.evidence.lock().was_held = true;
+    }
+
+    /// While this is set, a check that finds the connection closed waits for up to
+    /// [`DRAIN_TIME_MAX`]. Meanwhile, the connection's task finds out whether the client has
+    /// switched its replies on again, or has [closed early](Presence::record_early_close).
+    pub fn set_muted(&self, is_muted: bool) {
+        self.is_muted.store(is_muted, Relaxed);
+    }
+
+    /// Records that the client has closed without waiting for any reply.
+    pub fn record_early_close(&self) {
+        let mut evidence = self.evidence.lock();
+        evidence.watch = Watch::ClosedEarly;
+        if self.has_closed_early_by(&evidence) {
+            evidence.has_waited = false;
+        }
+    }
+
+    /// Whether the client has not closed its connection. Makes a system call.
+    pub fn is_open(&self) -> bool {
+        self.socket.is_open()
     }
 
     /// Records that the client has closed its connection during a gap.
@@ -587,28 +620,36 @@ impl Presence {
         !gap.is_some_and(|gap| gap.may_have_delayed(evidence.open_at, evidence.busy_since))
     }
 
-    fn is_suspect(&self, gap: Option<Gap>, now: Instant) -> bool {
-        let evidence = self.evidence.lock();
+    fn is_suspect(&self, evidence: &Evidence, gap: Option<Gap>, now: Instant) -> bool {
         self.has_left()
+            || evidence.was_held
             || evidence.has_waited
             || (evidence.has_met_failover && !self.socket.is_open())
-            || (now >= evidence.waiting_since + GAP_MIN && !self.has_closed_early_by(&evidence))
+            || (now >= evidence.waiting_since + GAP_MIN && !self.has_closed_early_by(evidence))
             || gap.is_some_and(|gap| gap.affects(evidence.open_at, now))
     }
 
     /// Looks for a close, and makes way for one that is stuck behind unread input. Returns whether
     /// a check that has `begun` then must go on waiting for it.
-    fn probe(&self, gap: Option<Gap>, begun: Instant, now: Instant) -> bool {
-        let mut evidence = self.evidence.lock();
-        let was_unreachable = evidence.silent_samples == SILENT_SAMPLES_MAX;
-        if self.has_left() || was_unreachable || !self.socket.is_open() {
-            self.record_left();
-            return false;
-        }
-
+    fn probe(
+        &self,
+        evidence: &mut Evidence,
+        gap: Option<Gap>,
+        begun: Instant,
+        now: Instant,
+    ) -> bool {
         let follows_outage = gap.is_some_and(|gap| gap.affects(evidence.open_at, now));
         let begun = gap.map_or(begun, |gap| gap.seen_at.max(begun));
         let has_time = now < begun + DRAIN_TIME_MAX;
+
+        let was_unreachable = evidence.silent_samples == SILENT_SAMPLES_MAX;
+        if self.has_left() || was_unreachable || !self.socket.is_open() {
+            let may_be_early = self.is_muted.load(Relaxed) && !was_unreachable && has_time;
+            if !may_be_early {
+                self.record_left();
+            }
+            return may_be_early;
+        }
 
         // Without memory, nothing shows that the connection is open. That drops its commands after
         // an outage, but not under mere overload.
@@ -634,6 +675,7 @@ impl Presence {
         let mut evidence = self.evidence.lock();
         evidence.open_at = evidence.open_at.max(now);
         evidence.has_waited = false;
+        evidence.was_held = false;
         evidence.is_streaming = now < evidence.input_at + CLOSE_WAIT;
     }
 

@@ -80,7 +80,7 @@ pub(crate) fn held_bytes(args: &[Bytes]) -> usize {
 }
 
 /// An incremental parser: the buffered input, and the partially parsed command.
-#[derive(Debug, Default)]
+#[derive(Clone, Debug, Default)]
 pub(crate) struct Parser {
     pub(crate) received: BytesMut,
     /// Each has an allocation of its own, so that a stored value keeps no larger buffer in memory.
