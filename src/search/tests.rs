@@ -1,7 +1,8 @@
 //! Searches on a state whose indexer is paused at every point, and whose map gets replaced.
 
+use std::rc::Rc;
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use keyspace::redis::budget::Budget;
@@ -10,6 +11,7 @@ use proptest::prelude::*;
 use sagedb_base::metadata::ClusterMetadata;
 use sagedb_search::vectors::GraphPolicy;
 use sagedb_search::{Catalog, Change, Definition, Outcome, Request};
+use sagedb_types::host::{self, Entered, Host, ProcessLocals};
 use sagedb_types::item::{Expiry, Item};
 use sagedb_types::key::Key;
 use sagedb_types::value::{Value, ValueKind};
@@ -41,12 +43,32 @@ struct Fixture {
     shared: SharedState,
     indexer: Indexer,
     unpublished: Option<Update>,
+    _process: Entered,
+}
+
+/// A process with its own memory accounting, in which the maps of other tests don't count.
+#[derive(Default)]
+struct OwnProcess(ProcessLocals);
+
+impl Host for OwnProcess {
+    fn now(&self) -> Instant {
+        Instant::now()
+    }
+
+    fn random(&self) -> u64 {
+        rand::random()
+    }
+
+    fn locals(&self) -> Option<&ProcessLocals> {
+        Some(&self.0)
+    }
 }
 
 impl Fixture {
     fn new() -> Self {
+        let process = host::enter(Rc::new(OwnProcess::default()));
         let indexer = Indexer::new(GraphPolicy::Disabled, u64::MAX);
-        Self { shared: SharedState::default(), indexer, unpublished: None }
+        Self { shared: SharedState::default(), indexer, unpublished: None, _process: process }
     }
 
     fn apply(&mut self, event: Event) {

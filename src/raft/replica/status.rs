@@ -23,7 +23,7 @@ use sagedb_types::ring::topology::Member;
 
 use crate::raft::adapter::convert;
 use crate::raft::replica::Replica;
-use crate::raft::shared::memory_budget::MemoryBudget;
+use crate::store::footprint;
 
 /// A replica that makes no progress for this long is not ready. One that is busy lags by less, and
 /// an election takes less.
@@ -256,7 +256,7 @@ impl Replica {
             bytes: state.map.bytes(),
             ops_per_sec: self.workload.rate(),
             process: Some(format!("{:016x}", *PROCESS_ID.get())),
-            memory: MemoryBudget::accounted(),
+            memory: footprint::accounted(),
             max_memory: self.options.max_memory,
             evicts: self.memory_budget.evicts(),
             overridden_flags: self.settings().overridden_flags(),

@@ -23,7 +23,7 @@ use crate::raft::replica::Replica;
 use crate::raft::shared::memory_budget::MemoryBudget;
 use crate::raft::shared::pause::pause_after;
 use crate::store::copying::Copying;
-use crate::store::footprint::Retention;
+use crate::store::footprint::{self, Retention};
 use crate::store::state::State;
 use crate::store::threads::{in_background, on_thread};
 
@@ -81,7 +81,7 @@ impl Replica {
         mut receiver: FrameReceiver,
     ) -> io::Result<()> {
         let mut rounds = 0;
-        let mut memory = MemoryBudget::used();
+        let mut memory = footprint::used();
 
         // Keys live longer by the time that the first chunk takes to arrive, so it is empty.
         if self.wait_for_request(&mut receiver, copying, &mut memory).await? {
@@ -146,7 +146,7 @@ impl Replica {
         loop {
             if !copying.is_handed_over() && MemoryBudget::has_grown(*memory) {
                 self.read_newer_state(copying, None).await.map_err(io::Error::other)?;
-                *memory = MemoryBudget::used();
+                *memory = footprint::used();
             }
 
             match timeout(MEMORY_CHECK_INTERVAL, receiver.next()).await {

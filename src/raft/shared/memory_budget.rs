@@ -19,6 +19,7 @@
 //!   of that at once, and the rest in proportion to its progress. If it retains more, B delays the
 //!   entries that add data. During a snapshot of its own, A would delay the requests instead.
 
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
 use std::time::{Duration, Instant};
 
@@ -30,7 +31,7 @@ use sagedb_types::kv::eviction::MemoryPolicy;
 use tokio::sync::{Notify, watch};
 
 use crate::executor::headroom::Headroom;
-use crate::raft::shared::fragmentation::{self, Demand, DemandGuard};
+use crate::raft::shared::fragmentation;
 use crate::store::footprint::{self, Retention};
 
 /// The percentage of the limit that must be free before the log reports that memory is available
@@ -51,8 +52,8 @@ const NO_SNAPSHOT: u64 = u64::MAX;
 /// A restore has ended if none of its requests has arrived for this long.
 const RESTORE_GAP_MAX: Duration = Duration::from_secs(5);
 
-/// Raised while a replica of this process writes a snapshot.
-static SNAPSHOTS: Demand = Demand::new();
+/// Each replica of this process that writes a snapshot holds a clone.
+static SNAPSHOTS: ProcessLocal<Arc<()>> = ProcessLocal::new(Arc::default);
 
 /// Whether eviction frees enough memory for writes.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -178,36 +179,14 @@ impl MemoryBudget {
         }
     }
 
-    /// The memory that the process uses, in bytes.
-    pub(crate) fn used() -> u64 {
-        if let Some(simulated) = host::memory_in_use() {
-            return simulated;
-        }
-        heap::bytes_in_use()
-    }
-
-    /// The same without the memory that only frozen states retain.
-    pub(crate) fn live() -> u64 {
-        host::memory_in_use().unwrap_or_else(footprint::live)
-    }
-
-    /// What counts against the limit, in bytes: the live memory and what the search indexes are
-    /// about to take, or the [`footprint`] of the data if that is more.
-    pub(crate) fn accounted() -> u64 {
-        if let Some(simulated) = host::memory_in_use() {
-            return simulated;
-        }
-        (Self::live() + footprint::pending()).max(footprint::total())
-    }
-
     /// The memory that is left below the limit, in bytes.
     pub(crate) fn free(&self) -> u64 {
-        self.max.saturating_sub(Self::accounted())
+        self.max.saturating_sub(footprint::accounted())
     }
 
     /// The memory that is left before puts are refused.
     pub(crate) fn headroom(&self) -> Headroom {
-        Headroom::new(self.max, self.ceiling().saturating_sub(Self::accounted()))
+        Headroom::new(self.max, self.ceiling().saturating_sub(footprint::accounted()))
     }
 
     /// Checks that there is capacity for a put.
@@ -215,7 +194,7 @@ impl MemoryBudget {
     /// # Errors
     /// [`Error::NoCapacity`].
     pub(crate) fn check(&self) -> Result<(), Error> {
-        let memory = Self::accounted();
+        let memory = footprint::accounted();
         let max_memory = self.max;
         let is_fragmented = fragmentation::REFUSE.is_raised();
 
@@ -247,7 +226,7 @@ impl MemoryBudget {
     /// # Errors
     /// [`Error::NoCapacity`].
     pub(crate) fn check_for_index(&self, bytes: u64) -> Result<(), Error> {
-        if Self::accounted().saturating_add(bytes) > self.ceiling() {
+        if footprint::accounted().saturating_add(bytes) > self.ceiling() {
             return Err(Error::NoCapacity(Space::Memory { max: self.max }));
         }
         Ok(())
@@ -258,7 +237,7 @@ impl MemoryBudget {
     /// # Errors
     /// [`Error::NoCapacity`].
     pub(crate) fn check_for_move(&self) -> Result<(), Error> {
-        let memory = Self::accounted();
+        let memory = footprint::accounted();
         let limit = if self.evicts() { self.max } else { memory_for_moves(self.max) };
         if memory > limit {
             return Err(Error::NoCapacity(Space::Memory { max: self.max }));
@@ -277,7 +256,7 @@ impl MemoryBudget {
         *restores.last_request.lock() = Some(host::now());
 
         // Above the limit, the replicas shrink their caches; see `raft::tasks::shedding`.
-        let memory = Self::accounted();
+        let memory = footprint::accounted();
         if memory > self.max {
             restores.over_limit.notify_waiters();
         }
@@ -292,12 +271,12 @@ impl MemoryBudget {
     /// Whether a state that was frozen when the process used `before` bytes may hold much that was
     /// replaced since.
     pub(crate) fn has_grown(before: u64) -> bool {
-        Self::used() > before + OLD_VALUES_BYTES_MAX
+        footprint::used() > before + OLD_VALUES_BYTES_MAX
     }
 
     /// The most memory that frozen states may retain, in bytes.
     fn retained_max(&self) -> u64 {
-        let free = self.ceiling().saturating_sub(Self::accounted());
+        let free = self.ceiling().saturating_sub(footprint::accounted());
         free.saturating_add(resident_margin(self.max) / RETAINED_MARGIN_DIVISOR)
     }
 
@@ -320,8 +299,8 @@ impl MemoryBudget {
 
         // A snapshot would pace the writes for what the backup retains, too.
         let max = self.retained_max();
-        footprint::retained()
-            > if SNAPSHOTS.is_raised() { retention_allowance(max, 0) } else { max }
+        let has_snapshot = Arc::strong_count(&SNAPSHOTS.get()) > 1;
+        footprint::retained() > if has_snapshot { retention_allowance(max, 0) } else { max }
     }
 
     /// Whether the snapshot of a map with this much memory may have to pace the writes.
@@ -333,7 +312,11 @@ impl MemoryBudget {
     pub(crate) fn begin_snapshot(&self) -> SnapshotPacer<'_> {
         let retention = Retention::begin();
         self.snapshot_progress.store(0, Relaxed);
-        SnapshotPacer { budget: self, _retention: retention, _running: SNAPSHOTS.raise() }
+        SnapshotPacer {
+            budget: self,
+            _retention: retention,
+            _running: Arc::clone(&SNAPSHOTS.get()),
+        }
     }
 
     /// Whether this replica's writes that add data must wait, because they have outrun its snapshot
@@ -363,7 +346,7 @@ fn retention_allowance(max: u64, progress: u64) -> u64 {
 pub(crate) struct SnapshotPacer<'a> {
     budget: &'a MemoryBudget,
     _retention: Retention,
-    _running: DemandGuard,
+    _running: Arc<()>,
 }
 
 impl SnapshotPacer<'_> {

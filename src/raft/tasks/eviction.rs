@@ -26,7 +26,8 @@ use tokio::time::{Instant, sleep};
 
 use crate::executor::{Job, recency};
 use crate::raft::replica::Replica;
-use crate::raft::shared::memory_budget::{Eviction, MemoryBudget, RESTORES};
+use crate::raft::shared::memory_budget::{Eviction, RESTORES};
+use crate::store::footprint;
 use crate::store::map::{Map, Stored};
 use crate::store::state::State;
 use crate::store::threads::on_thread;
@@ -117,7 +118,7 @@ async fn enforce(replica: &Replica, policy: MemoryPolicy, max: u64) {
         };
         let all = registration.update(own);
 
-        let used = MemoryBudget::live();
+        let used = footprint::live();
         if used < max / 2 {
             // The caches for watchers and followers may not have filled yet.
             overhead.candidates.clear();
