@@ -7,7 +7,7 @@
 //! # Rules
 //!
 //! 1. The backlog includes the writes in flight. While it is full, requests wait in FIFO order.
-//! 2. An admitted pipeline stops at [`REQUEST_BYTES_MAX`]. A single unit may weigh more.
+//! 2. An admitted pipeline stops at half of the bound. A single unit may weigh more.
 //! 3. Small requests overtake the queue, on an overdraft. Only the indexer's progress renews it, so
 //!    they can't starve the queue. They still wait for requests with [the same keys](super::order).
 //! 4. A cross-shard transaction waits at most once in each group, and never for its commit.
@@ -18,6 +18,7 @@ use std::mem;
 
 use keyspace::redis::error::{Abort, CommandError, Wait};
 use keyspace::{KeyMap, Keyspace};
+use sagedb_base::knobs::INDEX_BACKLOG_BYTES;
 use sagedb_base::small::SmallMap;
 use sagedb_protocol::cross_shard::{TxnId, TxnOperation, Work};
 use sagedb_types::clock::TimestampMs;
@@ -26,16 +27,16 @@ use sagedb_types::item::Item;
 use sagedb_types::key::Key;
 
 use crate::executor::tip::Tip;
-use crate::store::map::indexing::{BACKLOG_BYTES_MAX, weight};
+use crate::store::map::indexing::weight;
 
-/// The bound while searches wait for the indexer, in bytes.
-const AWAITED_BYTES_MAX: usize = BACKLOG_BYTES_MAX / 8;
-/// The weight that one request may add, in bytes.
-const REQUEST_BYTES_MAX: usize = BACKLOG_BYTES_MAX / 2;
+/// While searches wait for the indexer, the bound is this fraction of the usual one.
+const AWAITED_DIVISOR: usize = 8;
+/// One request may add this fraction of the bound.
+const REQUEST_DIVISOR: usize = 2;
 /// A request is small if its arguments have at most this many bytes.
 const SMALL_BYTES_MAX: usize = 16 * 1024;
-/// The weight that small requests may add to a full backlog, in bytes.
-const OVERDRAFT_BYTES: usize = BACKLOG_BYTES_MAX / 8;
+/// Small requests may add this fraction of the bound to a full backlog.
+const OVERDRAFT_DIVISOR: usize = 8;
 /// An open transaction counts for this long after its last step. Without a limit, two of them
 /// could wait for each other's capacity in different groups.
 const TXN_IDLE_MS_MAX: TimestampMs = 1000;
@@ -78,7 +79,8 @@ pub(super) struct Throttle {
 impl Throttle {
     /// Whether a throttled request must go on waiting (rules 1 and 5).
     pub(super) fn is_full(&self, backlog: Backlog, now: TimestampMs) -> bool {
-        let bytes_max = if backlog.is_awaited { AWAITED_BYTES_MAX } else { BACKLOG_BYTES_MAX };
+        let bytes_max =
+            INDEX_BACKLOG_BYTES.get() / if backlog.is_awaited { AWAITED_DIVISOR } else { 1 };
         backlog.has_queue || backlog.bytes + self.in_flight(now) > bytes_max
     }
 
@@ -100,7 +102,8 @@ impl Throttle {
             self.overdrawn_from = bytes;
         }
 
-        let left = OVERDRAFT_BYTES.saturating_sub(self.overdrawn_bytes);
+        let overdraft = INDEX_BACKLOG_BYTES.get() / OVERDRAFT_DIVISOR;
+        let left = overdraft.saturating_sub(self.overdrawn_bytes);
         Allowance::Overdraft(if data_bytes <= SMALL_BYTES_MAX { left } else { 0 })
     }
 
@@ -170,7 +173,9 @@ impl Allowance {
     /// Checks a unit that adds `bytes`, after the earlier units of its job have added `before`.
     pub(super) fn admit(self, before: usize, bytes: usize) -> Result<(), Abort> {
         let fits = match self {
-            Self::Request => before == 0 || before + bytes <= REQUEST_BYTES_MAX,
+            Self::Request => {
+                before == 0 || before + bytes <= INDEX_BACKLOG_BYTES.get() / REQUEST_DIVISOR
+            }
             Self::Overdraft(left) => before + bytes <= left,
         };
         if fits || bytes == 0 { Ok(()) } else { Err(Abort::Wait(Wait::Indexer)) }

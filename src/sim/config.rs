@@ -121,7 +121,8 @@ impl SimConfig {
     /// Whether the run can reach this limit.
     pub(in crate::sim) fn has(&self, limit: Limit) -> bool {
         match limit {
-            Limit::Memory => self.max_memory.is_some(),
+            Limit::Memory | Limit::Pacing => self.max_memory.is_some(),
+            Limit::Throttle => self.knobs.value(knobs::INDEX_BACKLOG_BYTES.name).is_some(),
             Limit::Eviction => self.memory_policy != MemoryPolicy::Noeviction,
             Limit::DiskReserve | Limit::DiskSpace => self.disk_bytes.is_some(),
             Limit::Steps => self.steps_max.is_some(),
@@ -153,10 +154,14 @@ pub(in crate::sim) enum Limit {
     Output,
     /// A leader fails with a reply that is too long for its group to remember.
     RememberedReply,
+    /// A write waits for a snapshot until its client times out.
+    Pacing,
+    /// A write waits for the search indexer until its client times out.
+    Throttle,
 }
 
 impl Limit {
-    pub(in crate::sim) const ALL: [Self; 7] = [
+    pub(in crate::sim) const ALL: [Self; 9] = [
         Self::Memory,
         Self::Eviction,
         Self::DiskReserve,
@@ -164,6 +169,8 @@ impl Limit {
         Self::Steps,
         Self::Output,
         Self::RememberedReply,
+        Self::Pacing,
+        Self::Throttle,
     ];
 
     /// The limit at which a Redis client's request is refused with this error.

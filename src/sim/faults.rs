@@ -45,6 +45,10 @@ enum FaultKind {
     SlowDisk,
     /// Buffers take much or all of the memory limit in a group, if the run has one.
     FullMemory,
+    /// Replicas of a group write slow snapshots, and pace writes if the run has a memory limit.
+    SlowSnapshot,
+    /// Their search indexers are slow, so the leader throttles writes if the backlog is tiny.
+    SlowIndexer,
     /// Another program fills one disk or those of a group, if the run has small disks.
     FullDisk,
     /// The clocks drift, and the wall clock is wrong.
@@ -61,7 +65,7 @@ enum FaultKind {
     PlannedHandOver,
 }
 
-const KINDS: [FaultKind; 24] = [
+const KINDS: [FaultKind; 26] = [
     FaultKind::Kill,
     FaultKind::KillAll,
     FaultKind::Stop,
@@ -80,6 +84,8 @@ const KINDS: [FaultKind; 24] = [
     FaultKind::Duplicates,
     FaultKind::SlowDisk,
     FaultKind::FullMemory,
+    FaultKind::SlowSnapshot,
+    FaultKind::SlowIndexer,
     FaultKind::FullDisk,
     FaultKind::Skew,
     FaultKind::ClockStep,
@@ -100,6 +106,8 @@ const CLOCK_STEP_MS: Range<i64> = -432_000_000..432_000_000;
 /// The error of the rate of a clock. Two clocks differ by just less than leases allow.
 const DRIFT: Range<f64> = -0.045..0.045;
 
+/// How long background work stays slow. It has an effect only while the group takes writes.
+const SLOW_WORK_MS: Range<u64> = 2000..15_000;
 /// How long memory or a disk stays full.
 const FULL_MS: Range<u64> = 200..6000;
 
@@ -111,6 +119,8 @@ enum Undo {
     SetClock(HostAddr),
     FreeMemory(HostAddr),
     FreeDisk(HostAddr),
+    EndSnapshot(HostAddr),
+    EndIndexer(HostAddr),
 }
 
 /// The faults of a run.
@@ -233,6 +243,9 @@ impl Faults {
                 nodes[at].slow_disk(Duration::from_millis(lag));
             }
             FaultKind::FullMemory => self.fill_memory(at, now, nodes),
+            FaultKind::SlowSnapshot | FaultKind::SlowIndexer => {
+                self.slow_work(kind, at, now, nodes);
+            }
             FaultKind::FullDisk => self.fill_disks(at, now, nodes),
             FaultKind::Skew => {
                 let rate = 1.0 + self.rng.random_range(DRIFT);
@@ -264,6 +277,20 @@ impl Faults {
         for node in nodes.iter_mut().filter(|node| node.group() == group) {
             node.fill_memory(self.rng.random_range(70..130));
             self.undo.push((now + self.rng.random_range(FULL_MS), Undo::FreeMemory(node.addr)));
+        }
+    }
+
+    fn slow_work(&mut self, kind: FaultKind, at: HostAddr, now: u64, nodes: &[SimNode]) {
+        for node in nodes.iter().filter(|node| node.group() == nodes[at].group()) {
+            let mut work = node.slow_work.lock();
+            let undo = if kind == FaultKind::SlowSnapshot {
+                work.has_snapshot = true;
+                Undo::EndSnapshot(node.addr)
+            } else {
+                work.has_indexer = true;
+                Undo::EndIndexer(node.addr)
+            };
+            self.undo.push((now + self.rng.random_range(SLOW_WORK_MS), undo));
         }
     }
 
@@ -381,6 +408,8 @@ impl Faults {
                 Undo::SetClock(at) => nodes[at].step_clock(0),
                 Undo::FreeMemory(at) => nodes[at].fill_memory(0),
                 Undo::FreeDisk(at) => nodes[at].fill_disk(None),
+                Undo::EndSnapshot(at) => nodes[at].slow_work.lock().has_snapshot = false,
+                Undo::EndIndexer(at) => nodes[at].slow_work.lock().has_indexer = false,
             }
         }
     }

@@ -11,6 +11,7 @@
 //! net         connections that behave like TCP: delayed, blocked or reset; the trace of a run
 //! faults      what goes wrong, and when
 //! clocks      steps of wall clocks that last, and how groups heal their time
+//! backpressure   slow snapshots and indexers, and the order of the writes that wait for them
 //! slowness    slow disks and thin links that last, and liveness under them
 //! clients     requests                   history    their results, for the harness's checker
 //! redis       Redis clients, and the checks of their replies
@@ -26,6 +27,7 @@
 //! The same seed gives the same run on every machine, which [`SimReport::hash`] proves. So a
 //! failure can be repeated. This module is compiled only for tests.
 
+mod backpressure;
 mod clients;
 mod clocks;
 mod config;
@@ -285,6 +287,7 @@ impl SimRun {
 
         // Check the invariants after every step.
         for node in &self.nodes {
+            self.reached.extend(node.slow_work.lock().reached.take());
             let checked = if let Some(group) = node.group() {
                 let checked = self.invariants[group].check(node);
                 for key in self.invariants[group].evicted.drain(..) {

@@ -26,6 +26,7 @@ use tokio_util::sync::CancellationToken;
 
 use crate::coordinator::CoordinatorOptions;
 use crate::raft::{Inspection, Replica, ReplicaEnv, ReplicaFiles, ReplicaOptions, Siblings};
+use crate::sim::backpressure::SlowWork;
 use crate::sim::config::SimConfig;
 use crate::sim::machine::{Machine, SteppedRuntime, Wall};
 use crate::sim::net::{self, HostAddr, Net};
@@ -78,6 +79,7 @@ pub(in crate::sim) struct SimNode {
     pub(in crate::sim) addr: HostAddr,
     /// The number of its current process.
     pub(in crate::sim) incarnation: u64,
+    pub(in crate::sim) slow_work: Arc<Mutex<SlowWork>>,
     role: NodeRole,
     config: SimConfig,
     /// The memory that its process uses besides keys and values, in bytes; `None` if no memory
@@ -115,6 +117,7 @@ impl SimNode {
         Self {
             addr,
             incarnation: 0,
+            slow_work: Arc::default(),
             role,
             config,
             overhead: Some(0),
@@ -179,6 +182,7 @@ impl SimNode {
             net: self.net.clone(),
             addr: self.addr,
             handles: Arc::clone(&handles),
+            slow_work: Arc::clone(&self.slow_work),
             stop: stop.clone(),
         };
         let connect = Arc::new(net::From { net: self.net.clone(), addr: self.addr });
@@ -238,7 +242,8 @@ impl SimNode {
         let handles = process.handles.lock();
         self.corrupt &= handles.replica.is_none();
         let map = handles.replica.as_ref().map_or(0, Replica::map_memory);
-        self.machine.memory.set(self.overhead.map_or(0, |overhead| map + overhead));
+        let retained = self.slow_work.lock().retained_bytes;
+        self.machine.memory.set(self.overhead.map_or(0, |overhead| map + overhead + retained));
 
         match handles.ended.clone()? {
             ProcessExit::ByItself(reason)
@@ -261,6 +266,7 @@ impl SimNode {
         process.off.store(true, Ordering::SeqCst);
         drop(process);
         self.machine.locals.clear();
+        self.slow_work.lock().retained_bytes = 0;
 
         if let CrashKind::PowerLoss(loss) = end {
             self.wall.power_off();

@@ -37,6 +37,7 @@ use crate::backend::{Kv, Options, OutputBuffers};
 use crate::coordinator::{Coordinator, CoordinatorOptions};
 use crate::raft::{OpenError, Replica, ReplicaEnv, ReplicaOptions, wait_until_replaceable};
 use crate::resp;
+use crate::sim::backpressure::{self, SlowWork};
 use crate::sim::net::{HostAddr, Net};
 use crate::telemetry::Telemetry;
 
@@ -71,6 +72,7 @@ pub(in crate::sim) struct Outside {
     pub(in crate::sim) net: Net,
     pub(in crate::sim) addr: HostAddr,
     pub(in crate::sim) handles: Arc<Mutex<Handles>>,
+    pub(in crate::sim) slow_work: Arc<Mutex<SlowWork>>,
     /// Cancelled to stop the process.
     pub(in crate::sim) stop: CancellationToken,
 }
@@ -133,6 +135,7 @@ pub(in crate::sim) async fn shard(
         reason = refused => Some(reason),
         // The simulation has no faulty memory.
         reason = replica.wait_for_quarantine() => Some(format!("it was quarantined: {reason}")),
+        violation = backpressure::run(&replica, &outside.slow_work) => Some(violation),
         () = outside.stop.cancelled() => None,
     };
     if let Some(reason) = reason {

@@ -16,7 +16,8 @@ const MIB: usize = 1024 * KIB;
 pub struct Knob {
     /// The name of its constant.
     pub name: &'static str,
-    real: usize,
+    /// The value in a real process.
+    pub real: usize,
     /// The least value in a simulation.
     pub tiny: usize,
 }
@@ -61,6 +62,8 @@ knobs! {
     DIVERGENCE_BYTES_MAX = 32 * MIB, tiny: 16 * KIB;
     /// Without batches in flight, the tip starts anew once it differs by this much.
     REUSED_TIP_BYTES_MAX = 256 * KIB, tiny: 8 * KIB;
+    /// If more than this waits for the search indexer, the leader throttles writes. In bytes.
+    INDEX_BACKLOG_BYTES = 4 * MIB, tiny: KIB;
     /// An append message takes no further entries once it has this many bytes.
     APPEND_BYTES_MAX = 4 * MIB, tiny: KIB;
     /// The most bytes in the buffer of one stream. One larger message may be queued alone.

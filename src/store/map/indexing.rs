@@ -20,6 +20,7 @@ use std::fmt;
 use std::sync::Arc;
 
 use keyspace::tree::Tree;
+use sagedb_base::knobs;
 use sagedb_types::key::Key;
 use sagedb_types::kv::scan::Span;
 use sagedb_types::value::{Value, ValueKind};
@@ -27,7 +28,7 @@ use sagedb_types::value::{Value, ValueKind};
 use super::{Map, key_of};
 
 /// With a greater backlog, the leader delays writes. In bytes, as [`weight`] counts them.
-pub(crate) const BACKLOG_BYTES_MAX: usize = 4 * 1024 * 1024;
+pub(crate) const BACKLOG_BYTES_MAX: usize = knobs::INDEX_BACKLOG_BYTES.real;
 /// What a key weighs besides its value, in bytes.
 const KEY_WEIGHT_BYTES: usize = 512;
 /// The most that a value weighs, in bytes, so that one large value alone delays no write.
