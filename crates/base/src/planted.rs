@@ -176,6 +176,9 @@ bugs! {
     /// A write overtakes a waiting one with the same key. Breaks: a leader executes the writes of a
     /// key in their order of arrival. Visible under backpressure: a deleted key comes back.
     OvertakeWrite = "overtake-write",
+    /// A leader stops a pipeline after a large read at its start. Breaks: a pipeline is split only
+    /// at the documented limits. Visible when `HGETALL` and `DEL` drain counters: some are lost.
+    SplitPipeline = "split-pipeline",
     /// A transaction whose subtransaction has ended continues with a new one. Breaks: a transaction
     /// takes effect as a whole. Visible when leaders change during a cross-shard script.
     IgnoreSubtxn = "ignore-subtxn",

@@ -130,7 +130,10 @@ impl<'a> UnitRunner<'a> {
                     break;
                 }
             }
-            if bytes > bytes_max {
+            let is_split = planted::bug(Bug::SplitPipeline)
+                && bytes > bytes_max / 16
+                && db.writes().effects().is_empty();
+            if bytes > bytes_max || is_split {
                 break;
             }
 

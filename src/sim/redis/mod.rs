@@ -9,12 +9,14 @@
 //! redelivery   pops that no failure of a server may lose
 //! units     random commands that add and remove data, which must take effect atomically
 //! messages  published messages, which keep the order of their connection
+//! counters  a pipeline that reads and deletes them loses no increment
 //! time      TIME in scripts
 //! backlog   collections that are larger than a chunk
 //! ```
 
 mod backlog;
 mod client;
+mod counters;
 mod jobs;
 mod lists;
 mod messages;
@@ -120,7 +122,8 @@ impl RedisClients {
             let workers = redelivers.then(|| self.redelivery.run(&self.shared, &self.is_ending));
             let jobs = (!only_units).then(|| self.jobs.run(&self.shared, &self.is_ending));
             let queues = join(OptionFuture::from(workers), OptionFuture::from(jobs));
-            tokio::join!(biased; clients, messages, self.read_slowly(), queues);
+            let counters = counters::run(&self.shared, &self.is_ending);
+            tokio::join!(biased; clients, messages, self.read_slowly(), queues, counters);
 
             while !self.may_read_all.load(Ordering::SeqCst) {
                 sleep(Duration::from_millis(PAUSE_MS_MAX as u64)).await;
