@@ -202,8 +202,8 @@ pub(crate) struct Inputs {
     pub(crate) wall_ms: TimestampMs,
     /// The group's time.
     pub(crate) group_ms: TimestampMs,
-    /// How often this replica has stepped that time forward.
-    pub(crate) forward_steps: u64,
+    /// How far this replica has stepped that time forward, in total.
+    pub(crate) stepped_ms: u64,
     /// Converts the deadlines that clients give or read as dates.
     pub(crate) dates: DateConversion,
     /// Seeds the job's random numbers.

@@ -6,12 +6,14 @@ use std::future::pending;
 use std::sync::Arc;
 
 use anyhow::{anyhow, bail};
+use sagedb_base::limits::CLOCK_OFFSET_MS_MAX;
 use sagedb_base::limits::{REJOIN_WINDOW, REJOINS_MAX};
 use sagedb_base::runtime;
 use sagedb_types::clock::{Clock, SystemClock};
 use sagedb_types::http::DATA_CORRUPT;
 use sagedb_types::url::path_of;
 use tokio::runtime::Handle;
+use tokio::sync::RwLock;
 use tokio::task::JoinHandle;
 
 use crate::api::replica_router;
@@ -154,9 +156,23 @@ async fn failure(replica: &Replica) -> anyhow::Error {
 }
 
 async fn open(options: &ReplicaOptions, port: &Port) -> Result<Replica, OpenError> {
+    /// Each replica of the process holds this lock shared while it reads its data.
+    static READING: RwLock<()> = RwLock::const_new(());
+
     let environment = ReplicaEnv::real(Arc::new(SystemClock), port.dialer.clone());
     let environment = ReplicaEnv { siblings: port.siblings.clone(), ..environment };
-    Replica::open(options.clone(), environment).await.inspect(search::start)
+    let reading = READING.read().await;
+    let replica = Replica::open(options.clone(), environment).await.inspect(search::start)?;
+    drop(reading);
+
+    // A time that is off may step once the other replicas show that the cluster has no other
+    // process. A lock that this replica granted before would then expire early.
+    let now = replica.time.now();
+    let group_ms = now.group_ms().max(replica.state.read(|state| state.clock));
+    if now.dates.date(group_ms).abs_diff(now.wall_ms) >= CLOCK_OFFSET_MS_MAX {
+        drop(READING.write().await);
+    }
+    Ok(replica)
 }
 
 /// Repairs and opens the only copy of a group's data, if that loses nothing. Otherwise fails with

@@ -87,8 +87,8 @@ impl Invariants {
         if let Some(before) = &before {
             goes_on("what is committed", before.inspection.committed, now.committed)?;
             goes_on("what is applied", before.inspection.applied, now.applied)?;
-            self.has_stepped |= now.time.forward_steps > before.inspection.time.forward_steps;
         }
+        self.has_stepped |= now.time.stepped_ms > known.map_or(0, |known| known.time.stepped_ms);
 
         let unchanged = before.as_ref().is_some_and(|before| {
             before.inspection.last == now.last && before.inspection.cuts == now.cuts

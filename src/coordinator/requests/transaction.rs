@@ -223,7 +223,12 @@ impl TxnAttempt {
 
     /// How the deciding group converts dates.
     pub(super) fn dates(&self) -> DateConversion {
-        self.deciding.dates()
+        // A cluster of one process changes its conversion at once, so a report may be too old.
+        let local = self.dispatcher.connections.replica(self.deciding.id);
+        match local.map(|replica| replica.time.now()) {
+            Some(now) if now.is_one_process => now.dates,
+            Some(_) | None => self.deciding.dates(),
+        }
     }
 
     /// Whether a step was sent.

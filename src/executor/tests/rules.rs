@@ -244,14 +244,16 @@ fn a_step_of_the_time_forgets_no_idempotency_key_early() {
     let mut leader = Leader::new();
     let first = result(leader.run(&add));
 
-    leader.inputs.group_ms += 3_600_000;
-    leader.inputs.forward_steps += 1;
-    leader.run(&Job::Action(Action::Expire));
+    for _ in 0..3 {
+        leader.inputs.group_ms += 3_600_000;
+        leader.inputs.stepped_ms += 3_600_000;
+        leader.run(&Job::Action(Action::Expire));
 
-    // A group with many newer keys would evict this one now.
-    leader.state.dedup = Dedup::default();
-    leader.commit();
-    assert_eq!(result(leader.run(&add)), first);
+        // A group with many newer keys would evict this one now.
+        leader.state.dedup = Dedup::default();
+        leader.commit();
+        assert_eq!(result(leader.run(&add)), first);
+    }
 
     leader.inputs.group_ms += 600_001;
     assert_ne!(result(leader.run(&add)), first, "the key has reached its age");

@@ -194,6 +194,7 @@ impl Replica {
     ) {
         self.spawn(on_raft_threads(leadership::run(self.clone(), events)));
         self.time.resume_conversion(self.state.read(|state| state.clock));
+        clocks::find_local_clusters();
         self.spawn(execution::run(self.clone(), commands));
 
         let replica = self.clone();
@@ -223,6 +224,7 @@ impl Replica {
         }
 
         self.spawn(clocks::run(self.clone()));
+        self.spawn(clocks::watch_cluster(self.clone()));
         self.spawn(compaction::run(self.clone()));
         self.spawn(comparison::run(group(), comparison, storage()));
         self.spawn(defragmentation::run(self.clone()));

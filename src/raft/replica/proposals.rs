@@ -249,7 +249,7 @@ impl Replica {
         Inputs {
             wall_ms: now.wall_ms,
             group_ms: now.group_ms(),
-            forward_steps: now.forward_steps,
+            stepped_ms: now.stepped_ms,
             dates: now.dates,
             seed: host::seed(),
             full,

@@ -39,6 +39,7 @@ struct LockedState {
     has_open_txns: AtomicBool,
     /// Notified when a cross-shard transaction may have finished here.
     finished_txn: Notify,
+    cluster_changed: Notify,
     /// Signals each new version of the settings.
     settings_changed: watch::Sender<()>,
     /// The group's name, which never changes.
@@ -196,6 +197,11 @@ impl SharedState {
         self.0.settings_changed.subscribe()
     }
 
+    /// Waits until the membership or the ring has changed. Only one task may call this.
+    pub(crate) async fn cluster_changed(&self) {
+        self.0.cluster_changed.notified().await;
+    }
+
     pub(crate) fn snapshot_demand(&self) -> &SnapshotDemand {
         &self.0.snapshot_demand
     }
@@ -231,8 +237,16 @@ impl SharedState {
         let settings_version = state.settings.version;
         let catalog_version = state.catalog.version;
         let was_loaded = state.unloaded.is_none();
+        let cluster_version = |state: &State| {
+            let ring = state.claim.as_ref().map(|claim| &claim.topology);
+            (state.membership.id, ring.map(|ring| (ring.cluster, ring.epoch)))
+        };
+        let cluster_before = cluster_version(&state);
         let changed = change(Arc::make_mut(&mut state));
 
+        if cluster_version(&state) != cluster_before {
+            self.0.cluster_changed.notify_one();
+        }
         if state.settings.version != settings_version {
             self.0.settings_changed.send_replace(());
         }

@@ -2,25 +2,28 @@
 //! (`docs/decisions/expiry.md`).
 //!
 //! - If it is ahead, the group [converts dates](keyspace::dates).
-//! - If it is behind by up to seven days, and all replicas of the cluster are in one process, the
-//!   leader steps it forward.
-//! - If it is behind otherwise, an operator has to ask for the step.
+//! - If it is behind, an operator has to ask for a step.
+//! - A cluster of one process follows its wall clock by itself, whenever it reads the time. This
+//!   module only finds out whether the cluster is one.
 //!
 //! A step makes keys expire, and can't be undone. The machines of a larger cluster usually share an
 //! NTP server, so their agreement doesn't prove that they are right.
 
+use std::collections::BTreeSet;
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-use sagedb_base::limits::{AUTOMATIC_STEP_MS_MAX, CLOCK_OFFSET_MS_MAX};
+use parking_lot::Mutex;
+use sagedb_base::limits::CLOCK_OFFSET_MS_MAX;
 use sagedb_protocol::command::{Action, Outcome, Refusal};
 use sagedb_types::deadline::Deadline;
 use sagedb_types::error::Error;
 use sagedb_types::ids::Index;
-use sagedb_types::slow_disks::request_timeout;
 use tokio::time::sleep;
 
 use crate::raft::replica::Replica;
 use crate::raft::replica::siblings::Siblings;
+use crate::raft::shared::group_time::ClockReading;
 use crate::raft::shared::group_time::wall_clocks::{TimeVerdict, majority_offset};
 
 /// The members report their clocks about this often.
@@ -28,34 +31,66 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Checks the clocks for as long as the replica runs.
 pub(crate) async fn run(replica: Replica) {
+    let mut logged = ClockReading::default();
     loop {
         sleep(CHECK_INTERVAL).await;
-        if let TimeVerdict::Behind(behind_ms) = replica.check_clocks()
-            && behind_ms <= AUTOMATIC_STEP_MS_MAX + CLOCK_OFFSET_MS_MAX
+        replica.check_clocks();
+
+        // Even an idle group logs a step or a new offset, because a restore has only the log.
+        let now = replica.time.now();
+        let has_changed = now.stepped_ms > logged.stepped_ms
+            || now.offset_ms.abs_diff(logged.offset_ms) > CLOCK_OFFSET_MS_MAX;
+        if has_changed
             && replica.group.leads()
-            && let Some(cluster) = replica.cluster_in_process()
+            && replica.propose(Action::Expire, Deadline::after(CHECK_INTERVAL)).await.is_ok()
         {
-            step_together(&cluster, behind_ms).await;
+            logged = now;
         }
     }
 }
 
-/// Steps all groups of this process that are `behind_ms` behind. They step at once, because a move
-/// that began in between would shift its deadlines by the difference of two groups' times.
-async fn step_together(cluster: &[Replica], behind_ms: u64) {
-    let mut stepped = Vec::new();
-    for leader in cluster.iter().filter(|replica| replica.group.leads()) {
-        let now = leader.time.now();
-        let own_ms = now.wall_ms.saturating_sub(now.group_ms());
-        if own_ms > CLOCK_OFFSET_MS_MAX && own_ms.abs_diff(behind_ms) <= CLOCK_OFFSET_MS_MAX {
-            leader.time.step_forward(now.wall_ms);
-            stepped.push(leader);
+/// Calls [`find_local_clusters`] whenever the members or the ring of this replica change.
+pub(crate) async fn watch_cluster(replica: Replica) {
+    loop {
+        replica.state.cluster_changed().await;
+        find_local_clusters();
+    }
+}
+
+/// Tells each replica of this process whether its whole cluster is in this process. Only the stored
+/// memberships count, so a node whose peers are down is not alone.
+pub(crate) fn find_local_clusters() {
+    /// Keeps an older result from overwriting a newer one.
+    static FINDING: Mutex<()> = Mutex::new(());
+    let _finding = FINDING.lock();
+
+    let running = Siblings::of_process().running();
+    let nodes: BTreeSet<_> = running.iter().map(|replica| replica.group.me.node).collect();
+    let mut local = Vec::new();
+    for replica in &running {
+        let stored = replica.state.read(|state| Arc::clone(&state.membership));
+        if let Some(group) = replica.group.id()
+            && stored.id.is_some()
+            && stored.membership.urls.keys().all(|member| nodes.contains(member))
+        {
+            local.push((group, Arc::downgrade(&replica.time)));
         }
     }
+    let local_groups: BTreeSet<_> = local.iter().map(|(group, _)| *group).collect();
 
-    // If this fails, the next entry logs the new time.
-    for leader in stepped {
-        leader.propose(Action::Expire, Deadline::sliding(request_timeout())).await.ok();
+    for replica in &running {
+        let (claim, logged_ms) = replica.state.read(|state| (state.claim.clone(), state.clock));
+        let ring = claim.iter().flat_map(|claim| &claim.topology.groups);
+        let groups: BTreeSet<_> = ring.map(|group| group.id).chain(replica.group.id()).collect();
+        if groups.is_empty() || !groups.is_subset(&local_groups) {
+            replica.time.set_cluster(None);
+            continue;
+        }
+
+        // After a reboot, only the log shows that the group's time is ahead.
+        replica.time.at_least(logged_ms);
+        let cluster = local.iter().filter(|(group, _)| groups.contains(group));
+        replica.time.set_cluster(Some(cluster.map(|(_, time)| Weak::clone(time)).collect()));
     }
 }
 
@@ -108,24 +143,5 @@ impl Replica {
         let leader_pong = leader.and_then(|leader| group.peers.health(leader)?.ok());
         let leader_dates = leader_pong.and_then(|pong| pong.dates);
         self.time.compare(majority_offset(&offsets, voters.len()), leader_dates)
-    }
-
-    /// All replicas of all groups of the ring, unless one of them is in another process.
-    fn cluster_in_process(&self) -> Option<Vec<Self>> {
-        let groups = match self.state.read(|state| state.claim.clone()) {
-            Some(claim) => claim.topology.groups.iter().map(|group| group.id).collect(),
-            None => vec![self.group.id()?],
-        };
-
-        let running = Siblings::of_process().running();
-        let mut cluster = Vec::new();
-        for group in groups {
-            let local = || running.iter().filter(|replica| replica.group.id() == Some(group));
-            let leader = local().find(|replica| replica.group.leads())?;
-            for member in leader.group.configured_members() {
-                cluster.push(local().find(|replica| replica.group.me.node == member.node)?.clone());
-            }
-        }
-        Some(cluster)
     }
 }

@@ -19,7 +19,6 @@ use sagedb_types::value::Value;
 
 use super::{alone, machine};
 use crate::raft::Replica;
-use crate::raft::shared::group_time::wall_clocks::TimeVerdict;
 
 const HOUR: u64 = 3_600_000;
 const DAY: i64 = 24 * 3_600_000;
@@ -138,8 +137,7 @@ async fn an_expired_value_never_comes_back() {
     assert!(!has(&replica, "a").await && has(&replica, "b").await);
     // The group's time continues from the last time in the log. A new leader skips that
     // millisecond, because its predecessor may have used any microsecond of it.
-    until(async || replica.status().clock_offset_ms > 0).await;
-    assert_eq!(put_for(&replica, "c", 1000).await, 10 * HOUR + 2001);
+    assert_eq!(put_for(&replica, "c", 1000).await, 9 * HOUR + 1002, "as a date, rounded up");
     clocks.pass(1000);
     put_for(&replica, "d", HOUR).await;
     assert!(has(&replica, "c").await);
@@ -262,13 +260,6 @@ async fn a_clock_step_changes_no_time_to_live() {
     }
 }
 
-/// Lets 30 s pass, in which the replica sees its clock differ.
-fn pass_until_off(replica: &Replica, clocks: &Clocks) {
-    let offset_ms = Some(replica.status().clock_offset_ms);
-    assert_eq!(replica.time.compare(offset_ms, None), TimeVerdict::Unknown);
-    clocks.pass(CLOCKS_OFF_AFTER_MS);
-}
-
 #[tokio::test(flavor = "multi_thread")]
 async fn a_lone_replica_follows_a_step_of_up_to_seven_days() {
     let dir = tempfile::tempdir().expect("a temporary directory");
@@ -277,10 +268,11 @@ async fn a_lone_replica_follows_a_step_of_up_to_seven_days() {
     put_for(&replica, "session", HOUR).await;
     put_for(&replica, "month", 720 * HOUR).await;
 
+    clocks.step(&replica, 900).await;
+    assert_eq!(replica.status().clock_offset_ms, -900);
+
     clocks.step(&replica, 7 * DAY).await;
-    assert!(has(&replica, "session").await);
-    pass_until_off(&replica, &clocks);
-    until_gone(&replica, "session").await;
+    assert!(!has(&replica, "session").await);
     assert_eq!(put_for(&replica, "new", 1000).await, clocks.now_ms() + 1000);
     assert!(has(&replica, "month").await);
 
@@ -308,9 +300,7 @@ async fn a_replica_that_is_ahead_shows_dates_also_right_after_a_restart() {
 
     let mut replica = open(dir.path(), &clocks).await;
     clocks.step(&replica, -DAY).await;
-    assert!(error_ms(&replica).await > HOUR);
-    pass_until_off(&replica, &clocks);
-    until(async || error_ms(&replica).await < 10).await;
+    assert!(error_ms(&replica).await < 10);
     replica.time.persist().await;
 
     for boot in [0, 1] {

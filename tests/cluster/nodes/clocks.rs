@@ -17,9 +17,11 @@ use crate::common::world::World;
 const LIBFAKETIME: &str = "/usr/$LIB/faketime/libfaketimeMT.so.1";
 
 /// Sets the wall clock of a node, such as to `+1h`. The first call must precede its start.
+#[expect(clippy::disallowed_methods, reason = "the file need not be durable")]
 fn set_clock(node: &mut Node, offset: &str) {
     let file = node.launch.log().with_extension("clock");
-    fs::write(&file, offset).expect("a file");
+    let new = file.with_extension("new");
+    fs::write(&new, offset).and_then(|()| fs::rename(new, &file)).expect("a file");
     let env = [
         ("LD_PRELOAD", LIBFAKETIME),
         ("FAKETIME_TIMESTAMP_FILE", file.to_str().expect("a path")),
@@ -27,6 +29,19 @@ fn set_clock(node: &mut Node, offset: &str) {
         ("FAKETIME_DONT_FAKE_MONOTONIC", "1"),
     ];
     node.launch.env = env.map(|(name, value)| (name.into(), value.into())).into();
+}
+
+/// Sets the wall clock of a running node, and waits until libfaketime has noticed.
+async fn step_clock(node: &mut Node, hours: u64) {
+    set_clock(node, &format!("+{hours}h"));
+    let mut client = connect(&node.url);
+    until("the node has the new clock", async || {
+        let time = client.call("TIME");
+        let seconds: u64 = time[1..11].parse().expect("seconds");
+        let expected = SystemClock.now_ms() / 1000 + hours * 3600;
+        if seconds.abs_diff(expected) < 60 { Ok(()) } else { Err(time) }
+    })
+    .await;
 }
 
 /// The time of a shard minus the clock of a node, rounded to minutes.
@@ -94,22 +109,7 @@ async fn a_cluster_of_one_process_follows_a_lasting_step_and_keeps_its_archive()
     client.call("SET kept old");
     let before = until_archived(&world, "archive").await;
     client.call("SET kept new");
-    let sessions: Vec<_> = (0..20).map(|number| format!("session:{number}")).collect();
-    for session in &sessions {
-        client.call(&format!("SET {session} v EX 3600"));
-    }
-
-    // The counter shows whether a write is lost or executed twice.
-    set_clock(&mut node, "+8h");
-    let mut counted = 0;
-    until("the sessions expire in all shards", async || {
-        counted += 1;
-        assert_eq!(client.call("INCR counter"), format!(":{counted}"));
-        let left = client.call(&format!("EXISTS {}", sessions.join(" ")));
-        if left == ":0" { Ok(()) } else { Err(left) }
-    })
-    .await;
-    check_date(&node, 8 * 3600).expect("dates are right");
+    step_clock(&mut node, 8).await;
 
     // A start applies the retention at once. Then the new snapshot is in the archive, too.
     stop(&mut node, Signal::TERM).await;
@@ -154,7 +154,7 @@ async fn a_cluster_of_several_processes_steps_only_when_an_operator_says_so() {
     })
     .await;
 
-    // The shards' time shows that a cluster of one process would have stepped by now.
+    // The shards' time doesn't step by itself, even once it counts as off.
     client.call("SET timer v EX 34");
     until("34 s have passed", async || match &*client.call("EXISTS timer") {
         ":0" => Ok(()),
@@ -182,21 +182,14 @@ async fn a_shard_whose_time_is_ahead_converts_the_dates_of_expiries() {
     set_clock(&mut node, "+2h");
     world.start(&mut node).await;
 
-    set_clock(&mut node, "+0");
+    step_clock(&mut node, 0).await;
     let date = SystemClock.now_ms() / 1000 + 900;
     let keys: Vec<_> = (0..20).map(|number| format!("k{number}")).collect();
     let mut client = connect(&node.url);
-    until("a write across shards keeps its date", async || {
-        client.call(&format!("MSETEX 20 {} v EXAT {date}", keys.join(" v ")));
-        let dates: Vec<_> =
-            keys.iter().map(|key| client.call(&format!("EXPIRETIME {key}"))).collect();
-        if dates.iter().all(|shown| *shown == format!(":{date}")) {
-            Ok(())
-        } else {
-            Err(dates.join(" "))
-        }
-    })
-    .await;
+    client.call(&format!("MSETEX 20 {} v EXAT {date}", keys.join(" v ")));
+    for key in &keys {
+        assert_eq!(client.call(&format!("EXPIRETIME {key}")), format!(":{date}"));
+    }
     check_date(&node, 0).expect("dates are right");
     assert!(world.sage(&node.url, &["status"]).await.stdout.contains("stream ids"));
 
@@ -228,9 +221,45 @@ async fn a_shard_whose_time_is_ahead_converts_the_dates_of_expiries() {
     world.sage(&node.url, &["restore", "keys.jsonl"]).await.exited(0);
     shows_date(world.http.call("GET", &format!("{}/backup", node.url), "").await.text());
 
-    // The conversion doesn't wait for another 30 s after a restart.
+    // The conversion continues after a restart, and ends as soon as the clock is ahead again.
     stop(&mut node, Signal::TERM).await;
     world.start(&mut node).await;
     check_date(&node, 0).expect("dates are right");
+    step_clock(&mut node, 2).await;
+    check_date(&node, 2 * 3600).expect("dates are right");
     stop(&mut node, Signal::TERM).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs faketime on Linux"]
+async fn a_cluster_of_one_process_follows_its_clock_before_the_next_command() {
+    let mut world = World::new();
+    for mut node in [lone_node(&mut world, &[]), world.dev(&["--shards", "2"])] {
+        set_clock(&mut node, "+0");
+        world.start(&mut node).await;
+
+        for round in 0..4 {
+            // The last step happens while no process runs.
+            let hours = 8 * round;
+            if round < 3 {
+                step_clock(&mut node, hours).await;
+            } else {
+                stop(&mut node, Signal::TERM).await;
+                set_clock(&mut node, &format!("+{hours}h"));
+                world.start(&mut node).await;
+            }
+
+            // The locks of the last round have expired in all shards, and new ones last an hour.
+            let mut client = connect(&node.url);
+            for lock in 0..8 {
+                assert_eq!(client.call(&format!("EXISTS {lock}")), ":0", "round {round}");
+                let due = SystemClock.now_ms() / 1000 + (hours + 1) * 3600;
+                assert_eq!(client.call(&format!("SET {lock} v NX EX 3600")), "OK");
+                let date = client.call(&format!("EXPIRETIME {lock}"));
+                assert!(due.abs_diff(date[1..].parse().expect("seconds")) < 60, "{date}");
+            }
+            assert_eq!(client.call("INCR rounds"), format!(":{}", round + 1));
+        }
+        stop(&mut node, Signal::TERM).await;
+    }
 }

@@ -431,8 +431,8 @@ fn shard_time(group: &GroupBody) -> Option<Finding> {
         (
             "ahead of",
             "and so are new stream ids, TIME in scripts and restore points",
-            "If the clocks are wrong, correct them. Otherwise the offset shrinks by 43 s a day. From \
-             30 s after it began, keys expire at the right dates (EXAT, EXPIREAT).",
+            "If the clocks are wrong, correct them. Otherwise the offset shrinks by 43 s a day. Keys \
+             expire at the right dates (EXAT, EXPIREAT), at the latest 30 s after it began.",
         )
     } else {
         (
@@ -440,7 +440,7 @@ fn shard_time(group: &GroupBody) -> Option<Finding> {
             "so keys with an absolute expiry (EXAT, EXPIREAT) expire late by as much",
             "If the clocks are wrong, correct them. Otherwise run `sage cluster step-time`, which \
              expires the keys that are due by the clocks. A cluster of one process steps by itself \
-             after 30 s, if it is less than 7 days behind.",
+             if it is less than 7 days behind.",
         )
     };
 

@@ -25,14 +25,18 @@
 //! If most wall clocks differ from the group's time for long, that time is *off* ([`wall_clocks`]).
 //! A time that is behind can [step forward](GroupTime::step_forward). A time that is ahead never
 //! goes back, so [dates are converted](keyspace::dates) instead.
+//!
+//! A cluster of one process has no other clock to wait for. It does both in the first reading that
+//! shows a difference, so no command computes a deadline from a time that is about to step.
 
 pub(crate) mod wall_clocks;
 
 use std::ops::RangeInclusive;
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 
 use keyspace::dates::{DateConversion, SLEW_INTERVAL_MS};
 use parking_lot::Mutex;
+use sagedb_base::limits::{AUTOMATIC_STEP_MS_MAX, CLOCK_OFFSET_MS_MAX};
 use sagedb_types::clock::{Clock, TimestampMs};
 
 use crate::raft::shared::group_time::wall_clocks::{TimeVerdict, WallClocks};
@@ -43,7 +47,7 @@ use crate::store::threads::on_thread;
 const STEP_MS: u64 = 500;
 
 /// A reading of the group's time.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub(crate) struct ClockReading {
     /// The wall clock.
     pub(crate) wall_ms: TimestampMs,
@@ -51,10 +55,12 @@ pub(crate) struct ClockReading {
     pub(crate) offset_ms: i64,
     /// Steps of the wall clock since the process started.
     pub(crate) steps: u64,
-    /// How often this replica has stepped the group's time forward.
-    pub(crate) forward_steps: u64,
+    /// How far this replica has stepped the group's time forward, in total.
+    pub(crate) stepped_ms: u64,
     /// Converts the deadlines that clients give or read as dates.
     pub(crate) dates: DateConversion,
+    /// Whether all replicas of the cluster are in this process.
+    pub(crate) is_one_process: bool,
     steady_ms: u64,
     /// The steady clock and the group's time at one earlier moment. The next reading adds the
     /// steady time that has elapsed since then.
@@ -69,10 +75,7 @@ impl ClockReading {
     /// its error is still the same. Of the two times that are possible then, this takes the earlier
     /// one, so that no key expires too soon.
     fn first(wall_ms: u64, steady_ms: u64, boot: Option<u128>, last: Option<Relation>) -> Self {
-        let from = (steady_ms, wall_ms);
-        let dates = DateConversion::default();
-        let first =
-            Self { wall_ms, offset_ms: 0, steps: 0, forward_steps: 0, dates, steady_ms, from };
+        let first = Self { wall_ms, steady_ms, from: (steady_ms, wall_ms), ..Self::default() };
         match last {
             Some(last) if boot == Some(last.boot) => {
                 first.corrected(steady_ms.saturating_add_signed(last.over_steady_ms))
@@ -115,6 +118,46 @@ impl ClockReading {
         }
         let offset_ms = difference(group_ms, self.wall_ms);
         Self { offset_ms, from: (self.steady_ms, group_ms), ..self }
+    }
+
+    /// Steps forward to `group_ms`, unless the group's time is there already.
+    fn step_forward(&mut self, group_ms: TimestampMs) {
+        let by_ms = group_ms.saturating_sub(self.group_ms());
+        if by_ms > STEP_MS {
+            *self = self.corrected(group_ms);
+            self.stepped_ms += by_ms;
+            self.dates = DateConversion::default();
+            tracing::warn!(by_ms, "stepped the shard's time forward to the wall clock");
+        }
+    }
+
+    /// Whether a cluster of one process steps forward to `wall_ms` without an operator.
+    fn may_step_to(self, wall_ms: TimestampMs) -> bool {
+        let behind_ms = wall_ms.saturating_sub(self.group_ms());
+        (CLOCK_OFFSET_MS_MAX..=AUTOMATIC_STEP_MS_MAX + CLOCK_OFFSET_MS_MAX).contains(&behind_ms)
+    }
+
+    /// Steps forward to the wall clock, or starts, adjusts or ends the conversion of dates.
+    fn follow_wall_clock(&mut self) {
+        if self.may_step_to(self.wall_ms) {
+            self.step_forward(self.wall_ms);
+        }
+
+        let ahead_ms = self.group_ms().saturating_sub(self.wall_ms);
+        if ahead_ms <= STEP_MS {
+            self.dates = DateConversion::default();
+        } else if self.dates.deadline(self.wall_ms).abs_diff(self.group_ms()) >= CLOCK_OFFSET_MS_MAX
+        {
+            self.convert_dates(DateConversion::new(self.wall_ms, ahead_ms));
+        }
+    }
+
+    fn convert_dates(&mut self, dates: DateConversion) {
+        if dates.is_active() && !self.dates.is_active() {
+            let ahead_ms = self.group_ms() - dates.date(self.group_ms());
+            tracing::warn!(ahead_ms, "the shard's time is ahead; converting the dates of expiries");
+        }
+        self.dates = dates;
     }
 
     /// The group's time.
@@ -169,6 +212,8 @@ pub(crate) struct GroupTime {
     last: Mutex<ClockReading>,
     written: Mutex<Option<Relation>>,
     wall_clocks: Mutex<WallClocks>,
+    /// In a cluster of one process, the times of all its replicas.
+    cluster: Mutex<Vec<Weak<Self>>>,
 }
 
 impl GroupTime {
@@ -177,7 +222,22 @@ impl GroupTime {
         let written = file.read();
         let first = ClockReading::first(clock.now_ms(), clock.steady_ms(), clock.boot(), written);
         let last = Mutex::new(first);
-        Self { clock, file, last, written: Mutex::new(written), wall_clocks: Mutex::default() }
+        let written = Mutex::new(written);
+        Self {
+            clock,
+            file,
+            last,
+            written,
+            wall_clocks: Mutex::default(),
+            cluster: Mutex::default(),
+        }
+    }
+
+    /// Records the times of all replicas of the cluster, or `None` if one is in another process.
+    pub(crate) fn set_cluster(&self, cluster: Option<Vec<Weak<Self>>>) {
+        let is_one_process = cluster.is_some();
+        *self.cluster.lock() = cluster.unwrap_or_default();
+        self.last.lock().is_one_process = is_one_process;
     }
 
     /// Continues to convert dates if the previous process did. Otherwise keys would expire early
@@ -207,6 +267,9 @@ impl GroupTime {
     ) -> TimeVerdict {
         let now = self.now();
         let verdict = self.wall_clocks.lock().observe(majority_ms, now.steady_ms);
+        if now.is_one_process {
+            return verdict;
+        }
 
         let own = match verdict {
             TimeVerdict::Unknown => now.dates,
@@ -219,12 +282,7 @@ impl GroupTime {
             }
         };
 
-        let dates = leader.unwrap_or(own);
-        if dates.is_active() && !now.dates.is_active() {
-            let ahead_ms = majority_ms;
-            tracing::warn!(ahead_ms, "the shard's time is ahead; converting the dates of expiries");
-        }
-        self.last.lock().dates = dates;
+        self.last.lock().convert_dates(leader.unwrap_or(own));
         verdict
     }
 
@@ -233,15 +291,7 @@ impl GroupTime {
     pub(crate) fn step_forward(&self, group_ms: TimestampMs) {
         // The other replicas still report their offsets from before the step.
         *self.wall_clocks.lock() = WallClocks::default();
-
-        let mut last = self.last.lock();
-        let by_ms = group_ms.saturating_sub(last.group_ms());
-        if by_ms > STEP_MS {
-            let forward_steps = last.forward_steps + 1;
-            let dates = DateConversion::default();
-            *last = ClockReading { forward_steps, dates, ..last.corrected(group_ms) };
-            tracing::warn!(by_ms, "stepped the shard's time forward to the wall clock");
-        }
+        self.last.lock().step_forward(group_ms);
     }
 
     /// Reads the clocks.
@@ -278,17 +328,46 @@ impl GroupTime {
     /// Reads the clocks, and lets the function `group_ms` adjust the group's time.
     fn correct(&self, group_ms: impl FnOnce(TimestampMs) -> TimestampMs) -> ClockReading {
         let mut last = self.last.lock();
-        let now = last.next(self.clock.now_ms(), self.clock.steady_ms());
-        let corrected = now.corrected(group_ms(now.group_ms()));
+        self.advance(&mut last);
+        *last = last.corrected(group_ms(last.group_ms()));
 
+        let stepped_ms = last.stepped_ms;
+        if last.is_one_process {
+            last.follow_wall_clock();
+        }
+        let now = *last;
+        drop(last);
+
+        if now.stepped_ms > stepped_ms {
+            self.step_cluster(now);
+        }
+        now
+    }
+
+    /// Replaces the last reading by the current one.
+    fn advance(&self, last: &mut ClockReading) {
+        let now = last.next(self.clock.now_ms(), self.clock.steady_ms());
         if now.steps > last.steps {
             let before_ms = last.offset_ms;
             let offset_ms = now.offset_ms;
             tracing::warn!(before_ms, offset_ms, "the wall clock was stepped");
         }
+        *last = now;
+    }
 
-        *last = corrected;
-        corrected
+    /// Repeats a step at all other replicas, because the wall clock may be set back before they
+    /// read it. Moves and restore points rely on groups that keep the same pace.
+    #[cold]
+    fn step_cluster(&self, stepped: ClockReading) {
+        for other in self.cluster.lock().iter().filter_map(Weak::upgrade) {
+            let mut last = other.last.lock();
+            other.advance(&mut last);
+
+            let group_ms = stepped.next(last.wall_ms, last.steady_ms).group_ms();
+            if last.may_step_to(group_ms) {
+                last.step_forward(group_ms);
+            }
+        }
     }
 
     /// Persists what the next process needs, if that has changed.
