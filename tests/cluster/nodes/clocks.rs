@@ -8,10 +8,10 @@ use sagedb_types::clock::{Clock, SystemClock};
 use crate::archive::until_archived;
 use crate::cluster::nodes::node;
 use crate::common::command::stop;
-use crate::common::node::{Node, status};
+use crate::common::node::{Node, status, url_of};
 use crate::common::resp::connect;
 use crate::common::until::until;
-use crate::common::world::World;
+use crate::common::world::{World, port_of};
 
 /// The dynamic linker expands `$LIB`.
 const LIBFAKETIME: &str = "/usr/$LIB/faketime/libfaketimeMT.so.1";
@@ -262,4 +262,35 @@ async fn a_cluster_of_one_process_follows_its_clock_before_the_next_command() {
         }
         stop(&mut node, Signal::TERM).await;
     }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs faketime on Linux"]
+async fn a_blocked_client_outlasts_a_step_that_ends_the_session_of_its_node() {
+    let mut world = World::new();
+    let mut dev = world.dev(&["--shards", "1"]);
+    set_clock(&mut dev, "+0");
+    world.start(&mut dev).await;
+    let other = url_of(port_of(&dev.url) + 1);
+    world.until_ready(&other).await;
+
+    let mut blocked = connect(&dev.url);
+    blocked.send("BLPOP jobs 0");
+    until("the client is blocked", async || {
+        let info = connect(&dev.url).call("INFO clients");
+        if info.contains("blocked_clients:1") { Ok(()) } else { Err(info) }
+    })
+    .await;
+    step_clock(&mut dev, 8).await;
+    until("the shard steps", async || match offset_minutes(&world, &dev, "shard-1").await {
+        0 => Ok(()),
+        minutes => Err(format!("{minutes} minutes")),
+    })
+    .await;
+
+    // The first write of another node opens a session, which ends the idle ones.
+    assert_eq!(connect(&other).call("RPUSH jobs a b"), ":2");
+    assert_eq!(blocked.next(), "[jobs a]");
+    assert_eq!(blocked.call("LLEN jobs"), ":1");
+    stop(&mut dev, Signal::TERM).await;
 }

@@ -370,10 +370,15 @@ impl Ticket<'_> {
                 poller.waiters.entry(id).and_modify(|waiter| waiter.mailbox = Some(mailbox));
             });
             on_parked();
-            if let Some(Collected { result, .. }) = results.recv().await
-                && matches!(result, Ok(_) | Err(Error::WrongShard(_)))
-            {
-                return result;
+            match results.recv().await.map(|collected| collected.result) {
+                Some(result @ (Ok(_) | Err(Error::WrongShard(_)))) => return result,
+                // A step of the group's time ends idle sessions. The only attempt was still parked
+                // then, so the command can start again in a new session.
+                Some(Err(Error::NoSession)) if self.attempts.load(Relaxed) == 1 => {
+                    self.is_in_doubt = false;
+                    return Err(Error::NoSession);
+                }
+                Some(Err(_)) | None => {}
             }
         }
     }
