@@ -17,7 +17,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use sagedb_base::limits::{DIAL_TIMEOUT, KEEP_ALIVE_INTERVAL, STALL_TIMEOUT};
+use sagedb_base::limits::{CLOCK_OFFSET_MS_MAX, DIAL_TIMEOUT, KEEP_ALIVE_INTERVAL, STALL_TIMEOUT};
 use sagedb_protocol::command::{Action, Outcome};
 use sagedb_protocol::cross_shard::TxnId;
 use sagedb_protocol::moves::{Copied, CopyReply, CopyRequest, MoveStep, Ranges};
@@ -92,9 +92,24 @@ async fn copy_all(
     let mut asked = Instant::now();
     // When the first chunk after the handover was requested from the source.
     let mut handing_over = None;
+    let mut first_clock = None;
 
     loop {
         let chunk = copy.receive(&mut stream).await?;
+
+        // The target shifts all deadlines by the difference between its time and the first chunk's.
+        // The second chunk shows whether a step has falsified that difference.
+        if copy.next == 0 {
+            first_clock = Some(chunk.copied.clock);
+        } else if let Some(first) = first_clock.take() {
+            let passed_ms = chunk.copied.clock.saturating_sub(first);
+            if u128::from(passed_ms.saturating_sub(CLOCK_OFFSET_MS_MAX))
+                > asked.elapsed().as_millis()
+            {
+                return Err(Error::unavailable("the time of the source has stepped"));
+            }
+        }
+
         keys += chunk.copied.keys();
         if chunk.copied.handed_over.is_some() {
             handing_over.get_or_insert(asked);
