@@ -120,6 +120,9 @@ impl SimRun {
     /// only the single replica of a cluster may step.
     pub(super) fn record_time_steps(&mut self) {
         for group in 0..self.invariants.len() {
+            if self.invariants[group].converts_dates() {
+                self.redis.record_conversion();
+            }
             if !mem::take(&mut self.invariants[group].has_stepped) {
                 continue;
             }

@@ -76,6 +76,11 @@ impl Invariants {
         self.seen.get(&addr)?.inspection.claim.as_ref()
     }
 
+    /// Whether a replica converted dates when it was last checked.
+    pub(in crate::sim) fn converts_dates(&self) -> bool {
+        self.seen.values().any(|seen| seen.inspection.time.dates.is_active())
+    }
+
     /// Checks one replica. Returns the violated invariant.
     pub(in crate::sim) fn check(&mut self, node: &SimNode) -> Result<(), String> {
         let before = self.seen.remove(&node.addr);

@@ -47,6 +47,14 @@ impl DateConversion {
         deadline.saturating_sub(self.until.saturating_sub(deadline) / (SLEW_INTERVAL_MS - 1))
     }
 
+    /// The date of a command, in microseconds. It rises strictly with the group's time `now_us`.
+    pub fn date_us(self, now_us: u64) -> u64 {
+        // A clock that was set back shows the same milliseconds again. Commands have used the first
+        // microseconds of each, so a conversion begins at a later one, which varies between steps.
+        let first_us = if self.is_active() { 250 + self.until % 500 } else { 0 };
+        (self.date(now_us / 1000) * 1000).saturating_add(first_us + now_us % 1000)
+    }
+
     /// The date of an expiry.
     pub fn show(self, expires: Expiry) -> Expiry {
         expires.at().map(|at| self.date(at)).into()
@@ -139,6 +147,18 @@ mod tests {
             db.run(&format!("PEXPIREAT k {date}"));
             assert_eq!(db.run("EXISTS k"), Reply::Integer(0), "{date}");
         }
+    }
+
+    #[test]
+    fn converted_times_repeat_neither_each_other_nor_those_before_the_step() {
+        let commands = |from: u64| (from..from + 5000).flat_map(|ms| ms * 1000..ms * 1000 + 10);
+        let dates = DateConversion::new(NOW, 5000);
+        let mut times: Vec<_> = commands(NOW + 5000).map(|now| dates.date_us(now)).collect();
+        assert!(times.is_sorted());
+
+        times.extend(commands(NOW));
+        times.sort_unstable();
+        assert!(times.is_sorted_by(|one, next| one < next));
     }
 
     proptest! {

@@ -199,6 +199,11 @@ impl RedisClients {
         self.times.moves.store(moves, Ordering::SeqCst);
     }
 
+    /// Records that a replica converts dates.
+    pub(in crate::sim) fn record_conversion(&self) {
+        self.times.may_go_back.store(true, Ordering::SeqCst);
+    }
+
     /// The numbers of successful requests, and of all.
     pub(in crate::sim) fn counts(&self) -> (u32, u32) {
         let ClientContext { answered, requests, .. } = &self.shared;

@@ -2,8 +2,9 @@
 //! across leaders, because rate limiters use it as a unique member.
 //!
 //! Each group has its own time, so only scripts between the same two moves of keys are compared.
+//! Once a group has converted dates, its `TIME` may go back with the wall clock.
 
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use parking_lot::Mutex;
 
@@ -24,6 +25,7 @@ struct TimeSample {
     count: u64,
     time_us: u64,
     id: u32,
+    may_go_back: bool,
 }
 
 /// The workload and its history.
@@ -32,6 +34,7 @@ pub(super) struct Times {
     readings: Mutex<Vec<TimeSample>>,
     /// How often keys have moved between groups.
     pub(super) moves: AtomicU64,
+    pub(super) may_go_back: AtomicBool,
 }
 
 impl Times {
@@ -51,7 +54,15 @@ impl Times {
             {
                 let time_us = seconds * 1_000_000 + us;
                 let id = request.id;
-                self.readings.lock().push(TimeSample { script, moves, count, time_us, id });
+                let may_go_back = self.may_go_back.load(Ordering::SeqCst);
+                self.readings.lock().push(TimeSample {
+                    script,
+                    moves,
+                    count,
+                    time_us,
+                    id,
+                    may_go_back,
+                });
             }
         }
     }
@@ -62,8 +73,11 @@ impl Times {
         let pairs = readings.iter().zip(readings.iter().skip(1));
         let pairs =
             pairs.filter(|(one, next)| (one.script, one.moves) == (next.script, next.moves));
-        let wrong =
-            pairs.filter(|(one, next)| one.count == next.count || one.time_us >= next.time_us);
+        let wrong = pairs.filter(|(one, next)| {
+            one.count == next.count
+                || one.time_us == next.time_us
+                || (one.time_us > next.time_us && !next.may_go_back)
+        });
         wrong
             .map(|(one, next)| {
                 let what = if one.count == next.count { "counter" } else { "time" };

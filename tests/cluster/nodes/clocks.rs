@@ -294,3 +294,22 @@ async fn a_blocked_client_outlasts_a_step_that_ends_the_session_of_its_node() {
     assert_eq!(blocked.call("LLEN jobs"), ":1");
     stop(&mut dev, Signal::TERM).await;
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs faketime on Linux"]
+async fn a_date_that_a_script_computes_from_its_time_is_right_after_a_step_back() {
+    let mut world = World::new();
+    let mut node = lone_node(&mut world, &[]);
+    set_clock(&mut node, "+2h");
+    world.start(&mut node).await;
+    step_clock(&mut node, 0).await;
+    until("the shard converts dates", async || check_date(&node, 0)).await;
+
+    let script = "redis.call('set', KEYS[1], 'v', 'exat', redis.call('time')[1] + 600) \
+                  return redis.call('ttl', KEYS[1])";
+    for keys in [&["k"][..], &["k", "a", "b", "c", "d"]] {
+        let ttl = connect(&node.url).eval(script, keys);
+        assert!((590..=601).contains(&ttl[1..].parse().unwrap_or(0)), "TTL {ttl}");
+    }
+    stop(&mut node, Signal::TERM).await;
+}

@@ -430,7 +430,7 @@ fn shard_time(group: &GroupBody) -> Option<Finding> {
     let (direction, effect, cure) = if offset > 0 {
         (
             "ahead of",
-            "and so are new stream ids, TIME in scripts and restore points",
+            "and so are new stream ids and restore points",
             "If the clocks are wrong, correct them. Otherwise the offset shrinks by 43 s a day. Keys \
              expire at the right dates (EXAT, EXPIREAT), at the latest 30 s after it began.",
         )
