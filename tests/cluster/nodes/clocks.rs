@@ -164,7 +164,8 @@ async fn a_cluster_of_several_processes_steps_only_when_an_operator_says_so() {
     assert_eq!(client.call("GET session"), "v");
 
     for _ in 0..2 {
-        world.sage(&nodes[2].url, &["cluster", "step-time"]).await.exited(0);
+        let stepped = world.sage(&nodes[2].url, &["cluster", "step-time"]).await;
+        assert!(stepped.code == Some(0) && stepped.stderr.contains("locks"), "{stepped:?}");
         assert_eq!(client.call("EXISTS session"), ":0");
         check_date(&nodes[2], 8 * 3600).expect("dates are right");
     }

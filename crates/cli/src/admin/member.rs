@@ -15,7 +15,7 @@ use tokio::time::{Instant, sleep};
 
 use crate::admin::status::role;
 use crate::args::RemoteArgs;
-use crate::output::{Format, complain, end_progress, or_dash, show_progress, table};
+use crate::output::{Format, complain, end_progress, or_dash, remark, show_progress, table};
 
 /// The pause between two steps of a change.
 const PAUSE: Duration = Duration::from_millis(200);
@@ -133,9 +133,10 @@ struct FinalizeArgs {
 
 /// Step the time of shards that are behind the clocks of their machines
 ///
-/// Check the clocks first: keys whose expiry the step passes expire at once, also locks, and that
-/// can't be undone. A shard steps once most of its clocks have agreed for 30 s. If there are users,
-/// it needs an admin.
+/// Check the clocks first, and stop the clients that hold locks. The step shortens every time to
+/// live, and can't be undone: after a step of 8 hours, a lock that was just taken for an hour is
+/// free for another client. A shard steps once most of its clocks have agreed for 30 s. If there
+/// are users, it needs an admin.
 #[derive(Args, Debug)]
 struct StepTimeArgs {
     #[command(flatten)]
@@ -154,6 +155,11 @@ impl ClusterArgs {
 impl StepTimeArgs {
     async fn run(self) -> anyhow::Result<ExitCode> {
         let client = self.remote.client()?;
+        remark("a step shortens every time to live by as much as the shard is behind");
+        remark(
+            "even new locks and sessions can expire at once, and another client can then take such a lock",
+        );
+
         let done = complete(|| client.step_time(), &self.remote).await?;
         let text = "done: no shard is behind the clocks of its machines";
         self.remote.form.output.print(&done, |_| text.to_owned())?;

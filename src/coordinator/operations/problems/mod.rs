@@ -439,8 +439,8 @@ fn shard_time(group: &GroupBody) -> Option<Finding> {
             "behind",
             "so keys with an absolute expiry (EXAT, EXPIREAT) expire late by as much",
             "If the clocks are wrong, correct them. Otherwise run `sage cluster step-time`, which \
-             expires the keys that are due by the clocks. A cluster of one process steps by itself \
-             if it is less than 7 days behind.",
+             shortens every time to live by as much, so stop the clients that hold locks first. A \
+             cluster of one process steps by itself if it is less than 7 days behind.",
         )
     };
 
