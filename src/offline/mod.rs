@@ -86,6 +86,8 @@ pub(crate) struct RecoveredGroup {
     pub(crate) name: String,
     /// The time of its state; 0 without any write.
     pub(crate) clock: TimestampMs,
+    /// That time minus its leader's wall clock; 0 without an entry after the snapshot.
+    pub(crate) offset_ms: i64,
     pub(crate) left_out: Option<LeftOut>,
     /// Whether it has parts of transactions or moves that other groups lack.
     pub(crate) is_torn: bool,
@@ -187,6 +189,7 @@ pub(crate) fn recover<H: GroupHistory>(
         groups.push(RecoveredGroup {
             name: history.name(),
             clock: state.clock,
+            offset_ms: cuts[group].offset_ms,
             left_out: cuts[group].left_out,
             is_torn: cuts[group].is_torn(&cuts),
             lost: state.lost.clone(),

@@ -20,7 +20,9 @@ use std::ops::RangeInclusive;
 use keyspace::collections::{Collection, Kind, PageBounds};
 use keyspace::encoding::bounded::bounded;
 use keyspace::redis::names;
-use sagedb_base::limits::{OPEN_TXNS_MAX, RESTORED_VERSION_MAX, VALUE_BYTES_MAX, VERSION_MAX};
+use sagedb_base::limits::{
+    CLOCK_OFFSET_MS_MAX, OPEN_TXNS_MAX, RESTORED_VERSION_MAX, VALUE_BYTES_MAX, VERSION_MAX,
+};
 use sagedb_types::clock::TimestampMs;
 use sagedb_types::error::Error;
 use sagedb_types::http::txn::{TypeName, render_value, ttl_ms, value_of};
@@ -231,6 +233,26 @@ pub fn is_continuation(line: &[u8]) -> bool {
 /// Whether a line of [`render_line`] has an [internal](names::internal) key, such as a script.
 pub fn is_internal(line: &[u8]) -> bool {
     line.strip_prefix(br#"{"key":""#).is_some_and(names::has_internal_prefix)
+}
+
+/// How much later a backup dates the deadlines of a group, given the group's time minus the wall
+/// clock. If a group is 8 h behind, a session of one hour would otherwise be saved as expired.
+pub fn expiry_shift_ms(offset_ms: i64) -> i64 {
+    if offset_ms.unsigned_abs() > CLOCK_OFFSET_MS_MAX {
+        offset_ms.saturating_neg().max(0)
+    } else {
+        0
+    }
+}
+
+/// An item that expires `by_ms` later, as do the fields of its hash.
+pub fn shift_expiry(mut item: Item, by_ms: i64) -> Item {
+    if by_ms != 0 {
+        let shift = |at: TimestampMs| at.saturating_add_signed(by_ms).min(at.max(VERSION_MAX));
+        item.expires = item.expires.at().map(shift).into();
+        item.value = item.value.map_deadlines(shift);
+    }
+    item
 }
 
 /// Appends a line of a key.

@@ -4,13 +4,12 @@ use std::path::PathBuf;
 
 use anyhow::ensure;
 use keyspace::redis::names;
-use sagedb_base::limits::VERSION_MAX;
 use sagedb_cli::output::{end_progress, key_count, remark};
 use sagedb_cli::progress::ProgressPrinter;
 use sagedb_migrate::backup::{Renderer, catalog_within};
 use sagedb_platform::usable_memory;
+use sagedb_protocol::backup::{expiry_shift_ms, shift_expiry};
 use sagedb_types::clock::{Clock, SystemClock, TimestampMs};
-use sagedb_types::item::Item;
 use sagedb_types::key::Key;
 use sagedb_types::kv::scan::Span;
 use sagedb_types::units::show_duration;
@@ -29,8 +28,8 @@ pub(super) struct Selection {
     span: Span,
     /// The time of their state.
     pub(super) time: TimestampMs,
-    /// Keys and fields expire this much later, in milliseconds.
-    pub(super) expiry_shift_ms: u64,
+    /// Keys and fields expire this much later, in milliseconds. By default they keep their dates.
+    pub(super) expiry_shift_ms: Option<i64>,
     /// Whether a log has lost entries to corruption.
     lacks_entries: bool,
 }
@@ -124,7 +123,7 @@ impl Selection {
         end_progress();
         let (cluster, time) = restored?;
         remark_omissions(&cluster);
-        Ok(Self { cluster, span, time, expiry_shift_ms: 0, lacks_entries: false })
+        Ok(Self { cluster, span, time, expiry_shift_ms: None, lacks_entries: false })
     }
 
     pub(super) fn from_directories(
@@ -169,7 +168,7 @@ impl Selection {
 
         let time = cluster.groups.iter().map(|group| group.clock).max().unwrap_or_default();
         let lacks_entries = replicas.values().any(|replica| replica.first_lost().is_some());
-        Ok(Self { cluster, span, time, expiry_shift_ms: 0, lacks_entries })
+        Ok(Self { cluster, span, time, expiry_shift_ms: None, lacks_entries })
     }
 
     /// Says which point of an archive this is.
@@ -199,9 +198,17 @@ impl Selection {
         let mut lines = Renderer::new(&header, write)?;
         let mut progress = ProgressPrinter::start();
         let mut keys = 0;
-        for state in self.cluster.states() {
+        for (group, state) in self.cluster.groups.iter().zip(self.cluster.states()) {
+            let shift_ms = self.expiry_shift_ms.unwrap_or(expiry_shift_ms(group.offset_ms));
+            if self.expiry_shift_ms.is_none() && shift_ms > 0 {
+                let seconds = shift_ms / 1000;
+                remark(&format!(
+                    "a shard was {seconds} s behind its leader's clock; \
+                     its keys expire that much later, to keep their times to live"
+                ));
+            }
             for stored in state?.span(&self.span) {
-                lines.add(&stored.key, self.shifted(stored.item()))?;
+                lines.add(&stored.key, shift_expiry(stored.item(), shift_ms))?;
                 keys += u64::from(!names::is_internal(&stored.key));
                 progress.show(keys, Some(total));
             }
@@ -210,17 +217,5 @@ impl Selection {
         end_progress();
         lines.finish()?;
         Ok(keys)
-    }
-
-    fn shifted(&self, mut item: Item) -> Item {
-        let shift =
-            |at: TimestampMs| at.saturating_add(self.expiry_shift_ms).min(at.max(VERSION_MAX));
-        item.expires = item.expires.at().map(shift).into();
-
-        // The fields of a hash have expiry times of their own.
-        if self.expiry_shift_ms > 0 {
-            item.value = item.value.map_deadlines(shift);
-        }
-        item
     }
 }

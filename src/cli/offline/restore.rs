@@ -142,7 +142,8 @@ impl RestoreArgs {
         selection.remark_point();
 
         if self.shift_expiry {
-            selection.expiry_shift_ms = SystemClock.now_ms().saturating_sub(selection.time);
+            let now = SystemClock.now_ms();
+            selection.expiry_shift_ms = Some(now.wrapping_sub(selection.time).cast_signed());
         }
         Ok(selection)
     }

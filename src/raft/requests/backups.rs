@@ -18,11 +18,11 @@ use std::time::Duration;
 use std::{io, iter};
 
 use bytes::Bytes;
-use keyspace::dates::DateConversion;
 use sagedb_base::limits::{BACKUP_CHUNK_BYTES, CONNECT_TIMEOUT};
 use sagedb_base::planted::{self, Bug};
 use sagedb_protocol::backup::{
-    BackupReply, BackupRequest, BackupStart, Decisions, pages, render_line,
+    BackupReply, BackupRequest, BackupStart, Decisions, expiry_shift_ms, pages, render_line,
+    shift_expiry,
 };
 use sagedb_protocol::command::Action;
 use sagedb_protocol::cross_shard::Decision;
@@ -30,6 +30,7 @@ use sagedb_rpc::{FrameReceiver, FrameSender, exchange, from_frame, to_frame};
 use sagedb_types::deadline::Deadline;
 use sagedb_types::error::Error;
 use sagedb_types::host;
+use sagedb_types::item::Item;
 use sagedb_types::kv::consistency::Consistency;
 use sagedb_types::kv::scan::Span;
 use tokio::sync::mpsc::error::TrySendError;
@@ -81,8 +82,10 @@ impl Replica {
                 let ready_max =
                     if host::is_simulated() { usize::from(u16::MAX) } else { CHUNKS_READY_MAX };
                 let (chunks, rendered) = mpsc::channel(ready_max);
-                let dates = self.time.now().dates;
-                let rendering = in_background(move || render(&state, &span, dates, &chunks));
+                let now = self.time.now();
+                let shift_ms = expiry_shift_ms(self.majority_offset_ms().unwrap_or(now.offset_ms));
+                let export = move |item| shift_expiry(now.dates.export(item), shift_ms);
+                let rendering = in_background(move || render(&state, &span, export, &chunks));
                 let sending = async {
                     // Moved here, so that the thread ends if sending fails.
                     let mut rendered = rendered;
@@ -184,7 +187,7 @@ impl Replica {
 
 /// Renders the lines of all keys. Runs on a thread of its own, because it would delay other
 /// requests on the runtime's threads.
-fn render(state: &State, span: &Span, dates: DateConversion, chunks: &mpsc::Sender<Bytes>) {
+fn render(state: &State, span: &Span, export: impl Fn(Item) -> Item, chunks: &mpsc::Sender<Bytes>) {
     let mut lines = Vec::new();
     let items = state
         .span(span)
@@ -192,7 +195,7 @@ fn render(state: &State, span: &Span, dates: DateConversion, chunks: &mpsc::Send
     let mut items = items.peekable();
 
     while let Some((key, (item, page))) = items.next() {
-        render_line(&key, (dates.export(item), page), &mut lines);
+        render_line(&key, (export(item), page), &mut lines);
         if lines.len() < BACKUP_CHUNK_BYTES && items.peek().is_some() {
             continue;
         }

@@ -120,6 +120,13 @@ impl Replica {
 
     /// Judges the group's time by the last reports of the voters.
     fn check_clocks(&self) -> TimeVerdict {
+        let leader = self.group.leader_id();
+        let leader_pong = leader.and_then(|leader| self.group.peers.health(leader)?.ok());
+        self.time.compare(self.majority_offset_ms(), leader_pong.and_then(|pong| pong.dates))
+    }
+
+    /// The group's time minus the wall clocks of a majority of its voters, if these agree.
+    pub(crate) fn majority_offset_ms(&self) -> Option<i64> {
         let group = &self.group;
         let voters = group.voters();
         let leader = group.leader_id();
@@ -140,8 +147,6 @@ impl Replica {
             }
         }
 
-        let leader_pong = leader.and_then(|leader| group.peers.health(leader)?.ok());
-        let leader_dates = leader_pong.and_then(|pong| pong.dates);
-        self.time.compare(majority_offset(&offsets, voters.len()), leader_dates)
+        majority_offset(&offsets, voters.len())
     }
 }

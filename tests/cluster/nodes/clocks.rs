@@ -85,6 +85,15 @@ fn lone_node(world: &mut World, flags: &[&str]) -> Node {
     node(world, 1, port, &format!("127.0.0.1:{port}"), &[&["--shards", "2"], flags].concat())
 }
 
+/// Waits until the newest point of the archive has a key, and returns the lines of that point.
+async fn until_restored(world: &World, key: &str) -> String {
+    until("the archive has the key", async || {
+        let restored = world.shell("", "sleep 0.3; sage restore archive --to -").await;
+        if restored.stdout.contains(key) { Ok(restored.stdout) } else { Err(restored.stderr) }
+    })
+    .await
+}
+
 /// Checks the time to live of a key that is set to expire at a date 600 s from now, by a clock that
 /// is `ahead` seconds ahead of this machine's.
 fn check_date(node: &Node, ahead: u64) -> Result<(), String> {
@@ -115,11 +124,7 @@ async fn a_cluster_of_one_process_follows_a_lasting_step_and_keeps_its_archive()
     stop(&mut node, Signal::TERM).await;
     world.start(&mut node).await;
     connect(&node.url).call("SET later 1");
-    until("the archive has the time after the step", async || {
-        let restored = world.shell("", "sleep 0.5; sage restore archive --to -").await;
-        if restored.stdout.contains("later") { Ok(()) } else { Err(restored.stderr) }
-    })
-    .await;
+    until_restored(&world, "later").await;
     let restored = world.sage("", &["restore", "archive", "--at", &before, "--to", "-"]).await;
     assert!(restored.exited(0).contains(r#""value":"old""#));
     stop(&mut node, Signal::TERM).await;
@@ -313,4 +318,28 @@ async fn a_date_that_a_script_computes_from_its_time_is_right_after_a_step_back(
         assert!((590..=601).contains(&ttl[1..].parse().unwrap_or(0)), "TTL {ttl}");
     }
     stop(&mut node, Signal::TERM).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs faketime on Linux"]
+async fn every_backup_of_a_shard_that_is_behind_keeps_the_times_to_live() {
+    let mut world = World::new();
+    let mut node = lone_node(&mut world, &["--archive", "archive"]);
+    set_clock(&mut node, "-240h");
+    world.start(&mut node).await;
+
+    // The node doesn't follow a step of ten days.
+    step_clock(&mut node, 0).await;
+    let due = SystemClock.now_ms() + 3_600_000;
+    connect(&node.url).call("SET session v EX 3600");
+    let online = world.sage(&node.url, &["backup", "-"]).await.stdout;
+    let archived = until_restored(&world, "session").await;
+    stop(&mut node, Signal::TERM).await;
+    let data = node.launch.args.iter().skip_while(|arg| *arg != "--data").nth(1).expect("a path");
+    let offline = world.sage("", &["backup", "-", "--data", data]).await.stdout;
+
+    for text in [online, archived, offline] {
+        let (_, expires) = text.split_once(r#""expires":"#).expect("an expiry");
+        assert!(due.abs_diff(expires[..13].parse().expect("a date")) < 60_000, "{text}");
+    }
 }
