@@ -262,7 +262,7 @@ impl Catalog {
         all
     }
 
-    fn segments(&self) -> impl Iterator<Item = SegmentName> {
+    pub(super) fn segments(&self) -> impl Iterator<Item = SegmentName> {
         self.objects.iter().filter_map(ArchiveObject::segment)
     }
 }

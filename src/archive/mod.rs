@@ -12,6 +12,7 @@
 
 pub(crate) mod bucket;
 pub(crate) mod catalog;
+pub(crate) mod dates;
 pub(crate) mod deletions;
 pub(crate) mod envelope;
 pub(crate) mod names;

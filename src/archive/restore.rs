@@ -127,7 +127,7 @@ fn unrestorable(catalog: &Catalog, time: TimestampMs, mut reasons: Vec<String>) 
 
 /// The time up to which all groups have uploaded, or any group. It is not restorable if objects
 /// are missing, because an earlier point must not pass for the newest.
-fn newest(catalog: &Catalog, of_any_group: bool) -> TimestampMs {
+pub(super) fn newest(catalog: &Catalog, of_any_group: bool) -> TimestampMs {
     let ends = catalog.last_segments();
     let latest = ends.values().map(|end| end.until).max().unwrap_or_default();
     if of_any_group {

@@ -10,7 +10,7 @@ use crate::archive::names::{ArchiveObject, ObjectName};
 
 /// The most that the time between two segments counts, in milliseconds. A group that runs uploads
 /// one at least every 10 s.
-const GAP_MS_MAX: u64 = 15_000;
+pub(super) const GAP_MS_MAX: u64 = 15_000;
 
 /// The time `kept_ms` before `now`, by the segments among the objects of a group.
 ///

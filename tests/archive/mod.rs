@@ -27,14 +27,14 @@ pub(crate) async fn start_node(world: &mut World, flags: &str) -> Node {
 }
 
 /// A time after all earlier writes, and before all later ones.
-async fn moment() -> String {
+pub(crate) async fn moment() -> String {
     let now = DateTime::from_timestamp_millis(SystemClock.now_ms().cast_signed() + 1);
     tokio::time::sleep(Duration::from_millis(3)).await;
     now.expect("a date").to_rfc3339_opts(chrono::SecondsFormat::Millis, true)
 }
 
 /// The keys that `sage restore` finds with these arguments.
-async fn restored(world: &World, args: &str) -> Result<BTreeMap<String, Json>, String> {
+pub(crate) async fn restored(world: &World, args: &str) -> Result<BTreeMap<String, Json>, String> {
     let ended = world.shell("", &format!("sage restore {args} --to -")).await;
     if ended.code == Some(0) { Ok(keys_in(&ended.stdout)) } else { Err(ended.stderr) }
 }
@@ -60,6 +60,6 @@ pub(crate) async fn until_archived(world: &World, archive: &str) -> String {
 }
 
 /// The names of the keys that `sage restore` finds.
-async fn names(world: &World, args: &str) -> String {
+pub(crate) async fn names(world: &World, args: &str) -> String {
     restored(world, args).await.expect("restorable").into_keys().collect::<Vec<_>>().join(" ")
 }

@@ -13,6 +13,7 @@ use sagedb_types::units::parse_duration;
 
 use crate::archive::bucket::Bucket;
 use crate::archive::catalog::Catalog;
+use crate::archive::dates::SHARD_TIME;
 use crate::archive::envelope::ArchiveKey;
 use crate::archive::progress::ArchiveOptions;
 
@@ -84,8 +85,26 @@ impl ArchiveKeyArgs {
     }
 }
 
+/// The value of `--at`.
+#[derive(Clone, Copy, Debug)]
+pub(super) enum RestoreTime {
+    /// By the wall clock.
+    Date(TimestampMs),
+    /// In the groups' time.
+    Point(TimestampMs),
+}
+
+impl RestoreTime {
+    pub(super) fn parse(text: &str) -> anyhow::Result<Self> {
+        match text.strip_suffix(SHARD_TIME) {
+            Some(time) => parse_time(time).map(Self::Point),
+            None => parse_time(text).map(Self::Date),
+        }
+    }
+}
+
 /// Parses RFC 3339, or a duration and `ago`.
-pub(super) fn parse_time(text: &str) -> anyhow::Result<TimestampMs> {
+fn parse_time(text: &str) -> anyhow::Result<TimestampMs> {
     if let Some(duration) = text.strip_suffix("ago") {
         let ago = parse_duration(duration.trim())?.as_millis().try_into()?;
         return Ok(SystemClock.now_ms().saturating_sub(ago));

@@ -8,13 +8,14 @@ use clap::Args;
 use sagedb_cli::args::{DatabaseArgs, RemoteArgs, one_of};
 use sagedb_cli::transfer::backup::{CheckedSource, Saved};
 use sagedb_cli::transfer::restore::Restore;
-use sagedb_types::clock::{Clock, SystemClock, TimestampMs};
+use sagedb_types::clock::{Clock, SystemClock};
 use sagedb_types::kv::scan::Span;
 use sagedb_types::kv::write::Merge;
 use tokio::task::block_in_place;
 
+use crate::archive::dates;
 use crate::archive::restore::show_time;
-use crate::cli::offline::archive::{ArchiveKeyArgs, parse_time};
+use crate::cli::offline::archive::{ArchiveKeyArgs, RestoreTime};
 use crate::cli::offline::recovered::Selection;
 
 /// Write an archive, a backup or a Redis RDB file to a cluster
@@ -40,9 +41,10 @@ pub(crate) struct RestoreArgs {
     /// An archive (`s3://bucket/prefix` or a directory), a file, or - for stdin
     #[arg(value_name = "SOURCE")]
     file: PathBuf,
-    /// The point in an archive, such as 2027-01-31T09:30:00Z or '10m ago'. By default the newest
-    #[arg(long, value_name = "TIME", value_parser = parse_time)]
-    at: Option<TimestampMs>,
+    /// The point in an archive, such as 2027-01-31T09:30:00Z or '10m ago'. By default the newest.
+    /// With the suffix `@shard`, it is in the shards' time, which can differ after a clock step
+    #[arg(long, value_name = "TIME", value_parser = RestoreTime::parse)]
+    at: Option<RestoreTime>,
     /// Only keys with this prefix
     #[arg(long, default_value = "", hide_default_value = true, allow_hyphen_values = true)]
     prefix: String,
@@ -135,9 +137,18 @@ impl RestoreArgs {
             bail!("the archive has several clusters; name one: {}", choices.join(", "));
         }
 
+        let point = match self.at {
+            Some(RestoreTime::Date(date)) => {
+                dates::check(&catalogs[0], date, SystemClock.now_ms()).await?;
+                Some(date)
+            }
+            Some(RestoreTime::Point(point)) => Some(point),
+            None => None,
+        };
+
         let span = Span::of_prefix(self.prefix.as_bytes());
         let mut selection = block_in_place(|| {
-            Selection::from_archive(catalogs.remove(0), span, self.at, self.allow_partial)
+            Selection::from_archive(catalogs.remove(0), span, point, self.allow_partial)
         })?;
         selection.remark_point();
 

@@ -1,11 +1,13 @@
 //! Nodes whose wall clocks are wrong when they found a shard, or step later.
 
 use std::fs;
+use std::time::Duration;
 
 use rustix::process::Signal;
 use sagedb_types::clock::{Clock, SystemClock};
+use tokio::time::sleep;
 
-use crate::archive::until_archived;
+use crate::archive::{moment, names, restored, until_archived};
 use crate::cluster::nodes::node;
 use crate::common::command::stop;
 use crate::common::node::{Node, status, url_of};
@@ -342,4 +344,34 @@ async fn every_backup_of_a_shard_that_is_behind_keeps_the_times_to_live() {
         let (_, expires) = text.split_once(r#""expires":"#).expect("an expiry");
         assert!(due.abs_diff(expires[..13].parse().expect("a date")) < 60_000, "{text}");
     }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs faketime on Linux"]
+async fn a_restore_after_a_glitch_names_the_point_of_the_requested_date() {
+    let mut world = World::new();
+    let mut node = lone_node(&mut world, &["--archive", "archive"]);
+    set_clock(&mut node, "+0");
+    world.start(&mut node).await;
+    let mut client = connect(&node.url);
+    client.call("SET early 1");
+    let before = until_archived(&world, "archive").await;
+
+    step_clock(&mut node, 8).await;
+    until("the shards step", async || check_date(&node, 8 * 3600)).await;
+    step_clock(&mut node, 0).await;
+    client.call("RENAME k wanted");
+
+    // Dates are converted only to within a few milliseconds.
+    sleep(Duration::from_millis(50)).await;
+    let after = moment().await;
+    sleep(Duration::from_millis(50)).await;
+    client.call("SET mistake 1");
+    until_restored(&world, "mistake").await;
+
+    let refusal = restored(&world, &format!("archive --at {after}")).await.expect_err("refused");
+    let point = refusal.split(' ').find(|word| word.ends_with("Z@shard")).expect("a point");
+    assert_eq!(names(&world, &format!("archive --at {point}")).await, "early wanted");
+    assert_eq!(names(&world, &format!("archive --at {before}")).await, "early");
+    stop(&mut node, Signal::TERM).await;
 }
