@@ -3,6 +3,7 @@
 //!
 //! A node caches them under a [`LEASE`] that starts when it begins to read the key. A change that
 //! replaces or removes a library replies only after that time, so no later call finds the old code.
+//! Any other change may build on such a change of another client, and then waits for it, too.
 
 use std::collections::BTreeMap;
 use std::pin::pin;
@@ -59,8 +60,8 @@ struct Cached {
     version: Option<Version>,
     /// When the last read of the key began.
     read_at: Option<Instant>,
-    /// When this node first saw the version. All leases on older versions began before.
-    seen_at: Option<Instant>,
+    /// All leases on code that this version lacks began before this time.
+    replaced_at: Option<Instant>,
 }
 
 impl Catalog {
@@ -78,6 +79,11 @@ impl Catalog {
     /// Whether the catalog has a library with the same name and code.
     pub(super) fn has(&self, library: &Library) -> bool {
         self.libraries.get(&library.name).is_some_and(|own| own.code == library.code)
+    }
+
+    /// Whether the catalog has all libraries of an older one.
+    fn extends(&self, old: &Self) -> bool {
+        old.libraries.values().all(|library| self.has(library))
     }
 
     pub(super) fn add(
@@ -165,22 +171,22 @@ impl Libraries {
         let busy = |_| Error::unavailable("other changes of the functions came first");
         let mut written_at = within(deadline, pin!(self.written_at.lock())).await.map_err(busy)?;
 
-        let replaced_at = loop {
+        let (result, replaced_at) = loop {
             let since = written_at.map_or(called, |at| at.max(called));
-            let Cached { catalog: old, version, seen_at, .. } =
+            let Cached { catalog: old, version, replaced_at, .. } =
                 self.read(kv, Some(since), deadline).await?;
             let mut new = Catalog::clone(&old);
-            change(&mut new)?;
+            if let Err(error) = change(&mut new) {
+                break (Err(error), replaced_at);
+            }
 
             let codes = new.codes();
             check_size(codes.iter().map(|code| code.len()).sum())?;
-            if codes.is_empty() && version.is_none() {
-                return Ok(());
-            }
 
             // Another client has made the same change, perhaps a moment ago.
-            if !codes.is_empty() && codes == old.codes() {
-                break seen_at;
+            let is_stored = if codes.is_empty() { version.is_none() } else { codes == old.codes() };
+            if is_stored {
+                break (Ok(()), replaced_at);
             }
 
             let key = names::functions();
@@ -200,8 +206,7 @@ impl Libraries {
                 written => written?,
             };
 
-            let only_adds = old.libraries.values().all(|library| new.has(library));
-            break if only_adds { None } else { *written_at };
+            break (Ok(()), if new.extends(&old) { replaced_at } else { *written_at });
         };
         drop(written_at);
 
@@ -212,7 +217,7 @@ impl Libraries {
         {
             sleep(left).await;
         }
-        Ok(())
+        result
     }
 
     /// Returns the cached copy, and first refreshes it if it is too old; see
@@ -262,9 +267,17 @@ impl Libraries {
                     }
                 }
             }
+
+            // A version that this node has missed may have had other code.
+            let is_next = cached.version.is_some_and(|old| version == Some(old + 1));
+            if !is_next || !catalog.extends(&cached.catalog) {
+                cached.replaced_at = Some(host::now());
+            }
             cached.catalog = Arc::new(catalog);
             cached.version = version;
-            cached.seen_at = Some(host::now());
+        } else if version.is_none() {
+            // The key may have existed since the last read.
+            cached.replaced_at = Some(host::now());
         }
 
         cached.read_at = Some(read_at);

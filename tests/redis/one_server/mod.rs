@@ -149,6 +149,35 @@ async fn a_client_lists_unblocks_and_kills_the_clients_of_other_nodes() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn no_node_runs_a_flushed_function_after_the_reply_to_a_concurrent_change() {
+    let mut world = World::new();
+    let nodes = start_nodes(&mut world, &[]).await;
+    let [mut first, mut second, mut caller] = nodes.each_ref().map(|node| connect(&node.url));
+    let load = |reply: &str| {
+        let function = format!("redis.register_function('f', function() return '{reply}' end)");
+        format!(r##"FUNCTION LOAD REPLACE "#!lua name=lib\n{function}""##)
+    };
+
+    let mut stale = Vec::new();
+    for change in ["FUNCTION FLUSH", "FUNCTION DELETE lib", &load("new")].repeat(3) {
+        first.send_pipeline(&[load("old")]).expect("sent");
+        assert_eq!(first.next(), "lib");
+        assert_eq!(caller.call("FCALL f 0"), "old");
+
+        // The flush is stored long before its reply.
+        first.send("FUNCTION FLUSH");
+        assert!((0..100_000).any(|_| second.call("FUNCTION LIST") == "[]"));
+        second.send_pipeline(&[change]).expect("sent");
+        second.next();
+        if caller.call("FCALL f 0") == "old" {
+            stale.push(change.to_owned());
+        }
+        assert_eq!(first.next(), "OK");
+    }
+    assert!(stale.is_empty(), "the old code ran after {stale:?}");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn every_node_kills_and_flushes_the_scripts_of_all() {
     let mut world = World::new();
     let nodes = start_nodes(&mut world, &[]).await;
