@@ -87,6 +87,16 @@ def test_ready_pods_are_replaced_one_at_a_time(release):
     release.until_tags("new", "new", "new")
 
 
+def test_all_pods_can_be_stopped_and_then_upgraded_together(release):
+    """Follows "With Helm" in docs/upgrade.md."""
+    scale = f"/apis/apps/v1/namespaces/{release.namespace}/statefulsets/sage/scale"
+    release.kubernetes.request("PATCH", scale, {"spec": {"replicas": 0}})
+    release.until_tags()
+
+    release.helm("upgrade", "--reuse-values", "--set", "image.tag=new", "--force-conflicts")
+    assert release.tags() == ["new", "new", "new"]
+
+
 def test_no_rollout_begins_while_a_pod_is_not_ready(release):
     release.set_ready(0, status="False")
     assert "not ready: sage-0;" in release.refusal("image.tag=new")

@@ -1,10 +1,14 @@
 """An upgrade from the last release, whose program `.ci/long upgrade` builds and names in OLD_SAGE."""
 
+import json
 import os
 import secrets
+import time
+from datetime import UTC, datetime
 
 import pytest
 
+from support.bank import Bank
 from support.nodes import ADMIN, SAGE
 from support.processes import until
 
@@ -23,15 +27,93 @@ def start_last_release(cluster, *flags):
     return nodes
 
 
-def restart(node, program):
-    node.stop()
-    node.program = program
-    node.start()
-    node.cluster.until_ready()
+def upgrade(cluster):
+    """Kills all nodes, and starts this version on their data."""
+    for node in cluster.nodes:
+        node.kill()
+    for node in cluster.nodes:
+        node.program = SAGE
+        node.start()
+    cluster.until_ready()
+
+
+def levels(node):
+    return {replica["level"] for group in node.get("/cluster")["groups"] for replica in group["replicas"]}
+
+
+def test_a_cluster_that_is_killed_during_a_move_and_transactions_loses_nothing(cluster):
+    archive = cluster.directory / "archive"
+    archive.mkdir()
+    nodes = start_last_release(cluster, "--shards", 3, "--archive", archive)
+    first = nodes[0]
+    until("there is a restore point", lambda: "s old" in first.sage("status"))
+
+    # These keys make the move last for seconds.
+    ballast = [f"ballast:{number}" for number in range(60_000)]
+    with first.connect() as connection:
+        assert set(connection.pipeline(*(["SET", key, 1] for key in ballast))) == {"OK"}
+
+    with Bank(nodes) as bank:
+        bank.until_more(300)
+        before = time.time()
+        first.request("POST", "/ring?remove=shard-3")
+        until("keys are being copied", lambda: any(move["keys"] for move in first.get("/ring")["moves"]))
+        [old_level] = levels(first)
+        assert not first.get("/ring")["done"]
+
+        upgrade(cluster)
+        first.until_ring_has(2, seconds=180)
+        bank.until_more(300)
+        after = time.time()
+        bank.until_more(100)
+
+    assert min(levels(first)) > old_level
+    backup = first.sage("backup", "-")
+    bank.audit(backup, complete_until=time.time())
+    assert backup.count('"ballast:') == len(ballast)
+
+    def is_archived():
+        [report] = json.loads(cluster.sage("archive", "verify", archive, "-o", "json"))
+        return datetime.fromisoformat(report["periods"][-1]["to"]).timestamp() > after
+
+    until("the archive has reached the new version", is_archived)
+    for at in [before, after]:
+        date = datetime.fromtimestamp(at, UTC).isoformat()
+        restored = cluster.sage("restore", archive, "--at", date, "--to", "-")
+        bank.audit(restored, complete_until=at - 1, nothing_after=at + 0.01)
+        assert restored.count('"ballast:') == len(ballast)
+
+
+def test_a_node_that_was_upgraded_by_mistake_harms_no_other_and_can_go_back(cluster):
+    nodes = start_last_release(cluster, "--shards", 2, "--snapshot-log-size", "64KiB")
+    mistake = cluster.leader(0)
+    others = [node for node in nodes if node is not mistake]
+
+    with Bank(others) as bank:
+        bank.until_more(300)
+        mistake.stop()
+        mistake.program = SAGE
+        mistake.start()
+
+        log = cluster.directory / f"{mistake.name}.log"
+        until("the log explains the upgrade", lambda: "docs/upgrade.md" in log.read_text())
+        bank.until_more(1000)
+        with pytest.raises(OSError, match="503"):
+            mistake.get("/ready")
+
+        mistake.stop()
+        mistake.program = os.environ["OLD_SAGE"]
+        mistake.start()
+        mistake.until_ready()
+
+        # Now each commit needs the node that has gone back.
+        others[0].kill()
+        bank.until_more(300)
+
+    bank.audit(mistake.sage("backup", "-"), complete_until=time.time())
 
 
 def test_a_cluster_with_passwords_and_no_tls_is_upgraded_and_then_gets_a_secret(cluster):
-    old = os.environ["OLD_SAGE"]
     nodes = start_last_release(cluster)
 
     first = nodes[0]
@@ -40,18 +122,12 @@ def test_a_cluster_with_passwords_and_no_tls_is_upgraded_and_then_gets_a_secret(
     assert first.redis("config", "set", "requirepass", "old") == "OK"
     cluster.password = token
 
-    # The first node is also rolled back. Each version reads the passwords that the other has set.
-    steps = [(first, SAGE), (first, old), *((node, SAGE) for node in nodes)]
-    for number, (node, program) in enumerate(steps):
-        restart(node, program)
+    upgrade(cluster)
+    for node in nodes:
+        node.sage("incr", "count")
+        assert node.redis("auth", "old") == "OK"
+        assert node.redis("get", "count").startswith("NOAUTH")
 
-        node.sage("user", "set", "default", "resetpass", f">pass-{number}")
-        for other in nodes:
-            other.sage("incr", "count")
-            assert other.redis("auth", f"pass-{number}") == "OK"
-            assert other.redis("get", "count").startswith("NOAUTH")
-
-    first.sage("cluster", "finalize")
     until("the open peers are a problem", lambda: "posing as a node" in first.sage("status"))
 
     (cluster.directory / "peers.secret").write_text(secrets.token_hex(32))
@@ -61,52 +137,16 @@ def test_a_cluster_with_passwords_and_no_tls_is_upgraded_and_then_gets_a_secret(
         node.start(*node.args, "--peer-secret-file", "peers.secret")
     cluster.until_ready()
 
-    assert all(int(node.sage("get", "count")) == len(steps) * len(nodes) for node in nodes)
+    assert all(int(node.sage("get", "count")) == len(nodes) for node in nodes)
     assert "posing as a node" not in first.sage("status")
 
 
-def test_json_and_search_work_throughout_an_upgrade_and_a_rollback(cluster):
-    old = os.environ["OLD_SAGE"]
-    nodes = start_last_release(cluster, "--shards", 2)
-    first = nodes[0]
-    indexes = []
-    documents = []
-
-    def write_and_search():
-        for node in nodes:
-            key = f"doc:{len(documents)}"
-            assert node.redis("json.set", key, "$", '{"color":"blue"}') == "OK"
-            assert node.redis("json.set", key, "$.color", '"red"') == "OK"
-            documents.append(key)
-
-        for node in nodes:
-            for key in documents:
-                assert node.redis("json.get", key, "$.color") == '["red"]'
-            for index in indexes:
-                query = ["ft.search", index, "@color:{red}", "nocontent", "limit", 0, 100]
-                total, *keys = node.redis(*query).split()
-                assert (total, sorted(keys)) == (str(len(documents)), sorted(documents))
-
-    # Each version creates indexes, and reads the indexes and documents of the other.
-    steps = [(first, old), *((node, SAGE) for node in nodes), (first, old), (first, SAGE)]
-    for number, (node, program) in enumerate(steps):
-        restart(node, program)
-        node.sage("member", "lead", node.url)
-
-        index = f"index-{number}"
-        definition = "ON JSON PREFIX 1 doc: SCHEMA $.color AS color TAG"
-        assert node.redis("ft.create", index, *definition.split()) == "OK"
-        indexes.append(index)
-        write_and_search()
-
-    first.sage("cluster", "finalize")
-    write_and_search()
-
-
-def test_collections_at_the_limits_of_their_encodings_survive_an_upgrade_and_a_rollback(cluster):
-    old = os.environ["OLD_SAGE"]
-    nodes = start_last_release(cluster)
-    first = nodes[0]
+def test_indexes_and_collections_at_the_limits_of_their_encodings_survive_an_upgrade(cluster):
+    first, _, _ = start_last_release(cluster, "--shards", 2)
+    definition = "ON JSON PREFIX 1 doc: SCHEMA $.color AS color TAG"
+    assert first.redis("ft.create", "colors", *definition.split()) == "OK"
+    assert first.redis("json.set", "doc:1", "$", '{"color":"blue"}') == "OK"
+    assert first.redis("json.set", "doc:1", "$.color", '"red"') == "OK"
 
     # The hash is still small, so it keeps the order of its fields. The sets are large.
     pairs = [text for number in range(500) for text in (f"field{number}", f"{number:0100}")]
@@ -114,21 +154,12 @@ def test_collections_at_the_limits_of_their_encodings_survive_an_upgrade_and_a_r
     assert first.redis("sadd", "set", *range(2000)) == "2000"
     assert first.redis("pfadd", "sketch", *range(1000)) == "1"
 
-    def store(node):
-        assert node.redis("sunionstore", "union", "set", "absent") == "2000"
-        assert node.redis("zunionstore", "ranking", 1, "set") == "2000"
-        assert node.redis("pfadd", "sketch", *range(1000)) == "0"
+    assert first.redis("sunionstore", "union", "set", "absent") == "2000"
+    assert first.redis("zunionstore", "ranking", 1, "set") == "2000"
 
-    def read(node):
-        reads = ["hgetall hash", "hget hash field400", "hscan hash 0", "smembers union", "zscan ranking 0"]
-        return [node.redis(*command.split()) for command in [*reads, "pfcount sketch"]]
+    reads = ["hgetall hash", "hscan hash 0", "smembers union", "zrange ranking 0 -1", "pfcount sketch"]
+    expected = [first.redis(*command.split()) for command in reads]
 
-    store(first)
-    expected = read(first)
-
-    # Each leader reads what the previous one has stored.
-    for node, program in [(first, SAGE), (nodes[1], old), (nodes[2], SAGE), (first, old)]:
-        restart(node, program)
-        node.sage("member", "lead", node.url)
-        assert read(node) == expected
-        store(node)
+    upgrade(cluster)
+    assert [first.redis(*command.split()) for command in reads] == expected
+    assert first.redis("ft.search", "colors", "@color:{red}", "nocontent").split() == ["1", "doc:1"]

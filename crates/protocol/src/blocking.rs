@@ -1,4 +1,4 @@
-//! Blocking commands that wait at their leader. Since version 3.
+//! Blocking commands that wait at their leader.
 //!
 //! ```text
 //! coordinator                          leader

@@ -165,7 +165,7 @@ pub enum RedisWork {
     List(Span),
     /// Records the effects of such a command. Their versions are assigned again.
     Record(#[serde(deserialize_with = "bounded::<_, _, EFFECTS_MAX>")] Vec<Effect>),
-    /// Returns those of the keys on which commands are parked. Since version 4.
+    /// Returns those of the keys on which commands are parked.
     Awaited(#[serde(deserialize_with = "bounded::<_, _, EFFECTS_MAX>")] Vec<Key>),
 }
 

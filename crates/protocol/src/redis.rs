@@ -76,17 +76,17 @@ pub enum Unit {
     LastId(Key),
     /// A pop from a list. If `redeliver-keys` has that list, the group keeps a copy of the
     /// elements, and the reply is [`Reply::Several`] with the command's reply and the key of that
-    /// copy. Since version 3.
+    /// copy.
     Pop(Invocation),
-    /// Deletes the copies of pops whose replies were delivered. Since version 3.
+    /// Deletes the copies of pops whose replies were delivered.
     Confirm(#[serde(deserialize_with = "bounded::<_, _, PIPELINE_UNITS_MAX>")] Vec<Key>),
     /// Returns their elements to the lists instead, and replies with the number of elements. The
-    /// keys are in ascending order. Since version 3.
+    /// keys are in ascending order.
     Return(#[serde(deserialize_with = "bounded::<_, _, PIPELINE_UNITS_MAX>")] Vec<Key>),
-    /// Restarts the leader's timers for pops whose replies are still being sent. Since version 4.
+    /// Restarts the leader's timers for pops whose replies are still being sent.
     Extend(#[serde(deserialize_with = "bounded::<_, _, PIPELINE_UNITS_MAX>")] Vec<Key>),
     /// Returns the [`Receipt`] of the earlier units of its request, which must all be of one
-    /// connection. Since version 4.
+    /// connection.
     Receipt,
 }
 

@@ -1,4 +1,4 @@
-//! A search between a coordinator and one group. Since version 4.
+//! A search between a coordinator and one group.
 //!
 //! Both sides parse the client's arguments against the same definition of the index. So these
 //! messages know neither the query language nor the format of a result.

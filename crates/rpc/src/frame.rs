@@ -39,7 +39,7 @@ pub(super) enum FrameKind {
     /// The end of a stream. Its id is the number of messages.
     End = 8,
     /// A call that a client may abandon. Its id is also the time of its last check, in microseconds
-    /// since the hello. Since version 4, like the next two; see [`writes`](crate::writes).
+    /// since the hello. See [`writes`](crate::writes).
     Write = 9,
     /// The write with this id has arrived too late, and was not executed.
     Stale = 10,

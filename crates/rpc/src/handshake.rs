@@ -67,7 +67,8 @@ pub(super) fn hello_in(frame: &Frame) -> Result<(Hello, u8), String> {
     let Some(version) = mine.common(theirs) else {
         let reason = format!(
             "this process supports versions {} to {} of the protocol, and the other one {} to {}; \
-             they can't run in one cluster: stop the older one, and upgrade it",
+             they can't run in one cluster: stop all nodes and start them with the newer binary, or \
+             go back to the older one; see docs/upgrade.md",
             mine.oldest, mine.newest, theirs.oldest, theirs.newest
         );
         log_mixed_cluster(&reason);

@@ -1,4 +1,4 @@
-//! What nodes tell each other about the Redis clients of their main ports. Since version 4.
+//! What nodes tell each other about the Redis clients of their main ports.
 //!
 //! None of this is logged. `docs/decisions/one-server.md` has the design.
 

@@ -197,9 +197,9 @@ pub enum Request {
         /// The remaining time, in milliseconds.
         timeout_ms: u32,
     },
-    /// Keeps a standing connection alive, and asks for the replica's health. Since version 3.
+    /// Keeps a standing connection alive, and asks for the replica's health.
     Ping,
-    /// A call on the connection that all replicas of two nodes share. Since version 3.
+    /// A call on the connection that all replicas of two nodes share.
     Routed {
         /// The replica that calls.
         from: NodeId,
@@ -210,14 +210,14 @@ pub enum Request {
         /// The encoded request, so that decoding does not recurse.
         request: Vec<u8>,
     },
-    /// A request about parked commands. Since version 3.
+    /// A request about parked commands.
     Blocking {
         /// The request.
         request: BlockingRequest,
         /// The remaining time, in milliseconds.
         timeout_ms: u32,
     },
-    /// Asks for the telemetry of the replica's process. Since version 3.
+    /// Asks for the telemetry of the replica's process.
     Telemetry {
         /// Only this many milliseconds of it.
         last_ms: Option<u64>,
@@ -225,16 +225,16 @@ pub enum Request {
         with_samples: bool,
     },
     /// Asks for a result that was too long for the group to remember. Only the replica that has
-    /// executed the write can have it, whether it still leads or not. Since version 4.
+    /// executed the write can have it, whether it still leads or not.
     LongResult {
         /// The write.
         write: SessionWriteId,
         /// The entry that has committed it.
         index: Index,
     },
-    /// A call about the Redis clients of a node. Since version 4.
+    /// A call about the Redis clients of a node.
     Clients(Box<ClientsCall>),
-    /// Asks for the group's copy of the catalog of search indexes. Since version 4.
+    /// Asks for the group's copy of the catalog of search indexes.
     Catalog {
         /// The version that the sender has.
         known: u64,
@@ -243,7 +243,7 @@ pub enum Request {
         /// The remaining time, in milliseconds.
         timeout_ms: u32,
     },
-    /// A client's search. The replica serves it itself or refuses it. Since version 4.
+    /// A client's search. The replica serves it itself or refuses it.
     Search {
         /// The group's share of the search.
         search: Box<GroupSearch>,
@@ -514,7 +514,7 @@ pub enum AppendReply {
     /// The follower has voted for a newer leader or candidate.
     HigherVote(Vote),
     /// As [`Self::Success`], from a follower that serves reads, and so wants to learn of each
-    /// commit at once. Since version 4.
+    /// commit at once.
     SuccessWithReaders,
 }
 

@@ -1,7 +1,7 @@
 //! The versions of the protocol: of the messages between processes, and of the entries of logs.
 //!
-//! A program supports its own version and that of the last release, so that the processes of a
-//! cluster can be upgraded one by one, and back (`docs/decisions/upgrades.md`):
+//! A program normally supports its own version and that of the last release, so that the processes
+//! of a cluster can be upgraded one by one, and back (`docs/decisions/upgrades.md`):
 //!
 //! - Each connection uses the newest version that both sides support ([`Versions::common`]). A
 //!   request is sent only if the other side knows it.
@@ -21,9 +21,10 @@
 //! - What an existing action does, and what a snapshot contains, may change only from a level on
 //!   (`store::state::State::level`).
 //!
-//! SageDB 0.1.0 to 0.4.0 have the versions 1 to 4, and 0.5.0 still has 4. Processes below
-//! [`OLDEST`] are refused. Their data is read, and a leader raises its level to [`OLDEST`] before
-//! it executes anything. So only code that reads or replays files needs to know lower levels.
+//! SageDB 0.1.0 to 0.4.0 have the versions 1 to 4, and 0.5.0 still has 4. Version 5 has changed
+//! existing messages, so it is supported alone. Processes below [`OLDEST`] are refused. Their data
+//! is read, and a leader raises its level to [`OLDEST`] before it executes anything. So only code
+//! that reads or replays files needs to know lower levels.
 //!
 //! [`ReplicaStatus`]: sagedb_types::http::ReplicaStatus
 
@@ -37,9 +38,9 @@ use crate::peer::Versions;
 use crate::versions::variants::NewVariant;
 
 /// The oldest version that this program supports.
-pub const OLDEST: u8 = 4;
+pub const OLDEST: u8 = 5;
 /// The newest version that this program supports.
-pub const NEWEST: u8 = 4;
+pub const NEWEST: u8 = 5;
 
 /// The versions that this program supports.
 pub fn versions() -> Versions {

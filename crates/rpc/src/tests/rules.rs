@@ -91,7 +91,10 @@ async fn both_sides_use_the_newest_version_that_they_have_in_common() {
         let welcome = codec::decode::<Welcome>(&answer.payload, 1024).unwrap();
         assert_eq!(welcome.clone().ok(), common);
         if let Err(refusal) = welcome {
-            assert!(refusal.contains("stop the older one, and upgrade it"), "{refusal}");
+            assert!(
+                refusal.contains("stop all nodes and start them with the newer binary"),
+                "{refusal}"
+            );
             assert_eq!(reader.next().await.unwrap(), None);
         }
     }
