@@ -13,7 +13,7 @@ use sagedb_base::limits::REQUEST_TIMEOUT_DEFAULT;
 use sagedb_protocol::kv::KvRequest;
 use sagedb_protocol::peer::{Request, Response};
 use sagedb_rpc::{Caller, Dialer, RpcTarget};
-use sagedb_types::deadline::Deadline;
+use sagedb_types::deadline::{Deadline, WireDeadline};
 use sagedb_types::kv::write::KeyWrite;
 use tokio::net::TcpListener;
 use tokio::runtime::Runtime;
@@ -68,7 +68,7 @@ async fn call(caller: Caller, task: u64, rounds: u64) {
     let put = KeyWrite::put(data::key(task), data::value(task));
     let request = Request::Kv {
         request: KvRequest::Write(put.into()),
-        timeout_ms: 5000,
+        deadline: WireDeadline { left_ms: 5000, slides: false },
         id: None,
         is_first_attempt: false,
     };

@@ -64,7 +64,7 @@ impl GroupBackup {
             let url = Arc::clone(&member.url);
             let mut stream = dial(member, deadline).await?;
 
-            let request = BackupRequest { span: span.clone(), timeout_ms: deadline.to_wire() };
+            let request = BackupRequest { span: span.clone(), deadline: deadline.to_wire() };
             let ready: io::Result<Result<(), Error>> =
                 exchange(&mut stream, &request, deadline).await;
             let ready =

@@ -281,7 +281,7 @@ impl Dispatcher {
         is_first: bool,
     ) -> AttemptResult<()> {
         let request = call.request(Attempt {
-            timeout_ms: deadline.to_wire(),
+            deadline: deadline.to_wire(),
             id: logs::current_request(),
             is_first,
         });

@@ -175,7 +175,7 @@ async fn send(
 
     let deadline = Deadline::after(timeout.max(INTERVAL));
     let step = Arc::new(TxnOperation::renewal(txn, whole_ms(timeout)));
-    let request = Request::Step { step, timeout_ms: deadline.to_wire() };
+    let request = Request::Step { step, deadline: deadline.to_wire() };
     match dispatcher.connections.call(&target, &request, deadline).await {
         Ok(Response::Stepped(Err(error @ Error::Unavailable { .. }))) => return Err(error),
         Ok(Response::Stepped(Err(Error::NotLeader { leader: Some(leader) }))) => {

@@ -80,7 +80,7 @@ impl GroupClient {
         let attempt = async |contact: Contact, plan: AttemptPlan| {
             let deadline = deadline.with_timeout(plan.timeout);
             let request = call.request(Attempt {
-                timeout_ms: deadline.to_wire(),
+                deadline: deadline.to_wire(),
                 id: logs::current_request(),
                 is_first: false,
             });

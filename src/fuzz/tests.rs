@@ -20,6 +20,7 @@ use sagedb_protocol::log::{Entry, Membership, Payload};
 use sagedb_protocol::peer::{Append, Checkpoint, Checkpoints, Request, Response};
 use sagedb_rpc::fuzz::frame_seeds;
 use sagedb_types::codec;
+use sagedb_types::deadline::WireDeadline;
 use sagedb_types::ids::{ClusterId, GroupId, LogId, NodeId, StateHash, Vote};
 use sagedb_types::key::Key;
 use sagedb_types::kv::consistency::GroupIndex;
@@ -37,8 +38,8 @@ use crate::store::testing::entry;
 use crate::store::wal::fuzz::wal_seeds;
 
 /// Messages and log entries, one on each line: the name of the target, the bytes in base64, and the
-/// value. Lines are only added: processes of two versions work together, and a log may have entries
-/// of all versions.
+/// value. The line of an entry never changes, because a log may have entries of all versions. That
+/// of a message changes only if its version is no longer supported.
 const MESSAGES: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/src/fuzz/messages.txt");
 
 /// All fuzz targets by their names in `fuzz/`.
@@ -178,7 +179,15 @@ fn versions(count: usize) -> Vec<u8> {
     let key = Key::new("k").unwrap();
     let condition = Some(Condition::Version(vec![0; count]));
     let request = KvRequest::Write(KeyWrite { key, condition, write: Write::Delete }.into());
-    message(0, &Request::Kv { request, timeout_ms: 0, id: None, is_first_attempt: false })
+    message(
+        0,
+        &Request::Kv {
+            request,
+            deadline: WireDeadline { left_ms: 0, slides: false },
+            id: None,
+            is_first_attempt: false,
+        },
+    )
 }
 
 fn checkpoints(count: usize) -> Vec<u8> {

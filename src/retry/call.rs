@@ -17,6 +17,7 @@ use sagedb_protocol::peer::{Request, Response};
 use sagedb_protocol::redis::Query;
 use sagedb_protocol::search::{GroupSearch, SearchReply};
 use sagedb_protocol::watch::{ServedBy, WatchBatch, WatchRequest};
+use sagedb_types::deadline::WireDeadline;
 use sagedb_types::error::Error;
 use sagedb_types::http::members::MemberChange;
 use sagedb_types::ids::{Index, RequestId};
@@ -96,7 +97,7 @@ impl<C: Call> AnyCall for PendingCall<'_, C> {
 
 /// One attempt to send a [`Call`].
 pub(crate) struct Attempt {
-    pub(crate) timeout_ms: u32,
+    pub(crate) deadline: WireDeadline,
     /// The id that the client gave the request.
     pub(crate) id: Option<RequestId>,
     /// Whether this is the first attempt; see [`Request::Kv`]. `false` is always safe.
@@ -105,8 +106,8 @@ pub(crate) struct Attempt {
 
 impl Attempt {
     fn of(self, request: KvRequest) -> Request {
-        let Self { timeout_ms, id, is_first } = self;
-        Request::Kv { request, timeout_ms, id, is_first_attempt: is_first }
+        let Self { deadline, id, is_first } = self;
+        Request::Kv { request, deadline, id, is_first_attempt: is_first }
     }
 }
 
@@ -261,7 +262,7 @@ impl Call for Arc<TxnOperation> {
     }
 
     fn request(&self, attempt: Attempt) -> Request {
-        Request::Step { step: Arc::clone(self), timeout_ms: attempt.timeout_ms }
+        Request::Step { step: Arc::clone(self), deadline: attempt.deadline }
     }
 
     fn reply(response: Response) -> Option<Result<StepReply, Error>> {
@@ -277,7 +278,7 @@ impl Call for Scan {
     }
 
     fn request(&self, attempt: Attempt) -> Request {
-        Request::Scan { scan: self.clone(), timeout_ms: attempt.timeout_ms, id: attempt.id }
+        Request::Scan { scan: self.clone(), deadline: attempt.deadline, id: attempt.id }
     }
 
     fn reply(response: Response) -> Option<Result<GroupScan, Error>> {
@@ -304,7 +305,7 @@ impl Call for WatchRequest {
     }
 
     fn request(&self, attempt: Attempt) -> Request {
-        Request::Watch { request: self.clone(), timeout_ms: attempt.timeout_ms }
+        Request::Watch { request: self.clone(), deadline: attempt.deadline }
     }
 
     fn reply(response: Response) -> Option<Result<WatchBatch, Error>> {
@@ -324,7 +325,7 @@ macro_rules! blocking_call {
 
             fn request(&self, attempt: Attempt) -> Request {
                 let request = BlockingRequest::$request(self.to_owned());
-                Request::Blocking { request, timeout_ms: attempt.timeout_ms }
+                Request::Blocking { request, deadline: attempt.deadline }
             }
 
             fn reply(response: Response) -> Option<Result<$reply, Error>> {
@@ -389,7 +390,7 @@ impl Call for ReadIndex {
     }
 
     fn request(&self, attempt: Attempt) -> Request {
-        Request::ReadIndex { timeout_ms: attempt.timeout_ms }
+        Request::ReadIndex { deadline: attempt.deadline }
     }
 
     fn reply(response: Response) -> Option<Result<Index, Error>> {
@@ -412,7 +413,7 @@ impl Call for Propose<'_> {
     }
 
     fn request(&self, attempt: Attempt) -> Request {
-        Request::Propose { action: (self.action)(), timeout_ms: attempt.timeout_ms }
+        Request::Propose { action: (self.action)(), deadline: attempt.deadline }
     }
 
     fn reply(response: Response) -> Option<Result<(Index, Outcome), Error>> {
@@ -428,7 +429,7 @@ impl Call for GroupSearch {
     }
 
     fn request(&self, attempt: Attempt) -> Request {
-        Request::Search { search: Box::new(self.clone()), timeout_ms: attempt.timeout_ms }
+        Request::Search { search: Box::new(self.clone()), deadline: attempt.deadline }
     }
 
     fn reply(response: Response) -> Option<Result<SearchReply, Error>> {
@@ -453,11 +454,11 @@ impl Call for ReadMetadata {
 
     fn request(&self, attempt: Attempt) -> Request {
         let Self { kind, known, consistency } = *self;
-        let timeout_ms = attempt.timeout_ms;
+        let deadline = attempt.deadline;
         match kind {
-            MetadataKind::Users => Request::Users { known, consistency, timeout_ms },
-            MetadataKind::Settings => Request::Settings { known, consistency, timeout_ms },
-            MetadataKind::Catalog => Request::Catalog { known, consistency, timeout_ms },
+            MetadataKind::Users => Request::Users { known, consistency, deadline },
+            MetadataKind::Settings => Request::Settings { known, consistency, deadline },
+            MetadataKind::Catalog => Request::Catalog { known, consistency, deadline },
         }
     }
 

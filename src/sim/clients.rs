@@ -278,7 +278,7 @@ impl KvClients {
         let request = request.clone();
         let request = Request::Kv {
             request,
-            timeout_ms: deadline.to_wire(),
+            deadline: deadline.to_wire(),
             id: None,
             is_first_attempt: false,
         };

@@ -11,7 +11,7 @@ use parking_lot::Mutex;
 use sagedb_protocol::command::Action;
 use sagedb_protocol::peer::{Identity, Request, Response};
 use sagedb_rpc::{Caller, Dialer, RpcTarget};
-use sagedb_types::deadline::Deadline;
+use sagedb_types::deadline::{Deadline, WireDeadline};
 use sagedb_types::error::Error;
 use sagedb_types::host;
 use sagedb_types::http::members::MemberChange;
@@ -196,7 +196,10 @@ impl SimOperator {
         let action = Action::ChangeRing(Box::new(next));
         for (caller, answer) in self.callers.iter().zip(&answers) {
             if answer.as_ref().is_some_and(|it| it.group == Some(topology.home)) {
-                let request = Request::Propose { action: action.clone(), timeout_ms: 500 };
+                let request = Request::Propose {
+                    action: action.clone(),
+                    deadline: WireDeadline { left_ms: 500, slides: false },
+                };
                 drop(caller.call(&request, Deadline::after(self.timeout)).await);
             }
         }

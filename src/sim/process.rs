@@ -357,10 +357,10 @@ impl Service for Front {
     }
 
     async fn call(&self, _from: Option<NodeId>, request: Request) -> Response {
-        let Request::Kv { request, timeout_ms, .. } = request else {
+        let Request::Kv { request, deadline, .. } = request else {
             return Response::NotReady("a coordinator serves only keys".into());
         };
-        let deadline = Deadline::after(Duration::from_millis(u64::from(timeout_ms)));
+        let deadline = Deadline::after(Duration::from_millis(deadline.left_ms.into()));
 
         // A backup must show what a read-only transaction could have seen.
         if let KvRequest::Write(WriteRequest { write, .. }) = &request

@@ -24,6 +24,7 @@ use sagedb_base::limits::{
     CLOCK_OFFSET_MS_MAX, OPEN_TXNS_MAX, RESTORED_VERSION_MAX, VALUE_BYTES_MAX, VERSION_MAX,
 };
 use sagedb_types::clock::TimestampMs;
+use sagedb_types::deadline::WireDeadline;
 use sagedb_types::error::Error;
 use sagedb_types::http::txn::{TypeName, render_value, ttl_ms, value_of};
 use sagedb_types::http::{PageSchema, render_page, render_times};
@@ -127,8 +128,8 @@ pub struct BackupFooter {
 pub struct BackupRequest {
     /// The keys.
     pub span: Span,
-    /// The time until the reply, in milliseconds.
-    pub timeout_ms: u32,
+    /// When the sender stops waiting for the reply.
+    pub deadline: WireDeadline,
 }
 
 /// The cross-shard transactions that are open in the frozen state of a group.

@@ -5,6 +5,8 @@
 
 use std::time::{Duration, Instant};
 
+use serde::{Deserialize, Serialize};
+
 use crate::host;
 use crate::ids::GroupId;
 use crate::limits::{REQUEST_TIMEOUT_DEFAULT, REQUEST_TIMEOUT_MAX};
@@ -18,6 +20,15 @@ pub struct Deadline {
     is_for_leader: bool,
     /// The timeout of a [sliding](Deadline::sliding) deadline, in milliseconds; 0 for a fixed one.
     window_ms: u32,
+}
+
+/// A deadline on its way to another process.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct WireDeadline {
+    /// The remaining time, in milliseconds.
+    pub left_ms: u32,
+    /// See [`Deadline::sliding`].
+    pub slides: bool,
 }
 
 /// How long a request may wait for a busy group after a [soft](Deadline::soft) deadline.
@@ -149,22 +160,17 @@ impl Deadline {
         self.instant().saturating_duration_since(host::now())
     }
 
-    /// The remaining time in whole milliseconds, for another process.
-    pub fn left_ms(self) -> u32 {
-        whole_ms(self.left())
-    }
-
-    /// The remaining milliseconds for a call to another process. The number is odd if the deadline
-    /// slides. A field of its own would need a new version of the protocol.
-    pub fn to_wire(self) -> u32 {
-        (self.left_ms() & !1) | u32::from(self.is_sliding())
+    /// The deadline for a call to another process.
+    pub fn to_wire(self) -> WireDeadline {
+        WireDeadline { left_ms: whole_ms(self.left()), slides: self.is_sliding() }
     }
 
     /// The deadline of a call that has just arrived with [`Deadline::to_wire`], at most
     /// [`REQUEST_TIMEOUT_MAX`] from now.
-    pub fn from_wire(timeout_ms: u32) -> Self {
-        let timeout = Duration::from_millis(timeout_ms.into()).min(REQUEST_TIMEOUT_MAX);
-        if timeout_ms % 2 == 1 { Self::sliding(timeout) } else { Self::after(timeout) }
+    pub fn from_wire(sent: WireDeadline) -> Self {
+        // Even a deadline that is about to pass needs a window by which it can slide.
+        let timeout = Duration::from_millis(sent.left_ms.max(1).into()).min(REQUEST_TIMEOUT_MAX);
+        if sent.slides { Self::sliding(timeout) } else { Self::after(timeout) }
     }
 
     /// Whether the deadline has passed.

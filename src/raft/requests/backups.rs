@@ -60,8 +60,8 @@ impl Replica {
     ) -> io::Result<()> {
         let request = timeout(CONNECT_TIMEOUT, receiver.next()).await??;
         let request = request.ok_or(io::ErrorKind::UnexpectedEof)?;
-        let BackupRequest { span, timeout_ms } = from_frame(&request)?;
-        let deadline = Deadline::from_wire(timeout_ms);
+        let BackupRequest { span, deadline } = from_frame(&request)?;
+        let deadline = Deadline::from_wire(deadline);
 
         let _retention = Retention::begin();
         let permit = self.backups.try_acquire();

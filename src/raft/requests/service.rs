@@ -182,7 +182,6 @@ impl Replica {
     /// Passes a request to its handler. The futures of all but the most frequent requests are
     /// boxed, so that the future of each call stays small.
     async fn answer(&self, from: Option<NodeId>, request: &Request) -> Response {
-        let deadline = |timeout_ms: &u32| Deadline::from_wire(*timeout_ms);
         if let (Some(peer), Request::Ping) = (from, request) {
             self.group.peers.heard_from(peer);
         }
@@ -205,34 +204,34 @@ impl Replica {
             }
 
             // Requests of coordinators, and of replicas that act for a client.
-            Request::Kv { request: kv, timeout_ms, is_first_attempt, .. } => {
-                let deadline = deadline(timeout_ms);
+            Request::Kv { request: kv, deadline, is_first_attempt, .. } => {
+                let deadline = Deadline::from_wire(*deadline);
                 let serve = || self.serve(kv, *is_first_attempt, deadline);
                 Response::Kv(self.with_leader_for(Some(request), deadline, serve).await)
             }
             Request::Step { step, .. } if step.is_renewal() => Response::Stepped(self.renew(step)),
-            Request::Step { step, timeout_ms } => {
-                let deadline = deadline(timeout_ms);
+            Request::Step { step, deadline } => {
+                let deadline = Deadline::from_wire(*deadline);
                 let stepped = self.with_leader(deadline, || self.step(step, deadline));
                 Response::Stepped(Box::pin(stepped).await)
             }
-            Request::Scan { scan, timeout_ms, .. } => {
-                let deadline = deadline(timeout_ms);
+            Request::Scan { scan, deadline, .. } => {
+                let deadline = Deadline::from_wire(*deadline);
                 let scanned = self.with_leader(deadline, || self.scan(scan, deadline));
                 Response::Scanned(Box::pin(scanned).await)
             }
-            Request::Search { search, timeout_ms } => {
-                let deadline = deadline(timeout_ms);
+            Request::Search { search, deadline } => {
+                let deadline = Deadline::from_wire(*deadline);
                 let searched = self.with_leader(deadline, || self.search(search, deadline));
                 Response::Searched(Box::pin(searched).await)
             }
-            Request::Watch { request, timeout_ms } => {
-                let deadline = deadline(timeout_ms);
+            Request::Watch { request, deadline } => {
+                let deadline = Deadline::from_wire(*deadline);
                 let watched = self.with_leader(deadline, || self.watch(request, deadline));
                 Response::Watched(Box::pin(watched).await)
             }
-            Request::Blocking { request: blocking, timeout_ms } => {
-                let deadline = deadline(timeout_ms);
+            Request::Blocking { request: blocking, deadline } => {
+                let deadline = Deadline::from_wire(*deadline);
                 let serve = || self.serve_blocking(blocking, deadline);
                 let served = self.with_leader_for(Some(request), deadline, serve);
                 Response::Blocking(Box::pin(served).await)
@@ -240,23 +239,23 @@ impl Replica {
             Request::LongResult { write, index } => {
                 Response::LongResult(Box::pin(self.long_result(*write, *index)).await)
             }
-            Request::Propose { action, timeout_ms } => {
-                let proposed = self.handle_propose(action.clone(), deadline(timeout_ms));
+            Request::Propose { action, deadline } => {
+                let proposed = self.handle_propose(action.clone(), Deadline::from_wire(*deadline));
                 Response::Proposed(Box::pin(proposed).await)
             }
-            Request::Users { known, consistency, timeout_ms }
-            | Request::Settings { known, consistency, timeout_ms }
-            | Request::Catalog { known, consistency, timeout_ms } => {
+            Request::Users { known, consistency, deadline }
+            | Request::Settings { known, consistency, deadline }
+            | Request::Catalog { known, consistency, deadline } => {
                 let kind = metadata_kind(request);
-                let deadline = deadline(timeout_ms);
+                let deadline = Deadline::from_wire(*deadline);
                 let read = || self.read_metadata(kind, *known, *consistency, deadline);
                 Response::Metadata(Box::pin(self.with_leader(deadline, read)).await)
             }
             Request::ChangeMembers(change) => {
                 Response::MembersChanged(Box::pin(self.change_group(change)).await)
             }
-            Request::ReadIndex { timeout_ms } => {
-                Response::ReadIndex(self.read_index(deadline(timeout_ms)).await)
+            Request::ReadIndex { deadline } => {
+                Response::ReadIndex(self.read_index(Deadline::from_wire(*deadline)).await)
             }
 
             // Messages that only Raft peers may send.

@@ -17,6 +17,7 @@ use sagedb_base::limits::{APPEND_ENTRIES_MAX, CHECKPOINTS_MAX, MEMBERS_MAX, NODE
 use sagedb_base::metadata::ClusterMetadata;
 use sagedb_types::clock::TimestampMs;
 use sagedb_types::codec;
+use sagedb_types::deadline::WireDeadline;
 use sagedb_types::error::Error;
 use sagedb_types::http::ReplicaStatus;
 use sagedb_types::http::members::MemberChange;
@@ -119,8 +120,8 @@ pub enum Request {
     Kv {
         /// The request.
         request: KvRequest,
-        /// The remaining time, in milliseconds.
-        timeout_ms: u32,
+        /// When the sender stops waiting.
+        deadline: WireDeadline,
         /// The id that the client gave the request.
         id: Option<RequestId>,
         /// Whether the sender has not sent this request before, and will ignore the reply if it
@@ -132,15 +133,15 @@ pub enum Request {
     Propose {
         /// The change.
         action: Action,
-        /// The remaining time, in milliseconds.
-        timeout_ms: u32,
+        /// When the sender stops waiting.
+        deadline: WireDeadline,
     },
     /// Executes a step of a cross-shard transaction. It is safe to retry.
     Step {
         /// The step.
         step: Arc<TxnOperation>,
-        /// The remaining time, in milliseconds.
-        timeout_ms: u32,
+        /// When the sender stops waiting.
+        deadline: WireDeadline,
     },
     /// Asks for the replica's status.
     Status,
@@ -157,15 +158,15 @@ pub enum Request {
     /// Asks the leader for the index that a replica must have applied to serve a linearizable read
     /// (`ReadIndex`, Raft thesis §6.4).
     ReadIndex {
-        /// The remaining time, in milliseconds.
-        timeout_ms: u32,
+        /// When the sender stops waiting.
+        deadline: WireDeadline,
     },
     /// A client's scan. The replica serves it itself or refuses it.
     Scan {
         /// The scan.
         scan: Scan,
-        /// The remaining time, in milliseconds.
-        timeout_ms: u32,
+        /// When the sender stops waiting.
+        deadline: WireDeadline,
         /// The id that the client gave the request.
         id: Option<RequestId>,
     },
@@ -174,8 +175,8 @@ pub enum Request {
     Watch {
         /// The request.
         request: WatchRequest,
-        /// The remaining time, in milliseconds.
-        timeout_ms: u32,
+        /// When the sender stops waiting.
+        deadline: WireDeadline,
     },
     /// Asks the leader for the next step of a change of its group's members.
     ChangeMembers(MemberChange),
@@ -185,8 +186,8 @@ pub enum Request {
         known: u64,
         /// How fresh the reply must be.
         consistency: Consistency,
-        /// The remaining time, in milliseconds.
-        timeout_ms: u32,
+        /// When the sender stops waiting.
+        deadline: WireDeadline,
     },
     /// Asks for the group's copy of the settings.
     Settings {
@@ -194,8 +195,8 @@ pub enum Request {
         known: u64,
         /// How fresh the reply must be.
         consistency: Consistency,
-        /// The remaining time, in milliseconds.
-        timeout_ms: u32,
+        /// When the sender stops waiting.
+        deadline: WireDeadline,
     },
     /// Keeps a standing connection alive, and asks for the replica's health.
     Ping,
@@ -214,8 +215,8 @@ pub enum Request {
     Blocking {
         /// The request.
         request: BlockingRequest,
-        /// The remaining time, in milliseconds.
-        timeout_ms: u32,
+        /// When the sender stops waiting.
+        deadline: WireDeadline,
     },
     /// Asks for the telemetry of the replica's process.
     Telemetry {
@@ -240,15 +241,15 @@ pub enum Request {
         known: u64,
         /// How fresh the reply must be.
         consistency: Consistency,
-        /// The remaining time, in milliseconds.
-        timeout_ms: u32,
+        /// When the sender stops waiting.
+        deadline: WireDeadline,
     },
     /// A client's search. The replica serves it itself or refuses it.
     Search {
         /// The group's share of the search.
         search: Box<GroupSearch>,
-        /// The remaining time, in milliseconds.
-        timeout_ms: u32,
+        /// When the sender stops waiting.
+        deadline: WireDeadline,
     },
     /// For `Bug::NextVersion`: another request, as a later version might encode it.
     #[cfg(feature = "planted-bugs")]

@@ -24,7 +24,7 @@ use hyper_util::rt::TokioIo;
 use sagedb_protocol::kv::KvRequest;
 use sagedb_protocol::peer::{Hello, Lane, Request, Response};
 use sagedb_protocol::versions;
-use sagedb_types::deadline::Deadline;
+use sagedb_types::deadline::{Deadline, WireDeadline};
 use sagedb_types::ids::{GroupId, NodeId};
 use sagedb_types::key::Key;
 use sagedb_types::kv::write::KeyWrite;
@@ -62,7 +62,12 @@ const HELD: Request = Request::Identify;
 fn large(bytes: usize) -> Request {
     let key = Key::new("key").unwrap();
     let request = KvRequest::Write(KeyWrite::put(key, Value::bytes(vec![0; bytes])).into());
-    Request::Kv { request, timeout_ms: 0, id: None, is_first_attempt: false }
+    Request::Kv {
+        request,
+        deadline: WireDeadline { left_ms: 0, slides: false },
+        id: None,
+        is_first_attempt: false,
+    }
 }
 
 /// A call that panics.
