@@ -2,7 +2,7 @@
 //!
 //! Others end a transaction or a move that seems idle, because it blocks keys. They can't tell a
 //! coordinator that waits from one that has died. So the coordinator sends
-//! [renewals](TxnOperation::renewal) to the leaders, like CockroachDB's transaction heartbeats.
+//! [renewals](Request::Renew) to the leaders, like CockroachDB's transaction heartbeats.
 //! Most transactions end before their first renewal.
 
 use std::future::pending;
@@ -12,7 +12,7 @@ use std::time::Duration;
 use futures::future::join_all;
 use parking_lot::Mutex;
 use sagedb_base::runtime;
-use sagedb_protocol::cross_shard::{TxnId, TxnOperation};
+use sagedb_protocol::cross_shard::Holder;
 use sagedb_protocol::peer::{Request, Response};
 use sagedb_rpc::{CallError, RpcTarget};
 use sagedb_types::deadline::{Deadline, whole_ms};
@@ -36,7 +36,7 @@ const DETECTION_TIME: Duration = Duration::from_secs(1);
 
 /// Sends renewals until it is dropped.
 pub(super) struct Renewer {
-    txn: TxnId,
+    holder: Holder,
     awaited: Arc<Mutex<Awaited>>,
     task: AbortOnDropHandle<()>,
 }
@@ -60,11 +60,11 @@ enum Stage {
 
 impl Renewer {
     /// Starts without groups. Each step may wait for slow transfers for up to `delay_max`.
-    pub(super) fn start(dispatcher: &Arc<Dispatcher>, txn: TxnId, delay_max: Duration) -> Self {
+    pub(super) fn start(dispatcher: &Arc<Dispatcher>, holder: Holder, delay_max: Duration) -> Self {
         let awaited = Awaited { groups: Vec::new(), since: Instant::now(), stage: Stage::Starting };
         let awaited = Arc::new(Mutex::new(awaited));
-        let renewing = renew(Arc::clone(dispatcher), txn, Arc::clone(&awaited), delay_max);
-        Self { txn, awaited, task: AbortOnDropHandle::new(runtime::spawn(renewing)) }
+        let renewing = renew(Arc::clone(dispatcher), holder, Arc::clone(&awaited), delay_max);
+        Self { holder, awaited, task: AbortOnDropHandle::new(runtime::spawn(renewing)) }
     }
 
     /// Adds a participant.
@@ -82,7 +82,7 @@ impl Renewer {
     /// Stops, and ends the last renewal at this group before it expires.
     pub(super) async fn revoke(self, dispatcher: &Dispatcher, group: &GroupView) {
         self.task.abort();
-        send(dispatcher, group, self.txn, Duration::ZERO).await.ok();
+        send(dispatcher, group, &Request::Revoke(self.holder), INTERVAL).await.ok();
     }
 }
 
@@ -113,7 +113,7 @@ impl Awaited {
 
 async fn renew(
     dispatcher: Arc<Dispatcher>,
-    txn: TxnId,
+    holder: Holder,
     awaited: Arc<Mutex<Awaited>>,
     delay_max: Duration,
 ) {
@@ -125,8 +125,9 @@ async fn renew(
             continue;
         };
 
+        let request = Request::Renew { holder, timeout_ms: whole_ms(timeout) };
         let calls = current.groups.iter().map(|group| async {
-            let reply = send(&dispatcher, group, txn, timeout).await;
+            let reply = send(&dispatcher, group, &request, timeout).await;
             let mut awaited = awaited.lock();
             if reply.is_err() && awaited.since == current.since {
                 awaited.stage = Stage::Stalled;
@@ -153,14 +154,14 @@ async fn renew(
     }
 }
 
-/// Sends one renewal, and looks for the next leader if the last one is gone.
+/// Sends one request, and looks for the next leader if the last one is gone.
 ///
 /// # Errors
 /// Only if the group replies that it can't commit. A full link may delay any reply.
 async fn send(
     dispatcher: &Dispatcher,
     group: &GroupView,
-    txn: TxnId,
+    request: &Request,
     timeout: Duration,
 ) -> Result<(), Error> {
     let Some(url) = group.last_leader() else { return Ok(()) };
@@ -173,15 +174,12 @@ async fn send(
         RpcTarget { url: url.to_string(), node: None, group: None }
     };
 
-    let deadline = Deadline::after(timeout.max(INTERVAL));
-    let step = Arc::new(TxnOperation::renewal(txn, whole_ms(timeout)));
-    let request = Request::Step { step, deadline: deadline.to_wire() };
-    match dispatcher.connections.call(&target, &request, deadline).await {
-        Ok(Response::Stepped(Err(error @ Error::Unavailable { .. }))) => return Err(error),
-        Ok(Response::Stepped(Err(Error::NotLeader { leader: Some(leader) }))) => {
+    match dispatcher.connections.call(&target, request, Deadline::after(timeout)).await {
+        Ok(Response::Renewed(Err(error @ Error::Unavailable { .. }))) => return Err(error),
+        Ok(Response::Renewed(Err(Error::NotLeader { leader: Some(leader) }))) => {
             group.set_leader(leader.into());
         }
-        Ok(Response::Stepped(Err(_))) | Err(CallError::NotSent(_) | CallError::Lost(_)) => {
+        Ok(Response::Renewed(Err(_))) | Err(CallError::NotSent(_) | CallError::Lost(_)) => {
             group.doubt();
             dispatcher.ring.refresh.notify_one();
         }

@@ -36,7 +36,7 @@ use keyspace::redis::reply::Reply;
 use sagedb_base::limits::{EFFECTS_MAX, GROUPS_MAX, OLD_TXNS_MAX};
 use sagedb_types::clock::TimestampMs;
 use sagedb_types::error::{Decline, Space};
-use sagedb_types::ids::{GroupId, Index, SessionId};
+use sagedb_types::ids::{GroupId, Index};
 use sagedb_types::item::Item;
 use sagedb_types::key::Key;
 use sagedb_types::kv::consistency::GroupIndex;
@@ -57,12 +57,18 @@ pub struct TxnId {
     pub write: SessionWriteId,
 }
 
-impl TxnId {
-    /// The id under which a move is [renewed](TxnOperation::renewal). No write has this slot.
-    pub fn of_move(target: GroupId, started: Index) -> Self {
-        let write = SessionWriteId { session: SessionId(0), slot: u32::MAX, seq: started };
-        Self { decides: target, write }
-    }
+/// What blocks keys for as long as its coordinator [renews](crate::peer::Request::Renew) it.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
+pub enum Holder {
+    /// A cross-shard transaction.
+    Txn(TxnId),
+    /// A move of ranges.
+    Move {
+        /// The group that gets them.
+        target: GroupId,
+        /// The entry with which that group has begun the move.
+        started: Index,
+    },
 }
 
 /// The idempotency key of a transaction, and the hash of the transaction.
@@ -106,33 +112,6 @@ pub struct TxnOperation {
     pub key: Option<TxnKey>,
     /// If no step follows for this long, a waiting request ends the subtransaction.
     pub timeout_ms: u32,
-}
-
-impl TxnOperation {
-    /// Marks a renewal. No subtransaction has so many steps.
-    const RENEWAL: Subtxn = Subtxn { id: 0, steps: u32::MAX };
-
-    /// A step that only shows that the coordinator is alive: others must not end the transaction
-    /// for `timeout_ms`; 0 revokes earlier renewals. The reply is [`StepReply::Lost`], also from a
-    /// leader that knows no renewals. A request of its own would need a new protocol version.
-    pub fn renewal(txn: TxnId, timeout_ms: u32) -> Self {
-        Self {
-            txn,
-            subtxn: Some(Self::RENEWAL),
-            lock: BTreeSet::new(),
-            waits: false,
-            work: Work::Lock,
-            instant: 0,
-            ts: None,
-            key: None,
-            timeout_ms,
-        }
-    }
-
-    /// See [`TxnOperation::renewal`].
-    pub fn is_renewal(&self) -> bool {
-        self.subtxn == Some(Self::RENEWAL)
-    }
 }
 
 /// The work of a [`TxnOperation`].

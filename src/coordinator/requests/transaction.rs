@@ -31,7 +31,7 @@ use sagedb_base::presence::{self, ClientLeft, PresenceLease};
 use sagedb_base::runtime;
 use sagedb_base::small::SmallMap;
 use sagedb_protocol::cross_shard::{
-    Phase, StepReply, Subtxn, TxnId, TxnKey, TxnMessage, TxnOperation, Work, WorkResult,
+    Holder, Phase, StepReply, Subtxn, TxnId, TxnKey, TxnMessage, TxnOperation, Work, WorkResult,
 };
 use sagedb_protocol::kv::Written;
 use sagedb_protocol::output::Output;
@@ -133,7 +133,7 @@ impl<'a> TxnRetries<'a> {
                 return Ok(TxnAttempt {
                     dispatcher: Arc::clone(dispatcher),
                     id,
-                    renewer: Renewer::start(dispatcher, id, REQUEST_TIMEOUT_MAX),
+                    renewer: Renewer::start(dispatcher, Holder::Txn(id), REQUEST_TIMEOUT_MAX),
                     key: self.key.clone(),
                     timeout_ms: self.timeout_ms,
                     subtxns: SmallMap::new(),

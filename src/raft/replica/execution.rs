@@ -38,6 +38,7 @@ use sagedb_base::limits::{BATCH_COMMANDS_MAX, REQUEST_TIMEOUT_MAX};
 use sagedb_base::planted::{self, Bug};
 use sagedb_base::runtime::WakeFilter;
 use sagedb_protocol::command::{Action, Batch, Outcome};
+use sagedb_protocol::cross_shard::Holder;
 use sagedb_protocol::versions::OLDEST;
 use sagedb_rpc::Gatherer;
 use sagedb_types::deadline::Deadline;
@@ -588,7 +589,7 @@ impl ExecutionTask {
         let mut wanted = Vec::new();
         for key in &self.parked.wanted {
             let Some(holder) = self.executor.subtxn_holding(key) else { continue };
-            if self.replica.renewals.is_renewed(holder) {
+            if self.replica.renewals.is_renewed(Holder::Txn(*holder)) {
                 progress::record_at_leader();
             } else {
                 wanted.push(key);

@@ -8,6 +8,7 @@ use sagedb_base::invariants;
 use sagedb_base::metadata::ClusterMetadata;
 use sagedb_base::program;
 use sagedb_base::tls::Tls;
+use sagedb_protocol::cross_shard::Holder;
 use sagedb_protocol::peer::Identity;
 use sagedb_protocol::versions;
 use sagedb_rpc::distance;
@@ -38,7 +39,7 @@ impl Replica {
         let state = self.state.frozen();
         let name = state.group.as_ref().map(|(_, name)| name.to_string());
         let now = self.time.now().group_ms();
-        let old_txns = state.open_txns.old(now, |txn| self.renewals.is_renewed(txn));
+        let old_txns = state.open_txns.old(now, |txn| self.renewals.is_renewed(Holder::Txn(*txn)));
 
         Identity {
             member: self.group.me.clone(),

@@ -9,7 +9,7 @@ use std::pin::pin;
 use std::time::Duration;
 
 use sagedb_protocol::command::{Action, Outcome};
-use sagedb_protocol::cross_shard::{StepReply, TxnId, TxnOperation};
+use sagedb_protocol::cross_shard::{Holder, TxnId};
 use sagedb_protocol::moves::MoveStep;
 use sagedb_rpc::{distance, within};
 use sagedb_types::deadline::Deadline;
@@ -28,26 +28,28 @@ use crate::store::state::State;
 const LOCK_TIMEOUT: Duration = Duration::from_millis(300);
 
 impl Replica {
-    /// Handles a [renewal](TxnOperation::renewal). It bypasses the executor, which may be busy.
+    /// Handles a renewal. It bypasses the executor, which may be busy.
     ///
     /// # Errors
     /// [`Error::Unavailable`] if hung disks prevent commits, or else [`Error::NotLeader`].
-    pub(super) fn renew(&self, step: &TxnOperation) -> Result<StepReply, Error> {
+    pub(super) fn renew(&self, holder: Holder, timeout_ms: u32) -> Result<(), Error> {
         if self.health().is_blocked_by_disks() {
             return Err(Error::unavailable("the disks of the shard hang"));
         }
 
-        self.renewals.record(step.txn, Duration::from_millis(step.timeout_ms.into()));
-        if self.state.read(|state| state.open_txns.has_prepared(&step.txn)) {
+        self.renewals.record(holder, Duration::from_millis(timeout_ms.into()));
+        if let Holder::Txn(txn) = holder
+            && self.state.read(|state| state.open_txns.has_prepared(&txn))
+        {
             progress::record_at_leader();
         }
-        self.check_leads().map(|()| StepReply::Lost)
+        self.check_leads()
     }
 
     /// Whether the coordinator of a move to this group is known to be alive.
     pub(super) fn is_move_renewed(&self, started: Index) -> bool {
         let target = self.group.id().unwrap_or_default();
-        self.renewals.is_renewed(&TxnId::of_move(target, started))
+        self.renewals.is_renewed(Holder::Move { target, started })
     }
 
     /// Waits for the open transactions that a reader of these keys would miss.

@@ -209,7 +209,13 @@ impl Replica {
                 let serve = || self.serve(kv, *is_first_attempt, deadline);
                 Response::Kv(self.with_leader_for(Some(request), deadline, serve).await)
             }
-            Request::Step { step, .. } if step.is_renewal() => Response::Stepped(self.renew(step)),
+            Request::Renew { holder, timeout_ms } => {
+                Response::Renewed(self.renew(*holder, *timeout_ms))
+            }
+            Request::Revoke(holder) => {
+                self.renewals.revoke(*holder);
+                Response::Revoked
+            }
             Request::Step { step, deadline } => {
                 let deadline = Deadline::from_wire(*deadline);
                 let stepped = self.with_leader(deadline, || self.step(step, deadline));
@@ -263,23 +269,29 @@ impl Replica {
             | Request::PreVote(_)
             | Request::Append(_)
             | Request::TransferLeader(_)
-            | Request::Compare(_)
-                if from.is_none() =>
-            {
-                Response::NotReady("only a peer may send this".into())
-            }
+            | Request::Compare(_) => Box::pin(self.answer_peer(from, request)).await,
+        }
+    }
+
+    /// Passes a request that only Raft peers may send to its handler.
+    async fn answer_peer(&self, from: Option<NodeId>, request: &Request) -> Response {
+        let Some(node) = from else {
+            return Response::NotReady("only a peer may send this".into());
+        };
+
+        match request {
             Request::Compare(theirs) => {
-                let node = from.unwrap_or_default();
                 let mine = self.comparison.checkpoints.get();
                 if self.group.members().iter().any(|member| member.node == node) {
                     self.comparison.compare(node, &mine, theirs);
                 }
                 Response::Compared(mine)
             }
-            Request::Vote(vote) => Box::pin(self.handle_vote(vote)).await,
-            Request::PreVote(vote) => Box::pin(self.handle_pre_vote(vote)).await,
-            Request::Append(append) => reply(Box::pin(self.handle_append(append.clone())).await),
-            Request::TransferLeader(transfer) => Box::pin(self.handle_transfer(transfer)).await,
+            Request::Vote(vote) => self.handle_vote(vote).await,
+            Request::PreVote(vote) => self.handle_pre_vote(vote).await,
+            Request::Append(append) => reply(self.handle_append(append.clone()).await),
+            Request::TransferLeader(transfer) => self.handle_transfer(transfer).await,
+            _ => Response::NotReady("not a message between peers".into()),
         }
     }
 

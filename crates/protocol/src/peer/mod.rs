@@ -33,7 +33,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::blocking::{BlockingReply, BlockingRequest};
 use crate::command::{Action, Outcome};
-use crate::cross_shard::{OldTxns, Phase, StepReply, TxnOperation};
+use crate::cross_shard::{Holder, OldTxns, Phase, StepReply, TxnOperation};
 use crate::kv::{KvReply, KvRequest, Written};
 use crate::log::{Entry, StoredMembership};
 use crate::moves::Moves;
@@ -251,6 +251,15 @@ pub enum Request {
         /// When the sender stops waiting.
         deadline: WireDeadline,
     },
+    /// Shows a leader that the coordinator of a transaction or a move is alive.
+    Renew {
+        /// The transaction or the move.
+        holder: Holder,
+        /// For how long others must not end it, in milliseconds.
+        timeout_ms: u32,
+    },
+    /// Ends the renewals of a transaction or a move before they expire.
+    Revoke(Holder),
     /// For `Bug::NextVersion`: another request, as a later version might encode it.
     #[cfg(feature = "planted-bugs")]
     Next(#[serde(deserialize_with = "sagedb_base::program::next")] Box<Request>),
@@ -335,6 +344,10 @@ pub enum Response {
     Clients(ClientsReply),
     /// To `Search`.
     Searched(Result<SearchReply, Error>),
+    /// To `Renew`.
+    Renewed(Result<(), Error>),
+    /// To `Revoke`.
+    Revoked,
 }
 
 /// The identity of a replica.

@@ -19,7 +19,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use sagedb_base::limits::{CLOCK_OFFSET_MS_MAX, DIAL_TIMEOUT, KEEP_ALIVE_INTERVAL, STALL_TIMEOUT};
 use sagedb_protocol::command::{Action, Outcome};
-use sagedb_protocol::cross_shard::TxnId;
+use sagedb_protocol::cross_shard::Holder;
 use sagedb_protocol::moves::{Copied, CopyReply, CopyRequest, MoveStep, Ranges};
 use sagedb_protocol::peer::Lane;
 use sagedb_rpc::{FrameReceiver, FrameSender, from_frame, to_frame};
@@ -60,8 +60,8 @@ pub(crate) async fn transfer_keys(
     let first = MoveStep::Begin { source: source.id, ranges: ranges.clone() };
     let started = propose(dispatcher, target, RequestKind::Write, &|| first.clone()).await?;
 
-    let renewer =
-        Renewer::start(dispatcher, TxnId::of_move(target.id, started), progress::DELAY_MAX);
+    let holder = Holder::Move { target: target.id, started };
+    let renewer = Renewer::start(dispatcher, holder, progress::DELAY_MAX);
     renewer.include(source);
     renewer.include(target);
     renewer.record_step();
