@@ -54,8 +54,8 @@ use std::time::Duration;
 use futures::future::BoxFuture;
 use sagedb_base::limits::ROUTE_MARGIN;
 use sagedb_base::metadata::{ClusterMetadata, MetadataKind};
-use sagedb_base::runtime;
-use sagedb_protocol::command::ClientWrite;
+use sagedb_base::runtime::{self, join_all};
+use sagedb_protocol::command::{Action, ClientWrite};
 use sagedb_protocol::kv::{Batched, Get, Read, WriteRequest, Written};
 use sagedb_protocol::settings::Settings;
 use sagedb_rpc::Dialer;
@@ -91,7 +91,7 @@ use crate::coordinator::operations::{changing, cluster_status, members, metadata
 use crate::coordinator::requests::redis::Router;
 use crate::coordinator::requests::{backup, batch, scan, transact, watch, write_all};
 use crate::metrics::{Measured, MetricsReport};
-use crate::retry::call::ReadMetadata;
+use crate::retry::call::{ReadMetadata, RequestKind};
 use crate::telemetry::Telemetry;
 use crate::watch::{Channels, Hub, MessageFeed, MessageSink, Watch, Watcher};
 
@@ -365,6 +365,16 @@ impl Coordinator {
     pub(crate) fn reaches_a_group(&self) -> bool {
         let Ok(ring) = self.dispatcher.ring.active() else { return false };
         ring.groups.iter().any(|group| group.outage().is_none())
+    }
+
+    /// Asks the replicas of all groups to take snapshots. Returns once each group has logged that.
+    pub(crate) async fn request_snapshots(&self, deadline: Deadline) -> Result<(), Error> {
+        let active = self.dispatcher.ring.active_by(deadline).await?;
+        let action = || Action::Snapshot;
+        let proposals = active.groups.iter().map(|group| {
+            self.dispatcher.propose(group, RequestKind::IdempotentWrite, &action, deadline)
+        });
+        join_all(proposals).await.into_iter().try_for_each(|proposed| proposed.map(drop))
     }
 
     /// The memory limit and the evictions, as all groups or one have last reported them.

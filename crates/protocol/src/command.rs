@@ -65,10 +65,13 @@ impl Batch {
         keys.sum()
     }
 
-    /// Whether the batch has the commit of [`ClientWrite::SNAPSHOT`].
+    /// Whether the batch asks the replicas to take a snapshot.
     pub fn requests_snapshot(&self) -> bool {
-        self.commands.iter().any(|command| {
-            matches!(&command.action, Action::Commit(commit) if commit.version_floor == Some(0))
+        self.commands.iter().any(|command| match &command.action {
+            Action::Snapshot => true,
+            // This is how 0.5.0 has logged the request.
+            Action::Commit(commit) => commit.version_floor == Some(0),
+            _ => false,
         })
     }
 }
@@ -162,6 +165,8 @@ pub enum Action {
     ChangeCatalog(ClusterMetadata),
     /// As [`Self::CopyUsers`], for that catalog. Since version 4.
     CopyCatalog(ClusterMetadata),
+    /// Asks each replica that applies it to take a snapshot. Since version 5.
+    Snapshot,
     /// For `Bug::NextVersion`: another action, as a later version might encode it.
     #[cfg(feature = "planted-bugs")]
     Next(#[serde(deserialize_with = "sagedb_base::program::next")] Box<Action>),
@@ -220,10 +225,6 @@ pub enum ClientWrite {
 }
 
 impl ClientWrite {
-    /// Asks each replica that applies it to take a snapshot. It raises no version, so releases that
-    /// don't know this meaning log and apply it, too.
-    pub const SNAPSHOT: Self = Self::RaiseVersions(0);
-
     /// The number of clients that wait for it.
     pub fn clients(&self) -> usize {
         if let Self::Redis(pipeline) = self { pipeline.connections.max(1).into() } else { 1 }

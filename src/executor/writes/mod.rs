@@ -358,7 +358,6 @@ impl Executor {
                 outcome.map(|outcome| Output::Txn(Arc::new(outcome)))
             }
             ClientWrite::DeleteSpan { span, limit, .. } => Ok(self.delete_span(db, span, *limit)?),
-            _ if *write == ClientWrite::SNAPSHOT => Ok(Output::Deleted { keys: 0, more: false }),
             ClientWrite::RaiseVersions(_) => {
                 // An open transaction may already have chosen a version for a new key, below the
                 // raised floor. So wait until no transaction holds a lock.

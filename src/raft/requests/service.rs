@@ -337,7 +337,7 @@ impl Replica {
                 self.propose(action, deadline).await
             }
             Action::Expire => self.step_time(deadline).await,
-            Action::Acknowledge(_) => {
+            Action::Acknowledge(_) | Action::Snapshot => {
                 self.admit()?;
                 self.propose(action, deadline).await
             }

@@ -181,7 +181,7 @@ impl Client {
 
     /// `BGREWRITEAOF`. At any port, the replicas of all groups take snapshots and purge their logs.
     pub(super) async fn request_snapshots(&self) -> Result<Reply, CommandError> {
-        self.server.kv.write_all(ClientWrite::SNAPSHOT, self.deadline.soft()).await?;
+        self.server.kv.request_snapshots(self.deadline.soft()).await?;
         Ok(Reply::Status("Background append only file rewriting started".into()))
     }
 

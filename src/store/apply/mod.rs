@@ -116,7 +116,7 @@ pub fn apply_command(state: &mut State, command: &RaftCommand) -> Outcome {
         Action::CopyUsers(new) => copy_metadata(&mut state.users, new),
         Action::CopySettings(new) => copy_metadata(&mut state.settings, new),
         Action::CopyCatalog(new) => copy_metadata(&mut state.catalog, new),
-        Action::After(_) => {}
+        Action::After(_) | Action::Snapshot => {}
         Action::CreateGroup { group, name } => done = ring::create_group(state, *group, name),
         Action::Claim(claim) => done = ring::take_claim(state, claim),
         Action::ChangeRing(topology) => done = ring::change_ring(state, topology),
