@@ -21,7 +21,7 @@ pub(crate) use crate::executor::view::check_rights;
 ///
 /// # Errors
 /// If the first unit aborts. [`Abort::Locked`] means that a prepared transaction may write a key,
-/// or that a key is about to expire.
+/// and [`Abort::NeedsExecutor`] that a key is about to expire.
 pub(crate) fn units(
     state: &State,
     client: &RedisClient,

@@ -124,9 +124,7 @@ impl View<'_> {
             ViewRole::Participant(locked) if locked.contains(key) => return Ok(()),
             ViewRole::Participant(_) | ViewRole::Lister => return Err(Abort::Foreign(key.clone())),
             ViewRole::Reader if right == Right::Read => {
-                // A renewal may be in flight, so only the executor can tell whether a key expires.
                 self.state.is_undecided(key, self.state.clock)
-                    || self.state.is_expiring(key, self.now_us / 1000)
             }
             ViewRole::Writer { .. } if right == Right::Read => {
                 self.state.is_undecided(key, self.now_us / 1000)
@@ -140,7 +138,16 @@ impl View<'_> {
         if self.state.check_owned(key).is_err() {
             return Err(Abort::Foreign(key.clone()));
         }
-        if is_locked { Err(Abort::Locked(key.clone())) } else { Ok(()) }
+        if is_locked {
+            return Err(Abort::Locked(key.clone()));
+        }
+
+        // A renewal may be in flight, so only the executor can tell whether a key expires.
+        if matches!(self.role, ViewRole::Reader) && self.state.is_expiring(key, self.now_us / 1000)
+        {
+            return Err(Abort::NeedsExecutor);
+        }
+        Ok(())
     }
 
     /// The time by which listed keys expire. For a reader, only the log decides that.
@@ -175,11 +182,12 @@ impl View<'_> {
         match self.role {
             ViewRole::Lister => Ok(()),
             ViewRole::Reader | ViewRole::Writer { .. } if owns_all => {
-                let mut locked = self.state.open_txns.first_locked(span).cloned();
-                if locked.is_none() && matches!(self.role, ViewRole::Reader) {
-                    locked = self.state.expiring_key(span, self.now_us / 1000);
+                if let Some(key) = self.state.open_txns.first_locked(span) {
+                    return Err(Abort::Locked(key.clone()));
                 }
-                locked.map_or(Ok(()), |key| Err(Abort::Locked(key)))
+                let is_due = matches!(self.role, ViewRole::Reader)
+                    && self.state.expiring_key(span, self.now_us / 1000).is_some();
+                if is_due { Err(Abort::NeedsExecutor) } else { Ok(()) }
             }
             ViewRole::Reader | ViewRole::Writer { .. } | ViewRole::Participant(_) => {
                 Err(Abort::ForeignSpan(Box::new(span.clone())))
@@ -247,8 +255,8 @@ impl Base for View<'_> {
         // As for a single key, only the executor can tell whether a key that is due expires.
         if let ViewRole::Writer { saw_expiry, .. } = self.role {
             saw_expiry.set(true);
-        } else if let Some(key) = self.state.unlogged_expiry(slice::from_ref(span), now) {
-            return Err(Abort::Locked(key).into());
+        } else if self.state.unlogged_expiry(slice::from_ref(span), now).is_some() {
+            return Err(Abort::NeedsExecutor.into());
         }
 
         let Some(tip) = self.tip else { return Ok(Vec::new()) };
@@ -324,8 +332,8 @@ impl Base for View<'_> {
     }
 
     fn may_have_existed(&self, key: &Key, since: LogPosition) -> Result<bool, CommandError> {
-        // Only the executor has the history. `Locked` sends a reader there.
-        let Some(tip) = self.tip else { return Err(Abort::Locked(key.clone()).into()) };
+        // Only the executor has the history.
+        let Some(tip) = self.tip else { return Err(Abort::NeedsExecutor.into()) };
 
         // The history lacks the changes that a key has had in another group.
         let has_moved =

@@ -85,7 +85,11 @@ impl Replica {
         match self.read_units(client, units, deadline.hard()).await {
             // These need the executor, another group, or the source of a script.
             Ok(Err(
-                Abort::Locked(_) | Abort::Foreign(_) | Abort::ForeignSpan(_) | Abort::UnknownScript,
+                Abort::Locked(_)
+                | Abort::NeedsExecutor
+                | Abort::Foreign(_)
+                | Abort::ForeignSpan(_)
+                | Abort::UnknownScript,
             )) => None,
             Ok(result) => Some(result.map_err(CommandError::from)),
             Err(error @ Error::Overloaded { .. }) => Some(Err(error.into())),
@@ -133,7 +137,7 @@ impl Replica {
             .await?
         };
 
-        let must_queue = may_wait && matches!(result, Err(Abort::Locked(_)));
+        let must_queue = may_wait && matches!(result, Err(Abort::Locked(_) | Abort::NeedsExecutor));
         if must_queue || planted::bug(Bug::ReadTip) {
             let request = ClientWrite::Redis(Arc::clone(pipeline));
             return Ok(Box::pin(self.read_locked(request, deadline)).await?.typed()?.output);
@@ -159,7 +163,9 @@ impl Replica {
             }
             done => done,
         };
-        if matches!(result, Err(Abort::Locked(_))) || planted::bug(Bug::ReadTip) {
+        if matches!(result, Err(Abort::Locked(_) | Abort::NeedsExecutor))
+            || planted::bug(Bug::ReadTip)
+        {
             return self.read_locked(ClientWrite::Txn(txn.clone()), deadline).await;
         }
 

@@ -59,6 +59,10 @@ pub enum Abort {
     /// Any other reason, as an error reply with its code.
     #[error("{0}")]
     Failed(String),
+    /// A read depends on what only the leader's executor knows, such as whether a key that is due
+    /// has expired. It is executed again there.
+    #[error("ERR only the leader can answer this read")]
+    NeedsExecutor,
     /// The request waits at its leader, and is executed again. This is never sent or logged.
     #[error("ERR the write must wait for {0}")]
     #[serde(skip)]

@@ -11,7 +11,7 @@ use serde::ser::{self, Serialize, Serializer};
 /// [`OLDEST`](super::OLDEST). Sorted by name. Change it only together with that version.
 #[rustfmt::skip]
 const VARIANTS: &[(&str, u32)] = &[
-    ("Abort", 8), ("Action", 22), ("BlockingRequest", 3), ("ChannelKind", 3), ("Chunk", 5),
+    ("Abort", 9), ("Action", 22), ("BlockingRequest", 3), ("ChannelKind", 3), ("Chunk", 5),
     ("ClientFilter", 8), ("ClientWrite", 5), ("ClientsRequest", 10), ("Collection", 7),
     ("Condition", 3), ("Consistency", 2), ("Decision", 2), ("Decline", 7), ("EffectOp", 11),
     ("Encoded", 4), ("End", 2), ("GroupMutation", 6), ("HashMutation", 5), ("Holder", 2),
