@@ -11,8 +11,6 @@ use keyspace::redis::budget::Budget;
 use keyspace::redis::error::Result;
 use sagedb_json::{Node, Path, Reader, Scalar, Type, document_of};
 
-use crate::arguments::unsupported;
-
 /// The type of the keys in an index.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub(crate) enum KeyType {
@@ -32,26 +30,13 @@ pub(crate) struct Identifier {
 impl Identifier {
     /// An identifier in a schema.
     pub(crate) fn new(text: &[u8], on: KeyType) -> Result<Self> {
-        Self::parse(text, on)?.for_schema()
+        let path = (on == KeyType::Json).then(|| Path::parse(text).map(Arc::new)).transpose()?;
+        Ok(Self { text: Bytes::copy_from_slice(text), path })
     }
 
     /// An identifier in `RETURN` or `LOAD`. As in Redis, a path must begin with `$` there.
     pub(crate) fn requested(text: &[u8], on: KeyType) -> Result<Self> {
-        Self::parse(text, if text.starts_with(b"$") { on } else { KeyType::Hash })
-    }
-
-    /// Refuses `=~`. With such a path in any index, 0.4.0 can't decode the catalog. Its nodes would
-    /// lose all indexes, during a rolling upgrade or after a rollback.
-    pub(crate) fn for_schema(self) -> Result<Self> {
-        if self.path.as_deref().is_some_and(Path::has_pattern) {
-            return Err(unsupported("the operator =~ in the definition of an index"));
-        }
-        Ok(self)
-    }
-
-    fn parse(text: &[u8], on: KeyType) -> Result<Self> {
-        let path = (on == KeyType::Json).then(|| Path::parse(text).map(Arc::new)).transpose()?;
-        Ok(Self { text: Bytes::copy_from_slice(text), path })
+        Self::new(text, if text.starts_with(b"$") { on } else { KeyType::Hash })
     }
 }
 

@@ -17,7 +17,6 @@ use std::cmp::Ordering;
 
 use keyspace::redis::error::{CommandError, Result};
 
-use self::parser::Parsed;
 use crate::node::{Node, Reader, Scalar};
 
 /// The longest path, in bytes.
@@ -28,7 +27,6 @@ const PATH_BYTES_MAX: usize = 64 * 1024;
 pub struct Path {
     text: String,
     segments: Vec<Segment>,
-    has_pattern: bool,
 }
 
 #[derive(Clone, Debug)]
@@ -89,9 +87,8 @@ impl Path {
         }
         let text = str::from_utf8(text).map_err(|_| CommandError::error("a path must be UTF-8"))?;
 
-        let path = Self { text: text.into(), segments: Vec::new(), has_pattern: false };
-        let Parsed { segments, has_pattern } = parser::parse(&path.rooted())?;
-        Ok(Self { segments, has_pattern, ..path })
+        let path = Self { text: text.into(), segments: Vec::new() };
+        Ok(Self { segments: parser::parse(&path.rooted())?, ..path })
     }
 
     /// The path as it was given.
@@ -102,11 +99,6 @@ impl Path {
     /// Whether the path has the syntax without `$`.
     pub fn is_legacy(&self) -> bool {
         is_legacy(self.text.as_bytes())
-    }
-
-    /// Whether a filter of the path has the operator `=~`.
-    pub fn has_pattern(&self) -> bool {
-        self.has_pattern
     }
 
     /// Whether the path is `$` or `.`.

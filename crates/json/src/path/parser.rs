@@ -31,27 +31,20 @@ const OPERATORS: [(&str, Comparison); 6] = [
     (">", |order| order == Some(Greater)),
 ];
 
-pub(super) struct Parsed {
-    pub segments: Vec<Segment>,
-    /// Whether a filter at any depth has `=~`.
-    pub has_pattern: bool,
-}
-
-pub(super) fn parse(path: &str) -> Result<Parsed> {
-    let mut parser = Parser { path, rest: path, nesting: 0, has_pattern: false };
+pub(super) fn parse(path: &str) -> Result<Vec<Segment>> {
+    let mut parser = Parser { path, rest: path, nesting: 0 };
     parser.expect("$")?;
     let segments = parser.segments()?;
     if !parser.rest.is_empty() {
         return Err(parser.error("expected '.' or '['"));
     }
-    Ok(Parsed { segments, has_pattern: parser.has_pattern })
+    Ok(segments)
 }
 
 struct Parser<'a> {
     path: &'a str,
     rest: &'a str,
     nesting: usize,
-    has_pattern: bool,
 }
 
 impl<'a> Parser<'a> {
@@ -145,7 +138,6 @@ impl<'a> Parser<'a> {
 
         let left = self.operand()?;
         if self.accept("=~") {
-            self.has_pattern = true;
             return Ok(Filter::Matches { text: left, pattern: self.operand()? });
         }
         match OPERATORS.into_iter().find(|(operator, _)| self.accept(operator)) {

@@ -67,7 +67,7 @@ impl Filter {
         let expression = Expression::parse(text)?;
         let mut properties = Vec::new();
         for property in expression.properties() {
-            properties.push(Identifier::requested(property, on)?.for_schema()?);
+            properties.push(Identifier::requested(property, on)?);
         }
         Ok(Self { text: text.clone(), expression, properties })
     }

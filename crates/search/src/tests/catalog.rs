@@ -153,15 +153,11 @@ fn what_a_schema_cannot_have_is_refused_by_name() {
     check(table, |schema| define(schema).map(|_| String::new()));
 }
 
-/// 0.4.0 could not decode such a catalog.
 #[test]
-fn a_query_may_have_a_regular_expression_but_a_definition_may_not() {
-    let table = r"
-        SCHEMA $.a[?(@[?(@=~'x')])] AS a TAG -> !=~ in the definition of an index
-        SCORE_FIELD $.a[?(@=~'x')] SCHEMA $.a TAG -> !=~ in the definition of an index
-        FILTER @\$\[\?\@\=\~\@\] SCHEMA $.a TAG -> !=~ in the definition of an index
-        SCHEMA $['=~'] AS a TAG -> valid";
-    check(table, |schema| define(&format!("ON JSON {schema}")).map(|_| "valid".into()));
+fn a_definition_and_a_query_may_have_a_regular_expression() {
+    let shards = indexed("ON JSON SCHEMA $[?(@=~'x')] AS a TAG", r#"k ["ab","xy"]"#);
+    assert_eq!(run(&shards, "FT.SEARCH i @a:{xy} NOCONTENT").unwrap(), "[1 k]");
+    assert_eq!(run(&shards, "FT.SEARCH i @a:{ab} NOCONTENT").unwrap(), "[0]");
 
     let shards = indexed("ON JSON SCHEMA $[*] AS a TAG", r#"k ["ab","xy"]"#);
     let found = run(&shards, "FT.SEARCH i * RETURN 3 $[?(@=~'x')] AS x").unwrap();
