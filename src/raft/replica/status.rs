@@ -71,7 +71,6 @@ impl Replica {
             is_transferring: progress::is_transferring(),
             memory: MemoryReport {
                 max: self.options.max_memory.unwrap_or(0),
-                policy: self.options.memory_policy.unwrap_or_default(),
                 evicted_keys: self.changes.evicted().get(),
             },
         }

@@ -509,8 +509,6 @@ impl Append {
 pub struct Archived {
     /// The first entry that the archive still needs.
     pub next: Index,
-    /// Unused, but part of the encoding.
-    pub until: Option<TimestampMs>,
 }
 
 /// The reply to [`Append`].

@@ -46,13 +46,13 @@ pub struct Pong {
     pub leader_zones: Vec<String>,
     /// The number of groups of the ring that its node leads.
     pub node_leads: u32,
-    /// The group's time minus its wall clock, in milliseconds. 0.4.0 doesn't report it.
+    /// The group's time minus its wall clock, in milliseconds.
     #[serde(skip_serializing_if = "is_default")]
     pub clock_offset_ms: Option<i64>,
-    /// How it converts dates. 0.4.0 doesn't report that either.
+    /// How it converts dates.
     #[serde(skip_serializing_if = "is_default")]
     pub dates: Option<DateConversion>,
-    /// Its search indexes. 0.4.0 doesn't report them, and so counts as having all.
+    /// Its search indexes.
     #[serde(skip_serializing_if = "is_default")]
     pub indexes: IndexHealth,
 }

@@ -44,18 +44,16 @@ impl MemoryPolicy {
 pub struct MemoryReport {
     /// `--max-memory`, in bytes; 0 without a limit.
     pub max: u64,
-    /// `--max-memory-policy`, which a cluster setting may override. Only SageDB 0.4.0 reads it.
-    pub policy: MemoryPolicy,
     /// The evictions that the reporting replicas have applied since they started.
     pub evicted_keys: u64,
 }
 
 impl MemoryReport {
-    /// The report of two groups: the lower limit with its policy, and all evictions.
+    /// The report of two groups: the lower limit, and all evictions.
     #[must_use]
     pub fn and(self, other: Self) -> Self {
-        let lower =
-            if other.max > 0 && !(1..=other.max).contains(&self.max) { other } else { self };
-        Self { evicted_keys: self.evicted_keys.saturating_add(other.evicted_keys), ..lower }
+        let limits = [self.max, other.max].into_iter().filter(|max| *max > 0);
+        let evicted_keys = self.evicted_keys.saturating_add(other.evicted_keys);
+        Self { max: limits.min().unwrap_or(0), evicted_keys }
     }
 }
