@@ -375,22 +375,38 @@ impl Dispatcher {
 
     /// Requests the identity of the replica at a URL.
     pub(super) async fn identify(&self, url: &str, deadline: Deadline) -> Result<Identity, String> {
+        self.identify_again(url, None, deadline).await
+    }
+
+    /// The same, but reuses the claim of the replica's `last` reply if it has not changed.
+    pub(super) async fn identify_again(
+        &self,
+        url: &str,
+        last: Option<&Identity>,
+        deadline: Deadline,
+    ) -> Result<Identity, String> {
         let target = RpcTarget { url: url.into(), node: None, group: None };
+        let known = last.and_then(Identity::claim_version);
+        let request = known.map_or(Request::Identify, Request::IdentifyAgain);
+
         let sent = Instant::now();
-        match self.connections.call(&target, &Request::Identify, deadline).await {
-            Ok(Response::Identity(identity)) => {
-                distance::record(url, sent.elapsed());
-                let sync_time = Duration::from_millis(identity.slow_sync_ms.into());
-                slow_disks::record(identity.group.unwrap_or_default(), sync_time);
-                if identity.is_transferring && !self.connections.is_here(url) {
-                    progress::record_remote();
-                }
-                Ok(*identity)
+        let identity = match self.connections.call(&target, &request, deadline).await {
+            Ok(Response::Identity(identity)) => *identity,
+            Ok(Response::SameClaim(identity)) if known.is_some() => {
+                Identity { claim: last.and_then(|last| last.claim.clone()), ..*identity }
             }
-            Ok(Response::NotReady(reason)) => Err(reason),
-            Ok(other) => Err(format!("unexpected reply {other:?}")),
-            Err(error) => Err(error.to_string()),
+            Ok(Response::NotReady(reason)) => return Err(reason),
+            Ok(other) => return Err(format!("unexpected reply {other:?}")),
+            Err(error) => return Err(error.to_string()),
+        };
+
+        distance::record(url, sent.elapsed());
+        let sync_time = Duration::from_millis(identity.slow_sync_ms.into());
+        slow_disks::record(identity.group.unwrap_or_default(), sync_time);
+        if identity.is_transferring && !self.connections.is_here(url) {
+            progress::record_remote();
         }
+        Ok(identity)
     }
 
     /// A slot for a write in the session with a group. Opens a session if there is none.

@@ -252,8 +252,10 @@ impl RingDiscovery {
     async fn ask(&mut self, urls: &BTreeSet<String>) {
         let deadline = Deadline::after(ASK_TIMEOUT);
         let sent = Instant::now();
-        let ask =
-            async |url: &String| (self.dispatcher.identify(url, deadline).await, sent.elapsed());
+        let ask = async |url: &String| {
+            let last = self.view.answers.get(url).and_then(|answer| answer.as_ref().ok());
+            (self.dispatcher.identify_again(url, last, deadline).await, sent.elapsed())
+        };
         let answers = join_all(urls.iter().map(ask)).await;
 
         let mut announced = self.dispatcher.announced.lock();

@@ -48,6 +48,8 @@ pub(super) struct Replica {
     pub(super) asked: u32,
     /// The number of requests for its identity.
     pub(super) polled: u32,
+    /// The number of its replies that had its claim.
+    pub(super) claims_sent: u32,
 }
 
 #[derive(Clone, Debug)]
@@ -70,7 +72,7 @@ impl Net {
         let replica = |group: u64, number: u64| {
             let url = format!("http://shard-{group}:{number}");
             let member = Member { node: NodeId(100 * group + number), url };
-            Replica { member, behavior: Behavior::Normal, asked: 0, polled: 0 }
+            Replica { member, behavior: Behavior::Normal, asked: 0, polled: 0, claims_sent: 0 }
         };
         let group = |id: u64| {
             let group = GroupId(id);
@@ -175,7 +177,8 @@ impl Group {
             _ => (false, false),
         };
         self.replicas[at].asked += u32::from(of_client);
-        self.replicas[at].polled += u32::from(matches!(request, Request::Identify));
+        self.replicas[at].polled +=
+            u32::from(matches!(request, Request::Identify | Request::IdentifyAgain(_)));
         let is_slow = matches!(behavior, Behavior::Overloaded | Behavior::ConnectsSlowly);
         if behavior == Behavior::Hangs || is_slow && of_client {
             return Ok(None);
@@ -184,17 +187,22 @@ impl Group {
         let leader = self.leader.map(|leader| self.replicas[leader].member.clone());
         let not_leader = Error::NotLeader { leader: leader.clone() };
         let reply = match request {
-            Request::Identify => Response::Identity(Box::new(Identity {
-                member,
-                group: Some(self.id),
-                name: Some(self.name.clone()),
-                members: self.replicas.iter().map(|replica| replica.member.clone()).collect(),
-                leader,
-                claim: self.state.claim.clone(),
-                confirmed: self.state.confirmed,
-                level: self.state.level,
-                ..Identity::default()
-            })),
+            Request::Identify | Request::IdentifyAgain(_) => {
+                let identity = Identity {
+                    member,
+                    group: Some(self.id),
+                    name: Some(self.name.clone()),
+                    members: self.replicas.iter().map(|replica| replica.member.clone()).collect(),
+                    leader,
+                    claim: self.state.claim.clone(),
+                    confirmed: self.state.confirmed,
+                    level: self.state.level,
+                    ..Identity::default()
+                };
+                let reply = identity.reply_to(request);
+                self.replicas[at].claims_sent += u32::from(matches!(reply, Response::Identity(_)));
+                reply
+            }
             Request::Status => Response::Status(Box::new(ReplicaStatus {
                 url: member.url,
                 leader_url: leader.map(|leader| leader.url),

@@ -375,3 +375,18 @@ async fn timeouts_in_a_large_cluster_cause_fewer_polls_and_not_more() {
     assert!(recovered > healthy / 2, "{recovered} polls, after {healthy}");
     put(&coordinator, &key(1), 1000).await.expect("it serves again");
 }
+
+#[tokio::test(start_paused = true)]
+async fn the_polls_of_an_idle_cluster_return_no_claims() {
+    let (_time, net, coordinator) = cluster(2, 3).await;
+    let after_a_minute = async || {
+        tokio::time::sleep(Duration::from_secs(60)).await;
+        net.lock()[0].replicas[0].clone()
+    };
+
+    let before = after_a_minute().await;
+    let after = after_a_minute().await;
+    assert!(after.polled > before.polled);
+    assert_eq!(after.claims_sent, before.claims_sent);
+    put(&coordinator, &key(1), 1000).await.expect("it still has the ring");
+}

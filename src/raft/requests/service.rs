@@ -189,7 +189,7 @@ impl Replica {
         match request {
             #[cfg(feature = "planted-bugs")]
             Request::Next(request) => Box::pin(self.answer(from, request)).await,
-            Request::Identify => Response::Identity(Box::new(self.identity())),
+            Request::Identify | Request::IdentifyAgain(_) => self.identity().reply_to(request),
             Request::Status => Response::Status(Box::new(self.status())),
             Request::Ping => Response::Pong(self.pong()),
             Request::Telemetry { last_ms, with_samples } => {

@@ -28,7 +28,7 @@ use sagedb_types::kv::consistency::Consistency;
 use sagedb_types::kv::eviction::MemoryReport;
 use sagedb_types::kv::scan::{GroupScan, Scan};
 use sagedb_types::kv::write_id::SessionWriteId;
-use sagedb_types::ring::topology::{Claim, Member};
+use sagedb_types::ring::topology::{Claim, Epoch, Member};
 use serde::{Deserialize, Serialize};
 
 use crate::blocking::{BlockingReply, BlockingRequest};
@@ -260,6 +260,9 @@ pub enum Request {
     },
     /// Ends the renewals of a transaction or a move before they expire.
     Revoke(Holder),
+    /// As [`Request::Identify`], from a coordinator that has this claim of the replica. A claim
+    /// lists all groups, so sending it each time would cost traffic quadratic in their number.
+    IdentifyAgain(ClaimVersion),
     /// For `Bug::NextVersion`: another request, as a later version might encode it.
     #[cfg(feature = "planted-bugs")]
     Next(#[serde(deserialize_with = "sagedb_base::program::next")] Box<Request>),
@@ -299,7 +302,7 @@ impl Request {
 /// The reply to a [`Request`].
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum Response {
-    /// To `Identify`.
+    /// To `Identify`, and to `IdentifyAgain` if the claim has changed.
     Identity(#[serde(with = "as_json")] Box<Identity>),
     /// To `Adopt` and `Join`, with the reason of a refusal.
     Accepted(Result<(), String>),
@@ -348,6 +351,16 @@ pub enum Response {
     Renewed(Result<(), Error>),
     /// To `Revoke`.
     Revoked,
+    /// To `IdentifyAgain`: the identity without its claim, which has not changed.
+    SameClaim(#[serde(with = "as_json")] Box<Identity>),
+}
+
+/// Identifies the content of a confirmed claim.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct ClaimVersion {
+    group: GroupId,
+    epoch: Epoch,
+    owner_since: Index,
 }
 
 /// The identity of a replica.
@@ -430,6 +443,24 @@ impl Identity {
     /// The ring that its group is claimed for.
     pub fn cluster(&self) -> Option<ClusterId> {
         self.claim.as_ref().map(|claim| claim.topology.cluster)
+    }
+
+    /// The version of its claim. A claim that is not confirmed has none, because another ring's
+    /// claim may replace it.
+    pub fn claim_version(&self) -> Option<ClaimVersion> {
+        let claim = self.claim.as_ref().filter(|_| self.confirmed)?;
+        let epoch = claim.topology.epoch;
+        Some(ClaimVersion { group: self.group?, epoch, owner_since: claim.owner_since })
+    }
+
+    /// The reply to a request for the identity. It leaves out a claim that the sender has.
+    pub fn reply_to(self, request: &Request) -> Response {
+        match request {
+            Request::IdentifyAgain(known) if self.claim_version() == Some(*known) => {
+                Response::SameClaim(Box::new(Self { claim: None, ..self }))
+            }
+            _ => Response::Identity(Box::new(self)),
+        }
     }
 
     /// The name of its group, or the group's id before it has a name.
