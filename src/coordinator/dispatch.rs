@@ -475,7 +475,7 @@ impl Dispatcher {
 /// sign of life for parked commands.
 fn is_urgent(request: &Request) -> bool {
     match request {
-        Request::Propose { .. } => true,
+        Request::Propose { .. } | Request::StepTime { .. } => true,
         Request::Blocking { request: BlockingRequest::Poll(poll), .. } => !poll.collects,
         _ => false,
     }

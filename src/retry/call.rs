@@ -13,7 +13,7 @@ use sagedb_protocol::command::{Action, Outcome};
 use sagedb_protocol::cross_shard::{Phase, StepReply, TxnMessage, TxnOperation};
 use sagedb_protocol::kv::{Get, GetAll, KvReply, KvRequest, Read, ReadAll, WriteRequest, Written};
 use sagedb_protocol::output::PipelineReply;
-use sagedb_protocol::peer::{Request, Response};
+use sagedb_protocol::peer::{Request, Response, TimeStep};
 use sagedb_protocol::redis::Query;
 use sagedb_protocol::search::{GroupSearch, SearchReply};
 use sagedb_protocol::watch::{ServedBy, WatchBatch, WatchRequest};
@@ -395,6 +395,25 @@ impl Call for ReadIndex {
 
     fn reply(response: Response) -> Option<Result<Index, Error>> {
         if let Response::ReadIndex(result) = response { Some(result) } else { None }
+    }
+}
+
+/// Steps a group's time forward, if it is behind.
+pub(crate) struct StepTime;
+
+impl Call for StepTime {
+    type Reply = TimeStep;
+
+    fn kind(&self) -> RequestKind {
+        RequestKind::IdempotentWrite
+    }
+
+    fn request(&self, attempt: Attempt) -> Request {
+        Request::StepTime { deadline: attempt.deadline }
+    }
+
+    fn reply(response: Response) -> Option<Result<TimeStep, Error>> {
+        if let Response::TimeStepped(result) = response { Some(result) } else { None }
     }
 }
 

@@ -130,8 +130,7 @@ pub enum Action {
         /// The session's identity, drawn by the coordinator.
         session: SessionId,
     },
-    /// Advances the group's time and removes expired keys, a limited number at a time. If a
-    /// coordinator proposes it, the leader first steps a time that is behind the wall clocks.
+    /// Advances the group's time and removes expired keys, a limited number at a time.
     Expire,
     /// Applies the effects of a client's write.
     Commit(Arc<Commit>),

@@ -2,14 +2,14 @@
 
 use sagedb_base::limits::CLOCKS_OFF_AFTER_MS;
 use sagedb_base::runtime::join_all;
-use sagedb_protocol::command::{Action, Outcome};
+use sagedb_protocol::peer::TimeStep;
 use sagedb_types::deadline::Deadline;
 use sagedb_types::error::Error;
 use sagedb_types::http::members::GroupChange;
 
 use crate::coordinator::dispatch::Dispatcher;
 use crate::coordinator::group_view::GroupView;
-use crate::retry::RequestKind;
+use crate::retry::call::StepTime;
 
 /// See [`CoordinatorApi::step_time`](crate::backend::CoordinatorApi::step_time).
 pub(crate) async fn step(
@@ -26,22 +26,12 @@ async fn step_group(
     group: &GroupView,
     deadline: Deadline,
 ) -> Result<GroupChange, Error> {
-    let name = &group.name;
-    let action = || Action::Expire;
-    let waiting =
-        match dispatcher.propose(group, RequestKind::IdempotentWrite, &action, deadline).await {
-            Ok((_, Outcome::Done)) => None,
-            Ok(_) => {
-                let seconds = CLOCKS_OFF_AFTER_MS / 1000;
-                Some(format!("the clocks of most replicas have to agree for {seconds} s"))
-            }
-            // 0.4.0 accepts this action only from its own tasks.
-            Err(Error::BadRequest(_)) => {
-                let reason =
-                    format!("the leader of {name} can't step its time; upgrade all nodes first");
-                return Err(Error::ChangeRefused { reason });
-            }
-            Err(error) => return Err(error),
-        };
-    Ok(GroupChange { group: name.to_string(), waiting })
+    let waiting = match dispatcher.send(group, &StepTime, deadline).await? {
+        TimeStep::Done => None,
+        TimeStep::Undecided => {
+            let seconds = CLOCKS_OFF_AFTER_MS / 1000;
+            Some(format!("the clocks of most replicas have to agree for {seconds} s"))
+        }
+    };
+    Ok(GroupChange { group: group.name.to_string(), waiting })
 }

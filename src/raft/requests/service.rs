@@ -257,6 +257,9 @@ impl Replica {
                 let read = || self.read_metadata(kind, *known, *consistency, deadline);
                 Response::Metadata(Box::pin(self.with_leader(deadline, read)).await)
             }
+            Request::StepTime { deadline } => Response::TimeStepped(
+                Box::pin(self.step_time(Deadline::from_wire(*deadline))).await,
+            ),
             Request::ChangeMembers(change) => {
                 Response::MembersChanged(Box::pin(self.change_group(change)).await)
             }
@@ -336,7 +339,6 @@ impl Replica {
                 }
                 self.propose(action, deadline).await
             }
-            Action::Expire => self.step_time(deadline).await,
             Action::Acknowledge(_) | Action::Snapshot => {
                 self.admit()?;
                 self.propose(action, deadline).await

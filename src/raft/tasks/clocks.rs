@@ -15,10 +15,10 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 use sagedb_base::limits::CLOCK_OFFSET_MS_MAX;
-use sagedb_protocol::command::{Action, Outcome, Refusal};
+use sagedb_protocol::command::Action;
+use sagedb_protocol::peer::TimeStep;
 use sagedb_types::deadline::Deadline;
 use sagedb_types::error::Error;
-use sagedb_types::ids::Index;
 use tokio::time::sleep;
 
 use crate::raft::replica::Replica;
@@ -96,18 +96,18 @@ pub(crate) fn find_local_clusters() {
 
 impl Replica {
     /// Steps the group's time forward if it is behind, by any amount, and logs it. An operator asks
-    /// for this. The outcome is [`Refusal::NotNow`] while the clocks allow no decision.
+    /// for this.
     ///
     /// # Errors
     /// If this replica does not lead, or the new time may not be logged.
-    pub(crate) async fn step_time(&self, deadline: Deadline) -> Result<(Index, Outcome), Error> {
+    pub(crate) async fn step_time(&self, deadline: Deadline) -> Result<TimeStep, Error> {
         // A deposed leader must not change its time, and can't know that of the group.
         self.confirm_read(deadline).await?;
 
         // Read the time first, so that concurrent requests compute the same target.
         let before_ms = self.time.now().group_ms();
         match self.check_clocks() {
-            TimeVerdict::Unknown => return Ok((0, Outcome::Refused(Refusal::NotNow))),
+            TimeVerdict::Unknown => return Ok(TimeStep::Undecided),
             TimeVerdict::Behind(behind_ms) => {
                 self.time.step_forward(before_ms.saturating_add(behind_ms));
             }
@@ -115,7 +115,7 @@ impl Replica {
         }
 
         // An earlier attempt may have stepped without logging it.
-        self.propose(Action::Expire, deadline).await
+        self.propose(Action::Expire, deadline).await.map(|_| TimeStep::Done)
     }
 
     /// Judges the group's time by the last reports of the voters.

@@ -6,9 +6,9 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use sagedb_base::limits::CLOCKS_OFF_AFTER_MS;
-use sagedb_protocol::command::{Outcome, Refusal};
 use sagedb_protocol::kv::{Get, KvReply, KvRequest, Written};
 use sagedb_protocol::output::Output;
+use sagedb_protocol::peer::TimeStep;
 use sagedb_types::clock::{Clock, TimestampMs};
 use sagedb_types::deadline::Deadline;
 use sagedb_types::key::Key;
@@ -278,12 +278,12 @@ async fn a_lone_replica_follows_a_step_of_up_to_seven_days() {
 
     // A longer step needs an operator.
     clocks.step(&replica, 30 * DAY).await;
-    let waits = replica.step_time(soon()).await.expect("a reply").1;
-    assert_eq!(waits, Outcome::Refused(Refusal::NotNow));
+    let waits = replica.step_time(soon()).await.expect("a reply");
+    assert_eq!(waits, TimeStep::Undecided);
     clocks.pass(CLOCKS_OFF_AFTER_MS);
     assert!(has(&replica, "month").await);
     for _ in 0..2 {
-        assert_eq!(replica.step_time(soon()).await.expect("a reply").1, Outcome::Done);
+        assert_eq!(replica.step_time(soon()).await.expect("a reply"), TimeStep::Done);
         assert_eq!(replica.status().clock_offset_ms, 0);
     }
     assert!(!has(&replica, "month").await);

@@ -263,6 +263,11 @@ pub enum Request {
     /// As [`Request::Identify`], from a coordinator that has this claim of the replica. A claim
     /// lists all groups, so sending it each time would cost traffic quadratic in their number.
     IdentifyAgain(ClaimVersion),
+    /// Asks the leader to step its group's time forward, if that is behind the wall clocks.
+    StepTime {
+        /// When the sender stops waiting.
+        deadline: WireDeadline,
+    },
     /// For `Bug::NextVersion`: another request, as a later version might encode it.
     #[cfg(feature = "planted-bugs")]
     Next(#[serde(deserialize_with = "sagedb_base::program::next")] Box<Request>),
@@ -353,6 +358,17 @@ pub enum Response {
     Revoked,
     /// To `IdentifyAgain`: the identity without its claim, which has not changed.
     SameClaim(#[serde(with = "as_json")] Box<Identity>),
+    /// To `StepTime`.
+    TimeStepped(Result<TimeStep, Error>),
+}
+
+/// The result of [`Request::StepTime`].
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub enum TimeStep {
+    /// The group's time is not behind any more, and the log says so.
+    Done,
+    /// The wall clocks of a majority have not agreed for long enough.
+    Undecided,
 }
 
 /// Identifies the content of a confirmed claim.
