@@ -21,7 +21,7 @@ use sagedb_base::presence;
 use sagedb_types::deadline::Deadline;
 use sagedb_types::error::Error;
 use sagedb_types::host;
-use sagedb_types::progress::UploadTimer;
+use sagedb_types::timeouts::progress::UploadTimer;
 use tokio::runtime::Handle;
 use tokio::time::{timeout, timeout_at};
 

@@ -19,7 +19,7 @@ use sagedb_types::key::Key;
 use sagedb_types::kv::consistency::Consistency;
 use sagedb_types::kv::scan::Cursor;
 use sagedb_types::kv::write::Merge;
-use sagedb_types::slow_disks::request_timeout;
+use sagedb_types::timeouts::slow_disks::request_timeout;
 use sagedb_types::units::parse_duration;
 
 use crate::api::error::invalid;

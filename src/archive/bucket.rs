@@ -21,7 +21,7 @@ use object_store::{
 use parking_lot::Mutex;
 use sagedb_base::tls;
 use sagedb_types::ids::{ClusterId, GroupId};
-use sagedb_types::progress::{LARGE_BYTES, slowest};
+use sagedb_types::timeouts::progress::{LARGE_BYTES, slowest};
 use tokio::time::timeout;
 
 use crate::archive::envelope::{self, ArchiveKey, OBJECT_BYTES_MAX};

@@ -33,13 +33,14 @@ use sagedb_protocol::command::{Action, ClientWrite, Outcome};
 use sagedb_protocol::cross_shard::TxnStep;
 use sagedb_protocol::kv::{WriteRequest, Written};
 use sagedb_protocol::peer::{Identity, Request, Response};
-use sagedb_rpc::{CallError, RpcTarget, distance, within};
+use sagedb_rpc::{CallError, RpcTarget, within};
 use sagedb_types::deadline::Deadline;
 use sagedb_types::error::{Decline, Error};
+use sagedb_types::host;
 use sagedb_types::ids::{Index, SessionId};
 use sagedb_types::key::Key;
 use sagedb_types::kv::write_id::WriteId;
-use sagedb_types::{host, progress, slow_disks};
+use sagedb_types::timeouts::{distance, progress, slow_disks};
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::coordinator::connections::Connections;

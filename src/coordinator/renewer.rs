@@ -17,7 +17,7 @@ use sagedb_protocol::peer::{Request, Response};
 use sagedb_rpc::{CallError, RpcTarget};
 use sagedb_types::deadline::{Deadline, whole_ms};
 use sagedb_types::error::Error;
-use sagedb_types::{progress, slow_disks};
+use sagedb_types::timeouts::{progress, slow_disks};
 use tokio::time::{Instant, sleep};
 use tokio_util::task::AbortOnDropHandle;
 

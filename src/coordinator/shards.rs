@@ -10,13 +10,13 @@ use sagedb_base::limits::{REQUEST_TIMEOUT_DEFAULT, ROUTE_PAUSE_MAX};
 use sagedb_base::small;
 use sagedb_protocol::command::ClientWrite;
 use sagedb_protocol::peer::Identity;
-use sagedb_rpc::distance;
 use sagedb_types::deadline::Deadline;
 use sagedb_types::error::Error;
 use sagedb_types::http::ring::RingChange;
 use sagedb_types::kv::scan::{Found, Scan, Span};
 use sagedb_types::ring::hash::Token;
-use sagedb_types::slow_disks::request_timeout;
+use sagedb_types::timeouts::distance;
+use sagedb_types::timeouts::slow_disks::request_timeout;
 use sagedb_types::url::{host_and_port, node_of};
 use tokio::time::{Instant, sleep};
 

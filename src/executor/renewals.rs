@@ -9,7 +9,7 @@ use parking_lot::Mutex;
 use sagedb_base::limits::OPEN_TXNS_MAX;
 use sagedb_protocol::cross_shard::Holder;
 use sagedb_types::host;
-use sagedb_types::progress::CONGESTION_MAX;
+use sagedb_types::timeouts::progress::CONGESTION_MAX;
 
 /// When the renewal of each transaction or move expires.
 #[derive(Default)]

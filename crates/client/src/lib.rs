@@ -71,7 +71,7 @@ use sagedb_types::limits::{
     CONNECT_TIMEOUT, REQUEST_TIMEOUT_DEFAULT, REQUEST_TIMEOUT_MAX, RESTORE_TIMEOUT_DEFAULT,
     STALL_TIMEOUT,
 };
-use sagedb_types::progress::LARGE_BYTES;
+use sagedb_types::timeouts::progress::LARGE_BYTES;
 use sagedb_types::url::base_url;
 use sagedb_types::value::{Value, ValueKind};
 

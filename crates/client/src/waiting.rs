@@ -1,4 +1,5 @@
-//! Applies the [rule for transfers](sagedb_types::progress) to a request without a response.
+//! Applies the [rule for transfers](sagedb_types::timeouts::progress) to a request without a
+//! response.
 //!
 //! HTTP has no keep-alives, so the client polls `GET /health` on another connection. A server that
 //! responds enforces the rule itself, and TCP ends a connection whose bytes are not acknowledged.
@@ -12,7 +13,7 @@ use crate::Client;
 use crate::proxy::Server;
 use crate::response::HttpResponse;
 use sagedb_types::http::{HealthBody, PATH_HEALTH};
-use sagedb_types::progress::{self, DELAY_MAX, LARGE_BYTES};
+use sagedb_types::timeouts::progress::{self, DELAY_MAX, LARGE_BYTES};
 
 /// The pause before each poll.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);

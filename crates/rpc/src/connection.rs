@@ -14,7 +14,7 @@ use std::time::Duration;
 use bytes::{Bytes, BytesMut};
 use sagedb_base::limits::STALL_TIMEOUT;
 use sagedb_types::host;
-use sagedb_types::progress::{self, LARGE_BYTES};
+use sagedb_types::timeouts::progress::{self, LARGE_BYTES};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::time::Instant;
 

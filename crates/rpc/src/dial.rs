@@ -14,12 +14,13 @@ use sagedb_protocol::peer::{Hello, Lane};
 use sagedb_protocol::versions;
 use sagedb_types::deadline::Deadline;
 use sagedb_types::ids::NodeId;
+use sagedb_types::timeouts::distance;
 use tokio::time::{Instant, timeout_at};
 
 use crate::connection::{self, FrameReader, FrameWriter, Transport};
 use crate::stream::{self, FrameReceiver, FrameSender};
 use crate::upgrade::{PeerSecret, Upgrader};
-use crate::{CallError, RpcTarget, distance, handshake};
+use crate::{CallError, RpcTarget, handshake};
 
 /// A future connection, or the reason why there is none.
 pub type Connecting<'a> =

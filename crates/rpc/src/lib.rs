@@ -13,7 +13,7 @@
 //! - **Append** and **Snapshot.** [`Dialer::open`] opens a stream of messages in both directions
 //!   ([`stream`]).
 //!
-//! Host names keep their last addresses ([`upgrade`]), and handshakes measure the [`distance`].
+//! Host names keep their last addresses ([`upgrade`]), and handshakes measure the distance.
 //!
 //! [`serve()`] is the server's side of all lanes, in front of a [`Service`].
 //!
@@ -27,7 +27,6 @@ mod caller;
 mod calls;
 mod connection;
 mod dial;
-pub mod distance;
 mod frame;
 pub mod fuzz;
 mod handshake;

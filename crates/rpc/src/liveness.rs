@@ -1,4 +1,4 @@
-//! Applies the [rule for transfers](sagedb_types::progress) to a connection.
+//! Applies the [rule for transfers](sagedb_types::timeouts::progress) to a connection.
 //!
 //! The server sends a keep-alive for each [`KEEP_ALIVE_INTERVAL`] in which it gets new bytes of an
 //! incomplete message, or works on a complete one. Otherwise it is silent, also if the rest of a
@@ -13,7 +13,7 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use sagedb_base::limits::KEEP_ALIVE_INTERVAL;
 use sagedb_types::deadline::Deadline;
-use sagedb_types::progress::CONGESTION_MAX;
+use sagedb_types::timeouts::progress::CONGESTION_MAX;
 use tokio::sync::Notify;
 use tokio::time::error::Elapsed;
 use tokio::time::{Instant, Interval, MissedTickBehavior, interval_at, timeout_at};

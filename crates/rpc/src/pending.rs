@@ -20,13 +20,14 @@ use parking_lot::Mutex;
 use sagedb_base::limits::{CALLS_IN_FLIGHT_MAX, WRITE_BATCH_BYTES};
 use sagedb_base::presence::{ClientLeft, Verdict};
 use sagedb_protocol::peer::Request;
+use sagedb_types::timeouts::distance;
 use sagedb_types::{codec, host};
 use tokio::sync::oneshot;
 
+use crate::CallError;
 use crate::frame::{Frame, FrameKind};
 use crate::window::{Offset, SendWindow};
 use crate::writes::WriteCheck;
-use crate::{CallError, distance};
 
 /// The most bytes in the send queue of one connection. One larger frame may be queued alone.
 const SEND_QUEUE_BYTES_MAX: usize = 128 * 1024 * 1024;

@@ -6,18 +6,17 @@
 pub mod clock;
 pub mod code;
 pub mod codec;
-pub mod deadline;
 pub mod error;
 pub mod host;
 pub mod http;
 pub mod ids;
 pub mod kv;
 pub mod limits;
-pub mod progress;
 pub mod ring;
-pub mod slow_disks;
+pub mod timeouts;
 pub mod units;
 pub mod url;
 
 pub use keyspace::encoding::{escaped, json};
 pub use keyspace::{item, key, value};
+pub use timeouts::deadline;

@@ -10,8 +10,7 @@ use sagedb_types::error::Error;
 use sagedb_types::http::slowlog::{SlowEntryBody, SlowLogBody};
 use sagedb_types::http::telemetry::ClusterEventKind;
 use sagedb_types::http::{HealthBody, IndexBody, PATH_DOCS, PATH_METRICS, PATH_OPENAPI, ReadyBody};
-use sagedb_types::progress;
-use sagedb_types::slow_disks;
+use sagedb_types::timeouts::{progress, slow_disks};
 
 use crate::api::query::ApiCall;
 use crate::api::response::json;

@@ -16,7 +16,6 @@ use sagedb_base::logs::Waiting;
 use sagedb_base::runtime::join_all;
 use sagedb_protocol::command::{Action, Outcome, Refusal};
 use sagedb_protocol::peer::Identity;
-use sagedb_rpc::distance;
 use sagedb_types::deadline::Deadline;
 use sagedb_types::error::Error;
 use sagedb_types::host;
@@ -24,7 +23,8 @@ use sagedb_types::http::ring::{RingBody, RingChange, RingGroup, RingMove};
 use sagedb_types::ids::GroupId;
 use sagedb_types::ring::ranges::are_same;
 use sagedb_types::ring::topology::{Claim, Group, Topology};
-use sagedb_types::slow_disks::request_timeout;
+use sagedb_types::timeouts::distance;
+use sagedb_types::timeouts::slow_disks::request_timeout;
 use tokio::time::sleep;
 
 use crate::coordinator::dispatch::Dispatcher;

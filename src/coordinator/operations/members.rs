@@ -6,11 +6,11 @@ use std::sync::Arc;
 
 use sagedb_base::limits::ASK_TIMEOUT;
 use sagedb_base::runtime::join_all;
-use sagedb_rpc::distance;
 use sagedb_types::deadline::Deadline;
 use sagedb_types::error::Error;
 use sagedb_types::http::GroupBody;
 use sagedb_types::http::members::{GroupChange, MemberBody, MemberChange, NO_REPLICA};
+use sagedb_types::timeouts::distance;
 use sagedb_types::url::node_of;
 
 use crate::coordinator::dispatch::Dispatcher;

@@ -12,10 +12,10 @@ use sagedb_base::limits::ROUTE_PAUSE_MAX;
 use sagedb_base::metadata::{ClusterMetadata, MetadataKind};
 use sagedb_base::runtime::{self, join_all};
 use sagedb_protocol::command::{Action, Outcome, Refusal};
-use sagedb_rpc::distance;
 use sagedb_types::deadline::Deadline;
 use sagedb_types::error::Error;
 use sagedb_types::kv::consistency::Consistency;
+use sagedb_types::timeouts::distance;
 use tokio_util::task::AbortOnDropHandle;
 
 use crate::coordinator::dispatch::Dispatcher;

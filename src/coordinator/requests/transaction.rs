@@ -35,13 +35,14 @@ use sagedb_protocol::cross_shard::{
 };
 use sagedb_protocol::kv::Written;
 use sagedb_protocol::output::Output;
-use sagedb_rpc::{distance, within};
+use sagedb_rpc::within;
 use sagedb_types::clock::TimestampMs;
 use sagedb_types::deadline::Deadline;
 use sagedb_types::error::{Decline, Error};
 use sagedb_types::ids::GroupId;
 use sagedb_types::key::Key;
 use sagedb_types::kv::consistency::GroupIndex;
+use sagedb_types::timeouts::distance;
 
 use crate::coordinator::dispatch::Dispatcher;
 use crate::coordinator::group_view::GroupView;

@@ -15,12 +15,12 @@ use sagedb_base::small::SmallMap;
 use sagedb_protocol::watch::{
     ChangePosition, Filter, Scope, ServedBy, WatchBatch, WatchRequest, WatchedGroup,
 };
-use sagedb_rpc::distance;
 use sagedb_types::deadline::Deadline;
 use sagedb_types::error::Error;
 use sagedb_types::ids::GroupId;
 use sagedb_types::ring::hash::Token;
 use sagedb_types::ring::topology::Epoch;
+use sagedb_types::timeouts::distance;
 
 use crate::coordinator::dispatch::Dispatcher;
 use crate::coordinator::group_view::GroupView;

@@ -14,12 +14,12 @@ use sagedb_base::runtime::join_all;
 use sagedb_protocol::command::Action;
 use sagedb_protocol::peer::{Identity, Request, Response};
 use sagedb_protocol::versions;
-use sagedb_rpc::distance;
 use sagedb_types::deadline::Deadline;
 use sagedb_types::error::Error;
 use sagedb_types::http::members::{MemberChange, SILENT};
 use sagedb_types::ids::NodeId;
 use sagedb_types::ring::topology::Member;
+use sagedb_types::timeouts::distance;
 use tokio::time::{Instant, sleep};
 
 use crate::raft::adapter::convert;

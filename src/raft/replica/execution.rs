@@ -46,7 +46,7 @@ use sagedb_types::error::Error;
 use sagedb_types::host;
 use sagedb_types::ids::Index;
 use sagedb_types::key::Key;
-use sagedb_types::{progress, slow_disks};
+use sagedb_types::timeouts::{progress, slow_disks};
 use tokio::sync::{mpsc, oneshot};
 use tokio::task::yield_now;
 use tokio::time::{MissedTickBehavior, interval, sleep_until, timeout};

@@ -8,10 +8,10 @@ use openraft::ServerState;
 use openraft::async_runtime::watch::WatchReceiver;
 use sagedb_base::limits::DRAIN_TIMEOUT;
 use sagedb_protocol::peer::{IndexHealth, Pong};
-use sagedb_rpc::distance;
 use sagedb_types::http::PlacementStatus;
 use sagedb_types::ids::{Index, NodeId, Vote};
 use sagedb_types::ring::topology::Member;
+use sagedb_types::timeouts::distance;
 use tokio::time::timeout;
 
 use crate::raft::adapter::convert;

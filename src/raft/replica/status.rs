@@ -11,7 +11,6 @@ use sagedb_base::tls::Tls;
 use sagedb_protocol::cross_shard::Holder;
 use sagedb_protocol::peer::Identity;
 use sagedb_protocol::versions;
-use sagedb_rpc::distance;
 use sagedb_types::deadline::whole_ms;
 use sagedb_types::error::Error;
 use sagedb_types::host::{self, ProcessLocal};
@@ -19,8 +18,8 @@ use sagedb_types::http::{AccessStatus, DiskStatus, MemberStatus, ReadyBody, Repl
 use sagedb_types::ids::{LogId, NodeId, Vote};
 use sagedb_types::kv::eviction::MemoryReport;
 use sagedb_types::kv::statistics::Follower;
-use sagedb_types::progress;
 use sagedb_types::ring::topology::Member;
+use sagedb_types::timeouts::{distance, progress};
 
 use crate::raft::adapter::convert;
 use crate::raft::replica::Replica;

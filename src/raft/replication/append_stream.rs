@@ -22,7 +22,7 @@ use sagedb_rpc::{
     FrameReceiver, FrameSender, StreamEvent, Watchdog, Working, from_frame, to_frame,
 };
 use sagedb_types::ids::{Index, Vote};
-use sagedb_types::progress;
+use sagedb_types::timeouts::progress;
 use tokio::sync::mpsc;
 use tokio::time::sleep;
 

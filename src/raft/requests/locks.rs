@@ -11,13 +11,13 @@ use std::time::Duration;
 use sagedb_protocol::command::{Action, Outcome};
 use sagedb_protocol::cross_shard::{Holder, TxnId};
 use sagedb_protocol::moves::MoveStep;
-use sagedb_rpc::{distance, within};
+use sagedb_rpc::within;
 use sagedb_types::deadline::Deadline;
 use sagedb_types::error::Error;
 use sagedb_types::ids::Index;
 use sagedb_types::key::Key;
-use sagedb_types::progress;
 use sagedb_types::ring::hash::HashRange;
+use sagedb_types::timeouts::{distance, progress};
 use tokio::time::timeout;
 
 use crate::raft::replica::Replica;

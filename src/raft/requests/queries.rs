@@ -25,7 +25,6 @@ use sagedb_protocol::command::ClientWrite;
 use sagedb_protocol::kv::{Acks, Written};
 use sagedb_protocol::output::{Output, PipelineReply};
 use sagedb_protocol::redis::{Pipeline, Query, RedisClient, Unit};
-use sagedb_rpc::distance;
 use sagedb_types::clock::TimestampMs;
 use sagedb_types::deadline::Deadline;
 use sagedb_types::error::{Decline, Error};
@@ -33,6 +32,7 @@ use sagedb_types::host;
 use sagedb_types::ids::Index;
 use sagedb_types::kv::consistency::{Consistency, GroupIndex};
 use sagedb_types::kv::txn::Txn;
+use sagedb_types::timeouts::distance;
 use tokio::task::yield_now;
 use tokio::time::timeout;
 

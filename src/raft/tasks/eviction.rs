@@ -14,7 +14,6 @@ use futures::future::try_join_all;
 use keyspace::redis::names;
 use parking_lot::Mutex;
 use sagedb_base::small::SmallMap;
-use sagedb_rpc::distance;
 use sagedb_types::clock::TimestampMs;
 use sagedb_types::deadline::Deadline;
 use sagedb_types::host::{self, ProcessLocal};
@@ -22,6 +21,7 @@ use sagedb_types::ids::NodeId;
 use sagedb_types::item::Version;
 use sagedb_types::key::Key;
 use sagedb_types::kv::eviction::MemoryPolicy;
+use sagedb_types::timeouts::distance;
 use tokio::time::{Instant, sleep};
 
 use crate::executor::{Job, recency};

@@ -19,7 +19,7 @@ use sagedb_protocol::redis::{Pipeline, RedisClient, Unit};
 use sagedb_types::deadline::Deadline;
 use sagedb_types::host;
 use sagedb_types::key::Key;
-use sagedb_types::slow_disks::request_timeout;
+use sagedb_types::timeouts::slow_disks::request_timeout;
 
 use crate::raft::replica::Replica;
 

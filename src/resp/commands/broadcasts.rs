@@ -13,11 +13,11 @@ use std::time::Duration;
 use bytes::Bytes;
 use keyspace::redis::names;
 use sagedb_protocol::kv::Get;
-use sagedb_rpc::distance;
 use sagedb_scripts::sha1;
 use sagedb_types::error::{Decline, Error};
 use sagedb_types::kv::consistency::Consistency;
 use sagedb_types::kv::write::{Condition, KeyWrite, Lifetime, Write};
+use sagedb_types::timeouts::distance;
 use sagedb_types::value::Value;
 
 use crate::backend::Kv;

@@ -37,7 +37,7 @@ use sagedb_types::deadline::Deadline;
 use sagedb_types::host;
 use sagedb_types::key::Key;
 use sagedb_types::kv::consistency::Consistency;
-use sagedb_types::slow_disks::request_timeout;
+use sagedb_types::timeouts::slow_disks::request_timeout;
 use tokio::sync::Notify;
 use tokio::time::sleep;
 

@@ -34,7 +34,7 @@ use sagedb_protocol::peer::clients::ClientsRequest;
 use sagedb_protocol::redis::RedisClient;
 use sagedb_protocol::redis::{Argv, UnitResult};
 use sagedb_types::deadline::Deadline;
-use sagedb_types::slow_disks::request_timeout;
+use sagedb_types::timeouts::slow_disks::request_timeout;
 use sagedb_users::User;
 use sagedb_users::commands::AclCommand;
 

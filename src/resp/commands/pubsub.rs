@@ -10,7 +10,7 @@ use keyspace::redis::glob::Steps;
 use keyspace::redis::reply::Reply;
 use sagedb_protocol::peer::clients::{ClientsReply, ClientsRequest, SubscriptionQuery};
 use sagedb_types::deadline::Deadline;
-use sagedb_types::slow_disks::request_timeout;
+use sagedb_types::timeouts::slow_disks::request_timeout;
 use sagedb_users::User;
 use tokio::task::coop::consume_budget;
 

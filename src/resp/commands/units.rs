@@ -11,7 +11,7 @@ use sagedb_types::deadline::Deadline;
 use sagedb_types::error::Error;
 use sagedb_types::key::Key;
 use sagedb_types::kv::consistency::Consistency;
-use sagedb_types::slow_disks::request_timeout;
+use sagedb_types::timeouts::slow_disks::request_timeout;
 use tokio::time::sleep;
 
 use crate::backend::{Origin, Reservation, ShardMember};

@@ -28,7 +28,7 @@ use sagedb_base::limits::{BODY_LINGER_BYTES_MAX, LINGER_MAX, REQUEST_TIMEOUT_MAX
 use sagedb_base::runtime::WakeFilter;
 use sagedb_base::socket::SocketProbe;
 use sagedb_types::error::Error;
-use sagedb_types::progress::UploadTimer;
+use sagedb_types::timeouts::progress::UploadTimer;
 use sagedb_users::User;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, ReadBuf, copy, sink};
 use tokio::task::yield_now;

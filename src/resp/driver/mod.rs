@@ -24,7 +24,7 @@ use sagedb_types::clock::SystemClock;
 use sagedb_types::deadline::Deadline;
 use sagedb_types::error::Error;
 use sagedb_types::host;
-use sagedb_types::slow_disks::request_timeout;
+use sagedb_types::timeouts::slow_disks::request_timeout;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::task::coop::consume_budget;
 use tokio::task::yield_now;

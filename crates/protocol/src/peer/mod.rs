@@ -447,10 +447,10 @@ pub struct Identity {
     /// How its group converts dates.
     #[serde(default, skip_serializing_if = "pong::is_default")]
     pub dates: DateConversion,
-    /// See [`sagedb_types::progress::is_transferring`].
+    /// See [`sagedb_types::timeouts::progress::is_transferring`].
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_transferring: bool,
-    /// See [`sagedb_types::slow_disks::record`]; in milliseconds.
+    /// See [`sagedb_types::timeouts::slow_disks::record`]; in milliseconds.
     #[serde(default, skip_serializing_if = "pong::is_default")]
     pub slow_sync_ms: u32,
 }

@@ -9,7 +9,7 @@ use sagedb_types::host;
 use sagedb_types::ids::ClusterId;
 use sagedb_types::ring::partitioner::Partitioner;
 use sagedb_types::ring::topology::Topology;
-use sagedb_types::slow_disks::request_timeout;
+use sagedb_types::timeouts::slow_disks::request_timeout;
 use tokio::time::Instant;
 
 use crate::coordinator::discovery::claiming::decide::{

@@ -9,9 +9,9 @@ use sagedb_base::runtime;
 use sagedb_base::small::SmallMap;
 use sagedb_protocol::command::Action;
 use sagedb_protocol::moves::{Incoming, Ranges};
-use sagedb_rpc::distance;
 use sagedb_types::deadline::Deadline;
 use sagedb_types::ids::GroupId;
+use sagedb_types::timeouts::distance;
 use tokio::time::Instant;
 use tokio_util::task::AbortOnDropHandle;
 

@@ -18,11 +18,11 @@ use sagedb_base::small::SmallMap;
 use sagedb_protocol::command::Action;
 use sagedb_protocol::moves::{HandedOver, Incoming, MoveStep, Ranges};
 use sagedb_protocol::peer::Identity;
-use sagedb_rpc::distance;
 use sagedb_types::ids::GroupId;
 use sagedb_types::ring::hash::HashRange;
 use sagedb_types::ring::ranges::{difference, intersection, union};
 use sagedb_types::ring::topology::{Claim, Group, Topology};
+use sagedb_types::timeouts::distance;
 
 use crate::coordinator::reports::{Reports, ranges_with_keys};
 use crate::coordinator::ring::{Ring, width};

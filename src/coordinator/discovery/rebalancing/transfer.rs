@@ -26,7 +26,7 @@ use sagedb_rpc::{FrameReceiver, FrameSender, from_frame, to_frame};
 use sagedb_types::deadline::Deadline;
 use sagedb_types::error::Error;
 use sagedb_types::ids::Index;
-use sagedb_types::progress;
+use sagedb_types::timeouts::progress;
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::coordinator::dispatch::Dispatcher;

@@ -38,7 +38,7 @@ use sagedb_types::deadline::Deadline;
 use sagedb_types::error::Error;
 use sagedb_types::host;
 use sagedb_types::key::Key;
-use sagedb_types::progress::LARGE_BYTES;
+use sagedb_types::timeouts::progress::LARGE_BYTES;
 use tokio::sync::oneshot;
 use tokio::time::sleep;
 

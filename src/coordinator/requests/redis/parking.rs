@@ -28,7 +28,7 @@ use sagedb_types::error::Error;
 use sagedb_types::host;
 use sagedb_types::ids::GroupId;
 use sagedb_types::kv::write_id::SessionWriteId;
-use sagedb_types::slow_disks::request_timeout;
+use sagedb_types::timeouts::slow_disks::request_timeout;
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 use tokio::time::sleep;

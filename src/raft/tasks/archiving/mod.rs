@@ -21,7 +21,7 @@ use sagedb_types::codec;
 use sagedb_types::deadline::Deadline;
 use sagedb_types::ids::Index;
 use sagedb_types::ring::topology::Epoch;
-use sagedb_types::slow_disks::request_timeout;
+use sagedb_types::timeouts::slow_disks::request_timeout;
 use tokio::time::{MissedTickBehavior, interval, sleep, timeout};
 
 use crate::archive::bucket::ClusterArchive;

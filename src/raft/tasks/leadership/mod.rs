@@ -10,8 +10,9 @@ use std::sync::Arc;
 
 use openraft::async_runtime::watch::WatchReceiver;
 use openraft::raft::TransferLeaderRequest;
+use sagedb_types::host;
 use sagedb_types::ids::Vote;
-use sagedb_types::{host, slow_disks};
+use sagedb_types::timeouts::slow_disks;
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::{sleep, timeout};
 

@@ -27,7 +27,7 @@ use sagedb_base::limits::{REQUEST_TIMEOUT_MAX, WATCH_FILTERS_MAX};
 use sagedb_protocol::redis::{Argv, Awaited, Invocation, Unit, UnitResult};
 use sagedb_types::deadline::Deadline;
 use sagedb_types::key::Key;
-use sagedb_types::slow_disks::request_timeout;
+use sagedb_types::timeouts::slow_disks::request_timeout;
 use sagedb_users::Login;
 use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep, sleep_until};

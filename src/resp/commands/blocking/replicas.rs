@@ -10,7 +10,7 @@ use keyspace::redis::args::Args;
 use keyspace::redis::error::CommandError;
 use keyspace::redis::reply::Reply;
 use sagedb_protocol::redis::UnitResult;
-use sagedb_rpc::distance;
+use sagedb_types::timeouts::distance;
 use tokio::sync::{mpsc, watch};
 use tokio::time::{Instant, sleep_until};
 use tokio_util::sync::CancellationToken;

@@ -14,10 +14,7 @@
 //!
 //! Only *slow transfers* count: those whose receiver spends most of its time waiting for the rest
 //! of a message. A request can wait behind the bytes of others in a socket, in a log, or for a
-//! lock, and its sender can't tell which. So the sender allows for all of them, and the wait ends
-//! where its cause is known: at the [leader](crate::deadline::Deadline::for_leader), or when the
-//! group is [unreachable](crate::deadline::Deadline::during_outage). See
-//! `docs/decisions/transfers.md`.
+//! lock, and its sender can't tell which. So the sender [allows for all of them](super).
 
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::time::{Duration, Instant};

@@ -7,8 +7,9 @@
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
-use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
+
+use parking_lot::Mutex;
 
 use crate::host::{self, ProcessLocal};
 use crate::ids::GroupId;
@@ -38,7 +39,7 @@ struct Sample {
 /// Records how long a majority of a group needs for a sync; zero if that is not slow.
 pub fn record(group: GroupId, sync_time: Duration) {
     let groups = SLOW_GROUPS.get();
-    let mut samples = groups.samples.lock().unwrap_or_else(PoisonError::into_inner);
+    let mut samples = groups.samples.lock();
     let now = host::now();
     samples.retain(|_, sample| now - sample.at < SAMPLE_AGE_MAX);
 
@@ -64,7 +65,7 @@ pub fn allowance() -> Duration {
 /// How much longer than usual a request to this group may take.
 pub fn allowance_of(group: GroupId) -> Duration {
     let groups = SLOW_GROUPS.get();
-    let samples = groups.samples.lock().unwrap_or_else(PoisonError::into_inner);
+    let samples = groups.samples.lock();
     samples.get(&group).map_or(Duration::ZERO, |sample| sample.allowance)
 }
 

@@ -10,7 +10,7 @@ use serde::{Deserialize, Serialize};
 use crate::host;
 use crate::ids::GroupId;
 use crate::limits::{REQUEST_TIMEOUT_DEFAULT, REQUEST_TIMEOUT_MAX};
-use crate::{progress, slow_disks};
+use crate::timeouts::{progress, slow_disks};
 
 /// The time by which a request must have ended.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]

@@ -7,10 +7,11 @@ use std::collections::{BTreeMap, VecDeque};
 use std::time::{Duration, Instant};
 
 use parking_lot::RwLock;
-use sagedb_types::host::{self, ProcessLocal};
-use sagedb_types::ids::GroupId;
-use sagedb_types::slow_disks;
-use sagedb_types::url::path_of;
+
+use crate::host::{self, ProcessLocal};
+use crate::ids::GroupId;
+use crate::timeouts::slow_disks;
+use crate::url::path_of;
 
 /// The number of samples that are kept for each process.
 const SAMPLES_MAX: usize = 5;
