@@ -1,6 +1,6 @@
 """Measures how long searches wait during an import, and through a rolling restart of three nodes.
 
-Usage: python3 benches/search_uptime.py target/release/sage [--imported 40000] [--restarted 200000]
+Usage: PYTHONPATH=tests/system python3 benches/search_uptime.py target/release/sage [--help]
 
 Eight clients pipeline hashes of 150 words. Meanwhile, one client searches, and another runs a script on an
 unrelated key. Then the index grows further, and each node restarts once the previous one is ready.
@@ -23,35 +23,19 @@ import time
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
+from support.resp import Connection
+
 PIPELINE_COMMANDS = 500
 IMPORT_SECONDS_MAX, RESTART_SECONDS_MAX = 1, 3
 # The frequencies of the words follow Zipf's law.
 WORDS = [f"w{rank}" for rank in range(1, 30_001)]
 CUMULATIVE_WEIGHTS = list(itertools.accumulate(1 / rank for rank in range(1, len(WORDS) + 1)))
-SEARCH = "FT.SEARCH docs w1000 NOCONTENT"
-SCRIPT = """EVAL "return redis.call('INCR', KEYS[1])" 1 counter"""
+SEARCH = ("FT.SEARCH", "docs", "w1000", "NOCONTENT")
+SCRIPT = ("EVAL", "return redis.call('INCR', KEYS[1])", 1, "counter")
 
 
-class Client:
-    def __init__(self, port):
-        self.socket = socket.create_connection(("127.0.0.1", port), timeout=300)
-        self.replies = self.socket.makefile("rb")
-
-    def call(self, *lines):
-        """Sends a pipeline. Raises its first error."""
-        self.socket.sendall("".join(line + "\r\n" for line in lines).encode())
-        for _ in lines:
-            self.skip_reply()
-
-    def skip_reply(self):
-        line = self.replies.readline()
-        if not line or line.startswith(b"-"):
-            raise OSError(line.decode().strip() or "the node has closed the connection")
-        if line.startswith(b"$"):
-            self.replies.read(int(line[1:]) + 2)
-        elif line.startswith(b"*"):
-            for _ in range(int(line[1:])):
-                self.skip_reply()
+def connect(port):
+    return Connection(socket.create_connection(("127.0.0.1", port), timeout=300))
 
 
 class Node:
@@ -101,14 +85,14 @@ def cluster(args):
 
 def documents(numbers):
     texts = (" ".join(random.choices(WORDS, cum_weights=CUMULATIVE_WEIGHTS, k=150)) for _ in numbers)
-    return [f'HSET doc:{number} text "{text}"' for number, text in zip(numbers, texts, strict=True)]
+    return [("HSET", f"doc:{number}", "text", text) for number, text in zip(numbers, texts, strict=True)]
 
 
-def write(nodes, lines, clients):
+def write(nodes, commands, clients):
     def write_share(at):
-        client, share = Client(nodes[at % len(nodes)].port), lines[at::clients]
+        client, share = connect(nodes[at % len(nodes)].port), commands[at::clients]
         for first in range(0, len(share), PIPELINE_COMMANDS):
-            client.call(*share[first : first + PIPELINE_COMMANDS])
+            client.pipeline(*share[first : first + PIPELINE_COMMANDS])
 
     with ThreadPoolExecutor(clients) as pool:
         list(pool.map(write_share, range(clients)))
@@ -120,13 +104,13 @@ def restart(node):
     node.until_ready()
 
 
-def probe(port, line, done):
+def probe(port, command, done):
     """Repeats a command. Returns the sorted times, and the errors."""
     times, errors = [], collections.Counter()
     while not times or not done.wait(0.05):
         began = time.monotonic()
         try:
-            Client(port).call(line)
+            connect(port).call(*command)
         except OSError as error:
             errors[str(error)] += 1
         times.append(time.monotonic() - began)
@@ -137,7 +121,7 @@ def measure(name, work, port, seconds_max):
     """Probes a node during some work. Prints the result, and returns whether it has passed."""
     done, began = threading.Event(), time.monotonic()
     with ThreadPoolExecutor() as pool:
-        probes = {line.split()[0]: pool.submit(probe, port, line, done) for line in (SEARCH, SCRIPT)}
+        probes = {command[0]: pool.submit(probe, port, command, done) for command in (SEARCH, SCRIPT)}
         try:
             work()
         finally:
@@ -155,10 +139,10 @@ def measure(name, work, port, seconds_max):
 
 def run(args):
     with cluster(args) as nodes:
-        Client(nodes[0].port).call("FT.CREATE docs PREFIX 1 doc: SCHEMA text TEXT")
-        lines = documents(range(args.imported))
+        connect(nodes[0].port).call("FT.CREATE", "docs", "PREFIX", 1, "doc:", "SCHEMA", "text", "TEXT")
+        commands = documents(range(args.imported))
         passed = measure(
-            "import", lambda: write(nodes, lines, args.clients), nodes[0].port, IMPORT_SECONDS_MAX
+            "import", lambda: write(nodes, commands, args.clients), nodes[0].port, IMPORT_SECONDS_MAX
         )
 
         write(nodes, documents(range(args.imported, args.restarted)), args.clients)
