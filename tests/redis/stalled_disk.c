@@ -3,6 +3,7 @@
 // With the environment variable SLOW_DISK, each takes 20 ms longer.
 // With STALL_ONLY, only the syncs of files whose paths contain its value hang.
 // The file "stall-snapshots" and the variable SLOW_SNAPSHOTS stall and slow only snapshots.
+#include <fcntl.h>
 #include <stdio.h>
 #include <stdlib.h>
 #include <string.h>
@@ -25,6 +26,22 @@ static int is_snapshot(int file) {
     return path_contains(file, "/snapshot/");
 }
 
+// For the fault-injection harness: sleeps for the milliseconds in the file $SYNC_DELAY_FILE, and
+// then appends a space to it, as evidence. Hangs while the file starts with "h".
+static void delay_by_file(void) {
+    const char *path = getenv("SYNC_DELAY_FILE");
+    int control = path ? open(path, O_RDWR | O_APPEND | O_CLOEXEC) : -1;
+    if (control < 0) return;
+
+    char text[16] = {0};
+    while (pread(control, text, 1, 0) > 0 && text[0] == 'h') usleep(10000);
+    if (read(control, text, sizeof text - 1) > 0) {
+        usleep(1000 * atoi(text));
+        (void)!write(control, " ", 1);
+    }
+    close(control);
+}
+
 static int stalled(long call, int file) {
     struct stat slow;
     while (access("stall", F_OK) == 0 && is_selected(file)) usleep(10000);
@@ -32,6 +49,7 @@ static int stalled(long call, int file) {
     if (getenv("SLOW_DISK")) usleep(20000);
     while (access("stall-snapshots", F_OK) == 0 && is_snapshot(file)) usleep(10000);
     if (getenv("SLOW_SNAPSHOTS") && is_snapshot(file)) usleep(20000);
+    delay_by_file();
     return syscall(call, file);
 }
 

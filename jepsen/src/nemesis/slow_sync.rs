@@ -1,4 +1,4 @@
-//! Delays the syncs of an ordinary server, through the library `slow_sync.c`.
+//! Delays the syncs of an ordinary server, through the library `stalled_disk.c` of the tests.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 
-const SOURCE: &str = "slow_sync.c";
+const SOURCE: &str = "stalled_disk.c";
 const LIBRARY: &str = "slow_sync.so";
 
 /// Sets the sync time of each process through a file, which also holds over a restart.
@@ -19,7 +19,7 @@ pub(crate) struct SyncDelays {
 impl SyncDelays {
     /// Compiles the library into `directory`.
     pub(crate) fn build(directory: &Path) -> Result<Self> {
-        fs::write(directory.join(SOURCE), include_str!("slow_sync.c"))?;
+        fs::write(directory.join(SOURCE), include_str!("../../../tests/redis/stalled_disk.c"))?;
         let mut compiler = Command::new("cc");
         compiler.args(["-shared", "-fPIC", "-o", LIBRARY, SOURCE]).current_dir(directory);
         let status = compiler.status().context("slow disks need a C compiler")?;
