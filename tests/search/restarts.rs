@@ -69,13 +69,23 @@ async fn an_index_is_reported_as_complete_only_at_the_end_of_its_build() {
 
     // A search could evaluate this many documents without the index.
     write_long_documents(&mut client, 60);
-    create_indexes(&mut client, 1);
-    until("the index is reported as complete", async || {
-        let share: f64 = client.info("index-0", "percent_indexed");
-        if share >= 1.0 { Ok(()) } else { Err(share.to_string()) }
-    })
-    .await;
 
-    let keys = backlog(&world, &replica(&node)).await;
-    assert!(keys <= 2.0, "{keys} keys are left");
+    // A build may end before the first report. That shows nothing, so build another index.
+    for number in 0..10 {
+        let index = format!("index-{number}");
+        client.run(&format!("FT.CREATE {index} PREFIX 1 doc: SCHEMA text TEXT"));
+        let was_incomplete = client.info::<f64>(&index, "percent_indexed") < 1.0;
+        until("the index is reported as complete", async || {
+            let share: f64 = client.info(&index, "percent_indexed");
+            if share >= 1.0 { Ok(()) } else { Err(share.to_string()) }
+        })
+        .await;
+
+        let keys = backlog(&world, &replica(&node)).await;
+        assert!(keys <= 2.0, "{keys} keys are left");
+        if was_incomplete {
+            return;
+        }
+    }
+    panic!("no index was reported as incomplete");
 }

@@ -11,6 +11,7 @@ use std::time::{Duration, Instant};
 use redis::{Commands, RedisResult, cmd};
 
 use crate::cluster::nodes::{node, nodes};
+use crate::common::metrics::Metrics;
 use crate::common::node::{Node, status};
 use crate::common::resp::connect;
 use crate::common::until::until;
@@ -256,9 +257,23 @@ async fn a_cache_evicts_no_key_for_the_values_that_a_snapshot_retains() {
     stall_snapshot(&world, &nodes[0]).await;
     overwrite(&nodes[0].url, keys, LARGE_BYTES, &AtomicUsize::new(0));
 
-    // Eviction ignores any use of memory for 4 s.
-    tokio::time::sleep(Duration::from_secs(6)).await;
-    assert_eq!(connect(&nodes[0].url).call("DBSIZE"), format!(":{keys}"));
+    let replica = format!("{}/shards/shard-1", nodes[0].url);
+    until("only the retained values exceed the limit", async || {
+        let metrics = Metrics::of(&world.http, &replica).await;
+        let limit = metrics.value("sage_memory_limit_bytes").expect("a metric");
+        let live = metrics.value("sage_memory_bytes").expect("a metric");
+        if live < limit * 0.95 { Ok(()) } else { Err(format!("{live} bytes are live")) }
+    })
+    .await;
+
+    // Eviction usually ignores a recent growth of the memory. But a new policy starts from the
+    // current use, and `CONFIG SET` waits for its first round.
+    let mut client = connect(&nodes[0].url);
+    for policy in ["noeviction", "allkeys-lru"] {
+        assert_eq!(client.call(&format!("CONFIG SET maxmemory-policy {policy}")), "OK");
+    }
+    assert_eq!(client.call("DBSIZE"), format!(":{keys}"));
+    assert!(info(&nodes[0], "used_memory") > info(&nodes[0], "maxmemory"), "nothing is retained");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -1,5 +1,7 @@
 //! The operators and functions of expressions.
 
+use std::collections::BTreeSet;
+
 use proptest::prelude::*;
 use proptest::sample::select;
 
@@ -147,17 +149,32 @@ fn no_extreme_time_causes_a_panic() {
     let days =
         [("%V %u", "1 1,52 7,53 7"), ("%U %w", "0 0,53 6"), ("%W %u", "0 1,53 7"), ("%j", "1,366")];
 
+    // An error would mean that the function was not called.
+    let converts = |text: String| {
+        let expression = Expression::parse(text.as_bytes()).expect(&text);
+        let value = expression.evaluate(&|_| None, &unlimited()).expect(&text);
+        value.into_reply() != Reply::Nil
+    };
+
+    let mut converted = BTreeSet::new();
     for number in numbers.split(' ') {
         for letter in ('A'..='z').filter(char::is_ascii_alphabetic).chain(['+']) {
-            evaluate(&format!("timefmt({number}, '%{letter}')"));
-            evaluate(&format!("parsetime('{number}', '%{letter}')"));
+            if converts(format!("timefmt({number}, '%{letter}')")) {
+                converted.insert("timefmt");
+            }
+            if converts(format!("parsetime('{number}', '%{letter}')")) {
+                converted.insert("parsetime");
+            }
             for (format, texts) in days {
                 for text in texts.split(',') {
-                    evaluate(&format!("parsetime('{number} {text}', '%{letter} {format}')"));
+                    if converts(format!("parsetime('{number} {text}', '%{letter} {format}')")) {
+                        converted.insert(format);
+                    }
                 }
             }
         }
     }
+    assert_eq!(converted.len(), 2 + days.len(), "only {converted:?} have converted a time");
 }
 
 proptest! {
