@@ -387,7 +387,11 @@ impl MessageMerge {
                 let arrival = ChangePosition::behind(completed);
                 let target = self.reader(target, arrival);
                 if batch.next > backfill.end && !target.is_initial {
-                    target.progress.lock().needed_from.get_or_insert(arrival);
+                    // The reader of another source may have passed a later move already.
+                    target.update(|progress| {
+                        progress.needed_from =
+                            Some(progress.needed_from.unwrap_or(arrival).min(arrival));
+                    });
                     self.check_complete(&target)?;
                 }
             }
