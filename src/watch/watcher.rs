@@ -276,6 +276,9 @@ impl Watcher {
             return Ok(true);
         }
 
+        // Pass the entries before the move first: another cursor may wait for one of them.
+        self.cursors[number].next = ChangePosition { part: next.part.saturating_sub(1), ..next };
+
         match (self.scope, moved) {
             // The client must first get all changes that the source has of these keys.
             (Scope::Ring, KeysMoved::Arrived { source, first, last }) => {
