@@ -134,7 +134,10 @@ fn events(
             Ok(notification) => {
                 (render(&notification), Some((watcher, stopping, revoked, permits)))
             }
-            Err(reason) => (vec![format!(": {reason}\n\n").into()], None),
+            // If changes are missing, only the final position is refused when the client resumes.
+            Err(reason) => {
+                (vec![position(&watcher.resume()), format!(": {reason}\n\n").into()], None)
+            }
         })
     });
 
