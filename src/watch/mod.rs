@@ -29,11 +29,13 @@
 //!   of the target.
 //! - A watcher of many keys follows all groups. When keys arrive, it first reads all changes that
 //!   the source has of them. When keys depart to a new group, the watcher follows that group, too.
-//!   It follows a group that leaves the ring until the group's last event.
+//!   A [`lookahead`] finds where to begin. The watcher follows a group that leaves the ring until
+//!   the group's last event.
 //!
 //! [`watcher`] has an example. Published [`messages`] have a reader of their own.
 
 mod interest;
+mod lookahead;
 mod messages;
 mod tail;
 mod watcher;
@@ -181,13 +183,8 @@ impl Hub {
 
         // Find the position at which the watcher starts in each group.
         let positions = match &watch.since {
-            None => ends(no_keys()).await?.into_iter().map(|end| end.position).collect(),
-            Some(Since::Acknowledged) => {
-                let mut ends = ends(span_of(&watch.filters)).await?;
-                // The watcher follows a group without keys as soon as keys move there.
-                ends.retain(|end| scope != Scope::Ring || !end.is_over);
-                ends.into_iter().map(|end| end.position).collect()
-            }
+            None => ends(no_keys()).await?,
+            Some(Since::Acknowledged) => ends(span_of(&watch.filters)).await?,
             Some(Since::Indexes(indexes)) => {
                 // Checks that these groups still own the keys. Only the owners know what has
                 // changed.
@@ -210,14 +207,14 @@ impl Hub {
         scope: Scope,
         span: Span,
         deadline: Deadline,
-    ) -> Result<GroupEnd, Error> {
+    ) -> Result<GroupPosition, Error> {
         let batch = self.source.read(group.id, WatchRequest { span, ..at_end() }, deadline).await?;
 
         // If keys have moved since the caller chose the groups, the watch could miss their changes.
         if scope != Scope::Group && batch.owner_since != group.owner_since {
             return Err(WrongShard { epoch: self.source.epoch(), successor: None }.into());
         }
-        Ok(GroupEnd { position: (group.clone(), batch.next), is_over: batch.is_over })
+        Ok(GroupPosition { group: group.clone(), next: batch.next, is_over: batch.is_over })
     }
 
     /// The position of an earlier watch in each group; `None` if `resume` has no usable one.
@@ -265,7 +262,7 @@ impl Hub {
             let first = ChangePosition::behind(group.owner_since);
             let from = position.unwrap_or(first);
             Ok::<_, Error>(match self.dropped_upto(group.id, watch, from, deadline).await? {
-                None => Ok((group, from)),
+                None => Ok(GroupPosition { group, next: from, is_over: false }),
                 // Before `owner_since`, the group had other keys.
                 Some(last) => {
                     Err(GroupIndex { group: group.name, index: last.max(group.owner_since) })
@@ -279,7 +276,7 @@ impl Hub {
 
         // Tell the client a position in each group from which a watch can start.
         let oldest = checked.into_iter().map(|checked| match checked {
-            Ok((group, position)) => entry_before(group.name, position),
+            Ok(position) => entry_before(position.group.name, position.next),
             Err(oldest) => oldest,
         });
         let oldest: Vec<String> = oldest.map(|at| at.to_string()).collect();
@@ -340,12 +337,10 @@ impl Hub {
 }
 
 /// A group, and the position of the next change in it.
-type GroupPosition = (WatchedGroup, ChangePosition);
-
-/// The end of a group's log.
-struct GroupEnd {
-    position: GroupPosition,
-    /// Whether the group owns no keys.
+struct GroupPosition {
+    group: WatchedGroup,
+    next: ChangePosition,
+    /// Whether the group is known to own no keys, and to have no later changes.
     is_over: bool,
 }
 
@@ -376,6 +371,11 @@ fn positions_after(
         (group.clone(), at.map(|at| ChangePosition::behind(at.index)))
     };
     Ok(groups.iter().map(position).collect())
+}
+
+/// The position before all changes of an entry.
+fn start_of(index: Index) -> ChangePosition {
+    ChangePosition { index, part: 0 }
 }
 
 /// The last entry of a group before a position.

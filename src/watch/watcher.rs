@@ -20,7 +20,6 @@
 //! south.
 
 use std::collections::VecDeque;
-use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -40,8 +39,9 @@ use tokio::sync::{Notify, OwnedSemaphorePermit};
 use tokio::time::{Instant, sleep, timeout_at};
 use tokio_util::task::AbortOnDropHandle;
 
+use crate::watch::lookahead::LookaheadError;
 use crate::watch::tail::{SharedEvent, TailRead, WatcherEntry};
-use crate::watch::{GroupFeed, GroupPosition, Hub, Interest, Watch, entry_before};
+use crate::watch::{GroupFeed, GroupPosition, Hub, Interest, Watch, entry_before, start_of};
 
 /// How often a watcher checks whether a group without keys has left the ring.
 const LEAVE_PAUSE: Duration = Duration::from_secs(1);
@@ -87,6 +87,8 @@ pub struct Watcher {
     target: Vec<(GroupId, ChangePosition)>,
     /// The last position in each group that the watcher has stopped following.
     former: SmallMap<GroupId, ChangePosition>,
+    /// A group to follow, and the search for its first entry. No cursor advances meanwhile.
+    lookahead: Option<(GroupId, AbortOnDropHandle<Result<Index, LookaheadError>>)>,
 }
 
 /// A watcher's position in one group.
@@ -103,13 +105,9 @@ struct GroupCursor {
     silent_since: Option<Instant>,
     /// Whether the group owns nothing, and the client has received all of its changes.
     is_over: bool,
-    /// The last entry in which the group got keys, by the logs of other groups. A tail before this
-    /// entry may still say that the group owns nothing.
+    /// The last entry in which the group may have got keys, by the ring and the logs of other
+    /// groups. A tail before this entry may still say that the group owns nothing.
     last_arrival: Index,
-    /// The entry at which a move has added this cursor; 0 if the watch began with the cursor.
-    added_at: Index,
-    /// What the client had received before each [rewind](Watcher::rewind), the latest rewind last.
-    received: Vec<Range<ChangePosition>>,
     /// A read of old changes, and the position at which it begins. It is a task, because a slow
     /// transfer must outlast the reports of progress to the client.
     reading: Option<(ChangePosition, AbortOnDropHandle<Result<OldChanges, Error>>)>,
@@ -125,13 +123,15 @@ impl Watcher {
         scope: Scope,
         positions: &[GroupPosition],
     ) -> Self {
+        let cursor = |position: &GroupPosition| GroupCursor {
+            is_over: position.is_over,
+            last_arrival: position.group.owner_since,
+            ..hub.cursor(&watch, position.group.id, position.next)
+        };
         Self {
             hub: Arc::clone(hub),
             scope,
-            cursors: positions
-                .iter()
-                .map(|(group, next)| hub.cursor(&watch, group.id, *next))
-                .collect(),
+            cursors: positions.iter().map(cursor).collect(),
             watch,
             first_cursor: 0,
             wake: Arc::default(),
@@ -143,6 +143,7 @@ impl Watcher {
             has_left: false,
             target: Vec::new(),
             former: SmallMap::new(),
+            lookahead: None,
         }
     }
 
@@ -161,8 +162,10 @@ impl Watcher {
 
     /// Makes the watcher advance to the position of a newer watcher of the same keys without delay.
     /// It returns a notification when it gets there, even if no key has changed.
-    pub(crate) fn set_target(&mut self, target: Resume) {
-        self.target = target.places;
+    pub(crate) fn set_target(&mut self, newer: &Self) {
+        // This watcher may never follow a group without keys.
+        let owners = newer.cursors.iter().filter(|cursor| !cursor.is_over);
+        self.target = owners.map(|cursor| (cursor.feed.group, cursor.next)).collect();
     }
 
     /// Whether all changes before the target have been returned.
@@ -181,11 +184,16 @@ impl Watcher {
     pub(crate) async fn next(&mut self) -> Result<Notification, String> {
         loop {
             // Buffered changes come first.
-            if let Some(end) = self.end_at_dropped_value() {
-                return end;
-            }
+            self.end_at_dropped_value()?;
             if let Some(change) = self.pop() {
                 return Ok(change);
+            }
+
+            if self.lookahead.is_some() {
+                match timeout_at(self.due, self.finish_lookahead()).await {
+                    Ok(finished) => finished?,
+                    Err(_) => return self.progress(),
+                }
             }
 
             if self.follows_empty_group() && self.leave_groups() {
@@ -204,12 +212,12 @@ impl Watcher {
                     return self.progress();
                 };
                 busy |= again?;
-                if !self.buffer.is_empty() {
+                if !self.buffer.is_empty() || self.lookahead.is_some() {
                     self.first_cursor = cursor + 1;
                     break;
                 }
             }
-            if !self.buffer.is_empty() {
+            if !self.buffer.is_empty() || self.lookahead.is_some() {
                 continue;
             }
 
@@ -240,7 +248,7 @@ impl Watcher {
     /// Removes the cursors of groups that have left the ring. Returns whether there were any.
     ///
     /// Before that, the watcher must have passed all moves to and from these groups. Otherwise, the
-    /// next `Arrived` event that names such a group would add its cursor again.
+    /// next move that names such a group would add its cursor again.
     fn leave_groups(&mut self) -> bool {
         let followed = self.cursors.len();
         let Some(groups) = self.hub.source.groups() else { return false };
@@ -248,7 +256,10 @@ impl Watcher {
         let in_ring =
             |cursor: &GroupCursor| groups.iter().find(|group| group.id == cursor.feed.group);
         let is_complete = |cursor: &GroupCursor| match in_ring(cursor) {
-            Some(group) => group.last_ended_move.is_some_and(|last| cursor.next.index > last),
+            // A report from before the last arrival is stale, and so the ring may be.
+            Some(group) => group
+                .last_ended_move
+                .is_some_and(|last| (cursor.last_arrival..cursor.next.index).contains(&last)),
             None => cursor.is_over,
         };
 
@@ -262,46 +273,32 @@ impl Watcher {
         self.cursors.len() < followed
     }
 
-    /// Advances cursor `number` past a move of keys, and follows the other group of the move if
-    /// necessary. Returns `false` if another cursor must advance first.
+    /// Advances cursor `number` past a move of keys, unless the watcher has yet to follow the
+    /// other group of the move. Returns `false` if another cursor must advance first.
     fn pass_move(
         &mut self,
         number: usize,
         moved: &KeysMoved,
         next: ChangePosition,
     ) -> Result<bool, String> {
-        // Each range that a rewound cursor must skip begins with an arrival.
-        if let Some(received) = self.cursors[number].received.pop_if(|range| range.start < next) {
-            self.cursors[number].next = received.end;
-            return Ok(true);
-        }
-
         // Pass the entries before the move first: another cursor may wait for one of them.
         self.cursors[number].next = ChangePosition { part: next.part.saturating_sub(1), ..next };
 
         match (self.scope, moved) {
             // The client must first get all changes that the source has of these keys.
-            (Scope::Ring, KeysMoved::Arrived { source, first, last }) => {
-                if self.follow(*source, *first) {
-                    return Ok(true);
-                }
-                let is_behind = |cursor: &GroupCursor| {
-                    cursor.feed.group == *source && cursor.next.index <= *last
-                };
-                if self.cursors.iter().any(is_behind) {
+            (Scope::Ring, KeysMoved::Arrived { source, last }) => {
+                let Some(source) = self.follow(*source, *last) else { return Ok(true) };
+                if source.next.index <= *last {
                     self.retry_at = Some(Instant::now() + WATCH_PAUSE);
                     return Ok(false);
                 }
             }
 
             // The target owns keys now, so the watcher must follow the target.
-            (Scope::Ring, KeysMoved::Departed { target, first, completed, .. }) => {
-                self.follow(*target, *first);
-                for cursor in self.cursors.iter_mut().filter(|cursor| cursor.feed.group == *target)
-                {
-                    cursor.last_arrival = cursor.last_arrival.max(*completed);
-                    cursor.is_over = false;
-                }
+            (Scope::Ring, KeysMoved::Departed { target, completed, .. }) => {
+                let Some(target) = self.follow(*target, *completed) else { return Ok(true) };
+                target.last_arrival = target.last_arrival.max(*completed);
+                target.is_over = false;
             }
 
             // All watched keys have departed, so the only cursor switches to the target's log.
@@ -333,35 +330,39 @@ impl Watcher {
         Ok(true)
     }
 
-    /// Makes sure that the watcher follows a group that has had keys since its entry `first`. The
-    /// group may have joined the ring after the watch began. Returns whether a cursor has changed.
-    fn follow(&mut self, group: GroupId, first: Index) -> bool {
-        match self.cursors.iter().position(|cursor| cursor.feed.group == group) {
-            Some(number) if first < self.cursors[number].added_at => self.rewind(number, first),
-            Some(_) => return false,
-            None => {
-                let cursor = self.hub.cursor(&self.watch, group, start_of(first));
-                self.cursors.push(GroupCursor { added_at: first, ..cursor });
-            }
-        }
-        true
+    /// The cursor in a group whose entry `index` is part of a move. If there is none, starts the
+    /// lookahead that adds it.
+    fn follow(&mut self, group: GroupId, index: Index) -> Option<&mut GroupCursor> {
+        let Some(number) = self.cursors.iter().position(|cursor| cursor.feed.group == group) else {
+            let search = Arc::clone(&self.hub).first_arrival(self.resume().places, group, index);
+            self.lookahead = Some((group, AbortOnDropHandle::new(runtime::spawn(search))));
+            return None;
+        };
+        Some(&mut self.cursors[number])
     }
 
-    /// Sets a cursor back to the entry `first`, because a later move was passed first.
-    ///
-    /// For example, west gets keys from north at its entry 1, gives all back, and gets others from
-    /// south at entry 5. A watcher that lags may read south's log before north's. It then follows
-    /// west from entry 5, and still needs entries 1 to 4.
-    fn rewind(&mut self, number: usize, first: Index) {
-        let later = &mut self.cursors[number];
-        let mut earlier = self.hub.cursor(&self.watch, later.feed.group, start_of(first));
-        earlier.added_at = first;
-        earlier.last_arrival = later.last_arrival.max(later.added_at);
-        earlier.received = std::mem::take(&mut later.received);
-        earlier.received.push(start_of(later.added_at)..later.next);
+    /// Waits for the lookahead, and adds the cursor in its group. Cancel-safe.
+    async fn finish_lookahead(&mut self) -> Result<(), String> {
+        let Some((group, search)) = &mut self.lookahead else { return Ok(()) };
+        let group = *group;
+        let found = search.await;
+        self.lookahead = None;
 
-        later.leave(&self.watch);
-        *later = earlier;
+        match found.map_err(|error| error.to_string())? {
+            Ok(first) => {
+                self.cursors.push(self.hub.cursor(&self.watch, group, start_of(first)));
+                Ok(())
+            }
+            Err(LookaheadError::Unavailable(reason)) => Err(reason),
+            Err(LookaheadError::Gone(gone, reason)) => {
+                // A resume checks only the groups that its position names. For another group, the
+                // client would retry forever, so it gets an empty position, which is refused.
+                if self.cursors.iter().all(|cursor| cursor.feed.group != gone) {
+                    self.cursors.drain(..).for_each(|cursor| cursor.leave(&self.watch));
+                }
+                Err(reason)
+            }
+        }
     }
 
     /// Reports the current position, or ends a watch whose only group has left the ring.
@@ -385,21 +386,17 @@ impl Watcher {
         Ok(Notification::Progress(self.resume()))
     }
 
-    /// Ends the watch if the next change lacks a value that the client needs. The client first gets
-    /// the position of that change, so that its attempt to resume is refused.
-    fn end_at_dropped_value(&mut self) -> Option<Result<Notification, String>> {
-        let (position, event) = self.buffer.front()?;
-        let (Change::DroppedValue { .. }, Interest::Values) = (&event.change, &self.watch.interest)
-        else {
-            return None;
-        };
-
-        let before = std::mem::replace(&mut self.cursors[self.after_buffer.0].next, *position);
-        Some(if before < *position {
-            Ok(Notification::Progress(self.resume()))
-        } else {
-            Err("changes were missed that are no longer kept".into())
-        })
+    /// Ends the watch if the next change lacks a value that the client needs. The final position is
+    /// that of this change, so an attempt to resume is refused.
+    fn end_at_dropped_value(&mut self) -> Result<(), String> {
+        if let Some((position, event)) = self.buffer.front()
+            && let (Change::DroppedValue { .. }, Interest::Values) =
+                (&event.change, &self.watch.interest)
+        {
+            self.cursors[self.after_buffer.0].next = *position;
+            return Err("changes were missed that are no longer kept".into());
+        }
+        Ok(())
     }
 
     /// Takes the next change from the buffer, and moves its cursor past the change.
@@ -520,11 +517,6 @@ impl Watcher {
     }
 }
 
-/// The position before all changes of an entry.
-fn start_of(index: Index) -> ChangePosition {
-    ChangePosition { index, part: 0 }
-}
-
 impl Hub {
     /// Reads changes for a watcher that catches up, within the limits on such reads and on their
     /// memory.
@@ -561,8 +553,6 @@ impl Hub {
             silent_since: None,
             is_over: false,
             last_arrival: 0,
-            added_at: 0,
-            received: Vec::new(),
             reading: None,
         }
     }

@@ -67,6 +67,78 @@ async fn no_change_is_lost_or_repeated_while_servers_fail() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_lagging_watch_resumes_exactly_after_a_shard_has_joined_twice() {
+    let mut world = World::new();
+    let ([mut red, _green], coordinator) = world.cluster([1, 1]).await;
+    let blue = world.start_group("blue", 1, &["--id", "blue"]).await;
+    let url = &coordinator.url;
+    let client = client(&[url]);
+    let mut written = Vec::new();
+    let mut write = async |key: &str, bytes| {
+        let put = world.http.put(url, key, &"v".repeat(bytes)).await.expect(200).json();
+        written.push((key.to_owned(), put["version"].as_u64().expect("a version")));
+    };
+
+    // The watcher needs many more reads to reach the moves in green's log than those in red's.
+    let all = Watched::Prefix(String::new());
+    let mut first = watch(&client, all.clone(), None).await;
+    put(&client, "first", "v").await;
+    next(&mut first).await;
+    let backlog = key_in(&world, url, "green").await;
+    for _ in 0..10 {
+        write(&backlog, 20_000).await;
+    }
+
+    // Blue gets keys only from green, because red is down, and gives them back.
+    red.kill_all();
+    world.http.call("POST", &format!("{url}/ring?add={}", blue.url(0)), "").await.expect(200);
+    until("blue owns a part of the ring", async || {
+        let ring = world.http.json(&format!("{url}/ring")).await;
+        if ring["groups"][0]["share"].as_f64() > Some(0.0) { Ok(()) } else { Err(ring.to_string()) }
+    })
+    .await;
+    write(&key_in(&world, blue.url(0), "blue").await, 1).await;
+    world.http.call("POST", &format!("{url}/ring?remove=blue"), "").await.expect(200);
+    red.start_all();
+    world.sage(url, &["ring", "remove", "blue"]).await.exited(0);
+
+    world.sage(url, &["ring", "add", blue.url(0)]).await.exited(0);
+    for shard in ["red", "green", "blue"] {
+        write(&key_in(&world, url, shard).await, 1).await;
+    }
+
+    // The client reconnects after each change but the first few, until it has the last one of
+    // each shard.
+    let mut lagging = watch(&client, all.clone(), first.since()).await;
+    let mut seen = Vec::new();
+    while !written.iter().rev().take(3).all(|last| seen.contains(last)) {
+        seen.push(next(&mut lagging).await);
+        if seen.len() > 5 {
+            lagging = watch(&client, all.clone(), lagging.since()).await;
+        }
+    }
+
+    // A stable sort keeps the order of each key's changes.
+    seen.sort_by_key(|(key, _)| key.clone());
+    written.sort();
+    assert_eq!(seen, written);
+}
+
+/// Waits until a shard serves an unused key through the server at `url`, and returns the key.
+async fn key_in(world: &World, url: &str, shard: &str) -> String {
+    until("the shard serves a key", async || {
+        for key in (0..50).map(|number| format!("k{number}")) {
+            let read = world.http.get(url, &key).await.check(404);
+            if read.is_ok_and(|read| read.position().0 == shard) {
+                return Ok(key);
+            }
+        }
+        Err(format!("none in {shard}"))
+    })
+    .await
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_position_that_is_no_longer_kept_is_refused_with_the_oldest_one() {
     let mut world = World::new();
     let flags = ["--watch-history", "64KiB", "--id", "g"];

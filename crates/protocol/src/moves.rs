@@ -204,7 +204,7 @@ pub struct Moves {
     #[serde(deserialize_with = "bounded::<_, _, GROUPS_MAX>")]
     pub taken: Vec<Taken>,
     /// The entry with which the group last got keys while it had none; 0 if it has had keys from
-    /// the start.
+    /// the start. Only the watches of 0.5.0 and earlier used it, but it is part of stored formats.
     pub keys_since: Index,
     /// The last entry that completed, abandoned or took back a move.
     pub last_ended_move: Index,

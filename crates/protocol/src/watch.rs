@@ -191,17 +191,13 @@ pub enum KeysMoved {
     Arrived {
         /// The group that had them before.
         source: GroupId,
-        /// The first entry in the source's log that can change one of these keys.
-        first: Index,
-        /// The last one.
+        /// The last entry in the source's log that can change one of these keys.
         last: Index,
     },
     /// Keys have departed.
     Departed {
         /// The group that has them now.
         target: GroupId,
-        /// The first entry in the target's log that can change a key of this group.
-        first: Index,
         /// The entry in the target's log that completed the move. Later changes of the keys follow
         /// it.
         completed: Index,
@@ -292,6 +288,8 @@ pub struct WatchBatch {
     pub next: ChangePosition,
     /// The entry with which the group's ranges last changed.
     pub owner_since: Index,
+    /// Whether no move from the group is pending, and all earlier ones have ended before `next`.
+    pub is_settled: bool,
     /// Whether the group owns nothing, and has no events after `next`.
     pub is_over: bool,
     /// The replica's wall clock, which shows the age of an event's [`Event::ts`].
@@ -310,6 +308,7 @@ impl WatchBatch {
             self.events.retain(|(position, _)| *position < end);
             self.moved = None;
             self.next = end;
+            self.is_settled = false;
             self.is_over = false;
         }
     }

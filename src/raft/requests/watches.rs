@@ -149,10 +149,9 @@ impl Replica {
 
     /// Checks that this replica may answer, and adds the group's ownership and time to a batch.
     fn check_batch(&self, batch: Result<WatchBatch, Compacted>) -> Result<WatchBatch, Error> {
-        let (at, owner_since, final_move) = self.state.read(|state| {
+        let (at, owner_since, last_move, owns_nothing) = self.state.read(|state| {
             let at = state.check_loaded().and_then(|()| position(state));
-            let final_move = if state.owns_nothing() { state.last_ended_move() } else { None };
-            (at, state.owner_since(), final_move)
+            (at, state.owner_since(), state.last_ended_move(), state.owns_nothing())
         });
         let at = at?;
         self.check_trusted()?;
@@ -167,9 +166,9 @@ impl Replica {
                 }
 
                 // A group that has given away all its keys has no changes after its final move.
-                let is_over =
-                    batch.is_empty() && final_move.is_some_and(|last| batch.next.index > last);
-                Ok(WatchBatch { owner_since, is_over, wall_ms: now.wall_ms, ..batch })
+                let is_settled = last_move.is_some_and(|last| batch.next.index > last);
+                let is_over = is_settled && owns_nothing && batch.is_empty();
+                Ok(WatchBatch { owner_since, is_settled, is_over, wall_ms: now.wall_ms, ..batch })
             }
             Err(Compacted { oldest }) => {
                 let oldest = GroupIndex { group: at.group, index: oldest.saturating_sub(1) };

@@ -335,7 +335,7 @@ impl Broker {
         // barrier.
         let deadline = Deadline::sliding(request_timeout());
         let end = self.deliver_during(reader, watch_keys(kv, deadline)).await?;
-        let mut result = end.map(|end| reader.watcher.set_target(end.resume()));
+        let mut result = end.map(|end| reader.watcher.set_target(&end));
         while result.is_ok() && !reader.watcher.has_reached_target() {
             self.deliver_next(reader).await?;
             if deadline.has_passed() {

@@ -1,6 +1,7 @@
 //! Watchers of groups in memory, which forget changes and stop answering.
 
 mod interests;
+mod moves;
 mod targets;
 
 use std::time::Duration;
@@ -19,7 +20,6 @@ use sagedb_types::value::Value;
 use tokio::time::{Instant, sleep};
 
 use super::*;
-use crate::watch::tail::matches;
 
 /// The versions of group 1 start here, so that a version identifies its change.
 const PER_GROUP: u64 = 1_000_000;
@@ -29,6 +29,8 @@ struct Groups {
     logs: Vec<Mutex<Log>>,
     /// The epoch of the ring, and its groups.
     ring: Mutex<(Epoch, Vec<usize>)>,
+    /// How long the reply to a read of old changes takes.
+    latency: Mutex<Option<Duration>>,
 }
 
 #[derive(Debug, Default)]
@@ -39,9 +41,10 @@ struct Log {
     /// The first entry that the leader still has, and the first that any member has.
     oldest: (Index, Index),
     reads: usize,
-    /// The entry since which the group owns its keys, and since which it owns any.
+    /// The entry since which the group owns its keys.
     owner_since: Index,
-    keys_since: Index,
+    /// The number of moves from the group that have not ended.
+    pending: usize,
     /// The last entry that has settled a move.
     last_ended_move: Index,
     /// Whether it owns none.
@@ -73,7 +76,7 @@ fn change(key: &str, version: u64) -> HistoryEvent {
 impl Groups {
     fn new(count: usize) -> Arc<Self> {
         let logs = (0..count).map(|_| Mutex::default()).collect();
-        Arc::new(Self { logs, ring: Mutex::new((1, (0..count).collect())) })
+        Arc::new(Self { logs, ring: Mutex::new((1, (0..count).collect())), ..Self::default() })
     }
 
     fn hub(self: &Arc<Self>) -> Arc<Hub> {
@@ -93,12 +96,14 @@ impl Groups {
         let mut log = self.logs[group].lock();
         log.reads += 1;
         let owner_since = log.owner_since;
+        let is_settled = log.pending == 0;
+        let is_over = is_settled && log.is_empty;
         let end = ChangePosition::behind(log.last);
         let batch =
             |events, next| WatchBatch { events, next, owner_since, ..WatchBatch::default() };
         let from = match ask.from {
             ChangePosition::END => {
-                return Ok(WatchBatch { is_over: log.is_empty, ..batch(Vec::new(), end) });
+                return Ok(WatchBatch { is_settled, is_over, ..batch(Vec::new(), end) });
             }
             from => from,
         };
@@ -122,7 +127,7 @@ impl Groups {
                 _ => return Ok(batch(events, *position)),
             }
         }
-        let is_over = log.is_empty && events.is_empty();
+        let is_over = is_over && events.is_empty();
         Ok(WatchBatch { is_over, ..batch(events, end) })
     }
 }
@@ -140,7 +145,14 @@ impl ChangeSource for Arc<Groups> {
     }
 
     fn read_old(&self, group: GroupId, request: WatchRequest, _: Deadline) -> ChangesFuture<'_> {
-        Box::pin(async move { self.changes(group, &request, true) })
+        Box::pin(async move {
+            let batch = self.changes(group, &request, true);
+            let latency = *self.latency.lock();
+            if let Some(latency) = latency {
+                sleep(latency).await;
+            }
+            batch
+        })
     }
 
     fn name(&self, group: GroupId) -> Arc<str> {
@@ -158,7 +170,8 @@ impl ChangeSource for Arc<Groups> {
                 id: GroupId(*at as u64),
                 name: format!("g{at}").into(),
                 owner_since: log.owner_since,
-                last_ended_move: Some(log.last_ended_move.max(log.owner_since)),
+                last_ended_move: (log.pending == 0)
+                    .then_some(log.last_ended_move.max(log.owner_since)),
             }
         };
         Some(self.ring.lock().1.iter().map(group).collect())
@@ -344,49 +357,6 @@ proptest! {
             prop_assert_eq!(of_group(&seen), of_group(&written));
         }
     }
-
-    #[test]
-    #[ignore = "slow"]
-    fn keys_that_move_take_their_watchers_along(
-        steps in vec((0..KEYS.len(), 0..7_usize, 0..9_usize, any::<bool>()), 1..60),
-    ) {
-        let builder = &mut tokio::runtime::Builder::new_current_thread();
-        let runtime = builder.enable_time().start_paused(true).build().expect("a runtime");
-        runtime.block_on(async {
-            let mut world = Moving::new();
-            let mut watchers = Vec::new();
-            let [one, other] = [0, 1].map(|number| Filter::Key(key(number)));
-            let all = Filter::Prefix(String::new());
-            for filters in [vec![all], vec![one.clone()], vec![other.clone()], vec![one, other]] {
-                watchers.push((filters.clone(), world.watch(&filters, None).await, Vec::new()));
-            }
-            for (number, to, max, reconnects) in steps {
-                match to {
-                    0..3 => world.move_key(number, to),
-                    3 => world.shrink(),
-                    _ => world.write(number),
-                }
-                for (filters, watcher, seen) in &mut watchers {
-                    seen.extend(changes(watcher, max).await);
-                    let ring = world.groups.groups().expect("a ring");
-                    let in_ring = |(id, _): &_| ring.iter().any(|group| group.id == *id);
-                    if reconnects && watcher.resume().places.iter().all(in_ring) {
-                        let since = Since::Resume(watcher.resume());
-                        *watcher = world.watch(filters, Some(since)).await;
-                    }
-                }
-            }
-            for (filters, mut watcher, mut seen) in watchers {
-                seen.extend(changes(&mut watcher, usize::MAX).await);
-                for (number, written) in world.written.iter().enumerate() {
-                    let of_key = seen.iter().filter(|version| written.contains(version));
-                    let is_watched = matches(&filters, &key(number));
-                    let expected = if is_watched { &written[..] } else { &[] };
-                    assert_eq!(of_key.copied().collect::<Vec<_>>(), expected, "{filters:?}");
-                }
-            }
-        });
-    }
 }
 
 #[tokio::test(start_paused = true)]
@@ -404,13 +374,14 @@ async fn a_position_soon_names_only_groups_of_the_ring() {
     world.watch(&all, Some(Since::Resume(watcher.resume()))).await;
 }
 
+const GROUPS: usize = 4;
 const KEYS: [&str; 3] = ["a", "b", "c"];
 
 fn key(number: usize) -> Key {
     Key::new(KEYS[number]).expect("a key")
 }
 
-/// Three keys that move between three groups.
+/// Keys that move between groups.
 struct Moving {
     groups: Arc<Groups>,
     hub: Arc<Hub>,
@@ -418,11 +389,20 @@ struct Moving {
     /// The versions of each key.
     written: [Vec<u64>; KEYS.len()],
     version: u64,
+    pending: Vec<PendingMove>,
+}
+
+/// A complete move that its source has not reported yet.
+struct PendingMove {
+    key: usize,
+    from: usize,
+    to: usize,
+    completed: Index,
 }
 
 impl Moving {
     fn new() -> Self {
-        let groups = Groups::new(3);
+        let groups = Groups::new(GROUPS);
         for (at, log) in groups.logs.iter().enumerate() {
             log.lock().is_empty = at > 0;
         }
@@ -430,10 +410,14 @@ impl Moving {
         let hub = groups.hub();
         let owners = [0; KEYS.len()];
         let written = Default::default();
-        Self { groups, hub, owners, written, version: 0 }
+        Self { groups, hub, owners, written, version: 0, pending: Vec::new() }
     }
 
     async fn watch(&self, filters: &[Filter], since: Option<Since>) -> Watcher {
+        self.try_watch(filters, since).await.expect("watched")
+    }
+
+    async fn try_watch(&self, filters: &[Filter], since: Option<Since>) -> Result<Watcher, Error> {
         let mut groups = self.groups.groups().expect("a ring");
         let mut scope = Scope::Ring;
         if let [Filter::Key(watched)] = filters {
@@ -444,7 +428,7 @@ impl Moving {
         let followed = Followed { scope, groups };
         let watch = Watch { filters: filters.to_vec(), interest: Interest::Values, since };
         let deadline = Deadline::after(Duration::from_secs(1));
-        self.hub.watch(watch, followed, deadline).await.expect("watched")
+        self.hub.watch(watch, followed, deadline).await
     }
 
     fn write(&mut self, number: usize) {
@@ -455,10 +439,21 @@ impl Moving {
     }
 
     fn move_key(&mut self, number: usize, to: usize) {
+        self.hand_over(number, to);
+        self.end_moves(|_| true);
+    }
+
+    /// Moves a key, but leaves the move pending in the source.
+    fn hand_over(&mut self, number: usize, to: usize) {
         let from = self.owners[number];
         if from == to {
             return;
         }
+
+        // Real groups refuse the move until these have ended.
+        self.end_moves(|pending| pending.from == from && pending.to == to);
+        self.end_moves(|pending| pending.from == to && pending.key == number);
+
         let mut source = self.groups.logs[from].lock();
         let mut target = self.groups.logs[to].lock();
         let mut ring = self.groups.ring.lock();
@@ -468,26 +463,35 @@ impl Moving {
         }
         let handed_over = source.append([]);
         source.owner_since = handed_over;
-        let first = source.keys_since;
         let last = handed_over;
-        let arrived = KeysMoved::Arrived { source: GroupId(from as u64), first, last };
+        let arrived = KeysMoved::Arrived { source: GroupId(from as u64), last };
         let completed = target.append([HistoryEvent::Moved(arrived)]);
         target.owner_since = completed;
-        if std::mem::take(&mut target.is_empty) {
-            target.keys_since = completed;
-        }
-        let token = Token::sha256(key(number).hash_part());
-        let ranges = Ranges(vec![HashRange { after: Token(token.0 - 1), upto: token }]);
-        let (target, first) = (GroupId(to as u64), target.keys_since);
-        let partitioner = Partitioner::Sha256 { vnodes: 1 };
-        let departed = KeysMoved::Departed { target, first, completed, ranges, partitioner };
-        source.last_ended_move = source.append([HistoryEvent::Moved(departed)]);
+        target.is_empty = false;
+        source.pending += 1;
+        self.pending.push(PendingMove { key: number, from, to, completed });
         self.owners[number] = to;
         source.is_empty = !self.owners.contains(&from);
     }
 
+    fn end_moves(&mut self, is_selected: impl FnMut(&mut PendingMove) -> bool) {
+        for pending in self.pending.extract_if(.., is_selected) {
+            let token = Token::sha256(key(pending.key).hash_part());
+            let departed = KeysMoved::Departed {
+                target: GroupId(pending.to as u64),
+                completed: pending.completed,
+                ranges: Ranges(vec![HashRange { after: Token(token.0 - 1), upto: token }]),
+                partitioner: Partitioner::Sha256 { vnodes: 1 },
+            };
+            let mut source = self.groups.logs[pending.from].lock();
+            source.last_ended_move = source.append([HistoryEvent::Moved(departed)]);
+            source.pending -= 1;
+        }
+    }
+
     /// Takes groups without a key out of the ring.
-    fn shrink(&self) {
+    fn shrink(&mut self) {
+        self.end_moves(|_| true);
         let mut ring = self.groups.ring.lock();
         ring.0 += 1;
         ring.1.retain(|group| self.owners.contains(group));

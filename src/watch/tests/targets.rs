@@ -4,7 +4,7 @@ use super::*;
 
 /// The versions of all changes up to the end of the logs.
 async fn up_to_the_end(world: &Moving, filters: &[Filter], watcher: &mut Watcher) -> Vec<u64> {
-    watcher.set_target(world.watch(filters, Some(Since::Acknowledged)).await.resume());
+    watcher.set_target(&world.watch(filters, Some(Since::Acknowledged)).await);
     let mut versions = Vec::new();
     let start = Instant::now();
     while !watcher.has_reached_target() {
@@ -27,28 +27,6 @@ async fn a_watcher_reaches_its_target_without_waiting_for_a_long_poll() {
     world.groups.logs[0].lock().append([]);
     assert_eq!(up_to_the_end(&world, &filters, &mut watcher).await, [1]);
     assert_eq!(start.elapsed(), Duration::ZERO);
-}
-
-#[tokio::test(start_paused = true)]
-async fn a_lagging_watcher_gets_each_change_once_from_a_group_that_has_joined_twice() {
-    let mut world = Moving::new();
-    let filters = [Filter::Prefix(String::new())];
-    let mut watcher = world.watch(&filters, Some(Since::Acknowledged)).await;
-
-    // Only the log of group 2 tells of the first visit in group 1, and only after many changes.
-    world.move_key(2, 2);
-    (0..100).for_each(|_| world.write(2));
-    world.move_key(2, 1);
-    world.write(2);
-    world.move_key(2, 2);
-    world.move_key(0, 1);
-    world.write(0);
-
-    let mut seen = up_to_the_end(&world, &filters, &mut watcher).await;
-    let position = |version| seen.iter().position(|other| *other == version);
-    assert!(position(102) < position(101), "the second visit was not read first: {seen:?}");
-    seen.sort_unstable();
-    assert_eq!(seen, (1..=102).collect::<Vec<_>>());
 }
 
 proptest! {

@@ -154,6 +154,12 @@ fn moves_to_start(view: &RebalanceView<'_>) -> Vec<Move> {
             continue;
         }
 
+        // A group without keys ends its old moves first. Otherwise a watcher that follows the group
+        // from its next keys on would be led to changes from before the watch.
+        if claim.owned.is_empty() && report.moves.is_pending() {
+            continue;
+        }
+
         // A group can't copy ranges while it still has old copies of their keys.
         let missing = difference(&view.planned.ranges_of(number), &ranges_with_keys(report, claim));
         if !missing.is_empty()

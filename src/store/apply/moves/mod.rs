@@ -61,12 +61,10 @@ pub(super) fn step(state: &mut State, step: &MoveStep) -> Result<(), Refusal> {
             discard(&mut moves, &ranges.0);
             moves.last_ended_move = current_index(state);
 
-            let Taken { completed, keys_since: first, .. } = *taken;
             let partitioner = state.partitioner().clone();
             state.report_move(KeysMoved::Departed {
                 target: *target,
-                first,
-                completed,
+                completed: taken.completed,
                 ranges,
                 partitioner,
             });
@@ -243,9 +241,8 @@ fn copy(
         moves.taken.push(Taken { source, started, completed, keys_since });
         moves.incoming = None;
 
-        let first = last.keys_since;
         let last = copied.handed_over.unwrap_or_default();
-        state.report_move(KeysMoved::Arrived { source, first, last });
+        state.report_move(KeysMoved::Arrived { source, last });
     }
     Ok(())
 }
