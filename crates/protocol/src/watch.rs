@@ -270,7 +270,7 @@ pub enum ServedBy {
     /// Any replica. It does not confirm that there are no other changes.
     Anyone,
     /// The sender's own follower. The leader only confirms that there are no changes. If there are
-    /// some, it announces their commit at once, and replies [`WatchBatch::withheld`].
+    /// some, it announces their commit at once, and sets [`WatchBatch::is_withheld`].
     OwnFollower,
 }
 
@@ -292,16 +292,13 @@ pub struct WatchBatch {
     pub is_settled: bool,
     /// Whether the group owns nothing, and has no events after `next`.
     pub is_over: bool,
+    /// Whether there are changes that are [`ServedBy::OwnFollower`]. The reply has nothing else.
+    pub is_withheld: bool,
     /// The replica's wall clock, which shows the age of an event's [`Event::ts`].
     pub wall_ms: TimestampMs,
 }
 
 impl WatchBatch {
-    /// The reply that stands for changes which are [`ServedBy::OwnFollower`].
-    pub fn withheld() -> Self {
-        Self { next: ChangePosition::END, ..Self::default() }
-    }
-
     /// Removes everything from the position `end` on.
     pub fn truncate(&mut self, end: ChangePosition) {
         if self.next > end {

@@ -124,7 +124,7 @@ impl Groups {
         let from_leader = async {
             let probe = WatchRequest { served_by: ServedBy::OwnFollower, ..request.clone() };
             let batch = self.read_leader(group, probe, deadline).await?;
-            if batch != WatchBatch::withheld() {
+            if !batch.is_withheld {
                 return Ok(batch);
             }
             tokio::time::sleep(distance::timeout(FOLLOWER_TIMEOUT).min(deadline.left() / 2)).await;

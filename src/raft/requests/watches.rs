@@ -48,7 +48,7 @@ impl Replica {
         // The caller reads the changes from its own follower, which must learn of the commit now.
         if !batch.is_empty() && request.served_by == ServedBy::OwnFollower {
             self.changes.awaited().send_replace(());
-            return Ok(WatchBatch::withheld());
+            return Ok(WatchBatch { is_withheld: true, ..WatchBatch::default() });
         }
         Ok(batch)
     }
