@@ -11,7 +11,6 @@
 //! net         connections that behave like TCP: delayed, blocked or reset; the trace of a run
 //! faults      what goes wrong, and when
 //! clocks      steps of wall clocks that last, and how groups heal their time
-//! backpressure   slow snapshots and indexers, and the order of the writes that wait for them
 //! slowness    slow disks and thin links that last, and liveness under them
 //! clients     requests                   history    their results, for the harness's checker
 //! redis       Redis clients, and the checks of their replies
@@ -27,7 +26,6 @@
 //! The same seed gives the same run on every machine, which [`SimReport::hash`] proves. So a
 //! failure can be repeated. This module is compiled only for tests.
 
-mod backpressure;
 mod clients;
 mod clocks;
 mod config;

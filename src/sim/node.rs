@@ -26,10 +26,10 @@ use tokio_util::sync::CancellationToken;
 
 use crate::coordinator::CoordinatorOptions;
 use crate::raft::{Inspection, Replica, ReplicaEnv, ReplicaFiles, ReplicaOptions, Siblings};
-use crate::sim::backpressure::SlowWork;
 use crate::sim::config::SimConfig;
 use crate::sim::machine::{Machine, SteppedRuntime, Wall};
 use crate::sim::net::{self, HostAddr, Net};
+use crate::sim::process::backpressure::SlowWork;
 use crate::sim::process::{self, Handles, Outside, ProcessExit};
 use crate::store::datadir::meta::Meta;
 use crate::store::disk::media::{CrashLoss, Media};

@@ -11,7 +11,6 @@ pub(crate) mod group;
 mod health;
 pub(crate) mod metrics;
 pub(crate) mod options;
-mod parked;
 pub(crate) mod proposals;
 pub(crate) mod quorum;
 pub(crate) mod read_index;

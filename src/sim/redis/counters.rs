@@ -12,8 +12,8 @@ use futures::future::join_all;
 use sagedb_base::knobs;
 use tokio::time::sleep;
 
-use crate::sim::backpressure::UNINDEXED_PREFIX;
 use crate::sim::config::Limit;
+use crate::sim::process::backpressure::UNINDEXED_PREFIX;
 use crate::sim::random::below;
 use crate::sim::redis::client::{ClientContext, SimClient};
 use crate::sim::redis::request::{Method, SimOutcome, numbers};

@@ -19,6 +19,8 @@
 //!     no batch is in flight    batch is proposed
 //! ```
 
+mod parked;
+
 use std::collections::{BTreeSet, VecDeque};
 use std::convert::Infallible;
 use std::future::poll_fn;
@@ -56,7 +58,7 @@ use crate::executor::{Executed, Executor, Inputs, Job, Woken};
 use crate::raft::adapter::type_config::{ResultCallback, TypeConfig};
 use crate::raft::replica::Replica;
 use crate::raft::replica::chain::{Chain, ChainState};
-use crate::raft::replica::parked::{ParkedJobs, PendingJob};
+use crate::raft::replica::execution::parked::{ParkedJobs, PendingJob};
 use crate::raft::replica::proposals::{
     JobAnswer, JobQueues, QueuedJob, inline_limit, thread_limit,
 };

@@ -3,6 +3,8 @@
 //! They start and stop as in `server`. Redis clients reach the real server of a coordinator.
 //! Other clients send their requests over `rpc` ([`Front`]).
 
+pub(in crate::sim) mod backpressure;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::future::ready;
 use std::io;
@@ -37,8 +39,8 @@ use crate::backend::{Kv, Options, OutputBuffers};
 use crate::coordinator::{Coordinator, CoordinatorOptions};
 use crate::raft::{OpenError, Replica, ReplicaEnv, ReplicaOptions, wait_until_replaceable};
 use crate::resp;
-use crate::sim::backpressure::{self, SlowWork};
 use crate::sim::net::{HostAddr, Net};
+use crate::sim::process::backpressure::SlowWork;
 use crate::telemetry::Telemetry;
 
 /// The reply to a request may be delayed by up to this time, until its duplicate arrives.
