@@ -131,6 +131,7 @@ pub(in crate::sim) struct Faults {
     /// The longest pause between two faults.
     pause_max: u64,
     undo: Vec<(u64, Undo)>,
+    has_begun: bool,
     /// The number of faults so far.
     pub(in crate::sim) count: u64,
 }
@@ -149,7 +150,7 @@ impl Faults {
         }
         mix.push(FaultKind::HealNetwork);
         let pause_max = rng.random_range(300..2500);
-        Self { rng, mix, next: 1500, pause_max, undo: Vec::new(), count: 0 }
+        Self { rng, mix, next: 1500, pause_max, undo: Vec::new(), has_begun: false, count: 0 }
     }
 
     /// Only planned events.
@@ -167,6 +168,16 @@ impl Faults {
         changing: Option<usize>,
     ) {
         self.undo_until(now, net, nodes);
+
+        // Slow work also begins before the first fault, because later few writes may get through.
+        if !std::mem::replace(&mut self.has_begun, true) {
+            for kind in [FaultKind::SlowSnapshot, FaultKind::SlowIndexer] {
+                if self.mix.contains(&kind) {
+                    self.slow_work(kind, now, nodes.iter());
+                }
+            }
+        }
+
         if now < self.next {
             return;
         }
@@ -244,7 +255,8 @@ impl Faults {
             }
             FaultKind::FullMemory => self.fill_memory(at, now, nodes),
             FaultKind::SlowSnapshot | FaultKind::SlowIndexer => {
-                self.slow_work(kind, at, now, nodes);
+                let group = nodes.iter().filter(|node| node.group() == nodes[at].group());
+                self.slow_work(kind, now, group);
             }
             FaultKind::FullDisk => self.fill_disks(at, now, nodes),
             FaultKind::Skew => {
@@ -280,8 +292,13 @@ impl Faults {
         }
     }
 
-    fn slow_work(&mut self, kind: FaultKind, at: HostAddr, now: u64, nodes: &[SimNode]) {
-        for node in nodes.iter().filter(|node| node.group() == nodes[at].group()) {
+    fn slow_work<'a>(
+        &mut self,
+        kind: FaultKind,
+        now: u64,
+        nodes: impl Iterator<Item = &'a SimNode>,
+    ) {
+        for node in nodes {
             let mut work = node.slow_work.lock();
             let undo = if kind == FaultKind::SlowSnapshot {
                 work.has_snapshot = true;

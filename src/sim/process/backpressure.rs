@@ -31,7 +31,7 @@ use crate::store::map::indexing::{ChangeNumber, Indexes};
 pub(in crate::sim) const UNINDEXED_PREFIX: &str = "~";
 const STEP: Duration = Duration::from_millis(20);
 /// How many of their steps make progress, in percent. Some snapshots and indexers hang.
-const PROGRESS_PERCENT: [usize; 3] = [0, 10, 100];
+const PROGRESS_PERCENT: [usize; 4] = [0, 0, 10, 100];
 /// The steps of a whole snapshot.
 const SNAPSHOT_STEPS: u64 = 100;
 /// After this many steps, a snapshot ends, and an indexer catches up.
@@ -136,6 +136,11 @@ async fn find_late_write(replica: &Replica, work: &Mutex<SlowWork>) -> String {
     loop {
         sleep(STEP).await;
         if matches!(*work.lock(), SlowWork { has_snapshot: false, has_indexer: false, .. }) {
+            continue;
+        }
+
+        // Before it is in a ring, a group accepts any key, and a foreign one would keep it out.
+        if !replica.state.read(|state| state.confirmed) {
             continue;
         }
 
