@@ -257,8 +257,9 @@ impl Call for Arc<TxnOperation> {
     type Reply = StepReply;
 
     fn kind(&self) -> RequestKind {
-        // A step changes no durable state, so its outcome is never unknown.
-        RequestKind::LeaderRead
+        // A step changes no durable state. But with an idempotency key, it may find that an earlier
+        // request has committed, and fail before it can say so. That must not read "not applied".
+        if self.key.is_some() { RequestKind::IdempotentWrite } else { RequestKind::LeaderRead }
     }
 
     fn request(&self, attempt: Attempt) -> Request {
