@@ -75,7 +75,7 @@ impl<B: ?Sized> Api<B> {
 impl Api {
     /// Whether requests can succeed. This needs no authentication.
     pub(super) fn ready(&self) -> ReadyBody {
-        let body = self.backend.ready();
+        let body = self.backend.ready_for_writes();
         let Some(incomplete) = (self.options.incomplete)() else { return body };
         let reasons = body.reason.into_iter().chain([incomplete]).collect::<Vec<_>>();
         ReadyBody { ready: false, reason: Some(reasons.join("; ")) }

@@ -110,6 +110,11 @@ pub trait Kv: Measured + Send + Sync + 'static {
     /// Whether requests can succeed now.
     fn ready(&self) -> ReadyBody;
 
+    /// As [`Self::ready`], but a shard that only serves reads counts as down.
+    fn ready_for_writes(&self) -> ReadyBody {
+        self.ready()
+    }
+
     /// Reads the cluster settings. A replica returns those that it has applied.
     fn read_settings(&self, deadline: Deadline) -> ResultFuture<'_, Settings>;
 

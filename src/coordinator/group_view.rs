@@ -55,6 +55,7 @@ struct RoutingState {
     settings: Settings,
     catalog_version: u64,
     level: u8,
+    voter_shortage: Option<String>,
     unreachable_since: Option<Instant>,
 }
 
@@ -123,6 +124,7 @@ impl GroupView {
                 settings: Settings::default(),
                 catalog_version: 0,
                 level: 0,
+                voter_shortage: None,
                 unreachable_since: None,
             }),
             rotation: AtomicUsize::new(0),
@@ -191,6 +193,11 @@ impl GroupView {
     /// coordinator can do better than wait.
     pub(super) fn outage(&self) -> Option<Duration> {
         self.state.lock().outage()
+    }
+
+    /// Why the group refuses writes, if it has reported too few voters for `--quorum`.
+    pub(super) fn voter_shortage(&self) -> Option<String> {
+        self.state.lock().voter_shortage.clone()
     }
 
     /// What the group has last reported about its memory.
@@ -298,6 +305,7 @@ impl GroupView {
 
         state.memory = report.memory;
         state.dates = report.dates;
+        state.voter_shortage.clone_from(&report.voter_shortage);
 
         // A report may be stale, so versions and the level never go back.
         state.users_version = state.users_version.max(report.users_version);

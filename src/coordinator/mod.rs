@@ -321,6 +321,19 @@ impl Kv for Coordinator {
         }
     }
 
+    fn ready_for_writes(&self) -> ReadyBody {
+        let Ok(active) = self.dispatcher.ring.active() else { return self.ready() };
+
+        let mut reasons = Vec::from_iter(active.leaderless());
+        reasons.extend(active.groups.iter().find_map(|group| group.voter_shortage()));
+
+        let mut led = active.groups.iter().filter(|group| group.leader().is_some());
+        ReadyBody {
+            ready: led.any(|group| group.voter_shortage().is_none()),
+            reason: if reasons.is_empty() { None } else { Some(reasons.join("; ")) },
+        }
+    }
+
     fn read_settings(&self, deadline: Deadline) -> ResultFuture<'_, Settings> {
         Box::pin(self.settings.read(deadline.earlier_by(ROUTE_MARGIN)))
     }

@@ -72,6 +72,9 @@ fn combine_group(reports: &[&Identity]) -> Identity {
         Some(report) if epoch(report) <= epoch(best) => report.old_txns.prepared.clone(),
         _ => Vec::new(),
     };
+
+    // Only the leader's `--quorum` decides about writes.
+    combined.voter_shortage = of_leader.and_then(|report| report.voter_shortage.clone());
     combined
 }
 

@@ -290,6 +290,8 @@ pub(crate) struct Executor {
     blocked: Blocked,
     redelivered: RedeliveredKeys,
     keys_before_step: KeysBeforeStep,
+    /// See [`Executor::refuse_writes`].
+    write_refusal: Option<Error>,
     /// The time of the last command, in microseconds.
     now_us: u64,
 }
@@ -359,6 +361,12 @@ impl Executor {
     /// flight must be applied first. This bounds its memory, also when commits stall.
     pub(crate) fn must_rebase(&self) -> bool {
         self.batches.has_diverged()
+    }
+
+    /// Sets the error for clients' writes while the group could never acknowledge them, or clears
+    /// it. Requests without effects, and the server's own jobs, still execute.
+    pub(crate) fn refuse_writes(&mut self, refusal: Option<Error>) {
+        self.write_refusal = refusal;
     }
 
     /// Executes a job on the tip. Call [`Executor::release`] unless the job waits for another

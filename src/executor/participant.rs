@@ -345,6 +345,15 @@ impl Executor {
             Err(why) => return self.remember(ids, inputs.wall_ms, Err(why)),
         };
 
+        // Refuse here, and not at a step: by now, all groups have looked for the result of an
+        // earlier attempt. A vote or a decision needs as many copies as the effects do.
+        let commits_effects = *phase != Phase::Validate && !held.writes.effects().is_empty();
+        if let Some(refusal) = &self.write_refusal
+            && (commits_effects || !others.is_empty())
+        {
+            return Executed::Refused(refusal.clone());
+        }
+
         self.rebase_writes(&mut held, inputs);
         if let Err(error) = self.assert_complete(&held) {
             return Executed::Refused(error);

@@ -434,6 +434,7 @@ fn judge_attempt<T>(kind: RequestKind, result: AttemptResult<T>) -> AttemptVerdi
             | Error::NotReached { .. }
             | Error::NoSession
             | Error::NoCapacity(_)
+            | Error::TooFewVoters { .. }
             | Error::NotAllowed(_)
             | Error::ChangeRefused { .. }) => AttemptVerdict::Done(Err(error)),
         },

@@ -241,6 +241,13 @@ pub enum Error {
         /// The leader that was elected while the write waited.
         leader: Option<Member>,
     },
+    /// `503`: the group has fewer voters than `--quorum`. The write was not executed, and a retry
+    /// can't succeed until an operator has acted.
+    #[error("{reason}")]
+    TooFewVoters {
+        /// The numbers, and the commands that add voters.
+        reason: String,
+    },
 }
 
 /// Why a user may not do something.
@@ -309,6 +316,7 @@ impl Error {
             Self::Unavailable { .. }
             | Self::CrossShard
             | Self::NoSession
+            | Self::TooFewVoters { .. }
             | Self::NotReached { .. } => Code::Unavailable,
             Self::Overloaded { .. } => Code::Overloaded,
             Self::OutcomeUnknown { .. } => Code::OutcomeUnknown,
@@ -362,6 +370,7 @@ impl Error {
             | Self::Compacted { .. }
             | Self::NotReached { .. }
             | Self::NoCapacity(_)
+            | Self::TooFewVoters { .. }
             | Self::NotAllowed(_)
             | Self::ChangeRefused { .. } => WriteOutcome::NotApplied,
         }
@@ -397,7 +406,7 @@ impl From<Error> for CommandError {
             }
             Error::NotAllowed(NotAllowed::Forbidden { .. }) => "NOPERM",
             Error::NoCapacity(Space::Memory { .. }) => "OOM",
-            Error::NoCapacity(Space::Disk) => "MISCONF",
+            Error::NoCapacity(Space::Disk) | Error::TooFewVoters { .. } => "MISCONF",
             error if error.status() == 503 && error.outcome() == WriteOutcome::NotApplied => {
                 return Self::Unavailable(error.to_string());
             }

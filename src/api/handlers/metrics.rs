@@ -19,7 +19,11 @@ use crate::metrics::{Measured, MetricsReport};
 pub(crate) async fn metrics(api: Arc<Api>, _: ApiCall) -> Result<Response, Error> {
     let kv = api.allow(|_any| Ok(()))?;
     let mut report = MetricsReport::default();
-    report.gauge("sage_ready", "Whether requests can succeed", u64::from(kv.ready().ready));
+    report.gauge(
+        "sage_ready",
+        "Whether requests can succeed",
+        u64::from(kv.ready_for_writes().ready),
+    );
     api.report(&mut report);
     api.options.server.report(&mut report);
     kv.report(&mut report);

@@ -154,6 +154,13 @@ impl Executor {
             Err(_) => return Executed::Slow,
         };
 
+        // Only now is it known whether a script or a transaction writes at all.
+        if let Some(refusal) = &self.write_refusal
+            && needs_quorum(write, &writes)
+        {
+            return Executed::Refused(refusal.clone());
+        }
+
         // A write without effects may need no log entry.
         let may_skip_log = match (logging, &result) {
             (Logging::IfFound, Ok(Output::Replies(replies)))
@@ -459,6 +466,14 @@ impl Executor {
         let outcome = session.and_then(|write| dedup.look_up(write));
         let outcome = outcome.or_else(|| dedup.look_up_key(keyed.as_ref()?, self.now_ms()));
         let outcome = outcome.or_else(|| self.keys_before_step.look_up(keyed.as_ref()?))?;
+
+        // The group can't acknowledge the earlier attempt now, but must not deny it either.
+        if let Some(refusal) = &self.write_refusal
+            && matches!(outcome, Outcome::Applied(Applied { result: Ok(_), .. }))
+        {
+            let reason = format!("an earlier attempt was executed, but {refusal}");
+            return Some(Executed::Refused(Error::outcome_unknown(reason)));
+        }
         Some(Executed::Logged(self.batches.ensure_open(), outcome))
     }
 
@@ -509,6 +524,18 @@ impl Executor {
 
         self.batches.push_commit(self.command(Action::Commit(Arc::new(commit)), ts), items);
         Executed::Logged(applied.index, Outcome::Applied(applied))
+    }
+}
+
+/// Whether a write changes something for which a client expects `--quorum` copies.
+fn needs_quorum(write: &ClientWrite, writes: &WriteSet) -> bool {
+    let settles_pop =
+        |unit: &Unit| matches!(unit, Unit::Confirm(_) | Unit::Return(_) | Unit::Extend(_));
+    match write {
+        ClientWrite::RaiseVersions(_) => true,
+        // A server sends these. Without its confirmation, an element would be delivered twice.
+        ClientWrite::Redis(pipeline) if pipeline.units.iter().all(settles_pop) => false,
+        _ => !writes.effects().is_empty(),
     }
 }
 

@@ -98,8 +98,9 @@ impl Replica {
             progress.waiting = None;
             progress.is_voter = true;
         }
+        self.check_name().await?;
         self.warn_of_other_members();
-        self.check_name().await
+        Ok(())
     }
 
     /// Warns if the user has listed other members than the group has. The list changes nothing.
@@ -111,7 +112,16 @@ impl Replica {
         let listed = self.options.peers.iter().chain([&self.group.me.url]);
         let listed: BTreeSet<String> = listed.cloned().collect();
 
-        if !self.options.peers.is_empty() && listed != members {
+        if let Some(shortage) = self.voter_shortage() {
+            tracing::warn!("{shortage}");
+        } else if listed.len() > members.len() {
+            tracing::warn!(
+                ?members,
+                "--replicas or --join lists other members than the shard has; if they should be \
+                 members, run {}",
+                self.commands_to_add(&self.missing_members())
+            );
+        } else if !self.options.peers.is_empty() && listed != members {
             tracing::warn!(
                 ?listed,
                 ?members,

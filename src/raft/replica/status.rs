@@ -68,6 +68,7 @@ impl Replica {
             advice: self.workload.advice(&state),
             slow_sync_ms: whole_ms(self.group.leadership.stance().slow_sync),
             is_transferring: progress::is_transferring(),
+            voter_shortage: self.voter_shortage(),
             memory: MemoryReport {
                 max: self.options.max_memory.unwrap_or(0),
                 evicted_keys: self.changes.evicted().get(),
@@ -111,6 +112,7 @@ impl Replica {
             }
             Ok(()) => self.catching_up().or_else(|| self.hangs()).or_else(|| self.rebuilding()),
         };
+        let reason = reason.or_else(|| self.voter_shortage().filter(|_| self.group.leads()));
         ReadyBody { ready: reason.is_none(), reason }
     }
 
@@ -191,6 +193,7 @@ impl Replica {
         let state = self.state.frozen();
         let lag_ms = self.lag_ms();
         let quorum = self.quorum();
+        let voter_shortage = self.voter_shortage();
         let leader = self.group.leader();
 
         // Only the leader knows of pending writes. A follower repeats what the leader has reported.
@@ -249,6 +252,7 @@ impl Replica {
             members,
             listed_members: self.listed_members(),
             waiting_to_join: self.waiting_to_join(),
+            voter_shortage,
             quorum,
             pending_write_ms,
             keys: state.client_keys(),

@@ -207,7 +207,7 @@ impl Client {
         let origin = match self.store_script_once(&script).await {
             Ok(origin) => origin,
             // Workers need their scripts to drain a server that is out of memory.
-            Err(Error::NoCapacity(_)) => Origin::Client,
+            Err(Error::NoCapacity(_) | Error::TooFewVoters { .. }) => Origin::Client,
             Err(error) => return Err(error.into()),
         };
 

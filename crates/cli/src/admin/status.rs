@@ -33,9 +33,9 @@ const COLUMNS: [&str; 11] = [
 /// Show shards, leaders and replicas
 ///
 /// Ask a coordinator for the whole cluster, or a replica for its own shard. Exits with 1 if a shard
-/// has no leader, or if its writes are stuck. DISTANCE is the round-trip time to the leader. With
-/// several shards, it also shows the share of cross-shard transactions at the coordinator that is
-/// asked.
+/// has no leader or too few replicas for --quorum, or if its writes are stuck. DISTANCE is the
+/// round-trip time to the leader. With several shards, it also shows the share of cross-shard
+/// transactions at the coordinator that is asked.
 #[derive(Args, Debug)]
 #[command(after_help = "\
 Example: keep an eye on the cluster, and ask one replica
@@ -135,6 +135,9 @@ async fn state(
 fn failure(name: &str, leader: Option<&str>, replicas: &[ReplicaStatus]) -> Option<String> {
     if leader.is_none() {
         return Some(format!("no leader is known for {name}"));
+    }
+    if let Some(refusal) = replicas.iter().find_map(ReplicaStatus::write_refusal) {
+        return Some(refusal.to_owned());
     }
     replicas
         .iter()

@@ -453,6 +453,9 @@ pub struct Identity {
     /// See [`sagedb_types::timeouts::slow_disks::record`]; in milliseconds.
     #[serde(default, skip_serializing_if = "pong::is_default")]
     pub slow_sync_ms: u32,
+    /// See [`ReplicaStatus::voter_shortage`].
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub voter_shortage: Option<String>,
 }
 
 impl Identity {

@@ -78,6 +78,14 @@ impl MemberChange {
     }
 }
 
+/// The command line that adds the replica at `url` to the shard with this name.
+pub fn add_command(url: &str, shard: Option<&str>) -> String {
+    match shard {
+        Some(shard) => format!("sage member add {url} --shard {shard}"),
+        None => format!("sage member add {url}"),
+    }
+}
+
 /// How far a change is in one shard.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize, ToSchema)]
 pub struct GroupChange {

@@ -113,6 +113,9 @@ pub struct ReplicaStatus {
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     #[serde(deserialize_with = "bounded::<_, _, NODES_MAX>")]
     pub waiting_to_join: Vec<String>,
+    /// Why it refuses writes, if the shard has fewer voters than `--quorum`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub voter_shortage: Option<String>,
     /// The number of voters that must have a write on disk before it is acknowledged.
     pub quorum: u32,
     /// The age of the oldest write that the leader has logged but not applied, in milliseconds.
@@ -273,6 +276,11 @@ impl ReplicaStatus {
     /// Whether a write has been pending for longer than clients wait by default.
     pub fn writes_are_stuck(&self) -> bool {
         u128::from(self.pending_write_ms) >= crate::limits::REQUEST_TIMEOUT_DEFAULT.as_millis()
+    }
+
+    /// Why the shard refuses all writes, if this replica leads it. Only a leader's flags count.
+    pub fn write_refusal(&self) -> Option<&str> {
+        self.voter_shortage.as_deref().filter(|_| self.role == Role::Leader)
     }
 
     /// The share of the memory limit that its process uses, in percent; `None` without a limit.

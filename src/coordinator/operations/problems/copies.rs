@@ -6,10 +6,30 @@
 
 use std::collections::BTreeMap;
 
-use sagedb_types::http::{GroupBody, Problem, Severity};
+use sagedb_types::http::{GroupBody, Problem, ReplicaStatus, Severity};
 use sagedb_types::url::node_of;
 
 use crate::coordinator::operations::problems::voters::voters;
+
+/// Groups that refuse writes, because they have fewer voters than the `--quorum` of their leader.
+pub(super) fn too_few_voters(groups: &[GroupBody]) -> Vec<Problem> {
+    let mut problems = Vec::new();
+    for group in groups {
+        let Some(shortage) = group.replicas.iter().find_map(ReplicaStatus::write_refusal) else {
+            continue;
+        };
+
+        let name = &group.name;
+        problems.push(Problem {
+            id: format!("too-few-voters {name}"),
+            severity: Severity::Critical,
+            group: name.clone(),
+            text: format!("Shard {name} has too few replicas for --quorum, and only serves reads."),
+            cure: format!("Its leader reports: {shortage}."),
+        });
+    }
+    problems
+}
 
 /// Groups that survive fewer failures than another group, or than the flags of a member ask for.
 ///

@@ -85,6 +85,7 @@ pub(crate) fn problems(groups: &[GroupBody], unused: &[(String, String)]) -> Vec
 
     let mut problems = nodes.problems();
     problems.extend(groups.iter().flat_map(of_group));
+    problems.extend(copies::too_few_voters(groups));
     problems.extend(copies::fewer_replicas(groups));
     problems.extend(copies::non_members(groups));
     problems.extend(access::open_to_peers(groups));

@@ -13,10 +13,12 @@ pub(super) fn voters(group: &GroupBody) -> BTreeSet<&str> {
     if voters.is_empty() { group.members.iter().map(|url| &**url).collect() } else { voters }
 }
 
-/// The number of voters that a write needs: a majority, or more if `--quorum` asks for more.
+/// The number of voters that a write needs: a majority, or more if `--quorum` asks for more. A
+/// `--quorum` beyond all voters is a problem of its own, and not one of replicas that are down.
 pub(super) fn needed_voters(group: &GroupBody) -> usize {
     let quorums = group.replicas.iter().map(|replica| replica.quorum as usize);
-    quorums.fold(voters(group).len() / 2 + 1, usize::max)
+    let all = voters(group).len();
+    quorums.filter(|quorum| *quorum <= all).fold(all / 2 + 1, usize::max)
 }
 
 /// How many more voters the group can lose; `None` if it has lost too many.

@@ -414,8 +414,10 @@ impl Merger {
 fn split_failed(waiters: &mut [TxnWaiter], stop: &TxnStop, suspect: Option<UnitIndex>) {
     let count: usize = waiters.iter().map(|waiter| waiter.units.len()).sum();
     let was_stepwise = waiters.first().is_some_and(|first| first.is_stepwise);
-    let is_due_to_unit =
-        matches!(stop, TxnStop::Aborted(_) | TxnStop::Failed(Error::NoCapacity(_)));
+    let is_due_to_unit = matches!(
+        stop,
+        TxnStop::Aborted(_) | TxnStop::Failed(Error::NoCapacity(_) | Error::TooFewVoters { .. })
+    );
 
     match suspect {
         // The suspect gets another try, because all units together may have exceeded a limit.

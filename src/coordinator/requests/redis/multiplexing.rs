@@ -248,7 +248,8 @@ fn split(result: Result<PipelineReply, Error>, counts: &[usize]) -> Vec<Share<Pi
             };
             counts.iter().map(share).collect()
         }
-        Ok(PipelineReply::Aborted(_)) => vec![None; counts.len()],
+        // Only some of the clients may have caused this.
+        Ok(PipelineReply::Aborted(_)) | Err(Error::TooFewVoters { .. }) => vec![None; counts.len()],
         Err(error) => vec![Some(Err(error)); counts.len()],
     }
 }

@@ -560,6 +560,7 @@ impl ExecutionTask {
         job: &Arc<Job>,
         ticket: Option<Ticket>,
     ) -> Result<Executed, Stopped> {
+        self.executor.refuse_writes(self.replica.write_refusal());
         let is_paced = self.is_pacing();
         let backlog = self.backlog();
         let inputs = Inputs { ticket, is_paced, backlog, ..self.replica.inputs(inline_limit()) };
