@@ -70,6 +70,10 @@ pub(crate) async fn change(
     deadline: Deadline,
 ) -> Result<Vec<GroupChange>, Error> {
     let active = ask_for_members(dispatcher, deadline).await?;
+    let group = match group {
+        Some(name) => Some(name),
+        None => group_of_joiner(dispatcher, &active, change, deadline).await?,
+    };
     let changes = in_groups(&active, change, group)?;
     if *change == MemberChange::Finalize {
         check_versions(&cluster(dispatcher, deadline).await?.groups)?;
@@ -94,6 +98,39 @@ pub(crate) async fn change(
     let mut steps = steps?;
     leave_out_others(&mut steps, &active);
     Ok(steps)
+}
+
+/// The name of the group that a separate replica is added to: the one that the replica has found
+/// through its `--replicas`. `None` for other changes, whose URLs tell the groups.
+///
+/// # Errors
+/// If the ring has several groups, and the replica has found none of them.
+async fn group_of_joiner<'a>(
+    dispatcher: &Dispatcher,
+    active: &'a RingSnapshot,
+    change: &MemberChange,
+    deadline: Deadline,
+) -> Result<Option<&'a str>, Error> {
+    let MemberChange::Voters { add: Some(url), remove: None, .. } = change else { return Ok(None) };
+    let is_separate = |url: &str| node_of(url) == url;
+    let mut members = active.groups.iter().flat_map(|group| group.members());
+    if !is_separate(url) || !members.any(|member| is_separate(&member.url)) {
+        return Ok(None);
+    }
+
+    let deadline = deadline.at_most(distance::timeout(ASK_TIMEOUT));
+    let joiner = match dispatcher.identify(url, deadline).await {
+        Ok(joiner) if is_separate(&joiner.member.url) => joiner,
+        // The URL is that of a node, or the replica has not started yet.
+        Ok(_) | Err(_) => return Ok(None),
+    };
+
+    match (joiner.group.and_then(|id| active.group(id)), &active.groups[..]) {
+        (Some(group), _) | (None, [group]) => Ok(Some(&group.name)),
+        (None, _) => Err(Error::ChangeRefused {
+            reason: format!("{url} has found no shard of this ring; name one with --shard"),
+        }),
+    }
 }
 
 /// Leaves out groups whose nodes have nothing to do with this change: a new node has no replica of

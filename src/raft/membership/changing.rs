@@ -264,7 +264,11 @@ impl Replica {
         };
 
         if identity.member.url != url {
-            return Err(format!("the replica at {url} calls itself {}", identity.member.url));
+            return Err(format!(
+                "the replica at {url} calls itself {}; use that URL, or start the replica with \
+                 --advertise {url}",
+                identity.member.url
+            ));
         }
 
         if !identity.fresh {
@@ -278,6 +282,13 @@ impl Replica {
                 "{url} has data; start it with an empty data directory and the members of this \
                  shard in --replicas or --join"
             ));
+        }
+
+        // The replica would exit as soon as it had a vote, which can cost the group its majority.
+        if let (Some(given), Some(name)) = (&identity.name, self.state.group_name())
+            && **given != **name
+        {
+            return Err(format!("{url} has --id {given}; start it with --id {name}, or without"));
         }
 
         if identity.protocol < self.state.read(|state| state.level) {

@@ -251,6 +251,7 @@ impl Replica {
             clock_steps: time.steps,
             members,
             listed_members: self.listed_members(),
+            missing_members: self.missing_members(),
             waiting_to_join: self.waiting_to_join(),
             voter_shortage,
             quorum,

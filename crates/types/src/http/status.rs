@@ -108,6 +108,10 @@ pub struct ReplicaStatus {
     /// had that many voters since this replica started.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub listed_members: Option<u32>,
+    /// The URLs in its `--join` or `--replicas` that no voter has; absent if there are none.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    #[serde(deserialize_with = "bounded::<_, _, NODES_MAX>")]
+    pub missing_members: Vec<String>,
     /// The URLs of running replicas that have asked it to join the shard, and wait for an operator
     /// to add them; absent if there are none.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]

@@ -6,6 +6,7 @@
 
 use std::collections::BTreeMap;
 
+use sagedb_types::http::members::add_command;
 use sagedb_types::http::{GroupBody, Problem, ReplicaStatus, Severity};
 use sagedb_types::url::node_of;
 
@@ -43,15 +44,20 @@ pub(super) fn fewer_replicas(groups: &[GroupBody]) -> Vec<Problem> {
     for group in groups {
         let all = voters(group).len();
         let (wanted, cure) = match longest_list(group) {
-            Some((listed, node)) if spare(listed) > spare(all) => {
+            Some((listed, replica)) if spare(listed) > spare(all) => {
+                let missing = replica.missing_members.iter();
+                let commands = missing.map(|url| command_for(node_of(url), group));
                 let cure = format!(
-                    "Add replicas with `sage member add`: listing them is not enough. If you want \
-                     no more, correct --join or --replicas of {node}."
+                    "Listing replicas does not add them. Start them, and run {}. If you want no \
+                     more, correct --join or --replicas of {}.",
+                    commands.collect::<Vec<_>>().join(" and "),
+                    node_of(&replica.url)
                 );
                 (listed, cure)
             }
             _ if spare(most_voters) > spare(all) => {
-                (most_voters, "Add replicas with `sage member add`.".to_owned())
+                let command = command_for("URL", group);
+                (most_voters, format!("Start more replicas, and add each with {command}."))
             }
             _ => continue,
         };
@@ -71,42 +77,47 @@ pub(super) fn fewer_replicas(groups: &[GroupBody]) -> Vec<Problem> {
     problems
 }
 
-/// The most members that a replica's flags ask for, and the process of that replica.
-fn longest_list(group: &GroupBody) -> Option<(usize, &str)> {
-    let lists = group.replicas.iter().filter_map(|replica| {
-        let listed = replica.listed_members?;
-        Some((listed as usize, node_of(&replica.url)))
-    });
-    lists.max()
+/// The command that adds a process to a group, in backticks. A node joins all its groups at once.
+fn command_for(process: &str, group: &GroupBody) -> String {
+    let has_separate_replicas = group.members.iter().any(|url| node_of(url) == url);
+    let shard = if has_separate_replicas { Some(&*group.name) } else { None };
+    format!("`{}`", add_command(process, shard))
+}
+
+/// The most members that a replica's flags ask for, and that replica.
+fn longest_list(group: &GroupBody) -> Option<(usize, &ReplicaStatus)> {
+    let replica = group.replicas.iter().max_by_key(|replica| replica.listed_members)?;
+    Some((replica.listed_members? as usize, replica))
 }
 
 /// Processes that wait to be added to groups. Each is reported once, however many groups it lacks.
 pub(super) fn non_members(groups: &[GroupBody]) -> Vec<Problem> {
-    let mut lacking = BTreeMap::<&str, Vec<&str>>::new();
+    let mut lacking = BTreeMap::<&str, Vec<&GroupBody>>::new();
     for group in groups {
         for url in group.replicas.iter().flat_map(|replica| &replica.waiting_to_join) {
-            let names = lacking.entry(node_of(url)).or_default();
+            let lacked = lacking.entry(node_of(url)).or_default();
             // After a failover, both leaders report the replica for a while.
-            if !names.contains(&&*group.name) {
-                names.push(&group.name);
+            if lacked.iter().all(|known| known.name != group.name) {
+                lacked.push(group);
             }
         }
     }
 
     let mut problems = Vec::new();
-    for (node, names) in lacking {
-        let shards = match names[..] {
-            [name] => format!("shard {name}"),
-            _ => format!("{} shards", names.len()),
+    for (node, lacked) in lacking {
+        let shards = match lacked[..] {
+            [group] => format!("shard {}", group.name),
+            _ => format!("{} shards", lacked.len()),
         };
         problems.push(Problem {
             id: format!("non-member {node}"),
             severity: Severity::Warning,
-            group: names[0].to_owned(),
+            group: lacked[0].name.clone(),
             text: format!("{node} runs, but keeps no copy of {shards}, because it is no member."),
             cure: format!(
-                "Run `sage member add {node}`, or `sage member replace` if it replaces a member. \
-                 If you have removed it, stop it."
+                "Run {}, or `sage member replace URL {node}` if it replaces the member at URL. If \
+                 you have removed it, stop it.",
+                command_for(node, lacked[0])
             ),
         });
     }
