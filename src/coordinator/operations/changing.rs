@@ -260,8 +260,8 @@ pub(crate) async fn join(dispatcher: Arc<Dispatcher>, mut urls: Vec<String>) {
 
 /// The group of the replica at a URL, as a new group of the ring, or why it can't join.
 fn new_group(topology: &Topology, url: &str, replica: Identity) -> Result<Group, String> {
-    let (Some(id), Some(name)) = (replica.group, replica.name) else {
-        return Err(format!("the shard at {url} has not formed yet; try again when it is ready"));
+    let (Some(id), Some(name)) = (replica.group, replica.name.clone()) else {
+        return Err(format!("the shard at {url} has not formed yet: {}", replica.forming_reason()));
     };
     if replica.leader.is_none() {
         return Err(format!("shard {name} at {url} has no leader; start most of its replicas"));

@@ -73,22 +73,39 @@ impl Replica {
                 self.group.leadership.notify(Event::Tick);
             }
 
+            let mut needs_operator = false;
             let waiting = match step {
                 FormationStep::Done => break,
                 FormationStep::Refuse(reason) => return Err(reason),
-                FormationStep::Wait(reason) | FormationStep::Outdated(reason) => reason,
+                FormationStep::Wait(reason) => reason,
+                FormationStep::Misconfigured(reason) | FormationStep::Outdated(reason) => {
+                    needs_operator = true;
+                    reason
+                }
                 FormationStep::Found(members) => match self.found_group(&members).await {
                     Ok(()) => continue,
                     Err(reason) => reason,
                 },
                 FormationStep::Join(url) => match self.join(&url).await {
                     Ok(()) => "the shard is adding this replica".into(),
-                    Err(reason) => format!("waiting to join the shard of {url}: {reason}"),
+                    Err(reason) => {
+                        let advice = view
+                            .led_by(&url)
+                            .and_then(|peer| formation_step::why_not_a_member(&view, peer));
+                        needs_operator = advice.is_some();
+                        advice.unwrap_or_else(|| {
+                            format!("waiting to join the shard of {url}: {reason}")
+                        })
+                    }
                 },
             };
 
             if log.admit(host::now(), &waiting) {
-                tracing::info!(%waiting, "forming");
+                if needs_operator {
+                    tracing::warn!("this replica can't join a shard: {waiting}");
+                } else {
+                    tracing::info!(%waiting, "forming");
+                }
             }
             self.group.formation.lock().waiting = Some(waiting);
         }

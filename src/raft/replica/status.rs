@@ -39,13 +39,16 @@ impl Replica {
         let name = state.group.as_ref().map(|(_, name)| name.to_string());
         let now = self.time.now().group_ms();
         let old_txns = state.open_txns.old(now, |txn| self.renewals.is_renewed(Holder::Txn(*txn)));
+        let forming = self.group.formation.lock().waiting.clone();
+        let seeds = self.group.formation.lock().seeds.clone();
 
         Identity {
             member: self.group.me.clone(),
             group: self.group.id(),
             name: name.or_else(|| self.options.name.clone()),
             fresh: self.is_fresh(),
-            seeds: self.group.formation.lock().seeds.clone(),
+            seeds,
+            forming,
             members: self.group.members(),
             leader: self.group.leader(),
             claim: state.claim.clone(),
@@ -193,6 +196,7 @@ impl Replica {
         let state = self.state.frozen();
         let lag_ms = self.lag_ms();
         let quorum = self.quorum();
+        let forming = self.group.formation.lock().waiting.clone();
         let voter_shortage = self.voter_shortage();
         let leader = self.group.leader();
 
@@ -253,6 +257,7 @@ impl Replica {
             listed_members: self.listed_members(),
             missing_members: self.missing_members(),
             waiting_to_join: self.waiting_to_join(),
+            forming,
             voter_shortage,
             quorum,
             pending_write_ms,

@@ -134,7 +134,10 @@ async fn state(
 /// Why a shard can't serve.
 fn failure(name: &str, leader: Option<&str>, replicas: &[ReplicaStatus]) -> Option<String> {
     if leader.is_none() {
-        return Some(format!("no leader is known for {name}"));
+        return Some(match replicas.iter().find_map(|replica| replica.forming.as_ref()) {
+            Some(reason) => format!("no leader is known for {name}: {reason}"),
+            None => format!("no leader is known for {name}"),
+        });
     }
     if let Some(refusal) = replicas.iter().find_map(ReplicaStatus::write_refusal) {
         return Some(refusal.to_owned());

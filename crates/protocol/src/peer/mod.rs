@@ -453,12 +453,20 @@ pub struct Identity {
     /// See [`sagedb_types::timeouts::slow_disks::record`]; in milliseconds.
     #[serde(default, skip_serializing_if = "pong::is_default")]
     pub slow_sync_ms: u32,
+    /// See [`ReplicaStatus::forming`].
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub forming: Option<String>,
     /// See [`ReplicaStatus::voter_shortage`].
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub voter_shortage: Option<String>,
 }
 
 impl Identity {
+    /// Why the replica's group has no name or no leader yet.
+    pub fn forming_reason(&self) -> &str {
+        self.forming.as_deref().unwrap_or("waiting for an election")
+    }
+
     /// The ring that its group is claimed for.
     pub fn cluster(&self) -> Option<ClusterId> {
         self.claim.as_ref().map(|claim| claim.topology.cluster)

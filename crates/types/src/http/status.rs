@@ -117,6 +117,9 @@ pub struct ReplicaStatus {
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     #[serde(deserialize_with = "bounded::<_, _, NODES_MAX>")]
     pub waiting_to_join: Vec<String>,
+    /// What it waits for, until it is a voter of a shard.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub forming: Option<String>,
     /// Why it refuses writes, if the shard has fewer voters than `--quorum`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub voter_shortage: Option<String>,

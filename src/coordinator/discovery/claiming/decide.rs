@@ -253,8 +253,10 @@ fn begin(view: &ClaimView, reports: &Reports) -> ClaimStep {
     for (id, group) in reports.iter().filter(|(_, group)| view.is_given(group)) {
         let (Some(name), Some(_)) = (&group.name, &group.leader) else {
             return ClaimStep::Wait(format!(
-                "shard {} has no name or no leader yet",
-                group.label()
+                "shard {} has no leader at {}: {}",
+                group.label(),
+                group.member.url,
+                group.forming_reason()
             ));
         };
         let urls = group.members.iter().map(|member| member.url.clone()).collect();

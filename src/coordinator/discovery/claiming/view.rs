@@ -119,7 +119,9 @@ impl ClaimView {
         let is_member = |url: &str| groups.values().any(|group| group.has_member(url));
         self.given.iter().find_map(|url| match self.answers.get(url) {
             Some(Ok(identity)) if identity.group.is_some() => None,
-            Some(Ok(_)) => Some(format!("{url}: its shard has not formed yet")),
+            Some(Ok(identity)) => {
+                Some(format!("{url}: its shard has not formed yet: {}", identity.forming_reason()))
+            }
             Some(Err(_)) | None if is_member(url) => None,
             Some(Err(reason)) => Some(format!("{url} does not answer: {reason}")),
             None => Some(format!("{url} has not answered yet")),

@@ -14,13 +14,18 @@
 //! A replica with data ignores answers from outside its group ([`FormationView::answers`]), and
 //! only the leader of the group, or a copy of its only member, can make its process end.
 
+use std::collections::BTreeSet;
+
 use sagedb_base::small::SmallMap;
 use sagedb_protocol::peer::Identity;
 use sagedb_protocol::versions;
-use sagedb_types::http::members::NO_REPLICA;
+use sagedb_types::http::members::{NO_REPLICA, add_command};
 use sagedb_types::ids::{GroupId, NodeId};
 use sagedb_types::ring::topology::Member;
+use sagedb_types::url::node_of;
 
+/// What to do if the replicas of a group have different names.
+const SAME_ID: &str = "--id names the shard, so give all its replicas the same --id, or none";
 /// Why a node may look for groups that other nodes don't have: it has lost the names with its data.
 const OTHER_NAMES: &str =
     "; if this node has --into, --join must also list the nodes that were replaced";
@@ -35,6 +40,12 @@ pub(crate) struct FormationView {
 }
 
 impl FormationView {
+    /// The answer of a replica that follows the leader at `url`, or is that leader.
+    pub(crate) fn led_by(&self, url: &str) -> Option<&Identity> {
+        let mut peers = self.answers().filter_map(|(_, answer)| answer.ok());
+        peers.find(|peer| peer.leader.as_ref().is_some_and(|leader| leader.url == url))
+    }
+
     /// Every listed URL and its answer. For a replica with data, an answer from outside its group
     /// counts as none.
     pub(crate) fn answers(&self) -> impl Iterator<Item = (&String, Result<&Identity, String>)> {
@@ -97,6 +108,8 @@ pub(crate) enum FormationStep {
     Join(String),
     /// Retry later, for this reason.
     Wait(String),
+    /// Retry later, but an operator must first correct the flags of a replica, as this says.
+    Misconfigured(String),
     /// Retry later, for this reason, and don't vote: the group continues without this replica.
     Outdated(String),
     /// Abort: this can never work, for this reason.
@@ -145,7 +158,12 @@ pub(crate) fn next_formation_step(view: &FormationView) -> (FormationStep, Vec<S
     });
     if let Some(formed) = formed {
         if let Err(reason) = check_match(me, formed) {
-            return (FormationStep::Wait(reason), seeds);
+            // A peer that lacks `--replicas` has named a group after itself, so say that, too.
+            let reason = match why_not_a_member(view, formed) {
+                Some(cause) => format!("{reason}; {cause}"),
+                None => reason,
+            };
+            return (FormationStep::Misconfigured(reason), seeds);
         }
 
         // Another group may have adopted this replica meanwhile. Joining corrects that.
@@ -173,7 +191,10 @@ pub(crate) fn next_formation_step(view: &FormationView) -> (FormationStep, Vec<S
     // All replicas that have answered are fresh. While this replica reports no seeds, no other
     // replica founds the group either.
     let mismatch = answered.iter().find_map(|peer| check_match(me, peer).err());
-    match mismatch.or(unreachable) {
+    if let Some(mismatch) = mismatch.or_else(|| differing_names(&answered)) {
+        return (FormationStep::Misconfigured(mismatch), Vec::new());
+    }
+    match unreachable {
         Some(missing) => (FormationStep::Wait(missing), Vec::new()),
         None => (found_or_wait(me, &answered, &seeds), seeds),
     }
@@ -222,7 +243,7 @@ fn next_voter_step(view: &FormationView, answered: &[&Identity]) -> FormationSte
         answer.as_ref().is_ok_and(|peer| peer.group.is_some() && peer.group != me.group)
     };
     if !view.peers.is_empty() && view.peers.iter().all(|(_, answer)| is_of_other_group(answer)) {
-        return FormationStep::Wait(
+        return FormationStep::Misconfigured(
             "the data directory belongs to another shard than all of --replicas; check --data and \
              --replicas"
                 .into(),
@@ -305,7 +326,7 @@ pub(crate) fn locate(view: &FormationView) -> Result<SmallMap<NodeId, String>, S
 /// The step once all listed members have answered, and all are fresh.
 fn found_or_wait(me: &Me, answered: &[&Identity], seeds: &[String]) -> FormationStep {
     if seeds.len() != answered.len() + 1 {
-        return FormationStep::Wait(
+        return FormationStep::Misconfigured(
             "two replicas advertise the same URL; give each its own with --advertise".into(),
         );
     }
@@ -313,12 +334,13 @@ fn found_or_wait(me: &Me, answered: &[&Identity], seeds: &[String]) -> Formation
     // All replicas must list the same members. Otherwise two of them could each found a group.
     for peer in answered {
         if !peer.seeds.is_empty() && peer.seeds != seeds {
-            return FormationStep::Wait(format!(
-                "{} lists other members ({}) than this replica ({}); \
-                 --replicas of each must name all the others",
+            let listed = answered.iter().flat_map(|peer| &peer.seeds).chain(seeds);
+            return FormationStep::Misconfigured(format!(
+                "{} lists other members ({}) than this replica ({}); start each with {}",
                 peer.member.url,
                 peer.seeds.join(", "),
-                seeds.join(", ")
+                seeds.join(", "),
+                members_flag(me, listed)
             ));
         }
     }
@@ -339,10 +361,55 @@ fn check_match(me: &Me, peer: &Identity) -> Result<(), String> {
     versions::check_level(peer.level)?;
     match (&me.name, &peer.name) {
         (Some(mine), Some(theirs)) if mine != theirs => {
-            Err(format!("--id {mine} does not match {}, which is {theirs}", peer.member.url))
+            let url = &peer.member.url;
+            Err(format!("--id {mine} does not match {url}, which is {theirs}; {SAME_ID}"))
         }
         _ => Ok(()),
     }
+}
+
+/// Names two peers whose `--id` differs. A replica without `--id` matches both of them.
+fn differing_names(peers: &[&Identity]) -> Option<String> {
+    let mut named = peers.iter().filter_map(|peer| Some((&peer.member.url, peer.name.as_ref()?)));
+    let (url, name) = named.next()?;
+    let (other_url, other_name) = named.find(|(_, other_name)| *other_name != name)?;
+    Some(format!("{url} has --id {name}, and {other_url} has --id {other_name}; {SAME_ID}"))
+}
+
+/// Explains what an operator can do if the group of `peer` has no member at the URL of this new
+/// replica. Only the operator knows whether that group's data is the right one.
+pub(crate) fn why_not_a_member(view: &FormationView, peer: &Identity) -> Option<String> {
+    let own = &view.me.member.url;
+    if view.me.standing != Standing::Fresh || peer.leader.is_none() || peer.has_member(own) {
+        return None;
+    }
+
+    let server = node_of(&peer.member.url);
+    let add = add_command(own, peer.name.as_deref());
+    let reason = format!(
+        "{server} has shard {}, and {own} is not a member of this shard; to add it, run `{add} \
+         --url {server}`",
+        peer.label()
+    );
+
+    let lists_only_itself = peer.members.len() == 1 && peer.seeds.len() == 1;
+    if !lists_only_itself {
+        return Some(reason);
+    }
+    let listed = view.peers.iter().map(|(url, _)| url).chain([own]);
+    Some(format!(
+        "{reason}; {server} was started without other replicas, so to form a new shard instead, \
+         start each replica with a new --data directory and {}",
+        members_flag(&view.me, listed)
+    ))
+}
+
+/// The flag that lists these members: `--join` for nodes, and `--replicas` for separate replicas.
+fn members_flag<'a>(me: &Me, members: impl Iterator<Item = &'a String>) -> String {
+    let is_separate = node_of(&me.member.url) == me.member.url;
+    let flag = if is_separate { "--replicas" } else { "--join" };
+    let servers: BTreeSet<&str> = members.map(|url| node_of(url)).collect();
+    format!("{flag} {}", Vec::from_iter(servers).join(","))
 }
 
 #[cfg(test)]

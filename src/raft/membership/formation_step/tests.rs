@@ -63,7 +63,9 @@ fn step(view: &FormationView) -> FormationStep {
 
 fn waits(view: &FormationView, why: &str) {
     match step(view) {
-        FormationStep::Wait(reason) | FormationStep::Outdated(reason) => {
+        FormationStep::Wait(reason)
+        | FormationStep::Misconfigured(reason)
+        | FormationStep::Outdated(reason) => {
             assert!(reason.contains(why), "{reason}");
         }
         other => panic!("{other:?}"),

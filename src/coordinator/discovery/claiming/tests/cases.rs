@@ -96,7 +96,7 @@ fn a_ring_starts_only_when_every_url_is_known_and_every_group_has_formed() {
     let claims = "99: claim g1, claim g2, confirm g1, confirm g2";
     decides(&down(both(), "http://g2r2"), claims);
     let leaderless = Identity { leader: None, ..identity(2, 1) };
-    decides(&view([identity(1, 1), leaderless]), "wait: shard g2 has no name or no leader yet");
+    decides(&view([identity(1, 1), leaderless]), "wait: shard g2 has no leader at");
     let forming = Identity { group: None, fresh: true, ..identity(2, 1) };
     decides(&view([identity(1, 1), forming]), "wait: http://g2r1: its shard has not formed yet");
     let mut silent = both();
