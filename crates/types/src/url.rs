@@ -95,6 +95,23 @@ fn is_path(path: &str) -> bool {
     path.strip_prefix('/').is_some_and(|path| path.split('/').all(is_segment))
 }
 
+/// Whether a checked URL may lead to another machine.
+pub fn is_remote(url: &str) -> bool {
+    !is_loopback(host_and_port(url).0)
+}
+
+/// What a separate replica needs to be reachable at `url`, as the end of a sentence. Empty for a
+/// URL of this machine, and for the replica of a node.
+pub fn remote_flags_hint(url: &str) -> String {
+    if !is_remote(url) || node_of(url) != url {
+        return String::new();
+    }
+    format!(
+        "; on another machine, a shard needs --listen 0.0.0.0 --advertise {url}, and either \
+         --requirepass with --peer-secret-file, or --insecure if the network is safe"
+    )
+}
+
 /// Whether the host of a URL always means this machine (RFC 6761 §6.3, RFC 6890).
 pub fn is_loopback(host: &str) -> bool {
     let host = host.trim_matches(['[', ']']);

@@ -4,6 +4,7 @@ mod access_args;
 pub(super) mod node;
 mod redis_files;
 pub(super) mod redis_server;
+mod remote_access;
 pub(super) mod replica_args;
 pub(super) mod server_args;
 
@@ -286,6 +287,7 @@ impl ShardArgs {
         };
         let replicas = args::urls("--replicas", &self.replicas)?;
         let replica = self.replica.options("--replicas", advertise, replicas, 1)?;
+        remote_access::check(&self.server, self.port, &replica, &replica.data)?;
         if !replica.peers.is_empty() {
             self.server.check_peer_access()?;
         }

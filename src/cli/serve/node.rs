@@ -12,9 +12,9 @@ use sagedb_base::logs;
 use sagedb_types::url::{host_and_port, path_of};
 
 use crate::cli::args;
-use crate::cli::serve::redis_files;
 use crate::cli::serve::replica_args::ReplicaArgs;
 use crate::cli::serve::server_args::{DiscoveryArgs, ServerArgs, ShardingArgs};
+use crate::cli::serve::{redis_files, remote_access};
 use crate::server::{self, ReplicaOptions, ServerOptions, with_node};
 use crate::store::datadir::check::check;
 use crate::store::datadir::marker;
@@ -103,6 +103,7 @@ impl NodeArgs {
         let into =
             self.into.as_ref().map(|into| args::url("--into", &with_scheme(into))).transpose()?;
         if !node.peers.is_empty() || into.is_some() {
+            remote_access::check(&self.server, port, &node, &node.data.join("shard-1"))?;
             self.server.check_peer_access()?;
         }
 

@@ -152,6 +152,15 @@ impl ServerArgs {
         self.listen.unwrap_or(IpAddr::V4(Ipv4Addr::LOCALHOST))
     }
 
+    pub(super) fn listens_on_network(&self) -> bool {
+        !self.listen().to_canonical().is_loopback()
+    }
+
+    /// Whether the flags protect the server with a password, or say that it needs none.
+    pub(super) fn may_serve_network(&self) -> anyhow::Result<bool> {
+        Ok(self.insecure || self.access.options()?.requires_password())
+    }
+
     /// The files for TLS, if it is used. The URLs of all servers must fit.
     fn tls(&self, urls: &[&String]) -> anyhow::Result<Option<TlsFiles>> {
         let files = [&self.tls_cert, &self.tls_key, &self.tls_ca].map(Option::clone);
@@ -169,16 +178,13 @@ impl ServerArgs {
 
     /// The credentials. Only this machine may reach a server without a password.
     pub(super) fn access(&self) -> anyhow::Result<AccessOptions> {
-        let access = self.access.options()?;
         ensure!(
-            access.requires_password()
-                || self.insecure
-                || self.listen().to_canonical().is_loopback(),
+            self.may_serve_network()? || !self.listens_on_network(),
             "--listen {} lets everybody on the network read and write; use --requirepass or \
              --users, or --insecure if the network is safe",
             self.listen()
         );
-        Ok(access)
+        self.access.options()
     }
 
     /// Checks that a server with peers in other processes can tell those from its clients.

@@ -7,6 +7,7 @@ use sagedb_protocol::peer::Identity;
 use sagedb_types::ids::ClusterId;
 use sagedb_types::ring::partitioner::Partitioner;
 use sagedb_types::ring::topology::Topology;
+use sagedb_types::url::{is_remote, remote_flags_hint};
 
 use crate::coordinator::reports::{Reports, combine};
 
@@ -118,13 +119,27 @@ impl ClaimView {
     pub(crate) fn unresolved(&self, groups: &Reports) -> Option<String> {
         let is_member = |url: &str| groups.values().any(|group| group.has_member(url));
         self.given.iter().find_map(|url| match self.answers.get(url) {
+            Some(Ok(identity)) if self.advertises_wrong_machine(url, identity) => Some(format!(
+                "{url} advertises {}, where this coordinator does not reach it; start it with \
+                 --advertise {url}",
+                identity.member.url
+            )),
             Some(Ok(identity)) if identity.group.is_some() => None,
             Some(Ok(identity)) => {
                 Some(format!("{url}: its shard has not formed yet: {}", identity.forming_reason()))
             }
             Some(Err(_)) | None if is_member(url) => None,
-            Some(Err(reason)) => Some(format!("{url} does not answer: {reason}")),
+            Some(Err(reason)) => {
+                Some(format!("{url} does not answer: {reason}{}", remote_flags_hint(url)))
+            }
             None => Some(format!("{url} has not answered yet")),
         })
+    }
+
+    /// Whether the replica at `url` advertises a loopback address, although it is elsewhere.
+    fn advertises_wrong_machine(&self, url: &str, replica: &Identity) -> bool {
+        let advertised = &replica.member.url;
+        let is_there = matches!(self.answers.get(advertised), Some(Ok(found)) if found.member == replica.member);
+        replica.group.is_some() && is_remote(url) && !is_remote(advertised) && !is_there
     }
 }

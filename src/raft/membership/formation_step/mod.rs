@@ -22,7 +22,7 @@ use sagedb_protocol::versions;
 use sagedb_types::http::members::{NO_REPLICA, add_command};
 use sagedb_types::ids::{GroupId, NodeId};
 use sagedb_types::ring::topology::Member;
-use sagedb_types::url::node_of;
+use sagedb_types::url::{node_of, remote_flags_hint};
 
 /// What to do if the replicas of a group have different names.
 const SAME_ID: &str = "--id names the shard, so give all its replicas the same --id, or none";
@@ -134,7 +134,7 @@ pub(crate) fn next_formation_step(view: &FormationView) -> (FormationStep, Vec<S
     let answered: Vec<&Identity> = answered.into_values().collect();
     let unreachable = view.answers().find_map(|(url, answer)| {
         let reason = answer.err()?;
-        let hint = if reason.contains(NO_REPLICA) { OTHER_NAMES } else { "" };
+        let hint = if reason.contains(NO_REPLICA) { OTHER_NAMES } else { &remote_flags_hint(url) };
         Some(format!("{url} does not answer yet: {reason}{hint}"))
     });
 
