@@ -282,7 +282,7 @@ impl ShardArgs {
 
     fn options(self) -> anyhow::Result<ServerOptions> {
         let advertise = match &self.advertise {
-            Some(url) => args::url("--advertise", url)?,
+            Some(url) => args::url("--advertise", &args::with_scheme(self.server.scheme(), url))?,
             None => self.server.url(self.port),
         };
         let replicas = args::urls("--replicas", &self.replicas)?;

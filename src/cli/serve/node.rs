@@ -1,6 +1,6 @@
 //! `sage node`: one process for each machine of a cluster.
 
-use std::net::{IpAddr, Ipv6Addr, ToSocketAddrs, UdpSocket};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, ToSocketAddrs, UdpSocket};
 use std::path::PathBuf;
 use std::process::ExitCode;
 use std::slice;
@@ -9,7 +9,7 @@ use anyhow::{bail, ensure};
 use clap::{Args, value_parser};
 use sagedb_base::limits::GROUPS_MAX;
 use sagedb_base::logs;
-use sagedb_types::url::{host_and_port, path_of};
+use sagedb_types::url::{host_and_port, is_loopback, path_of};
 
 use crate::cli::args;
 use crate::cli::serve::replica_args::ReplicaArgs;
@@ -87,8 +87,15 @@ impl NodeArgs {
         ensure!(path_of(&own).is_empty(), "{own} has a path; a node is HOST:PORT");
 
         let (host, port) = host_and_port(&own);
-        // A name may have other addresses here than elsewhere. `::` includes those of IPv4.
-        let listen = host.parse().unwrap_or(IpAddr::V6(Ipv6Addr::UNSPECIFIED));
+        let listen = match host.parse() {
+            Ok(address) => address,
+            // With a password or --insecure, `localhost` may be the mapped port of a container.
+            Err(_) if is_loopback(host) && !self.server.may_serve_network()? => {
+                IpAddr::V4(Ipv4Addr::LOCALHOST)
+            }
+            // A name may have other addresses here than elsewhere. `::` includes those of IPv4.
+            Err(_) => IpAddr::V6(Ipv6Addr::UNSPECIFIED),
+        };
         self.server.listen.get_or_insert(listen);
 
         let mut node = self.replica.options("--join", own, join, self.shards)?;
