@@ -6,8 +6,9 @@ use sagedb_types::http::Role;
 use sagedb_types::ids::GroupId;
 
 use crate::common::group::Group;
+use crate::common::node::Node;
 use crate::common::until::until;
-use crate::common::world::{World, port_of};
+use crate::common::world::{World, port_of, sage};
 
 /// Several election timeouts: a second group would have formed and elected a leader by then.
 const WATCHED: Duration = Duration::from_secs(3);
@@ -66,6 +67,76 @@ async fn two_of_three_replicas_wait_for_the_third_and_log_its_url() {
     assert_formed(&group).await;
 }
 
+/// Waits until the first replica explains a mistake with `advice`: in a warning, in its status,
+/// and through a coordinator.
+async fn until_advised(world: &mut World, group: &Group, advice: &str) {
+    let mut coordinator = world.coordinator([group.url(0)]);
+    coordinator.start().expect("the coordinator can be started");
+    let has_advice = |text: String| if text.contains(advice) { Ok(()) } else { Err(text) };
+
+    for url in [group.url(0), &coordinator.url] {
+        let status = ["status", "--timeout", "1s"];
+        until("the status has the advice", async || {
+            has_advice(world.sage(url, &status).await.stderr)
+        })
+        .await;
+    }
+    let put = world.http.put(&coordinator.url, "k&timeout=1s", "v").await.expect(503);
+    has_advice(put.text()).expect("the error has the advice");
+    until("a warning has the advice", async || {
+        has_advice(group.log(0).lines().filter(|line| line.contains("WARN")).collect())
+    })
+    .await;
+}
+
+/// Gives a replica that does not run other `--replicas`, and a new data directory.
+fn list_peers(world: &World, group: &mut Group, at: usize, peers: &[String]) {
+    let name = format!("replica-{at}-with-{}", peers.len());
+    let port = port_of(group.url(at));
+    group.nodes[at] = Node::shard(&sage(), world.directory(), &name, port, peers, &[]);
+}
+
+#[tokio::test]
+async fn replicas_with_incomplete_lists_say_which_list_to_use() {
+    // The third replica lists no other, or only the first.
+    for listed in [0, 1] {
+        let mut world = World::new();
+        let mut group = world.group("group", 3, &[]);
+        let all = group.urls();
+        list_peers(&world, &mut group, 2, &all[..listed]);
+        group.start_all();
+        until_advised(&mut world, &group, &format!("--replicas {}", all.join(","))).await;
+
+        group.kill(2);
+        list_peers(&world, &mut group, 2, &all);
+        group.start(2);
+        assert_formed(&group).await;
+    }
+}
+
+#[tokio::test]
+async fn a_replica_with_another_name_is_not_added() {
+    let mut world = World::new();
+    let red = world.start_group("red", 1, &["--id", "red"]).await;
+    let mut blue = world.group("blue", 1, &["--id", "blue", "--replicas", red.url(0)]);
+    restart(&mut blue, 0).await;
+
+    world.sage(red.url(0), &["member", "add", blue.url(0)]).await.refused(&["--id red"]);
+    world.http.put(red.url(0), "k", "v").await.expect(200);
+}
+
+#[tokio::test]
+async fn a_server_may_advertise_localhost() {
+    let mut world = World::new();
+    for kind in ["node", "shard"] {
+        let port = world.port();
+        let line = format!("{kind} --port {port} --data {kind} --advertise localhost:{port}");
+        let mut server = world.server(port, &line.split(' ').collect::<Vec<_>>());
+        world.start(&mut server).await;
+        world.http.put(&server.url, "k", "v").await.expect(200);
+    }
+}
+
 #[tokio::test]
 async fn members_with_different_names_form_no_group_and_say_why() {
     let mut world = World::new();
@@ -74,6 +145,7 @@ async fn members_with_different_names_form_no_group_and_say_why() {
         node.launch.args.extend(["--id".into(), id.into()]);
     }
     group.start_all();
+    until_advised(&mut world, &group, "the same --id, or none").await;
     for node in &group.nodes {
         until("the replica gives the reason", async || match world.http.ready(&node.url).await {
             Err(reason) if reason.contains("red") && reason.contains("blue") => Ok(()),

@@ -5,8 +5,10 @@ mod colocation;
 mod crowds;
 mod messages;
 mod port_kinds;
+mod quorum;
 mod recovery;
 pub(crate) mod slow_shard;
+mod suggestions;
 
 use serde_json::Value as Json;
 
