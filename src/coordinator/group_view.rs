@@ -317,7 +317,9 @@ impl GroupView {
 
         state.set_leader(report.leader.clone().map(Contact::from));
         state.outage(); // Starts or ends the outage.
-        self.doubtful.store(state.leader.is_none(), Ordering::Relaxed);
+        // A group with too few voters is about to get new members.
+        let is_doubtful = state.leader.is_none() || state.voter_shortage.is_some();
+        self.doubtful.store(is_doubtful, Ordering::Relaxed);
         self.leader_changed.notify_waiters();
     }
 

@@ -103,6 +103,31 @@ async fn too_few_voters_refuse_new_writes_but_never_deny_an_executed_one() {
 }
 
 #[tokio::test]
+async fn a_coordinator_with_its_old_flags_finds_added_replicas_after_losing_the_first() {
+    let mut world = World::new();
+    let ([mut red, green], mut coordinator) = world.cluster([1, 1]).await;
+    let url = &coordinator.url.clone();
+    let key = key_in(&world, url, "red").await;
+    world.http.put(url, &key, "v").await.expect(200);
+
+    restart_with_peers(&mut world, &mut red).await;
+    for peer in [1, 2] {
+        world.sage(red.url(0), &["member", "add", red.url(peer)]).await.exited(0);
+    }
+    until("the other shard has a new ring", async || match green.status(0).await?.epoch {
+        1 => Err("it has the first one".into()),
+        _ => Ok(()),
+    })
+    .await;
+
+    red.kill(0);
+    coordinator.kill();
+    world.start(&mut coordinator).await;
+    until("the key can be read", async || world.http.get(url, &key).await.check(200)).await;
+    world.http.put(url, &key, "w").await.expect(200);
+}
+
+#[tokio::test]
 async fn a_shard_with_too_few_voters_is_not_ready_and_still_expires_keys() {
     let mut world = World::new();
     let ([mut group], coordinator) = world.cluster([1]).await;

@@ -57,7 +57,7 @@ def test_the_printed_commands_replicate_a_shard_of_the_quick_start(processes, ho
     printed = follow(processes, hosts["m1"], "Three shards", replicate, "A failover", then=example)
 
     log = (processes.directory / "4101.log").read_text()
-    for command in blocks("sh", replicate)[-1].splitlines():
+    for command in blocks("sh", replicate)[2].splitlines():
         assert f"`{command}`" in printed
         assert f"`{command}`" in log
     assert re.search("text: hello\nname: Ann\nshard: shard-410.\nfound after the delete: false\n$", printed)

@@ -256,6 +256,14 @@ impl MemberArgs {
         })?;
 
         let members = client.members().await?;
+        let separate = change.joiner().filter(|url| node_of(url) == *url);
+        if let Some(url) = separate
+            && format == Format::Text
+            && members.iter().any(|member| member.url == url)
+        {
+            remark(&format!("add {url} to --shards of the coordinators, for their next start"));
+        }
+
         let new = change.joiner().filter(|_| args.group.is_none());
         let left_out = new.and_then(|new| left_out(&members, new));
         for warning in crowded(&members).into_iter().chain(left_out) {

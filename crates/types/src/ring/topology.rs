@@ -35,7 +35,7 @@ pub struct Group {
     pub id: GroupId,
     /// Its name.
     pub name: String,
-    /// The URLs of its members when the topology was written. They may have changed since.
+    /// The URLs of its members when the topology was written, and of some former ones.
     #[serde(deserialize_with = "bounded::<_, _, MEMBERS_MAX>")]
     pub urls: Vec<String>,
     /// Whether it should own nothing, because it leaves the ring.

@@ -1,19 +1,22 @@
 //! Decides which steps bring the groups closer to the planned ring.
 //!
 //! [`next_rebalance_steps`] does no I/O. It compares what each group reports with what the group
-//! should own, and returns three kinds of steps:
+//! should own, and returns four kinds of steps:
 //!
 //! 1. End moves. A source forgets the ranges that it has handed over if the target has completed
 //!    its copy, and takes them back if the target has abandoned it. A stalled copy is abandoned,
 //!    because its coordinator has probably died.
 //! 2. Start moves. A group that lacks ranges gets them from the available source that has most.
 //! 3. Remove all leaving groups together, once none owns anything and no move is pending.
+//! 4. If nothing else is to do, record the URLs of new members in the topology.
 //!
 //! [`super`] has an example.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use rustc_hash::FxHashSet;
+use sagedb_base::limits::MEMBERS_MAX;
 use sagedb_base::small::SmallMap;
 use sagedb_protocol::command::Action;
 use sagedb_protocol::moves::{HandedOver, Incoming, MoveStep, Ranges};
@@ -23,6 +26,7 @@ use sagedb_types::ring::hash::HashRange;
 use sagedb_types::ring::ranges::{difference, intersection, union};
 use sagedb_types::ring::topology::{Claim, Group, Topology};
 use sagedb_types::timeouts::distance;
+use sagedb_types::url::node_of;
 
 use crate::coordinator::reports::{Reports, ranges_with_keys};
 use crate::coordinator::ring::{Ring, width};
@@ -95,6 +99,9 @@ pub(crate) fn next_rebalance_steps(view: &RebalanceView<'_>) -> Vec<RebalanceSte
     let mut steps = steps_that_end_moves(view);
     steps.extend(moves_to_start(view).into_iter().map(RebalanceStep::Move));
     steps.extend(ring_without_empty_groups(view));
+    if steps.is_empty() {
+        steps.extend(ring_with_new_members(view));
+    }
     steps
 }
 
@@ -231,6 +238,52 @@ fn ring_without_empty_groups(view: &RebalanceView<'_>) -> Option<RebalanceStep> 
     }
 
     let next = next_topology(topology, staying).ok()?;
+    Some(RebalanceStep::Propose(topology.home, Action::ChangeRing(Box::new(next))))
+}
+
+/// Updates the URLs in the topology if a group has a new member.
+///
+/// Suppose that a group has grown from `a` to `a`, `b` and `c`, and then loses `a`. A coordinator
+/// that restarts with only `a` in `--shards` must learn of `b` and `c` from the other groups.
+fn ring_with_new_members(view: &RebalanceView<'_>) -> Option<RebalanceStep> {
+    let topology = view.topology;
+    let has_new_member = |group: &Group| {
+        let Some((report, _)) = view.member(group.id) else { return false };
+        report.members.iter().any(|member| !group.urls.contains(&member.url))
+    };
+    if !topology.groups.iter().any(has_new_member) {
+        return None;
+    }
+
+    // A report with this epoch is newer than the topology's URLs, so it can't bring back old ones.
+    let mut groups = topology.groups.clone();
+    for group in &mut groups {
+        let (report, claim) = view.member(group.id)?;
+        let is_idle = report.leader.is_some() && report.moves.incoming.is_none();
+        if claim.topology.epoch != topology.epoch || !is_idle {
+            return None;
+        }
+        group.urls = report.members.iter().map(|member| member.url.clone()).collect();
+    }
+
+    // If each node has a replica of every group, it needs no help to find them.
+    let nodes_of = |group: &Group| -> BTreeSet<String> {
+        group.urls.iter().map(|url| node_of(url).to_owned()).collect()
+    };
+    if groups.windows(2).all(|pair| nodes_of(&pair[0]) == nodes_of(&pair[1])) {
+        return None;
+    }
+
+    // Former URLs stay, because they tell this ring from another one that reuses an address.
+    for (group, old) in groups.iter_mut().zip(&topology.groups) {
+        for url in &old.urls {
+            if group.urls.len() < MEMBERS_MAX && !group.urls.contains(url) {
+                group.urls.push(url.clone());
+            }
+        }
+    }
+
+    let next = Topology { epoch: topology.epoch + 1, groups, ..topology.clone() };
     Some(RebalanceStep::Propose(topology.home, Action::ChangeRing(Box::new(next))))
 }
 
