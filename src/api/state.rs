@@ -5,13 +5,15 @@ use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
+use axum::http::HeaderMap;
 use sagedb_base::limits::REQUESTS_IN_FLIGHT_MAX;
 use sagedb_rpc::within;
 use sagedb_types::deadline::Deadline;
 use sagedb_types::error::{Error, NotAllowed};
-use sagedb_types::http::ReadyBody;
+use sagedb_types::http::{ALL_SHARDS, HEADER_SHARD, ReadyBody};
 use sagedb_users::{Denial, User};
 
+use crate::api::headers::single;
 use crate::api::sender::{current_login, log_denial};
 use crate::backend::Kv;
 use crate::backend::Options;
@@ -73,6 +75,15 @@ impl<B: ?Sized> Api<B> {
 }
 
 impl Api {
+    /// Refuses a request for a span if its `X-Sage-Shard` expects other shards than are served.
+    pub(super) fn check_scope(&self, headers: &HeaderMap) -> Result<(), Error> {
+        match single(headers, &HEADER_SHARD)? {
+            None => Ok(()),
+            Some(ALL_SHARDS) => self.backend.check_scope(None),
+            Some(group) => self.backend.check_scope(Some(group)),
+        }
+    }
+
     /// Whether requests can succeed. This needs no authentication.
     pub(super) fn ready(&self) -> ReadyBody {
         let body = self.backend.ready_for_writes();

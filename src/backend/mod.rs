@@ -107,6 +107,16 @@ pub trait Kv: Measured + Send + Sync + 'static {
     /// [`ClientWrite::RaiseVersions`].
     fn write_all(&self, write: ClientWrite, deadline: Deadline) -> ResultFuture<'_, Deleted>;
 
+    /// Fails unless a span here covers exactly the keys of the group named `group`, or those of all
+    /// groups if that is `None`. By default, a store has all groups.
+    fn check_scope(&self, group: Option<&str>) -> Result<(), Error> {
+        let Some(group) = group else { return Ok(()) };
+        Err(Error::BadRequest(format!(
+            "this is a coordinator, which serves all shards; use the URL of a replica of {group}, \
+             as `sage member list` shows it"
+        )))
+    }
+
     /// Whether requests can succeed now.
     fn ready(&self) -> ReadyBody;
 

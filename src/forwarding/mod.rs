@@ -248,6 +248,23 @@ impl Kv for ForwardingReplica {
         })
     }
 
+    fn check_scope(&self, group: Option<&str>) -> Result<(), Error> {
+        let replica = &self.group.replica;
+        replica.check_formed()?;
+
+        let name = replica.group_name().unwrap_or_default();
+        match group {
+            Some(other) if *other != *name => {
+                Err(Error::BadRequest(format!("this is a replica of {name}, not of {other}")))
+            }
+            None if replica.shares_ring() => Err(Error::BadRequest(format!(
+                "this replica has only the keys of {name}, and its ring has other shards; use the \
+                 URL of a coordinator or node, or --shard {name} to cover only these keys"
+            ))),
+            Some(_) | None => Ok(()),
+        }
+    }
+
     fn ready(&self) -> ReadyBody {
         self.group.replica.ready()
     }

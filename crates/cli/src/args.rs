@@ -86,6 +86,25 @@ impl DatabaseArgs {
     }
 }
 
+/// The shards that a command on many keys covers.
+#[derive(Args, Debug)]
+pub struct ScopeArgs {
+    /// Only the keys of this shard, whose replicas --url must name. By default those of all shards
+    #[arg(long, value_name = "NAME")]
+    shard: Option<String>,
+}
+
+impl ScopeArgs {
+    /// A client of the servers that covers these shards.
+    pub fn client(&self, remote: &RemoteArgs) -> anyhow::Result<Client> {
+        let client = remote.client()?;
+        Ok(match &self.shard {
+            Some(name) => client.with_shard(name),
+            None => client,
+        })
+    }
+}
+
 /// How fresh a read must be.
 #[derive(Args, Clone, Copy, Debug)]
 pub(crate) struct ConsistencyArgs {

@@ -58,10 +58,10 @@ use serde::de::DeserializeOwned;
 use sagedb_types::deadline::Deadline;
 use sagedb_types::error::WriteOutcome;
 use sagedb_types::http::{
-    CONTENT_BYTES, CONTENT_JSON, CONTENT_TEXT, ClusterBody, HEADER_IDEMPOTENCY_KEY,
-    HEADER_MIN_INDEX, HealthBody, PATH_CLUSTER, PATH_HEALTH, PATH_INCR, PATH_KV, PATH_MEMBERS,
-    PATH_READY, PATH_RESTORE, PATH_RING, PATH_ROUTE, PATH_STATUS, PATH_STEP_TIME, PATH_TOUCH,
-    ReadyBody, ReplicaStatus, RouteBody, WriteBody,
+    ALL_SHARDS, CONTENT_BYTES, CONTENT_JSON, CONTENT_TEXT, ClusterBody, HEADER_IDEMPOTENCY_KEY,
+    HEADER_MIN_INDEX, HEADER_SHARD, HealthBody, PATH_CLUSTER, PATH_HEALTH, PATH_INCR, PATH_KV,
+    PATH_MEMBERS, PATH_READY, PATH_RESTORE, PATH_RING, PATH_ROUTE, PATH_STATUS, PATH_STEP_TIME,
+    PATH_TOUCH, ReadyBody, ReplicaStatus, RouteBody, WriteBody,
 };
 use sagedb_types::ids::Index;
 use sagedb_types::kv::consistency::{Consistency, GroupIndex};
@@ -104,6 +104,8 @@ pub struct Client {
     /// The newest position of each shard that this session has seen.
     session: Option<Arc<Positions>>,
     token: Option<AuthToken>,
+    /// The value of [`HEADER_SHARD`].
+    shard: Arc<str>,
 }
 
 type Positions = Mutex<BTreeMap<Arc<str>, Index>>;
@@ -213,6 +215,7 @@ impl Client {
             has_deadline: false,
             session: None,
             token: None,
+            shard: ALL_SHARDS.into(),
         })
     }
 
@@ -254,9 +257,18 @@ impl Client {
         self
     }
 
-    /// A request to one server, with the token.
+    /// Limits scans, counts, backups, and watches and deletions of a prefix to one shard. The
+    /// servers must be its replicas. By default these calls cover all shards, so a replica refuses
+    /// them if its ring has other shards.
+    #[must_use]
+    pub fn with_shard(mut self, name: &str) -> Self {
+        self.shard = name.into();
+        self
+    }
+
+    /// A request to one server, with the token and the expected shard.
     fn request(&self, method: Method, url: String) -> reqwest::RequestBuilder {
-        let request = self.http.request(method, url);
+        let request = self.http.request(method, url).header(&HEADER_SHARD, &*self.shard);
         match &self.token {
             Some(AuthToken(token)) => request.bearer_auth(token),
             None => request,

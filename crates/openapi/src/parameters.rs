@@ -127,6 +127,9 @@ static REQUEST_HEADERS: LazyLock<Json> = LazyLock::new(|| {
         "X-Sage-Min-Index": [POSITIONS, format!(
             "Positions as in `X-Sage-Index`, one of each shard, at most {MIN_INDEXES_MAX}. The read \
              sees at least the state at these positions.")],
+        "X-Sage-Shard": [r"(\*|[A-Za-z0-9._-]+)",
+            "The shard whose keys the request must cover, or `*` for all shards. A server that \
+             would cover other keys refuses the request."],
         "Last-Event-ID": [format!("([A-Za-z0-9_-]*|{POSITIONS})"),
             "The same as `since`, and overrides it. Browsers send it when they reconnect."],
     })

@@ -263,7 +263,11 @@ impl Watcher {
     }
 
     async fn request(&self) -> Result<WatchStream, ClientError> {
-        let client = self.access.library(self.servers.iter().map(|server| &*server.url))?;
+        let mut client = self.access.library(self.servers.iter().map(|server| &*server.url))?;
+        if let Some(group) = &self.received.group {
+            client = client.with_shard(group);
+        }
+
         let keys = if watches_one_key(&self.received.scope) {
             Watched::Key(self.received.scope.to_string())
         } else {

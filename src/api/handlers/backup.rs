@@ -61,6 +61,8 @@ static BACKUPS: LazyLock<Pool> =
     LazyLock::new(|| Pool::new("the list of backups in progress", BACKUPS_MAX));
 
 pub(crate) async fn backup(api: Arc<Api>, call: ApiCall) -> Result<Response, Error> {
+    api.check_scope(call.request.headers())?;
+
     let span = Span::of_prefix(call.query.bound("prefix")?.as_bytes());
     let kv = api.allow(|user| rights::backup(user, &span))?;
     let permit = acquire(&BACKUPS, 1)?;
@@ -329,6 +331,8 @@ fn with_progress(restored: &RestoredBody, catalog: &str, error: Error) -> Error 
 }
 
 pub(crate) async fn restore(api: Arc<Api>, call: ApiCall) -> Result<Response, Error> {
+    api.check_scope(call.request.headers())?;
+
     let merge = call.query.merge()?;
     let deadline = call.query.deadline;
     let _permit = acquire(&api.requests, 1)?;

@@ -26,6 +26,8 @@ use crate::api::state::{Api, ask};
 use crate::backend::Kv;
 
 pub(crate) async fn list(api: Arc<Api>, call: ApiCall) -> Result<Response, Error> {
+    api.check_scope(call.request.headers())?;
+
     let query = &call.query;
     let limit = query.number("limit")?.unwrap_or(SCAN_LIMIT_DEFAULT);
     if !(1..=SCAN_LIMIT_MAX).contains(&limit) {
@@ -117,6 +119,8 @@ fn pattern(query: &QueryParams, database: u8) -> Result<Option<KeyPattern>, Erro
 }
 
 pub(crate) async fn count(api: Arc<Api>, call: ApiCall) -> Result<Response, Error> {
+    api.check_scope(call.request.headers())?;
+
     let query = &call.query;
     let span = Span::of_prefix(query.bound("prefix")?.as_bytes());
     let kv = api.allow(|user| rights::LIST_KEYS.on_span(user, &span))?;
@@ -174,6 +178,8 @@ fn mismatch() -> Error {
 }
 
 pub(crate) async fn delete(api: Arc<Api>, call: ApiCall) -> Result<Response, Error> {
+    api.check_scope(call.request.headers())?;
+
     let prefix = call.query.bound("prefix")?;
     match (prefix.is_empty(), call.query.flag("all")?) {
         // An empty prefix would delete all keys, but usually comes from a variable that was not

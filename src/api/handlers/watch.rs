@@ -51,6 +51,10 @@ pub(crate) async fn watch(api: Arc<Api>, call: ApiCall) -> Result<Response, Erro
 
 async fn open(api: Arc<Api>, call: ApiCall) -> Result<Response, Error> {
     let ApiCall { query, request } = call;
+    if query.has("prefix") {
+        api.check_scope(request.headers())?;
+    }
+
     let watch = Watch {
         filters: query.filters()?,
         interest: Interest::Values,

@@ -5,7 +5,7 @@ use std::process::ExitCode;
 
 use anyhow::bail;
 use clap::{Args, Subcommand};
-use sagedb_cli::args::{DatabaseArgs, RemoteArgs};
+use sagedb_cli::args::{DatabaseArgs, RemoteArgs, ScopeArgs};
 use sagedb_cli::transfer::backup::{Saved, VerifyArgs, save};
 use sagedb_types::kv::scan::Span;
 
@@ -41,12 +41,14 @@ pub(crate) struct BackupArgs {
     database: DatabaseArgs,
     /// Save the keys in the data directories of stopped nodes or replicas instead, consistently.
     /// For a cluster that has lost most of its disks. Each shard needs at least one replica
-    #[arg(long, value_name = "DIR,DIR", value_delimiter = ',')]
+    #[arg(long, value_name = "DIR,DIR", value_delimiter = ',', conflicts_with = "shard")]
     data: Vec<PathBuf>,
     /// With --data, save all that is intact, even if files are corrupt, shards are missing or
     /// transactions are torn. Lists what is lost
     #[arg(long, requires = "data")]
     allow_partial: bool,
+    #[command(flatten)]
+    scope: ScopeArgs,
     #[command(flatten)]
     remote: RemoteArgs,
 }
@@ -65,7 +67,7 @@ impl BackupArgs {
         };
 
         let saved = if self.data.is_empty() {
-            save(&self.remote, &file, &self.prefix).await?
+            save(&self.scope.client(&self.remote)?, &file, &self.prefix).await?
         } else {
             let span = Span::of_prefix(self.prefix.as_bytes());
             let selection = Selection::from_directories(&self.data, span, self.allow_partial)?;

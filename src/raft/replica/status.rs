@@ -84,6 +84,15 @@ impl Replica {
         age.try_into().unwrap_or(u64::MAX)
     }
 
+    /// Whether the ring has other groups, as far as this replica has applied its log.
+    pub(crate) fn shares_ring(&self) -> bool {
+        let own = self.group.id();
+        self.state.read(|state| {
+            let mut groups = state.claim.iter().flat_map(|claim| &claim.topology.groups);
+            groups.any(|group| Some(group.id) != own)
+        })
+    }
+
     /// The users, as far as this replica has applied its log.
     pub(crate) fn users(&self) -> ClusterMetadata {
         self.state.read(|state| state.users.clone())

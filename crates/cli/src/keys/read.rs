@@ -15,7 +15,7 @@ use sagedb_types::value::ValueKind;
 use serde::Serialize;
 use serde_json::value::RawValue;
 
-use crate::args::{ConsistencyArgs, DatabaseArgs, RemoteArgs};
+use crate::args::{ConsistencyArgs, DatabaseArgs, RemoteArgs, ScopeArgs};
 use crate::output::{Format, complain, print, print_line, visible};
 
 /// Print the value of a key
@@ -124,12 +124,14 @@ pub struct ScanKeysArgs {
     #[command(flatten)]
     read: ConsistencyArgs,
     #[command(flatten)]
+    scope: ScopeArgs,
+    #[command(flatten)]
     remote: RemoteArgs,
 }
 
 impl ScanKeysArgs {
     pub(crate) async fn run(self) -> anyhow::Result<ExitCode> {
-        let client = self.remote.client()?;
+        let client = self.scope.client(&self.remote)?;
         let mut left = self.limit.unwrap_or(u64::MAX);
         let mut options = ScanOptions {
             prefix: self.prefix.get()?,
@@ -204,12 +206,14 @@ pub struct CountArgs {
     #[command(flatten)]
     prefix: PrefixArgs,
     #[command(flatten)]
+    scope: ScopeArgs,
+    #[command(flatten)]
     remote: RemoteArgs,
 }
 
 impl CountArgs {
     pub(crate) async fn run(self) -> anyhow::Result<ExitCode> {
-        let count = self.remote.client()?.count(&self.prefix.get()?).await?;
+        let count = self.scope.client(&self.remote)?.count(&self.prefix.get()?).await?;
         self.remote.form.output.print(&CountBody { count }, |body| body.count.to_string())?;
         Ok(ExitCode::SUCCESS)
     }
@@ -227,7 +231,7 @@ Example: two keys, all keys with a prefix, and all changes since a write
 To resume an earlier watch, pass the last id that it printed to --since.")]
 pub struct WatchArgs {
     /// The keys
-    #[arg(value_name = "KEY", required_unless_present = "prefix")]
+    #[arg(value_name = "KEY", required_unless_present = "prefix", conflicts_with = "shard")]
     keys: Vec<String>,
     /// Watch all keys with this prefix; can be repeated. An empty prefix means all keys
     #[arg(long, allow_hyphen_values = true)]
@@ -241,6 +245,8 @@ pub struct WatchArgs {
     #[arg(long, value_name = "CHANGES")]
     limit: Option<u64>,
     #[command(flatten)]
+    scope: ScopeArgs,
+    #[command(flatten)]
     remote: RemoteArgs,
 }
 
@@ -252,7 +258,7 @@ impl WatchArgs {
             keys.push(Watched::Prefix(self.database.prefix(prefix)?));
         }
 
-        let client = self.remote.client()?;
+        let client = self.scope.client(&self.remote)?;
         let mut watch = client.watch(WatchOptions { keys, since: self.since }).await?;
         for _ in 0..self.limit.unwrap_or(u64::MAX) {
             let event = tokio::select! {

@@ -18,7 +18,7 @@ use sagedb_types::units::{UnitError, parse_duration};
 use sagedb_types::value::{Value, ValueError, ValueKind};
 use serde::Deserialize;
 
-use crate::args::{DatabaseArgs, OnceArgs, RemoteArgs};
+use crate::args::{DatabaseArgs, OnceArgs, RemoteArgs, ScopeArgs};
 use crate::output::{Format, complain, print_json, print_line};
 
 /// Why a command failed that can't print its result.
@@ -276,7 +276,7 @@ Example: a key, a key that still has version 17, all keys with a prefix, and eve
   sage del --all")]
 pub struct DelArgs {
     /// The key
-    #[arg(required_unless_present_any = ["prefix", "all"])]
+    #[arg(required_unless_present_any = ["prefix", "all"], conflicts_with = "shard")]
     key: Option<String>,
     /// Delete all keys with this prefix instead
     #[arg(
@@ -293,6 +293,8 @@ pub struct DelArgs {
     #[arg(long, requires = "all")]
     yes: bool,
     #[command(flatten)]
+    scope: ScopeArgs,
+    #[command(flatten)]
     once: OnceArgs,
     #[command(flatten)]
     write: WriteArgs,
@@ -300,7 +302,7 @@ pub struct DelArgs {
 
 impl DelArgs {
     pub(crate) async fn run(self) -> anyhow::Result<ExitCode> {
-        let client = self.write.remote.client()?;
+        let client = self.scope.client(&self.write.remote)?;
         if let Some(key) = &self.key {
             let key = self.write.database.key(key);
             let written = client.delete_with(&key, &self.write.options(self.once)).await;

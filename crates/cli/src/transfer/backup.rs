@@ -15,7 +15,7 @@ use sagedb_types::kv::scan::Span;
 use serde::Serialize;
 use tokio::time::sleep;
 
-use crate::args::{FormArgs, RemoteArgs};
+use crate::args::FormArgs;
 use crate::output::{end_progress, key_count, remark, show_bytes};
 use crate::progress::ProgressPrinter;
 use crate::signals::interrupted;
@@ -71,23 +71,18 @@ impl Saved {
 
 /// Saves the keys with a prefix to a file. Starts again if the connection is lost.
 pub fn save<'a>(
-    remote: &'a RemoteArgs,
+    client: &'a Client,
     file: &'a Path,
     prefix: &'a str,
 ) -> BoxFuture<'a, anyhow::Result<Saved>> {
-    Box::pin(save_with_retries(remote, file, prefix))
+    Box::pin(save_with_retries(client, file, prefix))
 }
 
-async fn save_with_retries(
-    remote: &RemoteArgs,
-    file: &Path,
-    prefix: &str,
-) -> anyhow::Result<Saved> {
-    let client = remote.client()?;
+async fn save_with_retries(client: &Client, file: &Path, prefix: &str) -> anyhow::Result<Saved> {
     let mut attempt = 1;
     loop {
         let saved = tokio::select! {
-            saved = save_once(&client, file, prefix) => saved,
+            saved = save_once(client, file, prefix) => saved,
             interrupted = interrupted() => {
                 interrupted?;
                 bail!("interrupted; nothing was saved");

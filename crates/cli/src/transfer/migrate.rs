@@ -95,7 +95,7 @@ impl MigrateArgs {
     async fn export(&self) -> anyhow::Result<File> {
         let dir = tempfile::tempdir()?;
         let path = dir.path().join("sage.rdb");
-        save(&self.remote, &path, "").await?;
+        save(&self.remote.client()?, &path, "").await?;
         Ok(File::open(path)?)
     }
 

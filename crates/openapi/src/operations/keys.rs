@@ -145,6 +145,7 @@ pub const LIST_KEYS: ApiOperation = ApiOperation {
     description: "Request the next page with the same parameters and the `cursor` of the last \
                   page. Only `\"cursor\":null` means that there are no more keys.",
     query: LIST_QUERY,
+    headers: &["X-Sage-Shard"],
     responses: &[(200, "a page", Content::Json("PageBody"), &[])],
     ..MANY_KEYS
 };
@@ -157,6 +158,7 @@ pub const DELETE_KEYS: ApiOperation = ApiOperation {
     description: "Requires a `prefix` that is not empty, or `all=true`. Keys are deleted in \
                   several steps. After a `504` it is safe to send the request again.",
     query: &["prefix", "all", "timeout"],
+    headers: &["X-Sage-Shard"],
     responses: &[(200, "the keys are deleted", Content::Json("DeletedBody"), &[])],
     ..MANY_KEYS
 };
@@ -166,6 +168,7 @@ pub const COUNT: ApiOperation = ApiOperation {
     id: "countKeys",
     summary: "Count keys",
     query: &["prefix", "consistency", "timeout"],
+    headers: &["X-Sage-Shard"],
     responses: &[(200, "the number of keys", Content::Json("CountBody"), &[])],
     ..MANY_KEYS
 };
@@ -220,7 +223,7 @@ pub const WATCH: ApiOperation = ApiOperation {
                   comment. `timeout` applies only to the start of the stream.",
     query: &["key", "prefix", "since", "timeout"],
     repeatable: &["key", "prefix"],
-    headers: &["Last-Event-ID"],
+    headers: &["Last-Event-ID", "X-Sage-Shard"],
     responses: &[(200, "the changes", Content::Text(CONTENT_EVENTS), &[])],
     more_errors: &[Code::Compacted],
     ..MANY_KEYS
@@ -234,6 +237,7 @@ pub const BACKUP: ApiOperation = ApiOperation {
                   and a checksum. All keys are those of one moment. A stream without a footer is \
                   incomplete. `timeout` applies only to the start of the stream.",
     query: &["prefix", "timeout"],
+    headers: &["X-Sage-Shard"],
     responses: &[(200, "the backup", Content::Text(CONTENT_LINES), &[])],
     ..MANY_KEYS
 };
@@ -249,6 +253,7 @@ pub const RESTORE: ApiOperation = ApiOperation {
                   request again, unless others write the same keys and `merge` is `file`. The \
                   header also restores the search indexes, as does a line with only its `catalog`.",
     query: &["merge", "timeout"],
+    headers: &["X-Sage-Shard"],
     body: Content::Text(CONTENT_LINES),
     responses: &[(200, "the keys are restored", Content::Json("RestoredBody"), &[])],
     more_errors: &[Code::OutOfMemoryBudget, Code::DiskFull, Code::ChangeRefused],

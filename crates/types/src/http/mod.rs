@@ -95,6 +95,10 @@ pub static HEADER_INDEX: HeaderName = HeaderName::from_static("x-sage-index");
 pub static HEADER_IDEMPOTENCY_KEY: HeaderName = HeaderName::from_static("idempotency-key");
 /// The positions `<group>:<index>`, separated by commas, that a read must include.
 pub static HEADER_MIN_INDEX: HeaderName = HeaderName::from_static("x-sage-min-index");
+/// The shard whose keys a request for a span must cover, or [`ALL_SHARDS`].
+pub static HEADER_SHARD: HeaderName = HeaderName::from_static("x-sage-shard");
+/// The value of [`HEADER_SHARD`] for the whole ring.
+pub const ALL_SHARDS: &str = "*";
 /// The most that a stale read may lag behind, in milliseconds; `unknown` if the replica has not
 /// heard from a leader.
 pub static HEADER_LAG: HeaderName = HeaderName::from_static("x-sage-lag");

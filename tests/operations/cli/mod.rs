@@ -1,5 +1,7 @@
 //! The command line: what commands print, how they exit, and what they refuse.
 
+mod mistakes;
+
 use rustix::process::Signal;
 use sagedb_types::error::Error;
 use serde_json::{Value as Json, json};

@@ -1,0 +1,45 @@
+//! A command does what its arguments say, or refuses before it changes anything.
+
+use crate::common::world::World;
+
+#[tokio::test]
+async fn one_shard_never_passes_for_the_whole_ring() {
+    let mut world = World::new();
+    let ([red, green], coordinator) = world.cluster([1, 1]).await;
+    for key in 0..40 {
+        world.http.put(&coordinator.url, &format!("k{key}"), "v").await.expect(200);
+    }
+    world.sage(&coordinator.url, &["backup", "all.jsonl"]).await.exited(0);
+
+    let shards = format!("{},{}", red.url(0), green.url(0));
+    for command in [
+        "sage backup some.jsonl",
+        "sage count",
+        "sage scan",
+        "sage watch --prefix k",
+        "sage del --prefix k",
+        "sage del --all --yes",
+        "sage restore all.jsonl --merge file",
+    ] {
+        world.shell(&shards, command).await.refused(&["coordinator", "--shard red"]);
+    }
+    assert!(!world.directory().join("some.jsonl").exists());
+
+    let delete_green = "sage del --all --yes --shard green";
+    world.shell(red.url(0), delete_green).await.refused(&["of red, not of green"]);
+    world.shell(&coordinator.url, delete_green).await.refused(&["a replica of green"]);
+    assert_eq!(world.sage(&coordinator.url, &["count"]).await.exited(0), "40\n");
+
+    let saved = world.shell(red.url(0), "sage backup red.jsonl --shard red -o json").await.json(0);
+    world.shell(green.url(0), delete_green).await.exited(0);
+    let left = world.sage(&coordinator.url, &["count"]).await.json(0);
+    assert!(left == saved["keys"] && left != 40, "{left} keys are left; {saved}");
+}
+
+#[tokio::test]
+async fn the_only_shard_of_a_ring_has_all_keys() {
+    let mut world = World::new();
+    let ([red], coordinator) = world.cluster([1]).await;
+    world.http.put(&coordinator.url, "k", "v").await.expect(200);
+    assert_eq!(world.sage(red.url(0), &["count"]).await.exited(0), "1\n");
+}
