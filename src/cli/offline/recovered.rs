@@ -6,6 +6,7 @@ use anyhow::ensure;
 use keyspace::redis::names;
 use sagedb_cli::output::{end_progress, key_count, remark};
 use sagedb_cli::progress::ProgressPrinter;
+use sagedb_cli::transfer::backup::NO_KEY_SELECTED;
 use sagedb_migrate::backup::{Renderer, catalog_within};
 use sagedb_platform::usable_memory;
 use sagedb_protocol::backup::{expiry_shift_ms, shift_expiry};
@@ -192,7 +193,8 @@ impl Selection {
 
         let total = header.groups.iter().map(|group| group.keys).sum();
         if total == 0 {
-            remark("no keys were found; check --at, and that --prefix is not a pattern");
+            ensure!(self.span == Span::default(), NO_KEY_SELECTED);
+            remark("no keys were found; check --at");
         }
 
         let mut lines = Renderer::new(&header, write)?;

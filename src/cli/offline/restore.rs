@@ -6,7 +6,7 @@ use std::process::ExitCode;
 use anyhow::{bail, ensure};
 use clap::Args;
 use sagedb_cli::args::{DatabaseArgs, RemoteArgs, one_of};
-use sagedb_cli::transfer::backup::{CheckedSource, Saved};
+use sagedb_cli::transfer::backup::{CheckedSource, NO_KEY_SELECTED, Saved};
 use sagedb_cli::transfer::restore::Restore;
 use sagedb_types::clock::{Clock, SystemClock};
 use sagedb_types::kv::scan::Span;
@@ -46,8 +46,8 @@ pub(crate) struct RestoreArgs {
     #[arg(long, value_name = "TIME", value_parser = RestoreTime::parse)]
     at: Option<RestoreTime>,
     /// Only keys with this prefix
-    #[arg(long, default_value = "", hide_default_value = true, allow_hyphen_values = true)]
-    prefix: String,
+    #[arg(long, allow_hyphen_values = true)]
+    prefix: Option<String>,
     #[command(flatten)]
     database: DatabaseArgs,
     /// Write the keys of an archive to this file instead, as `sage backup` does
@@ -88,41 +88,50 @@ fn merges() -> impl clap::builder::TypedValueParser<Value = Merge> {
 }
 
 impl RestoreArgs {
-    pub(crate) async fn run(mut self) -> anyhow::Result<ExitCode> {
-        self.prefix = self.database.prefix(&self.prefix)?;
+    pub(crate) async fn run(self) -> anyhow::Result<ExitCode> {
+        // An empty prefix is usually a variable that was not set.
+        let prefix = self.prefix.as_deref();
+        ensure!(prefix != Some(""), "--prefix is empty; to restore all keys, leave it out");
+        let prefix = &self.database.prefix(prefix.unwrap_or_default())?;
+
         let archive = self.file.to_str().filter(|path| path.contains("://") || self.file.is_dir());
+        let needs_archive =
+            self.at.is_some() || self.to.is_some() || self.shift_expiry || self.allow_partial;
         ensure!(
-            archive.is_some() || self.at.is_none() && self.to.is_none() && !self.shift_expiry,
-            "--at, --to and --shift-expiry need an archive, but {} is neither a directory nor s3://bucket/prefix",
+            archive.is_some() || !needs_archive,
+            "--at, --to, --allow-partial and --shift-expiry need an archive, but {} is neither a \
+             directory nor s3://bucket/prefix",
             self.file.display()
         );
 
         if let (Some(archive), Some(file)) = (archive, &self.to) {
-            let selection = self.recover(archive).await?;
+            let selection = self.recover(archive, prefix).await?;
             return Saved::write(&|write| selection.render(write), file)?.print(&self.remote.form);
         }
 
         let restore = Restore {
             client: self.remote.client()?,
             remote: &self.remote,
-            prefix: &self.prefix,
+            prefix,
             merge: self.merge,
             with_users: self.with_users,
             with_settings: self.with_settings,
             without_indexes: self.without_indexes,
         };
-        let Some(archive) = archive else { return restore.run(self.read_file()?, None).await };
+        let Some(archive) = archive else {
+            return restore.run(self.read_file(prefix)?, None).await;
+        };
 
         // Before the download, which takes long.
         restore.check_target().await?;
-        let selection = self.recover(archive).await?;
+        let selection = self.recover(archive, prefix).await?;
         let source = CheckedSource::of_lines(&|write| selection.render(write))?;
         let point = show_time(selection.time);
         drop(selection);
         restore.run(source, Some(point)).await
     }
 
-    async fn recover(&self, location: &str) -> anyhow::Result<Selection> {
+    async fn recover(&self, location: &str, prefix: &str) -> anyhow::Result<Selection> {
         let mut catalogs = self.key.catalogs(location).await?;
         if catalogs.len() > 1 {
             let location = location.trim_end_matches('/');
@@ -146,7 +155,7 @@ impl RestoreArgs {
             None => None,
         };
 
-        let span = Span::of_prefix(self.prefix.as_bytes());
+        let span = Span::of_prefix(prefix.as_bytes());
         let mut selection = block_in_place(|| {
             Selection::from_archive(catalogs.remove(0), span, point, self.allow_partial)
         })?;
@@ -159,8 +168,10 @@ impl RestoreArgs {
         Ok(selection)
     }
 
-    fn read_file(&self) -> anyhow::Result<CheckedSource> {
-        let source = CheckedSource::of_file(&self.file, Span::of_prefix(self.prefix.as_bytes()))?;
+    fn read_file(&self, prefix: &str) -> anyhow::Result<CheckedSource> {
+        let source = CheckedSource::of_file(&self.file, Span::of_prefix(prefix.as_bytes()))?;
+        ensure!(source.content.keys > 0 || prefix.is_empty(), NO_KEY_SELECTED);
+
         let has_content = source.content.header.is_some() || source.content.items() > 0;
         ensure!(has_content, "{} has no keys", self.file.display());
         Ok(source)

@@ -142,7 +142,8 @@ impl Case {
             let ended = Command::from(launch.command()).output().await.expect("it can be started");
             let stderr = String::from_utf8_lossy(&ended.stderr);
             let error = stderr.lines().last().filter(|_| !ended.status.success())?;
-            Some(format!("{prefix} {history:#?}\n{error}\n"))
+            let has_keys = !error.contains("no key matches");
+            has_keys.then(|| format!("{prefix} {history:#?}\n{error}\n"))
         };
         join_all(self.families.iter().map(failure)).await.into_iter().flatten().collect()
     }

@@ -43,3 +43,28 @@ async fn the_only_shard_of_a_ring_has_all_keys() {
     world.http.put(&coordinator.url, "k", "v").await.expect(200);
     assert_eq!(world.sage(red.url(0), &["count"]).await.exited(0), "1\n");
 }
+
+#[tokio::test]
+async fn a_backup_or_restore_that_selects_no_key_is_refused() {
+    let mut world = World::new();
+    let mut dev = world.dev(&["--nodes", "1"]);
+    world.start(&mut dev).await;
+    let prepare = "sage put user:1 old && sage backup saved && sage put user:1 new";
+    world.shell(&dev.url, prepare).await.exited(0);
+
+    for (command, reason) in [
+        ("sage restore saved --prefix typo", "no key matches"),
+        ("sage restore saved --db 3", "no key matches"),
+        ("sage restore saved --merge file --prefix ''", "--prefix is empty"),
+        ("sage restore saved --merge file --allow-partial", "need an archive"),
+        ("sage backup saved --prefix 'user:*'", "no key matches"),
+    ] {
+        world.shell(&dev.url, command).await.refused(&[reason]);
+    }
+    assert_eq!(world.sage(&dev.url, &["get", "user:1"]).await.exited(0), "new\n");
+
+    dev.kill();
+    let offline = "sage backup saved --data dev-data/node-1 --prefix typo";
+    world.shell("", offline).await.refused(&["no key matches"]);
+    assert_eq!(world.shell("", "sage backup verify saved -o json").await.json(0)["keys"], 1);
+}

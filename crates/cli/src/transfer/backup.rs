@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 use std::time::Duration;
 
-use anyhow::{Context, bail};
+use anyhow::{Context, bail, ensure};
 use clap::Args;
 use futures::future::BoxFuture;
 use sagedb_client::{Client, ClientError};
@@ -22,6 +22,10 @@ use crate::signals::interrupted;
 
 /// The most attempts at a backup.
 const BACKUP_ATTEMPTS: u32 = 5;
+
+/// The error for an empty selection, which usually comes from a typo or a pattern.
+pub const NO_KEY_SELECTED: &str =
+    "no key matches --prefix and --db (a prefix is not a pattern); nothing was written";
 
 /// Passes each line of a backup to its argument, and returns the number of keys.
 pub type RenderLines<'a> =
@@ -120,6 +124,7 @@ async fn save_once(client: &Client, file: &Path, prefix: &str) -> anyhow::Result
     }
 
     let keys = download.keys();
+    ensure!(keys > 0 || prefix.is_empty(), NO_KEY_SELECTED);
     let omits_indexes = download.omits_indexes();
     Ok(Saved { file: file.to_owned(), keys, bytes: download.finish()?, omits_indexes })
 }
