@@ -156,7 +156,9 @@ impl QueryParams {
     /// A flag, `false` by default.
     pub(super) fn flag(&self, name: &str) -> Result<bool, Error> {
         match self.text(name) {
-            None | Some("" | "false") => Ok(false),
+            None | Some("false") => Ok(false),
+            // `?raw` may be meant as true, but `?all=$UNSET` must not delete all keys.
+            Some("") => Err(invalid(name, "needs a value; true or false")),
             Some("true") => Ok(true),
             Some(_) => Err(invalid(name, "unknown; true or false")),
         }

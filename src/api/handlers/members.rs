@@ -60,6 +60,9 @@ fn parse(query: &QueryParams) -> Result<MemberChange, Error> {
     let remove = url("remove")?;
     let lead = url("lead")?;
     let force = query.flag("force")?;
+    if force && remove.is_none() {
+        return Err(invalid("force", "needs remove"));
+    }
 
     match (add, remove, lead, query.flag("finalize")?) {
         (None, None, None, true) => Ok(MemberChange::Finalize),

@@ -184,7 +184,7 @@ async fn a_scan_returns_the_index_of_each_group(subject: &Subject) {
 }
 
 async fn empty_parameters_have_no_effect(subject: &Subject) {
-    let empty = "&start=&end=&limit=100&reverse=&keys_only=&cursor=";
+    let empty = "&start=&end=&limit=100&cursor=";
     let bare = page(subject, "").await;
     let empty = page(subject, empty).await;
     assert_eq!(bare, empty);
@@ -256,7 +256,9 @@ async fn all_keys_with_a_prefix_are_deleted(subject: &Subject) {
 
 async fn deleting_every_key_needs_a_confirmation(subject: &Subject) {
     fill(subject).await;
-    for every_key in ["/keys", "/keys?prefix=", "/keys?prefix=&all=", "/keys?all=false"] {
+    for every_key in
+        ["/keys", "/keys?prefix=", "/keys?prefix=&all=", "/keys?all", "/keys?all=false"]
+    {
         let refused = subject.send("DELETE", every_key, &[], b"").await;
         assert_refused(&refused, 400, "invalid_parameter");
         assert_eq!(refused.json()["outcome"], "not_applied");

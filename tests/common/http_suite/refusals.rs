@@ -84,6 +84,8 @@ async fn invalid_parameters_are_refused_by_name(subject: &Subject) {
     let cases = [
         ("GET", "consistency=eventual", "consistency"),
         ("GET", "consistency=", "consistency"),
+        ("GET", "raw", "raw"),
+        ("GET", "raw=", "raw"),
         ("GET", "raw=1", "raw"),
         ("GET", "Raw=true", "Raw"),
         ("GET", "raw=true&raw=true", "raw"),

@@ -68,3 +68,18 @@ async fn a_backup_or_restore_that_selects_no_key_is_refused() {
     world.shell("", offline).await.refused(&["no key matches"]);
     assert_eq!(world.shell("", "sage backup verify saved -o json").await.json(0)["keys"], 1);
 }
+
+#[tokio::test]
+async fn a_query_parameter_without_effect_is_refused() {
+    let mut world = World::new();
+    let group = world.start_group("group", 1, &[]).await;
+    for (method, target) in [
+        ("GET", "/kv?key=k&raw"),
+        ("GET", "/keys?reverse"),
+        ("GET", "/keys?keys_only="),
+        ("POST", "/members?finalize=true&force=true"),
+    ] {
+        let refused = world.http.call(method, &format!("{}{target}", group.url(0)), "").await;
+        assert_eq!(refused.expect(400).json()["code"], "invalid_parameter", "{target}");
+    }
+}
