@@ -16,7 +16,7 @@ use std::io::{self, IsTerminal};
 use std::process::ExitCode;
 use std::time::Duration;
 
-use anyhow::Context;
+use anyhow::{Context, ensure};
 use args::one_of;
 use clap::error::ErrorKind;
 use clap::{CommandFactory, FromArgMatches, Parser, Subcommand};
@@ -28,7 +28,7 @@ use sagedb_cli::output::{Format, complain, usage_line};
 use sagedb_cli::{ClientCommand, LeaderMove};
 use sagedb_types::http::ReplicaStatus;
 use tracing_subscriber::Layer as _;
-use tracing_subscriber::filter::Targets;
+use tracing_subscriber::filter::{LevelFilter, Targets};
 use tracing_subscriber::layer::SubscriberExt as _;
 use tracing_subscriber::util::SubscriberInitExt as _;
 
@@ -173,9 +173,8 @@ fn start(cli: Cli, line: &CommandLine) -> anyhow::Result<ExitCode> {
         _ => LOG_DEFAULT,
     };
     let log = cli.log.as_deref().unwrap_or(default);
-    let filter: Targets = log.parse().with_context(|| format!("--log {log} is not a filter"))?;
-    // Its lines can contain credentials.
-    let filter = filter.with_target("object_store", tracing::level_filters::LevelFilter::OFF);
+    let filter =
+        log_filter(log, default).with_context(|| format!("--log {log} is not a filter"))?;
 
     let lines = tracing_subscriber::fmt::layer().with_writer(|| logs::Stderr);
     let lines = match cli.log_format {
@@ -227,6 +226,32 @@ fn start(cli: Cli, line: &CommandLine) -> anyhow::Result<ExitCode> {
         Ok(panic) => std::panic::resume_unwind(panic),
         Err(error) => Err(error.into()),
     })
+}
+
+/// Parses `--log`. If it has only levels of modules, `default` applies to the other modules.
+fn log_filter(given: &str, default: &str) -> anyhow::Result<Targets> {
+    let mut directives = Vec::new();
+    let mut has_level = false;
+    for directive in given.split(',').map(str::trim).filter(|text| !text.is_empty()) {
+        // Redis and syslog spell the level this way.
+        let directive = if directive.eq_ignore_ascii_case("warning") { "warn" } else { directive };
+
+        // `Targets` would take a misspelt level for a module, and log nothing else.
+        let is_level = directive.parse::<LevelFilter>().is_ok();
+        let is_module = directive.contains(['=', ':'])
+            || ["sagedb", "openraft"].iter().any(|name| directive.starts_with(name));
+        ensure!(is_level || is_module, "expected error, warn, info, debug, trace or MODULE=LEVEL");
+
+        has_level |= is_level;
+        directives.push(directive);
+    }
+    if !has_level {
+        directives.insert(0, default);
+    }
+
+    // The lines of `object_store` can contain credentials.
+    let filter: Targets = directives.join(",").parse()?;
+    Ok(filter.with_target("object_store", LevelFilter::OFF))
 }
 
 /// Prints help or the version, or one line about invalid arguments.

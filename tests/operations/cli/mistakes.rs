@@ -83,3 +83,14 @@ async fn a_query_parameter_without_effect_is_refused() {
         assert_eq!(refused.expect(400).json()["code"], "invalid_parameter", "{target}");
     }
 }
+
+#[tokio::test]
+async fn a_mistake_in_the_log_filter_never_turns_logging_off() {
+    let world = World::new();
+    for filter in ["warning", "raft=debug", "warn,"] {
+        let command = format!("SAGE_QUORM=1 sage shard --quorum 0 --log {filter}");
+        let ended = world.shell("", &command).await;
+        assert!(ended.stderr.contains("SAGE_QUORM is not a setting"), "{filter}: {ended:?}");
+    }
+    world.shell("", "sage completions bash --log verbose").await.refused(&["--log", "debug"]);
+}
