@@ -26,6 +26,9 @@ use crate::output::Format;
 /// must be written as two arguments.
 const REPLACE_DATA: [(&str, &str); 2] = [("put", "file"), ("del", "prefix")];
 
+/// The commands that run a server.
+const SERVERS: [&str; 5] = ["dev", "node", "redis-server", "shard", "coordinator"];
+
 /// How to pass data that looks like a flag.
 const HINT: &str = "write -- before a key or value that begins with a dash";
 
@@ -152,8 +155,9 @@ impl CommandLine {
         }
 
         // A server with a misspelt `SAGE_QUORM=3` is less safe than its operator believes.
-        if ["dev", "node", "redis-server", "shard", "coordinator"].contains(&name) {
+        if SERVERS.contains(&name) {
             ignored.extend(unknown_variables(&self.command));
+            ignored.extend(variables_of_other_servers(&self.command, name));
         }
         ignored
     }
@@ -307,6 +311,27 @@ fn unknown_variables(command: &Command) -> BTreeSet<String> {
         .filter(|name| name.starts_with("SAGE_") && !known.contains(name) && !is_service(name))
         .map(|name| format!("{name} is not a setting and has no effect"))
         .collect()
+}
+
+/// Warnings about variables of flags that only other servers have. For example, `sage node` with
+/// `SAGE_REPLICAS` instead of `SAGE_JOIN` is not replicated.
+fn variables_of_other_servers(all: &Command, server: &str) -> BTreeSet<String> {
+    let flags_of = |name| all.find_subcommand(name).into_iter().flat_map(Command::get_arguments);
+
+    // `sage redis-server` runs a node. Variables of clients may be meant for later commands.
+    let own = flags_of(if server == "redis-server" { "node" } else { server });
+    let expected: BTreeSet<_> = own.chain(flags_of("status")).map(Arg::get_long).collect();
+
+    let mut warnings = BTreeSet::new();
+    for flag in SERVERS.into_iter().flat_map(flags_of) {
+        if !expected.contains(&flag.get_long())
+            && let Some(variable) = flag.get_env()
+            && env::var_os(variable).is_some_and(|value| !value.is_empty())
+        {
+            warnings.insert(format!("{} has no effect on `sage {server}`", variable.display()));
+        }
+    }
+    warnings
 }
 
 /// Makes flags ignore those of their variables that have no usable value. Adds the warnings to

@@ -17,6 +17,7 @@ use crate::archive::dates::SHARD_TIME;
 use crate::archive::envelope::ArchiveKey;
 use crate::archive::progress::ArchiveOptions;
 
+const RETENTION_DEFAULT: &str = "7d";
 const RETENTION_MIN: Duration = Duration::from_secs(4);
 
 /// The flags of a server.
@@ -27,7 +28,7 @@ pub(crate) struct ArchivingArgs {
     #[arg(long, env = "SAGE_ARCHIVE", value_name = "URL|DIR", hide_env_values = true)]
     archive: Option<String>,
     /// For how long every point in time can be restored
-    #[arg(long, env = "SAGE_ARCHIVE_RETENTION", value_name = "TIME", default_value = "7d", value_parser = parse_duration)]
+    #[arg(long, env = "SAGE_ARCHIVE_RETENTION", value_name = "TIME", default_value = RETENTION_DEFAULT, value_parser = parse_duration)]
     archive_retention: Duration,
     #[command(flatten)]
     key: ArchiveKeyArgs,
@@ -44,6 +45,9 @@ impl ArchivingArgs {
     pub(crate) fn options(&self) -> anyhow::Result<Option<ArchiveOptions>> {
         let Some(location) = self.archive.as_deref().filter(|given| !given.is_empty()) else {
             ensure!(self.key.archive_key.is_none(), "--archive-key needs --archive");
+            if self.archive_retention != parse_duration(RETENTION_DEFAULT)? {
+                tracing::warn!("--archive-retention has no effect without --archive");
+            }
             return Ok(None);
         };
         ensure!(

@@ -167,6 +167,9 @@ impl ServerArgs {
         let [Some(cert), Some(key), Some(authority)] = files else {
             let secure = urls.iter().find(|url| url.starts_with("https:"));
             ensure!(secure.is_none(), "{} needs --tls-cert", secure.map_or("", |url| url));
+            if self.tls_ca.is_some() {
+                tracing::warn!("--tls-ca has no effect without --tls-cert; this server has no TLS");
+            }
             return Ok(None);
         };
 

@@ -94,3 +94,17 @@ async fn a_mistake_in_the_log_filter_never_turns_logging_off() {
     }
     world.shell("", "sage completions bash --log verbose").await.refused(&["--log", "debug"]);
 }
+
+#[tokio::test]
+async fn a_server_warns_of_settings_without_effect_and_starts() {
+    let mut world = World::new();
+    let mut group = world.group("group", 1, &["--tls-ca", "ca.pem", "--archive-retention", "1d"]);
+    group.nodes[0].launch.env.push(("SAGE_JOIN".into(), "m1:4000,m2:4000".into()));
+    group.start_all();
+    group.until_ready().await;
+
+    let log = group.log(0);
+    for setting in ["SAGE_JOIN", "--tls-ca", "--archive-retention"] {
+        assert!(log.contains(&format!("{setting} has no effect")), "{setting}: {log}");
+    }
+}
