@@ -108,3 +108,13 @@ async fn a_server_warns_of_settings_without_effect_and_starts() {
         assert!(log.contains(&format!("{setting} has no effect")), "{setting}: {log}");
     }
 }
+
+#[tokio::test]
+async fn certificates_are_made_for_all_hosts_or_for_none() {
+    let world = World::new();
+    world.shell("", "sage cert new certs --hosts m1").await.exited(0);
+    world.shell("", "sage cert new certs --hosts m2,m1").await.refused(&["m1.key"]);
+    world.shell("", "sage cert new certs --hosts m3,m3").await.refused(&["m3"]);
+    world.shell("", "rm certs/ca.key; sage cert new certs --hosts m4").await.refused(&["ca.pem"]);
+    assert_eq!(world.shell("", "ls certs").await.exited(0), "ca.pem\nm1.key\nm1.pem\n");
+}

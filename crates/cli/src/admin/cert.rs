@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 use std::time::{Duration, SystemTime};
 
-use anyhow::Context;
+use anyhow::{Context, ensure};
 use clap::{Args, Subcommand};
 use rcgen::{
     BasicConstraints, CertificateParams, DnType, ExtendedKeyUsagePurpose, IsCa, Issuer, KeyPair,
@@ -65,6 +65,7 @@ struct NewArgs {
 impl CertArgs {
     pub(crate) fn run(self) -> anyhow::Result<ExitCode> {
         let CertCommand::New(NewArgs { dir, hosts, also }) = self.command;
+        check_unused(&dir, &hosts)?;
         fs::create_dir_all(&dir).with_context(|| dir.display().to_string())?;
 
         // Reuse an existing authority, so that the running servers accept the new certificates.
@@ -105,6 +106,25 @@ impl CertArgs {
         ))?;
         Ok(ExitCode::SUCCESS)
     }
+}
+
+/// Fails if the command would stop halfway, because one of its files exists.
+fn check_unused(dir: &Path, hosts: &[String]) -> anyhow::Result<()> {
+    ensure!(
+        dir.join("ca.key").exists() || !dir.join("ca.pem").exists(),
+        "{} has ca.pem but no ca.key; put the key back, or use another directory",
+        dir.display()
+    );
+
+    let mut names = BTreeSet::from(["ca"]);
+    for host in hosts {
+        ensure!(names.insert(host), "--hosts would write {host}.pem twice");
+        for extension in ["key", "pem"] {
+            let file = dir.join(format!("{host}.{extension}"));
+            ensure!(!file.exists(), "{} exists; nothing was written", file.display());
+        }
+    }
+    Ok(())
 }
 
 /// With rcgen's default, P-384, a handshake would take 0.6 ms more of the server's processor time.
