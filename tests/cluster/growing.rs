@@ -361,8 +361,10 @@ async fn a_group_that_leaves_can_stay_after_all_if_the_others_lack_capacity_for_
 async fn keys_wait_for_new_groups(outage: Duration) {
     let mut world = World::new();
     let (_groups, cluster) = world.cluster([1, 1]).await;
-    let flags = ["--id", "blue", "--min-free-disk", "1000000GiB"];
-    let mut blue = world.start_group("blue", 1, &flags).await;
+    let mut blue = world.start_group("blue", 1, &["--id", "blue"]).await;
+    blue.nodes[0].launch.args.push("--min-free-disk=1000000GiB".into());
+    blue.restart(0);
+    blue.until_ready().await;
     let mut yellow = world.start_group("yellow", 3, &["--id", "yellow"]).await;
     let http = world.http.clone();
     let url = cluster.url.clone();
@@ -385,9 +387,7 @@ async fn keys_wait_for_new_groups(outage: Duration) {
     yellow.kill(1);
     yellow.kill(2);
     workers.until_more(200).await;
-    let args = &mut blue.nodes[0].launch.args;
-    let flag = args.iter().position(|arg| *arg == flags[2]).expect("the flag");
-    args.drain(flag..flag + 2);
+    blue.nodes[0].launch.args.pop();
     blue.restart(0);
     until_waiting(&http, &url, "yellow to respond").await;
     sleep(outage).await;

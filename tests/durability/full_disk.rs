@@ -39,7 +39,11 @@ async fn until_full(http: &Http, url: &str) {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn nearly_full_disks_refuse_puts_and_nothing_else_until_most_have_space() {
     let mut world = World::new();
-    let mut group = world.start_group("group", 3, &["--min-free-disk", FULL]).await;
+    let mut group = world.start_group("group", 3, &["--min-free-disk", "1MiB"]).await;
+    for at in 0..3 {
+        restart_with(&mut group, at, FULL);
+    }
+    group.until_ready().await;
     let coordinator = world.start_coordinator([&group]).await;
     let leader = group.leader().await;
     until_full(&world.http, group.url(leader)).await;
@@ -72,6 +76,30 @@ async fn nearly_full_disks_refuse_puts_and_nothing_else_until_most_have_space() 
     let full = full.expect("a follower with space");
     restart_with(&mut group, full, FULL);
     until_full(&world.http, &coordinator.url).await;
+}
+
+#[test]
+#[ignore = "needs mount namespaces"]
+fn a_new_server_refuses_a_volume_on_which_it_could_not_write() {
+    with_mounts(async || {
+        // The second volume is larger than the reserve, but the log takes the rest.
+        for size in ["128m", "140m"] {
+            let mut world = World::new();
+            let _mounted = Mounted::new(world.directory().join("small"), size);
+            let port = world.port();
+            let flags = ["--port", &port.to_string(), "--data", "small/data"];
+            for command in ["node", "shard", "dev"] {
+                let ended = world.sage("", &[&[command], &flags[..]].concat()).await;
+                ended.refused(&["would refuse every write", "--min-free-disk"]);
+            }
+            assert!(!world.directory().join("small/data").exists());
+
+            let args = [&["node", "--min-free-disk", "32MiB"], &flags[..]].concat();
+            let mut node = world.server(port, &args);
+            world.start(&mut node).await;
+            world.http.put(&node.url, "k", "v").await.expect(200);
+        }
+    });
 }
 
 /// A small file system in memory.

@@ -307,6 +307,13 @@ impl Cluster {
 
     /// Starts a process unless it is running.
     pub(crate) fn start_one(&self, at: usize) -> Result<()> {
+        // A new replica refuses to start on a full disk, so it gets a new disk, too.
+        if let Some(disk) = self.disks.get(at)
+            && !disk.data().exists()
+        {
+            disk.free()?;
+        }
+
         let node = &mut self.lock().nodes[at];
         if node.process.is_none() {
             node.start().with_context(|| format!("{} can't be started", self.names[at]))?;

@@ -1,6 +1,7 @@
 //! `sage dev`, a cluster in one process, and `sage shard` and `coordinator`, the parts of a node.
 
 mod access_args;
+mod first_start;
 pub(super) mod node;
 mod redis_files;
 pub(super) mod redis_server;
@@ -23,7 +24,8 @@ use sagedb_types::units::parse_bytes;
 use crate::cli::args;
 use crate::cli::offline::archive::ArchivingArgs;
 use crate::cli::serve::access_args::AccessArgs;
-use crate::cli::serve::node::{check_data, check_lost};
+use crate::cli::serve::first_start::DataLayout;
+use crate::cli::serve::node::{check_data, check_lost, has_entries};
 use crate::cli::serve::replica_args::ReplicaArgs;
 use crate::cli::serve::server_args::{DiscoveryArgs, ServerArgs, ShardingArgs, SlowRequestArgs};
 use crate::server::{
@@ -151,11 +153,29 @@ impl DevArgs {
         let entries = std::fs::read_dir(&data).into_iter().flatten().flatten();
         let directories: Vec<PathBuf> = entries.map(|entry| entry.path()).collect();
         let replicas: Vec<_> = servers.iter().flat_map(|server| server.replicas.clone()).collect();
+        first_start::check(&data, DataLayout::Dev, &replicas)?;
+        check_no_new_shards(&servers[0].replicas)?;
         check_data(&format!("--shards {shards} and --nodes {nodes}"), &directories, &replicas)?;
         check_lost(&replicas)?;
         redis_files::check(&data, &replicas)?;
         Ok(servers)
     }
+}
+
+/// Checks that `sage dev` adds no shards to existing data, given the replicas of its first node.
+/// They would get no keys, but every later start would need them.
+fn check_no_new_shards(replicas: &[ReplicaOptions]) -> anyhow::Result<()> {
+    let Some(last) = replicas.iter().rposition(first_start::has_existed) else { return Ok(()) };
+    let existing = last + 1;
+
+    // A first start may have been interrupted before it had created all replicas.
+    ensure!(
+        existing == replicas.len() || !has_entries(&replicas[last].data),
+        "--shards {} can't change existing data; start with --shards {existing}, or with another \
+         --data",
+        replicas.len()
+    );
+    Ok(())
 }
 
 /// Prints the addresses of all nodes and a first request.
@@ -301,6 +321,7 @@ impl ShardArgs {
             ..replica
         };
 
+        first_start::check(&replica.data, DataLayout::Shard, slice::from_ref(&replica))?;
         redis_files::check(&replica.data, slice::from_ref(&replica))?;
         Ok(ServerOptions { replicas: vec![replica], ..server })
     }
@@ -338,9 +359,13 @@ mod tests {
     }
 
     fn shard(flags: &str) -> Result<ServerOptions, String> {
-        let CliCommand::Shard(args) = parse(&format!("shard {flags}"))? else {
+        let CliCommand::Shard(mut args) = parse(&format!("shard {flags}"))? else {
             panic!("not a shard")
         };
+
+        // A developer may have the data of a node in `./data`.
+        let empty = tempfile::tempdir().expect("a directory");
+        args.replica.data = empty.path().join(&args.replica.data);
         args.options().map_err(|error| format!("{error:#}"))
     }
 
@@ -378,7 +403,7 @@ mod tests {
         let options = shard("").expect("valid flags");
         assert_eq!(options.port, 4101);
         let [replica] = &options.replicas[..] else { panic!("{options:?}") };
-        assert_eq!((&replica.data, replica.quorum), (&PathBuf::from("./data"), 1));
+        assert!(replica.data.ends_with("data") && replica.quorum == 1, "{replica:?}");
         assert!(replica.peers.is_empty(), "{replica:?}");
     }
 

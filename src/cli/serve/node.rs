@@ -1,7 +1,7 @@
 //! `sage node`: one process for each machine of a cluster.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, ToSocketAddrs, UdpSocket};
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 use std::slice;
 
@@ -12,6 +12,7 @@ use sagedb_base::logs;
 use sagedb_types::url::{host_and_port, is_loopback, path_of};
 
 use crate::cli::args;
+use crate::cli::serve::first_start::{self, DataLayout};
 use crate::cli::serve::replica_args::ReplicaArgs;
 use crate::cli::serve::server_args::{DiscoveryArgs, ServerArgs, ShardingArgs};
 use crate::cli::serve::{redis_files, remote_access};
@@ -121,6 +122,7 @@ impl NodeArgs {
         let server = with_node(server, &node, self.shards, into.as_ref(), self.sharding.colocate);
 
         // Refuse to start without data that an earlier start had, or that Redis has left here.
+        first_start::check(&node.data, DataLayout::Node, &server.replicas)?;
         let flags = format!("--shards {} and --into", self.shards);
         check_data(&flags, slice::from_ref(&node.data), &server.replicas)?;
         check_lost(&server.replicas)?;
@@ -139,10 +141,7 @@ pub(crate) fn check_data(
     let entries = nodes.iter().filter_map(|node| std::fs::read_dir(node).ok()).flatten().flatten();
     let with_data = entries.map(|entry| entry.path()).filter(|path| path.join("wal").exists());
     let left_out = with_data.filter(|path| replicas.iter().all(|replica| replica.data != *path));
-    // A replica that has never joined its group has no entries.
-    let left_out = left_out.filter(|path| {
-        check(path).map_or(true, |report| report.log.last.is_some() || !report.snapshots.is_empty())
-    });
+    let left_out = left_out.filter(|path| has_entries(path));
     let mut left_out: Vec<String> = left_out.map(|path| path.display().to_string()).collect();
     left_out.sort();
 
@@ -159,6 +158,11 @@ pub(crate) fn check_data(
         left_out.join(", ")
     );
     Ok(())
+}
+
+/// Whether a stopped replica may have log entries. One that has never joined its group has none.
+pub(super) fn has_entries(replica: &Path) -> bool {
+    check(replica).map_or(true, |report| report.log.last.is_some() || !report.snapshots.is_empty())
 }
 
 /// Checks that no group of this process would start empty because all its directories are gone. A

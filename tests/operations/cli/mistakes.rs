@@ -1,5 +1,6 @@
 //! A command does what its arguments say, or refuses before it changes anything.
 
+use crate::common::command::run;
 use crate::common::world::World;
 
 #[tokio::test]
@@ -117,4 +118,47 @@ async fn certificates_are_made_for_all_hosts_or_for_none() {
     world.shell("", "sage cert new certs --hosts m3,m3").await.refused(&["m3"]);
     world.shell("", "rm certs/ca.key; sage cert new certs --hosts m4").await.refused(&["ca.pem"]);
     assert_eq!(world.shell("", "ls certs").await.exited(0), "ca.pem\nm1.key\nm1.pem\n");
+}
+
+#[tokio::test]
+async fn a_server_does_not_start_empty_on_the_data_of_another_command() {
+    const COMMANDS: [&str; 3] = ["shard", "node", "dev"];
+    let mut world = World::new();
+    let [port, ..] = [world.port(), world.port(), world.port()];
+    let port_flag = format!("--port={port}");
+    for owner in COMMANDS {
+        let mut server = world.server(port, &[owner, &port_flag, "--data", owner]);
+        world.start(&mut server).await;
+        world.http.put(&server.url, "owner", owner).await.expect(200);
+        server.kill();
+
+        let list = format!("find {owner} | sort");
+        let files = world.shell("", &list).await.exited(0);
+        for other in COMMANDS.into_iter().filter(|other| *other != owner) {
+            let ended = world.sage("", &[other, &port_flag, "--data", owner]).await;
+            ended.refused(&[&format!("the data of `sage {owner}`")]);
+        }
+        assert_eq!(world.shell("", &list).await.exited(0), files);
+    }
+
+    // Earlier versions let two commands share a directory. Each still finds its own keys.
+    world.shell("", "mv shard/* node").await.exited(0);
+    for owner in ["shard", "node"] {
+        let mut server = world.server(port, &[owner, &port_flag, "--data", "node"]);
+        world.start(&mut server).await;
+        assert_eq!(world.http.get(&server.url, "owner").await.expect(200).json()["value"], owner);
+    }
+    let warnings = world.shell("", "grep -c 'which this server does not use' server-*.log").await;
+    assert_eq!(warnings.exited(0), "2\n");
+}
+
+#[tokio::test]
+async fn dev_refuses_more_shards_than_its_data_has_and_then_starts_as_before() {
+    let mut world = World::new();
+    let mut dev = world.start_dev(1).await;
+    dev.kill();
+
+    let larger = world.dev(&["--shards", "3"]);
+    run(&larger.launch).await.refused(&["start with --shards 1"]);
+    world.start(&mut dev).await;
 }
