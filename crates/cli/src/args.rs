@@ -45,7 +45,8 @@ pub struct RemoteArgs {
     /// The file with the token of a user, or with NAME:PASSWORD. `SAGE_TOKEN` can have that itself
     #[arg(long, env = "SAGE_TOKEN_FILE", value_name = "FILE")]
     token_file: Option<PathBuf>,
-    /// How long each request may take. By default 4s, and more for slow disks and slow transfers
+    /// How long each request may take, and wait for a cluster that is starting or unreachable. By
+    /// default each server is tried once, for 4s, and more for slow disks and slow transfers
     #[arg(long, env = "SAGE_TIMEOUT", value_name = "TIME", value_parser = parse_duration)]
     pub(crate) timeout: Option<Duration>,
     /// The form of the result.
@@ -120,7 +121,7 @@ pub(crate) struct ConsistencyArgs {
 #[derive(Args, Debug)]
 pub(crate) struct OnceArgs {
     /// A unique name for this request. If it is sent again with the same name within ten minutes,
-    /// it takes effect only once. By default a new one for each run if there are several URLs
+    /// it takes effect only once. By default a new one for each run with several URLs or --timeout
     #[arg(long, value_name = "NAME", value_parser = IdempotencyKey::new)]
     pub(crate) idempotency_key: Option<IdempotencyKey>,
 }
@@ -152,10 +153,10 @@ impl RemoteArgs {
         self.timeout.unwrap_or(REQUEST_TIMEOUT_DEFAULT)
     }
 
-    /// The idempotency key of a write. With several servers, each write gets one, so that the
-    /// client can retry it at the next server.
+    /// The idempotency key of a write. Each write that the client may retry gets one.
     pub(crate) fn write_id(&self, given: Option<IdempotencyKey>) -> Option<IdempotencyKey> {
-        given.or_else(|| (self.url.len() > 1).then(IdempotencyKey::random))
+        let may_retry = self.url.len() > 1 || self.timeout.is_some();
+        given.or_else(|| may_retry.then(IdempotencyKey::random))
     }
 
     /// The token of a user. There is no flag for it, because others can see flags.
@@ -222,10 +223,11 @@ impl RemoteArgs {
 
     /// A client of the servers, with the token and the timeout.
     pub fn client(&self) -> anyhow::Result<Client> {
-        self.client_of(self.urls()?)
+        let client = self.client_of(self.urls()?)?;
+        Ok(if self.timeout.is_some() { client.with_retries() } else { client })
     }
 
-    /// A client of these servers instead of those of `--url`.
+    /// A client of these servers instead of those of `--url`. It tries each of them once.
     pub(crate) fn client_of(&self, urls: Vec<String>) -> anyhow::Result<Client> {
         ensure!(
             self.timeout.is_none_or(|timeout| !timeout.is_zero() && timeout <= REQUEST_TIMEOUT_MAX),

@@ -21,6 +21,17 @@ pub struct Backup {
 impl Client {
     /// Starts a backup of all keys with this prefix.
     pub async fn backup(&self, prefix: &str) -> Result<Backup, ClientError> {
+        let deadline = self.deadline();
+        loop {
+            match self.backup_from_any(prefix).await {
+                Err(error) if error.may_try_another() && self.pause_for_retry(deadline).await => {}
+                started => return started,
+            }
+        }
+    }
+
+    /// Starts the backup at the first server that responds.
+    async fn backup_from_any(&self, prefix: &str) -> Result<Backup, ClientError> {
         let mut failure = ClientError::config("no URL was given");
         for server in self.servers_to_try() {
             let url = server.name.clone();

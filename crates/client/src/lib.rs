@@ -90,6 +90,8 @@ const CLIENT_IDLE_CONNECTIONS_MAX: usize = 1024;
 /// The client waits this much longer than the timeout that it sends to the server, so that the
 /// server's response arrives in time.
 const CLIENT_MARGIN: Duration = Duration::from_millis(200);
+/// The pause before all servers are tried again.
+const RETRY_PAUSE: Duration = Duration::from_millis(200);
 
 /// A client of one cluster or one shard. Clones share its connections.
 #[derive(Clone, Debug)]
@@ -101,6 +103,8 @@ pub struct Client {
     timeout: Duration,
     /// Whether the caller has stated `timeout`, so that it applies whatever the progress.
     has_deadline: bool,
+    /// Whether a call tries all servers again until `timeout` has passed.
+    retries: bool,
     /// The newest position of each shard that this session has seen.
     session: Option<Arc<Positions>>,
     token: Option<AuthToken>,
@@ -213,6 +217,7 @@ impl Client {
             preferred: Arc::default(),
             timeout: REQUEST_TIMEOUT_DEFAULT,
             has_deadline: false,
+            retries: false,
             session: None,
             token: None,
             shard: ALL_SHARDS.into(),
@@ -248,6 +253,20 @@ impl Client {
         self.timeout = timeout.clamp(Duration::from_millis(1), REQUEST_TIMEOUT_MAX);
         self.has_deadline = true;
         self
+    }
+
+    /// Makes each call wait for a cluster that is unreachable or unavailable, up to the limit of
+    /// [`Client::with_timeout`]. A write is retried only if it certainly was not applied, or with
+    /// its idempotency key.
+    #[must_use]
+    pub fn with_retries(mut self) -> Self {
+        self.retries = true;
+        self
+    }
+
+    /// Whether [`Client::with_retries`] is set.
+    pub fn retries(&self) -> bool {
+        self.retries
     }
 
     /// Sends the token of a user with each request.
@@ -388,6 +407,17 @@ impl Client {
         self.has_deadline.then(|| Deadline::after(self.timeout))
     }
 
+    /// Pauses after all servers have failed. Returns `false` at once if the call must end instead.
+    async fn pause_for_retry(&self, deadline: Option<Deadline>) -> bool {
+        // An attempt without time for its response would only make the outcome unknown.
+        let needed = RETRY_PAUSE + 2 * CLIENT_MARGIN;
+        if !self.retries || deadline.is_none_or(|deadline| deadline.left() < needed) {
+            return false;
+        }
+        tokio::time::sleep(RETRY_PAUSE).await;
+        true
+    }
+
     /// All servers, beginning with the one that responded last.
     fn servers_to_try(&self) -> impl Iterator<Item = &Server> {
         let (before, after) = self.servers.split_at(self.preferred.load(Ordering::Relaxed));
@@ -410,7 +440,7 @@ impl Client {
         };
 
         let mut failure = None;
-        for tried in 0..count {
+        for tried in (0..count).cycle() {
             let at = (first + tried) % count;
             // Other writes can't be retried, so each attempt may take all the time that is left.
             let attempts = if is_repeatable { count - tried } else { 1 };
@@ -432,6 +462,7 @@ impl Client {
             }
 
             let is_safe = error.may_try_another();
+            let is_transient = error.is_transient();
             // A later error says nothing about an attempt that may have been applied, and a server
             // that can't be reached says less than one that has responded.
             let says_less = failure.is_some() && matches!(error, ClientError::Connect { .. });
@@ -441,6 +472,11 @@ impl Client {
 
             let may_continue = is_safe || is_repeatable && is_unknown(&failure);
             if !may_continue || deadline.is_some_and(Deadline::has_passed) {
+                break;
+            }
+
+            let has_tried_all = tried + 1 == count;
+            if has_tried_all && !(is_transient && self.pause_for_retry(deadline).await) {
                 break;
             }
         }

@@ -132,7 +132,13 @@ impl Client {
     /// ```
     pub async fn watch(&self, options: WatchOptions) -> Result<WatchStream, ClientError> {
         let mut connection = WatchConnection { client: self.clone(), options, stream: None };
-        connection.reopen().await?;
+        let deadline = self.deadline();
+        while let Err(error) = connection.reopen().await {
+            if !error.may_try_another() || !self.pause_for_retry(deadline).await {
+                return Err(error);
+            }
+        }
+
         let since = connection.options.since.clone();
         let progress = stream::unfold(connection, |mut connection| async move {
             Some((connection.next().await, connection))

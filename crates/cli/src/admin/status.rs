@@ -10,7 +10,7 @@ use sagedb_types::http::{
     ClusterBody, GroupBody, Problem, ReplicaStatus, Role, RouteBody, Severity, Transactions,
 };
 use sagedb_types::url::node_of;
-use tokio::time::interval;
+use tokio::time::{Instant, interval, sleep};
 
 use crate::args::RemoteArgs;
 use crate::output::{Format, complain, or_dash, print_line, redraw, show_bytes, table};
@@ -35,7 +35,8 @@ const COLUMNS: [&str; 11] = [
 /// Ask a coordinator for the whole cluster, or a replica for its own shard. Exits with 1 if a shard
 /// has no leader or too few replicas for --quorum, or if its writes are stuck. DISTANCE is the
 /// round-trip time to the leader. With several shards, it also shows the share of cross-shard
-/// transactions at the coordinator that is asked.
+/// transactions at the coordinator that is asked. With --timeout, it waits that long for all shards
+/// to serve.
 #[derive(Args, Debug)]
 #[command(after_help = "\
 Example: keep an eye on the cluster, and ask one replica
@@ -61,7 +62,15 @@ impl StatusArgs {
                 .await;
         }
 
-        let (text, failures) = state(&client, format, self.replicas).await?;
+        let deadline = Instant::now() + self.remote.timeout.unwrap_or_default();
+        let (text, failures) = loop {
+            let (text, failures) = state(&client, format, self.replicas).await?;
+            if failures.is_empty() || Instant::now() + WATCH_INTERVAL >= deadline {
+                break (text, failures);
+            }
+            sleep(WATCH_INTERVAL).await;
+        };
+
         print_line(&text)?;
         if failures.is_empty() {
             return Ok(ExitCode::SUCCESS);

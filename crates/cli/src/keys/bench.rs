@@ -195,6 +195,11 @@ impl BenchArgs {
             connect = connect.trusting(authority)?;
         }
         let connect = Arc::new(connect);
+
+        // Wait for a cluster that starts. If it doesn't, the probe says why.
+        if self.remote.timeout.is_some() {
+            stop.run_until_cancelled(self.remote.client()?.get(&settings.common_prefix())).await;
+        }
         probe(&connect, urls.len(), settings.timeout).await?;
 
         let needs_keys = self.workload.iter().any(|workload| workload.read_percent() > 0);

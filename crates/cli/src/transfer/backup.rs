@@ -8,7 +8,7 @@ use std::time::Duration;
 use anyhow::{Context, bail, ensure};
 use clap::Args;
 use futures::future::BoxFuture;
-use sagedb_client::{Client, ClientError};
+use sagedb_client::{Backup, Client, ClientError};
 use sagedb_migrate::backup::{BackupInput, BackupOutput, BackupSummary, Checker, Download, STDIO};
 use sagedb_protocol::backup::BackupHeader;
 use sagedb_types::kv::scan::Span;
@@ -79,18 +79,25 @@ pub fn save<'a>(
     file: &'a Path,
     prefix: &'a str,
 ) -> BoxFuture<'a, anyhow::Result<Saved>> {
-    Box::pin(save_with_retries(client, file, prefix))
+    Box::pin(async move {
+        tokio::select! {
+            saved = save_with_retries(client, file, prefix) => saved,
+            interrupted = interrupted() => {
+                interrupted?;
+                bail!("interrupted; nothing was saved");
+            }
+        }
+    })
 }
 
 async fn save_with_retries(client: &Client, file: &Path, prefix: &str) -> anyhow::Result<Saved> {
     let mut attempt = 1;
     loop {
-        let saved = tokio::select! {
-            saved = save_once(client, file, prefix) => saved,
-            interrupted = interrupted() => {
-                interrupted?;
-                bail!("interrupted; nothing was saved");
-            }
+        let saved = match client.backup(prefix).await {
+            Ok(backup) => save_once(backup, file, prefix).await,
+            // The client has already waited for the whole timeout.
+            Err(error) if client.retries() => return Err(error.into()),
+            Err(error) => Err(error.into()),
         };
         end_progress();
 
@@ -114,8 +121,7 @@ fn is_lost(error: &anyhow::Error) -> bool {
     error.downcast_ref::<ClientError>().is_some_and(ClientError::may_try_another)
 }
 
-async fn save_once(client: &Client, file: &Path, prefix: &str) -> anyhow::Result<Saved> {
-    let mut backup = client.backup(prefix).await?;
+async fn save_once(mut backup: Backup, file: &Path, prefix: &str) -> anyhow::Result<Saved> {
     let mut download = Download::create(file)?;
     let mut progress = ProgressPrinter::start();
     while let Some(chunk) = backup.next().await? {
