@@ -122,3 +122,39 @@ async fn a_command_ends_with_its_lock_and_with_signals() {
         }
     }
 }
+
+#[tokio::test]
+#[cfg_attr(not(target_os = "linux"), ignore = "needs Linux: adopting orphans")]
+async fn a_lost_lock_ends_all_processes_of_the_command_and_no_others() {
+    // The job has a child, an orphan, and a child in another process group that ignores SIGTERM.
+    // The bystander is in the process group of `sage lock`, and is even its child.
+    const SCRIPT: &str = r#"
+        job='sleep 100 & echo $! >child
+            (sleep 100 & echo $! >orphan)
+            set -m; trap "" TERM; sleep 100 & echo $! >stubborn
+            trap - TERM; sage del job; wait'
+        (sleep 100 & echo $! >bystander; exec sage lock job --ttl 4s -- bash -c "$job") &>job.log
+        echo "exit $?"
+        for name in child orphan stubborn bystander; do
+            kill -9 $(<$name) && echo "$name has survived"
+        done"#;
+
+    let mut world = World::new();
+    let group = world.start_group("group", 1, &[]).await;
+    let ended = world.shell(group.url(0), SCRIPT).await;
+    assert_eq!(ended.exited(0), "exit 125\nbystander has survived\n");
+}
+
+#[tokio::test]
+#[cfg_attr(not(target_os = "linux"), ignore = "needs Linux: util-linux")]
+async fn the_command_reads_the_terminal_and_gets_ctrl_c() {
+    const SCRIPT: &str = r#"
+        echo 'trap "exit 9" INT; read line; echo $line >typed; while :; do sleep 0.02; done' >job
+        { echo hello; until [ -s typed ]; do sleep 0.02; done; printf '\3'; } |
+            script -qec 'exec env --default-signal=INT sage lock job -- sh job' /dev/null >job.log
+        echo "exit $?, $(<typed)""#;
+
+    let mut world = World::new();
+    let group = world.start_group("group", 1, &[]).await;
+    assert_eq!(world.shell(group.url(0), SCRIPT).await.exited(0), "exit 9, hello\n");
+}

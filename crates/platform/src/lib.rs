@@ -12,6 +12,8 @@ mod macos;
 
 use std::time::Duration;
 
+use rustix::process::Pid;
+
 #[cfg(target_os = "linux")]
 pub use self::linux::*;
 #[cfg(not(target_os = "linux"))]
@@ -24,6 +26,19 @@ pub struct CpuTime {
     pub user: Duration,
     /// In the kernel.
     pub system: Duration,
+}
+
+/// An entry of the process table.
+#[derive(Clone, Copy, Debug)]
+pub struct ProcessEntry {
+    /// The process.
+    pub pid: Pid,
+    /// Its parent.
+    pub parent: Pid,
+}
+
+fn parse_pid(text: &str) -> Option<Pid> {
+    Pid::from_raw(text.trim().parse().ok()?)
 }
 
 fn parse_uuid(text: &str) -> Option<u128> {

@@ -12,7 +12,7 @@ use rustix::event::PollFlags;
 use rustix::process::{Resource, getrlimit};
 use rustix::time::ClockId;
 
-use crate::{CpuTime, parse_uuid};
+use crate::{CpuTime, ProcessEntry, parse_pid, parse_uuid};
 
 /// On macOS, this clock continues while the machine sleeps (`clock_gettime(3)`).
 pub const STEADY_CLOCK: ClockId = ClockId::Monotonic;
@@ -83,6 +83,22 @@ pub fn cpu_time() -> Option<CpuTime> {
 pub fn ignores_signal(number: i32) -> bool {
     let child = Command::new("/bin/sh").args(["-c", &format!("kill -{number} $$")]).output();
     child.is_ok_and(|child| child.status.success())
+}
+
+/// Does nothing, because `launchd` adopts all orphans.
+pub fn adopt_orphans() -> io::Result<()> {
+    Ok(())
+}
+
+/// All processes that have a parent, according to `ps(1)`.
+pub fn processes() -> Vec<ProcessEntry> {
+    let parse = |line: &str| {
+        let (pid, parent) = line.trim().split_once(' ')?;
+        Some(ProcessEntry { pid: parse_pid(pid)?, parent: parse_pid(parent)? })
+    };
+    let output = Command::new("/bin/ps").args(["-A", "-o", "pid=", "-o", "ppid="]).output();
+    let table = output.map(|output| output.stdout).unwrap_or_default();
+    String::from_utf8_lossy(&table).lines().filter_map(parse).collect()
 }
 
 /// Unknown, so the memory limit counts allocated bytes, but not fragmentation.

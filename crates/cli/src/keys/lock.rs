@@ -14,7 +14,7 @@ use anyhow::{Context, ensure};
 use bytes::Bytes;
 use clap::Args;
 use futures::FutureExt;
-use rustix::process::{Pid, Signal, kill_process};
+use rustix::process::Signal;
 use sagedb_client::{
     Client, ClientError, EventKind, WatchOptions, WatchStream, Watched, WriteOptions,
 };
@@ -23,11 +23,12 @@ use sagedb_types::kv::write::Condition;
 use sagedb_types::kv::write_id::IdempotencyKey;
 use sagedb_types::units::parse_duration;
 use sagedb_types::value::Value;
-use tokio::process::{Child, Command};
+use tokio::process::Command;
 use tokio::signal::unix::{self, SignalKind, signal};
 use tokio::time::{Instant, sleep, timeout_at};
 
 use crate::args::RemoteArgs;
+use crate::keys::process_tree::ProcessTree;
 use crate::output::{complain, end_progress, escaped, show_progress};
 use crate::signals::is_ignored;
 
@@ -54,9 +55,9 @@ enum LockAttempt {
 /// Why a command has ended.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum CommandEnd {
-    ByItself,
+    ByItself(ExitStatus),
     /// The command ended, perhaps because of a signal from this process.
-    Signalled,
+    Signalled(ExitStatus),
     /// The lock was lost while the command ran.
     Lost,
 }
@@ -64,7 +65,8 @@ enum CommandEnd {
 /// Run a command while holding a lock
 ///
 /// One holder of a lock runs at a time. Exits with the status of the command, with 124 if the lock
-/// was not free in time, or with 125 if it was lost. Then the command is sent SIGTERM.
+/// was not free in time, or with 125 if it was lost. Then the command and all processes that it has
+/// started get SIGTERM, and soon SIGKILL.
 #[derive(Args, Debug)]
 #[command(after_help = "\
 Example: one report after the other, and a job for the first machine that asks
@@ -106,8 +108,8 @@ impl LockArgs {
         // that `nohup` ignores gets none, so that the command ignores it, too.
         let kinds = [SignalKind::hangup(), SignalKind::interrupt(), SignalKind::terminate()];
         let handlers = kinds.map(|kind| if is_ignored(kind) { None } else { signal(kind).ok() });
-        let (status, ending) = match self.spawn(version) {
-            Ok(child) => self.hold(&client, child, handlers, version, expires).await?,
+        let ending = match self.spawn(version) {
+            Ok(processes) => self.hold(&client, processes, handlers, version, expires).await?,
             Err(error) => {
                 self.release(&client, version).await;
                 return Err(error);
@@ -115,22 +117,24 @@ impl LockArgs {
         };
 
         Ok(match ending {
-            CommandEnd::ByItself if self.release(&client, version).await => exit_code(status),
-            CommandEnd::ByItself => {
+            CommandEnd::ByItself(status) if self.release(&client, version).await => {
+                exit_code(status)
+            }
+            CommandEnd::ByItself(_) => {
                 self.complain("it ended before the command did");
                 ExitCode::from(EXIT_LOST)
             }
             // Programs that the command has started may go on. So the lock stays until it expires.
-            CommandEnd::Signalled => exit_code(status),
+            CommandEnd::Signalled(status) => exit_code(status),
             CommandEnd::Lost => ExitCode::from(EXIT_LOST),
         })
     }
 
-    fn spawn(&self, version: Version) -> anyhow::Result<Child> {
+    fn spawn(&self, version: Version) -> anyhow::Result<ProcessTree> {
         let (program, args) = self.command.split_first().context("no command")?;
         let mut command = Command::new(program);
-        let child = command.args(args).env(LOCK_VERSION, version.to_string()).spawn();
-        child.with_context(|| program.display().to_string())
+        command.args(args).env(LOCK_VERSION, version.to_string());
+        ProcessTree::spawn(&mut command).with_context(|| program.display().to_string())
     }
 
     /// Deletes the lock. Returns `false` if this process certainly no longer held it.
@@ -235,56 +239,43 @@ impl LockArgs {
         }
     }
 
-    /// Waits for the end of the command. Returns its status, and what has ended it.
+    /// Renews the lock and forwards signals until the command has ended.
     async fn hold(
         &self,
         client: &Client,
-        mut child: Child,
+        mut processes: ProcessTree,
         [mut hang_up, mut interrupt, mut terminate]: [Option<unix::Signal>; 3],
         version: Version,
         expires: Instant,
-    ) -> anyhow::Result<(ExitStatus, CommandEnd)> {
+    ) -> anyhow::Result<CommandEnd> {
         let mut lost = pin!(self.renew(client, version, expires));
-        let mut killed = pin!(sleep(Duration::MAX));
-        let mut ending = CommandEnd::ByItself;
+        let mut is_signalled = false;
 
         loop {
-            let mut reason = None;
             let signal = tokio::select! {
                 biased;
                 Some(()) = async { hang_up.as_mut()?.recv().await } => Signal::HUP,
                 Some(()) = async { interrupt.as_mut()?.recv().await } => Signal::INT,
                 Some(()) = async { terminate.as_mut()?.recv().await } => Signal::TERM,
-                status = child.wait() => {
+                status = processes.wait() => {
                     let status = status?;
-                    if ending == CommandEnd::ByItself && status.signal().is_some() {
-                        ending = CommandEnd::Signalled;
+                    if is_signalled || status.signal().is_some() {
+                        return Ok(CommandEnd::Signalled(status));
                     }
-                    return Ok((status, ending));
+                    return Ok(CommandEnd::ByItself(status));
                 }
-                why = &mut lost, if ending != CommandEnd::Lost => {
-                    killed.set(sleep(self.ttl / 4));
-                    ending = CommandEnd::Lost;
-                    reason = Some(why);
-                    Signal::TERM
-                }
-                () = &mut killed => {
-                    killed.set(sleep(Duration::MAX));
-                    Signal::KILL
+                reason = &mut lost => {
+                    processes.signal(Signal::TERM);
+                    self.complain(reason);
+                    processes.kill_after(self.ttl / 4).await?;
+                    return Ok(CommandEnd::Lost);
                 }
             };
 
-            if ending == CommandEnd::ByItself {
-                ending = CommandEnd::Signalled;
-            }
-            // A terminal sends Ctrl-C to the command, too.
-            if (signal != Signal::INT || !io::stdin().is_terminal())
-                && let Some(pid) = child.id().and_then(|pid| Pid::from_raw(pid.cast_signed()))
-            {
-                kill_process(pid, signal).ok();
-            }
-            if let Some(reason) = reason {
-                self.complain(reason);
+            is_signalled = true;
+            // A terminal sends Ctrl-C to the command's processes, too.
+            if signal != Signal::INT || !io::stdin().is_terminal() {
+                processes.signal(signal);
             }
         }
     }

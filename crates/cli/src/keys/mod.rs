@@ -2,5 +2,6 @@
 
 pub(crate) mod bench;
 pub(crate) mod lock;
+mod process_tree;
 pub(crate) mod read;
 pub(crate) mod write;

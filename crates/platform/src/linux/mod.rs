@@ -9,11 +9,11 @@ use std::time::Duration;
 use rustix::event::PollFlags;
 use rustix::fs::{Advice, FallocateFlags, fadvise, fallocate};
 use rustix::io::{Errno, retry_on_intr};
-use rustix::process::{Resource, getrlimit, nice};
+use rustix::process::{Resource, getpid, getrlimit, nice, set_child_subreaper};
 use rustix::time::ClockId;
 
 pub use self::memory::usable_memory;
-use crate::{CpuTime, parse_uuid};
+use crate::{CpuTime, ProcessEntry, parse_pid, parse_uuid};
 
 /// A clock that can't be set. Unlike `CLOCK_MONOTONIC`, it continues while the machine sleeps.
 pub const STEADY_CLOCK: ClockId = ClockId::Boottime;
@@ -109,6 +109,29 @@ pub fn ignores_signal(number: i32) -> bool {
     let ignored = status.lines().find_map(|line| line.strip_prefix("SigIgn:"));
     let ignored = ignored.and_then(|mask| u64::from_str_radix(mask.trim(), 16).ok());
     ignored.is_some_and(|mask| mask >> (number - 1) & 1 == 1)
+}
+
+/// Makes this process the parent of its orphaned descendants, which it must then reap.
+pub fn adopt_orphans() -> io::Result<()> {
+    set_child_subreaper(Some(getpid())).map_err(io::Error::from)
+}
+
+/// All processes that have a parent.
+pub fn processes() -> Vec<ProcessEntry> {
+    // The ids in the `/proc` of another PID namespace would name the wrong processes.
+    if process_status("Pid:") != Some(std::process::id().into()) {
+        return Vec::new();
+    }
+
+    let read = |entry: fs::DirEntry| {
+        let pid = parse_pid(entry.file_name().to_str()?)?;
+        // The name of the program comes first, in parentheses, and may contain any bytes.
+        let stat = fs::read(entry.path().join("stat")).ok()?;
+        let stat = String::from_utf8_lossy(&stat);
+        let parent = parse_pid(stat.rsplit(')').next()?.split_whitespace().nth(1)?)?;
+        Some(ProcessEntry { pid, parent })
+    };
+    fs::read_dir("/proc").into_iter().flatten().flatten().filter_map(read).collect()
 }
 
 /// The resident memory of this process without mapped files, in bytes.
