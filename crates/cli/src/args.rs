@@ -162,6 +162,12 @@ impl RemoteArgs {
     /// The token of a user. There is no flag for it, because others can see flags.
     pub(crate) fn token(&self) -> anyhow::Result<Option<String>> {
         let token = env::var(TOKEN).ok().filter(|token| !token.trim().is_empty());
+        let login = self.url.iter().find_map(|url| from_redis(url).ok()?.1);
+        ensure!(
+            login.is_none() || token.is_none() && self.token_file.is_none(),
+            "--url has a password, but {TOKEN} or --token-file also names a user; remove one"
+        );
+
         let token = match &self.token_file {
             Some(_) if token.is_some() => {
                 bail!("{TOKEN} and --token-file (SAGE_TOKEN_FILE) name two users; unset one")
@@ -170,7 +176,7 @@ impl RemoteArgs {
                 let token = fs::read_to_string(file);
                 Some(token.with_context(|| file.display().to_string())?)
             }
-            None => token.or_else(|| self.url.iter().find_map(|url| from_redis(url).ok()?.1)),
+            None => token.or(login),
         };
         let token = token.map(|token| token.trim().to_owned()).filter(|token| !token.is_empty());
 

@@ -162,3 +162,9 @@ async fn dev_refuses_more_shards_than_its_data_has_and_then_starts_as_before() {
     run(&larger.launch).await.refused(&["start with --shards 1"]);
     world.start(&mut dev).await;
 }
+
+#[tokio::test]
+async fn a_variable_does_not_silently_replace_the_user_of_a_url() {
+    let command = "SAGE_TOKEN=admin:secret sage del k --url redis://ann:pass@127.0.0.1:1";
+    World::new().shell("", command).await.refused(&["--url has a password", "SAGE_TOKEN"]);
+}
