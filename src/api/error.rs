@@ -2,7 +2,7 @@
 //! applied.
 
 use axum::http::header::WWW_AUTHENTICATE;
-use axum::http::{HeaderMap, HeaderValue, Method, StatusCode};
+use axum::http::{HeaderMap, HeaderValue, Method, StatusCode, Uri};
 use axum::response::Response;
 use sagedb_types::code::Code;
 use sagedb_types::error::{Decline, Error, WriteOutcome};
@@ -48,6 +48,24 @@ pub(super) fn refuse(error: Error, access: RequestAccess) -> Response {
         set_index(response.headers_mut(), std::slice::from_ref(position));
     }
     response
+}
+
+/// The response to an unknown path. Many stores have the key in the path, and their users would
+/// mistake a bare `404` for a missing key.
+pub(super) fn refuse_unknown_path(uri: &Uri, access: RequestAccess) -> Response {
+    let key = ["/kv/", "/keys/"].iter().find_map(|prefix| uri.path().strip_prefix(prefix));
+    let hint = match key {
+        None | Some("") => "/docs lists the paths".to_owned(),
+        Some(key) => {
+            // These characters are literal in a path, but not in a query.
+            let key = key.replace('&', "%26").replace('+', "%2B");
+            format!("the key is a query parameter: /kv?key={key}")
+        }
+    };
+
+    let mut body = describe(&Error::UnknownPath, access);
+    body.error = format!("{}; {hint}", body.error);
+    json(StatusCode::NOT_FOUND, &body)
 }
 
 /// The body of an error response.

@@ -22,7 +22,7 @@ use sagedb_users::Users;
 use tracing::field::display;
 
 use crate::api::console::{self, Console};
-use crate::api::error::{RequestAccess, refuse};
+use crate::api::error::{RequestAccess, refuse, refuse_unknown_path};
 use crate::api::handlers::upgrade;
 use crate::api::handlers::upgrade::Rpc;
 use crate::api::handlers::{
@@ -240,7 +240,7 @@ impl Routes {
     /// Answers unknown paths and methods in JSON, too.
     fn finish(self) -> Router {
         let not_found =
-            async |method: Method| refuse(Error::UnknownPath, RequestAccess::of(&method));
+            async |method: Method, uri: Uri| refuse_unknown_path(&uri, RequestAccess::of(&method));
         let not_allowed =
             async |method: Method| refuse(Error::MethodNotAllowed, RequestAccess::of(&method));
         let router = self.router.fallback(not_found).method_not_allowed_fallback(not_allowed);

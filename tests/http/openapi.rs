@@ -98,3 +98,21 @@ async fn exactly_the_documented_parameters_are_accepted() {
         }
     }
 }
+
+#[tokio::test]
+async fn a_key_in_the_path_is_answered_with_the_right_url() {
+    let mut world = World::new();
+    let servers = servers(&mut world).await;
+    for Subject { base, .. } in &servers.subjects {
+        for (method, path, right) in [
+            ("GET", "/kv/foo", "/kv?key=foo"),
+            ("PUT", "/keys/a/b%20c", "/kv?key=a/b%20c"),
+            ("DELETE", "/kv/a&b+c", "/kv?key=a%26b%2Bc"),
+        ] {
+            let body =
+                world.http.call(method, &format!("{base}{path}"), "").await.expect(404).json();
+            assert_eq!(body["code"], "not_found");
+            assert!(body["error"].as_str().expect("a message").ends_with(right), "{body}");
+        }
+    }
+}

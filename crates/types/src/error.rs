@@ -145,7 +145,7 @@ pub enum Error {
     #[error("bad request: {0}")]
     BadRequest(String),
     /// `404`: the path does not exist.
-    #[error("not found")]
+    #[error("no such path")]
     UnknownPath,
     /// `405`: the path does not support the method.
     #[error("method not allowed")]

@@ -186,10 +186,10 @@ async fn unknown_paths_and_methods_are_refused_in_json(subject: &Subject) {
         Face::Shard => (["/status", "/stats"], ["/cluster", "/route"]),
         Face::Coordinator => (["/cluster", "/route"], ["/status", "/stats"]),
     };
-    for path in ["/nowhere", "/kv/", "/KV", "/kv/a"].into_iter().chain(elsewhere) {
+    for path in ["/nowhere", "/kv/", "/KV"].into_iter().chain(elsewhere) {
         let response = subject.get(path).await;
         assert_refused(&response, 404, "not_found");
-        assert_eq!(response.json()["error"], "not found", "{path}");
+        assert_eq!(response.json()["error"], "no such path; /docs lists the paths", "{path}");
         let write = subject.send("PUT", path, &[], b"x").await;
         assert_write_refused(&write, 404, "not_found");
     }
