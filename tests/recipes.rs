@@ -144,13 +144,27 @@ async fn a_web_page_works_as_documented() {
         browser.click("#like").await;
         browser.until_shows("#likes", likes).await;
     }
+
+    // During an outage, the proxy's 502 closes the watch, and fails the page's next read.
+    node.kill();
+    until("the proxy has refused the watch and a read", async || {
+        let log = fs::read_to_string(nginx.log()).expect("a log");
+        if log.matches("connect() failed").count() >= 2 { Ok(()) } else { Err(log) }
+    })
+    .await;
+    world.start(&mut node).await;
+    for likes in ["3", "4"] {
+        browser.click("#like").await;
+        browser.until_shows("#likes", likes).await;
+    }
+
     // The pages of another site can read, but not write.
     browser.open(&format!("{blog}/health")).await;
     let fetch = "return fetch(...arguments).then((got) => got.text(), String)";
     let refused = json!([format!("{shop}/db/kv/incr?key=likes"), {"method": "POST"}]);
     let refused = browser.run(fetch, refused).await.to_string();
     assert!(refused.contains("cross_origin"), "{refused}");
-    assert_eq!(browser.run(fetch, json!([read])).await, "2");
+    assert_eq!(browser.run(fetch, json!([read])).await, "4");
 }
 
 #[test]
