@@ -117,12 +117,13 @@ impl QueryParams {
 
     /// A number, if the parameter is given.
     pub(super) fn number<T: FromStr>(&self, name: &str) -> Result<Option<T>, Error> {
-        let Some(text) = self.text(name) else { return Ok(None) };
-        // `+1` may have been meant as ` 1`.
-        match text.parse::<T>() {
-            Ok(number) if !text.starts_with('+') => Ok(Some(number)),
-            _ => Err(invalid(name, "not an integer, or out of range")),
-        }
+        self.text(name).map(|text| parse_number(name, text)).transpose()
+    }
+
+    /// What `by` adds to a counter, 1 by default. Clients with floating-point numbers send `5.0`.
+    pub(super) fn increment(&self) -> Result<i64, Error> {
+        let Some(text) = self.text("by") else { return Ok(1) };
+        parse_number("by", text.strip_suffix(".0").unwrap_or(text))
     }
 
     /// The Redis database in `db`, 0 by default.
@@ -216,6 +217,14 @@ impl QueryParams {
 
     pub(super) fn text(&self, name: &str) -> Option<&str> {
         self.parameters.iter().find(|(given, _)| *given == name).map(|(_, value)| &value[..])
+    }
+}
+
+fn parse_number<T: FromStr>(name: &str, text: &str) -> Result<T, Error> {
+    // `+1` may have been meant as ` 1`.
+    match text.parse() {
+        Ok(number) if !text.starts_with('+') => Ok(number),
+        _ => Err(invalid(name, "not an integer, or out of range")),
     }
 }
 

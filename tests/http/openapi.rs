@@ -3,6 +3,8 @@
 //! [Schemathesis](https://schemathesis.readthedocs.io) generates valid and invalid requests from a
 //! document, and checks the status, the headers and the body of each response against it.
 
+use std::collections::BTreeSet;
+
 use serde_json::Value as Json;
 use tokio::process::Command;
 
@@ -115,4 +117,31 @@ async fn a_key_in_the_path_is_answered_with_the_right_url() {
             assert!(body["error"].as_str().expect("a message").ends_with(right), "{body}");
         }
     }
+}
+
+/// `.ci/long openapi` runs the generators themselves.
+#[tokio::test]
+async fn the_document_avoids_the_pitfalls_of_client_generators() {
+    let mut world = World::new();
+    let ([_group], coordinator) = world.cluster([1]).await;
+    let document = world.http.json(&format!("{}/openapi.json", coordinator.url)).await;
+    let schemas = &document["components"]["schemas"];
+
+    // Go has one namespace for the values of all enums.
+    let mut constants = BTreeSet::new();
+    for schema in schemas.as_object().expect("schemas").values() {
+        let names = schema.get("x-enum-varnames").unwrap_or(&schema["enum"]);
+        for name in names.as_array().into_iter().flatten() {
+            assert!(constants.insert(name.to_string().to_uppercase()), "{name} is declared twice");
+        }
+    }
+
+    // An integer without a format has 32 bits.
+    assert_eq!(schemas["TxnAnswer"]["properties"]["version"]["format"], "int64");
+
+    // Clients would send a default timeout, which is then a fixed deadline.
+    let parameters =
+        document["paths"]["/restore"]["post"]["parameters"].as_array().expect("a list");
+    let timeout = parameters.iter().find(|parameter| parameter["name"] == "timeout");
+    assert_eq!(timeout.expect("a timeout")["schema"].get("default"), None);
 }

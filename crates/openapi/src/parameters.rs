@@ -13,12 +13,15 @@ use sagedb_types::http::{PATH_RING, PATH_TOUCH, PATH_WATCH};
 use serde_json::{Value as Json, json};
 
 const DURATION: &str = "0*[1-9][0-9]*(ms|s|m|h|d)";
+const DECIMAL: &str = r"-?([0-9]+\.?[0-9]*|\.[0-9]+)([eE][-+]?[0-9]+)?";
 const URL: &str =
     r"https?://([A-Za-z0-9._-]{1,253}|\[[0-9A-Fa-f:.]{2,45}\])(:[0-9]{1,5})?(/[A-Za-z0-9_-]+)*";
 const VERSIONS: &str = r#"(\*|"[0-9]+"( *, *"[0-9]+")*)"#;
 const POSITIONS: &str = r"[^,:\s]+:[0-9]+( *, *[^,:\s]+:[0-9]+)*";
 
 /// The schema and the description of each query parameter. Some differ at one path.
+///
+/// Generated clients send each `default`, so it must have the same effect as no parameter.
 static QUERY: LazyLock<Json> = LazyLock::new(|| {
     let flag = json!({"type": "boolean", "default": false});
     let one_of = |names: &[&str]| json!({"type": "string", "enum": names, "default": names[0]});
@@ -54,9 +57,10 @@ static QUERY: LazyLock<Json> = LazyLock::new(|| {
         "since": [text(&format!("([A-Za-z0-9_-]*|{POSITIONS})")),
             "The id of an event, or a position of each shard as in `X-Sage-Index`. The stream \
              starts with the changes after it; without it, with new changes."],
-        "timeout": [with(text(DURATION), "default", format!("{timeout}s")),
-            format!("The time limit of the request, at most {timeout_max}s. The default does not \
-                     count slow transfers, and is {timeout_of_restore}s for a restore.")],
+        "timeout": [with(text(DURATION), "examples", ["4s"]),
+            format!("The time limit of the request, at most {timeout_max}s. The default is \
+                     {timeout}s, or {timeout_of_restore}s for a restore, and does not count slow \
+                     transfers.")],
         "ttl": [text(DURATION), format!("{ttl}; forever by default.")],
         PATH_TOUCH: {
             "ttl": [text(&format!("({DURATION}|none)")), format!("{ttl}; forever with `none`.")],
@@ -69,11 +73,12 @@ static QUERY: LazyLock<Json> = LazyLock::new(|| {
             "default": SCAN_LIMIT_DEFAULT}, "The most keys in a page."],
         "cursor": [with(text("[A-Za-z0-9_-]*"), "maxLength", CURSOR_BYTES_MAX),
             "The `cursor` of the previous page; empty for the first page."],
-        "by": [{"type": "number", "default": 1},
+        // Not a `number`, which generated Go clients round to a 32-bit float.
+        "by": [with(text(DECIMAL), "default", "1"),
             "The number to add; it may be negative. For a counter, an integer of 64 bits."],
         "member": [text(".*"), "A member of a sorted set."],
-        "from": [{"type": "integer", "minimum": 0, "maximum": VERSION_MAX, "default": 0},
-            "How many elements of a collection to skip."],
+        "from": [{"type": "integer", "format": "int64", "minimum": 0, "maximum": VERSION_MAX,
+            "default": 0}, "How many elements of a collection to skip."],
         "top": [{"type": "integer", "minimum": 1, "maximum": SCAN_LIMIT_MAX},
             "How many members of a sorted set to return, highest scores first."],
         "add": [text(URL), "The node or replica to add."],
@@ -138,7 +143,7 @@ static REQUEST_HEADERS: LazyLock<Json> = LazyLock::new(|| {
 /// The schema and the description of each response header.
 static RESPONSE_HEADERS: LazyLock<Json> = LazyLock::new(|| {
     let string = json!({"type": "string"});
-    let number = json!({"type": "integer", "minimum": 0});
+    let number = json!({"type": "integer", "format": "int64", "minimum": 0});
     json!({
         "ETag": [text(r#""[0-9]+""#), "The version of the key."],
         "X-Sage-Index": [text(POSITIONS), "`<shard>:<index>` of the state that was read or written."],

@@ -207,7 +207,7 @@ fn schemas() -> Json {
     let mut schemas = json!(Derived::openapi())["components"]["schemas"].take();
 
     let results = json!({"type": "array", "items": reference("Result")});
-    let version = json!({"type": "integer", "minimum": 0, "maximum": VERSION_MAX,
+    let version = json!({"type": "integer", "format": "int64", "minimum": 0, "maximum": VERSION_MAX,
         "description": "the position of the transaction in the log of one of its shards"});
     let succeeded = json!({"type": "boolean", "description": "whether all conditions held"});
     let status =
@@ -231,6 +231,12 @@ fn schemas() -> Json {
     });
     schemas["BatchAnswer"] =
         json!({"type": "object", "properties": {"results": results}, "required": ["results"]});
+
+    // In Go, the values of all enums share one namespace, and `leader` is also a `Role`.
+    let kinds = &mut schemas["ClusterEventKind"];
+    let values = kinds["enum"].as_array().into_iter().flatten().filter_map(Json::as_str);
+    let names = values.map(|value| format!("EVENT_{}", value.to_uppercase())).collect();
+    kinds["x-enum-varnames"] = names;
 
     // `spec` inlines all references to this schema.
     if let Some(schemas) = schemas.as_object_mut() {

@@ -124,7 +124,7 @@ pub(crate) async fn incr(api: Arc<Api>, call: ApiCall) -> Result<Response, Error
         return KeyWriteRequest::of(&api, &call, rights::ADD_SCORE)?.add_to_score(member, by).await;
     }
 
-    let by = call.query.number("by")?.unwrap_or(1);
+    let by = call.query.increment()?;
     let write = Write::Add { by, ttl_ms: call.query.ttl_ms()? };
     KeyWriteRequest::of(&api, &call, rights::ADD)?.write(write).await
 }

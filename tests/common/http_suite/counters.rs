@@ -31,6 +31,7 @@ async fn a_counter_starts_at_zero_and_is_a_json_integer(subject: &Subject) {
     assert!(second.header("etag").is_some() && second.header("x-sage-index").is_some());
     assert_eq!(value(&incr(subject, "visits&by=-50", &[]).await), -8);
     assert_eq!(value(&incr(subject, "visits&by=0", &[]).await), -8);
+    assert_eq!(value(&incr(subject, "floats&by=10.0", &[]).await), 10);
     let got = subject.get(&subject.kv("visits")).await.json();
     assert_eq!(got["value"], json!(-8));
 
