@@ -2,6 +2,7 @@
 
 mod client;
 pub(crate) mod console;
+mod console_health;
 mod console_search;
 mod contract;
 pub(crate) mod expiry;

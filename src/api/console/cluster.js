@@ -14,14 +14,21 @@ function showCluster({ groups, problems, archive }) {
   const critical = problems.filter(({ severity }) => severity === "critical").length;
   const state = critical ? "critical" : problems.length ? "warning" : "good";
   const size = `${plural(groups.length, "shard")}, ${plural(replicas, "replica")}`;
-  const summary = problems.length ? plural(problems.length, "problem") : "All is well";
+  const summary = headline(groups, problems);
   byId("health").className = state;
   show(byId("health"), summary, element("small", {}, size + archiveAge(archive)));
   const isLarge = groups.length > CARDS_MAX;
   show(byId("problems"), (isLarge ? problems.slice(0, PROBLEMS_MAX) : problems).map(problemItem));
   show(byId("groups"), isLarge ? groupTable(groups) : groups.map(groupCard));
   show(byId("nodes"), nodeTable(groups));
-  document.title = problems.length ? `${plural(problems.length, "problem")} – SageDB` : "SageDB";
+  document.title = problems.length ? `${summary} – SageDB` : "SageDB";
+}
+
+function headline(groups, problems) {
+  const lost = groups.filter(({ unavailable }) => unavailable).length;
+  if (lost === groups.length) return "Unavailable";
+  if (lost) return `${lost} of ${groups.length} shards unavailable`;
+  return problems.length ? plural(problems.length, "problem") : "All is well";
 }
 
 /** The age of the newest restore point, if the cluster has an archive. */
@@ -82,14 +89,14 @@ function groupCard(group) {
   const urls = [...new Set([...group.members, ...replicas.keys()])].sort();
   const rows = urls.map((url) =>
     replicas.has(url)
-      ? replicaRow(replicas.get(url), url === group.leader)
+      ? replicaRow(replicas.get(url), url === group.leader && !group.unavailable)
       : missingRow(url, missing.get(url)),
   );
   const newest = replicas.get(group.leader) ?? group.replicas[0];
   return element(
     "article",
     { class: "group" },
-    element("h2", {}, group.name),
+    element("h2", {}, group.name, group.unavailable ? element("span", { class: "missing" }, " is unavailable") : []),
     element("table", {}, element("tbody", {}, rows)),
     element("p", { class: "quiet" }, newest ? groupFacts(group, newest) : "No replica responds."),
   );
@@ -105,8 +112,8 @@ function groupFacts(group, { keys, bytes, term }) {
 
 function replicaRow({ url, role, lag_ms: lag }, leads) {
   const behind = leads || lag === null ? "" : `≤ ${EXACT.format(lag)} ms behind`;
-  // A leader that has lost its majority does not lead any more.
-  const state = role === "leader" && !leads ? "no majority" : role;
+  // A leader that has lost its quorum does not lead any more.
+  const state = role === "leader" && !leads ? "no quorum" : role;
   return element(
     "tr",
     { class: leads && "leader" },

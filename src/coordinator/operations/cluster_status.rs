@@ -13,7 +13,7 @@ use sagedb_types::http::{
 
 use crate::coordinator::dispatch::Dispatcher;
 use crate::coordinator::group_view::GroupView;
-use crate::coordinator::operations::problems::{has_archive, problems};
+use crate::coordinator::operations::problems::{has_archive, has_lost_quorum, problems};
 use crate::retry::Contact;
 
 /// The least time for the replicas. With less, healthy ones might seem to be down.
@@ -39,6 +39,9 @@ pub(crate) async fn cluster(
     });
     let mut groups = join_all(groups).await;
     mark_hot(&mut groups);
+    for group in &mut groups {
+        group.unavailable = group.leader.is_none() || has_lost_quorum(group);
+    }
 
     Ok(ClusterBody {
         cluster: active.topology.cluster,
@@ -121,6 +124,7 @@ fn body(
             .map(|replica| replica.ops_per_sec)
             .fold(0, u64::saturating_add),
         hot: false,
+        unavailable: false,
         leader: leader.or_else(|| group.leader().map(|leader| leader.url.to_string())),
         members: group.members().iter().map(|member| member.url.to_string()).collect(),
         replicas,

@@ -311,6 +311,9 @@ pub struct GroupBody {
     /// Whether that is at least 100, and more than twice the mean of the other shards.
     #[serde(default)]
     pub hot: bool,
+    /// Whether it has no leader, or has lost too many voters to commit a write.
+    #[serde(default)]
+    pub unavailable: bool,
     /// Its leader's URL, if one is known.
     pub leader: Option<String>,
     /// The URLs of its members.

@@ -20,7 +20,10 @@ use sagedb_types::units::show_duration;
 use sagedb_types::url::node_of;
 
 use crate::coordinator::operations::problems::nodes::{CERTIFICATE_EXPIRED, NodeReports};
-use crate::coordinator::operations::problems::voters::{needed_voters, spare_voters, voters};
+pub(super) use crate::coordinator::operations::problems::voters::has_lost_quorum;
+use crate::coordinator::operations::problems::voters::{
+    missing_voters, needed_voters, spare_voters, voters,
+};
 
 /// The longest lag of a follower that is normal, in milliseconds.
 const LAG_MS_MAX: u64 = 5_000;
@@ -43,7 +46,6 @@ pub(crate) fn problems(groups: &[GroupBody], unused: &[(String, String)]) -> Vec
     let replicas = groups.iter().flat_map(|group| &group.replicas);
     let highest_level = replicas.map(|replica| replica.level).max().unwrap_or_default();
     let nodes = NodeReports::new(groups);
-    let down_nodes = nodes.down();
 
     let of_group = |group: &GroupBody| {
         let name = &group.name;
@@ -54,12 +56,20 @@ pub(crate) fn problems(groups: &[GroupBody], unused: &[(String, String)]) -> Vec
             found.push(Problem { id, severity, group: name.clone(), text, cure });
         };
 
-        let lost = redundancy(group, &down_nodes)
+        let lost = redundancy(group, &nodes)
             .map(|(severity, text, cure)| (severity, text, credentials(group).unwrap_or(cure)));
         add("redundancy", name, lost);
         add("leadership", name, leadership(group));
-        add("stuck-writes", name, stuck_writes(group));
-        add("stalled-leader", name, stalled_leader(group));
+
+        // Without a quorum, replication stops although the disks and links are healthy.
+        if !has_lost_quorum(group) {
+            add("stuck-writes", name, stuck_writes(group));
+            add("stalled-leader", name, stalled_leader(group));
+            for replica in &group.replicas {
+                add("lag", &replica.url, deposed(group, replica).or_else(|| lag(group, replica)));
+            }
+        }
+
         add("leader-zones", name, leader_zones(group));
         add("memory", name, memory(group));
         add("shard-time", name, shard_time(group));
@@ -70,7 +80,6 @@ pub(crate) fn problems(groups: &[GroupBody], unused: &[(String, String)]) -> Vec
             let url = &replica.url;
             add("differs", url, differs(name, replica));
             add("invariant", node_of(url), violated_invariant(replica));
-            add("lag", url, deposed(group, replica).or_else(|| lag(group, replica)));
             add("clock", url, clock(group, replica));
             add("certificate", node_of(url), certificate(replica));
         }
@@ -83,7 +92,7 @@ pub(crate) fn problems(groups: &[GroupBody], unused: &[(String, String)]) -> Vec
         found
     };
 
-    let mut problems = nodes.problems();
+    let mut problems = nodes.problems(groups);
     problems.extend(groups.iter().flat_map(of_group));
     problems.extend(copies::too_few_voters(groups));
     problems.extend(copies::fewer_replicas(groups));
@@ -113,23 +122,21 @@ pub(super) fn has_archive(groups: &[GroupBody]) -> bool {
     groups.iter().flat_map(|group| &group.replicas).any(|replica| replica.archive.is_some())
 }
 
-/// Voters that can't serve. If the group still serves and all of them are at `down_nodes`, the
-/// problems of those nodes say enough.
-fn redundancy(group: &GroupBody, down_nodes: &BTreeSet<&str>) -> Option<Finding> {
-    let name = &group.name;
-    let voters = voters(group);
-    let missing = group.unreachable.iter().filter(|member| voters.contains(&*member.url));
-    let spare = spare_voters(group);
-    if spare.is_some() && missing.clone().all(|member| down_nodes.contains(node_of(&member.url))) {
+/// Voters that can't serve. If all of them are on nodes that are down, the problems of the nodes
+/// say enough.
+fn redundancy(group: &GroupBody, nodes: &NodeReports<'_>) -> Option<Finding> {
+    if nodes.explain_missing_voters(group) {
         return None;
     }
 
+    let name = &group.name;
+    let missing = missing_voters(group);
     let count =
-        |reason: &str| missing.clone().filter(|member| member.reason.contains(reason)).count();
+        |reason: &str| missing.iter().filter(|member| member.reason.contains(reason)).count();
     let replaced = count(DISK_REPLACED);
     let corrupt = count(DATA_CORRUPT);
-    let missing: Vec<String> = missing.map(show_missing).collect();
-    let all = voters.len();
+    let missing: Vec<String> = missing.into_iter().map(show_missing).collect();
+    let all = voters(group).len();
     let down = missing.len();
     let who = match (down, all) {
         (0, _) => return None,
@@ -139,7 +146,7 @@ fn redundancy(group: &GroupBody, down_nodes: &BTreeSet<&str>) -> Option<Finding>
     };
     let missing = missing.join(", ");
 
-    let Some(spare) = spare else {
+    let Some(spare) = spare_voters(group) else {
         // This many voters must come back. Those with a replaced disk or corrupt data can't.
         let lost = down + needed_voters(group) - all;
         let cure = match (lost, down) {

@@ -1,7 +1,5 @@
 //! The problems of a machine. Each is reported once, however many replicas the machine has.
 
-use std::collections::BTreeSet;
-
 use sagedb_base::limits::SLOW_SYNC;
 use sagedb_base::small::SmallMap;
 use sagedb_rpc::SECRET_MISMATCH;
@@ -11,7 +9,9 @@ use sagedb_types::http::{
 use sagedb_types::units::show_duration;
 use sagedb_types::url::node_of;
 
-use crate::coordinator::operations::problems::voters::{spare_voters, voters};
+use crate::coordinator::operations::problems::voters::{
+    has_lost_quorum, missing_voters, spare_voters,
+};
 
 /// Part of the reason, from rustls, if the certificate of a member has expired.
 pub(super) const CERTIFICATE_EXPIRED: &str = "certificate expired";
@@ -34,27 +34,50 @@ impl<'a> NodeReports<'a> {
                 nodes.entry(node_of(&replica.url)).or_default().responding.push((group, replica));
             }
 
-            let voters = voters(group);
-            for member in group.unreachable.iter().filter(|member| voters.contains(&*member.url)) {
+            for member in missing_voters(group) {
                 nodes.entry(node_of(&member.url)).or_default().missing.push((group, member));
             }
         }
         Self(nodes)
     }
 
-    /// The URLs of the nodes that are down.
-    pub(super) fn down(&self) -> BTreeSet<&'a str> {
-        self.0.iter().filter(|(_, node)| node.is_down()).map(|(url, _)| *url).collect()
+    /// Whether all voters that the group is missing are on nodes that are down.
+    pub(super) fn explain_missing_voters(&self, group: &GroupBody) -> bool {
+        let is_down = |url| self.0.get(node_of(url)).is_some_and(NodeReport::is_down);
+        missing_voters(group).iter().all(|member| is_down(&member.url))
     }
 
-    pub(super) fn problems(&self) -> Vec<Problem> {
-        let mut problems = Vec::new();
+    /// The nodes that are down, then the consequence for `groups`, and then the disks.
+    pub(super) fn problems(&self, groups: &[GroupBody]) -> Vec<Problem> {
+        let mut problems: Vec<_> =
+            self.0.iter().filter_map(|(url, node)| node.outage(url)).collect();
+        problems.extend(self.unavailable_groups(groups));
         for (url, node) in &self.0 {
-            problems.extend(node.outage(url));
             problems.extend(node.slow_disk(url));
             problems.extend(node.full_disk(url));
         }
         problems
+    }
+
+    /// One problem for all groups that have lost their quorum because nodes are down.
+    fn unavailable_groups(&self, groups: &[GroupBody]) -> Option<Problem> {
+        let is_lost =
+            |group: &&GroupBody| has_lost_quorum(group) && self.explain_missing_voters(group);
+        let lost: Vec<_> = groups.iter().filter(is_lost).collect();
+        let name = &lost.first()?.name;
+        let shards = match lost.len() {
+            1 => format!("Shard {name} is"),
+            count if count == groups.len() => format!("All {count} shards are"),
+            count => format!("{count} of {} shards are", groups.len()),
+        };
+
+        Some(Problem {
+            id: "unavailable".into(),
+            severity: Severity::Critical,
+            group: name.clone(),
+            text: format!("{shards} unavailable, because too many nodes are down."),
+            cure: "A shard recovers by itself as soon as a quorum of its nodes runs again.".into(),
+        })
     }
 }
 
@@ -83,7 +106,7 @@ impl NodeReport<'_> {
 
         let (weakest, _) = self.missing.iter().min_by_key(|(group, _)| spare_voters(group))?;
         let (severity, outlook) = match spare_voters(weakest) {
-            // Each unavailable group has a problem of its own.
+            // Another problem reports the unavailable groups.
             None => (Severity::Critical, String::new()),
             Some(0) => {
                 (Severity::Warning, " One more failure can make a shard unavailable.".into())

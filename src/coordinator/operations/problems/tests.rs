@@ -34,6 +34,7 @@ fn group(members: usize, down: usize) -> GroupBody {
     GroupBody {
         ops_per_sec: 0,
         hot: false,
+        unavailable: up <= members / 2,
         id: GroupId(1),
         name: "red".into(),
         share: 1.0,
@@ -147,12 +148,25 @@ fn a_node_that_is_down_is_one_problem_while_its_shards_serve() {
         found[..2],
         ["http://b is down.", "http://c is down. It has not responded for 90 s."]
     );
-    assert!(found[2].starts_with("Shard red is unavailable"), "{found:?}");
+    assert_eq!(found[2..], ["All 2 shards are unavailable, because too many nodes are down."]);
 
     for reason in [DATA_CORRUPT, DISK_REPLACED, CERTIFICATE_EXPIRED] {
         let mut running = group(3, 1);
         running.unreachable[0].reason = reason.into();
         assert!(on_nodes(&running)[0].starts_with("Shard red has lost redundancy"), "{reason}");
+    }
+}
+
+#[test]
+fn a_lost_quorum_is_not_blamed_on_disks_or_links() {
+    for (down, expected) in [(2, 4), (3, 1)] {
+        let mut group = GroupBody { leader: Some(URLS[0].into()), ..group(5, down) };
+        group.replicas[0].pending_write_ms = 60_000;
+        group.replicas[0].members[0].stalled = true;
+        group.replicas[1].lag_ms = Some(60_000);
+
+        let found = sentences(group);
+        assert_eq!(found.len(), expected, "{found:?}");
     }
 }
 

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use sagedb_types::http::GroupBody;
+use sagedb_types::http::{GroupBody, Unreachable};
 
 /// The URLs of the voters, as the replica with the latest term knows them.
 pub(super) fn voters(group: &GroupBody) -> BTreeSet<&str> {
@@ -28,4 +28,15 @@ pub(super) fn spare_voters(group: &GroupBody) -> Option<usize> {
         responding.remove(&*member.url);
     }
     responding.len().checked_sub(needed_voters(group))
+}
+
+/// The voters that don't respond.
+pub(super) fn missing_voters(group: &GroupBody) -> Vec<&Unreachable> {
+    let voters = voters(group);
+    group.unreachable.iter().filter(|member| voters.contains(&*member.url)).collect()
+}
+
+/// Whether the group can't commit a write until some of its voters are back.
+pub(crate) fn has_lost_quorum(group: &GroupBody) -> bool {
+    spare_voters(group).is_none() && !missing_voters(group).is_empty()
 }
