@@ -86,10 +86,12 @@ impl Telemetry {
         }]);
     }
 
-    /// Records which problems have appeared, and which are gone. `problems` are all that exist now.
-    pub(crate) fn record_problems(&self, problems: &[Problem]) {
+    /// Records which problems have appeared, and which are gone. `problems` are all that are
+    /// reported now. An earlier one stays open while `is_masked` holds for its id.
+    pub(crate) fn record_problems(&self, problems: &[Problem], is_masked: impl Fn(&str) -> bool) {
         let now = SystemClock.now_ms();
-        let changes = problem_events(&self.state.lock().events, problems, now, self.url.as_deref());
+        let node = self.url.as_deref();
+        let changes = problem_events(&self.state.lock().events, problems, is_masked, now, node);
         self.add_events(changes);
     }
 
@@ -154,19 +156,20 @@ pub(crate) fn merge_loads(reports: Vec<NodeLoad>) -> Vec<NodeLoad> {
 fn problem_events(
     events: &BTreeSet<ClusterEvent>,
     problems: &[Problem],
+    is_masked: impl Fn(&str) -> bool,
     now: TimestampMs,
     node: Option<&str>,
 ) -> Vec<ClusterEvent> {
     let mut latest = SmallMap::new();
     for event in events {
         if let Some(key) = &event.problem {
-            latest.insert(key, event);
+            latest.insert(&key.id, (key, event));
         }
     }
 
     let event = |kind, key: ProblemKey, text: &str| ClusterEvent {
         // The last event may be from a node whose clock is ahead.
-        ts: latest.get(&key).map_or(now, |last| now.max(last.ts.saturating_add(1))),
+        ts: latest.get(&key.id).map_or(now, |(_, last)| now.max(last.ts.saturating_add(1))),
         kind,
         text: text.to_owned(),
         node: node.map(str::to_owned),
@@ -174,19 +177,25 @@ fn problem_events(
     };
 
     let mut open = latest.clone();
-    open.retain(|_, last| last.kind == ClusterEventKind::Problem);
+    open.retain(|_, (_, last)| last.kind == ClusterEventKind::Problem);
     let capacity = OPEN_PROBLEMS_MAX.saturating_sub(open.len());
     let mut new = Vec::new();
     for Problem { id, severity, text, .. } in problems {
         let key = ProblemKey { id: id.clone(), severity: *severity };
-        if open.remove(&key).is_none() && new.len() < capacity {
+        let needs_event = match open.remove(id) {
+            Some((recorded, _)) => recorded.severity != *severity,
+            None => new.len() < capacity,
+        };
+        if needs_event {
             new.push(event(ClusterEventKind::Problem, key, text));
         }
     }
 
     // The open problems that remain are no longer reported.
-    for (key, began) in open {
-        new.push(event(ClusterEventKind::Resolved, key.clone(), &began.text));
+    for (key, last) in open.into_values() {
+        if !is_masked(&key.id) {
+            new.push(event(ClusterEventKind::Resolved, key.clone(), &last.text));
+        }
     }
     new
 }
@@ -214,7 +223,7 @@ mod tests {
             (30, Some("again")),
         ] {
             let problems = Vec::from_iter(text.map(|text| problem(1, text)));
-            events.extend(problem_events(&events, &problems, now, None));
+            events.extend(problem_events(&events, &problems, |_| false, now, None));
         }
         let seen: Vec<_> =
             events.iter().map(|event| (event.ts, event.kind, &*event.text)).collect();
@@ -230,8 +239,8 @@ mod tests {
     fn telemetry_is_bounded() {
         let telemetry = Telemetry::default();
         let problems: Vec<_> = (0..2 * EVENTS_MAX).map(|id| problem(id, "")).collect();
-        telemetry.record_problems(&problems);
-        telemetry.record_problems(&problems);
+        telemetry.record_problems(&problems, |_| false);
+        telemetry.record_problems(&problems, |_| false);
         assert_eq!(telemetry.read(None, false).events.len(), OPEN_PROBLEMS_MAX);
         for number in 0..2 * EVENTS_MAX {
             telemetry.record(ClusterEventKind::Start, number.to_string());

@@ -16,7 +16,8 @@ const EVENT_LABELS = {
   leader: "Leader",
   members: "Members",
   settings: "Settings",
-  problem: "Problem",
+  warning: "Warning",
+  critical: "Critical",
   resolved: "Resolved",
 };
 
@@ -52,15 +53,17 @@ function merged(known, more, keyOf) {
 }
 
 function showEvents() {
-  const row = ({ ts, kind, text, node, problem }) =>
-    element(
+  const row = ({ ts, kind, text, node, problem }) => {
+    const label = kind === "problem" ? problem.severity : kind;
+    return element(
       "li",
-      { class: kind === "problem" ? problem.severity : kind, title: node ? `Recorded by ${hostOf(node)}` : false },
+      { class: label, title: node ? `Recorded by ${hostOf(node)}` : false },
       element("time", {}, DATE.format(ts)),
-      element("strong", {}, EVENT_LABELS[kind] ?? kind),
+      element("strong", {}, EVENT_LABELS[label] ?? label),
       // The further sentences of a problem are warnings for the present.
       element("span", {}, problem ? text.replace(/(?<=\.) .*/, "") : text),
     );
+  };
   show(byId("events"), events.toReversed().map(row));
 }
 

@@ -14,6 +14,7 @@ use tokio::time::{Instant, sleep};
 
 use crate::coordinator::dispatch::Dispatcher;
 use crate::coordinator::operations::cluster_status::cluster;
+use crate::coordinator::operations::problems::is_masked;
 use crate::telemetry::{TELEMETRY_INTERVAL, Telemetry, merge_loads};
 
 /// [`monitor`] pauses for one more interval for each this many groups.
@@ -102,7 +103,7 @@ pub(crate) async fn monitor(dispatcher: &Dispatcher, own: &Telemetry) {
         if first.is_none_or(|url| dispatcher.connections.is_here(url))
             && let Ok(cluster) = cluster(dispatcher, Deadline::after(TELEMETRY_INTERVAL)).await
         {
-            own.record_problems(&cluster.problems);
+            own.record_problems(&cluster.problems, |id| is_masked(&cluster.groups, id));
         }
     }
 }

@@ -79,13 +79,13 @@ pub enum ClusterEventKind {
     Members,
     /// A cluster setting has changed.
     Settings,
-    /// A problem has appeared.
+    /// A problem has appeared, or its severity has changed.
     Problem,
     /// It is gone.
     Resolved,
 }
 
-/// Identifies a problem for as long as it lasts.
+/// The problem that an event is about.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize, ToSchema)]
 pub struct ProblemKey {
     /// Its `id` in `GET /cluster`.

@@ -117,6 +117,23 @@ pub(crate) fn problems(groups: &[GroupBody], unused: &[(String, String)]) -> Vec
     problems
 }
 
+/// Whether an outage hides the shard, replica or node that a problem's `id` names. For example, a
+/// node that has died no longer reports its full disk, but that problem is not resolved.
+pub(super) fn is_masked(groups: &[GroupBody], id: &str) -> bool {
+    let Some((_kind, subject)) = id.split_once(' ') else { return false };
+    for group in groups {
+        if group.name == subject || group.replicas.iter().any(|replica| replica.url == subject) {
+            return group.unavailable;
+        }
+    }
+
+    let is_subject = |url: &str| url == subject || node_of(url) == subject;
+    let mut silent = groups.iter().flat_map(|group| &group.unreachable);
+    let mut responding = groups.iter().flat_map(|group| &group.replicas);
+    silent.any(|member| is_subject(&member.url))
+        && !responding.any(|replica| is_subject(&replica.url))
+}
+
 /// Whether any replica runs with `--archive`.
 pub(super) fn has_archive(groups: &[GroupBody]) -> bool {
     groups.iter().flat_map(|group| &group.replicas).any(|replica| replica.archive.is_some())

@@ -171,6 +171,20 @@ fn a_lost_quorum_is_not_blamed_on_disks_or_links() {
 }
 
 #[test]
+fn an_outage_masks_only_the_problems_that_it_hides() {
+    for (down, id, expected) in [
+        (1, "disk http://c", true),
+        (1, "lag http://a", false),
+        (2, "lag http://a", true),
+        (1, "stuck-writes red", false),
+        (2, "stuck-writes red", true),
+        (2, "down http://removed", false),
+    ] {
+        assert_eq!(is_masked(&[group(3, down)], id), expected, "{id} with {down} down");
+    }
+}
+
+#[test]
 fn the_disk_of_a_node_is_one_problem() {
     let healthy = DiskStatus { sync_us: 200_000, free_bytes: Some(200 << 20), low_on_space: false };
     let with = |disk| on_nodes(&changed(|replica| replica.disk = Some(disk)));
