@@ -72,3 +72,53 @@ async fn the_problems_of_a_dead_node_are_not_resolved() {
     let resolved = browser.run(script, json!([killed_at])).await.to_string();
     assert!(!resolved.contains(&down) && !resolved.contains(&overridden), "{resolved}");
 }
+
+#[tokio::test]
+#[ignore = "needs Chromium"]
+async fn unreplicated_shards_are_called_single_copies() {
+    let mut world = World::new();
+    let browser = Browser::start(&mut world).await;
+    let (_groups, coordinator) = world.cluster([1, 1, 1]).await;
+
+    browser.open(&coordinator.url).await;
+    let health = browser.until_shows("#health", "3 shards").await;
+    assert!(health.contains("each with a single copy"), "{health}");
+    let status = world.sage(&coordinator.url, &["status"]).await.exited(0);
+    assert!(status.contains("each shard has a single copy"), "{status}");
+}
+
+#[tokio::test]
+#[ignore = "needs Chromium"]
+async fn the_total_counts_each_key_once() {
+    let mut world = World::new();
+    let browser = Browser::start(&mut world).await;
+    let ([_red, mut green], coordinator) = world.cluster([3, 1]).await;
+    for number in 0..20 {
+        world.http.put(&coordinator.url, &format!("k{number}"), "v").await.expect(200);
+    }
+
+    browser.open(&coordinator.url).await;
+    browser.until_shows("#health", "20 keys in 2 shards, with 1 to 3 replicas").await;
+
+    green.kill(0);
+    let health = browser.until_shows("#health", "1 of 2 shards unavailable").await;
+    assert!(health.contains("at least"), "{health}");
+}
+
+#[tokio::test]
+#[ignore = "needs Chromium"]
+async fn a_key_is_shown_with_its_shard() {
+    let mut world = World::new();
+    let browser = Browser::start(&mut world).await;
+    let (_groups, coordinator) = world.cluster([1, 1]).await;
+    let url = &coordinator.url;
+
+    for key in ["a", "b", "c", "d"] {
+        world.http.put(url, key, key).await.expect(200);
+        let route = world.http.json(&format!("{url}/route?key={key}")).await;
+        browser.open(&format!("{url}/#/data?key={key}")).await;
+        browser.until_has("#value", key).await;
+        browser.until_shows("#facts", route["shard"].as_str().expect("a name")).await;
+    }
+    browser.screenshot("shard-of-key").await;
+}

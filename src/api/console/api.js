@@ -82,6 +82,12 @@ async function readValue(key, query = {}) {
   };
 }
 
+/** The name of the shard that owns a key. */
+async function readShard(key) {
+  const response = await send("GET", "route", { key });
+  return (await response.json()).shard;
+}
+
 /** When a key expires; 0 if it never does, or has no value. */
 async function readExpiry(key) {
   const response = await send("HEAD", "kv", { key, raw: true }, { accept: [404] });

@@ -10,10 +10,9 @@ const DISTANCES_MAX = 5;
 
 /** Shows the body of `GET /cluster`. */
 function showCluster({ groups, problems, archive }) {
-  const replicas = groups.reduce((sum, group) => sum + group.members.length, 0);
   const critical = problems.filter(({ severity }) => severity === "critical").length;
   const state = critical ? "critical" : problems.length ? "warning" : "good";
-  const size = `${plural(groups.length, "shard")}, ${plural(replicas, "replica")}`;
+  const size = `${totalKeys(groups)} in ${plural(groups.length, "shard")}, ${copies(groups)}`;
   const summary = headline(groups, problems);
   byId("health").className = state;
   show(byId("health"), summary, element("small", {}, size + archiveAge(archive)));
@@ -29,6 +28,24 @@ function headline(groups, problems) {
   if (lost === groups.length) return "Unavailable";
   if (lost) return `${lost} of ${groups.length} shards unavailable`;
   return problems.length ? plural(problems.length, "problem") : "All is well";
+}
+
+/** The status of the leader, or else of any replica that responds. */
+const bestReplica = ({ replicas, leader }) => replicas.find(({ url }) => url === leader) ?? replicas[0];
+
+function totalKeys(groups) {
+  const known = groups.flatMap((group) => bestReplica(group) ?? []);
+  const total = plural(known.reduce((sum, { keys }) => sum + keys, 0), "key");
+  return known.length < groups.length ? `at least ${total}` : total;
+}
+
+function copies(groups) {
+  const counts = groups.map(({ members }) => members.length);
+  const fewest = Math.min(...counts);
+  const most = Math.max(...counts);
+  const each = groups.length > 1 ? "each with" : "with";
+  if (most === 1) return `${each} a single copy`;
+  return fewest === most ? `${each} ${most} replicas` : `with ${fewest} to ${most} replicas`;
 }
 
 /** The age of the newest restore point, if the cluster has an archive. */
@@ -92,7 +109,7 @@ function groupCard(group) {
       ? replicaRow(replicas.get(url), url === group.leader && !group.unavailable)
       : missingRow(url, missing.get(url)),
   );
-  const newest = replicas.get(group.leader) ?? group.replicas[0];
+  const newest = bestReplica(group);
   return element(
     "article",
     { class: "group" },

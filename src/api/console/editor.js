@@ -77,7 +77,8 @@ function settle(text) {
   theirs = null;
   byId("ttl").value = "";
   byId("conflict").hidden = true;
-  showFacts();
+  showFacts("…");
+  if (opened.version > 0) showShard();
   say("");
 }
 
@@ -120,7 +121,13 @@ function excerpt({ type, bytes, text }) {
   return lines.join("\n");
 }
 
-function showFacts() {
+async function showShard() {
+  const key = openedKey;
+  const shard = await readShard(key).catch(() => "unknown");
+  if (key === openedKey) showFacts(shard);
+}
+
+function showFacts(shard) {
   const { version, type, bytes, written, expires, page } = opened;
   const exists = version > 0;
   const names = { document: "JSON document", json: "JSON string", text: "Text", bytes: "Bytes", zset: "Sorted set" };
@@ -131,6 +138,7 @@ function showFacts() {
     ["Version", String(version)],
     ["Written", DATE.format(written)],
     ["Expires", expires ? `in ${formatSpan(expires - serverNow())}` : "never"],
+    ["Shard", shard],
   ];
   byId("editor-title").textContent = openedKey ? fullNameOf(openedKey) : "New key";
   byId("new-fields").hidden = exists;

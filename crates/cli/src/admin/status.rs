@@ -201,6 +201,9 @@ fn show_cluster(body: &ClusterBody, lists_replicas: bool) -> String {
         }
     };
 
+    let is_replicated = groups.iter().any(|group| group.members.len() > 1);
+    let copies = if is_replicated { "" } else { "no replication: each shard has a single copy\n" };
+
     let is_brief = !lists_replicas && groups.len() > DETAILED_GROUPS_MAX;
     let rows = if is_brief { group_rows(groups) } else { replica_rows(groups) };
 
@@ -221,7 +224,11 @@ fn show_cluster(body: &ClusterBody, lists_replicas: bool) -> String {
             format!("archive: the newest restore point is {seconds} s old, as last read back\n")
         }
     };
-    format!("cluster {cluster}, epoch {epoch}, {size}{archive}\n{}{}", notes.concat(), table(&rows))
+    format!(
+        "cluster {cluster}, epoch {epoch}, {size}{copies}{archive}\n{}{}",
+        notes.concat(),
+        table(&rows)
+    )
 }
 
 /// The share of cross-shard transactions, and a hint if it is high.
