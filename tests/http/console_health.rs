@@ -122,3 +122,32 @@ async fn a_key_is_shown_with_its_shard() {
     }
     browser.screenshot("shard-of-key").await;
 }
+
+#[tokio::test]
+#[ignore = "needs Chromium"]
+async fn the_labels_of_a_chart_are_beside_its_lines() {
+    let mut world = World::new();
+    let browser = Browser::start(&mut world).await;
+    let (_groups, coordinator) = world.cluster([1]).await;
+    browser.open(&coordinator.url).await;
+    browser.until_shows("#charts .top", "iB").await;
+
+    let covered = "const box = (node) => node.getBoundingClientRect();
+        return [...document.querySelectorAll('#charts .top, #charts .bottom')]
+            .filter((label) => box(label).right > box(label.parentNode.querySelector('svg')).left)
+            .map((label) => label.textContent)";
+    assert_eq!(browser.run(covered, json!([])).await, json!([]));
+}
+
+#[tokio::test]
+#[ignore = "needs Chromium"]
+async fn a_silent_node_is_marked_at_its_name() {
+    let mut world = World::new();
+    let browser = Browser::start(&mut world).await;
+    let ([mut group], coordinator) = world.cluster([1]).await;
+    group.kill(0);
+
+    browser.open(&coordinator.url).await;
+    let cell = browser.until_shows("#nodes td", "no response").await;
+    assert!(cell.contains(&group.url(0).replace("http://", "")), "{cell}");
+}

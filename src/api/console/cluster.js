@@ -168,7 +168,13 @@ function nodeTable(groups) {
   // The headings refer to nodes by number, because their names can be long.
   const distances = others.map((host, at) => (host ? `RTT to\u00a0#${at + 1}` : "Longest RTT"));
   const columns = ["#", "Node", "Zone", "Leads", "Data", "Process memory", "Free disk", "Disk sync", ...distances];
-  const row = (host, at) => [String(at + 1), wrapping(host), ...nodeCells(replicasOf.get(host), others)];
+  const row = (host, at) => {
+    const replicas = replicasOf.get(host);
+    if (replicas.length) return [String(at + 1), wrapping(host), ...nodeCells(replicas, others)];
+
+    const name = element("span", { class: "missing" }, wrapping(host), "no response");
+    return [String(at + 1), name, ...columns.slice(2).fill("–")];
+  };
   return table(columns, hosts.map(row));
 }
 
@@ -176,7 +182,6 @@ function nodeTable(groups) {
 const wrapping = (text) => element("span", { class: "wrapping" }, text);
 
 function nodeCells(replicas, others) {
-  if (!replicas.length) return [element("span", { class: "missing" }, "no response")];
   const { zone, memory, max_memory: limit } = replicas[0];
   const measured = replicas.flatMap(({ members }) => members).filter((member) => member.round_trip_us);
   const distance = (host) => {
