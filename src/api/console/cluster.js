@@ -105,9 +105,7 @@ function groupCard(group) {
   const missing = new Map(group.unreachable.map((member) => [member.url, member]));
   const urls = [...new Set([...group.members, ...replicas.keys()])].sort();
   const rows = urls.map((url) =>
-    replicas.has(url)
-      ? replicaRow(replicas.get(url), url === group.leader && !group.unavailable)
-      : missingRow(url, missing.get(url)),
+    replicas.has(url) ? replicaRow(replicas.get(url), group) : missingRow(url, missing.get(url)),
   );
   const newest = bestReplica(group);
   return element(
@@ -127,8 +125,9 @@ function groupFacts(group, { keys, bytes, term }) {
     .join(" · ");
 }
 
-function replicaRow({ url, role, lag_ms: lag }, leads) {
-  const behind = leads || lag === null ? "" : `≤ ${EXACT.format(lag)} ms behind`;
+function replicaRow({ url, role, lag_ms: lag }, { leader, unavailable }) {
+  const leads = url === leader && !unavailable;
+  const behind = leads || unavailable || lag === null ? "" : `≤ ${EXACT.format(lag)} ms behind`;
   // A leader that has lost its quorum does not lead any more.
   const state = role === "leader" && !leads ? "no quorum" : role;
   return element(
@@ -191,7 +190,7 @@ function nodeCells(replicas, others) {
   const usage = limit ? [formatBytes(memory), `of ${formatBytes(limit)}`] : [formatBytes(memory)];
   return [
     wrapping(zone ?? "–"),
-    plural(replicas.filter(({ role }) => role === "leader").length, "shard"),
+    plural(replicas.filter(({ url, leader_url: leader }) => url === leader).length, "shard"),
     formatBytes(replicas.reduce((sum, { bytes }) => sum + bytes, 0)),
     wrapping(usage.map((part) => part.replaceAll(" ", "\u00a0")).join(" ")),
     ...diskCells(replicas.flatMap(({ disk }) => disk ?? [])),
