@@ -140,6 +140,7 @@ pub(crate) async fn get(api: Arc<Api>, call: ApiCall) -> Result<Response, Error>
     let raw = query.flag("raw")?;
     let consistency = query.consistency()?;
     let known = if_none_match(headers)?;
+    let at_least = min_indexes(headers)?;
 
     let needs = if query.has("top") { rights::TOP } else { rights::GET };
     let kv = api.allow(|user| needs.on_key(user, &key))?;
@@ -153,7 +154,7 @@ pub(crate) async fn get(api: Arc<Api>, call: ApiCall) -> Result<Response, Error>
         return top(&api, kv, key, count, query.deadline).await;
     }
 
-    let get = Get { key, consistency, at_least: min_indexes(headers)?, from };
+    let get = Get { key, consistency, at_least, from };
     let _permit = acquire(&api.requests, 1)?;
     let (read, _reserved) = read_within_limit(&api, kv, &get, query.deadline).await?;
 
