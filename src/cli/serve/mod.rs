@@ -45,7 +45,8 @@ Example: three shards, and which of them has a key
   sage dev --shards 3 --data sage-data-3
   curl 'http://127.0.0.1:4000/route?key=greeting'")]
 pub(super) struct DevArgs {
-    /// The number of shards. With several, consider --colocate now: its rules can't be added later
+    /// The number of shards. With several, consider --colocate now: rules can be added only while
+    /// there is one shard
     #[arg(long, value_name = "N", default_value_t = 1, value_parser = value_parser!(u32).range(1..=GROUPS_MAX as i64))]
     shards: u32,
     /// The number of nodes, each with a replica of every shard

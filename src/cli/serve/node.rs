@@ -51,8 +51,8 @@ pub(crate) struct NodeArgs {
     #[arg(long, env = "SAGE_PORT", value_parser = value_parser!(u16).range(1..))]
     pub(super) port: Option<u16>,
     /// The number of shards, the same for all nodes. Several shards use more cores, but make
-    /// transactions slower. Consider --colocate now, because its rules can't be added later. A
-    /// higher number later brings new shards for `sage ring add`
+    /// transactions slower. Consider --colocate now, because rules can be added only while there is
+    /// one shard. A higher number later brings new shards for `sage ring add`
     #[arg(long, value_name = "N", default_value_t = 1, value_parser = value_parser!(u32).range(1..=GROUPS_MAX as i64))]
     shards: u32,
     /// A node of an existing cluster. The shards of the new nodes join its ring, so give them its
