@@ -1,5 +1,6 @@
 //! Work stays in its shard: slots, cluster ports, colocation rules and messages.
 
+mod applications;
 mod cluster_ports;
 mod colocation;
 mod crowds;
@@ -18,6 +19,16 @@ use crate::common::world::World;
 async fn group_of(world: &World, url: &str, key: &str) -> String {
     let route = world.http.json(&format!("{url}/route?key={key}")).await;
     route["shard"].as_str().expect("a name").to_owned()
+}
+
+/// A key that belongs to the group with this name.
+async fn key_in(world: &World, url: &str, shard: &str) -> String {
+    for key in (0..1000).map(|number| format!("k{number}")) {
+        if group_of(world, url, &key).await == shard {
+            return key;
+        }
+    }
+    panic!("{shard} has no key");
 }
 
 /// The number of cross-shard transactions that a coordinator has run.

@@ -8,7 +8,7 @@ use crate::common::http::{Response, fetch};
 use crate::common::node::{Node, url_of};
 use crate::common::until::until;
 use crate::common::world::{World, redis, sage};
-use crate::sharding::group_of;
+use crate::sharding::key_in;
 
 /// Restarts a lone replica with two peers and `--quorum 2`, and starts those peers.
 pub(super) async fn restart_with_peers(world: &mut World, group: &mut Group) {
@@ -32,15 +32,6 @@ async fn until_unready_for_quorum(world: &World, url: &str) {
         other => Err(format!("{other:?}")),
     })
     .await;
-}
-
-async fn key_in(world: &World, url: &str, shard: &str) -> String {
-    for key in (0..1000).map(|number| format!("k{number}")) {
-        if group_of(world, url, &key).await == shard {
-            return key;
-        }
-    }
-    panic!("{shard} has no key");
 }
 
 /// Increments the keys in one transaction, with the idempotency key `id`.

@@ -26,10 +26,8 @@ mod split;
 mod summaries;
 
 use std::borrow::Borrow;
-use std::collections::HashMap;
 use std::slice;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use futures::future::join_all;
@@ -38,7 +36,6 @@ use keyspace::effect::LogPosition;
 use keyspace::redis::error::{Abort, CommandError};
 use keyspace::redis::names;
 use keyspace::redis::reply::Reply;
-use parking_lot::Mutex;
 use sagedb_base::limits::{
     PIPELINE_UNITS_MAX, REQUEST_TIMEOUT_DEFAULT, ROUTE_PAUSE_MAX, WATCH_SILENCE_MAX,
     WRITE_BYTES_MAX,
@@ -49,7 +46,6 @@ use sagedb_protocol::output::PipelineReply;
 use sagedb_protocol::redis::{Invocation, Pipeline, RedisClient, Unit, UnitResult};
 use sagedb_types::deadline::Deadline;
 use sagedb_types::error::Error;
-use sagedb_types::host;
 use sagedb_types::ids::GroupId;
 use sagedb_types::key::Key;
 use sagedb_types::kv::scan::Span;
@@ -65,11 +61,6 @@ use crate::coordinator::ring_snapshot::RingSnapshot;
 
 /// The size limit for the units of one request, in bytes.
 const REQUEST_BYTES: usize = 1024 * 1024;
-/// For this long after a script has used a key of another group, it starts as a cross-shard
-/// transaction.
-const CROSS_SHARD_SCRIPT_TIME: Duration = Duration::from_secs(1);
-/// The most such scripts that are remembered.
-const CROSS_SHARD_SCRIPTS_MAX: usize = 1024;
 
 /// The replies to the first units; `None` for one that was not executed.
 type Replies = Vec<Option<UnitResult>>;
@@ -80,8 +71,6 @@ pub(crate) struct Router {
     merger: Arc<Merger>,
     multiplexer: Arc<Multiplexer>,
     parker: Arc<Parker>,
-    /// When scripts last turned out to use keys of several groups, by their hashes.
-    cross_shard_scripts: Mutex<HashMap<Bytes, Instant>>,
 }
 
 /// Where a unit executes.
@@ -99,13 +88,11 @@ impl Router {
         max_memory: Option<u64>,
     ) -> Self {
         let merger = Merger::new(dispatcher, max_memory);
-        let cross_shard_scripts = Mutex::default();
         Self {
             dispatcher: Arc::clone(dispatcher),
             merger,
             multiplexer: Multiplexer::new(dispatcher),
             parker: Parker::new(dispatcher),
-            cross_shard_scripts,
         }
     }
 
@@ -209,7 +196,7 @@ impl Router {
         let mut are_independent = true;
         for (index, unit) in units.iter().enumerate() {
             let Route { group: Some((group, key)), is_independent } =
-                self.route(ring, origin, unit)
+                Self::route(ring, origin, unit)
             else {
                 break;
             };
@@ -238,7 +225,7 @@ impl Router {
     }
 
     /// Decides where a unit executes.
-    fn route(&self, ring: &RingSnapshot, origin: Origin<'_>, unit: &Unit) -> Route {
+    fn route(ring: &RingSnapshot, origin: Origin<'_>, unit: &Unit) -> Route {
         let mut keys = unit.keys();
         let declares_all_keys =
             |call: &Invocation| call.script.is_none() && !gather::has_hidden_keys(call);
@@ -255,12 +242,7 @@ impl Router {
         let group_of = |key: &Key| ring.owner(key).id;
         let group = group_of(&key);
 
-        let is_known_to_cross = |sha| {
-            let crossed = self.cross_shard_scripts.lock().get(sha).copied();
-            crossed.is_some_and(|at| host::now() < at + CROSS_SHARD_SCRIPT_TIME)
-        };
-        let is_local =
-            keys.iter().all(|key| group_of(key) == group) && !scripts(unit).any(is_known_to_cross);
+        let is_local = keys.iter().all(|key| group_of(key) == group);
         let group = if is_local { Some((group, key)) } else { None };
         Route { group, is_independent }
     }
@@ -387,22 +369,10 @@ impl Router {
                     sent = with_scripts(origin, &units[..1]);
                 }
                 Abort::Foreign(_) | Abort::ForeignSpan(_) => {
-                    self.remember_cross_shard(units[0]);
                     return Box::pin(self.transact(origin, slice::from_ref(units[0]))).await;
                 }
                 abort => return vec![Some(Err(abort.into()))],
             }
-        }
-    }
-
-    /// Remembers that the scripts of a unit have used keys of several groups.
-    fn remember_cross_shard(&self, unit: &Unit) {
-        let mut known = self.cross_shard_scripts.lock();
-        for sha in scripts(unit) {
-            if known.len() >= CROSS_SHARD_SCRIPTS_MAX {
-                known.clear();
-            }
-            known.insert(Bytes::copy_from_slice(sha), host::now());
         }
     }
 
@@ -419,11 +389,11 @@ impl Router {
 
         let atomic = units.iter().take(merging::UNITS_MAX);
         let atomic = atomic.take_while(|unit| {
-            self.route(ring, origin, unit).group.is_none()
+            Self::route(ring, origin, unit).group.is_none()
                 && split_without_transaction(unit).is_none()
                 && !is_pop(unit)
         });
-        // What is known about a script may have expired meanwhile.
+        // An invalid pop goes alone, to get its error.
         self.transact(origin, &units[..atomic.count().max(1)]).await
     }
 
