@@ -22,6 +22,9 @@ const SCAN_PART_BYTES_MIN: usize = 16 * 1024;
 /// How many keys more than its share of a page each group returns, because keys are never spread
 /// evenly.
 const SCAN_SLACK_KEYS: usize = 64;
+/// The least share of a step of `SCAN` for each group, unless the whole step is smaller. A step
+/// ends where the first group runs out of keys, so with one key from each, it would have only one.
+const STEP_PART_KEYS_MIN: u32 = 10;
 
 pub(crate) async fn scan(
     dispatcher: &Dispatcher,
@@ -54,7 +57,7 @@ pub(crate) async fn scan(
 fn share(want: Want, groups: usize) -> Want {
     let groups = u32::try_from(groups.max(1)).unwrap_or(u32::MAX);
     if let Want::Step(keys) = want {
-        return Want::Step(keys.div_ceil(groups));
+        return Want::Step(keys.div_ceil(groups).max(STEP_PART_KEYS_MIN).min(keys));
     }
     let Want::Page { limit, bytes, reverse, keys_only } = want else { return want };
 
