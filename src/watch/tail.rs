@@ -172,6 +172,12 @@ impl Tail {
         self.0.lock().index.remove(filters, entry);
     }
 
+    /// The size of the changes that the tail holds.
+    #[cfg(test)]
+    pub(super) fn bytes(&self) -> usize {
+        self.0.lock().bytes
+    }
+
     /// Why the tail no longer follows the group, if that is so.
     pub(super) fn ended(&self) -> Option<String> {
         self.0.lock().ended.clone()
@@ -285,8 +291,14 @@ impl Tail {
     }
 
     /// Adds a reply, and returns the position of the next request. Returns `None` for a
-    /// [stale](crate::watch::interest) reply, whose changes must be requested again.
-    fn append(&self, mut batch: WatchBatch, growth: &Growth) -> Option<ChangePosition> {
+    /// [stale](crate::watch::interest) reply, whose changes must be requested again. The tail
+    /// keeps only `bytes_max` bytes of earlier changes.
+    fn append(
+        &self,
+        mut batch: WatchBatch,
+        growth: &Growth,
+        bytes_max: usize,
+    ) -> Option<ChangePosition> {
         let mut state = self.0.lock();
         if let Some(end) = state.stale_end.take() {
             batch.truncate(end);
@@ -295,6 +307,8 @@ impl Tail {
             return None;
         }
 
+        // The new changes stay until the next reply, so that watchers which keep up get them here.
+        state.evict(bytes_max);
         for (position, event) in batch.events {
             state.push(position, TailEvent::Change(SharedEvent::new(event)));
         }
@@ -336,7 +350,7 @@ impl TailState {
         self.stale_end = None;
     }
 
-    /// Appends an event, wakes its watchers, and evicts the oldest events above the size limit.
+    /// Appends an event, and wakes its watchers.
     fn push(&mut self, position: ChangePosition, reported: TailEvent) {
         let number = self.first + self.events.len() as u64;
         match &reported {
@@ -348,9 +362,11 @@ impl TailState {
 
         self.bytes += reported.bytes();
         self.events.push_back((position, reported));
+    }
 
-        // The newest change stays, however large it is.
-        while self.bytes > knobs::WATCH_TAIL_BYTES_MAX.get() && self.events.len() > 1 {
+    /// Evicts the oldest events above a size limit.
+    fn evict(&mut self, bytes_max: usize) {
+        while self.bytes > bytes_max {
             let Some((position, oldest)) = self.events.pop_front() else { return };
             self.bytes -= oldest.bytes();
             self.first += 1;
@@ -477,7 +493,8 @@ impl Hub {
                     tail.restart(from);
                 }
                 Ok(batch) => {
-                    let next = tail.append(batch, &growth);
+                    let share = knobs::WATCH_TAIL_BYTES_MAX.get() / self.feeds.lock().len().max(1);
+                    let next = tail.append(batch, &growth, share);
                     from = next.unwrap_or(from);
                     answered = Instant::now();
                     waits = next.is_some();

@@ -76,7 +76,7 @@ knobs! {
     /// The most bytes of changes in one reply of a group to a watching process. One larger change
     /// may be sent alone.
     WATCH_BATCH_BYTES_MAX = MIB, tiny: 512;
-    /// The newest changes of a group that a process keeps in memory for its watchers, in bytes.
+    /// The newest changes of all groups that a process keeps in memory for its watchers, in bytes.
     /// Watchers that lag further behind read from the group.
     WATCH_TAIL_BYTES_MAX = 8 * MIB, tiny: 256;
 }

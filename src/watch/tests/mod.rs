@@ -280,6 +280,26 @@ async fn a_slow_client_catches_up_with_more_than_the_tail_holds() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn the_tails_of_all_groups_share_one_size_limit() {
+    let groups = Groups::new(3);
+    let hub = groups.hub();
+    let mut slow = watch(&hub, &all(), None).await;
+    sleep(Duration::from_secs(1)).await;
+
+    let limit = knobs::WATCH_TAIL_BYTES_MAX.get();
+    let large = "k".repeat(4000);
+    let writes = 2 * limit / large.len();
+    for group in (0..3).cycle().take(writes) {
+        groups.write(group, &[&large]);
+    }
+    sleep(Duration::from_secs(600)).await;
+
+    let held: usize = hub.feeds.lock().values().map(|feed| feed.tail.bytes()).sum();
+    assert!((limit / 2..=limit).contains(&held), "{held} bytes");
+    assert_eq!(changes(&mut slow, usize::MAX).await.len(), writes);
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_quiet_watch_reports_progress_long_before_clients_time_out() {
     /// Some HTTP clients time out after a silence of this length.
     const TIMEOUT: Duration = Duration::from_secs(5);
