@@ -61,6 +61,12 @@ impl<S: Read + Write> Client<S> {
         self.send_args(&line.split(' ').collect::<Vec<_>>());
     }
 
+    /// The next reply, which must be an error, with its whole text.
+    pub(crate) fn next_error(&mut self) -> String {
+        let reply = self.1.parse_value(Uninterrupted(&mut self.0)).and_then(Value::extract_error);
+        reply.expect_err("an error").to_string()
+    }
+
     fn send_args(&mut self, args: &[&str]) {
         let mut command = redis::Cmd::new();
         command.arg(args);

@@ -4,6 +4,7 @@ mod applications;
 mod cluster_ports;
 mod colocation;
 mod crowds;
+mod long_scripts;
 mod messages;
 mod port_kinds;
 mod quorum;

@@ -195,6 +195,9 @@ pub const PIPELINE_UNITS_MAX: usize = 1024;
 /// The longest time that a script, a command or a transaction executes. The rest of a request's
 /// time is for its commit.
 pub const EXECUTION_TIME_MAX: Duration = Duration::from_secs(3);
+/// How long a cross-shard transaction may execute in total, including its round trips to the
+/// groups. Only the time between those counts against [`EXECUTION_TIME_MAX`].
+pub const CROSS_SHARD_TIME_MAX: Duration = Duration::from_secs(10);
 /// How long work may run on a thread of the runtime.
 pub const INLINE_TIME_MAX: Duration = Duration::from_millis(10);
 

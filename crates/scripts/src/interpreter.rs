@@ -47,6 +47,18 @@ pub fn run(
     context: &ScriptContext<'_>,
     execute: &mut Execute<'_>,
 ) -> Result<Reply, Abort> {
+    run_with_vm(script, call, context, |_, command, call, allows_oom| {
+        execute(command, call, allows_oom)
+    })
+}
+
+/// As [`run`], but `execute` also gets the VM, so that it can change the script's [`Limits`].
+pub(super) fn run_with_vm(
+    script: &Script,
+    call: &Invocation,
+    context: &ScriptContext<'_>,
+    mut execute: impl FnMut(&Lua, &'static Command, Invocation, bool) -> Result<Reply, Abort>,
+) -> Result<Reply, Abort> {
     let (Started { vm, function, running: _running }, mut commands) =
         match start(script, call, context) {
             Ok(started) => started,
@@ -58,7 +70,7 @@ pub fn run(
             PreparedCall::Reply(reply) => reply,
             PreparedCall::Call(command, call) => {
                 // The script can't catch an abort.
-                let reply = execute(command, call, commands.allows_oom);
+                let reply = execute(lua, command, call, commands.allows_oom);
                 commands.finish(reply.map_err(|abort| Limits::of(lua).abort(abort))?)
             }
         };

@@ -84,7 +84,7 @@ impl Drop for Running {
 pub(super) struct Limits {
     /// [`KILLS`] when the script began.
     kills: u64,
-    deadline: Option<Instant>,
+    deadline: Cell<Option<Instant>>,
     /// The watchdog's tick in which the deadline was last found to be in the future.
     checked: Cell<Option<u64>>,
     /// The most memory of the script, and of its reply, in bytes.
@@ -100,7 +100,7 @@ impl Limits {
     pub(super) fn new(deadline: Option<Instant>, memory_max: usize) -> Self {
         Self {
             kills: KILLS.load(Relaxed),
-            deadline,
+            deadline: Cell::new(deadline),
             checked: Cell::new(None),
             memory_max,
             collect_at: Cell::new(memory_max),
@@ -115,14 +115,14 @@ impl Limits {
 
     /// Sets when the script that a VM is running times out.
     pub(super) fn set_deadline(lua: &Lua, deadline: Option<Instant>) {
-        if let Some(mut limits) = lua.app_data_mut::<Self>() {
-            limits.deadline = deadline;
+        if let Some(limits) = lua.app_data_ref::<Self>() {
+            limits.deadline.set(deadline);
             limits.checked.set(None);
         }
     }
 
     pub(super) fn deadline(&self) -> Option<Instant> {
-        self.deadline
+        self.deadline.get()
     }
 
     /// Aborts the script. Returns the error to raise in it.
@@ -151,7 +151,7 @@ impl Limits {
         }
 
         let tick = Some(luau::watchdog::ticks());
-        let has_time = || self.deadline.is_none_or(|at| Instant::now() < at);
+        let has_time = || self.deadline().is_none_or(|at| Instant::now() < at);
         if self.abort.get().is_none() && (self.checked.get() == tick || has_time()) {
             self.checked.set(tick);
             return Ok(());

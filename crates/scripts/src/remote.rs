@@ -10,7 +10,7 @@ use std::time::Instant;
 
 use keyspace::redis::error::{Abort, CommandError};
 use keyspace::redis::reply::Reply;
-use mlua::{Thread, Value};
+use mlua::{Lua, Thread, Value};
 use sagedb_base::limits::INLINE_TIME_MAX;
 use sagedb_base::{invariants, panics};
 use sagedb_protocol::redis::{Invocation, RedisClient};
@@ -18,7 +18,7 @@ use sagedb_types::host;
 use tokio::sync::{Semaphore, SemaphorePermit, mpsc};
 
 use crate::convert::{protocol, to_lua};
-use crate::interpreter::{Commands, PreparedCall, ScriptContext, Started, end, run, start};
+use crate::interpreter::{Commands, PreparedCall, ScriptContext, Started, end, run_with_vm, start};
 use crate::limits::{Limits, SMALL_MEMORY_MAX};
 use crate::script::Script;
 use crate::vm::Resumed;
@@ -42,7 +42,7 @@ pub struct AsyncScript(ScriptRunner);
 
 enum ScriptRunner {
     Coroutine(Box<Coroutine>),
-    Thread { events: mpsc::Receiver<ScriptEvent>, replies: mpsc::Sender<Reply> },
+    Thread { events: mpsc::Receiver<ScriptEvent>, replies: mpsc::Sender<(Reply, Option<Instant>)> },
     Failed(CommandError),
 }
 
@@ -77,7 +77,6 @@ impl AsyncScript {
                 commands,
                 script,
                 client,
-                deadline,
                 _permit: permit,
             })));
         }
@@ -87,11 +86,13 @@ impl AsyncScript {
         let call = call.clone();
         tokio::task::spawn_blocking(move || {
             let context = ScriptContext { user: client.user.as_ref(), seed, deadline, memory_max };
-            let mut execute = |_, call, allows_oom| {
+            let execute = |lua: &Lua, _, call, allows_oom| {
                 sender.blocking_send(ScriptEvent::Call(call, allows_oom)).ok();
-                receiver.blocking_recv().ok_or(Abort::Timeout)
+                let (reply, deadline) = receiver.blocking_recv().ok_or(Abort::Timeout)?;
+                Limits::set_deadline(lua, deadline);
+                Ok(reply)
             };
-            let result = panics::contain(|| run(&script, &call, &context, &mut execute));
+            let result = panics::contain(|| run_with_vm(&script, &call, &context, execute));
             drop(permit);
             sender.blocking_send(ScriptEvent::Ended(result)).ok();
         });
@@ -99,15 +100,16 @@ impl AsyncScript {
     }
 
     /// Runs the script until its next event. After [`ScriptEvent::Call`], it needs the `reply`.
-    pub async fn resume(&mut self, reply: Option<Reply>) -> ScriptEvent {
+    /// `deadline` replaces the earlier one, so that the caller can exclude the time of that call.
+    pub async fn resume(&mut self, reply: Option<Reply>, deadline: Option<Instant>) -> ScriptEvent {
         let event = match &mut self.0 {
             ScriptRunner::Coroutine(coroutine) => {
-                let resume = AssertUnwindSafe(|| coroutine.resume(reply));
+                let resume = AssertUnwindSafe(|| coroutine.resume(reply, deadline));
                 panics::contain(|| panic::catch_unwind(resume)).ok().flatten()
             }
             ScriptRunner::Thread { events, replies } => {
                 if let Some(reply) = reply {
-                    replies.try_send(reply).ok();
+                    replies.try_send((reply, deadline)).ok();
                 }
                 events.recv().await
             }
@@ -131,15 +133,14 @@ struct Coroutine {
     commands: Commands,
     script: Arc<Script>,
     client: Arc<RedisClient>,
-    deadline: Option<Instant>,
     _permit: Option<SemaphorePermit<'static>>,
 }
 
 impl Coroutine {
-    fn resume(&mut self, reply: Option<Reply>) -> Option<ScriptEvent> {
+    fn resume(&mut self, reply: Option<Reply>, deadline: Option<Instant>) -> Option<ScriptEvent> {
         let started = self.started.take()?;
         // The coroutine blocks a thread of the async runtime, so it gets only a short time slice.
-        let slice_end = self.deadline.map(|at| at.min(Instant::now() + INLINE_TIME_MAX));
+        let slice_end = deadline.map(|at| at.min(Instant::now() + INLINE_TIME_MAX));
         Limits::set_deadline(&started.vm.lua, slice_end);
 
         let mut reply = reply.map(|reply| self.commands.finish(reply));
@@ -166,7 +167,7 @@ impl Coroutine {
         drop(watching);
         self.thread = None;
         Some(match end(started.vm, outcome, &self.script) {
-            Err(Abort::Timeout) if slice_end < self.deadline => ScriptEvent::NeedsThread,
+            Err(Abort::Timeout) if slice_end < deadline => ScriptEvent::NeedsThread,
             result => ScriptEvent::Ended(result),
         })
     }

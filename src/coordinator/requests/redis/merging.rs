@@ -25,7 +25,7 @@ use keyspace::command::Access;
 use keyspace::effect::LogPosition;
 use keyspace::redis::error::Abort;
 use parking_lot::Mutex;
-use sagedb_base::limits::{EXECUTION_TIME_MAX, WRITE_BYTES_MAX};
+use sagedb_base::limits::WRITE_BYTES_MAX;
 use sagedb_base::presence::{
     self, ClientLeft, DRAIN_INTERVAL, DeferredCheck, GAP_MIN, Presence, Verdict,
 };
@@ -383,15 +383,8 @@ impl Merger {
                     }
                     Err(stop) => stop,
                 },
-                // The timeout is due to the cluster, not to the commands.
-                Err(TxnStop::Aborted(Abort::Timeout))
-                    if program.stalled > EXECUTION_TIME_MAX / 2 =>
-                {
-                    let stop = if transaction.deadline.has_passed() {
-                        Error::unavailable("the transaction's shards are too busy").into()
-                    } else {
-                        TxnStop::Lost
-                    };
+                Err(TxnStop::Aborted(Abort::Timeout)) => {
+                    let stop = program.timed_out();
                     transaction.abort(stop)
                 }
                 Err(stop) => transaction.abort(stop),

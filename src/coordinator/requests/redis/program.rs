@@ -22,11 +22,14 @@ use keyspace::Effect;
 use keyspace::command::{Access, Run};
 use keyspace::redis::error::{Abort, CommandError};
 use keyspace::redis::reply::Reply;
-use sagedb_base::limits::{EXECUTION_TIME_MAX, INLINE_TIME_MAX, REPLY_BYTES_MAX};
+use sagedb_base::limits::{
+    CROSS_SHARD_TIME_MAX, EXECUTION_TIME_MAX, INLINE_TIME_MAX, REPLY_BYTES_MAX,
+};
 use sagedb_base::small::SmallMap;
 use sagedb_protocol::cross_shard::{RedisWork, Work, WorkResult};
 use sagedb_protocol::redis::{Exec, Invocation, RedisClient, Unit};
 use sagedb_scripts::{AsyncScript, SMALL_MEMORY_MAX, ScriptEvent, out_of_memory};
+use sagedb_types::error::Error;
 use sagedb_types::host;
 use sagedb_types::ids::GroupId;
 use sagedb_types::key::Key;
@@ -42,6 +45,8 @@ use crate::store::threads::on_thread;
 
 /// A longer step is assumed to be waiting for a lock, a leader or the network.
 const STEP_TIME_MAX: Duration = Duration::from_millis(100);
+/// How a transaction can do without round trips.
+const COLOCATE_HINT: &str = "a hash tag or a colocation rule keeps its keys in one shard";
 
 /// Fails if replies with this many bytes are too long.
 pub(super) fn check_reply(bytes: usize) -> Result<(), Abort> {
@@ -56,8 +61,10 @@ pub(super) struct Program<'a> {
     allows_oom: bool,
     /// When execution must end; `None` on virtual time.
     time_limit: Option<Instant>,
-    /// How much of the time so far was spent waiting instead of executing.
-    pub(super) stalled: Duration,
+    /// By how much further round trips may postpone that limit.
+    extension_left: Duration,
+    /// How much of the time so far was spent waiting for a lock, a leader or other scripts.
+    stalled: Duration,
     /// Whether scripts run on threads of their own. It lasts from one attempt to the next.
     needs_threads: &'a mut bool,
     memory: &'a mut TxnMemory,
@@ -96,6 +103,7 @@ impl<'a> Program<'a> {
             client,
             allows_oom: false,
             time_limit,
+            extension_left: CROSS_SHARD_TIME_MAX.saturating_sub(EXECUTION_TIME_MAX),
             stalled: Duration::ZERO,
             needs_threads,
             memory,
@@ -109,6 +117,28 @@ impl<'a> Program<'a> {
             suspect: None,
             checked_keys: BTreeSet::new(),
             needs_recheck: false,
+        }
+    }
+
+    /// How the attempt ends if it has exceeded its time limit.
+    pub(super) fn timed_out(&self) -> TxnStop {
+        let allowed = CROSS_SHARD_TIME_MAX.saturating_sub(self.extension_left);
+        let round_trips = allowed.saturating_sub(EXECUTION_TIME_MAX);
+        let is_due_to_cluster = self.stalled > allowed / 2;
+
+        if is_due_to_cluster && !self.transaction.deadline.has_passed() {
+            TxnStop::Lost
+        } else if is_due_to_cluster {
+            let reason = "the transaction's shards are too busy or too far away";
+            Error::unavailable(format!("{reason}; {COLOCATE_HINT}")).into()
+        } else if round_trips > EXECUTION_TIME_MAX / 2 {
+            let reason = "it needs too many round trips between shards";
+            TxnStop::Aborted(Abort::Failed(format!(
+                "{}: {reason}; {COLOCATE_HINT}",
+                Abort::Timeout
+            )))
+        } else {
+            TxnStop::Aborted(Abort::Timeout)
         }
     }
 
@@ -315,7 +345,7 @@ impl<'a> Program<'a> {
                 self.yielded = host::now();
             }
 
-            let (mut inner, allows_oom) = match running.resume(reply).await {
+            let (mut inner, allows_oom) = match running.resume(reply, self.time_limit).await {
                 ScriptEvent::Call(call, allows_oom) => (call, allows_oom),
                 ScriptEvent::NeedsThread => {
                     // The transaction starts again, with its scripts on threads of their own.
@@ -641,6 +671,10 @@ impl<'a> Program<'a> {
             // Execution begins with the locks, however long the groups' queues were.
             self.time_limit = self.time_limit.map(|at| at + waited);
         } else {
+            // A round trip is no computation. But the keys stay locked, so it has a limit, too.
+            let extension = waited.min(self.extension_left);
+            self.extension_left -= extension;
+            self.time_limit = self.time_limit.map(|at| at + extension);
             self.stalled += waited.saturating_sub(STEP_TIME_MAX);
         }
         Ok(results)
