@@ -31,7 +31,7 @@ mod on {
     use crate::common::metrics::Metrics;
     use crate::common::node::Node;
     use crate::common::until::until;
-    use crate::sharding::slow_shard;
+    use crate::sharding::{read_only, slow_shard};
 
     /// Attempts for bugs that show only sometimes.
     const TRIES: u32 = 2_000;
@@ -90,6 +90,11 @@ mod on {
     #[cfg_attr(not(target_os = "linux"), ignore = "needs Linux: LD_PRELOAD")]
     async fn unlock_early_lets_a_read_miss_what_an_earlier_transaction_saw() {
         assert_ne!(slow_shard::anomalies(|node| plant("unlock-early", node)).await, 0);
+    }
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn read_once_tears_a_read_only_transaction() {
+        assert_ne!(read_only::torn_reads(|node| plant("read-once", node)).await, 0);
     }
 
     #[tokio::test]

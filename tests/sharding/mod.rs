@@ -8,6 +8,7 @@ mod long_scripts;
 mod messages;
 mod port_kinds;
 mod quorum;
+pub(crate) mod read_only;
 mod recovery;
 pub(crate) mod slow_shard;
 mod suggestions;

@@ -74,7 +74,10 @@ async fn too_few_voters_refuse_new_writes_but_never_deny_an_executed_one() {
         let mut client = redis(url);
         let refused = client.mset::<_, _, ()>(&[(&red, 0), (&green, 0)]);
         assert_eq!(refused.expect_err("a refusal").code(), Some("MISCONF"));
-        assert_eq!(pipe().atomic().get(&red).get(&green).query(&mut client), Ok((2, 1)));
+        assert_eq!(
+            pipe().atomic().get(&red).get(&green).exists(key).query(&mut client),
+            Ok((2, 1, 1))
+        );
         let script = ["return redis.call('exists', KEYS[1])", "1", key];
         assert_eq!(cmd("EVAL").arg(&script).query(&mut client), Ok(1));
 

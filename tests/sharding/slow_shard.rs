@@ -56,7 +56,10 @@ fn cycles(url: &str, slow: u32, fast: u32) -> usize {
     client.mset::<_, _, ()>(&[(slow, 0), (fast, 0)]).expect("written");
     let mut reader = redis(url);
     let transactions = thread::spawn(move || {
-        let read = |_| redis::pipe().atomic().get(slow).get(fast).query(&mut reader);
+        // With only `GET`, the transaction would take no locks.
+        let mut multi = redis::pipe();
+        multi.atomic().get(slow).get(fast).exists(fast).ignore();
+        let read = |_| multi.query(&mut reader);
         (0..TRANSACTIONS).map(read).collect::<Result<Vec<(u64, u64)>, _>>().expect("read")
     });
     let mut slow_after = BTreeMap::<u64, u64>::new();

@@ -147,6 +147,9 @@ bugs! {
     /// A cross-shard transaction without effects unlocks in one group before the writes that it has
     /// read in another are committed. Breaks strict serializability. Visible with a slow group.
     UnlockEarly = "unlock-early",
+    /// A read-only cross-shard transaction trusts its first round of reads. Breaks strict
+    /// serializability. Visible with a paused leader: a reply has a write, but not an earlier one.
+    ReadOnce = "read-once",
     /// A group hands over keys that a transaction has locked. Breaks: a transaction takes effect
     /// everywhere or nowhere. Visible when groups join or leave the ring under load: the new owner
     /// lacks acknowledged writes.

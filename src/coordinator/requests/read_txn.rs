@@ -8,19 +8,22 @@
 //!   linearizable and wait for unfinished transactions. So they are in the first round, too.
 //! - Later writes are not in the first round, which was over.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use futures::future::try_join_all;
 use sagedb_base::limits::ROUTE_PAUSE_MAX;
+use sagedb_base::planted::{self, Bug};
 use sagedb_base::small::SmallMap;
 use sagedb_protocol::kv::{Acks, GetAll, ReadAll, Written};
 use sagedb_protocol::output::Output;
+use sagedb_types::clock::TimestampMs;
 use sagedb_types::deadline::Deadline;
 use sagedb_types::error::{Decline, Error};
 use sagedb_types::ids::GroupId;
 use sagedb_types::item::Item;
 use sagedb_types::key::Key;
+use sagedb_types::kv::consistency::GroupIndex;
 use sagedb_types::kv::txn::Txn;
 use sagedb_types::kv::txn::TxnOutcome;
 
@@ -34,16 +37,37 @@ use crate::store::state::State;
 /// The maximum number of rounds. If keys still change, the transaction falls back to locking.
 const ROUNDS_MAX: usize = 3;
 
-/// Executes a read-only transaction. Returns `None` if its keys keep changing, or if their values
-/// exceed the size of one reply.
+/// The items of some keys at one instant.
+pub(super) struct KeySnapshot {
+    pub(super) items: BTreeMap<Key, Option<Item>>,
+    /// The state of each group that was read.
+    positions: Vec<GroupIndex>,
+    /// The latest time of these groups.
+    now: TimestampMs,
+}
+
+/// Executes a read-only transaction. Returns `None` if [`read_snapshot`] does.
 pub(super) async fn read_txn(
     dispatcher: &Dispatcher,
     txn: &Txn,
     deadline: Deadline,
 ) -> Result<Option<Written>, Error> {
+    let keys = txn.keys().collect();
+    let snapshot = read_snapshot(dispatcher, &keys, |_| true, deadline).await?;
+    snapshot.map(|snapshot| answer(txn, snapshot)).transpose()
+}
+
+/// Reads keys atomically. Returns `None` if they keep changing, if their values exceed the size of
+/// one reply, or as soon as the caller doesn't accept a round of reads.
+pub(super) async fn read_snapshot(
+    dispatcher: &Dispatcher,
+    keys: &BTreeSet<&Key>,
+    accepts: fn(&[ReadAll]) -> bool,
+    deadline: Deadline,
+) -> Result<Option<KeySnapshot>, Error> {
     let mut active = dispatcher.ring.active_by(deadline).await?;
     loop {
-        match read_rounds(dispatcher, &active, txn, deadline).await {
+        match read_rounds(dispatcher, &active, keys, accepts, deadline).await {
             Err(Error::WrongShard(_)) => {
                 active = dispatcher.ring.refresh(&active, ROUTE_PAUSE_MAX, deadline).await?;
             }
@@ -56,19 +80,17 @@ pub(super) async fn read_txn(
 async fn read_rounds(
     dispatcher: &Dispatcher,
     active: &RingSnapshot,
-    txn: &Txn,
+    keys: &BTreeSet<&Key>,
+    accepts: fn(&[ReadAll]) -> bool,
     deadline: Deadline,
-) -> Result<Option<Written>, Error> {
-    let mut groups: SmallMap<GroupId, (&Arc<GroupView>, BTreeSet<&Key>)> = SmallMap::new();
-    for key in txn.keys() {
+) -> Result<Option<KeySnapshot>, Error> {
+    let mut groups: SmallMap<GroupId, (&Arc<GroupView>, Vec<Key>)> = SmallMap::new();
+    for &key in keys {
         let group = active.owner(key);
-        let (_, keys) = groups.entry(group.id).or_insert_with(|| (group, BTreeSet::new()));
-        keys.insert(key);
+        let (_, own) = groups.entry(group.id).or_insert_with(|| (group, Vec::new()));
+        own.push(key.clone());
     }
-    let groups: Vec<(&Arc<GroupView>, Vec<Key>)> = groups
-        .into_values()
-        .map(|(group, keys)| (group, keys.into_iter().cloned().collect()))
-        .collect();
+    let groups: Vec<_> = groups.into_values().collect();
 
     let mut last: Option<Vec<ReadAll>> = None;
     for _ in 0..ROUNDS_MAX {
@@ -77,13 +99,18 @@ async fn read_rounds(
         let round = match try_join_all(reads).await {
             // For example, the values exceed the size of one reply.
             Err(Error::Declined { .. }) => return Ok(None),
+            Ok(round) if !accepts(&round) => return Ok(None),
             round => round?,
         };
 
-        if let Some(last) = last
-            && last.iter().zip(&round).all(|(old, new)| agree(old, new))
-        {
-            return answer(txn, groups.into_iter().flat_map(|(_, keys)| keys), round).map(Some);
+        let is_stable =
+            last.is_some_and(|last| last.iter().zip(&round).all(|(old, new)| agree(old, new)));
+        if is_stable || planted::bug(Bug::ReadOnce) {
+            let positions = round.iter().map(|read| read.at.clone()).collect();
+            let now = round.iter().map(|read| read.now).max().unwrap_or_default();
+            let keys = groups.into_iter().flat_map(|(_, keys)| keys);
+            let items = keys.zip(round.into_iter().flat_map(|read| read.items)).collect();
+            return Ok(Some(KeySnapshot { items, positions, now }));
         }
         last = Some(round);
     }
@@ -113,19 +140,9 @@ fn agree(old: &ReadAll, new: &ReadAll) -> bool {
 }
 
 /// Executes the transaction on a state that contains only its keys.
-fn answer(
-    txn: &Txn,
-    keys: impl Iterator<Item = Key>,
-    round: Vec<ReadAll>,
-) -> Result<Written, Error> {
-    let mut positions = Vec::new();
-    let mut now = 0;
-    let items = round.into_iter().flat_map(|read| {
-        positions.push(read.at);
-        now = read.now.max(now);
-        read.items
-    });
-    let state = State::of_items(keys.zip(items).filter_map(|(key, item)| Some((key, item?))));
+fn answer(txn: &Txn, snapshot: KeySnapshot) -> Result<Written, Error> {
+    let KeySnapshot { items, mut positions, now } = snapshot;
+    let state = State::of_items(items.into_iter().filter_map(|(key, item)| Some((key, item?))));
 
     let at = positions.remove(0);
     let result = read::txn(&state, txn, &Inputs::default());
@@ -138,7 +155,6 @@ fn answer(
 #[cfg(test)]
 mod tests {
     use sagedb_types::item::{Expiry, Version};
-    use sagedb_types::kv::consistency::GroupIndex;
     use sagedb_types::value::Value;
 
     use super::*;

@@ -5,6 +5,7 @@
 //! replica in this process can serve them. Any other unit becomes a cross-shard transaction:
 //!
 //! ```text
+//! read_only  reads strings without locks, if that is all the transaction does
 //! merging    commits transactions that wait for the same keys together
 //! pushes     finds those that must wait until a blocked client is served
 //! program    sends each command of a transaction to its data, under locks
@@ -22,6 +23,7 @@ mod multiplexing;
 mod parking;
 mod program;
 mod pushes;
+mod read_only;
 mod split;
 mod summaries;
 
@@ -385,6 +387,16 @@ impl Router {
     ) -> Replies {
         if let Some(split) = split_without_transaction(&units[0]) {
             return vec![Some(self.key_by_key(origin, split).await)];
+        }
+
+        // Reads share their transaction with the writes that follow, so that no other client's
+        // write comes between them.
+        if units.iter().all(|unit| unit.access() == Access::Read) {
+            match Box::pin(read_only::execute(&self.dispatcher, origin, units)).await {
+                Ok(replies) if replies.is_empty() => {}
+                Ok(replies) => return replies.into_iter().map(Ok).map(Some).collect(),
+                Err(error) => return vec![Some(Err(error.into()))],
+            }
         }
 
         let atomic = units.iter().take(merging::UNITS_MAX);
