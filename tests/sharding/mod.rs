@@ -11,6 +11,7 @@ mod quorum;
 pub(crate) mod read_only;
 mod recovery;
 pub(crate) mod slow_shard;
+mod splitting;
 mod suggestions;
 
 use serde_json::Value as Json;

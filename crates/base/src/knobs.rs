@@ -71,6 +71,8 @@ knobs! {
 
     /// The most keys of a span that one entry deletes. No other write is applied meanwhile.
     SPAN_DELETES_MAX = 4096, tiny: 1;
+    /// A move of fewer bytes than this is not split into smaller ones.
+    UNSPLIT_MOVE_BYTES = MIB, tiny: KIB;
     /// An entry of a move has no further items once it has this many bytes.
     MOVED_BYTES_MAX = 256 * KIB, tiny: 2 * KIB;
     /// The most bytes of changes in one reply of a group to a watching process. One larger change

@@ -313,7 +313,8 @@ async fn full_targets(
         |group: &GroupId| reports.get(group).is_some_and(|report| report.moves.incoming.is_some());
     let targets = active.groups.iter().filter(|group| copies(&group.id)).map(async |group| {
         let status = status(dispatcher, group, group.leader()?, deadline).await.ok()?;
-        let has_no_memory = |max| !status.evicts && status.memory > memory_for_moves(max);
+        let has_no_memory =
+            |max| status.memory > if status.evicts { max } else { memory_for_moves(max) };
         let is_full = status.disk_full || status.max_memory.is_some_and(has_no_memory);
         if is_full { Some(group.name.to_string()) } else { None }
     });

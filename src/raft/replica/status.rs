@@ -56,6 +56,7 @@ impl Replica {
             moves: state.moves.as_deref().cloned().unwrap_or_default(),
             old_txns,
             keys: state.client_keys(),
+            bytes: state.map.bytes(),
             applied: state.applied.map(|id| id.index),
             zone: self.options.zone.clone(),
             protocol: versions::versions().newest,

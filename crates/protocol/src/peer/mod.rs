@@ -453,6 +453,9 @@ pub struct Identity {
     /// See [`sagedb_types::timeouts::slow_disks::record`]; in milliseconds.
     #[serde(default, skip_serializing_if = "pong::is_default")]
     pub slow_sync_ms: u32,
+    /// The length of all its keys and values, in bytes.
+    #[serde(default, skip_serializing_if = "pong::is_default")]
+    pub bytes: u64,
     /// See [`ReplicaStatus::forming`].
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub forming: Option<String>,

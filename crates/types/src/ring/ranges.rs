@@ -31,6 +31,23 @@ pub fn are_same(a: &[HashRange], b: &[HashRange]) -> bool {
     combine(a, b, |a, b| a != b).is_empty()
 }
 
+/// The first `count` tokens of a set, or all of them if it has fewer.
+pub fn first_tokens(ranges: &[HashRange], mut count: u128) -> Vec<HashRange> {
+    let mut first = Vec::new();
+    for range in ranges {
+        match u64::try_from(count) {
+            Ok(0) => break,
+            Ok(rest) if count < range.width() => {
+                first.push(HashRange { upto: Token(range.after.0.wrapping_add(rest)), ..*range });
+                break;
+            }
+            Ok(_) | Err(_) => first.push(*range),
+        }
+        count -= range.width();
+    }
+    first
+}
+
 /// `keep` decides from whether a token is in `a` and in `b`. It must be false for neither.
 fn combine(a: &[HashRange], b: &[HashRange], keep: impl Fn(bool, bool) -> bool) -> Vec<HashRange> {
     let mut ends: Vec<Token> =
@@ -103,6 +120,14 @@ mod tests {
             }
             prop_assert!(are_same(&union(&only, &both), &a));
             prop_assert_eq!(are_same(&a, &b), width(&only) == 0 && width(&both) == width(&b));
+        }
+
+        #[test]
+        fn the_first_tokens_are_a_subset_of_that_size(all in set(), count in token()) {
+            let width = |set: &[HashRange]| set.iter().map(|range| range.width()).sum::<u128>();
+            let first = first_tokens(&all, count.0.into());
+            prop_assert_eq!(width(&first), width(&all).min(count.0.into()));
+            prop_assert_eq!(intersection(&first, &all), first);
         }
 
         #[test]

@@ -64,9 +64,11 @@ impl Rebalancing {
         // waits for a slow link or disk, it renews its move, and the target refuses to abandon it.
         let mut idle_copies = self.copies.idle(reports, asked);
         idle_copies.retain(|target, _| !self.moves.contains_key(target));
-        for target in self.copies.0.keys() {
-            // Poll again soon, to notice progress.
-            if let Some(group) = active.group(*target) {
+        for (id, report) in reports {
+            // Poll again soon, to notice the progress of a copy, and the end of a deletion.
+            if report.moves.is_hiding()
+                && let Some(group) = active.group(*id)
+            {
                 group.doubt();
             }
         }

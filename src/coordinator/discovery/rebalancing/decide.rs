@@ -7,6 +7,7 @@
 //!    its copy, and takes them back if the target has abandoned it. A stalled copy is abandoned,
 //!    because its coordinator has probably died.
 //! 2. Start moves. A group that lacks ranges gets them from the available source that has most.
+//!    A large share takes [several moves](move_width), one after the other.
 //! 3. Remove all leaving groups together, once none owns anything and no move is pending.
 //! 4. If nothing else is to do, record the URLs of new members in the topology.
 //!
@@ -15,7 +16,9 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
+use keyspace::slot::SLOTS;
 use rustc_hash::FxHashSet;
+use sagedb_base::knobs;
 use sagedb_base::limits::MEMBERS_MAX;
 use sagedb_base::small::SmallMap;
 use sagedb_protocol::command::Action;
@@ -23,7 +26,7 @@ use sagedb_protocol::moves::{HandedOver, Incoming, MoveStep, Ranges};
 use sagedb_protocol::peer::Identity;
 use sagedb_types::ids::GroupId;
 use sagedb_types::ring::hash::HashRange;
-use sagedb_types::ring::ranges::{difference, intersection, union};
+use sagedb_types::ring::ranges::{difference, first_tokens, intersection, union};
 use sagedb_types::ring::topology::{Claim, Group, Topology};
 use sagedb_types::timeouts::distance;
 use sagedb_types::url::node_of;
@@ -37,6 +40,12 @@ const COPY_STALLED_AFTER: Duration = Duration::from_secs(3);
 /// The same after the source has handed its keys over: they are unavailable until the copy is
 /// complete.
 const HAND_OVER_STALLED_AFTER: Duration = Duration::from_secs(1);
+
+/// A group hands over all its keys in about this many moves. More would need less memory, but each
+/// move scans all keys of its source twice: to copy some, and to delete them.
+const MOVES_PER_GROUP: u128 = 16;
+/// The number of tokens in the ring.
+const RING_WIDTH: u128 = 1 << 64;
 
 /// What a coordinator knows when it decides about moves.
 pub(crate) struct RebalanceView<'a> {
@@ -79,6 +88,15 @@ impl RebalanceView<'_> {
         let report = self.reports.get(&group)?;
         let claim = report.claim.as_ref()?;
         if claim.topology.cluster == self.topology.cluster { Some((report, claim)) } else { None }
+    }
+
+    /// Whether a source still has the keys of its last move, which take memory twice. A handover to
+    /// a group that is down doesn't count, because it would hold up all other targets.
+    fn is_about_to_free_keys(&self, source: &Identity) -> bool {
+        let is_up = |group| self.reports.get(group).is_some_and(|report| report.leader.is_some());
+        let mut pending =
+            source.moves.handed_over.iter().filter(|handed| !handed.ranges.0.is_empty());
+        pending.any(|handed| is_up(&handed.target)) || !source.moves.to_delete.0.is_empty()
     }
 
     /// Whether the coordinator that drives the copy to `target` seems to have died.
@@ -197,8 +215,11 @@ fn largest_move(
         let is_ready = of_target.users_version >= of_source.users_version
             && of_target.catalog_version >= of_source.catalog_version
             && of_target.settings.metadata.version >= of_source.settings.metadata.version;
+        // If both groups claim a range, the source's report is older than their last move.
+        let is_outdated = !intersection(&claim.owned, &of_target.claim.as_ref()?.owned).is_empty();
+        let has_old_keys = is_outdated || view.is_about_to_free_keys(of_source);
         let is_useful = !ranges.0.is_empty();
-        if is_possible && is_ready && is_useful {
+        if is_possible && is_ready && is_useful && !has_old_keys {
             Some(Move { source: source.id, target, ranges })
         } else {
             None
@@ -206,7 +227,24 @@ fn largest_move(
     };
 
     let moves = view.topology.groups.iter().filter_map(move_from);
-    moves.max_by_key(|candidate| width(&candidate.ranges.0))
+    let largest = moves.max_by_key(|candidate| width(&candidate.ranges.0))?;
+
+    let (source, claim) = view.member(largest.source)?;
+    let tokens = move_width(width(&claim.owned), source.bytes, view.topology.groups.len());
+    Some(Move { ranges: Ranges(first_tokens(&largest.ranges.0, tokens)), ..largest })
+}
+
+/// The most tokens that one move takes from a source with `owned` tokens and `bytes` of data.
+///
+/// For example, a second group gets its half of the ring in eight moves. If both groups share a
+/// node, that needs memory for a sixteenth of the data, and a failure repeats only one move.
+fn move_width(owned: u128, bytes: u64, groups: usize) -> u128 {
+    // The moves must not shrink with their source, or a group that leaves would never be empty.
+    let usual_share = RING_WIDTH / groups.saturating_sub(1).max(1) as u128;
+    let fraction = owned.max(usual_share) / MOVES_PER_GROUP;
+
+    let unsplit = owned * knobs::UNSPLIT_MOVE_BYTES.get() as u128 / u128::from(bytes.max(1));
+    fraction.max(unsplit).next_multiple_of(RING_WIDTH / u128::from(SLOTS))
 }
 
 /// Removes leaving groups from the ring once they own nothing.
@@ -231,9 +269,8 @@ fn ring_without_empty_groups(view: &RebalanceView<'_>) -> Option<RebalanceStep> 
         owned = union(&owned, &claim.owned);
     }
 
-    // The whole ring has 2^64 points.
     let mut reports = topology.groups.iter().filter_map(|group| view.reports.get(&group.id));
-    if width(&owned) < 1 << 64 || reports.any(|report| report.moves.is_pending()) {
+    if width(&owned) < RING_WIDTH || reports.any(|report| report.moves.is_pending()) {
         return None;
     }
 
@@ -345,6 +382,23 @@ mod tests {
         let steps = steps(after, &reports(after, before));
         let [RebalanceStep::Move(transfer)] = &steps[..] else { panic!("{steps:?}") };
         transfer.clone()
+    }
+
+    #[test]
+    fn a_large_source_gives_a_sixteenth_at_a_time_and_deletes_it_first() {
+        let after = ring(2, "-east north");
+        let mut reports = reports(&after, &ring(1, "east"));
+        reports.get_mut(&EAST).expect("a report").bytes = 1 << 30;
+
+        let first = steps(&after, &reports);
+        let [RebalanceStep::Move(transfer)] = &first[..] else { panic!("{first:?}") };
+        assert_eq!(width(&transfer.ranges.0), RING_WIDTH / 16);
+
+        reports.get_mut(&EAST).expect("a report").moves.to_delete = transfer.ranges.clone();
+        assert_eq!(steps(&after, &reports), []);
+
+        assert_eq!(move_width(RING_WIDTH / 16, 1 << 26, 2), RING_WIDTH / 16, "the last piece");
+        assert_eq!(move_width(RING_WIDTH, 1 << 20, 2), RING_WIDTH, "little data");
     }
 
     #[test]
