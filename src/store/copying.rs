@@ -13,7 +13,7 @@ use std::ops::Bound;
 use imbl::ordmap::DiffItem;
 use keyspace::chunk::{Chunk, Chunks};
 use sagedb_base::knobs;
-use sagedb_base::limits::{FIRST_PASS_ITEMS_MIN, LOOKED_KEYS_MAX, MOVED_ITEMS_MAX};
+use sagedb_base::limits::{LOOKED_KEYS_MAX, MOVED_ITEMS_MAX};
 use sagedb_base::planted::{self, Bug};
 use sagedb_protocol::moves::{Copied, KeyedWrite, LastPart, Ranges};
 use sagedb_types::clock::TimestampMs;
@@ -32,7 +32,7 @@ pub(crate) struct Copying {
     state: State,
     /// Where the first pass over all keys continues; `None` once it is complete.
     first_pass: Option<Bound<Key>>,
-    /// The most items in the next part of the first pass.
+    /// The most items in a part of the first pass. Tests lower it.
     first_pass_items: usize,
     /// Keys that have changed since they were returned. They follow after the first pass.
     changed: BTreeMap<Key, ChangedKey>,
@@ -61,7 +61,7 @@ impl Copying {
             ranges,
             state,
             first_pass: Some(Bound::Unbounded),
-            first_pass_items: FIRST_PASS_ITEMS_MIN,
+            first_pass_items: MOVED_ITEMS_MAX,
             changed: BTreeMap::new(),
             current: None,
             named,
@@ -133,14 +133,6 @@ impl Copying {
     /// Whether the first pass has keys left to visit.
     pub(crate) fn is_first_pass(&self) -> bool {
         self.first_pass.is_some()
-    }
-
-    /// Makes the parts of the first pass larger after a slow one, and smaller after a quick one. A
-    /// slow part has mostly waited for the disk or for clients, and a larger one waits as long.
-    pub(crate) fn resize_parts(&mut self, was_slow: bool) {
-        let items = self.first_pass_items;
-        let items = if was_slow { items * 2 } else { items / 2 };
-        self.first_pass_items = items.clamp(FIRST_PASS_ITEMS_MIN, MOVED_ITEMS_MAX);
     }
 
     /// Whether everything in the current state was returned.

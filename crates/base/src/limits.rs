@@ -21,8 +21,6 @@ pub const VNODES_MAX: u32 = 4096;
 pub const VNODES_DEFAULT: u32 = 100;
 /// The most items in one entry of a move.
 pub const MOVED_ITEMS_MAX: usize = 1024;
-/// The most items in one entry of the first pass of a copy, while entries take little time.
-pub const FIRST_PASS_ITEMS_MIN: usize = 128;
 
 /// The share of a memory limit that incoming keys of a move may fill. Clients need the rest: a move
 /// takes extra memory until its source, perhaps in the same process, has deleted the keys.

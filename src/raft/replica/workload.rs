@@ -20,6 +20,10 @@ use crate::store::state::State;
 
 /// The rate of operations is measured over at least this time.
 const RATE_WINDOW: Duration = Duration::from_secs(1);
+/// At this many operations of clients per second, a move pauses for as long as it works.
+const EVEN_PAUSE_RATE: u32 = 200;
+/// A step that takes longer than some milliseconds mostly waits for a slow disk or for clients.
+const MOVE_PAUSE_MAX: Duration = Duration::from_millis(25);
 const SAMPLES_MAX: usize = 256;
 /// Once there are enough samples, one write in this many is sampled. A prime doesn't fall in step
 /// with the cycles of programs.
@@ -74,6 +78,13 @@ impl Workload {
     pub(crate) fn rate(&self) -> u64 {
         self.count(0, host::now());
         self.meter.lock().rate
+    }
+
+    /// How long a move pauses after a step that `took` this long. Clients need the same processors,
+    /// so the pause grows with their load: from nothing to twice the time of the step.
+    pub(crate) fn move_pause(&self, took: Duration) -> Duration {
+        let rate = u32::try_from(self.rate()).unwrap_or(u32::MAX).min(2 * EVEN_PAUSE_RATE);
+        (took * rate / EVEN_PAUSE_RATE).min(MOVE_PAUSE_MAX)
     }
 
     /// Counts the operations of a write, and samples some.

@@ -21,7 +21,6 @@ use tokio::time::{Instant, sleep, timeout};
 
 use crate::raft::replica::Replica;
 use crate::raft::shared::memory_budget::MemoryBudget;
-use crate::raft::shared::pause::pause_after;
 use crate::store::copying::Copying;
 use crate::store::footprint::{self, Retention};
 use crate::store::state::State;
@@ -34,8 +33,6 @@ const LOCKED_PAUSE: Duration = Duration::from_secs(1);
 /// If a chunk takes longer, an empty one is sent, so that the coordinator does not stop. After a
 /// long first pass, it can take seconds to find what has changed.
 const CHUNK_TIMEOUT: Duration = Duration::from_millis(300);
-/// A chunk that takes longer waits for a slow disk or for clients. A larger one takes little more.
-const SLOW_CHUNK: Duration = Duration::from_millis(12);
 /// How long the coordinator may wait for capacity at the target before it requests the next chunk.
 const COPY_IDLE_MAX: Duration = Duration::from_secs(60 * 60);
 /// How often a waiting copy checks how much memory it takes.
@@ -88,14 +85,15 @@ impl Replica {
             sender.send(to_frame(&self.empty_chunk())).await?;
         }
 
-        let mut sent = Instant::now();
+        let mut started = Instant::now();
         while self.wait_for_request(&mut receiver, copying, &mut memory).await? {
             // Only the first pass is throttled. Later, keys might change faster than they are
-            // copied.
-            if copying.is_first_pass() {
-                copying.resize_parts(sent.elapsed() > SLOW_CHUNK);
-                sleep(pause_after(sent)).await;
+            // copied. Even a timer for no time would take a millisecond.
+            let pause = self.workload.move_pause(started.elapsed());
+            if copying.is_first_pass() && !pause.is_zero() {
+                sleep(pause).await;
             }
+            started = Instant::now();
 
             // While the chunk is being computed, empty chunks keep the coordinator from giving up.
             let mut chunk = pin!(self.next_chunk(request, copying, &mut rounds));
@@ -114,7 +112,6 @@ impl Replica {
                 Err(_) => true,
             };
             sender.send(to_frame(&chunk)).await?;
-            sent = Instant::now();
             if is_last {
                 break;
             }

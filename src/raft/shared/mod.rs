@@ -12,6 +12,5 @@ pub(crate) mod lease;
 pub(crate) mod long_results;
 pub(crate) mod mailboxes;
 pub(crate) mod memory_budget;
-pub(crate) mod pause;
 pub(crate) mod shared_state;
 pub(crate) mod storage;

@@ -22,7 +22,6 @@ use tokio::time::{Instant, sleep};
 use crate::raft::replica::Replica;
 use crate::raft::shared::fragmentation::{DELAY, DemandGuard, REFUSE, STALL};
 use crate::raft::shared::memory_budget::{cache_ceiling, resident_margin};
-use crate::raft::shared::pause::pause_after;
 use crate::raft::shared::shared_state::SharedState;
 use crate::store::footprint;
 use crate::store::map::reallocation::Reallocation;
@@ -38,6 +37,9 @@ const CHECK_INTERVAL_MIN: Duration = Duration::from_millis(10);
 const CHECK_INTERVAL_MAX: Duration = Duration::from_secs(2);
 /// The bytes that are moved together. No write is applied meanwhile.
 const STEP_BYTES: usize = 512 * 1024;
+/// In the background, a step is followed by a pause this many times as long, up to a limit.
+const STEP_PAUSE_FACTOR: u32 = 8;
+const STEP_PAUSE_MAX: Duration = Duration::from_millis(25);
 /// The pause between passes in the background. It doubles after a pass that has not helped.
 const PAUSE_MIN: Duration = Duration::from_secs(10);
 const PAUSE_MAX: Duration = Duration::from_secs(60 * 60);
@@ -108,7 +110,7 @@ async fn pass(state: &SharedState, gauge: &mut ResidentGauge) {
         } else if DELAY.is_raised() {
             yield_now().await;
         } else {
-            sleep(pause_after(started)).await;
+            sleep((started.elapsed() * STEP_PAUSE_FACTOR).min(STEP_PAUSE_MAX)).await;
         }
     }
 }

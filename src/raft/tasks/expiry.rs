@@ -16,7 +16,6 @@ use sagedb_types::deadline::Deadline;
 use tokio::time::{Instant, sleep};
 
 use crate::raft::replica::Replica;
-use crate::raft::shared::pause::pause_after;
 use crate::store::state::State;
 
 /// How long the leader waits for the entry that removes expired values before it checks whether it
@@ -64,7 +63,7 @@ impl Replica {
         let started = Instant::now();
         let has_backlog = || self.state.read(State::next_expiry).is_some_and(|next| next <= now);
         match self.propose(Action::Expire, Deadline::after(EXPIRY_TIMEOUT)).await {
-            Ok(_) if has_keys_to_delete => Some(pause_after(started)),
+            Ok(_) if has_keys_to_delete => Some(self.workload.move_pause(started.elapsed())),
             // Expired keys that this group does not serve stay for a while.
             Ok(_) if is_hiding => None,
             Ok(_) if has_backlog() => Some(Duration::ZERO),
