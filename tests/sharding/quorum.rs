@@ -53,7 +53,7 @@ async fn too_few_voters_refuse_new_writes_but_never_deny_an_executed_one() {
         increment(&world, url, id, keys).await.expect(200);
     }
 
-    // Each shard is short of voters in turn, because only one of them decides the transactions.
+    // Test both shards, because only one of them decides the transactions.
     for (group, key) in groups.iter_mut().zip([&red, &green]) {
         restart_with_peers(&mut world, group).await;
         until("reads work", async || world.http.get(url, key).await.check(200)).await;

@@ -18,7 +18,7 @@ async fn commands_with_a_timeout_wait_for_a_cluster_that_starts() {
         world.shell(&url, &format!("sage {command} --timeout 50s")).await.exited(0)
     });
 
-    // The cluster starts only after a command with a shorter timeout has given up.
+    // The cluster starts only after a command with a shorter timeout has failed.
     let starting = async {
         world.shell(&url, "sage incr n --timeout 2s").await.refused(&["can't reach"]);
         world.start(&mut dev).await;
