@@ -115,6 +115,22 @@ async fn replicas_with_incomplete_lists_say_which_list_to_use() {
 }
 
 #[tokio::test]
+async fn peers_without_a_list_do_not_become_the_shards_of_a_ring() {
+    let mut world = World::new();
+    let mut group = world.group("group", 3, &[]);
+    for peer in [1, 2] {
+        list_peers(&world, &mut group, peer, &[]);
+    }
+    group.start_all();
+    let advice = "was started without other replicas";
+    until_advised(&mut world, &group, advice).await;
+
+    let mut coordinator = world.coordinator(group.urls());
+    coordinator.start().expect("the coordinator can be started");
+    world.sage(&coordinator.url, &["put", "k", "v", "--timeout", "5s"]).await.refused(&[advice]);
+}
+
+#[tokio::test]
 async fn a_replica_with_another_name_is_not_added() {
     let mut world = World::new();
     let red = world.start_group("red", 1, &["--id", "red"]).await;

@@ -280,7 +280,7 @@ impl Replica {
             }
             return Err(format!(
                 "{url} has data; start it with an empty data directory and the members of this \
-                 shard in --replicas or --join"
+                 shard in --replicas or --join, but only if no other shard needs that data"
             ));
         }
 

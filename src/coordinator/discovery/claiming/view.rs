@@ -124,7 +124,11 @@ impl ClaimView {
                  --advertise {url}",
                 identity.member.url
             )),
-            Some(Ok(identity)) if identity.group.is_some() => None,
+            Some(Ok(identity))
+                if identity.group.is_some() && !may_list_several_groups(identity, groups) =>
+            {
+                None
+            }
             Some(Ok(identity)) => {
                 Some(format!("{url}: its shard has not formed yet: {}", identity.forming_reason()))
             }
@@ -142,4 +146,16 @@ impl ClaimView {
         let is_there = matches!(self.answers.get(advertised), Some(Ok(found)) if found.member == replica.member);
         replica.group.is_some() && is_remote(url) && !is_remote(advertised) && !is_there
     }
+}
+
+/// Whether a new replica that is no member may list peers of different groups. These were probably
+/// meant as one group, but lack `--replicas`. A ring of them would give each key a single copy.
+fn may_list_several_groups(replica: &Identity, groups: &Reports) -> bool {
+    let is_member = groups.values().any(|group| group.has_member(&replica.member.url));
+
+    // The seeds are empty until all peers have answered.
+    let seeds = &replica.seeds;
+    let may_be_listed =
+        |group: &&Identity| seeds.is_empty() || seeds.iter().any(|url| group.has_member(url));
+    replica.fresh && !is_member && groups.values().filter(may_be_listed).count() > 1
 }
