@@ -13,7 +13,8 @@ use crate::sharding::key_in;
 /// Restarts a lone replica with two peers and `--quorum 2`, and starts those peers.
 pub(super) async fn restart_with_peers(world: &mut World, group: &mut Group) {
     let ports = [world.port(), world.port()];
-    let all = [group.url(0).to_owned(), url_of(ports[0]), url_of(ports[1])];
+    // The last one advertises another name than it is listed by.
+    let all = [group.url(0).to_owned(), url_of(ports[0]), format!("http://localhost:{}", ports[1])];
     let quorum = ["--quorum=2".to_owned()];
 
     group.kill(0);

@@ -129,6 +129,12 @@ impl Replica {
         let listed = self.options.peers.iter().chain([&self.group.me.url]);
         let listed: BTreeSet<String> = listed.cloned().collect();
 
+        let missing = self.missing_members();
+        let is_same = missing.is_empty() && listed.len() >= members.len();
+        if is_same || self.options.peers.is_empty() {
+            return;
+        }
+
         if let Some(shortage) = self.voter_shortage() {
             tracing::warn!("{shortage}");
         } else if listed.len() > members.len() {
@@ -136,9 +142,9 @@ impl Replica {
                 ?members,
                 "--replicas or --join lists other members than the shard has; if they should be \
                  members, run {}",
-                self.commands_to_add(&self.missing_members())
+                self.commands_to_add(&missing)
             );
-        } else if !self.options.peers.is_empty() && listed != members {
+        } else {
             tracing::warn!(
                 ?listed,
                 ?members,

@@ -67,8 +67,17 @@ impl Replica {
         let mut members = self.group.members();
         members.retain(|member| voters.contains(&member.node));
 
+        let is_voter = |url: &String| members.iter().any(|member| member.url == *url);
         let mut missing = self.options.peers.clone();
-        missing.retain(|url| members.iter().all(|member| member.url != *url));
+        missing.retain(|url| !is_voter(url));
+
+        // A replica that is listed as `localhost` advertises 127.0.0.1 by default, like this one.
+        if self.group.me.url.contains("//127.0.0.1:") {
+            for url in &mut missing {
+                *url = url.replace("//localhost:", "//127.0.0.1:");
+            }
+            missing.retain(|url| !is_voter(url));
+        }
         missing
     }
 
