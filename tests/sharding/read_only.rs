@@ -38,6 +38,13 @@ async fn only_a_multi_that_reads_strings_does_without_locks() {
         assert_eq!(reply, expected, "{before}");
         assert_eq!(cross_shard_count(&world, url).await, commits, "{before}");
     }
+
+    // A long reply needs the memory accounting of a transaction with locks.
+    client.call(&format!("DEL {green}"));
+    client.call(&format!("SETRANGE {green} 2000000 g"));
+    client.send_pipeline(&multi).expect("sent");
+    assert!(multi.map(|_| client.next())[3].len() > 2_000_000);
+    assert_eq!(cross_shard_count(&world, url).await, 3);
 }
 
 /// Counts the transactions that see a write but miss an earlier one, while leaders are paused and
