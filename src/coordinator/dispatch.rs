@@ -37,6 +37,7 @@ use sagedb_rpc::{CallError, RpcTarget, within};
 use sagedb_types::deadline::Deadline;
 use sagedb_types::error::{Decline, Error};
 use sagedb_types::host;
+use sagedb_types::http::ring::RecentWrites;
 use sagedb_types::ids::{Index, SessionId};
 use sagedb_types::key::Key;
 use sagedb_types::kv::write_id::WriteId;
@@ -75,6 +76,22 @@ pub(super) struct Dispatcher {
 pub(super) struct RequestCounts {
     pub(super) single: Counter,
     pub(super) cross_shard: Counter,
+    /// The writes that the home group's leader has not been told about.
+    pub(super) unreported: Mutex<RecentWrites>,
+}
+
+impl RequestCounts {
+    /// Counts requests that one group has executed. `writes` of them can write.
+    pub(super) fn count_single(&self, requests: usize, writes: usize) {
+        self.single.inc_by(requests as u64);
+        self.unreported.lock().single_shard += writes as u64;
+    }
+
+    /// Counts a cross-shard transaction that can write, whether it has committed or not.
+    pub(super) fn count_cross_shard_write<'a>(&self, keys: impl Iterator<Item = &'a Key>) {
+        let write = RecentWrites::of_transaction(keys);
+        self.unreported.lock().add(&write);
+    }
 }
 
 impl Dispatcher {
@@ -472,11 +489,11 @@ impl Dispatcher {
     }
 }
 
-/// Whether a request must not wait behind the requests and replies of clients: a proposal, or the
-/// sign of life for parked commands.
+/// Whether a request must not wait behind the requests and replies of clients: a proposal, the
+/// check before one, or the sign of life for parked commands.
 fn is_urgent(request: &Request) -> bool {
     match request {
-        Request::Propose { .. } | Request::StepTime { .. } => true,
+        Request::Propose { .. } | Request::StepTime { .. } | Request::Advice { .. } => true,
         Request::Blocking { request: BlockingRequest::Poll(poll), .. } => !poll.collects,
         _ => false,
     }

@@ -223,7 +223,7 @@ impl Measured for Coordinator {
 
         let help = "Requests that were sent to a shard again";
         report.add("sage_retries_total", help, self.dispatcher.retries.clone());
-        let RequestCounts { single, cross_shard } = &self.dispatcher.requests;
+        let RequestCounts { single, cross_shard, .. } = &self.dispatcher.requests;
         let help = "Commands, scripts and transactions that one shard has executed";
         report.add("sage_single_shard_transactions_total", help, single.clone());
         let help = "Commands, scripts and transactions that have needed two-phase commit";
@@ -266,10 +266,14 @@ impl Kv for Coordinator {
                     let transact =
                         transact::transact(&self.dispatcher, txn, write_id.as_ref(), deadline);
                     self.dispatcher.requests.cross_shard.inc();
+                    if !txn.only_reads() {
+                        self.dispatcher.requests.count_cross_shard_write(txn.keys());
+                    }
                     Box::pin(transact).await
                 }
                 (result, _) => {
-                    self.dispatcher.requests.single.inc();
+                    let writes = usize::from(!request.write.only_reads());
+                    self.dispatcher.requests.count_single(1, writes);
                     result
                 }
             }

@@ -45,6 +45,7 @@ pub(crate) mod read;
 pub(crate) mod recency;
 mod redis;
 pub(crate) mod renewals;
+mod sampling;
 mod subtxns;
 #[cfg(test)]
 pub(crate) mod tests;
@@ -92,6 +93,7 @@ use crate::store::apply::work::{self, INLINE_WORK_MAX};
 use crate::store::history::SharedHistory;
 use crate::store::state::State;
 
+pub(crate) use self::sampling::{Sample, WriteSamples};
 pub(crate) use self::writes::blocked::{Pollers, Woken};
 
 /// Work for the executor.
@@ -290,6 +292,8 @@ pub(crate) struct Executor {
     blocked: Blocked,
     redelivered: RedeliveredKeys,
     keys_before_step: KeysBeforeStep,
+    samples: WriteSamples,
+    writes_before_sample: usize,
     /// See [`Executor::refuse_writes`].
     write_refusal: Option<Error>,
     /// The time of the last command, in microseconds.
@@ -300,6 +304,11 @@ impl Executor {
     /// An executor whose batch ids follow `random`. `history` has the changes of the applied state.
     pub(crate) fn new(random: u64, history: Option<SharedHistory>) -> Self {
         Self { batches: Batches::new(random, history), ..Self::default() }
+    }
+
+    /// Adds its samples of writes to these.
+    pub(crate) fn with_samples(self, samples: WriteSamples) -> Self {
+        Self { samples, ..self }
     }
 
     /// Continues on the applied state. If batches are still in flight, later ones will be rejected.

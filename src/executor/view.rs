@@ -37,6 +37,7 @@ use sagedb_types::kv::scan::Span;
 use sagedb_users::{Right, User, channels};
 
 use crate::executor::order::OrderCheck;
+use crate::executor::sampling::Sampler;
 use crate::executor::subtxns::Subtxns;
 use crate::executor::tip::Tip;
 use crate::executor::{Inputs, recency};
@@ -58,6 +59,7 @@ pub(super) enum ViewRole<'a> {
         saw_expiry: &'a Cell<bool>,
         /// Set if the request may have to wait behind others, or others behind it.
         order: Option<&'a OrderCheck<'a>>,
+        sampler: Option<&'a Sampler<'a>>,
     },
     /// A cross-shard transaction that has locked these keys.
     Participant(&'a BTreeSet<Key>),
@@ -223,6 +225,9 @@ impl Base for View<'_> {
         check_rights(self.client.and_then(|client| client.user.as_deref()), permission)?;
         if let ViewRole::Writer { order: Some(order), .. } = self.role {
             order.record(permission);
+        }
+        if let ViewRole::Writer { sampler: Some(sampler), .. } = self.role {
+            sampler.record(permission);
         }
 
         Ok(match permission {

@@ -20,6 +20,7 @@ use sagedb_protocol::watch::{ServedBy, WatchBatch, WatchRequest};
 use sagedb_types::deadline::WireDeadline;
 use sagedb_types::error::Error;
 use sagedb_types::http::members::MemberChange;
+use sagedb_types::http::ring::ShardingAdvice;
 use sagedb_types::ids::{Index, RequestId};
 use sagedb_types::kv::consistency::Consistency;
 use sagedb_types::kv::scan::{Found, GroupScan, Scan};
@@ -484,6 +485,26 @@ impl Call for ReadMetadata {
 
     fn reply(response: Response) -> Option<Result<Self::Reply, Error>> {
         if let Response::Metadata(result) = response { Some(result) } else { None }
+    }
+}
+
+/// See [`Request::Advice`].
+pub(crate) struct ReadAdvice;
+
+impl Call for ReadAdvice {
+    type Reply = ShardingAdvice;
+
+    fn kind(&self) -> RequestKind {
+        RequestKind::read(Consistency::Linearizable)
+    }
+
+    fn request(&self, attempt: Attempt) -> Request {
+        Request::Advice { deadline: attempt.deadline }
+    }
+
+    fn reply(response: Response) -> Option<Result<Self::Reply, Error>> {
+        let Response::Advice(result) = response else { return None };
+        Some(result.map(|advice| *advice.0))
     }
 }
 

@@ -5,7 +5,21 @@ use serde_json::json;
 
 use crate::cluster::nodes::nodes;
 use crate::common::browser::Browser;
+use crate::common::resp::connect;
 use crate::common::world::World;
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs Chromium on Linux"]
+async fn the_console_names_the_keys_of_cross_shard_writes() {
+    let mut world = World::new();
+    let browser = Browser::start(&mut world).await;
+    let (_groups, coordinator) = world.cluster([1, 1]).await;
+
+    let script = "for number = 1, 50 do redis.call('incr', 'cart:' .. number) end";
+    connect(&coordinator.url).eval(script, &[]);
+    browser.open(&coordinator.url).await;
+    browser.until_shows("#health", "of recent writes are cross-shard, with keys like cart:*").await;
+}
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "needs Chromium on Linux"]

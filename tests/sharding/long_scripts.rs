@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use redis::cmd;
 
+use crate::common::http::Http;
 use crate::common::resp::connect;
 use crate::common::until::until;
 use crate::common::world::{World, redis};
@@ -100,6 +101,9 @@ async fn endless_remote_calls_fail_alone_and_free_their_locks() {
         let mut counts = others.map(|mut client| client.next());
         counts.sort();
         assert_eq!(counts, [":1", ":2"]);
+
+        let problems = Http::new().json(&format!("{url}/cluster")).await["problems"].to_string();
+        assert!(problems.contains("a queue may have stopped"), "{problems}");
     })
     .await;
 }

@@ -1,5 +1,6 @@
 //! Work stays in its shard: slots, cluster ports, colocation rules and messages.
 
+mod advice;
 mod applications;
 mod cluster_ports;
 mod colocation;

@@ -8,13 +8,13 @@ use crate::common::world::World;
 use crate::sharding::quorum::restart_with_peers;
 
 /// The `sage` commands in backticks, except those in which the operator must fill in a `URL`.
-fn commands(text: &str) -> impl Iterator<Item = &str> {
+pub(super) fn commands(text: &str) -> impl Iterator<Item = &str> {
     let quoted = text.split('`').skip(1).step_by(2);
     quoted.filter(|command| command.starts_with("sage ") && !command.contains(" URL"))
 }
 
 /// Waits until the status has `text`, and returns the paragraph with it.
-async fn problem(world: &World, url: &str, text: &str) -> String {
+pub(super) async fn problem(world: &World, url: &str, text: &str) -> String {
     until(text, async || {
         let status = world.sage(url, &["status"]).await.stdout;
         let found = status.split("\n\n").find(|paragraph| paragraph.contains(text));

@@ -56,13 +56,17 @@ impl Client {
     /// its progress.
     pub async fn change_ring(&self, change: &RingChange) -> Result<RingBody, ClientError> {
         let query = match change {
-            RingChange::Add(urls) => ("add", urls.join(",")),
+            RingChange::Add { urls, .. } => ("add", urls.join(",")),
             RingChange::Remove(name) => ("remove", name.clone()),
             RingChange::UseSlots => ("partitioner", "slots".into()),
             RingChange::Colocate(rule) => ("colocate", rule.to_string()),
             RingChange::Uncolocate(rule) => ("uncolocate", rule.to_string()),
         };
-        let request = HttpRequest::get(PATH_RING, [(query.0, &query.1)]);
+        let request = if matches!(change, RingChange::Add { force: true, .. }) {
+            HttpRequest::get(PATH_RING, [(query.0, &query.1), ("force", "true")])
+        } else {
+            HttpRequest::get(PATH_RING, [(query.0, &query.1)])
+        };
         self.send(HttpRequest { method: Method::POST, ..request }).await?.body()
     }
 }

@@ -88,6 +88,8 @@ static QUERY: LazyLock<Json> = LazyLock::new(|| {
         PATH_RING: {
             "add": [text(&format!("{URL}(,{URL})*")),
                 "The URL of any replica of each new shard, separated by commas."],
+            "force": [{"type": "boolean", "default": false},
+                "Add a second shard although a queue library lacks its colocation rule."],
             "remove": [text(".+"), "The name of the shard to remove."],
             "partitioner": [text("slots"), "Switches to Redis Cluster's slots."],
             "colocate": [text(".+"), "A colocation rule to add, such as `bull:*:`."],

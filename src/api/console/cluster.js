@@ -5,17 +5,18 @@
 /** A cluster with more groups gets a table instead of cards, and shows only the worst problems. */
 const CARDS_MAX = 6;
 const PROBLEMS_MAX = 3;
+const PREFIXES_MAX = 3;
 /** The most nodes whose distances are all shown. */
 const DISTANCES_MAX = 5;
 
 /** Shows the body of `GET /cluster`. */
-function showCluster({ groups, problems, archive }) {
+function showCluster({ groups, problems, archive, recent_writes: writes }) {
   const critical = problems.filter(({ severity }) => severity === "critical").length;
   const state = critical ? "critical" : problems.length ? "warning" : "good";
   const size = `${totalKeys(groups)} in ${plural(groups.length, "shard")}, ${copies(groups)}`;
   const summary = headline(groups, problems);
   byId("health").className = state;
-  show(byId("health"), summary, element("small", {}, size + archiveAge(archive)));
+  show(byId("health"), summary, element("small", {}, size + archiveAge(archive) + crossShardShare(writes)));
   const isLarge = groups.length > CARDS_MAX;
   show(byId("problems"), (isLarge ? problems.slice(0, PROBLEMS_MAX) : problems).map(problemItem));
   show(byId("groups"), isLarge ? groupTable(groups) : groups.map(groupCard));
@@ -52,6 +53,15 @@ function copies(groups) {
 function archiveAge(archive) {
   if (!archive) return "";
   return archive.newest ? `, restorable up to ${formatSpan(archive.age_ms)} ago` : ", no restore point confirmed";
+}
+
+/** The share of cross-shard writes in the last minute, and the most frequent prefixes of their keys. */
+function crossShardShare(writes) {
+  if (!writes?.cross_shard) return "";
+  const percent = Math.ceil((100 * writes.cross_shard) / (writes.cross_shard + writes.single_shard));
+  const prefixes = Object.entries(writes.prefixes).sort((a, b) => b[1] - a[1]);
+  const keys = prefixes.slice(0, PREFIXES_MAX).map(([prefix]) => fullNameOf(`${prefix}*`));
+  return `; ${percent}% of recent writes are cross-shard${keys.length ? `, with keys like ${keys.join(", ")}` : ""}`;
 }
 
 /** Shows why there is no state of the cluster. */

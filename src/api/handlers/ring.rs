@@ -5,7 +5,7 @@ use std::sync::Arc;
 use axum::http::StatusCode;
 use axum::response::Response;
 use sagedb_types::error::Error;
-use sagedb_types::http::ring::RingChange;
+use sagedb_types::http::ring::{RingBody, RingChange};
 use sagedb_types::url::base_url;
 
 use crate::api::error::invalid;
@@ -22,13 +22,15 @@ pub(crate) async fn show<C: CoordinatorApi>(
 ) -> Result<Response, Error> {
     let _permit = acquire(&api.requests, 1)?;
     let kv = api.allow(|_any| Ok(()))?;
-    let mut ring = ask(call.query.deadline, |deadline| kv.ring(deadline)).await?;
+    Ok(response(ask(call.query.deadline, |deadline| kv.ring(deadline)).await?))
+}
 
+fn response(mut ring: RingBody) -> Response {
     // Suggested rules contain prefixes of keys, which a restricted user must not see.
     if ring.advice.is_some() && current_user().is_some_and(|user| !user.reads_all_keys()) {
         ring.advice = None;
     }
-    Ok(json(StatusCode::OK, &ring))
+    json(StatusCode::OK, &ring)
 }
 
 pub(crate) async fn change<C: CoordinatorApi>(
@@ -41,7 +43,7 @@ pub(crate) async fn change<C: CoordinatorApi>(
 
     log_change("the ring", &change);
     let ring = ask(call.query.deadline, |deadline| kv.change_ring(change, deadline)).await?;
-    Ok(json(StatusCode::OK, &ring))
+    Ok(response(ring))
 }
 
 fn requested_change(call: &ApiCall) -> Result<RingChange, Error> {
@@ -51,10 +53,15 @@ fn requested_change(call: &ApiCall) -> Result<RingChange, Error> {
         return Err(Error::BadRequest(format!("give exactly one of {}", names.join(", "))));
     };
 
+    let force = call.query.flag("force")?;
+    if force && name != "add" {
+        return Err(invalid("force", "needs add"));
+    }
+
     let change = match name {
         "add" => {
             let urls = value.split(',').map(base_url).collect::<Result<_, _>>();
-            urls.map(RingChange::Add).map_err(|error| error.to_string())
+            urls.map(|urls| RingChange::Add { urls, force }).map_err(|error| error.to_string())
         }
         // Probably a variable that was not set.
         "remove" if value.is_empty() => Err("it must name a shard".into()),

@@ -10,10 +10,12 @@ use sagedb_types::error::Error;
 use sagedb_types::http::slowlog::{SlowEntryBody, SlowLogBody};
 use sagedb_types::http::telemetry::ClusterEventKind;
 use sagedb_types::http::{HealthBody, IndexBody, PATH_DOCS, PATH_METRICS, PATH_OPENAPI, ReadyBody};
+use sagedb_types::kv::scan::Span;
 use sagedb_types::timeouts::{progress, slow_disks};
 
 use crate::api::query::ApiCall;
 use crate::api::response::json;
+use crate::api::rights;
 use crate::api::sender::{acquire, current_user};
 use crate::api::state::{Api, ask};
 use crate::backend::{CoordinatorApi, ReplicaApi};
@@ -73,7 +75,14 @@ pub(crate) async fn cluster<C: CoordinatorApi>(
 ) -> Result<Response, Error> {
     let _permit = acquire(&api.requests, 1)?;
     let kv = api.allow(|_any| Ok(()))?;
-    Ok(json(StatusCode::OK, &ask(call.query.deadline, |deadline| kv.cluster(deadline)).await?))
+    let mut cluster = ask(call.query.deadline, |deadline| kv.cluster(deadline)).await?;
+
+    if let (Some(writes), Some(user)) = (&mut cluster.recent_writes, current_user()) {
+        writes.prefixes.retain(|prefix, _| {
+            rights::LIST_KEYS.on_span(&user, &Span::of_prefix(prefix.as_bytes())).is_ok()
+        });
+    }
+    Ok(json(StatusCode::OK, &cluster))
 }
 
 pub(crate) async fn telemetry<C: CoordinatorApi>(

@@ -8,6 +8,7 @@
 //! The request doesn't wait for keys to move. A client follows the moves with [`show`], which asks
 //! the leaders of all groups.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -19,7 +20,7 @@ use sagedb_protocol::peer::Identity;
 use sagedb_types::deadline::Deadline;
 use sagedb_types::error::Error;
 use sagedb_types::host;
-use sagedb_types::http::ring::{RingBody, RingChange, RingGroup, RingMove};
+use sagedb_types::http::ring::{RingBody, RingChange, RingGroup, RingMove, ShardingAdvice};
 use sagedb_types::ids::GroupId;
 use sagedb_types::ring::ranges::are_same;
 use sagedb_types::ring::topology::{Claim, Group, Topology};
@@ -29,12 +30,14 @@ use tokio::time::sleep;
 
 use crate::coordinator::dispatch::Dispatcher;
 use crate::coordinator::group_view::GroupView;
+use crate::coordinator::operations::activity;
 use crate::coordinator::operations::cluster_status::status;
 use crate::coordinator::reports::{Reports, combine, ranges_with_keys};
 use crate::coordinator::ring::{Ring, share, width};
 use crate::coordinator::ring_snapshot::RingSnapshot;
 use crate::coordinator::topology::{next_topology, with_slots};
 use crate::retry::RequestKind;
+use crate::retry::call::ReadAdvice;
 
 /// The pause before new groups try again to join the ring.
 const JOIN_PAUSE: Duration = Duration::from_secs(1);
@@ -62,7 +65,23 @@ async fn show_since(
     let newest = newer.max_by_key(|topology| topology.epoch).unwrap_or(known);
 
     let full = full_targets(dispatcher, active, &reports, deadline).await;
-    body(newest, &reports, &full)
+    let mut body = body(newest, &reports, &full);
+    if newest.groups.len() == 1 && reports.contains_key(&newest.home) {
+        let advice = advice(dispatcher, newest, deadline.at_most(deadline.left() / 2)).await;
+        body.advice = advice.ok().filter(|advice| *advice != ShardingAdvice::default());
+    }
+    body
+}
+
+async fn advice(
+    dispatcher: &Dispatcher,
+    topology: &Topology,
+    deadline: Deadline,
+) -> Result<ShardingAdvice, Error> {
+    let ring = dispatcher.ring.active()?;
+    let home = ring.group(topology.home);
+    let home = home.ok_or_else(|| Error::unavailable("the ring has no home shard"))?;
+    dispatcher.send(home, &ReadAdvice, deadline).await
 }
 
 /// Changes the topology, unless that has happened already.
@@ -128,7 +147,7 @@ async fn plan_change(
     let mut groups = topology.groups.clone();
 
     match change {
-        RingChange::Add(urls) => {
+        RingChange::Add { urls, force } => {
             for url in urls {
                 let added = dispatcher.identify(url, deadline.at_most(deadline.left() / 2)).await;
                 let added = added.map_err(|reason| {
@@ -143,6 +162,10 @@ async fn plan_change(
                     Some(known) => known.leaving = false,
                     None => groups.push(group),
                 }
+            }
+
+            if topology.groups.len() == 1 && groups.len() > 1 && !force {
+                check_queues(&advice(dispatcher, topology, deadline).await?, urls)?;
             }
         }
         RingChange::Remove(name) => {
@@ -170,6 +193,23 @@ async fn plan_change(
         _ => next_topology(topology, groups),
     };
     next.map(Some).map_err(refused)
+}
+
+/// Refuses the second group while a queue library lacks its rule, which couldn't be added later.
+fn check_queues(advice: &ShardingAdvice, urls: &[String]) -> Result<(), Error> {
+    if advice.queues.is_empty() {
+        return Ok(());
+    }
+
+    let libraries = advice.queues.keys().map(String::as_str).collect::<Vec<_>>().join(" and ");
+    let commands = advice.queues.values().map(|rule| format!("`sage ring colocate '{rule}'`"));
+    Err(refused(format!(
+        "keys of {libraries} have no hash tag or colocation rule, so a second shard can slow down \
+         or stop their queues; rules can be added only now, with {}; to go on without them, run \
+         `sage ring add --force {}`",
+        commands.collect::<Vec<_>>().join(" and "),
+        urls.join(",")
+    )))
 }
 
 /// Refuses a group that uses a newer protocol than the cluster. It would prevent a rollback.
@@ -230,13 +270,15 @@ pub(crate) async fn join(dispatcher: Arc<Dispatcher>, mut urls: Vec<String>) {
     while !urls.is_empty() {
         // A URL stays in the list until its replica reports a claim.
         let mut left = Vec::new();
-        let mut ready = Vec::new();
+        let mut ready = BTreeMap::new();
         for url in urls {
             let deadline = Deadline::after(request_timeout());
             match dispatcher.identify(&url, deadline).await {
                 Ok(replica) if replica.claim.is_some() => continue,
                 // The other groups don't wait for one that can't form.
-                Ok(replica) if replica.leader.is_some() => ready.push(url.clone()),
+                Ok(replica) if replica.leader.is_some() => {
+                    ready.insert(replica.label(), url.clone());
+                }
                 Ok(_) | Err(_) => {}
             }
             left.push(url);
@@ -244,12 +286,23 @@ pub(crate) async fn join(dispatcher: Arc<Dispatcher>, mut urls: Vec<String>) {
 
         if !ready.is_empty() {
             // All at once, so that keys move only once.
-            let add = RingChange::Add(ready);
+            let add = RingChange::Add { urls: ready.values().cloned().collect(), force: false };
             let deadline = Deadline::after(request_timeout());
-            if let Err(error) = change(&dispatcher, &add, deadline).await
-                && log.admit(host::now(), &error.to_string())
-            {
-                tracing::info!(%error, "waiting to join the ring");
+            match change(&dispatcher, &add, deadline).await {
+                // Only an operator can help, so the status of the cluster shows the reason, too.
+                Err(Error::ChangeRefused { reason }) => {
+                    if log.admit(host::now(), &reason) {
+                        tracing::warn!("waiting to join the ring, because {reason}");
+                    }
+                    let refused = ready.into_keys().take(1).map(|name| (name, reason.clone()));
+                    activity::exchange(&dispatcher, refused.collect(), deadline).await;
+                }
+                Err(error) => {
+                    if log.admit(host::now(), &error.to_string()) {
+                        tracing::info!(%error, "waiting to join the ring");
+                    }
+                }
+                Ok(_) => {}
             }
         }
 
@@ -387,7 +440,7 @@ fn body(topology: &Topology, reports: &Reports, full: &[String]) -> RingBody {
         waiting: if waiting.is_empty() { None } else { Some(waiting.join(", and for ")) },
         partitioner: topology.partitioner.name().into(),
         rules: rules.iter().map(ToString::to_string).collect(),
-        advice: reports.get(&topology.home).and_then(|home| home.advice.clone()),
+        advice: None,
         groups,
         moves,
     }

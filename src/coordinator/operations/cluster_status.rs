@@ -1,6 +1,7 @@
 //! `GET /cluster`: the topology and the status of every member. A member that does not answer is
 //! listed as unreachable and does not delay the others.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use sagedb_base::runtime::join_all;
@@ -13,6 +14,7 @@ use sagedb_types::http::{
 
 use crate::coordinator::dispatch::Dispatcher;
 use crate::coordinator::group_view::GroupView;
+use crate::coordinator::operations::activity;
 use crate::coordinator::operations::problems::{has_archive, has_lost_quorum, problems};
 use crate::retry::Contact;
 
@@ -37,13 +39,20 @@ pub(crate) async fn cluster(
         let answers = members.map(|member| status(dispatcher, group, member, deadline));
         body(group, active.owners.share_of(number), join_all(answers).await)
     });
-    let mut groups = join_all(groups).await;
+    let activity = activity::exchange(dispatcher, BTreeMap::new(), deadline);
+    let (mut groups, activity) = tokio::join!(join_all(groups), activity);
     mark_hot(&mut groups);
     for group in &mut groups {
         group.unavailable = group.leader.is_none() || has_lost_quorum(group);
     }
 
+    let mut problems = problems(&groups, &dispatcher.ring.unused());
+    if let Some(activity) = &activity {
+        problems.extend(activity::problems(activity, &active));
+    }
+
     Ok(ClusterBody {
+        recent_writes: activity.filter(|_| groups.len() > 1).map(|activity| activity.writes),
         cluster: active.topology.cluster,
         epoch: active.topology.epoch,
         vnodes: active.topology.partitioner.vnodes(),
@@ -52,7 +61,7 @@ pub(crate) async fn cluster(
             cross_shard: dispatcher.requests.cross_shard.get(),
         },
         archive: if has_archive(&groups) { Some(restore_point(&groups)) } else { None },
-        problems: problems(&groups, &dispatcher.ring.unused()),
+        problems,
         groups,
     })
 }

@@ -1,5 +1,6 @@
 //! Shows operators the state of the cluster, and changes its groups and their members.
 
+mod activity;
 pub(crate) mod changing;
 pub(crate) mod cluster_status;
 pub(crate) mod members;

@@ -1,7 +1,7 @@
 //! `GET /telemetry`, which merges the [telemetry](crate::telemetry) of all nodes; and the task that
 //! copies their events and samples, and records problems.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use sagedb_base::runtime::join_all;
@@ -13,6 +13,7 @@ use sagedb_types::url::node_of;
 use tokio::time::{Instant, sleep};
 
 use crate::coordinator::dispatch::Dispatcher;
+use crate::coordinator::operations::activity;
 use crate::coordinator::operations::cluster_status::cluster;
 use crate::coordinator::operations::problems::is_masked;
 use crate::telemetry::{TELEMETRY_INTERVAL, Telemetry, merge_loads};
@@ -64,9 +65,11 @@ pub(crate) async fn gather(
     TelemetryBody { events: events.into_iter().collect(), ..body }
 }
 
-/// Runs for as long as the coordinator does. Only the nodes of the home group do this work, so that
-/// it doesn't grow with the square of the cluster. The first that responds records problems. If
-/// that group has only separate replicas, each coordinator records problems for itself.
+/// Runs for as long as the coordinator does, and reports its writes.
+///
+/// Only the nodes of the home group copy telemetry, so that the work doesn't grow with the square
+/// of the cluster. The first that responds records problems. If that group has only separate
+/// replicas, each coordinator records problems for itself.
 pub(crate) async fn monitor(dispatcher: &Dispatcher, own: &Telemetry) {
     // The events before this instant are copied, except those of the nodes in `unreachable`.
     let mut copied_at: Option<Instant> = None;
@@ -75,7 +78,10 @@ pub(crate) async fn monitor(dispatcher: &Dispatcher, own: &Telemetry) {
     loop {
         let groups = dispatcher.ring.active().map_or(0, |ring| ring.groups.len());
         for _ in 0..=groups / GROUPS_PER_INTERVAL {
-            sleep(TELEMETRY_INTERVAL).await;
+            // A silent leader must not delay the next round.
+            let deadline = Deadline::after(TELEMETRY_INTERVAL);
+            let report = activity::exchange(dispatcher, BTreeMap::new(), deadline);
+            tokio::join!(report, sleep(TELEMETRY_INTERVAL));
         }
 
         let Ok(ring) = dispatcher.ring.active() else { continue };

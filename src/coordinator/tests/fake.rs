@@ -7,7 +7,7 @@ use parking_lot::{Mutex, MutexGuard};
 use sagedb_protocol::command::{Action, ClientWrite, Outcome};
 use sagedb_protocol::kv::{Acks, Get, KvReply, KvRequest, Read, WriteRequest, Written};
 use sagedb_protocol::output::Applied;
-use sagedb_protocol::peer::{Identity, Lane, Request, Response};
+use sagedb_protocol::peer::{Advice, Identity, Lane, Request, Response};
 use sagedb_rpc::{CallError, Connecting, Connector, Dialer, RpcTarget};
 use sagedb_types::deadline::Deadline;
 use sagedb_types::error::Error;
@@ -208,6 +208,8 @@ impl Group {
                 leader_url: leader.map(|leader| leader.url),
                 ..ReplicaStatus::default()
             })),
+            Request::Activity(activity) => Response::Activity(activity.clone()),
+            Request::Advice { .. } => Response::Advice(Ok(Advice(Box::default()))),
             Request::Propose { .. } if !leads => Response::Proposed(Err(not_leader)),
             Request::Propose { action, .. } => {
                 Response::Proposed(Ok(propose(&mut self.state, action.clone())))

@@ -44,6 +44,7 @@ use sagedb_types::ring::topology::WrongShard;
 
 use crate::executor::order::OrderCheck;
 use crate::executor::redis::UnitRunner;
+use crate::executor::sampling::Sampler;
 use crate::executor::throttle::{Allowance, Meter};
 use crate::executor::view::{View, ViewRole};
 use crate::executor::{Executed, Executor, Inputs, http, recency};
@@ -295,7 +296,13 @@ impl Executor {
         let saw_expiry = Cell::new(false);
         let check = self.order_check(write, inputs);
         let order = check.as_ref();
-        let role = ViewRole::Writer { subtxns: &self.subtxns, saw_expiry: &saw_expiry, order };
+        let sampler = Sampler::new(&self.samples, self.writes_before_sample);
+        let role = ViewRole::Writer {
+            subtxns: &self.subtxns,
+            saw_expiry: &saw_expiry,
+            order,
+            sampler: Some(&sampler),
+        };
         let tip = &self.batches.tip;
         let view = View { state: tip.state(), tip: Some(tip), role, client, now_us: self.now_us };
 
@@ -308,6 +315,7 @@ impl Executor {
             }
             inputs.allowance.admit(admitted, bytes)?;
             admitted += bytes;
+            sampler.end(write, unit, tip.state());
             Ok(())
         };
 
@@ -322,6 +330,7 @@ impl Executor {
 
         self.now_us = now_us;
         self.throttle.job_bytes += admitted;
+        self.writes_before_sample = sampler.skip.get();
         (result, writes, saw_expiry.get())
     }
 
@@ -433,8 +442,12 @@ impl Executor {
     /// Deletes the victims that still have the given version.
     pub(super) fn evict(&mut self, victims: &[(Key, Version)], inputs: &Inputs) -> Executed {
         let saw_expiry = Cell::new(false);
-        let role =
-            ViewRole::Writer { subtxns: &self.subtxns, saw_expiry: &saw_expiry, order: None };
+        let role = ViewRole::Writer {
+            subtxns: &self.subtxns,
+            saw_expiry: &saw_expiry,
+            order: None,
+            sampler: None,
+        };
         let view = View {
             state: self.state(),
             tip: Some(&self.batches.tip),

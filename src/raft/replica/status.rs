@@ -69,7 +69,6 @@ impl Replica {
             settings: self.settings(),
             founding_ms: self.awaits_first_leader().then(|| self.time.now().wall_ms),
             dates: self.time.now().dates,
-            advice: self.workload.advice(&state),
             slow_sync_ms: whole_ms(self.group.leadership.stance().slow_sync),
             is_transferring: progress::is_transferring(),
             voter_shortage: self.voter_shortage(),

@@ -12,18 +12,22 @@ use sagedb_base::logs::{self, SlowLines};
 use sagedb_base::metadata::MetadataKind;
 use sagedb_protocol::command::{Action, Outcome};
 use sagedb_protocol::moves::MoveStep;
-use sagedb_protocol::peer::{Append, Hello, Lane, Request, Response, TransferLeader, VoteRequest};
+use sagedb_protocol::peer::{
+    Advice, Append, Hello, Lane, Request, Response, TransferLeader, VoteRequest,
+};
 use sagedb_rpc::{FrameReceiver, FrameSender, Service};
 use sagedb_types::deadline::Deadline;
 use sagedb_types::error::Error;
 use sagedb_types::host;
 use sagedb_types::http::DISK_REPLACED;
 use sagedb_types::ids::{GroupId, Index, NodeId};
+use sagedb_types::kv::consistency::Consistency;
 use sagedb_types::kv::scan::Want;
 
 use crate::raft::adapter::convert;
 use crate::raft::leadership::events::Event;
 use crate::raft::replica::Replica;
+use crate::raft::replica::workload::advice::advice;
 use crate::raft::replication::append_stream;
 use crate::raft::replication::follower_staleness::Mark;
 
@@ -260,6 +264,15 @@ impl Replica {
             Request::StepTime { deadline } => Response::TimeStepped(
                 Box::pin(self.step_time(Deadline::from_wire(*deadline))).await,
             ),
+            Request::Advice { deadline } => {
+                let deadline = Deadline::from_wire(*deadline);
+                Response::Advice(
+                    Box::pin(self.with_leader(deadline, || self.advise(deadline))).await,
+                )
+            }
+            Request::Activity(report) => {
+                Response::Activity(Box::new(self.workload.activity.lock().add(report, host::now())))
+            }
             Request::ChangeMembers(change) => {
                 Response::MembersChanged(Box::pin(self.change_group(change)).await)
             }
@@ -296,6 +309,13 @@ impl Replica {
             Request::TransferLeader(transfer) => self.handle_transfer(transfer).await,
             _ => Response::NotReady("not a message between peers".into()),
         }
+    }
+
+    /// Only the leader has samples of writes, and it must see all acknowledged keys.
+    async fn advise(&self, deadline: Deadline) -> Result<Advice, Error> {
+        self.check_formed()?;
+        self.make_fresh(Consistency::Linearizable, deadline).await?;
+        Ok(Advice(Box::new(advice(&self.state.frozen(), &self.workload.samples))))
     }
 
     /// Handles a leader's announcement that it hands over to a successor.

@@ -31,7 +31,7 @@ impl Replica {
         deadline: Deadline,
     ) -> Result<Written, Error> {
         self.admit()?;
-        self.workload.record(write, &self.state);
+        self.workload.count_write(write);
         self.restart_pop_timers(write);
 
         // A restore needs memory for the lines of the backup file that it carries. The exception is

@@ -126,7 +126,9 @@ async fn a_coordinator_serves_routes_and_the_cluster(subject: &Subject) {
     assert_eq!(cluster.status, 200, "{cluster:?}");
     let body = cluster.json();
     let fields = ["cluster", "epoch", "vnodes", "transactions", "problems", "groups"];
-    assert_eq!(names(&body), BTreeSet::from(fields));
+    let mut always_present = names(&body);
+    always_present.remove("recent_writes");
+    assert_eq!(always_present, BTreeSet::from(fields));
     let shares = body["groups"].as_array().expect("groups").iter();
     let whole: f64 = shares.map(|group| group["share"].as_f64().expect("a share")).sum();
     assert!((whole - 1.0).abs() < 0.001, "{whole}");

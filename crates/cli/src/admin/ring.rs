@@ -15,8 +15,6 @@ use crate::admin::status::watch;
 use crate::args::RemoteArgs;
 use crate::output::{Format, complain, end_progress, print_line, show_progress, table};
 
-/// The most colocation rules that are suggested.
-const SUGGESTIONS_MAX: usize = 5;
 /// The polling interval during a change.
 const PAUSE: Duration = Duration::from_millis(500);
 
@@ -80,11 +78,17 @@ struct RingStatusArgs {
 }
 
 /// Add shards. They must have formed, and hold no keys
+///
+/// Colocation rules can be added only while the ring has one shard. So the second shard is refused
+/// while known queue libraries have keys without a hash tag or a rule.
 #[derive(Args, Debug)]
 struct RingAddArgs {
     /// The URL of any replica of each new shard
     #[arg(value_name = "URL", required = true, value_delimiter = ',')]
     urls: Vec<String>,
+    /// Add the second shard even if a queue library lacks its colocation rule
+    #[arg(long)]
+    force: bool,
     #[command(flatten)]
     remote: RemoteArgs,
 }
@@ -112,9 +116,9 @@ impl RingArgs {
                 print_line(&state().await?)?;
                 return Ok(ExitCode::SUCCESS);
             }
-            RingCommand::Add(RingAddArgs { urls, remote }) => {
+            RingCommand::Add(RingAddArgs { urls, force, remote }) => {
                 let urls = urls.iter().map(|url| remote.peer(url)).collect::<Result<_, _>>()?;
-                (RingChange::Add(urls), remote)
+                (RingChange::Add { urls, force }, remote)
             }
             RingCommand::Remove(RingRemoveArgs { group, remote }) => {
                 (RingChange::Remove(group), remote)
@@ -140,6 +144,13 @@ impl RingArgs {
         {
             complain(&format!("the ring has no rule {rule}"), None, format);
             return Ok(ExitCode::FAILURE);
+        }
+
+        if matches!(change, RingChange::Add { .. })
+            && let Some(advice) = client.ring().await?.advice
+            && advice.cross_shard > 0
+        {
+            tracing::warn!("{}", show_prediction(&advice));
         }
 
         let ring = complete(&client, &change, &remote).await?;
@@ -255,23 +266,35 @@ fn show(ring: &RingBody) -> String {
     lines.join("\n")
 }
 
-fn show_advice(
-    ShardingAdvice { sampled, cross_shard, suggestions }: &ShardingAdvice,
-) -> Vec<String> {
-    let percent = |count: &u32| (u64::from(*count) * 100).div_ceil(u64::from(*sampled).max(1));
-    let mut lines = vec![format!(
-        "with more shards, up to {}% of recent writes would be cross-shard ({sampled} sampled)",
-        percent(cross_shard)
-    )];
+fn percent_of_sample(advice: &ShardingAdvice, writes: u32) -> u64 {
+    (u64::from(writes) * 100).div_ceil(u64::from(advice.sampled).max(1))
+}
+
+fn show_prediction(advice: &ShardingAdvice) -> String {
+    format!(
+        "with more shards, up to {}% of recent writes would be cross-shard ({} sampled)",
+        percent_of_sample(advice, advice.cross_shard),
+        advice.sampled
+    )
+}
+
+fn show_advice(advice: &ShardingAdvice) -> Vec<String> {
+    let mut lines = Vec::new();
+    for (library, rule) in &advice.queues {
+        lines.push(format!("before a second shard, {library} needs: sage ring colocate '{rule}'"));
+    }
+    if advice.sampled > 0 {
+        lines.push(show_prediction(advice));
+    }
 
     // A rule with a quote would break the quoting of the suggested command.
     let mut suggestions: Vec<_> =
-        suggestions.iter().filter(|(rule, _)| !rule.contains('\'')).collect();
+        advice.suggestions.iter().filter(|(rule, _)| !rule.contains('\'')).collect();
     suggestions.sort_by_key(|(_, count)| Reverse(**count));
-    for (rule, count) in suggestions.into_iter().take(SUGGESTIONS_MAX) {
+    for (rule, count) in suggestions {
         lines.push(format!(
             "  sage ring colocate '{rule}'  # keeps {}% in one shard",
-            percent(count)
+            percent_of_sample(advice, *count)
         ));
     }
     lines

@@ -1,14 +1,18 @@
 //! `sage status` and `sage route`: the state of the cluster, and where a key is.
 
+use std::cmp::Reverse;
 use std::process::ExitCode;
 use std::slice::from_ref;
 use std::time::Duration;
 
 use clap::Args;
+use keyspace::redis::names;
 use sagedb_client::{Client, ClientError};
+use sagedb_types::http::ring::RecentWrites;
 use sagedb_types::http::{
-    ClusterBody, GroupBody, Problem, ReplicaStatus, Role, RouteBody, Severity, Transactions,
+    ClusterBody, GroupBody, Problem, ReplicaStatus, Role, RouteBody, Severity,
 };
+use sagedb_types::key::Key;
 use sagedb_types::url::node_of;
 use tokio::time::{Instant, interval, sleep};
 
@@ -19,6 +23,7 @@ use crate::output::{Format, complain, or_dash, print_line, redraw, show_bytes, t
 const WATCH_INTERVAL: Duration = Duration::from_secs(1);
 /// From this share of cross-shard transactions on, hash tags are recommended.
 const CROSS_SHARD_HINT_PERCENT: u64 = 10;
+const SHOWN_PREFIXES_MAX: usize = 5;
 
 /// A cluster with more shards gets one row for each shard, and shows only the worst problems.
 const DETAILED_GROUPS_MAX: usize = 5;
@@ -192,12 +197,13 @@ fn group_rows(groups: &[GroupBody]) -> Vec<Vec<String>> {
 }
 
 fn show_cluster(body: &ClusterBody, lists_replicas: bool) -> String {
-    let ClusterBody { cluster, epoch, vnodes, transactions, archive, problems, groups } = body;
+    let ClusterBody { cluster, epoch, vnodes, recent_writes, archive, problems, groups, .. } = body;
     let size = match groups.len() {
         1 => "1 shard\n".to_owned(),
         count => {
             let vnodes = vnodes.map(|vnodes| format!(", {vnodes} vnodes each")).unwrap_or_default();
-            format!("{count} shards{vnodes}\n{}", show_share(*transactions))
+            let share = recent_writes.as_ref().map(show_share).unwrap_or_default();
+            format!("{count} shards{vnodes}\n{share}")
         }
     };
 
@@ -231,18 +237,30 @@ fn show_cluster(body: &ClusterBody, lists_replicas: bool) -> String {
     )
 }
 
-/// The share of cross-shard transactions, and a hint if it is high.
-fn show_share(Transactions { single_shard, cross_shard }: Transactions) -> String {
-    let all = single_shard.saturating_add(cross_shard);
-    let Some(percent) = cross_shard.saturating_mul(100).checked_div(all) else {
+/// The share of cross-shard writes, the prefixes of their keys, and a hint if the share is high.
+fn show_share(writes: &RecentWrites) -> String {
+    let RecentWrites { single_shard, cross_shard, prefixes, .. } = writes;
+    let all = single_shard.saturating_add(*cross_shard);
+    if all == 0 {
         return String::new();
-    };
-    let hint = if percent < CROSS_SHARD_HINT_PERCENT {
-        ""
-    } else {
-        "These are slow. Give keys that are used together the same hash tag, as in {user1}:cart, or see sage ring colocate.\n"
-    };
-    format!("cross-shard transactions at this node: {percent}% ({cross_shard} of {all})\n{hint}")
+    }
+
+    let percent = cross_shard.saturating_mul(100).div_ceil(all);
+    let mut lines =
+        vec![format!("cross-shard writes in the last minute: {percent}% ({cross_shard} of {all})")];
+
+    let mut prefixes = Vec::from_iter(prefixes);
+    prefixes.sort_by_key(|(_, count)| Reverse(**count));
+    for (prefix, count) in prefixes.into_iter().take(SHOWN_PREFIXES_MAX) {
+        let prefix = Key::new(prefix.as_str()).map(|key| names::show(&key)).unwrap_or_default();
+        lines.push(format!("  {count} with keys like {}*", prefix.escape_debug()));
+    }
+
+    if percent >= CROSS_SHARD_HINT_PERCENT {
+        let hint = "Give keys that are used together the same hash tag, as in {user1}:cart.";
+        lines.push(format!("These are slow. {hint}"));
+    }
+    lines.join("\n") + "\n"
 }
 
 fn show_problem(problem: &Problem) -> String {
@@ -350,10 +368,11 @@ mod tests {
 
     #[test]
     fn only_a_high_share_of_cross_shard_transactions_gets_a_hint() {
-        let show =
-            |single_shard, cross_shard| show_share(Transactions { single_shard, cross_shard });
+        let show = |single_shard, cross_shard| {
+            show_share(&RecentWrites { single_shard, cross_shard, ..RecentWrites::default() })
+        };
         assert_eq!(show(0, 0), "");
-        assert_eq!(show(91, 9), "cross-shard transactions at this node: 9% (9 of 100)\n");
+        assert_eq!(show(91, 9), "cross-shard writes in the last minute: 9% (9 of 100)\n");
         assert!(show(90, 10).contains("hash tag"));
     }
 }

@@ -199,7 +199,7 @@ pub const CHANGE_RING: ApiOperation = ApiOperation {
     description: "The keys move while the cluster serves. One request is enough: the ring does the \
                   rest by itself, and `GET` shows how far it is. A new shard must have formed and \
                   hold no keys. Only a ring of one shard can change how keys are hashed.",
-    query: &["add", "remove", "partitioner", "colocate", "uncolocate", "timeout"],
+    query: &["add", "force", "remove", "partitioner", "colocate", "uncolocate", "timeout"],
     responses: &[(200, "the change is complete or under way", Content::Json("RingBody"), &[])],
     more_errors: CHANGE_MEMBERS.more_errors,
     ..PROCESS

@@ -4,12 +4,13 @@
 //! ignores them, and a newer one uses the default of `#[serde(default)]` if they are missing.
 
 use sagedb_types::http::ReplicaStatus;
+use sagedb_types::http::ring::ShardingAdvice;
 use sagedb_types::http::telemetry::TelemetryBody;
 use serde::de::Error as _;
 use serde::ser::Error as _;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
-use crate::peer::{Identity, Pong};
+use crate::peer::{Activity, Identity, Pong};
 
 /// A type that is sent as JSON. Its decoder is large. The method is not generic, so the decoder is
 /// compiled here, not in each crate that decodes a message.
@@ -17,29 +18,18 @@ pub(super) trait FromJson: Sized {
     fn from_json(text: &str) -> serde_json::Result<Self>;
 }
 
-impl FromJson for Box<Identity> {
-    fn from_json(text: &str) -> serde_json::Result<Self> {
-        serde_json::from_str(text)
-    }
+macro_rules! from_json {
+    ($($type:ty),*) => {
+        $(impl FromJson for $type {
+            fn from_json(text: &str) -> serde_json::Result<Self> {
+                serde_json::from_str(text)
+            }
+        })*
+    };
 }
 
-impl FromJson for Box<ReplicaStatus> {
-    fn from_json(text: &str) -> serde_json::Result<Self> {
-        serde_json::from_str(text)
-    }
-}
-
-impl FromJson for Box<TelemetryBody> {
-    fn from_json(text: &str) -> serde_json::Result<Self> {
-        serde_json::from_str(text)
-    }
-}
-
-impl FromJson for Pong {
-    fn from_json(text: &str) -> serde_json::Result<Self> {
-        serde_json::from_str(text)
-    }
-}
+from_json!(Box<Identity>, Box<ReplicaStatus>, Box<TelemetryBody>, Pong);
+from_json!(Box<Activity>, Box<ShardingAdvice>);
 
 pub(super) fn serialize<T: Serialize, S: Serializer>(value: &T, to: S) -> Result<S::Ok, S::Error> {
     serde_json::to_string(value).map_err(S::Error::custom)?.serialize(to)

@@ -8,6 +8,7 @@ mod as_json;
 pub mod clients;
 mod pong;
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -21,7 +22,7 @@ use sagedb_types::deadline::WireDeadline;
 use sagedb_types::error::Error;
 use sagedb_types::http::ReplicaStatus;
 use sagedb_types::http::members::MemberChange;
-use sagedb_types::http::ring::ShardingAdvice;
+use sagedb_types::http::ring::{RecentWrites, ShardingAdvice};
 use sagedb_types::http::telemetry::TelemetryBody;
 use sagedb_types::ids::{ClusterId, GroupId, Index, LogId, NodeId, RequestId, StateHash, Vote};
 use sagedb_types::kv::consistency::Consistency;
@@ -268,6 +269,13 @@ pub enum Request {
         /// When the sender stops waiting.
         deadline: WireDeadline,
     },
+    /// Asks the leader of a ring's only group what a second group would mean for its clients.
+    Advice {
+        /// When the sender stops waiting.
+        deadline: WireDeadline,
+    },
+    /// Tells the home group's leader what a coordinator has seen since its last report.
+    Activity(#[serde(with = "as_json")] Box<Activity>),
     /// For `Bug::NextVersion`: another request, as a later version might encode it.
     #[cfg(feature = "planted-bugs")]
     Next(#[serde(deserialize_with = "sagedb_base::program::next")] Box<Request>),
@@ -360,6 +368,24 @@ pub enum Response {
     SameClaim(#[serde(with = "as_json")] Box<Identity>),
     /// To `StepTime`.
     TimeStepped(Result<TimeStep, Error>),
+    /// To `Advice`.
+    Advice(Result<Advice, Error>),
+    /// To `Activity`: the sum of all recent reports.
+    Activity(#[serde(with = "as_json")] Box<Activity>),
+}
+
+/// The result of [`Request::Advice`].
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct Advice(#[serde(with = "as_json")] pub Box<ShardingAdvice>);
+
+/// What only coordinators know about their cluster.
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+pub struct Activity {
+    /// The writes of their clients.
+    pub writes: RecentWrites,
+    /// Why shards that were started with `--into` can't join the ring. Shards that join together
+    /// are listed under the first name.
+    pub refused_shards: BTreeMap<String, String>,
 }
 
 /// The result of [`Request::StepTime`].
@@ -429,9 +455,6 @@ pub struct Identity {
     /// The Sentinel port of its node.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub sentinel_port: Option<u16>,
-    /// Its recent writes, if its group is the only one of the ring.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub advice: Option<ShardingAdvice>,
     /// The version of its users.
     #[serde(default)]
     pub users_version: u64,

@@ -19,7 +19,7 @@ const VARIANTS: &[(&str, u32)] = &[
     ("JsonMutation", 1), ("KeyEvent", 77), ("Kind", 6), ("KvRequest", 5), ("Lifetime", 2),
     ("ListMutation", 4), ("MemberChange", 3), ("Merge", 3), ("MoveStep", 6), ("Mutation", 6),
     ("Op", 3), ("OpError", 9), ("OpResult", 3), ("Output", 8), ("Payload", 3), ("Phase", 4),
-    ("Predicate", 5), ("RedisWork", 5), ("Reply", 16), ("Request", 30), ("Result", 2),
+    ("Predicate", 5), ("RedisWork", 5), ("Reply", 16), ("Request", 32), ("Result", 2),
     ("SearchTask", 2), ("ServedBy", 3), ("SetMutation", 2), ("SortedSetMutation", 3),
     ("StreamMutation", 8), ("SubscriptionQuery", 2), ("Txn", 2), ("TxnPosition", 3), ("TxnStep", 3),
     ("Unit", 9), ("ValueKind", 4), ("Want", 6), ("Work", 3), ("Write", 6), ("WriteId", 3),

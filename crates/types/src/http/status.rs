@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
+use crate::http::ring::RecentWrites;
 use crate::ids::{ClusterId, GroupId, Index, LogId, NodeId, StateHash, Term};
 use crate::limits::NODES_MAX;
 use crate::ring::topology::Epoch;
@@ -391,6 +392,10 @@ pub struct ClusterBody {
     /// What this coordinator has executed since its start.
     #[serde(default)]
     pub transactions: Transactions,
+    /// The writes of all coordinators in about the last minute. Absent with one shard, and while
+    /// the home shard has no leader.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub recent_writes: Option<RecentWrites>,
     /// The newest restore point that all shards confirm; absent if no replica has `--archive`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub archive: Option<ArchiveStatus>,

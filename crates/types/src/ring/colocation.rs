@@ -30,6 +30,11 @@ impl ColocationRule {
         Some(&name[..name.len() - rest.len()])
     }
 
+    /// The text before the first `*`, with which all matching names begin.
+    pub fn literal_prefix(&self) -> &str {
+        self.0.split('*').next().unwrap_or_default()
+    }
+
     /// A rule that gives these names one slot, if they begin with the same segments. Only the first
     /// segment stays literal, so that other queues or users get other slots.
     pub fn for_names(names: &[impl AsRef<[u8]>]) -> Option<Self> {

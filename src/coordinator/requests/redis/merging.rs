@@ -385,6 +385,9 @@ impl Merger {
                 },
                 Err(TxnStop::Aborted(Abort::Timeout)) => {
                     let stop = program.timed_out();
+                    if !matches!(stop, TxnStop::Lost) {
+                        self.dispatcher.requests.unreported.lock().timeouts += 1;
+                    }
                     transaction.abort(stop)
                 }
                 Err(stop) => transaction.abort(stop),

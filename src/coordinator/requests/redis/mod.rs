@@ -334,7 +334,9 @@ impl Router {
                     if let (Some(receipt), Some(reply)) = (receipt, replies.get(count)) {
                         receipt.lock().add(reply);
                     }
-                    self.dispatcher.requests.single.inc_by(replies.len().min(count) as u64);
+                    let executed = &units[..replies.len().min(count)];
+                    let writes = executed.iter().filter(|unit| unit.access() > Access::Read);
+                    self.dispatcher.requests.count_single(executed.len(), writes.count());
                     return replies.into_iter().take(count).map(Ok).map(Some).collect();
                 }
                 Ok(PipelineReply::RepliesLost(executed)) => {
@@ -371,7 +373,9 @@ impl Router {
                     sent = with_scripts(origin, &units[..1]);
                 }
                 Abort::Foreign(_) | Abort::ForeignSpan(_) => {
-                    return Box::pin(self.transact(origin, slice::from_ref(units[0]))).await;
+                    let foreign = if let Abort::Foreign(key) = &abort { Some(key) } else { None };
+                    return Box::pin(self.transact(origin, slice::from_ref(units[0]), foreign))
+                        .await;
                 }
                 abort => return vec![Some(Err(abort.into()))],
             }
@@ -406,11 +410,12 @@ impl Router {
                 && !is_pop(unit)
         });
         // An invalid pop goes alone, to get its error.
-        self.transact(origin, &units[..atomic.count().max(1)]).await
+        self.transact(origin, &units[..atomic.count().max(1)], None).await
     }
 
-    /// Executes the first units in a cross-shard transaction.
-    async fn transact(&self, origin: Origin<'_>, units: &[Unit]) -> Replies {
+    /// Executes the first units in a cross-shard transaction. `foreign` is a key that one group has
+    /// refused, and that the units may not declare.
+    async fn transact(&self, origin: Origin<'_>, units: &[Unit], foreign: Option<&Key>) -> Replies {
         // A cross-shard transaction would store no copy of popped elements for redelivery. So a
         // valid pop is split by key, and never needs such a transaction.
         if let [unit @ Unit::Call(call), ..] = units
@@ -425,12 +430,18 @@ impl Router {
         let sent = units.iter().map(|unit| with_predecessors(origin, unit)).collect();
         let (replies, at) = self.merger.execute(origin.client, sent, origin.deadline).await;
         record_position(origin, units, at);
+
+        for unit in units.iter().take(replies.len()).filter(|unit| unit.access() > Access::Read) {
+            self.dispatcher
+                .requests
+                .count_cross_shard_write(foreign.into_iter().chain(&unit.keys()));
+        }
         replies.into_iter().map(Some).collect()
     }
 
     /// Executes a command such as `MGET` as one command for each key, without a transaction.
     async fn key_by_key(&self, origin: Origin<'_>, split: Split) -> UnitResult {
-        let Split { calls, merge, .. } = split;
+        let Split { calls, merge } = split;
         let mut bytes = 0;
         let units: Vec<Unit> = calls.into_iter().map(Unit::Call).collect();
         let mut replies: Replies = vec![None; units.len()];
@@ -467,7 +478,7 @@ impl Router {
 /// The commands that replace a command with several keys, if they need no transaction.
 fn split_without_transaction(unit: &Unit) -> Option<Split> {
     let Unit::Call(call) = unit else { return None };
-    split::split(call).filter(|split| !split.needs_transaction)
+    if call.is_atomic_per_key() { split::split(call) } else { None }
 }
 
 /// Whether a unit declares no keys, and one group has all keys of a span that it uses.

@@ -374,7 +374,7 @@ impl<'a> Program<'a> {
     }
 
     /// Executes the single-key commands that replace one command, and merges their replies.
-    async fn execute_split(&mut self, Split { calls, merge, .. }: Split) -> Result<Reply, TxnStop> {
+    async fn execute_split(&mut self, Split { calls, merge }: Split) -> Result<Reply, TxnStop> {
         let access = match calls.first().and_then(|call| call.command().ok()) {
             Some(command) => command.access,
             None => Access::Read,

@@ -13,8 +13,6 @@ use crate::coordinator::requests::redis::gather;
 pub(super) struct Split {
     pub(super) calls: Vec<Invocation>,
     pub(super) merge: ReplyMerge,
-    /// Whether they must be atomic even outside of `MULTI` and scripts.
-    pub(super) needs_transaction: bool,
 }
 
 /// How the replies to the single-key commands are combined.
@@ -71,7 +69,7 @@ pub(super) fn split(call: &Invocation) -> Option<Split> {
         _ => return None,
     };
 
-    Some(Split { calls, merge, needs_transaction: matches!(command.name, "mset" | "xreadgroup") })
+    Some(Split { calls, merge })
 }
 
 /// Whether an argument is `>`, or a stream id such as `5` or `5-1`.

@@ -133,6 +133,7 @@ pub(crate) async fn run(replica: Replica, queues: JobQueues<mpsc::Receiver<Queue
     let mut task = ExecutionTask {
         phase: Phase::Idle,
         executor: Executor::new(host::random(), Some(replica.changes.history()))
+            .with_samples(replica.workload.samples.clone())
             .with_pollers(Arc::<Mailboxes>::clone(&replica.mailboxes)),
         window: BatchWindow::new(Arc::clone(&replica.counters.proposals)),
         chain: new_chain(),
