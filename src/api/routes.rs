@@ -98,14 +98,16 @@ pub(crate) fn peers_router<R: sagedb_rpc::Service>(rpc: Rpc<R>) -> Router {
 }
 
 /// The HTTP API of a replica that can't serve yet: it is alive, but not ready, and refuses all
-/// other requests with `reason`.
-pub(crate) fn refusing_router(reason: String) -> Router {
-    let error = Error::unavailable(&reason);
+/// other requests with the current `reason`.
+pub(crate) fn refusing_router(reason: impl Fn() -> String + Send + Sync + 'static) -> Router {
+    let reason = Arc::new(reason);
     Routes::default()
         .add(&op::HEALTH, &Arc::new("shard".to_owned()), status::health)
-        .add(&op::READY, &Arc::new(reason), status::not_ready)
+        .add(&op::READY, &reason, status::not_ready)
         .finish()
-        .fallback(async move |method: Method| refuse(error, RequestAccess::of(&method)))
+        .fallback(async move |method: Method| {
+            refuse(Error::unavailable(reason()), RequestAccess::of(&method))
+        })
 }
 
 fn kv_routes(api: &Arc<Api>) -> Routes {

@@ -14,6 +14,7 @@ use crate::backend::pool::Pool;
 use crate::backend::search::Search;
 use crate::backend::slow_log::SlowLog;
 use crate::metrics::Measured;
+use crate::store::load_meter::LoadMeter;
 
 /// The settings of a router.
 #[derive(Clone)]
@@ -46,6 +47,8 @@ pub struct Options {
     pub incomplete: Arc<dyn Fn() -> Option<String> + Send + Sync>,
     /// How far the process is with its start.
     pub load_stage: Arc<dyn Fn() -> LoadStage + Send + Sync>,
+    /// How much of its data each replica of the process has loaded, by the replica's URL.
+    pub load_meters: Arc<BTreeMap<String, LoadMeter>>,
 }
 
 /// How far a process is with its start.
@@ -76,6 +79,7 @@ impl Default for Options {
             search: None,
             incomplete: Arc::new(|| None),
             load_stage: Arc::new(|| LoadStage::Done),
+            load_meters: Arc::default(),
         }
     }
 }

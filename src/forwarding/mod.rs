@@ -294,6 +294,7 @@ impl Kv for ForwardingReplica {
                     zone: if is_self { status.zone.clone() } else { None },
                     version: if is_self { Some(status.version.clone()) } else { None },
                     lag_ms: if is_self { status.lag_ms } else { None },
+                    loading: if is_self { status.loading.clone() } else { None },
                     unreachable: None,
                 }
             });

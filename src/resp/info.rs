@@ -42,6 +42,7 @@ use crate::resp::advertising::ClientEndpoint;
 use crate::resp::call::{LocalCall, map};
 use crate::resp::reference::{MODULES, Module};
 use crate::store::footprint;
+use crate::store::load_meter::LoadMeter;
 
 /// How long `INFO` and `ROLE` wait for the leaders.
 const STATISTICS_TIMEOUT: Duration = Duration::from_millis(300);
@@ -127,9 +128,7 @@ impl RespServer {
             ("Server", &|| Some(self.server_fields(endpoint))),
             ("Clients", &|| Some(self.client_fields())),
             ("Memory", &|| Some(self.memory_fields())),
-            ("Persistence", &|| {
-                Some(fields!["loading": u8::from(self.is_loading()), "aof_enabled": 1])
-            }),
+            ("Persistence", &|| Some(self.persistence_fields())),
             ("Stats", &|| Some(self.stats_fields(endpoint, groups))),
             ("Replication", &|| {
                 let primary = endpoint
@@ -403,6 +402,25 @@ impl RespServer {
             "lazyfree_pending_objects": pending_frees,
             "lazyfreed_objects": frees.saturating_sub(self.activity.earlier_frees.load(Relaxed)),
         ]);
+        fields
+    }
+
+    fn persistence_fields(&self) -> InfoFields {
+        let mut done = 0;
+        let mut total = 0;
+        for step in self.options.load_meters.values().filter_map(LoadMeter::status) {
+            done += step.done_bytes;
+            total += step.total_bytes;
+        }
+
+        let mut fields = fields!["loading": u8::from(self.is_loading()), "aof_enabled": 1];
+        if let Some(hundredths) = (done * 10_000).checked_div(total) {
+            fields.extend(fields![
+                "loading_total_bytes": total,
+                "loading_loaded_bytes": done,
+                "loading_loaded_perc": format!("{}.{:02}", hundredths / 100, hundredths % 100)
+            ]);
+        }
         fields
     }
 

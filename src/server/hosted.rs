@@ -10,7 +10,7 @@ use sagedb_base::limits::CLOCK_OFFSET_MS_MAX;
 use sagedb_base::limits::{REJOIN_WINDOW, REJOINS_MAX};
 use sagedb_base::runtime;
 use sagedb_types::clock::{Clock, SystemClock};
-use sagedb_types::http::DATA_CORRUPT;
+use sagedb_types::http::{DATA_CORRUPT, DATA_OPENING};
 use sagedb_types::url::path_of;
 use tokio::runtime::Handle;
 use tokio::sync::RwLock;
@@ -29,9 +29,6 @@ use crate::store::datadir::repair::repair;
 use crate::store::datadir::{marker, rejoins, set_aside};
 use crate::store::threads::on_thread;
 
-/// The error of requests to a replica that has not read its data yet.
-pub(super) const OPENING: &str = "the replica is opening its data";
-
 /// A replica of a server.
 pub(super) struct Hosted {
     replica: LocalReplica,
@@ -42,7 +39,7 @@ pub(super) struct Hosted {
 impl Hosted {
     /// Starts to open the replica. Its group forms in the background.
     pub(super) fn start(options: ReplicaOptions, replica: LocalReplica, port: Arc<Port>) -> Self {
-        port.refuse(&options.url, OPENING.into());
+        port.refuse(&options.url, DATA_OPENING.into());
         let running = run(options, port, Arc::clone(&replica));
         let running = runtime::spawn(async { running.await.unwrap_or_else(|error| error) });
         Self { replica, running }
@@ -159,8 +156,9 @@ async fn open(options: &ReplicaOptions, port: &Port) -> Result<Replica, OpenErro
     /// Each replica of the process holds this lock shared while it reads its data.
     static READING: RwLock<()> = RwLock::const_new(());
 
-    let environment = ReplicaEnv::real(Arc::new(SystemClock), port.dialer.clone());
-    let environment = ReplicaEnv { siblings: port.siblings.clone(), ..environment };
+    let mut environment = ReplicaEnv::real(Arc::new(SystemClock), port.dialer.clone());
+    environment.siblings = port.siblings.clone();
+    environment.files.meter = port.api.load_meters[&options.url].clone();
     let reading = READING.read().await;
     let replica = Replica::open(options.clone(), environment).await.inspect(search::start)?;
     drop(reading);

@@ -11,10 +11,10 @@ use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
 use sagedb_types::host;
+use sagedb_types::http::DATA_OPENING;
 
 use crate::backend::LoadStage;
 use crate::coordinator::{Coordinator, LocalReplica};
-use crate::server::hosted::OPENING;
 
 /// How long a process that has read its data waits for leaders. After that, a group without a
 /// leader must not keep clients away from the others.
@@ -66,7 +66,7 @@ impl LoadProgress {
 
         for (url, slot) in &self.replicas {
             match &*slot.lock() {
-                Err(reason) if reason == OPENING => return LoadStage::ReadsData,
+                Err(reason) if reason == DATA_OPENING => return LoadStage::ReadsData,
                 // Only a leader can tell a replica which entries it still has to apply.
                 Ok(replica) if replica.group.leader().is_some() => {
                     if replica.catching_up().is_some() {

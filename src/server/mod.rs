@@ -33,6 +33,7 @@ use sagedb_base::program;
 use sagedb_base::runtime::{self, join_all};
 use sagedb_base::tls::TlsFiles;
 use sagedb_rpc::{Dialer, PeerGate};
+use sagedb_types::http::DATA_OPENING;
 use sagedb_types::http::telemetry::ClusterEventKind;
 use sagedb_types::url::path_of;
 use tokio::signal::unix::{SignalKind, signal};
@@ -47,13 +48,14 @@ use crate::resp::{self, RespServer};
 use crate::search::ClusterSearch;
 use crate::server::connections::ConnectionLimiter;
 use crate::server::contact::Contacts;
-use crate::server::hosted::{Hosted, OPENING};
+use crate::server::hosted::Hosted;
 use crate::server::http::HttpServer;
 use crate::server::listener::BoundPort;
 use crate::server::loading::LoadProgress;
 use crate::server::peer_router::PeerRouter;
 use crate::server::site::Site;
 use crate::server::traffic::Traffic;
+use crate::store::load_meter::LoadMeter;
 use crate::telemetry::Telemetry;
 
 pub(crate) use self::access::AccessOptions;
@@ -153,8 +155,13 @@ impl Port {
         runtime::spawn(stopping.clone().run_until_cancelled_owned(monitoring));
     }
 
-    /// Refuses all requests to the replica at `url`.
+    /// Refuses all requests to the replica at `url`. While it loads, the error has its progress.
     fn refuse(&self, url: &str, reason: String) {
+        let meter = self.api.load_meters[url].clone();
+        let reason = move || match meter.status() {
+            Some(progress) => format!("{reason}: {progress}"),
+            None => reason.clone(),
+        };
         self.site.mount(path_of(url), refusing_router(reason));
     }
 }
@@ -190,8 +197,9 @@ impl RunningServer {
 
         // Each replica gets a slot, through which the coordinator calls it once it is open.
         let urls = options.replicas.iter().map(|replica| replica.url.clone());
-        let slot = |url| (url, Arc::new(Mutex::new(Err(OPENING.to_owned()))));
+        let slot = |url| (url, Arc::new(Mutex::new(Err(DATA_OPENING.to_owned()))));
         let slots: BTreeMap<String, LocalReplica> = urls.map(slot).collect();
+        let meters = slots.keys().map(|url| (url.clone(), LoadMeter::default()));
 
         let port = Arc::new(Port {
             dialer: listener.dialer(options.proxy.as_deref(), secret),
@@ -203,6 +211,7 @@ impl RunningServer {
                 unsent: traffic.unsent.clone(),
                 users: Arc::clone(&users),
                 parameters: options.parameters,
+                load_meters: Arc::new(meters.collect()),
                 ..backend::Options::default()
             },
             traffic: traffic.clone(),

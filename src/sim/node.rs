@@ -35,6 +35,7 @@ use crate::store::datadir::meta::Meta;
 use crate::store::disk::media::{CrashLoss, Media};
 use crate::store::disk::simulated::Simulated;
 use crate::store::disk::{Disk, OpenMode};
+use crate::store::load_meter::LoadMeter;
 
 /// The data directory of a replica.
 const DATA: &str = "/data";
@@ -198,6 +199,7 @@ impl SimNode {
                         disk: Arc::new(disk.clone()),
                         meta: Some(self.meta.clone()),
                         segment_bytes: SEGMENT_BYTES,
+                        meter: LoadMeter::default(),
                     },
                     siblings: Siblings::default(),
                 };

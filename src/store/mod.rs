@@ -32,6 +32,7 @@ pub mod disk;
 pub mod floors;
 pub(crate) mod footprint;
 pub mod history;
+pub mod load_meter;
 pub(crate) mod long_reads;
 pub mod lost;
 pub mod map;

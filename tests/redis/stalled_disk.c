@@ -3,6 +3,8 @@
 // With the environment variable SLOW_DISK, each takes 20 ms longer.
 // With STALL_ONLY, only the syncs of files whose paths contain its value hang.
 // The file "stall-snapshots" and the variable SLOW_SNAPSHOTS stall and slow only snapshots.
+// With STALL_READS, the files "stall-log-reads" and "stall-snapshot-reads" stall the reads that
+// reach the next MiB of their file.
 #include <fcntl.h>
 #include <stdio.h>
 #include <stdlib.h>
@@ -51,6 +53,14 @@ static int stalled(long call, int file) {
     if (getenv("SLOW_SNAPSHOTS") && is_snapshot(file)) usleep(20000);
     delay_by_file();
     return syscall(call, file);
+}
+
+ssize_t pread64(int file, void *bytes, size_t count, off_t offset) {
+    if (getenv("STALL_READS") && offset >> 20 != (offset + (off_t)count) >> 20) {
+        const char *control = is_snapshot(file) ? "stall-snapshot-reads" : "stall-log-reads";
+        while (access(control, F_OK) == 0) usleep(10000);
+    }
+    return syscall(SYS_pread64, file, bytes, count, offset);
 }
 
 int fsync(int file) { return stalled(SYS_fsync, file); }

@@ -135,7 +135,8 @@ function groupFacts(group, { keys, bytes, term }) {
     .join(" · ");
 }
 
-function replicaRow({ url, role, lag_ms: lag }, { leader, unavailable }) {
+function replicaRow({ url, role, lag_ms: lag, loading }, { leader, unavailable }) {
+  const progress = loading && `${loading.step}, ${formatBytes(loading.done_bytes)} of ${formatBytes(loading.total_bytes)}`;
   const leads = url === leader && !unavailable;
   const behind = leads || unavailable || lag === null ? "" : `≤ ${EXACT.format(lag)} ms behind`;
   // A leader that has lost its quorum does not lead any more.
@@ -145,17 +146,18 @@ function replicaRow({ url, role, lag_ms: lag }, { leader, unavailable }) {
     { class: leads && "leader" },
     element("th", { scope: "row" }, hostOf(url)),
     element("td", {}, element("span", { class: "role" }, state)),
-    element("td", { class: "lag" }, behind),
+    element("td", { class: "lag" }, progress ?? behind),
   );
 }
 
 function missingRow(url, member) {
+  const opening = member?.reason.match(/opening its data.*/)?.[0];
   const silence = member?.silent_ms >= 1000 ? ` for ${formatSpan(member.silent_ms)}` : "";
   return element(
     "tr",
     { class: "missing", title: member?.reason },
     element("th", { scope: "row" }, hostOf(url)),
-    element("td", { colspan: 2 }, `no response${silence}`),
+    element("td", { colspan: 2 }, opening ?? `no response${silence}`),
   );
 }
 

@@ -48,8 +48,11 @@ pub(crate) async fn ready(api: Arc<Api>, _: ApiCall) -> Result<Response, Error> 
 }
 
 /// `/ready` of a process that can't serve, for `reason`.
-pub(crate) async fn not_ready(reason: Arc<String>, _: ApiCall) -> Result<Response, Error> {
-    Ok(readiness(&ReadyBody { ready: false, reason: Some(reason.to_string()) }))
+pub(crate) async fn not_ready(
+    reason: Arc<impl Fn() -> String>,
+    _: ApiCall,
+) -> Result<Response, Error> {
+    Ok(readiness(&ReadyBody { ready: false, reason: Some(reason()) }))
 }
 
 fn readiness(body: &ReadyBody) -> Response {

@@ -57,6 +57,7 @@ fn members(group: GroupBody) -> impl Iterator<Item = MemberBody> {
             zone: replica.and_then(|replica| replica.zone.clone()),
             version: replica.map(|replica| replica.version.clone()),
             lag_ms: replica.and_then(|replica| replica.lag_ms),
+            loading: replica.and_then(|replica| replica.loading.clone()),
             unreachable: silent.map(|member| member.reason.clone()),
         }
     })

@@ -77,8 +77,9 @@ impl Replica {
                     format!("{} has lost its data", joiner.url),
                 ),
                 Ok(true) => {
-                    let waiting = self.copy_progress(&joiner);
-                    (MembershipChange::Join(joiner, leaving), waiting)
+                    // Start first: the decision must not age while the joiner is asked.
+                    self.start_change(MembershipChange::Join(joiner.clone(), leaving));
+                    return Ok(Some(self.copy_progress(&joiner).await));
                 }
                 Err(waiting) => (MembershipChange::Join(joiner, leaving), waiting),
             },
@@ -300,16 +301,23 @@ impl Replica {
         Ok(adopted.map(|()| identity.member).map_err(|reason| format!("{url}: {reason}")))
     }
 
-    /// How much of the log a joining member has.
-    fn copy_progress(&self, joiner: &Member) -> String {
-        let metrics = self.group.raft.data_metrics();
-        let metrics = metrics.borrow_watched();
-        let last = metrics.last_log.map_or(0, |id| id.index);
-        let matched = metrics.replication.as_ref().and_then(|all| *all.get(&joiner.node)?);
-        match matched {
-            Some(matched) => format!("{} has {} of {last} log entries", joiner.url, matched.index),
-            None => format!("the data is copied to {}", joiner.url),
+    /// How much of the snapshot or of the log a joining member has.
+    async fn copy_progress(&self, joiner: &Member) -> String {
+        let Member { node, url } = joiner;
+        let metrics = self.group.raft.data_metrics().borrow_watched().clone();
+        if let Some(matched) = metrics.replication.and_then(|all| *all.get(node)?) {
+            let last = metrics.last_log.map_or(0, |id| id.index);
+            return format!("{url} has {} of {last} log entries", matched.index);
         }
+
+        let deadline = Deadline::after(distance::timeout(ASK_TIMEOUT));
+        let reply = caller(&self.group.dialer, url).call(&Request::Status, deadline).await;
+        if let Ok(Response::Status(status)) = reply
+            && let Some(loading) = status.loading
+        {
+            return format!("{url} is {loading}");
+        }
+        format!("the data is copied to {url}")
     }
 }
 

@@ -9,6 +9,7 @@ use sagedb_types::clock::Clock;
 use crate::raft::replica::siblings::Siblings;
 use crate::store::datadir::meta::Meta;
 use crate::store::disk::{Disk, Real};
+use crate::store::load_meter::LoadMeter;
 
 /// The clock, the network and the files of a replica.
 pub(crate) struct ReplicaEnv {
@@ -34,11 +35,14 @@ pub(crate) struct ReplicaFiles {
     pub(crate) meta: Option<Meta>,
     /// The size of a segment of the log, in bytes.
     pub(crate) segment_bytes: u64,
+    /// Shows how much of them is loaded.
+    pub(crate) meter: LoadMeter,
 }
 
 impl ReplicaFiles {
     /// The files of this machine.
     pub(crate) fn real() -> Self {
-        Self { disk: Arc::new(Real), meta: None, segment_bytes: WAL_SEGMENT_BYTES_DEFAULT }
+        let meter = LoadMeter::default();
+        Self { disk: Arc::new(Real), meta: None, segment_bytes: WAL_SEGMENT_BYTES_DEFAULT, meter }
     }
 }

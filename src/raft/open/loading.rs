@@ -103,7 +103,7 @@ pub(crate) async fn recover(path: PathBuf, files: ReplicaFiles) -> Result<Recove
 }
 
 fn open(path: &Path, files: ReplicaFiles) -> Result<Recovered, OpenError> {
-    let ReplicaFiles { disk, meta, segment_bytes } = files;
+    let ReplicaFiles { disk, meta, segment_bytes, meter } = files;
 
     // Lock the directory and read its metadata, unless a simulation provides the metadata.
     let (directory, disk, meta) = if let Some(meta) = meta {
@@ -123,8 +123,9 @@ fn open(path: &Path, files: ReplicaFiles) -> Result<Recovered, OpenError> {
 
     // Reading the log takes memory for a while, which the map can use afterwards. The log is opened
     // for writing last, so that any other problem leaves it unchanged.
-    let log = ReadLog::for_replay(Arc::clone(&disk), &path.join("wal"))?;
-    let snapshots = Snapshots::open(disk, &path.join("snapshot"))?;
+    let log = ReadLog::for_replay(Arc::clone(&disk), &path.join("wal"), &meter)?;
+    let mut snapshots = Snapshots::open(disk, &path.join("snapshot"))?;
+    snapshots.meter = meter;
     let newest = snapshots.newest();
     let state = match &newest {
         Some(newest) => snapshots.read(newest)?,

@@ -113,7 +113,7 @@ impl Replica {
 
         // Apply the committed log, and check the URL before Raft starts: a copy of another
         // replica's data must never vote.
-        replay(&mut machine, &mut log, wal.committed()).await.map_err(OpenError::internal)?;
+        replay(&mut machine, &mut log, &wal, &snapshots).await.map_err(OpenError::internal)?;
         elsewhere::check(node, &options, machine.state(), &wal, &dialer, &addresses).await?;
 
         // Start Raft, which takes the log and the state machine.

@@ -267,6 +267,7 @@ impl Replica {
             missing_members: self.missing_members(),
             waiting_to_join: self.waiting_to_join(),
             forming,
+            loading: self.storage.snapshots.meter.status(),
             voter_shortage,
             quorum,
             pending_write_ms,

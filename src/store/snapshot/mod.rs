@@ -34,6 +34,7 @@ use sagedb_types::ids::{Index, LogId, Term};
 
 use crate::metrics::{Histogram, durations};
 use crate::store::disk::{self, Disk, FileStream, OpenFile, OpenMode};
+use crate::store::load_meter::{LoadMeter, MeteredFile};
 use crate::store::snapshot::format::ReadError;
 use crate::store::snapshot::temp_file::TempFile;
 use crate::store::state::State;
@@ -114,6 +115,8 @@ impl SnapshotError {
 #[derive(Clone, Debug)]
 pub struct Snapshots {
     shared: Arc<SnapshotDir>,
+    /// The progress of the snapshot that is being received or read.
+    pub(crate) meter: LoadMeter,
 }
 
 #[derive(Debug)]
@@ -172,7 +175,7 @@ impl Snapshots {
             write_seconds: durations(),
             temp_bytes: AtomicU64::new(0),
         };
-        Ok(Self { shared: Arc::new(shared) })
+        Ok(Self { shared: Arc::new(shared), meter: LoadMeter::default() })
     }
 
     /// The directory.
@@ -256,6 +259,7 @@ impl Snapshots {
     pub fn read(&self, snapshot: &SnapshotFile) -> Result<State, SnapshotError> {
         let path = &snapshot.path;
         let (file, bytes) = open_file(&*self.shared.disk, path)?;
+        let file = MeteredFile { file, step: self.meter.begin("loading a snapshot", bytes) };
         let state = read_state(file, bytes).map_err(|error| SnapshotError::read(path, error))?;
         check_name(path, position(snapshot.last), state.applied)?;
         Ok(state)
@@ -263,7 +267,7 @@ impl Snapshots {
 
     /// Starts to receive a snapshot file of `bytes` from another replica.
     pub fn receive(&self, bytes: u64) -> Result<IncomingSnapshot, SnapshotError> {
-        Ok(IncomingSnapshot::new(TempFile::create(&self.shared)?, bytes))
+        Ok(IncomingSnapshot::new(TempFile::create(&self.shared)?, bytes, self.meter.clone()))
     }
 
     /// Stops all disk writes: when this returns, every later step fails. Waits only for the steps

@@ -4,6 +4,7 @@ use std::io::{BufReader, Write};
 use std::sync::Arc;
 
 use crate::store::disk::FileStream;
+use crate::store::load_meter::{LoadMeter, LoadStep, MeteredFile};
 use crate::store::snapshot::format::Header;
 use crate::store::snapshot::temp_file::TempFile;
 use crate::store::snapshot::{SnapshotError, SnapshotFile, Snapshots, read};
@@ -15,17 +16,21 @@ pub struct IncomingSnapshot {
     /// The bytes that are still missing.
     missing: u64,
     bytes: u64,
+    meter: LoadMeter,
+    receiving: Arc<LoadStep>,
 }
 
 impl IncomingSnapshot {
-    pub(super) fn new(file: TempFile, bytes: u64) -> Self {
-        Self { file, missing: bytes, bytes }
+    pub(super) fn new(file: TempFile, bytes: u64, meter: LoadMeter) -> Self {
+        let receiving = meter.begin("receiving a snapshot", bytes);
+        Self { file, missing: bytes, bytes, meter, receiving }
     }
 
     /// Appends the next bytes. Refuses more than were announced.
     pub fn write(&mut self, chunk: &[u8]) -> Result<(), SnapshotError> {
         let missing = self.missing.checked_sub(chunk.len() as u64);
         self.missing = missing.ok_or_else(|| self.corrupt("it is longer than announced"))?;
+        self.receiving.set_done(self.bytes - self.missing);
         Ok(self.file.write_all(chunk)?)
     }
 
@@ -37,8 +42,9 @@ impl IncomingSnapshot {
         }
 
         self.file.sync()?;
-        let content = BufReader::new(FileStream::new(Arc::clone(self.file.file())));
-        let header = read::visit(content, self.bytes, |_| {})
+        let file = BufReader::new(FileStream::new(Arc::clone(self.file.file())));
+        let step = self.meter.begin("checking a snapshot", self.bytes);
+        let header = read::visit(MeteredFile { file, step }, self.bytes, |_| {})
             .map_err(|error| SnapshotError::read(self.file.path(), error))?;
         Ok(ReceivedSnapshot { header, file: self.file })
     }

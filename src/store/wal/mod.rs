@@ -47,6 +47,7 @@ use tokio::sync::oneshot;
 
 use crate::metrics::Measured;
 use crate::store::disk::Disk;
+use crate::store::load_meter::LoadMeter;
 use crate::store::wal::segments::format::RECORD_HEADER_BYTES;
 use crate::store::wal::shared_state::{IndexChange, LogState, SharedWal, WalRequest};
 use crate::store::wal::view::index_after;
@@ -115,7 +116,7 @@ impl Wal {
     /// If the segment size is out of its bounds.
     pub fn open(options: WalOptions) -> Result<Self, WalError> {
         let WalOptions { disk, dir, node, segment_bytes } = options;
-        ReadLog::for_replay(disk, &dir)?.open(node, segment_bytes)
+        ReadLog::for_replay(disk, &dir, &LoadMeter::default())?.open(node, segment_bytes)
     }
 
     fn new(shared: Arc<SharedWal>) -> Self {
@@ -297,6 +298,14 @@ impl Wal {
     /// The size of the log on disk, in bytes, excluding unused preallocated space.
     pub fn bytes(&self) -> u64 {
         self.shared().lock().segments.values().map(|stored| stored.end).sum()
+    }
+
+    /// The part of [`Wal::bytes`] that begins with the batch of the entry at `index`.
+    pub(crate) fn bytes_from(&self, index: Index) -> u64 {
+        let state = self.shared().lock();
+        let Some((batch, _)) = state.index.lookup(index, Index::MAX, 1).pop() else { return 0 };
+        let segments = state.segments.range(batch.segment..);
+        segments.map(|(_, stored)| stored.end).sum::<u64>().saturating_sub(batch.offset)
     }
 
     /// The size of all records appended since the process started, in bytes. Decides when a

@@ -23,6 +23,7 @@ use sagedb_types::ids::{GroupId, Index, NodeId};
 use tracing::{info, warn};
 
 use crate::store::disk::{self, Disk, FileStream, OpenMode};
+use crate::store::load_meter::LoadMeter;
 use crate::store::wal::batch_index::BatchPosition;
 use crate::store::wal::readable::Readable;
 use crate::store::wal::recovery::{RecoveredSegment, Recovery, WalEnd, WalError};
@@ -52,19 +53,28 @@ pub struct ReadLog {
 impl ReadLog {
     /// Reads the log in `dir`. Fails only if the disk does. Keeps no entry in memory.
     pub fn new(disk: Arc<dyn Disk>, dir: &Path) -> Result<Self, WalError> {
-        Self::read(disk, dir, usize::MAX)
+        Self::read(disk, dir, usize::MAX, &LoadMeter::default())
     }
 
     /// As [`ReadLog::new`], for a replica that decodes the entries anyway when it applies them. All
     /// checksums are verified, but commands are decoded only at the end of the log, where those of
     /// a newer version would be. That means two segments, because the last one may still be empty.
-    pub fn for_replay(disk: Arc<dyn Disk>, dir: &Path) -> Result<Self, WalError> {
-        Self::read(disk, dir, 2)
+    pub fn for_replay(
+        disk: Arc<dyn Disk>,
+        dir: &Path,
+        meter: &LoadMeter,
+    ) -> Result<Self, WalError> {
+        Self::read(disk, dir, 2, meter)
     }
 
     /// Reads all segments. Decodes every command in the last `decoded_segments`, and skims the
     /// rest.
-    fn read(disk: Arc<dyn Disk>, dir: &Path, decoded_segments: usize) -> Result<Self, WalError> {
+    fn read(
+        disk: Arc<dyn Disk>,
+        dir: &Path,
+        decoded_segments: usize,
+        meter: &LoadMeter,
+    ) -> Result<Self, WalError> {
         let mut log = Self {
             disk,
             dir: dir.to_owned(),
@@ -75,14 +85,18 @@ impl ReadLog {
             readable: Readable::default(),
         };
 
-        let mut bytes = Vec::new();
         let files = segments::list(&*log.disk, dir)?;
+        let sizes = files.iter().map(|(_, path)| log.disk.open(path, OpenMode::Read)?.size());
+        let step = meter.begin("checking the log", sizes.sum::<io::Result<u64>>()?);
+
+        let mut bytes = Vec::new();
         let skimmed = files.len().saturating_sub(decoded_segments);
         for (number, path) in files {
             log.recovery.skims = log.segments < skimmed;
             read_file(&*log.disk, &path, &mut bytes)?;
             log.segments += 1;
             log.bytes += bytes.len() as u64;
+            step.set_done(log.bytes);
 
             // Replay the segments up to the first corruption. From there on, only record what is
             // still readable, for `sage check` and a repair.

@@ -1,14 +1,14 @@
-//! No health check passes before a node has loaded its data.
+//! No health check passes before a node has loaded its data, and the node shows its progress.
 
 use std::fs;
 use std::time::{Duration, Instant};
 
-use redis::{Commands, cmd};
+use redis::{Commands, InfoDict, cmd};
 
 use crate::cluster::nodes::{node, nodes};
 use crate::common::node::Node;
 use crate::common::until::until;
-use crate::common::world::{World, redis};
+use crate::common::world::{World, port_of, redis};
 use crate::redis::connections::Raw;
 use crate::redis::overload::build_disk_faults;
 
@@ -131,4 +131,72 @@ async fn the_health_check_of_the_image_waits_for_the_load_but_not_for_other_node
         let ended = world.shell("", isolated).await;
         assert_eq!(ended.code, Some(0), "{command}: {ended:?}");
     }
+}
+
+/// Waits until the output of `script` at `node` shows the bytes of `step`.
+async fn until_shows(world: &World, node: &Node, script: &str, step: &str) {
+    let script = format!("{script} 2>&1 | tee /dev/stderr | grep -E '{step} of [1-9][0-9]* MiB'");
+    until(&script, async || {
+        let ended = world.shell(&node.url, &script).await;
+        if ended.code == Some(0) { Ok(()) } else { Err(format!("{ended:?}")) }
+    })
+    .await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow; needs Linux: LD_PRELOAD"]
+async fn a_restart_and_a_new_replica_show_their_progress() {
+    let mut world = World::new();
+    build_disk_faults(&world).await;
+    let flags = ["--snapshot-log-size", "4MiB", "--keep-log-entries", "0"];
+    let mut first = nodes(&mut world, 1, &flags).await.remove(0);
+    let mut second = node(&world, 2, port_of(&first.url), &first.url, &flags);
+    second.launch.args.extend(["--advertise".into(), second.url.clone()]);
+    for node in [&mut first, &mut second] {
+        node.launch.env.push(("LD_PRELOAD".into(), "./stall.so".into()));
+        node.launch.env.push(("STALL_READS".into(), "1".into()));
+    }
+    let stall = async |what: &str| {
+        let others = format!("find . -name 'stall-*' ! -name stall-{what}");
+        world.shell("", &format!("touch stall-{what}; {others} -delete")).await;
+    };
+
+    // Write a snapshot and over 1 MiB of log after it. Random values can't be compressed.
+    let fill = "put() { head -c 75000 /dev/urandom | base64 | sage put k$n --file -; }
+        for n in {1..45}; do put; done
+        until ls node-1/shard-1/snapshot/*.snap; do sleep 0.05; done
+        for n in {46..58}; do put; done";
+    assert_eq!(world.shell(&first.url, fill).await.code, Some(0));
+
+    first.kill();
+    stall("log-reads").await;
+    first.start().expect("the node can be started");
+    until_shows(&world, &first, "sage status --timeout 1s", "checking the log, 0").await;
+    stall("snapshot-reads").await;
+    until_shows(&world, &first, "sage status --timeout 1s", "loading a snapshot, 1").await;
+    let info: InfoDict = cmd("INFO").arg("persistence").query(&mut redis(&first.url)).unwrap();
+    let done: u64 = info.get("loading_loaded_bytes").expect("the bytes done");
+    assert!(done > 0 && Some(done) < info.get("loading_total_bytes"), "{info:?}");
+    stall("log-reads").await;
+    until_shows(&world, &first, "sage status --timeout 1s", "replaying the log, [01]").await;
+
+    // Only the new node's disk stalls from here on.
+    first.kill();
+    first.launch.env.retain(|(name, _)| name != "LD_PRELOAD");
+    world.start(&mut first).await;
+    stall("snapshot-reads").await;
+    second.start().expect("the node can be started");
+    let add = format!("sage member add {}", second.url);
+    for command in [&format!("timeout 2 {add}"), "sage member list", "sage status"] {
+        until_shows(&world, &first, command, "checking a snapshot, 1").await;
+    }
+    stall("nothing").await;
+    let added = world.shell(&first.url, &format!("{add} && ! sage status | grep snapshot")).await;
+    assert_eq!(added.code, Some(0), "{added:?}");
+
+    second.kill();
+    stall("snapshot-reads").await;
+    second.start().expect("the node can be started");
+    until_shows(&world, &first, "sage status", "is starting: loading a snapshot, 1").await;
+    until_shows(&world, &first, "sage member list", "loading a snapshot, 1").await;
 }

@@ -416,10 +416,10 @@ async fn list(remote: &RemoteArgs) -> anyhow::Result<ExitCode> {
 }
 
 fn row(member: &MemberBody) -> Vec<String> {
-    let state = match (&member.unreachable, member.role) {
+    let state = match (&member.unreachable, &member.loading) {
         (Some(reason), _) => format!("unreachable: {reason}"),
-        (None, Some(known)) => role(known).into(),
-        (None, None) => "-".into(),
+        (None, Some(loading)) => loading.to_string(),
+        (None, None) => or_dash(member.role.map(role)),
     };
     let lag = or_dash(member.lag_ms.map(|lag_ms| format!("{lag_ms} ms")));
     let zone = or_dash(member.zone.as_ref());
@@ -440,6 +440,7 @@ mod tests {
             zone: Some(zone.into()).filter(|zone: &String| !zone.is_empty()),
             version: None,
             lag_ms: None,
+            loading: None,
             unreachable: None,
         }
     }

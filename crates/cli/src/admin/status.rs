@@ -192,6 +192,8 @@ fn group_rows(groups: &[GroupBody]) -> Vec<Vec<String>> {
             or_dash(leader.map(show_memory)),
             format!("{}{}", group.ops_per_sec, if group.hot { " hot" } else { "" }),
         ]);
+        let loading = group.replicas.iter().filter(|replica| replica.loading.is_some());
+        rows.extend(loading.map(|replica| row("", replica)));
     }
     rows
 }
@@ -298,6 +300,10 @@ fn show_memory(replica: &ReplicaStatus) -> String {
 }
 
 fn row(group: &str, replica: &ReplicaStatus) -> Vec<String> {
+    if let Some(loading) = &replica.loading {
+        return vec![group.to_owned(), replica.url.clone(), loading.to_string()];
+    }
+
     let leader = replica.members.iter().find(|member| Some(member.node) == replica.leader);
     let distance = leader.and_then(|leader| leader.round_trip_us);
     vec![

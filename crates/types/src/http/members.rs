@@ -3,7 +3,7 @@
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
-use crate::http::status::Role;
+use crate::http::status::{LoadStatus, Role};
 use crate::ids::NodeId;
 use crate::url::path_of;
 
@@ -127,6 +127,9 @@ pub struct MemberBody {
     /// The most that its state may lag behind, in milliseconds.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub lag_ms: Option<u64>,
+    /// Its progress, while it receives or installs a snapshot.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub loading: Option<LoadStatus>,
     /// Why there is no response.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub unreachable: Option<String>,

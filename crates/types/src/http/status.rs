@@ -121,6 +121,9 @@ pub struct ReplicaStatus {
     /// What it waits for, until it is a voter of a shard.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub forming: Option<String>,
+    /// Its progress, while it receives or installs a snapshot.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub loading: Option<LoadStatus>,
     /// Why it refuses writes, if the shard has fewer voters than `--quorum`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub voter_shortage: Option<String>,
@@ -336,6 +339,27 @@ impl GroupBody {
     }
 }
 
+/// How far a replica is with one step of loading its data.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize, ToSchema)]
+pub struct LoadStatus {
+    /// The step, in words, such as `receiving a snapshot`.
+    pub step: String,
+    /// The bytes that the step has processed.
+    pub done_bytes: u64,
+    /// The bytes that the step processes in all.
+    pub total_bytes: u64,
+}
+
+impl std::fmt::Display for LoadStatus {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        let done = self.done_bytes.div_ceil(1 << 20);
+        let total = self.total_bytes.div_ceil(1 << 20);
+        write!(f, "{}, {done} of {total} MiB", self.step)
+    }
+}
+
+/// Part of the reason if a member runs, but has not read its data yet. Its progress follows.
+pub const DATA_OPENING: &str = "the replica is opening its data";
 /// Part of the reason if a replica runs at the URL of a member, but with another disk.
 pub const DISK_REPLACED: &str = "its disk was replaced";
 /// Part of the reason if a member runs, but found corruption in its data.

@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use rustc_hash::FxHashSet;
 use sagedb_protocol::peer::Identity;
+use sagedb_types::http::DATA_OPENING;
 use sagedb_types::ids::ClusterId;
 use sagedb_types::ring::partitioner::Partitioner;
 use sagedb_types::ring::topology::Topology;
@@ -133,6 +134,7 @@ impl ClaimView {
                 Some(format!("{url}: its shard has not formed yet: {}", identity.forming_reason()))
             }
             Some(Err(_)) | None if is_member(url) => None,
+            Some(Err(reason)) if reason.contains(DATA_OPENING) => Some(reason.clone()),
             Some(Err(reason)) => {
                 Some(format!("{url} does not answer: {reason}{}", remote_flags_hint(url)))
             }

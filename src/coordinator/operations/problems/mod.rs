@@ -13,8 +13,8 @@ use std::collections::BTreeSet;
 use sagedb_base::limits::CLOCK_OFFSET_MS_MAX;
 use sagedb_rpc::SECRET_MISMATCH;
 use sagedb_types::http::{
-    CertificateStatus, DATA_CORRUPT, DISK_REPLACED, GroupBody, Problem, ReplicaStatus, Role,
-    Severity, Unreachable, is_in_zones,
+    CertificateStatus, DATA_CORRUPT, DATA_OPENING, DISK_REPLACED, GroupBody, Problem,
+    ReplicaStatus, Role, Severity, Unreachable, is_in_zones,
 };
 use sagedb_types::units::show_duration;
 use sagedb_types::url::node_of;
@@ -152,6 +152,7 @@ fn redundancy(group: &GroupBody, nodes: &NodeReports<'_>) -> Option<Finding> {
         |reason: &str| missing.iter().filter(|member| member.reason.contains(reason)).count();
     let replaced = count(DISK_REPLACED);
     let corrupt = count(DATA_CORRUPT);
+    let opening = count(DATA_OPENING);
     let missing: Vec<String> = missing.into_iter().map(show_missing).collect();
     let all = voters(group).len();
     let down = missing.len();
@@ -174,6 +175,7 @@ fn redundancy(group: &GroupBody, nodes: &NodeReports<'_>) -> Option<Finding> {
             _ if lost > down - replaced - corrupt => "Too many replicas have corrupt data, so the \
                  shard can't repair itself: see \"A disk is corrupt\" in docs/troubleshoot.md."
                 .to_owned(),
+            _ if lost <= opening => "Wait until the data is loaded.".to_owned(),
             (1, 1) => "Start it again, or repair its network.".to_owned(),
             _ if lost == down => "Start them again, or repair their network.".to_owned(),
             _ => format!("Start at least {lost} of them again, or repair their network."),
@@ -191,6 +193,8 @@ fn redundancy(group: &GroupBody, nodes: &NodeReports<'_>) -> Option<Finding> {
     };
     let cure = if corrupt == down {
         "You need not do anything: a replica with corrupt data joins its shard again."
+    } else if opening == down {
+        "Wait until the data is loaded; don't stop another replica before."
     } else {
         "Start it again. If its disk is lost, start it with an empty data directory."
     };
@@ -217,6 +221,9 @@ fn credentials(group: &GroupBody) -> Option<String> {
 fn show_missing(member: &Unreachable) -> String {
     if member.reason.contains(DATA_CORRUPT) {
         return format!("{} with corrupt data", member.url);
+    }
+    if let Some((_, progress)) = member.reason.split_once(DATA_OPENING) {
+        return format!("{} is starting{progress}", member.url);
     }
     match member.silent_ms {
         Some(ms @ 1000..) => format!("{} for {}", member.url, show_duration(ms)),

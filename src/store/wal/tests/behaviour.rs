@@ -4,6 +4,7 @@ use sagedb_base::limits::WAL_QUEUE_BYTES_MAX;
 use tokio::task::JoinSet;
 
 use super::*;
+use crate::store::load_meter::LoadMeter;
 
 #[tokio::test]
 async fn everything_is_there_after_a_restart() {
@@ -223,7 +224,8 @@ async fn a_log_that_is_read_for_a_replay_has_all_its_entries() {
         append(&wal, 1, index..index + 1, 1000).await;
     }
     wal.close().await.unwrap();
-    let log = ReadLog::for_replay(Arc::new(Real), &dir.path().join("wal")).unwrap();
+    let log = ReadLog::for_replay(Arc::new(Real), &dir.path().join("wal"), &LoadMeter::default())
+        .unwrap();
     assert!(log.segments > 4);
     let wal = log.open(NODE, SEGMENT_BYTES).unwrap();
     let expected: Vec<_> = (0..40).map(|index| entry(1, index, 1000)).collect();
