@@ -1,11 +1,12 @@
 """Measures how fast keys move to a new shard, and what applications notice of several shards.
 
-Usage: PYTHONPATH=tests/system python3 benches/moves.py {rate,redis,latency,bullmq}
+Usage: PYTHONPATH=tests/system python3 benches/moves.py {rate,redis,latency,bullmq,costs}
 
 rate     a second node takes half the keys of an idle one, until the first has deleted them
-redis    the same in Redis Cluster, with `redis-cli --cluster rebalance`
+redis    the same in Redis Cluster, with the atomic slot migration of Redis 8.4
 latency  a shard is split on three nodes that serve 1,000 requests a second, half of them writes
 bullmq   1,000 jobs are due at once on two shards without a colocation rule
+costs    the memory and CPU time of an idle node with 1 and 33 shards, and the time of FLUSHALL
 
 Needs Redis's programs, npm, and a built `sage` in target/release or in `SAGE_BIN`.
 """
@@ -89,9 +90,38 @@ def redis(cluster, options):
     fill(first, options)
 
     began = time.monotonic()
-    flags = ["--cluster-use-empty-masters", "--cluster-pipeline", 1000]
-    run("redis-cli", "--cluster", "rebalance", first.address, *flags)
-    report_rate(int(second.redis("dbsize")), began)
+    second.redis("cluster", "migration", "import", 0, 8191)
+    until(
+        "the target serves the keys",
+        lambda: "completed" in second.redis("cluster", "migration", "status", "all"),
+    )
+    moved = int(second.redis("dbsize"))
+    until("the source has dropped them", lambda: int(first.redis("dbsize")) == options.keys - moved)
+    report_rate(moved, began)
+
+
+def costs(cluster, options):
+    for shards in [33, 1]:
+        node = cluster.new_node()
+        node.join([node], "--shards", shards)
+        node.until_ring_has(shards, 60)
+
+        def info(*names):
+            fields = dict(line.split(":", 1) for line in node.redis("info").splitlines() if ":" in line)
+            return sum(float(fields[name]) for name in names)
+
+        before = info("used_cpu_sys", "used_cpu_user")
+        time.sleep(10)
+        cores = (info("used_cpu_sys", "used_cpu_user") - before) / 10
+        print(f"--shards {shards}: {cores:.1%} of a core, {info('used_memory_rss') / 2**20:.0f} MiB")
+        if shards > 1:
+            node.stop()
+
+    fill(node, options)
+    began = time.monotonic()
+    print(
+        f"FLUSHALL of {options.keys:,} keys: {node.redis('flushall')} after {time.monotonic() - began:.1f} s"
+    )
 
 
 def p99_during(work, nodes, options):
@@ -164,7 +194,7 @@ def bullmq(cluster, options):
 
 
 def main():
-    benchmarks = {function.__name__: function for function in [rate, redis, latency, bullmq]}
+    benchmarks = {function.__name__: function for function in [rate, redis, latency, bullmq, costs]}
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawTextHelpFormatter)
     parser.add_argument("benchmark", choices=benchmarks)
     parser.add_argument("--keys", type=int, default=1_000_000)
