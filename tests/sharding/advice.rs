@@ -82,7 +82,7 @@ async fn a_joining_shard_waits_for_either_remedy_and_both_work_at_full_memory() 
         }
         new.kill();
         world.start(&mut new).await;
-        assert_eq!(connect(&new.url).call("DBSIZE"), format!(":{keys}"));
+        assert_eq!(connect(url).call("DBSIZE"), format!(":{keys}"));
         assert!(!world.sage(url, &["status"]).await.stdout.contains("waiting to join"));
     }
 }
