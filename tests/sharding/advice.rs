@@ -35,12 +35,28 @@ async fn the_second_shard_is_refused_until_each_queue_library_has_its_rule() {
     client.call("SET other 1");
     assert_eq!(queues().await, json!({}));
 
-    for line in ["SET bull:sms:id 1", "SADD rq:queues a", "SELECT 3", "SADD _kombu.binding.a b"] {
+    // A key without a tag is found behind any number of tags.
+    for number in 0..5 {
+        let jobs = (0..1000).map(|job| format!(" rq:job:{{{number}-{job}}} 1"));
+        client.call(&format!("MSET{}", jobs.collect::<String>()));
+    }
+    assert_eq!(queues().await, json!({}));
+
+    // These rules split queues, and would take precedence over the right ones.
+    for rule in ["rq:*:", "bull:*:*:"] {
+        world.sage(url, &["ring", "colocate", rule]).await.exited(0);
+    }
+    for line in ["SET bull:sms:id 1", "RPUSH rq:queue:a 1", "SELECT 3", "SADD _kombu.binding.a b"] {
         client.call(line);
     }
     let add = ["ring", "add", new.url(0)];
     let refusal = world.sage(url, &add).await;
-    refusal.refused(&["BullMQ and Celery and RQ", "--force"]);
+    refusal.refused(&[
+        "BullMQ and Celery and RQ",
+        "--remove 'rq:*:'",
+        "--remove 'bull:*:*:'",
+        "--force",
+    ]);
 
     for command in commands(&refusal.stderr).filter(|command| command.contains("colocate")) {
         world.sage(url, &add).await.refused(&[command]);

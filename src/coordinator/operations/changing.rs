@@ -202,12 +202,19 @@ fn check_queues(advice: &ShardingAdvice, urls: &[String]) -> Result<(), Error> {
     }
 
     let libraries = advice.queues.keys().map(String::as_str).collect::<Vec<_>>().join(" and ");
-    let commands = advice.queues.values().map(|rule| format!("`sage ring colocate '{rule}'`"));
+    let mut commands = Vec::new();
+    for rule in &advice.conflicts {
+        commands.push(format!("`sage ring colocate --remove '{rule}'`"));
+    }
+    for rule in advice.queues.values() {
+        commands.push(format!("`sage ring colocate '{rule}'`"));
+    }
+
     Err(refused(format!(
-        "keys of {libraries} have no hash tag or colocation rule, so a second shard can slow down \
-         or stop their queues; rules can be added only now, with {}; to go on without them, run \
+        "no hash tag or colocation rule keeps the keys of {libraries} together, so a second shard \
+         can slow down or stop their queues; rules can be added only now, with {}; to go on without them, run \
          `sage ring add --force {}`",
-        commands.collect::<Vec<_>>().join(" and "),
+        commands.join(" and "),
         urls.join(",")
     )))
 }

@@ -1,6 +1,6 @@
 //! Changes to the groups of the ring, and their progress.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use keyspace::redis::names;
 use serde::{Deserialize, Serialize};
@@ -72,6 +72,9 @@ pub struct ShardingAdvice {
     /// needs. While there are any, a second shard is refused.
     #[serde(default)]
     pub queues: BTreeMap<String, String>,
+    /// The rules of the ring that separate the keys of those libraries, and must be removed.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub conflicts: BTreeSet<String>,
 }
 
 /// The numbers of commands, scripts and transactions that can write, by how they were executed.

@@ -18,11 +18,11 @@ use crate::executor::{Sample, WriteSamples};
 use crate::store::map::Map;
 use crate::store::state::State;
 
-/// The most rules from samples that are checked against the data.
+/// The most rules that are suggested from samples.
 const SUGGESTIONS_MAX: usize = 8;
 /// The size of a span is estimated from this many of its keys.
 const MEASURED_KEYS_MAX: usize = 256;
-/// The most hash tags and rules that are skipped in the search for a key without any.
+/// The most prefixes that are skipped in the search for a key without a hash tag or a rule.
 const SKIPPED_PREFIXES_MAX: usize = 4096;
 
 struct QueueLibrary {
@@ -64,8 +64,10 @@ pub(crate) fn advice(state: &State, samples: &WriteSamples) -> ShardingAdvice {
     };
 
     for library in &QUEUE_LIBRARIES {
-        if library.lacks_rule(&state.map, &topology.partitioner) {
+        let conflicts = library.conflicts(topology.partitioner.rules().unwrap_or_default());
+        if library.lacks_rule(&state.map, &topology.partitioner, &conflicts) {
             advice.queues.insert(library.name.into(), library.rule.into());
+            advice.conflicts.extend(conflicts.iter().map(ToString::to_string));
         }
     }
 
@@ -81,44 +83,86 @@ pub(crate) fn advice(state: &State, samples: &WriteSamples) -> ShardingAdvice {
 
     let mut rules = Vec::from_iter(rules);
     rules.sort_by_key(|(_, writes)| Reverse(*writes));
-    for (rule, writes) in rules.into_iter().take(SUGGESTIONS_MAX) {
-        if pinned_bytes(&state.map, &rule) <= state.map.bytes() / 4 {
-            advice.suggestions.insert(rule.to_string(), writes);
-        }
+    let harmless =
+        rules.iter().filter(|(rule, _)| pinned_bytes(&state.map, rule) <= state.map.bytes() / 4);
+    for (rule, writes) in harmless.take(SUGGESTIONS_MAX) {
+        advice.suggestions.insert(rule.to_string(), *writes);
     }
     advice
 }
 
 impl QueueLibrary {
-    fn lacks_rule(&self, map: &Map, partitioner: &Partitioner) -> bool {
+    /// The rules that split the library's queues, as `rq:*:` and `bull:*:*:` do. The first matching
+    /// rule wins, so adding the right one would not help.
+    fn conflicts<'a>(&self, rules: &'a [ColocationRule]) -> Vec<&'a ColocationRule> {
+        let mut conflicts = Vec::new();
+        for rule in rules {
+            let [first, second] = self.used_together.map(|name| rule.prefix_of(name.as_bytes()));
+            if first.is_some() && first == second {
+                break;
+            }
+
+            // A longer prefix than that of the library's own rule covers only a part of a queue.
+            let example = rule.to_string().replace('*', "x");
+            let needed = self.needed_prefix(example.as_bytes());
+            if first != second || needed.is_some_and(|needed| needed.len() < example.len()) {
+                conflicts.push(rule);
+            }
+        }
+        conflicts
+    }
+
+    /// The prefix that the library's own rule gives a name.
+    fn needed_prefix<'a>(&self, name: &'a [u8]) -> Option<&'a [u8]> {
+        self.rule.parse::<ColocationRule>().ok()?.prefix_of(name)
+    }
+
+    fn lacks_rule(
+        &self,
+        map: &Map,
+        partitioner: &Partitioner,
+        conflicts: &[&ColocationRule],
+    ) -> bool {
         let token = |name: &str| names::key(0, name.as_bytes()).map(|key| partitioner.token(&key));
-        if token(self.used_together[0]) == token(self.used_together[1]) {
+        if conflicts.is_empty() && token(self.used_together[0]) == token(self.used_together[1]) {
             return false;
         }
 
-        let rules = partitioner.rules().unwrap_or_default();
+        // Beside a conflicting rule, only hash tags are safe.
+        let rules = partitioner.rules().filter(|_| conflicts.is_empty()).unwrap_or_default();
         let mut spans = self.prefixes.iter().flat_map(|prefix| in_all_databases(prefix));
-        spans.any(|span| has_key_without_tag(map, &span, rules))
+        spans.any(|span| self.has_scattered_key(map, &span, rules))
     }
-}
 
-/// Whether a key of the span has neither a hash tag nor a rule.
-fn has_key_without_tag(map: &Map, span: &Span, rules: &[ColocationRule]) -> bool {
-    let mut ranks = map.ranks(span);
-    for _ in 0..SKIPPED_PREFIXES_MAX {
-        let Some(first) = map.range(ranks.clone()).next() else { return false };
-        let (database, name) = names::split(&first.key);
+    /// Whether a key of the span has neither a hash tag nor a rule. If the search takes
+    /// too long, it assumes so: a rule that wasn't needed does no harm.
+    fn has_scattered_key(&self, map: &Map, span: &Span, rules: &[ColocationRule]) -> bool {
+        let mut ranks = map.ranks(span);
+        for _ in 0..SKIPPED_PREFIXES_MAX {
+            let Some(first) = map.range(ranks.clone()).next() else { return false };
+            let (database, name) = names::split(&first.key);
+            let prefix = self.colocated_prefix(&name, rules);
+            let Some(Ok(prefix)) = prefix.map(|prefix| names::key(database, prefix)) else {
+                return true;
+            };
 
-        // For example, `bull:{mail}:1` stands for all keys that begin with `bull:{mail}`.
-        let by_rule = || {
-            let prefix = rules.iter().find_map(|rule| rule.prefix_of(&name))?;
-            names::key(database, prefix).ok()
-        };
-        let Some(prefix) = Span::of_key(&first.key).tag().or_else(by_rule) else { return true };
-        let skipped = map.ranks(&Span::of_prefix(prefix.as_bytes()));
-        ranks.start = skipped.end.clamp(ranks.start + 1, ranks.end);
+            let skipped = map.ranks(&Span::of_prefix(prefix.as_bytes()));
+            ranks.start = skipped.end.clamp(ranks.start + 1, ranks.end);
+        }
+        true
     }
-    false
+
+    /// If a key is colocated with the rest of its queue, a prefix of keys that are, too.
+    fn colocated_prefix<'a>(&self, name: &'a [u8], rules: &[ColocationRule]) -> Option<&'a [u8]> {
+        // For example, `bull:{mail}:1` stands for all keys that begin with `bull:{`.
+        if hash_part(name).len() < name.len() {
+            return name.split_inclusive(|byte| *byte == b'{').next();
+        }
+
+        // A key such as `_kombu.binding.mail` only shows that the library is in use.
+        self.needed_prefix(name)?;
+        rules.iter().find_map(|rule| rule.prefix_of(name))
+    }
 }
 
 /// Estimates the most bytes to which a rule gives one hash tag. For `bull:*:`, that is the size of
