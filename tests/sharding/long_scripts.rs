@@ -116,6 +116,9 @@ async fn a_script_that_only_computes_gets_no_advice_about_round_trips() {
         client.send(&format!("FCALL long 2 {keys}"));
         let error = client.next_error();
         assert!(error.ends_with("took too long, and has changed nothing"), "{error}");
+
+        let problems = Http::new().json(&format!("{url}/cluster")).await["problems"].to_string();
+        assert!(!problems.contains("a queue may have stopped"), "{problems}");
     })
     .await;
 }

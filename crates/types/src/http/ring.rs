@@ -84,7 +84,7 @@ pub struct RecentWrites {
     pub single_shard: u64,
     /// As cross-shard transactions, including those that have failed.
     pub cross_shard: u64,
-    /// The cross-shard transactions that have exceeded their time limit.
+    /// The cross-shard transactions that have timed out because they needed several shards.
     pub timeouts: u64,
     /// The most frequent prefixes of keys, each with about its number of cross-shard transactions.
     /// A user sees only those whose keys it may list.

@@ -385,7 +385,8 @@ impl Merger {
                 },
                 Err(TxnStop::Aborted(Abort::Timeout)) => {
                     let stop = program.timed_out();
-                    if !matches!(stop, TxnStop::Lost) {
+                    // A script that only computes would time out in one shard, too.
+                    if !matches!(stop, TxnStop::Lost | TxnStop::Aborted(Abort::Timeout)) {
                         self.dispatcher.requests.unreported.lock().timeouts += 1;
                     }
                     transaction.abort(stop)
