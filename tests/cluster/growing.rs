@@ -18,6 +18,7 @@ use crate::common::load::Workers;
 use crate::common::node::Node;
 use crate::common::until::{in_time, until};
 use crate::common::world::World;
+use crate::sharding::suggestions::problem;
 
 /// The number of keys that no client changes, unless a test says otherwise.
 const KEYS: usize = 3000;
@@ -351,7 +352,9 @@ async fn a_group_that_leaves_can_stay_after_all_if_the_others_lack_capacity_for_
     http.call("POST", &format!("{url}/ring?remove=red"), "").await.expect(200);
     until_waiting(http, url, "capacity for more keys in blue").await;
     let status = world.sage(url, &["ring", "status"]).await.exited(0);
-    assert!(status.ends_with("waiting for capacity for more keys in blue\n"), "{status}");
+    assert!(status.contains("waiting for capacity for more keys in blue ("), "{status}");
+    assert!(status.ends_with("% of its memory limit)\n"), "{status}");
+    problem(&world, url, "Keys can't move to shard blue").await;
     world.sage(url, &["ring", "add", groups[0].url(0)]).await.exited(0);
     check(url, KEYS, &Counts::default()).await;
 }
@@ -381,7 +384,7 @@ async fn keys_wait_for_new_groups(outage: Duration) {
         let add = format!("{url}/ring?add={}", group.url(0));
         http.call("POST", &add, "").await.expect(200);
         if group.nodes.len() == 1 {
-            until_waiting(&http, &url, "capacity for more keys in blue").await;
+            until_waiting(&http, &url, "capacity for more keys in blue (the disk of").await;
         }
     }
     yellow.kill(1);

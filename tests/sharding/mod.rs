@@ -13,7 +13,7 @@ pub(crate) mod read_only;
 mod recovery;
 pub(crate) mod slow_shard;
 mod splitting;
-mod suggestions;
+pub(crate) mod suggestions;
 
 use serde_json::Value as Json;
 

@@ -14,7 +14,7 @@ pub(super) fn commands(text: &str) -> impl Iterator<Item = &str> {
 }
 
 /// Waits until the status has `text`, and returns the paragraph with it.
-pub(super) async fn problem(world: &World, url: &str, text: &str) -> String {
+pub(crate) async fn problem(world: &World, url: &str, text: &str) -> String {
     until(text, async || {
         let status = world.sage(url, &["status"]).await.stdout;
         let found = status.split("\n\n").find(|paragraph| paragraph.contains(text));

@@ -12,7 +12,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use sagedb_base::limits::{ASK_TIMEOUT, ROUTE_PAUSE_MAX, memory_for_moves};
+use sagedb_base::limits::{ASK_TIMEOUT, ROUTE_PAUSE_MAX};
 use sagedb_base::logs::Waiting;
 use sagedb_base::runtime::join_all;
 use sagedb_protocol::command::{Action, Outcome, Refusal};
@@ -32,6 +32,7 @@ use crate::coordinator::dispatch::Dispatcher;
 use crate::coordinator::group_view::GroupView;
 use crate::coordinator::operations::activity;
 use crate::coordinator::operations::cluster_status::status;
+use crate::coordinator::operations::problems::moves::lack_of_capacity;
 use crate::coordinator::reports::{Reports, combine, ranges_with_keys};
 use crate::coordinator::ring::{Ring, share, width};
 use crate::coordinator::ring_snapshot::RingSnapshot;
@@ -362,7 +363,7 @@ pub(crate) async fn ask_leaders(
     combine(join_all(answers).await.iter().flatten())
 }
 
-/// The groups that should receive keys but lack the capacity.
+/// The groups that should receive keys but lack the capacity, each with the reason.
 async fn full_targets(
     dispatcher: &Dispatcher,
     active: &RingSnapshot,
@@ -373,10 +374,7 @@ async fn full_targets(
         |group: &GroupId| reports.get(group).is_some_and(|report| report.moves.incoming.is_some());
     let targets = active.groups.iter().filter(|group| copies(&group.id)).map(async |group| {
         let status = status(dispatcher, group, group.leader()?, deadline).await.ok()?;
-        let has_no_memory =
-            |max| status.memory > if status.evicts { max } else { memory_for_moves(max) };
-        let is_full = status.disk_full || status.max_memory.is_some_and(has_no_memory);
-        if is_full { Some(group.name.to_string()) } else { None }
+        Some(format!("{} ({})", group.name, lack_of_capacity(&status)?))
     });
     join_all(targets).await.into_iter().flatten().collect()
 }

@@ -11,10 +11,12 @@ use sagedb_types::error::Error;
 use sagedb_types::http::{
     ArchiveStatus, ClusterBody, GroupBody, ReplicaStatus, Role, Transactions, Unreachable,
 };
+use sagedb_types::ring::ranges::difference;
 
 use crate::coordinator::dispatch::Dispatcher;
 use crate::coordinator::group_view::GroupView;
 use crate::coordinator::operations::activity;
+use crate::coordinator::operations::problems::moves::stalled_move;
 use crate::coordinator::operations::problems::{has_archive, has_lost_quorum, problems};
 use crate::retry::Contact;
 
@@ -47,6 +49,12 @@ pub(crate) async fn cluster(
     }
 
     let mut problems = problems(&groups, &dispatcher.ring.unused());
+    for (number, group) in groups.iter().enumerate() {
+        let planned = active.planned.ranges_of(number);
+        if !difference(&planned, &active.owners.ranges_of(number)).is_empty() {
+            problems.extend(stalled_move(group));
+        }
+    }
     if let Some(activity) = &activity {
         problems.extend(activity::problems(activity, &active));
     }

@@ -5,6 +5,7 @@
 
 mod access;
 mod copies;
+pub(super) mod moves;
 mod nodes;
 mod voters;
 
