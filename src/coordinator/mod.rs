@@ -181,6 +181,11 @@ impl Coordinator {
         self.dispatcher.ring.active().ok().map(|active| look(&active.topology))
     }
 
+    /// Whether the ring has several groups, or is not known yet.
+    pub(crate) fn has_several_groups(&self) -> bool {
+        !self.dispatcher.ring.active().is_ok_and(|active| active.groups.len() == 1)
+    }
+
     /// Whether the ring that is served has a group with this name.
     pub(crate) fn has_group(&self, name: &str) -> bool {
         let Ok(ring) = self.dispatcher.ring.active() else { return false };

@@ -124,6 +124,15 @@ impl Generator {
         for excluded in commands.iter_mut().filter(is_excluded) {
             *excluded = command("PING");
         }
+
+        // The commands before and after these execute together, but must keep their databases.
+        if mode == Mode::Plain && count > 1 {
+            for _ in 0..self.rng.random_range(0..4) {
+                let template = self.entry("between");
+                let at = self.rng.random_range(1..commands.len());
+                commands.insert(at, self.instantiate(template));
+            }
+        }
         EpisodeStep { mode, commands }
     }
 

@@ -43,9 +43,9 @@ pub(super) fn check_spans(user: &User, command: &str, args: &[Bytes]) -> Result<
 
 impl Client {
     /// `RANDOMKEY`
-    pub(super) async fn random_key(&self) -> Result<Reply, CommandError> {
+    pub(super) async fn random_key(&self, database: u8) -> Result<Reply, CommandError> {
         let mut sample = (None, 0);
-        for span in names::spans(self.context.database, b"") {
+        for span in names::spans(database, b"") {
             if let Found::Sample(key, keys) = self.find_in(span, Want::Random).await? {
                 sample = Found::either(sample, (key, keys));
             }
@@ -128,9 +128,9 @@ impl Client {
     }
 
     /// `DBSIZE`
-    pub(super) async fn count(&self) -> Result<Reply, CommandError> {
+    pub(super) async fn count(&self, database: u8) -> Result<Reply, CommandError> {
         let mut all = 0;
-        for span in names::spans(self.context.database, b"") {
+        for span in names::spans(database, b"") {
             if let Found::Count(keys) = self.find_in(span, Want::Count).await? {
                 all += keys;
             }

@@ -169,6 +169,7 @@ impl Client {
         node.is_isolated = server.is_isolated();
         // A Sentinel has no data to load.
         node.is_loading = server.is_loading() && !self.about.endpoint.is_sentinel;
+        node.has_several_shards = server.kv.has_several_groups();
         node.has_monitors = server.activity.has_monitors();
         self.describe_pause(node);
         node.is_subscribed = self.is_subscribed();
@@ -326,7 +327,7 @@ impl Client {
                 reference::command(&call, server.node.advertising.commands(&self.about.endpoint))
             }
             "config" => self.config(&call).await,
-            "dbsize" => self.count().await,
+            "dbsize" => self.count(self.context.database).await,
             "flushall" | "flushdb" => self.flush_keys(args).await,
             "function" => self.function(&call).await,
             "hello" => self.hello(&call).await,
@@ -350,7 +351,7 @@ impl Client {
                 self.changes.push(Change::Quit);
                 Ok(Reply::OK)
             }
-            "randomkey" => self.random_key().await,
+            "randomkey" => self.random_key(self.context.database).await,
             "reset" => {
                 self.stop_listening();
                 self.about.name = Bytes::new();

@@ -59,14 +59,15 @@ impl Client {
                 Box::pin(self.server.kv.router.execute(Origin { deadline, ..origin }, reads)).await;
         }
 
-        // No local replica could answer a summary. The later units have not executed yet.
+        // No local replica could answer a summary. The later units have not executed yet, but a
+        // later `SELECT` may have.
         if let [Some(result @ Err(CommandError::Aborted(Abort::ForeignSpan(_)))), ..] =
             &mut executed[..]
             && let Unit::Call(call) = &units[0]
         {
             match call.args.command().map(|command| command.name) {
-                Some("dbsize") => *result = Box::pin(self.count()).await,
-                Some("randomkey") => *result = Box::pin(self.random_key()).await,
+                Some("dbsize") => *result = Box::pin(self.count(call.database)).await,
+                Some("randomkey") => *result = Box::pin(self.random_key(call.database)).await,
                 _ => {}
             }
         }

@@ -60,8 +60,10 @@ pub(super) struct Driver<S> {
     is_late: bool,
     /// Whether the last units that have executed can write.
     may_have_written: bool,
-    /// How long the last request took.
-    took: Elapsed,
+    /// How long the last units took.
+    units_took: Elapsed,
+    /// How long the node's own last command took, until it has its reply.
+    command_took: Option<Elapsed>,
     /// When the last request ended, or the batch began if that is later.
     now: Instant,
     /// When the connection's [`TIME_SLICE`] ends.
@@ -100,7 +102,8 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Driver<S> {
             barriers: Barriers::default(),
             is_late: false,
             may_have_written: false,
-            took: Elapsed::default(),
+            units_took: Elapsed::default(),
+            command_took: None,
             now,
             yield_at: now,
         }
@@ -341,15 +344,15 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Driver<S> {
         now
     }
 
-    /// Records the end of a request that has executed this many commands.
-    fn end_request(&mut self, begun: Instant, commands: usize, error: Option<&CommandError>) {
+    /// Records the end of a request, and returns how long it took.
+    fn end_request(&mut self, begun: Instant, error: Option<&CommandError>) -> Duration {
         self.now = host::now();
         self.presence().record_progress(self.now);
-        self.took = Elapsed::shared_by(commands, self.now - begun);
 
         // The same errors can also come at once. They count only if most of the time is used up.
         self.is_late |= error.is_some_and(errors::is_timeout)
             && self.client.deadline.left() < REQUEST_TIMEOUT_DEFAULT / 2;
+        self.now - begun
     }
 
     /// Sends the session's pending commands on keys to their leaders.
@@ -399,7 +402,8 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Driver<S> {
         if error.is_none() {
             self.is_late = false;
         }
-        self.end_request(begun, results.iter().flatten().count(), error);
+        let took = self.end_request(begun, error);
+        self.units_took = Elapsed::shared_by(results.iter().flatten().count(), took);
         Ok(Input::Executed(results))
     }
 
@@ -472,7 +476,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Driver<S> {
 
         self.client.describe_pause(&mut self.node);
         if let Err(error) = &outcome {
-            self.end_request(begun, 1, Some(error));
+            self.end_request(begun, Some(error));
         }
         Ok(Input::Checked(outcome))
     }
@@ -499,7 +503,8 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Driver<S> {
             if let Err(error) =
                 self.client.catch_up(boundary, &args[1..], &mut self.barriers).await?
             {
-                self.end_request(begun, 1, Some(&error));
+                self.command_took =
+                    Some(Elapsed::shared_by(1, self.end_request(begun, Some(&error))));
                 return Ok(Input::Done(Err(error), Vec::new()));
             }
             self.link.send_backlog().await?;
@@ -537,7 +542,8 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Driver<S> {
         };
 
         self.client.describe_pause(&mut self.node);
-        self.end_request(begun, 1, result.as_ref().err());
+        let took = self.end_request(begun, result.as_ref().err());
+        self.command_took = Some(Elapsed::shared_by(1, took));
         Ok(Input::Done(result, std::mem::take(&mut self.client.changes)))
     }
 
@@ -620,7 +626,8 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Driver<S> {
             _ => None,
         };
         let mut reply = result.unwrap_or_else(Reply::from);
-        let took = if was_executed { self.took } else { Elapsed::default() };
+        let took = self.command_took.take().unwrap_or(self.units_took);
+        let took = if was_executed { took } else { Elapsed::default() };
         self.client.record(&args, took, &reply, code);
         if let Some(loading) = loading
             && self.link.socket.has_paused().await

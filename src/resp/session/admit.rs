@@ -20,10 +20,10 @@ use sagedb_users::commands::AclCommand;
 
 use crate::resp::session::refuse::{Cause, Refusal};
 use crate::resp::session::transaction::Queue;
-use crate::resp::session::writes::{call_may_write, command_may_write};
+use crate::resp::session::writes::{call_may_write, command_may_write, is_independent};
 use crate::resp::session::{
-    Action, Check, Disconnect, NodeView, Notice, PauseMode, Phase, Request, Session, Source,
-    Verdict,
+    Action, Check, Disconnect, NodeView, Notice, PauseMode, Phase, Position, Request, Session,
+    Source, Verdict,
 };
 use crate::resp::{errors, reference};
 
@@ -141,7 +141,7 @@ impl Session {
             self.notify(Notice::Admitted(args.clone()));
         }
         self.may_have_written |= !command.has(Flag::Inspects);
-        match self.plan(command, &args, script) {
+        match self.plan(command, &args, script, node) {
             Ok((source, unit)) => self.push(args, source, unit, node),
             Err(refusal) => self.reject(args, refusal, node),
         }
@@ -328,6 +328,7 @@ impl Session {
         command: &'static Command,
         args: &Argv,
         script: Option<Result<Invocation, CommandError>>,
+        node: &NodeView,
     ) -> Result<(Source, Option<Unit>), Refusal> {
         let known = |reply| Ok((Source::Known(Ok(reply)), None));
         if self.queue.is_some() && !command.has(Flag::Immediate) {
@@ -346,6 +347,10 @@ impl Session {
             (Run::Session, "discard") => return known(self.discard()?),
             (Run::Session, "exec") => return Ok(self.exec()),
             (Run::Session, "watch") => return Ok((self.watch(args)?, None)),
+            // Earlier commands carry their database, so they need not execute first.
+            (Run::Session, "select") if !node.has_several_shards => {
+                return Ok((Source::Known(self.select(args)), None));
+            }
             (Run::Script, _) => script.expect("the script was looked up")?,
             (Run::Session | Run::Function(_), _) => {
                 Invocation::new(self.context.database, args.clone())
@@ -358,6 +363,12 @@ impl Session {
             && let Ok(Some(timeout)) = parse_timeout(&mut call.cursor())
         {
             return Ok((Source::request(Request::Blocking(call, timeout)), None));
+        }
+
+        // A subscriber's `PING` marks a position among its messages, so it stays a barrier.
+        if is_independent(command, args) && !node.is_subscribed && !node.has_several_shards {
+            let request = Request::Command(command, args.clone(), Position::Alone);
+            return Ok((Source::request(request), None));
         }
 
         // The node answers some commands itself. All others go to a leader, as a unit.

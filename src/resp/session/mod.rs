@@ -7,9 +7,9 @@
 //! ```
 //!
 //! The [driver](super::driver) executes each action, and hands the outcome back. At most one
-//! request is in flight. Consecutive commands on keys share it. A command that can change the
-//! [`Context`] is a *barrier*: it runs after all earlier commands, and no later one is admitted
-//! until it has its reply.
+//! request is in flight. Commands on keys share it, unless a *barrier* is between them: a command
+//! that depends on earlier writes, or whose outcome matters to later commands. A barrier runs after
+//! all earlier commands, and no later one is admitted until it has its reply.
 //!
 //! # Rules
 //!
@@ -106,9 +106,9 @@ enum Source {
     Exec(Box<Committing>),
     /// A read of the stamps of these keys, by which `EXEC` notices changes.
     Watch(Vec<Key>),
-    /// A command about the connection, its node, or all keys.
+    /// A barrier about the connection, its node, or all keys.
     Local(&'static Command),
-    /// This request; `None` once it is in flight.
+    /// This request; `None` once it is in flight. It is a barrier only if it blocks.
     Request(Option<Box<Request>>),
 }
 
@@ -143,6 +143,8 @@ pub(super) struct NodeView {
     pub(super) is_loading: bool,
     /// Whether the connection will be closed after its current pipeline.
     pub(super) is_draining: bool,
+    /// Whether units may execute in parallel, so that only a barrier keeps them in order.
+    pub(super) has_several_shards: bool,
     pub(super) commands: CommandSet,
     pub(super) is_cluster_port: bool,
     /// The replica of a cluster port.
@@ -244,7 +246,8 @@ pub(super) enum Check {
     Compile(Bytes),
 }
 
-/// A command for the node. All earlier commands have their replies.
+/// A command for the node. All earlier commands have their replies. Unless it is a barrier, later
+/// ones may have executed.
 pub(super) enum Request {
     /// A command about the connection, its node, or all keys.
     Command(&'static Command, Argv, Position),

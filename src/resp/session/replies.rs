@@ -4,9 +4,10 @@
 //! [`Replies`] queues each command with the *source* of its reply, and only the first command in
 //! the queue is ever answered.
 //!
-//! Take `SET a 1`, `GET a`, `SELECT 1`. The first two are *units*, which a leader executes. They
-//! are sent together, and each takes its result when it is first. `SELECT` changes the meaning
-//! of later commands. So it is a *barrier*: no other command is admitted until it has its reply.
+//! Take `SET a 1`, `PING`, `GET a`, `AUTH ann secret`. `SET` and `GET` are *units*, which a leader
+//! executes. They are sent together, and each takes its result when it is first. The node answers
+//! `PING` in between. `AUTH` changes the meaning of later commands, and may fail. So it is a
+//! *barrier*: no other command is admitted until it has its reply.
 
 use std::collections::VecDeque;
 
@@ -94,13 +95,13 @@ impl Replies {
         match source {
             Source::Known(_) | Source::Unit => false,
             Source::Exec(committing) => committing.is_barrier,
-            Source::Request(Some(request)) => !matches!(**request, Request::Function(_)),
+            Source::Request(Some(request)) => matches!(**request, Request::Blocking(..)),
             Source::Done(_) | Source::Watch(_) | Source::Local(_) | Source::Request(None) => true,
         }
     }
 
-    /// Refuses the admitted command about the connection or its node, such as `SELECT`. Only the
-    /// last command can be one, because it is a barrier.
+    /// Refuses the admitted barrier about the connection or its node, such as `AUTH`. Only the last
+    /// command can be one.
     pub(super) fn refuse_local(&mut self, error: &CommandError) {
         if let Some((_, source @ Source::Local(_))) = self.pending.back_mut() {
             *source = Source::Known(Err(error.clone()));
@@ -290,14 +291,18 @@ impl Session {
             }
             "readonly" => self.context.consistency = Consistency::Stale,
             "readwrite" => self.context.consistency = Consistency::Linearizable,
-            "select" => match names::database(&args[1]) {
-                Ok(database) => self.change_context(|context| context.database = database),
-                Err(error) => return Some(Err(error)),
-            },
+            "select" => return Some(self.select(args)),
             "unwatch" => self.unwatch(),
             _ => return None,
         }
         Some(Ok(Reply::OK))
+    }
+
+    /// `SELECT index`
+    pub(super) fn select(&mut self, args: &[Bytes]) -> UnitResult {
+        let database = names::database(&args[1])?;
+        self.change_context(|context| context.database = database);
+        Ok(Reply::OK)
     }
 
     #[inline]

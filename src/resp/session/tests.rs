@@ -4,8 +4,8 @@ use std::sync::LazyLock;
 
 use super::*;
 
-/// The commands that sequences consist of.
-const COMMANDS: [&str; 10] = [
+/// The commands that sequences consist of. Each write gets its position as its value.
+const COMMANDS: [&str; 12] = [
     "multi",
     "exec",
     "exec x",
@@ -16,6 +16,8 @@ const COMMANDS: [&str; 10] = [
     "auth ann secret",
     "reset",
     "publish news 1",
+    "ping",
+    "set k #",
 ];
 
 static USERS: LazyLock<Arc<UserTable>> =
@@ -61,7 +63,9 @@ impl Fault {
 
     fn can_hit(self, command: &str) -> bool {
         match self {
-            Self::Unavailable => ["auth", "exec", "publish", "set", "watch"].contains(&command),
+            Self::Unavailable => {
+                ["auth", "exec", "ping", "publish", "set", "watch"].contains(&command)
+            }
             Self::Moved => ["set", "watch"].contains(&command),
             Self::UnknownUsers => ["auth", "publish", "set", "unwatch", "watch"].contains(&command),
             Self::SeedDenies => ["exec", "multi", "select"].contains(&command),
@@ -90,6 +94,8 @@ struct Run<'a> {
     answers: Vec<Answer>,
     /// By the position of their commands.
     writes: Vec<Option<Write>>,
+    /// The most units that have waited for one request.
+    units_max: usize,
     is_closed: bool,
 }
 
@@ -109,6 +115,7 @@ impl<'a> Run<'a> {
             node,
             answers: Vec::new(),
             writes: vec![None; commands.len()],
+            units_max: 0,
             is_closed: false,
         };
         // The view of the node changes only between batches.
@@ -181,7 +188,10 @@ impl<'a> Run<'a> {
         if self.is_unavailable() {
             return Err(unavailable());
         }
-        let unit = &self.session.execution(&self.node).units[0];
+        let units = self.session.execution(&self.node).units;
+        self.units_max = self.units_max.max(units.len());
+
+        let unit = &units[0];
         let sets = || unit.calls().iter().filter(|call| call.args[0] == "set");
         for call in sets() {
             let write = Write {
@@ -321,12 +331,14 @@ fn unavailable() -> CommandError {
 #[ignore = "slow"]
 fn no_sequence_of_commands_and_refusals_executes_a_write_without_its_context() {
     sagedb_base::planted::plant().expect("SAGE_BUG names a planted bug");
-    let alphabet = COMMANDS.map(argv);
-    // Each write has its position as its value.
+    let alphabets =
+        [0, 1, 2, 3].map(|at| COMMANDS.map(|line| argv(&line.replace('#', &at.to_string()))));
     let tail = ["set k 4", "exec"].map(argv);
     let mut runs = 0;
-    for number in 0..alphabet.len().pow(4) {
-        let digit = |place| &alphabet[number / alphabet.len().pow(place) % alphabet.len()];
+    for number in 0..COMMANDS.len().pow(4) {
+        let digit = |place: u32| {
+            &alphabets[place as usize][number / COMMANDS.len().pow(place) % COMMANDS.len()]
+        };
         let commands: Vec<Argv> = (0..4).map(digit).chain(&tail).cloned().collect();
         let faults = commands.iter().enumerate().flat_map(|(at, args)| {
             let name = args.command().expect("a command").name;
@@ -386,5 +398,52 @@ fn only_a_command_or_transaction_outside_a_pipeline_may_be_sent_again() {
         let commands: Vec<Argv> = sent.split(", ").map(argv).collect();
         let run = Run::new(&commands, None, is_pipelined);
         assert_eq!(run.answers.last().map(|answer| answer.is_alone), Some(is_alone), "{sent}");
+    }
+}
+
+#[test]
+fn only_a_barrier_keeps_the_writes_of_a_pipeline_from_sharing_a_request() {
+    let independent = ["ping", "select 1", "select 99", "client id", "pubsub numsub news", "time"];
+    let barriers = [
+        "auth ann secret",
+        "hello 3",
+        "reset",
+        "client info",
+        "client setname ann",
+        "config set maxmemory 0",
+        "script exists 0",
+        "scan 0",
+        "wait 1 0",
+        "watch k",
+        "blpop k 1",
+    ];
+
+    for (commands, shared) in [(&independent[..], 2), (&barriers[..], 1)] {
+        for between in commands {
+            let pipeline = ["set k 0", between, "set k 2"].map(argv);
+            assert_eq!(Run::new(&pipeline, None, true).units_max, shared, "{between}");
+        }
+    }
+}
+
+#[test]
+fn a_failed_command_without_a_barrier_leaves_a_later_transaction_alone() {
+    let commands = ["ping", "multi", "set k 2"].map(argv);
+    let run = Run::new(&commands, Some((Fault::Unavailable, 0)), true);
+    assert_eq!(run.replies(), "UNAVAILABLE ok ok");
+    assert!(run.session.queue.is_some_and(|queue| queue.failure.is_none()));
+}
+
+#[test]
+fn with_several_shards_ping_and_select_keep_writes_in_order() {
+    for between in ["ping", "select 1"] {
+        let pipeline = ["set k 0", between, "set j 2"].map(argv);
+        let mut run = Run::new(&[], None, true);
+        run.commands = &pipeline;
+        run.writes = vec![None; pipeline.len()];
+        run.node.has_several_shards = true;
+
+        run.send(0, pipeline.len());
+        assert_eq!((run.replies().as_str(), run.units_max), ("ok ok ok", 1), "{between}");
     }
 }

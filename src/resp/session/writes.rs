@@ -1,6 +1,7 @@
-//! Which commands count as writes for `CLIENT PAUSE WRITE`, and which have any effect.
+//! Which commands count as writes for `CLIENT PAUSE WRITE`, which have any effect, and which are
+//! independent of all writes.
 
-use keyspace::command::{Access, Run};
+use keyspace::command::{Access, Command, Run};
 use sagedb_protocol::redis::{Argv, Invocation};
 use sagedb_scripts::Script;
 use sagedb_users::commands::AclCommand;
@@ -21,6 +22,29 @@ const OTHER_EFFECTS: &[&str] = &[
     "script|load",
     "slowlog|reset",
 ];
+
+/// The commands of the node that change nothing, and whose replies depend neither on the keys nor
+/// on the selected database.
+const INDEPENDENT: &[&str] = &[
+    "acl|whoami",
+    "client|getname",
+    "client|id",
+    "command",
+    "config|get",
+    "module|list",
+    "ping",
+    "pubsub",
+];
+
+/// Whether the commands before and after this one may execute together, and before it.
+pub(super) fn is_independent(command: &Command, args: &Argv) -> bool {
+    if !matches!(command.run, Run::Session) {
+        return false;
+    }
+
+    let called = AclCommand::of(command, args).map_or(command.name, |called| called.name);
+    INDEPENDENT.contains(&command.name) || INDEPENDENT.contains(&called)
+}
 
 /// Whether a command can change what other clients see, as far as its arguments show.
 pub(in crate::resp) fn command_has_effect(args: &Argv) -> bool {
