@@ -42,7 +42,7 @@ macro_rules! knobs {
 
 knobs! {
     /// The largest result that a group remembers for the retry of a coordinator, in bytes.
-    SESSION_ANSWER_BYTES_MAX = 128 * KIB, tiny: 24;
+    SESSION_ANSWER_BYTES_MAX = MIB, tiny: 24;
     /// A coordinator acknowledges results of more bytes than this, so that the group frees them.
     SMALL_ANSWER_BYTES_MAX = KIB, tiny: 48;
     /// A session with more bytes of such results must acknowledge some before it gets further ones.

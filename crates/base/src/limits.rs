@@ -1,9 +1,11 @@
 //! Every limit of the system, by name and unit. A queue, cache, retry or loop without a limit is a
-//! bug. The sizes that a simulation varies are in [`knobs`](crate::knobs).
+//! bug. The sizes that a simulation varies are in [`knobs`].
 
 use std::time::Duration;
 
 pub use sagedb_types::limits::*;
+
+use crate::knobs;
 
 // Keys, values and groups.
 
@@ -77,8 +79,10 @@ pub const OUTAGE_LOG_INTERVAL: Duration = Duration::from_secs(60);
 
 // Connections between processes (`rpc`).
 
-/// The largest frame, in bytes: the largest value and what surrounds it.
-pub const FRAME_BYTES_MAX: usize = VALUE_BYTES_MAX + 1024 * 1024;
+/// The largest frame, in bytes. It fits an entry with the largest value, the largest result that a
+/// group remembers, and what surrounds them.
+pub const FRAME_BYTES_MAX: usize =
+    VALUE_BYTES_MAX + knobs::SESSION_ANSWER_BYTES_MAX.real + 1024 * 1024;
 /// The most calls in flight on one connection. The caller refuses more, and the server stops
 /// reading.
 pub const CALLS_IN_FLIGHT_MAX: usize = 4096;

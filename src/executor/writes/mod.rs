@@ -53,6 +53,8 @@ use crate::store::state::State;
 
 /// How often one pipeline pauses for parked commands. Each pause logs its replies so far.
 const PAUSES_MAX: usize = 64;
+/// The most bytes of replies that the pauses of one pipeline log again.
+const REPEATED_BYTES_MAX: usize = 8 * 1024 * 1024;
 
 /// The ids that deduplicate a write.
 #[derive(Default)]
@@ -236,6 +238,7 @@ impl Executor {
             return executed;
         };
 
+        let mut repeated_bytes = 0;
         for _ in 0..PAUSES_MAX {
             // Continue only if units are left, and parked commands are ready to run.
             let earlier = match &executed {
@@ -245,6 +248,11 @@ impl Executor {
                 ) if all.len() < pipeline.units.len() && self.blocked.has_ready() => all.to_vec(),
                 _ => break,
             };
+
+            repeated_bytes += earlier.iter().map(Reply::held_bytes).sum::<usize>();
+            if repeated_bytes > REPEATED_BYTES_MAX {
+                break;
+            }
 
             // Serving may stop early. The pipeline must not overtake the remaining commands.
             self.serve_ready(inputs);

@@ -34,6 +34,7 @@ pub(crate) use with_one_and_three_groups;
 
 mod blocking;
 mod pause;
+mod pipelines;
 mod redelivery;
 mod replies;
 mod watching;

@@ -24,6 +24,9 @@ use crate::common::until::until;
 use crate::common::world::{World, redis};
 use crate::security::hostile_clients::memory_kb;
 
+/// The size of a job whose pop has a reply that the group doesn't remember.
+const LONG_JOB_BYTES: usize = 1_100_000;
+
 /// Pushes jobs with one command. Each is its number, padded to this many bytes.
 fn push(url: &str, numbers: Range<usize>, bytes: usize) {
     let jobs: Vec<_> = numbers.map(|number| number.to_string() + &"x".repeat(bytes)).collect();
@@ -135,7 +138,7 @@ impl Drop for Workers {
 /// Each round has a handover and a graceful restart, both between two bursts of jobs.
 async fn hand_over_and_restart(rounds: usize) {
     const BURST: usize = 30;
-    const JOB_BYTES: [usize; 5] = [1_000_000, 200_000, 100, 500_000, 20_000];
+    const JOB_BYTES: [usize; 5] = [LONG_JOB_BYTES, 200_000, 100, LONG_JOB_BYTES, 20_000];
     let mut world = World::new();
     let mut nodes = nodes(&mut world, 3, &[]).await;
     let mut workers = Workers::default();
@@ -195,7 +198,7 @@ async fn a_former_leader_hands_out_what_it_has_committed() {
 
         // The workers' node can't collect their jobs before the leader changes.
         signal(&mut consumer, Signal::STOP);
-        push(&producer.url, 0..12, 300_000);
+        push(&producer.url, 0..12, LONG_JOB_BYTES);
         match event {
             "handover" => {
                 let new = group.url(group.others(old)[0]);
@@ -220,7 +223,7 @@ async fn a_lone_node_delivers_its_pops_before_it_stops() {
     workers.add(&node.url, 40, 0.0);
     until_blocked(&node.url, 40).await;
 
-    push(&node.url, 0..40, 700_000);
+    push(&node.url, 0..40, LONG_JOB_BYTES);
     stop(&mut node).await;
     world.start(&mut node).await;
     workers.until_received(40).await;
@@ -239,7 +242,7 @@ async fn a_pop_that_times_out_in_flight_loses_no_job() {
     let mut workers = Workers::default();
     workers.add(&coordinator.url, 3, 0.1);
     for job in 0..20 {
-        push(&coordinator.url, job..job + 1, 200_000);
+        push(&coordinator.url, job..job + 1, LONG_JOB_BYTES);
     }
     workers.until_received(20).await;
 }
@@ -251,7 +254,7 @@ async fn a_long_reply_survives_a_broken_connection_to_its_leader() {
     let link = world.link(&mut group, 0, Some(1_000_000)).await;
     group.start_all();
     let coordinator = world.start_coordinator([&group]).await;
-    let value = "x".repeat(1_000_000);
+    let value = "x".repeat(LONG_JOB_BYTES);
     let break_after_commit = async || {
         until("the key is deleted", async || {
             let status = world.http.get(group.url(0), "key").await.status;
@@ -278,14 +281,14 @@ async fn a_long_reply_survives_a_broken_connection_to_its_leader() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "slow"]
 async fn short_replies_survive_a_crash_of_the_leader_after_many_others() {
-    const JOB_BYTES: usize = 125_000;
+    const JOB_BYTES: usize = 1_000_000;
     let mut world = World::new();
     let ([mut group], producer) = world.cluster([3]).await;
 
     // More than 64 MiB of replies, in slots that no later write uses.
-    let mut workers = blocked(&producer.url, 600, "BRPOP jobs 0").await;
-    for first in (0..600).step_by(50) {
-        push(&producer.url, first..first + 50, JOB_BYTES);
+    let mut workers = blocked(&producer.url, 80, "BRPOP jobs 0").await;
+    for first in (0..80).step_by(10) {
+        push(&producer.url, first..first + 10, JOB_BYTES);
     }
     assert_served(&mut workers);
 
@@ -304,6 +307,48 @@ async fn short_replies_survive_a_crash_of_the_leader_after_many_others() {
         if bytes < 1e6 { Ok(()) } else { Err(format!("{bytes} bytes")) }
     })
     .await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
+async fn a_pipeline_of_large_pops_loses_no_job_when_its_leader_is_killed() {
+    const JOBS: usize = 300;
+    let mut world = World::new();
+    let ([mut group], producer) = world.cluster([3]).await;
+    let mut consumer = world.start_coordinator([&group]).await;
+    push(&producer.url, 0..JOBS, 10_000);
+
+    // The followers are frozen until the first pops are in the leader's log. Then the consumer's
+    // node is, so that their replies die with the leader.
+    let mut worker = connect(&consumer.url);
+    assert_eq!(worker.call("INCR started"), ":1");
+    let leader = group.leader().await;
+    let followers = group.others(leader);
+    let logged = async |group: &Group| group.status(leader).await.map(|status| status.wal_bytes);
+    let before = logged(&group).await.expect("a status");
+
+    for at in &followers {
+        group.signal(*at, Signal::STOP);
+    }
+    worker.send_pipeline(&["RPOP jobs"; JOBS]).expect("sent");
+    until("the leader has logged the replies", async || match logged(&group).await? - before {
+        500_000.. => Ok(()),
+        bytes => Err(format!("{bytes} bytes")),
+    })
+    .await;
+    signal(&mut consumer, Signal::STOP);
+    for at in &followers {
+        group.signal(*at, Signal::CONT);
+    }
+
+    // A later write commits them.
+    assert_eq!(connect(&producer.url).call("INCR started"), ":2");
+    group.kill(leader);
+    signal(&mut consumer, Signal::CONT);
+
+    for job in 0..JOBS {
+        assert_eq!(number(&worker.next()), job);
+    }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
