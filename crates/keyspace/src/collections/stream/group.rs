@@ -69,6 +69,15 @@ pub struct Activity {
     pub active_time: Option<TimestampMs>,
 }
 
+impl Activity {
+    /// Whether an attempt that finds nothing must update the seen time. If each did, an idle
+    /// consumer would keep writing to the log.
+    pub fn is_outdated(self, now: TimestampMs) -> bool {
+        const STALENESS_MS_MAX: u64 = 1000;
+        now.saturating_sub(self.seen_time) > STALENESS_MS_MAX
+    }
+}
+
 /// A change of a [`ConsumerGroup`].
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum GroupMutation {

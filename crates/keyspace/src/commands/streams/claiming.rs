@@ -250,7 +250,7 @@ impl<'a> ClaimOptions<'a> {
         let claimed: Vec<_> = self.claimed.into_iter().collect();
         let active_time = if claimed.is_empty() { before.active_time } else { Some(db.now()) };
         let activity = Activity { seen_time: db.now(), active_time };
-        if !claimed.is_empty() || activity != before {
+        if !claimed.is_empty() || before.is_outdated(db.now()) {
             let consumer = self.consumer.into();
             target.mutate(db, GroupMutation::SetConsumer { consumer, activity, claimed }, None)?;
         }

@@ -14,9 +14,6 @@ use crate::redis::args::Args;
 use crate::redis::error::{CommandError, Result};
 use crate::redis::reply::Reply;
 
-/// A read that finds nothing updates its consumer's seen time only if that is older than this, in
-/// milliseconds. Otherwise each attempt of an idle consumer would write to the log.
-const SEEN_TIME_STALENESS_MS_MAX: u64 = 1000;
 /// Without `COUNT`, a group delivers at most this many entries of a stream. A whole backlog might
 /// not fit into a reply, so its consumers could never go on.
 const DELIVERED_DEFAULT_MAX: usize = 10_000;
@@ -290,8 +287,7 @@ impl GroupRead<'_> {
 
     /// Records repeated deliveries, and that the consumer was seen.
     fn redeliver(&self, db: &mut Keyspace<'_>, claimed: Vec<(EntryId, Delivery)>) -> Result<()> {
-        let staleness = db.now().saturating_sub(self.activity.seen_time);
-        if claimed.is_empty() && staleness <= SEEN_TIME_STALENESS_MS_MAX {
+        if claimed.is_empty() && !self.activity.is_outdated(db.now()) {
             return Ok(());
         }
 

@@ -36,12 +36,16 @@ fn commands_emit_the_events_of_redis() {
 
 #[test]
 fn an_idle_consumer_writes_at_most_once_a_second() {
-    let mut db = TestDb::new();
-    db.run("XGROUP CREATE s g $ MKSTREAM");
-    for (elapsed_ms, effects) in [(0, 1), (1000, 0), (1, 1), (1, 0)] {
-        db.context.now_us += elapsed_ms * 1000;
-        assert_eq!(db.run("XREADGROUP GROUP g ann STREAMS s >"), Reply::NilArray);
-        assert_eq!(db.effects.len(), effects);
+    let attempts =
+        ["XREADGROUP GROUP g ann STREAMS s >", "XAUTOCLAIM s g ann 0 -", "XCLAIM s g ann 0 1"];
+    for attempt in attempts {
+        let mut db = TestDb::new();
+        db.run("XGROUP CREATE s g $ MKSTREAM");
+        for (elapsed_ms, effects) in [(0, 1), (1000, 0), (1, 1), (1, 0)] {
+            db.context.now_us += elapsed_ms * 1000;
+            assert!(!matches!(db.run(attempt), Reply::Error(_)), "{attempt}");
+            assert_eq!(db.effects.len(), effects, "{attempt}");
+        }
     }
 }
 
