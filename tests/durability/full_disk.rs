@@ -136,7 +136,7 @@ fn a_full_disk_corrupts_nothing_and_puts_succeed_when_it_has_capacity() {
         let url = group.url(0);
         world.http.put(url, "key", "value").await.expect(200);
         let ballast = group.data(0).join("ballast");
-        std::fs::write(&ballast, vec![1; 180 << 20]).expect("the disk has free space");
+        std::fs::write(&ballast, vec![1; 195 << 20]).expect("the disk has free space");
         until_full(&world.http, url).await;
         world.http.get(url, "key").await.expect(200);
         world.http.delete(url, "other").await.expect(200);

@@ -36,7 +36,7 @@ async fn a_corrupt_segment_is_found_and_replaced_by_a_snapshot() {
     let victim = group.follower().await;
     let before = group.until_caught_up(victim).await;
     assert_eq!(before.purged, None, "the log was purged before the corruption");
-    let corrupt = files(&group.data(victim), "wal", "log").remove(0);
+    let corrupt = files(&group.data(victim), "wal", "log").remove(1);
     flip(&corrupt, 5 << 20);
     until_logged(&group, victim, "the corrupt segment is replaced").await;
     assert!(group.log(victim).contains("the log is corrupt on disk"));

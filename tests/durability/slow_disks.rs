@@ -200,7 +200,7 @@ async fn a_torn_write_adds_few_syncs_to_a_start() {
     let data = world.directory().join(&group.nodes[0].launch.name);
     let segment = data.join("wal/00000000000000000001.log");
     let mut bytes = fs::read(&segment).expect("a segment");
-    bytes.copy_within(4096..4096 + 24, 1 << 20);
+    bytes.copy_within(4096..4096 + 24, 1 << 19);
     fs::write(&segment, bytes).expect("written");
 
     slow_down(&group, [0], 300);

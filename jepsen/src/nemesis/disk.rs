@@ -113,8 +113,9 @@ async fn caught_up(context: &Context, victim: usize) -> bool {
 
 /// Truncates the log or the newest snapshot, or flips a bit in it; `None` if there is nothing.
 fn corrupt_file(data: &Path, rng: &mut StdRng) -> Result<Option<String>> {
-    let log = newest(&data.join("wal"), "log");
-    let snapshot = newest(&data.join("snapshot"), "snap").filter(|_| rng.random_bool(0.4));
+    // The last segment may be prepared, but still unused.
+    let log = files(&data.join("wal"), "log").filter(|segment| has_batches(segment)).max();
+    let snapshot = files(&data.join("snapshot"), "snap").max().filter(|_| rng.random_bool(0.4));
     let Some(file) = snapshot.or(log) else { return Ok(None) };
 
     let mut bytes = std::fs::read(&file).with_context(|| file.display().to_string())?;
@@ -138,8 +139,15 @@ fn corrupt_file(data: &Path, rng: &mut StdRng) -> Result<Option<String>> {
     Ok(Some(format!("{name} {corruption}")))
 }
 
-/// The file with this extension that comes last by name.
-fn newest(directory: &Path, extension: &str) -> Option<PathBuf> {
-    let files = std::fs::read_dir(directory).ok()?.filter_map(|file| Some(file.ok()?.path()));
-    files.filter(|file| file.extension().is_some_and(|found| found == extension)).max()
+/// The files with this extension.
+fn files(directory: &Path, extension: &str) -> impl Iterator<Item = PathBuf> {
+    let entries = std::fs::read_dir(directory).into_iter().flatten().flatten();
+    let paths = entries.map(|entry| entry.path());
+    paths.filter(move |path| path.extension().is_some_and(|found| found == extension))
+}
+
+/// Whether a segment has more than the page with its header.
+fn has_batches(segment: &Path) -> bool {
+    let bytes = std::fs::read(segment).unwrap_or_default();
+    bytes.iter().skip(4096).take(64).any(|byte| *byte != 0)
 }

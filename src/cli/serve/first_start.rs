@@ -13,7 +13,7 @@ use crate::server::ReplicaOptions;
 use crate::store::datadir::marker;
 use crate::store::disk::{Disk, Real};
 
-/// The disk space of an empty replica, in bytes: its first log segment, and its metadata.
+/// The disk space that a new replica needs at once, in bytes: a log segment, and its metadata.
 const EMPTY_REPLICA_BYTES: u64 = WAL_SEGMENT_BYTES_DEFAULT + 1024 * 1024;
 
 /// Where a command keeps its replicas in the directory of `--data`.

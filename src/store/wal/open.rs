@@ -265,7 +265,7 @@ fn clean_up(
     end: WalEnd,
     last_batch: Option<u64>,
 ) -> io::Result<SegmentFiles> {
-    let WalOptions { disk, dir, segment_bytes, .. } = options;
+    let WalOptions { disk, dir, .. } = options;
     let mut files = SegmentFiles::new();
     let mut unused = Vec::new();
     for found in segments {
@@ -294,8 +294,9 @@ fn clean_up(
     }
 
     let current = &files[&end.position.segment].segment;
-    if current.file.size()? < *segment_bytes {
-        current.file.allocate(*segment_bytes)?;
+    let bytes = segments::usual_bytes(options, current.number);
+    if current.file.size()? < bytes {
+        current.file.allocate(bytes)?;
     }
 
     // After a failed sync, pages look clean although they are not on disk, and a later sync writes

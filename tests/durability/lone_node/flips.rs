@@ -10,7 +10,6 @@ use std::path::{Path, PathBuf};
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 
-use crate::durability::disk::files;
 use crate::durability::lone_node::{Keys, Lone, PURGES};
 
 const KEYS: usize = 160;
@@ -224,7 +223,7 @@ fn all_files(directory: &Path) -> Vec<PathBuf> {
 fn random_place(lone: &Lone, random: &mut StdRng) -> (PathBuf, usize) {
     let file = match random.random_range(0..5) {
         0 | 1 => lone.snapshot_file(),
-        2 | 3 => files(&lone.shard(), "wal", "log").remove(0),
+        2 | 3 => lone.current_segment(),
         _ => {
             let mut all = all_files(&lone.world.directory().join("data"));
             all.swap_remove(random.random_range(0..all.len()))

@@ -82,6 +82,14 @@ impl Lone {
         files(&self.shard(), "snapshot", "snap").pop().expect("a snapshot")
     }
 
+    /// The last segment that has batches.
+    fn current_segment(&self) -> PathBuf {
+        let has_batches = |segment: &PathBuf| {
+            std::fs::read(segment).expect("a segment")[4096..4200].iter().any(|byte| *byte != 0)
+        };
+        files(&self.shard(), "wal", "log").into_iter().rfind(has_batches).expect("a segment")
+    }
+
     /// Executes Redis commands, one after the other.
     fn call(&self, commands: impl IntoIterator<Item = impl AsRef<str>>) {
         let mut client = connect(&self.node.url);
@@ -124,7 +132,7 @@ impl Lone {
     /// Kills the node, and flips a bit in the batch of each of these entries.
     async fn corrupt_entries(&mut self, indexes: &[Option<u64>]) {
         self.node.kill();
-        let segment = files(&self.shard(), "wal", "log").remove(0);
+        let segment = self.current_segment();
         let mut offsets = Vec::new();
         for index in indexes {
             offsets.push(batch_of(&self.world, &segment, index.expect("an index")).await);

@@ -26,6 +26,10 @@ use crate::store::wal::segments::format::{
 /// that the writer's own syncs never wait behind more.
 const WAL_FILL_STEP_BYTES: usize = 256 * 1024;
 
+/// The size of the first segment of a log, in bytes. It is small, because a new replica waits until
+/// it is filled with zeros, and a node may start with a hundred replicas.
+const FIRST_SEGMENT_BYTES: u64 = 1024 * 1024;
+
 /// The offset of the first batch.
 pub(crate) const START: u64 = SEGMENT_START as u64;
 
@@ -57,6 +61,11 @@ pub(crate) fn list(disk: &dyn Disk, dir: &Path) -> io::Result<Vec<(u64, PathBuf)
 /// The path of a segment.
 pub(crate) fn path(dir: &Path, number: u64) -> PathBuf {
     dir.join(format!("{number:020}.log"))
+}
+
+/// The size of a segment in bytes, unless one batch needs more.
+pub(crate) fn usual_bytes(options: &WalOptions, number: u64) -> u64 {
+    if number == 1 { options.segment_bytes.min(FIRST_SEGMENT_BYTES) } else { options.segment_bytes }
 }
 
 /// Removes the unfinished files that a crash has left.
@@ -93,12 +102,15 @@ impl Segment {
 
     /// Preallocates the file and writes the header, durably.
     fn prepare(&self, options: &WalOptions) -> io::Result<()> {
-        self.file.allocate(options.segment_bytes)?;
-
         let Self { number, identity, .. } = *self;
+        let bytes = usual_bytes(options, number);
+        self.file.allocate(bytes)?;
+
         let header = SegmentHeader { number, node: options.node, identity };
         self.file.write_at(&header.encode(), 0)?;
-        self.file.sync()
+
+        // Later segments are filled with zeros in the background; see `next`.
+        if number == 1 { self.zero(START, bytes) } else { self.file.sync() }
     }
 
     /// Opens an existing segment.

@@ -74,6 +74,24 @@ mod tests {
     use crate::store::wal::segments::format::SEGMENT_START;
     use crate::store::wal::segments::path;
 
+    #[cfg(target_os = "linux")]
+    #[test]
+    fn the_first_segment_is_written_to_its_end_before_its_use() {
+        let dir = tempfile::tempdir().unwrap();
+        let options = WalOptions {
+            disk: std::sync::Arc::new(Real),
+            dir: dir.path().into(),
+            node: sagedb_types::ids::NodeId(1),
+            segment_bytes: 16 << 20,
+        };
+        let segment = Segment::create(&options, 1).unwrap();
+
+        // Space that is only reserved counts as a hole.
+        let file = fs::File::open(segment.path()).unwrap();
+        let first_hole = rustix::fs::seek(&file, rustix::fs::SeekFrom::Hole(START)).unwrap();
+        assert_eq!([first_hole, segment.file.size().unwrap()], [1 << 20; 2]);
+    }
+
     #[test]
     fn the_filling_keeps_the_header_and_ends_when_it_is_cancelled() {
         let bytes = 3 * WAL_FILL_STEP_BYTES;
