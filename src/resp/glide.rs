@@ -1,16 +1,20 @@
-//! All that differs for valkey-glide. The client expects Valkey's search module, and not Redis's:
+//! All that differs for valkey-glide. The client expects Valkey's modules, and not Redis's:
 //!
 //! | | Redis | Valkey |
 //! |---|---|---|
-//! | replies in RESP3 | maps | the arrays of RESP2 |
+//! | replies of searches in RESP3 | maps | the arrays of RESP2 |
+//! | `JSON.TYPE` and `JSON.NUMINCRBY` in RESP3 | arrays of their own | as in RESP2 |
 //! | default dialect | 1 | 2 |
 //! | order of `KNN` without `SORTBY` | by the score of the filter | by distance |
 //!
 //! The client's node translates commands and replies, so shards know nothing of this. Searches in
 //! transactions and scripts are not translated; the client has no methods for them.
 
+use std::mem;
+
 use bytes::Bytes;
 use keyspace::redis::reply::{Reply, show_double};
+use sagedb_protocol::redis::Invocation;
 
 /// Whether `CLIENT SETINFO LIB-NAME` has named the client, such as `GlidePy` or `GlideJava`.
 pub(super) fn is_glide(library: &[u8]) -> bool {
@@ -37,6 +41,14 @@ pub(super) fn with_defaults(name: &str, args: &[Bytes]) -> Vec<Bytes> {
 fn has_knn(query: &[u8]) -> bool {
     let Some(bracket) = query.iter().rposition(|byte| *byte == b'[') else { return false };
     query[..bracket].trim_ascii_end().ends_with(b"=>")
+}
+
+/// Gives the reply of a `JSON.*` command its form in RESP2, if it has two.
+pub(super) fn choose_json_form(call: &Invocation, reply: &mut Reply) {
+    let is_json = call.args.command().is_some_and(|command| command.name.starts_with("json."));
+    if is_json && let Reply::ByProtocol(forms) = reply {
+        *reply = mem::take(forms).into_iter().next().unwrap_or(Reply::Nil);
+    }
 }
 
 /// Replaces the maps, sets and doubles of a search's reply with their forms in RESP2.

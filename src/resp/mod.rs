@@ -12,7 +12,7 @@
 //! script_host      what scripts see of clients
 //! libraries        the functions of the cluster
 //! advertising      the nodes, as Sentinel and Redis Cluster describe them
-//! glide            how searches differ for valkey-glide
+//! glide            how searches and JSON differ for valkey-glide
 //! info, activity   statistics, the slow log, and monitors
 //! reference, unsupported   what commands exist, and at which port
 //! ```

@@ -98,8 +98,10 @@ async fn only_valkey_glide_gets_the_replies_and_defaults_of_valkey() {
     client.call("FT.CREATE docs SCHEMA t TAG");
     client.call("HSET a t x");
     client.call("HSET b t y");
+    client.call("JSON.SET doc $ 1");
 
     client.call("CLIENT SETINFO LIB-NAME redis-py");
+    assert_eq!(client.call("JSON.TYPE doc $"), "[[integer]]");
     assert!(client.call("FT.SEARCH docs *").starts_with("map"));
 
     client.call("CLIENT SETINFO LIB-NAME GlidePy(haystack)");
@@ -107,6 +109,12 @@ async fn only_valkey_glide_gets_the_replies_and_defaults_of_valkey() {
         ("FT.SEARCH docs @t:{x} WITHSCORES", "[:1 a 1 [t x]]"),
         ("FT.AGGREGATE docs @t:{x} LOAD 1 t", "[:1 [t x]]"),
         ("FT._LIST", "[docs]"),
+        ("JSON.TYPE doc $", "[integer]"),
+        ("JSON.TYPE doc .", "integer"),
+        ("JSON.NUMINCRBY doc . 1", "2"),
+        ("MULTI", "OK"),
+        ("JSON.NUMMULTBY doc $ 3", "QUEUED"),
+        ("EXEC", "[[6]]"),
         ("FT.SEARCH docs -@t:{x}@t:{y} NOCONTENT", "[:1 b]"),
         ("FT.SEARCH docs -@t:{x}@t:{y} NOCONTENT DIALECT 1", "[:2 a b]"),
     ] {

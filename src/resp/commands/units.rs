@@ -6,7 +6,7 @@ use keyspace::command::Access;
 use keyspace::redis::error::{Abort, CommandError};
 use keyspace::redis::reply::Reply;
 use sagedb_base::limits::ROUTE_PAUSE_MAX;
-use sagedb_protocol::redis::{Unit, UnitResult};
+use sagedb_protocol::redis::{Invocation, Unit, UnitResult};
 use sagedb_types::deadline::Deadline;
 use sagedb_types::error::Error;
 use sagedb_types::key::Key;
@@ -16,6 +16,7 @@ use tokio::time::sleep;
 
 use crate::backend::{Origin, Reservation, ShardMember};
 use crate::resp::commands::Client;
+use crate::resp::glide;
 use crate::resp::pubsub::Subscriptions;
 use crate::resp::session::Execution;
 
@@ -72,11 +73,18 @@ impl Client {
             }
         }
 
+        let [library, _version] = &self.about.library;
+        let is_glide = glide::is_glide(library);
         for (unit, result) in units.iter().zip(&mut executed) {
             if let Some(Ok(reply)) = result {
                 self.receive_pop(reply);
                 if unit.may_publish() {
                     self.count_receivers(unit, reply);
+                }
+                if is_glide {
+                    for (call, reply) in replies_of_calls(unit, reply) {
+                        glide::choose_json_form(call, reply);
+                    }
                 }
             }
         }
@@ -153,11 +161,7 @@ impl Client {
 
     /// Makes `PUBLISH` return the number of receivers, which the leader doesn't know.
     fn count_receivers(&self, unit: &Unit, reply: &mut Reply) {
-        let replies = match (unit, reply) {
-            (Unit::Exec(_), Reply::Array(replies)) => &mut replies[..],
-            (_, reply) => std::slice::from_mut(reply),
-        };
-        for (call, reply) in unit.calls().iter().zip(replies) {
+        for (call, reply) in replies_of_calls(unit, reply) {
             if let (Reply::Integer(_), Some(message)) = (&*reply, call.message()) {
                 let others = self.server.others.as_ref();
                 let elsewhere = others.map_or(0, |others| others.copies.receivers(&message));
@@ -165,4 +169,16 @@ impl Client {
             }
         }
     }
+}
+
+/// Each command of a unit, with its part of the unit's reply.
+fn replies_of_calls<'a>(
+    unit: &'a Unit,
+    reply: &'a mut Reply,
+) -> impl Iterator<Item = (&'a Invocation, &'a mut Reply)> {
+    let replies = match (unit, reply) {
+        (Unit::Exec(_), Reply::Array(replies)) => &mut replies[..],
+        (_, reply) => std::slice::from_mut(reply),
+    };
+    unit.calls().iter().zip(replies)
 }
