@@ -9,7 +9,7 @@ use keyspace::redis::error::{CommandError, Result};
 
 use super::parser::{Parser, wrong_type};
 use super::selector::{Selector, Test};
-use super::{Node, Proximity};
+use super::{Dialect, Node, Proximity};
 use crate::arguments::{bad_arguments, keyword, number_in, plain, shown};
 use crate::document::terms::{self, Dictionary, Term};
 use crate::schema::{Field, FieldMask, FieldType};
@@ -191,12 +191,9 @@ impl Parser<'_> {
 
     fn tag(&mut self, field: &Field) -> Result<Affixed> {
         let has_star_before = self.scanner.adjacent("*");
-        let text = if let Some(quoted) = self.scanner.quoted() {
-            unescape(quoted)
-        } else if self.scanner.adjacent("$") {
-            escaped::to_text(self.next_parameter()?).into()
-        } else {
-            unescape(trim_unescaped_space(self.scanner.until(|next| "{|}*".contains(next))?))
+        let text = match self.scanner.quoted() {
+            Some(quoted) => unescape(quoted),
+            None => self.tag_words()?,
         };
 
         let text = field.normalize_tag(&text);
@@ -205,6 +202,37 @@ impl Parser<'_> {
             return Err(needs_index_empty());
         }
         Ok(tag)
+    }
+
+    /// A tag without quotes. Each of its words may be a parameter, as in `dark $color`.
+    fn tag_words(&mut self) -> Result<String> {
+        const ENDS: [char; 4] = ['{', '|', '}', '*'];
+
+        // Otherwise, `under $100` is an ordinary tag.
+        let expects_parameters =
+            self.options.dialect == Dialect::Two || !self.options.parameters.is_empty();
+
+        let mut text = String::new();
+        loop {
+            let name = self.scanner.rest.strip_prefix('$').unwrap_or_default();
+            let may_be_parameter = text.is_empty() || expects_parameters;
+            if may_be_parameter && name.starts_with(|first| !is_separator(first)) {
+                self.scanner.adjacent("$");
+                text.push_str(&escaped::to_text(self.next_parameter()?));
+            } else {
+                let is_end = |next: char| next.is_ascii_whitespace() || ENDS.contains(&next);
+                text.push_str(&unescape(self.scanner.until(is_end)?));
+            }
+
+            // White space is part of the tag only between two words.
+            let after_word = self.scanner.rest;
+            self.scanner.skip_space();
+            let space = &after_word[..after_word.len() - self.scanner.rest.len()];
+            if space.is_empty() || self.scanner.rest.starts_with(ENDS) {
+                return Ok(text);
+            }
+            text.push_str(space);
+        }
     }
 
     /// What follows `ismissing(@`.
@@ -307,12 +335,6 @@ impl Parser<'_> {
         let fields: Option<FieldMask> = is_text.then_some(self.scope);
         Ok(Node::Terms(Selector::new(dictionary, ranges, test, fields)))
     }
-}
-
-fn trim_unescaped_space(text: &str) -> &str {
-    let trimmed = text.trim_ascii_end();
-    let backslashes = trimmed.len() - trimmed.trim_end_matches('\\').len();
-    text.get(..trimmed.len() + backslashes % 2).unwrap_or(text)
 }
 
 /// A number, which may follow the `(` of an exclusive bound.

@@ -30,7 +30,7 @@ fn found(shards: &[Shard], arguments: &str) -> Result<String> {
 
 fn check_queries(table: &str) {
     let shop = shop();
-    let options = "DIALECT 2 PARAMS 10 word Shoes stop the tag a-b ten 10 v aa";
+    let options = "DIALECT 2 PARAMS 12 color blue word Shoes stop the tag a-b ten 10 v aa";
     check(table, |query| found(&shop, &format!("`{query}` {options}")));
 }
 
@@ -94,6 +94,10 @@ fn tags_numbers_and_points_match() {
         @tag:{dark} ->
         @tag:{"a-b"} -> b
         @tag:{$tag} -> b
+        @tag:{dark $color} -> a
+        @tag:{$color dark | dark $color*} -> a
+        @tag:{dark $shade} -> !No such parameter
+        @tag:{dark \$color | dark $ | dark$color} ->
         @tag:{da* | dark\ b*} -> a
         @tag:{*\-b|*k\ b*} -> a b
         @tag:{w'r?d'} -> a b
