@@ -149,7 +149,7 @@ impl<'a> Upload<'a> {
         input: &BackupInput,
         only: Option<BTreeSet<Key>>,
     ) -> anyhow::Result<BTreeMap<Key, ClientError>> {
-        let mut chunks = RestoreChunks::open(input, only)?;
+        let mut chunks = RestoreChunks::open(input, &self.content.plan, only)?;
         let mut lost = BTreeMap::new();
         let mut running = FuturesUnordered::new();
         let mut next = chunks.next_chunk()?;
@@ -166,7 +166,7 @@ impl<'a> Upload<'a> {
                     self.incomplete.extend(page.as_ref().map(|(key, _)| key.clone()));
                     running.push(async move {
                         let is_internal = is_internal(&lines);
-                        (send(client, lines.freeze(), merge).await, page, is_internal)
+                        (send(client, lines, merge).await, page, is_internal)
                     });
                 }
                 next = chunks.next_chunk()?;

@@ -27,6 +27,8 @@ use crate::convert::{Exporter, import};
 
 /// The most bytes that are written between two syncs.
 const SYNC_BYTES: usize = 4 * 1024 * 1024;
+/// A file is read in pieces of this many bytes.
+const READ_BYTES: usize = 128 * 1024;
 
 const HEADER_START: &[u8] = br#"{"format":"#;
 const FOOTER_START: &[u8] = br#"{"keys":"#;
@@ -311,21 +313,23 @@ impl BackupInput {
             Some(copy) => {
                 let mut copy = copy.try_clone()?;
                 copy.rewind()?;
-                Box::new(BufReader::new(copy))
+                Box::new(BufReader::with_capacity(READ_BYTES, copy))
             }
             None if self.path == Path::new(STDIO) => Box::new(BufReader::new(io::stdin())),
-            None => Box::new(BufReader::new(File::open(&self.path)?)),
+            None => Box::new(BufReader::with_capacity(READ_BYTES, File::open(&self.path)?)),
         })
     }
 }
 
 /// The line of a key.
 pub struct Line<'a> {
-    /// With its line break.
+    /// With its line break, unless the file lacks the last one.
     pub(crate) text: &'a [u8],
+    /// Where it begins in the file.
+    pub(crate) offset: u64,
     /// The key, with its database.
     pub key: Key,
-    pub(crate) page: Option<PageBounds>,
+    pub(crate) value: Restored,
 }
 
 /// The lines of a file or of stdin.
@@ -333,6 +337,8 @@ pub struct Lines {
     reader: Box<dyn BufRead + Send>,
     line: Vec<u8>,
     number: u64,
+    /// Where the next line begins.
+    offset: u64,
     span: Span,
     /// Where the next page of each incomplete collection must start.
     incomplete: BTreeMap<Key, usize>,
@@ -344,13 +350,8 @@ impl Lines {
     pub fn open(input: &BackupInput) -> anyhow::Result<Self> {
         let reader = input.open()?;
         let (line, incomplete, checker) = Default::default();
-        Ok(Self { reader, line, number: 0, span: input.span.clone(), incomplete, checker })
-    }
-
-    /// The value in the last line, which is that of `key`.
-    pub(crate) fn value(&self, key: &Key) -> anyhow::Result<Restored> {
-        let parsed = parse_line(&self.line, VALUE_BYTES_MAX);
-        Ok(parsed.with_context(|| format!("line {}, key {key:?}", self.number))?.1)
+        let span = input.span.clone();
+        Ok(Self { reader, line, number: 0, offset: 0, span, incomplete, checker })
     }
 
     /// The next line of a key; `None` at the end.
@@ -359,7 +360,9 @@ impl Lines {
             self.line.clear();
             self.number += 1;
             let max = BACKUP_LINE_BYTES_MAX as u64;
-            (&mut self.reader).take(max + 1).read_until(b'\n', &mut self.line)?;
+            let bytes = (&mut self.reader).take(max + 1).read_until(b'\n', &mut self.line)?;
+            let offset = self.offset;
+            self.offset += bytes as u64;
 
             if self.line.is_empty() {
                 self.checker.finish()?;
@@ -379,8 +382,7 @@ impl Lines {
             }
 
             if self.line != b"\n" && self.checker.is_key(&self.line)? {
-                let parsed = parse_position(&self.line);
-                let (key, page) = parsed.with_context(|| format!("line {}", self.number))?;
+                let (key, page, value) = self.parse()?;
 
                 // The pages of a collection must come in order, without gaps.
                 let expected = self.incomplete.remove(&key).unwrap_or(0);
@@ -390,10 +392,25 @@ impl Lines {
                     self.incomplete.insert(key.clone(), page.to);
                 }
 
-                if self.span.holds(&key) {
-                    return Ok(Some(Line { text: &self.line, key, page }));
+                if let Some(value) = value.filter(|_| self.span.holds(&key)) {
+                    return Ok(Some(Line { text: &self.line[..bytes], offset, key, value }));
                 }
             }
         }
+    }
+
+    /// Parses the last line. Its value may be invalid only if its key is not selected.
+    fn parse(&self) -> anyhow::Result<(Key, Option<PageBounds>, Option<Restored>)> {
+        let error = match parse_line(&self.line, VALUE_BYTES_MAX) {
+            Ok((key, value)) => return Ok((key, value.page, Some(value))),
+            Err(error) => error,
+        };
+
+        let number = self.number;
+        let (key, page) = parse_position(&self.line).with_context(|| format!("line {number}"))?;
+        if self.span.holds(&key) {
+            return Err(error).with_context(|| format!("line {number}, key {key:?}"));
+        }
+        Ok((key, page, None))
     }
 }

@@ -7,7 +7,7 @@ mod file;
 mod summary;
 
 pub use self::catalog::catalog_within;
-pub use self::chunks::{RESTORE_CHUNK_BYTES, RestoreChunk, RestoreChunks};
+pub use self::chunks::{RESTORE_CHUNK_BYTES, RestoreChunk, RestoreChunks, RestorePlan};
 pub use self::download::Download;
 pub use self::file::{BackupInput, BackupOutput, Checker, Line, Lines, Renderer, STDIO};
 pub use self::summary::BackupSummary;

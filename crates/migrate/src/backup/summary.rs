@@ -13,6 +13,7 @@ use sagedb_types::kv::write::Restored;
 use xxhash_rust::xxh3::xxh3_64;
 
 use crate::backup::catalog::catalog_within;
+use crate::backup::chunks::RestorePlan;
 use crate::backup::file::{BackupInput, Checker, Line, Lines};
 
 /// What a file contains.
@@ -36,25 +37,35 @@ pub struct BackupSummary {
     pub first_keys: BTreeMap<u8, Key>,
     /// The number of lines without a time of writing.
     pub undated: u64,
+    /// The requests that restore the file.
+    pub plan: RestorePlan,
 }
 
 impl BackupSummary {
     /// Reads a whole file, and decodes each line as a server does. If that succeeds, a cluster that
-    /// is large enough accepts all lines from an administrator. Calls `progress` after each line.
+    /// is large enough accepts all lines from an administrator. Calls `progress` now and then.
     pub fn verify(input: &BackupInput, progress: &mut dyn FnMut(&Checker)) -> anyhow::Result<Self> {
         let mut lines = Lines::open(input)?;
         let mut tally = Tally { now: SystemClock.now_ms(), ..Tally::default() };
-        while let Some(Line { key, .. }) = lines.next_line()? {
-            let may_repeat = lines.checker.header.is_none();
-            tally.add(lines.value(&key)?, key, may_repeat)?;
-            progress(&lines.checker);
+        let mut plan = RestorePlan::default();
+        while let Some(line) = lines.next_line()? {
+            let requests = plan.len();
+            plan.add(&line);
+
+            let Line { key, value, .. } = line;
+            plan.may_repeat_keys = lines.checker.header.is_none();
+            tally.add(value, key, plan.may_repeat_keys)?;
+            if plan.len() > requests {
+                progress(&lines.checker);
+            }
         }
+        plan.end_chunk();
 
         let mut header = lines.checker.header;
         if let Some(header) = &mut header {
             header.catalog = catalog_within(&header.catalog, &input.span)?;
         }
-        Ok(Self { header, ..tally.summary })
+        Ok(Self { header, plan, ..tally.summary })
     }
 
     fn count(&mut self, is_internal: bool) {
@@ -80,6 +91,8 @@ struct Tally {
     incomplete: BTreeMap<Key, (CollectionId, u64)>,
     /// The hashes of all keys, if the file may repeat them.
     seen: HashSet<u64>,
+    /// A buffer for [`lasting_memory`].
+    packed: Vec<u8>,
 }
 
 impl Tally {
@@ -103,13 +116,14 @@ impl Tally {
             }
         }
 
-        let memory = earlier.map_or(0, |(_, memory)| memory) + lasting_memory(line, self.now);
+        let memory = lasting_memory(line, self.now, &mut self.packed);
+        let memory = memory + earlier.map_or(0, |(_, memory)| memory);
         if let Some(id) = id.filter(|_| !is_last) {
             self.incomplete.insert(key, (id, memory));
             return Ok(());
         }
 
-        summary.count(names::internal_keys().holds(&key));
+        summary.count(names::has_internal_prefix(key.as_bytes()));
         if memory > 0 && (!may_repeat || self.seen.insert(xxh3_64(key.as_bytes()))) {
             let memory = memory + key.as_bytes().len() as u64;
             summary.memory += memory;
@@ -121,12 +135,15 @@ impl Tally {
 
 /// About the memory that the value of a line takes in a server, in bytes; 0 if it, or any of its
 /// fields, has expired.
-fn lasting_memory(line: Restored, now: TimestampMs) -> u64 {
+fn lasting_memory(line: Restored, now: TimestampMs, packed: &mut Vec<u8>) -> u64 {
     let Restored { value, ts, version, expires, .. } = line;
     let ts = ts.unwrap_or(now);
     let item = Item { value, ts, version: version.unwrap_or(1), expires: expires.into() };
     if item.next_expiry(0).is_some_and(|first| first <= now) {
         return 0;
     }
-    item.pack().map_or_else(|| item.value.memory(), |packed| packed.len()) as u64
+
+    packed.clear();
+    let is_small = item.pack_into(packed).is_some();
+    (if is_small { packed.len() } else { item.value.memory() }) as u64
 }
