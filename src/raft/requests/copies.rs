@@ -17,6 +17,7 @@ use sagedb_rpc::{FrameReceiver, FrameSender, from_frame, to_frame};
 use sagedb_types::deadline::Deadline;
 use sagedb_types::error::Error;
 use sagedb_types::ids::Index;
+use tokio::task::yield_now;
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::raft::replica::Replica;
@@ -86,6 +87,7 @@ impl Replica {
         }
 
         let mut started = Instant::now();
+        let mut prefetched = Copied::default();
         while self.wait_for_request(&mut receiver, copying, &mut memory).await? {
             // Only the first pass is throttled. Later, keys might change faster than they are
             // copied. Even a timer for no time would take a millisecond.
@@ -95,16 +97,21 @@ impl Replica {
             }
             started = Instant::now();
 
-            // While the chunk is being computed, empty chunks keep the coordinator from giving up.
-            let mut chunk = pin!(self.next_chunk(request, copying, &mut rounds));
-            let chunk = loop {
-                if let Ok(chunk) = timeout(CHUNK_TIMEOUT, &mut chunk).await {
-                    break chunk;
+            let chunk = if prefetched.is_empty() {
+                // While the chunk is computed, empty ones keep the coordinator from giving up.
+                let mut chunk = pin!(self.next_chunk(request, copying, &mut rounds));
+                loop {
+                    if let Ok(chunk) = timeout(CHUNK_TIMEOUT, &mut chunk).await {
+                        break chunk;
+                    }
+                    sender.send(to_frame(&self.empty_chunk())).await?;
+                    if timeout(COPY_IDLE_MAX, receiver.next()).await??.is_none() {
+                        return sender.finish().await;
+                    }
                 }
-                sender.send(to_frame(&self.empty_chunk())).await?;
-                if timeout(COPY_IDLE_MAX, receiver.next()).await??.is_none() {
-                    return sender.finish().await;
-                }
+            } else {
+                let part = mem::take(&mut prefetched);
+                self.empty_chunk().map(|empty| Copied { clock: empty.clock, ..part })
             };
 
             let is_last = match &chunk {
@@ -114,6 +121,13 @@ impl Replica {
             sender.send(to_frame(&chunk)).await?;
             if is_last {
                 break;
+            }
+
+            // Read on while the target stores this chunk. Later passes don't, because they may hand
+            // over, and the target may still be waiting for capacity.
+            if copying.is_first_pass() {
+                yield_now().await;
+                prefetched = copying.next_part(self.time.now().group_ms());
             }
         }
 
@@ -190,7 +204,7 @@ impl Replica {
             if !copied.is_empty() {
                 return Ok(copied);
             }
-            tokio::task::yield_now().await;
+            yield_now().await;
         }
     }
 

@@ -30,10 +30,16 @@ const BATCH_INTERVAL: Duration = Duration::from_millis(80);
 pub(crate) async fn run(replica: Replica) {
     loop {
         match replica.expire().await {
+            // Even a timer for no time would delay each step of a move by a millisecond.
+            Some(Duration::ZERO) if replica.state.read(has_keys_to_delete) => {}
             Some(pause) => sleep(pause).await,
             None => next_tick(EXPIRY_LOOK_INTERVAL).await,
         }
     }
+}
+
+fn has_keys_to_delete(state: &State) -> bool {
+    state.moves.as_ref().is_some_and(|moves| !moves.to_delete.0.is_empty())
 }
 
 impl Replica {
@@ -47,11 +53,10 @@ impl Replica {
         }
 
         // Keys that have moved to another group are due at once.
-        let (clock, next, has_keys_to_delete, is_hiding) = self.state.read(|state| {
-            let has_keys_to_delete =
-                state.moves.as_ref().is_some_and(|moves| !moves.to_delete.0.is_empty());
-            let next = if has_keys_to_delete { Some(0) } else { state.next_expiry() };
-            (state.clock, next, has_keys_to_delete, state.is_hiding())
+        let (clock, next, is_deleting, is_hiding) = self.state.read(|state| {
+            let is_deleting = has_keys_to_delete(state);
+            let next = if is_deleting { Some(0) } else { state.next_expiry() };
+            (state.clock, next, is_deleting, state.is_hiding())
         });
 
         let now = self.time.at_least(clock);
@@ -63,7 +68,7 @@ impl Replica {
         let started = Instant::now();
         let has_backlog = || self.state.read(State::next_expiry).is_some_and(|next| next <= now);
         match self.propose(Action::Expire, Deadline::after(EXPIRY_TIMEOUT)).await {
-            Ok(_) if has_keys_to_delete => Some(self.workload.move_pause(started.elapsed())),
+            Ok(_) if is_deleting => Some(self.workload.move_pause(started.elapsed())),
             // Expired keys that this group does not serve stay for a while.
             Ok(_) if is_hiding => None,
             Ok(_) if has_backlog() => Some(Duration::ZERO),
