@@ -22,8 +22,9 @@ use crate::{redis, sage, show};
 type App = (&'static str, usize, u32, u64, &'static str);
 
 #[rustfmt::skip]
-const APPS: [App; 18] = [
+const APPS: [App; 19] = [
     ("set, 1 client", 1, 1, 100_000, "SET|k:########|@value"),
+    ("set, 8 clients", 8, 1, 100_000, "SET|k:########|@value"),
     ("set", 64, 1, 100_000, "SET|k:########|@value"),
     ("set, pipeline 16", 64, 16, 100_000, "SET|k:########|@value"),
     ("get, 1 client", 1, 1, 100_000, "GET|k:########"),
@@ -76,8 +77,10 @@ const WAITAOF: &str = "Redis, WAITAOF";
 const AT_LEADER: &str = "SageDB, at the leader";
 /// This setup keeps each queue of `BullMQ` in one shard. It runs no other workload.
 const COLOCATED: &str = "SageDB, 3 groups, colocated";
+/// This setup has no append-only file, as most users of Redis. A crash loses minutes of writes.
+const SNAPSHOTS_ONLY: &str = "Redis, one node, default persistence";
 /// Each setup, its processes, and its flags if it is `SageDB`.
-const SETUPS: [(&str, usize, Option<&str>); 8] = [
+const SETUPS: [(&str, usize, Option<&str>); 9] = [
     ("Redis", 3, None),
     (WAITAOF, 3, None),
     (AT_LEADER, 3, Some("--shards 1")),
@@ -85,6 +88,7 @@ const SETUPS: [(&str, usize, Option<&str>); 8] = [
     ("SageDB, 3 groups", 3, Some("--shards 3")),
     (COLOCATED, 3, Some("--shards 3 --colocate bull:*:")),
     ("Redis, one node", 1, None),
+    (SNAPSHOTS_ONLY, 1, None),
     ("SageDB, one node", 1, Some("--shards 1")),
 ];
 
@@ -94,6 +98,9 @@ pub(crate) struct Apps {
     /// Only the workloads whose names contain one of these words, such as script,bullmq
     #[arg(long, value_name = "WORD,WORD", value_delimiter = ',')]
     only: Vec<String>,
+    /// Leave out the setups whose names contain one of these words, such as group
+    #[arg(long, value_name = "WORD,WORD", value_delimiter = ',')]
+    without: Vec<String>,
 }
 
 impl Apps {
@@ -108,16 +115,20 @@ impl Apps {
         let mut setups = SETUPS.to_vec();
         let has_redis = lab.is_installed(Target::Redis);
         setups.retain(|(.., flags)| flags.is_some() || has_redis);
+        setups.retain(|(name, ..)| !self.without.iter().any(|word| name.contains(word)));
         for round in 1..=lab.rounds {
             let mut clusters = Vec::new();
             for &(setup, nodes, flags) in &setups {
                 let mut cluster = match flags {
                     Some(flags) => ready(sage::start_nodes(lab, nodes, flags)?, nodes).await?,
-                    None if nodes == 1 => ready(redis::start_alone(lab)?, 1).await?,
+                    None if setup == SNAPSHOTS_ONLY => {
+                        ready(redis::start_alone(lab, "--appendonly no")?, 1).await?
+                    }
+                    None if nodes == 1 => ready(redis::start_alone(lab, "")?, 1).await?,
                     None => ready(redis::start(lab).await?, 1).await?,
                 };
                 if setup == AT_LEADER {
-                    cluster.addresses = vec![leader(&cluster.addresses[0]).await?];
+                    cluster.addresses = vec![sage::leader(&cluster.addresses[0]).await?];
                 }
                 clusters.push((setup, cluster));
             }
@@ -154,14 +165,6 @@ pub(crate) async fn ready<C>(cluster: Cluster<C>, servers: usize) -> Result<Clus
         fleet.until("the servers accept writes", write).await?;
     }
     Ok(Cluster { target, fleet, addresses, connect })
-}
-
-/// Asks a node for the address of its leader.
-async fn leader(node: &str) -> Result<String> {
-    let question = format!("-u redis://{node} sentinel get-master-addr-by-name mymaster");
-    let answer = run(Path::new("redis-cli"), &question).await?;
-    let (host, port) = answer.trim().split_once('\n').context("the node knows no leader")?;
-    Ok(format!("{host}:{port}"))
 }
 
 async fn measure(

@@ -24,7 +24,7 @@ const ROOT: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../..");
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, ValueEnum, Serialize)]
 #[serde(rename_all = "lowercase")]
 pub(crate) enum Target {
-    /// Three `sage node` with default flags. Clients are spread over them
+    /// Three `sage node` with default flags. Clients use the leader
     Sage,
     /// Three members of etcd. Clients share a few gRPC connections to the leader
     Etcd,

@@ -100,10 +100,10 @@ pub(crate) async fn start(lab: &Lab) -> Result<Cluster<RedisConnect<Client>>> {
 }
 
 /// Starts a master without replicas.
-pub(crate) fn start_alone(lab: &Lab) -> Result<Cluster<RedisConnect<Client>>> {
+pub(crate) fn start_alone(lab: &Lab, flags: &str) -> Result<Cluster<RedisConnect<Client>>> {
     let mut fleet = Fleet::new(&lab.data)?;
     let addresses = fleet.addresses(1);
-    start_server(&mut fleet, &addresses[0], "")?;
+    start_server(&mut fleet, &addresses[0], flags)?;
     let connect = RedisConnect(Client::open(format!("redis://{}", addresses[0]))?).into();
     Ok(Cluster { target: Target::Redis, fleet, addresses, connect })
 }

@@ -35,7 +35,9 @@ impl Comparison {
         for round in 1..=lab.rounds {
             for target in &targets {
                 match target {
-                    Target::Sage => self.measure(lab, round, sage::start(lab, "")?, runs).await?,
+                    Target::Sage => {
+                        self.measure(lab, round, sage::start_for_leader(lab).await?, runs).await?
+                    }
                     Target::Etcd => self.measure(lab, round, etcd::start(lab).await?, runs).await?,
                     Target::Redis => {
                         self.measure(lab, round, redis::start(lab).await?, runs).await?

@@ -1,6 +1,8 @@
 //! `SageDB`: three `sage node`, as users start them.
 
-use anyhow::Result;
+use std::path::Path;
+
+use anyhow::{Context, Result};
 use bytes::Bytes;
 use sagedb_base::limits::REQUEST_TIMEOUT_DEFAULT;
 use sagedb_bench::{BenchFailure, HttpConnect, HttpConnection};
@@ -8,7 +10,7 @@ use sagedb_types::http::PATH_TXN;
 use sagedb_types::kv::consistency::Consistency;
 use serde_json::json;
 
-use crate::fleet::Fleet;
+use crate::fleet::{Fleet, run};
 use crate::lab::{Lab, Target};
 use crate::run::{Cluster, Transact};
 
@@ -23,6 +25,25 @@ impl Transact for HttpConnection {
 /// Starts three nodes. Clients are spread over them.
 pub(crate) fn start(lab: &Lab, flags: &str) -> Result<Cluster<HttpConnect>> {
     start_nodes(lab, 3, flags)
+}
+
+/// Starts three nodes. All clients use the leader, as those of etcd do.
+pub(crate) async fn start_for_leader(lab: &Lab) -> Result<Cluster<HttpConnect>> {
+    let mut cluster = start(lab, "")?;
+    let node = cluster.addresses[0].clone();
+    let address = cluster.fleet.until("there is a leader", async || leader(&node).await).await?;
+
+    let urls = [format!("http://{address}")];
+    let connect = HttpConnect::new(&urls, Consistency::Linearizable, REQUEST_TIMEOUT_DEFAULT)?;
+    Ok(Cluster { connect: connect.into(), ..cluster })
+}
+
+/// Asks a node for the address of its leader.
+pub(crate) async fn leader(node: &str) -> Result<String> {
+    let question = format!("-u redis://{node} sentinel get-master-addr-by-name mymaster");
+    let answer = run(Path::new("redis-cli"), &question).await?;
+    let (host, port) = answer.trim().split_once('\n').context("the node knows no leader")?;
+    Ok(format!("{host}:{port}"))
 }
 
 pub(crate) fn start_nodes(lab: &Lab, nodes: usize, flags: &str) -> Result<Cluster<HttpConnect>> {
