@@ -35,6 +35,8 @@ const BODY_TIME_MIN: Duration = Duration::from_millis(50);
 
 /// The most memory that is allocated before any bytes arrive.
 const RESERVE_BYTES_MAX: usize = 256 * 1024;
+/// A full buffer grows by this factor, but not beyond the declared length.
+const GROWTH_FACTOR: usize = 4;
 
 /// A complete body.
 #[derive(Debug)]
@@ -79,6 +81,11 @@ pub(super) async fn read(
         }
 
         permit.resize(data.len() + chunk.len())?;
+        if data.len() + chunk.len() > data.capacity() {
+            // Each growth copies the body, so large steps are cheaper than doubling.
+            let capacity = declared.min(GROWTH_FACTOR * data.capacity());
+            data.reserve(capacity.saturating_sub(data.len()));
+        }
         data.extend_from_slice(&chunk);
         timer.advance(chunk.len(), host::now());
     }

@@ -17,9 +17,7 @@
 //! index, and replicas reject the batch at any other place in the log. The executor then starts
 //! over from the applied state, with [`Batches::rebase`].
 
-use std::collections::BTreeSet;
-
-use keyspace::Effect;
+use keyspace::{Effect, KeyMap};
 use sagedb_base::knobs;
 use sagedb_base::limits::BATCH_COMMANDS_MAX;
 use sagedb_protocol::command::{Action, Batch, BatchId, Outcome, RaftCommand};
@@ -51,7 +49,7 @@ pub(super) struct Batches {
     open_bytes: Option<usize>,
     /// The keys that must not change again in that batch. An HTTP response names its entry, and a
     /// watch that starts there would miss a later change in the same entry.
-    sealed: BTreeSet<Key>,
+    sealed: KeyMap<()>,
     /// An estimate of the memory that the tip doesn't share with the applied state, in bytes.
     divergence_bytes: usize,
 }
@@ -101,7 +99,7 @@ impl Batches {
         let is_too_large = held > 0 && held + bytes > knobs::BATCH_BYTES_MAX.get();
         let is_full = is_too_large
             || self.untaken.last().is_some_and(|batch| batch.commands.len() == BATCH_COMMANDS_MAX);
-        if is_full || effects.iter().any(|effect| self.sealed.contains(&effect.key)) {
+        if is_full || effects.iter().any(|effect| self.sealed.get(&effect.key).is_some()) {
             self.close();
         }
 
@@ -145,7 +143,7 @@ impl Batches {
                 | Action::Expire
                 | Action::OpenSession { .. }
         );
-        if is_alone || !self.sealed.is_empty() {
+        if is_alone || self.sealed.values().next().is_some() {
             self.close();
         }
 
@@ -160,13 +158,15 @@ impl Batches {
 
     /// Makes later changes of these keys go to a later batch.
     pub(super) fn seal<'a>(&mut self, keys: impl Iterator<Item = &'a Key>) {
-        self.sealed.extend(keys.cloned());
+        for key in keys {
+            self.sealed.insert(key.clone(), ());
+        }
     }
 
     /// Makes all later commands go to a later batch.
     pub(super) fn close(&mut self) {
         self.open_bytes = None;
-        self.sealed.clear();
+        self.sealed.retain(|()| false);
     }
 
     pub(super) fn is_empty(&self) -> bool {

@@ -181,7 +181,7 @@ impl Kv for ForwardingReplica {
         deadline: Deadline,
     ) -> ResultFuture<'_, Batched> {
         Box::pin(async move {
-            let write = ClientWrite::Txn(Txn::Batch { ops });
+            let write = ClientWrite::Txn(Txn::Batch { ops: ops.into() });
             let Written { at, ts, output, acks } =
                 self.write(&WriteRequest { write, write_id }, deadline).await?.typed()?;
             Ok(Batched {

@@ -277,13 +277,18 @@ pub fn render_line(key: &Key, (item, page): ItemPage, line: &mut Vec<u8>) {
     line.push(b'\n');
 }
 
+fn parse_fields(line: &[u8]) -> Result<BackupLine<'_>, Error> {
+    // One check of the whole line is quicker than one for each string.
+    let line = str::from_utf8(line).map_err(|error| Error::InvalidJson(error.to_string()))?;
+    serde_json::from_str(line).map_err(|error| Error::InvalidJson(error.to_string()))
+}
+
 /// The key and the page of a line, without parsing its value.
 ///
 /// # Errors
 /// The line is not valid.
 pub fn parse_position(line: &[u8]) -> Result<(Key, Option<PageBounds>), Error> {
-    let BackupLine { key, page, .. } =
-        serde_json::from_slice(line).map_err(|error| Error::InvalidJson(error.to_string()))?;
+    let BackupLine { key, page, .. } = parse_fields(line)?;
     Ok((Key::new(key.as_bytes())?, page))
 }
 
@@ -293,9 +298,7 @@ pub fn parse_position(line: &[u8]) -> Result<(Key, Option<PageBounds>), Error> {
 /// # Errors
 /// The line is not valid.
 pub fn parse_line(line: &[u8], max_value_bytes: usize) -> Result<(Key, Restored), Error> {
-    let line: BackupLine<'_> =
-        serde_json::from_slice(line).map_err(|error| Error::InvalidJson(error.to_string()))?;
-    let BackupLine { key, value, kind, ts, version, expires, ttl, page } = line;
+    let BackupLine { key, value, kind, ts, version, expires, ttl, page } = parse_fields(line)?;
     let key = Key::new(key.as_bytes())?;
 
     // Lines of `SageDB` have versions. Their times may be those of a machine without a clock, and

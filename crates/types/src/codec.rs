@@ -34,7 +34,7 @@ pub enum DecodeError {
 /// The initial capacity for an encoded value, in bytes. Most values fit.
 const ENCODED_BYTES: usize = 256;
 /// Copying a string of this many bytes takes longer than encoding what surrounds it.
-const LONG_BYTES_MIN: usize = 8 * 1024;
+const LONG_BYTES_MIN: usize = 2 * 1024;
 
 /// Encodes a value.
 ///

@@ -220,7 +220,7 @@ async fn top(
     }
 
     let _permit = acquire(&api.requests, 1)?;
-    let request = Txn::Batch { ops: vec![Op::Top { key, count }] }.into();
+    let request = Txn::Batch { ops: [Op::Top { key, count }].into() }.into();
     let reply = ask(deadline, |deadline| kv.write(&request, deadline)).await?;
     let Written { at, output: outcome, .. } = &reply.typed::<Arc<TxnOutcome>>()?;
 

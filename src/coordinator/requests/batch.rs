@@ -25,9 +25,8 @@ pub(crate) async fn batch(
     write_id: Option<WriteId>,
     deadline: Deadline,
 ) -> Result<Batched, Error> {
-    let unanswered = || Err(Error::outcome_unknown("the shard returned no result"));
     let mut results = Vec::new();
-    results.resize_with(ops.len(), unanswered);
+    results.resize_with(ops.len(), || None);
 
     // The last position of each group, because a group may be asked twice.
     let mut positions: SmallMap<Arc<str>, Index> = SmallMap::new();
@@ -41,15 +40,19 @@ pub(crate) async fn batch(
     while !left.is_empty() {
         let active = coordinator.dispatcher.ring.active_by(deadline).await?;
         let mut by_group: SmallMap<GroupId, (Vec<usize>, Vec<Op>)> = SmallMap::new();
+        let share = left.len().div_ceil(active.groups.len());
         for (number, op) in left.drain(..) {
             let group = active.owner(op.key()).id;
-            let (numbers, ops) = by_group.entry(group).or_default();
+            let (numbers, ops) = by_group
+                .entry(group)
+                .or_insert_with(|| (Vec::with_capacity(share), Vec::with_capacity(share)));
             numbers.push(number);
             ops.push(op);
         }
 
         let calls = by_group.into_values().map(|(numbers, ops)| {
-            let write = ClientWrite::Txn(Txn::Batch { ops: ops.clone() });
+            let ops: Arc<[Op]> = ops.into();
+            let write = ClientWrite::Txn(Txn::Batch { ops: Arc::clone(&ops) });
             let request = WriteRequest { write, write_id: write_id.clone() };
             async move { (numbers, ops, coordinator.write(&request, deadline).await) }
         });
@@ -60,24 +63,28 @@ pub(crate) async fn batch(
                     record_position(&at);
                     let ops = BatchedOp::split(outcome, ts, acks);
                     for (number, done) in numbers.into_iter().zip(ops) {
-                        results[number] = Ok(done);
+                        results[number] = Some(Ok(done));
                     }
                 }
                 // The keys belong to several groups now, so nothing was executed.
                 Err(Error::CrossShard) if !deadline.has_passed() => {
-                    left.extend(numbers.into_iter().zip(ops));
+                    left.extend(numbers.into_iter().zip(ops.iter().cloned()));
                 }
                 Err(error) => {
                     if let Some(at) = error.position() {
                         record_position(at);
                     }
                     for number in numbers {
-                        results[number] = Err(error.clone());
+                        results[number] = Some(Err(error.clone()));
                     }
                 }
             }
         }
     }
+
+    let unanswered = || Err(Error::outcome_unknown("the shard returned no result"));
+    let mut results: Vec<_> =
+        results.into_iter().map(|result| result.unwrap_or_else(unanswered)).collect();
 
     // Each group has limited the values that it returns. This limits all of them together.
     let mut budget = TXN_READ_BYTES_MAX;

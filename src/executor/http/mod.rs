@@ -101,7 +101,7 @@ pub(super) fn txn(db: &mut Keyspace<'_>, txn: &Txn) -> Result<Result<TxnOutcome,
         match txn {
             // Each operation of a batch succeeds or fails independently.
             Txn::Batch { ops } => {
-                for op in ops {
+                for op in &**ops {
                     let result = attempt(db, |db| match op {
                         // A page that fails may have recorded why, so its effects are kept.
                         Op::Write { key, write: Write::Restore { restored, merge } } => {

@@ -111,7 +111,11 @@ fn txn() -> impl Strategy<Value = Txn> {
     (vec(op, 1..4), any::<bool>()).prop_map(|(ops, batch)| {
         let compare = Vec::new();
         let otherwise = Vec::new();
-        if batch { Txn::Batch { ops } } else { Txn::Atomic { compare, then: ops, otherwise } }
+        if batch {
+            Txn::Batch { ops: ops.into() }
+        } else {
+            Txn::Atomic { compare, then: ops, otherwise }
+        }
     })
 }
 

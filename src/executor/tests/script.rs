@@ -144,7 +144,7 @@ fn client_write(args: &[&str]) -> ClientWrite {
             ClientWrite::DeleteSpan { span, limit: limit.parse().unwrap(), owner_since: None }
         }
         ["raise-versions", version] => ClientWrite::RaiseVersions(version.parse().unwrap()),
-        ["batch", ref ops @ ..] => ClientWrite::Txn(Txn::Batch { ops: operations(ops) }),
+        ["batch", ref ops @ ..] => ClientWrite::Txn(Txn::Batch { ops: operations(ops).into() }),
         ["txn", ref rest @ ..] => {
             let mut parts = rest.split(|arg| *arg == "then" || *arg == "else");
             let compare = parts.next().unwrap().split(|arg| *arg == ";");

@@ -78,7 +78,7 @@ impl Attempt {
             }
         };
         let lock = [counter(at)].into();
-        let work = Work::Txn(Txn::Batch { ops });
+        let work = Work::Txn(Txn::Batch { ops: ops.into() });
         let key = Some(key);
         let step = TxnOperation {
             txn,

@@ -46,7 +46,7 @@ async fn reads_wait_for_a_transaction_that_may_have_been_acknowledged() {
         subtxn: None,
         lock: [key.clone()].into(),
         waits: true,
-        work: Work::Txn(Txn::Batch { ops }),
+        work: Work::Txn(Txn::Batch { ops: ops.into() }),
         instant: 0,
         ts: None,
         key: None,

@@ -385,7 +385,11 @@ impl CompareBody {
 /// # Errors
 /// The value is invalid or too long.
 pub fn value_of(json: &RawValue, kind: Option<TypeName>, max: usize) -> Result<Value, Error> {
-    let text = || serde_json::from_str::<String>(json.get()).ok();
+    // The JSON is valid, so a string without escapes needs no second parse.
+    let text = || match json.get().strip_prefix('"')?.strip_suffix('"')? {
+        plain if memchr::memchr(b'\\', plain.as_bytes()).is_none() => Some(plain.to_owned()),
+        _ => serde_json::from_str::<String>(json.get()).ok(),
+    };
     let checked = |json: String| {
         let value = Value::new(ValueKind::Json, json.into());
         value.map_err(|error| invalid("value", error.to_string()))

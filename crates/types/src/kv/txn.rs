@@ -2,8 +2,9 @@
 //! succeed or fail independently. In one group, each is one log entry.
 
 use std::fmt;
+use std::sync::Arc;
 
-use serde::{Deserialize, Serialize};
+use serde::{Deserialize, Deserializer, Serialize};
 
 use crate::clock::TimestampMs;
 use crate::item::{Item, Version};
@@ -21,9 +22,9 @@ pub use crate::kv::op_error::OpError;
 pub enum Txn {
     /// Executes each operation independently, in this order, with no other write in between.
     Batch {
-        /// The operations.
-        #[serde(deserialize_with = "bounded::<_, _, TXN_OPS_MAX>")]
-        ops: Vec<Op>,
+        /// The operations. They are shared, because each layer that may retry keeps a copy.
+        #[serde(deserialize_with = "shared_ops")]
+        ops: Arc<[Op]>,
     },
     /// Atomically executes `then` if all of `compare` holds, else `otherwise`.
     Atomic {
@@ -37,6 +38,10 @@ pub enum Txn {
         #[serde(deserialize_with = "bounded::<_, _, TXN_OPS_MAX>")]
         otherwise: Vec<Op>,
     },
+}
+
+fn shared_ops<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Arc<[Op]>, D::Error> {
+    bounded::<_, Vec<Op>, TXN_OPS_MAX>(deserializer).map(Arc::from)
 }
 
 /// A comparison of one key.
