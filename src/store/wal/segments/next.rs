@@ -16,7 +16,7 @@ use crate::store::wal::WalOptions;
 use crate::store::wal::segments::{START, Segment, WAL_FILL_STEP_BYTES};
 
 /// After each step, the filling pauses this many times as long as the step took.
-const PAUSE_FACTOR: u32 = 16;
+const PAUSE_FACTOR: u32 = 8;
 
 /// A segment that is being prepared.
 pub(crate) struct NextSegment {
