@@ -279,6 +279,7 @@ impl Replica {
             max_memory: self.options.max_memory,
             evicts: self.memory_budget.evicts(),
             overridden_flags: self.settings().overridden_flags(),
+            refuses_move: self.memory_budget.refuses_move(),
             disk_full: self.storage.reserve.is_full(),
             disk: Some(self.disk_status()),
             certificate,

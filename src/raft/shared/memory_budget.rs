@@ -52,6 +52,9 @@ const NO_SNAPSHOT: u64 = u64::MAX;
 /// A restore has ended if none of its requests has arrived for this long.
 const RESTORE_GAP_MAX: Duration = Duration::from_secs(5);
 
+/// A move that waits for memory tries again every second. After this time, it must have ended.
+const MOVE_RETRY_MAX: Duration = Duration::from_secs(5);
+
 /// Each replica of this process that writes a snapshot holds a clone.
 static SNAPSHOTS: ProcessLocal<Arc<()>> = ProcessLocal::new(Arc::default);
 
@@ -113,6 +116,8 @@ pub(crate) struct MemoryBudget {
     max: u64,
     /// Whether the last warning said that puts are refused.
     is_exceeded: AtomicBool,
+    /// When the keys of a move were refused, unless later ones were accepted.
+    move_refused_at: Mutex<Option<Instant>>,
     eviction: Mutex<Eviction>,
     eviction_changed: Notify,
     /// How much of this replica's snapshot is written, in [`PERMILLE`], or [`NO_SNAPSHOT`].
@@ -128,6 +133,7 @@ impl MemoryBudget {
         Self {
             max: max.unwrap_or(u64::MAX),
             is_exceeded: AtomicBool::new(false),
+            move_refused_at: Mutex::new(None),
             eviction,
             eviction_changed: Notify::new(),
             snapshot_progress: AtomicU64::new(NO_SNAPSHOT),
@@ -240,9 +246,17 @@ impl MemoryBudget {
         let memory = footprint::accounted();
         let limit = if self.evicts() { self.max } else { memory_for_moves(self.max) };
         if memory > limit {
+            *self.move_refused_at.lock() = Some(host::now());
             return Err(Error::NoCapacity(Space::Memory { max: self.max }));
         }
+        *self.move_refused_at.lock() = None;
         Ok(())
+    }
+
+    /// Whether a move is waiting for memory. The current usage can't tell, because the refused keys
+    /// count while they are in flight.
+    pub(crate) fn refuses_move(&self) -> bool {
+        self.move_refused_at.lock().is_some_and(|at| host::now() < at + MOVE_RETRY_MAX)
     }
 
     /// Checks that there is capacity for restored keys. They may use half of the

@@ -284,7 +284,9 @@ fn show_advice(advice: &ShardingAdvice) -> Vec<String> {
         lines.push(format!("before a second shard, {library} needs: sage ring colocate '{rule}'"));
     }
     for rule in &advice.conflicts {
-        lines.push(format!("a rule splits their queues: sage ring colocate --remove '{rule}'"));
+        lines.push(format!(
+            "the rule {rule} would split a queue: sage ring colocate --remove '{rule}'"
+        ));
     }
     if advice.sampled > 0 {
         lines.push(show_prediction(advice));

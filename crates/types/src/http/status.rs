@@ -149,6 +149,9 @@ pub struct ReplicaStatus {
     pub max_memory: Option<u64>,
     /// Whether it evicts keys at that limit: `maxmemory-policy` allows it, and it has such keys.
     pub evicts: bool,
+    /// Whether it has refused keys of another shard in the last seconds, for lack of memory.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub refuses_move: bool,
     /// The values of its flags that differ from stored cluster settings, by the setting's name.
     #[serde(default)]
     pub overridden_flags: BTreeMap<String, String>,
