@@ -311,7 +311,10 @@ fn a_dropped_write_gets_an_error_is_counted_and_ends_its_pipeline() {
         let metrics = Metrics::of(&cluster.world.http, &url).await;
         let counted = metrics.value("sage_abandoned_writes_total");
         assert!(counted >= Some(3.0), "{counted:?}");
-        assert!(pipelined.lines().all(|reply| reply.starts_with('-')), "{pipelined:?}");
+
+        // `SELECT` was accepted at its admission, before the first write was dropped.
+        let codes: Vec<_> = pipelined.lines().filter_map(|reply| reply.split(' ').next()).collect();
+        assert_eq!(codes, ["-UNAVAILABLE", "+OK", "-UNAVAILABLE", "-UNAVAILABLE"], "{pipelined:?}");
     });
 }
 
