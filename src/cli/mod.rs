@@ -52,11 +52,13 @@ struct Cli {
     /// What to log to stderr: error, warn, info, debug, trace, or a filter such as
     /// `info,sagedb::raft=debug`. By default `info`, and `warn` for `sage dev`
     #[arg(long, global = true, env = "SAGE_LOG", value_name = "FILTER")]
+    #[arg(help_heading = "Logging", hide_short_help = true)]
     log: Option<String>,
     /// The format of log lines
     #[arg(long, global = true, env = "SAGE_LOG_FORMAT", value_name = "FORMAT", default_value = "text", value_parser = one_of(&[
         ("text", LogFormat::Text, ""), ("json", LogFormat::Json, "one object a line")
     ]))]
+    #[arg(help_heading = "Logging", hide_short_help = true)]
     log_format: LogFormat,
     #[command(subcommand)]
     command: CliCommand,
@@ -276,7 +278,7 @@ mod tests {
         Cli::command().debug_assert();
         for command in Cli::command().get_subcommands_mut() {
             let help = command.render_help().to_string();
-            let overview = sagedb_cli::command_line::overview(&Cli::command());
+            let overview = sagedb_cli::help::overview(&Cli::command());
             assert!(overview.contains(&format!("  {} ", command.get_name())), "{overview}");
             assert!(help.contains("Example"), "{help}");
             assert!(help.contains(&format!("sage {}", command.get_name())), "{help}");

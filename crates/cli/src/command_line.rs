@@ -19,6 +19,7 @@ use clap::{Arg, ArgMatches, Command};
 use sagedb_base::planted;
 
 use crate::args::TOKEN;
+use crate::help;
 use crate::keys::lock::LOCK_VERSION;
 use crate::output::Format;
 
@@ -31,25 +32,6 @@ const SERVERS: [&str; 5] = ["dev", "node", "redis-server", "shard", "coordinator
 
 /// How to pass data that looks like a flag.
 const HINT: &str = "write -- before a key or value that begins with a dash";
-
-/// The commands, as `sage --help` lists them.
-const SECTIONS: [(&str, &str); 6] = [
-    ("Run a server", "dev node redis-server shard coordinator"),
-    ("Read and write keys", "get put del touch incr txn batch scan count watch lock"),
-    ("Move and protect data", "migrate backup restore archive"),
-    ("Operate a cluster", "status config user cert member ring cluster route bench"),
-    ("Inspect a stopped replica", "check dump repair"),
-    ("Set up a shell", "completions man"),
-];
-
-/// The list of commands. clap has no sections for them.
-pub fn overview(all: &Command) -> String {
-    let line = |name| Some(format!("  {name:12} {}\n", all.find_subcommand(name)?.get_about()?));
-    let section = |(title, names): (&str, &'static str)| {
-        format!("{title}:\n{}", names.split(' ').filter_map(line).collect::<String>())
-    };
-    SECTIONS.map(section).join("\n")
-}
 
 /// The arguments of the process.
 pub struct CommandLine {
@@ -66,7 +48,14 @@ impl CommandLine {
         let mut ignored = line.variables_without_effect();
         line.command = without_unusable_variables(line.command, &mut ignored);
 
-        let overview = overview(&line.command);
+        // Like Redis, `redis-server` has settings instead of flags.
+        if line.flags().iter().any(|word| word == "-h") {
+            for server in SERVERS.into_iter().filter(|name| *name != "redis-server") {
+                line.command = line.command.mut_subcommand(server, help::shorten);
+            }
+        }
+
+        let overview = help::overview(&line.command);
         line.command = line.command.help_template(format!(
             "{{about}}\n\n{{usage-heading}} {{usage}}\n\n{overview}\nOptions:\n{{options}}{{after-help}}"
         ));

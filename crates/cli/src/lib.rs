@@ -7,6 +7,7 @@
 mod admin;
 pub mod args;
 pub mod command_line;
+pub mod help;
 mod keys;
 pub mod output;
 pub mod progress;

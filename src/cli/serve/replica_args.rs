@@ -28,8 +28,8 @@ pub(crate) struct ReplicaArgs {
     /// effect if it has not
     #[arg(long)]
     moved: bool,
-    /// The number of replicas that must have a write on disk before it is acknowledged. Never less
-    /// than a majority
+    /// The number of replicas that must have a write on disk before it is acknowledged, but never
+    /// less than a majority
     #[arg(long, env = "SAGE_QUORUM", value_name = "N", default_value_t = 1)]
     quorum: u32,
     /// The time between two heartbeats of the leader

@@ -119,8 +119,8 @@ pub(crate) struct ServerArgs {
     /// same zone, and `sage member` warns if a zone has most of a shard
     #[arg(long, env = "SAGE_ZONE", value_name = "NAME", value_parser = args::name)]
     pub(crate) zone: Option<String>,
-    /// Serve a network without a password: listen on other addresses than 127.0.0.1, and answer to
-    /// other names than localhost. Everybody on the network can then read and write
+    /// Serve a network without a password, so that everybody on it can read and write. The server
+    /// may then listen on other addresses than 127.0.0.1, and answers to other names than localhost
     #[arg(long)]
     insecure: bool,
     #[command(flatten)]

@@ -301,6 +301,24 @@ async fn a_mistake_is_one_error_line_and_exit_2() {
 }
 
 #[tokio::test]
+async fn the_short_help_of_a_server_fits_on_a_screen_and_the_long_one_has_all_flags() {
+    let world = World::new();
+    for server in ["dev", "node", "shard", "coordinator"] {
+        let short = world.sage("", &[server, "-h"]).await.exited(0);
+        assert!(short.lines().count() <= 45, "{short}");
+        assert!(short.contains("--port <") && short.contains("Example"), "{short}");
+        assert!(!short.contains("--slow-request"), "{short}");
+
+        let long = world.sage("", &[server, "--help"]).await.exited(0);
+        assert!(long.contains("--slow-request") && long.contains("SAGE_PORT"), "{long}");
+
+        // The flags of the command itself come first.
+        let (_, logging) = long.split_once("\nLogging:\n").expect("a section");
+        assert!(logging.contains("--log-format") && !logging.contains("--port <"), "{long}");
+    }
+}
+
+#[tokio::test]
 async fn a_server_error_is_exit_2() {
     let world = World::new();
     let failing = Fake::Fails(Error::unavailable("no leader yet"));
