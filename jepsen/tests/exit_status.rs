@@ -26,22 +26,26 @@ fn history(read: u64) -> Vec<Value> {
     ]
 }
 
-/// Judges a stored history, by the program itself.
+/// Judges a stored history, by the program itself: given its file, and given its directory.
 fn assert_check(history: &[Value], status: i32, printed: &str) {
-    let file = tempfile::NamedTempFile::new().expect("the temporary directory can be written");
+    let run = tempfile::tempdir().expect("the temporary directory can be written");
+    let file = run.path().join("history.jsonl");
     let lines: Vec<String> = history.iter().map(Value::to_string).collect();
-    std::fs::write(file.path(), lines.join("\n")).expect("the file can be written");
-    let mut jepsen = Command::new(env!("CARGO_BIN_EXE_jepsen"));
-    let output = jepsen.arg("check").arg(file.path()).output().expect("the harness starts");
-    let text = [output.stdout, output.stderr].concat();
-    let text = String::from_utf8_lossy(&text);
-    assert_eq!(output.status.code(), Some(status), "{text}");
-    assert!(text.contains(printed), "{printed:?} is not in:\n{text}");
+    std::fs::write(&file, lines.join("\n")).expect("the file can be written");
+
+    for path in [&*file, run.path()] {
+        let mut jepsen = Command::new(env!("CARGO_BIN_EXE_jepsen"));
+        let output = jepsen.arg("check").arg(path).output().expect("the harness starts");
+        let text = [output.stdout, output.stderr].concat();
+        let text = String::from_utf8_lossy(&text);
+        assert_eq!(output.status.code(), Some(status), "{text}");
+        assert!(text.contains(printed), "{printed:?} is not in:\n{text}");
+    }
 }
 
 #[test]
 fn a_valid_run_ends_with_0_and_an_anomaly_with_1() {
-    assert_check(&history(1), 0, "valid");
+    assert_check(&history(1), 0, "valid (model: linearizability of each key)");
     assert_check(&history(2), 1, "not-linearizable");
 }
 

@@ -62,6 +62,21 @@ pub enum Workload {
     Search,
 }
 
+impl Workload {
+    /// The consistency model that [`check`] holds a history of this workload to.
+    pub fn model(self) -> &'static str {
+        match self {
+            Self::Register | Self::Ledger | Self::Search => "linearizability of each key",
+            Self::Stale => "linearizability of each key, and bounded staleness of stale reads",
+            Self::ListAppend | Self::Bank => "strict serializability",
+            Self::Watch => "exactly-once, ordered delivery of changes",
+            Self::Queue => "at-most-once delivery of jobs, or at-least-once with redelivery",
+            Self::Resend => "monotonic writes",
+            Self::HotKeys => "exactly-once increments",
+        }
+    }
+}
+
 #[derive(Clone, Debug, Default)]
 pub struct Checked {
     pub anomalies: Vec<Anomaly>,

@@ -10,7 +10,7 @@ use checker::names::name_of;
 use clap::{Parser, Subcommand, ValueEnum};
 
 use crate::judge::judge;
-use crate::model::recording::Recording;
+use crate::model::recording::{HISTORY_FILE, Recording};
 use crate::model::results::Verdict;
 use crate::model::setup::{Method, Nemesis, Setup};
 use crate::run::options::Options;
@@ -36,8 +36,8 @@ pub(crate) enum Command {
     Planted(planted::Options),
     /// Judges a stored run again.
     Check {
-        /// The `history.jsonl` of a run.
-        history: PathBuf,
+        /// The directory of a run, or its `history.jsonl`.
+        run: PathBuf,
     },
 }
 
@@ -61,7 +61,7 @@ pub(crate) async fn execute(command: Command) -> Result<Verdict> {
         Command::Test(options) => Ok(run(options).await?.verdict),
         Command::All(options) => all(options).await,
         Command::Planted(options) => planted::find_all(options).await,
-        Command::Check { history } => tokio::task::spawn_blocking(move || check(&history)).await?,
+        Command::Check { run } => tokio::task::spawn_blocking(move || check(&run)).await?,
     }
 }
 
@@ -108,8 +108,9 @@ fn workloads(setup: &Setup) -> Vec<Setup> {
     setups
 }
 
-fn check(history: &Path) -> Result<Verdict> {
-    let results = judge(&Recording::load(history)?);
+fn check(run: &Path) -> Result<Verdict> {
+    let history = if run.is_dir() { run.join(HISTORY_FILE) } else { run.to_owned() };
+    let results = judge(&Recording::load(&history)?);
     say(&summary(&results));
     Ok(results.verdict)
 }

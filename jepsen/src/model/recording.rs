@@ -13,6 +13,9 @@ use serde::{Deserialize, Serialize};
 use crate::model::fault::{Fault, Span};
 use crate::model::setup::Setup;
 
+/// The name of the recording in the directory of its run.
+pub(crate) const HISTORY_FILE: &str = "history.jsonl";
+
 #[derive(Clone, PartialEq, Debug)]
 pub(crate) struct Recording {
     pub(crate) setup: Setup,

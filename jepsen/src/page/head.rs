@@ -32,7 +32,7 @@ pub(super) fn head(results: &Results) -> Markup {
         header class=(name_of(&results.verdict)) {
             p.project { "SageDB fault injection" }
             h1 { (format!("{:?}", results.verdict)) }
-            p.meaning { (meaning) }
+            p.meaning { (meaning) " Model: " (results.setup.workload.model()) "." }
             @for reason in results.reasons.iter().take(LISTED_MAX) {
                 p.reason { (clip(reason, DETAIL_CHARS_MAX)) }
             }

@@ -21,7 +21,7 @@ use tokio::task::JoinSet;
 
 use crate::cluster::{Cluster, Layout, Programs};
 use crate::judge::judge;
-use crate::model::recording::{Disruptions, Evidence, Recording};
+use crate::model::recording::{Disruptions, Evidence, HISTORY_FILE, Recording};
 use crate::model::results::Results;
 use crate::model::setup::{Nemesis, Setup};
 use crate::nemesis::{self, Clocks, Context, SyncDelays};
@@ -73,7 +73,7 @@ pub(crate) async fn run(options: Options) -> Result<Results> {
     let events = recorder.events();
     let faults = recorder.faults();
     let recording = Recording { setup, faults, events, evidence };
-    recording.save(&folder.join("history.jsonl")).context("history.jsonl can't be written")?;
+    recording.save(&folder.join(HISTORY_FILE)).context("the history can't be written")?;
     if let Some(failure) = failure {
         return Err(failure).with_context(|| format!("see {}", folder.display()));
     }

@@ -75,7 +75,8 @@ pub(crate) fn summary(results: &Results) -> String {
         line("recovery", format!("{before}/s before {}, {after}/s after", name_of(nemesis)));
     }
 
-    line("verdict", verdict(results));
+    let model = results.setup.workload.model();
+    line("verdict", format!("{} (model: {model})", verdict(results)));
     lines.join("\n")
 }
 
