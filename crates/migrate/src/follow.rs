@@ -18,7 +18,7 @@ use super::connection::{Reader, RespClient, RespWriter, is_transient, strings};
 use super::indexes::{self, IndexMode};
 use super::progress::SourceCounters;
 use super::source::{MigrationSource, StreamOffset};
-use super::target::{ImportTxn, Importer};
+use super::target::{ImportTxn, Importer, MigrationTarget};
 use super::{BATCH_BYTES, BATCH_COMMANDS, RESTART};
 
 /// The most memory for writes that are not applied yet. Beyond it, backpressure reaches the source.
@@ -28,26 +28,76 @@ pub(super) const BUFFER_COMMANDS: usize = 2_000_000;
 const TRANSACTION_BYTES_MAX: usize = 16 * 1024 * 1024;
 const ACK_INTERVAL: Duration = Duration::from_millis(100);
 const RECONNECT_INTERVAL: Duration = Duration::from_secs(1);
+/// A process that has ended can change its checkpoint only once more.
+const RESUME_ATTEMPTS_MAX: usize = 3;
 
 /// Where the replay continues.
 pub(super) struct ReplayCheckpoint {
     pub(super) position: StreamOffset,
     pub(super) database: u8,
+    /// The fencing token of the process that replays: see [`resume`]. The first process has 0.
+    pub(super) owner: u64,
 }
 
 impl ReplayCheckpoint {
-    pub(super) fn parse(text: &str) -> Option<Self> {
+    fn parse(text: &str) -> Option<Self> {
         let fields: Vec<_> = text.split(' ').collect();
-        let ["stream", history, offset, database] = fields[..] else { return None };
+        let ["stream", history, offset, database, ref rest @ ..] = fields[..] else { return None };
         let position = StreamOffset { history: history.into(), offset: offset.parse().ok()? };
-        Some(Self { position, database: database.parse().ok()? })
+        // Older versions stored no owner.
+        let owner = rest.first().unwrap_or(&"0").parse().ok()?;
+        Some(Self { position, database: database.parse().ok()?, owner })
     }
 }
 
 impl Display for ReplayCheckpoint {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "stream {} {} {}", self.position.history, self.position.offset, self.database)
+        let Self { position: StreamOffset { history, offset }, database, owner } = self;
+        write!(f, "stream {history} {offset} {database} {owner}")
     }
+}
+
+/// Takes over the replay of a source from an earlier process.
+///
+/// The last batch of that process may still be on its way. If it committed after we have read the
+/// checkpoint, our first batch would be refused. So we first put our own token into the
+/// checkpoint, after which the late batch is refused instead.
+pub(super) async fn resume<'a>(
+    target: &'a MigrationTarget,
+    source: &'a MigrationSource,
+) -> anyhow::Result<(Importer<'a>, ReplayCheckpoint)> {
+    let name = &source.slots;
+    for _ in 0..RESUME_ATTEMPTS_MAX {
+        let stored = target.checkpoint(name).await?;
+        let mut at = ReplayCheckpoint::parse(&stored)
+            .with_context(|| format!("a checkpoint is missing; {RESTART}"))?;
+
+        // A process that was given the wrong source must not fence a healthy migration.
+        let continued = source.until_failover(continue_at(source, &mut at.position)).await;
+        drop(continued.with_context(|| source.primary().to_string())?);
+
+        at.owner = getrandom::u64()?;
+        let mut importer = Importer::new(target, name, stored.clone());
+        let fence = ImportTxn { commands: Vec::new(), checkpoint: at.to_string() };
+        let Err(error) = importer.apply(&[fence]).await else { return Ok((importer, at)) };
+        if target.checkpoint(name).await? == stored {
+            return Err(error);
+        }
+    }
+    bail!("another `sage migrate` is running; stop it first")
+}
+
+/// Asks the source for its writes after `position`.
+async fn continue_at(
+    source: &MigrationSource,
+    position: &mut StreamOffset,
+) -> anyhow::Result<RespClient> {
+    source.resume(position).await?.with_context(|| {
+        format!(
+            "it no longer has all writes that SageDB lacks; raise its repl-backlog-size, and \
+             {RESTART}"
+        )
+    })
 }
 
 /// A command of the stream.
@@ -73,9 +123,7 @@ pub(super) async fn receive(
             {
                 connection
             } else {
-                source.resume(&mut position).await?.with_context(|| {
-                    format!("it no longer has all writes that SageDB lacks; raise its repl-backlog-size, and {RESTART}")
-                })?
+                continue_at(source, &mut position).await?
             };
             tokio::select! {
                 failed = read(&mut reader, &mut position, &memory, &sender) => failed,

@@ -339,10 +339,7 @@ impl Migration {
 
         // A resumed migration has its copy already, and continues at the stored checkpoint.
         let Some(attempt) = &self.attempt else {
-            let stored = self.target.checkpoint(&source.slots).await?;
-            let at = ReplayCheckpoint::parse(&stored)
-                .with_context(|| format!("a checkpoint is missing; {RESTART}"))?;
-            let mut importer = Importer::new(&self.target, &source.slots, stored);
+            let (mut importer, at) = follow::resume(&self.target, source).await?;
             let receive = follow::receive(side, None, at.position.clone(), sender);
             return tokio::try_join!(receive, follow(&mut importer, at)).map(drop);
         };
@@ -368,7 +365,7 @@ impl Migration {
             self.copy_indexes(source, &mut importer).await?;
             let database =
                 load::load(file, &mut importer, attempt, self.value_bytes_max, counters).await?;
-            let at = ReplayCheckpoint { position, database };
+            let at = ReplayCheckpoint { position, database, owner: 0 };
             let loaded = ImportTxn { commands: Vec::new(), checkpoint: at.to_string() };
             importer.apply(&[loaded]).await?;
 

@@ -185,6 +185,40 @@ async fn a_migration_survives_its_own_crash_and_a_failover_and_applies_each_writ
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs Redis 8.8"]
+async fn a_resumed_migration_fences_the_last_batch_of_its_predecessor() {
+    let mut world = World::new();
+    // A ping would move the checkpoint, too.
+    let old = start_redis(&mut world, &["--repl-ping-replica-period", "3600"]).await;
+    let dev = world.start_dev(1).await;
+    let (launch, mut first) = migrate(&world, "first", &old.url, &dev.url);
+    until_logged(&launch, "safe to switch").await;
+    first.kill();
+    let key = keyspace::redis::names::checkpoint(b"");
+    let checkpoint = world.sage(&dev.url, &["get", key.as_str()]).await.exited(0);
+    assert!(checkpoint.starts_with("stream "), "{checkpoint}");
+
+    let (launch, _second) = migrate(&world, "second", &old.url, &dev.url);
+    until_logged(&launch, "safe to switch").await;
+    let mut late = cmd("SAGE.CHECKPOINT");
+    late.arg(("", checkpoint.trim_end(), "stream late 1 0"));
+    let refusal = late.exec(&mut redis(&dev.url)).expect_err("the checkpoint has changed");
+    assert_eq!(refusal.code(), Some("CHECKPOINT"));
+
+    // A migration from another Redis fails before it fences this one.
+    let other = start_redis(&mut world, &[]).await;
+    let mistaken = world.sage(&dev.url, &["migrate", &other.url]).await;
+    assert_eq!(mistaken.code, Some(2), "{mistaken:?}");
+
+    call(&mut redis(&old.url), "INCR counter");
+    until("the write arrives", async || match redis(&dev.url).get::<_, u64>("counter") {
+        Ok(1) => Ok(()),
+        other => Err(format!("{other:?}")),
+    })
+    .await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs Redis 8.8"]
 async fn a_key_whose_life_is_extended_during_a_pause_is_not_lost() {
     let mut world = World::new();
     let old = start_redis(&mut world, &["--repl-diskless-sync", "no"]).await;
