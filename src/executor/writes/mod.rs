@@ -54,7 +54,7 @@ use crate::store::state::State;
 /// How often one pipeline pauses for parked commands. Each pause logs its replies so far.
 const PAUSES_MAX: usize = 64;
 /// The most bytes of replies that the pauses of one pipeline log again.
-const REPEATED_BYTES_MAX: usize = 8 * 1024 * 1024;
+const RELOGGED_BYTES_MAX: usize = 8 * 1024 * 1024;
 
 /// The ids that deduplicate a write.
 #[derive(Default)]
@@ -250,7 +250,7 @@ impl Executor {
             };
 
             repeated_bytes += earlier.iter().map(Reply::held_bytes).sum::<usize>();
-            if repeated_bytes > REPEATED_BYTES_MAX {
+            if repeated_bytes > RELOGGED_BYTES_MAX {
                 break;
             }
 
