@@ -213,8 +213,8 @@ fn check_queues(advice: &ShardingAdvice, urls: &[String]) -> Result<(), Error> {
 
     Err(refused(format!(
         "no hash tag or colocation rule keeps the keys of {libraries} together, so a second shard \
-         can slow down or stop their queues; rules can be changed only now, with {}; to go on without them, run \
-         `sage ring add --force {}`",
+         can slow down or stop their queues; rules can be changed only now, with {}; to go on \
+         without them, run `sage ring add --force {}`",
         commands.join(" and "),
         urls.join(",")
     )))
