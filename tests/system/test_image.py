@@ -9,7 +9,7 @@ import pytest
 
 from support.containers import Container, Image
 from support.nodes import SAGE
-from support.processes import TIMEOUT, CommandError, run, until
+from support.processes import ROOT, TIMEOUT, CommandError, run, until
 from support.programs import start_redis
 
 pytestmark = pytest.mark.long(part="image")
@@ -111,6 +111,15 @@ def volume(tmp_path):
     path = tmp_path / "volume"
     path.mkdir(mode=0o755)
     return path
+
+
+def test_the_default_build_stage_compiles_a_program_that_serves(processes, volume, tmp_path):
+    image = Image(tmp_path, from_source=True)
+    container = Container(image, processes, volume).start().until_healthy()
+    assert container.exec("redis-cli", "incr", "starts") == "1"
+
+    commit = run("git", "rev-parse", "--short=7", "HEAD", cwd=ROOT).strip()
+    assert commit in container.exec("sage", "--version")
 
 
 @pytest.mark.parametrize("service", SERVICES.values(), ids=SERVICES)

@@ -1,4 +1,4 @@
-"""Builds the last stage of deploy/Containerfile, and runs it without a daemon. This needs root."""
+"""Builds deploy/Containerfile, and runs it without a daemon. This needs root."""
 
 import json
 import os
@@ -24,18 +24,26 @@ def debian():
 
 
 class Image:
-    def __init__(self, directory, *build_options):
+    """Has the program of the other tests, or with `from_source` the one of its own build stage."""
+
+    def __init__(self, directory, *build_options, from_source=False):
         assert os.geteuid() == 0, "only root can give volumes to other users"
         storage = ["--root", directory / "root", "--runroot", directory / "run", "--storage-driver", "vfs"]
         self.buildah = ["buildah", *storage]
 
         self.create_from_files("base", debian(), "/")
-        self.create_from_files("prebuilt", SAGE, "/src/target/dist/sage")
-        stages = ["--build-arg", "BASE=localhost/base", "--build-arg", "PROGRAM=localhost/prebuilt"]
+        stages = ["--build-arg", "BASE=localhost/base"]
+        if from_source:
+            stages += self.create_rust_image()
+        else:
+            self.create_from_files("prebuilt", SAGE, "/sage")
+            stages += ["--build-arg", "PROGRAM=localhost/prebuilt"]
+
         # Only Docker's format has health checks.
         options = ["--isolation", "chroot", "--format", "docker", "--pull-never", "--tag", "sagedb"]
         options += build_options
-        run(*self.buildah, "build", *stages, *options, "--file", ROOT / "deploy/Containerfile", ROOT)
+        file = ROOT / "deploy/Containerfile"
+        run(*self.buildah, "build", *stages, *options, "--file", file, ROOT, timeout=3000)
 
         self.config = json.loads(run(*self.buildah, "inspect", "--type", "image", "sagedb"))["Docker"][
             "config"
@@ -45,6 +53,26 @@ class Image:
         # Otherwise, buildah mounts a volume of its own over that of the test.
         run(*self.buildah, "config", "--volume", "/data-", self.instance)
         self.files = Path(run(*self.buildah, "mount", self.instance).strip())
+
+    def create_rust_image(self):
+        """Replaces the official image by our compiler and crates. Returns the options that use it."""
+        toolchain = Path(run("rustc", "--print", "sysroot").strip())
+        container = run(*self.buildah, "from", "--pull-never", "localhost/base").strip()
+        for folder in ["bin", "lib"]:
+            run(*self.buildah, "copy", container, toolchain / folder, f"/usr/local/{folder}")
+        run(
+            *self.buildah,
+            "config",
+            "--env",
+            "CARGO_HOME=/cargo",
+            "--env",
+            "CARGO_NET_OFFLINE=true",
+            container,
+        )
+        run(*self.buildah, "commit", "--rm", container, "rust")
+
+        registry = Path(os.environ.get("CARGO_HOME", Path.home() / ".cargo")) / "registry"
+        return ["--build-arg", "RUST=localhost/rust", "--volume", f"{registry}:/cargo/registry"]
 
     def create_from_files(self, name, source, destination):
         container = run(*self.buildah, "from", "scratch").strip()
