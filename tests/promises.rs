@@ -9,6 +9,7 @@ mod archive;
 mod cluster;
 mod durability;
 mod http;
+mod links;
 mod networks;
 mod operations;
 mod readme;
