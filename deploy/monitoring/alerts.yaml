@@ -297,7 +297,7 @@ groups:
           description: >-
             None of them was acknowledged, and a client that has timed out usually resends its write. But a
             program that doesn't read its replies has lost it. The node's log has the clients' addresses
-            (see "Timeouts and resends" in docs/redis.md).
+            (see "Timeouts and resends" in docs/redis-errors.md).
 
       # Something is set up wrong.
 

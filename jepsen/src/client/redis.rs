@@ -20,7 +20,7 @@ use tokio::task::JoinSet;
 
 use crate::client::{Access, Compare, OVERDUE, Op, OpResult, Outcome, Reply, Request, Server, Txn};
 
-/// How long a command may wait for a busy group (`docs/redis.md`, "Overload").
+/// How long a command may wait for a busy group (`docs/redis-errors.md`, "Overload").
 const QUEUED_MAX: Duration = Duration::from_secs(60);
 
 /// More redirections of one call are a loop.
