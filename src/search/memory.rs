@@ -41,6 +41,7 @@ impl MemoryAccount {
             pending += stats.pending_bytes + version.unscanned_keys(map) * version.bytes_per_key;
         }
 
+        // Without this, defragmentation would mistake the memory of the graphs for waste.
         let native_bytes = i64::try_from(native).unwrap_or(0);
         heap::count_external(native_bytes - self.native_bytes);
         self.native_bytes = native_bytes;

@@ -210,6 +210,7 @@ pub enum KeysMoved {
 
 impl KeysMoved {
     /// Whether the keys of a filter share a token, and have departed.
+    /// The keys are hashed again for each move, because the partitioner may have changed.
     pub fn takes_away(&self, filter: &Filter) -> bool {
         let Self::Departed { ranges, partitioner, .. } = self else { return false };
         filter.representative().is_some_and(|key| contains(&ranges.0, partitioner.token(&key)))

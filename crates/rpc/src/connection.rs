@@ -264,7 +264,8 @@ impl fmt::Debug for FrameWriter {
 /// no other task can run, it continues at once.
 ///
 /// Any other event that wakes the writing task ends its yield early, so it should wait for little
-/// else.
+/// else. For example, if the task that writes replies also waited for finished calls, it would
+/// gather only a few. `tests/gathering.rs` counts socket writes to catch that.
 pub async fn gather(queued: impl Fn() -> usize) {
     let mut before = queued();
     for _ in 0..GATHER_MAX {

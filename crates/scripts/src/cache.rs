@@ -1,7 +1,7 @@
 //! An LRU cache of scripts, by hash.
 //!
 //! Those of `SCRIPT LOAD` are also stored in the cluster, where every node finds them again; see
-//! `resp/session/scripts.rs`.
+//! `src/resp/commands/scripts.rs`.
 
 use std::collections::HashMap;
 use std::sync::Arc;

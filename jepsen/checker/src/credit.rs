@@ -1,6 +1,8 @@
 //! Checks banks that allow overdrafts: every payment takes effect once, on the balances that its
 //! predecessors left.
 //!
+//! Accounts start at 0 and may be overdrawn, because `MULTI` without `WATCH` has no conditions.
+//!
 //! A client sends only the amount of a [`Payment`], and the reply says what it wrote. Replies show
 //! states of accounts: a read one for each account, a payment two, before and after it. All replies
 //! must agree on each version of an account. [`order`](crate::order) compares the versions with

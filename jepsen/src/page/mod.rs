@@ -27,6 +27,9 @@ use crate::page::points::{Point, points};
 use crate::page::rates::{Rates, rates};
 
 /// Apache-2.0, see `vendor/LICENSE`.
+///
+/// To update it, run `npm pack echarts@VERSION`, and copy `dist/echarts.min.js` and the license
+/// files. Then look at a `report.html`; `jepsen planted` makes some with anomalies.
 const LIBRARY: &str = include_str!("vendor/echarts.min.js");
 const SCRIPTS: [&str; 2] = [include_str!("charts.js"), include_str!("timeline.js")];
 const STYLE: &str = include_str!("page.css");

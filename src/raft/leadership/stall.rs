@@ -7,6 +7,8 @@
 //!    receiving new bytes. A thin link, a slow disk and a snapshot are not starvation.
 //! 2. A leader *stalls* if too many followers starve for a majority to remain, and if a majority
 //!    without the leader responds.
+//!
+//! The followers count the bytes, because the leader's kernel accepts them even if they are lost.
 
 use std::collections::VecDeque;
 use std::time::Duration;

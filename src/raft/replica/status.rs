@@ -305,7 +305,8 @@ impl Replica {
         listed.try_into().ok()
     }
 
-    /// See [`ReplicaStatus::waiting_to_join`].
+    /// See [`ReplicaStatus::waiting_to_join`]. This shows a missing member even if no member has
+    /// restarted with a longer list. `listed_members` shows it even if it is not running.
     fn waiting_to_join(&self) -> Vec<String> {
         let mut urls = self.group.formation.lock().refused_joins.recent(host::now());
         let members = self.group.members();

@@ -3,7 +3,7 @@
 //!
 //! # Example
 //!
-//! 1. The leader A pops a job of 1 MB. Its log entry says only that the pop has executed.
+//! 1. The leader A pops a job of 2 MiB. Its log entry says only that the pop has executed.
 //! 2. A hands over to B, or its connection breaks, before the job has reached the worker's node.
 //! 3. The node sends the pop again. B's reply proves that the pop is committed, but has no job.
 //! 4. The node asks all members for the result, and A has it.

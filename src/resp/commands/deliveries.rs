@@ -15,6 +15,8 @@
 //! Until then, the node extends the leader's timeout. That ends with the connection, which is
 //! closed if its client stops reading (`connection/sending.rs`).
 //!
+//! A probe asks the kernel, because after a pause, the runtime fires timers before it sees a close.
+//!
 //! Other pops have no copy. One that has served a client who had already left is undone by a push.
 
 use std::collections::VecDeque;

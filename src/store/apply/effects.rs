@@ -21,6 +21,8 @@ pub(super) fn apply(state: &mut State, effect: &Effect, ts: TimestampMs) {
     let ts = if planted::bug(Bug::OwnClock) { SystemClock.now_ms() } else { ts };
     let Effect { key, op, version, event } = effect;
 
+    // A salvaged state checks for lost keys here, because all effects pass this point, including
+    // those of prepared transactions and of redelivered elements.
     if let Some(lost) = &mut state.lost
         && !Arc::make_mut(lost).admit(effect)
     {

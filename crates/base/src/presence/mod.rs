@@ -21,6 +21,9 @@
 //! sends the writes of several clients runs on behalf of all. Each attempt to send a write begins
 //! with [`check`]. The server's own writes have no clients, and are never dropped.
 //!
+//! The clients are in a task-local variable, so that a new command is covered by default. With an
+//! argument, every command that writes would have to pass them on.
+//!
 //! `docs/decisions/abandoned-writes.md` has the reasons.
 
 mod early_close;

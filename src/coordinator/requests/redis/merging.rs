@@ -432,6 +432,7 @@ fn split_failed(waiters: &mut [TxnWaiter], stop: &TxnStop, suspect: Option<UnitI
                 waiter.units.truncate(before.max(1));
             }
         }
+        // Several units shared the failing step. With steps of their own, one becomes the suspect.
         None if is_due_to_unit && !was_stepwise => {
             for waiter in waiters {
                 waiter.is_stepwise = true;

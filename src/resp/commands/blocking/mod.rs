@@ -135,7 +135,8 @@ impl Client {
         let BlockSignals { cancel, client_left } = signals;
         let until = Instant::now() + timeout.min(TIMEOUT_MAX);
 
-        // `WAIT` and `WAITAOF` wait for replicas, not for keys.
+        // `WAIT` and `WAITAOF` wait for replicas, not for keys. A switchover doesn't cut them
+        // short, because a low count would be an error for a client that stays.
         if call.args.command().is_some_and(|command| matches!(command.run, Run::Session)) {
             let waited = if self.has_written() {
                 self.wait(&call.args, until, client_left, self.until_counting_ends(cancel)).await
