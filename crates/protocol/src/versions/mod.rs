@@ -21,10 +21,10 @@
 //! - What an existing action does, and what a snapshot contains, may change only from a level on
 //!   (`store::state::State::level`).
 //!
-//! SageDB 0.1.0 to 0.4.0 have the versions 1 to 4, and 0.5.0 still has 4. Version 5 has changed
-//! existing messages, so it is supported alone. Processes below [`OLDEST`] are refused. Their data
-//! is read, and a leader raises its level to [`OLDEST`] before it executes anything. So only code
-//! that reads or replays files needs to know lower levels.
+//! SageDB 0.1.0 to 0.4.0 have the versions 1 to 4, and 0.5.0 still has 4. 0.6.0 has version 5,
+//! which changed existing messages, so it is supported alone. Processes below [`OLDEST`] are
+//! refused. Their data is read, and a leader raises its level to [`OLDEST`] before it executes
+//! anything. So only code that reads or replays files needs to know lower levels.
 //!
 //! [`ReplicaStatus`]: sagedb_types::http::ReplicaStatus
 
