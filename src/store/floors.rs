@@ -41,9 +41,39 @@ fn bucket(key: &Key) -> usize {
 
 #[cfg(test)]
 mod tests {
+    use keyspace::effect::EffectOp;
+    use sagedb_types::item::Expiry;
+    use sagedb_types::value::Value;
+
     use super::*;
     use crate::store::state::State;
-    use crate::store::testing::write;
+    use crate::store::testing::{apply_action, commit, next_effect, write};
+
+    #[test]
+    fn a_key_that_came_and_went_below_the_version_floor_is_noticed() {
+        let keys = [Key::new("job").expect("a key")];
+        for expires in [Expiry::NEVER, Expiry::after(0, 5)] {
+            // A transaction chooses its version, and then another key raises the floor.
+            let mut state = State::default();
+            let put = EffectOp::Put { value: Value::text("1"), expires };
+            let late = next_effect(&state, "job", put);
+            let before = state.absence(&keys);
+            for text in [Some("1"), Some("2"), Some("3"), Some("4"), None] {
+                write(&mut state, "other", text);
+            }
+            assert_eq!(state.absence(&keys), before, "only another key was deleted");
+
+            let floor = state.version_floor;
+            apply_action(&mut state, 1, commit(vec![late]));
+            if expires == Expiry::NEVER {
+                write(&mut state, "job", None);
+            } else {
+                state.clock = 10;
+            }
+            assert_eq!(state.version_floor, floor);
+            assert_ne!(state.absence(&keys), before, "{expires:?}");
+        }
+    }
 
     #[test]
     fn only_a_value_that_came_and_went_changes_the_floor_of_a_key() {

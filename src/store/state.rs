@@ -454,6 +454,23 @@ impl State {
         versions.fold(self.version_floor, Version::max)
     }
 
+    /// A hash that changes if one of `keys` that has no value gets one and loses it again.
+    ///
+    /// [`State::version_floor`] can't show that. A cross-shard transaction may have chosen the
+    /// key's version while the floor was lower, and then the deletion doesn't raise it.
+    pub fn absence(&self, keys: &[Key]) -> u64 {
+        let mut hash = 0;
+        for key in keys {
+            let header = self.map.header(key);
+            if header.as_ref().is_none_or(|header| header.expires.has_passed(self.clock)) {
+                // An expired value raises the floor only when an entry removes it.
+                let expired = header.map(|header| header.version);
+                hash = hash_with_seed(hash, &(self.floors.of(key), expired));
+            }
+        }
+        hash
+    }
+
     /// An upper bound on the size of a snapshot before compression, in bytes.
     pub fn snapshot_bytes_max(&self) -> u64 {
         self.map.bytes() + self.keys() * RECORD_OVERHEAD_BYTES + self.dedup.memory()

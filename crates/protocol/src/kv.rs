@@ -7,7 +7,7 @@ use keyspace::encoding::bounded::bounded;
 use sagedb_base::limits::{MIN_INDEXES_MAX, TXN_KEYS_MAX};
 use sagedb_types::clock::TimestampMs;
 use sagedb_types::error::Error;
-use sagedb_types::item::{Item, Version};
+use sagedb_types::item::Item;
 use sagedb_types::key::Key;
 use sagedb_types::kv::consistency::{Consistency, GroupIndex};
 use sagedb_types::kv::txn::{OpResult, Txn, TxnOutcome};
@@ -200,8 +200,8 @@ pub struct ReadAll {
     /// The value of each key, if it has one.
     #[serde(deserialize_with = "bounded::<_, _, TXN_KEYS_MAX>")]
     pub items: Vec<Option<Item>>,
-    /// The highest version of any deleted key.
-    pub version_floor: Version,
+    /// A hash that changes if one of the keys without a value gets one and loses it again.
+    pub absence: u64,
 }
 
 /// The result of a batch over several groups.

@@ -133,10 +133,8 @@ fn agree(old: &ReadAll, new: &ReadAll) -> bool {
     let item = |item: &Option<Item>| item.as_ref().map(|item| (item.version, item.expires));
     let unchanged = old.items.iter().map(item).eq(new.items.iter().map(item));
 
-    // A key without a value may have had one in between. But when a key loses its value, the
-    // version floor of its group rises.
-    let is_complete = || new.items.iter().all(Option::is_some);
-    unchanged && (old.version_floor == new.version_floor || is_complete())
+    // A key without a value may have had one in between.
+    unchanged && old.absence == new.absence
 }
 
 /// Executes the transaction on a state that contains only its keys.
@@ -160,7 +158,7 @@ mod tests {
     use super::*;
 
     /// One key, with this version and expiry time if it has a value.
-    fn read(item: Option<(Version, u64)>, version_floor: Version) -> ReadAll {
+    fn read(item: Option<(Version, u64)>, absence: u64) -> ReadAll {
         let item = item.map(|(version, expires)| Item {
             value: Value::text("v"),
             ts: 0,
@@ -168,7 +166,7 @@ mod tests {
             expires: Expiry::after(0, expires),
         });
         let at = GroupIndex { group: "g".into(), index: 7 };
-        ReadAll { at, now: 0, items: vec![item], version_floor }
+        ReadAll { at, now: 0, items: vec![item], absence }
     }
 
     #[test]
@@ -176,7 +174,6 @@ mod tests {
         let key = Some((3, 60));
         for (old, new, expected, case) in [
             (read(key, 2), read(key, 2), true, "nothing has changed"),
-            (read(key, 2), read(key, 9), true, "another key was deleted"),
             (read(key, 2), read(Some((4, 60)), 2), false, "the key was written"),
             (read(key, 2), read(Some((3, 61)), 2), false, "it lives longer"),
             (read(key, 2), read(None, 4), false, "it was deleted"),

@@ -86,18 +86,8 @@ impl Replica {
             items.push(item.map(|item| time.dates.export(item)));
         }
 
-        // The floor of the state does not include expired values until an entry removes them.
-        let mut version_floor = state.version_floor;
-        for key in keys {
-            if let Some(header) = state.map.header(key)
-                && header.expires.has_passed(state.clock)
-            {
-                version_floor = version_floor.max(header.version + 1);
-            }
-        }
-
         self.check_trusted()?;
-        Ok(ReadAll { at, now, items, version_floor })
+        Ok(ReadAll { at, now, items, absence: state.absence(keys) })
     }
 
     /// Logs the time if one of these keys is due, but the log doesn't say so yet.
