@@ -158,7 +158,7 @@ pub(crate) async fn run(replica: Replica) {
             (0, Some(snapshot_last.map_or(0, |last| last + 1)))
         } else if has_lasting_excess {
             (0, unarchived)
-        } else if excess > 0 || is_tight || schedule.frees_log {
+        } else if excess > 0 || is_tight || schedule.should_purge() {
             (0, unarchived.into_iter().chain(first_unreplicated(group)).min())
         } else if options.archive.is_some() {
             (options.keep_log_entries, unarchived)
@@ -247,7 +247,7 @@ struct SnapshotSchedule {
     state_range: Option<(u64, u64)>,
     /// As the greatest size, but including the time before the replica has started.
     peak_bytes: u64,
-    /// Whether the last snapshot was started in order to purge the log before it.
+    /// Whether the last snapshot was requested, or started after most of the data was gone.
     frees_log: bool,
 }
 
@@ -281,6 +281,14 @@ impl SnapshotSchedule {
         deleted > self.state_bytes.max(DELETED_BYTES_MIN)
     }
 
+    /// Whether to purge all of the log that the newest snapshot covers.
+    ///
+    /// A snapshot that was due for another reason may have captured the state after a `FLUSHALL`
+    /// already. Then no further one follows, so this must not depend only on the reason.
+    fn should_purge(&self) -> bool {
+        self.frees_log || self.is_mostly_gone()
+    }
+
     /// Whether a snapshot would free space, if the newest one has `snapshot_bytes`: the state has
     /// shrunk, or a part of the log has added no data.
     fn frees_space(&self, snapshot_bytes: u64) -> bool {
@@ -310,8 +318,8 @@ impl SnapshotSchedule {
         if self.covered.is_none() {
             self.covered = Some(self.bytes);
             self.state_range = Some((self.state_bytes, self.state_bytes));
+            self.frees_log = frees_log || self.is_mostly_gone();
             self.peak_bytes = self.state_bytes;
-            self.frees_log = frees_log;
         }
     }
 
@@ -384,6 +392,21 @@ mod tests {
             assert_eq!(schedule.is_mostly_gone(), is_gone, "{sizes:?}");
             schedule.record_start(is_gone);
             assert!(!schedule.is_mostly_gone());
+        }
+    }
+
+    #[test]
+    fn the_log_is_purged_if_a_flush_coincides_with_a_regular_snapshot() {
+        const DATA: u64 = 100 * 1024 * 1024;
+        // The sizes of the state before the snapshot is started, and after that.
+        for (before, after, purges) in [(0, 0, true), (DATA, 0, true), (DATA, DATA, false)] {
+            let mut schedule = SnapshotSchedule::new(LIMIT, LIMIT);
+            schedule.observe(DATA);
+            schedule.observe(before);
+            schedule.record_start(false);
+            schedule.observe(after);
+            schedule.record_completion();
+            assert_eq!(schedule.should_purge(), purges, "{before}, {after}");
         }
     }
 
