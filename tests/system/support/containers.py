@@ -37,7 +37,7 @@ class Image:
             stages += self.create_rust_image()
         else:
             self.create_from_files("prebuilt", SAGE, "/sage")
-            stages += ["--build-arg", "PROGRAM=localhost/prebuilt"]
+            stages += ["--build-context", "build=container-image://localhost/prebuilt"]
 
         # Only Docker's format has health checks.
         options = ["--isolation", "chroot", "--format", "docker", "--pull-never", "--tag", "sagedb"]
