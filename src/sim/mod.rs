@@ -72,6 +72,9 @@ const HEALING_MS_MAX: u64 = 60_000;
 const FAILOVER_MS_MAX: u64 = 5_000;
 /// Slow disks add this many syncs to it: an election takes several, and may have to be repeated.
 const FAILOVER_SYNCS_MAX: u64 = 15;
+/// Distance adds this many round trips. After a repeated election, the leader may need a binary
+/// search for the point at which a follower's log diverges.
+const FAILOVER_ROUND_TRIPS_MAX: u64 = 10;
 /// Keys with a time to live of two seconds are written and gone after this time.
 const EXPIRY_MS_MAX: u64 = 20_000;
 /// When clients and coordinators have stopped, new coordinators end all open transactions within
@@ -356,7 +359,10 @@ impl SimRun {
     /// Checks liveness: cuts off the leader of each group that can spare one, without a reset of
     /// any connection. Another leader must commit an entry in time.
     fn check_failover(&mut self) {
-        let bound_ms = FAILOVER_MS_MAX + FAILOVER_SYNCS_MAX * self.conditions.slowest_sync_ms();
+        let bound_ms = FAILOVER_MS_MAX
+            + FAILOVER_SYNCS_MAX * self.conditions.slowest_sync_ms()
+            + FAILOVER_ROUND_TRIPS_MAX * self.net.longest_round_trip_ms();
+
         for group in 0..self.invariants.len() {
             let members = |run: &Self| {
                 let members = run.nodes.iter().filter(|node| node.group() == Some(group));

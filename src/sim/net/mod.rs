@@ -294,6 +294,11 @@ impl Net {
         (state.distances, state.clients) = (distances, clients);
     }
 
+    /// The round-trip time between the two farthest zones.
+    pub(in crate::sim) fn longest_round_trip_ms(&self) -> u64 {
+        self.lock().distances.into_iter().max().unwrap_or(0)
+    }
+
     /// Limits the bandwidth of these links, and of no others.
     pub(in crate::sim) fn set_bandwidths(
         &self,
