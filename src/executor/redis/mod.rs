@@ -131,7 +131,7 @@ impl<'a> UnitRunner<'a> {
                 }
             }
             let is_split = planted::bug(Bug::SplitPipeline)
-                && bytes > bytes_max / 16
+                && bytes > knobs::SMALL_ANSWER_BYTES_MAX.get()
                 && db.writes().effects().is_empty();
             if bytes > bytes_max || is_split {
                 break;
