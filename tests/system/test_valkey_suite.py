@@ -47,17 +47,18 @@ def test_each_test_that_passes_only_with_redis_has_a_known_reason(cluster, sourc
     units = options.unit or all_units(source)
     tests = 0
     failures = set()
+    passes = set()
     with ThreadPoolExecutor(os.cpu_count()) as pool:
         results = pool.map(lambda unit: run_with_both(cluster, source, unit, skipped), units)
         for unit, (with_redis, with_sage) in zip(units, results, strict=True):
             tests += len(with_redis)
             failures |= with_redis - with_sage
+            passes |= with_sage
             for name in sorted(with_redis - with_sage - expected):
                 print(f"{unit}: unexpected failure: {name}")
 
-    if not options.unit:
-        for name in sorted(expected - failures):
-            print(f"passes now: {name}")
+    for name in sorted((expected & passes) - failures):
+        print(f"passes now: {name}")
     print(f"of {tests} Valkey tests that pass with Redis, {len(failures)} fail")
 
     assert tests > 0
