@@ -445,19 +445,44 @@ async fn a_client_may_send_and_close_during_a_handover() {
     panic!("each round of handovers has dropped a write");
 }
 
-/// Its clients can't have written at another node.
+/// The connections don't resume in the order in which their writes were sent.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_frozen_lone_node_executes_the_writes_of_departed_clients() {
+async fn a_frozen_lone_node_drops_the_writes_of_departed_clients() {
     let mut world = World::new();
     let mut node = nodes(&mut world, 1, &[]).await.remove(0);
     let process = node.process.as_mut().expect("it runs");
+    let writes = Abandoned::all_kinds("key");
+    let mut departed: Vec<Raw> = writes.iter().map(|write| write.connect(&node.url)).collect();
 
     process.signal(Signal::STOP);
-    drop(Raw::sending(&node.url, "RPUSH jobs x\r\n"));
+    for (client, write) in departed.iter_mut().zip(&writes) {
+        client.send(&write.request);
+    }
     sleep(GAP).await;
+    departed.iter_mut().for_each(Raw::half_close);
+
+    let mut patient = connect(&node.url);
+    for write in &writes {
+        patient.send(&format!("SELECT {}", write.database));
+        patient.send(&write.overwrite);
+    }
     process.signal(Signal::CONT);
 
-    assert_eq!(connect(&node.url).call("BLPOP jobs 30"), "[jobs x]");
+    for write in &writes {
+        assert_eq!(patient.next(), "OK");
+        assert!(["OK", ":1"].contains(&&*patient.next()), "{}", write.overwrite);
+    }
+    for (client, write) in departed.iter_mut().zip(&writes) {
+        // Whether an executed write comes last is chance, so each must have been dropped. The
+        // client of a blocking command may get no reply.
+        let replies = client.rest();
+        let is_dropped = replies.contains("-UNAVAILABLE ") || replies.starts_with("HTTP/1.1 503");
+        let is_cancelled = replies.is_empty() && write.request.starts_with("BLMOVE");
+        assert!(is_dropped || is_cancelled, "{:?}: {replies:?}", write.request);
+
+        patient.call(&format!("SELECT {}", write.database));
+        assert_eq!(patient.call(&write.read), "new", "{:?}", write.request);
+    }
 }
 
 /// Cuts links, and sends `request` for several clients at once, each with its own `$key`. Half of

@@ -17,7 +17,7 @@ const RETRANSMISSION_MAX: Duration = Duration::from_secs(120);
 /// Whether a server is in touch with the rest of its cluster.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Contact {
-    /// The cluster has no other process. So no newer write can execute while this one hangs.
+    /// The cluster has no other process, and so no failovers.
     Alone,
     /// It hears from a majority, or from a leader.
     Majority,
@@ -74,7 +74,7 @@ impl GapDetector {
 
     /// Records that the process runs. That must happen much more often than [`GAP_MIN`].
     pub(super) fn record_running(&mut self, now: Instant) {
-        if self.contact != Contact::Alone && now >= self.running_at + GAP_MIN {
+        if now >= self.running_at + GAP_MIN {
             self.record_gap(self.running_at, now, now);
         }
         self.running_at = self.running_at.max(now);

@@ -7,8 +7,8 @@
 //! **After a gap, a write leaves its node only if its connection is still open.**
 //!
 //! - A *gap* is at least [`GAP_MIN`] in which the process hung, the node had no contact with a
-//!   majority, or the write waited. At a lone node, only the wait counts. Without a gap, a client
-//!   may send a write and close at once.
+//!   majority, or the write waited. Without a gap, a client may send a write and close at once.
+//! - That includes the hang of a lone node, because its connections resume in any order.
 //! - A failover is a gap for the writes that meet it, even if it is shorter. A handover is not.
 //! - *Open* means that the input is drained, and that no close has followed it for [`CLOSE_WAIT`].
 //!

@@ -69,18 +69,18 @@ async fn the_check_loses_no_input_of_a_patient_client() {
 }
 
 #[tokio::test]
-async fn at_a_lone_server_a_hang_is_no_gap_but_the_wait_of_a_write_is() {
-    let (client, socket, presence) = connect(Contact::Alone).await;
-    drop(client);
-    while socket.probe().is_open() {
-        tokio::task::yield_now().await;
-    }
+async fn a_hang_is_a_gap_at_every_server() {
+    for contact in [Contact::Alone, Contact::Majority] {
+        let (client, socket, presence) = connect(contact).await;
+        drop(client);
+        while socket.probe().is_open() {
+            tokio::task::yield_now().await;
+        }
 
-    let after_hang = host::now() + GAP_MIN * 4;
-    presence.record_arrival(Some(after_hang), after_hang);
-    let mut check = DeferredCheck::new(vec![presence]);
-    assert_eq!(check.poll(after_hang), Ok(Verdict::Present));
-    assert_eq!(check.poll(after_hang + GAP_MIN), Err(ClientLeft));
+        let after_hang = host::now() + GAP_MIN * 4;
+        presence.record_arrival(Some(after_hang), after_hang);
+        assert_eq!(DeferredCheck::new(vec![presence]).poll(after_hang), Err(ClientLeft));
+    }
 }
 
 #[tokio::test]
