@@ -93,13 +93,19 @@ impl ResendingClient {
 
     /// Sends an inline command until it gets a reply that is no error. Nil is `None`. The timing
     /// may change meanwhile.
+    ///
+    /// A client without Sentinels resends only if it `may_resend`.
     pub(crate) async fn send(
         &mut self,
         command: &str,
+        may_resend: bool,
         timing: impl Fn() -> Timing,
     ) -> Result<Option<String>, Outcome> {
+        let resends = may_resend || self.discovery == Discovery::Sentinel;
+        let retries = if resends { RETRIES_MAX } else { 0 };
+
         let mut errors = Vec::new();
-        for _ in 0..=RETRIES_MAX {
+        for _ in 0..=retries {
             match self.attempt(command, timing()).await {
                 Ok(mut reply) => return Ok(reply.pop()),
                 Err(error) => errors.push(error.to_string()),

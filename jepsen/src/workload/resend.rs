@@ -8,6 +8,7 @@ use anyhow::Result;
 use checker::event::{Action, Event, Stage};
 use checker::names::{COUNTER_PREFIX, RISING_PREFIX};
 use checker::value::Value;
+use rand::RngExt;
 use redis::cmd;
 
 use crate::client::{Discovery, Outcome, ResendingClient, Servers, Timing};
@@ -54,7 +55,10 @@ async fn swap(actor: &mut Actor, client: &mut ResendingClient) -> Event {
     let recorder = &actor.recorder;
     let timing =
         || if recorder.is_active(Nemesis::ThinLinks) { ON_THIN_LINKS } else { Timing::GO_REDIS };
-    let reply = client.send(&format!("SET {key} {number} GET"), timing).await;
+
+    // If a client abandons a write during an outage, its next one can reach a node first.
+    let may_resend = actor.rng.random_bool(0.5);
+    let reply = client.send(&format!("SET {key} {number} GET"), may_resend, timing).await;
     event.node = Arc::clone(&client.server().name);
 
     let previous = match reply {
