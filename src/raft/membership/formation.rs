@@ -9,7 +9,7 @@
 //! ([`found`]), which are part of the replicated state.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use openraft::async_runtime::watch::WatchReceiver;
 use openraft::impls::BasicNode;
@@ -21,6 +21,7 @@ use sagedb_protocol::command::Action;
 use sagedb_protocol::peer::{Identity, Request, Response};
 use sagedb_protocol::versions;
 use sagedb_rpc::{CallError, Caller, Dialer, RpcTarget};
+use sagedb_types::clock::TimestampMs;
 use sagedb_types::deadline::Deadline;
 use sagedb_types::host;
 use sagedb_types::ids::GroupId;
@@ -30,6 +31,7 @@ use tokio::time::MissedTickBehavior;
 use crate::raft::leadership::events::Event;
 use crate::raft::membership::formation_step::{self, FormationStep, FormationView, Me, Standing};
 use crate::raft::replica::Replica;
+use crate::raft::shared::group_time::ClockReading;
 
 /// How often a replica polls the others while the group forms.
 const ASK_INTERVAL: Duration = Duration::from_millis(100);
@@ -37,7 +39,7 @@ const ASK_INTERVAL: Duration = Duration::from_millis(100);
 /// What a listed member has answered, and when.
 struct TimedAnswer {
     identity: Result<Identity, String>,
-    received: Instant,
+    received: ClockReading,
 }
 
 impl Replica {
@@ -191,10 +193,10 @@ impl Replica {
 
     /// Polls all listed members. Stops waiting for answers once this replica follows a leader.
     async fn poll_members(&self, callers: &[Caller]) -> FormationView {
-        let sent = host::now();
+        let sent = self.time.now();
         let asked = callers.iter().map(async |caller| {
             let identity = identify(caller, DIAL_TIMEOUT).await;
-            TimedAnswer { identity, received: host::now() }
+            TimedAnswer { identity, received: self.time.now() }
         });
         let led = async {
             while self.standing() != Standing::Led {
@@ -220,22 +222,23 @@ impl Replica {
     ///
     /// A group is founded only after each founder has had answers from all others. So any of them
     /// can be the first leader.
-    fn agree_on_time(&self, sent: Instant, answers: &[TimedAnswer]) {
-        let now = host::now();
-        let ms_since = |then: Instant| u64::try_from((now - then).as_millis()).unwrap_or(u64::MAX);
+    fn agree_on_time(&self, sent: ClockReading, answers: &[TimedAnswer]) {
+        let mut founders = SmallMap::new();
+        for TimedAnswer { identity, received } in answers {
+            let Ok(Identity { member, founding_ms: Some(wall_ms), .. }) = identity else { return };
+            founders.insert(member.node, (*wall_ms, *received));
+        }
+        founders.remove(&self.group.me.node);
 
         // Each founder has read its clock between the request and the reply. So what that clock
         // shows now is known only within a range.
-        let mut clocks = SmallMap::new();
-        for TimedAnswer { identity, received } in answers {
-            let Ok(Identity { member, founding_ms: Some(wall_ms), .. }) = identity else { return };
-            let earliest = wall_ms.saturating_add(ms_since(*received));
-            let latest = wall_ms.saturating_add(ms_since(sent));
-            clocks.insert(member.node, earliest..=latest);
-        }
-
-        clocks.remove(&self.group.me.node);
-        self.time.begin(&clocks.into_values().collect::<Vec<_>>());
+        self.time.begin(|now| {
+            let range = |(wall_ms, received): (TimestampMs, ClockReading)| {
+                let earliest = wall_ms.saturating_add(now.ms_since(received));
+                earliest..=wall_ms.saturating_add(now.ms_since(sent))
+            };
+            founders.into_values().map(range).collect()
+        });
     }
 
     /// Waits until the group has committed this replica's URL, if the replica has moved.

@@ -128,8 +128,8 @@ impl RaftGroup {
 
         let asked = members.into_iter().map(async |Member { node, url }| {
             let peer = self.peers.get(node, &url).ok()?;
-            let responds = tokio::time::timeout(timeout, peer.refresh()).await.ok()?;
-            if responds { Some(node) } else { None }
+            let pong = tokio::time::timeout(timeout, peer.refresh()).await.ok()?;
+            pong.map(|_| node)
         });
         join_all(asked).await.into_iter().flatten().collect()
     }

@@ -48,12 +48,13 @@ impl Replica {
         let leadership = &self.group.leadership;
         let stance = leadership.stance();
         let wal = &self.storage.wal;
+        let leader = self.group.leader().map(|leader| leader.node);
         let time = self.time.now();
         let PlacementStatus { fit, leader_zones, node_leads, .. } = self.placement_status();
 
         Pong {
             leader: self.group.leader_id(),
-            has_leader: self.group.leader().is_some(),
+            has_leader: leader.is_some(),
             received: self
                 .group
                 .received
@@ -70,6 +71,7 @@ impl Replica {
             leader_zones,
             node_leads,
             clock_offset_ms: Some(time.offset_ms),
+            group_ms: (leader == Some(self.group.me.node)).then_some(time.group_ms()),
             dates: Some(time.dates),
             indexes: self.index_health(),
         }

@@ -26,7 +26,6 @@ use sagedb_rpc::CallError;
 use sagedb_types::deadline::Deadline;
 use sagedb_types::ids::NodeId;
 use tokio::sync::watch;
-use tokio::time::Instant;
 
 use crate::raft::adapter::convert;
 use crate::raft::adapter::log_store::LastAppended;
@@ -36,6 +35,7 @@ use crate::raft::replication::append_stream::{self, Extras};
 use crate::raft::replication::commit_delay::CommitDelay;
 use crate::raft::replication::peers::{Peer, Peers};
 use crate::raft::replication::snapshot_stream::{self, SnapshotSends};
+use crate::raft::shared::group_time::ClockReading;
 
 /// The timeout of a call whose reply may wait for the peer's disk. openraft counts late replies,
 /// and the connection detects a dead peer long before this.
@@ -102,17 +102,21 @@ impl PeerClient {
         }
     }
 
-    /// Learns the group's time and the end of the voter's log from a grant, which has arrived
-    /// `delay` after the request.
-    fn record_grant(&self, request: &peer::VoteRequest, grant: &peer::VoteReply, delay: Duration) {
+    /// Learns the group's time and the end of the voter's log from the grant of a request that was
+    /// sent at the reading `sent`.
+    fn record_grant(
+        &self,
+        request: &peer::VoteRequest,
+        grant: &peer::VoteReply,
+        sent: ClockReading,
+    ) {
         // Without a log, the voter has never heard of the group's time.
         let Some(last) = grant.last else { return };
 
-        // The voter's time has advanced by at most the delay. A leader's time never goes back.
+        // A leader's time never goes back.
         let Extras { time, wal, .. } = &self.shared.extras;
         if wal.vote() == Some(request.vote) {
-            let delay_ms = delay.as_millis().try_into().unwrap_or(u64::MAX);
-            time.at_most(grant.group_ms.saturating_add(delay_ms));
+            time.at_most(grant.group_ms, sent);
         }
 
         // A voter's log is not ahead of the candidate's. So if one leader has created the last
@@ -234,11 +238,11 @@ impl RaftNetworkV2<TypeConfig> for PeerClient {
         _option: RPCOption,
     ) -> RpcResult<VoteResponse<TypeConfig>> {
         let request = convert::vote_request(&rpc);
-        let sent = Instant::now();
+        let sent = self.shared.extras.time.now();
         match self.call(Request::Vote(request.clone()), DISK_WAIT_MAX).await? {
             Response::Vote(reply) => {
                 if reply.granted {
-                    self.record_grant(&request, &reply, sent.elapsed());
+                    self.record_grant(&request, &reply, sent);
                 }
                 Ok(convert::raft_vote_reply(&reply))
             }

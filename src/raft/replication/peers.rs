@@ -141,6 +141,13 @@ pub(crate) struct Peer {
     pub(crate) prefix: Mutex<Option<(Term, LogId)>>,
 }
 
+/// A member that has responded to a [check](Peer::check).
+pub(crate) struct Checked {
+    pub(crate) pong: Pong,
+    /// Whether the check before has failed.
+    pub(crate) was_unreachable: bool,
+}
+
 impl Peer {
     fn new(local: Arc<Local>, node: NodeId, target: RpcTarget) -> Self {
         // A replica that runs as a process of its own has no node whose connection it could share.
@@ -221,16 +228,16 @@ impl Peer {
         }
     }
 
-    /// Pings the member, and opens the connections that are missing. Returns whether it responds
-    /// again after it was unreachable.
-    pub(crate) async fn check(&self) -> bool {
+    /// Pings the member, and opens the connections that are missing. Returns `None` if it doesn't
+    /// respond.
+    pub(crate) async fn check(&self) -> Option<Checked> {
         self.choose_connection().await;
         let had_failed = self.has_failed();
-        let responds = self.refresh().await;
+        let pong = self.refresh().await;
 
         // Keep a spare stream while the member responds. `take_spare` drops a stream that has
         // ended.
-        if !responds {
+        if pong.is_none() {
             self.spare.lock().take();
         } else if let Some(spare) = self.take_spare() {
             self.keep_stream(spare);
@@ -238,7 +245,7 @@ impl Peer {
             self.keep_stream(spare);
         }
 
-        responds && had_failed
+        Some(Checked { pong: pong?, was_unreachable: had_failed })
     }
 
     /// Changes to the shared connection once it works. Changes back while it does not: it may lead
@@ -259,13 +266,12 @@ impl Peer {
         }
     }
 
-    /// Pings the member, and records its health. Returns whether it responds.
-    pub(crate) async fn refresh(&self) -> bool {
+    /// Pings the member, and records its health. Returns its reply, if there is one.
+    pub(crate) async fn refresh(&self) -> Option<Pong> {
         let deadline = Deadline::after(CHECK_TIMEOUT);
         let health = self.ping(deadline).await.map_err(|error| error.to_string());
-        let responds = health.is_ok();
-        *self.health.lock() = Some(health);
-        responds
+        *self.health.lock() = Some(health.clone());
+        health.ok()
     }
 
     fn has_failed(&self) -> bool {

@@ -407,8 +407,7 @@ impl Replica {
         )
     }
 
-    /// Handles a heartbeat. Entries come through a stream, where they may be delayed, so followers
-    /// learn the group's time only here.
+    /// Handles a heartbeat. Entries come through a stream instead.
     async fn handle_append(&self, append: Append) -> io::Result<Response> {
         let mark = Mark::new(&append);
         let group_ms = append.group_ms;
@@ -422,9 +421,11 @@ impl Replica {
                 *self.archive.archived.lock() = archived;
             }
 
-            // The group's time has advanced while the heartbeat waited for Raft.
+            // The group's time has advanced while the heartbeat waited for Raft. It may have waited
+            // before that, too, so it can't set the time back.
             let waited_ms = u64::try_from(mark.received.elapsed().as_millis()).unwrap_or_default();
-            self.time.continue_from(group_ms.saturating_add(waited_ms));
+            let earliest_ms = group_ms.saturating_add(waited_ms);
+            self.time.at_least(earliest_ms);
         }
         Ok(Response::Append(convert::append_reply(&response)))
     }

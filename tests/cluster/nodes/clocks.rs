@@ -1,7 +1,8 @@
-//! Nodes whose wall clocks are wrong when they found a shard, or step later.
+//! The time of shards: after pauses, and with wall clocks that are wrong from the start, or step.
 
 use std::fs;
-use std::time::Duration;
+use std::net::TcpStream;
+use std::time::{Duration, Instant};
 
 use rustix::process::Signal;
 use sagedb_types::clock::{Clock, SystemClock};
@@ -11,7 +12,7 @@ use crate::archive::{moment, names, restored, until_archived};
 use crate::cluster::nodes::node;
 use crate::common::command::stop;
 use crate::common::node::{Node, status, url_of};
-use crate::common::resp::connect;
+use crate::common::resp::{Client, connect};
 use crate::common::until::until;
 use crate::common::world::{World, port_of};
 
@@ -374,4 +375,28 @@ async fn a_restore_after_a_glitch_names_the_point_of_the_requested_date() {
     assert_eq!(names(&world, &format!("archive --at {point}")).await, "early wanted");
     assert_eq!(names(&world, &format!("archive --at {before}")).await, "early");
     stop(&mut node, Signal::TERM).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
+async fn a_heartbeat_that_has_waited_sets_no_time_back() {
+    let mut world = World::new();
+    let mut group = world.start_group("group", 3, &[]).await;
+    group.until_all_vote().await;
+    let leader = group.leader().await;
+    let others = group.others(leader);
+
+    // The last heartbeats wait in the socket of the follower, whose vote the next leader needs.
+    group.signal(others[0], Signal::STOP);
+    sleep(Duration::from_millis(400)).await;
+    group.signal(leader, Signal::STOP);
+    sleep(Duration::from_secs(3)).await;
+    group.signal(others[0], Signal::CONT);
+
+    let url = group.url(others[1]);
+    until("there is a new leader", async || world.http.put(url, "k", "v").await.check(200)).await;
+    for at in others {
+        let offset_ms = group.status(at).await.expect("a status").clock_offset_ms;
+        assert!(offset_ms.abs() < 500, "{offset_ms} ms");
+    }
 }

@@ -1,6 +1,7 @@
 //! What the members of a group tell each other about their health.
 
 use keyspace::dates::DateConversion;
+use sagedb_types::clock::TimestampMs;
 use sagedb_types::http::ReplicaStatus;
 use sagedb_types::ids::NodeId;
 use serde::{Deserialize, Serialize};
@@ -49,6 +50,9 @@ pub struct Pong {
     /// The group's time minus its wall clock, in milliseconds.
     #[serde(skip_serializing_if = "is_default")]
     pub clock_offset_ms: Option<i64>,
+    /// The group's time, if it leads. Versions before 0.7.0 omit this.
+    #[serde(skip_serializing_if = "is_default")]
+    pub group_ms: Option<TimestampMs>,
     /// How it converts dates.
     #[serde(skip_serializing_if = "is_default")]
     pub dates: Option<DateConversion>,

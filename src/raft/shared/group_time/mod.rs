@@ -18,9 +18,14 @@
 //! 4. The process of A starts again. A has persisted its offsets ([`TimeFile`]), so it knows the
 //!    group's time before it hears from B.
 //!
-//! A candidate may have missed the heartbeats of the last leader, and its clock may be ahead. But
-//! one of its voters has heard them, because two majorities share a member. So a candidate sets its
-//! time back to the earliest of its voters.
+//! A message can wait for any time, for example in the socket of a paused process. So a heartbeat
+//! only moves a time [forward](GroupTime::at_least). Only a reply can set it
+//! [back](GroupTime::at_most), because the round trip bounds its age (Cristian, "Probabilistic
+//! clock synchronization", 1989). A follower gets such replies to its pings of the leader.
+//!
+//! A candidate may have missed the last leader, and its clock may be ahead. But one of its voters
+//! has heard that leader, because two majorities share a member. So a candidate sets its time back
+//! to the earliest of its voters.
 //!
 //! If most wall clocks differ from the group's time for long, that time is *off* ([`wall_clocks`]).
 //! A time that is behind can [step forward](GroupTime::step_forward). A time that is ahead never
@@ -165,6 +170,12 @@ impl ClockReading {
         self.wall_ms.saturating_add_signed(self.offset_ms)
     }
 
+    /// The time since an earlier reading, in milliseconds. Unlike an `Instant`, it includes the
+    /// time for which the machine has slept.
+    pub(crate) fn ms_since(self, earlier: Self) -> u64 {
+        self.steady_ms.saturating_sub(earlier.steady_ms)
+    }
+
     /// The offsets from which the next process derives the group's time. `before` has the offsets
     /// that were persisted last.
     fn relation(self, boot: Option<u128>, before: Option<Relation>) -> Relation {
@@ -296,7 +307,7 @@ impl GroupTime {
 
     /// Reads the clocks.
     pub(crate) fn now(&self) -> ClockReading {
-        self.correct(|group_ms| group_ms)
+        self.correct(ClockReading::group_ms)
     }
 
     /// Reads the clocks without any effect, for a simulation's checks.
@@ -305,31 +316,32 @@ impl GroupTime {
         self.last.lock().next(self.clock.now_ms(), self.clock.steady_ms())
     }
 
-    /// Sets the time of a group without timestamps, given the wall clocks of its other founders.
-    pub(crate) fn begin(&self, others: &[RangeInclusive<TimestampMs>]) {
-        self.correct(|_| median(self.clock.now_ms(), others));
+    /// Sets the time of a group without timestamps. `others` returns the wall clocks that its other
+    /// founders have at the time of a reading.
+    pub(crate) fn begin(
+        &self,
+        others: impl FnOnce(ClockReading) -> Vec<RangeInclusive<TimestampMs>>,
+    ) {
+        self.correct(|now| median(now.wall_ms, &others(now)));
     }
 
-    /// Continues `group_ms`, the time in the leader's heartbeat.
-    pub(crate) fn continue_from(&self, group_ms: TimestampMs) {
-        self.correct(|_| group_ms);
+    /// Sets the time back if it is later than another replica's can be. That replica's time was
+    /// `group_ms` at some moment after the reading `asked`.
+    pub(crate) fn at_most(&self, group_ms: TimestampMs, asked: ClockReading) {
+        self.correct(|now| now.group_ms().min(group_ms.saturating_add(now.ms_since(asked))));
     }
 
-    /// Sets the time back to `group_ms`, the time of a replica that has voted for this one.
-    pub(crate) fn at_most(&self, group_ms: TimestampMs) {
-        self.correct(|mine| group_ms.min(mine));
-    }
-
-    /// The group's time, which is not before `group_ms`, the time of the last entry applied.
+    /// Returns the group's time, which is not before `group_ms`: the time of an applied entry, or
+    /// of a heartbeat.
     pub(crate) fn at_least(&self, group_ms: TimestampMs) -> TimestampMs {
-        self.correct(|mine| group_ms.max(mine)).group_ms().max(group_ms)
+        self.correct(|now| now.group_ms().max(group_ms)).group_ms().max(group_ms)
     }
 
-    /// Reads the clocks, and lets the function `group_ms` adjust the group's time.
-    fn correct(&self, group_ms: impl FnOnce(TimestampMs) -> TimestampMs) -> ClockReading {
+    /// Reads the clocks, and lets the function `group_ms` choose the group's time for that reading.
+    fn correct(&self, group_ms: impl FnOnce(ClockReading) -> TimestampMs) -> ClockReading {
         let mut last = self.last.lock();
         self.advance(&mut last);
-        *last = last.corrected(group_ms(last.group_ms()));
+        *last = last.corrected(group_ms(*last));
 
         let stepped_ms = last.stepped_ms;
         if last.is_one_process {

@@ -39,7 +39,7 @@ pub(crate) async fn run(replica: Replica, events: mpsc::Receiver<QueuedEvent>) {
         biased;
         () = driver.run(events) => {}
         () = pings::probe_leaders(&replica.group, suspects) => {}
-        () = pings::ping_members(&replica.group) => {}
+        () = pings::ping_members(&replica) => {}
         () = survey::run(&replica) => {}
     }
 }

@@ -1,6 +1,5 @@
 //! Keeps the health of the other members current, and probes a leader that may have ended.
 
-use std::sync::Arc;
 use std::time::Duration;
 
 use sagedb_base::limits::DIAL_WAIT;
@@ -15,7 +14,9 @@ use tokio::time::{sleep, timeout};
 use tokio_util::task::AbortOnDropHandle;
 
 use crate::raft::leadership::events::{Event, LeaderEnd};
+use crate::raft::replica::Replica;
 use crate::raft::replica::group::RaftGroup;
+use crate::raft::replication::peers::Checked;
 
 /// The pause between two pings of one member.
 const PING_PAUSE: Duration = Duration::from_secs(1);
@@ -23,7 +24,8 @@ const PING_PAUSE: Duration = Duration::from_secs(1);
 const PROBE_PAUSE: Duration = Duration::from_millis(5);
 
 /// Keeps a task for each other member, so that a silent one delays no other.
-pub(super) async fn ping_members(group: &Arc<RaftGroup>) {
+pub(super) async fn ping_members(replica: &Replica) {
+    let group = &replica.group;
     let mut tasks = SmallMap::new();
     loop {
         let mut members = group.members();
@@ -32,7 +34,7 @@ pub(super) async fn ping_members(group: &Arc<RaftGroup>) {
         group.peers.retain(|node| members.iter().any(|member| member.node == node));
 
         for member in members {
-            let start = || runtime::spawn(ping(Arc::clone(group), member.clone()));
+            let start = || runtime::spawn(ping(replica.clone(), member.clone()));
             tasks.entry(member.clone()).or_insert_with(|| AbortOnDropHandle::new(start()));
         }
         drop(timeout(PING_PAUSE, group.leadership_changed()).await);
@@ -40,16 +42,27 @@ pub(super) async fn ping_members(group: &Arc<RaftGroup>) {
 }
 
 /// Pings one member periodically. Never returns.
-async fn ping(group: Arc<RaftGroup>, member: Member) {
+async fn ping(replica: Replica, member: Member) {
+    let group = &replica.group;
     loop {
         let Ok(peer) = group.peers.get(member.node, &member.url) else {
             sleep(PING_PAUSE).await;
             continue;
         };
 
-        if peer.check().await {
-            group.leadership.notify(Event::Tick);
-            drop(group.raft.trigger().reset_backoff([member.node]).await);
+        let asked = replica.time.now();
+        if let Some(Checked { pong, was_unreachable }) = peer.check().await {
+            // A follower's time may be ahead of its leader's, as after a boot with a wrong clock.
+            if let Some(leader_ms) = pong.group_ms
+                && !group.leads()
+            {
+                replica.time.at_most(leader_ms, asked);
+            }
+
+            if was_unreachable {
+                group.leadership.notify(Event::Tick);
+                drop(group.raft.trigger().reset_backoff([member.node]).await);
+            }
         }
         drop(timeout(PING_PAUSE, peer.has_returned.notified()).await);
     }
