@@ -1,5 +1,8 @@
-//! Lasting steps of wall clocks: of one machine or of all, in either direction.
+//! Checks the groups' times against the clocks of their machines.
 //!
+//! While all clocks have always been right, every leader's time is within a second of them.
+//!
+//! Some runs end with a lasting step of wall clocks: of one machine or of all, in either direction.
 //! Half a minute later, each group must have done what `docs/decisions/expiry.md` promises:
 //!
 //! - It has stepped forward only if it is behind by up to seven days, and its cluster has no other
@@ -12,10 +15,11 @@ use std::sync::atomic::Ordering;
 
 use rand::RngExt;
 use rand::rngs::StdRng;
-use sagedb_base::limits::{AUTOMATIC_STEP_MS_MAX, CLOCKS_OFF_AFTER_MS};
+use sagedb_base::limits::{AUTOMATIC_STEP_MS_MAX, CLOCK_OFFSET_MS_MAX, CLOCKS_OFF_AFTER_MS};
 
 use crate::raft::Inspection;
 use crate::sim::SimRun;
+use crate::sim::invariants::Invariants;
 use crate::sim::node::SimNode;
 
 /// The sizes of steps, in milliseconds. The last one is too long to be followed automatically.
@@ -48,6 +52,21 @@ impl LastingStep {
 }
 
 impl SimRun {
+    /// Checks that no pause, delay or election has made a group's time wrong.
+    pub(super) fn check_right_clocks(&mut self) {
+        if !self.nodes.iter().all(SimNode::has_right_clocks) {
+            return;
+        }
+
+        for Inspection { node, time, .. } in self.invariants.iter().flat_map(Invariants::leaders) {
+            let offset_ms = time.offset_ms;
+            if offset_ms.unsigned_abs() > CLOCK_OFFSET_MS_MAX {
+                let what = format!("the leader {node} has the offset {offset_ms}");
+                self.violations.push(format!("right clocks: {what}"));
+            }
+        }
+    }
+
     /// Executes the lasting step of this run, if it has one, and checks how the groups react.
     pub(super) fn check_lasting_step(&mut self) {
         let Some(step) = self.lasting_step.filter(|_| self.violations.is_empty()) else { return };

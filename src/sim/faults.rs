@@ -28,6 +28,9 @@ enum FaultKind {
     PowerLossAtStep,
     /// The process is stopped, or its machine is suspended.
     Pause,
+    /// A follower is paused, and then its leader. The follower continues first, and reads messages
+    /// that have waited.
+    PauseBoth,
     Isolate,
     /// The node can either send or receive.
     IsolateOneWay,
@@ -65,7 +68,7 @@ enum FaultKind {
     PlannedHandOver,
 }
 
-const KINDS: [FaultKind; 26] = [
+const KINDS: [FaultKind; 27] = [
     FaultKind::Kill,
     FaultKind::KillAll,
     FaultKind::Stop,
@@ -73,6 +76,7 @@ const KINDS: [FaultKind; 26] = [
     FaultKind::PowerLossAll,
     FaultKind::PowerLossAtStep,
     FaultKind::Pause,
+    FaultKind::PauseBoth,
     FaultKind::Isolate,
     FaultKind::IsolateOneWay,
     FaultKind::CutOffLeader,
@@ -99,6 +103,8 @@ const KINDS: [FaultKind; 26] = [
 const FAILOVER_KINDS: [FaultKind; 4] =
     [FaultKind::FirewallLeader, FaultKind::HandOver, FaultKind::Skew, FaultKind::HealNetwork];
 const FAILOVER_RUNS_ONE_IN: u32 = 8;
+/// One of this many runs has no faults of clocks, so that the groups' times must be right.
+const RIGHT_CLOCKS_ONE_IN: u32 = 4;
 
 /// The error of a wall clock that was set: up to five days.
 const CLOCK_STEP_MS: Range<i64> = -432_000_000..432_000_000;
@@ -111,10 +117,11 @@ const SLOW_WORK_MS: Range<u64> = 2000..15_000;
 /// How long memory or a disk stays full.
 const FULL_MS: Range<u64> = 200..6000;
 
-/// The end of a fault.
+/// The end of a fault, or its second half.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum Undo {
     Start(HostAddr),
+    Pause(HostAddr),
     Resume(HostAddr),
     SetClock(HostAddr),
     FreeMemory(HostAddr),
@@ -148,7 +155,11 @@ impl Faults {
             let weight = rng.random_range(0..4_usize);
             mix.extend(std::iter::repeat_n(kind, weight));
         }
+        if rng.random_ratio(1, RIGHT_CLOCKS_ONE_IN) {
+            mix.retain(|kind| !matches!(kind, FaultKind::Skew | FaultKind::ClockStep));
+        }
         mix.push(FaultKind::HealNetwork);
+
         let pause_max = rng.random_range(300..2500);
         Self { rng, mix, next: 1500, pause_max, undo: Vec::new(), has_begun: false, count: 0 }
     }
@@ -222,6 +233,7 @@ impl Faults {
             }
             FaultKind::PowerLossAtStep => nodes[at].end_after(self.rng.random_range(0..30)),
             FaultKind::Pause => self.pause(now, &mut nodes[at]),
+            FaultKind::PauseBoth => self.pause_both(at, now, nodes),
             FaultKind::Isolate => {
                 for other in others {
                     net.block(at, other, true);
@@ -282,6 +294,20 @@ impl Faults {
             let pause = self.rng.random_range(50..4000);
             self.undo.push((now + pause, Undo::Resume(node.addr)));
         }
+    }
+
+    fn pause_both(&mut self, follower: HostAddr, now: u64, nodes: &mut [SimNode]) {
+        let Some(leader) = leader_of(nodes[follower].group(), nodes) else { return };
+        let leader = leader.addr;
+        if leader == follower || nodes[follower].is_paused() {
+            return;
+        }
+
+        nodes[follower].pause();
+        let follower_continues = now + self.rng.random_range(1500..4000);
+        self.undo.push((now + self.rng.random_range(100..500), Undo::Pause(leader)));
+        self.undo.push((follower_continues, Undo::Resume(follower)));
+        self.undo.push((follower_continues + 2000, Undo::Resume(leader)));
     }
 
     fn fill_memory(&mut self, at: HostAddr, now: u64, nodes: &mut [SimNode]) {
@@ -366,7 +392,7 @@ impl Faults {
         }
         let addr = node.addr;
         node.end(end);
-        self.undo.retain(|(_, undo)| *undo != Undo::Resume(addr));
+        self.undo.retain(|(_, undo)| ![Undo::Pause(addr), Undo::Resume(addr)].contains(undo));
         let pause = self.rng.random_range(10..3000);
         self.undo.push((now + pause, Undo::Start(addr)));
     }
@@ -420,6 +446,7 @@ impl Faults {
                     net.power_on(at);
                     nodes[at].start();
                 }
+                Undo::Pause(at) => nodes[at].pause(),
                 Undo::Resume(at) if self.rng.random_ratio(1, 3) => nodes[at].wake(),
                 Undo::Resume(at) => nodes[at].resume(),
                 Undo::SetClock(at) => nodes[at].step_clock(0),
@@ -432,13 +459,15 @@ impl Faults {
     }
 }
 
-fn cut_off_leader(kind: FaultKind, group: Option<usize>, net: &Net, nodes: &[SimNode]) {
-    let members = || nodes.iter().filter(|node| node.group() == group);
-    let Some(leader) = members().find(|node| node.inspect(None).is_some_and(|it| it.leads)) else {
-        return;
-    };
+fn leader_of(group: Option<usize>, nodes: &[SimNode]) -> Option<&SimNode> {
+    let mut members = nodes.iter().filter(|node| node.group() == group);
+    members.find(|node| node.inspect(None).is_some_and(|seen| seen.leads))
+}
 
-    for follower in members().filter(|node| node.addr != leader.addr) {
+fn cut_off_leader(kind: FaultKind, group: Option<usize>, net: &Net, nodes: &[SimNode]) {
+    let Some(leader) = leader_of(group, nodes) else { return };
+
+    for follower in nodes.iter().filter(|node| node.group() == group && node.addr != leader.addr) {
         let leader = leader.addr;
         let follower = follower.addr;
         match kind {

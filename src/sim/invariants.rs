@@ -76,6 +76,11 @@ impl Invariants {
         self.seen.get(&addr)?.inspection.claim.as_ref()
     }
 
+    /// The replicas that led when they were last checked.
+    pub(in crate::sim) fn leaders(&self) -> impl Iterator<Item = &Inspection> {
+        self.seen.values().map(|seen| &seen.inspection).filter(|seen| seen.leads)
+    }
+
     /// Whether a replica converted dates when it was last checked.
     pub(in crate::sim) fn converts_dates(&self) -> bool {
         self.seen.values().any(|seen| seen.inspection.time.dates.is_active())

@@ -89,17 +89,22 @@ pub(in crate::sim) struct Wall {
     skew_ms: AtomicI64,
     boots: AtomicU64,
     off: AtomicBool,
+    /// Whether one of the clocks has ever been wrong.
+    pub(in crate::sim) was_wrong: AtomicBool,
 }
 
 impl Wall {
     /// Advances the clocks by one millisecond, which the steady clock counts as `rate`.
     pub(in crate::sim) fn advance(&self, rate: f64) {
-        self.steady_us.fetch_add(whole(1000.0 * rate), Ordering::SeqCst);
+        let steady_us = whole(1000.0 * rate);
+        self.was_wrong.fetch_or(steady_us != 1000, Ordering::SeqCst);
+        self.steady_us.fetch_add(steady_us, Ordering::SeqCst);
         self.elapsed_ms.fetch_add(1, Ordering::SeqCst);
     }
 
     /// Sets the clock to `ms` milliseconds ahead of the right time.
     pub(in crate::sim) fn skew(&self, ms: i64) {
+        self.was_wrong.fetch_or(ms != 0, Ordering::SeqCst);
         self.skew_ms.store(ms, Ordering::SeqCst);
     }
 

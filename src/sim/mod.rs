@@ -10,7 +10,7 @@
 //! process     the real replica or coordinator on a machine
 //! net         connections that behave like TCP: delayed, blocked or reset; the trace of a run
 //! faults      what goes wrong, and when
-//! clocks      steps of wall clocks that last, and how groups heal their time
+//! clocks      the groups' times: with right clocks, and after steps that last
 //! slowness    slow disks and thin links that last, and liveness under them
 //! clients     requests                   history    their results, for the harness's checker
 //! redis       Redis clients, and the checks of their replies
@@ -310,6 +310,7 @@ impl SimRun {
 
         self.redis.set_moves(self.owners.changes);
         self.record_time_steps();
+        self.check_right_clocks();
     }
 
     /// Ends all faults, and checks that the cluster serves all keys again and that all replicas are

@@ -430,6 +430,11 @@ impl SimNode {
         self.wall.skew(ahead_ms);
     }
 
+    /// Whether its clocks have always been right.
+    pub(in crate::sim) fn has_right_clocks(&self) -> bool {
+        !self.wall.was_wrong.load(Ordering::SeqCst)
+    }
+
     /// The state of its replica, once it is open. `before` is the previous state.
     pub(in crate::sim) fn inspect(&self, before: Option<&Inspection>) -> Option<Inspection> {
         let process = self.process.as_ref()?;

@@ -173,6 +173,9 @@ bugs! {
     /// The time of commands has whole milliseconds. Breaks: the time rises with each command.
     /// Visible when two scripts get the same `TIME`.
     RepeatTime = "repeat-time",
+    /// A heartbeat sets the time of a follower back. Breaks: with right clocks, a group's time is
+    /// right. Visible when a paused follower reads an old heartbeat, and then votes.
+    TrustHeartbeat = "trust-heartbeat",
     /// A request that aborts keeps its writes. Breaks: an abort leaves nothing behind. Visible when
     /// a script writes and then meets a key of another group: its restart repeats the writes.
     KeepAborted = "keep-aborted",

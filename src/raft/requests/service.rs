@@ -10,6 +10,7 @@ use std::time::Instant;
 
 use sagedb_base::logs::{self, SlowLines};
 use sagedb_base::metadata::MetadataKind;
+use sagedb_base::planted::{self, Bug};
 use sagedb_protocol::command::{Action, Outcome};
 use sagedb_protocol::moves::MoveStep;
 use sagedb_protocol::peer::{
@@ -426,6 +427,9 @@ impl Replica {
             let waited_ms = u64::try_from(mark.received.elapsed().as_millis()).unwrap_or_default();
             let earliest_ms = group_ms.saturating_add(waited_ms);
             self.time.at_least(earliest_ms);
+            if planted::bug(Bug::TrustHeartbeat) {
+                self.time.at_most(earliest_ms, self.time.now());
+            }
         }
         Ok(Response::Append(convert::append_reply(&response)))
     }
