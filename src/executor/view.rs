@@ -284,7 +284,7 @@ impl Base for View<'_> {
         }
 
         if item.is_some() {
-            recency::touch(key, self.now_us / 1000);
+            recency::touch(key);
         }
         item
     }

@@ -42,7 +42,7 @@ pub(crate) fn write(
 }
 
 /// Counts the keys that exist, and so uses them.
-fn count(client: &mut Connection, name: &str, numbers: Range<usize>) -> usize {
+pub(crate) fn count(client: &mut Connection, name: &str, numbers: Range<usize>) -> usize {
     client.exists(numbers.map(|it| format!("{name}{it}")).collect::<Vec<_>>()).expect("a count")
 }
 

@@ -101,7 +101,7 @@ fn restore_whole(db: &mut Keyspace<'_>, key: &Key, mut item: Item, merge: Merge)
     let version = db.restore(key, item)?;
 
     // With only its old timestamp, the key would be evicted first.
-    recency::touch(key, db.now());
+    recency::touch(key);
     Ok(Ok(restored(version, expires)))
 }
 
@@ -384,7 +384,7 @@ impl Page<'_> {
             return Ok(Err(OpError::Expired));
         }
 
-        recency::touch(self.key, db.now());
+        recency::touch(self.key);
         let version = db.restore_staged(self.key, &self.collected, (ts, version, expires))?;
         Ok(Ok(restored(version, expires)))
     }

@@ -77,7 +77,7 @@ impl Replica {
         for key in keys {
             let item = state.read(key)?;
             if item.is_some() {
-                recency::touch(key, now);
+                recency::touch(key);
             }
 
             let bytes = item.as_ref().map_or(0, |item| item.value.data.len());
@@ -175,7 +175,7 @@ impl Replica {
 
         let now = self.time.now().group_ms();
         if item.is_some() {
-            recency::touch(key, now);
+            recency::touch(key);
         }
         Ok(Read { at, now, item, lag_ms, page: None })
     }

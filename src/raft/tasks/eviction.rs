@@ -8,11 +8,12 @@
 //! replicas of a process share the budget.
 
 use std::collections::VecDeque;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use futures::future::try_join_all;
 use keyspace::redis::names;
 use parking_lot::Mutex;
+use sagedb_base::limits::CLOCK_OFFSET_MS_MAX;
 use sagedb_base::small::SmallMap;
 use sagedb_types::clock::TimestampMs;
 use sagedb_types::deadline::Deadline;
@@ -22,7 +23,7 @@ use sagedb_types::item::Version;
 use sagedb_types::key::Key;
 use sagedb_types::kv::eviction::MemoryPolicy;
 use sagedb_types::timeouts::distance;
-use tokio::time::{Instant, sleep};
+use tokio::time::sleep;
 
 use crate::executor::{Job, recency};
 use crate::raft::replica::Replica;
@@ -95,13 +96,13 @@ pub(crate) async fn run(replica: Replica) {
 async fn enforce(replica: &Replica, policy: MemoryPolicy, max: u64) {
     let registration = Registration(replica.group.me.node);
     let mut overhead = Minimum { window: OVERHEAD_WINDOW, candidates: VecDeque::new() };
-    let mut leads_since = None;
+    let mut tenure: Option<Tenure> = None;
     // A new leader may not have applied the last change of the policy yet.
     let is_current = || replica.knows_all_writes() && replica.memory_policy() == policy;
 
     while replica.memory_policy() == policy {
-        let since = leads_since.unwrap_or_else(|| replica.time.now().wall_ms);
-        leads_since = if replica.group.leads() { Some(since) } else { None };
+        let now = BothClocks { instant: host::now(), wall_ms: replica.time.now().wall_ms };
+        tenure = replica.group.leads().then(|| tenure.unwrap_or(Tenure::begin(now)).advanced(now));
 
         let is_migrating = replica.state.read(State::retains_expired);
         let own = replica.state.read(|state| {
@@ -137,8 +138,9 @@ async fn enforce(replica: &Replica, policy: MemoryPolicy, max: u64) {
         let has_evicted = if is_migrating {
             replica.memory_budget.set_eviction(Eviction::Suspended);
             false
-        } else if own.can_shrink && excess > 0 && leads_since.is_some() && is_current() {
-            replica.evict(policy, excess, since).await
+        } else if let Some(tenure) = tenure.filter(|_| own.can_shrink && excess > 0 && is_current())
+        {
+            replica.evict(policy, excess, tenure).await
         } else {
             let eviction = if own.can_shrink { Eviction::Possible } else { Eviction::Impossible };
             replica.memory_budget.set_eviction(eviction);
@@ -155,11 +157,10 @@ async fn enforce(replica: &Replica, policy: MemoryPolicy, max: u64) {
 
 impl Replica {
     /// Evicts keys of up to `excess` bytes. Returns whether the jobs were applied.
-    async fn evict(&self, policy: MemoryPolicy, excess: u64, leads_since: TimestampMs) -> bool {
+    async fn evict(&self, policy: MemoryPolicy, excess: u64, tenure: Tenure) -> bool {
         let state = self.state.frozen();
-        let victims = on_thread(move || victims(&state, policy, excess, leads_since))
-            .await
-            .unwrap_or_default();
+        let victims =
+            on_thread(move || victims(&state, policy, excess, tenure)).await.unwrap_or_default();
 
         self.memory_budget.set_eviction(if victims.is_empty() {
             Eviction::Impossible
@@ -208,7 +209,7 @@ fn victims(
     state: &State,
     policy: MemoryPolicy,
     excess: u64,
-    leads_since: TimestampMs,
+    tenure: Tenure,
 ) -> Vec<(Key, Version)> {
     let map = &state.map;
     let average = map.memory_with_indexes() / map.len().max(1) as u64;
@@ -241,10 +242,10 @@ fn victims(
     // The least recently used keys go first. `VolatileTtl` is already ordered by expiry.
     if policy != MemoryPolicy::VolatileTtl {
         candidates.sort_by_cached_key(|Stored { key, header, .. }| {
-            let used = recency::last_read(key).unwrap_or(0).max(header.ts);
             // Reads at earlier leaders are unknown. By its last write, a key that has long been
-            // hot would go first.
-            if used < leads_since { host::random() % leads_since } else { used }
+            // hot would go first. So such keys go in random order.
+            let used = tenure.last_use(recency::last_read(key), header.ts);
+            (used, if used.is_none() { host::random() } else { 0 })
         });
     }
 
@@ -259,6 +260,59 @@ fn victims(
         chosen.push((victim.key, victim.header.version));
     }
     chosen
+}
+
+/// A simultaneous reading of the monotonic clock and the wall clock.
+#[derive(Clone, Copy)]
+struct BothClocks {
+    instant: Instant,
+    wall_ms: TimestampMs,
+}
+
+impl BothClocks {
+    /// When the wall clock shows `wall_ms`, if it is never stepped.
+    fn instant_of(self, wall_ms: TimestampMs) -> Option<Instant> {
+        let distance = Duration::from_millis(wall_ms.abs_diff(self.wall_ms));
+        if wall_ms < self.wall_ms {
+            self.instant.checked_sub(distance)
+        } else {
+            self.instant.checked_add(distance)
+        }
+    }
+}
+
+/// The time for which this replica has led, and so has seen how keys were used.
+#[derive(Clone, Copy)]
+struct Tenure {
+    since: Instant,
+    now: BothClocks,
+    /// The moment at which the wall clock was furthest ahead of the monotonic clock.
+    most_ahead: BothClocks,
+}
+
+impl Tenure {
+    fn begin(now: BothClocks) -> Self {
+        Self { since: now.instant, now, most_ahead: now }
+    }
+
+    fn advanced(self, now: BothClocks) -> Self {
+        let is_further_ahead = self.most_ahead.instant_of(now.wall_ms) >= Some(now.instant);
+        Self { now, most_ahead: if is_further_ahead { now } else { self.most_ahead }, ..self }
+    }
+
+    /// When a key was last read or written, unless that was before the tenure.
+    ///
+    /// The time of a write is a wall clock's. If it is in the future, the write came before the
+    /// clock was set back.
+    fn last_use(self, read: Option<Instant>, written_ms: TimestampMs) -> Option<Instant> {
+        // A cross-shard transaction has the time of another machine, which may be a little ahead.
+        let latest = self.now.instant + Duration::from_millis(CLOCK_OFFSET_MS_MAX);
+        let written = [self.now, self.most_ahead]
+            .into_iter()
+            .find_map(|clocks| clocks.instant_of(written_ms).filter(|at| *at <= latest));
+
+        read.max(written).filter(|used| *used >= self.since)
+    }
 }
 
 /// Up to `count` different random numbers below `len`, in ascending order.
@@ -283,7 +337,7 @@ struct Minimum {
 impl Minimum {
     /// Records a value, and returns the minimum of the window.
     fn observe(&mut self, value: u64) -> u64 {
-        let now = Instant::now();
+        let now = host::now();
         self.candidates.retain(|(at, other)| *other < value && now - *at < self.window);
         self.candidates.push_back((now, value));
         self.candidates[0].1
@@ -296,6 +350,24 @@ mod tests {
     use proptest::prelude::*;
 
     use super::*;
+
+    #[test]
+    fn a_write_keeps_its_age_when_the_wall_clock_is_set_back() {
+        let start = Instant::now();
+        let at = |seconds| start + Duration::from_secs(seconds);
+        let clocks = |seconds, wall_ms| BothClocks { instant: at(seconds), wall_ms };
+
+        // The clock is set back by 30 s after the second reading.
+        let tenure = Tenure::begin(clocks(0, 100_000))
+            .advanced(clocks(60, 160_000))
+            .advanced(clocks(62, 132_000));
+
+        assert_eq!(tenure.last_use(None, 159_000), Some(at(59)));
+        assert_eq!(tenure.last_use(None, 131_000), Some(at(61)));
+        assert_eq!(tenure.last_use(Some(at(62)), 159_000), Some(at(62)));
+        assert_eq!(tenure.last_use(None, 50_000), None, "before the tenure");
+        assert_eq!(tenure.last_use(None, 900_000), None, "by another machine's wrong clock");
+    }
 
     proptest! {
         #[test]

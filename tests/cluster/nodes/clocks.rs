@@ -14,7 +14,10 @@ use crate::common::command::stop;
 use crate::common::node::{Node, status, url_of};
 use crate::common::resp::{Client, connect};
 use crate::common::until::until;
-use crate::common::world::{World, port_of};
+use crate::common::world::{World, port_of, redis};
+use crate::redis::eviction::{count, write};
+use crate::redis::execution::pair;
+use crate::sharding::key_in;
 
 /// The dynamic linker expands `$LIB`.
 const LIBFAKETIME: &str = "/usr/$LIB/faketime/libfaketimeMT.so.1";
@@ -399,4 +402,54 @@ async fn a_heartbeat_that_has_waited_sets_no_time_back() {
         let offset_ms = group.status(at).await.expect("a status").clock_offset_ms;
         assert!(offset_ms.abs() < 500, "{offset_ms} ms");
     }
+}
+
+/// The flags of a node that holds about 5,000 of the values that [`write`] writes.
+const CACHE: [&str; 6] =
+    ["--max-memory", "32MiB", "--watch-history", "1MiB", "--max-memory-policy", "allkeys-lru"];
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs faketime on Linux"]
+async fn a_cache_keeps_the_keys_that_are_read_while_its_shard_is_behind() {
+    let mut world = World::new();
+    let port = world.port();
+    let join = [1, 2, 3].map(|host| format!("127.0.0.{host}:{port}")).join(",");
+    let mut nodes = [1, 2, 3].map(|host| node(&world, host, port, &join, &CACHE));
+    for node in &mut nodes {
+        set_clock(node, "+0");
+        node.start().expect("the node can be started");
+    }
+    for node in &nodes {
+        world.until_ready(&node.url).await;
+    }
+
+    for node in &mut nodes {
+        set_clock(node, "+8h");
+        until_offset(&world, node, "shard-1", -8 * 60).await;
+    }
+    let mut client = redis(&nodes[0].url);
+    write(&mut client, "hot", 0..50, &[]).expect("written");
+    for first in (0..12_000).step_by(250) {
+        write(&mut client, "cold", first..first + 250, &[]).expect("written");
+        assert_eq!(count(&mut client, "hot", 0..50), 50, "after {first} other keys");
+    }
+    futures::future::join_all(nodes.iter_mut().map(|node| stop(node, Signal::TERM))).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs faketime on Linux"]
+async fn a_cache_evicts_its_old_keys_first_after_a_step_back() {
+    let mut world = World::new();
+    let port = world.port();
+    let mut node = node(&world, 1, port, &format!("127.0.0.1:{port}"), &CACHE);
+    set_clock(&mut node, "+2h");
+    world.start(&mut node).await;
+
+    let mut client = redis(&node.url);
+    write(&mut client, "old", 0..8000, &[]).expect("written");
+    step_clock(&mut node, 0).await;
+    write(&mut client, "new", 0..1500, &[]).expect("written");
+
+    assert_eq!(count(&mut client, "new", 0..1500), 1500);
+    stop(&mut node, Signal::TERM).await;
 }
