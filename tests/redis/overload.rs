@@ -219,6 +219,27 @@ async fn jobs_are_delivered_late_when_all_disks_stall() {
     assert_eq!((jobs.len() + refused, redis(&nodes[0].url).llen("jobs")), (JOBS, Ok(refused)));
 }
 
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow; needs Linux: LD_PRELOAD"]
+async fn a_read_that_times_out_at_a_stalled_disk_has_no_unknown_outcome() {
+    let mut world = World::new();
+    build_disk_faults(&world).await;
+    let mut group = world.group("group", 1, &[]);
+    group.nodes[0].launch.env.push(("LD_PRELOAD".into(), "./stall.so".into()));
+    group.start_all();
+    group.until_ready().await;
+
+    // The read has to log that the key has expired.
+    let url = format!("{}/kv?key=k", group.url(0));
+    world.http.call("PUT", &format!("{url}&ttl=500ms"), "v").await.expect(200);
+    fs::write(world.directory().join("stall"), "").expect("written");
+    let refusal = until("the read times out", async || {
+        world.http.call("GET", &format!("{url}&timeout=1s"), "").await.check(503)
+    })
+    .await;
+    assert!(!refusal.text().contains("unknown"), "{refusal:?}");
+}
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "slow; needs Linux: 127.0.0.2"]
 async fn in_a_long_queue_redis_clients_wait_and_http_clients_are_refused() {

@@ -288,6 +288,15 @@ impl Error {
         Self::OutcomeUnknown { reason: format!("{done} before this error: {reason}") }
     }
 
+    /// The error for a request that has had no effect, whether or not this write on its behalf has.
+    #[must_use]
+    pub fn not_applied(self) -> Self {
+        match self {
+            Self::OutcomeUnknown { reason } => Self::Unavailable { reason },
+            error => error,
+        }
+    }
+
     /// The HTTP status.
     pub fn status(&self) -> u16 {
         self.kind().status()

@@ -375,7 +375,7 @@ impl TxnAttempt {
             let all = self.participants(|_| true);
             let barriers = all.iter().map(|group| self.end_subtxn(group, Phase::Barrier));
             if let Some(error) = join_all(barriers).await.into_iter().find_map(Result::err) {
-                return Err(self.abort(not_applied(error).into()));
+                return Err(self.abort(error.not_applied().into()));
             }
             self.renewer.record_step();
         }
@@ -394,7 +394,7 @@ impl TxnAttempt {
         let positions = Predecessors(positions);
 
         // If a vote is missing, the transaction can still abort, because `Decide` was not sent.
-        let elsewhere = ended.into_iter().map(|reply| Ok(reply.map_err(not_applied)?.at));
+        let elsewhere = ended.into_iter().map(|reply| Ok(reply.map_err(Error::not_applied)?.at));
         let result = match elsewhere.collect() {
             Ok(elsewhere) => match failure {
                 Some(why) => Err(why),
@@ -408,7 +408,7 @@ impl TxnAttempt {
         let reply = if writes || self.key.is_some() {
             self.decide(prepared, positions, &result).await?
         } else {
-            self.end_subtxn(&self.deciding, Phase::Validate).await.map_err(not_applied)?
+            self.end_subtxn(&self.deciding, Phase::Validate).await.map_err(Error::not_applied)?
         };
 
         match (reply, result) {
@@ -488,13 +488,5 @@ impl TxnAttempt {
         // Before the decision, the transaction is not in doubt: it can abort.
         let late = |_| Error::unavailable("the transaction was not decided in time");
         within(self.deadline.hard(), reply).await.map_err(late)?
-    }
-}
-
-/// The error of a transaction that was not decided.
-pub(super) fn not_applied(error: Error) -> Error {
-    match error {
-        Error::OutcomeUnknown { reason } => Error::Unavailable { reason },
-        error => error,
     }
 }

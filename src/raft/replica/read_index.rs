@@ -163,7 +163,7 @@ impl Replica {
             Ok((index, _)) => Ok(index),
             Err(error @ Error::NotLeader { .. }) => Err(error),
             // The read has no answer, whether the entry is committed or not.
-            Err(other) => Err(Error::unavailable(other.to_string())),
+            Err(other) => Err(Error::unavailable(other.not_applied().to_string())),
         }
     }
 

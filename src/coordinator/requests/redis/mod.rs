@@ -58,7 +58,6 @@ use crate::coordinator::requests::redis::merging::Merger;
 use crate::coordinator::requests::redis::multiplexing::{Multiplexer, alone};
 use crate::coordinator::requests::redis::parking::Parker;
 use crate::coordinator::requests::redis::split::{ReplyMerge, Split};
-use crate::coordinator::requests::transaction::not_applied;
 use crate::coordinator::ring_snapshot::RingSnapshot;
 
 /// The size limit for the units of one request, in bytes.
@@ -511,7 +510,7 @@ fn reply_lost() -> CommandError {
 
 /// The reply to a unit whose request has failed. A read never has an unknown outcome.
 fn failure(unit: &Unit, error: Error) -> UnitResult {
-    let error = if unit.access() == Access::Read { not_applied(error) } else { error };
+    let error = if unit.access() == Access::Read { error.not_applied() } else { error };
     Err(error.into())
 }
 
