@@ -26,7 +26,7 @@ async fn group_of(world: &World, url: &str, key: &str) -> String {
 }
 
 /// A key that belongs to the group with this name.
-async fn key_in(world: &World, url: &str, shard: &str) -> String {
+pub(crate) async fn key_in(world: &World, url: &str, shard: &str) -> String {
     for key in (0..1000).map(|number| format!("k{number}")) {
         if group_of(world, url, &key).await == shard {
             return key;

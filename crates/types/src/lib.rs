@@ -13,6 +13,7 @@ pub mod ids;
 pub mod kv;
 pub mod limits;
 pub mod ring;
+pub mod time_shift;
 pub mod timeouts;
 pub mod units;
 pub mod url;

@@ -39,9 +39,11 @@ use sagedb_rpc::within;
 use sagedb_types::clock::TimestampMs;
 use sagedb_types::deadline::Deadline;
 use sagedb_types::error::{Decline, Error};
+use sagedb_types::host;
 use sagedb_types::ids::GroupId;
 use sagedb_types::key::Key;
 use sagedb_types::kv::consistency::GroupIndex;
+use sagedb_types::time_shift::{TimeSample, TimeShift};
 use sagedb_types::timeouts::distance;
 
 use crate::coordinator::dispatch::Dispatcher;
@@ -142,6 +144,7 @@ impl<'a> TxnRetries<'a> {
                     ts: None,
                     instant: 0,
                     now_us: 0,
+                    times: SmallMap::new(),
                     ring,
                     deciding,
                     slot,
@@ -203,8 +206,10 @@ pub(super) struct TxnAttempt {
     ts: Option<TimestampMs>,
     /// See [`TxnOperation::instant`].
     pub(super) instant: u32,
-    /// The time of the group that has replied last, in microseconds.
+    /// The time at which the last step has executed, in microseconds of the deciding group's time.
     pub(super) now_us: u64,
+    /// The time of each group that has replied, and the instant to which that time belongs.
+    times: SmallMap<GroupId, (u32, TimeSample)>,
     timeout_ms: u32,
     pub(super) deadline: Deadline,
 }
@@ -215,6 +220,13 @@ pub(super) struct GroupStep {
     /// The keys that the work uses, unless they are locked already.
     pub(super) lock: BTreeSet<Key>,
     pub(super) work: Work,
+}
+
+/// The reply to a step, and when the step was sent and answered.
+struct TimedReply {
+    reply: StepReply,
+    sent: Instant,
+    received: Instant,
 }
 
 impl TxnAttempt {
@@ -229,6 +241,14 @@ impl TxnAttempt {
         match local.map(|replica| replica.time.now()) {
             Some(now) if now.is_one_process => now.dates,
             Some(_) | None => self.deciding.dates(),
+        }
+    }
+
+    /// The shift from the time of one group to that of another, if both have replied.
+    pub(super) fn shift(&self, from: GroupId, to: GroupId) -> TimeShift {
+        match (self.times.get(&from), self.times.get(&to)) {
+            (Some((_, from)), Some((_, to))) => TimeShift::between(*from, *to),
+            _ => TimeShift::default(),
         }
     }
 
@@ -299,13 +319,18 @@ impl TxnAttempt {
         })
     }
 
-    async fn send_step(&self, group: GroupId, step: Arc<TxnOperation>) -> Result<StepReply, Error> {
+    async fn send_step(
+        &self,
+        group: GroupId,
+        step: Arc<TxnOperation>,
+    ) -> Result<TimedReply, Error> {
         let group = self.ring.group(group).ok_or(Error::CrossShard)?;
+        let sent = host::now();
         match self.dispatcher.send(group, &step, self.deadline).await? {
             StepReply::Executed(done) if !step.work.is_answered_by(&done.result) => {
                 Err(Error::unavailable("the reply does not match the request"))
             }
-            reply => Ok(reply),
+            reply => Ok(TimedReply { reply, sent, received: host::now() }),
         }
     }
 
@@ -313,9 +338,10 @@ impl TxnAttempt {
     fn accept(
         &mut self,
         group: GroupId,
-        reply: Result<StepReply, Error>,
+        reply: Result<TimedReply, Error>,
     ) -> Result<WorkResult, TxnStop> {
-        let done = match reply? {
+        let TimedReply { reply, sent, received } = reply?;
+        let done = match reply {
             StepReply::Executed(done) => done,
             StepReply::Aborted(abort) => return Err(TxnStop::Aborted(abort)),
             StepReply::Lost => return Err(TxnStop::Lost),
@@ -328,7 +354,14 @@ impl TxnAttempt {
         self.subtxns.insert(group, Some(done.subtxn));
         self.ts.get_or_insert(done.ts);
         self.has_effects = self.has_effects || done.has_effects;
-        self.now_us = done.now_us;
+
+        // A group reads its time only in its first step of each instant.
+        let group_ms = done.now_us / 1000;
+        if self.times.get(&group).is_none_or(|(instant, _)| *instant != self.instant) {
+            self.times.insert(group, (self.instant, TimeSample { group_ms, sent, received }));
+        }
+        let deciding_ms = self.shift(self.id.decides, group).time_before(group_ms);
+        self.now_us = deciding_ms.saturating_mul(1000).saturating_add(done.now_us % 1000);
 
         match done.result {
             WorkResult::Full(space) => Err(Error::NoCapacity(space).into()),

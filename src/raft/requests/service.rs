@@ -343,6 +343,12 @@ impl Replica {
             Action::Move(MoveStep::Abandon { started }) if self.is_move_renewed(started) => {
                 Err(Error::unavailable("the coordinator of the move is still waiting for a chunk"))
             }
+            Action::Move(MoveStep::Copy { started, number, mut copied }) => {
+                self.check_capacity(&copied)?;
+                self.align_times(started, number, &mut copied, deadline).await?;
+                self.propose(Action::Move(MoveStep::Copy { started, number, copied }), deadline)
+                    .await
+            }
             Action::Claim(_)
             | Action::ChangeRing(_)
             | Action::ChangeUsers(_)
@@ -354,12 +360,7 @@ impl Replica {
             | Action::OpenSession { .. }
             | Action::Move(_)
             | Action::EndTxn(_)
-            | Action::EndTxnAfter(..) => {
-                if let Action::Move(MoveStep::Copy { copied, .. }) = &action {
-                    self.check_capacity(copied)?;
-                }
-                self.propose(action, deadline).await
-            }
+            | Action::EndTxnAfter(..) => self.propose(action, deadline).await,
             Action::Acknowledge(_) | Action::Snapshot => {
                 self.admit()?;
                 self.propose(action, deadline).await

@@ -3,6 +3,7 @@
 //!
 //! - If it is ahead, the group [converts dates](keyspace::dates).
 //! - If it is behind, an operator has to ask for a step.
+//! - A group that joins a ring takes the time of the group whose keys it gets.
 //! - A cluster of one process follows its wall clock by itself, whenever it reads the time. This
 //!   module only finds out whether the cluster is one.
 //!
@@ -16,15 +17,19 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use sagedb_base::limits::CLOCK_OFFSET_MS_MAX;
 use sagedb_protocol::command::Action;
+use sagedb_protocol::moves::Copied;
 use sagedb_protocol::peer::TimeStep;
 use sagedb_types::deadline::Deadline;
 use sagedb_types::error::Error;
+use sagedb_types::ids::Index;
+use sagedb_types::time_shift::TimeShift;
 use tokio::time::sleep;
 
 use crate::raft::replica::Replica;
 use crate::raft::replica::siblings::Siblings;
 use crate::raft::shared::group_time::ClockReading;
 use crate::raft::shared::group_time::wall_clocks::{TimeVerdict, majority_offset};
+use crate::store::state::State;
 
 /// The members report their clocks about this often.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
@@ -118,6 +123,44 @@ impl Replica {
         self.propose(Action::Expire, deadline).await.map(|_| TimeStep::Done)
     }
 
+    /// Prepares the part `number` of a move to this group, whose time may differ from the source's.
+    ///
+    /// - Before the first part, a group without keys takes the source's time, if that is later.
+    /// - In all other parts, this shifts the times within values. The state shifts only the
+    ///   expiries of keys, and old entries must apply as they always have.
+    ///
+    /// # Errors
+    /// If this replica does not lead.
+    pub(crate) async fn align_times(
+        &self,
+        started: Index,
+        number: u64,
+        copied: &mut Copied,
+        deadline: Deadline,
+    ) -> Result<(), Error> {
+        let incoming = |state: &State| {
+            let incoming = state.moves.as_ref()?.incoming.as_ref()?;
+            (incoming.started == started).then_some(incoming.ahead_ms)
+        };
+
+        // A new leader may not have applied the earlier parts yet.
+        if number == 0 || !self.knows_all_writes() {
+            self.confirm_read(deadline).await?;
+        }
+
+        // The state will refuse a part of another move.
+        let Some(ahead_ms) = self.state.read(incoming) else { return Ok(()) };
+        if number == 0 && self.state.read(needs_no_keys) {
+            self.time.join_ring(copied.clock, self.majority_offset_ms());
+        }
+
+        let shift = TimeShift::by(ahead_ms);
+        for (_, chunk) in &mut copied.chunks {
+            shift.apply_within_chunk(chunk);
+        }
+        Ok(())
+    }
+
     /// Judges the group's time by the last reports of the voters.
     fn check_clocks(&self) -> TimeVerdict {
         let leader = self.group.leader_id();
@@ -149,4 +192,10 @@ impl Replica {
 
         majority_offset(&offsets, voters.len())
     }
+}
+
+/// Whether a group neither owns keys nor could take back those that it has handed over.
+fn needs_no_keys(state: &State) -> bool {
+    let mut handed_over = state.moves.iter().flat_map(|moves| &moves.handed_over);
+    state.owns_nothing() && handed_over.all(|handed| handed.ranges.0.is_empty())
 }

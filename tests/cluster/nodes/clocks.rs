@@ -294,11 +294,7 @@ async fn a_blocked_client_outlasts_a_step_that_ends_the_session_of_its_node() {
     })
     .await;
     step_clock(&mut dev, 8).await;
-    until("the shard steps", async || match offset_minutes(&world, &dev, "shard-1").await {
-        0 => Ok(()),
-        minutes => Err(format!("{minutes} minutes")),
-    })
-    .await;
+    until_offset(&world, &dev, "shard-1", 0).await;
 
     // The first write of another node opens a session, which ends the idle ones.
     assert_eq!(connect(&other).call("RPUSH jobs a b"), ":2");
@@ -452,4 +448,170 @@ async fn a_cache_evicts_its_old_keys_first_after_a_step_back() {
 
     assert_eq!(count(&mut client, "new", 0..1500), 1500);
     stop(&mut node, Signal::TERM).await;
+}
+
+async fn until_offset(world: &World, node: &Node, shard: &str, minutes: i64) {
+    until("the shard has the offset", async || match offset_minutes(world, node, shard).await {
+        offset if offset == minutes => Ok(()),
+        offset => Err(format!("{offset} minutes")),
+    })
+    .await;
+}
+
+/// Values of each kind that has times. Large ones are copied in several chunks.
+const TIMED_KINDS: [&str; 5] = ["string", "hash", "large-hash", "stream", "large-stream"];
+
+/// Creates a value that has 600 s to live, and so has its field `f`. Its entry has just been
+/// delivered.
+fn create_timed(client: &mut Client<TcpStream>, kind: &str, key: &str) {
+    let padding = "x".repeat(if kind.starts_with("large") { 100_000 } else { 1 });
+    if kind.ends_with("hash") {
+        client.call(&format!("HSET {key} a {padding} b {padding} c {padding}"));
+        client.call(&format!("HSETEX {key} EX 600 FIELDS 1 f v"));
+    } else if kind.ends_with("stream") {
+        for _ in 0..3 {
+            client.call(&format!("XADD {key} * f {padding}"));
+        }
+        client.call(&format!("XGROUP CREATE {key} workers 0"));
+        client.call(&format!("XREADGROUP GROUP workers ann COUNT 1 STREAMS {key} >"));
+    } else {
+        client.call(&format!("SET {key} v"));
+    }
+    assert_eq!(client.call(&format!("EXPIRE {key} 600")), ":1");
+}
+
+/// Checks that a value of [`create_timed`] has aged by a moment, and not by the hours between two
+/// shards' times.
+#[track_caller]
+fn check_timed(client: &mut Client<TcpStream>, kind: &str, key: &str) {
+    let mut integers = |command: String| -> Vec<i64> {
+        let reply = client.call(&command).replace(['[', ']'], "");
+        reply.split(' ').filter_map(|word| word.strip_prefix(':')?.parse().ok()).collect()
+    };
+
+    let mut ages_ms = vec![600_000 - integers(format!("PTTL {key}"))[0]];
+    if kind.ends_with("hash") {
+        ages_ms.push(600_000 - integers(format!("HPTTL {key} FIELDS 1 f"))[0]);
+    } else if kind.ends_with("stream") {
+        // An idle time is never negative, so a delivery in the future shows as 0.
+        let idle_ms = integers(format!("XPENDING {key} workers - + 1"))[0];
+        ages_ms.push(if idle_ms > 0 { idle_ms } else { i64::MIN });
+    }
+
+    // A copy may gain the time of its transfer.
+    assert!(ages_ms.iter().all(|age| (-5000..120_000).contains(age)), "{key}: {ages_ms:?}");
+}
+
+/// Restarts nodes with a second shard, and waits until that has its keys.
+async fn add_second_shard(world: &World, nodes: &mut [Node]) {
+    futures::future::join_all(nodes.iter_mut().map(|node| stop(node, Signal::TERM))).await;
+    for node in &mut *nodes {
+        *node.launch.args.last_mut().expect("a flag") = "2".into();
+        node.start().expect("the node can be started");
+    }
+    for node in &*nodes {
+        world.until_ready(&node.url).await;
+    }
+
+    let url = &nodes[0].url;
+    let shard = format!("{url}/shards/shard-2");
+    world.until_ready(&shard).await;
+    world.sage(url, &["ring", "add", &shard]).await.exited(0);
+}
+
+/// Adds a second shard, and checks the values that move to it, or that commands copy between both.
+async fn check_times_across_shards(world: &World, nodes: &mut [Node]) {
+    let mut client = connect(&nodes[0].url);
+    let keys = |kind: &'static str| (0..10).map(move |number| format!("{kind}-{number}"));
+    for kind in TIMED_KINDS {
+        keys(kind).for_each(|key| create_timed(&mut client, kind, &key));
+    }
+
+    add_second_shard(world, nodes).await;
+    let mut client = connect(&nodes[0].url);
+    for kind in TIMED_KINDS {
+        keys(kind).for_each(|key| check_timed(&mut client, kind, &key));
+    }
+
+    let [one, other] = pair(world, &nodes[0].url, "key").await;
+    for (source, target) in [(&one, &other), (&other, &one)] {
+        for kind in TIMED_KINDS {
+            for command in ["RENAME", "RENAMENX", "COPY"] {
+                client.call(&format!("DEL {source} {target}"));
+                create_timed(&mut client, kind, source);
+                sleep(Duration::from_millis(50)).await;
+                assert!(
+                    ["OK", ":1"].contains(&&*client.call(&format!("{command} {source} {target}")))
+                );
+                check_timed(&mut client, kind, target);
+            }
+        }
+
+        // The coordinator computes these deadlines, and then keeps them.
+        for expiry in ["EX 600", "KEEPTTL"] {
+            assert_eq!(client.call(&format!("MSETEX 2 {source} v {target} v {expiry}")), ":1");
+            check_timed(&mut client, "string", source);
+            check_timed(&mut client, "string", target);
+        }
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs faketime on Linux"]
+async fn a_shard_that_joins_takes_the_time_of_a_ring_that_is_ahead() {
+    let mut world = World::new();
+    let port = world.port();
+    let mut nodes = [node(&world, 1, port, &format!("127.0.0.1:{port}"), &["--shards", "1"])];
+    set_clock(&mut nodes[0], "+2h");
+    world.start(&mut nodes[0]).await;
+    step_clock(&mut nodes[0], 0).await;
+
+    check_times_across_shards(&world, &mut nodes).await;
+    assert_eq!(offset_minutes(&world, &nodes[0], "shard-2").await, 120);
+    stop(&mut nodes[0], Signal::TERM).await;
+}
+
+/// The new shard has already logged a later time, and can't go back.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs faketime on Linux"]
+async fn values_keep_their_remaining_times_between_shards_whose_times_differ() {
+    let mut world = World::new();
+    let port = world.port();
+    let mut nodes = [node(&world, 1, port, &format!("127.0.0.1:{port}"), &["--shards", "1"])];
+    set_clock(&mut nodes[0], "-240h");
+    world.start(&mut nodes[0]).await;
+    step_clock(&mut nodes[0], 0).await;
+
+    check_times_across_shards(&world, &mut nodes).await;
+    assert_eq!(offset_minutes(&world, &nodes[0], "shard-1").await, -240 * 60);
+    assert_eq!(offset_minutes(&world, &nodes[0], "shard-2").await, 0);
+    stop(&mut nodes[0], Signal::TERM).await;
+}
+
+/// After a step of its machines' clocks, such a shard would wait for 30 s.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs faketime on Linux"]
+async fn a_replicated_shard_that_joins_a_ring_that_is_ahead_converts_dates_at_once() {
+    let mut world = World::new();
+    let mut old = world.group("old", 1, &[]);
+    set_clock(&mut old.nodes[0], "+2h");
+    old.start_all();
+    let coordinator = world.start_coordinator([&old]).await;
+
+    let new = world.start_group("new", 3, &[]).await;
+    new.until_all_vote().await;
+    world.sage(&coordinator.url, &["ring", "add", new.url(0)]).await.exited(0);
+    let leader = new.status(new.leader().await).await.expect("a status");
+    assert!(leader.clock_offset_ms.abs_diff(7_200_000) < 60_000, "{leader:?}");
+
+    // For a moment, the followers still report the offsets from before.
+    let key = key_in(&world, &coordinator.url, &leader.name.expect("a name")).await;
+    let mut client = connect(&coordinator.url);
+    let began = Instant::now();
+    while began.elapsed() < Duration::from_secs(3) {
+        client.call(&format!("SET {key} v EXAT {}", SystemClock.now_ms() / 1000 + 600));
+        check_timed(&mut client, "string", &key);
+        sleep(Duration::from_millis(100)).await;
+    }
+    stop(&mut old.nodes[0], Signal::TERM).await;
 }

@@ -2,6 +2,9 @@
 //!
 //! Keys that were not fetched yet count as absent, and are recorded as misses. The caller fetches
 //! them under locks, and executes the command again.
+//!
+//! The command executes in the time of the deciding group. If another group's time differs, the
+//! times of its items are shifted on their way in, and those of its effects on their way out.
 
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
@@ -19,6 +22,7 @@ use sagedb_types::clock::TimestampMs;
 use sagedb_types::item::{Item, Version};
 use sagedb_types::key::Key;
 use sagedb_types::kv::scan::Span;
+use sagedb_types::time_shift::TimeShift;
 
 use crate::executor::read::check_rights;
 
@@ -32,8 +36,20 @@ pub(super) struct Gathered {
     /// The spans that were listed, and all their keys.
     pub(super) spans: Vec<Span>,
     pub(super) listed: BTreeSet<Key>,
-    /// How the groups convert dates.
+    /// How the deciding group converts dates.
     pub(super) dates: DateConversion,
+    /// For each fetched key whose group has another time, the shift to that time.
+    pub(super) shifts: BTreeMap<Key, TimeShift>,
+}
+
+/// A key as its group has returned it.
+pub(super) struct Fetched {
+    pub(super) key: Key,
+    pub(super) item: Option<Item>,
+    /// From the time of the key's group to that of the deciding group.
+    pub(super) shift_in: TimeShift,
+    /// The way back.
+    pub(super) shift_out: TimeShift,
 }
 
 /// The result of one execution: the reply and the effects, or what must be fetched first.
@@ -51,6 +67,17 @@ struct Copies<'a> {
 }
 
 impl Gathered {
+    /// Adds a key. If its group has another time, that can take long.
+    pub(super) fn add(&mut self, Fetched { key, mut item, shift_in, shift_out }: Fetched) {
+        if !shift_in.is_zero() {
+            if let Some(item) = &mut item {
+                shift_in.apply_to_item(item);
+            }
+            self.shifts.insert(key.clone(), shift_out);
+        }
+        self.items.insert(key, item);
+    }
+
     /// The hashes with expiring fields that a command may have looked into. Only `SORT` does that.
     pub(super) fn read_hashes(&self, call: &Invocation) -> impl Iterator<Item = Key> + use<'_> {
         let sorts = call.command().is_ok_and(|command| command.name.starts_with("sort"));
@@ -90,7 +117,12 @@ impl Gathered {
             Ok(Run::Script | Run::Session) => Ok(CommandError::syntax().into()),
             Err(error) => error.into_reply(),
         };
-        let effects = db.finish().into_effects();
+        let mut effects = db.finish().into_effects();
+        for effect in &mut effects {
+            if let Some(shift) = self.shifts.get(&effect.key) {
+                shift.apply_to_effect(effect);
+            }
+        }
 
         // The reply counts only if the command has missed no key.
         match (reply, copies.missing.into_inner()) {

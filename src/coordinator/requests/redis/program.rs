@@ -36,7 +36,7 @@ use sagedb_types::key::Key;
 use sagedb_types::kv::scan::Span;
 use tokio::task::yield_now;
 
-use crate::coordinator::requests::redis::gather::{self, Gathered, Try, has_hidden_keys};
+use crate::coordinator::requests::redis::gather::{self, Fetched, Gathered, Try, has_hidden_keys};
 use crate::coordinator::requests::redis::memory::TxnMemory;
 use crate::coordinator::requests::redis::pushes::{Pushes, UnitIndex};
 use crate::coordinator::requests::redis::split::{self, ReplyMerge, Split};
@@ -501,6 +501,7 @@ impl<'a> Program<'a> {
     /// Executes a command on copies of its keys, and sends its effects to their groups.
     async fn execute_on_copies(&mut self, call: &Invocation) -> Result<Reply, TxnStop> {
         let mut gathered = Gathered { dates: self.transaction.dates(), ..Gathered::default() };
+        let mut fetched = Vec::new();
         let seed = host::seed();
 
         // Each execution may reveal more keys. All use the same seed, to make the same choices.
@@ -509,14 +510,18 @@ impl<'a> Program<'a> {
             let call_copy = call.clone();
             let now_us = self.transaction.now_us;
             let limit = self.time_limit;
+            let new = std::mem::take(&mut fetched);
             let executed = on_thread(move || {
+                for item in new {
+                    gathered.add(item);
+                }
                 (gathered.execute(&client, &call_copy, now_us, seed, limit), gathered)
             });
             let (result, returned) = executed.await.map_err(|_| TxnStop::unexpected())?;
             gathered = returned;
 
             match result.map_err(TxnStop::Aborted)? {
-                Try::NeedsKeys(keys) => self.fetch(keys, &mut gathered).await?,
+                Try::NeedsKeys(keys) => fetched = self.fetch(keys, &gathered).await?,
                 Try::NeedsSpan(span) => self.list(span, &mut gathered).await?,
                 Try::Done(reply, effects) => {
                     self.pushes.record_keys(self.unit, call, gathered.items.keys());
@@ -536,22 +541,38 @@ impl<'a> Program<'a> {
         }
     }
 
-    /// Locks keys, and adds their items to `gathered`.
-    async fn fetch(&mut self, keys: BTreeSet<Key>, gathered: &mut Gathered) -> Result<(), TxnStop> {
+    /// Locks keys, and returns the items that `gathered` lacks.
+    async fn fetch(
+        &mut self,
+        keys: BTreeSet<Key>,
+        gathered: &Gathered,
+    ) -> Result<Vec<Fetched>, TxnStop> {
         let groups = self.by_group(keys, |key: &Key| vec![key.clone()]);
         let allows_oom = true;
         let mut results = self.step(groups.clone(), RedisWork::Fetch, allows_oom).await?;
 
+        let mut fetched = Vec::new();
         for (group, (_, keys)) in groups {
+            let deciding = self.transaction.id.decides;
+            let shift_in = self.transaction.shift(group, deciding);
+            let shift_out = self.transaction.shift(deciding, group);
             match results.remove(&group) {
                 Some(WorkResult::Items(items)) if items.len() == keys.len() => {
-                    gathered.items.extend(keys.into_iter().zip(items));
+                    let own = keys.into_iter().zip(items);
+                    fetched.extend(own.map(|(key, item)| Fetched {
+                        key,
+                        item,
+                        shift_in,
+                        shift_out,
+                    }));
                 }
                 _ => return Err(TxnStop::unexpected()),
             }
         }
 
-        self.hold(gathered.items.values().flatten().map(|item| item.value.data.len()).sum())
+        let items = gathered.items.values().chain(fetched.iter().map(|new| &new.item));
+        self.hold(items.flatten().map(|item| item.value.data.len()).sum())?;
+        Ok(fetched)
     }
 
     /// Adds the keys of a span to `gathered`, without their values.

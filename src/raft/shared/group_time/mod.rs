@@ -5,7 +5,8 @@
 //! clock. If the wall clock is stepped, the group's time continues by the steady clock, and slews
 //! towards the wall clock too slowly to change a time to live by much.
 //!
-//! A new group begins with the median of its founders' wall clocks ([`GroupTime::begin`]).
+//! A new group begins with the median of its founders' wall clocks ([`GroupTime::begin`]). When it
+//! gets its first keys, it catches up with the time of its ring ([`GroupTime::join_ring`]).
 //!
 //! Example: A leads, and B and C follow. All wall clocks show 12:00. A key expires at 13:30.
 //!
@@ -323,6 +324,29 @@ impl GroupTime {
         others: impl FnOnce(ClockReading) -> Vec<RangeInclusive<TimestampMs>>,
     ) {
         self.correct(|now| median(now.wall_ms, &others(now)));
+    }
+
+    /// Moves the time of a group without keys forward to `ring_ms`, the time of the group whose
+    /// keys it gets. `majority_ms` is the offset on which most wall clocks agree, if they do.
+    ///
+    /// If the group is ahead of its clocks afterwards, it converts dates at once. Otherwise keys
+    /// with a date would expire early for 30 s.
+    pub(crate) fn join_ring(&self, ring_ms: TimestampMs, majority_ms: Option<i64>) {
+        let before = self.now();
+        let by_ms = ring_ms.saturating_sub(before.group_ms());
+        if by_ms <= STEP_MS {
+            return;
+        }
+
+        *self.wall_clocks.lock() = WallClocks::after_join(before.steady_ms);
+        self.at_least(ring_ms);
+        tracing::warn!(by_ms, "stepped the shard's time forward to that of its ring");
+
+        let date = before.group_ms().saturating_sub_signed(majority_ms.unwrap_or(before.offset_ms));
+        let ahead_ms = ring_ms.saturating_sub(date);
+        if ahead_ms > CLOCK_OFFSET_MS_MAX {
+            self.last.lock().convert_dates(DateConversion::new(date, ahead_ms));
+        }
     }
 
     /// Sets the time back if it is later than another replica's can be. That replica's time was

@@ -23,6 +23,9 @@ pub(crate) enum TimeVerdict {
 #[derive(Default)]
 pub(super) struct WallClocks {
     differing: Option<Difference>,
+    /// Until this steady time, the voters may still report their offsets from before the group took
+    /// the time of its ring.
+    outdated_until_ms: u64,
 }
 
 /// A majority differs from the group's time.
@@ -34,12 +37,18 @@ struct Difference {
 }
 
 impl WallClocks {
+    /// The clocks of a group that has taken the time of its ring at the steady time `steady_ms`.
+    pub(super) fn after_join(steady_ms: u64) -> Self {
+        Self { differing: None, outdated_until_ms: steady_ms.saturating_add(CLOCKS_OFF_AFTER_MS) }
+    }
+
     /// Records the offset of a majority, if one agrees, at the steady time `steady_ms`.
     pub(super) fn observe(&mut self, majority_ms: Option<i64>, steady_ms: u64) -> TimeVerdict {
         let before = self.differing.take();
         let Some(offset_ms) = majority_ms else { return TimeVerdict::Unknown };
         if agree(offset_ms, 0) {
-            return TimeVerdict::Right;
+            let may_be_outdated = steady_ms < self.outdated_until_ms;
+            return if may_be_outdated { TimeVerdict::Unknown } else { TimeVerdict::Right };
         }
 
         // Clocks that jump to another time start the 30 s again.
