@@ -309,7 +309,8 @@ impl Dispatcher {
         let reply = pin!(self.connections.call(&target, &request, deadline));
         let reply = match call.kind() {
             // These requests are not sent again when the leader changes.
-            RequestKind::AnyRead | RequestKind::Write => reply.await,
+            RequestKind::AnyRead => reply.await,
+            RequestKind::Write => self.while_reachable(group, reply).await,
             RequestKind::IdempotentWrite | RequestKind::LeaderRead => {
                 self.while_leading(group, member, reply).await
             }
@@ -367,28 +368,42 @@ impl Dispatcher {
             replica.group.leadership.wait_for_failover(&leader.url).await
         });
 
-        // The reply is overdue. Keep waiting, while discovery checks who leads.
-        loop {
-            group.doubt();
-            self.ring.refresh.notify_one();
-            tokio::select! {
-                biased;
-                reply = &mut reply => return reply,
-                successor = &mut replaced => {
-                    group.set_leader(successor.into());
-                    return Err(lost());
-                }
-                () = group.leader_other_than(leader) => {
-                    // After a handover, the reply is on its way. A retry would transfer it twice.
-                    return timeout(ANSWER_TIMEOUT, reply).await.map_err(|_| lost())?;
-                }
-                () = sleep(ANSWER_TIMEOUT) => {}
+        self.check_leader(group);
+        tokio::select! {
+            biased;
+            reply = self.while_reachable(group, reply.as_mut()) => reply,
+            successor = &mut replaced => {
+                group.set_leader(successor.into());
+                Err(lost())
             }
+            () = group.leader_other_than(leader) => {
+                // After a handover, the reply is on its way. A retry would transfer it twice.
+                timeout(ANSWER_TIMEOUT, reply).await.map_err(|_| lost())?
+            }
+        }
+    }
 
+    /// Waits for a reply, unless the group has been unreachable for [`IN_DOUBT_OUTAGE_MAX`].
+    async fn while_reachable(
+        &self,
+        group: &GroupView,
+        mut reply: Pin<&mut impl Future<Output = Result<Response, CallError>>>,
+    ) -> Result<Response, CallError> {
+        loop {
+            if let Ok(reply) = timeout(ANSWER_TIMEOUT, &mut reply).await {
+                return reply;
+            }
             if group.outage().is_some_and(|outage| outage >= IN_DOUBT_OUTAGE_MAX) {
                 return Err(CallError::Late(format!("shard {} is unreachable", group.name)));
             }
+            self.check_leader(group);
         }
+    }
+
+    /// Lets discovery check who leads a group whose reply is overdue.
+    fn check_leader(&self, group: &GroupView) {
+        group.doubt();
+        self.ring.refresh.notify_one();
     }
 
     /// Requests the identity of the replica at a URL.

@@ -48,17 +48,18 @@ mod write_ids;
 mod tests;
 
 use std::collections::BTreeMap;
+use std::future::pending;
 use std::sync::Arc;
 use std::time::Duration;
 
 use futures::future::BoxFuture;
-use sagedb_base::limits::ROUTE_MARGIN;
+use sagedb_base::limits::{ROUTE_MARGIN, ROUTE_PAUSE_MAX};
 use sagedb_base::metadata::{ClusterMetadata, MetadataKind};
 use sagedb_base::runtime::{self, join_all};
 use sagedb_protocol::command::{Action, ClientWrite};
 use sagedb_protocol::kv::{Batched, Get, Read, WriteRequest, Written};
 use sagedb_protocol::settings::Settings;
-use sagedb_rpc::Dialer;
+use sagedb_rpc::{Dialer, within};
 use sagedb_types::deadline::Deadline;
 use sagedb_types::error::Error;
 use sagedb_types::http::members::{GroupChange, MemberBody, MemberChange};
@@ -79,6 +80,7 @@ use sagedb_types::ring::partitioner::Partitioner;
 use sagedb_types::ring::topology::Topology;
 use sagedb_users::UserStore;
 use tokio::sync::watch::Sender;
+use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::AbortOnDropHandle;
 
@@ -387,6 +389,20 @@ impl Coordinator {
     pub(crate) fn reaches_a_group(&self) -> bool {
         let Ok(ring) = self.dispatcher.ring.active() else { return false };
         ring.groups.iter().any(|group| group.outage().is_none())
+    }
+
+    /// Waits until the time of a request to all groups is over. A [soft](Deadline::soft) deadline
+    /// counts only while a group is unreachable.
+    pub(crate) async fn until_timeout(&self, deadline: Deadline) {
+        let has_outage = || {
+            let Ok(ring) = self.dispatcher.ring.active() else { return true };
+            ring.groups.iter().any(|group| group.outage().is_some())
+        };
+
+        within(deadline, pending::<()>()).await.ok();
+        while !deadline.hard().has_passed() && !has_outage() {
+            sleep(ROUTE_PAUSE_MAX).await;
+        }
     }
 
     /// Asks the replicas of all groups to take snapshots. Returns once each group has logged that.

@@ -169,7 +169,8 @@ impl Libraries {
     ) -> Result<(), CommandError> {
         let called = host::now();
         let busy = |_| Error::unavailable("other changes of the functions came first");
-        let mut written_at = within(deadline, pin!(self.written_at.lock())).await.map_err(busy)?;
+        let mut written_at =
+            within(deadline.hard(), pin!(self.written_at.lock())).await.map_err(busy)?;
 
         let (result, replaced_at) = loop {
             let since = written_at.map_or(called, |at| at.max(called));
@@ -230,7 +231,7 @@ impl Libraries {
     ) -> Result<Cached, CommandError> {
         let called = host::now();
         let busy = |_| Error::unavailable("the functions could not be read in time");
-        let mut cached = within(deadline, pin!(self.cached.lock())).await.map_err(busy)?;
+        let mut cached = within(deadline.hard(), pin!(self.cached.lock())).await.map_err(busy)?;
 
         let is_fresh = match (cached.read_at, since) {
             (Some(read_at), Some(since)) => read_at > since,

@@ -216,7 +216,8 @@ impl RespServer {
     }
 
     async fn maintain_port(&self) {
-        tokio::join!(biased; self.broker.monitor_tracking(), self.sample(), self.follow_users());
+        let tracking = self.broker.monitor_tracking(&self.kv);
+        tokio::join!(biased; tracking, self.sample(), self.follow_users());
     }
 
     fn is_isolated(&self) -> bool {

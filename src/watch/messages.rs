@@ -177,7 +177,7 @@ impl MessageFeed {
             }
         });
 
-        let passed = within(deadline, pin!(try_join_all(passed))).await;
+        let passed = within(deadline.hard(), pin!(try_join_all(passed))).await;
         passed.map_err(|_| Error::unavailable("a shard has not answered in time"))?.map(drop)
     }
 

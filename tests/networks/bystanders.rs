@@ -12,6 +12,7 @@ use rustix::process::Signal;
 use tokio::task::spawn_blocking;
 use tokio::time::timeout;
 
+use crate::cluster::nodes::nodes;
 use crate::common::group::Group;
 use crate::common::link::Link;
 use crate::common::node::Node;
@@ -19,6 +20,7 @@ use crate::common::process::Process;
 use crate::common::resp::connect;
 use crate::common::until::until;
 use crate::common::world::{World, redis, sage};
+use crate::redis::connections::Raw;
 use crate::redis::overload::build_disk_faults;
 
 /// A wait that follows the bystander takes a minute or more.
@@ -229,4 +231,33 @@ async fn without_a_majority_flushall_fails_as_soon_as_other_writes() {
     let sent = Instant::now();
     cmd("FLUSHALL").exec(&mut client).expect_err("no majority");
     assert!(sent.elapsed() < WAIT_MAX, "{:?}", sent.elapsed());
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
+async fn without_a_majority_changes_of_settings_and_users_fail_as_soon_as_other_writes() {
+    let mut world = World::new();
+    let mut nodes = nodes(&mut world, 3, &[]).await;
+    let commands = ["CONFIG SET redeliver-keys jobs", "ACL SETUSER ann on"];
+    let mut clients = commands.map(|_| [(); 2].map(|()| Raw::sending(&nodes[0].url, "")));
+    assert_eq!(connect(&nodes[0].url).call("SET k v"), "OK");
+
+    // The node has not noticed the outage yet, and so sends each change to the leader.
+    for node in &mut nodes[1..] {
+        node.process.as_mut().expect("it runs").signal(Signal::STOP);
+    }
+    let sent = Instant::now();
+    for (command, clients) in commands.iter().zip(&mut clients) {
+        for client in clients {
+            client.send(format!("{command}\r\n"));
+        }
+    }
+
+    for (command, clients) in commands.iter().zip(&mut clients) {
+        for client in clients {
+            let reply = client.line();
+            assert!(reply.starts_with('-'), "{command}: {reply}");
+            assert!(sent.elapsed() < WAIT_MAX, "{command}: {:?}", sent.elapsed());
+        }
+    }
 }

@@ -219,6 +219,61 @@ async fn jobs_are_delivered_late_when_all_disks_stall() {
     assert_eq!((jobs.len() + refused, redis(&nodes[0].url).llen("jobs")), (JOBS, Ok(refused)));
 }
 
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow; needs Linux: LD_PRELOAD"]
+async fn commands_that_a_node_executes_itself_also_wait_for_a_stalled_disk() {
+    const LIBRARY: &str = r"#!lua name=$\nredis.register_function('$', function() return 1 end)";
+    let load = |name| format!("FUNCTION LOAD \"{}\"", LIBRARY.replace('$', name));
+    let mut world = World::new();
+    build_disk_faults(&world).await;
+    let mut node = nodes(&mut world, 1, &[]).await.remove(0);
+    let mut client = Raw::sending(&node.url, "SCRIPT LOAD \"return 1\"\r\n");
+    client.expect("$40");
+    let sha = client.line();
+    client.send(load("old") + "\r\n");
+    client.expect("$3");
+
+    // The new process has neither the script nor the library in its cache.
+    node.kill();
+    node.launch.env.push(("LD_PRELOAD".into(), "./stall.so".into()));
+    world.start(&mut node).await;
+
+    // Once a key is overdue, even reads wait for the disk.
+    assert_eq!(connect(&node.url).call("SET k v PX 500"), "OK");
+    let stall = world.directory().join("stall");
+    fs::write(&stall, "").expect("written");
+    tokio::time::sleep(Duration::from_secs(2)).await;
+
+    let commands = [
+        ("GET other", "$-1"),
+        ("FCALL old 0", ":1"),
+        ("FCALL_RO missing 0", "-ERR Function not found"),
+        (&format!("EVALSHA {sha} 0"), ":1"),
+        (&format!("SCRIPT EXISTS {sha}"), "*1"),
+        ("SCRIPT LOAD \"return 2\"", "$40"),
+        ("SCRIPT LOAD \"return 2\"", "$40"),
+        ("FUNCTION DUMP", "$"),
+        (&load("new"), "$3"),
+        (&load("newer"), "$5"),
+        ("CONFIG SET redeliver-keys jobs", "+OK"),
+        ("CONFIG SET maxmemory-policy volatile-ttl", "+OK"),
+        ("CONFIG GET redeliver-keys", "*2"),
+        ("ACL SETUSER ann on", "+OK"),
+        ("ACL SETUSER bob on", "+OK"),
+        ("ACL WHOAMI", "$7"),
+        ("SUBSCRIBE news", "*3"),
+        ("CLIENT TRACKING ON", "+OK"),
+        ("DBSIZE", ":0"),
+    ];
+    let send = |(command, _): &(&str, _)| Raw::sending(&node.url, format!("{command}\r\n"));
+    let mut clients: Vec<Raw> = commands.iter().map(send).collect();
+    tokio::time::sleep(LONG).await;
+    fs::remove_file(stall).expect("removed");
+
+    let replies = commands.iter().zip(clients.iter_mut().map(Raw::line));
+    let failed: Vec<_> = replies.filter(|((_, start), reply)| !reply.starts_with(start)).collect();
+    assert!(failed.is_empty(), "{failed:#?}");
+}
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "slow; needs Linux: LD_PRELOAD"]
@@ -240,6 +295,7 @@ async fn a_read_that_times_out_at_a_stalled_disk_has_no_unknown_outcome() {
     .await;
     assert!(!refusal.text().contains("unknown"), "{refusal:?}");
 }
+
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "slow; needs Linux: 127.0.0.2"]
 async fn in_a_long_queue_redis_clients_wait_and_http_clients_are_refused() {

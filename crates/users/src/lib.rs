@@ -295,7 +295,7 @@ impl Users {
         let _changing = self.changing.lock().await;
         self.refresh(Consistency::Linearizable, deadline).await?;
 
-        while !deadline.has_passed() {
+        while !deadline.hard().has_passed() {
             // If the table is newer than this version, the write conflicts.
             let version = self.version().saturating_add(1);
             let mut table = UserTable::clone(&self.table());

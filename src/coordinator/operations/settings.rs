@@ -70,9 +70,9 @@ impl ClusterSettings {
         let called = host::now();
         let late = || Error::unavailable("other changes of the settings came first");
         let mut last_write =
-            within(deadline, pin!(self.last_write.lock())).await.map_err(|_| late())?;
+            within(deadline.hard(), pin!(self.last_write.lock())).await.map_err(|_| late())?;
 
-        while !deadline.has_passed() {
+        while !deadline.hard().has_passed() {
             // A compare-and-set: if the known version is old, the write returns the current one,
             // and the changes are applied to that.
             let next = self.known().changed(changes)?;

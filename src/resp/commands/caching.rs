@@ -16,6 +16,7 @@ use keyspace::command::{Access, Run};
 use keyspace::redis::error::CommandError;
 use keyspace::redis::reply::Reply;
 use sagedb_protocol::redis::{Argv, Unit};
+use sagedb_types::timeouts::slow_disks::request_timeout;
 
 use crate::resp::call::{LocalCall, map};
 use crate::resp::commands::Client;
@@ -278,7 +279,9 @@ impl Client {
         let Some(caching) = &mut self.caching else { return };
         if caching.has_written {
             caching.has_written = false;
-            self.server.broker.sync_tracking(self.deadline).await;
+            // Flushing the client's cache is better than waiting for a busy group.
+            let deadline = self.deadline.at_most(request_timeout());
+            self.server.broker.sync_tracking(&self.server.kv, deadline).await;
             self.server.broker.tracking.forget_writes(self.about.id);
         }
     }

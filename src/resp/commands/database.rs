@@ -154,13 +154,13 @@ impl Client {
         if let (Some(search), None) = (&self.server.options.search, &self.about.endpoint.replica) {
             let is_all = args[0].eq_ignore_ascii_case(b"flushall");
             let database = if is_all { None } else { Some(self.context.database) };
-            if search.drop_indexes(database, self.deadline.soft()).await? {
+            if search.drop_indexes(database, self.deadline).await? {
                 done = Some("the indexes were dropped");
             }
         }
 
         for span in spans {
-            let deadline = self.deadline.restarted().soft();
+            let deadline = self.deadline.restarted();
             let deleted = match &self.about.endpoint.replica {
                 Some(replica) => self.server.kv.flush_shard(replica, span, deadline).await,
                 None => {
@@ -181,7 +181,7 @@ impl Client {
 
     /// `BGREWRITEAOF`. At any port, the replicas of all groups take snapshots and purge their logs.
     pub(super) async fn request_snapshots(&self) -> Result<Reply, CommandError> {
-        self.server.kv.request_snapshots(self.deadline.soft()).await?;
+        self.server.kv.request_snapshots(self.deadline).await?;
         Ok(Reply::Status("Background append only file rewriting started".into()))
     }
 
@@ -209,7 +209,7 @@ impl Client {
             user: self.context.user(),
             database: self.context.database,
             consistency: Consistency::Linearizable,
-            deadline: self.deadline.soft(),
+            deadline: self.deadline,
         };
 
         match search.command(searcher, args, protocol).await {
@@ -295,7 +295,7 @@ impl Client {
             user.check_span(&[], Right::Read, &span).map_err(|denial| self.deny(denial))?;
         }
 
-        let deadline = self.deadline.soft();
+        let deadline = self.deadline;
         let _permit = self.server.options.scans.acquire(self.user(), deadline).await?;
         let request = Scan { span, want, consistency: Consistency::Linearizable };
         Ok(match &self.about.endpoint.replica {

@@ -88,7 +88,7 @@ pub(super) struct Client {
     pub(super) shard: Option<LocalShard>,
     /// Whether a cluster port has forwarded any of its commands.
     has_used_other_shards: AtomicBool,
-    /// The deadline of the current request.
+    /// The deadline of the current request. It is [soft](Deadline::soft) for every command.
     pub(super) deadline: Deadline,
 }
 
@@ -124,7 +124,7 @@ impl Client {
             caching: None,
             shard: None,
             has_used_other_shards: false.into(),
-            deadline: Deadline::sliding(request_timeout()),
+            deadline: Deadline::sliding(request_timeout()).soft(),
         }
     }
 

@@ -86,7 +86,7 @@ impl Client {
                 continue;
             }
 
-            match (broker.barrier(source, deadline).await, boundary) {
+            match (broker.barrier(&self.server.kv, source, deadline).await, boundary) {
                 (Ok(()), _) => *has_passed = true,
                 (Err(error), Boundary::Subscribe(_)) => return Ok(Err(error)),
                 (Err(_), Boundary::Unsubscribe) => {

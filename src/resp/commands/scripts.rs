@@ -143,7 +143,8 @@ impl Client {
         let busy = |_| Error::unavailable("too many scripts are being compiled");
         // Simulations share this process, and must not depend on each other.
         let permits = u32::from(!host::is_simulated());
-        let permit = timeout_at(self.deadline.instant().into(), COMPILING.acquire_many(permits));
+        let permit =
+            timeout_at(self.deadline.hard().instant().into(), COMPILING.acquire_many(permits));
         let _permit = permit.await.map_err(busy)?;
 
         // Another client may have compiled the same text meanwhile.
@@ -220,7 +221,7 @@ impl Client {
         let called = host::now();
         let late = |_| Error::unavailable("the script could not be stored in time");
         let mut last_load =
-            within(self.deadline, pin!(script.last_load.lock())).await.map_err(late)?;
+            within(self.deadline.hard(), pin!(script.last_load.lock())).await.map_err(late)?;
         if let Some((at, is_stored)) = last_load.filter(|(at, _)| *at > called) {
             // A refusal may not apply to this user. The waiting clients find that out in parallel.
             drop(last_load);

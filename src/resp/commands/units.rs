@@ -39,7 +39,7 @@ impl Client {
             is_routed,
             group: self.shard.as_ref().map(|shard| shard.group),
             consistency,
-            deadline: self.deadline.soft(),
+            deadline: self.deadline,
         };
         let mut executed = self.server.kv.router.execute(origin, units).await;
 

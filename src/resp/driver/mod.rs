@@ -339,7 +339,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Driver<S> {
     fn begin_request(&mut self) -> Instant {
         let now = host::now();
         if !self.is_late {
-            self.client.deadline = Deadline::sliding_from(now, request_timeout());
+            self.client.deadline = Deadline::sliding_from(now, request_timeout()).soft();
         }
         now
     }

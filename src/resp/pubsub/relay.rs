@@ -141,7 +141,7 @@ impl Broker {
             Ok(())
         };
 
-        Ok(within(deadline, follow).await?)
+        Ok(within(kv, deadline, follow).await?)
     }
 
     /// The group of a cluster port.
@@ -158,6 +158,7 @@ impl Broker {
     /// If a group does not answer by the deadline.
     pub(in crate::resp) async fn barrier(
         &self,
+        kv: &Coordinator,
         source: RelaySource,
         deadline: Deadline,
     ) -> Result<(), CommandError> {
@@ -174,7 +175,7 @@ impl Broker {
             Ok(())
         };
 
-        Ok(within(deadline, barrier).await?)
+        Ok(within(kv, deadline, barrier).await?)
     }
 
     /// Whether a subscription to any of these names gets messages from a source.
@@ -227,20 +228,21 @@ impl Broker {
 
     /// Waits until all acknowledged changes have invalidated their keys. If that fails, all caches
     /// are flushed.
-    pub(in crate::resp) async fn sync_tracking(&self, deadline: Deadline) {
-        if self.barrier(RelaySource::Keys, deadline).await.is_err() {
+    pub(in crate::resp) async fn sync_tracking(&self, kv: &Coordinator, deadline: Deadline) {
+        if self.barrier(kv, RelaySource::Keys, deadline).await.is_err() {
             self.tracking.flush();
         }
     }
 
     /// Bounds the time for which a client's cache can be stale if this process is cut off from a
     /// group. Never returns.
-    pub(in crate::resp) async fn monitor_tracking(&self) {
+    pub(in crate::resp) async fn monitor_tracking(&self, kv: &Coordinator) {
         loop {
             next_tick(TRACKING_CHECK_INTERVAL).await;
             if self.tracking.is_used() {
                 self.tracking.release_overdue();
-                self.sync_tracking(Deadline::after(distance::timeout(TRACKING_TIMEOUT))).await;
+                let deadline = Deadline::after(distance::timeout(TRACKING_TIMEOUT));
+                self.sync_tracking(kv, deadline).await;
             }
         }
     }
@@ -296,7 +298,7 @@ impl Broker {
     ) -> Result<(), RelayStop> {
         let barrier = async {
             timeout(FEED_LINGER, queue.recv_many(waiters, WAITERS_MAX)).await.ok()?;
-            Some(feed.barrier(Deadline::sliding(request_timeout())).await)
+            Some(feed.barrier(Deadline::sliding(request_timeout()).soft()).await)
         };
         let result = tokio::select! {
             biased;
@@ -333,9 +335,11 @@ impl Broker {
 
         // A new watcher starts at the end of the logs, so its position is the target of the
         // barrier.
-        let deadline = Deadline::sliding(request_timeout());
+        let deadline = Deadline::sliding(request_timeout()).soft();
         let end = self.deliver_during(reader, watch_keys(kv, deadline)).await?;
         let mut result = end.map(|end| reader.watcher.set_target(&end));
+
+        let deadline = deadline.restarted();
         while result.is_ok() && !reader.watcher.has_reached_target() {
             self.deliver_next(reader).await?;
             if deadline.has_passed() {
@@ -423,7 +427,7 @@ impl Broker {
         let classes = kv.settings().given(KEYSPACE_EVENTS);
         if classes != *self.events.lock() {
             // Earlier changes get the earlier setting, unless their group is down.
-            self.barrier(RelaySource::Keys, deadline).await.ok();
+            self.barrier(kv, RelaySource::Keys, deadline).await.ok();
             *self.events.lock() = kv.settings().given(KEYSPACE_EVENTS);
         }
         self.follow(kv, RelaySource::Keys, deadline).await
@@ -431,10 +435,15 @@ impl Broker {
 }
 
 async fn within(
+    kv: &Coordinator,
     deadline: Deadline,
     request: impl Future<Output = Result<(), Error>>,
 ) -> Result<(), Error> {
-    sagedb_rpc::within(deadline, pin!(request)).await.unwrap_or_else(|_| Err(timed_out()))
+    tokio::select! {
+        biased;
+        result = request => result,
+        () = kv.until_timeout(deadline) => Err(timed_out()),
+    }
 }
 
 fn timed_out() -> Error {

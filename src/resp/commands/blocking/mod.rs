@@ -329,7 +329,7 @@ impl Client {
     }
 
     fn renew_deadline(&mut self) {
-        self.deadline = Deadline::sliding(request_timeout());
+        self.deadline = Deadline::sliding(request_timeout()).soft();
     }
 
     /// Replaces each `$` of an `XREAD` by the last id that its stream has now.
