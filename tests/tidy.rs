@@ -15,6 +15,7 @@ const LAYERS: &[&str] = &[
     "panics",
     "runtime",
     "socket",
+    "upload",
     "logs",
     "presence",
     "metrics",

@@ -18,6 +18,7 @@ use hyper::body::{Body as HttpBody, Frame, SizeHint};
 use sagedb_base::limits::{BODY_LINGER_BYTES_MAX, STALL_TIMEOUT};
 use sagedb_base::panics::contained;
 use sagedb_base::presence;
+use sagedb_base::upload::UploadBuffer;
 use sagedb_types::deadline::Deadline;
 use sagedb_types::error::Error;
 use sagedb_types::host;
@@ -32,11 +33,6 @@ use crate::backend::{Permit, Pool};
 const BODY_LINGER: Duration = Duration::from_secs(2);
 /// A late body is the fault of its client only if it had this much time.
 const BODY_TIME_MIN: Duration = Duration::from_millis(50);
-
-/// The most memory that is allocated before any bytes arrive.
-const RESERVE_BYTES_MAX: usize = 256 * 1024;
-/// A full buffer grows by this factor, but not beyond the declared length.
-const GROWTH_FACTOR: usize = 4;
 
 /// A complete body.
 #[derive(Debug)]
@@ -64,8 +60,10 @@ pub(super) async fn read(
         return Err(too_large());
     }
 
-    // The declared length is only a claim, so the permit grows with the bytes that arrive.
-    let mut data = Vec::with_capacity(declared.min(RESERVE_BYTES_MAX));
+    // The declared length is only a claim, so the buffer and its permit grow with the bytes that
+    // arrive.
+    let length_max = if body.size_hint().exact().is_some() { declared } else { max };
+    let mut data = UploadBuffer::default();
     let mut permit = acquire(budget, 0)?;
     let mut timer = UploadTimer::new(STALL_TIMEOUT, host::now());
     let time = deadline.left();
@@ -76,25 +74,20 @@ pub(super) async fn read(
 
         let broken = |error| Error::BadRequest(format!("the body is incomplete: {error}"));
         let Ok(chunk) = frame.map_err(broken)?.into_data() else { continue };
-        if chunk.len() > max - data.len() {
+        let arrived = data.arrived() + chunk.len();
+        if arrived > max {
             return Err(too_large());
         }
 
-        permit.resize(data.len() + chunk.len())?;
-        if data.len() + chunk.len() > data.capacity() {
-            // Each growth copies the body, so large steps are cheaper than doubling.
-            let capacity = declared.min(GROWTH_FACTOR * data.capacity());
-            data.reserve(capacity.saturating_sub(data.len()));
-        }
-        data.extend_from_slice(&chunk);
+        permit.resize(arrived)?;
+        data.push(&chunk, length_max.saturating_sub(arrived));
         timer.advance(chunk.len(), host::now());
     }
 
     if let Some(client) = presence::current() {
         client.record_arrival(None, host::now());
     }
-    data.shrink_to_fit();
-    Ok(ReadBody { data: data.into(), permit, deadline: deadline.restarted() })
+    Ok(ReadBody { data: data.finish().into(), permit, deadline: deadline.restarted() })
 }
 
 /// The error for a body that has not arrived in the `time` that was left for it.

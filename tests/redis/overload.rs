@@ -297,6 +297,34 @@ async fn a_read_that_times_out_at_a_stalled_disk_has_no_unknown_outcome() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn an_incomplete_upload_takes_little_more_memory_than_has_arrived() {
+    const CLIENTS: u32 = 30;
+    const SENT: u32 = 1_100_000;
+    for head in [
+        "PUT /kv?key=k HTTP/1.1\r\nhost: localhost\r\ncontent-length: 8000000\r\n\r\n",
+        "PUT /kv?key=k HTTP/1.1\r\nhost: localhost\r\ntransfer-encoding: chunked\r\n\r\n7a1200\r\n",
+        "*3\r\n$3\r\nSET\r\n$1\r\nk\r\n$8000000\r\n",
+    ] {
+        let mut world = World::new();
+        let dev = dev(&mut world, 1).await;
+        let before = metric(&world, &dev, "sage_memory_bytes").await;
+        let request = head.to_owned() + &"x".repeat(SENT as usize);
+        let _clients: Vec<_> = (0..CLIENTS).map(|_| Raw::sending(&dev.url, &request)).collect();
+
+        // The memory stops growing when the server has read everything.
+        let sent = f64::from(CLIENTS * SENT);
+        let mut last = 0.0;
+        let grown = until("the uploads have arrived", async || {
+            let grown = metric(&world, &dev, "sage_memory_bytes").await - before;
+            let has_settled = grown >= sent && grown - std::mem::replace(&mut last, grown) < 1e5;
+            if has_settled { Ok(grown) } else { Err(format!("{grown} bytes")) }
+        })
+        .await;
+        assert!(grown < 1.5 * sent, "{head:?}: {grown} bytes for {sent}");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "slow; needs Linux: 127.0.0.2"]
 async fn in_a_long_queue_redis_clients_wait_and_http_clients_are_refused() {
     const CLIENTS: usize = 160;

@@ -14,3 +14,4 @@ pub mod runtime;
 pub mod small;
 pub mod socket;
 pub mod tls;
+pub mod upload;

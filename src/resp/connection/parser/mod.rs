@@ -13,6 +13,7 @@ use keyspace::command::Command;
 use keyspace::commands;
 use keyspace::encoding::number::integer;
 use keyspace::redis::error::CommandError;
+use sagedb_base::upload::UploadBuffer;
 
 pub(crate) use sagedb_protocol::redis::Argv;
 
@@ -30,8 +31,6 @@ const UNAUTHENTICATED_BYTES_MAX: usize = 16 * 1024;
 /// and what a command derives from it, such as an operation on a key.
 const ARGUMENT_OVERHEAD_BYTES: usize = 512;
 
-/// The factor by which the buffer of an argument grows.
-const GROWTH: usize = 8;
 /// A shorter rest of an argument is read together with what follows it. In bytes.
 const DIRECT_BYTES_MIN: usize = 16 * 1024;
 
@@ -90,7 +89,7 @@ pub(crate) struct Parser {
     /// The number of arguments still to be read.
     missing: usize,
     /// The argument that is being read: the number of its missing bytes, and its bytes so far.
-    next: Option<(usize, Vec<u8>)>,
+    next: Option<(usize, UploadBuffer)>,
     /// The memory of the arguments so far.
     bytes: usize,
     /// The error of a command whose remaining bytes are discarded.
@@ -198,19 +197,14 @@ impl Parser {
                 *input = rest;
                 return Ok(true);
             }
-            self.next = Some((length, Vec::new()));
+            self.next = Some((length, UploadBuffer::default()));
         }
         let Some((missing, argument)) = &mut self.next else { return Ok(false) };
 
         // The buffer grows with what arrives, so an announced length alone takes no memory.
         let arrived = input.len().min(*missing);
         if self.skipping.is_none() {
-            let arrived_in_all = argument.len() + arrived;
-            if argument.capacity() <= arrived_in_all {
-                let length = argument.len() + *missing;
-                argument.reserve_exact(capacity(arrived_in_all, length) - argument.len());
-            }
-            argument.extend_from_slice(&input[..arrived]);
+            argument.push(&input[..arrived], *missing - arrived);
         }
         *input = &input[arrived..];
         *missing -= arrived;
@@ -226,7 +220,7 @@ impl Parser {
 
         if self.skipping.is_none() {
             let argument = std::mem::take(argument);
-            self.push(argument.into());
+            self.push(argument.finish().into());
         }
         self.next = None;
         Ok(true)
@@ -248,14 +242,15 @@ impl Parser {
             return None;
         }
         let (missing, argument) = self.next.as_mut()?;
-        let before = argument.len();
-        let space = (argument.capacity() - before).min(*missing);
+        let block = argument.last_block();
+        let before = block.len();
+        let space = (block.capacity() - before).min(*missing);
         if space < DIRECT_BYTES_MIN {
             return None;
         }
 
-        let result = read(&mut argument.limit(space));
-        *missing -= argument.len() - before;
+        let result = read(&mut block.limit(space));
+        *missing -= block.len() - before;
         Some(result)
     }
 
@@ -318,7 +313,7 @@ impl Parser {
         self.args = Vec::new();
         self.bytes = 0;
         if let Some((_, argument)) = &mut self.next {
-            *argument = Vec::new();
+            *argument = UploadBuffer::default();
         }
     }
 
@@ -395,17 +390,6 @@ fn line_end(input: &[u8], max: usize, too_long: &'static str) -> Result<Option<u
         None if input.len() >= max => Err(ParseError::Protocol(too_long)),
         end => Ok(end),
     }
-}
-
-/// The capacity for an argument of `length` bytes. It is at most about [`GROWTH`] times what has
-/// `arrived`, and the last step is the largest, so that few bytes are moved. For example, the
-/// buffer for 8 MiB grows from 128 KiB to 1 MiB, and then to 8 MiB.
-fn capacity(arrived: usize, length: usize) -> usize {
-    let mut capacity = length;
-    while capacity / GROWTH > arrived {
-        capacity /= GROWTH;
-    }
-    capacity
 }
 
 const HTTP: ParseError = ParseError::Foreign("an HTTP request on a connection that began as Redis");

@@ -75,10 +75,10 @@ fn most_of_a_long_argument_is_read_into_its_own_buffer() {
             copied += chunk.len();
         }
         arrived.extend(std::iter::from_fn(|| parser.next(limits).expect("valid")));
-        assert!(parser.held_bytes() <= (GROWTH + 1) * (sent.len() - rest.len()));
+        assert!(parser.held_bytes() <= sent.len() - rest.len() + 100_000);
     }
     assert_eq!(arrived, commands);
-    assert!(copied < 10_000, "{copied}");
+    assert!(copied < 30_000, "{copied}");
 }
 
 #[test]
