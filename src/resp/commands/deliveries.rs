@@ -34,7 +34,7 @@ use sagedb_base::planted::{self, Bug};
 use sagedb_base::presence;
 use sagedb_base::runtime;
 use sagedb_base::socket::SocketProbe;
-use sagedb_protocol::redis::{Invocation, RedisClient, Unit};
+use sagedb_protocol::redis::{Invocation, RedisClient, Unit, UnitResult};
 use sagedb_types::deadline::Deadline;
 use sagedb_types::host;
 use sagedb_types::key::Key;
@@ -58,6 +58,19 @@ const CONFIRM_INTERVAL: Duration = Duration::from_millis(20);
 /// How often pops that have been pending for [`DELIVERED_AFTER`] are extended. The sum of both is
 /// below the age at which a leader returns a pop together with an overdue one.
 const EXTEND_INTERVAL: Duration = Duration::from_millis(500);
+
+/// Pushes popped elements back, with the command in its first argument. Unlike that command, the
+/// script is allowed when memory or the disk is full. It adds nothing that the pop has not removed.
+const PUT_BACK: &str = "#!lua flags=allow-oom
+local step = 1000 -- `unpack` has a limit. An even number keeps scores with their members.
+for first = 2, #ARGV, step do
+    local last = math.min(first + step - 1, #ARGV)
+    if ARGV[1] == 'zadd' then
+        redis.call('zadd', KEYS[1], 'nx', unpack(ARGV, first, last))
+    else
+        redis.call(ARGV[1], KEYS[1], unpack(ARGV, first, last))
+    end
+end";
 
 /// The kept pops of this node's clients.
 #[derive(Default)]
@@ -190,8 +203,9 @@ fn spawn_settling(kv: &Arc<Coordinator>, units: Vec<Unit>) {
     }
 }
 
-/// Executes units once each. After a failure, the leader returns the elements that it keeps.
-async fn settle(kv: Arc<Coordinator>, mut units: Vec<Unit>) {
+/// Executes units once each, and returns their results. After a failure, the leader returns the
+/// elements that it keeps.
+async fn settle(kv: Arc<Coordinator>, mut units: Vec<Unit>) -> Vec<UnitResult> {
     let client = RedisClient { user: None, value_bytes_max: VALUE_BYTES_MAX, is_importing: false };
     let origin = Origin {
         client: &Arc::new(client),
@@ -204,14 +218,18 @@ async fn settle(kv: Arc<Coordinator>, mut units: Vec<Unit>) {
     };
 
     // A request may execute only some of the units. Send the others again.
+    let mut all_results = Vec::new();
     while !units.is_empty() {
-        let mut results = kv.router.execute(origin, &units).await.into_iter();
-        units.retain(|_| results.next().flatten().is_none());
+        let results = kv.router.execute(origin, &units).await;
+        let mut executed = results.iter().map(Option::is_some);
+        units.retain(|_| executed.next() != Some(true));
+        all_results.extend(results.into_iter().flatten());
     }
+    all_results
 }
 
-/// The command that undoes a blocking pop, such as `LPUSH jobs a` after `BLPOP jobs 0` has taken
-/// `a`. `None` for commands that leave their element in a key.
+/// The call of [`PUT_BACK`] that undoes a blocking pop, such as an `LPUSH jobs a` after
+/// `BLPOP jobs 0` has taken `a`. `None` for commands that leave their element in a key.
 fn undoing(pop: &Invocation, reply: &Reply) -> Option<Invocation> {
     fn add_words(reply: &Reply, words: &mut Vec<Bytes>) {
         match reply {
@@ -227,11 +245,11 @@ fn undoing(pop: &Invocation, reply: &Reply) -> Option<Invocation> {
         let keys: usize = str::from_utf8(pop.args.get(2)?).ok()?.parse().ok()?;
         Some(pop.args.get(3 + keys)?.eq_ignore_ascii_case(b"left"))
     };
-    let (name, option) = match pop.command().ok()?.name {
-        "blpop" => ("lpush", None),
-        "blmpop" if pops_left()? => ("lpush", None),
-        "brpop" | "blmpop" => ("rpush", None),
-        "bzpopmin" | "bzpopmax" | "bzmpop" => ("zadd", Some("nx".into())),
+    let push = match pop.command().ok()?.name {
+        "blpop" => "lpush",
+        "blmpop" if pops_left()? => "lpush",
+        "brpop" | "blmpop" => "rpush",
+        "bzpopmin" | "bzpopmax" | "bzmpop" => "zadd",
         _ => return None,
     };
 
@@ -240,8 +258,10 @@ fn undoing(pop: &Invocation, reply: &Reply) -> Option<Invocation> {
     let (key, popped) = words.split_first()?;
 
     // In reverse, the last element returns first, and each score precedes its member.
-    let args = [name.into(), key.clone()].into_iter().chain(option);
-    Some(Invocation::new(pop.database, args.chain(popped.iter().rev().cloned()).collect()))
+    let sha = sagedb_scripts::sha1(PUT_BACK.as_bytes());
+    let args = ["evalsha".into(), sha.into(), "1".into(), key.clone(), push.into()];
+    let args = args.into_iter().chain(popped.iter().rev().cloned()).collect();
+    Some(Invocation { script: Some(PUT_BACK.into()), ..Invocation::new(pop.database, args) })
 }
 
 impl Client {
@@ -251,7 +271,11 @@ impl Client {
         let is_kept = self.has_unsent_pops.load(Relaxed);
         if !is_kept && let Some(push) = undoing(pop, reply) {
             let pushing = settle(Arc::clone(&self.server.kv), vec![Unit::Call(push)]);
-            Box::pin(presence::detached(pushing)).await;
+            for result in Box::pin(presence::detached(pushing)).await {
+                if let Reply::Error(error) = result.unwrap_or_else(Reply::from) {
+                    tracing::warn!(error, "could not put back the pop of a client that has left");
+                }
+            }
         }
     }
 

@@ -1,6 +1,7 @@
 //! Blocked clients wait at the leader: the push itself serves them, in their order of arrival.
 
 use redis::cmd;
+use rustix::process::Signal;
 
 use super::{dev, pair};
 use crate::common::resp::connect;
@@ -116,6 +117,31 @@ async fn a_worker_that_has_left_takes_no_job() {
             assert_eq!(client.call(read), expected, "{wait}");
         }
     }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_job_of_a_worker_that_has_left_is_put_back_at_full_memory() {
+    let mut world = World::new();
+    let group = world.start_group("group", 1, &["--max-memory", "1MiB"]).await;
+    let mut frozen = world.start_coordinator([&group]).await;
+    let other = world.start_coordinator([&group]).await;
+    let mut client = connect(&other.url);
+    assert_eq!(client.call("RPUSH jobs a"), "OOM");
+
+    // Only this script can add a job. The frozen node can't tell that its worker has left.
+    let push = "#!lua flags=allow-oom\nreturn redis.call('rpush', KEYS[1], 'a')";
+    let mut worker = connect(&frozen.url);
+    worker.send("BLPOP jobs 0");
+    until_blocked(&frozen.url, 1).await;
+    assert_eq!(client.eval(push, &["warm-up"]), ":1");
+    let process = frozen.process.as_mut().expect("it runs");
+    process.signal(Signal::STOP);
+    drop(worker);
+    assert_eq!(client.eval(push, &["jobs"]), ":1");
+    process.signal(Signal::CONT);
+
+    until_blocked(&frozen.url, 0).await;
+    assert_eq!(client.call("LRANGE jobs 0 -1"), "[a]");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
