@@ -1,6 +1,6 @@
 //! One replica of a server: opens its data, serves it at the path of its URL, and rejoins its group
-//! as a new member if its data is corrupt or quarantined. Without peers, it repairs corruption that
-//! has cost no data.
+//! as a new member if its data is corrupt or quarantined. The only member of a group repairs
+//! corruption that has cost no data.
 
 use std::future::pending;
 use std::sync::Arc;
@@ -11,6 +11,7 @@ use sagedb_base::limits::{REJOIN_WINDOW, REJOINS_MAX};
 use sagedb_base::runtime;
 use sagedb_types::clock::{Clock, SystemClock};
 use sagedb_types::http::{DATA_CORRUPT, DATA_OPENING};
+use sagedb_types::ids::Index;
 use sagedb_types::url::path_of;
 use tokio::runtime::Handle;
 use tokio::sync::RwLock;
@@ -23,7 +24,7 @@ use crate::forwarding::ForwardingReplica;
 use crate::raft::{self, CorruptFile, OpenError, Replica, ReplicaEnv, ReplicaOptions};
 use crate::search;
 use crate::server::Port;
-use crate::store::datadir::check::check;
+use crate::store::datadir::check::{CheckReport, check};
 use crate::store::datadir::meta::Meta;
 use crate::store::datadir::repair::repair;
 use crate::store::datadir::{marker, rejoins, set_aside};
@@ -91,10 +92,9 @@ async fn run(
     loop {
         let replica = match opened {
             Ok(replica) => replica,
-            Err(error) if error.is_corruption() && options.peers.is_empty() => {
-                repair_alone(&options, &port, error).await?
+            Err(error) if error.is_corruption() => {
+                recover(&options, &port, &current, error).await?
             }
-            Err(error) if error.is_corruption() => rejoin(&options, &port, &current, error).await?,
             // The text of the error includes its cause, which would be printed again.
             Err(error) => bail!("{error}"),
         };
@@ -173,21 +173,54 @@ async fn open(options: &ReplicaOptions, port: &Port) -> Result<Replica, OpenErro
     Ok(replica)
 }
 
-/// Repairs and opens the only copy of a group's data, if that loses nothing. Otherwise fails with
-/// the operator's options.
+/// Replaces corrupt data: by a repair if that loses nothing, or else from the listed peers. Without
+/// peers, it fails with the operator's options.
+///
+/// Only the data says whether the group has other members, because `--join` may list future or
+/// former ones. But lost entries may have added members, so after a loss it waits for the peers.
+async fn recover(
+    options: &ReplicaOptions,
+    port: &Port,
+    current: &LocalReplica,
+    corruption: OpenError,
+) -> anyhow::Result<Replica> {
+    let has_peers = !options.peers.is_empty();
+    if has_peers && matches!(corruption, OpenError::Quarantined { .. }) {
+        return rejoin(options, port, current, corruption).await;
+    }
+
+    let data = options.data.clone();
+    let report = match on_thread(move || check(&data)).await? {
+        Ok(report) => report,
+        Err(_) if has_peers => return rejoin(options, port, current, corruption).await,
+        Err(error) => bail!("{corruption}; {error}"),
+    };
+
+    let keep = report.loss.as_ref().and_then(|loss| loss.keep);
+    if let Some(keep) = keep.filter(|_| report.is_alone() && report.is_lossless()) {
+        return repair_alone(options, port, corruption, report, keep).await;
+    }
+    if !has_peers {
+        bail!("{corruption}; {}", report.cure());
+    }
+
+    if report.is_alone() {
+        let cure = report.cure();
+        tracing::error!(
+            "if the listed peers are not members of this shard, stop the server; {cure}"
+        );
+    }
+    rejoin(options, port, current, corruption).await
+}
+
+/// Repairs and opens the only copy of a group's data, whose last entry is `keep`.
 async fn repair_alone(
     options: &ReplicaOptions,
     port: &Port,
     corruption: OpenError,
+    report: CheckReport,
+    keep: Index,
 ) -> anyhow::Result<Replica> {
-    let data = options.data.clone();
-    let checked = on_thread(move || check(&data)).await?;
-    let report = checked.map_err(|error| anyhow!("{corruption}; {error}"))?;
-    let keep = report.loss.as_ref().and_then(|loss| loss.keep);
-    let Some(keep) = keep.filter(|_| report.is_alone() && report.is_lossless()) else {
-        bail!("{corruption}; {}", report.cure());
-    };
-
     tracing::error!(%corruption, "the data is corrupt on disk, but nothing is lost; repairing it");
     let runtime = Handle::current();
     let repaired = on_thread(move || runtime.block_on(repair(&report, keep))).await?;

@@ -18,6 +18,23 @@ async fn a_start_replaces_a_corrupt_snapshot_with_a_complete_log() {
     assert_eq!(lone.keys().await, keys);
 }
 
+/// Such a node is about to get replicas, or has had its replicas removed.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_only_member_repairs_itself_although_it_lists_peers() {
+    let mut lone = Lone::new(SNAPSHOTS).await;
+    lone.call(sets("key", 5));
+    lone.snapshot().await;
+    let keys = lone.keys().await;
+    lone.node.kill();
+
+    flip(&lone.snapshot_file(), 20);
+    let ports = [lone.port, lone.world.port(), lone.world.port()];
+    let join = ports.map(|port| format!("127.0.0.1:{port}")).join(",");
+    let flags = format!("--join {join} --advertise 127.0.0.1:{}", lone.port);
+    assert_eq!(lone.start(&flags).await, Ok(()));
+    assert_eq!(lone.keys().await, keys);
+}
+
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn keys_whose_users_are_lost_are_not_restored_into_an_open_cluster() {
     let mut lone = Lone::new(PURGES).await;
