@@ -28,20 +28,81 @@ pub fn integer(data: &[u8]) -> Option<i64> {
 /// The number that bytes are. Redis accepts no white space, no `nan`, and nothing that overflows
 /// or underflows.
 pub fn float(data: &[u8]) -> Option<f64> {
-    let text = std::str::from_utf8(data).ok()?;
-    let number: f64 = text.parse().ok().or_else(|| hexadecimal(text))?;
-    let mut mantissa = data.iter().take_while(|byte| !byte.eq_ignore_ascii_case(&b'e'));
-    let is_out_of_range =
-        (number.is_infinite() || number == 0.0) && mantissa.any(|byte| matches!(byte, b'1'..=b'9'));
-    (!number.is_nan() && !is_out_of_range).then_some(number)
+    let number = saturating_float(data)?;
+    if number.is_finite() && number != 0.0 {
+        return Some(number);
+    }
+
+    // Infinity and zero are in range only if they are spelled like that.
+    let (digits, radix) = match hexadecimal_digits(data) {
+        Some(digits) => (digits, 16),
+        None => (data, 10),
+    };
+    let mut mantissa =
+        digits.iter().filter(|byte| !b"+-.".contains(byte)).map_while(|byte| digit(*byte, radix));
+    mantissa.all(|digit| digit == 0).then_some(number)
 }
 
-/// Of the hexadecimal numbers that `strtod` accepts, only those like `0x1f`.
-fn hexadecimal(text: &str) -> Option<f64> {
-    let digits = text.strip_prefix("0x").filter(|digits| !digits.is_empty())?;
-    digits
-        .chars()
-        .try_fold(0.0, |number, digit| Some(number * 16.0 + f64::from(digit.to_digit(16)?)))
+/// As [`float`], but a number that is out of range becomes infinite or zero, as in `strtod`.
+pub fn saturating_float(data: &[u8]) -> Option<f64> {
+    let number = match hexadecimal_digits(data) {
+        Some(digits) if data[0] == b'-' => -hexadecimal(digits)?,
+        Some(digits) => hexadecimal(digits)?,
+        None => str::from_utf8(data).ok()?.parse().ok()?,
+    };
+    (!number.is_nan()).then_some(number)
+}
+
+fn digit(byte: u8, radix: u32) -> Option<u32> {
+    char::from(byte).to_digit(radix)
+}
+
+/// What follows the sign and the `0x` of a hexadecimal number.
+fn hexadecimal_digits(data: &[u8]) -> Option<&[u8]> {
+    match data {
+        [b'0', b'x' | b'X', digits @ ..] | [b'+' | b'-', b'0', b'x' | b'X', digits @ ..] => {
+            Some(digits)
+        }
+        _ => None,
+    }
+}
+
+/// Parses hexadecimal digits with an optional point and binary exponent (C17 §7.22.1.3). For
+/// example, `1.8p1` is 1.5 × 2¹.
+fn hexadecimal(text: &[u8]) -> Option<f64> {
+    let text = str::from_utf8(text).ok()?;
+    let (digits, exponent) = text.split_once(['p', 'P']).unwrap_or((text, "0"));
+    let (whole, fraction) = digits.split_once('.').unwrap_or((digits, ""));
+    let exponent_digits = exponent.strip_prefix(['+', '-']).unwrap_or(exponent);
+    if whole.len() + fraction.len() == 0
+        || !exponent_digits.bytes().all(|byte| byte.is_ascii_digit())
+    {
+        return None;
+    }
+
+    // As a float, the exponent may have any number of digits.
+    let mut exponent: f64 = exponent.parse().ok()?;
+    let mut mantissa = 0_u64;
+    for (at, byte) in whole.bytes().chain(fraction.bytes()).enumerate() {
+        let digit = u64::from(digit(byte, 16)?);
+        if at >= whole.len() {
+            exponent -= 4.0;
+        }
+
+        // Of the digits that don't fit, only one bit matters: whether they break a tie.
+        if mantissa >> 60 == 0 {
+            mantissa = mantissa << 4 | digit;
+        } else {
+            mantissa |= u64::from(digit > 0);
+            exponent += 4.0;
+        }
+    }
+
+    // One power of two could be out of range although the product is not.
+    let exponent = exponent.clamp(-2000.0, 2000.0);
+    let half = (exponent / 2.0).trunc();
+    #[expect(clippy::cast_precision_loss, reason = "it rounds to the nearest, as `strtod` does")]
+    Some(mantissa as f64 * half.exp2() * (exponent - half).exp2())
 }
 
 /// The sum of two [floats](float) as `INCRBYFLOAT` formats it, or `None` if it is not finite.
@@ -68,6 +129,36 @@ fn decimal(data: &[u8]) -> Option<Decimal> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    /// The expected values are the scores that `ZADD` stores in Redis 8.8.
+    #[test]
+    fn hexadecimal_floats_are_parsed_as_in_redis() {
+        for (text, expected) in [
+            ("0x1.8p1", 3.0),
+            ("0X1P-1", 0.5),
+            ("-0x10", -16.0),
+            ("+0x.8", 0.5),
+            ("0x1.", 1.0),
+            ("0x1e", 30.0),
+            ("0x0p99999999999999999999", 0.0),
+            ("0x1p1023", 8.988_465_674_311_58e307),
+            ("0x1.8p-1075", 5e-324),
+            ("0x1.00000000000008p0", 1.0),
+            ("0x1.000000000000080000000001p0", 1.000_000_000_000_000_2),
+            ("0x20000000000001", 9_007_199_254_740_992.0),
+            ("-infinity", f64::NEG_INFINITY),
+            ("0.0e5", 0.0),
+        ] {
+            assert_eq!(float(text.as_bytes()), Some(expected), "{text}");
+        }
+
+        let malformed = "0x 0x. 0x1p 0x1p+ 0x1e+1 0x-1 --0x1 0x1_0 0x1p0x1 0x1p1e1 0x1.8.1 0x1pinf";
+        let out_of_range = "0x1p1024 0x1.fffffffffffff8p1023 0x1p-1075 0xap-2000 1e400 -.01e-400";
+        for text in malformed.split(' ').chain(out_of_range.split(' ')) {
+            assert_eq!(float(text.as_bytes()), None, "{text}");
+        }
+        assert_eq!(saturating_float(b"-0xap2000"), Some(f64::NEG_INFINITY));
+    }
 
     #[test]
     fn floats_are_added_in_decimal() {

@@ -73,9 +73,9 @@ impl LexLimit {
 
 /// A score, and whether it is exclusive. Unlike other numbers, it may be empty or overflow.
 fn parse_score(arg: &[u8]) -> Option<(Score, bool)> {
-    let text = std::str::from_utf8(arg.strip_prefix(b"(").unwrap_or(arg)).ok()?;
-    let parse = |text: &str| text.parse().ok().or_else(|| number::float(text.as_bytes()));
-    let number = if text.is_empty() { 0.0 } else { parse(text.trim_ascii_start())? };
+    let text = arg.strip_prefix(b"(").unwrap_or(arg);
+    let number =
+        if text.is_empty() { 0.0 } else { number::saturating_float(text.trim_ascii_start())? };
     Some((Score::new(number)?, arg.starts_with(b"(")))
 }
 
