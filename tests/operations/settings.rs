@@ -221,7 +221,9 @@ async fn the_data_of_an_old_release_takes_settings_documents_and_new_shards() {
     assert_eq!(client.call("CONFIG SET maxmemory-policy allkeys-lru"), "OK");
     assert_eq!(client.call("JSON.SET new-document $ 1"), "OK");
 
+    // A new shard would have the newest protocol, and so prevent a rollback.
     let new = world.start_group("new", 1, &[]).await;
+    world.sage(url, &["cluster", "finalize"]).await.exited(0);
     world.sage(url, &["ring", "add", new.url(0)]).await.exited(0);
 }
 

@@ -22,7 +22,7 @@
 //!   (`store::state::State::level`).
 //!
 //! SageDB 0.1.0 to 0.4.0 have the versions 1 to 4, and 0.5.0 still has 4. 0.6.0 has version 5,
-//! which changed existing messages, so it is supported alone. Processes below [`OLDEST`] are
+//! which changed existing messages. Version 6 only adds to it. Processes below [`OLDEST`] are
 //! refused. Their data is read, and a leader raises its level to [`OLDEST`] before it executes
 //! anything. So only code that reads or replays files needs to know lower levels.
 //!
@@ -40,7 +40,7 @@ use crate::versions::variants::NewVariant;
 /// The oldest version that this program supports.
 pub const OLDEST: u8 = 5;
 /// The newest version that this program supports.
-pub const NEWEST: u8 = 5;
+pub const NEWEST: u8 = 6;
 
 /// The versions that this program supports.
 pub fn versions() -> Versions {
