@@ -88,6 +88,7 @@ use crate::backend::{CoordinatorApi, GroupBackup, Kv, ResultFuture};
 use crate::coordinator::connections::Connections;
 use crate::coordinator::discovery::RingDiscovery;
 use crate::coordinator::dispatch::{Dispatcher, RequestCounts};
+use crate::coordinator::group_view::GroupView;
 use crate::coordinator::operations::settings::ClusterSettings;
 use crate::coordinator::operations::{changing, cluster_status, members, metadata, telemetry};
 use crate::coordinator::requests::redis::Router;
@@ -188,10 +189,12 @@ impl Coordinator {
         !self.dispatcher.ring.active().is_ok_and(|active| active.groups.len() == 1)
     }
 
-    /// Whether the ring that is served has a group with this name.
-    pub(crate) fn has_group(&self, name: &str) -> bool {
-        let Ok(ring) = self.dispatcher.ring.active() else { return false };
-        ring.groups.iter().any(|group| *group.name == *name)
+    /// The URLs of the members of each group, by its name. Empty while there is no ring.
+    pub(crate) fn member_urls(&self) -> BTreeMap<Arc<str>, Vec<Arc<str>>> {
+        let Ok(ring) = self.dispatcher.ring.active() else { return BTreeMap::new() };
+        let urls =
+            |group: &GroupView| group.members().into_iter().map(|member| member.url).collect();
+        ring.groups.iter().map(|group| (Arc::clone(&group.name), urls(group))).collect()
     }
 
     /// The names of the groups without a known leader; `None` while there is no ring.

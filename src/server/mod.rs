@@ -14,6 +14,7 @@ mod loading;
 mod node;
 mod opening;
 mod peer_router;
+mod readiness;
 mod refusal;
 mod sampler;
 mod site;
@@ -51,8 +52,8 @@ use crate::server::contact::Contacts;
 use crate::server::hosted::Hosted;
 use crate::server::http::HttpServer;
 use crate::server::listener::BoundPort;
-use crate::server::loading::LoadProgress;
 use crate::server::peer_router::PeerRouter;
+use crate::server::readiness::add_health_checks;
 use crate::server::site::Site;
 use crate::server::traffic::Traffic;
 use crate::store::load_meter::LoadMeter;
@@ -243,7 +244,7 @@ impl RunningServer {
 
             let mut api = port.api.clone();
             api.search = Some(start_search(&coordinator, &options.replicas, &stopping));
-            add_health_checks(&mut api, &coordinator, slots.clone());
+            add_health_checks(&mut api, &coordinator, slots.clone(), &options.replicas);
 
             let redis = RespServer::new(&coordinator, &api, advertising, &port.dialer);
             let clients = port.rpc(Arc::clone(&redis), port.stopping().clone());
@@ -405,39 +406,6 @@ fn start_telemetry(url: Option<String>) -> Telemetry {
     let telemetry = Telemetry::new(url);
     telemetry.record(ClusterEventKind::Start, text);
     telemetry
-}
-
-/// Makes `/ready` and `PING` wait for the replicas of this process. Otherwise, a rolling restart
-/// could stop the next node before they are back.
-fn add_health_checks(
-    api: &mut backend::Options,
-    coordinator: &Arc<Coordinator>,
-    slots: BTreeMap<String, LocalReplica>,
-) {
-    let progress = LoadProgress::new(Arc::clone(coordinator), slots.clone());
-    api.load_stage = Arc::new(move || progress.stage());
-
-    let load_stage = Arc::clone(&api.load_stage);
-    let ring = Arc::clone(coordinator);
-    api.incomplete = Arc::new(move || {
-        // Record the end of the load now, so that `PING` agrees even if a leader fails at once.
-        load_stage();
-
-        // The replicas of a group that has left the ring are not needed.
-        let is_used = |url: &str| url.rsplit('/').next().is_some_and(|name| ring.has_group(name));
-        let mut used = slots.iter().filter(|(url, _)| is_used(url));
-        used.find_map(|(url, slot)| incomplete(url, slot))
-    });
-}
-
-/// Why `/ready` still has to wait for the replica at `url`, if it does.
-fn incomplete(url: &str, slot: &LocalReplica) -> Option<String> {
-    let reason = match &*slot.lock() {
-        Ok(replica) if replica.group.leadership.is_retiring() => "the replica is stopping".into(),
-        Ok(replica) => replica.incomplete().or_else(|| replica.rebuilding())?,
-        Err(reason) => reason.clone(),
-    };
-    Some(format!("the replica at {url}: {reason}"))
 }
 
 /// Runs servers until they are told to stop. Fails if a replica can't continue. Calls `ready` once
