@@ -260,7 +260,7 @@ fn a_frame_full_of_tiny_entries_is_refused_before_memory_is_reserved() {
 /// Samples of new messages. `write_the_corpora` adds those that are missing to [`MESSAGES`]. After
 /// that, only one is needed here, as an example.
 fn new_messages() -> Vec<String> {
-    let example = Request::Identify;
+    let example = Request::ListShards;
     vec![format!("peer {} {example:?}", BASE64_STANDARD.encode(message(0, &example)))]
 }
 

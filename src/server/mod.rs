@@ -17,6 +17,7 @@ mod peer_router;
 mod readiness;
 mod refusal;
 mod sampler;
+mod shard_names;
 mod site;
 mod traffic;
 mod unsent;
@@ -27,7 +28,8 @@ use std::net::{IpAddr, Ipv4Addr};
 use std::sync::{Arc, LazyLock};
 use std::time::Duration;
 
-use futures::future::select_all;
+use futures::FutureExt;
+use futures::future::{BoxFuture, Fuse, select_all};
 use parking_lot::Mutex;
 use sagedb_base::limits::VALUE_BYTES_DEFAULT;
 use sagedb_base::program;
@@ -54,6 +56,7 @@ use crate::server::http::HttpServer;
 use crate::server::listener::BoundPort;
 use crate::server::peer_router::PeerRouter;
 use crate::server::readiness::add_health_checks;
+use crate::server::shard_names::ShardLearner;
 use crate::server::site::Site;
 use crate::server::traffic::Traffic;
 use crate::store::load_meter::LoadMeter;
@@ -61,6 +64,7 @@ use crate::telemetry::Telemetry;
 
 pub(crate) use self::access::AccessOptions;
 pub(crate) use self::node::with_node;
+pub(crate) use self::shard_names::{LearnedShards, ShardNames};
 pub(crate) use crate::coordinator::CoordinatorOptions;
 pub(crate) use crate::raft::{ReplicaOptions, Timing};
 pub(crate) use crate::resp::AdvertisingOptions;
@@ -95,6 +99,8 @@ pub(crate) struct ServerOptions {
     pub(crate) replicas: Vec<ReplicaOptions>,
     /// Served at `/`.
     pub(crate) coordinator: Option<CoordinatorOptions>,
+    /// For a node, whose shards must be those of its peers.
+    pub(crate) learner: Option<ShardLearner>,
 }
 
 impl Default for ServerOptions {
@@ -113,6 +119,7 @@ impl Default for ServerOptions {
             advertising: AdvertisingOptions::default(),
             replicas: Vec::new(),
             coordinator: None,
+            learner: None,
         }
     }
 }
@@ -136,6 +143,23 @@ impl Port {
     fn rpc<S>(&self, service: Arc<S>, shutdown: CancellationToken) -> Rpc<S> {
         let permits = ConnectionLimiter::of_process().peers();
         Rpc { service, shutdown, tracker: self.traffic.upgrades.clone(), permits }
+    }
+
+    /// Accepts the connections of other nodes to this one, which has that many `replicas`.
+    fn serve_peers(&self, replicas: usize) {
+        let router = PeerRouter { siblings: self.siblings.clone(), replicas };
+        let peers = self.rpc(Arc::new(router), self.stopping().clone());
+        self.site.mount(PATH_PEERS, peers_router(peers));
+    }
+
+    /// See [`ShardLearner::run`]. Without a learner, the future never ends.
+    fn learn_shards(
+        &self,
+        learner: Option<ShardLearner>,
+        slots: &BTreeMap<String, LocalReplica>,
+    ) -> Fuse<BoxFuture<'static, anyhow::Result<()>>> {
+        let Some(learner) = learner else { return Fuse::terminated() };
+        learner.run(self.dialer.clone(), slots.values().cloned().collect()).boxed().fuse()
     }
 
     /// Records until `stopping` when the server hangs or is cut off, so that it can drop the writes
@@ -175,6 +199,8 @@ pub(crate) struct RunningServer {
     redis: Option<Arc<RespServer>>,
     /// Whether the server has cluster ports, which need a ring that hashes keys to slots.
     needs_slots: bool,
+    /// Fails if the node has to start again with other shards.
+    learning: Fuse<BoxFuture<'static, anyhow::Result<()>>>,
     /// Ends the coordinator after its last request.
     stopping: CancellationToken,
 }
@@ -220,8 +246,8 @@ impl RunningServer {
             siblings: Siblings::default(),
         });
 
-        let peers = port.rpc(Arc::new(PeerRouter(port.siblings.clone())), port.stopping().clone());
-        site.mount(PATH_PEERS, peers_router(peers));
+        port.serve_peers(slots.len());
+        let learning = port.learn_shards(options.learner, &slots);
 
         let telemetry = start_telemetry(options.advertising.url.clone().or(first_replica));
 
@@ -290,7 +316,7 @@ impl RunningServer {
             );
         }));
 
-        Ok(Self { http, replicas, coordinator, redis, needs_slots, stopping })
+        Ok(Self { http, replicas, coordinator, redis, needs_slots, learning, stopping })
     }
 
     /// Waits until the server can't continue, and returns the reason. Can be cancelled and called
@@ -306,6 +332,7 @@ impl RunningServer {
         let coordinator = if self.needs_slots { self.coordinator.as_ref() } else { None };
         tokio::select! {
             (error, ..) = failed => error,
+            Err(error) = &mut self.learning => error,
             Some(reason) = async { coordinator?.require_slots().await.err() } => {
                 anyhow::anyhow!("--redis-cluster-port needs slots, but this ring uses sha256: {reason}")
             }

@@ -29,7 +29,8 @@ use crate::cli::serve::node::{check_data, check_lost, has_entries};
 use crate::cli::serve::replica_args::ReplicaArgs;
 use crate::cli::serve::server_args::{DiscoveryArgs, ServerArgs, ShardingArgs, SlowRequestArgs};
 use crate::server::{
-    self, AdvertisingOptions, CoordinatorOptions, ReplicaOptions, ServerOptions, with_node,
+    self, AdvertisingOptions, CoordinatorOptions, ReplicaOptions, ServerOptions, ShardNames,
+    with_node,
 };
 use crate::store::datadir::marker;
 
@@ -139,7 +140,10 @@ impl DevArgs {
                 },
                 ..ServerOptions::default()
             };
-            let mut server = with_node(server, &replica, shards, None, sharding.colocate.clone());
+            let names = ShardNames::first(shards);
+            let mut server = with_node(server, &replica, &names, None, sharding.colocate.clone());
+            // All nodes are in this process, and have the same flags.
+            server.learner = None;
 
             // The directory of a whole node may get lost, too.
             for replica in &mut server.replicas {

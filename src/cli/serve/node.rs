@@ -1,11 +1,12 @@
 //! `sage node`: one process for each machine of a cluster.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, ToSocketAddrs, UdpSocket};
+use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
-use std::process::ExitCode;
-use std::slice;
+use std::process::{Command, ExitCode};
+use std::{env, fs, io, slice};
 
-use anyhow::{bail, ensure};
+use anyhow::{Context, bail, ensure};
 use clap::{Args, value_parser};
 use sagedb_base::limits::GROUPS_MAX;
 use sagedb_base::logs;
@@ -16,7 +17,7 @@ use crate::cli::serve::first_start::{self, DataLayout};
 use crate::cli::serve::replica_args::ReplicaArgs;
 use crate::cli::serve::server_args::{DiscoveryArgs, ServerArgs, ShardingArgs};
 use crate::cli::serve::{redis_files, remote_access};
-use crate::server::{self, ReplicaOptions, ServerOptions, with_node};
+use crate::server::{self, LearnedShards, ReplicaOptions, ServerOptions, ShardNames, with_node};
 use crate::store::datadir::check::check;
 use crate::store::datadir::marker;
 
@@ -52,7 +53,8 @@ pub(crate) struct NodeArgs {
     pub(super) port: Option<u16>,
     /// The number of shards, the same for all nodes. Several shards use more cores, but make
     /// transactions slower. Consider --colocate now, because rules can be added only while there is
-    /// one shard. A higher number later brings new shards for `sage ring add`
+    /// one shard. A higher number later brings new shards for `sage ring add`. An empty
+    /// node also gets all shards of the nodes in --join
     #[arg(long, value_name = "N", default_value_t = 1, value_parser = value_parser!(u32).range(1..=GROUPS_MAX as i64))]
     shards: u32,
     /// A node of an existing cluster. The shards of the new nodes join its ring, so give them its
@@ -72,8 +74,20 @@ pub(crate) struct NodeArgs {
 impl NodeArgs {
     pub(crate) async fn run(self) -> anyhow::Result<ExitCode> {
         logs::set_slow_request(self.server.slow.slow_request);
-        server::run(vec![self.options()?], None).await?;
-        Ok(ExitCode::SUCCESS)
+        let options = self.options()?;
+        let replicas = options.replicas.clone();
+
+        let Err(error) = server::run(vec![options], None).await else {
+            return Ok(ExitCode::SUCCESS);
+        };
+        let LearnedShards(learned) = error.downcast()?;
+        remove_guesses(&replicas, &learned).context("can't remove an unused replica")?;
+
+        // A new image of the process has none of the old one's ports, threads and global state.
+        tracing::info!("restarting with {learned}, which the nodes in --join have");
+        logs::flush();
+        let error = Command::new(env::current_exe()?).args(env::args_os().skip(1)).exec();
+        Err(error).context("can't restart; start this node again")
     }
 
     pub(super) fn options(mut self) -> anyhow::Result<ServerOptions> {
@@ -99,8 +113,10 @@ impl NodeArgs {
         };
         self.server.listen.get_or_insert(listen);
 
-        let mut node = self.replica.options("--join", own, join, self.shards)?;
-        node.cluster_port = self.sharding.first_port(self.shards)?;
+        let shards =
+            ShardNames::of_node(&self.replica.data, &own, &join, self.shards, self.into.is_some());
+        let mut node = self.replica.options("--join", own, join, shards.count())?;
+        node.cluster_port = self.sharding.first_port(shards.count())?;
         if let Some(given) = self.redis_announce.as_ref().filter(|given| !given.is_empty()) {
             let url = args::url("--redis-announce", &with_scheme(given))?;
             ensure!(path_of(&url).is_empty(), "--redis-announce has a path; expected HOST:PORT");
@@ -119,7 +135,7 @@ impl NodeArgs {
         let server = self.server.options(self.port.unwrap_or(port), &urls, node.max_memory)?;
         let server =
             ServerOptions { advertising: self.sharding.advertising(&self.advertising), ..server };
-        let server = with_node(server, &node, self.shards, into.as_ref(), self.sharding.colocate);
+        let server = with_node(server, &node, &shards, into.as_ref(), self.sharding.colocate);
 
         // Refuse to start without data that an earlier start had, or that Redis has left here.
         first_start::check(&node.data, DataLayout::Node, &server.replicas)?;
@@ -131,6 +147,27 @@ impl NodeArgs {
     }
 }
 
+/// Removes the replicas that a node has started under other names than it has `learned`. One with
+/// entries stays, so that the next start reports it.
+fn remove_guesses(replicas: &[ReplicaOptions], learned: &ShardNames) -> io::Result<()> {
+    let is_learned =
+        |replica: &ReplicaOptions| learned.all().any(|name| name == replica.default_name);
+    for replica in replicas.iter().filter(|replica| !is_learned(replica)) {
+        if replica.data.join("wal").exists() && has_entries(&replica.data) {
+            continue;
+        }
+
+        // Without its marker, the directory doesn't look lost.
+        if let Some(marker) = replica.marker.as_ref().filter(|marker| marker.exists()) {
+            fs::remove_file(marker)?;
+        }
+        if replica.data.exists() {
+            fs::remove_dir_all(&replica.data)?;
+        }
+    }
+    Ok(())
+}
+
 /// Checks that none of these nodes' directories has data of other replicas than those that start.
 /// `flags` decide which ones do.
 pub(crate) fn check_data(
@@ -138,7 +175,7 @@ pub(crate) fn check_data(
     nodes: &[PathBuf],
     replicas: &[ReplicaOptions],
 ) -> anyhow::Result<()> {
-    let entries = nodes.iter().filter_map(|node| std::fs::read_dir(node).ok()).flatten().flatten();
+    let entries = nodes.iter().filter_map(|node| fs::read_dir(node).ok()).flatten().flatten();
     let with_data = entries.map(|entry| entry.path()).filter(|path| path.join("wal").exists());
     let left_out = with_data.filter(|path| replicas.iter().all(|replica| replica.data != *path));
     let left_out = left_out.filter(|path| has_entries(path));

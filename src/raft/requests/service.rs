@@ -274,6 +274,7 @@ impl Replica {
             Request::Activity(report) => {
                 Response::Activity(Box::new(self.workload.activity.lock().add(report, host::now())))
             }
+            Request::ListShards => Response::NotReady("only a node lists its shards".into()),
             Request::ChangeMembers(change) => {
                 Response::MembersChanged(Box::pin(self.change_group(change)).await)
             }

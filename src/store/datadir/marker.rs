@@ -2,16 +2,19 @@
 //! like a first start.
 //!
 //! `<group>.created` is beside the directory of a node's replica. `ARCHIVED` is in it, and names
-//! the archive in which the replica has last found a restore point.
+//! the archive in which the replica has last found a restore point. `<group>.learned` is beside it,
+//! if the node has learned from its peers that it needs this replica.
 
-use std::io;
 use std::path::{Path, PathBuf};
+use std::{fs, io};
 
 use crate::store::disk::{self, Real};
 use crate::store::small_file;
 
 const ARCHIVE_FILE: &str = "ARCHIVED";
 const CONTENT: &[u8] = b"This shard had data here. Delete this file to let it start without.\n";
+const LEARNED_SUFFIX: &str = ".learned";
+const LEARNED_CONTENT: &[u8] = b"The other nodes have this shard, so this one starts it, too.\n";
 
 /// The marker of a group in the directory of `--data`.
 pub(crate) fn path(root: &Path, group: &str) -> PathBuf {
@@ -33,6 +36,24 @@ pub(crate) fn create(marker: &Path) -> io::Result<()> {
 pub(crate) fn is_lost(marker: &Path, data: &Path) -> bool {
     let lacks = |part: &str| data.join(part).try_exists().is_ok_and(|exists| !exists);
     marker.exists() && ["wal", "snapshot", "meta", "new-data"].into_iter().all(lacks)
+}
+
+/// The groups that the node with the directory `root` has learned from its peers.
+pub(crate) fn learned(root: &Path) -> Vec<String> {
+    let files = fs::read_dir(root).into_iter().flatten().flatten();
+    let names = files.filter_map(|file| file.file_name().into_string().ok());
+    names.filter_map(|name| Some(name.strip_suffix(LEARNED_SUFFIX)?.to_owned())).collect()
+}
+
+/// Adds a group to the [learned] ones, durably.
+pub(crate) fn record_learned(root: &Path, group: &str) -> io::Result<()> {
+    small_file::write(&Real, &root.join(format!("{group}{LEARNED_SUFFIX}")), LEARNED_CONTENT)
+}
+
+/// Removes all [learned] groups.
+pub(crate) fn forget_learned(root: &Path) -> io::Result<()> {
+    let remove = |group: &String| fs::remove_file(root.join(format!("{group}{LEARNED_SUFFIX}")));
+    learned(root).iter().try_for_each(remove)
 }
 
 /// Records durably that the replica in `data` has found a restore point in the archive `id`.

@@ -5,6 +5,7 @@ mod loading;
 mod one_to_three;
 mod placement;
 mod problems;
+mod replacing;
 mod switchover;
 
 use redis::cmd;

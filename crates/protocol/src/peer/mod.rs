@@ -14,7 +14,9 @@ use std::sync::Arc;
 use bytes::Bytes;
 use keyspace::dates::DateConversion;
 use keyspace::encoding::bounded::bounded;
-use sagedb_base::limits::{APPEND_ENTRIES_MAX, CHECKPOINTS_MAX, MEMBERS_MAX, NODES_MAX};
+use sagedb_base::limits::{
+    APPEND_ENTRIES_MAX, CHECKPOINTS_MAX, GROUPS_MAX, MEMBERS_MAX, NODES_MAX,
+};
 use sagedb_base::metadata::ClusterMetadata;
 use sagedb_types::clock::TimestampMs;
 use sagedb_types::codec;
@@ -276,6 +278,8 @@ pub enum Request {
     },
     /// Tells the home group's leader what a coordinator has seen since its last report.
     Activity(#[serde(with = "as_json")] Box<Activity>),
+    /// Asks a node, rather than one of its replicas, which shards it has. Since version 6.
+    ListShards,
     /// For `Bug::NextVersion`: another request, as a later version might encode it.
     #[cfg(feature = "planted-bugs")]
     Next(#[serde(deserialize_with = "sagedb_base::program::next")] Box<Request>),
@@ -372,6 +376,17 @@ pub enum Response {
     Advice(Result<Advice, Error>),
     /// To `Activity`: the sum of all recent reports.
     Activity(#[serde(with = "as_json")] Box<Activity>),
+    /// To `ListShards`: the shards of which the node has data.
+    Shards(#[serde(deserialize_with = "bounded::<_, _, GROUPS_MAX>")] Vec<NodeShard>),
+}
+
+/// A shard that a node has a replica of.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct NodeShard {
+    /// The last part of the replica's URL, such as `shard-1`.
+    pub name: String,
+    /// Whether the shard is part of a ring, or has been.
+    pub has_ring: bool,
 }
 
 /// The result of [`Request::Advice`].

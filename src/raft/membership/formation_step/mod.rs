@@ -26,9 +26,8 @@ use sagedb_types::url::{node_of, remote_flags_hint};
 
 /// What to do if the replicas of a group have different names.
 const SAME_ID: &str = "--id names the shard, so give all its replicas the same --id, or none";
-/// Why a node may look for groups that other nodes don't have: it has lost the names with its data.
-const OTHER_NAMES: &str =
-    "; if this node has --into, --join must also list the nodes that were replaced";
+/// Why a node may look for groups that other nodes don't have.
+const OTHER_NAMES: &str = "; the founders of a shard need the same --join, --shards and --into";
 
 /// The answers of one round.
 #[derive(Clone, Debug)]

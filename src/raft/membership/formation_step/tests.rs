@@ -78,7 +78,7 @@ fn only_the_smallest_url_founds_and_only_when_all_are_fresh_and_agree() {
     assert_eq!(step(&all), FormationStep::Found(vec![member(2), member(3), member(1)]));
     waits(&view(2, vec![Ok(fresh(1)), Ok(fresh(3))]), "waiting for http://a");
     waits(&view(1, vec![Ok(fresh(2)), Err("refused".into())]), "does not answer yet");
-    waits(&view(1, vec![Err(format!("{NO_REPLICA} (404)"))]), "the nodes that were replaced");
+    waits(&view(1, vec![Err(format!("{NO_REPLICA} (404)"))]), "the same --join, --shards");
     let unsure = Identity { seeds: Vec::new(), ..fresh(3) };
     waits(&view(1, vec![Ok(fresh(2)), Ok(unsure)]), "has not found all members");
     let other = Identity { seeds: vec!["http://a".into(), "http://c".into()], ..fresh(3) };
