@@ -9,7 +9,7 @@ use sagedb_types::http::{PATH_RPC, UPGRADE_PROTOCOL};
 
 use crate::common::command::Ended;
 use crate::common::node::Node;
-use crate::common::resp::{log_in, until_secure};
+use crate::common::resp::{connect, log_in, until_secure};
 use crate::common::until::until;
 use crate::common::world::{World, port_of};
 use crate::security::tls::certificates;
@@ -331,4 +331,31 @@ async fn a_server_is_never_open_to_the_network_by_accident() {
     world.sage("", &shard).await.refused(&["--users", "--insecure"]);
     let empty = [&shard[..], &["--requirepass", ""]].concat();
     world.sage("", &empty).await.refused(&["--insecure"]);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_backup_says_what_it_leaves_out() {
+    const LEFT_OUT: &str = "left out: users, settings";
+    let mut world = World::new();
+    let dev = world.start_dev(1).await;
+    let mut root = connect(&dev.url);
+    root.call("ACL SETUSER ann on >pass ~* +@all -acl|setuser");
+    root.call("SET k v");
+    let as_ann = dev.url.replace("http://", "redis://ann:pass@");
+
+    for (url, command, expected) in [
+        (&dev.url, "backup all.jsonl", None),
+        (&dev.url, "backup verify all.jsonl", None),
+        (&as_ann, "backup keys.jsonl", Some(LEFT_OUT)),
+        (&as_ann, "backup verify keys.jsonl", Some(LEFT_OUT)),
+        (&dev.url, "backup some.jsonl --prefix k", Some(LEFT_OUT)),
+        (&dev.url, "backup all.rdb", Some("users and settings are left out")),
+    ] {
+        let ended = world.sage(url, &command.split(' ').collect::<Vec<_>>()).await;
+        let is_right = match expected {
+            Some(text) => ended.stderr.contains(text),
+            None => !ended.stderr.contains("left out"),
+        };
+        assert!(is_right && ended.code == Some(0), "{command}: {ended:?}");
+    }
 }

@@ -76,9 +76,18 @@ pub struct BackupHeader {
     /// The encoded catalog of the search indexes that cover only keys of this backup.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub catalog: String,
+    /// What the cluster may have besides keys, but this backup was not meant or allowed to save:
+    /// `users`, `settings` or `search indexes`.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub left_out: Vec<String>,
 }
 
 impl BackupHeader {
+    /// What a backup leaves out for lack of being *whole*: an administrator's backup of all keys.
+    pub fn left_out_unless(is_whole: bool) -> Vec<String> {
+        if is_whole { Vec::new() } else { vec!["users".into(), "settings".into()] }
+    }
+
     /// Parses the first line of a backup.
     pub fn parse(line: &[u8]) -> serde_json::Result<Self> {
         serde_json::from_slice(line)

@@ -103,7 +103,13 @@ pub(crate) async fn backup(api: Arc<Api>, call: ApiCall) -> Result<Response, Err
         // The download ends without a footer if the user's rights change meanwhile.
         let revoked = users.until_changed(current_login());
         let stopping = api.options.stopping.clone();
-        let file = BackupDownload::new(groups, user_lines, settings, catalog, stopping, permit);
+        let mut left_out = BackupHeader::left_out_unless(is_whole);
+        if !sees_indexes {
+            left_out.push("search indexes".into());
+        }
+        let header =
+            BackupHeader { users: user_lines, settings, catalog, left_out, ..header_of(&groups) };
+        let file = BackupDownload::new(groups, header, stopping, permit);
         Body::from_stream(try_unfold(file, BackupDownload::next).take_until(revoked))
     };
 
@@ -154,6 +160,22 @@ async fn read_catalog(
     }
 }
 
+/// The header for the keys of these groups, without any metadata.
+fn header_of(groups: &[GroupBackup]) -> BackupHeader {
+    BackupHeader {
+        format: BACKUP_FORMAT.to_owned(),
+        cluster: groups.first().and_then(|group| group.start.cluster),
+        ts: SystemClock.now_ms(),
+        groups: groups.iter().map(|group| group.start.state.clone()).collect(),
+        rules: groups.first().map(|group| group.start.rules.clone()).unwrap_or_default(),
+        users: Vec::new(),
+        users_lost: false,
+        settings: SettingValues::new(),
+        catalog: String::new(),
+        left_out: Vec::new(),
+    }
+}
+
 /// A backup that is being streamed to a client.
 struct BackupDownload {
     header: Option<BackupHeader>,
@@ -168,24 +190,10 @@ struct BackupDownload {
 impl BackupDownload {
     fn new(
         groups: Vec<GroupBackup>,
-        users: Vec<String>,
-        settings: SettingValues,
-        catalog: String,
+        header: BackupHeader,
         stopping: CancellationToken,
         permit: Permit,
     ) -> Self {
-        let header = BackupHeader {
-            format: BACKUP_FORMAT.to_owned(),
-            cluster: groups.first().and_then(|group| group.start.cluster),
-            ts: SystemClock.now_ms(),
-            groups: groups.iter().map(|group| group.start.state.clone()).collect(),
-            rules: groups.first().map(|group| group.start.rules.clone()).unwrap_or_default(),
-            users,
-            users_lost: false,
-            settings,
-            catalog,
-        };
-
         let keys = header.groups.iter().map(|group| group.keys).sum();
         let groups = groups.into();
         let digest = Some(Checksum::default());

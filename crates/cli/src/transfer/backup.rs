@@ -9,7 +9,9 @@ use anyhow::{Context, bail, ensure};
 use clap::Args;
 use futures::future::BoxFuture;
 use sagedb_client::{Backup, Client, ClientError};
-use sagedb_migrate::backup::{BackupInput, BackupOutput, BackupSummary, Checker, Download, STDIO};
+use sagedb_migrate::backup::{
+    BackupInput, BackupOutput, BackupSummary, Checker, Download, STDIO, omissions,
+};
 use sagedb_protocol::backup::BackupHeader;
 use sagedb_types::kv::scan::Span;
 use serde::Serialize;
@@ -47,7 +49,7 @@ pub struct Saved {
     keys: u64,
     bytes: u64,
     #[serde(skip)]
-    omits_indexes: bool,
+    omissions: Vec<String>,
 }
 
 impl Saved {
@@ -55,14 +57,14 @@ impl Saved {
     pub fn write(render: RenderLines<'_>, file: &Path) -> anyhow::Result<Self> {
         let mut output = BackupOutput::create(file)?;
         let keys = render(&mut |line| output.write(line))?;
-        let omits_indexes = output.omits_indexes;
-        Ok(Self { file: file.to_owned(), keys, bytes: output.finish()?, omits_indexes })
+        let omissions = output.omissions.clone();
+        Ok(Self { file: file.to_owned(), keys, bytes: output.finish()?, omissions })
     }
 
     /// Prints the result, unless the backup itself has gone to stdout.
     pub fn print(&self, form: &FormArgs) -> anyhow::Result<ExitCode> {
-        if self.omits_indexes {
-            remark("search indexes are left out of an RDB file; create them again with FT.CREATE");
+        for omission in &self.omissions {
+            remark(omission);
         }
         if self.file != Path::new(STDIO) {
             form.output.print(self, |Self { file, keys, bytes, .. }| {
@@ -131,8 +133,8 @@ async fn save_once(mut backup: Backup, file: &Path, prefix: &str) -> anyhow::Res
 
     let keys = download.keys();
     ensure!(keys > 0 || prefix.is_empty(), NO_KEY_SELECTED);
-    let omits_indexes = download.omits_indexes();
-    Ok(Saved { file: file.to_owned(), keys, bytes: download.finish()?, omits_indexes })
+    let omissions = download.omissions().to_vec();
+    Ok(Saved { file: file.to_owned(), keys, bytes: download.finish()?, omissions })
 }
 
 /// Shows how much of a backup `checker` has seen.
@@ -161,6 +163,10 @@ impl VerifyArgs {
         }
 
         let header = header.context("it is not a backup: its first line is missing")?;
+        for omission in omissions(&header, false) {
+            remark(&omission);
+        }
+
         let positions = header.groups.iter().map(|group| format!("{}:{}", group.name, group.index));
         let since = positions.collect::<Vec<_>>().join(",");
         let verified = Verified { keys, since, header };

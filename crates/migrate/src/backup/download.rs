@@ -51,9 +51,9 @@ impl Download {
         self.checker.keys.saturating_sub(self.internal)
     }
 
-    /// See [`BackupOutput::omits_indexes`].
-    pub fn omits_indexes(&self) -> bool {
-        self.output.omits_indexes
+    /// See [`BackupOutput::omissions`].
+    pub fn omissions(&self) -> &[String] {
+        &self.output.omissions
     }
 
     /// Gives the file its name if the backup is complete. Returns its size in bytes.

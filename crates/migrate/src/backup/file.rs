@@ -65,9 +65,29 @@ pub struct BackupOutput {
     writer: BufWriter<Box<dyn Write + Send>>,
     /// If the name ends with `.rdb`.
     exporter: Option<Exporter>,
-    /// Whether the backup has search indexes that the file lacks, because it is an RDB file.
-    pub omits_indexes: bool,
+    /// Sentences about what the file lacks besides keys, and why.
+    pub omissions: Vec<String>,
     bytes: u64,
+}
+
+/// Says what a backup with this header lacks besides keys, if it is saved as an RDB file or not.
+pub fn omissions(header: &BackupHeader, is_rdb: bool) -> Vec<String> {
+    let mut sentences = Vec::new();
+    if !header.left_out.is_empty() {
+        sentences.push(format!(
+            "left out: {}; only an administrator's backup of all keys has everything",
+            header.left_out.join(", ")
+        ));
+    }
+
+    if is_rdb && !(header.users.is_empty() && header.settings.is_empty()) {
+        sentences.push("users and settings are left out of an RDB file".into());
+    }
+    if is_rdb && !header.catalog.is_empty() {
+        let cure = "create them again with FT.CREATE";
+        sentences.push(format!("search indexes are left out of an RDB file; {cure}"));
+    }
+    sentences
 }
 
 impl BackupOutput {
@@ -75,7 +95,13 @@ impl BackupOutput {
     pub fn create(path: &Path) -> anyhow::Result<Self> {
         if path == Path::new(STDIO) {
             let writer = BufWriter::new(Box::new(io::stdout()) as _);
-            return Ok(Self { file: None, writer, exporter: None, omits_indexes: false, bytes: 0 });
+            return Ok(Self {
+                file: None,
+                writer,
+                exporter: None,
+                omissions: Vec::new(),
+                bytes: 0,
+            });
         }
 
         let context = || path.display().to_string();
@@ -93,18 +119,21 @@ impl BackupOutput {
 
         let exporter =
             path.extension().is_some_and(|suffix| suffix == "rdb").then(Exporter::default);
-        Ok(Self { file, writer: BufWriter::new(handle), exporter, omits_indexes: false, bytes: 0 })
+        Ok(Self { file, writer: BufWriter::new(handle), exporter, omissions: Vec::new(), bytes: 0 })
     }
 
     /// Writes a line of a backup.
     pub fn write(&mut self, line: &[u8]) -> anyhow::Result<()> {
-        let converted = match &mut self.exporter {
-            Some(exporter) if line.starts_with(HEADER_START) => {
-                let header = BackupHeader::parse(line)?;
+        if line.starts_with(HEADER_START) {
+            let header = BackupHeader::parse(line)?;
+            self.omissions = omissions(&header, self.exporter.is_some());
+            if let Some(exporter) = &mut self.exporter {
                 exporter.date(header.ts);
-                self.omits_indexes = !header.catalog.is_empty();
                 return Ok(());
             }
+        }
+
+        let converted = match &mut self.exporter {
             Some(_) if line.starts_with(FOOTER_START) => return Ok(()),
             exporter => exporter.as_mut().map(|exporter| exporter.push(line)).transpose()?,
         };
@@ -295,6 +324,7 @@ impl BackupInput {
             users_lost: false,
             settings: SettingValues::new(),
             catalog: String::new(),
+            left_out: Vec::new(),
         };
 
         let mut lines =
