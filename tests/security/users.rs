@@ -359,3 +359,12 @@ async fn a_backup_says_what_it_leaves_out() {
         assert!(is_right && ended.code == Some(0), "{command}: {ended:?}");
     }
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_restore_of_settings_accepts_a_whole_backup_that_has_none() {
+    let mut world = World::new();
+    let dev = world.start_dev(1).await;
+    connect(&dev.url).call("ACL SETUSER ann on");
+    world.sage(&dev.url, &["backup", "all.jsonl"]).await.exited(0);
+    world.sage(&dev.url, &["restore", "all.jsonl", "--with-settings"]).await.exited(0);
+}

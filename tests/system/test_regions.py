@@ -183,6 +183,7 @@ def test_the_recipe_for_a_lost_region_loses_only_the_last_seconds(cluster):
     leader, _ = cluster.settle()
     connection = leader.connect()
     connection.call("ACL", "SETUSER", "bob", "on", ">secret", "~*", "+get")
+    connection.call("CONFIG", "SET", "redeliver-keys", "jobs")
 
     acknowledged = []
     end = time.monotonic() + 10
@@ -196,6 +197,7 @@ def test_the_recipe_for_a_lost_region_loses_only_the_last_seconds(cluster):
     follow_recipe_for_lost_region(cluster)
 
     connection = cluster.nodes[-1].connect()
+    assert connection.call("CONFIG", "GET", "redeliver-keys") == ["redeliver-keys", "jobs"]
     until("the restored user may log in", lambda: connection.call("AUTH", "bob", "secret"), 10)
     found = [connection.call("GET", f"key{number}") == "x" for number in range(len(acknowledged))]
     kept = sum(found)

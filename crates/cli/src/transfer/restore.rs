@@ -95,7 +95,9 @@ impl Restore<'_> {
         let settings = content.header.as_ref().map(|header| header.settings.clone());
         let settings = settings.unwrap_or_default();
         if self.with_settings {
-            ensure!(!settings.is_empty(), "the source has no stored settings; nothing was written");
+            // Only a backup of everything has users. Then its cluster has stored no settings.
+            let is_saved = !settings.is_empty() || !users.is_empty();
+            ensure!(is_saved, "the source has no stored settings; nothing was written");
             // Only an administrator may change settings, or list the users.
             client.users().await.context("--with-settings")?;
         } else if !settings.is_empty() {
@@ -119,9 +121,12 @@ impl Restore<'_> {
             let restored = restore_indexes(&client, content.header.as_ref()).await;
             restored.context("no key was written; --without-indexes skips the search indexes")?;
         }
-        if self.with_settings {
+        if self.with_settings && settings.is_empty() {
+            remark("the source has no stored settings");
+        } else if self.with_settings {
             let changes = settings.into_iter().map(|(name, value)| (name, Some(value))).collect();
             client.change_settings(&SettingChanges { changes }).await.context("--with-settings")?;
+            remark("the settings are restored");
         }
         if self.prefix.is_empty() {
             restore_rules(&client, content, self.merge.is_none()).await?;
