@@ -368,3 +368,20 @@ async fn a_restore_of_settings_accepts_a_whole_backup_that_has_none() {
     world.sage(&dev.url, &["backup", "all.jsonl"]).await.exited(0);
     world.sage(&dev.url, &["restore", "all.jsonl", "--with-settings"]).await.exited(0);
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_restore_says_if_it_has_ended_its_own_token() {
+    let mut world = World::new();
+    let dev = world.start_dev(1).await;
+    let mut root = connect(&dev.url);
+    root.call("ACL SETUSER ann on >old ~* &* +@all");
+    world.sage(&dev.url, &["backup", "all.jsonl"]).await.exited(0);
+    root.call("ACL SETUSER ann resetpass >new");
+
+    for (password, is_ended) in [("new", true), ("old", false)] {
+        let url = dev.url.replace("http://", &format!("redis://ann:{password}@"));
+        let ended = world.sage(&url, &["restore", "all.jsonl", "--with-users"]).await;
+        assert_eq!(ended.code, Some(0), "{ended:?}");
+        assert_eq!(ended.stderr.contains("the token of this command"), is_ended, "{ended:?}");
+    }
+}

@@ -232,6 +232,13 @@ async fn restore_users(client: &Client, lines: &[String]) -> anyhow::Result<()> 
 
     client.change_users(&changes).await?;
     remark("the users are restored, with the passwords that they had then");
+
+    if let Err(ClientError::Api { status: 401 | 403, .. }) = client.users().await {
+        remark(
+            "with the restored users, the token of this command is no longer an administrator's, \
+             or it needs one; use a token from the time of the backup",
+        );
+    }
     Ok(())
 }
 
