@@ -16,7 +16,8 @@ function showCluster({ groups, problems, archive, recent_writes: writes }) {
   const size = `${totalKeys(groups)} in ${plural(groups.length, "shard")}, ${copies(groups)}`;
   const summary = headline(groups, problems);
   byId("health").className = state;
-  show(byId("health"), summary, element("small", {}, size + archiveAge(archive) + crossShardShare(writes)));
+  const details = size + archiveAge(archive) + movingKeys(groups) + crossShardShare(writes);
+  show(byId("health"), summary, element("small", {}, details));
   const isLarge = groups.length > CARDS_MAX;
   show(byId("problems"), (isLarge ? problems.slice(0, PROBLEMS_MAX) : problems).map(problemItem));
   show(byId("groups"), isLarge ? groupTable(groups) : groups.map(groupCard));
@@ -53,6 +54,15 @@ function copies(groups) {
 function archiveAge(archive) {
   if (!archive) return "";
   return archive.newest ? `, restorable up to ${formatSpan(archive.age_ms)} ago` : ", no restore point confirmed";
+}
+
+/** The share of the ring that has still to move, and to which shards. */
+function movingKeys(groups) {
+  const targets = groups.filter(({ incoming }) => incoming !== undefined);
+  if (!targets.length) return "";
+  const percent = 100 * targets.reduce((sum, { incoming }) => sum + incoming, 0);
+  const to = targets.length === 1 ? targets[0].name : plural(targets.length, "shard");
+  return `; keys are moving to ${to}, and ${percent.toFixed(1)}% of the ring is left`;
 }
 
 /** The share of cross-shard writes in the last minute, and the most frequent prefixes of their keys. */

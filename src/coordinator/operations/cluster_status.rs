@@ -18,6 +18,7 @@ use crate::coordinator::group_view::GroupView;
 use crate::coordinator::operations::activity;
 use crate::coordinator::operations::problems::moves::stalled_move;
 use crate::coordinator::operations::problems::{has_archive, has_lost_quorum, problems};
+use crate::coordinator::ring::share;
 use crate::retry::Contact;
 
 /// The least time for the replicas. With less, healthy ones might seem to be down.
@@ -44,17 +45,16 @@ pub(crate) async fn cluster(
     let activity = activity::exchange(dispatcher, BTreeMap::new(), deadline);
     let (mut groups, activity) = tokio::join!(join_all(groups), activity);
     mark_hot(&mut groups);
-    for group in &mut groups {
+    for (number, group) in groups.iter_mut().enumerate() {
         group.unavailable = group.leader.is_none() || has_lost_quorum(group);
+        let missing =
+            difference(&active.planned.ranges_of(number), &active.owners.ranges_of(number));
+        group.incoming = (!missing.is_empty()).then(|| share(&missing));
     }
 
     let mut problems = problems(&groups, &dispatcher.ring.unused());
-    for (number, group) in groups.iter().enumerate() {
-        let planned = active.planned.ranges_of(number);
-        if !difference(&planned, &active.owners.ranges_of(number)).is_empty() {
-            problems.extend(stalled_move(group));
-        }
-    }
+    let targets = groups.iter().filter(|group| group.incoming.is_some());
+    problems.extend(targets.filter_map(stalled_move));
     if let Some(activity) = &activity {
         problems.extend(activity::problems(activity, &active));
     }
@@ -136,6 +136,7 @@ fn body(
         id: group.id,
         name: group.name.to_string(),
         share,
+        incoming: None,
         ops_per_sec: replicas
             .iter()
             .map(|replica| replica.ops_per_sec)

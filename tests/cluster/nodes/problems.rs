@@ -66,3 +66,35 @@ async fn a_dead_node_is_one_problem() {
     let down = format!("{} is down.", nodes[1].url);
     until_named_once(&world, &nodes[0].url, "WARNING", &down).await;
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs Chromium on Linux"]
+async fn the_status_and_the_console_show_that_keys_are_moving() {
+    let mut world = World::new();
+    let ([_red], coordinator) = world.cluster([1]).await;
+    for key in 0..20 {
+        world.http.put(&coordinator.url, &key.to_string(), "v").await.expect(200);
+    }
+
+    // The move lasts for as long as the new shard has no space.
+    let mut blue = world.start_group("blue", 1, &["--id", "blue"]).await;
+    blue.nodes[0].launch.args.extend(["--min-free-disk".into(), "1000000GiB".into()]);
+    blue.restart(0);
+    blue.until_ready().await;
+    let url = &coordinator.url;
+    world.http.call("POST", &format!("{url}/ring?add={}", blue.url(0)), "").await.expect(200);
+
+    until_named_once(&world, url, "moving", "keys are moving to blue: ").await;
+    let browser = Browser::start(&mut world).await;
+    browser.open(url).await;
+    browser.until_shows("#health", "keys are moving to blue").await;
+
+    blue.nodes[0].launch.args.pop();
+    blue.nodes[0].launch.args.pop();
+    blue.restart(0);
+    until("the move ends", async || {
+        let status = world.sage(url, &["status"]).await.stdout;
+        if status.contains("2 shards") && !status.contains("moving") { Ok(()) } else { Err(status) }
+    })
+    .await;
+}

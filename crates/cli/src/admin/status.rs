@@ -233,10 +233,24 @@ fn show_cluster(body: &ClusterBody, lists_replicas: bool) -> String {
         }
     };
     format!(
-        "cluster {cluster}, epoch {epoch}, {size}{copies}{archive}\n{}{}",
+        "cluster {cluster}, epoch {epoch}, {size}{copies}{archive}{}\n{}{}",
+        show_moves(groups),
         notes.concat(),
         table(&rows)
     )
+}
+
+/// A line about the keys that have still to move, if there are any.
+fn show_moves(groups: &[GroupBody]) -> String {
+    let targets: Vec<_> = groups.iter().filter(|group| group.incoming.is_some()).collect();
+    let to = match targets[..] {
+        [] => return String::new(),
+        [target] => target.name.clone(),
+        _ => format!("{} shards", targets.len()),
+    };
+
+    let percent = 100.0 * targets.iter().filter_map(|target| target.incoming).sum::<f64>();
+    format!("keys are moving to {to}: {percent:.1}% of the ring is left; see `sage ring status`\n")
 }
 
 /// The share of cross-shard writes, the prefixes of their keys, and a hint if the share is high.

@@ -312,6 +312,9 @@ pub struct GroupBody {
     pub name: String,
     /// Its share of the ring, from 0 to 1, with six decimal places.
     pub share: f64,
+    /// The share of the ring that has still to move to it; absent if it gets no more keys.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub incoming: Option<f64>,
     /// The operations of clients that its replicas have recently served per second.
     #[serde(default)]
     pub ops_per_sec: u64,

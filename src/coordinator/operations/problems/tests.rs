@@ -38,6 +38,7 @@ fn group(members: usize, down: usize) -> GroupBody {
         id: GroupId(1),
         name: "red".into(),
         share: 1.0,
+        incoming: None,
         leader: (up > members / 2).then(|| URLS[0].to_owned()),
         members: URLS[..members].iter().map(ToString::to_string).collect(),
         replicas: (0..up).map(|at| replica(at, members)).collect(),
