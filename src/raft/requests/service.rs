@@ -20,7 +20,7 @@ use sagedb_rpc::{FrameReceiver, FrameSender, Service};
 use sagedb_types::deadline::Deadline;
 use sagedb_types::error::Error;
 use sagedb_types::host;
-use sagedb_types::http::DISK_REPLACED;
+use sagedb_types::http::{DISK_REPLACED, OTHER_SHARD};
 use sagedb_types::ids::{GroupId, Index, NodeId};
 use sagedb_types::kv::consistency::Consistency;
 use sagedb_types::kv::scan::Want;
@@ -41,7 +41,7 @@ impl Service for Replica {
         if let (Some(theirs), Some(mine)) = groups
             && theirs != mine
         {
-            return Err(format!("a replica of another shard runs there: of {mine}, not {theirs}"));
+            return Err(format!("{OTHER_SHARD}: of {mine}, not {theirs}"));
         }
 
         if let Some(to) = hello.to

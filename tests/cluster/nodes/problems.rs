@@ -98,3 +98,16 @@ async fn the_status_and_the_console_show_that_keys_are_moving() {
     })
     .await;
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_server_that_runs_without_its_data_is_not_told_to_start() {
+    let mut world = World::new();
+    let ([mut lost, _kept], coordinator) = world.cluster([1, 1]).await;
+    lost.kill(0);
+    let args = &mut lost.nodes[0].launch.args;
+    let data = args.iter().position(|arg| arg == "--data").expect("a flag");
+    args[data + 1] = "empty".into();
+    lost.start_all();
+
+    until_named_once(&world, &coordinator.url, "Most disks", "without the shard's data").await;
+}

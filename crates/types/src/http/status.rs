@@ -368,6 +368,9 @@ impl std::fmt::Display for LoadStatus {
 pub const DATA_OPENING: &str = "the replica is opening its data";
 /// Part of the reason if a replica runs at the URL of a member, but with another disk.
 pub const DISK_REPLACED: &str = "its disk was replaced";
+/// Part of the reason if a replica of another shard runs at the URL of a member. A lone replica
+/// that has lost its data founds such a shard.
+pub const OTHER_SHARD: &str = "a replica of another shard runs there";
 /// Part of the reason if a member runs, but found corruption in its data.
 pub const DATA_CORRUPT: &str = "the data of this replica is corrupt";
 

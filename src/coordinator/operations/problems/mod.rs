@@ -13,8 +13,9 @@ use std::collections::BTreeSet;
 
 use sagedb_base::limits::CLOCK_OFFSET_MS_MAX;
 use sagedb_rpc::SECRET_MISMATCH;
+use sagedb_types::http::members::NO_REPLICA;
 use sagedb_types::http::{
-    CertificateStatus, DATA_CORRUPT, DATA_OPENING, DISK_REPLACED, GroupBody, Problem,
+    CertificateStatus, DATA_CORRUPT, DATA_OPENING, DISK_REPLACED, GroupBody, OTHER_SHARD, Problem,
     ReplicaStatus, Role, Severity, Unreachable, is_in_zones,
 };
 use sagedb_types::units::show_duration;
@@ -154,6 +155,7 @@ fn redundancy(group: &GroupBody, nodes: &NodeReports<'_>) -> Option<Finding> {
     let replaced = count(DISK_REPLACED);
     let corrupt = count(DATA_CORRUPT);
     let opening = count(DATA_OPENING);
+    let displaced = count(OTHER_SHARD) + count(NO_REPLICA);
     let missing: Vec<String> = missing.into_iter().map(show_missing).collect();
     let all = voters(group).len();
     let down = missing.len();
@@ -176,6 +178,10 @@ fn redundancy(group: &GroupBody, nodes: &NodeReports<'_>) -> Option<Finding> {
             _ if lost > down - replaced - corrupt => "Too many replicas have corrupt data, so the \
                  shard can't repair itself: see \"A disk is corrupt\" in docs/troubleshoot.md."
                 .to_owned(),
+            _ if lost > down - replaced - corrupt - displaced => "A server runs at its address, \
+                 but without the shard's data. Check its --data, --shards and --into. If the data \
+                 is lost, see \"Most disks are lost\" in docs/troubleshoot.md."
+                .to_owned(),
             _ if lost <= opening => "Wait until the data is loaded.".to_owned(),
             (1, 1) => "Start it again, or repair its network.".to_owned(),
             _ if lost == down => "Start them again, or repair their network.".to_owned(),
@@ -196,6 +202,11 @@ fn redundancy(group: &GroupBody, nodes: &NodeReports<'_>) -> Option<Finding> {
         "You need not do anything: a replica with corrupt data joins its shard again."
     } else if opening == down {
         "Wait until the data is loaded; don't stop another replica before."
+    } else if replaced == down {
+        "It runs with an empty disk, and should get a copy by itself. If it does not, read its log."
+    } else if displaced == down {
+        "A server runs at its address, but without this shard. Check its --data, --join, --shards \
+         and --into."
     } else {
         "Start it again. If its disk is lost, start it with an empty data directory."
     };

@@ -3,9 +3,10 @@
 use sagedb_base::limits::SLOW_SYNC;
 use sagedb_base::small::SmallMap;
 use sagedb_rpc::SECRET_MISMATCH;
+use sagedb_types::http::members::NO_REPLICA;
 use sagedb_types::http::{
-    DATA_CORRUPT, DATA_OPENING, DISK_REPLACED, GroupBody, Problem, ReplicaStatus, Role, Severity,
-    Unreachable,
+    DATA_CORRUPT, DATA_OPENING, DISK_REPLACED, GroupBody, OTHER_SHARD, Problem, ReplicaStatus,
+    Role, Severity, Unreachable,
 };
 use sagedb_types::units::show_duration;
 use sagedb_types::url::node_of;
@@ -87,8 +88,15 @@ impl NodeReport<'_> {
     /// group, whose problem names it.
     fn is_down(&self) -> bool {
         let is_silent = |member: &Unreachable| {
-            let signs_of_life =
-                [DATA_CORRUPT, DATA_OPENING, DISK_REPLACED, CERTIFICATE_EXPIRED, SECRET_MISMATCH];
+            let signs_of_life = [
+                DATA_CORRUPT,
+                DATA_OPENING,
+                DISK_REPLACED,
+                OTHER_SHARD,
+                NO_REPLICA,
+                CERTIFICATE_EXPIRED,
+                SECRET_MISMATCH,
+            ];
             node_of(&member.url) != member.url
                 && !signs_of_life.iter().any(|sign| member.reason.contains(sign))
         };
