@@ -18,6 +18,7 @@ use rustc_hash::FxHashMap;
 use sagedb_base::runtime::join_all;
 use sagedb_base::small::SmallMap;
 use sagedb_types::clock::TimestampMs;
+use sagedb_types::http::{ARCHIVE_ENDS, ARCHIVE_PREDATES_RING};
 use sagedb_types::ids::{GroupId, Index};
 use sagedb_types::ring::topology::{Epoch, Topology};
 
@@ -156,7 +157,7 @@ impl ReadBack {
             let since = ring.as_ref().map_or(0, |(time, _)| *time);
             let catalog = Catalog::new(archive.clone(), objects, ring.into_iter().collect());
             let newest = restore::newest_point(&catalog)?;
-            ensure!(newest >= since, "some shards are not archived since the ring has changed");
+            ensure!(newest >= since, ARCHIVE_PREDATES_RING);
             Ok(newest)
         };
         let planned = planned.await;
@@ -258,7 +259,7 @@ impl GroupReader {
     /// After a successful [`Self::read`]: the problem, if the archive ends too early.
     fn lag(&self) -> Option<anyhow::Error> {
         let until = show_time(self.until?);
-        self.chain.is_none().then(|| anyhow!("the archive has nothing after {until}"))
+        self.chain.is_none().then(|| anyhow!("{ARCHIVE_ENDS} {until}"))
     }
 
     /// The chain of a snapshot.

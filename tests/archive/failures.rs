@@ -196,3 +196,23 @@ async fn a_cluster_from_old_disks_or_from_a_restore_is_archived_beside_the_origi
     assert_eq!(names(&world, &original).await, "common rewound");
     world.shell("", "sage restore archive --to -").await.refused(&["several clusters", &original]);
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "takes a minute"]
+async fn long_run_a_shard_that_is_down_is_not_blamed_on_the_bucket() {
+    let mut world = World::new();
+    let home = world.start_group("blue", 1, &["--id", "blue", "--archive", "archive"]).await;
+    let mut other = world.start_group("red", 1, &["--id", "red", "--archive", "archive"]).await;
+    let coordinator = world.start_coordinator([&home, &other]).await;
+    until_archived(&world, "archive").await;
+    other.kill(0);
+
+    for _ in 0..120 {
+        let status = world.shell(&coordinator.url, "sleep 1; sage status").await.stdout;
+        assert!(!status.contains("bucket"), "{status}");
+        if status.contains("no new restore points while shard red is unavailable") {
+            return;
+        }
+    }
+    panic!("the status says nothing about restore points");
+}

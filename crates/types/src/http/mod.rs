@@ -31,10 +31,10 @@ use crate::ring::topology::Epoch;
 use crate::value::{Value, ValueKind};
 
 pub use crate::http::status::{
-    AccessStatus, ArchiveStatus, CertificateKind, CertificateStatus, ClusterBody, DATA_CORRUPT,
-    DATA_OPENING, DISK_REPLACED, DiskStatus, GroupBody, LoadStatus, MemberStatus, OTHER_SHARD,
-    PlacementStatus, Problem, ReplicaStatus, Role, Severity, Target, TargetLabels, TargetsBody,
-    Transactions, Unreachable, is_in_zones,
+    ARCHIVE_ENDS, ARCHIVE_PREDATES_RING, AccessStatus, ArchiveStatus, CertificateKind,
+    CertificateStatus, ClusterBody, DATA_CORRUPT, DATA_OPENING, DISK_REPLACED, DiskStatus,
+    GroupBody, LoadStatus, MemberStatus, OTHER_SHARD, PlacementStatus, Problem, ReplicaStatus,
+    Role, Severity, Target, TargetLabels, TargetsBody, Transactions, Unreachable, is_in_zones,
 };
 
 /// What the process is; the console of a coordinator.

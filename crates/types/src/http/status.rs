@@ -371,6 +371,10 @@ pub const DISK_REPLACED: &str = "its disk was replaced";
 /// Part of the reason if a replica of another shard runs at the URL of a member. A lone replica
 /// that has lost its data founds such a shard.
 pub const OTHER_SHARD: &str = "a replica of another shard runs there";
+/// Part of the error if the archive of a shard is intact, but ends too early. A time follows.
+pub const ARCHIVE_ENDS: &str = "the archive has nothing after";
+/// The error if the archives of some shards end before the last change of the ring.
+pub const ARCHIVE_PREDATES_RING: &str = "some shards are not archived since the ring has changed";
 /// Part of the reason if a member runs, but found corruption in its data.
 pub const DATA_CORRUPT: &str = "the data of this replica is corrupt";
 

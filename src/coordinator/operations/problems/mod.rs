@@ -4,6 +4,7 @@
 //! sentences.
 
 mod access;
+mod archive;
 mod copies;
 pub(super) mod moves;
 mod nodes;
@@ -33,8 +34,6 @@ const LAG_MS_MAX: u64 = 5_000;
 const LAG_ENTRIES_MAX: u64 = 1_000;
 /// The longest time that a replaced leader normally takes to step down, in milliseconds.
 const STEP_DOWN_MS_MAX: u64 = 1_000;
-/// The greatest age of the newest restore point that is normal, in milliseconds.
-const ARCHIVE_AGE_MS_MAX: u64 = 60_000;
 /// The share of the memory limit that can be used without a warning, in percent.
 const MEMORY_PERCENT_MAX: u64 = 90;
 
@@ -44,7 +43,6 @@ type Finding = (Severity, String, String);
 /// The problems of all groups, the worst first. `unused` has the names of groups outside the ring,
 /// each with the URL of a replica.
 pub(crate) fn problems(groups: &[GroupBody], unused: &[(String, String)]) -> Vec<Problem> {
-    let is_archived = has_archive(groups);
     let replicas = groups.iter().flat_map(|group| &group.replicas);
     let highest_level = replicas.map(|replica| replica.level).max().unwrap_or_default();
     let nodes = NodeReports::new(groups);
@@ -76,7 +74,7 @@ pub(crate) fn problems(groups: &[GroupBody], unused: &[(String, String)]) -> Vec
         add("memory", name, memory(group));
         add("shard-time", name, shard_time(group));
         add("upgrade", name, upgrade(group).or_else(|| outdated(group, highest_level)));
-        add("archive", name, archive(group, is_archived));
+        add("archive", name, archive::failure(group, groups));
 
         for replica in &group.replicas {
             let url = &replica.url;
@@ -531,44 +529,6 @@ fn certificate(replica: &ReplicaStatus) -> Option<Finding> {
         format!("The {kind} certificate of {} {state}.", node_of(&replica.url)),
         "Replace it, which needs no restart: see \"Encryption\" in docs/secure.md.".into(),
     ))
-}
-
-/// An archive that is stale or failing, or that some replicas lack. `is_expected` if any has one.
-fn archive(group: &GroupBody, is_expected: bool) -> Option<Finding> {
-    let name = &group.name;
-    let lacking = group.replicas.iter().filter(|replica| is_expected && replica.archive.is_none());
-    if let Some(replica) = lacking.max_by_key(|replica| replica.role == Role::Leader) {
-        let node = node_of(&replica.url);
-        let (severity, text) = if replica.role == Role::Leader {
-            (Severity::Critical, format!("Shard {name} is not archived, because {node} leads it."))
-        } else {
-            (Severity::Warning, format!("Shard {name} is not archived while {node} leads it."))
-        };
-        return Some((severity, text, "Start all nodes with the same --archive.".into()));
-    }
-
-    let age_ms = group.archive()?.age_ms;
-    // The leader's error takes precedence.
-    let errors = group.replicas.iter().filter_map(|replica| {
-        let error = replica.archive.as_ref()?.error.as_ref()?;
-        Some((replica.role == Role::Leader, format!(" at {}: {error}", node_of(&replica.url))))
-    });
-    let error = errors.max().map(|(_, error)| error);
-
-    let (severity, text) = if age_ms > ARCHIVE_AGE_MS_MAX {
-        let age = show_duration(age_ms);
-        let error = error.unwrap_or_default();
-        (
-            Severity::Critical,
-            format!("Shard {name} has confirmed no restore point for {age}{error}."),
-        )
-    } else {
-        (Severity::Warning, format!("Archiving shard {name} fails{}.", error?))
-    };
-
-    let cure = "All nodes need the same bucket or shared directory, the same key, and access to it. \
-                A new snapshot replaces lost objects. See \"Continuous backup\" in docs/backup.md.";
-    Some((severity, text, cure.into()))
 }
 
 #[cfg(test)]
