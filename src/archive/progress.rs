@@ -42,6 +42,8 @@ pub(crate) struct ArchiveProgress {
     pub(crate) check_error: Mutex<Option<String>>,
     /// The result of a leader's last check, and when that began.
     pub(crate) audit: Mutex<Option<(Instant, Audit)>>,
+    /// See [`ArchiveStatus::other_clusters`]. `None` until the archive was listed.
+    pub(crate) other_clusters: Mutex<Option<Vec<ClusterId>>>,
     point: Mutex<RestorePoint>,
 }
 
@@ -73,6 +75,7 @@ impl ArchiveProgress {
             newest: point.is_confirmed.then_some(point.time),
             age_ms: now.saturating_sub(point.time),
             error: errors.into_iter().find_map(|error| error.lock().clone()),
+            other_clusters: self.other_clusters.lock().clone().unwrap_or_default(),
         }
     }
 }

@@ -216,3 +216,26 @@ async fn long_run_a_shard_that_is_down_is_not_blamed_on_the_bucket() {
     }
     panic!("the status says nothing about restore points");
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
+async fn a_machine_that_was_rebuilt_empty_warns_of_the_cluster_in_its_archive() {
+    let mut world = World::new();
+    let mut old = start_node(&mut world, "--archive archive").await;
+    redis(&old.url).set::<_, _, ()>("k", "v").expect("written");
+    until_archived(&world, "archive").await;
+    let status = world.sage(&old.url, &["status"]).await.exited(0);
+    assert!(!status.contains("WARNING"), "{status}");
+    old.kill();
+
+    let new = start_node(&mut world, "--archive archive").await;
+    until_output(&world, &new.url, "sage status | grep 'no keys, but its archive has cluster'")
+        .await;
+    let log = format!("grep 'new and empty' {}", new.launch.log().display());
+    until_output(&world, &new.url, &log).await;
+
+    // The printed command ends the warning.
+    let cure = "sage status | grep -o 'sage restore ARCHIVE/[0-9a-z]*' | sed s/ARCHIVE/archive/";
+    assert_eq!(world.shell(&new.url, &format!("eval $({cure})")).await.exited(0), "1 key\n");
+    until_output(&world, &new.url, "! sage status | grep WARNING").await;
+}

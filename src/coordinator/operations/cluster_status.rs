@@ -83,6 +83,7 @@ fn restore_point(groups: &[GroupBody]) -> ArchiveStatus {
         newest: reports().map(|report| report?.newest).min().flatten(),
         age_ms: reports().flatten().map(|report| report.age_ms).max().unwrap_or_default(),
         error: reports().flatten().find_map(|report| report.error.clone()),
+        other_clusters: Vec::new(),
     }
 }
 

@@ -226,6 +226,9 @@ pub struct ArchiveStatus {
     pub age_ms: u64,
     /// Why an upload has failed, or the problem that the last check has found.
     pub error: Option<String>,
+    /// The other clusters in the archive, if this shard has had no keys since the replica started.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub other_clusters: Vec<ClusterId>,
 }
 
 /// Whom a process authenticates.

@@ -1,6 +1,6 @@
 //! The problems of the archive.
 
-use sagedb_types::http::{ARCHIVE_ENDS, ARCHIVE_PREDATES_RING, GroupBody, Role, Severity};
+use sagedb_types::http::{ARCHIVE_ENDS, ARCHIVE_PREDATES_RING, GroupBody, Problem, Role, Severity};
 use sagedb_types::units::show_duration;
 use sagedb_types::url::node_of;
 
@@ -69,4 +69,32 @@ fn unavailable_cause<'a>(group: &GroupBody, all: &'a [GroupBody]) -> Option<&'a 
     let mut errors =
         group.replicas.iter().filter_map(|replica| replica.archive.as_ref()?.error.as_ref());
     unavailable().next().filter(|_| errors.all(is_explained))
+}
+
+/// A cluster without keys whose archive has another cluster, which may be its predecessor.
+pub(super) fn other_cluster(groups: &[GroupBody]) -> Option<Problem> {
+    let replicas = || groups.iter().flat_map(|group| &group.replicas);
+    if groups.iter().any(|group| group.unavailable) || replicas().any(|replica| replica.keys > 0) {
+        return None;
+    }
+
+    let others = replicas().filter_map(|replica| Some(&replica.archive.as_ref()?.other_clusters));
+    let others = others.max_by_key(|others| others.len())?;
+    let (found, id) = match others[..] {
+        [] => return None,
+        [other] => (format!("cluster {other}"), other.to_string()),
+        _ => (format!("{} other clusters", others.len()), "ID".into()),
+    };
+
+    Some(Problem {
+        id: "other-cluster".into(),
+        severity: Severity::Warning,
+        group: groups.first()?.name.clone(),
+        text: format!("This cluster has no keys, but its archive has {found}."),
+        cure: format!(
+            "If these machines have lost their data, run `sage restore ARCHIVE/{id}`, with the \
+             value of --archive for ARCHIVE. `sage archive status ARCHIVE` lists the ids, and how \
+             new each cluster's data is. Otherwise, this warning ends with the first key."
+        ),
+    })
 }

@@ -97,6 +97,7 @@ pub(crate) fn problems(groups: &[GroupBody], unused: &[(String, String)]) -> Vec
     problems.extend(copies::too_few_voters(groups));
     problems.extend(copies::fewer_replicas(groups));
     problems.extend(copies::non_members(groups));
+    problems.extend(archive::other_cluster(groups));
     problems.extend(access::open_to_peers(groups));
     problems.extend(access::open_to_clients(groups));
     problems.extend(unused.iter().map(|(name, url)| Problem {

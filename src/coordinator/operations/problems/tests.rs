@@ -374,7 +374,12 @@ fn the_worst_problem_comes_first() {
 fn the_worst_report_about_an_archive_counts() {
     let report = |age_ms, error: Option<&str>| {
         let newest = error.is_none().then_some(1);
-        Some(ArchiveStatus { newest, age_ms, error: error.map(Into::into) })
+        Some(ArchiveStatus {
+            newest,
+            age_ms,
+            error: error.map(Into::into),
+            other_clusters: Vec::new(),
+        })
     };
     let fresh = || report(5000, None);
     let cases = [

@@ -14,6 +14,7 @@ use crate::archive::progress::{ArchiveOptions, report};
 use crate::archive::read_back::{Evidence, ReadBack, Viewpoint};
 use crate::raft::replica::Replica;
 use crate::store::datadir::marker;
+use crate::store::state::State;
 use crate::store::threads::on_thread;
 
 /// The time between the beginnings of two checks.
@@ -47,6 +48,8 @@ pub(crate) async fn run(replica: Replica, options: ArchiveOptions) {
             sleep(DUTY_INTERVAL).await;
             continue;
         };
+
+        look_for_other_clusters(&replica, &options, &claim.topology).await;
 
         let began = Instant::now();
         let Evidence { newest, problem, audit } =
@@ -88,6 +91,38 @@ pub(crate) async fn run(replica: Replica, options: ArchiveOptions) {
         if duty_of(&replica) != Some(duty) {
             progress.confirm(None);
         }
+    }
+}
+
+/// Lists the other clusters in the archive once, unless the group has keys. A machine that was
+/// rebuilt without its data founds a new cluster, and only the archive shows that.
+async fn look_for_other_clusters(replica: &Replica, options: &ArchiveOptions, topology: &Topology) {
+    let known = &replica.archive.other_clusters;
+    if replica.state.read(State::client_keys) > 0 {
+        *known.lock() = Some(Vec::new());
+    }
+    if known.lock().is_some() {
+        return;
+    }
+
+    // The check that follows reports an archive that can't be read.
+    let listed = timeout(CHECK_TIME_MAX, options.bucket.clusters()).await;
+    let Ok(Ok(mut others)) = listed else { return };
+    others.retain(|cluster| *cluster != topology.cluster);
+    *known.lock() = Some(others.clone());
+
+    let data = replica.options.data.clone();
+    let id = options.id(topology.cluster);
+    let is_new = on_thread(move || !marker::has_archive(&data, id)).await.unwrap_or(true);
+    if let Some(other) = others.first()
+        && is_new
+        && replica.group.id() == Some(topology.home)
+    {
+        tracing::warn!(
+            %other,
+            "this cluster is new and empty, but its archive has another cluster; if that one has \
+             lost its data, restore it"
+        );
     }
 }
 
