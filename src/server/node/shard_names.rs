@@ -136,7 +136,11 @@ impl ShardLearner {
     ///
     /// # Errors
     /// [`LearnedShards`], or the error of the disk if these can't be recorded.
-    pub(super) async fn run(self, dialer: Dialer, slots: Vec<LocalReplica>) -> anyhow::Result<()> {
+    pub(in crate::server) async fn run(
+        self,
+        dialer: Dialer,
+        slots: Vec<LocalReplica>,
+    ) -> anyhow::Result<()> {
         if self.peers.is_empty() {
             return Ok(());
         }

@@ -12,7 +12,7 @@ use crate::server::loading::LoadProgress;
 
 /// Makes `/ready` and `PING` wait for the replicas of this process. Otherwise, a rolling restart
 /// could stop the next node before they are back.
-pub(super) fn add_health_checks(
+pub(in crate::server) fn add_health_checks(
     api: &mut backend::Options,
     coordinator: &Arc<Coordinator>,
     slots: BTreeMap<String, LocalReplica>,

@@ -1,12 +1,15 @@
 //! One process for each machine: a coordinator at `/`, and a replica of each group below
 //! `/shards/`.
 
+pub(super) mod readiness;
+pub(super) mod shard_names;
+
 use sagedb_types::ring::colocation::ColocationRule;
 use sagedb_types::ring::partitioner::Partitioner;
 
 use crate::coordinator::CoordinatorOptions;
 use crate::raft::ReplicaOptions;
-use crate::server::shard_names::{ShardLearner, ShardNames};
+use crate::server::node::shard_names::{ShardLearner, ShardNames};
 use crate::server::{AdvertisingOptions, ServerOptions};
 use crate::store::datadir::marker;
 
