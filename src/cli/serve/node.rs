@@ -84,7 +84,6 @@ impl NodeArgs {
         remove_guesses(&replicas, &learned).context("can't remove an unused replica")?;
 
         // A new image of the process has none of the old one's ports, threads and global state.
-        tracing::info!("restarting with {learned}, which the nodes in --join have");
         logs::flush();
         let error = Command::new(env::current_exe()?).args(env::args_os().skip(1)).exec();
         Err(error).context("can't restart; start this node again")

@@ -168,6 +168,7 @@ impl ShardLearner {
         let names = learned.clone();
         let recorded = on_thread(move || record(&self.data, &names)).await?;
         recorded.with_context(|| format!("can't record that this node has {learned}"))?;
+        tracing::info!(shards = %learned, "restarting with the shards that the nodes in --join have");
         Err(LearnedShards(learned).into())
     }
 

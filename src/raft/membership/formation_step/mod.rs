@@ -387,7 +387,7 @@ pub(crate) fn why_not_a_member(view: &FormationView, peer: &Identity) -> Option<
     let add = add_command(own, peer.name.as_deref());
     let reason = format!(
         "{server} has shard {}, and {own} is not a member of this shard; to add it, run `{add} \
-         --url {server}`",
+         --url {server}`, or `sage member replace` if it replaces a lost member",
         peer.label()
     );
 
