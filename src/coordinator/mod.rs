@@ -114,6 +114,8 @@ pub struct CoordinatorOptions {
     /// The URL of a replica of each group that this coordinator adds to the ring, if the group has
     /// never been in one.
     pub joining: Vec<String>,
+    /// Whether it never creates a ring, because its groups belong to one that others create.
+    pub only_joins: bool,
     /// The memory limit of its process, in bytes.
     pub max_memory: Option<u64>,
 }

@@ -23,6 +23,7 @@ mod unsent;
 use std::collections::BTreeMap;
 use std::future::pending;
 use std::net::{IpAddr, Ipv4Addr};
+use std::pin::pin;
 use std::sync::{Arc, LazyLock};
 use std::time::Duration;
 
@@ -444,7 +445,7 @@ pub(crate) async fn run(
     // `ready` is for a whole cluster in this process. When that stops, no replica is left to hand
     // over to.
     let hand_over = ready.is_none();
-    let stop = stop_requested(hand_over)?;
+    let mut stop = pin!(stop_requested(hand_over)?);
 
     let mut servers =
         servers.into_iter().map(RunningServer::start).collect::<Result<Vec<_>, _>>()?;
@@ -461,7 +462,7 @@ pub(crate) async fn run(
     let failures = select_all(servers.iter_mut().map(|server| Box::pin(server.wait_for_failure())));
     let failure = tokio::select! {
         (error, ..) = failures => Some(error),
-        () = stop => None,
+        () = &mut stop => None,
     };
 
     runtime::spawn(exit_on_ctrl_c()?);
@@ -473,6 +474,8 @@ pub(crate) async fn run(
     join_all(servers.map(|(server, replicas)| server.stop(replicas, hand_over))).await;
 
     match failure {
+        // A signal during the shutdown cancels the restart.
+        Some(error) if error.is::<LearnedShards>() && stop.now_or_never().is_some() => Ok(()),
         Some(error) => Err(error),
         None => Ok(()),
     }

@@ -2,13 +2,13 @@
 //! replica that it names. It also tells an empty node which shards this one has.
 
 use sagedb_base::limits::HANDSHAKE_BYTES_MAX;
-use sagedb_protocol::peer::{Hello, Lane, NodeShard, Request, Response};
+use sagedb_protocol::peer::{Hello, Lane, Request, Response};
 use sagedb_protocol::versions::versions;
 use sagedb_rpc::{FrameReceiver, FrameSender, Service};
 use sagedb_types::codec;
 use sagedb_types::ids::NodeId;
 
-use crate::raft::{Replica, Siblings};
+use crate::raft::Siblings;
 
 /// The replicas of a node. They get calls until they are shut down, because a handover needs them.
 pub(super) struct PeerRouter {
@@ -18,7 +18,7 @@ pub(super) struct PeerRouter {
 }
 
 impl PeerRouter {
-    /// The shards of which this node has data. It doesn't answer with only some of them.
+    /// The shards of which this node has data, once all its replicas are open.
     fn list_shards(&self) -> Result<Response, String> {
         let running = self.siblings.running();
         if running.len() < self.replicas {
@@ -26,10 +26,7 @@ impl PeerRouter {
         }
 
         let with_data = running.iter().filter(|replica| !replica.is_fresh());
-        let shards = with_data.map(Replica::identity).filter_map(|identity| {
-            let (_, name) = identity.member.url.rsplit_once("/shards/")?;
-            Some(NodeShard { name: name.into(), has_ring: identity.confirmed })
-        });
+        let shards = with_data.filter_map(|replica| replica.options.name.clone());
         Ok(Response::Shards(shards.collect()))
     }
 

@@ -212,6 +212,7 @@ impl SimNode {
                     partitioner: Some(partitioner),
                     zone: None,
                     joining: Vec::new(),
+                    only_joins: false,
                     max_memory: None,
                 };
                 let max_memory = self.config.coordinator_memory;

@@ -82,12 +82,12 @@ pub(crate) struct RingDiscovery {
 
 impl RingDiscovery {
     pub(crate) fn new(dispatcher: Arc<Dispatcher>, options: CoordinatorOptions) -> Self {
-        let CoordinatorOptions { shards, partitioner, zone, joining, .. } = options;
+        let CoordinatorOptions { shards, partitioner, zone, joining, only_joins, .. } = options;
         let given: Vec<String> =
             shards.iter().map(|url| url.trim_end_matches('/').to_owned()).collect();
         let own = given.iter().filter(|url| dispatcher.connections.is_here(url)).cloned().collect();
         Self {
-            view: ClaimView { given, own, partitioner, ..ClaimView::default() },
+            view: ClaimView { given, own, partitioner, only_joins, ..ClaimView::default() },
             zone,
             round: 0,
             response_times: ResponseTimes::default(),

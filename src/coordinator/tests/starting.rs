@@ -100,8 +100,14 @@ async fn a_group_without_a_leader_keeps_no_others_out_of_the_ring() {
     net.lock()[2].leader = None;
     let mut shards = net.urls();
     let joining = shards.split_off(1);
-    let options =
-        CoordinatorOptions { shards, partitioner: None, zone: None, joining, max_memory: None };
+    let options = CoordinatorOptions {
+        shards,
+        partitioner: None,
+        zone: None,
+        joining,
+        only_joins: false,
+        max_memory: None,
+    };
     let _coordinator = Coordinator::over(net.connections(), options, CancellationToken::new());
     until("the second shard has joined", || net.lock()[1].state.claim.is_some()).await;
     assert_eq!(net.lock()[2].state.claim, None);

@@ -50,6 +50,8 @@ pub(crate) fn with_node(
         partitioner: Some(Partitioner::slots(rules)),
         zone: node.zone.clone(),
         joining: Vec::new(),
+        // Such names are learned from peers that have `--into`.
+        only_joins: into.is_none() && !shards.are_first(),
         max_memory: node.max_memory,
     };
     if let Some(into) = into {
@@ -69,7 +71,6 @@ pub(crate) fn with_node(
         names: shards.clone(),
         data: node.data.clone(),
         peers: node.peers.clone(),
-        joins_ring: into.is_some(),
         was_empty: !replicas.iter().any(|replica| replica.data.join("wal").exists()),
     };
     ServerOptions {

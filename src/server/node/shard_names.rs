@@ -14,7 +14,7 @@ use std::{fmt, fs, io};
 use anyhow::Context;
 use sagedb_base::limits::{DIAL_TIMEOUT, GROUPS_MAX};
 use sagedb_base::runtime::join_all;
-use sagedb_protocol::peer::{NodeShard, Request, Response};
+use sagedb_protocol::peer::{Request, Response};
 use sagedb_rpc::{Caller, Dialer, RpcTarget};
 use sagedb_types::deadline::Deadline;
 use tokio::time::sleep;
@@ -42,7 +42,7 @@ impl ShardNames {
         Self { prefix: FIRST_PREFIX.into(), count }
     }
 
-    /// The shards that the node at `url` starts with: at least `count`, and all that it has learned.
+    /// The shards that the node at `url` starts with: at least `count`, and all learned ones.
     /// If it `joins_ring` of other nodes, its names must differ from theirs.
     pub(crate) fn of_node(
         data: &Path,
@@ -68,6 +68,19 @@ impl ShardNames {
         let count = number.parse().ok().filter(|count| (1..=GROUPS_MAX).contains(count))?;
         let names = Self { prefix: prefix.into(), count: u32::try_from(count).ok()? };
         (!prefix.is_empty() && prefix.chars().all(is_valid)).then_some(names)
+    }
+
+    /// The names that the shards of the peers imply, unless these names include them. If the peers
+    /// have several prefixes, this one comes first.
+    fn corrected_by(&self, shards: &[String]) -> Option<Self> {
+        let implied = shards.iter().filter_map(|name| Self::up_to(name));
+        let best = implied.max_by_key(|names| (names.prefix == self.prefix, names.count))?;
+        (best.prefix != self.prefix || best.count > self.count).then_some(best)
+    }
+
+    /// Whether these are the names with which a cluster is founded.
+    pub(super) fn are_first(&self) -> bool {
+        self.prefix == FIRST_PREFIX
     }
 
     pub(crate) fn count(&self) -> u32 {
@@ -119,8 +132,6 @@ pub(crate) struct ShardLearner {
     pub(super) data: PathBuf,
     /// The URLs of the other nodes in `--join`.
     pub(super) peers: Vec<String>,
-    /// Whether it has `--into`.
-    pub(super) joins_ring: bool,
     /// Whether none of its replicas had a directory when it started.
     pub(super) was_empty: bool,
 }
@@ -131,8 +142,8 @@ pub(crate) struct ShardLearner {
 pub(crate) struct LearnedShards(pub(crate) ShardNames);
 
 impl ShardLearner {
-    /// Asks the peers until one of them has a shard, unless this node has data. Returns `Ok` if the
-    /// node runs the right replicas already.
+    /// Asks the peers for as long as this node has no data. After that, its groups count on it, so
+    /// it must not restart by itself.
     ///
     /// # Errors
     /// [`LearnedShards`], or the error of the disk if these can't be recorded.
@@ -145,47 +156,34 @@ impl ShardLearner {
             return Ok(());
         }
 
-        // A replica that is still opening would create files after its guessed name is removed.
-        let are_fresh = join_all(slots.iter().map(is_fresh)).await;
-        if !self.was_empty && are_fresh.contains(&false) {
-            return Ok(());
-        }
-
+        // This also waits until the replicas are open, and have created all their files.
+        let is_empty = async || !join_all(slots.iter().map(is_fresh)).await.contains(&false);
         let target = |url| RpcTarget { url: format!("{url}{PATH_PEERS}"), node: None, group: None };
         let callers: Vec<_> =
             self.peers.iter().map(|url| Caller::new(dialer.clone(), target(url))).collect();
-        let learned = loop {
-            let answers = join_all(callers.iter().map(list_shards)).await;
-            match self.choose(answers.into_iter().flatten()) {
-                Some(learned) => break learned,
-                None => sleep(ASK_PAUSE).await,
-            }
-        };
-        if learned.prefix == self.names.prefix && learned.count <= self.names.count {
-            return Ok(());
-        }
 
+        // A replica at a member's URL gets entries at once, so an empty node asks at least once.
+        let mut must_ask = self.was_empty;
+        while is_empty().await || must_ask {
+            let answers = join_all(callers.iter().map(list_shards)).await;
+            if let Some(learned) = self.names.corrected_by(&answers.concat()) {
+                return Err(self.restart_with(learned).await?.into());
+            }
+
+            must_ask = false;
+            sleep(ASK_PAUSE).await;
+        }
+        Ok(())
+    }
+
+    /// Records the names for the next start.
+    async fn restart_with(self, learned: ShardNames) -> anyhow::Result<LearnedShards> {
         let names = learned.clone();
         let recorded = on_thread(move || record(&self.data, &names)).await?;
         recorded.with_context(|| format!("can't record that this node has {learned}"))?;
+
         tracing::info!(shards = %learned, "restarting with the shards that the nodes in --join have");
-        Err(LearnedShards(learned).into())
-    }
-
-    /// The names that the peers' shards imply. If the peers differ, those with this node's prefix
-    /// come first.
-    fn choose(&self, shards: impl Iterator<Item = NodeShard>) -> Option<ShardNames> {
-        let shards: Vec<_> =
-            shards.filter_map(|shard| Some((ShardNames::up_to(&shard.name)?, shard))).collect();
-
-        // Without `--into`, a node would found a new ring of shards that wait to join another one.
-        let is_safe = |prefix: &str| {
-            self.joins_ring
-                || prefix == FIRST_PREFIX
-                || shards.iter().any(|(names, shard)| names.prefix == prefix && shard.has_ring)
-        };
-        let safe = shards.iter().map(|(names, _)| names).filter(|names| is_safe(&names.prefix));
-        safe.max_by_key(|names| (names.prefix == self.names.prefix, names.count)).cloned()
+        Ok(LearnedShards(learned))
     }
 }
 
@@ -200,7 +198,7 @@ async fn is_fresh(slot: &LocalReplica) -> bool {
 }
 
 /// The shards of a node. There are none if it doesn't answer, which its replicas log.
-async fn list_shards(caller: &Caller) -> Vec<NodeShard> {
+async fn list_shards(caller: &Caller) -> Vec<String> {
     match caller.call(&Request::ListShards, Deadline::after(DIAL_TIMEOUT)).await {
         Ok(Response::Shards(shards)) => shards,
         _ => Vec::new(),
@@ -218,34 +216,25 @@ fn record(data: &Path, names: &ShardNames) -> io::Result<()> {
 mod tests {
     use super::*;
 
-    /// What a node with `m10-1` learns from shards of which those with `*` have no ring.
-    fn learned(joins_ring: bool, shards: &str) -> Option<String> {
-        let learner = ShardLearner {
-            names: ShardNames { prefix: "m10".into(), count: 1 },
-            data: PathBuf::new(),
-            peers: Vec::new(),
-            joins_ring,
-            was_empty: true,
-        };
-        let shard = |name: &str| NodeShard {
-            name: name.trim_end_matches('*').into(),
-            has_ring: !name.ends_with('*'),
-        };
-        learner.choose(shards.split_whitespace().map(shard)).map(|names| names.to_string())
+    /// What a node with `m10-1` and `m10-2` learns from these shards.
+    fn learned(shards: &str) -> Option<String> {
+        let shards: Vec<_> = shards.split_whitespace().map(String::from).collect();
+        let own = ShardNames { prefix: "m10".into(), count: 2 };
+        own.corrected_by(&shards).map(|names| names.to_string())
     }
 
     #[test]
     fn a_node_takes_the_names_of_its_peers() {
-        assert_eq!(learned(true, ""), None);
-        assert_eq!(learned(true, "m4-1 m4-3* m4-2").as_deref(), Some("m4-1 to m4-3"));
-        assert_eq!(learned(true, "shard-1 shard-2 m10-1").as_deref(), Some("m10-1"));
-        assert_eq!(learned(false, "m4-1 m4-2*").as_deref(), Some("m4-1 to m4-2"));
-        assert_eq!(learned(false, "shard-1*").as_deref(), Some("shard-1"));
-        assert_eq!(learned(false, "m4-1*"), None, "it would found a second ring");
+        assert_eq!(learned(""), None);
+        assert_eq!(learned("m4-1").as_deref(), Some("m4-1"));
+        assert_eq!(learned("m4-1 m4-3 m4-2").as_deref(), Some("m4-1 to m4-3"));
+        assert_eq!(learned("m10-3").as_deref(), Some("m10-1 to m10-3"));
+        assert_eq!(learned("m10-1"), None, "--shards is being raised");
+        assert_eq!(learned("shard-1 shard-3 m10-2"), None);
     }
 
     #[test]
     fn names_that_are_no_shards_are_ignored() {
-        assert_eq!(learned(true, "../etc-1 m4-0 m4-99999 m4 -1 m4-x"), None);
+        assert_eq!(learned("../etc-1 m4-0 m4-99999 m4 -1 m4-x"), None);
     }
 }

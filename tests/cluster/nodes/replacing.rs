@@ -134,3 +134,33 @@ async fn a_node_without_a_replica_that_the_ring_expects_is_not_ready() {
     world.until_ready(&nodes[2].url).await;
     world.until_ready(&format!("{}/shards/shard-2", nodes[2].url)).await;
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow; needs Linux: 127.0.0.2"]
+async fn a_node_founds_no_ring_of_shards_that_wait_to_join_another_one() {
+    let mut world = World::new();
+    let port = world.port();
+    let join = addresses(&[4, 5, 6], port);
+    let shard = |node: &Node| format!("{}/shards/127.0.0.4-{port}-1", node.url);
+
+    // The node of --into is down.
+    let flags = ["--into", &addresses(&[1], port)];
+    let mut nodes = [4, 5, 6].map(|host| node(&world, host, port, &join, &flags));
+    for node in &mut nodes {
+        node.start().expect("the node can be started");
+    }
+    for node in &nodes {
+        world.until_ready(&shard(node)).await;
+    }
+
+    nodes[2].kill();
+    fs::remove_dir_all(world.directory().join("node-6")).expect("removed");
+    let mut new = node(&world, 6, port, &join, &[]);
+    new.start().expect("the node can be started");
+    world.until_ready(&shard(&new)).await;
+    until("the node waits for a ring", async || {
+        let ready = world.http.call("GET", &format!("{}/ready", new.url), "").await.check(503)?;
+        if ready.text().contains("wait to be added") { Ok(()) } else { Err(format!("{ready:?}")) }
+    })
+    .await;
+}

@@ -376,17 +376,8 @@ pub enum Response {
     Advice(Result<Advice, Error>),
     /// To `Activity`: the sum of all recent reports.
     Activity(#[serde(with = "as_json")] Box<Activity>),
-    /// To `ListShards`: the shards of which the node has data.
-    Shards(#[serde(deserialize_with = "bounded::<_, _, GROUPS_MAX>")] Vec<NodeShard>),
-}
-
-/// A shard that a node has a replica of.
-#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub struct NodeShard {
-    /// The last part of the replica's URL, such as `shard-1`.
-    pub name: String,
-    /// Whether the shard is part of a ring, or has been.
-    pub has_ring: bool,
+    /// To `ListShards`: the names of the shards of which the node has data.
+    Shards(#[serde(deserialize_with = "bounded::<_, _, GROUPS_MAX>")] Vec<String>),
 }
 
 /// The result of [`Request::Advice`].

@@ -248,6 +248,10 @@ fn begin(view: &ClaimView, reports: &Reports) -> ClaimStep {
     if let Some(missing) = view.unresolved(reports) {
         return ClaimStep::Wait(missing);
     }
+    if view.only_joins {
+        let reason = "the shards of this node wait to be added to a ring; --into names one";
+        return ClaimStep::Wait(reason.into());
+    }
 
     let mut members = Vec::new();
     for (id, group) in reports.iter().filter(|(_, group)| view.is_given(group)) {

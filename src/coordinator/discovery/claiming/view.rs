@@ -20,6 +20,8 @@ pub(crate) struct ClaimView {
     pub(crate) own: Vec<String>,
     /// The partitioner of a new ring, unless it is the original's.
     pub(crate) partitioner: Option<Partitioner>,
+    /// Whether the coordinator must not create a ring.
+    pub(crate) only_joins: bool,
     /// The last answer from each URL, or why there was none.
     pub(crate) answers: BTreeMap<String, Result<Identity, String>>,
     /// The topology that this coordinator serves.
