@@ -23,6 +23,8 @@ const OVERDRAFT_BYTES: u64 = 1024 * 1024;
 /// The copies of a value that a snapshot holds, encoded and compressed. A read of its log entry
 /// from the disk holds as many.
 const TEMPORARY_COPIES: u64 = 2;
+/// The results of a session get this fraction of the limit, as the log cache does.
+const RESULTS_DIVISOR: u64 = 8;
 
 /// The memory that a request may add. The default is no limit.
 #[derive(Clone, Copy, Debug)]
@@ -37,6 +39,12 @@ impl Headroom {
     /// `free` bytes are left of `--max-memory`.
     pub(crate) fn new(max_memory: u64, free: u64) -> Self {
         Self { max_memory, bytes: free.saturating_add(OVERDRAFT_BYTES), groups: 1 }
+    }
+
+    /// The bytes that the unacknowledged results of a session may take. They count against the
+    /// limit, so a burst of long replies could otherwise cause `OOM` on a server with few keys.
+    pub(super) fn for_results(self) -> u64 {
+        self.max_memory / RESULTS_DIVISOR
     }
 
     /// Reports memory as full if the temporary copies of a request of this size don't fit.

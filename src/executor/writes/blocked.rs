@@ -400,7 +400,7 @@ impl Executor {
                     }
                     skipped.commands.insert(arrival);
                 }
-                Executed::Refused(_) if self.is_session_full(park.id) => {
+                Executed::Refused(_) if self.is_session_full(park.id, inputs) => {
                     skipped.pollers.insert(park.poller);
                 }
                 executed => self.blocked.wake(arrival, executed),

@@ -183,7 +183,7 @@ impl Executor {
         }
 
         // The group must remember the result for a retry, but a full session takes only small ones.
-        if ids.session.is_some_and(|id| self.is_session_full(id))
+        if ids.session.is_some_and(|id| self.is_session_full(id, inputs))
             && let Ok(output) = &result
             && output.bytes() > knobs::SMALL_ANSWER_BYTES_MAX.get() as u64
         {
@@ -218,8 +218,8 @@ impl Executor {
     }
 
     /// Whether the group has no capacity to remember the result of this write, unless it is small.
-    fn is_session_full(&self, write: SessionWriteId) -> bool {
-        self.state().dedup.is_full(write.session)
+    fn is_session_full(&self, write: SessionWriteId, inputs: &Inputs) -> bool {
+        self.state().dedup.is_full(write.session, inputs.headroom.for_results())
     }
 
     /// Goes on with a pipeline that has paused, because a command has changed a key on which others

@@ -94,8 +94,11 @@ impl Dedup {
 
     /// Whether the session has too many unacknowledged results. Its coordinator must then
     /// acknowledge some before the group executes a write with a large result.
-    pub(crate) fn is_full(&self, session: SessionId) -> bool {
-        self.sessions.unacknowledged_bytes(session) > knobs::UNACKNOWLEDGED_BYTES_MAX.get() as u64
+    ///
+    /// `bytes_max` lowers the limit for a server with little memory.
+    pub(crate) fn is_full(&self, session: SessionId, bytes_max: u64) -> bool {
+        let bytes_max = bytes_max.min(knobs::UNACKNOWLEDGED_BYTES_MAX.get() as u64);
+        self.sessions.unacknowledged_bytes(session) > bytes_max
     }
 
     /// The result of a coordinator's write as the group will remember it: whole, or only a marker
