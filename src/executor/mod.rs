@@ -355,6 +355,11 @@ impl Executor {
         self.batches.tip.return_items();
     }
 
+    /// The index of the last entry whose effects the tip has.
+    pub(crate) fn tip_index(&self) -> Index {
+        self.batches.tip.index()
+    }
+
     /// Frees the tip. [`Executor::rebase`] must precede the next job.
     pub(crate) fn release_tip(&mut self) {
         self.batches.rebase(State { head: self.state().head, ..State::default() });

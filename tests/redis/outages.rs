@@ -3,6 +3,7 @@
 use std::io::ErrorKind;
 
 use redis::{Commands, cmd};
+use rustix::process::Signal;
 
 use crate::cluster::nodes::nodes;
 use crate::common::until::until;
@@ -10,11 +11,20 @@ use crate::common::world::{World, redis};
 use crate::redis::connections::Raw;
 
 pub(super) async fn key_of(world: &World, url: &str, group: &str) -> u32 {
+    keys_of(world, url, group, 1).await[0]
+}
+
+/// The lowest numbers that are keys of a group.
+async fn keys_of(world: &World, url: &str, group: &str, count: usize) -> Vec<u32> {
+    let mut keys = Vec::new();
     let mut key = 0;
-    while world.http.json(&format!("{url}/route?key={key}")).await["shard"] != group {
+    while keys.len() < count {
+        if world.http.json(&format!("{url}/route?key={key}")).await["shard"] == group {
+            keys.push(key);
+        }
         key += 1;
     }
-    key
+    keys
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -180,4 +190,54 @@ async fn the_error_of_a_script_that_has_written_is_never_turned_into_loading() {
     let dev = world.start_dev(1).await;
     let script = "redis.call('incr', 'n') return {err = 'UNAVAILABLE command not executed: no'}";
     Raw::sending(&dev.url, format!("EVAL \"{script}\" 0\r\n")).expect("-UNAVAILABLE ");
+}
+
+/// An import is rolled back at any error. A leader executes steps on writes that may never commit,
+/// so an error that such a write has caused must not reach the client.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
+async fn a_rolled_back_transaction_reveals_no_uncommitted_value() {
+    let mut world = World::new();
+    let ([mut red, _green], coordinator) = world.cluster([3, 1]).await;
+    let url = &coordinator.url;
+    let keys = keys_of(&world, url, "red", 2).await;
+    let (counter, flag) = (keys[0], keys[1]);
+    let keys = keys_of(&world, url, "green", 2).await;
+    let (other, text) = (keys[0], keys[1]);
+    redis(url).set::<_, _, ()>(counter, 1).expect("written");
+    redis(url).set::<_, _, ()>(text, "text").expect("written");
+
+    // The first fails in the shard with the uncommitted write, and the second in the other shard.
+    let script = "if redis.call('GET', KEYS[1]) then redis.call('INCR', KEYS[2]) end";
+    let transactions = [
+        format!("INCR {counter}\r\nINCR {other}"),
+        format!("PING\r\nEVAL \"{script}\" 2 {flag} {text}"),
+    ];
+    let mut importers = transactions.map(|commands| {
+        let queued = format!("CLIENT IMPORT-SOURCE ON\r\nMULTI\r\n{commands}\r\n");
+        let mut importer = Raw::sending(url, queued);
+        for reply in ["+OK", "+OK", "+QUEUED", "+QUEUED"] {
+            importer.expect(reply);
+        }
+        importer
+    });
+
+    let leader = red.leader().await;
+    let logged = red.until_settled().await[leader].last_index;
+    for follower in red.others(leader) {
+        red.signal(follower, Signal::STOP);
+    }
+    let _writer = Raw::sending(url, format!("MSET {counter} text {flag} 1\r\n"));
+    until("the leader has logged the write", async || {
+        let status = red.status(leader).await?;
+        if status.last_index > logged { Ok(()) } else { Err(format!("{status:?}")) }
+    })
+    .await;
+
+    for importer in &mut importers {
+        importer.send("EXEC\r\n");
+    }
+    let replies = importers.map(|mut importer| importer.line());
+    let is_honest = |reply: &String| reply.starts_with('-') && !reply.contains("not an integer");
+    assert!(replies.iter().all(is_honest), "{replies:?}");
 }

@@ -172,7 +172,8 @@ impl Work {
 pub enum StepReply {
     /// The step was executed. The result counts only if the transaction commits.
     Executed(Box<Provisional>),
-    /// The transaction must abort. [`Abort::Locked`] means that it can start again.
+    /// The transaction must abort. [`Abort::Locked`] means that it can start again. If the reason
+    /// [reveals values](Abort::reveals_values), the group has confirmed its reads.
     Aborted(Abort),
     /// The subtransaction has ended. The transaction can start again.
     Lost,

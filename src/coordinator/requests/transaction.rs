@@ -200,7 +200,8 @@ pub(super) struct TxnAttempt {
     key: Option<TxnKey>,
     /// The declared keys that are not locked yet.
     pub(super) declared: SmallMap<GroupId, BTreeSet<Key>>,
-    /// The groups that were sent a step, and their subtransactions once they have replied.
+    /// The groups that were sent a step, and their subtransactions once they have replied, unless
+    /// they have aborted.
     subtxns: SmallMap<GroupId, Option<Subtxn>>,
     has_effects: bool,
     ts: Option<TimestampMs>,
@@ -286,8 +287,13 @@ impl TxnAttempt {
         let this = &*self;
         let sent =
             steps.into_iter().map(async |(group, step)| (group, this.send_step(group, step).await));
-        for (group, reply) in join_all(sent).await {
-            results.insert(group, self.accept(group, reply)?);
+
+        // Record all replies, even after a failure: its validation needs every subtransaction.
+        let replies = join_all(sent).await;
+        let accepted: Vec<_> =
+            replies.into_iter().map(|(group, reply)| (group, self.accept(group, reply))).collect();
+        for (group, result) in accepted {
+            results.insert(group, result?);
         }
         Ok(results)
     }
@@ -343,7 +349,10 @@ impl TxnAttempt {
         let TimedReply { reply, sent, received } = reply?;
         let done = match reply {
             StepReply::Executed(done) => done,
-            StepReply::Aborted(abort) => return Err(TxnStop::Aborted(abort)),
+            StepReply::Aborted(abort) => {
+                self.subtxns.insert(group, None);
+                return Err(TxnStop::Aborted(abort));
+            }
             StepReply::Lost => return Err(TxnStop::Lost),
             StepReply::Recalled { at, ts, output, acks } => {
                 return Err(TxnStop::Recalled(Box::new(Written { at, ts, output, acks })));
@@ -377,6 +386,19 @@ impl TxnAttempt {
         stop
     }
 
+    /// Aborts for a reason that follows from the replies to steps. Those are provisional, so the
+    /// reason counts only if all groups validate them. A group that has aborted has done so already.
+    pub(super) async fn abort_if_current(self, abort: Abort) -> TxnStop {
+        let groups = self.participants(|id| self.subtxns.get(&id).is_some_and(Option::is_some));
+        let validated = async {
+            self.end_subtxns(&groups, Phase::Barrier).await?;
+            self.end_subtxns(&groups, Phase::Validate).await
+        };
+
+        let stop = validated.await.err().unwrap_or(TxnStop::Aborted(abort));
+        self.abort(stop)
+    }
+
     /// The wanted ones among the groups that were sent a step.
     fn participants(&self, is_wanted: impl Fn(GroupId) -> bool) -> Vec<Arc<GroupView>> {
         let ids = self.subtxns.keys().filter(|id| is_wanted(**id));
@@ -405,10 +427,9 @@ impl TxnAttempt {
         if !writes && !others.is_empty() && !planted::bug(Bug::UnlockEarly) {
             // Steps read writes that are not committed yet. If one group unlocked before another
             // has committed those, a client could overwrite a key there, and then miss them.
-            let all = self.participants(|_| true);
-            let barriers = all.iter().map(|group| self.end_subtxn(group, Phase::Barrier));
-            if let Some(error) = join_all(barriers).await.into_iter().find_map(Result::err) {
-                return Err(self.abort(error.not_applied().into()));
+            if let Err(stop) = self.end_subtxns(&self.participants(|_| true), Phase::Barrier).await
+            {
+                return Err(self.abort(stop));
             }
             self.renewer.record_step();
         }
@@ -505,6 +526,15 @@ impl TxnAttempt {
             });
         }
         reply
+    }
+
+    /// Sends a phase that has no effects to some participants, in parallel.
+    async fn end_subtxns(&self, groups: &[Arc<GroupView>], phase: Phase) -> Result<(), TxnStop> {
+        let sent = groups.iter().map(|group| self.end_subtxn(group, phase.clone()));
+        match join_all(sent).await.into_iter().find_map(Result::err) {
+            Some(error) => Err(error.not_applied().into()),
+            None => Ok(()),
+        }
     }
 
     /// Sends one phase of the commit to a participant.

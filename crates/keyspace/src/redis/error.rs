@@ -143,6 +143,14 @@ impl CommandError {
     }
 }
 
+impl Abort {
+    /// Whether the client gets this as its reply, and can draw conclusions about values from it, as
+    /// from "value is not an integer". Like any result, it counts only if those values are current.
+    pub fn reveals_values(&self) -> bool {
+        matches!(self, Self::Failed(_) | Self::WriteLimit | Self::ReplyLimit)
+    }
+}
+
 impl From<CommandError> for Abort {
     fn from(error: CommandError) -> Self {
         match error {

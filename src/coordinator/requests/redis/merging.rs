@@ -391,6 +391,9 @@ impl Merger {
                     }
                     transaction.abort(stop)
                 }
+                Err(TxnStop::Aborted(abort)) if abort.reveals_values() => {
+                    transaction.abort_if_current(abort).await
+                }
                 Err(stop) => transaction.abort(stop),
             };
 

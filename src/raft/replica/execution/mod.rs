@@ -30,7 +30,7 @@ use std::time::{Duration, Instant};
 use std::{iter, mem};
 
 use futures::future::OptionFuture;
-use keyspace::redis::error::{Ticket, Wait};
+use keyspace::redis::error::{Abort, Ticket, Wait};
 use openraft::alias::WatchSenderOf;
 use openraft::async_runtime::watch::{WatchReceiver, WatchSender};
 use openraft::errors::ClientWriteError;
@@ -40,7 +40,7 @@ use sagedb_base::limits::{BATCH_COMMANDS_MAX, REQUEST_TIMEOUT_MAX};
 use sagedb_base::planted::{self, Bug};
 use sagedb_base::runtime::WakeFilter;
 use sagedb_protocol::command::{Action, Batch, Outcome};
-use sagedb_protocol::cross_shard::Holder;
+use sagedb_protocol::cross_shard::{Holder, StepReply};
 use sagedb_protocol::versions::OLDEST;
 use sagedb_rpc::Gatherer;
 use sagedb_types::deadline::Deadline;
@@ -55,7 +55,7 @@ use tokio::time::{MissedTickBehavior, interval, sleep_until, timeout};
 
 use crate::executor::throttle::Backlog;
 use crate::executor::{Executed, Executor, Inputs, Job, Woken};
-use crate::raft::adapter::type_config::{ResultCallback, TypeConfig};
+use crate::raft::adapter::type_config::{CommitTimes, ResultCallback, TypeConfig};
 use crate::raft::replica::Replica;
 use crate::raft::replica::chain::{Chain, ChainState};
 use crate::raft::replica::execution::parked::{ParkedJobs, PendingJob};
@@ -82,12 +82,28 @@ const IDLE_TICKS: u32 = 2;
 /// A job that waits for its batch.
 struct BatchWaiter {
     index: Index,
-    outcome: Outcome,
+    result: JobResult,
     /// See [`Job::clients`].
     clients: usize,
     /// See [`Executed::Spanning`].
     is_spanning: bool,
     sender: AnswerSender,
+}
+
+/// A result that counts only if a batch is applied.
+enum JobResult {
+    Outcome(Outcome),
+    /// A step has failed because of what it has read.
+    StepAborted(Abort),
+}
+
+impl JobResult {
+    fn into_answer(self, index: Index, times: Option<CommitTimes>) -> JobAnswer {
+        match self {
+            Self::Outcome(outcome) => JobAnswer::Applied(index, outcome, times),
+            Self::StepAborted(abort) => JobAnswer::Provisional(StepReply::Aborted(abort)),
+        }
+    }
 }
 
 type AnswerSender = oneshot::Sender<Result<JobAnswer, Error>>;
@@ -475,16 +491,20 @@ impl ExecutionTask {
     /// Answers a job, now or when its batch is applied.
     fn answer(&mut self, executed: Executed, clients: usize, sender: AnswerSender) {
         let is_spanning = matches!(executed, Executed::Spanning(..));
+        let waiter =
+            |index, result, sender| BatchWaiter { index, result, clients, is_spanning, sender };
+
         let answer = match executed {
             Executed::Logged(index, outcome) | Executed::Spanning(index, outcome) => {
-                let waiter = BatchWaiter { index, outcome, clients, is_spanning, sender };
-                self.wait_for_batch(waiter);
-                return;
+                return self.wait_for_batch(waiter(index, JobResult::Outcome(outcome), sender));
             }
             Executed::Unlogged(index, outcome) => {
-                let waiter = BatchWaiter { index, outcome, clients, is_spanning, sender };
-                self.answer_as_read(waiter);
-                return;
+                return self.answer_as_read(waiter(index, JobResult::Outcome(outcome), sender));
+            }
+            // No validation follows, and the tip may be stale, as that of a new leader is.
+            Executed::Provisional(StepReply::Aborted(abort)) if abort.reveals_values() => {
+                let tip = self.executor.tip_index();
+                return self.answer_as_read(waiter(tip, JobResult::StepAborted(abort), sender));
             }
             Executed::Provisional(reply) => Ok(JobAnswer::Provisional(reply)),
             Executed::Parked => Ok(JobAnswer::Parked),
@@ -537,8 +557,8 @@ impl ExecutionTask {
             return self.wait_for_batch(BatchWaiter { index, ..waiter });
         }
 
-        let BatchWaiter { outcome, sender, .. } = waiter;
-        let answer = JobAnswer::Applied(tip, outcome, None);
+        let BatchWaiter { result, sender, .. } = waiter;
+        let answer = result.into_answer(tip, None);
         if self.chain.borrow_watched().state() == ChainState::Applied
             || planted::bug(Bug::EarlyReply)
         {
@@ -640,8 +660,8 @@ impl ExecutionTask {
             let mut waiters: Vec<BatchWaiter> = self.waiters.drain(..count).collect();
 
             if planted::bug(Bug::EarlyReply) && has_no_effects(&batch) {
-                for BatchWaiter { index, outcome, sender: early, .. } in waiters.drain(..) {
-                    early.send(Ok(JobAnswer::Applied(index, outcome, None))).ok();
+                for BatchWaiter { index, result, sender: early, .. } in waiters.drain(..) {
+                    early.send(Ok(result.into_answer(index, None))).ok();
                 }
             }
             #[cfg(feature = "planted-bugs")]
@@ -682,11 +702,9 @@ impl ExecutionTask {
             replica.long_results.settle(id, verdict.as_ref().ok().copied());
             drop(in_flight);
 
-            for BatchWaiter { index, outcome, is_spanning, sender, .. } in waiters {
+            for BatchWaiter { index, result, is_spanning, sender, .. } in waiters {
                 let answer = match &verdict {
-                    Ok(ApplyVerdict::Applied) => {
-                        Ok(JobAnswer::Applied(index, outcome, Some(progress)))
-                    }
+                    Ok(ApplyVerdict::Applied) => Ok(result.into_answer(index, Some(progress))),
                     _ if is_spanning => Err(Error::outcome_unknown("a part of it was not logged")),
                     Ok(ApplyVerdict::Rejected) => Ok(JobAnswer::Rejected),
                     Err(error) => Err(error.clone()),
