@@ -29,7 +29,7 @@ use sagedb_base::limits::{REQUEST_TIMEOUT_MAX, ROUTE_PAUSE_MAX};
 use sagedb_base::planted::{self, Bug};
 use sagedb_base::presence::{self, ClientLeft, PresenceLease};
 use sagedb_base::runtime;
-use sagedb_base::small::SmallMap;
+use sagedb_base::small::{self, SmallMap};
 use sagedb_protocol::cross_shard::{
     Holder, Phase, StepReply, Subtxn, TxnId, TxnKey, TxnMessage, TxnOperation, Work, WorkResult,
 };
@@ -290,8 +290,14 @@ impl TxnAttempt {
 
         // Record all replies, even after a failure: its validation needs every subtransaction.
         let replies = join_all(sent).await;
-        let accepted: Vec<_> =
+        let mut accepted: Vec<_> =
             replies.into_iter().map(|(group, reply)| (group, self.accept(group, reply))).collect();
+
+        // A group that has failed for another reason can't validate, so its failure comes first.
+        small::sort_by_key(
+            &mut accepted,
+            |(_, result)| matches!(result, Err(TxnStop::Aborted(abort)) if abort.reveals_values()),
+        );
         for (group, result) in accepted {
             results.insert(group, result?);
         }
@@ -387,7 +393,8 @@ impl TxnAttempt {
     }
 
     /// Aborts for a reason that follows from the replies to steps. Those are provisional, so the
-    /// reason counts only if all groups validate them. A group that has aborted has done so already.
+    /// reason counts only if all groups validate them. A group that has aborted has done so
+    /// already.
     pub(super) async fn abort_if_current(self, abort: Abort) -> TxnStop {
         let groups = self.participants(|id| self.subtxns.get(&id).is_some_and(Option::is_some));
         let validated = async {
