@@ -269,7 +269,7 @@ impl RecoveredCluster {
             users_lost: self.lacks_metadata(),
             settings: Settings { metadata, ..Settings::default() }.stored(),
             catalog: String::new(),
-            left_out: BackupHeader::left_out_unless(is_whole),
+            left_out: BackupHeader::left_out_of(span, true),
         })
     }
 }

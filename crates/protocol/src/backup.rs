@@ -45,6 +45,9 @@ use crate::settings::SettingValues;
 /// The format of backups.
 pub const BACKUP_FORMAT: &str = "sage-backup/1";
 
+/// In [`BackupHeader::left_out`] if the backup has only some of the keys.
+pub const OTHER_KEYS: &str = "other keys";
+
 /// The timestamps accepted in lines from other programs: the years 2001 to 9999. Values outside are
 /// usually not in milliseconds.
 const FOREIGN_TIMES: RangeInclusive<TimestampMs> = 978_307_200_000..=253_402_300_799_999;
@@ -76,16 +79,21 @@ pub struct BackupHeader {
     /// The encoded catalog of the search indexes that cover only keys of this backup.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub catalog: String,
-    /// What the cluster may have besides keys, but this backup was not meant or allowed to save:
-    /// `users`, `settings` or `search indexes`.
+    /// What the cluster may have, but this backup was not meant or allowed to save: `users`,
+    /// `settings`, `search indexes` or `other keys`.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub left_out: Vec<String>,
 }
 
 impl BackupHeader {
-    /// What a backup leaves out for lack of being *whole*: an administrator's backup of all keys.
-    pub fn left_out_unless(is_whole: bool) -> Vec<String> {
-        if is_whole { Vec::new() } else { vec!["users".into(), "settings".into()] }
+    /// What a backup of a span leaves out. Only an administrator's backup of all keys is whole.
+    pub fn left_out_of(span: &Span, is_admin: bool) -> Vec<String> {
+        let names: &[&str] = match (*span == Span::default(), is_admin) {
+            (true, true) => &[],
+            (true, false) => &["users", "settings"],
+            (false, _) => &["users", "settings", OTHER_KEYS],
+        };
+        names.iter().map(ToString::to_string).collect()
     }
 
     /// Parses the first line of a backup.

@@ -103,7 +103,7 @@ pub(crate) async fn backup(api: Arc<Api>, call: ApiCall) -> Result<Response, Err
         // The download ends without a footer if the user's rights change meanwhile.
         let revoked = users.until_changed(current_login());
         let stopping = api.options.stopping.clone();
-        let mut left_out = BackupHeader::left_out_unless(is_whole);
+        let mut left_out = BackupHeader::left_out_of(&span, is_admin);
         if !sees_indexes {
             left_out.push("search indexes".into());
         }
