@@ -370,10 +370,12 @@ impl Executor {
     }
 
     /// Checks that the group knows the other groups. So if one of them is missing in a newer ring,
-    /// it has left: see `store::apply::moves::is_locked`.
+    /// it has left: see `store::apply::moves::is_locked`. A lost group counts as unknown.
     fn check_known(&self, groups: &[GroupId]) -> Result<(), WrongShard> {
         let Some(claim) = self.state().claim.as_deref() else { return Ok(()) };
-        if groups.iter().all(|group| claim.topology.group(*group).is_some()) {
+        let fenced = &self.state().replacements.fenced;
+        let is_known = |id: &GroupId| claim.topology.group(*id).is_some() && !fenced.contains(id);
+        if groups.iter().all(is_known) {
             return Ok(());
         }
         Err(WrongShard { epoch: claim.topology.epoch, successor: None })

@@ -10,7 +10,7 @@ use std::mem;
 
 use keyspace::KeyMap;
 use sagedb_protocol::command::{Action, BatchId, Outcome, RaftCommand};
-use sagedb_protocol::cross_shard::{Decision, TxnStep};
+use sagedb_protocol::cross_shard::Decision;
 use sagedb_types::ids::{Index, LogId, NodeId};
 use sagedb_types::item::Item;
 use sagedb_types::key::Key;
@@ -71,10 +71,8 @@ impl Tip {
 
     /// The keys that a command changes by finishing a transaction.
     pub(super) fn finished_by(&self, action: &Action) -> Vec<Key> {
-        let Some(TxnStep::Finish { txn, decision: Decision::Commit }) = action.txn_step() else {
-            return Vec::new();
-        };
-        let Some(prepared) = self.state.open_txns.prepared(txn) else { return Vec::new() };
+        let Some((txn, Decision::Commit)) = action.finishes() else { return Vec::new() };
+        let Some(prepared) = self.state.open_txns.prepared(&txn) else { return Vec::new() };
         prepared.written().cloned().collect()
     }
 

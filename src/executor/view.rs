@@ -137,7 +137,7 @@ impl View<'_> {
             ViewRole::Reader => return Err(only_reads()),
         };
 
-        if self.state.check_owned(key).is_err() {
+        if self.state.check_owned(key).is_err() && !self.restores(key) {
             return Err(Abort::Foreign(key.clone()));
         }
         if is_locked {
@@ -150,6 +150,15 @@ impl View<'_> {
             return Err(Abort::NeedsExecutor);
         }
         Ok(())
+    }
+
+    /// Whether the request restores this key of a lost group. The keys of an HTTP write are checked
+    /// in advance, so no other one gets here.
+    fn restores(&self, key: &Key) -> bool {
+        matches!(self.role, ViewRole::Writer { .. })
+            && self.client.is_none()
+            && self.state.incoming_from_lost().is_some()
+            && self.state.is_copying(key)
     }
 
     /// The time by which listed keys expire. For a reader, only the log decides that.

@@ -12,6 +12,7 @@ use sagedb_protocol::blocking::{
 use sagedb_protocol::command::{Action, Outcome};
 use sagedb_protocol::cross_shard::{Phase, StepReply, TxnMessage, TxnOperation};
 use sagedb_protocol::kv::{Get, GetAll, KvReply, KvRequest, Read, ReadAll, WriteRequest, Written};
+use sagedb_protocol::moves::replacement::{Findings, Inquiry};
 use sagedb_protocol::output::PipelineReply;
 use sagedb_protocol::peer::{Request, Response, TimeStep};
 use sagedb_protocol::redis::Query;
@@ -416,6 +417,22 @@ impl Call for StepTime {
 
     fn reply(response: Response) -> Option<Result<TimeStep, Error>> {
         if let Response::TimeStepped(result) = response { Some(result) } else { None }
+    }
+}
+
+impl Call for Inquiry {
+    type Reply = Box<Findings>;
+
+    fn kind(&self) -> RequestKind {
+        RequestKind::LeaderRead
+    }
+
+    fn request(&self, attempt: Attempt) -> Request {
+        Request::Inquire { inquiry: self.clone(), deadline: attempt.deadline }
+    }
+
+    fn reply(response: Response) -> Option<Result<Box<Findings>, Error>> {
+        if let Response::Findings(result) = response { Some(result) } else { None }
     }
 }
 

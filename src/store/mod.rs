@@ -8,6 +8,7 @@
 //! file access      all of it except LOCK and meta/                             disk
 //! memory           the result of all entries       state, apply, dedup, digest
 //!                  locks of transactions           open_txns
+//!                  how recent ones ended           outcomes
 //!                  the latest changes              history
 //!                  keys that move to another group copying
 //!                  what a corrupt snapshot lacks   lost
@@ -37,6 +38,7 @@ pub(crate) mod long_reads;
 pub mod lost;
 pub mod map;
 pub(crate) mod open_txns;
+pub(crate) mod outcomes;
 mod small_file;
 pub mod snapshot;
 pub mod state;

@@ -3,6 +3,7 @@
 //! A group locks keys from `Prepare` to `Finish`: see [`sagedb_protocol::cross_shard`]. Any lock
 //! blocks other writers, and a write lock also blocks readers.
 
+use std::collections::BTreeSet;
 use std::ops::Bound;
 use std::sync::Arc;
 
@@ -11,6 +12,7 @@ use sagedb_base::invariant;
 use sagedb_base::limits::{OLD_TXNS_MAX, OPEN_TXNS_MAX};
 use sagedb_protocol::backup::FrozenTxns;
 use sagedb_protocol::cross_shard::{Decided, OldTxns, Prepared, TxnId};
+use sagedb_protocol::moves::replacement::PreparedTxn;
 use sagedb_types::clock::TimestampMs;
 use sagedb_types::ids::GroupId;
 use sagedb_types::key::Key;
@@ -22,6 +24,8 @@ use crate::store::digest::hash_of;
 
 /// The most timed-out transactions that [`OpenTxns::old`] reports for each deciding group.
 const OLD_TXNS_OF_GROUP_MAX: usize = 16;
+/// The most keys that [`OpenTxns::written_keys`] names, so that they fit into one message.
+const NAMED_KEYS_MAX: usize = 2 * OPEN_TXNS_MAX;
 
 /// Open transactions. A clone takes O(1).
 #[derive(Clone, PartialEq, Debug, Default)]
@@ -131,6 +135,16 @@ impl OpenTxns {
             prepared: self.prepared.keys().copied().collect(),
             decided: self.decided.keys().map(|write| TxnId { decides, write: *write }).collect(),
         }
+    }
+
+    /// The prepared transactions, each with the first keys that it writes.
+    pub(crate) fn written_keys(&self) -> Vec<PreparedTxn> {
+        let describe = |(txn, prepared): (&TxnId, &Arc<Prepared>)| {
+            let keys: BTreeSet<&Key> = prepared.written().collect();
+            let keys = keys.into_iter().take(NAMED_KEYS_MAX / self.prepared.len()).cloned();
+            PreparedTxn { txn: *txn, keys: keys.collect() }
+        };
+        self.prepared.iter().map(describe).collect()
     }
 
     /// The locked keys, in their order.

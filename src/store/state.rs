@@ -19,7 +19,8 @@ use sagedb_protocol::backup::GroupState;
 use sagedb_protocol::command::BatchId;
 use sagedb_protocol::cross_shard::TxnId;
 use sagedb_protocol::log::StoredMembership;
-use sagedb_protocol::moves::Moves;
+use sagedb_protocol::moves::replacement::{Holdings, Replacements};
+use sagedb_protocol::moves::{Incoming, Moves, Ranges};
 use sagedb_protocol::watch::{Event, HistoryEvent, KeysMoved};
 use sagedb_types::clock::TimestampMs;
 use sagedb_types::error::Error;
@@ -81,6 +82,8 @@ pub struct State {
     pub settings: ClusterMetadata,
     /// The definitions of the cluster's search indexes.
     pub catalog: ClusterMetadata,
+    /// The lost groups of the ring, and whether this one replaces one.
+    pub replacements: Arc<Replacements>,
     /// The results of writes that may be retried, for deduplication.
     pub dedup: Dedup,
     /// Open cross-shard transactions and their key locks.
@@ -287,6 +290,22 @@ impl State {
         incoming.is_some_and(|incoming| ranges::contains(&incoming.ranges.0, self.token(key)))
     }
 
+    /// The copy in progress, if its source is a lost group. Its keys come from a backup.
+    pub(crate) fn incoming_from_lost(&self) -> Option<&Incoming> {
+        let incoming = self.moves.as_ref()?.incoming.as_ref();
+        incoming.filter(|incoming| self.replacements.fenced.contains(&incoming.source))
+    }
+
+    /// The ranges of the group; `None` until it is founded.
+    pub(crate) fn holdings(&self) -> Option<Holdings> {
+        Some(Holdings {
+            group: self.group.as_ref()?.0,
+            owned: Ranges(self.claim.as_ref().map(|claim| claim.owned.clone()).unwrap_or_default()),
+            owner_since: self.owner_since(),
+            moves: self.moves.as_deref().cloned().unwrap_or_default(),
+        })
+    }
+
     /// Whether the group may have keys that it does not serve, because they move to another group
     /// or come from one.
     pub fn is_hiding(&self) -> bool {
@@ -454,6 +473,12 @@ impl State {
         versions.fold(self.version_floor, Version::max)
     }
 
+    /// The highest version of any key, with or without a value. Takes O(n) of the keys.
+    pub(crate) fn highest_version(&self) -> Version {
+        let versions = self.map.after(None).map(|stored| stored.header.version);
+        versions.fold(self.version_floor, Version::max)
+    }
+
     /// A hash that changes if one of `keys` that has no value gets one and loses it again.
     ///
     /// [`State::version_floor`] can't show that. A cross-shard transaction may have chosen the
@@ -501,6 +526,7 @@ impl State {
             users,
             settings,
             catalog,
+            replacements,
             dedup,
             open_txns,
             map,
@@ -519,10 +545,11 @@ impl State {
             (head, membership, group, level, claim, confirmed, version_floor, clock, records);
         let hash = hash_with_seed(map.hash(), &rest);
 
-        // Absent settings and an absent catalog don't count. Replicas of other releases hash in
-        // the same way, and compare their hashes during an upgrade.
+        // Later fields count only once they are used. Replicas of other releases hash in the same
+        // way, and compare their hashes during an upgrade.
         let hash = if settings.is_initial() { hash } else { hash_with_seed(hash, settings) };
-        StateHash(if catalog.is_initial() { hash } else { hash_with_seed(hash, catalog) })
+        let hash = if catalog.is_initial() { hash } else { hash_with_seed(hash, catalog) };
+        StateHash(if replacements.is_initial() { hash } else { hash_with_seed(hash, replacements) })
     }
 
     /// The number of keys that `claim` gives to other groups. Hashes every key.

@@ -70,15 +70,16 @@ impl Client {
 
     /// Writes up to 1000 lines of a backup. Safe to retry.
     pub async fn restore(&self, lines: Bytes, merge: Merge) -> Result<RestoredBody, ClientError> {
-        let merge = match merge {
-            Merge::Cluster => "cluster",
-            Merge::File => "file",
-            Merge::Newest => "newest",
+        let (name, value) = match merge {
+            Merge::Cluster => ("merge", "cluster".into()),
+            Merge::File => ("merge", "file".into()),
+            Merge::Newest => ("merge", "newest".into()),
+            Merge::Lost(moving) => ("move", moving.to_string()),
         };
         let request = HttpRequest {
             method: Method::POST,
             body: Some(Value::bytes(lines)),
-            ..HttpRequest::get(PATH_RESTORE, [("merge", merge)])
+            ..HttpRequest::get(PATH_RESTORE, [(name, &*value)])
         };
         self.send(request).await?.body()
     }

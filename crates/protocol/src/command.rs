@@ -21,12 +21,13 @@ use sagedb_types::item::Version;
 use sagedb_types::key::Key;
 use sagedb_types::kv::scan::Span;
 use sagedb_types::kv::txn::{Op, Txn};
-use sagedb_types::kv::write::{KeyWrite, Restored, Write};
+use sagedb_types::kv::write::{KeyWrite, Merge, MoveId, Restored, Write};
 use sagedb_types::kv::write_id::SessionWriteId;
 use sagedb_types::ring::topology::{Claim, Epoch, Topology};
 use serde::{Deserialize, Serialize};
 
-use crate::cross_shard::{Decided, Prepared, TxnId, TxnStep};
+use crate::cross_shard::{Decided, Decision, Prepared, TxnId, TxnStep};
+use crate::moves::replacement::ReplaceStep;
 use crate::moves::{KeyedWriteId, MoveStep};
 use crate::output::Applied;
 use crate::redis::Pipeline;
@@ -166,6 +167,8 @@ pub enum Action {
     CopyCatalog(ClusterMetadata),
     /// Asks each replica that applies it to take a snapshot. Since version 5.
     Snapshot,
+    /// Replaces a lost group. Since version 6.
+    Replace(ReplaceStep),
     /// For `Bug::NextVersion`: another action, as a later version might encode it.
     #[cfg(feature = "planted-bugs")]
     Next(#[serde(deserialize_with = "sagedb_base::program::next")] Box<Action>),
@@ -175,6 +178,16 @@ impl Action {
     /// The step with which it ends a cross-shard transaction, if it does.
     pub fn txn_step(&self) -> Option<&TxnStep> {
         if let Self::EndTxn(step) | Self::EndTxnAfter(step, _) = self { Some(step) } else { None }
+    }
+
+    /// The transaction that it ends in a participant, with the outcome.
+    pub fn finishes(&self) -> Option<(TxnId, Decision)> {
+        match self {
+            Self::EndTxn(TxnStep::Finish { txn, decision })
+            | Self::EndTxnAfter(TxnStep::Finish { txn, decision }, _)
+            | Self::Replace(ReplaceStep::Finish { txn, decision }) => Some((*txn, *decision)),
+            _ => None,
+        }
     }
 
     /// The entries of other groups that it depends on.
@@ -236,6 +249,17 @@ impl ClientWrite {
             Op::Write { write: Write::Restore { restored, .. }, .. } => Some(&**restored),
             Op::Write { .. } | Op::Get { .. } | Op::Top { .. } => None,
         })
+    }
+
+    /// The move that it belongs to, if it restores the keys of a lost group.
+    pub fn restore_move(&self) -> Option<MoveId> {
+        let Self::Txn(Txn::Batch { ops }) = self else { return None };
+        match ops.first()? {
+            Op::Write { write: Write::Restore { merge: Merge::Lost(moving), .. }, .. } => {
+                Some(*moving)
+            }
+            Op::Write { .. } | Op::Get { .. } | Op::Top { .. } => None,
+        }
     }
 
     /// Deletes as many keys of a span as one entry may.

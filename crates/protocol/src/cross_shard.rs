@@ -48,14 +48,7 @@ use serde::{Deserialize, Serialize};
 use crate::output::{Acks, Output};
 use crate::redis::{RedisClient, Unit};
 
-/// Identifies a transaction.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Serialize, Deserialize)]
-pub struct TxnId {
-    /// The deciding group.
-    pub decides: GroupId,
-    /// The write id of `Decide`.
-    pub write: SessionWriteId,
-}
+pub use sagedb_types::kv::write_id::TxnId;
 
 /// What blocks keys for as long as its coordinator [renews](crate::peer::Request::Renew) it.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]

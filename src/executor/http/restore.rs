@@ -424,7 +424,7 @@ fn staging_keys(db: &Keyspace<'_>, key: &Key) -> [Key; 2] {
 fn wins(held: &Item, saved: &Item, merge: Merge) -> bool {
     match merge {
         Merge::Cluster => true,
-        Merge::File => false,
+        Merge::File | Merge::Lost(_) => false,
         Merge::Newest => held.ts >= saved.ts,
     }
 }

@@ -243,7 +243,7 @@ impl Model {
             let is_same = (held, held_until) == (value, &expires);
             let wins = match merge {
                 Merge::Cluster => true,
-                Merge::File => false,
+                Merge::File | Merge::Lost(_) => false,
                 Merge::Newest => *held_at >= at,
             };
             if is_same || wins {

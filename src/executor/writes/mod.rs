@@ -39,6 +39,7 @@ use sagedb_types::ids::Index;
 use sagedb_types::item::Version;
 use sagedb_types::key::Key;
 use sagedb_types::kv::scan::Span;
+use sagedb_types::kv::write::MoveId;
 use sagedb_types::kv::write_id::{SessionWriteId, WriteId};
 use sagedb_types::ring::topology::WrongShard;
 
@@ -117,7 +118,11 @@ impl Executor {
 
         let tip = self.state();
         let ts = inputs.wall_ms;
-        if let Err(wrong) = check_owned(tip, write) {
+        if let Some(moving) = write.restore_move() {
+            if let Err(error) = check_restore_move(tip, write, moving) {
+                return Executed::Refused(error);
+            }
+        } else if let Err(wrong) = check_owned(tip, write) {
             // A write of a key that is moving here has to wait, and should not fill the log
             // meanwhile.
             if write_id.is_some() && first_key(write).is_some_and(|key| tip.is_copying(&key)) {
@@ -566,6 +571,18 @@ fn first_key(write: &ClientWrite) -> Option<Key> {
         ClientWrite::Redis(pipeline) => Some(pipeline.route.clone()),
         _ => write.keys().next().cloned(),
     }
+}
+
+/// Fails unless this group is the target of a move that has not ended, and has the write's keys.
+fn check_restore_move(state: &State, write: &ClientWrite, moving: MoveId) -> Result<(), Error> {
+    let is_target = state.group.as_ref().is_some_and(|(group, _)| *group == moving.target);
+    let is_current = state.incoming_from_lost().is_some_and(|copy| copy.started == moving.started);
+    if is_target && is_current && write.keys().all(|key| state.is_copying(key)) {
+        return Ok(());
+    }
+    let reason =
+        "the shard does not wait for these keys; another `sage ring replace` may be running";
+    Err(Error::ChangeRefused { reason: reason.into() })
 }
 
 /// Fails if a write was sent to the wrong group.

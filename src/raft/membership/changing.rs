@@ -171,8 +171,27 @@ impl Replica {
     /// # Errors
     /// If the members support different versions.
     async fn finalize(&self) -> Result<Option<String>, Error> {
-        // Every member must confirm that it supports the leader's version.
+        if let Some(silent) = self.check_versions().await? {
+            return Ok(Some(silent));
+        }
+        self.raise_level().await?;
+        self.confirm_done().await
+    }
+
+    /// As [`Replica::finalize`], but does not wait for silent members, because they may have been
+    /// lost together with another group.
+    pub(crate) async fn finalize_after_loss(&self) -> Result<(), Error> {
+        if self.state.read(|state| state.level) < versions::NEWEST {
+            self.check_versions().await?;
+            self.raise_level().await?;
+        }
+        Ok(())
+    }
+
+    /// Checks that all members support this replica's version. Says which one is silent, if any.
+    async fn check_versions(&self) -> Result<Option<String>, Error> {
         let newest = versions::versions().newest;
+        let mut silent = None;
         for (Member { url, .. }, answer) in self.group.identify_members().await {
             match answer {
                 Ok(Identity { protocol, .. }) if protocol != newest => {
@@ -183,16 +202,20 @@ impl Replica {
                     return Err(Error::ChangeRefused { reason });
                 }
                 Ok(_) => {}
-                Err(reason) => return Ok(Some(format!("{url} {SILENT}: {reason}"))),
+                Err(reason) => _ = silent.get_or_insert(format!("{url} {SILENT}: {reason}")),
             }
         }
+        Ok(silent)
+    }
 
+    async fn raise_level(&self) -> Result<(), Error> {
+        let newest = versions::versions().newest;
         if self.state.read(|state| state.level) < newest {
             let deadline = Deadline::after(distance::timeout(ASK_TIMEOUT));
             self.propose(Action::RaiseLevel(newest), deadline).await?;
             tracing::info!(level = newest, "finalized the upgrade");
         }
-        self.confirm_done().await
+        Ok(())
     }
 
     /// Confirms with a quorum or the lease that this replica still leads, before it reports a

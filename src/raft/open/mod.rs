@@ -62,6 +62,7 @@ use crate::raft::tasks::{
     archiving, clocks, compaction, comparison, defragmentation, disk_space, eviction, expiry,
     leadership, shedding,
 };
+use crate::store::datadir::marker;
 use crate::store::snapshot::Snapshots;
 use crate::store::state::State;
 
@@ -119,8 +120,7 @@ impl Replica {
         // Start Raft, which takes the log and the state machine.
         let changes = machine.changes().clone();
         let comparison = Arc::new(DivergenceCheck::new(machine.checkpoints().clone()));
-        let config = config(timing, options.keep_log_entries, options.archive.is_some())
-            .map_err(OpenError::internal)?;
+        let config = raft_config(&options)?;
         let raft = on_raft_threads(Box::pin(Raft::new(node, config, net, log, machine))).await;
         let raft = raft.map_err(OpenError::internal)?;
         addresses.watch(&raft);
@@ -158,6 +158,7 @@ impl Replica {
             archive,
             siblings,
             first_term,
+            is_replaced: marker::is_replaced(&options.data).into(),
             proposals,
             mailboxes: Arc::new(Mailboxes::within(options.max_memory)),
             long_results: LongResults::default(),
@@ -249,6 +250,11 @@ impl Replica {
             Scrub { storage: storage(), state: state(), memory_budget, raft, counters, stopping };
         self.spawn(scrub::run(scrub, options.scrub_interval));
     }
+}
+
+fn raft_config(options: &ReplicaOptions) -> Result<Arc<openraft::Config>, OpenError> {
+    let is_archived = options.archive.is_some();
+    config(options.timing, options.keep_log_entries, is_archived).map_err(OpenError::internal)
 }
 
 /// A state machine within the replica's limits of memory and disk space.

@@ -14,6 +14,7 @@ pub(crate) mod options;
 pub(crate) mod proposals;
 pub(crate) mod quorum;
 pub(crate) mod read_index;
+mod replacement;
 mod settings;
 pub(crate) mod siblings;
 #[cfg(test)]
@@ -23,7 +24,7 @@ pub(crate) mod workload;
 
 use std::collections::BTreeMap;
 use std::ops::Deref;
-use std::sync::atomic::AtomicUsize;
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering::Relaxed};
 use std::sync::{Arc, OnceLock};
 use std::time::Instant;
 
@@ -81,6 +82,8 @@ pub(crate) struct ReplicaInner {
     pub(crate) siblings: Siblings,
     /// The term in which the replica saw its group founded; `None` if it was opened with data.
     pub(crate) first_term: Option<OnceLock<Term>>,
+    /// Whether another group has replaced this one. Then the replica serves nothing.
+    pub(crate) is_replaced: AtomicBool,
 
     /// The queue of jobs for the executor.
     pub(crate) proposals: JobQueues<mpsc::Sender<QueuedJob>>,
@@ -249,8 +252,11 @@ impl Replica {
         self.comparison.quarantined_for.get().cloned().unwrap_or_default()
     }
 
-    /// Fails once this replica is quarantined.
+    /// Fails once this replica is quarantined, or its group is replaced.
     pub(crate) fn check_trusted(&self) -> Result<(), Error> {
+        if self.is_replaced.load(Relaxed) {
+            return Err(Error::unavailable("this shard was lost, and another one has replaced it"));
+        }
         match self.comparison.quarantined_for.get() {
             None => Ok(()),
             Some(reason) => {

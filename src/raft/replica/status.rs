@@ -1,5 +1,8 @@
 //! What a replica reports about itself to peers, coordinators and users.
 
+use std::sync::Arc;
+use std::sync::atomic::Ordering::Relaxed;
+
 use std::time::Duration;
 
 use openraft::async_runtime::watch::WatchReceiver;
@@ -72,6 +75,8 @@ impl Replica {
             slow_sync_ms: whole_ms(self.group.leadership.stance().slow_sync),
             is_transferring: progress::is_transferring(),
             voter_shortage: self.voter_shortage(),
+            replacements: Arc::clone(&state.replacements),
+            is_replaced: self.is_replaced.load(Relaxed),
             memory: MemoryReport {
                 max: self.options.max_memory.unwrap_or(0),
                 evicted_keys: self.changes.evicted().get(),
@@ -269,6 +274,7 @@ impl Replica {
             forming,
             loading: self.storage.snapshots.meter.status(),
             voter_shortage,
+            restoring: state.replacements.restoring().map(str::to_owned),
             quorum,
             pending_write_ms,
             keys: state.client_keys(),

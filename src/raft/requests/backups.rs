@@ -148,6 +148,8 @@ impl Replica {
         // Report that this group is ready, and wait for the coordinator's signal to pause.
         let () = exchange(stream, &Ok::<_, Error>(()), deadline).await.map_err(broken)?;
 
+        self.check_restored()?;
+
         // Pause the executor, and freeze the state. Dropping `end_pause` resumes the writes.
         let (end_pause, pause) = oneshot::channel::<()>();
         let pause = if is_unpaused { None } else { Some(pause) };

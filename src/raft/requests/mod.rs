@@ -67,6 +67,7 @@ impl Replica {
     /// [`Error::NotLeader`] if another replica has to answer.
     pub(crate) async fn scan(&self, scan: &Scan, deadline: Deadline) -> Result<GroupScan, Error> {
         let _permit = self.permit()?;
+        self.check_restored()?;
         self.read_span(scan, deadline).await
     }
 

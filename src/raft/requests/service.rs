@@ -262,25 +262,17 @@ impl Replica {
                 let read = || self.read_metadata(kind, *known, *consistency, deadline);
                 Response::Metadata(Box::pin(self.with_leader(deadline, read)).await)
             }
-            Request::StepTime { deadline } => Response::TimeStepped(
-                Box::pin(self.step_time(Deadline::from_wire(*deadline))).await,
-            ),
-            Request::Advice { deadline } => {
-                let deadline = Deadline::from_wire(*deadline);
-                Response::Advice(
-                    Box::pin(self.with_leader(deadline, || self.advise(deadline))).await,
-                )
-            }
-            Request::Activity(report) => {
-                Response::Activity(Box::new(self.workload.activity.lock().add(report, host::now())))
-            }
-            Request::ListShards => Response::NotReady("only a node lists its shards".into()),
-            Request::ChangeMembers(change) => {
-                Response::MembersChanged(Box::pin(self.change_group(change)).await)
-            }
             Request::ReadIndex { deadline } => {
                 Response::ReadIndex(self.read_index(Deadline::from_wire(*deadline)).await)
             }
+
+            Request::StepTime { .. }
+            | Request::Advice { .. }
+            | Request::Activity(_)
+            | Request::ListShards
+            | Request::Inquire { .. }
+            | Request::Replaced(_)
+            | Request::ChangeMembers(_) => Box::pin(self.answer_operator(request)).await,
 
             // Messages that only Raft peers may send.
             Request::Vote(_)
@@ -288,6 +280,33 @@ impl Replica {
             | Request::Append(_)
             | Request::TransferLeader(_)
             | Request::Compare(_) => Box::pin(self.answer_peer(from, request)).await,
+        }
+    }
+
+    /// Passes a request that inspects or changes the cluster to its handler.
+    async fn answer_operator(&self, request: &Request) -> Response {
+        match request {
+            Request::StepTime { deadline } => {
+                Response::TimeStepped(self.step_time(Deadline::from_wire(*deadline)).await)
+            }
+            Request::Advice { deadline } => {
+                let deadline = Deadline::from_wire(*deadline);
+                Response::Advice(self.with_leader(deadline, || self.advise(deadline)).await)
+            }
+            Request::Activity(report) => {
+                Response::Activity(Box::new(self.workload.activity.lock().add(report, host::now())))
+            }
+            Request::ListShards => Response::NotReady("only a node lists its shards".into()),
+            Request::Inquire { inquiry, deadline } => {
+                let deadline = Deadline::from_wire(*deadline);
+                let found = self.with_leader(deadline, || self.inquire(inquiry, deadline));
+                Response::Findings(found.await.map(Box::new))
+            }
+            Request::Replaced(ring) => Response::Accepted(self.accept_replacement(ring).await),
+            Request::ChangeMembers(change) => {
+                Response::MembersChanged(self.change_group(change).await)
+            }
+            _ => Response::NotReady("not a request about the cluster".into()),
         }
     }
 
@@ -362,6 +381,10 @@ impl Replica {
             | Action::Move(_)
             | Action::EndTxn(_)
             | Action::EndTxnAfter(..) => self.propose(action, deadline).await,
+            Action::Replace(_) => {
+                self.finalize_after_loss().await?;
+                self.propose(action, deadline).await
+            }
             Action::Acknowledge(_) | Action::Snapshot => {
                 self.admit()?;
                 self.propose(action, deadline).await

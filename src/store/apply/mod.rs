@@ -36,6 +36,7 @@ use crate::store::state::State;
 
 mod effects;
 pub mod moves;
+mod replacement;
 mod ring;
 pub(crate) mod work;
 
@@ -98,6 +99,9 @@ pub fn apply(state: &mut State, entry: &Entry) -> ApplyVerdict {
 /// Applies one command of the entry [`State::applied`].
 pub fn apply_command(state: &mut State, command: &RaftCommand) -> Outcome {
     advance_clocks(state, command);
+    if replacement::is_fenced(state, &command.action) {
+        return Outcome::Refused(Refusal::NotNow);
+    }
 
     let mut done = Ok(());
     match &command.action {
@@ -129,6 +133,7 @@ pub fn apply_command(state: &mut State, command: &RaftCommand) -> Outcome {
             moves::delete_some(state);
         }
         Action::Move(step) => done = moves::step(state, step),
+        Action::Replace(step) => done = replacement::step(state, step),
         Action::RaiseLevel(level) => state.level = state.level.max(*level),
         #[cfg(feature = "planted-bugs")]
         Action::Next(action) => {

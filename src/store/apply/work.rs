@@ -10,6 +10,7 @@ use sagedb_base::limits::EXPIRIES_MAX;
 use sagedb_protocol::command::{Action, Batch};
 use sagedb_protocol::cross_shard::TxnStep;
 use sagedb_protocol::moves::MoveStep;
+use sagedb_protocol::moves::replacement::ReplaceStep;
 use sagedb_types::item::Item;
 use sagedb_types::value::Value;
 
@@ -31,12 +32,11 @@ pub(crate) fn of_action(state: &State, action: &Action) -> usize {
         Action::Commit(commit) => 1 + of_effects(state, &commit.effects),
         Action::Prepare(_, prepared) => prepared.effects.len() + prepared.read.len(),
         Action::EndTxn(TxnStep::Finish { txn, .. })
-        | Action::EndTxnAfter(TxnStep::Finish { txn, .. }, _) => {
-            match state.open_txns.prepared(txn) {
-                Some(prepared) => prepared.read.len() + of_effects(state, &prepared.effects),
-                None => 1,
-            }
-        }
+        | Action::EndTxnAfter(TxnStep::Finish { txn, .. }, _)
+        | Action::Replace(ReplaceStep::Finish { txn, .. }) => match state.open_txns.prepared(txn) {
+            Some(prepared) => prepared.read.len() + of_effects(state, &prepared.effects),
+            None => 1,
+        },
         Action::Acknowledge(writes) => writes.len(),
         Action::Expire => 2 * EXPIRIES_MAX,
         Action::Move(MoveStep::Copy { copied, .. }) => {

@@ -3,7 +3,8 @@
 //!
 //! `<group>.created` is beside the directory of a node's replica. `ARCHIVED` is in it, and names
 //! the archive in which the replica has last found a restore point. `<group>.learned` is beside it,
-//! if the node has learned from its peers that it needs this replica.
+//! if the node has learned from its peers that it needs this replica. `REPLACED` is in it, if its
+//! group was lost and has been replaced.
 
 use std::path::{Path, PathBuf};
 use std::{fs, io};
@@ -13,6 +14,8 @@ use crate::store::small_file;
 
 const ARCHIVE_FILE: &str = "ARCHIVED";
 const CONTENT: &[u8] = b"This shard had data here. Delete this file to let it start without.\n";
+const REPLACED_FILE: &str = "REPLACED";
+const REPLACED_CONTENT: &[u8] = b"Another shard has replaced this one, so it serves nothing.\n";
 const LEARNED_SUFFIX: &str = ".learned";
 const LEARNED_CONTENT: &[u8] = b"The other nodes have this shard, so this one starts it, too.\n";
 
@@ -68,4 +71,14 @@ pub(crate) fn record_archive(data: &Path, id: u64) -> io::Result<()> {
 pub(crate) fn has_archive(data: &Path, id: u64) -> bool {
     let recorded = small_file::read(&Real, &data.join(ARCHIVE_FILE), size_of::<u64>() as u64);
     matches!(recorded, Ok(Some(bytes)) if bytes == id.to_be_bytes())
+}
+
+/// Records durably that the group of the replica in `data` has been replaced.
+pub(crate) fn record_replaced(data: &Path) -> io::Result<()> {
+    small_file::write(&Real, &data.join(REPLACED_FILE), REPLACED_CONTENT)
+}
+
+/// Whether [`record_replaced`] was called for the replica in `data`.
+pub(crate) fn is_replaced(data: &Path) -> bool {
+    data.join(REPLACED_FILE).exists()
 }

@@ -13,6 +13,7 @@ use sagedb_base::metadata::ClusterMetadata;
 use sagedb_protocol::command::BatchId;
 use sagedb_protocol::log::StoredMembership;
 use sagedb_protocol::moves::Moves;
+use sagedb_protocol::moves::replacement::Replacements;
 use sagedb_protocol::versions;
 use sagedb_types::clock::TimestampMs;
 use sagedb_types::codec;
@@ -112,11 +113,14 @@ pub struct Header {
     /// The users of the cluster.
     pub users: ClusterMetadata,
     /// The stored settings of the cluster. Without them, the header is as in 0.2.0.
-    #[serde(skip_serializing_if = "ClusterMetadata::is_initial")]
+    #[serde(skip_serializing)]
     pub settings: ClusterMetadata,
     /// The definitions of the search indexes. Without them, the header is as in 0.3.0.
     #[serde(skip_serializing)]
     pub catalog: ClusterMetadata,
+    /// The lost groups of the ring. Without them, the header is as in 0.6.0.
+    #[serde(skip_serializing)]
+    pub replacements: Arc<Replacements>,
 }
 
 impl Header {
@@ -141,6 +145,7 @@ impl Header {
             users: state.users.clone(),
             settings: state.settings.clone(),
             catalog: state.catalog.clone(),
+            replacements: Arc::clone(&state.replacements),
         }
     }
 
@@ -162,6 +167,7 @@ impl Header {
             users: self.users.clone(),
             settings: self.settings.clone(),
             catalog: self.catalog.clone(),
+            replacements: Arc::clone(&self.replacements),
             ..State::default()
         }
     }
@@ -171,13 +177,20 @@ impl Header {
     /// # Panics
     /// If the header is too long to be read. Nothing of that size comes through the log.
     pub(super) fn encode(&self) -> Vec<u8> {
+        // Fields have no names, so only the last ones can be left out.
+        let has_replacements = !self.replacements.is_initial();
+        let has_catalog = has_replacements || !self.catalog.is_initial();
+        let has_settings = has_catalog || !self.settings.is_initial();
+
         let mut header = codec::encode(self);
-        if !self.catalog.is_initial() {
-            // Fields have no names, so only the last ones can be left out.
-            if self.settings.is_initial() {
-                codec::encode_into(&self.settings, &mut header);
-            }
+        if has_settings {
+            codec::encode_into(&self.settings, &mut header);
+        }
+        if has_catalog {
             codec::encode_into(&self.catalog, &mut header);
+        }
+        if has_replacements {
+            codec::encode_into(&self.replacements, &mut header);
         }
 
         assert!(header.len() <= SNAPSHOT_HEADER_BYTES_MAX, "header of {} bytes", header.len());
@@ -210,14 +223,14 @@ impl Header {
         versions::check_level(level).map_err(ReadError::Unsupported)?;
 
         // Older headers are shorter: a 0.1.0 header ends before `dependencies`, and others may end
-        // before `settings` or `catalog`. The appended zeros decode as empty fields. Fields that
-        // later versions add are ignored. The checksum is valid, so a failure means another
-        // version, not corruption.
-        let header: Self = codec::decode_first(&[header, &[0; 7]].concat())
+        // before a later field. The appended zeros decode as empty fields. Fields that later
+        // versions add are ignored. The checksum is valid, so a failure means another version, not
+        // corruption.
+        let header: Self = codec::decode_first(&[header, &[0; 12]].concat())
             .map_err(|error| ReadError::Unsupported(format!("its header is {error}")))?;
         let header = Self { level, ..header };
 
-        if header.version_floor > VERSION_MAX {
+        if header.version_floor.max(header.replacements.version_base) > VERSION_MAX {
             return Err(ReadError::Corrupt("the version floor is too high".into()));
         }
         Ok(header)

@@ -40,6 +40,7 @@ use crate::cross_shard::{Holder, OldTxns, Phase, StepReply, TxnOperation};
 use crate::kv::{KvReply, KvRequest, Written};
 use crate::log::{Entry, StoredMembership};
 use crate::moves::Moves;
+use crate::moves::replacement::{Findings, Inquiry, Replacements};
 use crate::peer::clients::{ClientsCall, ClientsReply, ClientsRequest};
 use crate::search::{GroupSearch, SearchReply};
 use crate::settings::Settings;
@@ -280,6 +281,15 @@ pub enum Request {
     Activity(#[serde(with = "as_json")] Box<Activity>),
     /// Asks a node, rather than one of its replicas, which shards it has. Since version 6.
     ListShards,
+    /// Asks the leader what the replacement of a lost group has to know. Since version 6.
+    Inquire {
+        /// The questions.
+        inquiry: Inquiry,
+        /// When the sender stops waiting.
+        deadline: WireDeadline,
+    },
+    /// Tells a replica that the ring of these groups has replaced its own. Since version 6.
+    Replaced(#[serde(deserialize_with = "bounded::<_, _, GROUPS_MAX>")] Vec<GroupId>),
     /// For `Bug::NextVersion`: another request, as a later version might encode it.
     #[cfg(feature = "planted-bugs")]
     Next(#[serde(deserialize_with = "sagedb_base::program::next")] Box<Request>),
@@ -321,7 +331,7 @@ impl Request {
 pub enum Response {
     /// To `Identify`, and to `IdentifyAgain` if the claim has changed.
     Identity(#[serde(with = "as_json")] Box<Identity>),
-    /// To `Adopt` and `Join`, with the reason of a refusal.
+    /// To `Adopt`, `Join` and `Replaced`, with the reason of a refusal.
     Accepted(Result<(), String>),
     /// To `Kv`.
     Kv(Result<KvReply, Error>),
@@ -378,6 +388,8 @@ pub enum Response {
     Activity(#[serde(with = "as_json")] Box<Activity>),
     /// To `ListShards`: the names of the shards of which the node has data.
     Shards(#[serde(deserialize_with = "bounded::<_, _, GROUPS_MAX>")] Vec<String>),
+    /// To `Inquire`.
+    Findings(Result<Box<Findings>, Error>),
 }
 
 /// The result of [`Request::Advice`].
@@ -491,6 +503,12 @@ pub struct Identity {
     /// See [`ReplicaStatus::voter_shortage`].
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub voter_shortage: Option<String>,
+    /// The lost groups that its group knows of.
+    #[serde(default, skip_serializing_if = "pong::is_default")]
+    pub replacements: Arc<Replacements>,
+    /// Whether it has learned that its group was replaced.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_replaced: bool,
 }
 
 impl Identity {

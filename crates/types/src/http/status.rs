@@ -127,6 +127,9 @@ pub struct ReplicaStatus {
     /// Why it refuses writes, if the shard has fewer voters than `--quorum`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub voter_shortage: Option<String>,
+    /// If its shard replaces a lost one and still waits for the keys, the name of the lost shard.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub restoring: Option<String>,
     /// The number of voters that must have a write on disk before it is acknowledged.
     pub quorum: u32,
     /// The age of the oldest write that the leader has logged but not applied, in milliseconds.

@@ -3,7 +3,10 @@
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
+use std::fmt;
+
 use crate::clock::TimestampMs;
+use crate::ids::{GroupId, Index};
 use crate::item::Version;
 use crate::key::Key;
 use crate::limits::CONDITION_VERSIONS_MAX;
@@ -156,6 +159,32 @@ pub enum Merge {
     File,
     /// The one that was written last.
     Newest,
+    /// The one in the backup, which is the source of this move to the replacement of a lost group.
+    /// Only that group accepts the write, and only until the move ends. Since version 6.
+    Lost(MoveId),
+}
+
+/// Identifies a move of hash ranges.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct MoveId {
+    /// The group that gets them.
+    pub target: GroupId,
+    /// The entry with which it has begun the move.
+    pub started: Index,
+}
+
+impl fmt::Display for MoveId {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}:{}", self.target, self.started)
+    }
+}
+
+impl MoveId {
+    /// Parses what [`fmt::Display`] has written.
+    pub fn parse(text: &str) -> Option<Self> {
+        let (target, started) = text.split_once(':')?;
+        Some(Self { target: target.parse().ok()?, started: started.parse().ok()? })
+    }
 }
 
 /// The result of a write of one key.

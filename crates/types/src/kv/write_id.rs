@@ -17,7 +17,7 @@ use xxhash_rust::xxh3::xxh3_64;
 
 use crate::codec;
 use crate::host;
-use crate::ids::SessionId;
+use crate::ids::{GroupId, SessionId};
 use crate::kv::txn::Op;
 use crate::limits::IDEMPOTENCY_KEY_BYTES_MAX;
 
@@ -30,6 +30,15 @@ pub struct SessionWriteId {
     pub slot: u32,
     /// The number of the write: it rises from one write of the slot to the next.
     pub seq: u64,
+}
+
+/// Identifies a cross-shard transaction.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Serialize, Deserialize)]
+pub struct TxnId {
+    /// The deciding group.
+    pub decides: GroupId,
+    /// The write id of its decision.
+    pub write: SessionWriteId,
 }
 
 /// A client's id for a write that it may send again: 1 to 64 visible ASCII characters.

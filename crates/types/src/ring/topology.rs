@@ -19,6 +19,10 @@ use keyspace::encoding::bounded::bounded;
 /// The version of the topology. The first is 1; a group without a claim is at epoch 0.
 pub type Epoch = u64;
 
+/// The replacement of lost groups raises the epoch to the next multiple of this. So the new
+/// topology outranks all that a lost home group may have written unseen.
+pub const EPOCHS_PER_LOSS: Epoch = 1_000_000;
+
 /// One replica of a group.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Default, Serialize, Deserialize)]
 pub struct Member {

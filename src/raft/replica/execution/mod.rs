@@ -180,7 +180,7 @@ fn holds_locks(proposal: &QueuedJob) -> bool {
         *proposal.job,
         Job::Step(_)
             | Job::CrossShard(_)
-            | Job::Action(Action::EndTxn(_) | Action::EndTxnAfter(..))
+            | Job::Action(Action::EndTxn(_) | Action::EndTxnAfter(..) | Action::Replace(_))
     )
 }
 

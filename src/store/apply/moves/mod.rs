@@ -276,6 +276,11 @@ fn assemble(
             && chunk.is_last()
         {
             item.expires = item.expires.at().map(|at| at.saturating_add_signed(ahead_ms)).into();
+
+            // A lost group may have served the key since, and issued any version up to the base.
+            if state.replacements.is_restoring {
+                item.version = item.version.max(state.replacements.version_base + 1);
+            }
         }
         items.insert(key.clone(), item);
     }

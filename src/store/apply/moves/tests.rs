@@ -319,7 +319,7 @@ fn explore(depth: usize, writes: u32, reassigns: u32) -> usize {
 fn the_example_in_the_documentation_is_true() {
     let mut world = World::new(2, 0);
     let mut steps = 0;
-    for line in include_str!("../../../../crates/protocol/src/moves.rs").lines() {
+    for line in include_str!("../../../../crates/protocol/src/moves/mod.rs").lines() {
         let fields: Vec<&str> = line.split_whitespace().collect();
         let ["//!", name, index, step, ..] = fields[..] else { continue };
         let at = ["north", "south", "east"].iter().position(|group| *group == name);

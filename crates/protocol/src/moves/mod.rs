@@ -32,6 +32,8 @@
 //! `store::apply::moves` applies the steps. Its tests check this example, and every order in which
 //! the steps can arrive.
 
+pub mod replacement;
+
 use std::collections::BTreeSet;
 
 use keyspace::chunk::Chunk;
