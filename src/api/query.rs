@@ -18,7 +18,7 @@ use sagedb_types::error::Error;
 use sagedb_types::key::Key;
 use sagedb_types::kv::consistency::Consistency;
 use sagedb_types::kv::scan::Cursor;
-use sagedb_types::kv::write::Merge;
+use sagedb_types::kv::write::{Merge, MoveId};
 use sagedb_types::timeouts::slow_disks::request_timeout;
 use sagedb_types::units::parse_duration;
 
@@ -146,6 +146,11 @@ impl QueryParams {
 
     /// Which value wins if a key already has one.
     pub(super) fn merge(&self) -> Result<Merge, Error> {
+        if let Some(moving) = self.text("move") {
+            let moving = MoveId::parse(moving).ok_or_else(|| invalid("move", "not a move"))?;
+            return Ok(Merge::Lost(moving));
+        }
+
         match self.text("merge") {
             None | Some("cluster") => Ok(Merge::Cluster),
             Some("file") => Ok(Merge::File),

@@ -85,6 +85,7 @@ pub fn coordinator_router<C: CoordinatorApi>(coordinator: Arc<C>, options: Optio
         .add(&op::CHANGE_SETTINGS, &api, settings::change)
         .add(&op::SHOW_RING, &api, ring::show)
         .add(&op::CHANGE_RING, &api, ring::change)
+        .add(&op::REPLACE_SHARDS, &api, ring::replace)
         .add(&op::METRICS, &kv, metrics::metrics)
         .add(&op::SLOW_LOG, &kv, status::slow_log)
         .add(&op::TARGETS, &api, metrics::targets)

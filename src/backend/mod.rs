@@ -36,6 +36,7 @@ use sagedb_protocol::settings::Settings;
 use sagedb_types::deadline::Deadline;
 use sagedb_types::error::Error;
 use sagedb_types::http::members::{GroupChange, MemberBody, MemberChange};
+use sagedb_types::http::replace::{ReplaceBody, ReplaceRequest};
 use sagedb_types::http::ring::{RingBody, RingChange};
 use sagedb_types::http::settings::SettingChanges;
 use sagedb_types::http::telemetry::TelemetryBody;
@@ -205,6 +206,13 @@ pub trait CoordinatorApi: Kv {
         change: RingChange,
         deadline: Deadline,
     ) -> impl Future<Output = Result<RingBody, Error>> + Send;
+
+    /// Executes one step of the replacement of lost groups.
+    fn replace_shards(
+        &self,
+        request: &ReplaceRequest,
+        deadline: Deadline,
+    ) -> impl Future<Output = Result<ReplaceBody, Error>> + Send;
 
     /// Changes cluster settings atomically, and waits until they apply in every group.
     fn change_settings(

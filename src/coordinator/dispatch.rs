@@ -42,6 +42,7 @@ use sagedb_types::ids::{Index, SessionId};
 use sagedb_types::key::Key;
 use sagedb_types::kv::write_id::WriteId;
 use sagedb_types::timeouts::{distance, progress, slow_disks};
+use sagedb_types::url::node_of;
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::coordinator::connections::Connections;
@@ -52,6 +53,7 @@ use crate::coordinator::reports::Announced;
 use crate::coordinator::ring_snapshot::RingSnapshot;
 use crate::coordinator::write_ids::{NoSlot, WriteSlot};
 use crate::metrics::Counter;
+use crate::raft::PATH_PEERS;
 use crate::retry::call::{AnyCall, Attempt, Call, PendingCall, Propose};
 use crate::retry::{AttemptPlan, AttemptResult, Contact, RequestKind, ask_group, matching};
 
@@ -442,6 +444,19 @@ impl Dispatcher {
         Ok(identity)
     }
 
+    /// The URLs of the replicas that have data at the node of a URL. There are none if that is no
+    /// node, or doesn't answer.
+    pub(super) async fn replicas_at(&self, url: &str, deadline: Deadline) -> Vec<String> {
+        let node = node_of(url);
+        let peers = RpcTarget { url: format!("{node}{PATH_PEERS}"), node: None, group: None };
+        match self.connections.call(&peers, &Request::ListShards, deadline).await {
+            Ok(Response::Shards(names)) => {
+                names.iter().map(|name| format!("{node}/shards/{name}")).collect()
+            }
+            _ => Vec::new(),
+        }
+    }
+
     /// A slot for a write in the session with a group. Opens a session if there is none.
     pub(super) async fn slot(
         &self,
@@ -522,6 +537,13 @@ fn owner<'a>(active: &'a RingSnapshot, write: &ClientWrite) -> Result<&'a Arc<Gr
         let group = groups.next().ok_or(Error::MissingKey)?;
         if groups.all(|other| other.id == group.id) { Ok(group) } else { Err(Error::CrossShard) }
     };
+
+    // No group owns the keys of a lost one before they are restored.
+    if let Some(moving) = write.restore_move() {
+        return active
+            .group(moving.target)
+            .ok_or_else(|| Error::unavailable("the ring has changed"));
+    }
 
     match write {
         ClientWrite::Key(write) => Ok(owner(&write.key)),

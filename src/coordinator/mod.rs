@@ -63,6 +63,7 @@ use sagedb_rpc::{Dialer, within};
 use sagedb_types::deadline::Deadline;
 use sagedb_types::error::Error;
 use sagedb_types::http::members::{GroupChange, MemberBody, MemberChange};
+use sagedb_types::http::replace::{ReplaceBody, ReplaceRequest};
 use sagedb_types::http::ring::{RingBody, RingChange};
 use sagedb_types::http::settings::SettingChanges;
 use sagedb_types::http::telemetry::TelemetryBody;
@@ -474,6 +475,15 @@ impl CoordinatorApi for Coordinator {
 
     async fn change_ring(&self, change: RingChange, deadline: Deadline) -> Result<RingBody, Error> {
         changing::change(&self.dispatcher, &change, deadline.earlier_by(ROUTE_MARGIN)).await
+    }
+
+    async fn replace_shards(
+        &self,
+        request: &ReplaceRequest,
+        deadline: Deadline,
+    ) -> Result<ReplaceBody, Error> {
+        let deadline = deadline.earlier_by(ROUTE_MARGIN);
+        Box::pin(operations::replacing::replace(&self.dispatcher, request, deadline)).await
     }
 
     async fn change_settings(

@@ -8,7 +8,7 @@ use sagedb_base::small;
 use sagedb_types::ids::{ClusterId, GroupId};
 use sagedb_types::ring::colocation::{ColocationRule, RULES_MAX};
 use sagedb_types::ring::partitioner::Partitioner;
-use sagedb_types::ring::topology::{Claim, Epoch, Group, Topology};
+use sagedb_types::ring::topology::{Claim, EPOCHS_PER_LOSS, Epoch, Group, Topology};
 
 use crate::coordinator::ring::Ring;
 use crate::coordinator::slots;
@@ -43,6 +43,26 @@ pub(crate) fn next_topology(old: &Topology, mut groups: Vec<Group>) -> Result<To
         Topology { cluster: old.cluster, epoch: old.epoch + 1, partitioner, home, groups };
     check(&topology)?;
     Ok(topology)
+}
+
+/// The topology after `old`, with a new group in the place of each lost one. It keeps the slots,
+/// and with the same name also the virtual nodes.
+pub(super) fn after_replacement(
+    old: &Topology,
+    replacements: Vec<(GroupId, Group)>,
+) -> Result<Topology, String> {
+    let mut replaced = old.clone();
+    for (lost, new) in replacements {
+        if replaced.home == lost {
+            replaced.home = new.id;
+        }
+        if let Some(group) = replaced.groups.iter_mut().find(|group| group.id == lost) {
+            *group = new;
+        }
+    }
+
+    let epoch = (old.epoch + 1).next_multiple_of(EPOCHS_PER_LOSS);
+    Ok(Topology { epoch, ..next_topology(&replaced, replaced.groups.clone())? })
 }
 
 /// The topology after `old`, with the partitioner `slots` and these colocation rules. Keys get

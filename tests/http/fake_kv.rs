@@ -17,6 +17,7 @@ use sagedb_rpc::{FrameReceiver, FrameSender, Service};
 use sagedb_types::deadline::Deadline;
 use sagedb_types::error::Error;
 use sagedb_types::http::members::{GroupChange, MemberBody, MemberChange};
+use sagedb_types::http::replace::{ReplaceBody, ReplaceRequest};
 use sagedb_types::http::ring::{RingBody, RingChange};
 use sagedb_types::http::settings::SettingChanges;
 use sagedb_types::http::telemetry::TelemetryBody;
@@ -165,6 +166,14 @@ impl CoordinatorApi for Fake {
     }
 
     async fn step_time(&self, _deadline: Deadline) -> Result<Vec<GroupChange>, Error> {
+        self.fail().await
+    }
+
+    async fn replace_shards(
+        &self,
+        _request: &ReplaceRequest,
+        _deadline: Deadline,
+    ) -> Result<ReplaceBody, Error> {
         self.fail().await
     }
 

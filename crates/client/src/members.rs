@@ -1,9 +1,11 @@
 //! Lists and changes the members of groups, and the groups of the ring.
 
 use reqwest::Method;
+use sagedb_types::value::Value;
 
 use crate::{Client, ClientError, HttpRequest};
 use sagedb_types::http::members::{ChangeBody, MemberBody, MemberChange, MembersBody};
+use sagedb_types::http::replace::{PATH_REPLACE, ReplaceBody, ReplaceRequest};
 use sagedb_types::http::ring::{RingBody, RingChange};
 use sagedb_types::http::{PATH_MEMBERS, PATH_RING, PATH_STEP_TIME};
 
@@ -68,5 +70,13 @@ impl Client {
             HttpRequest::get(PATH_RING, [(query.0, &query.1)])
         };
         self.send(HttpRequest { method: Method::POST, ..request }).await?.body()
+    }
+
+    /// Takes one step in replacing lost shards, for `sage ring replace`.
+    pub async fn replace_shards(&self, step: &ReplaceRequest) -> Result<ReplaceBody, ClientError> {
+        let body = Some(Value::bytes(serde_json::json!(step).to_string()));
+        let request =
+            HttpRequest { method: Method::POST, body, ..HttpRequest::get(PATH_REPLACE, []) };
+        self.send(request).await?.body()
     }
 }

@@ -8,6 +8,7 @@ use std::collections::BTreeMap;
 use sagedb_base::limits::VERSION_MAX;
 use sagedb_types::code::Code;
 use sagedb_types::http::members::{ChangeBody, MembersBody};
+use sagedb_types::http::replace::{ReplaceBody, ReplaceRequest};
 use sagedb_types::http::ring::RingBody;
 use sagedb_types::http::search::{IndexesBody, PATH_INDEXES, PATH_SEARCH, SearchBody};
 use sagedb_types::http::settings::{SettingChanges, SettingsBody};
@@ -199,7 +200,9 @@ fn response(description: &str, content: Option<Json>, headers: &[&str]) -> Json 
     ReadyBody,
     MembersBody,
     ChangeBody,
-    RingBody
+    RingBody,
+    ReplaceRequest,
+    ReplaceBody
 )))]
 struct Derived;
 

@@ -354,8 +354,8 @@ pub(crate) async fn restore(api: Arc<Api>, call: ApiCall) -> Result<Response, Er
 
     let RestoreRequest { ops, versions, catalog } = parse(&read.data, merge, max_value_bytes)?;
     let kv = api.allow(|user| {
-        if versions.is_some() {
-            // This raises the versions of all keys.
+        // The header raises the versions of all keys, and a move replaces a shard.
+        if versions.is_some() || matches!(merge, Merge::Lost(_)) {
             rights::admin(user)?;
         }
         rights::check_ops(user, &ops)

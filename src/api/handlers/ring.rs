@@ -1,20 +1,25 @@
 //! `/ring`: the groups of the ring, and changes of them.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use axum::http::StatusCode;
 use axum::response::Response;
 use sagedb_types::error::Error;
+use sagedb_types::http::replace::{LostShard, ReplaceRequest};
 use sagedb_types::http::ring::{RingBody, RingChange};
 use sagedb_types::url::base_url;
 
 use crate::api::error::invalid;
 use crate::api::query::ApiCall;
 use crate::api::response::json;
-use crate::api::rights;
 use crate::api::sender::{acquire, current_user, log_change};
 use crate::api::state::{Api, ask};
-use crate::backend::CoordinatorApi;
+use crate::api::{body, rights};
+use crate::backend::{CoordinatorApi, RECEIVED};
+
+/// The largest request to replace shards, in bytes. It lists their open transactions.
+const REPLACE_BYTES_MAX: usize = 16 * 1024 * 1024;
 
 pub(crate) async fn show<C: CoordinatorApi>(
     api: Arc<Api<C>>,
@@ -44,6 +49,44 @@ pub(crate) async fn change<C: CoordinatorApi>(
     log_change("the ring", &change);
     let ring = ask(call.query.deadline, |deadline| kv.change_ring(change, deadline)).await?;
     Ok(response(ring))
+}
+
+pub(crate) async fn replace<C: CoordinatorApi>(
+    api: Arc<Api<C>>,
+    call: ApiCall,
+) -> Result<Response, Error> {
+    api.allow(rights::admin)?;
+    let _permit = acquire(&api.requests, 1)?;
+
+    let deadline = call.query.deadline;
+    let read = body::read(call.request.into_body(), REPLACE_BYTES_MAX, &RECEIVED, deadline).await?;
+    let mut request: ReplaceRequest = serde_json::from_slice(&read.data)
+        .map_err(|error| Error::InvalidJson(error.to_string()))?;
+
+    if let ReplaceRequest::Check { shards } | ReplaceRequest::Fence { shards, .. } = &mut request {
+        check_shards(shards)?;
+    }
+    if let ReplaceRequest::Fence { shards, .. } = &request {
+        log_change("the ring", shards);
+    }
+
+    // The sender may have been revoked while the body was on its way.
+    let kv = api.allow(rights::admin)?;
+    let body = ask(read.deadline, |deadline| kv.replace_shards(&request, deadline)).await?;
+    Ok(json(StatusCode::OK, &body))
+}
+
+/// Checks that each shard is named once, and normalizes the URLs.
+fn check_shards(shards: &mut [LostShard]) -> Result<(), Error> {
+    let names: BTreeSet<&str> = shards.iter().map(|shard| &*shard.name).collect();
+    if names.is_empty() || names.len() < shards.len() {
+        return Err(Error::BadRequest("name each lost shard once".into()));
+    }
+
+    for url in shards.iter_mut().filter_map(|shard| shard.url.as_mut()) {
+        *url = base_url(url).map_err(|error| Error::BadRequest(error.to_string()))?;
+    }
+    Ok(())
 }
 
 fn requested_change(call: &ApiCall) -> Result<RingChange, Error> {

@@ -8,6 +8,7 @@
 //! | [`OldTxnsTasks`] | ends transactions whose coordinator may have died |
 //! | [`MetadataRepair`] | copies the users and the settings to groups that have missed a change |
 //! | [`GroupView`] of each group | routes requests to the leader |
+//! | [`replaced`] | stops the replicas of lost groups that have come back |
 //! | [`Outages`], [`UnusedGroups`] | log what an operator should know |
 //!
 //! Without a ring, a round polls all known URLs. With one, it polls the members of suspect groups,
@@ -24,6 +25,7 @@ mod claiming;
 mod old_txns;
 mod outages;
 mod rebalancing;
+mod replaced;
 mod unused_groups;
 
 use std::collections::BTreeSet;
@@ -130,6 +132,7 @@ impl RingDiscovery {
 
     /// Passes the replies on, after `asked` were polled. Returns the pause before the next round.
     async fn advance(&mut self, asked: &BTreeSet<String>) -> Duration {
+        self.view.record_losses();
         let reports = self.view.reports();
         if let Ok(mut active) = self.dispatcher.ring.active() {
             self.update_group_views(&active, &reports, asked);
@@ -151,6 +154,7 @@ impl RingDiscovery {
                 self.rebalancing.advance(&active, &reports, asked);
             }
             self.old_txns.advance(&self.dispatcher, &active, &reports);
+            replaced::notify(&self.dispatcher, &active.topology, &self.view).await;
         }
 
         match self.claimer.advance(&mut self.view, &reports).await {

@@ -31,7 +31,11 @@ impl UnusedGroups {
                 && view.is_foreign(replica)
                 && self.logged.insert(replica.group.unwrap_or_default())
             {
-                tracing::warn!(url, "another cluster runs at a URL of this one; ignoring it");
+                if view.is_fenced(replica) {
+                    tracing::warn!(url, "a shard from before a replacement runs here; ignoring it");
+                } else {
+                    tracing::warn!(url, "another cluster runs at a URL of this one; ignoring it");
+                }
             }
         }
 

@@ -292,7 +292,13 @@ pub(crate) async fn join(dispatcher: Arc<Dispatcher>, mut urls: Vec<String>) {
             left.push(url);
         }
 
-        if !ready.is_empty() {
+        // The new groups may be meant to replace one that is lost.
+        let outage = dispatcher.ring.active().map_or(None, |ring| ring.leaderless());
+        if let Some(outage) = outage.filter(|_| !ready.is_empty()) {
+            if log.admit(host::now(), &outage) {
+                tracing::info!("waiting to join the ring, or for `sage ring replace`: {outage}");
+            }
+        } else if !ready.is_empty() {
             // All at once, so that keys move only once.
             let add = RingChange::Add { urls: ready.values().cloned().collect(), force: false };
             let deadline = Deadline::after(request_timeout());
@@ -412,7 +418,10 @@ fn body(topology: &Topology, reports: &Reports, full: &[String]) -> RingBody {
         let total = keys * (width(&incoming.ranges.0) >> 32) / with_keys.max(1);
 
         Some(RingMove {
-            from: name(incoming.source),
+            from: match (source, target.replacements.restoring()) {
+                (None, Some(lost)) => format!("the backup of {lost}"),
+                _ => name(incoming.source),
+            },
             to: name(*id),
             share: share(&incoming.ranges.0),
             keys: incoming.keys,
@@ -427,6 +436,9 @@ fn body(topology: &Topology, reports: &Reports, full: &[String]) -> RingBody {
     let mut waiting = Vec::new();
     if !silent.is_empty() {
         waiting.push(format!("{} to respond", silent.join(", ")));
+    }
+    for lost in reports.values().filter_map(|report| report.replacements.restoring()) {
+        waiting.push(format!("`sage ring replace {lost}` to complete"));
     }
     if !full.is_empty() {
         waiting.push(format!("capacity for more keys in {}", full.join(", ")));

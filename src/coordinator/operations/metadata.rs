@@ -137,7 +137,8 @@ pub(in crate::coordinator) async fn spread(
     }
 }
 
-async fn copy(
+/// Copies metadata to one group.
+pub(super) async fn copy(
     dispatcher: &Dispatcher,
     kind: MetadataKind,
     metadata: &ClusterMetadata,

@@ -252,7 +252,7 @@ pub const RESTORE: ApiOperation = ApiOperation {
                   before the backup continue above their last versions. It is safe to send the \
                   request again, unless others write the same keys and `merge` is `file`. The \
                   header also restores the search indexes, as does a line with only its `catalog`.",
-    query: &["merge", "timeout"],
+    query: &["merge", "move", "timeout"],
     headers: &["X-Sage-Shard"],
     body: Content::Text(CONTENT_LINES),
     responses: &[(200, "the keys are restored", Content::Json("RestoredBody"), &[])],

@@ -8,6 +8,7 @@
 mod keys;
 
 use sagedb_types::code::Code;
+use sagedb_types::http::replace::PATH_REPLACE;
 use sagedb_types::http::settings::PATH_SETTINGS;
 use sagedb_types::http::slowlog::PATH_SLOWLOG;
 use sagedb_types::http::telemetry::PATH_TELEMETRY;
@@ -201,6 +202,21 @@ pub const CHANGE_RING: ApiOperation = ApiOperation {
                   hold no keys. Only a ring of one shard can change how keys are hashed.",
     query: &["add", "force", "remove", "partitioner", "colocate", "uncolocate", "timeout"],
     responses: &[(200, "the change is complete or under way", Content::Json("RingBody"), &[])],
+    more_errors: CHANGE_MEMBERS.more_errors,
+    ..PROCESS
+};
+
+pub const REPLACE_SHARDS: ApiOperation = ApiOperation {
+    method: "post",
+    path: PATH_REPLACE,
+    id: "replaceShards",
+    summary: "Take one step in replacing shards that are lost for good",
+    description: "This is the exchange of `sage ring replace`, which also reads the keys from an \
+                  archive, a backup or a data directory. Use that command: the objects whose fields \
+                  are not listed here may change with any release.",
+    query: &["timeout"],
+    body: Content::Json("ReplaceRequest"),
+    responses: &[(200, "the step is taken", Content::Json("ReplaceBody"), &[])],
     more_errors: CHANGE_MEMBERS.more_errors,
     ..PROCESS
 };

@@ -3,6 +3,7 @@
 //! See also [`status`] and [`txn`].
 
 pub mod members;
+pub mod replace;
 pub mod ring;
 pub mod search;
 pub mod settings;

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use rustc_hash::FxHashSet;
 use sagedb_protocol::peer::Identity;
 use sagedb_types::http::DATA_OPENING;
-use sagedb_types::ids::ClusterId;
+use sagedb_types::ids::{ClusterId, GroupId};
 use sagedb_types::ring::partitioner::Partitioner;
 use sagedb_types::ring::topology::Topology;
 use sagedb_types::url::{is_remote, remote_flags_hint};
@@ -26,6 +26,8 @@ pub(crate) struct ClaimView {
     pub(crate) answers: BTreeMap<String, Result<Identity, String>>,
     /// The topology that this coordinator serves.
     pub(crate) served: Option<Topology>,
+    /// The groups that were lost and fenced. None is ever removed.
+    pub(crate) lost: BTreeSet<GroupId>,
     /// A claim that a group has refused lately.
     pub(crate) refused: Option<Refused>,
     /// The ring that looked dead in the previous round.
@@ -52,7 +54,43 @@ impl ClaimView {
     /// Whether a group belongs to another cluster than the one that this coordinator serves.
     pub(crate) fn is_foreign(&self, group: &Identity) -> bool {
         let served = self.served.as_ref().map(|served| served.cluster);
-        group.confirmed && served.is_some() && group.cluster() != served
+        let is_other = group.confirmed && served.is_some() && group.cluster() != served;
+        is_other || self.is_fenced(group)
+    }
+
+    /// Whether a group is lost, or has stayed in a ring with a lost one. Then it is on the other
+    /// side of a partition, and its topology must not be adopted, whatever its epoch.
+    pub(crate) fn is_fenced(&self, group: &Identity) -> bool {
+        let Some(id) = group.group.filter(|_| !self.lost.is_empty()) else { return false };
+        let is_ours = self.served.as_ref().is_some_and(|served| served.group(id).is_some());
+
+        let mut listed = group.claim.iter().flat_map(|claim| &claim.topology.groups);
+        let trusts = |id| self.lost.contains(id) && !group.replacements.fenced.contains(id);
+        self.lost.contains(&id) || (!is_ours && listed.any(|other| trusts(&other.id)))
+    }
+
+    /// Learns from the last answers which groups are lost. Two sides of a partition may each have
+    /// fenced the other, so the replicas of this process are believed first.
+    pub(crate) fn record_losses(&mut self) {
+        let is_open = |url: &String| matches!(self.answers.get(url), Some(Ok(_)));
+        if self.served.is_none() && !self.own.iter().all(is_open) {
+            return;
+        }
+
+        for are_own in [true, false] {
+            let mut heard = Vec::new();
+            for (url, answer) in &self.answers {
+                if let Ok(witness) = answer
+                    && let Some(id) = witness.group
+                    && self.own.contains(url) == are_own
+                    && self.served.as_ref().is_none_or(|served| served.group(id).is_some())
+                    && !self.is_fenced(witness)
+                {
+                    heard.extend(witness.replacements.fenced.iter().copied());
+                }
+            }
+            self.lost.extend(heard);
+        }
     }
 
     /// Whether a replica of this ring is or was at the URL.
@@ -99,7 +137,10 @@ impl ClaimView {
     /// and the originals of a copied group may still run there.
     pub(crate) fn urls(&self) -> BTreeSet<String> {
         let groups = self.reports();
-        let members = groups.values().flat_map(|group| &group.members).map(|member| &member.url);
+        // The members of a lost group have to learn that it was replaced.
+        let is_lost = |replica: &&Identity| replica.group.is_some_and(|id| self.lost.contains(&id));
+        let with_members = groups.values().chain(self.answers.values().flatten().filter(is_lost));
+        let members = with_members.flat_map(|group| &group.members).map(|member| &member.url);
 
         let claims = groups.values().filter_map(|group| group.claim.as_ref());
         let topologies = claims.map(|claim| &claim.topology).chain(&self.served);

@@ -18,9 +18,9 @@ use tokio_util::task::AbortOnDropHandle;
 use crate::coordinator::discovery::rebalancing::decide::{
     Move, RebalanceStep, RebalanceView, next_rebalance_steps,
 };
-use crate::coordinator::discovery::rebalancing::transfer::{MoveResult, transfer_keys};
 use crate::coordinator::dispatch::Dispatcher;
 use crate::coordinator::group_view::GroupView;
+use crate::coordinator::operations::transfer::{MoveResult, transfer_keys};
 use crate::coordinator::reports::Reports;
 use crate::coordinator::ring_snapshot::RingSnapshot;
 use crate::retry::RequestKind;

@@ -22,6 +22,7 @@ use sagedb_base::knobs;
 use sagedb_base::limits::MEMBERS_MAX;
 use sagedb_base::small::SmallMap;
 use sagedb_protocol::command::Action;
+use sagedb_protocol::moves::replacement::ReplaceStep;
 use sagedb_protocol::moves::{HandedOver, Incoming, MoveStep, Ranges};
 use sagedb_protocol::peer::Identity;
 use sagedb_types::ids::GroupId;
@@ -90,6 +91,19 @@ impl RebalanceView<'_> {
         if claim.topology.cluster == self.topology.cluster { Some((report, claim)) } else { None }
     }
 
+    /// As [`Self::member`], unless the group waits for the keys of a lost one. Then it takes part
+    /// in no other move.
+    fn available_member(&self, group: GroupId) -> Option<(&Identity, &Claim)> {
+        self.member(group).filter(|(report, _)| !report.replacements.is_restoring)
+    }
+
+    /// Whether all groups that `source` has fenced are replaced by ones that have their keys.
+    fn has_recovered(&self, source: &Identity) -> bool {
+        source.claim.as_ref().is_some_and(|claim| claim.topology.epoch <= self.topology.epoch)
+            && !source.replacements.excludes(self.topology)
+            && self.topology.groups.iter().all(|group| self.available_member(group.id).is_some())
+    }
+
     /// Whether a source still has the keys of its last move, which take memory twice. A handover to
     /// a group that is down doesn't count, because it would hold up all other targets.
     fn is_about_to_free_keys(&self, source: &Identity) -> bool {
@@ -128,17 +142,25 @@ pub(crate) fn next_rebalance_steps(view: &RebalanceView<'_>) -> Vec<RebalanceSte
 fn steps_that_end_moves(view: &RebalanceView<'_>) -> Vec<RebalanceStep> {
     let mut steps = Vec::new();
     for (&group, report) in view.reports {
-        let mut propose = |step| steps.push(RebalanceStep::Propose(group, Action::Move(step)));
+        let mut propose = |action| steps.push(RebalanceStep::Propose(group, action));
+        let is_lost = |other| report.replacements.fenced.contains(other);
+
         for handed in &report.moves.handed_over {
-            if let Some(step) = end_of_move(handed, group, view.reports) {
-                propose(step);
+            if !is_lost(&handed.target) {
+                if let Some(step) = end_of_move(handed, group, view.reports) {
+                    propose(Action::Move(step));
+                }
+            } else if !handed.ranges.0.is_empty() && view.has_recovered(report) {
+                propose(Action::Replace(ReplaceStep::forget(group, handed)));
             }
         }
 
+        // Only `sage ring replace` ends a copy from a backup.
         if let Some(copy) = &report.moves.incoming
+            && !is_lost(&copy.source)
             && view.is_stalled(group, copy)
         {
-            propose(MoveStep::Abandon { started: copy.started });
+            propose(Action::Move(MoveStep::Abandon { started: copy.started }));
         }
     }
     steps
@@ -174,7 +196,7 @@ fn moves_to_start(view: &RebalanceView<'_>) -> Vec<Move> {
 
     let mut moves = Vec::new();
     for (number, target) in view.topology.groups.iter().enumerate() {
-        let Some((report, claim)) = view.member(target.id) else { continue };
+        let Some((report, claim)) = view.available_member(target.id) else { continue };
         if report.moves.incoming.is_some() {
             continue;
         }
@@ -206,7 +228,7 @@ fn largest_move(
     busy: &FxHashSet<GroupId>,
 ) -> Option<Move> {
     let move_from = |source: &Group| {
-        let (of_source, claim) = view.member(source.id)?;
+        let (of_source, claim) = view.available_member(source.id)?;
         let ranges = Ranges(intersection(missing, &claim.owned));
 
         // A group that does not know the target yet refuses to hand anything over.
@@ -270,7 +292,8 @@ fn ring_without_empty_groups(view: &RebalanceView<'_>) -> Option<RebalanceStep> 
     }
 
     let mut reports = topology.groups.iter().filter_map(|group| view.reports.get(&group.id));
-    if width(&owned) < RING_WIDTH || reports.any(|report| report.moves.is_pending()) {
+    let is_busy = |report: &Identity| report.moves.is_pending() || report.replacements.is_restoring;
+    if width(&owned) < RING_WIDTH || reports.any(is_busy) {
         return None;
     }
 

@@ -28,6 +28,5 @@
 
 mod act;
 mod decide;
-mod transfer;
 
 pub(crate) use self::act::Rebalancing;

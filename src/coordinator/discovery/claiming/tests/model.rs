@@ -146,6 +146,7 @@ impl World {
         let answers: BTreeMap<_, _> = coordinator.answers.iter().enumerate().map(answer).collect();
         let refused = |cluster| Refused { cluster, reason: "foreign keys".into() };
         let mut view = ClaimView {
+            lost: [].into(),
             only_joins: false,
             given: coordinator.given.iter().map(|&group| member(group).url).collect(),
             own: Vec::new(),

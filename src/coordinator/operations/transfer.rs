@@ -20,11 +20,13 @@ use bytes::Bytes;
 use sagedb_base::limits::{CLOCK_OFFSET_MS_MAX, DIAL_TIMEOUT, KEEP_ALIVE_INTERVAL, STALL_TIMEOUT};
 use sagedb_protocol::command::{Action, Outcome};
 use sagedb_protocol::cross_shard::Holder;
-use sagedb_protocol::moves::{Copied, CopyReply, CopyRequest, MoveStep, Ranges};
+use sagedb_protocol::moves::replacement::ReplaceStep;
+use sagedb_protocol::moves::{Copied, CopyReply, CopyRequest, HandedOver, MoveStep, Ranges};
 use sagedb_protocol::peer::Lane;
 use sagedb_rpc::{FrameReceiver, FrameSender, from_frame, to_frame};
 use sagedb_types::deadline::Deadline;
 use sagedb_types::error::Error;
+use sagedb_types::http::replace::KeyRanges;
 use sagedb_types::ids::Index;
 use sagedb_types::timeouts::progress;
 use tokio::time::{Instant, sleep, timeout};
@@ -59,15 +61,46 @@ pub(crate) async fn transfer_keys(
 ) -> Result<MoveResult, Error> {
     let first = MoveStep::Begin { source: source.id, ranges: ranges.clone() };
     let started = propose(dispatcher, target, RequestKind::Write, &|| first.clone()).await?;
+    let request = CopyRequest { target: target.id, started, ranges };
+    complete(Copy { dispatcher, source, target, started, next: 0, only: None }, &request).await
+}
 
+/// Moves `keys` that the source has handed over to a lost group, to the replacement of that group.
+/// The source takes the request for a repetition of that handover.
+pub(crate) async fn transfer_handed_over(
+    dispatcher: Arc<Dispatcher>,
+    [source, target]: [Arc<GroupView>; 2],
+    handed: HandedOver,
+    keys: KeyRanges,
+) {
+    let (dispatcher, source, target) = (&dispatcher, &source, &target);
+    let begin = MoveStep::Begin { source: source.id, ranges: Ranges(keys.ranges.clone()) };
+    let begin = || Action::Replace(ReplaceStep::Move(begin.clone()));
+    let deadline = Deadline::sliding(STEP_TIMEOUT);
+    let Ok((started, Outcome::Done)) =
+        dispatcher.propose(target, RequestKind::Write, &begin, deadline).await
+    else {
+        return;
+    };
+
+    let request =
+        CopyRequest { target: handed.target, started: handed.started, ranges: handed.ranges };
+    let copy = Copy { dispatcher, source, target, started, next: 0, only: Some(&keys) };
+    if let Err(error) = complete(copy, &request).await {
+        tracing::warn!(from = %source.name, to = %target.name, %error, "abandoned a move");
+    }
+}
+
+/// Executes a move that the target has begun, or abandons it.
+async fn complete(copy: Copy<'_>, request: &CopyRequest) -> Result<MoveResult, Error> {
+    let Copy { dispatcher, source, target, started, .. } = copy;
     let holder = Holder::Move { target: target.id, started };
     let renewer = Renewer::start(dispatcher, holder, progress::DELAY_MAX);
     renewer.include(source);
     renewer.include(target);
     renewer.record_step();
 
-    let request = CopyRequest { target: target.id, started, ranges };
-    let result = copy_all(dispatcher, source, target, &request, &renewer).await;
+    let result = copy_all(copy, request, &renewer).await;
     if result.is_err() {
         renewer.revoke(dispatcher, target).await;
 
@@ -80,14 +113,11 @@ pub(crate) async fn transfer_keys(
 
 /// Copies chunks from the source to the target, up to the last one.
 async fn copy_all(
-    dispatcher: &Dispatcher,
-    source: &GroupView,
-    target: &GroupView,
+    mut copy: Copy<'_>,
     request: &CopyRequest,
     renewer: &Renewer,
 ) -> Result<MoveResult, Error> {
-    let mut stream = CopyStream::open(dispatcher, source, request).await?;
-    let mut copy = Copy { dispatcher, source, target, started: request.started, next: 0 };
+    let mut stream = CopyStream::open(copy.dispatcher, copy.source, request).await?;
     let mut keys = 0;
     let mut asked = Instant::now();
     // When the first chunk after the handover was requested from the source.
@@ -95,7 +125,10 @@ async fn copy_all(
     let mut first_clock = None;
 
     loop {
-        let chunk = copy.receive(&mut stream).await?;
+        let mut chunk = copy.receive(&mut stream).await?;
+        if let Some(only) = copy.only {
+            chunk.copied.chunks.retain(|(key, _)| only.holds(key));
+        }
 
         // The target shifts all deadlines by the difference between its time and the first chunk's.
         // The second chunk shows whether a step has falsified that difference.
@@ -179,13 +212,15 @@ impl CopyStream {
 
 /// The target's side of a copy.
 struct Copy<'a> {
-    dispatcher: &'a Dispatcher,
-    source: &'a GroupView,
-    target: &'a GroupView,
+    dispatcher: &'a Arc<Dispatcher>,
+    source: &'a Arc<GroupView>,
+    target: &'a Arc<GroupView>,
     /// The entry of `Begin` in the target's log, which identifies the move.
     started: Index,
     /// The number of the next chunk.
     next: u64,
+    /// The keys that the target takes, if the source sends others, too.
+    only: Option<&'a KeyRanges>,
 }
 
 impl Copy<'_> {
