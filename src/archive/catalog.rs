@@ -29,6 +29,8 @@ pub(crate) struct Catalog {
     pub(crate) objects: Vec<ArchiveObject>,
     /// The topologies, by the time from which they count.
     pub(super) rings: SmallMap<TimestampMs, Topology>,
+    /// When each lost group was first fenced. It may have been cut off, and have uploaded more.
+    fenced: SmallMap<GroupId, TimestampMs>,
     pub(super) chains: Vec<Chain>,
 }
 
@@ -118,7 +120,65 @@ impl Catalog {
                 Err(error) => return Err(error),
             }
         }
-        Ok(Self::new(archive, objects, rings))
+
+        let mut catalog = Self::new(archive, objects, rings);
+        catalog.read_fences().await?;
+        Ok(catalog)
+    }
+
+    /// Leaves out what lost groups have uploaded after they were fenced. If two sides of a
+    /// partition have fenced each other, the first one counts.
+    async fn read_fences(&mut self) -> anyhow::Result<()> {
+        for object in &self.objects {
+            let ObjectName::Fence { time } = object.name else { continue };
+            let content = match self.archive.get(object.name).await {
+                Ok(content) => content,
+                // Each remaining group uploads one, and the logs have the fences, too.
+                Err(error) if error.is::<BadObject>() => continue,
+                Err(error) => return Err(error),
+            };
+
+            let (author, lost): (GroupId, Vec<GroupId>) =
+                codec::decode(&content, OBJECT_BYTES_MAX)?;
+            if !self.fenced.contains_key(&author) {
+                for group in lost {
+                    self.fenced.entry(group).or_insert(time);
+                }
+            }
+        }
+
+        let fenced = &self.fenced;
+        self.rings.retain(|time, ring| {
+            ring.groups.iter().all(|group| fenced.get(&group.id).is_none_or(|since| time < since))
+        });
+        self.objects.retain(|object| match object.name {
+            ObjectName::Snapshot(SnapshotName { timeline, .. })
+            | ObjectName::Log(SegmentName { timeline, .. }) => {
+                fenced.get(&timeline.group).is_none_or(|since| timeline.id < *since)
+            }
+            ObjectName::Ring { .. } | ObjectName::Fence { .. } | ObjectName::Part { .. } => true,
+        });
+        self.find_chains();
+        Ok(())
+    }
+
+    fn find_chains(&mut self) {
+        let mut chains = chains(&self.objects);
+        for chain in &mut chains {
+            chain.until = self.before_fence(chain.group(), chain.until);
+        }
+        self.chains = chains;
+    }
+
+    /// A time of a group, or the last one before the group was fenced, if that is earlier.
+    fn before_fence(&self, group: GroupId, time: TimestampMs) -> TimestampMs {
+        self.fenced.get(&group).map_or(time, |since| time.min(since.saturating_sub(1)))
+    }
+
+    /// The latest time up to which any of these groups is archived.
+    pub(crate) fn end_of(&self, groups: &[GroupId]) -> Option<TimestampMs> {
+        let chains = self.chains.iter().filter(|chain| groups.contains(&chain.group()));
+        chains.map(|chain| chain.until).max()
     }
 
     /// The catalog of some sorted objects of an archive.
@@ -127,7 +187,7 @@ impl Catalog {
         objects: Vec<ArchiveObject>,
         rings: SmallMap<TimestampMs, Topology>,
     ) -> Self {
-        Self { chains: chains(&objects), archive, objects, rings }
+        Self { chains: chains(&objects), archive, objects, rings, fenced: SmallMap::new() }
     }
 
     pub(super) async fn read_ring(
@@ -147,7 +207,7 @@ impl Catalog {
         let name = path.split_once('/').and_then(|(_, name)| ObjectName::parse(name));
         let before = self.objects.len();
         self.objects.retain(|object| Some(object.name) != name);
-        self.chains = chains(&self.objects);
+        self.find_chains();
         self.objects.len() < before
     }
 
@@ -255,7 +315,8 @@ impl Catalog {
     /// The most recent segment of each group.
     pub(super) fn last_segments(&self) -> SmallMap<GroupId, SegmentName> {
         let mut all = SmallMap::new();
-        for segment in self.segments() {
+        for mut segment in self.segments() {
+            segment.until = self.before_fence(segment.timeline.group, segment.until);
             let last = all.entry(segment.timeline.group).or_insert(segment);
             *last = std::cmp::max_by_key(*last, segment, |segment| segment.until);
         }

@@ -3,6 +3,7 @@
 //!
 //! ```text
 //! rings/TIME-EPOCH
+//! fences/TIME
 //! GROUP/snapshots/TIMELINE-NEXT-TIME-ID-PARTS-LEVEL
 //! GROUP/parts/TIMELINE-ID-NUMBER
 //! GROUP/log/TIMELINE-NEXT-FIRST-UNTIL[-AT-LAST-KEYS-AT-LAST-KEYS]
@@ -18,6 +19,8 @@ use crate::archive::deletions::{Deletion, Deletions};
 
 /// The folder of [`ObjectName::Ring`].
 pub(crate) const RINGS: &str = "rings";
+/// The folder of [`ObjectName::Fence`].
+pub(crate) const FENCES: &str = "fences";
 
 /// An object in a listing.
 #[derive(Clone, Copy, Debug)]
@@ -34,6 +37,10 @@ pub(crate) enum ObjectName {
     Ring {
         time: TimestampMs,
         epoch: Epoch,
+    },
+    /// A group, and the lost groups that it had fenced from this time on.
+    Fence {
+        time: TimestampMs,
     },
     /// Says that all parts of a snapshot are stored.
     Snapshot(SnapshotName),
@@ -145,6 +152,7 @@ impl ObjectName {
 
         let name = match (kind, &numbers[..]) {
             (RINGS, &[time, epoch]) => Self::Ring { time, epoch },
+            (FENCES, &[time]) => Self::Fence { time },
             ("snapshots", &[_, next, time, id, parts, level]) => Self::Snapshot(SnapshotName {
                 timeline: timeline?,
                 next,
@@ -176,6 +184,7 @@ impl fmt::Display for ObjectName {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match *self {
             Self::Ring { time, epoch } => write!(f, "{RINGS}/{time:014}-{epoch}"),
+            Self::Fence { time } => write!(f, "{FENCES}/{time:014}"),
             Self::Snapshot(snapshot @ SnapshotName { time, id, parts, level, .. }) => {
                 write!(f, "{}-{time}-{id}-{parts}-{level}", snapshot.prefix())
             }

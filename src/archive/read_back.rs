@@ -294,7 +294,7 @@ impl GroupReader {
                 (timeline, id) == (snapshot.timeline, snapshot.id)
             }
             ObjectName::Log(segment) => segment.has_entries_after(snapshot),
-            ObjectName::Ring { .. } | ObjectName::Snapshot(_) => false,
+            ObjectName::Ring { .. } | ObjectName::Fence { .. } | ObjectName::Snapshot(_) => false,
         };
         self.read_contents(archive, objects.iter().filter(is_needed).collect()).await?;
         Ok(chain)

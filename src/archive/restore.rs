@@ -1,7 +1,7 @@
 //! Reads an archive: restores one point in time, or verifies all. These functions block, and need a
 //! Tokio runtime on other threads.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io::{self, Cursor, Read};
 use std::iter;
 
@@ -10,6 +10,7 @@ use chrono::{DateTime, SecondsFormat};
 use futures::{StreamExt, stream};
 use sagedb_base::runtime;
 use sagedb_base::small::SmallMap;
+use sagedb_protocol::cross_shard::TxnId;
 use sagedb_types::clock::TimestampMs;
 use sagedb_types::codec;
 use sagedb_types::ids::GroupId;
@@ -21,6 +22,7 @@ use crate::archive::names::{ObjectName, SegmentName, SnapshotName};
 use crate::archive::segment;
 use crate::offline::history::{BadObject, GroupHistory, LogChunk, Progress, replay};
 use crate::offline::{RecoveredCluster, RecoveryOptions, SnapshotTooNew, recover};
+use crate::store::outcomes::Outcomes;
 use crate::store::snapshot::{read_header, read_state};
 use crate::store::state::State;
 
@@ -28,6 +30,8 @@ use crate::store::state::State;
 const DOWNLOADS: usize = 16;
 /// The archives of healthy groups end within this time of each other.
 const LAG_MS_MAX: u64 = 10_000;
+/// Healthy groups end a transaction within this time.
+const TXN_MS_MAX: u64 = 60_000;
 
 /// A time in RFC 3339.
 pub(crate) fn show_time(time: TimestampMs) -> String {
@@ -100,6 +104,33 @@ pub(crate) fn newest_point(catalog: &Catalog) -> anyhow::Result<TimestampMs> {
     let time = newest(catalog, false);
     ensure!(catalog.is_restorable(time), unrestorable(catalog, time, catalog.missing()));
     Ok(time)
+}
+
+/// What the logs show about the outcomes of transactions that were open at `time`.
+pub(crate) fn outcomes_after(
+    catalog: &Catalog,
+    time: TimestampMs,
+    wanted: &BTreeSet<TxnId>,
+) -> anyhow::Result<Outcomes> {
+    let times = time.saturating_sub(TXN_MS_MAX)..=time.saturating_add(TXN_MS_MAX);
+    let is_needed = |name: &SegmentName| times.contains(&name.until) && name.first < name.next;
+    let names: Vec<_> = catalog.segments().filter(is_needed).collect();
+
+    let mut outcomes = Outcomes::default();
+    let contents = download(catalog, names.iter().copied().map(ObjectName::Log), DOWNLOADS);
+    for (name, content) in names.iter().zip(contents) {
+        let path = catalog.archive.path(ObjectName::Log(*name));
+        match content.and_then(|content| segment::decode(path, *name, &content)) {
+            Ok(chunk) => {
+                for entry in &chunk.entries {
+                    outcomes.add_entry(name.timeline.group, entry, wanted);
+                }
+            }
+            Err(error) if error.is::<BadObject>() => tracing::warn!("{error}"),
+            Err(error) => return Err(error),
+        }
+    }
+    Ok(outcomes)
 }
 
 fn unrestorable(catalog: &Catalog, time: TimestampMs, mut reasons: Vec<String>) -> anyhow::Error {

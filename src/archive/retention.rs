@@ -60,7 +60,7 @@ pub(crate) fn obsolete(
     }
 
     let is_old = |name: &ObjectName| match name {
-        ObjectName::Ring { .. } => false,
+        ObjectName::Ring { .. } | ObjectName::Fence { .. } => false,
         ObjectName::Snapshot(snapshot) => snapshot.time < horizon,
         ObjectName::Part { id, .. } => *id < horizon,
         ObjectName::Log(segment) => segment.until < horizon,

@@ -11,10 +11,13 @@
 //!
 //! Each log is cut by time first. Cuts then only move back, so the result is the latest such cut.
 
+use std::collections::BTreeSet;
+
 use keyspace::effect::LogPosition;
 use sagedb_base::small::SmallMap;
 use sagedb_protocol::command::Action;
 use sagedb_protocol::log::Payload;
+use sagedb_protocol::moves::replacement::ReplaceStep;
 use sagedb_types::clock::TimestampMs;
 use sagedb_types::ids::{GroupId, Index};
 use sagedb_types::ring::topology::Topology;
@@ -32,6 +35,8 @@ pub(super) struct GroupCut {
     pub(super) offset_ms: i64,
     /// The newest topology before the cut has moved.
     pub(super) topology: Option<Topology>,
+    /// The lost groups that it had fenced by then.
+    pub(super) fenced: BTreeSet<GroupId>,
     /// Whether the group's claim is final.
     is_confirmed: bool,
     /// For each other group, the dependencies on it. Both of their indexes ascend.
@@ -67,6 +72,7 @@ impl GroupCut {
         let mut cut = Self {
             next: base.next_index(),
             topology,
+            fenced: base.replacements.fenced.clone(),
             is_confirmed: base.confirmed,
             ..Self::default()
         };
@@ -117,6 +123,7 @@ impl GroupCut {
         let new = match action {
             Action::Claim(claim) => &claim.topology,
             Action::ChangeRing(topology) => topology,
+            Action::Replace(ReplaceStep::Fence { lost, .. }) => return self.fenced.extend(lost),
             Action::Confirm { cluster } => {
                 self.is_confirmed |=
                     self.topology.as_ref().is_some_and(|ours| ours.cluster == *cluster);
@@ -129,6 +136,9 @@ impl GroupCut {
             _ => return,
         };
 
+        if new.groups.iter().any(|group| self.fenced.contains(&group.id)) {
+            return;
+        }
         let is_older = |ours: &Topology| ours.cluster == new.cluster && ours.epoch < new.epoch;
         if self.topology.as_ref().is_none_or(is_older) {
             self.topology = Some(new.clone());

@@ -13,11 +13,12 @@ pub(crate) mod cut;
 pub(crate) mod directories;
 pub(crate) mod history;
 mod overwritten;
-mod resolve;
+pub(crate) mod resolve;
 mod salvage;
 #[cfg(test)]
 mod tests;
 
+use std::collections::BTreeSet;
 use std::fs::File;
 use std::io::{BufReader, BufWriter, Seek};
 use std::sync::Arc;
@@ -29,6 +30,8 @@ use sagedb_protocol::backup::{BACKUP_FORMAT, BackupHeader};
 use sagedb_protocol::settings::Settings;
 use sagedb_types::clock::TimestampMs;
 use sagedb_types::ids::GroupId;
+use sagedb_types::item::Version;
+use sagedb_types::key::Key;
 use sagedb_types::kv::scan::Span;
 use sagedb_types::ring::topology::Topology;
 
@@ -72,7 +75,9 @@ pub(crate) struct RecoveredCluster {
     pub(crate) ownership_error: Option<anyhow::Error>,
     /// The names of the ring's groups that had no history. They count as empty.
     pub(crate) missing: Vec<String>,
-    topology: Option<Topology>,
+    /// The highest version of any key, present or deleted.
+    pub(crate) highest_version: Version,
+    pub(crate) topology: Option<Topology>,
     users: ClusterMetadata,
     settings: ClusterMetadata,
     /// The definitions of all search indexes.
@@ -83,6 +88,7 @@ pub(crate) struct RecoveredCluster {
 
 /// Where the recovery of a group has ended.
 pub(crate) struct RecoveredGroup {
+    pub(crate) id: GroupId,
     pub(crate) name: String,
     /// The time of its state; 0 without any write.
     pub(crate) clock: TimestampMs,
@@ -134,6 +140,8 @@ pub(crate) fn recover<H: GroupHistory>(
         cuts.insert(*group, cut);
     }
 
+    drop_replaced(&mut cuts);
+
     // The log of a stopped replica may end with entries that a later leader has overwritten.
     if !H::IS_COMMITTED && histories.len() > 1 {
         for (group, first) in overwritten::find(histories, options.progress)? {
@@ -171,11 +179,12 @@ pub(crate) fn recover<H: GroupHistory>(
     let mut resolution = Resolution::default();
     let mut states = Vec::new();
     let mut memory = 0;
+    let mut highest_version = 0;
     let mut groups = Vec::new();
     let mut users = ClusterMetadata::default();
     let mut settings = ClusterMetadata::default();
     let mut catalog = ClusterMetadata::default();
-    for (group, history) in histories {
+    for (group, history) in histories.iter().filter(|(group, _)| cuts.contains_key(group)) {
         let state = replay(history, cuts[group].next, options.progress)?;
         let is_old = state.level < DEPENDENCIES_LEVEL && !state.lacks_header();
         if state.group.is_some() && is_old && histories.len() > 1 {
@@ -186,7 +195,9 @@ pub(crate) fn recover<H: GroupHistory>(
         }
 
         resolution.add(*group, &state);
+        highest_version = highest_version.max(state.highest_version());
         groups.push(RecoveredGroup {
+            id: *group,
             name: history.name(),
             clock: state.clock,
             offset_ms: cuts[group].offset_ms,
@@ -213,6 +224,7 @@ pub(crate) fn recover<H: GroupHistory>(
         groups,
         ownership_error,
         missing,
+        highest_version,
         topology,
         users,
         settings,
@@ -222,10 +234,27 @@ pub(crate) fn recover<H: GroupHistory>(
     })
 }
 
+/// Leaves out the groups that another one has fenced and replaced. They may have come back, and
+/// gone on alone.
+fn drop_replaced(cuts: &mut SmallMap<GroupId, GroupCut>) {
+    let mut replaced = BTreeSet::new();
+    for GroupCut { topology, fenced, .. } in cuts.values() {
+        let has_left =
+            |id: &&GroupId| topology.as_ref().is_some_and(|ring| ring.group(**id).is_none());
+        replaced.extend(fenced.iter().filter(has_left).copied());
+    }
+    cuts.retain(|group, _| !replaced.contains(group));
+}
+
 impl RecoveredCluster {
+    /// What the groups show about open transactions and moves.
+    pub(crate) fn resolution(&mut self) -> &mut Resolution {
+        &mut self.resolution
+    }
+
     /// The number of cross-shard transactions that are rolled back, because they have no decision.
     pub(crate) fn undecided_txns(&self) -> usize {
-        self.resolution.undecided_txns()
+        self.resolution.undecided_txns().count()
     }
 
     /// Whether the users, the settings and the indexes are lost. Each group has a copy of them, in
@@ -249,9 +278,18 @@ impl RecoveredCluster {
         })
     }
 
-    /// The header for a backup of a span, as of the time `ts`. The caller adds the indexes.
-    pub(crate) fn header(&self, span: &Span, ts: TimestampMs) -> anyhow::Result<BackupHeader> {
-        let describe = |state: State| state.group_state(state.span(span).count() as u64);
+    /// The header for a backup of the wanted keys of a span, as of the time `ts`. The caller adds
+    /// the indexes.
+    pub(crate) fn header(
+        &self,
+        span: &Span,
+        is_wanted: &dyn Fn(&Key) -> bool,
+        ts: TimestampMs,
+    ) -> anyhow::Result<BackupHeader> {
+        let describe = |state: State| {
+            let keys = state.span(span).filter(|stored| is_wanted(&stored.key)).count();
+            state.group_state(keys as u64)
+        };
         let rules = self.topology.as_ref().and_then(|topology| topology.partitioner.rules());
 
         // Only a backup of all keys has the users and the settings.

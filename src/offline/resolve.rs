@@ -2,16 +2,21 @@
 //!
 //! A prepared transaction commits if its deciding group has the decision. A range that was handed
 //! over belongs to the target if that has the last part of the copy, and otherwise to the source.
+//! If the target is lost and replaced, it belongs to the replacement.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use anyhow::ensure;
-use rustc_hash::FxHashSet;
 use sagedb_base::small::SmallMap;
 use sagedb_protocol::command::{Action, RaftCommand};
 use sagedb_protocol::cross_shard::{Decision, TxnId};
+use sagedb_protocol::moves::replacement::ReplaceStep;
 use sagedb_protocol::moves::{HandedOver, MoveStep, Moves};
 use sagedb_types::ids::GroupId;
+use sagedb_types::key::Key;
+use sagedb_types::kv::write::MoveId;
+use sagedb_types::ring::hash::HashRange;
 use sagedb_types::ring::ranges::{contains, intersection, union};
 use sagedb_types::ring::topology::Claim;
 
@@ -20,36 +25,62 @@ use crate::store::state::State;
 
 /// What the groups need to know of each other.
 #[derive(Default)]
-pub(super) struct Resolution {
-    prepared: FxHashSet<TxnId>,
-    committed: FxHashSet<TxnId>,
+pub(crate) struct Resolution {
+    /// The open transactions, each with the first keys that it writes.
+    prepared: BTreeMap<TxnId, Vec<Key>>,
+    pub(crate) committed: BTreeSet<TxnId>,
+    /// The lost groups.
+    fenced: BTreeSet<GroupId>,
     claims: SmallMap<GroupId, Arc<Claim>>,
     moves: SmallMap<GroupId, Arc<Moves>>,
 }
 
 impl Resolution {
     pub(super) fn add(&mut self, group: GroupId, state: &State) {
-        let open = state.open_txns.frozen(group);
-        self.prepared.extend(open.prepared);
-        self.committed.extend(open.decided);
+        for open in state.open_txns.written_keys() {
+            self.prepared.entry(open.txn).or_default().extend(open.keys);
+        }
+        self.committed.extend(state.open_txns.frozen(group).decided);
+        self.fenced.extend(&state.replacements.fenced);
+
         let claim = state.claim.clone().filter(|_| !state.lacks_header());
         self.claims.extend(claim.map(|claim| (group, claim)));
         self.moves.extend(state.moves.clone().map(|moves| (group, moves)));
     }
 
-    pub(super) fn undecided_txns(&self) -> usize {
-        self.prepared.difference(&self.committed).count()
+    /// The transactions that are rolled back for lack of a decision, with the keys that they write.
+    pub(crate) fn undecided_txns(&self) -> impl Iterator<Item = (&TxnId, &Vec<Key>)> {
+        self.prepared.iter().filter(|(txn, _)| !self.committed.contains(txn))
+    }
+
+    /// The last move from each source that each group has completed.
+    pub(crate) fn completed_moves(&self) -> Vec<MoveId> {
+        let mut completed = Vec::new();
+        for (&target, moves) in &self.moves {
+            completed
+                .extend(moves.taken.iter().map(|taken| MoveId { target, started: taken.started }));
+        }
+        completed
+    }
+
+    /// The ranges whose keys the groups have.
+    pub(crate) fn covered(&self) -> Vec<HashRange> {
+        self.claims.keys().fold(Vec::new(), |all, group| union(&all, &self.ranges_of(*group)))
+    }
+
+    /// The ranges that a group owns once its moves have ended.
+    fn ranges_of(&self, group: GroupId) -> Vec<HashRange> {
+        let owned = self.claims.get(&group).map(|claim| claim.owned.clone()).unwrap_or_default();
+        self.incomplete_moves(group).fold(owned, |all, handed| union(&all, &handed.ranges.0))
     }
 
     /// Checks that each key has exactly one owner.
     pub(super) fn check_ownership(&self) -> anyhow::Result<()> {
         let mut covered = Vec::new();
-        for (group, claim) in &self.claims {
-            let taken_back = self.incomplete_moves(*group).map(|handed| &handed.ranges.0);
-            for ranges in taken_back.chain([&claim.owned]) {
-                ensure!(intersection(&covered, ranges).is_empty(), "two shards own the same keys");
-                covered = union(&covered, ranges);
-            }
+        for group in self.claims.keys() {
+            let ranges = self.ranges_of(*group);
+            ensure!(intersection(&covered, &ranges).is_empty(), "two shards own the same keys");
+            covered = union(&covered, &ranges);
         }
 
         // A range that ends where it begins is the whole ring.
@@ -66,7 +97,8 @@ impl Resolution {
         }
 
         for &HandedOver { target, started, .. } in self.incomplete_moves(group) {
-            let action = Action::Move(MoveStep::TakeBack { target, started });
+            // The group may have fenced the target, which is still part of this cut.
+            let action = Action::Replace(ReplaceStep::Move(MoveStep::TakeBack { target, started }));
             apply_command(&mut state, &RaftCommand { ts: 0, offset_ms: 0, action });
         }
 
@@ -82,9 +114,7 @@ impl Resolution {
     fn drop_foreign_keys(&self, state: &mut State) {
         state.claim = None;
         for (group, claim) in &self.claims {
-            let taken_back = self.incomplete_moves(*group).map(|handed| &handed.ranges.0);
-            let owned = taken_back.fold(claim.owned.clone(), |all, ranges| union(&all, ranges));
-
+            let owned = self.ranges_of(*group);
             for key in state.map.clone().keys() {
                 if contains(&owned, claim.topology.partitioner.token(&key)) {
                     set_item(state, &key, None);
@@ -98,7 +128,10 @@ impl Resolution {
         handed_over.filter(move |handed| {
             let mut taken =
                 self.moves.get(&handed.target).into_iter().flat_map(|moves| &moves.taken);
-            !taken.any(|taken| taken.source == source && taken.started == handed.started)
+            let is_replaced =
+                self.fenced.contains(&handed.target) && !self.claims.contains_key(&handed.target);
+            !is_replaced
+                && !taken.any(|taken| taken.source == source && taken.started == handed.started)
         })
     }
 }

@@ -175,7 +175,7 @@ fn balances(
 #[test]
 fn no_pair_of_truncated_logs_changes_the_total() {
     let [north, south] = transfer_and_move();
-    let mut seen = std::collections::BTreeSet::new();
+    let mut seen = BTreeSet::new();
     for north_end in SETUP..=north.chunk.entries.len() {
         for south_end in SETUP..=south.chunk.entries.len() {
             for (covered, memory_max) in [(0, 0), (0, u64::MAX), (north_end, u64::MAX)] {

@@ -2,31 +2,40 @@
 
 use std::path::PathBuf;
 
-use anyhow::ensure;
+use anyhow::{Context, ensure};
 use keyspace::redis::names;
+use sagedb_base::small::SmallMap;
 use sagedb_cli::output::{end_progress, key_count, remark};
 use sagedb_cli::progress::ProgressPrinter;
 use sagedb_cli::transfer::backup::NO_KEY_SELECTED;
 use sagedb_migrate::backup::{Renderer, catalog_within};
 use sagedb_platform::usable_memory;
-use sagedb_protocol::backup::{expiry_shift_ms, shift_expiry};
+use sagedb_protocol::backup::{OTHER_KEYS, expiry_shift_ms, shift_expiry};
 use sagedb_types::clock::{Clock, SystemClock, TimestampMs};
+use sagedb_types::http::replace::KeyRanges;
+use sagedb_types::ids::GroupId;
 use sagedb_types::key::Key;
 use sagedb_types::kv::scan::Span;
 use sagedb_types::units::show_duration;
 use sagedb_users::UserTable;
 
 use crate::archive::catalog::Catalog;
-use crate::archive::restore::{restore, show_time};
+use crate::archive::restore::{newest_point, restore, show_time};
 use crate::offline::cut::LeftOut;
+use crate::offline::directories::StoppedReplica;
 use crate::offline::history::{GroupHistory, Progress};
 use crate::offline::{RecoveredCluster, RecoveredGroup, RecoveryOptions, directories, recover};
 use crate::store::lost::Lost;
 
+const DIRECTORIES_CAVEAT: &str = "these directories can't tell whether other replicas had later \
+                                  writes, nor whether their own last writes were acknowledged";
+
 /// The keys of a recovered cluster that the user wants.
 pub(super) struct Selection {
-    cluster: RecoveredCluster,
+    pub(super) cluster: RecoveredCluster,
     span: Span,
+    /// If set, other keys are left out, too.
+    pub(super) only: Option<KeyRanges>,
     /// The time of their state.
     pub(super) time: TimestampMs,
     /// Keys and fields expire this much later, in milliseconds. By default they keep their dates.
@@ -40,7 +49,7 @@ fn options(progress: Progress<'_>) -> RecoveryOptions<'_> {
     RecoveryOptions { until: None, allows_partial: false, memory_max, progress }
 }
 
-fn show_age(time: TimestampMs) -> String {
+pub(super) fn show_age(time: TimestampMs) -> String {
     show_duration(SystemClock.now_ms().saturating_sub(time))
 }
 
@@ -57,10 +66,8 @@ fn remark_omissions(cluster: &RecoveredCluster) {
         remark("the users, the settings, the search indexes and the colocation rules are lost");
     }
 
-    for RecoveredGroup { name, left_out, is_torn, lost, .. } in &cluster.groups {
-        for line in lost.iter().flat_map(|lost| describe_loss(lost)) {
-            remark(&format!("{name}: {line}"));
-        }
+    for group @ RecoveredGroup { name, left_out, is_torn, .. } in &cluster.groups {
+        remark_corruption(group);
         if let Some(LeftOut { entries, since }) = left_out {
             remark(&format!(
                 "{name}: the writes from {} on are left out to keep transactions whole \
@@ -80,6 +87,30 @@ fn remark_omissions(cluster: &RecoveredCluster) {
         remark(&format!(
             "cross-shard transactions without a decision are rolled back: {undecided}"
         ));
+    }
+}
+
+fn remark_corruption(RecoveredGroup { name, lost, .. }: &RecoveredGroup) {
+    for line in lost.iter().flat_map(|lost| describe_loss(lost)) {
+        remark(&format!("{name}: {line}"));
+    }
+}
+
+/// Says how old the data of these replicas is, and which entries they have lost.
+fn remark_replicas(cluster: &RecoveredCluster, replicas: &SmallMap<GroupId, StoppedReplica>) {
+    for RecoveredGroup { name, clock, .. } in &cluster.groups {
+        if *clock == 0 {
+            remark(&format!("{name}: it has no writes, so its age is unknown"));
+        } else {
+            let time = show_time(*clock);
+            remark(&format!("{name}: its last write is of {time} ({} ago)", show_age(*clock)));
+        }
+    }
+    for replica in replicas.values() {
+        if let Some(first) = replica.first_lost() {
+            let name = replica.name();
+            remark(&format!("{name}: the log is corrupt, so entries from {first} on are lost"));
+        }
     }
 }
 
@@ -110,6 +141,10 @@ fn describe_loss(lost: &Lost) -> Vec<String> {
 }
 
 impl Selection {
+    fn new(cluster: RecoveredCluster, span: Span, time: TimestampMs) -> Self {
+        Self { cluster, span, only: None, time, expiry_shift_ms: None, lacks_entries: false }
+    }
+
     /// Blocks.
     pub(super) fn from_archive(
         catalog: Catalog,
@@ -124,7 +159,7 @@ impl Selection {
         end_progress();
         let (cluster, time) = restored?;
         remark_omissions(&cluster);
-        Ok(Self { cluster, span, time, expiry_shift_ms: None, lacks_entries: false })
+        Ok(Self::new(cluster, span, time))
     }
 
     pub(super) fn from_directories(
@@ -147,29 +182,74 @@ impl Selection {
             cluster.missing.join(", ")
         );
 
-        for RecoveredGroup { name, clock, .. } in &cluster.groups {
-            if *clock == 0 {
-                remark(&format!("{name}: it has no writes, so its age is unknown"));
-            } else {
-                let time = show_time(*clock);
-                remark(&format!("{name}: its last write is of {time} ({} ago)", show_age(*clock)));
-            }
-        }
-        for replica in replicas.values() {
-            if let Some(first) = replica.first_lost() {
-                let name = replica.name();
-                remark(&format!("{name}: the log is corrupt, so entries from {first} on are lost"));
-            }
-        }
+        remark_replicas(&cluster, &replicas);
         remark_omissions(&cluster);
-        remark(
-            "these directories can't tell whether other replicas had later writes, nor whether \
-             their own last writes were acknowledged",
-        );
+        remark(DIRECTORIES_CAVEAT);
 
         let time = cluster.groups.iter().map(|group| group.clock).max().unwrap_or_default();
         let lacks_entries = replicas.values().any(|replica| replica.first_lost().is_some());
-        Ok(Self { cluster, span, time, expiry_shift_ms: None, lacks_entries })
+        Ok(Self { lacks_entries, ..Self::new(cluster, span, time) })
+    }
+
+    /// The newest restore point of an archive, or else all that the `lost` shards have. Its time is
+    /// the one up to which it has all their writes. Blocks.
+    pub(super) fn for_lost_shards(
+        catalog: Catalog,
+        lost: &[GroupId],
+        allows_partial: bool,
+    ) -> anyhow::Result<Self> {
+        let until = if allows_partial {
+            catalog.end_of(lost).context("the archive has nothing of the lost shards")?
+        } else {
+            let advice = "--allow-partial takes what the lost shards have archived";
+            newest_point(&catalog).map_err(|error| anyhow::anyhow!("{error:#}; {advice}"))?
+        };
+        let restored = restore(
+            catalog,
+            RecoveryOptions {
+                until: Some(until),
+                allows_partial,
+                ..options(&ProgressPrinter::lines())
+            },
+        );
+        end_progress();
+        let (cluster, mut time) = restored?;
+
+        // A cut moves back to keep transactions whole. Any shard may have had the lost keys then.
+        for group in &cluster.groups {
+            if let Some(left_out) = group.left_out {
+                time = time.min(left_out.since.saturating_sub(1));
+            }
+            if allows_partial && lost.contains(&group.id) {
+                time = time.min(group.clock);
+            }
+        }
+        Ok(Self::new(cluster, Span::default(), time))
+    }
+
+    /// The replicas in these directories that belong to `lost` shards. Blocks.
+    pub(super) fn from_lost_replicas(
+        paths: &[PathBuf],
+        lost: &[GroupId],
+        allows_partial: bool,
+    ) -> anyhow::Result<Self> {
+        let mut replicas = directories::open(paths, allows_partial)?;
+        replicas.retain(|group, _| lost.contains(group));
+        ensure!(!replicas.is_empty(), "these directories have no replica of a lost shard");
+
+        // The remaining shards have all entries that these logs depend on.
+        let recovered = recover(
+            &replicas,
+            RecoveryOptions { allows_partial: true, ..options(&ProgressPrinter::lines()) },
+        );
+        end_progress();
+        let cluster = recovered?;
+
+        remark_replicas(&cluster, &replicas);
+        cluster.groups.iter().for_each(remark_corruption);
+        remark(DIRECTORIES_CAVEAT);
+        let time = cluster.groups.iter().map(|group| group.clock).min().unwrap_or_default();
+        Ok(Self::new(cluster, Span::default(), time))
     }
 
     /// Says which point of an archive this is.
@@ -183,7 +263,11 @@ impl Selection {
         &self,
         write: impl FnMut(&[u8]) -> anyhow::Result<()>,
     ) -> anyhow::Result<u64> {
-        let mut header = self.cluster.header(&self.span, self.time)?;
+        let is_wanted = |key: &Key| self.only.as_ref().is_none_or(|only| only.holds(key));
+        let mut header = self.cluster.header(&self.span, &is_wanted, self.time)?;
+        if !self.cluster.missing.is_empty() {
+            header.left_out.push(OTHER_KEYS.into());
+        }
         header.catalog = catalog_within(&self.cluster.catalog.text, &self.span)?;
 
         // A lost entry may have set the password.
@@ -192,7 +276,7 @@ impl Selection {
         header.users_lost |= self.lacks_entries && is_open;
 
         let total = header.groups.iter().map(|group| group.keys).sum();
-        if total == 0 {
+        if total == 0 && self.only.is_none() {
             ensure!(self.span == Span::default(), NO_KEY_SELECTED);
             remark("no keys were found; check --at");
         }
@@ -209,7 +293,7 @@ impl Selection {
                      its keys expire that much later, to keep their times to live"
                 ));
             }
-            for stored in state?.span(&self.span) {
+            for stored in state?.span(&self.span).filter(|stored| is_wanted(&stored.key)) {
                 lines.add(&stored.key, shift_expiry(stored.item(), shift_ms))?;
                 keys += u64::from(!names::is_internal(&stored.key));
                 progress.show(keys, Some(total));

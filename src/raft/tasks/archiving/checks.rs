@@ -13,6 +13,7 @@ use tokio::time::{Instant, sleep, timeout};
 use crate::archive::progress::{ArchiveOptions, report};
 use crate::archive::read_back::{Evidence, ReadBack, Viewpoint};
 use crate::raft::replica::Replica;
+use crate::raft::tasks::archiving::is_archived;
 use crate::store::datadir::marker;
 use crate::store::state::State;
 use crate::store::threads::on_thread;
@@ -129,11 +130,11 @@ async fn look_for_other_clusters(replica: &Replica, options: &ArchiveOptions, to
 /// `None` until the group is part of a ring.
 fn duty_of(replica: &Replica) -> Option<Duty> {
     let leads = replica.group.leads();
-    replica.state.read(|state| {
-        if !state.confirmed {
-            return None;
-        }
+    if !is_archived(replica) {
+        return None;
+    }
 
+    replica.state.read(|state| {
         let epoch = state.claim.as_ref()?.topology.epoch;
         let leads_in = if leads { Some(epoch) } else { None };
         Some(Duty { group: state.group.as_ref()?.0, leads_in })

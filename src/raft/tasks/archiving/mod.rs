@@ -12,6 +12,8 @@
 pub(crate) mod checks;
 mod upkeep;
 
+use std::sync::Arc;
+use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
 use anyhow::{Context, ensure};
@@ -25,7 +27,7 @@ use sagedb_types::timeouts::slow_disks::request_timeout;
 use tokio::time::{MissedTickBehavior, interval, sleep, timeout};
 
 use crate::archive::bucket::ClusterArchive;
-use crate::archive::names::{ArchiveObject, ObjectName, RINGS, SnapshotName, Timeline};
+use crate::archive::names::{ArchiveObject, FENCES, ObjectName, RINGS, SnapshotName, Timeline};
 use crate::archive::progress::{self, ArchiveOptions};
 use crate::archive::read_back::stored_ring;
 use crate::archive::segment::{self, Anchor, AppliedPosition, SegmentBuilder};
@@ -61,6 +63,8 @@ struct Archiver<'a> {
     inherited: Option<SnapshotName>,
     /// At the home group, the last epoch whose topology is known to be in the archive.
     ring: Mutex<Option<Epoch>>,
+    /// The time of the group's last fence that is known to be in the archive.
+    fence: Mutex<TimestampMs>,
 }
 
 /// Archives whenever this replica leads, until it stops.
@@ -69,7 +73,7 @@ pub(crate) async fn run(replica: Replica, options: ArchiveOptions) {
     let mut pause = ROLE_INTERVAL;
     while replica.stopping.run_until_cancelled(sleep(pause)).await.is_some() {
         pause = ROLE_INTERVAL;
-        if !replica.group.leads() || !replica.state.read(|state| state.confirmed) {
+        if !replica.group.leads() || !is_archived(&replica) {
             progress.log_error.lock().take();
             progress.upkeep_error.lock().take();
         } else if let Some(Err(error)) = Box::pin(lead(&replica, &options)).await
@@ -79,6 +83,13 @@ pub(crate) async fn run(replica: Replica, options: ArchiveOptions) {
             pause = UPLOAD_INTERVAL;
         }
     }
+}
+
+/// Whether the replica's group belongs in the archive. The replacement of a lost group does so only
+/// once it has the keys, so that no restore point lacks them.
+fn is_archived(replica: &Replica) -> bool {
+    replica.state.read(|state| state.confirmed && !state.replacements.is_restoring)
+        && !replica.is_replaced.load(Relaxed)
 }
 
 /// Archives until an error occurs. Returns `None` when this replica stops or no longer leads.
@@ -108,7 +119,7 @@ async fn lead(replica: &Replica, options: &ArchiveOptions) -> Option<anyhow::Res
 /// Runs `work`. Cancels it and returns `None` when this replica stops or no longer leads.
 async fn while_leading<T>(replica: &Replica, work: impl Future<Output = T>) -> Option<T> {
     let deposed = async {
-        while replica.group.leads() {
+        while replica.group.leads() && is_archived(replica) {
             sleep(ROLE_INTERVAL).await;
         }
     };
@@ -155,6 +166,7 @@ impl<'a> Archiver<'a> {
             end: Mutex::default(),
             inherited: None,
             ring: Mutex::default(),
+            fence: Mutex::default(),
         };
 
         let stored_end = match newest {
@@ -286,6 +298,7 @@ impl<'a> Archiver<'a> {
 
             if is_due {
                 let uploaded = async {
+                    self.upload_fence().await?;
                     // Applied entries are uploaded even if the time can't be confirmed.
                     let now = self.confirmed_time().await;
                     self.upload_log(now.as_ref().ok().copied()).await?;
@@ -344,6 +357,24 @@ impl<'a> Archiver<'a> {
             .await?;
         }
         Ok(segment)
+    }
+
+    /// Uploads which groups are lost, unless the archive has that. A restore then knows where their
+    /// logs end without reading any.
+    async fn upload_fence(&self) -> anyhow::Result<()> {
+        let replacements = self.replica.state.read(|state| Arc::clone(&state.replacements));
+        let time = replacements.fenced_at;
+        if *self.fence.lock() == time {
+            return Ok(());
+        }
+
+        let name = ObjectName::Fence { time };
+        if self.archive.list(FENCES, None).await?.iter().all(|object| object.name != name) {
+            let content = codec::encode(&(self.timeline.group, &replacements.fenced));
+            self.archive.put(name, content).await?;
+        }
+        *self.fence.lock() = time;
+        Ok(())
     }
 
     /// Whether this is the home group, and the archive may lack its topology.

@@ -178,8 +178,13 @@ impl Archiver<'_> {
 
         let claim = self.replica.state.read(|state| state.claim.clone());
         let Some(claim) = claim.filter(|claim| claim.topology.home == own) else { return Ok(()) };
-        let archived = self.archive.groups().await?.into_iter();
-        for group in archived.filter(|group| claim.topology.group(*group).is_none()) {
+
+        // A replacement archives only once it has its keys. Until then, it needs the lost group's.
+        let archived = self.archive.groups().await?;
+        if claim.topology.groups.iter().any(|group| !archived.contains(&group.id)) {
+            return Ok(());
+        }
+        for group in archived.into_iter().filter(|group| claim.topology.group(*group).is_none()) {
             let objects = self.archive.list(&group.to_string(), None).await?;
             let names = on_thread(move || obsolete(&objects, horizon, false)).await?;
             self.archive.delete(names).await?;
@@ -188,14 +193,16 @@ impl Archiver<'_> {
     }
 
     /// The first timeline of a group begins with the empty state if the log is complete. So a
-    /// group that joins the ring has no time in which it owns keys but can't be restored.
+    /// group that joins the ring has no time in which it owns keys but can't be restored. A
+    /// replacement has such a time, and its timeline must not cover it.
     pub(super) async fn first_snapshot(
         &self,
         is_first_timeline: bool,
         confirmed: TimestampMs,
     ) -> anyhow::Result<LocalSnapshot> {
         let wal = &self.replica.storage.wal;
-        if !is_first_timeline || wal.purged().is_some() {
+        let is_replacement = self.replica.state.read(|state| state.replacements.replaces.is_some());
+        if !is_first_timeline || is_replacement || wal.purged().is_some() {
             return self.take_snapshot(confirmed).await;
         }
 
