@@ -19,20 +19,20 @@ use std::time::Duration;
 use anyhow::{Context, ensure};
 use args::one_of;
 use clap::error::ErrorKind;
-use clap::{CommandFactory, FromArgMatches, Parser, Subcommand};
+use clap::{Args, CommandFactory, FromArgMatches, Parser, Subcommand};
 use sagedb_base::logs;
 use sagedb_base::planted;
 use sagedb_base::{panics, program};
 use sagedb_cli::command_line::CommandLine;
 use sagedb_cli::output::{Format, complain, usage_line};
-use sagedb_cli::{ClientCommand, LeaderMove};
+use sagedb_cli::{ClientCommand, LeaderMove, RingCommand};
 use sagedb_types::http::ReplicaStatus;
 use tracing_subscriber::Layer as _;
 use tracing_subscriber::filter::{LevelFilter, Targets};
 use tracing_subscriber::layer::SubscriberExt as _;
 use tracing_subscriber::util::SubscriberInitExt as _;
 
-use crate::cli::offline::{backup, check, dump, inspect, restore};
+use crate::cli::offline::{backup, check, dump, inspect, replace, restore};
 use crate::cli::serve::{node, redis_server};
 use crate::raft::Layout;
 
@@ -87,6 +87,7 @@ enum CliCommand {
     Coordinator(serve::CoordinatorArgs),
     #[command(flatten)]
     Client(ClientCommand),
+    Ring(RingArgs),
     Backup(backup::BackupArgs),
     Restore(restore::RestoreArgs),
     Archive(inspect::ArchiveArgs),
@@ -95,6 +96,27 @@ enum CliCommand {
     Repair(check::RepairArgs),
     Completions(reference::CompletionsArgs),
     Man(reference::ManArgs),
+}
+
+/// Grow, shrink and repair the ring of shards while it serves
+///
+/// A shard that joins takes its share of the keys from all others. A shard that leaves gives its
+/// keys to them. The ring goes on by itself if one of these commands is interrupted.
+#[derive(Args, Debug)]
+#[command(after_help = "\
+Example: a fourth shard, whose replicas run already
+  sage ring add http://m4:4101
+  sage ring status --watch")]
+struct RingArgs {
+    #[command(subcommand)]
+    command: RingSubcommand,
+}
+
+#[derive(Subcommand, Debug)]
+enum RingSubcommand {
+    #[command(flatten)]
+    Client(RingCommand),
+    Replace(replace::ReplaceArgs),
 }
 
 impl CliCommand {
@@ -106,6 +128,10 @@ impl CliCommand {
             Self::Shard(args) => args.run().await,
             Self::Coordinator(args) => args.run().await,
             Self::Client(command) => command.run(forecast).await,
+            Self::Ring(RingArgs { command: RingSubcommand::Client(command) }) => {
+                command.run().await
+            }
+            Self::Ring(RingArgs { command: RingSubcommand::Replace(args) }) => args.run().await,
             Self::Backup(args) => args.run().await,
             Self::Restore(args) => args.run().await,
             Self::Archive(args) => args.run().await,

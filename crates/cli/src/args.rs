@@ -138,7 +138,7 @@ impl RemoteArgs {
     }
 
     /// The URL of another server of the cluster, given in any form that `--url` accepts.
-    pub(crate) fn peer(&self, given: &str) -> anyhow::Result<String> {
+    pub fn peer(&self, given: &str) -> anyhow::Result<String> {
         let scheme = if self.urls()?[0].starts_with("https:") { "https://" } else { "http://" };
         url("URL", &from_redis(&with_scheme(scheme, given))?.0)
     }

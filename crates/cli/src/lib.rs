@@ -20,7 +20,8 @@ use clap::Subcommand;
 use futures::future::BoxFuture;
 
 pub use crate::admin::member::{Forecast, LeaderMove};
-use crate::admin::{cert, config, member, ring, status, user};
+pub use crate::admin::ring::RingCommand;
+use crate::admin::{cert, config, member, status, user};
 use crate::keys::{bench, lock, read, write};
 use crate::transfer::migrate;
 
@@ -45,7 +46,6 @@ pub enum ClientCommand {
     Status(status::StatusArgs),
     Member(member::MemberArgs),
     Cluster(member::ClusterArgs),
-    Ring(ring::RingArgs),
     Migrate(migrate::MigrateArgs),
     Bench(Box<bench::BenchArgs>),
     Cert(cert::CertArgs),
@@ -72,7 +72,6 @@ impl ClientCommand {
             Self::Status(args) => Box::pin(args.run()),
             Self::Member(args) => Box::pin(args.run(forecast)),
             Self::Cluster(args) => Box::pin(args.run()),
-            Self::Ring(args) => Box::pin(args.run()),
             Self::Migrate(args) => Box::pin(args.run()),
             Self::Bench(args) => Box::pin(args.run()),
             Self::Cert(args) => Box::pin(async { args.run() }),

@@ -142,6 +142,26 @@ pub fn remark(text: &str) {
     drop(writeln!(io::stderr(), "{text}"));
 }
 
+/// Whether a person can answer a question.
+pub(crate) fn can_ask() -> bool {
+    io::stdin().is_terminal() && io::stderr().is_terminal()
+}
+
+/// Fails unless the user answers a question with yes.
+pub(crate) async fn confirm(question: String) -> anyhow::Result<()> {
+    anyhow::ensure!(
+        can_ask(),
+        "nothing was changed; without a terminal, confirm with --yes. {question}"
+    );
+    let answer = tokio::task::spawn_blocking(move || {
+        write!(io::stderr(), "{question} Type yes to continue: ")?;
+        let mut answer = String::new();
+        io::stdin().read_line(&mut answer).map(|_| answer)
+    });
+    anyhow::ensure!(answer.await??.trim() == "yes", "nothing was changed");
+    Ok(())
+}
+
 /// Shows progress on stderr. On a terminal, each message replaces the last one.
 pub(crate) fn show_progress(text: &str) {
     let mut stderr = io::stderr().lock();

@@ -6,4 +6,5 @@ pub(super) mod check;
 pub(super) mod dump;
 pub(super) mod inspect;
 mod recovered;
+pub(super) mod replace;
 pub(super) mod restore;

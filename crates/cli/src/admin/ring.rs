@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use anyhow::Context;
 use clap::{Args, Subcommand};
+use futures::future::BoxFuture;
 use sagedb_client::{Client, ClientError};
 use sagedb_types::http::ring::{RingBody, RingChange, RingMove, ShardingAdvice};
 use sagedb_types::ring::colocation::ColocationRule;
@@ -18,22 +19,10 @@ use crate::output::{Format, complain, end_progress, print_line, show_progress, t
 /// The polling interval during a change.
 const PAUSE: Duration = Duration::from_millis(500);
 
-/// Grow and shrink the ring of shards while it serves
-///
-/// A shard that joins takes its share of the keys from all others. A shard that leaves gives its
-/// keys to them. The ring goes on by itself if a command is interrupted.
-#[derive(Args, Debug)]
-#[command(after_help = "\
-Example: a fourth shard, whose replicas run already
-  sage ring add http://m4:4101
-  sage ring status --watch")]
-pub struct RingArgs {
-    #[command(subcommand)]
-    command: RingCommand,
-}
-
+/// The subcommands of `sage ring` that need only a client.
+#[expect(missing_docs, reason = "clap would show them instead of the help of each command")]
 #[derive(Subcommand, Debug)]
-enum RingCommand {
+pub enum RingCommand {
     Status(RingStatusArgs),
     Add(RingAddArgs),
     Remove(RingRemoveArgs),
@@ -50,7 +39,7 @@ enum RingCommand {
 #[command(after_help = "\
 Example: each BullMQ queue in one shard
   sage ring colocate 'bull:*:'")]
-struct RingColocateArgs {
+pub struct RingColocateArgs {
     /// The pattern of the prefix
     rule: ColocationRule,
     /// Remove the rule instead
@@ -62,14 +51,14 @@ struct RingColocateArgs {
 
 /// Switch a ring of one shard from SHA-256 to Redis Cluster's slots. No key moves
 #[derive(Args, Debug)]
-struct RingUseSlotsArgs {
+pub struct RingUseSlotsArgs {
     #[command(flatten)]
     remote: RemoteArgs,
 }
 
 /// Show what each shard owns, and keys that move
 #[derive(Args, Debug)]
-struct RingStatusArgs {
+pub struct RingStatusArgs {
     /// Show the state again every second, until Ctrl-C
     #[arg(long, short)]
     watch: bool,
@@ -82,7 +71,7 @@ struct RingStatusArgs {
 /// Colocation rules can be added only while the ring has one shard. So the second shard is refused
 /// while known queue libraries have keys without a hash tag or a rule.
 #[derive(Args, Debug)]
-struct RingAddArgs {
+pub struct RingAddArgs {
     /// The URL of any replica of each new shard
     #[arg(value_name = "URL", required = true, value_delimiter = ',')]
     urls: Vec<String>,
@@ -95,7 +84,7 @@ struct RingAddArgs {
 
 /// Move all keys out of a shard, and take it out of the ring
 #[derive(Args, Debug)]
-struct RingRemoveArgs {
+pub struct RingRemoveArgs {
     /// The name of the shard
     #[arg(value_name = "NAME")]
     group: String,
@@ -103,10 +92,15 @@ struct RingRemoveArgs {
     remote: RemoteArgs,
 }
 
-impl RingArgs {
-    pub(crate) async fn run(self) -> anyhow::Result<ExitCode> {
-        let (change, remote) = match self.command {
-            RingCommand::Status(RingStatusArgs { watch: watches, remote }) => {
+impl RingCommand {
+    /// Executes the command, and prints its result.
+    pub fn run(self) -> BoxFuture<'static, anyhow::Result<ExitCode>> {
+        Box::pin(self.execute())
+    }
+
+    async fn execute(self) -> anyhow::Result<ExitCode> {
+        let (change, remote) = match self {
+            Self::Status(RingStatusArgs { watch: watches, remote }) => {
                 let client = remote.client()?;
                 let format = remote.form.output;
                 let state = || async { format.render(&client.ring().await?, show) };
@@ -116,18 +110,16 @@ impl RingArgs {
                 print_line(&state().await?)?;
                 return Ok(ExitCode::SUCCESS);
             }
-            RingCommand::Add(RingAddArgs { urls, force, remote }) => {
+            Self::Add(RingAddArgs { urls, force, remote }) => {
                 let urls = urls.iter().map(|url| remote.peer(url)).collect::<Result<_, _>>()?;
                 (RingChange::Add { urls, force }, remote)
             }
-            RingCommand::Remove(RingRemoveArgs { group, remote }) => {
-                (RingChange::Remove(group), remote)
-            }
-            RingCommand::Colocate(RingColocateArgs { rule, remove, remote }) => (
+            Self::Remove(RingRemoveArgs { group, remote }) => (RingChange::Remove(group), remote),
+            Self::Colocate(RingColocateArgs { rule, remove, remote }) => (
                 if remove { RingChange::Uncolocate(rule) } else { RingChange::Colocate(rule) },
                 remote,
             ),
-            RingCommand::UseSlots(RingUseSlotsArgs { remote }) => (RingChange::UseSlots, remote),
+            Self::UseSlots(RingUseSlotsArgs { remote }) => (RingChange::UseSlots, remote),
         };
 
         let client = remote.client()?;

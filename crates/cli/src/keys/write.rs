@@ -1,7 +1,7 @@
 //! Commands that write: `sage put`, `touch`, `incr`, `del`, `txn` and `batch`.
 
 use std::fs::File;
-use std::io::{self, IsTerminal, Read, Write};
+use std::io::{self, Read};
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 use std::time::Duration;
@@ -19,7 +19,7 @@ use sagedb_types::value::{Value, ValueError, ValueKind};
 use serde::Deserialize;
 
 use crate::args::{DatabaseArgs, OnceArgs, RemoteArgs, ScopeArgs};
-use crate::output::{Format, complain, print_json, print_line};
+use crate::output::{Format, can_ask, complain, confirm, print_json, print_line};
 
 /// Why a command failed that can't print its result.
 const NOT_SHOWN: &str = "the request was executed, but its result can't be shown";
@@ -319,7 +319,7 @@ impl DelArgs {
         );
         let prefix = self.write.database.prefix(&prefix)?;
         if self.all && !self.yes {
-            confirm(&client, &prefix).await?;
+            confirm_deletion(&client, &prefix).await?;
         }
 
         let deleted = if prefix.is_empty() {
@@ -334,18 +334,9 @@ impl DelArgs {
 }
 
 /// Fails unless the user confirms that every key with the prefix may be deleted.
-async fn confirm(client: &Client, prefix: &str) -> anyhow::Result<()> {
-    let can_ask = io::stdin().is_terminal() && io::stderr().is_terminal();
-    ensure!(can_ask, "--all deletes every key; without a terminal, confirm with --yes");
-
-    let keys = client.count(prefix).await?;
-    let answer = tokio::task::spawn_blocking(move || {
-        write!(io::stderr(), "Delete all {keys} keys? Type yes to continue: ")?;
-        let mut answer = String::new();
-        io::stdin().read_line(&mut answer).map(|_| answer)
-    });
-    ensure!(answer.await??.trim() == "yes", "nothing was deleted");
-    Ok(())
+async fn confirm_deletion(client: &Client, prefix: &str) -> anyhow::Result<()> {
+    ensure!(can_ask(), "--all deletes every key; without a terminal, confirm with --yes");
+    confirm(format!("Delete all {} keys?", client.count(prefix).await?)).await
 }
 
 /// Run several operations as one transaction

@@ -13,6 +13,7 @@ use sagedb_migrate::backup::{
     BackupInput, BackupOutput, BackupSummary, Checker, Download, STDIO, omissions,
 };
 use sagedb_protocol::backup::BackupHeader;
+use sagedb_types::http::replace::KeyRanges;
 use sagedb_types::kv::scan::Span;
 use serde::Serialize;
 use tokio::time::sleep;
@@ -206,6 +207,12 @@ impl CheckedSource {
             anyhow::Ok(Self { content: verify(&input)?, input, is_rdb })
         };
         read().with_context(|| file.display().to_string())
+    }
+
+    /// Verifies the same file again, and selects some of its keys.
+    pub fn select(&self, keys: KeyRanges) -> anyhow::Result<Self> {
+        let input = self.input.only(keys)?;
+        Ok(Self { content: verify(&input)?, input, is_rdb: self.is_rdb })
     }
 
     /// Writes recovered keys to a temporary file, and verifies that.

@@ -4,5 +4,6 @@
 pub mod backup;
 pub(crate) mod migrate;
 mod preflight;
+pub mod replace;
 pub mod restore;
 mod upload;

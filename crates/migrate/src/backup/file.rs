@@ -16,6 +16,7 @@ use sagedb_protocol::backup::{
 };
 use sagedb_protocol::settings::SettingValues;
 use sagedb_types::clock::{Clock, SystemClock};
+use sagedb_types::http::replace::KeyRanges;
 use sagedb_types::item::Item;
 use sagedb_types::key::Key;
 use sagedb_types::kv::scan::Span;
@@ -273,11 +274,19 @@ pub struct BackupInput {
     copy: Option<File>,
     /// Other keys are checked, but skipped.
     pub span: Span,
+    /// The same for keys outside of these ranges.
+    ranges: Option<KeyRanges>,
 }
 
 impl BackupInput {
     fn new(path: &Path) -> Self {
-        Self { path: path.to_owned(), copy: None, span: Span::default() }
+        Self { path: path.to_owned(), copy: None, span: Span::default(), ranges: None }
+    }
+
+    /// The same input, of which only these keys are selected.
+    pub fn only(&self, keys: KeyRanges) -> io::Result<Self> {
+        let copy = self.copy.as_ref().map(File::try_clone).transpose()?;
+        Ok(Self { copy, span: self.span.clone(), ranges: Some(keys), ..Self::new(&self.path) })
     }
 
     /// Reads an anonymous file.
@@ -370,6 +379,7 @@ pub struct Lines {
     /// Where the next line begins.
     offset: u64,
     span: Span,
+    ranges: Option<KeyRanges>,
     /// Where the next page of each incomplete collection must start.
     incomplete: BTreeMap<Key, usize>,
     pub(crate) checker: Checker,
@@ -381,7 +391,8 @@ impl Lines {
         let reader = input.open()?;
         let (line, incomplete, checker) = Default::default();
         let span = input.span.clone();
-        Ok(Self { reader, line, number: 0, offset: 0, span, incomplete, checker })
+        let ranges = input.ranges.clone();
+        Ok(Self { reader, line, number: 0, offset: 0, span, ranges, incomplete, checker })
     }
 
     /// The next line of a key; `None` at the end.
@@ -422,11 +433,15 @@ impl Lines {
                     self.incomplete.insert(key.clone(), page.to);
                 }
 
-                if let Some(value) = value.filter(|_| self.span.holds(&key)) {
+                if let Some(value) = value.filter(|_| self.selects(&key)) {
                     return Ok(Some(Line { text: &self.line[..bytes], offset, key, value }));
                 }
             }
         }
+    }
+
+    fn selects(&self, key: &Key) -> bool {
+        self.span.holds(key) && self.ranges.as_ref().is_none_or(|ranges| ranges.holds(key))
     }
 
     /// Parses the last line. Its value may be invalid only if its key is not selected.
@@ -438,7 +453,7 @@ impl Lines {
 
         let number = self.number;
         let (key, page) = parse_position(&self.line).with_context(|| format!("line {number}"))?;
-        if self.span.holds(&key) {
+        if self.selects(&key) {
             return Err(error).with_context(|| format!("line {number}, key {key:?}"));
         }
         Ok((key, page, None))

@@ -27,6 +27,8 @@ pub struct BackupSummary {
     pub header: Option<BackupHeader>,
     /// The highest version of a value that expires.
     pub expiring: Version,
+    /// The highest version of any value.
+    pub highest_version: Version,
     /// About the memory of all values that have not expired, with their keys, in bytes.
     pub memory: u64,
     /// The most memory of one of them.
@@ -104,8 +106,10 @@ impl Tally {
         let fits = earlier.is_none_or(|(first, _)| Some(first) == id);
         ensure!(fits, "the pages of key {key:?} belong to different values");
 
+        let version = line.version.unwrap_or_default();
+        summary.highest_version = summary.highest_version.max(version);
         if line.expires.is_some() {
-            summary.expiring = summary.expiring.max(line.version.unwrap_or_default());
+            summary.expiring = summary.expiring.max(version);
         }
         summary.undated += u64::from(line.ts.is_none());
         if let Some(database) = names::database_of(&key) {

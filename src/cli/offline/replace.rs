@@ -1,0 +1,325 @@
+//! `sage ring replace`: gives the ranges of lost shards to new ones, and restores their keys.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::path::{Path, PathBuf};
+use std::process::ExitCode;
+
+use anyhow::{Context, bail, ensure};
+use clap::{ArgGroup, Args};
+use keyspace::redis::names;
+use sagedb_cli::args::RemoteArgs;
+use sagedb_cli::output::{escaped, key_count, remark};
+use sagedb_cli::transfer::backup::CheckedSource;
+use sagedb_cli::transfer::replace::Replacer;
+use sagedb_protocol::backup::OTHER_KEYS;
+use sagedb_protocol::cross_shard::TxnId;
+use sagedb_types::clock::TimestampMs;
+use sagedb_types::http::replace::{EndedTxn, KeyRanges, LostShard, ReplacePlan, SourceFacts};
+use sagedb_types::kv::scan::Span;
+use sagedb_types::ring::ranges::{difference, intersection};
+use serde::Serialize;
+use tokio::task::block_in_place;
+
+use crate::archive::restore::{outcomes_after, show_time};
+use crate::cli::offline::archive::ArchiveKeyArgs;
+use crate::cli::offline::recovered::{Selection, show_age};
+
+/// Replace shards that have lost their majority for good, while the others serve
+///
+/// Stop what is left of each lost shard, and start a new, empty one. It may have the same name and
+/// addresses. Nothing changes before you have confirmed what the command prints. The lost keys get
+/// errors until all are restored. If the command is interrupted, run it again.
+#[derive(Args, Debug)]
+#[command(group = ArgGroup::new("source").required(true), after_help = "\
+Example: a new shard at the old addresses; one on other machines; and one without the old keys
+  sage ring replace m4-1 --from s3://backups/sage
+  sage ring replace m4-1=https://m7:4000 --data /var/lib/sage.old
+  sage ring replace m4-1 --without-keys")]
+pub(crate) struct ReplaceArgs {
+    /// The name of each lost shard. If the new one has other addresses, add = and one of them
+    #[arg(value_name = "NAME[=URL]", required = true)]
+    shards: Vec<String>,
+    /// Take the keys from an archive (`s3://bucket/prefix` or a directory), or from a backup file
+    #[arg(long, value_name = "SOURCE", group = "source")]
+    from: Option<PathBuf>,
+    /// Take the keys from the data directories of surviving replicas or nodes, which are stopped
+    #[arg(long, value_name = "DIR,DIR", value_delimiter = ',', group = "source")]
+    data: Vec<PathBuf>,
+    /// Abandon the keys of the lost shards
+    #[arg(long, group = "source")]
+    without_keys: bool,
+    /// Take what the source has, even if it lacks some lost keys, if files are corrupt, or if the
+    /// shards of an archive end at different times
+    #[arg(long, conflicts_with = "without_keys")]
+    allow_partial: bool,
+    /// Don't ask. You confirm that all replicas of the lost shards are stopped
+    #[arg(long)]
+    yes: bool,
+    #[command(flatten)]
+    key: ArchiveKeyArgs,
+    #[command(flatten)]
+    remote: RemoteArgs,
+}
+
+/// Where the keys come from.
+enum Source {
+    Nothing,
+    File(Box<CheckedSource>),
+    /// An archive, or data directories.
+    Recovered(Box<Selection>),
+}
+
+/// The result of the command.
+#[derive(Serialize)]
+struct Replaced {
+    /// The number of keys that were restored from the source.
+    restored: u64,
+    /// The time of the source.
+    time: Option<String>,
+    /// The keys of each transaction that was aborted.
+    aborted: Vec<Vec<String>>,
+}
+
+impl ReplaceArgs {
+    pub(crate) async fn run(self) -> anyhow::Result<ExitCode> {
+        let replacer = Replacer::new(&self.remote, self.lost_shards()?)?;
+        let Some(plan) = replacer.check().await? else {
+            remark("the replacement is complete already; nothing was changed");
+            return self.print(&Replaced { restored: 0, time: None, aborted: Vec::new() });
+        };
+
+        let mut source =
+            self.read_source(&plan, replacer.shards()).await.context("nothing was changed")?;
+        let time = source.time();
+        describe(&plan, replacer.shards(), time);
+        if !self.yes {
+            replacer.confirm().await?;
+        }
+
+        let facts = source.facts();
+        let steps = async {
+            let ended = replacer.fence(facts.clone()).await?;
+            let aborted = source.end_txns(ended, &plan.keys);
+            for keys in &aborted {
+                let keys: Vec<_> = keys.iter().map(|key| escaped(key.as_bytes())).collect();
+                remark(&format!("aborted an open transaction of the keys {}", keys.join(", ")));
+            }
+
+            let mut restored = 0;
+            let mut last = None;
+            while let Some((moving, keys)) = replacer.next_move(&facts, last).await? {
+                if let Some(mut lines) = block_in_place(|| source.lines(keys))? {
+                    restored += replacer.upload(&mut lines, moving).await?;
+                }
+                last = Some(moving);
+            }
+            anyhow::Ok(Replaced { restored, time: time.map(show_time), aborted })
+        };
+
+        let advice = "the replacement is not complete; run the same command again";
+        self.print(&steps.await.context(advice)?)
+    }
+
+    fn print(&self, replaced: &Replaced) -> anyhow::Result<ExitCode> {
+        self.remote.form.output.print(replaced, |Replaced { restored, time, .. }| match time {
+            Some(time) => format!("done: {} restored, as of {time}", key_count(*restored)),
+            None => "done".into(),
+        })?;
+        Ok(ExitCode::SUCCESS)
+    }
+
+    fn lost_shards(&self) -> anyhow::Result<Vec<LostShard>> {
+        let mut shards = Vec::new();
+        for text in &self.shards {
+            shards.push(match text.split_once('=') {
+                Some((name, url)) => {
+                    LostShard { name: name.into(), url: Some(self.remote.peer(url)?) }
+                }
+                None => LostShard { name: text.clone(), url: None },
+            });
+        }
+        Ok(shards)
+    }
+
+    /// Reads and verifies the whole source.
+    async fn read_source(&self, plan: &ReplacePlan, lost: &[LostShard]) -> anyhow::Result<Source> {
+        let mut selection = match &self.from {
+            None if self.without_keys => return Ok(Source::Nothing),
+            None => block_in_place(|| {
+                Selection::from_lost_replicas(&self.data, &plan.lost, self.allow_partial)
+            })?,
+            Some(path) => {
+                match path.to_str().filter(|text| text.contains("://") || path.is_dir()) {
+                    Some(location) => self.read_archive(location, plan).await?,
+                    None => return block_in_place(|| self.read_file(path, plan, lost)),
+                }
+            }
+        };
+
+        let topology = selection.cluster.topology.as_ref();
+        let cluster = topology.map(|topology| topology.cluster);
+        ensure!(cluster.is_none_or(|id| id == plan.cluster), "the source is of another cluster");
+
+        let covered = selection.cluster.resolution().covered();
+        let wanted = &plan.keys.ranges;
+        if !difference(wanted, &covered).is_empty() {
+            ensure!(!intersection(wanted, &covered).is_empty(), "the source has no lost key");
+            self.accept_partial("the source lacks some lost keys, which other shards had then")?;
+        }
+
+        let header = selection.cluster.header(&Span::default(), &|key| plan.keys.holds(key), 0)?;
+        remark_count(header.groups.iter().map(|group| group.keys).sum());
+        Ok(Source::Recovered(Box::new(selection)))
+    }
+
+    async fn read_archive(&self, location: &str, plan: &ReplacePlan) -> anyhow::Result<Selection> {
+        let mut catalogs = self.key.catalogs(location).await?.into_iter();
+        let catalog = catalogs.find(|catalog| catalog.archive.cluster == plan.cluster);
+        let catalog =
+            catalog.with_context(|| format!("{location} has no archive of this cluster"))?;
+
+        block_in_place(|| {
+            let mut selection =
+                Selection::for_lost_shards(catalog.clone(), &plan.lost, self.allow_partial)?;
+
+            // The other shards have gone on after that point, and may show how a transaction ended.
+            let time = selection.time;
+            let resolution = selection.cluster.resolution();
+            let undecided = resolution.undecided_txns().map(|(txn, _)| txn);
+            let wanted: BTreeSet<TxnId> = undecided.chain(&plan.in_doubt).copied().collect();
+            if !wanted.is_empty() {
+                let outcomes = outcomes_after(&catalog, time, &wanted)?;
+                resolution.committed.extend(wanted.iter().filter(|txn| outcomes.commits(txn)));
+            }
+            Ok(selection)
+        })
+    }
+
+    /// Blocks.
+    fn read_file(
+        &self,
+        path: &Path,
+        plan: &ReplacePlan,
+        lost: &[LostShard],
+    ) -> anyhow::Result<Source> {
+        let file = CheckedSource::of_file(path, Span::default())?;
+        let header = file.content.header.as_ref();
+        let Some(header) = header.filter(|header| header.cluster == Some(plan.cluster)) else {
+            bail!("{} is not a backup of this cluster", path.display());
+        };
+
+        // A backup from before a shard was added lacks its name, too, but has its keys.
+        let count = file.select(plan.keys.clone())?.content.items();
+        let is_saved =
+            |shard: &LostShard| header.groups.iter().any(|group| group.name == shard.name);
+        let is_of_other_shards = count == 0 && file.content.keys > 0 && !lost.iter().any(is_saved);
+        if is_of_other_shards || header.left_out.iter().any(|name| name == OTHER_KEYS) {
+            self.accept_partial("this backup has only some keys of the cluster")?;
+        }
+
+        remark_count(count);
+        Ok(Source::File(Box::new(file)))
+    }
+
+    /// Fails because of this problem, unless the user allows it.
+    fn accept_partial(&self, problem: &str) -> anyhow::Result<()> {
+        ensure!(self.allow_partial, "{problem}; use another source, or --allow-partial");
+        remark(problem);
+        Ok(())
+    }
+}
+
+fn remark_count(keys: u64) {
+    remark(&format!("the source has {} to restore", key_count(keys)));
+}
+
+/// Says what the replacement will do, and what it can't.
+fn describe(plan: &ReplacePlan, lost: &[LostShard], time: Option<TimestampMs>) {
+    for (old, new) in lost.iter().zip(&plan.replacements) {
+        let urls = new.urls.join(", ");
+        remark(&format!("{} is replaced by the new shard {} at {urls}", old.name, new.name));
+    }
+
+    let share = format!("{:.1}% of the keys", plan.share * 100.0);
+    remark(&match time {
+        Some(time) => {
+            let age = show_age(time);
+            format!("{share} go back to {} ({age} ago); later writes are lost", show_time(time))
+        }
+        None => format!("{share} are abandoned"),
+    });
+    remark("cross-shard transactions since then may be torn, which can't be detected");
+    remark("recent locks and idempotency keys among those keys are forgotten");
+
+    if plan.rebalances {
+        remark("the new shard has another name, so keys will move between the shards afterwards");
+    }
+    if plan.finalizes {
+        remark("this finalizes the last upgrade, so no node can go back to the previous version");
+    }
+}
+
+impl Source {
+    /// The time up to which it has all writes.
+    fn time(&self) -> Option<TimestampMs> {
+        match self {
+            Self::Nothing => None,
+            Self::File(file) => file.content.header.as_ref().map(|header| header.ts),
+            Self::Recovered(selection) => Some(selection.time),
+        }
+    }
+
+    fn facts(&mut self) -> SourceFacts {
+        match self {
+            Self::Nothing => SourceFacts::default(),
+            Self::File(file) => {
+                let groups = file.content.header.iter().flat_map(|header| &header.groups);
+                let floors = groups.map(|group| group.version_floor);
+                let highest_version = floors.fold(file.content.highest_version, u64::max);
+                SourceFacts { highest_version, ..SourceFacts::default() }
+            }
+            Self::Recovered(selection) => {
+                let highest_version = selection.cluster.highest_version;
+                let resolution = selection.cluster.resolution();
+                SourceFacts {
+                    highest_version,
+                    committed: resolution.committed.iter().copied().collect(),
+                    undecided: resolution.undecided_txns().map(|(txn, _)| *txn).collect(),
+                    completed_moves: resolution.completed_moves(),
+                }
+            }
+        }
+    }
+
+    /// Commits the source's transactions that have committed. Returns the keys of each aborted one,
+    /// in the remaining shards and among the `lost` keys.
+    fn end_txns(&mut self, ended: Vec<EndedTxn>, lost: &KeyRanges) -> Vec<Vec<String>> {
+        let (committed, aborted): (Vec<_>, Vec<_>) = ended.into_iter().partition(|txn| txn.commits);
+        let mut aborted: BTreeMap<_, _> =
+            aborted.into_iter().map(|txn| (txn.id, txn.keys)).collect();
+
+        if let Self::Recovered(selection) = self {
+            let resolution = selection.cluster.resolution();
+            resolution.committed.extend(committed.iter().map(|txn| txn.id));
+            resolution.committed.retain(|txn| !aborted.contains_key(txn));
+
+            for (txn, keys) in resolution.undecided_txns() {
+                let keys = keys.iter().filter(|key| lost.holds(key)).map(names::show);
+                aborted.entry(*txn).or_default().extend(keys);
+            }
+        }
+        aborted.into_values().filter(|keys| !keys.is_empty()).collect()
+    }
+
+    /// The lines of these keys. Blocks.
+    fn lines(&mut self, keys: KeyRanges) -> anyhow::Result<Option<CheckedSource>> {
+        Ok(match self {
+            Self::Nothing => None,
+            Self::File(file) => Some(file.select(keys)?),
+            Self::Recovered(selection) => {
+                selection.only = Some(keys);
+                Some(CheckedSource::of_lines(&|write| selection.render(write))?)
+            }
+        })
+    }
+}
