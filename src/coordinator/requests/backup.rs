@@ -38,7 +38,13 @@ pub(crate) async fn backup(
         };
         GroupBackup::prepare(span, deadline, &dispatcher.retries, candidates, dial)
     });
-    let groups = GroupBackup::start(try_join_all(ready).await?, deadline).await?;
+
+    // If the time is up, any group may fail first, so name those that are down.
+    let ready = try_join_all(ready).await.map_err(|error| match (error, active.leaderless()) {
+        (Error::Unavailable { .. }, Some(reason)) => Error::unavailable(reason),
+        (error, _) => error,
+    })?;
+    let groups = GroupBackup::start(ready, deadline).await?;
 
     // All snapshots must agree with the ring on who owns what. A key that has moved between two
     // snapshots would be in both, or in neither.

@@ -109,5 +109,5 @@ async fn a_server_that_runs_without_its_data_is_not_told_to_start() {
     args[data + 1] = "empty".into();
     lost.start_all();
 
-    until_named_once(&world, &coordinator.url, "Most disks", "without the shard's data").await;
+    until_named_once(&world, &coordinator.url, "A shard is lost", "without the shard's data").await;
 }

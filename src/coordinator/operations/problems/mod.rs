@@ -25,7 +25,7 @@ use sagedb_types::url::node_of;
 use crate::coordinator::operations::problems::nodes::{CERTIFICATE_EXPIRED, NodeReports};
 pub(super) use crate::coordinator::operations::problems::voters::has_lost_quorum;
 use crate::coordinator::operations::problems::voters::{
-    missing_voters, needed_voters, spare_voters, voters,
+    SEE_REPLACE, can_replace, missing_voters, needed_voters, spare_voters, voters,
 };
 
 /// The longest lag of a follower that is normal, in milliseconds.
@@ -36,6 +36,9 @@ const LAG_ENTRIES_MAX: u64 = 1_000;
 const STEP_DOWN_MS_MAX: u64 = 1_000;
 /// The share of the memory limit that can be used without a warning, in percent.
 const MEMORY_PERCENT_MAX: u64 = 90;
+
+/// What to do about a lost group, if none is left.
+const SEE_RESTORE: &str = "see \"Most disks are lost\" in docs/troubleshoot.md.";
 
 /// What is wrong, in a sentence, and what to do.
 type Finding = (Severity, String, String);
@@ -56,10 +59,11 @@ pub(crate) fn problems(groups: &[GroupBody], unused: &[(String, String)]) -> Vec
             found.push(Problem { id, severity, group: name.clone(), text, cure });
         };
 
-        let lost = redundancy(group, &nodes)
+        let lost = redundancy(group, groups, &nodes)
             .map(|(severity, text, cure)| (severity, text, credentials(group).unwrap_or(cure)));
         add("redundancy", name, lost);
         add("leadership", name, leadership(group));
+        add("restoring", name, restoring(group));
 
         // Without a quorum, replication stops although the disks and links are healthy.
         if !has_lost_quorum(group) {
@@ -142,7 +146,7 @@ pub(super) fn has_archive(groups: &[GroupBody]) -> bool {
 
 /// Voters that can't serve. If all of them are on nodes that are down, the problems of the nodes
 /// say enough.
-fn redundancy(group: &GroupBody, nodes: &NodeReports<'_>) -> Option<Finding> {
+fn redundancy(group: &GroupBody, groups: &[GroupBody], nodes: &NodeReports<'_>) -> Option<Finding> {
     if nodes.explain_missing_voters(group) {
         return None;
     }
@@ -169,22 +173,27 @@ fn redundancy(group: &GroupBody, nodes: &NodeReports<'_>) -> Option<Finding> {
     let Some(spare) = spare_voters(group) else {
         // This many voters must come back. Those with a replaced disk or corrupt data can't.
         let lost = down + needed_voters(group) - all;
+        let can_replace = can_replace(groups);
+        let if_lost = if can_replace { SEE_REPLACE } else { SEE_RESTORE };
+        let or_replace =
+            if can_replace { format!(" If the data is lost, {if_lost}") } else { String::new() };
         let cure = match (lost, down) {
-            _ if lost > down - replaced => "Most of its disks were replaced, so it can't serve \
-                 again. Save the keys that are left: see \"Most disks are lost\" in \
-                 docs/troubleshoot.md."
-                .to_owned(),
+            _ if lost > down - replaced => {
+                format!("Most of its disks were replaced, so it can't serve again: {if_lost}")
+            }
             _ if lost > down - replaced - corrupt => "Too many replicas have corrupt data, so the \
                  shard can't repair itself: see \"A disk is corrupt\" in docs/troubleshoot.md."
                 .to_owned(),
-            _ if lost > down - replaced - corrupt - displaced => "A server runs at its address, \
-                 but without the shard's data. Check its --data, --shards and --into. If the data \
-                 is lost, see \"Most disks are lost\" in docs/troubleshoot.md."
-                .to_owned(),
+            _ if lost > down - replaced - corrupt - displaced => format!(
+                "A server runs at its address, but without the shard's data. Check its --data, \
+                 --shards and --into. If the data is lost, {if_lost}"
+            ),
             _ if lost <= opening => "Wait until the data is loaded.".to_owned(),
-            (1, 1) => "Start it again, or repair its network.".to_owned(),
-            _ if lost == down => "Start them again, or repair their network.".to_owned(),
-            _ => format!("Start at least {lost} of them again, or repair their network."),
+            (1, 1) => format!("Start it again, or repair its network.{or_replace}"),
+            _ if lost == down => format!("Start them again, or repair their network.{or_replace}"),
+            _ => {
+                format!("Start at least {lost} of them again, or repair their network.{or_replace}")
+            }
         };
         return Some((
             Severity::Critical,
@@ -263,6 +272,17 @@ fn leadership(group: &GroupBody) -> Option<Finding> {
         "An election takes a few seconds at most. If this lasts, read the logs of the \
          replicas."
             .into(),
+    ))
+}
+
+/// The replacement of a lost group, until it has the keys.
+fn restoring(group: &GroupBody) -> Option<Finding> {
+    let leader = group.replicas.iter().find(|replica| replica.role == Role::Leader)?;
+    let lost = leader.restoring.as_ref()?;
+    Some((
+        Severity::Critical,
+        format!("The keys of the lost shard {lost} are unavailable until they are restored."),
+        format!("If `sage ring replace {lost}` is not running any more, run it again."),
     ))
 }
 

@@ -12,7 +12,7 @@ use sagedb_types::units::show_duration;
 use sagedb_types::url::node_of;
 
 use crate::coordinator::operations::problems::voters::{
-    has_lost_quorum, missing_voters, spare_voters,
+    SEE_REPLACE, can_replace, has_lost_quorum, missing_voters, spare_voters,
 };
 
 /// Part of the reason, from rustls, if the certificate of a member has expired.
@@ -73,12 +73,18 @@ impl<'a> NodeReports<'a> {
             count => format!("{count} of {} shards are", groups.len()),
         };
 
+        let mut cure =
+            "A shard recovers by itself as soon as a quorum of its nodes runs again.".to_owned();
+        if can_replace(groups) {
+            cure = format!("{cure} If their data is lost, {SEE_REPLACE}");
+        }
+
         Some(Problem {
             id: "unavailable".into(),
             severity: Severity::Critical,
             group: name.clone(),
             text: format!("{shards} unavailable, because too many nodes are down."),
-            cure: "A shard recovers by itself as soon as a quorum of its nodes runs again.".into(),
+            cure,
         })
     }
 }

@@ -217,7 +217,7 @@ fn new_disks_do_not_bring_a_lost_majority_back() {
         sentences(group).concat()
     };
     assert!(replaced(1).contains("Start at least 1 of them again"), "{}", replaced(1));
-    assert!(replaced(2).contains("Save the keys that are left"), "{}", replaced(2));
+    assert!(replaced(2).contains("Most disks are lost"), "{}", replaced(2));
 }
 
 #[test]

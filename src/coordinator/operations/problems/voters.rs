@@ -4,6 +4,15 @@ use std::collections::BTreeSet;
 
 use sagedb_types::http::{GroupBody, Unreachable};
 
+/// What to do about a lost group, if it [can be replaced](can_replace).
+pub(super) const SEE_REPLACE: &str =
+    "see `sage ring replace`, and \"A shard is lost\" in docs/troubleshoot.md.";
+
+/// Whether any group has a quorum, so that lost ones can be replaced.
+pub(super) fn can_replace(groups: &[GroupBody]) -> bool {
+    !groups.iter().all(has_lost_quorum)
+}
+
 /// The URLs of the voters, as the replica with the latest term knows them.
 pub(super) fn voters(group: &GroupBody) -> BTreeSet<&str> {
     let newest = group.replicas.iter().max_by_key(|replica| replica.term);
