@@ -5,6 +5,8 @@
 //! proposed can arrive late, several times or never. The tests explore every interleaving, up to a
 //! number of steps.
 
+mod losses;
+
 use std::collections::{BTreeSet, HashMap};
 use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
 
@@ -89,13 +91,14 @@ impl World {
             home,
             groups,
         };
-        let state = |owned| State {
+        let state = |(at, owned): (usize, _)| State {
+            group: Some((group(at), at.to_string().into())),
             applied: Some(LogId { term: 1, leader: NodeId(1), index: 0 }),
             claim: Some(Arc::new(Claim { topology: topology.clone(), owned, owner_since: 0 })),
             ..State::default()
         };
         Self {
-            groups: [everything().0, Vec::new(), Vec::new()].map(state),
+            groups: [(0, everything().0), (1, Vec::new()), (2, Vec::new())].map(state),
             drivers: [None, None, None],
             proposed: BTreeSet::new(),
             wanted: 1,
@@ -263,15 +266,16 @@ impl World {
     }
 
     /// Drives the moves without further faults, and checks that they end as wanted.
-    fn settle(mut self) {
+    fn settle(&self) {
+        let mut world = self.clone();
         for _ in 0..100 {
-            let driven = [0, 1, 2].map(|at| self.drive(at));
-            self.check();
+            let driven = [0, 1, 2].map(|at| world.drive(at));
+            world.check();
             if driven == [false; 3] {
                 break;
             }
         }
-        for (at, state) in self.groups.iter().enumerate() {
+        for (at, state) in world.groups.iter().enumerate() {
             let wanted = if at == self.wanted { everything().0 } else { Vec::new() };
             assert_eq!(owned(state), wanted, "{at}: {:?}", moves(state));
             assert!(at == self.wanted || state.map.is_empty(), "keys are left behind");
@@ -293,7 +297,7 @@ impl World {
 
 /// Visits all worlds within `depth` steps, and counts them. The search is depth-first, because the
 /// worlds of one depth don't fit into memory.
-fn explore(depth: usize, writes: u32, reassigns: u32) -> usize {
+fn explore(depth: usize, writes: u32, reassigns: u32, visit: fn(&World)) -> usize {
     // The most steps that were left at each world.
     let mut seen = HashMap::new();
     let mut stack = vec![(World::new(writes, reassigns), depth)];
@@ -302,7 +306,7 @@ fn explore(depth: usize, writes: u32, reassigns: u32) -> usize {
         for world in parent.successors() {
             let most = seen.entry(world.fingerprint()).or_insert_with(|| {
                 world.check();
-                world.clone().settle();
+                visit(&world);
                 0
             });
             if left > *most {
@@ -319,7 +323,7 @@ fn explore(depth: usize, writes: u32, reassigns: u32) -> usize {
 fn the_example_in_the_documentation_is_true() {
     let mut world = World::new(2, 0);
     let mut steps = 0;
-    for line in include_str!("../../../../crates/protocol/src/moves/mod.rs").lines() {
+    for line in include_str!("../../../../../crates/protocol/src/moves/mod.rs").lines() {
         let fields: Vec<&str> = line.split_whitespace().collect();
         let ["//!", name, index, step, ..] = fields[..] else { continue };
         let at = ["north", "south", "east"].iter().position(|group| *group == name);
@@ -368,13 +372,13 @@ fn expired_keys_that_are_moving_do_not_hold_up_others() {
 #[test]
 #[ignore = "slow"]
 fn no_order_of_steps_loses_a_write_or_has_two_owners() {
-    let worlds = explore(8, 2, 2);
+    let worlds = explore(8, 2, 2, World::settle);
     assert!(worlds > 3000, "only {worlds} worlds were visited");
 }
 
 #[test]
 #[ignore = "takes minutes"]
 fn long_run_no_longer_order_of_steps_loses_a_write_or_has_two_owners() {
-    explore(14, 1, 3);
-    explore(18, 0, 4);
+    explore(14, 1, 3, World::settle);
+    explore(18, 0, 4, World::settle);
 }
