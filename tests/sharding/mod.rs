@@ -6,6 +6,7 @@ mod cluster_ports;
 mod colocation;
 mod crowds;
 mod long_scripts;
+mod lost_shards;
 mod messages;
 mod port_kinds;
 mod quorum;

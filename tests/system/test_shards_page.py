@@ -67,6 +67,10 @@ def test_a_new_replicated_shard_survives_its_first_replica(processes, hosts):
     follow(processes, hosts["m1"], "Start a replicated shard", "A failover")
 
 
+def test_the_printed_commands_replace_a_lost_shard_of_the_quick_start(processes, hosts):
+    follow(processes, hosts["m1"], "Three shards", "Replace a lost shard")
+
+
 def test_shards_run_on_other_machines(processes, hosts):
     for block in blocks("sh", "Shards on other machines"):
         name = block.split()[2]

@@ -385,7 +385,7 @@ fn documented(page: &str, section: &str, port: u16) -> Vec<String> {
         .flat_map(|block| block.replace("\\\n", "").lines().map(String::from).collect::<Vec<_>>());
     let local = |command: String| {
         let command = command.replace("s3://backups/sage", "archive").replace(":6379", ":4000");
-        (1..=5).fold(command.replace(":4000", &format!(":{port}")), |command, host| {
+        (1..=6).fold(command.replace(":4000", &format!(":{port}")), |command, host| {
             command.replace(&format!("m{host}"), &format!("127.0.0.{host}"))
         })
     };

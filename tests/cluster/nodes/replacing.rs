@@ -4,7 +4,8 @@ use std::fs;
 
 use redis::Commands;
 
-use crate::cluster::nodes::{node, nodes};
+use crate::archive::until_archived;
+use crate::cluster::nodes::{documented, node, nodes};
 use crate::common::node::Node;
 use crate::common::until::until;
 use crate::common::world::{World, port_of, redis};
@@ -163,4 +164,57 @@ async fn a_node_founds_no_ring_of_shards_that_wait_to_join_another_one() {
         if ready.text().contains("wait to be added") { Ok(()) } else { Err(format!("{ready:?}")) }
     })
     .await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow; needs Linux: 127.0.0.2"]
+async fn the_manual_replaces_a_lost_shard_of_nodes() {
+    let mut world = World::new();
+    let first = nodes(&mut world, 1, &["--archive", "archive"]).await.remove(0);
+    let port = port_of(&first.url);
+    for key in 0..KEYS {
+        redis(&first.url).set::<_, _, ()>(key, key).expect("written");
+    }
+
+    let commands = documented("docs/troubleshoot.md", "A shard is lost", port);
+    let [start, replace] = &commands[..] else { panic!("{commands:?}") };
+    let start_nodes = || {
+        [4, 5, 6].map(|host| {
+            let data = format!("node-{host}");
+            let line = format!("{} --listen 127.0.0.{host}", start.replace("/var/lib/sage", &data));
+            let mut node = world.server(port, &line.split_whitespace().skip(1).collect::<Vec<_>>());
+            node.launch.name = data;
+            node.url = format!("http://127.0.0.{host}:{port}");
+            node.start().expect("the node can be started");
+            node
+        })
+    };
+
+    // The same command has added the shard. Its name has the port, because that is not 4000.
+    let lost = start_nodes();
+    let name = until("the new shard has its share", async || {
+        let ring = world.http.json(&format!("{}/ring", first.url)).await;
+        let is_done = ring["done"] == true && ring["groups"][1].is_object();
+        ring["groups"][0]["name"]
+            .as_str()
+            .filter(|_| is_done)
+            .map(String::from)
+            .ok_or(ring.to_string())
+    })
+    .await;
+    until_archived(&world, "archive").await;
+
+    drop(lost);
+    for host in [4, 5, 6] {
+        fs::remove_dir_all(world.directory().join(format!("node-{host}"))).expect("deleted");
+    }
+    let new = start_nodes();
+    let replace = format!("{} --yes", replace.replace("127.0.0.4-1", &name));
+    world.shell(&first.url, &replace).await.exited(0);
+
+    for node in new.iter().chain([&first]) {
+        world.until_ready(&node.url).await;
+        check_keys(node).await;
+    }
+    until_archived(&world, "archive").await;
 }
