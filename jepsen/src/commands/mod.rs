@@ -1,6 +1,7 @@
 //! The command line.
 
 mod planted;
+mod replace;
 
 use std::path::{Path, PathBuf};
 
@@ -34,6 +35,8 @@ pub(crate) enum Command {
     All(Options),
     /// Plants one bug after the other in the servers and measures how long it takes to find it.
     Planted(planted::Options),
+    /// Destroys one shard after the other under load, and replaces each from the archive.
+    Replace(replace::ReplaceOptions),
     /// Judges a stored run again.
     Check {
         /// The directory of a run, or its `history.jsonl`.
@@ -51,7 +54,7 @@ impl Command {
                     || nemeses.contains(&Nemesis::ThinLinks)
             }
             Self::All(_) => true,
-            Self::Planted(_) | Self::Check { .. } => false,
+            Self::Planted(_) | Self::Replace(_) | Self::Check { .. } => false,
         }
     }
 }
@@ -61,6 +64,7 @@ pub(crate) async fn execute(command: Command) -> Result<Verdict> {
         Command::Test(options) => Ok(run(options).await?.verdict),
         Command::All(options) => all(options).await,
         Command::Planted(options) => planted::find_all(options).await,
+        Command::Replace(options) => replace::run(options).await,
         Command::Check { run } => tokio::task::spawn_blocking(move || check(&run)).await?,
     }
 }

@@ -37,7 +37,7 @@ use crate::run::summary::{progress, say, summary};
 use crate::workload;
 use crate::workload::watcher::Watchers;
 
-const START_MAX: Duration = Duration::from_secs(60);
+pub(crate) const START_MAX: Duration = Duration::from_secs(60);
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(1);
 
 pub(crate) async fn run(options: Options) -> Result<Results> {
@@ -58,7 +58,8 @@ pub(crate) async fn run(options: Options) -> Result<Results> {
         Some(old) => Programs { usual: program::find(Some(old), SAGE)?, new: Some(program) },
         None => Programs { usual: program, new: Some(program::find(None, SAGE_PLANTED)?) },
     };
-    let folder = create_folder(&options.out, &setup)?;
+    let kind = format!("{}-{}", name_of(&setup.workload), setup.nemesis_names("+"));
+    let folder = create_folder(&options.out, &kind, setup.seed)?;
     say(&format!("{}\n{}", setup.command_line(), folder.display()));
 
     let run = interruptible(Run::start(&setup, programs, &folder)).await?;
@@ -267,17 +268,15 @@ pub(crate) async fn interrupted() -> anyhow::Error {
     anyhow::anyhow!("interrupted")
 }
 
-fn create_folder(out: &Path, setup: &Setup) -> Result<PathBuf> {
-    let workload = name_of(&setup.workload);
-    let nemesis = setup.nemesis_names("+");
-    let name = format!("{workload}-{nemesis}-{}-{}", setup.seed, SystemClock.now_ms());
+pub(crate) fn create_folder(out: &Path, kind: &str, seed: u64) -> Result<PathBuf> {
+    let name = format!("{kind}-{seed}-{}", SystemClock.now_ms());
     let folder = out.join(name);
     std::fs::create_dir_all(&folder).with_context(|| folder.display().to_string())?;
     Ok(folder.canonicalize()?)
 }
 
 /// Deletes the servers' data directories and keeps their logs.
-fn delete_data(folder: &Path) -> Result<()> {
+pub(crate) fn delete_data(folder: &Path) -> Result<()> {
     for entry in std::fs::read_dir(folder.join("servers"))? {
         let path = entry?.path();
         if path.is_dir() {
