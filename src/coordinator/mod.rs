@@ -115,6 +115,9 @@ pub struct CoordinatorOptions {
     /// The URL of a replica of each group that this coordinator adds to the ring, if the group has
     /// never been in one.
     pub joining: Vec<String>,
+    /// The one of `shards` through which those groups find the ring. If its node has no such
+    /// replica, the node's other replicas count instead.
+    pub into: Option<String>,
     /// Whether it never creates a ring, because its groups belong to one that others create.
     pub only_joins: bool,
     /// The memory limit of its process, in bytes.

@@ -212,6 +212,7 @@ impl SimNode {
                     partitioner: Some(partitioner),
                     zone: None,
                     joining: Vec::new(),
+                    into: None,
                     only_joins: false,
                     max_memory: None,
                 };

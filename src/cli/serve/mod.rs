@@ -261,6 +261,7 @@ impl CoordinatorArgs {
             partitioner: self.vnodes.map(|vnodes| Partitioner::Sha256 { vnodes }),
             zone: self.server.zone,
             joining: Vec::new(),
+            into: None,
             only_joins: false,
             max_memory: None,
         });

@@ -39,6 +39,7 @@ use sagedb_base::runtime::join_all;
 use sagedb_protocol::peer::Identity;
 use sagedb_rpc::RpcTarget;
 use sagedb_types::deadline::Deadline;
+use sagedb_types::http::members::NO_REPLICA;
 use sagedb_types::url::node_of;
 use tokio::time::{Instant, sleep, timeout};
 use tokio_util::sync::CancellationToken;
@@ -70,6 +71,8 @@ pub(crate) struct RingDiscovery {
     dispatcher: Arc<Dispatcher>,
     view: ClaimView,
     zone: Option<String>,
+    /// See [`CoordinatorOptions::into`].
+    into: Option<String>,
     round: usize,
     response_times: ResponseTimes,
     claimer: Claimer,
@@ -84,13 +87,15 @@ pub(crate) struct RingDiscovery {
 
 impl RingDiscovery {
     pub(crate) fn new(dispatcher: Arc<Dispatcher>, options: CoordinatorOptions) -> Self {
-        let CoordinatorOptions { shards, partitioner, zone, joining, only_joins, .. } = options;
+        let CoordinatorOptions { shards, partitioner, zone, joining, into, only_joins, .. } =
+            options;
         let given: Vec<String> =
             shards.iter().map(|url| url.trim_end_matches('/').to_owned()).collect();
         let own = given.iter().filter(|url| dispatcher.connections.is_here(url)).cloned().collect();
         Self {
             view: ClaimView { given, own, partitioner, only_joins, ..ClaimView::default() },
             zone,
+            into,
             round: 0,
             response_times: ResponseTimes::default(),
             claimer: Claimer::new(Arc::clone(&dispatcher)),
@@ -182,6 +187,7 @@ impl RingDiscovery {
         };
         let mut asked: BTreeSet<String> = known.into_iter().filter(is_due).collect();
         self.ask(&asked).await;
+        self.correct_into().await;
 
         // The answers may name members that were never polled.
         let mut known = self.urls(active.as_deref());
@@ -200,6 +206,23 @@ impl RingDiscovery {
         known.retain(|url| remote.get(&**url) != Some(&false));
         self.close_other_connections(known, active.as_deref());
         asked
+    }
+
+    /// Asks the node of `--into` for its shards if it lacks the expected one. It may have been
+    /// added later, or the first shard may have been replaced.
+    async fn correct_into(&mut self) {
+        let Some(into) = &self.into else { return };
+        if !matches!(self.view.answers.get(into), Some(Err(reason)) if reason.contains(NO_REPLICA))
+        {
+            return;
+        }
+
+        let replicas = self.dispatcher.replicas_at(into, Deadline::after(ASK_TIMEOUT)).await;
+        if !replicas.is_empty() && !replicas.contains(into) {
+            self.view.given.retain(|url| url != into);
+            self.view.given.extend(replicas);
+            self.into = None;
+        }
     }
 
     /// All URLs where members may be. If all members have moved and none answers, only the group

@@ -56,6 +56,7 @@ fn start(net: &Net, shards: Vec<String>) -> Coordinator {
         partitioner: None,
         zone: None,
         joining: Vec::new(),
+        into: None,
         only_joins: false,
         max_memory: None,
     };

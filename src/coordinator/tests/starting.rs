@@ -105,6 +105,7 @@ async fn a_group_without_a_leader_keeps_no_others_out_of_the_ring() {
         partitioner: None,
         zone: None,
         joining,
+        into: None,
         only_joins: false,
         max_memory: None,
     };

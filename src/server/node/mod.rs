@@ -50,6 +50,7 @@ pub(crate) fn with_node(
         partitioner: Some(Partitioner::slots(rules)),
         zone: node.zone.clone(),
         joining: Vec::new(),
+        into: None,
         // Such names are learned from peers that have `--into`.
         only_joins: into.is_none() && !shards.are_first(),
         max_memory: node.max_memory,
@@ -57,7 +58,8 @@ pub(crate) fn with_node(
     if let Some(into) = into {
         let is_replica = into.contains("/shards/");
         let replica = if is_replica { into.clone() } else { format!("{into}/shards/shard-1") };
-        coordinator.shards.push(replica);
+        coordinator.shards.push(replica.clone());
+        coordinator.into = Some(replica);
         coordinator.joining = replicas.iter().map(|replica| replica.url.clone()).collect();
     }
 

@@ -218,3 +218,21 @@ async fn the_manual_replaces_a_lost_shard_of_nodes() {
     }
     until_archived(&world, "archive").await;
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow; needs Linux: 127.0.0.2"]
+async fn new_shards_join_through_a_node_that_lacks_the_first_shard() {
+    let mut world = World::new();
+    let (first, _added) = grown_cluster(&mut world).await;
+    let port = port_of(&first.url);
+
+    let mut new =
+        node(&world, 7, port, &addresses(&[7], port), &["--into", &addresses(&[5], port)]);
+    new.start().expect("the node can be started");
+    until("the ring has a fourth shard", async || {
+        let ring = world.http.json(&format!("{}/ring", first.url)).await;
+        if ring["groups"][3].is_object() { Ok(()) } else { Err(ring.to_string()) }
+    })
+    .await;
+    check_keys(&new).await;
+}
