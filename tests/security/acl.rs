@@ -190,6 +190,7 @@ const ROUTES: &[(&str, &str, &str)] = &[
     ("POST /settings", r#"{"changes":{"leader-zones":"a"}}"#, "@admin config|set"),
     ("POST /members?remove=http://127.0.0.1:9", "", "@admin"),
     ("POST /ring?remove=none", "", "@admin"),
+    ("POST /ring/replace", r#"{"step":"copy","completed_moves":[]}"#, "@admin"),
     ("POST /time/step", "", "@admin"),
 ];
 /// The paths that every user may read. They show no keys.
