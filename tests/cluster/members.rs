@@ -149,7 +149,9 @@ async fn a_group_whose_members_have_all_moved_serves_its_data_and_forgets_the_ol
         })
         .await;
     }
-    let before = moved.status(0).await.expect("a status");
+
+    // The copies may differ, because a follower can campaign while its group is being killed.
+    let before = [moved.status(0).await, moved.status(1).await];
     for _ in 0..3 {
         old.start_all();
         old.until_ready().await;
@@ -158,7 +160,8 @@ async fn a_group_whose_members_have_all_moved_serves_its_data_and_forgets_the_ol
         world.http.put(old.url(0), "only", "old").await.expect(200);
         old.kill_all();
     }
-    for at in [0, 1] {
+    for (at, before) in before.into_iter().enumerate() {
+        let before = before.expect("a status");
         let status = moved.status(at).await.expect("a status");
         assert_ne!(status.role, Role::Leader, "{status:?}");
         assert_eq!(status.last_index, before.last_index, "it got entries from the old shard");
