@@ -68,6 +68,8 @@ async fn a_replaced_shard_that_comes_back_stops_serving_and_is_not_restored() {
     red.start_all();
     red.until_ready().await;
     world.http.put(red.url(0), &lost, "from the old shard").await.expect(200);
+    let after_fence = moment().await;
+    world.http.put(red.url(0), &lost, "from the old shard").await.expect(200);
     let old = red.status(0).await.expect("a status");
     let script =
         format!("ls archive/*/{}/log | cut -d- -f2 | tail -1", old.group.expect("a shard"));
@@ -83,6 +85,7 @@ async fn a_replaced_shard_that_comes_back_stops_serving_and_is_not_restored() {
     check_keys(url);
     until_archived(&world, "archive").await;
     assert_ne!(restored(&world, "archive").await.expect("a point")[&lost], "from the old shard");
+    restored(&world, &format!("archive --at {after_fence}")).await.expect_err("a gap");
 
     let refuses = async |url: &str| {
         let path = format!("{url}/kv?key={lost}&consistency=stale&timeout=200ms");
