@@ -146,3 +146,65 @@ async fn users_who_may_only_read_store_scripts_within_a_quota() {
     }
     assert_eq!(is_stored, [&[true; 16][..], &[false; 2]].concat());
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_script_scans_many_keys_of_several_shards_and_sees_its_own_writes() {
+    const KEYS: usize = 100_000;
+    let mut world = World::new();
+    let dev = world.start_dev(3).await;
+    let mut client = redis(&dev.url);
+    let name = |number| format!("wp:{number:06}:{}", if number % 500 == 0 { "posts" } else { "x" });
+    let pairs: Vec<_> = (0..KEYS).map(|number| (name(number), 1)).collect();
+    for chunk in pairs.chunks(1000) {
+        let () = client.mset(chunk).expect("set");
+    }
+
+    // After its first page, the script creates, deletes and renames keys ahead of its cursor.
+    let flush_group = Script::new(
+        "local cursor, deleted = '0', {}
+         repeat
+           local page = redis.call('scan', cursor, 'match', 'wp:*:posts', 'count', 100)
+           if cursor == '0' then
+             redis.call('set', 'wp:new:posts', 1)
+             redis.call('del', 'wp:099000:posts')
+             redis.call('rename', 'wp:099500:posts', 'wp:renamed:posts')
+           end
+           for _, key in ipairs(page[2]) do
+             redis.call('del', key)
+             table.insert(deleted, key)
+           end
+           cursor = page[1]
+         until cursor == '0'
+         return {deleted, redis.call('keys', 'wp:*:posts'), redis.call('dbsize')}",
+    );
+    let (deleted, left, count): (Vec<String>, Vec<String>, usize) =
+        flush_group.invoke(&mut client).expect("the script ends in time");
+
+    let mut expected: Vec<_> = (0..99_000).step_by(500).map(name).collect();
+    expected.extend(["wp:new:posts", "wp:renamed:posts"].map(String::from));
+    assert_eq!((deleted, left, count), (expected, Vec::new(), KEYS - KEYS / 500));
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_script_lists_a_key_that_it_has_seen_another_client_create() {
+    let mut world = World::new();
+    let dev = world.start_dev(3).await;
+    let mut writer = redis(&dev.url);
+    let writing = thread::spawn(move || {
+        for number in 0..300 {
+            let () = writer.set(format!("k{number}"), 1).expect("set");
+        }
+    });
+
+    // The keys are created in order, so each one that exists must be counted.
+    let script = Script::new(
+        "local before = redis.call('dbsize')
+         local found = redis.call('exists', 'k' .. before)
+         return redis.call('dbsize') - before - found",
+    );
+    let mut client = redis(&dev.url);
+    while !writing.is_finished() {
+        assert!(script.invoke::<i64>(&mut client).expect("a difference") >= 0);
+    }
+    writing.join().expect("all keys are written");
+}

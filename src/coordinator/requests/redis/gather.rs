@@ -24,6 +24,7 @@ use sagedb_types::key::Key;
 use sagedb_types::kv::scan::Span;
 use sagedb_types::time_shift::TimeShift;
 
+use crate::coordinator::requests::redis::listing::Listing;
 use crate::executor::read::check_rights;
 
 /// The most keys that one command can fetch.
@@ -33,9 +34,7 @@ const KEYS_MAX: usize = 256 * 1024;
 #[derive(Default)]
 pub(super) struct Gathered {
     pub(super) items: BTreeMap<Key, Option<Item>>,
-    /// The spans that were listed, and all their keys.
-    pub(super) spans: Vec<Span>,
-    pub(super) listed: BTreeSet<Key>,
+    pub(super) listing: Listing,
     /// How the deciding group converts dates.
     pub(super) dates: DateConversion,
     /// For each fetched key whose group has another time, the shift to that time.
@@ -177,6 +176,7 @@ impl Base for Copies<'_> {
     fn check(&self, permission: Permission<'_>) -> Result<(), CommandError> {
         check_rights(self.client.user.as_deref(), permission)?;
 
+        let listing = &self.gathered.listing;
         match permission {
             Permission::Read(key) | Permission::Write(key)
                 if !self.gathered.items.contains_key(key) =>
@@ -190,7 +190,7 @@ impl Base for Copies<'_> {
                 }
                 Ok(())
             }
-            Permission::List(span) if !self.gathered.spans.contains(span) => {
+            Permission::List(span) if !listing.covers(span) || listing.stale_in(span.clone()).next().is_some() => {
                 Err(Abort::ForeignSpan(Box::new(span.clone())).into())
             }
             _ => Ok(()),
@@ -202,8 +202,7 @@ impl Base for Copies<'_> {
     }
 
     fn keys(&self, span: Span, _: TimestampMs) -> Box<dyn Iterator<Item = (Key, bool)> + '_> {
-        let in_span = self.gathered.listed.iter().filter(move |key| span.holds(key));
-        Box::new(in_span.map(|key| (key.clone(), false)))
+        Box::new(self.gathered.listing.keys_in(span).map(|key| (key.clone(), false)))
     }
 
     // The groups assign the versions.

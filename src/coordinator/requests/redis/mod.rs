@@ -12,11 +12,13 @@
 //! memory     admits the transactions that need much of it
 //! split      a command with keys in several groups, as several commands with one key
 //! gather     or such a command on copies of its keys
+//! listing    the keys that such commands have listed
 //! ```
 //!
 //! A blocking command that has found nothing waits at its leader ([`parking`]).
 
 mod gather;
+mod listing;
 mod memory;
 mod merging;
 mod multiplexing;

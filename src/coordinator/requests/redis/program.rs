@@ -14,6 +14,7 @@
 //! A script runs in the coordinator, and each command that it calls is executed in the same way.
 
 use std::collections::BTreeSet;
+use std::mem::take;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -21,6 +22,7 @@ use bytes::Bytes;
 use keyspace::Effect;
 use keyspace::command::{Access, Run};
 use keyspace::redis::error::{Abort, CommandError};
+use keyspace::redis::names;
 use keyspace::redis::reply::Reply;
 use sagedb_base::limits::{
     CROSS_SHARD_TIME_MAX, EXECUTION_TIME_MAX, INLINE_TIME_MAX, REPLY_BYTES_MAX,
@@ -37,6 +39,7 @@ use sagedb_types::kv::scan::Span;
 use tokio::task::yield_now;
 
 use crate::coordinator::requests::redis::gather::{self, Fetched, Gathered, Try, has_hidden_keys};
+use crate::coordinator::requests::redis::listing::Listing;
 use crate::coordinator::requests::redis::memory::TxnMemory;
 use crate::coordinator::requests::redis::pushes::{Pushes, UnitIndex};
 use crate::coordinator::requests::redis::split::{self, ReplyMerge, Split};
@@ -77,6 +80,8 @@ pub(super) struct Program<'a> {
     /// The unit that is executing.
     unit: UnitIndex,
     pushes: Pushes,
+    /// What commands have listed at the current instant.
+    listing: Listing,
     /// The first unit that must wait for another transaction, if that has ended the attempt.
     pub(super) postponed: Option<UnitIndex>,
     /// Whether each unit gets steps of its own, so that a failure has a suspect.
@@ -112,6 +117,7 @@ impl<'a> Program<'a> {
             executed: 0,
             unit: 0,
             pushes: Pushes::default(),
+            listing: Listing::default(),
             postponed: None,
             is_stepwise: false,
             suspect: None,
@@ -179,7 +185,7 @@ impl<'a> Program<'a> {
         };
 
         // These units may have arrived after the transaction began, so they execute at a new time.
-        self.transaction.instant += 1;
+        self.next_instant();
 
         let mut replies = Vec::new();
         while let [first, rest @ ..] = units {
@@ -215,6 +221,12 @@ impl<'a> Program<'a> {
 
         self.executed += replies.len();
         Ok(replies)
+    }
+
+    /// Lets time advance, so that keys can expire.
+    fn next_instant(&mut self) {
+        self.transaction.instant += 1;
+        self.listing = Listing::default();
     }
 
     /// Whether all keys of a `WATCH` still have their stamps.
@@ -318,7 +330,7 @@ impl<'a> Program<'a> {
         };
 
         // Time stands still during a script, so the script gets an instant of its own.
-        self.transaction.instant += 1;
+        self.next_instant();
 
         // The script must not run before its declared keys are locked, which may take long.
         self.lock().await?;
@@ -360,7 +372,7 @@ impl<'a> Program<'a> {
                 }
                 ScriptEvent::Ended(result) => {
                     self.allows_oom = false;
-                    self.transaction.instant += 1;
+                    self.next_instant();
                     return result.map_err(TxnStop::Aborted);
                 }
             };
@@ -503,6 +515,7 @@ impl<'a> Program<'a> {
         let mut gathered = Gathered { dates: self.transaction.dates(), ..Gathered::default() };
         let mut fetched = Vec::new();
         let seed = host::seed();
+        self.listing.begin(call);
 
         // Each execution may reveal more keys. All use the same seed, to make the same choices.
         loop {
@@ -510,7 +523,8 @@ impl<'a> Program<'a> {
             let call_copy = call.clone();
             let now_us = self.transaction.now_us;
             let limit = self.time_limit;
-            let new = std::mem::take(&mut fetched);
+            let new = take(&mut fetched);
+            gathered.listing = take(&mut self.listing);
             let executed = on_thread(move || {
                 for item in new {
                     gathered.add(item);
@@ -519,10 +533,12 @@ impl<'a> Program<'a> {
             });
             let (result, returned) = executed.await.map_err(|_| TxnStop::unexpected())?;
             gathered = returned;
+            self.listing = take(&mut gathered.listing);
 
             match result.map_err(TxnStop::Aborted)? {
                 Try::NeedsKeys(keys) => fetched = self.fetch(keys, &gathered).await?,
-                Try::NeedsSpan(span) => self.list(span, &mut gathered).await?,
+                Try::NeedsSpan(span) if self.listing.covers(&span) => self.refresh(span).await?,
+                Try::NeedsSpan(span) => self.list(span).await?,
                 Try::Done(reply, effects) => {
                     self.pushes.record_keys(self.unit, call, gathered.items.keys());
 
@@ -531,6 +547,9 @@ impl<'a> Program<'a> {
                     let stamps = gathered.read_hashes(call).map(Unit::Stamp).collect();
                     self.scatter(stamps).await?;
 
+                    for effect in &effects {
+                        self.listing.invalidate(&effect.key);
+                    }
                     let grows = call.grows();
                     let effects =
                         self.by_group(effects, |effect: &Effect| vec![effect.key.clone()]);
@@ -575,21 +594,34 @@ impl<'a> Program<'a> {
         Ok(fetched)
     }
 
-    /// Adds the keys of a span to `gathered`, without their values.
-    async fn list(&mut self, span: Span, gathered: &mut Gathered) -> Result<(), TxnStop> {
+    /// Adds the keys of a span to the listing.
+    async fn list(&mut self, span: Span) -> Result<(), TxnStop> {
         let groups = self.transaction.ring.groups_of(&span).iter();
         let groups = groups.map(|group| (group.id, (BTreeSet::new(), Vec::<()>::new()))).collect();
         let allows_oom = true;
         let results = self.step(groups, |_| RedisWork::List(span.clone()), allows_oom).await?;
-        for result in results.into_values() {
-            if let WorkResult::Keys(keys) = result {
-                gathered.listed.extend(keys);
-            }
-        }
 
-        gathered.spans.push(span);
-        let bytes = gathered.listed.iter().map(|key| key.as_bytes().len() + size_of::<Key>()).sum();
-        self.memory.hold(bytes)
+        let keys = results.into_values().flat_map(|result| match result {
+            WorkResult::Keys(keys) => keys,
+            _ => Vec::new(),
+        });
+        self.listing.add(span, keys);
+        self.memory.hold(self.listing.bytes)
+    }
+
+    /// Finds out which of the stale keys in a listed span exist.
+    async fn refresh(&mut self, span: Span) -> Result<(), TxnStop> {
+        let stale: Vec<Key> = self.listing.stale_in(span).cloned().collect();
+        let probes = stale.iter().map(|key| {
+            let (database, name) = names::name(key);
+            Invocation::new(database, vec![Bytes::from("exists"), name].into())
+        });
+        let replies = self.scatter_or_abort(probes.collect()).await?;
+
+        for (key, reply) in stale.into_iter().zip(replies) {
+            self.listing.update(key, reply == Reply::Integer(1));
+        }
+        self.memory.hold(self.listing.bytes)
     }
 
     /// Executes the writes that one command was split into. If one fails, the others can't be
@@ -617,6 +649,10 @@ impl<'a> Program<'a> {
     async fn scatter(&mut self, units: Vec<Unit>) -> Result<Vec<Reply>, TxnStop> {
         self.needs_recheck =
             self.needs_recheck || units.iter().flat_map(Unit::calls).any(Invocation::may_publish);
+
+        for unit in units.iter().filter(|unit| unit.access() > Access::Read) {
+            unit.keys().iter().for_each(|key| self.listing.invalidate(key));
+        }
 
         let order: Vec<GroupId> = units.iter().map(|unit| self.group_of(&unit.keys())).collect();
         let groups = self.by_group(units, Unit::keys);
