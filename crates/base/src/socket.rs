@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use parking_lot::{MappedMutexGuard, Mutex, MutexGuard};
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
-use rustix::fd::AsFd;
+use rustix::fd::{AsFd, AsRawFd};
 use rustix::fs::fstat;
 use rustix::io::{ioctl_fionread, read, retry_on_intr};
 use rustix::net::sockopt;
@@ -200,6 +200,11 @@ impl SocketProbe {
     pub fn is_open(&self) -> bool {
         let has_ended = self.with(|socket| Some(has_event(socket.stream.as_ref()?, PEER_CLOSED)));
         self.0.is_none() || has_ended == Some(false)
+    }
+
+    /// The file descriptor of the socket, while it is open.
+    pub fn descriptor(&self) -> Option<i32> {
+        self.with(|socket| Some(socket.stream.as_ref()?.as_raw_fd()))
     }
 
     /// The number of bytes that wait in the kernel.

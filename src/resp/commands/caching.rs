@@ -33,7 +33,7 @@ pub(super) struct Caching {
     flags: Vec<&'static str>,
     prefixes: Vec<Bytes>,
     /// The client that gets the invalidations.
-    redirect: Option<u64>,
+    pub(super) redirect: Option<u64>,
     /// Whether the last command was `CLIENT CACHING`.
     is_exception: bool,
     /// Whether the current batch of commands may have changed keys.
@@ -140,7 +140,7 @@ impl Client {
             Some(id) => Some((id, self.redirect_target(id).await?.invalidations)),
             None => None,
         };
-        new.check(self.caching.as_ref())?;
+        new.check(self.caching.as_deref())?;
 
         // `BCAST` without a prefix covers all keys. Otherwise, new prefixes add to the old ones.
         if new.has("bcast") && new.prefixes.is_empty() {
@@ -161,7 +161,7 @@ impl Client {
             own_writes: new.has("noloop").then(OwnWrites::default),
         };
         server.broker.tracking.set(self.about.id, Some(tracker));
-        self.caching = Some(new);
+        self.caching = Some(Box::new(new));
 
         // The client may cache keys only once this port follows their changes.
         let followed = server.broker.follow(&server.kv, RelaySource::Keys, self.deadline).await;

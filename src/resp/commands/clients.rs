@@ -24,7 +24,7 @@ use crate::resp::advertising::ClientEndpoint;
 use crate::resp::call::LocalCall;
 use crate::resp::commands::Client;
 use crate::resp::pubsub::{Invalidations, Subscriber};
-use crate::resp::session::Change;
+use crate::resp::session::{Change, TransactionSize};
 
 /// The longest name of a client, in bytes.
 const NAME_BYTES_MAX: usize = 256;
@@ -61,12 +61,16 @@ pub(in crate::resp) struct ClientInfo {
     pub(super) protocol: Protocol,
     pub(in crate::resp) is_subscribed: bool,
     pub(in crate::resp) is_tracking: bool,
+    /// The client that gets this one's invalidations, if it is another one.
+    pub(super) redirect: Option<u64>,
     /// Set while the client is blocked. Unblocks it with a reply.
     pub(in crate::resp) unblock: Option<mpsc::Sender<Reply>>,
     /// The invalidations for this client's cache, or for clients that redirect to this one.
     pub(super) invalidations: Arc<Invalidations>,
     /// The last command, and when it came. Clones share it, so that a command locks no table.
     pub(super) last_command: Arc<Mutex<Option<(&'static str, Instant)>>>,
+    /// Clones share this, too.
+    pub(super) transaction: Arc<Mutex<TransactionSize>>,
     pub(super) connected: Instant,
     /// Closes the connection.
     pub(in crate::resp) closing: CancellationToken,
@@ -89,9 +93,11 @@ impl ClientInfo {
             protocol: Protocol::default(),
             is_subscribed: false,
             is_tracking: false,
+            redirect: None,
             unblock: None,
             invalidations: Arc::default(),
             last_command: Arc::default(),
+            transaction: Arc::default(),
             connected: now,
             closing: CancellationToken::new(),
             may_be_silent,
@@ -120,33 +126,45 @@ impl ClientInfo {
     }
 }
 
+/// The fields of Redis 7.4, in its order. Parsers require them, so the sizes of buffers are listed
+/// although they are not measured for each client.
 impl fmt::Display for ClientInfo {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Self { id, name, library, database, .. } = self;
+        let Self { id, database, .. } = self;
+        let ClientEndpoint { remote, local, .. } = self.endpoint;
+        let fd = self.endpoint.probe.descriptor().unwrap_or(-1);
+        let name = String::from_utf8_lossy(&self.name);
+        write!(f, "id={id} addr={remote} laddr={local} fd={fd} name={name} ")?;
+
         let (command, active) = self.last_command.lock().unwrap_or(("NULL", self.connected));
-        let ClientEndpoint { remote: address, local, .. } = self.endpoint;
         let age = self.connected.elapsed().as_secs();
         let idle = active.elapsed().as_secs();
-        let flags = if self.unblock.is_some() {
-            'b'
-        } else if self.is_subscribed {
-            'P'
-        } else if self.is_tracking {
-            't'
-        } else {
-            'N'
-        };
+        let TransactionSize { commands, bytes, watched_keys } = *self.transaction.lock();
+        let flags = [
+            (self.is_monitor, 'O'),
+            (self.is_subscribed, 'P'),
+            (commands.is_some(), 'x'),
+            (self.unblock.is_some(), 'b'),
+            (self.is_tracking, 't'),
+        ];
+        let flags: String =
+            flags.iter().filter(|(is_set, _)| *is_set).map(|(_, flag)| flag).collect();
+        let flags = if flags.is_empty() { "N" } else { &flags };
+        write!(f, "age={age} idle={idle} flags={flags} db={database} ")?;
 
-        let name = String::from_utf8_lossy(name);
-        let version = String::from_utf8_lossy(&library[1]);
-        let library = String::from_utf8_lossy(&library[0]);
+        let counts = self.subscriber.upgrade().map(|subscriber| subscriber.counts());
+        let [channels, patterns, sharded] = counts.unwrap_or_default();
+        let queued = commands.map_or(-1, usize::cast_signed);
+        write!(f, "sub={channels} psub={patterns} ssub={sharded} ")?;
+        write!(f, "multi={queued} watch={watched_keys} qbuf=0 qbuf-free=0 argv-mem=0 ")?;
+        write!(f, "multi-mem={bytes} rbs=0 rbp=0 obl=0 oll=0 omem=0 tot-mem=0 events=r ")?;
+
         let user = self.user_name();
+        let redirect = if self.is_tracking { self.redirect.unwrap_or(0).cast_signed() } else { -1 };
         let resp = if self.protocol == Protocol::Resp3 { 3 } else { 2 };
-
-        writeln!(
-            f,
-            "id={id} addr={address} laddr={local} name={name} age={age} idle={idle} flags={flags} db={database} cmd={command} user={user} lib-name={library} lib-ver={version} resp={resp}"
-        )
+        let [library, version] = self.library.each_ref().map(|text| String::from_utf8_lossy(text));
+        write!(f, "cmd={command} user={user} redir={redirect} resp={resp} ")?;
+        writeln!(f, "lib-name={library} lib-ver={version}")
     }
 }
 

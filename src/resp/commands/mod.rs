@@ -43,7 +43,7 @@ use crate::resp::advertising::ClientEndpoint;
 use crate::resp::call::LocalCall;
 use crate::resp::other_nodes::Gathered;
 use crate::resp::pubsub::Subscriber;
-use crate::resp::session::{Change, Context, NodeView, Notice, Position};
+use crate::resp::session::{Change, Context, NodeView, Notice, Position, TransactionSize};
 use crate::resp::{RespServer, reference};
 
 pub(super) use self::blocking::BlockSignals;
@@ -82,8 +82,8 @@ pub(super) struct Client {
     pipeline: Pipeline,
     /// Once the connection should be closed, when its `WAIT` and `WAITAOF` stop counting.
     counts_until: OnceLock<tokio::time::Instant>,
-    /// Set while the client has enabled tracking.
-    caching: Option<Caching>,
+    /// Set while the client has enabled tracking. Boxed, so that other connections stay small.
+    caching: Option<Box<Caching>>,
     /// The replica of a cluster port, as of this batch.
     pub(super) shard: Option<LocalShard>,
     /// Whether a cluster port has forwarded any of its commands.
@@ -161,6 +161,11 @@ impl Client {
         if previous.is_none() {
             self.publish_info();
         }
+    }
+
+    /// Publishes the size of the session's transaction for `CLIENT LIST`.
+    pub(super) fn record_transaction(&self, size: TransactionSize) {
+        *self.about.transaction.lock() = size;
     }
 
     /// Tells the session about the node and the client.
@@ -273,6 +278,7 @@ impl Client {
             subscriber: Arc::downgrade(&self.subscriber),
             is_subscribed: self.is_subscribed(),
             is_tracking: self.caching.is_some(),
+            redirect: self.caching.as_ref().and_then(|caching| caching.redirect),
             ..self.about.clone()
         }
     }

@@ -275,7 +275,10 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Driver<S> {
                 Some(Action::Run(_)) if self.presence().has_left() => {
                     Input::Done(Err(self.drop_error()), Vec::new())
                 }
-                Some(Action::Run(request)) => Box::pin(self.request(request)).await?,
+                Some(Action::Run(request)) => {
+                    self.client.record_transaction(self.session.transaction_size());
+                    Box::pin(self.request(request)).await?
+                }
                 Some(Action::Close(disconnect)) => return Ok(Some(disconnect)),
                 None => break,
             };
@@ -287,6 +290,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Driver<S> {
             }
         }
 
+        self.client.record_transaction(self.session.transaction_size());
         if !self.link.socket.has_input() {
             self.presence().record_answered();
         }

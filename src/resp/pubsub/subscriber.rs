@@ -79,6 +79,12 @@ impl Subscriber {
         }
     }
 
+    /// The numbers of channels, of patterns, and of sharded channels.
+    pub(in crate::resp) fn counts(&self) -> [usize; 3] {
+        let state = self.state.lock();
+        [state.channels.len(), state.patterns.len(), state.sharded.len()]
+    }
+
     /// Whether the inbox can have messages.
     pub(in crate::resp) fn has_subscribed(&self) -> bool {
         self.has_subscribed.load(Relaxed)

@@ -50,6 +50,7 @@ use self::pipelining::Pipelining;
 use self::redirects::Redirects;
 use self::refuse::{Cause, Refusal};
 use self::replies::Replies;
+pub(super) use self::transaction::TransactionSize;
 use self::transaction::{Committing, Queue, Watch};
 pub(super) use self::writes::{call_may_write, command_has_effect, command_may_write};
 use crate::backend::LocalShard;

@@ -77,6 +77,16 @@ pub(super) struct Watch {
     has_failed: bool,
 }
 
+/// The size of a connection's transaction, for `CLIENT LIST`.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+pub(in crate::resp) struct TransactionSize {
+    /// The number of commands since `MULTI`; `None` outside a transaction.
+    pub(in crate::resp) commands: Option<usize>,
+    /// The memory of those commands.
+    pub(in crate::resp) bytes: usize,
+    pub(in crate::resp) watched_keys: usize,
+}
+
 /// A transaction after `EXEC`.
 pub(super) struct Committing {
     /// The commands without a reply.
@@ -182,6 +192,14 @@ impl Committing {
 }
 
 impl Session {
+    pub(in crate::resp) fn transaction_size(&self) -> TransactionSize {
+        TransactionSize {
+            commands: self.queue.as_ref().map(|queue| queue.commands.len()),
+            bytes: self.queue.as_ref().map_or(0, |queue| queue.bytes),
+            watched_keys: self.watch.stamps.len(),
+        }
+    }
+
     /// Checks that a command which the session keeps fits into memory.
     pub(super) fn check_memory(&self, command: &Command, args: &[Bytes]) -> Verdict {
         let (held, more) = match &self.queue {

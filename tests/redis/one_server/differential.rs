@@ -231,7 +231,7 @@ fn normalize(command: &str, reply: &str) -> Vec<String> {
 }
 
 fn comparable_fields(line: &str) -> String {
-    let names = ["name=", "flags=", "db=", "user=", "resp="];
+    let names = ["name=", "flags=", "db=", "sub=", "psub=", "ssub=", "multi=", "user=", "resp="];
     let fields = line.split(' ').filter(|field| names.iter().any(|name| field.starts_with(name)));
     sorted(fields.map(String::from)).join(" ")
 }

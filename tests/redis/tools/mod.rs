@@ -1,6 +1,7 @@
 //! What tools and client libraries need besides data: discovery, statistics, functions, and
 //! invalidations for their caches.
 
+mod monitoring;
 mod options;
 mod sentinel;
 

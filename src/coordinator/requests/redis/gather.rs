@@ -190,7 +190,9 @@ impl Base for Copies<'_> {
                 }
                 Ok(())
             }
-            Permission::List(span) if !listing.covers(span) || listing.stale_in(span.clone()).next().is_some() => {
+            Permission::List(span)
+                if !listing.covers(span) || listing.stale_in(span.clone()).next().is_some() =>
+            {
                 Err(Abort::ForeignSpan(Box::new(span.clone())).into())
             }
             _ => Ok(()),
