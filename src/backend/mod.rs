@@ -54,7 +54,7 @@ use crate::watch::{Watch, Watcher};
 pub use backup::GroupBackup;
 pub use counters::RouterCounters;
 pub use limiter::ConcurrencyLimit;
-pub use options::{LoadStage, Options};
+pub use options::{LoadStage, Options, ProcessStatistics};
 pub use output::OutputBuffers;
 pub(crate) use output::{OutputGuard, ReplyReader, Reservation};
 pub use pool::Pool;

@@ -49,6 +49,25 @@ pub struct Options {
     pub load_stage: Arc<dyn Fn() -> LoadStage + Send + Sync>,
     /// How much of its data each replica of the process has loaded, by the replica's URL.
     pub load_meters: Arc<BTreeMap<String, LoadMeter>>,
+    /// Reads the current figures of the process.
+    pub statistics: Arc<dyn Fn() -> ProcessStatistics + Send + Sync>,
+}
+
+/// The connections of a process on all its ports, and the disks of all its replicas.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct ProcessStatistics {
+    /// The most connections of clients, over both protocols.
+    pub clients_max: usize,
+    /// How often a client was refused at that limit.
+    pub rejected_clients: u64,
+    /// Whether a replica refuses values, because its disk is nearly full.
+    pub has_full_disk: bool,
+    /// Whether a replica writes a snapshot, or still owes one that a client has requested.
+    pub is_taking_snapshot: bool,
+    /// The size of the newest snapshots, in bytes.
+    pub snapshot_bytes: u64,
+    /// The size of the logs, in bytes.
+    pub log_bytes: u64,
 }
 
 /// How far a process is with its start.
@@ -80,6 +99,7 @@ impl Default for Options {
             incomplete: Arc::new(|| None),
             load_stage: Arc::new(|| LoadStage::Done),
             load_meters: Arc::default(),
+            statistics: Arc::new(ProcessStatistics::default),
         }
     }
 }

@@ -306,6 +306,7 @@ impl RespServer {
 
     fn server_fields(&self, endpoint: Option<&ClientEndpoint>) -> InfoFields {
         let uptime = self.node.started.elapsed().as_secs();
+        let main_port = self.node.advertising.options.main_port;
         fields![
             "redis_version": REDIS_VERSION,
             // Parsers expect it. As in a Redis release, it is not known.
@@ -317,6 +318,7 @@ impl RespServer {
             "arch_bits": usize::BITS,
             "process_id": std::process::id(),
             "run_id": self.run_id,
+            "tcp_port": endpoint.map_or(main_port, |endpoint| endpoint.local.port()),
             "uptime_in_seconds": uptime,
             "uptime_in_days": uptime / (24 * 60 * 60),
             "availability_zone": self.node.advertising.options.zone.as_deref().unwrap_or_default(),
@@ -357,6 +359,7 @@ impl RespServer {
         let clients = self.clients.lock();
         fields![
             "connected_clients": clients.len(),
+            "maxclients": (self.options.statistics)().clients_max,
             "blocked_clients": clients.values().filter(|client| client.unblock.is_some()).count(),
             "pubsub_clients": clients.values().filter(|client| client.is_subscribed).count(),
             "tracking_clients": clients.values().filter(|client| client.is_tracking).count(),
@@ -413,7 +416,21 @@ impl RespServer {
             total += step.total_bytes;
         }
 
-        let mut fields = fields!["loading": u8::from(self.is_loading()), "aof_enabled": 1];
+        // The logs and snapshots of the replicas are the append-only file. A replica that meets any
+        // other error of its disk ends the process.
+        let disks = (self.options.statistics)();
+        let status = if disks.has_full_disk { "err" } else { "ok" };
+        let mut fields = fields![
+            "loading": u8::from(self.is_loading()),
+            "aof_enabled": 1,
+            "aof_rewrite_in_progress": u8::from(disks.is_taking_snapshot),
+            "aof_rewrite_scheduled": 0,
+            "aof_last_bgrewrite_status": status,
+            "aof_last_write_status": status,
+            "aof_current_size": disks.snapshot_bytes + disks.log_bytes,
+            "aof_base_size": disks.snapshot_bytes,
+            "aof_delayed_fsync": 0,
+        ];
         if let Some(hundredths) = (done * 10_000).checked_div(total) {
             fields.extend(fields![
                 "loading_total_bytes": total,
@@ -443,6 +460,7 @@ impl RespServer {
             "total_connections_received": self.last_client.load(Relaxed),
             "total_commands_processed": commands,
             "instantaneous_ops_per_sec": rate.unwrap_or(0),
+            "rejected_connections": (self.options.statistics)().rejected_clients,
             "total_error_replies": errors,
             "acl_access_denied_auth": denied[DenialReason::Auth as usize],
             "acl_access_denied_cmd": denied[DenialReason::Command as usize],

@@ -17,6 +17,7 @@ mod peer_router;
 mod refusal;
 mod sampler;
 mod site;
+mod statistics;
 mod traffic;
 mod unsent;
 
@@ -269,6 +270,8 @@ impl RunningServer {
 
             let mut api = port.api.clone();
             api.search = Some(start_search(&coordinator, &options.replicas, &stopping));
+            let local = slots.clone();
+            api.statistics = Arc::new(move || statistics::collect(&local));
             add_health_checks(&mut api, &coordinator, slots.clone(), &options.replicas);
 
             let redis = RespServer::new(&coordinator, &api, advertising, &port.dialer);

@@ -147,12 +147,13 @@ impl Client {
                 "cluster-enabled",
                 if self.about.endpoint.replica.is_some() { "yes" } else { "no" }.into(),
             ),
+            ("maxclients", (server.options.statistics)().clients_max.to_string()),
             ("maxmemory", server.kv.memory(None).max.to_string()),
             ("proto-max-bulk-len", server.options.max_value_bytes.to_string()),
         ];
-        let given = |name| Some((name, server.options.parameters.get(name)?.to_string()));
-        let limits = ["maxclients", "timeout"].into_iter().filter_map(given);
-        constants.chain(limits).chain(variables).chain(cluster).collect()
+        let timeout = server.options.parameters.get("timeout");
+        let timeout = timeout.map(|seconds| ("timeout", seconds.to_string()));
+        constants.chain(timeout).chain(variables).chain(cluster).collect()
     }
 
     /// `CONFIG SET`. An invalid argument or a missing right changes nothing. The changes that can

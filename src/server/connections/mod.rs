@@ -15,7 +15,7 @@
 
 pub(super) mod open_files;
 
-use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
@@ -53,6 +53,8 @@ pub(super) struct ConnectionLimiter {
     redis: Arc<()>,
     /// The most peers of one replica.
     peers_max: usize,
+    /// How often a connection has found no client slot.
+    rejected: AtomicU64,
 }
 
 /// A fixed number of connection slots.
@@ -96,7 +98,13 @@ impl ConnectionLimiter {
     fn new(Shares { clients, new, peers }: Shares) -> Arc<Self> {
         let http = SlotPool::new(clients + new);
         let clients = SlotPool::new(clients);
-        Arc::new(Self { http, clients, redis: Arc::default(), peers_max: peers })
+        Arc::new(Self {
+            http,
+            clients,
+            redis: Arc::default(),
+            peers_max: peers,
+            rejected: 0.into(),
+        })
     }
 
     /// The connections of this process.
@@ -114,6 +122,11 @@ impl ConnectionLimiter {
     /// The most connections of clients.
     pub(super) fn clients_max(&self) -> usize {
         self.clients.max
+    }
+
+    /// How often a client was refused, because all slots were taken.
+    pub(super) fn rejected(&self) -> u64 {
+        self.rejected.load(Relaxed)
     }
 
     /// The number of clients, and of new connections.
@@ -209,7 +222,10 @@ impl ConnectionState {
     /// Acquires a client slot, evicting an idle client if necessary. Returns `false` if there is
     /// none.
     pub(super) async fn become_client(&self) -> bool {
-        let Some(slot) = self.all.clients.take().await else { return false };
+        let Some(slot) = self.all.clients.take().await else {
+            self.all.rejected.fetch_add(1, Relaxed);
+            return false;
+        };
         self.client.set(slot).is_ok()
     }
 

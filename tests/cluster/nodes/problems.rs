@@ -2,10 +2,12 @@
 
 use std::fs;
 
+use redis::cmd;
+
 use crate::cluster::nodes::nodes;
 use crate::common::browser::Browser;
 use crate::common::until::until;
-use crate::common::world::World;
+use crate::common::world::{World, redis};
 use crate::redis::overload::build_disk_faults;
 
 /// Waits until `sage status` has exactly one line with `topic`, and that line has `text`.
@@ -48,6 +50,10 @@ async fn a_slow_or_nearly_full_disk_is_named_once() {
     nodes[1].start().expect("the node can be started");
     let full = format!("The disk of {} is nearly full", nodes[1].url);
     until_named_once(&world, &asked, "nearly full", &full).await;
+    for (node, status) in [(&nodes[0], "ok"), (&nodes[1], "err")] {
+        let info = cmd("INFO").query::<String>(&mut redis(&node.url)).expect("INFO replies");
+        assert!(info.contains(&format!("aof_last_write_status:{status}")), "{info}");
+    }
 
     let browser = Browser::start(&mut world).await;
     browser.open(&asked).await;

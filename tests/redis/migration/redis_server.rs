@@ -136,6 +136,14 @@ async fn maxclients_limits_the_clients() {
         reply => Err(reply),
     })
     .await;
+
+    let info = until("INFO replies", async || match connect(&node.url).call("INFO") {
+        reply if reply == "ERR" => Err(reply),
+        info => Ok(info),
+    })
+    .await;
+    assert!(info.contains("maxclients:4\r"), "{info}");
+    assert!(info.contains("rejected_connections:") && !info.contains("rejected_connections:0"));
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -1,7 +1,11 @@
 //! The fields that client libraries, exporters and alert rules read.
 
+use redis::{InfoDict, cmd};
+
+use super::until_reply;
 use crate::common::resp::connect;
-use crate::common::world::World;
+use crate::common::until::until;
+use crate::common::world::{World, port_of, redis};
 use crate::redis::migration::start_redis;
 
 #[tokio::test(flavor = "multi_thread")]
@@ -11,7 +15,7 @@ async fn client_list_has_the_fields_and_the_values_of_redis() {
     const ONLY_PARSED: &str =
         "id fd age idle qbuf qbuf-free argv-mem multi-mem obl oll omem tot-mem";
     let mut world = World::new();
-    let redis = start_redis(&mut world, &[]).await;
+    let oracle = start_redis(&mut world, &[]).await;
     let dev = world.start_dev(1).await;
 
     for commands in [
@@ -22,7 +26,7 @@ async fn client_list_has_the_fields_and_the_values_of_redis() {
         &["HELLO 3", "CLIENT TRACKING ON"],
         &["MONITOR"],
     ] {
-        let [ours, theirs] = [&dev.url, &redis.url].map(|url| {
+        let [ours, theirs] = [&dev.url, &oracle.url].map(|url| {
             let mut client = connect(url);
             let id = client.call("CLIENT ID");
             for command in commands {
@@ -43,4 +47,34 @@ async fn client_list_has_the_fields_and_the_values_of_redis() {
         });
         assert_eq!(ours, theirs, "{commands:?}");
     }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn info_reports_the_port_the_limit_of_clients_and_the_state_of_the_log() {
+    let mut world = World::new();
+    let dev = world.start_dev(2).await;
+    let field = |name: &str| {
+        let info: InfoDict = cmd("INFO").query(&mut redis(&dev.url)).expect("INFO replies");
+        info.get::<String>(name).unwrap_or_else(|| panic!("{name} is missing"))
+    };
+
+    let mut client = connect(&dev.url);
+    assert_eq!(field("tcp_port"), port_of(&dev.url).to_string());
+    assert_eq!(
+        client.call("CONFIG GET maxclients"),
+        format!("[maxclients {}]", field("maxclients"))
+    );
+    assert_eq!(field("rejected_connections"), "0");
+    assert_eq!([field("aof_last_write_status"), field("aof_last_bgrewrite_status")], ["ok", "ok"]);
+
+    // A job waits for the end of a rewrite as it does with Redis.
+    assert_eq!(field("aof_base_size"), "0");
+    client.call("MSET a 1 b 2 c 3 d 4");
+    client.call("BGREWRITEAOF");
+    until("a snapshot is written", async || match field("aof_base_size") {
+        size if size == "0" => Err(size),
+        _ => Ok(()),
+    })
+    .await;
+    until_reply(&dev.url, "INFO persistence", "aof_rewrite_in_progress:0\r").await;
 }
