@@ -18,10 +18,12 @@
 //! stream    those of streams
 //! templates those of hashes that share their fields
 //! modules   that of JSON documents, and the global data of modules
+//! cbor      the newer encoding of JSON documents
 //! file      the records of a file
 //! output    lengths and strings, written
 //! ```
 
+mod cbor;
 mod file;
 mod input;
 mod modules;

@@ -3,7 +3,7 @@
 use std::io::Read;
 
 use super::input::RdbInput;
-use super::{RdbProblem, RdbResult, output};
+use super::{RdbProblem, RdbResult, cbor, output};
 use crate::collections::json::{Json, REDIS_TYPE};
 use crate::redis::budget::Budget;
 use crate::redis::error::CommandError;
@@ -17,13 +17,15 @@ const STRING: u64 = 5;
 
 /// The id of [`REDIS_TYPE`] in version 3, whose value is one string with the JSON text.
 const JSON_ID: u64 = 0x45e2_5238_df91_2c03;
+/// In version 4, that string is CBOR.
+const CBOR_ID: u64 = JSON_ID + 1;
 /// The bits of an id that have the version.
 const VERSION_MASK: u64 = 0x3ff;
 
 /// Reads the value of a module's type, which must be a JSON document.
 pub(super) fn read_document(input: &mut RdbInput<'_, impl Read>) -> RdbResult<Json> {
     let id = input.number()?;
-    if id != JSON_ID {
+    if id != JSON_ID && id != CBOR_ID {
         return Err(unsupported(id));
     }
 
@@ -31,12 +33,15 @@ pub(super) fn read_document(input: &mut RdbInput<'_, impl Read>) -> RdbResult<Js
     if input.number()? != STRING {
         return Err(corrupt);
     }
-    let text = input.string()?;
+    let stored = input.string()?;
     if input.number()? != END {
         return Err(corrupt);
     }
 
-    Json::parse(&text, input.budget.unwrap_or(&Budget::until(None))).map_err(|error| match error {
+    let unlimited = Budget::until(None);
+    let budget = input.budget.unwrap_or(&unlimited);
+    let text = if id == CBOR_ID { cbor::to_text(&stored, budget)? } else { stored };
+    Json::parse(&text, budget).map_err(|error| match error {
         CommandError::Refused(text) => {
             let reason = text.trim_start_matches("ERR ");
             RdbProblem::Unsupported(format!("this JSON document ({reason})"))

@@ -9,7 +9,9 @@ use proptest::sample::Index;
 
 use super::*;
 use crate::collections::Collection;
+use crate::collections::json::canonical;
 use crate::collections::stream::EntryId;
+use crate::encoding::json::DEPTH_MAX;
 use crate::redis::names;
 use crate::redis::reply::Reply;
 use crate::testing::TestDb;
@@ -91,7 +93,7 @@ fn a_written_file_has_the_same_records() {
 
 #[test]
 fn an_error_names_the_offset_and_the_key() {
-    let module = b"REDIS0011\x07\x03doc\x81\x45\xe2\x52\x38\xdf\x91\x2c\x04";
+    let module = b"REDIS0011\x07\x03doc\x81\x45\xe2\x52\x38\xdf\x91\x2c\x05";
     let errors = [
         &module[..],
         &module[..12],
@@ -107,7 +109,7 @@ fn an_error_names_the_offset_and_the_key() {
     assert_eq!(
         errors.map(|file| read(file).expect_err("invalid").to_string()),
         [
-            "key \"doc\" at offset 23: version 4 of the module type ReJSON-RL is not supported",
+            "key \"doc\" at offset 23: version 5 of the module type ReJSON-RL is not supported",
             "at offset 12: it is truncated",
             "key \"k\" at offset 12: type 35 of Redis's RDB format 16 is not supported",
             "key \"k\" at offset 12: the array type 28 of Redis's RDB format 14 is not supported",
@@ -119,6 +121,61 @@ fn an_error_names_the_offset_and_the_key() {
             "at offset 11: database 16 is not supported",
         ]
     );
+}
+
+/// The text of a document that Redis 8.8 has stored as `cbor`.
+fn restore_cbor(cbor: &[u8]) -> Result<String, String> {
+    let mut payload = b"\x07\x81\x45\xe2\x52\x38\xdf\x91\x2c\x04\x05".to_vec();
+    output::string(cbor, &mut payload);
+    payload.push(0);
+
+    let value =
+        restore(&seal(payload, REDIS_8_8_VERSION), None).map_err(|error| error.to_string())?;
+    let Some(Collection::Json(document)) = value.as_collection() else { panic!("{value:?}") };
+    Ok(String::from_utf8(document.text()).expect("JSON is UTF-8"))
+}
+
+/// Pairs of CBOR and JSON, both written by `RedisJSON/ijson` at commit 3dcd744.
+fn cbor_fixtures() -> impl Iterator<Item = (Vec<u8>, &'static str)> {
+    include_str!("fixtures/json-cbor.txt").lines().map(|line| {
+        let (hex, text) = line.split_once(' ').expect("two fields");
+        let byte = |at| u8::from_str_radix(&hex[at..at + 2], 16).expect("hexadecimal");
+        ((0..hex.len()).step_by(2).map(byte).collect(), text)
+    })
+}
+
+#[test]
+fn a_document_in_cbor_has_the_text_that_redis_shows() {
+    for (cbor, text) in cbor_fixtures() {
+        let expected = canonical(text.as_bytes(), &Budget::until(None)).expect("JSON");
+        assert_eq!(restore_cbor(&cbor).map(String::into_bytes), Ok(expected), "{text}");
+
+        for len in 0..cbor.len() {
+            assert!(restore_cbor(&cbor[..len]).is_err(), "{len} bytes of {text}");
+        }
+    }
+}
+
+#[test]
+fn hostile_cbor_is_refused() {
+    let nested = |levels| [vec![0x81; levels], vec![0]].concat();
+    assert!(restore_cbor(&nested(DEPTH_MAX)).is_ok());
+
+    let escapes = [&b"\x7a\x00\xc0\x00\x00"[..], &vec![0; 0xc0_0000]].concat();
+    for (cbor, expected) in [
+        (&nested(1_000_000)[..], "more than 120 levels"),
+        (&escapes, "more than 62914560 bytes"),
+        (b"\x9b\xff\xff\xff\xff\xff\xff\xff\xff\x00", "not valid CBOR"),
+        (b"\x7b\xff\xff\xff\xff\xff\xff\xff\xff", "not valid CBOR"),
+        (b"\xa1\x01\x02", "not valid CBOR"),
+        (b"\x61\xff", "not valid CBOR"),
+        (b"\x01\x02", "not valid CBOR"),
+        (b"\xd8\x45\x43\x01\x02\x03", "not valid CBOR"),
+        (b"\xd8\x41\x42\x01\x02", "the CBOR tag 65"),
+    ] {
+        let error = restore_cbor(cbor).expect_err(expected);
+        assert!(error.contains(expected), "{error}");
+    }
 }
 
 #[test]
