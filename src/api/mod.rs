@@ -5,7 +5,6 @@
 //! handlers/              one file for each group of paths
 //! query, headers, body   strict parsers for a request
 //! sender                 authenticates a request
-//! rights                 what each operation needs of its user
 //! state                  what the handlers share: the backend, behind a check of rights
 //! response, error        responses and their headers
 //! cross_origin           refuses requests from web pages of other sites
@@ -24,7 +23,6 @@ mod headers;
 mod openapi;
 mod query;
 mod response;
-mod rights;
 mod routes;
 mod sender;
 mod state;

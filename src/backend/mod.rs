@@ -9,14 +9,17 @@
 //!     (one replica)  (the whole ring)
 //! ```
 //!
-//! The protocols also share their [`Options`], and the [`Pool`]s that bound requests in flight.
+//! The protocols also share their [`Options`], the [`Pool`]s that bound requests in flight, the
+//! `rights` that an operation needs, and the `download` of a backup.
 
 mod backup;
 mod counters;
+pub(crate) mod download;
 mod limiter;
 mod options;
 mod output;
 mod pool;
+pub(crate) mod rights;
 mod search;
 mod shards;
 mod slow_log;

@@ -1,30 +1,20 @@
 //! `/backup` and `/restore`: streams all keys as lines of JSON, and writes such lines.
-//!
-//! Each group sends its keys from one snapshot, and this process puts their lines into one stream.
-//! The keys of one group are in order; those of several groups alternate.
 
-use std::collections::VecDeque;
-use std::io;
-use std::sync::{Arc, LazyLock};
+use std::sync::Arc;
 
-use axum::body::{Body, Bytes};
+use axum::body::Body;
 use axum::http::{Method, StatusCode};
 use axum::response::Response;
 use futures::StreamExt;
 use futures::stream::try_unfold;
 use keyspace::collections::PageBounds;
 use sagedb_base::limits::{
-    PAGE_BYTES_MAX, RESTORE_TIMEOUT_DEFAULT, RESTORED_VERSION_MAX, ROUTE_PAUSE_MAX, STALL_TIMEOUT,
-    TXN_BODY_BYTES_MAX, TXN_OPS_MAX,
+    PAGE_BYTES_MAX, RESTORE_TIMEOUT_DEFAULT, RESTORED_VERSION_MAX, TXN_BODY_BYTES_MAX, TXN_OPS_MAX,
 };
-use sagedb_base::metadata::ClusterMetadata;
 use sagedb_migrate::backup::catalog_within;
-use sagedb_protocol::backup::{
-    BACKUP_FORMAT, BackupFooter, BackupHeader, CatalogLine, GroupState, parse_line, parse_position,
-};
+use sagedb_protocol::backup::{BackupHeader, CatalogLine, GroupState, parse_line, parse_position};
 use sagedb_protocol::command::ClientWrite;
 use sagedb_protocol::settings::SettingValues;
-use sagedb_types::clock::{Clock, SystemClock};
 use sagedb_types::deadline::Deadline;
 use sagedb_types::error::{Error, WriteOutcome};
 use sagedb_types::http::{CONTENT_LINES, RestoredBody};
@@ -34,31 +24,19 @@ use sagedb_types::kv::consistency::GroupIndex;
 use sagedb_types::kv::scan::Span;
 use sagedb_types::kv::txn::{Op, OpError, OpResult};
 use sagedb_types::kv::write::{Merge, Write};
-use sagedb_types::ring::hash::Checksum;
-use serde::Serialize;
-use tokio::task::yield_now;
-use tokio::time::sleep;
-use tokio_util::sync::CancellationToken;
 
 use crate::api::body;
 use crate::api::handlers::search::restore_indexes;
 use crate::api::query::ApiCall;
-use crate::api::response::{json, no_body, plain, set_index, to_json};
-use crate::api::rights;
+use crate::api::response::{json, no_body, plain, set_index};
 use crate::api::sender::{acquire, current_login, current_user, log_change};
 use crate::api::state::{Api, ask};
-use crate::backend::{GroupBackup, Kv, Search};
-use crate::backend::{Permit, Pool, RECEIVED};
+use crate::backend::RECEIVED;
+use crate::backend::download::{BACKUPS, BackupDownload, header_of, start};
+use crate::backend::rights;
 
-/// The most backups that this process sends at a time. Further ones get `503`.
-const BACKUPS_MAX: usize = 4;
-/// The most attempts to start a backup.
-const START_ATTEMPTS_MAX: u32 = 4;
 /// The bytes allowed in a line for its key and other fields.
 const HEAD_BYTES_MAX: usize = 64 * 1024;
-
-static BACKUPS: LazyLock<Pool> =
-    LazyLock::new(|| Pool::new("the list of backups in progress", BACKUPS_MAX));
 
 pub(crate) async fn backup(api: Arc<Api>, call: ApiCall) -> Result<Response, Error> {
     api.check_scope(call.request.headers())?;
@@ -116,147 +94,6 @@ pub(crate) async fn backup(api: Arc<Api>, call: ApiCall) -> Result<Response, Err
     let mut response = plain(StatusCode::OK, CONTENT_LINES, body);
     set_index(response.headers_mut(), &at);
     Ok(response)
-}
-
-/// Starts a backup, and returns the catalog of its point in time. Tries again if a leader is
-/// replaced meanwhile, if keys move, or if the catalog changes.
-async fn start(
-    kv: &dyn Kv,
-    search: Option<&Arc<dyn Search>>,
-    span: &Span,
-    deadline: Deadline,
-) -> Result<(Vec<GroupBackup>, ClusterMetadata), Error> {
-    for _ in 1..START_ATTEMPTS_MAX {
-        let attempt = async {
-            let catalog = read_catalog(search, deadline).await?;
-            let groups = kv.back_up(span.clone(), deadline).await?;
-            if read_catalog(search, deadline).await?.version != catalog.version {
-                return Err(Error::unavailable("the search indexes are changing; try again"));
-            }
-            Ok((groups, catalog))
-        };
-        match attempt.await {
-            Err(Error::Unavailable { .. }) if deadline.left() > ROUTE_PAUSE_MAX => {}
-            started => return started,
-        }
-
-        // An attempt pauses writes, so let writers make progress before the next one.
-        sleep(ROUTE_PAUSE_MAX).await;
-    }
-
-    // A client that keeps changing indexes must not prevent all backups. So the last attempt
-    // accepts a catalog from just before its point in time.
-    let catalog = read_catalog(search, deadline).await?;
-    Ok((kv.back_up(span.clone(), deadline).await?, catalog))
-}
-
-async fn read_catalog(
-    search: Option<&Arc<dyn Search>>,
-    deadline: Deadline,
-) -> Result<ClusterMetadata, Error> {
-    match search {
-        Some(search) => search.catalog(deadline).await,
-        None => Ok(ClusterMetadata::default()),
-    }
-}
-
-/// The header for the keys of these groups, without any metadata.
-fn header_of(groups: &[GroupBackup]) -> BackupHeader {
-    BackupHeader {
-        format: BACKUP_FORMAT.to_owned(),
-        cluster: groups.first().and_then(|group| group.start.cluster),
-        ts: SystemClock.now_ms(),
-        groups: groups.iter().map(|group| group.start.state.clone()).collect(),
-        rules: groups.first().map(|group| group.start.rules.clone()).unwrap_or_default(),
-        users: Vec::new(),
-        users_lost: false,
-        settings: SettingValues::new(),
-        catalog: String::new(),
-        left_out: Vec::new(),
-    }
-}
-
-/// A backup that is being streamed to a client.
-struct BackupDownload {
-    header: Option<BackupHeader>,
-    groups: VecDeque<GroupBackup>,
-    keys: u64,
-    /// The hash of everything sent so far; `None` after the last line.
-    digest: Option<Checksum>,
-    stopping: CancellationToken,
-    _permit: Permit,
-}
-
-impl BackupDownload {
-    fn new(
-        groups: Vec<GroupBackup>,
-        header: BackupHeader,
-        stopping: CancellationToken,
-        permit: Permit,
-    ) -> Self {
-        let keys = header.groups.iter().map(|group| group.keys).sum();
-        let groups = groups.into();
-        let digest = Some(Checksum::default());
-        Self { header: Some(header), groups, keys, digest, stopping, _permit: permit }
-    }
-
-    /// The next chunk of the file. After an error the client gets no footer, so that it can't take
-    /// the backup for a complete one.
-    async fn next(mut self) -> io::Result<Option<(Bytes, Self)>> {
-        let Some(digest) = &mut self.digest else { return Ok(None) };
-
-        // The file consists of the header, the lines of all groups, and the footer.
-        let part = if let Some(header) = self.header.take() {
-            line(&header)
-        } else if let Some(lines) = next_lines(&mut self.groups, &self.stopping).await? {
-            // Otherwise, a fast reader would starve other requests on this thread.
-            yield_now().await;
-            lines
-        } else {
-            let sha256 = digest.hex();
-            self.digest = None;
-            return Ok(Some((line(&BackupFooter { keys: self.keys, sha256 }), self)));
-        };
-
-        digest.update(&part);
-        Ok(Some((part, self)))
-    }
-}
-
-fn line(body: &impl Serialize) -> Bytes {
-    let mut line = to_json(body);
-    line.push(b'\n');
-    line.into()
-}
-
-/// The next lines of any group. The groups are interleaved at line boundaries.
-async fn next_lines(
-    groups: &mut VecDeque<GroupBackup>,
-    stopping: &CancellationToken,
-) -> io::Result<Option<Bytes>> {
-    while let Some(group) = groups.front_mut() {
-        let next = tokio::select! {
-            biased;
-            next = group.stream.1.next_within(STALL_TIMEOUT) => next,
-            () = stopping.cancelled() => Err(io::Error::other("this server is stopping")),
-        };
-
-        match next {
-            Ok(Some(lines)) => {
-                // A chunk may end within a line. Then the same group must send the next chunk.
-                if lines.ends_with(b"\n") {
-                    groups.rotate_left(1);
-                }
-                return Ok(Some(lines));
-            }
-            Ok(None) => drop(groups.pop_front()),
-            Err(error) => {
-                tracing::warn!(%error, group = group.start.state.name, "a backup was interrupted");
-                return Err(error);
-            }
-        }
-    }
-    Ok(None)
 }
 
 /// The highest version of any key that was deleted before a backup with this header.

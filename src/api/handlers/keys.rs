@@ -20,10 +20,10 @@ use sagedb_types::kv::scan::{Cursor, Found, Scan, Scanned, Span, Want, query_has
 use crate::api::error::invalid;
 use crate::api::query::{ApiCall, QueryParams};
 use crate::api::response::{json, plain, set_index, set_lag};
-use crate::api::rights;
 use crate::api::sender::{current_user, log_change};
 use crate::api::state::{Api, ask};
 use crate::backend::Kv;
+use crate::backend::rights;
 
 pub(crate) async fn list(api: Arc<Api>, call: ApiCall) -> Result<Response, Error> {
     api.check_scope(call.request.headers())?;

@@ -31,10 +31,10 @@ use crate::api::body;
 use crate::api::headers::{condition, if_none_match, min_indexes, value_kind};
 use crate::api::query::ApiCall;
 use crate::api::response::{empty, json, plain, set_etag, set_index, set_lag, write_body};
-use crate::api::rights;
 use crate::api::sender::{acquire, idempotency_key};
 use crate::api::state::{Api, ask};
 use crate::backend::Kv;
+use crate::backend::rights;
 use crate::backend::{Permit, RECEIVED, Reservation};
 
 /// What all writes of one key have in common, after parsing and authorization.

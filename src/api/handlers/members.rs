@@ -11,10 +11,10 @@ use sagedb_types::url::base_url;
 use crate::api::error::invalid;
 use crate::api::query::{ApiCall, QueryParams};
 use crate::api::response::json;
-use crate::api::rights;
 use crate::api::sender::{acquire, log_change};
 use crate::api::state::{Api, ask};
 use crate::backend::CoordinatorApi;
+use crate::backend::rights;
 
 pub(crate) async fn list(api: Arc<Api>, call: ApiCall) -> Result<Response, Error> {
     let _permit = acquire(&api.requests, 1)?;

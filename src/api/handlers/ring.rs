@@ -10,12 +10,13 @@ use sagedb_types::http::replace::{LostShard, ReplaceRequest};
 use sagedb_types::http::ring::{RingBody, RingChange};
 use sagedb_types::url::base_url;
 
+use crate::api::body;
 use crate::api::error::invalid;
 use crate::api::query::ApiCall;
 use crate::api::response::json;
 use crate::api::sender::{acquire, current_user, log_change};
 use crate::api::state::{Api, ask};
-use crate::api::{body, rights};
+use crate::backend::rights;
 use crate::backend::{CoordinatorApi, RECEIVED};
 
 /// The largest request to replace shards, in bytes. It lists their open transactions.

@@ -7,11 +7,12 @@ use axum::response::Response;
 use sagedb_types::error::Error;
 use sagedb_types::http::settings::SettingChanges;
 
+use crate::api::body;
 use crate::api::query::ApiCall;
 use crate::api::response::json;
 use crate::api::sender::{acquire, current_login, log_change};
 use crate::api::state::{Api, ask};
-use crate::api::{body, rights};
+use crate::backend::rights;
 use crate::backend::{CoordinatorApi, RECEIVED};
 
 /// The largest request, in bytes.

@@ -15,9 +15,9 @@ use sagedb_types::timeouts::{progress, slow_disks};
 
 use crate::api::query::ApiCall;
 use crate::api::response::json;
-use crate::api::rights;
 use crate::api::sender::{acquire, current_user};
 use crate::api::state::{Api, ask};
+use crate::backend::rights;
 use crate::backend::{CoordinatorApi, ReplicaApi};
 
 /// `/` of a replica.

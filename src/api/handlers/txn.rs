@@ -25,9 +25,9 @@ use crate::api::body;
 use crate::api::error::{RequestAccess, describe, error_body};
 use crate::api::query::ApiCall;
 use crate::api::response::{plain, set_index, to_json, write_body};
-use crate::api::rights;
 use crate::api::sender::{acquire, idempotency_key};
 use crate::api::state::{Api, ask};
+use crate::backend::rights;
 use crate::backend::{Permit, RECEIVED};
 
 /// A request with operations in its body.

@@ -9,12 +9,13 @@ use sagedb_types::http::users::{UserChangesBody, UsersBody};
 use sagedb_types::kv::consistency::Consistency;
 use sagedb_users::UserTable;
 
+use crate::api::body;
 use crate::api::query::ApiCall;
 use crate::api::response::json;
 use crate::api::sender::{acquire, current_login, log_change};
 use crate::api::state::Api;
-use crate::api::{body, rights};
 use crate::backend::RECEIVED;
+use crate::backend::rights;
 
 /// The largest request, in bytes.
 const CHANGES_BYTES_MAX: usize = 2 * 1024 * 1024;

@@ -28,10 +28,10 @@ use crate::api::error::invalid;
 use crate::api::headers::positions;
 use crate::api::query::{ApiCall, QueryParams};
 use crate::api::response::{no_body, plain, set_index};
-use crate::api::rights;
 use crate::api::sender::{acquire, current_login};
 use crate::api::state::{Api, ask};
 use crate::backend::Permit;
+use crate::backend::rights;
 use crate::watch::{Interest, Notification, Watch, Watcher};
 
 const STOPPING: &str = "the server is stopping";

@@ -10,28 +10,28 @@ use sagedb_users::{Denial, Right, User};
 
 /// The commands that an operation stands for, and the right that it needs on its keys.
 #[derive(Clone, Copy)]
-pub(super) struct Needs(&'static [&'static str], Right);
+pub(crate) struct Needs(&'static [&'static str], Right);
 
 /// A read returns a value of any type, as `DUMP` does.
-pub(super) const GET: Needs = Needs(&["get", "dump"], Right::Read);
-pub(super) const TOP: Needs = Needs(&["zrange"], Right::Read);
-pub(super) const PUT: Needs = Needs(&["set"], Right::Write);
-pub(super) const DELETE: Needs = Needs(&["del"], Right::Write);
-pub(super) const TOUCH: Needs = Needs(&["expire", "persist"], Right::Write);
-pub(super) const ADD: Needs = Needs(&["incrby"], Right::ReadWrite);
-pub(super) const ADD_SCORE: Needs = Needs(&["zincrby"], Right::ReadWrite);
-pub(super) const LIST_KEYS: Needs = Needs(&["scan"], Right::Read);
-pub(super) const LIST_VALUES: Needs = Needs(&["scan", "get", "dump"], Right::Read);
-pub(super) const LIST_INDEXES: Needs = Needs(&["ft.info"], Right::Read);
-pub(super) const WATCH: Needs = Needs(&["subscribe", "get", "dump"], Right::Read);
-pub(super) const DELETE_KEYS: Needs = Needs(&["flushdb", "flushall"], Right::Write);
+pub(crate) const GET: Needs = Needs(&["get", "dump"], Right::Read);
+pub(crate) const TOP: Needs = Needs(&["zrange"], Right::Read);
+pub(crate) const PUT: Needs = Needs(&["set"], Right::Write);
+pub(crate) const DELETE: Needs = Needs(&["del"], Right::Write);
+pub(crate) const TOUCH: Needs = Needs(&["expire", "persist"], Right::Write);
+pub(crate) const ADD: Needs = Needs(&["incrby"], Right::ReadWrite);
+pub(crate) const ADD_SCORE: Needs = Needs(&["zincrby"], Right::ReadWrite);
+pub(crate) const LIST_KEYS: Needs = Needs(&["scan"], Right::Read);
+pub(crate) const LIST_VALUES: Needs = Needs(&["scan", "get", "dump"], Right::Read);
+pub(crate) const LIST_INDEXES: Needs = Needs(&["ft.info"], Right::Read);
+pub(crate) const WATCH: Needs = Needs(&["subscribe", "get", "dump"], Right::Read);
+pub(crate) const DELETE_KEYS: Needs = Needs(&["flushdb", "flushall"], Right::Write);
 const RESTORE: Needs = Needs(&["restore"], Right::Write);
 /// The command for the internal keys, which have the code of scripts and functions.
 const READ_CODE: &str = "function|dump";
 
 impl Needs {
     /// Checks that the user may execute the operation on one key.
-    pub(super) fn on_key(self, user: &User, key: &Key) -> Result<(), Denial> {
+    pub(crate) fn on_key(self, user: &User, key: &Key) -> Result<(), Denial> {
         let Self(commands, right) = self;
         user.check_database(names::database_of(key).unwrap_or(0))?;
         if names::internal_keys().holds(key) {
@@ -41,7 +41,7 @@ impl Needs {
     }
 
     /// Checks that the user may execute the operation on every key of a span.
-    pub(super) fn on_span(self, user: &User, span: &Span) -> Result<(), Denial> {
+    pub(crate) fn on_span(self, user: &User, span: &Span) -> Result<(), Denial> {
         let overlaps = |other: Span| !other.within(span.clone()).is_empty();
         for database in 1..names::DATABASES {
             if names::spans(database, b"").into_iter().any(overlaps) {
@@ -59,7 +59,7 @@ impl Needs {
 }
 
 /// Unlike a list or a watch, a backup includes the internal keys.
-pub(super) fn backup(user: &User, span: &Span) -> Result<(), Denial> {
+pub(crate) fn backup(user: &User, span: &Span) -> Result<(), Denial> {
     LIST_VALUES.on_span(user, span)?;
     if names::internal_keys().within(span.clone()).is_empty() {
         return Ok(());
@@ -67,12 +67,12 @@ pub(super) fn backup(user: &User, span: &Span) -> Result<(), Denial> {
     user.check_command(READ_CODE)
 }
 
-pub(super) fn admin(user: &User) -> Result<(), Denial> {
+pub(crate) fn admin(user: &User) -> Result<(), Denial> {
     user.check_command(ADMIN_COMMAND)
 }
 
 /// Checks the operations of a batch or a transaction.
-pub(super) fn check_ops(user: &User, ops: &[Op]) -> Result<(), Denial> {
+pub(crate) fn check_ops(user: &User, ops: &[Op]) -> Result<(), Denial> {
     ops.iter().try_for_each(|op| match op {
         Op::Get { key } => GET.on_key(user, key),
         Op::Top { key, .. } => TOP.on_key(user, key),
