@@ -1,6 +1,7 @@
 //! The settings that both client protocols share.
 
 use std::collections::BTreeMap;
+use std::path::PathBuf;
 use std::sync::Arc;
 
 use sagedb_base::limits::{SCANS_IN_FLIGHT_MAX, VALUE_BYTES_DEFAULT};
@@ -49,6 +50,8 @@ pub struct Options {
     pub load_stage: Arc<dyn Fn() -> LoadStage + Send + Sync>,
     /// How much of its data each replica of the process has loaded, by the replica's URL.
     pub load_meters: Arc<BTreeMap<String, LoadMeter>>,
+    /// The file that `SAVE` writes; `None` unless the process is a node.
+    pub save_path: Option<PathBuf>,
     /// Reads the current figures of the process.
     pub statistics: Arc<dyn Fn() -> ProcessStatistics + Send + Sync>,
 }
@@ -66,6 +69,8 @@ pub struct ProcessStatistics {
     pub is_taking_snapshot: bool,
     /// The size of the newest snapshots, in bytes.
     pub snapshot_bytes: u64,
+    /// With less free space, in bytes, a replica may refuse values or lack space for a snapshot.
+    pub needed_disk_bytes: u64,
     /// The size of the logs, in bytes.
     pub log_bytes: u64,
 }
@@ -99,6 +104,7 @@ impl Default for Options {
             incomplete: Arc::new(|| None),
             load_stage: Arc::new(|| LoadStage::Done),
             load_meters: Arc::default(),
+            save_path: None,
             statistics: Arc::new(ProcessStatistics::default),
         }
     }

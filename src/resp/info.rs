@@ -40,6 +40,7 @@ use crate::backend::Shard;
 use crate::resp::RespServer;
 use crate::resp::advertising::ClientEndpoint;
 use crate::resp::call::{LocalCall, map};
+use crate::resp::commands::SaveStatus;
 use crate::resp::reference::{MODULES, Module};
 use crate::store::footprint;
 use crate::store::load_meter::LoadMeter;
@@ -431,6 +432,20 @@ impl RespServer {
             "aof_base_size": disks.snapshot_bytes,
             "aof_delayed_fsync": 0,
         ];
+
+        let saves = self.saves().ok().map(|saves| saves.status());
+        let SaveStatus { is_in_progress, has_failed, count, last_duration, .. } =
+            saves.unwrap_or_default();
+        fields.extend(fields![
+            "rdb_bgsave_in_progress": u8::from(is_in_progress),
+            "rdb_last_bgsave_status": if has_failed { "err" } else { "ok" },
+            "rdb_last_bgsave_time_sec": last_duration.map_or(-1, |took| took.as_secs().cast_signed()),
+            "rdb_saves": count,
+        ]);
+        if let Some(SaveStatus { last_save, .. }) = saves {
+            fields.extend(fields!["rdb_last_save_time": last_save]);
+        }
+
         if let Some(hundredths) = (done * 10_000).checked_div(total) {
             fields.extend(fields![
                 "loading_total_bytes": total,

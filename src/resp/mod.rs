@@ -62,7 +62,7 @@ use crate::backend::{LoadStage, Options};
 use crate::coordinator::Coordinator;
 use crate::resp::activity::ClientActivity;
 use crate::resp::advertising::Advertiser;
-use crate::resp::commands::{Client, ClientTable, Deliveries, Pause, WaitQueue};
+use crate::resp::commands::{Client, ClientTable, Deliveries, Pause, Saves, WaitQueue};
 use crate::resp::connection::parser::ParserLimits;
 use crate::resp::driver::Driver;
 use crate::resp::info::Samples;
@@ -125,6 +125,7 @@ struct NodeState {
     libraries: Libraries,
     isolation: Isolation,
     advertising: Advertiser,
+    saves: Option<Arc<Saves>>,
 }
 
 impl RespServer {
@@ -143,6 +144,7 @@ impl RespServer {
             libraries: Libraries::default(),
             isolation: Isolation::default(),
             advertising: Advertiser::new(advertising),
+            saves: options.save_path.clone().map(Saves::new),
         });
 
         let port = |number, broker| Self {
@@ -206,7 +208,9 @@ impl RespServer {
         let ports: Vec<_> = self.ports().chain(sentinel).map(Self::maintain_port).collect();
         let events = self.follow_event_classes();
         let others = self.maintain_others();
-        tokio::join!(biased; isolation, announcing, deliveries, events, others, join_all(ports));
+        let saves = self.clean_save_files();
+        let ports = join_all(ports);
+        tokio::join!(biased; isolation, announcing, deliveries, events, others, saves, ports);
     }
 
     async fn maintain_others(&self) {

@@ -12,9 +12,8 @@ const SHOWN_BYTES_MAX: usize = 128;
 /// Commands or subcommands, and what to use instead. Libraries look for those of search in upper
 /// case.
 const UNSUPPORTED: &[(&[&str], &str)] = &[
-    (&["save", "bgsave"], "every write is on disk already; `sage backup out.rdb` writes a file"),
     (
-        &["migrate", "psync", "sync", "replconf", "replicaof", "slaveof"],
+        &["migrate", "psync", "replicaof", "slaveof"],
         "Raft replicates the data; to copy it, use `sage migrate` or `sage backup`",
     ),
     (

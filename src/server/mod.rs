@@ -24,6 +24,7 @@ mod unsent;
 use std::collections::BTreeMap;
 use std::future::pending;
 use std::net::{IpAddr, Ipv4Addr};
+use std::path::PathBuf;
 use std::pin::pin;
 use std::sync::{Arc, LazyLock};
 use std::time::Duration;
@@ -94,6 +95,8 @@ pub(crate) struct ServerOptions {
     pub(crate) idle_timeout: Option<Duration>,
     /// See [`backend::Options::parameters`].
     pub(crate) parameters: BTreeMap<String, i64>,
+    /// See [`backend::Options::save_path`].
+    pub(crate) save_path: Option<PathBuf>,
     pub(crate) advertising: AdvertisingOptions,
     /// Each is served at the path of its URL.
     pub(crate) replicas: Vec<ReplicaOptions>,
@@ -116,6 +119,7 @@ impl Default for ServerOptions {
             clients_max: None,
             idle_timeout: None,
             parameters: BTreeMap::new(),
+            save_path: None,
             advertising: AdvertisingOptions::default(),
             replicas: Vec::new(),
             coordinator: None,
@@ -238,6 +242,7 @@ impl RunningServer {
                 unsent: traffic.unsent.clone(),
                 users: Arc::clone(&users),
                 parameters: options.parameters,
+                save_path: options.save_path,
                 load_meters: Arc::new(meters.collect()),
                 ..backend::Options::default()
             },

@@ -15,6 +15,7 @@ pub(super) fn collect(replicas: &BTreeMap<String, LocalReplica>) -> ProcessStati
         ..ProcessStatistics::default()
     };
 
+    let mut reserve = 0;
     for replica in replicas.values().filter_map(|slot| slot.lock().clone().ok()) {
         let storage = &replica.storage;
         let newest = storage.snapshots.newest().and_then(|snapshot| Some(snapshot.last?.index));
@@ -24,6 +25,9 @@ pub(super) fn collect(replicas: &BTreeMap<String, LocalReplica>) -> ProcessStati
         statistics.is_taking_snapshot |= is_requested || storage.snapshots.temp_bytes() > 0;
         statistics.snapshot_bytes += storage.snapshot_bytes();
         statistics.log_bytes += storage.wal.bytes();
+        reserve = reserve.max(replica.options.min_free_disk);
     }
+
+    statistics.needed_disk_bytes = reserve.saturating_add(statistics.snapshot_bytes);
     statistics
 }

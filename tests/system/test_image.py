@@ -164,11 +164,13 @@ def test_the_printed_commands_import_an_old_volume(image, processes, volume, own
     assert container.main.wait(TIMEOUT) == 2
     commands = [line for line in container.main.output().splitlines() if line.startswith("  ")]
     container.start("sh", "-c", "\n".join(commands)).main.until_success()
+    assert dump.stat().st_ctime_ns == changed
 
     container.start("--requirepass", "secret").until_healthy()
     assert container.exec("redis-cli", "get", "greeting").startswith("NOAUTH")
     assert container.exec("redis-cli", "-a", "secret", "get", "greeting") == "hello"
-    assert dump.stat().st_ctime_ns == changed
+    assert container.exec("redis-cli", "-a", "secret", "save") == "OK"
+    assert (volume / "dump.rdb.kept-1").exists()
 
 
 @pytest.mark.parametrize(

@@ -141,8 +141,9 @@ impl NodeArgs {
         let flags = format!("--shards {} and --into", self.shards);
         check_data(&flags, slice::from_ref(&node.data), &server.replicas)?;
         check_lost(&server.replicas)?;
-        redis_files::check(&node.data, &server.replicas)?;
-        Ok(server)
+        redis_files::check_node(&node.data, &server.replicas)?;
+        let save_path = std::path::absolute(node.data.join(redis_files::RDB_NAME))?;
+        Ok(ServerOptions { save_path: Some(save_path), ..server })
     }
 }
 

@@ -1,6 +1,6 @@
 //! Refuses to start empty in a directory that has Redis data, and says how to import that.
 //!
-//! Redis's files are only ever read. Beside an append-only file (AOF), the RDB file may be stale.
+//! An import only reads Redis's files. Beside an append-only file (AOF), the RDB file may be stale.
 //! Only Redis can load an AOF, so that data must come from a running Redis.
 
 use std::collections::BTreeMap;
@@ -11,6 +11,9 @@ use anyhow::bail;
 use sagedb_cli::output::remark;
 
 use crate::server::ReplicaOptions;
+
+/// The default of `dbfilename`.
+pub(super) const RDB_NAME: &str = "dump.rdb";
 
 /// The newest Redis data in a directory.
 enum RedisData {
@@ -32,6 +35,16 @@ pub(super) fn check(dir: &Path, replicas: &[ReplicaOptions]) -> anyhow::Result<(
         data.preparation(),
         data.import_command()
     )
+}
+
+/// As [`check`], for a node. An RDB file beside its data needs no warning here: it is the node's
+/// own save, or the node renames it.
+pub(super) fn check_node(dir: &Path, replicas: &[ReplicaOptions]) -> anyhow::Result<()> {
+    let has_data = replicas.iter().any(|replica| was_used(&replica.data));
+    match RedisData::find(dir, &BTreeMap::new()) {
+        Some(RedisData::Rdb(_)) if has_data => Ok(()),
+        _ => check(dir, replicas),
+    }
 }
 
 /// As [`check`], for `sage redis-server`. A container has no other directory, so this prints
@@ -84,7 +97,7 @@ impl RedisData {
         // Before Redis 7, the AOF was one file.
         let aof = existing("appenddirname", "appendonlydir")
             .or_else(|| existing("appendfilename", "appendonly.aof"));
-        aof.map(Self::Aof).or_else(|| existing("dbfilename", "dump.rdb").map(Self::Rdb))
+        aof.map(Self::Aof).or_else(|| existing("dbfilename", RDB_NAME).map(Self::Rdb))
     }
 
     fn path(&self) -> &Path {

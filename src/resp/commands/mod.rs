@@ -15,6 +15,7 @@ mod functions;
 mod login;
 mod pubsub;
 mod record;
+mod saves;
 mod scripts;
 mod server;
 mod units;
@@ -58,6 +59,8 @@ pub(super) use self::feeds::Feeds;
 pub(super) use self::functions::describe_running_function;
 pub(super) use self::pubsub::{Barriers, Boundary, show_subscriptions, subscription_query};
 pub(super) use self::record::Elapsed;
+use self::saves::FileRequest;
+pub(super) use self::saves::{Export, SaveStatus, Saves};
 
 /// What a node keeps for one connection.
 pub(super) struct Client {
@@ -88,6 +91,7 @@ pub(super) struct Client {
     pub(super) shard: Option<LocalShard>,
     /// Whether a cluster port has forwarded any of its commands.
     has_used_other_shards: AtomicBool,
+    file_request: FileRequest,
     /// The deadline of the current request. It is [soft](Deadline::soft) for every command.
     pub(super) deadline: Deadline,
 }
@@ -124,6 +128,7 @@ impl Client {
             caching: None,
             shard: None,
             has_used_other_shards: false.into(),
+            file_request: FileRequest::None,
             deadline: Deadline::sliding(request_timeout()).soft(),
         }
     }
@@ -325,6 +330,7 @@ impl Client {
             "asking" => Err(server.node.advertising.refuse_cluster(&self.about.endpoint)),
             "auth" => self.auth(&call).await,
             "bgrewriteaof" => self.request_snapshots().await,
+            "bgsave" => self.save_in_background(&call),
             "client" if call.is(1, "tracking") => self.set_tracking(&call).await,
             "client" if call.is(1, "pause") => self.pause(&call).await,
             "client" => self.client(&call).await,
@@ -339,6 +345,7 @@ impl Client {
             "hello" => self.hello(&call).await,
             "info" => Ok(Reply::bulk(server.info(&call, self.user(), &self.about.endpoint).await)),
             "keys" => self.keys(call.arg(1)?).await,
+            "lastsave" => self.last_save(),
             "memory" if call.is(1, "stats") => {
                 Ok(server.memory_stats(self.user(), &self.about.endpoint).await)
             }
@@ -358,6 +365,7 @@ impl Client {
                 Ok(Reply::OK)
             }
             "randomkey" => self.random_key(self.context.database).await,
+            "replconf" => self.configure_sync(&call),
             "reset" => {
                 self.stop_listening();
                 self.about.name = Bytes::new();
@@ -368,10 +376,12 @@ impl Client {
                 Ok(server.node.advertising.sentinel_role())
             }
             "role" => Ok(server.role(&self.about.endpoint).await),
+            "save" => self.save().await,
             "scan" => self.scan(args).await,
             "script" => self.script(&call).await,
             "sentinel" => server.node.advertising.sentinel(&server.kv, &self.about.endpoint, &call),
             "slowlog" => self.slowlog(&call),
+            "sync" => Box::pin(self.sync()).await,
             "wait" | "waitaof" => self.wait_briefly(args).await,
             name if name.starts_with("ft.") => Box::pin(self.search(name, args)).await,
             // Only `SUBSCRIBE` and its relatives are left.

@@ -1,6 +1,7 @@
 //! Commands about the settings of the cluster and of this node, and about its activity.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::AtomicI64;
 use std::sync::atomic::Ordering::Relaxed;
@@ -153,7 +154,14 @@ impl Client {
         ];
         let timeout = server.options.parameters.get("timeout");
         let timeout = timeout.map(|seconds| ("timeout", seconds.to_string()));
-        constants.chain(timeout).chain(variables).chain(cluster).collect()
+        let path = server.saves().ok().map(|saves| saves.path());
+        let file = [
+            ("dir", path.and_then(Path::parent).map(Path::as_os_str)),
+            ("dbfilename", path.and_then(Path::file_name)),
+        ];
+        let file =
+            file.into_iter().filter_map(|(name, text)| Some((name, text?.display().to_string())));
+        constants.chain(timeout).chain(file).chain(variables).chain(cluster).collect()
     }
 
     /// `CONFIG SET`. An invalid argument or a missing right changes nothing. The changes that can

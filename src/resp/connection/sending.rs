@@ -96,6 +96,17 @@ impl<S: AsyncRead + AsyncWrite + Unpin> RespSocket<S> {
         sent.or_else(|error| self.tolerate_reset(error))
     }
 
+    /// Sends bytes that are not a reply, after the buffer was flushed.
+    pub(in crate::resp) async fn send_raw(
+        &mut self,
+        bytes: &[u8],
+        user: Option<&User>,
+    ) -> io::Result<()> {
+        let mut out = Encoded::with_capacity(bytes.len());
+        out.raw(bytes);
+        self.send(out, &ReplyReader::default(), user).await
+    }
+
     /// Sends the bytes of replies. While the client doesn't read them, its commands are read.
     async fn send(
         &mut self,

@@ -16,6 +16,7 @@ use std::sync::Arc;
 use std::task::Poll;
 use std::time::{Duration, Instant};
 
+use futures::future::try_join;
 use futures::poll;
 use keyspace::redis::reply::{Protocol, Reply};
 use sagedb_base::limits::REQUEST_TIMEOUT_MAX;
@@ -26,11 +27,12 @@ use sagedb_types::host;
 use sagedb_users::{Login, User};
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::sync::Notify;
+use tokio::sync::mpsc;
 use tokio::task::yield_now;
 use tokio::time::{Sleep, sleep, timeout};
 
 use crate::resp::RespServer;
-use crate::resp::commands::{BlockSignals, Client, Feeds};
+use crate::resp::commands::{BlockSignals, Client, Export, Feeds};
 use crate::resp::connection::RespSocket;
 
 /// How long a pipeline may continue once its connection should be closed. If it is cut off, its
@@ -97,6 +99,28 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Link<S> {
             self.presence.record_reset(host::now());
         }
         Ok(())
+    }
+
+    /// Sends an RDB file as Redis's diskless replication does: between two copies of a random
+    /// mark. After an error, the second one is missing, so the client knows.
+    pub(super) async fn send_file(&mut self, export: Export) -> io::Result<()> {
+        let mark = sagedb_scripts::sha1(&host::random().to_le_bytes());
+        let Self { socket, user, killed, .. } = self;
+        let user = user.as_deref();
+        socket.send_raw(format!("$EOF:{mark}\r\n").as_bytes(), user).await?;
+
+        let (sender, mut chunks) = mpsc::channel::<Vec<u8>>(1);
+        let forward = async {
+            while let Some(chunk) = chunks.recv().await {
+                socket.send_raw(&chunk, user).await?;
+            }
+            Ok(())
+        };
+        tokio::select! {
+            sent = try_join(export.send_to(sender), forward) => sent?,
+            () = killed => return Err(io::ErrorKind::ConnectionAborted.into()),
+        };
+        socket.send_raw(mark.as_bytes(), user).await
     }
 
     pub(super) fn log_in(&mut self, login: Option<Login>) {

@@ -140,6 +140,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Driver<S> {
         self.client.close_invalidations();
         self.link.socket.replies.extend(last_reply);
         self.flush().await?;
+        Box::pin(self.send_requested_file()).await?;
         self.client.leave();
         self.link.feeds = Feeds::of(&self.client);
 
@@ -152,6 +153,17 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Driver<S> {
         }
         self.link.socket.close().await;
         Ok(())
+    }
+
+    /// Sends the file that `SYNC` has started, if there is one.
+    async fn send_requested_file(&mut self) -> io::Result<()> {
+        let Some((export, revoked)) = self.client.take_export() else { return Ok(()) };
+        let stopping = self.client.server.options.stopping.cancelled();
+        tokio::select! {
+            sent = self.link.send_file(export) => sent,
+            () = revoked => Err(io::ErrorKind::PermissionDenied.into()),
+            () = stopping => Err(io::ErrorKind::ConnectionAborted.into()),
+        }
     }
 
     /// Answers commands until the connection must end.

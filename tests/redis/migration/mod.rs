@@ -6,7 +6,7 @@ mod indexes;
 mod newer_writes;
 mod old_volume;
 mod other_images;
-mod redis_server;
+pub(crate) mod redis_server;
 
 use std::fs;
 use std::sync::Arc;

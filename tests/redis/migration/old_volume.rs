@@ -5,6 +5,7 @@ use std::fs;
 use super::redis_server::start;
 use super::{call, start_redis};
 use crate::common::resp::connect;
+use crate::common::until::until;
 use crate::common::world::{World, redis};
 
 /// The commands that a refused `sage redis-server` prints.
@@ -52,7 +53,11 @@ async fn the_printed_commands_import_an_rdb_file_completely_or_not_at_all() {
 
     let node = start(&mut world, &flags).await;
     assert_eq!(connect(&node.url).call("GET k"), "v");
-    assert_eq!(fs::read(&path).expect("a file"), saved);
+    let kept = until("the file is renamed", async || {
+        fs::read(volume.join("own.rdb.kept-1")).map_err(|error| error.to_string())
+    });
+    assert_eq!(kept.await, saved);
+    assert!(!path.exists());
 }
 
 #[tokio::test(flavor = "multi_thread")]

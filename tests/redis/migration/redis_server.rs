@@ -13,7 +13,7 @@ use crate::common::until::until;
 use crate::common::world::{World, redis};
 
 /// Starts a server on a new port, with the test's directory as its data.
-pub(super) async fn start(world: &mut World, args: &[&str]) -> Node {
+pub(crate) async fn start(world: &mut World, args: &[&str]) -> Node {
     start_with(world, args, &[]).await
 }
 
@@ -28,7 +28,7 @@ pub(super) async fn start_with(world: &mut World, args: &[&str], env: &[(&str, &
 }
 
 /// What a server has printed, without the line that shows its command.
-pub(super) fn log_of(node: &Node) -> String {
+pub(crate) fn log_of(node: &Node) -> String {
     let log = fs::read_to_string(node.launch.log()).expect("a log");
     log.split_once('\n').expect("a command").1.to_owned()
 }

@@ -3,6 +3,7 @@
 
 mod monitoring;
 mod options;
+mod saves;
 mod sentinel;
 
 use keyspace::rdb;

@@ -16,10 +16,6 @@ const MICROS_PER_SECOND: u64 = 1_000_000;
 
 pub(super) const COMMANDS: &[Command] = &[
     Command::read("echo", 2, Keys::None, |db, args| db.budget.bulk(args.bytes()?)),
-    // Every acknowledged write is durable.
-    Command::read("lastsave", 1, Keys::None, |db, _| {
-        Ok(Reply::count(db.context.dates.date(db.now()) / 1000))
-    }),
     Command::read("memory", -2, Keys::SECOND, memory).flagged(&[Flag::Describes]),
     Command::write("publish", 3, Keys::None, |db, args| publish(db, args, false)),
     Command::write("spublish", 3, Keys::None, |db, args| publish(db, args, true)),

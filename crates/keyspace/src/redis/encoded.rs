@@ -55,7 +55,8 @@ impl Encoded {
         self.buffers.iter().cloned().collect()
     }
 
-    pub(super) fn raw(&mut self, bytes: &[u8]) {
+    /// Appends bytes as they are.
+    pub fn raw(&mut self, bytes: &[u8]) {
         self.last.extend_from_slice(bytes);
     }
 

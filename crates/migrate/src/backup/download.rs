@@ -23,8 +23,12 @@ pub struct Download {
 impl Download {
     /// Starts a file, as [`BackupOutput::create`] does.
     pub fn create(file: &Path) -> anyhow::Result<Self> {
-        let output = BackupOutput::create(file)?;
-        Ok(Self { output, checker: Checker::default(), internal: 0, unread: BytesMut::new() })
+        BackupOutput::create(file).map(Self::new)
+    }
+
+    /// Starts a backup that goes to `output`.
+    pub fn new(output: BackupOutput) -> Self {
+        Self { output, checker: Checker::default(), internal: 0, unread: BytesMut::new() }
     }
 
     /// Checks and writes the lines that `chunk` completes.

@@ -123,6 +123,17 @@ impl BackupOutput {
         Ok(Self { file, writer: BufWriter::new(handle), exporter, omissions: Vec::new(), bytes: 0 })
     }
 
+    /// Writes an RDB file to `writer`, in chunks of about `chunk_bytes` or more.
+    pub fn rdb(writer: Box<dyn Write + Send>, chunk_bytes: usize) -> Self {
+        Self {
+            file: None,
+            writer: BufWriter::with_capacity(chunk_bytes, writer),
+            exporter: Some(Exporter::default()),
+            omissions: Vec::new(),
+            bytes: 0,
+        }
+    }
+
     /// Writes a line of a backup.
     pub fn write(&mut self, line: &[u8]) -> anyhow::Result<()> {
         if line.starts_with(HEADER_START) {

@@ -63,7 +63,7 @@ impl RedisServerArgs {
     }
 
     pub(crate) async fn run(self) -> anyhow::Result<ExitCode> {
-        let Self { mut node, translation, has_file } = self;
+        let Self { mut node, mut translation, has_file } = self;
         ensure!(node.join.is_empty(), "SAGE_JOIN needs `sage node`; this command runs a lone node");
         let has_tls = node.server.scheme() == "https://";
         ensure!(
@@ -94,6 +94,7 @@ impl RedisServerArgs {
         })?;
         redis_files::check_volume(&node.replica.data, &translation.persistence)?;
 
+        let file_name = take_file_name(&mut translation)?;
         warn_of_differences(&translation);
         if !is_protected && !has_password {
             tracing::warn!(
@@ -116,6 +117,7 @@ impl RedisServerArgs {
             ..node.options()?
         };
         options.advertising.is_standalone = true;
+        options.save_path = options.save_path.map(|path| path.with_file_name(file_name));
 
         let max_memory = options.replicas.first().and_then(|replica| replica.max_memory);
         if let Some(bytes) = max_memory.filter(|bytes| *bytes < MEMORY_BYTES_ADVISED) {
@@ -131,6 +133,15 @@ impl RedisServerArgs {
         server::run(vec![options], None).await?;
         Ok(ExitCode::SUCCESS)
     }
+}
+
+/// The value of `dbfilename`, which is the only directive about persistence that has an effect.
+fn take_file_name(translation: &mut Translation) -> anyhow::Result<String> {
+    let given = translation.persistence.remove("dbfilename").filter(|name| !name.is_empty());
+    let name = given.unwrap_or_else(|| redis_files::RDB_NAME.into());
+    ensure!(!name.contains('/') && name != "..", "--dbfilename can't be a path, just a filename");
+    ensure!(!name.starts_with("shard-"), "--dbfilename: SageDB's own files begin with shard-");
+    Ok(name)
 }
 
 /// Adds the users of the `user` directives or of `aclfile`.
