@@ -7,8 +7,8 @@ x-node: &node
   stop_grace_period: 30s
   mem_limit: 1g # the server uses half of it
 
-# Sentinel clients in other containers need the internal names: remove --redis-announce for them.
-# For Sentinel ports, give each node another --sentinel-port, and publish it under the same number.
+# For Sentinel clients, give each node another --sentinel-port, and publish it under the same number.
+# Those in other containers need the internal names: remove --redis-announce for them.
 services:
   m1:
     <<: *node

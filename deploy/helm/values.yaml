@@ -18,8 +18,8 @@ replicas: 3
 shards: 1
 # The first port for Redis Cluster clients, such as 7000; 0 for none. Each shard takes one port.
 clusterPort: 0
-# The port for Sentinel clients, such as 26379. Port 4000 answers SENTINEL only while this is 0.
-sentinelPort: 0
+# The port for Sentinel clients; 0 for none.
+sentinelPort: 26379
 
 # An upgrade that restarts pods is refused while one is not ready. The upgrade with this revision number
 # passes, and restarts only the pods that you delete. The refusal names the number.

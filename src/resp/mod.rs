@@ -202,7 +202,7 @@ impl RespServer {
     /// Does the periodic work of all ports. Never returns.
     pub(crate) async fn maintain(&self) {
         let sentinel = self.sentinel_port.as_deref();
-        let announcing = self.node.advertising.announce(&self.kv, &sentinel.unwrap_or(self).broker);
+        let announcing = self.announce();
         let isolation = self.node.isolation.monitor(&self.kv, &self.options);
         let deliveries = self.node.deliveries.report(&self.kv);
         let ports: Vec<_> = self.ports().chain(sentinel).map(Self::maintain_port).collect();
@@ -211,6 +211,12 @@ impl RespServer {
         let saves = self.clean_save_files();
         let ports = join_all(ports);
         tokio::join!(biased; isolation, announcing, deliveries, events, others, saves, ports);
+    }
+
+    async fn announce(&self) {
+        if let Some(sentinel) = &self.sentinel_port {
+            self.node.advertising.announce(&self.kv, &sentinel.broker).await;
+        }
     }
 
     async fn maintain_others(&self) {

@@ -165,18 +165,16 @@ const SENTINEL_OTHERS: &[&str] = &["auth", "client", "command", "hello", "info",
 /// The commands that a port has.
 #[derive(Clone, Copy, PartialEq, Eq, Default)]
 pub(super) enum CommandSet {
-    /// The main port of a node without a Sentinel port.
+    /// Main ports and cluster ports.
     #[default]
-    All,
-    WithoutSentinel,
+    Server,
     Sentinel,
 }
 
 impl CommandSet {
     pub(super) fn has(self, command: &Command) -> bool {
         match self {
-            Self::All => true,
-            Self::WithoutSentinel => command.name != "sentinel",
+            Self::Server => command.name != "sentinel",
             Self::Sentinel => self.is_public(command) || SENTINEL_OTHERS.contains(&command.name),
         }
     }
@@ -195,10 +193,13 @@ impl CommandSet {
                 }
                 CommandError::error("Only HELLO messages are accepted by Sentinel instances.")
             }
-            (Self::WithoutSentinel, [name, ..]) if name.eq_ignore_ascii_case(b"sentinel") => {
-                unknown_command(args)
+            // Tools probe with this command, and recognize the beginning of Redis's text.
+            (Self::Server, [name, ..]) if name.eq_ignore_ascii_case(b"sentinel") => {
+                let unknown = unknown_command(args);
+                let advice = "give Sentinel clients the port that --sentinel-port opens";
+                CommandError::error(format!("{} ({advice})", unknown.trim_end()))
             }
-            _ => explain(args).unwrap_or_else(|| unknown_command(args)),
+            _ => explain(args).unwrap_or_else(|| CommandError::error(unknown_command(args))),
         }
     }
 }
@@ -234,14 +235,14 @@ fn left_out(what: &str, name: &str, reason: &str) -> CommandError {
     CommandError::error(format!("unknown {what} '{name}', which SageDB leaves out: {reason}"))
 }
 
-fn unknown_command(args: &[Bytes]) -> CommandError {
+fn unknown_command(args: &[Bytes]) -> String {
     let shown = |arg: &Bytes| format!("'{}'", arg[..arg.len().min(SHOWN_BYTES_MAX)].escape_ascii());
     let rest: String = args.iter().skip(1).take(8).map(|arg| shown(arg) + " ").collect();
     let name = args.first().map(shown).unwrap_or_default();
     if rest.is_empty() {
-        return CommandError::error(format!("unknown command {name}"));
+        return format!("unknown command {name}");
     }
-    CommandError::error(format!("unknown command {name}, with args beginning with: {rest}"))
+    format!("unknown command {name}, with args beginning with: {rest}")
 }
 
 #[cfg(test)]

@@ -6,7 +6,7 @@ use redis::RedisError;
 use serde_json::json;
 use tokio::net::TcpStream;
 
-use crate::cluster::nodes::node;
+use crate::cluster::nodes::{node, sentinel_flag, sentinel_url};
 use crate::common::resp::connect;
 use crate::common::until::until;
 use crate::common::world::{World, port_of, redis};
@@ -131,10 +131,12 @@ async fn redis_clients_are_told_only_the_announced_addresses() {
     let mut world = World::new();
     let port = world.port();
     let cluster_port = world.port().to_string();
+    let sentinel = sentinel_flag(&mut world);
     let join = [1, 2, 3].map(|host| format!("127.0.0.{host}:{port}")).join(",");
     let mut nodes = [1, 2, 3].map(|host| {
         let announced = format!("m{host}.test:6379");
-        let flags = ["--redis-announce", &announced, "--redis-cluster-port", &cluster_port];
+        let flags =
+            ["--redis-announce", &announced, "--redis-cluster-port", &cluster_port, &sentinel];
         node(&world, host, port, &join, &flags)
     });
     for node in &mut nodes {
@@ -147,11 +149,12 @@ async fn redis_clients_are_told_only_the_announced_addresses() {
         let mut redirects = 0;
         for node in &nodes {
             let mut main = connect(&node.url);
+            let mut sentinel = connect(&sentinel_url(node));
             let cluster_url = node.url.replace(&port.to_string(), &cluster_port);
             let mut cluster = connect(&cluster_url);
             let mut replies = vec![
-                (main.call("SENTINEL GET-MASTER-ADDR-BY-NAME mymaster"), "6379"),
-                (main.call("SENTINEL REPLICAS mymaster"), "6379"),
+                (sentinel.call("SENTINEL GET-MASTER-ADDR-BY-NAME mymaster"), "6379"),
+                (sentinel.call("SENTINEL REPLICAS mymaster"), "6379"),
                 (main.call("INFO replication"), "6379"),
                 (cluster.call("CLUSTER NODES"), &cluster_port),
                 (cluster.call("ROLE"), &cluster_port),

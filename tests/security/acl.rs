@@ -81,7 +81,8 @@ async fn no_command_bypasses_a_denied_command_or_key() {
     let [mut keys, mut commands] = ["keys", "commands"].map(|name| log_in(&dev.url, name));
     for call in all_calls() {
         let name = call.split(' ').next().expect("a name");
-        if !["auth", "hello", "quit", "reset"].contains(&name) {
+        // These need no right, and a main port doesn't have `SENTINEL`.
+        if !["auth", "hello", "quit", "reset", "sentinel"].contains(&name) {
             assert_eq!(root.call(&format!("ACL SETUSER commands +@all -{name}")), "OK");
             assert_denied(&mut commands, &call);
         }

@@ -21,6 +21,7 @@ SETTLE_SECONDS = 3
 @pytest.mark.parametrize("shards", [1, 3])
 def test_no_client_stops_while_one_leader_after_another_is_killed(cluster, subtests, shards):
     cluster.enable_cluster_ports()
+    cluster.enable_sentinel_ports()
     cluster.start("--shards", shards)
     clients = start_clients(cluster)
     for name, client in clients.items():

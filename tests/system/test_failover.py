@@ -9,6 +9,11 @@ from support.programs import Program, go, java
 pytestmark = pytest.mark.long(part="reconnects")
 
 
+@pytest.fixture(autouse=True)
+def sentinel_ports(cluster):
+    cluster.enable_sentinel_ports()
+
+
 def hand_over(cluster):
     primary = cluster.primary()
     successor = random.choice([node for node in cluster.nodes if node is not primary])
@@ -28,7 +33,7 @@ def test_go_redis_loses_no_write_if_the_primary_freezes(cluster, rounds):
         client.report()
         for _ in rounds:
             # go-redis never leaves a frozen Sentinel, and would only wait.
-            if "pubsub_channels:0" not in cluster.primary().redis("info", "stats"):
+            if "pubsub_channels:0" not in cluster.primary().sentinel.redis("info", "stats"):
                 hand_over(cluster)
                 client.report()
 

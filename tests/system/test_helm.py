@@ -46,7 +46,8 @@ OPTIONS = {
     "service.loadBalancerSourceRanges={10.0.0.0/8}": "10.0.0.0/8",
     "service.annotations.team=marker": "team: marker",
     "external.domain=example.com,external.annotations.team=marker,clusterPort=7000": "-2.example.com",
-    "external.domain=example.com,sentinelPort=26379": "--sentinel-port=26379",
+    "external.domain=example.com": "--sentinel-port=26379",
+    "sentinelPort=26380": "--sentinel-port=26380",
     "tls.publicSecret=marker": "secretName: marker",
     "networkPolicy.ingress[0].from[0].podSelector.matchLabels.app=marker,"
     "networkPolicy.labels.team=a": "app: marker",
@@ -163,7 +164,7 @@ def test_a_secure_cluster_serves(processes):
     assert pod.redis(port, tls, metrics, "GET k").startswith("-NOPERM")
     assert pod.redis(port, tls, "GET k").startswith("-NOAUTH")
 
-    seed = items["Service/sage"]["spec"]["ports"][1]["port"]
+    seed = next(each["port"] for each in items["Service/sage"]["spec"]["ports"] if each["name"] == "cluster")
     assert pod.redis(seed, tls, "GET k").startswith("-NOAUTH")
     until("-MOVED names the leader's cluster port", lambda: redirects_to_leader(pods, tls, admin), 30)
 

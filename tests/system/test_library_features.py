@@ -20,7 +20,7 @@ def test_an_idle_lock_of_rueidis_sends_as_few_commands_as_on_redis(cluster, proc
 
     expected = count_scripts(start_redis(processes))
     nodes = cluster.start()
-    leader = cluster.primary()
+    leader = cluster.leader(0)
     follower = next(node for node in nodes if node is not leader)
 
     # A node invalidates if it can't prove who has written.

@@ -40,7 +40,7 @@ def check_answers(cluster, command, expected, repeats):
 
         check("before a failover")
 
-        leader = cluster.primary()
+        leader = cluster.leader(0)
         leader.kill()
         until("the clients have reconnected", lambda: program.report() == expected)
         check("while the old leader is down")

@@ -1,16 +1,16 @@
 //! `SageDB`: three `sage node`, as users start them.
 
-use std::path::Path;
-
 use anyhow::{Context, Result};
 use bytes::Bytes;
 use sagedb_base::limits::REQUEST_TIMEOUT_DEFAULT;
 use sagedb_bench::{BenchFailure, HttpConnect, HttpConnection};
+use sagedb_client::Client;
 use sagedb_types::http::PATH_TXN;
 use sagedb_types::kv::consistency::Consistency;
+use sagedb_types::url::node_of;
 use serde_json::json;
 
-use crate::fleet::{Fleet, run};
+use crate::fleet::Fleet;
 use crate::lab::{Lab, Target};
 use crate::run::{Cluster, Transact};
 
@@ -40,10 +40,10 @@ pub(crate) async fn start_for_leader(lab: &Lab) -> Result<Cluster<HttpConnect>> 
 
 /// Asks a node for the address of its leader.
 pub(crate) async fn leader(node: &str) -> Result<String> {
-    let question = format!("-u redis://{node} sentinel get-master-addr-by-name mymaster");
-    let answer = run(Path::new("redis-cli"), &question).await?;
-    let (host, port) = answer.trim().split_once('\n').context("the node knows no leader")?;
-    Ok(format!("{host}:{port}"))
+    let cluster = Client::new([format!("http://{node}")])?.cluster().await?;
+    let leader = cluster.groups.first().and_then(|group| group.leader.as_deref());
+    let leader = leader.context("the node knows no leader")?;
+    Ok(node_of(leader).trim_start_matches("http://").to_owned())
 }
 
 pub(crate) fn start_nodes(lab: &Lab, nodes: usize, flags: &str) -> Result<Cluster<HttpConnect>> {

@@ -37,6 +37,14 @@ pub(crate) struct Server {
     pub(crate) url: String,
 }
 
+impl Server {
+    /// Another port of the same server.
+    pub(crate) fn at_port(&self, port: u16) -> Self {
+        let host = self.url.trim_end_matches(char::is_numeric);
+        Self { name: Arc::clone(&self.name), url: format!("{host}{port}") }
+    }
+}
+
 /// The servers that clients may send requests to.
 #[derive(Clone, Debug)]
 pub(crate) struct Servers {
@@ -44,6 +52,8 @@ pub(crate) struct Servers {
     pub(crate) replicas: Vec<Server>,
     /// Each has the name of its node's coordinator.
     pub(crate) cluster_ports: Vec<Server>,
+    /// The Sentinel port of each coordinator, if the workload has Sentinel clients.
+    pub(crate) sentinels: Vec<Server>,
     pub(crate) access: Access,
     /// The timeout that clients give them for each request.
     pub(crate) deadline: Duration,

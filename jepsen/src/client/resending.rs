@@ -13,7 +13,7 @@ use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::client::connection::Connection;
-use crate::client::{Outcome, Server};
+use crate::client::{Outcome, Server, Servers};
 
 /// The defaults of go-redis.
 const TIMEOUT: Duration = Duration::from_secs(5);
@@ -63,12 +63,17 @@ pub(crate) struct ResendingClient {
 impl ResendingClient {
     /// A client that connects from `source`, and begins with the node `first`.
     pub(crate) fn new(
-        servers: &[Server],
+        servers: &Servers,
         first: usize,
         source: Ipv4Addr,
         discovery: Discovery,
     ) -> Self {
-        let nodes = Nodes { servers: servers.into(), source, turn: first };
+        let nodes = Nodes {
+            servers: servers.coordinators[..].into(),
+            sentinels: servers.sentinels[..].into(),
+            source,
+            turn: first,
+        };
         let (sender, announced) = watch::channel(first);
         let mut subscriber = JoinSet::new();
         if discovery == Discovery::Sentinel {
@@ -163,8 +168,7 @@ async fn subscribe(mut nodes: Nodes, announced: watch::Sender<usize>) {
 }
 
 async fn listen(nodes: &mut Nodes, announced: &watch::Sender<usize>) -> Result<()> {
-    let sentinel = nodes.rotate();
-    let mut connection = nodes.connect(sentinel).await?;
+    let mut connection = nodes.connect_to_next_sentinel().await?;
     timeout(TIMEOUT, connection.call("SUBSCRIBE +switch-master")).await??;
 
     loop {
@@ -175,10 +179,11 @@ async fn listen(nodes: &mut Nodes, announced: &watch::Sender<usize>) -> Result<(
     }
 }
 
-/// The nodes, each of which is also a Sentinel.
+/// The nodes, each of which has a main port and a Sentinel port.
 #[derive(Clone, Debug)]
 struct Nodes {
     servers: Arc<[Server]>,
+    sentinels: Arc<[Server]>,
     source: Ipv4Addr,
     /// The node to try next.
     turn: usize,
@@ -193,8 +198,7 @@ impl Nodes {
 
     /// Asks the next Sentinel.
     async fn primary(&mut self) -> Result<usize> {
-        let sentinel = self.rotate();
-        let mut connection = self.connect(sentinel).await?;
+        let mut connection = self.connect_to_next_sentinel().await?;
         let reply = connection.call("SENTINEL GET-MASTER-ADDR-BY-NAME mymaster").await?;
         let [host, port] = &reply[..] else { bail!("no primary") };
         self.find(host, port)
@@ -207,5 +211,10 @@ impl Nodes {
 
     async fn connect(&self, at: usize) -> Result<Connection> {
         Connection::open(&self.servers[at], self.source).await
+    }
+
+    async fn connect_to_next_sentinel(&mut self) -> Result<Connection> {
+        let at = self.rotate();
+        Connection::open(&self.sentinels[at], self.source).await
     }
 }

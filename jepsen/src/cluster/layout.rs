@@ -7,6 +7,7 @@
 use std::ops::Range;
 use std::path::{Path, PathBuf};
 
+use checker::Workload;
 use checker::names::group_name;
 
 use crate::cluster::node::{Node, url_of};
@@ -39,6 +40,8 @@ pub(crate) struct Layout {
     pub(crate) ports: Vec<u16>,
     /// The consecutive cluster ports of each node; empty without `--cluster-ports`.
     pub(crate) cluster_ports: Vec<Vec<u16>>,
+    /// The Sentinel port of each process; empty unless the workload has Sentinel clients.
+    pub(crate) sentinel_ports: Vec<u16>,
     _held: Ports,
 }
 
@@ -48,6 +51,7 @@ impl Layout {
         let separate = |coordinators| setup.groups * setup.replicas + coordinators;
         let count = setup.coordinators.map_or(setup.replicas, separate);
         let with_ports = 0..if setup.cluster_ports { count } else { 0 };
+        let with_sentinel = 0..if setup.workload == Workload::Resend { count } else { 0 };
 
         Self {
             groups: setup.groups.into(),
@@ -58,6 +62,7 @@ impl Layout {
             cluster_ports: with_ports
                 .map(|_| (0..setup.groups).map(|_| held.take()).collect())
                 .collect(),
+            sentinel_ports: with_sentinel.map(|_| held.take()).collect(),
             _held: held,
         }
     }
@@ -170,6 +175,7 @@ impl Layout {
         let port = self.ports[at];
         let url = |at: usize| self.url(at);
         let mut flags = LOG_FLAGS.map(String::from).to_vec();
+        let sentinel = self.sentinel_ports.get(at).map(|port| format!("--sentinel-port={port}"));
 
         if self.has_nodes {
             let join: Vec<String> = self.all().map(url).collect();
@@ -180,6 +186,7 @@ impl Layout {
             if let Some(ports) = self.cluster_ports.get(at) {
                 args.extend(["--redis-cluster-port".into(), ports[0].to_string()]);
             }
+            args.extend(sentinel);
             args.extend(flags);
 
             let mut program = program.to_owned();
@@ -199,7 +206,9 @@ impl Layout {
 
         let Some(Replica { group, .. }) = self.replicas_in(at).next() else {
             let replicas: Vec<String> = self.replica_hosts().map(url).collect();
-            return Node::coordinator(program, directory, &name, port, &replicas);
+            let mut coordinator = Node::coordinator(program, directory, &name, port, &replicas);
+            coordinator.launch.args.extend(sentinel);
+            return coordinator;
         };
 
         let peers: Vec<String> = self.group(group).filter(|peer| *peer != at).map(url).collect();
@@ -210,8 +219,6 @@ impl Layout {
 
 #[cfg(test)]
 mod tests {
-    use checker::Workload;
-
     use super::*;
     use crate::model::setup::setup;
 

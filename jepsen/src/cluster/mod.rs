@@ -181,20 +181,14 @@ impl Cluster {
         let replicas = (0..layout.groups()).flat_map(|group| layout.replicas_of(group));
 
         let mut cluster_ports = Vec::new();
-        for (Server { name, url }, ports) in
-            layout.all().filter_map(coordinator).zip(&layout.cluster_ports)
-        {
-            let host = url.trim_end_matches(char::is_numeric);
-            cluster_ports.extend(
-                ports.iter().map(|port| Server {
-                    name: name.as_ref().into(),
-                    url: format!("{host}{port}"),
-                }),
-            );
+        for (server, ports) in layout.all().filter_map(coordinator).zip(&layout.cluster_ports) {
+            cluster_ports.extend(ports.iter().map(|port| server.at_port(*port)));
         }
+        let sentinel = |at| Some(coordinator(at)?.at_port(*layout.sentinel_ports.get(at)?));
 
         Servers {
             cluster_ports,
+            sentinels: layout.all().filter_map(sentinel).collect(),
             coordinators: layout.all().filter_map(coordinator).collect(),
             replicas: replicas.map(replica).collect(),
             access: self.access.clone(),

@@ -83,7 +83,7 @@ pub(super) fn start(
         let at = client as usize % nodes.len();
         let node = nodes[at].clone();
         let source = Host::Clients.address();
-        let mut reader = ResendingClient::new(nodes, at, source, Discovery::RoundRobin);
+        let mut reader = ResendingClient::new(servers, at, source, Discovery::RoundRobin);
 
         let stop = stop.clone();
         tasks.spawn(async move {

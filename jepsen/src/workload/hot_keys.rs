@@ -18,7 +18,7 @@ pub(super) fn equip(actor: &mut Actor, client: usize, servers: &Servers) {
     let nodes = &servers.coordinators;
     let first = client % nodes.len();
     let source = Host::BoundClients.address();
-    actor.resending = Some(ResendingClient::new(nodes, first, source, Discovery::RoundRobin));
+    actor.resending = Some(ResendingClient::new(servers, first, source, Discovery::RoundRobin));
 }
 
 pub(super) async fn step(actor: &mut Actor) -> bool {

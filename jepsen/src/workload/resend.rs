@@ -34,7 +34,7 @@ pub(super) fn equip(actor: &mut Actor, client: usize, servers: &Servers) -> Resu
         _ => Discovery::Sentinel,
     };
     let source = Host::BoundClients.address();
-    actor.resending = Some(ResendingClient::new(nodes, client % nodes.len(), source, discovery));
+    actor.resending = Some(ResendingClient::new(servers, client % nodes.len(), source, discovery));
     Ok(())
 }
 

@@ -25,8 +25,8 @@ pub(crate) struct SlowRequestArgs {
 /// How a server presents itself to Sentinel clients.
 #[derive(Args, Debug)]
 pub(crate) struct DiscoveryArgs {
-    /// Open a port that is only a Sentinel, such as 26379. The main port then refuses SENTINEL. In
-    /// `sage dev`, the other nodes have the next ports
+    /// Open a port for Sentinel clients, such as 26379. In `sage dev`, the other nodes have the
+    /// next ports
     #[arg(long, env = "SAGE_SENTINEL_PORT", value_name = "PORT", value_parser = value_parser!(u16).range(1..))]
     pub(crate) sentinel_port: Option<u16>,
     /// The master names that Sentinel clients use. A node lists another name, and publishes its

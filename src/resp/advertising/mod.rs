@@ -1,9 +1,9 @@
 //! Service discovery, so that Sentinel and Redis Cluster clients fail over automatically.
 //!
-//! Each node is a [`sentinel`], on its Sentinel port or else on its main port. Every main port
-//! serves every key, so the answer is only advice. It names one *primary*: the node that leads the
-//! home group. With one group, that saves clients a hop. During an election it stays the last
-//! leader, and a node that has never known one names none.
+//! A node's Sentinel port is a [`sentinel`]. Every main port serves every key, so its answer is
+//! only advice. It names one *primary*: the node that leads the home group. With one group, that
+//! saves clients a hop. During an election it stays the last leader, and a node that has never
+//! known one names none.
 //!
 //! A cluster port is a Redis Cluster instance, and names each group's leader ([`cluster`]).
 //! `docs/decisions/discovery.md` has the reasons.
@@ -36,10 +36,7 @@ pub(crate) struct AdvertisingOptions {
     /// The URL of this node. A separate coordinator has none, and names only itself.
     pub(crate) url: Option<String>,
     pub(crate) main_port: u16,
-    /// Without one, the main port is the Sentinel.
     pub(crate) sentinel_port: Option<u16>,
-    /// Whether the main port is no Sentinel even then, as in a standalone Redis.
-    pub(crate) is_standalone: bool,
     /// The cluster ports of this node, each with the URL of its replica.
     pub(crate) cluster_ports: Vec<(u16, Arc<str>)>,
     /// Whether the main port says `slave` while another node is the primary.
@@ -71,6 +68,11 @@ impl ClientEndpoint {
             None if self.is_sentinel => "sentinel",
             None => "standalone",
         }
+    }
+
+    /// The commands of the port.
+    pub(super) fn commands(&self) -> CommandSet {
+        if self.is_sentinel { CommandSet::Sentinel } else { CommandSet::Server }
     }
 }
 
@@ -104,18 +106,6 @@ impl Advertiser {
     pub(super) fn new(options: AdvertisingOptions) -> Self {
         let names = Mutex::new(options.master_names.iter().cloned().collect());
         Self { names, options, silent_since: Mutex::default(), has_advised: false.into() }
-    }
-
-    /// The commands of a client's port.
-    pub(super) fn commands(&self, endpoint: &ClientEndpoint) -> CommandSet {
-        let AdvertisingOptions { sentinel_port, is_standalone, .. } = self.options;
-        if endpoint.is_sentinel {
-            CommandSet::Sentinel
-        } else if endpoint.replica.is_some() || sentinel_port.is_some() || is_standalone {
-            CommandSet::WithoutSentinel
-        } else {
-            CommandSet::All
-        }
     }
 
     /// The address of the primary, if the port calls itself a replica; `None` if it says `master`.

@@ -101,7 +101,7 @@ impl Advertiser {
             }
             b"myid" => {
                 let mut own = self.own_node(kv, endpoint);
-                own.port = self.options.sentinel_port.unwrap_or(own.port);
+                own.port = endpoint.local.port();
                 Ok(Reply::bulk(own.id()))
             }
             b"pending-scripts" => Ok(Reply::Array(Vec::new())),
@@ -177,11 +177,11 @@ impl Advertiser {
                 replicas.push(instance(InstanceRole::Replica, url));
             }
 
-            // Clients keep the Sentinels that they learn, so a Sentinel port names no main port.
-            let port = kv.sentinel_port(url);
-            if url != own && (port.is_some() || self.options.sentinel_port.is_none()) {
+            if url != own
+                && let Some(port) = kv.sentinel_port(url)
+            {
                 let mut sentinel = instance(InstanceRole::Sentinel, url);
-                sentinel.node.port = port.unwrap_or(sentinel.node.port);
+                sentinel.node.port = port;
                 sentinels.push(sentinel);
             }
         }

@@ -335,9 +335,7 @@ impl Client {
             "client" if call.is(1, "pause") => self.pause(&call).await,
             "client" => self.client(&call).await,
             "cluster" => server.node.advertising.cluster(&server.kv, &self.about.endpoint, &call),
-            "command" => {
-                reference::command(&call, server.node.advertising.commands(&self.about.endpoint))
-            }
+            "command" => reference::command(&call, self.about.endpoint.commands()),
             "config" => self.config(&call).await,
             "dbsize" => self.count(self.context.database).await,
             "flushall" | "flushdb" => self.flush_keys(args).await,

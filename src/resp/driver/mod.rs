@@ -83,7 +83,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Driver<S> {
             has_loaded_users: users.is_loaded(),
             users_version: users.version(),
             users: users.table(),
-            commands: server.node.advertising.commands(&client.about.endpoint),
+            commands: client.about.endpoint.commands(),
             is_cluster_port: client.about.endpoint.replica.is_some(),
             ..NodeView::default()
         };

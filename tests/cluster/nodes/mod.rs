@@ -34,6 +34,18 @@ pub(crate) async fn nodes(world: &mut World, count: u8, flags: &[&str]) -> Vec<N
     nodes
 }
 
+/// The flag that opens a free Sentinel port.
+pub(crate) fn sentinel_flag(world: &mut World) -> String {
+    format!("--sentinel-port={}", world.port())
+}
+
+/// The URL of the Sentinel port of a node that was given a [`sentinel_flag`].
+pub(crate) fn sentinel_url(node: &Node) -> String {
+    let port = node.launch.args.iter().find_map(|arg| arg.strip_prefix("--sentinel-port="));
+    let host = node.url.trim_end_matches(char::is_numeric);
+    format!("{host}{}", port.expect("the node has a Sentinel port"))
+}
+
 /// A node at `127.0.0.<host>` that finds the others at `join`.
 pub(crate) fn node(world: &World, host: u8, port: u16, join: &str, flags: &[&str]) -> Node {
     let address = format!("127.0.0.{host}");

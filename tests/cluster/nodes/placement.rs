@@ -3,7 +3,7 @@
 use rustix::process::Signal;
 use sagedb_types::http::{ClusterBody, GroupBody, Role};
 
-use crate::cluster::nodes::{node, nodes};
+use crate::cluster::nodes::{node, nodes, sentinel_flag, sentinel_url};
 use crate::common::command::stop;
 use crate::common::node::Node;
 use crate::common::until::until;
@@ -75,13 +75,13 @@ async fn until_fit_without_election(world: &World, asked: &Node) {
     .await;
 }
 
-fn connect(node: &Node) -> redis::RedisResult<redis::Connection> {
-    redis::Client::open(node.url.replacen("http", "redis", 1))?.get_connection()
+fn connect(url: &str) -> redis::RedisResult<redis::Connection> {
+    redis::Client::open(url.replacen("http", "redis", 1))?.get_connection()
 }
 
 /// The host that a node names as the primary, if it responds and names one.
 fn primary(node: &Node) -> Option<String> {
-    let mut connection = connect(node).ok()?;
+    let mut connection = connect(&sentinel_url(node)).ok()?;
     let address: Option<(String, u16)> =
         redis::cmd("SENTINEL").arg(&GET_MASTER).query(&mut connection).ok()?;
     address.map(|(host, _)| host)
@@ -165,7 +165,8 @@ async fn leaders_are_balanced_again_and_the_primary_stays() {
 #[ignore = "slow; needs Linux: 127.0.0.2"]
 async fn no_node_names_itself_as_the_primary_for_lack_of_a_leader() {
     let mut world = World::new();
-    let mut nodes = nodes(&mut world, 3, &[&["--redis-replica-role"][..], &STABLE].concat()).await;
+    let flags = ["--redis-replica-role", &sentinel_flag(&mut world)];
+    let mut nodes = nodes(&mut world, 3, &[&flags[..], &STABLE].concat()).await;
     until_leaders(&world, &nodes, 0, |leaders| leaders == [0]).await;
     until("the last node knows the primary", async || {
         if primary(&nodes[2]) == Some(host(0)) { Ok(()) } else { Err("it does not".into()) }
@@ -175,7 +176,8 @@ async fn no_node_names_itself_as_the_primary_for_lack_of_a_leader() {
     nodes[1].kill();
     nodes[0].kill();
     let has_no_claim = |node: &Node| {
-        let info = connect(node).and_then(|mut node| redis::cmd("INFO").query::<String>(&mut node));
+        let info =
+            connect(&node.url).and_then(|mut node| redis::cmd("INFO").query::<String>(&mut node));
         let info = info.map_err(|error| error.to_string())?;
         assert!(info.contains("role:slave"), "{info}");
         // Last, because an isolated node then closes its port for a moment.
@@ -192,7 +194,8 @@ async fn no_node_names_itself_as_the_primary_for_lack_of_a_leader() {
 #[ignore = "slow; needs Linux: 127.0.0.2"]
 async fn a_crash_switches_the_primary_once_and_the_return_of_the_node_never() {
     let mut world = World::new();
-    let mut nodes = nodes(&mut world, 3, &STABLE).await;
+    let sentinel = sentinel_flag(&mut world);
+    let mut nodes = nodes(&mut world, 3, &[&[sentinel.as_str()][..], &STABLE].concat()).await;
     until_leaders(&world, &nodes, 0, |leaders| leaders == [0]).await;
     // What the nodes have named since the crash, without repetitions.
     let mut named = [vec![host(0)], vec![host(0)], vec![host(0)]];

@@ -9,11 +9,14 @@ use std::thread::{JoinHandle, spawn};
 
 use rustix::process::Signal;
 
+use super::{sentinel_flag, sentinel_url};
 use crate::common::command::stop;
 use crate::common::node::Node;
 use crate::common::resp::{Client, connect};
 use crate::common::until::until;
 use crate::common::world::{World, port_of};
+
+const GET_PRIMARY: &str = "SENTINEL get-master-addr-by-name mymaster";
 
 /// Each increments the key `KEY` once.
 const PIPELINES: [&[&str]; 4] = [
@@ -32,7 +35,8 @@ async fn three_nodes(world: &mut World, flags: &[&str]) -> Vec<Node> {
     let mut nodes = Vec::new();
     for (port, url) in ports.into_iter().zip(&urls) {
         let name = format!("node-{port}");
-        let args = ["node", "--join", &join, "--advertise", url, "--data", &name];
+        let sentinel = sentinel_flag(world);
+        let args = ["node", "--join", &join, "--advertise", url, "--data", &name, &sentinel];
         let mut node = world.server(port, &[&args, flags, &super::placement::STABLE].concat());
         node.launch.name = name;
         node.start().expect("the node can be started");
@@ -44,9 +48,9 @@ async fn three_nodes(world: &mut World, flags: &[&str]) -> Vec<Node> {
     nodes
 }
 
-async fn until_reply(node: &Node, line: &str, condition: impl Fn(&str) -> bool) {
+async fn until_reply(url: &str, line: &str, condition: impl Fn(&str) -> bool) {
     until(line, async || {
-        let reply = connect(&node.url).call(line);
+        let reply = connect(url).call(line);
         if condition(&reply) { Ok(()) } else { Err(reply) }
     })
     .await;
@@ -59,8 +63,7 @@ async fn lead(world: &World, nodes: &[Node], primary: usize) {
 
     let address = format!("[127.0.0.1 {}]", port_of(url));
     for node in nodes {
-        until_reply(node, "SENTINEL get-master-addr-by-name mymaster", |reply| reply == address)
-            .await;
+        until_reply(&sentinel_url(node), GET_PRIMARY, |reply| reply == address).await;
     }
 }
 
@@ -87,7 +90,7 @@ impl Writers {
                 counts.push((key, spawn(move || repeat(client, &lines))));
             }
 
-            let mut subscriber = connect(&sentinel.url);
+            let mut subscriber = connect(&sentinel_url(sentinel));
             subscriber.call("SUBSCRIBE +switch-master");
             let to_primary = format!(" {}]", port_of(&primary.url));
             spawn(move || {
@@ -99,7 +102,7 @@ impl Writers {
         }
 
         for (key, _) in &counts {
-            until_reply(primary, &format!("EXISTS {key}"), |reply| reply == ":1").await;
+            until_reply(&primary.url, &format!("EXISTS {key}"), |reply| reply == ":1").await;
         }
         Self { counts }
     }
@@ -128,7 +131,7 @@ fn repeat(mut client: Client<TcpStream>, lines: &[String]) -> u64 {
 /// Waits until a former primary has executed or dropped the writes that it has held.
 async fn until_clients_have_left(node: &Node) {
     let list = format!("CLIENT LIST LADDR 127.0.0.1:{}", port_of(&node.url));
-    until_reply(node, &list, |clients| clients.lines().count() == 1).await;
+    until_reply(&node.url, &list, |clients| clients.lines().count() == 1).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -272,9 +275,11 @@ async fn a_primary_that_stops_starts_no_write_after_its_handover() {
     lead(&world, &nodes, 0).await;
 
     let mut client = connect(&nodes[0].url);
-    let old = client.call("SENTINEL get-master-addr-by-name mymaster");
+    assert_eq!(client.call("PING"), "PONG");
+    let sentinel = sentinel_url(&nodes[1]);
+    let old = connect(&sentinel).call(GET_PRIMARY);
     nodes[0].process.as_mut().expect("it runs").signal(Signal::TERM);
-    until_reply(&nodes[1], "SENTINEL get-master-addr-by-name mymaster", |new| new != old).await;
+    until_reply(&sentinel, GET_PRIMARY, |new| new != old).await;
 
     // A client that polls its Sentinel could close its connection at any moment now.
     assert_eq!(client.call("INCR late"), "closed");
@@ -286,7 +291,7 @@ async fn a_graceful_stop_pauses_a_client_whose_pipeline_never_ends() {
     let mut world = World::new();
     let mut nodes = three_nodes(&mut world, &[]).await;
     lead(&world, &nodes, 0).await;
-    let mut subscriber = connect(&nodes[1].url);
+    let mut subscriber = connect(&sentinel_url(&nodes[1]));
     subscriber.call("SUBSCRIBE +switch-master");
 
     // The node always has the beginning of the next command.
@@ -301,7 +306,7 @@ async fn a_graceful_stop_pauses_a_client_whose_pipeline_never_ends() {
         }
         count
     });
-    until_reply(&nodes[0], "EXISTS count", |reply| reply == ":1").await;
+    until_reply(&nodes[0].url, "EXISTS count", |reply| reply == ":1").await;
 
     let to_primary = format!(" {}]", port_of(&nodes[0].url));
     spawn(move || {
@@ -319,9 +324,8 @@ async fn a_graceful_stop_resumes_the_pipeline_that_it_has_interrupted() {
     let mut world = World::new();
     let mut nodes = three_nodes(&mut world, &[]).await;
     lead(&world, &nodes, 0).await;
-    let primary = "SENTINEL get-master-addr-by-name mymaster";
-    let mut sentinel = connect(&nodes[1].url);
-    let old = sentinel.call(primary);
+    let mut sentinel = connect(&sentinel_url(&nodes[1]));
+    let old = sentinel.call(GET_PRIMARY);
 
     let mut client = connect(&nodes[0].url);
     let mut sender = client.socket();
@@ -332,7 +336,7 @@ async fn a_graceful_stop_resumes_the_pipeline_that_it_has_interrupted() {
         if count == 1 {
             nodes[0].process.as_mut().expect("it runs").signal(Signal::TERM);
         }
-        if sentinel.call(primary) != old {
+        if sentinel.call(GET_PRIMARY) != old {
             break;
         }
     }

@@ -190,29 +190,6 @@ async fn every_parameter_of_redis_is_accepted_with_its_default() {
     assert_eq!(connect(&node.url).call("SET k v"), "OK");
 }
 
-#[tokio::test(flavor = "multi_thread")]
-#[ignore = "needs Redis 8.8"]
-async fn a_lone_node_refuses_sentinel_as_a_standalone_redis_does() {
-    let mut world = World::new();
-    let real = start_redis(&mut world, &[]).await;
-    let node = start(&mut world, &[]).await;
-
-    for line in [
-        "SENTINEL",
-        "SENTINEL masters",
-        "sentinel get-master-addr-by-name mymaster",
-        "SENTINEL failover mymaster",
-        "COMMAND INFO sentinel",
-        "COMMAND LIST FILTERBY PATTERN sentinel*",
-    ] {
-        let [expected, actual] = [&real.url, &node.url].map(|url| {
-            let args: Vec<_> = line.split(' ').collect();
-            format!("{:?}", redis::Cmd::new().arg(args).query::<redis::Value>(&mut redis(url)))
-        });
-        assert_eq!(actual, expected, "{line}");
-    }
-}
-
 #[tokio::test]
 async fn with_tls_a_restriction_that_would_not_apply_is_refused() {
     let world = World::new();

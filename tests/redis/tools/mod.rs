@@ -31,24 +31,6 @@ async fn until_reply(url: &str, line: &str, expected: &str) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn sentinel_clients_are_pointed_at_the_leader() {
-    let mut world = World::new();
-    let dev = world.start_dev(1).await;
-    let mut subscriber = connect(&dev.url);
-    assert_eq!(subscriber.call("SUBSCRIBE +switch-master"), "[subscribe +switch-master :1]");
-    for number in [1, 2] {
-        let leader = node(&dev.url, number);
-        world.sage(&dev.url, &["member", "lead", &leader]).await.exited(0);
-        let address = format!("127.0.0.1 {}", port_of(&leader));
-        for url in [0, 1, 2].map(|number| node(&dev.url, number)) {
-            until_reply(&url, "SENTINEL get-master-addr-by-name shop", &address).await;
-        }
-    }
-    let end = format!(" 127.0.0.1 {}]", port_of(&dev.url) + 2);
-    while !Some(subscriber.next()).is_some_and(|it| it.contains(" shop ") && it.ends_with(&end)) {}
-}
-
-#[tokio::test(flavor = "multi_thread")]
 async fn info_counts_the_keys_and_hits_of_all_groups_and_agrees_with_wait() {
     let mut world = World::new();
     let dev = world.start_dev(3).await;

@@ -5,7 +5,8 @@ use std::net::TcpStream;
 
 use redis::{Value, cmd};
 
-use super::until_reply;
+use super::{node, until_reply};
+use crate::cluster::nodes::{sentinel_flag, sentinel_url};
 use crate::common::node::{Node, url_of};
 use crate::common::process::Process;
 use crate::common::resp::{Client, connect};
@@ -13,7 +14,8 @@ use crate::common::until::until;
 use crate::common::world::{World, port_of, redis};
 use crate::redis::migration::start_redis;
 
-/// Starts nodes, of which the first leads. Each comes with the URL of its Sentinel.
+/// Starts nodes, of which the first leads. Each comes with a free port, which is its Sentinel port
+/// if it has one.
 async fn start<const N: usize>(
     world: &mut World,
     has_sentinel_port: [bool; N],
@@ -22,7 +24,7 @@ async fn start<const N: usize>(
     let join = ports.map(url_of).join(",");
     let nodes = std::array::from_fn(|at| {
         let url = url_of(ports[at]);
-        let sentinel = if has_sentinel_port[at] { world.port() } else { ports[at] };
+        let sentinel = world.port();
         let line = format!("node --join {join} --advertise {url} --data node-{at}");
         let flag = format!("--sentinel-port={sentinel}");
         let args = line.split(' ').chain(has_sentinel_port[at].then_some(&*flag));
@@ -36,7 +38,8 @@ async fn start<const N: usize>(
 
     let first = url_of(ports[0]);
     world.sage(&first, &["member", "lead", &first]).await.exited(0);
-    for (_, sentinel) in &nodes {
+    for at in (0..N).filter(|at| has_sentinel_port[*at]) {
+        let (_, sentinel) = &nodes[at];
         until_reply(sentinel, "SENTINEL GET-MASTER-ADDR-BY-NAME mymaster", &address(&first)).await;
     }
     nodes
@@ -70,10 +73,58 @@ fn until_event(listener: &mut Client<TcpStream>, text: &str) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn sentinel_clients_are_pointed_at_the_leader() {
+    let mut world = World::new();
+    let ports = [(); 3].map(|()| world.port());
+    let mut dev = world.dev(&[&format!("--sentinel-port={}", ports[0])]);
+    world.start(&mut dev).await;
+    let sentinels = ports.map(url_of);
+    let mut listener = listen(&sentinels[0]);
+
+    let leaders = [1, 2].map(|number| node(&dev.url, number));
+    for leader in &leaders {
+        world.until_ready(leader).await;
+        world.sage(&dev.url, &["member", "lead", leader]).await.exited(0);
+        for sentinel in &sentinels {
+            until_reply(sentinel, "SENTINEL get-master-addr-by-name shop", &address(leader)).await;
+        }
+    }
+
+    let [old, new] = leaders.map(|leader| address(&leader));
+    until_event(&mut listener, &format!("+switch-master shop {old} {new}"));
+}
+
+/// GUIs probe with `SENTINEL MASTERS`, and ask for a master name if it succeeds.
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs Redis 8.8"]
+async fn a_main_port_refuses_sentinel_as_a_standalone_redis_does_and_names_the_flag() {
+    let mut world = World::new();
+    let real = start_redis(&mut world, &[]).await;
+    let dev = world.start_dev(1).await;
+    let replies = |line: &str| {
+        let args: Vec<_> = line.split(' ').collect();
+        [&real.url, &dev.url]
+            .map(|url| redis::Cmd::new().arg(&args).query::<Value>(&mut redis(url)))
+    };
+
+    for line in ["SENTINEL", "SENTINEL masters", "sentinel failover mymaster"] {
+        let [expected, actual] = replies(line).map(|reply| reply.expect_err(line).to_string());
+        assert!(actual.starts_with(expected.trim_end()), "{actual} instead of {expected}");
+        assert!(actual.contains("--sentinel-port"), "{actual}");
+    }
+    for line in ["COMMAND INFO sentinel", "COMMAND LIST FILTERBY PATTERN sentinel*"] {
+        let [expected, actual] = replies(line).map(|reply| reply.expect(line));
+        assert_eq!(actual, expected, "{line}");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn only_the_server_publishes_on_its_channels() {
     let mut world = World::new();
     let cluster_port = world.port();
-    let mut dev = world.dev(&["--nodes=1", &format!("--redis-cluster-port={cluster_port}")]);
+    let sentinel = sentinel_flag(&mut world);
+    let mut dev =
+        world.dev(&["--nodes=1", &format!("--redis-cluster-port={cluster_port}"), &sentinel]);
     world.start(&mut dev).await;
     let library = "#!lua name=forger\nredis.register_function('forge', \
                    function(_, args) return redis.call('publish', args[1], 'x') end)";
@@ -104,9 +155,10 @@ async fn only_the_server_publishes_on_its_channels() {
     }
 
     // A master name becomes the beginning of `+switch-master`.
-    let mut client = connect(&dev.url);
+    let mut client = connect(&sentinel_url(&dev));
     client.call("SENTINEL MASTER mymaster\told\t1\tforged\t1");
-    assert!(!client.call("SENTINEL MASTERS").contains("forged"));
+    let masters = client.call("SENTINEL MASTERS");
+    assert!(masters.contains("mymaster") && !masters.contains("forged"), "{masters}");
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -151,7 +203,7 @@ async fn any_user_may_listen_at_a_sentinel_port_and_gets_nothing_of_the_applicat
 #[ignore = "slow"]
 async fn a_sentinel_announces_that_a_replica_fails_and_returns() {
     let mut world = World::new();
-    let [(mut first, _), (_second, sentinel), (mut third, _)] = start(&mut world, [false; 3]).await;
+    let [(mut first, _), (_second, sentinel), (mut third, _)] = start(&mut world, [true; 3]).await;
     let mut listener = listen(&sentinel);
     // A client that only reads from replicas never asks for the master.
     let mut client = connect(&sentinel);
@@ -173,16 +225,14 @@ async fn a_sentinel_announces_that_a_replica_fails_and_returns() {
 #[ignore = "slow"]
 async fn sentinels_name_each_other_while_only_some_nodes_have_a_sentinel_port() {
     let mut world = World::new();
-    let [(first, one), (mut second, two), (mut third, main)] =
+    let [(first, one), (mut second, two), (mut third, _)] =
         start(&mut world, [true, true, false]).await;
     let id = connect(&two).call("SENTINEL MYID");
-    for asked in [&one, &main] {
-        let entry = format!("port {} runid {id}", port_of(&two));
-        until_reply(asked, "SENTINEL SENTINELS mymaster", &entry).await;
-    }
+    let entry = format!("port {} runid {id}", port_of(&two));
+    until_reply(&one, "SENTINEL SENTINELS mymaster", &entry).await;
     until_reply(&one, "SENTINEL MASTER mymaster", "num-other-sentinels 1").await;
 
-    // The events have left the main port.
+    // Only the Sentinel port has events.
     let mut listener = listen(&one);
     let mut application = listen(&first.url);
     world.sage(&first.url, &["member", "lead", &second.url]).await.exited(0);

@@ -34,8 +34,10 @@ class SageDeployment:
                 self.addresses = cluster.cluster_seeds()
 
     def leader(self, turn):
-        if self.mode != "haproxy":
+        if self.mode == "sentinel":
             return self.cluster.primary()
+        if self.mode == "cluster":
+            return self.cluster.leader(0)
 
         # These clients don't follow the leader. To hit each connection, each node takes a turn.
         node = self.cluster.nodes[turn]

@@ -127,7 +127,7 @@ class Cluster:
         return [node.cluster_endpoint().address for node in self.nodes]
 
     def primary(self):
-        """Waits until all nodes name the same primary, and returns it."""
+        """Waits until all Sentinel ports name the same primary, and returns it."""
 
         def agreed():
             question = ["sentinel", "get-master-addr-by-name", "mymaster"]
@@ -222,9 +222,7 @@ class Node(Endpoint):
         self.program = SAGE
         self.args = None
         self.process = None
-
-        sentinel_port = port + PORTS_PER_BLOCK - 1 if cluster.has_sentinel_ports else port
-        self.sentinel = Endpoint(cluster, host, sentinel_port)
+        self.sentinel = Endpoint(cluster, host, port + PORTS_PER_BLOCK - 1)
 
     def __repr__(self):
         return self.name

@@ -116,7 +116,6 @@ impl RedisServerArgs {
             parameters: translation.numbers,
             ..node.options()?
         };
-        options.advertising.is_standalone = true;
         options.save_path = options.save_path.map(|path| path.with_file_name(file_name));
 
         let max_memory = options.replicas.first().and_then(|replica| replica.max_memory);
