@@ -1,6 +1,7 @@
 //! Compares the RDB files of both sides by the content of their keys, whatever their encodings.
 
-use std::collections::{BTreeSet, HashMap};
+use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::fmt;
 use std::fs::File;
 use std::hash::{Hash, Hasher};
 use std::io::BufReader;
@@ -8,7 +9,7 @@ use std::io::BufReader;
 use bytes::Bytes;
 use keyspace::collections::Collection;
 use keyspace::collections::stream::{EntryId, Stream};
-use keyspace::rdb::{FileReader, RdbRecord};
+use keyspace::rdb::{FileReader, ForeignType, RdbRecord};
 use keyspace::value::hyperloglog::Sketch;
 use sagedb_types::clock::TimestampMs;
 use sagedb_types::value::Value;
@@ -16,6 +17,7 @@ use serde::Serialize;
 use xxhash_rust::xxh3::Xxh3Default;
 
 use super::convert::show_key;
+use super::foreign::ForeignKeys;
 use super::target::PAUSE_MAX;
 
 /// Clocks and deadlines may differ by this much.
@@ -33,6 +35,28 @@ pub struct DataComparison {
     pub different: u64,
     /// Descriptions of the first differences.
     pub examples: Vec<String>,
+    /// All keys that were left out because of their types, in order.
+    pub skipped: Vec<SkippedKey>,
+}
+
+/// A key of a type that SageDB lacks.
+#[derive(Serialize)]
+pub struct SkippedKey {
+    database: u8,
+    /// Its whole name, with backslash escapes for bytes that are not printable ASCII.
+    key: String,
+    r#type: String,
+}
+
+impl fmt::Display for SkippedKey {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let Self { database, key, r#type } = self;
+        if *database == 0 {
+            write!(f, "\"{key}\" ({type})")
+        } else {
+            write!(f, "\"{key}\" in database {database} ({type})")
+        }
+    }
 }
 
 impl DataComparison {
@@ -48,6 +72,7 @@ impl DataComparison {
 struct RdbDigests {
     /// The digest and the deadline of each key; `u64::MAX` if it has none.
     keys: HashMap<(u8, Bytes), (u64, TimestampMs)>,
+    foreign_keys: BTreeMap<(u8, Bytes), ForeignType>,
     libraries: BTreeSet<Bytes>,
     /// How much later a replica of this server may expire a key.
     lag_ms: u64,
@@ -57,6 +82,7 @@ struct RdbDigests {
 pub(super) fn compare(
     source: Vec<File>,
     target: File,
+    foreign_keys: ForeignKeys,
     now: TimestampMs,
 ) -> anyhow::Result<DataComparison> {
     let source = read(source, now)?;
@@ -83,6 +109,18 @@ pub(super) fn compare(
         comparison.add(|| format!("{} {difference}", show_key(key.0, &key.1)));
     }
 
+    for (key, kind) in source.foreign_keys {
+        let is_in_target = target.keys.remove(&key).is_some();
+        let (database, name) = key;
+        if foreign_keys == ForeignKeys::Skip && !is_in_target {
+            let key = name.escape_ascii().to_string();
+            comparison.skipped.push(SkippedKey { database, key, r#type: kind.to_string() });
+        } else {
+            let key = show_key(database, &name);
+            comparison.add(|| format!("{key} has the type {kind} in Redis, which SageDB lacks"));
+        }
+    }
+
     for ((database, name), (_, expires)) in target.keys {
         if lives(expires.saturating_sub(source.lag_ms)) {
             comparison.add(|| format!("{} is missing in Redis", show_key(database, &name)));
@@ -106,6 +144,11 @@ fn read(files: Vec<File>, now: TimestampMs) -> anyhow::Result<RdbDigests> {
                 {
                     let Some(digest) = digest(&value, now + TOLERANCE_MS) else { continue };
                     content.keys.insert((database, name), (digest, expires.unwrap_or(u64::MAX)));
+                }
+                RdbRecord::ForeignKey { database, name, kind, expires }
+                    if expires.is_none_or(|at| at > now) =>
+                {
+                    content.foreign_keys.insert((database, name), kind);
                 }
                 RdbRecord::Library(code) => _ = content.libraries.insert(code),
                 RdbRecord::Property(name, version)

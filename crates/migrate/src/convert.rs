@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::io::Read;
 
-use anyhow::{Context, ensure};
+use anyhow::{Context, bail, ensure};
 use bytes::Bytes;
 use keyspace::collections::Collection;
 use keyspace::rdb::{self, FileReader, FileWriter, RdbRecord};
@@ -70,6 +70,11 @@ pub fn import(
                 let key = checked_key(database, &name, &value, VALUE_BYTES_MAX)?;
                 each(&key, item(value, ts, expires))?;
             }
+            RdbRecord::ForeignKey { database, name, kind, .. } => bail!(
+                "key {} has the type {kind}, which SageDB lacks; to leave such keys out, load the \
+                 file into Redis, and run `sage migrate --skip-unsupported-types`",
+                show_key(database, &name)
+            ),
             RdbRecord::Library(code) => libraries.push(code),
             RdbRecord::Property(name, seconds) if name == SAVED_AT => {
                 let seconds = str::from_utf8(&seconds).ok().and_then(|text| text.parse().ok());

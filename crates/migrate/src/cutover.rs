@@ -18,11 +18,11 @@ const DRAIN_TIMEOUT: Duration = Duration::from_secs(8);
 const TOO_EARLY: &str = "stopped too early; run the command again to go on";
 const STILL_WRITTEN: &str = "Redis is still being written to";
 
-/// Returns the number of keys on which both sides agree. The streams must be replayed meanwhile.
+/// Returns a comparison without differences. The streams must be replayed meanwhile.
 pub(super) async fn verify(
     monitor: &mut Monitor<'_>,
     comparison: impl Future<Output = anyhow::Result<DataComparison>>,
-) -> anyhow::Result<u64> {
+) -> anyhow::Result<DataComparison> {
     drain(monitor).await.context(TOO_EARLY)?;
     let last_write = monitor.last_write();
 
@@ -48,7 +48,7 @@ pub(super) async fn verify(
             comparison.different
         );
     }
-    Ok(comparison.equal)
+    Ok(comparison)
 }
 
 /// Waits until the writers have stopped, and the target has all their writes.

@@ -15,11 +15,12 @@ use tokio::time::sleep;
 
 use super::cluster::moving;
 use super::connection::{Reader, RespClient, RespWriter, is_transient, strings};
+use super::foreign::{self, ForeignKeys};
 use super::indexes::{self, IndexMode};
 use super::progress::SourceCounters;
 use super::source::{MigrationSource, StreamOffset};
 use super::target::{ImportTxn, Importer, MigrationTarget};
-use super::{BATCH_BYTES, BATCH_COMMANDS, RESTART};
+use super::{BATCH_BYTES, BATCH_COMMANDS, RESTART, Scope};
 
 /// The most memory for writes that are not applied yet. Beyond it, backpressure reaches the source.
 const BUFFER_BYTES: u32 = 512 * 1024 * 1024;
@@ -188,7 +189,7 @@ pub(super) async fn replay(
     importer: &mut Importer<'_>,
     at: ReplayCheckpoint,
     mut received: Receiver<StreamCommand>,
-    index_mode: IndexMode,
+    scope: Scope,
 ) -> anyhow::Result<()> {
     let mut replay =
         Replay { importer, counters, at, open: Vec::new(), batch: Vec::new(), bytes: 0 };
@@ -214,14 +215,14 @@ pub(super) async fn replay(
                 ensure!(!is_partial, "a primary of the cluster was flushed; {RESTART}");
                 if name.starts_with(b"flush") {
                     let only = (name == b"flushdb").then_some(replay.at.database);
-                    index_mode.check_flush(replay.importer.target, only).await?;
+                    scope.indexes.check_flush(replay.importer.target, only).await?;
                 }
                 counters.writes.fetch_add(1, Relaxed);
                 replay.execute(args).await?;
             }
             _ if indexes::is_search_command(&name) => {
                 counters.writes.fetch_add(1, Relaxed);
-                if index_mode == IndexMode::Copy {
+                if scope.indexes == IndexMode::Copy {
                     replay.change_indexes(args).await?;
                 }
             }
@@ -229,7 +230,7 @@ pub(super) async fn replay(
                 let is_deletion = matches!(&name[..], b"del" | b"unlink" | b"hdel");
                 let counter = if is_deletion { &counters.deletions } else { &counters.writes };
                 counter.fetch_add(1, Relaxed);
-                replay.open.push((replay.at.database, args));
+                replay.add(&name, args, scope.foreign_keys)?;
             }
         }
 
@@ -251,6 +252,24 @@ pub(super) async fn replay(
 }
 
 impl Replay<'_, '_> {
+    /// Adds a command on keys to the open transaction. `name` is in lower case.
+    fn add(&mut self, name: &[u8], args: Vec<Bytes>, mode: ForeignKeys) -> anyhow::Result<()> {
+        let database = self.at.database;
+        if mode == ForeignKeys::Skip {
+            self.open.extend(foreign::rewrite(database, args));
+            return Ok(());
+        }
+
+        ensure!(
+            !foreign::is_foreign_command(name),
+            "Redis has executed {}, whose type SageDB lacks; {}",
+            name.to_ascii_uppercase().escape_ascii(),
+            foreign::ADVICE
+        );
+        self.open.push((database, args));
+        Ok(())
+    }
+
     fn end_transaction(&mut self) {
         let commands = mem::take(&mut self.open);
         let checkpoint = self.at.to_string();

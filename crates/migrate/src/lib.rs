@@ -8,6 +8,7 @@
 //! source       Redis: its primaries, snapshots and streams
 //! target       SageDB: transactions with checkpoints
 //! indexes      the definitions of search indexes
+//! foreign      the keys of types that SageDB lacks
 //! load         the first phase: the snapshot
 //! follow       the second phase: the stream
 //! progress     lag, and whether clients still write
@@ -24,6 +25,7 @@ mod connection;
 mod convert;
 mod cutover;
 mod follow;
+mod foreign;
 mod indexes;
 mod load;
 mod probe;
@@ -45,11 +47,13 @@ use tokio::task::spawn_blocking;
 use tokio::time::sleep;
 
 use self::cluster::{SlotMap, moving};
-pub use self::compare::DataComparison;
+pub use self::compare::{DataComparison, SkippedKey};
 pub use self::connection::Endpoint;
 pub use self::convert::{Exporter, import};
 use self::follow::ReplayCheckpoint;
+pub use self::foreign::ForeignKeys;
 pub use self::indexes::IndexMode;
+use self::load::LoadLimits;
 pub use self::progress::Status;
 use self::progress::{Monitor, NO_STREAM, SourceCounters};
 use self::source::{MigrationSource, SourceSnapshot};
@@ -77,9 +81,18 @@ pub struct Migration {
     /// The nodes of the source, if it is a Redis Cluster.
     nodes: Mutex<Vec<Endpoint>>,
     value_bytes_max: usize,
-    index_mode: IndexMode,
+    scope: Scope,
     /// The unique name of a new copy; `None` if the migration is resumed.
     attempt: Option<String>,
+}
+
+/// What a migration copies and compares, besides the keys that SageDB can store.
+#[derive(Clone, Copy)]
+pub struct Scope {
+    /// Search indexes.
+    pub indexes: IndexMode,
+    /// Keys of other types.
+    pub foreign_keys: ForeignKeys,
 }
 
 /// A complete migration.
@@ -89,6 +102,8 @@ pub struct Migrated {
     copied: u64,
     /// The keys that both sides have.
     pub equal: u64,
+    /// The keys that were left out because of their types.
+    pub skipped: Vec<SkippedKey>,
     /// Whether the source is a Redis Cluster.
     pub cluster: bool,
     /// Where clients of the source find the same kind of Redis. Empty if that needs cluster ports,
@@ -106,7 +121,7 @@ impl Migration {
         seed: &Endpoint,
         target: MigrationTarget,
         restart: bool,
-        index_mode: IndexMode,
+        scope: Scope,
     ) -> anyhow::Result<Self> {
         let (sources, nodes) = MigrationSource::discover(seed).await?;
         let mut connection = sources[0].connect().await?;
@@ -116,14 +131,8 @@ impl Migration {
 
         let sources =
             sources.into_iter().map(|source| (source, SourceCounters::default())).collect();
-        let mut migration = Self {
-            target,
-            sources,
-            nodes: nodes.into(),
-            value_bytes_max,
-            index_mode,
-            attempt: None,
-        };
+        let mut migration =
+            Self { target, sources, nodes: nodes.into(), value_bytes_max, scope, attempt: None };
 
         if restart || phase.starts_with(COPYING) || phase.is_empty() {
             // A copy that was abandoned long ago may have been written to since.
@@ -173,12 +182,12 @@ impl Migration {
     /// Fails if the indexes can't be copied. Otherwise says what their copies will lack.
     async fn check_indexes(&self, deletes: bool) -> anyhow::Result<()> {
         if deletes {
-            self.index_mode.check_flush(&self.target, None).await?;
+            self.scope.indexes.check_flush(&self.target, None).await?;
         }
 
         let mut has_indexes = false;
         for (source, _) in &self.sources {
-            has_indexes |= !self.index_mode.read(source).await?.is_empty();
+            has_indexes |= !self.scope.indexes.read(source).await?.is_empty();
         }
         if !has_indexes {
             return Ok(());
@@ -202,7 +211,7 @@ impl Migration {
         source: &MigrationSource,
         importer: &mut Importer<'_>,
     ) -> anyhow::Result<()> {
-        for command in self.index_mode.read(source).await? {
+        for command in self.scope.indexes.read(source).await? {
             indexes::apply(importer, 0, command).await?;
         }
         Ok(())
@@ -264,7 +273,7 @@ impl Migration {
             let sources = self.sources.iter().map(|(source, _)| source).collect();
             let comparison = async {
                 report(Status::Comparing);
-                compare_sources(sources, &self.target, self.index_mode, export).await
+                compare_sources(sources, &self.target, self.scope, export).await
             };
             tokio::select! {
                 verified = cutover::verify(&mut monitor, comparison) => verified,
@@ -273,7 +282,7 @@ impl Migration {
         };
 
         let sources = try_join_all(self.sources.iter().map(|side| self.migrate(side, &copied)));
-        let equal = tokio::select! {
+        let DataComparison { equal, skipped, .. } = tokio::select! {
             Err(error) = sources => return Err(error),
             Err(error) = self.target.keep_retaining() => return Err(error),
             Err(error) = self.watch_slots() => return Err(error),
@@ -288,7 +297,8 @@ impl Migration {
 
         let cluster = self.is_cluster();
         let urls = self.target.urls(cluster).await;
-        Ok(Migrated { copied: monitor.sum(|source| &source.copied), equal, cluster, urls })
+        let copied = monitor.sum(|source| &source.copied);
+        Ok(Migrated { copied, equal, skipped, cluster, urls })
     }
 
     fn is_cluster(&self) -> bool {
@@ -329,12 +339,11 @@ impl Migration {
     ) -> anyhow::Result<()> {
         let (source, counters) = side;
         let (sender, received) = mpsc::channel(follow::BUFFER_COMMANDS);
-        let index_mode = self.index_mode;
 
         let follow = async |importer: &mut Importer<'_>, at: ReplayCheckpoint| {
             counters.applied.store(at.position.offset, Relaxed);
             counters.is_following.store(true, Relaxed);
-            follow::replay(side, importer, at, received, index_mode).await
+            follow::replay(side, importer, at, received, self.scope).await
         };
 
         // A resumed migration has its copy already, and continues at the stored checkpoint.
@@ -349,10 +358,14 @@ impl Migration {
         let SourceSnapshot { file, stream } =
             snapshot.with_context(|| source.primary().to_string())?;
 
+        let limits = LoadLimits {
+            value_bytes_max: self.value_bytes_max,
+            foreign_keys: self.scope.foreign_keys,
+        };
         let mut importer = Importer::new(&self.target, &source.slots, attempt.clone());
         let Some((connection, position)) = stream else {
             self.copy_indexes(source, &mut importer).await?;
-            load::load(file, &mut importer, attempt, self.value_bytes_max, counters).await?;
+            load::load(file, &mut importer, attempt, limits, counters).await?;
             copied.wait().await;
             counters.is_following.store(true, Relaxed);
             counters.applied.store(NO_STREAM, Relaxed);
@@ -363,8 +376,7 @@ impl Migration {
         let receive = follow::receive(side, Some(connection), position.clone(), sender);
         let apply = async {
             self.copy_indexes(source, &mut importer).await?;
-            let database =
-                load::load(file, &mut importer, attempt, self.value_bytes_max, counters).await?;
+            let database = load::load(file, &mut importer, attempt, limits, counters).await?;
             let at = ReplayCheckpoint { position, database, owner: 0 };
             let loaded = ImportTxn { commands: Vec::new(), checkpoint: at.to_string() };
             importer.apply(&[loaded]).await?;
@@ -384,30 +396,31 @@ impl Migration {
 pub fn compare<'a>(
     seed: &'a Endpoint,
     target: &'a MigrationTarget,
-    index_mode: IndexMode,
+    scope: Scope,
     export: BoxFuture<'a, anyhow::Result<File>>,
 ) -> BoxFuture<'a, anyhow::Result<DataComparison>> {
     Box::pin(async move {
         let (sources, _) = MigrationSource::discover(seed).await?;
-        compare_sources(sources.iter().collect(), target, index_mode, export).await
+        compare_sources(sources.iter().collect(), target, scope, export).await
     })
 }
 
 async fn compare_sources(
     sources: Vec<&MigrationSource>,
     target: &MigrationTarget,
-    index_mode: IndexMode,
+    scope: Scope,
     export: BoxFuture<'_, anyhow::Result<File>>,
 ) -> anyhow::Result<DataComparison> {
-    let missing_indexes = index_mode.differences(&sources, target).await?;
+    let missing_indexes = scope.indexes.differences(&sources, target).await?;
 
     let mut snapshots = Vec::new();
     for source in sources {
         snapshots.push(source.until_failover(async { Ok(source.snapshot(drop).await?.file) }));
     }
     let (files, exported) = tokio::try_join!(try_join_all(snapshots), export)?;
-    let mut comparison =
-        spawn_blocking(move || compare::compare(files, exported, SystemClock.now_ms())).await??;
+    let compare =
+        move || compare::compare(files, exported, scope.foreign_keys, SystemClock.now_ms());
+    let mut comparison = spawn_blocking(compare).await??;
 
     for difference in missing_indexes {
         comparison.add(|| difference);

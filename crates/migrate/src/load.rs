@@ -1,11 +1,12 @@
 //! The first phase: a snapshot becomes commands.
 
+use std::collections::BTreeMap;
 use std::fs::File;
 use std::io::{BufReader, Seek};
 use std::mem;
 use std::sync::atomic::Ordering::Relaxed;
 
-use anyhow::Context;
+use anyhow::{Context, ensure};
 use bytes::Bytes;
 use keyspace::rdb::{self, FileReader, RdbRecord};
 use keyspace::redis::names;
@@ -14,10 +15,18 @@ use sagedb_types::value::Value;
 use tokio::sync::mpsc;
 use tokio::task::spawn_blocking;
 
-use super::convert::checked_key;
+use super::convert::{checked_key, show_key};
+use super::foreign::{ADVICE, ForeignKeys};
 use super::progress::SourceCounters;
 use super::target::{ImportTxn, Importer};
 use super::{BATCH_BYTES, BATCH_COMMANDS};
+
+/// Which keys stop a migration.
+#[derive(Clone, Copy)]
+pub(super) struct LoadLimits {
+    pub(super) value_bytes_max: usize,
+    pub(super) foreign_keys: ForeignKeys,
+}
 
 /// What a snapshot has besides its keys.
 #[derive(Default)]
@@ -35,11 +44,10 @@ pub(super) async fn load(
     file: File,
     importer: &mut Importer<'_>,
     attempt: &str,
-    value_bytes_max: usize,
+    limits: LoadLimits,
     counters: &SourceCounters,
 ) -> anyhow::Result<u8> {
-    let (summary, mut file) =
-        spawn_blocking(move || (verify(&file, value_bytes_max), file)).await?;
+    let (summary, mut file) = spawn_blocking(move || (verify(&file, limits), file)).await?;
     let summary = summary.context("the snapshot")?;
     counters.keys.store(summary.keys, Relaxed);
 
@@ -59,14 +67,23 @@ pub(super) async fn load(
     Ok(summary.database)
 }
 
-fn verify(file: &File, value_bytes_max: usize) -> anyhow::Result<RdbSummary> {
+fn verify(file: &File, limits: LoadLimits) -> anyhow::Result<RdbSummary> {
     let mut reader = FileReader::new(BufReader::new(file))?;
     let mut summary = RdbSummary::default();
+    let mut skipped = BTreeMap::<String, u64>::new();
     while let Some(record) = reader.next_record()? {
         match record {
             RdbRecord::Key { database, name, value, .. } => {
-                checked_key(database, &name, &value, value_bytes_max)?;
+                checked_key(database, &name, &value, limits.value_bytes_max)?;
                 summary.keys += 1;
+            }
+            RdbRecord::ForeignKey { database, name, kind, .. } => {
+                ensure!(
+                    limits.foreign_keys == ForeignKeys::Skip,
+                    "key {} has the type {kind}, which SageDB lacks; {ADVICE}",
+                    show_key(database, &name)
+                );
+                *skipped.entry(kind.to_string()).or_default() += 1;
             }
             RdbRecord::Library(code) => {
                 summary.code.push(vec!["FUNCTION".into(), "LOAD".into(), "REPLACE".into(), code]);
@@ -84,6 +101,14 @@ fn verify(file: &File, value_bytes_max: usize) -> anyhow::Result<RdbSummary> {
                 "a module's global data is skipped; it is not needed to copy search indexes"
             ),
         }
+    }
+
+    for (kind, keys) in skipped {
+        tracing::warn!(
+            r#type = kind.as_str(),
+            keys,
+            "keys of a type that SageDB lacks are left out"
+        );
     }
     Ok(summary)
 }

@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use anyhow::{Context, bail, ensure};
 use bytes::Bytes;
-use keyspace::rdb::{self, FileWriter, RdbRecord};
+use keyspace::rdb::{self, FileWriter, RdbError, RdbProblem, RdbRecord};
 use keyspace::redis::names;
 use keyspace::redis::reply::Reply;
 use sagedb_types::clock::{Clock, SystemClock};
@@ -255,7 +255,12 @@ async fn scan(
                 page.with_context(|| format!("can't list the keys of database {database}"))?;
             let [next, keys] = array(page)?.try_into().map_err(|_| invalid())?;
             for record in dump(&mut connection, database, strings(keys)?).await? {
-                found += u64::from(matches!(record, RdbRecord::Key { expires: None, .. }));
+                let is_persistent = matches!(
+                    record,
+                    RdbRecord::Key { expires: None, .. }
+                        | RdbRecord::ForeignKey { expires: None, .. }
+                );
+                found += u64::from(is_persistent);
                 writer.write(&record, &mut encoded);
             }
             write(&std::mem::take(&mut encoded))?;
@@ -344,9 +349,14 @@ async fn dump(
         if let (Reply::Bulk(payload), Reply::Integer(ttl @ -1..)) =
             (next().with_context(named)?, next().with_context(named)?)
         {
-            let value = rdb::restore(&payload, None).with_context(named)?;
             let expires = u64::try_from(ttl).ok().map(|ttl| now.saturating_add(ttl));
-            records.push(RdbRecord::Key { database, name, value, expires });
+            records.push(match rdb::restore(&payload, None) {
+                Ok(value) => RdbRecord::Key { database, name, value, expires },
+                Err(RdbError { problem: RdbProblem::Foreign(kind), .. }) => {
+                    RdbRecord::ForeignKey { database, name, kind, expires }
+                }
+                Err(error) => return Err(error).with_context(named),
+            });
         }
     }
     Ok(records)

@@ -2,6 +2,7 @@
 
 mod configured_users;
 mod evidence;
+mod foreign_types;
 mod indexes;
 mod newer_writes;
 mod old_volume;

@@ -10,7 +10,10 @@ use anyhow::{Context, ensure};
 use clap::Args;
 use futures::FutureExt;
 use sagedb_base::tls;
-use sagedb_migrate::{DataComparison, Endpoint, IndexMode, Migrated, Migration, Status};
+use sagedb_migrate::{
+    DataComparison, Endpoint, ForeignKeys, IndexMode, Migrated, Migration, Scope, SkippedKey,
+    Status,
+};
 use tokio::time::Instant;
 
 use crate::args::RemoteArgs;
@@ -46,6 +49,9 @@ pub struct MigrateArgs {
     /// Neither copy nor compare search indexes
     #[arg(long)]
     without_indexes: bool,
+    /// Leave out the keys whose types SageDB lacks, such as Bloom filters, and list them at the end
+    #[arg(long)]
+    skip_unsupported_types: bool,
     /// The authority that signed the Redis server's certificate, in PEM. By default those of
     /// the system
     #[arg(long, value_name = "FILE")]
@@ -68,8 +74,7 @@ impl MigrateArgs {
         }
 
         let target = self.remote.target()?;
-        let migration =
-            Migration::prepare(&source, target, self.restart, self.index_mode()).await?;
+        let migration = Migration::prepare(&source, target, self.restart, self.scope()).await?;
         let migrated =
             migration.run(|| interrupted().boxed(), self.export().boxed(), &mut reporter()).await;
         end_progress();
@@ -77,8 +82,11 @@ impl MigrateArgs {
         Ok(ExitCode::SUCCESS)
     }
 
-    fn index_mode(&self) -> IndexMode {
-        if self.without_indexes { IndexMode::Ignore } else { IndexMode::Copy }
+    fn scope(&self) -> Scope {
+        let indexes = if self.without_indexes { IndexMode::Ignore } else { IndexMode::Copy };
+        let foreign_keys =
+            if self.skip_unsupported_types { ForeignKeys::Skip } else { ForeignKeys::Refuse };
+        Scope { indexes, foreign_keys }
     }
 
     fn source(&self) -> anyhow::Result<Endpoint> {
@@ -106,26 +114,35 @@ impl MigrateArgs {
 
         remark("reading both sides");
         let export = self.export().boxed();
-        let comparison =
-            sagedb_migrate::compare(source, &target, self.index_mode(), export).await?;
+        let comparison = sagedb_migrate::compare(source, &target, self.scope(), export).await?;
 
-        self.remote.form.output.print(
-            &comparison,
-            |DataComparison { equal, different, examples }| {
-                let verdict = match different {
-                    0 => format!("both sides are equal: {equal} keys"),
-                    _ => format!("different: {different}; equal: {equal}"),
-                };
-                [&examples[..], &[verdict]].concat().join("\n")
-            },
-        )?;
+        self.remote.form.output.print(&comparison, verdict)?;
         Ok(if comparison.different == 0 { ExitCode::SUCCESS } else { ExitCode::FAILURE })
     }
 }
 
+/// The differences, and their number.
+fn verdict(DataComparison { equal, different, examples, skipped }: &DataComparison) -> String {
+    let (list, apart) = describe_skipped(skipped);
+    let verdict = match different {
+        0 => format!("both sides are equal: {equal} keys{apart}"),
+        _ => format!("different: {different}; equal: {equal}"),
+    };
+    list + &[&examples[..], &[verdict]].concat().join("\n")
+}
+
+/// A line for each skipped key, and a clause that counts them. Both are empty if there are none.
+fn describe_skipped(keys: &[SkippedKey]) -> (String, String) {
+    if keys.is_empty() {
+        return (String::new(), String::new());
+    }
+    let lines: Vec<_> = keys.iter().map(|key| format!("skipped {key}\n")).collect();
+    (lines.concat(), format!(", apart from {} skipped ones", keys.len()))
+}
+
 /// The result, and the URL for the programs. Some name their keys by the kind of Redis that they
 /// detect, so that kind must stay.
-fn conclusion(Migrated { equal, cluster, urls, .. }: &Migrated) -> String {
+fn conclusion(Migrated { equal, skipped, cluster, urls, .. }: &Migrated) -> String {
     let next = match (cluster, &urls[..]) {
         (false, _) => format!("start the programs with {}", urls.join(" or ")),
         (true, []) => "the programs need a Redis Cluster: restart the nodes one by one with \
@@ -133,9 +150,10 @@ fn conclusion(Migrated { equal, cluster, urls, .. }: &Migrated) -> String {
             .to_owned(),
         (true, _) => format!("start the programs with the cluster ports {}", urls.join(" ")),
     };
+    let (list, apart) = describe_skipped(skipped);
     format!(
-        "the migration is complete: both sides have the same {equal} keys; users, cached scripts \
-         and later writes to Redis are not copied\n{next}"
+        "{list}the migration is complete: both sides have the same {equal} keys{apart}; users, \
+         cached scripts and later writes to Redis are not copied\n{next}"
     )
 }
 

@@ -66,7 +66,9 @@ fn restore(db: &mut Keyspace<'_>, args: &mut Args<'_>) -> Result<Reply> {
         RdbProblem::Checksum | RdbProblem::Version(_) => {
             CommandError::error("DUMP payload version or checksum are wrong")
         }
-        problem @ RdbProblem::Unsupported(_) => CommandError::error(problem),
+        problem @ (RdbProblem::Foreign(_) | RdbProblem::Unsupported(_)) => {
+            CommandError::error(problem)
+        }
         RdbProblem::Io(_) | RdbProblem::Truncated | RdbProblem::Corrupt(_) => bad_format(),
     })?;
     let value = db.context.dates.import_fields(value);

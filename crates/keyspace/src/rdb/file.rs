@@ -7,7 +7,7 @@ use crc::{Digest, Table};
 
 use super::input::RdbInput;
 use super::templates::{self, Templates};
-use super::{CRC, LIBRARY, RdbError, RdbProblem, RdbResult, modules, output, values};
+use super::{CRC, ForeignType, LIBRARY, RdbError, RdbProblem, RdbResult, modules, output, values};
 use crate::TimestampMs;
 use crate::redis::names::DATABASES;
 use crate::value::Value;
@@ -43,6 +43,18 @@ pub enum RdbRecord {
         name: Bytes,
         /// Its value.
         value: Value,
+        /// When it expires.
+        expires: Option<TimestampMs>,
+    },
+    /// A key whose value was skipped. [`FileWriter`] writes a placeholder, which only
+    /// [`FileReader`] can read.
+    ForeignKey {
+        /// Its database.
+        database: u8,
+        /// Its name.
+        name: Bytes,
+        /// Its type.
+        kind: ForeignType,
         /// When it expires.
         expires: Option<TimestampMs>,
     },
@@ -129,15 +141,22 @@ impl<R: Read> FileReader<R> {
                 opcode @ OPCODE_MIN.. => return Err(input.unknown("opcode", opcode)),
                 kind => {
                     let name = self.key.insert(input.string()?.into()).clone();
-                    let value = values::read(input, kind, &self.templates)?;
                     let database = self.database;
-                    self.key = None;
-
-                    match value {
-                        Some(value) => {
-                            return Ok(Some(RdbRecord::Key { database, name, value, expires }));
+                    let record = match values::read(input, kind, &self.templates) {
+                        Ok(value) => {
+                            value.map(|value| RdbRecord::Key { database, name, value, expires })
                         }
-                        None => expires = None,
+                        Err(RdbProblem::Foreign(kind)) => {
+                            kind.skip(input)?;
+                            Some(RdbRecord::ForeignKey { database, name, kind, expires })
+                        }
+                        Err(problem) => return Err(problem),
+                    };
+
+                    self.key = None;
+                    expires = None;
+                    if record.is_some() {
+                        return Ok(record);
                     }
                 }
             }
@@ -187,18 +206,14 @@ impl FileWriter {
         let start = out.len();
         match record {
             RdbRecord::Key { database, name, value, expires } => {
-                if self.database.replace(*database) != Some(*database) {
-                    out.push(DATABASE);
-                    output::number(*database, out);
-                }
-                if expires.is_some() {
-                    out.push(EXPIRY_MS);
-                    output::time(*expires, out);
-                }
-
+                self.begin_key(*database, *expires, out);
                 out.push(values::kind_of(value).0);
                 output::string(name, out);
                 values::write(value, out);
+            }
+            RdbRecord::ForeignKey { database, name, kind, expires } => {
+                self.begin_key(*database, *expires, out);
+                kind.write_placeholder(name, out);
             }
             RdbRecord::Library(code) => {
                 out.push(LIBRARY);
@@ -213,6 +228,17 @@ impl FileWriter {
         }
 
         self.digest.update(&out[start..]);
+    }
+
+    fn begin_key(&mut self, database: u8, expires: Option<TimestampMs>, out: &mut Vec<u8>) {
+        if self.database.replace(database) != Some(database) {
+            out.push(DATABASE);
+            output::number(database, out);
+        }
+        if expires.is_some() {
+            out.push(EXPIRY_MS);
+            output::time(expires, out);
+        }
     }
 
     /// Appends the end of the file.

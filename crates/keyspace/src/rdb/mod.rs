@@ -19,12 +19,14 @@
 //! templates those of hashes that share their fields
 //! modules   that of JSON documents, and the global data of modules
 //! cbor      the newer encoding of JSON documents
+//! foreign   the types that are skipped
 //! file      the records of a file
 //! output    lengths and strings, written
 //! ```
 
 mod cbor;
 mod file;
+mod foreign;
 mod input;
 mod modules;
 mod output;
@@ -42,6 +44,7 @@ use bytes::Bytes;
 use crc::{CRC_64_REDIS, Crc, Table};
 
 pub use self::file::{FileReader, FileWriter, RdbRecord};
+pub use self::foreign::ForeignType;
 use self::input::RdbInput;
 use self::templates::Templates;
 use crate::collections::Collection;
@@ -78,7 +81,10 @@ pub enum RdbProblem {
     /// A payload has a version that is neither Redis's nor Valkey's.
     #[error("version {0} of the RDB format is not supported")]
     Version(u16),
-    /// They have something that `SageDB` can't store.
+    /// They have a value of this type.
+    #[error("the type {0} is not supported")]
+    Foreign(ForeignType),
+    /// They have something else that `SageDB` can't store.
     #[error("{0} is not supported")]
     Unsupported(String),
     /// The [`Budget`] is used up.

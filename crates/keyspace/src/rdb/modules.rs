@@ -3,12 +3,12 @@
 use std::io::Read;
 
 use super::input::RdbInput;
-use super::{RdbProblem, RdbResult, cbor, output};
+use super::{ForeignType, RdbProblem, RdbResult, cbor, output};
 use crate::collections::json::{Json, REDIS_TYPE};
 use crate::redis::budget::Budget;
 use crate::redis::error::CommandError;
 
-const END: u64 = 0;
+pub(super) const END: u64 = 0;
 const SIGNED: u64 = 1;
 const UNSIGNED: u64 = 2;
 const FLOAT: u64 = 3;
@@ -25,6 +25,9 @@ const VERSION_MASK: u64 = 0x3ff;
 /// Reads the value of a module's type, which must be a JSON document.
 pub(super) fn read_document(input: &mut RdbInput<'_, impl Read>) -> RdbResult<Json> {
     let id = input.number()?;
+    if id & !VERSION_MASK != JSON_ID & !VERSION_MASK {
+        return Err(RdbProblem::Foreign(ForeignType::Module(id)));
+    }
     if id != JSON_ID && id != CBOR_ID {
         return Err(unsupported(id));
     }
@@ -68,7 +71,7 @@ pub(super) fn unsupported(id: u64) -> RdbProblem {
 }
 
 /// The id of a module's type has nine characters and a version.
-fn type_name(id: u64) -> String {
+pub(super) fn type_name(id: u64) -> String {
     const DIGITS: &[u8] = b"ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789-_";
     (0..9).map(|at| char::from(DIGITS[(id >> (58 - 6 * at) & 63) as usize])).collect()
 }
@@ -76,9 +79,15 @@ fn type_name(id: u64) -> String {
 /// Skips the data that a module keeps outside of keys, and returns the name of its type.
 pub(super) fn skip_global_data(input: &mut RdbInput<'_, impl Read>) -> RdbResult<String> {
     let name = type_name(input.number()?);
+    skip_fields(input)?;
+    Ok(name)
+}
+
+/// Skips tagged fields, and their end.
+pub(super) fn skip_fields(input: &mut RdbInput<'_, impl Read>) -> RdbResult<()> {
     loop {
         match input.number()? {
-            END => return Ok(name),
+            END => return Ok(()),
             SIGNED | UNSIGNED => _ = input.number()?,
             FLOAT => _ = input.array::<4>()?,
             DOUBLE => _ = input.array::<8>()?,

@@ -5,7 +5,7 @@ use std::io::Read;
 use super::input::RdbInput;
 use super::packed::{Container, PackedItem};
 use super::templates::{self, Templates};
-use super::{RdbProblem, RdbResult, modules, output, stream};
+use super::{ForeignType, RdbProblem, RdbResult, modules, output, stream};
 use crate::TimestampMs;
 use crate::collections::list::End;
 use crate::collections::{Collection, Hash, Kind, ListMutation, Score, SetMutation, SortedSet};
@@ -19,13 +19,13 @@ const SORTED_SET_TEXT: u8 = 3;
 const HASH: u8 = 4;
 const SORTED_SET: u8 = 5;
 const UNTAGGED_MODULE: u8 = 6;
-const MODULE: u8 = 7;
+pub(super) const MODULE: u8 = 7;
 const LIST_OF_ZIPLISTS: u8 = 14;
 const LIST_OF_LISTPACKS: u8 = 18;
 const VALKEY_EXPIRING_HASH: u8 = 22;
 const EXPIRING_HASH: u8 = 24;
 const EXPIRING_HASH_LISTPACK: u8 = 25;
-const ARRAY: u8 = 28;
+pub(super) const ARRAY: u8 = 28;
 /// The types whose value is one container.
 const PACKED: [(u8, Kind, Container); 8] = [
     (9, Kind::Hash, Container::Zipmap),
@@ -52,7 +52,7 @@ pub(super) fn read(
         MODULE => modules::read_document(input)?.into(),
         VALKEY_EXPIRING_HASH if input.is_valkey => read_hash(input, kind)?,
         VALKEY_EXPIRING_HASH.. if input.is_valkey => return Err(input.unknown("type", kind)),
-        ARRAY => return Err(input.unknown("the array type", kind)),
+        ARRAY => return Err(RdbProblem::Foreign(ForeignType::Array)),
         _ if templates::TYPES.contains(&kind) && input.has_templates() => {
             let mut hash = Hash::default();
             templates.read_hash(input, kind, |pair| add_field(&mut hash, pair, None))?;

@@ -1,0 +1,62 @@
+//! Keys of the types that SageDB lacks, such as Bloom filters, vector sets and arrays.
+//!
+//! If the operator skips them, SageDB holds the source's data without those keys. The stream can
+//! create such a key, or move it onto an ordinary one. The replay keeps no list of skipped keys,
+//! because it would have to survive a crash. Instead, it rewrites the few commands whose effect
+//! differs if their source key is missing. The final comparison verifies the result.
+
+use bytes::Bytes;
+use keyspace::commands;
+use keyspace::rdb::{self, RdbError, RdbProblem};
+use keyspace::redis::names;
+
+pub(super) const ADVICE: &str = "--skip-unsupported-types leaves such keys out, and lists them";
+
+/// What a migration does with a key of a type that SageDB lacks.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub enum ForeignKeys {
+    /// The key stops the migration, and is a difference in a comparison.
+    Refuse,
+    /// The key is left out, and listed.
+    Skip,
+}
+
+/// Whether a command, named in lower case, belongs to a module, to arrays or to vector sets.
+pub(super) fn is_foreign_command(name: &[u8]) -> bool {
+    let has_foreign_name =
+        name.contains(&b'.') || name.starts_with(b"ar") || name.starts_with(b"v");
+    has_foreign_name && commands::find(name).is_none()
+}
+
+/// The commands that have the effect of one of the stream on all keys that are not skipped, each
+/// with its database.
+///
+/// For example, `RENAME filter k` must delete the string `k`, although SageDB lacks `filter`. It
+/// becomes `DEL k`, `COPY filter k` and `DEL filter`. Redis replicates only commands that have
+/// succeeded, so their conditions need no check.
+pub(super) fn rewrite(database: u8, args: Vec<Bytes>) -> Vec<(u8, Vec<Bytes>)> {
+    let name = args.first().map(|name| name.to_ascii_lowercase()).unwrap_or_default();
+    let delete = |database, key: &Bytes| (database, vec!["DEL".into(), key.clone()]);
+
+    match (&name[..], &args[..]) {
+        (b"rename" | b"renamenx", [_, from, to]) if from != to => {
+            let copy = (database, vec!["COPY".into(), from.clone(), to.clone()]);
+            vec![delete(database, to), copy, delete(database, from)]
+        }
+        (b"copy", [_, _, to, options @ ..]) => {
+            let other = options.windows(2).rfind(|pair| pair[0].eq_ignore_ascii_case(b"db"));
+            let other = other.and_then(|pair| names::database(&pair[1]).ok());
+            let deletion = delete(other.unwrap_or(database), to);
+            vec![deletion, (database, args)]
+        }
+        (b"restore", [_, key, _, payload, ..]) if is_foreign_payload(payload) => {
+            vec![delete(database, key)]
+        }
+        _ if is_foreign_command(&name) => Vec::new(),
+        _ => vec![(database, args)],
+    }
+}
+
+fn is_foreign_payload(payload: &[u8]) -> bool {
+    matches!(rdb::restore(payload, None), Err(RdbError { problem: RdbProblem::Foreign(_), .. }))
+}
