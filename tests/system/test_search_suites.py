@@ -11,7 +11,6 @@ pytestmark = pytest.mark.long(part="search")
 REDIS_PY_PASSES_MIN = 73
 # By the number of shards.
 REDISVL_PASSES_MIN = {1: 741, 3: 737}
-REDISVL_HYBRID_PASSES_MIN = 19
 LANGGRAPH_PASSES_MIN = 59
 LIBRARY_TESTS = 10
 
@@ -52,18 +51,6 @@ def test_the_tests_of_redisvl_pass(processes, node, shards):
     processes.env["PYTHONPATH"] += f":{REDIS_PY_7.source()}"
     results = run_suite(processes, SEARCH_PYTHON, REDISVL.source(), "tests/integration")
     results.check(REDISVL_PASSES_MIN[shards], "redisvl.txt")
-
-
-@pytest.mark.parametrize("shards", [1], ids=["one_shard"])
-def test_the_hybrid_tests_of_redisvl_pass_without_their_check_of_the_version(processes, node):
-    processes.env["PYTHONPATH"] += f":{REDIS_PY_7.source()}"
-    tests = [
-        "tests/integration/test_hybrid.py",
-        "tests/integration/test_sql_redis_hybrid.py",
-        "tests/integration/test_mcp/test_search_tool.py::test_search_records_native_hybrid_success",
-    ]
-    results = run_suite(processes, SEARCH_PYTHON, REDISVL.source(), "-p", "redis_8_4", *tests)
-    results.check(REDISVL_HYBRID_PASSES_MIN)
 
 
 def test_the_conformance_tests_of_langgraph_pass(processes, node):

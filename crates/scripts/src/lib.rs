@@ -51,4 +51,6 @@ pub use self::remote::{AsyncScript, ScriptEvent};
 pub use self::script::{Script, no_script, parse_sha, sha1};
 
 /// The Redis version whose commands the server has.
-pub const REDIS_VERSION: &str = "7.4.0";
+pub const REDIS_VERSION: &str = "8.4.0";
+/// The same, with one byte for each number.
+const REDIS_VERSION_NUM: u32 = 0x0008_0400;

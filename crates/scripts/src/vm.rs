@@ -25,11 +25,11 @@ use sagedb_users::User;
 use sagedb_users::commands::AclCommand;
 use scoped_tls_hkt::scoped_thread_local;
 
-use crate::REDIS_VERSION;
 use crate::compiler::compile;
 use crate::convert::{CallArguments, ReplyFields, to_arguments, to_long};
 use crate::limits::{Limits, MEMORY_MAX, VALUES_MAX};
 use crate::script::sha1;
+use crate::{REDIS_VERSION, REDIS_VERSION_NUM};
 use crate::{bits, json, msgpack, structs};
 
 /// The most VMs that are kept for later scripts, and the most memory of each, in bytes.
@@ -207,7 +207,7 @@ fn host(lua: &Lua) -> Result<Table> {
         ("sha1hex", lua.create_function(|_, values: Variadic<Value>| sha1_hex(&values))?),
     ])?;
     redis.raw_set("REDIS_VERSION", REDIS_VERSION)?;
-    redis.raw_set("REDIS_VERSION_NUM", 0x0007_0400)?;
+    redis.raw_set("REDIS_VERSION_NUM", REDIS_VERSION_NUM)?;
 
     // A coroutine that times out in its time slice starts again on a thread; see `remote`.
     let needs_thread = |lua: &Lua, (): ()| Err::<(), _>(Limits::of(lua).abort(Abort::Timeout));
