@@ -63,6 +63,10 @@ pub struct ProcessStatistics {
     pub clients_max: usize,
     /// How often a client was refused at that limit.
     pub rejected_clients: u64,
+    /// The bytes that the node's ports have received, also from peers.
+    pub received_bytes: u64,
+    /// The bytes that they have sent.
+    pub sent_bytes: u64,
     /// Whether a replica refuses values, because its disk is nearly full.
     pub has_full_disk: bool,
     /// Whether a replica writes a snapshot, or still owes one that a client has requested.

@@ -470,12 +470,15 @@ impl RespServer {
         let [channels, patterns] = self.broker.counts();
         let [tracked_keys, tracked_reads, tracked_prefixes] = self.broker.tracking.counts();
         let denied = denials::LOG.lock().counts;
+        let process = (self.options.statistics)();
 
         let mut fields = fields![
             "total_connections_received": self.last_client.load(Relaxed),
             "total_commands_processed": commands,
             "instantaneous_ops_per_sec": rate.unwrap_or(0),
-            "rejected_connections": (self.options.statistics)().rejected_clients,
+            "total_net_input_bytes": process.received_bytes,
+            "total_net_output_bytes": process.sent_bytes,
+            "rejected_connections": process.rejected_clients,
             "total_error_replies": errors,
             "acl_access_denied_auth": denied[DenialReason::Auth as usize],
             "acl_access_denied_cmd": denied[DenialReason::Command as usize],

@@ -276,7 +276,8 @@ impl RunningServer {
             let mut api = port.api.clone();
             api.search = Some(start_search(&coordinator, &options.replicas, &stopping));
             let local = slots.clone();
-            api.statistics = Arc::new(move || statistics::collect(&local));
+            let traffic = traffic.clone();
+            api.statistics = Arc::new(move || statistics::collect(&local, &traffic));
             add_health_checks(&mut api, &coordinator, slots.clone(), &options.replicas);
 
             let redis = RespServer::new(&coordinator, &api, advertising, &port.dialer);

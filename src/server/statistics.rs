@@ -5,13 +5,19 @@ use std::collections::BTreeMap;
 use crate::backend::ProcessStatistics;
 use crate::coordinator::LocalReplica;
 use crate::server::connections::ConnectionLimiter;
+use crate::server::traffic::Traffic;
 
 /// The figures of this process. A replica counts once it is open.
-pub(super) fn collect(replicas: &BTreeMap<String, LocalReplica>) -> ProcessStatistics {
+pub(super) fn collect(
+    replicas: &BTreeMap<String, LocalReplica>,
+    traffic: &Traffic,
+) -> ProcessStatistics {
     let connections = ConnectionLimiter::of_process();
     let mut statistics = ProcessStatistics {
         clients_max: connections.clients_max(),
         rejected_clients: connections.rejected(),
+        received_bytes: traffic.received_bytes.get(),
+        sent_bytes: traffic.sent_bytes.get(),
         ..ProcessStatistics::default()
     };
 

@@ -67,6 +67,16 @@ async fn info_reports_the_port_the_limit_of_clients_and_the_state_of_the_log() {
     assert_eq!(field("rejected_connections"), "0");
     assert_eq!([field("aof_last_write_status"), field("aof_last_bgrewrite_status")], ["ok", "ok"]);
 
+    let traffic = || {
+        ["total_net_input_bytes", "total_net_output_bytes"]
+            .map(|name| field(name).parse::<u64>().expect("a number"))
+    };
+    let before = traffic();
+    client.call(&format!("ECHO {}", "x".repeat(50_000)));
+    for (before, after) in before.into_iter().zip(traffic()) {
+        assert!(after >= before + 50_000, "{before} bytes, and then {after}");
+    }
+
     // A job waits for the end of a rewrite as it does with Redis.
     assert_eq!(field("aof_base_size"), "0");
     client.call("MSET a 1 b 2 c 3 d 4");
@@ -77,4 +87,17 @@ async fn info_reports_the_port_the_limit_of_clients_and_the_state_of_the_log() {
     })
     .await;
     until_reply(&dev.url, "INFO persistence", "aof_rewrite_in_progress:0\r").await;
+}
+
+/// Clients such as coredis refuse to send a command that is newer than the reported version.
+#[tokio::test(flavor = "multi_thread")]
+async fn each_report_of_the_version_admits_the_commands_of_redis_8_4() {
+    let mut world = World::new();
+    let dev = world.start_dev(1).await;
+    let mut client = connect(&dev.url);
+
+    assert!(client.call("INFO server").contains("redis_version:8.4.0\r"));
+    assert!(client.call("HELLO 2").contains(" version 8.4.0 "));
+    let script = "return {redis.REDIS_VERSION, string.format('%06x', redis.REDIS_VERSION_NUM)}";
+    assert_eq!(client.eval(script, &[]), "[8.4.0 080400]");
 }
