@@ -12,7 +12,7 @@ from support.sources import download, run_unit
 pytestmark = pytest.mark.long(part="suites")
 
 REDIS_PASSES_MIN = 1895
-REDIS_PY_PASSES_MIN = 785
+REDIS_PY_PASSES_MIN = 840
 
 SOURCE = "r/redis/redis_8.0.2.orig.tar.gz"
 SHA256 = "caf3c0069f06fc84c5153bd2a348b204c578de80490c73857bee01d9b5d7401f"

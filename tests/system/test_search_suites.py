@@ -8,9 +8,9 @@ from support.suites import Package, run_redis_py, run_suite
 
 pytestmark = pytest.mark.long(part="search")
 
-REDIS_PY_PASSES_MIN = 73
 # By the number of shards.
-REDISVL_PASSES_MIN = {1: 741, 3: 737}
+REDIS_PY_PASSES_MIN = {1: 96, 3: 93}
+REDISVL_PASSES_MIN = {1: 756, 3: 752}
 LANGGRAPH_PASSES_MIN = 59
 LIBRARY_TESTS = 10
 
@@ -42,9 +42,9 @@ def node(cluster, processes, shards):
     return node
 
 
-def test_the_search_tests_of_redis_py_pass(processes, node):
+def test_the_search_tests_of_redis_py_pass(processes, node, shards):
     results = run_redis_py(processes, SEARCH_PYTHON, "test_search.py", node, protocol=2)
-    results.check(REDIS_PY_PASSES_MIN, "redis-py.txt")
+    results.check(REDIS_PY_PASSES_MIN[shards], "redis-py.txt")
 
 
 def test_the_tests_of_redisvl_pass(processes, node, shards):
