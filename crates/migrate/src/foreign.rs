@@ -49,12 +49,25 @@ pub(super) fn rewrite(database: u8, args: Vec<Bytes>) -> Vec<(u8, Vec<Bytes>)> {
             let deletion = delete(other.unwrap_or(database), to);
             vec![deletion, (database, args)]
         }
+        (b"set", [_, _, _, ..]) => vec![(database, without_xx(args, 3))],
+        (b"msetex", [_, keys, ..]) => {
+            let keys = str::from_utf8(keys).ok().and_then(|keys| keys.parse::<usize>().ok());
+            let first_option = keys.unwrap_or(0).saturating_mul(2).saturating_add(2);
+            vec![(database, without_xx(args, first_option))]
+        }
         (b"restore", [_, key, _, payload, ..]) if is_foreign_payload(payload) => {
             vec![delete(database, key)]
         }
         _ if is_foreign_command(&name) => Vec::new(),
         _ => vec![(database, args)],
     }
+}
+
+/// Removes the condition that the keys exist, because a skipped key doesn't.
+fn without_xx(mut args: Vec<Bytes>, first_option: usize) -> Vec<Bytes> {
+    let options = args.split_off(first_option.min(args.len()));
+    args.extend(options.into_iter().filter(|option| !option.eq_ignore_ascii_case(b"xx")));
+    args
 }
 
 fn is_foreign_payload(payload: &[u8]) -> bool {

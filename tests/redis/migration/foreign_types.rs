@@ -54,7 +54,9 @@ async fn keys_of_unsupported_types_are_skipped_only_on_request_and_are_listed() 
         "ARSET new 0 x",
         "RENAME new renamed-onto",
         "COPY sparse copied-onto REPLACE",
-        "SET inserted text",
+        "SET inserted text XX",
+        "ARSET xx 0 x",
+        "MSETEX 2 xx xx plain 1 XX",
         "EXPIRE plain 1000",
         "RENAME plain moved",
         "SELECT 1",
@@ -75,7 +77,7 @@ async fn keys_of_unsupported_types_are_skipped_only_on_request_and_are_listed() 
         "\"far\" in database 1 (array)",
     ];
     assert_eq!(skipped(&printed), expected, "{printed}");
-    assert!(printed.contains("the same 2 keys, apart from 6 skipped ones"), "{printed}");
+    assert!(printed.contains("the same 3 keys, apart from 6 skipped ones"), "{printed}");
     assert_eq!(redis(&dev.url).mget(&["inserted", "moved"]), Ok(("text".to_owned(), 1)));
 
     let different = world.sage(&dev.url, &["migrate", &old.url, "--compare"]).await.exited(1);
