@@ -23,7 +23,7 @@ pub enum CommandError {
     /// The command was not executed for this reason, and can be sent again. Unlike the text of an
     /// error reply, a script can't forge this.
     Unavailable(String),
-    /// The command may or may not have taken effect, as this text explains.
+    /// The command may have taken effect, or some of it, as this text explains.
     OutcomeUnknown(String),
     /// The whole transaction or script is rolled back. Commands must pass this on.
     Aborted(Abort),

@@ -507,7 +507,7 @@ fn mark_pop(client: &RedisClient, unit: &mut Unit) {
 }
 
 fn reply_lost() -> CommandError {
-    CommandError::error("the command took effect, but its reply was lost")
+    CommandError::OutcomeUnknown("the command took effect, but its reply was lost".into())
 }
 
 /// The reply to a unit whose request has failed. A read never has an unknown outcome.

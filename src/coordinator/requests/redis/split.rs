@@ -102,9 +102,10 @@ impl ReplyMerge {
         // `Unavailable` promises that nothing was executed, which must hold for all keys. So any
         // other error takes precedence.
         match errors.into_iter().min_by_key(|error| matches!(error, CommandError::Unavailable(_))) {
-            Some(error) if access > Access::Read && replies.contains(&Reply::Integer(1)) => Err(
-                CommandError::error(format!("command partially applied: {}", error.into_text())),
-            ),
+            Some(error) if access > Access::Read && replies.contains(&Reply::Integer(1)) => {
+                let text = format!("command partially applied: {}", error.into_text());
+                Err(CommandError::OutcomeUnknown(text))
+            }
             Some(error) => Err(error),
             None => Ok(self.merge(replies)),
         }
