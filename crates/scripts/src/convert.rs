@@ -179,6 +179,10 @@ impl ReplyBuilder<'_> {
             return Ok(Reply::Error(self.line(&text)?));
         }
         if let Value::String(text) = table.raw_get(&self.fields.ok)? {
+            // A status can only be text. Other bytes stay as they are, in a bulk string.
+            if text.to_str().is_err() {
+                return Ok(Reply::Bulk(self.bytes(&text)?));
+            }
             return Ok(Reply::Status(self.line(&text)?.into()));
         }
 
