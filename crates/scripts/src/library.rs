@@ -19,8 +19,14 @@ use crate::script::{LIBRARY_END, Script};
 
 /// How long the code of a library may run, as in Redis.
 const LOAD_TIME_MAX: Duration = Duration::from_millis(500);
-const FLAGS: [&str; 5] =
-    ["no-writes", "allow-oom", "allow-stale", "no-cluster", "allow-cross-slot-keys"];
+const FLAGS: [&str; 6] = [
+    "no-writes",
+    "allow-oom",
+    "allow-stale",
+    "no-cluster",
+    "allow-cross-slot-keys",
+    "allow-key-locking",
+];
 
 /// A library that is valid.
 #[derive(Debug)]

@@ -46,7 +46,11 @@ impl Flags {
                 match flag {
                     "no-writes" => declared.no_writes = true,
                     "allow-oom" => declared.allow_oom = true,
-                    "allow-stale" | "no-cluster" | "allow-cross-slot-keys" => {}
+                    // The last one is Upstash's, and only a hint for its own locks.
+                    "allow-stale"
+                    | "no-cluster"
+                    | "allow-cross-slot-keys"
+                    | "allow-key-locking" => {}
                     _ => {
                         let text = format!("Unexpected flag in script shebang: {flag}");
                         return Err(CommandError::error(text));
